@@ -83,6 +83,14 @@ struct LossyAdjustment {
   bool nesterov = false;               ///< turns Nesterov momentum on
 };
 
+/// How long a tensor's gradients wait in the error-feedback state. Momentum delays them further,
+/// which costs accuracy; see docs/guide/lossy.md, "Delay compensation".
+struct LossyDelay {
+  std::string name;
+  double steps = 0;
+  bool compensate = false;  ///< the optimizer should shorten its momentum; otherwise only warn
+};
+
 /// What one rank keeps of a model's parameters between steps, keyed by their names: errors,
 /// momenta, learned thresholds. Buckets of any cut refer to it.
 class LossyState {
@@ -123,6 +131,9 @@ class LossyState {
   /// Whether a tensor's method applies momentum itself (dgc), or is to be given the optimizer's
   /// through `adjust` (lgc).
   bool has_momentum(std::string_view name) const;
+  /// The delayed tensors of this step, between its exchanges and `end_step`; the same on all ranks.
+  /// `keep` is that of LossyStep. A method shortens its own momentum by itself.
+  std::vector<LossyDelay> delays(std::optional<double> keep = {}) const;
   /// Holds until `end_step`. Ignores a name that is in no bucket, or has no elements. Throws
   /// Error(invalid_argument) for a momentum out of range.
   void adjust(std::string_view name, const LossyAdjustment& adjustment);
@@ -132,7 +143,8 @@ class LossyState {
 
   /// Each tensor's name and the spec that rules or a policy give it for the next step.
   std::vector<std::pair<std::string, std::string>> plan() const;
-  /// Not empty while a policy cannot meet its target, or if the method needs its own learning rate.
+  /// Not empty while a policy cannot meet its target, or if a method needs another optimizer or
+  /// rate.
   std::string warning() const;
   PolicyStatus status() const;
   /// True if "auto" has turned compression off for the next step and no residual is due. All ranks

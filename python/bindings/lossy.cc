@@ -98,6 +98,10 @@ std::pair<nb::bytes, nb::bytes> compress_tensor_update(const InputBytes& data,
 void bind_lossy(nb::module_& module) {
   module.def("compress_update", &compress_tensor_update, "data"_a.noconvert(), "dtype"_a, "shape"_a,
              "spec"_a, "name"_a, "step"_a, "state"_a);
+  nb::class_<LossyDelay>(module, "LossyDelay")
+      .def_ro("name", &LossyDelay::name)
+      .def_ro("steps", &LossyDelay::steps)
+      .def_ro("compensate", &LossyDelay::compensate);
   nb::class_<LossyState>(module, "LossyState")
       .def(nb::init<std::string_view, unsigned, unsigned>(), "spec"_a, "rank"_a, "world"_a)
       .def_prop_ro("spec", &LossyState::spec)
@@ -118,6 +122,7 @@ void bind_lossy(nb::module_& module) {
       .def_prop_ro("learns_ring", &LossyState::learns_ring)
       .def_prop_ro("learns_linear_decoder", &LossyState::learns_linear_decoder)
       .def("has_momentum", &LossyState::has_momentum, "name"_a)
+      .def("delays", &LossyState::delays, "keep"_a = nb::none())
       .def("plan", &LossyState::plan)
       .def("status", &LossyState::status)
       .def_prop_ro("is_plain", &LossyState::is_plain)

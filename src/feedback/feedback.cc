@@ -118,19 +118,24 @@ bool Feedback::sums_are_finite(std::span<const float> gradient) const {
          feedback::sums_are_finite(gradient.data(), step_.keep, elements_, error_.data());
 }
 
-/// The same shortcut: clip and momentum are at most 1, so |v'| <= keep |v| + |u| + 2 |g|.
+/// The same shortcut: momentum is at most 1, so |v'| <= keep |v| + |u| + 2 clip |g|.
 bool Feedback::momentum_is_finite(std::span<const float> gradient) const {
   constexpr double kSafe = std::numeric_limits<float>::max() / 2;
-  const double most = 2 * double{std::bit_cast<float>(largest_magnitude_bits(gradient))} +
-                      (double{step_.keep} + 1) * double{std::bit_cast<float>(most_)};
+  const double most =
+      2 * double{step_.clip} * double{std::bit_cast<float>(largest_magnitude_bits(gradient))} +
+      (double{step_.keep} + 1) * double{std::bit_cast<float>(most_)};
   return most <= kSafe || feedback::momentum_is_finite(gradient.data(), step_, elements_,
                                                        momentum_.data(), error_.data());
 }
 
 MomentumStep Feedback::factors(const StepFacts& facts) const noexcept {
+  const float momentum = adjustment_.momentum.value_or(options_.momentum);
+  const float horizon = 1 / (1 - momentum);
+  // With less than a third, learning rates that dense training tolerates can diverge.
+  const float shortened = std::max({horizon - facts.delay, horizon / 3, 1.0F});
   return {
-      .clip = 1,
-      .momentum = adjustment_.momentum.value_or(options_.momentum),
+      .clip = horizon / shortened,
+      .momentum = facts.delay > 0 ? 1 - (1 / shortened) : momentum,
       .keep = facts.learning_rate_ratio * (adjustment_.accumulates ? 1 : options_.decay),
       .nesterov = options_.nesterov || adjustment_.nesterov,
       .accumulates = adjustment_.accumulates,
@@ -159,7 +164,7 @@ bool Feedback::begin(std::span<const float> gradient, const StepFacts& facts) {
     case FeedbackKind::error:
       return sums_are_finite(gradient);
     case FeedbackKind::dgc:
-      step_.clip = clip_factor(gradient, facts);
+      step_.clip *= clip_factor(gradient, facts);
       return momentum_is_finite(gradient);
   }
   return false;

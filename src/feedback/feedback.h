@@ -47,6 +47,8 @@ struct StepFacts {
   float learning_rate_ratio = 1;
   /// Norm that clipping compares, of all parameters together say; by default this gradient's.
   std::optional<double> gradient_norm{};
+  /// dgc: steps to take off the momentum's horizon 1 / (1 - m). A gradient keeps its total weight.
+  float delay = 0;
 };
 
 /// See LossyAdjustment in gradwire/lossy.h.

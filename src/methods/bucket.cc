@@ -122,8 +122,7 @@ std::unique_ptr<Exchange> LossyBucket::reduce(std::span<std::uint8_t> data, std:
   if (data.size() != bytes())
     fail(ErrorKind::invalid_argument, "data: {} bytes given, the bucket has {}", data.size(),
          bytes());
-  if (facts.keep && !(*facts.keep > 0 && *facts.keep <= 1))
-    fail(ErrorKind::invalid_argument, "keep: {} given, above 0 up to 1 needed", *facts.keep);
+  exchange::check_keep(facts.keep);
   if (s.layout.tensors.empty()) return std::make_unique<exchange::Flows>();
   if (s.generation != s.shared.generation) {
     s.start = s.shared.methods.plan(s.layout);

@@ -1,7 +1,21 @@
 #include "methods/method.h"
 
+#include "base/fail.h"
+#include "exchange/lossy/shared_indices.h"
+
 namespace gradwire::lossy {
 namespace {
+
+/// The largest world size at which a gather sends no more than two shots. A rank sends W - 1
+/// messages in the one and 2 (W - 1) / W in the other, where drawn values travel as f32.
+unsigned most_ranks_to_gather(const Pipeline& pipeline) {
+  if (!pipeline.drawn) return 2;
+  if (pipeline.non_finite == NonFinite::pass) return UINT32_MAX;
+  const auto* values = std::get_if<QuantiseOptions>(&pipeline.values);
+  if (values == nullptr) return 2;
+  if (values->kind == QuantiserKind::f16 || values->kind == QuantiserKind::bf16) return 4;
+  return values->levels < 8 ? 16 : 8;
+}
 
 class PipelineMethod final : public LossyMethod {
  public:
@@ -12,18 +26,13 @@ class PipelineMethod final : public LossyMethod {
     // A frame has no field for the seed of a rotation.
     return use == Use::training || (use == Use::files && pipeline().rotation == 0);
   }
-  std::string warning() const override {
-    if (!pipeline().majority) return {};
-    return "a majority vote does not estimate the mean gradient, so it needs its own learning "
-           "rate; onebit sends as many bytes and works at the rate of dense training";
-  }
   bool gathers(unsigned world) const override {
-    // A rank sends W - 1 compressed buckets in a gather, and 2 (W - 1) / W in two shots.
     return aggregation_ == Aggregation::gather ||
-           (aggregation_ == Aggregation::smaller && world <= 2);
+           (aggregation_ == Aggregation::smaller && world <= most_ranks_to_gather(pipeline()));
   }
   exchange::ExchangeFactory plan(const exchange::LossyLayout& layout) override {
-    return gathers(layout.world) ? plan_gather(layout) : plan_two_shot(layout);
+    if (gathers(layout.world)) return plan_gather(layout);
+    return pipeline().drawn ? exchange::reduce_shared_indices : plan_two_shot(layout);
   }
 
  private:
@@ -54,7 +63,7 @@ LossyMethod::LossyMethod(Pipeline pipeline) : pipeline_(std::move(pipeline)) {
 TensorCoder LossyMethod::make_coder(const LossyTensor& tensor, unsigned rank,
                                     unsigned world) const {
   if (!tensor.exact && !is_exempt(tensor.shape))
-    return {pipeline_, tensor.name, tensor.shape, rank, world, make_state(tensor)};
+    return {pipeline_for(tensor.shape), tensor.name, tensor.shape, rank, world, make_state(tensor)};
   Pipeline exempt = pipeline_;
   exempt.dense_below = UINT64_MAX;
   return {exempt, tensor.name, tensor.shape, rank, world};
@@ -80,9 +89,8 @@ std::uint64_t LossyMethod::saved_bound(const LossyTensor& tensor) const {
 
 Aggregation read_aggregation(Spec& spec, Spec::Text fallback) {
   if (fallback == "gather") spec.tune("way=smaller");
-  return spec.choice<Aggregation>(
-      "way", fallback, {"gather", "two_shot", "smaller"},
-      "all-gather, reduce at owners and compress again, or whichever sends less");
+  return spec.choice<Aggregation>("way", fallback, {"gather", "two_shot", "smaller"},
+                                  "all-gather, reduce at owners, or whichever sends less");
 }
 
 MethodPtr from_pipeline(Spec& spec, Pipeline pipeline, Aggregation aggregation) {
@@ -91,6 +99,9 @@ MethodPtr from_pipeline(Spec& spec, Pipeline pipeline, Aggregation aggregation) 
   pipeline.non_finite =
       spec.choice<NonFinite>("nan", "refuse", {"refuse", "pass"},
                              "on NaN or infinity: fail, or send the tensor losslessly");
+  if (pipeline.drawn && aggregation == Aggregation::two_shot &&
+      pipeline.non_finite == NonFinite::pass)
+    fail(ErrorKind::invalid_argument, "{}: nan=pass needs way=gather", spec.name());
   return std::make_unique<PipelineMethod>(std::move(pipeline), aggregation);
 }
 

@@ -31,6 +31,10 @@ class LossyMethod {
   virtual bool is_exempt(std::span<const std::uint64_t> shape) const {
     return pipeline_.is_dense(shape);
   }
+  /// The pipeline of a tensor that is not exempt.
+  virtual Pipeline pipeline_for(std::span<const std::uint64_t> /*shape*/) const {
+    return pipeline_;
+  }
   /// Called once before training. Costly set-up belongs here, because specs are parsed often.
   virtual void prepare(unsigned /*world*/) {}
   /// Called once per bucket. The method outlives the result.
@@ -62,7 +66,7 @@ class LossyMethod {
   virtual void end_step(std::uint64_t /*step*/, bool /*applied*/) {}
   // For LossyState::plan, warning and resync_interval.
   virtual std::optional<std::string> chosen_spec(std::string_view /*name*/) const { return {}; }
-  virtual std::string warning() const { return {}; }
+  virtual std::string warning() const { return std::string(pipeline_.caveat); }
   virtual std::uint64_t resync_interval() const { return 0; }
 
  private:
@@ -73,11 +77,11 @@ using MethodPtr = std::unique_ptr<LossyMethod>;
 
 enum class Aggregation : std::uint8_t {
   gather,    ///< every rank receives, decodes and adds all messages
-  two_shot,  ///< each shard's owner adds it and compresses the mean; needs an empty `select`
+  two_shot,  ///< each shard's owner adds it and sends the mean
   smaller,   ///< whichever of the two sends fewer bytes at the world size
 };
 
-/// `way`, for a pipeline without `select`. In training it defaults to `smaller`.
+/// `way`, for a pipeline that is `drawn` or has no `select`. In training it defaults to `smaller`.
 Aggregation read_aggregation(Spec& spec, Spec::Text fallback = "gather");
 
 /// A method that consists of a pipeline, for training and files. Also reads `dense_below`,

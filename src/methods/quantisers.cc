@@ -20,6 +20,16 @@ Pipeline scaled_signs(Spec& spec) {
   return pipeline;
 }
 
+Pipeline signs_with_feedback(Spec& spec) {
+  spec.tune("bucket=256");
+  Pipeline pipeline = scaled_signs(spec);
+  read_feedback(spec, pipeline);
+  require_feedback(spec, pipeline);
+  pipeline.on_delay = read_delay(spec, {});
+  pipeline.delay = 10;  // tuned
+  return pipeline;
+}
+
 }  // namespace
 
 MethodPtr make_qsgd(Spec& spec) {
@@ -39,10 +49,14 @@ MethodPtr make_terngrad(Spec& spec) {
   spec.describe("Three levels with stochastic rounding", "unbiased unless clipped",
                 "Wen et al. 2017");
   QuantiseOptions options{.kind = QuantiserKind::ternary};
+  spec.tune("dense_below=4096");
   options.bucket_values = read_bucket(spec, "0");
   options.clip_deviations = spec.number<float>(
       "clip", "2.5", 0, 1e6, "clip at this multiple of the RMS, at least 1; 0: no clipping");
-  const Pipeline pipeline = with_optional_feedback(spec, options);
+  Pipeline pipeline = with_optional_feedback(spec, options);
+  pipeline.caveat =
+      "terngrad is meant for SGD, and its noise costs accuracy with Adam; there, use qsgd or "
+      "onebit";
   return from_pipeline(spec, pipeline, read_aggregation(spec));
 }
 
@@ -58,6 +72,10 @@ MethodPtr make_sign(Spec& spec) {
                 "biased, without error feedback", "Bernstein et al. 2018");
   Pipeline pipeline = scaled_signs(spec);
   pipeline.majority = true;
+  pipeline.caveat =
+      "sign's majority vote does not estimate the mean gradient, so the optimizer settings of "
+      "dense training do not carry over and accuracy drops; onebit sends about as many bytes and "
+      "works with them";
   spec.tune("ties=random");
   pipeline.random_ties =
       spec.choice("ties", "positive", {"random", "positive"}, "sign of zeros and tied votes") == 0;
@@ -67,9 +85,7 @@ MethodPtr make_sign(Spec& spec) {
 MethodPtr make_efsign(Spec& spec) {
   spec.describe("Signs scaled by the mean magnitude, with error feedback",
                 "biased, with error feedback", "Karimireddy et al. 2019");
-  Pipeline pipeline = scaled_signs(spec);
-  read_feedback(spec, pipeline);
-  require_feedback(spec, pipeline);
+  Pipeline pipeline = signs_with_feedback(spec);
   pipeline.server_feedback = pipeline.has_feedback();
   return from_pipeline(spec, pipeline, read_aggregation(spec));
 }
@@ -78,10 +94,8 @@ MethodPtr make_onebit(Spec& spec) {
   spec.describe("Scaled signs in both phases of the all-reduce",
                 "biased, with error feedback in both phases",
                 "Seide et al. 2014; Zhong et al. 2021 (BytePS-Compress)");
-  Pipeline pipeline = scaled_signs(spec);
+  Pipeline pipeline = signs_with_feedback(spec);
   pipeline.server_feedback = spec.flag("server_feedback", true, "error feedback for the means too");
-  read_feedback(spec, pipeline);
-  require_feedback(spec, pipeline);
   return from_pipeline(spec, pipeline, Aggregation::two_shot);
 }
 

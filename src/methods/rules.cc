@@ -61,6 +61,12 @@ std::string MethodRules::spec_of(const TensorCoder& coder) const {
   return method->chosen_spec(coder.name()).value_or(spec);
 }
 
+std::string MethodRules::warning() const {
+  for (const ParsedMethod& parsed : methods_)
+    if (std::string text = parsed.method->warning(); !text.empty()) return text;
+  return {};
+}
+
 void MethodRules::prepare(unsigned world) {
   for (const ParsedMethod& parsed : methods_) parsed.method->prepare(world);
 }

@@ -21,6 +21,8 @@ class MethodRules {
   /// The spec that a tensor uses at present.
   std::string spec_of(const TensorCoder& coder) const;
 
+  /// The first warning of any method.
+  std::string warning() const;
   void prepare(unsigned world);
   exchange::ExchangeFactory plan(const exchange::LossyLayout& layout);
 

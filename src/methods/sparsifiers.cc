@@ -27,7 +27,7 @@ MethodPtr make_topk(Spec& spec) {
 MethodPtr make_randomk(Spec& spec) {
   spec.describe("Random elements from a shared seed; no indices are sent",
                 "unbiased (or with error feedback)", "Stich et al. 2018; Wangni et al. 2018");
-  spec.tune("keep=0.1,min_count=4096", "keep");
+  spec.tune("keep=0.1,min_count=1024,unbiased=false,feedback=true", "keep/unbiased/feedback");
   Pipeline pipeline;
   pipeline.select = selector({.selector = Selector::random_k});
   pipeline.drawn = true;
@@ -42,14 +42,18 @@ MethodPtr make_randomk(Spec& spec) {
   const auto* values = std::get_if<QuantiseOptions>(&pipeline.values);
   const bool sends_integers = values != nullptr && values->kind == QuantiserKind::uniform;
   require_feedback(spec, pipeline, !pipeline.scaled || sends_integers);
-  return from_pipeline(spec, pipeline);
+  return from_pipeline(spec, pipeline, read_aggregation(spec));
 }
 
 MethodPtr make_threshold(Spec& spec) {
   spec.describe("Magnitudes that reach a fixed threshold", "biased, with error feedback",
                 "Strom 2015; Dutta et al. 2020");
+  spec.tune("bound=0.01");
   const double bound = spec.number("bound", "0.01", 0, 1e38, "smallest magnitude sent");
-  return biased_sparsifier(spec, Pipeline(), {.selector = Selector::threshold, .threshold = bound});
+  Pipeline pipeline;
+  pipeline.on_delay = read_delay(spec, "bound");
+  pipeline.delay = 8;  // a tuned constant, because the density differs between ranks
+  return biased_sparsifier(spec, pipeline, {.selector = Selector::threshold, .threshold = bound});
 }
 
 MethodPtr make_sidco(Spec& spec) {
@@ -69,7 +73,7 @@ MethodPtr make_sidco(Spec& spec) {
 MethodPtr make_dgc(Spec& spec) {
   spec.describe("Deep Gradient Compression: top-k with momentum correction",
                 "biased, with momentum correction", "Lin et al. 2018");
-  spec.tune("keep=0.001,min_count=128,warmup=200", "keep");
+  spec.tune("keep=0.001,min_count=224,warmup=300,values=int4,dense_vectors=false", "keep");
   Pipeline pipeline;
   read_keep(spec, pipeline, "0.001");
   pipeline.values = read_values(spec, "f16");

@@ -19,6 +19,11 @@ std::string normal_form(const std::string& text) {
   return text;
 }
 
+/// `keys` are separated by slashes.
+bool is_among(Spec::Text key, Spec::Text keys) {
+  return formatted("/{}/", keys).find(formatted("/{}/", key)) != std::string::npos;
+}
+
 }  // namespace
 
 void Spec::describe(Text summary, Text traits, Text source) {
@@ -32,9 +37,10 @@ void Spec::tune(Text values, Text unless) {
     tunings_[key] = {.value = value, .unless = key == unless ? Text() : unless, .plain = {}};
 }
 
-bool Spec::sets(Text key) const {
-  const auto word = std::ranges::find(given_.words, key, &SpecWord::key);
-  return word != given_.words.end() && word->value != "auto";
+bool Spec::sets(Text keys) const {
+  return std::ranges::any_of(given_.words, [keys](const SpecWord& word) {
+    return is_among(word.key, keys) && word.value != "auto";
+  });
 }
 
 Spec::Text Spec::text(Text key, Text fallback, std::string allowed, Text help) {
@@ -79,9 +85,12 @@ std::string Spec::canonical() const {
     if (parameter.range == "true, false")
       value = parse_flag(word->key, word->value) ? "true" : "false";
     std::string implied = parameter.default_value;
-    const auto tuning = tunings_.find(word->key);
-    if (tuning != tunings_.end() && (defaults_ == Defaults::plain || sets(tuning->second.unless)))
-      implied = tuning->second.plain;
+    if (const auto tuning = tunings_.find(word->key); tuning != tunings_.end()) {
+      // A parameter that turns the tuning off must stay, whatever its value.
+      const Text unless = tuning->second.unless;
+      if (defaults_ == Defaults::plain || (sets(unless) && !is_among(word->key, unless)))
+        implied = tuning->second.plain;
+    }
     if (value != normal_form(implied)) changed.emplace(word->key, value);
   }
   std::string list;
@@ -103,6 +112,7 @@ std::string Spec::range(const std::vector<Text>& words) { return joined(words, "
 void read_keep(Spec& spec, Pipeline& pipeline, Spec::Text fallback) {
   pipeline.keep = spec.number("keep", fallback, 1e-9, 1, "fraction of elements sent");
   pipeline.min_count = read_count(spec, "min_count", "0", "fewest elements sent per tensor");
+  pipeline.on_delay = read_delay(spec);
   pipeline.warmup = read_count(spec, "warmup", "0", "steps of the schedule, counted from start");
   Spec::Text rest = spec.text("schedule", "0.25/0.0625/0.015625/0.004", "fractions separated by /",
                               "keep for equal parts of the warm-up");
@@ -151,6 +161,12 @@ void read_feedback(Spec& spec, Pipeline& pipeline, const FeedbackDefaults& defau
   if (spec.flag("feedback", defaults.enabled, "add the compression error to the next gradient"))
     pipeline.feedback.kind = feedback::FeedbackKind::error;
   pipeline.feedback.decay = read_decay(spec, defaults.decay);
+}
+
+OnDelay read_delay(Spec& spec, Spec::Text unless) {
+  spec.tune("delay=compensate", unless);
+  return spec.choice<OnDelay>("delay", "warn", {"compensate", "warn", "ignore"},
+                              "shorten momentum by the time that gradients wait in the residual");
 }
 
 void require_feedback(Spec& spec, const Pipeline& pipeline, bool is_biased) {

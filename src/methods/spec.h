@@ -36,7 +36,7 @@ class Spec {
 
   void describe(Text summary, Text traits, Text source);
   /// Makes `auto` the default of parameters that are read later. It stands for `values`, a literal
-  /// such as "a=1,b=2", under Defaults::tuned, unless the spec sets the parameter `unless`, and
+  /// such as "a=1,b=2", under Defaults::tuned, unless the spec sets one of `unless` ("a/c"), and
   /// otherwise for the fallback of the read. Checkpoints depend on both: changing a released one
   /// takes a new Defaults.
   void tune(Text values, Text unless = {});
@@ -70,7 +70,7 @@ class Spec {
     Text value, unless, plain;
   };
 
-  bool sets(Text key) const;
+  bool sets(Text keys) const;  ///< any of them
   static std::string range(std::uint64_t min, std::uint64_t max);
   static std::string range(double min, double max);
   static std::string range(const std::vector<Text>& words);
@@ -84,7 +84,7 @@ class Spec {
 
 // Parameters that several methods share.
 
-/// `keep`, `min_count`, `warmup`, `schedule`.
+/// `keep`, `min_count`, `delay`, `warmup`, `schedule`.
 void read_keep(Spec& spec, Pipeline& pipeline, Spec::Text fallback);
 /// `values`.
 ValueCoding read_values(Spec& spec, Spec::Text fallback = "f32");
@@ -103,6 +103,8 @@ struct FeedbackDefaults {
 };
 /// `feedback`, `decay`.
 void read_feedback(Spec& spec, Pipeline& pipeline, const FeedbackDefaults& defaults = {});
+/// `delay`, which in training compensates unless the spec sets the parameter `unless`.
+OnDelay read_delay(Spec& spec, Spec::Text unless = "keep");
 /// `force`. Unless it is set, rejects a biased pipeline that has no error feedback.
 void require_feedback(Spec& spec, const Pipeline& pipeline, bool is_biased = true);
 

@@ -176,6 +176,11 @@ lossy::Lgc* lgc_of(const exchange::LossyParameters& state) noexcept {
 
 }  // namespace
 
+void exchange::check_keep(std::optional<double> keep) {
+  if (keep && !(*keep > 0 && *keep <= 1))
+    fail(ErrorKind::invalid_argument, "keep: {} given, above 0 up to 1 needed", *keep);
+}
+
 lossy::TensorCoder& exchange::LossyParameters::coder(const LossyTensor& tensor) {
   const bool is_exact = tensor.exact || methods.of(tensor.name).is_exempt(tensor.shape);
   if (const auto known = coders.find(tensor.name); known != coders.end()) {
@@ -224,7 +229,7 @@ std::vector<std::pair<std::string, std::string>> LossyState::plan() const {
   return specs;
 }
 
-std::string LossyState::warning() const { return state_->methods.base().warning(); }
+std::string LossyState::warning() const { return state_->methods.warning(); }
 
 PolicyStatus LossyState::status() const {
   const auto* policy = policy_of(*state_);
@@ -248,6 +253,19 @@ bool LossyState::has_momentum(std::string_view name) const {
   const feedback::FeedbackOptions& options = state_->methods.of(name).pipeline().feedback;
   if (state_->methods.of(name).pipeline().takes_momentum) return true;
   return options.kind == feedback::FeedbackKind::dgc && options.momentum > 0;
+}
+
+std::vector<LossyDelay> LossyState::delays(std::optional<double> keep) const {
+  exchange::check_keep(keep);
+  std::vector<LossyDelay> delays;
+  for (const auto& [name, coder] : state_->coders) {
+    const auto* policy = dynamic_cast<const lossy::PolicyMethod*>(&state_->methods.of(name));
+    const lossy::OnDelay action = coder.pipeline().on_delay;
+    if (action == lossy::OnDelay::ignore || (policy && !policy->is_lossy(name))) continue;
+    if (const double steps = coder.delay({.step = step(), .keep = keep}); steps > 0)
+      delays.push_back({name, steps, action == lossy::OnDelay::compensate});
+  }
+  return delays;
 }
 
 void LossyState::adjust(std::string_view name, const LossyAdjustment& adjustment) {

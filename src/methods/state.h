@@ -13,6 +13,9 @@
 
 namespace gradwire::exchange {
 
+/// Throws invalid_argument for a LossyStep::keep out of range.
+void check_keep(std::optional<double> keep);
+
 struct LossyParameters {
   explicit LossyParameters(std::string_view text)
       : methods(text, lossy::Defaults::tuned), spec(methods.canonical()) {}

@@ -89,7 +89,16 @@ def test_a_released_checkpoint_does_not_override_given_parameters():
 
 
 @pytest.mark.parametrize(
-    "spec", ["topk(keep=0.01)", "randomk(keep=0.01)", "dgc(keep=0.001)", "qsgd(way=gather)"]
+    "spec",
+    [
+        "topk(keep=0.01)",
+        "randomk(keep=0.01)",
+        "dgc(keep=0.001)",
+        "qsgd(way=gather)",
+        "randomk(unbiased=true)",
+        "randomk(feedback=false)",
+        "onebit(bucket=0)",
+    ],
 )
 def test_given_parameters_mean_what_they_did(spec):
     assert digest(Ranks(_core.canonical_method(spec))) == RELEASED[spec.partition("(")[0]]
@@ -146,3 +155,62 @@ def test_lgc_loses_nothing_and_stays_bounded_with_any_linear_decoder(mode):
     residuals = [np.frombuffer(s.save()[-4 * N - tail : -tail], np.float32) for s in ranks.states]
     np.testing.assert_allclose(applied + np.mean(residuals, 0), given.sum(0).mean(0), atol=1e-6)
     assert np.linalg.norm(residuals) < np.linalg.norm(given.sum(0))
+
+
+@pytest.mark.parametrize(
+    ("spec", "keep", "steps"),
+    [
+        ("topk", None, N / 128 - 1),
+        ("topk", 0.25, 3),
+        ("topk(start=45)", None, 5),
+        ("topk(decay=0.75)", None, 3),
+        ("dgc", None, 3),  # in the warm-up
+        ("powersgd", None, 8),
+        ("qsgd\nonebit\tw", None, 10),
+        *((spec, None, 0) for spec in ("qsgd", "probcomp", "topk(delay=ignore)", "topk(start=60)")),
+    ],
+)
+def test_the_delay_follows_the_density(spec, keep, steps):
+    ranks = Ranks(spec, 1)
+    for _ in range(50):
+        ranks.step()
+    found = [(d.name, d.steps, d.compensate) for d in ranks.states[0].delays(keep)]
+    assert found == ([("w", steps, True)] if steps else [])
+
+
+@pytest.mark.parametrize("spec", ["topk", "onebit", "powersgd", "threshold"])
+def test_a_released_checkpoint_leaves_the_optimizer_alone(spec):
+    ranks = Ranks(spec, 1)
+    ranks.states[0].load(released_state(spec, 0, 1))
+    ranks.step()
+    assert [delay.compensate for delay in ranks.states[0].delays()] == [False]
+
+
+@pytest.mark.parametrize(("keep", "first"), [(0.25, 10 / 7), (0.01, 3)])
+def test_dgc_applies_a_gradient_sooner_with_the_same_total_weight(keep, first):
+    ranks = Ranks(f"dgc(keep={keep},delay=compensate,mask=false,values=f32,exact=true)", 1)
+    given = np.zeros((90, 1, N), np.float32)
+    given[10, 0, 7] = 1
+    applied = [ranks.step(gradient)[7] for gradient in given]
+    assert (applied[10], sum(applied)) == pytest.approx((first, 10), rel=1e-4)
+
+
+@pytest.mark.parametrize("options", ["start=1", "keep=0.2", "values=f16", "values=natural"])
+def test_randomk_all_reduces_to_the_means_of_a_gather_in_fewer_bytes(options):
+    default, gather = (Ranks(f"randomk({options}{way})", 12) for way in ("", ",way=gather"))
+    assert digest(default) == digest(gather)
+    assert default.sent < gather.sent
+
+
+def test_randomk_passes_non_finite_values_only_in_a_gather():
+    given = noise(0, 3)
+    given[1, 5] = np.inf
+    assert Ranks("randomk(nan=pass)").step(given)[5] == np.inf
+    with pytest.raises(gradwire.ArgumentError, match="needs way=gather"):
+        Ranks("randomk(nan=pass,way=two_shot)")
+
+
+@pytest.mark.parametrize("spec", ["{}", "auto(method={})", "qsgd\n{}\tw"])
+@pytest.mark.parametrize("name", ["sign", "terngrad"])
+def test_a_method_that_needs_another_optimizer_says_so_wherever_it_is_named(spec, name):
+    assert _core.LossyState(spec.format(name), 0, 2).warning.startswith(name)

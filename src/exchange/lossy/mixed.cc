@@ -86,6 +86,8 @@ class LosslessRound final : public LossyRounds {
  private:
   void prepare(std::size_t round) override {
     if (round > 0) return;
+    lossy::CoderStep undelayed = work_.step;
+    undelayed.keep = 1;
     for (const LossyPart& part : work_.tensors) {
       part.coder->commit();
       const feedback::Feedback& state = part.coder->state();
@@ -95,7 +97,7 @@ class LosslessRound final : public LossyRounds {
       const std::span<const float> gradient = gradient_of(part);
       if (part.coder->pipeline().non_finite == lossy::NonFinite::pass && !all_finite(gradient))
         continue;
-      const std::span<const float> values = part.coder->take(gradient, work_.step);
+      const std::span<const float> values = part.coder->take(gradient, undelayed);
       work_.put(values, part);
       part.coder->note_sent(0, values);
     }

@@ -175,7 +175,7 @@ BodyBytes TensorCoder::encode(std::span<const float> gradient, DType dtype, cons
                               frame::BodyEnd end, CoderMemory& memory, Bytes& out) {
   commit();
   if (is_dense(step.step)) return encode_exact(gradient, shape_, dtype, end, memory, out);
-  const auto values = feedback_.before(gradient, step.facts);
+  const auto values = feedback_.before(gradient, facts_of(step));
   if (!values) {
     if (pipeline_.non_finite == NonFinite::refuse) refuse(gradient, 0);
     return encode_exact(gradient, shape_, dtype, end, memory, out);
@@ -221,6 +221,22 @@ std::size_t TensorCoder::asked(const CoderStep& step) const noexcept {
   if (!pipeline_.keep) return sent_.size();  // no number is asked for
   if (step.keep) return count_for_keep(*step.keep, elements());
   return pipeline_.count_for(pipeline_.keep_at(step.step), elements());
+}
+
+double TensorCoder::delay(const CoderStep& step) const noexcept {
+  if (is_dense(step.step) || !has_feedback()) return 0;
+  double steps = pipeline_.delay;
+  if (pipeline_.keep)
+    steps = (static_cast<double>(elements()) / static_cast<double>(asked(step))) - 1;
+  if (const double decay = pipeline_.feedback.decay; decay < 1)
+    steps = std::min(steps, decay / (1 - decay));
+  return std::min(steps, static_cast<double>(step.step - pipeline_.start));
+}
+
+feedback::StepFacts TensorCoder::facts_of(const CoderStep& step) const noexcept {
+  feedback::StepFacts facts = step.facts;
+  if (pipeline_.on_delay == OnDelay::compensate) facts.delay = static_cast<float>(delay(step));
+  return facts;
 }
 
 void TensorCoder::commit() {
@@ -280,7 +296,7 @@ void TensorCoder::begin_parts(std::span<const float> gradient, const CoderStep& 
     });
     gradient = std::span(memory.sum).first(elements());
   }
-  goes_exactly_ = !feedback_.before(gradient, step.facts);
+  goes_exactly_ = !feedback_.before(gradient, facts_of(step));
   if (goes_exactly_ && pipeline_.non_finite == NonFinite::refuse) refuse(gradient, 0);
   if (goes_exactly_ || server_error_.empty()) return;
   for_each_run(owned, elements(), [&](std::size_t begin, std::size_t end, bool is_owned) {
@@ -370,7 +386,7 @@ BodyBytes TensorCoder::encode_mean(const Range& part, std::span<const float> mea
 
 void TensorCoder::begin_taking(std::span<const float> gradient, const CoderStep& step) {
   commit();
-  if (!feedback_.begin(gradient, step.facts)) refuse(gradient, 0);
+  if (!feedback_.begin(gradient, facts_of(step))) refuse(gradient, 0);
 }
 
 std::span<const float> TensorCoder::take(std::span<const float> gradient, const CoderStep& step) {
@@ -445,6 +461,8 @@ void TensorCoder::set_stages(const Pipeline& from) {
   pipeline_.select = from.select;
   pipeline_.keep = from.keep;
   pipeline_.values = from.values;
+  pipeline_.on_delay = from.on_delay;
+  pipeline_.delay = from.delay;
 }
 
 void TensorCoder::copy_state(const TensorCoder& from) {

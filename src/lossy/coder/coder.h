@@ -178,6 +178,8 @@ class TensorCoder {
   bool is_exact() const noexcept { return pipeline_.is_dense(shape_); }
   /// Elements that a step should send.
   std::size_t asked(const CoderStep& step) const noexcept;
+  /// An estimate of the steps that a gradient waits in the residual; the same on all ranks.
+  double delay(const CoderStep& step) const noexcept;
   const feedback::Feedback& state() const noexcept { return feedback_; }
   const Pipeline& pipeline() const noexcept { return pipeline_; }
   TensorState* method_state() noexcept { return method_state_.get(); }
@@ -189,6 +191,7 @@ class TensorCoder {
 
   void select_elements(std::span<const float> values, const CoderStep& step, CoderMemory& memory);
   void note_all_sent(const Coded& coded);
+  feedback::StepFacts facts_of(const CoderStep& step) const noexcept;
   float error_ratio(const CoderStep& step) const noexcept;
   BodyBytes write_part(const Range& part, DType dtype, const CoderStep& step, std::uint64_t seed,
                        std::span<const float> values, CoderMemory& memory, Bytes& out);

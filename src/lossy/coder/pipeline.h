@@ -31,11 +31,16 @@ enum class NonFinite : std::uint8_t {
   pass,    ///< the tensor is sent losslessly in this step; its residual is unchanged
 };
 
+/// What to do about the delay that error feedback adds to that of momentum.
+enum class OnDelay : std::uint8_t { compensate, warn, ignore };
+
 /// Every TensorCoder has its own copy, so the tensors of a bucket may differ.
 struct Pipeline {
   feedback::FeedbackOptions feedback{.kind = feedback::FeedbackKind::none};
   bool takes_momentum =
       false;  ///< kind dgc with momentum 0, until a caller hands over the optimizer's
+  OnDelay on_delay = OnDelay::ignore;
+  double delay = 0;  ///< in steps, of a method without `keep`
 
   SelectFunction select;         ///< empty: every element is sent
   std::optional<double> keep;    ///< fraction to select after the warm-up; none: `select` decides
@@ -58,6 +63,8 @@ struct Pipeline {
   bool dense_vectors = false;     ///< tensors with fewer than two dimensions
   NonFinite non_finite = NonFinite::refuse;
   bool has_nan_option = false;  ///< so that an error may suggest it
+
+  std::string_view caveat;  ///< a literal: what the method needs of the optimizer
 
   bool has_feedback() const noexcept { return feedback.kind != feedback::FeedbackKind::none; }
   double keep_at(std::uint64_t step) const noexcept {

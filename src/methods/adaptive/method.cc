@@ -38,6 +38,8 @@ MethodPtr make_adaptive(Spec& spec) {
   const double target_ms = spec.number("target_ms", "0", 0, 1e9,
                                        "step time; 0: wait for the network a quarter of a step");
   const double min_keep = spec.number("min_keep", "0.001", 1e-6, 0.5, "the sparsest top-k used");
+  const Spec::Text delay =
+      spec.text("delay", "compensate", "compensate, warn, ignore", "of the top-k candidates");
   PeriodicPolicy policy;
   policy.every = spec.integer("every", "4", 2, 1U << 30U, "steps between decisions");
   policy.first = 8;  // earlier steps include allocation and DDP's rebuilding of buckets
@@ -50,7 +52,7 @@ MethodPtr make_adaptive(Spec& spec) {
   policy.candidates.emplace_back("cast(values=f16,feedback=true)");
   double keep = min_keep;
   while (keep <= 0.5) {
-    policy.candidates.push_back(formatted("topk(keep={:.3g},values=f16)", keep));
+    policy.candidates.push_back(formatted("topk(keep={:.3g},values=f16,delay={})", keep, delay));
     keep *= 1.2;
   }
   policy.decide = [target_ms](std::span<TensorChoice> tensors, const StepTimes& times) {

@@ -24,6 +24,14 @@ exchange::ExchangeFactory Lgc::plan(const exchange::LossyLayout& layout) {
   return plan_mixed(layout, groups, plan_group, /*reports_groups=*/false);
 }
 
+Pipeline Lgc::pipeline_for(std::span<const std::uint64_t> shape) const {
+  Pipeline own = pipeline();
+  std::uint64_t elements = 1;
+  for (const std::uint64_t dim : shape) elements *= dim;
+  if (elements >= options_.topk_below) own.min_count = std::max(own.min_count, options_.min_coded);
+  return own;
+}
+
 ByteSpan Lgc::shared_state() const noexcept {
   if (!network_) return {};
   return network_->bytes();
@@ -58,8 +66,10 @@ MethodPtr make_lgc(Spec& spec) {
   spec.describe("Values at a leader's top-k indices, coded by an autoencoder",
                 "biased, with error feedback; trains a network on the first steps",
                 "Abrahamyan et al. 2021 (LGC)");
-  spec.tune("keep=0.006,min_count=128,topk_below=4096,values=int8,warmup=300,momentum=optimizer",
-            "keep");
+  spec.tune(
+      "keep=0.004,min_count=128,min_coded=512,topk_below=4096,values=int4,warmup=300,"
+      "momentum=optimizer,dense_below=0,dense_vectors=false",
+      "keep");
   spec.tune("decoder=linear");
   Pipeline pipeline;
   pipeline.select = selector({.selector = Selector::top_k});
@@ -74,6 +84,8 @@ MethodPtr make_lgc(Spec& spec) {
                                    "mode=server: fraction of elements that each rank sends itself");
   options.topk_below =
       read_count(spec, "topk_below", "0", "tensors with fewer elements use plain top-k");
+  options.min_coded =
+      read_count(spec, "min_coded", "0", "fewest elements per tensor that the network codes");
   pipeline.values = read_values(spec, "f16");
   read_feedback(spec, pipeline);
   require_feedback(spec, pipeline);
@@ -83,6 +95,7 @@ MethodPtr make_lgc(Spec& spec) {
     pipeline.takes_momentum = true;
     pipeline.feedback.kind = feedback::FeedbackKind::dgc;
     pipeline.feedback.momentum = 0;
+    pipeline.feedback.mask = pipeline.on_delay != OnDelay::compensate;
   }
   read_exemptions(spec, pipeline, {.dense_below = "1024"});
   return std::make_unique<Lgc>(pipeline, options);

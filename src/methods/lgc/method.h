@@ -12,6 +12,7 @@ struct LgcOptions {
   bool is_ring = true;      ///< decode the mean of all ranks' codes; otherwise the leader's code
   bool is_linear = true;    ///< collect samples for a network with a linear decoder
   std::uint64_t learn = 0;  ///< training steps after `start`
+  std::uint64_t min_coded = 0;   ///< `min_count` from `topk_below` elements on
   std::uint64_t topk_below = 0;  ///< smaller tensors bypass the network
   double innovation = 0;  ///< unless is_ring: fraction of elements that each rank sends itself
 };
@@ -23,6 +24,7 @@ class Lgc final : public LossyMethod {
 
   exchange::ExchangeFactory plan(const exchange::LossyLayout& layout) override;
   bool spans_model() const override { return true; }
+  Pipeline pipeline_for(std::span<const std::uint64_t> shape) const override;
   ByteSpan shared_state() const noexcept override;
   void load_shared_state(ByteSpan bytes) override;
   std::string agreement() const override;

@@ -51,9 +51,9 @@ std::vector<std::string> settings_around(const ParsedMethod& uniform, double ran
 MethodPtr make_lgreco(Spec& spec) {
   spec.describe("A setting per tensor: the fewest bytes at the error of a uniform setting",
                 "a policy over another method", "L-GreCo");
-  const Spec::Text text =
-      spec.text("method", "topk(min_count=128)", "a spec of topk, qsgd or powersgd",
-                "the uniform setting whose error is the budget");
+  const Spec::Text text = spec.text("method", "topk(delay=compensate,min_count=128)",
+                                    "a spec of topk, qsgd or powersgd",
+                                    "the uniform setting whose error is the budget");
   parse_word("lgreco: method", parse_stage(text).name, {"topk", "qsgd", "powersgd"});
   const ParsedMethod uniform = parse_method(text, Use::training);
   spec.respell("method", uniform.canonical);

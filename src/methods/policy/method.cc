@@ -128,6 +128,10 @@ std::optional<std::string> PolicyMethod::chosen_spec(std::string_view name) cons
   return candidates_[assignment_of(runner_.plan(), tensor_key(name)).candidate].canonical;
 }
 
+bool PolicyMethod::is_lossy(std::string_view name) const {
+  return candidates_[assignment_of(runner_.plan(), tensor_key(name)).candidate].method != nullptr;
+}
+
 void PolicyMethod::load_shared_state(ByteSpan bytes) {
   runner_.load(bytes);
   clock_ = {};

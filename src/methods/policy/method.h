@@ -29,10 +29,14 @@ class PolicyMethod final : public LossyMethod {
   void end_step(std::uint64_t step, bool applied) override;
 
   std::optional<std::string> chosen_spec(std::string_view name) const override;
-  std::string warning() const override { return runner_.warning(); }
+  std::string warning() const override {
+    return runner_.warning().empty() ? initial_->warning() : runner_.warning();
+  }
   ByteSpan shared_state() const noexcept override { return runner_.saved(); }
   void load_shared_state(ByteSpan bytes) override;
   std::string agreement() const override;
+
+  bool is_lossy(std::string_view name) const;
 
   // See LossyState.
   PolicyStatus status() const { return runner_.status(); }

@@ -89,14 +89,22 @@ class LossyMeans:
         ]
         self._wanted = self._facts = Facts()
         self._has_warned = False
+        self._warnings: set[str] = set()
+        self.delays: dict[str, _core.LossyDelay] = {}  #: of the last step, by parameter
         self.may_drift = self._state.resync_interval > 0  #: ranks may get different gradients
         self.wants_resync = False  #: the parameters are to be averaged after the last step
         self._warn_once()
 
     def _warn_once(self) -> None:
-        if self.rank == 0 and not self._has_warned and self._state.warning:
+        if not self._has_warned and self._state.warning:
             self._has_warned = True
-            _logger.warning("%s: %s", self.spec, self._state.warning)
+            self.warn(self._state.warning)
+
+    def warn(self, text: str) -> None:
+        """Log each text once, on rank 0."""
+        if self.rank == 0 and text and text not in self._warnings:
+            self._warnings.add(text)
+            _logger.warning("%s: %s", self.spec, text)
 
     @property
     def state(self) -> _core.LossyState:
@@ -216,6 +224,7 @@ class LossyMeans:
 
         The ratio of learning rates was of this step alone. Raises CollectiveError.
         """
+        self.delays = {delay.name: delay for delay in self._state.delays(self._facts.keep)}
         self._state.end_step(applied)
         if self.may_drift:
             self.wants_resync = applied and self._state.step % self._state.resync_interval == 0

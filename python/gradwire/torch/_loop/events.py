@@ -13,10 +13,12 @@ from torch.optim.optimizer import (
 )
 
 from gradwire.torch import _compat
+from gradwire.torch._loop.delay import can_compensate, restore_groups, split_groups
 
 
 class Observer(Protocol):
     def before_optimizer_step(self, optimizer: Any) -> None: ...
+    def delays_to_compensate(self, optimizer: Any) -> dict[Any, float]: ...
     def after_optimizer_step(self, optimizer: Any) -> None: ...
     def note_loss_scale(self, scale: float) -> None: ...
 
@@ -50,12 +52,34 @@ def _install() -> None:
     scaler_class.scale = scale
 
 
-def _before_step(optimizer: Any, *_: Any) -> None:
+def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    restore_groups(optimizer)  # in case the last step was interrupted
     for observer in list(_observers):
         observer.before_optimizer_step(optimizer)
+    if not _observers or not can_compensate(optimizer):
+        return None
+    closure = args[1] if len(args) > 1 else kwargs.get("closure")
+    if closure is None:
+        _compensate(optimizer)
+        return None
+
+    def closure_then_compensate() -> Any:
+        loss = closure()
+        _compensate(optimizer)
+        return loss
+
+    return args[:1], {**kwargs, "closure": closure_then_compensate}
+
+
+def _compensate(optimizer: Any) -> None:
+    delays: dict[Any, float] = {}
+    for observer in list(_observers):  # one optimizer may train several models
+        delays |= observer.delays_to_compensate(optimizer)
+    split_groups(optimizer, delays)
 
 
 def _after_step(optimizer: Any, *_: Any) -> None:
+    restore_groups(optimizer)
     for observer in list(_observers):
         observer.after_optimizer_step(optimizer)
 

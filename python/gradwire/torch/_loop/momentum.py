@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import torch
 
 from gradwire.torch._config.names import Names
 
-_logger = logging.getLogger("gradwire.torch")
 _OFF = (0.0, False)
 _PATIENCE = 10  # steps of other optimizers, after which this model's should have been seen
 
@@ -22,20 +20,19 @@ class Momentum:
     authors. Other optimizers keep their momentum, and the method's is turned off.
     """
 
-    def __init__(self, spec: str, names: Names, rank: int) -> None:
+    def __init__(self, names: Names, warn: Callable[[str], None]) -> None:
         self.overrides: dict[str, tuple[float, bool]] = {}  #: (momentum, nesterov) by parameter
-        self._spec, self._names, self._rank = spec, names, rank
+        self._names, self._warn = names, warn
         self._next_buffers: dict[str, Any] = {}
         self._has_optimizer = False
         self._foreign_steps = 0
-        self._warned: set[str] = set()
 
     def before_step(self, optimizer: Any) -> None:
         """Gradients may not exist yet: a closure computes them inside ``step``."""
         for name, parameter, group in held_by(optimizer, self._names):
             self._has_optimizer = True
             # Once off it stays off: a sharded optimizer runs an inner SGD on some ranks only.
-            if not _has_momentum(group) or self.overrides.get(name) == _OFF:
+            if not momentum_of(group) or self.overrides.get(name) == _OFF:
                 continue
             if type(optimizer) is torch.optim.SGD and group["momentum"] < 1:
                 self.overrides[name] = (float(group["momentum"]), bool(group["nesterov"]))
@@ -51,22 +48,26 @@ class Momentum:
             else:
                 self._warn_of_double_momentum(optimizer)
 
+    def is_taken_over(self, name: str) -> bool:
+        """Whether the method supplies the momentum of the optimizer step in progress."""
+        return name in self._next_buffers
+
     def after_step(self, optimizer: Any, reduced: Collection[str]) -> None:
         """reduced: the parameters whose gradients came from the method."""
-        if reduced and not self._has_optimizer and any(map(_has_momentum, optimizer.param_groups)):
+        if reduced and not self._has_optimizer and any(map(momentum_of, optimizer.param_groups)):
             self._foreign_steps += 1  # perhaps on master copies of the parameters
             if self._foreign_steps == _PATIENCE:
                 self._warn_of_double_momentum(optimizer)
         was_skipped = bool(getattr(optimizer, "found_inf", False))  # by a fused kernel
         for name, parameter, group in held_by(optimizer, self._names):
-            is_taken_over = name in self._next_buffers
+            is_taken_over = self.is_taken_over(name)
             wanted = self._next_buffers.pop(name, None)
             if parameter.grad is None or was_skipped:
                 continue
             if is_taken_over and name in reduced:
                 buffer = optimizer.state[parameter]["momentum_buffer"]
                 _remove_gradient(parameter, buffer, wanted, group)
-            elif not _has_momentum(group) and _bypasses_method(parameter.grad):
+            elif not momentum_of(group) and _bypasses_method(parameter.grad):
                 self._warn(
                     "float64, complex and sparse gradients are sent losslessly and get no momentum "
                     "from the method; give torch.optim.SGD the momentum, which then covers all"
@@ -78,11 +79,6 @@ class Momentum:
             "applied twice; add momentum=0 to the spec"
         )
 
-    def _warn(self, text: str) -> None:
-        if self._rank == 0 and text not in self._warned:
-            self._warned.add(text)
-            _logger.warning("%s: %s", self._spec, text)
-
 
 def held_by(optimizer: Any, names: Names) -> Iterator[tuple[str, Any, dict[str, Any]]]:
     """Yield name, parameter and parameter group for an optimizer's share of a model."""
@@ -92,8 +88,8 @@ def held_by(optimizer: Any, names: Names) -> Iterator[tuple[str, Any, dict[str, 
                 yield name, parameter, group
 
 
-def _has_momentum(group: dict[str, Any]) -> bool:
-    return bool(group.get("momentum") or group.get("beta1") or (group.get("betas") or [0])[0])
+def momentum_of(group: dict[str, Any]) -> float:
+    return float(group.get("momentum") or group.get("beta1") or (group.get("betas") or [0])[0] or 0)
 
 
 def _is_known(optimizer: Any) -> bool:

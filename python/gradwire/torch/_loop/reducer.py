@@ -11,13 +11,14 @@ from __future__ import annotations
 import json
 import math
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 import torch
 
+from gradwire._core import LossyDelay
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.layout import Layout
@@ -25,8 +26,9 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._ddp.lossy import LossyMeans, fingerprint
 from gradwire.torch._loop import events
 from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start, slices
+from gradwire.torch._loop.delay import delay_warning
 from gradwire.torch._loop.gradients import GradientWatch
-from gradwire.torch._loop.momentum import Momentum, held_by
+from gradwire.torch._loop.momentum import Momentum, held_by, momentum_of
 from gradwire.torch._loop.scaling import LossScale
 
 _FIXED_POINT = 2**60  # of momentum in a collective on integers
@@ -68,7 +70,7 @@ class LossyReducer:
     def _watch_momentum(self) -> None:
         corrected = self._names.where(self.means.has_momentum)
         self._has_momentum = bool(corrected.parameters())
-        self._momentum = Momentum(self.means.spec, corrected, self.means.rank)
+        self._momentum = Momentum(corrected, self.means.warn)
 
     def close(self) -> None:
         events.unsubscribe(self)
@@ -105,7 +107,26 @@ class LossyReducer:
         if self._has_momentum:
             self._momentum.before_step(optimizer)
 
+    def delays_to_compensate(self, optimizer: Any) -> dict[Any, float]:
+        return {p: delay.steps for p, _, delay in self._delayed(optimizer) if delay.compensate}
+
+    def _delayed(self, optimizer: Any) -> Iterator[tuple[Any, dict[str, Any], LossyDelay]]:
+        for name, parameter, group in held_by(optimizer, self._names):
+            delay = self.means.delays.get(name)
+            if delay and name in self._watch.reduced and not self._momentum.is_taken_over(name):
+                yield parameter, group, delay
+
+    def _check_delays(self, optimizer: Any) -> None:
+        """Warn of a delay that is as long as the momentum's own and not compensated."""
+        for compensate in {
+            delay.compensate
+            for _, group, delay in self._delayed(optimizer)
+            if 0.5 < momentum_of(group) <= delay.steps / (delay.steps + 1)
+        }:
+            self.means.warn(delay_warning(optimizer, compensate=compensate))
+
     def after_optimizer_step(self, optimizer: Any) -> None:
+        self._check_delays(optimizer)
         if self._has_momentum:
             self._momentum.after_step(optimizer, self._watch.reduced)
         self._watch.consume(name for name, _, _ in held_by(optimizer, self._names))
