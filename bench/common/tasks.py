@@ -23,10 +23,12 @@ Split = Literal["train", "validation", "test"]
 
 
 class Task(ABC):
+    title: str
     steps: int
     global_batch: int
     learning_rate: float
     metric: Literal["accuracy", "loss"] = "accuracy"
+    max_norm: float | None = None  #: to which the mean gradient is clipped
 
     @abstractmethod
     def _build(self) -> nn.Module: ...
@@ -73,18 +75,25 @@ class Task(ABC):
             torch.cat([part.flatten() for part in parts], out=row)
 
     def score(self, model: nn.Module, split: Split, limit: int | None = None) -> float:
-        """Accuracy in percent or loss in nats, over the first `limit` examples."""
+        return self.evaluate(model, split, limit)[self.metric]
+
+    def evaluate(
+        self, model: nn.Module, split: Split, limit: int | None = None
+    ) -> dict[str, float]:
+        """Accuracy in percent and loss in nats, over the first `limit` examples."""
         inputs, targets = (tensor[:limit] for tensor in self.data[split])
         with torch.no_grad():
             logits = torch.cat([model(part) for part in inputs.split(128)]).flatten(0, -2)
-        if self.metric == "loss":
-            return float(functional.cross_entropy(logits, targets.flatten()))
-        return 100 * float((logits.argmax(1) == targets).double().mean())
+        return {
+            "accuracy": 100 * float((logits.argmax(1) == targets.flatten()).double().mean()),
+            "loss": float(functional.cross_entropy(logits, targets.flatten())),
+        }
 
 
 class FashionCnn(Task):
     """A CNN of 203,314 parameters on Fashion-MNIST, trained by SGD with momentum."""
 
+    title = "CNN"
     steps, global_batch, learning_rate = 1200, 128, 0.05
 
     def _build(self) -> nn.Module:
@@ -145,9 +154,19 @@ class FashionCnn(Task):
         parts[2].copy_(parts[2].view(ranks, 32, 4, 8).mT.flatten(1))
 
 
+class ConstantRateCnn(FashionCnn):
+    """Without a decay of the learning rate, which would hide the noise that a method adds."""
+
+    title = "CNN at a constant rate"
+
+    def rate_at(self, step: int, steps: int) -> float:
+        return self.learning_rate
+
+
 class DictionaryGpt(Task):
     """A byte-level GPT of 134,912 parameters on English text, trained by AdamW."""
 
+    title = "GPT"
     steps, global_batch, learning_rate = 800, 16, 2e-3
     metric = "loss"
     length = 32
@@ -159,6 +178,19 @@ class DictionaryGpt(Task):
         text = torch.frombuffer(bytearray(datasets.english_text()), dtype=torch.uint8)
         rows = text.long().unfold(0, self.length + 1, self.length)
         return random_splits(rows[:, :-1], rows[:, 1:], 1024)
+
+
+class WideGpt(DictionaryGpt):
+    """A GPT of 994,560 parameters, with AdamW's default betas and gradient clipping."""
+
+    title = "Wide GPT"
+    learning_rate, max_norm = 1e-3, 1.0
+
+    def _build(self) -> nn.Module:
+        return Gpt(width=192, layers=2, heads=4, length=self.length, tied=False)
+
+    def optimizer(self, parameters: Iterable[torch.Tensor]) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(parameters, self.learning_rate, fused=True)
 
 
 def random_splits(inputs: torch.Tensor, targets: torch.Tensor, held_out: int) -> dict[Split, Batch]:

@@ -16,7 +16,6 @@ from bench.methods.targets import Race
 from bench.methods.train import TASKS
 
 _NAMES = {"dense": "plain DDP", "torch_fp16": "PyTorch fp16", "torch_powersgd": "PyTorch PowerSGD"}
-_TITLES = {"cnn": "CNN on Fashion-MNIST", "gpt": "GPT on English text", "bert": "BERT fine-tuning"}
 
 
 def _color(spec: str) -> str:
@@ -24,10 +23,12 @@ def _color(spec: str) -> str:
 
 
 def score_against_bytes(tasks: dict[str, dict[str, Row]], path: Path) -> None:
-    figure = Figure(figsize=(11, 9), layout="constrained")
-    figure.suptitle("Default specs on 4 ranks; up and left is better; bars are standard errors")
-    first, *others = tasks
-    panels = figure.subplot_mosaic([[first] * len(others), others] if others else [[first]])
+    figure = Figure(figsize=(11, 15), layout="constrained")
+    figure.suptitle("Default specs; up and left is better; bars are standard errors")
+    crowded = [task for task, rows in tasks.items() if len(rows) > len(plan.COMPARED)]
+    others = [task for task in tasks if task not in crowded]
+    mosaic = [[task] * max(len(others), 1) for task in crowded] + ([others] if others else [])
+    panels = figure.subplot_mosaic(mosaic)
     points = {task: _scatter(panels[task], task, rows) for task, rows in tasks.items()}
     figure.draw_without_rendering()
     figure.set_layout_engine("none")
@@ -37,20 +38,18 @@ def score_against_bytes(tasks: dict[str, dict[str, Row]], path: Path) -> None:
 
 
 def _scatter(axes: Any, task: str, rows: dict[str, Row]) -> dict[str, tuple[float, float]]:
-    points, title = {}, _TITLES[task]
+    points, title = {}, f"{TASKS[task].title}, {plan.ranks(task)} ranks"
     for spec, row in rows.items():
         if spec in plan.VARIANTS:
             continue
-        if change := row.change():
+        if change := row.change("accuracy"):
             points[spec] = row.mean("steady_bytes") / row.mean("dense_bytes"), change[0]
             axes.errorbar(*points[spec], change[1], fmt="o", ms=4, lw=0.5, color=_color(spec))
         else:
             title += f"; {spec} diverged"
-    is_loss = TASKS[task].metric == "loss"
     axes.set(title=title, xscale="log", xlabel="bytes after warm-up, relative to plain DDP")
-    axes.set_ylabel("test loss change, nats" if is_loss else "test accuracy change, points")
+    axes.set_ylabel("test accuracy change, points")
     axes.margins(0.2, 0.12)
-    axes.yaxis.set_inverted(is_loss)
     axes.axhline(0, color="0.8", linewidth=0.8, zorder=0)
     axes.spines[["top", "right"]].set_visible(False)
     return points
@@ -74,15 +73,15 @@ def _label(axes: Any, points: dict[str, tuple[float, float]]) -> None:
 
 
 def time_to_target(races: list[Race], path: Path) -> None:
-    figure = Figure(figsize=(11, 7), layout="constrained")
+    figure = Figure(figsize=(14, 7), layout="constrained")
     figure.suptitle("Seconds to a validation target; 4 ranks on one machine; shorter is better")
     for index, race in enumerate(races, 1):
-        axes = figure.add_subplot(math.ceil(len(races) / 2), 2, index)
+        axes = figure.add_subplot(2, math.ceil(len(races) / 2), index)
         specs = sorted(race.step_s, key=lambda spec: -race.seconds.get(spec, math.inf))
         seconds = [race.seconds.get(spec, 0) for spec in specs]
         bars = axes.barh([_NAMES.get(s, s) for s in specs], seconds, color=list(map(_color, specs)))
         axes.bar_label(bars, [f"{s:.0f}" if s else "not reached" for s in seconds], padding=3)
-        axes.set_title(race.title, loc="left", fontsize=11)
+        axes.set_title(race.title, loc="left", fontsize=10)
         axes.margins(x=0.1)
         axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(path, dpi=110)

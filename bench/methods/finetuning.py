@@ -21,7 +21,8 @@ _PER_SUBJECT = 1500  # at most, because zoology would be a third of the examples
 class SubjectBert(Task):
     """BERT-Tiny without dropout. Freezing the embeddings leaves 0.41 million parameters."""
 
-    steps, global_batch, learning_rate = 200, 32, 1e-3
+    title = "BERT fine-tuning"
+    steps, global_batch, learning_rate = 600, 32, 5e-4
 
     @cached_property
     def _pretrained(self) -> nn.Module:

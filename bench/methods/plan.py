@@ -7,26 +7,29 @@ from gradwire import ArgumentError, _core, lossy_methods
 from bench.methods.train import TASKS, Job
 
 SEEDS = (0, 1, 2)
-TUNING_SEED = 100
+TUNING_SEEDS = (100, 101, 102)
 
 BASELINES = ["dense", "torch_fp16", "torch_powersgd"]
-RECOMMENDED = ["qsgd", "powersgd", "topk", "dgc"]
-#: These also run on the GPT and are timed on links. They include a leading method of each family.
-COMPARED = [*BASELINES, *RECOMMENDED, "onebit", "lgc"]
-VARIANTS = [
-    "dgc(momentum=0)",
-    "dgc(mask=false)",
-    "dgc(clip=1)",
-    "dgc(warmup=0)",
+RECOMMENDED = ["qsgd", "onebit", "powersgd", "dgc"]
+#: These are timed on links, on the tasks of TIMED.
+COMPARED = [*BASELINES, *RECOMMENDED, "topk", "lgc"]
+TIMED = ["cnn", "gpt", "gpt_wide"]
+
+#: DGC without this library's additions. On the CNN those would hide the effect of masking.
+_PUBLISHED_DGC = "dgc(keep=0.001,warmup=200{})"
+_CNN_VARIANTS = [
+    *(_PUBLISHED_DGC.format(change) for change in ("", ",momentum=0", ",mask=false", ",clip=4")),
     "dgc(keep=0.001)",
-    "dgc(min_count=512,values=int4)",
+    "dgc(warmup=0)",
+    "dgc(min_count=0)",
     "paper_dgc",
-    "lgc(mode=server)",
-    "lgc(keep=0.008,min_count=128,warmup=300,topk_below=4096,values=int8,momentum=optimizer)",
     "paper_lgc",
 ]
+_SHARED_VARIANTS = ["dgc(delay=ignore)", "lgc(mode=server)", "dense_short_momentum"]
+_GPT_VARIANTS = [f"{name}(delay=ignore)" for name in ("topk", "onebit")]
+VARIANTS = [*_CNN_VARIANTS, *_SHARED_VARIANTS, *_GPT_VARIANTS]
 #: These also run three times as long.
-LONG = ["dense", "dgc(keep=0.001)"]
+LONG = ["dense", "dgc(keep=0.001)", "dgc"]
 
 
 def methods() -> list[str]:
@@ -42,16 +45,28 @@ def _is_for_training(name: str) -> bool:
     return True
 
 
+def timed(task: str) -> list[str]:
+    if task == "gpt_wide":
+        return [*BASELINES, *RECOMMENDED]
+    return COMPARED if task in TIMED else []
+
+
+def ranks(task: str) -> int:
+    return 2 if task == "cnn_constant" else 4
+
+
 def full() -> list[Job]:
     specs = {
-        "cnn": list(dict.fromkeys([*COMPARED, *VARIANTS, *methods()])),
-        "gpt": COMPARED,
-        "bert": ["dense", *RECOMMENDED],
+        "cnn": [*COMPARED, *_SHARED_VARIANTS, *_CNN_VARIANTS, *methods()],
+        "gpt": [*COMPARED, *_SHARED_VARIANTS, *_GPT_VARIANTS, *methods()],
+        "gpt_wide": timed("gpt_wide"),
+        "bert": ["dense", *RECOMMENDED, "topk"],
+        "cnn_constant": ["dense", *methods()],
     }
     jobs = [
-        Job(task, spec, seed, TASKS[task].steps, has_curve=task != "bert" and spec in COMPARED)
+        Job(task, spec, seed, TASKS[task].steps, ranks(task), has_curve=spec in timed(task))
         for task in specs
-        for spec in specs[task]
+        for spec in dict.fromkeys(specs[task])
         for seed in SEEDS
     ]
     long = [Job("cnn", spec, seed, 3 * TASKS["cnn"].steps) for spec in LONG for seed in SEEDS]

@@ -20,6 +20,7 @@ class Dense:
     def __init__(self, shapes: Shapes, ranks: int) -> None:
         self.shapes, self.ranks = shapes, ranks
         self.sizes: list[int] = [torch.Size(shape).numel() for shape in shapes.values()]
+        self.delays: dict[str, float] = {}  #: that the optimizer compensates in this step
         #: what a rank sends in a ring all-reduce of float32
         self.dense_bytes: float = 4 * sum(self.sizes) * 2 * (ranks - 1) / ranks
 
@@ -30,6 +31,14 @@ class Dense:
         """
         gradients[0] = gradients.mean(0)
         return self.dense_bytes
+
+
+class DenseShortMomentum(Dense):
+    """A control: no compression, but the optimizer compensates a delay of 8 steps."""
+
+    def __init__(self, shapes: Shapes, ranks: int) -> None:
+        super().__init__(shapes, ranks)
+        self.delays = {name: 8 for name, shape in shapes.items() if len(shape) > 1}
 
 
 class Gradwire(Dense):
@@ -55,6 +64,7 @@ class Gradwire(Dense):
         rows = gradients.numpy().view(np.uint8)
         exchanges = [b.start(row, step) for b, row in zip(self._buckets, rows, strict=True)]
         run_together(exchanges)
+        self.delays = {d.name: d.steps for d in self.states[0].delays() if d.compensate}
         for state, exchange in zip(self.states, exchanges, strict=True):
             if error := exchange.error():
                 raise RuntimeError(f"{state.spec}, step {step}: {error[2]}")

@@ -26,7 +26,7 @@ def write(results: Results) -> str:
     tasks: dict[str, dict[str, Row]] = {}
     for task, steps in dict.fromkeys((job.task, job.steps) for job in results.runs):
         tasks.setdefault(task, rows := results.rows(task, steps))
-        parts += [f"## {task.upper()}, {steps:,} steps\n", _scores(rows, TASKS[task].metric)]
+        parts += [f"## {TASKS[task].title}, {steps:,} steps\n", _scores(rows)]
     charts.score_against_bytes(tasks, folder / "bytes.png")
     if (path := folder / "step_times.json").exists():
         timed = json.loads(path.read_text())
@@ -43,27 +43,30 @@ def write(results: Results) -> str:
     return text
 
 
-def _scores(rows: dict[str, Row], metric: str) -> str:
-    digits = 3 if metric == "loss" else 2
+def _change(row: Row, metric: str, digits: int) -> str:
+    if change := row.change(metric):
+        return f"{change[0]:+.{digits}f} ± {change[1]:.{digits}f}".removesuffix(" ± nan")
+    return ""
+
+
+def _scores(rows: dict[str, Row]) -> str:
     lines = []
     for spec, row in sorted(rows.items(), key=lambda item: -item[1].mean("steady_bytes")):
-        scores = ["diverged" if r.score is None else f"{r.score:.{digits}f}" for r in row.runs]
-        change = row.change()
+        scores = [f"{run.scores['accuracy']:.2f}" if run.scores else "diverged" for run in row.runs]
         lines.append(
             [
                 f"`{spec}`",
                 ", ".join(scores),
-                f"{change[0]:+.{digits}f} ± {change[1]:.{digits}f}".removesuffix(" ± nan")
-                if change
-                else "",
+                _change(row, "accuracy", 2),
+                _change(row, "loss", 3),
                 f"{row.mean('steady_bytes'):,.0f}",
                 f"{row.mean('dense_bytes') / row.mean('steady_bytes'):.1f}",
                 f"{row.mean('dense_bytes') / row.mean('mean_bytes'):.1f}",
                 f"{row.mean('cpu_s'):.1f}",
             ]
         )
-    heading = ["Change", "Bytes", "Reduction", "With warm-up", "CPU s"]
-    return markdown_table(["Spec", f"{metric.capitalize()} by seed", *heading], lines)
+    heading = ["Change", "Loss change", "Bytes", "Reduction", "With warm-up", "CPU s"]
+    return markdown_table(["Spec", "Accuracy by seed", *heading], lines)
 
 
 def _times(result: Race) -> str:

@@ -54,13 +54,13 @@ class Row:
     def mean(self, field: str) -> float:
         return statistics.fmean(getattr(run, field) for run in self.runs)
 
-    def change(self) -> tuple[float, float] | None:
+    def change(self, metric: str) -> tuple[float, float] | None:
         """The mean paired difference from dense and its standard error; None after a divergence."""
         changes = []
         for own, dense in zip(self.runs, self.dense, strict=True):
-            if own.score is None or dense.score is None:
+            if not own.scores or not dense.scores:
                 return None
-            changes.append(own.score - dense.score)
+            changes.append(own.scores[metric] - dense.scores[metric])
         deviation = statistics.stdev(changes) if len(changes) > 1 else float("nan")
         return statistics.fmean(changes), deviation / len(changes) ** 0.5
 

@@ -22,7 +22,7 @@ from bench.methods.train import TASKS
 from bench.training.launch import run_ranks
 
 RANKS = 4
-TIMED_STEPS = {"100mbit+40ms": 7, "1gbit": 25}
+TIMED_STEPS = {"100mbit+40ms": 11, "1gbit": 41}
 _UNTIMED_STEPS = 4
 _PAST_WARM_UP = {"dgc": "dgc(warmup=0)", "lgc": "lgc(warmup=0,learn=2)"}
 
@@ -36,6 +36,8 @@ def median_step_s(task: Task, spec: str, steps: int) -> float:
         start = time.perf_counter()
         optimizer.zero_grad()
         task.loss(model, next(batches)[dist.get_rank()]).backward()
+        if task.max_norm:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), task.max_norm)
         optimizer.step()
         times.append(time.perf_counter() - start)
     return round(statistics.median(times[_UNTIMED_STEPS:]), 4)
@@ -46,8 +48,10 @@ def work(folder: str, link: str, rank: str) -> None:
         "gloo", f"file://{folder}/store", timedelta(minutes=2), world_size=RANKS, rank=int(rank)
     )
     times = {
-        task: {spec: median_step_s(TASKS[task], spec, TIMED_STEPS[link]) for spec in plan.COMPARED}
-        for task in ("cnn", "gpt")
+        task: {
+            spec: median_step_s(TASKS[task], spec, TIMED_STEPS[link]) for spec in plan.timed(task)
+        }
+        for task in plan.TIMED
     }
     Path(folder, rank).write_text(json.dumps(times))
     dist.barrier()

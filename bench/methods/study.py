@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import multiprocessing
 import tempfile
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import torch
@@ -14,16 +17,31 @@ from bench.methods import plan, report, train
 from bench.methods.results import FOLDER, Results
 
 
-def run_missing(jobs: list[train.Job], results: Results) -> None:
+def _set_up_process() -> None:
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # the momentum of dead units decays into slow subnormals
+
+
+def _run_all(jobs: list[train.Job], processes: int) -> Iterator[train.Result]:
+    if processes == 1:
+        yield from map(train.run, jobs)
+        return
+    context = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(processes, context, _set_up_process) as pool:
+        yield from pool.map(train.run, jobs)
+
+
+def run_missing(jobs: list[train.Job], results: Results, processes: int = 1) -> None:
     missing = [job for job in jobs if job not in results.runs]
     if results.about["revision"] != machine.revision():
         raise SystemExit(
             f"{results.path} is from revision {results.about['revision']}; delete it to start "
             "again, or pass another --output"
         )
-    for number, job in enumerate(missing, 1):
-        results.add(job, result := train.run(job))
-        score = "diverged" if result.score is None else result.score
+    finished = zip(missing, _run_all(missing, processes), strict=True)
+    for number, (job, result) in enumerate(finished, 1):
+        results.add(job, result)
+        score = result.scores or "diverged"
         print(f"{number}/{len(missing)} {job.task} {job.spec} seed {job.seed}: {score}", flush=True)
 
 
@@ -37,27 +55,31 @@ def main() -> None:
     )
     add("--report-only", action="store_true", help="regenerate the tables and charts")
     parser.add_argument("--task", choices=train.TASKS, default="cnn", help="for --tune")
-    parser.add_argument("--ranks", type=int, choices=[2, 4, 8, 16], default=4, help="for --tune")
+    parser.add_argument("--ranks", type=int, choices=[2, 4, 8, 16], help="for --tune")
+    parser.add_argument("--processes", type=int, default=1, help="runs at a time, one core each")
     args = parser.parse_args()
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)  # the momentum of dead units decays into slow subnormals
+    if args.processes < 1:
+        parser.error("--processes must be at least 1")
+    _set_up_process()
 
     jobs = plan.short() if args.short else plan.full()
     if args.tune:
+        ranks = args.ranks or plan.ranks(args.task)
         steps, specs = train.TASKS[args.task].steps, dict.fromkeys(["dense", *args.tune])
         try:
             for spec in specs:
-                train.make_reducer(spec, {"weight": (1, 1)}, args.ranks)
+                train.make_reducer(spec, {"weight": (1, 1)}, ranks)
         except ArgumentError as error:
             parser.error(str(error))
         jobs = [
-            train.Job(args.task, spec, plan.TUNING_SEED, steps, args.ranks, tunes=True)
+            train.Job(args.task, spec, seed, steps, ranks, tunes=True)
             for spec in specs
+            for seed in plan.TUNING_SEEDS
         ]
     with tempfile.TemporaryDirectory() as scratch:
         results = Results(Path(scratch if args.short or args.tune else args.output, "methods.json"))
         if not args.report_only:
-            run_missing(jobs, results)
+            run_missing(jobs, results, args.processes)
         if not results.runs:
             parser.error(f"{results.path} is missing")
         print(report.write(results))

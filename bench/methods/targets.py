@@ -24,7 +24,7 @@ def race(task: str, rows: dict[str, Row], link: Link, step_s: dict[str, float]) 
     is_loss = TASKS[task].metric == "loss"
     target = final * _LOSS_FACTOR if is_loss else final - _ACCURACY_MARGIN
     goal = f"loss {target:.2f}" if is_loss else f"{target:.1f}% accuracy"
-    result = Race(f"{task.upper()} to {goal} at {link}", step_s, {}, {})
+    result = Race(f"{TASKS[task].title} to {goal} at {link}", step_s, {}, {})
     for spec in step_s:
         for steps, score, sent in rows[spec].curve():
             if score <= target if is_loss else score >= target:

@@ -8,16 +8,24 @@ import time
 from dataclasses import dataclass
 
 import torch
+from gradwire.torch._loop.delay import restore_groups, split_groups
 
-from bench.common.tasks import DictionaryGpt, FashionCnn, Task
+from bench.common.tasks import ConstantRateCnn, DictionaryGpt, FashionCnn, Task, WideGpt
 from bench.methods.baselines import TorchFp16, TorchPowerSgd
 from bench.methods.finetuning import SubjectBert
 from bench.methods.papers import PaperDgc, PaperLgc
-from bench.methods.ranks import Dense, Gradwire, Shapes
+from bench.methods.ranks import Dense, DenseShortMomentum, Gradwire, Shapes
 
-TASKS: dict[str, Task] = {"cnn": FashionCnn(), "gpt": DictionaryGpt(), "bert": SubjectBert()}
+TASKS: dict[str, Task] = {
+    "cnn": FashionCnn(),
+    "cnn_constant": ConstantRateCnn(),
+    "gpt": DictionaryGpt(),
+    "gpt_wide": WideGpt(),
+    "bert": SubjectBert(),
+}
 _BASELINES: dict[str, type[Dense]] = {
     "dense": Dense,
+    "dense_short_momentum": DenseShortMomentum,
     "torch_fp16": TorchFp16,
     "torch_powersgd": TorchPowerSgd,
     "paper_dgc": PaperDgc,
@@ -40,7 +48,7 @@ class Job:
 
 @dataclass
 class Result:
-    score: float | None  #: None if the run diverged
+    scores: dict[str, float]  #: accuracy and loss; empty if the run diverged
     dense_bytes: float  #: per rank and step, like the next two
     mean_bytes: float
     steady_bytes: float  #: in the second half of the run, which follows any warm-up
@@ -57,7 +65,22 @@ class Replica:
         self.shapes: Shapes = {name: tuple(p.shape) for name, p in named.items()}
         self.weights = torch.nn.utils.parameters_to_vector(named.values()).detach()
         torch.nn.utils.vector_to_parameters(self.weights, named.values())
-        self.optimizer = task.optimizer([self.weights])
+        self.optimizer = task.optimizer(named.values())
+        self._named, self._max_norm = named, task.max_norm
+
+    def step(self, gradient: torch.Tensor, rate: float, delays: dict[str, float]) -> None:
+        parameters = self._named.values()
+        for p, part in zip(
+            parameters, gradient.split([p.numel() for p in parameters]), strict=True
+        ):
+            p.grad = part.view_as(p)
+        if self._max_norm:
+            torch.nn.utils.clip_grad_norm_(parameters, self._max_norm)
+        self.optimizer.param_groups[0]["lr"] = rate
+        split_groups(self.optimizer, {self._named[name]: steps for name, steps in delays.items()})
+        # Without PyTorch's hooks, through which a real DDP hook in this process would interfere.
+        type(self.optimizer).step.__wrapped__(self.optimizer)
+        restore_groups(self.optimizer)
 
 
 def make_reducer(spec: str, shapes: Shapes, ranks: int) -> Dense:
@@ -95,9 +118,7 @@ class Training:
                 replica.weights.copy_(mean)
             self.sent[-1] += self.reducer.dense_bytes
         for replica, gradient in zip(self.replicas, self.gradients, strict=False):
-            replica.weights.grad = gradient
-            replica.optimizer.param_groups[0]["lr"] = self._task.rate_at(step, self._steps)
-            replica.optimizer.step()
+            replica.step(gradient, self._task.rate_at(step, self._steps), self.reducer.delays)
         return True
 
 
@@ -106,7 +127,7 @@ def run(job: Job) -> Result:
     _ = task.data  # loaded outside the timed steps
     training = Training(task, job)
     model, sent = training.replicas[0].model, training.sent
-    score, cpu_s, curve = math.nan, 0.0, []
+    scores, cpu_s, curve = {"loss": math.nan}, 0.0, []
     for step in range(1, job.steps + 1):
         start = time.process_time()
         if not training.step():
@@ -116,9 +137,9 @@ def run(job: Job) -> Result:
             so_far = task.score(model, "validation", _CURVE_EXAMPLES)
             curve.append((step, round(so_far, 4), sum(sent)))
     else:
-        score = task.score(model, "validation" if job.tunes else "test")
+        scores = task.evaluate(model, "validation" if job.tunes else "test")
     return Result(
-        score=round(score, 4) if math.isfinite(score) else None,
+        scores={k: round(v, 4) for k, v in scores.items() if math.isfinite(scores["loss"])},
         dense_bytes=training.reducer.dense_bytes,
         mean_bytes=round(statistics.fmean(sent)),
         steady_bytes=round(statistics.fmean(sent[len(sent) // 2 :])),

@@ -12,7 +12,9 @@ pytestmark = pytest.mark.usefixtures("one_thread")
 
 
 def result(score, curve=()):
-    return train.Result(score, 1000, 200, 100, 1.0, list(curve))
+    return train.Result(
+        {"accuracy": score, "loss": 1} if score else {}, 1000, 200, 100, 1.0, list(curve)
+    )
 
 
 def test_the_cnns_matrix_products_give_autograds_gradients():
@@ -59,7 +61,7 @@ def test_the_report_pairs_seeds_and_shows_divergence(tmp_path, monkeypatch):
         for seed, score in enumerate(scores[spec]):
             results.add(train.Job("cnn", spec, seed, 9), result(score))
     text = report.write(results)
-    assert "| `topk` | 79.00, 87.00 | -2.00 ± 1.00 | 100 | 10.0 | 5.0 |" in text
+    assert "| `topk` | 79.00, 87.00 | -2.00 ± 1.00 | +0.000 ± 0.000 | 100 | 10.0 | 5.0 |" in text
     assert "| `sign` | 85.00, diverged |  |" in text
     assert "qsgd" not in text
 

@@ -26,6 +26,13 @@ class Perceptron(Task):
         return random_splits(lossy_training.batch(0, 0)[0], torch.arange(16) % 8, 1)
 
 
+class AdamPerceptron(Perceptron):
+    learning_rate = 0.002
+
+    def optimizer(self, parameters):
+        return torch.optim.AdamW(parameters, betas=(0.9, 0.5), eps=1e-5)
+
+
 def powersgd_in_parameter_order(model):
     """The hook draws its first factors in the bucket's order, which DDP changes after a step."""
     real_hook = baselines.powerSGD_hook
@@ -40,8 +47,9 @@ def powersgd_in_parameter_order(model):
 
 
 def compare(rank, world):
-    task = Perceptron()
-    for spec in SPECS:
+    cases = [(Perceptron(), spec) for spec in SPECS]
+    cases += [(AdamPerceptron(), spec) for spec in ("dgc", "onebit", "topk")]
+    for task, spec in cases:
         # This option keeps DDP's first bucket, which has the order of the parameters.
         # Its extra all-reduce would race with those of PyTorch's PowerSGD hook.
         model = lossy_training.wrapped(25.0, find_unused_parameters=spec not in plan.BASELINES)
