@@ -20,7 +20,7 @@ from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
 def train(argv: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--spec", default="topk(keep=0.05)", help='such as "lossless"')
+    parser.add_argument("--spec", default="topk", help='such as "lossless"')
     parser.add_argument("--output", default="trainer-output", help="folder for checkpoints")
     parser.add_argument("--resume", help="checkpoint folder to resume from")
     args = parser.parse_args(argv)

@@ -129,6 +129,9 @@ std::unique_ptr<Exchange> LossyBucket::reduce(std::span<std::uint8_t> data, std:
     s.rounds.clear();
     s.generation = s.shared.generation;
   }
+  // With a `keep` that changes in every step, the buckets of past rounds would pile up.
+  constexpr std::size_t kMaxRoundBuckets = 64;
+  if (s.rounds.size() > kMaxRoundBuckets) s.rounds.clear();
   exchange::Place place = s.place;
   if (s.shared.methods.defaults() == lossy::Defaults::plain) place.agreement = ~place.agreement;
   place.step = step;

@@ -116,7 +116,7 @@ def test_a_tensor_without_a_gradient_keeps_its_setting():
     ranks, given = Ranks("lgreco"), gradients(0)
     given["c"] *= 0
     ranks.step(given)
-    assert ranks.plan()["c"] == "topk(min_count=128)"
+    assert ranks.plan()["c"] == "topk(delay=compensate,min_count=128)"
 
 
 def test_adaptive_delivers_the_residuals_when_it_stops_compressing():
@@ -221,7 +221,10 @@ def test_sgc_follows_its_definition():
 
 
 def test_nested_specs_have_one_spelling():
-    assert _core.canonical_method("lgreco(method=topk(keep=1e-2,min_count=128))") == "lgreco"
+    assert (
+        _core.canonical_method("lgreco(method=topk(keep=1e-2,min_count=128,delay=compensate))")
+        == "lgreco"
+    )
     nested = _core.canonical_method("lgreco(method=topk(values=fp16, keep=.5),every=9)")
     assert nested == "lgreco(every=9,method=topk(keep=0.5,values=f16))"
 

@@ -57,7 +57,7 @@ def hook(
     spec: "lossless" (level 0 or 2, chosen from the measured link), "lossless(level=3)",
     "lossless(coder=stored)", "none" (a plain all-reduce on the user's group), "auto" or
     "auto(every=2000)" (the fastest of these, measured), "bf16" or "fp16" (a lossy cast, optionally
-    followed by "+lossless" or "+auto"), or a lossy method such as "dgc(keep=0.001)".
+    followed by "+lossless" or "+auto"), or a lossy method such as "dgc".
     "auto(method=dgc)" uses that method only on the tensors where it saves time.
     GRADWIRE_DISABLE=1 in the environment turns compression off.
     group: the process group that DDP uses; by default that of ``model``, else the default group.

@@ -13,9 +13,6 @@ class SharedIndexRound final : public LossyRounds {
     for (const LossyPart& part : call.tensors)
       total += layout_.emplace_back(count(part), !call.is_exact(part)).first;
     values_.resize(total);
-    // With a `keep` that changes in every step, the buckets of past layouts would pile up.
-    constexpr std::size_t kMaxLayouts = 64;
-    if (call.buckets.size() > kMaxLayouts) call.buckets.clear();
     start();
   }
 
@@ -37,7 +34,10 @@ class SharedIndexRound final : public LossyRounds {
     if (round > 0) return;
     const Timer timer(work_.stats.encode_s);
     for_each_part([this](const LossyPart& part, std::span<float> sent) {
-      if (!work_.is_exact(part)) return select_values(part, sent);
+      if (!work_.is_exact(part)) {
+        select_values(part, sent);
+        return;
+      }
       std::ranges::copy(gradient_of(part), sent.begin());
       work_.stats.lossy.exact += sent.size_bytes();
     });
@@ -50,7 +50,8 @@ class SharedIndexRound final : public LossyRounds {
     const std::span<const float> chosen = coder.chosen_values(all, work_.memory);
     lossy::Coded& coded = work_.memory.coded;
     if (!lossy::code_values(chosen, coder.pipeline().values,
-                            {coder.seed_of(work_.step.step, false), 0}, work_.memory.codes, coded))
+                            {.seed = coder.seed_of(work_.step.step, false), .first = 0},
+                            work_.memory.codes, coded))
       coder.refuse(chosen, 0);
     restore_values(coded.rule, coded.symbols, coded.scales, sent);
     coder.note_chosen_sent(sent);
@@ -68,7 +69,10 @@ class SharedIndexRound final : public LossyRounds {
   void finish() override {
     const Timer timer(work_.stats.decode_s);
     for_each_part([this](const LossyPart& part, std::span<float> means) {
-      if (work_.is_exact(part)) return work_.put(means, part);
+      if (work_.is_exact(part)) {
+        work_.put(means, part);
+        return;
+      }
       std::vector<float>& dense = work_.memory.gathered;
       dense.assign(part.n, 0.0F);
       const std::span<const std::uint32_t> indices = part.coder->chosen();

@@ -2,6 +2,7 @@
 
 #include "base/fail.h"
 #include "base/spelling.h"
+#include "methods/powersgd/method.h"
 #include "methods/registry.h"
 
 namespace gradwire::choco {
@@ -28,14 +29,6 @@ class Choco final : public lossy::LossyMethod {
   Topology topology_;
   std::optional<double> gamma_;
 };
-
-std::size_t matrix_rank_of(const SpecStage& stage) {
-  const auto given = std::ranges::find(stage.words, "matrix_rank", &SpecWord::key);
-  if (given != stage.words.end()) return parse_whole(given->key, given->value, 1, UINT32_MAX);
-  const auto method = std::ranges::find(lossy::registered_methods(), stage.name, &Method::name);
-  const auto listed = std::ranges::find(method->parameters, "matrix_rank", &MethodParameter::name);
-  return parse_whole(listed->name, listed->default_value, 1, UINT32_MAX);
-}
 
 lossy::ParsedMethod parse_compressor(const std::string& text) {
   if (parse_stage(text).name != "lossless") return lossy::parse_method(text, lossy::Use::training);
@@ -65,13 +58,14 @@ Settings parse_settings(std::string_view spec) {
          "choco: {} works in an all-reduce only; use a compressor such as sign, topk, qsgd or "
          "powersgd",
          tail.canonical);
+  const std::size_t matrix_rank = is_low_rank ? low_rank_options(*tail.method)->matrix_rank : 0;
   const auto& choco = dynamic_cast<const Choco&>(*head.method);
   return {
       .canonical = formatted("{}+{}", head.canonical, tail.canonical),
       .topology = choco.topology(),
       .gamma = choco.gamma(),
       .compressor = std::move(tail.method),
-      .matrix_rank = is_low_rank ? matrix_rank_of(stage) : 0,
+      .matrix_rank = matrix_rank,
   };
 }
 

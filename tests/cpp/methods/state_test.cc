@@ -166,13 +166,13 @@ TEST(LossyState, StatesOfDifferentStepsOrTensorsAreNotMerged) {
 }
 
 TEST(LossyState, AMomentumThatIsNotFiniteIsRefused) {
-  World ranks("dgc", 1, {{"bias", {40}}});
+  World ranks("dgc(dense_vectors=true)", 1, {{"bias", {40}}});
   ranks.step(1);
   auto saved = ranks.states[0]->save();
   LossyState(ranks.states[0]->spec(), 0, 1).load(saved);
   store(&saved[saved.size() - 6], std::nanf(""));  // the last, in front of two empty lists
   expect_error(ErrorKind::corrupt, "momentum", [&] {
-    LossyState other("dgc", 0, 1);
+    LossyState other("dgc(dense_vectors=true)", 0, 1);
     other.load(saved);
     LossyBucket(other, 0, DType::f32, {{"bias", {40}}});
   });

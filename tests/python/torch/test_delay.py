@@ -2,6 +2,7 @@
 
 import copy
 import unittest
+import warnings
 from functools import partial
 
 import pytest
@@ -10,7 +11,6 @@ from gradwire.torch import attach
 from gradwire.torch._loop import delay
 from lossy_training import bits, loss_of, train, wrapped
 from ranks import run_ranks, successes
-from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import SGD, Adam, AdamW, NAdam
 from torch.testing import assert_close
 
@@ -47,6 +47,10 @@ def sgd_options(step):
 
 
 def check_settings(rank, world):
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # the module uses the deprecated torch.jit.script
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
     class Subclass(AdamW):
         pass
 

@@ -218,7 +218,7 @@ def warnings_at_attach(rank: int, world: int) -> list[str]:
     return [call.args[0] % call.args[1:] for call in warning.call_args_list]
 
 
-def test_sign_says_that_it_needs_its_own_learning_rate() -> None:
+def test_sign_says_that_it_needs_its_own_optimizer_settings() -> None:
     ((warning,),) = successes(run_ranks(warnings_at_attach, 1))
     assert warning.startswith("sign: ")
-    assert "its own learning rate" in warning
+    assert "optimizer settings of dense training do not carry over" in warning

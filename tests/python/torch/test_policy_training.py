@@ -70,7 +70,7 @@ def adaptive_warns_of_an_impossible_target(rank, world):
     with (case.assertNoLogs if rank else case.assertLogs)("gradwire", "WARNING") as logs:
         model, state = trained(rank, "adaptive(target_ms=1e-9,every=2,min_keep=0.1)", steps=16)
     assert rank or ["out of reach" in line for line in logs.output] == [True]
-    assert state.plan()["3.weight"] == "topk(keep=0.1,values=f16)"
+    assert state.plan()["3.weight"] == "topk(delay=compensate,keep=0.1,values=f16)"
     return bits(model)
 
 
