@@ -149,6 +149,7 @@ void bind_lossy(nb::module_& module) {
       .def("__init__", &make_lossy_bucket, "state"_a, "index"_a, "dtype"_a, "tensors"_a,
            nb::keep_alive<1, 2>())
       .def("bytes", &LossyBucket::bytes)
+      .def("agreement", [](const LossyBucket& bucket) { return bucket.agreement({}); })
       .def("reset", &LossyBucket::reset)
       .def("start", &start_lossy, "data"_a.noconvert(), "step"_a, "keep"_a = nb::none(),
            "learning_rate_ratio"_a = 1.0F, "gradient_norm"_a = nb::none(),

@@ -114,14 +114,10 @@ class LossyMeans:
         return group > 0 and self._rules_exempt
 
     def lines(self, layout: Layout) -> list[str]:
-        """What ranks compare of a new bucket whose rounds depend on the plan or the step."""
-        self.bucket(layout)
-        plan, step = self.plan(), self._state.step
-        return [
-            f"{name} as {plan[name]} in step {step} (from the same checkpoint?)"
-            for name in layout.names
-            if name in plan and (self.may_drift or plan[name] not in (self.spec, "lossless"))
-        ]
+        """What ranks compare of a new bucket, because its rounds depend on the loaded state."""
+        lines, plan = self.bucket(layout).agreement().splitlines(), self.plan()
+        lines += [f"{name} as {plan[name]}" for name in layout.names if name in plan]
+        return [f"{line} (from the same checkpoint?)" for line in lines]
 
     def plan(self) -> dict[str, str]:
         return dict(self._state.plan())
