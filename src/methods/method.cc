@@ -2,6 +2,8 @@
 
 #include "base/fail.h"
 #include "exchange/lossy/shared_indices.h"
+#include "exchange/lossy/sparse_choice.h"
+#include "exchange/lossy/sparse_two_shot.h"
 
 namespace gradwire::lossy {
 namespace {
@@ -9,12 +11,9 @@ namespace {
 /// The largest world size at which a gather sends no more than two shots. A rank sends W - 1
 /// messages in the one and 2 (W - 1) / W in the other, where drawn values travel as f32.
 unsigned most_ranks_to_gather(const Pipeline& pipeline) {
-  if (!pipeline.drawn) return 2;
-  if (pipeline.non_finite == NonFinite::pass) return UINT32_MAX;
-  const auto* values = std::get_if<QuantiseOptions>(&pipeline.values);
-  if (values == nullptr) return 2;
-  if (values->kind == QuantiserKind::f16 || values->kind == QuantiserKind::bf16) return 4;
-  return values->levels < 8 ? 16 : 8;
+  if (!pipeline.select) return 2;
+  if (!pipeline.drawn) return UINT32_MAX;  // as an upper bound; see plan_smaller_sparse
+  return 2 * 32 / nominal_bits(pipeline.values);
 }
 
 class PipelineMethod final : public LossyMethod {
@@ -31,7 +30,10 @@ class PipelineMethod final : public LossyMethod {
            (aggregation_ == Aggregation::smaller && world <= most_ranks_to_gather(pipeline()));
   }
   exchange::ExchangeFactory plan(const exchange::LossyLayout& layout) override {
+    const bool sends_indices = pipeline().select && !pipeline().drawn;
+    if (sends_indices && aggregation_ == Aggregation::smaller) return plan_smaller_sparse(layout);
     if (gathers(layout.world)) return plan_gather(layout);
+    if (sends_indices) return plan_sparse_two_shot(layout);
     return pipeline().drawn ? exchange::reduce_shared_indices : plan_two_shot(layout);
   }
 
@@ -93,15 +95,22 @@ Aggregation read_aggregation(Spec& spec, Spec::Text fallback) {
                                   "all-gather, reduce at owners, or whichever sends less");
 }
 
+MethodPtr from_pipeline(Spec& spec, Pipeline pipeline) {
+  const Aggregation way = pipeline.select ? read_aggregation(spec, "smaller") : Aggregation::gather;
+  return from_pipeline(spec, std::move(pipeline), way);
+}
+
 MethodPtr from_pipeline(Spec& spec, Pipeline pipeline, Aggregation aggregation) {
   read_exemptions(spec, pipeline);
   pipeline.has_nan_option = true;
   pipeline.non_finite =
       spec.choice<NonFinite>("nan", "refuse", {"refuse", "pass"},
                              "on NaN or infinity: fail, or send the tensor losslessly");
-  if (pipeline.drawn && aggregation == Aggregation::two_shot &&
-      pipeline.non_finite == NonFinite::pass)
-    fail(ErrorKind::invalid_argument, "{}: nan=pass needs way=gather", spec.name());
+  if (pipeline.select && pipeline.non_finite == NonFinite::pass) {
+    if (aggregation == Aggregation::two_shot)
+      fail(ErrorKind::invalid_argument, "{}: nan=pass needs way=gather", spec.name());
+    aggregation = Aggregation::gather;
+  }
   return std::make_unique<PipelineMethod>(std::move(pipeline), aggregation);
 }
 

@@ -11,6 +11,11 @@ namespace gradwire::lossy {
 
 enum class Use : std::uint8_t { training, files, deltas, gossip, pipelines };
 
+/// A Pipeline::caveat.
+inline constexpr std::string_view kMeantForSgd =
+    "this method is meant for SGD and can lose accuracy with Adam; there, use qsgd, powersgd or "
+    "dgc";
+
 /// A method with its parameter values, on one rank.
 class LossyMethod {
  public:
@@ -81,13 +86,15 @@ enum class Aggregation : std::uint8_t {
   smaller,   ///< whichever of the two sends fewer bytes at the world size
 };
 
-/// `way`, for a pipeline that is `drawn` or has no `select`. In training it defaults to `smaller`.
+/// `way`. In training a fallback of `gather` becomes `smaller`.
 Aggregation read_aggregation(Spec& spec, Spec::Text fallback = "gather");
 
 /// A method that consists of a pipeline, for training and files. Also reads `dense_below`,
 /// `dense_vectors`, `start` and `nan`.
-MethodPtr from_pipeline(Spec& spec, Pipeline pipeline,
-                        Aggregation aggregation = Aggregation::gather);
+MethodPtr from_pipeline(Spec& spec, Pipeline pipeline, Aggregation aggregation);
+/// The same, and reads `way` if the pipeline has a `select`, whose means do not depend on it.
+/// Other pipelines gather.
+MethodPtr from_pipeline(Spec& spec, Pipeline pipeline);
 
 /// A training method with its own exchange and no state besides error feedback.
 MethodPtr with_exchange(Pipeline pipeline, exchange::ExchangeFactory start);

@@ -7,28 +7,20 @@
 namespace gradwire::exchange {
 namespace {
 
-constexpr std::uint64_t kPieceElements = 65536;
 /// Runs begin at multiples of this where a quantiser's buckets say nothing else.
 constexpr std::uint64_t kAlignment = 256;
-constexpr std::size_t kLengthField = 9;
-
-/// Either kind of body: a step or a gradient that is not finite may ask for the exact one.
-std::size_t part_bound(const LossyPart& part, DType dtype) {
-  const std::uint64_t bucket = lossy::bucket_of(part.coder->pipeline().values);
-  return kLengthField +
-         std::max(lossy::body_bound(part.n, bucket), lossless::encoded_bound(dtype, part.n));
-}
 
 std::uint64_t alignment_of(const LossyPart& part) {
   const std::uint64_t bucket = lossy::bucket_of(part.coder->pipeline().values);
-  return bucket == 0 || bucket > kPieceElements ? kAlignment : bucket;
+  return bucket == 0 || bucket > kLossyPieceElements ? kAlignment : bucket;
 }
 
 /// The end of a run of `tensor` that starts at its element `begin`: at most a piece long, and near
 /// the end of the shard, which is element `end` of the bucket.
 std::uint64_t run_end(const LossyPart& tensor, std::uint64_t begin, std::uint64_t end,
                       std::uint64_t alignment) {
-  const std::uint64_t piece = std::max(kPieceElements / alignment, std::uint64_t{1}) * alignment;
+  const std::uint64_t piece =
+      std::max(kLossyPieceElements / alignment, std::uint64_t{1}) * alignment;
   std::uint64_t last = std::min(tensor.n, begin + piece);
   if (end < tensor.first + last) {
     const std::uint64_t wanted = end - std::min(end, tensor.first);
@@ -40,17 +32,24 @@ std::uint64_t run_end(const LossyPart& tensor, std::uint64_t begin, std::uint64_
 
 }  // namespace
 
-std::vector<LossyPiece> cut_lossy(const std::vector<LossyPart>& parts, DType dtype) {
+/// Either kind of body: a step or a gradient that is not finite may ask for the exact one.
+std::size_t lossy_part_bound(std::uint64_t n, std::uint64_t bucket, DType dtype) {
+  constexpr std::size_t kLengthField = 9;
+  return kLengthField + std::max(lossy::body_bound(n, bucket), lossless::encoded_bound(dtype, n));
+}
+
+std::vector<LossyPiece> cut_lossy(const std::vector<LossyPart>& parts, DType dtype,
+                                  std::uint64_t piece_elements) {
   std::vector<LossyPiece> pieces;
-  std::uint64_t elements = kPieceElements;
+  std::uint64_t elements = piece_elements;
   for (const LossyPart& part : parts) {
-    if (elements + part.n > kPieceElements) {
+    if (elements + part.n > piece_elements) {
       pieces.emplace_back();
       elements = 0;
     }
     LossyPiece& piece = pieces.back();
     piece.parts.push_back(part);
-    piece.bound += part_bound(part, dtype);
+    piece.bound += lossy_part_bound(part.n, lossy::bucket_of(part.coder->pipeline().values), dtype);
     elements += part.n;
   }
   return pieces;

@@ -26,8 +26,14 @@ struct LossyPiece {
   std::size_t bound = 0;
 };
 
+inline constexpr std::uint64_t kLossyPieceElements = 65536;
+
+/// Most bytes of a body of either kind in a payload. `bucket`: as for lossy::body_bound.
+std::size_t lossy_part_bound(std::uint64_t n, std::uint64_t bucket, DType dtype);
+
 /// Packs whole tensors, or runs, in order: large ones alone, small ones together.
-std::vector<LossyPiece> cut_lossy(const std::vector<LossyPart>& parts, DType dtype);
+std::vector<LossyPiece> cut_lossy(const std::vector<LossyPart>& parts, DType dtype,
+                                  std::uint64_t piece_elements = kLossyPieceElements);
 
 /// A shard of nearly equal size for each rank, in the order of the bucket, in pieces. Runs begin at
 /// a quantiser's bucket.

@@ -34,32 +34,11 @@ class SharedIndexRound final : public LossyRounds {
     if (round > 0) return;
     const Timer timer(work_.stats.encode_s);
     for_each_part([this](const LossyPart& part, std::span<float> sent) {
-      if (!work_.is_exact(part)) {
-        select_values(part, sent);
-        return;
-      }
-      std::ranges::copy(gradient_of(part), sent.begin());
-      work_.stats.lossy.exact += sent.size_bytes();
+      const bool is_exact = work_.is_exact(part);
+      const std::span<const float> gradient = gradient_of(part);
+      std::ranges::copy(is_exact ? gradient : work_.select(part, gradient), sent.begin());
+      (is_exact ? work_.stats.lossy.exact : work_.stats.lossy.values) += sent.size_bytes();
     });
-  }
-
-  void select_values(const LossyPart& part, std::span<float> sent) {
-    lossy::TensorCoder& coder = *part.coder;
-    const std::span<const float> all = coder.take(gradient_of(part), work_.step);
-    coder.choose(all, work_.step, work_.memory);
-    const std::span<const float> chosen = coder.chosen_values(all, work_.memory);
-    lossy::Coded& coded = work_.memory.coded;
-    if (!lossy::code_values(chosen, coder.pipeline().values,
-                            {.seed = coder.seed_of(work_.step.step, false), .first = 0},
-                            work_.memory.codes, coded))
-      coder.refuse(chosen, 0);
-    restore_values(coded.rule, coded.symbols, coded.scales, sent);
-    coder.note_chosen_sent(sent);
-    LossyBytes& stats = work_.stats.lossy;
-    stats.elements += part.n;
-    stats.asked += sent.size();
-    stats.selected += sent.size();
-    stats.values += sent.size_bytes();
   }
 
   std::unique_ptr<Exchange> make(std::size_t round) override {

@@ -81,10 +81,21 @@ void LossySum::add_next(ByteReader& in) {
   ++ranks_;
   lossy::SumTerm& term = memory_.terms[terms_++];
   term.next = 0;
+  if (lossy::is_lossy_body(bytes)) return read_lossy(bytes, origin, term, rotation_.has_value());
+  read_exact(bytes, origin, term);
+  // Added at once, so that only one term ever grows to a whole tensor of floats.
+  store_partial_sums();
+}
+
+const lossy::Selected& LossySum::decode_next(ByteReader& in) {
+  const std::size_t origin = in.offset();
+  const ByteSpan bytes = next_body(in);
+  lossy::SumTerm& term = memory_.terms.front();
   if (lossy::is_lossy_body(bytes))
-    read_lossy(bytes, origin, term);
+    read_lossy(bytes, origin, term, true);
   else
     read_exact(bytes, origin, term);
+  return term.decoded;
 }
 
 void LossySum::check(const frame::TensorHeader& header, std::span<const std::uint64_t> shape,
@@ -93,12 +104,12 @@ void LossySum::check(const frame::TensorHeader& header, std::span<const std::uin
     fail(ErrorKind::corrupt, "body at byte {}: dtype or shape differs from the tensor's", origin);
 }
 
-void LossySum::read_lossy(ByteSpan bytes, std::size_t origin, lossy::SumTerm& term) {
+void LossySum::read_lossy(ByteSpan bytes, std::size_t origin, lossy::SumTerm& term, bool decodes) {
   lossy::Body body = lossy::read_body(bytes, {.origin = origin}, UINT64_MAX);
   const std::uint64_t places = rotation_ ? rotation_->blocks.padded() : 0;
   check(body.header, rotation_ ? std::span(&places, 1) : shape_, origin);
   body.is_message = true;
-  term.is_decoded = rotation_ || body.selection != lossy::Selection::all;
+  term.is_decoded = decodes || body.selection != lossy::Selection::all;
   if (!term.is_decoded) return lossy::read_symbols(body, memory_.decode.scratch, term.symbols);
   lossy::decode_body(body, memory_.decode, term.decoded);
   if (rotation_) turn_back(origin, term.decoded);
@@ -127,8 +138,6 @@ void LossySum::read_exact(ByteSpan bytes, std::size_t origin, lossy::SumTerm& te
   term.is_decoded = term.decoded.all = true;
   term.decoded.values.resize(n_);
   lossy::to_floats(elements, dtype_, term.decoded.values);
-  // Added at once, so that only one term ever grows to a whole tensor of floats.
-  store_partial_sums();
 }
 
 template <typename Use>

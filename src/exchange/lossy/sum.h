@@ -26,13 +26,15 @@ class LossySum {
   /// Adds the next body of what a rank has sent. Throws corrupt where it is not of this dtype and
   /// shape. Its bytes must stay valid until the mean is taken.
   void add_next(ByteReader& in);
+  /// Decodes such a body without adding it. Valid until the next call.
+  const lossy::Selected& decode_next(ByteReader& in);
   /// The mean of what was added. Valid until the next begin.
   std::span<float> mean();
   /// In place of `mean`: writes it to the tensor, rounded to its dtype.
   void write_mean(std::span<std::uint8_t> elements);
 
  private:
-  void read_lossy(ByteSpan bytes, std::size_t origin, lossy::SumTerm& term);
+  void read_lossy(ByteSpan bytes, std::size_t origin, lossy::SumTerm& term, bool decodes);
   void read_exact(ByteSpan bytes, std::size_t origin, lossy::SumTerm& term);
   void check(const frame::TensorHeader& header, std::span<const std::uint64_t> shape,
              std::size_t origin) const;

@@ -3,6 +3,16 @@
 #include "frame/tensor_body.h"
 
 namespace gradwire::exchange {
+
+std::span<const float> LossyWork::select(const LossyPart& part,
+                                         std::span<const float> gradient) const {
+  const std::span<const float> values = part.coder->select_rounded(gradient, step, memory);
+  stats.lossy.elements += part.n;
+  stats.lossy.asked += part.coder->asked(step);
+  stats.lossy.selected += values.size();
+  return values;
+}
+
 void append_body(ByteSpan body, Bytes& payload) {
   ByteWriter out(payload);
   out.varint(body.size());

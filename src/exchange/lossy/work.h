@@ -65,6 +65,9 @@ struct LossyCall {
 /// A call, with the counters of the exchange that serves it.
 struct LossyWork : LossyCall {
   ExchangeStats& stats;
+
+  /// TensorCoder::select_rounded, counted in `stats`.
+  std::span<const float> select(const LossyPart& part, std::span<const float> gradient) const;
 };
 
 /// Without any flow the rank is alone, and the exchange is done from the start.

@@ -115,6 +115,14 @@ std::size_t bucket_of(const ValueCoding& coding) noexcept {
   return 0;
 }
 
+unsigned nominal_bits(const ValueCoding& coding) noexcept {
+  if (const auto* custom = std::get_if<CustomValues>(&coding)) return custom->bits;
+  const auto* options = std::get_if<QuantiseOptions>(&coding);
+  if (options == nullptr) return 32;
+  if (options->kind == f16 || options->kind == bf16) return 16;
+  return options->levels < 8 ? 4 : 8;
+}
+
 bool code_values(std::span<const float> values, const ValueCoding& coding, const Draws& draws,
                  CodeMemory& memory, Coded& coded) {
   coded.scales.clear();

@@ -25,6 +25,7 @@ struct CodeMemory {
 struct CustomValues {
   std::function<bool(std::span<const float> values, const Draws&, CodeMemory&, Coded&)> code;
   std::size_t bucket_values = 0;  ///< values per scale; 0: one scale, or none
+  unsigned bits = 8;              ///< see nominal_bits
 };
 
 /// How values are sent.
@@ -32,6 +33,9 @@ using ValueCoding = std::variant<ExactValues, QuantiseOptions, CustomValues>;
 
 /// Values that share a scale; 0: all, or there is none.
 std::size_t bucket_of(const ValueCoding& coding) noexcept;
+
+/// About the bits of a value before entropy coding, for choosing an aggregation scheme.
+unsigned nominal_bits(const ValueCoding& coding) noexcept;
 
 /// False if a value is NaN or infinite: then `coded` is of no use. f16 gets a shift that puts the
 /// largest magnitude just under the type's largest, so that small gradients are no subnormals;

@@ -157,9 +157,8 @@ std::span<const float> TensorCoder::chosen_values(std::span<const float> values,
   return memory.gathered;
 }
 
-BodyBytes TensorCoder::encode_exact(std::span<const float> gradient,
-                                    std::span<const std::uint64_t> shape, DType dtype,
-                                    frame::BodyEnd end, CoderMemory& memory, Bytes& out) const {
+BodyBytes encode_exact(std::span<const float> gradient, std::span<const std::uint64_t> shape,
+                       DType dtype, frame::BodyEnd end, CoderMemory& memory, Bytes& out) {
   memory.coded.symbols.resize(gradient.size() * element_size(dtype));
   from_floats(gradient, dtype, memory.coded.symbols);
   CompressOptions options;
@@ -180,13 +179,7 @@ BodyBytes TensorCoder::encode(std::span<const float> gradient, DType dtype, cons
     if (pipeline_.non_finite == NonFinite::refuse) refuse(gradient, 0);
     return encode_exact(gradient, shape_, dtype, end, memory, out);
   }
-  select_elements(*values, step, memory);
-  std::span<const float> chosen = chosen_values(*values, memory);
-  if (pipeline_.random_ties)
-    chosen = break_ties(chosen, seed_of(step.step, false), memory.gathered);
-  if (!code_values(chosen, pipeline_.values, {seed_of(step.step, false), 0}, memory.codes,
-                   memory.coded))
-    refuse(chosen, 0);
+  select_and_code(*values, step, memory);
   const bool all = !pipeline_.select;
   Outline outline{.dtype = dtype, .dims = shape_, .link_bytes_per_s = step.link_bytes_per_s};
   if (!all) {
@@ -201,10 +194,32 @@ BodyBytes TensorCoder::encode(std::span<const float> gradient, DType dtype, cons
     note_all_sent(memory.coded);
     return bytes;
   }
-  values_.resize(chosen.size());
-  restore_values(memory.coded.rule, memory.coded.symbols, memory.coded.scales, values_);
-  pending_ = Pending::some;
+  note_some_sent(memory.coded);
   return bytes;
+}
+
+std::span<const float> TensorCoder::select_rounded(std::span<const float> gradient,
+                                                   const CoderStep& step, CoderMemory& memory) {
+  select_and_code(take(gradient, step), step, memory);
+  note_some_sent(memory.coded);
+  return values_;
+}
+
+void TensorCoder::select_and_code(std::span<const float> values, const CoderStep& step,
+                                  CoderMemory& memory) {
+  select_elements(values, step, memory);
+  std::span<const float> chosen = chosen_values(values, memory);
+  if (pipeline_.random_ties)
+    chosen = break_ties(chosen, seed_of(step.step, false), memory.gathered);
+  if (!code_values(chosen, pipeline_.values, {seed_of(step.step, false), 0}, memory.codes,
+                   memory.coded))
+    refuse(chosen, 0);
+}
+
+void TensorCoder::note_some_sent(const Coded& coded) {
+  values_.resize(sent_.size());
+  restore_values(coded.rule, coded.symbols, coded.scales, values_);
+  if (has_feedback()) pending_ = Pending::some;
 }
 
 void TensorCoder::note_all_sent(const Coded& coded) {

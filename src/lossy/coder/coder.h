@@ -67,6 +67,10 @@ class TensorState {
   virtual void load(ByteSpan bytes) = 0;
 };
 
+/// Appends a lossless body of floats that `dtype` holds exactly.
+BodyBytes encode_exact(std::span<const float> gradient, std::span<const std::uint64_t> shape,
+                       DType dtype, frame::BodyEnd end, CoderMemory& memory, Bytes& out);
+
 /// One tensor's pipeline and its state.
 class TensorCoder {
  public:
@@ -144,6 +148,10 @@ class TensorCoder {
   void note_sent(std::size_t first, std::span<const float> decoded);
   /// What receivers decode of the chosen elements.
   void note_chosen_sent(std::span<const float> decoded);
+  /// `encode` without the body: returns what receivers would decode of the `chosen` elements.
+  /// Always throws for a gradient that is not finite.
+  std::span<const float> select_rounded(std::span<const float> gradient, const CoderStep& step,
+                                        CoderMemory& memory);
   /// For draws of a step: shared by ranks, or this rank's own.
   std::uint64_t seed_of(std::uint64_t step, bool shared) const noexcept;
   /// Throws for a gradient that is not finite. `first`: the element of the tensor it begins at.
@@ -190,6 +198,8 @@ class TensorCoder {
   TensorCoder(const TensorCoder&) = default;  // shares method_state_; see clone
 
   void select_elements(std::span<const float> values, const CoderStep& step, CoderMemory& memory);
+  void select_and_code(std::span<const float> values, const CoderStep& step, CoderMemory& memory);
+  void note_some_sent(const Coded& coded);
   void note_all_sent(const Coded& coded);
   feedback::StepFacts facts_of(const CoderStep& step) const noexcept;
   float error_ratio(const CoderStep& step) const noexcept;
@@ -199,8 +209,6 @@ class TensorCoder {
                                      std::span<const float> values, CoderMemory& memory) const;
   std::span<const float> restore_part(const Range& part, const CoderStep& step,
                                       CoderMemory& memory) const;
-  BodyBytes encode_exact(std::span<const float> gradient, std::span<const std::uint64_t> shape,
-                         DType dtype, frame::BodyEnd end, CoderMemory& memory, Bytes& out) const;
 
   Pipeline pipeline_;
   std::string name_;

@@ -112,7 +112,7 @@ MethodPtr make_sparseloco(Spec& spec) {
   pipeline.select = [side](const SelectRequest& request, Indices& indices) {
     select_per_tile(side, request, indices);
   };
-  pipeline.values = CustomValues{.code = code_two_bits};
+  pipeline.values = CustomValues{.code = code_two_bits, .bits = 2};
   read_feedback(spec, pipeline, {.decay = "0.95"});
   require_feedback(spec, pipeline);
   return from_pipeline(spec, pipeline);

@@ -68,9 +68,10 @@ TEST_P(LossyDamage, IsSeenOrHarmlessAndTheNextStepGoesOn) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Ways, LossyDamage,
-                         ::testing::Values("dgc(keep=0.05)", "qsgd", "onebit(dense_below=0)", "qgz",
-                                           "thc", "lhc", "lhc(cells=0)", "powersgd", "acpsgd",
-                                           "lgc", "lgc(keep=0.001,learn=0)",
+                         ::testing::Values("dgc(keep=0.05)", "topk(way=two_shot)", "qsgd",
+                                           "onebit(dense_below=0)", "qgz", "thc", "lhc",
+                                           "lhc(cells=0)", "powersgd", "acpsgd", "lgc",
+                                           "lgc(keep=0.001,learn=0)",
                                            "lgc(keep=0.001,learn=0,mode=server)"));
 
 /// The last step of a sketch's index: a single rank may see an error there, and the payload's
@@ -94,8 +95,8 @@ TEST(LossyFailure, ARankWithoutAnIndexDoesNotLetTheOthersWait) {
 }
 
 TEST(LossyFailure, ARankThatGivesUpTakesTheOthersWithIt) {
-  for (const char* spec : {"topk", "onebit(dense_below=0)", "thc", "lhc", "powersgd", "acpsgd",
-                           "lgc", "lgc(keep=0.001,learn=0)"}) {
+  for (const char* spec : {"topk", "topk(way=two_shot)", "onebit(dense_below=0)", "thc", "lhc",
+                           "powersgd", "acpsgd", "lgc", "lgc(keep=0.001,learn=0)"}) {
     World ranks(spec, 3, kSmallTensors);
     ranks.step(1);
     for (unsigned r = 0; r < 3; ++r) ranks.data[r] = gradient(ranks.n, r);

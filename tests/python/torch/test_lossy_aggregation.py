@@ -1,0 +1,42 @@
+"""Aggregation schemes on real ranks, whose phases must match."""
+
+import pytest
+from gradwire.torch import attach
+from lossy_training import bits, train, wrapped
+from ranks import run_ranks, successes
+
+
+def check_same_weights(rank, world):
+    for spec in ("topk(warmup=4,way={})", "dgc(keep=0.05,way={})"):
+        found = []
+        for way in ("gather", "two_shot", "smaller"):
+            state = attach(model := wrapped(), spec.format(way))
+            train(model, rank, range(6), plain=False)
+            found.append(bits(model))
+            if way != "smaller":
+                assert (state.stats().from_owners.sent_bytes > 0) == (way == "two_shot")
+        assert found == found[:1] * 3
+    return found[0]
+
+
+def check_checkpoint_on_one_rank(rank, world):
+    """Each of these would make rank 1 run other phases than its peers."""
+    released = attach(wrapped(), "qsgd").state_dict()
+    released["lossy"][4] = 2  # the version that stands for the defaults of 0.1.0
+    later = attach(model := wrapped(), "lgc(learn=1)")
+    train(model, rank, range(2), plain=False)
+    for spec, saved, words in [
+        ("qsgd", released, "defaults of 0.1.0"),
+        ("lgc(learn=1)", later.state_dict(), "step 2"),
+    ]:
+        state = attach(model := wrapped(), spec)
+        if rank == 1:
+            state.load_state_dict(saved)
+        with pytest.raises(RuntimeError, match=f"rank 1 has {words} .from the same checkpoint"):
+            train(model, rank, range(1), plain=False)
+
+
+@pytest.mark.parametrize("check", [check_same_weights, check_checkpoint_on_one_rank])
+def test_on_three_ranks(check):
+    results = successes(run_ranks(check, 3))
+    assert results == results[:1] * 3
