@@ -27,6 +27,7 @@ Pipeline signs_with_feedback(Spec& spec) {
   require_feedback(spec, pipeline);
   pipeline.on_delay = read_delay(spec, {});
   pipeline.delay = 10;  // tuned
+  pipeline.caveat = kMeantForSgd;
   return pipeline;
 }
 
@@ -54,9 +55,7 @@ MethodPtr make_terngrad(Spec& spec) {
   options.clip_deviations = spec.number<float>(
       "clip", "2.5", 0, 1e6, "clip at this multiple of the RMS, at least 1; 0: no clipping");
   Pipeline pipeline = with_optional_feedback(spec, options);
-  pipeline.caveat =
-      "terngrad is meant for SGD, and its noise costs accuracy with Adam; there, use qsgd or "
-      "onebit";
+  pipeline.caveat = kMeantForSgd;
   return from_pipeline(spec, pipeline, read_aggregation(spec));
 }
 
@@ -73,9 +72,8 @@ MethodPtr make_sign(Spec& spec) {
   Pipeline pipeline = scaled_signs(spec);
   pipeline.majority = true;
   pipeline.caveat =
-      "sign's majority vote does not estimate the mean gradient, so the optimizer settings of "
-      "dense training do not carry over and accuracy drops; onebit sends about as many bytes and "
-      "works with them";
+      "a majority vote does not estimate the mean gradient, so the optimizer settings of dense "
+      "training do not carry over and accuracy drops; qsgd works with them";
   spec.tune("ties=random");
   pipeline.random_ties =
       spec.choice("ties", "positive", {"random", "positive"}, "sign of zeros and tied votes") == 0;

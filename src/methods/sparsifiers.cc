@@ -27,7 +27,7 @@ MethodPtr make_topk(Spec& spec) {
 MethodPtr make_randomk(Spec& spec) {
   spec.describe("Random elements from a shared seed; no indices are sent",
                 "unbiased (or with error feedback)", "Stich et al. 2018; Wangni et al. 2018");
-  spec.tune("keep=0.1,min_count=1024,unbiased=false,feedback=true", "keep/unbiased/feedback");
+  spec.tune("keep=0.1,min_count=2048,unbiased=false,feedback=true", "keep/unbiased/feedback");
   Pipeline pipeline;
   pipeline.select = selector({.selector = Selector::random_k});
   pipeline.drawn = true;

@@ -167,7 +167,10 @@ def test_lgc_loses_nothing_and_stays_bounded_with_any_linear_decoder(mode):
         ("dgc", None, 3),  # in the warm-up
         ("powersgd", None, 8),
         ("qsgd\nonebit\tw", None, 10),
-        *((spec, None, 0) for spec in ("qsgd", "probcomp", "topk(delay=ignore)", "topk(start=60)")),
+        *(
+            (spec, None, 0)
+            for spec in ("qsgd", "probcomp(feedback=false)", "topk(delay=ignore)", "topk(start=60)")
+        ),
     ],
 )
 def test_the_delay_follows_the_density(spec, keep, steps):
@@ -211,6 +214,12 @@ def test_randomk_passes_non_finite_values_only_in_a_gather():
 
 
 @pytest.mark.parametrize("spec", ["{}", "auto(method={})", "qsgd\n{}\tw"])
-@pytest.mark.parametrize("name", ["sign", "terngrad"])
+@pytest.mark.parametrize("name", ["sign", "terngrad", "efsign", "onebit"])
 def test_a_method_that_needs_another_optimizer_says_so_wherever_it_is_named(spec, name):
-    assert _core.LossyState(spec.format(name), 0, 2).warning.startswith(name)
+    warning = _core.LossyState(spec.format(name), 0, 2).warning
+    assert ("majority vote" if name == "sign" else "meant for SGD") in warning
+
+
+def test_lgc_says_that_it_is_meant_for_sgd_and_recommended_methods_say_nothing():
+    assert "meant for SGD" in _core.LossyState("lgc", 0, 2).warning
+    assert not any(_core.LossyState(s, 0, 2).warning for s in ("qsgd", "powersgd", "dgc", "topk"))

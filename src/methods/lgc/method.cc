@@ -4,6 +4,7 @@
 
 #include "base/formatted.h"
 #include "exchange/lossy/mixed.h"
+#include "exchange/lossy/sparse_choice.h"
 
 namespace gradwire::lossy {
 
@@ -19,7 +20,7 @@ exchange::ExchangeFactory Lgc::plan(const exchange::LossyLayout& layout) {
     groups.push_back(!part.coder->is_exact() && part.n < options_.topk_below ? 1 : 0);
   if (std::ranges::count(groups, 1U) == 0) return learned;
   const auto plan_group = [&](std::size_t group, const exchange::LossyLayout& members) {
-    return group == 0 ? learned : plan_gather(members);
+    return group == 0 ? learned : plan_smaller_sparse(members);
   };
   return plan_mixed(layout, groups, plan_group, /*reports_groups=*/false);
 }
@@ -97,6 +98,7 @@ MethodPtr make_lgc(Spec& spec) {
     pipeline.feedback.momentum = 0;
     pipeline.feedback.mask = pipeline.on_delay != OnDelay::compensate;
   }
+  pipeline.caveat = kMeantForSgd;
   read_exemptions(spec, pipeline, {.dense_below = "1024"});
   return std::make_unique<Lgc>(pipeline, options);
 }

@@ -218,7 +218,7 @@ class LowRankMethod final : public LossyMethod {
 
 MethodPtr low_rank_method(Spec& spec, LowRankKind kind) {
   LowRankOptions options{.kind = kind};
-  spec.tune(kind == LowRankKind::acpsgd ? "matrix_rank=8" : "matrix_rank=4");
+  spec.tune(kind == LowRankKind::acpsgd ? "matrix_rank=12" : "matrix_rank=4");
   options.matrix_rank = spec.integer("matrix_rank", "4", 1, kMaxMatrixRank, "columns per factor");
   options.min_compression = spec.number<float>("min_compression", "2", 0, 1e9,
                                                "matrices with a lower ratio are sent losslessly");
@@ -226,7 +226,7 @@ MethodPtr low_rank_method(Spec& spec, LowRankKind kind) {
   read_feedback(spec, pipeline);
   require_feedback(spec, pipeline);
   pipeline.on_delay = read_delay(spec, "matrix_rank");
-  pipeline.delay = (kind == LowRankKind::acpsgd ? 64.0 : 32.0) / options.matrix_rank;  // tuned
+  pipeline.delay = (kind == LowRankKind::acpsgd ? 96.0 : 32.0) / options.matrix_rank;  // tuned
   read_exemptions(spec, pipeline, {.has_dense_vectors = false});
   return std::make_unique<LowRankMethod>(pipeline, options);
 }

@@ -55,9 +55,9 @@ SelectFunction magnitude_sampler(double exponent, bool is_unbiased) {
 
 MethodPtr make_probcomp(Spec& spec) {
   spec.describe("Elements sampled in proportion to their magnitude, fewer in large tensors",
-                "unbiased (or with error feedback)", "reconstruction of Luo et al. 2021");
+                "with error feedback, or unbiased", "reconstruction of Luo et al. 2021");
   Pipeline pipeline;
-  spec.tune("keep=0.04,min_count=2048,values=bf16", "keep");
+  spec.tune("keep=0.04,min_count=2048,values=bf16,feedback=true", "keep");
   read_keep(spec, pipeline, "0.01");
   const double exponent = spec.number("size_exponent", "0.25", 0, 1,
                                       "n elements use keep * (65536 / n) ^ size_exponent");

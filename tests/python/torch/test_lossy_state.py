@@ -213,7 +213,7 @@ def test_rates_scale_what_is_kept_once() -> None:
 
 def warnings_at_attach(rank: int, world: int) -> list[str]:
     with mock.patch.object(logging.getLogger("gradwire.torch"), "warning") as warning:
-        attach(wrapped(), "onebit")
+        attach(wrapped(), "qsgd")
         attach(wrapped(), "sign")
     return [call.args[0] % call.args[1:] for call in warning.call_args_list]
 
