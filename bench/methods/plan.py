@@ -10,9 +10,9 @@ SEEDS = (0, 1, 2)
 TUNING_SEEDS = (100, 101, 102)
 
 BASELINES = ["dense", "torch_fp16", "torch_powersgd"]
-RECOMMENDED = ["qsgd", "onebit", "powersgd", "dgc"]
+RECOMMENDED = ["qsgd", "powersgd", "dgc", "topk"]
 #: These are timed on links, on the tasks of TIMED.
-COMPARED = [*BASELINES, *RECOMMENDED, "topk", "lgc"]
+COMPARED = [*BASELINES, *RECOMMENDED, "onebit", "lgc"]
 TIMED = ["cnn", "gpt", "gpt_wide"]
 
 #: DGC without this library's additions. On the CNN those would hide the effect of masking.
@@ -46,8 +46,6 @@ def _is_for_training(name: str) -> bool:
 
 
 def timed(task: str) -> list[str]:
-    if task == "gpt_wide":
-        return [*BASELINES, *RECOMMENDED]
     return COMPARED if task in TIMED else []
 
 
@@ -59,8 +57,8 @@ def full() -> list[Job]:
     specs = {
         "cnn": [*COMPARED, *_SHARED_VARIANTS, *_CNN_VARIANTS, *methods()],
         "gpt": [*COMPARED, *_SHARED_VARIANTS, *_GPT_VARIANTS, *methods()],
-        "gpt_wide": timed("gpt_wide"),
-        "bert": ["dense", *RECOMMENDED, "topk"],
+        "gpt_wide": [*COMPARED, "acpsgd", "probcomp"],
+        "bert": ["dense", *RECOMMENDED, "onebit"],
         "cnn_constant": ["dense", *methods()],
     }
     jobs = [

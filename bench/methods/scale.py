@@ -1,4 +1,4 @@
-"""Bytes and decoding time per rank at 2, 8 and 64 logical ranks, on the CNN's gradients."""
+"""Bytes and decoding time per rank at 2, 8 and 64 logical ranks, while training the CNN."""
 
 from __future__ import annotations
 
@@ -10,36 +10,31 @@ import torch
 
 from bench.common import machine
 from bench.common.tables import markdown_table
+from bench.common.tasks import FashionCnn
 from bench.methods import plan
-from bench.methods.ranks import Gradwire, Shapes
+from bench.methods.ranks import Gradwire
 from bench.methods.results import FOLDER
-from bench.methods.train import TASKS, Job, Training
+from bench.methods.train import Job, Training
 
 WORLD_SIZES = (2, 8, 64)
 _PAST_WARM_UP = {"dgc": "dgc(warmup=0)", "sidco": "sidco(warmup=0)", "lgc": "lgc(warmup=0,learn=1)"}
-_NEED_A_HISTORY = ("adaptive", "lgreco", "sgc", "threshold")
-_STEPS = 3  # of which the first is not counted; acpsgd alternates between the other two
+_GATHERING = ("qsgd(way=gather)", "topk(way=gather)", "dgc(warmup=0,way=gather)")
+_RANK_BATCH = 32
+_STEPS, _MEASURED_STEPS = 50, 10  # the ranks' selections overlap less once residuals have grown
 
 
-def capture() -> tuple[Shapes, torch.Tensor]:
-    """Gradients of shape (steps, ranks, elements) for 32 images each, after 100 dense steps."""
-    task = TASKS["cnn"]
-    training = Training(task, Job("cnn", "dense", 0, task.steps))
-    for _ in range(100):
-        training.step()
-    replica, batches = training.replicas[0], task.batches(1, 4)
-    gradients = torch.empty(_STEPS, max(WORLD_SIZES), len(replica.weights))
-    for rows in gradients.flatten(0, 1).split(4):
-        task.gradients(replica.model, next(batches), rows)
-    return replica.shapes, gradients
-
-
-def measure(spec: str, shapes: Shapes, gradients: torch.Tensor) -> tuple[float, float]:
+def measure(task: FashionCnn, spec: str, ranks: int) -> tuple[float, float]:
     """Return bytes relative to a dense all-reduce, and milliseconds of decoding."""
-    reducer = Gradwire(shapes, gradients.shape[1], _PAST_WARM_UP.get(spec, spec))
-    steps = [(reducer.reduce(rows.clone(), 0.9), reducer.decode_s) for rows in gradients]
-    sent, seconds = map(statistics.fmean, zip(*steps[1:], strict=True))
-    return sent / reducer.dense_bytes, 1e3 * seconds
+    task.global_batch = _RANK_BATCH * ranks
+    training = Training(task, Job("cnn", _PAST_WARM_UP.get(spec, spec), 0, task.steps, ranks))
+    reducer, seconds = training.reducer, []
+    assert isinstance(reducer, Gradwire)
+    for _ in range(_STEPS):
+        if not training.step():
+            raise RuntimeError(f"{spec} diverged on {ranks} ranks")
+        seconds.append(reducer.decode_s)
+    sent = statistics.fmean(training.sent[-_MEASURED_STEPS:])
+    return sent / reducer.dense_bytes, 1e3 * statistics.fmean(seconds[-_MEASURED_STEPS:])
 
 
 def main() -> None:
@@ -48,15 +43,16 @@ def main() -> None:
     output = parser.parse_args().output
     output.mkdir(parents=True, exist_ok=True)
     torch.set_num_threads(1)
-    shapes, gradients = capture()
-    rows = []
-    for spec in sorted({*plan.methods(), "qsgd(way=gather)"}.difference(_NEED_A_HISTORY)):
-        cells = [measure(spec, shapes, gradients[:, :ranks]) for ranks in WORLD_SIZES]
+    torch.set_flush_denormal(True)
+    task, rows = FashionCnn(), []
+    for spec in sorted({*plan.methods(), *_GATHERING} - {"adaptive"}):
+        cells = [measure(task, spec, ranks) for ranks in WORLD_SIZES]
         rows.append([f"`{spec}`", *(f"{c[0]:.4f}" for c in cells), *(f"{c[1]:.2f}" for c in cells)])
     heading = [f"{what}, {ranks} ranks" for what in ("Bytes", "ms") for ranks in WORLD_SIZES]
     text = (
-        f"# Scale\n\n{__doc__} Bytes are relative to a dense all-reduce. Methods that depend "
-        f"on a long history ({', '.join(_NEED_A_HISTORY)}) are left out.\n\n"
+        f"# Scale\n\n{__doc__} Figures are means of the last {_MEASURED_STEPS} of {_STEPS} steps, "
+        f"with {_RANK_BATCH} images per rank and no warm-up of the density. Bytes are relative to "
+        "a dense all-reduce. `adaptive` is left out because it follows the link.\n\n"
         f"{machine.markdown(machine.provenance())}\n{markdown_table(['Spec', *heading], rows)}"
     )
     (output / "scale.md").write_text(text)
