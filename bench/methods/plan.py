@@ -57,7 +57,7 @@ def full() -> list[Job]:
     specs = {
         "cnn": [*COMPARED, *_SHARED_VARIANTS, *_CNN_VARIANTS, *methods()],
         "gpt": [*COMPARED, *_SHARED_VARIANTS, *_GPT_VARIANTS, *methods()],
-        "gpt_wide": [*COMPARED, "acpsgd", "probcomp"],
+        "gpt_wide": COMPARED,
         "bert": ["dense", *RECOMMENDED, "onebit"],
         "cnn_constant": ["dense", *methods()],
     }

@@ -165,7 +165,9 @@ def test_lgc_loses_nothing_and_stays_bounded_with_any_linear_decoder(mode):
         ("topk(start=45)", None, 5),
         ("topk(decay=0.75)", None, 3),
         ("dgc", None, 3),  # in the warm-up
+        ("randomk", 0.25, 6),
         ("powersgd", None, 8),
+        ("acpsgd", None, 8),
         ("qsgd\nonebit\tw", None, 10),
         *(
             (spec, None, 0)

@@ -243,6 +243,8 @@ double TensorCoder::delay(const CoderStep& step) const noexcept {
   double steps = pipeline_.delay;
   if (pipeline_.keep)
     steps = (static_cast<double>(elements()) / static_cast<double>(asked(step))) - 1;
+  // Random gaps are geometric, and the one that a gradient falls into is twice as long on average.
+  if (pipeline_.drawn) steps *= 2;
   if (const double decay = pipeline_.feedback.decay; decay < 1)
     steps = std::min(steps, decay / (1 - decay));
   return std::min(steps, static_cast<double>(step.step - pipeline_.start));
