@@ -28,6 +28,8 @@ _CNN_VARIANTS = [
 _SHARED_VARIANTS = ["dgc(delay=ignore)", "lgc(mode=server)", "dense_short_momentum"]
 _GPT_VARIANTS = [f"{name}(delay=ignore)" for name in ("topk", "onebit")]
 VARIANTS = [*_CNN_VARIANTS, *_SHARED_VARIANTS, *_GPT_VARIANTS]
+#: On four ranks `efsign` equals `onebit`, and the others send more than `qsgd`.
+_ONLY_ON_CNN = ["efsign", "cast", "natural", "gcomp", "co3", "gennorm", "sgc", "adaptive"]
 #: These also run three times as long.
 LONG = ["dense", "dgc(keep=0.001)", "dgc"]
 
@@ -54,9 +56,10 @@ def ranks(task: str) -> int:
 
 
 def full() -> list[Job]:
+    on_gpt = [name for name in methods() if name not in _ONLY_ON_CNN]
     specs = {
         "cnn": [*COMPARED, *_SHARED_VARIANTS, *_CNN_VARIANTS, *methods()],
-        "gpt": [*COMPARED, *_SHARED_VARIANTS, *_GPT_VARIANTS, *methods()],
+        "gpt": [*COMPARED, *_SHARED_VARIANTS, *_GPT_VARIANTS, *on_gpt],
         "gpt_wide": COMPARED,
         "bert": ["dense", *RECOMMENDED, "onebit"],
         "cnn_constant": ["dense", *methods()],

@@ -28,7 +28,11 @@ _PAST_WARM_UP = {"dgc": "dgc(warmup=0)", "lgc": "lgc(warmup=0,learn=2)"}
 
 
 def median_step_s(task: Task, spec: str, steps: int) -> float:
-    model = torch.nn.parallel.DistributedDataParallel(task.model(0), init_sync=False)
+    # On Gloo, PyTorch's PowerSGD hook deadlocks with several buckets.
+    bucket_mb = 1024 if spec == "torch_powersgd" else None
+    model = torch.nn.parallel.DistributedDataParallel(
+        task.model(0), init_sync=False, bucket_cap_mb=bucket_mb
+    )
     baselines.register(model, _PAST_WARM_UP.get(spec, spec))
     optimizer, batches = task.optimizer(model.parameters()), task.batches(0, RANKS)
     times = []
