@@ -65,7 +65,7 @@ bench-full: build  ## the benchmarks over CORPUS=DIR, beside other codecs, which
 	@scripts/setup.sh peers
 	$(PYTHON) -m bench.codec.run --corpus $(CORPUS) $(BENCH_ARGS) $(PEERS_ARGS)
 
-bench-methods: build  ## the accuracy study (about 2.5 CPU hours, resumable); METHODS_ARGS=--help
+bench-methods: build  ## the accuracy study (about 2 CPU hours, resumable); METHODS_ARGS=--help
 	@scripts/setup.sh data links
 	$(PYTHON) -m bench.methods.study --output build/methods $(METHODS_ARGS)
 

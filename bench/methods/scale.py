@@ -20,7 +20,10 @@ WORLD_SIZES = (2, 8, 64)
 _PAST_WARM_UP = {"dgc": "dgc(warmup=0)", "sidco": "sidco(warmup=0)", "lgc": "lgc(warmup=0,learn=1)"}
 _GATHERING = ("qsgd(way=gather)", "topk(way=gather)", "dgc(warmup=0,way=gather)")
 _RANK_BATCH = 32
-_STEPS, _MEASURED_STEPS = 50, 10  # the ranks' selections overlap less once residuals have grown
+#: These train for longer, because the ranks' selections overlap less once residuals have grown.
+_SPARSE = ("topk", "threshold", "sidco", "dgc", "probcomp", "sparseloco", "lgc")
+_STEPS, _SPARSE_STEPS, _MEASURED_STEPS = 4, 30, 2
+_NEED_A_HISTORY = ("adaptive", "lgreco", "sgc")
 
 
 def measure(task: FashionCnn, spec: str, ranks: int) -> tuple[float, float]:
@@ -29,7 +32,7 @@ def measure(task: FashionCnn, spec: str, ranks: int) -> tuple[float, float]:
     training = Training(task, Job("cnn", _PAST_WARM_UP.get(spec, spec), 0, task.steps, ranks))
     reducer, seconds = training.reducer, []
     assert isinstance(reducer, Gradwire)
-    for _ in range(_STEPS):
+    for _ in range(_SPARSE_STEPS if spec in _SPARSE else _STEPS):
         if not training.step():
             raise RuntimeError(f"{spec} diverged on {ranks} ranks")
         seconds.append(reducer.decode_s)
@@ -45,14 +48,15 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     task, rows = FashionCnn(), []
-    for spec in sorted({*plan.methods(), *_GATHERING} - {"adaptive"}):
+    for spec in sorted({*plan.methods(), *_GATHERING}.difference(_NEED_A_HISTORY)):
         cells = [measure(task, spec, ranks) for ranks in WORLD_SIZES]
         rows.append([f"`{spec}`", *(f"{c[0]:.4f}" for c in cells), *(f"{c[1]:.2f}" for c in cells)])
     heading = [f"{what}, {ranks} ranks" for what in ("Bytes", "ms") for ranks in WORLD_SIZES]
     text = (
-        f"# Scale\n\n{__doc__} Figures are means of the last {_MEASURED_STEPS} of {_STEPS} steps, "
-        f"with {_RANK_BATCH} images per rank and no warm-up of the density. Bytes are relative to "
-        "a dense all-reduce. `adaptive` is left out because it follows the link.\n\n"
+        f"# Scale\n\n{__doc__} Figures are means of the last {_MEASURED_STEPS} of {_STEPS} steps "
+        f"({_SPARSE_STEPS} where selections are merged), with {_RANK_BATCH} images per rank and no "
+        "warm-up of the density. Bytes are relative to a dense all-reduce. Methods that depend on "
+        f"a long history ({', '.join(_NEED_A_HISTORY)}) are left out.\n\n"
         f"{machine.markdown(machine.provenance())}\n{markdown_table(['Spec', *heading], rows)}"
     )
     (output / "scale.md").write_text(text)
