@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import gradwire
@@ -205,17 +205,24 @@ def test_threads_may_share_a_context() -> None:
 
 def test_other_threads_run_while_the_library_works() -> None:
     x = gradient(1, (2000, 2000))
-    started = threading.Event()
+    other_ran = threading.Event()
+    outcome = []
 
     def work() -> None:
-        started.set()
-        gradwire.compress(x, level=3)
+        for _ in range(1000):
+            gradwire.compress(x, level=3)
+            if other_ran.is_set():
+                break
+        outcome.append(other_ran.is_set())
 
-    thread = threading.Thread(target=work)
-    thread.start()
-    started.wait()
-    turns = 0
-    while thread.is_alive():
-        time.sleep(0.001)
-        turns += 1
-    assert turns > 5
+    gradwire.compress(x)  # a first call may import modules, which releases the GIL
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1000)  # a thread now keeps the GIL until it releases it
+    try:
+        thread = threading.Thread(target=work)
+        thread.start()
+        other_ran.set()
+        thread.join()
+    finally:
+        sys.setswitchinterval(interval)
+    assert outcome == [True]
