@@ -2,8 +2,7 @@
 
 #include "base/fail.h"
 #include "exchange/lossy/shared_indices.h"
-#include "exchange/lossy/sparse_choice.h"
-#include "exchange/lossy/sparse_two_shot.h"
+#include "exchange/lossy/sparse.h"
 
 namespace gradwire::lossy {
 namespace {

@@ -15,8 +15,9 @@ PHASES = ("to_owners", "from_owners")
 class Ranks:
     def __init__(self, spec, world, dtype="f32", shapes=SHAPES):
         tensors = [(name, shape, False) for name, shape in shapes.items()]
+        self.new_bucket = lambda state: _core.LossyBucket(state, 0, dtype, tensors)
         self.states = [_core.LossyState(spec, rank, world) for rank in range(world)]
-        self.buckets = [_core.LossyBucket(state, 0, dtype, tensors) for state in self.states]
+        self.buckets = [self.new_bucket(state) for state in self.states]
         self.dtype, self.size = DTYPES[dtype], sum(map(np.prod, shapes.values()))
 
     def noise(self):
@@ -34,6 +35,7 @@ class Ranks:
         assert len({row.tobytes() for row in data}) == 1
         self.stats = [exchange.stats() for exchange in exchanges]
         self.sent = [sum(s[p]["payload"] + s[p]["header"] for p in PHASES) for s in self.stats]
+        self.gathered = [s["from_owners"]["original"] == 0 for s in self.stats]
         self.is_two_shot = self.stats[0]["from_owners"]["payload"] > 0
         return data[0]
 
@@ -125,10 +127,71 @@ def test_a_saving_of_a_few_bytes_is_not_worth_a_second_phase():
     assert not ranks.is_two_shot
 
 
-def test_ranks_that_differ_in_keep_still_run_the_same_phases():
-    ranks = Ranks("dgc(warmup=0)", 16)
-    ranks.step(keeps=[1.0, *[1e-4] * 15])
-    assert len({stats["from_owners"]["payload"] > 0 for stats in ranks.stats}) == 1
+def check_default_against_both_ways(spec, world, gradients, keep=None):
+    """Return whether the default took two shots in the last step."""
+    all_ways = [
+        Ranks(spec.format(f"way={way}"), world, shapes={"w": (300, 400)})
+        for way in ("smaller", "gather", "two_shot")
+    ]
+    for ranks in all_ways:
+        for _ in range(2):
+            ranks.step(gradients(ranks.noise()), [keep] * world)
+    default, *others = (np.mean(ranks.sent) for ranks in all_ways)
+    assert default <= min(others) < 0.8 * max(others)
+    return all_ways[0].is_two_shot
+
+
+def test_the_choice_follows_the_overlap_of_the_selections():
+    spec = "topk(keep=0.03,values=int4,{})"
+    assert not check_default_against_both_ways(spec, 16, lambda noise: noise)
+    assert check_default_against_both_ways(spec, 16, lambda noise: noise[[0] * 16])
+
+
+def test_the_choice_follows_how_many_elements_pass_a_threshold():
+    spec = "threshold(bound=4,values=int8,{})"
+    assert not check_default_against_both_ways(spec, 16, lambda noise: 0.9 * noise)
+    assert check_default_against_both_ways(spec, 16, lambda noise: 10 * noise)
+
+
+def test_the_choice_follows_the_keep_of_the_step():
+    spec = "topk(keep=0.001,values=int8,{})"
+    assert check_default_against_both_ways(spec, 16, lambda noise: noise, keep=0.5)
+
+
+@pytest.mark.parametrize("spec", ["topk(values=int8,{})", "dgc(keep=0.01,values=int8,{})"])
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("keeps", [[1.0, *[1e-4] * 11], [1.0] * 5 + [1e-4] + [1.0] * 6])
+def test_ranks_that_choose_differently_get_the_means_of_a_gather(spec, dtype, keeps):
+    default, gather = (Ranks(spec.format(f"way={w}"), 12, dtype) for w in ("smaller", "gather"))
+    assert default.step(keeps=keeps).tobytes() == gather.step(keeps=keeps).tobytes()
+    assert default.gathered == [keep < 1 for keep in keeps]
+    for _ in range(2):
+        assert default.step().tobytes() == gather.step().tobytes()
+    assert len(set(default.gathered)) == 1
+
+
+def test_a_rank_may_rebuild_its_bucket_alone():
+    shapes = {"a": (900, 1000), "bias": (5,), "b": (500, 1000)}  # two pieces
+    default, gather = (
+        Ranks(f"topk(keep=0.005,values=int4,way={way})", 16, shapes=shapes)
+        for way in ("smaller", "gather")
+    )
+    gathering = []
+    for step in range(4):
+        if step == 2:
+            default.buckets[3] = default.new_bucket(default.states[3])
+        given = gather.noise()[[0] * 16]
+        assert default.step(given).tobytes() == gather.step(given).tobytes()
+        gathering.append(sum(default.gathered))
+    assert gathering == [16, 0, 1, 0]
+
+
+def test_gradients_of_zeros_leave_the_choice_usable():
+    ranks = Ranks("topk(keep=0.5)", 8, shapes={"w": (300, 400)})
+    assert not ranks.step(0 * ranks.noise()).any()
+    for _ in range(2):
+        ranks.step()
+    assert ranks.is_two_shot
 
 
 @pytest.mark.parametrize("hot", [np.s_[:, :8], np.s_[:, :, ::16]])

@@ -1,48 +1,16 @@
-// A lossy mean by gathering: every rank's bodies go to all, who decode and add them.
-// In: a bucket's memory, its tensors' coders, the facts of the step.
-// Out: a handler for a flow; in the end the means lie in the bucket.
-// Assumes: what is given by reference outlives it.
-#include <map>
+#include "exchange/lossy/gather.h"
 
-#include "exchange/lossy/sum.h"
-#include "exchange/lossy/work.h"
-#include "exchange/protocol/flow.h"
 #include "exchange/protocol/stats.h"
 #include "frame/tensor_body.h"
 
 namespace gradwire::exchange {
-namespace {
-
-class LossyGather final : public TurnHandler {
- public:
-  LossyGather(const LossyWork& work, const std::vector<LossyPiece>& pieces)
-      : work_(work), pieces_(pieces) {}
-
-  std::size_t pieces_to(unsigned) const override { return pieces_.size(); }
-  std::size_t pieces_from(unsigned) const override { return pieces_.size(); }
-  std::size_t bound_from(unsigned, std::size_t k) const override { return pieces_[k].bound; }
-  bool broadcasts() const override { return true; }
-  std::size_t write(unsigned peer, std::size_t k, PayloadWriter& out) override;
-  void read(std::size_t k, std::span<const Payload> payloads) override;
-
-  /// Of a rank alone: what it would send becomes the bucket.
-  void run_alone();
-
- private:
-  ByteSpan encode_piece(std::size_t k);
-  void encode_part(const LossyPart& part, Bytes& payload);
-
-  LossyWork work_;
-  const std::vector<LossyPiece>& pieces_;
-  std::map<std::size_t, Bytes> own_;  ///< payloads in flight, followed by the decoder's slack
-};
 
 std::size_t LossyGather::write(unsigned /*peer*/, std::size_t k, PayloadWriter& out) {
   return out.copy(encode_piece(k));
 }
 
 void LossyGather::run_alone() {
-  for (std::size_t k = 0; k < pieces_.size(); ++k) {
+  for (std::size_t k = 0; k < pieces_->size(); ++k) {
     encode_piece(k);
     read(k, {});
   }
@@ -56,7 +24,7 @@ ByteSpan LossyGather::encode_piece(std::size_t k) {
     spare.pop_back();
     payload.clear();
   }
-  for (const LossyPart& part : pieces_[k].parts) encode_part(part, payload);
+  for (const LossyPart& part : (*pieces_)[k].parts) encode_part(part, payload);
   const std::size_t size = payload.size();
   payload.reserve(size + frame::kTrailerSlack);  // resize alone would double the capacity
   payload.resize(size + frame::kTrailerSlack);
@@ -72,15 +40,20 @@ void LossyGather::encode_part(const LossyPart& part, Bytes& payload) {
   work_.stats.to_owners.original += (work_.world - 1) * work_.bytes(part);
 }
 
-void LossyGather::read(std::size_t k, std::span<const Payload> payloads) {
-  const Timer timer(work_.stats.decode_s);
+Bytes LossyGather::take_own(std::size_t k) {
   Bytes own = std::move(own_.at(k));
   own_.erase(k);
+  return own;
+}
+
+void LossyGather::read(std::size_t k, std::span<const Payload> payloads) {
+  const Timer timer(work_.stats.decode_s);
+  Bytes own = take_own(k);
   std::vector<ByteReader> readers;
   for (const Payload& payload : payloads) readers.emplace_back(payload.bytes);
   readers.emplace(readers.begin() + work_.rank,
                   ByteSpan(own).first(own.size() - frame::kTrailerSlack));
-  for (const LossyPart& part : pieces_[k].parts) {
+  for (const LossyPart& part : (*pieces_)[k].parts) {
     const bool is_exact = work_.is_exact(part);
     LossySum sum(part.coder->pipeline().majority, work_.memory);
     sum.begin(work_.dtype, part.coder->shape(), static_cast<std::size_t>(part.n), is_exact);
@@ -92,6 +65,7 @@ void LossyGather::read(std::size_t k, std::span<const Payload> payloads) {
     } else {
       sum.write_mean(work_.elements(part));
     }
+    counts_ += sum.counts();
   }
   for (const ByteReader& in : readers) in.expect_end("piece");
   // Any spare may grow to the largest payload, so their number is limited.
@@ -99,8 +73,6 @@ void LossyGather::read(std::size_t k, std::span<const Payload> payloads) {
   if (auto& spare = work_.memory.spare_payloads; spare.size() < kMostSpares)
     spare.push_back(std::move(own));
 }
-
-}  // namespace
 
 ExchangeFactory plan_gather(const LossyLayout& layout) {
   return [pieces = cut_lossy(layout.tensors, layout.dtype)](const LossyCall& call) {

@@ -3,24 +3,20 @@
 #include <numbers>
 
 #include "base/numeric/portable_math.h"
-#include "exchange/lossy/sparse_two_shot.h"
 
 namespace gradwire::exchange {
 namespace {
 
-/// Of a tensor in a step. LossyStep::keep is left out: ranks that differ in it by mistake must
-/// still run the same phases, in order to reach the error at the end of the step.
-double expected_density(const LossyPart& part, std::uint64_t step) {
+/// The fraction of a lossy tensor that a rank is asked to select.
+double nominal_density(const LossyCall& call, const LossyPart& part) {
   constexpr double kWithoutKeep = 0.01;
-  const lossy::Pipeline& pipeline = part.coder->pipeline();
-  if (part.coder->is_dense(step)) return 1;
-  if (!pipeline.keep) return kWithoutKeep;
-  return static_cast<double>(pipeline.count_for(pipeline.keep_at(step), part.n)) /
-         static_cast<double>(part.n);
+  if (!part.coder->pipeline().keep) return kWithoutKeep;
+  return static_cast<double>(part.coder->asked(call.step)) / static_cast<double>(part.n);
 }
 
 /// Per element of the tensor, for the indices and values of a random selection.
 double sparse_bits(double density, double value_bits) {
+  if (density <= 0) return 0;
   if (density >= 1) return value_bits;
   const double nats =
       (-density * natural_log(density)) - ((1 - density) * natural_log(1 - density));
@@ -31,42 +27,77 @@ double sparse_bits(double density, double value_bits) {
 /// modeled as independent draws from a share density^(1/4) of the tensor. That is a little more
 /// than the unions of top-k when training a CNN or a GPT on 8 and 32 ranks.
 double union_density(double density, double world) {
-  if (density >= 1) return 1;
+  if (density <= 0 || density >= 1) return density;
   const double share = exponential(natural_log(density) / 4);
   return share * (1 - exponential(world * natural_log(1 - (density / share))));
 }
 
-bool two_shots_send_less(const LossyCall& call) {
-  constexpr double kMeanBits = 32;
-  constexpr double kBodyBits = 8 * 40;
-  constexpr double kMessageBits = kBodyBits + (8 * (kEnvelope + kPieceHeader));
-  // The second phase adds latency, which a small saving does not repay.
-  constexpr double kLargestShare = 0.85;
-  constexpr double kLeastSavedBits = 8 * 16384;
-  const double world = call.world;
-  double gather = 0;  // bits to one peer
-  double two_shot = 2 * kMessageBits;
+/// Two shots carry f32. Values that were rounded to 16 bits, and most of their means, end in zeros
+/// that the coder removes.
+double carried_bits(double value_bits) { return value_bits == 16 ? 20 : 32; }
+
+/// Of a bucket, for one rank.
+struct Expected {
+  double elements = 0;
+  double exact = 0, selected = 0;  ///< values of lossless and of lossy tensors
+  double merged = 0;               ///< elements of lossy tensors that any rank selects
+  double gather_bits = 0;          ///< of indices and values, to one peer
+  double carried_bits = 0;         ///< of all values in phase 1
+};
+
+Expected expect_sizes(const LossyCall& call, double selected_ratio) {
+  Expected sizes;
   for (const LossyPart& part : call.tensors) {
     const auto n = static_cast<double>(part.n);
-    const double own = expected_density(part, call.step.step);
-    const double any = union_density(own, world);
-    const double value_bits = call.is_exact(part)
-                                  ? 8 * static_cast<double>(element_size(call.dtype))
-                                  : lossy::nominal_bits(part.coder->pipeline().values);
-    gather += kBodyBits + (n * sparse_bits(own, value_bits));
-    two_shot += n / world * (sparse_bits(own, kMeanBits) + sparse_bits(any, kMeanBits));
+    sizes.elements += n;
+    if (call.is_exact(part)) {
+      const auto bits = 8 * static_cast<double>(element_size(call.dtype));
+      sizes.exact += n;
+      sizes.gather_bits += n * bits;
+      sizes.carried_bits += n * carried_bits(bits);
+      continue;
+    }
+    const double density = std::min(1.0, selected_ratio * nominal_density(call, part));
+    const double bits = nominal_bits(part.coder->pipeline().values);
+    sizes.selected += n * density;
+    sizes.merged += n * union_density(density, call.world);
+    sizes.gather_bits += n * sparse_bits(density, bits);
+    sizes.carried_bits += n * density * carried_bits(bits);
   }
-  return two_shot < kLargestShare * gather && (world - 1) * (gather - two_shot) > kLeastSavedBits;
+  return sizes;
 }
 
 }  // namespace
 
-ExchangeFactory plan_smaller_sparse(const LossyLayout& layout) {
-  if (layout.world <= 2) return plan_gather(layout);
-  return [gather = plan_gather(layout),
-          two_shot = plan_sparse_two_shot(layout)](const LossyCall& call) {
-    return two_shots_send_less(call) ? two_shot(call) : gather(call);
+bool SparseChoice::prefers_two_shots(const LossyCall& call, std::size_t pieces) const {
+  constexpr double kBodyBits = 8 * 40;
+  constexpr double kHeaderBits = 8 * (kEnvelope + kPieceHeader);
+  // The second phase adds latency, which a small saving does not repay.
+  constexpr double kLargestShare = 0.9;
+  constexpr double kLeastSavedBits = 8 * 16384;
+  const double world = call.world;
+  const auto messages = static_cast<double>(pieces);
+  const Expected sizes = expect_sizes(call, selected_ratio_);
+  const double value_bits = sizes.carried_bits / std::max(sizes.exact + sizes.selected, 1.0);
+  const auto share_bits = [&](double lossy_values) {
+    const double density = (sizes.exact + lossy_values) / sizes.elements;
+    return (messages * (kHeaderBits + kBodyBits)) +
+           (sizes.elements / world * sparse_bits(density, value_bits));
   };
+  const double gather = (messages * kHeaderBits) + sizes.gather_bits +
+                        (kBodyBits * static_cast<double>(call.tensors.size()));
+  const double two_shot = share_bits(sizes.selected) + share_bits(union_ratio_ * sizes.merged);
+  return two_shot < kLargestShare * gather && (world - 1) * (gather - two_shot) > kLeastSavedBits;
+}
+
+void SparseChoice::observe(const LossyCall& call, const SumCounts& counts) {
+  const Expected nominal = expect_sizes(call, 1);
+  const double selected = (static_cast<double>(counts.values) / call.world) - nominal.exact;
+  const double merged = static_cast<double>(counts.elements) - nominal.exact;
+  if (nominal.selected == 0) return;
+  selected_ratio_ = std::max(selected, 0.0) / nominal.selected;
+  const double expected = expect_sizes(call, selected_ratio_).merged;
+  union_ratio_ = expected > 0 ? std::max(merged, 0.0) / expected : 1;
 }
 
 }  // namespace gradwire::exchange

@@ -38,15 +38,21 @@ void sign_by_votes(const float* magnitudes, std::size_t n, float factor, float* 
 }
 
 /// Adds a term's elements from `first` on. Votes are counted if `magnitudes` is not empty.
-void add_term(lossy::SumTerm& term, std::size_t first, std::span<float> sum,
-              std::span<float> magnitudes) {
+SumCounts add_term(lossy::SumTerm& term, std::size_t first, std::span<float> sum,
+                   std::span<float> magnitudes) {
   const lossy::Selected& decoded = term.decoded;
   if (term.is_decoded && !decoded.all) {  // no method of indices counts votes
     std::size_t i = term.next;
-    for (; i < decoded.indices.size() && decoded.indices[i] < first + sum.size(); ++i)
-      sum[decoded.indices[i] - first] += decoded.values[i];
+    SumCounts counts;
+    for (; i < decoded.indices.size() && decoded.indices[i] < first + sum.size(); ++i) {
+      float& element = sum[decoded.indices[i] - first];
+      const auto is_value = static_cast<std::uint64_t>(decoded.values[i] != 0);
+      counts.values += is_value;
+      counts.elements += is_value & static_cast<std::uint64_t>(element == 0);
+      element += decoded.values[i];
+    }
     term.next = i;
-    return;
+    return counts;
   }
   alignas(64) float block[lossy::kCacheBlock];
   if (!term.is_decoded)
@@ -59,6 +65,7 @@ void add_term(lossy::SumTerm& term, std::size_t first, std::span<float> sum,
     else
       add_votes(values, sum.size(), sum.data(), magnitudes.data());
   });
+  return {.values = sum.size(), .elements = sum.size()};
 }
 
 }  // namespace
@@ -72,30 +79,29 @@ void LossySum::begin(DType dtype, std::span<const std::uint64_t> shape, std::siz
   counts_votes_ = majority_ && !is_exact;
   n_ = n;
   terms_ = 0;
+  counts_ = {};
+}
+
+bool LossySum::read_next(ByteReader& in, lossy::SumTerm& term, bool decodes) {
+  const std::size_t origin = in.offset();
+  const ByteSpan bytes = next_body(in);
+  const bool is_lossy = lossy::is_lossy_body(bytes);
+  is_lossy ? read_lossy(bytes, origin, term, decodes) : read_exact(bytes, origin, term);
+  return is_lossy;
 }
 
 void LossySum::add_next(ByteReader& in) {
-  const std::size_t origin = in.offset();
-  const ByteSpan bytes = next_body(in);
   if (terms_ == memory_.terms.size()) store_partial_sums();
   ++ranks_;
   lossy::SumTerm& term = memory_.terms[terms_++];
   term.next = 0;
-  if (lossy::is_lossy_body(bytes)) return read_lossy(bytes, origin, term, rotation_.has_value());
-  read_exact(bytes, origin, term);
-  // Added at once, so that only one term ever grows to a whole tensor of floats.
-  store_partial_sums();
+  // An exact body is added at once, so that only one term ever grows to a whole tensor of floats.
+  if (!read_next(in, term, rotation_.has_value())) store_partial_sums();
 }
 
 const lossy::Selected& LossySum::decode_next(ByteReader& in) {
-  const std::size_t origin = in.offset();
-  const ByteSpan bytes = next_body(in);
-  lossy::SumTerm& term = memory_.terms.front();
-  if (lossy::is_lossy_body(bytes))
-    read_lossy(bytes, origin, term, true);
-  else
-    read_exact(bytes, origin, term);
-  return term.decoded;
+  read_next(in, memory_.terms.front(), true);
+  return memory_.terms.front().decoded;
 }
 
 void LossySum::check(const frame::TensorHeader& header, std::span<const std::uint64_t> shape,
@@ -154,7 +160,8 @@ void LossySum::for_each_block(const Use& use) {
       std::ranges::fill(sum, 0.0F);
       std::ranges::fill(magnitudes, 0.0F);
     }
-    for (std::size_t t = 0; t < terms_; ++t) add_term(memory_.terms[t], first, sum, magnitudes);
+    for (std::size_t t = 0; t < terms_; ++t)
+      counts_ += add_term(memory_.terms[t], first, sum, magnitudes);
     use(first, sum, magnitudes);
   }
 }

@@ -4,6 +4,7 @@
 // Assumes: 16 bytes behind a body can be read; nothing else of it.
 #pragma once
 
+#include <algorithm>
 #include <optional>
 #include <span>
 #include <vector>
@@ -11,6 +12,18 @@
 #include "lossy/coder/coder.h"
 
 namespace gradwire::exchange {
+
+/// How much the ranks' selections overlap.
+struct SumCounts {
+  std::uint64_t values = 0;    ///< of all ranks
+  std::uint64_t elements = 0;  ///< that received a value
+
+  SumCounts& operator+=(const SumCounts& other) noexcept {
+    values += other.values;
+    elements += other.elements;
+    return *this;
+  }
+};
 
 /// Bodies are dequantised, added and scaled block by block in the L1 cache. Partial sums go to
 /// memory only if there are more ranks than CoderMemory::terms, which bounds the scratch.
@@ -32,8 +45,14 @@ class LossySum {
   std::span<float> mean();
   /// In place of `mean`: writes it to the tensor, rounded to its dtype.
   void write_mean(std::span<std::uint8_t> elements);
+  /// Valid once the mean has been taken. Zeros in sparse bodies do not count.
+  SumCounts counts() const noexcept {
+    return {.values = counts_.values, .elements = std::min<std::uint64_t>(counts_.elements, n_)};
+  }
 
  private:
+  /// Returns whether the body is lossy.
+  bool read_next(ByteReader& in, lossy::SumTerm& term, bool decodes);
   void read_lossy(ByteSpan bytes, std::size_t origin, lossy::SumTerm& term, bool decodes);
   void read_exact(ByteSpan bytes, std::size_t origin, lossy::SumTerm& term);
   void check(const frame::TensorHeader& header, std::span<const std::uint64_t> shape,
@@ -53,6 +72,7 @@ class LossySum {
   std::size_t n_ = 0, ranks_ = 0;
   std::size_t terms_ = 0;  ///< bodies that are not in the partial sums
   bool counts_votes_ = false;
+  SumCounts counts_;
 };
 
 }  // namespace gradwire::exchange

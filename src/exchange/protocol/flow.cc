@@ -39,14 +39,32 @@ Flow::Flow(const FlowShape& shape, TurnHandler& handler, Failure& failure, WayBy
       handler_(handler),
       failure_(failure),
       bytes_(bytes),
-      epochs_(shape.world, shape.epoch.value_or(0)) {}
+      epochs_(shape.world, shape.epoch.value_or(0)),
+      phases_(shape.world, shape.place.phase) {}
 
 Place Flow::place(unsigned from, unsigned to, std::size_t message) const noexcept {
   Place place = shape_.place;
   place.message = static_cast<std::uint32_t>(message);
   place.from = from;
-  place.to = handler_.broadcasts() ? kEveryRank : to;
+  place.phase = phases_[from];
+  place.to = handler_.broadcasts() == (place.phase == shape_.place.phase) ? kEveryRank : to;
   return place;
+}
+
+bool Flow::has_other_phase() const noexcept {
+  return std::ranges::any_of(phases_, [&](auto phase) { return phase != shape_.place.phase; });
+}
+
+/// A peer whose first header is damaged is taken to send the same phase as this rank.
+PieceHeader Flow::read_peer_header(unsigned peer, std::size_t k, ByteSpan message) {
+  if (k > 0 || !shape_.other_phase || claimed_phase(message) != *shape_.other_phase)
+    return read_header(message, place(peer, shape_.rank, k));
+  Place other = place(peer, shape_.rank, k);
+  other.phase = *shape_.other_phase;
+  other.to = handler_.broadcasts() ? shape_.rank : kEveryRank;
+  const PieceHeader header = read_header(message, other);
+  phases_[peer] = other.phase;
+  return header;
 }
 
 std::size_t Flow::longest(unsigned peer, std::size_t turn) const {
@@ -121,7 +139,7 @@ std::vector<Payload> Flow::read_headers(std::size_t k, const Turn& turn) {
     if (!is_peer(p)) continue;
     PieceHeader header;
     try {
-      header = read_header(turn[p].bytes, place(p, shape_.rank, k));
+      header = read_peer_header(p, k, turn[p].bytes);
       if (names_epochs) epochs_[p] = header.epoch;
       check_header(p, header, turn[p].bytes.size());
     } catch (const Error& error) {
@@ -136,7 +154,7 @@ std::vector<Payload> Flow::read_headers(std::size_t k, const Turn& turn) {
                               shape_.place.bucket, shape_.place.step));
     }
     if (k < handler_.pieces_from(p))
-      payloads.push_back({p, turn[p].bytes.subspan(kPieceHeader), header.checksum});
+      payloads.push_back({p, turn[p].bytes.subspan(kPieceHeader), header.checksum, phases_[p]});
   }
   if (names_epochs)
     is_split_ = std::ranges::adjacent_find(epochs_, std::not_equal_to()) != epochs_.end();

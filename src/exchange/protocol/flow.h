@@ -28,6 +28,7 @@ struct Payload {
   unsigned peer;
   ByteSpan bytes;  ///< with 16 readable bytes behind them
   std::uint64_t checksum;
+  std::uint8_t phase;
 };
 
 /// Names the peer in what `work` throws.
@@ -101,6 +102,8 @@ struct FlowShape {
   const Roles& roles;     ///< ranks that are not linked have nothing to say to each other
   /// Of the version of the bucket that payloads are compared with, 0 for none.
   std::optional<std::uint16_t> epoch = {};
+  /// A phase that peers may send instead, in all turns. Exactly one of the two is a broadcast.
+  std::optional<std::uint8_t> other_phase = {};
 };
 
 class Flow {
@@ -122,9 +125,12 @@ class Flow {
   bool is_split() const noexcept { return is_split_; }
   /// What the ranks keep, once turn 0 has come.
   const std::vector<std::uint16_t>& epochs() const noexcept { return epochs_; }
+  /// Whether a peer sends FlowShape::other_phase, once turn 0 has come.
+  bool has_other_phase() const noexcept;
 
  private:
   Place place(unsigned from, unsigned to, std::size_t message) const noexcept;
+  PieceHeader read_peer_header(unsigned peer, std::size_t k, ByteSpan message);
   template <typename Work>
   void for_turns(std::size_t count, int threads, const Work& work);
   Turn write_turn(std::size_t k, BufferPool& pool, Failure& failure);
@@ -137,6 +143,7 @@ class Flow {
   Failure& failure_;
   WayBytes& bytes_;
   std::vector<std::uint16_t> epochs_;
+  std::vector<std::uint8_t> phases_;  ///< by rank
   std::size_t produced_ = 0, consumed_ = 0;
   bool lost_ = false, is_split_ = false;
 };

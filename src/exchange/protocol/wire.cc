@@ -59,6 +59,10 @@ void write_header(const PieceHeader& header, std::uint8_t* dst) {
   store(dst, header_check(dst, header.place));
 }
 
+std::uint8_t claimed_phase(ByteSpan bytes) noexcept {
+  return bytes.size() < kPieceHeader ? 0 : bytes[16];
+}
+
 PieceHeader read_header(ByteSpan bytes, const Place& expected) {
   ByteReader in(bytes);
   if (bytes.size() < kPieceHeader || in.u32("check") != header_check(bytes.data(), expected)) {

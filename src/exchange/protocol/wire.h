@@ -42,6 +42,8 @@ struct PieceHeader {
 };
 
 void write_header(const PieceHeader& header, std::uint8_t* dst);
+/// The phase field of a header that has not been checked yet, or 0 if it is too short.
+std::uint8_t claimed_phase(ByteSpan bytes) noexcept;
 /// Throws `corrupt` when the bytes are no sound header between these ranks, `transport` when they
 /// are one of another place.
 PieceHeader read_header(ByteSpan bytes, const Place& expected);

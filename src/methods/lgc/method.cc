@@ -4,7 +4,7 @@
 
 #include "base/formatted.h"
 #include "exchange/lossy/mixed.h"
-#include "exchange/lossy/sparse_choice.h"
+#include "exchange/lossy/sparse.h"
 
 namespace gradwire::lossy {
 

@@ -1,0 +1,44 @@
+// A lossy mean by gathering: every rank's bodies go to all, who decode and add them.
+#pragma once
+
+#include <map>
+
+#include "exchange/lossy/sum.h"
+#include "exchange/lossy/work.h"
+#include "exchange/protocol/flow.h"
+
+namespace gradwire::exchange {
+
+/// Writes the means to the bucket. The pieces must outlive it.
+class LossyGather final : public TurnHandler {
+ public:
+  LossyGather(const LossyWork& work, const std::vector<LossyPiece>& pieces)
+      : work_(work), pieces_(&pieces) {}
+
+  std::size_t pieces_to(unsigned /*peer*/) const override { return pieces_->size(); }
+  std::size_t pieces_from(unsigned /*peer*/) const override { return pieces_->size(); }
+  std::size_t bound_from(unsigned /*peer*/, std::size_t k) const override {
+    return (*pieces_)[k].bound;
+  }
+  bool broadcasts() const override { return true; }
+  std::size_t write(unsigned peer, std::size_t k, PayloadWriter& out) override;
+  void read(std::size_t k, std::span<const Payload> payloads) override;
+
+  /// Of a rank alone: what it would send becomes the bucket.
+  void run_alone();
+  /// In place of `read`: this rank's payload of a piece, followed by the decoder's slack.
+  Bytes take_own(std::size_t k);
+  /// Of the pieces read so far.
+  const SumCounts& counts() const noexcept { return counts_; }
+
+ private:
+  ByteSpan encode_piece(std::size_t k);
+  void encode_part(const LossyPart& part, Bytes& payload);
+
+  LossyWork work_;
+  const std::vector<LossyPiece>* pieces_;
+  std::map<std::size_t, Bytes> own_;  ///< payloads in flight, followed by the decoder's slack
+  SumCounts counts_;
+};
+
+}  // namespace gradwire::exchange
