@@ -157,6 +157,13 @@ def test_lgc_loses_nothing_and_stays_bounded_with_any_linear_decoder(mode):
     assert np.linalg.norm(residuals) < np.linalg.norm(given.sum(0))
 
 
+def test_lgc_sends_a_code_in_little_more_than_a_byte_per_value():
+    ranks = with_untrained_network("lgc(keep=1,mode=server)")
+    ranks.step()
+    signs, code_length, peers = N / 8, N / 4, 2
+    assert ranks.sent / peers - signs < 1.25 * code_length  # 2 bytes with all bits of f16
+
+
 @pytest.mark.parametrize(
     ("spec", "keep", "steps"),
     [

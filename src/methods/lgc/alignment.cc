@@ -79,4 +79,10 @@ float least_squares_gain(std::span<const float> target, std::span<const float> b
                                                                       : 0;
 }
 
+float coarsened(float value) noexcept {
+  constexpr std::uint32_t kUnit = 1U << 20U;  // of the last bit that is kept
+  if (!std::isfinite(value)) return value;
+  return std::bit_cast<float>((std::bit_cast<std::uint32_t>(value) + (kUnit / 2)) & ~(kUnit - 1));
+}
+
 }  // namespace gradwire::lossy

@@ -33,4 +33,8 @@ class Alignment {
 /// The factor a that minimises |target - a * basis|, or 0 if there is no finite one.
 float least_squares_gain(std::span<const float> target, std::span<const float> basis) noexcept;
 
+/// Rounds to 4 significant bits. That error is far below the one of a code of a quarter of the
+/// length, and the remaining zero bits cost next to nothing to send.
+float coarsened(float value) noexcept;
+
 }  // namespace gradwire::lossy

@@ -370,7 +370,7 @@ void LearnedRounds::encode_code() {
   // With this gain even an untrained network leaves no more error than sending nothing.
   network.decode(code_, decoded_);
   const float gain = least_squares_gain(values, decoded_);
-  for (float& v : code_) v *= gain;
+  for (float& v : code_) v = coarsened(v * gain);
 }
 
 /// The head of the leader's message. Of a tensor as many places as it was asked for.

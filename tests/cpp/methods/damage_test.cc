@@ -68,10 +68,10 @@ TEST_P(LossyDamage, IsSeenOrHarmlessAndTheNextStepGoesOn) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Ways, LossyDamage,
-                         ::testing::Values("dgc(keep=0.05)", "topk(way=gather)", "topk(way=two_shot)", "qsgd",
-                                           "onebit(dense_below=0)", "qgz", "thc", "lhc",
-                                           "lhc(cells=0)", "powersgd", "acpsgd", "lgc",
-                                           "lgc(keep=0.001,learn=0)",
+                         ::testing::Values("dgc(keep=0.05)", "topk(way=gather)",
+                                           "topk(way=two_shot)", "qsgd", "onebit(dense_below=0)",
+                                           "qgz", "thc", "lhc", "lhc(cells=0)", "powersgd",
+                                           "acpsgd", "lgc", "lgc(keep=0.001,learn=0)",
                                            "lgc(keep=0.001,learn=0,mode=server)"));
 
 /// The last step of a sketch's index: a single rank may see an error there, and the payload's

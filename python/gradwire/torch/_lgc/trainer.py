@@ -25,7 +25,6 @@ from gradwire.torch._lgc.autoencoder import LINEAR_WIDTHS, Autoencoder, Widths
 
 BLOCK_VALUES = 1024  #: coded together, by the C++ library too
 
-_UPDATE_VALUES = 16 * BLOCK_VALUES  # of all ranks, that an update looks at
 _MEMORY_VALUES = 2**20
 
 
@@ -46,16 +45,18 @@ class AutoencoderTrainer:
         seed: int = 0,
         rate: float = 3e-3,
         passes: int = 4,
+        batch: int = 16,
         widths: Widths | None = None,
     ) -> None:
         """ring: the mean of all ranks' codes is to be decoded; else the leader's code, for all.
 
-        passes: updates a step.
+        passes: updates a step. batch: blocks per update, counting those of all ranks.
         """
         self._loss = ring_loss if ring else server_loss
         if widths and widths.is_linear:
             self._loss = reconstruction_loss if ring else leader_loss
         self._passes = passes
+        self._batch_values = batch * BLOCK_VALUES
         self._network = Autoencoder(widths, seed=seed)
         self._optimizer = torch.optim.Adam(self._network.parameters(), lr=rate, foreach=False)
         self._memory: list[Block] = []
@@ -129,7 +130,7 @@ class AutoencoderTrainer:
         sizes = torch.tensor([float(block.values.numel()) for block in self._memory])
         first = self._memory[int(torch.multinomial(sizes, 1, generator=self._random))]
         like = [block for block in self._memory if block.values.shape == first.values.shape]
-        n = max(1, _UPDATE_VALUES // first.values.numel())
+        n = max(1, self._batch_values // first.values.numel())
         order = torch.randperm(len(like), generator=self._random)[:n]
         drawn = [like[int(i)] for i in order]
         leaders = torch.tensor([block.leader for block in drawn])
@@ -138,7 +139,9 @@ class AutoencoderTrainer:
 
 def trainer_for(state: _core.LossyState) -> AutoencoderTrainer:
     if state.learns_linear_decoder:
-        return AutoencoderTrainer(state.learns_ring, rate=1e-2, passes=1, widths=LINEAR_WIDTHS)
+        return AutoencoderTrainer(
+            state.learns_ring, rate=1e-2, passes=1, batch=4, widths=LINEAR_WIDTHS
+        )
     return AutoencoderTrainer(state.learns_ring)
 
 
