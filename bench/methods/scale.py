@@ -18,7 +18,13 @@ from bench.methods.train import Job, Training
 
 WORLD_SIZES = (2, 8, 64)
 _PAST_WARM_UP = {"dgc": "dgc(warmup=0)", "sidco": "sidco(warmup=0)", "lgc": "lgc(warmup=0,learn=1)"}
-_GATHERING = ("qsgd(way=gather)", "topk(way=gather)", "dgc(warmup=0,way=gather)")
+_FIXED_WAYS = (
+    "qsgd(way=gather)",
+    "topk(way=gather)",
+    "topk(way=two_shot)",
+    "dgc(warmup=0,way=gather)",
+    "dgc(warmup=0,way=two_shot)",
+)
 _RANK_BATCH = 32
 #: These train for longer, because the ranks' selections overlap less once residuals have grown.
 _SPARSE = ("topk", "threshold", "sidco", "dgc", "probcomp", "sparseloco", "lgc")
@@ -32,7 +38,7 @@ def measure(task: FashionCnn, spec: str, ranks: int) -> tuple[float, float]:
     training = Training(task, Job("cnn", _PAST_WARM_UP.get(spec, spec), 0, task.steps, ranks))
     reducer, seconds = training.reducer, []
     assert isinstance(reducer, Gradwire)
-    for _ in range(_SPARSE_STEPS if spec in _SPARSE else _STEPS):
+    for _ in range(_SPARSE_STEPS if spec.startswith(_SPARSE) else _STEPS):
         if not training.step():
             raise RuntimeError(f"{spec} diverged on {ranks} ranks")
         seconds.append(reducer.decode_s)
@@ -48,7 +54,7 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     task, rows = FashionCnn(), []
-    for spec in sorted({*plan.methods(), *_GATHERING}.difference(_NEED_A_HISTORY)):
+    for spec in sorted({*plan.methods(), *_FIXED_WAYS}.difference(_NEED_A_HISTORY)):
         cells = [measure(task, spec, ranks) for ranks in WORLD_SIZES]
         rows.append([f"`{spec}`", *(f"{c[0]:.4f}" for c in cells), *(f"{c[1]:.2f}" for c in cells)])
     heading = [f"{what}, {ranks} ranks" for what in ("Bytes", "ms") for ranks in WORLD_SIZES]
