@@ -51,8 +51,7 @@ void LossyGather::read(std::size_t k, std::span<const Payload> payloads) {
   Bytes own = take_own(k);
   std::vector<ByteReader> readers;
   for (const Payload& payload : payloads) readers.emplace_back(payload.bytes);
-  readers.emplace(readers.begin() + work_.rank,
-                  ByteSpan(own).first(own.size() - frame::kTrailerSlack));
+  readers.emplace(readers.begin() + work_.rank, without_slack(own));
   for (const LossyPart& part : (*pieces_)[k].parts) {
     const bool is_exact = work_.is_exact(part);
     LossySum sum(part.coder->pipeline().majority, work_.memory);

@@ -53,10 +53,6 @@ class Interleaving {
   std::uint64_t first_, elements_, world_;
 };
 
-ByteSpan without_slack(const Bytes& payload) {
-  return ByteSpan(payload).first(payload.size() - frame::kTrailerSlack);
-}
-
 /// Calls `read(rank, in)` for the payloads of all ranks, in rank order.
 template <typename Read>
 void for_each_rank(unsigned own_rank, const Bytes& own, std::span<const Payload> others,

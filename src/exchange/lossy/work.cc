@@ -38,6 +38,10 @@ ByteSpan next_body(ByteReader& in) {
   return in.bytes("body", static_cast<std::size_t>(in.count("body length", in.left())));
 }
 
+ByteSpan without_slack(const Bytes& payload) {
+  return ByteSpan(payload).first(payload.size() - frame::kTrailerSlack);
+}
+
 bool PiecePayloads::take(unsigned rank, unsigned world, ByteSpan payload) {
   payloads_.resize(world);
   Bytes& kept = payloads_[rank];
@@ -49,8 +53,7 @@ bool PiecePayloads::take(unsigned rank, unsigned world, ByteSpan payload) {
 
 std::vector<ByteReader> PiecePayloads::readers() const {
   std::vector<ByteReader> readers;
-  for (const Bytes& payload : payloads_)
-    readers.emplace_back(ByteSpan(payload).first(payload.size() - frame::kTrailerSlack));
+  for (const Bytes& payload : payloads_) readers.emplace_back(without_slack(payload));
   return readers;
 }
 

@@ -99,6 +99,8 @@ void append_body(ByteSpan body, const lossy::BodyBytes& bytes, std::uint64_t ask
 void append_body(ByteSpan body, Bytes& payload);
 /// Throws corrupt or truncated where there is none.
 ByteSpan next_body(ByteReader& in);
+/// Of a payload that is followed by the decoder's slack.
+ByteSpan without_slack(const Bytes& payload);
 
 /// The payloads of one piece, by rank, each with the bytes behind it that a decoder reads.
 class PiecePayloads {

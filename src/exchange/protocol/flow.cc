@@ -42,12 +42,13 @@ Flow::Flow(const FlowShape& shape, TurnHandler& handler, Failure& failure, WayBy
       epochs_(shape.world, shape.epoch.value_or(0)),
       phases_(shape.world, shape.place.phase) {}
 
-Place Flow::place(unsigned from, unsigned to, std::size_t message) const noexcept {
+Place Flow::place(unsigned from, unsigned to, std::size_t message,
+                  std::uint8_t phase) const noexcept {
   Place place = shape_.place;
   place.message = static_cast<std::uint32_t>(message);
   place.from = from;
-  place.phase = phases_[from];
-  place.to = handler_.broadcasts() == (place.phase == shape_.place.phase) ? kEveryRank : to;
+  place.phase = phase;
+  place.to = handler_.broadcasts() == (phase == shape_.place.phase) ? kEveryRank : to;
   return place;
 }
 
@@ -57,13 +58,10 @@ bool Flow::has_other_phase() const noexcept {
 
 /// A peer whose first header is damaged is taken to send the same phase as this rank.
 PieceHeader Flow::read_peer_header(unsigned peer, std::size_t k, ByteSpan message) {
-  if (k > 0 || !shape_.other_phase || claimed_phase(message) != *shape_.other_phase)
-    return read_header(message, place(peer, shape_.rank, k));
-  Place other = place(peer, shape_.rank, k);
-  other.phase = *shape_.other_phase;
-  other.to = handler_.broadcasts() ? shape_.rank : kEveryRank;
-  const PieceHeader header = read_header(message, other);
-  phases_[peer] = other.phase;
+  const std::uint8_t claimed = claimed_phase(message);
+  const std::uint8_t phase = k == 0 && claimed == shape_.other_phase ? claimed : phases_[peer];
+  const PieceHeader header = read_header(message, place(peer, shape_.rank, k, phase));
+  phases_[peer] = phase;
   return header;
 }
 
@@ -114,7 +112,8 @@ Turn Flow::write_turn(std::size_t k, BufferPool& pool, Failure& failure) {
     PayloadWriter out(pool);
     std::size_t bytes = 0;
     if (has_piece) failure.attempt([&] { bytes = handler_.write(p, k, out); });
-    PieceHeader header{.place = place(shape_.rank, p, k), .epoch = shape_.epoch.value_or(0)};
+    PieceHeader header{.place = place(shape_.rank, p, k, shape_.place.phase),
+                       .epoch = shape_.epoch.value_or(0)};
     if (failure.error()) header.status = static_cast<std::uint8_t>(failure.error()->kind());
     turn[p] = out.finish(header, bytes);
     if (has_piece && handler_.broadcasts()) shared = &turn[p];

@@ -129,7 +129,7 @@ class Flow {
   bool has_other_phase() const noexcept;
 
  private:
-  Place place(unsigned from, unsigned to, std::size_t message) const noexcept;
+  Place place(unsigned from, unsigned to, std::size_t message, std::uint8_t phase) const noexcept;
   PieceHeader read_peer_header(unsigned peer, std::size_t k, ByteSpan message);
   template <typename Work>
   void for_turns(std::size_t count, int threads, const Work& work);
