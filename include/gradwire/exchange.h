@@ -31,6 +31,9 @@ enum class SumOrder : std::uint8_t {
   /// all-reduce, which follows from the element's place in the bucket: the bits of PyTorch's
   /// DistributedDataParallel on Gloo.
   gloo = 1,
+  /// As `rank` inside each node of ExchangeOptions::nodes, and then over the nodes' sums. It sends
+  /// the least between nodes, but the last bits depend on them.
+  node = 2,
 };
 
 /// What a rank does in two_shot.
@@ -58,6 +61,10 @@ struct ExchangeOptions {
   /// docs/reference/exchange-protocol.md 1). At least one worker and one server. Empty: every rank
   /// is both.
   std::vector<Role> roles = {};
+  /// By rank, a number that the ranks of a node share (see gradwire/nodes.h); empty for one node.
+  /// Sums then cross between nodes as rarely as `order` allows, with the same bits, and are not
+  /// coded inside a node. Give the Multiplexer the same. Ignored with `roles`.
+  std::vector<std::uint32_t> nodes = {};
 };
 
 enum class StepKind : std::uint8_t { all_to_all = 0, all_reduce = 1 };
@@ -114,6 +121,9 @@ struct ExchangeStats {
   std::vector<GroupBytes> groups;  ///< by BucketTensor::group
   LossyBytes lossy;                ///< of LossyBucket
   double encode_s = 0, decode_s = 0;
+  WayBytes inside_nodes = {};  ///< values sent uncoded to ranks of the same node; in no other field
+  /// All bytes that a Multiplexer has sent to other nodes; a broadcast counts once per node.
+  std::uint64_t between_nodes = 0;
 };
 
 /// An all-reduce, reduce-scatter or all-gather of one bucket. All ranks make the same steps in the
@@ -167,7 +177,8 @@ class ExchangeBucket {
   /// with the sums of its own shard only.
   std::unique_ptr<Exchange> two_shot(std::span<std::uint8_t> data, std::uint32_t step);
   /// Every rank sends its whole bucket to all others and adds for itself: one way only, W - 1
-  /// buckets. The same bits as two_shot. Throws invalid_argument with `roles`.
+  /// buckets. The same bits as two_shot, whose route it takes where `nodes` have several ranks.
+  /// Throws invalid_argument with `roles`.
   std::unique_ptr<Exchange> gather_merge(std::span<std::uint8_t> data, std::uint32_t step);
   /// Shards go to their owners, which add them: the first half of two_shot, with the same bits.
   /// This rank's shard is overwritten, the others are only read. Needs even_shards, else throws

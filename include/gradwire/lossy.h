@@ -147,6 +147,8 @@ class LossyState {
   /// rate.
   std::string warning() const;
   PolicyStatus status() const;
+  /// Whether the method has state that belongs to no single tensor, as policies and lgc do.
+  bool spans_model() const;
   /// True if "auto" has turned compression off for the next step and no residual is due. All ranks
   /// may then use plain all-reduces in place of the buckets, and pass their time to `note_plain`.
   bool is_plain() const;
@@ -191,6 +193,16 @@ struct LossyStep {
   double link_bytes_per_s = 0;
 };
 
+/// Makes nodes the parties of a lossy mean: their ranks' gradients are summed first, uncompressed.
+struct LocalGroup {
+  unsigned rank = 0;                 ///< among all ranks
+  std::vector<std::uint32_t> nodes;  ///< by rank, as in ExchangeOptions
+  /// By tensor, which of a node's ranks codes it and keeps its residual, counted from 0 and below
+  /// the size of the smallest node. A tensor must keep its number from step to step. A method with
+  /// state for the whole model (LossyState::spans_model) needs 0 for all.
+  std::vector<std::uint32_t> coders;
+};
+
 /// Lossy means of a bucket's tensors over all ranks. Tensors lie densely one behind the other.
 class LossyBucket {
  public:
@@ -199,6 +211,11 @@ class LossyBucket {
   /// exact here and was not in the state, or the other way round.
   LossyBucket(LossyState& state, std::uint32_t index, DType dtype,
               std::vector<LossyTensor> tensors);
+  /// The rank and world of `state` are this rank's node, counted in the order of the nodes' first
+  /// ranks, and their number. Exchanges need a Multiplexer of all ranks. A group without `nodes`
+  /// is none.
+  LossyBucket(LossyState& state, std::uint32_t index, DType dtype, std::vector<LossyTensor> tensors,
+              const LocalGroup& group);
   ~LossyBucket();
   LossyBucket(LossyBucket&&) noexcept;
   LossyBucket& operator=(LossyBucket&&) noexcept;

@@ -8,6 +8,7 @@
 #include <memory>
 #include <optional>
 #include <span>
+#include <vector>
 
 #include "gradwire/exchange.h"
 
@@ -22,6 +23,9 @@ struct MultiplexerOptions {
   /// keep a limited number of receives posted.
   bool coalesce = true;
   int threads = 1;  ///< that encode and decode exact pieces, the caller's included
+  /// The node of each rank, as in ExchangeOptions; the same on all ranks. What a rank sends to all
+  /// then crosses once per node, where one rank forwards it to the others.
+  std::vector<std::uint32_t> nodes = {};
 };
 
 /// One send or receive of a transport.
@@ -52,7 +56,7 @@ class Multiplexer {
   /// An exchange that is done and whose sends have completed, or that is lost(). See its error().
   std::optional<std::uint32_t> next_finished();
 
-  /// The next segment to send; drain these after each progress().
+  /// The next segment to send; drain these after each progress(). A received() may add some.
   std::optional<Segment> next_send();
   /// The oldest pending send to `peer` has completed.
   void sent(unsigned peer);
@@ -65,6 +69,8 @@ class Multiplexer {
   void received(unsigned peer);
   /// True if a started exchange waits for a message from `peer`.
   bool expects(unsigned peer) const;
+  /// All such peers. A transport need not post receives for a peer before it is among them.
+  std::vector<unsigned> expected() const;
 
  private:
   class State;

@@ -27,7 +27,8 @@ void make_bucket(ExchangeBucket* place, std::uint32_t index, std::string_view dt
                  const CompressOptions& compress, SumOrder order, bool mean,
                  std::uint32_t piece_elements, bool even_shards,
                  const std::vector<CompressOptions>& groups, bool gather_deltas,
-                 const std::vector<std::uint32_t>& partitions) {
+                 const std::vector<std::uint32_t>& partitions,
+                 const std::vector<std::uint32_t>& nodes) {
   std::vector<BucketTensor> tensors = bucket_tensors(shapes);
   for (std::size_t i = 0; i < partitions.size(); ++i) tensors.at(i).partitions = partitions[i];
   const ExchangeOptions options{.compress = compress,
@@ -36,7 +37,8 @@ void make_bucket(ExchangeBucket* place, std::uint32_t index, std::string_view dt
                                 .mean = mean,
                                 .piece_elements = piece_elements,
                                 .even_shards = even_shards,
-                                .gather_deltas = gather_deltas};
+                                .gather_deltas = gather_deltas,
+                                .nodes = nodes};
   new (place) ExchangeBucket(index, parse_dtype(dtype), std::move(tensors), rank, world, options);
 }
 
@@ -141,6 +143,8 @@ Fields stats_fields(const Exchange& exchange) {
   Fields fields;
   fields["to_owners"] = way_fields(stats.to_owners);
   fields["from_owners"] = way_fields(stats.from_owners);
+  fields["inside_nodes"] = stats.inside_nodes.sent();
+  fields["between_nodes"] = stats.between_nodes;
   fields["groups"] = group_fields(stats.groups);
   fields["lossy"] = lossy_fields(stats.lossy);
   fields["encode_s"] = stats.encode_s;
@@ -163,7 +167,8 @@ std::vector<BucketTensor> bucket_tensors(const GroupedShapes& shapes) {
 void bind_exchange(nb::module_& module) {
   nb::enum_<SumOrder>(module, "SumOrder")
       .value("rank", SumOrder::rank)
-      .value("gloo", SumOrder::gloo);
+      .value("gloo", SumOrder::gloo)
+      .value("node", SumOrder::node);
   nb::class_<Exchange>(module, "Exchange")
       .def("next", &next_step)
       .def("complete", &complete, "id"_a, "received"_a.noconvert())
@@ -177,7 +182,7 @@ void bind_exchange(nb::module_& module) {
       .def("__init__", &make_bucket, "index"_a, "dtype"_a, "shapes"_a, "rank"_a, "world"_a,
            "options"_a, "order"_a, "mean"_a, "piece_elements"_a, "even_shards"_a = false,
            "groups"_a = std::vector<CompressOptions>(), "gather_deltas"_a = false,
-           "partitions"_a = std::vector<std::uint32_t>())
+           "partitions"_a = std::vector<std::uint32_t>(), "nodes"_a = std::vector<std::uint32_t>())
       .def("bytes", &ExchangeBucket::bytes)
       .def("reset", &ExchangeBucket::reset)
       .def("two_shot", &two_shot, "data"_a.noconvert(), "step"_a, nb::keep_alive<0, 1>(),

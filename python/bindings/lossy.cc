@@ -44,8 +44,11 @@ std::vector<LossyTensor> lossy_tensors(const std::vector<NamedShape>& shapes) {
 }
 
 void make_lossy_bucket(LossyBucket* place, LossyState& state, std::uint32_t index,
-                       std::string_view dtype, const std::vector<NamedShape>& shapes) {
-  new (place) LossyBucket(state, index, parse_dtype(dtype), lossy_tensors(shapes));
+                       std::string_view dtype, const std::vector<NamedShape>& shapes, unsigned rank,
+                       const std::vector<std::uint32_t>& nodes,
+                       const std::vector<std::uint32_t>& coders) {
+  new (place)
+      LossyBucket(state, index, parse_dtype(dtype), lossy_tensors(shapes), {rank, nodes, coders});
 }
 
 std::unique_ptr<Exchange> start_lossy(LossyBucket& bucket, const OutputBytes& data,
@@ -99,6 +102,7 @@ void bind_lossy(nb::module_& module) {
   module.def("compress_update", &compress_tensor_update, "data"_a.noconvert(), "dtype"_a, "shape"_a,
              "spec"_a, "name"_a, "step"_a, "state"_a);
   nb::class_<LossyDelay>(module, "LossyDelay")
+      .def(nb::init<std::string, double, bool>(), "name"_a, "steps"_a, "compensate"_a)
       .def_ro("name", &LossyDelay::name)
       .def_ro("steps", &LossyDelay::steps)
       .def_ro("compensate", &LossyDelay::compensate);
@@ -125,6 +129,7 @@ void bind_lossy(nb::module_& module) {
       .def("delays", &LossyState::delays, "keep"_a = nb::none())
       .def("plan", &LossyState::plan)
       .def("status", &LossyState::status)
+      .def_prop_ro("spans_model", &LossyState::spans_model)
       .def_prop_ro("is_plain", &LossyState::is_plain)
       .def("note_plain", &LossyState::note_plain, "seconds"_a)
       .def_prop_ro("warning", &LossyState::warning)
@@ -147,7 +152,8 @@ void bind_lossy(nb::module_& module) {
       .def_static("merge", &merge_states<LossyState::merge>, "states"_a, "rank"_a, "world"_a);
   nb::class_<LossyBucket>(module, "LossyBucket")
       .def("__init__", &make_lossy_bucket, "state"_a, "index"_a, "dtype"_a, "tensors"_a,
-           nb::keep_alive<1, 2>())
+           "rank"_a = 0, "nodes"_a = std::vector<std::uint32_t>(),
+           "coders"_a = std::vector<std::uint32_t>(), nb::keep_alive<1, 2>())
       .def("bytes", &LossyBucket::bytes)
       .def("agreement", [](const LossyBucket& bucket) { return bucket.agreement({}); })
       .def("reset", &LossyBucket::reset)

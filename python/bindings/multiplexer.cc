@@ -6,6 +6,7 @@
 #include <nanobind/stl/unique_ptr.h>
 
 #include "bindings.h"
+#include "gradwire/nodes.h"
 
 namespace gradwire::python {
 namespace {
@@ -18,10 +19,15 @@ OwnedBytes segment_array(Segment segment) {
 }
 
 void make_multiplexer(Multiplexer* place, unsigned rank, unsigned world, std::size_t window_bytes,
-                      std::size_t segment_bytes, int threads) {
-  new (place) Multiplexer(
-      rank, world,
-      {.window_bytes = window_bytes, .segment_bytes = segment_bytes, .threads = threads});
+                      std::size_t segment_bytes, int threads,
+                      const std::vector<std::uint32_t>& nodes) {
+  new (place) Multiplexer(rank, world,
+                          {
+                              .window_bytes = window_bytes,
+                              .segment_bytes = segment_bytes,
+                              .threads = threads,
+                              .nodes = nodes,
+                          });
 }
 
 std::optional<std::pair<unsigned, OwnedBytes>> next_send(Multiplexer& multiplexer) {
@@ -52,7 +58,7 @@ void bind_multiplexer(nb::module_& module) {
   using nb::arg;
   nb::class_<Multiplexer>(module, "Multiplexer")
       .def("__init__", &make_multiplexer, arg("rank"), arg("world"), arg("window_bytes"),
-           arg("segment_bytes"), arg("threads"))
+           arg("segment_bytes"), arg("threads"), arg("nodes"))
       .def("start", &Multiplexer::start, arg("exchange"))
       .def("has_room", &Multiplexer::has_room)
       .def("progress", &Multiplexer::progress, nb::call_guard<nb::gil_scoped_release>())
@@ -61,7 +67,17 @@ void bind_multiplexer(nb::module_& module) {
       .def("sent", &Multiplexer::sent, arg("peer"))
       .def("post_receive", &post_receive, arg("peer"))
       .def("received", &Multiplexer::received, arg("peer"))
-      .def("expects", &Multiplexer::expects, arg("peer"));
+      .def("expected", &Multiplexer::expected);
+  nb::class_<NodeIdentity>(module, "NodeIdentity")
+      .def(nb::init<std::uint64_t, std::uint64_t, std::uint64_t>(), arg("label"), arg("machine"),
+           arg("host"))
+      .def_ro("label", &NodeIdentity::label)
+      .def_ro("machine", &NodeIdentity::machine)
+      .def_ro("host", &NodeIdentity::host);
+  module.def("node_identity", &node_identity);
+  module.def(
+      "find_nodes", [](const std::vector<NodeIdentity>& ranks) { return find_nodes(ranks); },
+      arg("ranks"));
   module.def("maximum", &maximum, arg("data").noconvert(), arg("rank"), arg("world"),
              nb::keep_alive<0, 1>());
 }

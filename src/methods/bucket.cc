@@ -7,6 +7,7 @@
 #include "base/hash.h"
 #include "exchange/exact/pieces.h"
 #include "exchange/exact/settings.h"
+#include "exchange/lossy/local_group.h"
 #include "methods/state.h"
 
 namespace gradwire {
@@ -23,7 +24,14 @@ struct LossyBucket::State {
   exchange::Roles roles;
   exchange::RoundBuckets rounds{};
   exchange::ExchangeFactory start{};
-  std::uint64_t generation = shared.generation;  ///< of the methods that planned `start`
+  std::uint64_t generation = shared.generation;         ///< of the methods that planned `start`
+  std::unique_ptr<exchange::LocalGroupBucket> local{};  ///< with it, `layout` is this rank's part
+
+  void plan() {
+    if (!local || !layout.tensors.empty()) start = shared.methods.plan(layout);
+    rounds.clear();
+    generation = shared.generation;
+  }
 };
 
 namespace {
@@ -79,21 +87,62 @@ std::vector<LossyPart> parts_of(LossyParameters& shared, const std::vector<Lossy
   return parts;
 }
 
+/// The coders of the tensors that have elements.
+std::vector<std::uint32_t> checked_coders(const LossyParameters& shared, const LocalGroup& group,
+                                          const exchange::Topology& topology,
+                                          const std::vector<LossyTensor>& tensors) {
+  exchange::check_rank(group.rank, topology.world());
+  if (shared.rank != topology.node_of(group.rank) || shared.world != topology.count()) {
+    fail(ErrorKind::invalid_argument, "state: of node {} of {}, but this is node {} of {}",
+         shared.rank, shared.world, topology.node_of(group.rank), topology.count());
+  }
+  if (group.coders.size() != tensors.size())
+    fail(ErrorKind::invalid_argument, "coders: {} given for {} tensors", group.coders.size(),
+         tensors.size());
+  std::size_t allowed = shared.methods.base().spans_model() ? 1 : topology.world();
+  for (unsigned node = 0; node < topology.count(); ++node)
+    allowed = std::min(allowed, topology.members(node).size());
+  std::vector<std::uint32_t> coders;
+  for (std::size_t i = 0; i < tensors.size(); ++i) {
+    if (group.coders[i] >= allowed) {
+      fail(ErrorKind::invalid_argument, "coders: {} given for '{}', 0 to {} allowed",
+           group.coders[i], tensors[i].name, allowed - 1);
+    }
+    if (exchange::element_count({tensors[i].shape}) > 0) coders.push_back(group.coders[i]);
+  }
+  return coders;
+}
+
 }  // namespace
 
 LossyBucket::LossyBucket(LossyState& state, std::uint32_t index, DType dtype,
-                         std::vector<LossyTensor> tensors) {
+                         std::vector<LossyTensor> tensors)
+    : LossyBucket(state, index, dtype, std::move(tensors), {}) {}
+
+LossyBucket::LossyBucket(LossyState& state, std::uint32_t index, DType dtype,
+                         std::vector<LossyTensor> tensors, const LocalGroup& group) {
   lossy::check_lossy_dtype(dtype);
   LossyParameters& shared = *state.state_;
   const std::uint64_t elements = count_elements(tensors);
-  const std::string agreement = agreement_of(shared, dtype, tensors);
+  std::string agreement = agreement_of(shared, dtype, tensors);
+  if (!group.nodes.empty()) {
+    agreement += formatted("local group {:016x}\n",
+                           hash64(bytes_of(group.coders), hash64(bytes_of(group.nodes))));
+  }
   state_.reset(new State{shared,
                          {parts_of(shared, tensors), dtype, shared.world},
                          elements,
                          agreement,
                          {.bucket = index, .agreement = seed_of(agreement)},
                          exchange::Roles({}, shared.world)});
-  state_->start = shared.methods.plan(state_->layout);
+  if (!group.nodes.empty()) {
+    const exchange::Topology topology(group.nodes, static_cast<unsigned>(group.nodes.size()));
+    state_->local = std::make_unique<exchange::LocalGroupBucket>(
+        state_->layout.tensors, checked_coders(shared, group, topology, tensors), dtype, topology,
+        group.rank);
+    state_->layout.tensors = state_->local->packed();
+  }
+  state_->plan();
 }
 LossyBucket::~LossyBucket() = default;
 LossyBucket::LossyBucket(LossyBucket&&) noexcept = default;
@@ -123,12 +172,8 @@ std::unique_ptr<Exchange> LossyBucket::reduce(std::span<std::uint8_t> data, std:
     fail(ErrorKind::invalid_argument, "data: {} bytes given, the bucket has {}", data.size(),
          bytes());
   exchange::check_keep(facts.keep);
-  if (s.layout.tensors.empty()) return std::make_unique<exchange::Flows>();
-  if (s.generation != s.shared.generation) {
-    s.start = s.shared.methods.plan(s.layout);
-    s.rounds.clear();
-    s.generation = s.shared.generation;
-  }
+  if (s.elements == 0) return std::make_unique<exchange::Flows>();
+  if (s.generation != s.shared.generation) s.plan();
   // With a `keep` that changes in every step, the buckets of past rounds would pile up.
   constexpr std::size_t kMaxRoundBuckets = 64;
   if (s.rounds.size() > kMaxRoundBuckets) s.rounds.clear();
@@ -139,8 +184,11 @@ std::unique_ptr<Exchange> LossyBucket::reduce(std::span<std::uint8_t> data, std:
                                     facts.keep,
                                     {facts.learning_rate_ratio, facts.gradient_norm},
                                     facts.link_bytes_per_s};
-  return s.start({s.layout.tensors, s.shared.memory, s.layout.dtype, data.data(), coder_step, place,
-                  s.shared.rank, s.shared.world, s.roles, s.rounds});
+  const auto start = [&s, coder_step, place](std::uint8_t* values) {
+    return s.start({s.layout.tensors, s.shared.memory, s.layout.dtype, values, coder_step, place,
+                    s.shared.rank, s.shared.world, s.roles, s.rounds});
+  };
+  return s.local ? s.local->start(data, place, start) : start(data.data());
 }
 
 }  // namespace gradwire

@@ -231,6 +231,8 @@ std::vector<std::pair<std::string, std::string>> LossyState::plan() const {
 
 std::string LossyState::warning() const { return state_->methods.warning(); }
 
+bool LossyState::spans_model() const { return state_->methods.base().spans_model(); }
+
 PolicyStatus LossyState::status() const {
   const auto* policy = policy_of(*state_);
   return policy != nullptr ? policy->status() : PolicyStatus();

@@ -15,7 +15,7 @@ class GossipGroup::State {
       : channel_(Channel::duplicate(comm)),
         group_(channel_->group()),
         streams_(group_.comm, group_.rank, group_.world),
-        multiplexer_(&plans_.multiplexer(group_.rank, group_.world)) {}
+        multiplexer_(&plans_.multiplexer(group_)) {}
 
   /// Returns the same verdict on all ranks.
   std::optional<Error> join(std::string_view spec, const std::vector<LossyTensor>& tensors,

@@ -12,6 +12,8 @@ namespace {
 void add(ExchangeStats& total, const ExchangeStats& stats) {
   exchange::add(total.to_owners, stats.to_owners);
   exchange::add(total.from_owners, stats.from_owners);
+  exchange::add(total.inside_nodes, stats.inside_nodes);
+  total.between_nodes += stats.between_nodes;
   total.groups.resize(std::max(total.groups.size(), stats.groups.size()));
   for (std::size_t k = 0; k < stats.groups.size(); ++k) {
     total.groups[k].original += stats.groups[k].original;
@@ -79,8 +81,8 @@ void Operation::start(Plans& plans) {
   streams_.send_to_all(Tag::hello, hello);
   if (call_.error) throw Error(*call_.error);
   check_place();
-  multiplexer_ = &plans.multiplexer(group_.rank, group_.world);
-  if (call_.lossy == nullptr) buckets_ = &plans.find(call_, group_.rank, group_.world).buckets;
+  multiplexer_ = &plans.multiplexer(group_);
+  if (call_.lossy == nullptr) buckets_ = &plans.find(call_, group_).buckets;
 }
 
 /// The state of a lossy bucket is of one rank of so many.

@@ -17,12 +17,6 @@
 
 namespace gradwire::mpi {
 
-/// A communicator of the library's own.
-struct Group {
-  MPI_Comm comm = MPI_COMM_NULL;
-  unsigned rank = 0, world = 1;
-};
-
 class Operation {
  public:
   Operation(const Group& group, Call call);

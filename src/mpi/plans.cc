@@ -19,31 +19,37 @@ std::vector<std::vector<BucketTensor>> split(const Options& options) {
   return runs;
 }
 
-Plan make_plan(const Call& call, unsigned rank, unsigned world) {
+Plan make_plan(const Call& call, const Group& group) {
+  ExchangeOptions options = call.exchange_options();
+  options.nodes = group.nodes;
   Plan plan{call.agreement(), {}};
   for (std::vector<BucketTensor>& tensors : split(call.options)) {
     const auto index = static_cast<std::uint32_t>(plan.buckets.size());
-    plan.buckets.emplace_back(index, call.dtype, std::move(tensors), rank, world,
-                              call.exchange_options());
+    plan.buckets.emplace_back(index, call.dtype, std::move(tensors), group.rank, group.world,
+                              options);
   }
   return plan;
 }
 
 }  // namespace
 
-Multiplexer& Plans::multiplexer(unsigned rank, unsigned world) {
+Multiplexer& Plans::multiplexer(const Group& group) {
   // MPI tells a message's length before it is received, so messages are neither split nor packed.
-  constexpr MultiplexerOptions kOptions{.segment_bytes = std::size_t{1} << 30, .coalesce = false};
-  if (!multiplexer_) multiplexer_.emplace(rank, world, kOptions);
+  if (!multiplexer_) {
+    multiplexer_.emplace(
+        group.rank, group.world,
+        MultiplexerOptions{
+            .segment_bytes = std::size_t{1} << 30, .coalesce = false, .nodes = group.nodes});
+  }
   return *multiplexer_;
 }
 
-Plan& Plans::find(const Call& call, unsigned rank, unsigned world) {
+Plan& Plans::find(const Call& call, const Group& group) {
   const auto found = std::ranges::find(plans_, call.agreement(), &Plan::agreement);
   if (found != plans_.end()) {
     plans_.splice(plans_.begin(), plans_, found);
   } else {
-    plans_.push_front(make_plan(call, rank, world));
+    plans_.push_front(make_plan(call, group));
     if (plans_.size() > kMost) plans_.pop_back();
   }
   return plans_.front();

@@ -12,6 +12,13 @@
 
 namespace gradwire::mpi {
 
+/// A communicator of the library's own.
+struct Group {
+  MPI_Comm comm = MPI_COMM_NULL;
+  unsigned rank = 0, world = 1;
+  std::vector<std::uint32_t> nodes = {};  ///< by rank
+};
+
 /// A call's buffer as buckets, one behind the other.
 struct Plan {
   std::string agreement;
@@ -21,9 +28,9 @@ struct Plan {
 class Plans {
  public:
   /// The plan of such a call; it stays until kMost other ones have been asked for.
-  Plan& find(const Call& call, unsigned rank, unsigned world);
+  Plan& find(const Call& call, const Group& group);
   /// Shared by all calls, so that its buffers are reused.
-  Multiplexer& multiplexer(unsigned rank, unsigned world);
+  Multiplexer& multiplexer(const Group& group);
   void clear() noexcept {
     plans_.clear();
     multiplexer_.reset();

@@ -26,12 +26,13 @@ from gradwire.torch._gossip.optimizer import GossipOptimizer
 from gradwire.torch._hook import attach, hook, stats
 from gradwire.torch._mpd import BlockLinear, BlockMask, export_blocks, mask_blocks
 from gradwire.torch._pipeline.state import PipelineState, attach_pipeline
-from gradwire.torch._stats import Choice, Group, Lossy, Stats, Way
+from gradwire.torch._stats import BetweenNodes, Choice, Group, Lossy, Stats, Way
 from gradwire.torch._zero.optimizer import ShardedOptimizer
 from gradwire.torch._zero.optimizer_state import merge_optimizer_states
 from gradwire.torch.reference import reference_mean, reference_reduce_scatter
 
 __all__ = [
+    "BetweenNodes",
     "BlockLinear",
     "BlockMask",
     "Choice",

@@ -17,7 +17,6 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._backend.group import CompressedGroup
 from gradwire.torch._comm.joining import Wishes, join, options_of
-from gradwire.torch._comm.nodes import connect_nodes, local_ranks
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import decline, user_group
 from gradwire.torch._config.names import Names
@@ -48,6 +47,7 @@ def hook(
     model: Any = None,
     threads: int | None = None,
     local_group: Any = None,
+    nodes: Sequence[int | str] | None = None,
 ) -> tuple[HookState, DdpHook]:
     """Make the pair that ``DistributedDataParallel.register_comm_hook`` takes.
 
@@ -61,13 +61,15 @@ def hook(
     "auto(method=dgc)" uses that method only on the tensors where it saves time.
     GRADWIRE_DISABLE=1 in the environment turns compression off.
     group: the process group that DDP uses; by default that of ``model``, else the default group.
-    local_group: the ranks of this rank's node. They sum without compression first, and only one of
-    them exchanges with the other nodes. Results then differ from DDP's in the last bits.
+    local_group: "auto", or the process group of this rank's node. Each node then sums its
+    gradients first, which sends less between nodes; results differ from DDP's in the last bits.
+    nodes: a node name or number for each rank of the job, in place of the detected ones.
     order: the summation order. "gloo" is bit-identical to DDP on Gloo without a hook. "rank" adds
     x0 + x1 + ... in float32, independently of backend and bucketing (see ``reference_mean``).
     None: "gloo", or "rank" with a warning if this Gloo adds differently. Lossy methods use "rank".
     exchange: "two_shot" (reduce-scatter, then all-gather), "gather_merge" (all-gather), or "auto"
-    for the faster one on the measured link. The result is the same.
+    for the one that sends less. The result is the same. Nodes of several ranks take
+    their own route.
     piece_elements: elements that are encoded and sent at a time; None: 1 to 4 MiB, by bandwidth.
     threads: for lossless coding; None: the cores that this rank has to spare.
     timeout: seconds without progress after which a step fails; None: the group's time-out.
@@ -89,6 +91,7 @@ def hook(
         parameters,
         threads=threads,
         local_group=local_group,
+        nodes=nodes,
     )
 
     plain = _compat.uncompiled(model)
@@ -101,8 +104,6 @@ def hook(
     def check(options: Options) -> None:
         if parallel is not None:
             check_supported(parallel)
-        if local_group is not None:
-            local_ranks(user_group(group), local_group)
         if options.spec.is_lossy and model is None:
             raise ArgumentError(
                 f"spec {spec!r} keeps its error-feedback state by parameter name: use "
@@ -110,10 +111,9 @@ def hook(
             )
 
     options, peers = join(group, wishes, "", check, Peers.adds_like_gloo)
-    nodes = None if local_group is None else connect_nodes(peers, local_group)
     has_names = model is not None and (options.spec.is_lossy or options.spec.is_auto)
     names = Names(wishes.parameters() if has_names else ())
-    return HookState(options, peers, names, parallel, nodes), gradwire_hook
+    return HookState(options, peers, names, parallel), gradwire_hook
 
 
 def attach(
@@ -128,7 +128,7 @@ def attach(
     model: the result of DistributedDataParallel, ``replicate``, ``fully_shard`` (FSDP2) or
     FullyShardedDataParallel (FSDP1), also inside ``torch.compile``, before its first pass.
     spec, options: as for ``hook``. Sharded models take "lossless", "auto" or "none", and no
-    ``group`` or ``local_group``.
+    ``group``.
     rules: ``Rule`` objects that choose the coding by parameter name, role or size. The first match
     applies; the spec covers the rest. With DDP, the spec and each rule may be lossless or
     lossy. A rule that matches no parameter is an error. FSDP1, and specs that make plain

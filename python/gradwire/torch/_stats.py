@@ -92,6 +92,22 @@ class Lossy:
 
 
 @dataclass(frozen=True)
+class BetweenNodes:
+    """What this rank's exchanges put on the link to other nodes, beside a plain ring.
+
+    A node's ranks share its traffic only roughly evenly; add theirs for the node's exact total.
+    """
+
+    sent_bytes: int = 0  #: with headers; what goes to several ranks of a node counts once
+    ring_bytes: int = 0  #: this rank's share of what an uncompressed ring sends out of its node
+
+    @property
+    def size_fraction(self) -> float:
+        """sent_bytes / ring_bytes, lower is better; 1.0 on a single node."""
+        return self.sent_bytes / self.ring_bytes if self.ring_bytes else 1.0
+
+
+@dataclass(frozen=True)
 class Choice:
     """What "auto" has chosen, and what it takes on this rank."""
 
@@ -118,13 +134,14 @@ class Stats:
     #: by rule, as ``str(rule)``; what no rule matches under the model's spec
     groups: dict[str, Group] = field(default_factory=dict)
     lossy: Lossy = field(default_factory=Lossy)  #: of a lossy spec
-    plain_bytes: int = 0  #: of buckets that went by a plain collective, as they were handed over
+    plain_bytes: int = 0  #: of buckets in plain collectives, and of values summed inside a node
     encode_ms: float = 0.0
     wait_ms: float = 0.0
     decode_ms: float = 0.0  #: decoding and adding
     choice: Choice | None = None  #: of the spec "auto"; no total, and not saved
     level: int | None = None  #: of the lossless codec, as in use now; not saved
     policy_ms: float = 0.0  #: that a policy has spent on estimates and decisions; not saved
+    between_nodes: BetweenNodes = field(default_factory=BetweenNodes)
 
     @property
     def exchanged(self) -> Way:
@@ -163,13 +180,15 @@ class Counters:
     def add_exchange(
         self,
         counted: dict[str, Any],
+        ring_bytes: int,
         wait_s: float,
         labels: Sequence[str],
         kind: str = "all_reduce",
     ) -> None:
         """Add what ``Exchange.stats()`` gave.
 
-        labels: the names of its groups. kind: all_reduce, reduce_scatter, all_gather.
+        ring_bytes: as in ``BetweenNodes``. labels: the names of its groups. kind: all_reduce,
+        reduce_scatter, all_gather.
         """
         there, back = _way(counted["to_owners"]), _way(counted["from_owners"])
         with self._lock:
@@ -185,6 +204,11 @@ class Counters:
             groups = counted["groups"] or [_as_group(there + back)]  # a lossy exchange has one
             stats.groups = _with_groups(stats.groups, labels[: len(groups)], groups)
             stats.lossy += _lossy(counted["lossy"])
+            stats.plain_bytes += counted["inside_nodes"]
+            stats.between_nodes = BetweenNodes(
+                stats.between_nodes.sent_bytes + counted["between_nodes"],
+                stats.between_nodes.ring_bytes + ring_bytes,
+            )
             stats.encode_ms += 1e3 * counted["encode_s"]
             stats.decode_ms += 1e3 * counted["decode_s"]
             stats.wait_ms += 1e3 * wait_s
@@ -224,6 +248,9 @@ class Counters:
     def state_dict(self) -> dict[str, Any]:
         totals = asdict(self.read())
         del totals["choice"], totals["level"], totals["policy_ms"]
+        # A distributed checkpoint must hold every key of the fresh state that it is loaded into.
+        if not totals["between_nodes"]["ring_bytes"]:
+            del totals["between_nodes"]
         return totals
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -234,6 +261,9 @@ class Counters:
         groups = totals.get("groups", {})
         totals["groups"] = {name: Group(**_known(Group, group)) for name, group in groups.items()}
         totals["lossy"] = Lossy(**_known(Lossy, totals.get("lossy", {})))
+        totals["between_nodes"] = BetweenNodes(
+            **_known(BetweenNodes, totals.get("between_nodes", {}))
+        )
         with self._lock:
             self._stats = Stats(**totals)
 

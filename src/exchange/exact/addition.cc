@@ -22,7 +22,14 @@ struct Run {
   std::span<const std::uint8_t* const> values;
   bool round_each;  ///< each value and each sum, to the type
   typename Type::Wide factor;
+  bool starts_scaled = false;                   ///< the first array is a partial sum
+  bool starts_wide = false, ends_wide = false;  ///< it, or the result, is of the wider type
 
+  using Wide = typename Type::Wide;
+  Wide first(std::size_t i) const {
+    if (starts_wide) return load<Wide>(values[0] + i * sizeof(Wide));
+    return starts_scaled ? Type::load(values[0] + i * Type::kBytes) : scaled(values[0], i);
+  }
   auto scaled(const std::uint8_t* value, std::size_t i) const {
     const auto wide = Type::load(value + i * Type::kBytes);
     return factor != 1 ? Type::round(wide * factor) : wide;
@@ -36,7 +43,13 @@ bool add_block(const Run<Type>& given, std::size_t begin, std::size_t n,
                typename Type::Wide* sums) {
   const Run<Type> run = given;  // not reached by what is written
   const std::uint8_t* value = run.values[0];
-  for (std::size_t i = 0; i < n; ++i) sums[i] = run.scaled(value, begin + i);
+  if (run.starts_wide) {
+    std::memcpy(sums, value + begin * sizeof *sums, n * sizeof *sums);
+  } else if (run.starts_scaled) {
+    for (std::size_t i = 0; i < n; ++i) sums[i] = Type::load(value + (begin + i) * Type::kBytes);
+  } else {
+    for (std::size_t i = 0; i < n; ++i) sums[i] = run.scaled(value, begin + i);
+  }
   for (std::size_t k = 1; k < run.values.size(); ++k) {
     value = run.values[k];
     for (std::size_t i = 0; i < n; ++i)
@@ -52,7 +65,7 @@ template <typename Type>
 void add_block_carefully(const Run<Type>& run, std::size_t begin, std::size_t n,
                          typename Type::Wide* sums) {
   for (std::size_t i = 0; i < n; ++i) {
-    sums[i] = run.scaled(run.values[0], begin + i);
+    sums[i] = run.first(begin + i);
     for (std::size_t k = 1; k < run.values.size(); ++k)
       sums[i] = run.rounded(add_carefully<Type>(sums[i], run.scaled(run.values[k], begin + i)));
   }
@@ -103,12 +116,16 @@ void add_run(const Run<Type>& run, std::size_t first, std::size_t end, std::uint
     alignas(32) std::uint8_t narrow[kBlock * Type::kBytes];
     for (std::size_t begin = first; begin < end; begin += kBlock) {
       const std::size_t n = std::min(kBlock, end - begin), at = begin * Type::kBytes;
-      if (run.values.size() == 2 &&
+      if (run.values.size() == 2 && !run.starts_scaled && !run.ends_wide &&
           add_pair<Type>(run.values[0] + at, run.values[1] + at, run.factor, n, narrow)) {
         std::memcpy(out + at, narrow, n * Type::kBytes);
         continue;
       }
       if (add_block(run, begin, n, sums)) add_block_carefully(run, begin, n, sums);
+      if (run.ends_wide) {
+        std::memcpy(out + begin * sizeof *sums, sums, n * sizeof *sums);
+        continue;
+      }
       std::uint8_t* const to = out + at;
       for (std::size_t i = 0; i < n; ++i) Type::store(to + i * Type::kBytes, sums[i]);
     }
@@ -158,16 +175,37 @@ void add_values(const AdditionRule& rule, std::uint64_t first,
   });
 }
 
-void scale(const AdditionRule& rule, std::uint8_t* values, std::size_t n) {
-  if (rule.order != SumOrder::rank || !rule.mean || rule.world == 1) return;
+DType partial_dtype(const AdditionRule& rule) noexcept {
+  return rule.order == SumOrder::rank && rule.dtype != DType::f64 ? DType::f32 : rule.dtype;
+}
+
+void add_in_order(const AdditionRule& rule, ChainLink link,
+                  std::span<const std::uint8_t* const> values, std::size_t n, std::uint8_t* out) {
+  const bool is_gloo = rule.order == SumOrder::gloo, is_wide = partial_dtype(rule) != rule.dtype;
   with_number(rule.dtype, [&](auto type) {
     using Type = decltype(type);
-    const auto factor = factor_of<typename Type::Wide>(rule);
-    for (std::size_t i = 0; i < n; ++i) {
-      std::uint8_t* const at = values + i * Type::kBytes;
-      Type::store(at, Type::load(at) * factor);
-    }
+    const auto factor = is_gloo ? factor_of<typename Type::Wide>(rule) : 1;
+    add_run<Type>({values, is_gloo, factor, link.continues && (factor != 1 || is_wide),
+                   link.continues && is_wide, !link.ends && is_wide},
+                  0, n, out);
   });
+}
+
+void multiply(DType dtype, std::span<std::uint8_t> values, double factor) {
+  with_number(dtype, [&](auto type) {
+    using Type = decltype(type);
+    simd::dispatch([data = values.data(), bytes = values.size(),
+                    wide = static_cast<typename Type::Wide>(factor)] {
+      for (std::size_t at = 0; at < bytes; at += Type::kBytes)
+        Type::store(data + at, Type::load(data + at) * wide);
+    });
+  });
+}
+
+void scale(const AdditionRule& rule, std::uint8_t* values, std::size_t n) {
+  if (rule.order == SumOrder::gloo || !rule.mean || rule.world == 1) return;
+  const double factor = rule.dtype == DType::f64 ? factor_of<double>(rule) : factor_of<float>(rule);
+  multiply(rule.dtype, {values, n * element_size(rule.dtype)}, factor);
 }
 
 }  // namespace gradwire::exchange

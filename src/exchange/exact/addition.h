@@ -33,7 +33,23 @@ std::uint64_t gloo_chunk_elements(DType dtype, std::uint64_t n, unsigned world) 
 void add_values(const AdditionRule& rule, std::uint64_t first,
                 std::span<const std::uint8_t* const> values, std::size_t n, std::uint8_t* out);
 
-/// The mean of a sum that travelled (order rank); nothing to do for other rules.
+/// Which part of a sum an addition makes, where the ranks' values are added in several places.
+struct ChainLink {
+  bool continues = false;  ///< the first array is the partial sum of the ranks before
+  bool ends = true;        ///< else the result is a partial sum
+};
+
+/// The type of partial sums: order rank rounds only once, so it needs f32 for narrower types.
+DType partial_dtype(const AdditionRule& rule) noexcept;
+
+/// Adds n elements of the arrays in the order in which they are given, rounding as the rule does.
+void add_in_order(const AdditionRule& rule, ChainLink link,
+                  std::span<const std::uint8_t* const> values, std::size_t n, std::uint8_t* out);
+
+/// Multiplies in f32 (f64 for f64) and rounds to the dtype.
+void multiply(DType dtype, std::span<std::uint8_t> values, double factor);
+
+/// The mean of a sum that travelled; nothing to do for order gloo, which scales first.
 void scale(const AdditionRule& rule, std::uint8_t* values, std::size_t n);
 
 }  // namespace gradwire::exchange

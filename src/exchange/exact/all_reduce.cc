@@ -5,6 +5,7 @@
 #include "base/fail.h"
 #include "exchange/exact/delta_gather.h"
 #include "exchange/exact/handlers.h"
+#include "exchange/exact/routed.h"
 #include "exchange/exact/settings.h"
 #include "exchange/protocol/flows.h"
 
@@ -16,6 +17,27 @@ using exchange::PieceCoder;
 using exchange::Roles;
 using exchange::Shard;
 
+namespace {
+
+/// Of a bucket on nodes with several ranks. Routes are planned at their first use.
+struct NodeRoutes {
+  std::vector<BucketTensor> tensors;
+  ExchangeOptions options;
+  exchange::RoutedBucket bucket;
+  std::optional<exchange::RouteTable> all_reduce = {}, reduce_scatter = {};
+
+  std::unique_ptr<Exchange> start(bool scatters, const exchange::FlowShape& shape,
+                                  std::span<std::uint8_t> data, std::span<std::uint8_t> sums) {
+    auto& table = scatters ? reduce_scatter : all_reduce;
+    if (!table)
+      table = plan_routes(bucket.rule, tensors, options, bucket.topology, shape.rank, scatters);
+    const auto phases = scatters ? exchange::RoutedPhases::sums : exchange::RoutedPhases::both;
+    return start_routed(bucket, *table, phases, shape, data, sums);
+  }
+};
+
+}  // namespace
+
 struct ExchangeBucket::State {
   exchange::Place place;  ///< of no step yet
   unsigned rank, world;
@@ -25,6 +47,7 @@ struct ExchangeBucket::State {
   Ownership ownership;
   Shard whole;              ///< for gather_merge
   exchange::Kept gathered;  ///< with gather_deltas
+  std::unique_ptr<NodeRoutes> routes = {};
 
   exchange::FlowShape flow(std::uint32_t step, std::uint8_t phase, std::size_t pieces) const {
     exchange::FlowShape shape{place, rank, world, std::max<std::size_t>(pieces, 1),
@@ -123,7 +146,11 @@ ExchangeBucket::ExchangeBucket(std::uint32_t index, DType dtype, std::vector<Buc
   exchange::check_settings(dtype, rank, world, options);
   exchange::check_groups(tensors, options);
   const Roles roles(options.roles, world);
-  const AdditionRule rule{dtype, options.order, roles.workers(), options.mean,
+  exchange::Topology topology(options.nodes, world);
+  const bool is_routed = !topology.is_flat() && options.roles.empty();
+  const SumOrder order =
+      options.order == SumOrder::node && !is_routed ? SumOrder::rank : options.order;
+  const AdditionRule rule{dtype, order, roles.workers(), options.mean,
                           exchange::bucket_elements(tensors, world, options)};
   const std::uint64_t piece = options.piece_elements;
   std::vector<Shard> shards = options.even_shards ? exchange::repeat_shard(tensors, world, piece)
@@ -144,6 +171,9 @@ ExchangeBucket::ExchangeBucket(std::uint32_t index, DType dtype, std::vector<Buc
                 {}});
   check_pieces(state_->ownership.shards, state_->coder);
   check_pieces({state_->whole}, state_->coder);
+  if (is_routed && bytes() > 0)
+    state_->routes.reset(
+        new NodeRoutes{std::move(tensors), options, {rule, options, std::move(topology)}});
 }
 ExchangeBucket::~ExchangeBucket() = default;
 ExchangeBucket::ExchangeBucket(ExchangeBucket&&) noexcept = default;
@@ -159,6 +189,7 @@ std::unique_ptr<Exchange> ExchangeBucket::two_shot(std::span<std::uint8_t> data,
                                                    std::uint32_t step) {
   State& s = *state_;
   check_memory(bytes(), data);
+  if (s.routes) return s.routes->start(false, s.flow(step, 0, 0), data, data);
   auto reduce = std::make_unique<ExactFlows>(s.coder, s.rule, data,
                                              sums_of(s.ownership, s.rank, s.coder.width(), data));
   if (s.world == 1 || data.empty()) return reduce;
@@ -178,6 +209,7 @@ std::unique_ptr<Exchange> ExchangeBucket::gather_merge(std::span<std::uint8_t> d
     fail(ErrorKind::invalid_argument,
          "roles: given; gather_merge has no servers, use two_shot or leave them out");
   }
+  if (s.routes) return two_shot(data, step);
   check_memory(bytes(), data);
   auto reduce = std::make_unique<ExactFlows>(s.coder, s.rule, data, data);
   if (s.world == 1 || data.empty()) return reduce;
@@ -193,8 +225,9 @@ std::unique_ptr<Exchange> ExchangeBucket::reduce_scatter(std::span<std::uint8_t>
   check_even(s.even_shards);
   check_memory(bytes(), data);
   const std::size_t shard = data.size() / s.world;
-  auto reduce =
-      std::make_unique<ExactFlows>(s.coder, s.rule, data, data.subspan(s.rank * shard, shard));
+  const std::span<std::uint8_t> own = data.subspan(s.rank * shard, shard);
+  if (s.routes) return s.routes->start(true, s.flow(step, 0, 0), data, own);
+  auto reduce = std::make_unique<ExactFlows>(s.coder, s.rule, data, own);
   if (s.world == 1 || data.empty()) return reduce;
   reduce->add(s.flow(step, 1, most_pieces(s.ownership.shards)),
               exchange::to_owners(reduce->memory(), s.rule, s.ownership, s.rank),

@@ -55,6 +55,16 @@ void append(Shard& shard, Part part, std::uint64_t piece_elements) {
   }
 }
 
+/// Some elements of a tensor: its whole rows among them, and flat runs for the rest.
+std::vector<BucketTensor> clip(const BucketTensor& tensor, std::uint64_t begin, std::uint64_t end) {
+  const std::uint64_t row = tensor.shape.size() < 2 ? 1 : element_count(tensor) / tensor.shape[0];
+  const std::uint64_t top = (begin + row - 1) / row, bottom = end / row;
+  if (tensor.shape.size() < 2 || top >= bottom) return {{{end - begin}, tensor.group}};
+  BucketTensor rows{tensor.shape, tensor.group};
+  rows.shape[0] = bottom - top;
+  return {{{top * row - begin}, tensor.group}, rows, {{end - bottom * row}, tensor.group}};
+}
+
 }  // namespace
 
 std::uint64_t element_count(const BucketTensor& tensor) {
@@ -85,6 +95,24 @@ std::vector<Shard> cut_bucket(const std::vector<BucketTensor>& tensors, std::siz
     append(shards[owner], std::move(part), piece_elements);
   }
   return shards;
+}
+
+Shard cut_range(const std::vector<BucketTensor>& tensors, std::uint64_t first, std::uint64_t begin,
+                std::uint64_t end, std::uint64_t piece_elements) {
+  std::vector<Part> parts;
+  for (const BucketTensor& tensor : tensors) {
+    const std::uint64_t last = first + element_count(tensor);
+    if (begin < std::min(end, last)) {
+      for (const BucketTensor& run : clip(tensor, begin - first, std::min(end, last) - first)) {
+        cut_tensor(run, begin, piece_elements, parts);
+        begin += element_count(run);
+      }
+    }
+    first = last;
+  }
+  Shard shard;
+  for (Part& part : parts) append(shard, std::move(part), piece_elements);
+  return shard;
 }
 
 std::vector<Shard> repeat_shard(const std::vector<BucketTensor>& tensors, std::size_t count,

@@ -37,6 +37,10 @@ std::vector<Shard> cut_bucket(const std::vector<BucketTensor>& tensors, std::siz
 std::vector<Shard> repeat_shard(const std::vector<BucketTensor>& tensors, std::size_t count,
                                 std::uint64_t piece_elements);
 
+/// The pieces of the elements from `begin` to `end`, where the tensors start at element `first`.
+Shard cut_range(const std::vector<BucketTensor>& tensors, std::uint64_t first, std::uint64_t begin,
+                std::uint64_t end, std::uint64_t piece_elements);
+
 std::uint64_t element_count(const BucketTensor& tensor);
 
 }  // namespace gradwire::exchange

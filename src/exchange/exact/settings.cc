@@ -34,6 +34,8 @@ void check_roles(unsigned world, const ExchangeOptions& options) {
   if (!worker || !server)
     fail(ErrorKind::invalid_argument, "roles: no {} given, at least one needed",
          worker ? "server" : "worker");
+  if (options.order == SumOrder::node)
+    fail(ErrorKind::invalid_argument, "roles: cannot be combined with the order node");
   if (options.even_shards)
     fail(ErrorKind::invalid_argument, "roles: with even_shards every rank owns a shard");
 }
@@ -110,6 +112,7 @@ std::uint64_t agreement_of(const AdditionRule& rule, const ExchangeOptions& opti
     if (tensor.partitions > 1) out.u32(tensor.partitions);
   }
   for (const Role role : options.roles) out.u8(static_cast<std::uint8_t>(role));
+  for (const std::uint32_t node : options.nodes) out.u32(node);
   return hash64(bytes);
 }
 

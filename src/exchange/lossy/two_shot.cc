@@ -75,6 +75,7 @@ class LossyFromOwners final : public PieceHandler {
   std::size_t bound_from(unsigned peer, std::size_t k) const override {
     return owners_->shards()[peer][k].bound;
   }
+  bool broadcasts() const override { return true; }
   Bytes encode(unsigned, std::size_t k) override { return owners_->mean(k); }
   void take(unsigned peer, std::size_t k, ByteSpan payload) override {
     owners_->place(owners_->shards()[peer][k], payload);

@@ -73,7 +73,6 @@ struct LossyWork : LossyCall {
 /// Without any flow the rank is alone, and the exchange is done from the start.
 class LossyFlows final : public Flows {
  public:
-  using Flows::counters;
   using Flows::failure;
 };
 

@@ -23,7 +23,7 @@ std::optional<ExchangeStep> CollectiveSteps::next(Flows& flows) {
     ++step.envelopes;
   }
   for (std::size_t k = 0; k < step.envelopes; ++k)
-    announced_.push_back(std::move(flows.produce(pool_, 1).front()));
+    announced_.push_back(std::move(flows.produce(pool_, 1).front().messages));
 
   const FlowShape& shape = flows.last().shape();
   ExchangeStep made;
@@ -31,10 +31,11 @@ std::optional<ExchangeStep> CollectiveSteps::next(Flows& flows) {
   made.send_bytes.resize(shape.world);
   made.receive_bytes.resize(shape.world);
   for (unsigned p = 0; p < shape.world; ++p) {
-    if (!flows.last().is_peer(p)) continue;
+    const std::size_t begin = made.send.size();
     const ByteSpan message = step.has_turn ? announced_.front()[p].bytes : ByteSpan();
     made.send.insert(made.send.end(), message.begin(), message.end());
     for (std::size_t k = step.first_envelope; k < flows.produced_; ++k) {
+      if (!announced_[k - sent_][p].buffer) continue;
       made.send.resize(made.send.size() + kEnvelope);
       write_envelope(
           {
@@ -43,8 +44,9 @@ std::optional<ExchangeStep> CollectiveSteps::next(Flows& flows) {
           },
           shape.rank, &made.send[made.send.size() - kEnvelope]);
     }
-    made.send_bytes[p] = message.size() + step.envelopes * kEnvelope;
-    made.receive_bytes[p] = (step.has_turn ? lengths_.front()[p] : 0) + step.envelopes * kEnvelope;
+    made.send_bytes[p] = made.send.size() - begin;
+    made.receive_bytes[p] =
+        (step.has_turn ? lengths_.front()[p] : 0) + envelopes_from(flows, step, p) * kEnvelope;
   }
   if (step.has_turn) {
     announced_.pop_front();
@@ -77,6 +79,18 @@ void CollectiveSteps::complete(Flows& flows, std::uint64_t id, ByteSpan received
   if (step.has_turn) flows.consume({&turn, 1}, 1);
 }
 
+bool CollectiveSteps::hears(const Flows& flows, std::size_t turn, unsigned peer) {
+  const Flows::Scheduled& scheduled = flows.schedule_[turn];
+  return std::ranges::binary_search(scheduled.flow->links(scheduled.turn).from, peer);
+}
+
+std::size_t CollectiveSteps::envelopes_from(const Flows& flows, const Step& step, unsigned peer) {
+  std::size_t count = 0;
+  for (std::size_t i = 0; i < step.envelopes; ++i)
+    if (hears(flows, step.first_envelope + i, peer)) ++count;
+  return count;
+}
+
 /// Notes the lengths that a step announces and returns its messages.
 Turn CollectiveSteps::split(const Flows& flows, const Step& step, ByteSpan received) {
   const std::size_t expected = std::reduce(step.receive_bytes.begin(), step.receive_bytes.end());
@@ -89,15 +103,16 @@ Turn CollectiveSteps::split(const Flows& flows, const Step& step, ByteSpan recei
   const std::size_t known = lengths_.size();
   lengths_.resize(known + step.envelopes, std::vector<std::size_t>(turn.size()));
   for (unsigned p = 0; p < turn.size(); ++p) {
-    if (!flows.last().is_peer(p)) continue;
     turn[p] = {
         .buffer = copy,
-        .bytes = rest.first(step.receive_bytes[p] - step.envelopes * kEnvelope),
+        .bytes = rest.first(step.receive_bytes[p] - envelopes_from(flows, step, p) * kEnvelope),
     };
     rest = rest.subspan(turn[p].bytes.size());
-    for (std::size_t i = 0; i < step.envelopes; ++i, rest = rest.subspan(kEnvelope)) {
-      const Envelope envelope = read_envelope(rest, p);
+    for (std::size_t i = 0; i < step.envelopes; ++i) {
       const std::size_t k = step.first_envelope + i;
+      if (!hears(flows, k, p)) continue;
+      const Envelope envelope = read_envelope(rest, p);
+      rest = rest.subspan(kEnvelope);
       const std::size_t most = flows.schedule_[k].flow->longest(p, flows.schedule_[k].turn);
       if (envelope.ticket != k || envelope.length > most) {
         fail(ErrorKind::corrupt,

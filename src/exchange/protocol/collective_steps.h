@@ -22,6 +22,9 @@ class CollectiveSteps {
     std::vector<std::size_t> receive_bytes;
   };
 
+  /// How many of a step's envelopes come from a peer.
+  static std::size_t envelopes_from(const Flows& flows, const Step& step, unsigned peer);
+  static bool hears(const Flows& flows, std::size_t turn, unsigned peer);
   Turn split(const Flows& flows, const Step& step, ByteSpan received);
 
   BufferPool pool_{std::size_t{16} << 20U};

@@ -1,6 +1,7 @@
 #include "exchange/protocol/connection.h"
 
 #include <algorithm>
+#include <utility>
 
 #include "base/fail.h"
 #include "frame/tensor_body.h"
@@ -17,11 +18,8 @@ Outbox::Outbox(unsigned rank, unsigned peer, const MultiplexerOptions& options, 
       small_bytes_(options.coalesce ? options.segment_bytes / kLeastFill : 0),
       pool_(&pool) {}
 
-std::size_t Outbox::push(std::uint32_t ticket, const Message& message) {
-  const Envelope envelope{
-      .ticket = ticket,
-      .length = static_cast<std::uint32_t>(message.bytes.size()),
-  };
+std::size_t Outbox::push(Envelope envelope, const Message& message) {
+  envelope.length = static_cast<std::uint32_t>(message.bytes.size());
   const std::span record(message.bytes.data() - kEnvelope, kEnvelope + message.bytes.size());
   if (record.size() < small_bytes_) {
     add_to_batch(envelope, message.bytes);
@@ -97,7 +95,7 @@ Segment Inbox::post(std::optional<std::size_t> bytes) {
   return {.peer = peer_, .bytes = space, .owner = buffer};
 }
 
-void Inbox::received() {
+std::vector<Record> Inbox::received() {
   if (posted_.empty())
     fail(ErrorKind::invalid_argument, "received: no receive from rank {} is posted", peer_);
   const Posted posted = std::move(posted_.front());
@@ -108,6 +106,7 @@ void Inbox::received() {
     fail(ErrorKind::transport, "from rank {}: a segment of {} bytes does not match its envelopes",
          peer_, size);
   }
+  return std::exchange(arrived_, {});
 }
 
 std::size_t Inbox::read_records(const Message& segment) {
@@ -117,18 +116,18 @@ std::size_t Inbox::read_records(const Message& segment) {
     rest = rest.subspan(kEnvelope);
     if (envelope.length > rest.size()) {
       // Grows with what really comes, so a claimed length allocates nothing.
-      long_ = std::make_shared<Buffer>();
+      long_ = std::make_shared<Buffer>(kEnvelope);
       long_envelope_ = envelope;
       continue_long(rest);
       return segment.bytes.size();
     }
     Message message{.buffer = segment.buffer, .bytes = rest.first(envelope.length)};
     if (envelope.length < segment.bytes.size() / kLeastFill) {
-      message.buffer = pool_->take(envelope.length);
-      std::copy_n(message.bytes.data(), message.bytes.size(), message.buffer->data());
-      message.bytes = {message.buffer->data(), envelope.length};
+      message.buffer = pool_->take(kEnvelope + envelope.length);
+      message.bytes = {message.buffer->data() + kEnvelope, envelope.length};
+      std::copy_n(rest.data(), envelope.length, message.bytes.data());
     }
-    arrived_[envelope.ticket].push_back(std::move(message));
+    arrived_.push_back({.envelope = envelope, .message = std::move(message)});
     rest = rest.subspan(envelope.length);
     more = envelope.more;
   }
@@ -137,29 +136,18 @@ std::size_t Inbox::read_records(const Message& segment) {
 
 std::size_t Inbox::continue_long(ByteSpan bytes) {
   const std::size_t have = long_->size();
-  bytes = bytes.first(std::min(bytes.size(), long_envelope_.length - have));
-  const bool ends = have + bytes.size() == long_envelope_.length;
+  const std::size_t missing = kEnvelope + long_envelope_.length - have;
+  bytes = bytes.first(std::min(bytes.size(), missing));
+  const bool ends = bytes.size() == missing;
   long_->resize(have + bytes.size() + (ends ? frame::kTrailerSlack : 0));
   std::copy_n(bytes.data(), bytes.size(), long_->data() + have);
   if (ends) {
-    arrived_[long_envelope_.ticket].push_back(
-        {.buffer = long_, .bytes = {long_->data(), long_envelope_.length}});
+    const std::span message(long_->data() + kEnvelope, long_envelope_.length);
+    arrived_.push_back(
+        {.envelope = long_envelope_, .message = {.buffer = long_, .bytes = message}});
     long_.reset();
   }
   return bytes.size();
-}
-
-std::size_t Inbox::waiting(std::uint32_t ticket) const {
-  const auto found = arrived_.find(ticket);
-  return found == arrived_.end() ? 0 : found->second.size();
-}
-
-Message Inbox::pop(std::uint32_t ticket) {
-  std::deque<Message>& messages = arrived_.at(ticket);
-  Message message = std::move(messages.front());
-  messages.pop_front();
-  if (messages.empty()) arrived_.erase(ticket);
-  return message;
 }
 
 }  // namespace gradwire::exchange

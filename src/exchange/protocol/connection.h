@@ -2,7 +2,7 @@
 #pragma once
 
 #include <deque>
-#include <map>
+#include <vector>
 
 #include "exchange/protocol/messages.h"
 #include "gradwire/multiplexer.h"
@@ -13,8 +13,8 @@ class Outbox {
  public:
   Outbox(unsigned rank, unsigned peer, const MultiplexerOptions& options, BufferPool& pool);
 
-  /// Queues a message. Returns what it counts against the window.
-  std::size_t push(std::uint32_t ticket, const Message& message);
+  /// Queues a message and sets the envelope's length. Returns what it counts against the window.
+  std::size_t push(Envelope envelope, const Message& message);
   /// Releases a partly filled segment unless a send is pending, as Nagle's algorithm does.
   bool flush_if_idle();
   std::optional<Segment> next();
@@ -39,15 +39,18 @@ class Outbox {
   std::uint64_t sealed_ = 0, completed_ = 0;
 };
 
+struct Record {
+  Envelope envelope;
+  Message message;
+};
+
 class Inbox {
  public:
   Inbox(unsigned peer, const MultiplexerOptions& options, BufferPool& pool);
 
   Segment post(std::optional<std::size_t> bytes);
-  /// Sorts the messages of the oldest posted segment by ticket. Throws for damaged framing.
-  void received();
-  std::size_t waiting(std::uint32_t ticket) const;
-  Message pop(std::uint32_t ticket);
+  /// The messages that end in the oldest posted segment. Throws for damaged framing.
+  std::vector<Record> received();
 
  private:
   struct Posted {
@@ -63,7 +66,7 @@ class Inbox {
   std::size_t segment_bytes_;
   BufferPool* pool_;
   std::deque<Posted> posted_;
-  std::map<std::uint32_t, std::deque<Message>> arrived_;
+  std::vector<Record> arrived_;
   std::shared_ptr<Buffer> long_;  ///< a message that spans segments, as far as it has come
   Envelope long_envelope_;
 };

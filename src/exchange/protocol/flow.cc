@@ -34,13 +34,25 @@ void PieceHandler::read(std::size_t piece, std::span<const Payload> payloads) {
     from_peer(payload.peer, [&] { take(payload.peer, piece, payload.bytes); });
 }
 
-Flow::Flow(const FlowShape& shape, TurnHandler& handler, Failure& failure, WayBytes& bytes)
+Flow::Flow(const FlowShape& shape, TurnHandler& handler, Failure& failure, ExchangeStats& stats,
+           WayBytes ExchangeStats::* way)
     : shape_(shape),
       handler_(handler),
       failure_(failure),
-      bytes_(bytes),
+      bytes_(stats.*way),
+      uncoded_bytes_(stats.inside_nodes),
       epochs_(shape.world, shape.epoch.value_or(0)),
-      phases_(shape.world, shape.place.phase) {}
+      phases_(shape.world, shape.place.phase) {
+  for (unsigned p = 0; p < shape.world && shape.links.empty(); ++p)
+    if (shape.roles.linked(shape.rank, p)) linked_.to.push_back(p);
+  linked_.from = linked_.to;
+  if (!shape.roles.is_symmetric()) return;
+  if (handler.broadcasts()) {
+    reach_ = Reach::broadcast;
+  } else if (shape.links.empty()) {
+    reach_ = Reach::all;
+  }
+}
 
 Place Flow::place(unsigned from, unsigned to, std::size_t message,
                   std::uint8_t phase) const noexcept {
@@ -82,30 +94,28 @@ void Flow::for_turns(std::size_t count, int threads, const Work& work) {
     if (const auto& error = failure.error()) failure_.note(error->kind(), error->what());
 }
 
-std::vector<Turn> Flow::produce(std::size_t count, BufferPool& pool, int threads) {
-  std::vector<Turn> turns(handler_.is_concurrent() ? count : 1);
+std::vector<OutgoingTurn> Flow::produce(std::size_t count, BufferPool& pool, int threads) {
+  std::vector<OutgoingTurn> turns(handler_.is_concurrent() ? count : 1);
   for_turns(turns.size(), threads, [&](std::size_t i, Failure& failure) {
     turns[i] = write_turn(produced_ + i, pool, failure);
   });
-  produced_ += turns.size();
-  for (const Turn& turn : turns) {
-    for (const Message& message : turn) {
-      if (!message.buffer) continue;
-      bytes_.headers += kEnvelope + kPieceHeader;
-      bytes_.payload += message.bytes.size() - kPieceHeader;
+  for (const OutgoingTurn& turn : turns) {
+    for (const unsigned p : links(produced_++).to) {
+      WayBytes& bytes = handler_.is_uncoded(p) ? uncoded_bytes_ : bytes_;
+      bytes.headers += kEnvelope + kPieceHeader;
+      bytes.payload += turn.messages[p].bytes.size() - kPieceHeader;
     }
   }
   return turns;
 }
 
 /// A rank that has failed goes on with empty messages, so that no peer waits.
-Turn Flow::write_turn(std::size_t k, BufferPool& pool, Failure& failure) {
+OutgoingTurn Flow::write_turn(std::size_t k, BufferPool& pool, Failure& failure) {
   Turn turn(shape_.world);
   const Message* shared = nullptr;
-  for (unsigned p = 0; p < shape_.world; ++p) {
-    if (!is_peer(p)) continue;
+  for (const unsigned p : links(k).to) {
     const bool has_piece = k < handler_.pieces_to(p) && !failure.error() && !is_split_;
-    if (has_piece && shared != nullptr) {
+    if (shared != nullptr && (has_piece || reach_ == Reach::broadcast)) {
       turn[p] = *shared;
       continue;
     }
@@ -116,9 +126,9 @@ Turn Flow::write_turn(std::size_t k, BufferPool& pool, Failure& failure) {
                        .epoch = shape_.epoch.value_or(0)};
     if (failure.error()) header.status = static_cast<std::uint8_t>(failure.error()->kind());
     turn[p] = out.finish(header, bytes);
-    if (has_piece && handler_.broadcasts()) shared = &turn[p];
+    if ((has_piece && handler_.broadcasts()) || reach_ == Reach::broadcast) shared = &turn[p];
   }
-  return turn;
+  return {.messages = std::move(turn), .sources = links(k).from, .reach = reach_};
 }
 
 void Flow::consume(std::span<const Turn> turns, int threads) {
@@ -134,8 +144,7 @@ void Flow::consume(std::span<const Turn> turns, int threads) {
 std::vector<Payload> Flow::read_headers(std::size_t k, const Turn& turn) {
   const bool names_epochs = k == 0 && shape_.epoch;
   std::vector<Payload> payloads;
-  for (unsigned p = 0; p < shape_.world; ++p) {
-    if (!is_peer(p)) continue;
+  for (const unsigned p : links(k).from) {
     PieceHeader header;
     try {
       header = read_peer_header(p, k, turn[p].bytes);

@@ -52,6 +52,8 @@ class TurnHandler {
   virtual std::size_t bound_from(unsigned peer, std::size_t piece) const = 0;
   /// All peers get the same payload, which is written once.
   virtual bool broadcasts() const { return false; }
+  /// A peer gets bare values, since it is on the same node; see ExchangeStats::inside_nodes.
+  virtual bool is_uncoded(unsigned /*peer*/) const { return false; }
   /// Several threads may write or read different pieces at once.
   virtual bool is_concurrent() const { return false; }
   /// Returns the payload's size. May throw.
@@ -95,6 +97,11 @@ class Failure {
   std::optional<Error> error_;
 };
 
+/// The peers of one turn, in rank order.
+struct TurnLinks {
+  std::vector<unsigned> to, from;
+};
+
 struct FlowShape {
   Place place;
   unsigned rank = 0, world = 1;
@@ -104,18 +111,25 @@ struct FlowShape {
   std::optional<std::uint16_t> epoch = {};
   /// A phase that peers may send instead, in all turns. Exactly one of the two is a broadcast.
   std::optional<std::uint8_t> other_phase = {};
+  /// By turn, if not all linked ranks exchange messages in each. A broadcast goes to whole nodes.
+  std::span<const TurnLinks> links = {};
+  /// Turns by which it follows the flow before it; 0 to choose from the roles.
+  std::size_t lag = 0;
 };
 
 class Flow {
  public:
-  Flow(const FlowShape& shape, TurnHandler& handler, Failure& failure, WayBytes& bytes);
+  Flow(const FlowShape& shape, TurnHandler& handler, Failure& failure, ExchangeStats& stats,
+       WayBytes ExchangeStats::* way);
 
   /// The next turns: at least one, at most `count`.
-  std::vector<Turn> produce(std::size_t count, BufferPool& pool, int threads);
+  std::vector<OutgoingTurn> produce(std::size_t count, BufferPool& pool, int threads);
   void consume(std::span<const Turn> turns, int threads);
 
   const FlowShape& shape() const noexcept { return shape_; }
-  bool is_peer(unsigned p) const noexcept { return shape_.roles.linked(shape_.rank, p); }
+  const TurnLinks& links(std::size_t turn) const noexcept {
+    return shape_.links.empty() ? linked_ : shape_.links[turn];
+  }
   /// Most bytes of a peer's message, with its header.
   std::size_t longest(unsigned peer, std::size_t turn) const;
   /// A peer's epoch is unknown, and so is whether the others make another phase.
@@ -133,7 +147,7 @@ class Flow {
   PieceHeader read_peer_header(unsigned peer, std::size_t k, ByteSpan message);
   template <typename Work>
   void for_turns(std::size_t count, int threads, const Work& work);
-  Turn write_turn(std::size_t k, BufferPool& pool, Failure& failure);
+  OutgoingTurn write_turn(std::size_t k, BufferPool& pool, Failure& failure);
   std::vector<Payload> read_headers(std::size_t k, const Turn& turn);
   void check_header(unsigned peer, const PieceHeader& header, std::size_t bytes) const;
   void read_payloads(std::size_t k, std::span<const Payload> payloads);
@@ -141,7 +155,9 @@ class Flow {
   FlowShape shape_;
   TurnHandler& handler_;
   Failure& failure_;
-  WayBytes& bytes_;
+  WayBytes &bytes_, &uncoded_bytes_;
+  TurnLinks linked_;  ///< of every turn, unless the shape has links
+  Reach reach_ = Reach::some;
   std::vector<std::uint16_t> epochs_;
   std::vector<std::uint8_t> phases_;  ///< by rank
   std::size_t produced_ = 0, consumed_ = 0;

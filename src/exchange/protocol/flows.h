@@ -14,11 +14,11 @@ namespace gradwire::exchange {
 
 class Flows : public TurnExchange {
  public:
-  /// Turn k of a second flow may send what turn k of the first has brought.
+  /// Turn k of a flow may send what turn k of the one before has brought.
   void add(const FlowShape& shape, std::unique_ptr<TurnHandler> handler,
            WayBytes ExchangeStats::* way);
 
-  std::vector<Turn> produce(BufferPool& pool, int threads) override;
+  std::vector<OutgoingTurn> produce(BufferPool& pool, int threads) override;
   void consume(std::span<const Turn> turns, int threads) override;
   std::optional<ExchangeStep> next() override { return steps_.next(*this); }
   void complete(std::uint64_t id, ByteSpan received) override {
@@ -29,9 +29,9 @@ class Flows : public TurnExchange {
   void cancel(ErrorKind kind, const std::string& message) override { failure_.note(kind, message); }
   const std::optional<Error>& error() const noexcept override { return failure_.error(); }
   const ExchangeStats& stats() const noexcept override { return stats_; }
+  ExchangeStats& counters() noexcept override { return stats_; }
 
  protected:
-  ExchangeStats& counters() noexcept { return stats_; }
   Failure& failure() noexcept { return failure_; }
   const Flow& last() const noexcept { return flows_.back(); }
   /// Called when all flows have ended, whatever has failed; may add one that all ranks then make.
@@ -47,7 +47,7 @@ class Flows : public TurnExchange {
     std::size_t turn;   ///< of the flow
     std::size_t needs;  ///< turns of the schedule that must have been consumed before it
   };
-  void interleave(Flow& first, Flow& second);
+  void interleave();
 
   ExchangeStats stats_;
   Failure failure_;

@@ -1,5 +1,5 @@
-// Exchanges as sequences of turns. In a turn a rank sends one message to every linked peer and
-// receives one from each. The sequence is the same on all ranks; message lengths are not.
+// Exchanges as sequences of turns. In a turn a rank sends one message to each of some peers and
+// receives one from each of some. The sequence is the same on all ranks; message lengths are not.
 #pragma once
 
 #include "exchange/protocol/buffer_pool.h"
@@ -8,7 +8,7 @@
 
 namespace gradwire::exchange {
 
-/// Header and payload. An outgoing message has kEnvelope free bytes in front of it.
+/// Header and payload. A message has kEnvelope free bytes in front of it.
 struct Message {
   std::shared_ptr<Buffer> buffer;  ///< null: no message, as the ranks are not linked
   std::span<std::uint8_t> bytes;
@@ -17,12 +17,26 @@ struct Message {
 /// By peer. Peers that get the same message share its buffer.
 using Turn = std::vector<Message>;
 
+/// Whom the senders of a turn address. Either all ranks say `some`, or none does.
+enum class Reach : std::uint8_t {
+  some,       ///< any ranks
+  all,        ///< whole nodes, with a message for each rank
+  broadcast,  ///< whole nodes, with the same message
+};
+
+struct OutgoingTurn {
+  Turn messages;
+  std::vector<unsigned> sources;  ///< the ranks whose messages this rank receives
+  Reach reach = Reach::some;
+};
+
 class TurnExchange : public Exchange {
  public:
   /// Encodes up to `threads` further turns; none if the next one needs messages that have not come.
-  virtual std::vector<Turn> produce(BufferPool& pool, int threads) = 0;
+  virtual std::vector<OutgoingTurn> produce(BufferPool& pool, int threads) = 0;
   /// Takes what came for the oldest produced turns. Damage fails the exchange and is not thrown.
   virtual void consume(std::span<const Turn> turns, int threads) = 0;
+  virtual ExchangeStats& counters() noexcept = 0;
 };
 
 }  // namespace gradwire::exchange

@@ -22,6 +22,10 @@ class Roles {
   bool serves(unsigned rank) const noexcept { return roles_[rank] != Role::worker; }
   /// Whether messages go between two ranks.
   bool linked(unsigned a, unsigned b) const noexcept { return a != b && (serves(a) || serves(b)); }
+  /// Every rank is both.
+  bool is_symmetric() const noexcept {
+    return workers_ == roles_.size() && servers() == roles_.size();
+  }
   unsigned workers() const noexcept { return workers_; }
   /// The workers but for this rank.
   unsigned other_workers(unsigned rank) const noexcept { return workers_ - (works(rank) ? 1 : 0); }

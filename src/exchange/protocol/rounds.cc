@@ -27,6 +27,7 @@ void Rounds::end_round() {
   const ExchangeStats& made = current_->stats();
   add(stats_.to_owners, made.to_owners);
   add(stats_.from_owners, made.from_owners);
+  add(stats_.inside_nodes, made.inside_nodes);
   add(stats_.lossy, made.lossy);
   if (original_bytes_) {
     stats_.from_owners.original = stats_.from_owners.payload > 0 ? *original_bytes_ / 2 : 0;
@@ -55,7 +56,7 @@ void Rounds::complete(std::uint64_t id, std::span<const std::uint8_t> received) 
   advance_if_done();
 }
 
-std::vector<Turn> Rounds::produce(BufferPool& pool, int threads) {
+std::vector<OutgoingTurn> Rounds::produce(BufferPool& pool, int threads) {
   return dynamic_cast<TurnExchange&>(*current_).produce(pool, threads);
 }
 

@@ -14,7 +14,7 @@ namespace gradwire::exchange {
 
 class Rounds : public TurnExchange {
  public:
-  std::vector<Turn> produce(BufferPool& pool, int threads) override;
+  std::vector<OutgoingTurn> produce(BufferPool& pool, int threads) override;
   void consume(std::span<const Turn> turns, int threads) override;
   std::optional<ExchangeStep> next() override;
   void complete(std::uint64_t id, std::span<const std::uint8_t> received) override;
@@ -23,6 +23,7 @@ class Rounds : public TurnExchange {
   void cancel(ErrorKind kind, const std::string& message) override;
   const std::optional<Error>& error() const noexcept override { return failure_.error(); }
   const ExchangeStats& stats() const noexcept override { return stats_; }
+  ExchangeStats& counters() noexcept override { return stats_; }
 
  protected:
   /// To be called by the constructor of the class that is made: begins the first round.
@@ -35,7 +36,6 @@ class Rounds : public TurnExchange {
   virtual void finish() = 0;
   /// This rank cannot make a step that the others wait for.
   void give_up() noexcept { lost_ = true; }
-  ExchangeStats& counters() noexcept { return stats_; }
   /// Reports this many original bytes in place of the sum over the rounds.
   void set_original_bytes(std::uint64_t bytes) noexcept { original_bytes_ = bytes; }
 

@@ -36,15 +36,19 @@ void expect(const char* field, std::uint64_t found, std::uint64_t wanted, const 
 void write_envelope(const Envelope& envelope, unsigned from, std::uint8_t* dst) {
   store(dst + 4, envelope.ticket);
   store(dst + 8, envelope.length);
-  store(dst + 12, std::uint32_t{envelope.more});
+  dst[12] = envelope.more ? 1 : 0;
+  dst[13] = static_cast<std::uint8_t>(envelope.hop);
+  store(dst + 14, envelope.rank);
   store(dst, envelope_check(dst, from));
 }
 
 Envelope read_envelope(ByteSpan bytes, unsigned from) {
   if (bytes.size() < kEnvelope ||
-      load<std::uint32_t>(bytes.data()) != envelope_check(bytes.data(), from))
+      load<std::uint32_t>(bytes.data()) != envelope_check(bytes.data(), from) ||
+      bytes[13] > static_cast<std::uint8_t>(Hop::forwarded))
     fail(ErrorKind::corrupt, "from rank {}: a message's envelope is damaged", from);
-  return {load<std::uint32_t>(&bytes[4]), load<std::uint32_t>(&bytes[8]), bytes[12] != 0};
+  return {load<std::uint32_t>(&bytes[4]), load<std::uint32_t>(&bytes[8]), bytes[12] != 0,
+          static_cast<Hop>(bytes[13]), load<std::uint16_t>(&bytes[14])};
 }
 
 void write_header(const PieceHeader& header, std::uint8_t* dst) {

@@ -11,11 +11,21 @@ inline constexpr std::size_t kEnvelope = 16;
 inline constexpr std::size_t kPieceHeader = 32;
 inline constexpr std::uint32_t kEveryRank = 0xffffffff;  ///< Place::to of a broadcast
 
+/// What the receiver does with a message.
+enum class Hop : std::uint8_t {
+  direct = 0,     ///< takes it
+  to_node = 1,    ///< takes it and, if it comes from another node, forwards it to all of its own
+  to_rank = 2,    ///< forwards it to Envelope::rank
+  forwarded = 3,  ///< takes it as a message of Envelope::rank
+};
+
 /// The framing of a message on a connection.
 struct Envelope {
   std::uint32_t ticket = 0;  ///< the exchange that it belongs to
   std::uint32_t length = 0;  ///< of header and payload
   bool more = false;         ///< another envelope follows in this segment
+  Hop hop = Hop::direct;
+  std::uint16_t rank = 0;
 };
 
 void write_envelope(const Envelope& envelope, unsigned from, std::uint8_t* dst);

@@ -31,6 +31,7 @@ class MessageHandler final : public PieceHandler {
   std::size_t pieces_to(unsigned) const override { return 1; }
   std::size_t pieces_from(unsigned) const override { return 1; }
   std::size_t bound_from(unsigned peer, std::size_t) const override { return bounds_[peer]; }
+  bool broadcasts() const override { return true; }
   Bytes encode(unsigned, std::size_t) override { return own_; }
   void take(unsigned peer, std::size_t, ByteSpan payload) override {
     arrived_.take(peer, static_cast<unsigned>(bounds_.size()), payload);

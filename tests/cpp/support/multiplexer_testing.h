@@ -1,5 +1,5 @@
 // All ranks' multiplexers in one process, on connections that behave like Gloo's: a send completes
-// only into a posted receive, and a rank takes segments only from peers that it expects.
+// only into a posted receive, and a rank posts and takes them only for peers that it expects.
 #pragma once
 
 #include <algorithm>
@@ -17,13 +17,8 @@ class SimulatedNetwork {
   using Tamper = std::function<void(unsigned from, std::span<std::uint8_t> segment)>;
 
   SimulatedNetwork(unsigned world, const MultiplexerOptions& options, std::size_t receives)
-      : wires_(world * world), started_(world) {
-    for (unsigned r = 0; r < world; ++r) {
-      ranks_.emplace_back(r, world, options);
-      for (unsigned p = 0; p < world; ++p)
-        for (std::size_t k = 0; k < receives && p != r; ++k)
-          wires_[p * world + r].posted.push_back(ranks_[r].post_receive(p));
-    }
+      : wires_(world * world), started_(world), receives_(receives) {
+    for (unsigned r = 0; r < world; ++r) ranks_.emplace_back(r, world, options);
   }
 
   /// Every rank will start `count` exchanges, as its window allows.
@@ -63,19 +58,24 @@ class SimulatedNetwork {
     return *started_[rank][index];
   }
   std::size_t bytes_sent() const { return bytes_sent_; }
+  std::size_t bytes_sent(unsigned from, unsigned to) const {
+    return wires_[from * ranks_.size() + to].bytes;
+  }
 
  private:
   struct Wire {
     std::deque<Segment> sends, posted;
-    std::size_t arrived = 0;
+    std::size_t arrived = 0, bytes = 0;
   };
 
   bool work(unsigned r) {
     Multiplexer& rank = ranks_[r];
     bool moved = false;
-    for (unsigned p = 0; p < ranks_.size(); ++p) {
+    for (const unsigned p : rank.expected()) {
       Wire& wire = wires_[p * ranks_.size() + r];
-      if (wire.arrived == 0 || !rank.expects(p)) continue;
+      while (wire.posted.size() + wire.arrived < receives_)
+        wire.posted.push_back(rank.post_receive(p));
+      if (wire.arrived == 0) continue;
       --wire.arrived;
       rank.received(p);
       wire.posted.push_back(rank.post_receive(p));
@@ -84,7 +84,9 @@ class SimulatedNetwork {
     moved |= rank.progress();
     while (std::optional<Segment> segment = rank.next_send()) {
       bytes_sent_ += segment->bytes.size();
-      wires_[r * ranks_.size() + segment->peer].sends.push_back(*segment);
+      Wire& wire = wires_[r * ranks_.size() + segment->peer];
+      wire.bytes += segment->bytes.size();
+      wire.sends.push_back(*segment);
     }
     for (; rank.next_finished(); ++finished_) moved = true;
     if (moved || started_[r].size() == count_ || !rank.has_room()) return moved;
@@ -109,6 +111,7 @@ class SimulatedNetwork {
   std::vector<Multiplexer> ranks_;
   std::vector<Wire> wires_;  ///< by sender, then receiver
   std::vector<std::vector<std::unique_ptr<Exchange>>> started_;
+  std::size_t receives_;
   Starter starter_;
   Tamper tamper_;
   std::size_t count_ = 0, finished_ = 0, bytes_sent_ = 0;

@@ -60,10 +60,10 @@ def check_defaults(rank, world):
     return found, _link.measure_link(state._peers, 1)
 
 
-def test_level_and_route_follow_the_link_which_all_ranks_measure_alike():
+def test_the_level_follows_the_link_which_all_ranks_measure_alike():
     first, *others = successes(run_ranks(check_defaults, 3))
     assert others == [first, first]
-    assert first[0] == [(2, False), (0, True), (1, False)]
+    assert first[0] == [(2, True), (0, True), (1, True)]
 
 
 def check_sharded_auto(rank, world):

@@ -3,13 +3,14 @@
 import copy
 import os
 import re
+import time
 from pathlib import Path
 
 import gradwire
 import pytest
 import torch
 import torch.distributed as dist
-from gradwire.torch import attach
+from gradwire.torch import ShardedOptimizer, attach
 from lossy_training import Loopback, bits, loss_of, make_module, train, wrapped
 from ranks import run_ranks, successes
 from torch.distributed.fsdp import fully_shard
@@ -23,14 +24,17 @@ def node_of(*nodes):
 def two_nodes_act_like_two_ranks(rank, world):
     """The ranks of a node get the same batch, so that their mean is exact."""
     node, across = node_of([0, 2], [1, 3]), node_of([0, 1], [2, 3])
-    page = (Path(__file__).parents[3] / "docs/guide/policies.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/guide/nodes.md").read_text()
     (code,) = re.findall(r"```python\n([^`]*local_group[^`]*)```", page)
-    exec(code, names := {"gradwire": gradwire, "torch": torch, "model": wrapped(), "per_node": 2})
+    os.environ["GROUP_RANK"] = str(rank // 2)
+    exec(code, names := {"gradwire": gradwire, "model": wrapped()})
     flat = attach(model := wrapped(process_group=node), "lossless")
     for trained in (model, names["model"]):
         train(trained, rank // 2, range(2), plain=True)
     assert bits(model) == bits(names["model"])
-    assert names["state"].stats().original_bytes == (0 if rank % 2 else flat.stats().original_bytes)
+    between = torch.tensor(names["state"].stats().between_nodes.sent_bytes)
+    dist.all_reduce(between, group=across)
+    assert between < 1.25 * flat.stats().sent_bytes  # the rest are headers
 
     spec = "lgreco(method=powersgd(matrix_rank=2),every=2)"
     state = attach(model := wrapped(), spec, local_group=node)
@@ -46,15 +50,75 @@ def two_nodes_act_like_two_ranks(rank, world):
         ({"local_group": node if rank else None}, "ranks differ"),
         ({"local_group": node if rank else [0, 2]}, "must be the process group"),
         ({"local_group": node, "order": "gloo"}, "omit order"),
+        ({"local_group": node, "nodes": [0, 1, 0, 1]}, "states the nodes too"),
     ]:
         with pytest.raises(gradwire.ArgumentError, match=words):
             attach(wrapped(), "lossless", **options)
-    with pytest.raises(gradwire.ArgumentError, match="HSDP"):
-        attach(fully_shard(make_module()), "lossless", local_group=node)
 
 
 def test_traffic_between_nodes_is_that_of_one_rank_each():
     successes(run_ranks(two_nodes_act_like_two_ranks, 4))
+
+
+def auto_shares_the_work(rank, world):
+    """As above, the ranks of a node get the same batch."""
+    os.environ["GROUP_RANK"] = str(node := rank // 2)
+    across = node_of([0, 2], [1, 3])
+
+    def adam(model, steps):
+        train(model, node, steps, plain=False, optimizer=torch.optim.Adam(model.parameters()))
+        return bits(model)
+
+    for spec in ["topk", "dgc(keep=0.05)", "powersgd", "lgreco(method=topk,every=2)"]:
+        attach(flat := wrapped(process_group=across), spec)
+        state = attach(model := wrapped(), spec, local_group="auto")
+        assert adam(model, range(6)) == adam(flat, range(6)), spec
+        assert (state.stats().sent_bytes > 0) == (rank % 2 == 0 or "lgreco" not in spec)
+        resumed = copy.deepcopy(model)
+        attach(resumed, spec, local_group="auto").load_state_dict(state.state_dict())
+        assert adam(resumed, range(6, 8)) == adam(model, range(6, 8)), spec
+
+    attach(flat := wrapped(process_group=across), "lossless")
+    train(flat, node, range(3), plain=True)
+    state = attach(model := fully_shard(make_module()), "lossless", local_group="auto")
+    train(model, node, range(3), plain=True)
+    assert_close([p.full_tensor() for p in model.parameters()], list(flat.parameters()))
+    optimizer = ShardedOptimizer(
+        torch.optim.SGD, (model := make_module()).parameters(), lr=0.1, local_group="auto"
+    )
+    train(model, node, range(3), plain=True, optimizer=optimizer)
+    assert bits(model) == bits(flat)
+    for stats in (state.stats(), optimizer.stats()):
+        # Of four shards, a rank sends two inside its node and one sum to the other node.
+        assert 2 * stats.reduce_scatter.original_bytes == pytest.approx(stats.plain_bytes, rel=0.05)
+
+    model = wrapped(dtype=torch.float16)
+    attach(model, "lossless", local_group="auto")
+    (40000 * model(torch.zeros(1, 32, dtype=torch.float16))[0, 0]).backward()
+    assert model.module[-1].bias.grad[0] == 40000
+
+
+def test_auto_gives_the_results_of_one_rank_per_node_and_resumes():
+    successes(run_ranks(auto_shares_the_work, 4))
+
+
+def returns_early(rank, world, spec):
+    """The first layer's backward waits for the last one's mean."""
+    state = attach(model := wrapped(0.0001), spec, local_group="auto", nodes=[0, 0, 1, 1])
+    train(model, rank, range(2), plain=True)
+    before = state.stats().buckets
+
+    def wait(_):
+        while state.stats().buckets == before:
+            time.sleep(0.01)
+
+    model.module[0].weight.register_hook(wait)
+    train(model, rank, range(1), plain=True)
+
+
+@pytest.mark.parametrize("spec", ["lossless", "topk"])
+def test_means_return_during_the_backward_pass(spec):
+    successes(run_ranks(returns_early, 4, spec))
 
 
 def uneven_nodes(rank, world):

@@ -25,8 +25,10 @@ from gradwire.torch._comm.engine import Engine
 from gradwire.torch._comm.failures import POLL_S, Failures
 from gradwire.torch._comm.layout import BucketTensor
 from gradwire.torch._comm.link import Window
+from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.options import Options
+from gradwire.torch._config.spec import parse_spec
 from gradwire.torch._ddp.tuner import Tuner
 from gradwire.torch._stats import Counters
 
@@ -90,6 +92,7 @@ class Collectives:
         for engine in (self._engine, self._control):
             weakref.finalize(self, engine.close)
         self._buckets: dict[tuple[Operation, int], _core.ExchangeBucket] = {}
+        self.is_coded = True  #: False sends all values stored; set it before the first exchange
         self._calls = 0
         self._is_settled = True
         self._where = "before the first exchange"
@@ -101,6 +104,10 @@ class Collectives:
     @property
     def world(self) -> int:
         return self._peers.world
+
+    @property
+    def nodes(self) -> Nodes:
+        return self._peers.nodes
 
     def reduce_scatter(
         self, output: Any, source: Any, tensors: Tensors, average: bool, owner: int = 0
@@ -158,14 +165,13 @@ class Collectives:
         def begin(pending: Pending) -> None:
             tensor, way = data().detach(), operation.way
             bits = tensor.view(torch.uint8).numpy()
-            route = self.options.way(self.world, bits.size) if way == ALL_REDUCE else way
+            route = self.options.way(self.world) if way == ALL_REDUCE else way
             exchange = getattr(bucket, route)(bits, number)
 
             def done(broken: Exception | None) -> None:
                 if broken is not None:
                     return pending.end(error=broken)
-                waited_s = self._engine.take_wait_s()
-                self._counters.add_exchange(exchange.stats(), waited_s, self.options.labels(), way)
+                self._count(exchange, bits.size, self.options.labels(), way)
                 self._judge(exchange, pending.where)
                 pending.end(keep(tensor))
 
@@ -228,6 +234,14 @@ class Collectives:
             kept = (0, self.tuner.plan_id)
             self._buckets = {key: bucket for key, bucket in self._buckets.items() if key[1] in kept}
 
+    def _count(
+        self, exchange: _core.Exchange, size: int, labels: list[str], way: str = ALL_REDUCE
+    ) -> None:
+        """size: bytes of the whole tensor."""
+        ring_bytes = self.nodes.ring_bytes(size, 2 if way == ALL_REDUCE else 1)
+        waited_s = self._engine.take_wait_s()
+        self._counters.add_exchange(exchange.stats(), ring_bytes, waited_s, labels, way)
+
     def _submit(self, engine: Engine, work: Callable[[Pending], None]) -> Pending:
         pending = Pending(self._where)
 
@@ -259,20 +273,24 @@ class Collectives:
             self._peers.agree(operation.lines(), f"{self._where}: the ranks' models differ")
             dtype = parse_dtype(operation.dtype)
             coding = self.tuner.coding((operation.way, operation.owner), operation.tensors)
+            codecs = [spec.compress_options(options.link.level), *coding.groups]
+            if not self.is_coded:
+                codecs = [parse_spec("lossless(coder=stored)").compress_options()] * len(codecs)
             self._buckets[key] = _core.ExchangeBucket(
                 len(self._buckets),
                 dtype,
                 coding.tensors,
                 self._peers.rank,
                 self.world,
-                spec.compress_options(options.link.level),
-                getattr(_core.SumOrder, options.order),
+                codecs[0],
+                options.sum_order,
                 False,  # sums travel
-                options.piece_of(dtype),
+                options.piece_of(dtype, self.nodes),
                 operation.way != ALL_REDUCE,
-                coding.groups,
+                codecs[1:],
                 operation.sends_deltas,
                 coding.partitions,
+                self.nodes.numbers,
             )
         return self._buckets[key]
 

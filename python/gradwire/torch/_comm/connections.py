@@ -2,14 +2,14 @@
 
 Gloo holds a send back until the peer has posted its receive, so receives for a whole window stay
 posted, also between steps. Its operations can be waited for but not polled, so a thread per peer
-and direction turns their completion into events.
+and direction turns their completion into events. Both begin when a route first uses the peer.
 """
 
 from __future__ import annotations
 
 import queue
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -39,16 +39,15 @@ class Connections:
         receives: int,
         notify: Callable[[Event], None],
     ) -> None:
-        """receives: how many stay posted for each peer."""
+        """receives: how many stay posted for each peer that has sent."""
         self._peers, self._multiplexer, self._tag = peers, multiplexer, tag
-        others, limit = peers.others, peers.timeout + _MARGIN
-        self._posted: dict[int, deque[Any]] = {peer: deque() for peer in others}
+        self._receive_count = receives
+        self._posted: defaultdict[int, deque[Any]] = defaultdict(deque)
         self._awaited: set[int] = set()
         self._disconnected: set[int] = set()
-        self._sends = {peer: _Waiter(notify, limit) for peer in others}
-        self._receives = {peer: _Waiter(notify, limit) for peer in others}
-        for peer in others * receives:
-            self._post_receive(peer)
+        start_waiter = partial(_Waiter, notify, peers.timeout + _MARGIN)
+        self._sends: defaultdict[int, _Waiter] = defaultdict(start_waiter)
+        self._receives: defaultdict[int, _Waiter] = defaultdict(start_waiter)
 
     def send(self) -> None:
         """Begin the sends that the multiplexer has ready. Raises CollectiveError."""
@@ -60,9 +59,11 @@ class Connections:
 
     def listen(self) -> None:
         """Wait for peers that owe a message, and only for those: idle threads stay out of Gloo."""
-        for peer, posted in self._posted.items():
-            if peer not in self._awaited and self._multiplexer.expects(peer):
+        for peer in self._multiplexer.expected():
+            if peer not in self._awaited:
                 self._awaited.add(peer)
+                while len(posted := self._posted[peer]) < self._receive_count:
+                    self._post_receive(peer)
                 work, data = posted.popleft()
                 self._receives[peer].add(work, partial(self._received, peer, data))
 
@@ -72,12 +73,12 @@ class Connections:
         When a connection closes, Gloo fails the operations that have not begun, but never ends
         one that is in transit. It takes two checks, since a completion may be about to be reported.
         """
-        for peer in self._peers.others:
-            if self._sends[peer].is_busy or self._receives[peer].is_busy:
-                if peer in self._disconnected:
-                    raise CollectiveError(f"the connection to rank {peer} closed during a message")
-                if not self._peers.is_connected(peer):
-                    self._disconnected.add(peer)
+        waiters = (*self._sends.items(), *self._receives.items())
+        for peer in {peer for peer, waiter in waiters if waiter.is_busy}:
+            if peer in self._disconnected:
+                raise CollectiveError(f"the connection to rank {peer} closed during a message")
+            if not self._peers.is_connected(peer):
+                self._disconnected.add(peer)
 
     def close(self) -> None:
         """End the threads and free the receive buffers."""

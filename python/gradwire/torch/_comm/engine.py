@@ -31,7 +31,12 @@ class Engine:
     def __init__(self, peers: Peers, window: Window, threads: int = 1, tag: int = 0) -> None:
         self._peers, self._window, self._tag = peers, window, tag
         self._multiplexer = _core.Multiplexer(
-            peers.rank, peers.world, window.in_flight_bytes, window.segment_bytes, threads
+            peers.rank,
+            peers.world,
+            window.in_flight_bytes,
+            window.segment_bytes,
+            threads,
+            peers.nodes.numbers,
         )
         self._connections: Connections | None = None
         self._events: queue.SimpleQueue[Event] = queue.SimpleQueue()
@@ -58,7 +63,7 @@ class Engine:
         if self._error is not None:
             raise self._error
         if self._connections is None:
-            receives = self._window.receives(self._peers.world)
+            receives = self._window.receives(self._peers.nodes.route_peers)
             self._connections = Connections(
                 self._peers, self._multiplexer, self._tag, receives, self._events.put
             )

@@ -12,10 +12,20 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import torch.distributed as dist
+
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch._comm.failures import lost_peers
 from gradwire.torch._comm.link import measure_link, spare_threads
+from gradwire.torch._comm.nodes import (
+    Nodes,
+    detect_nodes,
+    join_members,
+    stated_members,
+    stated_nodes,
+)
 from gradwire.torch._comm.peers import CollectiveError, Peers, seconds_to_timeout
+from gradwire.torch._comm.rendezvous import own_address
 from gradwire.torch._config.options import Options, make_options
 from gradwire.torch._config.rules import Parameters, unknown_parameters
 
@@ -34,7 +44,8 @@ class Wishes(NamedTuple):
     parameters: Parameters = unknown_parameters  #: that the rules are for
     gather: object = "whole"  #: FSDP2 only
     threads: int | None = None
-    local_group: Any = None  #: DDP only
+    local_group: Any = None
+    nodes: object = None
 
 
 def options_of(wishes: Wishes) -> Options:
@@ -48,7 +59,7 @@ def options_of(wishes: Wishes) -> Options:
         wishes.parameters,
         wishes.gather,
         wishes.threads,
-        wishes.local_group is not None,
+        wishes.local_group,
     )
 
 
@@ -73,7 +84,11 @@ def join(
         options = options_of(wishes)
         check(options)
         head = f"{options.facts()}{'' if wishes.order else ' by default'}{purpose}"
-        facts = [head, *options.rules.lines()]
+        stated = stated_nodes(wishes.nodes, wishes.local_group)
+        members = stated_members(wishes.local_group)
+        layout = "detected nodes" if members is None else "the nodes of a process group"
+        layout = layout if stated is None else f"nodes {list(stated)}"
+        facts = [head, layout, *options.rules.lines()]
     except ArgumentError as error:  # the others are told before it is raised
         refusal, facts = error, [f"an error: {error}"]
     try:
@@ -83,6 +98,7 @@ def join(
             peers.agree(facts)
             if refusal is not None:
                 raise refusal
+            peers.nodes = _find_nodes(peers, stated, members)
             options = replace(options, threads=options.threads or spare_threads(peers.world))
             if options.spec.method:
                 options = replace(options, link=measure_link(peers, options.threads))
@@ -93,7 +109,29 @@ def join(
     except GradwireError as error:
         raise refusal or error from None
     peers.take_wait_s()
+    _log_network(options, peers)
     return options, peers
+
+
+def _find_nodes(
+    peers: Peers, stated: tuple[int, ...] | None, members: frozenset[int] | None
+) -> Nodes:
+    """stated, members: in ranks of the job."""
+    if stated is None and members is None:
+        return detect_nodes(peers.all_gather, peers.rank)
+    ranks = dist.get_process_group_ranks(peers.parent)
+    if stated is not None:
+        return Nodes([stated[rank] for rank in ranks], peers.rank)
+    own = [k for k, rank in enumerate(ranks) if rank in (members or ())]
+    return join_members(peers.all_gather, peers.rank, own)
+
+
+def _log_network(options: Options, peers: Peers) -> None:
+    rank = dist.get_rank() if dist.is_initialized() else peers.rank
+    if rank == 0 and peers.world > 1 and _logger.isEnabledFor(logging.INFO):
+        place = "inside the node" if peers.nodes.count == 1 else "between nodes"
+        link = f"; link {place}: {options.link}" if options.spec.method else ""
+        _logger.info("%s; rank 0 is at %s%s", peers.nodes, own_address(), link)
 
 
 def _settle_order(

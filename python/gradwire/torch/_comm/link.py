@@ -30,9 +30,9 @@ class Window:
     in_flight_bytes: int
     segment_bytes: int  #: the largest single send
 
-    def receives(self, world: int) -> int:
+    def receives(self, peers: int) -> int:
         """Receives to keep posted per peer; segments of a busy link are at least a quarter full."""
-        return max(4, -(-4 * self.in_flight_bytes // (self.segment_bytes * max(world - 1, 1))))
+        return max(4, -(-4 * self.in_flight_bytes // (self.segment_bytes * max(peers, 1))))
 
 
 @dataclass(frozen=True)
@@ -64,10 +64,9 @@ class Link:
         # A segment holds a piece that does not compress.
         return Window(int(min(max(wanted, least), most)), self.piece_bytes + 2**16)
 
-    def prefers_gather(self, world: int, size: int) -> bool:
-        """Tell whether gather_merge's extra bytes take less time than two_shot's second trip."""
-        extra = size * (world - 1) * (1 - 2 / world)
-        return extra / self.bytes_per_s < self.round_trip_s / 2
+    def __str__(self) -> str:
+        megabits = 8 * self.bytes_per_s / 1e6
+        return f"{megabits:,.0f} Mbit/s, round trip {1e3 * self.round_trip_s:.1f} ms"
 
 
 def spare_threads(world: int) -> int:
@@ -80,17 +79,20 @@ def spare_threads(world: int) -> int:
 
 
 def measure_link(peers: Peers, threads: int) -> Link:
-    """Measure around the ring of ranks; all of them call it. Raises CollectiveError."""
+    """Measure the link between nodes, or inside the only one. Raises CollectiveError.
+
+    All ranks call it.
+    """
     if peers.world == 1:
         return Link()
     coding = [seconds / threads for seconds in _coding_s()]
     with collective_errors():
         began = time.process_time()
-        round_trip_s = _round_trip_s(peers)
+        round_trip_s = _round_trip_s(peers) if peers.rank in _ring(peers) else 0.0
         measured = [round_trip_s, (time.process_time() - began) / _PINGS, threads, *coding]
         round_trip_s, message_s, most_threads, level_0_s, level_2_s = _worst(peers, measured)
         bytes_per_s = _bandwidth(peers, round_trip_s)
-    piece = piece_bytes(bytes_per_s, max(peers.world - 1, most_threads))
+    piece = piece_bytes(bytes_per_s, max(len(_ring(peers)) - 1, most_threads))
     return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, message_s)
 
 
@@ -142,19 +144,35 @@ def _bandwidth(peers: Peers, round_trip_s: float) -> float:
     They grow until one takes two round trips, which it would not during TCP's slow start.
     """
     for size in (MIB // 4, MIB, 4 * MIB, 16 * MIB):
-        incoming, outgoing = _bytes(size), _bytes(size)
-        receives = [_receive(peers, incoming) for _ in range(2)]
-        began = time.monotonic()
-        sends = [_send(peers, outgoing) for _ in range(2)]
-        times = []
-        for work in (*receives, *sends):
-            work.wait(peers.timeout)
-            times.append(time.monotonic())
-        # A rank that was not scheduled in between sees both arrive at once.
-        (seconds,) = _worst(peers, [max(times[1] - times[0], (times[1] - began) / 8)])
+        own_s = _second_message_s(peers, size) if peers.rank in _ring(peers) else 0.0
+        (seconds,) = _worst(peers, [own_s])
         if seconds > 2 * round_trip_s and (seconds > 0.05 or size >= 4 * MIB):
             break
     return size / seconds
+
+
+def _second_message_s(peers: Peers, size: int) -> float:
+    incoming, outgoing = _bytes(size), _bytes(size)
+    receives = [_receive(peers, incoming) for _ in range(2)]
+    began = time.monotonic()
+    sends = [_send(peers, outgoing) for _ in range(2)]
+    times = []
+    for work in (*receives, *sends):
+        work.wait(peers.timeout)
+        times.append(time.monotonic())
+    # A rank that was not scheduled in between sees both arrive at once.
+    return max(times[1] - times[0], (times[1] - began) / 8)
+
+
+def _ring(peers: Peers) -> list[int]:
+    """The ranks that measure: the first of each node, so that each link carries one stream."""
+    nodes = peers.nodes
+    return nodes.local if nodes.count == 1 else [members[0] for members in nodes.members]
+
+
+def _neighbor(peers: Peers, step: int) -> int:
+    ring = _ring(peers)
+    return ring[(ring.index(peers.rank) + step) % len(ring)]
 
 
 def _bytes(size: int) -> Any:
@@ -162,11 +180,11 @@ def _bytes(size: int) -> Any:
 
 
 def _send(peers: Peers, tensor: Any) -> Any:
-    return peers.backend.send([tensor], (peers.rank + 1) % peers.world, _TAG)
+    return peers.backend.send([tensor], _neighbor(peers, 1), _TAG)
 
 
 def _receive(peers: Peers, tensor: Any) -> Any:
-    return peers.backend.recv([tensor], (peers.rank - 1) % peers.world, _TAG)
+    return peers.backend.recv([tensor], _neighbor(peers, -1), _TAG)
 
 
 def _worst(peers: Peers, seconds: list[float]) -> list[float]:

@@ -1,98 +1,120 @@
-"""Hierarchical reduction: a node's ranks sum plainly onto its first, and only those exchange."""
+"""Which ranks of a group share a node, and so its link to the other nodes."""
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import Callable, Sequence
-from typing import Any
+import hashlib
+import itertools
+import operator
+from collections.abc import Callable, Hashable, Iterable
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
+from gradwire import _core
 from gradwire.errors import ArgumentError
-from gradwire.torch._comm.engine import Engine
-from gradwire.torch._comm.failures import lost_peers
-from gradwire.torch._comm.peers import CollectiveError, Peers
 
-
-def local_ranks(group: Any, local_group: Any) -> list[int]:
-    """Return the members of ``local_group`` as ranks of ``group``. Raises ArgumentError."""
-    if not isinstance(local_group, dist.ProcessGroup):
-        raise ArgumentError(
-            "local_group must be the process group of this rank's node, such as "
-            f"torch.distributed.new_subgroups(ranks_per_node)[0]; got {local_group!r}"
-        )
-    members = set(dist.get_process_group_ranks(local_group))
-    return [k for k, rank in enumerate(dist.get_process_group_ranks(group)) if rank in members]
-
-
-def connect_nodes(peers: Peers, local_group: Any) -> Nodes:
-    """Closes ``peers`` if it raises."""
-    try:
-        return Nodes(peers, local_ranks(peers.parent, local_group))
-    except Exception as error:
-        peers.close()
-        if isinstance(error, CollectiveError):
-            raise lost_peers("connecting the nodes", str(error), "") from None
-        raise
+#: Returns all ranks' tensors, stacked.
+AllGather = Callable[[torch.Tensor], torch.Tensor]
 
 
 class Nodes:
-    """All ranks create it together. Its collectives run on the communication thread."""
+    """The layout of a group, as one of its ranks sees it."""
 
-    def __init__(self, peers: Peers, members: list[int]) -> None:
-        """Raises ArgumentError on all ranks unless their ``members`` partition the group."""
-        own = torch.tensor([rank in members for rank in range(peers.world)], device="cpu")
-        groups = [row.nonzero().flatten().tolist() for row in peers.all_gather(own)]
-        for rank, group in enumerate(groups):
-            for other in group:
-                if groups[other] != group:
-                    raise ArgumentError(
-                        f"local_group: rank {rank} has the ranks {group}, but rank {other} has "
-                        f"{groups[other]}; every rank must belong to exactly one node"
-                    )
-        leaders = sorted({group[0] for group in groups})
-        self.index, self.count = leaders.index(members[0]), len(leaders)
-        self.is_leader = peers.rank == members[0]
-        self._local = peers.subgroup(f"node{self.index}", members)
-        #: Those with whom this rank exchanges; other ranks than leaders never start an exchange.
-        self.exchanging = peers.subgroup("leaders", leaders) if self.is_leader else self._local
-        self._weight = self.count / peers.world  # turns the mean over nodes into that over ranks
-        self._waiting: list[tuple[Any, float, Callable[[], None]]] = []
+    def __init__(self, labels: Iterable[Hashable], rank: int) -> None:
+        """labels: by rank, equal for the ranks of a node."""
+        #: by rank; nodes are numbered in the order of their first ranks
+        self.numbers = _numbered(labels)
+        self.members: list[list[int]] = [[] for _ in range(max(self.numbers) + 1)]
+        for member, number in enumerate(self.numbers):
+            self.members[number].append(member)
+        self.count, self.index = len(self.members), self.numbers[rank]
+        self.local = self.members[self.index]  #: the ranks of this node
+        #: One node, or one rank on each, so that every rank talks to every other.
+        self.is_flat = self.count in (1, len(self.numbers))
+        following = [*self.numbers[1:], self.numbers[0]]
+        self._exits = sum(following[member] != self.index for member in self.local)
 
-    def reduce(self, buffer: Any, is_lossy: bool, done: Callable[[], None]) -> None:
-        """Sum a bucket onto the leader; ``broadcast`` calls ``done``."""
-        # Scaling fills the zero bits of autocast gradients, so it waits unless the sum might
-        # overflow or the method depends on magnitudes.
-        scales_first = is_lossy or buffer.dtype == torch.float16
-        if buffer.numel():
-            self._local.reduce(buffer.mul_(self._weight) if scales_first else buffer)
-        self._waiting.append((buffer, 1.0 if scales_first else self._weight, done))
+    @property
+    def route_peers(self) -> int:
+        """About how many ranks this one talks to: those of its node, and one of each other."""
+        return len(self.local) + self.count - 2
 
-    def broadcast(self) -> None:
-        """Hand out the means, once the leaders have exchanged all buckets of the step."""
-        waiting, self._waiting = self._waiting, []
-        for buffer, weight, done in waiting:
-            if self.is_leader and weight != 1:
-                buffer.mul_(weight)
-            if buffer.numel():
-                self._local.broadcast(buffer.view(torch.uint8))
-            done()
+    def ring_bytes(self, size: int, phases: int = 2) -> int:
+        """This rank's share of what a ring over the ranks sends out of its node.
 
-    def maximum(self, engine: Engine, numbers: Sequence[int]) -> list[int]:
-        """Return the elementwise maximum over the ranks of all nodes."""
-        values = torch.tensor(numbers, dtype=torch.int64, device="cpu")
-        self._local.reduce(values, dist.ReduceOp.MAX)
-        if self.is_leader:
-            values = values.new_tensor(engine.maximum(values.tolist()))
-        self._local.broadcast(values)
-        return list(values.tolist())
+        size: of the whole tensor. phases: 2 for an all-reduce, 1 for one of its halves.
+        """
+        world = len(self.numbers)
+        return self._exits * phases * size * (world - 1) // (world * len(self.local))
 
-    def leader_lines(self, lines: list[str]) -> list[str]:
-        """Stands for the leader's lossy plan when all ranks compare; only leaders have one."""
-        digest = torch.tensor([zlib.crc32(repr(lines).encode())], device="cpu")
-        self._local.broadcast(digest)
-        return [f"plan {int(digest):x} (from the same checkpoint?)"]
+    def __str__(self) -> str:
+        """As in "8 ranks on 2 nodes (0-3; 4-7)"."""
+        nodes = "1 node" if self.count == 1 else f"{self.count} nodes"
+        return f"{len(self.numbers)} ranks on {nodes} ({'; '.join(map(_ranges, self.members))})"
 
-    def take_wait_s(self) -> float:
-        return self._local.take_wait_s()
+
+def stated_nodes(nodes: object, local_group: object) -> tuple[int, ...] | None:
+    """Check the option ``nodes``, and number its nodes. Raises ArgumentError."""
+    if nodes is None:
+        return None
+    if stated_members(local_group) is not None:
+        raise ArgumentError('nodes: local_group states the nodes too; use local_group="auto"')
+    world = dist.get_world_size()
+    labels = list(nodes) if isinstance(nodes, list | tuple | range) else []
+    if len(labels) != world or not all(isinstance(label, int | str) for label in labels):
+        raise ArgumentError(
+            f"nodes must list a node name or number for each of the job's {world} ranks, as in "
+            f"[0, 0, 1, 1]; got {nodes!r}"
+        )
+    return tuple(_numbered(labels))
+
+
+def stated_members(local_group: object) -> frozenset[int] | None:
+    """The job's ranks in a ``local_group``, or None if it names none. Raises ArgumentError."""
+    if local_group is None or isinstance(local_group, frozenset):
+        return local_group
+    if isinstance(local_group, dist.ProcessGroup):
+        return frozenset(dist.get_process_group_ranks(local_group))
+    if isinstance(local_group, str) and local_group == "auto":
+        return None
+    raise ArgumentError(
+        'local_group must be the process group of this rank\'s node, or "auto"; '
+        f"got {local_group!r}"
+    )
+
+
+def detect_nodes(all_gather: AllGather, rank: int) -> Nodes:
+    """All ranks call it. Raises ArgumentError on all if only some have GRADWIRE_NODE."""
+    own = _core.node_identity()
+    hashes = np.array([own.label, own.machine, own.host], np.uint64)
+    rows = all_gather(torch.from_numpy(hashes.view(np.int64))).numpy().view(np.uint64).tolist()
+    return Nodes(_core.find_nodes([_core.NodeIdentity(*row) for row in rows]), rank)
+
+
+def join_members(all_gather: AllGather, rank: int, members: list[int]) -> Nodes:
+    """All ranks call it, each with its node's ranks. Raises ArgumentError on all if they differ."""
+    labels = all_gather(torch.tensor(_digest(members), device="cpu").view(1)).view(-1).tolist()
+    nodes = Nodes(labels, rank)
+    for ranks in nodes.members:
+        if _digest(ranks) != labels[ranks[0]]:
+            raise ArgumentError(
+                f"local_group: that of rank {ranks[0]} has members that give another group; "
+                "every rank must belong to exactly one node"
+            )
+    return nodes
+
+
+def _digest(ranks: list[int]) -> int:
+    return int.from_bytes(hashlib.sha256(repr(ranks).encode()).digest()[:7], "little")
+
+
+def _numbered(labels: Iterable[Hashable]) -> list[int]:
+    numbers: dict[Hashable, int] = {}
+    return [numbers.setdefault(label, len(numbers)) for label in labels]
+
+
+def _ranges(ranks: list[int]) -> str:
+    groups = itertools.groupby(enumerate(ranks), lambda pair: operator.sub(*pair))
+    runs = [[rank for _, rank in group] for _, group in groups]
+    return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)

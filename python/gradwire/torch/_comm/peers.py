@@ -14,18 +14,19 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.agreement import Difference, DisagreementError, first_difference
+from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._comm.rendezvous import (
     STORE_S,
-    NewGroup,
     connect,
     first_line,
     user_group,
     within,
 )
-from gradwire.torch.reference import reference_mean, reference_reduce_scatter
+from gradwire.torch.reference import gloo_chunk_elements
 
 _UNUSED_TAG = 840  # Gloo picks its network interface by tag, modulo up to _INTERFACES
 _INTERFACES = 8
+_PROBE_ELEMENTS = 2**19 + 4097
 _STORE_PAUSE_S = 10.0  # after a request that was not answered
 
 
@@ -60,13 +61,7 @@ class Peers:
         self._wait_s = 0.0
         self._epoch = 0  # failures that all ranks have left behind
         self._store_pause_until = 0.0
-        self.subgroups: list[Peers] = []  #: which leave and close with this one
-
-    def subgroup(self, name: str, ranks: list[int]) -> Peers:
-        """Connect some of the ranks, which all call this."""
-        parent = NewGroup(dist.PrefixStore(name, self._store), ranks.index(self.rank), len(ranks))
-        self.subgroups.append(Peers(parent, self.timeout))
-        return self.subgroups[-1]
+        self.nodes = Nodes([0] * self.world, self.rank)  #: one, until they have been found
 
     @property
     def others(self) -> list[int]:
@@ -81,8 +76,6 @@ class Peers:
 
     def close(self) -> None:
         """Release the sockets and Gloo's threads."""
-        for subgroup in self.subgroups:
-            subgroup.close()
         held, self._backend, self._store = [self._backend], None, None
         with contextlib.suppress(RuntimeError, TimeoutError):
             within(STORE_S, held.clear)  # the destructor waits for collectives in flight
@@ -92,10 +85,6 @@ class Peers:
     def all_reduce(self, tensor: Any, op: Any = dist.ReduceOp.SUM) -> None:
         real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
         self._wait(lambda: self.backend.allreduce([real], op))
-
-    def reduce(self, tensor: Any, op: Any = dist.ReduceOp.SUM) -> None:
-        """Onto rank 0; the others' tensors are overwritten with partial results."""
-        self._wait(lambda: self.backend.reduce(tensor, 0, op))
 
     def reduce_scatter(self, output: Any, source: Any, op: Any = dist.ReduceOp.SUM) -> None:
         self._wait(lambda: _compat.backend_reduce_scatter(self.backend, output, source, op))
@@ -140,12 +129,12 @@ class Peers:
     def adds_like_gloo(self) -> bool:
         """Tell whether this Gloo's all-reduce adds in the order that ``order="gloo"`` stands for.
 
-        Each rank knows what all ranks put in, so that each can check; all give the same answer.
+        Each rank knows what all ranks put in and checks a share; all give the same answer.
         """
         verdicts = [  # all of them, whatever the first says: other ranks may see it otherwise
             self._adds_like_gloo(dtype, n)
             for dtype, n in [
-                (torch.float32, self.world * 2**18 + 4097),
+                (torch.float32, _PROBE_ELEMENTS),
                 (torch.bfloat16, 10_007),
                 (torch.float16, 10_007),
             ]
@@ -153,11 +142,11 @@ class Peers:
         return self.all_true(all(verdicts))
 
     def _adds_like_gloo(self, dtype: Any, n: int) -> bool:
-        inputs = [probe_values(rank, n).to(dtype) for rank in range(self.world)]
-        expected = reference_mean(inputs, "gloo")
-        own = inputs[self.rank].mul_(1.0 / self.world)
+        own = probe_values(self.rank, range(n), dtype).mul_(1.0 / self.world)
         self.all_reduce(own)
-        return bool(torch.equal(own, expected))
+        share = range(n * self.rank // self.world, n * (self.rank + 1) // self.world)
+        expected = _ring_sum(share, n, dtype, self.world, 1.0 / self.world)
+        return bool(torch.equal(own[share.start : share.stop], expected))
 
     def reduces_like_gloo(self) -> bool:
         """Tell whether this Gloo also reduce-scatters as ``order="gloo"`` says."""
@@ -165,15 +154,21 @@ class Peers:
             return self.adds_like_gloo()
         verdicts = [
             self._scatters_as_known(dtype, n)
-            for dtype, n in [(torch.float32, 2**17 + 4097), (torch.bfloat16, 5003)]
+            for dtype, n in [
+                (torch.float32, _PROBE_ELEMENTS // self.world),
+                (torch.bfloat16, 10_007 // self.world + 1),
+            ]
         ]
         return self.all_true(all(verdicts)) and self.adds_like_gloo()
 
     def _scatters_as_known(self, dtype: Any, n: int) -> bool:
-        inputs = [probe_values(rank, n * self.world).to(dtype) for rank in range(self.world)]
+        own = probe_values(self.rank, range(n * self.world), dtype)
         found = torch.empty(n, dtype=dtype, device="cpu")
-        self.reduce_scatter(found, inputs[self.rank], dist.ReduceOp.AVG)
-        return bool(torch.equal(found, reference_reduce_scatter(inputs, self.rank)))
+        self.reduce_scatter(found, own, dist.ReduceOp.AVG)
+        shard = range(n * self.rank, n * (self.rank + 1))
+        return bool(
+            torch.equal(found, _ring_sum(shard, len(own), dtype, self.world, 1.0).div_(self.world))
+        )
 
     # --- failures ---------------------------------------------------------------------------------
 
@@ -213,8 +208,6 @@ class Peers:
     def leave(self) -> None:
         if (backend := self._backend) is not None:
             disconnect(backend)
-        for subgroup in self.subgroups:
-            subgroup.leave()
 
     def _ask_store(self, request: Callable[[Any], str]) -> str:
         store = self._store
@@ -253,11 +246,25 @@ def seconds_to_timeout(seconds: float | timedelta | None) -> timedelta | None:
     raise ArgumentError(f"timeout must be a positive number of seconds, got {seconds!r}")
 
 
-def probe_values(rank: int, n: int) -> Any:
+def probe_values(rank: int, span: range, dtype: torch.dtype) -> torch.Tensor:
     """Floats of many exponents, the same on every machine, so that each order gives other bits."""
     period = 10_007
-    mixed = (torch.arange(period, device="cpu") + 1) * 2654435761 + (rank + 1) * 40503 * 65537
+    places = torch.arange(span.start, span.start + min(len(span), period), device="cpu") % period
+    mixed = (places + 1) * 2654435761 + (rank + 1) * 40503 * 65537
     mixed ^= mixed >> 13
     mantissa = (mixed % 16_777_213 - 8_388_606).float()
     scales = mantissa.new_tensor([2.0 ** -(24 + k) for k in range(7)])
-    return (mantissa * scales[(mixed >> 5) % 7]).repeat(n // period + 1)[:n]
+    values = (mantissa * scales[(mixed >> 5) % 7]).to(dtype)
+    return values.repeat(len(span) // period + 1)[: len(span)]
+
+
+def _ring_sum(span: range, n: int, dtype: torch.dtype, world: int, factor: float) -> torch.Tensor:
+    """A part of the sum of all ranks' n probe values, made from one rank's at a time."""
+    total = torch.zeros(len(span), dtype=dtype, device="cpu")
+    chunk = gloo_chunk_elements(n, total.element_size(), world)
+    for c in range(span.start // chunk, -(-span.stop // chunk)):
+        part = range(max(span.start, c * chunk), min(span.stop, (c + 1) * chunk))
+        view = total[part.start - span.start : part.stop - span.start]
+        for k in range(1, world + 1):
+            view += probe_values((c - k) % world, part, dtype).mul_(factor)
+    return total

@@ -7,7 +7,9 @@ the ranks, and changes the names of the groups that the user creates later.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -20,6 +22,7 @@ from gradwire.errors import ArgumentError, TransportError
 from gradwire.torch import _compat
 
 STORE_S = 3.0  #: a store ignores its own time-out while the rank that hosts it is stalled
+_SIOCGIFADDR = 0x8915  # Linux
 _Result = TypeVar("_Result")
 
 
@@ -65,6 +68,26 @@ def connect(parent: Any, timeout: timedelta) -> tuple[Any, Any]:
             f"connecting the ranks over Gloo failed: {first_line(error)}. Set GLOO_SOCKET_IFNAME "
             "to a network interface that all hosts can reach; Gloo ignores NCCL_SOCKET_IFNAME"
         ) from error
+
+
+def own_address() -> str:
+    """Where Gloo listens: on the interfaces that are named, else at the host name's address."""
+    if names := os.environ.get("GLOO_SOCKET_IFNAME"):
+        return ", ".join(f"{_interface_address(name)} ({name})" for name in names.split(","))
+    host = socket.gethostname()
+    with contextlib.suppress(OSError):
+        for family, kind, _, _, address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
+            with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+                probe.bind(address)
+                return f"{address[0]} (host name {host})"
+    return f"127.0.0.1 (host name {host} has no address)"
+
+
+def _interface_address(name: str) -> str:
+    with contextlib.suppress(OSError), socket.socket() as probe:
+        answer = fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(40, b"\0"))
+        return socket.inet_ntoa(answer[20:24])
+    return "an address"
 
 
 def decline(parent: Any) -> None:

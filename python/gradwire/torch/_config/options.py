@@ -11,6 +11,7 @@ from gradwire._options import thread_count
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
 from gradwire.torch._comm.link import Link
+from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.rules import Parameters, Rules, make_rules, unknown_parameters
 from gradwire.torch._config.spec import Spec, parse_spec
 
@@ -33,20 +34,23 @@ class Options:
     threads: int = 0  #: that code, which may differ by rank; 0 until spare cores are counted
     link: Link = field(default_factory=Link)  #: measured, so that no rank states it
     is_hierarchical: bool = False  #: there is a ``local_group``
+    shares_residuals: bool = False  #: it is "auto"; else a node's first rank has them all
 
-    def way(self, world: int, exposed_bytes: int | None = None) -> str:
-        """The exchange that is used.
-
-        exposed_bytes: the size of a bucket whose round trips no later bucket hides.
-        """
+    def way(self, world: int) -> str:
+        """The exchange that is used; beyond two ranks, gathering sends more than a ring."""
         if self.exchange != "auto":
             return self.exchange
-        is_small = exposed_bytes is not None and self.link.prefers_gather(world, exposed_bytes)
-        return "gather_merge" if world == 2 or is_small else "two_shot"
+        return "gather_merge" if world == 2 else "two_shot"
 
-    def piece_of(self, dtype: str) -> int:
+    def piece_of(self, dtype: str, nodes: Nodes) -> int:
         """Elements of a dtype that are encoded and sent at a time."""
-        return self.piece_elements or self.link.piece_bytes // numpy_dtype(dtype).itemsize
+        # On a route a piece is passed on only once it is whole, and a message may hold several.
+        size = self.link.piece_bytes // (1 if nodes.is_flat else 4)
+        return self.piece_elements or size // numpy_dtype(dtype).itemsize
+
+    @property
+    def sum_order(self) -> _core.SumOrder:
+        return _core.SumOrder["node" if self.is_hierarchical else self.order]
 
     def labels(self) -> list[str]:
         """The names of groups for statistics: the spec of what no rule matches, then the rules."""
@@ -74,7 +78,7 @@ def make_options(
     parameters: Parameters = unknown_parameters,
     gather: object = "whole",
     threads: int | None = None,
-    is_hierarchical: bool = False,
+    local_group: object = None,
 ) -> Options:
     """Check the arguments of ``attach``; GRADWIRE_DISABLE=1 makes every spec "none" alone."""
     parsed, checked = parse_spec(spec), make_rules(rules, parameters)
@@ -89,7 +93,7 @@ def make_options(
     if parsed.is_lossy:
         _check_lossy(parsed, order, exchange, checked)
         order = order or "rank"
-    if is_hierarchical:
+    if local_group is not None:
         parsed, order = _between_nodes(parsed, order), order or "rank"
     if is_disabled():
         parsed, checked, gathered = parse_spec("none"), Rules(), "whole"
@@ -112,7 +116,8 @@ def make_options(
         checked,
         gathered,
         (parsed.threads or 0) if threads is None else thread_count(threads),
-        is_hierarchical=is_hierarchical,
+        is_hierarchical=local_group is not None,
+        shares_residuals=isinstance(local_group, str),
     )
 
 
@@ -122,7 +127,7 @@ def is_disabled() -> bool:
 
 
 def _between_nodes(spec: Spec, order: object) -> Spec:
-    """Nodes always use an exchange, because the user has no process group of their first ranks."""
+    """Always use an exchange, because the user's process group does not sum by node."""
     if order == "gloo":
         raise ArgumentError(
             "order='gloo' cannot be used with local_group, which sums each node first; omit order="

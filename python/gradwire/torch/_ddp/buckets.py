@@ -112,8 +112,7 @@ class Buckets:
         bucket = self._buckets.get(key)
         if bucket is None:
             bucket = self._buckets[key] = self._make(layout, dtype, averages)
-        exposed_bytes = data.size if layout.is_last else None
-        start = getattr(bucket, self._options.way(self._peers.world, exposed_bytes))
+        start = getattr(bucket, self._options.way(self._peers.world))
         exchange: _core.Exchange = start(data, step % 2**32)
         return exchange
 
@@ -153,9 +152,10 @@ class Buckets:
             self._peers.rank,
             self._peers.world,
             self._tuner.spec.compress_options(options.link.level),
-            getattr(_core.SumOrder, options.order),
+            options.sum_order,
             averages,
-            options.piece_of(dtype),
+            options.piece_of(dtype, self._peers.nodes),
             groups=coding.groups,
             partitions=coding.partitions,
+            nodes=self._peers.nodes.numbers,
         )

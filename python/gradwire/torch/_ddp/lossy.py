@@ -11,7 +11,7 @@ import hashlib
 import logging
 import math
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from gradwire import _core
@@ -21,6 +21,7 @@ from gradwire.torch._comm.layout import Layout, memory_shape
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
+from gradwire.torch._ddp.local_group import LocalGroup
 from gradwire.torch._lgc.learning import Learning
 
 _logger = logging.getLogger("gradwire.torch")
@@ -66,17 +67,16 @@ class Backup:
 class LossyMeans:
     """One model's state, and the buckets that refer to it by parameter name."""
 
-    def __init__(
-        self, options: Options, peers: Peers, names: Names, node: tuple[int, int] | None = None
-    ) -> None:
-        """node: this rank's node and the number of nodes, if those exchange in place of ranks."""
+    def __init__(self, options: Options, peers: Peers, names: Names) -> None:
         bandwidth = options.link.bytes_per_s
         self._bandwidth = bandwidth if math.isfinite(bandwidth) else 0.0
         self.rank, self.world = peers.rank, peers.world
         self.spec = options.spec.text
         self._rules_exempt = options.rules.only_exempt()
         text = options.rules.lossy_text(options.spec, names.parameters())
-        self._state = _core.LossyState(text, *(node or (peers.rank, peers.world)))
+        self._nodes = nodes = peers.nodes
+        place = (nodes.index, nodes.count) if options.is_hierarchical else (peers.rank, peers.world)
+        self._state = _core.LossyState(text, *place)
         self.has_momentum = self._state.has_momentum
         self.adjust = self._state.adjust
         self._learning = Learning(self._state, peers)
@@ -87,6 +87,13 @@ class LossyMeans:
             for name, p in names.parameters().items()
             if p.requires_grad and str(p.dtype).removeprefix("torch.") in CODED
         ]
+        self.local_group: LocalGroup | None = None
+        if options.is_hierarchical:
+            sizes = {name: math.prod(shape) for name, shape, _ in self._tensors}
+            self.local_group = LocalGroup(
+                peers, sizes, self._state.spans_model, options.shares_residuals
+            )
+        self._led_delays: list[_core.LossyDelay] | None = None
         self._wanted = self._facts = Facts()
         self._has_warned = False
         self._warnings: set[str] = set()
@@ -154,9 +161,17 @@ class LossyMeans:
     def new_backup(self) -> Backup:
         return Backup(self._state)
 
-    def load(self, parts: dict[str, bytes]) -> None:
-        """Raises ArgumentError for a state of another method, rank, world or shape."""
+    def load(self, parts: dict[str, bytes], coders: dict[str, int] | None = None) -> None:
+        """Raises ArgumentError for a state of another method, rank, world or shape.
+
+        coders: of the ``local_group`` that saved it.
+        """
+        if self.local_group is not None:
+            self.local_group.check(coders or {})
         self._state.load(parts["lossy"])
+        if self.local_group is not None:
+            self.local_group.resume(coders or {})
+            self._buckets.clear()
         self._learning.load(parts.get("training", b""))
 
     # --- in a step --------------------------------------------------------------------------------
@@ -176,7 +191,12 @@ class LossyMeans:
                 (name, tensor.shape, self._exempts(tensor.group))
                 for name, tensor in zip(layout.names, layout.tensors, strict=True)
             ]
-            bucket = _core.LossyBucket(self._state, layout.bucket, parse_dtype(layout.dtype), named)
+            make = partial(_core.LossyBucket, self._state, layout.bucket, parse_dtype(layout.dtype))
+            if self.local_group is None:
+                bucket = make(named)
+            else:
+                coders = [self.local_group.coders.get(name, 0) for name in layout.names]
+                bucket = make(named, self.rank, self._nodes.numbers, coders)
             known = self._buckets[layout.bucket] = layout, bucket
         return known[1]
 
@@ -204,10 +224,15 @@ class LossyMeans:
 
     def numbers(self) -> list[int]:
         """What ranks join by maximum to see whether their facts are the same."""
-        return fingerprint(self._said())
+        numbers = fingerprint(self._said())
+        if self.local_group is not None and self.local_group.is_led:
+            numbers += self.local_group.delay_numbers(self._state.delays(self._facts.keep))
+        return numbers
 
-    def difference(self, joined: list[int]) -> ArgumentError | None:
-        """An error where ranks had other facts; alike on all of them. joined: their numbers."""
+    def take_numbers(self, joined: list[int]) -> ArgumentError | None:
+        """Returns an error where ranks had other facts; alike on all of them."""
+        if self.local_group is not None and self.local_group.is_led:
+            self._led_delays = self.local_group.delays(joined[2:])
         if joined[0] == -joined[1]:
             return None
         return ArgumentError(
@@ -220,7 +245,10 @@ class LossyMeans:
 
         The ratio of learning rates was of this step alone. Raises CollectiveError.
         """
-        self.delays = {delay.name: delay for delay in self._state.delays(self._facts.keep)}
+        delays = (
+            self._state.delays(self._facts.keep) if self._led_delays is None else self._led_delays
+        )
+        self.delays = {delay.name: delay for delay in delays}
         self._state.end_step(applied)
         if self.may_drift:
             self.wants_resync = applied and self._state.step % self._state.resync_interval == 0

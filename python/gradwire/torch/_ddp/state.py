@@ -23,7 +23,6 @@ from gradwire.torch import _compat
 from gradwire.torch._comm.engine import Engine
 from gradwire.torch._comm.failures import Failures, kind_of
 from gradwire.torch._comm.layout import Layout
-from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._comm.peers import CollectiveError, Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
@@ -53,7 +52,6 @@ class HookState(Reporting):
         peers: Peers,
         names: Names,
         model: Any = None,
-        nodes: Nodes | None = None,
     ) -> None:
         """model: the DDP or replicate model, whose options are followed, if it is known."""
         spec = options.spec
@@ -61,12 +59,9 @@ class HookState(Reporting):
         self._peers, self._names = peers, names
         self._failures = Failures(peers)
         self._counters = Counters()
-        self._nodes = nodes
-        exchanging = nodes.exchanging if nodes else peers
-        place = (nodes.index, nodes.count) if nodes else (peers.rank, peers.world)
-        self._route = options.way(place[1])
-        self._engine = Engine(exchanging, options.link.window(), options.threads)
-        self._combine = partial(nodes.maximum, self._engine) if nodes else self._engine.maximum
+        self._route = options.way(peers.world)
+        self._engine = Engine(peers, options.link.window(), options.threads)
+        self._combine = self._engine.maximum
         weakref.finalize(self, self._engine.close)
         self._watch = Watch(self)
         self._lock = threading.Lock()
@@ -76,10 +71,10 @@ class HookState(Reporting):
         self._step = 0
         self._next_index = 0
         self._may_skip = skips_buckets(model)
-        means = LossyMeans(options, peers, names, place) if spec.is_lossy else None
+        means = LossyMeans(options, peers, names) if spec.is_lossy else None
         self._lossy = LossyReducer(means, names, model, self._combine) if means else None
-        self._tuner = Tuner(options, peers.rank, place[1], means.state if means else None)
-        self._buckets = Buckets(options, exchanging, names, means, self._tuner)
+        self._tuner = Tuner(options, peers.rank, peers.world, means.state if means else None)
+        self._buckets = Buckets(options, peers, names, means, self._tuner)
         self._staging = Staging()
         self._inline = Inline(peers.parent, self._take_arrival, self._engine.submit)
         matches_ddp = options.order == "gloo" and spec.cast is None
@@ -306,8 +301,6 @@ class HookState(Reporting):
                 if not job.is_last:
                     return
                 self._engine.drain()
-                if self._nodes is not None and not self._failures.is_final:
-                    self._nodes.broadcast()
         except BaseException as error:  # nothing may end the thread with futures open
             self._die(error, self._place(job))
         self._end(job, job.is_last)
@@ -382,21 +375,19 @@ class HookState(Reporting):
         self._engine.drain()  # which is idle in a step of inline all-reduces
         plan = self._lossy.means.lines(layout) if self._lossy and layout.names else []
         subject = f"{self._place(job)}: the ranks' models differ, or how DDP cuts them into buckets"
-        if self._nodes is not None:
-            plan = self._nodes.leader_lines(plan)
+        if self._lossy is not None and self._lossy.means.local_group is not None:
+            plan = self._lossy.means.local_group.leader_lines(plan)
         self._peers.agree([*layout.lines(), *self._tuner.lines(), *plan], subject)
         self._buckets.learn(layout)
         return layout
 
     def _exchange(self, job: Job, layout: Layout, buffer: Any, done: Callable[[], None]) -> None:
-        if (nodes := self._nodes) is not None:
-            nodes.reduce(buffer, bool(layout.names), done)
-            self._counters.add_plain(size_of(buffer), nodes.take_wait_s(), int(not nodes.is_leader))
-            if not nodes.is_leader:
-                return
         averages = self._scale.is_standard or self.options.order != "gloo"
         if not averages:
             self._scale.apply(buffer, job.parameters)
+        elif self.options.is_hierarchical and buffer.dtype == torch.float16 and not layout.names:
+            averages = False  # a node's sum could overflow where the mean does not
+            buffer.mul_(1.0 / self._peers.world)
         data = buffer.view(torch.uint8).numpy()
         dtype = parse_dtype(buffer.dtype)
         exchange = self._buckets.exchange(layout, dtype, data, self._step, averages)
@@ -416,12 +407,13 @@ class HookState(Reporting):
             self._die(broken, self._place(job))
             return
         waited_s = self._engine.take_wait_s()
-        self._counters.add_exchange(exchange.stats(), waited_s, self.options.labels())
+        dense = buffer.numel() * job.buffer.element_size()
+        ring_bytes = self._peers.nodes.ring_bytes(dense)
+        self._counters.add_exchange(exchange.stats(), ring_bytes, waited_s, self.options.labels())
         self._failures.check(exchange)
         if self._scale.divisor != self._peers.world and self.options.order != "gloo":
             buffer.mul_(self._peers.world / self._scale.divisor)
-        if self._nodes is None:
-            done()
+        done()
 
     def _end_step(self) -> None:
         """End a step, after an exchange only where all ranks could decode everything."""
@@ -448,7 +440,7 @@ class HookState(Reporting):
         verdict, *joined = self._combine([own, *facts, *numbers])
         self._failures.take_status(verdict, f"step {self._step}")
         if self._lossy is not None and self.error is None:
-            self._failures.error = self._lossy.take_numbers(joined)
+            self._failures.error = self._lossy.take_numbers(joined[: len(facts)])
             verdict = verdict or int(self.error is not None)
         return [verdict, *joined[len(facts) :]]
 

@@ -47,6 +47,5 @@ class Averaging(Collectives):
             self._engine.start(exchange, lambda error: pending.end(exchange, error))
 
         exchange = self.wait(self._submit(self._engine, begin))
-        waited_s = self._engine.take_wait_s()
-        self._counters.add_exchange(exchange.stats(), waited_s, self.options.labels())
+        self._count(exchange, values.nbytes, self.options.labels())
         self.guarded(lambda: self._judge(exchange, f"step {step}"))

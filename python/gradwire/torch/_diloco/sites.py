@@ -22,6 +22,7 @@ from gradwire.errors import TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.agreement import DisagreementError
 from gradwire.torch._comm.layout import Layout
+from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import NewGroup
 from gradwire.torch._config.names import Names
@@ -67,7 +68,9 @@ class Sites:
 
     def _subgroup(self, ranks: list[int]) -> Peers:
         store = dist.PrefixStore(f"diloco/{ranks}", _compat.group_store(self._peers.parent))
-        return Peers(NewGroup(store, ranks.index(self.rank), len(ranks)), self._peers.timeout)
+        peers = Peers(NewGroup(store, ranks.index(self.rank), len(ranks)), self._peers.timeout)
+        peers.nodes = Nodes([self._peers.nodes.numbers[rank] for rank in ranks], peers.rank)
+        return peers
 
     def warn(self, text: str) -> None:
         if self.rank == 0:

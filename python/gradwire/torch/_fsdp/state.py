@@ -166,6 +166,11 @@ class ShardedState(Reporting):
                 refusal = refusal or error
         if refusal is not None:
             raise refusal
+        if any(group.nodes.count > 1 for group in self._groups.values()):
+            # HSDP shards inside a node, where coding rarely pays.
+            for group in self._groups.values():
+                pays = group.options.link.is_slow or group.options.spec.is_auto
+                group.is_coded = group.nodes.count > 1 or pays
         if first := next(iter(self._groups.values()), None):
             self._tuner = first.tuner
             return first.options
@@ -260,10 +265,6 @@ def _is_average(op: Any) -> bool:
 
 
 def _check_spec(options: Options) -> None:
-    if options.is_hierarchical:
-        raise ArgumentError(
-            "local_group is for DDP; shard within each node and replicate across nodes (HSDP)"
-        )
     if options.spec.is_lossy:
         raise ArgumentError(
             f"spec {options.spec.text!r}: lossy methods and rules keep residuals of whole "

@@ -22,8 +22,7 @@ class GossipCollectives(Collectives):
 
             def done(error: Exception | None) -> None:
                 if error is None:
-                    waited_s = self._engine.take_wait_s()
-                    self._counters.add_exchange(exchange.stats(), waited_s, ["gossip"])
+                    self._count(exchange, values.nbytes, ["gossip"])
                     self._judge(exchange, pending.where)
                 pending.end(error=error)
 

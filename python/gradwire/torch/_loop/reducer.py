@@ -81,7 +81,9 @@ class LossyReducer:
     def save(self) -> str:
         """What has been learned about the loop; the same on all ranks."""
         momentum, plan = self._momentum.overrides, self._bucketing.plan
-        return json.dumps({"unit": self.scale.unit, "momentum": momentum, "buckets": plan})
+        loop = {"unit": self.scale.unit, "momentum": momentum, "buckets": plan}
+        local = self.means.local_group
+        return json.dumps(loop | ({} if local is None else {"coders": local.coders}))
 
     def load(self, parts: dict[str, bytes], loop: str) -> None:
         """parts: for ``LossyMeans.load``. loop: from ``save``."""
@@ -89,9 +91,10 @@ class LossyReducer:
             saved = json.loads(loop)
             momentum = {n: (float(m), bool(k)) for n, (m, k) in saved.get("momentum", {}).items()}
             plan = [(int(index), list(names)) for index, names in saved.get("buckets", [])]
+            coders = {name: int(coder) for name, coder in saved.get("coders", {}).items()}
         except (AttributeError, TypeError, ValueError) as error:
             raise ArgumentError(f"state: 'loop' is not what state_dict gave: {error}") from None
-        self.means.load(parts)
+        self.means.load(parts, coders)
         self._watch_momentum()  # the state may have brought the defaults of an earlier release
         self.scale.unit = saved.get("unit")
         self._momentum.overrides = momentum
@@ -241,7 +244,7 @@ class LossyReducer:
                 "pass accumulates onto; call zero_grad() and step() on all ranks alike, and "
                 "accumulate rank-local gradients under no_sync()"
             )
-        return self.means.difference(facts)
+        return self.means.take_numbers(facts)
 
     def advice(self, error: GradwireError | None) -> str:
         """What to append to the message of a failed step."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -17,6 +17,7 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._comm.joining import Wishes
+from gradwire.torch._comm.nodes import stated_members
 from gradwire.torch._stats import Counters, Reporting, Stats
 from gradwire.torch._zero.optimizer_state import State, is_run, whole_state
 from gradwire.torch._zero.reducer import Reducer
@@ -46,6 +47,8 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         group: Any = None,
         timeout: float | None = None,
         max_norm: float | None = None,
+        local_group: Any = None,
+        nodes: Sequence[int | str] | None = None,
         **options: Any,
     ) -> None:
         """Create it on all ranks; rank 0's parameters are broadcast.
@@ -56,12 +59,17 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         group: the process group; by default the whole job.
         timeout: seconds after which a silent rank counts as failed; by default the group's.
         max_norm: clip the mean gradient to this 2-norm in every step.
+        local_group, nodes: as for ``hook``.
 
         Raises ArgumentError on every rank for an invalid argument or when ranks differ.
         """
         self.max_norm = max_norm
         self.gradient_norm: float | None = None  #: of the last mean gradient, before clipping
-        self._wishes = Wishes(spec, order="rank", timeout=timeout)
+        if isinstance(local_group, dist.ProcessGroup):  # which a copy could not hold
+            local_group = stated_members(local_group)
+        self._wishes = Wishes(
+            spec, order="rank", timeout=timeout, local_group=local_group, nodes=nodes
+        )
         self._group = None if group is dist.group.WORLD else group
         self._counters = Counters()
         self._reducer: Reducer | None = None  # a copy connects at its first collective
