@@ -1,9 +1,13 @@
-"""Latency for kernels without netem: a thread that forwards packets between TUN devices."""
+"""Latency and packet loss: a thread that forwards packets between TUN devices.
+
+Unlike netem, which some kernels lack, it behaves the same on every machine.
+"""
 
 import contextlib
 import fcntl
 import heapq
 import os
+import random
 import select
 import socket
 import struct
@@ -11,26 +15,40 @@ import threading
 import time
 from collections.abc import Iterator
 
-_TUNSETIFF, _TUN_WITHOUT_PACKET_INFO = 0x400454CA, 0x1001
-_IPV4_DESTINATION = slice(16, 20)
+_TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0
+_TUN_WITH_OFFLOAD_HEADER = 0x5001  # IFF_TUN | IFF_NO_PI | IFF_VNET_HDR
+_CHECKSUM_OFFLOAD, _SEGMENTATION_OFFLOAD = 1, 2
+_IPV4_DESTINATION = slice(26, 30)  # behind the offload header of 10 bytes
+_MAX_PACKET_BYTES = 2**17
 _IDLE_SECONDS = 0.1
+_MIN_QUEUE_SECONDS = 0.035  # what the token bucket of a port holds at 100 Mbit/s
 
 
 @contextlib.contextmanager
-def delay_line(addresses: dict[str, str], seconds: float, megabits: int) -> Iterator[None]:
-    """Create the named devices and deliver packets to their IPv4 addresses after `seconds`."""
+def delay_line(
+    addresses: dict[str, str], seconds: float, megabits: int, loss: float
+) -> Iterator[None]:
+    """Create the named devices and deliver packets to their IPv4 addresses after `seconds`.
+
+    Each packet is dropped with the probability `loss`.
+    """
+    # Forwarding runs of segments saves most of the CPU time, but a loss must hit a single one.
+    offloads = _CHECKSUM_OFFLOAD | (0 if loss else _SEGMENTATION_OFFLOAD)
     with contextlib.ExitStack() as cleanup:
         devices = {}
         for name, address in addresses.items():
             device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
             cleanup.callback(os.close, device)
-            request = struct.pack("16sH22x", name.encode(), _TUN_WITHOUT_PACKET_INFO)
+            request = struct.pack("16sH22x", name.encode(), _TUN_WITH_OFFLOAD_HEADER)
             fcntl.ioctl(device, _TUNSETIFF, request)
+            fcntl.ioctl(device, _TUNSETOFFLOAD, offloads)
             devices[socket.inet_aton(address)] = device
         # A sender limits its own bandwidth, but several together could exceed the receiver's.
         byte_seconds = 8e-6 / megabits if len(devices) > 2 else 0.0
         stop = threading.Event()
-        thread = threading.Thread(target=_forward, args=(devices, seconds, byte_seconds, stop))
+        thread = threading.Thread(
+            target=_forward, args=(devices, seconds, byte_seconds, loss, stop)
+        )
         thread.start()
         cleanup.callback(thread.join)
         cleanup.callback(stop.set)
@@ -38,19 +56,32 @@ def delay_line(addresses: dict[str, str], seconds: float, megabits: int) -> Iter
 
 
 def _forward(
-    devices: dict[bytes, int], seconds: float, byte_seconds: float, stop: threading.Event
+    devices: dict[bytes, int],
+    seconds: float,
+    byte_seconds: float,
+    loss: float,
+    stop: threading.Event,
 ) -> None:
     in_flight: list[tuple[float, int, bytes]] = []
     last_due = dict.fromkeys(devices.values(), 0.0)
+    queue_seconds = max(2 * seconds, _MIN_QUEUE_SECONDS)  # a bandwidth-delay product
+    draw = random.Random(0).random
     while not stop.is_set():
         wait = max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else _IDLE_SECONDS
         for source in select.select(devices.values(), [], [], wait)[0]:
-            with contextlib.suppress(BlockingIOError):
-                while packet := os.read(source, 65536):
-                    if target := devices.get(packet[_IPV4_DESTINATION]):
-                        start = max(time.monotonic() + seconds, last_due[target])
-                        last_due[target] = start + len(packet) * byte_seconds
-                        heapq.heappush(in_flight, (last_due[target], target, packet))
+            for packet in _waiting_packets(source):
+                target = devices.get(packet[_IPV4_DESTINATION])
+                arrival = time.monotonic() + seconds
+                if target is None or last_due[target] - arrival > queue_seconds or draw() < loss:
+                    continue
+                last_due[target] = max(arrival, last_due[target]) + len(packet) * byte_seconds
+                heapq.heappush(in_flight, (last_due[target], target, packet))
         while in_flight and in_flight[0][0] <= time.monotonic():
             _, target, packet = heapq.heappop(in_flight)
             os.write(target, packet)
+
+
+def _waiting_packets(device: int) -> Iterator[bytes]:
+    with contextlib.suppress(BlockingIOError):
+        while packet := os.read(device, _MAX_PACKET_BYTES):
+            yield packet

@@ -1,4 +1,4 @@
-"""Shaped links between ranks on one machine, each rank in its own network namespace."""
+"""Shaped links between emulated hosts on one machine, each host in its own network namespace."""
 
 import contextlib
 import re
@@ -10,19 +10,30 @@ from dataclasses import dataclass
 from bench.training.delay_line import delay_line
 
 INTERFACE = "link0"
+#: Debian 12's values, which a namespace would otherwise inherit from the machine.
+STOCK_TCP = {
+    "tcp_rmem": "4096 131072 6291456",
+    "tcp_wmem": "4096 16384 4194304",
+    "tcp_slow_start_after_idle": "1",
+}
+_SUBNET = "10.98.0"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, order=True)
 class Link:
     megabits: int
     round_trip_ms: int
+    loss_percent: float = 0.0
 
     @classmethod
     def parse(cls, text: str) -> "Link":
-        match = re.fullmatch(r"([1-9]\d*)([mg])bit(?:\+(\d+)ms)?", text)
+        match = re.fullmatch(r"([1-9]\d*)([mg])bit(?:\+(\d+)ms)?(?:\+(\d\d?(?:\.\d+)?)%)?", text)
         if not match:
-            raise ValueError(f"link {text!r}: expected a form such as 1gbit or 100mbit+40ms")
-        return cls(int(match[1]) * (1000 if match[2] == "g" else 1), int(match[3] or 0))
+            raise ValueError(
+                f"link {text!r}: expected a form such as 1gbit, 100mbit+40ms or 300mbit+40ms+0.05%"
+            )
+        megabits = int(match[1]) * (1000 if match[2] == "g" else 1)
+        return cls(megabits, int(match[3] or 0), float(match[4] or 0))
 
     @property
     def bandwidth(self) -> str:
@@ -31,49 +42,51 @@ class Link:
         return f"{self.megabits / 1000:g} Gbit/s"
 
     def __str__(self) -> str:
-        return self.bandwidth + (f", {self.round_trip_ms} ms" if self.round_trip_ms else "")
+        latency = f", {self.round_trip_ms} ms" if self.round_trip_ms else ""
+        loss = f", {self.loss_percent:g}% loss" if self.loss_percent else ""
+        return self.bandwidth + latency + loss
 
 
-def address(rank: int) -> str:
-    return f"10.98.0.{rank + 1}"
+def address(host: int) -> str:
+    return f"{_SUBNET}.{host + 1}"
 
 
 @contextlib.contextmanager
-def network(link: Link, ranks: int) -> Iterator[list[str]]:
-    """Yield each rank's namespace. Raises RuntimeError if `ip` or `tc` fails."""
+def network(link: Link, hosts: int) -> Iterator[list[str]]:
+    """Yield each host's namespace. Raises RuntimeError if `ip` or `tc` fails."""
     prefix = f"gw{uuid.uuid4().hex[:8]}"
-    spaces, switch = [f"{prefix}-{rank}" for rank in range(ranks)], f"{prefix}-switch"
+    spaces, switch = [f"{prefix}-{host}" for host in range(hosts)], f"{prefix}-switch"
     with contextlib.ExitStack() as cleanup:
         for space in [*spaces, switch]:
             _run(f"ip netns add {space}")
             cleanup.callback(_run, f"ip netns del {space}")
-        if link.round_trip_ms and not _has_netem(switch):
-            devices = {space: address(rank) for rank, space in enumerate(spaces)}
-            cleanup.enter_context(delay_line(devices, link.round_trip_ms / 2e3, link.megabits))
+        if link.round_trip_ms or link.loss_percent:
+            devices = {space: address(host) for host, space in enumerate(spaces)}
+            seconds, loss = link.round_trip_ms / 2e3, link.loss_percent / 100
+            cleanup.enter_context(delay_line(devices, seconds, link.megabits, loss))
             for space in spaces:
-                _run(f"ip link set {space} mtu 9000 netns {space}")
+                _run(f"ip link set {space} txqueuelen 10000 netns {space}")
                 _run(f"ip -n {space} link set {space} name {INTERFACE}")
-        elif link.round_trip_ms or ranks > 2:
+        elif hosts > 2:
             _connect_to_switch(spaces, switch, link)
         else:
             _add_veth(spaces[0], spaces[1], INTERFACE)
-        for rank, space in enumerate(spaces):
-            _run(f"ip -n {space} addr add {address(rank)}/24 dev {INTERFACE}")
+        for host, space in enumerate(spaces):
+            _run(f"ip -n {space} addr add {address(host)}/24 dev {INTERFACE}")
             _run(f"ip -n {space} link set {INTERFACE} up")
             _run(f"ip -n {space} link set lo up")
             _run(f"tc -n {space} qdisc add dev {INTERFACE} root {_token_bucket(link)}")
+            _use_stock_tcp(space, address(host))
         yield spaces
 
 
 def _connect_to_switch(spaces: list[str], switch: str, link: Link) -> None:
-    """Each port limits and delays what its rank receives."""
-    netem = f"netem delay {link.round_trip_ms / 2}ms rate {link.megabits}mbit limit 1000000"
-    qdisc = netem if link.round_trip_ms else _token_bucket(link)
+    """Each port limits what its host receives."""
     _run(f"ip -n {switch} link add name bridge0 up type bridge")
-    for rank, space in enumerate(spaces):
-        _add_veth(space, switch, f"port{rank}")
-        _run(f"ip -n {switch} link set port{rank} master bridge0 up")
-        _run(f"tc -n {switch} qdisc add dev port{rank} root {qdisc}")
+    for host, space in enumerate(spaces):
+        _add_veth(space, switch, f"port{host}")
+        _run(f"ip -n {switch} link set port{host} master bridge0 up")
+        _run(f"tc -n {switch} qdisc add dev port{host} root {_token_bucket(link)}")
 
 
 def _add_veth(space: str, peer_space: str, peer: str) -> None:
@@ -84,15 +97,15 @@ def _token_bucket(link: Link) -> str:
     return f"tbf rate {link.megabits}mbit burst 256kb latency 15ms"
 
 
-def _has_netem(space: str) -> bool:
-    try:
-        _run(f"tc -n {space} qdisc add dev lo root netem")
-    except RuntimeError:
-        return False
-    return True
+def _use_stock_tcp(space: str, own_address: str) -> None:
+    for name, value in STOCK_TCP.items():
+        _run(f"ip netns exec {space} tee /proc/sys/net/ipv4/{name}", value)
+    # A namespace's default must be on the machine's list of allowed algorithms; a route's need not.
+    for route in (f"{_SUBNET}.0/24", f"local {own_address}"):
+        _run(f"ip -n {space} route replace {route} dev {INTERFACE} congctl cubic")
 
 
-def _run(command: str) -> None:
-    done = subprocess.run(command.split(), capture_output=True, text=True, check=False)
+def _run(command: str, stdin: str = "") -> None:
+    done = subprocess.run(command.split(), input=stdin, capture_output=True, text=True, check=False)
     if done.returncode:
         raise RuntimeError(f"{command}: {done.stderr.strip()}")
