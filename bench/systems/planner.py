@@ -8,6 +8,7 @@ import gc
 import random
 import statistics
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +28,7 @@ def compare(options: argparse.Namespace, dtype: str, method: str) -> str:
     gradients = _gradients(options, dtype)
 
     def step_ms(trainer: trainers.Trainer) -> float:
-        return worker.timed_step(trainer, gradients)["step_ms"]
+        return _step_ms(trainer, gradients)
 
     auto = trainers.ddp("plain", gradients, gradients[0].dtype)
     # A short interval also ends the initial guess on a slow link early.
@@ -56,7 +57,7 @@ def compare(options: argparse.Namespace, dtype: str, method: str) -> str:
 
 def own_cost(options: argparse.Namespace, spec: str) -> str:
     """The share of 200 steps that goes to estimates, which recur that often, and decisions."""
-    from bench.training import trainers, worker
+    from bench.training import trainers
 
     gradients = _gradients(options, "f32")
     trainer = trainers.ddp(spec, gradients, gradients[0].dtype)
@@ -64,12 +65,23 @@ def own_cost(options: argparse.Namespace, spec: str) -> str:
     steps, spent = [], []
     for _ in range(21 if spec.startswith("adaptive") else 6):
         before = trainer.stats().policy_ms
-        steps.append(worker.timed_step(trainer, gradients)["step_ms"])
+        steps.append(_step_ms(trainer, gradients))
         spent.append(trainer.stats().policy_ms - before)
     first = next(k for k, ms in enumerate(spent) if ms)
     cost_ms = spent[first] / 200 + statistics.fmean(spent[first + 1 :])
     step_ms = statistics.median(steps[first + 1 :])
     return f"{spec}: {step_ms:.0f} ms per step, policy {cost_ms:.2f} ms, {cost_ms / step_ms:.2%}"
+
+
+def _step_ms(trainer: Any, gradients: list[Any]) -> float:
+    """From one barrier to the end of the next, because specs take turns."""
+    import torch.distributed as dist
+
+    dist.barrier()
+    start = time.perf_counter()
+    trainer.step(gradients)
+    dist.barrier()
+    return (time.perf_counter() - start) * 1e3
 
 
 def _gradients(options: argparse.Namespace, dtype: str) -> list[Any]:

@@ -35,7 +35,7 @@ def compare(case: Case, warm_up: int, steps: int) -> Row:
 
 
 def _download(model: str) -> str:
-    """Return a local folder, because the ranks' namespaces cannot reach the hub."""
+    """Return a local folder, because the hosts' namespaces cannot reach the hub."""
     from huggingface_hub import snapshot_download
 
     if Path(model).is_dir():
@@ -45,13 +45,13 @@ def _download(model: str) -> str:
 
 
 def _torchrun(case: Case, arguments: list[str]) -> str:
-    torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nnodes={case.ranks}"]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", f"--master-addr={address(0)}"]
+    torchrun += [f"--nnodes={case.hosts}", f"--nproc-per-node={case.per_host}"]
     commands = [
-        [*torchrun, f"--master-addr={address(0)}", f"--node-rank={rank}", str(SCRIPT), *arguments]
-        for rank in range(case.ranks)
+        [*torchrun, f"--node-rank={host}", str(SCRIPT), *arguments] for host in range(case.hosts)
     ]
     with tempfile.TemporaryFile("w+") as output:
-        run_ranks(case.link, commands, output)
+        run_ranks(case.link, commands, output, case.per_host)
         output.seek(0)
         return output.read()
 

@@ -2,12 +2,15 @@
 
 import json
 import math
+import time
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors import safe_open
+
+FORWARD_SHARE = 1 / 3  # a backward pass has twice the matrix products of a forward pass
 
 
 def load_sample(path: Path, elements: int | None) -> list[torch.Tensor]:
@@ -40,36 +43,56 @@ def with_random_signs(gradients: list[torch.Tensor]) -> list[torch.Tensor]:
     return [g * (2 * torch.randint(2, (len(g), *[1] * (g.ndim - 1))) - 1) for g in gradients]
 
 
-class _Backward(torch.autograd.Function):
+def _compute(seconds: float) -> None:
+    """The CPU is free while an accelerator works."""
+    if seconds:
+        time.sleep(seconds)
+
+
+class _Layer(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, gradients: list[torch.Tensor], *_: Any) -> torch.Tensor:
-        ctx.gradients = gradients
+    def forward(
+        ctx: Any, x: torch.Tensor, weight: torch.Tensor, gradient: torch.Tensor, seconds: float
+    ) -> torch.Tensor:
+        ctx.gradient, ctx.seconds = gradient, seconds
+        _compute(FORWARD_SHARE * seconds)
         return x.clone()
 
     @staticmethod
     def backward(ctx: Any, upstream: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        _compute((1 - FORWARD_SHARE) * ctx.seconds)
         # Autograd adopts a fresh view as .grad; it would copy a tensor that has other references.
-        return upstream, None, *(g.view_as(g) for g in ctx.gradients)
+        return upstream, ctx.gradient.view_as(ctx.gradient), None, None
 
 
 class _Block(torch.nn.Module):
-    def __init__(self, weights: list[torch.Tensor]) -> None:
+    def __init__(self, weights: list[torch.Tensor], element_seconds: float) -> None:
         super().__init__()
         self.weights = torch.nn.ParameterList(weight.clone() for weight in weights)
+        self._element_seconds = element_seconds
 
     def forward(self, x: torch.Tensor, gradients: list[torch.Tensor]) -> torch.Tensor:
-        return _Backward.apply(x, gradients, *self.weights)
+        for weight, gradient in zip(self.weights, gradients, strict=True):
+            x = _Layer.apply(x, weight, gradient, self._element_seconds * gradient.numel())
+        return x
 
 
 class Replay(torch.nn.Module):
-    """`model(gradients).backward()` gives each weight its gradient without computing anything."""
+    """`model(gradients).backward()` gives each weight its gradient without computing anything.
 
-    def __init__(self, weights: list[torch.Tensor], blocks: int = 1) -> None:
+    Gradients appear one at a time, from the last weight to the first. The two passes together sleep
+    for `compute_ms`, each weight in proportion to its size.
+    """
+
+    def __init__(self, weights: list[torch.Tensor], blocks: int = 1, compute_ms: int = 0) -> None:
         super().__init__()
         # Dealing out by size gives blocks of similar size, as a transformer has.
         by_size = sorted(range(len(weights)), key=lambda i: weights[i].numel())
         self._members = [sorted(by_size[i::blocks]) for i in range(min(blocks, len(weights)))]
-        self.blocks = torch.nn.ModuleList(_Block([weights[i] for i in m]) for m in self._members)
+        element_seconds = compute_ms / 1e3 / sum(map(torch.numel, weights))
+        self.blocks = torch.nn.ModuleList(
+            _Block([weights[i] for i in members], element_seconds) for members in self._members
+        )
 
     def forward(self, gradients: list[torch.Tensor]) -> torch.Tensor:
         x = torch.zeros((), requires_grad=True)

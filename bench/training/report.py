@@ -12,6 +12,7 @@ Row = dict[str, Any]
 TITLES = {
     "ddp": "DDP against plain DDP",
     "fsdp2": 'FSDP2 with gather="delta" against plain FSDP2',
+    "fsdp2_whole": "FSDP2 against plain FSDP2",
     "optimizer": "ShardedOptimizer against DDP with AdamW",
     "backend": "One all-reduce on the gradwire backend against Gloo",
     "bytes": "Bytes by ranks and gradient accumulation",
@@ -28,6 +29,20 @@ def speed_up(row: Row) -> float:
     return 1 / relative(row, "step_ms")
 
 
+def link_use(row: Row, which: str) -> float:
+    """The share of the bandwidth that the busiest host uses; `which` is "plain" or "measured"."""
+    capacity = Link.parse(row["link"]).megabits * 125 * row[which]["step_ms"]
+    return float(row[which]["wire_bytes"] / capacity)
+
+
+def layout(row: Row) -> str:
+    return f"{row['ranks'] // row['per_host']} x {row['per_host']}"
+
+
+def _beside_plain(value: Callable[[Row, str], float]) -> Callable[[Row], str]:
+    return lambda row: f"{value(row, 'measured'):.2f} ({value(row, 'plain'):.2f})"
+
+
 def _in_use(row: Row) -> str:
     level = None if row["level"] is None else f"level {row['level']}"
     return ", ".join(filter(None, [row.get("choice"), level])) or "-"
@@ -35,11 +50,12 @@ def _in_use(row: Row) -> str:
 
 COLUMNS: dict[str, Callable[[Row], object]] = {
     "link": lambda row: Link.parse(row["link"]),
-    "ranks": lambda row: row["ranks"],
+    "hosts x ranks": layout,
     "model": lambda row: row["model"],
     "elements": lambda row: f"{row['elements'] / 1e6:.1f} M",
     "dtype": lambda row: row["dtype"],
     "micro-batches": lambda row: row["micro_batches"],
+    "compute ms": lambda row: row["compute_ms"],
     "spec": lambda row: f"`{row['spec']}`",
     "in use": _in_use,
     "plain ms": lambda row: round(row["plain"]["step_ms"]),
@@ -47,36 +63,51 @@ COLUMNS: dict[str, Callable[[Row], object]] = {
     "speed-up": lambda row: f"{speed_up(row):.2f}",
     "bytes allow": lambda row: f"{1 / relative(row, 'wire_bytes'):.2f}",
     "bytes": lambda row: f"{relative(row, 'wire_bytes'):.3f}",
+    "MB per host (plain)": _beside_plain(lambda row, which: row[which]["wire_bytes"] / 1e6),
+    "link use (plain)": _beside_plain(link_use),
     "CPU ms": lambda row: f"{row['measured']['cpu_ms']:.0f} ({relative(row, 'cpu_ms'):.2f}x)",
     "bit-identical": lambda row: {True: "yes", False: "no", None: "-"}[row["equal"]],
 }
+_TIMES_AND_BYTES = {"bytes allow", "link use (plain)", "CPU ms"}
 OMITTED = {
-    "bytes": {"link", "in use", "plain ms", "step ms", "speed-up", "bytes allow", "CPU ms"},
-    "finetune": {"elements", "micro-batches", "bytes allow", "bytes", "CPU ms"},
+    "bytes": {"link", "in use", "plain ms", "step ms", "speed-up", *_TIMES_AND_BYTES},
+    "finetune": {"elements", "micro-batches", "bytes", "MB per host (plain)", *_TIMES_AND_BYTES},
 }
 
 
 def _cells(row: Row) -> dict[str, str]:
     omitted = OMITTED.get(row["kind"], {"micro-batches"})
+    if not row["compute_ms"]:
+        omitted = omitted | {"compute ms"}
     return {name: str(cell(row)) for name, cell in COLUMNS.items() if name not in omitted}
 
 
 def summary(row: Row) -> str:
+    if "error" in row:
+        return f"{row['kind']}, {layout(row)}, {row['link']}: {row['spec']} failed: {row['error']}"
     return f"{row['kind']}: " + "; ".join(f"{name} {cell}" for name, cell in _cells(row).items())
 
 
 def _key(row: Row) -> tuple[Any, ...]:
-    link = Link.parse(row["link"])
-    rest = [row[name] for name in ("model", "dtype", "micro_batches", "spec")]
-    return row["kind"], row["ranks"], link.megabits, link.round_trip_ms, *rest
+    rest = [row[name] for name in ("model", "dtype", "micro_batches", "compute_ms", "spec")]
+    return row["kind"], row["ranks"], row["per_host"], Link.parse(row["link"]), *rest
 
 
 def merge(path: Path, new_rows: list[Row]) -> list[Row]:
     """Add rows to a JSON file, replacing those of the same case and spec. Returns all rows."""
     old_rows = json.loads(path.read_text()) if path.exists() else []
-    rows = sorted({_key(row): row for row in [*old_rows, *new_rows]}.values(), key=_key)
+    rows = [*old_rows, *new_rows]
+    for row in rows:  # earlier releases did not write these
+        row.setdefault("per_host", 1)
+        row.setdefault("compute_ms", 0)
+    rows = sorted({_key(row): row for row in rows}.values(), key=_key)
     path.write_text("[\n" + ",\n".join(map(json.dumps, rows)) + "\n]\n")
     return rows
+
+
+def _title(row: Row) -> str:
+    hosts = ", several ranks per host" if row["per_host"] > 1 else ""
+    return TITLES[row["kind"]] + hosts + (", simulated compute" if row["compute_ms"] else "")
 
 
 def markdown(rows: list[Row]) -> str:
@@ -88,8 +119,9 @@ def markdown(rows: list[Row]) -> str:
         "",
         *sorted({f"- {row['source']}" for row in rows}),
     ]
-    for kind, title in TITLES.items():
-        if cells := [_cells(row) for row in rows if row["kind"] == kind]:
-            table = [list(cells[0]), ["---"] * len(cells[0]), *(list(c.values()) for c in cells)]
-            lines += ["", f"## {title}", "", *(f"| {' | '.join(line)} |" for line in table)]
+    order = {_title(row): list(TITLES).index(row["kind"]) for row in rows}
+    for title in sorted(order, key=lambda title: (order[title], title)):
+        cells = [_cells(row) for row in rows if _title(row) == title]
+        table = [list(cells[0]), ["---"] * len(cells[0]), *(list(c.values()) for c in cells)]
+        lines += ["", f"## {title}", "", *(f"| {' | '.join(line)} |" for line in table)]
     return "\n".join(lines) + "\n"

@@ -1,4 +1,4 @@
-"""The README's chart: speed-up over plain DDP on each link."""
+"""Charts of the speed-up over plain PyTorch, by link and by layout."""
 
 from pathlib import Path
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 from matplotlib.figure import Figure
 
 from bench.training.links import Link
-from bench.training.report import Row, speed_up
+from bench.training.report import Row, layout, speed_up
 
 PANELS = {"bf16": "bf16 gradients", "autocast": "bf16 autocast (f32 gradients)"}
 SERIES = {
@@ -17,39 +17,80 @@ SERIES = {
     ("auto", "gpt2"): ("auto, GPT-2", "#e69f00"),
     ("fp16_hook", "gpt2"): ("PyTorch fp16 hook (lossy), GPT-2", "#999999"),
 }
+NODE_SERIES = {
+    "lossless": ("lossless", "#08519c"),
+    "local:lossless": ('lossless with local_group="auto" (other last bits)', "#6baed6"),
+    "qsgd": ("qsgd (lossy)", "#e69f00"),
+    "fp16_hook": ("PyTorch fp16 hook (lossy)", "#999999"),
+}
+TRAINERS = {
+    "ddp": "DDP",
+    "fsdp2_whole": "FSDP2",
+    "fsdp2": "FSDP2 with deltas",
+    "optimizer": "ShardedOptimizer",
+}
 BAR_WIDTH = 0.145
+
+Series = tuple[str, str]  #: label and color
+Panel = dict[str, dict[Series, float]]  #: speed-ups by the label of their group of bars
 
 
 def draw(rows: list[Row], path: Path) -> None:
-    """Write the chart, unless no row belongs in it."""
+    """Write the chart of two hosts with one rank each, unless no row belongs in it."""
     rows = [r for r in rows if r["kind"] == "ddp" and r["ranks"] == 2 and r["dtype"] in PANELS]
-    rows = [r for r in rows if (r["spec"], r["model"]) in SERIES]
-    if not rows:
-        return
-    links = list(dict.fromkeys(Link.parse(row["link"]) for row in rows))
-    figure = Figure(figsize=(10, 6.8), layout="constrained")
-    figure.suptitle(
+    rows = [r for r in rows if (r["spec"], r["model"]) in SERIES and _is_plain_setup(r)]
+    labels = [_link_label(Link.parse(row["link"])) for row in rows]
+    panels: dict[str, Panel] = {title: {label: {} for label in labels} for title in PANELS.values()}
+    for row, label in zip(rows, labels, strict=True):
+        panels[PANELS[row["dtype"]]][label][SERIES[row["spec"], row["model"]]] = speed_up(row)
+    title = (
         "Speed-up over plain DDP (red area: slower than plain DDP)\n"
         "2 ranks, one core each; replayed gradients, so a step is communication only"
     )
+    if rows:
+        _save(title, panels, list(SERIES.values()), path)
+
+
+def draw_nodes(rows: list[Row], path: Path) -> None:
+    """Write the chart of hosts with several ranks, unless no row belongs in it."""
+    rows = [r for r in rows if r["per_host"] > 1 and r["kind"] in TRAINERS and r["model"] == "gpt2"]
+    rows = [r for r in rows if r["spec"] in NODE_SERIES and _is_plain_setup(r)]
+    labels = [f"{TRAINERS[row['kind']]}\n{layout(row)}, {row['dtype']}" for row in rows]
+    links = sorted({Link.parse(row["link"]) for row in rows})
+    panels: dict[str, Panel] = {str(link): {label: {} for label in labels} for link in links}
+    for row, label in zip(rows, labels, strict=True):
+        panels[str(Link.parse(row["link"]))][label][NODE_SERIES[row["spec"]]] = speed_up(row)
+    title = (
+        "Speed-up over plain PyTorch by hosts x ranks per host (red area: slower)\n"
+        "Replayed gradients of GPT-2, so a step is communication only"
+    )
+    if rows:
+        _save(title, panels, list(NODE_SERIES.values()), path)
+
+
+def _is_plain_setup(row: Row) -> bool:
+    return not (row["compute_ms"] or Link.parse(row["link"]).loss_percent)
+
+
+def _save(title: str, panels: dict[str, Panel], series: list[Series], path: Path) -> None:
+    figure = Figure(figsize=(10, 1 + 2.9 * len(panels)), layout="constrained")
+    figure.suptitle(title)
     bars = {}
-    for axes, (dtype, title) in zip(figure.subplots(len(PANELS)), PANELS.items(), strict=True):
-        axes.set_title(title, loc="left", fontsize=11, fontweight="bold")
-        bars.update(_panel(axes, [row for row in rows if row["dtype"] == dtype], links))
-    bars = {label: bars[label] for label, _ in SERIES.values() if label in bars}
+    for index, (name, panel) in enumerate(panels.items()):
+        axes = figure.add_subplot(len(panels), 1, index + 1)
+        axes.set_title(name, loc="left", fontsize=11, fontweight="bold")
+        bars.update(_draw_panel(axes, panel, series))
+    bars = {label: bars[label] for label, _ in series if label in bars}
     figure.legend(bars.values(), bars.keys(), loc="outside lower center", ncols=3, frameon=False)
     figure.savefig(path, dpi=130)
 
 
-def _panel(axes: Any, rows: list[Row], links: list[Link]) -> dict[str, Any]:
-    """Draw a group of bars per link. Returns a bar for each legend label."""
+def _draw_panel(axes: Any, panel: Panel, all_series: list[Series]) -> dict[str, Any]:
+    """Returns a bar for each legend label."""
     bars = {}
-    for x, link in enumerate(links):
-        values = {
-            (r["spec"], r["model"]): speed_up(r) for r in rows if Link.parse(r["link"]) == link
-        }
-        for i, series in enumerate(s for s in SERIES if s in values):
-            label, color = SERIES[series]
+    for x, values in enumerate(panel.values()):
+        for i, series in enumerate(s for s in all_series if s in values):
+            label, color = series
             position = x + (i - (len(values) - 1) / 2) * BAR_WIDTH
             bars[label] = axes.bar(position, values[series], 0.92 * BAR_WIDTH, color=color)
             text_color = "#b2182b" if values[series] < 1 else "black"
@@ -59,9 +100,9 @@ def _panel(axes: Any, rows: list[Row], links: list[Link]) -> dict[str, Any]:
             )
     axes.axhspan(0, 1, color="#fdeceb", zorder=0)
     axes.axhline(1, color="#b2182b", linewidth=0.8)
-    axes.set_xticks(range(len(links)), [_link_label(link) for link in links])
+    axes.set_xticks(range(len(panel)), list(panel))
     axes.set_ylabel("speed-up")
-    axes.set_xlim(-0.5, len(links) - 0.5)
+    axes.set_xlim(-0.5, len(panel) - 0.5)
     axes.margins(y=0.1)
     axes.spines[["top", "right"]].set_visible(False)
     return bars

@@ -1,6 +1,7 @@
 """The cases that the training benchmark measures."""
 
 import itertools
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -12,7 +13,13 @@ MODELS = {
     "vit-base-patch16-224": ("google/vit-base-patch16-224", "ImageClassification"),
 }
 DTYPES = ("bf16", "autocast", "f32")
+TRAINERS = ("ddp", "fsdp2", "fsdp2_whole", "optimizer", "backend")
 LINKS = ("100mbit+40ms", "300mbit+10ms", "1gbit", "2500mbit", "10gbit")
+NODE_LINKS = ("100mbit", "100mbit+20ms")
+#: Prefixes of a spec: local_group="auto", or a process group of the host's ranks.
+LOCAL, SUBGROUP = "local:", "subgroup:"
+#: PyTorch's own contenders, and the kinds of case that have them.
+TORCH_SPECS = {"fp16_hook": ("ddp", "bytes"), "torch_zero": ("optimizer",)}
 
 
 @dataclass(frozen=True)
@@ -21,59 +28,106 @@ class Case:
 
     kind: str
     link: str
-    ranks: int
+    ranks: int  #: of all hosts together
     model: str
     dtype: str
     micro_batches: int
+    per_host: int = 1
+    compute_ms: int = 0  #: simulated accelerator time per step
+
+    @property
+    def hosts(self) -> int:
+        return self.ranks // self.per_host
 
 
 @dataclass(frozen=True)
-class Suite:
+class Grid:
     """All combinations of the listed values."""
 
     links: Sequence[str]
     specs: Sequence[str] = ("lossless",)
-    kind: str = "ddp"
-    ranks: Sequence[int] = (2,)
+    kinds: Sequence[str] = ("ddp",)
+    layouts: Sequence[str] = ("2x1",)
     models: Sequence[str] = ("gpt2",)
     dtypes: Sequence[str] = ("bf16", "autocast")
     micro_batches: Sequence[int] = (1,)
+    compute: Sequence[int] = (0,)
 
 
 SUITES = {
-    "lossless": Suite(LINKS[:4], models=tuple(MODELS)),
-    "auto": Suite(LINKS, ["lossless", "auto", "fp16_hook"]),
-    "cpu": Suite(["1gbit"], ["lossless(coder=stored)", "lossless(level=0)"]),
-    "lossy": Suite(
-        ["1gbit"],
-        ["qsgd", "qgz", "thc", "topk", "dgc(warmup=0)", "powersgd", "fp16_hook"],
-        dtypes=["f32"],
-    ),
-    "ranks": Suite(LINKS[:1], ranks=[4]),
-    "fsdp2": Suite(LINKS[:1], kind="fsdp2", dtypes=["bf16"]),
-    "optimizer": Suite(LINKS[:1], ["lossless", "torch_zero"], "optimizer", dtypes=["bf16"]),
-    "backend": Suite(["1gbit"], kind="backend", dtypes=["bf16"]),
-    "bytes": Suite(
-        ["1gbit"],
-        ["lossless(level=0)", "lossless(level=2)"],
-        "bytes",
-        ranks=[2, 8],
-        dtypes=["autocast"],
-        micro_batches=[1, 4, 16],
-    ),
-    "finetune": Suite(
-        ["1gbit"], kind="finetune", models=["distilbert/distilgpt2"], dtypes=["autocast"]
-    ),
+    "lossless": [Grid(LINKS[:4], models=tuple(MODELS))],
+    "auto": [Grid(LINKS, ["lossless", "auto", "fp16_hook"])],
+    "cpu": [Grid(["1gbit"], ["lossless(coder=stored)", "lossless(level=0)"])],
+    "lossy": [
+        Grid(
+            ["1gbit"],
+            ["qsgd", "qgz", "thc", "topk", "dgc(warmup=0)", "powersgd", "fp16_hook"],
+            dtypes=["f32"],
+        )
+    ],
+    "ranks": [Grid(LINKS[:1], layouts=["4x1"])],
+    "fsdp2": [Grid(LINKS[:1], kinds=["fsdp2"], dtypes=["bf16"])],
+    "optimizer": [Grid(LINKS[:1], ["lossless", "torch_zero"], ["optimizer"], dtypes=["bf16"])],
+    "backend": [Grid(["1gbit"], kinds=["backend"], dtypes=["bf16"])],
+    "bytes": [
+        Grid(
+            ["1gbit"],
+            ["lossless(level=0)", "lossless(level=2)"],
+            ["bytes"],
+            ["2x1", "8x1"],
+            dtypes=["autocast"],
+            micro_batches=[1, 4, 16],
+        )
+    ],
+    "nodes": [
+        Grid(NODE_LINKS, ["lossless", "local:lossless"], layouts=["2x4"]),
+        Grid(NODE_LINKS, layouts=["2x2", "4x2"], dtypes=["bf16"]),
+        Grid(NODE_LINKS, ["lossless", "local:lossless"], ["fsdp2_whole"], ["2x4"], dtypes=["bf16"]),
+        Grid(["100mbit"], ["lossless", "local:lossless"], ["optimizer"], ["2x4"], dtypes=["bf16"]),
+        Grid(["100mbit"], ["fp16_hook", "qsgd"], layouts=["2x4"], dtypes=["autocast"]),
+    ],
+    "compute": [
+        Grid(["2500mbit"], ["lossless", "fp16_hook", "qsgd"], dtypes=["autocast"], compute=[180]),
+        Grid(["100mbit"], layouts=["2x4"], dtypes=["bf16"], compute=[1000]),
+    ],
+    "loss": [Grid(["300mbit+40ms", "300mbit+40ms+0.05%"], dtypes=["bf16"])],
+    "finetune": [
+        Grid(
+            ["1gbit"],
+            kinds=["finetune"],
+            layouts=["2x1", "2x2"],
+            models=["distilbert/distilgpt2"],
+            dtypes=["autocast"],
+        )
+    ],
 }
 
 
-def select(suites: Iterable[Suite]) -> dict[Case, list[str]]:
-    """Return the specs of each case. Suites that share a case share its plain steps."""
+def parse_layout(text: str) -> tuple[int, int]:
+    """Return the number of hosts and of ranks on each."""
+    match = re.fullmatch(r"(\d+)x([1-9]\d*)", text)
+    if not match or int(match[1]) < 2:
+        raise ValueError(
+            f"layout {text!r}: expected at least 2 hosts and the ranks on each, such as 2x4"
+        )
+    return int(match[1]), int(match[2])
+
+
+def select(grids: Iterable[Grid]) -> dict[Case, list[str]]:
+    """Return the specs of each case. Grids that share a case share its plain steps."""
     cases: dict[Case, list[str]] = {}
-    for suite in suites:
-        for values in itertools.product(
-            suite.links, suite.ranks, suite.models, suite.dtypes, suite.micro_batches
+    for grid in grids:
+        for kind, link, (hosts, per_host), model, dtype, batches, compute in itertools.product(
+            grid.kinds,
+            grid.links,
+            map(parse_layout, grid.layouts),
+            grid.models,
+            grid.dtypes,
+            grid.micro_batches,
+            grid.compute,
         ):
-            specs = cases.setdefault(Case(suite.kind, *values), [])
-            specs += [spec for spec in suite.specs if spec not in specs]
+            case = Case(kind, link, hosts * per_host, model, dtype, batches, per_host, compute)
+            for spec in grid.specs:
+                if kind in TORCH_SPECS.get(spec, [kind]) and spec not in cases.get(case, []):
+                    cases.setdefault(case, []).append(spec)
     return cases

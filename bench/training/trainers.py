@@ -1,7 +1,10 @@
 """A replayed model under DDP, FSDP2 or a sharded optimizer, with gradwire or without it."""
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 import gradwire.torch
 import torch
@@ -12,6 +15,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from bench.training.replay import Replay
+from bench.training.suites import LOCAL, SUBGROUP
 
 LEARNING_RATE = 5e-5  # the default of Hugging Face's Trainer
 BLOCKS = 4
@@ -24,6 +28,7 @@ class Trainer:
     stats: Callable[[], gradwire.torch.Stats] | None = None
 
     def step(self, gradients: list[torch.Tensor]) -> None:
+        self.model.zero_grad()
         self.model(gradients).backward()
         if self.optimizer:
             self.optimizer.step()
@@ -35,33 +40,41 @@ class Trainer:
         return [t.flatten().view(torch.uint8) for t in local]
 
 
-def ddp(spec: str, weights: list[torch.Tensor], dtype: torch.dtype) -> Trainer:
-    model = _replicate(Replay(weights).to(dtype))
+def ddp(spec: str, weights: list[torch.Tensor], dtype: torch.dtype, compute_ms: int = 0) -> Trainer:
+    model = _replicate(Replay(weights, 1, compute_ms).to(dtype))
     if spec == "fp16_hook":
         model.register_comm_hook(None, fp16_compress_hook)
     elif spec != "plain":
-        return Trainer(model, stats=gradwire.torch.attach(model, spec).stats)
+        return Trainer(model, stats=gradwire.torch.attach(model, **_options(spec)).stats)
     return Trainer(model)
 
 
-def fsdp2(spec: str, weights: list[torch.Tensor], dtype: torch.dtype) -> Trainer:
-    model = Replay(weights, BLOCKS)
+def fsdp2(
+    spec: str, weights: list[torch.Tensor], dtype: torch.dtype, compute_ms: int, *, gather: str
+) -> Trainer:
+    model = Replay(weights, BLOCKS, compute_ms)
     mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
     for module in [*model.blocks, model]:
         fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(param_dtype=dtype))
-    stats = None if spec == "plain" else gradwire.torch.attach(model, spec, gather="delta").stats
-    return Trainer(model, torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE), stats)
+    trainer = Trainer(model)
+    if spec != "plain":
+        trainer.stats = gradwire.torch.attach(model, gather=gather, **_options(spec)).stats
+    if gather == "delta":  # the size of a delta depends on the update
+        trainer.optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE)
+    return trainer
 
 
-def optimizer(spec: str, weights: list[torch.Tensor], dtype: torch.dtype) -> Trainer:
-    model, adamw = Replay(weights, BLOCKS).to(dtype), torch.optim.AdamW
+def optimizer(
+    spec: str, weights: list[torch.Tensor], dtype: torch.dtype, compute_ms: int
+) -> Trainer:
+    model, adamw = Replay(weights, BLOCKS, compute_ms).to(dtype), torch.optim.AdamW
     if spec == "plain":
         return Trainer(_replicate(model), adamw(model.parameters(), lr=LEARNING_RATE))
     if spec == "torch_zero":
         zero = ZeroRedundancyOptimizer(model.parameters(), adamw, lr=LEARNING_RATE)
         return Trainer(_replicate(model), zero)
     sharded = gradwire.torch.ShardedOptimizer(
-        adamw, model.named_parameters(), spec=spec, lr=LEARNING_RATE
+        adamw, model.named_parameters(), lr=LEARNING_RATE, **_options(spec)
     )
     return Trainer(model, sharded, sharded.stats)
 
@@ -69,7 +82,7 @@ def optimizer(spec: str, weights: list[torch.Tensor], dtype: torch.dtype) -> Tra
 class AllReduce(Trainer):
     """Sums the gradients as one flat tensor, without a model."""
 
-    def __init__(self, spec: str, weights: list[torch.Tensor], dtype: torch.dtype) -> None:
+    def __init__(self, spec: str, weights: list[torch.Tensor], dtype: torch.dtype, _: int) -> None:
         super().__init__(torch.nn.Module())
         self._flat = torch.empty(sum(map(torch.numel, weights)), dtype=dtype)
         self._group = None
@@ -86,6 +99,16 @@ class AllReduce(Trainer):
         return [self._flat.view(torch.uint8)]
 
 
+def _options(spec: str) -> dict[str, Any]:
+    """gradwire's arguments for a spec that may have a prefix."""
+    if spec.startswith(LOCAL):
+        return {"spec": spec.removeprefix(LOCAL), "local_group": "auto"}
+    if spec.startswith(SUBGROUP):
+        host, _ = dist.new_subgroups(int(os.environ["LOCAL_WORLD_SIZE"]))
+        return {"spec": spec.removeprefix(SUBGROUP), "local_group": host}
+    return {"spec": spec}
+
+
 def _replicate(model: Replay) -> DistributedDataParallel:
     return DistributedDataParallel(model, gradient_as_bucket_view=True, init_sync=False)
 
@@ -93,7 +116,8 @@ def _replicate(model: Replay) -> DistributedDataParallel:
 BY_KIND: dict[str, Callable[..., Trainer]] = {
     "ddp": ddp,
     "bytes": ddp,
-    "fsdp2": fsdp2,
+    "fsdp2": partial(fsdp2, gather="delta"),
+    "fsdp2_whole": partial(fsdp2, gather="whole"),
     "optimizer": optimizer,
     "backend": AllReduce,
 }

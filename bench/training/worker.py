@@ -1,8 +1,9 @@
-"""One rank of the training benchmark. run.py starts it with a folder that holds jobs.json."""
+"""One host of the training benchmark. run.py starts it with a folder that holds jobs.json."""
 
 import gc
 import json
 import os
+import signal
 import statistics
 import sys
 import time
@@ -11,15 +12,19 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import gradwire
 import torch
+import torch._dynamo  # PyTorch would import it on first use, in every rank
 import torch.distributed as dist
 
+from bench.training.links import INTERFACE
 from bench.training.replay import load_sample, with_random_signs
 from bench.training.report import Row, summary
 from bench.training.suites import Case
 from bench.training.trainers import BY_KIND, Trainer
 
 MAX_TUNING_STEPS = 60
+KINDS_WITH_OPTIMIZER = ("fsdp2", "optimizer")
 
 
 def load_gradients(case: Case, captures: Path, elements: int | None) -> list[torch.Tensor]:
@@ -35,22 +40,21 @@ def load_gradients(case: Case, captures: Path, elements: int | None) -> list[tor
     return gradients
 
 
-def counters() -> dict[str, float]:
-    sent = Path("/sys/class/net", os.environ["GLOO_SOCKET_IFNAME"], "statistics/tx_bytes")
-    return {
-        "step_ms": time.perf_counter() * 1e3,
-        "cpu_ms": time.process_time() * 1e3,
-        "wire_bytes": int(sent.read_text()),
-    }
+def host_bytes() -> int:
+    """The bytes that have left this host, read while no rank is in a step."""
+    dist.barrier()
+    sent = int(Path("/sys/class/net", INTERFACE, "statistics/tx_bytes").read_text())
+    dist.barrier()
+    return sent
 
 
 def timed_step(trainer: Trainer, gradients: list[torch.Tensor]) -> dict[str, float]:
-    trainer.model.zero_grad()
-    dist.barrier()
-    before = counters()
+    wall, cpu = time.perf_counter(), time.process_time()
     trainer.step(gradients)
-    dist.barrier()
-    return {name: value - before[name] for name, value in counters().items()}
+    return {
+        "step_ms": (time.perf_counter() - wall) * 1e3,
+        "cpu_ms": (time.process_time() - cpu) * 1e3,
+    }
 
 
 def from_all_ranks(value: Any) -> list[Any]:
@@ -60,12 +64,11 @@ def from_all_ranks(value: Any) -> list[Any]:
 
 
 def tune(trainer: Trainer, gradients: list[torch.Tensor]) -> int:
-    """Step alone until `auto` has chosen: it would count the other specs' steps as its own time."""
+    """Step until `auto` has chosen. Returns the number of steps."""
     for steps in range(MAX_TUNING_STEPS):
         choice = trainer.stats().choice if trainer.stats else None
         if choice is None or choice.reason != "not measured yet":
             return steps
-        trainer.model.zero_grad()
         trainer.step(gradients)
     raise RuntimeError(f"auto has not chosen a spec after {MAX_TUNING_STEPS} steps")
 
@@ -76,60 +79,87 @@ def medians(steps: list[dict[str, float]]) -> dict[str, float]:
     return {name: round(statistics.fmean(r[name] for r in ranks), 2) for name in steps[0]}
 
 
+def train(trainer: Trainer, schedule: list[list[torch.Tensor]], warm_up: int) -> Row:
+    """Take the steps back to back, as a job does: TCP restarts slowly on an idle connection."""
+    tuning_steps = tune(trainer, schedule[0])
+    for gradients in schedule[:warm_up]:
+        trainer.step(gradients)
+    before = host_bytes()
+    steps = [timed_step(trainer, gradients) for gradients in schedule[warm_up:]]
+    sent = max(from_all_ranks(host_bytes() - before))
+    stats = trainer.stats() if trainer.stats else None
+    return {
+        "measured": medians(steps) | {"wire_bytes": round(sent / len(steps))},
+        "steps_ms": [round(cost["step_ms"], 1) for cost in steps],
+        "level": getattr(stats, "level", None),
+        "choice": stats.choice.spec if stats and stats.choice else None,
+        "tuning_steps": tuning_steps,
+    }
+
+
 def measure(job: dict[str, Any]) -> Iterator[Row]:
+    """Yield a row per spec. That of a spec which gradwire rejects has the key "error"."""
     case, captures = Case(**job["case"]), Path(job["captures"])
     torch.manual_seed(dist.get_rank())
     gradients = load_gradients(case, captures, job["elements"])
     weights = load_sample(captures / "weights" / f"{case.model}.safetensors", job["elements"])
-    specs = ["plain", *job["specs"]]
-    trainers = {spec: BY_KIND[case.kind](spec, weights, gradients[0].dtype) for spec in specs}
-    tuning_steps = {spec: tune(trainers[spec], gradients) for spec in specs}
-    has_optimizer = trainers["plain"].optimizer is not None
+    has_optimizer = case.kind in KINDS_WITH_OPTIMIZER
+    schedule = [
+        with_random_signs(gradients) if has_optimizer else gradients
+        for _ in range(job["warm_up"] + job["steps"])
+    ]
 
-    steps: dict[str, list[dict[str, float]]] = {spec: [] for spec in specs}
-    for step in range(-job["warm_up"], job["steps"]):
-        if has_optimizer:
-            gradients = with_random_signs(gradients)
-        for spec, trainer in trainers.items():
-            cost = timed_step(trainer, gradients)
-            if step >= 0:
-                steps[spec].append(cost)
+    def run(spec: str) -> tuple[Row, list[torch.Tensor]]:
+        gc.collect()  # ends the threads and connections of the previous spec
+        trainer = BY_KIND[case.kind](spec, weights, gradients[0].dtype, case.compute_ms)
+        return train(trainer, schedule, job["warm_up"]), trainer.result_bits()
 
-    plain, plain_bits = medians(steps["plain"]), trainers.pop("plain").result_bits()
-    for spec, trainer in trainers.items():
-        equal = all(from_all_ranks(all(map(torch.equal, trainer.result_bits(), plain_bits))))
+    plain, plain_bits = run("plain")
+    for spec in job["specs"]:
+        row = job["case"] | {"spec": spec, "elements": sum(map(torch.numel, gradients))}
+        try:
+            result, bits = run(spec)
+        except gradwire.ArgumentError as error:  # raised on every rank
+            yield row | {"error": str(error)}
+            continue
+        equal = all(from_all_ranks(all(map(torch.equal, bits, plain_bits))))
         # ShardedOptimizer steps float32 master weights; tuning makes extra optimizer steps.
-        comparable = case.kind != "optimizer" and not (has_optimizer and tuning_steps[spec])
-        stats = trainer.stats() if trainer.stats else None
-        yield {
-            **job["case"],
-            "spec": spec,
-            "elements": sum(map(torch.numel, gradients)),
-            "plain": plain,
-            "measured": medians(steps[spec]),
-            "steps_ms": [round(cost["step_ms"], 1) for cost in steps[spec]],
-            "equal": equal if comparable else None,
-            "level": getattr(stats, "level", None),
-            "choice": stats.choice.spec if stats and stats.choice else None,
-            "tuning_steps": tuning_steps[spec],
-        }
+        comparable = case.kind != "optimizer" and not (has_optimizer and result["tuning_steps"])
+        yield row | {"plain": plain["measured"], **result, "equal": equal if comparable else None}
 
 
-def main(folder: Path, rank: int, ranks: int) -> None:
+def run_rank(local_rank: int, folder: Path, host: int, hosts: int, per_host: int) -> None:
+    # A rank gets SIGINT when its parent ends, and Python's handler cannot interrupt a collective.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    rank, ranks = host * per_host + local_rank, hosts * per_host
+    as_in_torchrun = {
+        "RANK": rank,
+        "WORLD_SIZE": ranks,
+        "LOCAL_RANK": local_rank,
+        "LOCAL_WORLD_SIZE": per_host,
+        "GROUP_RANK": host,
+        "GROUP_WORLD_SIZE": hosts,
+    }
+    os.environ.update({name: str(value) for name, value in as_in_torchrun.items()})
     dist.init_process_group(
         "gloo", f"file://{folder}/store", timedelta(minutes=5), world_size=ranks, rank=rank
     )
-    gc.freeze()  # a full collection of PyTorch's modules takes as long as a step
     for job in json.loads((folder / "jobs.json").read_text()):
         for row in measure(job):
             if rank == 0:
                 print(summary(row), flush=True)
                 with (folder / "rows.jsonl").open("a") as rows:
                     print(json.dumps(row), file=rows)
-        gc.collect()
     dist.barrier()
     dist.destroy_process_group()
 
 
+def main(folder: Path, host: int, hosts: int, per_host: int) -> None:
+    """Fork the host's ranks, which share the time and memory of the imports."""
+    gc.freeze()  # a full collection of PyTorch's modules takes as long as a step
+    arguments = (folder, host, hosts, per_host)
+    torch.multiprocessing.start_processes(run_rank, arguments, per_host, start_method="fork")
+
+
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))
+    main(Path(sys.argv[1]), *map(int, sys.argv[2:]))
