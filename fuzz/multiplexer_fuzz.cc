@@ -84,6 +84,8 @@ std::vector<Bytes> tampered(Bytes bytes, FuzzInput& in) {
           .ticket = in.u8() % (kBuckets + 1),
           .length = static_cast<std::uint32_t>(in.between(0, in.flag() ? UINT32_MAX : 2000)),
           .more = in.flag(),
+          .hop = static_cast<exchange::Hop>(in.u8() % 5),
+          .rank = static_cast<std::uint16_t>(in.u8() % 3),
       };
       exchange::write_envelope(envelope, 1, &bytes[at]);
       break;
