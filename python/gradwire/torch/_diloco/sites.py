@@ -118,6 +118,10 @@ class Sites:
                 "outer learning rate and PyTorch version"
             )
 
+    def differ(self, tensors: Iterable[Any]) -> bool:
+        """Tell all ranks whether two with the same shard have different values."""
+        return any(self._differences(self._slots("".join(map(_digest, tensors)))))
+
     def broadcast(self, tensors: list[Any]) -> None:
         """Copy the first site's tensors to all. Those that are equal already are not sent."""
         differences = self._differences([n for t in tensors for n in self._slots(_digest(t))])
