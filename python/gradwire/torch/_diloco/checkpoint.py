@@ -7,19 +7,35 @@ state has. So all of a rank's state lies under its own key, in a tuple, which it
 from __future__ import annotations
 
 import copy
+from collections import OrderedDict
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from gradwire.errors import ArgumentError, GradwireError
+from gradwire.errors import ArgumentError, GradwireError, UnknownNameError
 from gradwire.torch._ddp.lossy import LossyMeans
 from gradwire.torch._diloco.fragment import Fragment
+from gradwire.torch._diloco.masters import assign
 from gradwire.torch._diloco.replica import values_of
 from gradwire.torch._diloco.rounds import Rounds
 from gradwire.torch._stats import Counters
 
 _VERSION = 1
+
+
+class _State(dict[str, Any]):
+    """Tells helpers that take an optimizer's state apart what to do instead."""
+
+    def __missing__(self, key: str) -> Any:
+        raise UnknownNameError(
+            f"the state of DiLoCo has no {key!r}, because all of it is specific to a rank. Do not "
+            "use get_state_dict(); save optimizer.state_dict() whole, or pass the optimizer itself "
+            "to torch.distributed.checkpoint"
+        )
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return OrderedDict, (), None, None, iter(self.items())  # for weights_only=True
 
 
 def save(rounds: Rounds, inner: Any, counters: Counters) -> dict[str, Any]:
@@ -40,7 +56,7 @@ def save(rounds: Rounds, inner: Any, counters: Counters) -> dict[str, Any]:
         "residuals": [_save_residuals(fragment) for fragment in rounds.fragments],
         "stats": counters.state_dict(),
     }
-    return {"diloco": {str(dist.get_rank()): (state,)}}
+    return _State(diloco={str(dist.get_rank()): (state,)})
 
 
 def load(rounds: Rounds, inner: Any, counters: Counters, state_dict: dict[str, Any]) -> None:
@@ -84,16 +100,18 @@ def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyMeans |
     """residuals: by fragment; empty unless every rank has the state that it saved itself."""
     rounds.step = state["step"]
     rounds.outer.load_state_dict(copy.deepcopy(state["outer"]))
-    local = _local(rounds)
     _copy(rounds.weights, state["global"])
-    _copy(local, state["local"] if residuals else {**state["local"], **state["global"]})
+    _copy(_local(rounds), state["local"])
+    copies = {} if residuals else rounds.copies()  # the loaded masters match the local weights
+    for name, tensors in copies.items():
+        assign(tensors, state["global"][name])
     for k, fragment in enumerate(rounds.fragments):
         fragment.step = state["round_steps"][k]
         fragment.lossy = residuals[k] if residuals else fragment.error_feedback()
     rounds.in_flight = None if state["in_flight"] is None else rounds.fragments[state["in_flight"]]
     if flying := rounds.in_flight:
         _copy(flying.gradients, state["means"])
-        sent = state["sent"] if residuals else local
+        sent = state["sent"] if residuals else {name: c[0] for name, c in copies.items()}
         flying.sent = {name: sent[name].to("cpu", copy=True) for name in flying.gradients}
     if not residuals:
         rounds.sites.warn(

@@ -10,6 +10,7 @@ from gradwire.errors import ArgumentError
 from gradwire.torch._comm.layout import BucketTensor, Layout
 from gradwire.torch._config.names import Names
 from gradwire.torch._ddp.lossy import LossyMeans
+from gradwire.torch._diloco.masters import Copies, assign
 from gradwire.torch._diloco.replica import values_of
 from gradwire.torch._diloco.sites import Sites
 
@@ -61,10 +62,10 @@ class Fragment:
         for name, weight in self.weights.items():
             weight.copy_(values_of(self.parameters[name]))
 
-    def begin(self, step: int, *, overlaps: bool) -> None:
+    def begin(self, step: int, copies: dict[str, Copies], *, overlaps: bool) -> None:
         self.step, self.sent = step, {}
         for name, gradient in self.gradients.items():
-            local = values_of(self.parameters[name]).to("cpu", copy=overlaps)
+            local = copies[name][0].to("cpu", copy=overlaps)
             if overlaps:
                 self.sent[name] = local
             # A 16-bit parameter started from the rounded global weight; that is no progress.
@@ -80,19 +81,18 @@ class Fragment:
             self._sites.average(self._buckets, self.lossy, self.step)
         self.has_failed = False
 
-    def finish(self, outer_optimizer: Any) -> None:
+    def finish(self, outer_optimizer: Any, copies: dict[str, Copies]) -> None:
         """Step the global weights and continue from them, plus the progress since ``begin``."""
         for name, gradient in self.gradients.items():
             self.weights[name].grad = gradient
         outer_optimizer.step()
         for name, weight in self.weights.items():
             weight.grad = None
-            local = values_of(self.parameters[name])
             if name in self.sent:
-                progress = self.gradients[name].copy_(local).sub_(self.sent[name])
-                local.copy_(progress.add_(weight))
+                progress = self.gradients[name].copy_(copies[name][0]).sub_(self.sent[name])
+                assign(copies[name], progress.add_(weight))
             else:
-                local.copy_(weight)
+                assign(copies[name], weight)
         self.sent = {}
 
 

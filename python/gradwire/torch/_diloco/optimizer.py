@@ -92,7 +92,7 @@ class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             on_error.callback(sites.close)
             with sites.guard("creating DiLoCo"):
                 sites.connect(replica())
-                self._rounds = Rounds(replica(), sites, schedule, make_outer)
+                self._rounds = Rounds(replica(), optimizer, sites, schedule, make_outer)
             on_error.pop_all()
         sites.start_training()
 
@@ -112,7 +112,7 @@ class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         """Take a local step, then begin or end the round that is due.
 
         All ranks take the same number of steps. Raises a GradwireError if they do not, if a
-        parameter is not finite, or if a rank has failed.
+        parameter is not finite, if the inner optimizer undoes rounds, or if a rank has failed.
         """
         self._before_step()
         loss = None
@@ -209,10 +209,16 @@ def _check_optimizers(replica: Replica, inner: Any, make_outer: object) -> None:
         raise ArgumentError(f"optimizer must be an optimizer instance, got {inner!r}")
     if inner in _wrapped or isinstance(inner, DiLoCo):
         raise ArgumentError("the optimizer already belongs to a DiLoCo; close that one first")
+    try:
+        inner.register_step_pre_hook(lambda *_: None).remove()
+    except AttributeError:
+        raise ArgumentError(
+            f"{type(inner).__name__} has no step hooks; give DiLoCo the optimizer inside it. With "
+            "Accelerate, use accelerator.prepare(DiLoCo(model, optimizer))"
+        ) from None
     if not replica.trained:
         raise ArgumentError("the model has no trainable parameters")
-    known = {id(one.tensor) for one in replica.described}
-    if any(id(p) not in known for group in inner.param_groups for p in group["params"]):
+    if not replica.knows_all(inner):
         raise ArgumentError(
             "the optimizer has a parameter that is not in the model; pass a module that holds all "
             "of them, and create the optimizer after fully_shard"

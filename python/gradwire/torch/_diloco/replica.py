@@ -30,6 +30,7 @@ class Replica:
         self.described = describe(self._module)
         self.trained = {d.names[0]: d.tensor for d in self.described if d.tensor.requires_grad}
         self.frozen = {d.names[0]: d.tensor for d in self.described if not d.tensor.requires_grad}
+        self._ids = {id(d.tensor) for d in self.described}
         self._sharded = [d.tensor for d in self.described if hasattr(d.tensor, "device_mesh")]
         for name, buffer in self.buffers().items():
             if _shard_of(buffer):
@@ -62,11 +63,28 @@ class Replica:
         """What ranks compare."""
         return lines_of("parameter", self.trained) + lines_of("frozen parameter", self.frozen)
 
-    def check_frozen(self) -> None:
+    def untrained(self) -> dict[str, Any]:
+        """The parameters that no round covers: frozen ones, and those added or replaced since."""
+        self.reshard()
+        trained = set(map(id, self.trained.values()))
+        named = self._module.named_parameters()
+        return {plain_name(name): p for name, p in named if id(p) not in trained}
+
+    def knows_all(self, optimizer: Any) -> bool:
+        """Tell whether all of an optimizer's parameters were in the model at the start."""
+        return all(id(p) in self._ids for group in optimizer.param_groups for p in group["params"])
+
+    def check_unchanged(self, optimizer: Any) -> None:
+        """Raise if the optimizer may step a parameter that no round covers."""
+        advice = "call sync() and close(), and create a new DiLoCo around the same optimizer"
         if thawed := [name for name, p in self.frozen.items() if p.requires_grad]:
             raise ArgumentError(
-                f"parameter {thawed[0]!r} was frozen when DiLoCo was created; call sync() and "
-                "close(), and create a new DiLoCo around the same optimizer"
+                f"parameter {thawed[0]!r} was frozen when DiLoCo was created; {advice}"
+            )
+        if not self.knows_all(optimizer):
+            raise ArgumentError(
+                f"the optimizer has a parameter that the model lacked when DiLoCo was created; "
+                f"{advice}"
             )
 
 

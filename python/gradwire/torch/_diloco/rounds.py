@@ -11,8 +11,10 @@ import torch
 from gradwire.errors import ArgumentError
 from gradwire.torch._config.names import Names
 from gradwire.torch._diloco.fragment import Fragment, partition
+from gradwire.torch._diloco.masters import Copies, assign, copies_of
 from gradwire.torch._diloco.replica import Replica, lines_of
 from gradwire.torch._diloco.sites import Sites
+from gradwire.torch._diloco.undo import UndoDetector
 
 
 class Schedule(NamedTuple):
@@ -40,11 +42,13 @@ class Rounds:
     def __init__(
         self,
         replica: Replica,
+        inner: Any,
         sites: Sites,
         schedule: Schedule,
         make_outer: Callable[[list[Any]], Any],
     ) -> None:
         self.replica, self.sites, self._schedule = replica, sites, schedule
+        self._inner, self._undo = inner, UndoDetector(inner, replica.trained)
         self.step = 0
         self.in_flight: Fragment | None = None
         self._exchange: Future[None] | None = None
@@ -64,21 +68,28 @@ class Rounds:
         """Begin at step 0 from the first site's model."""
         replica, buffers = self.replica, self.replica.buffers()
         self.sites.agree([str(self._schedule), *replica.lines(), *lines_of("buffer", buffers)])
+        copies = self.copies()
         self.sites.broadcast(list({**replica.trained, **replica.frozen, **buffers}.values()))
+        for tensors in copies.values():
+            assign(tensors, tensors[-1])
         self.step, self.in_flight = 0, None
         for fragment in self.fragments:
             fragment.step, fragment.lossy = 0, fragment.error_feedback()
             fragment.adopt_local_weights()
 
+    def copies(self) -> dict[str, Copies]:
+        """The local weights: each trained parameter with the inner optimizer's masters of it."""
+        return copies_of(self._inner, self.replica.trained)
+
     def before_step(self) -> None:
         if self._exchange is None:  # else the ranks of a site could raise in different steps
             self.sites.check()
-        self.replica.check_frozen()
-        if self.step == 0:  # weights that were loaded in the meantime are no outer gradient
-            for fragment in self.fragments:
-                fragment.adopt_local_weights()
+        self.replica.check_unchanged(self._inner)
+        self._adopt_loaded_weights()
+        self._undo.before_step()
 
     def after_step(self) -> None:
+        self._undo.after_step()
         self.step += 1
         delay = self._schedule.delay
         due = next((f for f in self.fragments if self._schedule.is_due(f.index, self.step)), None)
@@ -89,12 +100,22 @@ class Rounds:
 
     def sync(self) -> None:
         self._finish()
+        self._adopt_loaded_weights()
         for fragment in self.fragments:
-            if fragment.step < self.step:
+            if fragment.step < self.step or self._was_edited(fragment):
                 self._begin(fragment, "sync()", overlaps=False)
         with self.sites.guard("sync()"):
+            self._undo.check()
             self.sites.agree([f"the end of sync() after step {self.step}"], self.weights.values())
-            self.sites.merge_buffers(self.replica.buffers(), self.step)
+            others = self.replica.untrained()
+            shards = [others.pop(n) for n, p in list(others.items()) if hasattr(p, "device_mesh")]
+            self.sites.merge_buffers({**self.replica.buffers(), **others}, self.step)
+            shards_differ = self.sites.differ(shards)
+        if shards_differ:
+            raise ArgumentError(
+                "sync(): the sites differ in sharded parameters that are frozen or new; call "
+                "close() and create a new DiLoCo, which copies them from the first site"
+            )
 
     def wait(self) -> None:
         """Wait for the exchange in flight. If it fails, the next operation raises its error."""
@@ -107,10 +128,23 @@ class Rounds:
         self._worker.shutdown()
         self.sites.close()
 
+    def _adopt_loaded_weights(self) -> None:
+        """Weights that were loaded before the first step are no outer gradient."""
+        if self.step == 0:
+            for fragment in self.fragments:
+                fragment.adopt_local_weights()
+
+    def _was_edited(self, fragment: Fragment) -> bool:
+        """Tell whether the sites differ although no step has followed the fragment's round."""
+        with self.sites.guard("sync()"):
+            self.sites.agree([f"sync() after step {self.step}"])
+            return self.sites.differ(fragment.parameters.values())
+
     def _begin(self, fragment: Fragment, what: str, *, overlaps: bool) -> None:
         where = f"{what} after step {self.step}"
         with self.sites.guard(where):
-            fragment.begin(self.step, overlaps=overlaps)
+            self._undo.check()
+            fragment.begin(self.step, self.copies(), overlaps=overlaps)
         if overlaps:
             self._exchange = self._worker.submit(fragment.exchange, where)
             self.in_flight = fragment
@@ -125,6 +159,7 @@ class Rounds:
             fragment, self.in_flight = self.in_flight, None
             if fragment is not None:
                 self.replica.reshard()
-                fragment.finish(self.outer)
+                self._undo.before_round()
+                fragment.finish(self.outer, self.copies())
             if fragment is self.fragments[-1]:
                 self.sites.merge_buffers(self.replica.buffers(), self.step)
