@@ -13,6 +13,8 @@ from gradwire.torch._comm.joining import Wishes, join
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import decline, user_group
 from gradwire.torch._config.options import is_disabled
+from gradwire.torch._diloco.masters import Copies, assign, copies_of
+from gradwire.torch._diloco.undo import UndoDetector
 from gradwire.torch._gossip.replica import Replica
 from gradwire.torch._gossip.rounds import GossipCollectives
 from gradwire.torch._stats import Counters, Reporting, Stats
@@ -76,27 +78,36 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             options, peers = join(group, wishes, purpose, check, Peers.adds_like_gloo)
             self._exchanges = GossipCollectives(options, peers, self._counters)
         self._agree("GossipOptimizer", [*self._replica.lines(), *_describe(self._parameters())])
+        copies = copies_of(optimizer, self._replica.parameters)
         self._exchanges.call("initial parameters", lambda p: _broadcast(p, self._parameters()))
-        self._replica.gossip.restart(self._replica.read().numpy(), 0)
+        for tensors in copies.values():
+            assign(tensors, tensors[-1])
+        self._replica.restart(self._replica.parameters, 0)
+        self._undo = UndoDetector(optimizer, self._replica.parameters)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step the wrapped optimizer, then gossip. All ranks make the same number of steps.
 
-        Raises a GradwireError if a parameter is not finite or a rank has failed. Parameters then
-        hold the result of the local step.
+        Raises a GradwireError if a parameter is not finite, the wrapped optimizer undoes rounds or
+        a rank has failed. Parameters then hold the result of the local step.
         """
         loss = None
         if self._unscale():
+            self._undo.before_step()
             loss = self.optimizer.step() if closure is None else self.optimizer.step(closure)
+            self._undo.after_step()
         if added := self._trainable() - self._replica.parameters.keys():
             replica = self._make_replica({*self._replica.parameters, *added})
             self._agree("new parameters", replica.lines())
             self._restart(replica, self._replica.gossip.rounds)
+        copies = copies_of(self.optimizer, self._replica.parameters)
+        self._undo.before_round()
         if isinstance(self._exchanges, PlainGroup):
-            self._exchanges.call("step()", self._average_plainly)
+            self._exchanges.call("step()", lambda group: self._average_plainly(group, copies))
         else:
-            self._exchanges.round(self._replica.gossip, self._replica.read())
-            self._replica.write()
+            self._exchanges.guarded(self._undo.check)
+            self._exchanges.round(self._replica.gossip, self._replica.read(copies))
+            self._replica.write(copies)
         self._counters.add_step()
         return loss
 
@@ -129,9 +140,9 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state: the wrapped optimizer's, and its replica under "gossip"."""
         if isinstance(self._exchanges, PlainGroup):  # replicas are equal, and estimates are stale
-            self._replica.gossip.restart(self._replica.read().numpy(), self._replica.gossip.rounds)
+            self._replica.restart(self._replica.parameters, self._replica.gossip.rounds)
         gossip = {
-            "parameters": {i: p.detach().clone() for i, p in self._replica.parameters.items()},
+            "parameters": {i: self._replica.precise(i) for i in self._replica.parameters},
             "state": torch.from_numpy(self._replica.gossip.save()),
         }
         return {**self.optimizer.state_dict(), "gossip": gossip}
@@ -165,6 +176,7 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             self.optimizer.load_state_dict({k: v for k, v in state_dict.items() if k != "gossip"})
             for index, value in values.items():
                 replica.parameters[index].detach().copy_(value)
+            replica.fill(values or replica.parameters)
 
         self._exchanges.call("load_state_dict()", restore)
         self._share_state()
@@ -176,16 +188,17 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         """Release threads and connections; later steps raise."""
         self._exchanges.close()
 
-    def _average_plainly(self, group: PlainGroup) -> None:
-        tensors = [p.detach() for p in self._replica.parameters.values()]
+    def _average_plainly(self, group: PlainGroup, copies: dict[int, Copies]) -> None:
+        self._undo.check()
+        tensors = [found[0] for found in copies.values()]
         if not tensors:
             return
         flat = torch.cat([tensor.to(group.device).flatten() for tensor in tensors])
         flat = flat.to(torch.promote_types(flat.dtype, torch.float32))
         group.all_reduce(flat)
         means = flat.div_(group.world).split([tensor.numel() for tensor in tensors])
-        for tensor, mean in zip(tensors, means, strict=True):
-            tensor.copy_(mean.view(tensor.shape))
+        for found, mean in zip(copies.values(), means, strict=True):
+            assign(found, mean.view(found[0].shape))
         self._counters.add_plain(flat.nbytes, 0.0)
 
     def _share_state(self) -> None:
@@ -204,8 +217,13 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         return Replica(chosen, self._spec, self._edges, self._group)
 
     def _restart(self, replica: Replica, rounds: int) -> None:
-        self._exchanges.call("average()", lambda p: _average(p, replica.parameters.values()))
-        replica.gossip.restart(replica.read().numpy(), rounds)
+        def average(peers: Peers) -> None:
+            self._undo.check()
+            for tensors in copies_of(self.optimizer, replica.parameters).values():
+                assign(tensors, _mean(peers, tensors[0]))
+
+        self._exchanges.call("average()", average)
+        replica.restart(replica.parameters, rounds)
         self._replica = replica
 
     def _agree(self, where: str, lines: list[str]) -> None:

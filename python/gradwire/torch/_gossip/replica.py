@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 
 from gradwire import _core
 from gradwire.errors import ArgumentError
+from gradwire.torch._diloco.masters import Copies, assign
 
 
 class Replica:
-    """Parameters of any float dtype, layout and device, staged in one float32 host buffer."""
+    """Parameters of any float dtype, layout and device, staged in one float32 host buffer.
+
+    A round often moves a 16-bit weight by less than its precision. So the buffer keeps the
+    remainder that rounding has dropped, and it counts as part of the weight in the next round.
+    """
 
     def __init__(
         self,
@@ -34,25 +40,49 @@ class Replica:
         shapes = [(f"parameter {index}", tuple(p.shape)) for index, p in parameters.items()]
         self.gossip = _core.Gossip(spec, shapes, group.rank(), group.size(), edges)
         sizes = [p.numel() for p in parameters.values()]
-        self._values = torch.empty(sum(sizes), dtype=torch.float32, device="cpu")
-        self._parts = self._values.split(sizes) if sizes else ()
+        self._values = torch.zeros(sum(sizes), dtype=torch.float32, device="cpu")
+        parts = zip(parameters.items(), self._values.split(sizes) if sizes else (), strict=True)
+        self._parts = {index: part.view(p.shape) for (index, p), part in parts}
 
     def lines(self) -> list[str]:
         """What ranks compare."""
         dtypes = [f"parameter {index} in {p.dtype}" for index, p in self.parameters.items()]
         return [*self.gossip.agreement.splitlines(), *dtypes, f"step {self.gossip.rounds}"]
 
-    def read(self) -> Any:
-        """Copy the parameters to the buffer, and return it."""
-        for p, part in zip(self.parameters.values(), self._parts, strict=True):
-            part.view(p.shape).copy_(p.detach())
+    def read(self, copies: dict[int, Copies]) -> Any:
+        """Copy the weights to the buffer, and return it."""
+        for index, part in self._parts.items():
+            source = copies[index][0]
+            if source.element_size() < part.element_size():
+                part.sub_(part.to(source.dtype)).add_(source.cpu())
+            else:
+                part.copy_(source)
         return self._values
 
-    def write(self) -> None:
+    def write(self, copies: dict[int, Copies]) -> None:
         """Apply what has changed in the buffer since ``read``."""
-        for p, part in zip(self.parameters.values(), self._parts, strict=True):
-            target, new = p.detach(), part.view(p.shape)
-            if target.dtype == torch.float64:  # keeps the bits that float32 lacks
-                target.add_(new.to(target.device) - target.float())
-            else:
-                target.copy_(new)
+        for index, new in self._parts.items():
+            old = copies[index][0]
+            if old.dtype == torch.float64:  # keeps the bits that float32 lacks
+                new = old + (new.to(old.device) - old.float())
+            assign(copies[index], new)
+
+    def restart(self, values: Mapping[int, Any], rounds: int) -> None:
+        """Start the estimates anew from values that are identical on all ranks."""
+        self.fill(values)
+        self.gossip.restart(self._values.numpy(), rounds)
+
+    def fill(self, values: Mapping[int, Any]) -> None:
+        """Set the buffer to values that round to the parameters."""
+        for index, part in self._parts.items():
+            part.copy_(values[index].detach())
+
+    def precise(self, index: int) -> Any:
+        """A copy of a parameter; of a 16-bit one in float32, with its remainder."""
+        p, part = self.parameters[index].detach(), self._parts[index]
+        if p.element_size() >= part.element_size():
+            return p.clone()
+        host = p.cpu()
+        # A value that was changed since the round loses its remainder, so that it rounds to itself.
+        part.copy_(torch.where(part.to(p.dtype) == host, part, host))
+        return part.to(p.device, copy=True)
