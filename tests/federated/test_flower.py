@@ -232,6 +232,60 @@ def test_replies_keep_dtypes_shapes_and_exempt_tensors(spec):
     assert exempt <= {tensor[0] for tensor in coded if tensor in exact}
 
 
+LOSSY = ["topk(keep=0.02,values=int8)", "qsgd", "sign", "delta_dnn(error=0.01)"]
+
+
+def exact_names(spec, sent, returned, key="arrays"):
+    """The tensors of a reply that arrive bit for bit in both of two rounds."""
+    grid = make_grid(lambda message, _: answer(message, **{key: record(returned)}), clients=1)
+    replies = replies_of(grid, record(sent), spec, 2)
+    first, second = (set(bits(reply.content[key])) for reply in replies)
+    return {tensor[0] for tensor in first & second & set(bits(record(returned)))}
+
+
+@pytest.mark.parametrize("spec", LOSSY)
+@pytest.mark.parametrize("key", ["update", "arrays"])
+def test_a_reply_that_is_an_update_arrives_exactly(spec, key):
+    sent = {"w": MODEL["weight"][:16, :32], "adapter": np.zeros_like(UPDATE)}
+    assert exact_names(spec, sent, dict.fromkeys(sent, UPDATE), key) == set(sent)
+    trained = {name: values + UPDATE for name, values in sent.items()}
+    assert exact_names(spec, sent, trained, key) == set()
+
+
+@pytest.mark.parametrize("spec", LOSSY)
+def test_small_tensors_scales_and_optimizer_state_arrive_exactly(spec):
+    weight = MODEL["weight"][:16, :32]
+    sent = dict.fromkeys(["upscale.weight", "weight_scale_inv", "w.exp_avg", "small"], weight)
+    returned = {name: values + UPDATE for name, values in sent.items()}
+    sent["small"], returned["small"] = weight[:4], returned["small"][:4]
+    sent["0"], returned["0"] = np.zeros_like(UPDATE), UPDATE**2  # an unnamed second moment
+    sent["1"], returned["1"] = weight / 10, UPDATE  # an update among weights
+    assert exact_names(spec, sent, returned) == set(sent) - {"upscale.weight"}
+    assert exact_names(spec, sent, returned, "optimizer") == set(sent)
+
+
+def test_dense_below_overrides_the_limit_for_small_tensors():
+    sent = {"w": MODEL["weight"][:4, :32]}
+    assert exact_names("topk(dense_below=0)", sent, {"w": sent["w"] + UPDATE[:4]}) == set()
+
+
+@pytest.mark.parametrize(
+    ("spec", "dtype", "start", "step"),
+    [
+        ("randomk(keep=0.01)", np.float16, 60_000, 1000),  # kept values are scaled by 100
+        ("cast(values=f16)", np.float32, 1e7, 1e6),
+        ("topk", np.float64, 1e60, 1e59),  # updates are coded in float32
+    ],
+)
+def test_finite_weights_do_not_overflow(spec, dtype, start, step):
+    sent = np.sign(UPDATE).astype(dtype) * dtype(start)
+    returned = sent + np.sign(sent) * dtype(step)
+    grid = make_grid(lambda message, _: answer(message, arrays=record({"w": returned})), clients=1)
+    for reply in replies_of(grid, record({"w": sent}), spec, 2):
+        # 2^-11, the rounding error of an f16 update, is the largest error that was asked for.
+        np.testing.assert_allclose(reply.content["arrays"]["w"].numpy(), returned, rtol=2**-11)
+
+
 def test_a_nan_fails_one_reply_and_leaves_the_residuals_alone():
     def diverge_once(message, context):
         reply, mask = add_update(message, context), message.content["arrays"]["mask"].numpy()
@@ -291,17 +345,41 @@ def test_a_bad_reply_counts_as_that_clients_failure(fault, caplog):
 def test_max_reply_elements_admits_models_that_grow():
     grown = record({"trees": np.arange(100, dtype=np.uint8)})
     grid = make_grid(lambda message, _: answer(message, arrays=grown), clients=1)
-    unset, low, enough = (
-        replies_of(grid, record({"trees": np.zeros(0, np.uint8)}), max_reply_elements=limit)[0]
-        for limit in (None, 99, 100)
-    )
-    assert "pass max_reply_elements" in unset.error.reason
-    assert "more than 99 elements" in low.error.reason
-    assert bits(enough.content["arrays"]) == bits(grown)
+    empty = record({"trees": np.zeros(0, np.uint8)})
+    for limit, message in [(None, "pass max_reply_elements"), (99, "more than 99 elements")]:
+        with pytest.raises(gradwire.UnsupportedError, match=message):
+            replies_of(grid, empty, max_reply_elements=limit)
+    (reply,) = replies_of(grid, empty, max_reply_elements=100)
+    assert bits(reply.content["arrays"]) == bits(grown)
+
+
+@pytest.mark.parametrize("start", [GradwireStrategy.start, Strategy.start])
+def test_the_run_fails_when_its_last_usable_client_is_refused(start):
+    def outgrow_in_turn(message, context):
+        rounds.append(message.content["config"]["server-round"])
+        rows = 16 + (rounds[-1] > 1 + context.node_config["partition-id"])
+        return answer(message, arrays=record({"w": np.ones((rows, 32))}))
+
+    rounds, strategy = [], GradwireStrategy(FedAvg(fraction_evaluate=0.0))
+    with pytest.raises(gradwire.UnsupportedError, match="pass max_reply_elements"):
+        start(strategy, make_grid(outgrow_in_turn), record({"w": np.ones((16, 32))}), 9)
+    assert (rounds[-1], strategy.stats().rejected) == (4, 1 + 2 + 3)
+
+
+def test_the_run_fails_if_no_client_can_encode_its_first_reply():
+    grid = make_grid(lambda message, _: answer(message, arrays=record({"w": UPDATE * np.nan})))
+    with pytest.raises(gradwire.UnsupportedError, match=r"cannot encode the reply.*'w'"):
+        replies_of(grid, record({"w": UPDATE}), "topk")
+
+
+def test_a_failure_of_the_app_itself_is_left_to_the_strategy():
+    replies = replies_of(make_grid(lambda *_: 1 / 0), record(MODEL), "topk")
+    assert ["ZeroDivisionError" in reply.error.reason for reply in replies] == [True] * 3
 
 
 def test_a_client_without_the_mod_is_told_so_unless_gradwire_is_disabled(monkeypatch):
-    assert "gradwire_mod" in replies_of(make_grid(mods=()), record(MODEL))[0].error.reason
+    with pytest.raises(gradwire.UnsupportedError, match="gradwire_mod"):
+        replies_of(make_grid(mods=()), record(MODEL))
     monkeypatch.setenv("GRADWIRE_DISABLE", "1")
     assert replies_of(make_grid(mods=()), record(MODEL))[0].has_content()
 

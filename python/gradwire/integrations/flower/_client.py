@@ -13,12 +13,14 @@ from gradwire.errors import GradwireError
 from gradwire.integrations.flower._records import (
     KEY,
     RESEND,
+    UNSENT,
     exact,
     pack,
     reference_record,
     snapshot,
     unpack,
 )
+from gradwire.integrations.flower._safety import holds_weights
 from gradwire.integrations.flower._updates import UpdateEncoder
 
 _WEIGHTS, _RESIDUALS = "gradwire.weights.", "gradwire.residuals"
@@ -41,8 +43,7 @@ def gradwire_mod(message: Any, context: Any, call_next: Callable[[Any, Any], Any
             for key, record in message.content.array_records.items()
         }
     except GradwireError as error:
-        failure = Error(ErrorCode.MOD_FAILED_PRECONDITION, f"{RESEND}: {error}")
-        return Message(failure, reply_to=message)
+        return _failure(message, f"{RESEND}: {error}")
     for key in [key for key in context.state if key.startswith(_WEIGHTS)]:
         del context.state[key]
     for key, record in received.items():
@@ -52,8 +53,15 @@ def gradwire_mod(message: Any, context: Any, call_next: Callable[[Any, Any], Any
 
     reply = call_next(message, context)
     if reply.has_content():
-        reply.content = _compress(reply.content, received, settings, context)
+        try:
+            reply.content = _compress(reply.content, received, settings, context)
+        except GradwireError as error:
+            return _failure(message, f"{UNSENT}: {error}")
     return reply
+
+
+def _failure(message: Any, reason: str) -> Any:
+    return Message(Error(ErrorCode.MOD_FAILED_PRECONDITION, reason), reply_to=message)
 
 
 def _compress(content: Any, received: dict[str, Any], settings: Any, context: Any) -> Any:
@@ -64,9 +72,10 @@ def _compress(content: Any, received: dict[str, Any], settings: Any, context: An
         residuals = {"session": settings["session"]}
     packed = dict(content)
     for key, record in content.array_records.items():
-        encode = exact(spec)
+        reference, encode = reference_record(received, key), exact(spec)
         if is_lossy:
-            encode = UpdateEncoder(spec, settings["step"], f"{context.node_id}/{key}", residuals)
-        packed[key] = pack(record, reference_record(received, key), encode)
+            scope, is_trained = f"{context.node_id}/{key}", holds_weights(key, record, reference)
+            encode = UpdateEncoder(spec, settings["step"], scope, residuals, is_trained)
+        packed[key] = pack(record, reference, encode)
     context.state[_RESIDUALS] = ConfigRecord(residuals)
     return RecordDict(packed)

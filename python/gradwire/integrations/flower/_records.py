@@ -6,7 +6,7 @@ All frames of a record share one Array, because Flower makes two requests for ea
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -23,6 +23,7 @@ KEY = "gradwire"  #: of the server's ConfigRecord, and of the archive in a packe
 #: Flower shows this in the error of a client that cannot read the array.
 STYPE = "gradwire.1 (needs gradwire_mod)"
 RESEND = "gradwire cannot decode the weights"  #: begins the error that asks for full frames
+UNSENT = "gradwire cannot encode the reply"  #: begins the error of a client whose update is refused
 
 TENSOR, _PLAIN = "tensor", "plain"
 FLOATS = ("f16", "f32", "f64")  #: also the kinds of entries that hold an update
@@ -48,6 +49,15 @@ def snapshot(record: Record) -> Any:
 def reference_record(request: Mapping[str, Record], key: str) -> Record:
     """The record of a request that a reply's record is coded against; their keys may differ."""
     return request[key if key in request else min(request)]
+
+
+def pairs_of(record: Record, reference: Record) -> Iterator[tuple[str, Values, Values]]:
+    """The name, values and reference of each float array that has one."""
+    for name, array in record.items():
+        if (new := _values(array)) is not None and new.dtype.kind == "f":
+            old = _reference(reference.get(name), new.dtype, new.shape)
+            if old is not None:
+                yield name, new, old
 
 
 def pack(record: Record, reference: Record, encode: Encode) -> Any:
@@ -87,13 +97,13 @@ def unpack(packed: Record, reference: Record, check: Check = lambda *_: None) ->
                     reference.get(name), numpy_dtype(dtype if kind == TENSOR else kind), shape
                 )
                 size = math.prod(shape) * numpy_dtype(dtype).itemsize
-                record[name] = Array(_decode(kind, frame, old, size or 1))
+                record[name] = Array(decode(kind, frame, old, size or 1))
             else:
                 raise CorruptError(f"invalid entry of kind {kind!r}")
     return record
 
 
-def _decode(kind: str, frame: Values, old: Values | None, size: int) -> Values:
+def decode(kind: str, frame: bytes | Values, old: Values | None, size: int) -> Values:
     if kind == TENSOR:
         return gradwire.decompress(frame, reference=old, max_output=size)
     if old is None:

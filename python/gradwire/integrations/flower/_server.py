@@ -13,10 +13,12 @@ from typing import Any
 from flwr.app import ConfigRecord, Error, Message, MessageType, RecordDict
 from flwr.common.constant import ErrorCode
 
-from gradwire.errors import ArgumentError, LimitError
+from gradwire.errors import ArgumentError, LimitError, UnsupportedError
 from gradwire.integrations.flower._records import (
     KEY,
     RESEND,
+    STYPE,
+    UNSENT,
     Record,
     exact,
     pack,
@@ -26,6 +28,9 @@ from gradwire.integrations.flower._records import (
 )
 
 _HINT = "if that is intended, pass max_reply_elements to GradwireStrategy"
+_UNFIT = "gradwire rejected the reply as unfit"
+#: In the errors that a node will repeat in every round. Damage and divergence may pass.
+_LASTING = (_UNFIT, RESEND, STYPE)
 
 
 @dataclass
@@ -56,6 +61,7 @@ class Server:
         self._session, self._step = secrets.token_hex(8), 0
         self._pending: list[_Request] = []
         self._held: dict[int, _Request] = {}  # the last one that each node has answered
+        self._served: dict[str, set[int]] = {}  # by message type, the nodes whose replies arrive
 
     def encode(self, messages: Iterable[Any]) -> list[Any]:
         originals, self._pending = list(messages), []
@@ -84,7 +90,10 @@ class Server:
     def decode(
         self, replies: Iterable[Any], send: Callable[[list[Any]], Iterable[Any]]
     ) -> list[Any]:
-        """Return the plain replies in their order. ``send`` repeats messages, at most once."""
+        """Return the plain replies in their order. ``send`` repeats messages, at most once.
+
+        Raises UnsupportedError if gradwire has left the run without a working client.
+        """
         received = list(replies)
         requests = {request.metadata.message_id: request for request in self._pending}
         pairs = [(reply, requests.get(reply.metadata.reply_to_message_id)) for reply in received]
@@ -100,7 +109,26 @@ class Server:
             for index, repeat in repeats.items():
                 reply, request = pairs[index]
                 pairs[index] = answers.get(repeat.metadata.message_id, reply), request
-        return [self._accept(reply, request) if request else reply for reply, request in pairs]
+        pairs = [(self._accept(r, request) if request else r, request) for r, request in pairs]
+        self._check_served([(reply, request.metadata) for reply, request in pairs if request])
+        return [reply for reply, _ in pairs]
+
+    def _check_served(self, outcomes: list[tuple[Any, Any]]) -> None:
+        """Strategies skip error replies, so the run would end normally with untrained weights."""
+        refusals = {}
+        for reply, sent in outcomes:
+            served = self._served.setdefault(sent.message_type, set())
+            reason = (reply.error.reason or "") if reply.has_error() else None
+            if reason is None:
+                served.add(sent.dst_node_id)
+            elif any(text in reason for text in _LASTING):
+                served.discard(sent.dst_node_id)
+                refusals[sent.message_type] = reason
+            elif UNSENT in reason:
+                refusals[sent.message_type] = reason
+        for kind, reason in refusals.items():
+            if not self._served[kind]:
+                raise UnsupportedError(f"no client's {kind!r} reply can be used: {reason}")
 
     def _request(self, message: Any, snapshots: dict[int, Any]) -> _Request:
         if KEY in message.content:
@@ -142,7 +170,9 @@ class Server:
             records = self._unpack(reply.content.array_records, request)
         except Exception as error:  # nothing that one client sends may end the round
             self.traffic.rejected += 1
-            reason = f"gradwire rejected the reply: {type(error).__name__}: {error}"
+            is_unfit = isinstance(error, (ArgumentError, LimitError, UnsupportedError))
+            verdict = _UNFIT if is_unfit else "gradwire rejected the reply"
+            reason = f"{verdict}: {type(error).__name__}: {error}"
             return Message(error=Error(ErrorCode.UNKNOWN, reason), metadata=reply.metadata)
         for key, record in records.items():
             self.traffic.upload_bytes += reply.content[key].count_bytes()

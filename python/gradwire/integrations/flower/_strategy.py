@@ -23,7 +23,8 @@ class GradwireStrategy(Strategy):  # type: ignore[misc]
 
     strategy: any ``flwr.serverapp.strategy.Strategy``; it sees plain arrays.
     spec: how clients code their training replies: "lossless", or a lossy method that ``compress``
-    takes, such as "topk(keep=0.01)". Everything else is lossless.
+    takes, such as "topk(keep=0.01)". It applies to trained weights. Everything else is lossless,
+    including small tensors, scales, optimizer state and replies that are updates.
     max_reply_elements: the most array elements in a reply. By default a reply may have as many as
     the message that it answers, and trained tensors must keep their shapes. A reply that is too
     large or damaged reaches ``strategy`` as an error reply.
@@ -52,7 +53,10 @@ class GradwireStrategy(Strategy):  # type: ignore[misc]
         return replace(self._server.traffic)
 
     def start(self, grid: Any, *args: Any, **kwargs: Any) -> Any:
-        """Run the wrapped strategy's own ``start``, and log the traffic."""
+        """Run the wrapped strategy's own ``start``, and log the traffic.
+
+        Raises UnsupportedError if no client is left whose replies gradwire can carry.
+        """
         self._server = Server(self._spec, self._limit)
         result = self.strategy.start(_CompressingGrid(grid, self._server), *args, **kwargs)
         _logger.info("gradwire %s: %s", self._spec, self.stats())

@@ -12,7 +12,8 @@ from gradwire import _core
 from gradwire._arrays import raw_tensor
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError
-from gradwire.integrations.flower._records import FLOATS, TENSOR, Values, exact
+from gradwire.integrations.flower._records import FLOATS, TENSOR, Values, decode, exact
+from gradwire.integrations.flower._safety import is_intact, may_be_lossy
 
 
 def check_spec(spec: str) -> None:
@@ -34,32 +35,41 @@ class UpdateEncoder:
     step: int
     scope: str  #: names the client and the record, so that their random numbers differ
     residuals: MutableMapping[str, bytes]
+    holds_weights: bool
 
     def __call__(self, name: str, new: Values, old: Values | None) -> tuple[str, bytes]:
-        dtype = parse_dtype(new.dtype)
-        if old is None or dtype not in FLOATS:
-            return exact(self.spec)(name, new, old)
-        key = f"{self.scope}/{name} {dtype}{list(new.shape)}"
-        with np.errstate(over="ignore", invalid="ignore"):
-            if _is_bounded(self.spec):
-                return TENSOR, self._bounded(key, new, old)
-            frame, self.residuals[key] = _core.compress_update(
-                *raw_tensor(_difference(new, old)),
-                self.spec,
-                key,
-                self.step,
-                self.residuals.get(key, b""),
-            )
-        return (dtype, frame) if frame else exact(self.spec)(name, new, old)
+        if old is not None and parse_dtype(new.dtype) in FLOATS:
+            with np.errstate(over="ignore", invalid="ignore"):
+                if coded := self._lossy(name, new, old):
+                    return coded
+        return exact(self.spec)(name, new, old)
 
-    def _bounded(self, key: str, new: Values, old: Values) -> bytes:
-        """Without feedback, changes below the error bound would never reach the server."""
-        if residual := self.residuals.get(key):
-            new = np.asarray(new + np.frombuffer(residual, "f4").reshape(new.shape), new.dtype)
-        frame = gradwire.compress(new, method=self.spec, reference=old)
-        sent = gradwire.decompress(frame, reference=old, max_output=new.nbytes or 1)
-        self.residuals[key] = np.nan_to_num(_difference(new, sent)).tobytes()
-        return frame
+    def _lossy(self, name: str, new: Values, old: Values) -> tuple[str, bytes] | None:
+        """None, with the residual unchanged, where lossy coding would do harm."""
+        difference, dtype = _difference(new, old), parse_dtype(new.dtype)
+        has_diverged = not (np.isfinite(new) | (new == old)).all()  # the spec's `nan` decides
+        is_allowed = self.holds_weights and may_be_lossy(name, new, old, self.spec)
+        if not (has_diverged or (is_allowed and np.isfinite(difference).all())):
+            return None
+        key = f"{self.scope}/{name} {dtype}{list(new.shape)}"
+        kind, residual = TENSOR if _is_bounded(self.spec) else dtype, self.residuals.get(key, b"")
+        if kind == TENSOR:
+            # Without feedback, changes below the error bound would never reach the server.
+            owed = np.frombuffer(residual, "f4").reshape(new.shape) if residual else 0
+            wanted = np.asarray(new + owed, new.dtype)
+            frame = gradwire.compress(wanted, method=self.spec, reference=old)
+        else:
+            frame, residual = _core.compress_update(
+                *raw_tensor(difference), self.spec, key, self.step, residual
+            )
+        if frame:
+            decoded = decode(kind, frame, old, max(new.nbytes, difference.nbytes, 1))
+            if not (is_allowed and is_intact(new, decoded)):
+                return None
+            if kind == TENSOR:
+                residual = np.nan_to_num(_difference(wanted, decoded)).tobytes()
+        self.residuals[key] = residual
+        return (kind, frame) if frame else None
 
 
 def _difference(new: Values, old: Values) -> Values:
