@@ -43,10 +43,12 @@ test:  ## the C++ and Python tests
 test-integrations: build  ## tests against third-party frameworks and storage clients
 	@scripts/setup.sh integrations peers
 	OMP_NUM_THREADS=1 $(PYTHON) -m pytest tests/integrations
+	$(PYTHON) -m pytest tests/compatibility/integrations -k trainers
 
 test-federated: build  ## tests against Flower's and torchft's servers (Python 3.11 or later)
 	@scripts/setup_federated.sh
 	@scripts/test_federated.sh
+	build/venv-federated/bin/python -m pytest tests/compatibility/integrations -k federated
 
 test-wheel: build  ## install a wheel outside the checkout and train two ranks with it
 	@scripts/test_wheel.sh -DGRADWIRE_COMPACT_FALLBACK=ON $(BUILD_ARGS)

@@ -1,16 +1,18 @@
-"""What record.py runs with a release and the tests run again with the current code."""
+"""The training runs that a release is recorded with, and that the tests resume.
 
-import inspect
-import re
+They use only elementwise operations, and factors that are powers of two wherever PyTorch may fuse a
+multiplication with an addition. So their results have the same bits on every CPU.
+"""
 
-import gradwire
+from functools import partial
+
 import gradwire.torch
 import torch
-from cli_testing import run
+import torch.distributed as dist
+from gradwire.integrations import accelerate
 from torch.nn.parallel import DistributedDataParallel
 
 BEFORE, AFTER = range(3), range(3, 5)  # the steps around a checkpoint
-MODULES = [gradwire, gradwire.dtypes, gradwire.errors, gradwire.torch, gradwire.torch.reference]
 
 
 def noise(shape, seed):
@@ -32,9 +34,26 @@ class Probe(torch.nn.Module):
         return sum((p * noise(p.shape, 10 * step + rank)).sum() for p in self.parameters())
 
 
-def hooked(spec):
-    model = DistributedDataParallel(Probe())
-    return model, gradwire.torch.attach(model, spec)
+class Stage(torch.nn.Module):
+    def __init__(self, index):
+        super().__init__()
+        self.weight = torch.nn.Parameter(noise((16, 24), 100 + index))
+        self.tied = torch.nn.Parameter(noise((16, 24), 102))
+
+    def forward(self, x):
+        return x * self.weight + self.tied
+
+
+class Accelerator:
+    """What gradwire uses of Accelerate's class. The Trainer's checkpoints get the same files."""
+
+    log = None
+
+    def register_save_state_pre_hook(self, hook):
+        self.save_state = partial(hook, [], [])
+
+    def register_load_state_pre_hook(self, hook):
+        self.load_state = partial(hook, [])
 
 
 def gradients(model, rank, steps):
@@ -54,32 +73,83 @@ def optimize(model, optimizer, rank, steps):
     return {name: tensor.clone() for name, tensor in model.state_dict().items()}
 
 
-def parameters(value):
-    """Return [name, kind, is required] for each parameter; None if there is no signature."""
-    try:
-        found = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
-        return None
-    return [[p.name, p.kind.name, p.default is p.empty] for p in found]
+def weights(model, optimizer, rank, steps):
+    return torch.cat([x.flatten() for x in optimize(model, optimizer, rank, steps).values()])
 
 
-def python_api():
-    api = {}
-    for module in MODULES:
-        own = [n for n, v in vars(module).items() if inspect.getmodule(v) is module and n[0] != "_"]
-        for name in getattr(module, "__all__", own):
-            value, path = getattr(module, name), f"{module.__name__}.{name}"
-            api[path] = parameters(value)
-            if inspect.isclass(value):
-                members = {*dir(value), *getattr(value, "__dataclass_fields__", ())}
-                for base in value.__mro__:
-                    if not base.__module__.startswith("gradwire"):
-                        members -= set(dir(base)) - set(vars(value))
-                for member in sorted(m for m in members if not m.startswith("_")):
-                    api[f"{path}.{member}"] = parameters(getattr(value, member, None))
-    return api
+# Each function below starts a run. It returns the object that has the checkpoint, and a function
+# that takes steps and returns their gradients or the final weights.
 
 
-def flags(command):
-    text = run(*command.split(), "--help").stdout.decode()
-    return sorted(set(re.findall(r"(?:^ +|,\s*)(--?[a-z][\w-]*)", text, re.MULTILINE)))
+def hooks(spec, rank, **options):
+    model = DistributedDataParallel(Probe())
+    return gradwire.torch.attach(model, spec, **options), partial(gradients, model, rank)
+
+
+def nodes(spec, rank):
+    return hooks(spec, rank, local_group=dist.new_subgroups(2)[0])
+
+
+def accelerated(spec, rank):
+    model, accelerator = DistributedDataParallel(Probe()), Accelerator()
+    accelerate.attach(accelerator, model, spec)
+    return accelerator, partial(gradients, model, rank)
+
+
+def fsdp(spec, rank):
+    from torch.distributed.fsdp import fully_shard
+
+    model = fully_shard(Probe(), mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
+
+    def advance(steps):
+        model.zero_grad()
+        for step in steps:
+            model(rank, step).backward()
+        return torch.cat([p.grad.to_local().flatten() for p in model.parameters()])
+
+    return gradwire.torch.attach(model, spec), advance
+
+
+def diloco(spec, rank, **options):
+    model = Probe()
+    sgd = partial(torch.optim.SGD, lr=0.5, momentum=0.5, nesterov=True)
+    inner = sgd(model.parameters())
+    optimizer = gradwire.torch.DiLoCo(model, inner, 2, spec, outer_optimizer=sgd, **options)
+    return optimizer, partial(weights, model, optimizer, rank)
+
+
+def overlapped_diloco(spec, rank):
+    """Its checkpoint has a round in flight."""
+    return diloco(spec, rank, fragments=2, delay=1)
+
+
+def gossip(spec, rank):
+    model = Probe()
+    inner = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5)
+    optimizer = gradwire.torch.GossipOptimizer(inner, spec)
+    return optimizer, partial(weights, model, optimizer, rank)
+
+
+def pipeline(spec, rank):
+    """Two replicas of two stages."""
+    from torch.distributed.pipelining import PipelineStage, Schedule1F1B
+
+    mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "pp"))
+    replica, index = divmod(rank, 2)
+    module = Stage(index)
+    stage = PipelineStage(module, index, 2, torch.device("cpu"), group=mesh.get_group("pp"))
+    schedule = Schedule1F1B(stage, 2, loss_fn=lambda output, target: (output * target).sum())
+    state = gradwire.torch.attach_pipeline(
+        schedule, spec, replicate_group=mesh.get_group("dp"), tied=module.tied
+    )
+
+    def advance(steps):
+        found = []
+        for step in steps:
+            module.zero_grad()
+            inputs, targets = noise((2, 32, 24), 10 * step + replica)
+            schedule.step(*[inputs] * stage.is_first, target=targets)
+            found += [p.grad.flatten().clone() for p in module.parameters()]
+        return torch.cat(found)
+
+    return state, advance

@@ -1,0 +1,79 @@
+"""Write a release's checkpoints, with the results of the next steps, into the working directory."""
+
+import copy
+
+import gradwire.torch
+import torch
+import torch.distributed.checkpoint as dcp
+from compatibility import scenarios
+from gradwire.torch._lgc.autoencoder import LINEAR_WIDTHS, Autoencoder
+from ranks import run_ranks, successes
+
+TRAINED_LGC = "lgc(keep=0.1,dense_below=64)"
+HOOKS = [
+    *("lossless", "auto", "bf16+lossless", "topk(keep=0.1)", "randomk(keep=0.1)", "sign"),
+    *("threshold(bound=0.3)", "sidco(keep=0.1)", "dgc(keep=0.1,warmup=8)", "efsign", "onebit"),
+    *("qsgd(feedback=true)", "qgz(feedback=true)", "gennorm", "co3", "thc", "lhc(keep=0.1)"),
+    *("powersgd(matrix_rank=2)", "acpsgd(matrix_rank=2)", TRAINED_LGC),
+    *("topk", "dgc", "sign(dense_below=0)", "efsign(dense_below=0)", "onebit(dense_below=0)"),
+    *("probcomp", "sparseloco", "sgc(threshold=0.01,block=64)", "lgreco", "adaptive"),
+    "lgc(keep=0.1,dense_below=64,learn=50)",  # still learns after the last step
+]
+NODES = [
+    *("lossless", "none", "auto", "bf16+lossless", "topk", "topk(keep=0.1)", "dgc"),
+    *("dgc(keep=0.1,warmup=8)", "qsgd(feedback=true)", "powersgd(matrix_rank=2)"),
+    *("onebit(dense_below=0)", "thc"),
+]
+DILOCO = ["lossless", "bf16", "sparseloco", "powersgd(matrix_rank=2)"]
+RUNS = {  # by the number of ranks and the function of scenarios.py
+    2: {"hooks": HOOKS, "fsdp": ["lossless"], "diloco": DILOCO, "overlapped_diloco": DILOCO[::2]},
+    4: {
+        "nodes": NODES,
+        "gossip": ["choco", "choco+lossless", "choco+powersgd(matrix_rank=2)"],
+        "pipeline": ["optimus(matrix_rank=2,replica_rank=2)"],
+    },
+}
+
+
+def write_checkpoints():
+    for world in RUNS:
+        successes(run_ranks(write_runs, world))
+    successes(run_ranks(write_optimizers, 2))
+    successes(run_ranks(write_folders, 2))
+
+
+def write_runs(rank, world):
+    for name, specs in RUNS[world].items():
+        saved = {}
+        for spec in specs:
+            state, advance = getattr(scenarios, name)(spec, rank)
+            if spec == TRAINED_LGC:
+                state.set_network(Autoencoder(LINEAR_WIDTHS, seed=3).to_bytes())
+            advance(scenarios.BEFORE)
+            saved[spec] = copy.deepcopy(state.state_dict()), advance(scenarios.AFTER)
+            state.close()
+        torch.save(saved, f"{name}-{rank}.pt")
+
+
+def write_optimizers(rank, world):
+    optimizers = []
+    for dtype in (torch.float32, torch.bfloat16):
+        model = scenarios.Probe().to(dtype)
+        optimizer = gradwire.torch.ShardedOptimizer(torch.optim.AdamW, model.parameters(), lr=0.05)
+        before = scenarios.optimize(model, optimizer, rank, scenarios.BEFORE)
+        saved = copy.deepcopy(
+            {"whole": optimizer.state_dict(), "shard": optimizer.sharded_state_dict()}
+        )
+        after = scenarios.optimize(model, optimizer, rank, scenarios.AFTER)
+        optimizers.append({**saved, "before": before, "after": after})
+    torch.save(optimizers, f"optimizers-{rank}.pt")
+
+
+def write_folders(rank, world):
+    """The run "topk(keep=0.1)" of `hooks` again, as frameworks save it."""
+    state, advance = scenarios.hooks("topk(keep=0.1)", rank)
+    advance(scenarios.BEFORE)
+    dcp.save({"hook": state}, checkpoint_id="hook-dcp")
+    accelerator, advance = scenarios.accelerated("topk(keep=0.1)", rank)
+    advance(scenarios.BEFORE)
+    accelerator.save_state("hook-accelerate")

@@ -1,0 +1,95 @@
+"""Write a release's frames, archives and version stores into the working directory."""
+
+import json
+from pathlib import Path
+
+import cli_testing
+import gradwire
+import ml_dtypes
+import numpy as np
+import torch
+from cli_testing import run
+from compatibility import scenarios, states
+
+
+def write_files():
+    write_versions()
+    write_level0()
+    write_archives()
+    write_folders()
+    write_manifests()
+
+
+def write_versions():
+    weight = scenarios.noise((32, 48), 0).numpy()
+    saved = {}
+    exact = gradwire.WeightPublisher("python-store", anchor_every=2)
+    bounded = gradwire.WeightPublisher("bounded-store", method="delta_dnn(error=0.01)")
+    for version in (1, 2, 3, 4):
+        weight[::3, version] += 0.125
+        state = saved[version] = {
+            "steps": np.array([version]),
+            "bias": weight[0].copy(),
+            "weight": weight.astype(ml_dtypes.bfloat16),
+        }
+        Path(f"v{version}.safetensors").write_bytes(cli_testing.model(state))
+        exact.publish(version, state)
+        bounded.publish(version, state)
+        chain = ("--chain=cli-store", f"--version={version}", "--anchor-every=2")
+        run("delta", *chain, f"v{version}.safetensors")
+    np.save("array.npy", weight)
+    weight.tofile("raw.bin")
+    run("compress", "v1.safetensors", "array.npy", "--level=3")
+    run("compress", "raw.bin", "--dtype=f32", "--level=1")
+    run("compress", "v1.safetensors", "--method=qsgd", "-o", "lossy.safetensors.gw")
+    run("decompress", "-q", "lossy.safetensors.gw")
+    run("delta", "v1.safetensors", "v2.safetensors", "-o", "cli-delta.gw")
+    gradwire.save(saved[1], "python.gw")
+    gradwire.save(saved[2], "python-delta.gw", reference=saved[1])
+    Path("frame.gw").write_bytes(gradwire.compress(weight))
+
+
+def write_level0():
+    for name, x in states.level0().items():
+        frame = gradwire.compress(x, level=0)
+        assert gradwire.info(frame).pipeline == "cascade"
+        Path(f"level0-{name}.gw").write_bytes(frame)
+    Path("level0.safetensors").write_bytes(cli_testing.model(states.level0()))
+    run("compress", "level0.safetensors", "--level=0")
+
+
+def write_archives():
+    gradwire.save(states.tied(0), "tied.gw")
+    gradwire.save(states.tied(1), "tied-delta.gw", reference=states.tied(0))
+    gradwire.save(states.rare_dtypes(), "dtypes.gw")
+    gradwire.save(states.nested(), "nested.gw")
+    run("compress", "v1.safetensors", "--budget=1500", "-o", "budget.safetensors.gw")
+    run("decompress", "-q", "budget.safetensors.gw")
+
+
+def write_folders():
+    for version in (1, 2):
+        folder = Path(f"folder{version}")
+        (folder / "empty").mkdir(parents=True)
+        (folder / "extra").mkdir()
+        (folder / "config.json").write_text(json.dumps({"version": version, "ids": [0] * 99}))
+        (folder / "model.safetensors").write_bytes(Path(f"v{version}.safetensors").read_bytes())
+        torch.save(states.tied(version), folder / "model.pt")
+        weight = scenarios.noise((32, 48), version).numpy()
+        np.savez_compressed(folder / "extra/deflated.npz", weight=weight)
+        np.save(folder / "extra/big-endian.npy", weight.T.astype(">f4"))
+        run("delta", "--chain=folder-store", f"--version={version}", folder)
+    run("compress", "folder1", "-o", "folder-packed")
+    run("delta", "folder1", "folder2", "-o", "folder-delta")
+
+
+def write_manifests():
+    paged = gradwire.WeightPublisher("paged-store")
+    for version in range(1, 43):
+        paged.publish(version, states.small(version))
+    for versions in ({1: 1, 2: 2, 3: 3}, {2: 12, 3: 13}):
+        rewound = gradwire.WeightPublisher("rewound-store", rewind=True)
+        for version, seed in versions.items():
+            rewound.publish(version, states.small(seed))
+    for store in ("paged-store", "rewound-store"):
+        assert json.loads(Path(store, "manifest.json").read_text())["format_version"] == 2

@@ -1,0 +1,23 @@
+"""The recorded releases, oldest first."""
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+
+FOLDER = Path(__file__).parent
+RELEASES = ["0.1.0", "0.2.0"]
+
+
+def since(first):
+    """Mark a test as one for each release from ``first`` on."""
+    return pytest.mark.parametrize("release", RELEASES[RELEASES.index(first) :])
+
+
+def interface(release):
+    return json.loads((FOLDER / release / "interface.json").read_text())
+
+
+def unpack(release, target):
+    subprocess.run(["tar", "xf", FOLDER / release / "files.tar.gz", "-C", target], check=True)

@@ -1,0 +1,41 @@
+"""The contents of recorded files. Recordings depend on them: add functions, but change none."""
+
+import collections
+
+import gradwire
+import ml_dtypes
+import numpy as np
+import torch
+from compatibility.scenarios import noise
+
+
+def level0():
+    x = noise((40, 128), 1).numpy()
+    x[::4] = 0
+    return {"f32": x, "bf16": x.astype(ml_dtypes.bfloat16), "f16": x.astype(np.float16)}
+
+
+def tied(version):
+    weight = noise((16, 24), 2)
+    weight[::3, version] += 0.125
+    return {"embedding": weight, "bias": noise((16,), 3), "head": weight}
+
+
+def rare_dtypes():
+    data = (noise((256,), 4).numpy() * 2**14 % 16).astype(np.uint8)
+    names = ["f8_e8m0", "f8_e4m3fnuz", "f8_e5m2fnuz", "c64", "f4x2"]
+    return {name: data.copy().view(gradwire.dtypes.numpy_dtype(name)) for name in names}
+
+
+def nested():
+    return {
+        "state": {0: collections.OrderedDict(exp_avg=noise((8,), 5), step=3)},
+        "groups": [{"lr": 0.1, "betas": (0.9, 0.99), "fused": None, "amsgrad": False}],
+        "other": ["text", b"bytes", {1, 2}, np.float32(0.5), torch.bfloat16, torch.device("cpu")],
+    }
+
+
+def small(version):
+    weight = noise((64,), 6).numpy()
+    weight[version] += 0.125
+    return {"weight": weight}

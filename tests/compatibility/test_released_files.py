@@ -1,0 +1,143 @@
+"""The frames, archives and version stores of every release still open, and stores continue."""
+
+import gradwire
+import numpy as np
+import pytest
+from cli_testing import run, snapshot
+from compatibility import states
+from compatibility.releases import since
+from safetensors.numpy import load_file
+
+
+def contents(folder):
+    return {name: content for name, (content, _, _) in snapshot(folder).items()}
+
+
+def version(files, number):
+    return load_file(files / f"v{number}.safetensors")
+
+
+def bits(state):
+    return {name: (x.dtype, x.shape, x.tobytes()) for name, x in state.items()}
+
+
+@since("0.1.0")
+@pytest.mark.parametrize("name", ["v1.safetensors", "lossy.safetensors", "array.npy", "raw.bin"])
+def test_compressed_files_decompress_byte_for_byte(files, name):
+    run("decompress", "-q", files / f"{name}.gw", "-o", files / f"out-{name}")
+    assert (files / f"out-{name}").read_bytes() == (files / name).read_bytes()
+
+
+@since("0.1.0")
+def test_frames_archives_and_deltas_load(files):
+    frame = (files / "frame.gw").read_bytes()
+    assert gradwire.decompress(frame).tobytes() == (files / "raw.bin").read_bytes()
+    old, new = version(files, 1), version(files, 2)
+    for name in ("python.gw", "v1.safetensors.gw"):
+        assert bits(gradwire.load(files / name)) == bits(old)
+    out = files / "out.safetensors"
+    for name in ("python-delta.gw", "cli-delta.gw"):
+        assert bits(gradwire.load(files / name, reference=old)) == bits(new)
+        run("apply", files / "v1.safetensors", files / name, "-f", "-o", out)
+        assert bits(load_file(out)) == bits(new)
+    assert out.read_bytes() == (files / "v2.safetensors").read_bytes()
+
+
+@since("0.1.0")
+@pytest.mark.parametrize("name", ["cli-store", "python-store"])
+def test_a_store_keeps_its_versions_and_takes_new_ones(files, name):
+    store, out = files / name, files / "out.safetensors"
+
+    def check(sources):
+        run("verify", store)
+        subscriber, target = gradwire.WeightSubscriber(store), version(files, 3)
+        for number, source in sources.items():
+            subscriber.update(target, number)
+            run("checkout", store, number, "-f", "-o", out)
+            assert bits(target) == bits(load_file(out)) == bits(version(files, source))
+
+    released = {1: 1, 2: 2, 3: 3, 4: 4}
+    check(released)
+    gradwire.WeightPublisher(store).publish(5, version(files, 2))
+    run("delta", "--chain", store, files / "v1.safetensors")
+    check(released | {5: 2, 6: 1})
+    run("prune", store, "--keep=1")
+    check({6: 1})
+
+
+@since("0.1.0")
+def test_an_error_bounded_store_continues_within_its_bound(files):
+    store, target = files / "bounded-store", version(files, 3)
+    gradwire.WeightPublisher(store, method="delta_dnn(error=0.01)").publish(5, version(files, 1))
+    for number, source in {4: 4, 5: 1}.items():
+        gradwire.WeightSubscriber(store).update(target, number)
+        for name, expected in version(files, source).items():
+            assert np.abs(target[name].astype(float) - expected.astype(float)).max() <= 0.01
+
+
+@since("0.2.0")
+def test_level_0_frames_decompress(files):
+    found = {
+        name: gradwire.decompress((files / f"level0-{name}.gw").read_bytes())
+        for name in states.level0()
+    }
+    assert bits(found) == bits(states.level0())
+
+
+@since("0.2.0")
+@pytest.mark.parametrize("name", ["level0.safetensors", "budget.safetensors"])
+def test_level_0_and_budgeted_files_decompress_byte_for_byte(files, name):
+    run("decompress", "-q", files / f"{name}.gw", "-o", files / f"out-{name}")
+    assert (files / f"out-{name}").read_bytes() == (files / name).read_bytes()
+
+
+@since("0.2.0")
+def test_tied_tensors_load_and_take_a_delta(files):
+    old, new = ({name: x.numpy() for name, x in states.tied(k).items()} for k in (0, 1))
+    assert bits(gradwire.load(files / "tied.gw")) == bits(old)
+    assert bits(gradwire.load(files / "tied-delta.gw", reference=old)) == bits(new)
+    gradwire.apply_batch((files / "tied-delta.gw").read_bytes(), old)
+    assert bits(old) == bits(new)
+
+
+@since("0.2.0")
+def test_rare_dtypes_and_nested_state_load(files):
+    assert bits(gradwire.load(files / "dtypes.gw")) == bits(states.rare_dtypes())
+    found, expected = gradwire.load(files / "nested.gw", framework="torch"), states.nested()
+    tensors = [state["state"][0].pop("exp_avg").numpy().tobytes() for state in (found, expected)]
+    assert tensors[0] == tensors[1]
+    assert repr(found) == repr(expected)  # unlike ==, it compares the types too
+
+
+@since("0.2.0")
+def test_folders_come_back_byte_for_byte(files):
+    old, new, store = files / "folder1", files / "folder2", files / "folder-store"
+    run("decompress", files / "folder-packed", "-o", files / "unpacked")
+    assert contents(files / "unpacked") == contents(old)
+    run("apply", old, files / "folder-delta", "-o", files / "applied")
+    assert contents(files / "applied") == contents(new)
+    run("delta", "--chain", store, old)
+    for number, source in {1: old, 2: new, 3: old}.items():
+        run("checkout", store, number, "-o", f"{files}/out{number}/")
+        assert contents(files / f"out{number}") == contents(source)
+
+
+@since("0.2.0")
+@pytest.mark.parametrize(
+    ("name", "seeds"),
+    [("paged-store", {1: 1, 30: 30, 42: 42}), ("rewound-store", {1: 1, 2: 12, 3: 13})],
+)
+def test_a_store_with_manifest_2_keeps_its_versions_and_takes_new_ones(files, name, seeds):
+    store = files / name
+
+    def check(seeds):
+        run("verify", store)
+        for number, seed in seeds.items():
+            found = gradwire.WeightSubscriber(store).checkout(number)
+            assert bits(found) == bits(states.small(seed))
+
+    check(seeds)
+    gradwire.WeightPublisher(store).publish(50, states.small(50))
+    check(seeds | {50: 50})
+    run("prune", store, "--keep=1")
+    check({50: 50})

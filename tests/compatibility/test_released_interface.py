@@ -1,0 +1,51 @@
+"""The public interface of every release is still there."""
+
+import os
+import shutil
+import subprocess
+
+from cli_testing import ROOT
+from compatibility import signatures, specs
+from compatibility.releases import interface, since
+
+
+@since("0.1.0")
+def test_released_python_calls_still_bind(release):
+    signatures.check_calls_bind(interface(release)["python"])
+
+
+@since("0.1.0")
+def test_released_specs_still_parse(release):
+    for spec in interface(release)["specs"]:
+        specs.check(spec)
+
+
+@since("0.1.0")
+def test_released_flags_are_still_listed(release):
+    for command, released in interface(release)["flags"].items():
+        assert set(released) - set(signatures.flags(command)) == set(), command
+
+
+@since("0.1.0")
+def test_released_c_and_cxx_calls_still_compile(release, tmp_path):
+    headers, compiler = dict(interface(release)["headers"]), shutil.which("mpicxx")
+    if not compiler:
+        del headers["mpi.h"]
+    source = [
+        *(f"#include <gradwire/{name}>" for name in headers),
+        "#define USE(...) static_assert(sizeof(std::type_identity<__VA_ARGS__>));",
+        "template <typename T> T arg();",
+        "namespace gradwire::mpi {",
+        *(line for lines in headers.values() for line in lines),
+        "}",
+    ]
+    (tmp_path / "uses.cc").write_text("\n".join(source))
+    command = [compiler or os.environ.get("CXX", "c++"), "-std=c++20", "-fsyntax-only"]
+    command += [
+        "-DOMPI_SKIP_MPICXX",
+        "-fmax-errors=5",
+        f"-I{ROOT / 'include'}",
+        tmp_path / "uses.cc",
+    ]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
