@@ -41,9 +41,9 @@ endif()
 configure_package_config_file(
   cmake/gradwireConfig.cmake.in ${CMAKE_CURRENT_BINARY_DIR}/gradwireConfig.cmake
   INSTALL_DESTINATION ${gradwire_package_dir})
-# Before 1.0 a minor version may break the interface.
+# Source code for an earlier minor version still compiles; binaries need the same one (SOVERSION).
 write_basic_package_version_file(${CMAKE_CURRENT_BINARY_DIR}/gradwireConfigVersion.cmake
-                                 COMPATIBILITY SameMinorVersion)
+                                 COMPATIBILITY SameMajorVersion)
 install(FILES ${CMAKE_CURRENT_BINARY_DIR}/gradwireConfig.cmake
               ${CMAKE_CURRENT_BINARY_DIR}/gradwireConfigVersion.cmake
         DESTINATION ${gradwire_package_dir} COMPONENT library)
