@@ -7,7 +7,6 @@ import importlib
 import pkgutil
 
 import gradwire
-import pytest
 
 MODULES = ["gradwire"] + [
     f"gradwire.{module.name}"
@@ -17,9 +16,10 @@ MODULES = ["gradwire"] + [
 MODULES += [f"gradwire._weights.{name}" for name in ("patch", "publisher", "subscriber")]
 
 
-@pytest.mark.parametrize("name", MODULES)
-def test_docstring_examples_run(name: str) -> None:
-    assert doctest.testmod(importlib.import_module(name)).failed == 0
+def test_docstring_examples_run() -> None:
+    results = {name: doctest.testmod(importlib.import_module(name)) for name in MODULES}
+    assert [name for name, result in results.items() if result.failed] == []
+    assert sum(result.attempted for result in results.values()) > 0
 
 
 def test_public_names_have_docstrings() -> None:

@@ -18,8 +18,8 @@ torch = pytest.importorskip("torch", minversion="2.9")
 import gradwire  # noqa: E402
 import stand_in_device  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
+from gradwire.torch._comm.peers import Peers  # noqa: E402
 from gradwire.torch._compat import fsdp2_modules, fsdp2_parameter_groups, has_version  # noqa: E402
-from gradwire.torch._fsdp import state as fsdp_state  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from tampering import PAYLOAD, tamper  # noqa: E402
 from torch import distributed as dist  # noqa: E402
@@ -78,7 +78,7 @@ def local(tensor):
 
 def compare(make, step=backward, configure=lambda _: None):
     """Train with and without gradwire; ``configure`` is applied to all modules after attach."""
-    fsdp_state._reduces_like_gloo = lambda _: True  # costs more than the training
+    Peers.reduces_like_gloo = lambda _: True  # costs more than the training
     plain, ours = make(), make()
     state = attach(ours, "lossless")
     for module in [*fsdp2_modules(plain), *fsdp2_modules(ours)]:
