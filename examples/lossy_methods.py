@@ -20,8 +20,8 @@ TASK = FashionCnn()
 def train(spec: str, steps: int = 300) -> tuple[float, int]:
     """Return the test accuracy and the bytes that this rank sent in the last step."""
     model = torch.nn.parallel.DistributedDataParallel(TASK.model(seed=0))
-    state = gradwire.torch.attach(model, spec)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
+    state = gradwire.torch.attach(model, spec, optimizer=optimizer)
     batches = TASK.batches(seed=0, ranks=dist.get_world_size())
     for _ in range(steps):
         before = state.stats()

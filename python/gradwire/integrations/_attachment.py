@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -38,6 +38,18 @@ class Attachment:
         else:
             _logger.info("training in one process: there is nothing to compress")
         self._model = model
+
+    def bind(self, optimizers: Iterable[Any], scaler: Any) -> None:
+        """Hand over the framework's scaler, and those of its optimizers that train the model."""
+        if self.state is None or self._model is None:
+            return
+        own = set(map(id, self._model.parameters()))
+        training = [
+            optimizer
+            for optimizer in optimizers
+            if any(id(p) in own for group in optimizer.param_groups for p in group["params"])
+        ]
+        self.state.bind(optimizer=training, scaler=scaler)
 
     def close(self) -> None:
         if self.state is not None and self._model is not None:

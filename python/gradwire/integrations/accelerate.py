@@ -34,12 +34,20 @@ def attach(
     count = _model_counts.get(accelerator, 0)
     attachment = Attachment(spec, options, f"gradwire_{count}" if count else "gradwire")
     attachment.attach(model)
+    attachment.bind(accelerator._optimizers, accelerator.scaler)
+    accelerator.prepare_optimizer = partial(_prepare, accelerator.prepare_optimizer, attachment)
     _model_counts[accelerator] = count + 1
     accelerator.register_save_state_pre_hook(lambda _, __, folder: attachment.save(folder))
     accelerator.register_load_state_pre_hook(lambda _, folder: attachment.load(folder))
     # Trackers want step numbers that never decrease, so the metrics join the script's own calls.
     accelerator.log = partial(_log, accelerator.log, attachment)
     return attachment.state
+
+
+def _prepare(original: Any, attachment: Attachment, *args: Any, **kwargs: Any) -> Any:
+    optimizer = original(*args, **kwargs)
+    attachment.bind([optimizer], None)
+    return optimizer
 
 
 def _log(

@@ -32,10 +32,11 @@ class GradwireCallback(*_BASES):  # type: ignore[misc]
         self._attachment = Attachment(spec, options)
         self._loaded: list[dict[str, Any]] | None = None
         self._may_gather = True
+        self._optimizers: list[Any] = []  # that are bound
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy, as for a spawned process, is not attached."""
-        return {**vars(self), "_attachment": Attachment(*self._arguments)}
+        return {**vars(self), "_attachment": Attachment(*self._arguments), "_optimizers": []}
 
     @property
     def hook_state(self) -> HookState | ShardedState | None:
@@ -43,7 +44,7 @@ class GradwireCallback(*_BASES):  # type: ignore[misc]
         return self._attachment.state
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
-        self._may_gather = True
+        self._may_gather, self._optimizers = True, []
         self._attachment.attach(trainer.strategy.model)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
@@ -51,6 +52,12 @@ class GradwireCallback(*_BASES):  # type: ignore[misc]
         if states is not None:
             spec = states[0]["spec"] if states else None
             self._attachment.restore(spec, len(states), states.__getitem__)
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, *args: Any) -> None:
+        if trainer.optimizers != self._optimizers:  # tuners and callbacks replace them
+            self._optimizers = list(trainer.optimizers)
+            scaler = getattr(trainer.precision_plugin, "scaler", None)
+            self._attachment.bind(self._optimizers, scaler)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, *args: Any) -> None:
         pl_module.log_dict(self._attachment.metrics(), on_step=True, on_epoch=False, batch_size=1)
@@ -74,6 +81,6 @@ class GradwireCallback(*_BASES):  # type: ignore[misc]
         self._loaded = checkpoint.get("gradwire") or []
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        self._loaded = None
+        self._loaded, self._optimizers = None, []
         if isinstance(self.hook_state, HookState):  # a sharded model goes on gathering parameters
             self._attachment.close()

@@ -48,6 +48,7 @@ class GradwireCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._attachment.attach(self._trainer.model_wrapped)
+        self._attachment.bind([self._trainer.optimizer], self._trainer.accelerator.scaler)
         checkpoint, self._checkpoint = self._checkpoint, None
         if checkpoint is not None:
             self._attachment.load(checkpoint)

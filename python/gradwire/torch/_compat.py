@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import sys
-import traceback
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -339,16 +338,17 @@ def optimizer_hooks(optimizer: Any, kind: str) -> list[Callable[..., Any]]:
     return list(getattr(optimizer, f"_optimizer_{kind}_hooks").values())
 
 
-def report_overflow(optimizer: Any) -> None:
+def is_stepping(scaler: Any, optimizer: Any) -> bool:
+    """Tell whether an object is a GradScaler that has seen the optimizer in this iteration."""
+    return id(optimizer) in getattr(scaler, "_per_optimizer_states", ())
+
+
+def report_overflow(scaler: Any, optimizer: Any) -> None:
     """Tell the GradScaler that is stepping an optimizer of an overflow, perhaps on another rank.
 
-    The scaler gives the optimizer only a copy of its flag. It passes itself only through a
-    deprecated argument that wrappers of ``step`` hide, so it is taken from the call stack.
+    The scaler gives the optimizer only a copy of its flag.
     """
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        scaler: Any = frame.f_locals.get("self")
-        if id(optimizer) in getattr(scaler, "_per_optimizer_states", ()):
-            flags = {scaler._scale.device: torch.ones_like(scaler._scale)}
-            scaler._per_optimizer_states[id(optimizer)]["found_inf_per_device"] = flags
-            return
-    raise ArgumentError("cannot report the overflow; call GradScaler.step on the optimizer itself")
+    if not is_stepping(scaler, optimizer):
+        raise ArgumentError("cannot report the overflow: scaler= is not the GradScaler in use")
+    flags = {scaler._scale.device: torch.ones_like(scaler._scale)}
+    scaler._per_optimizer_states[id(optimizer)]["found_inf_per_device"] = flags

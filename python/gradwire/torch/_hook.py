@@ -28,6 +28,8 @@ from gradwire.torch._ddp.model import check_supported, group_of
 from gradwire.torch._ddp.state import HookState
 from gradwire.torch._fsdp import attach_sharded, is_sharded
 from gradwire.torch._fsdp.state import ShardedState
+from gradwire.torch._loop.events import optimizers_in
+from gradwire.torch._loop.scaling import Scaler, check_scaler
 from gradwire.torch._stats import Stats
 
 _states: weakref.WeakKeyDictionary[Any, HookState | ShardedState] = weakref.WeakKeyDictionary()
@@ -48,6 +50,8 @@ def hook(
     threads: int | None = None,
     local_group: Any = None,
     nodes: Sequence[int | str] | None = None,
+    optimizer: object = None,
+    scaler: Scaler | None = None,
 ) -> tuple[HookState, DdpHook]:
     """Make the pair that ``DistributedDataParallel.register_comm_hook`` takes.
 
@@ -75,6 +79,8 @@ def hook(
     timeout: seconds without progress after which a step fails; None: the group's time-out.
     rules: see ``attach``.
     model: the module or its DDP wrapper. Rules and lossy methods need it for parameter names.
+    optimizer, scaler: for lossy methods; see ``HookState.bind``. Without an optimizer, a lossy hook
+    watches all optimizers and GradScalers of the process until one is bound or it is closed.
 
     Returns (state, hook), for one model. Sparse and non-float buckets take a plain all-reduce.
     Raises ArgumentError on every rank for an invalid option, or if ranks differ in options or
@@ -104,6 +110,8 @@ def hook(
     def check(options: Options) -> None:
         if parallel is not None:
             check_supported(parallel)
+        optimizers_in(optimizer)
+        check_scaler(scaler)
         if options.spec.is_lossy and model is None:
             raise ArgumentError(
                 f"spec {spec!r} keeps its error-feedback state by parameter name: use "
@@ -113,7 +121,9 @@ def hook(
     options, peers = join(group, wishes, "", check, Peers.adds_like_gloo)
     has_names = model is not None and (options.spec.is_lossy or options.spec.is_auto)
     names = Names(wishes.parameters() if has_names else ())
-    return HookState(options, peers, names, parallel), gradwire_hook
+    state = HookState(options, peers, names, parallel)
+    state.bind(optimizer=optimizer, scaler=scaler)
+    return state, gradwire_hook
 
 
 def attach(

@@ -28,11 +28,9 @@ def trained(rank, spec, rules=None, steps=4, plain=True, dtype=torch.float32):
 
 def guide_snippets_run(rank, world):
     for code in re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL):
-        if "local_group" in code:  # in test_local_group.py
-            continue
-        names = {"gradwire": gradwire, "model": wrapped()}
-        exec(code, names)
-        train(names["model"], rank, range(2), plain=True)
+        optimizer = torch.optim.SGD((model := wrapped()).parameters(), lr=0.1)
+        exec(code, names := {"gradwire": gradwire, "model": model, "optimizer": optimizer})
+        train(model, rank, range(2), plain=True, optimizer=optimizer)
         assert names["state"].stats().lossy.elements > 0
 
 

@@ -36,8 +36,10 @@ from gradwire.torch._ddp.model import PYTHON_REDUCER, skips_buckets
 from gradwire.torch._ddp.staging import Staging
 from gradwire.torch._ddp.tuner import Tuner
 from gradwire.torch._loop.bucketing import Bucket
+from gradwire.torch._loop.events import optimizers_in
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._loop.replicas import average_replicas
+from gradwire.torch._loop.scaling import Scaler, check_scaler
 from gradwire.torch._stats import Counters, Reporting, Stats
 
 _CASTABLE = {torch.float32, torch.float64}
@@ -122,6 +124,19 @@ class HookState(Reporting):
             raise ArgumentError(f"state has version {state.get('version')!r}, known is 1")
         self._counters.load_state_dict(load_lossy(self._lossy, self.options.spec.text, state))
         self._tuner.resume(state)
+
+    def bind(self, *, optimizer: object = None, scaler: Scaler | None = None) -> None:
+        """Name the optimizers and the ``GradScaler`` that a lossy method has to follow.
+
+        optimizer: one or a list, added to those that are bound; wrappers such as Accelerate's are
+        accepted. They get step hooks, which ``close`` removes. Once one is bound, no other
+        optimizer or scaler is watched, so bind all that train this model.
+        Other specs ignore both. Raises ArgumentError for objects of another kind.
+        """
+        optimizers = optimizers_in(optimizer)
+        check_scaler(scaler)
+        if self._lossy is not None:
+            self._lossy.bind(optimizers, scaler)
 
     def plan(self) -> dict[str, str]:
         """Return, by parameter name, the spec that a lossy method, rule or policy now gives it.
@@ -213,6 +228,8 @@ class HookState(Reporting):
         is_inline = self._tuner.spec.method is None  # for a whole step, and on all ranks
         try:
             job = self._accept(bucket, None if is_inline else self._staging)
+            if job.is_first and self._lossy is not None:
+                self._lossy.scale.read_scaler()
             maximum = self._maximum if is_inline else self._combine
             agree = self._averaging.begin_step(maximum) if job.is_first else None
         except Exception as error:

@@ -16,9 +16,15 @@ def is_sharded(model: Any) -> bool:
 
 
 def attach_sharded(
-    model: Any, spec: str, *, replicate_group: Any = None, **options: Any
+    model: Any,
+    spec: str,
+    *,
+    replicate_group: Any = None,
+    optimizer: object = None,
+    scaler: object = None,
+    **options: Any,
 ) -> ShardedState:
-    """``attach`` for a model that ``is_sharded``."""
+    """``attach`` for a model that ``is_sharded``, which needs no optimizer or scaler."""
     if "group" in options:
         raise ArgumentError("group: sharded models use the process groups they are sharded on")
     attach = fsdp1.attach if _compat.fsdp1_modules(model) else fsdp2.attach

@@ -81,6 +81,9 @@ class ShardedState(Reporting):
                 group.tuner.resume(plan)
         self._counters.load_state_dict(state["stats"])
 
+    def bind(self, *, optimizer: object = None, scaler: object = None) -> None:
+        """As ``HookState.bind``; lossless exchanges depend on neither."""
+
     def close(self) -> None:
         """Release threads, connections and buffers. Call it on all ranks, between steps.
 

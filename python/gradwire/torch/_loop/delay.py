@@ -10,10 +10,11 @@ from __future__ import annotations
 import inspect
 import weakref
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 Group = dict[str, Any]
 Options = tuple[tuple[str, Any], ...]
@@ -23,6 +24,7 @@ _MAX_VARIANCE_HORIZON = 1000  # that of Adam's default beta2
 _SUPPORTED = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 #: The user's groups while an optimizer is split, and None between its steps.
 _originals: weakref.WeakKeyDictionary[Any, list[Group] | None] = weakref.WeakKeyDictionary()
+_handles: weakref.WeakKeyDictionary[Any, list[RemovableHandle]] = weakref.WeakKeyDictionary()
 
 
 def can_compensate(optimizer: Any) -> bool:
@@ -57,16 +59,26 @@ def split_groups(optimizer: Any, delays: Mapping[Any, float]) -> None:
             state = optimizer.state.get(parameter, {})
             members[_options(group, state, delays.get(parameter, 0))].append(parameter)
         groups += [{**group, **dict(options), "params": own} for options, own in members.items()]
-    if optimizer not in _originals:
+    if optimizer not in _handles:
         # A step that is interrupted runs no post-hook, and scripts then often save a checkpoint.
-        optimizer.register_state_dict_pre_hook(restore_groups, prepend=True)
-        optimizer.register_load_state_dict_pre_hook(restore_groups, prepend=True)
+        _handles[optimizer] = [
+            optimizer.register_state_dict_pre_hook(restore_groups, prepend=True),
+            optimizer.register_load_state_dict_pre_hook(restore_groups, prepend=True),
+        ]
     _originals[optimizer], optimizer.param_groups = optimizer.param_groups, groups
 
 
 def restore_groups(optimizer: Any, *_: Any) -> None:
     if groups := _originals.get(optimizer):
         optimizer.param_groups, _originals[optimizer] = groups, None
+
+
+def release(keep: Container[Any]) -> None:
+    """Leave all other optimizers as they were before their first split."""
+    for optimizer in [optimizer for optimizer in _handles if optimizer not in keep]:
+        restore_groups(optimizer)
+        for handle in _handles.pop(optimizer):
+            handle.remove()
 
 
 def _options(group: Group, state: Mapping[str, Any], delay: float) -> Options:

@@ -1,90 +1,123 @@
-"""Tells lossy hooks about the optimizers and GradScalers that ``attach`` is never given."""
+"""Tells lossy hooks about the steps of the optimizers that are bound to them."""
 
 from __future__ import annotations
 
-import functools
 import weakref
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 import torch
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
+from torch.optim import Optimizer
 
-from gradwire.torch import _compat
-from gradwire.torch._loop.delay import can_compensate, restore_groups, split_groups
+from gradwire.errors import ArgumentError
+from gradwire.torch._loop import delay
+
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class Observer(Protocol):
-    def before_optimizer_step(self, optimizer: Any) -> None: ...
-    def delays_to_compensate(self, optimizer: Any) -> dict[Any, float]: ...
-    def after_optimizer_step(self, optimizer: Any) -> None: ...
+    def before_optimizer_step(self, optimizer: Optimizer) -> None: ...
+    def delays_to_compensate(self, optimizer: Optimizer) -> dict[torch.Tensor, float]: ...
+    def after_optimizer_step(self, optimizer: Optimizer) -> None: ...
     def note_loss_scale(self, scale: float) -> None: ...
 
 
-_observers: weakref.WeakSet[Observer] = weakref.WeakSet()
+class _Binding:
+    """One pair of hooks serves all models that an optimizer trains: it is split only once."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.observers: weakref.WeakSet[Observer] = weakref.WeakSet()
+        self.handles = [
+            optimizer.register_step_pre_hook(_unless_discovered(before_step)),
+            optimizer.register_step_post_hook(_unless_discovered(after_step)),
+        ]
 
 
-def subscribe(observer: Observer) -> None:
-    _install()
-    _observers.add(observer)
+_bindings: weakref.WeakKeyDictionary[Optimizer, _Binding] = weakref.WeakKeyDictionary()
+#: Observers of all optimizers. While there is one, the hooks of ``discovery`` serve everybody.
+unbound: weakref.WeakSet[Observer] = weakref.WeakSet()
 
 
-def unsubscribe(observer: Observer) -> None:
-    _observers.discard(observer)
+def optimizers_in(given: object) -> list[Optimizer]:
+    """The optimizers of an ``optimizer=`` argument, with those they wrap. Raises ArgumentError."""
+    if given is None:
+        return []
+    found = []
+    for outer in given if isinstance(given, list | tuple) else [given]:
+        if not (own := list(_unwrapped(outer))):
+            raise ArgumentError(
+                f"optimizer must be a torch.optim.Optimizer or a list of them, got {outer!r}"
+            )
+        found += own
+    return found
 
 
-@functools.cache
-def _install() -> None:
-    register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
-    register_optimizer_step_post_hook(torch.compiler.disable(_after_step))
-
-    # GradScaler has no hooks, and its first steps overflow before any optimizer has run.
-    scaler_class = _compat.grad_scaler_class()
-    original, notify = scaler_class.scale, torch.compiler.disable(_before_scaling)
-
-    @functools.wraps(original)
-    def scale(self: Any, outputs: Any) -> Any:
-        notify(self)
-        return original(self, outputs)
-
-    scaler_class.scale = scale
+def bind(observer: Observer, optimizer: Optimizer) -> None:
+    if optimizer not in _bindings:
+        _bindings[optimizer] = _Binding(optimizer)
+    _bindings[optimizer].observers.add(observer)
 
 
-def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    restore_groups(optimizer)  # in case the last step was interrupted
-    for observer in list(_observers):
+def unbind(observer: Observer) -> None:
+    """Remove the hooks that no other observer needs."""
+    for optimizer, binding in list(_bindings.items()):
+        binding.observers.discard(observer)
+        if not list(binding.observers):
+            for handle in _bindings.pop(optimizer).handles:
+                handle.remove()
+    if not list(unbound):
+        delay.release(keep=_bindings)
+
+
+def before_step(
+    optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Arguments | None:
+    delay.restore_groups(optimizer)  # in case the last step was interrupted
+    observers = _observers_of(optimizer)
+    for observer in observers:
         observer.before_optimizer_step(optimizer)
-    if not _observers or not can_compensate(optimizer):
+    if not observers or not delay.can_compensate(optimizer):
         return None
+
+    def compensate() -> None:
+        delays: dict[torch.Tensor, float] = {}
+        for observer in observers:
+            delays |= observer.delays_to_compensate(optimizer)
+        delay.split_groups(optimizer, delays)
+
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     if closure is None:
-        _compensate(optimizer)
+        compensate()
         return None
 
     def closure_then_compensate() -> Any:
         loss = closure()
-        _compensate(optimizer)
+        compensate()
         return loss
 
     return args[:1], {**kwargs, "closure": closure_then_compensate}
 
 
-def _compensate(optimizer: Any) -> None:
-    delays: dict[Any, float] = {}
-    for observer in list(_observers):  # one optimizer may train several models
-        delays |= observer.delays_to_compensate(optimizer)
-    split_groups(optimizer, delays)
-
-
-def _after_step(optimizer: Any, *_: Any) -> None:
-    restore_groups(optimizer)
-    for observer in list(_observers):
+def after_step(optimizer: Optimizer, *_: object) -> None:
+    delay.restore_groups(optimizer)
+    for observer in _observers_of(optimizer):
         observer.after_optimizer_step(optimizer)
 
 
-def _before_scaling(scaler: Any) -> None:
-    if scaler.is_enabled():
-        for observer in list(_observers):
-            observer.note_loss_scale(scaler.get_scale())
+def _observers_of(optimizer: Optimizer) -> list[Observer]:
+    binding = _bindings.get(optimizer)
+    return [*unbound, *(binding.observers if binding else ())]
+
+
+def _unless_discovered(hook: Callable[..., Any]) -> Any:
+    return torch.compiler.disable(lambda *args: None if list(unbound) else hook(*args))
+
+
+def _unwrapped(optimizer: object) -> Iterator[Optimizer]:
+    """The wrappers of Accelerate and Lightning have no hooks of their own; DiLoCo and ZeRO do."""
+    members = getattr(optimizer, "__dict__", {})
+    if isinstance(optimizer, Optimizer) and "_optimizer_step_pre_hooks" in members:
+        yield optimizer
+    for name in ("optimizer", "_optimizer", "optim"):
+        if name in members:
+            yield from _unwrapped(members[name])

@@ -24,12 +24,12 @@ from gradwire.torch import _compat
 from gradwire.torch._comm.layout import Layout
 from gradwire.torch._config.names import Names
 from gradwire.torch._ddp.lossy import LossyMeans, fingerprint
-from gradwire.torch._loop import events
+from gradwire.torch._loop import discovery, events
 from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start, slices
 from gradwire.torch._loop.delay import delay_warning
 from gradwire.torch._loop.gradients import GradientWatch
 from gradwire.torch._loop.momentum import Momentum, held_by, momentum_of
-from gradwire.torch._loop.scaling import LossScale
+from gradwire.torch._loop.scaling import LossScale, Scaler
 
 _FIXED_POINT = 2**60  # of momentum in a collective on integers
 
@@ -64,7 +64,7 @@ class LossyReducer:
         self._bucketing = Bucketing(bool(_compat.ddp_option(model, "static_graph")))
         self._before_step, self._before_pass = means.new_backup(), means.new_backup()
         self._pass = _Pass()
-        events.subscribe(self)
+        discovery.subscribe(self)
         weakref.finalize(self, self._watch.close)
 
     def _watch_momentum(self) -> None:
@@ -72,8 +72,17 @@ class LossyReducer:
         self._has_momentum = bool(corrected.parameters())
         self._momentum = Momentum(corrected, self.means.warn)
 
+    def bind(self, optimizers: list[torch.optim.Optimizer], scaler: Scaler | None) -> None:
+        if optimizers:
+            discovery.unsubscribe(self)
+        for optimizer in optimizers:
+            events.bind(self, optimizer)
+        if scaler is not None:
+            self.scale.scaler = scaler
+
     def close(self) -> None:
-        events.unsubscribe(self)
+        discovery.unsubscribe(self)
+        events.unbind(self)
         self._watch.close()
         self._before_step, self._before_pass = self.means.new_backup(), self.means.new_backup()
         self._pass = _Pass()
@@ -250,7 +259,10 @@ class LossyReducer:
         """What to append to the message of a failed step."""
         if "of the gradient is" not in str(error):
             return ""
-        return ". If the loop skips non-finite steps itself, call state.set_loss_scale(1.0) first"
+        return (
+            ". With a GradScaler, call state.bind(scaler=scaler). If the loop skips non-finite "
+            "steps itself, call state.set_loss_scale(1.0) first"
+        )
 
     def end_pass(self, *, has_failed: bool) -> None:
         """Commit or roll back, and deliver the remaining buckets. Raises CollectiveError."""

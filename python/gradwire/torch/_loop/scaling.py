@@ -3,8 +3,22 @@
 from __future__ import annotations
 
 import math
+from typing import Protocol, runtime_checkable
 
 from gradwire.errors import ArgumentError
+
+
+@runtime_checkable
+class Scaler(Protocol):
+    """What is needed of a ``torch.amp.GradScaler``."""
+
+    def is_enabled(self) -> bool: ...
+    def get_scale(self) -> float: ...
+
+
+def check_scaler(scaler: object) -> None:
+    if scaler is not None and not isinstance(scaler, Scaler):
+        raise ArgumentError(f"scaler must be a torch.amp.GradScaler, got {scaler!r}")
 
 
 class LossScale:
@@ -12,6 +26,7 @@ class LossScale:
 
     def __init__(self) -> None:
         self.observed: float | None = None
+        self.scaler: Scaler | None = None  #: the one that is bound
         #: The scale of the residuals. Release 0.1.0 saved them scaled, without saying by what:
         #: None takes the first scale that is seen.
         self.unit: float | None = 1.0
@@ -23,6 +38,11 @@ class LossScale:
         if scale is not None and not 0 < scale < math.inf:
             raise ArgumentError(f"loss scale must be above 0 and finite, or None, got {scale!r}")
         self._given = None if scale is None else float(scale)
+
+    def read_scaler(self) -> None:
+        """Call it on the thread of the backward pass, whose stream has the scale."""
+        if self.scaler is not None:
+            self.observed = self.scaler.get_scale() if self.scaler.is_enabled() else None
 
     def begin_pass(self) -> None:
         scale = self._given or self.observed

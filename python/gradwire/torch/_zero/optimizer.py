@@ -18,6 +18,8 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._comm.joining import Wishes
 from gradwire.torch._comm.nodes import stated_members
+from gradwire.torch._loop.discovery import stepping_scaler
+from gradwire.torch._loop.scaling import Scaler, check_scaler
 from gradwire.torch._stats import Counters, Reporting, Stats
 from gradwire.torch._zero.optimizer_state import State, is_run, whole_state
 from gradwire.torch._zero.reducer import Reducer
@@ -47,6 +49,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         group: Any = None,
         timeout: float | None = None,
         max_norm: float | None = None,
+        scaler: Scaler | None = None,
         local_group: Any = None,
         nodes: Sequence[int | str] | None = None,
         **options: Any,
@@ -59,6 +62,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         group: the process group; by default the whole job.
         timeout: seconds after which a silent rank counts as failed; by default the group's.
         max_norm: clip the mean gradient to this 2-norm in every step.
+        scaler: the ``GradScaler`` that steps it, which must learn of other ranks' overflows.
         local_group, nodes: as for ``hook``.
 
         Raises ArgumentError on every rank for an invalid argument or when ranks differ.
@@ -71,11 +75,12 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             spec, order="rank", timeout=timeout, local_group=local_group, nodes=nodes
         )
         self._group = None if group is dist.group.WORLD else group
-        self._counters = Counters()
+        self._counters, self._scaler = Counters(), scaler
         self._reducer: Reducer | None = None  # a copy connects at its first collective
         self._consolidated: State | None = None  # until the next step; empty on other ranks
 
         def prepare() -> None:
+            check_scaler(scaler)
             if max_norm is not None:
                 _check_norm(max_norm)
             try:
@@ -218,7 +223,9 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         return self._copied()
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__({"_group": None, "_counters": Counters(), "_reducer": None, **state})
+        super().__setstate__(
+            {"_group": None, "_scaler": None, "_counters": Counters(), "_reducer": None, **state}
+        )
 
     def _copied(self) -> dict[str, Any]:
         return {**super().__getstate__(), **{name: getattr(self, name) for name in _COPIED}}
@@ -281,7 +288,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         self._consolidated = None
         if found_inf is not None and reducer.unscale(scale, bool(found_inf)):
             reducer.discard()
-            _compat.report_overflow(self)
+            _compat.report_overflow(self._scaler or stepping_scaler(self), self)
             return
         if self.max_norm is not None:
             self.gradient_norm = reducer.clip(self.max_norm)
