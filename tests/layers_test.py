@@ -31,7 +31,7 @@ for part in ("select", "quantise", "transform"):
 ALLOWED["lossy/coder"] = ALLOWED["lossy"] | {"lossy", "feedback"}  # puts the parts together
 ALLOWED["exchange/protocol"] = {"base", "frame"}
 ALLOWED["exchange/exact"] = ALLOWED["lossy"] | {"exchange/protocol"}
-ALLOWED["exchange/lossy"] = ALLOWED["exchange"] | {"exchange/protocol"}
+ALLOWED["exchange/lossy"] = ALLOWED["exchange"] | {"exchange/protocol", "exchange/exact"}
 ALLOWED["api"] = set(ORDER)  # implements the public headers and the C ABI
 ALLOWED["mpi"] = set(ORDER)  # a library of its own: implements gradwire/mpi.h
 

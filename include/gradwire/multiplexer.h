@@ -25,7 +25,7 @@ struct MultiplexerOptions {
   int threads = 1;  ///< that encode and decode exact pieces, the caller's included
   /// The node of each rank, as in ExchangeOptions; the same on all ranks. What a rank sends to all
   /// then crosses once per node, where one rank forwards it to the others.
-  std::vector<std::uint32_t> nodes = {};
+  std::vector<std::uint32_t> nodes = {};  // NOLINT: designated initializers may then omit it
 };
 
 /// One send or receive of a transport.

@@ -85,7 +85,7 @@ Channel::Channel(MPI_Comm comm) {
   int rank = 0, world = 0;
   check(MPI_Comm_rank(comm, &rank), "MPI_Comm_rank");
   check(MPI_Comm_size(comm, &world), "MPI_Comm_size");
-  check(MPI_Comm_idup(comm, &group_.comm, &connection_), "MPI_Comm_idup");
+  check(MPI_Comm_idup(comm, &group_.comm, &duplication_), "MPI_Comm_idup");
   group_.rank = static_cast<unsigned>(rank);
   group_.world = static_cast<unsigned>(world);
 }
@@ -126,7 +126,7 @@ std::shared_ptr<Channel> Channel::duplicate(MPI_Comm comm) {
 
 bool Channel::is_connecting() {
   const std::lock_guard lock(mutex_);
-  return !broken_ && connection_ != MPI_REQUEST_NULL;
+  return !broken_ && duplication_ != MPI_REQUEST_NULL;
 }
 
 std::shared_ptr<Operation> Channel::start(Call call) {
@@ -194,22 +194,12 @@ bool Channel::advance() {
   return true;
 }
 
-bool Channel::connect() {
-  if (!all_ended(&connection_, 1)) return false;
-  if (!identities_.empty()) {
-    group_.nodes = find_nodes(identities_);
+bool Channel::step() {
+  if (duplication_ != MPI_REQUEST_NULL) {
+    if (!all_ended(&duplication_, 1)) return false;
+    check(MPI_Comm_set_errhandler(group_.comm, MPI_ERRORS_RETURN), "MPI_Comm_set_errhandler");
     return true;
   }
-  check(MPI_Comm_set_errhandler(group_.comm, MPI_ERRORS_RETURN), "MPI_Comm_set_errhandler");
-  identities_.assign(group_.world, node_identity());
-  check(MPI_Iallgather(MPI_IN_PLACE, 0, MPI_DATATYPE_NULL, identities_.data(), sizeof(NodeIdentity),
-                       MPI_BYTE, group_.comm, &connection_),
-        "MPI_Iallgather");
-  return true;
-}
-
-bool Channel::step() {
-  if (connection_ != MPI_REQUEST_NULL) return connect();
   if (queue_.empty()) return false;
   Operation& operation = *queue_.front();
   const bool moved = operation.progress(plans_, number_);

@@ -10,7 +10,6 @@
 #include <mutex>
 #include <thread>
 
-#include "gradwire/nodes.h"
 #include "mpi/operation.h"
 
 namespace gradwire::mpi {
@@ -45,7 +44,6 @@ class Channel : public std::enable_shared_from_this<Channel> {
   // These need the lock.
   bool advance();
   bool step();
-  bool connect();
   void count_idle_time();
   void break_all(const std::string& reason);
 
@@ -53,8 +51,7 @@ class Channel : public std::enable_shared_from_this<Channel> {
   std::thread::id user_;  ///< the last thread that started or polled an operation
   Clock::time_point last_poll_ = Clock::now();
   std::chrono::duration<double> idle_{};
-  MPI_Request connection_ = MPI_REQUEST_NULL;  ///< the duplication, then the gather of identities
-  std::vector<NodeIdentity> identities_;
+  MPI_Request duplication_ = MPI_REQUEST_NULL;
   Group group_;
   std::deque<std::shared_ptr<Operation>> queue_;
   Plans plans_;

@@ -41,7 +41,8 @@ Operation::Operation(const Group& group, Call call)
       call_(std::move(call)),
       streams_(group.comm, group.rank, group.world),
       peers_(group.world),
-      words_(group.world) {
+      words_(group.world),
+      identities_(group.world, group.identity) {
   peers_[group.rank].ended = true;
 }
 
@@ -62,10 +63,11 @@ bool Operation::progress(Plans& plans, std::uint32_t number) {
 
 bool Operation::move(Plans& plans, std::uint32_t number) {
   const bool starts = !started_;
-  if (starts) start(plans);
+  if (starts) start();
   bool moved = starts;
   for (unsigned p = 0; p < group_.world; ++p) moved |= listen(p);
-  if (!ended_) moved |= advance(number);
+  if (!ended_ && multiplexer_ == nullptr) moved |= prepare(plans);
+  if (!ended_ && multiplexer_ != nullptr) moved |= advance(number);
   const auto has_ended = [](const Peer& peer) { return peer.ended; };
   if (!ended_ || !streams_.is_quiet() || !std::ranges::all_of(peers_, has_ended)) return moved;
   error_ = judge(words_);
@@ -74,15 +76,26 @@ bool Operation::move(Plans& plans, std::uint32_t number) {
 }
 
 /// The hello goes out before anything can fail, so that every stream has one.
-void Operation::start(Plans& plans) {
+void Operation::start() {
   started_ = true;
   std::string& hello = words_[group_.rank].hello;
   hello = call_.agreement();
-  streams_.send_to_all(Tag::hello, hello);
+  const auto* identity = reinterpret_cast<const char*>(&group_.identity);
+  streams_.send_to_all(Tag::hello, std::string(identity, sizeof(NodeIdentity)) + hello);
   if (call_.error) throw Error(*call_.error);
   check_place();
+}
+
+/// Routes depend on the nodes, so a communicator's first call waits for all hellos.
+bool Operation::prepare(Plans& plans) {
+  if (plans.nodes().empty()) {
+    if (std::ranges::any_of(words_, [](const Words& said) { return said.hello.empty(); }))
+      return false;
+    plans.nodes() = find_nodes(identities_);
+  }
   multiplexer_ = &plans.multiplexer(group_);
   if (call_.lossy == nullptr) buckets_ = &plans.find(call_, group_).buckets;
+  return true;
 }
 
 /// The state of a lossy bucket is of one rank of so many.
@@ -201,6 +214,8 @@ bool Operation::take(unsigned peer, const Arrived& arrived) {
     arrived.tag == Tag::hello ? hear_hello(peer, *text) : hear_end(peer, *text);
   } else if (ended_) {
     streams_.discard(peer, arrived);
+  } else if (multiplexer_ == nullptr) {
+    return false;
   } else {
     streams_.receive(multiplexer_->post_receive(peer, arrived.bytes));
   }
@@ -208,7 +223,9 @@ bool Operation::take(unsigned peer, const Arrived& arrived) {
 }
 
 void Operation::hear_hello(unsigned peer, std::string text) {
-  words_[peer].hello = std::move(text);
+  const std::size_t head =
+      text.copy(reinterpret_cast<char*>(&identities_[peer]), sizeof(NodeIdentity));
+  words_[peer].hello = std::move(text.erase(0, head));
   if (!ended_ && words_[peer].hello != words_[group_.rank].hello) end({Ending::Cause::peer});
 }
 

@@ -3,10 +3,10 @@
 // Out: the result in the call's buffer, or an error that is the same on all ranks.
 // Assumes: all ranks run their operations of a communicator in the same order, one at a time.
 //
-// A rank says hello (its call), sends its steps, and says how it has ended; a failure is said at
-// once. Streams keep their order, so whoever waits for a step hears of the end instead, stops too,
-// and takes what is still on its way. Hence no rank waits for ever, and the communicator stays
-// usable.
+// A rank says hello (its node and its call), sends its steps, and says how it has ended; a failure
+// is said at once. Streams keep their order, so whoever waits for a step hears of the end instead,
+// stops too, and takes what is still on its way. Hence no rank waits for ever, and the communicator
+// stays usable.
 #pragma once
 
 #include <map>
@@ -44,7 +44,8 @@ class Operation {
   };
 
   bool move(Plans& plans, std::uint32_t number);
-  void start(Plans& plans);
+  void start();
+  bool prepare(Plans& plans);
 
   // Steps of this rank.
   bool advance(std::uint32_t number);
@@ -67,6 +68,7 @@ class Operation {
   Streams streams_;
   std::vector<Peer> peers_;
   std::vector<Words> words_;
+  std::vector<NodeIdentity> identities_;            ///< from the hellos
   std::vector<ExchangeBucket>* buckets_ = nullptr;  ///< of calls that are not lossy
   std::size_t bucket_ = 0;                          ///< the next one to start
   std::size_t element_ = 0;  ///< where the next one begins, in bytes of the buffer

@@ -19,9 +19,9 @@ std::vector<std::vector<BucketTensor>> split(const Options& options) {
   return runs;
 }
 
-Plan make_plan(const Call& call, const Group& group) {
+Plan make_plan(const Call& call, const Group& group, const std::vector<std::uint32_t>& nodes) {
   ExchangeOptions options = call.exchange_options();
-  options.nodes = group.nodes;
+  options.nodes = nodes;
   Plan plan{call.agreement(), {}};
   for (std::vector<BucketTensor>& tensors : split(call.options)) {
     const auto index = static_cast<std::uint32_t>(plan.buckets.size());
@@ -39,7 +39,7 @@ Multiplexer& Plans::multiplexer(const Group& group) {
     multiplexer_.emplace(
         group.rank, group.world,
         MultiplexerOptions{
-            .segment_bytes = std::size_t{1} << 30, .coalesce = false, .nodes = group.nodes});
+            .segment_bytes = std::size_t{1} << 30, .coalesce = false, .nodes = nodes_});
   }
   return *multiplexer_;
 }
@@ -49,7 +49,7 @@ Plan& Plans::find(const Call& call, const Group& group) {
   if (found != plans_.end()) {
     plans_.splice(plans_.begin(), plans_, found);
   } else {
-    plans_.push_front(make_plan(call, group));
+    plans_.push_front(make_plan(call, group, nodes_));
     if (plans_.size() > kMost) plans_.pop_back();
   }
   return plans_.front();

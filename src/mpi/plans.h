@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "gradwire/multiplexer.h"
+#include "gradwire/nodes.h"
 #include "mpi/call.h"
 
 namespace gradwire::mpi {
@@ -16,7 +17,7 @@ namespace gradwire::mpi {
 struct Group {
   MPI_Comm comm = MPI_COMM_NULL;
   unsigned rank = 0, world = 1;
-  std::vector<std::uint32_t> nodes = {};  ///< by rank
+  NodeIdentity identity = node_identity();
 };
 
 /// A call's buffer as buckets, one behind the other.
@@ -31,6 +32,8 @@ class Plans {
   Plan& find(const Call& call, const Group& group);
   /// Shared by all calls, so that its buffers are reused.
   Multiplexer& multiplexer(const Group& group);
+  /// The node of each rank. Set it, if at all, before the first plan or multiplexer.
+  std::vector<std::uint32_t>& nodes() noexcept { return nodes_; }
   void clear() noexcept {
     plans_.clear();
     multiplexer_.reset();
@@ -41,6 +44,7 @@ class Plans {
  private:
   std::list<Plan> plans_;  ///< the one last used in front
   std::optional<Multiplexer> multiplexer_;
+  std::vector<std::uint32_t> nodes_;
 };
 
 }  // namespace gradwire::mpi

@@ -44,7 +44,7 @@ TEST(MpiNodes, ChangeNoBitsAndSendLessThanARing) {
 }
 
 TEST(MpiNodes, AreOneOnOneMachine) {
-  const Problem problem(DType::f32, 1000, {}, 1);
+  const Problem problem(DType::f32, 1000, mpi::Options(), 1);
   Bytes buffer = problem.input;
   EXPECT_EQ(problem.run(buffer.data()).between_nodes, 0U);
 }
@@ -52,8 +52,9 @@ TEST(MpiNodes, AreOneOnOneMachine) {
 TEST(MpiNodes, MustBeNamedByAllRanksOrNone) {
   if (world_size() == 1) GTEST_SKIP();
   const LabeledComm comm(world_rank() == 0 ? "a" : "");
-  const auto call = [&] { Problem(DType::f32, 10, {}, 1).expect_right(comm.get()); };
-  EXPECT_THAT(common_error(ErrorKind::transport, call), ::testing::HasSubstr("not on rank 1"));
+  const auto call = [&] { Problem(DType::f32, 10, mpi::Options(), 1).expect_right(comm.get()); };
+  EXPECT_THAT(common_error(ErrorKind::invalid_argument, call),
+              ::testing::HasSubstr("not on rank 1"));
 }
 
 }  // namespace

@@ -88,7 +88,7 @@ class LocalGroupBucket::Phases final : public Rounds {
   }
 
  private:
-  enum Round : std::uint8_t { kSums, kNodes, kResults };
+  static constexpr std::size_t kSums = 0, kNodes = 1, kResults = 2;
 
   void prepare(std::size_t round) override {
     const Topology& topology = owner_->bucket_.topology;
@@ -150,7 +150,8 @@ LocalGroupBucket::LocalGroupBucket(const std::vector<LossyPart>& tensors,
                                    const Topology& topology, unsigned rank)
     : rank_(rank),
       roles_({}, topology.world()),
-      bucket_({.dtype = dtype, .order = SumOrder::node, .mean = false}, {}, topology),
+      bucket_({.dtype = dtype, .order = SumOrder::node, .mean = false}, ExchangeOptions(),
+              topology),
       table_(local_routes(tensors, lanes, topology, rank)) {
   std::uint64_t n = 0;
   for (std::size_t i = 0; i < tensors.size(); ++i) {

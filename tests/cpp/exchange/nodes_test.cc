@@ -60,7 +60,8 @@ enum class Collective : std::uint8_t { all_reduce, reduce_scatter, all_gather };
 class Cluster {
  public:
   Cluster(DType dtype, const std::vector<BucketTensor>& tensors, ExchangeOptions options,
-          Collective collective, MultiplexerOptions limits = {}, std::uint32_t buckets = 1)
+          Collective collective, MultiplexerOptions limits = MultiplexerOptions(),
+          std::uint32_t buckets = 1)
       : collective_(collective), network_(with_nodes(std::move(limits), options.nodes)) {
     options.even_shards = collective != Collective::all_reduce;
     for (std::uint32_t b = 0; b < buckets; ++b)
@@ -266,8 +267,8 @@ TEST(NodeRoutes, PayLatencyPerStepAndUseFewPeers) {
   const NodeList nodes = even_nodes(6, 4);
   const auto trips = [&](std::uint32_t buckets) {
     const ExchangeOptions options{.order = SumOrder::gloo, .piece_elements = 8, .nodes = nodes};
-    Cluster cluster(DType::f32, {{.shape = {24, 32}}}, options, Collective::all_reduce, {},
-                    buckets);
+    Cluster cluster(DType::f32, {{.shape = {24, 32}}}, options, Collective::all_reduce,
+                    MultiplexerOptions(), buckets);
     cluster.start(normal_values(DType::f32));
     const std::size_t count = cluster.network().run_in_trips();
     EXPECT_EQ(cluster.errors(), 0U);
@@ -335,7 +336,10 @@ class LossyCluster {
                               ? states_.emplace_back(spec, r, topology.world())
                               : states_.emplace_back(spec, topology.node_of(r), topology.count());
       const LocalGroup group{
-          .rank = r, .nodes = coders.empty() ? NodeList() : nodes, .coders = coders};
+          .rank = r,
+          .nodes = coders.empty() ? NodeList() : nodes,
+          .coders = coders,
+      };
       for (std::uint32_t b = 0; b < 2; ++b) {
         const std::vector<LossyTensor> tensors = {
             {.name = formatted("u{}", b), .shape = {128, 96}},
@@ -380,8 +384,11 @@ class LossyCluster {
 
 TEST(NodeRoutes, ChangeNoLossyMean) {
   const NodeList sources{0, 1, 2, 3, 4, 5};
-  for (const char* spec : {"topk", "dgc(way=two_shot)", "qsgd", "sign", "powersgd", "thc", "lhc",
-                           "lgc", "randomk", "lgreco(method=topk,every=2)"}) {
+  constexpr const char* kSpecs[] = {
+      "topk",    "dgc(way=two_shot)",           "qsgd", "sign", "powersgd", "thc", "lhc", "lgc",
+      "randomk", "lgreco(method=topk,every=2)",
+  };
+  for (const char* spec : kSpecs) {
     EXPECT_TRUE(LossyCluster(spec, {0, 1, 0, 2, 0, 1}).run(sources) ==
                 LossyCluster(spec, NodeList(6)).run(sources))
         << spec;

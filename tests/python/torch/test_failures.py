@@ -353,7 +353,7 @@ def test_a_hook_that_gets_no_bucket_says_why() -> None:
 def check_other_order(rank: int, world: int) -> list[str]:
     """A Gloo that adds in another order than the one that is known."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(_peers, "reference_mean", lambda inputs, order: inputs[0] * 0)
+        patch.setattr(_peers.Peers, "all_reduce", lambda _, tensor: tensor.mul_(world))
         with pytest.raises(gradwire.ArgumentError, match="use order='rank'"):
             hook("lossless", order="gloo")
         state, _ = hook("lossless")
