@@ -1,13 +1,13 @@
 // ArchiveWriter of gradwire/frame.h.
 
-#include <unordered_set>
-
+#include "api/added_tensors.h"
 #include "api/delta_tensor.h"
 #include "api/frame_access.h"
 #include "api/lossy_tensor.h"
 #include "api/source_header.h"
 #include "api/waiting_tensors.h"
 #include "base/fail.h"
+#include "base/simd/fetch.h"
 #include "frame/archive.h"
 #include "gradwire/frame.h"
 #include "lossless/tensor_encoder.h"
@@ -48,8 +48,8 @@ struct ArchiveWriter::State {
   Bytes tensors;
   std::size_t front = 0;
   std::vector<frame::ArchiveEntry> entries;
-  std::vector<api::SourceTensor> sources;
-  std::unordered_set<std::string> names;
+  api::TensorKinds sources;
+  api::NameSet names;
   api::WaitingTensors waiting;  ///< the last of the entries are theirs, still without a length
   api::LossyMemory lossy_memory;
   api::DeltaMemory delta_memory;
@@ -65,7 +65,7 @@ struct ArchiveWriter::State {
   /// Encodes the waiting tensors and the sections around the bodies.
   Envelope close();
 
-  /// stays: until waiting tensors have been encoded.
+  /// The tensor is checked and its name noted. stays: until waiting tensors have been encoded.
   void add(const NamedTensor& named, bool stays);
   void note_name(std::string_view name);
   void note_tensor(std::string_view name, const TensorView& tensor, std::size_t start);
@@ -79,7 +79,7 @@ struct ArchiveWriter::State {
 
   void drop_waiting() {
     entries.resize(entries.size() - waiting.count());
-    sources.resize(entries.size());
+    sources.truncate(entries.size());
     waiting.clear();
   }
 
@@ -88,7 +88,7 @@ struct ArchiveWriter::State {
     header.clear();
     tensors.assign(front, 0);
     entries.clear();
-    sources.clear();
+    sources.truncate(0);
     names.clear();
     first_attachment.reset();
     drained = 0;
@@ -117,7 +117,7 @@ void ArchiveWriter::State::note_name(std::string_view name) {
          frame::kMaxName);
   }
   if (!frame::is_utf8(name)) fail(ErrorKind::invalid_argument, "name '{}' is not UTF-8", name);
-  if (!names.insert(std::string(name)).second) {
+  if (!names.insert(name)) {
     fail(ErrorKind::invalid_argument, "name '{}' was added before", name);
   }
 }
@@ -126,15 +126,10 @@ void ArchiveWriter::State::note_name(std::string_view name) {
 void ArchiveWriter::State::note_tensor(std::string_view name, const TensorView& tensor,
                                        std::size_t start) {
   entries.push_back({std::string(name), 0, tensors.size() - start});
-  sources.push_back({std::string(name),
-                     tensor.dtype,
-                     {tensor.shape.begin(), tensor.shape.end()},
-                     tensor.data.size()});
+  sources.add(tensor);
 }
 
 void ArchiveWriter::State::add(const NamedTensor& named, bool stays) {
-  api::check_tensor(named.tensor);
-  note_name(named.name);
   const bool waits = api::WaitingTensors::should_wait(named.tensor, options.threads);
   if (!waits || waiting.is_full()) encode_waiting();
   const std::size_t start = tensors.size();
@@ -147,6 +142,8 @@ void ArchiveWriter::State::add(const NamedTensor& named, bool stays) {
 }
 
 void ArchiveWriter::add(std::string_view name, const TensorView& tensor) {
+  api::check_tensor(tensor);
+  state_->note_name(name);
   state_->add({name, tensor}, false);
 }
 
@@ -164,8 +161,20 @@ void ArchiveWriter::add(std::span<const NamedTensor> tensors) {
       out.resize(state_->front);
     }
   }
+  state_->names.reserve(tensors.size());
+  for (const NamedTensor& named : tensors) {  // first, while the table of names is in the cache
+    api::check_tensor(named.tensor);
+    state_->note_name(named.name);
+  }
+  if (state_->entries.empty()) state_->entries.reserve(tensors.size());
   try {
-    for (const NamedTensor& tensor : tensors) state_->add(tensor, true);
+    for (std::size_t k = 0; k < tensors.size(); ++k) {
+      if (k + 1 < tensors.size()) {  // a small tensor is over before the CPU fetches ahead
+        const ByteSpan next = tensors[k + 1].tensor.data;
+        fetch_ahead(next.data(), std::min<std::size_t>(next.size(), 4096), 0);
+      }
+      state_->add(tensors[k], true);
+    }
     state_->encode_waiting();
   } catch (...) {
     state_->drop_waiting();
@@ -192,7 +201,7 @@ void ArchiveWriter::add_lossy(std::string_view name, const TensorView& tensor,
     }
   } catch (...) {  // a tensor that is not finite may be added by another method
     state_->tensors.resize(start);
-    state_->names.erase(std::string(name));
+    state_->names.erase_last();
     throw;
   }
   state_->note_tensor(name, tensor, start);
@@ -222,8 +231,7 @@ void ArchiveWriter::add_alias(std::string_view name, std::size_t index) {
   state_->note_name(name);
   state_->encode_waiting();
   entries.push_back({std::string(name), 0, 0, entries[index].alias_of.value_or(index)});
-  state_->sources.push_back(state_->sources[index]);
-  state_->sources.back().name = name;
+  state_->sources.add_alias(index);
 }
 
 void ArchiveWriter::begin_attachments() {
@@ -270,7 +278,9 @@ ArchiveWriter::State::Envelope ArchiveWriter::State::close() {
       static_cast<std::uint16_t>((options.checksum ? frame::kChecksums : 0) |
                                  (is_lossy ? frame::kLossy : 0) | (is_delta ? frame::kDelta : 0));
   const std::size_t attachments = entries.size() - first_attachment.value_or(entries.size());
-  return {write_source(kind, header, sources, attachments), std::move(directory), flags};
+  std::vector<api::SourceTensor> listed;
+  if (kind == SourceKind::safetensors) listed = sources.with_names(entries);
+  return {write_source(kind, header, listed, attachments), std::move(directory), flags};
 }
 
 void ArchiveWriter::finish_into(std::vector<std::uint8_t>& frame) {
