@@ -4,6 +4,7 @@
 #include <algorithm>
 
 #include "base/hash.h"
+#include "base/simd/fetch.h"
 #include "base/threads/in_order.h"
 #include "base/threads/parallel.h"
 #include "lossless/fast.h"
@@ -69,7 +70,7 @@ class FastBodyWriter {
       scales_ = {};
       encode_chunks();
     }
-    build_front();
+    if (!has_front_) build_front();
     std::copy_n(memory_->front.data(), memory_->front.size(), out_.data());
     append_trailer();
     return out_.size();
@@ -102,6 +103,7 @@ class FastBodyWriter {
   bool encode_chunks() {
     out_.resize(0);
     gap_ = 0;
+    has_front_ = false;
     spent_ = scales_.empty() ? 0 : frame::section_bytes(scales_.size());
     const std::size_t runs = (memory_->index.size() + kRunChunks - 1) / kRunChunks;
     const std::size_t batch =
@@ -121,8 +123,14 @@ class FastBodyWriter {
     for (std::size_t c = run * kRunChunks; c < run_end(run); ++c) {
       const std::size_t room = chunk_bytes(c) + fast::kChunkSlack;
       std::uint8_t* dst = out_.room(room);
-      if (dst == nullptr) dst = cascade::aligned_room(memory_->pieces[0], room);
-      append_chunks({dst, encode_chunk(encoder, c, dst)});
+      const bool is_in_place = dst != nullptr;
+      if (!is_in_place) dst = cascade::aligned_room(memory_->pieces[0], room);
+      const ByteSpan chunk(dst, encode_chunk(encoder, c, dst));
+      // The only chunk of a small tensor goes straight behind its front.
+      has_front_ = !is_in_place && memory_->index.size() == 1 &&
+                   spent_ + chunk.size() <= tensor_.data.size();
+      if (has_front_) build_front();
+      append_chunks(chunk);
       if (c == 0) predict_gap(1);
     }
   }
@@ -236,7 +244,8 @@ class FastBodyWriter {
   Output out_;
   ByteSpan scales_;
   std::size_t gap_ = 0;
-  std::size_t spent_ = 0;  ///< on scales and chunks
+  bool has_front_ = false;  ///< the final one is built
+  std::size_t spent_ = 0;   ///< on scales and chunks
 };
 
 }  // namespace
@@ -258,6 +267,8 @@ void append_fast(const TensorView& tensor, const CompressOptions& options, bool 
   const std::size_t room =
       out.size() + encoded_bound(tensor.dtype, tensor.data.size() / element_size(tensor.dtype));
   if (out.capacity() < room) out.reserve(std::max(room, 2 * out.capacity()));
+  // A small body is appended at once, and would wait for its memory.
+  fetch_ahead(out.data() + out.size(), std::min<std::size_t>(tensor.data.size(), 4096), 0);
   FastBodyWriter(tensor, options, in_archive, memory, Output(out)).write();
 }
 
