@@ -1,7 +1,9 @@
 // Archives: many named tensors in one frame.
-#include <deque>
+#include <algorithm>
+#include <bit>
+#include <functional>
 #include <map>
-#include <unordered_map>
+#include <numeric>
 #include <utility>
 
 #include "bindings.h"
@@ -17,60 +19,58 @@ using AddItem = nb::typed<nb::callable, void(std::size_t, nb::any, nb::any)>;
 using Objects = nb::typed<nb::list, nb::any>;
 using Names = nb::typed<nb::list, nb::str>;
 
-/// The memory of an array. Asking for no format is what makes NumPy export bfloat16.
-class HeldBuffer {
- public:
-  HeldBuffer(nb::handle array, int flags) {
-    if (PyObject_GetBuffer(array.ptr(), &view_, flags) != 0) throw nb::python_error();
-  }
-  ~HeldBuffer() { PyBuffer_Release(&view_); }
-  HeldBuffer(const HeldBuffer&) = delete;
-  HeldBuffer(HeldBuffer&&) = delete;
-  HeldBuffer& operator=(const HeldBuffer&) = delete;
-  HeldBuffer& operator=(HeldBuffer&&) = delete;
+/// The start of NumPy's PyArrayObject, which versions 1 and 2 have in common. The buffer protocol
+/// would take as long as coding a small tensor at level 0.
+struct NumpyArray {
+  PyObject head;
+  std::uint8_t* data;
+  int ndim;
+  Py_ssize_t *shape, *strides;
+  PyObject *base, *dtype;
+  unsigned flags;
 
-  bool is_contiguous() const { return PyBuffer_IsContiguous(&view_, 'C') != 0; }
-  std::span<std::uint8_t> bytes() const {
-    return {static_cast<std::uint8_t*>(view_.buf), static_cast<std::size_t>(view_.len)};
+  static const NumpyArray& of(nb::handle array) {
+    return *reinterpret_cast<const NumpyArray*>(array.ptr());
   }
-  Shape shape() const { return {view_.shape, view_.shape + view_.ndim}; }
-
- private:
-  Py_buffer view_{};
+  bool is_contiguous() const { return (flags & 1U) != 0; }
+  std::span<std::uint8_t> bytes(std::size_t width) const {
+    return {data, std::accumulate(shape, shape + ndim, width, std::multiplies<std::size_t>())};
+  }
 };
 
-/// Adds the items of a batch without running Python code for each one, which would take longer than
-/// coding a small tensor at level 0.
+/// Adds the items of a batch without running Python code or allocating memory for each one, which
+/// would take longer than coding a small tensor at level 0.
 class ArrayBatch {
  public:
   /// `finds_ties`: all tensors stay alive, so that equal addresses mean shared memory.
-  ArrayBatch(ArchiveWriter& writer, nb::callable as_array, nb::callable name_dtype, bool finds_ties)
+  ArrayBatch(ArchiveWriter& writer, nb::callable as_array, nb::callable name_dtype,
+             std::size_t count, bool finds_ties)
       : writer_(writer),
         as_array_(std::move(as_array)),
         name_dtype_(std::move(name_dtype)),
-        finds_ties_(finds_ties) {}
+        slots_(finds_ties ? std::bit_ceil(2 * count + 1) : 0) {
+    seen_.reserve(count);
+    names_.reserve(count);
+    held_.reserve(2 * count);
+  }
 
   /// Returns false for an item that needs a conversion or an error message.
   bool take(std::size_t index, nb::handle name, nb::handle tensor) {
     std::string_view text;
     if (!nb::try_cast(name, text) || text.size() > kMaxName) return false;
-    Shape shape;
-    const auto data = view(tensor, shape);
-    if (!data || shape.size() > kMaxDimensions || !note_dtype(nb::getattr(tensor, dtype_key_)))
-      return false;
+    const auto data = view(tensor);
+    if (!data || shape_.size() > kMaxDimensions) return false;
     total_bytes_ += data->size();
-    if (finds_ties_ && !data->empty()) {
-      for (auto [at, end] = seen_.equal_range(data->data()); at != end; ++at) {
-        if (at->second.dtype != dtype_ || at->second.shape != shape) continue;
-        flush();
-        writer_.add_alias(text, at->second.index);
-        return true;
-      }
+    if (const Seen* const first = data->empty() ? nullptr : find_or_enter(data->data())) {
+      flush();
+      writer_.add_alias(text, first->index);
+      return true;
     }
-    const auto entry = seen_.emplace(data->data(), Seen{index, dtype_, std::move(shape)});
+    seen_.push_back(
+        {index, *data, dims_.size(), static_cast<std::uint32_t>(shape_.size()), dtype_});
+    for (const std::uint64_t dim : shape_) dims_.push_back(dim);
+    names_.push_back(text);
     held_.push_back(nb::borrow(name));
-    held_.push_back(nb::borrow(tensor));
-    tensors_.push_back({text, {dtype_, entry->second.shape, *data}});
     bytes_ += data->size();
     if (bytes_ > kMaxBytes) flush();
     return true;
@@ -78,18 +78,16 @@ class ArrayBatch {
 
   std::uint64_t total_bytes() const { return total_bytes_; }
 
-  void reserve(std::size_t count) {
-    seen_.reserve(count);
-    tensors_.reserve(count);
-  }
-
   void flush() {
-    if (!tensors_.empty()) {
+    std::vector<NamedTensor> tensors;
+    tensors.reserve(names_.size());
+    for (const Seen& seen : std::span(seen_).last(names_.size()))
+      tensors.push_back({names_[tensors.size()], {seen.dtype, shape_of(seen), seen.data}});
+    if (!tensors.empty()) {
       const nb::gil_scoped_release released;
-      writer_.add(tensors_);
+      writer_.add(tensors);
     }
-    tensors_.clear();
-    buffers_.clear();
+    names_.clear();
     held_.clear();
     bytes_ = 0;
   }
@@ -101,41 +99,76 @@ class ArrayBatch {
 
   struct Seen {
     std::size_t index;
+    std::span<const std::uint8_t> data;
+    std::size_t first_dim;
+    std::uint32_t rank;
     DType dtype;
-    Shape shape;
   };
 
-  std::optional<std::span<const std::uint8_t>> view(nb::handle tensor, Shape& shape) {
-    if (torch_.handles(tensor)) return torch_.view(tensor, shape);
-    const nb::object array = tensor.type().is(ndarray_) ? nb::borrow(tensor) : as_array_(tensor);
-    if (array.is_none()) return std::nullopt;
-    const HeldBuffer& buffer = buffers_.emplace_back(array, PyBUF_STRIDED_RO);
-    if (!buffer.is_contiguous()) return std::nullopt;
-    shape = buffer.shape();
-    return buffer.bytes();
+  std::span<const std::uint64_t> shape_of(const Seen& seen) const {
+    return std::span(dims_).subspan(seen.first_dim, seen.rank);
   }
 
-  bool note_dtype(const nb::object& dtype) {
+  /// Sets `shape_` and `dtype_`, and holds the memory until the next flush.
+  std::optional<std::span<const std::uint8_t>> view(nb::handle tensor) {
+    if (tensor.type().is(ndarray_)) return view_array(tensor, NumpyArray::of(tensor).dtype);
+    if (!torch_.handles(tensor)) {
+      const nb::object array = as_array_(tensor);
+      if (!array.type().is(ndarray_)) return std::nullopt;
+      return view_array(array, nb::getattr(tensor, dtype_key_));
+    }
+    const auto data = torch_.view(tensor, shape_);
+    if (!data || !note_dtype(nb::getattr(tensor, dtype_key_))) return std::nullopt;
+    held_.push_back(nb::borrow(tensor));
+    return data;
+  }
+
+  std::optional<std::span<const std::uint8_t>> view_array(nb::handle array, nb::handle dtype) {
+    const NumpyArray& fields = NumpyArray::of(array);
+    if (!note_dtype(dtype) || !fields.is_contiguous()) return std::nullopt;
+    shape_.assign(fields.shape, fields.shape + fields.ndim);
+    held_.push_back(nb::borrow(array));
+    return fields.bytes(element_size(dtype_));
+  }
+
+  bool note_dtype(nb::handle dtype) {
     if (dtype.is(last_dtype_)) return true;
     const nb::object name = name_dtype_(dtype);
     if (name.is_none()) return false;
     dtype_ = parse_dtype(nb::cast<std::string_view>(name));
-    last_dtype_ = dtype;
+    last_dtype_ = nb::borrow(dtype);
     return true;
+  }
+
+  /// The earlier tensor that the one in view is tied to; else enters it as the next of `seen_`.
+  const Seen* find_or_enter(const std::uint8_t* address) {
+    if (2 * seen_.size() >= slots_.size()) return nullptr;
+    constexpr std::uint64_t kGoldenRatio = 0x9E3779B97F4A7C15;
+    const std::size_t mask = slots_.size() - 1;
+    std::size_t at = (reinterpret_cast<std::uintptr_t>(address) * kGoldenRatio >> 32U) & mask;
+    for (; slots_[at] != 0; at = (at + 1) & mask) {
+      const Seen& seen = seen_[slots_[at] - 1];
+      if (seen.data.data() == address && seen.dtype == dtype_ &&
+          std::ranges::equal(shape_of(seen), shape_))
+        return &seen;
+    }
+    slots_[at] = static_cast<std::uint32_t>(seen_.size() + 1);
+    return nullptr;
   }
 
   ArchiveWriter& writer_;
   nb::callable as_array_, name_dtype_;
-  bool finds_ties_;
   TorchTensors torch_;
   nb::object ndarray_ = nb::module_::import_("numpy").attr("ndarray");
   nb::object dtype_key_ = nb::steal(PyUnicode_InternFromString("dtype"));
   nb::object last_dtype_;
   DType dtype_ = DType::f32;
+  Shape shape_;
+  std::vector<Seen> seen_;
+  Shape dims_;                           ///< of all that were seen
+  std::vector<std::uint32_t> slots_;     ///< a hash table by address, of 1 + the index in seen_
+  std::vector<std::string_view> names_;  ///< of the last of seen_, which wait for a flush
   std::vector<nb::object> held_;
-  std::deque<HeldBuffer> buffers_;
-  std::unordered_multimap<const void*, Seen> seen_;
-  std::vector<NamedTensor> tensors_;
   std::size_t bytes_ = 0;
   std::uint64_t total_bytes_ = 0;
 };
@@ -158,6 +191,12 @@ class HeldArchive {
   std::size_t attachments() const { return reader_.attachments(); }
 
   std::size_t original(std::size_t index) const { return reader_.original(index); }
+
+  /// The offset and the size of a tensor's compressed bytes within the frame.
+  std::pair<std::size_t, std::size_t> body(std::size_t index) const {
+    const std::span<const std::uint8_t> bytes = reader_.body(index);
+    return {static_cast<std::size_t>(bytes.data() - frame_.data()), bytes.size()};
+  }
 
   HeaderTuple header(std::size_t index) const { return header_tuple(reader_.header(index)); }
 
@@ -193,7 +232,7 @@ class HeldArchive {
       if (!dtype.is_valid()) dtype = numpy_dtype(dtype_name(header.dtype));
       const nb::object array =
           header.shape.size() == 1 ? empty(header.shape[0], dtype) : empty(header.shape, dtype);
-      outs.push_back(HeldBuffer(array, PyBUF_CONTIG).bytes());  // nobody else has the array yet
+      outs.push_back(NumpyArray::of(array).bytes(element_size(header.dtype)));
       all.append(array);
     }
     {
@@ -287,16 +326,23 @@ void add_tensor(ArchiveWriter& writer, std::string_view name, const InputBytes& 
 /// Returns the size of the former.
 std::uint64_t add_arrays(ArchiveWriter& writer, nb::handle tensors, const Callback& as_array,
                          const Callback& name_dtype, const AddItem& add_other) {
-  ArrayBatch batch(writer, as_array, name_dtype, PyDict_CheckExact(tensors.ptr()));
-  batch.reserve(nb::len(tensors));
+  const bool is_dict = PyDict_CheckExact(tensors.ptr());
+  ArrayBatch batch(writer, as_array, name_dtype, nb::len(tensors), is_dict);
   std::size_t index = 0;
-  for (const nb::handle item : tensors.attr("items")()) {
-    const nb::object name = item[0], tensor = item[1];
+  const auto add = [&](const nb::object& name, const nb::object& tensor) {
     if (!batch.take(index, name, tensor)) {
       batch.flush();
       add_other(index, name, tensor);
     }
     ++index;
+  };
+  if (is_dict) {
+    // A copy, because other threads run during a flush.
+    const auto items = nb::steal<nb::dict>(PyDict_Copy(tensors.ptr()));
+    if (!items.is_valid()) throw nb::python_error();
+    for (const auto [name, tensor] : items) add(nb::borrow(name), nb::borrow(tensor));
+  } else {
+    for (const nb::handle item : tensors.attr("items")()) add(item[0], item[1]);
   }
   batch.flush();
   return batch.total_bytes();
@@ -309,15 +355,16 @@ void add_lossy_tensor(ArchiveWriter& writer, std::string_view name, const InputB
   writer.add_lossy(name, tensor, method);
 }
 
-/// Whether it became a delta.
-bool add_delta(ArchiveWriter& writer, std::string_view name, const InputBytes& data,
-               std::string_view dtype, const Shape& shape, const InputBytes& reference,
-               double error) {
+/// Whether it became a delta, and how many elements changed.
+std::pair<bool, std::uint64_t> add_delta(ArchiveWriter& writer, std::string_view name,
+                                         const InputBytes& data, std::string_view dtype,
+                                         const Shape& shape, const InputBytes& reference,
+                                         double error) {
   const TensorView tensor{.dtype = parse_dtype(dtype), .shape = shape, .data = span_of(data)};
   const nb::gil_scoped_release released;
   DeltaReport report;
   writer.add_delta(name, tensor, span_of(reference), &report, error);
-  return report.is_delta;
+  return {report.is_delta, report.changed};
 }
 
 OwnedBytes finish(ArchiveWriter& writer) {
@@ -327,6 +374,26 @@ OwnedBytes finish(ArchiveWriter& writer) {
     frame = writer.finish();
   }
   return to_array(std::move(frame));
+}
+
+OwnedBytes drain(ArchiveWriter& writer) {
+  std::vector<std::uint8_t> bodies;
+  {
+    const nb::gil_scoped_release released;
+    writer.drain(bodies);
+  }
+  return to_array(std::move(bodies));
+}
+
+/// What goes before and after everything that was drained.
+std::pair<OwnedBytes, OwnedBytes> finish_drained(ArchiveWriter& writer) {
+  std::vector<std::uint8_t> front;
+  std::vector<std::uint8_t> back;
+  {
+    const nb::gil_scoped_release released;
+    writer.finish_drained(front, back);
+  }
+  return {to_array(std::move(front)), to_array(std::move(back))};
 }
 
 }  // namespace
@@ -342,6 +409,9 @@ void bind_archives(nb::module_& module) {
            "method"_a)
       .def("add_delta", &add_delta, "name"_a, "data"_a.noconvert(), "dtype"_a, "shape"_a,
            "reference"_a.noconvert(), "error"_a)
+      .def("size", &ArchiveWriter::size)
+      .def("drain", &drain)
+      .def("finish_drained", &finish_drained)
       .def("finish", &finish);
   nb::class_<HeldArchive>(module, "ArchiveReader")
       .def(nb::init<InputBytes, std::uint64_t, int>(), "frame"_a.noconvert(), "max_output"_a,
@@ -352,6 +422,7 @@ void bind_archives(nb::module_& module) {
       .def("tensor", &HeldArchive::tensor, "index"_a)
       .def("attachments", &HeldArchive::attachments)
       .def("original", &HeldArchive::original, "index"_a)
+      .def("body", &HeldArchive::body, "index"_a)
       .def("header", &HeldArchive::header, "index"_a)
       .def("torch_tensors", &HeldArchive::torch_tensors, "example"_a)
       .def("sizes", &HeldArchive::sizes)
