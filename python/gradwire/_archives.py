@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -27,14 +25,16 @@ from gradwire._arrays import (
     torch_bits,
 )
 from gradwire._budget import Limit, write_within
+from gradwire._changes import prepare
 from gradwire._codec import TensorInfo, make_info
-from gradwire._files import map_file, write_atomically
+from gradwire._destination import Destination, plain_values
+from gradwire._io import File, name_of, read_file, write_file
 from gradwire._lazy import Archive
 from gradwire._nested import (
     NESTING,
     STRUCTURE,
-    Destination,
     flatten,
+    has_numbers,
     has_state_dict,
     is_nested,
     state_of,
@@ -48,7 +48,7 @@ from gradwire._options import (
     warn_if_over_limit,
 )
 from gradwire._places import errors_name
-from gradwire._targets import Target, shared_values
+from gradwire._targets import Target
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError, LimitError
 
@@ -67,6 +67,7 @@ def compress_batch(
     reference: Any = None,
     budget: float | None = None,
     max_error: float | None = None,
+    exact: Callable[[str], bool] | None = None,
 ) -> bytes:
     """Compress named tensors into one archive frame, in the order of the mapping.
 
@@ -77,6 +78,8 @@ def compress_batch(
     it lacks, or has with another dtype or shape, is compressed losslessly on its own.
     budget, max_error: choose a lossy method for each tensor, for the least error within that many
     bytes, or for the fewest bytes within that relative L2 error.
+    exact: given a tensor's name, whether a lossy ``method`` leaves it lossless. By default it so
+    leaves small tensors, quantization scales and optimizer state.
     Returns the frame, for ``decompress_batch``; it is also what a .gw file holds.
     Raises ArgumentError, naming the tensor, as ``compress``; thread-safe.
 
@@ -85,8 +88,9 @@ def compress_batch(
     >>> gradwire.decompress_batch(frame)["b"]
     array([0, 0], dtype=int8)
     """
+    is_delta = reference is not None
     coding = method_options(
-        method, level, coder, tables, threads, checksum, has_reference=reference is not None
+        method, level, coder, tables, threads, checksum, has_reference=is_delta, exact=exact
     )
     return _archive(tensors, coding, reference, Limit(budget, max_error)).tobytes()
 
@@ -122,9 +126,10 @@ def apply_batch(
 
     data: bytes-like, one whole archive. tensors: a mapping, module or optimizer with an array or
     tensor for each one in the archive, with any strides and on any device. Other names are left
-    alone, and tied tensors are updated once. Everything is checked before the first write. Raises
-    as ``apply``, naming the tensor, and ArgumentError for a missing name or for tensors that share
-    memory but would get different values.
+    alone, and tied tensors are updated once. If ``state_dict()`` returns copies, the result goes
+    through ``load_state_dict``. After an error the tensors are unchanged. Raises as ``apply``,
+    naming the tensor, and ArgumentError for an empty archive, a missing name, or tensors that share
+    memory but would get different values. Peak memory: one tensor, and the changes, compressed.
 
     >>> import gradwire, numpy as np
     >>> held = {"w": np.zeros(1000, np.float32), "b": np.zeros(3, np.float32)}
@@ -136,17 +141,16 @@ def apply_batch(
     reader = _reader(raw_bytes(data, "data"), max_output, threads)
     indices = {name: i for i, name in enumerate(reader.names())}
     structure = reader.tensor(indices.pop(STRUCTURE))[0] if STRUCTURE in indices else None
-    destination = Destination(tensors, structure)
+    destination = Destination(tensors)
+    held = destination.tensors(is_nested=structure is not None)
+    if not indices and structure is None and held:
+        raise ArgumentError("the archive holds no tensors, so nothing would be updated")
     targets = {}
     for name, i in indices.items():
         with errors_name(None, name):
-            if name not in destination.tensors:
+            if name not in held:
                 raise ArgumentError("no such tensor in the target")
-            target = targets[name] = Target(destination.tensors[name], *reader.header(i), "target")
-            if reader.needs_reference(i):
-                reader.check_reference(i, target.read())
-            else:  # only decoding verifies these checksums
-                reader.tensor_into(i, np.empty(target.tensor.nbytes, np.uint8))
+            targets[name] = Target(held[name], *reader.header(i), "target")
 
     def applied(name: str) -> Bytes:
         with errors_name(None, name):
@@ -154,14 +158,7 @@ def apply_batch(
             reader.apply(indices[name], values)
             return values
 
-    shared = shared_values(targets, applied)
-    for name, target in targets.items():
-        with errors_name(None, name):
-            if name not in shared:
-                target.fill(partial(reader.apply, indices[name]), reads=True)
-            elif (values := shared[name]) is not None:
-                target.write(None, target.elements(values))
-    destination.write_values()
+    destination.write(prepare(targets, applied), targets.values(), plain_values(structure))
 
 
 def info_batch(data: BytesLike) -> dict[str, TensorInfo]:
@@ -178,7 +175,7 @@ def info_batch(data: BytesLike) -> dict[str, TensorInfo]:
 
 def save(
     tensors: Any,
-    path: str | os.PathLike[str],
+    path: File,
     *,
     method: str = "lossless",
     level: int = 2,
@@ -189,12 +186,14 @@ def save(
     reference: Any = None,
     budget: float | None = None,
     max_error: float | None = None,
+    exact: Callable[[str], bool] | None = None,
 ) -> None:
     """Write tensors to a .gw file, replacing it.
 
     tensors: what ``compress_batch`` takes, or one tensor, which gets the name "data". Options: as
-    for ``compress_batch``. The file is replaced atomically. ``gradwire decompress`` converts it to
-    a .safetensors file, or ``gradwire apply`` if it holds deltas.
+    for ``compress_batch``. path: a path, an fsspec URL or a binary file object. A regular file is
+    replaced atomically; pipes and devices are written to. ``gradwire decompress`` converts the file
+    to a .safetensors file, or ``gradwire apply`` if it holds deltas.
     Raises ArgumentError as ``compress``, FileError when the system refuses.
 
     >>> import gradwire, numpy as np, tempfile, pathlib
@@ -203,17 +202,18 @@ def save(
     >>> sorted(gradwire.load(path))
     ['b', 'w']
     """
-    tensors, reference = _named(tensors), _named(reference)
+    name_of(path)  # refuses what is no file before the work is done
+    named, reference, is_delta = _named(tensors), _named(reference), reference is not None
+    if named is not tensors and exact is None and (budget, max_error) == (None, None):
+        exact = _none_is_exact  # the method is meant for this one tensor
     coding = method_options(
-        method, level, coder, tables, threads, checksum, has_reference=reference is not None
+        method, level, coder, tables, threads, checksum, has_reference=is_delta, exact=exact
     )
-    write_atomically(
-        Path(path), _archive(tensors, coding, reference, Limit(budget, max_error)).data
-    )
+    write_file(path, _archive(named, coding, reference, Limit(budget, max_error)).data)
 
 
 def load(
-    path: str | os.PathLike[str],
+    path: File,
     *,
     max_output: int | None = None,
     threads: int = 1,
@@ -222,16 +222,16 @@ def load(
 ) -> dict[Any, Any]:
     """Decompress all tensors of a .gw file.
 
-    Options: as for ``decompress_batch``. Raises as it does, and FileError; the
-    message names the file. For parts of a file: ``open``.
+    path: as for ``save``. Options: as for ``decompress_batch``. Raises as it does, and FileError;
+    the message names the file. For parts of a file: ``open``.
     """
     reference = _named(reference)
-    with errors_name(path):
-        return unflatten(read_archive(map_file(path), max_output, threads, reference, framework))
+    with errors_name(name_of(path)):
+        return unflatten(read_archive(read_file(path), max_output, threads, reference, framework))
 
 
 def open(
-    path: str | os.PathLike[str],
+    path: File,
     *,
     max_output: int | None = None,
     threads: int = 1,
@@ -242,7 +242,8 @@ def open(
     Returns an ``Archive``, which maps names to lazy tensors. Nested state is named by path, as in
     "state.0.exp_avg". max_output: limit on the bytes of one tensor. framework: "torch" makes
     indexing return torch tensors. Raises as ``load``.
-    The file is mapped into memory: it must not be cut short while it is open.
+    A regular file is mapped into memory and must not be cut short while it is open. URLs, pipes
+    and file objects are read whole.
 
     >>> import gradwire, numpy as np, tempfile, pathlib
     >>> path = pathlib.Path(tempfile.mkdtemp()) / "weights.gw"
@@ -252,14 +253,18 @@ def open(
     (['w'], (4, 3), array([6., 9.]))
     """
     check_framework(framework)
-    with errors_name(path):
-        return Archive(path, _reader(map_file(path), max_output, threads), framework)
+    with errors_name(name := name_of(path)):
+        return Archive(name, _reader(read_file(path), max_output, threads), framework)
 
 
 def _named(state: Any) -> Any:
     """Give a single tensor its name."""
     is_single = state is not None and not isinstance(state, Mapping) and not has_state_dict(state)
     return {_SINGLE_NAME: state} if is_single else state
+
+
+def _none_is_exact(name: str) -> bool:
+    return False
 
 
 class _NestedError(Exception):
@@ -271,6 +276,8 @@ def _archive(state: Any, coding: Coding, reference: Any, limit: Limit) -> Bytes:
     former = None if reference is None else state_of(reference)
     if limit != (None, None):
         limit.check(coding, reference)
+        if coding.is_spared.exact is not None:
+            raise ArgumentError("exact goes with a lossy method, not with budget or max_error")
         flat = flatten(tensors) if is_nested(tensors) else tensors
         write = partial(write_archive, flat, coding, None)
         frame, original_bytes = write_within(limit, flat, coding, write)
@@ -280,8 +287,8 @@ def _archive(state: Any, coding: Coding, reference: Any, limit: Limit) -> Bytes:
         # Other mappings may load each value on access, so they are not scanned beforehand.
         if isinstance(tensors, dict) and is_nested(tensors):
             raise _NestedError
-        if tensors is not state and any(isinstance(x, int | float) for x in tensors.values()):
-            raise _NestedError  # a GradScaler, for example, needs its numbers back as numbers
+        if tensors is not state and has_numbers(tensors):
+            raise _NestedError
         frame, original_bytes = write_archive(tensors, coding, former)
     except _NestedError:
         frame, original_bytes = write_archive(flatten(tensors), coding, former and flatten(former))
@@ -299,27 +306,33 @@ def write_archive(
     if isinstance(tensors, dict) and type(tensors) is not dict:
         tensors = dict(tensors.items())
     writer = _core.ArchiveWriter(coding.options)
-    first: dict[Any, tuple[str, int, int]] = {}  # name, index and size, by location
+    first: dict[Any, tuple[str, int, int]] = {}  # name, index and size, by location and coding
     sizes = []
 
     def add(index: int, name: Any, tensor: Any) -> None:
         if isinstance(tensor, NESTING):
             raise _NestedError
         with errors_name(None, name):
-            _check_name(name)
+            check_name(name)
             raw = raw_tensor(tensor)
             former = _former(raw, reference.get(name)) if reference and name != STRUCTURE else None
             # Equal addresses mean shared memory only while a dict keeps all its values alive.
-            place = location(tensor) if isinstance(tensors, dict) else None
+            shared = location(tensor) if isinstance(tensors, dict) else None
+            lossy, error = coding.lossy, coding.error
+            if lossy_methods:
+                lossy = lossy_methods.get(name)
+            elif (lossy or error) and coding.is_spared(name, raw.shape):
+                lossy, error = None, 0
+            place = shared and (shared, (lossy, error) if coding.lossy or coding.error else None)
             size = raw.data.size
             if place in first and is_same_reference(raw, former, first[place][0]):
                 _, original, size = first[place]
                 writer.add_alias(name, original)
-            elif lossy := (lossy_methods.get(name) if lossy_methods else coding.lossy):
+            elif lossy:
                 writer.add_lossy(name, *raw, lossy)
             elif former is None:
                 writer.add(name, *raw)
-            elif writer.add_delta(name, *raw, former, coding.error):
+            elif writer.add_delta(name, *raw, former, error)[0]:
                 size = 0
             if place is not None:
                 first.setdefault(place, (name, index, size))
@@ -345,7 +358,7 @@ def _former(raw: RawTensor, former: Any) -> Bytes | None:
     return data if (dtype, shape) == (raw.dtype, raw.shape) else None
 
 
-def _check_name(name: Any) -> None:
+def check_name(name: Any) -> None:
     if not isinstance(name, str):
         raise ArgumentError(f"names must be strings, got {name!r}")
     try:

@@ -1,4 +1,4 @@
-"""Local files: mapping them, and replacing them atomically."""
+"""Local files: their paths, and replacing them atomically."""
 
 from __future__ import annotations
 
@@ -6,29 +6,41 @@ import contextlib
 import errno
 import mmap
 import os
+import re
 import secrets
 from pathlib import Path
+from typing import Any
 
-import numpy as np
-
-from gradwire._arrays import Bytes
 from gradwire._places import errors_name
-from gradwire.errors import TruncatedError
+from gradwire.errors import ArgumentError
 
 
-def map_file(path: str | os.PathLike[str]) -> Bytes:
-    with open(path, "rb") as file:
-        if os.fstat(file.fileno()).st_size == 0:
-            raise TruncatedError("the file is empty")
-        # Never closed by hand: it goes with the last array that looks at it.
-        return np.frombuffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ), np.uint8)
+def url_of(path: Any) -> str | None:
+    """The URL that a path stands for, if it is one."""
+    text = os.fsdecode(path)
+    return text if "://" in text else None
+
+
+def local_path(path: Any) -> Path:
+    """Expand ``~``, and refuse a URL that ``Path`` has turned into a relative path.
+
+    A place that exists under the literal name is still found there.
+    """
+    text = os.fsdecode(path)
+    expanded = os.path.expanduser(text)
+    if os.path.lexists(text) and not os.path.lexists(expanded):
+        return Path(text)
+    scheme = re.match(r"([a-z][a-z0-9+]+:)/", text)
+    if scheme and not os.path.isdir(scheme[1]):
+        raise ArgumentError(f"{text} looks like a URL that lost a slash in Path(); pass it as str")
+    return Path(expanded)
 
 
 def temporary_name(name: str) -> str:
     return f".{name}.{secrets.token_hex(4)}.tmp"
 
 
-def write_atomically(path: Path, data: bytes | memoryview) -> None:
+def write_atomically(path: Path, data: bytes | memoryview | mmap.mmap) -> None:
     temporary = path.with_name(temporary_name(path.name))
     with errors_name(path):
         try:

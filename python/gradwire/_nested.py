@@ -8,7 +8,7 @@ from __future__ import annotations
 import importlib
 import json
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
@@ -24,7 +24,6 @@ NESTING = (Mapping, list, tuple, set, str, type(None))
 
 _MAPPINGS: dict[str, Any] = {"Counter": Counter, "OrderedDict": OrderedDict, "dict": dict}
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
-_TENSOR = object()
 
 
 def has_state_dict(state: Any) -> bool:
@@ -42,6 +41,11 @@ def state_of(state: Any) -> Mapping[Any, Any]:
 
 def is_nested(state: Mapping[Any, Any]) -> bool:
     return any(issubclass(kind, NESTING) for kind in set(map(type, state.values())))
+
+
+def has_numbers(state: Mapping[Any, Any]) -> bool:
+    """An object such as a GradScaler needs its numbers back as numbers, not as arrays."""
+    return any(isinstance(x, int | float) for x in state.values())
 
 
 def flatten(state: Mapping[Any, Any]) -> dict[str, Any]:
@@ -87,31 +91,24 @@ def flatten(state: Mapping[Any, Any]) -> dict[str, Any]:
 
 def unflatten(tensors: dict[str, Any]) -> dict[Any, Any]:
     """Undo ``flatten``; tensors without a STRUCTURE entry are returned as they are."""
-    return _parse(tensors[STRUCTURE], tensors.__getitem__) if STRUCTURE in tensors else tensors
+    if STRUCTURE not in tensors:
+        return tensors
+    unlisted = {name: x for name, x in tensors.items() if name != STRUCTURE}
+
+    def take(name: str) -> Any:
+        unlisted.pop(name, None)
+        return tensors[name]
+
+    state = parse(tensors[STRUCTURE], take)
+    for name, tensor in unlisted.items():  # added to the archive afterwards
+        if name in state:
+            raise CorruptError(f"tensor {name!r} has the name of a value in {STRUCTURE!r}")
+        state[name] = tensor
+    return state
 
 
-class Destination:
-    """A caller's state that is updated in place. structure: the update's STRUCTURE, or None."""
-
-    def __init__(self, owner: Any, structure: Any) -> None:
-        self._owner = owner
-        self._state = self.tensors = state_of(owner)
-        self._values = None
-        if structure is not None:
-            if not isinstance(self._state, MutableMapping):
-                raise ArgumentError("nested state can only be updated in a mutable mapping")
-            self._values = _parse(structure, lambda _: _TENSOR)
-            self.tensors = flatten(self._state)
-
-    def write_values(self) -> None:
-        """Set everything that is not a tensor, such as learning rates."""
-        if self._values is not None:
-            _merge(self._state, self._values)
-            if self._owner is not self._state:
-                self._owner.load_state_dict(self._state)
-
-
-def _parse(structure: Any, tensor: Callable[[str], Any]) -> dict[Any, Any]:
+def parse(structure: Any, tensor: Callable[[str], Any]) -> dict[Any, Any]:
+    """Build the state that a STRUCTURE entry describes, with ``tensor(name)`` for each tensor."""
     leaves: dict[str, Callable[[Any], Any]] = {
         "tensor": tensor,
         "float": float.fromhex,
@@ -147,25 +144,3 @@ def _torch_dtype(name: str) -> Any:
     if not isinstance(dtype := vars(torch)[name], torch.dtype):
         raise KeyError(name)
     return dtype
-
-
-def _has_tensors(value: Any) -> bool:
-    if isinstance(value, dict | list | tuple | set):
-        return any(map(_has_tensors, value.values() if isinstance(value, dict) else value))
-    return value is _TENSOR
-
-
-def _merge(old: Any, new: Any) -> Any:
-    """The values of ``new`` around the tensors of ``old``, whose mappings are updated in place."""
-    if isinstance(new, dict) and isinstance(old, MutableMapping):
-        for key, value in new.items():
-            if not _has_tensors(value):
-                old[key] = value
-            elif key in old and value is not _TENSOR:
-                old[key] = _merge(old[key], value)
-        return old
-    if not _has_tensors(new):
-        return new
-    if isinstance(new, list | tuple) and isinstance(old, list | tuple):
-        return type(new)([*map(_merge, old, new), *new[len(old) :]])
-    return old

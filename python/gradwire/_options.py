@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import operator
 import warnings
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar
 
 from gradwire import _core
+from gradwire._spared import Spared
 from gradwire.errors import ArgumentError
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 _MAX_INT = 2**31 - 1
 _MAX_THREADS = 1024
@@ -20,6 +24,7 @@ class Coding(NamedTuple):
     options: _core.CompressOptions  #: of those that go exactly
     lossy: str | None  #: the method, if it is a lossy one that takes no reference
     error: float  #: most that an element may be off that has a reference; 0: nothing is
+    is_spared: Spared  #: which tensors of a batch stay lossless all the same
 
 
 def compress_options(
@@ -44,16 +49,18 @@ def method_options(
     checksum: bool,
     *,
     has_reference: bool,
+    exact: Callable[[str], bool] | None = None,
 ) -> Coding:
     """Raises ArgumentError, too, for a method that needs a reference, or takes none."""
     is_lossy = _core.is_lossy_method(_word("method", method))
-    exact = "lossless" if is_lossy else method
-    options = compress_options(exact, level, coder, tables, threads, checksum)
+    lossless = "lossless" if is_lossy else method
+    options = compress_options(lossless, level, coder, tables, threads, checksum)
+    is_spared = Spared(optional_function("exact", exact), method)
     if not is_lossy:
-        return Coding(options, None, 0)
+        return Coding(options, None, 0, is_spared)
     if has_reference:
-        return Coding(options, None, _core.delta_error(method))
-    return Coding(options, lossy_spec(method), 0)
+        return Coding(options, None, _core.delta_error(method), is_spared)
+    return Coding(options, lossy_spec(method), 0, is_spared)
 
 
 def lossy_spec(method: str) -> str:
@@ -78,6 +85,12 @@ def warn_if_over_limit(original_bytes: int, frame_bytes: int, stacklevel: int = 
             f"decompress them with max_output={original_bytes}",
             stacklevel=stacklevel,
         )
+
+
+def optional_function(name: str, value: F | None) -> F | None:
+    if value is not None and not callable(value):
+        raise ArgumentError(f"{name} must be a function or None, got {type(value).__name__}")
+    return value
 
 
 def _whole_number(name: str, value: Any, least: int, most: int) -> int:

@@ -17,6 +17,8 @@ def errors_name(path: str | os.PathLike[str] | None, tensor: str | None = None) 
         place += f"tensor {tensor!r}: "
     try:
         yield
+    except FileError:  # names its file already
+        raise
     except GradwireError as error:
         raise type(error)(f"{place}{error}") from None
     except OSError as error:

@@ -1,16 +1,11 @@
-"""The tensors that an update writes to, wherever they are.
-
-Values are prepared before the first is written, only those that changed where these are few. A
-write keeps what it replaces, so an error, or an interrupt, between two tensors is undone: memory
-for that is what the write itself no longer needs.
-"""
+"""The tensors that are written to, wherever they are, and the memory that they share."""
 
 from __future__ import annotations
 
-import contextlib
+import bisect
+import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -27,8 +22,6 @@ from gradwire._arrays import (
 )
 from gradwire.dtypes import numpy_dtype, parse_dtype
 from gradwire.errors import ArgumentError
-
-_FEW = 8  # one in so many elements: positions and values are then less than all values
 
 
 class Target:
@@ -75,11 +68,10 @@ class Target:
         elements: NDArray[Any] = data.view(f"u{self._width}")
         return elements
 
-    def take(self, positions: NDArray[Any] | None) -> NDArray[Any]:
-        """Copy the elements at some positions, or all."""
-        if positions is None or self._memory is not None or not self._is_flat:
-            elements = self.elements(self.read())
-            return elements.copy() if positions is None else np.take(elements, positions)
+    def take(self, positions: NDArray[Any]) -> NDArray[Any]:
+        """Copy the elements at some positions."""
+        if self._memory is not None or not self._is_flat:
+            return np.take(self.elements(self.read()), positions)
         taken: Bytes = self._place().view(-1)[self._at(positions)].cpu().numpy()
         return self.elements(taken)
 
@@ -126,52 +118,6 @@ class Target:
         return torch.from_numpy(positions.astype(np.int64)).to(self.tensor.device)
 
 
-@dataclass(frozen=True)
-class Change:
-    """New elements of a tensor: those at some positions, or all."""
-
-    target: Target
-    positions: NDArray[Any] | None
-    values: NDArray[Any]
-
-    def write(self) -> None:
-        """Write them."""
-        self.target.write(self.positions, self.values)
-
-    def undo(self) -> Change:
-        """The change back, as long as this one is not written."""
-        return Change(self.target, self.positions, self.target.take(self.positions))
-
-
-def change(target: Target, new: Bytes) -> Change | None:
-    """What to write so that a tensor has these bytes; None where it has them."""
-    values, old = target.elements(new), target.elements(target.read())
-    positions = np.flatnonzero(values != old)
-    if positions.size == 0:
-        return None
-    if positions.size * _FEW > values.size:
-        return Change(target, None, values)
-    fits = np.int32 if values.size < 2**31 else np.int64
-    return Change(target, positions.astype(fits), values[positions])
-
-
-def write_all(changes: list[Change]) -> None:
-    """Write all changes and empty the list, or write none: what was written before an error goes
-    back to what it was.
-    """
-    undo: list[Change] = []
-    try:
-        while changes:
-            undo.append(changes[-1].undo())
-            changes.pop().write()
-    except BaseException:
-        for back in reversed(undo):
-            # One that cannot be written must not keep the others from it.
-            with contextlib.suppress(Exception):
-                back.write()
-        raise
-
-
 def shared_values(
     targets: Mapping[str, Target], new: Callable[[str], Bytes]
 ) -> dict[str, Bytes | None]:
@@ -196,6 +142,33 @@ def shared_values(
                 "them different values; untie them with clone() or copy()"
             )
     return values
+
+
+def not_covered(tensors: Mapping[str, Any], targets: Iterable[Target]) -> list[str]:
+    """The names of the tensors with elements that writing to the targets does not reach."""
+    # Each range is (device, start), (device, end), of a target without gaps.
+    ranges, same = [], set()
+    for target in targets:
+        if place := location(target.tensor):
+            same.add(place)
+            start, end = _extent(place)
+            if end - start == math.prod(place.shape) * _width(place):
+                ranges.append(((place.device, start), (place.device, end)))
+    ranges.sort()
+    reached = list(itertools.accumulate((end for _, end in ranges), max))
+
+    def is_covered(tensor: Any) -> bool:
+        try:
+            place = location(tensor)
+        except ArgumentError:  # sharded, sparse or without values
+            return False
+        if place is None:
+            return 0 in tensor.shape
+        start, end = ((place.device, at) for at in _extent(place))
+        before = bisect.bisect_right(ranges, start, key=lambda pair: pair[0])
+        return place in same or (before > 0 and reached[before - 1] >= end)
+
+    return [name for name, tensor in tensors.items() if not is_covered(tensor)]
 
 
 def _width(place: Location) -> int:

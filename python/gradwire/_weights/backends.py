@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import Any
 
 from gradwire import _core
-from gradwire._files import temporary_name, write_atomically
+from gradwire._files import local_path, temporary_name, url_of, write_atomically
+from gradwire._weights.pages import Pages
 from gradwire._weights.store import Store, file_errors, read_if_present
 from gradwire.errors import ArgumentError, FileError
 
 _MEMORY_LOCK = threading.RLock()
 _HUB_ATTEMPTS = 10
+_LARGE_BYTES = 1 << 20
 
 
 class FolderStore(Store):
@@ -29,11 +31,16 @@ class FolderStore(Store):
     def __repr__(self) -> str:
         return str(self._path)
 
-    def read(self, name: str) -> bytes:
-        with file_errors(self._path / name):
-            return (self._path / name).read_bytes()
+    def read(self, name: str) -> bytes | Pages:
+        with file_errors(self._path / name), open(self._path / name, "rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            if size < _LARGE_BYTES:
+                return file.read()
+            pages = Pages(size)
+            count = file.readinto(pages)
+            return pages if count == size else pages[:count]
 
-    def write(self, name: str, data: bytes) -> None:
+    def write(self, name: str, data: bytes | Pages) -> None:
         with file_errors(self._path):
             self._path.mkdir(parents=True, exist_ok=True)
         write_atomically(self._path / name, data)
@@ -219,15 +226,12 @@ def open_store(store: Any) -> Store:
     """Return the store that a path, a URL, a file system or a store stands for."""
     if isinstance(store, Store):
         return store
-    if isinstance(store, str) and "://" in store:
-        try:
-            fs, path = _unwrapped(*importlib.import_module("fsspec.core").url_to_fs(store))
-        except (ImportError, ValueError) as error:
-            raise ArgumentError(f"a store URL needs fsspec and its driver: {error}") from None
-        if "file" in _protocols(fs):
+    if isinstance(store, str | os.PathLike):
+        if (url := url_of(store)) is None:
+            return FolderStore(local_path(store))
+        fs, path = resolve_url(url)
+        if fs is None:
             return FolderStore(path)
-    elif isinstance(store, str | os.PathLike):
-        return FolderStore(store)
     elif hasattr(store, "cat_file") and hasattr(store, "pipe_file"):
         fs, path = _unwrapped(store, "")
     else:
@@ -238,6 +242,16 @@ def open_store(store: Any) -> Store:
     if "hf" in _protocols(fs) and not path.startswith("buckets/"):
         return HubStore(fs, path)
     return S3Store(fs, path) if "s3" in _protocols(fs) else FsspecStore(fs, path)
+
+
+def resolve_url(url: str) -> tuple[Any, str]:
+    """Return the fsspec file system of a URL, None for the local one, and the path within it."""
+    with file_errors(url):
+        try:
+            fs, path = _unwrapped(*importlib.import_module("fsspec.core").url_to_fs(url))
+        except (ImportError, ValueError) as error:
+            raise ArgumentError(f"a URL needs fsspec and its driver: {error}") from None
+    return None if "file" in _protocols(fs) else fs, path
 
 
 def _protocols(fs: Any) -> set[str]:

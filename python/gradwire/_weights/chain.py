@@ -8,7 +8,7 @@ result.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 
@@ -17,8 +17,12 @@ from gradwire._arrays import Bytes, RawTensor
 from gradwire._core import VersionFile
 from gradwire._options import output_budget
 from gradwire._weights.index import Index
+from gradwire._weights.pages import Pages
 from gradwire._weights.store import Store, file_errors
 from gradwire.errors import ArgumentError, CorruptError, FileError, GradwireError
+
+#: The dtype and shape of tensors, by name.
+Kinds: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
 
 #: Gives the bytes of a tensor that is held, by name.
 Held: TypeAlias = Callable[[str], Bytes]
@@ -49,22 +53,36 @@ class NotHeldError(Exception):
 class Link:
     """An open file of a route."""
 
-    def __init__(self, file: VersionFile, data: Bytes, threads: int) -> None:
+    def __init__(self, file: VersionFile, content: Any, threads: int) -> None:
+        """content: bytes-like. ``Pages`` are taken over, and freed as tensors are released."""
         self.file = file
+        self._pages = content if isinstance(content, Pages) else None
+        data = np.frombuffer(content, np.uint8)
         budget = output_budget(min(file.dense_bytes + _MOST_HEADER, 2**63 - 1))
         self._reader = _core.ArchiveReader(data, budget, threads)
         self._index = {name: i for i, name in enumerate(self._reader.names())}
         total = sum(self._reader.sizes())
         if total != file.dense_bytes:
             raise CorruptError(f"its tensors take {total} bytes, the manifest names another size")
+        self._readers: dict[int, set[str]] = {}  # the names that still need each body
+        for name in self._index if self._pages is not None else ():
+            self._readers.setdefault(self.original(name), set()).add(name)
 
     def names(self) -> list[str]:
         """The tensors of the version, in order."""
         return list(self._index)
 
-    def kind(self, name: str) -> tuple[str, tuple[int, ...]]:
-        """A tensor's dtype and shape."""
-        return self._reader.header(self._index[name])
+    def kinds(self) -> Kinds:
+        """The dtype and shape of each tensor; only before any is released."""
+        return {name: self._reader.header(i) for name, i in self._index.items()}
+
+    def release(self, name: str) -> None:
+        """Promise not to read a tensor again."""
+        if self._pages is not None and name in self._index:
+            readers = self._readers[self.original(name)]
+            readers.discard(name)
+            if not readers:
+                self._pages.release(*self._reader.body(self._index[name]))
 
     def original(self, name: str) -> int:
         """A number that tied tensors have in common."""
@@ -92,9 +110,9 @@ def fetch(store: Store, file: VersionFile, threads: int) -> Link:
     """Read and check one file; raises BadFileError."""
     try:
         with file_errors(file.name):
-            data = np.frombuffer(store.read(file.name), np.uint8)
-        file.check(data)
-        return Link(file, data, threads)
+            content = store.read(file.name)
+            file.check(np.frombuffer(content, np.uint8))
+        return Link(file, content, threads)
     except GradwireError as error:
         raise BadFileError(file, error) from None
 
@@ -139,6 +157,12 @@ def restore(chain: Sequence[Link], name: str, held: Held | None = None) -> RawTe
     return raw
 
 
+def release(chain: Sequence[Link], name: str) -> None:
+    """Free the compressed bytes of a tensor that will not be restored again."""
+    for link in chain:
+        link.release(name)
+
+
 def _start(link: Link, name: str, held: Held | None) -> RawTensor:
     """The tensor of the first link that matters, from itself or from what is held."""
     try:
@@ -164,8 +188,11 @@ def checkout(index: Index, version: int, threads: int) -> dict[str, RawTensor]:
         chain = open_route(index, version, None, bad, threads)
         try:
             originals = {name: chain[-1].original(name) for name in chain[-1].names()}
-            distinct = {number: name for name, number in originals.items()}
-            restored = {number: restore(chain, name) for number, name in distinct.items()}
+            restored: dict[int, RawTensor] = {}
+            for name, number in originals.items():
+                if number not in restored:
+                    restored[number] = restore(chain, name)
+                release(chain, name)
             return {name: restored[number] for name, number in originals.items()}
         except BadFileError as found:
             bad[found.file.name] = found.error

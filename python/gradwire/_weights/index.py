@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from gradwire import _core
+from gradwire._weights.backends import FolderStore
+from gradwire._weights.pages import Pages
 from gradwire._weights.store import Store, compare_and_write, read_if_present
 from gradwire.errors import GradwireError
 
@@ -58,13 +60,19 @@ class Index(_core.StoreIndex):
             self._storage.is_locked, self._storage.remove_error = is_locked, None
             yield
 
-    def upload(self, file: _core.VersionFile, data: bytes) -> None:
+    def upload(self, file: _core.VersionFile, pages: Pages) -> None:
         """Write a version's file, tagging its name if another writer may own the plain one."""
+        # Other stores are promised bytes, which they may keep.
+        data: Any = pages if isinstance(self.store, FolderStore) else bytes(pages)
         if not (file.tag or self._storage.is_locked):
             if self.store.write_if_absent(file.name, data):
                 return
             file.tag = _core.unique_tag()
         self.store.write(file.name, data)
+
+    def remove_error(self) -> Exception | None:
+        """Why the last writer left files behind that it meant to remove."""
+        return self._storage.remove_error
 
     def prune(self, keep: int) -> int:
         self.refresh()

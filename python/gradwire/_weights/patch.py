@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from gradwire._archives import read_archive
 from gradwire._arrays import BytesLike, RawTensor, raw_bytes, raw_tensor, to_torch
-from gradwire._files import write_atomically
+from gradwire._io import File, name_of, read_file, write_file
 from gradwire._nested import STRUCTURE, flatten, state_of
 from gradwire._places import errors_name
 from gradwire._weights.adapt import FLOATS
@@ -45,10 +45,10 @@ class SparsePatch(dict[str, NDArray[Any]]):
 
 
 def to_sparse_patch(
-    frame: BytesLike | str | os.PathLike[str],
+    frame: BytesLike | File,
     reference: Any,
     *,
-    path: str | os.PathLike[str] | None = None,
+    path: File | None = None,
     threads: int = 1,
     max_output: int | None = None,
 ) -> SparsePatch:
@@ -69,11 +69,13 @@ def to_sparse_patch(
     >>> gradwire.to_sparse_patch(gradwire.compress_batch(new, reference=old), old)
     {'w.indices': array([2, 4], dtype=int32), 'w.values': array([7., 9.], dtype=float32)}
     """
-    if isinstance(frame, str | os.PathLike):
-        with errors_name(frame):
-            frame = Path(frame).read_bytes()
+    data: Any = frame
+    # A memory map has read() too, but is bytes-like.
+    if isinstance(frame, str | os.PathLike | io.IOBase):
+        with errors_name(name_of(data)):
+            data = read_file(data)
     former = state_of(reference)
-    new = read_archive(raw_bytes(frame, "frame"), max_output, threads, former)
+    new = read_archive(raw_bytes(data, "frame"), max_output, threads, former)
     if new.pop(STRUCTURE, None) is not None:
         former = flatten(former)
     patch = SparsePatch()
@@ -90,7 +92,7 @@ def to_sparse_patch(
                 patch.unpatchable[name], patch.dense[name] = reason, array
     if path is not None:
         elements = sum(array.size for array in new.values())
-        _write_safetensors(Path(path), patch, _metadata(patch, elements))
+        _write_safetensors(path, patch, _metadata(patch, elements))
     return patch
 
 
@@ -134,7 +136,7 @@ def _metadata(patch: SparsePatch, elements: int) -> dict[str, str]:
 
 
 def _write_safetensors(
-    path: Path, tensors: dict[str, NDArray[Any]], metadata: dict[str, str]
+    path: File, tensors: dict[str, NDArray[Any]], metadata: dict[str, str]
 ) -> None:
     header: dict[str, Any] = {"__metadata__": metadata}
     pieces: list[NDArray[np.uint8]] = []
@@ -150,4 +152,4 @@ def _write_safetensors(
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
     start = np.frombuffer(len(text).to_bytes(8, "little") + text, np.uint8)
-    write_atomically(path, np.concatenate([start, *pieces]).data)
+    write_file(path, np.concatenate([start, *pieces]).data)

@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
+import warnings
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from functools import partial
+from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from gradwire import _core
-from gradwire._archives import info_batch, read_archive, write_archive
-from gradwire._arrays import Bytes, location, raw_tensor, to_numpy
-from gradwire._codec import TensorInfo
-from gradwire._nested import STRUCTURE, flatten, is_nested, state_of
-from gradwire._options import _whole_number, method_options, thread_count
+from gradwire._archives import check_name
+from gradwire._arrays import RawTensor, raw_tensor
+from gradwire._nested import STRUCTURE, flatten, has_numbers, is_nested, state_of
+from gradwire._options import Coding, _whole_number, method_options, thread_count
 from gradwire._places import errors_name
 from gradwire._weights import adapt
 from gradwire._weights.backends import open_store
-from gradwire._weights.chain import checkout
+from gradwire._weights.chain import BadFileError, Link, open_route
+from gradwire._weights.encoder import Encoded, encode_version
 from gradwire._weights.index import Index
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, CorruptError, FileError, TruncatedError
-
-State: TypeAlias = dict[str, NDArray[Any]]
 
 _ATTEMPTS = 4
 _MOST = 2**63 - 1
@@ -48,13 +49,16 @@ class WeightPublisher:
     has a delta too. method: "delta_dnn(error=1e-4)" publishes smaller, error-bounded deltas; errors
     do not accumulate. level, threads: as for ``compress``. keep: how many versions to retain, plus
     those that they depend on; None retains all.
-    dtype: cast float16, bfloat16, float32 and float64 tensors to this one of the four.
+    exact: as for ``compress_batch``.
+    dtype: cast float16, bfloat16, float32 and float64 tensors to this one of the four. A value
+    that would overflow, or a scale or optimizer state that would underflow, is an ArgumentError.
     unwrap: remove the name prefixes of DDP, ``torch.compile``, FSDP and activation checkpointing.
     rewind: let a version replace all versions from its number on, as after resuming a checkpoint.
 
     A new publisher continues where a killed one stopped. Once another publisher has written to the
-    store, this one raises ArgumentError. Not thread-safe. Peak host memory: two copies of the
-    tensors, and their compressed form.
+    store, this one raises ArgumentError. Not thread-safe. Peak host memory: a compressed copy of
+    the tensors, the delta, and three times the largest tensor; stores other than folders get a copy
+    of each file.
 
     >>> import gradwire, numpy as np, tempfile
     >>> store = tempfile.mkdtemp()
@@ -80,12 +84,14 @@ class WeightPublisher:
         dtype: Any = None,
         unwrap: bool = False,
         rewind: bool = False,
+        exact: Callable[[str], bool] | None = None,
     ) -> None:
         self._store = open_store(store)
         self._index = Index(self._store)
         self._anchor_every = _whole_number("anchor_every", anchor_every, 1, _MOST)
         self._method, self._level, self._threads = method, level, thread_count(threads)
-        self._compress({}, {})  # validates the level and the method
+        self._exact = exact
+        _core.ArchiveWriter(self._coding().options)  # validates the level and the method
         keep = self._store.keep if keep is None else keep
         self._keep = None if keep is None else _whole_number("keep", keep, 1, _MOST)
         self._dtype = None if dtype is None else parse_dtype(dtype)
@@ -93,9 +99,12 @@ class WeightPublisher:
             raise ArgumentError(f"dtype must be one of {', '.join(adapt.FLOATS)}, got {dtype}")
         self._unwrap, self._rewind = bool(unwrap), bool(rewind)
         self._version: int | None = None
-        self._last: State = {}
-        # Number and state hash of ``_last``, then of later commits whose outcome is unknown.
+        self._last: Link | None = None  # the last version, compressed; reading it uses it up
+        # Number and state hash of that version, then of later commits whose outcome is unknown.
         self._written: list[tuple[int, str]] = []
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_last": None}  # a copy reads it from the store
 
     @property
     def version(self) -> int | None:
@@ -107,14 +116,14 @@ class WeightPublisher:
 
         version: a number such as the step, above the store's newest unless ``rewind`` is set.
         state_dict: what ``compress_batch`` takes, on any device; not modified. Names, shapes and
-        dtypes may differ from those of the previous version.
+        dtypes may differ from those of the previous version, but there must be some weights.
         Readers see the version whole or not at all: after an error it may be there only if the
         store wrote the manifest and then failed. Raises ArgumentError, naming the tensor, FileError
         where the store refuses, CorruptError for a damaged manifest.
         """
         try:
             version = _whole_number("version", version, 0, _MOST)
-            state = self._snapshot(state_dict)
+            state = self._tensors(state_dict)
             with self._index.writing():
                 report = self._publish(version, state)
         except BaseException as error:
@@ -122,6 +131,8 @@ class WeightPublisher:
             self._store.abort(f"{type(error).__name__}: {error}")
             raise
         self._store.commit()
+        if error_left := self._index.remove_error():
+            warnings.warn(f"old versions could not be removed: {error_left}", stacklevel=2)
         return report
 
     def prune(self, keep: int) -> int:
@@ -131,26 +142,37 @@ class WeightPublisher:
         """
         return self._index.prune(_whole_number("keep", keep, 1, _MOST))
 
-    def _snapshot(self, state_dict: Any) -> State:
-        """Copy to the host, so that the delta, the hashes and the next reference agree."""
+    def _coding(self) -> Coding:
+        options = self._method, self._level, "auto", "hybrid", self._threads, True
+        return method_options(*options, has_reference=True, exact=self._exact)
+
+    def _tensors(self, state_dict: Any) -> dict[str, Any]:
+        """The tensors under their published names."""
         given = state_of(state_dict)
         tensors = dict((adapt.unwrapped(given) if self._unwrap else given).items())
-        if is_nested(tensors) and len(flat := flatten(tensors)) > 1:  # else there are no weights
-            tensors = flat
-        state: State = {}
-        copies: dict[Any, NDArray[Any]] = {}
-        for name, tensor in tensors.items():
+        if is_nested(tensors) or (given is not state_dict and has_numbers(tensors)):
+            flat = flatten(tensors)
+            # Without any tensor, the values are converted as they are, or the error names one.
+            if len(flat) > 1 or any(isinstance(x, Mapping) for x in tensors.values()):
+                tensors = flat
+        for name in tensors:
             with errors_name(None, name):
-                key = location(tensor) or name
-                if key not in copies:
-                    raw = raw_tensor(tensor)
-                    if self._dtype and raw.dtype in adapt.FLOATS:
-                        raw = adapt.cast(raw, self._dtype)
-                    copies[key] = to_numpy(raw.data.copy(), raw.dtype, raw.shape)
-                state[name] = copies[key]
-        return state
+                check_name(name)
+        if tensors.keys() <= {STRUCTURE}:
+            raise ArgumentError(
+                "the state has no weights, so subscribers would keep their old ones; if it was "
+                "gathered from shards, publish only from the rank that received it"
+            )
+        return tensors
 
-    def _publish(self, version: int, state: State) -> PublishReport:
+    def _read(self, name: str, tensor: Any) -> RawTensor:
+        """Copy to the host, so that the delta, the hashes and the next reference agree."""
+        given = raw = raw_tensor(tensor)
+        if self._dtype and raw.dtype in adapt.FLOATS:
+            raw = adapt.cast(name, raw, self._dtype)
+        return raw._replace(data=raw.data.copy()) if raw is given else raw
+
+    def _publish(self, version: int, state: dict[str, Any]) -> PublishReport:
         self._index.refresh()
         newest = self._newest()
         if self._written and newest not in self._written:
@@ -174,83 +196,49 @@ class WeightPublisher:
         file = self._index.newest()
         return None if file is None else (file.version, file.state)
 
-    def _reference(self, base: int | None) -> State:
-        """The tensors of the base version; none if it is lost, which leads to an anchor."""
-        if base is None:
-            return {}
-        if self._written[:1] == [(base, self._index.find(base).state)]:
-            return self._last
+    def _base(self, version: int | None) -> list[Link]:
+        """The files that restore a version; none if it is lost, which leads to an anchor."""
+        last, self._last = self._last, None
+        if version is None:
+            return []
+        if last and self._written[:1] == [(version, self._index.find(version).state)]:
+            return [last]
         try:
-            restored = checkout(self._index, base, self._threads)
+            return open_route(self._index, version, None, {}, self._threads)
         except (CorruptError, TruncatedError, FileError):
-            return {}
-        return {name: to_numpy(*raw) for name, raw in restored.items()}
+            return []
 
-    def _write(self, plan: _core.StorePlan, state: State, tag: str) -> PublishReport | None:
+    def _encode(self, plan: _core.StorePlan, state: dict[str, Any]) -> Encoded:
+        encode = partial(encode_version, state, self._read, plan, self._coding(), self._threads)
+        with contextlib.suppress(BadFileError):  # a base that does not decode is lost, too
+            return encode(self._base(plan.base))
+        return encode([])
+
+    def _write(
+        self, plan: _core.StorePlan, state: dict[str, Any], tag: str
+    ) -> PublishReport | None:
         """Encode, upload and commit a version; None if the commit lost against another writer."""
-        last = self._reference(plan.base)
-        frame = self._compress(state, last)
-        if _core.is_lossy_method(self._method):
-            state = self._received(frame, state, last)
-        infos = info_batch(frame)
-        frames = {plan.base if _core.is_delta(frame) else None: frame}
-        if plan.needs_anchor and None not in frames:
-            frames[None] = self._compress(state, None)
-        size, state_hash = sum(x.nbytes for x in state.values()), _state_hash(state, infos)
+        encoded = self._encode(plan, state)
+        size, state_hash = encoded.whole.file.dense_bytes, encoded.whole.file.state
         files = []
-        for base, data in frames.items():
-            file_hash = _core.hash_text(data)
+        for base, pages in encoded.frames.items():
+            file_hash = _core.hash_text(np.frombuffer(pages, np.uint8))
             file = _core.VersionFile(
-                plan.version, base, data.size, file_hash, size, state_hash, tag
+                plan.version, base, len(pages), file_hash, size, state_hash, tag
             )
-            self._index.upload(file, data.tobytes())
+            self._index.upload(file, pages)
             files.append(file)
         if self._written:
             self._written.append((plan.version, state_hash))
         if not self._index.commit(files, self._keep):
             return None
-        self._version, self._last, self._written = plan.version, state, [(plan.version, state_hash)]
-        names = [name for name in state if name != STRUCTURE]
+        self._version, self._written = plan.version, [(plan.version, state_hash)]
+        self._last = encoded.whole
         return PublishReport(
             version=plan.version,
             bytes=sum(file.bytes for file in files),
             dense_bytes=size,
-            changed=sum(_changed(infos[name], state[name], last.get(name)) for name in names),
-            elements=sum(state[name].size for name in names),
-            kind="anchor" if None in frames else "delta",
+            changed=encoded.changed,
+            elements=encoded.elements,
+            kind="anchor" if None in encoded.frames else "delta",
         )
-
-    def _compress(self, tensors: State, reference: State | None) -> Bytes:
-        method = "lossless" if reference is None else self._method
-        coding = method_options(
-            method, self._level, "auto", "hybrid", self._threads, True, has_reference=True
-        )
-        return write_archive(tensors, coding, reference)[0]
-
-    def _received(self, frame: Bytes, state: State, last: State) -> State:
-        """What subscribers decode from an error-bounded frame, tied as it is there."""
-        decoded = list(read_archive(frame, _MOST, self._threads, last).values())
-        reader = _core.ArchiveReader(frame, _MOST, 1)
-        return {name: decoded[reader.original(i)] for i, name in enumerate(state)}
-
-
-def _state_hash(state: State, infos: dict[str, TensorInfo]) -> str:
-    hashed = []
-    for name, info in infos.items():
-        data, dtype, shape = raw_tensor(state[name])
-        found = info.result_hash if _is_delta(info) else _core.xxh3_64(data)
-        hashed.append(_core.HashedTensor(name, dtype, shape, found))
-    return _core.state_hash(hashed)
-
-
-def _is_delta(info: TensorInfo) -> bool:
-    return info.pipeline == "reference"
-
-
-def _changed(info: TensorInfo, new: NDArray[Any], old: NDArray[Any] | None) -> int:
-    if _is_delta(info):
-        return info.changed
-    if old is None or (old.dtype, old.shape) != (new.dtype, new.shape):
-        return info.elements
-    bits = f"u{info.dtype.itemsize}"
-    return int(np.count_nonzero(new.view(bits) != old.view(bits)))

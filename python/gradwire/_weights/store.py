@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import mmap
 import os
 import secrets
 import time
@@ -26,7 +27,7 @@ class Store:
 
     keep: int | None = None  #: the default for a publisher's ``keep``
 
-    def read(self, name: str) -> bytes:
+    def read(self, name: str) -> bytes | mmap.mmap:
         """Return the content of a file; raise FileNotFoundError, or FileError with ENOENT."""
         raise NotImplementedError
 

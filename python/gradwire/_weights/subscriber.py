@@ -2,34 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import Any, TypeAlias, TypeVar
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
 
-import numpy as np
-
-from gradwire._arrays import (
-    Bytes,
-    Framework,
-    RawTensor,
-    check_framework,
-    supported_dtype,
-    to_framework,
-)
+from gradwire import _core
+from gradwire._arrays import Bytes, Framework, RawTensor, check_framework, location, to_framework
+from gradwire._changes import prepare
 from gradwire._core import VersionFile
-from gradwire._nested import STRUCTURE, Destination, unflatten
-from gradwire._options import _whole_number, thread_count
+from gradwire._destination import Destination
+from gradwire._nested import STRUCTURE, unflatten
+from gradwire._options import _whole_number, optional_function, thread_count
+from gradwire._packed import Packed
 from gradwire._places import errors_name
-from gradwire._targets import Target, change, shared_values, write_all
-from gradwire._weights import adapt
 from gradwire._weights import chain as _chain
 from gradwire._weights.backends import open_store
-from gradwire._weights.chain import BadFileError, Link, NotHeldError
+from gradwire._weights.chain import BadFileError, Kinds, Link, NotHeldError
 from gradwire._weights.index import Index
-from gradwire.dtypes import numpy_dtype
+from gradwire._weights.selection import Part, Placement, Rename, Selection, Slices
 from gradwire.errors import ArgumentError, CorruptError, FileError, GradwireError, TruncatedError
 
-Kinds: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
 T = TypeVar("T")
 
 _ATTEMPTS = 16
@@ -37,19 +29,30 @@ _ATTEMPTS = 16
 
 @dataclass(frozen=True)
 class UpdateReport:
-    """The versions and bytes of an update."""
+    """The versions and bytes of an update, and what it left out."""
 
     from_version: int | None  #: the version that deltas were applied to; None: began with an anchor
     to_version: int
     bytes: int  #: of the files that were used
+    #: tensors of the target that the version lacks, which keep their old values
+    missing: tuple[str, ...] = field(default=(), compare=False)
+    #: what the version has and the subscriber left out, by ``subset`` or ``rename``
+    skipped: tuple[str, ...] = field(default=(), compare=False)
+    #: files that could not be used, so that another route was taken
+    unreadable: tuple[str, ...] = field(default=(), compare=False)
 
 
 class WeightSubscriber:
     """Follow the versions that a ``WeightPublisher`` writes.
 
     store: as for ``WeightPublisher``. threads: as for ``decompress``. cast: convert float tensors
-    to the target's float dtypes; this keeps a host copy of each one as published, for the next
-    delta. Any number of subscribers may read a store while it is written. Not thread-safe.
+    to the target's float dtypes, with the range checks of ``WeightPublisher(dtype=)``.
+    subset: skip the tensors that the target lacks; the version must then have all of the target's.
+    rename: given a name of the version, returns the target's name for it, or None to skip it.
+    slices: given the target's name and the published shape, returns the NumPy index of the part
+    that the target holds, such as ``np.s_[:, 64:128]``, or None for all of it.
+    Of each tensor that is cast or sliced, a compressed host copy is kept for the next delta.
+    Any number of subscribers may read a store while it is written. Not thread-safe.
 
     >>> import gradwire, numpy as np, tempfile
     >>> store = tempfile.mkdtemp()
@@ -63,14 +66,31 @@ class WeightSubscriber:
     array([2., 2., 2.], dtype=float32)
     """
 
-    def __init__(self, store: Any, *, threads: int = 1, cast: bool = False) -> None:
+    def __init__(
+        self,
+        store: Any,
+        *,
+        threads: int = 1,
+        cast: bool = False,
+        subset: bool = False,
+        rename: Rename | None = None,
+        slices: Slices | None = None,
+    ) -> None:
         self._store = open_store(store)
         self._index = Index(self._store)
-        self._threads, self._cast = thread_count(threads), bool(cast)
+        self._threads = thread_count(threads)
+        self._selection = Selection(
+            bool(cast),
+            bool(subset),
+            optional_function("rename", rename),
+            optional_function("slices", slices),
+        )
         self._version: int | None = None
         self._state_hash = ""
         self._kinds: Kinds = {}
-        self._copies: dict[str, RawTensor] = {}  # what the target does not hold bit for bit
+        self._structure: Bytes | None = None
+        self._hashes: dict[str, int] = {}  # of what the target got
+        self._copies: dict[str, Packed] = {}  # what the target does not hold bit for bit
 
     @property
     def version(self) -> int | None:
@@ -97,19 +117,23 @@ class WeightSubscriber:
 
         target: a mapping of NumPy arrays or torch tensors, a module or an optimizer. Strided and
         device tensors are staged through host memory. Names match with or without wrapper prefixes
-        such as DDP's; tensors that the version lacks are left alone. version: the newest by
-        default. strict: raise ArgumentError if the target changed since the last update, instead
-        of starting again from an anchor.
+        such as DDP's. If ``state_dict()`` returns copies, the update goes through
+        ``load_state_dict``; with FSDP1 all ranks must call this. version: the newest by default.
+        strict: raise ArgumentError if the target has tensors that the version lacks, instead of
+        listing them in the report, or if it changed since the last update, instead of starting
+        again from an anchor.
 
         Applies deltas, or an anchor if that takes fewer bytes, and routes around unreadable files.
         Everything is read and checked before the first write; after an error the tensors are
         unchanged. A target that is up to date is still hashed, so poll with ``has_update``.
         Raises ArgumentError for an unknown version or a target that cannot hold it, and
         CorruptError, FileError, TruncatedError or UnsupportedError if it cannot be restored.
-        Peak memory: the files read, one tensor, and the changed values.
+        Peak memory: the files read, the changes in compressed form, and one tensor. Files from a
+        folder are freed as they are decoded.
         """
         self._store.receive()
-        return self._retrying(lambda: self._update(target, self._find(version), strict))
+        destination = Destination(target)
+        return self._retrying(lambda: self._update(destination, self._find(version), strict))
 
     def checkout(
         self, version: int | None = None, *, framework: Framework = "numpy"
@@ -173,20 +197,26 @@ class WeightSubscriber:
     def _holds(self, file: VersionFile) -> bool:
         return (file.version, file.state) == (self._version, self._state_hash)
 
-    def _update(self, target: Any, wanted: VersionFile, strict: bool) -> UpdateReport:
+    def _update(self, destination: Destination, wanted: VersionFile, strict: bool) -> UpdateReport:
         held = None
         if self._version is not None:
             held = VersionFile(self._version, None, 0, "", 0, self._state_hash, "")
         bad: dict[str, GradwireError] = {}
         while True:
+            chain: list[Link] = []
             try:
                 if held is not None and self._holds(wanted):
-                    self._confirm(target)
-                    return UpdateReport(wanted.version, wanted.version, 0)
-                chain = _chain.open_route(self._index, wanted.version, held, bad, self._threads)
-                self._apply(chain, target, strict)
+                    placement = self._confirm(destination, strict)
+                else:
+                    chain = _chain.open_route(self._index, wanted.version, held, bad, self._threads)
+                    placement = self._apply(chain, destination, strict)
                 return UpdateReport(
-                    chain[0].file.base, wanted.version, sum(link.file.bytes for link in chain)
+                    from_version=chain[0].file.base if chain else wanted.version,
+                    to_version=wanted.version,
+                    bytes=sum(link.file.bytes for link in chain),
+                    missing=placement.missing,
+                    skipped=placement.skipped,
+                    unreadable=tuple(bad),
                 )
             except BadFileError as found:
                 bad[found.file.name] = found.error
@@ -197,80 +227,64 @@ class WeightSubscriber:
                     ) from None
                 held = None
 
-    def _targets(self, kinds: Kinds, tensors: Mapping[str, Any]) -> dict[str, Target]:
-        targets = {}
-        for name, tensor in adapt.match(kinds, tensors).items():
-            dtype, shape = kinds[name]
-            with errors_name(None, name):
-                own = supported_dtype(getattr(tensor, "dtype", dtype)) or dtype
-                if own != dtype and own in adapt.FLOATS and dtype in adapt.FLOATS:
-                    if not self._cast:
-                        raise ArgumentError(
-                            f"target has dtype {tensor.dtype}, the version {numpy_dtype(dtype)}; "
-                            f"publish with dtype={own!r}, or subscribe with cast=True"
-                        )
-                    dtype = own
-                targets[name] = Target(tensor, dtype, shape, "target")
-        return targets
-
-    def _held(self, name: str, target: Target | None, compare: bool) -> Bytes:
-        """A tensor of the last update. compare: check a cast target against its copy."""
-        copy = self._copies.get(name)
-        if copy is None:
-            if target is None:
-                raise NotHeldError(f"tensor {name!r} is missing")
-            return target.read()
-        if (
-            compare
-            and target
-            and not np.array_equal(target.read(), adapt.cast(copy, target.dtype).data)
-        ):
+    def _check_held(self, name: str, part: Part) -> None:
+        if _core.xxh3_64(part.target.read()) != self._hashes.get(name):
             raise NotHeldError(f"tensor {name!r} was modified")
-        return copy.data
 
-    def _confirm(self, state: Any) -> None:
+    def _confirm(self, destination: Destination, strict: bool) -> Placement:
         """Raise NotHeldError unless the target still has the tensors of the last update."""
-        structure = self._copies.get(STRUCTURE)
-        destination = Destination(state, structure and structure.data)
-        targets = self._targets(self._kinds, destination.tensors)
-        kinds = self._kinds | {name: (x.dtype, x.shape) for name, x in self._copies.items()}
-        tensors = (
-            (name, RawTensor(self._held(name, targets.get(name), True), *kind))
-            for name, kind in kinds.items()
-        )
-        if _chain.hash_of(tensors) != self._state_hash:
-            raise NotHeldError("their hash differs")
-        destination.write_values()
+        placement = self._selection.place(self._kinds, self._structure, destination, strict)
+        for name, part in placement.parts.items():
+            self._check_held(name, part)
+        destination.write([], placement.targets().values(), placement.values)
+        return placement
 
-    def _apply(self, chain: list[Link], state: Any, strict: bool) -> None:
+    def _apply(self, chain: list[Link], destination: Destination, strict: bool) -> Placement:
         """Decode and check everything, then write it."""
-        last = chain[-1]
-        kinds = {name: last.kind(name) for name in last.names()}
-        targets: dict[str, Target] = {}
-        copies: dict[str, RawTensor] = {}
+        last, is_anchored = chain[-1], chain[0].file.base is None
+        kinds = last.kinds()
+        parts: dict[str, Part] = {}
+        hashes: dict[str, int] = {}
+        copies: dict[str, Packed] = {}
 
         def held(name: str) -> Bytes:
-            return self._held(name, targets.get(name), strict)
+            if name == STRUCTURE and self._structure is not None:
+                return self._structure
+            if name not in parts:
+                raise NotHeldError(f"tensor {name!r} is missing")
+            if name not in self._copies:
+                return parts[name].target.read()
+            if strict:
+                self._check_held(name, parts[name])
+            return self._copies[name].unpack()
 
-        def restore(name: str) -> Bytes:
-            raw = _chain.restore(chain, name, None if chain[0].file.base is None else held)
-            dtype = targets[name].dtype if name in targets else None
-            if dtype != raw.dtype:
-                copies[name] = raw
-            return adapt.cast(raw, dtype or raw.dtype).data
+        def restore(name: str) -> RawTensor:
+            raw = _chain.restore(chain, name, None if is_anchored else held)
+            _chain.release(chain, name)
+            return raw
 
-        destination = Destination(state, restore(STRUCTURE) if kinds.pop(STRUCTURE, None) else None)
-        targets.update(self._targets(kinds, destination.tensors))
-        shared = shared_values(targets, restore)
-        changes = []
-        for name, target in targets.items():
-            values = shared.pop(name) if name in shared else restore(name)
-            if values is not None and (found := change(target, values)):
-                changes.append(found)
-        write_all(changes)
+        def new_values(name: str) -> Bytes:
+            raw = restore(name)
+            with errors_name(None, name):
+                part = parts[name].of(name, raw)
+            if part is not raw:
+                copies[name] = Packed(raw.data, raw.dtype)
+            hashes[name] = _core.xxh3_64(part.data)
+            return part.data
+
+        structure = restore(STRUCTURE).data if kinds.pop(STRUCTURE, None) else None
+        placement = self._selection.place(kinds, structure, destination, strict)
+        parts.update(placement.parts)
+        twins, targets = _twins(parts, last), placement.targets()
+        distinct = {name: target for name, target in targets.items() if name not in twins}
+        for name in kinds.keys() - distinct.keys():
+            _chain.release(chain, name)
+        destination.write(prepare(distinct, new_values), targets.values(), placement.values)
+        hashes |= {name: hashes[twin] for name, twin in twins.items()}
+        copies |= {name: copies[twin] for name, twin in twins.items() if twin in copies}
         self._version, self._state_hash = last.file.version, last.file.state
-        self._kinds, self._copies = kinds, copies
-        destination.write_values()
+        self._kinds, self._structure, self._hashes, self._copies = kinds, structure, hashes, copies
+        return placement
 
     def _restore_checked(
         self, link: Link, base: dict[str, RawTensor] | None
@@ -287,3 +301,13 @@ class WeightSubscriber:
         if _chain.hash_of(restored.items()) != link.file.state:
             raise BadFileError(link.file, CorruptError("its tensors are not those published"))
         return restored
+
+
+def _twins(parts: dict[str, Part], link: Link) -> dict[str, str]:
+    """Names that are tied to an earlier one in both the version and the target, and that one."""
+    first: dict[Any, str] = {}
+    twins = {}
+    for name, part in parts.items():
+        if part.index is None and (place := location(part.target.tensor)):
+            twins[name] = first.setdefault((link.original(name), place), name)
+    return {name: twin for name, twin in twins.items() if twin != name}

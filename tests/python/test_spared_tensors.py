@@ -1,0 +1,134 @@
+"""Lossy methods and casts destroy nothing that they were not asked to."""
+
+from pathlib import Path
+from typing import Any
+
+import gradwire
+import ml_dtypes
+import numpy as np
+import pytest
+import torch
+from gradwire import WeightPublisher, WeightSubscriber
+from weight_versions import CountingStore, State
+
+BOUNDED = "delta_dnn(error=1e-3)"
+WEIGHTS = {"mlp.weight": (64, 64), "upscale.weight": (64, 64), "optimal.weight": (64, 64)}
+SPARED = {
+    "mlp.weight_scale_inv": (64, 64),
+    "mlp.scales": (64, 64),
+    "mlp.weight.absmax": (64, 64),
+    "optimizer.anything": (64, 64),
+    "state.3.sum": (64, 64),
+    "mlp.weight.exp_avg_sq": (64, 64),
+    "gate.weight": (8, 64),
+    "norm.running_var": (4096,),
+    "per_channel": (4096, 1),
+}
+
+
+def state(seed: int) -> State:
+    rng = np.random.default_rng(seed)
+    shapes = WEIGHTS | SPARED
+    return {name: rng.normal(0, 1e-3, shape).astype(np.float32) for name, shape in shapes.items()}
+
+
+def through_lossy_file(**options: Any) -> State:
+    return gradwire.decompress_batch(gradwire.compress_batch(state(1), method="topk", **options))
+
+
+def through_delta(**options: Any) -> State:
+    frame = gradwire.compress_batch(state(1), reference=state(0), method=BOUNDED, **options)
+    return gradwire.decompress_batch(frame, reference=state(0))
+
+
+def through_store(**options: Any) -> State:
+    store = CountingStore()
+    publisher = WeightPublisher(store, method=BOUNDED, **options)
+    for version in range(2):
+        publisher.publish(version, state(version))
+    return WeightSubscriber(store).checkout()
+
+
+def exact_names(found: State, given: State) -> set[str]:
+    return {name for name, x in given.items() if found[name].tobytes() == x.tobytes()}
+
+
+@pytest.mark.parametrize("through", [through_lossy_file, through_delta, through_store])
+def test_small_tensors_scales_and_optimizer_state_stay_exact(through: Any) -> None:
+    assert exact_names(through(), state(1)) == set(SPARED)
+    chosen = through(exact=lambda name: name == "mlp.weight")
+    # topk leaves 1-D tensors lossless by itself.
+    assert exact_names(chosen, state(1)) - {"norm.running_var"} == {"mlp.weight"}
+
+
+def test_an_optimizer_survives_a_lossy_checkpoint(tmp_path: Path) -> None:
+    model = torch.nn.Linear(64, 64)
+    optimizer = torch.optim.AdamW(model.parameters())
+    model(torch.randn(4, 64)).sum().backward()
+    optimizer.step()
+    checkpoint = {"net": model.state_dict(), "adam": optimizer.state_dict()}
+    gradwire.save(checkpoint, tmp_path / "x.gw", method="qsgd")
+    loaded = gradwire.load(tmp_path / "x.gw", framework="torch")
+    torch.testing.assert_close(loaded["adam"], checkpoint["adam"], rtol=0, atol=0)
+    assert not torch.equal(loaded["net"]["weight"], model.weight)
+
+
+def test_a_spared_tensor_is_no_alias_of_a_lossy_one() -> None:
+    x = state(0)["mlp.weight"]
+    given = {"weight": x, "scale": x}
+    found = gradwire.decompress_batch(gradwire.compress_batch(given, method="topk"))
+    assert exact_names(found, given) == {"scale"}
+
+
+def test_what_is_asked_for_by_itself_is_coded(tmp_path: Path) -> None:
+    given = {"data": state(0)["gate.weight"]}
+    gradwire.save(given["data"], tmp_path / "x.gw", method="topk")
+    assert exact_names(gradwire.load(tmp_path / "x.gw"), given) == set()
+    frame = gradwire.compress_batch(state(0), method="topk(dense_vectors=false)")
+    by_name = {name for name, shape in SPARED.items() if shape == (64, 64)}
+    assert exact_names(gradwire.decompress_batch(frame), state(0)) == by_name
+
+
+def test_a_wrong_exact_is_refused() -> None:
+    with pytest.raises(gradwire.ArgumentError, match="exact must be a function"):
+        WeightPublisher(CountingStore(), exact=["w"])
+    with pytest.raises(gradwire.ArgumentError, match="not with budget or max_error"):
+        gradwire.compress_batch(state(0), max_error=0.1, exact=bool)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "dtype"),
+    [
+        ("w", np.float32(70_000), np.float16),
+        ("w", ml_dtypes.bfloat16(-1e9), np.float16),
+        ("w", np.float64(1e300), ml_dtypes.bfloat16),
+        ("w", np.float64(1e39), np.float32),
+        ("weight_scale", np.float32(1e-7), np.float16),
+        ("state.0.exp_avg_sq", np.float32(1e-10), np.float16),
+    ],
+)
+def test_a_cast_out_of_range_is_refused(name: str, value: Any, dtype: Any) -> None:
+    store, x = CountingStore(), np.ones(100_000, value.dtype)
+    x[-1] = value
+    refused = pytest.raises(gradwire.ArgumentError, match=f"'{name}': .* is out of range for")
+    with refused:
+        WeightPublisher(store, dtype=dtype).publish(0, {name: x})
+    assert WeightSubscriber(store).newest() is None
+    WeightPublisher(store).publish(0, {name: x})
+    held = {name: np.zeros(x.shape, dtype)}
+    with refused:
+        WeightSubscriber(store, cast=True).update(held)
+    assert not held[name].any()
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_a_cast_keeps_infinities_masks_and_ordinary_rounding(dtype: torch.dtype) -> None:
+    mask = torch.finfo(torch.float32).min
+    given = {
+        "w": torch.tensor([torch.inf, -torch.inf, mask, 65_519, 1e-10, 0.1]),
+        "scale": torch.tensor([0, 1e-44, 1e-4, 0.3, torch.inf]),
+    }
+    store = CountingStore()
+    WeightPublisher(store, dtype=dtype).publish(0, given)
+    found = WeightSubscriber(store).checkout(framework="torch")
+    assert all(torch.equal(found[name], x.to(dtype)) for name, x in given.items())
