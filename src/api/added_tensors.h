@@ -41,7 +41,7 @@ class NameSet {
 class TensorKinds {
  public:
   void add(const TensorView& tensor);
-  void add_alias(std::size_t index) { kinds_.push_back(Kind(kinds_[index])); }
+  void add_alias(std::size_t index) { kinds_.push_back(kinds_[index]); }
   void truncate(std::size_t count);
   std::vector<SourceTensor> with_names(std::span<const frame::ArchiveEntry> entries) const;
 
