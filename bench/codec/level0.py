@@ -97,6 +97,7 @@ def codecs_for(arrays: Arrays, limit: int, installed: dict[str, peers.Peer]) -> 
         codecs = {f"level {level}": preallocated(large, level) for level in (0, 1, 2)}
         codecs["level 0, allocating"] = allocating(large)
         codecs |= {name: baseline(large, peer) for name, peer in installed.items()}
+        codecs["level 0, batch of all tensors"] = batch(arrays, 0)
     if small := [x for x in arrays if 0 < x.nbytes < peers.SMALL_BYTES]:
         size = sum(x.nbytes for x in small)
         many = [x.copy() for _ in range(-(-min(limit, BATCH_BYTES) // size)) for x in small]

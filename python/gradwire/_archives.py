@@ -78,8 +78,8 @@ def compress_batch(
     it lacks, or has with another dtype or shape, is compressed losslessly on its own.
     budget, max_error: choose a lossy method for each tensor, for the least error within that many
     bytes, or for the fewest bytes within that relative L2 error.
-    exact: given a tensor's name, whether a lossy ``method`` leaves it lossless. By default it so
-    leaves small tensors, quantization scales and optimizer state.
+    exact: given a tensor's name, whether a lossy ``method`` leaves it lossless. The default spares
+    small tensors, quantization scales and optimizer state.
     Returns the frame, for ``decompress_batch``; it is also what a .gw file holds.
     Raises ArgumentError, naming the tensor, as ``compress``; thread-safe.
 

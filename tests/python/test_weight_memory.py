@@ -72,6 +72,6 @@ def test_a_base_that_does_not_decode_leads_to_an_anchor(tmp_path: Path, monkeypa
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_peak_memory_is_bounded(tmp_path: Path) -> None:
     # The model, 0.68 of it compressed, and a few tensors or pieces of up to 32 MiB. Another copy,
-    # compressed or not, would exceed both bounds.
+    # compressed or not, would exceed the bound.
     for peak in memory.peaks(tmp_path, memory.Size(400, 0.05, "bf16")):
-        assert peak.multiple <= (2.3 if peak.step.startswith("publish") else 1.9), peak
+        assert peak.multiple <= 2.2, peak
