@@ -48,7 +48,7 @@ def write_within(
             raw = raw_tensor(tensor)
             place = location(tensor) if isinstance(tensors, dict) else None
             if first.setdefault(name if place is None else place, name) is name:
-                planner.add(ascii(name), *raw)
+                planner.add(str(name).encode(errors="replace").decode(), *raw)
     last: list[Written] = []
 
     def size_of(methods: list[str]) -> int:

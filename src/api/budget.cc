@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <cctype>
 #include <cmath>
 #include <numeric>
 
@@ -85,18 +86,50 @@ double squared_norm_of(std::span<const float> values) {
   return feedback::sum_of_squares(values.data(), values.size());
 }
 
-template <typename Tensors, typename Member>
-std::vector<knapsack::Group> knapsack_of(const Tensors& tensors, Member weight, Member cost) {
-  std::vector<knapsack::Group> groups;
-  for (const auto& tensor : tensors) {
-    knapsack::Group& group = groups.emplace_back();
-    for (const auto& trial : tensor.trials)
-      group.push_back({.weight = trial.*weight, .cost = trial.*cost});
+/// A tensor's relative error may be this many times that of the whole.
+constexpr double kTensorErrorRatio = 2;
+
+/// In lower case, with the separators of paths as dots and a dot at each end.
+std::string dotted(std::string_view name) {
+  std::string path = ".";
+  for (const char c : name) {
+    const bool is_separator = std::string_view("/:[]'").find(c) != std::string_view::npos;
+    path += is_separator ? '.' : static_cast<char>(std::tolower(static_cast<unsigned char>(c)));
   }
-  return groups;
+  path.erase(path.find_last_not_of('.') + 1);
+  return path + '.';
+}
+
+bool contains_any(std::string_view text, std::initializer_list<std::string_view> parts) {
+  return std::ranges::any_of(
+      parts, [&](std::string_view part) { return text.find(part) != std::string_view::npos; });
+}
+
+/// Only the last component counts: `logit_scale.weight` is a layer.
+bool names_scales(std::string_view path) {
+  std::string last(path.substr(path.rfind('.', path.size() - 2)));
+  std::ranges::replace(last, '_', '.');
+  return contains_any(
+      last, {".scale.", ".scales.", ".absmax.", ".amax.", ".scb.", ".zeros.", ".zero.point."});
+}
+
+bool names_optimizer_state(std::string_view path) {
+  // Every optimizer of PyTorch keeps its tensors under state.NUMBER.
+  constexpr std::string_view kState = ".state.";
+  if (const std::size_t at = path.find(kState); at != std::string_view::npos) {
+    const std::string_view rest = path.substr(at + kState.size());
+    if (!rest.empty() && rest[rest.find_first_not_of("0123456789")] == '.') return true;
+  }
+  return contains_any(path, {"optimizer", ".optim.", "optim_state", "opt_state", "exp_avg",
+                             ".momentum_buffer.", ".square_avg."});
 }
 
 }  // namespace
+
+bool is_scale_or_optimizer_state(std::string_view name) {
+  const std::string path = dotted(name);
+  return names_scales(path) || names_optimizer_state(path);
+}
 
 std::span<const std::string> BudgetPlanner::candidates() {
   static const std::vector<std::string> specs = budget_candidates();
@@ -113,14 +146,15 @@ void BudgetPlanner::add(std::string_view name, const TensorView& tensor) {
     return body.size();
   }();
   const std::uint64_t n = tensor.data.size() / element_size(tensor.dtype);
-  const bool may_change =
-      api::can_be_lossy(tensor) && !is_short_vector(tensor, n) && 8 * exact_bytes >= n;
+  const bool may_change = api::can_be_lossy(tensor) && !is_short_vector(tensor, n) &&
+                          !is_scale_or_optimizer_state(name) && 8 * exact_bytes >= n;
   std::vector<float> widened;
   const auto values =
       may_change ? lossy::as_floats(tensor.data, tensor.dtype, widened) : std::span<const float>();
   const double squares = squared_norm_of(values);
   // All tensors have equally many trials, so that the solver compares with each uniform choice.
   Measured measured{
+      .elements = n,
       .squared_norm = std::isfinite(squares) ? squares : 0,
       .trials =
           std::vector(1 + candidates().size(), Trial{.bytes = static_cast<double>(exact_bytes)}),
@@ -139,6 +173,7 @@ void BudgetPlanner::add(std::string_view name, const TensorView& tensor) {
       const std::span<const float> kept = coder.chosen_values(values, memory);
       const double pruned = kept.size() < n ? std::max(squares - squared_norm_of(kept), 0.0) : 0;
       const double error = pruned + quantisation_error(kept, memory.coded, tensor.dtype);
+      if (!std::isfinite(error)) return;  // a shorter float overflows
       measured.trials[1 + k] = {
           .bytes = static_cast<double>(memory.encoded.size()),
           // Even without error, a lossy body may drop the sign of zero, so it never counts as free.
@@ -146,11 +181,50 @@ void BudgetPlanner::add(std::string_view name, const TensorView& tensor) {
       };
     });
   }
+  small_.count(n);
   squared_norm_ += measured.squared_norm;
   tensors_.push_back(std::move(measured));
 }
 
-BudgetPlan BudgetPlanner::plan_of(std::span<const std::size_t> choice) const {
+std::optional<BudgetPlanner::Choice> BudgetPlanner::choose(double Trial::* limited, double capacity,
+                                                           double tensor_error) const {
+  const auto minimised = limited == &Trial::bytes ? &Trial::squared_error : &Trial::bytes;
+  const auto allowed = [&](std::size_t t, std::size_t k) {  // else lossless stands in for it
+    const Measured& tensor = tensors_[t];
+    if (std::isfinite(tensor_error) && small_.contains(tensor.elements)) return std::size_t{0};
+    const double error = tensor.trials[k].squared_error;
+    return error > 0 && std::sqrt(error / tensor.squared_norm) > tensor_error ? 0 : k;
+  };
+  std::vector<knapsack::Group> groups(tensors_.size());
+  for (std::size_t t = 0; t < tensors_.size(); ++t) {
+    groups[t].reserve(tensors_[t].trials.size());
+    for (std::size_t k = 0; k < tensors_[t].trials.size(); ++k) {
+      const Trial& trial = tensors_[t].trials[allowed(t, k)];
+      groups[t].push_back({.weight = trial.*limited, .cost = trial.*minimised});
+    }
+  }
+  // The solver keeps its states for every tensor. With many tensors it needs few: its first
+  // solution is then within one tensor's share of the optimum.
+  constexpr std::size_t kStatesInAll = std::size_t{1} << 19U;
+  const auto states = std::clamp<std::size_t>(kStatesInAll / (groups.size() + 1), 4, 2048);
+  std::optional<Choice> choice = knapsack::solve(groups, capacity, states);
+  for (std::size_t t = 0; choice && t < choice->size(); ++t)
+    (*choice)[t] = allowed(t, (*choice)[t]);
+  return choice;
+}
+
+BudgetPlanner::Choice BudgetPlanner::choose_for_size(double bytes) const {
+  Choice unbounded = choose(&Trial::bytes, bytes, HUGE_VAL).value_or(Choice(tensors_.size()));
+  const BudgetPlan plan = plan_of(unbounded);
+  double bound = kTensorErrorRatio * plan.relative_l2;
+  while (bound > 0) {
+    if (auto bounded = choose(&Trial::bytes, bytes, bound)) return *std::move(bounded);
+    bound = bound < plan.largest_relative_l2 ? 2 * bound : 0;
+  }
+  return unbounded;
+}
+
+BudgetPlan BudgetPlanner::plan_of(const Choice& choice) const {
   BudgetPlan plan;
   plan.methods.resize(tensors_.size());
   double total = 0;
@@ -167,14 +241,12 @@ BudgetPlan BudgetPlanner::plan_of(std::span<const std::size_t> choice) const {
 }
 
 BudgetPlan BudgetPlanner::fit_size(std::uint64_t bytes, const SizeOf& size_of) const {
-  const auto groups = knapsack_of(tensors_, &Trial::bytes, &Trial::squared_error);
   double least = 0;
   for (const Measured& tensor : tensors_)
     least += std::ranges::min(tensor.trials, {}, &Trial::bytes).bytes;
   // Headers depend slightly on the plan, so their size is learned by writing.
   for (auto capacity = static_cast<double>(bytes);;) {
-    const auto choice = knapsack::solve(groups, std::max(capacity, least))
-                            .value_or(knapsack::Choice(groups.size()));
+    const auto choice = choose_for_size(std::max(capacity, least));
     BudgetPlan plan = plan_of(choice);
     const std::uint64_t size = size_of(plan);
     if (size <= bytes) return plan;
@@ -182,7 +254,8 @@ BudgetPlan BudgetPlanner::fit_size(std::uint64_t bytes, const SizeOf& size_of) c
       fail(ErrorKind::invalid_argument,
            "the budget of {} bytes is too small; these tensors need at least {} bytes", bytes,
            size);
-    capacity = knapsack::total(groups, choice).weight - static_cast<double>(size - bytes);
+    capacity = -static_cast<double>(size - bytes);
+    for (std::size_t t = 0; t < choice.size(); ++t) capacity += tensors_[t].trials[choice[t]].bytes;
   }
 }
 
@@ -190,9 +263,9 @@ BudgetPlan BudgetPlanner::fit_error(double relative_l2) const {
   if (std::isnan(relative_l2) || relative_l2 < 0 || relative_l2 >= 1)
     fail(ErrorKind::invalid_argument,
          "the maximum error is a relative L2 error, at least 0 and below 1; got {}", relative_l2);
-  const auto groups = knapsack_of(tensors_, &Trial::squared_error, &Trial::bytes);
-  return plan_of(knapsack::solve(groups, relative_l2 * relative_l2 * squared_norm_)
-                     .value_or(knapsack::Choice(groups.size())));
+  const double capacity = relative_l2 * relative_l2 * squared_norm_;
+  return plan_of(choose(&Trial::squared_error, capacity, kTensorErrorRatio * relative_l2)
+                     .value_or(Choice(tensors_.size())));
 }
 
 }  // namespace gradwire
