@@ -7,6 +7,7 @@ import math
 import zlib
 from collections.abc import Sequence
 
+import numpy as np
 import zstandard
 
 from .archive import NamedArray
@@ -18,7 +19,16 @@ File = tuple[bytes | None, int, int]
 
 def file_bytes(reader: Reader, entry: NamedArray) -> bytes:
     _, _, shape, data = entry
-    transform = reader.varint("transform", 0, 4)
+    has_axes, transform = divmod(reader.varint("transform", 0, 12), 8)
+    if transform > 4 or (has_axes and transform == 2):
+        raise corrupt("layout: unknown transform")
+    if has_axes:
+        axes = [reader.varint("axis") for _ in shape]
+        if sorted(axes) != list(range(len(shape))):
+            raise corrupt("layout: the axes are not a permutation")
+        if data:
+            elements = np.frombuffer(data, f"V{len(data) // math.prod(shape)}")
+            data = elements.reshape(shape).transpose(axes).tobytes()
     if transform in (1, 4) and data:
         width = len(data) // math.prod(shape)
         data = b"".join(data[at : at + width][::-1] for at in range(0, len(data), width))
