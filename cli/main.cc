@@ -8,11 +8,19 @@
 #include <CLI/CLI.hpp>
 
 #include "commands/commands.h"
+#include "commands/shorthand.h"
 #include "io/errors.h"
+#include "io/path_argument.h"
+#include "io/progress.h"
 #include "io/signals.h"
 
 namespace gradwire::cli {
 namespace {
+
+constexpr const char* kShorthandHelp =
+    "Without a command, gradwire works like zstd: it compresses the files, or stdin to stdout; -d\n"
+    "decompresses, -t verifies and -l lists. 'gradwire help COMMAND' shows a command's "
+    "options.\n\n";
 
 constexpr const char* kFooter =
     "Exit codes: 0 ok, 1 wrong usage or argument, 2 input/output error, 3 corrupt or truncated\n"
@@ -22,23 +30,34 @@ constexpr const char* kFooter =
 
 /// Runs `run` when the command is chosen; what it throws concerns the call, not a file.
 void when_chosen(CLI::App& command, int& exit_code, std::function<int()> run) {
-  command.callback([&exit_code, run = std::move(run)] {
+  command.callback([&command, &exit_code, run = std::move(run)] {
+    const CLI::Option* const quiet = command.get_option_no_throw("--quiet");
+    std::optional<StatusLine> status;
+    if (quiet == nullptr || quiet->count() == 0) status.emplace(command.get_name());
     int code = kExitOk;
     const int failed = guarded("", [&] { code = run(); });
     exit_code = failed != kExitOk ? failed : code;
   });
 }
 
+template <typename Target>
+CLI::Option* add_path(CLI::App& command, const std::string& name, Target& target,
+                      const std::string& meaning) {
+  return command.add_option(name, target, meaning)->transform(resolve_path_argument);
+}
+
 void add_threads(CLI::App& command, int& threads) {
   command
-      .add_option("--threads", threads,
+      .add_option("-T,--threads", threads,
                   "Number of threads, 0 for all cores; does not affect the output")
       ->check(CLI::Range(0, kMostThreads))
       ->capture_default_str();
 }
 
 void add_codec_flags(CLI::App& command, CodecFlags& flags, bool with_tables = true) {
-  command.add_option("--level", flags.level, "Compression level: 0 (fastest) to 3 (smallest)")
+  command
+      .add_option("--level", flags.level,
+                  "Compression level: 0 (fastest) to 3 (smallest); also -0 to -3")
       ->check(CLI::Range(0, 3))
       ->capture_default_str();
   command.add_option("--coder", flags.coder, "Entropy coder: auto, huffman, ans or stored")
@@ -73,9 +92,12 @@ void add_decode_flags(CLI::App& command, DecodeFlags& flags) {
 }
 
 void add_write_flags(CLI::App& command, OutputFlags& flags) {
-  command.add_option("-o,--output", flags.output, "A file, a folder, or - for stdout");
+  add_path(command, "-o,--output", flags.output, "A file, a folder, or - for stdout");
+  command.add_flag_callback(
+             "-c,--stdout", [&flags] { flags.output = "-"; }, "The same as -o -")
+      ->excludes("--output");
   command.add_flag("-f,--force", flags.force, "Overwrite files; write to a terminal");
-  command.add_flag("-q,--quiet", flags.quiet, "Print errors only");
+  command.add_flag("-q,--quiet", flags.quiet, "Print errors and warnings only");
 }
 
 void add_output_flags(CLI::App& command, OutputFlags& flags) {
@@ -86,7 +108,7 @@ void add_output_flags(CLI::App& command, OutputFlags& flags) {
 }
 
 void add_files(CLI::App& command, std::vector<std::string>& files, const std::string& meaning) {
-  command.add_option("FILES", files, meaning)->required()->type_name("");
+  add_path(command, "FILES", files, meaning)->required()->type_name("");
 }
 
 void add_compress(CLI::App& app, int& exit_code) {
@@ -105,7 +127,8 @@ void add_compress(CLI::App& app, int& exit_code) {
   command
       ->add_option_function<std::string>(
           "--budget", [flags](const std::string& size) { flags->budget = size; },
-          "Lossy: choose a method per tensor so that all outputs fit this size, such as 50M")
+          "Lossy: choose a method per tensor so that all outputs fit this size, such as 50M, or "
+          "this share of the inputs, such as 25%")
       ->type_name("SIZE")
       ->excludes("--method");
   command
@@ -113,6 +136,8 @@ void add_compress(CLI::App& app, int& exit_code) {
                    "Lossy: choose a method per tensor, for the smallest output within this "
                    "relative L2 error")
       ->excludes("--method", "--budget");
+  command->add_flag("--all-tensors", flags->all_tensors,
+                    "Lossy: do not spare small tensors, quantization scales and optimizer state");
   add_codec_flags(*command, flags->codec);
   add_raw_flags(*command, flags->raw);
   when_chosen(*command, exit_code, [flags] { return run_compress(*flags); });
@@ -133,13 +158,11 @@ void add_decompress(CLI::App& app, int& exit_code) {
 
 void add_chain_flags(CLI::App& command, PublishFlags& flags) {
   const std::string group = "Chains";
-  CLI::Option* const chain =
-      command
-          .add_option("--chain", flags.folder,
-                      "Publish NEW to this version store, creating it if needed")
-          ->type_name("DIR")
-          ->excludes("--output")
-          ->group(group);
+  CLI::Option* const chain = add_path(command, "--chain", flags.folder,
+                                      "Publish NEW to this version store, creating it if needed")
+                                 ->type_name("DIR")
+                                 ->excludes("--output", "--stdout")
+                                 ->group(group);
   command.add_option("--version", flags.version, "Version number (default: the newest + 1)")
       ->needs(chain)
       ->group(group);
@@ -161,9 +184,8 @@ void add_delta(CLI::App& app, int& exit_code) {
   CLI::App* const command =
       app.add_subcommand("delta", "Compress files relative to an earlier version");
   const auto flags = std::make_shared<DeltaFlags>();
-  command
-      ->add_option("FILES", flags->files,
-                   "OLD, which the receiver has, and NEW: two files or two folders")
+  add_path(*command, "FILES", flags->files,
+           "OLD, which the receiver has, and NEW: two files or two folders")
       ->required()
       ->expected(1, 2)
       ->type_name("");
@@ -178,15 +200,15 @@ void add_apply(CLI::App& app, int& exit_code) {
   CLI::App* const command =
       app.add_subcommand("apply", "Restore the new version of files from the old one and a delta");
   const auto flags = std::make_shared<ApplyFlags>();
-  command->add_option("OLD", flags->old_path, "The file or folder that the delta is relative to")
+  add_path(*command, "OLD", flags->old_path, "The file or folder that the delta is relative to")
       ->required()
       ->type_name("");
-  command->add_option("DELTA", flags->delta_path, "The output of gradwire delta")
+  add_path(*command, "DELTA", flags->delta_path, "The output of gradwire delta")
       ->required()
       ->type_name("");
   add_write_flags(*command, flags->output);
   command->add_flag("--in-place", flags->in_place, "Replace the file OLD atomically")
-      ->excludes("--output");
+      ->excludes("--output", "--stdout");
   add_decode_flags(*command, flags->decode);
   when_chosen(*command, exit_code, [flags] { return run_apply(*flags); });
 }
@@ -195,8 +217,11 @@ void add_checkout(CLI::App& app, int& exit_code) {
   CLI::App* const command =
       app.add_subcommand("checkout", "Restore a version from a store, as a file or a folder");
   const auto flags = std::make_shared<CheckoutFlags>();
-  command->add_option("DIR", flags->folder, "The version store")->required()->type_name("");
-  command->add_option("VERSION", flags->version, "Version number (default: the newest)")
+  add_path(*command, "DIR", flags->folder, "The version store")->required()->type_name("");
+  command
+      ->add_option_function<std::string>(
+          "VERSION", [flags](const std::string& text) { flags->version = parse_version(text); },
+          "A number, or latest (the default)")
       ->type_name("");
   add_write_flags(*command, flags->output);
   add_threads(*command, flags->threads);
@@ -207,7 +232,7 @@ void add_prune(CLI::App& app, int& exit_code) {
   CLI::App* const command =
       app.add_subcommand("prune", "Remove old versions and temporary files from a store");
   const auto flags = std::make_shared<PruneFlags>();
-  command->add_option("DIR", flags->folder, "The store")->required()->type_name("");
+  add_path(*command, "DIR", flags->folder, "The store")->required()->type_name("");
   command->add_option("--keep", flags->keep, "Keep the newest N versions and those they depend on")
       ->required()
       ->check(CLI::PositiveNumber);
@@ -228,10 +253,10 @@ void add_verify(CLI::App& app, int& exit_code) {
 
 void add_info(CLI::App& app, int& exit_code) {
   CLI::App* const command =
-      app.add_subcommand("info", "Show the tensors of files and how each was compressed");
+      app.add_subcommand("info", "Show the tensors of files, or the versions of a store");
   const auto flags = std::make_shared<InfoFlags>();
   add_files(*command, flags->files,
-            "Files (.gw, or what compress takes), folders (all .gw in them), - for stdin");
+            "Files (.gw, or what compress takes), folders (all .gw in them), stores, - for stdin");
   command->add_flag("--json", flags->as_json, "JSON on stdout");
   command->add_flag("--headers", flags->headers_only,
                     "Read headers only: skip the zero and entropy statistics");
@@ -265,7 +290,7 @@ void add_train_tables(CLI::App& app, int& exit_code) {
   command->add_option("--tables", flags->tables, "Tables per alphabet")
       ->check(CLI::Range(1, 4096))
       ->capture_default_str();
-  command->add_option("-o,--output", flags->output.output, "Output file (default: stdout)");
+  add_path(*command, "-o,--output", flags->output.output, "Output file (default: stdout)");
   command->add_flag("-f,--force", flags->output.force, "Overwrite the file");
   command->add_flag("-q,--quiet", flags->output.quiet, "No progress bar");
   add_codec_flags(*command, flags->codec, false);
@@ -282,9 +307,23 @@ void add_methods(CLI::App& app, int& exit_code) {
   when_chosen(*command, exit_code, [name] { return run_methods(*name); });
 }
 
+Vocabulary vocabulary_of(const CLI::App& app) {
+  Vocabulary vocabulary;
+  for (const CLI::App* const command : app.get_subcommands({})) {
+    std::set<std::string>& names = vocabulary[command->get_name()];
+    for (const CLI::Option* const option : command->get_options()) {
+      if (option->get_items_expected_max() == 0) continue;
+      for (const std::string& name : option->get_snames()) names.insert("-" + name);
+      for (const std::string& name : option->get_lnames()) names.insert("--" + name);
+    }
+  }
+  return vocabulary;
+}
+
 int parse_and_run(CLI::App& app, int argc, char** argv, const int& exit_code) {
+  const auto arguments = expand_shorthand({argv + 1, argv + argc}, vocabulary_of(app));
   try {
-    app.parse(argc, argv);
+    app.parse(std::vector<std::string>(arguments.rbegin(), arguments.rend()));
     return exit_code;
   } catch (const CLI::ParseError& error) {
     if (error.get_exit_code() == 0) {  // --help, --version
@@ -309,7 +348,7 @@ int run(int argc, char** argv) {
   install_signal_handlers();
   int exit_code = kExitOk;
   CLI::App app("Compression of gradients and other tensors, lossless by default.", "gradwire");
-  app.set_version_flag("--version", "gradwire " GRADWIRE_VERSION);
+  app.set_version_flag("-V,--version", "gradwire " GRADWIRE_VERSION);
   app.require_subcommand(1);
   add_compress(app, exit_code);
   add_decompress(app, exit_code);
@@ -322,7 +361,7 @@ int run(int argc, char** argv) {
   add_bench(app, exit_code);
   add_train_tables(app, exit_code);
   add_methods(app, exit_code);
-  app.footer(kFooter);
+  app.footer(std::string(kShorthandHelp) + kFooter);
   for (CLI::App* const command : app.get_subcommands({})) command->footer(kFooter);
   return flushed(parse_and_run(app, argc, argv, exit_code));
 }
@@ -331,7 +370,8 @@ int run(int argc, char** argv) {
 }  // namespace gradwire::cli
 
 int main(int argc, char** argv) {
-  int code = gradwire::cli::kExitInternal;
-  gradwire::cli::guarded("", [&] { code = gradwire::cli::run(argc, argv); });
-  return code;
+  namespace cli = gradwire::cli;
+  int code = cli::kExitOk;
+  const int failed = cli::guarded("", [&] { code = cli::run(argc, argv); });
+  return failed != cli::kExitOk ? failed : code;
 }

@@ -32,17 +32,24 @@ if(GRADWIRE_CLI)
     SHA256 eb33e51f49a15e023950cd7825ca74a4a2b43db8354825ac24fc1b7ee09e6fa3
     INCLUDE lib SOURCES lib/common/*.c lib/compress/*.c lib/decompress/*.c
     DEFINES ZSTD_DISABLE_ASM DYNAMIC_BMI2=0)
-  set(zlib_release
+  gradwire_dependency(
+    zlib HEADER zlib.h LIBRARY z DEBIAN zlib1g-dev BREW zlib
     URL https://github.com/madler/zlib/releases/download/v1.3.1/zlib-1.3.1.tar.gz
-    SHA256 9a93b2b7dfdac77ceba5a558a580e74667dd6fede4585b91eefb60f03b72df23)
-  gradwire_dependency(
-    zlib HEADER zlib.h LIBRARY z DEBIAN zlib1g-dev BREW zlib ${zlib_release}
+    SHA256 9a93b2b7dfdac77ceba5a558a580e74667dd6fede4585b91eefb60f03b72df23
     INCLUDE . SOURCES adler32.c crc32.c deflate.c inf*.c trees.c zutil.c)
-  # minizip is part of zlib's releases.
+  # libzip only finds the members of zip files, so it needs no codec or cipher. It insists on zlib,
+  # and gets the one from above.
+  get_target_property(zlib_include gradwire_deps::zlib INTERFACE_INCLUDE_DIRECTORIES)
+  get_target_property(zlib_library gradwire_deps::zlib INTERFACE_LINK_LIBRARIES)
   gradwire_dependency(
-    minizip HEADER minizip/unzip.h LIBRARY minizip DEBIAN libminizip-dev BREW minizip ${zlib_release}
-    INCLUDE contrib SOURCES contrib/minizip/ioapi.c contrib/minizip/unzip.c
-    DEFINES USE_FILE32API LINK gradwire_deps::zlib)
+    libzip HEADER zip.h LIBRARY zip DEBIAN libzip-dev BREW libzip
+    URL https://libzip.org/download/libzip-1.11.2.tar.gz
+    SHA256 6b2a43837005e1c23fdfee532b78f806863e412d2089b9c42b49ab08cbcd7665
+    INCLUDE lib SUBPROJECT zip
+    SETTINGS ZLIB_INCLUDE_DIR=${zlib_include} ZLIB_LIBRARY=${zlib_library} LIBZIP_DO_INSTALL=OFF
+             BUILD_TOOLS=OFF BUILD_REGRESS=OFF BUILD_OSSFUZZ=OFF BUILD_EXAMPLES=OFF BUILD_DOC=OFF
+             ENABLE_BZIP2=OFF ENABLE_LZMA=OFF ENABLE_ZSTD=OFF ENABLE_COMMONCRYPTO=OFF
+             ENABLE_GNUTLS=OFF ENABLE_MBEDTLS=OFF ENABLE_OPENSSL=OFF ENABLE_WINDOWS_CRYPTO=OFF)
 endif()
 
 gradwire_require_dependencies()

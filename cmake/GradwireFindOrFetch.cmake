@@ -9,18 +9,19 @@
 #   TARGET t [VERSION v]   the target of find_package(NAME v CONFIG), or else
 #   HEADER h [LIBRARY l]   a header and a library
 #   DEBIAN p, BREW p       the package names for the error message
-# To build it from source (its own build system is not run):
+# To build it from source:
 #   URL u, SHA256 s        an archive with one top-level folder
 #   INCLUDE folder...      include folders; one of them must contain HEADER
 #   SOURCES pattern...     sources of a static library; none if it is header-only
 #   DEFINES d...           definitions for the sources and their users
-#   LINK target...         other dependencies that the sources need
+#   SUBPROJECT t           instead of SOURCES: run its own CMake build, and use this target
+#   SETTINGS name=value... variables for that build
 
 option(GRADWIRE_SYSTEM_PACKAGES "Prefer installed libraries to pinned releases" ON)
 
 function(gradwire_dependency name)
-  cmake_parse_arguments(PARSE_ARGV 1 arg "" "TARGET;VERSION;HEADER;LIBRARY;DEBIAN;BREW;URL;SHA256"
-                        "INCLUDE;SOURCES;DEFINES;LINK")
+  cmake_parse_arguments(PARSE_ARGV 1 arg "" "TARGET;VERSION;HEADER;LIBRARY;DEBIAN;BREW;URL;SHA256;SUBPROJECT"
+                        "INCLUDE;SOURCES;DEFINES;SETTINGS")
   string(TOUPPER ${name} upper)
   set(target gradwire_deps::${name})
   add_library(${target} INTERFACE IMPORTED)
@@ -75,8 +76,15 @@ function(gradwire_dependency name)
     set_target_properties(${library} PROPERTIES POSITION_INDEPENDENT_CODE ON UNITY_BUILD OFF)
     target_include_directories(${library} PRIVATE ${arg_INCLUDE})
     target_compile_definitions(${library} PRIVATE ${arg_DEFINES})
-    target_link_libraries(${library} PUBLIC ${arg_LINK})
     target_link_libraries(${target} INTERFACE ${library})
+  elseif(arg_SUBPROJECT)
+    foreach(setting IN LISTS arg_SETTINGS ITEMS BUILD_SHARED_LIBS=OFF CMAKE_UNITY_BUILD=OFF
+            CMAKE_POSITION_INDEPENDENT_CODE=ON CMAKE_POLICY_DEFAULT_CMP0077=NEW)
+      string(REGEX MATCH "^([^=]+)=(.*)$" setting "${setting}")
+      set(${CMAKE_MATCH_1} "${CMAKE_MATCH_2}")
+    endforeach()
+    add_subdirectory(${source} _deps/${name}-build EXCLUDE_FROM_ALL)
+    target_link_libraries(${target} INTERFACE ${arg_SUBPROJECT})
   endif()
 endfunction()
 

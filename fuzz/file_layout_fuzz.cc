@@ -10,6 +10,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   using gradwire::fuzz::expect;
   gradwire::TensorInfo entry;
   entry.dtype = gradwire::DType::u8;
+  entry.shape = {2, 5, 10};
   entry.original_bytes = 100;
   const gradwire::ByteSpan bytes(data, size);
   try {

@@ -18,7 +18,7 @@ void check_rebuilds(const gradwire::cli::Source& source, gradwire::ByteSpan file
         "the shape matches the data");
     Bytes& data = entries.emplace_back(entry.bytes());
     entry.copy_to(data);
-    gradwire::cli::to_file_bytes(entry.layout(), entry.dtype, data);
+    gradwire::cli::to_file_bytes(entry.layout(), entry.dtype, entry.shape, data);
   }
   std::vector<gradwire::ByteSpan> unread(entries.begin(), entries.end());
   for (const auto& layout : source.files) {
@@ -39,12 +39,19 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   const cli::InputFile input{.path = "file", .below = "file", .is_named = false};
   const cli::RawLayout raw;
   check_rebuilds(cli::read_source(input, file, raw, cli::Inflate::if_useful), file);
+  check_rebuilds(
+      cli::read_source(input, file, raw, cli::Inflate::never, cli::Parser::legacy_without_zip64),
+      file);
   cli::OutputFile discarded({.path = "-", .overwrite = true});
   discarded.write(file);
-  cli::update_zip_checksums(discarded);
   try {  // as a bare pickle too, whose length a mutation may change without breaking a zip file
     const cli::ZipMembers members = {{"data.pkl", file}, {"data/0", file}, {"data/1", file}};
-    check_rebuilds(cli::interleaved(file, cli::torch_tensors(members, "")), file);
+    check_rebuilds(cli::interleaved(file, cli::torch_contents(members, "")), file);
+  } catch (const gradwire::Error& error) {
+    gradwire::fuzz::expect(error.kind() == gradwire::ErrorKind::corrupt, error.what());
+  }
+  try {
+    cli::update_zip_checksums(discarded);
   } catch (const gradwire::Error& error) {
     gradwire::fuzz::expect(error.kind() == gradwire::ErrorKind::corrupt, error.what());
   }

@@ -18,14 +18,15 @@ SAMPLES = sorted((ROOT / "tests" / "data").glob("*.safetensors"))
 
 
 def run(
-    *arguments: object, stdin: bytes = b"", code: int = 0
+    *arguments: object, stdin: bytes = b"", code: int = 0, warns: str = ""
 ) -> subprocess.CompletedProcess[bytes]:
-    """Run the tool and compare its exit code; only errors write to stderr."""
+    """Run the tool and compare its exit code; only errors and expected warnings go to stderr."""
     done = subprocess.run(
         [TOOL, *map(str, arguments)], input=stdin, capture_output=True, timeout=120, check=False
     )
     assert done.returncode == code, done.stderr.decode(errors="replace")
-    assert bool(done.stderr) == (code != 0), done.stderr
+    assert bool(done.stderr) == (code != 0 or bool(warns)), done.stderr
+    assert warns.encode() in done.stderr
     assert all(line.startswith(b"gradwire: ") for line in done.stderr.splitlines())
     return done
 
@@ -63,12 +64,12 @@ def bf16_bytes(count: int, seed: int = 1) -> bytes:
     return (values.view("<u4") >> 16).astype("<u2").tobytes()
 
 
-def check_round_trip(path: Path, *options: object) -> int:
+def check_round_trip(path: Path, *options: object, warns: str = "") -> int:
     """Compress and restore the file beside itself; returns the compressed size."""
     source = path.read_bytes()
     packed = path.with_name(path.name + ".gw")
     restored = path.with_name("restored" + path.suffix)
-    run("compress", path, "-f", *options)
+    run("compress", path, "-f", *options, warns=warns)
     run("verify", packed)
     run("decompress", packed, "-f", "-o", restored)
     assert restored.read_bytes() == source

@@ -1,7 +1,7 @@
 // gradwire apply: the new version of files, from the old one and a delta.
 #include <algorithm>
 #include <filesystem>
-#include <optional>
+#include <map>
 
 #include <fmt/format.h>
 
@@ -40,6 +40,21 @@ bool is_result(const FrameFile& frame, const Source& source) {
   return true;
 }
 
+/// Whether the delta was made from files that were taken apart in the same way as these.
+bool has_same_parts(const FrameFile& frame, const References& references) {
+  Bytes block;
+  for (std::size_t i = 0; i < frame.size(); ++i) {
+    const TensorInfo& info = frame.info(i);
+    if (!frame.is_delta(i)) continue;
+    if (!references.has(info.name, info.dtype, info.original_bytes)) return false;
+    if (!info.name.starts_with("#bytes")) continue;  // only these depend on the other parts
+    block.resize(info.original_bytes);
+    references.read(info.name, info.dtype, block);
+    if (xxh3_64(block) != info.reference_hash) return false;
+  }
+  return true;
+}
+
 /// What --in-place replaces. A link to a sibling, such as "latest", is followed. A link that leaves
 /// its folder is itself replaced: its target may be shared, as in the Hugging Face cache.
 Destination in_place(const std::string& path) {
@@ -60,39 +75,56 @@ class Application {
     const InputBytes input(delta.path);
     FrameFile frame(input.bytes(), options_);
     const std::string name = restored_name(delta, frame.kind());
-    const TensorFiles& former = open_former(frame);
-    const FileReferences references(
-        former, (std::filesystem::path(delta.below).parent_path() / name).string());
+    const std::string below = std::filesystem::path(delta.below).parent_path() / name;
+    const FileReferences references(former_for(frame, below), below);
     frame.set_references(references);
-    const Destination destination = flags_.in_place
-                                        ? in_place(flags_.old_path)
-                                        : outputs.next_restored(delta, input, frame.kind());
+    Destination destination = flags_.in_place ? in_place(flags_.old_path)
+                                              : outputs.next_restored(delta, input, frame.kind());
+    destination.check_inputs = [&] {
+      input.check_unchanged();
+      references.check_unchanged();
+      if (flags_.in_place) check_stamp(flags_.old_path, former_files_.files.front().stamp);
+    };
     try {
       write_restored(frame, destination, shown_input(delta.path), flags_.output.quiet);
     } catch (const ReferenceError& error) {
-      explain(error, frame, former);
+      references.check_unchanged();
+      explain(error, frame);
     }
   }
 
  private:
   /// What is neither .safetensors nor .npy has the type that the delta says.
-  const TensorFiles& open_former(const FrameFile& frame) {
-    if (former_) return *former_;
+  const TensorFiles& open_former(const FrameFile& frame, Parser parser) {
     RawLayout raw;
     if (frame.kind() == SourceKind::raw && frame.size() > 0) raw.dtype = frame.info(0).dtype;
     try {
-      return former_.emplace(former_files_, raw, Inflate::always);
+      if (former_.empty())
+        return former_.try_emplace(parser, former_files_, raw, Inflate::always).first->second;
+      return former_.try_emplace(parser, former_.begin()->second, parser).first->second;
     } catch (const Error& error) {
       fail(error.kind(), fmt::format("cannot read the old version: {}", std::string(error.what())));
     }
   }
 
+  const TensorFiles& former_for(const FrameFile& frame, const std::string& below) {
+    if (frame.kind() == SourceKind::files || frame.kind() == SourceKind::npy) {
+      for (const Parser parser : {Parser::current, Parser::legacy, Parser::legacy_without_zip64}) {
+        const TensorFiles& former = open_former(frame, parser);
+        if (has_same_parts(frame, FileReferences(former, below))) return former;
+      }
+    }
+    return open_former(frame, Parser::current);
+  }
+
   /// A second application in place has nothing to do, so that a call may be repeated until it
   /// succeeds. Otherwise throws what is wrong.
-  void explain(const ReferenceError& error, const FrameFile& frame, const TensorFiles& former) {
+  void explain(const ReferenceError& error, const FrameFile& frame) {
     const std::string old = printable(shown_input(flags_.old_path));
-    const bool is_new =
-        former.files().size() == 1 && is_result(frame, former.files().front()->source());
+    const bool is_new = std::ranges::any_of(former_, [&](const auto& entry) {
+      const auto& files = entry.second.files();
+      return files.size() == 1 && is_result(frame, files.front()->source());
+    });
     if (!is_new) {
       fail(error.kind(), fmt::format("{} is not the version that this delta was made from: {}", old,
                                      std::string(error.what())));
@@ -106,7 +138,7 @@ class Application {
   const ApplyFlags& flags_;
   DecompressOptions options_;
   const InputSet& former_files_;
-  std::optional<TensorFiles> former_;
+  std::map<Parser, TensorFiles> former_;
 };
 
 void check_flags(const ApplyFlags& flags, const InputSet& former, const InputSet& deltas) {
@@ -134,7 +166,7 @@ int run_apply(const ApplyFlags& flags) {
   if (flags.in_place) remove_leftovers(flags.old_path);
   if (const int code = check_shards(deltas)) return code;
   Application application(flags, former);
-  Outputs outputs(flags.output, deltas);
+  Outputs outputs(flags.output, deltas, Outputs::Kind::restored);
   return outputs.for_each([&](const InputFile& delta) { application.apply(delta, outputs); });
 }
 

@@ -8,6 +8,7 @@
 #include "commands/commands.h"
 #include "commands/options.h"
 #include "commands/speed.h"
+#include "formats/unread.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/paths.h"
@@ -45,7 +46,10 @@ struct Task {
     for (std::size_t i = 0; i < source.tensors.size(); ++i)
       source.tensors[i].data = source.tensors[i].view(little_endian[i]).data;
     const std::vector<SourceTensor> tensors = repeated(source.tensors, least_bytes);
-    return {shown_input(file.path), tensors.size(), measure(tensors, options, runs)};
+    const Speed speed = measure(tensors, options, runs);
+    input.check_unchanged();
+    warn_of_unread(source, file.path);
+    return {shown_input(file.path), tensors.size(), speed};
   }
 
   CompressOptions options;

@@ -16,6 +16,7 @@ struct CompressFlags {
   std::string method = "lossless";
   std::optional<std::string> budget;
   std::optional<double> max_error;
+  bool all_tensors = false;
   CodecFlags codec;
   RawFlags raw;
   OutputFlags output;
@@ -23,6 +24,10 @@ struct CompressFlags {
 inline constexpr const char* kNoLossyTensors =
     "no tensors found for a lossy method; for raw data give --dtype and --shape, and for .npz use "
     "numpy.savez instead of savez_compressed";
+/// Throws Error if --rm would remove a file that seems to be incomplete.
+void check_removable(const Source& source, const OutputFlags& flags);
+/// On stderr, if --rm has removed one of these inputs, whose values have changed.
+void warn_of_lost_originals(const std::vector<std::string>& paths, const OutputFlags& flags);
 int run_compress(const CompressFlags& flags);
 int compress_to_budget(const CompressFlags& flags, const CompressOptions& options,
                        const InputSet& inputs);

@@ -4,8 +4,10 @@
 #include <fmt/format.h>
 
 #include "commands/commands.h"
+#include "commands/lossy_scope.h"
 #include "formats/encoder.h"
 #include "formats/shards.h"
+#include "formats/unread.h"
 #include "gradwire/methods.h"
 #include "io/errors.h"
 
@@ -26,58 +28,93 @@ std::string loss_text(const std::string& method, const LossyReport& loss) {
       loss.relative_l2, loss.largest_error, loss.sign_agreement);
 }
 
-void compress_file(const InputFile& file, const RawLayout& raw, const Encoding& encoding,
-                   Outputs& outputs) {
-  const InputBytes input(file.path);
-  const bool is_lossy = !encoding.lossy_method.empty();
-  const Source source =
-      read_source(file, input.bytes(), raw, is_lossy ? Inflate::never : Inflate::if_useful);
-  if (is_lossy && file.is_named && source.kind == SourceKind::files && source.tensors.empty()) {
-    fail(ErrorKind::invalid_argument, kNoLossyTensors);
-  }
-  OutputFile output(outputs.next(file, input, compressed_name(file)));
-  const EncodingReport result = write_archive(source, encoding, shown_input(file.path), output);
-  output.commit();
-  if (encoding.quiet || is_standard_stream(output.path())) return;
-  print(size_summary(shown_input(file.path), input.bytes().size(), output) +
-        (source.tensors.empty() ? " (no tensors found)\n" : "\n"));
-  if (is_lossy && !source.tensors.empty())
-    print(loss_text(canonical_method(encoding.lossy_method), result.loss));
-}
+/// One call of the command with one method.
+class Compression {
+ public:
+  Compression(const CompressFlags& flags, const CompressOptions& options, const InputSet& inputs)
+      : flags_(flags),
+        options_(options),
+        raw_(raw_layout(flags.raw, inputs)),
+        scope_(inputs, flags.all_tensors) {}
 
-bool is_array_file_in_folder(const InputFile& file) {
-  return !file.is_named &&
-         (has_extension(file.path, ".safetensors") || has_extension(file.path, ".npy"));
-}
+  void compress_file(const InputFile& file, Outputs& outputs) {
+    const InputBytes input(file.path);
+    const bool is_lossy = is_lossy_method(flags_.method) && scope_.includes(file);
+    const Source source =
+        read_source(file, input.bytes(), raw_, is_lossy ? Inflate::never : Inflate::if_useful);
+    if (is_lossy && file.is_named && source.kind == SourceKind::files && source.tensors.empty()) {
+      refuse_unread(source, {ErrorKind::corrupt, ErrorKind::truncated}, "it has no tensors");
+      fail(ErrorKind::invalid_argument, kNoLossyTensors);
+    }
+    check_removable(source, flags_.output);
+    std::vector<std::string> methods;
+    if (is_lossy_method(flags_.method)) {
+      for (const bool may_change : scope_.select(file, source))
+        methods.push_back(may_change ? flags_.method : "");
+    }
+    OutputFile output(outputs.next(file, input, compressed_name(file)));
+    const EncodingReport result =
+        write_archive(source, {options_, nullptr, methods}, shown_input(file.path), output);
+    output.commit();
+    warn_of_unread(source, file.path);
+    if (result.loss.largest_error > 0) changed_.push_back(file.path);
+    is_quiet_ = flags_.output.quiet || is_standard_stream(output.path());
+    if (is_quiet_) return;
+    print(size_summary(shown_input(file.path), input.bytes().size(), output) +
+          (source.tensors.empty() ? " (no tensors found)\n" : "\n"));
+    if (result.loss.elements > 0) print(loss_text(canonical_method(flags_.method), result.loss));
+  }
+
+  void finish() const {
+    if (!is_quiet_) scope_.print_spared();
+    warn_of_lost_originals(changed_, flags_.output);
+  }
+
+ private:
+  const CompressFlags& flags_;
+  CompressOptions options_;
+  RawLayout raw_;
+  LossyScope scope_;
+  std::vector<std::string> changed_;
+  bool is_quiet_ = true;
+};
 
 }  // namespace
 
+void check_removable(const Source& source, const OutputFlags& flags) {
+  if (!flags.remove) return;
+  refuse_unread(source, {ErrorKind::corrupt, ErrorKind::truncated},
+                "if it is no longer being written, compress it without --rm");
+}
+
+void warn_of_lost_originals(const std::vector<std::string>& paths, const OutputFlags& flags) {
+  for (const std::string& path : paths) {
+    if (flags.remove && !stamp_of(path))
+      report(path, "warning: removed after lossy compression; the original values are gone");
+  }
+}
+
 int run_compress(const CompressFlags& flags) {
-  Encoding encoding{compress_options(flags.codec), "", nullptr, flags.output.quiet};
+  CompressOptions options = compress_options(flags.codec);
   if (is_lossy_method(flags.method)) {
     canonical_method(flags.method);  // a wrong one is one error, not one a tensor
-    encoding.lossy_method = flags.method;
   } else {
-    encoding.options = parse_method(flags.method, encoding.options);
+    options = parse_method(flags.method, options);
   }
   const InputSet inputs = find_inputs(flags.files, Select::sources, flags.output.output);
-  const RawLayout raw = raw_layout(flags.raw, inputs);
+  Compression compression(flags, options, inputs);
   if (const int code = check_shards(inputs)) return code;
   const auto others = std::ranges::count_if(
       inputs.skipped, [](const InputFile& file) { return !has_extension(file.path, ".gw"); });
   if (others > 0 && !flags.output.quiet)
     print(fmt::format("leaving {} other files as they are; -o FOLDER takes every file\n", others));
-  if (flags.budget || flags.max_error) return compress_to_budget(flags, encoding.options, inputs);
-  Outputs outputs(flags.output, inputs);
+  if (flags.budget || flags.max_error) return compress_to_budget(flags, options, inputs);
+  Outputs outputs(flags.output, inputs, Outputs::Kind::compressed);
   outputs.add_file_list();
-  // The files beside a model's safetensors hold optimizer state, which must stay exact.
-  const bool has_arrays = std::ranges::any_of(inputs.files, is_array_file_in_folder);
-  Encoding lossless = encoding;
-  lossless.lossy_method.clear();
-  return outputs.for_each([&](const InputFile& file) {
-    const bool is_exempt = has_arrays && !file.is_named && !is_array_file_in_folder(file);
-    compress_file(file, raw, is_exempt ? lossless : encoding, outputs);
-  });
+  const int code =
+      outputs.for_each([&](const InputFile& file) { compression.compress_file(file, outputs); });
+  compression.finish();
+  return code;
 }
 
 }  // namespace gradwire::cli

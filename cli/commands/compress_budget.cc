@@ -1,11 +1,14 @@
 // gradwire compress --budget and --max-error: one plan for the tensors of all inputs.
+#include <algorithm>
 #include <map>
 #include <memory>
 
 #include <fmt/format.h>
 
 #include "commands/commands.h"
+#include "commands/lossy_scope.h"
 #include "formats/encoder.h"
+#include "formats/unread.h"
 #include "gradwire/budget.h"
 #include "io/errors.h"
 #include "io/progress.h"
@@ -16,8 +19,12 @@ namespace {
 
 class BudgetedInputs {
  public:
-  BudgetedInputs(const CompressOptions& options, bool quiet)
-      : options_(options), quiet_(quiet), planner_(options) {}
+  BudgetedInputs(const CompressFlags& flags, const CompressOptions& options, const InputSet& inputs)
+      : flags_(&flags.output),
+        options_(options),
+        quiet_(flags.output.quiet),
+        scope_(inputs, flags.all_tensors),
+        planner_(options) {}
 
   /// Opens an input, and reports problems with its output before anything slow has begun.
   void open(const InputFile& file, const RawLayout& raw, Outputs& outputs) {
@@ -25,6 +32,8 @@ class BudgetedInputs {
     input.label = shown_input(file.path);
     input.content = std::make_unique<InputBytes>(file.path);
     input.source = read_source(file, input.content->bytes(), raw, Inflate::never);
+    check_removable(input.source, *flags_);
+    warn_of_unread(input.source, file.path);
     input.destination = outputs.next(file, *input.content, compressed_name(file));
     if (!is_stream(input.destination)) const OutputFile probe(input.destination);
     quiet_ = quiet_ || is_standard_stream(input.destination.path);
@@ -35,17 +44,27 @@ class BudgetedInputs {
     std::size_t tensors = 0;
     Bytes scratch;
     for (auto& [file, input] : inputs_) {
-      Progress progress(input.label, input.content->bytes().size(), quiet_);
-      for (const SourceTensor& tensor : input.source.tensors) {
-        planner_.add(tensor.name, tensor.view(scratch));
+      Progress progress(input.label, input.content->bytes().size());
+      input.are_planned = scope_.select(*file, input.source);
+      for (std::size_t i = 0; i < input.are_planned.size(); ++i) {
+        const SourceTensor& tensor = input.source.tensors[i];
+        // The scope has judged the name, and fit_size() learns the size of the rest by writing.
+        if (input.are_planned[i]) planner_.add("", tensor.view(scratch));
         release_pages(tensor.data);
         progress.advance(tensor.bytes());
       }
       input.first_tensor = tensors;
-      tensors += input.source.tensors.size();
+      tensors += std::ranges::count(input.are_planned, true);
     }
-    if (tensors == 0) fail(ErrorKind::invalid_argument, kNoLossyTensors);
+    const auto is_empty = [](const auto& entry) { return entry.second.source.tensors.empty(); };
+    if (std::ranges::all_of(inputs_, is_empty)) fail(ErrorKind::invalid_argument, kNoLossyTensors);
     return planner_;
+  }
+
+  std::uint64_t input_bytes() const {
+    std::uint64_t total = 0;
+    for (const auto& [file, input] : inputs_) total += input.content->bytes().size();
+    return total;
   }
 
   std::uint64_t size_of(const BudgetPlan& plan) const {
@@ -61,8 +80,9 @@ class BudgetedInputs {
   void write(const InputFile& file, const BudgetPlan& plan) {
     const Input& input = inputs_.at(&file);
     OutputFile output(input.destination);
-    encode(input, plan, output);
+    const EncodingReport result = encode(input, plan, output);
     output.commit();
+    if (result.loss.largest_error > 0) changed_.push_back(file.path);
     written_ += output.size();
     if (!quiet_) print(size_summary(input.label, input.content->bytes().size(), output) + "\n");
   }
@@ -71,7 +91,10 @@ class BudgetedInputs {
     if (quiet_) return;
     print(fmt::format("  {} bytes in total, relative L2 error {:.4g} (worst tensor {:.4g})\n",
                       with_separators(written_), plan.relative_l2, plan.largest_relative_l2));
+    scope_.print_spared();
   }
+
+  const std::vector<std::string>& changed() const { return changed_; }
 
  private:
   struct Input {
@@ -79,35 +102,40 @@ class BudgetedInputs {
     std::unique_ptr<InputBytes> content;
     Source source;
     Destination destination;
-    std::size_t first_tensor = 0;  ///< in the plan
+    std::size_t first_tensor = 0;   ///< in the plan
+    std::vector<bool> are_planned;  ///< by tensor
   };
 
-  void encode(const Input& input, const BudgetPlan& plan, OutputFile& output) const {
-    Encoding encoding;
-    encoding.options = options_;
-    encoding.quiet = quiet_;
-    encoding.tensor_methods =
-        std::span(plan.methods).subspan(input.first_tensor, input.source.tensors.size());
-    write_archive(input.source, encoding, input.label, output);
+  EncodingReport encode(const Input& input, const BudgetPlan& plan, OutputFile& output) const {
+    std::vector<std::string> methods(input.are_planned.size());
+    std::size_t next = input.first_tensor;
+    for (std::size_t i = 0; i < methods.size(); ++i) {
+      if (input.are_planned[i]) methods[i] = plan.methods[next++];
+    }
+    return write_archive(input.source, {.options = options_, .tensor_methods = methods},
+                         input.label, output);
   }
 
+  const OutputFlags* flags_;
   CompressOptions options_;
   bool quiet_;
+  LossyScope scope_;
   BudgetPlanner planner_;
   std::map<const InputFile*, Input> inputs_;  ///< by element of InputSet::files, so in their order
   std::uint64_t written_ = 0;
+  std::vector<std::string> changed_;
 };
 
 }  // namespace
 
 int compress_to_budget(const CompressFlags& flags, const CompressOptions& options,
                        const InputSet& inputs) {
-  const std::uint64_t bytes = flags.budget ? parse_byte_count(*flags.budget) : 0;
+  if (flags.budget) parse_budget(*flags.budget, 0);  // checks it
   const double error = flags.max_error.value_or(0);
   BudgetPlanner().fit_error(error);  // checks its range
   const RawLayout raw = raw_layout(flags.raw, inputs);
-  Outputs outputs(flags.output, inputs);
-  BudgetedInputs all(options, flags.output.quiet);
+  Outputs outputs(flags.output, inputs, Outputs::Kind::compressed);
+  BudgetedInputs all(flags, options, inputs);
   if (const int code =
           for_each_file(inputs, [&](const auto& file) { all.open(file, raw, outputs); }))
     return code;
@@ -115,9 +143,11 @@ int compress_to_budget(const CompressFlags& flags, const CompressOptions& option
   const std::size_t list_bytes = outputs.add_file_list();
   const auto size_of = [&](const BudgetPlan& tried) { return all.size_of(tried) + list_bytes; };
   const BudgetPlan plan =
-      flags.budget ? planner.fit_size(bytes, size_of) : planner.fit_error(error);
+      flags.budget ? planner.fit_size(parse_budget(*flags.budget, all.input_bytes()), size_of)
+                   : planner.fit_error(error);
   const int code = outputs.for_each([&](const InputFile& file) { all.write(file, plan); });
   if (code == kExitOk) all.summarise(plan);
+  warn_of_lost_originals(all.changed(), flags.output);
   return code;
 }
 

@@ -92,8 +92,8 @@ class Decompression {
 int run_decompress(const DecompressFlags& flags) {
   const InputSet inputs = find_inputs(flags.files, Select::archives, flags.output.output);
   Decompression decompression(flags, inputs);
-  Outputs outputs(flags.output, inputs);
   if (const int code = check_shards(inputs)) return code;
+  Outputs outputs(flags.output, inputs, Outputs::Kind::restored);
   if (!inputs.skipped.empty() && !flags.output.output.empty() && !flags.output.quiet) {
     print(fmt::format("skipping {} files that do not end in .gw\n", inputs.skipped.size()));
   }

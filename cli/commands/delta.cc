@@ -5,23 +5,30 @@
 #include "formats/encoder.h"
 #include "formats/shards.h"
 #include "formats/tensor_files.h"
+#include "formats/unread.h"
 #include "io/errors.h"
 
 namespace gradwire::cli {
 namespace {
 
 void write_delta(const InputFile& file, const RawLayout& raw, const TensorFiles& former,
-                 Encoding encoding, Outputs& outputs) {
+                 Encoding encoding, bool is_quiet, Outputs& outputs) {
   const TensorFile opened(file, raw, Inflate::if_useful);
-  OutputFile output(outputs.next(file, opened.input(), compressed_name(file)));
   const FileReferences references(former, file.below);
+  Destination destination = outputs.next(file, opened.input(), compressed_name(file));
+  destination.check_inputs = [&] {
+    opened.input().check_unchanged();
+    references.check_unchanged();
+  };
+  OutputFile output(destination);
   // An index stays readable by itself, so that missing shards are noticed before anything is
   // applied.
   if (!is_shard_index(file.path)) encoding.references = &references;
   const EncodingReport result =
       write_archive(opened.source(), encoding, shown_input(file.path), output);
   output.commit();
-  if (encoding.quiet || is_standard_stream(output.path())) return;
+  warn_of_unread(opened.source(), file.path);
+  if (is_quiet || is_standard_stream(output.path())) return;
   std::string text = size_summary(shown_input(file.path), opened.input().bytes().size(), output);
   if (result.elements > 0) text += ", " + change_text(result.changed, result.elements);
   if (result.without_reference > 0)
@@ -61,14 +68,15 @@ int run_delta(const DeltaFlags& flags) {
   const InputSet inputs = find_inputs({flags.files[1]}, Select::sources, flags.output.output);
   if (const int code = check_shards(old_files)) return code;
   if (const int code = check_shards(inputs)) return code;
-  const Encoding encoding{compress_options(flags.codec), "", nullptr, flags.output.quiet};
+  const Encoding encoding{compress_options(flags.codec)};
   const RawLayout raw = raw_layout(flags.raw, inputs);
   const TensorFiles former(old_files, {raw.dtype, std::nullopt}, Inflate::always);
-  Outputs outputs(flags.output, inputs);
+  Outputs outputs(flags.output, inputs, Outputs::Kind::compressed);
   outputs.protect(old_files);
   outputs.add_file_list();
-  return outputs.for_each(
-      [&](const InputFile& file) { write_delta(file, raw, former, encoding, outputs); });
+  return outputs.for_each([&](const InputFile& file) {
+    write_delta(file, raw, former, encoding, flags.output.quiet, outputs);
+  });
 }
 
 }  // namespace gradwire::cli

@@ -2,6 +2,10 @@
 
 #include <utility>
 
+#include "formats/unread.h"
+#include "io/input_bytes.h"
+#include "io/progress.h"
+
 namespace gradwire::cli {
 namespace {
 
@@ -11,7 +15,8 @@ ValueReport look_at(const TensorView& tensor) { return {zero_share(tensor), orde
 
 std::uint64_t FileReport::original_bytes() const {
   std::uint64_t sum = source_header_bytes;
-  for (const TensorReport& tensor : tensors) sum += tensor.info.original_bytes;
+  for (const TensorReport& tensor : tensors)
+    sum += tensor.is_in_file ? tensor.info.original_bytes : 0;
   return sum;
 }
 
@@ -43,12 +48,13 @@ ChangeReport FileReport::changes() const {
 }
 
 FileReport report_frame(std::span<const std::uint8_t> bytes, const DecompressOptions& options,
-                        bool with_values) {
+                        bool with_values, const std::string& path) {
   const FrameFile frame(bytes, options);
   FileReport report;
   report.kind = frame.kind();
   report.file_bytes = bytes.size();
   report.source_header_bytes = frame.header().size();
+  Progress progress(shown_input(path), frame.data_bytes());
   std::vector<std::uint8_t> data;
   for (std::size_t i = 0; i < frame.size(); ++i) {
     TensorReport tensor{frame.info(i), std::nullopt, frame.is_delta(i)};
@@ -56,12 +62,20 @@ FileReport report_frame(std::span<const std::uint8_t> bytes, const DecompressOpt
       frame.read(i, data);
       tensor.values = look_at({tensor.info.dtype, tensor.info.shape, data});
     }
+    tensor.is_in_file = frame.kind() != SourceKind::files;
+    progress.advance(tensor.info.original_bytes);
     report.tensors.push_back(std::move(tensor));
+  }
+  for (const LayoutFile& file : frame.layout().files) {
+    for (const Segment& segment : file.segments) report.tensors[segment.entry].is_in_file = true;
   }
   return report;
 }
 
-FileReport report_source(const Source& source, std::uint64_t file_bytes, bool with_values) {
+FileReport report_source(const Source& source, std::uint64_t file_bytes, bool with_values,
+                         const std::string& path) {
+  warn_of_unread(source, path);
+  Progress progress(shown_input(path), file_bytes);
   FileReport report;
   report.is_compressed = false;
   report.kind = source.kind;
@@ -77,7 +91,9 @@ FileReport report_source(const Source& source, std::uint64_t file_bytes, bool wi
     entry.info.elements = tensor.bytes() / element_size(tensor.dtype);
     entry.info.original_bytes = tensor.bytes();
     if (with_values) entry.values = look_at(tensor.view(scratch));
+    entry.is_in_file = tensor.role != SourceTensor::Role::copy;
     release_pages(tensor.data);
+    progress.advance(tensor.bytes());
     report.tensors.push_back(std::move(entry));
   }
   return report;

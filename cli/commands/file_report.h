@@ -22,6 +22,7 @@ struct TensorReport {
   TensorInfo info;
   std::optional<ValueReport> values;  ///< a delta has none of its own
   bool is_delta = false;
+  bool is_in_file = true;  ///< false for a further name or view of bytes that another entry has
 };
 
 /// What the deltas of a file say together.
@@ -47,7 +48,8 @@ struct FileReport {
 
 /// With `with_values` every tensor is decoded, one at a time.
 FileReport report_frame(std::span<const std::uint8_t> bytes, const DecompressOptions& options,
-                        bool with_values);
-FileReport report_source(const Source& source, std::uint64_t file_bytes, bool with_values);
+                        bool with_values, const std::string& path);
+FileReport report_source(const Source& source, std::uint64_t file_bytes, bool with_values,
+                         const std::string& path);
 
 }  // namespace gradwire::cli

@@ -11,6 +11,8 @@
 #include "io/input_bytes.h"
 #include "io/paths.h"
 #include "io/text.h"
+#include "store/version_list.h"
+#include "store/version_store.h"
 
 namespace gradwire::cli {
 namespace {
@@ -25,9 +27,10 @@ FileReport report_file(const InputFile& file, const DecompressOptions& options,
     fail(ErrorKind::invalid_argument, "--dtype and --shape do not apply to a .gw file");
   }
   FileReport report = looks_like_frame(bytes)
-                          ? report_frame(bytes, options, with_values)
+                          ? report_frame(bytes, options, with_values, file.path)
                           : report_source(read_source(file, bytes, raw, Inflate::always),
-                                          bytes.size(), with_values);
+                                          bytes.size(), with_values, file.path);
+  input.check_unchanged();
   report.name = shown_input(file.path);
   return report;
 }
@@ -108,7 +111,7 @@ std::vector<std::string> delta_row(const std::string& name, const std::string& d
 std::string deltas_text(const FileReport& report, const ChangeReport& changes) {
   TextTable table("lllrrrl");
   table.add({"tensor", "dtype", "shape", "bytes", "delta", "size", "changed"});
-  for (const auto& [info, values, is_delta] : report.tensors) {
+  for (const auto& [info, values, is_delta, is_in_file] : report.tensors) {
     table.add(delta_row(printable(info.name), std::string(dtype_name(info.dtype)),
                         shape_text(info.shape), info.original_bytes, info.compressed_bytes,
                         is_delta ? change_text(info.changed, info.elements) : "stored in full"));
@@ -184,12 +187,39 @@ OrderedJson json_of(const FileReport& report) {
   return json;
 }
 
+OrderedJson json_of(const std::string& folder, const std::vector<ListedVersion>& versions) {
+  OrderedJson list = OrderedJson::array();
+  for (const ListedVersion& version : versions) {
+    const auto or_null = [](const auto& x) { return x ? OrderedJson(*x) : OrderedJson(); };
+    list.push_back({{"version", version.number},
+                    {"original_bytes", version.tensor_bytes},
+                    {"anchor_bytes", or_null(version.anchor_bytes)},
+                    {"delta_bytes", or_null(version.delta_bytes)},
+                    {"base", or_null(version.base)}});
+  }
+  return {{"store", folder}, {"versions", list}};
+}
+
 }  // namespace
 
 int run_info(const InfoFlags& flags) {
   constexpr int kIndent = 1;
   const DecompressOptions options = decompress_options(flags.decode);
-  const InputSet inputs = find_inputs(flags.files, Select::archives);
+  OrderedJson stores = OrderedJson::array();
+  std::vector<std::string> paths;
+  int store_code = kExitOk;
+  for (const std::string& path : flags.files) {
+    const bool is_store = is_version_store(path);
+    if (!is_store || flags.as_json) paths.push_back(path);
+    if (!is_store) continue;
+    const int code = guarded(path, [&] {
+      const std::vector<ListedVersion> versions = list_versions(path);
+      stores.push_back(json_of(path, versions));
+      if (!flags.as_json) print(versions_text(path, versions));
+    });
+    if (store_code == kExitOk) store_code = code;
+  }
+  const InputSet inputs = find_inputs(paths, Select::archives);
   const RawLayout raw = raw_layout(flags.raw, inputs);
   OrderedJson files = OrderedJson::array();
   const int code = for_each_file(inputs, [&](const InputFile& file) {
@@ -202,11 +232,11 @@ int run_info(const InfoFlags& flags) {
     }
   });
   if (flags.as_json) {
-    print(OrderedJson{{"files", files}}.dump(kIndent, ' ', false,
-                                             OrderedJson::error_handler_t::replace) +
-          "\n");
+    OrderedJson json = {{"files", files}};
+    if (!stores.empty()) json["stores"] = stores;
+    print(json.dump(kIndent, ' ', false, OrderedJson::error_handler_t::replace) + "\n");
   }
-  return code;
+  return store_code != kExitOk ? store_code : code;
 }
 
 }  // namespace gradwire::cli

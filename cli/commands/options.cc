@@ -106,6 +106,24 @@ std::uint64_t parse_byte_count(const std::string& text) {
   return static_cast<std::uint64_t>(number);
 }
 
+std::uint64_t parse_budget(const std::string& text, std::uint64_t input_bytes) {
+  if (!trimmed(text).ends_with('%')) return parse_byte_count(text);
+  char* end = nullptr;
+  const double percent = std::strtod(text.c_str(), &end);
+  if (trimmed(end) != "%" || !(percent > 0 && percent <= 100)) {
+    fail(ErrorKind::invalid_argument,
+         fmt::format("--budget {}: a share must be above 0% and at most 100%", printable(text)));
+  }
+  return static_cast<std::uint64_t>(static_cast<double>(input_bytes) * percent / 100);
+}
+
+std::optional<std::uint64_t> parse_version(const std::string& text) {
+  const std::optional<std::uint64_t> number = parse_number(text);
+  if (number || text == "latest") return number;
+  fail(ErrorKind::invalid_argument,
+       fmt::format("{} is not a version; give a number or 'latest'", in_quotes(text)));
+}
+
 std::vector<std::uint64_t> parse_shape(const std::string& text) {
   std::vector<std::uint64_t> shape;
   std::string_view list = trimmed(text);

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -46,6 +47,12 @@ int thread_count(int threads);
 
 /// "1048576", "64K", "1.5M", "1G": units of 1024.
 std::uint64_t parse_byte_count(const std::string& text);
+
+/// The same, or a share of the inputs such as "50%".
+std::uint64_t parse_budget(const std::string& text, std::uint64_t input_bytes);
+
+/// A number, or nothing for "latest".
+std::optional<std::uint64_t> parse_version(const std::string& text);
 
 /// "10,20", "10x20", "(10, 20)", "torch.Size([10, 20])".
 std::vector<std::uint64_t> parse_shape(const std::string& text);

@@ -6,6 +6,7 @@
 
 #include "commands/commands.h"
 #include "commands/options.h"
+#include "formats/unread.h"
 #include "gradwire/hash.h"
 #include "gradwire/tables.h"
 #include "io/errors.h"
@@ -19,20 +20,21 @@ namespace gradwire::cli {
 namespace {
 
 /// Adds the tensors of a file to the trainer; returns the line about it in the provenance.
-std::string train_on(TableTrainer& trainer, const InputFile& file, const RawLayout& raw,
-                     bool is_quiet) {
+std::string train_on(TableTrainer& trainer, const InputFile& file, const RawLayout& raw) {
   const InputBytes input(file.path);
   const Source source = read_source(file, input.bytes(), raw, Inflate::always);
   if (source.tensors.empty() && file.is_named) {
     fail(ErrorKind::invalid_argument, "no tensors found; for raw data give --dtype");
   }
   Bytes scratch;
-  Progress progress(shown_input(file.path), input.bytes().size(), is_quiet);
+  Progress progress(shown_input(file.path), input.bytes().size());
   for (const SourceTensor& tensor : source.tensors) {
     trainer.add(tensor.view(scratch));
     release_pages(tensor.data);
     progress.advance(tensor.data.size());
   }
+  input.check_unchanged();
+  warn_of_unread(source, file.path);
   const std::string name = std::filesystem::path(shown_input(file.path)).filename().string();
   return fmt::format("  {} ({} tensors, {} bytes, XXH3-64 {:016x})\n", printable(name),
                      source.tensors.size(), with_separators(input.bytes().size()),
@@ -53,9 +55,8 @@ int run_train_tables(const TrainFlags& flags) {
   std::string provenance =
       fmt::format("gradwire {} train-tables --tables {} --level {} --coder {}\n", GRADWIRE_VERSION,
                   flags.tables, flags.codec.level, flags.codec.coder);
-  const int code = for_each_file(inputs, [&](const InputFile& file) {
-    provenance += train_on(trainer, file, raw, flags.output.quiet);
-  });
+  const int code = for_each_file(
+      inputs, [&](const InputFile& file) { provenance += train_on(trainer, file, raw); });
   if (code != kExitOk) return code;  // a family of other data than asked for would mislead
   const std::string family = trainer.family(flags.tables, provenance);
   if (is_standard_stream(target)) {

@@ -23,7 +23,7 @@ void verify_file(const InputFile& file, const VerifyFlags& flags,
   const FrameFile frame(input.bytes(), options);
   const std::uint64_t total = frame.header().size() + frame.data_bytes();
   frame.check_budget();
-  Progress progress(shown_input(file.path), total, flags.quiet);
+  Progress progress(shown_input(file.path), total);
   bool has_checksums = true;
   std::vector<std::uint8_t> data;
   for (std::size_t i = 0; i < frame.size(); ++i) {
@@ -32,11 +32,12 @@ void verify_file(const InputFile& file, const VerifyFlags& flags,
     } else {
       frame.read(i, data);
       if (frame.kind() == SourceKind::files)
-        to_file_bytes(frame.layout().entries[i], frame.info(i).dtype, data);
+        to_file_bytes(frame.layout().entries[i], frame.info(i).dtype, frame.info(i).shape, data);
     }
     has_checksums = has_checksums && frame.info(i).checksums;
     progress.advance(frame.info(i).original_bytes);
   }
+  input.check_unchanged();
   if (flags.quiet) return;
   print(fmt::format("{}: ok, {} tensors, {} bytes, {}\n", printable(shown_input(file.path)),
                     frame.tensor_count(), with_separators(total),

@@ -7,6 +7,7 @@
 
 #include "formats/frame_file.h"
 #include "gradwire/delta.h"
+#include "gradwire/hash.h"
 #include "io/errors.h"
 #include "io/progress.h"
 #include "io/text.h"
@@ -22,7 +23,7 @@ class Encoder {
   EncodingReport run(const Source& source, const std::string& label) {
     std::uint64_t total = 0;
     for (std::size_t i = 0; i < source.entries(); ++i) total += source.entry(i).bytes();
-    Progress progress(label, total, encoding_.quiet);
+    Progress progress(label, total);
     Layout layout{.entries = {}, .files = source.files};
     for (std::size_t i = 0; i < source.entries(); ++i) {
       if (i == source.tensors.size()) {
@@ -33,7 +34,7 @@ class Encoder {
       layout.entries.push_back(entry.layout());
       if (entry.is_block()) {
         layout.entries.back().transform = add_block(entry);
-      } else {
+      } else if (entry.tie == 0 || !add_alias(source, i)) {
         add_tensor(entry, i);
       }
       if (writer_.size() - output_->size() >= kBatchBytes) {
@@ -80,15 +81,32 @@ class Encoder {
   }
 
   void count(const SourceTensor& entry, bool is_delta) {
+    are_deltas_.push_back(is_delta);
     report_.has_deltas = report_.has_deltas || is_delta;
     if (is_delta) return;
     full_bytes_ += entry.bytes();
     largest_ = std::max(largest_, entry.bytes());
   }
 
+  /// An alias of a delta is restored from the reference of its own name, so that must be the same.
+  bool add_alias(const Source& source, std::size_t index) {
+    const SourceTensor& alias = source.entry(index);
+    const std::size_t original = index - alias.tie;
+    const bool is_delta = are_deltas_[original];
+    if (is_delta) {
+      load_reference(source.entry(original));
+      const std::uint64_t hash = xxh3_64(reference_);
+      if (!load_reference(alias) || xxh3_64(reference_) != hash) return false;
+    }
+    encode_batch();
+    writer_.add_alias(alias.name, original);
+    count(alias, is_delta);
+    return true;
+  }
+
   void add_tensor(const SourceTensor& tensor, std::size_t index) {
     const auto methods = encoding_.tensor_methods;
-    const std::string& method = index < methods.size() ? methods[index] : encoding_.lossy_method;
+    const std::string method = index < methods.size() ? methods[index] : "";
     const TensorView view = tensor.view(scratch_);
     const std::uint64_t elements = tensor.bytes() / element_size(tensor.dtype);
     DeltaReport delta{.elements = elements, .changed = elements};
@@ -146,6 +164,7 @@ class Encoder {
   OutputFile* output_;
   ArchiveWriter writer_;
   EncodingReport report_;
+  std::vector<bool> are_deltas_;  ///< by entry
   std::vector<NamedTensor> batch_;
   std::uint64_t batch_bytes_ = 0;
   std::uint64_t full_bytes_ = 0, largest_ = 0;  ///< of the entries that are not deltas

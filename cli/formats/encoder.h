@@ -12,11 +12,9 @@ namespace gradwire::cli {
 
 struct Encoding {
   CompressOptions options;
-  std::string lossy_method;  ///< empty for lossless compression
   /// For a delta. Tensors without a reference, or whose delta would be larger, are stored in full.
   const References* references = nullptr;
-  bool quiet = false;
-  /// If given, replaces `lossy_method` for each tensor of the source.
+  /// If given, the lossy method of each tensor of the source, or an empty string for none.
   std::span<const std::string> tensor_methods = {};  // NOLINT(*-redundant-member-init)
 };
 

@@ -16,6 +16,7 @@ namespace {
 
 void check_magic(std::span<const std::uint8_t> bytes) {
   if (looks_like_frame(bytes)) return;
+  refuse_lfs_pointer(bytes);
   if (bytes.empty()) fail(ErrorKind::truncated, "is empty, not a gradwire file");
   std::string found;
   for (const std::uint8_t byte : bytes.first(std::min<std::size_t>(bytes.size(), 4))) {

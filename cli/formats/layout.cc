@@ -13,6 +13,7 @@ namespace gradwire::cli {
 namespace {
 
 constexpr unsigned kFolderBit = 512;
+constexpr unsigned kAxesBit = 8;
 
 bool is_valid_path(const LayoutFile& file) {
   if (file.path == (file.is_folder ? "." : "")) return true;
@@ -21,6 +22,16 @@ bool is_valid_path(const LayoutFile& file) {
     if (enclosed.find(forbidden) != std::string::npos) return false;
   }
   return enclosed.find('\0') == std::string::npos;
+}
+
+Dimensions read_axes(Cursor& in, std::size_t rank) {
+  Dimensions axes;
+  while (axes.size() < rank) {
+    const std::uint64_t axis = in.varint(rank - 1);
+    in.require(std::ranges::count(axes, axis) == 0, "repeated axis");
+    axes.push_back(axis);
+  }
+  return axes;
 }
 
 LayoutFile read_file_header(Cursor& in) {
@@ -45,7 +56,8 @@ Bytes write_layout(const Layout& layout) {
     out.push_back(static_cast<std::uint8_t>(value));
   };
   for (const LayoutEntry& entry : layout.entries) {
-    varint(static_cast<std::uint64_t>(entry.transform));
+    varint(static_cast<std::uint64_t>(entry.transform) + (entry.axes ? kAxesBit : 0));
+    if (entry.axes) std::ranges::for_each(*entry.axes, varint);
     if (entry.transform == Transform::zstd) varint(entry.bytes);
     if (!entry.is_deflated()) continue;
     varint(entry.bytes);
@@ -75,11 +87,14 @@ Layout read_layout(ByteSpan bytes, std::span<const TensorInfo> entries, std::siz
   Cursor in(bytes, "file layout");
   Layout layout;
   for (const TensorInfo& info : entries) {
+    const std::uint64_t transform = in.varint(kAxesBit + 4);
+    in.require(transform % kAxesBit <= 4 && transform != kAxesBit + 2, "unknown transform");
     LayoutEntry entry{
-        .transform = static_cast<Transform>(in.varint(4)),
+        .transform = static_cast<Transform>(transform % kAxesBit),
         .bytes = info.original_bytes,
         .prefix = {},
     };
+    if (transform >= kAxesBit) entry.axes = read_axes(in, info.shape.size());
     if (entry.transform == Transform::zstd) {
       entry.bytes = in.varint(kBlockBytes);
       in.require(entry.bytes > 0 && layout.entries.size() >= tensors && info.dtype == DType::u8 &&
@@ -111,7 +126,13 @@ Layout read_layout(ByteSpan bytes, std::span<const TensorInfo> entries, std::siz
   return layout;
 }
 
-void to_file_bytes(const LayoutEntry& entry, DType dtype, Bytes& data) {
+void to_file_bytes(const LayoutEntry& entry, DType dtype, const Dimensions& shape, Bytes& data) {
+  if (entry.axes) {
+    Bytes reordered(data.size());
+    gather(data, permuted(shape, *entry.axes), permuted(row_major_strides(shape), *entry.axes),
+           element_size(dtype), reordered);
+    data.swap(reordered);
+  }
   if (entry.transform == Transform::byte_swap || entry.transform == Transform::swap_and_deflate)
     swap_bytes(data, dtype);
   if (!entry.is_deflated()) return;

@@ -1,10 +1,12 @@
 // How files are rebuilt from the entries of an archive (docs/reference/format.md 8.2).
 #pragma once
 
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
 
+#include "formats/strides.h"
 #include "gradwire/frame.h"
 #include "io/attributes.h"
 #include "io/mapping.h"
@@ -23,6 +25,8 @@ struct LayoutEntry {
   std::uint64_t bytes = 0;  ///< after the transform
   std::uint32_t crc = 0;    ///< of a deflate stream
   Bytes prefix;             ///< what precedes the elements in a deflate stream
+  /// If set, the file has the axes in this order, outermost first.
+  std::optional<Dimensions> axes = std::nullopt;
 
   bool is_deflated() const { return transform >= Transform::deflate; }
 };
@@ -52,7 +56,7 @@ Bytes write_layout(const Layout& layout);
 Layout read_layout(ByteSpan bytes, std::span<const TensorInfo> entries, std::size_t tensors);
 
 /// Turns the decoded elements of a tensor into the bytes that its file has. Throws Error.
-void to_file_bytes(const LayoutEntry& entry, DType dtype, Bytes& data);
+void to_file_bytes(const LayoutEntry& entry, DType dtype, const Dimensions& shape, Bytes& data);
 /// Reverses the bytes of each element.
 void swap_bytes(std::span<std::uint8_t> data, DType dtype);
 /// `level` is gradwire's, 0 to 3.

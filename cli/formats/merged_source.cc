@@ -1,6 +1,7 @@
 #include "formats/merged_source.h"
 
 #include <algorithm>
+#include <set>
 #include <string>
 #include <unordered_map>
 
@@ -8,6 +9,8 @@
 #include <nlohmann/json.hpp>
 
 #include "formats/safetensors_header.h"
+#include "formats/shards.h"
+#include "formats/unread.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -32,47 +35,67 @@ void add_entries(std::span<const std::uint8_t> header, std::uint64_t shift, Json
 }
 
 /// The .safetensors files; without any, pytorch_model*.bin; without any, all files with tensors.
-std::vector<const TensorFile*> weight_files(const TensorFiles& files) {
+/// Where there is an index, only the files that it lists.
+std::vector<const TensorFile*> weight_files(const TensorFiles& files, const IndexedFiles& indexed) {
+  const auto may_be_tensor = [](const Error& e) { return e.kind() != ErrorKind::unsupported; };
   std::vector<const TensorFile*> shards, pickles, others;
   for (const auto& file : files.files()) {
-    if (file->source().kind == SourceKind::safetensors) shards.push_back(file.get());
-    if (file->source().tensors.empty()) continue;
+    const Source& source = file->source();
+    if (indexed.unlisted.contains(file->below())) continue;
+    const bool is_listed = indexed.listed.contains(file->below());
+    if (source.kind == SourceKind::safetensors || is_listed) shards.push_back(file.get());
+    if (source.tensors.empty() && std::ranges::none_of(source.unread, may_be_tensor)) continue;
     (file->below().find("pytorch_model") != std::string::npos ? pickles : others)
         .push_back(file.get());
   }
   return !shards.empty() ? shards : !pickles.empty() ? pickles : others;
 }
 
+/// A subscriber would keep its old values of such a tensor.
+void check_complete(const TensorFile& file) {
+  const std::string advice =
+      fmt::format("subscribers would miss weights of {}", shown_input(file.path()));
+  refuse_unread(file.source(), {ErrorKind::corrupt, ErrorKind::truncated, ErrorKind::limit},
+                advice);
+}
+
 }  // namespace
 
-MergedSource::MergedSource(const TensorFiles& files, const Folders& folders) {
+MergedSource::MergedSource(const TensorFiles& files, const InputSet& inputs) {
   if (files.is_one_file()) {
+    check_complete(*files.files().front());
     source_ = files.files().front()->source();
     return;
   }
   source_.kind = SourceKind::files;
-  for (const auto& [path, attributes] : folders)
+  for (const auto& [path, attributes] : inputs.folders)
     source_.files.push_back({path, true, attributes, {}});
-  const std::vector<const TensorFile*> weights = weight_files(files);
+  const std::vector<const TensorFile*> weights = weight_files(files, indexed_files(inputs));
+  const std::set<const TensorFile*> weight_set(weights.begin(), weights.end());
   std::unordered_map<std::string_view, int> uses;
   for (const TensorFile* const file : weights) {
+    check_complete(*file);
     weight_count_ += file->source().tensors.size();
     for (const SourceTensor& tensor : file->source().tensors) ++uses[tensor.name];
   }
   for (const auto& file : files.files()) {
     const std::vector<SourceTensor>& tensors = file->source().tensors;
     std::optional<std::string> prefix;
-    if (std::ranges::find(weights, file.get()) != weights.end()) {
+    if (weight_set.contains(file.get())) {
       const bool is_ambiguous =
           std::ranges::any_of(tensors, [&](const SourceTensor& t) { return uses[t.name] > 1; });
       prefix = is_ambiguous ? valid_utf8(file->below()) + ":" : "";
     }
-    source_.files.push_back(
-        add(interleaved(file->input().bytes(), tensors), file->below(), prefix));
+    const Source part = file->source().kind == SourceKind::files
+                            ? file->source()
+                            : interleaved(file->input().bytes(), {.tensors = tensors});
+    source_.files.push_back(add(part, file->below(), prefix));
     source_.files.back().attributes = file->input().attributes().value();
   }
   const bool are_shards =
-      !weights.empty() && weights.front()->source().kind == SourceKind::safetensors;
+      !weights.empty() && std::ranges::all_of(weights, [](const TensorFile* file) {
+        return file->source().kind == SourceKind::safetensors;
+      });
   if (are_shards && uses.size() == weight_count_) add_main_file(weights);
 }
 

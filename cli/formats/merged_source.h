@@ -13,7 +13,8 @@ namespace gradwire::cli {
 /// first that has any. Given a single file and no folder, it is that file. It points into `files`.
 class MergedSource {
  public:
-  MergedSource(const TensorFiles& files, const Folders& folders);
+  /// Throws Error if a file of weights has tensors that cannot be read.
+  MergedSource(const TensorFiles& files, const InputSet& inputs);
   const Source& source() const { return source_; }
 
  private:

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <cctype>
 #include <charconv>
 #include <optional>
 #include <string_view>
@@ -11,6 +12,7 @@
 #include "formats/deflate.h"
 #include "formats/source.h"
 #include "io/errors.h"
+#include "io/text.h"
 
 namespace gradwire::cli {
 namespace {
@@ -67,13 +69,14 @@ NpyParts layout_of(std::span<const std::uint8_t> bytes) {
   for (std::size_t i = 0; i < length_bytes; ++i) {
     length |= std::uint64_t{bytes[kLengthAt + i]} << (8 * i);
   }
-  if (length > kMostHeaderBytes) {
-    fail(ErrorKind::corrupt, fmt::format("npy header length at byte {} is {}, at most {} are taken",
-                                         kLengthAt, length, kMostHeaderBytes));
-  }
   if (length > bytes.size() - start) {
     fail(ErrorKind::truncated, fmt::format("npy header length at byte {} is {}, but only {} follow",
                                            kLengthAt, length, bytes.size() - start));
+  }
+  if (length > kMostHeaderBytes) {
+    fail(ErrorKind::unsupported,
+         fmt::format("npy header length at byte {} is {}, at most {} are taken", kLengthAt, length,
+                     kMostHeaderBytes));
   }
   return {bytes.subspan(start, length), bytes.subspan(start + length), start};
 }
@@ -116,36 +119,48 @@ std::uint64_t bytes_by_name(const std::string& descr) {
   return descr[1] == 'U' ? std::uint64_t{size} * 4 : size;
 }
 
-void check_size(const NpyDict& dict, std::uint64_t element_bytes, std::size_t start,
-                std::size_t found) {
+std::uint64_t array_bytes(const NpyDict& dict, std::uint64_t element_bytes, std::size_t start,
+                          std::size_t found) {
   const std::optional<std::uint64_t> wanted = checked_product(dict.shape, element_bytes);
-  if (wanted == found) return;
-  fail(wanted && *wanted < found ? ErrorKind::corrupt : ErrorKind::truncated,
+  if (wanted && *wanted <= found) return *wanted;
+  fail(ErrorKind::truncated,
        fmt::format("npy array of {} x {} takes {} bytes from byte {} on, the file has {}",
                    printable(dict.descr), shape_text(dict.shape),
                    wanted ? std::to_string(*wanted) : std::string("too many"), start, found));
 }
 
-/// `size` is that of the whole file, of which `layout` may hold only the start.
+/// The first array of a file of `size` bytes, without its data. `layout` may hold only the start.
 SourceTensor npy_tensor(const NpyParts& layout, std::uint64_t size) {
-  const NpyDict dict = parse_npy_dict(layout.text, layout.start);
+  NpyDict dict = parse_npy_dict(layout.text, layout.start);
+  // Writers other than NumPy may leave the byte order out.
+  if (!dict.descr.empty() && std::isalpha(static_cast<unsigned char>(dict.descr[0])) != 0)
+    dict.descr.insert(0, 1, '|');
   refuse_layout(dict);
   const std::optional<DType> dtype = find_dtype(dict.descr);
   const std::uint64_t element_bytes = dtype ? element_size(*dtype) : bytes_by_name(dict.descr);
   const std::size_t start = layout.start + layout.text.size();
-  const std::uint64_t data_bytes = size - start;
-  check_size(dict, element_bytes, start, data_bytes);
-  SourceTensor tensor{
-      std::string(kSingleName), dtype.value_or(DType::u8), {data_bytes}, layout.data};
-  if (dtype) {
-    tensor.shape = dict.shape;
-    if (dict.shape.size() > kMostDimensions) tensor.shape = {data_bytes / element_bytes};
-  }
-  if (dict.fortran_order) {  // the data are those of the transposed array
-    std::reverse(tensor.shape.begin(), tensor.shape.end());
-    tensor.name += ".T";
-  }
+  const std::uint64_t data_bytes = array_bytes(dict, element_bytes, start, size - start);
+  SourceTensor tensor{std::string(kSingleName), dtype.value_or(DType::u8), {data_bytes}, {}};
+  const bool has_shape = dtype && dict.shape.size() <= kMostDimensions;
+  if (dtype) tensor.shape = has_shape ? dict.shape : Dimensions{data_bytes / element_bytes};
   tensor.is_big_endian = dtype && dict.descr[0] == '>';
+  if (dict.fortran_order && has_shape) {
+    tensor.strides = row_major_strides({dict.shape.rbegin(), dict.shape.rend()});
+    std::ranges::reverse(tensor.strides);
+    tensor.legacy_suffix = ".T";
+  } else if (dict.fortran_order) {
+    tensor.name += ".T";  // flat data stay in the order of the transposed array
+  }
+  return tensor;
+}
+
+/// Removes an array from the front of the bytes.
+SourceTensor take_array(ByteSpan& bytes) {
+  const NpyParts layout = layout_of(bytes);
+  SourceTensor tensor = npy_tensor(layout, bytes.size());
+  tensor.data =
+      layout.data.first(checked_product(tensor.shape, element_size(tensor.dtype)).value());
+  bytes = layout.data.subspan(tensor.data.size());
   return tensor;
 }
 
@@ -160,17 +175,32 @@ bool looks_like_npy(std::span<const std::uint8_t> bytes) {
 SourceTensor read_deflated_npy(ByteSpan stream, std::uint64_t size) {
   Bytes start(std::min<std::uint64_t>(size, kMaxPrefixBytes));
   inflate_into(stream, start, {});
-  SourceTensor tensor = npy_tensor(layout_of(start), size);
-  tensor.prefix.assign(start.begin(), start.end() - std::ssize(tensor.data));
+  if (looks_like_npy(start) && size > kMaxPrefixBytes &&
+      as_text(start).find('}') == std::string::npos)
+    fail(ErrorKind::unsupported, "the npy header is too long");
+  const NpyParts layout = layout_of(start);
+  SourceTensor tensor = npy_tensor(layout, size);
+  tensor.prefix.assign(start.begin(), start.end() - std::ssize(layout.data));
   tensor.data = stream;
+  if (tensor.prefix.size() + tensor.bytes() != size)
+    fail(ErrorKind::corrupt, "other bytes follow the npy array");
   return tensor;
 }
 
-Source read_npy(std::span<const std::uint8_t> bytes) {
-  SourceTensor tensor = npy_tensor(layout_of(bytes), bytes.size());
-  const std::size_t start = bytes.size() - tensor.data.size();
-  if (tensor.is_big_endian) return interleaved(bytes, {std::move(tensor)});
-  return {SourceKind::npy, bytes.first(start), {std::move(tensor)}};
+Contents read_npy(std::span<const std::uint8_t> bytes) {
+  ByteSpan rest = bytes;
+  Contents contents{.tensors = {take_array(rest)}};
+  try {
+    while (!rest.empty()) {
+      SourceTensor& array = contents.tensors.emplace_back(take_array(rest));
+      array.name.insert(kSingleName.size(), fmt::format(".{}", contents.tensors.size() - 1));
+    }
+  } catch (const Error& error) {
+    contents.unread.emplace_back(
+        error.kind(), fmt::format("the {} bytes after the npy array that ends at byte {}: {}",
+                                  rest.size(), bytes.size() - rest.size(), error.what()));
+  }
+  return contents;
 }
 
 std::vector<std::uint8_t> npy_header(DType dtype, std::span<const std::uint64_t> shape) {

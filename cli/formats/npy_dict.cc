@@ -1,4 +1,5 @@
 // Parses the Python literal in a .npy header. A scanner for the three keys that NumPy writes.
+#include <algorithm>
 #include <limits>
 #include <string_view>
 
@@ -41,9 +42,7 @@ class DictScanner {
          fmt::format("npy header, byte {}: expected {}, found {}", start_ + at_, wanted, found));
   }
 
-  void skip_blanks() {
-    while (at_ < text_.size() && (text_[at_] == ' ' || text_[at_] == '\n')) ++at_;
-  }
+  void skip_blanks() { at_ = std::min(text_.find_first_not_of(" \t\r\n\f", at_), text_.size()); }
 
   bool try_take(char character) {
     skip_blanks();
@@ -64,7 +63,7 @@ class DictScanner {
   }
 
   std::string string() {
-    skip_blanks();
+    try_take('u');  // Python 2
     const char quote = at_ < text_.size() ? text_[at_] : '\0';
     if (quote != '\'' && quote != '"') refuse("a string");
     const std::size_t end = text_.find(quote, at_ + 1);
@@ -120,6 +119,7 @@ class DictScanner {
       number = number * 10 + digit;
     }
     if (at_ == first) refuse("a dimension of 0 or more");
+    try_take('L');  // Python 2
     return number;
   }
 

@@ -15,6 +15,7 @@
 #include "io/input_bytes.h"
 #include "io/progress.h"
 #include "io/text.h"
+#include "io/weight_names.h"
 
 namespace gradwire::cli {
 namespace {
@@ -75,7 +76,8 @@ class SegmentWriter {
       fail(ErrorKind::corrupt, "file layout: more than two entries are interleaved");
     if (frame_.info(index).original_bytes > kBlockBytes) data.swap(spare_);
     frame_.read(index, data);
-    to_file_bytes(frame_.layout().entries[index], frame_.info(index).dtype, data);
+    to_file_bytes(frame_.layout().entries[index], frame_.info(index).dtype,
+                  frame_.info(index).shape, data);
   }
 
   const FrameFile& frame_;
@@ -124,7 +126,7 @@ void write_restored(const FrameFile& frame, const Destination& destination,
   frame.check_budget();
   check_extension(frame, destination.path);
   OutputFile output(destination);
-  Progress progress(label, frame.data_bytes(), is_quiet);
+  Progress progress(label, frame.data_bytes());
   if (frame.kind() == SourceKind::files) {
     SegmentWriter(frame).write(main_file(frame), output, progress);
     if (frame.is_lossy()) update_zip_checksums(output);
@@ -144,29 +146,36 @@ void write_restored_folder(const FrameFile& frame, const OutputFlags& flags) {
   frame.check_references();
   frame.check_budget();
   Folders folders;
+  std::vector<std::filesystem::path> paths;
   for (const LayoutFile& file : frame.layout().files) {
     if (file.is_folder) folders.emplace(file.path, file.attributes);
     // Failing at this file later would leave a mixture of two versions.
     const std::filesystem::path path = std::filesystem::path(flags.output) / file.path;
+    if (!file.is_folder && !file.path.empty()) paths.push_back(path);
     if (!flags.force && std::filesystem::is_regular_file(path)) {
       fail(ErrorKind::io, fmt::format("{} exists; overwrite it with -f", path.string()));
     }
   }
+  check_no_stale_weights(paths);
+  OutputBatch batch;
   OutputFolder root(flags.output, std::move(folders));
   SegmentWriter writer(frame);
   for (const LayoutFile& file : frame.layout().files) {
     if (file.is_folder || file.path.empty()) continue;
-    OutputFile output(
-        {.path = root.prepare(file.path), .overwrite = flags.force, .attributes = file.attributes});
+    OutputFile output({.path = root.prepare(file.path),
+                       .overwrite = flags.force,
+                       .attributes = file.attributes,
+                       .batch = &batch});
     {
       std::uint64_t total = 0;
       for (const Segment& segment : file.segments) total += segment.bytes;
-      Progress progress(file.path, total, flags.quiet);
+      Progress progress(file.path, total);
       writer.write(file, output, progress);
     }
     output.commit();
     print_written(output, flags.quiet);
   }
+  batch.commit();
   root.finish();
 }
 

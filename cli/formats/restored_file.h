@@ -22,7 +22,7 @@ void write_restored(const FrameFile& frame, const Destination& destination,
                     const std::string& label, bool is_quiet);
 
 bool holds_folder(const FrameFile& frame);
-/// Writes every file of the archive of a folder into the folder that -o names.
+/// Writes every file of the archive of a folder into the folder that -o names, or none.
 void write_restored_folder(const FrameFile& frame, const OutputFlags& flags);
 
 }  // namespace gradwire::cli

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <filesystem>
+#include <map>
 #include <set>
 
 #include <nlohmann/json.hpp>
@@ -10,16 +11,13 @@
 #include "formats/pickle.h"
 #include "io/file_list.h"
 #include "io/input_bytes.h"
+#include "io/weight_names.h"
 
 namespace gradwire::cli {
 namespace {
 
 namespace fs = std::filesystem;
 using ShardNames = std::set<std::string>;
-
-fs::path without_gw(fs::path path) {
-  return has_extension(path.native(), ".gw") ? path.replace_extension() : path;
-}
 
 bool is_present(const std::string& path) {
   std::error_code error;
@@ -60,21 +58,12 @@ std::optional<ShardNames> listed_shards(const InputFile& index, bool is_json) {
 
 /// The shards before and after NAME-00002-of-00004.EXTENSION. Some series count from 0.
 ShardNames neighbouring_shards(const fs::path& path) {
-  constexpr std::string_view kPattern = "-00000-of-00000";
-  const std::string stem = path.stem();
-  const std::string extension = path.extension();
-  const auto matches = [](char wanted, char c) {
-    return wanted == '0' ? c >= '0' && c <= '9' : c == wanted;
-  };
-  if ((!has_extension(extension, ".safetensors") && !has_extension(extension, ".bin")) ||
-      stem.size() < kPattern.size() ||
-      !std::equal(kPattern.rbegin(), kPattern.rend(), stem.rbegin(), matches))
-    return {};
-  const std::size_t start = stem.size() - kPattern.size();
-  const int number = std::stoi(stem.substr(start + 1));
-  const int count = std::stoi(stem.substr(stem.rfind('-') + 1));
+  const std::optional<WeightName> own = parse_weight_name(path);
+  if (!own || own->kind != WeightName::Kind::shard) return {};
+  const int number = own->number;
+  const int count = own->count;
   const auto name = [&](int n) {
-    return fmt::format("{}-{:05}-of-{:05}{}", stem.substr(0, start), n, count, extension);
+    return fmt::format("{}-{:05}-of-{:05}{}", own->stem, n, count, own->extension);
   };
   const int last = is_present(path.parent_path() / name(0)) ? count - 1 : count;
   ShardNames names;
@@ -95,23 +84,28 @@ bool is_unused_index(const fs::path& folder, const ShardNames& shards) {
   });
 }
 
-void check_shards_of(const InputFile& file) {
-  const fs::path path = without_gw(file.path);
-  ShardNames shards = neighbouring_shards(path);
-  if (is_shard_index(path)) {
-    std::optional<ShardNames> listed;
-    try {
-      listed = listed_shards(file, has_extension(path.native(), ".json"));
-    } catch (const Error&) {
-      return;  // not an index after all, or damage that the command itself reports
-    }
-    if (!listed && (has_extension(path.native(), ".safetensors.index.json") ||
-                    has_extension(path.native(), ".bin.index.json"))) {
-      fail(ErrorKind::corrupt, "the shard index is not valid JSON; is the checkpoint complete?");
-    }
-    shards = listed.value_or(ShardNames());
-    if (is_unused_index(path.parent_path(), shards)) return;
+/// Empty for an index that is not in use.
+ShardNames used_shards(const InputFile& index) {
+  const fs::path path = without_gw(index.path);
+  const bool is_of_weights = parse_weight_name(path).has_value();
+  std::optional<ShardNames> listed;
+  try {
+    listed = listed_shards(index, has_extension(path.native(), ".json"));
+  } catch (const Error&) {
+    return {};  // not an index after all, or damage that the command itself reports
   }
+  if (!listed && is_of_weights)
+    fail(ErrorKind::corrupt, "the shard index is not valid JSON; is the checkpoint complete?");
+  return !listed || is_unused_index(path.parent_path(), *listed) ? ShardNames() : *listed;
+}
+
+/// Of several indices in one folder, loaders take the lowest by default.
+int rank_of_index(const WeightName& name) {
+  const bool is_standard = name.stem == "model" || name.stem.ends_with("pytorch_model");
+  return (has_extension(name.extension, ".bin") ? 2 : 0) + (is_standard ? 0 : 1);
+}
+
+void check_present(const fs::path& path, const ShardNames& shards) {
   for (const std::string& name : shards) {
     if (is_present(path.parent_path() / name)) continue;
     fail(ErrorKind::truncated, fmt::format("shard {} is missing; to process part of a checkpoint, "
@@ -129,17 +123,59 @@ bool is_shard_index(const std::string& path) {
 }
 
 int check_shards(const InputSet& inputs) {
-  std::vector<InputFile> files = inputs.files;
-  std::ranges::copy_if(inputs.skipped, std::back_inserter(files),
-                       [](const InputFile& file) { return is_shard_index(file.path); });
-  for (const InputFile& file : files) {
-    const int code = file.is_named ? kExitOk : guarded(file.path, [&] { check_shards_of(file); });
+  std::set<fs::path> indexed_folders;
+  for (const auto* const files : {&inputs.files, &inputs.skipped}) {
+    for (const InputFile& file : *files) {
+      if (file.is_named || !is_shard_index(without_gw(file.path))) continue;
+      if (files == &inputs.skipped && !is_shard_index(file.path)) continue;
+      const int code = guarded(file.path, [&] {
+        const ShardNames shards = used_shards(file);
+        check_present(file.path, shards);
+        if (!shards.empty()) indexed_folders.insert(fs::path(file.path).parent_path());
+      });
+      if (code != kExitOk) return code;
+    }
+  }
+  for (const InputFile& file : inputs.files) {
+    if (file.is_named || indexed_folders.contains(fs::path(file.path).parent_path())) continue;
+    const int code =
+        guarded(file.path, [&] { check_present(file.path, neighbouring_shards(file.path)); });
     if (code != kExitOk) return code;
   }
   for (const InputFile& list : inputs.file_lists) {
     if (const int code = guarded(list.path, [&] { check_file_list(list.path); })) return code;
   }
   return kExitOk;
+}
+
+IndexedFiles indexed_files(const InputSet& inputs) {
+  std::set<fs::path> with_safetensors;
+  for (const InputFile& file : inputs.files) {
+    if (has_extension(file.path, ".safetensors"))
+      with_safetensors.insert(fs::path(file.below).parent_path());
+  }
+  std::map<fs::path, std::map<int, ShardNames>> indices;  // by folder, then by rank
+  for (const InputFile& file : inputs.files) {
+    const std::optional<WeightName> name = parse_weight_name(file.path);
+    if (!name || name->kind != WeightName::Kind::index || name->is_compressed) continue;
+    const fs::path folder = fs::path(file.below).parent_path();
+    if (has_extension(name->extension, ".bin") && with_safetensors.contains(folder)) continue;
+    for (const std::string& shard : used_shards(file))
+      indices[folder][rank_of_index(*name)].insert((folder / shard).lexically_normal());
+  }
+  IndexedFiles result;
+  for (const InputFile& file : inputs.files) {
+    fs::path folder;
+    for (const fs::path& component : fs::path(file.below)) {
+      if (const auto found = indices.find(folder); found != indices.end()) {
+        const bool is_listed = found->second.begin()->second.contains(file.below);
+        (is_listed ? result.listed : result.unlisted).insert(file.below);
+        break;
+      }
+      folder /= component;
+    }
+  }
+  return result;
 }
 
 }  // namespace gradwire::cli

@@ -1,6 +1,7 @@
-// Notices shards that are missing from a checkpoint folder.
+// Which shards make up a checkpoint folder, and whether they are all there.
 #pragma once
 
+#include <set>
 #include <string>
 
 #include "io/paths.h"
@@ -11,8 +12,15 @@ namespace gradwire::cli {
 bool is_shard_index(const std::string& path);
 
 /// Checks the files found in folders, compressed or not, against the indices and file lists among
-/// them and against names like model-00001-of-00004.safetensors. Reports a missing shard and
-/// returns the exit code.
+/// them and, where there is no index, against names like model-00001-of-00004.safetensors. Reports
+/// a missing shard and returns the exit code.
 int check_shards(const InputSet& inputs);
+
+/// By InputFile::below. An index decides for its folder and all folders below it.
+struct IndexedFiles {
+  std::set<std::string> listed;
+  std::set<std::string> unlisted;
+};
+IndexedFiles indexed_files(const InputSet& inputs);
 
 }  // namespace gradwire::cli

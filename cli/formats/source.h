@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "formats/layout.h"
+#include "gradwire/error.h"
 #include "gradwire/frame.h"
 #include "io/paths.h"
 
@@ -34,14 +35,30 @@ struct SourceTensor {
   /// If not empty, `data` is a deflate stream of these bytes and then the elements.
   Bytes prefix = {};
 
+  /// Empty if the elements are in row-major order.
+  Dimensions strides = {};
+
+  enum class Role {
+    tensor,
+    copy,     ///< a view with gaps, or of bytes that another tensor has; no part of the file
+    padding,  ///< the rest of a storage that has views; it becomes an attachment
+  };
+  Role role = Role::tensor;
+  /// If not 0, the entry so many places earlier is the same view of the same bytes.
+  std::size_t tie = 0;
+  /// What Parser::legacy adds to the name of a tensor with strides.
+  std::string_view legacy_suffix = {};
+
   bool is_block() const { return !pieces.empty(); }
   bool is_deflated() const { return !prefix.empty(); }
   /// Whether `data` holds the elements as they are.
-  bool is_plain() const { return !is_block() && !is_big_endian && !is_deflated(); }
+  bool is_plain() const {
+    return !is_block() && !is_big_endian && !is_deflated() && strides.empty();
+  }
   std::uint64_t bytes() const;
   /// How to get the file's bytes back from the elements.
   LayoutEntry layout() const;
-  /// Writes the elements, little-endian, to bytes() bytes of memory.
+  /// Writes the elements, little-endian and row-major, to bytes() bytes of memory.
   void copy_to(std::span<std::uint8_t> out) const;
   /// The elements where they are if that is possible, else in `scratch`.
   TensorView view(Bytes& scratch) const;
@@ -58,6 +75,7 @@ struct Source {
   std::vector<SourceTensor> tensors;
   std::vector<SourceTensor> attachments = {};
   std::vector<LayoutFile> files = {};
+  std::vector<Error> unread = {};  ///< as in Contents
 
   /// Entries are the tensors, then the attachments.
   std::size_t entries() const { return tensors.size() + attachments.size(); }
@@ -66,9 +84,23 @@ struct Source {
   }
 };
 
-/// A source of kind `files` for a file that holds these tensors anywhere within `bytes`. Drops
-/// tensors that overlap others and makes names unique.
-Source interleaved(ByteSpan bytes, std::vector<SourceTensor> tensors);
+/// What a parser finds in a file.
+struct Contents {
+  std::vector<SourceTensor> tensors = {};
+  /// Every part that is kept as plain bytes although it may hold data. The kind is `unsupported`
+  /// for what is no tensor, such as an array of objects, `limit` for a sound tensor that cannot be
+  /// listed, and `corrupt` or `truncated` for damage.
+  std::vector<Error> unread = {};
+};
+
+/// A source of kind `files` for a file that holds these tensors anywhere within `bytes`. Makes
+/// names unique.
+Source interleaved(ByteSpan bytes, Contents contents);
+
+/// Deltas find their references by name, so those of earlier releases need the parser that they
+/// were made with. It lists tensors in memory order, as NAME.T or NAME.permuted, and no copies.
+/// With the minizip of Debian 12, it also missed what needs zip64.
+enum class Parser { current, legacy, legacy_without_zip64 };
 
 /// How to read a file that says nothing about itself.
 struct RawLayout {
@@ -89,11 +121,13 @@ enum class Inflate {
 /// Takes a file apart by its extension, or else as raw data if a dtype is given, or else by its
 /// first bytes; a file of no known format has no tensors. The result points into `bytes`. Throws
 /// Error, naming tensor and byte, for a damaged .safetensors or .npy file.
-Source read_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw, Inflate inflate);
+Source read_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw, Inflate inflate,
+                   Parser parser = Parser::current);
 
 /// The same for each format.
 Source read_safetensors(std::span<const std::uint8_t> bytes);
-Source read_npy(std::span<const std::uint8_t> bytes);
+/// Takes one array or several in a row. Throws Error if the first cannot be read.
+Contents read_npy(std::span<const std::uint8_t> bytes);
 /// The array in the deflate stream of a .npy file of `size` bytes.
 SourceTensor read_deflated_npy(ByteSpan stream, std::uint64_t size);
 Source read_raw(std::span<const std::uint8_t> bytes, DType dtype,
@@ -103,6 +137,8 @@ Source read_raw(std::span<const std::uint8_t> bytes, DType dtype,
 bool looks_like_safetensors(std::span<const std::uint8_t> bytes);
 bool looks_like_npy(std::span<const std::uint8_t> bytes);
 bool looks_like_frame(std::span<const std::uint8_t> bytes);
+/// Throws Error(truncated) for what Git leaves in place of a file that it has not downloaded.
+void refuse_lfs_pointer(ByteSpan bytes);
 
 /// The product of the dimensions times `factor`, or nothing when it does not fit 62 bits.
 std::optional<std::uint64_t> checked_product(std::span<const std::uint64_t> shape,

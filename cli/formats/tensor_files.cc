@@ -23,14 +23,25 @@ bool is_searched_first(const std::unique_ptr<TensorFile>& file) {
 }  // namespace
 
 TensorFile::TensorFile(const InputFile& file, const RawLayout& raw, Inflate inflate)
-    : below_(file.below),
-      input_(file.path),
-      source_(read_source(file, input_.bytes(), raw, inflate)) {
-  release_pages(input_.bytes());
+    : file_(file),
+      input_(std::make_shared<InputBytes>(file.path)),
+      source_(read_source(file, input_->bytes(), raw, inflate)) {
+  index_entries();
+}
+
+TensorFile::TensorFile(const TensorFile& other, Parser parser)
+    : file_(other.file_),
+      input_(other.input_),
+      source_(read_source(file_, input_->bytes(), {}, Inflate::always, parser)) {
+  index_entries();
+}
+
+void TensorFile::index_entries() {
+  release_pages(input_->bytes());
   for (std::size_t i = 0; i < source_.entries(); ++i)
     by_name_.emplace(source_.entry(i).name, &source_.entry(i));
-  if (file.path.ends_with(kIndexEnding)) {  // one tensor of bytes in deltas of version 0.1.0
-    whole_ = read_raw(input_.bytes(), DType::u8, std::nullopt).tensors.front();
+  if (path().ends_with(kIndexEnding)) {  // one tensor of bytes in deltas of version 0.1.0
+    whole_ = read_raw(input_->bytes(), DType::u8, std::nullopt).tensors.front();
     by_name_.emplace(whole_.name, &whole_);
   }
 }
@@ -57,26 +68,54 @@ TensorFiles::TensorFiles(const InputSet& files, const RawLayout& raw, Inflate in
     }
   }
   std::stable_partition(files_.begin(), files_.end(), is_searched_first);
+  index_files();
+}
+
+TensorFiles::TensorFiles(const TensorFiles& other, Parser parser)
+    : is_one_file_(other.is_one_file_) {
+  for (const auto& file : other.files_)
+    files_.push_back(std::make_unique<TensorFile>(*file, parser));
+  index_files();
+}
+
+void TensorFiles::index_files() {
+  for (const auto& file : files_) {
+    by_path_.emplace(file->below(), file.get());
+    for (const auto& [name, tensor] : file->by_name()) {
+      if (tensor->is_block()) continue;
+      std::vector<const TensorFile*>& holders = by_tensor_[{name, tensor->bytes()}];
+      const auto has_dtype = [key = name, dtype = tensor->dtype](const TensorFile* holder) {
+        return holder->by_name().at(key)->dtype == dtype;
+      };
+      if (std::ranges::none_of(holders, has_dtype)) holders.push_back(file.get());
+    }
+  }
+}
+
+const TensorFile* TensorFiles::find(const std::string& below, const std::string& name, DType dtype,
+                                    std::uint64_t bytes) const {
+  const auto own = is_one_file_ ? by_path_.begin() : by_path_.find(below);
+  if (own != by_path_.end() && own->second->find(name, dtype, bytes) != nullptr) return own->second;
+  const auto holders = by_tensor_.find({name, bytes});
+  if (holders == by_tensor_.end()) return nullptr;
+  for (const TensorFile* const file : holders->second) {
+    if (file->find(name, dtype, bytes) != nullptr) return file;
+  }
+  return nullptr;
 }
 
 bool FileReferences::has(const std::string& name, DType dtype, std::uint64_t bytes) const {
-  return find(name, dtype, bytes) != nullptr;
+  return files_.find(below_, name, dtype, bytes) != nullptr;
 }
 
 void FileReferences::read(const std::string& name, DType dtype, std::span<std::uint8_t> out) const {
-  find(name, dtype, out.size())->copy_to(out);
+  const TensorFile* const file = files_.find(below_, name, dtype, out.size());
+  used_.insert(file);
+  file->find(name, dtype, out.size())->copy_to(out);
 }
 
-const SourceTensor* FileReferences::find(const std::string& name, DType dtype,
-                                         std::uint64_t bytes) const {
-  const SourceTensor* elsewhere = nullptr;
-  for (const auto& file : files_.files()) {
-    const SourceTensor* const tensor = file->find(name, dtype, bytes);
-    if (tensor == nullptr) continue;
-    if (file->below() == below_ || files_.is_one_file()) return tensor;
-    if (elsewhere == nullptr && !tensor->is_block()) elsewhere = tensor;
-  }
-  return elsewhere;
+void FileReferences::check_unchanged() const {
+  for (const TensorFile* const file : used_) file->input().check_unchanged();
 }
 
 }  // namespace gradwire::cli

@@ -2,7 +2,9 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <memory>
+#include <set>
 #include <string>
 #include <string_view>
 #include <unordered_map>
@@ -20,16 +22,22 @@ class TensorFile {
  public:
   /// Throws as read_source does.
   TensorFile(const InputFile& file, const RawLayout& raw, Inflate inflate);
+  /// The bytes of `other`, taken apart by another parser.
+  TensorFile(const TensorFile& other, Parser parser);
 
-  const std::string& below() const { return below_; }
-  const InputBytes& input() const { return input_; }
+  const std::string& path() const { return file_.path; }
+  const std::string& below() const { return file_.below; }
+  const InputBytes& input() const { return *input_; }
   const Source& source() const { return source_; }
   /// Null where there is none of this name, dtype and size.
   const SourceTensor* find(const std::string& name, DType dtype, std::uint64_t bytes) const;
+  const auto& by_name() const { return by_name_; }
 
  private:
-  std::string below_;
-  InputBytes input_;
+  void index_entries();
+
+  InputFile file_;
+  std::shared_ptr<const InputBytes> input_;
   Source source_;
   SourceTensor whole_;
   std::unordered_map<std::string_view, const SourceTensor*> by_name_;
@@ -40,12 +48,21 @@ class TensorFiles {
  public:
   /// Errors name the file.
   TensorFiles(const InputSet& files, const RawLayout& raw, Inflate inflate);
+  TensorFiles(const TensorFiles& other, Parser parser);
   const std::vector<std::unique_ptr<TensorFile>>& files() const { return files_; }
   bool is_one_file() const { return is_one_file_; }
+  /// The file at `below` if it has such a tensor, else the first that has; null if none has.
+  const TensorFile* find(const std::string& below, const std::string& name, DType dtype,
+                         std::uint64_t bytes) const;
 
  private:
+  void index_files();
+
   bool is_one_file_;
   std::vector<std::unique_ptr<TensorFile>> files_;
+  std::unordered_map<std::string_view, const TensorFile*> by_path_;
+  /// By the name and size of a tensor: the first file for each dtype.
+  std::map<std::pair<std::string_view, std::uint64_t>, std::vector<const TensorFile*>> by_tensor_;
 };
 
 /// The references of one file's tensors: those in the file at the same place, else in any other, so
@@ -56,12 +73,13 @@ class FileReferences : public References {
       : files_(files), below_(std::move(below)) {}
   bool has(const std::string& name, DType dtype, std::uint64_t bytes) const override;
   void read(const std::string& name, DType dtype, std::span<std::uint8_t> out) const override;
+  /// Throws InputChanged if a file that was read from has changed.
+  void check_unchanged() const;
 
  private:
-  const SourceTensor* find(const std::string& name, DType dtype, std::uint64_t bytes) const;
-
   const TensorFiles& files_;
   std::string below_;
+  mutable std::set<const TensorFile*> used_;
 };
 
 }  // namespace gradwire::cli

@@ -2,24 +2,23 @@
 
 #include <algorithm>
 #include <array>
-#include <queue>
 #include <utility>
 
-#include "formats/pickle.h"
+#include "formats/pickle_paths.h"
 
 namespace gradwire::cli {
 namespace {
 
-/// A tensor that covers a range of its storage without gaps.
-struct DenseView {
-  SourceTensor tensor;  ///< without data
-  std::uint64_t offset = 0, bytes = 0;
+struct TorchView {
+  SourceTensor tensor;  ///< without data; a copy if its strides leave gaps or overlap
+  std::uint64_t offset = 0;
+  std::uint64_t bytes = 0;  ///< from its first element to its last
 };
 
 struct TorchStorage {
   DType dtype = DType::u8;
   bool is_complex = false;
-  std::vector<DenseView> views;
+  std::vector<TorchView> views;
 };
 
 using TorchStorages = std::map<std::string_view, TorchStorage>;
@@ -39,59 +38,57 @@ std::optional<DType> torch_dtype(std::string_view name) {
   }
 }
 
+/// Sets the strides unless they are row-major, and returns the elements from the first to the last.
+std::uint64_t set_strides(const Dimensions& strides, SourceTensor& tensor) {
+  constexpr std::uint64_t kTooMany = std::uint64_t{1} << 59U;
+  if (std::ranges::count(tensor.shape, 0) > 0) return 0;
+  std::vector<std::pair<std::uint64_t, std::uint64_t>> axes;  // stride and size, innermost first
+  for (std::size_t i = strides.size(); i-- > 0;) {
+    if (tensor.shape[i] != 1) axes.emplace_back(strides[i], tensor.shape[i]);
+  }
+  const bool is_ordered = std::ranges::is_sorted(axes);
+  std::ranges::sort(axes);
+  std::uint64_t extent = 1;
+  for (const auto& [stride, size] : axes) {
+    if (stride != extent) tensor.role = SourceTensor::Role::copy;
+    const std::array factors = {stride, size - 1};
+    extent = std::min(extent + checked_product(factors, 1).value_or(kTooMany), kTooMany);
+  }
+  if (!is_ordered || tensor.role == SourceTensor::Role::copy) tensor.strides = strides;
+  return extent;
+}
+
 /// Collects the storages that a pickle refers to, and the tensors in them.
 class StorageFinder {
  public:
-  explicit StorageFinder(Pickle pickle) : pickle_(std::move(pickle)) {}
+  StorageFinder(Pickle pickle, std::vector<Error>& unread)
+      : pickle_(std::move(pickle)), unread_(&unread) {}
 
   TorchStorages find() {
-    struct Pending {
-      std::uint32_t index;
-      std::string path;
-      bool is_argument_list;
+    for (const PickleValue& value : pickle_.values) storage_of(value);
+    // Every torch._utils._rebuild_*tensor* function takes (storage, offset, shape, strides, ...).
+    const auto is_tensor = [&](const PickleValue& value) {
+      return value.items.size() >= 4 && storage_of(at(value.items[0])) != nullptr &&
+             at(value.items[2]).kind == Kind::container;
     };
-    std::vector<bool> seen(pickle_.values.size());
-    std::queue<Pending> pending;
-    const auto enqueue = [&](std::uint32_t index, const std::string& path, std::string_view key,
-                             bool is_argument_list) {
-      if (seen[index] || at(index).kind < Kind::container) return;
-      seen[index] = true;
-      std::string joined = path + (path.empty() || key.empty() ? "" : ".");
-      joined += key.substr(0, kMaxKeyBytes);
-      pending.push({
-          .index = index,
-          .path = joined.substr(0, kMaxKeyBytes),
-          .is_argument_list = is_argument_list,
-      });
+    const auto add = [&](const PickleValue& value, const std::string& path) {
+      add_tensor(value.items, path.empty() ? std::string(kSingleName) : path);
     };
-    for (enqueue(pickle_.root, "", "", false); !pending.empty(); pending.pop()) {
-      const auto& [index, path, is_argument_list] = pending.front();
-      const PickleValue& value = at(index);
-      if (storage_of(value) != nullptr || add_tensor(value.items, path)) continue;
-      for (const std::uint32_t input : value.inputs) enqueue(input, path, "", true);
-      for (std::size_t i = 0; i < value.items.size(); ++i) {
-        enqueue(value.items[i], path, is_argument_list ? "" : std::to_string(i), false);
-      }
-      for (std::size_t i = 0; i + 1 < value.pairs.size(); i += 2) {
-        const PickleValue& key = at(value.pairs[i]);
-        const std::string number = std::to_string(key.number);
-        enqueue(value.pairs[i + 1], path,
-                key.kind == Kind::integer ? std::string_view(number) : key.text, false);
-      }
-    }
-    for (const PickleValue& value : pickle_.values) storage_of(value);  // those the walk passed by
+    if (!visit_paths(pickle_, is_tensor, add))
+      unread_->emplace_back(ErrorKind::limit, "tied tensors have too many names to list them all");
     return std::move(storages_);
   }
 
  private:
   using Kind = PickleValue::Kind;
+  using Indices = std::vector<std::uint32_t>;
 
   const PickleValue& at(std::uint32_t index) const { return pickle_.values[index]; }
 
   /// The persistent id of a storage is ("storage", type, key, device, size).
   TorchStorage* storage_of(const PickleValue& value) {
     if (value.kind != Kind::persistent_id) return nullptr;
-    const std::vector<std::uint32_t>& id = at(value.inputs.front()).items;
+    const Indices& id = at(value.inputs.front()).items;
     if (id.size() < 5 || at(id[0]).text != "storage") return nullptr;
     const auto [found, is_new] = storages_.try_emplace(at(id[2]).text.substr(0, kMaxKeyBytes));
     if (is_new) {
@@ -101,102 +98,120 @@ class StorageFinder {
     return &found->second;
   }
 
-  /// Every torch._utils._rebuild_*tensor* function takes (storage, offset, shape, strides, ...);
-  /// version 3 has the dtype as its seventh argument.
-  bool add_tensor(const std::vector<std::uint32_t>& arguments, const std::string& path) {
-    TorchStorage* const storage = arguments.size() < 4 ? nullptr : storage_of(at(arguments[0]));
-    if (storage == nullptr) return false;
-    const bool has_dtype = arguments.size() > 6 && at(arguments[6]).kind == Kind::global;
-    const std::optional<DType> dtype =
-        has_dtype ? torch_dtype(at(arguments[6]).text) : storage->dtype;
-    DenseView view;
-    view.tensor.name = path.empty() ? std::string(kSingleName) : path;
-    if (!dtype || !set_shape(at(arguments[2]).items, at(arguments[3]).items, view.tensor))
-      return true;
-    view.tensor.dtype = *dtype;
-    if (storage->is_complex) {
-      view.tensor.name += ".real_imag";
-      view.tensor.shape.push_back(2);
-    }
-    const std::array<std::uint64_t, 2> start = {
-        at(arguments[1]).number,
-        storage->is_complex ? 2U : 1U,
-    };
-    view.offset = checked_product(start, element_size(*dtype)).value_or(INT64_MAX);
-    view.bytes = checked_product(view.tensor.shape, element_size(*dtype)).value_or(0);
-    if (view.bytes > 0) storage->views.push_back(std::move(view));
-    return true;
+  Dimensions numbers(const Indices& indices) const {
+    Dimensions values;
+    for (const std::uint32_t index : indices) values.push_back(at(index).number);
+    return values;
   }
 
-  /// Sets the shape in memory order, and marks the name if that is not the tensor's own order.
-  /// Returns false for strides with gaps or overlaps.
-  bool set_shape(const std::vector<std::uint32_t>& sizes, const std::vector<std::uint32_t>& strides,
-                 SourceTensor& tensor) const {
-    if (sizes.size() != strides.size() || sizes.size() >= kMostDimensions) return false;
-    std::vector<std::pair<std::uint64_t, std::uint64_t>> axes;  // stride and size, innermost first
-    for (std::size_t i = 0; i < sizes.size(); ++i) {
-      const std::uint64_t size = tensor.shape.emplace_back(at(sizes[i]).number);
-      if (size != 1) axes.emplace(axes.begin(), at(strides[i]).number, size);
+  /// The last argument may be a dict of operations that PyTorch applies when the tensor is used.
+  bool has_lazy_operation(const Indices& arguments) const {
+    const Indices& pairs = at(arguments.back()).pairs;
+    return !pairs.empty() && (at(pairs[0]).text == "conj" || at(pairs[0]).text == "neg");
+  }
+
+  void note(const std::string& name, std::string_view problem) {
+    unread_->emplace_back(ErrorKind::limit, fmt::format("tensor {} {}", in_quotes(name), problem));
+  }
+
+  /// Version 3 of the function has the dtype as its seventh argument.
+  void add_tensor(const Indices& arguments, const std::string& name) {
+    TorchStorage& storage = *storage_of(at(arguments[0]));
+    const bool has_dtype = arguments.size() > 6 && at(arguments[6]).kind == Kind::global;
+    const std::optional<DType> dtype =
+        has_dtype ? torch_dtype(at(arguments[6]).text) : storage.dtype;
+    if (!dtype) return note(name, "is not listed: its dtype is unknown");
+    const std::size_t rank = at(arguments[2]).items.size();
+    if (rank >= kMostDimensions || at(arguments[3]).items.size() != rank)
+      return note(name, "is not listed: it has too many dimensions, or invalid strides");
+    if (has_lazy_operation(arguments))
+      note(name, "is listed without its lazy conjugation or negation");
+    TorchView view{.tensor = {name, *dtype, numbers(at(arguments[2]).items), {}}};
+    SourceTensor& tensor = view.tensor;
+    Dimensions strides = numbers(at(arguments[3]).items);
+    const std::uint64_t parts = storage.is_complex ? 2 : 1;
+    if (storage.is_complex) {
+      tensor.name += kComplexSuffix;
+      tensor.shape.push_back(parts);
+      for (std::uint64_t& stride : strides) stride *= parts;
+      strides.push_back(1);
     }
-    if (!std::ranges::is_sorted(axes)) {
-      std::ranges::sort(axes);
-      tensor.name += sizes.size() == 2 ? ".T" : ".permuted";
-      tensor.shape.clear();
-      for (const auto& [stride, size] : axes) tensor.shape.insert(tensor.shape.begin(), size);
-    }
-    std::uint64_t expected = 1;
-    for (const auto& [stride, size] : axes) {
-      if (stride != expected) return false;
-      expected *= size;
-    }
-    return true;
+    const std::size_t width = element_size(*dtype);
+    if (!checked_product(tensor.shape, width)) return note(name, "is too large to exist");
+    view.bytes = set_strides(strides, tensor) * width;
+    if (!tensor.strides.empty()) tensor.legacy_suffix = rank == 2 ? ".T" : ".permuted";
+    const std::array start = {at(arguments[1]).number, parts};
+    view.offset = view.bytes == 0 ? 0 : checked_product(start, width).value_or(INT64_MAX);
+    storage.views.push_back(std::move(view));
   }
 
   Pickle pickle_;
+  std::vector<Error>* unread_;
   TorchStorages storages_;
 };
 
-/// Cuts a storage into its views, the first of any that overlap, and flat tensors in between.
-void split_storage(std::string_view key, TorchStorage storage, ByteSpan data,
-                   std::vector<SourceTensor>& tensors) {
+/// Cuts a storage into its dense views, the first of any that overlap, and flat tensors in between.
+/// The other views become copies.
+void split_storage(std::string_view key, TorchStorage storage, ByteSpan data, Contents& contents) {
+  using Role = SourceTensor::Role;
   std::uint64_t end = 0;
   const auto add_flat = [&](std::uint64_t until) {
     const std::size_t width = element_size(storage.dtype);
     const std::uint64_t count = (until - end) / width;
     if (count == 0) return;
-    tensors.push_back({
+    contents.tensors.push_back({
         .name = fmt::format("storage/{}+{}", key, end),
         .dtype = storage.dtype,
         .shape = {count},
         .data = data.subspan(end, count * width),
+        .role = storage.views.empty() ? Role::tensor : Role::padding,
     });
   };
-  std::ranges::stable_sort(storage.views, [](const DenseView& a, const DenseView& b) {
+  std::ranges::stable_sort(storage.views, [](const TorchView& a, const TorchView& b) {
     return a.offset != b.offset ? a.offset < b.offset : a.bytes > b.bytes;
   });
-  for (DenseView& view : storage.views) {
-    if (view.offset < end || view.offset + view.bytes > data.size()) continue;
-    add_flat(view.offset);
-    view.tensor.data = data.subspan(view.offset, view.bytes);
-    tensors.push_back(std::move(view.tensor));
-    end = view.offset + view.bytes;
+  for (auto& [tensor, offset, bytes] : storage.views) {
+    if (offset + bytes > data.size()) {
+      contents.unread.emplace_back(
+          ErrorKind::corrupt, fmt::format("tensor {} exceeds its storage", in_quotes(tensor.name)));
+      continue;
+    }
+    tensor.data = data.subspan(offset, bytes);
+    if (offset < end || bytes == 0) tensor.role = Role::copy;
+    if (tensor.role != Role::copy) {
+      add_flat(offset);
+      end = offset + bytes;
+    }
+    contents.tensors.push_back(std::move(tensor));
   }
   add_flat(data.size());
 }
 
+void note_missing(std::string_view key, const TorchStorage& storage, Contents& contents) {
+  const std::string name =
+      storage.views.empty() ? std::string(key) : storage.views.front().tensor.name;
+  contents.unread.emplace_back(
+      ErrorKind::corrupt,
+      fmt::format("the storage of {} is missing or compressed", in_quotes(name)));
+}
+
 }  // namespace
 
-std::vector<SourceTensor> torch_tensors(const ZipMembers& members, const std::string& folder) {
+Contents torch_contents(const ZipMembers& members, const std::string& folder) {
   Cursor in(members.at(folder + "data.pkl"), "pickle");
-  std::vector<SourceTensor> tensors;
-  for (auto& [key, storage] : StorageFinder(read_pickle(in)).find()) {
+  Contents contents;
+  for (auto& [key, storage] : StorageFinder(read_pickle(in), contents.unread).find()) {
     const auto member = members.find(fmt::format("{}data/{}", folder, key));
-    if (member != members.end()) split_storage(key, std::move(storage), member->second, tensors);
+    if (member == members.end()) {
+      note_missing(key, storage, contents);
+    } else {
+      split_storage(key, std::move(storage), member->second, contents);
+    }
   }
   const auto order = members.find(folder + "byteorder");
   const bool is_big_endian = order != members.end() && as_text(order->second) == "big";
-  for (SourceTensor& tensor : tensors) tensor.is_big_endian = is_big_endian;
-  return tensors;
+  for (SourceTensor& tensor : contents.tensors) tensor.is_big_endian = is_big_endian;
+  return contents;
 }
 
 bool looks_like_legacy_torch(ByteSpan bytes) {
@@ -206,22 +221,24 @@ bool looks_like_legacy_torch(ByteSpan bytes) {
 
 // Five pickles (magic number, version, system, the object, the storage keys), then each storage as
 // its element count and its data.
-std::vector<SourceTensor> legacy_torch_tensors(ByteSpan bytes) {
+Contents legacy_torch_contents(ByteSpan bytes) {
   Cursor in(bytes, "torch.save file");
   for (int i = 0; i < 3; ++i) read_pickle(in);
-  TorchStorages storages = StorageFinder(read_pickle(in)).find();
+  Contents contents;
+  TorchStorages storages = StorageFinder(read_pickle(in), contents.unread).find();
   const Pickle keys = read_pickle(in);
-  std::vector<SourceTensor> tensors;
   for (const std::uint32_t item : keys.values[keys.root].items) {
     const std::string_view key = keys.values[item].text.substr(0, kMaxKeyBytes);
-    TorchStorage storage = std::exchange(storages[key], {});
+    TorchStorage storage = std::move(storages[key]);
+    storages.erase(key);
     const std::array<std::uint64_t, 2> count = {in.integer(8), storage.is_complex ? 2U : 1U};
     const ByteSpan data =
         in.take(checked_product(count, element_size(storage.dtype)).value_or(UINT64_MAX));
-    split_storage(key, std::move(storage), data, tensors);
+    split_storage(key, std::move(storage), data, contents);
     release_pages(data);
   }
-  return tensors;
+  for (const auto& [key, storage] : storages) note_missing(key, storage, contents);
+  return contents;
 }
 
 }  // namespace gradwire::cli

@@ -1,5 +1,5 @@
 // Finds the tensors in files of torch.save. They are named by their keys, joined with dots.
-// Deltas find their references by these names, so the naming must never change.
+// Deltas find their references by these names, so a change of naming needs a new Parser.
 #pragma once
 
 #include <string>
@@ -9,11 +9,14 @@
 
 namespace gradwire::cli {
 
+/// A complex tensor is listed under this suffix, with a last axis of its two parts.
+inline constexpr std::string_view kComplexSuffix = ".real_imag";
+
 /// The zip format; `folder` holds data.pkl and ends with a slash. Throws Error(corrupt).
-std::vector<SourceTensor> torch_tensors(const ZipMembers& members, const std::string& folder);
+Contents torch_contents(const ZipMembers& members, const std::string& folder);
 
 /// The format from before PyTorch 1.6, which many published models have. Throws Error(corrupt).
-std::vector<SourceTensor> legacy_torch_tensors(ByteSpan bytes);
+Contents legacy_torch_contents(ByteSpan bytes);
 bool looks_like_legacy_torch(ByteSpan bytes);
 
 }  // namespace gradwire::cli

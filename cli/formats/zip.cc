@@ -1,83 +1,36 @@
 #include "formats/zip.h"
 
 #include <algorithm>
-#include <memory>
 #include <utility>
-
-#include <minizip/unzip.h>
 
 #include "formats/cursor.h"
 #include "formats/deflate.h"
 #include "formats/torch.h"
+#include "formats/zip_members.h"
 
 namespace gradwire::cli {
 namespace {
 
-struct MemoryFile {
-  ByteSpan bytes;
-  std::uint64_t position = 0;
-};
+using Coding = ZipMember::Coding;
 
-zlib_filefunc64_def memory_functions(MemoryFile& memory) {
-  zlib_filefunc64_def io{};
-  io.opaque = &memory;
-  io.zopen64_file = [](void* self, const void*, int) { return self; };
-  io.zclose_file = io.zerror_file = [](void*, void*) { return 0; };
-  io.ztell64_file = [](void* self, void*) -> ZPOS64_T {
-    return static_cast<MemoryFile*>(self)->position;
-  };
-  io.zread_file = [](void* self, void*, void* out, uLong size) -> uLong {
-    auto& [bytes, position] = *static_cast<MemoryFile*>(self);
-    const auto count = std::min<std::uint64_t>(size, bytes.size() - position);
-    std::copy_n(bytes.data() + position, count, static_cast<std::uint8_t*>(out));
-    position += count;
-    return count;
-  };
-  io.zseek64_file = [](void* self, void*, ZPOS64_T offset, int origin) -> long {
-    auto& [bytes, position] = *static_cast<MemoryFile*>(self);
-    if (origin == ZLIB_FILEFUNC_SEEK_CUR) offset += position;
-    if (origin == ZLIB_FILEFUNC_SEEK_END) offset += bytes.size();
-    if (offset > bytes.size()) return -1;
-    position = offset;
-    return 0;
-  };
-  return io;
+std::uint64_t field_at(ByteSpan bytes, std::size_t offset, std::size_t width) {
+  return Cursor(bytes.subspan(offset), "zip").integer(width);
 }
 
-struct ZipMember {
-  std::string name;
-  ByteSpan data;  ///< as it is in the file
-  unz_file_info64 info{};
-  std::uint64_t directory_entry = 0;  ///< its offset
-
-  bool is_stored() const { return info.compression_method == 0; }
-};
-
-std::vector<ZipMember> list_members(ByteSpan bytes) {
-  MemoryFile memory{.bytes = bytes};
-  zlib_filefunc64_def io = memory_functions(memory);
-  const std::unique_ptr<void, int (*)(unzFile)> owner(unzOpen2_64("", &io), unzClose);
-  void* const zip = owner.get();
-  std::vector<ZipMember> members;
-  std::string name(UINT16_MAX, '\0');
-  for (int status = unzGoToFirstFile(zip); status == UNZ_OK; status = unzGoToNextFile(zip)) {
-    unz_file_info64 info{};
-    if (unzGetCurrentFileInfo64(zip, &info, name.data(), name.size(), nullptr, 0, nullptr, 0) !=
-            UNZ_OK ||
-        unzOpenCurrentFile(zip) != UNZ_OK)
-      continue;
-    const std::uint64_t offset = unzGetCurrentFileZStreamPos64(zip);
-    unzCloseCurrentFile(zip);
-    if (offset > bytes.size() || info.compressed_size > bytes.size() - offset) continue;
-    members.push_back({
-        .name = name.substr(0, info.size_filename),
-        .data = bytes.subspan(offset, info.compressed_size),
-        .info = info,
-        .directory_entry = unzGetOffset64(zip),
-    });
-    release_pages(bytes.subspan(offset, 0));
+/// Debian's minizip took the marker of a zip64 field, 2^32 - 1, for the size or the offset.
+void ignore_zip64(ByteSpan zip, std::vector<ZipMember>& members) {
+  const std::vector<ByteSpan> entries = directory_entries(zip, members);
+  std::vector<ZipMember> found;
+  for (std::size_t i = 0; i < members.size(); ++i) {
+    ZipMember& member = members[i];
+    if (field_at(entries[i], 42, 4) == UINT32_MAX) continue;
+    if (field_at(entries[i], 20, 4) == UINT32_MAX) {
+      if (member.name.ends_with(".npy") || member.data.size() < UINT32_MAX) continue;
+      member.data = member.data.first(UINT32_MAX);
+    }
+    found.push_back(std::move(member));
   }
-  return members;
+  members = std::move(found);
 }
 
 /// A distributed checkpoint is one zip file per tensor, concatenated. PyTorch ends each with the
@@ -94,30 +47,60 @@ std::size_t last_zip_size(ByteSpan bytes) {
                   : bytes.size();
 }
 
-std::vector<SourceTensor> member_tensors(const std::vector<ZipMember>& members) {
+Contents read_arrays(const ZipMember& member) {
+  Contents contents;
+  if (member.coding == Coding::stored) {
+    contents = read_npy(member.data);
+  } else if (member.coding == Coding::other) {
+    fail(ErrorKind::limit, "it is encrypted, or compressed by another method than deflate");
+  } else if (member.size / kMaxDeflateRatio > member.data.size()) {
+    fail(ErrorKind::corrupt, "it claims more bytes than its deflate stream can hold");
+  } else {
+    contents.tensors.push_back(read_deflated_npy(member.data, member.size));
+  }
+  const std::string key = member.name.substr(0, std::min(member.name.rfind('.'), kMaxKeyBytes));
+  for (SourceTensor& array : contents.tensors) array.name.replace(0, kSingleName.size(), key);
+  release_pages(member.data);
+  return contents;
+}
+
+/// Appends what `read` returns. `place` precedes its errors, including the one that it may throw.
+void add_part(const std::string& place, const std::function<Contents()>& read, Contents& all) {
+  Contents part;
+  try {
+    part = read();
+  } catch (const Error& error) {
+    part.unread.push_back(error);
+  }
+  std::ranges::move(part.tensors, std::back_inserter(all.tensors));
+  for (const Error& error : part.unread)
+    all.unread.emplace_back(error.kind(), place + error.what());
+}
+
+/// The tensors of the first torch.save pickle, or else the arrays.
+Contents member_contents(const std::vector<ZipMember>& members) {
   ZipMembers stored;
   for (const ZipMember& member : members) {
-    if (member.is_stored()) stored.emplace(member.name, member.data);
+    if (member.coding == Coding::stored) stored.emplace(member.name, member.data);
   }
-  std::vector<SourceTensor> tensors;
+  const auto is_pickle = [](const ZipMember& m) { return m.name.ends_with("/data.pkl"); };
+  const auto pickle = std::ranges::find_if(
+      members, [&](const ZipMember& m) { return is_pickle(m) && m.coding == Coding::stored; });
+  Contents contents;
   for (const ZipMember& member : members) {
-    const std::string& name = member.name;
-    const std::uint64_t size = member.info.uncompressed_size;
-    try {
-      if (name.ends_with("/data.pkl") && member.is_stored())
-        return torch_tensors(stored, name.substr(0, name.rfind('/') + 1));
-      if (!name.ends_with(".npy") || size / kMaxDeflateRatio > member.data.size()) continue;
-      SourceTensor array = member.is_stored() ? read_npy(member.data).tensors.front()
-                                              : read_deflated_npy(member.data, size);
-      array.name.replace(0, kSingleName.size(),
-                         name.substr(0, std::min(name.rfind('.'), kMaxKeyBytes)));
-      tensors.push_back(std::move(array));
-      release_pages(member.data);
-    } catch (const Error&) {
-      continue;  // the member is kept as plain bytes
-    }
+    if (!is_pickle(member) && !member.name.ends_with(".npy")) continue;
+    const auto read = [&] {
+      if (pickle != members.end() && &member == &*pickle)
+        return torch_contents(stored, member.name.substr(0, member.name.rfind('/') + 1));
+      if (pickle != members.end())
+        fail(ErrorKind::limit, "only the tensors of the first torch.save pickle are listed");
+      if (is_pickle(member))
+        fail(ErrorKind::limit, "the file was zipped again after torch.save; load and save it");
+      return read_arrays(member);
+    };
+    add_part(fmt::format("zip member {}: ", in_quotes(member.name)), read, contents);
   }
-  return tensors;
+  return contents;
 }
 
 std::vector<ByteSpan> split_zips(ByteSpan bytes) {
@@ -129,13 +112,12 @@ std::vector<ByteSpan> split_zips(ByteSpan bytes) {
   return zips;
 }
 
-/// The offset of a member's CRC-32 in its data descriptor, or else in its local header. minizip
-/// tells neither.
-std::size_t local_crc_offset(ByteSpan zip, const ZipMember& member) {
+/// The offset of a member's CRC-32 in its data descriptor, or else in its local header.
+std::size_t local_crc_offset(ByteSpan zip, const ZipMember& member, ByteSpan entry) {
   constexpr unsigned kHasDescriptor = 8;
   constexpr std::size_t kHeader = 30;
   const auto start = static_cast<std::size_t>(member.data.data() - zip.data());
-  if ((member.info.flag & kHasDescriptor) != 0) {
+  if ((field_at(entry, 8, 2) & kHasDescriptor) != 0) {
     const std::size_t end = start + member.data.size();
     return end + (as_text(zip).substr(end).starts_with("PK\7\10") ? 4 : 0);
   }
@@ -148,38 +130,55 @@ std::size_t local_crc_offset(ByteSpan zip, const ZipMember& member) {
   return zip.size();
 }
 
+void update_checksums_of(ByteSpan zip, std::size_t zip_offset, OutputFile& output) {
+  std::vector<ZipMember> members;
+  try {
+    members = list_members(zip);
+  } catch (const Error&) {
+    return;  // so it had no tensors either, and its bytes are exact
+  }
+  const std::vector<ByteSpan> entries = directory_entries(zip, members);
+  for (std::size_t i = 0; i < members.size(); ++i) {
+    const ZipMember& member = members[i];
+    if (member.coding != Coding::stored || member.data.empty()) continue;
+    const std::uint32_t crc = crc32_of(member.data);
+    Bytes field;
+    for (unsigned shift = 0; shift < 32; shift += 8)
+      field.push_back(static_cast<std::uint8_t>(crc >> shift));
+    const auto central = static_cast<std::size_t>(entries[i].data() - zip.data()) + 16;
+    for (const std::size_t at : {local_crc_offset(zip, member, entries[i]), central}) {
+      if (at <= zip.size() - 4 && field_at(zip, at, 4) == member.crc)
+        output.overwrite(zip_offset + at, field);
+    }
+  }
+}
+
 }  // namespace
 
 void update_zip_checksums(OutputFile& output) {
   const ByteSpan file = output.content();
   if (!as_text(file).starts_with("PK\3\4")) return;
-  for (const ByteSpan zip : split_zips(file)) {
-    for (const ZipMember& member : list_members(zip)) {
-      if (!member.is_stored()) continue;
-      const std::uint32_t crc = crc32_of(member.data);
-      Bytes field;
-      for (unsigned shift = 0; shift < 32; shift += 8)
-        field.push_back(static_cast<std::uint8_t>(crc >> shift));
-      const std::uint64_t local = local_crc_offset(zip, member);
-      for (const std::uint64_t at : {local, member.directory_entry + 16}) {
-        if (at <= zip.size() - 4 && Cursor(zip.subspan(at), "zip").integer(4) == member.info.crc)
-          output.overwrite(zip.data() - file.data() + at, field);
-      }
-    }
-  }
+  for (const ByteSpan zip : split_zips(file))
+    update_checksums_of(zip, zip.data() - file.data(), output);
 }
 
-std::vector<SourceTensor> zip_tensors(ByteSpan bytes) {
+Contents zip_contents(ByteSpan bytes, Parser parser) {
   const std::vector<ByteSpan> zips = split_zips(bytes);
-  std::vector<SourceTensor> tensors;
+  Contents all;
   for (std::size_t i = 0; i < zips.size(); ++i) {
-    for (SourceTensor& tensor : member_tensors(list_members(zips[i]))) {
-      if (zips.size() > 1) tensor.name = fmt::format("{}/{}", i, tensor.name);
-      tensors.push_back(std::move(tensor));
-    }
+    const auto read = [&] {
+      std::vector<ZipMember> members = list_members(zips[i]);
+      if (parser == Parser::legacy_without_zip64) ignore_zip64(zips[i], members);
+      Contents contents = member_contents(members);
+      for (SourceTensor& tensor : contents.tensors) {
+        if (zips.size() > 1) tensor.name = fmt::format("{}/{}", i, tensor.name);
+      }
+      return contents;
+    };
+    add_part(zips.size() > 1 ? fmt::format("part {}: ", i) : "", read, all);
     release_pages(zips[i]);
   }
-  return tensors;
+  return all;
 }
 
 }  // namespace gradwire::cli

@@ -14,8 +14,8 @@ namespace gradwire::cli {
 /// The uncompressed members of a zip file, by name.
 using ZipMembers = std::map<std::string, ByteSpan, std::less<>>;
 
-/// Takes one zip file or several concatenated ones. Leaves out what it cannot parse.
-std::vector<SourceTensor> zip_tensors(ByteSpan bytes);
+/// Takes one zip file or several concatenated ones.
+Contents zip_contents(ByteSpan bytes, Parser parser);
 
 /// If the output is such a file, updates the CRC-32 of its stored members after lossy compression.
 void update_zip_checksums(OutputFile& output);

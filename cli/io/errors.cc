@@ -8,6 +8,8 @@
 
 #include <fmt/format.h>
 
+#include "io/progress.h"
+
 namespace gradwire::cli {
 
 int exit_code(ErrorKind kind) noexcept {
@@ -57,7 +59,7 @@ std::string in_quotes(std::string_view name) {
 void report(const std::string& file, const std::string& message) {
   const std::string where = file.empty() ? "" : printable(file) + ": ";
   const std::string line = fmt::format("gradwire: {}{}\n", where, printable(message));
-  std::fwrite(line.data(), 1, line.size(), stderr);
+  write_lines(stderr, line);
 }
 
 int guarded(const std::string& file, const std::function<void()>& work) {

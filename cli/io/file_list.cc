@@ -59,8 +59,8 @@ std::string file_list(const InputSet& inputs, const fs::path& folder) {
   return list;
 }
 
-void write_file_list(const std::string& list, OutputFolder& folder) {
-  OutputFile output({.path = folder.prepare(kFileListName), .overwrite = true});
+void write_file_list(const std::string& list, OutputFolder& folder, OutputBatch* batch) {
+  OutputFile output({.path = folder.prepare(kFileListName), .overwrite = true, .batch = batch});
   output.write(as_bytes(list));
   output.commit();
 }

@@ -4,6 +4,7 @@
 #include <filesystem>
 #include <string>
 
+#include "io/output_batch.h"
 #include "io/paths.h"
 
 namespace gradwire::cli {
@@ -14,7 +15,7 @@ bool is_file_list(const InputFile& file);
 /// listed if they are still there. Empty if the folder gets no list.
 std::string file_list(const InputSet& inputs, const std::filesystem::path& folder);
 
-void write_file_list(const std::string& list, OutputFolder& folder);
+void write_file_list(const std::string& list, OutputFolder& folder, OutputBatch* batch);
 
 /// Throws Error(truncated) if a listed file is missing.
 void check_file_list(const std::filesystem::path& path);

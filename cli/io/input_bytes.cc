@@ -6,6 +6,7 @@
 
 #include <sys/stat.h>
 
+#include "gradwire/hash.h"
 #include "io/errors.h"
 
 namespace gradwire::cli {
@@ -40,20 +41,27 @@ std::string shown_input(const std::string& path) {
   return is_standard_stream(path) ? "stdin" : path;
 }
 
-InputBytes::InputBytes(const std::string& path) {
+InputBytes::InputBytes(const std::string& path) : path_(path) {
   const Descriptor descriptor(path);
   struct stat status = {};
   if (::fstat(descriptor.number(), &status) != 0) fail_errno("cannot read", errno);
   if (S_ISDIR(status.st_mode)) fail_errno("cannot read", EISDIR);
   const bool is_regular = S_ISREG(status.st_mode);
   if (is_regular && !is_standard_stream(path)) attributes_ = attributes_of(status);
+  stamp_ = stamp_of(status);
   // Files of /proc say that they have 0 bytes; a redirected stdin may not be at its start.
   if (is_regular && status.st_size > 0 && ::lseek(descriptor.number(), 0, SEEK_CUR) == 0) {
     bytes_ =
         mapping_.emplace(descriptor.number(), static_cast<std::size_t>(status.st_size)).bytes();
+    if (has_writer(path)) hash_ = xxh3_64_in_parts(bytes_, release_pages);
   } else {
     read_all(descriptor.number());
   }
+}
+
+void InputBytes::check_unchanged() const {
+  check_stamp(path_, stamp_);
+  if (hash_ && hash_ != xxh3_64_in_parts(bytes_, release_pages)) throw InputChanged(path_);
 }
 
 void InputBytes::read_all(int descriptor) {

@@ -8,6 +8,7 @@
 #include <string>
 
 #include "io/attributes.h"
+#include "io/file_stamp.h"
 #include "io/spool.h"
 
 namespace gradwire::cli {
@@ -27,10 +28,15 @@ class InputBytes {
   ByteSpan bytes() const { return bytes_; }
   /// Those of a regular file, for the file made from it.
   const std::optional<Attributes>& attributes() const { return attributes_; }
+  /// Throws InputChanged if the file was modified or replaced since it was opened.
+  void check_unchanged() const;
 
  private:
   void read_all(int descriptor);
 
+  std::string path_;
+  std::optional<FileStamp> stamp_;
+  std::optional<std::uint64_t> hash_;  ///< if the file has a writer, which a stamp may not show
   std::optional<Mapping> mapping_;
   Spool spool_;
   ByteSpan bytes_;

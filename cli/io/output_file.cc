@@ -21,11 +21,6 @@
 namespace gradwire::cli {
 namespace {
 
-std::string folder_of(const std::string& path) {
-  const std::string folder = std::filesystem::path(path).parent_path().string();
-  return folder.empty() ? "." : folder;
-}
-
 constexpr std::string_view kTemporary = ".gradwire-";
 constexpr std::string_view kUnique = "XXXXXX";  // what mkstemp() replaces
 
@@ -57,15 +52,19 @@ mode_t new_file_mode() {
   return 0666U & ~mask;
 }
 
-/// The name stays after a power cut only when the folder is flushed too; some file systems cannot.
+}  // namespace
+
+std::string folder_of(const std::string& path) {
+  const std::string folder = std::filesystem::path(path).parent_path().string();
+  return folder.empty() ? "." : folder;
+}
+
 void flush_folder(const std::string& folder) {
   const int descriptor = ::open(folder.c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC);
   if (descriptor < 0) return;
   ::fsync(descriptor);
   ::close(descriptor);
 }
-
-}  // namespace
 
 void remove_leftovers(const std::string& path) {
   std::error_code error;
@@ -86,7 +85,9 @@ bool is_stream(const Destination& destination) {
 OutputFile::OutputFile(const Destination& destination)
     : path_(destination.path),
       overwrite_(destination.overwrite),
-      attributes_(destination.attributes) {
+      attributes_(destination.attributes),
+      check_inputs_(destination.check_inputs),
+      batch_(destination.batch) {
   if (is_standard_stream(path_)) {
     if (::isatty(STDOUT_FILENO) != 0 && !overwrite_) {
       fail(ErrorKind::invalid_argument,
@@ -120,7 +121,7 @@ OutputFile::~OutputFile() {
   if (temporary_.empty()) return;
   const SignalPause pause;
   ::unlink(temporary_.c_str());
-  note_temporary_file("");
+  forget_temporary_file(temporary_);
 }
 
 void OutputFile::open_temporary(std::optional<mode_t> mode) {
@@ -182,6 +183,8 @@ void OutputFile::commit_as(const std::string& path) {
 }
 
 void OutputFile::commit() {
+  if (!temporary_.empty() && ::fsync(descriptor_) != 0) fail_write(errno);
+  check_inputs_();
   if (temporary_.empty()) {
     if (!write_all(descriptor_, stream_front_) || !write_all(descriptor_, stream_.finish()))
       fail_write(errno);
@@ -189,10 +192,13 @@ void OutputFile::commit() {
   } else if (must_equal_existing_) {
     if (!equals_existing()) fail_write(EEXIST);
   } else {
-    if (::fsync(descriptor_) != 0) fail_write(errno);
     if (attributes_) ::futimens(descriptor_, times_of(*attributes_).data());
-    rename_temporary();  // still open, and so locked
-    flush_folder(folder_of(path_));
+    if (batch_ != nullptr) {
+      batch_->add(std::exchange(temporary_, {}), path_);
+    } else {
+      rename_temporary();  // still open, and so locked
+      flush_folder(folder_of(path_));
+    }
   }
   if (::close(std::exchange(descriptor_, -1)) != 0) fail_write(errno);
 }
@@ -208,8 +214,7 @@ void OutputFile::rename_temporary() {
   } else if (::rename(temporary_.c_str(), path_.c_str()) != 0) {
     fail_write(errno);
   }
-  temporary_.clear();
-  note_temporary_file("");
+  forget_temporary_file(std::exchange(temporary_, {}));
 }
 
 void OutputFile::fail_write(int error) const {

@@ -2,17 +2,24 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <span>
 #include <string>
 
 #include "io/attributes.h"
+#include "io/output_batch.h"
 #include "io/spool.h"
 
 namespace gradwire::cli {
 
 /// Removes temporary files that killed programs have left beside a file; those in use stay.
 void remove_leftovers(const std::string& path);
+
+/// "." for a bare name.
+std::string folder_of(const std::string& path);
+/// A name stays after a power cut only when its folder is flushed too; some file systems cannot.
+void flush_folder(const std::string& folder);
 
 struct Destination {
   std::string path;
@@ -23,6 +30,10 @@ struct Destination {
   std::optional<Attributes> attributes = std::nullopt;
   /// Without `overwrite`, an existing file is no error if it has the same content.
   bool accepts_same = false;
+  /// Called once the content is on disk, and before it gets its name; throws to prevent that.
+  std::function<void()> check_inputs = [] {};
+  /// If set, this gives the file its name.
+  OutputBatch* batch = nullptr;
 };
 
 /// Whether the destination is stdout, a pipe or a device.
@@ -68,6 +79,8 @@ class OutputFile {
   bool must_equal_existing_ = false;
   std::optional<Mapping> mapping_;
   std::optional<Attributes> attributes_;
+  std::function<void()> check_inputs_;
+  OutputBatch* batch_;
   std::uint64_t size_ = 0;
   Bytes stream_front_;
   Spool stream_;

@@ -11,6 +11,7 @@
 #include "io/errors.h"
 #include "io/file_list.h"
 #include "io/text.h"
+#include "io/weight_names.h"
 
 namespace gradwire::cli {
 namespace {
@@ -25,6 +26,18 @@ std::string canonical_entry(const fs::path& path, bool follows_link) {
                              ? fs::weakly_canonical(full, error)
                              : fs::weakly_canonical(full.parent_path(), error) / full.filename();
   return error ? path : entry;
+}
+
+void check_no_writer(const InputFile& input) {
+  if (!has_writer(input.path)) return;
+  fail(ErrorKind::io, "another program has it open for writing, so --rm could lose data");
+}
+
+/// What a restored file is called depends on its content only if the name has no extension.
+fs::path expected_name(const InputFile& input, Outputs::Kind kind) {
+  if (kind == Outputs::Kind::compressed) return compressed_name(input);
+  fs::path name = without_gw(fs::path(input.path).filename());
+  return name.has_extension() ? name : name += ".safetensors";
 }
 
 void remove_input(const InputFile& input) {
@@ -47,20 +60,34 @@ std::string restored_name(const InputFile& input, SourceKind kind) {
   return name.string() + (has_extension(name.native(), extension) ? "" : extension);
 }
 
-Outputs::Outputs(OutputFlags flags, const InputSet& inputs)
+Outputs::Outputs(OutputFlags flags, const InputSet& inputs, Kind kind)
     : flags_(std::move(flags)), inputs_(&inputs) {
   protect(inputs);
   const std::string& output = flags_.output;
-  if (output.empty()) return;
   std::error_code error;
   const bool is_new_folder = !inputs.folders.empty() && !is_standard_stream(output) &&
                              !has_extension(output, ".gw") && !fs::exists(output, error);
-  if (is_new_folder || names_folder(output)) {
+  if (!output.empty() && (is_new_folder || names_folder(output))) {
     folder_.emplace(output, inputs.folders);
-  } else if (!inputs.is_one_file) {
+  } else if (!output.empty() && !inputs.is_one_file) {
     fail(ErrorKind::invalid_argument,
          fmt::format("-o {}: several inputs need an output folder; end its name with /", output));
   }
+  plan_replacement(kind);
+}
+
+void Outputs::plan_replacement(Kind kind) {
+  std::vector<fs::path> paths;
+  for (const InputFile& input : inputs_->files) {
+    fs::path path = folder_ ? fs::path(flags_.output) / input.below : fs::path(input.path);
+    paths.push_back(path.replace_filename(expected_name(input, kind)));
+  }
+  const bool is_separate = folder_ && !inputs_->is_in_place;
+  if (is_separate) check_no_stale_weights(paths);
+  const bool has_folder = !inputs_->folders.empty();
+  const bool belong_together = flags_.force ? folder_ || has_folder : is_separate && has_folder;
+  const auto exists = [](const fs::path& path) { return ::access(path.c_str(), F_OK) == 0; };
+  if (belong_together && paths.size() > 1 && std::ranges::any_of(paths, exists)) batch_.emplace();
 }
 
 void Outputs::protect(const InputSet& inputs) {
@@ -74,6 +101,8 @@ Destination Outputs::locate(const InputFile& input, const std::string& name) {
   if (folder_) return {.path = folder_->prepare(fs::path(input.below).replace_filename(name))};
   if (!flags_.output.empty()) return {.path = flags_.output, .follows_link = true};
   if (is_standard_stream(input.path)) return {.path = input.path};
+  if (input.path.starts_with("/dev/") && !input.stamp)
+    fail(ErrorKind::invalid_argument, "is a pipe or a device; name the output with -o");
   const std::string path = fs::path(input.path).replace_filename(name);
   return {.path = is_standard_stream(path) ? "./" + path : path};
 }
@@ -88,9 +117,12 @@ Destination Outputs::next(const InputFile& input, const InputBytes& content,
   Destination destination = locate(input, name);
   destination.overwrite = flags_.force;
   destination.attributes = content.attributes();
+  destination.check_inputs = [&content] { content.check_unchanged(); };
+  destination.batch = batch();
   if (flags_.remove && (is_stream(destination) || !content.attributes())) {
     fail(ErrorKind::invalid_argument, "--rm needs regular files as input and output");
   }
+  if (flags_.remove) check_no_writer(input);
   if (is_stream(destination)) return destination;
   const std::string entry = canonical_entry(destination.path, destination.follows_link);
   if (input_paths_.contains(entry)) {
@@ -118,29 +150,57 @@ std::size_t Outputs::add_file_list() {
   return file_list_.size();
 }
 
-int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
-  // The list comes first and goes first, so that it is right after an interruption too.
-  if (folder_ && !file_list_.empty()) write_file_list(file_list_, *folder_);
+void Outputs::remove_file_lists() const {
   for (const InputFile& list : inputs_->file_lists) {
     if (flags_.remove && !list.is_in_linked_folder) remove_input(list);
   }
+}
+
+int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
+  // The list comes first and goes first, so that it is right after an interruption too.
+  if (folder_ && !file_list_.empty()) write_file_list(file_list_, *folder_, batch());
+  if (!batch_) remove_file_lists();
   // A link may lead to another input, which then has to stay until the link has been read.
-  const bool removes_last =
-      flags_.remove && std::ranges::any_of(inputs_->files, [](const InputFile& file) {
+  const bool removes_at_once =
+      flags_.remove && !batch_ && std::ranges::none_of(inputs_->files, [](const InputFile& file) {
         std::error_code error;
         return fs::is_symlink(file.path, error);
       });
-  InputSet to_remove;
-  to_remove.exit_code = for_each_file(*inputs_, [&](const InputFile& file) {
-    write(file);
-    if (removes_last) {
-      to_remove.files.push_back(file);
-    } else if (flags_.remove) {
+  const auto check_again = [&](const InputFile& file) {
+    check_stamp(file.path, file.stamp);
+    if (flags_.remove) check_no_writer(file);
+  };
+  InputSet written;  // and not removed yet
+  bool has_changed = false;
+  int code = for_each_file(*inputs_, [&](const InputFile& file) {
+    try {
+      check_again(file);
+      write(file);
+      if (!removes_at_once || has_changed) return written.files.push_back(file);
+      check_again(file);
       remove_input(file);
+    } catch (const InputChanged&) {
+      has_changed = true;
+      throw;
     }
   });
-  if (folder_ && to_remove.exit_code == kExitOk) folder_->finish();
-  return for_each_file(to_remove, remove_input);
+  // Shards that were each read whole may still be from two different saves.
+  int late_code = for_each_file(written, check_again);
+  if (late_code == kExitOk && !has_changed)
+    late_code = guarded("", [&] { check_listings(*inputs_, flags_.output); });
+  if (code == kExitOk) code = late_code;
+  if (batch_ && code != kExitOk) {
+    report("", "no file was written or replaced, so that old and new ones do not mix");
+    return code;
+  }
+  if (batch_) {
+    batch_->commit();
+    remove_file_lists();
+  }
+  if (folder_ && code == kExitOk) folder_->finish();
+  if (!flags_.remove || has_changed || late_code != kExitOk) return code;
+  written.exit_code = code;
+  return for_each_file(written, remove_input);
 }
 
 }  // namespace gradwire::cli

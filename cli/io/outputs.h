@@ -28,15 +28,20 @@ std::string compressed_name(const InputFile& input);
 std::string restored_name(const InputFile& input, SourceKind kind);
 
 /// One output per input: next to it, in the folder that -o names, or in the one file that -o names.
+/// Files in a folder are replaced all together or not at all.
 class Outputs {
  public:
-  /// `inputs` must outlive this.
-  Outputs(OutputFlags flags, const InputSet& inputs);
+  enum class Kind { compressed, restored };
+
+  /// `inputs` must outlive this. Throws Error(io) if the output folder holds other weights that
+  /// would mix with the new ones.
+  Outputs(OutputFlags flags, const InputSet& inputs, Kind kind);
 
   /// No output may replace these files either.
   void protect(const InputSet& inputs);
   /// Throws Error(invalid_argument) if the output would replace an input or another output, or if
-  /// --rm would lose data.
+  /// --rm would lose data. The output is committed only if `content`, which must outlive it, is
+  /// unchanged.
   Destination next(const InputFile& input, const InputBytes& content, const std::string& name);
   /// The same for a file that is decompressed.
   Destination next_restored(const InputFile& input, const InputBytes& content, SourceKind kind);
@@ -46,11 +51,15 @@ class Outputs {
   int for_each(const std::function<void(const InputFile&)>& write);
 
  private:
+  void plan_replacement(Kind kind);
+  OutputBatch* batch() { return batch_ ? &*batch_ : nullptr; }
+  void remove_file_lists() const;
   Destination locate(const InputFile& input, const std::string& name);
 
   OutputFlags flags_;
   const InputSet* inputs_;
   std::optional<OutputFolder> folder_;
+  std::optional<OutputBatch> batch_;
   std::string file_list_;
   std::set<std::string> input_paths_, output_paths_;  ///< canonical
 };

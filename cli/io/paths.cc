@@ -67,7 +67,7 @@ class FolderSearch {
     }
     if (error != 0) fail_errno("cannot open", error);
     if (!S_ISREG(status.st_mode)) fail(ErrorKind::unsupported, "is not a regular file");
-    set_.files.push_back(file);
+    set_.files.emplace_back(file).stamp = stamp_of(status);
   }
 
   void visit_folder(const InputFile& folder, const Attributes& attributes) {
@@ -81,6 +81,10 @@ class FolderSearch {
     const bool is_linked = folder.is_in_linked_folder || (!is_root && fs::is_symlink(folder.path));
     const std::vector<fs::path> paths(fs::directory_iterator(folder.path),
                                       fs::directory_iterator{});
+    if (select_ == Select::all) {
+      std::set<std::string>& names = set_.listings[folder.path];
+      for (const fs::path& path : paths) names.insert(path.filename());
+    }
     parents_.push_back(folder.path);
     for (const fs::path& path : paths) {
       const int code =
@@ -115,7 +119,8 @@ InputSet find_inputs(const std::vector<std::string>& arguments, Select select,
   for (const std::string& argument : arguments) {
     std::error_code error;
     if (is_standard_stream(argument) || !fs::is_directory(argument, error)) {
-      set.files.push_back({argument, fs::path(argument).filename()});
+      set.files.push_back(
+          {argument, fs::path(argument).filename(), true, false, stamp_of(argument)});
       continue;
     }
     const int code = guarded(argument, [&] { FolderSearch(select, output, set).search(argument); });
@@ -123,6 +128,18 @@ InputSet find_inputs(const std::vector<std::string>& arguments, Select select,
   }
   set.is_one_file = arguments.size() == 1 && set.folders.empty();
   return set;
+}
+
+void check_listings(const InputSet& inputs, const std::string& output) {
+  if (inputs.listings.empty()) return;
+  const std::string own =
+      output.empty() ? fs::path() : fs::weakly_canonical(fs::absolute(output)) / "";
+  for (const auto& [folder, names] : inputs.listings) {
+    for (const fs::path& path : fs::directory_iterator(folder)) {
+      if (names.contains(path.filename())) continue;
+      if (!own.starts_with((fs::weakly_canonical(path) / "").native())) throw InputChanged(folder);
+    }
+  }
 }
 
 int for_each_file(const InputSet& inputs, const std::function<void(const InputFile&)>& work) {

@@ -2,9 +2,13 @@
 #pragma once
 
 #include <functional>
+#include <map>
+#include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
+#include "io/file_stamp.h"
 #include "io/output_folder.h"
 
 namespace gradwire::cli {
@@ -14,6 +18,7 @@ struct InputFile {
   std::string below;     ///< relative to the folder that was named, else the file name
   bool is_named = true;  ///< an argument itself, not found in a folder
   bool is_in_linked_folder = false;
+  std::optional<FileStamp> stamp = std::nullopt;  ///< when the inputs were listed
 };
 
 struct InputSet {
@@ -21,9 +26,11 @@ struct InputSet {
   Folders folders;
   std::vector<InputFile> file_lists;  ///< found among archives
   std::vector<InputFile> skipped;     ///< files in the folders that were not selected
-  bool is_one_file = false;           ///< exactly one file was named, and no folder
-  bool is_in_place = false;           ///< a folder receives its own outputs
-  int exit_code = 0;                  ///< of the first path that led nowhere
+  /// The names in each folder that is taken as a whole.
+  std::map<std::string, std::set<std::string>> listings;
+  bool is_one_file = false;  ///< exactly one file was named, and no folder
+  bool is_in_place = false;  ///< a folder receives its own outputs
+  int exit_code = 0;         ///< of the first path that led nowhere
 };
 
 /// Which files of a folder to take.
@@ -42,6 +49,10 @@ InputSet find_inputs(const std::vector<std::string>& arguments, Select select,
 
 /// Runs the work for each file; goes on after an error. Returns the first error's exit code.
 int for_each_file(const InputSet& inputs, const std::function<void(const InputFile&)>& work);
+
+/// Throws InputChanged if a file has appeared in a folder that is taken as a whole, apart from
+/// `output` and the folders that lead to it.
+void check_listings(const InputSet& inputs, const std::string& output);
 
 /// Whether the path is a folder or ends with a slash.
 bool names_folder(const std::string& path);

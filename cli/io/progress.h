@@ -1,16 +1,33 @@
-// A progress bar on stderr, only where somebody watches and the work is long.
+// The status line on stderr, and text that must not run into it.
 #pragma once
 
-#include <chrono>
 #include <cstdint>
+#include <cstdio>
 #include <string>
+#include <string_view>
+#include <thread>
 
 namespace gradwire::cli {
 
-/// Shows nothing in the first second, nor when stderr is no terminal. Wipes its line at the end.
+/// While it lives, and from its second second on, a terminal shows the elapsed time and the current
+/// Progress. A thread draws them, so they also appear during one long call or wait.
+class StatusLine {
+ public:
+  explicit StatusLine(const std::string& command);
+  ~StatusLine();
+  StatusLine(const StatusLine&) = delete;
+  StatusLine& operator=(const StatusLine&) = delete;
+  StatusLine(StatusLine&&) = delete;
+  StatusLine& operator=(StatusLine&&) = delete;
+
+ private:
+  std::thread drawer_;
+};
+
+/// The bar of the status line. One at a time.
 class Progress {
  public:
-  Progress(std::string label, std::uint64_t total_bytes, bool is_quiet);
+  Progress(const std::string& label, std::uint64_t total_bytes);
   ~Progress();
   Progress(const Progress&) = delete;
   Progress& operator=(const Progress&) = delete;
@@ -18,17 +35,9 @@ class Progress {
   Progress& operator=(Progress&&) = delete;
 
   void advance(std::uint64_t bytes);
-
- private:
-  void draw(double elapsed_s);
-
-  using Clock = std::chrono::steady_clock;
-  std::string label_;
-  std::uint64_t total_bytes_;
-  std::uint64_t done_bytes_ = 0;
-  bool is_shown_;
-  bool is_drawn_ = false;
-  Clock::time_point start_ = Clock::now(), last_ = start_;
 };
+
+/// Erases the status line, then writes whole lines of text.
+void write_lines(std::FILE* stream, std::string_view text);
 
 }  // namespace gradwire::cli

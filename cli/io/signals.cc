@@ -1,9 +1,9 @@
 #include "io/signals.h"
 
 #include <array>
-#include <climits>
 #include <csignal>
-#include <cstring>
+#include <pthread.h>
+#include <set>
 #include <unistd.h>
 
 #include "io/errors.h"
@@ -13,15 +13,20 @@ namespace {
 
 constexpr std::array kEndingSignals = {SIGINT, SIGTERM, SIGHUP};
 
-// Read by the handlers, which may only call functions that are safe in a signal.
-std::array<char, PATH_MAX> temporary_path = {};
-volatile std::sig_atomic_t has_temporary = 0;
+// Read by the handlers, which may only call functions that are safe in a signal. The set is never
+// destroyed, because a signal may arrive during exit().
+std::set<std::string>* const temporary_paths = new std::set<std::string>;
+const pthread_t main_thread = ::pthread_self();
 
 void remove_temporary() {
-  if (has_temporary != 0) ::unlink(temporary_path.data());
+  for (const std::string& path : *temporary_paths) ::unlink(path.c_str());
 }
 
 void end_by_signal(int signal) {
+  if (::pthread_equal(::pthread_self(), main_thread) == 0) {  // a SignalPause holds only there
+    ::pthread_kill(main_thread, signal);
+    return;
+  }
   remove_temporary();
   std::signal(signal, SIG_DFL);
   std::raise(signal);
@@ -58,23 +63,18 @@ void install_signal_handlers() {
   handle(SIGBUS, end_by_lost_input);
   std::signal(SIGPIPE, SIG_IGN);
   std::signal(SIGXFSZ, SIG_IGN);
+  std::signal(SIGIO, SIG_IGN);  // see has_writer()
 }
 
 SignalPause::SignalPause() {
   const sigset_t set = ending_signals();
-  ::pthread_sigmask(SIG_BLOCK, &set, nullptr);
+  ::pthread_sigmask(SIG_BLOCK, &set, &before_);
 }
 
-SignalPause::~SignalPause() {
-  const sigset_t set = ending_signals();
-  ::pthread_sigmask(SIG_UNBLOCK, &set, nullptr);
-}
+SignalPause::~SignalPause() { ::pthread_sigmask(SIG_SETMASK, &before_, nullptr); }
 
-void note_temporary_file(const std::string& path) {
-  has_temporary = 0;
-  if (path.empty() || path.size() >= temporary_path.size()) return;
-  std::memcpy(temporary_path.data(), path.c_str(), path.size() + 1);
-  has_temporary = 1;
-}
+void note_temporary_file(const std::string& path) { temporary_paths->insert(path); }
+
+void forget_temporary_file(const std::string& path) { temporary_paths->erase(path); }
 
 }  // namespace gradwire::cli

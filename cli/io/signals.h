@@ -1,11 +1,12 @@
-// What a signal must clean up: the temporary file of the output in the making.
+// What a signal must clean up: the temporary files of the outputs in the making.
 #pragma once
 
+#include <csignal>
 #include <string>
 
 namespace gradwire::cli {
 
-/// SIGINT, SIGTERM and SIGHUP remove the temporary file, then end the process as usual. A closed
+/// SIGINT, SIGTERM and SIGHUP remove the temporary files, then end the process as usual. A closed
 /// pipe or a size limit becomes an error of write(). A mapped input that shrinks ends with exit
 /// code 2.
 void install_signal_handlers();
@@ -19,9 +20,13 @@ class SignalPause {
   SignalPause& operator=(const SignalPause&) = delete;
   SignalPause(SignalPause&&) = delete;
   SignalPause& operator=(SignalPause&&) = delete;
+
+ private:
+  sigset_t before_ = {};
 };
 
-/// One temporary file at a time is noted; an empty path forgets it. Call under a SignalPause.
+/// Call both under a SignalPause.
 void note_temporary_file(const std::string& path);
+void forget_temporary_file(const std::string& path);
 
 }  // namespace gradwire::cli

@@ -6,6 +6,8 @@
 
 #include <fmt/format.h>
 
+#include "io/progress.h"
+
 namespace gradwire::cli {
 namespace {
 
@@ -18,7 +20,7 @@ std::size_t width_of(const std::string& text) {
 
 }  // namespace
 
-void print(const std::string& text) { std::fwrite(text.data(), 1, text.size(), stdout); }
+void print(const std::string& text) { write_lines(stdout, text); }
 
 bool has_extension(std::string_view path, std::string_view extension) {
   return path.size() >= extension.size() &&

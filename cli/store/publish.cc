@@ -8,6 +8,7 @@
 
 #include "formats/encoder.h"
 #include "formats/merged_source.h"
+#include "formats/unread.h"
 #include "gradwire/hash.h"
 #include "io/errors.h"
 #include "io/text.h"
@@ -46,8 +47,8 @@ std::unique_ptr<StoredVersion> open_base(VersionStore& store, const versioning::
   }
 }
 
-void publish_source(const Source& source, const CompressOptions& options,
-                    const PublishFlags& flags) {
+void publish_source(const Source& source, const CompressOptions& options, const PublishFlags& flags,
+                    const std::function<void()>& check_inputs) {
   VersionFile file;
   file.dense_bytes = data_bytes(source);
   file.state = state_of(source);
@@ -62,9 +63,10 @@ void publish_source(const Source& source, const CompressOptions& options,
   std::vector<VersionFile> added;
   EncodingReport result;
   const auto add_file = [&](const References* references) {
-    OutputFile output({store.path(file.name()), true});
-    result = write_archive(source, {options, "", references, flags.quiet},
-                           fmt::format("version {}", file.version), output);
+    OutputFile output(
+        {.path = store.path(file.name()), .overwrite = true, .check_inputs = check_inputs});
+    result = write_archive(source, {options, references}, fmt::format("version {}", file.version),
+                           output);
     if (!result.has_deltas && !added.empty()) return;  // it would be a second anchor
     if (result.has_deltas) file.base = plan.base;
     output.commit_as(store.path(file.name()));
@@ -97,12 +99,19 @@ void publish_source(const Source& source, const CompressOptions& options,
 int publish(const InputSet& inputs, const RawLayout& raw, const CompressOptions& options,
             const PublishFlags& flags) {
   const TensorFiles files(inputs, raw, Inflate::if_useful);
-  const MergedSource merged(files, inputs.folders);
+  const MergedSource merged(files, inputs);
   if (merged.source().kind == SourceKind::files && merged.source().tensors.empty()) {
     fail(ErrorKind::invalid_argument,
          "the new version contains no tensors; for raw data give --dtype");
   }
-  return guarded(flags.folder, [&] { publish_source(merged.source(), options, flags); });
+  for (const auto& file : files.files()) warn_of_unread(file->source(), file->path());
+  const auto check_inputs = [&] {
+    for (const InputFile& file : inputs.files) check_stamp(file.path, file.stamp);
+    for (const auto& file : files.files()) file->input().check_unchanged();
+    check_listings(inputs, flags.folder);
+  };
+  return guarded(flags.folder,
+                 [&] { publish_source(merged.source(), options, flags, check_inputs); });
 }
 
 }  // namespace gradwire::cli

@@ -1,12 +1,14 @@
 """A method per tensor under a size or error limit, against exhaustive search."""
 
 import re
+import resource
+import subprocess
 from functools import reduce
 
 import gradwire
 import numpy as np
 import pytest
-from cli_testing import run
+from cli_testing import TOOL, run
 from gradwire import _core
 
 RANDOM = np.random.default_rng(0)
@@ -42,15 +44,86 @@ def test_plans_equal_exhaustive_search():
         [[measure({name: x}, method=m) for m in methods] for name, x in WEIGHTS.items()]
     )
     sizes, errors = (reduce(np.add.outer, table[:, :, k]) for k in (0, 1))
+    shares = [squares(x) / sum(map(squares, WEIGHTS.values())) for x in WEIGHTS.values()]
+    worst = reduce(np.maximum.outer, table[:, :, 1] / np.c_[shares])  # squared, of one tensor
     for budget in (600, 3000, 9000):
         bodies, error, size = measure(WEIGHTS, budget=budget, threads=2)
         assert size <= budget
         # The lengths of three bodies and of the frame may each take one more byte in another plan.
-        assert error <= errors[sizes <= bodies + budget - size - 5].min() * (1 + 1e-9)
+        fits, may_fit = (sizes <= bodies + budget - size + slack for slack in (-5, 5))
+        is_even = worst <= 4 * errors[may_fit].min()
+        assert error <= errors[fits & is_even].min(initial=1) * (1 + 1e-9)
     for limit in (1e-5, 0.01, 0.5):
         bodies, error, _ = measure(WEIGHTS, max_error=limit)
         assert error <= limit**2
-        assert bodies == sizes[errors <= limit**2].min()
+        assert bodies == sizes[(errors <= limit**2) & (worst <= 4 * limit**2)].min()
+
+
+@pytest.mark.parametrize("limit", [{"max_error": 0.01}, {"budget": 30_000}])
+def test_a_tensor_of_small_values_is_not_sacrificed(limit):
+    random = np.random.default_rng(1)
+    state = {"w": random.normal(0, 1, (200, 100)), "lora_B": random.normal(0, 1e-4, (100, 100))}
+    state = {name: x.astype("f4") for name, x in state.items()}
+    found = gradwire.decompress_batch(gradwire.compress_batch(state, **limit))
+    whole, small = (squares(found[n] - x) / squares(x) for n, x in state.items())
+    # The bound doubles while the budget cannot be met.
+    assert 0 < small**0.5 <= (0.02 if "max_error" in limit else 4 * whole**0.5)
+
+
+SPARED = [
+    "mlp.weight_scale_inv",
+    "q.scales",
+    "w.absmax",
+    "state.0.sum",
+    "optimizer_states.0.m",
+    "w/exp_avg_sq",
+]
+
+
+def quantized_checkpoint():
+    random = np.random.default_rng(2)
+    names = [*SPARED, "logit_scale.weight", "upscale", "state.weight"]
+    state = {name: random.standard_normal((100, 100), "f4") for name in names}
+    return state | {"small": random.standard_normal((8, 8), "f4")}
+
+
+def unchanged(found, state):
+    return [name for name, x in state.items() if np.array_equal(found[name], x)]
+
+
+@pytest.mark.parametrize("limit", [{"max_error": 0.1}, {"budget": 220_000}])
+def test_scales_optimizer_state_and_small_tensors_stay_exact(limit):
+    state = quantized_checkpoint()
+    found = gradwire.decompress_batch(gradwire.compress_batch(state, **limit))
+    assert unchanged(found, state) == [*SPARED, "small"]
+
+
+@pytest.mark.parametrize("flags", ["--max-error 0.1", "--budget 60%", "--method topk"])
+def test_the_command_spares_them_unless_it_is_told_otherwise(tmp_path, flags):
+    state, packed = quantized_checkpoint(), tmp_path / "m.gw"
+    for name in ("m.npz", "optimizer.npz"):
+        np.savez(tmp_path / name, **state)
+    command = ["compress", tmp_path / "m.npz", "-fo", packed, *flags.split()]
+    assert b"kept 7 tensors exact" in run(*command).stdout
+    assert unchanged(gradwire.load(packed), state) == [*SPARED, "small"]
+    run(*command, "--all-tensors")
+    assert set(unchanged(gradwire.load(packed), state)) <= {"small"}
+    if "budget" not in flags:
+        run("compress", tmp_path / "optimizer.npz", "-fo", packed, *flags.split())
+        assert unchanged(gradwire.load(packed), state) == list(state)
+
+
+def test_the_memory_of_the_command_does_not_grow_with_the_number_of_tensors(tmp_path):
+    arrays = np.random.default_rng(0).standard_normal((2000, 16, 16), "f4")
+    np.savez(tmp_path / "m.npz", *arrays)
+
+    def limit():  # the solver once kept 64 KiB and more per tensor
+        resource.setrlimit(resource.RLIMIT_DATA, (100 << 20, 100 << 20))
+
+    command = [TOOL, "compress", tmp_path / "m.npz", "--max-error", "0.02"]
+    subprocess.run(command, check=True, preexec_fn=limit)
+    found = np.stack(list(gradwire.load(tmp_path / "m.npz.gw").values()))
+    assert 0.019 < (squares(found - arrays) / squares(arrays)) ** 0.5 <= 0.02
 
 
 def test_lossless_is_chosen_where_it_fits_or_is_required():

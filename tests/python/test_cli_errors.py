@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import resource
@@ -214,7 +213,6 @@ LYING_NPY = {
     "a dimension of 2^70": (npy("'<f4'", f"({1 << 70},)"), 3, "2^64"),
     "a shape that overflows": (npy("'<f4'", "(4294967296, 4294967296, 2)"), 3, "too many"),
     "too few bytes": (npy("'<f4'", "(3,)"), 3, "12 bytes"),
-    "too many bytes": (npy("'<f4'", "(1,)"), 3, "4 bytes"),
     "a field twice": (npy("'<f4', 'descr': '<f4'"), 3, "one each"),
 }
 
@@ -226,13 +224,6 @@ def test_an_npy_file_that_lies_is_refused(tmp_path: Path, case: str) -> None:
     path.write_bytes(content)
     assert word in failed("compress", path, code=code)
     assert names_in(tmp_path) == ["lie.npy"]
-
-
-def test_an_npy_file_of_two_arrays_is_refused(tmp_path: Path) -> None:
-    out = io.BytesIO()
-    np.save(out, np.arange(3.0))
-    np.save(out, np.arange(3.0))
-    assert "npy array" in failed("compress", "-", stdin=out.getvalue(), code=3)
 
 
 # --- frames that are damaged ----------------------------------------------------------

@@ -142,7 +142,7 @@ def test_a_config_that_is_in_the_output_folder_already_must_be_the_same():
     for content, code in ((b"{}", 0), (b"[]", 2)):
         back = write(str(code), {"config.json": content})
         run("decompress", "packed", "-o", back, code=code)
-        assert sorted(os.listdir(back)) == ["config.json", "w.npy"]
+        assert sorted(os.listdir(back)) == ["config.json", "w.npy"][: 2 if code == 0 else 1]
         assert (back / "config.json").read_bytes() == content
 
 

@@ -34,7 +34,7 @@ WRITERS = {
     "legacy.bin": lambda path, x: torch.save({"w": x}, path, _use_new_zipfile_serialization=False),
     "nested.ckpt": lambda path, x: torch.save({"state": {0: {"m": x.T}}, "lr": (0.1, -1)}, path),
     "view.pt": lambda path, x: torch.save(in_flat_buffer(x), path),
-    "a.npz": lambda path, x: np.savez(path, w=x.numpy(), none=np.zeros(0), o=np.array([None])),
+    "a.npz": lambda path, x: np.savez(path, w=x.numpy(), none=np.zeros(0)),
     "fortran.npy": lambda path, x: np.save(path, np.asfortranarray(x.numpy())),
     "big-endian.npy": lambda path, x: np.save(path, x.numpy().astype(">f4")),
 }
@@ -78,20 +78,22 @@ def test_python_loads_the_tensors_of_a_torch_file_by_their_keys(tmp_path, is_zip
     for name in dtypes:
         array = loaded.pop(f"ü.{name}")
         assert (array.dtype.name, array.tolist()) == (name, state["ü"][name].tolist())
-    assert loaded.pop("list.0").tolist() == loaded.pop("list.2.T").tolist() == x.tolist()
+    for i, tensor in enumerate(state["list"]):
+        assert loaded.pop(f"list.{i}").tolist() == tensor.tolist()
     assert loaded.pop("complex.real_imag")[..., 1].tolist() == x.tolist()
-    assert [storage.tolist() for storage in loaded.values()] == [x.flatten().tolist()]
+    assert {name: array.tolist() for name, array in loaded.items()} == {"strided": [0, 3]}
 
 
 def test_python_loads_the_values_of_a_big_endian_fortran_array(tmp_path):
     np.save(tmp_path / "x.npy", np.asfortranarray(MATRIX.astype(">f4")))
     check_round_trip(tmp_path / "x.npy")
-    np.testing.assert_array_equal(gradwire.load(tmp_path / "x.npy.gw")["data.T"], MATRIX.T)
+    np.testing.assert_array_equal(gradwire.load(tmp_path / "x.npy.gw")["data"], MATRIX)
 
 
 def test_deflated_arrays_are_coded_as_tensors(tmp_path):
     old, new, delta = tmp_path / "old.npz", tmp_path / "new.npz", tmp_path / "d.gw"
     arrays = {"w": MATRIX.copy(), "big": MATRIX[0].astype(">f8"), "none": np.zeros(0), "n": 3}
+    arrays["fortran"] = np.asfortranarray(MATRIX[:3, :5].astype(">f4"))
     np.savez(old, **arrays)
     stored = check_round_trip(old)
     np.savez_compressed(old, **arrays)
@@ -126,7 +128,7 @@ def test_a_stored_archive_is_deflated_to_the_same_bytes_or_rejected():
 def test_a_zip_file_has_valid_checksums_after_lossy_compression(tmp_path, name):
     path = tmp_path / name
     WRITERS[name](path, TENSOR)
-    run("compress", "--rm", path, "--method", "cast")
+    run("compress", "--rm", path, "--method", "cast", warns="the original values are gone")
     run("decompress", "-q", f"{path}.gw")
     content = run("decompress", "-q", f"{path}.gw", "-o", "-").stdout
     assert content == path.read_bytes()
@@ -163,7 +165,7 @@ def test_what_cannot_be_parsed_comes_back_too(tmp_path):
     with zipfile.ZipFile(tmp_path / "broken.pt", "w") as archive:
         archive.writestr("x/data.pkl", b"\x80\x02(((")
     for path in list(tmp_path.iterdir()):
-        check_round_trip(path)
+        check_round_trip(path, warns="taken as plain bytes")
         assert [t["name"] for t in info(Path(f"{path}.gw"))["tensors"]] == ["#bytes0"]
 
 
@@ -189,11 +191,12 @@ def test_an_extracted_tensor_loads_in_the_format_that_its_name_says(tmp_path):
 
 
 def test_stored_deltas_of_every_container_still_find_their_references(tmp_path):
-    """Deltas refer to tensors by the names that the parsers give them."""
+    """Deltas refer to tensors by the names that the parsers of their release gave them."""
     samples = ROOT / "fuzz" / "corpus" / "source_file"
     deltas = sorted((ROOT / "tests" / "data" / "container-deltas").iterdir())
-    assert len(deltas) == 4
+    assert len(deltas) == 7
     for delta in deltas:
         assert info(delta)["changed_share"] == 0
         restored = run("apply", samples / delta.stem, delta, "-o", "-").stdout
         assert restored == (samples / delta.stem).read_bytes()
+        assert run("apply", "-", delta, "-c", stdin=restored).stdout == restored

@@ -1,0 +1,54 @@
+#include "io/path_argument.h"
+
+#include <algorithm>
+#include <cctype>
+#include <cstdlib>
+#include <pwd.h>
+#include <unistd.h>
+
+#include <fmt/format.h>
+
+#include "io/errors.h"
+
+namespace gradwire::cli {
+namespace {
+
+/// Also takes fsspec's chains, such as simplecache::s3://bucket.
+bool is_url(const std::string& path) {
+  const std::size_t end = path.find("://");
+  const auto is_in_scheme = [](unsigned char c) {
+    return std::isalnum(c) != 0 || c == '+' || c == '-' || c == ':' || c == '_';
+  };
+  return end != std::string::npos && std::ranges::all_of(path.substr(0, end), is_in_scheme);
+}
+
+/// Null for an unknown user.
+const char* home_of(const std::string& user) {
+  const char* const own = std::getenv("HOME");
+  if (user.empty() && own != nullptr && *own != '\0') return own;
+  const passwd* const entry = user.empty() ? ::getpwuid(::getuid()) : ::getpwnam(user.c_str());
+  return entry == nullptr ? nullptr : entry->pw_dir;
+}
+
+}  // namespace
+
+std::string resolve_path_argument(std::string path) {
+  if (path.starts_with("file://localhost/")) path.erase(0, path.find('t') + 1);
+  if (path.starts_with("file://")) path.erase(0, path.find('/') + 2);
+  if (is_url(path)) {
+    fail(ErrorKind::invalid_argument,
+         fmt::format("{} is a URL, and the command takes local paths only; copy or mount it, or "
+                     "use WeightPublisher and WeightSubscriber in Python for a remote store",
+                     in_quotes(path)));
+  }
+  for (const char* const stream : {"/dev/stdin", "/dev/stdout", "/dev/fd/0", "/dev/fd/1",
+                                   "/proc/self/fd/0", "/proc/self/fd/1"}) {
+    if (path == stream) return "-";
+  }
+  if (!path.starts_with('~') || ::access(path.c_str(), F_OK) == 0) return path;
+  const std::size_t end = std::min(path.find('/'), path.size());
+  if (const char* const home = home_of(path.substr(1, end - 1))) path.replace(0, end, home);
+  return path;
+}
+
+}  // namespace gradwire::cli

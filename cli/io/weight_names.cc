@@ -1,0 +1,102 @@
+#include "io/weight_names.h"
+
+#include <algorithm>
+#include <map>
+#include <set>
+#include <string_view>
+
+#include <fmt/format.h>
+
+#include "io/errors.h"
+#include "io/output_file.h"
+#include "io/text.h"
+
+namespace gradwire::cli {
+namespace {
+
+namespace fs = std::filesystem;
+
+constexpr std::string_view kShardPattern = "-00000-of-00000";
+
+bool ends_like_shard(std::string_view stem) {
+  const auto matches = [](char wanted, char c) {
+    return wanted == '0' ? c >= '0' && c <= '9' : c == wanted;
+  };
+  return stem.size() >= kShardPattern.size() &&
+         std::equal(kShardPattern.rbegin(), kShardPattern.rend(), stem.rbegin(), matches);
+}
+
+bool is_pickle(const WeightName& name) { return has_extension(name.extension, ".bin"); }
+
+/// The names with the same key are alternative forms of one model.
+std::string model_key(const WeightName& name) {
+  return (name.stem == "pytorch_model" ? "model" : name.stem) + (name.is_compressed ? ".gw" : "");
+}
+
+/// Loaders prefer safetensors to pickles and a single file to an index. Without an index, some take
+/// every shard that they find.
+bool is_shadowed_by(const std::vector<WeightName>& written, const WeightName& old) {
+  using Kind = WeightName::Kind;
+  if (is_pickle(old) && !std::ranges::all_of(written, is_pickle)) return false;
+  return std::ranges::none_of(written, [&](const WeightName& name) {
+    if (old.kind == Kind::single || is_pickle(name) != is_pickle(old)) return false;
+    if (old.kind == Kind::index) return name.kind == Kind::shard;
+    return name.kind == Kind::index || (name.kind == Kind::shard && name.count == old.count);
+  });
+}
+
+}  // namespace
+
+fs::path without_gw(fs::path path) {
+  return has_extension(path.native(), ".gw") ? path.replace_extension() : path;
+}
+
+std::optional<WeightName> parse_weight_name(const fs::path& path) {
+  WeightName name;
+  name.is_compressed = has_extension(path.native(), ".gw");
+  fs::path rest = without_gw(path.filename());
+  if (has_extension(rest.native(), ".index.json")) {
+    name.kind = WeightName::Kind::index;
+    rest = rest.stem().stem();
+  }
+  name.stem = rest.stem();
+  name.extension = rest.extension();
+  if (!has_extension(name.extension, ".safetensors") && !is_pickle(name)) return std::nullopt;
+  if (name.kind == WeightName::Kind::single && ends_like_shard(name.stem)) {
+    const std::size_t start = name.stem.size() - kShardPattern.size();
+    name.kind = WeightName::Kind::shard;
+    name.number = std::stoi(name.stem.substr(start + 1));
+    name.count = std::stoi(name.stem.substr(name.stem.rfind('-') + 1));
+    name.stem.resize(start);
+  }
+  return name;
+}
+
+void check_no_stale_weights(const std::vector<fs::path>& outputs) {
+  struct Written {
+    std::set<std::string> files;
+    std::map<std::string, std::vector<WeightName>> models;
+  };
+  std::map<std::string, Written> folders;
+  for (const fs::path& path : outputs) {
+    const std::optional<WeightName> name = parse_weight_name(path);
+    if (!name) continue;
+    Written& written = folders[folder_of(path)];
+    written.files.insert(path.filename());
+    written.models[model_key(*name)].push_back(*name);
+  }
+  for (const auto& [folder, written] : folders) {
+    std::error_code error;  // the folder may not exist yet
+    for (const fs::path& path : fs::directory_iterator(folder, error)) {
+      const std::optional<WeightName> old = parse_weight_name(path);
+      if (!old || written.files.contains(path.filename())) continue;
+      const auto model = written.models.find(model_key(*old));
+      if (model == written.models.end() || !is_shadowed_by(model->second, *old)) continue;
+      fail(ErrorKind::io, fmt::format("{} belongs to another version, and would be loaded with or "
+                                      "instead of the new weights; remove it, or choose another -o",
+                                      path.string()));
+    }
+  }
+}
+
+}  // namespace gradwire::cli

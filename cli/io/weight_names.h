@@ -1,0 +1,32 @@
+// What the names of a model's files mean to the programs that load it.
+#pragma once
+
+#include <filesystem>
+#include <optional>
+#include <string>
+#include <vector>
+
+namespace gradwire::cli {
+
+/// model.safetensors, model-00001-of-00004.safetensors or model.safetensors.index.json; also with
+/// .bin in place of .safetensors, and with .gw at the end.
+struct WeightName {
+  enum class Kind { single, shard, index };
+
+  Kind kind = Kind::single;
+  std::string stem;       ///< "model"
+  std::string extension;  ///< ".safetensors" or ".bin", as it is spelled
+  int number = 0;         ///< of a shard
+  int count = 0;
+  bool is_compressed = false;
+};
+
+std::optional<WeightName> parse_weight_name(const std::filesystem::path& path);
+
+std::filesystem::path without_gw(std::filesystem::path path);
+
+/// Throws Error(io) if, once `outputs` are written, their folders would still hold other weights
+/// that a loader takes instead of them or together with them.
+void check_no_stale_weights(const std::vector<std::filesystem::path>& outputs);
+
+}  // namespace gradwire::cli
