@@ -40,13 +40,16 @@ if(GRADWIRE_CLI)
   # libzip only finds the members of zip files, so it needs no codec or cipher. It insists on zlib,
   # and gets the one from above.
   get_target_property(zlib_include gradwire_deps::zlib INTERFACE_INCLUDE_DIRECTORIES)
-  get_target_property(zlib_library gradwire_deps::zlib INTERFACE_LINK_LIBRARIES)
+  if(NOT TARGET ZLIB::ZLIB)
+    add_library(ZLIB::ZLIB INTERFACE IMPORTED)
+    target_link_libraries(ZLIB::ZLIB INTERFACE gradwire_deps::zlib)
+  endif()
   gradwire_dependency(
     libzip HEADER zip.h LIBRARY zip DEBIAN libzip-dev BREW libzip
     URL https://libzip.org/download/libzip-1.11.2.tar.gz
     SHA256 6b2a43837005e1c23fdfee532b78f806863e412d2089b9c42b49ab08cbcd7665
     INCLUDE lib SUBPROJECT zip
-    SETTINGS ZLIB_INCLUDE_DIR=${zlib_include} ZLIB_LIBRARY=${zlib_library} LIBZIP_DO_INSTALL=OFF
+    SETTINGS ZLIB_INCLUDE_DIR=${zlib_include} ZLIB_LIBRARY=z LIBZIP_DO_INSTALL=OFF
              BUILD_TOOLS=OFF BUILD_REGRESS=OFF BUILD_OSSFUZZ=OFF BUILD_EXAMPLES=OFF BUILD_DOC=OFF
              ENABLE_BZIP2=OFF ENABLE_LZMA=OFF ENABLE_ZSTD=OFF ENABLE_COMMONCRYPTO=OFF
              ENABLE_GNUTLS=OFF ENABLE_MBEDTLS=OFF ENABLE_OPENSSL=OFF ENABLE_WINDOWS_CRYPTO=OFF)

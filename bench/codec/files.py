@@ -1,20 +1,23 @@
-"""The command line tool's size fraction by file format, and its peak memory by file size.
+"""The command line tool's size fraction by file format, and how its memory and time grow.
 
 python -m bench.codec.files formats MODEL.safetensors
 python -m bench.codec.files memory GIGABYTES    (Linux; needs four times that in TMPDIR)
+python -m bench.codec.files growth COUNT        (Linux)
 """
 
 import argparse
 import json
 import os
+import resource
 import shutil
+import subprocess
 import tempfile
 from pathlib import Path
 
 import numpy as np
 
 from bench.codec.memory import peak_bytes
-from bench.common.command import round_trip
+from bench.common.command import GRADWIRE, round_trip
 
 
 def formats(model: Path, folder: Path) -> None:
@@ -70,15 +73,39 @@ def memory(gigabytes: float, folder: Path) -> None:
     measure("delta --chain out old", "delta --chain out new", "checkout out -o back")
 
 
+def growth(count: int, folder: Path) -> None:
+    """Print the cost of many small tensors in one file, and of as many small files."""
+    from safetensors.numpy import save_file
+
+    os.chdir(folder)
+    arrays = np.random.default_rng(0).normal(0, 0.02, (count, 32, 32)).astype(np.float32)
+    save_file({f"expert{i}": array for i, array in enumerate(arrays)}, "many.safetensors")
+    peak = peak_bytes("compress", "many.safetensors", "--max-error", "0.02")
+    print(f"compress --max-error 0.02, {count} tensors: {peak / 2**20:.0f} MiB")
+    for name in ("old", "new"):
+        Path(name).mkdir()
+        arrays[:, 0] *= 1.01
+        for i, array in enumerate(arrays):
+            np.save(f"{name}/{i}.npy", array)
+    peak_bytes("delta", "-q", "old", "new", "-o", "deltas")
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    subprocess.run([GRADWIRE, "apply", "-q", "old", "deltas", "-o", "out"], check=True)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    user, system = after.ru_utime - before.ru_utime, after.ru_stime - before.ru_stime
+    print(f"apply, {count} files: {user:.2f} s user and {system:.2f} s system CPU time")
+
+
 def main() -> None:
     """Run the measurement that the command line names."""
     parser = argparse.ArgumentParser(usage=__doc__)
-    parser.add_argument("what", choices=["formats", "memory"])
+    parser.add_argument("what", choices=["formats", "memory", "growth"])
     parser.add_argument("input")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         if arguments.what == "formats":
             formats(Path(arguments.input), Path(folder))
+        elif arguments.what == "growth":
+            growth(int(arguments.input), Path(folder))
         else:
             memory(float(arguments.input), Path(folder))
 

@@ -120,13 +120,23 @@ class StorageFinder {
     const bool has_dtype = arguments.size() > 6 && at(arguments[6]).kind == Kind::global;
     const std::optional<DType> dtype =
         has_dtype ? torch_dtype(at(arguments[6]).text) : storage.dtype;
-    if (!dtype) return note(name, "is not listed: its dtype is unknown");
     const std::size_t rank = at(arguments[2]).items.size();
-    if (rank >= kMostDimensions || at(arguments[3]).items.size() != rank)
-      return note(name, "is not listed: it has too many dimensions, or invalid strides");
+    if (!dtype || rank >= kMostDimensions || at(arguments[3]).items.size() != rank) {
+      note(name, dtype ? "is not listed: it has too many dimensions, or invalid strides"
+                       : "is not listed: its dtype is unknown");
+      return;
+    }
     if (has_lazy_operation(arguments))
       note(name, "is listed without its lazy conjugation or negation");
-    TorchView view{.tensor = {name, *dtype, numbers(at(arguments[2]).items), {}}};
+    TorchView view{
+        .tensor =
+            {
+                .name = name,
+                .dtype = *dtype,
+                .shape = numbers(at(arguments[2]).items),
+                .data = {},
+            },
+    };
     SourceTensor& tensor = view.tensor;
     Dimensions strides = numbers(at(arguments[3]).items);
     const std::uint64_t parts = storage.is_complex ? 2 : 1;
@@ -137,7 +147,10 @@ class StorageFinder {
       strides.push_back(1);
     }
     const std::size_t width = element_size(*dtype);
-    if (!checked_product(tensor.shape, width)) return note(name, "is too large to exist");
+    if (!checked_product(tensor.shape, width)) {
+      note(name, "is too large to exist");
+      return;
+    }
     view.bytes = set_strides(strides, tensor) * width;
     if (!tensor.strides.empty()) tensor.legacy_suffix = rank == 2 ? ".T" : ".permuted";
     const std::array start = {at(arguments[1]).number, parts};

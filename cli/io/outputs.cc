@@ -29,7 +29,7 @@ std::string canonical_entry(const fs::path& path, bool follows_link) {
 }
 
 void check_no_writer(const InputFile& input) {
-  if (!has_writer(input.path)) return;
+  if (!input.stamp || !has_writer(input.path)) return;
   fail(ErrorKind::io, "another program has it open for writing, so --rm could lose data");
 }
 
@@ -176,9 +176,12 @@ int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
     try {
       check_again(file);
       write(file);
-      if (!removes_at_once || has_changed) return written.files.push_back(file);
-      check_again(file);
-      remove_input(file);
+      if (removes_at_once && !has_changed) {
+        check_again(file);
+        remove_input(file);
+      } else {
+        written.files.push_back(file);
+      }
     } catch (const InputChanged&) {
       has_changed = true;
       throw;

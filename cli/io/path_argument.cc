@@ -1,6 +1,7 @@
 #include "io/path_argument.h"
 
 #include <algorithm>
+#include <array>
 #include <cctype>
 #include <cstdlib>
 #include <pwd.h>
@@ -41,10 +42,10 @@ std::string resolve_path_argument(std::string path) {
                      "use WeightPublisher and WeightSubscriber in Python for a remote store",
                      in_quotes(path)));
   }
-  for (const char* const stream : {"/dev/stdin", "/dev/stdout", "/dev/fd/0", "/dev/fd/1",
-                                   "/proc/self/fd/0", "/proc/self/fd/1"}) {
-    if (path == stream) return "-";
-  }
+  constexpr std::array kStreams = {
+      "/dev/stdin", "/dev/stdout", "/dev/fd/0", "/dev/fd/1", "/proc/self/fd/0", "/proc/self/fd/1",
+  };
+  if (std::ranges::count(kStreams, path) > 0) return "-";
   if (!path.starts_with('~') || ::access(path.c_str(), F_OK) == 0) return path;
   const std::size_t end = std::min(path.find('/'), path.size());
   if (const char* const home = home_of(path.substr(1, end - 1))) path.replace(0, end, home);

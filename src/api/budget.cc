@@ -120,8 +120,15 @@ bool names_optimizer_state(std::string_view path) {
     const std::string_view rest = path.substr(at + kState.size());
     if (!rest.empty() && rest[rest.find_first_not_of("0123456789")] == '.') return true;
   }
-  return contains_any(path, {"optimizer", ".optim.", "optim_state", "opt_state", "exp_avg",
-                             ".momentum_buffer.", ".square_avg."});
+  return contains_any(path, {
+                                "optimizer",
+                                ".optim.",
+                                "optim_state",
+                                "opt_state",
+                                "exp_avg",
+                                ".momentum_buffer.",
+                                ".square_avg.",
+                            });
 }
 
 }  // namespace

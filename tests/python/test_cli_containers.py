@@ -1,4 +1,4 @@
-"""Every tensor of a PyTorch or NumPy file keeps its name and values, or the command says why not."""
+"""Every tensor of a PyTorch or NumPy file keeps its name and values, or a message says why not."""
 
 import io
 import itertools
