@@ -103,7 +103,7 @@ if(GRADWIRE_CLI)
   target_link_libraries(
     gradwire_cli_parts
     PUBLIC gradwire::gradwire gradwire_deps::fmt
-    PRIVATE gradwire_deps::nlohmann_json gradwire_deps::zstd gradwire_deps::minizip
+    PRIVATE gradwire_deps::nlohmann_json gradwire_deps::zstd gradwire_deps::libzip
             gradwire_deps::zlib)
   target_compile_definitions(gradwire_cli_parts PRIVATE ZLIB_CONST)
   add_executable(gradwire_cli cli/main.cc)

@@ -16,7 +16,7 @@ exec 9>build/.setup.lock
 if command -v flock >/dev/null; then flock 9; fi
 
 packages=(build-essential cmake ninja-build make ccache libxxhash-dev libfmt-dev nlohmann-json3-dev)
-build_packages=(libcli11-dev libzstd-dev libminizip-dev zlib1g-dev libgtest-dev libgmock-dev
+build_packages=(libcli11-dev libzstd-dev libzip-dev zlib1g-dev libgtest-dev libgmock-dev
   libopenmpi-dev openmpi-bin)
 python_packages=(python3 python3-venv python3-dev)
 extras=(torch)

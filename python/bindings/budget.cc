@@ -5,6 +5,7 @@
 namespace gradwire::python {
 
 void bind_budget(nb::module_& module) {
+  module.def("is_scale_or_optimizer_state", &is_scale_or_optimizer_state, nb::arg("name"));
   using Methods = std::vector<std::string>;
   using SizeOf = nb::typed<nb::callable, std::uint64_t(nb::any)>;
   nb::class_<BudgetPlanner>(module, "BudgetPlanner")

@@ -3,29 +3,12 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable
+
+from gradwire._core import is_scale_or_optimizer_state
 
 _SMALL_ELEMENTS = 1024
 _SHORT_VECTOR_ELEMENTS = 65536
-
-# In the last part of a name: compressed-tensors, fp8 checkpoints, GPTQ, AWQ and bitsandbytes.
-_SCALES = re.compile(r"(scale|amax|absmax|scb|zero_point|zeros|quant_map)[^./]*$", re.IGNORECASE)
-_OPTIMIZER_STATE = re.compile(
-    r"(^|[./])("
-    r"state\.\d+\.|(\w+_)?(optimizers?|optim|opt_state)(_\w+)?[./]"
-    r"|(\w*exp_avg\w*|exp_inf|momentum_buffer|square_avg|acc_delta|grad_avg)$"
-    r")",
-    re.IGNORECASE,
-)
-
-
-def is_sensitive(name: str) -> bool:
-    """Whether a name is that of quantization scales or of optimizer state.
-
-    Their values are tiny beside the weights, and each one matters in relative terms.
-    """
-    return bool(_SCALES.search(name) or _OPTIMIZER_STATE.search(name))
 
 
 class Spared:
@@ -41,4 +24,4 @@ class Spared:
             return bool(self.exact(name))
         is_vector = sum(size > 1 for size in shape) < 2
         most = _SHORT_VECTOR_ELEMENTS if is_vector else _SMALL_ELEMENTS
-        return (self._by_size and math.prod(shape) <= most) or is_sensitive(name)
+        return (self._by_size and math.prod(shape) <= most) or is_scale_or_optimizer_state(name)

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradwire._arrays import RawTensor
-from gradwire._spared import is_sensitive
+from gradwire._core import is_scale_or_optimizer_state
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
 
@@ -38,7 +38,7 @@ def cast(name: str, raw: RawTensor, dtype: str) -> RawTensor:
     finfo: Any = ml_dtypes.finfo
     own, new = finfo(values.dtype), finfo(result.dtype)
     may_overflow = float(own.max) > float(new.max)
-    may_underflow = float(own.tiny) < float(new.tiny) and is_sensitive(name)
+    may_underflow = float(own.tiny) < float(new.tiny) and is_scale_or_optimizer_state(name)
     with np.errstate(all="ignore"):
         for at in range(0, values.size, _BLOCK_ELEMENTS):
             old, rounded = values[at : at + _BLOCK_ELEMENTS], result[at : at + _BLOCK_ELEMENTS]

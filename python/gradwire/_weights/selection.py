@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -79,10 +80,14 @@ class Selection:
                 f"{_some(missing)}; to map names, pass rename= to WeightSubscriber"
             )
         if missing and (strict or self.subset):
-            raise ArgumentError(
-                f"the version lacks {_some(missing)} of the target, which would keep old values; "
+            message = (
+                f"the version lacks {_some(missing)} of the target, so old values would remain; "
                 "pass rename= to WeightSubscriber, or a mapping of only the tensors to update"
             )
+            if self.subset:
+                raise ArgumentError(message)
+            # Released programs update a part of a model this way, such as its adapters.
+            warnings.warn(message, stacklevel=2)
         values, left_out = self._values(plain_values(structure), destination.state)
         skipped = [name for name in kinds if name not in parts]
         return Placement(parts, values, tuple(missing), (*skipped, *left_out))

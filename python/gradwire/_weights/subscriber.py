@@ -119,9 +119,8 @@ class WeightSubscriber:
         device tensors are staged through host memory. Names match with or without wrapper prefixes
         such as DDP's. If ``state_dict()`` returns copies, the update goes through
         ``load_state_dict``; with FSDP1 all ranks must call this. version: the newest by default.
-        strict: raise ArgumentError if the target has tensors that the version lacks, instead of
-        listing them in the report, or if it changed since the last update, instead of starting
-        again from an anchor.
+        strict: raise ArgumentError if the target changed since the last update, instead of starting
+        again from an anchor, and warn of tensors that the version lacks, which the report lists.
 
         Applies deltas, or an anchor if that takes fewer bytes, and routes around unreadable files.
         Everything is read and checked before the first write; after an error the tensors are

@@ -194,10 +194,13 @@ void add_in_order(const AdditionRule& rule, ChainLink link,
 void multiply(DType dtype, std::span<std::uint8_t> values, double factor) {
   with_number(dtype, [&](auto type) {
     using Type = decltype(type);
-    simd::dispatch([data = values.data(), bytes = values.size(),
-                    wide = static_cast<typename Type::Wide>(factor)] {
-      for (std::size_t at = 0; at < bytes; at += Type::kBytes)
-        Type::store(data + at, Type::load(data + at) * wide);
+    simd::dispatch([=] {
+      // Copies, which no store can reach: else the loop is not vectorized.
+      std::uint8_t* const data = values.data();
+      const std::size_t n = values.size() / Type::kBytes;
+      const auto wide = static_cast<typename Type::Wide>(factor);
+      for (std::size_t i = 0; i < n; ++i)
+        Type::store(data + i * Type::kBytes, Type::load(data + i * Type::kBytes) * wide);
     });
   });
 }

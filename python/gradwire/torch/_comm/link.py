@@ -112,10 +112,10 @@ def _coding_s() -> list[float]:
 
     def seconds(level: int) -> float:
         options = parse_spec("lossless").compress_options(level)
-        began = time.perf_counter()
+        began = time.thread_time()  # other ranks may be starting up on the same cores
         frame = _core.compress(data, "bf16", shape, options)
         _core.decompress_into(np.frombuffer(frame, np.uint8), data, data.size, 1)
-        return time.perf_counter() - began
+        return time.thread_time() - began
 
     return [min(seconds(level) for _ in range(3)) / data.size for level in (0, 2)]
 
