@@ -218,14 +218,13 @@ def test_tensors_that_the_version_lacks_are_reported_or_refused(nested: bool) ->
     publish_all(store, VERSIONS[:1])
     extra = {"more": {"w": np.zeros(3)}} if nested else {"more.w": np.zeros(3)}
     subscriber, held = WeightSubscriber(store), blank(VERSIONS[0]) | extra
-    refused = pytest.raises(gradwire.ArgumentError, match=r"lacks 'more\.w'")
-    with refused:
-        subscriber.update(held, strict=True)
+    with pytest.raises(gradwire.ArgumentError, match=r"lacks 'more\.w'"):
+        WeightSubscriber(store, subset=True).update(held)
     assert not held["embed"].any()
     for _ in range(2):  # the second time, the target is up to date
+        with pytest.warns(UserWarning, match=r"lacks 'more\.w'"):
+            assert subscriber.update(held, strict=True).missing == ("more.w",)
         assert subscriber.update(held).missing == ("more.w",)
-        with refused:
-            subscriber.update(held, strict=True)
 
 
 def test_views_of_updated_tensors_are_not_missing() -> None:

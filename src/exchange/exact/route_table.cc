@@ -17,8 +17,8 @@ void link_stage(RouteTable::Stage& stage) {
 }  // namespace
 
 RouteTable::RouteTable(const std::vector<RoutedShard>& shards, unsigned rank,
-                       const std::vector<unsigned>& audience)
-    : rank_(rank) {
+                       std::vector<unsigned> audience)
+    : rank_(rank), audience_(std::move(audience)) {
   std::map<std::size_t, std::size_t> lengths;  // of the lanes
   std::size_t turns = 1;
   std::size_t longest = 0;
@@ -39,7 +39,7 @@ RouteTable::RouteTable(const std::vector<RoutedShard>& shards, unsigned rank,
   link_stage(results_);
   for (TurnLinks& links : results_.links) {
     if (links.to.empty()) continue;
-    links.to = audience;
+    links.to = audience_;
     std::erase(links.to, rank);
   }
 }
@@ -49,19 +49,26 @@ void RouteTable::enter(const Piece& piece, const SumRoute& route, std::size_t tu
   pieces_.push_back(piece);
   for (const Sum& sum : route) {
     Work& work = sums_[sum.stage].work[turn];
+    const bool is_last = sum.stage == route.back().stage;
     if (sum.rank == rank_)
-      work.additions.push_back({.piece = index, .sum = sum, .is_last = &sum == &route.back()});
+      work.additions.push_back({.piece = index, .sum = sum, .is_last = is_last});
+    const auto adds_here = [&](const Sum& other) {
+      return other.stage == sum.stage && other.rank == rank_;
+    };
     for (const Term& term : sum.terms) {
       if (term.rank == sum.rank) continue;
-      const Transfer transfer{.piece = index, .kind = term.kind};
-      if (term.rank == rank_) work.sends[sum.rank].push_back(transfer);
-      if (sum.rank == rank_) work.receives[term.rank].push_back(transfer);
+      if (sum.rank == rank_)
+        work.receives[term.rank].push_back({.piece = index, .kind = term.kind});
+      if (term.rank != rank_) continue;
+      work.sends[sum.rank].push_back(
+          {.piece = index, .kind = term.kind, .is_kept = std::ranges::any_of(route, adds_here)});
+    }
+    if (is_last && std::ranges::binary_search(audience_, sum.rank)) {
+      Work& result = results_.work[turn];
+      (sum.rank == rank_ ? result.sends : result.receives)[sum.rank].push_back(
+          {.piece = index, .kind = TermKind::total});
     }
   }
-  Work& work = results_.work[turn];
-  const unsigned holder = route.back().rank;
-  (holder == rank_ ? work.sends : work.receives)[holder].push_back(
-      {.piece = index, .kind = TermKind::total});
 }
 
 RouteTable plan_routes(const AdditionRule& rule, const std::vector<BucketTensor>& tensors,
@@ -74,6 +81,7 @@ RouteTable plan_routes(const AdditionRule& rule, const std::vector<BucketTensor>
   const std::uint64_t shard = options.even_shards ? share : chunk;
   // Whoever holds a result sends it to each other node, so more than two nodes must share them.
   const bool delivers = scatters || topology.count() > 2;
+  const bool swaps = !delivers && rule.order == SumOrder::node;
   std::vector<RoutedShard> shards;
   for (std::uint64_t begin = 0; begin < n;) {
     const auto c = static_cast<unsigned>(begin / chunk);
@@ -82,13 +90,14 @@ RouteTable plan_routes(const AdditionRule& rule, const std::vector<BucketTensor>
     shards.push_back({
         .pieces = cut_range(tensors, options.even_shards ? owner * shard : 0, begin, end,
                             options.piece_elements),
-        .route = plan_sums(rule, topology, c, owner, delivers),
+        .route = swaps ? plan_swap(topology, owner) : plan_sums(rule, topology, c, owner, delivers),
         // In rank order all sums pass the nodes in the same sequence. With a lane for each owner,
         // one node would handle the whole bucket in a few turns while the others wait.
         .lane = rule.order == SumOrder::rank ? topology.local_rank(owner) : c,
     });
     begin = end;
   }
+  if (swaps) return {shards, rank, topology.members(topology.node_of(rank))};
   std::vector<unsigned> everyone(rule.world);
   std::iota(everyone.begin(), everyone.end(), 0U);
   return {shards, rank, everyone};

@@ -22,6 +22,7 @@ class RouteTable {
   struct Transfer {
     std::size_t piece = 0;
     TermKind kind = TermKind::values;
+    bool is_kept = false;  ///< the sender adds it too
   };
   struct Addition {
     std::size_t piece = 0;
@@ -39,18 +40,19 @@ class RouteTable {
     std::vector<TurnLinks> links;
   };
 
-  /// `audience`: the ranks that get all results, in order.
-  RouteTable(const std::vector<RoutedShard>& shards, unsigned rank,
-             const std::vector<unsigned>& audience);
+  /// `audience`: the ranks that share their results with this one, in order.
+  RouteTable(const std::vector<RoutedShard>& shards, unsigned rank, std::vector<unsigned> audience);
 
   const std::vector<Piece>& pieces() const noexcept { return pieces_; }
   const std::vector<Stage>& sums() const noexcept { return sums_; }
   const Stage& results() const noexcept { return results_; }
+  const std::vector<unsigned>& audience() const noexcept { return audience_; }
 
  private:
   void enter(const Piece& piece, const SumRoute& route, std::size_t turn);
 
   unsigned rank_;
+  std::vector<unsigned> audience_;
   std::vector<Piece> pieces_;
   std::vector<Stage> sums_;
   Stage results_;

@@ -34,8 +34,8 @@ class RoutedMemory {
 
   std::size_t bound(const Transfers& transfers) const {
     std::size_t bytes = 0;
-    for (const auto& [piece, kind] : transfers)
-      bytes += kLengthBytes + bucket_->coder(kind).room(table_->pieces()[piece]);
+    for (const RouteTable::Transfer& transfer : transfers)
+      bytes += kLengthBytes + bucket_->coder(transfer.kind).room(table_->pieces()[transfer.piece]);
     return bytes;
   }
 
@@ -47,11 +47,11 @@ class RoutedMemory {
     std::vector<GroupBytes> groups(bucket_->values.groups());
     std::uint64_t original = 0;
     double seconds = 0;
-    for (const auto& [index, kind] : transfers) {
+    for (const auto& [index, kind, is_kept] : transfers) {
       const Timer timer(seconds);
       const Piece& piece = table_->pieces()[index];
-      const std::shared_ptr<Buffer> held =
-          kind == TermKind::values ? nullptr : std::move(held_[index]);
+      std::shared_ptr<Buffer> held;
+      if (kind != TermKind::values) held = is_kept ? held_[index] : std::move(held_[index]);
       const std::uint8_t* const values = held ? held->data() : own(index);
       original += bytes(index, TermKind::values);
       if (way == &ExchangeStats::inside_nodes) {
@@ -118,6 +118,13 @@ class RoutedMemory {
         .ends = sum.is_total,
     };
     add_in_order(bucket_->rule, link, terms, table_->pieces()[index].elements, out);
+    if (addition.is_last && !are_results_coded())
+      scale(bucket_->rule, out, table_->pieces()[index].elements);
+  }
+
+  /// If so, they travel as sums, which have fewer significant bits than means.
+  bool are_results_coded() const noexcept {
+    return table_->audience().size() == bucket_->topology.world();
   }
 
   std::uint8_t* own(std::size_t piece) const {
@@ -201,8 +208,8 @@ class SumStage final : public StageHandler {
 /// A result that crosses to another node is coded once, for all its receivers.
 class ResultStage final : public StageHandler {
  public:
-  ResultStage(RoutedMemory& memory, const RouteTable& table, unsigned rank, bool is_coded)
-      : StageHandler(memory, table.results()), rank_(rank), is_coded_(is_coded) {}
+  ResultStage(RoutedMemory& memory, const RouteTable& table, unsigned rank)
+      : StageHandler(memory, table.results()), rank_(rank), is_coded_(memory.are_results_coded()) {}
 
   bool broadcasts() const override { return true; }
   bool is_uncoded(unsigned /*peer*/) const override { return !is_coded_; }
@@ -237,7 +244,10 @@ class RoutedFlows final : public Flows {
   RoutedMemory& memory() noexcept { return memory_; }
 
  private:
-  void finish() override { scale(rule_, sums_.data(), sums_.size() / element_size(rule_.dtype)); }
+  void finish() override {
+    if (memory_.are_results_coded())
+      scale(rule_, sums_.data(), sums_.size() / element_size(rule_.dtype));
+  }
 
   AdditionRule rule_;
   std::span<std::uint8_t> sums_;
@@ -281,8 +291,7 @@ std::unique_ptr<Exchange> start_routed(RoutedBucket& bucket, const RouteTable& t
   }
   if (phases != RoutedPhases::sums) {
     add(kResultPhase, table.results(),
-        std::make_unique<ResultStage>(flows->memory(), table, shape.rank,
-                                      phases == RoutedPhases::both));
+        std::make_unique<ResultStage>(flows->memory(), table, shape.rank));
   }
   return flows;
 }

@@ -18,7 +18,6 @@ struct RoutedBucket {
   PieceCoder values, partials, totals;
 };
 
-/// `results` alone are for an audience inside a node, and so are not coded.
 enum class RoutedPhases : std::uint8_t { sums, results, both };
 
 /// `shape`: of the exchange, without phase and turns. `sums`: the part of `data` that holds sums in

@@ -95,6 +95,14 @@ SumRoute plan_sums(const AdditionRule& rule, const Topology& topology, unsigned 
                                       : plan_chain(rule, topology, chunk, owner, delivers);
 }
 
+SumRoute plan_swap(const Topology& topology, unsigned owner) {
+  SumRoute route = plan_by_node(topology, owner);
+  Sum mirror = route.back();
+  mirror.rank = topology.counterpart(owner, 1 - topology.node_of(owner));
+  route.push_back(std::move(mirror));
+  return route;
+}
+
 Sum sum_of_node(const Topology& topology, unsigned rank) {
   Sum sum{.rank = rank, .terms = {}};
   for (const unsigned member : topology.members(topology.node_of(rank)))
