@@ -232,7 +232,7 @@ def test_views_of_updated_tensors_are_not_missing() -> None:
     held = {"embed": w, "head": w, "across": w.T, "rows": w[2:5], "none": torch.zeros(0)}
     by_store({"embed": w + 1}, held)
     assert all(x.eq(1).all() for x in held.values())
-    with pytest.raises(gradwire.ArgumentError, match="lacks 'embed'"):
+    with pytest.warns(UserWarning, match="lacks 'embed'"):
         by_store({"even": w[:, ::2]}, {"even": w[:, ::2], "embed": w})
 
 

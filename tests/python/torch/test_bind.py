@@ -94,9 +94,14 @@ def check_wrappers(rank, world):
         return bits(model)
 
     assert run(True) == run(False)
-    for name in ("optimizer", "scaler"):
+    for name, value in [("optimizer", AdamW), ("scaler", "amp"), ("scaler", GradScaler)]:
         with pytest.raises(gradwire.ArgumentError, match=f"{name} must be a torch"):
-            attach(wrapped(), "topk", **{name: "adam" if rank else None})
+            attach(wrapped(), "topk", **{name: value if rank else None})
+    untouched, case = process_wide(), unittest.TestCase()
+    with (case.assertNoLogs if rank else case.assertLogs)("gradwire", logging.WARNING):
+        state = attach(wrapped(), "topk", optimizer=AdamW(make_module().parameters()))
+    assert process_wide() != untouched  # the right optimizer is still found
+    state.close()
 
 
 def test_wrapped_optimizers_are_followed_and_other_objects_refused():

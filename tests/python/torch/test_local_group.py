@@ -10,6 +10,7 @@ import gradwire
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from gradwire.torch import ShardedOptimizer, attach
 from lossy_training import Loopback, bits, loss_of, make_module, train, wrapped
 from ranks import run_ranks, successes
@@ -100,6 +101,29 @@ def auto_shares_the_work(rank, world):
 
 def test_auto_gives_the_results_of_one_rank_per_node_and_resumes():
     successes(run_ranks(auto_shares_the_work, 4))
+
+
+def resumes_elsewhere(rank, world, folder):
+    """Two nodes of two ranks save, and then the first node goes on alone."""
+    state = attach(model := wrapped(), "topk", local_group="auto", nodes=[0, 0, 1, 1])
+    train(model, rank, range(3), plain=True)
+    dcp.save({"gradwire": state}, checkpoint_id=folder)
+    dist.all_gather_object(states := [None] * world, state.state_dict())
+    with pytest.raises(gradwire.ArgumentError, match=f"belongs to rank {rank ^ 1}, and this"):
+        state.load_state_dict(states[rank ^ 1])
+    group = dist.new_group([0, 1])
+    if rank < 2:
+        models = [wrapped(process_group=group) for _ in range(3)]
+        loaded, merged, _ = (attach(model, "topk", local_group="auto") for model in models)
+        dcp.load({"gradwire": loaded}, checkpoint_id=folder, process_group=group)
+        merged.load_state_dict(gradwire.torch.merge_states(states[rank::2], 0, 1))
+        for model in models:
+            train(model, rank, range(2), plain=True)
+        assert bits(models[0]) == bits(models[1]) != bits(models[2])
+
+
+def test_auto_resumes_on_fewer_nodes_and_only_its_own_state(tmp_path):
+    successes(run_ranks(resumes_elsewhere, 4, tmp_path))
 
 
 def returns_early(rank, world, spec):

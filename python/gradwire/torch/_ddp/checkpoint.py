@@ -20,6 +20,7 @@ import torch
 from gradwire import _core
 from gradwire.errors import ArgumentError
 from gradwire.torch._config.options import is_disabled
+from gradwire.torch._ddp.lossy import LossyMeans
 from gradwire.torch._loop.reducer import LossyReducer
 
 _logger = logging.getLogger("gradwire.torch")
@@ -46,7 +47,8 @@ def load_lossy(lossy: LossyReducer | None, spec: str, state: dict[str, Any]) -> 
     """Returns the statistics that belong to this rank."""
     is_saved = state.get("lossy") is not None
     if lossy is not None and is_saved:
-        state = {**state, **_own_entries(state, lossy.means.rank, lossy.means.world)}
+        state = {**state, **_own_entries(state, lossy.means)}
+        _check_owner(state, lossy.means)
         parts = {name: _to_bytes(state[name]) for name in ["lossy", "training"] if name in state}
         lossy.load(parts, state.get("loop", "{}"))
     elif is_saved and is_disabled():
@@ -78,8 +80,16 @@ def _slot_names(rank: int, world: int) -> list[str]:
     return [str(slot) for slot in range(rank, max(world, _SLOTS), world)]
 
 
-def _own_entries(state: dict[str, Any], rank: int, world: int) -> dict[str, Any]:
+def _check_owner(state: dict[str, Any], means: LossyMeans) -> None:
+    """The states of a node's ranks look alike to the method, but hold different parameters."""
+    _, rank, world = _read_footer(state["lossy"])
+    if world == means.world and rank != means.rank and '"coders"' in str(state.get("loop")):
+        raise ArgumentError(f"state: it belongs to rank {rank}, and this is rank {means.rank}")
+
+
+def _own_entries(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:
     """The entries of this rank that DCP may have replaced by another rank's."""
+    rank, world = means.rank, means.world
     slots, names = state.get("ranks", {}), _slot_names(rank, world)
     _, saved_rank, saved_world = _read_footer(state["lossy"])
     if set(slots) != {*names, "world"} or saved_world != int(slots["world"]):
@@ -93,7 +103,15 @@ def _own_entries(state: dict[str, Any], rank: int, world: int) -> dict[str, Any]
             f"most {_SLOTS}; save each rank's state_dict with torch.save and use merge_states"
         )
     entries = entries or [state]
-    merged = _core.LossyState.inherit([_to_bytes(e["lossy"]) for e in entries], rank, world)
+    try:
+        merged = _core.LossyState.inherit([_to_bytes(e["lossy"]) for e in entries], *means.place)
+    except ArgumentError as error:
+        if means.local_group is None:
+            raise
+        raise ArgumentError(
+            f"state was saved by {saved_world} ranks; with local_group, only the number of nodes "
+            f"may change, and all must have the same number of consecutive ranks ({error})"
+        ) from None
     return {**entries[0], "lossy": _to_tensor(merged)}
 
 

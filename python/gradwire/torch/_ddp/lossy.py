@@ -75,8 +75,11 @@ class LossyMeans:
         self._rules_exempt = options.rules.only_exempt()
         text = options.rules.lossy_text(options.spec, names.parameters())
         self._nodes = nodes = peers.nodes
-        place = (nodes.index, nodes.count) if options.is_hierarchical else (peers.rank, peers.world)
-        self._state = _core.LossyState(text, *place)
+        #: Whom the method sees: this rank and the world, or this node and the number of nodes.
+        self.place = (
+            (nodes.index, nodes.count) if options.is_hierarchical else (peers.rank, peers.world)
+        )
+        self._state = _core.LossyState(text, *self.place)
         self.has_momentum = self._state.has_momentum
         self.adjust = self._state.adjust
         self._learning = Learning(self._state, peers)

@@ -73,10 +73,15 @@ class LossyReducer:
         self._momentum = Momentum(corrected, self.means.warn)
 
     def bind(self, optimizers: list[torch.optim.Optimizer], scaler: Scaler | None) -> None:
-        if optimizers:
+        if any(next(held_by(optimizer, self._names), None) for optimizer in optimizers):
             discovery.unsubscribe(self)
-        for optimizer in optimizers:
-            events.bind(self, optimizer)
+            for optimizer in optimizers:
+                events.bind(self, optimizer)
+        elif optimizers:
+            self.means.warn(
+                "optimizer= holds none of this model's parameters and is ignored; pass the "
+                "optimizer that steps them"
+            )
         if scaler is not None:
             self.scale.scaler = scaler
 
@@ -92,7 +97,9 @@ class LossyReducer:
         momentum, plan = self._momentum.overrides, self._bucketing.plan
         loop = {"unit": self.scale.unit, "momentum": momentum, "buckets": plan}
         local = self.means.local_group
-        return json.dumps(loop | ({} if local is None else {"coders": local.coders}))
+        return json.dumps(
+            loop | ({"coders": local.coders} if local and any(local.coders.values()) else {})
+        )
 
     def load(self, parts: dict[str, bytes], loop: str) -> None:
         """parts: for ``LossyMeans.load``. loop: from ``save``."""

@@ -17,8 +17,8 @@ class Scaler(Protocol):
 
 
 def check_scaler(scaler: object) -> None:
-    if scaler is not None and not isinstance(scaler, Scaler):
-        raise ArgumentError(f"scaler must be a torch.amp.GradScaler, got {scaler!r}")
+    if scaler is not None and (isinstance(scaler, type) or not isinstance(scaler, Scaler)):
+        raise ArgumentError(f"scaler must be a torch.amp.GradScaler object, got {scaler!r}")
 
 
 class LossScale:
