@@ -58,7 +58,7 @@ def check_runs(run, folder):
             assert float(row["gradwire/sent_bytes"]) == pytest.approx(fraction * dense, rel=1e-4)
             assert fraction < (1 if spec == "lossless" else 0.2)
             assert float(row["gradwire/encode_ms"]) > 0
-    with unittest.TestCase().assertLogs("gradwire") as logs:
+    with unittest.TestCase().assertLogs("gradwire", "WARNING") as logs:
         run(LOSSY[0], folder / "late", folder / "plain")
     assert "the checkpoint has no gradwire state" in logs.output[0]
 
