@@ -5,8 +5,9 @@ from __future__ import annotations
 import numpy as np
 import torch
 from gradwire import _core
-from gradwire._loopback import run_together
 from gradwire.torch._lgc.trainer import trainer_for
+
+from bench.common.loopback import run_together
 
 Shapes = dict[str, tuple[int, ...]]
 

@@ -88,7 +88,6 @@ void whole(benchmark::State& state, std::uint32_t per, double cells, std::size_t
   const SketchBits bits = bits_of(step.plan);
   state.counters["bits_per_value"] = static_cast<double>(bits.total()) / kValues;
   state.counters["index_bits_per_value"] = static_cast<double>(bits.index) / kValues;
-  state.counters["payload_per_block"] = payload_per_block(step.plan);
 }
 
 void part(benchmark::State& state, void (*run)(Step&)) {

@@ -9,9 +9,9 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from gradwire import _core
-from gradwire._loopback import run_together
 from gradwire.torch import GossipOptimizer
 
+from bench.common.loopback import run_together
 from bench.systems.perceptron import accuracy, data, perceptron, sgd, train
 
 ALL_REDUCE = "all-reduce"

@@ -7,8 +7,9 @@ from typing import Any
 
 import numpy as np
 from gradwire import _core
-from gradwire._loopback import run_together
 from safetensors.numpy import load_file
+
+from bench.common.loopback import run_together
 
 # Without error feedback, every step compresses the same values.
 METHODS = [

@@ -2,11 +2,10 @@
 #include "gradwire/methods.h"
 
 #include <algorithm>
-#include <array>
 #include <string>
-#include <vector>
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include "commands/commands.h"
 #include "io/errors.h"
@@ -14,34 +13,6 @@
 
 namespace gradwire::cli {
 namespace {
-
-constexpr std::array<MethodParameter, 2> kAutoParameters{{
-    {"every", "0 to 999999999", "2000", "steps between measurements; 0: measure once"},
-    {"method", "lossless, or a lossy spec", "lossless", "used on the tensors where it saves time"},
-}};
-
-/// The specs that gradwire.torch implements itself. A test compares them with its parser.
-constexpr std::array<Method, 5> kTorchSpecs{{
-    {"auto", "exact, unless method is lossy",
-     "Compress each tensor only if that is measured to be faster",
-     "after Bai et al. 2021 (HiPress)", kAutoParameters, "training"},
-    {"bf16", "lossy", "Cast to bfloat16, then a plain all-reduce", "", {}, "training"},
-    {"fp16", "lossy", "Cast to float16, then a plain all-reduce", "", {}, "training"},
-    {"bf16+lossless",
-     "lossy",
-     "Cast to bfloat16, then lossless (or bf16+auto)",
-     "",
-     {},
-     "training"},
-    {"fp16+lossless", "lossy", "Cast to float16, then lossless (or fp16+auto)", "", {}, "training"},
-}};
-
-std::vector<Method> all_specs() {
-  std::vector<Method> all(methods().begin(), methods().end());
-  const auto is_lossy = [](const Method& method) { return method.traits.starts_with("lossy"); };
-  all.insert(std::ranges::find_if(all, is_lossy), kTorchSpecs.begin(), kTorchSpecs.end());
-  return all;
-}
 
 /// Prints `head`, then `text` with a hanging indent, in 100 columns.
 void print_wrapped(std::string head, std::string_view text) {
@@ -55,56 +26,61 @@ void print_wrapped(std::string head, std::string_view text) {
 }
 
 void print_specs() {
-  print(fmt::format("{:<14} {:<24} {}\n", "spec", "for", "description"));
-  for (const Method& method : all_specs())
-    print_wrapped(fmt::format("{:<14} {:<24} ", method.name, method.uses), method.summary);
+  constexpr std::string_view kRow = "{:<11} {:<24} {:<7} ";
+  print(fmt::format(kRow, "spec", "for", "state") + "description\n");
+  for (const Method& method : specs()) {
+    const SpecInfo info = describe_spec(method.name);
+    print_wrapped(
+        fmt::format(kRow, method.name, method.uses, info.state),
+        fmt::format("{}{}", info.is_experimental ? "Experimental: " : "", method.summary));
+  }
   print(
       "\nAll but lossless, none and auto are lossy. Parameters are written as in "
       "\"topk(keep=0.05)\".\n"
-      "Run 'gradwire methods NAME' for the parameters and their defaults.\n");
+      "With state 'tensor', every rank keeps values for all elements between steps.\n"
+      "Run 'gradwire methods SPEC' for its operations, state, parameters and their defaults.\n");
 }
 
-void print_spec(const Method& method) {
-  print_wrapped(fmt::format("{}: ", method.name), method.summary);
-  print_wrapped("  Properties: ", method.traits);
-  print_wrapped("  For:        ", method.uses);
-  print_wrapped("  Source:     ", method.source);
-  print(method.parameters.empty() ? "\nNo parameters.\n" : "\nParameters, with defaults:\n");
-  for (const MethodParameter& parameter : method.parameters) {
+const Method& entry_of(std::string_view name) {
+  return *std::ranges::find(specs(), name, &Method::name);
+}
+
+void print_spec(const SpecInfo& info) {
+  // A cast takes no parameters; those of "bf16+lossless" belong to its second stage.
+  const Method& first = entry_of(info.stages.front());
+  const Method& last = entry_of(info.stages.back());
+  if (info.stages.size() > 1) print(fmt::format("Cast to {}, then ", first.name));
+  print_wrapped(fmt::format("{}: ", last.name), last.summary);
+  print_wrapped("  Properties: ",
+                fmt::format("{}{}", info.is_experimental ? "experimental, " : "", first.traits));
+  print_wrapped("  For:        ", first.uses);
+  print_wrapped("  Operations: ", fmt::format("{}", fmt::join(info.operations, ", ")));
+  print_wrapped("  State:      ",
+                info.state_bytes == 0
+                    ? "none per element"
+                    : fmt::format("{} bytes per element of the {}", info.state_bytes, info.state));
+  print_wrapped("  Source:     ", last.source);
+  print(last.parameters.empty() ? "\nNo parameters.\n" : "\nParameters, with defaults:\n");
+  for (const MethodParameter& parameter : last.parameters) {
     const std::string setting = fmt::format("{}={}", parameter.name, parameter.default_value);
     print_wrapped(fmt::format("  {:<20}  ", setting),
                   fmt::format("{} [{}]", parameter.meaning, parameter.range));
   }
 }
 
-Method find_spec(std::string_view name) {
-  name = name.substr(0, name.find('('));
-  std::string known;
-  for (const Method& method : all_specs()) {
-    if (method.name == name) return method;
-    known.append(known.empty() ? "" : ", ").append(method.name);
+/// Invalid parameters are ignored, because this command is how one looks up the valid ones.
+SpecInfo describe_leniently(std::string_view spec) {
+  try {
+    return describe_spec(spec);
+  } catch (const Error&) {
+    return describe_spec(spec.substr(0, spec.find('(')));
   }
-  fail(ErrorKind::invalid_argument,
-       fmt::format("unknown method {}; choose from {}", in_quotes(name), known));
 }
 
 }  // namespace
 
 int run_methods(const std::string& name) {
-  return guarded("", [&] {
-    if (name.empty()) return print_specs();
-    // A cast takes no parameters; those of "bf16+lossless" belong to its second part.
-    const bool has_cast = name.starts_with("bf16+") || name.starts_with("fp16+");
-    Method method = find_spec(std::string_view(name).substr(has_cast ? 5 : 0));
-    if (has_cast) {
-      if (method.name != "lossless" && method.name != "auto")
-        fail(ErrorKind::invalid_argument, "only lossless or auto can follow a cast");
-      print(fmt::format("Cast to {}, then ", name.substr(0, 4)));
-      method.traits = "lossy";
-      method.uses = "training";
-    }
-    print_spec(method);
-  });
+  return guarded("", [&] { name.empty() ? print_specs() : print_spec(describe_leniently(name)); });
 }
 
 }  // namespace gradwire::cli

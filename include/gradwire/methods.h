@@ -1,9 +1,15 @@
 // The methods that a spec string may name, for `gradwire methods` and for error messages.
 #pragma once
 
+#include <cstdint>
+#include <optional>
 #include <span>
+#include <string>
 #include <string_view>
+#include <utility>
+#include <vector>
 
+#include "gradwire/dtype.h"
 #include "gradwire/options.h"
 
 namespace gradwire {
@@ -20,6 +26,32 @@ struct Method {
 
 /// All methods: the exact ones, then the lossy ones of gradwire/lossy.h.
 std::span<const Method> methods();
+
+/// Every name that a spec may begin with: `methods()`, and "auto" and the casts of training.
+std::span<const Method> specs();
+
+/// What a spec declares, given its parameters and the defaults of training.
+struct SpecInfo {
+  std::vector<std::string_view> stages;  ///< names in `specs()`; two for "bf16+lossless"
+  /// "none", "lossless", "auto" (a measured choice between these two) or "lossy"; after the cast.
+  std::string_view kind = "lossy";
+  std::optional<DType> cast;  ///< that wider floats are rounded to first
+  /// Of "all-reduce", "reduce-scatter", "all-gather", "neighbor exchange", "stage transfer",
+  /// "frame" and "delta".
+  std::vector<std::string_view> operations;
+  /// The elements for which a rank keeps state between steps: "none", those of its "shard" of the
+  /// result, or those of the whole "tensor".
+  std::string_view state = "none";
+  unsigned state_bytes = 0;  ///< for each of those elements
+  bool is_experimental = false;
+  bool spans_model = false;       ///< it has state of no single tensor, so no rule can name it
+  bool has_equal_results = true;  ///< a reduction gives all ranks the same values
+  std::uint64_t every = 0;        ///< kind "auto": steps between measurements
+  std::vector<std::pair<std::string, std::string>> options;  ///< kind "lossless": those given
+};
+
+/// Throws Error(invalid_argument) for an invalid spec, with near names for unknown words.
+SpecInfo describe_spec(std::string_view spec);
 
 /// Options of a spec: "lossless", "lossless(level=3,coder=ans)", "none" (stored). What the spec
 /// leaves open is taken from `defaults`. Throws Error(invalid_argument) with near names for unknown

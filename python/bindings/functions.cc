@@ -100,9 +100,10 @@ std::optional<TensorTuple> view_dlpack(AnyArray array) {
 }
 
 /// (name, traits) of each method.
+template <auto kMethods>
 std::vector<std::pair<std::string_view, std::string_view>> list_methods() {
   std::vector<std::pair<std::string_view, std::string_view>> list;
-  for (const Method& method : methods()) list.emplace_back(method.name, method.traits);
+  for (const Method& method : kMethods()) list.emplace_back(method.name, method.traits);
   return list;
 }
 
@@ -122,7 +123,22 @@ void bind_functions(nb::module_& module) {
              "max_output"_a, "threads"_a, ReleaseGil());
   module.def("view_dlpack", &view_dlpack, "array"_a.noconvert());
 
-  module.def("methods", &list_methods);
+  module.def("methods", &list_methods<methods>);
+  module.def("specs", &list_methods<specs>);
+  nb::class_<SpecInfo>(module, "SpecInfo")
+      .def_ro("stages", &SpecInfo::stages)
+      .def_ro("kind", &SpecInfo::kind)
+      .def_prop_ro("cast",
+                   [](const SpecInfo& info) { return info.cast ? dtype_name(*info.cast) : ""; })
+      .def_ro("operations", &SpecInfo::operations)
+      .def_ro("state", &SpecInfo::state)
+      .def_ro("state_bytes", &SpecInfo::state_bytes)
+      .def_ro("is_experimental", &SpecInfo::is_experimental)
+      .def_ro("spans_model", &SpecInfo::spans_model)
+      .def_ro("has_equal_results", &SpecInfo::has_equal_results)
+      .def_ro("every", &SpecInfo::every)
+      .def_ro("options", &SpecInfo::options);
+  module.def("describe_spec", &describe_spec, "spec"_a);
   module.def(
       "compress_bound",
       [](std::string_view dtype, std::uint64_t n) { return compress_bound(parse_dtype(dtype), n); },

@@ -22,7 +22,7 @@ class PipelineMethod final : public LossyMethod {
 
   bool supports(Use use) const override {
     // A frame has no field for the seed of a rotation.
-    return use == Use::training || (use == Use::files && pipeline().rotation == 0);
+    return LossyMethod::supports(use) || (use == Use::files && pipeline().rotation == 0);
   }
   bool gathers(unsigned world) const override {
     return aggregation_ == Aggregation::gather ||
@@ -59,6 +59,15 @@ LossyMethod::LossyMethod(Pipeline pipeline) : pipeline_(std::move(pipeline)) {
   feedback::check_options(pipeline_.feedback);
   if (const auto* options = std::get_if<QuantiseOptions>(&pipeline_.values))
     check_options(*options);
+}
+
+void LossyMethod::declare(SpecInfo& info) const {
+  info.spans_model = spans_model();
+  info.has_equal_results = resync_interval() == 0;
+  if (!pipeline_.has_feedback() && !pipeline_.server_feedback) return;
+  const bool has_momentum = pipeline_.feedback.kind == feedback::FeedbackKind::dgc;
+  info.state = pipeline_.has_feedback() ? "tensor" : "shard";
+  info.state_bytes = sizeof(float) * (has_momentum ? 2 : 1);
 }
 
 TensorCoder LossyMethod::make_coder(const LossyTensor& tensor, unsigned rank,

@@ -5,11 +5,20 @@
 
 #include "exchange/lossy/work.h"
 #include "gradwire/lossy.h"
+#include "gradwire/methods.h"
 #include "methods/spec.h"
 
 namespace gradwire::lossy {
 
-enum class Use : std::uint8_t { training, files, deltas, gossip, pipelines };
+enum class Use : std::uint8_t {
+  training,  ///< an all-reduce
+  reduce_scatter,
+  all_gather,
+  files,
+  deltas,
+  gossip,
+  pipelines,
+};
 
 /// A Pipeline::caveat.
 inline constexpr std::string_view kMeantForSgd =
@@ -31,7 +40,13 @@ class LossyMethod {
   /// A tensor's share of LossyState::saved_bound.
   std::uint64_t saved_bound(const LossyTensor& tensor) const;
 
-  virtual bool supports(Use use) const { return use == Use::training; }
+  virtual bool supports(Use use) const {
+    // Only where all ranks get the same mean can each keep a shard of it.
+    return use == Use::training || (use == Use::reduce_scatter && resync_interval() == 0);
+  }
+  /// Fills in all but the first stage, the operations and `is_experimental`. The default takes the
+  /// state per element from the pipeline.
+  virtual void declare(SpecInfo& info) const;
   /// Whether tensors of this shape are sent losslessly in every step.
   virtual bool is_exempt(std::span<const std::uint64_t> shape) const {
     return pipeline_.is_dense(shape);

@@ -9,15 +9,25 @@ namespace gradwire::lossy {
 struct ParsedMethod {
   std::string canonical;  ///< see Spec::canonical
   MethodPtr method;
+  std::string_view name = {};  ///< of the entry
+  bool is_experimental = false;
 };
 
-/// Throws invalid_argument for an unknown name or parameter, an invalid value or combination, and
-/// a method that does not support `use`.
+/// Any spec. Throws invalid_argument for an unknown name or parameter, and for an invalid value or
+/// combination.
+ParsedMethod parse_spec(std::string_view text, Defaults defaults = Defaults::plain);
+SpecInfo info_of(const ParsedMethod& parsed);
+
+/// The same for a lossy method that supports `use`; throws invalid_argument for any other spec.
 ParsedMethod parse_method(std::string_view text, Use use, Defaults defaults = Defaults::plain);
 
-/// Looks at the name only.
+/// Whether the spec names a lossy method. Does not check its parameters.
 bool is_registered(std::string_view text) noexcept;
 
+std::span<const Method> registered_specs();
+/// The exact methods, then the lossy ones.
+std::span<const Method> registered_codecs();
+/// The lossy methods.
 std::span<const Method> registered_methods();
 
 }  // namespace gradwire::lossy

@@ -1,4 +1,10 @@
-// The lossy methods. GRADWIRE_METHOD(name) registers `MethodPtr make_name(Spec&)`. Add at the end.
+// Every name that a spec may begin with. A line registers `MethodPtr make_name(Spec&)`.
+// GRADWIRE_METHOD is a lossy method; add those at the end. For the families, see registry.cc.
+GRADWIRE_ENTRY(lossless, exact)
+GRADWIRE_ENTRY(none, exact)
+GRADWIRE_ENTRY(auto, wrapper)
+GRADWIRE_ENTRY(bf16, cast)
+GRADWIRE_ENTRY(fp16, cast)
 GRADWIRE_METHOD(topk)
 GRADWIRE_METHOD(randomk)
 GRADWIRE_METHOD(threshold)

@@ -38,14 +38,14 @@ MethodRules::MethodRules(std::string_view text, Defaults defaults) : defaults_(d
   canonical_ = methods_.back().canonical;
   while (!text.empty()) {
     std::string_view names = take_field(text, '\n');
-    const auto& [spec, method] =
+    const ParsedMethod& rule =
         methods_.emplace_back(parse_rule_method(take_field(names, '\t'), defaults));
-    if (method->spans_model())
+    if (rule.method->spans_model())
       fail(ErrorKind::invalid_argument,
            "{} works on the whole model; make it the model's spec and use rules for the "
            "exceptions",
-           spec);
-    canonical_ += formatted("\n{}\t{}", spec, names);
+           rule.canonical);
+    canonical_ += formatted("\n{}\t{}", rule.canonical, names);
     while (!names.empty()) rules_.emplace(take_field(names, '\t'), methods_.size() - 1);
   }
 }
@@ -57,8 +57,8 @@ std::size_t MethodRules::rule_of(std::string_view name) const {
 
 std::string MethodRules::spec_of(const TensorCoder& coder) const {
   if (coder.is_exact()) return "lossless";
-  const auto& [spec, method] = methods_[rule_of(coder.name())];
-  return method->chosen_spec(coder.name()).value_or(spec);
+  const ParsedMethod& rule = methods_[rule_of(coder.name())];
+  return rule.method->chosen_spec(coder.name()).value_or(rule.canonical);
 }
 
 std::string MethodRules::warning() const {

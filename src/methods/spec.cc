@@ -26,9 +26,10 @@ bool is_among(Spec::Text key, Spec::Text keys) {
 
 }  // namespace
 
-void Spec::describe(Text summary, Text traits, Text source) {
+void Spec::describe(Text summary, Text traits, Text source, Text usage) {
   description_.summary = summary;
-  description_.traits = formatted("lossy, {}", traits);
+  description_.traits = traits;
+  description_.usage = usage;
   description_.source = source;
 }
 

@@ -4,6 +4,8 @@
 #include <cstdint>
 #include <list>
 #include <map>
+#include <optional>
+#include <utility>
 
 #include "base/spec.h"
 #include "lossy/coder/pipeline.h"
@@ -28,13 +30,18 @@ class Spec {
   };
   struct Description {
     std::string summary, traits, source;
+    std::string usage;  ///< if not empty, ends the errors about parameters
     std::vector<Parameter> parameters;
+    bool is_experimental = false;
   };
 
-  explicit Spec(SpecStage given, Defaults defaults = Defaults::plain)
-      : given_(std::move(given)), defaults_(defaults) {}
+  explicit Spec(SpecStage given, Defaults defaults = Defaults::plain,
+                std::optional<std::string> second_stage = {})
+      : given_(std::move(given)), defaults_(defaults), second_stage_(std::move(second_stage)) {}
 
-  void describe(Text summary, Text traits, Text source);
+  void describe(Text summary, Text traits, Text source, Text usage = {});
+  /// The method works and keeps its name, but is not recommended for real training.
+  void mark_experimental() { description_.is_experimental = true; }
   /// Makes `auto` the default of parameters that are read later. It stands for `values`, a literal
   /// such as "a=1,b=2", under Defaults::tuned, unless the spec sets one of `unless` ("a/c"), and
   /// otherwise for the fallback of the read. Checkpoints depend on both: changing a released one
@@ -60,7 +67,12 @@ class Spec {
   /// Gives the canonical spelling of such a value.
   void respell(Text key, std::string value);
 
+  /// What follows a `+`. It is an error unless the method takes it.
+  std::optional<std::string> take_second_stage() { return std::exchange(second_stage_, {}); }
+  bool has_second_stage() const noexcept { return second_stage_.has_value(); }
+
   Text name() const noexcept { return given_.name; }
+  const std::vector<SpecWord>& words() const noexcept { return given_.words; }
   const Description& description() const noexcept { return description_; }
   /// Sorted keys, normalised values, no defaults. Saved states and ranks compare this string.
   std::string canonical() const;
@@ -77,6 +89,7 @@ class Spec {
 
   SpecStage given_;
   Defaults defaults_;
+  std::optional<std::string> second_stage_;
   std::map<Text, Tuning> tunings_;
   Description description_;
   std::list<std::string> spellings_;  ///< that `given_` refers to

@@ -31,12 +31,24 @@ def test_the_defaults_shown_are_those_in_use(name):
     assert parse(spec) == parse(name)
 
 
-def test_every_spec_of_attach_is_listed():
-    parser = pytest.importorskip("gradwire.torch._config.spec", exc_type=ImportError)
-    listed = re.findall(r"^(\S+) +(?:training|files|deltas|gossip|pipelines)", shown(), re.M)
-    assert sorted(listed) == sorted([*parser._WORDS, *gradwire.lossy_methods()])
-    for name in parser._WORDS:
-        assert parser.parse_spec(with_defaults(name)).every == parser.parse_spec(name).every
+def test_every_spec_is_listed_with_what_it_declares():
+    table = shown().partition("\n\n")[0]
+    rows = re.findall(r"^(\S+) +[a-z, ]+? +(none|shard|tensor) +(Experimental)?", table, re.M)
+    names = ["lossless", "none", "auto", "bf16", "fp16", *gradwire.lossy_methods()]
+    assert [row[0] for row in rows] == names
+    assert {name for name, _, mark in rows if mark} == {"lgc", "lhc", "sgc", "probcomp"}
+    for name, state, _ in rows:
+        assert state == _core.describe_spec(with_defaults(name)).state
+    assert _core.describe_spec(with_defaults("auto")).every == _core.describe_spec("auto").every
+
+
+def test_the_details_follow_the_parameters():
+    assert "none per element" in shown("qsgd")
+    assert "4 bytes per element of the tensor" in shown("qsgd(feedback=true)")
+    assert "8 bytes per element of the tensor" in shown("dgc")
+    assert "Operations: all-reduce\n" in shown("fp16+lossless")
+    assert "level=2" in shown("fp16+lossless")
+    assert shown("topk(kep=1)") == shown("topk")
 
 
 def test_the_list_says_where_a_method_works():

@@ -6,7 +6,8 @@ import gradwire
 import numpy as np
 import pytest
 from gradwire import _core
-from gradwire._loopback import run_together
+
+from bench.common.loopback import run_together
 
 SHAPE, N = (64, 80), 5120
 TENSORS = [("w", SHAPE, False)]

@@ -4,7 +4,8 @@ import gradwire
 import numpy as np
 import pytest
 from gradwire import _core
-from gradwire._loopback import run_together
+
+from bench.common.loopback import run_together
 
 SHAPES = [("w", (16, 25))]
 

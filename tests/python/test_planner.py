@@ -6,7 +6,8 @@ import gradwire
 import numpy as np
 import pytest
 from gradwire import _core
-from gradwire._loopback import run_together
+
+from bench.common.loopback import run_together
 
 PROFILE = 3 + 4  # steps until the first prediction
 MEASUREMENT = PROFILE + 3 * 6 + 1  # with three plans on trial

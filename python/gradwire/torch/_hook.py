@@ -23,6 +23,7 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options, is_disabled
 from gradwire.torch._config.roles import describe
 from gradwire.torch._config.rules import Parameters, Rule, unknown_parameters
+from gradwire.torch._config.support import check_support
 from gradwire.torch._ddp.disabled import DisabledState
 from gradwire.torch._ddp.model import check_supported, group_of
 from gradwire.torch._ddp.state import HookState
@@ -112,6 +113,7 @@ def hook(
             check_supported(parallel)
         optimizers_in(optimizer)
         check_scaler(scaler)
+        check_support(options.spec, "DDP", options.rules.specs())
         if options.spec.is_lossy and model is None:
             raise ArgumentError(
                 f"spec {spec!r} keeps its error-feedback state by parameter name: use "

@@ -84,13 +84,6 @@ void powers(const float* values, std::size_t n, const RandomKey& given, std::uin
   }
 }
 
-void restore_powers(const std::uint16_t* symbols, std::size_t n, float* values) noexcept {
-  for (std::size_t i = 0; i < n; ++i) {
-    const std::uint32_t symbol = symbols[i];
-    values[i] = std::bit_cast<float>((symbol >> 8 & 1) << 31 | (symbol & 0xff) << 23);
-  }
-}
-
 void brain_floats(const float* values, std::size_t n, std::uint16_t* symbols) noexcept {
   for (std::size_t i = 0; i < n; ++i)
     symbols[i] = gradwire::to_bf16(clipped(values[i], kLargestBf16));
@@ -111,9 +104,6 @@ void restore_halves(const std::uint16_t* symbols, std::size_t n, float* values) 
 void to_powers(const float* values, std::size_t n, const RandomKey& key, std::uint32_t first,
                std::uint16_t* symbols) noexcept {
   simd::dispatch([&] { powers(values, n, key, first, symbols); });
-}
-void from_powers(const std::uint16_t* symbols, std::size_t n, float* values) noexcept {
-  simd::dispatch([&] { restore_powers(symbols, n, values); });
 }
 void to_bf16(const float* values, std::size_t n, std::uint16_t* symbols) noexcept {
   simd::dispatch([&] { brain_floats(values, n, symbols); });

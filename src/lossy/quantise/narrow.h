@@ -16,7 +16,6 @@ namespace gradwire::lossy {
 /// Magnitudes go up with the probability that makes the mean right; over 2^127 all go down.
 void to_powers(const float* values, std::size_t n, const RandomKey& key, std::uint32_t first,
                std::uint16_t* symbols) noexcept;
-void from_powers(const std::uint16_t* symbols, std::size_t n, float* values) noexcept;
 
 void to_bf16(const float* values, std::size_t n, std::uint16_t* symbols) noexcept;
 void from_bf16(const std::uint16_t* symbols, std::size_t n, float* values) noexcept;

@@ -11,25 +11,6 @@ namespace {
 // About as small as scaled signs, which converge slowly once a few large differences remain.
 constexpr const char* kDefaultCompressor = "topk(keep=0.1,values=int8)";
 
-class Choco final : public lossy::LossyMethod {
- public:
-  explicit Choco(lossy::Spec& spec)
-      : LossyMethod(lossy::Pipeline()),
-        topology_(spec.choice<Topology>("topology", "ring", {"ring", "torus", "complete"},
-                                        "which ranks are neighbors")) {
-    const auto gamma = spec.text("gamma", "auto", "auto, or 1e-09 to 1", "consensus step size");
-    if (gamma != "auto") gamma_ = parse_number("gamma", gamma, 1e-9, 1);
-  }
-
-  bool supports(lossy::Use use) const override { return use == lossy::Use::gossip; }
-  Topology topology() const { return topology_; }
-  std::optional<double> gamma() const { return gamma_; }
-
- private:
-  Topology topology_;
-  std::optional<double> gamma_;
-};
-
 lossy::ParsedMethod parse_compressor(const std::string& text) {
   if (parse_stage(text).name != "lossless") return lossy::parse_method(text, lossy::Use::training);
   if (text != "lossless")
@@ -39,34 +20,58 @@ lossy::ParsedMethod parse_compressor(const std::string& text) {
   return {.canonical = text, .method = std::make_unique<lossy::LossyMethod>(exact)};
 }
 
+class Choco final : public lossy::LossyMethod {
+ public:
+  explicit Choco(lossy::Spec& spec)
+      : LossyMethod(lossy::Pipeline()),
+        topology_(spec.choice<Topology>("topology", "ring", {"ring", "torus", "complete"},
+                                        "which ranks are neighbors")),
+        compressor_(parse_compressor(spec.take_second_stage().value_or(kDefaultCompressor))) {
+    const auto gamma = spec.text("gamma", "auto", "auto, or 1e-09 to 1", "consensus step size");
+    if (gamma != "auto") gamma_ = parse_number("gamma", gamma, 1e-9, 1);
+    if (compressor_.is_experimental) spec.mark_experimental();
+    if (compressor_.name == "powersgd")
+      matrix_rank_ = low_rank_options(*compressor_.method)->matrix_rank;
+    else if (compressor_.canonical != "lossless" &&
+             !compressor_.method->supports(lossy::Use::files))
+      fail(ErrorKind::invalid_argument,
+           "choco: {} works in an all-reduce only; use a compressor such as sign, topk, qsgd or "
+           "powersgd",
+           compressor_.canonical);
+  }
+
+  bool supports(lossy::Use use) const override { return use == lossy::Use::gossip; }
+  void declare(SpecInfo& info) const override {
+    info.state = "tensor";
+    info.state_bytes = sizeof(float) + sizeof(double);  // Progress::estimate and pull
+  }
+
+  /// `first_stage`: canonical.
+  Settings take_settings(std::string_view first_stage) {
+    return {
+        .canonical = formatted("{}+{}", first_stage, compressor_.canonical),
+        .topology = topology_,
+        .gamma = gamma_,
+        .compressor = std::move(compressor_.method),
+        .matrix_rank = matrix_rank_,
+    };
+  }
+
+ private:
+  Topology topology_;
+  lossy::ParsedMethod compressor_;
+  std::optional<double> gamma_;
+  std::size_t matrix_rank_ = 0;
+};
+
 }  // namespace
 
 Settings parse_settings(std::string_view spec) {
-  const std::size_t name_end = spec.find_first_of("(+");
-  const bool has_parameters = name_end != std::string_view::npos && spec[name_end] == '(';
-  const std::size_t plus = spec.find('+', has_parameters ? spec.find(')') : 0);
-  if (normalise_spec(spec.substr(0, name_end)) != "choco")
+  if (normalise_spec(spec.substr(0, spec.find_first_of("(+"))) != "choco")
     fail(ErrorKind::invalid_argument,
          "'{}' is not a gossip spec; write 'choco' or, for example, 'choco+topk(keep=0.01)'", spec);
-  const auto head = lossy::parse_method(normalise_spec(spec.substr(0, plus)), lossy::Use::gossip);
-  auto tail = parse_compressor(
-      plus == std::string_view::npos ? kDefaultCompressor : normalise_spec(spec.substr(plus + 1)));
-  const SpecStage stage = parse_stage(tail.canonical);
-  const bool is_low_rank = stage.name == "powersgd";
-  if (!is_low_rank && stage.name != "lossless" && !tail.method->supports(lossy::Use::files))
-    fail(ErrorKind::invalid_argument,
-         "choco: {} works in an all-reduce only; use a compressor such as sign, topk, qsgd or "
-         "powersgd",
-         tail.canonical);
-  const std::size_t matrix_rank = is_low_rank ? low_rank_options(*tail.method)->matrix_rank : 0;
-  const auto& choco = dynamic_cast<const Choco&>(*head.method);
-  return {
-      .canonical = formatted("{}+{}", head.canonical, tail.canonical),
-      .topology = choco.topology(),
-      .gamma = choco.gamma(),
-      .compressor = std::move(tail.method),
-      .matrix_rank = matrix_rank,
-  };
+  const lossy::ParsedMethod parsed = lossy::parse_method(spec, lossy::Use::gossip);
+  return dynamic_cast<Choco&>(*parsed.method).take_settings(parsed.canonical);
 }
 
 }  // namespace gradwire::choco

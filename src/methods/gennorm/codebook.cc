@@ -1,10 +1,6 @@
 #include "methods/gennorm/codebook.h"
 
-#include <algorithm>
 #include <cmath>
-#include <limits>
-
-#include "methods/gennorm/distribution.h"
 
 namespace gradwire::lossy {
 
@@ -29,21 +25,6 @@ Levels float_levels(unsigned exponent_bits, unsigned fraction_bits) {
     result[half - code] = -static_cast<float>(size);
   }
   return result;
-}
-
-double expected_error(std::span<const float> levels, double beta) {
-  const double alpha = unit_alpha(beta);
-  double error = 0;
-  for (std::size_t i = levels.size() / 2; i < levels.size(); ++i) {
-    const double level = double{levels[i]} / alpha;
-    const bool is_last = i + 1 == levels.size();
-    const double from = i == 0 ? 0 : std::max((level + double{levels[i - 1]} / alpha) / 2, 0.0);
-    const double to = is_last ? std::numeric_limits<double>::infinity()
-                              : (level + double{levels[i + 1]} / alpha) / 2;
-    error += part_of_moment(beta, 2, from, to) - 2 * level * part_of_moment(beta, 1, from, to) +
-             level * level * part_of_moment(beta, 0, from, to);
-  }
-  return error * alpha * alpha;
 }
 
 }  // namespace gradwire::lossy

@@ -31,7 +31,4 @@ Levels uniform_levels(unsigned levels, double step);
 /// infinities, in units of its least: 2^(exponent_bits + fraction_bits + 1) - 1 levels.
 Levels float_levels(unsigned exponent_bits, unsigned fraction_bits);
 
-/// The mean square error of values of beta and mean square 1 that go to the nearest level.
-double expected_error(std::span<const float> levels, double beta);
-
 }  // namespace gradwire::lossy

@@ -66,9 +66,6 @@ struct GennormSymbols {
 /// Throws invalid_argument and names the option.
 void check_options(const GennormOptions& options);
 
-/// Throws corrupt if no sender makes this model.
-void check_model(const GennormModel& model);
-
 /// Levels that symbols stand for, in units of the scale. Throws corrupt for a row that is none.
 std::shared_ptr<const Levels> levels_of(const GennormOptions& options, unsigned beta_row);
 

@@ -1,6 +1,4 @@
 // What follows from the options alone.
-#include <cmath>
-
 #include "base/fail.h"
 #include "methods/gennorm/distribution.h"
 #include "methods/gennorm/gennorm.h"
@@ -29,15 +27,6 @@ void check_options(const GennormOptions& options) {
          options.weight_power);
   if (options.grid == Grid::uniform && !(options.step >= 1e-6F && options.step <= 1e6F))
     fail(kInvalid, "gennorm: step must be 1e-6 to 1e6 root mean squares, not {}", options.step);
-}
-
-void check_model(const GennormModel& model) {
-  constexpr auto kCorrupt = ErrorKind::corrupt;
-  for (const unsigned row : {model.level_row, model.code_row, model.minus_row})
-    if (row >= kBetaRows)
-      fail(kCorrupt, "gennorm: beta row {} found, the largest is {}", row, kBetaRows - 1);
-  if (!(model.spread > 0 && std::isfinite(model.spread)))
-    fail(kCorrupt, "gennorm: spread is {}; it must be finite and above 0", model.spread);
 }
 
 unsigned alphabet(const GennormOptions& options) noexcept {

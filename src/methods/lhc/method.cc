@@ -188,6 +188,7 @@ void SketchSumRounds::finish() {
 MethodPtr make_lhc(Spec& spec) {
   spec.describe("Top-k values on an integer grid, summed exactly in a sketch",
                 "biased, with error feedback", "Li et al. 2024 (lossless homomorphic compression)");
+  spec.mark_experimental();
   Pipeline pipeline;
   pipeline.select = selector({.selector = Selector::top_k});
   spec.tune("keep=0.01,min_count=128", "keep");

@@ -148,10 +148,4 @@ SketchBits bits_of(const SketchPlan& plan) noexcept {
           32 * std::uint64_t{plan.cells} * lanes, 32 * std::uint64_t{plan.direct.size()} * lanes};
 }
 
-double payload_per_block(const SketchPlan& plan) noexcept {
-  if (plan.union_blocks == 0) return 0;
-  return static_cast<double>(plan.cells + plan.direct.size()) /
-         static_cast<double>(plan.union_blocks);
-}
-
 }  // namespace gradwire::lossy

@@ -128,7 +128,4 @@ struct SketchBits {
 
 SketchBits bits_of(const SketchPlan& plan) noexcept;
 
-/// Cells and direct blocks for a block of the union; 0 without a union.
-double payload_per_block(const SketchPlan& plan) noexcept;
-
 }  // namespace gradwire::lossy

@@ -17,6 +17,11 @@ class OptimusMethod final : public LossyMethod {
       : LossyMethod(Pipeline()), settings_(std::move(settings)) {}
 
   bool supports(Use use) const override { return use == Use::pipelines; }
+  void declare(SpecInfo& info) const override {
+    if (!settings_.feedback && settings_.stages == 0) return;
+    info.state = "tensor";
+    info.state_bytes = sizeof(float);
+  }
   const Optimus& settings() const noexcept { return settings_; }
 
  private:

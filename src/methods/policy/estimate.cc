@@ -178,7 +178,8 @@ std::vector<Estimate> estimate_candidates(std::span<const ParsedMethod> candidat
   if (!estimator.is_usable()) return estimates;
   const double peers = std::max(call.world, 2U) - 1;
   const double reduced = 2 * peers / (peers + 1);  // messages that an all-reduce amounts to
-  for (const auto& [spec, method] : candidates) {
+  for (const ParsedMethod& candidate : candidates) {
+    const MethodPtr& method = candidate.method;
     if (!method) {
       estimates.push_back({.bytes = reduced * static_cast<double>(call.bytes(part))});
     } else if (const LowRankOptions* options = low_rank_options(*method)) {

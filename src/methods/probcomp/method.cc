@@ -56,6 +56,7 @@ SelectFunction magnitude_sampler(double exponent, bool is_unbiased) {
 MethodPtr make_probcomp(Spec& spec) {
   spec.describe("Elements sampled in proportion to their magnitude, fewer in large tensors",
                 "with error feedback, or unbiased", "reconstruction of Luo et al. 2021");
+  spec.mark_experimental();
   Pipeline pipeline;
   spec.tune("keep=0.04,min_count=2048,values=bf16,feedback=true", "keep");
   read_keep(spec, pipeline, "0.01");

@@ -209,6 +209,7 @@ class SgcMethod final : public LossyMethod {
 MethodPtr make_sgc(Spec& spec) {
   spec.describe("Blocks on which the ranks' gradients agree are averaged less often",
                 "replicas differ between averages", "reconstruction of Liu et al. 2024");
+  spec.mark_experimental();
   SgcOptions options;
   options.threshold = spec.number("threshold", "0.5", -1, 1,
                                   "similarity above which to skip; 0: independent, 1: identical");

@@ -117,17 +117,4 @@ Table optimal_table(const TableOptions& options) {
   return {options.bits, options.top, limit, std::move(best)};
 }
 
-double rounding_error(std::span<const std::uint8_t> entries, unsigned top, double limit) noexcept {
-  const Grid grid(top, limit);
-  double error = 0;
-  for (std::size_t j = 1; j < entries.size(); ++j)
-    error += grid.between(entries[j - 1], entries[j]);
-  return error;
-}
-
-double clipping_error(double limit) noexcept {
-  const double outside = 1 - 2 * normal_probability(limit);
-  return (1 + limit * limit) * outside - 2 * limit * normal_density(limit);
-}
-
 }  // namespace gradwire::lossy

@@ -29,16 +29,8 @@ struct Table {
   std::vector<std::uint8_t> entries;
 };
 
-/// The table of least rounding_error among all of these options, found by dynamic programming.
+/// The table of least rounding error among all of these options, found by dynamic programming.
 /// Throws invalid_argument and names the option.
 Table optimal_table(const TableOptions& options);
-
-/// The mean of the squared error of z, distributed as N(0, 1) and clipped to -limit .. limit, when
-/// it goes to one of the two entries around it, with the probabilities that make the mean right.
-/// `entries`: ascending, from 0 to `top`.
-double rounding_error(std::span<const std::uint8_t> entries, unsigned top, double limit) noexcept;
-
-/// The mean of the squared distance of z to -limit .. limit.
-double clipping_error(double limit) noexcept;
 
 }  // namespace gradwire::lossy

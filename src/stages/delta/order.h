@@ -33,18 +33,6 @@ struct Step {
   bool negative = false;
 };
 
-template <typename Word>
-constexpr Step<Word> step_between(Word from, Word to) noexcept {
-  const auto difference = static_cast<Word>(to - from);
-  const bool negative = (difference & kSign<Word>) != 0;
-  return {negative ? static_cast<Word>(-difference) : difference, negative};
-}
-
-template <typename Word>
-constexpr Word step_from(Word from, const Step<Word>& step) noexcept {
-  return static_cast<Word>(step.negative ? from - step.size : from + step.size);
-}
-
 /// Steps as what is added to the order, modulo 2^B.
 template <typename Word>
 constexpr Step<Word> step_of(Word difference) noexcept {

@@ -169,16 +169,6 @@ void write(std::span<const std::uint16_t> set, std::uint32_t flags, const RunCod
 
 }  // namespace
 
-std::uint64_t run_bits(std::span<const std::uint16_t> set, std::uint32_t flags,
-                       const RunCode& code) noexcept {
-  std::uint64_t bits = 0;
-  walk(
-      set, flags, code.rare,
-      [&](std::uint32_t distance) { bits += (distance >> code.low_bits) + 1 + code.low_bits; },
-      [&](std::uint32_t left) { bits += closing_ones(left, code.low_bits); });
-  return bits;
-}
-
 void write_runs(std::span<const std::uint16_t> set, std::uint32_t flags, const RunCode& code,
                 BitWriter& out) noexcept {
   simd::dispatch([&] { write(set, flags, code, out); });

@@ -16,9 +16,6 @@ namespace gradwire::delta {
 /// Entries behind the set that read_runs may write to.
 inline constexpr std::size_t kRunSlack = 8;
 
-/// Bits that the flags take, exactly.
-std::uint64_t run_bits(std::span<const std::uint16_t> set, std::uint32_t flags,
-                       const RunCode& code) noexcept;
 void write_runs(std::span<const std::uint16_t> set, std::uint32_t flags, const RunCode& code,
                 BitWriter& out) noexcept;
 /// Writes places of set flags, at most `flags`, and says how many there are. Nothing for bits that

@@ -6,11 +6,22 @@
 
 #include "base/buckets.h"
 #include "base/fail.h"
+#include "methods/gennorm/distribution.h"
 #include "methods/gennorm/gennorm.h"
 #include "methods/gennorm/loops.h"
 #include "methods/gennorm/scales.h"
 
 namespace gradwire::lossy {
+
+/// Throws corrupt if no sender makes this model.
+inline void check_model(const GennormModel& model) {
+  constexpr auto kCorrupt = ErrorKind::corrupt;
+  for (const unsigned row : {model.level_row, model.code_row, model.minus_row})
+    if (row >= kBetaRows)
+      fail(kCorrupt, "gennorm: beta row {} found, the largest is {}", row, kBetaRows - 1);
+  if (!(model.spread > 0 && std::isfinite(model.spread)))
+    fail(kCorrupt, "gennorm: spread is {}; it must be finite and above 0", model.spread);
+}
 namespace gennorm_decoder {
 
 constexpr auto kCorrupt = ErrorKind::corrupt;

@@ -17,6 +17,7 @@
 #include "base/numeric/portable_math.h"
 #include "methods/gennorm/distribution.h"
 #include "methods/gennorm/gennorm.h"
+#include "support/gennorm_decoder.h"
 
 namespace gradwire::lossy {
 

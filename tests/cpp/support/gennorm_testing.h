@@ -77,4 +77,20 @@ inline double relative_error(const Values& values, const Values& back) {
   return error / square;
 }
 
+/// The mean square error of values of beta and mean square 1 that go to the nearest level.
+inline double expected_error(std::span<const float> levels, double beta) {
+  const double alpha = unit_alpha(beta);
+  double error = 0;
+  for (std::size_t i = levels.size() / 2; i < levels.size(); ++i) {
+    const double level = double{levels[i]} / alpha;
+    const bool is_last = i + 1 == levels.size();
+    const double from = i == 0 ? 0 : std::max((level + double{levels[i - 1]} / alpha) / 2, 0.0);
+    const double to = is_last ? std::numeric_limits<double>::infinity()
+                              : (level + double{levels[i + 1]} / alpha) / 2;
+    error += part_of_moment(beta, 2, from, to) - 2 * level * part_of_moment(beta, 1, from, to) +
+             level * level * part_of_moment(beta, 0, from, to);
+  }
+  return error * alpha * alpha;
+}
+
 }  // namespace gradwire::lossy::gennorm_testing

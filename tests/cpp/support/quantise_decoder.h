@@ -2,6 +2,7 @@
 #pragma once
 
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <cstring>
 
@@ -108,7 +109,8 @@ inline void restore_words(const Quantised& quantised, QuantiserKind kind, float*
   const auto& symbols = std::get<Words>(quantised.symbols);
   if (kind == bf16) return from_bf16(symbols.data(), symbols.size(), out);
   if (kind == f16) return from_f16(symbols.data(), symbols.size(), out);
-  from_powers(symbols.data(), symbols.size(), out);
+  for (const std::uint32_t symbol : symbols)
+    *out++ = std::bit_cast<float>((symbol >> 8 & 1) << 31 | (symbol & 0xff) << 23);
 }
 
 inline void check_same_shape(const Quantised& sum, const Quantised& part) {

@@ -108,4 +108,11 @@ inline Integers sketched_sums(const std::vector<Integers>& ranks, const SketchOp
   return restored(plan, summed_payload(plan, ranks, most));
 }
 
+/// Cells and direct blocks for a block of the union; 0 without a union.
+inline double payload_per_block(const SketchPlan& plan) noexcept {
+  if (plan.union_blocks == 0) return 0;
+  return static_cast<double>(plan.cells + plan.direct.size()) /
+         static_cast<double>(plan.union_blocks);
+}
+
 }  // namespace gradwire::lossy

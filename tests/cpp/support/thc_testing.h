@@ -9,6 +9,7 @@
 
 #include "base/numeric/counter_random.h"
 #include "methods/thc/lanes.h"
+#include "methods/thc/normal.h"
 #include "methods/thc/thc.h"
 #include "support/error_testing.h"
 
@@ -62,6 +63,28 @@ inline double error_of_mean(const std::vector<Values>& ranks, const Values& deco
     square += mean * mean;
   }
   return error / square;
+}
+
+/// The mean of the squared error of z, distributed as N(0, 1) and clipped to -limit .. limit, when
+/// it goes to one of the two entries around it, with the probabilities that make the mean right.
+/// `entries`: ascending, from 0 to `top`.
+inline double rounding_error(std::span<const std::uint8_t> entries, unsigned top, double limit) {
+  double error = 0;
+  for (std::size_t j = 1; j < entries.size(); ++j) {
+    const double a = (2.0 * entries[j - 1] - top) / top * limit;
+    const double b = (2.0 * entries[j] - top) / top * limit;
+    const double mass = normal_probability(b) - normal_probability(a);
+    const double first = normal_density(a) - normal_density(b);
+    const double second = mass + a * normal_density(a) - b * normal_density(b);
+    error += (a + b) * first - second - a * b * mass;
+  }
+  return error;
+}
+
+/// The mean of the squared distance of z to -limit .. limit.
+inline double clipping_error(double limit) {
+  const double outside = 1 - 2 * normal_probability(limit);
+  return (1 + limit * limit) * outside - 2 * limit * normal_density(limit);
 }
 
 }  // namespace gradwire::lossy::thc_testing

@@ -174,7 +174,7 @@ def check_refusals(rank: int, _world: int) -> str:
         hook("dgc" if rank == 1 else "topk")
     sharded = make_module()
     fully_shard(sharded)
-    with pytest.raises(gradwire.ArgumentError, match="lossy methods and rules keep"):
+    with pytest.raises(gradwire.ArgumentError, match="cannot be used with FSDP2"):
         attach(sharded, "topk(keep=0.01)")
     module = make_module()
     model = DistributedDataParallel(module)

@@ -243,7 +243,7 @@ def check_arguments(groups, rank):
     for message, options in {
         r"rank 3 has optimus\(epi": {"spec": f"optimus(epilogue={int(rank != 3)})"},
         "rank 2: .*matrix_rank": {"spec": f"optimus(matrix_rank={int(rank != 2)})"},
-        "not a pipeline spec": {"spec": "topk"},
+        "cannot be used with pipeline": {"spec": "topk"},
         "tied must be a parameter": {"tied": torch.ones(1) if rank == 1 else None},
         "two or more copies": {"tied": run.tied * (rank % 2)},
         "ranks differ": {"tied": run.tied * (rank != 3)},

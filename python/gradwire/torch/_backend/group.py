@@ -21,6 +21,7 @@ from gradwire.torch._comm.joining import Wishes, join, options_of
 from gradwire.torch._comm.peers import Peers, disconnect
 from gradwire.torch._comm.rendezvous import NewGroup, decline
 from gradwire.torch._config.options import Options, is_disabled
+from gradwire.torch._config.support import check_support
 from gradwire.torch._stats import Counters, Stats
 
 
@@ -52,11 +53,8 @@ def group_factory(
 
 
 def _check_spec(options: Options) -> None:
-    if not (options.spec.text.startswith("lossless") or is_disabled()):
-        raise ArgumentError(
-            f"spec {options.spec.text!r}: the backend takes only 'lossless', since it cannot tell "
-            "gradients from other tensors; use attach(model, spec) for other specs"
-        )
+    if not is_disabled():
+        check_support(options.spec, "backend")
 
 
 def _operation(name: str, plan: Callable[..., Any] | None = None) -> Callable[..., Any]:

@@ -5,21 +5,13 @@ In: the string. Out: a ``Spec``. Assumes: nothing of the string.
 
 from __future__ import annotations
 
-import difflib
-import re
 from dataclasses import dataclass
 
 from gradwire import _core
-from gradwire._lossy import lossy_methods
 from gradwire._options import compress_options
 from gradwire.errors import ArgumentError
 
-_CASTS = {"bf16": "bfloat16", "fp16": "float16"}
-_WORDS = ["lossless", "auto", "none", "bf16", "fp16", "bf16+lossless", "fp16+lossless"]
-_AUTO = re.compile(
-    r"auto(?:\(method=lossless\)|\((?:method=lossless,)?every=([0-9]{1,9})(?:,method=lossless)?\))?"
-)
-_EVERY = 2000  # steps between measurements of "auto"
+_TORCH_DTYPES = {"bf16": "bfloat16", "f16": "float16"}
 
 
 @dataclass(frozen=True)
@@ -31,6 +23,7 @@ class Spec:
     method: str | None = None  #: of the codec; None: a plain all-reduce; "auto": see candidates
     every: int = 0  #: steps between measurements, for "auto"
     is_lossy: bool = False  #: ``method`` or a rule is lossy; the rest is sent losslessly
+    options: tuple[tuple[str, str], ...] = ()  #: those given to "lossless"
 
     @property
     def is_auto(self) -> bool:
@@ -72,56 +65,40 @@ class Spec:
         return _codec_options(f"lossless({text})" if self.method else "none", level)
 
     def _words(self) -> dict[str, str]:
-        return {} if self.is_lossy else dict(re.findall(r"(\w+)=([^,)]+)", self.method or ""))
+        return {} if self.is_lossy else dict(self.options)
 
 
 def _codec_options(method: str, level: int = 2) -> _core.CompressOptions:
     return compress_options(method, level, "auto", "hybrid", 1, True)
 
 
-def parse_spec(text: object) -> Spec:
-    """Parse a spec. Raises ArgumentError, with words that are near, for what is none."""
+def describe_spec(text: object) -> _core.SpecInfo:
+    """What any spec declares. Raises ArgumentError, with near names for unknown words."""
     if not isinstance(text, str):
         raise ArgumentError(f"spec must be a string, got {text!r}")
-    compact = "".join(text.split()).lower()
-    head, plus, rest = compact.partition("+")
-    cast = _CASTS.get(head)
-    if cast and not plus:
-        return Spec(compact, cast)
-    method = rest if cast else compact
-    if auto := _AUTO.fullmatch(method):
-        return Spec(compact, cast, "auto", int(auto[1] or _EVERY))
-    if _core.is_lossy_method(method):
-        return _lossy_spec(text, method, cast)
-    if method == "none" and not cast:
-        return Spec(compact)
-    if method.partition("(")[0] != "lossless":
-        raise ArgumentError(_refusal(text, method))
-    spec = Spec(compact, cast, method)
     try:
-        _codec_options(method)
+        return _core.describe_spec(_compact(text))
     except ArgumentError as error:
         raise ArgumentError(f"spec {text!r}: {error}") from None
-    return spec
 
 
-def _lossy_spec(text: str, method: str, cast: str | None) -> Spec:
-    if cast:
-        raise ArgumentError(
-            f"spec {text!r}: a lossy method takes no cast; use its own option, such as values=f16"
-        )
-    try:
-        canonical = _core.canonical_method(method)
-    except ArgumentError as error:
-        raise ArgumentError(f"spec {text!r}: {error}") from None
-    return Spec(canonical, method=canonical, is_lossy=True)
+def parse_spec(text: object) -> Spec:
+    """Parse a spec that can all-reduce. Raises ArgumentError for any other."""
+    info = describe_spec(text)
+    compact = _compact(str(text))
+    if info.kind == "lossy":
+        try:
+            canonical = _core.canonical_method(compact)
+        except ArgumentError as error:
+            raise ArgumentError(f"spec {text!r}: {error}") from None
+        return Spec(canonical, method=canonical, is_lossy=True)
+    cast = _TORCH_DTYPES.get(info.cast)
+    if info.kind == "none":
+        return Spec(info.stages[0], cast)
+    if info.kind == "auto":
+        return Spec(compact, cast, "auto", info.every)
+    return Spec(compact, cast, compact.rpartition("+")[2], options=tuple(info.options))
 
 
-def _refusal(text: str, word: str) -> str:
-    name = word.partition("(")[0]
-    lossy = lossy_methods()
-    if name == "auto":
-        return f"spec {text!r}: auto takes every=n, the steps between measurements, and method=spec"
-    near = difflib.get_close_matches(name, [*_WORDS, *lossy], 1)
-    hint = f"did you mean {near[0]!r}? Known are" if near else "known are"
-    return f"spec {text!r}: {name!r} is unknown; {hint} {', '.join([*_WORDS, *lossy])}"
+def _compact(text: str) -> str:
+    return "".join(text.split()).lower()

@@ -10,13 +10,13 @@ from typing import Any
 
 import torch
 
-from gradwire import _core
 from gradwire.errors import ArgumentError
 from gradwire.torch._comm.joining import Wishes, join
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.options import Options, is_disabled
 from gradwire.torch._config.rules import Rule
 from gradwire.torch._config.spec import parse_spec
+from gradwire.torch._config.support import check_support
 from gradwire.torch._diloco import checkpoint
 from gradwire.torch._diloco.replica import Replica
 from gradwire.torch._diloco.rounds import Rounds, Schedule
@@ -71,12 +71,7 @@ class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         def check(options: Options) -> None:
             _check_optimizers(replica(), optimizer, outer_optimizer)
             schedule.check(len(replica().trained))
-            text = options.spec.text
-            if _core.is_lossy_method(text) and _core.LossyState(text, 0, 1).resync_interval:
-                raise ArgumentError(
-                    f"spec {text!r} gives each rank a different mean, so the global weights would "
-                    "drift apart; to communicate less often, raise sync_every"
-                )
+            check_support(options.spec, "DiLoCo", options.rules.specs())
 
         wishes = Wishes(
             _outer_spec(spec),

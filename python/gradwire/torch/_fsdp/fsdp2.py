@@ -54,7 +54,8 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
             _check_replicas(replicate_group, parts)
 
     extra = [] if replicate_group is None else [user_group(replicate_group)]
-    state = ShardedState("FSDP2", wishes, [*groups, *extra], check)
+    has_replicas = extra or any(_compat.fsdp2_process_groups(part)[2] is not None for part in parts)
+    state = ShardedState("HSDP" if has_replicas else "FSDP2", wishes, [*groups, *extra], check)
     units = {part: _Unit(state, part, k, replicate_group) for k, part in enumerate(parts)}
     for module, own in modules.items():
         for name in filter(partial(hasattr, module), _SETTERS):

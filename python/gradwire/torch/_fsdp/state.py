@@ -27,6 +27,7 @@ from gradwire.torch._comm.joining import Wishes, join, options_of
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import decline
 from gradwire.torch._config.options import Options, is_disabled
+from gradwire.torch._config.support import check_support
 from gradwire.torch._ddp.tuner import Tuner
 from gradwire.torch._stats import Counters, Reporting, Stats
 
@@ -153,7 +154,7 @@ class ShardedState(Reporting):
             if refusal is not None:
                 raise refusal
             check_model()
-            _check_spec(options)
+            check_support(options.spec, kind, options.rules.specs())
 
         distinct = {_ranks_of(g): g for g in groups if g is not None and g.size() > 1}
         for ranks, group in distinct.items():
@@ -265,19 +266,6 @@ def _is_average(op: Any) -> bool:
     if op not in (dist.ReduceOp.AVG, dist.ReduceOp.SUM):
         raise ArgumentError(f"cannot reduce with {op}: only sums and averages are supported")
     return bool(op == dist.ReduceOp.AVG)
-
-
-def _check_spec(options: Options) -> None:
-    if options.spec.is_lossy:
-        raise ArgumentError(
-            f"spec {options.spec.text!r}: lossy methods and rules keep residuals of whole "
-            "parameters on every rank and need DDP; use 'lossless' with a sharded model"
-        )
-    if options.spec.cast:
-        raise ArgumentError(
-            f"spec {options.spec.text!r}: set the communication dtype of a sharded model with "
-            "MixedPrecisionPolicy (FSDP1: MixedPrecision), and use 'lossless'"
-        )
 
 
 def _ranks_of(group: Any) -> Ranks:

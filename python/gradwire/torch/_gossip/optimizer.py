@@ -13,6 +13,7 @@ from gradwire.torch._comm.joining import Wishes, join
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import decline, user_group
 from gradwire.torch._config.options import is_disabled
+from gradwire.torch._config.support import check_support
 from gradwire.torch._diloco.masters import Copies, assign, copies_of
 from gradwire.torch._diloco.undo import UndoDetector
 from gradwire.torch._gossip.replica import Replica
@@ -55,8 +56,7 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         def check(_: object) -> None:
             if not isinstance(optimizer, torch.optim.Optimizer):
                 raise ArgumentError(f"optimizer must be an optimizer instance, got {optimizer!r}")
-            if not isinstance(spec, str):
-                raise ArgumentError(f"spec must be a string, got {spec!r}")
+            check_support(spec, "gossip")
             torch.optim.Optimizer.__init__(self, optimizer.param_groups, optimizer.defaults)
             self._share_state()
             self._edges = None if graph is None else _edges_of(graph)

@@ -10,6 +10,7 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._config.options import is_disabled
 from gradwire.torch._config.roles import plain_name
+from gradwire.torch._config.support import check_support
 from gradwire.torch._fsdp import is_sharded
 from gradwire.torch._pipeline.grid import Grid
 from gradwire.torch._pipeline.links import Links
@@ -47,8 +48,7 @@ class Plan:
         self.slots |= {name: 0 for found in facts.values() for name in found.tied}
 
     def _read(self, schedule: Any, spec: str, tied: Any, replicas: int) -> _Facts:
-        if not isinstance(spec, str):
-            raise ArgumentError(f"spec must be a string, got {spec!r}")
+        check_support(spec, "pipeline")
         self.settings = _core.Optimus.parse(spec)
         stages = sorted(_compat.pipeline_stages(schedule), key=lambda stage: stage.stage_index)
         first, names = stages[0], dict[Any, str]()

@@ -20,6 +20,7 @@ from gradwire.torch._comm.joining import Wishes, join, options_of
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import decline, user_group
 from gradwire.torch._config.options import Options, is_disabled
+from gradwire.torch._config.support import check_support
 from gradwire.torch._stats import Counters
 from gradwire.torch._zero.overlap import Overlap
 from gradwire.torch._zero.owned import Bucket, Owned, bucket_members
@@ -50,7 +51,7 @@ class Reducer:
         parameters: list[Any] = []
 
         def check(options: Options) -> None:
-            _check_spec(options)
+            check_support(options.spec, "ShardedOptimizer", options.rules.specs())
             parameters.extend(prepare())
 
         exchanges = None
@@ -230,11 +231,3 @@ def _checksum(gradient: Any) -> tuple[int, int]:
     """Computed on the gradient's device. Edits through ``.data`` change only the sum."""
     bits = gradient.to_dense().view(_INTEGERS[gradient.element_size()])
     return _compat.version_counter(gradient), int(bits.sum())
-
-
-def _check_spec(options: Options) -> None:
-    spec = options.spec
-    if spec.is_lossy or spec.cast or spec.is_auto:
-        raise ArgumentError(
-            f"spec {spec.text!r}: ShardedOptimizer takes 'lossless' with its options, or 'none'"
-        )

@@ -80,7 +80,7 @@ TEST(DeltaOrder, NeighboursAreOneApart) {
     EXPECT_EQ(order(order(word)), word);
     EXPECT_EQ(ordered(word, false), word);
   }
-  const Step<std::uint16_t> lowest = step_between<std::uint16_t>(0, 0x8000);
+  const Step<std::uint16_t> lowest = step_of<std::uint16_t>(0x8000);
   EXPECT_EQ(lowest.size, 0x8000);
   EXPECT_TRUE(lowest.negative);
   EXPECT_TRUE(is_step(lowest));

@@ -4,7 +4,7 @@
 #include <gtest/gtest.h>
 
 #include "base/numeric/counter_random.h"
-#include "stages/delta/runs.h"
+#include "support/runs_testing.h"
 
 namespace gradwire::delta {
 namespace {

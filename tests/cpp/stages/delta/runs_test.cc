@@ -7,6 +7,7 @@
 
 #include "base/numeric/counter_random.h"
 #include "stages/delta/rest.h"
+#include "support/runs_testing.h"
 
 namespace gradwire::delta {
 namespace {

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-
 from gradwire import _core
 from gradwire.errors import TransportError
 
