@@ -114,8 +114,8 @@ def _run_worker(
 ) -> Any:
     import torch
     import torch.distributed as dist
-    from gradwire.torch._comm import joining as _joining
     from gradwire.torch._comm import link as _link
+    from gradwire.torch._session import joining as _joining
 
     # What the loopback of a busy machine measures would decide levels and routes at random.
     _joining.measure_link = lambda *_: _link.Link()

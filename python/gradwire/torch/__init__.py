@@ -18,7 +18,6 @@ if not _distributed.is_available():
 
 from gradwire.torch._backend.group import register_backend
 from gradwire.torch._config.rules import Rule
-from gradwire.torch._ddp.checkpoint import merge_states
 from gradwire.torch._ddp.state import HookState
 from gradwire.torch._diloco.optimizer import DiLoCo
 from gradwire.torch._fsdp.state import ShardedState
@@ -26,6 +25,7 @@ from gradwire.torch._gossip.optimizer import GossipOptimizer
 from gradwire.torch._hook import attach, hook, stats
 from gradwire.torch._mpd import BlockLinear, BlockMask, export_blocks, mask_blocks
 from gradwire.torch._pipeline.state import PipelineState, attach_pipeline
+from gradwire.torch._session.checkpoint import merge_states
 from gradwire.torch._stats import BetweenNodes, Choice, Group, Lossy, Stats, Way
 from gradwire.torch._zero.optimizer import ShardedOptimizer
 from gradwire.torch._zero.optimizer_state import merge_optimizer_states

@@ -107,6 +107,18 @@ def grad_scaler_class() -> Any:
     return getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler  # moved in 2.3
 
 
+def has_streams(tensor: torch.Tensor) -> bool:
+    """Tell whether a tensor has dense values on the accelerator, which copies asynchronously."""
+    if tensor.is_cpu or tensor.layout != torch.strided or not tensor.numel():
+        return False
+    accelerator = torch.accelerator.current_accelerator() if has_version("2.7") else None
+    return accelerator is not None and accelerator.type == tensor.device.type
+
+
+def copy_of(stream: torch.Stream) -> torch.Stream:
+    return torch.Stream(stream.stream_id, stream.device_index, stream.device_type)
+
+
 def is_view(tensor: Any) -> bool:
     return bool(tensor._is_view())
 
@@ -251,6 +263,10 @@ class GroupProxy:
 def fsdp2_modules(model: Any) -> list[Any]:
     modules = model.modules() if isinstance(model, torch.nn.Module) else ()
     return [module for module in modules if hasattr(type(module), "_get_fsdp_state")]
+
+
+def is_sharded(model: Any) -> bool:
+    return bool(fsdp1_modules(model) or fsdp2_modules(model))
 
 
 def fsdp2_parameter_groups(module: Any) -> list[Any]:

@@ -16,20 +16,17 @@ from torch.nn.parallel import DistributedDataParallel
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._backend.group import CompressedGroup
-from gradwire.torch._comm.joining import Wishes, join, options_of
-from gradwire.torch._comm.peers import Peers
-from gradwire.torch._comm.rendezvous import decline, user_group
+from gradwire.torch._config.ddp import check_supported, group_of
 from gradwire.torch._config.names import Names
-from gradwire.torch._config.options import Options, is_disabled
+from gradwire.torch._config.options import Options
 from gradwire.torch._config.roles import describe
 from gradwire.torch._config.rules import Parameters, Rule, unknown_parameters
-from gradwire.torch._ddp.disabled import DisabledState
-from gradwire.torch._ddp.model import check_supported, group_of
 from gradwire.torch._ddp.state import HookState
-from gradwire.torch._fsdp import attach_sharded, is_sharded
+from gradwire.torch._fsdp import attach_sharded
 from gradwire.torch._fsdp.state import ShardedState
 from gradwire.torch._loop.events import optimizers_in
 from gradwire.torch._loop.scaling import Scaler, check_scaler
+from gradwire.torch._session.joining import Wishes, open_session
 from gradwire.torch._stats import Stats
 
 _states: weakref.WeakKeyDictionary[Any, HookState | ShardedState] = weakref.WeakKeyDictionary()
@@ -103,12 +100,9 @@ def hook(
     plain = _compat.uncompiled(model)
     parallel = plain if _compat.is_data_parallel(plain) else None
     group = group_of(parallel) if group is None else group
-    if is_disabled():
-        decline(user_group(group))
-        return DisabledState(options_of(wishes), user_group(group)), gradwire_hook
 
     def check(options: Options) -> None:
-        if parallel is not None:
+        if parallel is not None and not options.is_disabled:
             check_supported(parallel)
         optimizers_in(optimizer)
         check_scaler(scaler)
@@ -118,10 +112,11 @@ def hook(
                 "gradwire.torch.attach(model, spec), or pass the module as hook(spec, model=...)"
             )
 
-    options, peers = join(group, wishes, "", check, Peers.adds_like_gloo)
+    session = open_session(group, wishes, "", check, recovers=True)
+    options = session.options
     has_names = model is not None and (options.spec.is_lossy or options.spec.is_auto)
     names = Names(wishes.parameters() if has_names else ())
-    state = HookState(options, peers, names, parallel)
+    state = HookState(session, names, parallel)
     state.bind(optimizer=optimizer, scaler=scaler)
     return state, gradwire_hook
 
@@ -152,7 +147,7 @@ def attach(
     Raises ArgumentError for an unsupported option of the model, and as ``hook``.
     """
     plain = _compat.uncompiled(model)
-    is_fsdp = not isinstance(plain, DistributedDataParallel) and is_sharded(plain)
+    is_fsdp = not isinstance(plain, DistributedDataParallel) and _compat.is_sharded(plain)
     if not is_fsdp and not _compat.is_data_parallel(plain):
         raise ArgumentError(
             f"{type(plain).__name__} is not a distributed model; apply DistributedDataParallel, "
@@ -167,8 +162,8 @@ def attach(
                 "gather: a DDP model gathers no parameters; only for FSDP2 (fully_shard)"
             )
         state, ddp_hook = hook(spec, rules=rules, model=plain, **options)
-        if isinstance(state, DisabledState):
-            state.observe(plain)
+        if state.options.is_disabled:
+            state._observe(plain)
         else:
             _compat.register_comm_hook(plain, state, ddp_hook)
     else:

@@ -9,9 +9,9 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 from gradwire.torch import ShardedOptimizer, attach  # noqa: E402
-from gradwire.torch._comm import joining as _joining  # noqa: E402
 from gradwire.torch._comm import link as _link  # noqa: E402
 from gradwire.torch._comm.link import MIB, Link  # noqa: E402
+from gradwire.torch._session import joining as _joining  # noqa: E402
 from gradwire.torch._zero import owned as _owned  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
@@ -57,7 +57,7 @@ def check_defaults(rank, world):
         state = attach(model, spec, threads=1 + rank, piece_elements=2048)
         assert losses(model, rank, 4) == expected
         found.append((state.stats().level, state.stats().from_owners.sent_bytes > 0))
-    return found, _link.measure_link(state._peers, 1)
+    return found, _link.measure_link(state._session.peers, 1)
 
 
 def test_the_level_follows_the_link_which_all_ranks_measure_alike():
@@ -122,7 +122,7 @@ def check_frozen(rank, world):
         backward(model, step, 1200)
     pids = [None] * world
     dist.all_gather_object(pids, os.getpid())
-    state._peers.timeout = timedelta(seconds=1)
+    state._session.peers.timeout = timedelta(seconds=1)
     if rank == 0:  # which also hosts the store
         os.kill(pids[0], signal.SIGSTOP)
     with pytest.raises(RuntimeError, match="no gradient of this step is valid"):

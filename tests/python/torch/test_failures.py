@@ -91,7 +91,7 @@ def check_raises(rank: int, world: int) -> Any:
 
     def break_the_thread(step: int) -> None:
         if step == 3 and rank == BAD_RANK:
-            state._exchange = _raise
+            state._session._exchange = _raise
 
     return failing_step(model, rank, break_the_thread)
 
@@ -162,7 +162,7 @@ def test_a_bad_spec_on_one_rank_is_named_on_the_others(spec: str, words: str) ->
 
 def shorten_timeout(state: Any) -> None:
     """For the watch alone: a group cannot change its own, and the start may need a longer one."""
-    state._peers.timeout = timedelta(seconds=SHORT_TIMEOUT_S)
+    state._session.peers.timeout = timedelta(seconds=SHORT_TIMEOUT_S)
 
 
 def check_stalled(rank: int, world: int, spec: str) -> Any:
@@ -199,7 +199,7 @@ def check_hanging(rank: int, world: int) -> Any:
         if step == 3:
             shorten_timeout(state)
         if step == 3 and rank == BAD_RANK:
-            state._exchange = lambda *_: time.sleep(2 * LIMIT_S)
+            state._session._exchange = lambda *_: time.sleep(2 * LIMIT_S)
 
     return failing_step(model, rank, hang)
 

@@ -153,7 +153,7 @@ def loses_the_last_rank(rank, world, how):
     train(model, optimizer, rank, [0])
     dist.barrier()
     if how == "stalls" and rank == 1:  # set now, so that a slow start cannot time out
-        optimizer._exchanges._peers.timeout /= 1000
+        optimizer._session.peers.timeout /= 1000
     if rank == 2:
         if how == "dies":
             os._exit(1)

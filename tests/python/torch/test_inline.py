@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 import time
-from queue import Queue
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,7 +13,6 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
 from gradwire.torch import attach, hook, reference_mean  # noqa: E402
-from gradwire.torch._ddp.inline import Arrival  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
@@ -36,8 +36,21 @@ def gradients_of_step(model: Any, rank: int, step: int, scale: float = 1.0) -> l
     return [gradient.numpy().tobytes() for gradient in found]
 
 
-def refuse(_: Any) -> None:
-    raise AssertionError("a job for the communication thread")
+class Sums:
+    """Takes the place of ``all_reduce``: notes its threads, and holds results back on request."""
+
+    def __init__(self) -> None:
+        self.threads, self.held, self.holds = set(), [], 0
+        self._all_reduce, torch.distributed.all_reduce = torch.distributed.all_reduce, self
+
+    def __call__(self, *args, **kwargs):
+        self.threads.add(threading.current_thread())
+        work = self._all_reduce(*args, **kwargs)
+        if len(self.held) == self.holds:
+            return work
+        work.wait()
+        self.held.append(future := torch.futures.Future())
+        return SimpleNamespace(get_future=lambda: future)
 
 
 def check_threads(rank: int, world: int) -> Any:
@@ -47,12 +60,15 @@ def check_threads(rank: int, world: int) -> Any:
     for step in range(8):
         if step == 3:
             before = state.stats()
-            state._engine.submit = refuse
+            sums = Sums()
+            state.on_step(lambda _: sums.threads.add(threading.current_thread()))
         scale = float("inf") if step == 5 else 1.0
         expected = gradients_of_step(plain, rank, step, scale)
         assert gradients_of_step(model, rank, step, scale) == expected
         assert state.stats().steps == step + 1
     now = state.stats()
+    assert threading.current_thread() in sums.threads
+    assert not [thread for thread in sums.threads if thread.name.startswith("gradwire")]
     dense = sum(4 * p.numel() for layer in list(model.module)[1:] for p in layer.parameters())
     assert now.wait_ms > before.wait_ms
     assert now.plain_bytes - before.plain_bytes > 5 * dense  # and of the sparse one what came
@@ -124,22 +140,15 @@ def check_arrivals(rank: int, world: int) -> None:
     for _ in range(2):
         for future in [ddp_hook(state, bucket) for bucket in buckets]:
             future.wait()
-    held: Queue[Arrival] = Queue()
-    take = state._inline._announce
-
-    def hold_the_first(arrival: Arrival) -> None:
-        if arrival.job.index == 0:
-            held.put(arrival)
-        else:
-            take(arrival)
-
-    state._inline._announce = hold_the_first
+    sums = Sums()
+    sums.holds = 1
     futures = [ddp_hook(state, bucket) for bucket in buckets]
-    for future in futures[1:]:
+    for future in futures[1:-1]:
         future.wait()
     assert not futures[0].done()
-    take(held.get(timeout=60))
-    futures[0].wait()
+    assert state.stats().steps == 2
+    sums.held[0].set_result(None)
+    torch.futures.wait_all(futures)
     assert state.stats().steps == 3
 
 
@@ -151,19 +160,16 @@ def check_overtaken(rank: int, world: int) -> None:
     """A step begins while another one is under way, as DDP lets no one do."""
     state, ddp_hook = hook("none")
     buckets = [Bucket(k, (10,)) for k in range(BUCKETS)]
-    take = state._inline._announce
-    # Not a pause in the callback: PyTorch calls it at once, on this thread, where a sum is ready.
-    held: Queue[Arrival] = Queue()
+    sums = Sums()
     for step in range(3):
-        if step == 2:
-            state._inline._announce = held.put
+        sums.holds = BUCKETS if step == 2 else 0
         futures = [ddp_hook(state, bucket) for bucket in buckets]
         if step < 2:
             torch.futures.wait_all(futures)
     with pytest.raises(gradwire.TransportError, match="bucket 0 came where the end of a step"):
         ddp_hook(state, buckets[0])
-    for _ in buckets:
-        take(held.get(timeout=60))
+    for future in sums.held:
+        future.set_result(None)
     with pytest.raises(RuntimeError, match="cut short"):
         futures[-1].wait()
 
@@ -172,7 +178,7 @@ def test_a_step_in_the_middle_of_another_is_refused() -> None:
     successes(run_ranks(check_overtaken, 2))
 
 
-def fail(*_: Any) -> None:
+def fail(*_: Any, **__: Any) -> None:
     raise ValueError("boom")
 
 
@@ -185,7 +191,7 @@ def check_failure(rank: int, world: int) -> str:
             future.wait()
     futures = [ddp_hook(state, bucket) for bucket in buckets[:3]]
     if rank == 1:
-        state._inline.post = fail
+        torch.distributed.all_reduce = fail
     futures += [ddp_hook(state, bucket) for bucket in buckets[3:]]
     with pytest.raises(RuntimeError, match="no gradient of this step is valid"):
         torch.futures.wait_all(futures)

@@ -93,14 +93,14 @@ def check_lost_send(rank, world):
     dist.barrier()
     if rank == 1:
         dist.barrier()
-        state._peers.leave()
+        state._session.peers.leave()
         return
     add, ended = _Waiter.add, threading.Event()
     lost = SimpleNamespace(wait=lambda _: ended.wait())
 
     def lose(self, work, event):
         add(self, lost, lambda: work)
-        if self is state._engine._connections._receives[1]:
+        if self is state._session._engine._connections._receives[1]:
             dist.barrier()
 
     with pytest.MonkeyPatch.context() as patch:
@@ -122,7 +122,7 @@ def check_stalled_store(rank, world):
     host = [os.getpid()]
     dist.broadcast_object_list(host)
     if rank == 1:
-        state._peers.timeout = timedelta(seconds=0.2)
+        state._session.peers.timeout = timedelta(seconds=0.2)
         os.kill(host[0], signal.SIGSTOP)
         try:
             with pytest.raises(RuntimeError, match="no progress for"):
@@ -152,7 +152,7 @@ def check_users_backend(rank, world):
     assert calls == [dist.group.WORLD] * 2
     without_cpu = dist.new_group(backend="cuda:gloo", timeout=timedelta(seconds=123))
     state, _ = hook("lossless", group=without_cpu)
-    assert state._peers.timeout == timedelta(seconds=123)
+    assert state._session.peers.timeout == timedelta(seconds=123)
     model = make_model()
     with torch.device("meta"):  # host buffers do not follow the default device
         attach(model, "lossless")

@@ -6,7 +6,7 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import torch.distributed.checkpoint as dcp  # noqa: E402
 from gradwire.torch import attach, merge_states  # noqa: E402
-from gradwire.torch._ddp import checkpoint  # noqa: E402
+from gradwire.torch._session import checkpoint  # noqa: E402
 from lossy_training import STATEFUL, bits, train, wrapped  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 

@@ -193,7 +193,7 @@ def check_forwarder(rank, world, spec, fault):
 
     Connections._received = failing
     if fault == "SIGSTOP":
-        state._peers.timeout = timedelta(seconds=2)
+        state._session.peers.timeout = timedelta(seconds=2)
     for step in range(2, 50):  # until a forwarded message is the first of its segment
         try:
             train(model, rank, range(step, step + 1), plain=True)

@@ -15,11 +15,11 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
 from gradwire.torch import Group, Rule, attach, hook, stats  # noqa: E402
-from gradwire.torch._comm import joining as _joining  # noqa: E402
 from gradwire.torch._comm import link as _link  # noqa: E402
 from gradwire.torch._config.options import make_options  # noqa: E402
 from gradwire.torch._config.roles import describe  # noqa: E402
 from gradwire.torch._config.rules import make_rules  # noqa: E402
+from gradwire.torch._session import joining as _joining  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard  # noqa: E402

@@ -145,7 +145,7 @@ def check_saving_on_rank_0(rank, world):
     assert optimizer.state_dict()["steps"] == 6
     dist.barrier()
     if rank == 0:
-        optimizer._reducer._control._peers.timeout = timedelta(seconds=0.1)
+        optimizer._reducer._session.peers.timeout = timedelta(seconds=0.1)
         with pytest.raises(gradwire.TransportError, match="every rank must call"):
             optimizer.state_dict()
     dist.barrier()

@@ -220,7 +220,7 @@ def check_state(rank: int, world: int) -> Any:
         attach(mlp(), "lossless")
     with pytest.raises(gradwire.ArgumentError, match="no hook"):
         stats(DistributedDataParallel(mlp()))
-    return state.options.piece_of("f32", state._peers.nodes)
+    return state.options.piece_of("f32", state._session.peers.nodes)
 
 
 def test_state_resumes_and_misuse_is_refused() -> None:

@@ -16,11 +16,11 @@ from gradwire.torch import _compat
 from gradwire.torch._backend.messages import Messages, is_float
 from gradwire.torch._backend.operations import Finish, Operations
 from gradwire.torch._backend.work import CollectiveWork
-from gradwire.torch._comm.collectives import Collectives
-from gradwire.torch._comm.joining import Wishes, join, options_of
-from gradwire.torch._comm.peers import Peers, disconnect
+from gradwire.torch._comm.peers import disconnect
 from gradwire.torch._comm.rendezvous import NewGroup, decline
 from gradwire.torch._config.options import Options, is_disabled
+from gradwire.torch._session.joining import Wishes, join, options_of
+from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters, Stats
 
 
@@ -52,7 +52,7 @@ def group_factory(
 
 
 def _check_spec(options: Options) -> None:
-    if not (options.spec.text.startswith("lossless") or is_disabled()):
+    if not (options.spec.text.startswith("lossless") or options.is_disabled):
         raise ArgumentError(
             f"spec {options.spec.text!r}: the backend takes only 'lossless', since it cannot tell "
             "gradients from other tensors; use attach(model, spec) for other specs"
@@ -100,14 +100,12 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         if self.compresses:
             wishes = wishes._replace(timeout=timeout.total_seconds())
             purpose = f", as a backend with min_bytes {min_bytes}"
-            options, peers = join(
-                NewGroup(store, rank, size), wishes, purpose, _check_spec, Peers.reduces_like_gloo
-            )
-            self._collectives = Collectives(options, peers, self.counters)
-            self._collectives.consequence = "the outputs of this operation are not valid"
+            options, peers = join(NewGroup(store, rank, size), wishes, purpose, _check_spec, True)
+            self._session = Session(options, peers, self.counters)
+            self._session.consequence = "the outputs of this operation are not valid"
             codec = options.spec.compress_options(options.link.level)
             self._messages = Messages(codec, min_bytes, self.counters)
-            self._operations = Operations(peers, self._collectives, self._messages, same_shapes)
+            self._operations = Operations(self._session, self._messages, same_shapes)
         else:
             decline(NewGroup(store, rank, size))
         self._gloo = dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, size, timeout)
@@ -119,8 +117,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         self._finisher = ThreadPoolExecutor(1, "gradwire-finish")
 
     def stats(self) -> Stats:
-        totals = self.counters.read()
-        return self._collectives.tuner.describe(totals) if self.compresses else totals
+        return self._session.stats() if self.compresses else self.counters.read()
 
     @property
     def bypassed(self) -> int:
@@ -134,11 +131,11 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         self._starter.shutdown()
         self._finisher.shutdown()
         if self.compresses:
-            self._collectives.close()
+            self._session.close()
 
     def abort(self) -> None:
         if self.compresses:
-            self._collectives.abort(TransportError("the process group was aborted"))
+            self._session.abort(TransportError("the process group was aborted"))
         disconnect(self._gloo)
 
     # --- reductions -------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, CorruptError
 from gradwire.torch._backend.work import ReceiveWork
-from gradwire.torch._comm.collectives import EXCHANGED
+from gradwire.torch._comm.layout import is_exchanged
 from gradwire.torch._stats import Counters
 
 _LENGTH = 8
@@ -76,7 +76,7 @@ class Messages:
 
 
 def is_float(tensor: Any) -> bool:
-    return tensor.dtype in EXCHANGED and tensor.layout == torch.strided and bool(tensor.is_cpu)
+    return is_exchanged(tensor) and bool(tensor.is_cpu)
 
 
 def _bits(tensor: Any) -> np.ndarray[Any, Any]:

@@ -13,16 +13,18 @@ from typing import Any
 import torch
 
 from gradwire.torch._backend.messages import Messages
-from gradwire.torch._comm.collectives import (
+from gradwire.torch._comm.layout import (
     ALL_GATHER,
     ALL_REDUCE,
     REDUCE_SCATTER,
-    Collectives,
-    Operation,
-    Pending,
+    BucketTensor,
+    Layout,
+    dtype_name,
+    memory_order,
 )
-from gradwire.torch._comm.layout import BucketTensor, memory_order
-from gradwire.torch._comm.peers import Peers, collective_errors
+from gradwire.torch._comm.peers import collective_errors
+from gradwire.torch._session.session import Session
+from gradwire.torch._session.transfer import Transfer
 
 Finish = Callable[[], None]
 _TAG = 3
@@ -30,11 +32,9 @@ _MOST_SIZES = 256  # whose buckets are kept; sequence lengths may change in ever
 
 
 class Operations:
-    def __init__(
-        self, peers: Peers, collectives: Collectives, messages: Messages, same_shapes: bool
-    ) -> None:
-        self._peers, self._collectives, self._messages = peers, collectives, messages
-        self._latest: dict[Operation, Pending] = {}
+    def __init__(self, session: Session, messages: Messages, same_shapes: bool) -> None:
+        self._peers, self._session, self._messages = session.peers, session, messages
+        self._layouts: set[Layout] = set()
         self._count = 0
         self._same_shapes = same_shapes
 
@@ -46,14 +46,15 @@ class Operations:
         else:
             flat = torch.cat([tensor.reshape(-1) for tensor in tensors])
         shaped = tensors[0] if self._same_shapes and len(tensors) == 1 else flat
-        pending = self._start(ALL_REDUCE, flat, *shaped.shape)
-        return partial(self._finish, pending, flat, tensors, average)
+        transfer = self._session.start(self._layout(ALL_REDUCE, shaped), flat, average=average)
+        return partial(self._finish, transfer, flat, tensors)
 
     def reduce_scatter(self, output: Any, source: Any, average: bool) -> Finish:
         """source: a flat copy of the user's input."""
-        pending = self._start(REDUCE_SCATTER, source, output.numel())
         own = source.view(self._peers.world, -1)[self._peers.rank]
-        return partial(self._finish, pending, own, [output], average)
+        layout = self._layout(REDUCE_SCATTER, own)
+        transfer = self._session.start(layout, source, own, average=average)
+        return partial(self._finish, transfer, own, [output])
 
     def all_gather(self, outputs: Sequence[Any], source: Any) -> Finish:
         """outputs: one tensor for all ranks' values, or one for each rank."""
@@ -61,9 +62,9 @@ class Operations:
             flat = outputs[0].contiguous().view(-1)
         else:
             flat = source.new_empty(self._peers.world * source.numel())
-        _store(flat.view(self._peers.world, -1)[self._peers.rank], source)
-        pending = self._start(ALL_GATHER, flat, source.numel())
-        return partial(self._finish, pending, flat, outputs, False)
+        _store(own := flat.view(self._peers.world, -1)[self._peers.rank], source)
+        transfer = self._session.start(self._layout(ALL_GATHER, own), flat)
+        return partial(self._finish, transfer, flat, outputs)
 
     def broadcast(self, tensor: Any, root: int) -> Finish:
         def run() -> None:
@@ -78,7 +79,7 @@ class Operations:
             self._peers.broadcast(message, root)
             self._messages.decode(message, tensor)
 
-        self._collectives.guarded(run)
+        self._session.guarded(run)
         return lambda: None
 
     def transfer(self, sources: Mapping[int, Any], outputs: Mapping[int, Any]) -> Finish:
@@ -107,25 +108,23 @@ class Operations:
             for peer, buffer in buffers.items():
                 _store(outputs[peer], buffer)
 
-        self._collectives.guarded(start)
-        return partial(self._collectives.guarded, finish)
+        self._session.guarded(start)
+        return partial(self._session.guarded, finish)
 
-    def _start(self, kind: str, flat: Any, *shape: int) -> Pending:
-        if len(self._latest) >= _MOST_SIZES:
-            while self._latest:
-                self._collectives.wait(self._latest.popitem()[1])
-            self._collectives.forget_buckets()
+    def _layout(self, operation: str, shard: torch.Tensor) -> Layout:
+        if len(self._layouts) >= _MOST_SIZES:
+            while self._layouts:
+                self._session.forget(self._layouts.pop())
         # A bucket carries one exchange at a time, so consecutive operations use different ones.
         self._count += 1
-        operation = Operation(kind, flat.dtype, (BucketTensor(shape),), self._count % 2)
-        if operation in self._latest:
-            self._collectives.wait(self._latest[operation])
-        self._latest[operation] = self._collectives.start(operation, lambda: flat)
-        return self._latest[operation]
+        tensors = (BucketTensor(tuple(shard.shape)),)
+        layout = Layout(self._count % 2, dtype_name(shard.dtype), tensors, operation=operation)
+        self._layouts.add(layout)
+        return layout
 
-    def _finish(self, pending: Pending, flat: Any, outputs: Sequence[Any], average: bool) -> None:
-        self._collectives.wait(pending)
-        parts = self._collectives.averaged(flat, average).split([t.numel() for t in outputs])
+    def _finish(self, transfer: Transfer, flat: Any, outputs: Sequence[Any]) -> None:
+        self._session.wait(transfer)
+        parts = flat.split([t.numel() for t in outputs])
         for output, part in zip(outputs, parts, strict=True):
             _store(output, part)
 

@@ -11,6 +11,11 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import torch
+
+EXCHANGED = {torch.float32, torch.float64, torch.bfloat16, torch.float16}
+REDUCE_SCATTER, ALL_GATHER, ALL_REDUCE = "reduce_scatter", "all_gather", "all_reduce"
+
 Shape = tuple[int, ...]
 
 
@@ -27,26 +32,54 @@ class BucketTensor(NamedTuple):
         return f"tensor {k}{called} of shape {self.shape}{by}"
 
 
+Tensors = tuple[BucketTensor, ...]
+
+
 class Layout(NamedTuple):
     """What an exchange depends on beside values; the same on all ranks, unlike addresses."""
 
-    bucket: int
-    dtype: str
-    tensors: tuple[BucketTensor, ...]
-    is_last: bool
+    bucket: int  #: or module; each has its own coding plans and last gather
+    dtype: str  #: in which the values travel
+    tensors: tuple[BucketTensor, ...]  #: of one shard, except in an all-reduce
+    is_last: bool | None = None  #: of DDP's buckets only
     names: tuple[str, ...] = ()  #: of the tensors, where they go by a lossy method
+    operation: str = ALL_REDUCE
+    sends_deltas: bool = False  #: an all-gather, for which ranks keep a copy of the last one
 
     @property
     def shapes(self) -> tuple[Shape, ...]:
         return tuple(tensor.shape for tensor in self.tensors)
 
+    @property
+    def plan_key(self) -> str:
+        """Under which checkpoints hold the plan of "auto"."""
+        if self.is_last is None:
+            return repr((self.operation, self.bucket))
+        return repr(self).partition(", operation=")[0] + ")"
+
+    def where(self, step: int) -> str:
+        return f"step {step}, {self.operation if self.is_last is None else 'bucket'} {self.bucket}"
+
     def lines(self) -> list[str]:
         """What ranks compare, in words for who reads of a difference."""
-        last = "the last one of a step" if self.is_last else "not the last one"
-        head = f"bucket {self.bucket} of {len(self.tensors)} tensors in {self.dtype}, {last}"
         names = self.names or [""] * len(self.tensors)
         pairs = zip(self.tensors, names, strict=True)
-        return [*(tensor.line(k, name) for k, (tensor, name) in enumerate(pairs)), head]
+        lines = [tensor.line(k, name) for k, (tensor, name) in enumerate(pairs)]
+        count = f"of {len(self.tensors)} tensors in {self.dtype}"
+        if self.is_last is None:
+            series = f", series {self.bucket}" if self.sends_deltas else ""
+            return [f"{self.operation} {count}{series}", *lines]
+        last = "the last one of a step" if self.is_last else "not the last one"
+        return [*lines, f"bucket {self.bucket} {count}, {last}"]
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def is_exchanged(tensor: torch.Tensor) -> bool:
+    """Tell whether exchanges take a tensor; other ones are left to plain collectives."""
+    return tensor.layout == torch.strided and tensor.dtype in EXCHANGED
 
 
 def memory_order(strides: Sequence[int]) -> tuple[int, ...]:

@@ -6,7 +6,7 @@ restarts; a tied parameter goes by its first one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch.utils.weak import WeakTensorKeyDictionary
@@ -23,13 +23,17 @@ class Names:
         for parameter in parameters:
             self._names[parameter.tensor] = parameter.names[0]
 
+    @classmethod
+    def from_mapping(cls, tensors: Mapping[str, Any]) -> Names:
+        names = cls()
+        names._names.update({tensor: name for name, tensor in tensors.items()})
+        return names
+
     def parameters(self) -> dict[str, Any]:
         return {name: parameter for parameter, name in self._names.items()}
 
     def where(self, keeps: Callable[[str], bool]) -> Names:
-        subset = Names()
-        subset._names.update({p: name for p, name in self._names.items() if keeps(name)})
-        return subset
+        return Names.from_mapping({name: p for p, name in self._names.items() if keeps(name)})
 
     def get(self, parameter: Any) -> str | None:
         name: str | None = self._names.get(parameter)

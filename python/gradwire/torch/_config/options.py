@@ -34,6 +34,7 @@ class Options:
     threads: int = 0  #: that code, which may differ by rank; 0 until spare cores are counted
     link: Link = field(default_factory=Link)  #: measured, so that no rank states it
     is_hierarchical: bool = False  #: there is a ``local_group``
+    is_disabled: bool = False  #: by GRADWIRE_DISABLE, which has made the spec "none"
     shares_residuals: bool = False  #: it is "auto"; else a node's first rank has them all
 
     def way(self, world: int) -> str:
@@ -117,6 +118,7 @@ def make_options(
         gathered,
         (parsed.threads or 0) if threads is None else thread_count(threads),
         is_hierarchical=local_group is not None,
+        is_disabled=is_disabled(),
         shares_residuals=isinstance(local_group, str),
     )
 

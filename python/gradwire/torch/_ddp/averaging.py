@@ -10,34 +10,31 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import torch
 
 from gradwire.torch import _compat
+from gradwire.torch._session.transfer import Maximum, Scale
+
+#: The scale of a step's buckets, given their parameters and a collective.
+StepScale = Callable[[Sequence[Any], Maximum], Scale]
 
 
-@dataclass(frozen=True)
-class Scale:
-    """How this rank scales the buckets of one step."""
-
-    divisor: int
-    divided: frozenset[int] = frozenset()  #: ids of the parameters that DDP divides
-    is_standard: bool = True  #: all ranks multiply everything by 1 / world
-
-    def apply(self, buffer: Any, parameters: Sequence[Any]) -> None:
-        divided = [id(parameter) in self.divided for parameter in parameters]
-        if buffer.layout != torch.strided or (divided and all(divided)):
-            buffer.div_(self.divisor)
-        elif any(divided):
-            sizes = [parameter.numel() for parameter in parameters]
-            width = buffer.numel() // max(sum(sizes), 1)  # 2 for complex parameters
-            parts = buffer.split([width * size for size in sizes])
-            for part, parameter in zip(parts, parameters, strict=True):
-                self.apply(part, [parameter])
-        elif buffer.is_floating_point() or buffer.is_complex():
-            buffer.mul_(1.0 / self.divisor)
+def _scale(divisor: int, divided: frozenset[int], parameters: Sequence[Any], buffer: Any) -> None:
+    """divided: ids of the parameters that DDP divides."""
+    is_divided = [id(parameter) in divided for parameter in parameters]
+    if buffer.layout != torch.strided or (is_divided and all(is_divided)):
+        buffer.div_(divisor)
+    elif any(is_divided):
+        sizes = [parameter.numel() for parameter in parameters]
+        width = buffer.numel() // max(sum(sizes), 1)  # 2 for complex parameters
+        parts = buffer.split([width * size for size in sizes])
+        for part, parameter in zip(parts, parameters, strict=True):
+            _scale(divisor, divided, [parameter], part)
+    elif buffer.is_floating_point() or buffer.is_complex():
+        buffer.mul_(1.0 / divisor)
 
 
 class Averaging:
@@ -53,29 +50,28 @@ class Averaging:
             trained = [p for p in model.parameters() if p.requires_grad]
             self._handles = [p.register_post_accumulate_grad_hook(self._note) for p in trained]
 
-    def begin_step(self, maximum: Callable[[list[int]], list[int]]) -> Callable[[], Scale]:
+    def begin_step(self) -> StepScale:
         """Look at the model, on the thread of the backward pass, when its first bucket is ready.
 
-        Returns a function that gives the scale. It calls ``maximum``, a collective, only where
-        ranks may differ.
+        The result makes a collective at its first call, and only where ranks may differ.
         """
-        scale = Scale(self._world)
         ddp = _compat.ddp_of(self._model and self._model())
         counts = ddp is not None and _compat.divides_by_active_ranks(ddp)
         divided = self._divided(ddp) if counts or _rounds(self._world) else None
         if divided is None and not counts:
-            return lambda: scale
+            return lambda *_: Scale(self._world)
         active = [0] * self._world
         active[self._rank] = int(not counts or _compat.backward_pass_id() is not None)
+        joined: list[int] = []
 
-        def agree() -> Scale:
-            any_divides, *all_active = maximum([int(bool(divided)), *active])
-            divisor = sum(all_active)
+        def scale(parameters: Sequence[Any], maximum: Maximum) -> Scale:
+            joined[:] = joined or maximum([int(bool(divided)), *active])
+            any_divides, divisor = joined[0], sum(joined[1:])
             if any_divides and _rounds(divisor):
-                return Scale(divisor, divided or frozenset(), is_standard=False)
-            return replace(scale, divisor=divisor, is_standard=divisor == self._world)
+                return Scale(divisor, partial(_scale, divisor, divided or frozenset(), parameters))
+            return Scale(divisor)
 
-        return agree
+        return scale
 
     def end_step(self) -> None:
         self._was_in_bucket.clear()

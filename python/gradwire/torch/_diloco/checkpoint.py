@@ -14,11 +14,10 @@ import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError, UnknownNameError
-from gradwire.torch._ddp.lossy import LossyMeans
 from gradwire.torch._diloco.fragment import Fragment
-from gradwire.torch._diloco.masters import assign
-from gradwire.torch._diloco.replica import values_of
 from gradwire.torch._diloco.rounds import Rounds
+from gradwire.torch._loop.masters import assign, values_of
+from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._stats import Counters
 
 _VERSION = 1
@@ -62,7 +61,7 @@ def save(rounds: Rounds, inner: Any, counters: Counters) -> dict[str, Any]:
 def load(rounds: Rounds, inner: Any, counters: Counters, state_dict: dict[str, Any]) -> None:
     rounds.wait()
     state: dict[str, Any] = {}
-    residuals: list[LossyMeans | None] = []
+    residuals: list[LossyReducer | None] = []
     problem, position = "", "a state of the inner optimizer"
     try:
         if "diloco" in state_dict:
@@ -96,7 +95,7 @@ def load(rounds: Rounds, inner: Any, counters: Counters, state_dict: dict[str, A
         sites.agree(["the loaded weights"], rounds.weights.values())
 
 
-def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyMeans | None]) -> None:
+def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyReducer | None]) -> None:
     """residuals: by fragment; empty unless every rank has the state that it saved itself."""
     rounds.step = state["step"]
     rounds.outer.load_state_dict(copy.deepcopy(state["outer"]))
@@ -168,11 +167,11 @@ def _copy(targets: dict[str, Any], sources: dict[str, Any]) -> None:
 
 
 def _save_residuals(fragment: Fragment) -> dict[str, Any]:
-    parts = fragment.lossy.save() if fragment.lossy and not fragment.has_failed else {}
+    parts = fragment.lossy.means.save() if fragment.lossy and not fragment.has_failed else {}
     return {key: torch.frombuffer(bytearray(b), dtype=torch.uint8) for key, b in parts.items()}
 
 
-def _load_residuals(fragment: Fragment, parts: dict[str, Any]) -> LossyMeans | None:
+def _load_residuals(fragment: Fragment, parts: dict[str, Any]) -> LossyReducer | None:
     if lossy := fragment.error_feedback():
-        lossy.load({key: part.cpu().numpy().tobytes() for key, part in parts.items()})
+        lossy.means.load({key: part.cpu().numpy().tobytes() for key, part in parts.items()})
     return lossy

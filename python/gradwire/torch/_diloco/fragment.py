@@ -7,12 +7,11 @@ from typing import Any
 import torch
 
 from gradwire.errors import ArgumentError
-from gradwire.torch._comm.layout import BucketTensor, Layout
+from gradwire.torch._comm.layout import BucketTensor, Layout, dtype_name
 from gradwire.torch._config.names import Names
-from gradwire.torch._ddp.lossy import LossyMeans
-from gradwire.torch._diloco.masters import Copies, assign
-from gradwire.torch._diloco.replica import values_of
 from gradwire.torch._diloco.sites import Sites
+from gradwire.torch._loop.masters import Copies, assign, values_of
+from gradwire.torch._loop.reducer import LossyReducer
 
 
 def partition(parameters: dict[str, Any], count: int) -> list[dict[str, Any]]:
@@ -40,7 +39,7 @@ class Fragment:
         for dtype in (torch.float32, torch.float64):
             if members := {n: w for n, w in self.weights.items() if w.dtype == dtype and w.numel()}:
                 self._add_bucket(members, dtype)
-        self.lossy: LossyMeans | None = None
+        self.lossy: LossyReducer | None = None
         self.has_failed = False  #: in the last exchange, which leaves no valid residuals
 
     def _add_bucket(self, members: dict[str, Any], dtype: Any) -> None:
@@ -51,10 +50,10 @@ class Fragment:
             self.gradients[name] = part.view(weight.shape)
             rule = self._sites.options.rules.group_of(self.parameters[name])
             tensors.append(BucketTensor(tuple(weight.shape), rule))
-        dtype_name = str(dtype).removeprefix("torch.")
-        self._buckets[Layout(self.index, dtype_name, tuple(tensors), True, tuple(members))] = flat
+        layout = Layout(self.index, dtype_name(dtype), tuple(tensors), names=tuple(members))
+        self._buckets[layout] = flat
 
-    def error_feedback(self) -> LossyMeans | None:
+    def error_feedback(self) -> LossyReducer | None:
         """Make a state without residuals."""
         return self._sites.error_feedback(self._names)
 
@@ -78,7 +77,7 @@ class Fragment:
                 if not gradient.sum().isfinite():
                     raise ArgumentError(f"{where}: parameter {name!r} is not finite")
             self._sites.agree([where], self.weights.values())
-            self._sites.average(self._buckets, self.lossy, self.step)
+            self._sites.average(self._buckets, self.lossy)
         self.has_failed = False
 
     def finish(self, outer_optimizer: Any, copies: dict[str, Copies]) -> None:

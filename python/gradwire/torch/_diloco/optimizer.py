@@ -12,15 +12,14 @@ import torch
 
 from gradwire import _core
 from gradwire.errors import ArgumentError
-from gradwire.torch._comm.joining import Wishes, join
-from gradwire.torch._comm.peers import Peers
-from gradwire.torch._config.options import Options, is_disabled
+from gradwire.torch._config.options import Options
 from gradwire.torch._config.rules import Rule
 from gradwire.torch._config.spec import parse_spec
 from gradwire.torch._diloco import checkpoint
 from gradwire.torch._diloco.replica import Replica
 from gradwire.torch._diloco.rounds import Rounds, Schedule
 from gradwire.torch._diloco.sites import Sites
+from gradwire.torch._session.joining import Wishes, join
 from gradwire.torch._stats import Counters, Reporting, Stats
 
 _wrapped: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -85,9 +84,8 @@ class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             rules=rules,
             parameters=lambda: replica().described,
         )
-        purpose = ", for DiLoCo" + (" with GRADWIRE_DISABLE" if is_disabled() else "")
         self._counters = Counters()
-        sites = Sites(*join(group, wishes, purpose, check, Peers.adds_like_gloo), self._counters)
+        sites = Sites(*join(group, wishes, ", for DiLoCo", check), self._counters)
         with contextlib.ExitStack() as on_error:
             on_error.callback(sites.close)
             with sites.guard("creating DiLoCo"):

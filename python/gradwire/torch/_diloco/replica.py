@@ -10,8 +10,8 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._comm.rendezvous import user_group
+from gradwire.torch._config.ddp import group_of
 from gradwire.torch._config.roles import describe, plain_name
-from gradwire.torch._ddp.model import group_of
 
 
 class Replica:
@@ -86,13 +86,6 @@ class Replica:
                 f"the optimizer has a parameter that the model lacked when DiLoCo was created; "
                 f"{advice}"
             )
-
-
-def values_of(tensor: Any) -> Any:
-    """A real-valued view of this rank's elements, outside autograd."""
-    values = tensor.detach()
-    values = values.to_local() if hasattr(values, "to_local") else values
-    return torch.view_as_real(values) if values.is_complex() else values
 
 
 def lines_of(kind: str, tensors: dict[str, Any]) -> list[str]:

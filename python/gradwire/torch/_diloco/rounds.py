@@ -11,10 +11,10 @@ import torch
 from gradwire.errors import ArgumentError
 from gradwire.torch._config.names import Names
 from gradwire.torch._diloco.fragment import Fragment, partition
-from gradwire.torch._diloco.masters import Copies, assign, copies_of
 from gradwire.torch._diloco.replica import Replica, lines_of
 from gradwire.torch._diloco.sites import Sites
-from gradwire.torch._diloco.undo import UndoDetector
+from gradwire.torch._loop.masters import Copies, assign, copies_of
+from gradwire.torch._loop.undo import UndoDetector
 
 
 class Schedule(NamedTuple):

@@ -27,9 +27,11 @@ from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import NewGroup
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
-from gradwire.torch._ddp.lossy import LossyMeans, fingerprint
-from gradwire.torch._diloco.averaging import Averaging
-from gradwire.torch._diloco.replica import Replica, lines_of, values_of
+from gradwire.torch._diloco.replica import Replica, lines_of
+from gradwire.torch._loop.masters import values_of
+from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._lossy.means import fingerprint
+from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters
 
 _logger = logging.getLogger("gradwire.torch")
@@ -41,8 +43,9 @@ class Sites:
         self.options, self.rank = options, peers.rank
         self._peers, self._counters = peers, counters
         self.compare, self.all_true = peers.compare, peers.all_true
-        self._all = Averaging(options, peers, counters)
-        self._leaders: Averaging | None = None  # None unless this rank is one
+        self._all = Session(options, peers, counters, is_private=True)
+        self._all.consequence = "DiLoCo was not created"
+        self._leaders: Session | None = None  # None unless this rank is one
         self._copies: Peers | None = None  # the ranks of this site with this shard, if several
         self._shard, self._shard_count = 0, 1
         self.place = ""  #: identifies this rank and the arrangement of all ranks
@@ -61,7 +64,9 @@ class Sites:
         if len(leaders) == len(places):
             self._leaders = self._all
         elif self.rank in leaders:
-            self._leaders = Averaging(self.options, self._subgroup(leaders), self._counters)
+            self._leaders = Session(
+                self.options, self._subgroup(leaders), self._counters, is_private=True
+            )
             self._leaders.consequence = f"that exchange numbers the ranks {leaders} from 0"
         if places.count(own) > 1:
             self._copies = self._subgroup([r for r, place in enumerate(places) if place == own])
@@ -134,19 +139,26 @@ class Sites:
             if differs:
                 host = _bytes(tensor)
                 if self._leaders is not None:
-                    self._leaders.broadcast(host)
+                    self._leaders.peers.broadcast(host)
                 if self._copies is not None:
                     self._copies.broadcast(host)
                 _set_bytes(tensor, host)
 
-    def error_feedback(self, names: Names) -> LossyMeans | None:
-        return None if self._leaders is None else self._leaders.error_feedback(names)
+    def error_feedback(self, names: Names) -> LossyReducer | None:
+        if self._leaders is None or (lossy := self._leaders.new_lossy(names)) is None:
+            return None
+        lossy.turn_momentum_off()  # that is the outer optimizer's job
+        return lossy
 
-    def average(self, buckets: dict[Layout, Any], lossy: LossyMeans | None, step: int) -> None:
+    def average(self, buckets: dict[Layout, Any], lossy: LossyReducer | None) -> None:
         """Returns only if every site has the means."""
-        if self._leaders is not None:
-            self._leaders.average(buckets, lossy, step)
-        self._all.maximum([0])
+        if (leaders := self._leaders) is not None:
+            leaders.lossy = lossy
+            for layout, values in buckets.items():
+                leaders.start(layout, values, average=True)
+            leaders.wait(leaders.end_step())
+        if leaders is not self._all:
+            self._all.maximum([0])
         if self._copies is not None:
             for values in buckets.values():
                 self._copies.broadcast(values)

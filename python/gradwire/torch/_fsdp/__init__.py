@@ -6,13 +6,9 @@ from typing import Any
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._comm.joining import Wishes
 from gradwire.torch._fsdp import fsdp1, fsdp2
 from gradwire.torch._fsdp.state import ShardedState
-
-
-def is_sharded(model: Any) -> bool:
-    return bool(_compat.fsdp1_modules(model) or _compat.fsdp2_modules(model))
+from gradwire.torch._session.joining import Wishes
 
 
 def attach_sharded(
@@ -24,7 +20,7 @@ def attach_sharded(
     scaler: object = None,
     **options: Any,
 ) -> ShardedState:
-    """``attach`` for a model that ``is_sharded``, which needs no optimizer or scaler."""
+    """``attach`` for a sharded model, which needs no optimizer or scaler."""
     if "group" in options:
         raise ArgumentError("group: sharded models use the process groups they are sharded on")
     attach = fsdp1.attach if _compat.fsdp1_modules(model) else fsdp2.attach

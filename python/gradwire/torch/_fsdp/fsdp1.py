@@ -10,11 +10,11 @@ import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._comm.joining import Wishes
 from gradwire.torch._comm.layout import BucketTensor
 from gradwire.torch._config.options import is_disabled
 from gradwire.torch._config.roles import Described
 from gradwire.torch._fsdp.state import ShardedState
+from gradwire.torch._session.joining import Wishes
 
 
 def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:

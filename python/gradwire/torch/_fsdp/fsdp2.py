@@ -15,13 +15,12 @@ import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._comm.collectives import Tensors
-from gradwire.torch._comm.joining import Wishes
-from gradwire.torch._comm.layout import fill_bucket
+from gradwire.torch._comm.layout import Tensors, fill_bucket
 from gradwire.torch._comm.rendezvous import user_group
 from gradwire.torch._config.options import is_disabled
 from gradwire.torch._config.roles import describe
 from gradwire.torch._fsdp.state import ShardedState
+from gradwire.torch._session.joining import Wishes
 
 _logger = logging.getLogger("gradwire.torch")
 _FIRST_VERSION = "2.9"  # with custom collectives
@@ -60,7 +59,7 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
         for name in filter(partial(hasattr, module), _SETTERS):
             setter = partial(_call_unwrapped, [units[part] for part in own], getattr(module, name))
             setattr(module, name, setter)
-    if not is_disabled():
+    if not state.options.is_disabled:
         # No output may be used before every rank has decoded the last all-gather.
         model.register_forward_hook(torch.compiler.disable(lambda *_: state.end_pass()))
     return state

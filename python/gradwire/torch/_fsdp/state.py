@@ -4,30 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import json
-import time
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
-from gradwire.torch._comm.collectives import (
+from gradwire.torch._comm.layout import (
     ALL_GATHER,
     ALL_REDUCE,
-    EXCHANGED,
     REDUCE_SCATTER,
-    Collectives,
+    Layout,
     Tensors,
+    dtype_name,
 )
-from gradwire.torch._comm.joining import Wishes, join, options_of
-from gradwire.torch._comm.peers import Peers
-from gradwire.torch._comm.rendezvous import decline
-from gradwire.torch._config.options import Options, is_disabled
-from gradwire.torch._ddp.tuner import Tuner
+from gradwire.torch._config.options import Options
+from gradwire.torch._session.joining import Wishes, open_session, options_of
+from gradwire.torch._session.plain import PlainSession
+from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters, Reporting, Stats
 
 Ranks = tuple[int, ...]
@@ -45,25 +41,23 @@ class ShardedState(Reporting):
     ) -> None:
         self.error: GradwireError | None = None
         self._counters = Counters()
-        self._groups: dict[Ranks, Collectives] = {}
-        self._tuner: Tuner | None = None  # of the first group
+        self._sessions: dict[Ranks, PlainSession] = {}
+        self._first: PlainSession | None = None
         self._has_reduced = False
-        self._busy_s: defaultdict[Ranks, float] = defaultdict(float)  # in this step
         try:
             self.options = self._connect(kind, wishes, groups, check)
         except BaseException:
             self.close()
             raise
-        self._must_compare_plans = self.options.spec.is_auto
+        self._has_begun = False
 
     def stats(self) -> Stats:
         """Return the totals of this rank; a step is a backward pass that reduced gradients."""
-        totals = self._counters.read()
-        return totals if self._tuner is None else self._tuner.describe(totals)
+        return self._counters.read() if self._first is None else self._first.stats()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the spec, the statistics and the plans of "auto". No result depends on them."""
-        plans = json.dumps([group.tuner.save() for group in self._groups.values()])
+        plans = json.dumps([session.tuner.save() for session in self._sessions.values()])
         return {
             "version": 1,
             "spec": self.options.spec.text,
@@ -75,10 +69,10 @@ class ShardedState(Reporting):
         """Restore the statistics and plans. Raises ArgumentError for an unknown version."""
         if state.get("version") != 1:
             raise ArgumentError(f"state has version {state.get('version')!r}, expected 1")
-        if self._must_compare_plans:  # later, a pass may be under way
+        if not self._has_begun:  # later, a pass may be under way
             plans = json.loads(state.get("plans", "[]"))
-            for group, plan in zip(self._groups.values(), plans, strict=False):
-                group.tuner.resume(plan)
+            for session, plan in zip(self._sessions.values(), plans, strict=False):
+                session.tuner.resume(plan)
         self._counters.load_state_dict(state["stats"])
 
     def bind(self, *, optimizer: object = None, scaler: object = None) -> None:
@@ -89,8 +83,8 @@ class ShardedState(Reporting):
 
         The model remains usable, with PyTorch's own collectives.
         """
-        while self._groups:
-            self._groups.popitem()[1].close()
+        while self._sessions:
+            self._sessions.popitem()[1].close()
 
     # --- called by the FSDP adapters, in the same order on all ranks ------------------------------
 
@@ -98,12 +92,16 @@ class ShardedState(Reporting):
         self, output: Any, source: Any, group: Any, tensors: Tensors, owner: int, plain: Plain
     ) -> Any:
         """Start an all-gather. FSDP waits only when it needs the result, so prefetches overlap."""
-        with self._route(group, source, tensors, ALL_GATHER, owner) as exchanges:
-            if exchanges is None:
+        layout = Layout(owner, dtype_name(source.dtype), tensors, operation=ALL_GATHER)
+        layout = layout._replace(sends_deltas=self.options.gather == "delta")
+        with self._route(group, layout, source) as session:
+            if session is None:
                 return plain(output, source, group)
-            sends_deltas = self.options.gather == "delta"
-            finish = exchanges.all_gather(output, source, tensors, owner, sends_deltas)
-        return _Work(self._failing_together()(finish))
+            own = output.view(session.world, -1)[session.rank]
+            if own.data_ptr() != source.data_ptr():
+                own.copy_(source)
+            transfer = session.start(layout, output)
+        return _Work(self._failing_together()(partial(session.wait, transfer)))
 
     def reduce_scatter(
         self,
@@ -115,34 +113,38 @@ class ShardedState(Reporting):
         owner: int,
         plain: Plain,
     ) -> None:
-        with self._route(group, source, tensors, REDUCE_SCATTER, owner) as exchanges:
+        layout = Layout(owner, dtype_name(source.dtype), tensors, operation=REDUCE_SCATTER)
+        with self._route(group, layout, source) as session:
             # Gloo has no PREMUL_SUM, and a script must also run with compression turned off.
-            if op == dist.ReduceOp.PREMUL_SUM and (exchanges is not None or source.is_cpu):
+            if op == dist.ReduceOp.PREMUL_SUM and (session is not None or source.is_cpu):
                 source.mul_(_compat.premultiplier(op))
                 op = dist.ReduceOp.SUM
-            if exchanges is None:
+            if session is None:
                 plain(output, source, group, op)
             else:
-                exchanges.reduce_scatter(output, source, tensors, _is_average(op), owner)
+                session.wait(session.start(layout, source, output, average=_is_average(op)))
         self._note_reduction()
 
     def all_reduce(self, tensor: Any, group: Any, op: Any, tensors: Tensors, owner: int) -> None:
-        with self._route(group, tensor, tensors, ALL_REDUCE, owner) as exchanges:
-            if exchanges is None:
+        layout = Layout(owner, dtype_name(tensor.dtype), tensors, operation=ALL_REDUCE)
+        with self._route(group, layout, tensor) as session:
+            if session is None:
                 dist.all_reduce(tensor, op, group)
             else:
-                exchanges.all_reduce(tensor, tensors, _is_average(op), owner)
+                session.wait(session.start(layout, tensor, average=_is_average(op)))
         self._note_reduction()
 
     def end_pass(self) -> None:
         """Raise unless all ranks have decoded everything, and count a step if there was one."""
-        self._settle()
         # Reentrant checkpointing runs whole passes inside a node of the outer backward pass.
-        if self._has_reduced and not _compat.is_in_autograd_node():
-            self._has_reduced = False
-            with self._failing_together():
-                self._tune()
-            self._counters.add_step()
+        if not self._has_reduced or _compat.is_in_autograd_node():
+            self._settle()
+            return
+        self._has_reduced = False
+        with self._failing_together():
+            for session in self._sessions.values():
+                session.wait(session.end_step())
+        self._counters.add_step()
 
     def _connect(
         self, kind: str, wishes: Wishes, groups: Iterable[Any], check_model: Callable[[], None]
@@ -157,53 +159,38 @@ class ShardedState(Reporting):
 
         distinct = {_ranks_of(g): g for g in groups if g is not None and g.size() > 1}
         for ranks, group in distinct.items():
-            if is_disabled():
-                decline(group)
-                continue
             try:
-                options, peers = join(
-                    group, wishes, f", for {kind}", check, Peers.reduces_like_gloo
+                session = self._sessions[ranks] = open_session(
+                    group, wishes, f", for {kind}", check, counters=self._counters, scatters=True
                 )
-                self._groups[ranks] = Collectives(options, peers, self._counters)
+                session.consequence = "parameters and gradients of this step are not valid"
             except ArgumentError as error:  # the ranks of the other groups must hear of it too
                 refusal = refusal or error
         if refusal is not None:
             raise refusal
-        if any(group.nodes.count > 1 for group in self._groups.values()):
+        connected = [session for session in self._sessions.values() if isinstance(session, Session)]
+        if any(session.peers.nodes.count > 1 for session in connected):
             # HSDP shards inside a node, where coding rarely pays.
-            for group in self._groups.values():
-                pays = group.options.link.is_slow or group.options.spec.is_auto
-                group.is_coded = group.nodes.count > 1 or pays
-        if first := next(iter(self._groups.values()), None):
-            self._tuner = first.tuner
-            return first.options
+            for session in connected:
+                pays = session.options.link.is_slow or session.options.spec.is_auto
+                session.buckets.is_coded = session.peers.nodes.count > 1 or pays
+        self._first = next(iter(self._sessions.values()), None)
+        if self._first is not None:
+            return self._first.options
         options = options_of(wishes)
         check(options)
         return options
 
     @contextlib.contextmanager
-    def _route(
-        self, group: Any, data: Any, tensors: Tensors, way: str, owner: int
-    ) -> Iterator[Collectives | None]:
-        """Choose between an exchange and a plain collective (None), and time it for "auto"."""
-        ranks = _ranks_of(group)
-        known = self._groups.get(ranks)
-        is_codable = data.dtype in EXCHANGED and data.numel() > 0
-        if self._must_compare_plans:
-            self._compare_plans()
-        if known is not None and known.tuner.wants_gradients and is_codable:
-            route = known.options.way(known.world) if way == ALL_REDUCE else way
-            known.tuner.offer((way, owner), tensors, data.detach().view(-1), route)
-        is_timed = known is not None and known.tuner.is_measuring
-        if known is None or not known.tuner.spec.method or not is_codable:
-            known = None
-            if len(ranks) > 1:
-                self._counters.add_plain(data.nbytes, 0.0)
+    def _route(self, group: Any, layout: Layout, data: Any) -> Iterator[PlainSession | None]:
+        """Choose between a session and the user's own collective (None)."""
+        session, self._has_begun = self._sessions.get(_ranks_of(group)), True
         with self._failing_together():
-            began = _clock(data.device) if is_timed else 0.0
-            yield known
-            if is_timed:
-                self._busy_s[ranks] += _clock(data.device) - began
+            if session is None or session.codes(data):
+                yield session
+            else:
+                with session.bypass(layout, data):
+                    yield None
 
     @contextlib.contextmanager
     def _failing_together(self) -> Iterator[None]:
@@ -214,21 +201,14 @@ class ShardedState(Reporting):
             yield
         except GradwireError as error:
             self.error = error
-            for group in self._groups.values():
-                group.abort(error)
+            for session in self._sessions.values():
+                session.abort(error)
             raise
-
-    def _compare_plans(self) -> None:
-        """A rank that has loaded another plan would wait in other collectives."""
-        self._must_compare_plans = False
-        with self._failing_together():
-            for group in self._groups.values():
-                group.call("auto", partial(Peers.agree, lines=group.tuner.lines()))
 
     def _settle(self) -> None:
         with self._failing_together():
-            for group in self._groups.values():
-                group.settle()
+            for session in self._sessions.values():
+                session.settle()
 
     def _note_reduction(self) -> None:
         self._has_reduced = True
@@ -236,13 +216,6 @@ class ShardedState(Reporting):
             self._settle()
         else:
             _compat.after_backward(self.end_pass)
-
-    def _tune(self) -> None:
-        """End the step for each group's "auto"; all of its communication counts as exposed."""
-        for ranks, group in self._groups.items():
-            ended, busy_s = time.monotonic(), self._busy_s.pop(ranks, 0.0)
-            group.tuner.note_bucket(ended - busy_s, busy_s)
-            group.end_step()
 
 
 class _Work(dist.Work):  # type: ignore[misc]
@@ -253,12 +226,6 @@ class _Work(dist.Work):  # type: ignore[misc]
     def wait(self, timeout: Any = None) -> bool:
         self._finish()
         return True
-
-
-def _clock(device: Any) -> float:
-    """The time at which the device is idle; its collectives return before they have run."""
-    getattr(torch, device.type).synchronize(device)
-    return time.monotonic()
 
 
 def _is_average(op: Any) -> bool:

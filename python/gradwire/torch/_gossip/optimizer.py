@@ -9,16 +9,17 @@ from typing import Any
 import torch
 
 from gradwire.errors import ArgumentError, GradwireError
-from gradwire.torch._comm.joining import Wishes, join
 from gradwire.torch._comm.peers import Peers
-from gradwire.torch._comm.rendezvous import decline, user_group
-from gradwire.torch._config.options import is_disabled
-from gradwire.torch._diloco.masters import Copies, assign, copies_of
-from gradwire.torch._diloco.undo import UndoDetector
+from gradwire.torch._comm.rendezvous import user_group
 from gradwire.torch._gossip.replica import Replica
-from gradwire.torch._gossip.rounds import GossipCollectives
+from gradwire.torch._loop.masters import Copies, assign, copies_of
+from gradwire.torch._loop.undo import UndoDetector
+from gradwire.torch._session.joining import Wishes, open_session
+from gradwire.torch._session.session import Session
+from gradwire.torch._session.user_group import UserGroup
 from gradwire.torch._stats import Counters, Reporting, Stats
-from gradwire.torch._zero.plain import PlainGroup
+
+_CONSEQUENCE = "the ranks' gossip states no longer match; resume from a checkpoint"
 
 
 class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
@@ -65,21 +66,15 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         self.optimizer = optimizer  #: the wrapped one
         self._spec, self._group = spec, user_group(group)
         self._counters = Counters()
-        self._exchanges: GossipCollectives | PlainGroup
-        if is_disabled():
-            decline(self._group)
-            check(None)
-            self._exchanges = PlainGroup(self._group, self._parameters()[0], self._counters)
-        else:
-            wishes, purpose = (
-                Wishes("lossless", order="rank", timeout=timeout),
-                ", for GossipOptimizer",
-            )
-            options, peers = join(group, wishes, purpose, check, Peers.adds_like_gloo)
-            self._exchanges = GossipCollectives(options, peers, self._counters)
+        wishes = Wishes("lossless", order="rank", timeout=timeout)
+        self._session = open_session(
+            group, wishes, ", for GossipOptimizer", check, counters=self._counters
+        )
+        self._session.group.device = self._parameters()[0].device
+        self._session.consequence = _CONSEQUENCE
         self._agree("GossipOptimizer", [*self._replica.lines(), *_describe(self._parameters())])
         copies = copies_of(optimizer, self._replica.parameters)
-        self._exchanges.call("initial parameters", lambda p: _broadcast(p, self._parameters()))
+        self._session.call("initial parameters", lambda p: _broadcast(p, self._parameters()))
         for tensors in copies.values():
             assign(tensors, tensors[-1])
         self._replica.restart(self._replica.parameters, 0)
@@ -102,12 +97,12 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             self._restart(replica, self._replica.gossip.rounds)
         copies = copies_of(self.optimizer, self._replica.parameters)
         self._undo.before_round()
-        if isinstance(self._exchanges, PlainGroup):
-            self._exchanges.call("step()", lambda group: self._average_plainly(group, copies))
-        else:
-            self._exchanges.guarded(self._undo.check)
-            self._exchanges.round(self._replica.gossip, self._replica.read(copies))
+        if isinstance(session := self._session, Session):
+            session.guarded(self._undo.check)
+            session.gossip(self._replica.gossip, self._replica.read(copies))
             self._replica.write(copies)
+        else:
+            session.call("step()", lambda _: self._average_plainly(session.group, copies))
         self._counters.add_step()
         return loss
 
@@ -118,20 +113,20 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         """
         floats = [buffer for buffer in buffers if buffer.is_floating_point()]
         self._agree("average()", _describe(floats))
-        self._exchanges.call("average()", lambda peers: _average(peers, floats))
+        self._session.call("average()", lambda peers: _average(peers, floats))
         self._restart(self._replica, self._replica.gossip.rounds)
 
     def consensus_error(self) -> float:
         """Return the mean squared distance of the replicas from their mean. All ranks call it."""
 
-        def measure(peers: Peers) -> float:
+        def measure(peers: Peers | UserGroup) -> float:
             total = torch.zeros(1, dtype=torch.float64, device="cpu")
             for p in self._replica.parameters.values():
                 total += (_mean(peers, p) - p.detach().cpu()).square().sum()
             return float(_mean(peers, total))
 
         self._agree("consensus_error()", [])
-        return self._exchanges.call("consensus_error()", measure)
+        return self._session.call("consensus_error()", measure)
 
     def stats(self) -> Stats:
         """Return this rank's totals; what it sent to its neighbors counts as ``to_owners``."""
@@ -139,7 +134,7 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state: the wrapped optimizer's, and its replica under "gossip"."""
-        if isinstance(self._exchanges, PlainGroup):  # replicas are equal, and estimates are stale
+        if self._session.options.is_disabled:  # replicas are equal, and estimates are stale
             self._replica.restart(self._replica.parameters, self._replica.gossip.rounds)
         gossip = {
             "parameters": {i: self._replica.precise(i) for i in self._replica.parameters},
@@ -172,28 +167,28 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         if problem:
             raise ArgumentError(f"load_state_dict(): {problem}")
 
-        def restore(_: Peers) -> None:
+        def restore(_: Peers | UserGroup) -> None:
             self.optimizer.load_state_dict({k: v for k, v in state_dict.items() if k != "gossip"})
             for index, value in values.items():
                 replica.parameters[index].detach().copy_(value)
             replica.fill(values or replica.parameters)
 
-        self._exchanges.call("load_state_dict()", restore)
+        self._session.call("load_state_dict()", restore)
         self._share_state()
         self._replica = replica
-        if is_plain or isinstance(self._exchanges, PlainGroup):
+        if is_plain or self._session.options.is_disabled:
             self.average()
 
     def close(self) -> None:
         """Release threads and connections; later steps raise."""
-        self._exchanges.close()
+        self._session.close()
 
-    def _average_plainly(self, group: PlainGroup, copies: dict[int, Copies]) -> None:
+    def _average_plainly(self, group: UserGroup, copies: dict[int, Copies]) -> None:
         self._undo.check()
         tensors = [found[0] for found in copies.values()]
         if not tensors:
             return
-        flat = torch.cat([tensor.to(group.device).flatten() for tensor in tensors])
+        flat = torch.cat([group.moved(tensor).flatten() for tensor in tensors])
         flat = flat.to(torch.promote_types(flat.dtype, torch.float32))
         group.all_reduce(flat)
         means = flat.div_(group.world).split([tensor.numel() for tensor in tensors])
@@ -217,17 +212,17 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         return Replica(chosen, self._spec, self._edges, self._group)
 
     def _restart(self, replica: Replica, rounds: int) -> None:
-        def average(peers: Peers) -> None:
+        def average(peers: Peers | UserGroup) -> None:
             self._undo.check()
             for tensors in copies_of(self.optimizer, replica.parameters).values():
                 assign(tensors, _mean(peers, tensors[0]))
 
-        self._exchanges.call("average()", average)
+        self._session.call("average()", average)
         replica.restart(replica.parameters, rounds)
         self._replica = replica
 
     def _agree(self, where: str, lines: list[str]) -> None:
-        difference = self._exchanges.call(where, lambda peers: peers.compare([where, *lines]))
+        difference = self._session.call(where, lambda peers: peers.compare([where, *lines]))
         if difference is not None:
             raise ArgumentError(f"{where}: ranks differ: {difference}")
 
@@ -259,20 +254,20 @@ def _describe(tensors: list[Any]) -> list[str]:
     return [f"tensor {k} of shape {tuple(t.shape)} in {t.dtype}" for k, t in enumerate(tensors)]
 
 
-def _broadcast(peers: Peers, tensors: list[Any]) -> None:
+def _broadcast(peers: Peers | UserGroup, tensors: list[Any]) -> None:
     for tensor in filter(torch.numel, tensors):
         values = tensor.detach().cpu().contiguous()
         peers.broadcast(values.view(-1).view(torch.uint8))
         tensor.detach().copy_(values)
 
 
-def _mean(peers: Peers, tensor: Any) -> Any:
+def _mean(peers: Peers | UserGroup, tensor: Any) -> Any:
     """In float64, so that the mean of equal replicas is exactly their value."""
     total = torch.empty(tensor.shape, dtype=torch.float64, device="cpu").copy_(tensor.detach())
     peers.all_reduce(total)
     return total.div_(peers.world)
 
 
-def _average(peers: Peers, tensors: Iterable[Any]) -> None:
+def _average(peers: Peers | UserGroup, tensors: Iterable[Any]) -> None:
     for tensor in tensors:
         tensor.detach().copy_(_mean(peers, tensor))

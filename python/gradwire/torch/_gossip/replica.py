@@ -9,7 +9,7 @@ import torch
 
 from gradwire import _core
 from gradwire.errors import ArgumentError
-from gradwire.torch._diloco.masters import Copies, assign
+from gradwire.torch._loop.masters import Copies, assign
 
 
 class Replica:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 
 from gradwire.torch._comm.layout import Layout
-from gradwire.torch._ddp.lossy import fingerprint
+from gradwire.torch._lossy.means import fingerprint
 
 Plan = list[tuple[int, list[str]]]  #: index and parameter names of each bucket
 Start = Callable[[Layout, Any, Callable[[], None]], None]  #: starts the exchange of a ``Bucket``
@@ -33,11 +33,11 @@ def slices(layout: Layout, buffer: Any) -> dict[str, Any]:
 
 
 class Bucketing:
-    def __init__(self, is_static_graph: bool) -> None:
+    def __init__(self, provisional_passes: int = 0) -> None:
         self.plan: Plan = []  #: of the last pass
         self._saved: Plan = []
-        self._provisional_passes = 2 if is_static_graph else 1
-        self._waiting: list[Bucket] = []
+        self._provisional_passes = provisional_passes
+        self._waiting: list[tuple[Bucket, Start]] = []
 
     def resume(self, plan: Plan) -> None:
         self.plan = self._saved = plan
@@ -53,14 +53,14 @@ class Bucketing:
 
     def add(self, bucket: Bucket, start: Start) -> None:
         if self._saved:
-            self._waiting.append(bucket)
+            self._waiting.append((bucket, start))
         else:
             self._start(bucket, start)
 
-    def flush(self, start: Start) -> None:
+    def flush(self) -> None:
         waiting, self._waiting = self._waiting, []
-        for bucket in _regroup(waiting, self._saved):
-            self._start(bucket, start)
+        for bucket in _regroup([bucket for bucket, _ in waiting], self._saved):
+            self._start(bucket, waiting[-1][1])
 
     def _start(self, bucket: Bucket, start: Start) -> None:
         self.plan.append((bucket.layout.bucket, list(bucket.layout.names)))

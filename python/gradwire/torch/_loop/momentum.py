@@ -22,14 +22,14 @@ class Momentum:
 
     def __init__(self, names: Names, warn: Callable[[str], None]) -> None:
         self.overrides: dict[str, tuple[float, bool]] = {}  #: (momentum, nesterov) by parameter
-        self._names, self._warn = names, warn
+        self.names, self._warn = names, warn
         self._next_buffers: dict[str, Any] = {}
         self._has_optimizer = False
         self._foreign_steps = 0
 
     def before_step(self, optimizer: Any) -> None:
         """Gradients may not exist yet: a closure computes them inside ``step``."""
-        for name, parameter, group in held_by(optimizer, self._names):
+        for name, parameter, group in held_by(optimizer, self.names):
             self._has_optimizer = True
             # Once off it stays off: a sharded optimizer runs an inner SGD on some ranks only.
             if not momentum_of(group) or self.overrides.get(name) == _OFF:
@@ -59,7 +59,7 @@ class Momentum:
             if self._foreign_steps == _PATIENCE:
                 self._warn_of_double_momentum(optimizer)
         was_skipped = bool(getattr(optimizer, "found_inf", False))  # by a fused kernel
-        for name, parameter, group in held_by(optimizer, self._names):
+        for name, parameter, group in held_by(optimizer, self.names):
             is_taken_over = self.is_taken_over(name)
             wanted = self._next_buffers.pop(name, None)
             if parameter.grad is None or was_skipped:

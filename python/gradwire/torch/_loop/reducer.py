@@ -23,13 +23,13 @@ from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.layout import Layout
 from gradwire.torch._config.names import Names
-from gradwire.torch._ddp.lossy import LossyMeans, fingerprint
 from gradwire.torch._loop import discovery, events
 from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start, slices
 from gradwire.torch._loop.delay import delay_warning
 from gradwire.torch._loop.gradients import GradientWatch
 from gradwire.torch._loop.momentum import Momentum, held_by, momentum_of
 from gradwire.torch._loop.scaling import LossScale, Scaler
+from gradwire.torch._lossy.means import LossyMeans, fingerprint
 
 _FIXED_POINT = 2**60  # of momentum in a collective on integers
 
@@ -52,28 +52,39 @@ class LossyReducer:
     """The methods from ``begin_pass`` on run on the communication thread."""
 
     def __init__(
-        self, means: LossyMeans, names: Names, model: Any, maximum: Callable[[list[int]], list[int]]
+        self, means: LossyMeans, names: Names, maximum: Callable[[list[int]], list[int]]
     ) -> None:
-        """model: the DDP or replicate model, if known. maximum: a collective."""
-        self.means = means
+        """maximum: a collective. Until ``follow_ddp``, every pass brings new gradients only."""
+        self.means, self.names, self._maximum = means, names, maximum
         self.scale = LossScale()
-        self._names, self._maximum = names, maximum
-        self._model = None if model is None else weakref.ref(model)
-        self._watch = GradientWatch(names.parameters())
+        self._model: weakref.ref[Any] | None = None
+        self._watch = GradientWatch({})
         self._watch_momentum()
-        self._bucketing = Bucketing(bool(_compat.ddp_option(model, "static_graph")))
+        self._bucketing = Bucketing()
         self._before_step, self._before_pass = means.new_backup(), means.new_backup()
         self._pass = _Pass()
+        self._is_ddp = False
+        #: In the last pass. DDP's buckets are NaN then; other front ends see to that themselves.
+        self.has_overflowed = False
+
+    def follow_ddp(self, model: Any) -> None:
+        """model: the DDP or replicate model, if known."""
+        self._is_ddp, self._model = True, None if model is None else weakref.ref(model)
+        self._watch = GradientWatch(self.names.parameters())
+        self._bucketing = Bucketing(2 if _compat.ddp_option(model, "static_graph") else 1)
         discovery.subscribe(self)
         weakref.finalize(self, self._watch.close)
 
+    def turn_momentum_off(self) -> None:
+        self._momentum.overrides = dict.fromkeys(self._momentum.names.parameters(), (0.0, False))
+
     def _watch_momentum(self) -> None:
-        corrected = self._names.where(self.means.has_momentum)
+        corrected = self.names.where(self.means.has_momentum)
         self._has_momentum = bool(corrected.parameters())
         self._momentum = Momentum(corrected, self.means.warn)
 
     def bind(self, optimizers: list[torch.optim.Optimizer], scaler: Scaler | None) -> None:
-        if any(next(held_by(optimizer, self._names), None) for optimizer in optimizers):
+        if any(next(held_by(optimizer, self.names), None) for optimizer in optimizers):
             discovery.unsubscribe(self)
             for optimizer in optimizers:
                 events.bind(self, optimizer)
@@ -89,6 +100,7 @@ class LossyReducer:
         discovery.unsubscribe(self)
         events.unbind(self)
         self._watch.close()
+        self.means.close()
         self._before_step, self._before_pass = self.means.new_backup(), self.means.new_backup()
         self._pass = _Pass()
 
@@ -130,7 +142,7 @@ class LossyReducer:
         return {p: delay.steps for p, _, delay in self._delayed(optimizer) if delay.compensate}
 
     def _delayed(self, optimizer: Any) -> Iterator[tuple[Any, dict[str, Any], LossyDelay]]:
-        for name, parameter, group in held_by(optimizer, self._names):
+        for name, parameter, group in held_by(optimizer, self.names):
             delay = self.means.delays.get(name)
             if delay and name in self._watch.reduced and not self._momentum.is_taken_over(name):
                 yield parameter, group, delay
@@ -148,7 +160,7 @@ class LossyReducer:
         self._check_delays(optimizer)
         if self._has_momentum:
             self._momentum.after_step(optimizer, self._watch.reduced)
-        self._watch.consume(name for name, _, _ in held_by(optimizer, self._names))
+        self._watch.consume(name for name, _, _ in held_by(optimizer, self.names))
 
     # --- a backward pass --------------------------------------------------------------------------
 
@@ -171,7 +183,7 @@ class LossyReducer:
     def _follow_active_ranks(self) -> None:
         """A rank that has run out of data sees no loop, but its replicated state must keep up."""
         now, overrides = self._pass, self._momentum.overrides
-        names = sorted(self._names.parameters())
+        names = sorted(self.names.parameters())
         numbers = [int(now.may_overflow)]
         for name in names:
             momentum, nesterov = overrides.get(name, (-1, False))
@@ -205,9 +217,9 @@ class LossyReducer:
         self._prepare_state(layout)
         self._bucketing.add(Bucket(layout, buffer, partial(self._reduced, bucket, buffer)), start)
 
-    def flush(self, start: Start) -> None:
+    def flush(self) -> None:
         """Call after the last bucket of a pass."""
-        self._bucketing.flush(start)
+        self._bucketing.flush()
 
     def _prepare_state(self, layout: Layout) -> None:
         now = self._pass
@@ -231,7 +243,7 @@ class LossyReducer:
             for name, part in slices(layout, buffer).items():
                 if name in self._watch.carried:
                     part.add_(self._watch.carried[name].values)
-        if now.may_overflow or not now.idle.isdisjoint(layout.names):
+        if self._is_ddp and (now.may_overflow or not now.idle.isdisjoint(layout.names)):
             now.held.append(bucket)
         else:
             done()
@@ -241,7 +253,7 @@ class LossyReducer:
     @property
     def is_active(self) -> bool:
         """False, until the pass ends, on a rank that has run out of data under ``join``."""
-        return bool(self._watch.used)
+        return bool(self._watch.used) or not self._is_ddp
 
     def numbers(self) -> list[int]:
         """What ranks combine by maximum, for ``take_numbers``."""
@@ -274,6 +286,7 @@ class LossyReducer:
     def end_pass(self, *, has_failed: bool) -> None:
         """Commit or roll back, and deliver the remaining buckets. Raises CollectiveError."""
         now, self._pass = self._pass, _Pass()
+        self.has_overflowed = now.overflows
         self.means.end_step(applied=not (has_failed or now.overflows))
         if has_failed:
             self._watch.reduced.clear()

@@ -10,11 +10,13 @@ import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
-from gradwire.torch._backend.group import CompressedGroup
-from gradwire.torch._comm.joining import Wishes
+from gradwire.torch._comm.layout import BucketTensor, Layout, dtype_name
 from gradwire.torch._pipeline.grid import Grid
 from gradwire.torch._pipeline.plan import Plan, local
 from gradwire.torch._pipeline.replicas import Replicas
+from gradwire.torch._session.joining import Wishes, join
+from gradwire.torch._session.session import Session
+from gradwire.torch._stats import Counters
 
 
 class Gradients:
@@ -22,16 +24,16 @@ class Gradients:
         self._plan, self._grid = plan, grid
         self._parameters = {**plan.averaged, **plan.tied}
         self.replicas: Replicas | None = None
-        self.embedding: CompressedGroup | None = None
+        self.embedding: Session | None = None
         if plan.averaged:
             tensors = {name: local(parameter) for name, parameter in plan.averaged.items()}
             self.replicas = Replicas(tensors, plan.replica_spec, replicate_group)
         if plan.tied:
-            holders, timeout = grid.subgroup(plan.tied_ranks), grid.peers.timeout
-            wishes = Wishes("lossless", exchange="two_shot")
-            self.embedding = CompressedGroup(
-                holders.store, holders.rank(), holders.size(), timeout, wishes, min_bytes=1
+            wishes = Wishes(
+                "lossless", exchange="two_shot", timeout=grid.peers.timeout.total_seconds()
             )
+            joined = join(grid.subgroup(plan.tied_ranks), wishes, ", for tied parameters")
+            self.embedding = Session(*joined, Counters(), is_private=True)
         self._broadcast_weights(replicate_group)
 
     def _broadcast_weights(self, replicate_group: Any) -> None:
@@ -42,7 +44,7 @@ class Gradients:
         if self.embedding is not None:
             copies = [local(parameter) for parameter in self._plan.tied.values()]
             values = copies[0].contiguous()
-            self.embedding.broadcast([values], dist.BroadcastOptions()).wait()
+            self.embedding.call("the tied parameter", lambda peers: peers.broadcast(values))
             for copy in copies:
                 copy.copy_(values)
 
@@ -93,9 +95,10 @@ class Gradients:
             return
         copies = [gradients[name] for name in self._plan.tied]
         total = sum(copies[1:], copies[0]).contiguous().div_(self._grid.replica_count)
-        work = self.embedding.allreduce([total], dist.AllreduceOptions())
+        layout = Layout(0, dtype_name(total.dtype), (BucketTensor((total.numel(),)),))
+        transfer = self.embedding.start(layout, total.view(-1))
         yield
-        work.wait()
+        self.embedding.wait(transfer)
         for copy in copies:
             copy.copy_(total)
 
@@ -115,6 +118,6 @@ class Gradients:
 
     def close(self) -> None:
         if self.replicas is not None:
-            self.replicas.state.close()
+            self.replicas.session.close()
         if self.embedding is not None:
-            self.embedding.shutdown()
+            self.embedding.close()

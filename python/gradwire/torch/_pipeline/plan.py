@@ -10,7 +10,6 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._config.options import is_disabled
 from gradwire.torch._config.roles import plain_name
-from gradwire.torch._fsdp import is_sharded
 from gradwire.torch._pipeline.grid import Grid
 from gradwire.torch._pipeline.links import Links
 
@@ -29,6 +28,7 @@ class Plan:
     """Raises ArgumentError on all ranks if one has invalid arguments, or if they differ."""
 
     def __init__(self, schedule: Any, spec: str, tied: Any, grid: Grid) -> None:
+        self.is_disabled = is_disabled()
         own: _Facts | str
         try:
             own = self._read(schedule, spec, tied, grid.replica_count)
@@ -93,7 +93,7 @@ def _check_stage(stage: Any, replicas: int) -> None:
         raise ArgumentError(f"{name} is attached already; close its state first")
     if not str(stage.device).startswith("cpu"):
         raise ArgumentError(f"{name} is on {stage.device}; only CPU stages are supported")
-    if replicas > 1 and (_compat.is_data_parallel(module) or is_sharded(module)):
+    if replicas > 1 and (_compat.is_data_parallel(module) or _compat.is_sharded(module)):
         raise ArgumentError(
             f"{name} averages its own gradients with DDP or FSDP; omit that or replicate_group"
         )

@@ -11,7 +11,6 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.rendezvous import user_group
-from gradwire.torch._config.options import is_disabled
 from gradwire.torch._pipeline.gradients import Gradients
 from gradwire.torch._pipeline.grid import Grid
 from gradwire.torch._pipeline.links import Links, epilogues
@@ -60,11 +59,11 @@ class PipelineState:
 
     def __init__(self, schedule: Any, plan: Plan, grid: Grid, gradients: Gradients) -> None:
         self._schedule, self._plan, self._grid, self._gradients = schedule, plan, grid, gradients
-        self._hook = gradients.replicas.state if gradients.replicas else None
+        self._replicas = gradients.replicas.session if gradients.replicas else None
         self._steps = 0
         self._key = f"rank{dist.get_rank()}"
         self._is_closed = False
-        compressed = {} if is_disabled() else epilogues(schedule)
+        compressed = {} if plan.is_disabled else epilogues(schedule)
         if not plan.settings.epilogue:
             compressed = {key: set(range(_compat.micro_batches(schedule))) for key in compressed}
         stages = _compat.pipeline_stages(schedule)
@@ -78,7 +77,7 @@ class PipelineState:
         "replicas": parameter gradients. "embedding": the tied parameter.
         """
         found = {f"backward {x.index}": x.counters.read() for x in self._links if x.index}
-        parts = {"replicas": self._hook, "embedding": self._gradients.embedding}
+        parts = {"replicas": self._replicas, "embedding": self._gradients.embedding}
         return found | {name: part.stats() for name, part in parts.items() if part is not None}
 
     def set_loss_scale(self, scale: float) -> None:
@@ -91,8 +90,8 @@ class PipelineState:
             raise ArgumentError(f"loss scale must be above 0 and finite, got {scale!r}")
         for links in self._links:
             links.loss_scale = float(scale)
-        if self._hook is not None:
-            self._hook.set_loss_scale(scale)
+        if self._replicas is not None and self._replicas.lossy is not None:
+            self._replicas.lossy.scale.set(scale)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, for ``torch.save`` or ``torch.distributed.checkpoint``."""
@@ -101,7 +100,7 @@ class PipelineState:
             "steps": self._steps,
             "encoders": [links.save() for links in self._links],
             "stats": [counters.state_dict() for counters in self._counters()],
-            "replicas": self._hook and self._hook.state_dict(),
+            "replicas": self._replicas and self._replicas.state_dict(),
         }
         # A distributed checkpoint keeps one rank's value per key, and does not look into a tuple.
         return {self._key: (own,)}
@@ -126,8 +125,8 @@ class PipelineState:
                     "the saved configuration, or skip load_state_dict to start without residuals"
                 )
         parsed = [(x, x.parse(data)) for x, data in zip(self._links, own["encoders"], strict=True)]
-        if self._hook is not None:
-            self._hook.load_state_dict(own["replicas"])
+        if self._replicas is not None:
+            self._replicas.load_state_dict(own["replicas"])
         for links, encoders in parsed:
             links.encoders = encoders
         for counters, totals in zip(self._counters(), own["stats"], strict=True):
@@ -174,7 +173,7 @@ class PipelineState:
         except BaseException as error:
             cause = self._grid.abort(error, f"step {self._steps}")
             if gradients.embedding is not None:
-                gradients.embedding.abort()
+                gradients.embedding.abort(cause)
             gradients.close()
             if cause is error:
                 raise

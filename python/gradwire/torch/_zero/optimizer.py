@@ -16,10 +16,10 @@ import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._comm.joining import Wishes
 from gradwire.torch._comm.nodes import stated_members
 from gradwire.torch._loop.discovery import stepping_scaler
 from gradwire.torch._loop.scaling import Scaler, check_scaler
+from gradwire.torch._session.joining import Wishes
 from gradwire.torch._stats import Counters, Reporting, Stats
 from gradwire.torch._zero.optimizer_state import State, is_run, whole_state
 from gradwire.torch._zero.reducer import Reducer

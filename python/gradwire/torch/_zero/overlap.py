@@ -31,8 +31,8 @@ class Reduction:
         self._gradients = bucket.gradients()
         self._lock = threading.Lock()
         self._sent_hash: int | None = None
-        packed = None if bucket.is_on_host() else self._pack()  # on the caller's stream
-        self.mean = bucket.reduce(lambda: self._pack() if packed is None else packed)
+        # On a device they are packed now, on the caller's stream.
+        self.mean = bucket.reduce(self._pack if bucket.is_on_host() else self._pack())
 
     def is_current(self) -> bool:
         """Tell whether the result is that of the gradients as they are now.

@@ -9,16 +9,25 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import Any
 
 import torch
 from torch.nn import functional
 
 from gradwire.errors import ArgumentError
-from gradwire.torch._comm.collectives import EXCHANGED, REDUCE_SCATTER, Collectives, Operation
-from gradwire.torch._comm.layout import BucketTensor, Shape, memory_order, memory_shape
-from gradwire.torch._zero.plain import PlainGroup
+from gradwire.torch._comm.layout import (
+    ALL_GATHER,
+    EXCHANGED,
+    REDUCE_SCATTER,
+    BucketTensor,
+    Layout,
+    Shape,
+    dtype_name,
+    memory_order,
+    memory_shape,
+)
+from gradwire.torch._session.plain import PlainSession
+from gradwire.torch._session.transfer import Source
 
 NARROW = {torch.bfloat16, torch.float16}  #: whose owner steps a float32 master
 _BUCKET_BYTES = 2**24  # of parameters or gradients; a few buckets are in flight at a time
@@ -134,15 +143,13 @@ class Owned:
 class Bucket:
     """Parameters of one dtype that are exchanged together: a slot of each for every rank.
 
-    number: of the bucket, among those of the same exchanges.
+    number: of the bucket, among those of the session.
     """
 
-    def __init__(
-        self, number: int, owned: Sequence[Owned], exchanges: Collectives | PlainGroup
-    ) -> None:
+    def __init__(self, number: int, owned: Sequence[Owned], session: PlainSession) -> None:
         self._number = number
         self._owned = owned
-        self._exchanges = exchanges
+        self._session = session
         self._rank = owned[0].rank
         self._lengths = [one.cut.length for one in owned]
         self._tensors = tuple(BucketTensor(one.cut.slot) for one in owned)
@@ -156,7 +163,8 @@ class Bucket:
     def is_on_host(self) -> bool:
         """Tell whether another thread can read the gradients: dense ones in host memory."""
         gradients = [gradient for gradient in self.gradients() if gradient is not None]
-        return all(g.layout == torch.strided and g.device.type == "cpu" for g in gradients)
+        is_dense = all(gradient.layout == torch.strided for gradient in gradients)
+        return is_dense and bool(self._owned[0].parameter.is_cpu)
 
     def pack(self, gradients: Sequence[Any]) -> Any:
         """Return gradients as they are exchanged; None counts as zeros."""
@@ -168,18 +176,18 @@ class Bucket:
                 one.cut.fill(slots, gradient.to_dense())
         return grid.view(-1)
 
-    def reduce(self, packed: Callable[[], Any]) -> Callable[[], Any]:
+    def reduce(self, packed: Source) -> Callable[[], Any]:
         """Begin a reduce-scatter; what is returned waits for the mean of this rank's slots."""
-        exchanges, dtype = self._exchanges, self._owned[0].gradient_dtype
-        if isinstance(exchanges, PlainGroup):
-            mean = exchanges.reduce_scatter(packed())
-            return lambda: mean
-        pending = exchanges.start(
-            Operation(REDUCE_SCATTER, dtype, self._tensors, self._number),
-            packed,
-            lambda grid: grid.view(exchanges.world, -1)[self._rank].clone(),
-        )
-        return lambda: exchanges.averaged(exchanges.wait(pending), average=True)
+        dtype, device = self._owned[0].gradient_dtype, "cpu" if callable(packed) else packed.device
+        mean = torch.empty(sum(self._lengths), dtype=dtype, device=device)
+        layout = Layout(self._number, dtype_name(dtype), self._tensors, operation=REDUCE_SCATTER)
+        transfer = self._session.start(layout, packed, mean, average=True)
+
+        def finish() -> Any:
+            self._session.wait(transfer)
+            return mean
+
+        return finish
 
     def take_mean(self, mean: Any, used: set[int]) -> None:
         """Give runs their gradients. used: ids of parameters with a gradient on some rank."""
@@ -196,16 +204,11 @@ class Bucket:
         for one, slot in zip(self._owned, grid[self._rank].split(self._lengths), strict=True):
             slot[: len(one.run)].copy_(one.run)
             slot[len(one.run) :].zero_()
-        wait: Callable[[], None]
-        if isinstance(self._exchanges, PlainGroup):
-            wait = partial(self._exchanges.gather_rows, grid)
-        else:
-            wait = self._exchanges.all_gather(
-                grid.view(-1), grid[self._rank], self._tensors, self._number, sends_deltas=True
-            )
+        layout = Layout(self._number, dtype_name(grid.dtype), self._tensors, operation=ALL_GATHER)
+        transfer = self._session.start(layout._replace(sends_deltas=True), grid.view(-1))
 
         def finish() -> None:
-            wait()
+            self._session.wait(transfer)
             for one, slots in self._slots(grid):
                 one.cut.take(slots, one.parameter)
 
@@ -216,8 +219,8 @@ class Bucket:
 
     def _grid(self, dtype: Any) -> Any:
         """Memory of an exchange: a row for each rank."""
-        device = self._exchanges.device if isinstance(self._exchanges, PlainGroup) else "cpu"
-        return torch.empty(self._exchanges.world, sum(self._lengths), dtype=dtype, device=device)
+        device = self._owned[0].parameter.device
+        return torch.empty(self._session.world, sum(self._lengths), dtype=dtype, device=device)
 
     def _slots(self, grid: Any) -> Iterator[tuple[Owned, Any]]:
         return zip(self._owned, grid.split(self._lengths, dim=1), strict=True)

@@ -15,15 +15,11 @@ import torch
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._comm.collectives import Collectives
-from gradwire.torch._comm.joining import Wishes, join, options_of
-from gradwire.torch._comm.peers import Peers
-from gradwire.torch._comm.rendezvous import decline, user_group
-from gradwire.torch._config.options import Options, is_disabled
+from gradwire.torch._config.options import Options
+from gradwire.torch._session.joining import Wishes, open_session
 from gradwire.torch._stats import Counters
 from gradwire.torch._zero.overlap import Overlap
 from gradwire.torch._zero.owned import Bucket, Owned, bucket_members
-from gradwire.torch._zero.plain import PlainGroup
 
 _logger = logging.getLogger("gradwire.torch")
 _UNCHANGED = "parameters are as they were before the step; no further step is possible"
@@ -46,43 +42,34 @@ class Reducer:
         self, group: Any, wishes: Wishes, prepare: Callable[[], list[Any]], counters: Counters
     ) -> None:
         """prepare: returns the parameters; its ArgumentError is raised on every rank."""
-        group = user_group(group)
         parameters: list[Any] = []
 
         def check(options: Options) -> None:
             _check_spec(options)
             parameters.extend(prepare())
 
-        exchanges = None
-        if is_disabled():
-            decline(group)
-            check(options := options_of(wishes))
-        else:
-            purpose = ", for ShardedOptimizer"
-            options, peers = join(group, wishes, purpose, check, Peers.adds_like_gloo)
-            exchanges = Collectives(options, peers, counters)
-        plain = PlainGroup(group, parameters[0], counters)
-        self._control = exchanges or plain
-        self._control.consequence = _UNCHANGED
-        self._data = self._control if options.spec.method else plain
-        self.level = options.spec.level(options.link.level)
+        purpose = ", for ShardedOptimizer"
+        self._session = session = open_session(group, wishes, purpose, check, counters=counters)
+        session.group.device, session.consequence = parameters[0].device, _UNCHANGED
+        self._is_plain = session.options.spec.method is None
+        self.level = session.stats().level
         self._owned: list[Owned] = []
         self._buckets: list[Bucket] = []
         # On the user's group, an early start could come between the user's own collectives.
-        self._overlap = Overlap(is_enabled=self._data is not plain)
+        self._overlap = Overlap(is_enabled=not self._is_plain)
         self._used: set[int] = set()  # ids of the parameters with a gradient on some rank
         self._clipped: list[tuple[int, int] | None] | None = None  # of gradients already reduced
-        self._warns_of_edits = plain.world > 1
+        self._warns_of_edits = session.world > 1
 
     def add(self, owned: Sequence[Owned]) -> None:
         self._owned += owned
         for members in bucket_members(owned):
-            self._buckets.append(Bucket(len(self._buckets), members, self._data))
+            self._buckets.append(Bucket(len(self._buckets), members, self._session))
             self._overlap.add(self._buckets[-1])
 
     def close(self) -> None:
         self._overlap.close()
-        self._control.close()
+        self._session.close()
         self.discard()
 
     def broadcast(self, parameters: Sequence[Any]) -> None:
@@ -95,7 +82,7 @@ class Reducer:
                     peers.broadcast(values.view(-1).view(torch.uint8))
                     parameter.detach().copy_(values)
 
-        self._control.call("the initial parameters", send)
+        self._session.call("the initial parameters", send)
 
     def agree(self, lines: list[str]) -> list[int]:
         """Raise ArgumentError on all ranks unless all are about to do what ``lines`` say.
@@ -109,11 +96,11 @@ class Reducer:
             is_reduced = self._overlap.is_idle() and self._clipped is not None
             is_due = not is_reduced or self._clipped != self._checksums()
             used = [one.parameter.grad is not None for one in self._owned]
-            return self._control.maximum([digest, -digest, is_due, *used, *self._overlap.numbers()])
+            return self._session.maximum([digest, -digest, is_due, *used, *self._overlap.numbers()])
 
-        largest, least, *joined = self._control.call(lines[0], combine)
+        largest, least, *joined = self._session.call(lines[0], combine)
         if largest != -least:
-            difference = str(self._control.call(lines[0], lambda peers: peers.compare(lines)))
+            difference = str(self._session.call(lines[0], lambda peers: peers.compare(lines)))
             advice = f"; {_SAVING_ADVICE}" if _SAVING in difference else ""
             raise ArgumentError(f"ranks differ, so nothing was done: {difference}{advice}")
         return joined
@@ -128,13 +115,13 @@ class Reducer:
                 "optimizer.clip_grad_norm_() or max_norm= instead of torch.nn.utils",
                 stacklevel=3,
             )
-        self._control.call(lines[0], lambda _: self._follow_parameters())
+        self._session.call(lines[0], lambda _: self._follow_parameters())
         is_due, *joined = self.agree(lines)
         if is_due:
             self.discard()
             flags, rest = joined[: len(self._owned)], joined[len(self._owned) :]
             self._used = {id(o.parameter) for o, f in zip(self._owned, flags, strict=True) if f}
-            self._control.call(lines[0], lambda _: self._overlap.reduce(self._used, rest))
+            self._session.call(lines[0], lambda _: self._overlap.reduce(self._used, rest))
 
     def discard(self) -> None:
         """Free the mean gradients."""
@@ -145,7 +132,7 @@ class Reducer:
     def unscale(self, loss_scale: float, found_inf: bool) -> bool:
         """Divide the mean gradients by the loss scale; tell whether any rank has an overflow."""
         is_finite = all(mean.mul_(1 / loss_scale).isfinite().all() for mean in self._means())
-        return bool(self._control.maximum([found_inf or not is_finite])[0])
+        return bool(self._session.maximum([found_inf or not is_finite])[0])
 
     def clip(self, max_norm: float, norm_type: float = 2.0, *, is_early: bool = False) -> float:
         """Clip the mean gradients and return their norm before it, identical on all ranks.
@@ -170,35 +157,35 @@ class Reducer:
 
     def update(self, name: str, step: Callable[[], None]) -> None:
         """Step the runs once every rank has its gradients, and gather the new parameters."""
-        control = self._control
-        control.settle()
-        control.consequence = _LOST
-        control.call(name, lambda _: step())
+        session = self._session
+        session.settle()
+        session.consequence = _LOST
+        session.call(name, lambda _: step())
         self.discard()
-        if self._data is not control:  # the user's group would wait for a rank that has failed
-            control.maximum([0])
-        control.call("step()", lambda _: self._gather_parameters())
-        control.settle()
-        control.consequence = _UNCHANGED
+        if self._is_plain:  # the user's group would wait for a rank that has failed
+            session.maximum([0])
+        session.call("step()", lambda _: self._gather_parameters())
+        session.settle()
+        session.consequence = _UNCHANGED
 
     def agree_to_save(self, lines: list[str]) -> None:
         """Agree on gathering the state; a rank that is alone in it is told why it waits."""
         advice = threading.Timer(_ADVICE_AFTER_S, _logger.warning, ["waiting: %s", _SAVING_ADVICE])
-        self._control.settle()
-        self._control.consequence = _SAVING_ADVICE
+        self._session.settle()
+        self._session.consequence = _SAVING_ADVICE
         advice.start()
         try:
             self.agree([_SAVING, *lines])
         finally:
             advice.cancel()
             advice.join()
-            self._control.consequence = _UNCHANGED
+            self._session.consequence = _UNCHANGED
 
     def gather_runs(self, index: int, run: Any) -> Any:
         """Return all ranks' runs of one state tensor of a parameter, padded, on the CPU."""
         slot = torch.zeros(self._owned[index].cut.length, dtype=run.dtype, device="cpu")
         slot[: len(run)].copy_(run)
-        return self._control.call(_SAVING, lambda peers: peers.all_gather(slot))
+        return self._session.call(_SAVING, lambda peers: peers.all_gather(slot))
 
     def _follow_parameters(self) -> None:
         for one in self._owned:
@@ -216,7 +203,7 @@ class Reducer:
 
     def _gather_number(self, number: float) -> Any:
         own = torch.tensor([number], dtype=torch.float64, device="cpu")
-        return self._control.call("gradient norm", lambda peers: peers.all_gather(own)).view(-1)
+        return self._session.call("gradient norm", lambda peers: peers.all_gather(own)).view(-1)
 
     def _means(self) -> list[Any]:
         return [one.run.grad for one in self._owned if one.run.grad is not None and len(one.run)]

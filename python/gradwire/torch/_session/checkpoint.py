@@ -19,9 +19,9 @@ import torch
 
 from gradwire import _core
 from gradwire.errors import ArgumentError
-from gradwire.torch._config.options import is_disabled
-from gradwire.torch._ddp.lossy import LossyMeans
+from gradwire.torch._config.options import Options
 from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._lossy.means import LossyMeans
 
 _logger = logging.getLogger("gradwire.torch")
 _SLOTS = 256  # the most ranks from or to which DCP reshards
@@ -43,15 +43,17 @@ def save_lossy(lossy: LossyReducer | None, stats: dict[str, Any]) -> dict[str, A
     return {**state, "ranks": slots, "loop": lossy.save()}
 
 
-def load_lossy(lossy: LossyReducer | None, spec: str, state: dict[str, Any]) -> dict[str, Any]:
+def load_lossy(
+    lossy: LossyReducer | None, options: Options, state: dict[str, Any]
+) -> dict[str, Any]:
     """Returns the statistics that belong to this rank."""
-    is_saved = state.get("lossy") is not None
+    spec, is_saved = options.spec.text, state.get("lossy") is not None
     if lossy is not None and is_saved:
         state = {**state, **_own_entries(state, lossy.means)}
         _check_owner(state, lossy.means)
         parts = {name: _to_bytes(state[name]) for name in ["lossy", "training"] if name in state}
         lossy.load(parts, state.get("loop", "{}"))
-    elif is_saved and is_disabled():
+    elif is_saved and options.is_disabled:
         _logger.warning("GRADWIRE_DISABLE: the residuals of %s are dropped", state.get("spec"))
     elif lossy is not None or is_saved:
         raise ArgumentError(

@@ -14,8 +14,7 @@ from typing import Any
 import torch
 
 from gradwire.errors import ArgumentError
-from gradwire.torch._diloco.masters import copies_of, follows_parameters
-from gradwire.torch._diloco.replica import values_of
+from gradwire.torch._loop.masters import copies_of, follows_parameters, values_of
 
 _SAMPLE = 1024  # about as many elements of the largest parameter are watched
 _RETURN = 1 / 8  # a step has undone a change if it leaves less than this share of it

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
@@ -17,15 +18,16 @@ from typing import Any
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, GradwireError
-from gradwire.torch._comm.layout import Layout, memory_shape
+from gradwire.torch._comm.layout import Layout, Shape, dtype_name, memory_shape
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
-from gradwire.torch._ddp.local_group import LocalGroup
 from gradwire.torch._lgc.learning import Learning
+from gradwire.torch._lossy.local_group import LocalGroup
 
 _logger = logging.getLogger("gradwire.torch")
 CODED = {"float32", "bfloat16", "float16"}  #: dtypes of a layout that lossy methods take
+Shapes = Mapping[str, Shape]
 
 
 @dataclass(frozen=True)
@@ -67,7 +69,9 @@ class Backup:
 class LossyMeans:
     """One model's state, and the buckets that refer to it by parameter name."""
 
-    def __init__(self, options: Options, peers: Peers, names: Names) -> None:
+    def __init__(
+        self, options: Options, peers: Peers, names: Names, shapes: Shapes | None = None
+    ) -> None:
         bandwidth = options.link.bytes_per_s
         self._bandwidth = bandwidth if math.isfinite(bandwidth) else 0.0
         self.rank, self.world = peers.rank, peers.world
@@ -85,11 +89,14 @@ class LossyMeans:
         self._learning = Learning(self._state, peers)
         self._buckets: dict[int, tuple[Layout, _core.LossyBucket]] = {}
         group_of = options.rules.group_of
-        self._tensors = [
-            (name, memory_shape(tuple(p.shape), p.stride()), self._exempts(group_of(p)))
-            for name, p in names.parameters().items()
-            if p.requires_grad and str(p.dtype).removeprefix("torch.") in CODED
-        ]
+        parameters = names.parameters()
+        if shapes is None:
+            shapes = {
+                name: memory_shape(tuple(p.shape), p.stride())
+                for name, p in parameters.items()
+                if p.requires_grad and dtype_name(p.dtype) in CODED
+            }
+        self._tensors = [(n, s, self._exempts(group_of(parameters[n]))) for n, s in shapes.items()]
         self.local_group: LocalGroup | None = None
         if options.is_hierarchical:
             sizes = {name: math.prod(shape) for name, shape, _ in self._tensors}
@@ -125,9 +132,11 @@ class LossyMeans:
 
     def lines(self, layout: Layout) -> list[str]:
         """What ranks compare of a new bucket, because its rounds depend on the loaded state."""
-        lines, plan = self.bucket(layout).agreement().splitlines(), self.plan()
+        lines = self.bucket(layout).agreement().splitlines() if layout.names else []
+        plan = self.plan()
         lines += [f"{name} as {plan[name]}" for name in layout.names if name in plan]
-        return [f"{line} (from the same checkpoint?)" for line in lines]
+        lines = [f"{line} (from the same checkpoint?)" for line in lines]
+        return lines if self.local_group is None else self.local_group.leader_lines(lines)
 
     def plan(self) -> dict[str, str]:
         return dict(self._state.plan())
@@ -214,9 +223,9 @@ class LossyMeans:
             link_bytes_per_s=self._bandwidth,
         )
 
-    def forget(self, bucket: int) -> None:
-        """Drop a bucket that lies otherwise from now on; what is kept of its tensors stays."""
-        self._buckets.pop(bucket, None)
+    def close(self) -> None:
+        """Free the buckets; what is kept of their tensors stays, to be saved."""
+        self._buckets.clear()
 
     def reset(self) -> None:
         """Forget what earlier steps have agreed on; all ranks do it after a step that failed."""

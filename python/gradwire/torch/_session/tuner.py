@@ -5,10 +5,12 @@ For a fixed spec there is no policy, and nothing changes from step to step.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import statistics
 import time
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -17,7 +19,7 @@ import torch
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, GradwireError
-from gradwire.torch._comm.layout import BucketTensor
+from gradwire.torch._comm.layout import Layout, Tensors
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import Spec, parse_spec
 from gradwire.torch._stats import Choice, Stats
@@ -27,8 +29,6 @@ _KEPT_TIMES = 101  # of steps, for the median that stats() gives
 # The candidates that stand for those in checkpoints of version 0.1.
 _SUCCESSORS = {"lossless(level=1)": "lossless(level=0)", "lossless": "lossless(level=2)"}
 _PLAIN = Spec("none")
-
-Tensors = tuple[BucketTensor, ...]
 
 
 class Coding(NamedTuple):
@@ -54,7 +54,7 @@ class Tuner:
         self._status: _core.PolicyStatus | None = None
         self._times: deque[float] = deque(maxlen=_KEPT_TIMES)  # since the last decision
         self._ended: float | None = None
-        self._busy_s = self._last_s = self._last_came = 0.0
+        self._busy_s = self._blocked_s = self._last_s = self._last_came = 0.0
         self.spec = self._specs[0]
         self.plan_id = 0
         self.is_measuring = self.wants_gradients = False
@@ -100,30 +100,39 @@ class Tuner:
                 raise ArgumentError(f"state: the plan of auto is damaged: {error}") from None
         self._follow_policy()
 
-    # --- in a step; ``bucket`` is any value whose repr is the same on all ranks -------------------
+    # --- in a step --------------------------------------------------------------------------------
 
-    def coding(self, bucket: object, tensors: Tensors) -> Coding:
+    def coding(self, layout: Layout) -> Coding:
+        tensors = layout.tensors
         groups = self._options.rules.compress_options(self._options.link.level)
         if self._planner is None:
             return Coding(tensors, groups, [])
-        assigned = self._planner.assign(repr(bucket), tensors, len(groups) + 1)
+        assigned = self._planner.assign(layout.plan_key, tensors, len(groups) + 1)
         return Coding(
             tuple(t._replace(group=group) for t, (group, _) in zip(tensors, assigned, strict=True)),
             groups + _core.Planner.codings(),
             [partitions for _, partitions in assigned],
         )
 
-    def specs_of(self, bucket: object, tensors: Tensors) -> list[str]:
+    def specs_of(self, layout: Layout) -> list[str]:
         if self.spec.method is None:
-            return [self.spec.text] * len(tensors)
+            return [self.spec.text] * len(layout.tensors)
         specs = [self.spec.text, *self._options.rules.specs(), *self._names]
-        return [specs[tensor.group] for tensor in self.coding(bucket, tensors).tensors]
+        return [specs[tensor.group] for tensor in self.coding(layout).tensors]
 
-    def offer(self, bucket: object, tensors: Tensors, buffer: Any, route: str) -> None:
+    def offer(self, layout: Layout, buffer: torch.Tensor, route: str) -> None:
         """Show a flat bucket before it is exchanged, in a step that ``wants_gradients``."""
         assert self._planner is not None
         dtype, data = parse_dtype(buffer.dtype), buffer.cpu().view(torch.uint8).numpy()
-        self._planner.observe(repr(bucket), dtype, tensors, data, _core.Route[route])
+        self._planner.observe(layout.plan_key, dtype, layout.tensors, data, _core.Route[route])
+
+    @contextlib.contextmanager
+    def timing(self, device: torch.device) -> Iterator[None]:
+        """Time a collective that blocks, all of which lengthens the step."""
+        began = _clock(device) if self.is_measuring else 0.0
+        yield
+        if self.is_measuring:
+            self._blocked_s += _clock(device) - began
 
     def note_bucket(self, came: float, seconds: float) -> None:
         """A bucket has been added. came: when DDP handed it over, on the monotonic clock."""
@@ -157,6 +166,9 @@ class Tuner:
 
     def _take_times(self) -> tuple[float, float, float, float]:
         now = time.monotonic()
+        if self._blocked_s:
+            self.note_bucket(now - self._blocked_s, self._blocked_s)
+            self._blocked_s = 0.0
         times = now - (self._ended or now), self._busy_s, now - self._last_came, self._last_s
         self._ended, self._busy_s, self._last_s = now, 0.0, 0.0
         return times
@@ -171,6 +183,12 @@ class Tuner:
             self.spec = _PLAIN if is_plain else self._options.spec
             self._status = self._lossy.status()
         self.is_measuring = self._status is not None and self._status.is_measuring
+
+
+def _clock(device: torch.device) -> float:
+    """The time at which the device is idle; its collectives return before they have run."""
+    getattr(torch, device.type).synchronize(device)
+    return time.monotonic()
 
 
 def _make_planner(options: Options, names: list[str], world: int) -> _core.Planner:

@@ -25,9 +25,12 @@ from gradwire.torch._comm.nodes import (
     stated_nodes,
 )
 from gradwire.torch._comm.peers import CollectiveError, Peers, seconds_to_timeout
-from gradwire.torch._comm.rendezvous import own_address
-from gradwire.torch._config.options import Options, make_options
+from gradwire.torch._comm.rendezvous import NewGroup, decline, own_address, user_group
+from gradwire.torch._config.options import Options, is_disabled, make_options
 from gradwire.torch._config.rules import Parameters, unknown_parameters
+from gradwire.torch._session.plain import PlainSession
+from gradwire.torch._session.session import Session
+from gradwire.torch._stats import Counters
 
 _logger = logging.getLogger("gradwire.torch")
 
@@ -63,20 +66,40 @@ def options_of(wishes: Wishes) -> Options:
     )
 
 
+def open_session(
+    group: dist.ProcessGroup | NewGroup | None,
+    wishes: Wishes,
+    purpose: str = "",
+    check: Callable[[Options], None] = lambda _: None,
+    *,
+    counters: Counters | None = None,
+    recovers: bool = False,
+    scatters: bool = False,
+) -> PlainSession:
+    """Return a ``Session``, or under GRADWIRE_DISABLE a plain one; see ``join`` and ``Session``."""
+    if not is_disabled():
+        return Session(*join(group, wishes, purpose, check, scatters), counters, recovers=recovers)
+    decline(parent := user_group(group))
+    check(options := options_of(wishes))
+    return PlainSession(options, parent, counters)
+
+
 def join(
     group: Any,
     wishes: Wishes,
-    purpose: str,
-    check: Callable[[Options], None],
-    adds_as_known: Callable[[Peers], bool],
+    purpose: str = "",
+    check: Callable[[Options], None] = lambda _: None,
+    scatters: bool = False,
 ) -> tuple[Options, Peers]:
     """Agree with the ranks of a group.
 
     group: the user's process group. purpose: what the exchanges are for, compared as well. check:
-    raises ArgumentError for options that cannot be had. adds_as_known: tells, alike on all ranks,
-    whether Gloo adds in the order that ``order="gloo"`` stands for.
+    raises ArgumentError for options that cannot be had. scatters: Gloo's order of summation is
+    checked for reduce-scatters too.
     Raises ArgumentError, on every rank, for a bad option or when ranks differ.
     """
+    adds_as_known = Peers.reduces_like_gloo if scatters else Peers.adds_like_gloo
+    purpose += " with GRADWIRE_DISABLE" if is_disabled() else ""
     refusal: ArgumentError | None = None
     limit = None
     try:

@@ -1,0 +1,1 @@
+"""The state of a lossy method, by parameter name."""

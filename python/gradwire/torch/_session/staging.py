@@ -1,0 +1,117 @@
+"""Device tensors travel through pinned host memory, copied on a stream of their own."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import torch
+
+from gradwire.torch import _compat
+
+_LEAST_BLOCK = 2**24
+_ALIGNMENT = 512
+
+
+@contextlib.contextmanager
+def on_stream(stream: torch.Stream | None) -> Iterator[None]:
+    """The stream's device stays current: going back to a new thread's 0 would open a context."""
+    if stream is None:
+        yield
+        return
+    torch.accelerator.set_device_index(stream.device_index)
+    previous = torch.accelerator.current_stream()
+    torch.accelerator.set_stream(stream)
+    try:
+        yield
+    finally:
+        torch.accelerator.set_stream(previous)
+
+
+class Staging:
+    """All copies use one stream, which orders the reuse of pinned memory."""
+
+    def __init__(self, submit: Callable[[Callable[[], None]], None]) -> None:
+        """submit: hands a job to the communication thread."""
+        self._submit = submit
+        self._waiter: ThreadPoolExecutor | None = None
+        self._streams: dict[torch.device, torch.Stream] = {}
+        #: Pinned blocks, each with the ranges that are in use.
+        self._arena: list[tuple[torch.Tensor, dict[int, int]]] = []
+        self._lock = threading.Lock()
+
+    def fetch(self, tensor: torch.Tensor, part: slice) -> tuple[torch.Tensor, torch.Event | None]:
+        """Return a tensor like this on the host, which has ``part`` of it after the event."""
+        if not _compat.has_streams(tensor):
+            return tensor.cpu(), None
+        if tensor.device not in self._streams:
+            self._streams[tensor.device] = torch.Stream(tensor.device)
+        stream, host = self._streams[tensor.device], self._take(tensor.nbytes).view(tensor.dtype)
+        stream.wait_stream(torch.accelerator.current_stream(tensor.device))
+        with _compat.copy_of(stream):  # a stream object is no context for two threads
+            host[part].copy_(tensor[part], non_blocking=True)
+        tensor.record_stream(stream)
+        return host, stream.record_event()
+
+    def submit(self, job: Callable[[], None], copied: torch.Event | None = None) -> None:
+        """Pass jobs on in order. The communication thread must not be the one that waits."""
+        if copied is not None and self._waiter is None:
+            self._waiter = ThreadPoolExecutor(1, "gradwire-staging")
+        if self._waiter is None:
+            self._submit(job)
+            return
+
+        def wait() -> None:
+            with contextlib.suppress(RuntimeError):  # the job meets a device's error again
+                if copied is not None:
+                    torch.accelerator.set_device_index(copied.device.index)
+                    copied.synchronize()
+            self._submit(job)
+
+        self._waiter.submit(wait)
+
+    def give_back(
+        self, host: torch.Tensor, part: slice, output: torch.Tensor
+    ) -> torch.Stream | None:
+        """Begin to copy ``part`` of what ``fetch`` gave, and release it; returns the stream."""
+        stream = self._streams[output.device] if _compat.has_streams(output) else None
+        if stream is None:
+            output.copy_((host[part] if host.layout == torch.strided else host).to(output.device))
+            return None
+        with on_stream(stream):
+            output.copy_(host[part], non_blocking=True)
+        output.record_stream(stream)
+        with self._lock:
+            for block, used in self._arena:
+                used.pop(host.data_ptr() - block.data_ptr(), None)
+        return stream
+
+    def release(self) -> None:
+        """Free the pinned memory. The allocator keeps it until the copies in flight have run."""
+        with self._lock:
+            self._arena = []
+
+    def close(self) -> None:
+        self.release()
+        if (waiter := self._waiter) is not None:
+            self._waiter = None
+            waiter.shutdown(wait=False)
+
+    def _take(self, size: int) -> torch.Tensor:
+        """First fit. Blocks are powers of two, to which PyTorch would round them anyway."""
+        needed = -(-size // _ALIGNMENT) * _ALIGNMENT
+        with self._lock:
+            for block, used in self._arena:
+                free = 0
+                for begin, end in [*sorted(used.items()), (len(block), 0)]:
+                    if begin - free >= needed:
+                        used[free] = free + needed
+                        return block[free : free + size]
+                    free = end
+            length = max(1 << (needed - 1).bit_length(), _LEAST_BLOCK)
+            with torch.inference_mode(False):
+                block = torch.empty(length, dtype=torch.uint8, device="cpu", pin_memory=True)
+            self._arena.append((block, {0: needed}))
+            return block[:size]
