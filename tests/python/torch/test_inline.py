@@ -56,12 +56,12 @@ class Sums:
 def check_threads(rank: int, world: int) -> Any:
     """Once all buckets are known; sparse ones are among them, and infinities as of a GradScaler."""
     plain, model = make_model(), make_model()
-    state = attach(model, "none")
+    state, sums = attach(model, "none"), Sums()
+    state.on_step(lambda _: sums.threads.add(threading.current_thread()))
     for step in range(8):
         if step == 3:
             before = state.stats()
-            sums = Sums()
-            state.on_step(lambda _: sums.threads.add(threading.current_thread()))
+            sums.threads.clear()
         scale = float("inf") if step == 5 else 1.0
         expected = gradients_of_step(plain, rank, step, scale)
         assert gradients_of_step(model, rank, step, scale) == expected

@@ -302,7 +302,8 @@ class Session(PlainSession):
         self.peers.last_progress = time.monotonic()
         transfer.began = self.peers.last_progress if is_staged else transfer.began
         scale = average(self._engine.maximum) if callable(average) else None
-        host = (source() if callable(source) else source).detach()
+        host = source() if callable(source) else source
+        host = host.detach() if host.requires_grad else host  # a sparse one must stay itself
         buffer = self._prepare(layout, host)
         if layout.names and scale is None:  # lossy exchanges give means
             scale = Scale(self.world if average else 1)
