@@ -1,6 +1,6 @@
 // What does a lossy method cost a rank, beside a memcpy of the gradient? Feedback, selection,
 // rounding and coding of one matrix ("encode"), and decoding and adding one body ("decode").
-// A rank alone makes both: what it sends it decodes.
+// A rank alone makes both: what it sends it decodes. "threads/" gives the speed-up of two threads.
 
 #include "gradwire/lossy.h"
 
@@ -100,7 +100,52 @@ void run(benchmark::State& state, const std::string& spec) {
   state.counters["bits_a_value"] = bits;
 }
 
+/// The parameters of one block of GPT-2, about as many as DDP puts into a bucket.
+std::vector<LossyTensor> transformer_block() {
+  constexpr std::uint64_t kWidth = 768;
+  std::vector<LossyTensor> tensors;
+  for (const auto& [rows, columns] : {std::pair{1U, 3U}, {1U, 1U}, {1U, 4U}, {4U, 1U}}) {
+    const std::string name = std::to_string(tensors.size());
+    tensors.push_back({.name = name, .shape = {rows * kWidth, columns * kWidth}});
+    tensors.push_back({.name = name + ".bias", .shape = {columns * kWidth}});
+  }
+  return tensors;
+}
+
+/// The shortest whole step, `end_step` included, with one thread and with two, which take turns.
+void run_threads(benchmark::State& state, const std::string& spec,
+                 const std::vector<LossyTensor>& tensors) {
+  std::array kept{LossyState(spec, 0, 1, 1), LossyState(spec, 0, 1, 2)};
+  std::array buckets{LossyBucket(kept[0], 0, DType::f32, tensors),
+                     LossyBucket(kept[1], 0, DType::f32, tensors)};
+  std::array best{1e9, 1e9};
+  std::vector<float> data(kValues);
+  for (auto _ : state) {
+    for (std::size_t i = 0; i < best.size(); ++i) {
+      data = gradient();
+      const auto start = std::chrono::steady_clock::now();
+      const auto exchange =
+          buckets[i].reduce({reinterpret_cast<std::uint8_t*>(data.data()), buckets[i].bytes()}, 0);
+      if (exchange->error()) return state.SkipWithError(exchange->error()->what());
+      kept[i].end_step(true);
+      const std::chrono::duration<double> took = std::chrono::steady_clock::now() - start;
+      best[i] = std::min(best[i], took.count());
+    }
+  }
+  state.counters["one_thread_ms"] = 1e3 * best[0];
+  state.counters["speed_up"] = best[0] / best[1];
+}
+
 const bool kRegistered = [] {
+  for (const std::string spec : {"qsgd", "topk", "dgc(keep=0.001)", "powersgd"}) {
+    const std::vector<LossyTensor> matrix{{.name = "weight", .shape = {kRows, kColumns}}};
+    for (const auto& [name, tensors] :
+         {std::pair{"block", transformer_block()}, {"matrix", matrix}})
+      benchmark::RegisterBenchmark(("threads/" + spec + "/" + name).c_str(), run_threads, spec,
+                                   tensors)
+          ->Iterations(30)
+          ->Unit(benchmark::kMillisecond);
+  }
   for (const std::string spec : {"topk(keep=0.01)",
                                  "topk(keep=0.01,values=f16)",
                                  "dgc(keep=0.001)",

@@ -98,7 +98,9 @@ class LossyState {
   /// Further lines of `spec` are rules: a spec and the names of the tensors that use it, separated
   /// by tabs, as in "qsgd\ntopk\tembedding". With rules, any of the specs may be "lossless".
   /// Throws Error(invalid_argument) as canonical_method does.
-  LossyState(std::string_view spec, unsigned rank, unsigned world);
+  /// `threads`, 1 to 1024, code the tensors of this state's buckets, the caller's among them. Each
+  /// has its own scratch. Messages, results and state do not depend on their number.
+  LossyState(std::string_view spec, unsigned rank, unsigned world, int threads = 1);
   ~LossyState();
   LossyState(LossyState&&) noexcept;
   LossyState& operator=(LossyState&&) noexcept;
@@ -232,6 +234,19 @@ class LossyBucket {
   /// mean that all ranks have decoded, the same bits on each. A rank alone gets what it sends.
   std::unique_ptr<Exchange> reduce(std::span<std::uint8_t> data, std::uint32_t step,
                                    const LossyStep& facts = {});
+  /// The same for the mean of one shard. `data` is cut into a shard of equal size for each rank (of
+  /// the local group, if there is one), rank 0's first, regardless of the tensors' boundaries. In
+  /// the end this rank's shard holds its mean, and the rest is unspecified. A failure may reach
+  /// only some ranks.
+  ///
+  /// Quantizers send each shard to its owner, which does not quantize the mean again. With a local
+  /// group that holds for those without error feedback on nodes of equal size, and `coders` is then
+  /// not used. In all other cases, and with rules, this is `reduce`.
+  ///
+  /// Throws Error(invalid_argument) if the elements are no multiple of the ranks, and for a method
+  /// whose means differ by rank (sgc).
+  std::unique_ptr<Exchange> reduce_scatter(std::span<std::uint8_t> data, std::uint32_t step,
+                                           const LossyStep& facts = {});
 
  private:
   struct State;

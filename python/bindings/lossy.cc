@@ -51,14 +51,15 @@ void make_lossy_bucket(LossyBucket* place, LossyState& state, std::uint32_t inde
       LossyBucket(state, index, parse_dtype(dtype), lossy_tensors(shapes), {rank, nodes, coders});
 }
 
+template <auto kCollective>
 std::unique_ptr<Exchange> start_lossy(LossyBucket& bucket, const OutputBytes& data,
                                       std::uint32_t step, std::optional<double> keep,
                                       float learning_rate_ratio,
                                       std::optional<double> gradient_norm,
                                       double link_bytes_per_s) {
   const nb::gil_scoped_release released;  // some methods encode here, beside the backward pass
-  return bucket.reduce(span_of(data), step,
-                       {keep, learning_rate_ratio, gradient_norm, link_bytes_per_s});
+  return (bucket.*kCollective)(span_of(data), step,
+                               {keep, learning_rate_ratio, gradient_norm, link_bytes_per_s});
 }
 
 /// (leader, values of shape (world, places)) by bucket.
@@ -107,7 +108,8 @@ void bind_lossy(nb::module_& module) {
       .def_ro("steps", &LossyDelay::steps)
       .def_ro("compensate", &LossyDelay::compensate);
   nb::class_<LossyState>(module, "LossyState")
-      .def(nb::init<std::string_view, unsigned, unsigned>(), "spec"_a, "rank"_a, "world"_a)
+      .def(nb::init<std::string_view, unsigned, unsigned, int>(), "spec"_a, "rank"_a, "world"_a,
+           "threads"_a = 1)
       .def_prop_ro("spec", &LossyState::spec)
       .def_prop_ro("step", &LossyState::step)
       .def("end_step", &LossyState::end_step, "applied"_a)
@@ -157,9 +159,13 @@ void bind_lossy(nb::module_& module) {
       .def("bytes", &LossyBucket::bytes)
       .def("agreement", [](const LossyBucket& bucket) { return bucket.agreement({}); })
       .def("reset", &LossyBucket::reset)
-      .def("start", &start_lossy, "data"_a.noconvert(), "step"_a, "keep"_a = nb::none(),
-           "learning_rate_ratio"_a = 1.0F, "gradient_norm"_a = nb::none(),
-           "link_bytes_per_s"_a = 0.0, nb::keep_alive<0, 1>(), nb::keep_alive<0, 2>());
+      .def("start", &start_lossy<&LossyBucket::reduce>, "data"_a.noconvert(), "step"_a,
+           "keep"_a = nb::none(), "learning_rate_ratio"_a = 1.0F, "gradient_norm"_a = nb::none(),
+           "link_bytes_per_s"_a = 0.0, nb::keep_alive<0, 1>(), nb::keep_alive<0, 2>())
+      .def("start_reduce_scatter", &start_lossy<&LossyBucket::reduce_scatter>, "data"_a.noconvert(),
+           "step"_a, "keep"_a = nb::none(), "learning_rate_ratio"_a = 1.0F,
+           "gradient_norm"_a = nb::none(), "link_bytes_per_s"_a = 0.0, nb::keep_alive<0, 1>(),
+           nb::keep_alive<0, 2>());
 }
 
 }  // namespace gradwire::python

@@ -7,6 +7,7 @@
 
 #include "base/fail.h"
 #include "base/numeric/magnitude.h"
+#include "base/threads/split.h"
 
 namespace gradwire::feedback {
 namespace {
@@ -85,6 +86,8 @@ Feedback::Feedback(const FeedbackOptions& options, std::string name,
   if (options_.kind != FeedbackKind::none) error_.resize(elements_);
   if (options_.kind == FeedbackKind::dgc) momentum_.resize(elements_);
 }
+
+void Feedback::note_magnitude(std::uint32_t bits) noexcept { raise_atomically(most_, bits); }
 
 void Feedback::check_elements(std::size_t n, const char* what) const {
   if (n != elements_)
@@ -173,11 +176,13 @@ bool Feedback::begin(std::span<const float> gradient, const StepFacts& facts) {
 std::span<const float> Feedback::add(std::size_t first, std::span<const float> gradient) {
   if (options_.kind == FeedbackKind::none) return gradient;
   const std::span<float> error = std::span(error_).subspan(first, gradient.size());
-  if (options_.kind == FeedbackKind::error)
-    note_magnitude(add_error(gradient.data(), step_.keep, error.size(), error.data()));
-  else
+  split_elements(error.size(), [&](std::size_t at, std::size_t n) {
+    const float* const from = gradient.data() + at;
     note_magnitude(
-        add_momentum(gradient.data(), step_, error.size(), momentum_.data() + first, error.data()));
+        options_.kind == FeedbackKind::error
+            ? add_error(from, step_.keep, n, error.data() + at)
+            : add_momentum(from, step_, n, momentum_.data() + first + at, error.data() + at));
+  });
   return error;
 }
 
@@ -201,7 +206,7 @@ void Feedback::after_range(std::size_t first, std::span<const float> decoded) {
 void Feedback::stage(std::size_t first, std::span<const float> decoded) {
   staged_.resize(elements_);
   note_magnitude(subtract(decoded.data(), decoded.size(), &error_[first], &staged_[first]));
-  staged_count_ += decoded.size();
+  std::atomic_ref(staged_count_).fetch_add(decoded.size(), std::memory_order_relaxed);
 }
 
 void Feedback::commit_staged() noexcept {
@@ -214,12 +219,14 @@ void Feedback::after(std::span<const std::uint32_t> indices, std::span<const flo
     fail(kInvalid, "feedback of '{}': {} decoded values for {} indices", name_, decoded.size(),
          indices.size());
   check_indices(indices);
+  std::uint32_t most = 0;
   if (!error_.empty())
     for (std::size_t k = 0; k < indices.size(); ++k) {
       float& error = error_[indices[k]];
       error -= decoded[k];
-      note_magnitude(std::bit_cast<std::uint32_t>(std::fabs(error)));
+      most = std::max(most, std::bit_cast<std::uint32_t>(std::fabs(error)));
     }
+  note_magnitude(most);
   if (!momentum_.empty() && options_.mask)
     for (const std::uint32_t index : indices) momentum_[index] = 0;
 }

@@ -2,7 +2,8 @@
 // In: the gradient of a step, then what was sent of it.
 // Out: the values to send from; the state, saved, loaded, or merged for another number of ranks.
 // Assumes: f32; the caller keeps one Feedback a parameter (or shard) and keys it by a name that
-// lasts. Not for use by two threads at once. No random numbers, no communication.
+// lasts. Only `after_range` and `stage` may run on several threads at once, for different ranges.
+// No random numbers, no communication.
 // The values to send from lie in the state itself: a step that fails between `before` and `after`
 // has sent nothing and keeps all. So memory is one buffer (error feedback) or two (DGC, `stage`).
 #pragma once
@@ -93,7 +94,8 @@ class Feedback {
   void after_range(std::size_t first, std::span<const float> decoded);
 
   /// A deferred `after` for kind error: writes the new errors of a range to a second buffer while
-  /// the range is in cache. Each element once after `begin`.
+  /// the range is in cache. Each element once after `begin`. The first call allocates, so it must
+  /// not overlap with another.
   void stage(std::size_t first, std::span<const float> decoded);
   /// Swaps that buffer in. Does nothing unless all elements were staged.
   void commit_staged() noexcept;
@@ -131,7 +133,7 @@ class Feedback {
   float clip_factor(std::span<const float> gradient, const StepFacts& facts) const;
   bool momentum_is_finite(std::span<const float> gradient) const;
   bool sums_are_finite(std::span<const float> gradient) const;
-  void note_magnitude(std::uint32_t bits) noexcept { most_ = std::max(most_, bits); }
+  void note_magnitude(std::uint32_t bits) noexcept;
 
   FeedbackOptions options_;
   Adjustment adjustment_;

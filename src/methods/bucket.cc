@@ -15,6 +15,23 @@ namespace gradwire {
 using exchange::LossyParameters;
 using exchange::LossyPart;
 
+namespace {
+
+/// One collective of a bucket.
+struct BucketRoute {
+  std::vector<LossyPart> tensors;  ///< that this rank exchanges
+  std::unique_ptr<exchange::LocalGroupBucket> local{};
+  exchange::ExchangeFactory start{};
+};
+
+bool has_equal_nodes(const exchange::Topology& topology) {
+  for (unsigned node = 1; node < topology.count(); ++node)
+    if (topology.members(node).size() != topology.members(0).size()) return false;
+  return true;
+}
+
+}  // namespace
+
 struct LossyBucket::State {
   LossyParameters& shared;
   exchange::LossyLayout layout;
@@ -23,20 +40,53 @@ struct LossyBucket::State {
   exchange::Place place;  ///< of no step yet
   exchange::Roles roles;
   exchange::RoundBuckets rounds{};
-  exchange::ExchangeFactory start{};
-  std::uint64_t generation = shared.generation;         ///< of the methods that planned `start`
-  std::unique_ptr<exchange::LocalGroupBucket> local{};  ///< with it, `layout` is this rank's part
+  std::uint64_t generation = shared.generation;  ///< of the methods that planned the routes
+  std::optional<exchange::Topology> topology{};  ///< of a local group
+  unsigned group_rank = 0;
+  BucketRoute all{};
+  std::optional<BucketRoute> scatter{};  ///< planned at its first use
 
   void plan() {
-    if (!local || !layout.tensors.empty()) start = shared.methods.plan(layout);
+    if (!all.local || !all.tensors.empty())
+      all.start = shared.methods.plan(
+          {.tensors = all.tensors, .dtype = layout.dtype, .world = layout.world});
+    scatter.reset();
     rounds.clear();
     generation = shared.generation;
   }
+
+  unsigned ranks() const noexcept { return topology ? topology->world() : shared.world; }
+
+  bool can_scatter() const {
+    const lossy::LossyMethod& method = shared.methods.base();
+    if (shared.methods.has_rules() || !method.scatters()) return false;
+    // A residual belongs to the tensor's coder, and a scatter would spread it over the node.
+    return !topology || topology->count() == topology->world() ||
+           (has_equal_nodes(*topology) && !method.pipeline().has_feedback());
+  }
+
+  BucketRoute plan_scatter() const {
+    const std::uint64_t shard = elements / ranks();
+    std::vector<std::uint64_t> firsts;
+    for (unsigned party = 0; party < shared.world; ++party)
+      firsts.push_back(shard * (topology ? topology->counterpart(group_rank, party) : party));
+    BucketRoute route{.tensors = layout.tensors};
+    route.start = exchange::plan_scatter(layout, firsts, shard);
+    if (topology) {
+      route.local =
+          std::make_unique<exchange::LocalGroupBucket>(shard, layout.dtype, *topology, group_rank);
+    }
+    return route;
+  }
+
+  std::unique_ptr<Exchange> start(bool scatters, std::span<std::uint8_t> data, std::uint32_t step,
+                                  const LossyStep& facts);
 };
 
 namespace {
 
-constexpr std::uint32_t kBucketMagic = 0x314c5747;  // "GWL1"
+constexpr std::uint32_t kBucketMagic = 0x314c5747;   // "GWL1"
+constexpr std::uint32_t kScatterMagic = 0x53525747;  // "GWRS"
 
 /// A number that stands for tensors: the lists themselves may be long.
 std::uint64_t hash_of(const std::vector<LossyTensor>& tensors) {
@@ -136,12 +186,14 @@ LossyBucket::LossyBucket(LossyState& state, std::uint32_t index, DType dtype,
                          {.bucket = index, .agreement = seed_of(agreement)},
                          exchange::Roles({}, shared.world)});
   if (!group.nodes.empty()) {
-    const exchange::Topology topology(group.nodes, static_cast<unsigned>(group.nodes.size()));
-    state_->local = std::make_unique<exchange::LocalGroupBucket>(
+    const exchange::Topology& topology =
+        state_->topology.emplace(group.nodes, static_cast<unsigned>(group.nodes.size()));
+    state_->group_rank = group.rank;
+    state_->all.local = std::make_unique<exchange::LocalGroupBucket>(
         state_->layout.tensors, checked_coders(shared, group, topology, tensors), dtype, topology,
         group.rank);
-    state_->layout.tensors = state_->local->packed();
   }
+  state_->all.tensors = state_->all.local ? state_->all.local->packed() : state_->layout.tensors;
   state_->plan();
 }
 LossyBucket::~LossyBucket() = default;
@@ -167,28 +219,49 @@ void LossyBucket::reset() { state_->rounds.clear(); }
 
 std::unique_ptr<Exchange> LossyBucket::reduce(std::span<std::uint8_t> data, std::uint32_t step,
                                               const LossyStep& facts) {
+  return state_->start(false, data, step, facts);
+}
+
+std::unique_ptr<Exchange> LossyBucket::reduce_scatter(std::span<std::uint8_t> data,
+                                                      std::uint32_t step, const LossyStep& facts) {
   State& s = *state_;
-  if (data.size() != bytes())
+  if (!s.shared.methods.base().supports(lossy::Use::reduce_scatter))
+    fail(ErrorKind::invalid_argument, "reduce_scatter: {} gives each rank a different mean",
+         s.shared.spec);
+  if (s.elements % s.ranks() != 0)
+    fail(ErrorKind::invalid_argument,
+         "reduce_scatter: {} elements are not {} equal shards; pad the bucket with a tensor",
+         s.elements, s.ranks());
+  return s.start(true, data, step, facts);
+}
+
+std::unique_ptr<Exchange> LossyBucket::State::start(bool scatters, std::span<std::uint8_t> data,
+                                                    std::uint32_t step, const LossyStep& facts) {
+  if (const std::uint64_t bytes = elements * element_size(layout.dtype); data.size() != bytes)
     fail(ErrorKind::invalid_argument, "data: {} bytes given, the bucket has {}", data.size(),
-         bytes());
+         bytes);
   exchange::check_keep(facts.keep);
-  if (s.elements == 0) return std::make_unique<exchange::Flows>();
-  if (s.generation != s.shared.generation) s.plan();
+  if (elements == 0) return std::make_unique<exchange::Flows>();
+  if (generation != shared.generation) plan();
+  scatters = scatters && can_scatter();
+  if (scatters && !scatter) scatter = plan_scatter();
+  const BucketRoute& route = scatters && scatter ? *scatter : all;
   // With a `keep` that changes in every step, the buckets of past rounds would pile up.
   constexpr std::size_t kMaxRoundBuckets = 64;
-  if (s.rounds.size() > kMaxRoundBuckets) s.rounds.clear();
-  exchange::Place place = s.place;
-  if (s.shared.methods.defaults() == lossy::Defaults::plain) place.agreement = ~place.agreement;
-  place.step = step;
-  const lossy::CoderStep coder_step{s.shared.step,
+  if (rounds.size() > kMaxRoundBuckets) rounds.clear();
+  exchange::Place now = place;
+  if (shared.methods.defaults() == lossy::Defaults::plain) now.agreement = ~now.agreement;
+  if (scatters) now.agreement ^= kScatterMagic;
+  now.step = step;
+  const lossy::CoderStep coder_step{shared.step,
                                     facts.keep,
                                     {facts.learning_rate_ratio, facts.gradient_norm},
                                     facts.link_bytes_per_s};
-  const auto start = [&s, coder_step, place](std::uint8_t* values) {
-    return s.start({s.layout.tensors, s.shared.memory, s.layout.dtype, values, coder_step, place,
-                    s.shared.rank, s.shared.world, s.roles, s.rounds});
+  const auto start_inner = [this, &route, coder_step, now](std::uint8_t* values) {
+    return route.start({route.tensors, shared.memory, layout.dtype, values, coder_step, now,
+                        shared.rank, shared.world, roles, rounds});
   };
-  return s.local ? s.local->start(data, place, start) : start(data.data());
+  return route.local ? route.local->start(data, now, start_inner) : start_inner(data.data());
 }
 
 }  // namespace gradwire

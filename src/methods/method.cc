@@ -24,6 +24,7 @@ class PipelineMethod final : public LossyMethod {
     // A frame has no field for the seed of a rotation.
     return LossyMethod::supports(use) || (use == Use::files && pipeline().rotation == 0);
   }
+  bool scatters() const override { return !pipeline().select; }
   bool gathers(unsigned world) const override {
     return aggregation_ == Aggregation::gather ||
            (aggregation_ == Aggregation::smaller && world <= most_ranks_to_gather(pipeline()));

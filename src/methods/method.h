@@ -62,6 +62,8 @@ class LossyMethod {
     return exchange::plan_gather(layout);
   }
 
+  /// Whether exchange::plan_scatter can serve it. A reduce-scatter is otherwise an all-reduce.
+  virtual bool scatters() const { return false; }
   /// Whether every rank receives every message, so that traffic grows with the world size.
   virtual bool gathers(unsigned /*world*/) const { return false; }
 

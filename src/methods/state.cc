@@ -165,6 +165,19 @@ Bytes merged_state(const Saved& base, const std::vector<Saved>& ranks, unsigned 
   return serialise(merged);
 }
 
+void commit_in_parallel(exchange::LossyParameters& state) {
+  std::vector<lossy::TensorCoder*> coders;
+  std::vector<std::uint64_t> sizes;
+  for (auto& [name, coder] : state.coders) {
+    if (!coder.has_feedback()) continue;
+    coders.push_back(&coder);
+    sizes.push_back(coder.elements());
+  }
+  state.memory.team->run(sizes, state.memory,
+                         [&](std::size_t i, std::size_t /*worker*/,
+                             lossy::CoderMemory& /*memory*/) { coders[i]->commit(); });
+}
+
 lossy::PolicyMethod* policy_of(const exchange::LossyParameters& state) noexcept {
   return dynamic_cast<lossy::PolicyMethod*>(&state.methods.base());
 }
@@ -199,12 +212,13 @@ lossy::TensorCoder& exchange::LossyParameters::coder(const LossyTensor& tensor) 
   return coders.emplace(tensor.name, std::move(coder)).first->second;
 }
 
-LossyState::LossyState(std::string_view spec, unsigned rank, unsigned world)
+LossyState::LossyState(std::string_view spec, unsigned rank, unsigned world, int threads)
     : state_(std::make_unique<exchange::LossyParameters>(spec)) {
   exchange::check_rank(rank, world);
   state_->methods.prepare(world);
   state_->rank = rank;
   state_->world = world;
+  if (threads != 1) state_->memory.team = &state_->team.emplace(threads);
 }
 LossyState::~LossyState() = default;
 LossyState::LossyState(LossyState&&) noexcept = default;
@@ -214,6 +228,7 @@ const std::string& LossyState::spec() const noexcept { return state_->spec; }
 std::uint64_t LossyState::step() const noexcept { return state_->step; }
 
 void LossyState::end_step(bool applied) {
+  if (applied && state_->team) commit_in_parallel(*state_);
   for (auto& [name, coder] : state_->coders) {
     applied ? coder.commit() : coder.discard();
     coder.adjust({});

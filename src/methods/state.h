@@ -9,6 +9,7 @@
 #include <string>
 
 #include "gradwire/lossy.h"
+#include "lossy/coder/team.h"
 #include "methods/rules.h"
 
 namespace gradwire::exchange {
@@ -35,6 +36,7 @@ struct LossyParameters {
   };
   std::map<std::string, Loaded, std::less<>> loaded;
   lossy::CoderMemory memory;
+  std::optional<lossy::CoderTeam> team;  ///< with more than one thread
 
   /// The coder of a tensor, made when it is first named. Throws invalid_argument where the name
   /// stands for another shape, or was exact and is not now or the other way round.

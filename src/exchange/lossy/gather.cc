@@ -1,9 +1,18 @@
 #include "exchange/lossy/gather.h"
 
-#include "exchange/protocol/stats.h"
-#include "frame/tensor_body.h"
-
 namespace gradwire::exchange {
+namespace {
+
+void encode_tensor(const LossyPart& part, const LossyWork& work, Bytes& payload) {
+  Bytes& body = work.memory.encoded;
+  body.clear();
+  const lossy::BodyBytes bytes = part.coder->encode(work.gradient(part), work.dtype, work.step,
+                                                    frame::BodyEnd::none, work.memory, body);
+  append_body(body, bytes, part.coder->asked(work.step), work.stats.lossy, payload);
+  work.stats.to_owners.original += (work.world - 1) * work.bytes(part);
+}
+
+}  // namespace
 
 std::size_t LossyGather::write(unsigned /*peer*/, std::size_t k, PayloadWriter& out) {
   return out.copy(encode_piece(k));
@@ -17,59 +26,49 @@ void LossyGather::run_alone() {
 }
 
 ByteSpan LossyGather::encode_piece(std::size_t k) {
-  const Timer timer(work_.stats.encode_s);
-  Bytes& payload = own_[k];
-  if (auto& spare = work_.memory.spare_payloads; !spare.empty()) {
-    payload = std::move(spare.back());
-    spare.pop_back();
-    payload.clear();
-  }
-  for (const LossyPart& part : (*pieces_)[k].parts) encode_part(part, payload);
-  const std::size_t size = payload.size();
-  payload.reserve(size + frame::kTrailerSlack);  // resize alone would double the capacity
-  payload.resize(size + frame::kTrailerSlack);
-  return ByteSpan(payload).first(size);
+  batches_.write_through(k, [this](std::size_t piece, const LossyWork& work) {
+    Bytes& payload = own_[piece];
+    if (auto& spare = work.memory.spare_payloads; !spare.empty()) {
+      payload = std::move(spare.back());
+      spare.pop_back();
+      payload.clear();
+    }
+    for (const LossyPart& part : (*pieces_)[piece].parts) encode_tensor(part, work, payload);
+    append_slack(payload);
+  });
+  return without_slack(own_[k]);
 }
 
-void LossyGather::encode_part(const LossyPart& part, Bytes& payload) {
-  Bytes& body = work_.memory.encoded;
-  body.clear();
-  const lossy::BodyBytes bytes = part.coder->encode(work_.gradient(part), work_.dtype, work_.step,
-                                                    frame::BodyEnd::none, work_.memory, body);
-  append_body(body, bytes, part.coder->asked(work_.step), work_.stats.lossy, payload);
-  work_.stats.to_owners.original += (work_.world - 1) * work_.bytes(part);
-}
-
-Bytes LossyGather::take_own(std::size_t k) {
-  Bytes own = std::move(own_.at(k));
-  own_.erase(k);
-  return own;
-}
+Bytes LossyGather::take_own(std::size_t k) { return std::exchange(own_[k], {}); }
 
 void LossyGather::read(std::size_t k, std::span<const Payload> payloads) {
-  const Timer timer(work_.stats.decode_s);
+  batches_.read(k, payloads, std::bind_front(&LossyGather::add_piece, this));
+}
+
+void LossyGather::add_piece(std::size_t k, std::span<const Payload> payloads,
+                            const LossyWork& work) {
   Bytes own = take_own(k);
   std::vector<ByteReader> readers;
   for (const Payload& payload : payloads) readers.emplace_back(payload.bytes);
-  readers.emplace(readers.begin() + work_.rank, without_slack(own));
+  readers.emplace(readers.begin() + work.rank, without_slack(own));
   for (const LossyPart& part : (*pieces_)[k].parts) {
-    const bool is_exact = work_.is_exact(part);
-    LossySum sum(part.coder->pipeline().majority, work_.memory);
-    sum.begin(work_.dtype, part.coder->shape(), static_cast<std::size_t>(part.n), is_exact);
-    for (unsigned r = 0; r < work_.world; ++r) from_peer(r, [&] { sum.add_next(readers[r]); });
+    const bool is_exact = work.is_exact(part);
+    LossySum sum(part.coder->pipeline().majority, work.memory);
+    sum.begin(work.dtype, part.coder->shape(), static_cast<std::size_t>(part.n), is_exact);
+    for (unsigned r = 0; r < work.world; ++r) from_peer(r, [&] { sum.add_next(readers[r]); });
     if (is_exact) {
       const std::span<float> mean = sum.mean();
       part.coder->finish_dense(mean);
-      work_.put(mean, part);
+      work.put(mean, part);
     } else {
-      sum.write_mean(work_.elements(part));
+      sum.write_mean(work.elements(part));
     }
-    counts_ += sum.counts();
+    counts_[k] += sum.counts();
   }
   for (const ByteReader& in : readers) in.expect_end("piece");
   // Any spare may grow to the largest payload, so their number is limited.
   constexpr std::size_t kMostSpares = 8;
-  if (auto& spare = work_.memory.spare_payloads; spare.size() < kMostSpares)
+  if (auto& spare = work.memory.spare_payloads; spare.size() < kMostSpares)
     spare.push_back(std::move(own));
 }
 

@@ -1,8 +1,7 @@
 // A lossy mean by gathering: every rank's bodies go to all, who decode and add them.
 #pragma once
 
-#include <map>
-
+#include "exchange/lossy/batches.h"
 #include "exchange/lossy/sum.h"
 #include "exchange/lossy/work.h"
 #include "exchange/protocol/flow.h"
@@ -13,7 +12,11 @@ namespace gradwire::exchange {
 class LossyGather final : public TurnHandler {
  public:
   LossyGather(const LossyWork& work, const std::vector<LossyPiece>& pieces)
-      : work_(work), pieces_(&pieces) {}
+      : work_(work),
+        pieces_(&pieces),
+        batches_(work, pieces),
+        own_(pieces.size()),
+        counts_(pieces.size()) {}
 
   std::size_t pieces_to(unsigned /*peer*/) const override { return pieces_->size(); }
   std::size_t pieces_from(unsigned /*peer*/) const override { return pieces_->size(); }
@@ -29,16 +32,17 @@ class LossyGather final : public TurnHandler {
   /// In place of `read`: this rank's payload of a piece, followed by the decoder's slack.
   Bytes take_own(std::size_t k);
   /// Of the pieces read so far.
-  const SumCounts& counts() const noexcept { return counts_; }
+  SumCounts counts() const noexcept { return total_of(counts_); }
 
  private:
   ByteSpan encode_piece(std::size_t k);
-  void encode_part(const LossyPart& part, Bytes& payload);
+  void add_piece(std::size_t k, std::span<const Payload> payloads, const LossyWork& work);
 
   LossyWork work_;
   const std::vector<LossyPiece>* pieces_;
-  std::map<std::size_t, Bytes> own_;  ///< payloads in flight, followed by the decoder's slack
-  SumCounts counts_;
+  TurnBatches batches_;
+  std::vector<Bytes> own_;  ///< by piece: payloads in flight, followed by the decoder's slack
+  std::vector<SumCounts> counts_;  ///< by piece
 };
 
 }  // namespace gradwire::exchange

@@ -27,6 +27,16 @@ RouteTable local_routes(const std::vector<LossyPart>& tensors, std::span<const s
   return {shards, rank, members};
 }
 
+RouteTable shard_routes(std::uint64_t elements, const Topology& topology, unsigned rank) {
+  std::vector<LossyPart> shards;
+  std::vector<std::uint32_t> lanes;
+  for (unsigned owner = 0; owner < topology.world(); ++owner) {
+    shards.push_back({.first = owner * elements, .n = elements});
+    lanes.push_back(topology.local_rank(owner));
+  }
+  return local_routes(shards, lanes, topology, rank);
+}
+
 /// An exchange among one rank of each node, as an exchange of all ranks.
 class AmongNodes final : public TurnExchange {
  public:
@@ -100,11 +110,10 @@ class LocalGroupBucket::Phases final : public Rounds {
   }
 
   std::unique_ptr<Exchange> make(std::size_t round) override {
-    if (round > kResults) return nullptr;
+    if (round > (owner_->scatters_ ? kNodes : kResults)) return nullptr;
     const Topology& topology = owner_->bucket_.topology;
-    if (round == kNodes && !owner_->own_.empty()) {
-      Buffer& copy = owner_->copy_;
-      inner_ = start_inner_(copy.empty() ? elements(owner_->own_.front()).data() : copy.data());
+    if (round == kNodes && (owner_->scatters_ || !owner_->own_.empty())) {
+      inner_ = start_inner_(inner_data());
       return std::make_unique<AmongNodes>(*inner_, topology, owner_->rank_);
     }
     if (round == kNodes || topology.members(topology.node_of(owner_->rank_)).size() == 1)
@@ -121,6 +130,11 @@ class LocalGroupBucket::Phases final : public Rounds {
 
   void finish() override {
     if (inner_) counters().groups = inner_->stats().groups;
+  }
+
+  std::uint8_t* inner_data() const {
+    if (owner_->scatters_) return data_.data();
+    return owner_->copy_.empty() ? elements(owner_->own_.front()).data() : owner_->copy_.data();
   }
 
   void copy(bool packs) {
@@ -163,6 +177,15 @@ LocalGroupBucket::LocalGroupBucket(const std::vector<LossyPart>& tensors,
   if (!own_.empty() && own_.back().first - own_.front().first != packed_.back().first)
     copy_.resize(n * element_size(dtype));
 }
+
+LocalGroupBucket::LocalGroupBucket(std::uint64_t elements, DType dtype, const Topology& topology,
+                                   unsigned rank)
+    : rank_(rank),
+      scatters_(true),
+      roles_({}, topology.world()),
+      bucket_({.dtype = dtype, .order = SumOrder::node, .mean = false}, ExchangeOptions(),
+              topology),
+      table_(shard_routes(elements, topology, rank)) {}
 
 std::unique_ptr<Exchange> LocalGroupBucket::start(std::span<std::uint8_t> data, const Place& place,
                                                   StartInner start_inner) {

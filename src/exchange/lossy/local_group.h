@@ -17,6 +17,10 @@ class LocalGroupBucket {
   LocalGroupBucket(const std::vector<LossyPart>& tensors, std::span<const std::uint32_t> lanes,
                    DType dtype, const Topology& topology, unsigned rank);
 
+  /// For a reduce-scatter among nodes of equal size. Each rank's shard of `elements` is summed onto
+  /// its counterparts, and stays where it is in `data`. Nothing is handed out afterwards.
+  LocalGroupBucket(std::uint64_t elements, DType dtype, const Topology& topology, unsigned rank);
+
   /// This rank's tensors, one behind the other.
   const std::vector<LossyPart>& packed() const noexcept { return packed_; }
   std::unique_ptr<Exchange> start(std::span<std::uint8_t> data, const Place& place,
@@ -26,6 +30,7 @@ class LocalGroupBucket {
   class Phases;
 
   unsigned rank_;
+  bool scatters_ = false;
   Roles roles_;
   RoutedBucket bucket_;
   RouteTable table_;

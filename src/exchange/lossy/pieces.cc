@@ -41,16 +41,12 @@ std::size_t lossy_part_bound(std::uint64_t n, std::uint64_t bucket, DType dtype)
 std::vector<LossyPiece> cut_lossy(const std::vector<LossyPart>& parts, DType dtype,
                                   std::uint64_t piece_elements) {
   std::vector<LossyPiece> pieces;
-  std::uint64_t elements = piece_elements;
   for (const LossyPart& part : parts) {
-    if (elements + part.n > piece_elements) {
-      pieces.emplace_back();
-      elements = 0;
-    }
+    if (pieces.empty() || pieces.back().elements + part.n > piece_elements) pieces.emplace_back();
     LossyPiece& piece = pieces.back();
     piece.parts.push_back(part);
     piece.bound += lossy_part_bound(part.n, lossy::bucket_of(part.coder->pipeline().values), dtype);
-    elements += part.n;
+    piece.elements += part.n;
   }
   return pieces;
 }
@@ -75,6 +71,18 @@ std::vector<std::vector<LossyPiece>> cut_lossy_shards(const std::vector<LossyPar
   std::vector<std::vector<LossyPiece>> shards;
   for (const auto& shard : runs) shards.push_back(cut_lossy(shard, dtype));
   return shards;
+}
+
+std::vector<LossyPiece> cut_lossy_range(const std::vector<LossyPart>& tensors, DType dtype,
+                                        std::uint64_t first, std::uint64_t last) {
+  std::vector<LossyPart> runs;
+  for (const LossyPart& tensor : tensors) {
+    const std::uint64_t longest = kLossyPieceElements / alignment_of(tensor) * alignment_of(tensor);
+    const std::uint64_t end = std::min(last, tensor.first + tensor.n);
+    for (std::uint64_t at = std::max(first, tensor.first); at < end; at += longest)
+      runs.push_back({tensor.coder, at, std::min(longest, end - at), at - tensor.first});
+  }
+  return cut_lossy(runs, dtype);
 }
 
 }  // namespace gradwire::exchange

@@ -24,6 +24,7 @@ struct LossyPart {
 struct LossyPiece {
   std::vector<LossyPart> parts;
   std::size_t bound = 0;
+  std::uint64_t elements = 0;
 };
 
 inline constexpr std::uint64_t kLossyPieceElements = 65536;
@@ -39,5 +40,9 @@ std::vector<LossyPiece> cut_lossy(const std::vector<LossyPart>& parts, DType dty
 /// a quantiser's bucket.
 std::vector<std::vector<LossyPiece>> cut_lossy_shards(const std::vector<LossyPart>& tensors,
                                                       DType dtype, unsigned world);
+
+/// The bucket's elements from `first` to `last` in pieces, whatever the quantiser's buckets.
+std::vector<LossyPiece> cut_lossy_range(const std::vector<LossyPart>& tensors, DType dtype,
+                                        std::uint64_t first, std::uint64_t last);
 
 }  // namespace gradwire::exchange

@@ -23,21 +23,21 @@ class SharedIndexRound final : public LossyRounds {
 
   template <typename Use>
   void for_each_part(const Use& use) {
-    std::span<float> rest = values_;
-    for (const LossyPart& part : work_.tensors) {
-      use(part, rest.first(count(part)));
-      rest = rest.subspan(count(part));
-    }
+    std::vector<std::size_t> firsts{0};
+    for (const auto& tensor : layout_) firsts.push_back(firsts.back() + tensor.first);
+    work_.for_each_tensor([&](std::size_t i, const LossyWork& work) {
+      use(work.tensors[i], std::span(values_).subspan(firsts[i], layout_[i].first), work);
+    });
   }
 
   void prepare(std::size_t round) override {
     if (round > 0) return;
     const Timer timer(work_.stats.encode_s);
-    for_each_part([this](const LossyPart& part, std::span<float> sent) {
-      const bool is_exact = work_.is_exact(part);
-      const std::span<const float> gradient = gradient_of(part);
-      std::ranges::copy(is_exact ? gradient : work_.select(part, gradient), sent.begin());
-      (is_exact ? work_.stats.lossy.exact : work_.stats.lossy.values) += sent.size_bytes();
+    for_each_part([](const LossyPart& part, std::span<float> sent, const LossyWork& work) {
+      const bool is_exact = work.is_exact(part);
+      const std::span<const float> gradient = work.gradient(part);
+      std::ranges::copy(is_exact ? gradient : work.select(part, gradient), sent.begin());
+      (is_exact ? work.stats.lossy.exact : work.stats.lossy.values) += sent.size_bytes();
     });
   }
 
@@ -47,16 +47,16 @@ class SharedIndexRound final : public LossyRounds {
 
   void finish() override {
     const Timer timer(work_.stats.decode_s);
-    for_each_part([this](const LossyPart& part, std::span<float> means) {
-      if (work_.is_exact(part)) {
-        work_.put(means, part);
+    for_each_part([](const LossyPart& part, std::span<float> means, const LossyWork& work) {
+      if (work.is_exact(part)) {
+        work.put(means, part);
         return;
       }
-      std::vector<float>& dense = work_.memory.gathered;
+      std::vector<float>& dense = work.memory.gathered;
       dense.assign(part.n, 0.0F);
       const std::span<const std::uint32_t> indices = part.coder->chosen();
       for (std::size_t i = 0; i < means.size(); ++i) dense[indices[i]] = means[i];
-      work_.put(dense, part);
+      work.put(dense, part);
     });
   }
 

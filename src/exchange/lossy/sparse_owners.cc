@@ -86,23 +86,22 @@ std::size_t SparseOwners::bound(std::size_t k) const {
 }
 
 ByteSpan SparseOwners::selection(std::size_t k, unsigned owner) {
-  if (!selections_.contains(k)) select(k);
+  to_owners_.write_through(k, std::bind_front(&SparseOwners::select, this));
   return without_slack(selections_.at(k)[owner]);
 }
 
-void SparseOwners::select(std::size_t k) {
-  const Timer timer(work_.stats.encode_s);
-  const Interleaving layout((*pieces_)[k], work_.world);
-  std::vector<lossy::Selected> shares(work_.world);
+void SparseOwners::select(std::size_t k, const LossyWork& work) {
+  const Interleaving layout((*pieces_)[k], work.world);
+  std::vector<lossy::Selected> shares(work.world);
   std::uint64_t count = 0;
   std::uint64_t exact_count = 0;
   for (const LossyPart& part : (*pieces_)[k].parts) {
-    if (work_.is_exact(part)) {
+    if (work.is_exact(part)) {
       part.coder->commit();
-      layout.deal(part, {}, work_.gradient(part), shares);
+      layout.deal(part, {}, work.gradient(part), shares);
       exact_count += part.n;
     } else {
-      const std::span<const float> values = work_.select(part, work_.gradient(part));
+      const std::span<const float> values = work.select(part, work.gradient(part));
       layout.deal(part, part.coder->chosen(), values, shares);
       count += values.size();
     }
@@ -111,90 +110,98 @@ void SparseOwners::select(std::size_t k) {
   std::vector<Bytes> payloads;
   payloads.reserve(shares.size());
   for (const lossy::Selected& share : shares)
-    payloads.push_back(encode(share, layout.slots(), bodies));
+    payloads.push_back(encode(work, share, layout.slots(), bodies));
   selections_[k] = std::move(payloads);
-  add_prorated(bodies, exact_count, exact_count + count, work_.stats.lossy);
-  const std::uint64_t dense = layout.elements() * element_size(work_.dtype);
-  for (WayBytes* way : {&work_.stats.to_owners, &work_.stats.from_owners})
-    way->original += dense * (work_.world - 1) / work_.world;
+  add_prorated(bodies, exact_count, exact_count + count, work.stats.lossy);
+  const std::uint64_t dense = layout.elements() * element_size(work.dtype);
+  for (WayBytes* way : {&work.stats.to_owners, &work.stats.from_owners})
+    way->original += dense * (work.world - 1) / work.world;
 }
 
 void SparseOwners::adopt(std::size_t k, const Bytes& gathered) {
   const Timer timer(work_.stats.decode_s);
   selections_[k].resize(work_.world);
-  selections_[k][work_.rank] = own_share_of(k, without_slack(gathered));
+  selections_[k][work_.rank] = own_share_of(k, without_slack(gathered), work_);
 }
 
-Bytes SparseOwners::own_share_of(std::size_t k, ByteSpan gathered) const {
-  const Interleaving layout((*pieces_)[k], work_.world);
-  std::vector<lossy::Selected> shares(work_.world);
+Bytes SparseOwners::own_share_of(std::size_t k, ByteSpan gathered, const LossyWork& work) const {
+  const Interleaving layout((*pieces_)[k], work.world);
+  std::vector<lossy::Selected> shares(work.world);
   ByteReader in(gathered);
   for (const LossyPart& part : (*pieces_)[k].parts) {
-    LossySum reader(false, work_.memory);
-    reader.begin(work_.dtype, part.coder->shape(), part.n, false);
+    LossySum reader(false, work.memory);
+    reader.begin(work.dtype, part.coder->shape(), part.n, false);
     const lossy::Selected& sent = reader.decode_next(in);
     layout.deal(part, std::span(sent.indices).first(sent.all ? 0 : sent.indices.size()),
                 sent.values, shares);
   }
   in.expect_end("piece");
   LossyBytes uncounted;
-  return encode(shares[work_.rank], layout.slots(), uncounted);
+  return encode(work, shares[work.rank], layout.slots(), uncounted);
 }
 
 void SparseOwners::average(std::size_t k, std::span<const Payload> payloads) {
-  const Timer timer(work_.stats.decode_s);
+  to_owners_.read(k, payloads, std::bind_front(&SparseOwners::add_shares, this));
+}
+
+void SparseOwners::add_shares(std::size_t k, std::span<const Payload> payloads,
+                              const LossyWork& work) {
   std::vector<Payload> shares(payloads.begin(), payloads.end());
-  std::vector<Bytes> converted(work_.world);
+  std::vector<Bytes> converted(work.world);
   for (Payload& share : shares) {
     if (share.phase != kToAll) continue;
-    from_peer(share.peer, [&] { converted[share.peer] = own_share_of(k, share.bytes); });
+    from_peer(share.peer, [&] { converted[share.peer] = own_share_of(k, share.bytes, work); });
     share.bytes = without_slack(converted[share.peer]);
   }
-  const std::uint64_t slots = Interleaving((*pieces_)[k], work_.world).slots();
-  LossySum sum(false, work_.memory);
+  const std::uint64_t slots = Interleaving((*pieces_)[k], work.world).slots();
+  LossySum sum(false, work.memory);
   sum.begin(DType::f32, {&slots, 1}, slots, false);
-  for_each_rank(work_.rank, selections_.at(k)[work_.rank], shares,
+  for_each_rank(work.rank, selections_.at(k)[work.rank], shares,
                 [&](unsigned /*rank*/, ByteReader& in) { sum.add_next(in); });
   const std::span<const float> mean = sum.mean();
-  selections_.erase(k);
-  lossy::Selected& nonzero = work_.memory.decoded;
+  selections_[k].clear();
+  lossy::Selected& nonzero = work.memory.decoded;
   lossy::gather(mean, 1, nonzero.indices);
   nonzero.values.clear();
   for (const std::uint32_t slot : nonzero.indices) nonzero.values.push_back(mean[slot]);
   Bytes head;
   ByteWriter(head).varint(sum.counts().values);
   LossyBytes uncounted;
-  means_[k] = encode(nonzero, slots, uncounted, std::move(head));
+  means_[k] = encode(work, nonzero, slots, uncounted, std::move(head));
 }
 
 ByteSpan SparseOwners::means(std::size_t k) const { return without_slack(means_.at(k)); }
 
 void SparseOwners::place(std::size_t k, std::span<const Payload> payloads) {
-  const Timer timer(work_.stats.decode_s);
-  const Interleaving layout((*pieces_)[k], work_.world);
+  from_owners_.read(k, payloads, std::bind_front(&SparseOwners::write_means, this));
+}
+
+void SparseOwners::write_means(std::size_t k, std::span<const Payload> payloads,
+                               const LossyWork& work) {
+  const Interleaving layout((*pieces_)[k], work.world);
   const std::uint64_t slots = layout.slots();
-  std::vector<float>& dense = work_.memory.gathered;
-  dense.assign(slots * work_.world, 0.0F);
-  LossySum reader(false, work_.memory);
+  std::vector<float>& dense = work.memory.gathered;
+  dense.assign(slots * work.world, 0.0F);
+  LossySum reader(false, work.memory);
   reader.begin(DType::f32, {&slots, 1}, slots, false);
-  for_each_rank(work_.rank, means_.at(k), payloads, [&](unsigned owner, ByteReader& in) {
-    counts_.values += in.count("values", dense.size());
+  for_each_rank(work.rank, means_.at(k), payloads, [&](unsigned owner, ByteReader& in) {
+    counts_[k].values += in.count("values", dense.size());
     const lossy::Selected& mean = reader.decode_next(in);
-    counts_.elements += mean.values.size();
+    counts_[k].elements += mean.values.size();
     for (std::uint32_t i = 0; i < mean.values.size(); ++i)
       dense[layout.element(owner, mean.all ? i : mean.indices[i])] = mean.values[i];
   });
-  means_.erase(k);
+  means_[k] = Bytes();
   for (const LossyPart& part : (*pieces_)[k].parts) {
     const std::span<float> mean = std::span(dense).subspan(layout.offset(part), part.n);
-    if (work_.is_exact(part)) part.coder->finish_dense(mean);
-    work_.put(mean, part);
+    if (work.is_exact(part)) part.coder->finish_dense(mean);
+    work.put(mean, part);
   }
 }
 
-Bytes SparseOwners::encode(const lossy::Selected& share, std::uint64_t slots, LossyBytes& stats,
-                           Bytes payload) const {
-  lossy::CoderMemory& memory = work_.memory;
+Bytes SparseOwners::encode(const LossyWork& work, const lossy::Selected& share, std::uint64_t slots,
+                           LossyBytes& stats, Bytes payload) {
+  lossy::CoderMemory& memory = work.memory;
   memory.encoded.clear();
   lossy::BodyBytes bytes;
   if (lossy::code_values(share.values, lossy::ExactValues(), Draws(), memory.codes, memory.coded)) {
@@ -202,7 +209,7 @@ Bytes SparseOwners::encode(const lossy::Selected& share, std::uint64_t slots, Lo
         .dims = {&slots, 1},
         .selection = lossy::Selection::gaps,
         .indices = share.indices,
-        .link_bytes_per_s = work_.step.link_bytes_per_s,
+        .link_bytes_per_s = work.step.link_bytes_per_s,
     };
     bytes = write_body(outline, memory.coded, frame::BodyEnd::none, 0, memory.body, memory.encoded);
   } else {  // an exempt tensor or a sum is not finite, which only a lossless body can carry

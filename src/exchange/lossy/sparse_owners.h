@@ -2,8 +2,7 @@
 // equal those of a gather. See docs/reference/exchange-protocol.md 9.2.
 #pragma once
 
-#include <map>
-
+#include "exchange/lossy/batches.h"
 #include "exchange/lossy/sum.h"
 #include "exchange/lossy/work.h"
 
@@ -13,7 +12,13 @@ namespace gradwire::exchange {
 class SparseOwners {
  public:
   SparseOwners(const LossyWork& work, const std::vector<LossyPiece>& pieces)
-      : work_(work), pieces_(&pieces) {}
+      : work_(work),
+        pieces_(&pieces),
+        to_owners_(work, pieces),
+        from_owners_(work, pieces),
+        selections_(pieces.size()),
+        means_(pieces.size()),
+        counts_(pieces.size()) {}
 
   std::size_t pieces() const noexcept { return pieces_->size(); }
   /// Most bytes of a payload of either phase.
@@ -30,21 +35,24 @@ class SparseOwners {
   /// Takes the peers' means and writes the piece to the bucket.
   void place(std::size_t k, std::span<const Payload> payloads);
   /// Of the pieces placed so far.
-  const SumCounts& counts() const noexcept { return counts_; }
+  SumCounts counts() const noexcept { return total_of(counts_); }
 
  private:
-  void select(std::size_t k);
+  void select(std::size_t k, const LossyWork& work);
+  void add_shares(std::size_t k, std::span<const Payload> payloads, const LossyWork& work);
+  void write_means(std::size_t k, std::span<const Payload> payloads, const LossyWork& work);
   /// What a rank that has sent this payload of phase 3 would have sent this rank in phase 1.
-  Bytes own_share_of(std::size_t k, ByteSpan gathered) const;
+  Bytes own_share_of(std::size_t k, ByteSpan gathered, const LossyWork& work) const;
   /// Appends a body and the decoder's slack to `payload`.
-  Bytes encode(const lossy::Selected& share, std::uint64_t slots, LossyBytes& stats,
-               Bytes payload = {}) const;
+  static Bytes encode(const LossyWork& work, const lossy::Selected& share, std::uint64_t slots,
+                      LossyBytes& stats, Bytes payload = {});
 
   LossyWork work_;
   const std::vector<LossyPiece>* pieces_;
-  std::map<std::size_t, std::vector<Bytes>> selections_;  ///< by piece and owner
-  std::map<std::size_t, Bytes> means_;
-  SumCounts counts_;
+  TurnBatches to_owners_, from_owners_;
+  std::vector<std::vector<Bytes>> selections_;  ///< by piece and owner
+  std::vector<Bytes> means_;                    ///< by piece
+  std::vector<SumCounts> counts_;               ///< by piece
 };
 
 }  // namespace gradwire::exchange

@@ -6,6 +6,7 @@
 #include "base/fail.h"
 #include "base/numeric/magnitude.h"
 #include "base/simd/simd.h"
+#include "base/threads/split.h"
 #include "exchange/lossy/work.h"
 #include "lossless/tensor_decoder.h"
 
@@ -38,11 +39,12 @@ void sign_by_votes(const float* magnitudes, std::size_t n, float factor, float* 
 }
 
 /// Adds a term's elements from `first` on. Votes are counted if `magnitudes` is not empty.
-SumCounts add_term(lossy::SumTerm& term, std::size_t first, std::span<float> sum,
-                   std::span<float> magnitudes) {
+/// `next`: the first of a sparse term's indices that has not been added.
+SumCounts add_term(const lossy::SumTerm& term, std::size_t& next, std::size_t first,
+                   std::span<float> sum, std::span<float> magnitudes) {
   const lossy::Selected& decoded = term.decoded;
   if (term.is_decoded && !decoded.all) {  // no method of indices counts votes
-    std::size_t i = term.next;
+    std::size_t i = next;
     SumCounts counts;
     for (; i < decoded.indices.size() && decoded.indices[i] < first + sum.size(); ++i) {
       float& element = sum[decoded.indices[i] - first];
@@ -51,7 +53,7 @@ SumCounts add_term(lossy::SumTerm& term, std::size_t first, std::span<float> sum
       counts.elements += is_value & static_cast<std::uint64_t>(element == 0);
       element += decoded.values[i];
     }
-    term.next = i;
+    next = i;
     return counts;
   }
   alignas(64) float block[lossy::kCacheBlock];
@@ -94,7 +96,6 @@ void LossySum::add_next(ByteReader& in) {
   if (terms_ == memory_.terms.size()) store_partial_sums();
   ++ranks_;
   lossy::SumTerm& term = memory_.terms[terms_++];
-  term.next = 0;
   // An exact body is added at once, so that only one term ever grows to a whole tensor of floats.
   if (!read_next(in, term, rotation_.has_value())) store_partial_sums();
 }
@@ -148,9 +149,30 @@ void LossySum::read_exact(ByteSpan bytes, std::size_t origin, lossy::SumTerm& te
 
 template <typename Use>
 void LossySum::for_each_block(const Use& use) {
+  const int parts = threads_for(n_);
+  if (parts == 1) {
+    counts_ += for_blocks(0, n_, use);
+    return;
+  }
+  std::vector<SumCounts> counts(static_cast<std::size_t>(parts));
+  split_range(n_, lossy::kCacheBlock, parts,
+              [&](std::size_t begin, std::size_t end, std::size_t part) {
+                counts[part] = for_blocks(begin, end, use);
+              });
+  for (const SumCounts& counted : counts) counts_ += counted;
+}
+
+template <typename Use>
+SumCounts LossySum::for_blocks(std::size_t begin, std::size_t end, const Use& use) const {
+  std::array<std::size_t, std::tuple_size_v<decltype(memory_.terms)>> next{};
+  for (std::size_t t = 0; t < terms_; ++t) {
+    const auto& indices = memory_.terms[t].decoded.indices;
+    next[t] = static_cast<std::size_t>(std::ranges::lower_bound(indices, begin) - indices.begin());
+  }
+  SumCounts counts;
   alignas(64) float blocks[2][lossy::kCacheBlock];
-  for (std::size_t first = 0; first < n_; first += lossy::kCacheBlock) {
-    const std::size_t n = std::min(lossy::kCacheBlock, n_ - first);
+  for (std::size_t first = begin; first < end; first += lossy::kCacheBlock) {
+    const std::size_t n = std::min(lossy::kCacheBlock, end - first);
     const auto sum = std::span(blocks[0]).first(n);
     const auto magnitudes = std::span(blocks[1]).first(counts_votes_ ? n : 0);
     if (ranks_ > terms_) {
@@ -161,9 +183,10 @@ void LossySum::for_each_block(const Use& use) {
       std::ranges::fill(magnitudes, 0.0F);
     }
     for (std::size_t t = 0; t < terms_; ++t)
-      counts_ += add_term(memory_.terms[t], first, sum, magnitudes);
+      counts += add_term(memory_.terms[t], next[t], first, sum, magnitudes);
     use(first, sum, magnitudes);
   }
+  return counts;
 }
 
 void LossySum::store_partial_sums() {

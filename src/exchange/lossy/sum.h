@@ -25,6 +25,12 @@ struct SumCounts {
   }
 };
 
+inline SumCounts total_of(std::span<const SumCounts> counts) noexcept {
+  SumCounts total;
+  for (const SumCounts& one : counts) total += one;
+  return total;
+}
+
 /// Bodies are dequantised, added and scaled block by block in the L1 cache. Partial sums go to
 /// memory only if there are more ranks than CoderMemory::terms, which bounds the scratch.
 class LossySum {
@@ -61,6 +67,8 @@ class LossySum {
   /// Calls `use(first, sum, magnitudes)` for each block of the sum of all bodies so far.
   template <typename Use>
   void for_each_block(const Use& use);
+  template <typename Use>
+  SumCounts for_blocks(std::size_t begin, std::size_t end, const Use& use) const;
   void store_partial_sums();
   void write_as(DType dtype, std::span<std::uint8_t> elements);
 

@@ -1,193 +1,245 @@
 // A lossy mean in two shots: parts go to their owners, who add them and send the mean, coded anew.
+// A reduce-scatter is the first shot alone.
 // In: a bucket's memory, its shards, the facts of the step.
-// Out: handlers for two flows; in the end the means lie in the bucket.
+// Out: handlers for the flows; in the end the means lie in the bucket.
 // Assumes: what is given by reference outlives it; both flows belong to one `Flows`.
 #include <map>
 #include <memory>
 
-#include "base/fail.h"
+#include "exchange/lossy/batches.h"
 #include "exchange/lossy/sum.h"
-#include "exchange/lossy/work.h"
-#include "exchange/protocol/flow.h"
 #include "exchange/protocol/stats.h"
-#include "frame/tensor_body.h"
 
 namespace gradwire::exchange {
 namespace {
 
 using LossyShards = std::vector<std::vector<LossyPiece>>;
 
+/// By turn, the elements of the other ranks' pieces.
+std::vector<std::uint64_t> peers_elements(const LossyShards& shards, unsigned rank) {
+  std::vector<std::uint64_t> sizes;
+  for (unsigned owner = 0; owner < shards.size(); ++owner) {
+    if (owner == rank) continue;
+    sizes.resize(std::max(sizes.size(), shards[owner].size()));
+    for (std::size_t k = 0; k < shards[owner].size(); ++k) sizes[k] += shards[owner][k].elements;
+  }
+  return sizes;
+}
+
+/// By turn, the elements of all ranks' terms of this rank's piece.
+std::vector<std::uint64_t> summed_elements(const LossyShards& shards, unsigned rank) {
+  std::vector<std::uint64_t> sizes;
+  for (const LossyPiece& piece : shards[rank]) sizes.push_back(piece.elements * shards.size());
+  return sizes;
+}
+
 /// What both flows work on.
 class LossyOwners {
  public:
-  LossyOwners(const LossyWork& work, const LossyShards& shards) : work_(work), shards_(shards) {}
+  /// `scatters`: the means stay with their owners.
+  LossyOwners(const LossyWork& work, const LossyShards& shards, std::size_t turns, bool scatters)
+      : work_(work),
+        shards_(shards),
+        scatters_(scatters),
+        peers_(work, peers_elements(shards, work.rank)),
+        sums_(work, summed_elements(shards, work.rank)),
+        terms_(turns, std::vector<Bytes>(shards.size())),
+        means_(shards[work.rank].size()) {}
 
   /// Lets the coders take the gradients over. Throws for one that is not finite.
   void begin();
-  /// This rank's piece for an owner.
-  Bytes encode(unsigned owner, std::size_t k);
-  /// A piece of this rank's shard has come from a rank.
-  void arrive(unsigned rank, std::size_t k, ByteSpan payload);
-  /// The mean of a piece of this rank's shard, once it has come from all.
-  const Bytes& mean(std::size_t k) const { return means_.at(k); }
-  /// Puts means into the bucket.
-  void place(const LossyPiece& piece, ByteSpan payload);
-  /// Of a rank alone.
-  void run_alone();
+  /// This rank's piece k for an owner, once.
+  Bytes take_term(unsigned owner, std::size_t k);
+  /// Piece k of this rank's shard has come from all other ranks.
+  void arrive(std::size_t k, std::span<const Payload> payloads);
+  /// The mean of a piece that has arrived, once.
+  Bytes take_mean(std::size_t k) {
+    sums_.flush_through(k, std::bind_front(&LossyOwners::add_piece, this));
+    return std::exchange(means_[k], {});
+  }
+  /// Puts the other owners' means of turn k into the bucket.
+  void place(std::size_t k, std::span<const Payload> payloads);
 
-  const LossyShards& shards() const noexcept { return shards_; }
-  unsigned rank() const noexcept { return work_.rank; }
+  const std::vector<LossyPiece>& shard(unsigned owner) const noexcept { return shards_[owner]; }
+  const std::vector<LossyPiece>& own() const noexcept { return shards_[work_.rank]; }
 
  private:
-  /// The runs of each tensor whose sums this rank makes.
-  std::map<const lossy::TensorCoder*, std::vector<lossy::TensorCoder::Range>> owned() const;
-  Bytes add_piece(const LossyPiece& piece, const PiecePayloads& payloads);
+  void add_piece(std::size_t k, std::span<const Payload> payloads, const LossyWork& work);
 
   LossyWork work_;
   const LossyShards& shards_;
-  std::map<std::size_t, PiecePayloads> waiting_;
-  std::map<std::size_t, Bytes> means_;
+  bool scatters_;
+  TurnBatches peers_, sums_;
+  std::vector<std::vector<Bytes>> terms_;  ///< by turn and owner, until they are used
+  std::vector<Bytes> means_;               ///< followed by the decoder's slack
 };
 
-class LossyToOwners final : public PieceHandler {
+class LossyToOwners final : public TurnHandler {
  public:
   explicit LossyToOwners(std::shared_ptr<LossyOwners> owners) : owners_(std::move(owners)) {}
-  std::size_t pieces_to(unsigned peer) const override { return owners_->shards()[peer].size(); }
-  std::size_t pieces_from(unsigned) const override { return own().size(); }
-  std::size_t bound_from(unsigned, std::size_t k) const override { return own()[k].bound; }
-  Bytes encode(unsigned peer, std::size_t k) override { return owners_->encode(peer, k); }
-  void take(unsigned peer, std::size_t k, ByteSpan payload) override {
-    owners_->arrive(peer, k, payload);
+  std::size_t pieces_to(unsigned peer) const override { return owners_->shard(peer).size(); }
+  std::size_t pieces_from(unsigned) const override { return owners_->own().size(); }
+  std::size_t bound_from(unsigned, std::size_t k) const override { return owners_->own()[k].bound; }
+  std::size_t write(unsigned peer, std::size_t k, PayloadWriter& out) override {
+    return out.copy(owners_->take_term(peer, k));
+  }
+  void read(std::size_t k, std::span<const Payload> payloads) override {
+    owners_->arrive(k, payloads);
   }
 
  private:
-  const std::vector<LossyPiece>& own() const { return owners_->shards()[owners_->rank()]; }
   std::shared_ptr<LossyOwners> owners_;
 };
 
-class LossyFromOwners final : public PieceHandler {
+class LossyFromOwners final : public TurnHandler {
  public:
   explicit LossyFromOwners(std::shared_ptr<LossyOwners> owners) : owners_(std::move(owners)) {}
-  std::size_t pieces_to(unsigned) const override {
-    return owners_->shards()[owners_->rank()].size();
-  }
-  std::size_t pieces_from(unsigned peer) const override { return owners_->shards()[peer].size(); }
+  std::size_t pieces_to(unsigned) const override { return owners_->own().size(); }
+  std::size_t pieces_from(unsigned peer) const override { return owners_->shard(peer).size(); }
   std::size_t bound_from(unsigned peer, std::size_t k) const override {
-    return owners_->shards()[peer][k].bound;
+    return owners_->shard(peer)[k].bound;
   }
   bool broadcasts() const override { return true; }
-  Bytes encode(unsigned, std::size_t k) override { return owners_->mean(k); }
-  void take(unsigned peer, std::size_t k, ByteSpan payload) override {
-    owners_->place(owners_->shards()[peer][k], payload);
+  std::size_t write(unsigned, std::size_t k, PayloadWriter& out) override {
+    return out.copy(without_slack(owners_->take_mean(k)));
+  }
+  void read(std::size_t k, std::span<const Payload> payloads) override {
+    owners_->place(k, payloads);
   }
 
  private:
   std::shared_ptr<LossyOwners> owners_;
 };
 
-std::map<const lossy::TensorCoder*, std::vector<lossy::TensorCoder::Range>> LossyOwners::owned()
-    const {
-  std::map<const lossy::TensorCoder*, std::vector<lossy::TensorCoder::Range>> owned;
-  for (const LossyPiece& piece : shards_[work_.rank])
-    for (const LossyPart& part : piece.parts) owned[part.coder].push_back(part.range());
-  return owned;
-}
-
-void LossyOwners::begin() {
-  const Timer timer(work_.stats.encode_s);
-  auto owned = this->owned();
-  for (const LossyPart& tensor : work_.tensors)
-    tensor.coder->begin_parts(work_.gradient(tensor), work_.step, owned[tensor.coder],
-                              work_.memory);
-}
-
-Bytes LossyOwners::encode(unsigned owner, std::size_t k) {
-  const Timer timer(work_.stats.encode_s);
+Bytes encode_term(const LossyPiece& piece, const LossyWork& work) {
   Bytes payload;
-  for (const LossyPart& part : shards_[owner][k].parts) {
-    Bytes& body = work_.memory.encoded;
+  for (const LossyPart& part : piece.parts) {
+    Bytes& body = work.memory.encoded;
     body.clear();
     const lossy::BodyBytes bytes = part.coder->encode_part(
-        part.range(), work_.gradient(part), work_.dtype, work_.step, work_.memory, body);
-    append_body(body, bytes, part.n, work_.stats.lossy, payload);
-    if (owner != work_.rank) work_.stats.to_owners.original += work_.bytes(part);
+        part.range(), work.gradient(part), work.dtype, work.step, work.memory, body);
+    append_body(body, bytes, part.n, work.stats.lossy, payload);
   }
   return payload;
 }
 
-void LossyOwners::arrive(unsigned rank, std::size_t k, ByteSpan payload) {
-  PiecePayloads& waiting = waiting_[k];
-  const auto world = static_cast<unsigned>(shards_.size());
-  bool is_complete = false;
-  if (waiting.empty()) is_complete = waiting.take(work_.rank, world, encode(work_.rank, k));
-  if (rank != work_.rank) is_complete = waiting.take(rank, world, payload);
-  if (!is_complete) return;
-  const LossyPiece& piece = shards_[work_.rank][k];
-  Bytes mean = add_piece(piece, waiting);
-  waiting_.erase(k);
-  const std::size_t size = mean.size();
-  mean.resize(size + frame::kTrailerSlack);
-  place(piece, ByteSpan(mean).first(size));
-  mean.resize(size);
-  means_.emplace(k, std::move(mean));
-}
-
-Bytes LossyOwners::add_piece(const LossyPiece& piece, const PiecePayloads& payloads) {
-  const Timer timer(work_.stats.decode_s);
-  std::vector<ByteReader> readers = payloads.readers();
-  Bytes means;
-  for (const LossyPart& part : piece.parts) {
-    LossySum sum(part.coder->pipeline().majority, work_.memory);
-    sum.begin(work_.dtype, {&part.n, 1}, static_cast<std::size_t>(part.n), work_.is_exact(part),
-              part.coder->rotation_of(part.range(), work_.step));
-    for (ByteReader& in : readers) sum.add_next(in);
-    Bytes& body = work_.memory.encoded;
-    body.clear();
-    part.coder->encode_mean(part.range(), sum.mean(), work_.dtype, work_.step, work_.memory, body);
-    append_body(body, means);
-    work_.stats.from_owners.original += (shards_.size() - 1) * work_.bytes(part);
-  }
-  for (const ByteReader& in : readers) in.expect_end("piece");
-  return means;
-}
-
-void LossyOwners::place(const LossyPiece& piece, ByteSpan payload) {
-  const Timer timer(work_.stats.decode_s);
+void place_means(const LossyPiece& piece, ByteSpan payload, const LossyWork& work) {
   ByteReader in(payload);
   for (const LossyPart& part : piece.parts) {
-    LossySum sum(false, work_.memory);
-    sum.begin(work_.dtype, {&part.n, 1}, static_cast<std::size_t>(part.n), true,
-              part.coder->rotation_of(part.range(), work_.step));
+    LossySum sum(false, work.memory);
+    sum.begin(work.dtype, {&part.n, 1}, static_cast<std::size_t>(part.n), true,
+              part.coder->rotation_of(part.range(), work.step));
     sum.add_next(in);
-    sum.write_mean(work_.elements(part));
+    sum.write_mean(work.elements(part));
   }
   in.expect_end("piece");
 }
 
-void LossyOwners::run_alone() {
-  for (std::size_t k = 0; k < shards_[work_.rank].size(); ++k) arrive(work_.rank, k, {});
+void LossyOwners::begin() {
+  const Timer timer(work_.stats.encode_s);
+  std::map<const lossy::TensorCoder*, std::vector<lossy::TensorCoder::Range>> owned;
+  for (const LossyPart& tensor : work_.tensors) owned.try_emplace(tensor.coder);
+  for (const LossyPiece& piece : own())
+    for (const LossyPart& part : piece.parts) owned[part.coder].push_back(part.range());
+  work_.for_each_tensor([&](std::size_t i, const LossyWork& work) {
+    const LossyPart& tensor = work.tensors[i];
+    // Without feedback nothing reads the whole gradient, so it need not be widened to f32.
+    const auto gradient =
+        tensor.coder->has_feedback() ? work.gradient(tensor) : std::span<const float>();
+    tensor.coder->begin_parts(gradient, work.step, owned.at(tensor.coder), work.memory);
+  });
+}
+
+Bytes LossyOwners::take_term(unsigned owner, std::size_t k) {
+  peers_.write_through(k, [this](std::size_t turn, const LossyWork& work) {
+    for (unsigned peer = 0; peer < shards_.size(); ++peer) {
+      if (peer == work.rank || turn >= shard(peer).size()) continue;
+      const LossyPiece& piece = shard(peer)[turn];
+      terms_[turn][peer] = encode_term(piece, work);
+      work.stats.to_owners.original += piece.elements * element_size(work.dtype);
+    }
+  });
+  return std::exchange(terms_[k][owner], {});
+}
+
+void LossyOwners::arrive(std::size_t k, std::span<const Payload> payloads) {
+  sums_.write_through(k, [this](std::size_t turn, const LossyWork& work) {
+    append_slack(terms_[turn][work.rank] = encode_term(own()[turn], work));
+  });
+  sums_.read(k, payloads, std::bind_front(&LossyOwners::add_piece, this));
+}
+
+void LossyOwners::add_piece(std::size_t k, std::span<const Payload> payloads,
+                            const LossyWork& work) {
+  const LossyPiece& piece = own()[k];
+  const Bytes term = std::exchange(terms_[k][work.rank], {});
+  std::vector<ByteReader> readers;
+  for (const Payload& payload : payloads) readers.emplace_back(payload.bytes);
+  readers.emplace(readers.begin() + work.rank, without_slack(term));
+  Bytes& means = means_[k];
+  for (const LossyPart& part : piece.parts) {
+    LossySum sum(part.coder->pipeline().majority, work.memory);
+    sum.begin(work.dtype, {&part.n, 1}, static_cast<std::size_t>(part.n), work.is_exact(part),
+              part.coder->rotation_of(part.range(), work.step));
+    for (unsigned r = 0; r < work.world; ++r) from_peer(r, [&] { sum.add_next(readers[r]); });
+    if (scatters_) {
+      sum.write_mean(work.elements(part));
+      continue;
+    }
+    Bytes& body = work.memory.encoded;
+    body.clear();
+    part.coder->encode_mean(part.range(), sum.mean(), work.dtype, work.step, work.memory, body);
+    append_body(body, means);
+    work.stats.from_owners.original += (shards_.size() - 1) * work.bytes(part);
+  }
+  for (const ByteReader& in : readers) in.expect_end("piece");
+  if (scatters_) return;
+  append_slack(means);
+  place_means(piece, without_slack(means), work);
+}
+
+void LossyOwners::place(std::size_t k, std::span<const Payload> payloads) {
+  peers_.read(
+      k, payloads, [this](std::size_t turn, std::span<const Payload> means, const LossyWork& work) {
+        for (const Payload& mean : means)
+          from_peer(mean.peer, [&] { place_means(shard(mean.peer)[turn], mean.bytes, work); });
+      });
+}
+
+ExchangeFactory plan_owners(LossyShards cut, bool scatters) {
+  std::size_t turns = 0;
+  for (const auto& shard : cut) turns = std::max(turns, shard.size());
+  return [shards = std::move(cut), turns, scatters](const LossyCall& call) {
+    auto flows = std::make_unique<LossyFlows>();
+    const auto owners =
+        std::make_shared<LossyOwners>(LossyWork{call, flows->counters()}, shards, turns, scatters);
+    flows->failure().attempt([&] {
+      owners->begin();
+      for (std::size_t k = 0; call.world == 1 && k < turns; ++k) owners->arrive(k, {});
+    });
+    if (call.world == 1) return flows;
+    flows->add(call.flow(kToOwners, turns), std::make_unique<LossyToOwners>(owners),
+               &ExchangeStats::to_owners);
+    if (!scatters) {
+      flows->add(call.flow(kFromOwners, turns), std::make_unique<LossyFromOwners>(owners),
+                 &ExchangeStats::from_owners);
+    }
+    return flows;
+  };
 }
 
 }  // namespace
 
 ExchangeFactory plan_two_shot(const LossyLayout& layout) {
-  LossyShards cut = cut_lossy_shards(layout.tensors, layout.dtype, layout.world);
-  std::size_t turns = 0;
-  for (const auto& shard : cut) turns = std::max(turns, shard.size());
-  return [shards = std::move(cut), turns](const LossyCall& call) {
-    auto flows = std::make_unique<LossyFlows>();
-    const auto owners = std::make_shared<LossyOwners>(LossyWork{call, flows->counters()}, shards);
-    flows->failure().attempt([&] { owners->begin(); });
-    if (call.world == 1) {
-      flows->failure().attempt([&] { owners->run_alone(); });
-      return flows;
-    }
-    flows->add(call.flow(kToOwners, turns), std::make_unique<LossyToOwners>(owners),
-               &ExchangeStats::to_owners);
-    flows->add(call.flow(kFromOwners, turns), std::make_unique<LossyFromOwners>(owners),
-               &ExchangeStats::from_owners);
-    return flows;
-  };
+  return plan_owners(cut_lossy_shards(layout.tensors, layout.dtype, layout.world), false);
+}
+
+ExchangeFactory plan_scatter(const LossyLayout& layout, std::span<const std::uint64_t> firsts,
+                             std::uint64_t elements) {
+  LossyShards shards;
+  for (const std::uint64_t first : firsts)
+    shards.push_back(cut_lossy_range(layout.tensors, layout.dtype, first, first + elements));
+  return plan_owners(std::move(shards), true);
 }
 
 }  // namespace gradwire::exchange

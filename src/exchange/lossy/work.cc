@@ -1,6 +1,8 @@
 #include "exchange/lossy/work.h"
 
+#include "exchange/protocol/stats.h"
 #include "frame/tensor_body.h"
+#include "lossy/coder/team.h"
 
 namespace gradwire::exchange {
 
@@ -11,6 +13,30 @@ std::span<const float> LossyWork::select(const LossyPart& part,
   stats.lossy.asked += part.coder->asked(step);
   stats.lossy.selected += values.size();
   return values;
+}
+
+void LossyWork::for_each(std::span<const std::uint64_t> sizes, const Task& task) const {
+  if (memory.team == nullptr) {
+    for (std::size_t i = 0; i < sizes.size(); ++i) task(i, *this);
+    return;
+  }
+  std::vector<ExchangeStats> counted(memory.team->size());
+  memory.team->run(sizes, memory, [&](std::size_t i, std::size_t worker, lossy::CoderMemory& own) {
+    task(i,
+         {{tensors, own, dtype, data, step, place, rank, world, roles, buckets}, counted[worker]});
+  });
+  for (const ExchangeStats& one : counted) {
+    add(stats.to_owners, one.to_owners);
+    add(stats.from_owners, one.from_owners);
+    add(stats.lossy, one.lossy);
+  }
+}
+
+void LossyWork::for_each_tensor(const Task& task) const {
+  std::vector<std::uint64_t> sizes;
+  sizes.reserve(tensors.size());
+  for (const LossyPart& tensor : tensors) sizes.push_back(tensor.n);
+  for_each(sizes, task);
 }
 
 void append_body(ByteSpan body, Bytes& payload) {
@@ -38,23 +64,14 @@ ByteSpan next_body(ByteReader& in) {
   return in.bytes("body", static_cast<std::size_t>(in.count("body length", in.left())));
 }
 
+void append_slack(Bytes& payload) {
+  const std::size_t size = payload.size() + frame::kTrailerSlack;
+  payload.reserve(size);  // resize alone would double the capacity
+  payload.resize(size);
+}
+
 ByteSpan without_slack(const Bytes& payload) {
   return ByteSpan(payload).first(payload.size() - frame::kTrailerSlack);
-}
-
-bool PiecePayloads::take(unsigned rank, unsigned world, ByteSpan payload) {
-  payloads_.resize(world);
-  Bytes& kept = payloads_[rank];
-  kept.reserve(payload.size() + frame::kTrailerSlack);
-  kept.assign(payload.begin(), payload.end());
-  kept.resize(payload.size() + frame::kTrailerSlack);
-  return ++arrived_ == world;
-}
-
-std::vector<ByteReader> PiecePayloads::readers() const {
-  std::vector<ByteReader> readers;
-  for (const Bytes& payload : payloads_) readers.emplace_back(without_slack(payload));
-  return readers;
 }
 
 }  // namespace gradwire::exchange

@@ -68,6 +68,12 @@ struct LossyWork : LossyCall {
 
   /// TensorCoder::select_rounded, counted in `stats`.
   std::span<const float> select(const LossyPart& part, std::span<const float> gradient) const;
+
+  using Task = std::function<void(std::size_t index, const LossyWork& own)>;
+  /// Runs a task for each of `sizes`, in elements, on the state's threads; see CoderTeam::run.
+  /// `own` has that thread's scratch and byte counters.
+  void for_each(std::span<const std::uint64_t> sizes, const Task& task) const;
+  void for_each_tensor(const Task& task) const;
 };
 
 /// Without any flow the rank is alone, and the exchange is done from the start.
@@ -89,6 +95,11 @@ struct LossyLayout {
 // The generic aggregation schemes. Each tensor follows the pipeline of its own coder.
 ExchangeFactory plan_gather(const LossyLayout& layout);
 ExchangeFactory plan_two_shot(const LossyLayout& layout);
+/// The first half of two shots, after which each rank has the mean of its shard. Rank r's has
+/// `elements` from element `firsts[r]` of the bucket on. With error feedback, the shards must cover
+/// the tensors.
+ExchangeFactory plan_scatter(const LossyLayout& layout, std::span<const std::uint64_t> firsts,
+                             std::uint64_t elements);
 
 /// Appends a body with its length in front, and counts its bytes; `asked`: the elements that were
 /// to be sent, if it is a lossy one.
@@ -98,20 +109,8 @@ void append_body(ByteSpan body, const lossy::BodyBytes& bytes, std::uint64_t ask
 void append_body(ByteSpan body, Bytes& payload);
 /// Throws corrupt or truncated where there is none.
 ByteSpan next_body(ByteReader& in);
+void append_slack(Bytes& payload);
 /// Of a payload that is followed by the decoder's slack.
 ByteSpan without_slack(const Bytes& payload);
-
-/// The payloads of one piece, by rank, each with the bytes behind it that a decoder reads.
-class PiecePayloads {
- public:
-  bool empty() const noexcept { return arrived_ == 0; }
-  /// True once all ranks' have come.
-  bool take(unsigned rank, unsigned world, ByteSpan payload);
-  std::vector<ByteReader> readers() const;
-
- private:
-  std::vector<Bytes> payloads_;
-  std::size_t arrived_ = 0;
-};
 
 }  // namespace gradwire::exchange

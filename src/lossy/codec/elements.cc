@@ -7,6 +7,7 @@
 #include "base/fail.h"
 #include "base/numeric/half.h"
 #include "base/simd/simd.h"
+#include "base/threads/split.h"
 
 namespace gradwire::lossy {
 namespace {
@@ -50,11 +51,13 @@ void to_floats(ByteSpan elements, DType dtype, std::span<float> values) {
     if (!values.empty()) std::memcpy(values.data(), elements.data(), elements.size());
     return;
   }
-  simd::dispatch([&] {
-    if (dtype == DType::bf16)
-      widen_halves<DType::bf16>(elements.data(), values);
-    else
-      widen_halves<DType::f16>(elements.data(), values);
+  split_elements(values.size(), [&](std::size_t first, std::size_t n) {
+    simd::dispatch([&] {
+      if (dtype == DType::bf16)
+        widen_halves<DType::bf16>(elements.data() + 2 * first, values.subspan(first, n));
+      else
+        widen_halves<DType::f16>(elements.data() + 2 * first, values.subspan(first, n));
+    });
   });
 }
 

@@ -9,6 +9,7 @@
 #include "base/numeric/counter_random.h"
 #include "base/simd/simd.h"
 #include "base/simd/unroll.h"
+#include "base/threads/split.h"
 #include "lossless/tensor_decoder.h"
 
 namespace gradwire::lossy {
@@ -18,6 +19,8 @@ enum Form : std::uint8_t { kPlain = 0, kCoded = 1, kBitPacked = 2 };
 
 /// A body takes this many bytes before it saves any: fewer elements are left as they are.
 constexpr std::size_t kLeastBody = 24;
+
+constexpr int kMostEncoderThreads = 64;  // the chunks of a batch
 
 /// Assumed time of entropy coding, encoder and decoder together. Constants rather than a clock, so
 /// that the same input and bandwidth give the same bytes.
@@ -69,6 +72,23 @@ PackedView read_bit_packed(ByteReader& in, const char* field, std::size_t n) {
   const ByteSpan bytes = in.bytes(field, index_bytes(n, bits));
   in.expect_end(field);
   return {bytes, bits};
+}
+
+void decode_chunks(const frame::TensorBody& body, std::span<std::uint8_t> out,
+                   lossless::Scratch& scratch) {
+  const lossless::TensorDecoder decoder(body, false);
+  const frame::TensorHeader& header = body.header;
+  const std::size_t width = header.element_bytes();
+  const int parts = threads_for(header.elements);
+  std::vector<lossless::Scratch> later(static_cast<std::size_t>(parts) - 1);
+  split_range(
+      header.chunk_count(), 1, parts, [&](std::size_t first, std::size_t last, std::size_t part) {
+        for (std::size_t c = first; c < last; ++c) {
+          decoder.decode_chunk(
+              c, out.subspan(c * header.chunk_elements * width, header.chunk_size(c) * width),
+              part == 0 ? scratch : later[part - 1]);
+        }
+      });
 }
 
 template <typename Integer>
@@ -175,6 +195,7 @@ void write_packed(DType dtype, std::span<const std::uint64_t> dims, ByteSpan ele
   if (elements.size() > kLeastBody) {
     CompressOptions options;
     options.checksum = false;
+    options.threads = std::min(threads_for(elements.size()), kMostEncoderThreads);
     lossless::encode_tensor({dtype, dims, elements}, options, true, memory, body);
   }
   const bool pays = !body.empty() && body.size() < elements.size();
@@ -207,7 +228,7 @@ PackedView read_packed(const frame::Span& section, const char* field, DType dtyp
     fail(ErrorKind::corrupt, "{} at byte {}: the body is not one of {} of shape ({})", field, at,
          dtype_name(dtype), joined(dims, ", "));
   storage.resize(size);
-  lossless::TensorDecoder(body, false).decode_all(storage, scratch);
+  decode_chunks(body, storage, scratch);
   return {storage};
 }
 
@@ -229,7 +250,10 @@ void pack_indices(std::span<const std::uint8_t> indices, unsigned bits,
   std::uint8_t packed[8] = {};
   std::copy(indices.begin() + static_cast<std::ptrdiff_t>(whole), indices.end(), last);
   with_bits(bits, [&]<unsigned kBits>() {
-    simd::dispatch([&] { pack_octets<kBits>(indices.data(), whole, bytes.data()); });
+    split_elements(whole, [&](std::size_t first, std::size_t n) {
+      simd::dispatch(
+          [&] { pack_octets<kBits>(indices.data() + first, n, bytes.data() + first / 8 * kBits); });
+    });
     simd::dispatch([&] { pack_octets<kBits>(last, 8, packed); });
   });
   const std::size_t done = whole / 8 * bits;

@@ -9,7 +9,9 @@
 #include "base/hash.h"
 #include "base/numeric/magnitude.h"
 #include "base/simd/simd.h"
+#include "base/threads/split.h"
 #include "lossy/codec/elements.h"
+#include "lossy/coder/team.h"
 
 namespace gradwire::lossy {
 namespace {
@@ -223,12 +225,15 @@ void TensorCoder::note_some_sent(const Coded& coded) {
 }
 
 void TensorCoder::note_all_sent(const Coded& coded) {
-  float block[kCacheBlock];
-  for (std::size_t at = 0; at < elements(); at += kCacheBlock) {
-    const auto decoded = std::span(block).first(std::min(kCacheBlock, elements() - at));
-    restore_range(coded.rule, {coded.symbols}, coded.scales, at, decoded);
-    note_sent(at, decoded);
-  }
+  note_sent(0, {});
+  split_elements(elements(), [&](std::size_t first, std::size_t n) {
+    float block[kCacheBlock];
+    for (std::size_t at = first; at < first + n; at += kCacheBlock) {
+      const auto decoded = std::span(block).first(std::min(kCacheBlock, first + n - at));
+      restore_range(coded.rule, {coded.symbols}, coded.scales, at, decoded);
+      feedback_.stage(at, decoded);
+    }
+  });
 }
 
 std::size_t TensorCoder::asked(const CoderStep& step) const noexcept {
@@ -315,7 +320,9 @@ void TensorCoder::begin_parts(std::span<const float> gradient, const CoderStep& 
   }
   goes_exactly_ = !feedback_.before(gradient, facts_of(step));
   if (goes_exactly_ && pipeline_.non_finite == NonFinite::refuse) refuse(gradient, 0);
-  if (goes_exactly_ || server_error_.empty()) return;
+  if (goes_exactly_) return;
+  note_sent(0, {});  // so that the parts only have to stage their errors
+  if (server_error_.empty()) return;
   for_each_run(owned, elements(), [&](std::size_t begin, std::size_t end, bool is_owned) {
     if (!is_owned) std::fill_n(server_error_.data() + begin, end - begin, 0.0F);
   });
@@ -376,7 +383,7 @@ BodyBytes TensorCoder::encode_part(const Range& part, std::span<const float> gra
       write_part(part, dtype, step, seed_of(step.step, false), values(part, gradient), memory, out);
   bytes.elements = bytes.selected = n;  // without padding
   if (!has_feedback()) return bytes;
-  note_sent(part.first, restore_part(part, step, memory));
+  feedback_.stage(part.first, restore_part(part, step, memory));
   return bytes;
 }
 
@@ -396,6 +403,8 @@ BodyBytes TensorCoder::encode_mean(const Range& part, std::span<const float> mea
   const BodyBytes bytes = write_part(part, dtype, step, seed, values, memory, out);
   const std::span<const float> sent = restore_part(part, step, memory);
   for (std::size_t i = 0; i < part.n; ++i) values[i] -= sent[i];
+  std::unique_lock<std::mutex> lock;
+  if (memory.team != nullptr) lock = std::unique_lock(memory.team->mutex());
   next_server_error_.insert(next_server_error_.end(), values.begin(), values.end());
   server_pending_.push_back(part);
   return bytes;

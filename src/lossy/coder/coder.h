@@ -1,8 +1,9 @@
 // One parameter's lossy coding over the steps of a training: feedback, selection, values, body.
 // In: its gradient of each step.
 // Out: the body that is sent, and in the end what is kept of the rest.
-// Assumes: a caller keeps one coder a parameter and rank, keyed by a name that lasts. Not for use
-// by two threads at once.
+// Assumes: a caller keeps one coder a parameter and rank, keyed by a name that lasts. Only
+// `encode_part` and `encode_mean` may run on several threads of a team at once, for different
+// parts.
 #pragma once
 
 #include <array>
@@ -20,8 +21,9 @@ struct SumTerm {
   bool is_decoded = false;  ///< `decoded` holds it; otherwise `symbols`
   BodySymbols symbols;
   Selected decoded;
-  std::size_t next = 0;  ///< the first of `decoded.indices` that has not been added
 };
+
+class CoderTeam;
 
 /// Scratch that coders of one thread share; keeps its capacity. Exchanges of several buckets
 /// interleave, so it carries nothing from one call of an exchange to the next.
@@ -41,6 +43,7 @@ struct CoderMemory {
   /// Buffers that an exchange moves out while it runs and returns when it has finished.
   std::vector<std::vector<std::int32_t>> spare_words;
   std::vector<Bytes> spare_payloads;
+  CoderTeam* team = nullptr;  ///< null: there are no further threads
 };
 
 /// What a step knows beside the gradient.

@@ -8,6 +8,7 @@
 #include "base/buckets.h"
 #include "base/fail.h"
 #include "base/numeric/magnitude.h"
+#include "base/threads/split.h"
 #include "lossy/quantise/levels.h"
 #include "lossy/quantise/narrow.h"
 #include "lossy/quantise/scales.h"
@@ -53,25 +54,34 @@ std::vector<Symbol>& symbols_of(Quantised& out) {
 template <typename Symbol>
 bool quantise_levels(std::span<const float> values, const QuantiseOptions& options,
                      const Draws& draws, bool measure, Quantised& out) {
-  bool is_finite = true;
+  std::atomic<bool> is_finite = true;
   std::vector<Symbol>& symbols = symbols_of<Symbol>(out);
   symbols.resize(values.size());
   const bool is_uniform = options.kind == uniform;
   const auto levels = is_uniform ? static_cast<std::int32_t>(options.levels) : 1;
   const bool random = !is_uniform || options.rounding == Rounding::random;
-  for_each_bucket(
-      values.size(), options.bucket_values, [&](std::size_t bucket, std::size_t at, std::size_t n) {
-        if (measure) out.scales[bucket] = measure_bucket(values.data() + at, n, options);
-        const float scale = out.scales[bucket];
-        is_finite = is_finite && std::isfinite(scale);
-        if (!is_finite) return;
-        for_each_key(
-            draws, at, n,
-            [&](std::size_t begin, std::size_t m, const RandomKey& key, std::uint32_t first) {
-              to_levels(values.data() + begin, {m, scale, levels, random, key, first},
-                        symbols.data() + begin);
-            });
-      });
+  const auto code_bucket = [&](std::size_t bucket, std::size_t at, std::size_t n) {
+    if (measure) out.scales[bucket] = measure_bucket(values.data() + at, n, options);
+    const float scale = out.scales[bucket];
+    if (!std::isfinite(scale)) {
+      is_finite = false;
+      return;
+    }
+    for_each_key(draws, at, n,
+                 [&](std::size_t begin, std::size_t m, const RandomKey& key, std::uint32_t first) {
+                   to_levels(values.data() + begin, {m, scale, levels, random, key, first},
+                             symbols.data() + begin);
+                 });
+  };
+  const std::size_t width = options.bucket_values;
+  split_range(values.size(), width, width == 0 ? 1 : threads_for(values.size()),
+              [&](std::size_t first, std::size_t last, std::size_t /*part*/) {
+                const std::size_t skipped = width == 0 ? 0 : first / width;
+                for_each_bucket(last - first, width,
+                                [&](std::size_t bucket, std::size_t at, std::size_t n) {
+                                  code_bucket(skipped + bucket, first + at, n);
+                                });
+              });
   return is_finite;
 }
 

@@ -8,6 +8,7 @@
 #include "base/numeric/counter_random.h"
 #include "base/simd/fetch.h"
 #include "base/simd/simd.h"
+#include "base/threads/split.h"
 #include "lossy/select/magnitude.h"
 
 #ifdef GRADWIRE_HAS_AVX2
@@ -106,25 +107,36 @@ inline void copy_line(const float* values, std::uint32_t* dst) {
   for (std::size_t i = 0; i < kLine; ++i) dst[i] = magnitude(values[i]);
 }
 
-}  // namespace
-
-void gather(std::span<const float> values, std::uint32_t low, Indices& indices) {
+void gather_range(const float* values, std::size_t first, std::size_t last, std::uint32_t low,
+                  Indices& indices) {
   auto* kernel = gather_block;
 #ifdef GRADWIRE_HAS_AVX2
   if (simd::target() == simd::Target::avx2) kernel = gather_block_avx2;
 #endif
   std::size_t size = 0;
   indices.resize(indices.capacity());
-  for (std::size_t begin = 0; begin < values.size(); begin += kBlock) {
-    const std::size_t end = std::min(begin + kBlock, values.size());
+  for (std::size_t begin = first; begin < last; begin += kBlock) {
+    const std::size_t end = std::min(begin + kBlock, last);
     if (indices.size() < size + kBlock + 1) {
       indices.resize(size);  // a vector that grows copies what it holds
       indices.resize(std::max(size * 2, size + kBlock + 1));
     }
     std::uint32_t* const start = indices.data();
-    size = static_cast<std::size_t>(kernel(values.data(), begin, end, low, start + size) - start);
+    size = static_cast<std::size_t>(kernel(values, begin, end, low, start + size) - start);
   }
   indices.resize(size);
+}
+
+}  // namespace
+
+void gather(std::span<const float> values, std::uint32_t low, Indices& indices) {
+  const int parts = threads_for(values.size());
+  std::vector<Indices> later(static_cast<std::size_t>(parts) - 1);
+  split_range(
+      values.size(), kBlock, parts, [&](std::size_t first, std::size_t last, std::size_t part) {
+        gather_range(values.data(), first, last, low, part == 0 ? indices : later[part - 1]);
+      });
+  for (const Indices& found : later) indices.insert(indices.end(), found.begin(), found.end());
 }
 
 void keep_largest(std::span<const float> values, std::size_t count, SelectScratch& scratch,

@@ -22,6 +22,24 @@ namespace {
 
 using namespace exchange;
 
+/// The payloads of one piece, by rank, each with the bytes behind it that a decoder reads.
+class PiecePayloads {
+ public:
+  void take(unsigned rank, unsigned world, ByteSpan payload) {
+    payloads_.resize(world);
+    payloads_[rank].assign(payload.begin(), payload.end());
+    append_slack(payloads_[rank]);
+  }
+  std::vector<ByteReader> readers() const {
+    std::vector<ByteReader> readers;
+    for (const Bytes& payload : payloads_) readers.emplace_back(without_slack(payload));
+    return readers;
+  }
+
+ private:
+  std::vector<Bytes> payloads_;
+};
+
 /// One message from every rank to all others.
 class MessageHandler final : public PieceHandler {
  public:

@@ -100,6 +100,7 @@ class LowRankRounds final : public LossyRounds {
   unsigned rounds_;
   RoundLayout layout_;
   std::vector<float> buffer_, before_;
+  std::vector<std::size_t> firsts_, firsts_before_;  ///< by tensor, in those two
 };
 
 LowRankRounds::LowRankRounds(const LossyCall& call, LowRankKind kind)
@@ -109,9 +110,11 @@ LowRankRounds::LowRankRounds(const LossyCall& call, LowRankKind kind)
 
 void LowRankRounds::lay_out(std::size_t round) {
   layout_.clear();
+  firsts_.clear();
   std::uint64_t total = 0;
   for (const LossyPart& part : work_.tensors) {
     const bool exact = work_.is_exact(part);
+    firsts_.push_back(static_cast<std::size_t>(total));
     if (exact && round > 0) continue;
     const std::uint64_t n =
         exact ? part.n : factors_of(part).round_values(static_cast<unsigned>(round));
@@ -126,35 +129,33 @@ void LowRankRounds::prepare(std::size_t round) {
   const Timer timer(work_.stats.encode_s);
   if (round == rounds_) return;
   before_.swap(buffer_);
+  firsts_before_.swap(firsts_);
   lay_out(round);
   fill(round);
 }
 
 void LowRankRounds::fill(std::size_t round) {
-  float* to = buffer_.data();
-  const float* from = before_.data();
-  for (const LossyPart& part : work_.tensors) {
-    // With error feedback the second round reads the coder's buffer instead.
-    const bool is_needed = round == 0 || work_.is_exact(part) || !part.coder->has_feedback();
-    const auto gradient = is_needed ? work_.gradient(part) : std::span<const float>();
-    if (work_.is_exact(part)) {
-      if (round == 0) to = std::copy(gradient.begin(), gradient.end(), to);
-      if (round == 1) {  // its mean has come already
-        work_.put({from, gradient.size()}, part);
-        from += gradient.size();
-      }
-      continue;
-    }
-    std::span<const float> factor;
+  work_.for_each_tensor([&](std::size_t i, const LossyWork& work) {
+    const LossyPart& part = work.tensors[i];
+    float* const to = buffer_.data() + firsts_[i];
     if (round == 0) {
-      factor = factors_of(part).begin(*part.coder, gradient, work_.step);
-    } else {
-      const std::size_t n = factors_of(part).round_values(0);
-      factor = factors_of(part).proceed(*part.coder, gradient, {from, n});
-      from += n;
+      const std::span<const float> gradient = work.gradient(part);
+      std::ranges::copy(
+          work.is_exact(part) ? gradient : factors_of(part).begin(*part.coder, gradient, work.step),
+          to);
+      return;
     }
-    to = std::copy(factor.begin(), factor.end(), to);
-  }
+    const float* const from = before_.data() + firsts_before_[i];
+    if (work.is_exact(part)) {  // its mean has come already
+      work.put({from, static_cast<std::size_t>(part.n)}, part);
+      return;
+    }
+    // With error feedback the second round reads the coder's buffer instead.
+    const auto gradient =
+        part.coder->has_feedback() ? std::span<const float>() : work.gradient(part);
+    Factors& factors = factors_of(part);
+    std::ranges::copy(factors.proceed(*part.coder, gradient, {from, factors.round_values(0)}), to);
+  });
 }
 
 std::unique_ptr<Exchange> LowRankRounds::make(std::size_t round) {
@@ -165,27 +166,24 @@ std::unique_ptr<Exchange> LowRankRounds::make(std::size_t round) {
 
 void LowRankRounds::finish() {
   const Timer timer(work_.stats.decode_s);
-  const float* from = buffer_.data();
-  for (const LossyPart& part : work_.tensors) {
-    const auto n = static_cast<std::size_t>(part.n);
-    if (work_.is_exact(part)) {
-      if (rounds_ > 1) continue;
-      work_.put({from, n}, part);
-      from += n;
-      continue;
+  work_.for_each_tensor([&](std::size_t i, const LossyWork& work) {
+    const LossyPart& part = work.tensors[i];
+    const float* const from = buffer_.data() + firsts_[i];
+    if (work.is_exact(part)) {
+      if (rounds_ == 1) work.put({from, static_cast<std::size_t>(part.n)}, part);
+      return;
     }
     for (unsigned round = 0; round < rounds_; ++round)
-      work_.stats.lossy.values += factors_of(part).round_values(round) * sizeof(float);
+      work.stats.lossy.values += factors_of(part).round_values(round) * sizeof(float);
     const std::size_t values = factors_of(part).round_values(rounds_ - 1);
     factors_of(part).finish(*part.coder, {from, values},
                             [&](std::size_t first, std::span<const float> mean) {
-                              work_.put(mean, {part.coder, part.first + first, mean.size(), first});
+                              work.put(mean, {part.coder, part.first + first, mean.size(), first});
                             });
-    from += values;
-    work_.stats.lossy.elements += part.n;
-    work_.stats.lossy.asked += part.n;
-    work_.stats.lossy.selected += part.n;
-  }
+    work.stats.lossy.elements += part.n;
+    work.stats.lossy.asked += part.n;
+    work.stats.lossy.selected += part.n;
+  });
 }
 
 class LowRankMethod final : public LossyMethod {

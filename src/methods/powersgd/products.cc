@@ -7,6 +7,7 @@
 #include "base/simd/fetch.h"
 #include "base/simd/simd.h"
 #include "base/simd/unroll.h"
+#include "base/threads/split.h"
 
 namespace gradwire::lossy {
 namespace {
@@ -137,11 +138,12 @@ inline void in_groups(std::size_t matrix_rank, const Each& each) noexcept {
   }
 }
 
+/// For the rows from `first`, which is even, to `last`.
 void dots(const float* matrix, MatrixView view, std::size_t matrix_rank, const float* right,
-          float* left) noexcept {
+          std::size_t first, std::size_t last, float* left) noexcept {
   for (std::size_t at = 0; at < view.columns; at += kPieceColumns) {
     const std::size_t n = std::min(kPieceColumns, view.columns - at);
-    for (std::size_t i = 0; i < view.rows; i += kPair) {
+    for (std::size_t i = first; i < last; i += kPair) {
       const float* rows = matrix + i * view.columns + at;
       const bool is_last = i + kPair > view.rows;
       in_groups(matrix_rank, [&]<std::size_t kCount>(std::size_t c) {
@@ -154,10 +156,11 @@ void dots(const float* matrix, MatrixView view, std::size_t matrix_rank, const f
   }
 }
 
+/// For the columns from `first`, a multiple of kLanes, to `last`.
 void weighted_rows(const float* matrix, MatrixView view, std::size_t matrix_rank, const float* left,
-                   float* right) noexcept {
-  for (std::size_t at = 0; at < view.columns; at += kPieceColumns) {
-    const std::size_t n = std::min(kPieceColumns, view.columns - at);
+                   std::size_t first, std::size_t last, float* right) noexcept {
+  for (std::size_t at = first; at < last; at += kPieceColumns) {
+    const std::size_t n = std::min(kPieceColumns, last - at);
     for (std::size_t i = 0; i < view.rows; i += kRows)
       in_groups(matrix_rank, [&]<std::size_t kCount>(std::size_t c) {
         add_weighted<kCount>(matrix + at, view, i, n, left + c * view.rows,
@@ -224,13 +227,21 @@ void expand_rows(const float* left, const float* right, MatrixView view, std::si
 void multiply(const float* matrix, MatrixView view, std::size_t matrix_rank, const float* right,
               float* left) noexcept {
   std::fill_n(left, matrix_rank * view.rows, 0.0F);
-  simd::dispatch([&] { dots(matrix, view, matrix_rank, right, left); });
+  split_range(view.rows, 2 * kLanes, threads_for(view.size()),
+              [&](std::size_t first, std::size_t last, std::size_t /*part*/) {
+                simd::dispatch([&] { dots(matrix, view, matrix_rank, right, first, last, left); });
+              });
 }
 
 void multiply_transposed(const float* matrix, MatrixView view, std::size_t matrix_rank,
                          const float* left, float* right) noexcept {
   std::fill_n(right, matrix_rank * view.columns, 0.0F);
-  simd::dispatch([&] { weighted_rows(matrix, view, matrix_rank, left, right); });
+  // By columns, because the order of the rows in a sum must not depend on the threads.
+  split_range(
+      view.columns, 8 * kLanes, threads_for(view.size()),
+      [&](std::size_t first, std::size_t last, std::size_t /*part*/) {
+        simd::dispatch([&] { weighted_rows(matrix, view, matrix_rank, left, first, last, right); });
+      });
 }
 
 void expand(const float* left, const float* right, MatrixView view, std::size_t matrix_rank,
@@ -241,12 +252,17 @@ void expand(const float* left, const float* right, MatrixView view, std::size_t 
 void expand_blocks(const float* left, const float* right, MatrixView view, std::size_t matrix_rank,
                    const BlockSink& sink) {
   const std::size_t rows = kPair * std::max<std::size_t>(kPieceColumns / view.columns, 1);
-  std::vector<float> block(rows * view.columns);
-  for (std::size_t i = 0; i < view.rows; i += rows) {
-    const std::size_t count = std::min(rows, view.rows - i);
-    simd::dispatch([&] { expand_rows(left + i, right, view, matrix_rank, count, block.data()); });
-    sink(i * view.columns, std::span(block).first(count * view.columns));
-  }
+  split_range(view.rows, rows, threads_for(view.size()),
+              [&](std::size_t first, std::size_t last, std::size_t /*part*/) {
+                std::vector<float> block(rows * view.columns);
+                for (std::size_t i = first; i < last; i += rows) {
+                  const std::size_t count = std::min(rows, last - i);
+                  simd::dispatch([&] {
+                    expand_rows(left + i, right, view, matrix_rank, count, block.data());
+                  });
+                  sink(i * view.columns, std::span(block).first(count * view.columns));
+                }
+              });
 }
 
 }  // namespace gradwire::lossy

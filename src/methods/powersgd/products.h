@@ -32,7 +32,8 @@ void multiply_transposed(const float* matrix, MatrixView view, std::size_t matri
 void expand(const float* left, const float* right, MatrixView view, std::size_t matrix_rank,
             float* out) noexcept;
 
-/// Takes consecutive elements of a matrix, from element `first` on.
+/// Takes consecutive elements of a matrix, from element `first` on. Under SplitThreads, several
+/// threads call it at once.
 using BlockSink = std::function<void(std::size_t first, std::span<const float> values)>;
 
 /// `expand` a few rows at a time, without storing the matrix.
