@@ -1,0 +1,75 @@
+"""The layers of gradwire.torch: a module imports only from its own layer and those before it."""
+
+import ast
+from pathlib import Path
+
+import pytest
+
+PACKAGE = Path(__file__).parents[2] / "python" / "gradwire" / "torch"
+FRONT_ENDS = {"_ddp", "_fsdp", "_zero", "_backend", "_diloco", "_gossip", "_pipeline", "_mpd"}
+#: The members of a set do not import each other.
+LAYERS = [
+    {"_compat", "_stats", "reference", "_config.spec"},
+    {"_comm"},
+    {"_config", "_lgc", "_blockwise"},
+    {"_lossy"},
+    {"_loop"},
+    {"_session"},
+    FRONT_ENDS,
+    {"_hook"},
+    {"__init__"},
+]
+HEIGHTS = {part: height for height, layer in enumerate(LAYERS) for part in layer}
+
+
+def part_of(module):
+    return module if module in HEIGHTS else module.partition(".")[0]
+
+
+def imports_of(text):
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            assert not node.level, "imports are absolute"
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+def breaches(module, text):
+    own = part_of(module)
+    for name in imports_of(text):
+        if name.startswith("gradwire.torch."):
+            other = part_of(".".join(name.split(".")[2:4]))
+            if other != own and HEIGHTS[other] >= HEIGHTS[own]:
+                yield f"{module} imports {name}"
+
+
+def modules():
+    for path in sorted(PACKAGE.rglob("*.py")):
+        yield ".".join(path.relative_to(PACKAGE).with_suffix("").parts), path.read_text()
+
+
+def test_modules_import_only_lower_layers():
+    assert [breach for module, text in modules() for breach in breaches(module, text)] == []
+
+
+def test_front_ends_leave_threads_and_connections_to_the_session():
+    plumbing = ("gradwire.torch._comm.engine.", "gradwire.torch._comm.connections.")
+    users = {
+        part_of(module)
+        for module, text in modules()
+        if any(name.startswith(plumbing) for name in imports_of(text))
+    }
+    assert users == {"_comm", "_session"}
+
+
+@pytest.mark.parametrize(
+    ("module", "line"),
+    [
+        ("_fsdp.state", "from gradwire.torch._ddp.state import HookState"),
+        ("_comm.peers", "from gradwire.torch import _session"),
+        ("_loop.delay", "def f():\n    import gradwire.torch._hook"),
+    ],
+)
+def test_a_wrong_import_is_found(module, line):
+    assert len(list(breaches(module, line))) == 1
