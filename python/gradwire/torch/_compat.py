@@ -119,6 +119,11 @@ def copy_of(stream: torch.Stream) -> torch.Stream:
     return torch.Stream(stream.stream_id, stream.device_index, stream.device_type)
 
 
+def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
+    """Of a DTensor, without the cost of dispatching."""
+    return tensor._local_tensor
+
+
 def is_view(tensor: Any) -> bool:
     return bool(tensor._is_view())
 
@@ -283,6 +288,47 @@ def fsdp2_process_groups(part: Any) -> tuple[Any, Any, Any]:
         getattr(part.post_forward_mesh_info, "shard_process_group", None),
         getattr(part.mesh_info, "replicate_process_group", None),
     )
+
+
+def fsdp2_reduced_parameters(part: Any) -> list[Any]:
+    """Those whose gradients the next ``post_backward`` reduces, in their order."""
+    zeros = getattr(part, "reduce_scatter_unused_params", False)
+    return [
+        p
+        for p in (part.fsdp_params if part.reduce_grads else ())
+        if hasattr(p, "_unsharded_param")
+        and (
+            p.unsharded_accumulated_grad is not None
+            or p.unsharded_param.grad is not None
+            or (zeros and p.unsharded_param.requires_grad)
+        )
+    ]
+
+
+def fsdp2_reads_early(part: Any) -> bool:
+    """Tell whether FSDP2 hands a result to a hook or copies it before the backward pass ends."""
+    return not has_version("2.13") or any(
+        p.offload_to_cpu or p.sharded_param._post_accumulate_grad_hooks for p in part.fsdp_params
+    )
+
+
+def fsdp2_adds_partial_sums(part: Any) -> bool:
+    return not part.all_reduce_grads or part._partial_reduce_output is not None
+
+
+def fsdp2_divisor(part: Any, dtype: torch.dtype) -> float | None:
+    """By what FSDP2 divides the result of its collectives."""
+    from torch.distributed.fsdp._fully_shard import _fsdp_collectives
+
+    shards, _, replicas = fsdp2_process_groups(part)
+    options = part.device.type, part.gradient_divide_factor, part.force_sum_reduction_for_comms
+    factors = _fsdp_collectives._get_gradient_divide_factors(shards, replicas, dtype, *options)
+    divisor: float | None = factors[1]
+    return divisor
+
+
+def has_backward_hooks(model: torch.nn.Module) -> bool:
+    return any(module._backward_hooks or module._backward_pre_hooks for module in model.modules())
 
 
 def fsdp2_comms(part: Any) -> Fsdp2Comms:

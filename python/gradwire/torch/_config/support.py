@@ -10,7 +10,8 @@ from gradwire.errors import ArgumentError
 from gradwire.torch._config.spec import Spec, describe_spec
 
 _EXACT = ("none", "lossless", "auto")
-_ALL = (*_EXACT, "cast", "lossy")
+_UNCAST = (*_EXACT, "lossy")
+_ALL = (*_UNCAST, "cast")
 _STATES = ("none", "shard", "tensor")
 _KIND_NAMES = {"cast": "casts", "lossy": "lossy methods"}
 
@@ -31,10 +32,10 @@ _MIXED_PRECISION = "To send a narrower dtype, set reduce_dtype in the mixed prec
 FRONT_ENDS = {
     "DDP": FrontEnd("all-reduce", _ALL, needs_equal_results=False),
     "FSDP1": FrontEnd("reduce-scatter", _EXACT, advice=_MIXED_PRECISION),
-    "FSDP2": FrontEnd("reduce-scatter", _EXACT, max_state="shard", advice=_MIXED_PRECISION),
+    "FSDP2": FrontEnd("reduce-scatter", _UNCAST, max_state="shard", advice=_MIXED_PRECISION),
     # FSDP2 with replicas. The hop between them reduces a shard, so that is the whole tensor here.
-    "HSDP": FrontEnd("all-reduce", _EXACT, advice=_MIXED_PRECISION),
-    "ShardedOptimizer": FrontEnd("reduce-scatter", ("none", "lossless")),
+    "HSDP": FrontEnd("all-reduce", _UNCAST, needs_equal_results=False, advice=_MIXED_PRECISION),
+    "ShardedOptimizer": FrontEnd("reduce-scatter", ("none", "lossless", "lossy")),
     "backend": FrontEnd(
         "all-gather",
         ("lossless",),

@@ -16,15 +16,14 @@ from gradwire.torch._config.ddp import PYTHON_REDUCER, skips_buckets
 from gradwire.torch._config.names import Names
 from gradwire.torch._ddp.averaging import Averaging, StepScale
 from gradwire.torch._ddp.layouts import Layouts
-from gradwire.torch._loop.events import optimizers_in
 from gradwire.torch._loop.reducer import LossyReducer
-from gradwire.torch._loop.scaling import Scaler, check_scaler
 from gradwire.torch._session.plain import PlainSession
+from gradwire.torch._session.steering import Steering
 from gradwire.torch._session.transfer import Transfer
 from gradwire.torch._stats import Reporting, Stats
 
 
-class HookState(Reporting):
+class HookState(Reporting, Steering):
     """The state of a DDP communication hook; ``hook`` and ``attach`` create it."""
 
     def __init__(self, session: PlainSession, names: Names, model: Any = None) -> None:
@@ -76,19 +75,6 @@ class HookState(Reporting):
         """
         self._session.load_state_dict(state)
 
-    def bind(self, *, optimizer: object = None, scaler: Scaler | None = None) -> None:
-        """Name the optimizers and the ``GradScaler`` that a lossy method has to follow.
-
-        optimizer: one or a list, added to those that are bound; wrappers such as Accelerate's are
-        accepted. They get step hooks, which ``close`` removes. Once one is bound, no other
-        optimizer or scaler is watched, so bind all that train this model.
-        Other specs ignore both. Raises ArgumentError for objects of another kind.
-        """
-        optimizers = optimizers_in(optimizer)
-        check_scaler(scaler)
-        if self._lossy is not None:
-            self._lossy.bind(optimizers, scaler)
-
     def plan(self) -> dict[str, str]:
         """Return, by parameter name, the spec that a lossy method, rule or policy now gives it.
 
@@ -97,52 +83,8 @@ class HookState(Reporting):
         """
         return self._layouts.plan() if self._lossy is None else self._lossy.means.plan()
 
-    def set_keep(self, keep: float | None) -> None:
-        """Send this share of the elements, from the next step on; None: what the method says.
-
-        keep: in (0, 1], the same on all ranks, else their next step fails. Methods that send all
-        elements do not heed it. Raises ArgumentError for a spec that is not lossy.
-        """
-        self._steer("set_keep", lambda lossy: lossy.means.set_keep(keep))
-
-    def set_learning_rate_ratio(self, ratio: float) -> None:
-        """Carry what is kept over to another learning rate, in the next step alone.
-
-        ratio: the last step's rate / the next one's, the same on all ranks, else the step fails.
-        Raises ArgumentError for a spec that is not lossy.
-        """
-        self._steer("set_learning_rate_ratio", lambda x: x.means.set_learning_rate_ratio(ratio))
-
-    def set_loss_scale(self, scale: float | None) -> None:
-        """Tell a lossy method by what the loss is multiplied, if not by a ``GradScaler``.
-
-        Call it on all ranks before ``backward()``; it holds until the next call, and None returns
-        to following a GradScaler. While a scale is known, 1.0 included, a non-finite gradient
-        makes the gradients NaN on all ranks and leaves the residuals unchanged, so that the loop
-        can skip the step. Other specs ignore it. Raises ArgumentError unless 0 < scale < inf.
-        """
-        if self._lossy is not None:
-            self._lossy.scale.set(scale)
-
-    @property
-    def network(self) -> bytes:
-        """Of a learned method (lgc), the network in use; b"" while there is none."""
-        return b"" if self._lossy is None else self._lossy.means.network
-
-    def set_network(self, network: bytes) -> None:
-        """Give a learned method (lgc) a network, such as another run's ``network``.
-
-        All ranks call it between the same steps, with the same bytes. Learning ends. Raises an
-        error for bytes that are no network, ArgumentError for a spec that learns none; nothing is
-        changed then.
-        """
-        self._steer("set_network", lambda lossy: lossy.means.set_network(network))
-
-    def _steer(self, name: str, call: Callable[[LossyReducer], None]) -> None:
-        if self._lossy is not None:
-            call(self._lossy)
-        elif not self.options.is_disabled:
-            raise ArgumentError(f"{name}: spec {self.options.spec.text!r} is not lossy")
+    def _lossy_states(self) -> list[LossyReducer]:
+        return [] if self._lossy is None else [self._lossy]
 
     def reset(self) -> None:
         """Go on after a step that has failed, from the next backward pass on.

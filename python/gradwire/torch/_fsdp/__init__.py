@@ -8,6 +8,8 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._fsdp import fsdp1, fsdp2
 from gradwire.torch._fsdp.state import ShardedState
+from gradwire.torch._loop.events import optimizers_in
+from gradwire.torch._loop.scaling import Scaler, check_scaler
 from gradwire.torch._session.joining import Wishes
 
 
@@ -17,11 +19,15 @@ def attach_sharded(
     *,
     replicate_group: Any = None,
     optimizer: object = None,
-    scaler: object = None,
+    scaler: Scaler | None = None,
     **options: Any,
 ) -> ShardedState:
-    """``attach`` for a sharded model, which needs no optimizer or scaler."""
+    """``attach`` for a sharded model."""
     if "group" in options:
         raise ArgumentError("group: sharded models use the process groups they are sharded on")
     attach = fsdp1.attach if _compat.fsdp1_modules(model) else fsdp2.attach
-    return attach(model, Wishes(spec, **options), replicate_group)
+    optimizers_in(optimizer)
+    check_scaler(scaler)
+    state = attach(model, Wishes(spec, **options), replicate_group)
+    state.bind(optimizer=optimizer, scaler=scaler)
+    return state

@@ -10,10 +10,10 @@ import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._comm.layout import BucketTensor
+from gradwire.torch._comm.layout import REDUCE_SCATTER, BucketTensor, Layout, dtype_name
 from gradwire.torch._config.options import is_disabled
 from gradwire.torch._config.roles import Described
-from gradwire.torch._fsdp.state import ShardedState
+from gradwire.torch._fsdp.state import ShardedState, plain_all_reduce
 from gradwire.torch._session.joining import Wishes
 
 
@@ -50,12 +50,13 @@ def _reduce(module: Any, owner: int, state: ShardedState, gradient: Any, shard: 
     before, after = _compat.fsdp1_divide_factors(module)
     group, add = module.process_group, dist.ReduceOp.SUM
     result = gradient if shard is None else shard
-    tensors = (BucketTensor((result.numel(),)),)
+    layout = Layout(owner, dtype_name(gradient.dtype), (BucketTensor((result.numel(),)),))
     gradient.div_(before)
-    if shard is None:
-        state.all_reduce(gradient, group, add, tensors, owner)
-    else:
-        state.reduce_scatter(shard, gradient, group, add, tensors, owner, _compat.reduce_scatter)
-        if (replicas := _compat.fsdp1_replicate_group(module)) is not None:
-            state.all_reduce(shard, replicas, add, tensors, owner)
+    if shard is not None:
+        scattered = layout._replace(operation=REDUCE_SCATTER)
+        state._wait(state._reduce(scattered, shard, gradient, group, add, _compat.reduce_scatter))
+        group = _compat.fsdp1_replicate_group(module)
+    if group is not None:
+        state._wait(state._reduce(layout, result, result, group, add, plain_all_reduce))
+    state._end_reduction()
     result.div_(after)

@@ -1,11 +1,10 @@
-"""FSDP2: wrappers around the collectives of each parameter group of ``fully_shard``.
+"""FSDP2: attaches to each parameter group of ``fully_shard``.
 
 The FSDP-based ``replicate`` has the same parameter groups, with an all-reduce only.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -15,14 +14,14 @@ import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._comm.layout import Tensors, fill_bucket
 from gradwire.torch._comm.rendezvous import user_group
+from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import is_disabled
 from gradwire.torch._config.roles import describe
 from gradwire.torch._fsdp.state import ShardedState
+from gradwire.torch._fsdp.unit import Unit, Wrapper, replicas_of
 from gradwire.torch._session.joining import Wishes
 
-_logger = logging.getLogger("gradwire.torch")
 _FIRST_VERSION = "2.9"  # with custom collectives
 # The methods of FSDPModule that would discard the wrappers, or reject them.
 _SETTERS = (
@@ -44,7 +43,7 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
     parts = list(dict.fromkeys(part for own in modules.values() for part in own))
     if not parts:
         raise ArgumentError("fully_shard manages no parameter of this model")
-    if any(isinstance(_compat.fsdp2_comms(part).all_gather, _Wrapper) for part in parts):
+    if any(isinstance(_compat.fsdp2_comms(part).all_gather, Wrapper) for part in parts):
         raise ArgumentError("a part of this model has a gradwire hook already; attach only once")
     groups = [group for part in parts for group in _compat.fsdp2_process_groups(part)]
 
@@ -53,16 +52,26 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
             _check_replicas(replicate_group, parts)
 
     extra = [] if replicate_group is None else [user_group(replicate_group)]
-    has_replicas = extra or any(_compat.fsdp2_process_groups(part)[2] is not None for part in parts)
+    has_replicas = all(replicas_of(part, replicate_group) is not None for part in parts)
     state = ShardedState("HSDP" if has_replicas else "FSDP2", wishes, [*groups, *extra], check)
-    units = {part: _Unit(state, part, k, replicate_group) for k, part in enumerate(parts)}
+    names = Names(describe(model) if state.options.spec.is_lossy else ())
+    units = {part: Unit(state, part, k, replicate_group, names) for k, part in enumerate(parts)}
+    for ranks in filter(None, dict.fromkeys(unit.lossy_ranks for unit in units.values())):
+        own = [unit for unit in units.values() if unit.lossy_ranks == ranks]
+        shards = {name: shard for unit in own for shard, name in unit.names.items()}
+        state._add_hop(ranks, shards, own[0].scatters)
+
+    def end_forward(module: torch.nn.Module, *_: object) -> None:
+        """No output may be used before every rank has decoded the last all-gather."""
+        state._end_pass()
+        state._is_watched = _compat.has_backward_hooks(module)
+
     for module, own in modules.items():
         for name in filter(partial(hasattr, module), _SETTERS):
             setter = partial(_call_unwrapped, [units[part] for part in own], getattr(module, name))
             setattr(module, name, setter)
     if not state.options.is_disabled:
-        # No output may be used before every rank has decoded the last all-gather.
-        model.register_forward_hook(torch.compiler.disable(lambda *_: state.end_pass()))
+        model.register_forward_hook(torch.compiler.disable(end_forward))
     return state
 
 
@@ -77,7 +86,7 @@ def _check_replicas(replicate_group: Any, parts: Sequence[Any]) -> None:
 
 
 def _call_unwrapped(
-    units: Sequence[_Unit], setter: Callable[..., None], *args: Any, **kwargs: Any
+    units: Sequence[Unit], setter: Callable[..., None], *args: Any, **kwargs: Any
 ) -> None:
     for unit in units:
         unit.unwrap()
@@ -86,82 +95,3 @@ def _call_unwrapped(
     finally:
         for unit in units:
             unit.wrap()
-
-
-class _Unit:
-    """Routes the collectives of one parameter group through the state."""
-
-    def __init__(self, state: ShardedState, part: Any, number: int, replicate_group: Any) -> None:
-        self._state, self._part, self._number = state, part, number
-        self._replicate_group = replicate_group
-        # Keyed by FSDP's own objects, since load_state_dict and to_empty replace parameters.
-        self._rules = {p: state.options.rules.group_of(p.sharded_param) for p in part.fsdp_params}
-        self.wrap()
-
-    def wrap(self) -> None:
-        self._plain = gather, scatter, replicas, hook = _compat.fsdp2_comms(self._part)
-        wrapped = _compat.Fsdp2Comms(
-            self._wrapped(gather, self._all_gather, "set_custom_all_gather"),
-            self._wrapped(scatter, self._reduce_scatter, "set_custom_reduce_scatter"),
-            None if replicas is None else _compat.GroupProxy(replicas, self._all_reduce),
-            hook if self._replicate_group is None else self._average_replicas,
-        )
-        _compat.fsdp2_set_comms(self._part, wrapped)
-
-    def unwrap(self) -> None:
-        _compat.fsdp2_set_comms(self._part, self._plain)
-
-    def _wrapped(self, plain: Any, call: Callable[..., Any], setter: str) -> _Wrapper:
-        if type(plain).__module__.startswith("torch."):
-            return _Wrapper(plain, call)
-        if self._state.options.spec.method:  # the user's collective may compute anything
-            _logger.warning("%s: %s stays in use, uncompressed", setter, type(plain).__name__)
-        return _Wrapper(plain, plain)
-
-    def _all_gather(
-        self, output_tensor: Any, input_tensor: Any, group: Any, async_op: bool = False
-    ) -> Any:
-        tensors = self._layout(input_tensor, self._part.fsdp_params)
-        plain = partial(self._plain.all_gather, async_op=async_op)
-        return self._state.all_gather(
-            output_tensor, input_tensor, group, tensors, self._number, plain
-        )
-
-    def _reduce_scatter(
-        self, output_tensor: Any, input_tensor: Any, group: Any, op: Any, async_op: bool = False
-    ) -> None:
-        tensors, plain = self._gradient_layout(output_tensor), self._plain.reduce_scatter
-        self._state.reduce_scatter(
-            output_tensor, input_tensor, group, op, tensors, self._number, plain
-        )
-
-    def _all_reduce(self, shard: Any, group: Any, op: Any) -> None:
-        self._state.all_reduce(shard, group, op, self._gradient_layout(shard), self._number)
-
-    def _average_replicas(self, shard: Any) -> None:
-        self._all_reduce(shard, self._replicate_group, dist.ReduceOp.AVG)
-        if self._plain.all_reduce_hook is not None:
-            self._plain.all_reduce_hook(shard)
-
-    def _gradient_layout(self, shard: Any) -> Tensors:
-        trained = [p for p in self._part.fsdp_params if p.sharded_param.requires_grad]
-        return self._layout(shard, trained)
-
-    def _layout(self, shard: Any, parameters: Sequence[Any]) -> Tensors:
-        """The padded shapes in a shard, which affect only the compressed size.
-
-        If they do not add up, as with unused parameters, the shard is coded as one flat tensor.
-        """
-        shapes = [tuple(p.padded_sharded_param_size) for p in parameters]
-        return fill_bucket(shapes, [self._rules[p] for p in parameters], shard.numel())
-
-
-class _Wrapper:
-    """FSDP2's interface of a collective; buffers still come from the wrapped one."""
-
-    def __init__(self, plain: Any, call: Callable[..., Any]) -> None:
-        self.allocate = plain.allocate
-        self._call = call
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return self._call(*args, **kwargs)

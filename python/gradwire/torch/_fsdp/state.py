@@ -8,30 +8,31 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.layout import (
-    ALL_GATHER,
-    ALL_REDUCE,
-    REDUCE_SCATTER,
     Layout,
-    Tensors,
-    dtype_name,
 )
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.support import check_support
+from gradwire.torch._fsdp.checkpoint import load_hops, save_hops
+from gradwire.torch._fsdp.lossy import LossyHop
+from gradwire.torch._fsdp.overlap import Overlap, Pending
+from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.joining import Wishes, open_session, options_of
 from gradwire.torch._session.plain import PlainSession
 from gradwire.torch._session.session import Session
+from gradwire.torch._session.steering import Steering
 from gradwire.torch._stats import Counters, Reporting, Stats
 
 Ranks = tuple[int, ...]
 Plain = Callable[..., Any]  #: the uncompressed collective: (output, source, group[, op])
 
 
-class ShardedState(Reporting):
+class ShardedState(Reporting, Steering):
     """The communication state of an FSDP model, as returned by ``attach``.
 
     ``error`` is the failure that every further pass raises, or None.
@@ -44,7 +45,10 @@ class ShardedState(Reporting):
         self._counters = Counters()
         self._sessions: dict[Ranks, PlainSession] = {}
         self._first: PlainSession | None = None
+        self._hops: dict[Ranks, LossyHop] = {}
+        self._overlap = Overlap()
         self._has_reduced = False
+        self._is_watched = False  # by backward hooks, which may read gradients early
         try:
             self.options = self._connect(kind, wishes, groups, check)
         except BaseException:
@@ -57,17 +61,22 @@ class ShardedState(Reporting):
         return self._counters.read() if self._first is None else self._first.stats()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the spec, the statistics and the plans of "auto". No result depends on them."""
-        plans = json.dumps([session.tuner.save() for session in self._sessions.values()])
-        return {
+        """Return statistics, the plans of "auto" and a lossy method's state; no communication.
+
+        With a lossy spec each rank saves its own, or all use ``torch.distributed.checkpoint``.
+        """
+        state = {
             "version": 1,
             "spec": self.options.spec.text,
             "order": self.options.order,
             "stats": self._counters.state_dict(),
-        } | ({"plans": plans} if self.options.spec.is_auto else {})
+        }
+        if self.options.spec.is_auto:
+            state["plans"] = json.dumps([s.tuner.save() for s in self._sessions.values()])
+        return state | save_hops(list(self._hops.values()))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the statistics and plans. Raises ArgumentError for an unknown version."""
+        """Restore it on all ranks. Raises ArgumentError for another version or lossy spec."""
         if state.get("version") != 1:
             raise ArgumentError(f"state has version {state.get('version')!r}, expected 1")
         if not self._has_begun:  # later, a pass may be under way
@@ -75,9 +84,16 @@ class ShardedState(Reporting):
             for session, plan in zip(self._sessions.values(), plans, strict=False):
                 session.tuner.resume(plan)
         self._counters.load_state_dict(state["stats"])
+        load_hops(list(self._hops.values()), self.options, state)
 
-    def bind(self, *, optimizer: object = None, scaler: object = None) -> None:
-        """As ``HookState.bind``; lossless exchanges depend on neither."""
+    def plan(self) -> dict[str, str]:
+        """Return, by parameter name, the spec that a lossy method, rule or policy now gives it."""
+        return {k: v for lossy in self._lossy_states() for k, v in lossy.means.plan().items()}
+
+    def _lossy_states(self) -> list[LossyReducer]:
+        for hop in self._hops.values():
+            hop.refresh()
+        return [hop.lossy for hop in self._hops.values() if hop.lossy is not None]
 
     def close(self) -> None:
         """Release threads, connections and buffers. Call it on all ranks, between steps.
@@ -89,63 +105,85 @@ class ShardedState(Reporting):
 
     # --- called by the FSDP adapters, in the same order on all ranks ------------------------------
 
-    def all_gather(
-        self, output: Any, source: Any, group: Any, tensors: Tensors, owner: int, plain: Plain
+    def _add_hop(self, ranks: Ranks, shards: dict[str, Any], scatters: bool) -> None:
+        self._hops[ranks] = LossyHop(self._sessions[ranks], shards, scatters)
+
+    def _all_gather(
+        self, layout: Layout, output: Any, source: Any, group: Any, plain: Plain
     ) -> Any:
         """Start an all-gather. FSDP waits only when it needs the result, so prefetches overlap."""
-        layout = Layout(owner, dtype_name(source.dtype), tensors, operation=ALL_GATHER)
-        layout = layout._replace(sends_deltas=self.options.gather == "delta")
-        with self._route(group, layout, source) as session:
-            if session is None:
+        session = self._session_for(group, layout, source)
+        if session is None:
+            with self._bypassing(group, layout, source):
                 return plain(output, source, group)
-            own = output.view(session.world, -1)[session.rank]
-            if own.data_ptr() != source.data_ptr():
-                own.copy_(source)
-            transfer = session.start(layout, output)
-        return _Work(self._failing_together()(partial(session.wait, transfer)))
+        own = output.view(session.world, -1)[session.rank]
+        if own.data_ptr() != source.data_ptr():
+            own.copy_(source)
+        return _Work(partial(self._wait, Pending(session, session.start(layout, output))))
 
-    def reduce_scatter(
-        self,
-        output: Any,
-        source: Any,
-        group: Any,
-        op: Any,
-        tensors: Tensors,
-        owner: int,
-        plain: Plain,
-    ) -> None:
-        layout = Layout(owner, dtype_name(source.dtype), tensors, operation=REDUCE_SCATTER)
-        with self._route(group, layout, source) as session:
-            # Gloo has no PREMUL_SUM, and a script must also run with compression turned off.
-            if op == dist.ReduceOp.PREMUL_SUM and (session is not None or source.is_cpu):
-                source.mul_(_compat.premultiplier(op))
-                op = dist.ReduceOp.SUM
-            if session is None:
-                plain(output, source, group, op)
-            else:
-                session.wait(session.start(layout, source, output, average=_is_average(op)))
-        self._note_reduction()
+    def _reduce(
+        self, layout: Layout, output: Any, source: Any, group: Any, op: Any, plain: Plain
+    ) -> Pending | None:
+        """Start a reduction; None if the user's own collective has made it."""
+        session = self._session_for(group, layout, source)
+        # Gloo has no PREMUL_SUM, and a script must also run with compression turned off.
+        if op == dist.ReduceOp.PREMUL_SUM and (session is not None or source.is_cpu):
+            source.mul_(_compat.premultiplier(op))
+            op = dist.ReduceOp.SUM
+        if session is not None:
+            return Pending(session, session.start(layout, source, output, average=_is_average(op)))
+        with self._bypassing(group, layout, source):
+            plain(output, source, group, op)
+        return None
 
-    def all_reduce(self, tensor: Any, group: Any, op: Any, tensors: Tensors, owner: int) -> None:
-        layout = Layout(owner, dtype_name(tensor.dtype), tensors, operation=ALL_REDUCE)
-        with self._route(group, layout, tensor) as session:
-            if session is None:
-                dist.all_reduce(tensor, op, group)
-            else:
-                session.wait(session.start(layout, tensor, average=_is_average(op)))
-        self._note_reduction()
+    def _crosses_nodes(self, group: Any) -> bool:
+        session = self._sessions.get(ranks_of(group))
+        return isinstance(session, Session) and session.peers.nodes.count > 1
 
-    def end_pass(self) -> None:
-        """Raise unless all ranks have decoded everything, and count a step if there was one."""
-        # Reentrant checkpointing runs whole passes inside a node of the outer backward pass.
-        if not self._has_reduced or _compat.is_in_autograd_node():
-            self._settle()
-            return
-        self._has_reduced = False
+    def _wait(self, pending: Pending | None) -> None:
+        if pending is not None:
+            with self._failing_together():
+                pending.session.wait(pending.transfer)
+
+    def _begin_reduction(self, lossy_ranks: Ranks, names: list[str]) -> None:
+        """names: that are about to take the lossy hop, if there is one."""
         with self._failing_together():
-            for session in self._sessions.values():
-                session.wait(session.end_step())
+            self._overlap.advance()
+            if names and (hop := self._hops.get(lossy_ranks)) is not None:
+                if not hop.names.isdisjoint(names):  # a module that has run twice
+                    self._commit()
+                hop.begin(names)
+
+    def _end_reduction(self) -> None:
+        self._has_reduced = True
+        if _compat.backward_pass_id() is not None:
+            _compat.after_backward(self._end_pass)
+            return
+        with self._failing_together():  # pipeline schedules reduce after the backward pass
+            self._commit()
+            self._settle()
+
+    def _end_pass(self) -> None:
+        """Raise unless all ranks have decoded everything, and count a step if there was one."""
+        with self._failing_together():
+            self._overlap.finish()
+            # Reentrant checkpointing runs whole passes inside a node of the outer backward pass.
+            if not self._has_reduced or _compat.is_in_autograd_node():
+                self._settle()
+                return
+            self._has_reduced = False
+            self._commit()
+            for ranks, session in self._sessions.items():
+                if ranks not in self._hops:
+                    session.wait(session.end_step())
+            self._settle()
         self._counters.add_step()
+
+    def _commit(self) -> None:
+        self._overlap.finish()
+        for hop in self._hops.values():
+            if hop.names and self._sessions:
+                hop.commit([s for s in self._sessions.values() if s is not hop.session])
 
     def _connect(
         self, kind: str, wishes: Wishes, groups: Iterable[Any], check_model: Callable[[], None]
@@ -158,7 +196,7 @@ class ShardedState(Reporting):
             check_model()
             check_support(options.spec, kind, options.rules.specs())
 
-        distinct = {_ranks_of(g): g for g in groups if g is not None and g.size() > 1}
+        distinct = {ranks_of(g): g for g in groups if g is not None and g.size() > 1}
         for ranks, group in distinct.items():
             try:
                 session = self._sessions[ranks] = open_session(
@@ -182,16 +220,19 @@ class ShardedState(Reporting):
         check(options)
         return options
 
+    def _session_for(self, group: Any, layout: Layout, data: Any) -> PlainSession | None:
+        """None: the user's own collective is to be used."""
+        if self.error is not None:
+            raise self.error
+        session, self._has_begun = self._sessions.get(ranks_of(group)), True
+        return session if session is not None and session.codes(data) else None
+
     @contextlib.contextmanager
-    def _route(self, group: Any, layout: Layout, data: Any) -> Iterator[PlainSession | None]:
-        """Choose between a session and the user's own collective (None)."""
-        session, self._has_begun = self._sessions.get(_ranks_of(group)), True
-        with self._failing_together():
-            if session is None or session.codes(data):
-                yield session
-            else:
-                with session.bypass(layout, data):
-                    yield None
+    def _bypassing(self, group: Any, layout: Layout, data: Any) -> Iterator[None]:
+        session = self._sessions.get(ranks_of(group))
+        counted = contextlib.nullcontext() if session is None else session.bypass(layout, data)
+        with self._failing_together(), counted:
+            yield
 
     @contextlib.contextmanager
     def _failing_together(self) -> Iterator[None]:
@@ -207,16 +248,8 @@ class ShardedState(Reporting):
             raise
 
     def _settle(self) -> None:
-        with self._failing_together():
-            for session in self._sessions.values():
-                session.settle()
-
-    def _note_reduction(self) -> None:
-        self._has_reduced = True
-        if _compat.backward_pass_id() is None:  # pipeline schedules reduce after the backward pass
-            self._settle()
-        else:
-            _compat.after_backward(self.end_pass)
+        for session in self._sessions.values():
+            session.settle()
 
 
 class _Work(dist.Work):  # type: ignore[misc]
@@ -229,11 +262,15 @@ class _Work(dist.Work):  # type: ignore[misc]
         return True
 
 
+def plain_all_reduce(tensor: torch.Tensor, _: torch.Tensor, group: Any, op: Any) -> None:
+    dist.all_reduce(tensor, op, group)
+
+
 def _is_average(op: Any) -> bool:
     if op not in (dist.ReduceOp.AVG, dist.ReduceOp.SUM):
         raise ArgumentError(f"cannot reduce with {op}: only sums and averages are supported")
     return bool(op == dist.ReduceOp.AVG)
 
 
-def _ranks_of(group: Any) -> Ranks:
+def ranks_of(group: Any) -> Ranks:
     return tuple(dist.get_process_group_ranks(group))

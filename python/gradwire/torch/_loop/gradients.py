@@ -11,11 +11,13 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.hooks import unserializable_hook
 
+from gradwire.torch._loop.masters import values_of
+
 
 class Carried(NamedTuple):
     """The mean of earlier micro-batches, onto which this backward pass accumulates."""
 
-    values: Any  #: flat, on the host, in the bucket's order
+    values: Any  #: flat, on the host, in the bucket's order; for DDP only
     extremes: tuple[float, float]
 
     @property
@@ -36,6 +38,12 @@ class GradientWatch:
             parameters[name].register_hook(unserializable_hook(partial(self._note, name)))
             for name in self._parameters
         ]
+
+    def capture(self, parameters: dict[str, Any]) -> None:
+        """Note what is accumulated onto, where the exchange gets only the new gradients."""
+        for name in self.reduced & parameters.keys():
+            if extremes := _extremes(parameters[name].grad):
+                self.carried[name] = Carried(None, extremes)
 
     def is_idle(self, name: str) -> bool:
         return name not in self.used and name in self._parameters
@@ -69,9 +77,14 @@ class GradientWatch:
 
     def _capture(self, name: str) -> None:
         grad = self._grad(name)
-        if grad is None or not grad.numel():
-            return
-        low, high = map(float, torch.aminmax(grad.detach()))
-        if low or high:
+        if extremes := _extremes(grad):
             copy = grad.detach().to("cpu", copy=True)  # keeps the strides, which DDP has set
-            self.carried[name] = Carried(copy.as_strided([copy.numel()], [1]), (low, high))
+            self.carried[name] = Carried(copy.as_strided([copy.numel()], [1]), extremes)
+
+
+def _extremes(grad: torch.Tensor | None) -> tuple[float, float] | None:
+    """None for no gradient or one of zeros."""
+    if grad is None or not (values := values_of(grad)).numel():
+        return None
+    low, high = map(float, torch.aminmax(values))
+    return (low, high) if low or high else None

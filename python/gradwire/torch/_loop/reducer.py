@@ -21,7 +21,7 @@ import torch
 from gradwire._core import LossyDelay
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
-from gradwire.torch._comm.layout import Layout
+from gradwire.torch._comm.layout import ALL_REDUCE, Layout
 from gradwire.torch._config.names import Names
 from gradwire.torch._loop import discovery, events
 from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start, slices
@@ -74,6 +74,25 @@ class LossyReducer:
         self._bucketing = Bucketing(2 if _compat.ddp_option(model, "static_graph") else 1)
         discovery.subscribe(self)
         weakref.finalize(self, self._watch.close)
+
+    def follow_parameters(self, parameters: dict[str, torch.Tensor]) -> None:
+        """Take the tensors that optimizers now step under these names."""
+        if any(self.names.get(tensor) != name for name, tensor in parameters.items()):
+            self.names = Names.from_mapping(parameters)
+            self._momentum.names = self.names.where(self.means.has_momentum)
+
+    def note_accumulation(self) -> None:
+        """Call it before a pass whose means are added to ``.grad`` by the front end."""
+        self._watch.capture(self.names.parameters())
+
+    @property
+    def overflows(self) -> bool:
+        """On this rank, in the pass that is about to end."""
+        return self._pass.overflows
+
+    @overflows.setter
+    def overflows(self, value: bool) -> None:
+        self._pass.overflows = value
 
     def turn_momentum_off(self) -> None:
         self._momentum.overrides = dict.fromkeys(self._momentum.names.parameters(), (0.0, False))
@@ -202,7 +221,7 @@ class LossyReducer:
         now, (layout, buffer, _) = self._pass, bucket
         now.names += layout.names
         now.idle.update(filter(self._watch.is_idle, layout.names))
-        if self._watch.carried:
+        if self._is_ddp and self._watch.carried:
             for name, part in slices(layout, buffer).items():
                 if now.accumulating.get(name):
                     part.zero_()
@@ -238,8 +257,11 @@ class LossyReducer:
         if now.may_overflow:
             mean.mul_(self.scale.divisor or 1.0)
             if mean is not buffer:
-                now.overflows |= not _is_finite(buffer.copy_(mean))
-        if self._watch.carried:
+                buffer.copy_(mean)
+                is_whole = layout.operation == ALL_REDUCE  # else only this rank's shard has means
+                own = buffer if is_whole else buffer.view(self.means.world, -1)[self.means.rank]
+                now.overflows |= not _is_finite(own)
+        if self._is_ddp and self._watch.carried:
             for name, part in slices(layout, buffer).items():
                 if name in self._watch.carried:
                     part.add_(self._watch.carried[name].values)
@@ -293,7 +315,8 @@ class LossyReducer:
             self._watch.end_pass(())
             return
         unused = self._unused_everywhere(now)
-        for name in now.names:
+        earlier = [n for n in now.accumulating if now.overflows and n in self._before_step]
+        for name in {*now.names, *earlier}:
             if now.overflows or now.accumulating.get(name):
                 self._before_step.restore(name)
             elif name in unused:

@@ -21,10 +21,12 @@ def average_replicas(names: Names, peers: Peers, *, is_active: bool) -> int:
     for _, parameter in sorted(names.parameters().items()):
         if not active or not parameter.requires_grad:
             continue
+        parameter = parameter.data  # autograd must not see a write during its backward pass
+        parameter = parameter.to_local() if hasattr(parameter, "to_local") else parameter
         if not batches or parameter.numel() > room or parameter.dtype != batches[-1][0].dtype:
             batches.append([])
             room = _BATCH_ELEMENTS
-        batches[-1].append(parameter.data)  # autograd must not see a write during its backward pass
+        batches[-1].append(parameter)
         room -= parameter.numel()
     size = 0
     for batch in batches:

@@ -18,7 +18,7 @@ from typing import Any
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, GradwireError
-from gradwire.torch._comm.layout import Layout, Shape, dtype_name, memory_shape
+from gradwire.torch._comm.layout import ALL_REDUCE, Layout, Shape, dtype_name, memory_shape
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
@@ -70,33 +70,47 @@ class LossyMeans:
     """One model's state, and the buckets that refer to it by parameter name."""
 
     def __init__(
-        self, options: Options, peers: Peers, names: Names, shapes: Shapes | None = None
+        self,
+        options: Options,
+        peers: Peers,
+        names: Names,
+        shapes: Shapes | None = None,
+        scatters: bool = False,
     ) -> None:
         bandwidth = options.link.bytes_per_s
         self._bandwidth = bandwidth if math.isfinite(bandwidth) else 0.0
         self.rank, self.world = peers.rank, peers.world
         self.spec = options.spec.text
         self._rules_exempt = options.rules.only_exempt()
-        text = options.rules.lossy_text(options.spec, names.parameters())
         self._nodes = nodes = peers.nodes
+        #: In a reduce-scatter, each rank's part of a parameter is a tensor of its own.
+        self._parts = [f"@{rank}" for rank in range(peers.world)] if scatters else [""]
+        if scatters and not nodes.is_flat:  # without residuals, summing a node first costs nothing
+            options = replace(options, is_hierarchical=True, shares_residuals=True)
+        parameters = names.parameters()
+        parts = {name + part: p for name, p in parameters.items() for part in self._parts}
+        text = options.rules.lossy_text(options.spec, parts)
         #: Whom the method sees: this rank and the world, or this node and the number of nodes.
         self.place = (
             (nodes.index, nodes.count) if options.is_hierarchical else (peers.rank, peers.world)
         )
-        self._state = _core.LossyState(text, *self.place)
+        self._state = _core.LossyState(text, *self.place, threads=options.threads)
         self.has_momentum = self._state.has_momentum
         self.adjust = self._state.adjust
         self._learning = Learning(self._state, peers)
         self._buckets: dict[int, tuple[Layout, _core.LossyBucket]] = {}
         group_of = options.rules.group_of
-        parameters = names.parameters()
         if shapes is None:
             shapes = {
                 name: memory_shape(tuple(p.shape), p.stride())
                 for name, p in parameters.items()
                 if p.requires_grad and dtype_name(p.dtype) in CODED
             }
-        self._tensors = [(n, s, self._exempts(group_of(parameters[n]))) for n, s in shapes.items()]
+        self._tensors = [
+            (name + part, shape, self._exempts(group_of(parameters[name])))
+            for part in self._parts
+            for name, shape in shapes.items()
+        ]
         self.local_group: LocalGroup | None = None
         if options.is_hierarchical:
             sizes = {name: math.prod(shape) for name, shape, _ in self._tensors}
@@ -139,7 +153,11 @@ class LossyMeans:
         return lines if self.local_group is None else self.local_group.leader_lines(lines)
 
     def plan(self) -> dict[str, str]:
-        return dict(self._state.plan())
+        return {
+            name.removesuffix(self._parts[0]): spec
+            for name, spec in self._state.plan()
+            if name.endswith(self._parts[0])
+        }
 
     # --- between steps ----------------------------------------------------------------------------
 
@@ -200,22 +218,24 @@ class LossyMeans:
         known = self._buckets.get(layout.bucket)
         if known is None or known[0] != layout:
             named = [
-                (name, tensor.shape, self._exempts(tensor.group))
+                (name + part, tensor.shape, self._exempts(tensor.group))
+                for part in self._parts
                 for name, tensor in zip(layout.names, layout.tensors, strict=True)
             ]
             make = partial(_core.LossyBucket, self._state, layout.bucket, parse_dtype(layout.dtype))
             if self.local_group is None:
                 bucket = make(named)
             else:
-                coders = [self.local_group.coders.get(name, 0) for name in layout.names]
+                coders = [self.local_group.coders.get(name, 0) for name, _, _ in named]
                 bucket = make(named, self.rank, self._nodes.numbers, coders)
             known = self._buckets[layout.bucket] = layout, bucket
         return known[1]
 
     def exchange(self, layout: Layout, data: Any, step: int) -> _core.Exchange:
         """Start the exchange of a bucket; data: its bytes, which it reads and overwrites."""
-        facts = self._facts
-        return self.bucket(layout).start(
+        facts, bucket = self._facts, self.bucket(layout)
+        start = bucket.start if layout.operation == ALL_REDUCE else bucket.start_reduce_scatter
+        return start(
             data,
             step % 2**32,
             facts.keep,

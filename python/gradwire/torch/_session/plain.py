@@ -57,10 +57,13 @@ class PlainSession(Reporting):
         self._busy_until = 0.0
         self._is_closed = False
 
-    def track(self, names: Names, shapes: Shapes | None = None) -> LossyReducer | None:
+    def track(
+        self, names: Names, shapes: Shapes | None = None, scatters: bool = False
+    ) -> LossyReducer | None:
         """Keep the state of a lossy spec for these tensors, which layouts may then name.
 
         shapes: of what this rank exchanges of each, if that is not the whole tensor.
+        scatters: in reduce-scatters, for which the method must keep no state per element.
         """
         return None
 

@@ -28,7 +28,7 @@ from gradwire.torch._config.options import Options
 from gradwire.torch._loop.bucketing import Bucket
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._loop.replicas import average_replicas
-from gradwire.torch._lossy.means import CODED, LossyMeans, Shapes
+from gradwire.torch._lossy.means import CODED, LossyMeans, Shapes, fingerprint
 from gradwire.torch._session.buckets import Buckets
 from gradwire.torch._session.plain import Done, PlainSession, Result, size_of
 from gradwire.torch._session.staging import Staging
@@ -72,17 +72,21 @@ class Session(PlainSession):
 
     # --- on the caller's thread -------------------------------------------------------------------
 
-    def track(self, names: Names, shapes: Shapes | None = None) -> LossyReducer | None:
-        if (lossy := self.new_lossy(names, shapes)) is not None:
+    def track(
+        self, names: Names, shapes: Shapes | None = None, scatters: bool = False
+    ) -> LossyReducer | None:
+        if (lossy := self.new_lossy(names, shapes, scatters)) is not None:
             self.lossy = lossy
             self.tuner = Tuner(self.options, self.rank, self.world, lossy.means.state)
         return lossy
 
-    def new_lossy(self, names: Names, shapes: Shapes | None = None) -> LossyReducer | None:
+    def new_lossy(
+        self, names: Names, shapes: Shapes | None = None, scatters: bool = False
+    ) -> LossyReducer | None:
         """Make one of several states, which take turns as ``lossy`` from step to step."""
         if not self.options.spec.is_lossy:
             return None
-        means = LossyMeans(self.options, self.peers, names, shapes)
+        means = LossyMeans(self.options, self.peers, names, shapes, scatters)
         return LossyReducer(means, names, self._engine.maximum)
 
     def codes(self, tensor: torch.Tensor) -> bool:
@@ -251,7 +255,7 @@ class Session(PlainSession):
     def _agree_now(self, layout: Layout) -> None:
         if layout not in self._agreed:
             self._agreed.add(layout)
-            if self._has_exchanged:
+            if self.options.spec.method:
                 self.wait(self._queue(layout.where(self.step), partial(self._agree, layout)))
             else:
                 self._agree(layout)
@@ -282,7 +286,12 @@ class Session(PlainSession):
         plan = [] if self.lossy is None else self.lossy.means.lines(layout)
         subject = f"{layout.where(self.step)}: the ranks' models differ"
         subject += "" if layout.is_last is None else ", or how DDP cuts them into buckets"
-        self.peers.agree([*layout.lines(), *self.tuner.lines(), *plan], subject)
+        lines = [*layout.lines(), *self.tuner.lines(), *plan]
+        if self.options.spec.method:  # a rank that has gone on to an exchange notices this one
+            high, low = self._engine.maximum(fingerprint("\n".join(lines)))
+            if high == -low:
+                return
+        self.peers.agree(lines, subject)
         self.peers.take_wait_s()
 
     def _forget(self, layout: Layout) -> None:

@@ -33,12 +33,13 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
 
     It replaces both DistributedDataParallel and the optimizer: the model stays a plain module.
     ``step()`` reduce-scatters the gradients, updates this rank's shard and all-gathers the new
-    parameters, with lossless compression. The result is bit-identical to the plain optimizer
+    parameters, compressed. With a lossless spec the result is bit-identical to the plain optimizer
     applied to ``reference_mean`` of the gradients. 16-bit parameters get float32 master weights.
     ``state`` holds this rank's flat shards.
     """
 
     _step_supports_amp_scaling = True  # a GradScaler then calls ``step`` on every rank
+    _expected_scale: float | None = 1.0  # of clipped gradients; None once there was no GradScaler
 
     def __init__(
         self,
@@ -58,7 +59,8 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
 
         optim_class: an elementwise optimizer, such as SGD, Adam, AdamW or RMSprop.
         params, options: its arguments; ``model.named_parameters()`` is accepted too.
-        spec: "lossless" with its options, or "none" for plain collectives on ``group``.
+        spec: "lossless" with its options, "none" for plain collectives on ``group``, or a lossy
+        method for the gradients; parameters always travel losslessly.
         group: the process group; by default the whole job.
         timeout: seconds after which a silent rank counts as failed; by default the group's.
         max_norm: clip the mean gradient to this 2-norm in every step.
@@ -122,7 +124,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         reducer = self._connected()
         max_norm, norm_type = float(max_norm), float(norm_type)
         with torch.no_grad():
-            reducer.reduce([f"clip_grad_norm_({max_norm}, {norm_type})"])
+            reducer.reduce([f"clip_grad_norm_({max_norm}, {norm_type})"], self._expected_scale)
             _check_norm(max_norm, norm_type)
             self.gradient_norm = reducer.clip(max_norm, norm_type, is_early=True)
         return torch.tensor(self.gradient_norm, device="cpu")
@@ -146,7 +148,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         if refusal is not None:
             raise ArgumentError(f"add_param_group: {refusal}") from refusal
         reducer.broadcast(parameters_of(added))
-        reducer.add(self._shard.add(self, added[0]))
+        reducer.add(self._shard.add(self, added[0]), self._shard.optimizer)
         self._consolidated = None
 
     def stats(self) -> Stats:
@@ -165,7 +167,8 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
 
         All ranks call it, unless ``consolidate_state_dict`` has been called since the last step.
         Extra entries are "steps" and "masters", the float32 values of 16-bit parameters; these also
-        appear as "master" in the state of each parameter that has been stepped.
+        appear as "master" in the state of each parameter that has been stepped. "lossy" holds the
+        error-feedback state of all ranks.
         """
         for hook in _compat.optimizer_hooks(self, "state_dict_pre"):
             hook(self)
@@ -175,7 +178,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
                 "state_dict: the state was consolidated on another rank; "
                 "consolidate_state_dict(to=-1) gives it to every rank"
             )
-        groups = self.sharded_state_dict()["param_groups"]  # a scheduler may have stepped since
+        groups = self._shard.state_dict(self)["param_groups"]  # a scheduler may have stepped since
         state = {**state, "state": dict(state["state"]), "param_groups": groups}
         for hook in _compat.optimizer_hooks(self, "state_dict_post"):
             state = hook(self, state) or state
@@ -190,7 +193,8 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
 
     def sharded_state_dict(self) -> dict[str, Any]:
         """Return this rank's shard, without communication; see ``merge_optimizer_states``."""
-        return self._shard.state_dict(self)
+        lossy = self._reducer and self._reducer.lossy
+        return self._shard.state_dict(self) | ({"lossy": lossy.save()} if lossy else {})
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a whole state, also a plain optimizer's, or the shard that this rank has saved.
@@ -201,6 +205,8 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         state_dict = dict(state_dict)
         for hook in _compat.optimizer_hooks(self, "load_state_dict_pre"):
             state_dict = hook(self, state_dict) or state_dict
+        if self._reducer is not None and self._reducer.lossy is not None:
+            self._reducer.lossy.load(state_dict.get("lossy", []))
         self._shard.load(self, state_dict)
         self._consolidated = None
         for hook in _compat.optimizer_hooks(self, "load_state_dict_post"):
@@ -231,13 +237,14 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         return {**super().__getstate__(), **{name: getattr(self, name) for name in _COPIED}}
 
     def _gather_state(self, to: int) -> State:
-        reducer, own = self._connected(), self.sharded_state_dict()
+        reducer, own = self._connected(), self._shard.state_dict(self)
         kept = [f"parameter {i} with {', '.join(runs)}" for i, runs in own["state"].items()]
         reducer.agree_to_save([f"to={to}", *kept, *self._option_lines()])
         if to not in range(-1, own["world"]):
             raise ArgumentError(f"to must be a rank below {own['world']}, or -1, got {to!r}")
+        lossy = reducer.gather_lossy(keeps=to in (-1, own["rank"]))
         if to in (-1, own["rank"]):
-            return whole_state(own, lambda i, _, run: reducer.gather_runs(i, run))
+            return whole_state(own, lambda i, _, run: reducer.gather_runs(i, run), lossy)
         for i, values in own["state"].items():
             for run in filter(is_run, values.values()):
                 reducer.gather_runs(i, run)
@@ -262,7 +269,9 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         except BaseException:
             reducer.close()
             raise
-        reducer.add(self._shard.owned)
+        reducer.add(self._shard.owned, self._shard.optimizer)
+        if self._consolidated and reducer.lossy is not None:  # this is a copy
+            reducer.lossy.load(self._consolidated.get("lossy", []))
         self._reducer = reducer
         return reducer
 
@@ -284,7 +293,8 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         reducer = self._connected()
         scale = 1.0 if grad_scale is None else float(grad_scale)  # None after unscale_()
         scaler = "no GradScaler" if found_inf is None else f"a GradScaler with scale {scale}"
-        reducer.reduce(["step()", scaler, *self._option_lines()])
+        self._expected_scale = None if found_inf is None else 1.0
+        reducer.reduce(["step()", scaler, *self._option_lines()], self._expected_scale and scale)
         self._consolidated = None
         if found_inf is not None and reducer.unscale(scale, bool(found_inf)):
             reducer.discard()

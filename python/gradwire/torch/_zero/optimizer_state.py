@@ -43,14 +43,18 @@ def merge_optimizer_states(states: Sequence[State]) -> State:
                     f"the states of ranks 0 and {state['rank']} differ in {fact!r}: they are not "
                     "of one checkpoint"
                 )
-    return whole_state(ranks[0], lambda i, key, _: [s["state"][i][key].cpu() for s in ranks])
+    lossy = [state["lossy"] for state in ranks if "lossy" in state]
+    return whole_state(ranks[0], lambda i, k, _: [s["state"][i][k].cpu() for s in ranks], lossy)
 
 
-def whole_state(own: State, parts_of: Callable[[int, str, Any], Sequence[Any]]) -> State:
+def whole_state(
+    own: State, parts_of: Callable[[int, str, Any], Sequence[Any]], lossy: list[State]
+) -> State:
     """Return the state that the plain optimizer would have, and the masters beside it.
 
     own: the state of one rank. parts_of: gives, for the number of a parameter, a name and this
     rank's run, the runs of all ranks; what is behind the parameter's end does not count.
+    lossy: the state of each rank's lossy method, if there is one.
     """
     state: State = {}
     masters: dict[int, Any] = {}
@@ -78,7 +82,7 @@ def whole_state(own: State, parts_of: Callable[[int, str, Any], Sequence[Any]]) 
         "param_groups": own["param_groups"],
         "masters": masters,
         "steps": own["steps"],
-    }
+    } | ({"lossy": lossy} if lossy else {})
 
 
 def cut_state(owned: Sequence[Owned], state: State, run_keys: set[str]) -> State:

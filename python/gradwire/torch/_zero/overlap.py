@@ -21,6 +21,7 @@ from gradwire.torch import _compat
 from gradwire.torch._zero.owned import Bucket
 
 _PAUSE = 100  # steps without overlap after a wrong prediction
+_MIXER = 0x2545F4914F6CDD1D
 
 
 class Reduction:
@@ -30,22 +31,23 @@ class Reduction:
         self._bucket, self._is_early = bucket, is_early
         self._gradients = bucket.gradients()
         self._lock = threading.Lock()
-        self._sent_hash: int | None = None
+        self._sent_hash: int | torch.Tensor | None = None
         # On a device they are packed now, on the caller's stream.
-        self.mean = bucket.reduce(self._pack if bucket.is_on_host() else self._pack())
+        is_lazy = bucket.is_dense() and bucket.parameters()[0].is_cpu
+        self.mean = bucket.reduce(self._pack if is_lazy else self._pack())
 
     def is_current(self) -> bool:
         """Tell whether the result is that of the gradients as they are now.
 
         Compares values, since edits through ``.data`` or NumPy leave no other trace.
         """
-        if not self._bucket.is_on_host():
+        if not self._bucket.is_dense():
             return False
         with self._lock:
             if self._sent_hash is None:
                 self._gradients = self._bucket.gradients()
                 return True
-        return self._sent_hash == _hash(self._bucket.pack(self._bucket.gradients()))
+        return bool(self._sent_hash == _hash(self._bucket.pack(self._bucket.gradients())))
 
     def _pack(self) -> Any:
         with self._lock:
@@ -55,8 +57,12 @@ class Reduction:
         return packed
 
 
-def _hash(packed: Any) -> int:
-    return _core.xxh3_64(packed.view(torch.uint8).numpy())
+def _hash(packed: torch.Tensor) -> int | torch.Tensor:
+    if packed.is_cpu:
+        return _core.xxh3_64(packed.view(torch.uint8).numpy())
+    words = packed.view(torch.int16 if packed.element_size() == 2 else torch.int32)
+    odd = torch.arange(1, 2 * len(words), 2, device=packed.device)
+    return odd.mul_(_MIXER).mul_(words).sum()  # modulo 2^64, where an odd factor loses no change
 
 
 class Overlap:
@@ -128,6 +134,10 @@ class Overlap:
         self._expected, self._ready_at = self._seen, Counter()
         self._started, self._seen, self._versions = {}, Counter(), {}
 
+    def skip(self) -> None:
+        """Take the place of ``reduce`` where the gradients are reduced elsewhere."""
+        self._versions = {}
+
     def _watch(self, k: int, parameter: Any) -> None:
         reference = weakref.ref(self)  # the model must not keep its optimizer alive
 
@@ -140,12 +150,12 @@ class Overlap:
 
     def _note(self, k: int, parameter: Any) -> None:
         self._versions[parameter] = _compat.version_counter(parameter.grad)
-        if not self._is_enabled or not parameter.is_cpu:
+        if not self._is_enabled:
             return
         self._seen[k] += 1
         self._ready_at[k] = self._seen.total()
         for due in self._order[len(self._started) :]:
-            if self._seen[due] < self._expected[due] or not self._buckets[due].is_on_host():
+            if self._seen[due] < self._expected[due] or not self._buckets[due].is_dense():
                 return
             self._start_next()
 

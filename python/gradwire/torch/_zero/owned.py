@@ -100,6 +100,8 @@ class Owned:
     float32 master, of which the parameter has the rounded values.
     """
 
+    name = ""  #: under which a lossy method keeps its state
+
     def __init__(self, parameter: Any, rank: int, world: int) -> None:
         self.parameter = parameter
         self.cut = Cut(parameter, world)
@@ -147,28 +149,25 @@ class Bucket:
     """
 
     def __init__(self, number: int, owned: Sequence[Owned], session: PlainSession) -> None:
-        self._number = number
-        self._owned = owned
+        self.number = number
+        self.owned = owned
         self._session = session
         self._rank = owned[0].rank
         self._lengths = [one.cut.length for one in owned]
         self._tensors = tuple(BucketTensor(one.cut.slot) for one in owned)
 
     def parameters(self) -> list[Any]:
-        return [one.parameter for one in self._owned]
+        return [one.parameter for one in self.owned]
 
     def gradients(self) -> list[Any]:
         return [None if p.grad is None else p.grad.detach() for p in self.parameters()]
 
-    def is_on_host(self) -> bool:
-        """Tell whether another thread can read the gradients: dense ones in host memory."""
-        gradients = [gradient for gradient in self.gradients() if gradient is not None]
-        is_dense = all(gradient.layout == torch.strided for gradient in gradients)
-        return is_dense and bool(self._owned[0].parameter.is_cpu)
+    def is_dense(self) -> bool:
+        return all(g is None or g.layout == torch.strided for g in self.gradients())
 
     def pack(self, gradients: Sequence[Any]) -> Any:
         """Return gradients as they are exchanged; None counts as zeros."""
-        grid = self._grid(self._owned[0].gradient_dtype)
+        grid = self._grid(self.owned[0].gradient_dtype)
         for (one, slots), gradient in zip(self._slots(grid), gradients, strict=True):
             if gradient is None:
                 slots.zero_()
@@ -176,11 +175,12 @@ class Bucket:
                 one.cut.fill(slots, gradient.to_dense())
         return grid.view(-1)
 
-    def reduce(self, packed: Source) -> Callable[[], Any]:
+    def reduce(self, packed: Source, is_named: bool = False) -> Callable[[], Any]:
         """Begin a reduce-scatter; what is returned waits for the mean of this rank's slots."""
-        dtype, device = self._owned[0].gradient_dtype, "cpu" if callable(packed) else packed.device
+        dtype, device = self.owned[0].gradient_dtype, "cpu" if callable(packed) else packed.device
         mean = torch.empty(sum(self._lengths), dtype=dtype, device=device)
-        layout = Layout(self._number, dtype_name(dtype), self._tensors, operation=REDUCE_SCATTER)
+        layout = Layout(self.number, dtype_name(dtype), self._tensors, operation=REDUCE_SCATTER)
+        layout = layout._replace(names=tuple(one.name for one in self.owned if is_named))
         transfer = self._session.start(layout, packed, mean, average=True)
 
         def finish() -> Any:
@@ -191,7 +191,7 @@ class Bucket:
 
     def take_mean(self, mean: Any, used: set[int]) -> None:
         """Give runs their gradients. used: ids of parameters with a gradient on some rank."""
-        for one, part in zip(self._owned, mean.split(self._lengths), strict=True):
+        for one, part in zip(self.owned, mean.split(self._lengths), strict=True):
             if id(one.parameter) in used:
                 one.run.grad = part[: len(one.run)].to(one.run)
 
@@ -200,11 +200,11 @@ class Bucket:
 
         What travels is how they differ from what was gathered last, unless the spec is "none".
         """
-        grid = self._grid(self._owned[0].parameter.dtype)
-        for one, slot in zip(self._owned, grid[self._rank].split(self._lengths), strict=True):
+        grid = self._grid(self.owned[0].parameter.dtype)
+        for one, slot in zip(self.owned, grid[self._rank].split(self._lengths), strict=True):
             slot[: len(one.run)].copy_(one.run)
             slot[len(one.run) :].zero_()
-        layout = Layout(self._number, dtype_name(grid.dtype), self._tensors, operation=ALL_GATHER)
+        layout = Layout(self.number, dtype_name(grid.dtype), self._tensors, operation=ALL_GATHER)
         transfer = self._session.start(layout._replace(sends_deltas=True), grid.view(-1))
 
         def finish() -> None:
@@ -215,15 +215,15 @@ class Bucket:
         return finish
 
     def is_in(self, used: set[int]) -> bool:
-        return any(id(one.parameter) in used for one in self._owned)
+        return any(id(one.parameter) in used for one in self.owned)
 
     def _grid(self, dtype: Any) -> Any:
         """Memory of an exchange: a row for each rank."""
-        device = self._owned[0].parameter.device
+        device = self.owned[0].parameter.device
         return torch.empty(self._session.world, sum(self._lengths), dtype=dtype, device=device)
 
     def _slots(self, grid: Any) -> Iterator[tuple[Owned, Any]]:
-        return zip(self._owned, grid.split(self._lengths, dim=1), strict=True)
+        return zip(self.owned, grid.split(self._lengths, dim=1), strict=True)
 
 
 def bucket_members(owned: Sequence[Owned]) -> list[list[Owned]]:

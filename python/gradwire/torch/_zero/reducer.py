@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import logging
 import math
 import threading
@@ -19,6 +20,7 @@ from gradwire.torch._config.options import Options
 from gradwire.torch._config.support import check_support
 from gradwire.torch._session.joining import Wishes, open_session
 from gradwire.torch._stats import Counters
+from gradwire.torch._zero.lossy import LossyGradients
 from gradwire.torch._zero.overlap import Overlap
 from gradwire.torch._zero.owned import Bucket, Owned, bucket_members
 
@@ -57,13 +59,21 @@ class Reducer:
         self._owned: list[Owned] = []
         self._buckets: list[Bucket] = []
         # On the user's group, an early start could come between the user's own collectives.
-        self._overlap = Overlap(is_enabled=not self._is_plain)
+        # A lossy method must not see a gradient twice, so it cannot start on a prediction.
+        self._overlap = Overlap(is_enabled=not (self._is_plain or session.options.spec.is_lossy))
+        self.lossy: LossyGradients | None = None
         self._used: set[int] = set()  # ids of the parameters with a gradient on some rank
         self._clipped: list[tuple[int, int] | None] | None = None  # of gradients already reduced
         self._warns_of_edits = session.world > 1
 
-    def add(self, owned: Sequence[Owned]) -> None:
-        self._owned += owned
+    def add(self, owned: Sequence[Owned], optimizer: torch.optim.Optimizer) -> None:
+        """optimizer: the one that steps the runs."""
+        for one in owned:
+            one.name = f"parameter {len(self._owned)}"
+            self._owned.append(one)
+        if self._session.options.spec.is_lossy:
+            self.lossy = self.lossy or LossyGradients(self._session, self._owned)
+            self.lossy.follow(optimizer)
         for members in bucket_members(owned):
             self._buckets.append(Bucket(len(self._buckets), members, self._session))
             self._overlap.add(self._buckets[-1])
@@ -106,8 +116,11 @@ class Reducer:
             raise ArgumentError(f"ranks differ, so nothing was done: {difference}{advice}")
         return joined
 
-    def reduce(self, lines: list[str]) -> None:
-        """Set ``run.grad`` to the mean gradient, or to None if no rank has a gradient."""
+    def reduce(self, lines: list[str], loss_scale: float | None) -> None:
+        """Set ``run.grad`` to the mean gradient, or to None if no rank has a gradient.
+
+        loss_scale: None without a GradScaler, and 1.0 after its ``unscale_``.
+        """
         if self._warns_of_edits and self._overlap.is_edited():
             self._warns_of_edits = False
             warnings.warn(
@@ -118,11 +131,42 @@ class Reducer:
             )
         self._session.call(lines[0], lambda _: self._follow_parameters())
         is_due, *joined = self.agree(lines)
+        if is_due and self.lossy is not None and self._clipped is not None:
+            raise ArgumentError(
+                "gradients have changed since clip_grad_norm_(), which has sent them; with a lossy "
+                "spec, call it last before step(), or use max_norm="
+            )
         if is_due:
             self.discard()
             flags, rest = joined[: len(self._owned)], joined[len(self._owned) :]
             self._used = {id(o.parameter) for o, f in zip(self._owned, flags, strict=True) if f}
-            self._session.call(lines[0], lambda _: self._overlap.reduce(self._used, rest))
+            self._session.call(lines[0], lambda _: self._reduce(rest, loss_scale))
+        if self.lossy is not None and loss_scale is None and self.lossy.lossy.has_overflowed:
+            self.discard()
+            raise ArgumentError("a gradient is not finite, so nothing was done")
+
+    def _reduce(self, joined: list[int], loss_scale: float | None) -> None:
+        if self.lossy is None:
+            self._overlap.reduce(self._used, joined)
+        else:
+            self._overlap.skip()
+            self.lossy.reduce(self._buckets, self._used, loss_scale)
+
+    def gather_lossy(self, keeps: bool) -> list[dict[str, Any]]:
+        """Return all ranks' lossy states, or nothing unless this rank ``keeps`` them."""
+
+        def gather(peers: Any) -> list[dict[str, Any]]:
+            assert self.lossy is not None
+            torch.save(self.lossy.save(), own := io.BytesIO())
+            data, states = torch.frombuffer(own.getbuffer(), dtype=torch.uint8), []
+            for rank, size in enumerate(peers.all_gather(torch.tensor([len(data)], device="cpu"))):
+                message = data if rank == peers.rank else data.new_empty(int(size))
+                peers.broadcast(message, rank)
+                if keeps:
+                    states.append(torch.load(io.BytesIO(message.numpy()), weights_only=True))
+            return states
+
+        return [] if self.lossy is None else self._session.call(_SAVING, gather)
 
     def discard(self) -> None:
         """Free the mean gradients."""

@@ -42,6 +42,10 @@ class Shard:
         outer.defaults = self._inner.defaults
         self._pass_back(outer)
 
+    @property
+    def optimizer(self) -> Any:
+        return self._inner
+
     def check(self, groups: Sequence[Group]) -> None:
         """Raise ArgumentError for new groups that cannot be sharded."""
         for k, parameter in enumerate(parameters_of(groups), len(self.owned)):

@@ -1,0 +1,58 @@
+"""A lossy method on the last hop of FSDP2's gradients: between replicas, or else to the owners."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+
+from gradwire.torch._config.names import Names
+from gradwire.torch._loop import discovery
+from gradwire.torch._loop.masters import values_of
+from gradwire.torch._session.plain import PlainSession
+
+
+class LossyHop:
+    def __init__(self, session: PlainSession, shards: Mapping[str, Any], scatters: bool) -> None:
+        """shards: FSDP2's record of each parameter, by name. scatters: there are no replicas."""
+        self.session, self.shards, self.scatters = session, shards, scatters
+        self.names: set[str] = set()  #: that have been sent in this pass
+        shapes = {
+            name: tuple(shard.padded_sharded_param_size)
+            for name, shard in shards.items()
+            if shard.sharded_param.requires_grad
+        }
+        self.lossy = session.track(Names.from_mapping(self._parameters()), shapes, scatters)
+        if self.lossy is not None:
+            discovery.subscribe(self.lossy)
+
+    def refresh(self) -> None:
+        """``load_state_dict`` and ``to_empty`` replace a model's parameters."""
+        if self.lossy is not None:
+            self.lossy.follow_parameters(self._parameters())
+
+    def begin(self, names: Iterable[str]) -> None:
+        """Call it before FSDP2 touches the gradients of these names."""
+        if not self.names and self.lossy is not None and not self.scatters:
+            self.refresh()
+            self.lossy.note_accumulation()
+        self.names.update(names)
+
+    def commit(self, others: Iterable[PlainSession]) -> None:
+        """End the pass once its transfers have ended. others: the model's other sessions."""
+        names, self.names = self.names, set()
+        if self.lossy is not None:
+            for other in others:  # an overflow in any shard skips the step
+                self.lossy.overflows = bool(other.maximum([self.lossy.overflows])[0])
+        self.session.wait(self.session.end_step())
+        for other in others:  # and a failure in any shard fails it
+            other.maximum([0])
+        if self.lossy is not None and self.lossy.has_overflowed:
+            for gradient in (self.shards[name].sharded_param.grad for name in names):
+                if gradient is not None:
+                    values_of(gradient).fill_(math.nan)
+
+    def _parameters(self) -> dict[str, torch.Tensor]:
+        return {name: shard.sharded_param for name, shard in self.shards.items()}

@@ -1,0 +1,243 @@
+"""Lossy gradients under HSDP, FSDP2 and ShardedOptimizer."""
+
+import contextlib
+import math
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from gradwire import ArgumentError, GradwireError
+from gradwire.torch import Rule, ShardedOptimizer, attach, merge_optimizer_states
+from ranks import run_ranks, successes
+from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
+
+ADAM = (torch.optim.AdamW, {"lr": 0.01})
+SGD = (torch.optim.SGD, {"lr": 0.05, "momentum": 0.9, "weight_decay": 0.01})
+
+
+class Model(nn.Module):
+    """With uneven shards, an empty one, and a frozen and an unused parameter."""
+
+    def __init__(self, width=131):
+        super().__init__()
+        torch.manual_seed(2)
+        self.first, self.second = nn.Linear(96, width), nn.Linear(width, width)
+        self.last = nn.Linear(width, 1)
+        self.second.bias.requires_grad_(False)
+        self.unused = nn.Parameter(torch.ones(3))
+
+    def forward(self, x):
+        return self.last(self.second(self.first(x).tanh()).tanh())
+
+
+def mesh_of(*shape):
+    return dist.init_device_mesh("cpu", shape, mesh_dim_names=("replicas", "shards")[-len(shape) :])
+
+
+def shard(model, mesh):
+    fully_shard(model.first, mesh=mesh)
+    fully_shard(model.second, mesh=mesh)
+    return fully_shard(model, mesh=mesh)
+
+
+def prepared(model, spec, kind=ADAM, **options):
+    optimizer = kind[0](model.parameters(), **kind[1])
+    return model, optimizer, attach(model, spec, optimizer=optimizer, **options)
+
+
+def loss_of(model, step):
+    x = torch.randn(8, 96, generator=torch.Generator().manual_seed(9 * step + dist.get_rank()))
+    return (model(x) - x[:, :1]).square().mean()
+
+
+def train(model, optimizer, steps, micro_batches=1):
+    for step in steps:
+        optimizer.zero_grad()
+        for k in range(micro_batches):
+            loss_of(model, 100 * k + step).backward()
+        optimizer.step()
+    return weights(model)
+
+
+def weights(model):
+    whole = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters()]
+    return torch.cat([p.detach().flatten() for p in whole])
+
+
+def data_parallel():
+    return DistributedDataParallel(Model(), find_unused_parameters=True)
+
+
+def check_like_ddp(rank, world):
+    mesh, rules = mesh_of(world, 1), [Rule("first.*", spec="topk"), Rule("last.*", spec="none")]
+    for spec, kind, options in [
+        ("topk", ADAM, {}),  # with delay compensation
+        ("dgc(warmup=2)", SGD, {}),  # which takes the optimizer's momentum over
+        ("qsgd", SGD, {"rules": rules}),
+    ]:
+        expected = train(*prepared(data_parallel(), spec, kind, **options)[:2], range(5))
+        model, optimizer, state = prepared(shard(Model(), mesh), spec, kind, **options)
+        assert torch.equal(train(model, optimizer, range(5)), expected), spec
+        assert state.stats().size_fraction < 0.5
+    assert state.plan()["first.weight"].startswith("topk")
+    # DDP subtracts the earlier mean from its bucket, which rounds: 1e-7 of a gradient per step.
+    spec = "dgc(keep=0.5)"
+    expected = train(*prepared(data_parallel(), spec, SGD)[:2], range(2), 2)
+    found = train(*prepared(shard(Model(), mesh), spec, SGD)[:2], range(2), 2)
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)
+
+    for spec, (kind, options) in [("topk", ADAM), ("dgc(warmup=2)", SGD)]:
+        expected = train(*prepared(data_parallel(), spec, (kind, options))[:2], range(5))
+        optimizer = ShardedOptimizer(kind, (model := Model()).parameters(), spec=spec, **options)
+        assert torch.equal(train(model, optimizer, range(5)), expected), spec
+
+
+def test_hsdp_and_the_sharded_optimizer_train_as_ddp_does():
+    successes(run_ranks(check_like_ddp, 2))
+
+
+def spoil_first_shard(model):
+    """Make one element infinite, of the shard that rank 0 and its replicas own."""
+
+    def spoil(gradient):
+        gradient = gradient.clone()
+        gradient[0, 0] = math.inf if dist.get_rank() == 1 else gradient[0, 0]
+        return gradient
+
+    def hook(module, _):
+        handles.append(module.weight.register_hook(spoil))
+
+    handles = [model.first.register_forward_pre_hook(hook)]
+    return handles
+
+
+def check_overflow(model, optimizer, state):
+    state.set_loss_scale(1.0)
+    train(model, optimizer, range(2))
+    handles = spoil_first_shard(model)
+    optimizer.zero_grad()
+    loss_of(model, 77).backward()
+    for handle in handles:
+        handle.remove()
+    assert model.second.weight.grad.to_local().isnan().all()
+    return train(model, optimizer, range(2, 4))
+
+
+def check_hybrid(rank, world, folder):
+    mesh, spec = mesh_of(2, 2), "topk(values=f32)"
+    model, optimizer, state = prepared(shard(Model(), mesh), spec)
+    train(model, optimizer, range(2))
+    saved = dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
+    dcp.save({**saved, "gradwire": state}, checkpoint_id=folder)
+    expected = train(model, optimizer, range(2, 4))
+    everywhere = [torch.empty_like(expected) for _ in range(world)]
+    dist.all_gather(everywhere, expected)
+    assert all(torch.equal(other, expected) for other in everywhere)
+    assert state.stats().lossy.elements < 0.55 * 4 * len(expected)  # a shard in each step
+
+    model, optimizer, state = prepared(shard(Model(), mesh), spec)
+    saved = dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
+    saved["optimizer"]["state"].pop("unused")
+    dcp.load({**saved, "gradwire": state}, checkpoint_id=folder)
+    options = torch.distributed.checkpoint.state_dict.StateDictOptions(strict=False)
+    loaded = {"model_state_dict": saved["model"], "optim_state_dict": saved["optimizer"]}
+    set_state_dict(model, optimizer, **loaded, options=options)
+    assert torch.equal(train(model, optimizer, range(2, 4)), expected)
+
+    assert torch.equal(check_overflow(*prepared(shard(Model(), mesh), spec)), expected)
+    spoil_first_shard(model)
+    with pytest.raises(GradwireError, match="of the gradient is"):
+        loss_of(model, 5).backward()
+    dist.barrier()
+
+
+def test_hsdp_resumes_skips_an_overflow_in_all_shards_and_raises_without_scaling(tmp_path):
+    successes(run_ranks(check_hybrid, 4, tmp_path))
+
+
+def gradient_of(model):
+    model.zero_grad()
+    loss_of(model, 0).backward()
+    return model.second.weight.grad.full_tensor()
+
+
+def check_scatter(rank, world):
+    mesh, nodes = mesh_of(world), [0, 0, 1, 1]
+    with pytest.raises(ArgumentError, match=r"whole model.*FSDP2 takes .*qsgd.*works with.*HSDP"):
+        attach(shard(Model(), mesh), "topk")
+    exact = gradient_of(shard(Model(256), mesh))
+    sent = {}
+    for spec in ("lossless(coder=stored)", "qsgd"):
+        model = shard(Model(256), mesh)
+        state = attach(model, spec, nodes=nodes, local_group=None if spec == "qsgd" else "auto")
+        loss = loss_of(model, 0)
+        model.set_reshard_after_forward(False)
+        loss.backward()
+        loss, before = loss_of(model, 0), state.stats().between_nodes.sent_bytes
+        loss.backward()
+        dist.all_reduce(total := torch.tensor(state.stats().between_nodes.sent_bytes - before))
+        sent[spec] = int(total)
+    assert sent["qsgd"] < 0.2 * sent["lossless(coder=stored)"]  # vectors are 1 % and exact
+    errors = torch.stack([gradient_of(model) - exact for _ in range(16)])
+    assert 0 < errors[0].norm() < exact.norm()
+    assert errors.mean(0).norm() < 0.3 * errors[0].norm()  # 1 / sqrt(16) if it is unbiased
+    assert check_overflow(model, torch.optim.SGD(model.parameters(), 0.01), state).isfinite().all()
+
+
+def test_fsdp2_scatters_unbiased_quantized_gradients_and_refuses_residuals():
+    successes(run_ranks(check_scatter, 4))
+
+
+def check_optimizer(rank, world):
+    def make(spec, group=None, **options):
+        parameters = (model := Model()).parameters()
+        return model, ShardedOptimizer(
+            torch.optim.AdamW, parameters, spec=spec, group=group, lr=0.01, **options
+        )
+
+    for spec in ("qsgd", "topk(values=f32)"):
+        model, optimizer = make(spec)
+        train(model, optimizer, range(2))
+        start = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+        shards = [None] * world
+        dist.all_gather_object(shards, optimizer.sharded_state_dict())
+        states = [optimizer.state_dict(), merge_optimizer_states(shards), shards[rank]]
+        expected = train(model, optimizer, range(2, 4))
+        assert optimizer.stats().lossy.elements > 0
+        for saved in states:
+            model, optimizer = make(spec)
+            model.load_state_dict(start)
+            optimizer.load_state_dict(saved)
+            assert torch.equal(train(model, optimizer, range(2, 4)), expected), spec
+        model, optimizer = make(spec, dist.new_subgroups(1)[0])
+        optimizer.load_state_dict(states[0])
+        assert train(model, optimizer, range(1)).isfinite().all()
+
+    scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
+    model, optimizer = make(spec, scaler=scaler)
+    for step in (0, 1, 77, 2, 3):
+        optimizer.zero_grad()
+        factor = math.inf if (step, rank) == (77, 1) else 1.0
+        scaler.scale(factor * loss_of(model, step)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert scaler.get_scale() == 512
+    assert torch.equal(weights(model), expected)
+
+    with contextlib.closing(make(spec)[1]) as optimizer:
+        first = optimizer.param_groups[0]["params"][1]
+        first.grad = torch.ones_like(first)
+        optimizer.clip_grad_norm_(1.0)
+        first.grad += 1
+        with pytest.raises(ArgumentError, match="changed since clip_grad_norm_"):
+            optimizer.step()
+
+
+def test_the_sharded_optimizer_resumes_and_follows_a_grad_scaler():
+    successes(run_ranks(check_optimizer, 2))
