@@ -134,10 +134,10 @@ def attach(
 
     model: the result of DistributedDataParallel, ``replicate``, ``fully_shard`` (FSDP2) or
     FullyShardedDataParallel (FSDP1), also inside ``torch.compile``, before its first pass.
-    spec, options: as for ``hook``. Sharded models take "lossless", "auto" or "none", and no
-    ``group``.
+    spec, options: as for ``hook``. Sharded models take no ``group`` and no cast; FSDP2 takes
+    any lossy method between replicas, and otherwise those without error feedback.
     rules: ``Rule`` objects that choose the coding by parameter name, role or size. The first match
-    applies; the spec covers the rest. With DDP, the spec and each rule may be lossless or
+    applies; the spec covers the rest. The spec and each rule may be lossless or
     lossy. A rule that matches no parameter is an error. FSDP1, and specs that make plain
     all-reduces, take no rules.
     gather: FSDP2 only. "delta" sends the change since the last all-gather, for which every rank

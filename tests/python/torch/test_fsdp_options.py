@@ -360,10 +360,10 @@ def test_device_tensors_are_staged_only_to_be_compressed():
 
 def run_example(rank, world, runs):
     example, printed = runpy.run_path(str(EXAMPLE)), []
-    for disable, steps, folder in runs:
+    for disable, *arguments in runs:
         os.environ["GRADWIRE_DISABLE"] = disable
         with contextlib.redirect_stdout(io.StringIO()) as output:
-            example["train"](steps, folder)
+            example["train"](*arguments)
         printed.append(output.getvalue().splitlines())
     return printed
 
@@ -375,3 +375,11 @@ def test_the_example_has_the_plain_losses_and_resumes_on_more_ranks(tmp_path):
     assert resumed[-1].startswith("size fraction of parameters: 0.")
     (wider,) = successes(run_ranks(run_example, 3, [("0", 1, tmp_path)]))[0]
     assert wider[0].startswith("step 3: loss ")
+
+
+def test_the_example_resumes_a_lossy_hybrid_run_with_the_same_losses(tmp_path):
+    lossy = ("powersgd(start=0)", 2)
+    runs = [("0", 4, None, *lossy), ("0", 2, tmp_path, *lossy), ("0", 2, tmp_path, *lossy)]
+    whole, first, resumed = successes(run_ranks(run_example, 4, runs))[0]
+    assert first[:2] + resumed[:2] == whole[:4]
+    assert float(resumed[-2].rpartition(" ")[2]) < 0.5

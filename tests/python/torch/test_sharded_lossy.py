@@ -92,7 +92,8 @@ def check_like_ddp(rank, world):
     found = train(*prepared(shard(Model(), mesh), spec, SGD)[:2], range(2), 2)
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)
 
-    for spec, (kind, options) in [("topk", ADAM), ("dgc(warmup=2)", SGD)]:
+    # The sampled threshold of dgc is seeded by the name, which differs.
+    for spec, (kind, options) in [("topk", ADAM), ("dgc(warmup=2,exact=true)", SGD)]:
         expected = train(*prepared(data_parallel(), spec, (kind, options))[:2], range(5))
         optimizer = ShardedOptimizer(kind, (model := Model()).parameters(), spec=spec, **options)
         assert torch.equal(train(model, optimizer, range(5)), expected), spec

@@ -32,7 +32,7 @@ class Rule:
 
     pattern: for the parameter's name, as ``named_parameters`` gives it without wrappers: ``*``,
     ``?``, ``[abc]``; ``*`` takes dots as well; ``a|b`` is one or the other. A tied parameter meets
-    it by any of its names. spec: a lossy method (DDP only), "lossless(...)", or "none", which is
+    it by any of its names. spec: a lossy method, "lossless(...)", or "none", which is
     "lossless(coder=stored)". role: "embedding", "norm", "bias" or "head" (docs/guide/ddp.md says
     what each is). min_elements, max_elements: of the whole parameter, both included.
 
