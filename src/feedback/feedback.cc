@@ -219,16 +219,18 @@ void Feedback::after(std::span<const std::uint32_t> indices, std::span<const flo
     fail(kInvalid, "feedback of '{}': {} decoded values for {} indices", name_, decoded.size(),
          indices.size());
   check_indices(indices);
-  std::uint32_t most = 0;
-  if (!error_.empty())
-    for (std::size_t k = 0; k < indices.size(); ++k) {
+  if (error_.empty()) return;
+  split_accesses(indices.size(), [&](std::size_t first, std::size_t n) {
+    std::uint32_t most = 0;
+    for (std::size_t k = first; k < first + n; ++k) {
       float& error = error_[indices[k]];
       error -= decoded[k];
       most = std::max(most, std::bit_cast<std::uint32_t>(std::fabs(error)));
     }
-  note_magnitude(most);
-  if (!momentum_.empty() && options_.mask)
-    for (const std::uint32_t index : indices) momentum_[index] = 0;
+    note_magnitude(most);
+    if (!momentum_.empty() && options_.mask)
+      for (const std::uint32_t index : indices.subspan(first, n)) momentum_[index] = 0;
+  });
 }
 
 void Feedback::after(std::span<const std::uint32_t> indices) {

@@ -63,8 +63,8 @@ MethodPtr make_lossless(Spec& spec) {
     settings.push_back(formatted("{}={}", key, value));
   }
   parse_options(joined(settings, ","));  // checks the values
-  return from_declaration(std::move(info), {Use::training, Use::reduce_scatter, Use::all_gather,
-                                            Use::files, Use::deltas});
+  using enum Use;
+  return from_declaration(std::move(info), {training, reduce_scatter, all_gather, files, deltas});
 }
 
 MethodPtr make_none(Spec& spec) {

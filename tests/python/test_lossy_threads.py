@@ -68,7 +68,7 @@ def test_every_method_is_bit_identical(spec):
         ("qsgd", 3, "f32"),
         ("onebit", 3, "bf16"),
         ("topk(way=two_shot)", 3, "f32"),
-        ("dgc(keep=0.001)", 2, "bf16"),
+        ("dgc(keep=0.05)", 2, "bf16"),
         ("powersgd", 2, "bf16"),
         ("qsgd\ntopk\tnext", 2, "f32"),
     ],

@@ -8,7 +8,7 @@
 namespace gradwire {
 
 namespace detail {
-inline thread_local int split_threads = 1;
+inline thread_local int split_threads = 1;  // NOLINT(*-non-const-global-variables): set by scope
 }
 
 /// While it lives, `split_range` on this thread uses so many threads. Otherwise it uses one.
@@ -52,6 +52,16 @@ template <typename Function>
 void split_elements(std::size_t n, const Function& function) {
   constexpr std::size_t kAlignment = 2048;
   split_range(n, kAlignment, threads_for(n),
+              [&](std::size_t first, std::size_t last, std::size_t /*part*/) {
+                function(first, last - first);
+              });
+}
+
+/// The same for n accesses at scattered addresses, each of which costs a cache line of floats.
+template <typename Function>
+void split_accesses(std::size_t n, const Function& function) {
+  constexpr std::size_t kLine = 16;
+  split_range(n, kLine, threads_for(n * kLine),
               [&](std::size_t first, std::size_t last, std::size_t /*part*/) {
                 function(first, last - first);
               });

@@ -57,7 +57,10 @@ void TurnBatches::read(std::size_t turn, std::span<const Payload> payloads, cons
   Waiting& waiting = waiting_.emplace_back();
   waiting.turn = turn;
   waiting.payloads.assign(payloads.begin(), payloads.end());
-  if (std::ranges::binary_search(ends_, turn + 1)) return read_waiting(read);
+  if (std::ranges::binary_search(ends_, turn + 1)) {
+    read_waiting(read);
+    return;
+  }
   for (Payload& payload : waiting.payloads) {
     Bytes& copy = waiting.copies.emplace_back();
     copy.reserve(payload.bytes.size() + frame::kTrailerSlack);

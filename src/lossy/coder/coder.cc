@@ -149,7 +149,9 @@ std::span<const float> TensorCoder::chosen_values(std::span<const float> values,
   if (!pipeline_.select) return values;
   if (!rescaled_.empty()) return rescaled_;
   memory.gathered.resize(sent_.size());
-  for (std::size_t i = 0; i < sent_.size(); ++i) memory.gathered[i] = values[sent_[i]];
+  split_accesses(sent_.size(), [&](std::size_t first, std::size_t n) {
+    for (std::size_t i = first; i < first + n; ++i) memory.gathered[i] = values[sent_[i]];
+  });
   if (pipeline_.scaled && !sent_.empty())
     simd::dispatch([&] {
       multiply(memory.gathered.data(), sent_.size(),

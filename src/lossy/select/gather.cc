@@ -145,7 +145,9 @@ void keep_largest(std::span<const float> values, std::size_t count, SelectScratc
   if (count == 0) return indices.clear();
   Words& words = scratch.magnitudes;
   words.resize(indices.size());
-  for (std::size_t i = 0; i < indices.size(); ++i) words[i] = magnitude(values[indices[i]]);
+  split_accesses(indices.size(), [&](std::size_t first, std::size_t n) {
+    for (std::size_t i = first; i < first + n; ++i) words[i] = magnitude(values[indices[i]]);
+  });
   scratch.ranked = words;
   const std::uint32_t last = largest_at(scratch.ranked, count);
   std::size_t equal = count - static_cast<std::size_t>(std::ranges::count_if(
