@@ -133,7 +133,8 @@ def sparse_entries(tensor: Any) -> int:
 
 
 def uncompiled(model: Any) -> Any:
-    """The module inside the wrapper of ``torch.compile``."""
+    """The module inside the wrappers of ``torch.compile`` and Lightning Fabric."""
+    model = getattr(model, "_modules", {}).get("_forward_module", model)
     return getattr(model, "_orig_mod", model)
 
 
@@ -215,7 +216,7 @@ def fsdp1_has_hook(module: Any) -> bool:
     return module._comm_hook is not None
 
 
-def fsdp1_set_hook(module: Any, hook: Callable[..., None], state: object) -> None:
+def fsdp1_set_hook(module: Any, hook: Callable[..., None] | None, state: object) -> None:
     """``register_comm_hook`` gives all modules one hook, which cannot tell their groups apart."""
     module._comm_hook, module._comm_hook_state = hook, state
 
@@ -398,6 +399,12 @@ def unnamed_if_needed(group: Any) -> Any:
 def optimizer_hooks(optimizer: Any, kind: str) -> list[Callable[..., Any]]:
     """What was given to ``register_{kind}_hook``."""
     return list(getattr(optimizer, f"_optimizer_{kind}_hooks").values())
+
+
+def prepend_step_post_hook(optimizer: Any, hook: Callable[..., None]) -> Any:
+    handle = optimizer.register_step_post_hook(hook)
+    optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)
+    return handle
 
 
 def is_stepping(scaler: Any, optimizer: Any) -> bool:

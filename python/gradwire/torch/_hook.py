@@ -104,7 +104,9 @@ def hook(
 
     def check(options: Options) -> None:
         if parallel is not None and not options.is_disabled:
-            check_supported(parallel)
+            check_supported(
+                parallel, has_own_hook=parallel in _states and _states[parallel]._is_closed
+            )
         optimizers_in(optimizer)
         check_scaler(scaler)
         check_support(options.spec, "DDP", options.rules.specs())
@@ -155,8 +157,9 @@ def attach(
             f"{type(plain).__name__} is not a distributed model; apply DistributedDataParallel, "
             "replicate, fully_shard or FullyShardedDataParallel and attach to the result"
         )
-    if plain in _states:
-        raise ArgumentError("this model has a gradwire hook already; a model takes one")
+    earlier = _states.get(plain)
+    if earlier is not None and not earlier._is_closed:
+        raise ArgumentError("this model has a gradwire hook already; close its state first")
     state: HookState | ShardedState
     if not is_fsdp:
         if gather != "whole":
@@ -164,7 +167,9 @@ def attach(
                 "gather: a DDP model gathers no parameters; only for FSDP2 (fully_shard)"
             )
         state, ddp_hook = hook(spec, rules=rules, model=plain, **options)
-        if state.options.is_disabled:
+        if isinstance(earlier, HookState) and not earlier.options.is_disabled:
+            earlier._successor = state
+        elif state.options.is_disabled:
             state._observe(plain)
         else:
             _compat.register_comm_hook(plain, state, ddp_hook)

@@ -1,6 +1,5 @@
 """Lossy gradients under HSDP, FSDP2 and ShardedOptimizer."""
 
-import contextlib
 import math
 
 import pytest
@@ -230,14 +229,6 @@ def check_optimizer(rank, world):
         scaler.update()
     assert scaler.get_scale() == 512
     assert torch.equal(weights(model), expected)
-
-    with contextlib.closing(make(spec)[1]) as optimizer:
-        first = optimizer.param_groups[0]["params"][1]
-        first.grad = torch.ones_like(first)
-        optimizer.clip_grad_norm_(1.0)
-        first.grad += 1
-        with pytest.raises(ArgumentError, match="changed since clip_grad_norm_"):
-            optimizer.step()
 
 
 def test_the_sharded_optimizer_resumes_and_follows_a_grad_scaler():

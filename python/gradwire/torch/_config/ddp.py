@@ -26,7 +26,7 @@ def skips_buckets(model: Any) -> bool:
     )
 
 
-def check_supported(model: Any) -> None:
+def check_supported(model: Any, has_own_hook: bool = False) -> None:
     """Raise ArgumentError, naming the option, for a model that cannot take the hook."""
     if _compat.uses_python_reducer(model):
         raise ArgumentError(PYTHON_REDUCER)
@@ -45,5 +45,5 @@ def check_supported(model: Any) -> None:
             "skip_all_reduce_unused_params=True is not supported with static_graph=True; omit it "
             "(unused parameters compress to almost nothing)"
         )
-    if _compat.has_comm_hook(model):
+    if _compat.has_comm_hook(model) and not has_own_hook:
         raise ArgumentError("this model has a communication hook already, and DDP allows only one")

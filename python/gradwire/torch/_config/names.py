@@ -25,15 +25,18 @@ class Names:
 
     @classmethod
     def from_mapping(cls, tensors: Mapping[str, Any]) -> Names:
+        """These are kept alive: PyTorch cannot swap a tensor that has weak references."""
         names = cls()
-        names._names.update({tensor: name for name, tensor in tensors.items()})
+        names._names = {tensor: name for name, tensor in tensors.items()}
         return names
 
     def parameters(self) -> dict[str, Any]:
         return {name: parameter for parameter, name in self._names.items()}
 
     def where(self, keeps: Callable[[str], bool]) -> Names:
-        return Names.from_mapping({name: p for p, name in self._names.items() if keeps(name)})
+        subset = Names()
+        subset._names = type(self._names)({p: n for p, n in self._names.items() if keeps(n)})
+        return subset
 
     def get(self, parameter: Any) -> str | None:
         name: str | None = self._names.get(parameter)

@@ -91,6 +91,10 @@ class Rules:
         """The group of a parameter; 0 for one that was not there when the rules were checked."""
         return self._groups.get(parameter, 0) if self._rules else 0
 
+    def release(self) -> None:
+        """Drop the weak references to parameters, which would keep ``to_empty`` from working."""
+        self._groups = {}
+
     def labels(self) -> list[str]:
         """The names of groups 1, 2, ..."""
         return [str(rule) for rule in self._rules]

@@ -42,6 +42,8 @@ class HookState(Reporting, Steering):
         self._end: Transfer | None = None  # of the last step
         self._handles: list[torch.utils.hooks.RemovableHandle] = []
         self._observed_bytes = 0
+        self._is_closed = False
+        self._successor: HookState | None = None  # DDP's hook cannot be replaced
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Threads and connections cannot be copied: a copy or pickle is the ``state_dict``."""
@@ -97,10 +99,11 @@ class HookState(Reporting, Steering):
         self._session.reset()
 
     def close(self) -> None:
-        """Release the threads, buffers and connections. Later backward passes raise.
+        """Release the threads, buffers and connections. Backward passes raise until ``attach``.
 
         ``stats`` and ``state_dict`` keep working, and the user's process group is left alone.
         """
+        self._is_closed = True
         self._session.close()
         self._averaging.close()
         for handle in self._handles:
@@ -110,6 +113,8 @@ class HookState(Reporting, Steering):
 
     def reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Take a bucket over; returns the future of its mean, which lies in the bucket's memory."""
+        if self._successor is not None:
+            return self._successor.reduce(bucket)
         session = self._session
         try:
             self._check_order(bucket)

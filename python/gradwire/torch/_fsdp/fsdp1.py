@@ -35,6 +35,7 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
     state = ShardedState("FSDP1", wishes._replace(parameters=_flat_parameters), groups, check)
     for number, module in enumerate(unhooked):
         _compat.fsdp1_set_hook(module, partial(_reduce, module, number), state)
+        state._on_close(module, lambda held: _compat.fsdp1_set_hook(held, None, None))
     return state
 
 

@@ -5,6 +5,7 @@ The FSDP-based ``replicate`` has the same parameter groups, with an all-reduce o
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -45,6 +46,8 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
         raise ArgumentError("fully_shard manages no parameter of this model")
     if any(isinstance(_compat.fsdp2_comms(part).all_gather, Wrapper) for part in parts):
         raise ArgumentError("a part of this model has a gradwire hook already; attach only once")
+    for module in modules:  # after a forward pass, a module may hold unsharded parameters
+        module.reshard()
     groups = [group for part in parts for group in _compat.fsdp2_process_groups(part)]
 
     def check() -> None:
@@ -60,6 +63,10 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
         own = [unit for unit in units.values() if unit.lossy_ranks == ranks]
         shards = {name: shard for unit in own for shard, name in unit.names.items()}
         state._add_hop(ranks, shards, own[0].scatters)
+    for holder in (state, *state._sessions.values()):
+        holder.options.rules.release()
+    for unit in units.values():
+        state._on_close(unit, Unit.detach)
 
     def end_forward(module: torch.nn.Module, *_: object) -> None:
         """No output may be used before every rank has decoded the last all-gather."""
@@ -70,8 +77,11 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
         for name in filter(partial(hasattr, module), _SETTERS):
             setter = partial(_call_unwrapped, [units[part] for part in own], getattr(module, name))
             setattr(module, name, setter)
+            state._on_close(module, operator.methodcaller("__delattr__", name))
     if not state.options.is_disabled:
-        model.register_forward_hook(torch.compiler.disable(end_forward))
+        state._detachers.append(
+            model.register_forward_hook(torch.compiler.disable(end_forward)).remove
+        )
     return state
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -17,7 +18,8 @@ from gradwire.torch._session.plain import PlainSession
 class LossyHop:
     def __init__(self, session: PlainSession, shards: Mapping[str, Any], scatters: bool) -> None:
         """shards: FSDP2's record of each parameter, by name. scatters: there are no replicas."""
-        self.session, self.shards, self.scatters = session, shards, scatters
+        self.session, self.scatters = session, scatters
+        self.shards = weakref.WeakValueDictionary(shards)  # they refer to the model
         self.names: set[str] = set()  #: that have been sent in this pass
         shapes = {
             name: tuple(shard.padded_sharded_param_size)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -47,6 +48,8 @@ class ShardedState(Reporting, Steering):
         self._first: PlainSession | None = None
         self._hops: dict[Ranks, LossyHop] = {}
         self._overlap = Overlap()
+        self._detachers: list[Callable[[], object]] = []  # which must not keep the model alive
+        self._is_closed = False
         self._has_reduced = False
         self._is_watched = False  # by backward hooks, which may read gradients early
         try:
@@ -98,12 +101,19 @@ class ShardedState(Reporting, Steering):
     def close(self) -> None:
         """Release threads, connections and buffers. Call it on all ranks, between steps.
 
-        The model remains usable, with PyTorch's own collectives.
+        The model then uses PyTorch's own collectives, and can be attached again.
         """
+        self._is_closed = True
+        while self._detachers:
+            self._detachers.pop()()
         while self._sessions:
             self._sessions.popitem()[1].close()
 
     # --- called by the FSDP adapters, in the same order on all ranks ------------------------------
+
+    def _on_close(self, owner: object, undo: Callable[[Any], object]) -> None:
+        alive = weakref.ref(owner)
+        self._detachers.append(lambda: (held := alive()) is not None and undo(held))
 
     def _add_hop(self, ranks: Ranks, shards: dict[str, Any], scatters: bool) -> None:
         self._hops[ranks] = LossyHop(self._sessions[ranks], shards, scatters)

@@ -74,6 +74,10 @@ class Unit:
     def unwrap(self) -> None:
         _compat.fsdp2_set_comms(self._part, self._plain)
 
+    def detach(self) -> None:
+        self.unwrap()
+        self._part.post_backward = self._plain_post_backward
+
     def _wrapped(self, plain: Any, call: Callable[..., Any], setter: str) -> Wrapper:
         if type(plain).__module__.startswith("torch."):
             return Wrapper(plain, call)

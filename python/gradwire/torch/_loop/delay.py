@@ -16,6 +16,8 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from gradwire.torch import _compat
+
 Group = dict[str, Any]
 Options = tuple[tuple[str, Any], ...]
 
@@ -64,6 +66,7 @@ def split_groups(optimizer: Any, delays: Mapping[Any, float]) -> None:
         _handles[optimizer] = [
             optimizer.register_state_dict_pre_hook(restore_groups, prepend=True),
             optimizer.register_load_state_dict_pre_hook(restore_groups, prepend=True),
+            _compat.prepend_step_post_hook(optimizer, torch.compiler.disable(restore_groups)),
         ]
     _originals[optimizer], optimizer.param_groups = optimizer.param_groups, groups
 

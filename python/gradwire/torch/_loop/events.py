@@ -10,6 +10,7 @@ import torch
 from torch.optim import Optimizer
 
 from gradwire.errors import ArgumentError
+from gradwire.torch import _compat
 from gradwire.torch._loop import delay
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -86,12 +87,14 @@ def before_step(
         delay.split_groups(optimizer, delays)
 
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
-    if closure is None:
+    other_hooks = len(_compat.optimizer_hooks(optimizer, "step_pre")) - (optimizer in _bindings)
+    if closure is None and not other_hooks:
         compensate()
         return None
 
     def closure_then_compensate() -> Any:
-        loss = closure()
+        """It runs after all pre-hooks, which so see the user's own groups."""
+        loss = None if closure is None else closure()
         compensate()
         return loss
 

@@ -34,6 +34,7 @@ class GradientWatch:
         self.reduced: set[str] = set()  #: whose mean no optimizer has consumed yet
         self._parameters = {n: weakref.ref(p) for n, p in parameters.items() if p.requires_grad}
         self._triggers: set[str] = set()
+        self._empty: dict[str, bool] = {}  # reduced gradients that are now zero, or None (True)
         self._handles = [
             parameters[name].register_hook(unserializable_hook(partial(self._note, name)))
             for name in self._parameters
@@ -42,8 +43,21 @@ class GradientWatch:
     def capture(self, parameters: dict[str, Any]) -> None:
         """Note what is accumulated onto, where the exchange gets only the new gradients."""
         for name in self.reduced & parameters.keys():
-            if extremes := _extremes(parameters[name].grad):
+            if extremes := self._look_at(name, parameters[name].grad):
                 self.carried[name] = Carried(None, extremes)
+
+    def take_cleared(self) -> set[str]:
+        """The means that were cleared before an optimizer had consumed them.
+
+        Zeros beside other values do not count: a sparse mean may have no element of a tensor.
+        """
+        empty, self._empty = self._empty, {}
+        return {n for n, is_none in empty.items() if is_none or not self.carried} & self.reduced
+
+    def _look_at(self, name: str, grad: torch.Tensor | None) -> tuple[float, float] | None:
+        if (extremes := _extremes(grad)) is None:
+            self._empty[name] = grad is None
+        return extremes
 
     def is_idle(self, name: str) -> bool:
         return name not in self.used and name in self._parameters
@@ -77,7 +91,7 @@ class GradientWatch:
 
     def _capture(self, name: str) -> None:
         grad = self._grad(name)
-        if extremes := _extremes(grad):
+        if extremes := self._look_at(name, grad):
             copy = grad.detach().to("cpu", copy=True)  # keeps the strides, which DDP has set
             self.carried[name] = Carried(copy.as_strided([copy.numel()], [1]), extremes)
 

@@ -2,8 +2,8 @@
 
 Error feedback assumes that each gradient is compressed once and each mean is applied. Loops break
 both. Without ``no_sync`` a bucket still contains the means of earlier micro-batches: they are
-subtracted before the exchange and added after it. A GradScaler skips steps, and DDP drops the
-means of parameters that no rank used: there the state is rolled back.
+subtracted before the exchange and added after it. A GradScaler skips steps, DDP drops the
+means of parameters that no rank used, and loops discard passes: there the state is rolled back.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import math
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -25,6 +25,7 @@ from gradwire.torch._comm.layout import ALL_REDUCE, Layout
 from gradwire.torch._config.names import Names
 from gradwire.torch._loop import discovery, events
 from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start, slices
+from gradwire.torch._loop.clipping import Clipping
 from gradwire.torch._loop.delay import delay_warning
 from gradwire.torch._loop.gradients import GradientWatch
 from gradwire.torch._loop.momentum import Momentum, held_by, momentum_of
@@ -64,6 +65,11 @@ class LossyReducer:
         self._before_step, self._before_pass = means.new_backup(), means.new_backup()
         self._pass = _Pass()
         self._is_ddp = False
+        self._clipping = Clipping()
+        self._stepped: set[str] = set()  # by an optimizer, ever; else it is unknown what is applied
+        self._backed_up: set[str] = set()  # since their last optimizer step
+        self._dropped: set[str] = set()  # by DDP in the last pass, as unused
+        self._discards = False  # the loop has done so, and state is backed up from then on
         #: In the last pass. DDP's buckets are NaN then; other front ends see to that themselves.
         self.has_overflowed = False
 
@@ -121,12 +127,15 @@ class LossyReducer:
         self._watch.close()
         self.means.close()
         self._before_step, self._before_pass = self.means.new_backup(), self.means.new_backup()
+        self._backed_up = set()
         self._pass = _Pass()
 
     def save(self) -> str:
         """What has been learned about the loop; the same on all ranks."""
         momentum, plan = self._momentum.overrides, self._bucketing.plan
         loop = {"unit": self.scale.unit, "momentum": momentum, "buckets": plan}
+        if self._stepped:
+            loop |= {"clipping": self._clipping.save(), "discards": self._discards}
         local = self.means.local_group
         return json.dumps(
             loop | ({"coders": local.coders} if local and any(local.coders.values()) else {})
@@ -139,6 +148,8 @@ class LossyReducer:
             momentum = {n: (float(m), bool(k)) for n, (m, k) in saved.get("momentum", {}).items()}
             plan = [(int(index), list(names)) for index, names in saved.get("buckets", [])]
             coders = {name: int(coder) for name, coder in saved.get("coders", {}).items()}
+            clipping = Clipping()
+            clipping.load(saved.get("clipping", clipping.save()))
         except (AttributeError, TypeError, ValueError) as error:
             raise ArgumentError(f"state: 'loop' is not what state_dict gave: {error}") from None
         self.means.load(parts, coders)
@@ -146,6 +157,10 @@ class LossyReducer:
         self.scale.unit = saved.get("unit")
         self._momentum.overrides = momentum
         self._bucketing.resume(plan)
+        self._clipping, self._discards = clipping, bool(saved.get("discards"))
+        self._stepped = set(self.names.parameters()) if "clipping" in saved else set()
+        self._backed_up = set()
+        self._watch.consume(list(self._watch.reduced))
         self._before_step = self.means.new_backup()
 
     # --- events of the loop -----------------------------------------------------------------------
@@ -179,7 +194,19 @@ class LossyReducer:
         self._check_delays(optimizer)
         if self._has_momentum:
             self._momentum.after_step(optimizer, self._watch.reduced)
-        self._watch.consume(name for name, _, _ in held_by(optimizer, self.names))
+        held = {name: parameter.grad for name, parameter, _ in held_by(optimizer, self.names)}
+        self._clipping.note_step({name: grad for name, grad in held.items() if grad is not None})
+        self._watch.consume(held)
+        self._stepped.update(held)
+
+    def discard(self, names: Iterable[str]) -> None:
+        """Take back the passes since these parameters' last optimizer step; between passes."""
+        for name in names:
+            if name in self._backed_up:
+                self._before_step.restore(name)
+            else:  # the first time: what was there before is lost with it
+                self.means.shrink(name, 0.0)
+            self._discards = True
 
     # --- a backward pass --------------------------------------------------------------------------
 
@@ -192,11 +219,17 @@ class LossyReducer:
             self._watch.carried = {n: c for n, c in self._watch.carried.items() if c.is_finite}
         carried = sorted(self._watch.carried.items())
         self._pass = _Pass(is_scaled, accumulating={n: not c.is_finite for n, c in carried})
+        cleared = sorted((self._watch.take_cleared() & self._stepped) - self._dropped)
         if _compat.may_have_joined_ranks(self._model and self._model()):
             self._follow_active_ranks()
         else:
             seen = [n if self.means.may_drift else (n, c.extremes) for n, c in carried]
-            self._pass.agreement = repr((is_scaled, seen))
+            self._pass.agreement = repr((is_scaled, seen, cleared))
+            self.discard(() if self.has_overflowed else cleared)
+        if self._clipping.is_spike:
+            names = sorted(self.names.parameters())
+            for name, factor in self._clipping.take_factors(names, self._maximum).items():
+                self.means.shrink(name, factor)
         return self.means.begin_step(self.scale.growth)
 
     def _follow_active_ranks(self) -> None:
@@ -245,8 +278,11 @@ class LossyReducer:
         self.means.bucket(layout)  # creates the state of its tensors
         for name in layout.names:
             accumulates = name in now.accumulating
-            if now.may_overflow and not (accumulates and name in self._before_step):
+            if not (now.may_overflow or self._discards):
+                self._backed_up.discard(name)
+            elif not (accumulates and name in self._before_step):
                 self._before_step.save(name)
+                self._backed_up.add(name)
             if name in now.idle:
                 self._before_pass.save(name)
             if accumulates or name in self._momentum.overrides:
@@ -254,6 +290,8 @@ class LossyReducer:
 
     def _reduced(self, bucket: Bucket, mean: Any) -> None:
         now, (layout, buffer, done) = self._pass, bucket
+        if self._stepped and layout.operation == ALL_REDUCE:
+            self._clipping.note_means(slices(layout, mean), now.accumulating)
         if now.may_overflow:
             mean.mul_(self.scale.divisor or 1.0)
             if mean is not buffer:
@@ -280,11 +318,13 @@ class LossyReducer:
     def numbers(self) -> list[int]:
         """What ranks combine by maximum, for ``take_numbers``."""
         now = self._pass
-        return [now.overflows, not now.idle, *fingerprint(now.agreement), *self.means.numbers()]
+        flags = [now.overflows, not now.idle, self._clipping.sees_spike()]
+        return [*flags, *fingerprint(now.agreement), *self.means.numbers()]
 
     def take_numbers(self, joined: list[int]) -> ArgumentError | None:
         """Returns an error, on all ranks, if they did not run the same loop."""
-        overflows, some_rank_used_all, high, low, *facts = joined
+        overflows, some_rank_used_all, is_spike, high, low, *facts = joined
+        self._clipping.is_spike = bool(is_spike)
         self._pass.overflows = bool(overflows)
         if some_rank_used_all:
             self._pass.idle.clear()
@@ -314,6 +354,8 @@ class LossyReducer:
             self._watch.reduced.clear()
             self._watch.end_pass(())
             return
+        if not now.overflows:
+            self._clipping.end_pass()
         unused = self._unused_everywhere(now)
         earlier = [n for n in now.accumulating if now.overflows and n in self._before_step]
         for name in {*now.names, *earlier}:
@@ -328,6 +370,7 @@ class LossyReducer:
                 self._leave_unchanged(unused, layout, buffer)
             done()
         self._watch.end_pass(now.names)
+        self._dropped = unused
 
     def _unused_everywhere(self, now: _Pass) -> set[str]:
         if not now.idle or now.overflows:

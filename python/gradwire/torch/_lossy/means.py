@@ -188,6 +188,12 @@ class LossyMeans:
         """The largest size of the part "lossy", in any step and on any rank."""
         return self._state.saved_bound(self._tensors) + self._learning.network_bound()
 
+    def shrink(self, name: str, factor: float) -> None:
+        """Scale what is kept of a tensor's gradients."""
+        for kind in _core.LossyArray:
+            if self._state.array(name, kind).size:
+                self._state.writable_array(name, kind)[:] *= factor
+
     def new_backup(self) -> Backup:
         return Backup(self._state)
 

@@ -132,10 +132,7 @@ class Reducer:
         self._session.call(lines[0], lambda _: self._follow_parameters())
         is_due, *joined = self.agree(lines)
         if is_due and self.lossy is not None and self._clipped is not None:
-            raise ArgumentError(
-                "gradients have changed since clip_grad_norm_(), which has sent them; with a lossy "
-                "spec, call it last before step(), or use max_norm="
-            )
+            self.lossy.lossy.discard(o.name for o in self._owned if o.run.grad is not None)
         if is_due:
             self.discard()
             flags, rest = joined[: len(self._owned)], joined[len(self._owned) :]

@@ -1,0 +1,85 @@
+"""Keeps a gradient spike that the loop has clipped from coming back out of the residual.
+
+A steady factor between the mean that was delivered and the gradient that was applied does no harm,
+since it scales residuals too when they are sent. So the norms of both are followed, and the
+error-feedback state shrinks only where a spike was cut more than the steps before it.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import deque
+from collections.abc import Callable, Container, Mapping
+from typing import Any
+
+import torch
+
+from gradwire.torch._loop.masters import values_of
+
+_STEPS = 8  # of which the median is the usual value
+_SPIKE = 3.0  # times the usual norm; far above the noise between batches
+_FIXED_POINT = 2**60
+
+
+class Clipping:
+    def __init__(self) -> None:
+        self.is_spike = False  #: in the last pass; the same on all ranks
+        self._delivered: dict[str, float] = {}  # since the parameter's last optimizer step
+        self._norms: deque[float] = deque(maxlen=_STEPS)
+        # By an optimizer's first parameter. They stay on the device until there is a spike.
+        self._ratios: dict[str, deque[torch.Tensor | float]] = {}
+        self._factors: dict[str, float] = {}
+
+    def note_means(self, means: Mapping[str, torch.Tensor], accumulating: Container[str]) -> None:
+        for name, mean in means.items():
+            earlier = self._delivered.get(name, 0.0) if name in accumulating else 0.0
+            self._delivered[name] = earlier + float(_norm(mean))
+
+    def sees_spike(self) -> bool:
+        return bool(self._norms) and self._total() > _SPIKE * statistics.median(self._norms)
+
+    def end_pass(self) -> None:
+        if 0 < (total := self._total()) < math.inf:
+            self._norms.append(total)
+
+    def note_step(self, gradients: Mapping[str, torch.Tensor]) -> None:
+        """gradients: as an optimizer has just applied them."""
+        names = [name for name in gradients if name in self._delivered]
+        delivered = math.hypot(*(self._delivered.pop(name) for name in names))
+        if not 0 < delivered < math.inf:
+            return
+        norms = [_norm(values_of(gradients[name])) for name in names]
+        ratio = _norm(torch.stack([norm.to(norms[0].device) for norm in norms])) / delivered
+        ratios = self._ratios.setdefault(names[0], deque(maxlen=_STEPS))
+        if self.is_spike and ratios and (usual := statistics.median(map(float, ratios))) > 0:
+            factor = float(ratio) / usual
+            self._factors |= dict.fromkeys(names, factor if factor < 1 / _SPIKE else 1.0)
+        ratios.append(ratio)
+
+    def take_factors(
+        self, names: list[str], maximum: Callable[[list[int]], list[int]]
+    ) -> dict[str, float]:
+        """By how much each parameter's state is to shrink. A collective after a spike."""
+        factors, self._factors = self._factors, {}
+        if not self.is_spike:
+            return {}
+        joined = maximum([int(factors.get(name, -1) * _FIXED_POINT) for name in names])
+        pairs = zip(names, joined, strict=True)
+        return {name: fixed / _FIXED_POINT for name, fixed in pairs if 0 <= fixed < _FIXED_POINT}
+
+    def save(self) -> list[Any]:
+        ratios = {name: list(map(float, ratios)) for name, ratios in self._ratios.items()}
+        return [self.is_spike, list(self._norms), ratios, self._factors]
+
+    def load(self, saved: list[Any]) -> None:
+        self.is_spike, norms, ratios, self._factors = saved
+        self._norms = deque(norms, _STEPS)
+        self._ratios = {name: deque(own, _STEPS) for name, own in ratios.items()}
+
+    def _total(self) -> float:
+        return math.hypot(*self._delivered.values())
+
+
+def _norm(values: torch.Tensor) -> torch.Tensor:
+    return torch.linalg.vector_norm(values, dtype=torch.promote_types(values.dtype, torch.float32))
