@@ -94,7 +94,7 @@ class LossyMeans:
         self.place = (
             (nodes.index, nodes.count) if options.is_hierarchical else (peers.rank, peers.world)
         )
-        self._state = _core.LossyState(text, *self.place)
+        self._state = _core.LossyState(text, *self.place, threads=options.threads)
         self.has_momentum = self._state.has_momentum
         self.adjust = self._state.adjust
         self._learning = Learning(self._state, peers)
