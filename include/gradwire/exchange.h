@@ -54,8 +54,10 @@ struct ExchangeOptions {
   /// The tensors are those of one shard, and the bucket is one such shard for each rank, that of
   /// rank 0 first. Otherwise shards are cut from the bucket as suits two_shot.
   bool even_shards = false;
-  /// all_gather keeps what it has brought, a copy of the bucket, and sends how shards differ from
-  /// it: little where values have changed little, headers where they have not. Needs even_shards.
+  /// all_gather keeps its result and sends how shards differ from it: little where values have
+  /// changed little, headers where they have not. The ranks of each of `nodes` divide one copy of
+  /// the bucket among them and pass whole values to each other, so a single node keeps none.
+  /// Without `nodes`, every rank keeps a copy. Needs even_shards.
   bool gather_deltas = false;
   /// By rank: servers own the shards and add what workers give (two_shot only, see
   /// docs/reference/exchange-protocol.md 1). At least one worker and one server. Empty: every rank

@@ -43,10 +43,10 @@ struct ExchangeBucket::State {
   unsigned rank, world;
   AdditionRule rule;
   PieceCoder coder;
-  bool even_shards, has_roles, gather_deltas;
+  bool even_shards, has_roles;
   Ownership ownership;
-  Shard whole;              ///< for gather_merge
-  exchange::Kept gathered;  ///< with gather_deltas
+  Shard whole;  ///< for gather_merge
+  std::optional<exchange::GatherCache> gathered;
   std::unique_ptr<NodeRoutes> routes = {};
 
   exchange::FlowShape flow(std::uint32_t step, std::uint8_t phase, std::size_t pieces) const {
@@ -165,12 +165,13 @@ ExchangeBucket::ExchangeBucket(std::uint32_t index, DType dtype, std::vector<Buc
                 PieceCoder(dtype, options),
                 options.even_shards,
                 !options.roles.empty(),
-                options.gather_deltas,
                 {roles, std::move(shards)},
                 std::move(whole),
                 {}});
   check_pieces(state_->ownership.shards, state_->coder);
   check_pieces({state_->whole}, state_->coder);
+  if (options.gather_deltas && bytes() > 0)
+    state_->gathered = exchange::gather_cache(options.nodes, world);
   if (is_routed && bytes() > 0)
     state_->routes.reset(
         new NodeRoutes{std::move(tensors), options, {rule, options, std::move(topology)}});
@@ -183,7 +184,9 @@ std::uint64_t ExchangeBucket::bytes() const noexcept {
   return state_->rule.bucket_elements * state_->coder.width();
 }
 
-void ExchangeBucket::reset() { state_->gathered = {}; }
+void ExchangeBucket::reset() {
+  if (state_->gathered) state_->gathered->clear();
+}
 
 std::unique_ptr<Exchange> ExchangeBucket::two_shot(std::span<std::uint8_t> data,
                                                    std::uint32_t step) {
@@ -241,8 +244,7 @@ std::unique_ptr<Exchange> ExchangeBucket::all_gather(std::span<std::uint8_t> dat
   check_even(s.even_shards);
   check_memory(bytes(), data);
   const exchange::FlowShape shape = s.flow(step, 2, most_pieces(s.ownership.shards));
-  if (s.gather_deltas && s.world > 1 && !data.empty())
-    return exchange::delta_gather(s.coder, data, s.ownership, shape, s.gathered);
+  if (s.gathered) return exchange::delta_gather(s.coder, data, s.ownership, shape, *s.gathered);
   auto gather = std::make_unique<ExactFlows>(s.coder, s.rule, data, data.first(0));
   if (s.world == 1 || data.empty()) return gather;
   gather->add(shape, exchange::from_owners(gather->memory(), s.ownership, s.rank),

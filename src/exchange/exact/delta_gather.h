@@ -1,24 +1,33 @@
-// All-gathers that send how shards differ from what the last one has brought.
-// In: a bucket's memory, and what is kept of the last gather.
-// Out: an exchange; what it has brought is kept when it has ended without an error.
-// Assumes: what is given by reference outlives it. Ranks may keep other versions, or none:
-// docs/reference/exchange-protocol.md 4.1.
+// All-gathers that send how shards differ from the last result, of which each node keeps one copy
+// (docs/reference/exchange-protocol.md 4.1).
 #pragma once
 
+#include <optional>
+
 #include "exchange/exact/handlers.h"
-#include "exchange/protocol/flows.h"
+#include "exchange/protocol/topology.h"
 
 namespace gradwire::exchange {
 
-/// A version of a bucket.
-struct Kept {
-  Bytes values;
-  std::uint16_t epoch = 0;  ///< the same on two ranks only if the values are; 0: there are none
+/// A rank's part of its node's copy: the shards of the ranks whose counterpart it is.
+struct GatherCache {
+  Topology topology;
+  std::vector<Bytes> shards = {};  ///< by owner
+  std::uint16_t epoch = 0;  ///< the same on two ranks only for the same result; 0: it is empty
+
+  void clear() noexcept {
+    shards.clear();
+    epoch = 0;
+  }
 };
 
-/// `shape`: of phase 2, without an epoch yet.
+/// An empty cache, or none on a single node, where deltas would cross no link.
+std::optional<GatherCache> gather_cache(std::vector<std::uint32_t> nodes, unsigned world);
+
+/// `shape`: of phase 2, without an epoch yet. The shards are even and not empty. What is given by
+/// reference must outlive the exchange, which updates `cache` if it succeeds.
 std::unique_ptr<Exchange> delta_gather(PieceCoder& coder, std::span<std::uint8_t> data,
                                        const Ownership& ownership, const FlowShape& shape,
-                                       Kept& kept);
+                                       GatherCache& cache);
 
 }  // namespace gradwire::exchange

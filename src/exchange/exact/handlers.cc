@@ -108,10 +108,6 @@ std::uint8_t* BucketMemory::at(const Piece& piece) const {
   return data_ + first_of(piece) * coder_.width();
 }
 
-const std::uint8_t* BucketMemory::reference_of(const Piece& piece) const {
-  return reference_ == nullptr ? nullptr : reference_ + first_of(piece) * coder_.width();
-}
-
 std::size_t BucketMemory::bytes(const Piece& piece) const {
   return static_cast<std::size_t>(piece.elements) * coder_.width();
 }
@@ -128,12 +124,12 @@ void BucketMemory::timed(double ExchangeStats::* total, const Work& work) {
 }
 
 std::size_t BucketMemory::encode(const Piece& piece, std::size_t receivers,
-                                 WayBytes ExchangeStats::* way, PayloadWriter& out) {
+                                 WayBytes ExchangeStats::* way, PayloadWriter& out,
+                                 const std::uint8_t* reference) {
   std::vector<GroupBytes> groups(coder_.groups());
   std::size_t size = 0;
   timed(&ExchangeStats::encode_s, [&] {
-    size = coder_.encode(piece, at(piece), reference_of(piece), out.reserve(coder_.room(piece)),
-                         groups);
+    size = coder_.encode(piece, at(piece), reference, out.reserve(coder_.room(piece)), groups);
   });
   const std::scoped_lock lock(stats_mutex_);
   (stats_.*way).original += receivers * bytes(piece);
@@ -144,10 +140,10 @@ std::size_t BucketMemory::encode(const Piece& piece, std::size_t receivers,
   return size;
 }
 
-void BucketMemory::decode(const Piece& piece, const Payload& payload) {
+void BucketMemory::decode(const Piece& piece, const Payload& payload,
+                          const std::uint8_t* reference) {
   timed(&ExchangeStats::decode_s, [&] {
-    from_peer(payload.peer,
-              [&] { coder_.decode(piece, payload.bytes, reference_of(piece), at(piece)); });
+    from_peer(payload.peer, [&] { coder_.decode(piece, payload.bytes, reference, at(piece)); });
   });
 }
 

@@ -25,18 +25,15 @@ class BucketMemory {
     stats_.groups.resize(coder.groups());
   }
 
-  /// From now on payloads say how values differ from these, which lie as the bucket does; null:
-  /// they say the values.
-  void compare_with(const std::uint8_t* reference) noexcept { reference_ = reference; }
-
   std::uint8_t* at(const Piece& piece) const;
   std::size_t bytes(const Piece& piece) const;
   std::size_t bound(const Piece& piece) const { return coder_.bound(piece); }
-  /// A payload that goes to so many ranks, counted for the way of this handler.
+  /// A payload that goes to so many ranks, counted for the way of this handler. With a
+  /// `reference`, an earlier version of the piece, it is the difference from that.
   std::size_t encode(const Piece& piece, std::size_t receivers, WayBytes ExchangeStats::* way,
-                     PayloadWriter& out);
+                     PayloadWriter& out, const std::uint8_t* reference = nullptr);
   /// Overwrites a piece by a peer's values.
-  void decode(const Piece& piece, const Payload& payload);
+  void decode(const Piece& piece, const Payload& payload, const std::uint8_t* reference = nullptr);
   /// Overwrites a piece by the sum of all workers' values, its own among them if it is one.
   void add(const Piece& piece, std::span<const Payload> payloads, const AdditionRule& rule,
            const Roles& roles);
@@ -44,11 +41,9 @@ class BucketMemory {
  private:
   template <typename Work>
   void timed(double ExchangeStats::* total, const Work& work);
-  const std::uint8_t* reference_of(const Piece& piece) const;
 
   PieceCoder& coder_;
   std::uint8_t* data_;
-  const std::uint8_t* reference_ = nullptr;
   ExchangeStats& stats_;
   std::mutex stats_mutex_;
 };

@@ -2,7 +2,9 @@
 // that keep other versions, failures in between.
 
 #include "base/numeric/counter_random.h"
+#include "support/allocations_testing.h"
 #include "support/exchange_sharded_testing.h"
+#include "support/multiplexer_testing.h"
 
 namespace gradwire::testing {
 namespace {
@@ -164,6 +166,134 @@ TEST(DeltaGatherVersions, DifferencesAreRefusedByThoseWhoDoNotKeepThem) {
   ranks.run(1);
   for (const auto& exchange : ranks.exchanges) EXPECT_TRUE(exchange->error());
   EXPECT_THROW(ExchangeBucket(0, DType::f32, shard, 0, 2, {.gather_deltas = true}), Error);
+}
+
+using NodeList = std::vector<std::uint32_t>;
+
+/// Even, uneven and interleaved nodes, a rank alone beside a larger node, and one rank on each.
+const std::vector<NodeList> kLayouts = {
+    {0, 0, 1, 1}, {0, 0, 0, 1, 1}, {5, 2, 5, 9, 2, 5, 9}, {0, 1, 1, 1}, {0, 1, 2}};
+
+Ranks on_nodes(const NodeList& nodes, std::uint64_t rows = 12, std::uint32_t piece = 500) {
+  Ranks ranks = keeping(DType::bf16, {{{rows, 200}}, {{7}}}, static_cast<unsigned>(nodes.size()),
+                        {.piece_elements = piece, .nodes = nodes});
+  ranks.fill(1);
+  return ranks;
+}
+
+struct Outcome {
+  std::uint64_t between_nodes = 0;
+  std::size_t errors = 0;
+};
+
+/// A gather on multiplexers. Expects the right bits wherever there is no error.
+Outcome multiplex(Ranks& ranks, const NodeList& nodes, std::uint32_t step) {
+  const Bytes expected = gathered(ranks);
+  forget_others(ranks);
+  const auto world = static_cast<unsigned>(nodes.size());
+  SimulatedNetwork network(
+      world, {.window_bytes = 1 + step % 3 * 4000, .segment_bytes = 4096, .nodes = nodes}, 4);
+  network.plan(
+      1, [&](unsigned r, std::size_t) { return ranks.buckets[r].all_gather(ranks.data[r], step); });
+  network.run_at_random(step);
+  EXPECT_TRUE(network.is_finished());
+  Outcome outcome;
+  for (unsigned r = 0; r < world; ++r) {
+    const Exchange& exchange = network.exchange(r, 0);
+    outcome.between_nodes += exchange.stats().between_nodes;
+    outcome.errors += exchange.error() ? 1 : 0;
+    EXPECT_TRUE(exchange.error() || ranks.data[r] == expected) << "rank " << r;
+  }
+  return outcome;
+}
+
+/// What each rank frees with its cache.
+std::vector<std::size_t> cached_bytes(Ranks& ranks) {
+  std::vector<std::size_t> bytes;
+  bytes.reserve(ranks.buckets.size());
+  for (ExchangeBucket& bucket : ranks.buckets) {
+    const std::size_t before = live_bytes;
+    bucket.reset();
+    bytes.push_back(before - live_bytes);
+  }
+  return bytes;
+}
+
+TEST(DeltaGatherNodes, KeepOneCopyEach) {
+  for (const NodeList& nodes : kLayouts) {
+    Ranks ranks = on_nodes(nodes, 100, 8000);
+    gather(ranks, 0);
+    gather(ranks, 1);
+    const std::vector<std::size_t> bytes = cached_bytes(ranks);
+    std::map<std::uint32_t, double> by_node;
+    for (std::size_t r = 0; r < nodes.size(); ++r)
+      by_node[nodes[r]] += static_cast<double>(bytes[r]);
+    // The allocator rounds each shard up by a few bytes.
+    for (const auto& [node, total] : by_node)
+      EXPECT_NEAR(total / static_cast<double>(ranks.buckets[0].bytes()), 1.0, 0.01) << node;
+  }
+}
+
+TEST(DeltaGatherNodes, ASingleOneKeepsNothing) {
+  Ranks ranks = on_nodes({3, 3, 3});
+  gather(ranks, 0);
+  gather(ranks, 1);
+  EXPECT_EQ(cached_bytes(ranks), std::vector<std::size_t>(3, 0));
+}
+
+TEST(DeltaGatherNodes, SendBetweenThemWhatRanksWithWholeCopiesSend) {
+  for (const NodeList& nodes : kLayouts) {
+    Ranks ranks = on_nodes(nodes);
+    Ranks whole = keeping(DType::bf16, {{{12, 200}}, {{7}}}, static_cast<unsigned>(nodes.size()),
+                          {.piece_elements = 500});
+    for (std::uint32_t step = 0; step < 6; ++step) {
+      if (step % 2 == 1) move_values(ranks, 20, step);
+      whole.data = ranks.data;
+      const Outcome outcome = multiplex(ranks, nodes, step);
+      EXPECT_EQ(outcome.errors, 0u);
+      EXPECT_EQ(outcome.between_nodes, multiplex(whole, nodes, step).between_nodes);
+    }
+  }
+}
+
+TEST(DeltaGatherNodes, RecoverFromTheLossOfAnyRanksCache) {
+  for (const NodeList& nodes : kLayouts) {
+    Ranks ranks = on_nodes(nodes);
+    gather(ranks, 0);
+    for (std::uint32_t lost = 0; lost < nodes.size(); ++lost) {
+      move_values(ranks, 20, lost);
+      ranks.buckets[lost].reset();
+      const Outcome repeated = multiplex(ranks, nodes, lost);
+      EXPECT_EQ(repeated.errors, 0u);
+      EXPECT_LT(multiplex(ranks, nodes, lost).between_nodes, repeated.between_nodes / 4);
+      ranks.buckets[lost].reset();
+      gather(ranks, lost);
+    }
+  }
+}
+
+TEST(DeltaGatherNodes, NeverPassOnWrongValuesAfterDamage) {
+  const NodeList nodes = {0, 0, 0, 1, 1};
+  std::size_t failures = 0;
+  for (std::uint64_t damaged = 0; damaged < 16; ++damaged) {
+    for (const unsigned sender : {1U, 3U}) {
+      Ranks ranks = on_nodes(nodes);
+      gather(ranks, 0);
+      move_values(ranks, 9, 1);
+      const Bytes expected = gathered(ranks);
+      start_all_gather(ranks, 1);
+      ranks.run(damaged, [&](std::uint64_t id, unsigned from, unsigned to, Bytes& bytes) {
+        if (id == damaged && from == sender && to == 0 && !bytes.empty()) bytes.back() ^= 1;
+      });
+      for (std::size_t r = 0; r < nodes.size(); ++r)
+        EXPECT_TRUE(ranks.exchanges[r]->error() || ranks.data[r] == expected);
+      if (!ranks.exchanges[0]->error() || ranks.exchanges[0]->lost()) continue;
+      ++failures;
+      move_values(ranks, 9, 2);
+      gather(ranks, 2);
+    }
+  }
+  EXPECT_GT(failures, 4u);
 }
 
 }  // namespace
