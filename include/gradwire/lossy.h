@@ -91,6 +91,14 @@ struct LossyDelay {
   bool compensate = false;  ///< the optimizer should shorten its momentum; otherwise only warn
 };
 
+/// A part of a tensor's state that has one f32 per element.
+enum class LossyArray : std::uint8_t {
+  residual,       ///< what this rank has not sent yet
+  momentum,       ///< of this rank's gradients (dgc)
+  mean_residual,  ///< what this rank has not sent of the means that it owns (server_feedback)
+  mean_momentum,  ///< of means that were sent losslessly (dgc); the same on all ranks
+};
+
 /// What one rank keeps of a model's parameters between steps, keyed by their names: errors,
 /// momenta, learned thresholds. Buckets of any cut refer to it.
 class LossyState {
@@ -124,6 +132,9 @@ class LossyState {
   /// and so on. If there is no such rank, `old` is any one state, for what all ranks share.
   static std::vector<std::uint8_t> inherit(std::span<const std::vector<std::uint8_t>> old,
                                            unsigned rank, unsigned world);
+  /// What this state can `load` of one that any rank of any world has saved for other tensors: the
+  /// step, and what belongs to no single tensor.
+  std::vector<std::uint8_t> without_tensors(std::span<const std::uint8_t> saved) const;
   /// An upper bound on the size of `save()` for these tensors, not counting `network()`. It does
   /// not depend on the step or the ranks.
   std::uint64_t saved_bound(std::span<const LossyTensor> tensors) const;
@@ -140,6 +151,14 @@ class LossyState {
   /// Copies one tensor's state, to back it up or roll it back, while that tensor is between steps.
   /// Ignores names as `adjust` does. Throws Error(invalid_argument) for another spec or shape.
   void copy_tensor(const LossyState& from, std::string_view name);
+
+  /// Creates a tensor's state, as the first bucket that names it does, and throws as that does.
+  void add_tensor(const LossyTensor& tensor);
+  /// A view of a tensor's array between steps, valid until the next step, `load` or `copy_tensor`.
+  /// Empty for an unknown name, and if the method has no such array or has not used it yet.
+  std::span<const float> array(std::string_view name, LossyArray kind);
+  /// The same to write finite values to. An array that has not been used yet is created, as zeros.
+  std::span<float> writable_array(std::string_view name, LossyArray kind);
 
   /// Each tensor's name and the spec that rules or a policy give it for the next step.
   std::vector<std::pair<std::string, std::string>> plan() const;

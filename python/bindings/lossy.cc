@@ -76,6 +76,11 @@ nb::list take_samples(LossyState& state) {
   return samples;
 }
 
+template <typename Float>
+nb::ndarray<nb::numpy, Float, nb::ndim<1>> view_of(std::span<Float> values) {
+  return {values.data(), {values.size()}};
+}
+
 nb::bytes network_of(const LossyState& state) {
   const auto bytes = state.network();
   return nb::bytes(bytes.data(), bytes.size());
@@ -106,6 +111,11 @@ void bind_lossy(nb::module_& module) {
       .def_ro("name", &LossyDelay::name)
       .def_ro("steps", &LossyDelay::steps)
       .def_ro("compensate", &LossyDelay::compensate);
+  nb::enum_<LossyArray>(module, "LossyArray")
+      .value("residual", LossyArray::residual)
+      .value("momentum", LossyArray::momentum)
+      .value("mean_residual", LossyArray::mean_residual)
+      .value("mean_momentum", LossyArray::mean_momentum);
   nb::class_<LossyState>(module, "LossyState")
       .def(nb::init<std::string_view, unsigned, unsigned>(), "spec"_a, "rank"_a, "world"_a)
       .def_prop_ro("spec", &LossyState::spec)
@@ -148,6 +158,30 @@ void bind_lossy(nb::module_& module) {
             return state.saved_bound(lossy_tensors(shapes));
           },
           "tensors"_a)
+      .def(
+          "add_tensor",
+          [](LossyState& state, const NamedShape& tensor) {
+            state.add_tensor(lossy_tensors({tensor}).front());
+          },
+          "tensor"_a)
+      .def(
+          "array",
+          [](LossyState& state, std::string_view name, LossyArray kind) {
+            return view_of(state.array(name, kind));
+          },
+          "name"_a, "kind"_a, nb::rv_policy::reference_internal)
+      .def(
+          "writable_array",
+          [](LossyState& state, std::string_view name, LossyArray kind) {
+            return view_of(state.writable_array(name, kind));
+          },
+          "name"_a, "kind"_a, nb::rv_policy::reference_internal)
+      .def(
+          "without_tensors",
+          [](const LossyState& state, const nb::bytes& saved) {
+            return to_bytes(state.without_tensors(bytes_of(saved)));
+          },
+          "saved"_a)
       .def_static("inherit", &merge_states<LossyState::inherit>, "states"_a, "rank"_a, "world"_a)
       .def_static("merge", &merge_states<LossyState::merge>, "states"_a, "rank"_a, "world"_a);
   nb::class_<LossyBucket>(module, "LossyBucket")

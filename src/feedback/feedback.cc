@@ -146,6 +146,17 @@ void Feedback::copy_state(const Feedback& from) {
   error_ = from.error_;
   momentum_ = from.momentum_;
   most_ = from.most_;
+  is_edited_ = from.is_edited_;
+}
+
+std::span<float> Feedback::writable_error() noexcept {
+  is_edited_ = true;
+  return error_;
+}
+
+std::span<float> Feedback::writable_momentum() noexcept {
+  is_edited_ = true;
+  return momentum_;
 }
 
 bool Feedback::begin(std::span<const float> gradient, const StepFacts& facts) {
@@ -157,6 +168,9 @@ bool Feedback::begin(std::span<const float> gradient, const StepFacts& facts) {
     fail(kInvalid, "feedback of '{}': gradient_norm must be finite and at least 0, not {}", name_,
          *facts.gradient_norm);
   staged_count_ = 0;
+  if (is_edited_)
+    most_ = std::max(largest_magnitude_bits(error_), largest_magnitude_bits(momentum_));
+  is_edited_ = false;
   step_ = factors(facts);
   switch (options_.kind) {
     case FeedbackKind::none:

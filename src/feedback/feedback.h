@@ -115,6 +115,9 @@ class Feedback {
   std::span<const float> error() const noexcept { return error_; }
   /// DGC's u; empty otherwise.
   std::span<const float> momentum() const noexcept { return momentum_; }
+  /// The same to write finite values to, until the next `begin`.
+  std::span<float> writable_error() noexcept;
+  std::span<float> writable_momentum() noexcept;
   const FeedbackOptions& options() const noexcept { return options_; }
   std::size_t elements() const noexcept { return elements_; }
 
@@ -142,6 +145,7 @@ class Feedback {
   std::vector<float> momentum_;  ///< DGC's u
   MomentumStep step_{};          ///< from `begin` on
   std::uint32_t most_ = 0;       ///< bits of a bound on the magnitudes in `error_` and `momentum_`
+  bool is_edited_ = false;       ///< `most_` may be too low
   std::vector<float> staged_;
   std::size_t staged_count_ = 0;
 };

@@ -97,6 +97,17 @@ void check_spec(const Saved& saved, std::string_view spec) {
        spec);
 }
 
+/// A canonical spec without the tensors that its rules name.
+std::string without_names(std::string_view spec) {
+  std::string methods;
+  bool is_name = false;
+  for (const char c : spec) {
+    is_name = c == '\t' || (is_name && c != '\n');
+    if (!is_name) methods += c;
+  }
+  return methods;
+}
+
 void check_shape(std::string_view name, std::span<const std::uint64_t> known,
                  std::span<const std::uint64_t> given) {
   if (std::ranges::equal(known, given)) return;
@@ -163,6 +174,20 @@ Bytes merged_state(const Saved& base, const std::vector<Saved>& ranks, unsigned 
     merged.tensors.emplace(name, Loaded{first.shape, first.is_exact, coder.save()});
   }
   return serialise(merged);
+}
+
+/// Null for a name that is neither in a bucket nor in the loaded state.
+lossy::TensorCoder* find_coder(exchange::LossyParameters& state, std::string_view name) {
+  if (const auto known = state.coders.find(name); known != state.coders.end())
+    return &known->second;
+  const auto waiting = state.loaded.find(name);
+  if (waiting == state.loaded.end()) return nullptr;
+  const Loaded& saved = waiting->second;
+  return &state.coder({
+      .name = std::string(name),
+      .shape = saved.shape,
+      .exact = saved.is_exact && !state.methods.of(name).is_exempt(saved.shape),
+  });
 }
 
 lossy::PolicyMethod* policy_of(const exchange::LossyParameters& state) noexcept {
@@ -292,6 +317,18 @@ void LossyState::copy_tensor(const LossyState& from, std::string_view name) {
       .copy_state(source);
 }
 
+void LossyState::add_tensor(const LossyTensor& tensor) { state_->coder(tensor); }
+
+std::span<const float> LossyState::array(std::string_view name, LossyArray kind) {
+  const lossy::TensorCoder* const coder = find_coder(*state_, name);
+  return coder != nullptr ? coder->array(kind) : std::span<const float>();
+}
+
+std::span<float> LossyState::writable_array(std::string_view name, LossyArray kind) {
+  lossy::TensorCoder* const coder = find_coder(*state_, name);
+  return coder != nullptr ? coder->writable_array(kind) : std::span<float>();
+}
+
 std::uint64_t LossyState::saved_bound(std::span<const LossyTensor> tensors) const {
   constexpr std::uint64_t kFields = 64;
   std::uint64_t bytes = kFields + spec().size();
@@ -387,6 +424,15 @@ std::vector<std::uint8_t> LossyState::merge(std::span<const std::vector<std::uin
   exchange::check_rank(rank, world);
   const std::vector<Saved> ranks = parse_ranks(old, 0, 1);
   return merged_state(ranks[rank % ranks.size()], ranks, rank, world);
+}
+
+std::vector<std::uint8_t> LossyState::without_tensors(std::span<const std::uint8_t> saved) const {
+  Saved state = parse(saved);
+  if (without_names(state.spec) == without_names(spec())) state.spec = spec();
+  state.rank = state_->rank;
+  state.world = state_->world;
+  state.tensors.clear();
+  return serialise(state);
 }
 
 std::vector<std::uint8_t> LossyState::inherit(std::span<const std::vector<std::uint8_t>> old,

@@ -490,6 +490,23 @@ void TensorCoder::copy_state(const TensorCoder& from) {
   if (from.method_state_) method_state_ = from.method_state_->clone();
 }
 
+std::span<const float> TensorCoder::array(LossyArray kind) const noexcept {
+  if (kind == LossyArray::residual) return feedback_.error();
+  if (kind == LossyArray::momentum) return feedback_.momentum();
+  return kind == LossyArray::mean_residual ? server_error_ : dense_momentum_;
+}
+
+std::span<float> TensorCoder::writable_array(LossyArray kind) {
+  if (kind == LossyArray::residual) return feedback_.writable_error();
+  if (kind == LossyArray::momentum) return feedback_.writable_momentum();
+  if (kind == LossyArray::mean_residual) {
+    if (pipeline_.server_feedback && !is_exact()) server_error_.resize(elements(), 0.0F);
+    return server_error_;
+  }
+  if (pipeline_.feedback.kind == FeedbackKind::dgc) dense_momentum_.resize(elements(), 0.0F);
+  return dense_momentum_;
+}
+
 void TensorCoder::inherit(std::span<const TensorCoder> old) {
   std::vector<const feedback::Feedback*> parts;
   server_error_.clear();

@@ -10,6 +10,7 @@
 #include <optional>
 #include <string>
 
+#include "gradwire/lossy.h"
 #include "lossy/coder/pipeline.h"
 #include "lossy/transform/rotation.h"
 
@@ -175,6 +176,9 @@ class TensorCoder {
   void copy_state(const TensorCoder& from);
   /// Replaces the residuals by the sums of those of `old`, which may be empty.
   void inherit(std::span<const TensorCoder> old);
+  /// See LossyState.
+  std::span<const float> array(LossyArray kind) const noexcept;
+  std::span<float> writable_array(LossyArray kind);
   void adjust(const feedback::Adjustment& adjustment) noexcept { feedback_.adjust(adjustment); }
   /// Takes over another pipeline's selection and value coding, between steps. The state stays.
   void set_stages(const Pipeline& from);
