@@ -7,6 +7,7 @@ With --checkpoint FOLDER it saves at the end and resumes from there, with any nu
 """
 
 import argparse
+import os
 from pathlib import Path
 from pydoc_data.topics import topics
 
@@ -34,7 +35,10 @@ def sharded_model() -> nn.Module:
 
 def train(steps: int, checkpoint: Path | None) -> None:
     model = sharded_model()
-    state = gradwire.torch.attach(model, "lossless", gather="delta")
+    # Deltas go between nodes. To show their size on one machine, let each rank be a node.
+    world = dist.get_world_size()
+    nodes = range(world) if os.environ.get("LOCAL_WORLD_SIZE") == str(world) else None
+    state = gradwire.torch.attach(model, "lossless", gather="delta", nodes=nodes)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
     first = 0

@@ -140,8 +140,8 @@ def attach(
     applies; the spec covers the rest. With DDP, the spec and each rule may be lossless or
     lossy. A rule that matches no parameter is an error. FSDP1, and specs that make plain
     all-reduces, take no rules.
-    gather: FSDP2 only. "delta" sends the change since the last all-gather, for which every rank
-    keeps a copy of the whole model in host memory.
+    gather: FSDP2 only. "delta" sends the change since the last all-gather between nodes. The ranks
+    of each node divide one copy of the model in host memory. It has no effect on a single node.
     replicate_group: FSDP2 only. Ranks that hold the same shards, over which gradients are averaged
     as well (the slow hop of HSDP).
 

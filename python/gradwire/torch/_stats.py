@@ -134,7 +134,7 @@ class Stats:
     #: by rule, as ``str(rule)``; what no rule matches under the model's spec
     groups: dict[str, Group] = field(default_factory=dict)
     lossy: Lossy = field(default_factory=Lossy)  #: of a lossy spec
-    plain_bytes: int = 0  #: of buckets in plain collectives, and of values summed inside a node
+    plain_bytes: int = 0  #: of buckets in plain collectives, and of uncoded values inside a node
     encode_ms: float = 0.0
     wait_ms: float = 0.0
     decode_ms: float = 0.0  #: decoding and adding

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import pytest
@@ -109,14 +110,26 @@ def check_bytes(rank: int, world: int) -> None:
     assert after.header_bytes - before.header_bytes == (world - 1) * messages * HEADER_BYTES
 
 
-def check_training(rank: int, world: int) -> None:
+def check_single_node(rank: int) -> None:
+    sent = []
+    for gather in ("whole", "delta"):
+        model = make(**POLICIES["bf16 of f32"])
+        attach(model, "lossless(level=0)", gather=gather)
+        train(model, rank, 0, 2)
+        sent.append(stats(model).all_gather)
+    assert sent[0] == sent[1]
+
+
+def check_training(rank: int, world: int, nodes: str) -> None:
+    check_single_node(rank)
+    os.environ["GRADWIRE_NODE"] = nodes[rank]
     check_bytes(rank, world)
     check_equal(rank)
 
 
-@pytest.mark.parametrize("world", [2, 3])
-def test_training_has_the_bits_of_fsdp2_in_few_bytes(world: int) -> None:
-    successes(run_ranks(check_training, world))
+@pytest.mark.parametrize("nodes", ["ab", "aba"])
+def test_training_has_the_bits_of_fsdp2_in_few_bytes(nodes: str) -> None:
+    successes(run_ranks(check_training, len(nodes), nodes))
 
 
 def check_misuse(rank: int, world: int) -> None:

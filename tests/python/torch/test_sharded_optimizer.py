@@ -113,7 +113,8 @@ def check_equal(rank: int, world: int) -> None:
         if gradients != dtype and hasattr(torch.Tensor, "grad_dtype"):  # not in older versions
             for parameter in [*plain.parameters(), *ours.parameters()]:
                 parameter.grad_dtype = gradients
-        optimizer = ShardedOptimizer(optim_class, ours.named_parameters(), **options)
+        nodes = range(world)  # deltas go between nodes
+        optimizer = ShardedOptimizer(optim_class, ours.named_parameters(), nodes=nodes, **options)
         for step in range(STEPS):
             for each, stepper in ((plain, reference), (ours, optimizer)):
                 stepper.zero_grad()
