@@ -68,6 +68,12 @@ def collective_device(group: Any, device: Any) -> Any:
     return supported[0] if device.type == "cpu" and device not in supported else device
 
 
+def local_offsets_and_sizes(tensor: Any) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Where a DTensor's local shard lies in it, as torch.distributed.checkpoint sees it."""
+    (chunk,) = tensor.__create_chunk_list__()
+    return tuple(chunk.offsets), tuple(chunk.sizes)
+
+
 def set_gloo_backend(group: Any, gloo: Any) -> None:
     group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
     group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, gloo)

@@ -15,6 +15,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
+import numpy as np
+
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, GradwireError
@@ -106,14 +108,14 @@ class LossyMeans:
                 for name, p in parameters.items()
                 if p.requires_grad and dtype_name(p.dtype) in CODED
             }
-        self._tensors = [
-            (name + part, shape, self._exempts(group_of(parameters[name])))
+        self._tensors = {
+            name + part: (shape, self._exempts(group_of(parameters[name])))
             for part in self._parts
             for name, shape in shapes.items()
-        ]
+        }
         self.local_group: LocalGroup | None = None
         if options.is_hierarchical:
-            sizes = {name: math.prod(shape) for name, shape, _ in self._tensors}
+            sizes = {name: math.prod(shape) for name, (shape, _) in self._tensors.items()}
             self.local_group = LocalGroup(
                 peers, sizes, self._state.spans_model, options.shares_residuals
             )
@@ -186,7 +188,19 @@ class LossyMeans:
 
     def saved_bound(self) -> int:
         """The largest size of the part "lossy", in any step and on any rank."""
-        return self._state.saved_bound(self._tensors) + self._learning.network_bound()
+        tensors = [(name, *tensor) for name, tensor in self._tensors.items()]
+        return self._state.saved_bound(tensors) + self._learning.network_bound()
+
+    def codes(self, name: str) -> bool:
+        """Tell whether this rank keeps the state of a whole tensor of this name."""
+        group = self.local_group
+        is_own = group is None or self._nodes.local[group.coders.get(name, 0)] == self.rank
+        return is_own and name in self._tensors
+
+    def writable_array(self, name: str, kind: _core.LossyArray) -> np.ndarray:
+        """A flat view, valid until the next step; empty if the tensor has no such array."""
+        self._state.add_tensor((name, *self._tensors[name]))
+        return self._state.writable_array(name, kind)
 
     def new_backup(self) -> Backup:
         return Backup(self._state)

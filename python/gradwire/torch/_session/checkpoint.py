@@ -37,7 +37,7 @@ def save_lossy(lossy: LossyReducer | None, stats: dict[str, Any]) -> dict[str, A
     state: dict[str, Any] = {"lossy": _to_tensor(parts["lossy"], means.saved_bound(), footer)}
     if "training" in parts:
         state["training"] = _to_tensor(parts["training"])
-    slots: dict[str, Any] = dict.fromkeys(_slot_names(means.rank, means.world))
+    slots: dict[str, Any] = dict.fromkeys(slot_names(means.rank, means.world))
     slots[str(means.rank)] = ({**state, "stats": stats},)  # DCP does not look into a tuple
     slots["world"] = torch.tensor(means.world, device="cpu")
     return {**state, "ranks": slots, "loop": lossy.save()}
@@ -78,7 +78,7 @@ def merge_states(states: Sequence[dict[str, Any]], rank: int, world: int) -> dic
     return {**states[rank % len(states)], "lossy": _to_tensor(merged), "ranks": {}}
 
 
-def _slot_names(rank: int, world: int) -> list[str]:
+def slot_names(rank: int, world: int) -> list[str]:
     return [str(slot) for slot in range(rank, max(world, _SLOTS), world)]
 
 
@@ -92,7 +92,7 @@ def _check_owner(state: dict[str, Any], means: LossyMeans) -> None:
 def _own_entries(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:
     """The entries of this rank that DCP may have replaced by another rank's."""
     rank, world = means.rank, means.world
-    slots, names = state.get("ranks", {}), _slot_names(rank, world)
+    slots, names = state.get("ranks", {}), slot_names(rank, world)
     _, saved_rank, saved_world = _read_footer(state["lossy"])
     if set(slots) != {*names, "world"} or saved_world != int(slots["world"]):
         return {}
