@@ -1,0 +1,254 @@
+#include <fstream>
+#include <iostream>
+#include <optional>
+#include <string>
+
+#include <gtest/gtest.h>
+
+#include "../tables.h"
+#include "bench.h"
+
+namespace gradwire::hardware {
+namespace {
+
+using entropy::Table;
+using Random = std::mt19937_64;
+
+Table table_of(const std::vector<std::uint64_t>& weights) {
+  return {
+      .coder = entropy::CoderId::ans,
+      .alphabet = static_cast<std::uint16_t>(weights.size()),
+      .values = entropy::normalised_frequencies(weights),
+  };
+}
+
+/// 1 to 16 symbols, some of them absent, from uniform to very skewed.
+Table random_table(Random& random) {
+  std::vector<std::uint64_t> weights(1 + random() % kSymbols);
+  const std::uint64_t spread = 1 + random() % 16;
+  for (std::uint64_t& weight : weights) {
+    weight = random() % 8;
+    weight <<= random() % spread;
+  }
+  ++weights[random() % weights.size()];
+  return table_of(weights);
+}
+
+/// Drawn by their frequencies or, which makes long streams, evenly.
+Bytes random_symbols(const Table& table, std::size_t n, Random& random) {
+  const bool evenly = random() % 2 == 0;
+  Bytes pool;
+  for (std::uint8_t s = 0; s < kSymbols; ++s)
+    pool.insert(pool.end(), evenly && table.values[s] > 0 ? 1 : table.values[s], s);
+  Bytes symbols(n);
+  for (std::uint8_t& symbol : symbols) symbol = pool[random() % pool.size()];
+  return symbols;
+}
+
+Bytes library_encode(const Table& table, const Bytes& symbols) {
+  Bytes stream(entropy::encode_room(symbols.size()));
+  std::uint16_t size = 0;
+  entropy::AnsEncoder(table).encode(symbols.data(), symbols.size(), 0, stream.data(), &size);
+  stream.resize(size);
+  return stream;
+}
+
+std::optional<Bytes> library_decode(const Table& table, Bytes stream, std::size_t n) {
+  const std::array size{static_cast<std::uint16_t>(stream.size())};
+  stream.resize(stream.size() + entropy::kReadSlack);
+  Bytes symbols(n);
+  if (!entropy::AnsDecoder(table).decode(stream.data(), size, n, 0, symbols.data(), {})) return {};
+  return symbols;
+}
+
+/// The exponents of n values from the middle of a bf16 file, as distances from the largest.
+Bytes exponents(const std::string& name, std::size_t n) {
+  std::ifstream file(GRADWIRE_TESTS_DIR "/data/" + name + ".safetensors", std::ios::binary);
+  std::vector<std::uint16_t> values(n);
+  file.seekg(-256L * 1024, std::ios::end);
+  if (!file.read(reinterpret_cast<char*>(values.data()), static_cast<std::streamsize>(2 * n)))
+    throw std::runtime_error("cannot read " + name);
+  Bytes symbols;
+  for (const std::uint16_t value : values)
+    symbols.push_back(static_cast<std::uint8_t>(value >> 7U));
+  const int largest = std::ranges::max(symbols);
+  for (std::uint8_t& s : symbols) s = static_cast<std::uint8_t>(std::min(largest - s, 15));
+  return symbols;
+}
+
+class Cores : public ::testing::TestWithParam<unsigned> {
+ protected:
+  void load(const Table& table) {
+    table_ = table;
+    encoder_.load(encoder_table(table));
+    decoder_.load(decoder_table(table));
+  }
+
+  void stall_at_random() {
+    for (Bench* bench : {&encoder_, &decoder_}) {
+      const auto input = static_cast<unsigned>(random_() % 3 * 35);
+      bench->stall(input, static_cast<unsigned>(random_() % 3 * 35));
+    }
+  }
+
+  /// Returns the cycles of the encoder and of the decoder.
+  std::array<std::size_t, 2> expect_as_library(const Bytes& symbols) {
+    const Bytes stream = library_encode(table_, symbols);
+    const Result encoded = encoder_.encode(symbols);
+    const Result decoded = decoder_.decode(stream, symbols.size());
+    EXPECT_TRUE(!encoded.error && encoded.output == stream) << symbols.size() << " symbols";
+    EXPECT_TRUE(!decoded.error && decoded.output == symbols) << symbols.size() << " symbols";
+    return {encoded.cycles, decoded.cycles};
+  }
+
+  /// Returns whether the decoder reported an error.
+  bool expect_verdict_of_library(const Bytes& stream, std::size_t n) {
+    const Result result = decoder_.decode(stream, n);
+    const auto symbols = result.error ? std::nullopt : std::optional(result.output);
+    EXPECT_TRUE(symbols == library_decode(table_, stream, n)) << stream.size() << " bytes";
+    return result.error;
+  }
+
+  const Table& table() const { return table_; }
+  Bench& encoder() { return encoder_; }
+  Bench& decoder() { return decoder_; }
+  Random& random() { return random_; }
+
+ private:
+  Table table_;
+  Bench encoder_{false, GetParam()};
+  Bench decoder_{true, GetParam()};
+  Random random_{GetParam()};
+};
+
+TEST_P(Cores, MatchTheLibraryOnTheExponentsOfGradients) {
+  for (const char* name : {"gpt-bf16-mid-r0", "resnet18-bf16-mid-r0", "vgg16-bf16-mid-r0"}) {
+    const Bytes symbols = exponents(name, 8192);
+    std::vector<std::uint64_t> counts(kSymbols);
+    for (const std::uint8_t symbol : symbols) ++counts[symbol];
+    ASSERT_LT(std::ranges::count(counts, 0U), 8) << name;
+    load(table_of(counts));
+    expect_as_library(symbols);
+  }
+}
+
+TEST_P(Cores, MatchTheLibraryOnRandomTablesAndLengthsUnderBackPressure) {
+  for (std::size_t i = 0; i < 200; ++i) {
+    load(random_table(random()));
+    stall_at_random();
+    expect_as_library(random_symbols(table(), i < 100 ? i : random()() % 600, random()));
+  }
+}
+
+TEST_P(Cores, TakeTheSameCyclesWhateverTheData) {
+  constexpr std::size_t kLength = 4096;
+  // Symbol 1 takes 12 bits, the most, and all lanes need their words in the same cycles.
+  load(table_of({4095, 1}));
+  std::vector cycles{expect_as_library(Bytes(kLength, 1)), expect_as_library(Bytes(kLength, 0))};
+  for (int i = 0; i < 6; ++i) {
+    load(random_table(random()));
+    cycles.push_back(expect_as_library(random_symbols(table(), kLength, random())));
+  }
+  for (const std::size_t core : {0U, 1U}) {
+    const auto [least, most] = std::ranges::minmax(cycles, {}, [&](auto c) { return c[core]; });
+    const double rate = static_cast<double>(kLength) / static_cast<double>(most[core]);
+    EXPECT_LE(most[core], least[core] + 1);  // the stream's last beat
+    EXPECT_LE(most[core], (kLength + 64) / GetParam() + 3);
+    EXPECT_GE(rate, GetParam() * 7.5 / 8);
+    std::cout << (core == 0 ? "encoder" : "decoder") << ", LANES=" << GetParam() << ": " << rate
+              << " symbols per cycle (" << most[core] << " cycles)\n";
+  }
+}
+
+TEST_P(Cores, ReportEveryTruncationAndExtension) {
+  load(table_of({9, 5, 1, 1, 7}));
+  for (const std::size_t n : {0U, 1U, 13U, 32U, 250U}) {
+    const Bytes symbols = random_symbols(table(), n, random());
+    const Bytes whole = library_encode(table(), symbols);
+    for (std::size_t size = 0; size < whole.size() + 50; ++size) {
+      Bytes stream = whole;
+      stream.resize(size);
+      stall_at_random();
+      EXPECT_EQ(expect_verdict_of_library(stream, n), size != whole.size());
+    }
+    expect_as_library(symbols);
+  }
+}
+
+// ANS is no checksum: some damage yields another valid stream, which both must then decode alike.
+TEST_P(Cores, JudgeDamageAsTheLibraryDoes) {
+  int errors = 0;
+  for (int i = 0; i < 300; ++i) {
+    load(random_table(random()));
+    stall_at_random();
+    std::size_t n = 1 + random()() % 200;
+    Bytes stream = library_encode(table(), random_symbols(table(), n, random()));
+    const std::size_t bit = random()() % (8 * stream.size());
+    if (i % 4 == 0) {
+      n = i % 8 == 0 ? n + 1 : n - 1;
+    } else {
+      stream[bit / 8] ^= static_cast<std::uint8_t>(1U << bit % 8);
+    }
+    errors += expect_verdict_of_library(stream, n) ? 1 : 0;
+  }
+  EXPECT_GT(errors, 150);
+}
+
+// Only the range check can tell: both streams would end in the right state.
+TEST_P(Cores, ReportInitialStatesOutOfRange) {
+  load(table_of({1}));
+  EXPECT_FALSE(expect_verdict_of_library({0, 0x80, 0, 0}, 1));
+  EXPECT_TRUE(expect_verdict_of_library({0, 0x80, 0, 0x80}, 1));
+  EXPECT_TRUE(expect_verdict_of_library({0, 0, 0, 0, 0, 0x80}, 1));
+}
+
+TEST_P(Cores, ReportASymbolWithoutFrequency) {
+  load(table_of({3, 0, 1}));
+  for (std::size_t at = 0; at < 43; ++at) {
+    Bytes symbols(43, 2);
+    symbols[at] = 1;
+    EXPECT_TRUE(encoder().encode(symbols).error);
+  }
+  expect_as_library(Bytes(43, 2));
+}
+
+TEST_P(Cores, KeepTheirTableThroughAResetInAnyCycle) {
+  load(table_of({9, 5, 1, 1, 7}));
+  for (unsigned cycles = 1; cycles < 300 / GetParam(); ++cycles) {
+    for (Bench* bench : {&encoder(), &decoder()}) {
+      bench->abandon(cycles);
+      bench->reset();
+    }
+    expect_as_library(random_symbols(table(), 40, random()));
+  }
+}
+
+INSTANTIATE_TEST_SUITE_P(Lanes, Cores, ::testing::Values(1U, 2U, 4U, 8U));
+
+// A frequency is the divisor, and the estimate of the quotient has its own error for each.
+TEST(Encoder, MatchesTheLibraryForEveryFrequency) {
+  Bench encoder(false, 8);
+  for (std::uint64_t frequency = 1; frequency <= 2048; ++frequency) {
+    Random random(frequency);
+    const Table table = table_of({frequency, 4096 - frequency});
+    Bytes symbols(512);
+    for (std::uint8_t& symbol : symbols) symbol = random() % 2;
+    encoder.load(encoder_table(table));
+    ASSERT_TRUE(encoder.encode(symbols).output == library_encode(table, symbols)) << frequency;
+  }
+}
+
+TEST(Tables, RefuseWhatTheCoresCannotCode) {
+  std::vector tables(4, table_of({1, 1}));
+  tables[0].pairs = true;
+  tables[1].alphabet = 17;
+  tables[2].coder = entropy::CoderId::huffman;
+  tables[3].values[0] = 1;
+  for (const Table& table : tables) {
+    EXPECT_THROW(encoder_table(table), Error);
+    EXPECT_THROW(decoder_table(table), Error);
+  }
+}
+
+}  // namespace
+}  // namespace gradwire::hardware
