@@ -11,9 +11,9 @@ for core in encoder decoder; do
     report=build/hardware/$core-$lanes.txt
     # Enables and resets become gates, so that every flip-flop is a plain one.
     yosys -q -p "
-      read_verilog -defer -sv $(echo hardware/rtl/*.sv)
-      hierarchy -top ans_$core -chparam LANES $lanes
-      synth -flatten -noabc -run :fine
+      read_verilog -sv $(echo hardware/rtl/*.sv)
+      chparam -set LANES $lanes ans_$core
+      synth -top ans_$core -flatten -noabc -run :fine
       select -assert-none t:\$div t:\$mod t:\$mem_v2 t:\$dlatch
       synth -noabc -run fine:
       dffunmap

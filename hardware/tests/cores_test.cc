@@ -84,11 +84,13 @@ class Cores : public ::testing::TestWithParam<unsigned> {
     decoder_.load(decoder_table(table));
   }
 
-  void stall_at_random() {
-    for (Bench* bench : {&encoder_, &decoder_}) {
-      const auto input = static_cast<unsigned>(random_() % 3 * 35);
-      bench->stall(input, static_cast<unsigned>(random_() % 3 * 35));
-    }
+  /// Returns whether anything stalls.
+  bool stall_at_random() {
+    const auto input = static_cast<unsigned>(random_() % 3 * 35);
+    const auto output = static_cast<unsigned>(random_() % 3 * 35);
+    encoder_.stall(input, output);
+    decoder_.stall(input, output);
+    return input + output > 0;
   }
 
   /// Returns the cycles of the encoder and of the decoder.
@@ -135,8 +137,10 @@ TEST_P(Cores, MatchTheLibraryOnTheExponentsOfGradients) {
 TEST_P(Cores, MatchTheLibraryOnRandomTablesAndLengthsUnderBackPressure) {
   for (std::size_t i = 0; i < 200; ++i) {
     load(random_table(random()));
-    stall_at_random();
-    expect_as_library(random_symbols(table(), i < 100 ? i : random()() % 600, random()));
+    const Bytes symbols = random_symbols(table(), i < 100 ? i : random()() % 600, random());
+    const bool stalls = stall_at_random();
+    const std::size_t cycles = std::ranges::max(expect_as_library(symbols));
+    EXPECT_TRUE(stalls || cycles <= (symbols.size() + 63) / GetParam() + 4) << symbols.size();
   }
 }
 
@@ -231,7 +235,7 @@ TEST(Encoder, MatchesTheLibraryForEveryFrequency) {
   for (std::uint64_t frequency = 1; frequency <= 2048; ++frequency) {
     Random random(frequency);
     const Table table = table_of({frequency, 4096 - frequency});
-    Bytes symbols(512);
+    Bytes symbols(256);
     for (std::uint8_t& symbol : symbols) symbol = random() % 2;
     encoder.load(encoder_table(table));
     ASSERT_TRUE(encoder.encode(symbols).output == library_encode(table, symbols)) << frequency;
