@@ -76,6 +76,13 @@ bench-training:  ## training steps on shaped links (needs root); TRAINING_ARGS=-
 	@scripts/build.sh release gradwire_product $(BUILD_ARGS)
 	$(PYTHON) -m bench.training.run $(TRAINING_ARGS)
 
+.PHONY: hardware
+hardware:  ## lint, test and synthesize the ANS coder in SystemVerilog (experimental)
+	@scripts/setup.sh lint hardware
+	@scripts/build.sh release gradwire_library $(BUILD_ARGS)
+	@hardware/test.sh
+	@hardware/synthesize.sh
+
 lint: setup  ## formats, types, clang-tidy, layers
 	@scripts/build.sh release gradwire_product $(BUILD_ARGS)
 	@scripts/lint.sh

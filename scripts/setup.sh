@@ -8,7 +8,8 @@
 #   links          iproute2 and pretrained-model packages, for the training benchmark
 #   data           Fashion-MNIST and English text, for the accuracy benchmarks
 #   fuzz, arm      clang with libFuzzer; a cross compiler and qemu for 64-bit ARM
-# PYTHON=/path/to/python chooses the interpreter.
+#   hardware       Verilator and Yosys, for hardware/; `verilator` is the first alone
+# PYTHON=/path/to/python chooses the interpreter. A leading --debian-only leaves .venv alone.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 mkdir -p build
@@ -21,6 +22,10 @@ build_packages=(libcli11-dev libzstd-dev libzip-dev zlib1g-dev libgtest-dev libg
 python_packages=(python3 python3-venv python3-dev)
 extras=(torch)
 
+if [ "${1:-}" = --debian-only ]; then
+  debian_only=1
+  shift
+fi
 [ $# -gt 0 ] || set -- test lint
 for group in "$@"; do
   [ "$group" = demo ] || packages+=("${build_packages[@]}")
@@ -35,6 +40,8 @@ for group in "$@"; do
     data) packages+=(dataset-fashion-mnist dict-gcide) ;;
     fuzz) packages+=(clang-14 libclang-rt-14-dev) ;;
     arm) packages+=(g++-aarch64-linux-gnu qemu-user-static) ;;
+    hardware) packages+=(verilator yosys) ;;
+    verilator) packages+=(verilator) ;;
     *)
       echo "setup: unknown group '$group'; see the top of $0" >&2
       exit 2
@@ -98,6 +105,7 @@ find_python() {
 }
 
 install_packages $(printf '%s\n' "${packages[@]}" | sort -u)
+[ -z "${debian_only:-}" ] || exit 0
 
 if ! .venv/bin/python -c 'import sys; assert sys.version_info >= (3, 10)' 2>/dev/null; then
   if ! python=$(find_python); then
