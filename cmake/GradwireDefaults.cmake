@@ -56,17 +56,22 @@ function(gradwire_warnings target)
   endif()
 endfunction()
 
-# With CMAKE_UNITY_BUILD (every preset but `dev`), each folder directly below src/ or cli/ is one
-# translation unit, subfolders included. Parsing headers and instantiating the same templates again
-# would otherwise take most of the build time. File-local names must be unique within a unit.
+# With CMAKE_UNITY_BUILD (every preset but `dev`), each folder directly below src/ is one translation
+# unit, subfolders included. Parsing headers and instantiating the same templates again would
+# otherwise take most of the build time. File-local names must be unique within a unit.
 function(gradwire_group_by_folder target)
+  # Folders that take less time to compile than their headers do share a unit.
+  set(small_layers "base|delta|feedback|frame|store")
+  set(small_methods "adaptive|auto|choco|gcomp|lgreco|mpd|optimus|policy|probcomp|sgc|sparseloco")
   set_target_properties(${target} PROPERTIES UNITY_BUILD_MODE GROUP)
   get_target_property(sources ${target} SOURCES)
   foreach(source IN LISTS sources)
     file(RELATIVE_PATH path ${CMAKE_CURRENT_SOURCE_DIR} ${source})
-    # Separate: each method, so that a new one meets no other's names, and the predictors, which
-    # would keep the other cores waiting.
+    # Separate: each other method, so that a new one meets no other's names, and the predictors,
+    # which would keep the other cores waiting.
     string(REGEX MATCH "^[^/]+/(methods/[^/]+/|stages/predict/|[^/]+/)?" folder ${path})
+    string(REGEX REPLACE "^src/(${small_layers})/$" "src/base/" folder ${folder})
+    string(REGEX REPLACE "^src/methods/(${small_methods})/$" "src/methods/" folder ${folder})
     string(MAKE_C_IDENTIFIER "${folder}" group)
     set_source_files_properties(${source} PROPERTIES UNITY_GROUP ${group})
   endforeach()

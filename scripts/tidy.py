@@ -1,6 +1,6 @@
 """Run clang-tidy on the C++ files that tidy_exempt.txt does not list, or on the given files.
 
-Parsing headers takes most of the time, so a layer's files are checked as one translation unit.
+Parsing headers takes most of the time, so many files are checked as one translation unit.
 """
 
 import platform
@@ -63,14 +63,20 @@ def findings(files: list[Path]) -> str:
     return f"{done.stdout}{done.stderr}clang-tidy failed\n" if done.returncode else ""
 
 
+def unit_of(path: Path) -> tuple[str, ...]:
+    parts = path.parent.relative_to(ROOT).parts
+    if parts[0] in ("src", "include") and parts[1:2] != ("methods",):
+        return ("src",)
+    return parts[: 1 if parts[0] == "cli" else 2]
+
+
 def main() -> int:
-    by_layer = defaultdict(list)
+    by_unit = defaultdict(list)
     for path in [Path(name).resolve() for name in sys.argv[1:]] or checked_files():
         if not path.name.endswith(OTHER_CPU):
-            parts = path.parent.relative_to(ROOT).parts
-            by_layer[parts[: 1 if parts[0] == "cli" else 2]].append(path)
+            by_unit[unit_of(path)].append(path)
     with ThreadPoolExecutor(2) as pool:
-        report = "".join(pool.map(findings, by_layer.values()))
+        report = "".join(pool.map(findings, by_unit.values()))
     print(report, end="")
     return 1 if report else 0
 
