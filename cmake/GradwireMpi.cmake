@@ -43,7 +43,8 @@ add_executable(mpi_test ${gradwire_mpi_test_sources})
 set_target_properties(mpi_test PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/tests)
 target_include_directories(mpi_test PRIVATE tests/cpp)
 target_compile_definitions(mpi_test PRIVATE OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX)
-target_link_libraries(mpi_test PRIVATE gradwire::mpi gradwire_internal GTest::gmock GTest::gtest)
+target_link_libraries(mpi_test PRIVATE gradwire::mpi gradwire_internal GTest::gmock GTest::gtest
+                                       gradwire_tensor_maker)
 gradwire_warnings(mpi_test)
 target_compile_options(mpi_test PRIVATE $<$<CONFIG:Release>:-Og>)
 # Open MPI: tests may run as root, on fewer cores than ranks, without a network. It leaks by

@@ -14,6 +14,14 @@ FetchContent_MakeAvailable(GTest)
 if(TARGET gtest)
   target_compile_options(gtest PRIVATE -Wno-restrict) # false on std::string + in GCC 12
 endif()
+
+add_library(gradwire_tensor_maker STATIC tests/cpp/support/tensor_maker.cc)
+target_include_directories(gradwire_tensor_maker PRIVATE tests/cpp)
+target_link_libraries(gradwire_tensor_maker PRIVATE gradwire::gradwire gradwire_internal
+                                                    GTest::gtest)
+target_compile_options(gradwire_tensor_maker PRIVATE -O2 -ffp-contract=off -fno-sanitize=all)
+gradwire_warnings(gradwire_tensor_maker)
+
 add_executable(gradwire_tests ${gradwire_test_sources} tests/cpp/support/allocations.cc)
 set_target_properties(gradwire_tests PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/tests)
 target_include_directories(gradwire_tests PRIVATE tests/cpp)
@@ -21,7 +29,7 @@ target_compile_definitions(
   gradwire_tests PRIVATE GRADWIRE_TESTS_DIR="${CMAKE_CURRENT_SOURCE_DIR}/tests"
                          GRADWIRE_VERSION="${PROJECT_VERSION}")
 target_link_libraries(gradwire_tests PRIVATE gradwire::gradwire gradwire_internal GTest::gmock
-                                             GTest::gtest_main)
+                                             GTest::gtest_main gradwire_tensor_maker)
 gradwire_warnings(gradwire_tests)
 # What is tested is the library; its tests need not be fast.
 target_compile_options(gradwire_tests PRIVATE -Og)

@@ -1,6 +1,7 @@
 // Whole tensors through the public calls: whatever the options, the same bits come back.
 
 #include "support/tensor_testing.h"
+#include "support/trials_testing.h"
 
 namespace gradwire::testing {
 namespace {
@@ -155,7 +156,7 @@ CompressOptions draw_options(std::mt19937_64& random) {
 TEST(RoundTrip, AnyOptions) {
   TensorMaker make(7);
   std::mt19937_64 random(7);
-  for (int trial = 0; trial < 3000; ++trial) {
+  for (int trial = 0; trial < trials(3000); ++trial) {
     const Content content = kContents[random() % std::size(kContents)];
     const DType dtype =
         random() % 3 == 0 ? static_cast<DType>(1 + random() % 15) : kFloats[random() % 4];

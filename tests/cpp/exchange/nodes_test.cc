@@ -9,6 +9,7 @@
 #include "support/exchange_testing.h"
 #include "support/lossy_testing.h"
 #include "support/multiplexer_testing.h"
+#include "support/trials_testing.h"
 
 namespace gradwire::testing {
 namespace {
@@ -56,11 +57,15 @@ Bytes expected_sums(DType dtype, const std::vector<Bytes>& inputs, const Exchang
 
 enum class Collective : std::uint8_t { all_reduce, reduce_scatter, all_gather };
 
+/// Every posted receive allocates a segment, and here a rank has many peers and little to send.
+constexpr std::size_t kClusterSegmentBytes = 65536;
+
 /// Buckets of all ranks on a network that knows their nodes.
 class Cluster {
  public:
   Cluster(DType dtype, const std::vector<BucketTensor>& tensors, ExchangeOptions options,
-          Collective collective, MultiplexerOptions limits = MultiplexerOptions(),
+          Collective collective,
+          MultiplexerOptions limits = {.segment_bytes = kClusterSegmentBytes},
           std::uint32_t buckets = 1)
       : collective_(collective), network_(with_nodes(std::move(limits), options.nodes)) {
     options.even_shards = collective != Collective::all_reduce;
@@ -172,7 +177,7 @@ double ring_buckets(const NodeList& nodes, Collective collective) {
 
 TEST(NodeRoutes, GiveTheReferenceBitsWhateverTheLayoutWindowAndTiming) {
   constexpr DType kTypes[] = {DType::f32, DType::bf16, DType::f16, DType::f64};
-  for (std::uint64_t seed = 0; seed < 210; ++seed) {
+  for (std::uint64_t seed = 0; seed < trials(210U); ++seed) {
     SCOPED_TRACE(seed);
     std::mt19937_64 random(seed);
     const DType dtype = kTypes[random() % 4];
@@ -268,7 +273,7 @@ TEST(NodeRoutes, PayLatencyPerStepAndUseFewPeers) {
   const auto trips = [&](std::uint32_t buckets) {
     const ExchangeOptions options{.order = SumOrder::gloo, .piece_elements = 8, .nodes = nodes};
     Cluster cluster(DType::f32, {{.shape = {24, 32}}}, options, Collective::all_reduce,
-                    MultiplexerOptions(), buckets);
+                    {.segment_bytes = kClusterSegmentBytes}, buckets);
     cluster.start(normal_values(DType::f32));
     const std::size_t count = cluster.network().run_in_trips();
     EXPECT_EQ(cluster.errors(), 0U);

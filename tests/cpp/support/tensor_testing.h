@@ -107,21 +107,7 @@ class TensorMaker {
  public:
   explicit TensorMaker(std::uint64_t seed) : random_(seed) {}
 
-  Owned operator()(DType dtype, const Shape& shape, Content content) {
-    const std::uint64_t n = element_count(shape);
-    const std::size_t width = element_size(dtype);
-    const std::uint64_t rows = shape.size() < 2 || n == 0 ? 1 : shape[0];
-    const std::uint64_t columns = n == 0 ? 1 : n / rows;
-    Owned tensor{dtype, shape, Bytes(n * width)};
-    row_scale_ = scales(rows);
-    column_scale_ = scales(std::min<std::uint64_t>(columns, 4096));
-    constant_ = random_();
-    for (std::uint64_t i = 0; i < n; ++i) {
-      const std::uint64_t bits = element(dtype, content, i / columns, i % columns);
-      std::memcpy(tensor.data.data() + i * width, &bits, width);
-    }
-    return tensor;
-  }
+  Owned operator()(DType dtype, const Shape& shape, Content content);
   std::mt19937_64& random() { return random_; }
 
  private:

@@ -3,6 +3,7 @@
 #include "gradwire/error.h"
 #include "stages/predict/conv/kernels_fit.h"
 #include "support/kernels_testing.h"
+#include "support/trials_testing.h"
 
 namespace gradwire::predict::kernels_testing {
 namespace {
@@ -10,7 +11,7 @@ namespace {
 template <typename Word>
 void check_fit(DType dtype) {
   Maker<Word> make(dtype, 31);
-  for (int trial = 0; trial < 100; ++trial) {
+  for (int trial = 0; trial < gradwire::testing::trials(100); ++trial) {
     Case<Word> c = make.draw(1 + make.below(60));
     const Taps fitted = fit_taps(dtype, c.parameters, c.words.data(), c.words.size());
     for (unsigned effort = 0; effort <= 3; ++effort) {

@@ -2,6 +2,7 @@
 
 #include "support/kernels_testing.h"
 #include "support/targets_testing.h"
+#include "support/trials_testing.h"
 
 namespace gradwire::predict::kernels_testing {
 namespace {
@@ -100,7 +101,7 @@ TEST(Kernels, RestoringWhatNoEncoderWroteIsSafe) {
     Maker<std::uint32_t> wide(dtype, 3);
     Maker<std::uint16_t> narrow(dtype, 3);
     const auto attack = [&]<typename Word>(Maker<Word>& make) {
-      for (int trial = 0; trial < 500; ++trial) {
+      for (int trial = 0; trial < gradwire::testing::trials(500); ++trial) {
         Case<Word> c = make.draw(1 + make.below(10));
         const unsigned alphabet = kernel_alphabet(c.taps.effort);
         const std::size_t n = c.words.size();

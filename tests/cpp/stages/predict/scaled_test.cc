@@ -1,6 +1,7 @@
 #include "stages/predict/scaled/scaled.h"
 
 #include "support/scaled_testing.h"
+#include "support/trials_testing.h"
 
 namespace gradwire::predict::scaled_testing {
 namespace {
@@ -112,7 +113,7 @@ void check_short_runs(DType dtype) {
   Setting setting(dtype, 77);
   auto& random = setting.random();
   const FloatFormat format = float_format(dtype);
-  for (int trial = 0; trial < 3000; ++trial) {
+  for (int trial = 0; trial < gradwire::testing::trials(3000); ++trial) {
     ScaledParameters p;
     p.step_log2 = static_cast<unsigned>(random() % 3);
     p.kept =
@@ -184,7 +185,7 @@ void check_hostile(DType dtype) {
   Setting setting(dtype, 5);
   auto& random = setting.random();
   const FloatFormat format = float_format(dtype);
-  for (int trial = 0; trial < 1000; ++trial) {
+  for (int trial = 0; trial < gradwire::testing::trials(1000); ++trial) {
     ScaledParameters p;
     p.step_log2 = static_cast<unsigned>(random() % 3);
     p.kept =
