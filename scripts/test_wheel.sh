@@ -9,7 +9,10 @@ trap 'rm -rf "$work"' EXIT
 pip=("$root/.venv/bin/python" -m pip --disable-pip-version-check --quiet)
 
 export CXX=${CXX:-c++} # as CMake names it; pip would say g++, which ccache takes for another one
-CCACHE_BASEDIR=$root CMAKE_ARGS="$*" "${pip[@]}" wheel --no-deps --wheel-dir "$work" .
+# For ccache too: pip's own copy of nanobind has a new path each time.
+nanobind=$(.venv/bin/python -m nanobind --cmake_dir)
+CCACHE_BASEDIR=$root CMAKE_ARGS="$* -Dnanobind_DIR=$nanobind" \
+  "${pip[@]}" wheel --no-deps --wheel-dir "$work" .
 cp tests/wheel_training.py "$work"
 cd "$work"
 "$root/.venv/bin/python" -m venv --without-pip env
