@@ -26,7 +26,14 @@ LIMIT_S = 300.0
 
 # Ranks are forked from one server that has imported these. A new process and its group then cost
 # about 30 ms, so every test gets its own and may patch or break whatever it likes.
-PRELOADED = ["gradwire.torch", "pytest", "torch._dynamo", "torch.distributed.fsdp"]
+PRELOADED = [
+    "gradwire.torch",
+    "multiprocessing.popen_forkserver",
+    "pytest",
+    "torch._dynamo",
+    "torch.distributed.checkpoint.state_dict",
+    "torch.distributed.fsdp",
+]
 
 
 @dataclass
