@@ -11,8 +11,8 @@ pip=("$root/.venv/bin/python" -m pip --disable-pip-version-check --quiet)
 export CXX=${CXX:-c++} # as CMake names it; pip would say g++, which ccache takes for another one
 # For ccache too: pip's own copy of nanobind has a new path each time.
 nanobind=$(.venv/bin/python -m nanobind --cmake_dir)
-CCACHE_BASEDIR=$root CMAKE_ARGS="$* -Dnanobind_DIR=$nanobind" \
-  "${pip[@]}" wheel --no-deps --wheel-dir "$work" .
+CCACHE_BASEDIR=$root CMAKE_ARGS="$*" "${pip[@]}" wheel --no-deps --wheel-dir "$work" \
+  --config-settings=cmake.define.nanobind_DIR="$nanobind" .
 cp tests/wheel_training.py "$work"
 cd "$work"
 "$root/.venv/bin/python" -m venv --without-pip env

@@ -10,7 +10,7 @@ namespace gradwire::testing {
   const std::size_t width = element_size(dtype);
   const std::uint64_t rows = shape.size() < 2 || n == 0 ? 1 : shape[0];
   const std::uint64_t columns = n == 0 ? 1 : n / rows;
-  Owned tensor{dtype, shape, Bytes(n * width)};
+  Owned tensor{.dtype = dtype, .shape = shape, .data = Bytes(n * width)};
   row_scale_ = scales(rows);
   column_scale_ = scales(std::min<std::uint64_t>(columns, 4096));
   constant_ = random_();
