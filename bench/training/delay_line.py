@@ -13,12 +13,16 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+
+#: Tells whether to deliver an IPv4 packet.
+Filter = Callable[[bytes], bool]
 
 _TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0
 _TUN_WITH_OFFLOAD_HEADER = 0x5001  # IFF_TUN | IFF_NO_PI | IFF_VNET_HDR
 _CHECKSUM_OFFLOAD, _SEGMENTATION_OFFLOAD = 1, 2
-_IPV4_DESTINATION = slice(26, 30)  # behind the offload header of 10 bytes
+_OFFLOAD_HEADER_BYTES = 10
+_IPV4_DESTINATION = slice(_OFFLOAD_HEADER_BYTES + 16, _OFFLOAD_HEADER_BYTES + 20)
 _MAX_PACKET_BYTES = 2**17
 _IDLE_SECONDS = 0.1
 _MIN_QUEUE_SECONDS = 0.035  # what the token bucket of a port holds at 100 Mbit/s
@@ -26,7 +30,7 @@ _MIN_QUEUE_SECONDS = 0.035  # what the token bucket of a port holds at 100 Mbit/
 
 @contextlib.contextmanager
 def delay_line(
-    addresses: dict[str, str], seconds: float, megabits: int, loss: float
+    addresses: dict[str, str], seconds: float, megabits: int, loss: float, passes: Filter | None
 ) -> Iterator[None]:
     """Create the named devices and deliver packets to their IPv4 addresses after `seconds`.
 
@@ -47,7 +51,7 @@ def delay_line(
         byte_seconds = 8e-6 / megabits if len(devices) > 2 else 0.0
         stop = threading.Event()
         thread = threading.Thread(
-            target=_forward, args=(devices, seconds, byte_seconds, loss, stop)
+            target=_forward, args=(devices, seconds, byte_seconds, loss, passes, stop)
         )
         thread.start()
         cleanup.callback(thread.join)
@@ -60,6 +64,7 @@ def _forward(
     seconds: float,
     byte_seconds: float,
     loss: float,
+    passes: Filter | None,
     stop: threading.Event,
 ) -> None:
     in_flight: list[tuple[float, int, bytes]] = []
@@ -73,6 +78,8 @@ def _forward(
                 target = devices.get(packet[_IPV4_DESTINATION])
                 arrival = time.monotonic() + seconds
                 if target is None or last_due[target] - arrival > queue_seconds or draw() < loss:
+                    continue
+                if passes is not None and not passes(packet[_OFFLOAD_HEADER_BYTES:]):
                     continue
                 last_due[target] = max(arrival, last_due[target]) + len(packet) * byte_seconds
                 heapq.heappush(in_flight, (last_due[target], target, packet))

@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from bench.training.delay_line import delay_line
+from bench.training.delay_line import Filter, delay_line
 
 INTERFACE = "link0"
 #: Debian 12's values, which a namespace would otherwise inherit from the machine.
@@ -52,7 +52,7 @@ def address(host: int) -> str:
 
 
 @contextlib.contextmanager
-def network(link: Link, hosts: int) -> Iterator[list[str]]:
+def network(link: Link, hosts: int, passes: Filter | None = None) -> Iterator[list[str]]:
     """Yield each host's namespace. Raises RuntimeError if `ip` or `tc` fails."""
     prefix = f"gw{uuid.uuid4().hex[:8]}"
     spaces, switch = [f"{prefix}-{host}" for host in range(hosts)], f"{prefix}-switch"
@@ -60,10 +60,10 @@ def network(link: Link, hosts: int) -> Iterator[list[str]]:
         for space in [*spaces, switch]:
             _run(f"ip netns add {space}")
             cleanup.callback(_run, f"ip netns del {space}")
-        if link.round_trip_ms or link.loss_percent:
+        if link.round_trip_ms or link.loss_percent or passes:
             devices = {space: address(host) for host, space in enumerate(spaces)}
             seconds, loss = link.round_trip_ms / 2e3, link.loss_percent / 100
-            cleanup.enter_context(delay_line(devices, seconds, link.megabits, loss))
+            cleanup.enter_context(delay_line(devices, seconds, link.megabits, loss, passes))
             for space in spaces:
                 _run(f"ip link set {space} txqueuelen 10000 netns {space}")
                 _run(f"ip -n {space} link set {space} name {INTERFACE}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -43,6 +43,38 @@ def group_timeout(group: Any) -> timedelta:
             timeout: timedelta = group._get_backend(device).options._timeout
             return timeout
     return timedelta(minutes=30)
+
+
+def store_host(store: dist.Store) -> str | None:
+    """The host of a TCP store, also behind prefixes."""
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return str(store.host) if isinstance(store, dist.TCPStore) else None
+
+
+def gloo_device(**place: str) -> dist.ProcessGroupGloo.Device:
+    """A device that connects at once, whatever TORCH_GLOO_LAZY_INIT says."""
+    eager = {"lazy_init": False} if has_version("2.8") else {}
+    return dist.ProcessGroupGloo.create_device(**place, **eager)
+
+
+def gloo_backend(
+    store: dist.Store,
+    rank: int,
+    size: int,
+    timeout: timedelta,
+    devices: Sequence[dist.ProcessGroupGloo.Device],
+    threads: int,
+) -> dist.ProcessGroupGloo:
+    """threads: for collectives; sends and receives need none."""
+    options = dist.ProcessGroupGloo._Options()
+    options._timeout, options._devices, options._threads = timeout, list(devices), threads
+    return dist.ProcessGroupGloo(store, rank, size, options)
+
+
+def set_gloo_timeout(backend: dist.ProcessGroupGloo, timeout: timedelta) -> None:
+    with contextlib.suppress(AttributeError):  # versions that cannot change a group's either
+        backend._set_default_timeout(timeout)
 
 
 def backend_reduce_scatter(backend: Any, output: Any, source: Any, op: Any) -> Any:

@@ -3,6 +3,7 @@
 Gloo holds a send back until the peer has posted its receive, so receives for a whole window stay
 posted, also between steps. Its operations can be waited for but not polled, so a thread per peer
 and direction turns their completion into events. Both begin when a route first uses the peer.
+On a long link, ``Stripes`` take the place of the group's one connection to a rank of another node.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from typing import Any, NoReturn
 import torch
 
 from gradwire import _core
+from gradwire.torch._comm.link import Window
 from gradwire.torch._comm.peers import CollectiveError, Peers, collective_errors
+from gradwire.torch._comm.stripes import Stripes
 
 Event = Callable[[], None]
 
@@ -36,16 +39,16 @@ class Connections:
         peers: Peers,
         multiplexer: _core.Multiplexer,
         tag: int,
-        receives: int,
+        window: Window,
         notify: Callable[[Event], None],
     ) -> None:
-        """receives: how many stay posted for each peer that has sent."""
         self._peers, self._multiplexer, self._tag = peers, multiplexer, tag
-        self._receive_count = receives
+        self._window = window
+        self._stripes: dict[int, Stripes] = {}
         self._posted: defaultdict[int, deque[Any]] = defaultdict(deque)
         self._awaited: set[int] = set()
         self._disconnected: set[int] = set()
-        start_waiter = partial(_Waiter, notify, peers.timeout + _MARGIN)
+        start_waiter = partial(_Waiter, notify, peers)
         self._sends: defaultdict[int, _Waiter] = defaultdict(start_waiter)
         self._receives: defaultdict[int, _Waiter] = defaultdict(start_waiter)
 
@@ -54,7 +57,10 @@ class Connections:
         while (segment := self._multiplexer.next_send()) is not None:
             peer, data = segment
             with collective_errors():
-                work = self._peers.backend.send([torch.from_numpy(data)], peer, self._tag)
+                if (stripes := self._stripes_to(peer)) is not None:
+                    work = stripes.send(data)
+                else:
+                    work = self._peers.backend.send([torch.from_numpy(data)], peer, self._tag)
             self._sends[peer].add(work, partial(self._multiplexer.sent, peer))
 
     def listen(self) -> None:
@@ -62,7 +68,10 @@ class Connections:
         for peer in self._multiplexer.expected():
             if peer not in self._awaited:
                 self._awaited.add(peer)
-                while len(posted := self._posted[peer]) < self._receive_count:
+                with collective_errors():
+                    is_striped = self._stripes_to(peer) is not None  # they hold what comes early
+                count = 1 if is_striped else self._window.receives(self._peers.nodes.route_peers)
+                while len(posted := self._posted[peer]) < count:
                     self._post_receive(peer)
                 work, data = posted.popleft()
                 self._receives[peer].add(work, partial(self._received, peer, data))
@@ -75,16 +84,26 @@ class Connections:
         """
         waiters = (*self._sends.items(), *self._receives.items())
         for peer in {peer for peer, waiter in waiters if waiter.is_busy}:
-            if peer in self._disconnected:
+            if peer in self._stripes:
+                self._stripes[peer].check()
+            elif peer in self._disconnected:
                 raise CollectiveError(f"the connection to rank {peer} closed during a message")
-            if not self._peers.is_connected(peer):
+            elif not self._peers.is_connected(peer):
                 self._disconnected.add(peer)
 
     def close(self) -> None:
         """End the threads and free the receive buffers."""
+        for stripes in self._stripes.values():
+            stripes.close()
         for waiter in (*self._sends.values(), *self._receives.values()):
             waiter.close()
         self._posted.clear()
+
+    def _stripes_to(self, peer: int) -> Stripes | None:
+        plan, nodes = self._window.connections, self._peers.nodes
+        if peer not in self._stripes and plan.most > 1 and nodes.numbers[peer] != nodes.index:
+            self._stripes[peer] = Stripes(self._peers, peer, self._tag, plan)
+        return self._stripes.get(peer)
 
     def _received(self, peer: int, _data: Any) -> None:
         self._awaited.remove(peer)
@@ -94,7 +113,10 @@ class Connections:
     def _post_receive(self, peer: int) -> None:
         data = self._multiplexer.post_receive(peer)
         try:
-            work = self._peers.backend.recv([torch.from_numpy(data)], peer, self._tag)
+            if peer in self._stripes:
+                work: Any = self._stripes[peer].receive(data)
+            else:
+                work = self._peers.backend.recv([torch.from_numpy(data)], peer, self._tag)
         except RuntimeError as error:  # a peer may exit once it has sent its last message
             work = _Refused(str(error))
         self._posted[peer].append((work, data))
@@ -113,9 +135,9 @@ class _Refused:
 class _Waiter:
     """A thread that waits for operations in their order and reports each as an event."""
 
-    def __init__(self, notify: Callable[[Event], None], limit: timedelta) -> None:
+    def __init__(self, notify: Callable[[Event], None], peers: Peers) -> None:
         self.is_busy = False
-        self._notify, self._limit = notify, limit
+        self._notify, self._peers = notify, peers
         self._queue: queue.SimpleQueue[tuple[Any, Event] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="gradwire-wait", daemon=True)
         self._thread.start()
@@ -132,7 +154,7 @@ class _Waiter:
             work, event = item
             self.is_busy = True
             try:
-                work.wait(self._limit)
+                work.wait(self._peers.timeout + _MARGIN)
             except RuntimeError as error:
                 event = partial(_raise, str(error))
             self.is_busy = False

@@ -63,9 +63,8 @@ class Engine:
         if self._error is not None:
             raise self._error
         if self._connections is None:
-            receives = self._window.receives(self._peers.nodes.route_peers)
             self._connections = Connections(
-                self._peers, self._multiplexer, self._tag, receives, self._events.put
+                self._peers, self._multiplexer, self._tag, self._window, self._events.put
             )
         self._running[self._multiplexer.start(exchange)] = (exchange, done)
 

@@ -25,7 +25,6 @@ from gradwire.torch._comm.nodes import (
     stated_nodes,
 )
 from gradwire.torch._comm.peers import CollectiveError, Peers, seconds_to_timeout
-from gradwire.torch._comm.rendezvous import own_address
 from gradwire.torch._config.options import Options, make_options
 from gradwire.torch._config.rules import Parameters, unknown_parameters
 
@@ -131,7 +130,7 @@ def _log_network(options: Options, peers: Peers) -> None:
     if rank == 0 and peers.world > 1 and _logger.isEnabledFor(logging.INFO):
         place = "inside the node" if peers.nodes.count == 1 else "between nodes"
         link = f"; link {place}: {options.link}" if options.spec.method else ""
-        _logger.info("%s; rank 0 is at %s%s", peers.nodes, own_address(), link)
+        _logger.info("%s; rank 0 is at %s%s", peers.nodes, peers.interface, link)
 
 
 def _settle_order(

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import statistics
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -14,13 +15,20 @@ import torch
 import torch.distributed as dist
 
 from gradwire import _core
+from gradwire.torch._comm import sockets
+from gradwire.torch._comm.connection_count import GAIN, ConnectionPlan
 from gradwire.torch._comm.peers import Peers, collective_errors
+from gradwire.torch._comm.stripes import Stripes
 from gradwire.torch._config.spec import parse_spec
 
 MIB = 2**20
 _TAG = 2
 _PINGS = 8
 _MOST_THREADS = 8
+_ONE_CONNECTION = ConnectionPlan()
+LONG_S = 0.002  #: a round trip above which one connection may not fill a link
+_PROBE_S = 0.3
+_RETRANSMISSION_S = 0.25  # TCP's shortest time-out, for which one connection may hold up the stream
 
 
 @dataclass(frozen=True)
@@ -29,6 +37,7 @@ class Window:
 
     in_flight_bytes: int
     segment_bytes: int  #: the largest single send
+    connections: ConnectionPlan = _ONE_CONNECTION
 
     def receives(self, peers: int) -> int:
         """Receives to keep posted per peer; segments of a busy link are at least a quarter full."""
@@ -45,6 +54,7 @@ class Link:
     level_2_s: float = 0.0
     piece_bytes: int = MIB  #: of values that are encoded and sent at a time
     message_s: float = 1e-4  #: CPU time to send and receive a message, whatever its size
+    connections: ConnectionPlan = _ONE_CONNECTION
 
     @property
     def level(self) -> int:
@@ -59,14 +69,22 @@ class Link:
     def window(self) -> Window:
         """Twice the bandwidth-delay product, with 10 ms more delay for a thread that is busy."""
         wanted = 2 * self.bytes_per_s * (self.round_trip_s + 0.01)
-        most = 64 * MIB if self.round_trip_s > 0.002 else 8 * MIB  # small windows stay in cache
+        if self.connections.most > 1:
+            wanted += self.bytes_per_s * _RETRANSMISSION_S
+        most = 64 * MIB if self.round_trip_s > LONG_S else 8 * MIB  # small windows stay in cache
         least = max(4 * MIB, 2 * self.piece_bytes)
         # A segment holds a piece that does not compress.
-        return Window(int(min(max(wanted, least), most)), self.piece_bytes + 2**16)
+        segment_bytes = self.piece_bytes + 2**16
+        return Window(int(min(max(wanted, least), most)), segment_bytes, self.connections)
+
+    def with_connections(self, count: int | None) -> Link:
+        """Fix the number of connections, unless it is None."""
+        return self if count is None else replace(self, connections=ConnectionPlan(count, count))
 
     def __str__(self) -> str:
         megabits = 8 * self.bytes_per_s / 1e6
-        return f"{megabits:,.0f} Mbit/s, round trip {1e3 * self.round_trip_s:.1f} ms"
+        several = f" over {count} connections" if (count := self.connections.first) > 1 else ""
+        return f"{megabits:,.0f} Mbit/s{several}, round trip {1e3 * self.round_trip_s:.1f} ms"
 
 
 def spare_threads(world: int) -> int:
@@ -78,22 +96,28 @@ def spare_threads(world: int) -> int:
     return min(max(cores - int(torch.get_num_threads()), 1), _MOST_THREADS)
 
 
-def measure_link(peers: Peers, threads: int) -> Link:
+def measure_link(peers: Peers, threads: int, connections: int | None = None) -> Link:
     """Measure the link between nodes, or inside the only one. Raises CollectiveError.
 
-    All ranks call it.
+    All ranks call it. connections: their number between nodes, if it is not to be chosen.
     """
     if peers.world == 1:
         return Link()
     coding = [seconds / threads for seconds in _coding_s()]
     with collective_errors():
         began = time.process_time()
-        round_trip_s = _round_trip_s(peers) if peers.rank in _ring(peers) else 0.0
+        round_trip_s = _round_trip_s(peers) if _measures(peers) else 0.0
         measured = [round_trip_s, (time.process_time() - began) / _PINGS, threads, *coding]
-        round_trip_s, message_s, most_threads, level_0_s, level_2_s = _worst(peers, measured)
-        bytes_per_s = _bandwidth(peers, round_trip_s)
+        measured.append(sockets.longest_round_trip_s(peers.listeners) or round_trip_s)
+        round_trip_s, message_s, most_threads, *coding, latency_s = _worst(peers, measured)
+        most = connections or (_most_connections(peers) if latency_s > LONG_S else 1)
+        if most == 1 or peers.nodes.count == 1:
+            bytes_per_s, plan = _bandwidth(peers, round_trip_s), _ONE_CONNECTION
+        else:
+            bytes_per_s, plan = _choose_connections(peers, latency_s, most, bool(connections))
+    level_0_s, level_2_s = coding
     piece = piece_bytes(bytes_per_s, max(len(_ring(peers)) - 1, most_threads))
-    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, message_s)
+    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, message_s, plan)
 
 
 def piece_bytes(bytes_per_s: float, at_once: float) -> int:
@@ -144,7 +168,7 @@ def _bandwidth(peers: Peers, round_trip_s: float) -> float:
     They grow until one takes two round trips, which it would not during TCP's slow start.
     """
     for size in (MIB // 4, MIB, 4 * MIB, 16 * MIB):
-        own_s = _second_message_s(peers, size) if peers.rank in _ring(peers) else 0.0
+        own_s = _second_message_s(peers, size) if _measures(peers) else 0.0
         (seconds,) = _worst(peers, [own_s])
         if seconds > 2 * round_trip_s and (seconds > 0.05 or size >= 4 * MIB):
             break
@@ -162,6 +186,58 @@ def _second_message_s(peers: Peers, size: int) -> float:
         times.append(time.monotonic())
     # A rank that was not scheduled in between sees both arrive at once.
     return max(times[1] - times[0], (times[1] - began) / 8)
+
+
+def _most_connections(peers: Peers) -> int:
+    """Each takes two threads, and those of a node's ranks to all other nodes share its link."""
+    sharing = max(peers.nodes.count - 1, 1) * (1 if peers.nodes.is_flat else 2)
+    return max(min(48 // sharing, 32), 1)
+
+
+def _choose_connections(
+    peers: Peers, round_trip_s: float, most: int, is_fixed: bool
+) -> tuple[float, ConnectionPlan]:
+    """Return the bandwidth over several connections, and how many to use."""
+    with contextlib.ExitStack() as cleanup:
+        links: dict[int, Stripes] = {}
+        for peer in {_neighbor(peers, 1), _neighbor(peers, -1)} if _measures(peers) else ():
+            links[peer] = Stripes(peers, peer, _TAG, ConnectionPlan(most, most))
+            cleanup.callback(links[peer].close)
+
+        def rate(size: int, count: int) -> float:
+            own_s = _striped_message_s(peers, links, size, count) if links else 0.0
+            (seconds,) = _worst(peers, [own_s])
+            return size / max(seconds - round_trip_s / 2, seconds / 2)
+
+        size, wanted_s = MIB // 4, max(_PROBE_S, 5 * round_trip_s)
+        rate(1, most)  # opens the connections
+        while size / (best := rate(size, most)) < wanted_s and size < 32 * MIB:
+            size = int(min(1.5 * wanted_s * best, 8 * size, 32 * MIB))
+        if is_fixed:
+            return best, ConnectionPlan(most, most)
+        # TCP recovers from a loss without a time-out only if it has several packets in flight.
+        count = min(max(int(best * round_trip_s) // 2**14, 4), most)
+        most = min(2 * count, most)
+        while count > 1 and (fewer := rate(size, max(count // 4, 1))) > GAIN * best:
+            best, count = fewer, max(count // 4, 1)
+    # At several Gbit/s the CPU may be the limit, and a single connection needs no copies.
+    if best > 250e6 and (single := _bandwidth(peers, round_trip_s)) > best:
+        return single, _ONE_CONNECTION
+    return best, ConnectionPlan(most, count, max(1.0, 16 * round_trip_s))
+
+
+def _striped_message_s(peers: Peers, links: dict[int, Stripes], size: int, count: int) -> float:
+    forward, backward = links[_neighbor(peers, 1)], links[_neighbor(peers, -1)]
+    forward.count.in_use = count
+    outgoing, incoming = np.zeros(size, np.uint8), np.empty(size, np.uint8)
+    began = time.monotonic()
+    for transfer in (backward.receive(incoming), forward.send(outgoing)):
+        transfer.wait(peers.timeout)
+    return time.monotonic() - began
+
+
+def _measures(peers: Peers) -> bool:
+    return peers.rank in _ring(peers)
 
 
 def _ring(peers: Peers) -> list[int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from typing import Any
@@ -19,13 +20,14 @@ from gradwire.torch._comm.rendezvous import (
     STORE_S,
     connect,
     first_line,
+    is_connected,
     user_group,
     within,
 )
+from gradwire.torch._comm.rendezvous import disconnect as disconnect
+from gradwire.torch._comm.stripes import Stripes
 from gradwire.torch.reference import gloo_chunk_elements
 
-_UNUSED_TAG = 840  # Gloo picks its network interface by tag, modulo up to _INTERFACES
-_INTERFACES = 8
 _PROBE_ELEMENTS = 2**19 + 4097
 _STORE_PAUSE_S = 10.0  # after a request that was not answered
 
@@ -53,15 +55,28 @@ class Peers:
 
     def __init__(self, group: Any, timeout: timedelta | None) -> None:
         self.parent = user_group(group)
-        self.timeout = _compat.group_timeout(self.parent) if timeout is None else timeout
+        self._timeout = timeout
         self.rank: int = self.parent.rank()
         self.world: int = self.parent.size()
-        self._backend, self._store = connect(self.parent, self.timeout)
+        self._backend_timeout = self.timeout
+        self._backend, self._store, self.interface, self.listeners = connect(
+            self.parent, self.timeout
+        )
+        self.stripes: weakref.WeakSet[Stripes] = weakref.WeakSet()  #: closed by ``leave``
         self.last_progress = time.monotonic()
         self._wait_s = 0.0
         self._epoch = 0  # failures that all ranks have left behind
         self._store_pause_until = 0.0
         self.nodes = Nodes([0] * self.world, self.rank)  #: one, until they have been found
+
+    @property
+    def timeout(self) -> timedelta:
+        """The one that was given, or else the group's, which a script may raise at any time."""
+        return _compat.group_timeout(self.parent) if self._timeout is None else self._timeout
+
+    @timeout.setter
+    def timeout(self, timeout: timedelta) -> None:
+        self._timeout = timeout
 
     @property
     def others(self) -> list[int]:
@@ -122,6 +137,9 @@ class Peers:
     def _wait(self, post: Callable[[], Any]) -> None:
         began = time.monotonic()
         with collective_errors():
+            if self._timeout is None and self._backend_timeout != (timeout := self.timeout):
+                _compat.set_gloo_timeout(self.backend, timeout)
+                self._backend_timeout = timeout
             post().wait()
         self.last_progress = time.monotonic()
         self._wait_s += self.last_progress - began
@@ -198,16 +216,13 @@ class Peers:
         self._epoch += 1
 
     def is_connected(self, peer: int) -> bool:
-        """Probe a connection with a receive that is never matched, which costs Gloo a few bytes."""
-        try:
-            self.backend.recv([torch.empty(1, device="cpu")], peer, _UNUSED_TAG)
-        except RuntimeError:
-            return False
-        return True
+        return (backend := self._backend) is not None and is_connected(backend, peer)
 
     def leave(self) -> None:
         if (backend := self._backend) is not None:
             disconnect(backend)
+        for stripes in list(self.stripes):
+            stripes.leave()
 
     def _ask_store(self, request: Callable[[Any], str]) -> str:
         store = self._store
@@ -221,18 +236,6 @@ class Peers:
 
     def _key(self, rank: int) -> str:
         return f"cause/{self._epoch}/{rank}"
-
-
-def disconnect(gloo: Any) -> None:
-    """Close a Gloo backend's connections, so that waits on them fail, here and on the peers.
-
-    Gloo's ``abort`` does nothing, but Gloo closes all connections when a receive times out.
-    """
-    buffer = torch.empty(1, device="cpu")
-    for peer in set(range(gloo.size())) - {gloo.rank()}:
-        for tag in range(_UNUSED_TAG, _UNUSED_TAG + _INTERFACES):
-            with contextlib.suppress(RuntimeError):
-                gloo.recv([buffer], peer, tag).wait(timedelta(milliseconds=1))
 
 
 def seconds_to_timeout(seconds: float | timedelta | None) -> timedelta | None:

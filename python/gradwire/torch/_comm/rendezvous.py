@@ -7,22 +7,35 @@ the ranks, and changes the names of the groups that the user creates later.
 from __future__ import annotations
 
 import contextlib
-import fcntl
+import json
 import os
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 from datetime import timedelta
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
+import torch
 import torch.distributed as dist
 
-from gradwire.errors import ArgumentError, TransportError
+from gradwire.errors import ArgumentError, GradwireError, TransportError
 from gradwire.torch import _compat
+from gradwire.torch._comm import sockets
+from gradwire.torch._comm.interfaces import Choice, final_choice, first_choice, host_identity
+from gradwire.torch._comm.sockets import Endpoint
 
 STORE_S = 3.0  #: a store ignores its own time-out while the rank that hosts it is stalled
-_SIOCGIFADDR = 0x8915  # Linux
+_REACH_S = 4.0  # TCP repeats a lost request to connect after 1 and 3 s
+_UNUSED_TAG = 840  # Gloo picks its network interface by tag, modulo up to _INTERFACES
+_INTERFACES = 8
+_FAILED = "connecting the ranks over Gloo failed"
+_ADVICE = (
+    "Set GLOO_SOCKET_IFNAME to a network interface that all hosts can reach, and let their "
+    "firewalls accept TCP connections from each other on all ports"
+)
 _Result = TypeVar("_Result")
 
 
@@ -50,50 +63,65 @@ def user_group(group: Any) -> Any:
     return dist.group.WORLD if group is None else group
 
 
-def connect(parent: Any, timeout: timedelta) -> tuple[Any, Any]:
-    """Return a Gloo backend with the ranks of ``parent``, in their order, and its store."""
+class Connected(NamedTuple):
+    backend: dist.ProcessGroupGloo
+    store: dist.Store  #: with keys of this group alone
+    interface: Choice
+    listeners: set[Endpoint]  #: of all ranks
 
-    def create() -> tuple[Any, Any]:
-        store = _announce(parent, "enabled")
-        _await_ranks(store, parent.size(), timeout.total_seconds())
-        _do_not_preempt()
-        return dist.ProcessGroupGloo(store, parent.rank(), parent.size(), timeout), store
+
+def connect(parent: Any, timeout: timedelta) -> Connected:
+    """Connect the ranks of ``parent``, in their order. Raises TransportError or ArgumentError."""
+
+    def create() -> Connected:
+        do_not_preempt()
+        store, members = _meet(parent, timeout.total_seconds())
+        return _connect_members(store, members, parent.rank(), timeout)
 
     try:
         return within(timeout.total_seconds() + STORE_S, create)
-    except TransportError:
+    except GradwireError:
         raise
     except (RuntimeError, TimeoutError) as error:
-        raise TransportError(
-            f"connecting the ranks over Gloo failed: {first_line(error)}. Set GLOO_SOCKET_IFNAME "
-            "to a network interface that all hosts can reach; Gloo ignores NCCL_SOCKET_IFNAME"
-        ) from error
+        raise TransportError(f"{_FAILED}: {first_line(error)}. {_ADVICE}") from error
 
 
-def own_address() -> str:
-    """Where Gloo listens: on the interfaces that are named, else at the host name's address."""
-    if names := os.environ.get("GLOO_SOCKET_IFNAME"):
-        return ", ".join(f"{_interface_address(name)} ({name})" for name in names.split(","))
-    host = socket.gethostname()
-    with contextlib.suppress(OSError):
-        for family, kind, _, _, address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
-            with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
-                probe.bind(address)
-                return f"{address[0]} (host name {host})"
-    return f"127.0.0.1 (host name {host} has no address)"
+def make_devices(choice: Choice) -> list[tuple[dist.ProcessGroupGloo.Device, Endpoint | None]]:
+    """Create Gloo's devices, each with a thread for I/O and an address that it listens on."""
+    places = [{"interface": name} for name in choice.names] or [{"hostname": choice.address}]
+    return [sockets.with_listener(partial(_compat.gloo_device, **place)) for place in places]
 
 
-def _interface_address(name: str) -> str:
-    with contextlib.suppress(OSError), socket.socket() as probe:
-        answer = fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(40, b"\0"))
-        return socket.inet_ntoa(answer[20:24])
-    return "an address"
+def is_connected(gloo: dist.ProcessGroupGloo, peer: int) -> bool:
+    """Probe a connection with a receive that is never matched, which costs Gloo a few bytes."""
+    try:
+        gloo.recv([torch.empty(1, device="cpu")], peer, _UNUSED_TAG)
+    except RuntimeError:
+        return False
+    return True
+
+
+def disconnect(gloo: Any) -> None:
+    """Close a Gloo backend's connections, so that waits on them fail, here and on the peers.
+
+    Gloo's ``abort`` does nothing, but Gloo closes all connections when a receive times out.
+    """
+    buffer = torch.empty(1, device="cpu")
+    for peer in set(range(gloo.size())) - {gloo.rank()}:
+        for tag in range(_UNUSED_TAG, _UNUSED_TAG + _INTERFACES):
+            with contextlib.suppress(RuntimeError):
+                gloo.recv([buffer], peer, tag).wait(timedelta(milliseconds=1))
 
 
 def decline(parent: Any) -> None:
     """Take the place of ``connect`` under GRADWIRE_DISABLE, so that no enabled rank waits."""
+
+    def announce() -> None:
+        store = _shared_store(parent)
+        _post(store, _disabled_key(store, parent.rank()), str(parent.rank()))
+
     with contextlib.suppress(RuntimeError, TimeoutError, KeyError):
-        within(STORE_S, lambda: _announce(parent, "disabled"))
+        within(STORE_S, announce)
 
 
 def within(seconds: float, call: Callable[[], _Result]) -> _Result:
@@ -120,31 +148,7 @@ def first_line(error: BaseException) -> str:
     return str(error).partition("\n")[0].strip()
 
 
-def _announce(parent: Any, mode: str) -> Any:
-    base = parent.store if isinstance(parent, NewGroup) else _compat.group_store(parent)
-    shared = dist.PrefixStore(f"gradwire/{parent.size()}", base)
-    number = shared.add(f"groups/{parent.rank()}", 1)  # a store may outlive a restarted process
-    store = dist.PrefixStore(str(number), shared)
-    store.set(f"mode/{parent.rank()}", mode)
-    return store
-
-
-def _await_ranks(store: Any, world: int, seconds: float) -> None:
-    deadline = time.monotonic() + seconds
-    for rank in range(world):
-        key = f"mode/{rank}"
-        try:
-            store.wait([key], timedelta(seconds=max(deadline - time.monotonic(), 0.1)))
-        except RuntimeError as error:
-            raise TransportError(
-                f"rank {rank} did not join within {seconds:g} s; every rank of the group must "
-                f"make the same gradwire call at the same point ({first_line(error)})"
-            ) from error
-        if store.get(key) == b"disabled":
-            raise ArgumentError(f"GRADWIRE_DISABLE is set on rank {rank}; set it on all or none")
-
-
-def _do_not_preempt() -> None:
+def do_not_preempt() -> None:
     """Keep the threads that this thread starts from preempting others when they wake up.
 
     Gloo's event loop spins while a sender holds the connection's lock. If it has preempted that
@@ -153,3 +157,155 @@ def _do_not_preempt() -> None:
     with contextlib.suppress(AttributeError, OSError):  # Linux only
         if os.sched_getscheduler(0) == os.SCHED_OTHER:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
+# --- meeting in the store -------------------------------------------------------------------------
+
+
+class _Member(NamedTuple):
+    name: str
+    identity: str
+    choice: Choice
+
+
+def _meet(parent: Any, seconds: float) -> tuple[dist.Store, list[_Member]]:
+    """Wait for all ranks. Returns a new part of the store and what each rank has said of itself.
+
+    A launcher's store outlives restarts, so it may hold meetings that some rank never reached.
+    Rank 0 therefore numbers the meetings, and the others follow it to the latest.
+    """
+    shared, rank, world = _shared_store(parent), parent.rank(), parent.size()
+    disabled = _disabled_key(shared, rank)
+    choice = first_choice(_compat.store_host(shared) or os.environ.get("MASTER_ADDR"))
+    own = json.dumps(_Member(socket.gethostname(), host_identity(), choice))
+    if rank == 0:
+        shared.add("meetings", 1)
+    seen, store, entries = 0, None, list[str]()
+    for _ in _polls(seconds):
+        if store is not None and rank > 0 and (roster := _peek(store, "roster")):
+            return store, _members(roster)
+        if (latest := shared.add("meetings", 0)) != seen:
+            seen, store = latest, dist.PrefixStore(str(latest), shared)
+            if _peek(store, "roster") is None:
+                _post(store, f"rank/{rank}", own)
+            else:
+                store = None
+        while store is not None and rank == 0 and (entry := _peek(store, f"rank/{len(entries)}")):
+            entries.append(entry)
+            if len(entries) == world:
+                _post(store, "roster", roster := f"[{','.join(entries)}]")
+                return store, _members(roster)
+        if (other := _peek(shared, disabled)) is not None:
+            raise ArgumentError(f"GRADWIRE_DISABLE is set on rank {other}; set it on all or none")
+    absent = (r for r in range(world) if store is None or _peek(store, f"rank/{r}") is None)
+    raise TransportError(
+        f"rank {next(absent, 0)} did not join within {seconds:g} s; every rank of the group must "
+        "make the same gradwire call at the same point"
+    )
+
+
+def _members(roster: str) -> list[_Member]:
+    return [_Member(name, host, Choice(*choice)) for name, host, choice in json.loads(roster)]
+
+
+def _shared_store(parent: Any) -> dist.Store:
+    base = parent.store if isinstance(parent, NewGroup) else _compat.group_store(parent)
+    return dist.PrefixStore(f"gradwire/{parent.size()}", base)
+
+
+def _disabled_key(store: dist.Store, rank: int) -> str:
+    """Count this call of a rank. Disabled ranks wait for nobody, so they cannot follow rank 0."""
+    return f"disabled/{store.add(f'calls/{rank}', 1)}"
+
+
+def _post(store: dist.Store, key: str, text: str) -> None:
+    store.set(key, text)
+    store.add(f"{key}/is_set", 1)
+
+
+def _peek(store: dist.Store, key: str) -> str | None:
+    return str(store.get(key).decode()) if store.add(f"{key}/is_set", 0) else None
+
+
+def _polls(seconds: float) -> Iterator[float]:
+    """Yield the elapsed time at growing intervals, until ``seconds`` have passed."""
+    began = time.monotonic()
+    while True:
+        yield (elapsed := time.monotonic() - began)
+        if elapsed > seconds:
+            return
+        time.sleep(min(0.002 + elapsed / 10, 0.25))
+
+
+# --- connecting -----------------------------------------------------------------------------------
+
+
+def _interface(members: list[_Member], rank: int) -> Choice:
+    own = members[rank]
+    return final_choice(own.choice, [m.choice for m in members if m.identity != own.identity])
+
+
+def _connect_members(
+    store: dist.Store, members: list[_Member], rank: int, timeout: timedelta
+) -> Connected:
+    """All ranks succeed, or all raise the error of a rank that has failed."""
+    world = len(members)
+    try:
+        choice = _interface(members, rank)
+        devices, listeners = zip(*make_devices(choice), strict=True)
+        _post(store, f"listeners/{rank}", json.dumps([end for end in listeners if end]))
+        backend = _await_backend(
+            partial(_compat.gloo_backend, store, rank, world, timeout, devices, 2 * len(devices)),
+            lambda: _peek(store, "failure") or _unreachable(store, members, rank, choice),
+        )
+    except (ArgumentError, RuntimeError) as error:
+        if _peek(store, "failure") is None:
+            _post(store, "failure", f"rank {rank} on {members[rank].name}: {first_line(error)}")
+    else:
+        known = store.multi_get([f"listeners/{peer}" for peer in range(world)])
+        ends = {(host, port) for text in known for host, port in json.loads(text)}
+        sockets.configure(ends)
+        count = store.add("connected", 1)
+        for _ in _polls(timeout.total_seconds()):
+            if count == world or (count := store.add("connected", 0)) == world:
+                return Connected(backend, store, choice, ends)
+            if _peek(store, "failure") is not None:
+                break
+    raise TransportError(f"{_FAILED}: {_peek(store, 'failure') or 'timed out'}. {_ADVICE}")
+
+
+def _await_backend(
+    create: Callable[[], dist.ProcessGroupGloo], diagnose: Callable[[], str | None]
+) -> dist.ProcessGroupGloo:
+    """Gloo waits for an unreachable rank until its time-out, and does not say which one it is."""
+    future: Future[dist.ProcessGroupGloo] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(create())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="gradwire-call", daemon=True).start()
+    while not wait([future], _REACH_S).done:
+        if (fault := diagnose()) and not future.done():
+            raise RuntimeError(fault)
+    if future.exception() is not None and (fault := diagnose()):
+        raise RuntimeError(fault)
+    return future.result()
+
+
+def _unreachable(store: dist.Store, members: list[_Member], rank: int, own: Choice) -> str | None:
+    """Describe the first rank that does not accept a connection from this one."""
+    for peer, member in enumerate(members):
+        if member.identity == members[rank].identity:
+            continue
+        for host, port in json.loads(_peek(store, f"listeners/{peer}") or "[]"):
+            try:
+                if Choice(host, "").is_loopback:
+                    raise OSError("that is a loopback address")
+                socket.create_connection((host, port), _REACH_S).close()
+            except OSError as error:
+                target = f"rank {peer} on {member.name} at {host} port {port}"
+                return f"cannot reach {target} from {own}: {error}"
+    return None

@@ -1,0 +1,143 @@
+"""Several connections between two ranks: the same results, their number, and their failures."""
+
+import math
+import random
+import socket
+import threading
+from datetime import timedelta
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
+
+from gradwire.torch import attach  # noqa: E402
+from gradwire.torch._comm import sockets, stripes  # noqa: E402
+from gradwire.torch._comm.connection_count import ConnectionCount, ConnectionPlan  # noqa: E402
+from gradwire.torch._comm.peers import Peers  # noqa: E402
+from ranks import run_ranks, successes  # noqa: E402
+from torch import distributed as dist  # noqa: E402
+from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+
+TIMEOUT = timedelta(seconds=100)
+
+
+class Sender:
+    """Keeps a simulated link busy, whose throughput depends on the number of connections."""
+
+    def __init__(self, plan):
+        self.count, self._now, self._random = ConnectionCount(plan), 0.0, random.Random(0)
+
+    def share_of(self, wanted, throughput, seconds=400, is_limited=True):
+        """The share of the time in which the wanted number is in use."""
+        counts = []
+        for _ in range(4 * seconds):
+            self._now += 0.25
+            size = throughput(self.count.in_use) * 1e6 * self._random.uniform(0.95, 1.05)
+            self.count.record(int(size), self._now, is_limited=is_limited)
+            counts.append(self.count.in_use)
+        return counts.count(wanted) / len(counts)
+
+
+def test_the_number_of_connections_follows_the_link_as_it_changes():
+    sender = Sender(ConnectionPlan(32, 4, 1.0))
+    assert sender.share_of(4, lambda n: 32) > 0.9
+    assert sender.share_of(32, lambda n: n) > 0.9  # packets get lost
+    assert sender.share_of(2, lambda n: 64 / (1 + abs(math.log2(n / 2)))) > 0.9  # a short queue
+
+
+def test_the_number_stays_if_it_is_fixed_or_nothing_waits_for_a_connection():
+    assert Sender(ConnectionPlan(8, 8)).share_of(8, lambda n: 1 / n) == 1
+    assert Sender(ConnectionPlan(8, 2, 1.0)).share_of(2, lambda n: n, is_limited=False) == 1
+
+
+def check_stream(rank, world):
+    peers = Peers(None, None)
+    link = stripes.Stripes(peers, 1 - rank, 0, ConnectionPlan(5, 5))
+    sizes = [1, 2**14, 2**14 + 1, 3_000_001, 7, 2**18, 100_000] * 3
+
+    def messages(sender):
+        generator = np.random.default_rng(sender)
+        return [generator.integers(256, size=size, dtype=np.uint8) for size in sizes]
+
+    for in_use in (5, 1, 3):
+        link.count.in_use = in_use
+        sends = [link.send(message) for message in messages(rank)]
+        for expected in messages(1 - rank):
+            buffer = np.zeros(len(expected) + 9, np.uint8)
+            link.receive(buffer).wait(TIMEOUT)
+            np.testing.assert_array_equal(buffer, np.pad(expected, (0, 9)))
+        for send in sends:
+            send.wait(TIMEOUT)
+    link.send(np.ones(10, np.uint8)).wait(TIMEOUT)
+    with pytest.raises(RuntimeError, match="exceeds its receive buffer"):
+        link.receive(np.zeros(9, np.uint8)).wait(TIMEOUT)
+    dist.barrier()
+    link.close()
+    assert not [thread for thread in threading.enumerate() if thread.name == "gradwire-link"]
+
+
+def test_messages_arrive_whole_and_in_order_over_any_number_of_connections():
+    successes(run_ranks(check_stream, 2))
+
+
+def replicated(**options):
+    torch.manual_seed(0)
+    model = DistributedDataParallel(torch.nn.Linear(400, 400))
+    if options:
+        attach(model, **options)
+    return model
+
+
+def gradient(model, rank):
+    model.zero_grad()
+    batch = torch.randn(8, 400, generator=torch.Generator().manual_seed(rank))
+    model(batch).square().sum().backward()
+    return model.module.weight.grad
+
+
+def check_results(rank, world):
+    expected = gradient(replicated(), rank)
+    for nodes in ([0, 1, 2], [0, 0, 1]):
+        model = replicated(spec="lossless", nodes=nodes, connections=3)
+        assert torch.equal(gradient(model, rank), expected)
+    one, three = (replicated(spec="qsgd", nodes=[0, 1, 2], connections=n) for n in (1, 3))
+    assert torch.equal(gradient(one, rank), gradient(three, rank))
+
+
+def test_results_do_not_depend_on_the_connections():
+    successes(run_ranks(check_results, 3))
+
+
+def check_broken(rank, world, fault):
+    listeners, configure, stripes._GRACE_S = [], sockets.configure, 0.2
+    model = replicated(spec="lossless", nodes=range(world), connections=3, timeout=60)
+    sockets.configure = lambda ends, size: (configure(ends, size), listeners.extend(ends))
+    expected = gradient(model, rank).clone()
+    dist.barrier()
+    if rank == 1 and fault == "closed":
+        for own in sockets._sockets_of(listeners):
+            own.shutdown(socket.SHUT_RDWR)
+            break
+    elif rank == 1:
+        file_chunk = stripes.Stripes._file_chunk
+
+        def damage(self, buffer):
+            stripes.Stripes._file_chunk = file_chunk
+            buffer[15] ^= 0x40  # the offset
+            file_chunk(self, buffer)
+
+        stripes.Stripes._file_chunk = damage
+
+    def train():
+        for _ in range(20):
+            assert torch.equal(gradient(model, rank), expected)
+
+    with pytest.raises(RuntimeError, match=r"connection to rank|damaged header") as caught:
+        train()
+    assert "no progress" not in str(caught.value)
+
+
+@pytest.mark.parametrize("fault", ["closed", "damaged"])
+def test_one_broken_connection_of_several_is_an_error_on_all_ranks(fault):
+    successes(run_ranks(check_broken, 3, fault))

@@ -1,0 +1,194 @@
+"""Ranks on hosts of their own: interfaces, firewalls and long links. Needs root."""
+
+import contextlib
+import ctypes
+import os
+import socket
+import threading
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
+
+import gradwire  # noqa: E402
+from gradwire.torch import DiLoCo, attach  # noqa: E402
+from gradwire.torch._comm import joining, link, rendezvous, sockets  # noqa: E402
+from gradwire.torch._comm.interfaces import nccl_matches  # noqa: E402
+from gradwire.torch._comm.peers import Peers  # noqa: E402
+from ranks import run_ranks, successes  # noqa: E402
+from torch import distributed as dist  # noqa: E402
+from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+
+from bench.training.links import INTERFACE, Link, address, network  # noqa: E402
+
+TIMEOUT = timedelta(seconds=100)
+FORGET_S = 2.5
+
+
+def on_hosts(worker, hosts, *arguments, text="1gbit", passes=None):
+    with contextlib.ExitStack() as cleanup:
+        try:
+            spaces = cleanup.enter_context(network(Link.parse(text), hosts, passes))
+        except (OSError, RuntimeError) as error:
+            pytest.skip(f"needs root and network namespaces: {error}")
+        return successes(run_ranks(worker, hosts, spaces, *arguments))
+
+
+def enter(space):
+    """Move to a host. The default group and its store keep their connections outside."""
+    with Path("/run/netns", space).open() as file:
+        assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
+    del os.environ["GLOO_SOCKET_IFNAME"]
+
+
+def flow(packet):
+    return frozenset([packet[12:16] + packet[20:22], packet[16:20] + packet[22:24]])
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("eth", ["eth10", "eth1"]),
+        ("ib,eth1", ["ib0", "eth10", "eth1"]),
+        ("=eth1", ["eth1"]),
+        ("^eth", ["ib0", "docker0", "lo"]),
+        ("^=eth1,lo,docker0", ["eth10", "ib0"]),
+        ("wlan", []),
+    ],
+)
+def test_nccl_socket_ifname_is_read_as_nccl_reads_it(text, expected):
+    assert nccl_matches(text, ["lo", "docker0", "eth10", "eth1", "ib0"]) == expected
+
+
+def check_interfaces(rank, world, spaces):
+    enter(spaces[rank])
+    # Debian resolves a host's own name to this address.
+    store = dist.TCPStore(address(0) if rank else "127.0.1.1", 5000, world, rank == 0, TIMEOUT)
+
+    def connect(parent, **variables):
+        os.environ.update(variables)
+        try:
+            peers = Peers(parent, TIMEOUT)
+        finally:
+            for name in variables:
+                del os.environ[name]
+        assert peers.all_gather(torch.tensor(rank)).tolist() == [0, 1]
+        assert (peers.interface.address, peers.interface.interface) == (address(rank), INTERFACE)
+        return peers.interface.reason
+
+    group, rendezvous._REACH_S = rendezvous.NewGroup(store, rank, world), 1
+    reasons = [
+        connect(group),
+        connect(group, NCCL_SOCKET_IFNAME="link"),
+        connect(group, NCCL_SOCKET_IFNAME="lo", GLOO_SOCKET_IFNAME=INTERFACE),
+        connect(None),  # its store tells nothing of the route
+    ]
+    with pytest.raises(gradwire.TransportError, match=r"cannot reach rank . .* a loopback address"):
+        connect(group, GLOO_SOCKET_IFNAME="lo")
+    dist.barrier()
+    return reasons
+
+
+def test_hosts_find_their_interface():
+    named = ["NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "the first interface"]
+    assert on_hosts(check_interfaces, 2) == [
+        ["the route to the other ranks", *named],
+        ["the route to the store", *named],
+    ]
+
+
+def check_unreachable(rank, world, spaces):
+    enter(spaces[rank])
+    rendezvous._REACH_S = 1
+    with pytest.raises(gradwire.TransportError) as caught:
+        Peers(None, TIMEOUT)
+    return str(caught.value)
+
+
+def test_all_ranks_learn_which_two_cannot_reach_each_other():
+    blocked = {socket.inet_aton(address(host)) for host in (1, 2)}
+    for message in on_hosts(check_unreachable, 3, passes=lambda p: {p[12:16], p[16:20]} != blocked):
+        assert "cannot reach rank 1" in message or "cannot reach rank 2" in message
+        assert address(1) in message
+        assert address(2) in message
+
+
+def check_quiet(rank, world, spaces):
+    enter(spaces[rank])
+
+    def site(keep_alive_s, **options):
+        sockets.KEEP_ALIVE_S, model = keep_alive_s, torch.nn.Linear(256, 256)
+        optimizer = DiLoCo(model, torch.optim.SGD(model.parameters(), lr=0.1), **options)
+        optimizer.sync()
+        return optimizer
+
+    kept = [site(1, connections=1), site(1, connections=3)]
+    forgotten = site(1000, timeout=4)
+    time.sleep(FORGET_S + 1)
+    for optimizer in kept:
+        optimizer.sync()
+    with pytest.raises(gradwire.TransportError):
+        forgotten.sync()
+
+
+def test_connections_survive_a_firewall_that_forgets_idle_ones():
+    last_seen = {}
+
+    def passes(packet):
+        now = time.monotonic()
+        if is_known := now - last_seen.get(flow(packet), now) < FORGET_S:
+            last_seen[flow(packet)] = now
+        return is_known
+
+    on_hosts(check_quiet, 2, passes=passes)
+
+
+def check_stalled(rank, world, spaces):
+    enter(spaces[rank])
+    model = DistributedDataParallel(torch.nn.Linear(512, 512))
+    attach(model, "lossless", connections=4, timeout=4)
+
+    def train():
+        for _ in range(20):
+            model(torch.randn(64, 512)).square().sum().backward()
+
+    with pytest.raises(RuntimeError, match=r"no progress|rank . failed|closed"):
+        train()
+
+
+def test_one_stalled_connection_of_several_is_an_error_on_all_ranks():
+    carried, stalled = {}, []
+
+    def passes(packet):
+        carried[flow(packet)] = carried.get(flow(packet), 0) + len(packet)
+        if not stalled and carried[flow(packet)] > 2_000_000:
+            stalled.append(flow(packet))
+        return flow(packet) not in stalled
+
+    on_hosts(check_stalled, 2, passes=passes)
+
+
+def check_long_link(rank, world, spaces):
+    enter(spaces[rank])
+    joining.measure_link, link._PROBE_S = link.measure_link, 0.05
+    plain, model = (DistributedDataParallel(torch.nn.Linear(512, 512)) for _ in range(2))
+    model.load_state_dict(plain.state_dict())
+    state, batch = attach(model, "lossless"), torch.randn(64, 512) + rank
+    for module in (plain, model):
+        module(batch).square().sum().backward()
+    assert torch.equal(model.module.weight.grad, plain.module.weight.grad)
+    threads = [thread for thread in threading.enumerate() if thread.name == "gradwire-link"]
+    dist.barrier()
+    state.close()
+    for thread in threads:
+        thread.join(30)
+    assert not any(thread.is_alive() for thread in threads)
+    return len(threads)
+
+
+def test_only_a_long_link_gets_several_connections():
+    assert min(on_hosts(check_long_link, 2, text="50mbit+20ms")) > 2
+    assert on_hosts(check_long_link, 2, text="1gbit") == [0, 0]

@@ -1,0 +1,83 @@
+"""Meeting in a store that outlives restarts, and following the group's time-out."""
+
+import os
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
+
+import gradwire  # noqa: E402
+from gradwire.torch import attach  # noqa: E402
+from gradwire.torch._comm import sockets  # noqa: E402
+from gradwire.torch._comm.peers import Peers  # noqa: E402
+from gradwire.torch._comm.rendezvous import NewGroup  # noqa: E402
+from ranks import run_ranks, successes  # noqa: E402
+from torch import distributed as dist  # noqa: E402
+from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+
+
+@pytest.mark.parametrize("arrived", [[0], [1], [0, 1], [1, 2]])
+@pytest.mark.parametrize("late", [0, 2])
+def test_ranks_connect_after_an_attempt_that_only_some_reached(arrived, late):
+    store = dist.HashStore()
+    for rank in arrived:
+        with pytest.raises(gradwire.TransportError, match="did not join"):
+            Peers(NewGroup(store, rank, 3), timedelta(milliseconds=10))
+
+    def restart(rank):
+        time.sleep(0.05 if rank == late else 0)
+        peers = Peers(NewGroup(store, rank, 3), timedelta(seconds=60))
+        return peers, peers.all_gather(torch.tensor(rank)).tolist()
+
+    with ThreadPoolExecutor(3) as pool:
+        assert [ranks for _, ranks in pool.map(restart, range(3))] == [[0, 1, 2]] * 3
+
+
+def check_raised_timeout(rank, world):
+    group = dist.new_group(timeout=timedelta(seconds=60))
+    model = DistributedDataParallel(torch.nn.Linear(8, 8), process_group=group)
+    dist.barrier()
+    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=1.5), group)
+    peers = Peers(group, None)
+    attach(model, "lossless")
+    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=60), group)
+    for _ in range(3):  # DDP itself waits for all ranks in the second step
+        model(torch.ones(8)).sum().backward()
+    with ThreadPoolExecutor(1) as pool:
+        time.sleep(2.5 if rank == 0 else 0)
+        gathered = pool.submit(peers.all_gather, torch.tensor(rank))
+        model(torch.ones(8)).sum().backward()
+        return gathered.result().tolist()
+
+
+def test_a_time_out_that_is_raised_after_attach_holds_for_exchanges_and_collectives():
+    assert successes(run_ranks(check_raised_timeout, 2)) == [[0, 1]] * 2
+
+
+def check_keep_alives(rank, world):
+    def connections():
+        return {
+            (own.getsockname(), own.getpeername()): (
+                bool(own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)),
+                os.get_blocking(own.fileno()),
+            )
+            for own in sockets._tcp_sockets()
+            if not own.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+        }
+
+    dist.barrier()
+    before = connections()
+    socket.setdefaulttimeout(5)
+    peers = Peers(None, None)
+    after = connections()
+    peers.all_true(True)
+    assert {ends: after.pop(ends) for ends in before} == before
+    return [is_on for is_on, _ in after.values()]
+
+
+def test_keep_alives_are_set_on_our_connections_and_on_no_others():
+    assert successes(run_ranks(check_keep_alives, 3)) == [[True, True]] * 3
