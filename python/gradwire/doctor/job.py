@@ -1,0 +1,50 @@
+"""The job that the user describes, and its step time under a given cost of communication."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+#: Bytes per gradient element. Under autocast, float32 gradients hold bfloat16 values.
+DTYPES = {"bf16": 2, "fp16": 2, "autocast": 4, "f32": 4}
+_BUCKET_BYTES = 25 * 2**20  # DDP's default
+_FORWARD_SHARE = 1 / 3  # a backward pass has twice the matrix products of a forward pass
+
+
+@dataclass(frozen=True)
+class Cost:
+    """The time of an exchange of gradients, as a linear function of their number."""
+
+    fixed_s: float
+    element_s: float
+
+    @classmethod
+    def fit(cls, small: tuple[int, float], large: tuple[int, float]) -> Cost:
+        """Take two pairs of elements and seconds. Noise must not make either term negative."""
+        (few, short_s), (many, long_s) = small, large
+        slope = (long_s - short_s) / (many - few) if many > few else math.inf
+        element_s = min(slope, long_s / many) if slope > 0 else long_s / many
+        return cls(max(long_s - element_s * many, 0.0), element_s)
+
+
+@dataclass(frozen=True)
+class Job:
+    parameters: int
+    dtype: str
+    compute_s: float  #: of a step on one device, without communication
+
+    @property
+    def forward_s(self) -> float:
+        return _FORWARD_SHARE * self.compute_s
+
+    def step_s(self, cost: Cost) -> float:
+        """DDP sends a bucket once the backward pass has filled it and the previous one has gone."""
+        bucket = min(_BUCKET_BYTES // DTYPES[self.dtype], self.parameters)
+        last_bucket = self.parameters % bucket or bucket
+        first_ready_s = (
+            self.forward_s + (self.compute_s - self.forward_s) * bucket / self.parameters
+        )
+        return cost.fixed_s + max(
+            first_ready_s + cost.element_s * self.parameters,
+            self.compute_s + cost.element_s * last_bucket,
+        )
