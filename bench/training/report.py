@@ -15,6 +15,8 @@ TITLES = {
     "fsdp2_whole": "FSDP2 against plain FSDP2",
     "optimizer": "ShardedOptimizer against DDP with AdamW",
     "backend": "One all-reduce on the gradwire backend against Gloo",
+    "diloco": "A round of DiLoCo",
+    "doctor": "The predictions of gradwire.doctor",
     "bytes": "Bytes by ranks and gradient accumulation",
     "finetune": "examples/finetune.py against plain DDP, with real compute",
 }
@@ -35,12 +37,24 @@ def link_use(row: Row, which: str) -> float:
     return float(row[which]["wire_bytes"] / capacity)
 
 
+def has_plain_baseline(row: Row) -> bool:
+    """Otherwise the row's "plain" is the same spec over one connection."""
+    return bool(row.get("baseline", "plain") == "plain")
+
+
 def layout(row: Row) -> str:
     return f"{row['ranks'] // row['per_host']} x {row['per_host']}"
 
 
 def _beside_plain(value: Callable[[Row, str], float]) -> Callable[[Row], str]:
     return lambda row: f"{value(row, 'measured'):.2f} ({value(row, 'plain'):.2f})"
+
+
+def _prediction(row: Row, which: str) -> str:
+    if "predicted_ms" not in row:
+        return "-"
+    predicted = row["predicted_ms"][which]
+    return f"{predicted:.0f} ({predicted / row[which]['step_ms'] - 1:+.0%})"
 
 
 def _in_use(row: Row) -> str:
@@ -60,6 +74,8 @@ COLUMNS: dict[str, Callable[[Row], object]] = {
     "in use": _in_use,
     "plain ms": lambda row: round(row["plain"]["step_ms"]),
     "step ms": lambda row: round(row["measured"]["step_ms"]),
+    "predicted plain ms": lambda row: _prediction(row, "plain"),
+    "predicted step ms": lambda row: _prediction(row, "measured"),
     "speed-up": lambda row: f"{speed_up(row):.2f}",
     "bytes allow": lambda row: f"{1 / relative(row, 'wire_bytes'):.2f}",
     "bytes": lambda row: f"{relative(row, 'wire_bytes'):.3f}",
@@ -79,7 +95,14 @@ def _cells(row: Row) -> dict[str, str]:
     omitted = OMITTED.get(row["kind"], {"micro-batches"})
     if not row["compute_ms"]:
         omitted = omitted | {"compute ms"}
-    return {name: str(cell(row)) for name, cell in COLUMNS.items() if name not in omitted}
+    if row["kind"] != "doctor":
+        omitted = omitted | {"predicted plain ms", "predicted step ms"}
+    baseline = "plain" if has_plain_baseline(row) else "one connection"
+    return {
+        name.replace("plain", baseline): str(cell(row))
+        for name, cell in COLUMNS.items()
+        if name not in omitted
+    }
 
 
 def summary(row: Row) -> str:
@@ -90,6 +113,7 @@ def summary(row: Row) -> str:
 
 def _key(row: Row) -> tuple[Any, ...]:
     rest = [row[name] for name in ("model", "dtype", "micro_batches", "compute_ms", "spec")]
+    rest.append(has_plain_baseline(row))
     return row["kind"], row["ranks"], row["per_host"], Link.parse(row["link"]), *rest
 
 
@@ -106,8 +130,11 @@ def merge(path: Path, new_rows: list[Row]) -> list[Row]:
 
 
 def _title(row: Row) -> str:
-    hosts = ", several ranks per host" if row["per_host"] > 1 else ""
-    return TITLES[row["kind"]] + hosts + (", simulated compute" if row["compute_ms"] else "")
+    title = TITLES[row["kind"]]
+    if not has_plain_baseline(row):
+        title = f"{title.partition(' against ')[0]}: several connections against one"
+    hosts = ", several ranks per host" if row["per_host"] > 1 and row["kind"] != "doctor" else ""
+    return title + hosts + (", simulated compute" if row["compute_ms"] else "")
 
 
 def markdown(rows: list[Row]) -> str:

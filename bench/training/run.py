@@ -55,7 +55,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--elements",
         type=positive,
         help=f"default: {ELEMENTS}, of which a quarter is used with latency; "
-        f"{NODE_ELEMENTS} on any link if hosts have several ranks",
+        f"{NODE_ELEMENTS} on any link if hosts have several ranks; some suites have their own",
     )
     add("--whole-models", action="store_true", help="replay every gradient instead of a sample")
     add("--captures", type=Path, default=machine.ROOT / "build/gradients", help="from capture.py")
@@ -73,7 +73,8 @@ def make_parser() -> argparse.ArgumentParser:
         "--specs",
         nargs="+",
         help='gradwire specs; local:SPEC adds local_group="auto", and subgroup:SPEC a process '
-        "group of the host's ranks; fp16_hook and torch_zero are PyTorch's",
+        "group of the host's ranks; single:SPEC adds connections=1; fp16_hook and torch_zero are "
+        "PyTorch's",
     )
     return parser
 
@@ -113,6 +114,8 @@ def capture_missing(cases: Cases, folder: Path) -> None:
 
 
 def sample_elements(case: Case, requested: int | None) -> int:
+    if case.elements:
+        return requested or case.elements
     if case.per_host > 1:
         return requested or NODE_ELEMENTS
     is_slow = case.kind == "bytes" or Link.parse(case.link).round_trip_ms

@@ -6,7 +6,7 @@ from typing import Any
 from matplotlib.figure import Figure
 
 from bench.training.links import Link
-from bench.training.report import Row, layout, speed_up
+from bench.training.report import Row, has_plain_baseline, layout, speed_up
 
 PANELS = {"bf16": "bf16 gradients", "autocast": "bf16 autocast (f32 gradients)"}
 SERIES = {
@@ -69,7 +69,9 @@ def draw_nodes(rows: list[Row], path: Path) -> None:
 
 
 def _is_plain_setup(row: Row) -> bool:
-    return not (row["compute_ms"] or Link.parse(row["link"]).loss_percent)
+    return has_plain_baseline(row) and not (
+        row["compute_ms"] or Link.parse(row["link"]).loss_percent
+    )
 
 
 def _save(title: str, panels: dict[str, Panel], series: list[Series], path: Path) -> None:

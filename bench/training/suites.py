@@ -3,7 +3,7 @@
 import itertools
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 #: Hugging Face repository and task of each model.
 MODELS = {
@@ -13,13 +13,16 @@ MODELS = {
     "vit-base-patch16-224": ("google/vit-base-patch16-224", "ImageClassification"),
 }
 DTYPES = ("bf16", "autocast", "f32")
-TRAINERS = ("ddp", "fsdp2", "fsdp2_whole", "optimizer", "backend")
+TRAINERS = ("ddp", "fsdp2", "fsdp2_whole", "optimizer", "backend", "diloco")
 LINKS = ("100mbit+40ms", "300mbit+10ms", "1gbit", "2500mbit", "10gbit")
 NODE_LINKS = ("100mbit", "100mbit+20ms")
 #: Prefixes of a spec: local_group="auto", or a process group of the host's ranks.
 LOCAL, SUBGROUP = "local:", "subgroup:"
+#: Prefix of a spec: connections=1.
+SINGLE = "single:"
+LOSSY_LINK = "300mbit+40ms+0.05%"
 #: PyTorch's own contenders, and the kinds of case that have them.
-TORCH_SPECS = {"fp16_hook": ("ddp", "bytes"), "torch_zero": ("optimizer",)}
+TORCH_SPECS = {"fp16_hook": ("ddp", "bytes", "doctor"), "torch_zero": ("optimizer",)}
 
 
 @dataclass(frozen=True)
@@ -34,6 +37,8 @@ class Case:
     micro_batches: int
     per_host: int = 1
     compute_ms: int = 0  #: simulated accelerator time per step
+    elements: int = 0  #: of the sample; 0 for the default
+    baseline: str = "plain"
 
     @property
     def hosts(self) -> int:
@@ -52,6 +57,24 @@ class Grid:
     dtypes: Sequence[str] = ("bf16", "autocast")
     micro_batches: Sequence[int] = (1,)
     compute: Sequence[int] = (0,)
+    elements: int = 0
+    baseline: str = "plain"
+
+
+def _against_one_connection(link: str, elements: int, kind: str = "ddp") -> Grid:
+    baseline = f"{SINGLE}lossless"
+    return Grid([link], kinds=[kind], dtypes=["autocast"], elements=elements, baseline=baseline)
+
+
+def _predicted(link: str, layout: str, dtype: str, compute: int, elements: int) -> Grid:
+    return Grid(
+        [link],
+        kinds=["doctor"],
+        layouts=[layout],
+        dtypes=[dtype],
+        compute=[compute],
+        elements=elements,
+    )
 
 
 SUITES = {
@@ -90,7 +113,18 @@ SUITES = {
         Grid(["2500mbit"], ["lossless", "fp16_hook", "qsgd"], dtypes=["autocast"], compute=[180]),
         Grid(["100mbit"], layouts=["2x4"], dtypes=["bf16"], compute=[1000]),
     ],
-    "loss": [Grid(["300mbit+40ms", "300mbit+40ms+0.05%"], dtypes=["bf16"])],
+    "connections": [
+        _against_one_connection(LOSSY_LINK, 12_000_000),
+        _against_one_connection("1gbit+80ms", 100_000_000),
+        _against_one_connection("300mbit+40ms", 12_000_000),
+    ],
+    "diloco": [_against_one_connection(LOSSY_LINK, 3_000_000, "diloco")],
+    "doctor": [
+        _predicted("1gbit", "2x1", "autocast", 600, 50_000_000),
+        _predicted("100mbit", "2x2", "bf16", 500, 8_000_000),
+        _predicted("300mbit+10ms", "3x1", "bf16", 500, 20_000_000),
+        _predicted("10gbit", "2x1", "bf16", 100, 100_000_000),
+    ],
     "finetune": [
         Grid(
             ["1gbit"],
@@ -127,6 +161,7 @@ def select(grids: Iterable[Grid]) -> dict[Case, list[str]]:
             grid.compute,
         ):
             case = Case(kind, link, hosts * per_host, model, dtype, batches, per_host, compute)
+            case = replace(case, elements=grid.elements, baseline=grid.baseline)
             for spec in grid.specs:
                 if kind in TORCH_SPECS.get(spec, [kind]) and spec not in cases.get(case, []):
                     cases.setdefault(case, []).append(spec)

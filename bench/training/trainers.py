@@ -15,7 +15,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from bench.training.replay import Replay
-from bench.training.suites import LOCAL, SUBGROUP
+from bench.training.suites import LOCAL, SINGLE, SUBGROUP
 
 LEARNING_RATE = 5e-5  # the default of Hugging Face's Trainer
 BLOCKS = 4
@@ -79,6 +79,15 @@ def optimizer(
     return Trainer(model, sharded, sharded.stats)
 
 
+def diloco(spec: str, weights: list[torch.Tensor], dtype: torch.dtype, compute_ms: int) -> Trainer:
+    """Every step is a round. The baseline "plain" sends the outer gradients uncompressed."""
+    model = Replay(weights, 1, compute_ms).to(dtype)
+    inner = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE)
+    options = _options("lossless(coder=stored)" if spec == "plain" else spec)
+    outer = gradwire.torch.DiLoCo(model, inner, sync_every=1, **options)
+    return Trainer(model, outer, outer.stats)
+
+
 class AllReduce(Trainer):
     """Sums the gradients as one flat tensor, without a model."""
 
@@ -103,6 +112,8 @@ def _options(spec: str) -> dict[str, Any]:
     """gradwire's arguments for a spec that may have a prefix."""
     if spec.startswith(LOCAL):
         return {"spec": spec.removeprefix(LOCAL), "local_group": "auto"}
+    if spec.startswith(SINGLE):
+        return _options(spec.removeprefix(SINGLE)) | {"connections": 1}
     if spec.startswith(SUBGROUP):
         host, _ = dist.new_subgroups(int(os.environ["LOCAL_WORLD_SIZE"]))
         return {"spec": spec.removeprefix(SUBGROUP), "local_group": host}
@@ -116,6 +127,8 @@ def _replicate(model: Replay) -> DistributedDataParallel:
 BY_KIND: dict[str, Callable[..., Trainer]] = {
     "ddp": ddp,
     "bytes": ddp,
+    "doctor": ddp,
+    "diloco": diloco,
     "fsdp2": partial(fsdp2, gather="delta"),
     "fsdp2_whole": partial(fsdp2, gather="whole"),
     "optimizer": optimizer,

@@ -16,15 +16,17 @@ import gradwire
 import torch
 import torch._dynamo  # PyTorch would import it on first use, in every rank
 import torch.distributed as dist
+from gradwire.doctor.examination import examine
+from gradwire.doctor.job import Job
 
 from bench.training.links import INTERFACE
 from bench.training.replay import load_sample, with_random_signs
 from bench.training.report import Row, summary
-from bench.training.suites import Case
+from bench.training.suites import LOCAL, TORCH_SPECS, Case
 from bench.training.trainers import BY_KIND, Trainer
 
 MAX_TUNING_STEPS = 60
-KINDS_WITH_OPTIMIZER = ("fsdp2", "optimizer")
+KINDS_WITH_OPTIMIZER = ("fsdp2", "optimizer", "diloco")
 
 
 def load_gradients(case: Case, captures: Path, elements: int | None) -> list[torch.Tensor]:
@@ -97,6 +99,16 @@ def train(trainer: Trainer, schedule: list[list[torch.Tensor]], warm_up: int) ->
     }
 
 
+def predict(case: Case, specs: list[str], gradients: list[torch.Tensor]) -> dict[str, float]:
+    """The doctor's step times in ms. It learns of the job only what its command line takes."""
+    job = Job(sum(map(torch.numel, gradients)), case.dtype, case.compute_ms / 1e3)
+    own = [spec for spec in specs if spec not in TORCH_SPECS and ":" not in spec]
+    return {
+        LOCAL * p.contender.sums_nodes_first + p.contender.name: round(1e3 * p.step_s, 1)
+        for p in examine(job, own, torch.device("cpu")).predictions
+    }
+
+
 def measure(job: dict[str, Any]) -> Iterator[Row]:
     """Yield a row per spec. That of a spec which gradwire rejects has the key "error"."""
     case, captures = Case(**job["case"]), Path(job["captures"])
@@ -114,9 +126,12 @@ def measure(job: dict[str, Any]) -> Iterator[Row]:
         trainer = BY_KIND[case.kind](spec, weights, gradients[0].dtype, case.compute_ms)
         return train(trainer, schedule, job["warm_up"]), trainer.result_bits()
 
-    plain, plain_bits = run("plain")
+    plain, plain_bits = run(case.baseline)
+    predicted = predict(case, job["specs"], gradients) if case.kind == "doctor" else {}
     for spec in job["specs"]:
         row = job["case"] | {"spec": spec, "elements": sum(map(torch.numel, gradients))}
+        if spec in predicted:
+            row["predicted_ms"] = {"plain": predicted["plain"], "measured": predicted[spec]}
         try:
             result, bits = run(spec)
         except gradwire.ArgumentError as error:  # raised on every rank
