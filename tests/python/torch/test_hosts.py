@@ -15,9 +15,10 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
 from gradwire.torch import DiLoCo, attach  # noqa: E402
-from gradwire.torch._comm import joining, link, rendezvous, sockets  # noqa: E402
+from gradwire.torch._comm import link, rendezvous, sockets  # noqa: E402
 from gradwire.torch._comm.interfaces import nccl_matches  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
+from gradwire.torch._session import joining  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
