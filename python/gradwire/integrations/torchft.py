@@ -26,8 +26,9 @@ _TIMEOUT = timedelta(seconds=60)
 class ProcessGroupGradwire(ProcessGroupWrapper):  # type: ignore[misc]
     """Replaces ``torchft.ProcessGroupGloo`` in ``Manager(pg=...)``, with bit-identical results.
 
-    spec, min_bytes, threads: as for ``gradwire.torch.register_backend``. timeout: how long to wait
-    for a replica that makes no progress, as a timedelta or in seconds. Raises ArgumentError.
+    spec, min_bytes, threads, connections: as for ``gradwire.torch.register_backend``. timeout: how
+    long to wait for a replica that makes no progress, as a timedelta or in seconds. Raises
+    ArgumentError.
 
     A lost replica raises nothing in ``configure`` or ``allreduce``, because torchft's DDP does not
     survive that. ``errored()`` reports it instead, and so the manager discards the step.
@@ -42,9 +43,10 @@ class ProcessGroupGradwire(ProcessGroupWrapper):  # type: ignore[misc]
         timeout: timedelta | float = _TIMEOUT,
         min_bytes: int = 65536,
         threads: int | None = None,
+        connections: int | None = None,
     ) -> None:
         super().__init__(timeout=seconds_to_timeout(timeout) or _TIMEOUT)
-        self._create = group_factory("ProcessGroupGradwire", spec, min_bytes, threads)
+        self._create = group_factory("ProcessGroupGradwire", spec, min_bytes, threads, connections)
         self._counters = Counters()
         self._error: Exception | None = None
 

@@ -47,6 +47,7 @@ def hook(
     threads: int | None = None,
     local_group: Any = None,
     nodes: Sequence[int | str] | None = None,
+    connections: int | None = None,
     optimizer: object = None,
     scaler: Scaler | None = None,
 ) -> tuple[HookState, DdpHook]:
@@ -65,6 +66,8 @@ def hook(
     local_group: "auto", or the process group of this rank's node. Each node then sums its
     gradients first, which sends less between nodes; results differ from DDP's in the last bits.
     nodes: a node name or number for each rank of the job, in place of the detected ones.
+    connections: TCP connections between two ranks on different nodes; None: one on a short link,
+    else as many as are measured to be fastest. The result is the same.
     order: the summation order. "gloo" is bit-identical to DDP on Gloo without a hook. "rank" adds
     x0 + x1 + ... in float32, independently of backend and bucketing (see ``reference_mean``).
     None: "gloo", or "rank" with a warning if this Gloo adds differently. Lossy methods use "rank".
@@ -95,6 +98,7 @@ def hook(
         threads=threads,
         local_group=local_group,
         nodes=nodes,
+        connections=connections,
     )
 
     plain = _compat.uncompiled(model)

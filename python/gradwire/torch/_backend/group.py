@@ -25,7 +25,11 @@ from gradwire.torch._stats import Counters, Stats
 
 
 def register_backend(
-    spec: str = "lossless", *, min_bytes: int = 65536, threads: int | None = None
+    spec: str = "lossless",
+    *,
+    min_bytes: int = 65536,
+    threads: int | None = None,
+    connections: int | None = None,
 ) -> None:
     """Make "gradwire" a backend for ``init_process_group`` and ``new_group``.
 
@@ -33,20 +37,20 @@ def register_backend(
     bit. ``stats(group)`` counts their bytes. A later call applies to groups created after it.
 
     spec: "lossless", optionally with codec options. min_bytes: smaller tensors go through Gloo
-    uncompressed. threads: as for ``hook``. Raises ArgumentError.
+    uncompressed. threads, connections: as for ``hook``. Raises ArgumentError.
     """
-    create = group_factory("register_backend", spec, min_bytes, threads)
+    create = group_factory("register_backend", spec, min_bytes, threads, connections)
     dist.Backend.register_backend("gradwire", create, devices=["cpu"])
 
 
 def group_factory(
-    caller: str, spec: str, min_bytes: int, threads: int | None
+    caller: str, spec: str, min_bytes: int, threads: int | None, connections: int | None
 ) -> Callable[..., CompressedGroup]:
     """Check the options and bind them to ``CompressedGroup``. Raises ArgumentError."""
     _compat.require_version("2.13", caller)
     if not isinstance(min_bytes, int) or min_bytes < 1:
         raise ArgumentError(f"min_bytes must be a positive integer, got {min_bytes!r}")
-    wishes = Wishes(spec, threads=threads)
+    wishes = Wishes(spec, threads=threads, connections=connections)
     _check_spec(options_of(wishes))
     return partial(CompressedGroup, wishes=wishes, min_bytes=min_bytes)
 

@@ -10,6 +10,7 @@ from gradwire import _core
 from gradwire._options import thread_count
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
+from gradwire.torch._comm.connection_count import MOST_CONNECTIONS
 from gradwire.torch._comm.link import Link
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.rules import Parameters, Rules, make_rules, unknown_parameters
@@ -36,6 +37,7 @@ class Options:
     is_hierarchical: bool = False  #: there is a ``local_group``
     is_disabled: bool = False  #: by GRADWIRE_DISABLE, which has made the spec "none"
     shares_residuals: bool = False  #: it is "auto"; else a node's first rank has them all
+    connections: int | None = None  #: between ranks of different nodes; None: chosen from the link
 
     def way(self, world: int) -> str:
         """The exchange that is used; beyond two ranks, gathering sends more than a ring."""
@@ -63,6 +65,7 @@ class Options:
         return (
             f"spec {self.spec.text!r}, order {self.order!r}, exchange {self.exchange!r}, "
             f"piece_elements {self.piece_elements}, gather {self.gather!r}, "
+            f"connections {self.connections}, "
             f"{'a local_group, ' if self.is_hierarchical else ''}gradwire {gradwire.__version__}"
         )
 
@@ -80,6 +83,7 @@ def make_options(
     gather: object = "whole",
     threads: int | None = None,
     local_group: object = None,
+    connections: object = None,
 ) -> Options:
     """Check the arguments of ``attach``; GRADWIRE_DISABLE=1 makes every spec "none" alone."""
     parsed, checked = parse_spec(spec), make_rules(rules, parameters)
@@ -113,13 +117,14 @@ def make_options(
         parsed,
         _one_of("order", order or "gloo", _ORDERS),
         _one_of("exchange", exchange, _WAYS),
-        _piece(piece_elements),
+        _count("piece_elements", piece_elements, _MAX_PIECE),
         checked,
         gathered,
         (parsed.threads or 0) if threads is None else thread_count(threads),
         is_hierarchical=local_group is not None,
         is_disabled=is_disabled(),
         shares_residuals=isinstance(local_group, str),
+        connections=_count("connections", connections, MOST_CONNECTIONS),
     )
 
 
@@ -159,9 +164,9 @@ def _one_of(name: str, value: object, words: tuple[str, ...]) -> str:
     raise ArgumentError(f"{name} must be one of {', '.join(words)}, got {value!r}")
 
 
-def _piece(value: object) -> int | None:
+def _count(name: str, value: object, most: int) -> int | None:
     if value is None:
         return None
-    if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= _MAX_PIECE:
-        raise ArgumentError(f"piece_elements must be 1 to {_MAX_PIECE}, got {value!r}")
+    if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= most:
+        raise ArgumentError(f"{name} must be 1 to {most}, got {value!r}")
     return value

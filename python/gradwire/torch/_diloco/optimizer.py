@@ -47,6 +47,7 @@ class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         rules: Sequence[Rule] | None = None,
         group: Any = None,
         timeout: float | None = None,
+        connections: int | None = None,
     ) -> None:
         """Wrap the inner optimizer on all ranks; all models become that of the first site.
 
@@ -60,6 +61,7 @@ class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         delay: steps that training continues during an exchange, up to sync_every // fragments.
         group: the ranks of all sites, by default the world.
         timeout: seconds to wait for another site, by default the group's time-out.
+        connections: as for ``hook``.
 
         Raises a GradwireError on every rank for an invalid argument or if ranks differ.
         """
@@ -83,6 +85,7 @@ class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             timeout=timeout,
             rules=rules,
             parameters=lambda: replica().described,
+            connections=connections,
         )
         self._counters = Counters()
         sites = Sites(*join(group, wishes, ", for DiLoCo", check), self._counters)

@@ -40,6 +40,7 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         graph: Iterable[tuple[int, int]] | None = None,
         group: Any = None,
         timeout: float | None = None,
+        connections: int | None = None,
     ) -> None:
         """Wrap an optimizer on all ranks; its parameters become those of rank 0.
 
@@ -48,7 +49,7 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         "topk(keep=0.1,values=int8)".
         graph: all undirected edges, as pairs of group ranks, in place of the topology.
         group: the process group, by default the world. timeout: seconds after which a silent
-        neighbor is an error, by default the group's time-out.
+        neighbor is an error, by default the group's time-out. connections: as for ``hook``.
 
         Raises ArgumentError on every rank for an invalid argument or if ranks differ.
         """
@@ -66,7 +67,7 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         self.optimizer = optimizer  #: the wrapped one
         self._spec, self._group = spec, user_group(group)
         self._counters = Counters()
-        wishes = Wishes("lossless", order="rank", timeout=timeout)
+        wishes = Wishes("lossless", order="rank", timeout=timeout, connections=connections)
         self._session = open_session(
             group, wishes, ", for GossipOptimizer", check, counters=self._counters
         )

@@ -20,17 +20,22 @@ from gradwire.torch._stats import Counters
 
 
 class Gradients:
-    def __init__(self, plan: Plan, grid: Grid, replicate_group: Any) -> None:
+    def __init__(
+        self, plan: Plan, grid: Grid, replicate_group: Any, connections: int | None
+    ) -> None:
         self._plan, self._grid = plan, grid
         self._parameters = {**plan.averaged, **plan.tied}
         self.replicas: Replicas | None = None
         self.embedding: Session | None = None
         if plan.averaged:
             tensors = {name: local(parameter) for name, parameter in plan.averaged.items()}
-            self.replicas = Replicas(tensors, plan.replica_spec, replicate_group)
+            self.replicas = Replicas(tensors, plan.replica_spec, replicate_group, connections)
         if plan.tied:
             wishes = Wishes(
-                "lossless", exchange="two_shot", timeout=grid.peers.timeout.total_seconds()
+                "lossless",
+                exchange="two_shot",
+                timeout=grid.peers.timeout.total_seconds(),
+                connections=connections,
             )
             joined = join(grid.subgroup(plan.tied_ranks), wishes, ", for tied parameters")
             self.embedding = Session(*joined, Counters(), is_private=True)

@@ -18,10 +18,14 @@ _BUCKET_BYTES = 25 * 2**20  # as in DDP
 
 class Replicas:
     def __init__(
-        self, tensors: Mapping[str, torch.Tensor], spec: str, group: dist.ProcessGroup
+        self,
+        tensors: Mapping[str, torch.Tensor],
+        spec: str,
+        group: dist.ProcessGroup,
+        connections: int | None,
     ) -> None:
         """tensors: this rank's part of each parameter."""
-        self.session = open_session(group, Wishes(spec), recovers=True)
+        self.session = open_session(group, Wishes(spec, connections=connections), recovers=True)
         self._tensors = {_saved_name(name): tensor for name, tensor in tensors.items()}
         self.session.track(Names.from_mapping(self._tensors))
         self._buckets: list[list[str]] = []

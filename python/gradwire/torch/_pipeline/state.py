@@ -19,7 +19,12 @@ from gradwire.torch._stats import Stats
 
 
 def attach_pipeline(
-    schedule: Any, spec: str = "optimus", *, replicate_group: Any = None, tied: Any = None
+    schedule: Any,
+    spec: str = "optimus",
+    *,
+    replicate_group: Any = None,
+    tied: Any = None,
+    connections: int | None = None,
 ) -> PipelineState:
     """Compress the gradients of a pipeline with Optimus-CC (Song et al. 2023).
 
@@ -32,6 +37,7 @@ def attach_pipeline(
     and average their gradients, so the stages need no DDP.
     tied: this rank's copy of a parameter that several stages share, or a list if it has several.
     All copies take the earliest stage's values and get the sum of their gradients.
+    connections: as for ``hook``, between replicas and between copies of tied parameters.
 
     Raises ArgumentError on all ranks for invalid arguments, or if the ranks' arguments differ.
     """
@@ -49,7 +55,9 @@ def attach_pipeline(
     with contextlib.ExitStack() as on_error:
         on_error.callback(grid.peers.close)
         plan = Plan(schedule, spec, tied, grid)
-        state = PipelineState(schedule, plan, grid, Gradients(plan, grid, replicate_group))
+        state = PipelineState(
+            schedule, plan, grid, Gradients(plan, grid, replicate_group, connections)
+        )
         on_error.pop_all()
     return state
 

@@ -25,7 +25,7 @@ from gradwire.torch._comm.nodes import (
     stated_nodes,
 )
 from gradwire.torch._comm.peers import CollectiveError, Peers, seconds_to_timeout
-from gradwire.torch._comm.rendezvous import NewGroup, decline, own_address, user_group
+from gradwire.torch._comm.rendezvous import NewGroup, decline, user_group
 from gradwire.torch._config.options import Options, is_disabled, make_options
 from gradwire.torch._config.rules import Parameters, unknown_parameters
 from gradwire.torch._session.plain import PlainSession
@@ -49,6 +49,7 @@ class Wishes(NamedTuple):
     threads: int | None = None
     local_group: Any = None
     nodes: object = None
+    connections: object = None
 
 
 def options_of(wishes: Wishes) -> Options:
@@ -63,6 +64,7 @@ def options_of(wishes: Wishes) -> Options:
         wishes.gather,
         wishes.threads,
         wishes.local_group,
+        wishes.connections,
     )
 
 
@@ -124,7 +126,8 @@ def join(
             peers.nodes = _find_nodes(peers, stated, members)
             options = replace(options, threads=options.threads or spare_threads(peers.world))
             if options.spec.method:
-                options = replace(options, link=measure_link(peers, options.threads))
+                link = measure_link(peers, options.threads, options.connections)
+                options = replace(options, link=link.with_connections(options.connections))
             options = _settle_order(options, wishes.order is not None, peers, adds_as_known)
             on_error.pop_all()
     except CollectiveError as error:

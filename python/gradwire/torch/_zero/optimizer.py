@@ -52,6 +52,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         scaler: Scaler | None = None,
         local_group: Any = None,
         nodes: Sequence[int | str] | None = None,
+        connections: int | None = None,
         **options: Any,
     ) -> None:
         """Create it on all ranks; rank 0's parameters are broadcast.
@@ -63,7 +64,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         timeout: seconds after which a silent rank counts as failed; by default the group's.
         max_norm: clip the mean gradient to this 2-norm in every step.
         scaler: the ``GradScaler`` that steps it, which must learn of other ranks' overflows.
-        local_group, nodes: as for ``hook``.
+        local_group, nodes, connections: as for ``hook``.
 
         Raises ArgumentError on every rank for an invalid argument or when ranks differ.
         """
@@ -72,7 +73,12 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         if isinstance(local_group, dist.ProcessGroup):  # which a copy could not hold
             local_group = stated_members(local_group)
         self._wishes = Wishes(
-            spec, order="rank", timeout=timeout, local_group=local_group, nodes=nodes
+            spec,
+            order="rank",
+            timeout=timeout,
+            local_group=local_group,
+            nodes=nodes,
+            connections=connections,
         )
         self._group = None if group is dist.group.WORLD else group
         self._counters, self._scaler = Counters(), scaler
