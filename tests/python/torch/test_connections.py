@@ -1,6 +1,7 @@
 """Several connections between two ranks: the same results, their number, and their failures."""
 
 import math
+import os
 import random
 import socket
 import threading
@@ -11,12 +12,14 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
-from gradwire.torch import attach  # noqa: E402
+import gradwire  # noqa: E402
+from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer, attach, register_backend  # noqa: E402
 from gradwire.torch._comm import sockets, stripes  # noqa: E402
 from gradwire.torch._comm.connection_count import ConnectionCount, ConnectionPlan  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
+from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 TIMEOUT = timedelta(seconds=100)
@@ -53,6 +56,7 @@ def test_the_number_stays_if_it_is_fixed_or_nothing_waits_for_a_connection():
 
 def check_stream(rank, world):
     peers = Peers(None, None)
+    open_files = len(os.listdir("/dev/fd"))
     link = stripes.Stripes(peers, 1 - rank, 0, ConnectionPlan(5, 5))
     sizes = [1, 2**14, 2**14 + 1, 3_000_001, 7, 2**18, 100_000] * 3
 
@@ -75,6 +79,7 @@ def check_stream(rank, world):
     dist.barrier()
     link.close()
     assert not [thread for thread in threading.enumerate() if thread.name == "gradwire-link"]
+    assert len(os.listdir("/dev/fd")) == open_files
 
 
 def test_messages_arrive_whole_and_in_order_over_any_number_of_connections():
@@ -107,6 +112,47 @@ def check_results(rank, world):
 
 def test_results_do_not_depend_on_the_connections():
     successes(run_ranks(check_results, 3))
+
+
+def check_front_ends(rank, world):
+    os.environ["GRADWIRE_NODE"] = str(rank)
+    plans, create = [], stripes.Stripes.__init__
+    stripes.Stripes.__init__ = lambda *arguments: plans.append(arguments[-1]) or create(*arguments)
+
+    def sgd(model):
+        return torch.optim.SGD(model.parameters(), lr=0.1)
+
+    def fsdp(model, **options):
+        attach(fully_shard(model), "lossless", **options)
+        return sgd(model)
+
+    def backend(model, **options):
+        register_backend(min_bytes=1, **options)
+        dist.all_reduce(torch.ones(100), group=dist.new_group(backend="gradwire"))
+        return sgd(model)
+
+    for make in (
+        lambda model, **options: ShardedOptimizer(torch.optim.SGD, model.parameters(), **options),
+        lambda model, **options: DiLoCo(model, sgd(model), 1, **options),
+        lambda model, **options: GossipOptimizer(sgd(model), **options),
+        fsdp,
+        backend,
+    ):
+        plans.clear()
+        optimizer = make(model := torch.nn.Linear(64, 64), connections=2)
+        model(torch.ones(64)).sum().backward()
+        optimizer.step()
+        assert set(plans) == {ConnectionPlan(2, 2)}
+        dist.barrier()
+    for wrong in (0, 129, True, "auto"):
+        with pytest.raises(gradwire.ArgumentError, match="connections must be 1 to 128"):
+            replicated(spec="lossless", connections=wrong)
+    with pytest.raises(gradwire.ArgumentError, match="connections 2"):
+        replicated(spec="lossless", connections=2 + rank)
+
+
+def test_front_ends_take_the_number_of_connections_and_check_it():
+    successes(run_ranks(check_front_ends, 2))
 
 
 def check_broken(rank, world, fault):

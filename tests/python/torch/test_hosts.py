@@ -89,6 +89,8 @@ def check_interfaces(rank, world, spaces):
     ]
     with pytest.raises(gradwire.TransportError, match=r"cannot reach rank . .* a loopback address"):
         connect(group, GLOO_SOCKET_IFNAME="lo")
+    with pytest.raises(gradwire.TransportError, match=r"rank 1 on .*absent0"):
+        connect(group, GLOO_SOCKET_IFNAME="absent0" if rank else INTERFACE)
     dist.barrier()
     return reasons
 
@@ -165,7 +167,8 @@ def test_one_stalled_connection_of_several_is_an_error_on_all_ranks():
 
     def passes(packet):
         carried[flow(packet)] = carried.get(flow(packet), 0) + len(packet)
-        if not stalled and carried[flow(packet)] > 2_000_000:
+        is_first = flow(packet) == next(iter(carried))  # the group's own, which carries no segments
+        if not (stalled or is_first) and carried[flow(packet)] > 200_000:
             stalled.append(flow(packet))
         return flow(packet) not in stalled
 

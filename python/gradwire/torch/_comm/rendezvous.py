@@ -227,11 +227,12 @@ def _peek(store: dist.Store, key: str) -> str | None:
     return str(store.get(key).decode()) if store.add(f"{key}/is_set", 0) else None
 
 
-def _polls(seconds: float) -> Iterator[float]:
-    """Yield the elapsed time at growing intervals, until ``seconds`` have passed."""
+def _polls(seconds: float) -> Iterator[None]:
+    """Yield at growing intervals, until ``seconds`` have passed."""
     began = time.monotonic()
     while True:
-        yield (elapsed := time.monotonic() - began)
+        elapsed = time.monotonic() - began
+        yield
         if elapsed > seconds:
             return
         time.sleep(min(0.002 + elapsed / 10, 0.25))
@@ -252,26 +253,37 @@ def _connect_members(
     world = len(members)
     try:
         choice = _interface(members, rank)
-        devices, listeners = zip(*make_devices(choice), strict=True)
-        _post(store, f"listeners/{rank}", json.dumps([end for end in listeners if end]))
+        devices, own = zip(*make_devices(choice), strict=True)
+        store.set(f"listeners/{rank}", json.dumps([end for end in own if end]))
+        # Gloo would wait for a rank without a device, and meanwhile block the store.
+        _await_all(store, "listening", world, timeout)
+        texts = store.multi_get([f"listeners/{peer}" for peer in range(world)])
+        listeners = [[(host, port) for host, port in json.loads(text)] for text in texts]
         backend = _await_backend(
             partial(_compat.gloo_backend, store, rank, world, timeout, devices, 2 * len(devices)),
-            lambda: _peek(store, "failure") or _unreachable(store, members, rank, choice),
+            lambda: _unreachable(members, listeners, rank, choice) or _peek(store, "failure"),
         )
-    except (ArgumentError, RuntimeError) as error:
-        if _peek(store, "failure") is None:
-            _post(store, "failure", f"rank {rank} on {members[rank].name}: {first_line(error)}")
-    else:
-        known = store.multi_get([f"listeners/{peer}" for peer in range(world)])
-        ends = {(host, port) for text in known for host, port in json.loads(text)}
+        ends = {end for each in listeners for end in each}
         sockets.configure(ends)
-        count = store.add("connected", 1)
-        for _ in _polls(timeout.total_seconds()):
-            if count == world or (count := store.add("connected", 0)) == world:
-                return Connected(backend, store, choice, ends)
-            if _peek(store, "failure") is not None:
-                break
-    raise TransportError(f"{_FAILED}: {_peek(store, 'failure') or 'timed out'}. {_ADVICE}")
+        _await_all(store, "connected", world, timeout)
+    except (ArgumentError, RuntimeError) as error:
+        failure = f"rank {rank} on {members[rank].name}: {first_line(error)}"
+        with contextlib.suppress(RuntimeError):  # the store may have ended with its host
+            failure = store.compare_set("failure", "", failure).decode()
+            store.add("failure/is_set", 1)
+        raise TransportError(f"{_FAILED}: {failure}. {_ADVICE}") from error
+    return Connected(backend, store, choice, ends)
+
+
+def _await_all(store: dist.Store, stage: str, world: int, timeout: timedelta) -> None:
+    if store.add(stage, 1) == world:
+        return
+    for _ in _polls(timeout.total_seconds()):
+        if store.add(stage, 0) == world:
+            return
+        if (failure := _peek(store, "failure")) is not None:
+            raise RuntimeError(failure)
+    raise RuntimeError(f"not all ranks were {stage} within {timeout.total_seconds():g} s")
 
 
 def _await_backend(
@@ -295,12 +307,16 @@ def _await_backend(
     return future.result()
 
 
-def _unreachable(store: dist.Store, members: list[_Member], rank: int, own: Choice) -> str | None:
-    """Describe the first rank that does not accept a connection from this one."""
+def _unreachable(
+    members: list[_Member], listeners: list[list[Endpoint]], rank: int, own: Choice
+) -> str | None:
+    """Describe the first other host that does not accept a connection from this rank."""
+    tried = set()
     for peer, member in enumerate(members):
-        if member.identity == members[rank].identity:
-            continue
-        for host, port in json.loads(_peek(store, f"listeners/{peer}") or "[]"):
+        for host, port in listeners[peer]:
+            if member.identity == members[rank].identity or host in tried:
+                continue
+            tried.add(host)
             try:
                 if Choice(host, "").is_loopback:
                     raise OSError("that is a loopback address")

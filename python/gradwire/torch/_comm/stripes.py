@@ -89,7 +89,7 @@ class Stripes:
         self._lock = threading.RLock()
         self._wakeups = [threading.Condition(self._lock) for _ in range(plan.most)]
         self._idle: deque[int] = deque()
-        self._groups: dict[int, dist.ProcessGroupGloo] = {}
+        self._groups: list[dist.ProcessGroupGloo] = []  #: in the order in which they opened
         self._unsent: deque[Transfer] = deque()
         self._unsent_bytes = 0
         self._sending: set[Transfer] = set()
@@ -104,7 +104,7 @@ class Stripes:
         devices = make_devices(peers.interface)
         for index in range(plan.most):
             store = _Swap(peers.backend, peer, _FIRST_TAG + tag * MOST_CONNECTIONS + index)
-            self._start(self._run, index, store, *devices[index % len(devices)], peers.timeout)
+            self._start(self._run, store, *devices[index % len(devices)], peers.timeout)
 
     def send(self, data: Bytes) -> Transfer:
         with self._lock:
@@ -134,13 +134,13 @@ class Stripes:
         self._last_probe = time.monotonic()
         if self._broken is not None:
             self._fail(self._broken)
-        elif not all(is_connected(group, self._side) for group in list(self._groups.values())):
+        elif not all(is_connected(group, self._side) for group in self._groups[:]):
             self._broken = f"a connection to rank {self._peer} closed during a message"
 
     def leave(self) -> None:
         """Close the connections, so that transfers fail here and on the peer."""
         self._fail(f"the connections to rank {self._peer} have been closed")
-        for group in list(self._groups.values()):
+        for group in self._groups[:]:
             disconnect(group)
 
     def close(self) -> None:
@@ -170,7 +170,6 @@ class Stripes:
 
     def _run(
         self,
-        index: int,
         store: _Swap,
         device: dist.ProcessGroupGloo.Device,
         listener: sockets.Endpoint | None,
@@ -178,12 +177,13 @@ class Stripes:
     ) -> None:
         do_not_preempt()
         store.listeners = [listener] if listener else []
+        group = None
         try:
             group = _compat.gloo_backend(store, 1 - self._side, 2, timeout, [device], threads=0)
             sockets.configure(store.listeners, _UNSENT_BYTES)
             with self._lock:
-                self._groups[index] = group
-                is_wanted = self._error is None
+                index, is_wanted = len(self._groups), self._error is None
+                self._groups.append(group)
             if is_wanted:
                 self._start(self._send_chunks, index, group)
                 self._receive_chunks(group)
@@ -192,7 +192,7 @@ class Stripes:
             reason = f"a connection to rank {self._peer} failed: {first_line(error)}"
             with self._lock:
                 self._ended_receivers += 1
-                if index in self._groups:  # else it has carried nothing, and others stand in
+                if group is not None:  # else it has carried nothing, and others stand in
                     self._broken = self._broken or reason
                 if self._ended_receivers == self.count.most:
                     self._fail(reason)
@@ -218,7 +218,7 @@ class Stripes:
 
     def _take_chunk(self, index: int) -> tuple[Transfer, int, int] | None:
         with self._lock:
-            while self._error is None and not (self._unsent and self._is_in_use(index)):
+            while self._error is None and not (self._unsent and index < self.count.in_use):
                 self._wake_sender()
                 self._idle.append(index)
                 self._wakeups[index].wait()
@@ -237,13 +237,10 @@ class Stripes:
             self.count.record(size, time.monotonic(), is_limited=is_limited)
             return transfer, offset, size
 
-    def _is_in_use(self, index: int) -> bool:
-        in_use = self.count.in_use
-        return index < in_use or index in sorted(self._groups)[:in_use]
-
     def _wake_sender(self) -> bool:
         """Wake the connection that has been free for longest, if there is something to send."""
-        index = next(filter(self._is_in_use, self._idle), None) if self._unsent else None
+        free = (index for index in self._idle if index < self.count.in_use)
+        index = next(free, None) if self._unsent else None
         if index is not None:
             self._idle.remove(index)
             self._wakeups[index].notify()
