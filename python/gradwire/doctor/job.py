@@ -34,17 +34,19 @@ class Job:
     compute_s: float  #: of a step on one device, without communication
 
     @property
-    def forward_s(self) -> float:
-        return _FORWARD_SHARE * self.compute_s
+    def bucket(self) -> int:
+        return min(_BUCKET_BYTES // DTYPES[self.dtype], self.parameters)
+
+    @property
+    def idle_s(self) -> float:
+        """From the start of a step until its first bucket is full."""
+        backward_share = (1 - _FORWARD_SHARE) * self.bucket / self.parameters
+        return (_FORWARD_SHARE + backward_share) * self.compute_s
 
     def step_s(self, cost: Cost) -> float:
         """DDP sends a bucket once the backward pass has filled it and the previous one has gone."""
-        bucket = min(_BUCKET_BYTES // DTYPES[self.dtype], self.parameters)
-        last_bucket = self.parameters % bucket or bucket
-        first_ready_s = (
-            self.forward_s + (self.compute_s - self.forward_s) * bucket / self.parameters
-        )
+        last_bucket = self.parameters % self.bucket or self.bucket
         return cost.fixed_s + max(
-            first_ready_s + cost.element_s * self.parameters,
+            self.idle_s + cost.element_s * self.parameters,
             self.compute_s + cost.element_s * last_bucket,
         )

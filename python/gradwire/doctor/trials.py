@@ -64,7 +64,7 @@ def run_trial(contender: Contender, job: Job, elements: float, device: torch.dev
     for size in (many // 4, many):
         gradients = _Gradients(size, job.dtype, device)
         with _replicated(gradients, contender) as model:
-            pause_s = min(job.forward_s, _LONGEST_PAUSE_S)
+            pause_s = min(job.idle_s, _LONGEST_PAUSE_S)
             pauses = [0.0] * _WARM_UP + [pause_s] * _STEPS
             steps = [_step_s(model, pause, device) for pause in pauses]
         samples.append((gradients.size, _largest(statistics.median(steps[_WARM_UP:]), device)))
