@@ -1,5 +1,6 @@
 """The mod and the wrapper with Flower's own apps, strategies and serialization, in one process."""
 
+import os
 import random
 
 import gradwire
@@ -9,7 +10,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 from flwr.clientapp import ClientApp
 from flwr.common.serde import context_from_proto, context_to_proto
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
-from gradwire.integrations.flower import GradwireStrategy, gradwire_mod
+from gradwire.integrations.flower import GradwireStrategy, _state, gradwire_mod
 
 from bench.federated.local_grid import LocalGrid
 
@@ -152,6 +153,55 @@ def test_a_client_with_outdated_weights_gets_them_again():
     result = strategy.start(make_grid(mods=[lose_second_save, gradwire_mod]), record(MODEL))
     assert bits(result.arrays) == bits(FedAvg().start(make_grid(), record(MODEL)).arrays)
     assert strategy.stats().resent == 3
+
+
+@pytest.fixture
+def state_folder(monkeypatch, tmp_path):
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path))
+    monkeypatch.setattr(_state, "_MOST_CONTEXT_BYTES", 1000)
+    return tmp_path / "gradwire"
+
+
+@pytest.mark.parametrize("spec", ["lossless", "topk(keep=0.05,dense_below=0)"])
+def test_a_large_state_is_kept_in_a_file_with_the_same_results(spec, request):
+    def run():
+        grid, strategy = make_grid(), GradwireStrategy(FedAvg(), spec)
+        arrays = strategy.start(grid, record(MODEL), 3).arrays
+        assert strategy.stats().resent == 0
+        return bits(arrays), max(context_to_proto(c).ByteSize() for c in grid.contexts.values())
+
+    expected, size = run()
+    folder = request.getfixturevalue("state_folder")
+    folder.mkdir()
+    for name in ("expired.gwstate", "foreign"):
+        (folder / name).touch()
+        os.utime(folder / name, (0, 0))
+    found, small_size = run()
+    assert found == expected
+    assert small_size < 200 < record(MODEL).count_bytes() < size
+    assert sorted(path.suffix for path in folder.iterdir()) == ["", *[".gwstate"] * 3]
+
+
+def test_a_client_whose_file_is_lost_or_damaged_gets_the_weights_again(state_folder):
+    def damage(server_round, _):
+        if server_round == 1:
+            lost, cut, _ = state_folder.iterdir()
+            lost.unlink()
+            cut.write_bytes(cut.read_bytes()[:5000])
+
+    strategy = GradwireStrategy(FedAvg())
+    result = strategy.start(make_grid(), record(MODEL), evaluate_fn=damage)
+    assert bits(result.arrays) == bits(FedAvg().start(make_grid(mods=()), record(MODEL)).arrays)
+    assert strategy.stats().resent == 2
+
+
+def test_a_state_that_cannot_be_saved_fails_the_reply(state_folder):
+    grid = make_grid(clients=2)
+    state_folder.touch()
+    first, _ = grid.contexts.values()
+    first.node_config = {"gradwire-state-dir": str(state_folder.with_name("other"))}
+    (failed,) = [reply for reply in replies_of(grid, record(MODEL)) if reply.has_error()]
+    assert "Set gradwire-state-dir" in failed.error.reason
 
 
 def test_a_custom_start_is_compressed_and_only_training_is_lossy():
