@@ -135,6 +135,31 @@ def follow_a_group(rank: int, world: int) -> list[Any]:
     return log
 
 
+def follow_on_a_device(rank, world, device):
+    import torch
+    from accelerator import REAL, simulation
+    from gradwire._weights import group_store
+
+    group_store._PIECE_BYTES = 1000
+    with torch.inference_mode():
+        store = gradwire.ProcessGroupStore()
+    held = blank(VERSIONS[0])
+    end = gradwire.WeightSubscriber(store) if rank else gradwire.WeightPublisher(store)
+    for version, state in enumerate(VERSIONS[:2]):
+        if rank:
+            end.update(held)
+            assert_same(held, state)
+        else:
+            end.publish(version, state)
+    if not REAL:
+        assert simulation.take_peak_bytes() == 0
+        assert [call.nbytes for call in simulation.take_collectives()].count(1000) > 2
+
+
+def test_a_version_passes_through_a_device_in_pieces():
+    pytest.importorskip("accelerator").run(follow_on_a_device, 2)
+
+
 def test_a_process_group_carries_versions() -> None:
     first, sender, last = run_ranks(follow_a_group, 3)
     assert len(sender) == 1

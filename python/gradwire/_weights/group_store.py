@@ -20,6 +20,7 @@ from gradwire.errors import ArgumentError, FileError, TransportError
 
 _FILES, _FAILURE = 0, 1
 _MOST_FAILURE_BYTES = 2000
+_PIECE_BYTES = 16 << 20
 
 
 class ProcessGroupStore(Store):
@@ -27,7 +28,8 @@ class ProcessGroupStore(Store):
 
     group: a ``torch.distributed`` process group; None: the default one. src: the global rank that
     publishes. device: where broadcasts are staged; by default the CPU if the group has a CPU
-    backend, else the current device of its backend, such as CUDA for NCCL.
+    backend, else the current device of its backend, such as CUDA for NCCL. A version passes
+    through one buffer of 16 MiB there, which is allocated now.
     Each rank keeps the files from the newest anchor on, so tensors that somebody modified, and
     updates that failed, are repaired by the next one. A ``publish`` that fails raises
     TransportError on the other ranks; an update that fails does on its rank only.
@@ -36,13 +38,17 @@ class ProcessGroupStore(Store):
     keep = 1
 
     def __init__(self, group: Any = None, src: int = 0, *, device: Any = None) -> None:
+        import torch
         import torch.distributed as dist
 
         self._group, self._src = group, src
-        self._device = _device_of(group or dist.group.WORLD) if device is None else device
         ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
         if src not in ranks:
             raise ArgumentError(f"src={src} is not in the group, which has ranks {ranks}")
+        device = _device_of(group or dist.group.WORLD) if device is None else device
+        # Running out of device memory in the middle of a version would leave the others waiting.
+        with torch.inference_mode(False):  # it may be written outside that mode later
+            self._piece = torch.empty(_PIECE_BYTES, dtype=torch.uint8, device=device)
         self._sends = dist.get_rank() == src
         self._files: dict[str, bytes] = {}
         self._written: dict[str, bytes] = {}
@@ -115,14 +121,18 @@ class ProcessGroupStore(Store):
         import torch
         import torch.distributed as dist
 
-        tensor = torch.from_numpy(data.copy()).to(self._device)
         try:
-            if data.size:
-                dist.broadcast(tensor, self._src, group=self._group)
+            for start in range(0, data.size, _PIECE_BYTES):
+                host = data[start : start + _PIECE_BYTES]
+                piece = self._piece[: host.size]
+                if self._sends:
+                    piece.copy_(torch.from_numpy(host.copy()))  # PyTorch needs a writable array
+                dist.broadcast(piece, self._src, group=self._group)
+                if not self._sends:
+                    torch.from_numpy(host).copy_(piece)
         except RuntimeError as error:
             raise TransportError(f"the broadcast of a version failed: {error}") from None
-        received: Bytes = tensor.cpu().numpy()
-        return received
+        return data
 
 
 def _device_of(group: Any) -> Any:
