@@ -6,9 +6,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-import torch.distributed as dist
-
 from gradwire.integrations._attachment import Attachment
+from gradwire.integrations._gather import gather_states
 from gradwire.torch import HookState, ShardedState
 
 __all__ = ["GradwireCallback"]
@@ -73,9 +72,7 @@ class GradwireCallback(*_BASES):  # type: ignore[misc]
         if "lossy" not in own:
             checkpoint["gradwire"] = [own]
         elif self._may_gather:
-            states = [None] * dist.get_world_size() if dist.get_rank() == 0 else None
-            dist.gather_object(own, states)
-            checkpoint["gradwire"] = states
+            checkpoint["gradwire"] = gather_states(own)
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         self._loaded = checkpoint.get("gradwire") or []

@@ -1,0 +1,131 @@
+"""Lightning, the Trainer and Accelerate with the model on an accelerator and an NCCL-like group."""
+
+import os
+
+import accelerator
+import pytest
+import torch
+import torch.distributed as dist
+from accelerator import simulation
+from lossy_training import batch, make_module
+
+pytestmark = pytest.mark.timeout(300)
+
+SPECS = ["lossless", "topk(keep=0.05)"]
+ROWS = [{"x": x, "y": y} for step in range(8) for x, y in zip(*batch(0, step), strict=True)]
+
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = make_module()
+
+    def forward(self, x, y):
+        return {"loss": (self.layers(x) - y).square().mean()}
+
+
+def act_as_launcher(rank, world, device):
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world))
+    os.environ.update(LOCAL_WORLD_SIZE=str(world), MASTER_ADDR="127.0.0.1", HF_HUB_OFFLINE="1")
+    if not accelerator.REAL:  # Accelerate knows its devices by name
+        os.environ.update(ACCELERATE_TORCH_DEVICE=str(device))
+
+
+def check_runs(run, folder):
+    """run(spec, output, earlier output to resume from) returns the trained module."""
+
+    def weights(*arguments):
+        found = [p.tolist() for p in run(*arguments).parameters()]
+        dist.barrier()
+        return found
+
+    plain = weights(None, folder / "plain", None)
+    for spec in SPECS:
+        output = folder / spec.partition("(")[0]
+        unbroken = weights(spec, output, None)
+        assert (unbroken == plain) == (spec == "lossless")
+        assert weights(spec, output / "again", output) == unbroken
+
+
+def lightning_options(pl, world, device):
+    if device.type == "cuda":
+        return {"accelerator": "cuda", "strategy": "ddp", "devices": world}
+
+    class Device(pl.accelerators.CPUAccelerator):
+        def setup_device(self, device):
+            pass
+
+    class Strategy(pl.strategies.DDPStrategy):
+        def determine_ddp_device_ids(self):
+            return None  # with any, Lightning asks for a CUDA stream
+
+    return {"strategy": Strategy(Device(), [device] * world), "devices": world}
+
+
+def check_lightning(rank, world, device, folder):
+    act_as_launcher(rank, world, device)
+    import lightning.pytorch as pl
+    from gradwire.integrations.lightning import GradwireCallback
+
+    class Module(Net, pl.LightningModule):
+        def training_step(self, rows):
+            assert rows["x"].device == device
+            return self(**rows)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.9)
+
+    class Callback(GradwireCallback):
+        def on_save_checkpoint(self, trainer, module, checkpoint):
+            simulation.take_collectives()
+            super().on_save_checkpoint(trainer, module, checkpoint)
+            assert not simulation.take_collectives()
+            if rank == 0 and "lossy" in checkpoint["gradwire"][0]:
+                first, second = (state["lossy"] for state in checkpoint["gradwire"])
+                assert not torch.equal(first, second)
+
+    def run(spec, output, earlier):
+        module = Module()
+        callbacks = [Callback(spec)] if spec else []
+        trainer = pl.Trainer(
+            **lightning_options(pl, world, device),
+            max_epochs=2,
+            callbacks=[*callbacks, pl.callbacks.ModelCheckpoint(output, "{epoch}", save_top_k=-1)],
+            logger=False,
+            use_distributed_sampler=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+        )
+        loader = torch.utils.data.DataLoader(ROWS[rank::world], 16)
+        trainer.fit(module, loader, ckpt_path=earlier and earlier / "epoch=0.ckpt")
+        return module
+
+    check_runs(run, folder)
+
+
+def test_lightning_gathers_its_checkpoint_on_the_host_and_resumes(tmp_path):
+    pytest.importorskip("lightning")
+    accelerator.run(check_lightning, 2, tmp_path)
+
+
+def check_trainer(rank, world, device, folder):
+    act_as_launcher(rank, world, device)
+    from gradwire.integrations.transformers import GradwireCallback
+    from transformers import Trainer, TrainingArguments
+
+    def run(spec, output, earlier):
+        options = {"max_steps": 4, "save_steps": 2, "use_cpu": not accelerator.REAL}
+        arguments = TrainingArguments(output, disable_tqdm=True, **options)
+        trainer = Trainer(Net(), arguments, train_dataset=ROWS)
+        if spec:
+            trainer.add_callback(GradwireCallback(trainer, spec))
+        trainer.train(earlier and str(earlier / "checkpoint-2"))
+        assert next(trainer.model.parameters()).device == device
+        return trainer.model
+
+    check_runs(run, folder)
+
+
+def test_the_trainer_resumes(tmp_path):
+    pytest.importorskip("accelerate")
+    accelerator.run(check_trainer, 2, tmp_path, backend=accelerator.WITH_GLOO)
