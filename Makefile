@@ -9,6 +9,7 @@ METHODS_ARGS ?=
 PEERS_ARGS ?=
 TRAINING_ARGS ?=
 FUZZ_SECONDS ?= 60
+DEVICE ?= cuda
 WERROR ?= OFF
 BUILD_ARGS ?= -DGRADWIRE_WERROR=$(WERROR)
 
@@ -17,7 +18,7 @@ BUILD_ARGS ?= -DGRADWIRE_WERROR=$(WERROR)
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup build demo test test-integrations test-arm bench bench-full bench-methods \
-	test-federated test-wheel bench-training lint tidy fuzz format clean
+	test-federated test-gpu test-wheel bench-training lint tidy fuzz format clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 20
@@ -49,6 +50,9 @@ test-federated: build  ## tests against Flower's and torchft's servers (Python 3
 	@scripts/setup_federated.sh
 	@scripts/test_federated.sh
 	build/venv-federated/bin/python -m pytest tests/compatibility/integrations -k federated
+
+test-gpu: build  ## the accelerator scenarios on real devices; DEVICE=xpu for Intel's
+	@scripts/test_gpu.sh $(DEVICE)
 
 test-wheel: build  ## install a wheel outside the checkout and train two ranks with it
 	@scripts/test_wheel.sh -DGRADWIRE_COMPACT_FALLBACK=ON $(BUILD_ARGS)

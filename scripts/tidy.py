@@ -12,6 +12,7 @@ import sysconfig
 import tempfile
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
 from pathlib import Path
 
 import nanobind
@@ -29,6 +30,8 @@ def checked_files() -> list[Path]:
 
 def compiler_flags() -> list[str]:
     system = [sysconfig.get_path("include"), nanobind.include_dir()]
+    if (torch := find_spec("torch")) and torch.origin:  # for tests/accelerator
+        system.append(str(Path(torch.origin).with_name("include")))
     if shutil.which("mpicxx"):
         system += re.findall(r"-I(\S+)", subprocess.getoutput("mpicxx -show"))
     return [

@@ -1,0 +1,25 @@
+#!/usr/bin/env bash
+# scripts/test_gpu.sh [TYPE] runs the scenarios of the simulated accelerator on real devices of that
+# type (default: cuda, which is also ROCm's name) with their own backend, such as NCCL.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+export GRADWIRE_TEST_DEVICE=${1:-cuda} OMP_NUM_THREADS=1
+
+.venv/bin/python - <<'PYTHON'
+import os
+import sys
+
+import torch
+
+kind = os.environ["GRADWIRE_TEST_DEVICE"]
+module = getattr(torch, kind, None)
+count = module.device_count() if module else 0
+if count < 2:
+    sys.exit(
+        f"test-gpu needs 2 {kind} devices (4 for all scenarios), but PyTorch {torch.__version__} "
+        f"finds {count}. If this machine has them, install a build of PyTorch for them into .venv."
+    )
+PYTHON
+mapfile -t files < <(grep -rlE 'import accelerator|from accelerator' tests/python tests/integrations \
+  --include='test_*.py')
+exec .venv/bin/python -m pytest -k device "${files[@]}"
