@@ -1,24 +1,28 @@
 """An accelerator for tests: a strict simulation, or real devices under ``make test-gpu``.
 
-A scenario is a function ``(rank, world, device, *arguments)`` that ``run`` calls on every rank, with
-a default group that is bound to the device and refuses CPU tensors, as NCCL's does. It fails if the
-simulation saw a race or a context on another device. No simulated rank uses device 0.
+A scenario is a function ``(rank, world, device, *arguments)`` that ``run`` calls on every rank,
+with a default group that is bound to the device and refuses CPU tensors, as NCCL's does. It fails
+if the simulation saw a race or a context on another device. No simulated rank uses device 0.
 
 The simulation has no sparse tensors, no graph capture and no memory statistics of PyTorch's.
 """
 
+import faulthandler
 import os
 from datetime import timedelta
 
 import pytest
+import ranks
 import torch
 import torch.distributed as dist
 
-import ranks
 from accelerator import build, simulation
 
 #: The type of the real devices to use, such as "cuda"; empty for the simulation.
 REAL = os.environ.get("GRADWIRE_TEST_DEVICE", "")
+
+#: A default group that takes CPU tensors too.
+WITH_GLOO = "cpu:gloo,{device}:{backend}"
 
 simulated_only = pytest.mark.skipif(bool(REAL), reason="reads what the simulation observes")
 
@@ -44,6 +48,7 @@ def _require_devices(world):
 
 
 def _run_rank(rank, world, place, backend, arguments):
+    faulthandler.enable()
     if REAL:
         device = torch.device(REAL, rank)
     else:

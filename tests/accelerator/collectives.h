@@ -11,6 +11,7 @@
 
 namespace sim {
 
+// NOLINTNEXTLINE(*-non-const-global-variables, *-throwing-static-initialization)
 inline void (*on_collective)(const char* name, std::size_t bytes, int ranks) = nullptr;
 
 class StreamWork final : public c10d::Work {
@@ -49,6 +50,7 @@ class StreamWork final : public c10d::Work {
 };
 
 // PyTorch's own kernels, which call the group's backend for the device.
+// NOLINTNEXTLINE(*-non-const-global-variables, *-throwing-static-initialization)
 inline auto& backend_kernels = *new std::map<std::string, c10::SafeKernelFunction>;
 
 inline c10::Stream stream_of(const c10d::ProcessGroup* group, c10::Device device) {

@@ -15,8 +15,10 @@
 
 namespace sim {
 
+// NOLINTBEGIN(*-non-const-global-variables)
 inline void (*on_wait)(const char* cause, double seconds) = nullptr;
 inline std::array<std::atomic<bool>, kDevices> has_context;
+// NOLINTEND(*-non-const-global-variables)
 
 inline void observe(const Point& point) {
   const Lock lock;
@@ -47,28 +49,29 @@ class Guard final : public c10::impl::DeviceGuardImplInterface {
  public:
   c10::DeviceType type() const override { return kType; }
   c10::DeviceIndex deviceCount() const noexcept override { return kDevices; }
-  c10::Device getDevice() const override { return {kType, device_}; }
+  c10::Device getDevice() const override { return {kType, thread_device}; }
 
   void setDevice(c10::Device device) const override {
-    device_ = index_of(device);
+    thread_device = index_of(device);
     // Autograd starts a thread for every device. CUDA builds skip this call for unused ones.
-    if (!has_context[device_] && c10::getThreadName() != c10::str("pt_autograd_", +device_)) {
-      has_context[device_] = true;
+    if (!has_context[thread_device] &&
+        c10::getThreadName() != c10::str("pt_autograd_", +thread_device)) {
+      has_context[thread_device] = true;
     }
   }
 
   void uncheckedSetDevice(c10::Device device) const noexcept override {
-    if (device.has_index()) device_ = device.index();
+    if (device.has_index()) thread_device = device.index();
   }
 
   c10::Device exchangeDevice(c10::Device device) const override {
     const c10::Device previous = getDevice();
-    if (index_of(device) != device_) setDevice(device);
+    if (index_of(device) != thread_device) setDevice(device);
     return previous;
   }
 
   c10::Stream getStream(c10::Device device) const override {
-    return stream(device, current_[index_of(device)]);
+    return stream(device, thread_streams[index_of(device)]);
   }
   c10::Stream getDefaultStream(c10::Device device) const override { return stream(device, 0); }
   c10::Stream getNewStream(c10::Device device, int /*priority*/) const override {
@@ -80,7 +83,7 @@ class Guard final : public c10::impl::DeviceGuardImplInterface {
     return getNewStream(device, 0);
   }
   c10::Stream exchangeStream(c10::Stream next) const override {
-    return stream(next.device(), std::exchange(current_[next.device_index()], next.id()));
+    return stream(next.device(), std::exchange(thread_streams[next.device_index()], next.id()));
   }
 
   void record(void** event, const c10::Stream& stream, c10::DeviceIndex device,
@@ -129,8 +132,7 @@ class Guard final : public c10::impl::DeviceGuardImplInterface {
   }
 
   void recordDataPtrOnStream(const c10::DataPtr& data, const c10::Stream& stream) const override {
-    const Lock lock;
-    if (Block* block = DeviceAllocator::block_of(data)) block->recorded.set(slot_of(stream));
+    DeviceAllocator::get().recordStream(data, stream);
   }
 
   static c10::Stream stream(c10::Device device, c10::StreamId id) {
@@ -140,7 +142,7 @@ class Guard final : public c10::impl::DeviceGuardImplInterface {
  private:
   static c10::DeviceIndex index_of(c10::Device device) {
     TORCH_CHECK(device.index() < kDevices, "invalid device ordinal ", +device.index());
-    return device.has_index() ? device.index() : device_;
+    return device.has_index() ? device.index() : thread_device;
   }
 
   static Point point_of(void* event) {
@@ -155,10 +157,11 @@ class Guard final : public c10::impl::DeviceGuardImplInterface {
     setDevice(previous);
   }
 
-  static inline thread_local c10::DeviceIndex device_ = 0;
-  static inline thread_local std::array<c10::StreamId, kDevices> current_{};
+  static inline thread_local c10::DeviceIndex thread_device = 0;
+  static inline thread_local std::array<c10::StreamId, kDevices> thread_streams{};
 };
 
+// NOLINTNEXTLINE(*-non-const-global-variables, *-throwing-static-initialization)
 inline const Guard& guard = *new Guard;
 
 }  // namespace sim

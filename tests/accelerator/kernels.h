@@ -12,7 +12,7 @@
 
 namespace sim {
 
-using Stack = torch::jit::Stack;
+using torch::jit::Stack;
 constexpr c10::DispatchKeySet kCpuKeys(c10::DispatchKey::CPU);
 constexpr c10::DispatchKeySet kDeviceKeys(c10::DispatchKey::PrivateUse1);
 
@@ -50,8 +50,13 @@ inline at::Tensor host_alias(const at::Tensor& tensor) {
 
 // The access by the work that was queued last on the stream. The caller holds the lock.
 inline Use use_of(const at::Tensor& tensor, int slot, bool writes, const std::string& name) {
-  const auto* begin = static_cast<const char*>(tensor.const_data_ptr());
-  return {begin, begin + extent_of(tensor), slot, timeline.streams[slot].ticks[slot], writes, name};
+  auto* begin = static_cast<char*>(tensor.mutable_data_ptr());
+  return {.begin = begin,
+          .end = begin + extent_of(tensor),
+          .slot = slot,
+          .tick = timeline.streams[slot].ticks[slot],
+          .writes = writes,
+          .name = name};
 }
 
 inline void access(const at::Tensor& tensor, int slot, bool writes, const std::string& name) {
@@ -168,7 +173,7 @@ inline void copy_between_devices(const at::Tensor& target, const at::Tensor& sou
 
 inline void copy_with_host(const at::Tensor& target, const at::Tensor& source, bool non_blocking) {
   // CUDA returns early from a copy out of pageable memory only if it is this small.
-  constexpr std::size_t kStagedBytes = 64 << 10;
+  constexpr std::size_t kStagedBytes = 65536;
   const bool to_host = target.is_cpu();
   const at::Tensor& host = to_host ? target : source;
   const at::Tensor& device = to_host ? source : target;

@@ -126,17 +126,17 @@ const char* take_faults() {
 
 std::size_t pinned_bytes() {
   const Lock lock;
-  return PinnedAllocator::get().reserved_bytes;
+  return PinnedAllocator::get().reserved_bytes();
 }
 
 std::size_t allocated_bytes() {
   const Lock lock;
-  return DeviceAllocator::get().allocated_bytes;
+  return DeviceAllocator::get().allocated_bytes();
 }
 
 std::size_t take_peak_bytes() {
   const Lock lock;
-  return std::exchange(DeviceAllocator::get().peak_bytes, allocated_bytes());
+  return DeviceAllocator::get().take_peak_bytes();
 }
 
 }  // extern "C"

@@ -3,8 +3,9 @@
 
 #include <bitset>
 #include <cstring>
+#include <utility>
 
-#include <c10/core/Allocator.h>
+#include <c10/core/CachingDeviceAllocator.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 #include <c10/core/impl/alloc_cpu.h>
 
@@ -41,10 +42,10 @@ struct Block {
 // A caching allocator gives a freed block to the next allocation on the block's stream at once,
 // unless record_stream named another stream. This one assumes the worst: every new block inherits
 // the unfinished uses of all blocks that were freed on its stream.
-class DeviceAllocator final : public c10::Allocator {
+class DeviceAllocator final : public c10::DeviceAllocator {
  public:
-  std::size_t allocated_bytes = 0;
-  std::size_t peak_bytes = 0;
+  std::size_t allocated_bytes() const { return allocated_bytes_; }
+  std::size_t take_peak_bytes() { return std::exchange(peak_bytes_, allocated_bytes_); }
 
   c10::DataPtr allocate(std::size_t bytes) override {
     const c10::impl::VirtualGuardImpl guard(kType);
@@ -54,22 +55,40 @@ class DeviceAllocator final : public c10::Allocator {
     const int slot = slot_of(guard.getStream(device));
     auto* data = static_cast<char*>(c10::alloc_cpu(bytes));
     std::memset(data, kPoison, bytes);
-    auto* block = new Block{data, bytes, slot, {}, {}};
+    auto* block = new Block{.data = data, .bytes = bytes, .slot = slot, .recorded = {}, .uses = {}};
 
     const Lock lock;
     const Point& point = timeline.end_of(slot);
     std::erase_if(freed_[slot], [&](const Use& use) { return use.precedes(point); });
     block->uses = freed_[slot];
-    block->uses.push_back({{}, {}, slot, point.ticks[slot], true, "the block's previous owner"});
+    block->uses.push_back({.begin = {},
+                           .end = {},
+                           .slot = slot,
+                           .tick = point.ticks[slot],
+                           .writes = true,
+                           .name = "the block's previous owner"});
     for (Use& use : block->uses) use.begin = data, use.end = data + bytes;
-    allocated_bytes += bytes;
-    peak_bytes = std::max(peak_bytes, allocated_bytes);
+    allocated_bytes_ += bytes;
+    peak_bytes_ = std::max(peak_bytes_, allocated_bytes_);
     return {data, block, &release, device};
   }
 
   void copy_data(void* to, const void* from, std::size_t bytes) const override {
     default_copy_data(to, from, bytes);
   }
+
+  void recordStream(const c10::DataPtr& data, c10::Stream stream) override {
+    const Lock lock;
+    if (Block* block = block_of(data)) block->recorded.set(slot_of(stream));
+  }
+
+  bool initialized() override { return true; }
+  void emptyCache(c10::MempoolId_t /*pool*/) override {}
+  c10::CachingDeviceAllocator::DeviceStats getDeviceStats(c10::DeviceIndex /*device*/) override {
+    return {};
+  }
+  void resetAccumulatedStats(c10::DeviceIndex /*device*/) override {}
+  void resetPeakStats(c10::DeviceIndex /*device*/) override {}
 
   static Block* block_of(const c10::DataPtr& data) { return data.cast_context<Block>(&release); }
 
@@ -91,11 +110,13 @@ class DeviceAllocator final : public c10::Allocator {
       use.name += kFreed;
       get().freed_[block->slot].push_back(use);
     }
-    get().allocated_bytes -= block->bytes;
+    get().allocated_bytes_ -= block->bytes;
     c10::free_cpu(block->data);
   }
 
   std::array<std::vector<Use>, kStreams> freed_;
+  std::size_t allocated_bytes_ = 0;
+  std::size_t peak_bytes_ = 0;
 };
 
 }  // namespace sim

@@ -23,7 +23,7 @@ constexpr char kPoison = '\xff';  // NaN in every float type
 // Like PyTorch's, it rounds sizes up to a power of two and never returns memory to the system.
 class PinnedAllocator final : public c10::Allocator {
  public:
-  std::size_t reserved_bytes = 0;
+  std::size_t reserved_bytes() const { return reserved_bytes_; }
 
   c10::DataPtr allocate(std::size_t bytes) override {
     if (bytes == 0) return {nullptr, c10::kCPU};
@@ -31,7 +31,7 @@ class PinnedAllocator final : public c10::Allocator {
     const std::size_t size = std::bit_ceil(bytes);
     auto cached = free_.extract(size);
     char* data = cached ? cached.mapped() : static_cast<char*>(c10::alloc_cpu(size));
-    if (!cached) reserved_bytes += size;
+    if (!cached) reserved_bytes_ += size;
     sizes_[data] = size;
     std::memset(data, kPoison, bytes);
     return {data, data, &release, c10::kCPU};
@@ -63,6 +63,7 @@ class PinnedAllocator final : public c10::Allocator {
 
   std::map<const char*, std::size_t> sizes_;
   std::multimap<std::size_t, char*> free_;
+  std::size_t reserved_bytes_ = 0;
 };
 
 // The copies that the host has not seen complete. Callers hold the lock.
@@ -82,8 +83,8 @@ class Transfers {
 
   // Call after the bytes have moved.
   void add(const Use& use, const c10::Storage& storage) {
-    pending_.push_back({use, storage, std::string(use.begin, use.end)});
-    if (use.writes) std::fill(const_cast<char*>(use.begin), const_cast<char*>(use.end), kPoison);
+    pending_.push_back({.use = use, .storage = storage, .bytes = std::string(use.begin, use.end)});
+    if (use.writes) std::fill(use.begin, use.end, kPoison);
   }
 
   void retire_completed() {
@@ -102,7 +103,8 @@ class Transfers {
   static void check(const Transfer& transfer) {
     const Use& use = transfer.use;
     const std::string_view found(use.begin, use.end);
-    if (use.writes ? found.find_first_not_of(kPoison) != found.npos : found != transfer.bytes) {
+    if (use.writes ? found.find_first_not_of(kPoison) != std::string_view::npos
+                   : found != transfer.bytes) {
       timeline.report(c10::str("the host wrote to pinned memory during ", use.describe()));
     }
   }
@@ -113,7 +115,7 @@ class Transfers {
       if (!is_over(transfer)) return false;
       check(transfer);
       if (transfer.use.writes) {
-        std::ranges::copy(transfer.bytes, const_cast<char*>(transfer.use.begin));
+        std::ranges::copy(transfer.bytes, transfer.use.begin);
       }
       return true;
     });
@@ -122,6 +124,7 @@ class Transfers {
   std::list<Transfer> pending_;
 };
 
+// NOLINTNEXTLINE(*-non-const-global-variables, *-throwing-static-initialization)
 inline Transfers& transfers = *new Transfers;
 
 }  // namespace sim

@@ -69,7 +69,14 @@ def install():
     dist.Backend.register_backend(BACKEND, dist.ProcessGroupGloo, devices=[NAME])
     dist.Backend.default_device_backend_map[NAME] = BACKEND
     dist.Backend.backend_capability["gloo"].append(NAME)  # as it takes CUDA tensors
+    # PyTorch splits the communicator of a bound group, which crashes for Gloo under another name.
+    dist.ProcessGroupGloo.supports_splitting = False
+    dist.device_mesh.split_group = _split_group
     return library
+
+
+def _split_group(split_ranks, timeout, **_):
+    return dist.new_subgroups_by_enumeration(split_ranks, timeout)[0]
 
 
 def _device_module(library):

@@ -44,8 +44,8 @@ inline int slot_of(const c10::Stream& stream) {
 
 // A kernel's or a copy's access to a range of bytes.
 struct Use {
-  const char* begin;
-  const char* end;
+  char* begin;
+  char* end;
   int slot;
   std::uint32_t tick;
   bool writes;
@@ -84,7 +84,9 @@ struct Timeline {
   }
 };
 
-// Never destroyed, because tensors may outlive static objects.
+// A process has one set of devices. Their state is never destroyed, because tensors may outlive
+// static objects.
+// NOLINTNEXTLINE(*-non-const-global-variables, *-throwing-static-initialization)
 inline Timeline& timeline = *new Timeline;
 
 struct Lock : std::lock_guard<std::recursive_mutex> {

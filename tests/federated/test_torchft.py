@@ -152,7 +152,7 @@ def test_quorums_add_up_in_the_stats_and_leave_no_threads_or_sockets(configure):
 
 
 def test_a_device_tensor_receives_its_sum_once(configure):
-    class OffHost(torch.Tensor):  # stand_in_device.py cannot be uninstalled from a process
+    class OffHost(torch.Tensor):  # the simulated accelerator cannot be uninstalled from a process
         is_cpu = False
 
         def cpu(self):

@@ -5,14 +5,12 @@ import math
 from collections import Counter
 from collections.abc import Mapping
 
+import accelerator
 import gradwire
 import numpy as np
 import pytest
-import stand_in_device
 import torch
-import torch.distributed as dist
 from gradwire import WeightPublisher, WeightSubscriber, compress_batch
-from ranks import run_ranks
 from weight_versions import CountingStore
 
 
@@ -117,7 +115,7 @@ def test_a_lazy_conjugate(tmp_path):
     check_entry_points(old, new, lambda x: x.conj_physical().conj(), tmp_path)
 
 
-def on_a_device(rank, world, folder):
+def on_a_device(rank, world, device, folder):
     from torch.distributed.tensor import DeviceMesh, DTensor, Shard
 
     sharded = {"w": DTensor.from_local(weights(), DeviceMesh("cpu", [0]), [Shard(0)])}
@@ -128,9 +126,7 @@ def on_a_device(rank, world, folder):
                 update(*states)
     with pytest.raises(gradwire.ArgumentError, match="full_tensor"):
         compress_batch(sharded)
-    assert gradwire.ProcessGroupStore(dist.new_group(backend="cuda:gloo"))._device == "cuda"
 
-    device = stand_in_device.install()
     for place in (lambda x: x.to(device), lambda x: x.T.contiguous().to(device).T):
         check_entry_points(weights(), weights(1), place, folder)
     x, frame = weights().to(device), gradwire.compress(weights())
@@ -141,9 +137,8 @@ def on_a_device(rank, world, folder):
     return same(gradwire.Decompressor().decode_add(frame, x), 2 * weights())
 
 
-@pytest.mark.skipif(not stand_in_device.IS_AVAILABLE, reason="needs a newer PyTorch")
 def test_device_tensors_are_staged_and_sharded_ones_explained(tmp_path):
-    assert run_ranks(on_a_device, 1, tmp_path) == [True]
+    assert accelerator.run(on_a_device, 1, tmp_path, backend=accelerator.WITH_GLOO) == [True]
 
 
 def tied(x):

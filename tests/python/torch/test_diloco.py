@@ -6,9 +6,9 @@ import os
 import threading
 from functools import partial
 
+import accelerator
 import gradwire
 import pytest
-import stand_in_device
 import torch
 import torch.distributed as dist
 from gradwire import ArgumentError, GradwireError, TransportError
@@ -328,10 +328,9 @@ def test_loss_scaling_overlap_and_the_example():
     successes(run_ranks(check_loops, 2))
 
 
-def check_device(rank, world):
-    stand_in_device.install()
+def check_device(rank, world, accelerated):
     results = []
-    for device, model in [(d, network(rank).to(d)) for d in ("cpu", stand_in_device.NAME)]:
+    for device, model in [(d, network(rank).to(d)) for d in ("cpu", accelerated)]:
         torch.set_default_device(device)
         inner = torch.optim.SGD(model.parameters(), 0.1)
         optimizer = DiLoCo(model, inner, spec=SPARSE, **OVERLAPPED)
@@ -342,9 +341,9 @@ def check_device(rank, world):
     assert results[0] == results[1]
 
 
-@pytest.mark.skipif(not stand_in_device.IS_AVAILABLE, reason="needs Python device backends")
+@accelerator.simulated_only
 def test_a_model_on_a_device_gives_the_same_bits():
-    successes(run_ranks(check_device, 2))
+    accelerator.run(check_device, 2)
 
 
 def check_errors(rank, world):

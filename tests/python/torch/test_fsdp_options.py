@@ -15,8 +15,9 @@ import pytest
 
 torch = pytest.importorskip("torch", minversion="2.9")
 
+import accelerator  # noqa: E402
 import gradwire  # noqa: E402
-import stand_in_device  # noqa: E402
+from accelerator import simulation  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
 from gradwire.torch._compat import fsdp2_modules, fsdp2_parameter_groups, has_version  # noqa: E402
@@ -333,8 +334,7 @@ def test_two_dimensional_meshes_compress_and_fail_in_both_dimensions():
     successes(run_ranks(check_meshes, 4))
 
 
-def check_device(rank, world):
-    device = stand_in_device.install()
+def check_device(rank, world, device):
     meshes = [mesh_of(1, 2, device.type)["shard"], mesh_of(2, 1, device.type)]
     makers = [lambda m=mesh: sharded(layers().to(device), mesh=m) for mesh in meshes]
     makers.append(partial(wrapped, device))
@@ -345,17 +345,17 @@ def check_device(rank, world):
             del dist.ProcessGroupGloo
         for make, bits in zip(makers, expected, strict=True):
             model = make()
-            stand_in_device.collectives.clear()
+            simulation.take_collectives()
             with device:  # the default device
                 state = attach(model, spec.replace("disabled", "lossless"))
                 assert train(model) == bits
-            is_plain = any("reduce" in name for name in stand_in_device.collectives)
+            is_plain = any("reduce" in call.name for call in simulation.take_collectives())
             assert is_plain == (state.stats().sent_bytes == 0) == (spec != "lossless")
 
 
-@pytest.mark.skipif(not stand_in_device.IS_AVAILABLE, reason="needs a newer PyTorch")
+@accelerator.simulated_only
 def test_device_tensors_are_staged_only_to_be_compressed():
-    successes(run_ranks(check_device, 2))
+    accelerator.run(check_device, 2)
 
 
 def run_example(rank, world, runs):

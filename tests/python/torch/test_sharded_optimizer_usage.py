@@ -11,8 +11,9 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
+import accelerator  # noqa: E402
 import gradwire  # noqa: E402
-import stand_in_device  # noqa: E402
+from accelerator import simulation  # noqa: E402
 from gradwire.torch import ShardedOptimizer, merge_optimizer_states  # noqa: E402
 from gradwire.torch._compat import has_version  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
@@ -293,8 +294,7 @@ def test_an_overflow_on_one_rank_skips_the_step_and_lowers_the_scale_on_all():
     successes(run_ranks(check_grad_scaler, 2))
 
 
-def check_device(rank, world):
-    device = stand_in_device.install() if stand_in_device.IS_AVAILABLE else torch.device("cpu")
+def check_device(rank, world, device):
     run = make(max_norm=0.1)
     expected, state = train(*run), run[1].state_dict()
     shards = [None] * world
@@ -305,7 +305,7 @@ def check_device(rank, world):
             del dist.ProcessGroupGloo
         model = layers(torch.bfloat16).to(device)
         model[0].bias.data.add_(rank)
-        stand_in_device.collectives.clear()
+        simulation.take_collectives()
         with device:  # the default device
             options = {"lr": 0.01, "max_norm": 0.1, "foreach": False}
             optimizer = ShardedOptimizer(AdamW, model.parameters(), spec=spec, **options)
@@ -316,8 +316,9 @@ def check_device(rank, world):
             assert_same_state(merge_optimizer_states(shards), state)
         is_plain = spec == "none" or disable == "1"
         assert (optimizer.stats().plain_bytes > 0) == is_plain
-        assert bool(stand_in_device.collectives) == (is_plain and device.type != "cpu")
+        assert bool(simulation.take_collectives()) == is_plain
 
 
+@accelerator.simulated_only
 def test_a_device_and_plain_collectives_give_the_same_bits():
-    successes(run_ranks(check_device, 3))
+    accelerator.run(check_device, 3, backend=accelerator.WITH_GLOO)
