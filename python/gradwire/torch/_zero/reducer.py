@@ -16,6 +16,7 @@ import torch
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._config.options import Options
+from gradwire.torch._config.support import check_support
 from gradwire.torch._session.joining import Wishes, open_session
 from gradwire.torch._stats import Counters
 from gradwire.torch._zero.overlap import Overlap
@@ -45,7 +46,7 @@ class Reducer:
         parameters: list[Any] = []
 
         def check(options: Options) -> None:
-            _check_spec(options)
+            check_support(options.spec, "ShardedOptimizer", options.rules.specs())
             parameters.extend(prepare())
 
         purpose = ", for ShardedOptimizer"
@@ -217,11 +218,3 @@ def _checksum(gradient: Any) -> tuple[int, int]:
     """Computed on the gradient's device. Edits through ``.data`` change only the sum."""
     bits = gradient.to_dense().view(_INTEGERS[gradient.element_size()])
     return _compat.version_counter(gradient), int(bits.sum())
-
-
-def _check_spec(options: Options) -> None:
-    spec = options.spec
-    if spec.is_lossy or spec.cast or spec.is_auto:
-        raise ArgumentError(
-            f"spec {spec.text!r}: ShardedOptimizer takes 'lossless' with its options, or 'none'"
-        )
