@@ -3,10 +3,13 @@
 #pragma once
 
 #include <cstdint>
+#include <memory>
 #include <span>
 #include <vector>
 
 namespace gradwire {
+
+class Exchange;
 
 /// Hashes of what a process knows about where it runs.
 struct NodeIdentity {
@@ -21,5 +24,11 @@ NodeIdentity node_identity();
 /// Labels decide if there are any. Otherwise a node is a machine or, if all ranks are on one
 /// machine, a host. Throws Error(invalid_argument) if only some ranks have a label.
 std::vector<std::uint32_t> find_nodes(std::span<const NodeIdentity> ranks);
+
+/// Runs an exchange whose ranks are the nodes on a Multiplexer of all ranks: each rank works with
+/// those at its own position in the other nodes. `inner` is that of this rank's node and outlives
+/// the result. Throws Error(invalid_argument) unless `nodes`, by rank, are of one size.
+std::unique_ptr<Exchange> among_nodes(Exchange& inner, std::span<const std::uint32_t> nodes,
+                                      unsigned rank);
 
 }  // namespace gradwire

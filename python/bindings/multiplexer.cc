@@ -78,6 +78,12 @@ void bind_multiplexer(nb::module_& module) {
   module.def(
       "find_nodes", [](const std::vector<NodeIdentity>& ranks) { return find_nodes(ranks); },
       arg("ranks"));
+  module.def(
+      "among_nodes",
+      [](Exchange& inner, const std::vector<std::uint32_t>& nodes, unsigned rank) {
+        return among_nodes(inner, nodes, rank);
+      },
+      arg("inner"), arg("nodes"), arg("rank"), nb::keep_alive<0, 1>());
   module.def("maximum", &maximum, arg("data").noconvert(), arg("rank"), arg("world"),
              nb::keep_alive<0, 1>());
 }

@@ -126,7 +126,8 @@ class Guard final : public c10::impl::DeviceGuardImplInterface {
     host_wait(all, "synchronize");
   }
 
-  double elapsedTime(void* first, void* second, c10::DeviceIndex /*device*/) const override {
+  double elapsedTime(void* first, void* second, c10::DeviceIndex device) const override {
+    visit(stream({kType, device}, 0));
     TORCH_CHECK(queryEvent(first) && queryEvent(second), "both events must be completed");
     return 1e3 * (point_of(second).done_s - point_of(first).done_s);
   }

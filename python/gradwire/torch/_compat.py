@@ -70,7 +70,43 @@ def collective_device(group: Any, device: Any) -> Any:
 
 def set_gloo_backend(group: Any, gloo: Any) -> None:
     group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
-    group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, gloo)
+    for kind in device_types():
+        group._register_backend(torch.device(kind), dist.ProcessGroup.BackendType.GLOO, gloo)
+
+
+def accelerator() -> torch.device | None:
+    """The type of device that PyTorch was built for."""
+    return torch.accelerator.current_accelerator() if has_version("2.7") else None
+
+
+def device_types() -> list[str]:
+    return list(dict.fromkeys(["cpu", "cuda", (accelerator() or torch.device("cpu")).type]))
+
+
+def has_device_backend(group: dist.ProcessGroup, device: torch.device) -> bool:
+    """Tell whether a group serves a device by a backend of its own, such as NCCL."""
+    backends = dict(pair.split(":") for pair in dist.get_backend_config(group).split(","))
+    return backends.get(device.type, "gloo") not in ("gloo", "gradwire")
+
+
+def group_like(
+    parent: dist.ProcessGroup,
+    device: torch.device,
+    store: dist.Store,
+    rank: int,
+    size: int,
+    timeout: timedelta,
+) -> tuple[dist.ProcessGroup, Any]:
+    """Return a private group with a backend of the parent's kind, and that backend."""
+    kind = type(parent._get_backend(device))
+    try:
+        backend = kind(store, rank, size, timeout)
+    except TypeError:  # XCCL takes no time-out
+        backend = kind(store, rank, size)
+    group = dist.ProcessGroup(store, rank, size)
+    group._set_default_backend(dist.ProcessGroup.BackendType.CUSTOM)
+    group._register_backend(device, dist.ProcessGroup.BackendType.CUSTOM, backend)
+    return group, backend
 
 
 def operation_count(backend: Any) -> int:
@@ -111,12 +147,18 @@ def has_streams(tensor: torch.Tensor) -> bool:
     """Tell whether a tensor has dense values on the accelerator, which copies asynchronously."""
     if tensor.is_cpu or tensor.layout != torch.strided or not tensor.numel():
         return False
-    accelerator = torch.accelerator.current_accelerator() if has_version("2.7") else None
-    return accelerator is not None and accelerator.type == tensor.device.type
+    return (device := accelerator()) is not None and device.type == tensor.device.type
 
 
 def copy_of(stream: torch.Stream) -> torch.Stream:
     return torch.Stream(stream.stream_id, stream.device_index, stream.device_type)
+
+
+def loss_scale(scaler: Any) -> float | torch.Tensor:
+    """A scale that is on a device stays there, because reading it would wait for the device."""
+    is_plain = getattr(scaler.get_scale, "__func__", None) is grad_scaler_class().get_scale
+    scale = scaler._scale if is_plain else None
+    return scale.clone() if scale is not None and has_streams(scale) else scaler.get_scale()
 
 
 def is_view(tensor: Any) -> bool:

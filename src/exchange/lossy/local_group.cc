@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "exchange/protocol/rounds.h"
+#include "gradwire/nodes.h"
 
 namespace gradwire::exchange {
 namespace {
@@ -30,14 +31,14 @@ RouteTable local_routes(const std::vector<LossyPart>& tensors, std::span<const s
 /// An exchange among one rank of each node, as an exchange of all ranks.
 class AmongNodes final : public TurnExchange {
  public:
-  AmongNodes(Exchange& inner, const Topology& topology, unsigned rank)
-      : inner_(&dynamic_cast<TurnExchange&>(inner)), topology_(&topology), rank_(rank) {}
+  AmongNodes(Exchange& inner, Topology topology, unsigned rank)
+      : inner_(&dynamic_cast<TurnExchange&>(inner)), topology_(std::move(topology)), rank_(rank) {}
 
   std::vector<OutgoingTurn> produce(BufferPool& pool, int threads) override {
     std::vector<OutgoingTurn> turns = inner_->produce(pool, threads);
     for (OutgoingTurn& turn : turns) {
-      Turn messages(topology_->world());
-      for (unsigned node = 0; node < topology_->count(); ++node)
+      Turn messages(topology_.world());
+      for (unsigned node = 0; node < topology_.count(); ++node)
         messages[rank_on(node)] = std::move(turn.messages[node]);
       turn.messages = std::move(messages);
       for (unsigned& source : turn.sources) source = rank_on(source);
@@ -48,13 +49,14 @@ class AmongNodes final : public TurnExchange {
   void consume(std::span<const Turn> turns, int threads) override {
     std::vector<Turn> inner(turns.size());
     for (std::size_t k = 0; k < turns.size(); ++k)
-      for (unsigned node = 0; node < topology_->count(); ++node)
+      for (unsigned node = 0; node < topology_.count(); ++node)
         inner[k].push_back(turns[k][rank_on(node)]);
     inner_->consume(inner, threads);
   }
 
-  // Phases refuses these two.
-  std::optional<ExchangeStep> next() override { return std::nullopt; }
+  std::optional<ExchangeStep> next() override {
+    fail(ErrorKind::invalid_argument, "next: an exchange among nodes needs a Multiplexer");
+  }
   void complete(std::uint64_t /*id*/, ByteSpan /*received*/) override {}
   bool done() const noexcept override { return inner_->done(); }
   bool lost() const noexcept override { return inner_->lost(); }
@@ -66,10 +68,10 @@ class AmongNodes final : public TurnExchange {
   ExchangeStats& counters() noexcept override { return inner_->counters(); }
 
  private:
-  unsigned rank_on(unsigned node) const noexcept { return topology_->counterpart(rank_, node); }
+  unsigned rank_on(unsigned node) const noexcept { return topology_.counterpart(rank_, node); }
 
   TurnExchange* inner_;
-  const Topology* topology_;
+  Topology topology_;
   unsigned rank_;
 };
 
@@ -170,3 +172,17 @@ std::unique_ptr<Exchange> LocalGroupBucket::start(std::span<std::uint8_t> data, 
 }
 
 }  // namespace gradwire::exchange
+
+std::unique_ptr<gradwire::Exchange> gradwire::among_nodes(Exchange& inner,
+                                                          std::span<const std::uint32_t> nodes,
+                                                          unsigned rank) {
+  exchange::check_rank(rank, static_cast<unsigned>(nodes.size()));
+  const exchange::Topology topology(nodes, static_cast<unsigned>(nodes.size()));
+  for (unsigned node = 0; node < topology.count(); ++node) {
+    if (topology.members(node).size() != topology.members(0).size())
+      fail(ErrorKind::invalid_argument, "nodes: node {} differs in size from node 0", node);
+  }
+  if (dynamic_cast<exchange::TurnExchange*>(&inner) == nullptr)
+    fail(ErrorKind::invalid_argument, "inner: the exchange was not created by this library");
+  return std::make_unique<exchange::AmongNodes>(inner, topology, rank);
+}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, TransportError
 from gradwire.torch import _compat
-from gradwire.torch._backend.messages import Messages, is_float
+from gradwire.torch._backend.messages import Messages, is_float, receive_plain
 from gradwire.torch._backend.operations import Finish, Operations
 from gradwire.torch._backend.work import CollectiveWork
 from gradwire.torch._comm.peers import disconnect
@@ -22,6 +22,7 @@ from gradwire.torch._config.options import Options, is_disabled
 from gradwire.torch._config.support import check_support
 from gradwire.torch._session.joining import Wishes, join, options_of
 from gradwire.torch._session.session import Session
+from gradwire.torch._session.staging import on_stream
 from gradwire.torch._stats import Counters, Stats
 
 
@@ -30,14 +31,14 @@ def register_backend(
 ) -> None:
     """Make "gradwire" a backend for ``init_process_group`` and ``new_group``.
 
-    Its groups compress collectives and messages of CPU float tensors, with Gloo's results bit for
+    Its groups compress collectives and messages of float tensors, with Gloo's results bit for
     bit. ``stats(group)`` counts their bytes. A later call applies to groups created after it.
 
     spec: "lossless", optionally with codec options. min_bytes: smaller tensors go through Gloo
     uncompressed. threads: as for ``hook``. Raises ArgumentError.
     """
     create = group_factory("register_backend", spec, min_bytes, threads)
-    dist.Backend.register_backend("gradwire", create, devices=["cpu"])
+    dist.Backend.register_backend("gradwire", create, devices=_compat.device_types())
 
 
 def group_factory(
@@ -111,6 +112,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         for group in (self, self._plain_group):  # device meshes need a backend in this one too
             _compat.set_gloo_backend(group, self._gloo)
         self._passed_on = _compat.operation_count(self._gloo)
+        self._streams: dict[torch.device, torch.Stream] = {}
         self._starter = ThreadPoolExecutor(1, "gradwire-start")
         self._finisher = ThreadPoolExecutor(1, "gradwire-finish")
 
@@ -159,7 +161,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         copies = [t.clone(memory_format=torch.contiguous_format).view(-1) for t in _data(sources)]
         scatter = partial(self._operations.reduce_scatter, average=_averages(options))
         return self._submit(
-            [partial(scatter, *p) for p in zip(outputs, copies, strict=True)], outputs
+            [partial(scatter, *p) for p in zip(outputs, copies, strict=True)], outputs, copies
         )
 
     allreduce_coalesced = _operation("allreduce_coalesced", _all_reduce)
@@ -175,7 +177,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         if not self._takes_list(outputs, sources):
             return None
         gather = partial(self._operations.all_gather, outputs[0], sources[0].data)
-        return self._submit([gather], outputs[0])
+        return self._submit([gather], outputs[0], sources)
 
     @_compressed
     def all_gather_single(self, output: Any, source: Any, options: Any) -> Any:
@@ -186,7 +188,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
             return None
         pairs = zip(_data(outputs), _data(sources), strict=True)
         return self._submit(
-            [partial(self._operations.all_gather, [o], s) for o, s in pairs], outputs
+            [partial(self._operations.all_gather, [o], s) for o, s in pairs], outputs, sources
         )
 
     @_compressed
@@ -253,11 +255,15 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         return self._message(Messages.receive, "recv_anysource", tensors, tag)
 
     def _message(self, code: Callable[..., Any], name: str, tensors: Any, *address: int) -> Any:
-        if not self.compresses or len(tensors) != 1:
-            if name == "send":
-                self.counters.add_plain(_size(tensors), 0.0)
-            return self._plain(name, tensors, *address)
-        return code(self._messages, tensors[0], lambda coded: self._plain(name, coded, *address))
+        def post(buffers: list[torch.Tensor]) -> dist.Work:
+            return self._plain(name, buffers, *address)
+
+        if self.compresses and len(tensors) == 1:
+            return code(self._messages, tensors[0], post)
+        if name == "send":
+            self.counters.add_plain(_size(tensors), 0.0)
+            return post([tensor.cpu() for tensor in tensors])
+        return receive_plain(tensors[0], post) if len(tensors) == 1 else post(tensors)
 
     # --- dispatch ---------------------------------------------------------------------------------
 
@@ -277,7 +283,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         self, sources: dict[int, Any], outputs: dict[int, Any], result: Any = None
     ) -> Any:
         transfer = partial(self._operations.transfer, sources, outputs)
-        return self._submit([transfer], result or outputs.values())
+        return self._submit([transfer], result or outputs.values(), sources.values())
 
     def _plain(self, name: str, *args: Any, **kwargs: Any) -> Any:
         before = _compat.operation_count(self._gloo)
@@ -285,24 +291,43 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         self._passed_on += _compat.operation_count(self._gloo) - before
         return work
 
-    def _submit(self, starts: Sequence[Callable[[], Finish]], outputs: Any) -> CollectiveWork:
+    def _submit(
+        self,
+        starts: Sequence[Callable[[], Finish]],
+        outputs: Any,
+        sources: Iterable[torch.Tensor] = (),
+    ) -> CollectiveWork:
         """The threads run in inference mode, which may write to tensors of either mode."""
+        stream = self._stream_for([*outputs, *sources])
 
         def start() -> list[Finish]:
-            with torch.inference_mode():
+            with torch.inference_mode(), on_stream(stream):
                 return [start() for start in starts]
 
-        def finish() -> None:
+        def finish() -> torch.Event | None:
             try:
-                with torch.inference_mode():
+                with torch.inference_mode(), on_stream(stream):
                     for finish in started.result():
                         finish()
+                    return None if stream is None else stream.record_event()
             except Exception:
                 self.abort()  # peers may already be waiting in an uncompressed operation
                 raise
 
         started = self._starter.submit(start)
         return CollectiveWork(self._finisher.submit(finish), list(outputs))
+
+    def _stream_for(self, tensors: list[torch.Tensor]) -> torch.Stream | None:
+        """The group's stream on the tensors' device, which now follows the caller's."""
+        if not (tensors := list(filter(_compat.has_streams, tensors))):
+            return None
+        if (device := tensors[0].device) not in self._streams:
+            self._streams[device] = torch.Stream(device)
+        stream = self._streams[device]
+        stream.wait_stream(torch.accelerator.current_stream(device))
+        for tensor in tensors:
+            tensor.record_stream(stream)
+        return stream
 
 
 def _adds(options: Any) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import torch
+import torch.distributed as dist
 
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
@@ -33,11 +34,11 @@ class Messages:
         if self.is_large(tensor):
             return post([self.encode(tensor)])
         self._counters.add_plain(tensor.nbytes, 0.0)
-        return post([tensor])
+        return post([tensor.cpu()])  # Gloo sends only from host memory
 
     def receive(self, tensor: Any, post: Callable[[list[Any]], Any]) -> Any:
         if not self.is_large(tensor):
-            return post([tensor])
+            return receive_plain(tensor, post)
         # Gloo accepts a message that is shorter than its buffer, so no length is sent ahead.
         bound = _core.compress_bound(parse_dtype(tensor.dtype), tensor.numel())
         buffer = torch.empty(_LENGTH + bound, dtype=torch.uint8, device="cpu")
@@ -69,16 +70,26 @@ class Messages:
                 f"elements of {parse_dtype(tensor.dtype)}; both ranks must use one size and dtype"
             )
         with torch.inference_mode():
-            values = tensor.data.contiguous()
+            is_direct = tensor.is_cpu and tensor.is_contiguous()
+            values = tensor.data if is_direct else tensor.new_empty(tensor.shape, device="cpu")
             _core.decompress_into(frame, _bits(values), values.nbytes, 1)
-            if not tensor.is_contiguous():
+            if not is_direct:
                 tensor.data.copy_(values)
 
 
+def receive_plain(
+    tensor: torch.Tensor, post: Callable[[list[torch.Tensor]], dist.Work]
+) -> dist.Work:
+    if tensor.is_cpu:
+        return post([tensor])
+    host = torch.empty_like(tensor, device="cpu")
+    return ReceiveWork(post([host]), lambda: tensor.data.copy_(host))
+
+
 def is_float(tensor: Any) -> bool:
-    return is_exchanged(tensor) and bool(tensor.is_cpu)
+    return is_exchanged(tensor) and not tensor.is_meta
 
 
 def _bits(tensor: Any) -> np.ndarray[Any, Any]:
-    flat = tensor.detach().contiguous().as_strided([tensor.numel()], [1])
+    flat = tensor.detach().contiguous().cpu().as_strided([tensor.numel()], [1])
     return np.asarray(flat.view(torch.uint8))

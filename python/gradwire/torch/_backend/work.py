@@ -17,13 +17,16 @@ from gradwire.torch import _compat
 class CollectiveWork(dist.Work):  # type: ignore[misc]
     """An operation that the group's threads complete."""
 
-    def __init__(self, done: concurrent.futures.Future[None], outputs: list[Any]) -> None:
+    def __init__(
+        self, done: concurrent.futures.Future[torch.Event | None], outputs: list[Any]
+    ) -> None:
+        """done: gives the event after which outputs on a device are valid."""
         super().__init__()
         self._done, self._outputs = done, outputs
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         try:
-            self._done.result(timeout.total_seconds() if timeout else None)
+            _follow(self._done.result(timeout.total_seconds() if timeout else None))
         except concurrent.futures.TimeoutError:
             raise TransportError(f"the collective did not finish within {timeout}") from None
         return True
@@ -43,19 +46,26 @@ class CollectiveWork(dist.Work):  # type: ignore[misc]
 
     def get_future(self) -> Any:
         # C++ callers see an exception that a callback raises, but crash on one that is set.
-        done, outputs, ready = self._done, self._outputs, torch.futures.Future()
-        future = ready.then(lambda _: done.result() or outputs)
+        done, outputs = self._done, self._outputs
+        devices = list({output.device for output in outputs if _compat.has_streams(output)})
+        ready = torch.futures.Future(devices=devices)
+        future = ready.then(lambda _: _follow(done.result()) or outputs)
         done.add_done_callback(lambda _: ready.set_result(None))
         return future
+
+
+def _follow(event: torch.Event | None) -> None:
+    if event is not None:
+        torch.accelerator.current_stream(event.device).wait_event(event)
 
 
 class ReceiveWork(dist.Work):  # type: ignore[misc]
     """A posted receive, which ``wait`` decodes. Gloo's own may be waited for only once."""
 
-    def __init__(self, posted: Any, decode: Callable[[], None]) -> None:
+    def __init__(self, posted: Any, decode: Callable[[], object]) -> None:
         super().__init__()
         self._posted = posted
-        self._decode: Callable[[], None] | None = decode
+        self._decode: Callable[[], object] | None = decode
         self._error: Exception | None = None
 
     def wait(self, timeout: timedelta | None = None) -> bool:

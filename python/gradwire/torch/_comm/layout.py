@@ -45,6 +45,7 @@ class Layout(NamedTuple):
     names: tuple[str, ...] = ()  #: of the tensors, where they go by a lossy method
     operation: str = ALL_REDUCE
     sends_deltas: bool = False  #: an all-gather, for which ranks keep a copy of the last one
+    is_split: bool = False  #: a node's ranks exchange a share each, and do the rest on the device
 
     @property
     def shapes(self) -> tuple[Shape, ...]:
@@ -65,7 +66,7 @@ class Layout(NamedTuple):
         names = self.names or [""] * len(self.tensors)
         pairs = zip(self.tensors, names, strict=True)
         lines = [tensor.line(k, name) for k, (tensor, name) in enumerate(pairs)]
-        count = f"of {len(self.tensors)} tensors in {self.dtype}"
+        count = f"of {len(self.tensors)} tensors in {self.dtype}" + ", in shares" * self.is_split
         if self.is_last is None:
             series = f", series {self.bucket}" if self.sends_deltas else ""
             return [f"{self.operation} {count}{series}", *lines]

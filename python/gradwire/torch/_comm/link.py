@@ -69,13 +69,19 @@ class Link:
         return f"{megabits:,.0f} Mbit/s, round trip {1e3 * self.round_trip_s:.1f} ms"
 
 
-def spare_threads(world: int) -> int:
-    """This rank's share of the machine's cores, less those that PyTorch computes on."""
-    local = os.environ.get("LOCAL_WORLD_SIZE", "")
-    cores = (os.cpu_count() or 1) // max(int(local) if local.isdecimal() else world, 1)
+def spare_threads(peers: Peers, on_device: bool) -> int:
+    """This rank's share of the machine's cores, less those that it trains on; a collective."""
+    machine = _core.node_identity().machine >> 1
+    ranks = int((peers.all_gather(torch.tensor([machine], device="cpu")) == machine).sum())
+    # The group may lack some of the machine's ranks, as that of HSDP's replicas does.
+    if (local := os.environ.get("LOCAL_WORLD_SIZE", "")).isdecimal():
+        ranks = max(int(local), 1)
+    elif on_device and dist.is_initialized() and peers.world < dist.get_world_size():
+        ranks = max(ranks, torch.accelerator.device_count())
+    cores = (os.cpu_count() or 1) // ranks
     if hasattr(os, "sched_getaffinity"):
         cores = min(cores, len(os.sched_getaffinity(0)))
-    return min(max(cores - int(torch.get_num_threads()), 1), _MOST_THREADS)
+    return min(max(cores - (0 if on_device else int(torch.get_num_threads())), 1), _MOST_THREADS)
 
 
 def measure_link(peers: Peers, threads: int) -> Link:

@@ -30,8 +30,10 @@ class Nodes:
             self.members[number].append(member)
         self.count, self.index = len(self.members), self.numbers[rank]
         self.local = self.members[self.index]  #: the ranks of this node
+        self.position = self.local.index(rank)
         #: One node, or one rank on each, so that every rank talks to every other.
         self.is_flat = self.count in (1, len(self.numbers))
+        self.is_even = len(set(map(len, self.members))) == 1
         following = [*self.numbers[1:], self.numbers[0]]
         self._exits = sum(following[member] != self.index for member in self.local)
 

@@ -74,6 +74,11 @@ class Peers:
             raise RuntimeError("the connections have been closed")
         return backend
 
+    @property
+    def store(self) -> dist.Store:
+        """With keys of this group's own."""
+        return self._store
+
     def close(self) -> None:
         """Release the sockets and Gloo's threads."""
         held, self._backend, self._store = [self._backend], None, None

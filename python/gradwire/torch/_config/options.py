@@ -36,6 +36,8 @@ class Options:
     is_hierarchical: bool = False  #: there is a ``local_group``
     is_disabled: bool = False  #: by GRADWIRE_DISABLE, which has made the spec "none"
     shares_residuals: bool = False  #: it is "auto"; else a node's first rank has them all
+    has_free_order: bool = False  #: the user has named none
+    has_device_backend: bool = False  #: the model is on a device that the group serves, as NCCL
 
     def way(self, world: int) -> str:
         """The exchange that is used; beyond two ranks, gathering sends more than a ring."""
@@ -83,6 +85,7 @@ def make_options(
 ) -> Options:
     """Check the arguments of ``attach``; GRADWIRE_DISABLE=1 makes every spec "none" alone."""
     parsed, checked = parse_spec(spec), make_rules(rules, parameters)
+    has_free_order = order is None
     gathered = _one_of("gather", gather, _GATHERS)
     if checked.has_lossy() and not parsed.is_lossy:
         if parsed.cast or parsed.is_auto:
@@ -120,6 +123,7 @@ def make_options(
         is_hierarchical=local_group is not None,
         is_disabled=is_disabled(),
         shares_residuals=isinstance(local_group, str),
+        has_free_order=has_free_order,
     )
 
 

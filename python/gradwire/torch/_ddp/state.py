@@ -41,6 +41,7 @@ class HookState(Reporting):
         self._next_index = 0
         self._scale: StepScale
         self._end: Transfer | None = None  # of the last step
+        self._split: list[tuple[Transfer, Callable[[Transfer, Transfer], None]]] = []
         self._handles: list[torch.utils.hooks.RemovableHandle] = []
         self._observed_bytes = 0
 
@@ -184,11 +185,16 @@ class HookState(Reporting):
             else:
                 transfer.complete(future, buffer)
 
+        def finish_whole(transfer: Transfer, end: Transfer | None = None) -> None:
+            if not transfer.is_split:
+                finish(transfer, end)
+
+        done = None if layout.is_last else finish_whole
+        transfer = session.start(layout, buffer, average=scale, done=done)
+        if transfer.is_split:
+            self._split.append((transfer, finish))
         if layout.is_last:  # its future waits for the end of the step
-            last = session.start(layout, buffer, average=scale)
-            self._end_step(partial(finish, last))
-        else:
-            session.start(layout, buffer, average=scale, done=finish)
+            self._end_step(partial(finish_whole, transfer))
         # DDP casts an exception that is set on a future to a tensor and loses its text; one that a
         # callback raises reaches the caller of backward().
         return future.then(lambda done: done.value())
@@ -219,8 +225,17 @@ class HookState(Reporting):
     def _end_step(self, done: Callable[[Transfer], None] | None = None) -> Transfer:
         self._next_index = 0
         self._averaging.end_step()
-        self._end = self._session.end_step(done)
-        return self._end
+        self._end = end = self._session.end_step(done)
+        # A node's ranks gather the means on this thread, and only once none of them has failed.
+        split, self._split = self._split, []
+        for transfer, finish in split:
+            try:
+                self._session.wait(end)
+                self._session.wait(transfer)
+            except GradwireError as error:
+                transfer.error = error
+            finish(transfer, end)
+        return end
 
     def _end_skipped_step(self) -> None:
         if self._next_index:

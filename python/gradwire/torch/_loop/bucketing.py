@@ -80,7 +80,7 @@ def _regroup(buckets: list[Bucket], plan: Plan) -> list[Bucket]:
         buffer = torch.cat([parts[name] for name in names])
         dtype = str(buffer.dtype).removeprefix("torch.")
         layout = Layout(index, dtype, tuple(tensors[n] for n in names), False, tuple(names))
-        copies.append((layout, buffer))
+        copies.append((layout._replace(is_split=buckets[0].layout.is_split), buffer))
     remaining = len(copies)
 
     def done() -> None:

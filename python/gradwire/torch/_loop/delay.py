@@ -16,6 +16,8 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from gradwire.torch import _compat
+
 Group = dict[str, Any]
 Options = tuple[tuple[str, Any], ...]
 
@@ -25,6 +27,10 @@ _SUPPORTED = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 #: The user's groups while an optimizer is split, and None between its steps.
 _originals: weakref.WeakKeyDictionary[Any, list[Group] | None] = weakref.WeakKeyDictionary()
 _handles: weakref.WeakKeyDictionary[Any, list[RemovableHandle]] = weakref.WeakKeyDictionary()
+#: An optimizer's step counters on a device, their copy on the host, and when that is there.
+_prefetched: weakref.WeakKeyDictionary[
+    torch.optim.Optimizer, tuple[list[torch.Tensor], torch.Tensor, torch.Event]
+] = weakref.WeakKeyDictionary()
 
 
 def can_compensate(optimizer: Any) -> bool:
@@ -52,12 +58,13 @@ def split_groups(optimizer: Any, delays: Mapping[Any, float]) -> None:
     """Compensate the delays, in steps by parameter, until ``restore_groups``."""
     if not delays:
         return
-    groups = []
+    groups, steps = [], _read_steps(optimizer)
     for group in optimizer.param_groups:
         members: dict[Options, list[Any]] = defaultdict(list)
         for parameter in group["params"]:
-            state = optimizer.state.get(parameter, {})
-            members[_options(group, state, delays.get(parameter, 0))].append(parameter)
+            step = optimizer.state.get(parameter, {}).get("step", 0)
+            step = int(steps.get(id(step), step))
+            members[_options(group, step, delays.get(parameter, 0))].append(parameter)
         groups += [{**group, **dict(options), "params": own} for options, own in members.items()]
     if optimizer not in _handles:
         # A step that is interrupted runs no post-hook, and scripts then often save a checkpoint.
@@ -73,18 +80,46 @@ def restore_groups(optimizer: Any, *_: Any) -> None:
         optimizer.param_groups, _originals[optimizer] = groups, None
 
 
+def prefetch_steps(optimizer: torch.optim.Optimizer) -> None:
+    """Begin to copy the step counters of a fused or capturable optimizer, for its next step.
+
+    Counting on the host would go wrong when a GradScaler makes the device skip a step.
+    """
+    if optimizer in _handles and (counters := _device_counters(optimizer)):
+        host = torch.stack(counters).to("cpu", non_blocking=True)
+        copied = torch.accelerator.current_stream(counters[0].device).record_event()
+        _prefetched[optimizer] = counters, host, copied
+
+
+def _read_steps(optimizer: torch.optim.Optimizer) -> dict[int, float]:
+    """By the id of the counter. A lossy exchange has passed since, so the copy has arrived."""
+    if optimizer not in _prefetched:
+        return {}
+    counters, host, copied = _prefetched[optimizer]
+    if not copied.query():
+        copied.synchronize()
+    return dict(zip(map(id, counters), host.tolist(), strict=True))
+
+
+def _device_counters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    steps = [state.get("step") for state in optimizer.state.values()]
+    found = [step for step in steps if isinstance(step, torch.Tensor) and _compat.has_streams(step)]
+    return [step for step in found if step.device == found[0].device]
+
+
 def release(keep: Container[Any]) -> None:
     """Leave all other optimizers as they were before their first split."""
     for optimizer in [optimizer for optimizer in _handles if optimizer not in keep]:
         restore_groups(optimizer)
+        _prefetched.pop(optimizer, None)
         for handle in _handles.pop(optimizer):
             handle.remove()
 
 
-def _options(group: Group, state: Mapping[str, Any], delay: float) -> Options:
+def _options(group: Group, step: int, delay: float) -> Options:
     if delay and "betas" in group:
         beta1, beta2 = map(float, group["betas"])
-        return (("betas", (_shortened(beta1, delay), _lengthened(beta2, delay, state))),)
+        return (("betas", (_shortened(beta1, delay), _lengthened(beta2, delay, step))),)
     if delay and 0 < group["momentum"] < 1:
         # With under a third of the horizon, rates that dense training tolerates can diverge.
         delay = min(delay, 2 / 3 / (1 - group["momentum"]))
@@ -99,11 +134,11 @@ def _shortened(beta: float, delay: float) -> float:
     return 1 - 1 / max(1 / (1 - beta) - delay, 1)
 
 
-def _lengthened(beta2: float, delay: float, state: Mapping[str, Any]) -> float:
+def _lengthened(beta2: float, delay: float, step: int) -> float:
     """Let the second moment span as many updates of an element as it spanned steps.
 
     Adam's bias correction assumes a constant beta2, but is near 1 for a horizon of at most half the
     steps so far. That limit grows in powers of two, so that a compiled step is rarely recompiled.
     """
-    limit = max(2 ** int(state.get("step", 0)).bit_length() / 4, 1)
+    limit = max(2 ** step.bit_length() / 4, 1)
     return float(max(beta2, 1 - 1 / min((1 + delay) / (1 - beta2), _MAX_VARIANCE_HORIZON, limit)))

@@ -95,7 +95,7 @@ def _after_step(optimizer: Optimizer, *_: object) -> None:
 def _before_scaling(scaler: Any) -> None:
     for observer in list(events.unbound):
         if scaler.is_enabled():
-            observer.note_loss_scale(scaler.get_scale())
+            observer.note_loss_scale(_compat.loss_scale(scaler))
 
 
 @functools.cache

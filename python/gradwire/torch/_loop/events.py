@@ -19,7 +19,7 @@ class Observer(Protocol):
     def before_optimizer_step(self, optimizer: Optimizer) -> None: ...
     def delays_to_compensate(self, optimizer: Optimizer) -> dict[torch.Tensor, float]: ...
     def after_optimizer_step(self, optimizer: Optimizer) -> None: ...
-    def note_loss_scale(self, scale: float) -> None: ...
+    def note_loss_scale(self, scale: float | torch.Tensor) -> None: ...
 
 
 class _Binding:
@@ -100,6 +100,7 @@ def before_step(
 
 def after_step(optimizer: Optimizer, *_: object) -> None:
     delay.restore_groups(optimizer)
+    delay.prefetch_steps(optimizer)
     for observer in _observers_of(optimizer):
         observer.after_optimizer_step(optimizer)
 

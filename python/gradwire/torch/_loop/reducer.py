@@ -23,6 +23,7 @@ from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.layout import Layout
 from gradwire.torch._config.names import Names
+from gradwire.torch._config.options import Options
 from gradwire.torch._loop import discovery, events
 from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start, slices
 from gradwire.torch._loop.delay import delay_warning
@@ -75,6 +76,10 @@ class LossyReducer:
         discovery.subscribe(self)
         weakref.finalize(self, self._watch.close)
 
+    def start_anew(self, options: Options) -> None:
+        self.means.start_anew(options)
+        self._before_step, self._before_pass = self.means.new_backup(), self.means.new_backup()
+
     def turn_momentum_off(self) -> None:
         self._momentum.overrides = dict.fromkeys(self._momentum.names.parameters(), (0.0, False))
 
@@ -107,8 +112,9 @@ class LossyReducer:
     def save(self) -> str:
         """What has been learned about the loop; the same on all ranks."""
         momentum, plan = self._momentum.overrides, self._bucketing.plan
-        loop = {"unit": self.scale.unit, "momentum": momentum, "buckets": plan}
-        local = self.means.local_group
+        loop: dict[str, object] = {"unit": self.scale.unit, "momentum": momentum, "buckets": plan}
+        if (local := self.means.local_group) is not None:
+            loop["node_size"] = local.size
         return json.dumps(
             loop | ({"coders": local.coders} if local and any(local.coders.values()) else {})
         )
@@ -131,7 +137,7 @@ class LossyReducer:
 
     # --- events of the loop -----------------------------------------------------------------------
 
-    def note_loss_scale(self, scale: float) -> None:
+    def note_loss_scale(self, scale: float | torch.Tensor) -> None:
         self.scale.observed = scale
 
     def before_optimizer_step(self, optimizer: Any) -> None:

@@ -5,7 +5,10 @@ from __future__ import annotations
 import math
 from typing import Protocol, runtime_checkable
 
+import torch
+
 from gradwire.errors import ArgumentError
+from gradwire.torch import _compat
 
 
 @runtime_checkable
@@ -25,7 +28,7 @@ class LossScale:
     """The scale of the current backward pass, from a GradScaler or from the user."""
 
     def __init__(self) -> None:
-        self.observed: float | None = None
+        self.observed: float | torch.Tensor | None = None
         self.scaler: Scaler | None = None  #: the one that is bound
         #: The scale of the residuals. Release 0.1.0 saved them scaled, without saying by what:
         #: None takes the first scale that is seen.
@@ -39,13 +42,17 @@ class LossScale:
             raise ArgumentError(f"loss scale must be above 0 and finite, or None, got {scale!r}")
         self._given = None if scale is None else float(scale)
 
-    def read_scaler(self) -> None:
-        """Call it on the thread of the backward pass, whose stream has the scale."""
+    def read_scaler(self) -> torch.Event | None:
+        """Call it on the thread of the backward pass, and ``begin_pass`` after the event."""
         if self.scaler is not None:
-            self.observed = self.scaler.get_scale() if self.scaler.is_enabled() else None
+            self.observed = _compat.loss_scale(self.scaler) if self.scaler.is_enabled() else None
+        if not isinstance(scale := self.observed, torch.Tensor) or scale.is_cpu:
+            return None
+        self.observed = scale.to("cpu", non_blocking=True)
+        return torch.accelerator.current_stream(scale.device).record_event()
 
     def begin_pass(self) -> None:
-        scale = self._given or self.observed
+        scale = self._given or (None if self.observed is None else float(self.observed))
         self.unit = self.unit or scale or 1.0
         previous, self.divisor = self.divisor, None if scale is None else scale / self.unit
         self.growth = self.divisor / previous if self.divisor and previous else 1.0

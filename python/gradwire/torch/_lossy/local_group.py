@@ -28,6 +28,7 @@ class LocalGroup:
         shares: all ranks of a node code, and not only its first.
         """
         self._peers, self._names = peers, sorted(sizes)
+        self.size = len(peers.nodes.local) if peers.nodes.is_even else 0  #: of all nodes, if one
         self._count = 1 if spans_model else min(map(len, peers.nodes.members))
         #: Only the first rank of each node follows the method's decisions.
         self.is_led = spans_model and peers.nodes.count < peers.world

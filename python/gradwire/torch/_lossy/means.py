@@ -15,6 +15,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
+import torch
+
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, GradwireError
@@ -72,6 +74,15 @@ class LossyMeans:
     def __init__(
         self, options: Options, peers: Peers, names: Names, shapes: Shapes | None = None
     ) -> None:
+        self._arguments = peers, names, shapes
+        self._wanted = self._facts = Facts()
+        self._has_warned = False
+        self._warnings: set[str] = set()
+        self.start_anew(options)
+
+    def start_anew(self, options: Options) -> None:
+        """Make an empty state, for ranks or for nodes as the options say."""
+        peers, names, shapes = self._arguments
         bandwidth = options.link.bytes_per_s
         self._bandwidth = bandwidth if math.isfinite(bandwidth) else 0.0
         self.rank, self.world = peers.rank, peers.world
@@ -88,6 +99,7 @@ class LossyMeans:
         self.adjust = self._state.adjust
         self._learning = Learning(self._state, peers)
         self._buckets: dict[int, tuple[Layout, _core.LossyBucket]] = {}
+        self._shares: dict[int, _core.LossyBucket] = {}  # this rank's tensors of split buckets
         group_of = options.rules.group_of
         parameters = names.parameters()
         if shapes is None:
@@ -104,9 +116,6 @@ class LossyMeans:
                 peers, sizes, self._state.spans_model, options.shares_residuals
             )
         self._led_delays: list[_core.LossyDelay] | None = None
-        self._wanted = self._facts = Facts()
-        self._has_warned = False
-        self._warnings: set[str] = set()
         self.delays: dict[str, _core.LossyDelay] = {}  #: of the last step, by parameter
         self.may_drift = self._state.resync_interval > 0  #: ranks may get different gradients
         self.wants_resync = False  #: the parameters are to be averaged after the last step
@@ -209,13 +218,25 @@ class LossyMeans:
             else:
                 coders = [self.local_group.coders.get(name, 0) for name in layout.names]
                 bucket = make(named, self.rank, self._nodes.numbers, coders)
+                if layout.is_split:
+                    own = zip(named, coders, strict=True)
+                    self._shares[layout.bucket] = make(
+                        [tensor for tensor, coder in own if coder == self._nodes.position]
+                    )
             known = self._buckets[layout.bucket] = layout, bucket
         return known[1]
 
+    def own_parts(self, layout: Layout, buffer: torch.Tensor) -> list[torch.Tensor]:
+        """Views of the tensors in a bucket that this rank codes for its node; never none."""
+        assert self.local_group is not None
+        coders, position = self.local_group.coders, self._nodes.position
+        parts = zip(layout.names, buffer.split(list(map(math.prod, layout.shapes))), strict=True)
+        return [part for name, part in parts if coders.get(name, 0) == position] or [buffer[:0]]
+
     def exchange(self, layout: Layout, data: Any, step: int) -> _core.Exchange:
         """Start the exchange of a bucket; data: its bytes, which it reads and overwrites."""
-        facts = self._facts
-        return self.bucket(layout).start(
+        facts, bucket = self._facts, self.bucket(layout)
+        return (self._shares[layout.bucket] if layout.is_split else bucket).start(
             data,
             step % 2**32,
             facts.keep,
@@ -226,10 +247,11 @@ class LossyMeans:
     def close(self) -> None:
         """Free the buckets; what is kept of their tensors stays, to be saved."""
         self._buckets.clear()
+        self._shares.clear()
 
     def reset(self) -> None:
         """Forget what earlier steps have agreed on; all ranks do it after a step that failed."""
-        for _, bucket in self._buckets.values():
+        for bucket in [*(whole for _, whole in self._buckets.values()), *self._shares.values()]:
             bucket.reset()
 
     # --- at its end -------------------------------------------------------------------------------

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import itertools
+import math
 
 import numpy as np
 
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
-from gradwire.torch._comm.layout import ALL_REDUCE, Layout
+from gradwire.torch._comm.layout import ALL_REDUCE, BucketTensor, Layout
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import parse_spec
-from gradwire.torch._session.tuner import Tuner
+from gradwire.torch._session.tuner import Coding, Tuner
 
 
 class Buckets:
@@ -24,7 +25,8 @@ class Buckets:
 
     def route(self, layout: Layout) -> str:
         is_whole = layout.operation == ALL_REDUCE
-        return self._options.way(self._peers.world) if is_whole else layout.operation
+        parties = self._peers.nodes.count if layout.is_split else self._peers.world
+        return self._options.way(parties) if is_whole else layout.operation
 
     def exchange(
         self, layout: Layout, data: np.ndarray, step: int, tuner: Tuner, scales: bool
@@ -57,21 +59,52 @@ class Buckets:
         options, peers, dtype = self._options, self._peers, parse_dtype(layout.dtype)
         coding = tuner.coding(layout)
         codecs = [tuner.spec.compress_options(options.link.level), *coding.groups]
+        rank, world, order, nodes = peers.rank, peers.world, options.sum_order, peers.nodes.numbers
+        if layout.is_split:
+            rank, world, order, nodes = (
+                peers.nodes.index,
+                peers.nodes.count,
+                _core.SumOrder.rank,
+                [],
+            )
+            if layout.operation == ALL_REDUCE:
+                coding = _share_of(coding, peers.nodes.position, len(peers.nodes.local))
         if not self.is_coded:
             codecs = [parse_spec("lossless(coder=stored)").compress_options()] * len(codecs)
         return _core.ExchangeBucket(
             number,
             dtype,
             coding.tensors,
-            peers.rank,
-            peers.world,
+            rank,
+            world,
             codecs[0],
-            options.sum_order,
+            order,
             scales,
             options.piece_of(dtype, peers.nodes),
             even_shards=layout.operation != ALL_REDUCE,
             groups=codecs[1:],
             gather_deltas=layout.sends_deltas,
             partitions=coding.partitions,
-            nodes=peers.nodes.numbers,
+            nodes=nodes,
         )
+
+
+def _share_of(coding: Coding, position: int, count: int) -> Coding:
+    """One of ``count`` equal runs of a bucket, padded; a cut tensor keeps its whole rows."""
+    sizes = [math.prod(tensor.shape) for tensor in coding.tensors]
+    length = -(-sum(sizes) // count)
+    parts: list[tuple[BucketTensor, int]] = []
+    at = -position * length  # of each tensor, from the start of the run
+    partitions = coding.partitions or [0] * len(sizes)
+    for tensor, size, partition in zip(coding.tensors, sizes, partitions, strict=True):
+        begin, end = max(-at, 0), min(length - at, size)
+        at += size
+        if begin < end:
+            row = math.prod(tensor.shape[1:])
+            head = min(-begin % row, end - begin)
+            rows, tail = divmod(end - begin - head, row)
+            shapes = [(head,), (rows, *tensor.shape[1:]), (tail,)]
+            parts += [(tensor._replace(shape=shape), partition) for shape in shapes if shape[0]]
+    if at < length:
+        parts.append((BucketTensor((length - max(at, 0),)), 0))
+    return Coding(tuple(t for t, _ in parts), coding.groups, [partition for _, partition in parts])

@@ -10,6 +10,8 @@ receives exactly the old states that it inherits. ``state_dict`` needs no commun
 
 from __future__ import annotations
 
+import contextlib
+import json
 import logging
 import struct
 from collections.abc import Sequence
@@ -64,6 +66,13 @@ def load_lossy(
     return stats
 
 
+def node_size(state: dict[str, Any]) -> int | None:
+    """The ranks per node of a state that is kept by node; 0 for nodes of several sizes."""
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        return int(json.loads(state["loop"])["node_size"])
+    return None
+
+
 def merge_states(states: Sequence[dict[str, Any]], rank: int, world: int) -> dict[str, Any]:
     """Return the state that rank ``rank`` of ``world`` loads after the number of ranks has changed.
 
@@ -74,6 +83,13 @@ def merge_states(states: Sequence[dict[str, Any]], rank: int, world: int) -> dic
     """
     if not states or any("lossy" not in state for state in states):
         raise ArgumentError("merge_states takes the states of all ranks of one lossy run, in order")
+    size = node_size(states[0]) or 1
+    if size > 1 and len(states) == _read_footer(states[0]["lossy"])[2]:
+        if world % size:
+            raise ArgumentError(
+                f"the states are kept by nodes of {size} ranks, which {world} ranks do not fill"
+            )
+        states, rank, world = states[rank % size :: size], rank // size, world // size
     merged = _core.LossyState.merge([_to_bytes(state["lossy"]) for state in states], rank, world)
     return {**states[rank % len(states)], "lossy": _to_tensor(merged), "ranks": {}}
 

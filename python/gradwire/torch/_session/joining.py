@@ -12,9 +12,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError
+from gradwire.torch import _compat
 from gradwire.torch._comm.failures import lost_peers
 from gradwire.torch._comm.link import measure_link, spare_threads
 from gradwire.torch._comm.nodes import (
@@ -122,7 +124,14 @@ def join(
             if refusal is not None:
                 raise refusal
             peers.nodes = _find_nodes(peers, stated, members)
-            options = replace(options, threads=options.threads or spare_threads(peers.world))
+            device = _device_of(peers.parent, wishes.parameters)
+            spare = spare_threads(peers, device is not None)
+            is_served = device is not None and _compat.has_device_backend(peers.parent, device)
+            options = replace(
+                options,
+                threads=options.threads or spare,
+                has_device_backend=peers.all_true(is_served),
+            )
             if options.spec.method:
                 options = replace(options, link=measure_link(peers, options.threads))
             options = _settle_order(options, wishes.order is not None, peers, adds_as_known)
@@ -134,6 +143,19 @@ def join(
     peers.take_wait_s()
     _log_network(options, peers)
     return options, peers
+
+
+def _device_of(group: dist.ProcessGroup | NewGroup, parameters: Parameters) -> torch.device | None:
+    """The type of accelerator that the model is on, as far as that can be told."""
+    if isinstance(group, NewGroup) or (device := _compat.accelerator()) is None:
+        return None
+    if _compat.collective_device(group, torch.device("cpu")).type != "cpu":
+        return device
+    try:
+        kinds = {described.tensor.device.type for described in parameters()}
+    except ArgumentError:
+        return None
+    return device if kinds - {"meta"} == {device.type} else None
 
 
 def _find_nodes(

@@ -193,6 +193,7 @@ class PlainSession(Reporting):
         if not (size := size_of(buffer)):  # which Gloo refuses
             self._arrived(transfer, size)
             return
+        begin = self.tuner.begin_span(buffer)
 
         def summed(future: torch.futures.Future[object]) -> None:
             """On a thread of the backend, where no collective may start."""
@@ -202,11 +203,14 @@ class PlainSession(Reporting):
                     buffer.div_(self.world)
                 if buffer is not tensor:
                     tensor.copy_(buffer)
+                if begin is not None:
+                    self.tuner.spans.add(begin)
                 if _compat.has_streams(tensor):
                     transfer.written_by(torch.accelerator.current_stream(tensor.device))
             except RuntimeError as error:
                 self._fail(transfer, CollectiveError(first_line(error)))
             else:
+                transfer.has_span = begin is not None
                 self._arrived(transfer, size)
 
         with collective_errors():
@@ -234,7 +238,9 @@ class PlainSession(Reporting):
         """Return the seconds in which a transfer was in flight and no earlier one was."""
         with self._lock:
             began, self._busy_until = max(transfer.began, self._busy_until), time.monotonic()
-            self.tuner.note_bucket(transfer.began, seconds := self._busy_until - began)
+            seconds = self._busy_until - began
+            if not transfer.has_span:
+                self.tuner.note_bucket(transfer.began, seconds)
         return seconds
 
     def _prepare(self, layout: Layout, tensor: torch.Tensor) -> torch.Tensor:

@@ -9,28 +9,36 @@ of the step, which then fails on all ranks until ``reset``.
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import cached_property, partial
+from typing import Any
 
+import numpy as np
 import torch
 
 from gradwire import _core
 from gradwire.errors import GradwireError, TransportError
+from gradwire.torch import _compat
 from gradwire.torch._comm.engine import Engine
 from gradwire.torch._comm.failures import Failures, kind_of
 from gradwire.torch._comm.layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
 from gradwire.torch._comm.link import Window
-from gradwire.torch._comm.peers import CollectiveError, Peers
+from gradwire.torch._comm.peers import CollectiveError, Peers, collective_errors
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
+from gradwire.torch._config.spec import parse_spec
 from gradwire.torch._loop.bucketing import Bucket
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._loop.replicas import average_replicas
 from gradwire.torch._lossy.means import CODED, LossyMeans, Shapes
 from gradwire.torch._session.buckets import Buckets
+from gradwire.torch._session.checkpoint import node_size
 from gradwire.torch._session.plain import Done, PlainSession, Result, size_of
+from gradwire.torch._session.shares import Shares
 from gradwire.torch._session.staging import Staging
 from gradwire.torch._session.transfer import Average, Scale, Source, Transfer
 from gradwire.torch._session.tuner import Tuner
@@ -69,6 +77,16 @@ class Session(PlainSession):
         self._is_settled = True
         self._has_exchanged = self._has_lossy = False  # in this step
         self._has_failed = False  # in a step that has ended
+        # A device backend has no order of summation to reproduce, and fast links inside a node.
+        is_free = options.has_device_backend and options.has_free_order and not is_private
+        self._splits = is_free and peers.nodes.is_even and not peers.nodes.is_flat
+        self._shares: Shares | None = None
+        self._may_regroup = False  # the lossy state, between ranks and nodes
+        if is_free and peers.nodes.count == 1 and not options.spec.is_lossy:
+            spec = options.spec
+            if spec.method and not spec.is_auto:
+                spec = parse_spec(spec.text.partition("+")[0] if spec.cast else "none")
+            self.tuner = Tuner(replace(options, spec=spec), self.rank, 1)
 
     # --- on the caller's thread -------------------------------------------------------------------
 
@@ -76,7 +94,21 @@ class Session(PlainSession):
         if (lossy := self.new_lossy(names, shapes)) is not None:
             self.lossy = lossy
             self.tuner = Tuner(self.options, self.rank, self.world, lossy.means.state)
+            is_stated = self.options.is_hierarchical or not self.options.has_free_order
+            self._may_regroup = not (is_stated or shapes or lossy.means.state.spans_model)
+            self._group_by_node(self._splits)
         return lossy
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if state.get("lossy") is not None:
+            self._group_by_node(node_size(state) is not None)
+        super().load_state_dict(state)
+
+    def _group_by_node(self, wanted: bool) -> None:
+        if self.lossy is not None and self._may_regroup and wanted != self.options.is_hierarchical:
+            self.options = replace(self.options, is_hierarchical=wanted, shares_residuals=wanted)
+            self.lossy.start_anew(self.options)
+            self.tuner = Tuner(self.options, self.rank, self.world, self.lossy.means.state)
 
     def new_lossy(self, names: Names, shapes: Shapes | None = None) -> LossyReducer | None:
         """Make one of several states, which take turns as ``lossy`` from step to step."""
@@ -119,19 +151,55 @@ class Session(PlainSession):
         self._has_exchanged = True
         if layout.names and self.lossy is not None and not self._has_lossy:
             self._has_lossy = True
-            self.lossy.scale.read_scaler()
-            self._submit(transfer, self._begin_lossy)
+            self._submit(transfer, self._begin_lossy, self.lossy.scale.read_scaler())
+        layout = layout._replace(is_split=self._is_split(layout, source))
         if layout not in self._agreed:
             self._agreed.add(layout)
             self._agreement = self._queue(transfer.where, partial(self._agree, layout))
+        if layout.is_split and not callable(source):
+            average = average if callable(average) or not average else lambda _: Scale(self.world)
+            source = self._take_share(transfer, layout, source, bool(average or layout.names))
         copied = None
         if not callable(source):
             output = source if output is None else output
             if not source.is_cpu:
-                own = self._shard(source) if layout.operation == ALL_GATHER else slice(None)
+                own = self._shard(layout, source) if layout.operation == ALL_GATHER else slice(None)
                 source, copied = self._staging.fetch(source, own)
         job = partial(self._run, transfer, layout, source, output, average, copied is not None)
         self._submit(transfer, job, copied)
+
+    def _is_split(self, layout: Layout, source: Source) -> bool:
+        if not self._splits or callable(source) or not _compat.has_streams(source):
+            return False
+        if layout.names:
+            return self.options.is_hierarchical and layout.operation == ALL_REDUCE
+        return is_exchanged(source)
+
+    def _take_share(
+        self, transfer: Transfer, layout: Layout, source: torch.Tensor, averages: bool
+    ) -> torch.Tensor:
+        if self.tuner.wants_gradients:  # all ranks must show the policy the same tensors
+            whole = PlainSession._prepare(self, layout, source).cpu()
+            route = self.buckets.route(layout)
+            self._submit(transfer, partial(self.tuner.offer, layout, whole, route))
+        local = self.lossy and self.lossy.means.local_group
+        with collective_errors(), torch.inference_mode(), self._staging.behind(source):
+            self._shares = self._shares or Shares(self.peers, source.device)
+            share, gather = self._shares.take(
+                layout, source, local.coders if local else {}, averages
+            )
+
+        def rest() -> None:
+            with (
+                collective_errors(),
+                torch.inference_mode(),
+                self._staging.behind(source) as stream,
+            ):
+                gather()
+                transfer.written_by(stream)
+
+        transfer.is_split, transfer.rest = True, gather and rest
+        return share
 
     def gossip(self, gossip: _core.Gossip, values: torch.Tensor) -> None:
         """Update flat float32 values on the host by a round, which waits for neighbors only."""
@@ -153,11 +221,18 @@ class Session(PlainSession):
         has_exchanged = self._has_exchanged
         self._has_exchanged = self._has_lossy = False
         end = partial(self._end_step, transfer, has_exchanged)
+
+        def begin() -> None:
+            # A step that is measured ends when the device has run its collectives.
+            last = self.tuner.spans.last if self.tuner.is_measuring else None
+            if has_exchanged or self.tuner.decides or last is not None:
+                self._submit(transfer, end, last)
+            else:  # it takes no collective, and so no other thread
+                self._attempt(transfer, end)
+
         with self._opening(transfer) as is_open:
-            if is_open and (has_exchanged or self.tuner.decides):
-                self._once_idle(partial(self._submit, transfer, end))
-            elif is_open:  # it takes no collective, and so no other thread
-                self._once_idle(partial(self._attempt, transfer, end))
+            if is_open:
+                self._once_idle(begin)
         return transfer
 
     def wait(self, transfer: Transfer) -> None:
@@ -165,6 +240,14 @@ class Session(PlainSession):
         self._watch.wake()
         super().wait(transfer)
         self._is_settled = transfer.is_joint
+        if (rest := transfer.rest) is not None:
+            transfer.rest = None
+            try:
+                rest()
+            except Exception as error:
+                self.abort(error)
+                raise self._final_error() from None
+            transfer.order_stream()
 
     @contextlib.contextmanager
     def bypass(self, layout: Layout, tensor: torch.Tensor) -> Iterator[None]:
@@ -172,7 +255,7 @@ class Session(PlainSession):
             self._where = layout.where(self.step)
             self.guarded(partial(self._agree_now, layout))
             self._prepare(layout, tensor.detach().view(-1))
-        with super().bypass(layout, tensor), self.tuner.timing(tensor.device):
+        with super().bypass(layout, tensor), self.tuner.timing(tensor):
             yield
 
     def maximum(self, numbers: Sequence[int]) -> list[int]:
@@ -222,8 +305,9 @@ class Session(PlainSession):
             raise self._final_error()
 
     def forget(self, layout: Layout) -> None:
-        self._agreed.discard(layout)
-        self._staging.submit(partial(self._forget, layout))
+        for known in (layout, layout._replace(is_split=True)):
+            self._agreed.discard(known)
+            self._staging.submit(partial(self._forget, known))
 
     def reset(self) -> None:
         if self.error is None:
@@ -242,11 +326,17 @@ class Session(PlainSession):
         self._staging.close()
         for close in self._closers:
             close()
+        self._close_shares(has_failed=bool(self._open))
         self.peers.close()
         self.buckets = Buckets(self.options, self.peers)
         if self.lossy is not None:
             self.lossy.close()
         self._fail_open()
+
+    def _close_shares(self, *, has_failed: bool) -> None:
+        shares, self._shares = self._shares, None
+        if shares is not None:
+            shares.close(has_failed=has_failed)
 
     def _agree_now(self, layout: Layout) -> None:
         if layout not in self._agreed:
@@ -305,6 +395,10 @@ class Session(PlainSession):
         host = source() if callable(source) else source
         host = host.detach() if host.requires_grad else host  # a sparse one must stay itself
         buffer = self._prepare(layout, host)
+        if layout.is_split and layout.names:  # other ranks' tensors are zeros, in untouched pages
+            size = host.element_size() * sum(map(math.prod, layout.shapes))
+            buffer = torch.from_numpy(np.zeros(size, np.uint8)).view(host.dtype)
+            self._unpack(layout, host, buffer)
         if layout.names and scale is None:  # lossy exchanges give means
             scale = Scale(self.world if average else 1)
         deliver = partial(self._deliver, transfer, layout, host, buffer, output, scale or average)
@@ -325,9 +419,20 @@ class Session(PlainSession):
 
     def _prepare(self, layout: Layout, tensor: torch.Tensor) -> torch.Tensor:
         buffer = super()._prepare(layout, tensor)
-        if self.tuner.wants_gradients and is_exchanged(buffer):
+        if self.tuner.wants_gradients and is_exchanged(buffer) and not layout.is_split:
             self.tuner.offer(layout, buffer, self.buckets.route(layout))
         return buffer
+
+    def _pack(self, layout: Layout, buffer: torch.Tensor) -> torch.Tensor:
+        """What this rank exchanges of a buffer."""
+        if not (layout.is_split and layout.names and self.lossy):
+            return buffer
+        return torch.cat(self.lossy.means.own_parts(layout, buffer))
+
+    def _unpack(self, layout: Layout, packed: torch.Tensor, buffer: torch.Tensor) -> None:
+        if packed is not buffer and self.lossy is not None:
+            parts = self.lossy.means.own_parts(layout, buffer)
+            torch.split_with_sizes_copy(packed, [len(part) for part in parts], out=parts)
 
     def _exchange(
         self,
@@ -342,7 +447,9 @@ class Session(PlainSession):
         if layout in self._running:  # a bucket carries one exchange at a time
             self._engine.drain()
         scales, factor = scale is not None, 1.0
-        if scale is not None and self.options.order != "gloo":
+        if scale is not None and layout.is_split:
+            factor = self.world / scale.divisor
+        elif scale is not None and self.options.order != "gloo":
             factor = self.world / scale.divisor
             if self.options.is_hierarchical and buffer.dtype == torch.float16 and not layout.names:
                 scales = False  # a node's sum could overflow where the mean does not
@@ -350,22 +457,27 @@ class Session(PlainSession):
         elif scale is not None and (scale.apply or scale.divisor != self.world):
             scales = False
             self._scale(scale, buffer)
-        data, step = buffer.view(torch.uint8).numpy(), self.step % 2**32
+        packed = self._pack(layout, buffer)
+        data, step = packed.view(torch.uint8).numpy(), self.step % 2**32
         if layout.names and self.lossy is not None:
             exchange = self.lossy.means.exchange(layout, data, step)
         else:
             exchange = self.buckets.exchange(layout, data, step, self.tuner, scales)
+        if layout.is_split:
+            exchange = _core.among_nodes(exchange, self.peers.nodes.numbers, self.rank)
         if self.error is not None:
             exchange.cancel(kind_of(self.error), str(self.error))
 
         def finish() -> None:
             self._running.discard(layout)
             if factor != 1.0:
-                buffer.mul_(factor)
+                packed.mul_(factor)
+            self._unpack(layout, packed, buffer)
             done()
 
         self._running.add(layout)
         size, labels = buffer.numel() * element_size, self.options.labels()
+        size *= len(self.peers.nodes.local) if layout.is_split and packed is buffer else 1
         count = partial(self._count, exchange, size, labels, layout.operation)
         self._send(transfer, exchange, count, finish)
 
@@ -397,8 +509,8 @@ class Session(PlainSession):
         average: Scale | bool,
     ) -> None:
         if buffer is not host:
-            host.copy_(buffer)
-        part = self._shard(host) if layout.operation == REDUCE_SCATTER else slice(None)
+            host.copy_(self._pack(layout, buffer))
+        part = self._shard(layout, host) if layout.operation == REDUCE_SCATTER else slice(None)
         if average is True and self.options.order == "gloo":  # as Gloo's AVG
             host[part].div_(self.world)
         elif average is True:  # as ``reference_mean``
@@ -411,11 +523,15 @@ class Session(PlainSession):
         self._note_time(transfer)
         self._finish(transfer)
 
-    def _shard(self, tensor: torch.Tensor) -> slice:
-        length = len(tensor) // self.world
-        return slice(self.rank * length, (self.rank + 1) * length)
+    def _shard(self, layout: Layout, tensor: torch.Tensor) -> slice:
+        nodes = self.peers.nodes
+        index, count = (nodes.index, nodes.count) if layout.is_split else (self.rank, self.world)
+        length = len(tensor) // count
+        return slice(index * length, (index + 1) * length)
 
     def _end_step(self, transfer: Transfer, has_exchanged: bool) -> None:
+        for came, seconds in self.tuner.spans.take():
+            self.tuner.note_bucket(came, seconds)
         lossy, numbers, verdict = self.lossy, self.tuner.numbers(), 0
         if lossy is not None:
             lossy.flush()
@@ -493,6 +609,7 @@ class Session(PlainSession):
 
     def _die(self, error: BaseException, where: str) -> None:
         self._failures.abort(error, where)
+        self._close_shares(has_failed=True)
         self._fail_open()
 
     def _final_error(self) -> GradwireError:

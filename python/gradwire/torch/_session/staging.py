@@ -46,14 +46,21 @@ class Staging:
         """Return a tensor like this on the host, which has ``part`` of it after the event."""
         if not _compat.has_streams(tensor):
             return tensor.cpu(), None
+        host = self._take(tensor.nbytes).view(tensor.dtype)
+        with self.behind(tensor) as stream:
+            host[part].copy_(tensor[part], non_blocking=True)
+        return host, stream.record_event()
+
+    @contextlib.contextmanager
+    def behind(self, tensor: torch.Tensor) -> Iterator[torch.Stream]:
+        """Work on the stream of the copies, behind what the current stream does to a tensor."""
         if tensor.device not in self._streams:
             self._streams[tensor.device] = torch.Stream(tensor.device)
-        stream, host = self._streams[tensor.device], self._take(tensor.nbytes).view(tensor.dtype)
+        stream = self._streams[tensor.device]
         stream.wait_stream(torch.accelerator.current_stream(tensor.device))
-        with _compat.copy_of(stream):  # a stream object is no context for two threads
-            host[part].copy_(tensor[part], non_blocking=True)
         tensor.record_stream(stream)
-        return host, stream.record_event()
+        with _compat.copy_of(stream):  # a stream object is no context for two threads
+            yield stream
 
     def submit(self, job: Callable[[], None], copied: torch.Event | None = None) -> None:
         """Pass jobs on in order. The communication thread must not be the one that waits."""

@@ -40,6 +40,9 @@ class Transfer:
         self.error: Exception | None = None
         self.numbers: list[int] = []  #: the result of ``maximum``
         self.is_joint = False  #: it ends only if all ranks have come this far
+        self.has_span = False  #: it is timed on the device
+        self.is_split = False  #: the result is complete only after ``Session.wait``
+        self.rest: Callable[[], None] | None = None  #: what ``wait`` has to do for that
         self.ended = threading.Event()
         self._written: tuple[torch.Stream, torch.Event] | None = None
         self._done, self._once = done, threading.Lock()

@@ -19,9 +19,11 @@ import torch
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, GradwireError
+from gradwire.torch import _compat
 from gradwire.torch._comm.layout import Layout, Tensors
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import Spec, parse_spec
+from gradwire.torch._session.spans import Spans
 from gradwire.torch._stats import Choice, Stats
 
 _logger = logging.getLogger("gradwire.torch")
@@ -55,6 +57,7 @@ class Tuner:
         self._times: deque[float] = deque(maxlen=_KEPT_TIMES)  # since the last decision
         self._ended: float | None = None
         self._busy_s = self._blocked_s = self._last_s = self._last_came = 0.0
+        self.spans = Spans()
         self.spec = self._specs[0]
         self.plan_id = 0
         self.is_measuring = self.wants_gradients = False
@@ -127,12 +130,19 @@ class Tuner:
         self._planner.observe(layout.plan_key, dtype, layout.tensors, data, _core.Route[route])
 
     @contextlib.contextmanager
-    def timing(self, device: torch.device) -> Iterator[None]:
-        """Time a collective that blocks, all of which lengthens the step."""
-        began = _clock(device) if self.is_measuring else 0.0
+    def timing(self, tensor: torch.Tensor) -> Iterator[None]:
+        """Time a collective that blocks the host or, on a device, the current stream."""
+        began, begin = time.monotonic(), self.begin_span(tensor)
         yield
-        if self.is_measuring:
-            self._blocked_s += _clock(device) - began
+        if begin is not None:
+            self.spans.add(begin)
+        elif self.is_measuring:
+            self._blocked_s += time.monotonic() - began
+
+    def begin_span(self, tensor: torch.Tensor) -> torch.Event | None:
+        """None unless a policy wants the time of a plain collective on a device."""
+        is_wanted = self.is_measuring or (self._lossy is not None and self.spec is _PLAIN)
+        return self.spans.mark(tensor.device) if is_wanted and _compat.has_streams(tensor) else None
 
     def note_bucket(self, came: float, seconds: float) -> None:
         """A bucket has been added. came: when DDP handed it over, on the monotonic clock."""
@@ -185,17 +195,11 @@ class Tuner:
         self.is_measuring = self._status is not None and self._status.is_measuring
 
 
-def _clock(device: torch.device) -> float:
-    """The time at which the device is idle; its collectives return before they have run."""
-    getattr(torch, device.type).synchronize(device)
-    return time.monotonic()
-
-
 def _make_planner(options: Options, names: list[str], world: int) -> _core.Planner:
     link, settings = options.link, _core.PlannerOptions()
     settings.names, settings.world, settings.every = names, world, options.spec.every
     settings.message_s = link.message_s
     settings.piece_bytes = 0 if options.piece_elements else link.piece_bytes
-    if link.is_slow:
+    if link.is_slow and not options.has_device_backend:  # which may have a faster network
         settings.guess = 1 if link.level == 0 else 2
     return _core.Planner(settings, options.threads)

@@ -1,0 +1,107 @@
+"""The links inside a node: its ranks sum and gather on the user's device backend, such as NCCL.
+
+Each rank exchanges only its share, with the ranks at its own position in the other nodes. All
+collectives here start on the caller's thread, so that every rank starts them in one order with its
+other device collectives; NCCL could deadlock otherwise.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+
+import torch
+import torch.distributed as dist
+
+from gradwire.torch import _compat
+from gradwire.torch._comm.layout import ALL_GATHER, REDUCE_SCATTER, Layout
+from gradwire.torch._comm.peers import Peers, disconnect
+from gradwire.torch._loop.bucketing import slices
+
+#: A rank's share, and what completes the operation once the share holds the exchange's result.
+Share = tuple[torch.Tensor, Callable[[], None] | None]
+
+
+class Shares:
+    def __init__(self, peers: Peers, device: torch.device) -> None:
+        nodes = peers.nodes
+        self._rank, self._nodes, self._size = peers.rank, nodes, len(nodes.local)
+        self._order = [rank for ranks in zip(*nodes.members, strict=True) for rank in ranks]
+        store = dist.PrefixStore(f"node/{nodes.index}", peers.store)
+        self._group, self._backend = _compat.group_like(
+            peers.parent, device, store, nodes.position, self._size, peers.timeout
+        )
+
+    def take(
+        self, layout: Layout, source: torch.Tensor, coders: Mapping[str, int], averages: bool
+    ) -> Share:
+        """coders: of a lossy method. averages: the share is the node's mean, and not its sum."""
+        if layout.operation == ALL_GATHER:
+            return self._of_gather(source)
+        if averages:
+            source.mul_(1.0 / self._size)
+        if layout.names:
+            return self._of_parameters(slices(layout, source), coders)
+        if layout.operation == REDUCE_SCATTER:
+            rows = source.view(len(self._order), -1)
+            return self._scatter(torch.cat([rows[rank] for rank in self._order])), None
+        padding = -len(source) % self._size
+        padded = torch.cat([source, source.new_zeros(padding)]) if padding else source
+        share = self._scatter(padded)
+
+        def gather() -> None:
+            self._group._allgather_base(padded, share).wait()
+            if padding:
+                source.copy_(padded[:-padding])
+
+        return share, gather
+
+    def close(self, *, has_failed: bool) -> None:
+        """After a failure, other ranks may be in a collective that this one will not join."""
+        with contextlib.suppress(RuntimeError):
+            if not has_failed:
+                self._backend.shutdown()
+            elif self._backend.name() == "gloo":
+                disconnect(self._backend)
+            else:
+                self._backend.abort()
+
+    def _scatter(self, whole: torch.Tensor) -> torch.Tensor:
+        share = whole.new_empty(len(whole) // self._size)
+        self._group._reduce_scatter_base(share, whole).wait()
+        return share
+
+    def _of_gather(self, output: torch.Tensor) -> Share:
+        world = len(self._order)
+        share = output.new_empty(len(output) // self._size)
+        share.view(self._nodes.count, -1)[self._nodes.index] = output.view(world, -1)[self._rank]
+
+        def gather() -> None:
+            rows = torch.empty_like(output).view(world, -1)
+            self._group._allgather_base(rows.view(-1), share).wait()
+            torch.cat([rows[self._order.index(rank)] for rank in range(world)], out=output)
+
+        return share, gather
+
+    def _of_parameters(self, parts: dict[str, torch.Tensor], coders: Mapping[str, int]) -> Share:
+        """Shares consist of whole parameters, so they differ in length and may be empty."""
+        empty = next(iter(parts.values()))[:0]
+        members = [
+            [part for name, part in parts.items() if coders.get(name, 0) == position]
+            for position in range(self._size)
+        ]
+        shares = [torch.cat([empty, *own]) for own in members]
+        for position, share in enumerate(shares):
+            if len(share):
+                self._group.reduce(share, position).wait()
+        mine = shares[self._nodes.position]
+
+        def gather() -> None:
+            for position, own in enumerate(members):
+                sizes = [len(part) for part in own]
+                share = mine if position == self._nodes.position else mine.new_empty(sum(sizes))
+                if len(share):
+                    self._group.broadcast(share, position).wait()
+                    torch.split_with_sizes_copy(share, sizes, out=own)
+
+        return mine, gather

@@ -1,0 +1,402 @@
+"""Every front end on a device that runs behind its host, with an NCCL-like group.
+
+``accelerator.run`` fails on a race or a stray context. ``train`` returns the waits for the device
+of all threads but the one whose job that is.
+"""
+
+import copy
+import os
+import time
+from functools import partial
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
+
+import accelerator  # noqa: E402
+import gradwire  # noqa: E402
+from accelerator import simulation  # noqa: E402
+from device_training import (  # noqa: E402
+    CPU,
+    STEPS,
+    Model,
+    form_nodes,
+    replicated,
+    sgd,
+    sharded,
+    train,
+)
+from gradwire.torch import DiLoCo, GossipOptimizer, Rule, ShardedOptimizer, attach  # noqa: E402
+from gradwire.torch._comm import link  # noqa: E402
+from gradwire.torch._session import joining  # noqa: E402
+from torch import distributed as dist  # noqa: E402
+
+pytestmark = pytest.mark.timeout(300)
+
+TOPK = "topk(keep=0.1,dense_below=0)"
+LOSSY = [TOPK, "dgc(keep=0.1)", "qsgd", "powersgd(matrix_rank=2)"]
+TWO_BY_TWO = [0, 0, 1, 1]
+
+
+def begin(labels):
+    """Returns a Gloo group for the same training on the CPU."""
+    form_nodes(labels)
+    if not accelerator.REAL:
+        simulation.set_lag(kernel_s=2e-4, collective_s=2e-4)
+    return dist.new_group(backend="gloo")
+
+
+def run_ddp(device, spec, group=None, **options):
+    model = replicated(device, group)
+    optimizer = sgd(model)
+    state = attach(model, spec, optimizer=optimizer, **options)
+    weights, waits = train(model, optimizer)
+    state.close()
+    assert not waits, spec
+    return weights, state.stats()
+
+
+def ddp_with_one_rank_per_node(rank, world, device):
+    gloo = begin(range(world))
+    for spec in ("lossless", "none", "bf16", "bf16+lossless", *LOSSY):
+        weights, stats = run_ddp(device, spec)
+        assert weights == run_ddp(CPU, spec, gloo)[0], spec
+        assert (stats.sent_bytes == 0) == (spec in ("none", "bf16"))
+    if not accelerator.REAL:  # each session's arena has gone back to the allocator
+        assert simulation.pinned_bytes() == 2**24
+
+    state, hook = gradwire.torch.hook("lossless")
+    with pytest.raises(gradwire.ArgumentError, match=r"bucket 0 is torch\.strided on meta"):
+        hook(state, MetaBucket())
+
+
+class MetaBucket:
+    def index(self):
+        return 0
+
+    def buffer(self):
+        return torch.empty(10, device="meta")
+
+    def parameters(self):
+        return [self.buffer()]
+
+    def is_last(self):
+        return True
+
+
+def test_ddp_gives_the_bits_of_the_cpu_without_a_wait():
+    accelerator.run(ddp_with_one_rank_per_node, 2)
+
+
+def inside_one_node(rank, world, device):
+    expected, _ = train(replicated(CPU, begin([0, 0])))
+    for spec in ("lossless", "bf16+lossless", "auto"):
+        weights, stats = run_ddp(device, spec)
+        assert (weights, stats.sent_bytes) == (expected, 0)
+    assert run_ddp(device, "lossless", order="gloo")[1].sent_bytes > 0
+    assert run_ddp(device, TOPK)[1].sent_bytes > 0
+
+
+def test_lossless_stays_on_the_device_inside_one_node():
+    accelerator.run(inside_one_node, 2)
+
+
+def ddp_on_nodes(rank, world, device, labels):
+    gloo = begin(labels)
+    expected, _ = train(replicated(CPU, gloo))
+    size = 4 * STEPS * sum(p.numel() for p in Model(CPU).parameters())
+    rules = [Rule("layers.2.*", spec="none")]
+    for spec, options in [("lossless", {}), ("lossless", {"rules": rules}), ("bf16+lossless", {})]:
+        simulation.take_collectives()
+        weights, stats = run_ddp(device, spec, **options)
+        assert weights == expected
+        assert stats.original_bytes == pytest.approx(size / 2, rel=0.01) or "bf16" in spec
+        assert stats.sent_bytes == pytest.approx(stats.between_nodes.sent_bytes, rel=0.2)
+        inside = {call.name for call in simulation.take_collectives() if call.ranks == 2}
+        assert inside == {"_reduce_scatter_base_", "_allgather_base_"} or accelerator.REAL
+    assert run_ddp(device, "lossless", order="rank")[0] == expected
+    assert not [call for call in simulation.take_collectives() if call.ranks == 2]
+    for spec in LOSSY:
+        assert run_ddp(device, spec)[0] == run_ddp(CPU, spec, gloo, local_group="auto")[0], spec
+
+
+@pytest.mark.parametrize("labels", [TWO_BY_TWO, [0, 1, 1, 0]])
+def test_a_node_reduces_on_the_device_and_its_ranks_exchange_a_share_each(labels):
+    accelerator.run(ddp_on_nodes, 4, labels)
+
+
+def checkpoints(rank, world, device):
+    gloo = begin(TWO_BY_TWO)
+
+    def halves(first, second):
+        model = replicated(*first[:2])
+        state = attach(model, TOPK, **first[2])
+        train(model, steps=range(3))
+        saved = copy.deepcopy((model.state_dict(), state.state_dict()))
+        unbroken, _ = train(model, steps=range(3, 6))
+        state.close()
+        model = replicated(*second)
+        model.load_state_dict(saved[0])
+        state = attach(model, TOPK)
+        state.load_state_dict(saved[1])
+        assert train(model, steps=range(3, 6))[0] == unbroken
+        state.close()
+        return unbroken, saved[1]
+
+    by_rank, _ = halves((device, None, {"order": "rank"}), (device, None))
+    by_node, saved = halves((device, None, {}), (device, None))
+    assert halves((device, None, {}), (CPU, gloo))[0] == by_node != by_rank
+    states = [None] * world
+    dist.all_gather_object(states, saved, gloo)
+    with pytest.raises(gradwire.ArgumentError, match="nodes of 2 ranks, which 3 ranks do not fill"):
+        gradwire.torch.merge_states(states, 0, 3)
+    node, _ = dist.new_subgroups(2)
+    state = attach(model := replicated(device, node), TOPK)
+    state.load_state_dict(gradwire.torch.merge_states(states, rank % 2, 2))
+    train(model, steps=range(1))
+
+
+def test_a_checkpoint_resumes_with_the_layout_that_it_was_written_with():
+    accelerator.run(checkpoints, 4)
+
+
+def loops(rank, world, device):
+    """Overflows, accumulation, unused parameters and bucket views, with a node's shares."""
+    gloo = begin(TWO_BY_TWO)
+
+    def run(device, group, **options):
+        model = replicated(device, group, gradient_as_bucket_view=True)
+        optimizer, scaler = sgd(model), torch.amp.GradScaler(device.type, init_scale=4.0)
+        state = attach(model, TOPK, optimizer=optimizer, scaler=scaler, **options)
+        for step in range(5):
+            optimizer.zero_grad()
+            for part in range(2):
+                factor = torch.inf if (step, part, rank) == (2, 1, 3) else 1.0
+                scaler.scale(model(step + part) * factor).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        state.close()
+        assert scaler.get_scale() == 2.0
+        return [p.tolist() for p in model.parameters()]
+
+    assert run(device, None) == run(CPU, gloo, local_group="auto")
+
+
+def test_shares_follow_overflows_and_accumulation():
+    accelerator.run(loops, 4)
+
+
+def failure(rank, world, device):
+    begin(TWO_BY_TWO)
+    model = replicated(device)
+    state = attach(model, TOPK)
+    train(model, steps=range(2))
+    values = model.module.layers[0].values
+    kept = values.clone()
+    values.fill_(torch.nan if rank == 1 else 1.0)
+    with pytest.raises(gradwire.GradwireError, match="of the gradient is"):
+        model(0).backward()
+    if rank == 3:
+        state.close()
+    else:
+        state.reset()
+        values.copy_(kept)
+    with pytest.raises((gradwire.GradwireError, RuntimeError)):
+        model(0).backward()
+
+
+def test_a_failure_in_one_share_reaches_all_ranks():
+    accelerator.run(failure, 4)
+
+
+def fused_adam(rank, world, device):
+    begin(range(world))
+    results = []
+    for is_bound in (True, False):
+        model = replicated(device)
+        optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+        scaler = torch.amp.GradScaler(device.type)
+        bound = {"optimizer": optimizer, "scaler": scaler} if is_bound else {}
+        state = attach(model, "topk(keep=0.01,dense_below=0)", **bound)
+        betas = set()
+        optimizer.register_step_pre_hook(lambda o, *_, b=betas: b.add(o.param_groups[0]["betas"]))
+        weights, waits = train(model, optimizer, range(8), scaler)
+        state.close()
+        assert not waits
+        assert betas - {(0.9, 0.999)}  # the delay was compensated
+        results.append(weights)
+    assert results[0] == results[1]
+
+
+def test_a_grad_scaler_and_delay_compensation_do_not_wait_for_the_device():
+    accelerator.run(fused_adam, 2)
+
+
+def require_overlap(model, state):
+    """The backward pass stops at its last layer until an exchange of this pass has ended."""
+    seen = []
+
+    def hold(gradient):
+        deadline = time.monotonic() + 20
+        while state.stats().between_nodes.sent_bytes == before and time.monotonic() < deadline:
+            time.sleep(0.002)
+        seen.append(state.stats().between_nodes.sent_bytes > before)
+
+    first = getattr(model, "module", model).layers[0]
+    first.register_forward_hook(lambda _, __, total: total.register_hook(hold) and None)
+    before = state.stats().between_nodes.sent_bytes
+    model(0).backward()
+    assert seen == [True]
+
+
+def overlap(rank, world, device):
+    expected, _ = train(replicated(CPU, begin(TWO_BY_TWO)))
+    for spec in ("lossless", TOPK):
+        state = attach(model := replicated(device), spec)
+        train(model)
+        require_overlap(model, state)
+        state.close()
+    hybrid = dist.init_device_mesh(device.type, (2, 2), mesh_dim_names=("replicate", "shard"))
+    for mesh in (dist.init_device_mesh(device.type, (4,)), hybrid):
+        for spec, options in [("lossless", {}), ("lossless", {"gather": "delta"})]:
+            state = attach(model := sharded(device, mesh), spec, **options)
+            assert train(model) == (expected, [])
+            assert state.stats().between_nodes.sent_bytes > 0
+            if mesh is hybrid:
+                require_overlap(model, state)
+            state.close()
+
+
+def test_ddp_and_hsdp_overlap_their_exchange_with_the_backward_pass():
+    accelerator.run(overlap, 4)
+
+
+def optimizers(rank, world, device):
+    gloo = begin(range(world))
+
+    def zero(model, group):
+        return ShardedOptimizer(torch.optim.SGD, model.parameters(), lr=0.25, group=group)
+
+    def diloco(model, group, spec="lossless"):
+        return DiLoCo(model, sgd(model), spec=spec, sync_every=STEPS + 1, group=group)
+
+    def gossip(model, group):
+        return GossipOptimizer(sgd(model), group=group)
+
+    for make in (zero, diloco, partial(diloco, spec=TOPK), gossip):
+        results = []
+        for place, group in ((CPU, gloo), (device, None)):
+            optimizer = make(model := Model(place), group)
+            _, waits = train(model, optimizer)
+            assert not waits or make in (zero, gossip)
+            assert {wait.thread for wait in waits} <= {"MainThread"}
+            results.append(train(model, optimizer)[0])
+            optimizer.close()
+        assert results[0] == results[1]
+
+
+def test_the_optimizers_give_the_bits_of_the_cpu():
+    accelerator.run(optimizers, 2)
+
+
+def policies(rank, world, device, labels):
+    """Backward takes 40 ms on the device and a plain all-reduce 0.1 ms, whatever Gloo measures."""
+    begin(labels)
+    simulation.set_lag(collective_s=1e-4)
+    joining.measure_link = lambda *_: link.Link(1e6, level_0_s=1e-9)
+    for spec in ("auto", "adaptive"):
+        model = replicated(device)
+        for parameter in model.parameters():
+            parameter.register_hook(lambda _: simulation.occupy(0.01))
+        state = attach(model, spec)
+        tuner, noted = state._session.tuner, []
+        take = tuner.spans.take
+
+        def note(take=take, noted=noted):
+            noted.extend(times := take())
+            return times
+
+        tuner.spans.take = note
+        compressed = 0
+        for step in range(30):
+            before = state.stats().sent_bytes
+            _, waits = train(model, steps=[step])
+            assert not [wait for wait in waits if wait.thread == "gradwire-exchange"]
+            compressed += state.stats().sent_bytes > before + 10_000
+        if spec == "auto":
+            assert compressed <= 5
+            assert sorted(seconds for _, seconds in noted)[len(noted) // 2] < 0.01
+        else:
+            assert not [plan for plan in state.plan().values() if "topk" in plan]
+        state.close()
+
+
+@accelerator.simulated_only
+@pytest.mark.parametrize("labels", [[0, 1], TWO_BY_TWO])
+def test_policies_do_not_take_device_time_for_network_time(labels):
+    accelerator.run(policies, len(labels), labels)
+
+
+def sharded_auto(rank, world, device):
+    expected, _ = train(replicated(CPU, begin(range(world))), steps=range(12))
+    attach(model := sharded(device, dist.init_device_mesh(device.type, (world,))), "auto")
+    weights, waits = train(model, steps=range(12))
+    assert weights == expected
+    assert not [wait for wait in waits if wait.cause == "synchronize"]
+
+
+def test_auto_times_a_sharded_model_without_synchronizing_the_device():
+    accelerator.run(sharded_auto, 2)
+
+
+def threads(rank, world, device):
+    gloo = begin(range(world))
+    os.environ.pop("LOCAL_WORLD_SIZE", None)
+    os.cpu_count, os.sched_getaffinity = lambda: 12, lambda _: range(12)
+    torch.get_num_threads = lambda: 6  # as Lightning sets it
+    return [attach(replicated(*at), "lossless").options.threads for at in [(device,), (CPU, gloo)]]
+
+
+def test_a_rank_on_a_device_codes_on_its_share_of_the_cores():
+    assert accelerator.run(threads, 2) == [[6, 1]] * 2
+
+
+def collectives(group, device):
+    rank, world = group.rank(), group.size()
+    found = []
+    for length in (10, 40_000):
+        x = (torch.randn(length, generator=torch.Generator().manual_seed(rank)) + 1).to(device)
+        total, spread, later, got = x * 1, x * 1, x * 1, torch.empty_like(x)
+        shard, swapped = x.new_empty(length // world), torch.empty_like(x)
+        whole, parts = x.new_empty(world * length), [torch.empty_like(x) for _ in range(world)]
+        simulation.take_waits()
+        works = [
+            dist.all_reduce(total, group=group, async_op=True),
+            dist.reduce_scatter_single(shard, x * 2, group=group, async_op=True),
+            dist.all_gather_single(whole, x * 3, group=group, async_op=True),
+            dist.all_gather(parts, x * 4, group=group, async_op=True),
+            dist.broadcast(spread, 1, group=group, async_op=True),
+            dist.all_to_all_single(swapped, x * 5, group=group, async_op=True),
+        ]
+        for work in works:
+            work.wait()
+        dist.all_reduce(later, group=group, async_op=True).get_future().wait()
+        assert not [wait for wait in simulation.take_waits() if wait.thread == "MainThread"]
+        for work in [dist.isend(x, 1 - rank, group), dist.irecv(got, 1 - rank, group)]:
+            work.wait()
+        found += [t.tolist() for t in (total, shard, whole, *parts, spread, swapped, later, got)]
+    return found
+
+
+def backend(rank, world, device):
+    expected = collectives(begin(range(world)), CPU)
+    gradwire.torch.register_backend()
+    group = dist.new_group(backend="gradwire")  # beside a default group with a bound device
+    assert collectives(group, device) == expected
+    assert 0 < gradwire.torch.stats(group).size_fraction < 1
+    assert train(replicated(device, group))[0] == train(replicated(device))[0]
+    dist.barrier(group)
+
+
+def test_the_backend_takes_device_tensors():
+    accelerator.run(backend, 2)
