@@ -48,7 +48,9 @@ def form_nodes(labels):
 
 
 def replicated(device, group=None, **options):
-    return DistributedDataParallel(Model(device), process_group=group, bucket_cap_mb=0.01, **options)
+    return DistributedDataParallel(
+        Model(device), process_group=group, bucket_cap_mb=0.01, **options
+    )
 
 
 def sharded(device, mesh):
@@ -65,6 +67,7 @@ def sgd(model):
 def train(model, optimizer=None, steps=range(STEPS), scaler=None):
     """Return the weights, and the waits for the device in the steady steps."""
     optimizer = optimizer or sgd(model)
+    simulation.take_waits()
     for count, step in enumerate(steps):
         if count == STEADY:
             simulation.take_waits()

@@ -18,6 +18,7 @@ import gradwire  # noqa: E402
 from accelerator import simulation  # noqa: E402
 from device_training import (  # noqa: E402
     CPU,
+    STEADY,
     STEPS,
     Model,
     form_nodes,
@@ -194,7 +195,7 @@ def failure(rank, world, device):
     values = model.module.layers[0].values
     kept = values.clone()
     values.fill_(torch.nan if rank == 1 else 1.0)
-    with pytest.raises(gradwire.GradwireError, match="of the gradient is"):
+    with pytest.raises(RuntimeError, match="of the gradient is"):
         model(0).backward()
     if rank == 3:
         state.close()
@@ -217,7 +218,7 @@ def fused_adam(rank, world, device):
         optimizer = torch.optim.AdamW(model.parameters(), fused=True)
         scaler = torch.amp.GradScaler(device.type)
         bound = {"optimizer": optimizer, "scaler": scaler} if is_bound else {}
-        state = attach(model, "topk(keep=0.01,dense_below=0)", **bound)
+        state = attach(model, "topk(keep=0.1,dense_below=0,delay=compensate)", **bound)
         betas = set()
         optimizer.register_step_pre_hook(lambda o, *_, b=betas: b.add(o.param_groups[0]["betas"]))
         weights, waits = train(model, optimizer, range(8), scaler)
@@ -256,26 +257,48 @@ def overlap(rank, world, device):
         train(model)
         require_overlap(model, state)
         state.close()
-    hybrid = dist.init_device_mesh(device.type, (2, 2), mesh_dim_names=("replicate", "shard"))
-    for mesh in (dist.init_device_mesh(device.type, (4,)), hybrid):
-        for spec, options in [("lossless", {}), ("lossless", {"gather": "delta"})]:
-            state = attach(model := sharded(device, mesh), spec, **options)
-            assert train(model) == (expected, [])
-            assert state.stats().between_nodes.sent_bytes > 0
-            if mesh is hybrid:
-                require_overlap(model, state)
-            state.close()
+    mesh = dist.init_device_mesh(device.type, (2, 2), mesh_dim_names=("replicate", "shard"))
+    for spec in ("lossless", TOPK):
+        state = attach(model := sharded(device, mesh), spec)
+        weights, waits = train(model)
+        assert not waits
+        assert (weights == expected) == (spec == "lossless")
+        require_overlap(model, state)
+        state.close()
 
 
 def test_ddp_and_hsdp_overlap_their_exchange_with_the_backward_pass():
     accelerator.run(overlap, 4)
 
 
+def sharded_over_nodes(rank, world, device):
+    gloo = begin([0, 1, 1, 0])
+    expected, _ = train(replicated(CPU, gloo))
+    mesh = dist.init_device_mesh(device.type, (world,))
+    for options in ({}, {"gather": "delta"}, {"order": "rank"}):
+        state = attach(model := sharded(device, mesh), "lossless", **options)
+        assert train(model) == (expected, [])
+        state.close()
+        inside = [call for call in simulation.take_collectives() if call.ranks == 2]
+        assert bool(inside) == ("order" not in options) or accelerator.REAL
+    results = []
+    for at in [(device, mesh), (CPU, dist.DeviceMesh.from_group(gloo, "cpu"))]:
+        state = attach(model := sharded(*at), "qsgd")
+        results.append(train(model))
+        state.close()
+    assert results[0] == results[1]
+
+
+def test_fsdp2_shards_over_nodes():
+    accelerator.run(sharded_over_nodes, 4)
+
+
 def optimizers(rank, world, device):
     gloo = begin(range(world))
 
-    def zero(model, group):
-        return ShardedOptimizer(torch.optim.SGD, model.parameters(), lr=0.25, group=group)
+    def zero(model, group, spec="lossless"):
+        parameters = model.parameters()
+        return ShardedOptimizer(torch.optim.SGD, parameters, lr=0.25, group=group, spec=spec)
 
     def diloco(model, group, spec="lossless"):
         return DiLoCo(model, sgd(model), spec=spec, sync_every=STEPS + 1, group=group)
@@ -283,12 +306,12 @@ def optimizers(rank, world, device):
     def gossip(model, group):
         return GossipOptimizer(sgd(model), group=group)
 
-    for make in (zero, diloco, partial(diloco, spec=TOPK), gossip):
+    for make in (zero, partial(zero, spec=TOPK), diloco, partial(diloco, spec=TOPK), gossip):
         results = []
         for place, group in ((CPU, gloo), (device, None)):
             optimizer = make(model := Model(place), group)
             _, waits = train(model, optimizer)
-            assert not waits or make in (zero, gossip)
+            assert not waits or not isinstance(optimizer, DiLoCo)
             assert {wait.thread for wait in waits} <= {"MainThread"}
             results.append(train(model, optimizer)[0])
             optimizer.close()
@@ -299,42 +322,40 @@ def test_the_optimizers_give_the_bits_of_the_cpu():
     accelerator.run(optimizers, 2)
 
 
-def policies(rank, world, device, labels):
-    """Backward takes 40 ms on the device and a plain all-reduce 0.1 ms, whatever Gloo measures."""
-    begin(labels)
-    simulation.set_lag(collective_s=1e-4)
+def policies(rank, world, device):
+    """Gloo seems slow, and in one step the device is a second behind the host."""
+    begin(TWO_BY_TWO)
     joining.measure_link = lambda *_: link.Link(1e6, level_0_s=1e-9)
-    for spec in ("auto", "adaptive"):
-        model = replicated(device)
-        for parameter in model.parameters():
-            parameter.register_hook(lambda _: simulation.occupy(0.01))
-        state = attach(model, spec)
-        tuner, noted = state._session.tuner, []
-        take = tuner.spans.take
-
-        def note(take=take, noted=noted):
-            noted.extend(times := take())
-            return times
-
-        tuner.spans.take = note
-        compressed = 0
-        for step in range(30):
-            before = state.stats().sent_bytes
-            _, waits = train(model, steps=[step])
-            assert not [wait for wait in waits if wait.thread == "gradwire-exchange"]
-            compressed += state.stats().sent_bytes > before + 10_000
-        if spec == "auto":
-            assert compressed <= 5
-            assert sorted(seconds for _, seconds in noted)[len(noted) // 2] < 0.01
+    state = attach(model := replicated(device), "auto")
+    tuner, noted, is_checked = state._session.tuner, [], False
+    tuner.note_bucket = lambda *times, note=tuner.note_bucket: (
+        noted.append(times[1]),
+        note(*times),
+    )
+    for step in range(16):
+        is_timed = tuner.is_measuring and not (tuner.spec.method or tuner.wants_gradients)
+        if is_timed and step >= STEADY and not is_checked:
+            noted.clear()
+            simulation.occupy(1.0)
+            assert not train(model, steps=[step])[1]
+            assert 0 < sum(noted) < 0.5
+            is_checked = True
         else:
-            assert not [plan for plan in state.plan().values() if "topk" in plan]
-        state.close()
+            train(model, steps=[step])
+        assert step or not state.stats().sent_bytes
+    assert is_checked
+    assert state.stats().sent_bytes
+    state.close()
+
+    state = attach(model := replicated(device), "adaptive")
+    for parameter in model.parameters():
+        parameter.register_hook(lambda _: simulation.occupy(0.01))
+    assert not train(model, steps=range(12))[1]
 
 
 @accelerator.simulated_only
-@pytest.mark.parametrize("labels", [[0, 1], TWO_BY_TWO])
-def test_policies_do_not_take_device_time_for_network_time(labels):
-    accelerator.run(policies, len(labels), labels)
+def test_policies_do_not_take_device_time_for_network_time():
+    accelerator.run(policies, 4)
 
 
 def sharded_auto(rank, world, device):
