@@ -28,7 +28,7 @@ for group in "$@"; do
     demo) [ "$(id -u)" != 0 ] || packages+=(iproute2) ;; # only root can shape a link
     test) extras+=(test) packages+=(dataset-fashion-mnist iproute2) ;;
     lint) extras+=(test lint) packages+=(libbenchmark-dev) ;;
-    integrations) extras+=(test integrations) ;;
+    integrations) extras+=(test integrations) deepspeed=1 ;;
     bench) extras+=(bench) packages+=(libbenchmark-dev) ;;
     peers) extras+=(bench) packages+=(libbenchmark-dev libhtscodecs2) peers=1 ;;
     links) extras+=(bench pretrained) packages+=(iproute2) ;;
@@ -143,6 +143,13 @@ if [ "${#wanted[@]}" -gt 0 ]; then
   for extra in "${wanted[@]}"; do
     printf '%s' "$state" >".venv/.setup-$extra"
   done
+fi
+
+# Beside .venv, where Accelerate and the Trainer would import it at every start.
+if [ -n "${deepspeed:-}" ] && [ ! -d build/deepspeed/deepspeed-0.20.3.dist-info ]; then
+  "${install[@]}" msgpack pydantic
+  DS_BUILD_OPS=0 DS_ACCELERATOR=cpu "${install[@]}" --no-deps --upgrade --target build/deepspeed \
+    deepspeed==0.20.3 einops hjson py-cpuinfo
 fi
 
 if [ -n "${peers:-}" ]; then

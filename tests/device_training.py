@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 STEPS = 6
 STEADY = 3  #: the first step after DDP has rebuilt its buckets and they have been agreed on
-SHAPES = [(64, 65), (33,), (48, 16, 3), (128, 40)]
+SHAPES = [(64, 65), (33,), (48, 24, 3), (128, 40)]
 CPU = torch.device("cpu")
 
 

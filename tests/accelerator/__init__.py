@@ -36,7 +36,11 @@ def run(scenario, world, *arguments, backend=None):
     else:
         build.library()
     place = scenario.__code__.co_filename, scenario.__name__
-    return ranks.successes(ranks.run_ranks(_run_rank, world, place, backend, arguments))
+    results = ranks.run_ranks(_run_rank, world, place, backend, arguments)
+    # The rank that has failed first is not always the lowest.
+    failures = [(k, r) for k, r in enumerate(results) if isinstance(r, ranks.Failure)]
+    assert not failures, "\n".join(f"rank {k}: {r.trace or r.message}" for k, r in failures)
+    return results
 
 
 def _require_devices(world):

@@ -25,6 +25,7 @@ class Net(torch.nn.Module):
 
 
 def act_as_launcher(rank, world, device):
+    os.environ.update(GRADWIRE_NODE=str(rank))
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world))
     os.environ.update(LOCAL_WORLD_SIZE=str(world), MASTER_ADDR="127.0.0.1", HF_HUB_OFFLINE="1")
     if not accelerator.REAL:  # Accelerate knows its devices by name
@@ -109,7 +110,6 @@ def test_lightning_gathers_its_checkpoint_on_the_host_and_resumes(tmp_path):
 
 
 def check_trainer(rank, world, device, folder):
-    act_as_launcher(rank, world, device)
     from gradwire.integrations.transformers import GradwireCallback
     from transformers import Trainer, TrainingArguments
 
@@ -126,6 +126,39 @@ def check_trainer(rank, world, device, folder):
     check_runs(run, folder)
 
 
-def test_the_trainer_resumes(tmp_path):
+def check_accelerate(rank, world, device, folder):
+    from accelerate import Accelerator
+    from gradwire.integrations.accelerate import attach
+
+    def run(spec, output, earlier):
+        launched = Accelerator(cpu=not accelerator.REAL)
+        model = Net()
+        model, optimizer = launched.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        if spec:
+            attach(launched, model, spec)
+        if earlier:
+            launched.load_state(earlier, map_location="cpu")
+        batches = [[part.to(device) for part in batch(rank, step)] for step in range(6)]
+        for step in range(2 if earlier else 0, 6):
+            simulation.take_waits()
+            optimizer.zero_grad()
+            launched.backward(model(*batches[step])["loss"])
+            optimizer.step()
+            waiting = {wait.thread for wait in simulation.take_waits()}
+            assert step < 5 or waiting <= {"gradwire-staging_0"}
+            if step == 1:
+                launched.save_state(output)
+        return model
+
+    check_runs(run, folder)
+
+
+def check_hugging_face(rank, world, device, folder):
+    act_as_launcher(rank, world, device)
+    check_trainer(rank, world, device, folder / "trainer")
+    check_accelerate(rank, world, device, folder / "accelerate")
+
+
+def test_the_trainer_and_accelerate_resume(tmp_path):
     pytest.importorskip("accelerate")
-    accelerator.run(check_trainer, 2, tmp_path, backend=accelerator.WITH_GLOO)
+    accelerator.run(check_hugging_face, 2, tmp_path, backend=accelerator.WITH_GLOO)

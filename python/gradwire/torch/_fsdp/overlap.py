@@ -99,4 +99,5 @@ class Overlap:
 
 
 def _has_ended(pending: Pending | None) -> bool:
-    return pending is None or pending.transfer.ended.is_set()
+    """False if waiting would start a collective, which must not depend on timing."""
+    return pending is None or (pending.transfer.ended.is_set() and pending.transfer.rest is None)

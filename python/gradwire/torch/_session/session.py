@@ -321,6 +321,7 @@ class Session(PlainSession):
         self.buckets.reset()
         if self.lossy is not None:
             self.lossy.means.reset()
+        self._staging.join()
         self._staging.release()
         self._has_failed = False
         self._failures.reset()

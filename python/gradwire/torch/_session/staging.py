@@ -95,6 +95,11 @@ class Staging:
                 used.pop(host.data_ptr() - block.data_ptr(), None)
         return stream
 
+    def join(self) -> None:
+        """Let the current streams wait for the copies, which a failed transfer does not."""
+        for device, stream in self._streams.items():
+            torch.accelerator.current_stream(device).wait_stream(stream)
+
     def release(self) -> None:
         """Free the pinned memory. The allocator keeps it until the copies in flight have run."""
         with self._lock:
