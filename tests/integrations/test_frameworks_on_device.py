@@ -128,9 +128,11 @@ def check_trainer(rank, world, device, folder):
 
 def check_accelerate(rank, world, device, folder):
     from accelerate import Accelerator
+    from accelerate.state import AcceleratorState
     from gradwire.integrations.accelerate import attach
 
     def run(spec, output, earlier):
+        AcceleratorState._reset_state()  # which refuses cpu=True a second time on a device
         launched = Accelerator(cpu=not accelerator.REAL)
         model = Net()
         model, optimizer = launched.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))

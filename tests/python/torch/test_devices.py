@@ -29,7 +29,7 @@ from device_training import (  # noqa: E402
 )
 from gradwire.torch import DiLoCo, GossipOptimizer, Rule, ShardedOptimizer, attach  # noqa: E402
 from gradwire.torch._comm import link  # noqa: E402
-from gradwire.torch._session import joining  # noqa: E402
+from gradwire.torch._session import joining, staging  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 
 pytestmark = pytest.mark.timeout(300)
@@ -59,12 +59,13 @@ def run_ddp(device, spec, group=None, **options):
 
 def ddp_with_one_rank_per_node(rank, world, device):
     gloo = begin(range(world))
+    staging._LEAST_BLOCK = 512
     for spec in ("lossless", "none", "bf16", "bf16+lossless", *LOSSY):
         weights, stats = run_ddp(device, spec)
         assert weights == run_ddp(CPU, spec, gloo)[0], spec
         assert (stats.sent_bytes == 0) == (spec in ("none", "bf16"))
-    if not accelerator.REAL:  # each session's arena has gone back to the allocator
-        assert simulation.pinned_bytes() == 2**24
+    if not accelerator.REAL:  # the power of two above the gradients, for one session after another
+        assert simulation.pinned_bytes() == 2**16 > sum(p.nbytes for p in Model(CPU).parameters())
 
     state, hook = gradwire.torch.hook("lossless")
     with pytest.raises(gradwire.ArgumentError, match=r"bucket 0 is torch\.strided on meta"):
@@ -306,13 +307,22 @@ def optimizers(rank, world, device):
     def gossip(model, group):
         return GossipOptimizer(sgd(model), group=group)
 
-    for make in (zero, partial(zero, spec=TOPK), diloco, partial(diloco, spec=TOPK), gossip):
+    def narrow_gossip(model, group):
+        return gossip(model.bfloat16(), group)
+
+    for make in (
+        narrow_gossip,
+        zero,
+        partial(zero, spec=TOPK),
+        diloco,
+        partial(diloco, spec=TOPK),
+        gossip,
+    ):
         results = []
         for place, group in ((CPU, gloo), (device, None)):
             optimizer = make(model := Model(place), group)
             _, waits = train(model, optimizer)
-            assert not waits or not isinstance(optimizer, DiLoCo)
-            assert {wait.thread for wait in waits} <= {"MainThread"}
+            assert not waits, waits
             results.append(train(model, optimizer)[0])
             optimizer.close()
         assert results[0] == results[1]

@@ -99,8 +99,7 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         self._undo.before_round()
         if isinstance(session := self._session, Session):
             session.guarded(self._undo.check)
-            session.gossip(self._replica.gossip, self._replica.read(copies))
-            self._replica.write(copies)
+            self._replica.gossip_round(session, copies)
         else:
             session.call("step()", lambda _: self._average_plainly(session.group, copies))
         self._counters.add_step()

@@ -9,7 +9,9 @@ import torch
 
 from gradwire import _core
 from gradwire.errors import ArgumentError
+from gradwire.torch import _compat
 from gradwire.torch._loop.masters import Copies, assign
+from gradwire.torch._session.session import Session
 
 
 class Replica:
@@ -49,23 +51,33 @@ class Replica:
         dtypes = [f"parameter {index} in {p.dtype}" for index, p in self.parameters.items()]
         return [*self.gossip.agreement.splitlines(), *dtypes, f"step {self.gossip.rounds}"]
 
-    def read(self, copies: dict[int, Copies]) -> Any:
-        """Copy the weights to the buffer, and return it."""
-        for index, part in self._parts.items():
-            source = copies[index][0]
-            if source.element_size() < part.element_size():
-                part.sub_(part.to(source.dtype)).add_(source.cpu())
+    def gossip_round(self, session: Session, copies: dict[int, Copies]) -> None:
+        """Move the weights by a round. Those on one device are staged together."""
+        weights = [copies[index][0] for index in self._parts]
+        if len({w.device for w in weights}) == 1 and _compat.has_streams(weights[0]):
+            flat = torch.cat([weight.float().flatten() for weight in weights])
+            session.gossip(self.gossip, flat, lambda host: self._read(weights, self._cut(host)))
+        else:
+            flat = self._read(weights, weights)
+            session.gossip(self.gossip, flat)
+        for index, old, new in zip(self._parts, weights, self._cut(flat), strict=True):
+            if old.dtype == torch.float64:  # keeps the bits that float32 lacks
+                new = old + (new.to(old.device) - old.float())
+            assign(copies[index], new)
+
+    def _read(self, weights: list[torch.Tensor], values: list[torch.Tensor]) -> torch.Tensor:
+        """Copy the values of the weights to the buffer, and return it."""
+        for part, weight, source in zip(self._parts.values(), weights, values, strict=True):
+            if weight.element_size() < part.element_size():
+                part.sub_(part.to(weight.dtype)).add_(source.cpu())
             else:
                 part.copy_(source)
         return self._values
 
-    def write(self, copies: dict[int, Copies]) -> None:
-        """Apply what has changed in the buffer since ``read``."""
-        for index, new in self._parts.items():
-            old = copies[index][0]
-            if old.dtype == torch.float64:  # keeps the bits that float32 lacks
-                new = old + (new.to(old.device) - old.float())
-            assign(copies[index], new)
+    def _cut(self, flat: torch.Tensor) -> list[torch.Tensor]:
+        parts = self._parts.values()
+        runs = flat.split([part.numel() for part in parts]) if parts else ()
+        return [run.view(part.shape) for run, part in zip(runs, parts, strict=True)]
 
     def restart(self, values: Mapping[int, Any], rounds: int) -> None:
         """Start the estimates anew from values that are identical on all ranks."""

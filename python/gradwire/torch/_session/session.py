@@ -205,19 +205,29 @@ class Session(PlainSession):
         transfer.is_split, transfer.rest = True, gather and rest
         return share
 
-    def gossip(self, gossip: _core.Gossip, values: torch.Tensor) -> None:
-        """Update flat float32 values on the host by a round, which waits for neighbors only."""
+    def gossip(
+        self,
+        gossip: _core.Gossip,
+        source: torch.Tensor,
+        read: Callable[[torch.Tensor], torch.Tensor] = lambda values: values,
+    ) -> None:
+        """Update flat float32 values by a round, which waits for neighbors only.
 
+        read: given them on the host, returns the values that take part in their place.
+        """
         transfer = Transfer(f"gossip round {gossip.rounds + 1}")
 
-        def run() -> None:
+        def run(host: torch.Tensor) -> None:
+            values, layout = read(host), Layout(0, "float32", ())
             exchange = gossip.round(values.numpy(), self.options.link.bytes_per_s)
             count = partial(self._count, exchange, values.nbytes, ["gossip"], ALL_REDUCE)
-            self._send(transfer, exchange, count, partial(self._finish, transfer))
+            deliver = partial(self._deliver, transfer, layout, host, values, source, False)
+            self._send(transfer, exchange, count, torch.inference_mode()(deliver))
 
         with self._opening(transfer) as is_open:
             if is_open:
-                self._submit(transfer, run)
+                host, copied = self._staging.fetch(source, slice(None))
+                self._submit(transfer, partial(run, host), copied)
         self.wait(transfer)
 
     def end_step(self, done: Done | None = None) -> Transfer:
