@@ -335,6 +335,7 @@ def test_two_dimensional_meshes_compress_and_fail_in_both_dimensions():
 
 
 def check_device(rank, world, device):
+    os.environ["GRADWIRE_NODE"] = str(rank)
     meshes = [mesh_of(1, 2, device.type)["shard"], mesh_of(2, 1, device.type)]
     makers = [lambda m=mesh: sharded(layers().to(device), mesh=m) for mesh in meshes]
     makers.append(partial(wrapped, device))

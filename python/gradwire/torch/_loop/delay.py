@@ -71,6 +71,7 @@ def split_groups(optimizer: Any, delays: Mapping[Any, float]) -> None:
         _handles[optimizer] = [
             optimizer.register_state_dict_pre_hook(restore_groups, prepend=True),
             optimizer.register_load_state_dict_pre_hook(restore_groups, prepend=True),
+            _compat.prepend_step_post_hook(optimizer, torch.compiler.disable(restore_groups)),
         ]
     _originals[optimizer], optimizer.param_groups = optimizer.param_groups, groups
 
