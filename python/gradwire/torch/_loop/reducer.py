@@ -297,7 +297,8 @@ class LossyReducer:
     def _reduced(self, bucket: Bucket, mean: Any) -> None:
         now, (layout, buffer, done) = self._pass, bucket
         if self._stepped and layout.operation == ALL_REDUCE:
-            self._clipping.note_means(slices(layout, mean), now.accumulating)
+            means = self.means.own_parts(layout, mean) if layout.is_split else slices(layout, mean)
+            self._clipping.note_means(means, now.accumulating)
         if now.may_overflow:
             mean.mul_(self.scale.divisor or 1.0)
             if mean is not buffer:

@@ -251,12 +251,12 @@ class LossyMeans:
             known = self._buckets[layout.bucket] = layout, bucket
         return known[1]
 
-    def own_parts(self, layout: Layout, buffer: torch.Tensor) -> list[torch.Tensor]:
-        """Views of the tensors in a bucket that this rank codes for its node; never none."""
+    def own_parts(self, layout: Layout, buffer: torch.Tensor) -> dict[str, torch.Tensor]:
+        """Views of the tensors in a bucket that this rank codes for its node."""
         assert self.local_group is not None
         coders, position = self.local_group.coders, self._nodes.position
         parts = zip(layout.names, buffer.split(list(map(math.prod, layout.shapes))), strict=True)
-        return [part for name, part in parts if coders.get(name, 0) == position] or [buffer[:0]]
+        return {name: part for name, part in parts if coders.get(name, 0) == position}
 
     def exchange(self, layout: Layout, data: Any, step: int) -> _core.Exchange:
         """Start the exchange of a bucket; data: its bytes, which it reads and overwrites."""

@@ -447,12 +447,13 @@ class Session(PlainSession):
         """What this rank exchanges of a buffer."""
         if not (layout.is_split and layout.names and self.lossy):
             return buffer
-        return torch.cat(self.lossy.means.own_parts(layout, buffer))
+        return torch.cat([buffer[:0], *self.lossy.means.own_parts(layout, buffer).values()])
 
     def _unpack(self, layout: Layout, packed: torch.Tensor, buffer: torch.Tensor) -> None:
         if packed is not buffer and self.lossy is not None:
-            parts = self.lossy.means.own_parts(layout, buffer)
-            torch.split_with_sizes_copy(packed, [len(part) for part in parts], out=parts)
+            parts = self.lossy.means.own_parts(layout, buffer).values()
+            for part, values in zip(parts, packed.split([*map(len, parts), 0]), strict=False):
+                part.copy_(values)
 
     def _exchange(
         self,
