@@ -1,4 +1,4 @@
-"""Training whose arithmetic is exact, so that every device and order of summation gives its bits."""
+"""Training with exact arithmetic, so that every device and order of summation gives its bits."""
 
 import os
 

@@ -85,8 +85,11 @@ def device_types() -> list[str]:
 
 def has_device_backend(group: dist.ProcessGroup, device: torch.device) -> bool:
     """Tell whether a group serves a device by a backend of its own, such as NCCL."""
-    backends = dict(pair.split(":") for pair in dist.get_backend_config(group).split(","))
-    return backends.get(device.type, "gloo") not in ("gloo", "gradwire")
+    try:
+        backends = dict(pair.split(":") for pair in dist.get_backend_config(group).split(","))
+    except ValueError:  # a group that PyTorch has not created
+        return False
+    return str(backends.get(device.type)).endswith("ccl")
 
 
 def group_like(
@@ -98,7 +101,8 @@ def group_like(
     timeout: timedelta,
 ) -> tuple[dist.ProcessGroup, Any]:
     """Return a private group with a backend of the parent's kind, and that backend."""
-    kind = type(parent._get_backend(device))
+    own = parent._get_backend(device)
+    kind = type(getattr(own, "wrapped_pg", own))  # under TORCH_DISTRIBUTED_DEBUG=DETAIL
     try:
         backend = kind(store, rank, size, timeout)
     except TypeError:  # XCCL takes no time-out

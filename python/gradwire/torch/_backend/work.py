@@ -49,7 +49,12 @@ class CollectiveWork(dist.Work):  # type: ignore[misc]
         done, outputs = self._done, self._outputs
         devices = list({output.device for output in outputs if _compat.has_streams(output)})
         ready = torch.futures.Future(devices=devices)
-        future = ready.then(lambda _: _follow(done.result()) or outputs)
+
+        def result(_: object) -> list[torch.Tensor]:
+            _follow(done.result())
+            return outputs
+
+        future = ready.then(result)
         done.add_done_callback(lambda _: ready.set_result(None))
         return future
 

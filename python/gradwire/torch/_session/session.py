@@ -193,7 +193,7 @@ class Session(PlainSession):
                 layout, source, local.coders if local else {}, averages
             )
 
-        def rest() -> None:
+        def rest(gather: Job) -> None:
             with (
                 collective_errors(),
                 torch.inference_mode(),
@@ -202,7 +202,7 @@ class Session(PlainSession):
                 gather()
                 transfer.written_by(stream)
 
-        transfer.is_split, transfer.rest = True, gather and rest
+        transfer.is_split, transfer.rest = True, gather and partial(rest, gather)
         return share
 
     def gossip(
@@ -421,7 +421,9 @@ class Session(PlainSession):
             self._unpack(layout, host, buffer)
         if layout.names and scale is None:  # lossy exchanges give means
             scale = Scale(self.world if average else 1)
-        deliver = partial(self._deliver, transfer, layout, host, buffer, output, scale or average)
+        deliver = partial(
+            self._deliver, transfer, layout, host, buffer, output, scale or bool(average)
+        )
         deliver = torch.inference_mode()(deliver)  # which may write to tensors of either mode
         exchange = partial(self._exchange, transfer, scale, host.element_size())
         if layout.names and self.lossy is not None:
