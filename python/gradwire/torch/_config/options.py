@@ -38,6 +38,8 @@ class Options:
     is_disabled: bool = False  #: by GRADWIRE_DISABLE, which has made the spec "none"
     shares_residuals: bool = False  #: it is "auto"; else a node's first rank has them all
     connections: int | None = None  #: between ranks of different nodes; None: chosen from the link
+    has_free_order: bool = False  #: the user has named none
+    has_device_backend: bool = False  #: the model is on a device that the group serves, as NCCL
 
     def way(self, world: int) -> str:
         """The exchange that is used; beyond two ranks, gathering sends more than a ring."""
@@ -87,6 +89,7 @@ def make_options(
 ) -> Options:
     """Check the arguments of ``attach``; GRADWIRE_DISABLE=1 makes every spec "none" alone."""
     parsed, checked = parse_spec(spec), make_rules(rules, parameters)
+    has_free_order = order is None
     gathered = _one_of("gather", gather, _GATHERS)
     if checked.has_lossy() and not parsed.is_lossy:
         if parsed.cast or parsed.is_auto:
@@ -125,6 +128,7 @@ def make_options(
         is_disabled=is_disabled(),
         shares_residuals=isinstance(local_group, str),
         connections=_count("connections", connections, MOST_CONNECTIONS),
+        has_free_order=has_free_order,
     )
 
 
