@@ -1,10 +1,14 @@
 #include "exchange/exact/addition.h"
 
 #include <algorithm>
+#include <cmath>
 #include <cstring>
+#include <type_traits>
 
 #include "base/number.h"
+#include "base/simd/fetch.h"
 #include "base/simd/simd.h"
+#include "base/simd/unroll.h"
 
 namespace gradwire::exchange {
 namespace {
@@ -71,55 +75,66 @@ void add_block_carefully(const Run<Type>& run, std::size_t begin, std::size_t n,
   }
 }
 
-/// Two ranks' sums of n elements in one pass, to `sums`. False if the general path is needed.
+/// Two ranks' sums of n elements in one pass. `out` may be `a` or `b`, so its old bytes are saved
+/// to `old`. False if they have to be restored for the general path.
 template <typename Type>
 bool add_pair(const std::uint8_t* a, const std::uint8_t* b, typename Type::Wide factor,
-              std::size_t n, std::uint8_t* __restrict sums) {
+              std::size_t n, std::uint8_t* out, std::uint8_t* old) {
+  using Word = std::conditional_t<Type::kBytes == 2, std::uint16_t, typename Type::Bits>;
   unsigned nan = 0;
-  for (std::size_t at = 0; at < n * Type::kBytes; at += Type::kBytes) {
+  GRADWIRE_INDEPENDENT
+  for (std::size_t i = 0; i < n; ++i) {
+    const std::size_t at = i * Type::kBytes;
     const auto sum =
         Type::round(Type::load(a + at) * factor) + Type::round(Type::load(b + at) * factor);
     nan |= sum != sum ? ~0u : 0u;
-    Type::store(sums + at, sum);
+    store(old + at, load<Word>(out + at));
+    Type::store(out + at, sum);
   }
   return nan == 0;
 }
 
-/// Takes two elements per 32-bit word, which needs no widening. The factor is 1 or 1/2, so a
-/// product needs rounding only if it is subnormal, which is left to the general path.
+/// Takes two elements per 32-bit word, which needs no widening, so n is even. The factor is 1 or
+/// 1/2, so a product needs rounding only if it is subnormal, which is left to the general path.
 template <>
 bool add_pair<BF16>(const std::uint8_t* a, const std::uint8_t* b, float factor, std::size_t n,
-                    std::uint8_t* __restrict sums) {
+                    std::uint8_t* out, std::uint8_t* old) {
   constexpr std::uint32_t kHigh = 0xffff0000;
-  std::uint32_t inexact = n % 2;
+  std::uint32_t inexact = 0;
   const auto add = [&](std::uint32_t x, std::uint32_t y) {
     const float p = std::bit_cast<float>(x) * factor, q = std::bit_cast<float>(y) * factor;
-    const float sum = p + q;
-    inexact |=
-        std::bit_cast<std::uint32_t>(p) | std::bit_cast<std::uint32_t>(q) | (sum != sum ? ~0u : 0u);
+    inexact |= std::bit_cast<std::uint32_t>(p) | std::bit_cast<std::uint32_t>(q);
+    return p + q;
+  };
+  const auto round = [](float sum) {
     const auto bits = std::bit_cast<std::uint32_t>(sum);
     return bits + 0x7fff + (bits >> 16 & 1);
   };
+  GRADWIRE_INDEPENDENT
   for (std::size_t i = 0; i < n / 2; ++i) {
     const auto x = load<std::uint32_t>(a + 4 * i), y = load<std::uint32_t>(b + 4 * i);
-    const std::uint32_t low = add(x << 16, y << 16) >> 16;
-    store(sums + 4 * i, low | (add(x & kHigh, y & kHigh) & kHigh));
+    const float low = add(x << 16, y << 16), high = add(x & kHigh, y & kHigh);
+    inexact |= std::isunordered(low, high) ? ~0u : 0u;
+    store(old + 4 * i, load<std::uint32_t>(out + 4 * i));
+    store(out + 4 * i, round(low) >> 16 | (round(high) & kHigh));
   }
   return (inexact & ~kHigh) == 0;
 }
 
 template <typename Type>
 void add_run(const Run<Type>& run, std::size_t first, std::size_t end, std::uint8_t* out) {
+  constexpr std::size_t kPrefetchBytes = 4096;
+  const bool is_pair = run.values.size() == 2 && !run.starts_scaled && !run.ends_wide;
   simd::dispatch([=] {
-    // Sums are stored only once a block is known to be right: `out` may be one of the arrays.
     alignas(32) typename Type::Wide sums[kBlock];
-    alignas(32) std::uint8_t narrow[kBlock * Type::kBytes];
+    alignas(32) std::uint8_t old[kBlock * Type::kBytes];
     for (std::size_t begin = first; begin < end; begin += kBlock) {
       const std::size_t n = std::min(kBlock, end - begin), at = begin * Type::kBytes;
-      if (run.values.size() == 2 && !run.starts_scaled && !run.ends_wide &&
-          add_pair<Type>(run.values[0] + at, run.values[1] + at, run.factor, n, narrow)) {
-        std::memcpy(out + at, narrow, n * Type::kBytes);
-        continue;
+      fetch_ahead(out + at, n * Type::kBytes, kPrefetchBytes);
+      if (is_pair && n % 2 == 0) {
+        if (add_pair<Type>(run.values[0] + at, run.values[1] + at, run.factor, n, out + at, old))
+          continue;
+        std::memcpy(out + at, old, n * Type::kBytes);
       }
       if (add_block(run, begin, n, sums)) add_block_carefully(run, begin, n, sums);
       if (run.ends_wide) {
@@ -138,7 +153,8 @@ void add_in_ring_order(const AdditionRule& rule, std::uint64_t first,
                        std::uint8_t* out) {
   const std::uint64_t chunk =
       std::max<std::uint64_t>(gloo_chunk_elements(rule.dtype, rule.bucket_elements, rule.world), 1);
-  std::vector<const std::uint8_t*> ordered(rule.world);
+  thread_local std::vector<const std::uint8_t*> ordered;  // this runs once per 8 KiB
+  ordered.resize(rule.world);
   for (std::size_t begin = 0; begin < n;) {
     const std::uint64_t c = (first + begin) / chunk;
     const auto end = static_cast<std::size_t>(std::min<std::uint64_t>(n, (c + 1) * chunk - first));

@@ -175,7 +175,8 @@ void PieceCoder::decode(const Piece& piece, ByteSpan payload, const std::uint8_t
   in.expect_end("piece");
 }
 
-void PieceCoder::decode_blocks(const Piece& piece, ByteSpan payload, const Sink& sink) const {
+void PieceCoder::decode_blocks(const Piece& piece, ByteSpan payload, const std::uint8_t* beside,
+                               const Sink& sink) const {
   ByteReader in(payload);
   std::uint64_t done = 0;
   for (const Part& part : piece.parts) {
@@ -185,8 +186,10 @@ void PieceCoder::decode_blocks(const Piece& piece, ByteSpan payload, const Sink&
     } else {
       const frame::TensorBody body = open_part(part, dtype_, read);
       lossless::TensorDecoder(body, false)
-          .decode_blocks(workspace().scratch,
-                         [&](std::uint64_t first, ByteSpan values) { sink(done + first, values); });
+          .decode_blocks(
+              workspace().scratch,
+              [&](std::uint64_t first, ByteSpan values) { sink(done + first, values); },
+              beside + done * width_);
     }
     done += part.n;
   }
