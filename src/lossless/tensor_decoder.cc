@@ -143,8 +143,7 @@ void TensorDecoder::decode_chunk(std::uint64_t c, std::span<std::uint8_t> out, S
 }
 
 void TensorDecoder::decode_blocks(Scratch& scratch,
-                                  const std::function<void(std::uint64_t, ByteSpan)>& sink,
-                                  const std::uint8_t* beside) const {
+                                  const std::function<void(std::uint64_t, ByteSpan)>& sink) const {
   constexpr std::size_t kSliceBytes = 8192;
   const frame::TensorHeader& header = body_->header;
   const std::size_t width = header.element_bytes();
@@ -166,8 +165,7 @@ void TensorDecoder::decode_blocks(Scratch& scratch,
     } else {
       verify_coded(c);
       fast::BlockDecoder blocks(*body_, c, matrix_, scratch.blocks);
-      while (const std::size_t n =
-                 blocks.next(beside != nullptr ? beside + first * width : nullptr)) {
+      while (const std::size_t n = blocks.next(nullptr)) {
         for (std::size_t at = 0; at < n; at += slice) {
           const std::size_t count = std::min(slice, n - at);
           blocks.write(at, count, values);

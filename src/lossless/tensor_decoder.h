@@ -31,10 +31,9 @@ class TensorDecoder {
   /// Hands all elements to `sink` in order: at most 8 KiB at a time at level 0, a chunk at other
   /// levels, and stored chunks in place (so `values` may be unaligned). `values` is valid during
   /// the call only. A malformed body may throw after some blocks were handed over.
-  /// `beside`, unless null, is an array of the tensor's size that is prefetched for the sink.
-  void decode_blocks(Scratch& scratch,
-                     const std::function<void(std::uint64_t first_element, ByteSpan values)>& sink,
-                     const std::uint8_t* beside = nullptr) const;
+  void decode_blocks(
+      Scratch& scratch,
+      const std::function<void(std::uint64_t first_element, ByteSpan values)>& sink) const;
   const frame::TensorBody& body() const noexcept { return *body_; }
   const std::vector<entropy::Table>& tables() const noexcept { return tables_; }
   const predict::Grid& grid() const noexcept { return grid_; }

@@ -172,7 +172,7 @@ void BucketMemory::add(const Piece& piece, std::span<const Payload> payloads,
       from_peer(payloads[i].peer, [&] { coder_.decode(piece, payloads[i].bytes, nullptr, out); });
       starts[roles.place_of(payloads[i].peer)] = out;
     }
-    from_peer(last.peer, [&] { coder_.decode_blocks(piece, last.bytes, at(piece), add_block); });
+    from_peer(last.peer, [&] { coder_.decode_blocks(piece, last.bytes, add_block); });
   });
 }
 

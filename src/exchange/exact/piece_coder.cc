@@ -175,8 +175,7 @@ void PieceCoder::decode(const Piece& piece, ByteSpan payload, const std::uint8_t
   in.expect_end("piece");
 }
 
-void PieceCoder::decode_blocks(const Piece& piece, ByteSpan payload, const std::uint8_t* beside,
-                               const Sink& sink) const {
+void PieceCoder::decode_blocks(const Piece& piece, ByteSpan payload, const Sink& sink) const {
   ByteReader in(payload);
   std::uint64_t done = 0;
   for (const Part& part : piece.parts) {
@@ -186,10 +185,8 @@ void PieceCoder::decode_blocks(const Piece& piece, ByteSpan payload, const std::
     } else {
       const frame::TensorBody body = open_part(part, dtype_, read);
       lossless::TensorDecoder(body, false)
-          .decode_blocks(
-              workspace().scratch,
-              [&](std::uint64_t first, ByteSpan values) { sink(done + first, values); },
-              beside + done * width_);
+          .decode_blocks(workspace().scratch,
+                         [&](std::uint64_t first, ByteSpan values) { sink(done + first, values); });
     }
     done += part.n;
   }

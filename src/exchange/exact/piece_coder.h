@@ -31,10 +31,8 @@ class PieceCoder {
   /// Throws `corrupt` for a payload that is not what encode() makes of such a piece.
   void decode(const Piece& piece, ByteSpan payload, const std::uint8_t* reference,
               std::uint8_t* elements) const;
-  /// The same without a reference, in blocks that stay in the cache. `beside` holds the elements
-  /// that the sink will touch, which are prefetched.
-  void decode_blocks(const Piece& piece, ByteSpan payload, const std::uint8_t* beside,
-                     const Sink& sink) const;
+  /// The same without a reference, in blocks that stay in the cache.
+  void decode_blocks(const Piece& piece, ByteSpan payload, const Sink& sink) const;
   /// Most bytes of a piece's payload.
   std::size_t bound(const Piece& piece) const noexcept;
   std::size_t room(const Piece& piece) const noexcept;
