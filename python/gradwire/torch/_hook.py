@@ -21,6 +21,7 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.roles import describe
 from gradwire.torch._config.rules import Parameters, Rule, unknown_parameters
+from gradwire.torch._config.support import check_support
 from gradwire.torch._ddp.state import HookState
 from gradwire.torch._fsdp import attach_sharded
 from gradwire.torch._fsdp.state import ShardedState
@@ -106,6 +107,7 @@ def hook(
             check_supported(parallel)
         optimizers_in(optimizer)
         check_scaler(scaler)
+        check_support(options.spec, "DDP", options.rules.specs())
         if options.spec.is_lossy and model is None:
             raise ArgumentError(
                 f"spec {spec!r} keeps its error-feedback state by parameter name: use "
