@@ -79,4 +79,14 @@ MethodPtr make_bf16(Spec& spec) { return cast_to(DType::bf16, "bfloat16", spec);
 
 MethodPtr make_fp16(Spec& spec) { return cast_to(DType::f16, "float16", spec); }
 
+MethodPtr make_blockwise(Spec& spec) {
+  spec.describe("Hadamard transform and stochastic rounding on the model's device", "lossy",
+                "Jia et al. 2024, SDP4Bit");
+  const bool has_four = spec.choice("bits", "8", {"4", "8"}, "per value between nodes") == 0;
+  SpecInfo info;
+  info.kind = "blockwise";
+  info.options.emplace_back("bits", has_four ? "4" : "8");
+  return from_declaration(std::move(info), {Use::training, Use::reduce_scatter});
+}
+
 }  // namespace gradwire::lossy

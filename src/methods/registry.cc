@@ -19,6 +19,7 @@ enum class Family : std::uint8_t {
   exact,
   wrapper,  ///< lossy if its parameter `method` is
   cast,     ///< the caller rounds, and the second stage, if any, sends the result
+  device,   ///< runs in gradwire.torch, on the model's device
   lossy,
 };
 
