@@ -61,6 +61,7 @@ def hook(
     "auto(every=2000)" (the fastest of these, measured), "bf16" or "fp16" (a lossy cast, optionally
     followed by "+lossless" or "+auto"), or a lossy method such as "dgc".
     "auto(method=dgc)" uses that method only on the tensors where it saves time.
+    "blockwise(bits=8)" and "blockwise(bits=4)" quantize on the model's device and process group.
     GRADWIRE_DISABLE=1 in the environment turns compression off.
     group: the process group that DDP uses; by default that of ``model``, else the default group.
     local_group: "auto", or the process group of this rank's node. Each node then sums its
@@ -108,15 +109,15 @@ def hook(
         optimizers_in(optimizer)
         check_scaler(scaler)
         check_support(options.spec, "DDP", options.rules.specs())
-        if options.spec.is_lossy and model is None:
+        if (options.spec.is_lossy or options.spec.bits) and model is None:
             raise ArgumentError(
-                f"spec {spec!r} keeps its error-feedback state by parameter name: use "
+                f"spec {spec!r} keeps its state by parameter name: use "
                 "gradwire.torch.attach(model, spec), or pass the module as hook(spec, model=...)"
             )
 
     session = open_session(group, wishes, "", check, recovers=True)
     options = session.options
-    has_names = model is not None and (options.spec.is_lossy or options.spec.is_auto)
+    has_names = model is not None and (options.spec.is_lossy or options.spec.is_auto or options.spec.bits)
     names = Names(wishes.parameters() if has_names else ())
     state = HookState(session, names, parallel)
     state.bind(optimizer=optimizer, scaler=scaler)

@@ -218,6 +218,17 @@ class Counters:
             self._stats.to_owners += Way(original, sent)
             self._stats.encode_ms += 1e3 * encode_s
 
+    def add_quantized(self, kind: str, original: int, sent: int, between: int, ring: int) -> None:
+        """Add a reduction of "blockwise"; the last two are as in ``BetweenNodes``."""
+        with self._lock:
+            stats, nodes = self._stats, self._stats.between_nodes
+            stats.buckets += 1
+            if kind == "reduce_scatter":
+                stats.reduce_scatter += Way(original, sent)
+            else:
+                stats.to_owners += Way(original, sent)
+            stats.between_nodes = BetweenNodes(nodes.sent_bytes + between, nodes.ring_bytes + ring)
+
     def add_plain(self, size: int, wait_s: float, buckets: int = 1) -> None:
         with self._lock:
             self._stats.buckets += buckets

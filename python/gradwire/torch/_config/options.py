@@ -84,6 +84,9 @@ def make_options(
     """Check the arguments of ``attach``; GRADWIRE_DISABLE=1 makes every spec "none" alone."""
     parsed, checked = parse_spec(spec), make_rules(rules, parameters)
     gathered = _one_of("gather", gather, _GATHERS)
+    if parsed.bits:
+        _check_blockwise(parsed, order, exchange, checked, gathered)
+        order, local_group = "rank", None  # it sums by node anyway
     if checked.has_lossy() and not parsed.is_lossy:
         if parsed.cast or parsed.is_auto:
             raise ArgumentError(
@@ -150,6 +153,18 @@ def _check_lossy(spec: Spec, order: object, exchange: object, rules: Rules) -> N
         )
     if not rules.only_exempt():
         _core.LossyState(rules.lossy_text(spec, {}), 0, 1)  # checks the lossless options
+
+
+def _check_blockwise(
+    spec: Spec, order: object, exchange: object, rules: Rules, gather: str
+) -> None:
+    given = {"order": order, "exchange": exchange != "auto", "rules": rules}
+    for name, is_given in (given | {"gather": gather != "whole"}).items():
+        if is_given:
+            raise ArgumentError(
+                f"{name}= cannot be used with {spec.text!r}, which quantizes all gradients on "
+                "their device and leaves parameters to PyTorch; omit it"
+            )
 
 
 def _one_of(name: str, value: object, words: tuple[str, ...]) -> str:

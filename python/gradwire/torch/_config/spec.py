@@ -24,6 +24,7 @@ class Spec:
     every: int = 0  #: steps between measurements, for "auto"
     is_lossy: bool = False  #: ``method`` or a rule is lossy; the rest is sent losslessly
     options: tuple[tuple[str, str], ...] = ()  #: those given to "lossless"
+    bits: int = 0  #: of "blockwise", which has no ``method`` and none of the lossy methods' state
 
     @property
     def is_auto(self) -> bool:
@@ -92,6 +93,9 @@ def parse_spec(text: object) -> Spec:
         except ArgumentError as error:
             raise ArgumentError(f"spec {text!r}: {error}") from None
         return Spec(canonical, method=canonical, is_lossy=True)
+    if info.kind == "blockwise":
+        bits = int(dict(info.options)["bits"])
+        return Spec(f"blockwise(bits={bits})", bits=bits)
     cast = _TORCH_DTYPES.get(info.cast)
     if info.kind == "none":
         return Spec(info.stages[0], cast)

@@ -49,7 +49,7 @@ class Layouts:
         tensors = bucket_tensors(parameters, buffer.numel(), options.rules.group_of)
         layout = Layout(index, dtype, tensors, bucket.is_last())
         is_real = is_exchanged(buffer) and not any(p.is_complex() for p in parameters)
-        if options.spec.is_lossy and dtype in CODED and is_real:
+        if (options.spec.is_lossy or options.spec.bits) and dtype in CODED and is_real:
             if len(tensors) != len(parameters):
                 raise ArgumentError(
                     f"bucket {index} is not filled by its parameters, so a lossy method cannot "

@@ -29,6 +29,7 @@ from gradwire.torch._comm.peers import CollectiveError, Peers, seconds_to_timeou
 from gradwire.torch._comm.rendezvous import NewGroup, decline, own_address, user_group
 from gradwire.torch._config.options import Options, is_disabled, make_options
 from gradwire.torch._config.rules import Parameters, unknown_parameters
+from gradwire.torch._session.blockwise import BlockwiseSession
 from gradwire.torch._session.plain import PlainSession
 from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters
@@ -79,7 +80,10 @@ def open_session(
 ) -> PlainSession:
     """Return a ``Session``, or under GRADWIRE_DISABLE a plain one; see ``join`` and ``Session``."""
     if not is_disabled():
-        return Session(*join(group, wishes, purpose, check, scatters), counters, recovers=recovers)
+        options, peers = join(group, wishes, purpose, check, scatters)
+        if options.spec.bits:
+            return BlockwiseSession(options, peers, counters)
+        return Session(options, peers, counters, recovers=recovers)
     decline(parent := user_group(group))
     check(options := options_of(wishes))
     return PlainSession(options, parent, counters)
