@@ -117,7 +117,9 @@ def hook(
 
     session = open_session(group, wishes, "", check, recovers=True)
     options = session.options
-    has_names = model is not None and (options.spec.is_lossy or options.spec.is_auto or options.spec.bits)
+    has_names = model is not None and (
+        options.spec.is_lossy or options.spec.is_auto or options.spec.bits
+    )
     names = Names(wishes.parameters() if has_names else ())
     state = HookState(session, names, parallel)
     state.bind(optimizer=optimizer, scaler=scaler)

@@ -31,7 +31,9 @@ _MIXED_PRECISION = "To send a narrower dtype, set reduce_dtype in the mixed prec
 FRONT_ENDS = {
     "DDP": FrontEnd("all-reduce", (*_ALL, "blockwise"), needs_equal_results=False),
     "FSDP1": FrontEnd("reduce-scatter", _EXACT, advice=_MIXED_PRECISION),
-    "FSDP2": FrontEnd("reduce-scatter", (*_EXACT, "blockwise"), max_state="shard", advice=_MIXED_PRECISION),
+    "FSDP2": FrontEnd(
+        "reduce-scatter", (*_EXACT, "blockwise"), max_state="shard", advice=_MIXED_PRECISION
+    ),
     # FSDP2 with replicas. The hop between them reduces a shard, so that is the whole tensor here.
     "HSDP": FrontEnd("all-reduce", (*_EXACT, "blockwise"), advice=_MIXED_PRECISION),
     "ShardedOptimizer": FrontEnd("reduce-scatter", ("none", "lossless")),
