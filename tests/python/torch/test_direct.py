@@ -1,7 +1,6 @@
 """Plain sockets in place of Gloo's transport: the same bits, and no wait for a lost rank."""
 
 import os
-import time
 
 import pytest
 
@@ -72,7 +71,7 @@ def fail(rank, world, fault):
             state.close()
         elif fault == "sends a wrong length":
             state._session.peers.direct._streams[0].socket.send(b"\xff" * 4)
-        time.sleep(0.1)
+        fail.kept = state  # its collection would close the sockets
         return None
     with pytest.raises(RuntimeError):
         gradients(model)
