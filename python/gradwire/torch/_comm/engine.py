@@ -13,7 +13,6 @@ import numpy as np
 
 from gradwire import _core
 from gradwire.torch._comm.connections import JOIN_S, Connections, Event
-from gradwire.torch._comm.direct import DirectConnections
 from gradwire.torch._comm.failures import POLL_S, error_of
 from gradwire.torch._comm.link import Window
 from gradwire.torch._comm.peers import CollectiveError, Peers
@@ -29,15 +28,7 @@ class Engine:
     deadline of its own: whoever waits for it calls ``Failures.check_progress``.
     """
 
-    def __init__(
-        self,
-        peers: Peers,
-        window: Window,
-        threads: int = 1,
-        tag: int = 0,
-        direct: DirectConnections | None = None,
-    ) -> None:
-        """direct: the engine's own from now on, and used in place of Gloo."""
+    def __init__(self, peers: Peers, window: Window, threads: int = 1, tag: int = 0) -> None:
         self._peers, self._window, self._tag = peers, window, tag
         self._multiplexer = _core.Multiplexer(
             peers.rank,
@@ -47,11 +38,8 @@ class Engine:
             threads,
             peers.nodes.numbers,
         )
-        self._connections: Connections | DirectConnections | None = direct
+        self._connections: Connections | None = None
         self._events: queue.SimpleQueue[Event] = queue.SimpleQueue()
-        self._wake = direct.wake if direct else lambda: None
-        if direct:
-            direct.bind(self._multiplexer, self._events.put)
         self._jobs: deque[Event] = deque()
         self._running: dict[int, tuple[_core.Exchange, Done]] = {}
         self._error: Exception | None = None
@@ -63,12 +51,10 @@ class Engine:
     def submit(self, job: Event) -> None:
         """Run a job, which must not raise, once the window has room for what it may start."""
         self._events.put(partial(self._jobs.append, job))
-        self._wake()
 
     def close(self) -> None:
         """End the threads and free the buffers; exchanges that are in flight fail."""
         self._events.put(self._shut_down)
-        self._wake()
         if threading.current_thread() is not self._thread:
             self._thread.join(JOIN_S)  # a thread inside PyTorch aborts an exiting interpreter
 
@@ -144,23 +130,17 @@ class Engine:
         began = time.monotonic()
         while True:
             try:
-                event = self._next_event()
+                event = self._events.get(timeout=POLL_S if self._running else None)
                 break
             except queue.Empty:
-                if isinstance(self._connections, Connections):
-                    self._handle(self._connections.check)
+                assert self._connections is not None
+                self._handle(self._connections.check)
                 if not self._running:
                     return
         if self._running:
             self._peers.last_progress = time.monotonic()
             self._wait_s += self._peers.last_progress - began
         self._handle(event)
-
-    def _next_event(self) -> Event:
-        if self._running and isinstance(self._connections, DirectConnections):
-            is_due = not self._events.empty() or self._connections.wait(POLL_S)
-            return (lambda: None) if is_due else self._events.get_nowait()
-        return self._events.get(timeout=POLL_S if self._running else None)
 
     def _handle(self, event: Event) -> None:
         try:

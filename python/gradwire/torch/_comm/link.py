@@ -28,7 +28,6 @@ _MOST_THREADS = 8
 _ONE_CONNECTION = ConnectionPlan()
 LONG_S = 0.002  #: a round trip above which one connection may not fill a link
 _PROBE_S = 0.3
-_DIRECT_BYTES_PER_S, _DIRECT_RANKS = 190e6, 16
 _RETRANSMISSION_S = 0.25  # TCP's shortest time-out, for which one connection may hold up the stream
 
 
@@ -56,7 +55,6 @@ class Link:
     piece_bytes: int = MIB  #: of values that are encoded and sent at a time
     message_s: float = 1e-4  #: CPU time to send and receive a message, whatever its size
     connections: ConnectionPlan = _ONE_CONNECTION
-    is_direct: bool = False  #: the CPU is the limit, so ``DirectConnections`` are faster
 
     @property
     def level(self) -> int:
@@ -119,9 +117,7 @@ def measure_link(peers: Peers, threads: int, connections: int | None = None) -> 
             bytes_per_s, plan = _choose_connections(peers, latency_s, most, bool(connections))
     level_0_s, level_2_s = coding
     piece = piece_bytes(bytes_per_s, max(len(_ring(peers)) - 1, most_threads))
-    is_fast = bytes_per_s > _DIRECT_BYTES_PER_S and latency_s <= LONG_S and plan.most == 1
-    is_direct = is_fast and most_threads == 1 and peers.nodes.count == peers.world <= _DIRECT_RANKS
-    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, message_s, plan, is_direct)
+    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, message_s, plan)
 
 
 def piece_bytes(bytes_per_s: float, at_once: float) -> int:

@@ -7,7 +7,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -27,9 +27,6 @@ from gradwire.torch._comm.rendezvous import (
 from gradwire.torch._comm.rendezvous import disconnect as disconnect
 from gradwire.torch._comm.stripes import Stripes
 from gradwire.torch.reference import gloo_chunk_elements
-
-if TYPE_CHECKING:
-    from gradwire.torch._comm.direct import DirectConnections
 
 _PROBE_ELEMENTS = 2**19 + 4097
 _STORE_PAUSE_S = 10.0  # after a request that was not answered
@@ -66,7 +63,6 @@ class Peers:
             self.parent, self.timeout
         )
         self.stripes: weakref.WeakSet[Stripes] = weakref.WeakSet()  #: closed by ``leave``
-        self.direct: DirectConnections | None = None  #: for the group's one session
         self.last_progress = time.monotonic()
         self._wait_s = 0.0
         self._epoch = 0  # failures that all ranks have left behind
@@ -227,8 +223,6 @@ class Peers:
             disconnect(backend)
         for stripes in list(self.stripes):
             stripes.leave()
-        if self.direct is not None:
-            self.direct.leave()
 
     def _ask_store(self, request: Callable[[Any], str]) -> str:
         store = self._store

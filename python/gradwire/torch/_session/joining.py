@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError
-from gradwire.torch._comm.direct import connect_directly
 from gradwire.torch._comm.failures import lost_peers
 from gradwire.torch._comm.link import measure_link, spare_threads
 from gradwire.torch._comm.nodes import (
@@ -134,8 +133,6 @@ def join(
                 link = measure_link(peers, options.threads, options.connections)
                 options = replace(options, link=link.with_connections(options.connections))
             options = _settle_order(options, wishes.order is not None, peers, adds_as_known)
-            if options.link.is_direct:
-                peers.direct = connect_directly(peers)
             on_error.pop_all()
     except CollectiveError as error:
         raise refusal or lost_peers("setting up the exchange", str(error), "") from None

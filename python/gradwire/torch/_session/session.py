@@ -58,7 +58,7 @@ class Session(PlainSession):
         self.peers, self.buckets = peers, Buckets(options, peers)
         self._recovers, self._is_private = recovers, is_private
         self._failures = Failures(peers)
-        self._engine = Engine(peers, options.link.window(), options.threads, direct=peers.direct)
+        self._engine = Engine(peers, options.link.window(), options.threads)
         self._staging, self._watch = Staging(self._engine.submit), Watch(self._check_open)
         self._closers = [weakref.finalize(self, x.close) for x in (self._engine, self._watch)]
         self._open: list[Transfer] = []
