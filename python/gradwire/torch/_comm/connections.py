@@ -8,6 +8,7 @@ On a long link, ``Stripes`` take the place of the group's one connection to a ra
 
 from __future__ import annotations
 
+import os
 import queue
 import threading
 from collections import defaultdict, deque
@@ -29,6 +30,9 @@ Event = Callable[[], None]
 # This margin only frees a thread whose operation Gloo has lost (see Connections.check).
 _MARGIN = timedelta(hours=1)
 JOIN_S = 2.0
+# Gloo's event loop spins while a sender holds the connection's lock, also on a shared core on which
+# that sender has been descheduled. A long send therefore begins with a new time slice.
+_LONG_SEND_BYTES = 2**18
 
 
 class Connections:
@@ -60,6 +64,8 @@ class Connections:
                 if (stripes := self._stripes_to(peer)) is not None:
                     work = stripes.send(data)
                 else:
+                    if len(data) > _LONG_SEND_BYTES:
+                        os.sched_yield()
                     work = self._peers.backend.send([torch.from_numpy(data)], peer, self._tag)
             self._sends[peer].add(work, partial(self._multiplexer.sent, peer))
 
