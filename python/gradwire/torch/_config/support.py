@@ -10,7 +10,8 @@ from gradwire.errors import ArgumentError
 from gradwire.torch._config.spec import Spec, describe_spec
 
 _EXACT = ("none", "lossless", "auto")
-_SHARDED = (*_EXACT, "lossy", "blockwise")
+_UNCAST = (*_EXACT, "lossy")
+_SHARDED = (*_UNCAST, "blockwise")
 _ALL = (*_UNCAST, "cast")
 _STATES = ("none", "shard", "tensor")
 _KIND_NAMES = {"cast": "casts", "lossy": "lossy methods"}

@@ -54,9 +54,11 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
     extra = [] if replicate_group is None else [user_group(replicate_group)]
     has_replicas = all(replicas_of(part, replicate_group) is not None for part in parts)
     state = ShardedState("HSDP" if has_replicas else "FSDP2", wishes, [*groups, *extra], check)
-    names = Names(describe(model) if state.options.spec.is_lossy else ())
+    spec = state.options.spec
+    names = Names(describe(model) if spec.is_lossy or spec.bits else ())
     units = {part: Unit(state, part, k, replicate_group, names) for k, part in enumerate(parts)}
-    for ranks in filter(None, dict.fromkeys(unit.lossy_ranks for unit in units.values())):
+    hops = dict.fromkeys(unit.lossy_ranks for unit in units.values() if spec.is_lossy)
+    for ranks in filter(None, hops):
         own = [unit for unit in units.values() if unit.lossy_ranks == ranks]
         shards = {name: shard for unit in own for shard, name in unit.names.items()}
         state._add_hop(ranks, shards, own[0].scatters)

@@ -225,7 +225,7 @@ class ShardedState(Reporting, Steering):
         if self.error is not None:
             raise self.error
         session, self._has_begun = self._sessions.get(ranks_of(group)), True
-        return session if session is not None and session.codes(data) else None
+        return session if session is not None and (layout.names or session.codes(data)) else None
 
     @contextlib.contextmanager
     def _bypassing(self, group: Any, layout: Layout, data: Any) -> Iterator[None]:

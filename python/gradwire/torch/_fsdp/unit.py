@@ -77,7 +77,9 @@ class Unit:
     def _wrapped(self, plain: Any, call: Callable[..., Any], setter: str) -> Wrapper:
         if type(plain).__module__.startswith("torch."):
             return Wrapper(plain, call)
-        if self._state.options.spec.method:  # the user's collective may compute anything
+        if (
+            self._state.options.spec.method or self.names
+        ):  # the user's collective may compute anything
             _logger.warning("%s: %s stays in use, uncompressed", setter, type(plain).__name__)
         return Wrapper(plain, plain)
 
@@ -103,6 +105,7 @@ class Unit:
         is_read = is_read or _compat.fsdp2_reads_early(part)
         has_two_hops = self._mesh_replicas is not None and self._replicate_group is not None
         self._defers = not (is_read or has_two_hops) and _compat.backward_pass_id() is not None
+        self._defers &= not state.options.spec.bits  # it overlaps on FSDP2's own stream
         reaches_hop = part.all_reduce_grads or self._mesh_replicas is None or self.scatters
         is_lossy = self.lossy_ranks and reaches_hop
         state._begin_reduction(self.lossy_ranks, [self.names[p] for p in reduced if is_lossy])
