@@ -1,11 +1,17 @@
-"""Train the wide GPT under FSDP2 and HSDP, on two nodes of two ranks, and print its test loss."""
+"""Train the wide GPT under FSDP2 and HSDP, on two nodes of two ranks, and print its test loss.
+
+With --logical the ranks share one process and model, which is several times cheaper.
+"""
 
 from __future__ import annotations
 
 import argparse
+import math
 import statistics
 import tempfile
 import time
+from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 import gradwire.torch
@@ -17,6 +23,7 @@ from torch.distributed.fsdp import fully_shard
 from bench.common import machine
 from bench.common.tables import markdown_table
 from bench.common.tasks import WideGpt
+from bench.methods import train as study
 from bench.methods.plan import SEEDS
 
 NODES = [0, 0, 1, 1]
@@ -24,9 +31,10 @@ MESHES = {"fsdp2": {"shard": 4}, "hsdp": {"replicate": 2, "shard": 2}}
 TASK = WideGpt()
 
 
-def train(mesh: dist.DeviceMesh, spec: str, seed: int, steps: int) -> tuple[float, float]:
-    """Return the test loss, and the bytes between nodes as a fraction of a float32 ring's."""
-    model = TASK.model(seed)
+def train(layout: str, spec: str, seed: int, steps: int) -> float:
+    """Return the test loss on rank 0."""
+    names, shape = zip(*MESHES[layout].items(), strict=True)
+    model, mesh = TASK.model(seed), dist.init_device_mesh("cpu", shape, mesh_dim_names=names)
     for module in (*model.blocks, model):
         fully_shard(module, mesh=mesh, reshard_after_forward=False)
     optimizer, state = TASK.optimizer(model.parameters()), None
@@ -39,39 +47,46 @@ def train(mesh: dist.DeviceMesh, spec: str, seed: int, steps: int) -> tuple[floa
         torch.nn.utils.clip_grad_norm_(model.parameters(), TASK.max_norm, foreach=True)
         optimizer.param_groups[0]["lr"] = TASK.rate_at(step, steps)
         optimizer.step()
-    fraction = 1.0
     if state is not None:
-        fraction = state.stats().between_nodes.size_fraction
         state.close()
     whole = TASK.model(seed)
     whole.load_state_dict({name: p.full_tensor() for name, p in model.state_dict().items()})
-    return TASK.evaluate(whole, "test")["loss"] if dist.get_rank() == 0 else 0.0, fraction
+    return TASK.evaluate(whole, "test")["loss"] if dist.get_rank() == 0 else math.nan
 
 
-def run_rank(rank: int, store: Path, args: argparse.Namespace) -> None:
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
-    dist.init_process_group("gloo", f"file://{store}", world_size=len(NODES), rank=rank)
-    rows = []
+def train_logically(layout: str, spec: str, seed: int, steps: int) -> float:
+    return _logical_loss(spec if spec == "dense" else f"{layout}:{spec}", seed, steps)
+
+
+@cache
+def _logical_loss(spec: str, seed: int, steps: int) -> float:
+    return study.run(study.Job("gpt_wide", spec, seed, steps)).scores.get("loss", math.nan)
+
+
+def compare(run: Callable[[str, str, int, int], float], args: argparse.Namespace) -> None:
+    prints, rows = not dist.is_initialized() or dist.get_rank() == 0, []
     for layout in args.layouts:
-        names, shape = zip(*MESHES[layout].items(), strict=True)
-        mesh, dense = dist.init_device_mesh("cpu", shape, mesh_dim_names=names), None
+        dense = None
         for spec in args.specs:
             losses = []
             for seed in args.seeds:
                 began = time.process_time()
-                loss, fraction = train(mesh, spec, seed, args.steps)
-                losses.append(loss)
-                if rank == 0:
-                    cost = f"{time.process_time() - began:.0f} CPU s on rank 0"
-                    print(f"{layout} {spec} seed {seed}: loss {loss:.4f}, {cost}", flush=True)
+                losses.append(run(layout, spec, seed, args.steps))
+                if prints:
+                    cost = f"{time.process_time() - began:.0f} CPU s in this process"
+                    print(f"{layout} {spec} seed {seed}: {losses[-1]:.4f}, {cost}", flush=True)
             mean = statistics.fmean(losses)
             dense = mean if spec == "dense" else dense
             excess = f"{mean / dense - 1:+.2%}" if dense else ""
-            rows.append([layout, f"`{spec}`", f"{mean:.4f}", excess, f"{fraction:.3f}"])
-    if rank == 0:
-        heading = ["Layout", "Spec", "Loss", "Over dense", "Bytes between nodes"]
-        print(f"{machine.markdown(machine.provenance())}\n{markdown_table(heading, rows)}")
+            rows.append([layout, f"`{spec}`", f"{mean:.4f}", excess])
+    if prints:
+        table = markdown_table(["Layout", "Spec", "Loss", "Over dense"], rows)
+        print(f"{machine.markdown(machine.provenance())}\n{table}")
+
+
+def run_rank(rank: int, store: Path, args: argparse.Namespace) -> None:
+    dist.init_process_group("gloo", f"file://{store}", world_size=len(NODES), rank=rank)
+    compare(train, args)
     dist.barrier()
     dist.destroy_process_group()
 
@@ -83,8 +98,13 @@ def main() -> None:
     parser.add_argument("--layouts", nargs="+", choices=MESHES, default=list(MESHES))
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument("--steps", type=int, default=TASK.steps)
+    parser.add_argument("--logical", action="store_true", help="only for dense and blockwise")
     args = parser.parse_args()
     torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    if args.logical:
+        compare(train_logically, args)
+        return
     _ = TASK.data  # loaded once, before the ranks are forked
     with tempfile.TemporaryDirectory() as folder:
         arguments = (Path(folder, "store"), args)

@@ -12,6 +12,7 @@ from gradwire.torch._loop.delay import restore_groups, split_groups
 
 from bench.common.tasks import ConstantRateCnn, DictionaryGpt, FashionCnn, Task, WideGpt
 from bench.methods.baselines import TorchFp16, TorchPowerSgd
+from bench.methods.blockwise import LAYOUTS, Sharded
 from bench.methods.finetuning import SubjectBert
 from bench.methods.papers import PaperDgc, PaperLgc
 from bench.methods.ranks import Dense, DenseShortMomentum, Gradwire, Shapes
@@ -84,6 +85,8 @@ class Replica:
 
 
 def make_reducer(spec: str, shapes: Shapes, ranks: int) -> Dense:
+    if spec.partition(":")[0] in LAYOUTS:
+        return Sharded(shapes, ranks, spec)
     return _BASELINES[spec](shapes, ranks) if spec in _BASELINES else Gradwire(shapes, ranks, spec)
 
 
