@@ -40,7 +40,6 @@ class Blockwise:
         self._by_device: dict[torch.device, tuple[Quantizer, Route]] = {}
         self._sent = Sent()
 
-    @torch.no_grad()
     def reduce_scatter(
         self,
         output: torch.Tensor,
@@ -55,7 +54,7 @@ class Blockwise:
         seed: the same on all ranks, and different in each call.
         sizes: of the tensors in a shard. No group spans two, so none gets the other's noise.
         """
-        sizes = _checked(output, sizes)
+        output, source, sizes = output.detach(), source.detach(), _checked(output, sizes)
         if source.numel() != self._world * output.numel():
             raise ArgumentError(
                 f"blockwise: {source.numel()} values given for {self._world} shards of "
@@ -72,7 +71,6 @@ class Blockwise:
         _write(self._tools(source)[0].restore(sums), sizes, output)
         return self._sent
 
-    @torch.no_grad()
     def all_reduce(
         self,
         tensor: torch.Tensor,
@@ -87,7 +85,7 @@ class Blockwise:
         names: of the tensors in ``sizes``. A tensor's result then depends on its name instead of
         its place, so that DDP may rebuild its buckets; the buckets of a step share their seed.
         """
-        sizes = _checked(tensor, sizes)
+        tensor, sizes = tensor.detach(), _checked(tensor, sizes)
         self._sent = Sent()
         if self._world == 1 or not tensor.numel():
             return self._sent

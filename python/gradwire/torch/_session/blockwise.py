@@ -70,12 +70,12 @@ class BlockwiseSession(PlainSession):
             seed_of_module, phases = (*seed, layout.bucket), 1
             reduce = partial(self._blockwise.reduce_scatter, output, tensor, seed=seed_of_module)
         with self._overlapping(transfer, layout, tensor):
-            sent = reduce(average=bool(average), sizes=list(map(math.prod, layout.shapes)))
+            sent, between = reduce(average=bool(average), sizes=list(map(math.prod, layout.shapes)))
             if divisor != self.world:
                 output.mul_(self.world / divisor)
         dense = phases * tensor.nbytes * (self.world - 1) // self.world
         ring_bytes = self._nodes.ring_bytes(tensor.nbytes, phases)
-        self.counters.add_quantized(layout.operation, dense, *sent, ring_bytes)
+        self.counters.add_quantized(layout.operation, dense, sent, between, ring_bytes)
 
     @contextlib.contextmanager
     def _overlapping(
