@@ -11,6 +11,7 @@ from gradwire.torch._config.spec import Spec, describe_spec
 
 _EXACT = ("none", "lossless", "auto")
 _UNCAST = (*_EXACT, "lossy")
+_SHARDED = (*_UNCAST, "blockwise")
 _ALL = (*_UNCAST, "cast")
 _STATES = ("none", "shard", "tensor")
 _KIND_NAMES = {"cast": "casts", "lossy": "lossy methods"}
@@ -30,11 +31,11 @@ class FrontEnd:
 _MIXED_PRECISION = "To send a narrower dtype, set reduce_dtype in the mixed precision policy"
 
 FRONT_ENDS = {
-    "DDP": FrontEnd("all-reduce", _ALL, needs_equal_results=False),
+    "DDP": FrontEnd("all-reduce", (*_ALL, "blockwise"), needs_equal_results=False),
     "FSDP1": FrontEnd("reduce-scatter", _EXACT, advice=_MIXED_PRECISION),
-    "FSDP2": FrontEnd("reduce-scatter", _UNCAST, max_state="shard", advice=_MIXED_PRECISION),
+    "FSDP2": FrontEnd("reduce-scatter", _SHARDED, max_state="shard", advice=_MIXED_PRECISION),
     # FSDP2 with replicas. The hop between them reduces a shard, so that is the whole tensor here.
-    "HSDP": FrontEnd("all-reduce", _UNCAST, needs_equal_results=False, advice=_MIXED_PRECISION),
+    "HSDP": FrontEnd("all-reduce", _SHARDED, needs_equal_results=False, advice=_MIXED_PRECISION),
     "ShardedOptimizer": FrontEnd("reduce-scatter", ("none", "lossless", "lossy")),
     "backend": FrontEnd(
         "all-gather",
