@@ -13,6 +13,7 @@ from typing import Any
 from gradwire.torch._comm.connections import Connections
 
 ENVELOPE, HEADER, PAYLOAD = 4, 20, 48  #: a byte of each, in a message
+_AGREEMENT = 32 + 16  # a header and the fingerprint of a new layout, which is no gradient
 _PHASES = {"reduce_scatter": {1}, "all_gather": {2}, "all_reduce": {1, 3}}
 
 
@@ -28,7 +29,7 @@ def tamper(patch: Any, way: str, number: int, at: int) -> Callable[[], None]:
         begin, more = 0, (peer, self._tag) == (0, 0)
         while more and left["count"]:
             length, more, message, phase = struct.unpack_from("<8xII12xIB", data, begin)
-            if message == 0 and phase in _PHASES[way]:
+            if message == 0 and phase in _PHASES[way] and length != _AGREEMENT:
                 left["count"] -= 1
                 if not left["count"]:
                     data[begin + at] ^= 4

@@ -13,6 +13,8 @@ TITLES = {
     "ddp": "DDP against plain DDP",
     "fsdp2": 'FSDP2 with gather="delta" against plain FSDP2',
     "fsdp2_whole": "FSDP2 against plain FSDP2",
+    "fsdp2_gradients": "The gradient reduction of FSDP2 against plain FSDP2",
+    "hsdp": "HSDP against plain HSDP",
     "optimizer": "ShardedOptimizer against DDP with AdamW",
     "backend": "One all-reduce on the gradwire backend against Gloo",
     "diloco": "A round of DiLoCo",

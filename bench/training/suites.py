@@ -13,7 +13,16 @@ MODELS = {
     "vit-base-patch16-224": ("google/vit-base-patch16-224", "ImageClassification"),
 }
 DTYPES = ("bf16", "autocast", "f32")
-TRAINERS = ("ddp", "fsdp2", "fsdp2_whole", "optimizer", "backend", "diloco")
+TRAINERS = (
+    "ddp",
+    "fsdp2",
+    "fsdp2_whole",
+    "fsdp2_gradients",
+    "hsdp",
+    "optimizer",
+    "backend",
+    "diloco",
+)
 LINKS = ("100mbit+40ms", "300mbit+10ms", "1gbit", "2500mbit", "10gbit")
 NODE_LINKS = ("100mbit", "100mbit+20ms")
 #: Prefixes of a spec: local_group="auto", or a process group of the host's ranks.
@@ -112,6 +121,17 @@ SUITES = {
     "compute": [
         Grid(["2500mbit"], ["lossless", "fp16_hook", "qsgd"], dtypes=["autocast"], compute=[180]),
         Grid(["100mbit"], layouts=["2x4"], dtypes=["bf16"], compute=[1000]),
+    ],
+    "sharded": [
+        Grid(["300mbit"], kinds=["hsdp"], dtypes=["bf16"], compute=[0, 900], elements=12_000_000),
+        Grid(["100mbit"], ["powersgd(start=0)", "topk"], ["hsdp"], ["2x2"], dtypes=["f32"]),
+        Grid(
+            ["1gbit"],
+            ["local:lossless(coder=stored)", "qsgd", "blockwise(bits=4)"],
+            ["fsdp2_gradients"],
+            ["2x2"],
+            dtypes=["f32"],
+        ),
     ],
     "connections": [
         _against_one_connection(LOSSY_LINK, 12_000_000),

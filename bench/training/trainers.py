@@ -19,6 +19,7 @@ from bench.training.suites import LOCAL, SINGLE, SUBGROUP
 
 LEARNING_RATE = 5e-5  # the default of Hugging Face's Trainer
 BLOCKS = 4
+HYBRID_BLOCKS = 8
 
 
 @dataclass
@@ -62,6 +63,22 @@ def fsdp2(
     if gather == "delta":  # the size of a delta depends on the update
         trainer.optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE)
     return trainer
+
+
+def reduction(
+    spec: str, weights: list[torch.Tensor], dtype: torch.dtype, compute_ms: int, *, is_hybrid: bool
+) -> Trainer:
+    """HSDP with a replica on each host, or FSDP2 whose parameters stay gathered."""
+    world, per_host = dist.get_world_size(), int(os.environ["LOCAL_WORLD_SIZE"])
+    names = ("replicate", "shard") if is_hybrid else ("shard",)
+    shape = (world // per_host, per_host) if is_hybrid else (world,)
+    mesh = dist.init_device_mesh("cpu", shape, mesh_dim_names=names)
+    model, policy = Replay(weights, HYBRID_BLOCKS, compute_ms), MixedPrecisionPolicy(dtype)
+    for module in [*model.blocks, model]:
+        fully_shard(module, mesh=mesh, mp_policy=policy, reshard_after_forward=is_hybrid)
+    model.set_reshard_after_backward(is_hybrid)
+    state = None if spec == "plain" else gradwire.torch.attach(model, **_options(spec))
+    return Trainer(model, stats=state and state.stats)
 
 
 def optimizer(
@@ -131,6 +148,8 @@ BY_KIND: dict[str, Callable[..., Trainer]] = {
     "diloco": diloco,
     "fsdp2": partial(fsdp2, gather="delta"),
     "fsdp2_whole": partial(fsdp2, gather="whole"),
+    "hsdp": partial(reduction, is_hybrid=True),
+    "fsdp2_gradients": partial(reduction, is_hybrid=False),
     "optimizer": optimizer,
     "backend": AllReduce,
 }
