@@ -169,6 +169,14 @@ def check_restarted_state(folder, square, tall):
     assert dist.get_rank() > 1 or "residuals of second.weight are dropped" in warnings[-1]
 
 
+def check_policy(folder, square, tall):
+    spec = "lgreco(method=topk(keep=0.1,min_count=1),every=1)"
+    old = Run(square, spec).save(folder)
+    run = Run(tall, spec).load(folder)
+    assert_inherited(run, arrays_of(old, "residual"))
+    assert all(gradient.isfinite().all() for gradient in run.backward(STEPS).values())
+
+
 def check_errors(folder, square, tall):
     run = Run(square, TOPK).save(folder)
     with pytest.raises(ArgumentError, match=r"saved with 'topk.*this run uses 'dgc"):
@@ -195,6 +203,7 @@ def check_four_ranks(rank, world, folder):
     check_delivery(folder / "scratch", square, tall)
     check_no_replicas(folder / "scratch", square, wide)
     check_restarted_state(folder / "scratch", square, tall)
+    check_policy(folder / "scratch", square, tall)
     check_errors(folder / "scratch", square, tall)
     saved = check_other_meshes(folder / "four", square, tall)
     return {kind.name: array.numpy() for kind, array in saved.items()}

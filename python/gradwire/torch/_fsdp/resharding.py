@@ -25,6 +25,7 @@ from gradwire.torch._lossy.means import LossyMeans
 
 _Result = TypeVar("_Result")
 _Box = tuple[range, ...]  #: indices of the whole parameter, by dimension
+_OF_THE_MESH = ("buckets", "coders", "node_size")  #: keys of ``LossyReducer.save``
 
 
 class _Shard(NamedTuple):
@@ -153,17 +154,17 @@ def _check(inventories: Sequence[_Inventory]) -> None:
 
 def _restart(hop: LossyHop, inventories: Sequence[_Inventory]) -> None:
     """Load the step, the schedules and what is known of the loop, with zero residuals."""
-    means = _means_of(hop)
-    outlines = [o for one in inventories for names, o in one.outlines if names & hop.shards.keys()]
+    lossy = hop.lossy
+    assert lossy is not None
+    own = set(hop.shards)
+    outlines = [outline for one in inventories for names, outline in one.outlines if names & own]
     if not outlines:
         raise ArgumentError(f"state: it is of another model, without {next(iter(hop.shards))}")
     loops = [json.loads(outline["loop"]) for outline in outlines]
-    loop = {
-        "unit": loops[0]["unit"],
-        "momentum": {n: m for one in loops for n, m in one["momentum"].items() if n in hop.shards},
-        "coders": {} if means.local_group is None else means.local_group.coders,
-    }
-    data = bytearray(means.state.without_tensors(outlines[0]["lossy"]))
+    loop = {key: value for key, value in loops[0].items() if key not in _OF_THE_MESH}
+    loop |= {key: value for key, value in json.loads(lossy.save()).items() if key in _OF_THE_MESH}
+    loop["momentum"] = {n: m for one in loops for n, m in one["momentum"].items() if n in own}
+    data = bytearray(lossy.means.state.without_tensors(outlines[0]["lossy"]))
     entry = {"lossy": torch.frombuffer(data, dtype=torch.uint8), "loop": json.dumps(loop)}
     stats = hop.session.counters.state_dict()
     hop.session.load_state_dict(outlines[0] | entry | {"version": 1, "stats": stats})

@@ -79,7 +79,10 @@ class ShardedState(Reporting, Steering):
         return state | save_hops(list(self._hops.values()))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore it on all ranks. Raises ArgumentError for another version or lossy spec."""
+        """Restore it on all ranks. Raises ArgumentError for another version or lossy spec.
+
+        A lossy state from another mesh is resharded, by collectives on the default process group.
+        """
         if state.get("version") != 1:
             raise ArgumentError(f"state has version {state.get('version')!r}, expected 1")
         if not self._has_begun:  # later, a pass may be under way
