@@ -27,6 +27,7 @@ _PINGS = 8
 _MOST_THREADS = 8
 _ONE_CONNECTION = ConnectionPlan()
 LONG_S = 0.002  #: a round trip above which one connection may not fill a link
+_MOST_AT_FIRST = 20  # connections; more cost CPU time, and seldom gain anything
 _PROBE_S = 0.3
 _RETRANSMISSION_S = 0.25  # TCP's shortest time-out, for which one connection may hold up the stream
 
@@ -213,12 +214,15 @@ def _choose_connections(
         rate(1, most)  # opens the connections
         while size / (best := rate(size, most)) < wanted_s and size < 32 * MIB:
             size = int(min(1.5 * wanted_s * best, 8 * size, 32 * MIB))
+        best = max(best, rate(size, most))  # one retransmission time-out spoils a measurement
         if is_fixed:
             return best, ConnectionPlan(most, most)
         # TCP recovers from a loss without a time-out only if it has several packets in flight.
-        count = min(max(int(best * round_trip_s) // 2**14, 4), most)
+        count = min(max(int(best * round_trip_s) // 2**14, 4), most, _MOST_AT_FIRST)
         most = min(2 * count, most)
         while count > 1 and (fewer := rate(size, max(count // 4, 1))) > GAIN * best:
+            if fewer <= GAIN * rate(size, count):  # the first may have met a busy moment
+                break
             best, count = fewer, max(count // 4, 1)
     # At several Gbit/s the CPU may be the limit, and a single connection needs no copies.
     if best > 250e6 and (single := _bandwidth(peers, round_trip_s)) > best:
