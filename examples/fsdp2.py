@@ -8,6 +8,7 @@ With --checkpoint FOLDER it saves at the end and resumes from there, with any nu
 """
 
 import argparse
+import os
 from pathlib import Path
 from pydoc_data.topics import topics
 
@@ -37,8 +38,11 @@ def sharded_model(replicas: int) -> nn.Module:
 
 def train(steps: int, checkpoint: Path | None, spec: str = "lossless", replicas: int = 1) -> None:
     model = sharded_model(replicas)
+    # Deltas go between nodes. To show their size on one machine, let each rank be a node.
+    world = dist.get_world_size()
+    nodes = range(world) if os.environ.get("LOCAL_WORLD_SIZE") == str(world) else None
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    state = gradwire.torch.attach(model, spec, gather="delta", optimizer=optimizer)
+    state = gradwire.torch.attach(model, spec, gather="delta", nodes=nodes, optimizer=optimizer)
 
     first = 0
     if checkpoint and (checkpoint / ".metadata").exists():

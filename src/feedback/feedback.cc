@@ -7,6 +7,7 @@
 
 #include "base/fail.h"
 #include "base/numeric/magnitude.h"
+#include "base/threads/split.h"
 
 namespace gradwire::feedback {
 namespace {
@@ -86,6 +87,8 @@ Feedback::Feedback(const FeedbackOptions& options, std::string name,
   if (options_.kind == FeedbackKind::dgc) momentum_.resize(elements_);
 }
 
+void Feedback::note_magnitude(std::uint32_t bits) noexcept { raise_atomically(most_, bits); }
+
 void Feedback::check_elements(std::size_t n, const char* what) const {
   if (n != elements_)
     fail(kInvalid, "feedback of '{}': {} of {} elements, the parameter has {}", name_, what, n,
@@ -146,6 +149,17 @@ void Feedback::copy_state(const Feedback& from) {
   error_ = from.error_;
   momentum_ = from.momentum_;
   most_ = from.most_;
+  is_edited_ = from.is_edited_;
+}
+
+std::span<float> Feedback::writable_error() noexcept {
+  is_edited_ = true;
+  return error_;
+}
+
+std::span<float> Feedback::writable_momentum() noexcept {
+  is_edited_ = true;
+  return momentum_;
 }
 
 bool Feedback::begin(std::span<const float> gradient, const StepFacts& facts) {
@@ -157,6 +171,9 @@ bool Feedback::begin(std::span<const float> gradient, const StepFacts& facts) {
     fail(kInvalid, "feedback of '{}': gradient_norm must be finite and at least 0, not {}", name_,
          *facts.gradient_norm);
   staged_count_ = 0;
+  if (is_edited_)
+    most_ = std::max(largest_magnitude_bits(error_), largest_magnitude_bits(momentum_));
+  is_edited_ = false;
   step_ = factors(facts);
   switch (options_.kind) {
     case FeedbackKind::none:
@@ -173,11 +190,13 @@ bool Feedback::begin(std::span<const float> gradient, const StepFacts& facts) {
 std::span<const float> Feedback::add(std::size_t first, std::span<const float> gradient) {
   if (options_.kind == FeedbackKind::none) return gradient;
   const std::span<float> error = std::span(error_).subspan(first, gradient.size());
-  if (options_.kind == FeedbackKind::error)
-    note_magnitude(add_error(gradient.data(), step_.keep, error.size(), error.data()));
-  else
+  split_elements(error.size(), [&](std::size_t at, std::size_t n) {
+    const float* const from = gradient.data() + at;
     note_magnitude(
-        add_momentum(gradient.data(), step_, error.size(), momentum_.data() + first, error.data()));
+        options_.kind == FeedbackKind::error
+            ? add_error(from, step_.keep, n, error.data() + at)
+            : add_momentum(from, step_, n, momentum_.data() + first + at, error.data() + at));
+  });
   return error;
 }
 
@@ -201,7 +220,7 @@ void Feedback::after_range(std::size_t first, std::span<const float> decoded) {
 void Feedback::stage(std::size_t first, std::span<const float> decoded) {
   staged_.resize(elements_);
   note_magnitude(subtract(decoded.data(), decoded.size(), &error_[first], &staged_[first]));
-  staged_count_ += decoded.size();
+  std::atomic_ref(staged_count_).fetch_add(decoded.size(), std::memory_order_relaxed);
 }
 
 void Feedback::commit_staged() noexcept {
@@ -214,14 +233,18 @@ void Feedback::after(std::span<const std::uint32_t> indices, std::span<const flo
     fail(kInvalid, "feedback of '{}': {} decoded values for {} indices", name_, decoded.size(),
          indices.size());
   check_indices(indices);
-  if (!error_.empty())
-    for (std::size_t k = 0; k < indices.size(); ++k) {
+  if (error_.empty()) return;
+  split_accesses(indices.size(), [&](std::size_t first, std::size_t n) {
+    std::uint32_t most = 0;
+    for (std::size_t k = first; k < first + n; ++k) {
       float& error = error_[indices[k]];
       error -= decoded[k];
-      note_magnitude(std::bit_cast<std::uint32_t>(std::fabs(error)));
+      most = std::max(most, std::bit_cast<std::uint32_t>(std::fabs(error)));
     }
-  if (!momentum_.empty() && options_.mask)
-    for (const std::uint32_t index : indices) momentum_[index] = 0;
+    note_magnitude(most);
+    if (!momentum_.empty() && options_.mask)
+      for (const std::uint32_t index : indices.subspan(first, n)) momentum_[index] = 0;
+  });
 }
 
 void Feedback::after(std::span<const std::uint32_t> indices) {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -45,6 +45,38 @@ def group_timeout(group: Any) -> timedelta:
     return timedelta(minutes=30)
 
 
+def store_host(store: dist.Store) -> str | None:
+    """The host of a TCP store, also behind prefixes."""
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return str(store.host) if isinstance(store, dist.TCPStore) else None
+
+
+def gloo_device(**place: str) -> dist.ProcessGroupGloo.Device:
+    """A device that connects at once, whatever TORCH_GLOO_LAZY_INIT says."""
+    eager = {"lazy_init": False} if has_version("2.8") else {}
+    return dist.ProcessGroupGloo.create_device(**place, **eager)
+
+
+def gloo_backend(
+    store: dist.Store,
+    rank: int,
+    size: int,
+    timeout: timedelta,
+    devices: Sequence[dist.ProcessGroupGloo.Device],
+    threads: int,
+) -> dist.ProcessGroupGloo:
+    """threads: for collectives; sends and receives need none."""
+    options = dist.ProcessGroupGloo._Options()
+    options._timeout, options._devices, options._threads = timeout, list(devices), threads
+    return dist.ProcessGroupGloo(store, rank, size, options)
+
+
+def set_gloo_timeout(backend: dist.ProcessGroupGloo, timeout: timedelta) -> None:
+    with contextlib.suppress(AttributeError):  # versions that cannot change a group's either
+        backend._set_default_timeout(timeout)
+
+
 def backend_reduce_scatter(backend: Any, output: Any, source: Any, op: Any) -> Any:
     options = dist.ReduceScatterOptions()
     options.reduceOp = op
@@ -66,6 +98,12 @@ def collective_device(group: Any, device: Any) -> Any:
     """Where tensors of a device go for a collective: NCCL takes none on the CPU."""
     supported = getattr(group, "_device_types", None) or [device]
     return supported[0] if device.type == "cpu" and device not in supported else device
+
+
+def local_offsets_and_sizes(tensor: Any) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Where a DTensor's local shard lies in it, as torch.distributed.checkpoint sees it."""
+    (chunk,) = tensor.__create_chunk_list__()
+    return tuple(chunk.offsets), tuple(chunk.sizes)
 
 
 def set_gloo_backend(group: Any, gloo: Any) -> None:

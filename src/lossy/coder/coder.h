@@ -1,8 +1,9 @@
 // One parameter's lossy coding over the steps of a training: feedback, selection, values, body.
 // In: its gradient of each step.
 // Out: the body that is sent, and in the end what is kept of the rest.
-// Assumes: a caller keeps one coder a parameter and rank, keyed by a name that lasts. Not for use
-// by two threads at once.
+// Assumes: a caller keeps one coder a parameter and rank, keyed by a name that lasts. Only
+// `encode_part` and `encode_mean` may run on several threads of a team at once, for different
+// parts.
 #pragma once
 
 #include <array>
@@ -10,6 +11,7 @@
 #include <optional>
 #include <string>
 
+#include "gradwire/lossy.h"
 #include "lossy/coder/pipeline.h"
 #include "lossy/transform/rotation.h"
 
@@ -20,8 +22,9 @@ struct SumTerm {
   bool is_decoded = false;  ///< `decoded` holds it; otherwise `symbols`
   BodySymbols symbols;
   Selected decoded;
-  std::size_t next = 0;  ///< the first of `decoded.indices` that has not been added
 };
+
+class CoderTeam;
 
 /// Scratch that coders of one thread share; keeps its capacity. Exchanges of several buckets
 /// interleave, so it carries nothing from one call of an exchange to the next.
@@ -41,6 +44,7 @@ struct CoderMemory {
   /// Buffers that an exchange moves out while it runs and returns when it has finished.
   std::vector<std::vector<std::int32_t>> spare_words;
   std::vector<Bytes> spare_payloads;
+  CoderTeam* team = nullptr;  ///< null: there are no further threads
 };
 
 /// What a step knows beside the gradient.
@@ -175,6 +179,9 @@ class TensorCoder {
   void copy_state(const TensorCoder& from);
   /// Replaces the residuals by the sums of those of `old`, which may be empty.
   void inherit(std::span<const TensorCoder> old);
+  /// See LossyState.
+  std::span<const float> array(LossyArray kind) const noexcept;
+  std::span<float> writable_array(LossyArray kind);
   void adjust(const feedback::Adjustment& adjustment) noexcept { feedback_.adjust(adjustment); }
   /// Takes over another pipeline's selection and value coding, between steps. The state stays.
   void set_stages(const Pipeline& from);

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
+import numpy as np
 import torch
 
 from gradwire import _core
@@ -105,7 +106,7 @@ class LossyMeans:
         self.place = (
             (nodes.index, nodes.count) if options.is_hierarchical else (peers.rank, peers.world)
         )
-        self._state = _core.LossyState(text, *self.place)
+        self._state = _core.LossyState(text, *self.place, threads=options.threads)
         self.has_momentum = self._state.has_momentum
         self.adjust = self._state.adjust
         self._learning = Learning(self._state, peers)
@@ -118,14 +119,14 @@ class LossyMeans:
                 for name, p in parameters.items()
                 if p.requires_grad and dtype_name(p.dtype) in CODED
             }
-        self._tensors = [
-            (name + part, shape, self._exempts(group_of(parameters[name])))
+        self._tensors = {
+            name + part: (shape, self._exempts(group_of(parameters[name])))
             for part in self._parts
             for name, shape in shapes.items()
-        ]
+        }
         self.local_group: LocalGroup | None = None
         if options.is_hierarchical:
-            sizes = {name: math.prod(shape) for name, shape, _ in self._tensors}
+            sizes = {name: math.prod(shape) for name, (shape, _) in self._tensors.items()}
             self.local_group = LocalGroup(
                 peers, sizes, self._state.spans_model, options.shares_residuals
             )
@@ -195,7 +196,19 @@ class LossyMeans:
 
     def saved_bound(self) -> int:
         """The largest size of the part "lossy", in any step and on any rank."""
-        return self._state.saved_bound(self._tensors) + self._learning.network_bound()
+        tensors = [(name, *tensor) for name, tensor in self._tensors.items()]
+        return self._state.saved_bound(tensors) + self._learning.network_bound()
+
+    def codes(self, name: str) -> bool:
+        """Tell whether this rank keeps the state of a whole tensor of this name."""
+        group = self.local_group
+        is_own = group is None or self._nodes.local[group.coders.get(name, 0)] == self.rank
+        return is_own and name in self._tensors
+
+    def writable_array(self, name: str, kind: _core.LossyArray) -> np.ndarray:
+        """A flat view, valid until the next step; empty if the tensor has no such array."""
+        self._state.add_tensor((name, *self._tensors[name]))
+        return self._state.writable_array(name, kind)
 
     def shrink(self, name: str, factor: float) -> None:
         """Scale what is kept of a tensor's gradients."""
