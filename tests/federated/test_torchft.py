@@ -8,9 +8,11 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import accelerator
 import pytest
 import torch
 import torchft
+from accelerator import simulation
 from gradwire import ArgumentError
 from gradwire.integrations.torchft import ProcessGroupGradwire
 from torch.distributed import ReduceOp
@@ -151,21 +153,24 @@ def test_quorums_add_up_in_the_stats_and_leave_no_threads_or_sockets(configure):
         time.sleep(0.2)
 
 
-def test_a_device_tensor_receives_its_sum_once(configure):
-    class OffHost(torch.Tensor):  # the simulated accelerator cannot be uninstalled from a process
-        is_cpu = False
-
-        def cpu(self):
-            return torch.tensor(self.tolist())
-
-    def average(rank, group):
-        tensor = torch.full((LARGE,), rank + 1.0).as_subclass(OffHost)
+def average_on_a_device(rank, world, device, address):
+    group = ProcessGroupGradwire()
+    group.configure(address, str(rank), rank, world)
+    for elements in (LARGE, SMALL):
+        tensor = torch.full((elements,), rank + 1.0, device=device)
         work = group.allreduce([tensor], ReduceOp.SUM)
         work.get_future().wait()[0].div_(2)
-        return work.wait(), set(tensor.tolist()), group.stats().original_bytes
+        assert work.wait()
+        assert {wait.thread for wait in simulation.take_waits()} <= {"gradwire-staging_0"}
+        assert set(tensor.tolist()) == {1.5}
+        simulation.take_waits()
+    return group.stats().original_bytes
 
-    groups = configure([ProcessGroupGradwire() for _ in range(2)])
-    assert on_each(average, groups) == [(True, {1.5}, 4 * LARGE)] * 2
+
+def test_a_device_tensor_receives_its_sum_without_a_wait_for_the_device():
+    store = example.local_store()
+    address = f"{example.HOST}:{store.port}/device"
+    assert accelerator.run(average_on_a_device, 2, address) == [4 * LARGE] * 2
 
 
 def test_bad_or_differing_options_raise(configure):

@@ -18,7 +18,7 @@ def gather_states(own: dict[str, Any]) -> list[dict[str, Any]] | None:
 
     ``dist.gather_object`` on an NCCL group would put all of them into rank 0's device memory.
     """
-    gloo, _ = connect(dist.group.WORLD, group_timeout(dist.group.WORLD))
+    gloo, *_ = connect(dist.group.WORLD, group_timeout(dist.group.WORLD))
     try:
         if gloo.rank() == 0:
             states = [own, *(_receive(gloo, rank) for rank in range(1, gloo.size()))]

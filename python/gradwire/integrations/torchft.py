@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -13,6 +12,7 @@ import torch.distributed as dist
 from torchft.process_group import ProcessGroupWrapper
 
 from gradwire.errors import ArgumentError, GradwireError, TransportError
+from gradwire.torch import _compat
 from gradwire.torch._backend.group import group_factory
 from gradwire.torch._comm.peers import seconds_to_timeout
 from gradwire.torch._stats import Counters, Stats
@@ -88,12 +88,11 @@ class ProcessGroupGradwire(ProcessGroupWrapper):  # type: ignore[misc]
 
     def allreduce(self, tensors: list[Any], opts: Any) -> Any:
         if self._error is not None:
-            return _ReportingWork(None, tensors, tensors, self._report)
+            return _ReportingWork(None, tensors, self._report)
         if not isinstance(opts, dist.AllreduceOptions):
             operation, opts = opts, dist.AllreduceOptions()
             opts.reduceOp = operation
-        staged = [tensor if tensor.is_cpu else tensor.detach().cpu() for tensor in tensors]
-        return _ReportingWork(self.parent.allreduce(staged, opts), tensors, staged, self._report)
+        return _ReportingWork(self.parent.allreduce(tensors, opts), tensors, self._report)
 
     def _create_pg(self, store: Any, rank: int, world_size: int) -> Any:
         return self._create(
@@ -109,16 +108,12 @@ class ProcessGroupGradwire(ProcessGroupWrapper):  # type: ignore[misc]
 
 
 class _ReportingWork(dist.Work):  # type: ignore[misc]
-    """An all-reduce of host copies that reports its failure instead of raising it."""
+    """An all-reduce that reports its failure instead of raising it."""
 
-    def __init__(
-        self, work: Any, tensors: list[Any], staged: list[Any], report: Callable[[Exception], None]
-    ) -> None:
+    def __init__(self, work: Any, tensors: list[Any], report: Callable[[Exception], None]) -> None:
         """work: None for an all-reduce that was skipped."""
         super().__init__()
         self._work, self._tensors, self._report = work, tensors, report
-        self._copies = [(t, host) for t, host in zip(tensors, staged, strict=True) if t is not host]
-        self._lock = threading.Lock()
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         work = self._work
@@ -138,7 +133,8 @@ class _ReportingWork(dist.Work):  # type: ignore[misc]
         if not self.is_completed():
             return self._work.get_future().then(finish)
         self.wait()
-        future = torch.futures.Future()
+        devices = {tensor.device for tensor in self._tensors if _compat.has_streams(tensor)}
+        future = torch.futures.Future(devices=list(devices))
         future.set_result(self._tensors)
         return future
 
@@ -148,8 +144,4 @@ class _ReportingWork(dist.Work):  # type: ignore[misc]
         except (GradwireError, RuntimeError) as error:
             self._report(error)
             return False
-        with self._lock:
-            while self._copies:  # only once, since the manager then divides in place
-                tensor, host = self._copies.pop()
-                tensor.detach().copy_(host)
         return True

@@ -61,12 +61,8 @@ class Buckets:
         codecs = [tuner.spec.compress_options(options.link.level), *coding.groups]
         rank, world, order, nodes = peers.rank, peers.world, options.sum_order, peers.nodes.numbers
         if layout.is_split:
-            rank, world, order, nodes = (
-                peers.nodes.index,
-                peers.nodes.count,
-                _core.SumOrder.rank,
-                [],
-            )
+            rank, world = peers.nodes.index, peers.nodes.count
+            order, nodes = _core.SumOrder.rank, []
             if layout.operation == ALL_REDUCE:
                 coding = _share_of(coding, peers.nodes.position, len(peers.nodes.local))
         if not self.is_coded:
