@@ -33,7 +33,7 @@ std::span<const Method> specs();
 /// What a spec declares, given its parameters and the defaults of training.
 struct SpecInfo {
   std::vector<std::string_view> stages;  ///< names in `specs()`; two for "bf16+lossless"
-  /// "none", "lossless", "auto" (a measured choice between these two) or "lossy"; after the cast.
+  /// After the cast: "none", "lossless", "auto" (a measured choice of these), "lossy", "blockwise".
   std::string_view kind = "lossy";
   std::optional<DType> cast;  ///< that wider floats are rounded to first
   /// Of "all-reduce", "reduce-scatter", "all-gather", "neighbor exchange", "stage transfer",
