@@ -64,7 +64,7 @@ def sgd(model):
     return torch.optim.SGD(model.parameters(), lr=0.25)
 
 
-def train(model, optimizer=None, steps=range(STEPS), scaler=None):
+def train(model, optimizer=None, steps=range(STEPS), scaler=None, max_norm=None):
     """Return the weights, and the waits for the device in the steady steps."""
     optimizer = optimizer or sgd(model)
     simulation.take_waits()
@@ -74,6 +74,8 @@ def train(model, optimizer=None, steps=range(STEPS), scaler=None):
         optimizer.zero_grad()
         if scaler is None:
             model(step).backward()
+            if max_norm is not None:
+                nn.utils.clip_grad_norm_(model.parameters(), max_norm)
             optimizer.step()
         else:
             scaler.scale(model(step)).backward()

@@ -238,3 +238,22 @@ def test_mismatches_damage_and_a_dead_rank_are_errors():
 def test_invalid_options_are_refused(options):
     with pytest.raises(gradwire.ArgumentError, match=next(iter(options))):
         register_backend(**options)
+
+
+def wait_in_a_callback(rank, world):
+    register_backend()
+    group = dist.new_group(backend="gradwire")
+
+    def add(tensor):
+        return dist.all_reduce(tensor, group=group, async_op=True).get_future()
+
+    if rank:  # so that rank 0's first sum is still open when it gets its callback
+        dist.barrier()
+    future = add(torch.ones(50_000)).then(lambda done: add(done.value()[0]).wait()[0])
+    if not rank:
+        dist.barrier()
+    return future.wait().unique().tolist()
+
+
+def test_a_callback_may_wait_for_another_collective():
+    assert successes(run_ranks(wait_in_a_callback, 2)) == [[4.0]] * 2

@@ -163,7 +163,7 @@ def test_a_checkpoint_resumes_with_the_layout_that_it_was_written_with():
 
 
 def loops(rank, world, device):
-    """Overflows, accumulation, unused parameters and bucket views, with a node's shares."""
+    """Overflows, accumulation, bucket views and clipping, with a node's shares."""
     gloo = begin(TWO_BY_TWO)
 
     def run(device, group, **options):
@@ -183,8 +183,15 @@ def loops(rank, world, device):
 
     assert run(device, None) == run(CPU, gloo, local_group="auto")
 
+    optimizer = sgd(model := replicated(device))
+    attach(model, TOPK, optimizer=optimizer)
+    weights, waits = train(model, optimizer, max_norm=1.0)
+    assert not waits
+    moved = torch.cat([torch.tensor(weight).flatten() for weight in weights]).norm()
+    assert 0 < moved <= 0.25 * STEPS
 
-def test_shares_follow_overflows_and_accumulation():
+
+def test_shares_follow_overflows_accumulation_and_clipping():
     accelerator.run(loops, 4)
 
 

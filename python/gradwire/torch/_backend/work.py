@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import threading
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -54,8 +55,17 @@ class CollectiveWork(dist.Work):  # type: ignore[misc]
             _follow(done.result())
             return outputs
 
+        def complete() -> None:
+            for device in devices:  # on a new thread's device 0, PyTorch would open a context
+                torch.accelerator.set_device_index(device.index)
+            ready.set_result(None)
+
         future = ready.then(result)
-        done.add_done_callback(lambda _: ready.set_result(None))
+        if done.done():
+            complete()
+        else:  # a callback may wait for a further collective, which needs the group's threads
+            thread = threading.Thread(target=complete, name="gradwire-callback", daemon=True)
+            done.add_done_callback(lambda _: thread.start())
         return future
 
 

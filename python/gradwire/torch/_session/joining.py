@@ -31,6 +31,7 @@ from gradwire.torch._comm.rendezvous import NewGroup, decline, user_group
 from gradwire.torch._config.options import Options, is_disabled, make_options
 from gradwire.torch._config.rules import Parameters, unknown_parameters
 from gradwire.torch._session.blockwise import BlockwiseSession
+from gradwire.torch._session.device import DeviceSession
 from gradwire.torch._session.plain import PlainSession
 from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters
@@ -86,6 +87,8 @@ def open_session(
         options, peers = join(group, wishes, purpose, check, scatters)
         if options.spec.bits:
             return BlockwiseSession(options, peers, counters)
+        if options.has_device_backend and options.has_free_order:
+            return DeviceSession(options, peers, counters, recovers=recovers)
         return Session(options, peers, counters, recovers=recovers)
     decline(parent := user_group(group))
     check(options := options_of(wishes))

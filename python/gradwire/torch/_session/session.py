@@ -9,7 +9,6 @@ of the step, which then fails on all ranks until ``reset``.
 from __future__ import annotations
 
 import contextlib
-import math
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -22,15 +21,13 @@ import torch
 
 from gradwire import _core
 from gradwire.errors import GradwireError, TransportError
-from gradwire.torch import _compat
 from gradwire.torch._comm.engine import Engine
 from gradwire.torch._comm.failures import Failures, kind_of
 from gradwire.torch._comm.layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
 from gradwire.torch._comm.link import Window
-from gradwire.torch._comm.peers import CollectiveError, Peers, collective_errors
+from gradwire.torch._comm.peers import CollectiveError, Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
-from gradwire.torch._config.spec import parse_spec
 from gradwire.torch._loop.bucketing import Bucket
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._loop.replicas import average_replicas
@@ -38,7 +35,6 @@ from gradwire.torch._lossy.means import CODED, LossyMeans, Shapes, fingerprint
 from gradwire.torch._session.buckets import Buckets
 from gradwire.torch._session.checkpoint import node_size
 from gradwire.torch._session.plain import Done, PlainSession, Result, size_of
-from gradwire.torch._session.shares import Shares
 from gradwire.torch._session.staging import Staging
 from gradwire.torch._session.transfer import Average, Scale, Source, Transfer
 from gradwire.torch._session.tuner import Tuner
@@ -77,16 +73,7 @@ class Session(PlainSession):
         self._is_settled = True
         self._has_exchanged = self._has_lossy = False  # in this step
         self._has_failed = False  # in a step that has ended
-        # A device backend has no order of summation to reproduce, and fast links inside a node.
-        is_free = options.has_device_backend and options.has_free_order and not is_private
-        self._splits = is_free and peers.nodes.is_even and not peers.nodes.is_flat
-        self._shares: Shares | None = None
         self._may_regroup = False  # the lossy state, between ranks and nodes
-        if is_free and peers.nodes.count == 1 and not options.spec.is_lossy:
-            spec = options.spec
-            if spec.method and not spec.is_auto:
-                spec = parse_spec(spec.text.partition("+")[0] if spec.cast else "none")
-            self.tuner = Tuner(replace(options, spec=spec), self.rank, 1)
 
     # --- on the caller's thread -------------------------------------------------------------------
 
@@ -98,7 +85,6 @@ class Session(PlainSession):
             self.tuner = Tuner(self.options, self.rank, self.world, lossy.means.state)
             is_stated = self.options.is_hierarchical or not self.options.has_free_order
             self._may_regroup = not (is_stated or shapes or lossy.means.state.spans_model)
-            self._group_by_node(self._splits)
         return lossy
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -107,6 +93,7 @@ class Session(PlainSession):
         super().load_state_dict(state)
 
     def _group_by_node(self, wanted: bool) -> None:
+        """Keep the lossy state by node or by rank, unless the user has chosen."""
         if self.lossy is not None and self._may_regroup and wanted != self.options.is_hierarchical:
             self.options = replace(self.options, is_hierarchical=wanted, shares_residuals=wanted)
             self.lossy.start_anew(self.options)
@@ -156,13 +143,9 @@ class Session(PlainSession):
         if layout.names and self.lossy is not None and not self._has_lossy:
             self._has_lossy = True
             self._submit(transfer, self._begin_lossy, self.lossy.scale.read_scaler())
-        layout = layout._replace(is_split=self._is_split(layout, source))
         if layout not in self._agreed:
             self._agreed.add(layout)
             self._agreement = self._queue(transfer.where, partial(self._agree, layout))
-        if layout.is_split and not callable(source):
-            average = average if callable(average) or not average else lambda _: Scale(self.world)
-            source = self._take_share(transfer, layout, source, bool(average or layout.names))
         copied = None
         if not callable(source):
             output = source if output is None else output
@@ -171,39 +154,6 @@ class Session(PlainSession):
                 source, copied = self._staging.fetch(source, own)
         job = partial(self._run, transfer, layout, source, output, average, copied is not None)
         self._submit(transfer, job, copied)
-
-    def _is_split(self, layout: Layout, source: Source) -> bool:
-        if not self._splits or callable(source) or not _compat.has_streams(source):
-            return False
-        if layout.names:
-            return self.options.is_hierarchical and layout.operation == ALL_REDUCE
-        return is_exchanged(source)
-
-    def _take_share(
-        self, transfer: Transfer, layout: Layout, source: torch.Tensor, averages: bool
-    ) -> torch.Tensor:
-        if self.tuner.wants_gradients:  # all ranks must show the policy the same tensors
-            whole = PlainSession._prepare(self, layout, source).cpu()
-            route = self.buckets.route(layout)
-            self._submit(transfer, partial(self.tuner.offer, layout, whole, route))
-        local = self.lossy and self.lossy.means.local_group
-        with collective_errors(), torch.inference_mode(), self._staging.behind(source):
-            self._shares = self._shares or Shares(self.peers, source.device)
-            share, gather = self._shares.take(
-                layout, source, local.coders if local else {}, averages
-            )
-
-        def rest(gather: Job) -> None:
-            with (
-                collective_errors(),
-                torch.inference_mode(),
-                self._staging.behind(source) as stream,
-            ):
-                gather()
-                transfer.written_by(stream)
-
-        transfer.is_split, transfer.rest = True, gather and partial(rest, gather)
-        return share
 
     def gossip(
         self,
@@ -254,14 +204,6 @@ class Session(PlainSession):
         self._watch.wake()
         super().wait(transfer)
         self._is_settled = transfer.is_joint
-        if (rest := transfer.rest) is not None:
-            transfer.rest = None
-            try:
-                rest()
-            except Exception as error:
-                self.abort(error)
-                raise self._final_error() from None
-            transfer.order_stream()
 
     @contextlib.contextmanager
     def bypass(self, layout: Layout, tensor: torch.Tensor) -> Iterator[None]:
@@ -319,9 +261,8 @@ class Session(PlainSession):
             raise self._final_error()
 
     def forget(self, layout: Layout) -> None:
-        for known in (layout, layout._replace(is_split=True)):
-            self._agreed.discard(known)
-            self._staging.submit(partial(self._forget, known))
+        self._agreed.discard(layout)
+        self._staging.submit(partial(self._forget, layout))
 
     def reset(self) -> None:
         if self.error is None:
@@ -341,17 +282,11 @@ class Session(PlainSession):
         self._staging.close()
         for close in self._closers:
             close()
-        self._close_shares(has_failed=bool(self._open))
         self.peers.close()
         self.buckets = Buckets(self.options, self.peers)
         if self.lossy is not None:
             self.lossy.close()
         self._fail_open()
-
-    def _close_shares(self, *, has_failed: bool) -> None:
-        shares, self._shares = self._shares, None
-        if shares is not None:
-            shares.close(has_failed=has_failed)
 
     def _agree_now(self, layout: Layout) -> None:
         if layout not in self._agreed:
@@ -415,10 +350,6 @@ class Session(PlainSession):
         host = source() if callable(source) else source
         host = host.detach() if host.requires_grad else host  # a sparse one must stay itself
         buffer = self._prepare(layout, host)
-        if layout.is_split and layout.names:  # other ranks' tensors are zeros, in untouched pages
-            size = host.element_size() * sum(map(math.prod, layout.shapes))
-            buffer = torch.from_numpy(np.zeros(size, np.uint8)).view(host.dtype)
-            self._unpack(layout, host, buffer)
         if layout.names and scale is None:  # lossy exchanges give means
             scale = Scale(self.world if average else 1)
         deliver = partial(
@@ -441,21 +372,9 @@ class Session(PlainSession):
 
     def _prepare(self, layout: Layout, tensor: torch.Tensor) -> torch.Tensor:
         buffer = super()._prepare(layout, tensor)
-        if self.tuner.wants_gradients and is_exchanged(buffer) and not layout.is_split:
+        if self.tuner.wants_gradients and is_exchanged(buffer):
             self.tuner.offer(layout, buffer, self.buckets.route(layout))
         return buffer
-
-    def _pack(self, layout: Layout, buffer: torch.Tensor) -> torch.Tensor:
-        """What this rank exchanges of a buffer."""
-        if not (layout.is_split and layout.names and self.lossy):
-            return buffer
-        return torch.cat([buffer[:0], *self.lossy.means.own_parts(layout, buffer).values()])
-
-    def _unpack(self, layout: Layout, packed: torch.Tensor, buffer: torch.Tensor) -> None:
-        if packed is not buffer and self.lossy is not None:
-            parts = self.lossy.means.own_parts(layout, buffer).values()
-            for part, values in zip(parts, packed.split([*map(len, parts), 0]), strict=False):
-                part.copy_(values)
 
     def _exchange(
         self,
@@ -470,9 +389,7 @@ class Session(PlainSession):
         if layout in self._running:  # a bucket carries one exchange at a time
             self._engine.drain()
         scales, factor = scale is not None, 1.0
-        if scale is not None and layout.is_split:
-            factor = self.world / scale.divisor
-        elif scale is not None and self.options.order != "gloo":
+        if scale is not None and self.options.order != "gloo":
             factor = self.world / scale.divisor
             if self.options.is_hierarchical and buffer.dtype == torch.float16 and not layout.names:
                 scales = False  # a node's sum could overflow where the mean does not
@@ -480,29 +397,25 @@ class Session(PlainSession):
         elif scale is not None and (scale.apply or scale.divisor != self.world):
             scales = False
             self._scale(scale, buffer)
-        packed = self._pack(layout, buffer)
-        data, step = packed.view(torch.uint8).numpy(), self.step % 2**32
-        if layout.names and self.lossy is not None:
-            exchange = self.lossy.means.exchange(layout, data, step)
-        else:
-            exchange = self.buckets.exchange(layout, data, step, self.tuner, scales)
-        if layout.is_split:
-            exchange = _core.among_nodes(exchange, self.peers.nodes.numbers, self.rank)
+        exchange = self._new_exchange(layout, buffer.view(torch.uint8).numpy(), scales)
         if self.error is not None:
             exchange.cancel(kind_of(self.error), str(self.error))
 
         def finish() -> None:
             self._running.discard(layout)
             if factor != 1.0:
-                packed.mul_(factor)
-            self._unpack(layout, packed, buffer)
+                buffer.mul_(factor)
             done()
 
         self._running.add(layout)
         size, labels = buffer.numel() * element_size, self.options.labels()
-        size *= len(self.peers.nodes.local) if layout.is_split and packed is buffer else 1
         count = partial(self._count, exchange, size, labels, layout.operation)
         self._send(transfer, exchange, count, finish)
+
+    def _new_exchange(self, layout: Layout, data: np.ndarray, scales: bool) -> _core.Exchange:
+        if layout.names and self.lossy is not None:
+            return self.lossy.means.exchange(layout, data, self.step % 2**32)
+        return self.buckets.exchange(layout, data, self.step % 2**32, self.tuner, scales)
 
     def _send(self, transfer: Transfer, exchange: _core.Exchange, count: Job, then: Job) -> None:
         def exchanged(broken: Exception | None) -> None:
@@ -532,7 +445,7 @@ class Session(PlainSession):
         average: Scale | bool,
     ) -> None:
         if buffer is not host:
-            host.copy_(self._pack(layout, buffer))
+            host.copy_(buffer)
         part = self._shard(layout, host) if layout.operation == REDUCE_SCATTER else slice(None)
         if average is True and self.options.order == "gloo":  # as Gloo's AVG
             host[part].div_(self.world)
@@ -547,10 +460,8 @@ class Session(PlainSession):
         self._finish(transfer)
 
     def _shard(self, layout: Layout, tensor: torch.Tensor) -> slice:
-        nodes = self.peers.nodes
-        index, count = (nodes.index, nodes.count) if layout.is_split else (self.rank, self.world)
-        length = len(tensor) // count
-        return slice(index * length, (index + 1) * length)
+        length = len(tensor) // self.world
+        return slice(self.rank * length, (self.rank + 1) * length)
 
     def _end_step(self, transfer: Transfer, has_exchanged: bool) -> None:
         for came, seconds in self.tuner.spans.take():
@@ -632,7 +543,6 @@ class Session(PlainSession):
 
     def _die(self, error: BaseException, where: str) -> None:
         self._failures.abort(error, where)
-        self._close_shares(has_failed=True)
         self._fail_open()
 
     def _final_error(self) -> GradwireError:

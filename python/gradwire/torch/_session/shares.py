@@ -34,13 +34,13 @@ class Shares:
         )
 
     def take(
-        self, layout: Layout, source: torch.Tensor, coders: Mapping[str, int], averages: bool
+        self, layout: Layout, source: torch.Tensor, coders: Mapping[str, int], divisor: int
     ) -> Share:
-        """coders: of a lossy method. averages: the share is the node's mean, and not its sum."""
+        """coders: of a lossy method. divisor: of the values, before they are summed."""
         if layout.operation == ALL_GATHER:
             return self._of_gather(source)
-        if averages:
-            source.mul_(1.0 / self._size)
+        if divisor != 1:
+            source.mul_(1.0 / divisor)
         if layout.names:
             return self._of_parameters(slices(layout, source), coders)
         if layout.operation == REDUCE_SCATTER:
