@@ -41,7 +41,7 @@ class _Shard(NamedTuple):
     def view(self, array: np.ndarray, box: _Box) -> np.ndarray:
         pairs = zip(box, self.box, strict=True)
         cuts = [slice(part.start - own.start, part.stop - own.start) for part, own in pairs]
-        view: np.ndarray = array.reshape(self.padded)[(*cuts, ...)]
+        view: np.ndarray = array.reshape(self.padded)[tuple(cuts)]
         return view
 
 
@@ -82,7 +82,7 @@ def reshard(hops: Sequence[LossyHop], saved: dict[int, dict[str, Any]]) -> None:
     arrays: dict[tuple[str, LossyArray, _Shard], np.ndarray] = {}
     inventories = _on_all_ranks(lambda: _take_stock(hops, saved, arrays))
     _check(inventories)
-    _on_all_ranks(lambda: [_restart(hop, inventories) for hop in hops])
+    _on_all_ranks(lambda: _restart(hops, inventories))
 
     # Tensor parallelism may replicate a shard. One of the copies is enough.
     sources: dict[tuple[str, LossyArray], dict[tuple[int, _Box], _Shard]] = defaultdict(dict)
@@ -152,7 +152,12 @@ def _check(inventories: Sequence[_Inventory]) -> None:
             )
 
 
-def _restart(hop: LossyHop, inventories: Sequence[_Inventory]) -> None:
+def _restart(hops: Sequence[LossyHop], inventories: Sequence[_Inventory]) -> None:
+    for hop in hops:
+        _restart_hop(hop, inventories)
+
+
+def _restart_hop(hop: LossyHop, inventories: Sequence[_Inventory]) -> None:
     """Load the step, the schedules and what is known of the loop, with zero residuals."""
     lossy = hop.lossy
     assert lossy is not None
