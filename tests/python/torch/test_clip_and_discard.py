@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
 
-SPECS = ["topk", "dgc(warmup=0)", "powersgd(start=0)", "efsign", "sidco"]
+SPECS = ["topk", "dgc(warmup=0)", "powersgd(start=0)", "efsign", "randomk"]
 
 
 def layer():
@@ -95,7 +95,7 @@ def after_discards(front_end, spec, factor):
 
 
 def check_discards(rank, world):
-    cases = [(DistributedDataParallel, spec) for spec in SPECS if spec != "sidco"]
+    cases = [(DistributedDataParallel, spec) for spec in SPECS]
     for front_end, spec in [*cases, (hybrid, "topk"), (ShardedOptimizer, "topk")]:
         # A power of two leaves the first discarded pass the same warm start.
         small, large = (after_discards(front_end, spec, factor) for factor in (2.0**20, 2.0**30))

@@ -643,7 +643,7 @@ class Session(PlainSession):
         with self._lock:
             transfers, self._open = self._open, []
             error = self._final_error()  # now: whoever gets it may call reset() at once
-        for transfer in transfers:
+        for transfer in reversed(transfers):  # the step has ended before its first error is seen
             transfer.end(error)
 
     def _check_open(self) -> bool:
