@@ -225,7 +225,9 @@ def _choose_connections(
                 break
             best, count = fewer, max(count // 4, 1)
     # At several Gbit/s the CPU may be the limit, and a single connection needs no copies.
-    if best > 250e6 and (single := _bandwidth(peers, round_trip_s)) > best:
+    # Beyond two ranks, several connections share each link already, and more often cost time.
+    prefers_one = best > 250e6 or peers.world > 2
+    if prefers_one and GAIN * (single := _bandwidth(peers, round_trip_s)) > best:
         return single, _ONE_CONNECTION
     return best, ConnectionPlan(most, count, max(1.0, 16 * round_trip_s))
 
