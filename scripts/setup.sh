@@ -8,7 +8,8 @@
 #   links          iproute2 and pretrained-model packages, for the training benchmark
 #   data           Fashion-MNIST and English text, for the accuracy benchmarks
 #   fuzz, arm      clang with libFuzzer; a cross compiler and qemu for 64-bit ARM
-# PYTHON=/path/to/python chooses the interpreter.
+#   hardware       Verilator and Yosys, for hardware/; `verilator` is the first alone
+# PYTHON=/path/to/python chooses the interpreter. A leading --debian-only leaves .venv alone.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 mkdir -p build
@@ -21,6 +22,10 @@ build_packages=(libcli11-dev libzstd-dev libzip-dev zlib1g-dev libgtest-dev libg
 python_packages=(python3 python3-venv python3-dev)
 extras=(torch)
 
+if [ "${1:-}" = --debian-only ]; then
+  debian_only=1
+  shift
+fi
 [ $# -gt 0 ] || set -- test lint
 for group in "$@"; do
   [ "$group" = demo ] || packages+=("${build_packages[@]}")
@@ -28,13 +33,15 @@ for group in "$@"; do
     demo) [ "$(id -u)" != 0 ] || packages+=(iproute2) ;; # only root can shape a link
     test) extras+=(test) packages+=(dataset-fashion-mnist iproute2) ;;
     lint) extras+=(test lint) packages+=(libbenchmark-dev) ;;
-    integrations) extras+=(test integrations) ;;
+    integrations) extras+=(test integrations) deepspeed=1 ;;
     bench) extras+=(bench) packages+=(libbenchmark-dev) ;;
     peers) extras+=(bench) packages+=(libbenchmark-dev libhtscodecs2) peers=1 ;;
     links) extras+=(bench pretrained) packages+=(iproute2) ;;
     data) packages+=(dataset-fashion-mnist dict-gcide) ;;
     fuzz) packages+=(clang-14 libclang-rt-14-dev) ;;
     arm) packages+=(g++-aarch64-linux-gnu qemu-user-static) ;;
+    hardware) packages+=(verilator yosys) ;;
+    verilator) packages+=(verilator) ;;
     *)
       echo "setup: unknown group '$group'; see the top of $0" >&2
       exit 2
@@ -98,6 +105,7 @@ find_python() {
 }
 
 install_packages $(printf '%s\n' "${packages[@]}" | sort -u)
+[ -z "${debian_only:-}" ] || exit 0
 
 if ! .venv/bin/python -c 'import sys; assert sys.version_info >= (3, 10)' 2>/dev/null; then
   if ! python=$(find_python); then
@@ -143,6 +151,13 @@ if [ "${#wanted[@]}" -gt 0 ]; then
   for extra in "${wanted[@]}"; do
     printf '%s' "$state" >".venv/.setup-$extra"
   done
+fi
+
+# Beside .venv, where Accelerate and the Trainer would import it at every start.
+if [ -n "${deepspeed:-}" ] && [ ! -d build/deepspeed/deepspeed-0.20.3.dist-info ]; then
+  "${install[@]}" msgpack pydantic
+  DS_BUILD_OPS=0 DS_ACCELERATOR=cpu "${install[@]}" --no-deps --upgrade --target build/deepspeed \
+    deepspeed==0.20.3 einops hjson py-cpuinfo
 fi
 
 if [ -n "${peers:-}" ]; then

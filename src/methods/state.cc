@@ -97,6 +97,17 @@ void check_spec(const Saved& saved, std::string_view spec) {
        spec);
 }
 
+/// A canonical spec without the tensors that its rules name.
+std::string without_names(std::string_view spec) {
+  std::string methods;
+  bool is_name = false;
+  for (const char c : spec) {
+    is_name = c == '\t' || (is_name && c != '\n');
+    if (!is_name) methods += c;
+  }
+  return methods;
+}
+
 void check_shape(std::string_view name, std::span<const std::uint64_t> known,
                  std::span<const std::uint64_t> given) {
   if (std::ranges::equal(known, given)) return;
@@ -165,6 +176,33 @@ Bytes merged_state(const Saved& base, const std::vector<Saved>& ranks, unsigned 
   return serialise(merged);
 }
 
+void commit_in_parallel(exchange::LossyParameters& state) {
+  std::vector<lossy::TensorCoder*> coders;
+  std::vector<std::uint64_t> sizes;
+  for (auto& [name, coder] : state.coders) {
+    if (!coder.has_feedback()) continue;
+    coders.push_back(&coder);
+    sizes.push_back(coder.elements());
+  }
+  state.memory.team->run(sizes, state.memory,
+                         [&](std::size_t i, std::size_t /*worker*/,
+                             lossy::CoderMemory& /*memory*/) { coders[i]->commit(); });
+}
+
+/// Null for a name that is neither in a bucket nor in the loaded state.
+lossy::TensorCoder* find_coder(exchange::LossyParameters& state, std::string_view name) {
+  if (const auto known = state.coders.find(name); known != state.coders.end())
+    return &known->second;
+  const auto waiting = state.loaded.find(name);
+  if (waiting == state.loaded.end()) return nullptr;
+  const Loaded& saved = waiting->second;
+  return &state.coder({
+      .name = std::string(name),
+      .shape = saved.shape,
+      .exact = saved.is_exact && !state.methods.of(name).is_exempt(saved.shape),
+  });
+}
+
 lossy::PolicyMethod* policy_of(const exchange::LossyParameters& state) noexcept {
   return dynamic_cast<lossy::PolicyMethod*>(&state.methods.base());
 }
@@ -199,12 +237,13 @@ lossy::TensorCoder& exchange::LossyParameters::coder(const LossyTensor& tensor) 
   return coders.emplace(tensor.name, std::move(coder)).first->second;
 }
 
-LossyState::LossyState(std::string_view spec, unsigned rank, unsigned world)
+LossyState::LossyState(std::string_view spec, unsigned rank, unsigned world, int threads)
     : state_(std::make_unique<exchange::LossyParameters>(spec)) {
   exchange::check_rank(rank, world);
   state_->methods.prepare(world);
   state_->rank = rank;
   state_->world = world;
+  if (threads != 1) state_->memory.team = &state_->team.emplace(threads);
 }
 LossyState::~LossyState() = default;
 LossyState::LossyState(LossyState&&) noexcept = default;
@@ -214,6 +253,7 @@ const std::string& LossyState::spec() const noexcept { return state_->spec; }
 std::uint64_t LossyState::step() const noexcept { return state_->step; }
 
 void LossyState::end_step(bool applied) {
+  if (applied && state_->team) commit_in_parallel(*state_);
   for (auto& [name, coder] : state_->coders) {
     applied ? coder.commit() : coder.discard();
     coder.adjust({});
@@ -290,6 +330,18 @@ void LossyState::copy_tensor(const LossyState& from, std::string_view name) {
   }
   state_->coder({source.name(), {shape.begin(), shape.end()}, source.is_exact()})
       .copy_state(source);
+}
+
+void LossyState::add_tensor(const LossyTensor& tensor) { state_->coder(tensor); }
+
+std::span<const float> LossyState::array(std::string_view name, LossyArray kind) {
+  const lossy::TensorCoder* const coder = find_coder(*state_, name);
+  return coder != nullptr ? coder->array(kind) : std::span<const float>();
+}
+
+std::span<float> LossyState::writable_array(std::string_view name, LossyArray kind) {
+  lossy::TensorCoder* const coder = find_coder(*state_, name);
+  return coder != nullptr ? coder->writable_array(kind) : std::span<float>();
 }
 
 std::uint64_t LossyState::saved_bound(std::span<const LossyTensor> tensors) const {
@@ -387,6 +439,15 @@ std::vector<std::uint8_t> LossyState::merge(std::span<const std::vector<std::uin
   exchange::check_rank(rank, world);
   const std::vector<Saved> ranks = parse_ranks(old, 0, 1);
   return merged_state(ranks[rank % ranks.size()], ranks, rank, world);
+}
+
+std::vector<std::uint8_t> LossyState::without_tensors(std::span<const std::uint8_t> saved) const {
+  Saved state = parse(saved);
+  if (without_names(state.spec) == without_names(spec())) state.spec = spec();
+  state.rank = state_->rank;
+  state.world = state_->world;
+  state.tensors.clear();
+  return serialise(state);
 }
 
 std::vector<std::uint8_t> LossyState::inherit(std::span<const std::vector<std::uint8_t>> old,

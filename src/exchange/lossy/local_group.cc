@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "exchange/protocol/rounds.h"
+#include "gradwire/nodes.h"
 
 namespace gradwire::exchange {
 namespace {
@@ -27,17 +28,27 @@ RouteTable local_routes(const std::vector<LossyPart>& tensors, std::span<const s
   return {shards, rank, members};
 }
 
+RouteTable shard_routes(std::uint64_t elements, const Topology& topology, unsigned rank) {
+  std::vector<LossyPart> shards;
+  std::vector<std::uint32_t> lanes;
+  for (unsigned owner = 0; owner < topology.world(); ++owner) {
+    shards.push_back({.first = owner * elements, .n = elements});
+    lanes.push_back(topology.local_rank(owner));
+  }
+  return local_routes(shards, lanes, topology, rank);
+}
+
 /// An exchange among one rank of each node, as an exchange of all ranks.
 class AmongNodes final : public TurnExchange {
  public:
-  AmongNodes(Exchange& inner, const Topology& topology, unsigned rank)
-      : inner_(&dynamic_cast<TurnExchange&>(inner)), topology_(&topology), rank_(rank) {}
+  AmongNodes(Exchange& inner, Topology topology, unsigned rank)
+      : inner_(&dynamic_cast<TurnExchange&>(inner)), topology_(std::move(topology)), rank_(rank) {}
 
   std::vector<OutgoingTurn> produce(BufferPool& pool, int threads) override {
     std::vector<OutgoingTurn> turns = inner_->produce(pool, threads);
     for (OutgoingTurn& turn : turns) {
-      Turn messages(topology_->world());
-      for (unsigned node = 0; node < topology_->count(); ++node)
+      Turn messages(topology_.world());
+      for (unsigned node = 0; node < topology_.count(); ++node)
         messages[rank_on(node)] = std::move(turn.messages[node]);
       turn.messages = std::move(messages);
       for (unsigned& source : turn.sources) source = rank_on(source);
@@ -48,13 +59,14 @@ class AmongNodes final : public TurnExchange {
   void consume(std::span<const Turn> turns, int threads) override {
     std::vector<Turn> inner(turns.size());
     for (std::size_t k = 0; k < turns.size(); ++k)
-      for (unsigned node = 0; node < topology_->count(); ++node)
+      for (unsigned node = 0; node < topology_.count(); ++node)
         inner[k].push_back(turns[k][rank_on(node)]);
     inner_->consume(inner, threads);
   }
 
-  // Phases refuses these two.
-  std::optional<ExchangeStep> next() override { return std::nullopt; }
+  std::optional<ExchangeStep> next() override {
+    fail(ErrorKind::invalid_argument, "next: an exchange among nodes needs a Multiplexer");
+  }
   void complete(std::uint64_t /*id*/, ByteSpan /*received*/) override {}
   bool done() const noexcept override { return inner_->done(); }
   bool lost() const noexcept override { return inner_->lost(); }
@@ -66,10 +78,10 @@ class AmongNodes final : public TurnExchange {
   ExchangeStats& counters() noexcept override { return inner_->counters(); }
 
  private:
-  unsigned rank_on(unsigned node) const noexcept { return topology_->counterpart(rank_, node); }
+  unsigned rank_on(unsigned node) const noexcept { return topology_.counterpart(rank_, node); }
 
   TurnExchange* inner_;
-  const Topology* topology_;
+  Topology topology_;
   unsigned rank_;
 };
 
@@ -100,11 +112,10 @@ class LocalGroupBucket::Phases final : public Rounds {
   }
 
   std::unique_ptr<Exchange> make(std::size_t round) override {
-    if (round > kResults) return nullptr;
+    if (round > (owner_->scatters_ ? kNodes : kResults)) return nullptr;
     const Topology& topology = owner_->bucket_.topology;
-    if (round == kNodes && !owner_->own_.empty()) {
-      Buffer& copy = owner_->copy_;
-      inner_ = start_inner_(copy.empty() ? elements(owner_->own_.front()).data() : copy.data());
+    if (round == kNodes && (owner_->scatters_ || !owner_->own_.empty())) {
+      inner_ = start_inner_(inner_data());
       return std::make_unique<AmongNodes>(*inner_, topology, owner_->rank_);
     }
     if (round == kNodes || topology.members(topology.node_of(owner_->rank_)).size() == 1)
@@ -121,6 +132,11 @@ class LocalGroupBucket::Phases final : public Rounds {
 
   void finish() override {
     if (inner_) counters().groups = inner_->stats().groups;
+  }
+
+  std::uint8_t* inner_data() const {
+    if (owner_->scatters_) return data_.data();
+    return owner_->copy_.empty() ? elements(owner_->own_.front()).data() : owner_->copy_.data();
   }
 
   void copy(bool packs) {
@@ -164,9 +180,32 @@ LocalGroupBucket::LocalGroupBucket(const std::vector<LossyPart>& tensors,
     copy_.resize(n * element_size(dtype));
 }
 
+LocalGroupBucket::LocalGroupBucket(std::uint64_t elements, DType dtype, const Topology& topology,
+                                   unsigned rank)
+    : rank_(rank),
+      scatters_(true),
+      roles_({}, topology.world()),
+      bucket_({.dtype = dtype, .order = SumOrder::node, .mean = false}, ExchangeOptions(),
+              topology),
+      table_(shard_routes(elements, topology, rank)) {}
+
 std::unique_ptr<Exchange> LocalGroupBucket::start(std::span<std::uint8_t> data, const Place& place,
                                                   StartInner start_inner) {
   return std::make_unique<Phases>(*this, data, place, std::move(start_inner));
 }
 
 }  // namespace gradwire::exchange
+
+std::unique_ptr<gradwire::Exchange> gradwire::among_nodes(Exchange& inner,
+                                                          std::span<const std::uint32_t> nodes,
+                                                          unsigned rank) {
+  exchange::check_rank(rank, static_cast<unsigned>(nodes.size()));
+  const exchange::Topology topology(nodes, static_cast<unsigned>(nodes.size()));
+  for (unsigned node = 0; node < topology.count(); ++node) {
+    if (topology.members(node).size() != topology.members(0).size())
+      fail(ErrorKind::invalid_argument, "nodes: node {} differs in size from node 0", node);
+  }
+  if (dynamic_cast<exchange::TurnExchange*>(&inner) == nullptr)
+    fail(ErrorKind::invalid_argument, "inner: the exchange was not created by this library");
+  return std::make_unique<exchange::AmongNodes>(inner, topology, rank);
+}

@@ -38,6 +38,8 @@ class Options:
     is_disabled: bool = False  #: by GRADWIRE_DISABLE, which has made the spec "none"
     shares_residuals: bool = False  #: it is "auto"; else a node's first rank has them all
     connections: int | None = None  #: between ranks of different nodes; None: chosen from the link
+    has_free_order: bool = False  #: the user has named none
+    has_device_backend: bool = False  #: the model is on a device that the group serves, as NCCL
 
     def way(self, world: int) -> str:
         """The exchange that is used; beyond two ranks, gathering sends more than a ring."""
@@ -87,7 +89,11 @@ def make_options(
 ) -> Options:
     """Check the arguments of ``attach``; GRADWIRE_DISABLE=1 makes every spec "none" alone."""
     parsed, checked = parse_spec(spec), make_rules(rules, parameters)
+    has_free_order = order is None
     gathered = _one_of("gather", gather, _GATHERS)
+    if parsed.bits:
+        _check_blockwise(parsed, order, exchange, checked, gathered)
+        order, local_group = "rank", None  # it sums by node anyway
     if checked.has_lossy() and not parsed.is_lossy:
         if parsed.cast or parsed.is_auto:
             raise ArgumentError(
@@ -125,6 +131,7 @@ def make_options(
         is_disabled=is_disabled(),
         shares_residuals=isinstance(local_group, str),
         connections=_count("connections", connections, MOST_CONNECTIONS),
+        has_free_order=has_free_order,
     )
 
 
@@ -155,6 +162,18 @@ def _check_lossy(spec: Spec, order: object, exchange: object, rules: Rules) -> N
         )
     if not rules.only_exempt():
         _core.LossyState(rules.lossy_text(spec, {}), 0, 1)  # checks the lossless options
+
+
+def _check_blockwise(
+    spec: Spec, order: object, exchange: object, rules: Rules, gather: str
+) -> None:
+    given = {"order": order, "exchange": exchange != "auto", "rules": rules}
+    for name, is_given in (given | {"gather": gather != "whole"}).items():
+        if is_given:
+            raise ArgumentError(
+                f"{name}= cannot be used with {spec.text!r}, which quantizes all gradients on "
+                "their device and leaves parameters to PyTorch; omit it"
+            )
 
 
 def _one_of(name: str, value: object, words: tuple[str, ...]) -> str:

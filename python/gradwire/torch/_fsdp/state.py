@@ -79,7 +79,10 @@ class ShardedState(Reporting, Steering):
         return state | save_hops(list(self._hops.values()))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore it on all ranks. Raises ArgumentError for another version or lossy spec."""
+        """Restore it on all ranks. Raises ArgumentError for another version or lossy spec.
+
+        A lossy state from another mesh is resharded, by collectives on the default process group.
+        """
         if state.get("version") != 1:
             raise ArgumentError(f"state has version {state.get('version')!r}, expected 1")
         if not self._has_begun:  # later, a pass may be under way
@@ -235,7 +238,7 @@ class ShardedState(Reporting, Steering):
         if self.error is not None:
             raise self.error
         session, self._has_begun = self._sessions.get(ranks_of(group)), True
-        return session if session is not None and session.codes(data) else None
+        return session if session is not None and (layout.names or session.codes(data)) else None
 
     @contextlib.contextmanager
     def _bypassing(self, group: Any, layout: Layout, data: Any) -> Iterator[None]:

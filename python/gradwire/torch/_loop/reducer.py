@@ -23,6 +23,7 @@ from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.layout import ALL_REDUCE, Layout
 from gradwire.torch._config.names import Names
+from gradwire.torch._config.options import Options
 from gradwire.torch._loop import discovery, events
 from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start, slices
 from gradwire.torch._loop.clipping import Clipping
@@ -81,6 +82,10 @@ class LossyReducer:
         discovery.subscribe(self)
         weakref.finalize(self, self._watch.close)
 
+    def start_anew(self, options: Options) -> None:
+        self.means.start_anew(options)
+        self._before_step, self._before_pass = self.means.new_backup(), self.means.new_backup()
+
     def follow_parameters(self, parameters: dict[str, torch.Tensor]) -> None:
         """Take the tensors that optimizers now step under these names."""
         if any(self.names.get(tensor) != name for name, tensor in parameters.items()):
@@ -133,10 +138,11 @@ class LossyReducer:
     def save(self) -> str:
         """What has been learned about the loop; the same on all ranks."""
         momentum, plan = self._momentum.overrides, self._bucketing.plan
-        loop = {"unit": self.scale.unit, "momentum": momentum, "buckets": plan}
+        loop: dict[str, object] = {"unit": self.scale.unit, "momentum": momentum, "buckets": plan}
         if self._stepped:
             loop |= {"clipping": self._clipping.save(), "discards": self._discards}
-        local = self.means.local_group
+        if (local := self.means.local_group) is not None:
+            loop["node_size"] = local.size
         return json.dumps(
             loop | ({"coders": local.coders} if local and any(local.coders.values()) else {})
         )
@@ -165,7 +171,7 @@ class LossyReducer:
 
     # --- events of the loop -----------------------------------------------------------------------
 
-    def note_loss_scale(self, scale: float) -> None:
+    def note_loss_scale(self, scale: float | torch.Tensor) -> None:
         self.scale.observed = scale
 
     def before_optimizer_step(self, optimizer: Any) -> None:
@@ -291,7 +297,8 @@ class LossyReducer:
     def _reduced(self, bucket: Bucket, mean: Any) -> None:
         now, (layout, buffer, done) = self._pass, bucket
         if self._stepped and layout.operation == ALL_REDUCE:
-            self._clipping.note_means(slices(layout, mean), now.accumulating)
+            means = self.means.own_parts(layout, mean) if layout.is_split else slices(layout, mean)
+            self._clipping.note_means(means, now.accumulating)
         if now.may_overflow:
             mean.mul_(self.scale.divisor or 1.0)
             if mean is not buffer:

@@ -15,6 +15,9 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
+import numpy as np
+import torch
+
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, GradwireError
@@ -77,6 +80,15 @@ class LossyMeans:
         shapes: Shapes | None = None,
         scatters: bool = False,
     ) -> None:
+        self._arguments = peers, names, shapes, scatters
+        self._wanted = self._facts = Facts()
+        self._has_warned = False
+        self._warnings: set[str] = set()
+        self.start_anew(options)
+
+    def start_anew(self, options: Options) -> None:
+        """Make an empty state, for ranks or for nodes as the options say."""
+        peers, names, shapes, scatters = self._arguments
         bandwidth = options.link.bytes_per_s
         self._bandwidth = bandwidth if math.isfinite(bandwidth) else 0.0
         self.rank, self.world = peers.rank, peers.world
@@ -94,11 +106,12 @@ class LossyMeans:
         self.place = (
             (nodes.index, nodes.count) if options.is_hierarchical else (peers.rank, peers.world)
         )
-        self._state = _core.LossyState(text, *self.place)
+        self._state = _core.LossyState(text, *self.place, threads=options.threads)
         self.has_momentum = self._state.has_momentum
         self.adjust = self._state.adjust
         self._learning = Learning(self._state, peers)
         self._buckets: dict[int, tuple[Layout, _core.LossyBucket]] = {}
+        self._shares: dict[int, _core.LossyBucket] = {}  # this rank's tensors of split buckets
         group_of = options.rules.group_of
         if shapes is None:
             shapes = {
@@ -106,21 +119,18 @@ class LossyMeans:
                 for name, p in parameters.items()
                 if p.requires_grad and dtype_name(p.dtype) in CODED
             }
-        self._tensors = [
-            (name + part, shape, self._exempts(group_of(parameters[name])))
+        self._tensors = {
+            name + part: (shape, self._exempts(group_of(parameters[name])))
             for part in self._parts
             for name, shape in shapes.items()
-        ]
+        }
         self.local_group: LocalGroup | None = None
         if options.is_hierarchical:
-            sizes = {name: math.prod(shape) for name, shape, _ in self._tensors}
+            sizes = {name: math.prod(shape) for name, (shape, _) in self._tensors.items()}
             self.local_group = LocalGroup(
                 peers, sizes, self._state.spans_model, options.shares_residuals
             )
         self._led_delays: list[_core.LossyDelay] | None = None
-        self._wanted = self._facts = Facts()
-        self._has_warned = False
-        self._warnings: set[str] = set()
         self.delays: dict[str, _core.LossyDelay] = {}  #: of the last step, by parameter
         self.may_drift = self._state.resync_interval > 0  #: ranks may get different gradients
         self.wants_resync = False  #: the parameters are to be averaged after the last step
@@ -186,7 +196,19 @@ class LossyMeans:
 
     def saved_bound(self) -> int:
         """The largest size of the part "lossy", in any step and on any rank."""
-        return self._state.saved_bound(self._tensors) + self._learning.network_bound()
+        tensors = [(name, *tensor) for name, tensor in self._tensors.items()]
+        return self._state.saved_bound(tensors) + self._learning.network_bound()
+
+    def codes(self, name: str) -> bool:
+        """Tell whether this rank keeps the state of a whole tensor of this name."""
+        group = self.local_group
+        is_own = group is None or self._nodes.local[group.coders.get(name, 0)] == self.rank
+        return is_own and name in self._tensors
+
+    def writable_array(self, name: str, kind: _core.LossyArray) -> np.ndarray:
+        """A flat view, valid until the next step; empty if the tensor has no such array."""
+        self._state.add_tensor((name, *self._tensors[name]))
+        return self._state.writable_array(name, kind)
 
     def shrink(self, name: str, factor: float) -> None:
         """Scale what is kept of a tensor's gradients."""
@@ -234,12 +256,25 @@ class LossyMeans:
             else:
                 coders = [self.local_group.coders.get(name, 0) for name, _, _ in named]
                 bucket = make(named, self.rank, self._nodes.numbers, coders)
+                if layout.is_split:
+                    own = zip(named, coders, strict=True)
+                    self._shares[layout.bucket] = make(
+                        [tensor for tensor, coder in own if coder == self._nodes.position]
+                    )
             known = self._buckets[layout.bucket] = layout, bucket
         return known[1]
+
+    def own_parts(self, layout: Layout, buffer: torch.Tensor) -> dict[str, torch.Tensor]:
+        """Views of the tensors in a bucket that this rank codes for its node."""
+        assert self.local_group is not None
+        coders, position = self.local_group.coders, self._nodes.position
+        parts = zip(layout.names, buffer.split(list(map(math.prod, layout.shapes))), strict=True)
+        return {name: part for name, part in parts if coders.get(name, 0) == position}
 
     def exchange(self, layout: Layout, data: Any, step: int) -> _core.Exchange:
         """Start the exchange of a bucket; data: its bytes, which it reads and overwrites."""
         facts, bucket = self._facts, self.bucket(layout)
+        bucket = self._shares[layout.bucket] if layout.is_split else bucket
         start = bucket.start if layout.operation == ALL_REDUCE else bucket.start_reduce_scatter
         return start(
             data,
@@ -252,10 +287,11 @@ class LossyMeans:
     def close(self) -> None:
         """Free the buckets; what is kept of their tensors stays, to be saved."""
         self._buckets.clear()
+        self._shares.clear()
 
     def reset(self) -> None:
         """Forget what earlier steps have agreed on; all ranks do it after a step that failed."""
-        for _, bucket in self._buckets.values():
+        for bucket in [*(whole for _, whole in self._buckets.values()), *self._shares.values()]:
             bucket.reset()
 
     # --- at its end -------------------------------------------------------------------------------

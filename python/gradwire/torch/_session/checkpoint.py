@@ -10,6 +10,8 @@ receives exactly the old states that it inherits. ``state_dict`` needs no commun
 
 from __future__ import annotations
 
+import contextlib
+import json
 import logging
 import struct
 from collections.abc import Sequence
@@ -37,7 +39,7 @@ def save_lossy(lossy: LossyReducer | None, stats: dict[str, Any]) -> dict[str, A
     state: dict[str, Any] = {"lossy": _to_tensor(parts["lossy"], means.saved_bound(), footer)}
     if "training" in parts:
         state["training"] = _to_tensor(parts["training"])
-    slots: dict[str, Any] = dict.fromkeys(_slot_names(means.rank, means.world))
+    slots: dict[str, Any] = dict.fromkeys(slot_names(means.rank, means.world))
     slots[str(means.rank)] = ({**state, "stats": stats},)  # DCP does not look into a tuple
     slots["world"] = torch.tensor(means.world, device="cpu")
     return {**state, "ranks": slots, "loop": lossy.save()}
@@ -64,6 +66,13 @@ def load_lossy(
     return stats
 
 
+def node_size(state: dict[str, Any]) -> int | None:
+    """The ranks per node of a state that is kept by node; 0 for nodes of several sizes."""
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        return int(json.loads(state["loop"])["node_size"])
+    return None
+
+
 def merge_states(states: Sequence[dict[str, Any]], rank: int, world: int) -> dict[str, Any]:
     """Return the state that rank ``rank`` of ``world`` loads after the number of ranks has changed.
 
@@ -74,11 +83,18 @@ def merge_states(states: Sequence[dict[str, Any]], rank: int, world: int) -> dic
     """
     if not states or any("lossy" not in state for state in states):
         raise ArgumentError("merge_states takes the states of all ranks of one lossy run, in order")
+    size = node_size(states[0]) or 1
+    if size > 1 and len(states) == _read_footer(states[0]["lossy"])[2]:
+        if world % size:
+            raise ArgumentError(
+                f"the states are kept by nodes of {size} ranks, which {world} ranks do not fill"
+            )
+        states, rank, world = states[rank % size :: size], rank // size, world // size
     merged = _core.LossyState.merge([_to_bytes(state["lossy"]) for state in states], rank, world)
     return {**states[rank % len(states)], "lossy": _to_tensor(merged), "ranks": {}}
 
 
-def _slot_names(rank: int, world: int) -> list[str]:
+def slot_names(rank: int, world: int) -> list[str]:
     return [str(slot) for slot in range(rank, max(world, _SLOTS), world)]
 
 
@@ -92,7 +108,7 @@ def _check_owner(state: dict[str, Any], means: LossyMeans) -> None:
 def _own_entries(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:
     """The entries of this rank that DCP may have replaced by another rank's."""
     rank, world = means.rank, means.world
-    slots, names = state.get("ranks", {}), _slot_names(rank, world)
+    slots, names = state.get("ranks", {}), slot_names(rank, world)
     _, saved_rank, saved_world = _read_footer(state["lossy"])
     if set(slots) != {*names, "world"} or saved_world != int(slots["world"]):
         return {}
