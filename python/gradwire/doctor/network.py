@@ -47,7 +47,7 @@ def survey(device: torch.device) -> Network:
     peers = Peers(None, None)
     try:
         peers.nodes = detect_nodes(peers.all_gather, peers.rank)
-        threads = spare_threads(peers.world)
+        threads = spare_threads(peers, device.type != "cpu")
         link = measure_link(peers, threads)
         own = _own_node(peers, device, threads)
     finally:
