@@ -9,9 +9,10 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
+import accelerator  # noqa: E402
 from gradwire.doctor import report, trials  # noqa: E402
 from gradwire.doctor.__main__ import main  # noqa: E402
-from gradwire.doctor.examination import Findings, Prediction  # noqa: E402
+from gradwire.doctor.examination import Findings, Prediction, examine  # noqa: E402
 from gradwire.doctor.job import Cost, Job  # noqa: E402
 from gradwire.doctor.network import Network, Node, tcp_limits  # noqa: E402
 from gradwire.doctor.trials import Contender, Trial  # noqa: E402
@@ -121,3 +122,12 @@ def test_wrong_gradients_fail_the_self_test():
     results = successes(run_ranks(doctor, 2, _free_port(), "--dtype f32 --specs lossless", True))
     assert [code for code, _ in results] == [1, 1]
     assert results[0][1].endswith("fp16_hook: the ranks have different gradients\n")
+
+
+def examine_device(rank, world, device):
+    findings = examine(Job(50_000, "autocast", 0), ["lossless", "qsgd"], device)
+    return len(findings.predictions), findings.faults
+
+
+def test_the_doctor_runs_on_an_accelerator_and_its_backend():
+    assert accelerator.run(examine_device, 2) == [(4, [])] * 2
