@@ -77,8 +77,9 @@ def reduction(
     for module in [*model.blocks, model]:
         fully_shard(module, mesh=mesh, mp_policy=policy, reshard_after_forward=is_hybrid)
     model.set_reshard_after_backward(is_hybrid)
-    state = None if spec == "plain" else gradwire.torch.attach(model, **_options(spec))
-    return Trainer(model, stats=state and state.stats)
+    if spec == "plain":
+        return Trainer(model)
+    return Trainer(model, stats=gradwire.torch.attach(model, **_options(spec)).stats)
 
 
 def optimizer(

@@ -65,8 +65,8 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
         own = [unit for unit in units.values() if unit.lossy_ranks == ranks]
         shards = {name: shard for unit in own for shard, name in unit.names.items()}
         state._add_hop(ranks, shards, own[0].scatters)
-    for holder in (state, *state._sessions.values()):
-        holder.options.rules.release()
+    for options in (state.options, *(session.options for session in state._sessions.values())):
+        options.rules.release()
     for unit in units.values():
         state._on_close(unit, Unit.detach)
 

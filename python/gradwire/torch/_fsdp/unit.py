@@ -6,7 +6,7 @@ import itertools
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -25,7 +25,7 @@ from gradwire.torch._fsdp.overlap import Pending, Reduction
 from gradwire.torch._fsdp.state import ShardedState, plain_all_reduce, ranks_of
 
 _logger = logging.getLogger("gradwire.torch")
-Group = dist.ProcessGroup
+Group: TypeAlias = dist.ProcessGroup
 
 
 def replicas_of(part: Any, replicate_group: Group | None) -> Group | None:
