@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -125,9 +126,14 @@ class HookState(Reporting, Steering):
             raise
         buffer, scale = bucket.buffer(), partial(self._scale, bucket.parameters())
         future = torch.futures.Future(devices=[buffer.device] * _compat.has_streams(buffer))
+        once = threading.Lock()
 
         def finish(transfer: Transfer, end: Transfer | None = None) -> None:
+            if not once.acquire(blocking=False):  # it may have failed while it was being split
+                return
             if (error := transfer.error or (end and end.error)) is not None:
+                if _compat.has_streams(buffer):  # else the future opens a context on device 0
+                    torch.accelerator.set_device_index(buffer.device.index)
                 future.set_exception(error)
             else:
                 transfer.complete(future, buffer)
