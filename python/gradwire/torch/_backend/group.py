@@ -17,7 +17,7 @@ from gradwire.torch._backend.messages import Messages, is_float, receive_plain
 from gradwire.torch._backend.operations import Finish, Operations
 from gradwire.torch._backend.work import CollectiveWork
 from gradwire.torch._comm.peers import disconnect
-from gradwire.torch._comm.rendezvous import NewGroup, decline
+from gradwire.torch._comm.rendezvous import NewGroup, decline, make_devices
 from gradwire.torch._config.options import Options, is_disabled
 from gradwire.torch._config.support import check_support
 from gradwire.torch._session.joining import Wishes, join, options_of
@@ -99,7 +99,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         """same_shapes: all ranks all-reduce equal shapes, so the codec may use rows and columns."""
         super().__init__(rank, size)
         self.compresses = not is_disabled() and size > 1
-        self.counters = counters or Counters()
+        self.counters, own = counters or Counters(), dist.PrefixStore("gloo", store)
         if self.compresses:
             wishes = wishes._replace(timeout=timeout.total_seconds())
             purpose = f", as a backend with min_bytes {min_bytes}"
@@ -109,9 +109,11 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
             codec = options.spec.compress_options(options.link.level)
             self._messages = Messages(codec, min_bytes, self.counters)
             self._operations = Operations(self._session, self._messages, same_shapes)
+            devices = [device for device, _ in make_devices(peers.interface)]
+            self._gloo = _compat.gloo_backend(own, rank, size, timeout, devices, 2 * len(devices))
         else:
             decline(NewGroup(store, rank, size))
-        self._gloo = dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, size, timeout)
+            self._gloo = dist.ProcessGroupGloo(own, rank, size, timeout)
         self._plain_group = dist.ProcessGroup(store, rank, size)
         for group in (self, self._plain_group):  # device meshes need a backend in this one too
             _compat.set_gloo_backend(group, self._gloo)
