@@ -51,12 +51,14 @@ inline at::Tensor host_alias(const at::Tensor& tensor) {
 // The access by the work that was queued last on the stream. The caller holds the lock.
 inline Use use_of(const at::Tensor& tensor, int slot, bool writes, const std::string& name) {
   auto* begin = static_cast<char*>(tensor.mutable_data_ptr());
-  return {.begin = begin,
-          .end = begin + extent_of(tensor),
-          .slot = slot,
-          .tick = timeline.streams[slot].ticks[slot],
-          .writes = writes,
-          .name = name};
+  return {
+      .begin = begin,
+      .end = begin + extent_of(tensor),
+      .slot = slot,
+      .tick = timeline.streams[slot].ticks[slot],
+      .writes = writes,
+      .name = name,
+  };
 }
 
 inline void access(const at::Tensor& tensor, int slot, bool writes, const std::string& name) {

@@ -61,12 +61,14 @@ class DeviceAllocator final : public c10::DeviceAllocator {
     const Point& point = timeline.end_of(slot);
     std::erase_if(freed_[slot], [&](const Use& use) { return use.precedes(point); });
     block->uses = freed_[slot];
-    block->uses.push_back({.begin = {},
-                           .end = {},
-                           .slot = slot,
-                           .tick = point.ticks[slot],
-                           .writes = true,
-                           .name = "the block's previous owner"});
+    block->uses.push_back({
+        .begin = {},
+        .end = {},
+        .slot = slot,
+        .tick = point.ticks[slot],
+        .writes = true,
+        .name = "the block's previous owner",
+    });
     for (Use& use : block->uses) use.begin = data, use.end = data + bytes;
     allocated_bytes_ += bytes;
     peak_bytes_ = std::max(peak_bytes_, allocated_bytes_);
