@@ -15,6 +15,7 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
 from gradwire.torch import DiLoCo, attach  # noqa: E402
+from gradwire.torch._backend.group import group_factory  # noqa: E402
 from gradwire.torch._comm import link, rendezvous, sockets  # noqa: E402
 from gradwire.torch._comm.interfaces import nccl_matches  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
@@ -91,6 +92,9 @@ def check_interfaces(rank, world, spaces):
         connect(group, GLOO_SOCKET_IFNAME="lo")
     with pytest.raises(gradwire.TransportError, match=r"rank 1 on .*absent0"):
         connect(group, GLOO_SOCKET_IFNAME="absent0" if rank else INTERFACE)
+    backend = group_factory("test", "lossless", 2**16, None)(store, rank, world, TIMEOUT)
+    backend.allreduce([small := torch.ones(1)], dist.AllreduceOptions()).wait()  # left to Gloo
+    assert small == world
     dist.barrier()
     return reasons
 

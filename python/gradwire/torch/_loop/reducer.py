@@ -136,7 +136,7 @@ class LossyReducer:
         self._pass = _Pass()
 
     def save(self) -> str:
-        """What has been learned about the loop; the same on all ranks."""
+        """What has been learned about the loop; only its record of norms differs by rank."""
         momentum, plan = self._momentum.overrides, self._bucketing.plan
         loop: dict[str, object] = {"unit": self.scale.unit, "momentum": momentum, "buckets": plan}
         if self._stepped:

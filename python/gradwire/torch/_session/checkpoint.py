@@ -39,10 +39,11 @@ def save_lossy(lossy: LossyReducer | None, stats: dict[str, Any]) -> dict[str, A
     state: dict[str, Any] = {"lossy": _to_tensor(parts["lossy"], means.saved_bound(), footer)}
     if "training" in parts:
         state["training"] = _to_tensor(parts["training"])
+    state["loop"] = lossy.save()
     slots: dict[str, Any] = dict.fromkeys(slot_names(means.rank, means.world))
     slots[str(means.rank)] = ({**state, "stats": stats},)  # DCP does not look into a tuple
     slots["world"] = torch.tensor(means.world, device="cpu")
-    return {**state, "ranks": slots, "loop": lossy.save()}
+    return {**state, "ranks": slots}
 
 
 def load_lossy(
