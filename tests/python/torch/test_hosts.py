@@ -92,7 +92,7 @@ def check_interfaces(rank, world, spaces):
         connect(group, GLOO_SOCKET_IFNAME="lo")
     with pytest.raises(gradwire.TransportError, match=r"rank 1 on .*absent0"):
         connect(group, GLOO_SOCKET_IFNAME="absent0" if rank else INTERFACE)
-    backend = group_factory("test", "lossless", 2**16, None)(store, rank, world, TIMEOUT)
+    backend = group_factory("test", "lossless", 2**16, None, None)(store, rank, world, TIMEOUT)
     backend.allreduce([small := torch.ones(1)], dist.AllreduceOptions()).wait()  # left to Gloo
     assert small == world
     dist.barrier()

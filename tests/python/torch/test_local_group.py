@@ -89,9 +89,11 @@ def auto_shares_the_work(rank, world):
     )
     train(model, node, range(3), plain=True, optimizer=optimizer)
     assert bits(model) == bits(flat)
-    for stats in (state.stats(), optimizer.stats()):
-        # Of four shards, a rank sends two inside its node and one sum to the other node.
-        assert 2 * stats.reduce_scatter.original_bytes == pytest.approx(stats.plain_bytes, rel=0.05)
+    # Of four shards, a rank sends two inside its node and one sum to the other node. After a delta
+    # all-gather it also passes on the two that it caches.
+    for stats, inside in [(state.stats(), 2), (optimizer.stats(), 4)]:
+        sent = stats.reduce_scatter.original_bytes
+        assert inside * sent == pytest.approx(stats.plain_bytes, rel=0.05)
 
     model = wrapped(dtype=torch.float16)
     attach(model, "lossless", local_group="auto")

@@ -295,7 +295,7 @@ def check_misuse(rank: int, world: int) -> None:
 
     for optim_class in filter(None, map(vars(torch.optim).get, ["Adafactor", "LBFGS", "Muon"])):
         assert "must be elementwise" in refusal(lambda c=optim_class: make(c))
-    assert "'lossless'" in refusal(lambda: make(spec="dgc(keep=0.1)"))
+    assert "takes lossless" in refusal(lambda: make(spec="bf16"))
     assert "learning rate: -1" in refusal(lambda: make(lr=-1.0 if rank else 0.1))
     assert "empty parameter list" in refusal(lambda: make(params=[]))
     assert "no values yet" in refusal(lambda: make(params=[torch.zeros(4, device="meta")]))

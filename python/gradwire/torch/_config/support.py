@@ -28,7 +28,7 @@ class FrontEnd:
     advice: str = ""  #: ends every refusal
 
 
-_MIXED_PRECISION = "To send a narrower dtype, set reduce_dtype in the mixed precision policy"
+_MIXED_PRECISION = "To send a narrower dtype, set reduce_dtype in the MixedPrecisionPolicy"
 
 FRONT_ENDS = {
     "DDP": FrontEnd("all-reduce", (*_ALL, "blockwise"), needs_equal_results=False),

@@ -102,7 +102,7 @@ class Unit:
     def _post_backward(self, *unused: object) -> None:
         state, part = self._state, self._part
         self._reduced = reduced = _compat.fsdp2_reduced_parameters(part)
-        if not reduced:
+        if not (reduced and state._sessions):
             self._plain_post_backward(*unused)
             return
         is_read = state._is_watched or self._plain.all_reduce_hook is not None
