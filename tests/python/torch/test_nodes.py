@@ -145,7 +145,7 @@ def check_detection(rank, world):
 def test_rank_0_logs_the_nodes_that_launchers_or_users_name():
     first, *others = successes(run_ranks(check_detection, 4))
     assert others == [[], [], []]
-    assert [message.split("; rank 0 is at 127.0.0.1 (lo)")[0] for message in first] == [
+    assert [message.split("; rank 0 is at 127.0.0.1 (lo, ")[0] for message in first] == [
         *["4 ranks on 2 nodes (0,2-3; 1)", "4 ranks on 2 nodes (0-1; 2-3)"] * 4,
         "4 ranks on 1 node (0-3)",
         "3 ranks on 2 nodes (0; 1-2)",
