@@ -138,7 +138,7 @@ SUITES = {
         _against_one_connection("1gbit+80ms", 100_000_000),
         _against_one_connection("300mbit+40ms", 12_000_000),
     ],
-    "diloco": [_against_one_connection(LOSSY_LINK, 3_000_000, "diloco")],
+    "diloco": [_against_one_connection(LOSSY_LINK, 12_000_000, "diloco")],
     "doctor": [
         _predicted("1gbit", "2x1", "autocast", 600, 50_000_000),
         _predicted("100mbit", "2x2", "bf16", 500, 8_000_000),

@@ -10,7 +10,7 @@ import gradwire.torch
 import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
@@ -36,6 +36,9 @@ class Trainer:
 
     def result_bits(self) -> list[torch.Tensor]:
         """This rank's weights, or its averaged gradients if there is no optimizer."""
+        for module in self.model.modules():
+            if isinstance(module, FSDPModule):  # gathered parameters have no gradients
+                module.reshard()
         tensors = [p.detach() if self.optimizer else p.grad for p in self.model.parameters()]
         local = [t.to_local() if hasattr(t, "to_local") else t for t in tensors]
         return [t.flatten().view(torch.uint8) for t in local]
