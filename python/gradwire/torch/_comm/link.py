@@ -27,6 +27,7 @@ _PINGS = 8
 _MOST_THREADS = 8
 _ONE_CONNECTION = ConnectionPlan()
 LONG_S = 0.002  #: a round trip above which one connection may not fill a link
+_CLEAR_GAIN = 1.5
 _MOST_AT_FIRST = 20  # connections; more cost CPU time, and seldom gain anything
 _PROBE_S = 0.3
 _RETRANSMISSION_S = 0.25  # TCP's shortest time-out, for which one connection may hold up the stream
@@ -205,31 +206,17 @@ def _choose_connections(
     peers: Peers, round_trip_s: float, most: int, is_fixed: bool
 ) -> tuple[float, ConnectionPlan]:
     """Return the bandwidth over several connections, and how many to use."""
-    with contextlib.ExitStack() as cleanup:
-        links: dict[int, Stripes] = {}
-        for peer in {_neighbor(peers, 1), _neighbor(peers, -1)} if _measures(peers) else ():
-            links[peer] = Stripes(peers, peer, _TAG, ConnectionPlan(most, most))
-            cleanup.callback(links[peer].close)
-
-        def rate(size: int, count: int) -> float:
-            own_s = _striped_message_s(peers, links, size, count) if links else 0.0
-            (seconds,) = _worst(peers, [own_s])
-            return size / max(seconds - round_trip_s / 2, seconds / 2)
-
-        size, wanted_s = MIB // 4, max(_PROBE_S, 5 * round_trip_s)
-        rate(1, most)  # opens the connections
-        while size / (best := rate(size, most)) < wanted_s and size < 32 * MIB:
-            size = int(min(1.5 * wanted_s * best, 8 * size, 32 * MIB))
-        best = max(best, rate(size, most))  # one retransmission time-out spoils a measurement
-        if is_fixed:
-            return best, ConnectionPlan(most, most)
-        # TCP recovers from a loss without a time-out only if it has several packets in flight.
-        count = min(max(int(best * round_trip_s) // 2**14, 4), most, _MOST_AT_FIRST)
-        most = min(2 * count, most)
-        while count > 1 and (fewer := rate(size, max(count // 4, 1))) > GAIN * best:
-            if fewer <= GAIN * rate(size, count):  # the first may have met a busy moment
-                break
-            best, count = fewer, max(count // 4, 1)
+    best = _striped_rate(peers, round_trip_s, most, _TAG)
+    if is_fixed:
+        return best, ConnectionPlan(most, most)
+    # TCP recovers from a loss without a time-out only if it has several packets in flight.
+    count = min(max(int(best * round_trip_s) // 2**14, 4), most, _MOST_AT_FIRST)
+    # Few connections look good on a lossy link too, until they have met their first losses.
+    if count >= 8:
+        fewer = _striped_rate(peers, round_trip_s, count // 4, _TAG + 1)
+        if fewer > _CLEAR_GAIN * best:
+            best, count = fewer, count // 4
+    most = min(2 * count, most)
     # At several Gbit/s the CPU may be the limit, and a single connection needs no copies.
     # Beyond two ranks, several connections share each link already, and more often cost time.
     prefers_one = best > 250e6 or peers.world > 2
@@ -238,9 +225,27 @@ def _choose_connections(
     return best, ConnectionPlan(most, count, max(1.0, 16 * round_trip_s))
 
 
-def _striped_message_s(peers: Peers, links: dict[int, Stripes], size: int, count: int) -> float:
+def _striped_rate(peers: Peers, round_trip_s: float, count: int, tag: int) -> float:
+    """Bytes per second over new connections, with messages that outlast TCP's slow start."""
+    with contextlib.ExitStack() as cleanup:
+        links: dict[int, Stripes] = {}
+        for peer in {_neighbor(peers, 1), _neighbor(peers, -1)} if _measures(peers) else ():
+            links[peer] = Stripes(peers, peer, tag, ConnectionPlan(count, count))
+            cleanup.callback(links[peer].close)
+
+        def rate(size: int) -> float:
+            (seconds,) = _worst(peers, [_striped_message_s(peers, links, size) if links else 0.0])
+            return size / max(seconds - round_trip_s / 2, seconds / 2)
+
+        size, wanted_s = MIB // 4, max(_PROBE_S, 5 * round_trip_s)
+        rate(1)  # opens the connections
+        while size / (best := rate(size)) < wanted_s and size < 32 * MIB:
+            size = int(min(1.5 * wanted_s * best, 8 * size, 32 * MIB))
+        return max(best, rate(size))  # one retransmission time-out spoils a measurement
+
+
+def _striped_message_s(peers: Peers, links: dict[int, Stripes], size: int) -> float:
     forward, backward = links[_neighbor(peers, 1)], links[_neighbor(peers, -1)]
-    forward.count.in_use = count
     outgoing, incoming = np.zeros(size, np.uint8), np.empty(size, np.uint8)
     began = time.monotonic()
     for transfer in (backward.receive(incoming), forward.send(outgoing)):
