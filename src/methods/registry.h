@@ -9,6 +9,7 @@ namespace gradwire::lossy {
 struct ParsedMethod {
   std::string canonical;  ///< see Spec::canonical
   MethodPtr method;
+  // NOLINTNEXTLINE(readability-redundant-member-init): lets a designated initializer omit it
   std::string_view name = {};  ///< of the entry
   bool is_experimental = false;
 };
