@@ -292,6 +292,7 @@ def sharded_over_nodes(rank, world, device):
         results.append(train(model))
         state.close()
     assert results[0] == results[1]
+    assert any(call.ranks == 2 for call in simulation.take_collectives()) or accelerator.REAL
 
 
 def test_fsdp2_shards_over_nodes():

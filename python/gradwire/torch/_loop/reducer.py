@@ -304,7 +304,9 @@ class LossyReducer:
             if mean is not buffer:
                 buffer.copy_(mean)
                 is_whole = layout.operation == ALL_REDUCE  # else only this rank's shard has means
-                own = buffer if is_whole else buffer.view(self.means.world, -1)[self.means.rank]
+                means = self.means
+                index, count = means.place if layout.is_split else (means.rank, means.world)
+                own = buffer if is_whole else buffer.view(count, -1)[index]
                 now.overflows |= not _is_finite(own)
         if self._is_ddp and self._watch.carried:
             for name, part in slices(layout, buffer).items():

@@ -256,7 +256,13 @@ class LossyMeans:
             else:
                 coders = [self.local_group.coders.get(name, 0) for name, _, _ in named]
                 bucket = make(named, self.rank, self._nodes.numbers, coders)
-                if layout.is_split:
+                if layout.is_split and layout.operation != ALL_REDUCE:
+                    count, position = len(layout.names), self._nodes.position
+                    firsts = [count * ranks[position] for ranks in self._nodes.members]
+                    self._shares[layout.bucket] = make(
+                        [t for k in firsts for t in named[k : k + count]]
+                    )
+                elif layout.is_split:
                     own = zip(named, coders, strict=True)
                     self._shares[layout.bucket] = make(
                         [tensor for tensor, coder in own if coder == self._nodes.position]

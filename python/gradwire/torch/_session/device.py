@@ -91,7 +91,9 @@ class DeviceSession(Session):
     def _is_split(self, layout: Layout, source: torch.Tensor) -> bool:
         if not (self._splits and _compat.has_streams(source) and is_exchanged(source)):
             return False
-        return not layout.names or (self.options.is_hierarchical and layout.operation == ALL_REDUCE)
+        if layout.names and layout.operation != ALL_REDUCE:
+            return self.lossy is not None and not self.lossy.means.state.spans_model
+        return not layout.names or self.options.is_hierarchical
 
     def _take_share(
         self, transfer: Transfer, layout: Layout, source: torch.Tensor, divisor: int
@@ -125,7 +127,7 @@ class DeviceSession(Session):
     def _prepare(self, layout: Layout, tensor: torch.Tensor) -> torch.Tensor:
         if not layout.is_split:
             return super()._prepare(layout, tensor)
-        if not layout.names:
+        if not _is_by_parameter(layout):
             return PlainSession._prepare(self, layout, tensor)
         # The loop's state needs whole buckets. Other ranks' tensors are zeros, in untouched pages.
         size = tensor.element_size() * sum(map(math.prod, layout.shapes))
@@ -180,7 +182,7 @@ class DeviceSession(Session):
 
     def _pack(self, layout: Layout, buffer: torch.Tensor) -> torch.Tensor:
         """This rank's share of what ``_prepare`` has returned."""
-        if not (layout.is_split and layout.names and self.lossy):
+        if not (_is_by_parameter(layout) and self.lossy):
             return buffer
         return torch.cat([buffer[:0], *self.lossy.means.own_parts(layout, buffer).values()])
 
@@ -201,3 +203,8 @@ class DeviceSession(Session):
         shares, self._shares = self._shares, None
         if shares is not None:
             shares.close(has_failed=has_failed)
+
+
+def _is_by_parameter(layout: Layout) -> bool:
+    """Shares of a lossy all-reduce are whole parameters; all others are equal runs."""
+    return layout.is_split and bool(layout.names) and layout.operation == ALL_REDUCE

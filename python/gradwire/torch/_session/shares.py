@@ -41,7 +41,7 @@ class Shares:
             return self._of_gather(source)
         if divisor != 1:
             source.mul_(1.0 / divisor)
-        if layout.names:
+        if layout.names and layout.operation != REDUCE_SCATTER:
             return self._of_parameters(slices(layout, source), coders)
         if layout.operation == REDUCE_SCATTER:
             rows = source.view(len(self._order), -1)
