@@ -85,10 +85,14 @@ class Attachment:
                 found = "no gradwire state" if spec is None else f"the state of {spec!r}"
                 _logger.warning("the checkpoint has %s; %r starts afresh", found, own.text)
             return
-        if own.is_lossy and world != dist.get_world_size():
-            saved = merge_states([read(r) for r in range(world)], rank, dist.get_world_size())
-        else:
+        ranks = dist.get_world_size()
+        if not own.is_lossy or world == ranks:
             saved = read(rank % world)
+        elif isinstance(self.state, HookState):
+            saved = merge_states([read(r) for r in range(world)], rank, ranks)
+        else:  # it reshards by itself, once every saved state has reached one rank
+            slots = {str(r): read(r)["lossy"][str(r)] for r in range(rank, world, ranks)}
+            saved = read(rank % world) | {"lossy": slots or {str(rank): None}}
         self.state.load_state_dict(saved)
         self._reported = self.state.stats()
 

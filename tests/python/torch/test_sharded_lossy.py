@@ -7,6 +7,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from gradwire import ArgumentError, GradwireError
+from gradwire.integrations._attachment import Attachment
 from gradwire.torch import Rule, ShardedOptimizer, attach, merge_optimizer_states
 from ranks import run_ranks, successes
 from torch import nn
@@ -233,3 +234,18 @@ def check_optimizer(rank, world):
 
 def test_the_sharded_optimizer_resumes_and_follows_a_grad_scaler():
     successes(run_ranks(check_optimizer, 2))
+
+
+def check_files(rank, world, folder):
+    attachment, model = Attachment("topk", {}), shard(Model(), mesh_of(world, 1))
+    attachment.attach(model)
+    attachment.load(folder)
+    train(model, torch.optim.SGD(model.parameters(), 0.01), range(1))
+    dist.barrier()
+    attachment.save(folder)
+    return attachment.state.stats().steps
+
+
+def test_the_integrations_files_resume_on_other_numbers_of_ranks(tmp_path):
+    for steps, world in enumerate((2, 3, 2), 1):
+        assert successes(run_ranks(check_files, world, tmp_path)) == [steps] * world
