@@ -1,6 +1,7 @@
 """The lossy state of an HSDP model through torch.distributed.checkpoint, to another mesh."""
 
 import copy
+import gc
 import logging
 
 import pytest
@@ -72,7 +73,7 @@ class Run:
         """All replicas' arrays in the parameters' shapes, as (replica, element)."""
         rows = []
         for name, p in self.trained().items():
-            padded = torch.zeros(self.hop.shards[name].padded_sharded_param_size)
+            padded = torch.zeros(self.hop.shapes[name])
             if (array := self.lossy.array(name, kind)).size:
                 padded = torch.tensor(array).view_as(padded)
             local = padded[: len(p.to_local())]
@@ -187,8 +188,14 @@ def check_errors(folder, square, tall):
     state = copy.deepcopy(run.state.state_dict())
     if dist.get_rank() == 2:
         state["lossy"]["2"][0]["hops"][0]["lossy"][0] ^= 1
+    orphan = Run(tall, TOPK).state
+    gc.collect()  # a state does not keep its model alive, and does not need it
+    assert (
+        len(orphan.state_dict()["lossy"][str(dist.get_rank())][0]["hops"][0]["placement"]["shards"])
+        == 7
+    )
     with pytest.raises(ArgumentError, match=r"bad magic number.*rank 2"):
-        Run(tall, TOPK).state.load_state_dict(state)
+        orphan.load_state_dict(state)
     dist.broadcast_object_list(first := [state], 0)
     if dist.get_rank() == 0:  # which shows that the same mesh needs no other rank
         run.state.load_state_dict(first[0])

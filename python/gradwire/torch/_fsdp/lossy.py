@@ -19,21 +19,21 @@ class LossyHop:
     def __init__(self, session: PlainSession, shards: Mapping[str, Any], scatters: bool) -> None:
         """shards: FSDP2's record of each parameter, by name. scatters: there are no replicas."""
         self.session, self.scatters = session, scatters
-        self.shards = weakref.WeakValueDictionary(shards)  # they refer to the model
+        self._shards = weakref.WeakValueDictionary(shards)  # they refer to the model
+        self.parameters: dict[str, torch.Tensor] = {n: s.sharded_param for n, s in shards.items()}
+        #: Of this rank's shards, with their padding.
+        self.shapes = {name: tuple(s.padded_sharded_param_size) for name, s in shards.items()}
         self.names: set[str] = set()  #: that have been sent in this pass
-        shapes = {
-            name: tuple(shard.padded_sharded_param_size)
-            for name, shard in shards.items()
-            if shard.sharded_param.requires_grad
-        }
-        self.lossy = session.track(Names.from_mapping(self._parameters()), shapes, scatters)
+        trained = {n: shape for n, shape in self.shapes.items() if self.parameters[n].requires_grad}
+        self.lossy = session.track(Names.from_mapping(self.parameters), trained, scatters)
         if self.lossy is not None:
             discovery.subscribe(self.lossy)
 
     def refresh(self) -> None:
         """``load_state_dict`` and ``to_empty`` replace a model's parameters."""
+        self.parameters |= {name: shard.sharded_param for name, shard in self._shards.items()}
         if self.lossy is not None:
-            self.lossy.follow_parameters(self._parameters())
+            self.lossy.follow_parameters(self.parameters)
 
     def begin(self, names: Iterable[str]) -> None:
         """Call it before FSDP2 touches the gradients of these names."""
@@ -52,9 +52,6 @@ class LossyHop:
         for other in others:  # and a failure in any shard fails it
             other.maximum([0])
         if self.lossy is not None and self.lossy.has_overflowed:
-            for gradient in (self.shards[name].sharded_param.grad for name in names):
+            for gradient in (self._shards[name].sharded_param.grad for name in names):
                 if gradient is not None:
                     values_of(gradient).fill_(math.nan)
-
-    def _parameters(self) -> dict[str, torch.Tensor]:
-        return {name: shard.sharded_param for name, shard in self.shards.items()}

@@ -59,7 +59,7 @@ class _Inventory:
 def placement_of(hop: LossyHop) -> dict[str, Any]:
     """Where a rank's state belongs, in plain values."""
     means = _means_of(hop)
-    parameters = {name: shard.sharded_param for name, shard in hop.shards.items()}
+    parameters = hop.parameters
     meshes = {parameter.device_mesh for parameter in parameters.values()}
     return {
         "meshes": sorted(str(mesh.mesh.tolist()) for mesh in meshes),
@@ -69,7 +69,7 @@ def placement_of(hop: LossyHop) -> dict[str, Any]:
         "shards": {
             name: (
                 tuple(parameter.shape),
-                tuple(hop.shards[name].padded_sharded_param_size),
+                hop.shapes[name],
                 *_compat.local_offsets_and_sizes(parameter),
             )
             for name, parameter in parameters.items()
@@ -89,7 +89,7 @@ def reshard(hops: Sequence[LossyHop], saved: dict[int, dict[str, Any]]) -> None:
     for inventory in inventories:
         for name, kind, shard in inventory.sources:
             sources[name, kind].setdefault((shard.replica, shard.box), shard)
-    owners = {name: _means_of(hop) for hop in hops for name in hop.shards}
+    owners = {name: _means_of(hop) for hop in hops for name in hop.shapes}
     dropped: set[str] = set()
     for (name, kind), shards in sources.items():
         targets = [inventory.targets.get(name) for inventory in inventories]
@@ -161,10 +161,10 @@ def _restart_hop(hop: LossyHop, inventories: Sequence[_Inventory]) -> None:
     """Load the step, the schedules and what is known of the loop, with zero residuals."""
     lossy = hop.lossy
     assert lossy is not None
-    own = set(hop.shards)
+    own = set(hop.shapes)
     outlines = [outline for one in inventories for names, outline in one.outlines if names & own]
     if not outlines:
-        raise ArgumentError(f"state: it is of another model, without {next(iter(hop.shards))}")
+        raise ArgumentError(f"state: it is of another model, without {next(iter(hop.shapes))}")
     loops = [json.loads(outline["loop"]) for outline in outlines]
     loop = {key: value for key, value in loops[0].items() if key not in _OF_THE_MESH}
     loop |= {key: value for key, value in json.loads(lossy.save()).items() if key in _OF_THE_MESH}
