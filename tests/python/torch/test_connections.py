@@ -79,7 +79,7 @@ def check_stream(rank, world):
     dist.barrier()
     link.close()
     assert not [thread for thread in threading.enumerate() if thread.name == "gradwire-link"]
-    assert len(os.listdir("/dev/fd")) == open_files
+    assert len(os.listdir("/dev/fd")) <= open_files  # one of the start may have closed late
 
 
 def test_messages_arrive_whole_and_in_order_over_any_number_of_connections():
