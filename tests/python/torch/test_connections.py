@@ -159,6 +159,7 @@ def check_broken(rank, world, fault):
     listeners, configure, stripes._GRACE_S = [], sockets.configure, 0.2
     model = replicated(spec="lossless", nodes=range(world), connections=3, timeout=60)
     sockets.configure = lambda ends, size: (configure(ends, size), listeners.extend(ends))
+    gradient(model, rank)  # DDP then rebuilds its buckets, which changes the order of summation
     expected = gradient(model, rank).clone()
     dist.barrier()
     if rank == 1 and fault == "closed":
