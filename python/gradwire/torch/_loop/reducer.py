@@ -304,8 +304,8 @@ class LossyReducer:
             if mean is not buffer:
                 buffer.copy_(mean)
                 is_whole = layout.operation == ALL_REDUCE  # else only this rank's shard has means
-                means = self.means
-                index, count = means.place if layout.is_split else (means.rank, means.world)
+                among_ranks = self.means.rank, self.means.world
+                index, count = self.means.place if layout.is_split else among_ranks
                 own = buffer if is_whole else buffer.view(count, -1)[index]
                 now.overflows |= not _is_finite(own)
         if self._is_ddp and self._watch.carried:
