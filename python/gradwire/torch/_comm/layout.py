@@ -74,6 +74,12 @@ class Layout(NamedTuple):
         return [*lines, f"bucket {self.bucket} {count}, {last}"]
 
 
+def slices(layout: Layout, buffer: torch.Tensor) -> dict[str, torch.Tensor]:
+    """The flat view of each named tensor in a bucket."""
+    parts = buffer.split([math.prod(shape) for shape in layout.shapes])
+    return dict(zip(layout.names, parts, strict=True))
+
+
 def dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 

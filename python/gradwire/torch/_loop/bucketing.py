@@ -7,13 +7,12 @@ then a resumed run regroups its gradients as the saved run had them.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
 
-from gradwire.torch._comm.layout import Layout
+from gradwire.torch._comm.layout import Layout, slices
 from gradwire.torch._lossy.means import fingerprint
 
 Plan = list[tuple[int, list[str]]]  #: index and parameter names of each bucket
@@ -24,12 +23,6 @@ class Bucket(NamedTuple):
     layout: Layout
     buffer: Any
     done: Callable[[], None]  #: to be called when the buffer holds the mean
-
-
-def slices(layout: Layout, buffer: Any) -> dict[str, Any]:
-    """The flat view of each parameter in a bucket."""
-    parts = buffer.split([math.prod(shape) for shape in layout.shapes])
-    return dict(zip(layout.names, parts, strict=True))
 
 
 class Bucketing:

@@ -21,11 +21,11 @@ import torch
 from gradwire._core import LossyDelay
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
-from gradwire.torch._comm.layout import ALL_REDUCE, Layout
+from gradwire.torch._comm.layout import ALL_REDUCE, Layout, slices
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._loop import discovery, events
-from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start, slices
+from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start
 from gradwire.torch._loop.clipping import Clipping
 from gradwire.torch._loop.delay import delay_warning
 from gradwire.torch._loop.gradients import GradientWatch

@@ -21,7 +21,7 @@ import torch
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, GradwireError
-from gradwire.torch._comm.layout import ALL_REDUCE, Layout, Shape, dtype_name, memory_shape
+from gradwire.torch._comm.layout import ALL_REDUCE, Layout, Shape, dtype_name, memory_shape, slices
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
@@ -274,7 +274,7 @@ class LossyMeans:
         """Views of the tensors in a bucket that this rank codes for its node."""
         assert self.local_group is not None
         coders, position = self.local_group.coders, self._nodes.position
-        parts = zip(layout.names, buffer.split(list(map(math.prod, layout.shapes))), strict=True)
+        parts = slices(layout, buffer).items()
         return {name: part for name, part in parts if coders.get(name, 0) == position}
 
     def exchange(self, layout: Layout, data: Any, step: int) -> _core.Exchange:

@@ -14,10 +14,9 @@ import torch
 import torch.distributed as dist
 
 from gradwire.torch import _compat
-from gradwire.torch._comm.layout import ALL_GATHER, REDUCE_SCATTER, Layout
+from gradwire.torch._comm.layout import ALL_GATHER, REDUCE_SCATTER, Layout, slices
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import disconnect
-from gradwire.torch._loop.bucketing import slices
 
 #: A rank's share, and what completes the operation once the share holds the exchange's result.
 Share = tuple[torch.Tensor, Callable[[], None] | None]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import io
 import logging
 import math
@@ -18,6 +17,7 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.support import check_support
+from gradwire.torch._lossy.means import fingerprint
 from gradwire.torch._session.joining import Wishes, open_session
 from gradwire.torch._stats import Counters
 from gradwire.torch._zero.lossy import LossyGradients
@@ -101,13 +101,13 @@ class Reducer:
         The same message carries what ``reduce`` needs, which is returned. It has one length for all
         operations, so that ranks in different ones get an error and remain usable.
         """
-        digest = int.from_bytes(hashlib.sha256("\n".join(lines).encode()).digest()[:7], "little")
+        digests = fingerprint("\n".join(lines))
 
         def combine(_: Any) -> list[int]:
             is_reduced = self._overlap.is_idle() and self._clipped is not None
             is_due = not is_reduced or self._clipped != self._checksums()
             used = [one.parameter.grad is not None for one in self._owned]
-            return self._session.maximum([digest, -digest, is_due, *used, *self._overlap.numbers()])
+            return self._session.maximum([*digests, is_due, *used, *self._overlap.numbers()])
 
         largest, least, *joined = self._session.call(lines[0], combine)
         if largest != -least:
