@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
@@ -120,6 +121,8 @@ class LossyState {
   void end_step(bool applied);
   /// All parameters' state and the number of steps.
   std::vector<std::uint8_t> save() const;
+  /// The same bytes in consecutive pieces, each valid during its call. The state is not copied.
+  void save(const std::function<void(std::span<const std::uint8_t>)>& sink) const;
   /// Replaces the state. Throws, changing nothing, Error(invalid_argument) where the spec is
   /// another, Error(unsupported | truncated | corrupt) for bytes that are no state. Parameters get
   /// theirs when a bucket names them; a shape that differs is refused then. A state of release
@@ -134,6 +137,9 @@ class LossyState {
   /// and so on. If there is no such rank, `old` is any one state, for what all ranks share.
   static std::vector<std::uint8_t> inherit(std::span<const std::vector<std::uint8_t>> old,
                                            unsigned rank, unsigned world);
+  /// The state for a rank whose own is lost, from any other rank's: its residuals are zero.
+  static std::vector<std::uint8_t> without_residuals(std::span<const std::uint8_t> saved,
+                                                     unsigned rank, unsigned world);
   /// What this state can `load` of one that any rank of any world has saved for other tensors: the
   /// step, and what belongs to no single tensor.
   std::vector<std::uint8_t> without_tensors(std::span<const std::uint8_t> saved) const;
@@ -165,8 +171,8 @@ class LossyState {
   /// Each tensor's name and the spec that rules or a policy give it for the next step.
   std::vector<std::pair<std::string, std::string>> plan() const;
   /// Not empty while a policy cannot meet its target, or if a method needs another optimizer or
-  /// rate.
-  std::string warning() const;
+  /// rate. `with_adam`: the optimizer is, or may be, Adam or a variant of it.
+  std::string warning(bool with_adam = true) const;
   PolicyStatus status() const;
   /// Whether the method has state that belongs to no single tensor, as policies and lgc do.
   bool spans_model() const;

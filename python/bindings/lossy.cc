@@ -2,6 +2,7 @@
 // it.
 #include "gradwire/lossy.h"
 
+#include <algorithm>
 #include <memory>
 #include <optional>
 #include <string>
@@ -82,6 +83,21 @@ nb::ndarray<nb::numpy, Float, nb::ndim<1>> view_of(std::span<Float> values) {
   return {values.data(), {values.size()}};
 }
 
+std::size_t saved_size(const LossyState& state) {
+  std::size_t size = 0;
+  state.save([&size](std::span<const std::uint8_t> piece) { size += piece.size(); });
+  return size;
+}
+
+void save_into(const LossyState& state, const OutputBytes& output) {
+  std::span<std::uint8_t> rest = span_of(output);
+  state.save([&rest](std::span<const std::uint8_t> piece) {
+    if (piece.size() > rest.size()) throw nb::value_error("output is smaller than saved_size");
+    std::ranges::copy(piece, rest.begin());
+    rest = rest.subspan(piece.size());
+  });
+}
+
 nb::bytes network_of(const LossyState& state) {
   const auto bytes = state.network();
   return nb::bytes(bytes.data(), bytes.size());
@@ -127,6 +143,11 @@ void bind_lossy(nb::module_& module) {
       .def(
           "load", [](LossyState& state, const nb::bytes& bytes) { state.load(bytes_of(bytes)); },
           "state"_a)
+      .def(
+          "load", [](LossyState& state, const InputBytes& bytes) { state.load(span_of(bytes)); },
+          "state"_a.noconvert())
+      .def_prop_ro("saved_size", &saved_size)
+      .def("save_into", &save_into, "output"_a.noconvert())
       .def_prop_ro("wants_samples", &LossyState::wants_samples)
       .def_prop_ro("wants_network", &LossyState::wants_network)
       .def("take_samples", &take_samples)
@@ -144,7 +165,9 @@ void bind_lossy(nb::module_& module) {
       .def_prop_ro("spans_model", &LossyState::spans_model)
       .def_prop_ro("is_plain", &LossyState::is_plain)
       .def("note_plain", &LossyState::note_plain, "seconds"_a)
-      .def_prop_ro("warning", &LossyState::warning)
+      .def_prop_ro("warning", [](const LossyState& state) { return state.warning(); })
+      .def_prop_ro("warning_without_adam",
+                   [](const LossyState& state) { return state.warning(false); })
       .def_prop_ro("resync_interval", &LossyState::resync_interval)
       .def(
           "adjust",
@@ -184,6 +207,12 @@ void bind_lossy(nb::module_& module) {
             return to_bytes(state.without_tensors(bytes_of(saved)));
           },
           "saved"_a)
+      .def_static(
+          "without_residuals",
+          [](const InputBytes& saved, unsigned rank, unsigned world) {
+            return to_array(LossyState::without_residuals(span_of(saved), rank, world));
+          },
+          "saved"_a.noconvert(), "rank"_a, "world"_a)
       .def_static("inherit", &merge_states<LossyState::inherit>, "states"_a, "rank"_a, "world"_a)
       .def_static("merge", &merge_states<LossyState::merge>, "states"_a, "rank"_a, "world"_a);
   nb::class_<LossyBucket>(module, "LossyBucket")

@@ -257,16 +257,20 @@ void Feedback::after(std::span<const std::uint32_t> indices) {
 
 // Bytes: version (u8, 1), kind (u8), dimensions (varint), lengths (varints), then the buffers of
 // the kind, n f32 each: error, momentum.
-Bytes Feedback::save() const {
+void Feedback::save(const ByteSink& sink) const {
   Bytes bytes;
   ByteWriter out(bytes);
   out.u8(kVersion);
   out.u8(static_cast<std::uint8_t>(options_.kind));
   out.varint(shape_.size());
   for (const std::uint64_t length : shape_) out.varint(length);
-  out.bytes(bytes_of(error_));
-  out.bytes(bytes_of(momentum_));
-  return bytes;
+  sink(bytes);
+  sink(bytes_of(error_));
+  sink(bytes_of(momentum_));
+}
+
+Bytes Feedback::save() const {
+  return source_bytes([this](const ByteSink& sink) { save(sink); });
 }
 
 void Feedback::load(ByteSpan bytes) {

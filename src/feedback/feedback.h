@@ -18,6 +18,7 @@
 #include <vector>
 
 #include "base/bytes.h"
+#include "base/sink.h"
 #include "feedback/loops.h"
 
 namespace gradwire::feedback {
@@ -109,6 +110,7 @@ class Feedback {
 
   /// The state as bytes: version, kind, shape, buffers.
   Bytes save() const;
+  void save(const ByteSink& sink) const;
   /// Replaces the state by a saved one. Throws, changing nothing: invalid_argument if it is of
   /// another kind or shape, unsupported for another version, truncated, corrupt.
   void load(ByteSpan bytes);

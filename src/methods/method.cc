@@ -68,6 +68,7 @@ void LossyMethod::declare(SpecInfo& info) const {
   if (!pipeline_.has_feedback() && !pipeline_.server_feedback) return;
   const bool has_momentum = pipeline_.feedback.kind == feedback::FeedbackKind::dgc;
   info.state = pipeline_.has_feedback() ? "tensor" : "shard";
+  if (has_momentum) info.momentum = pipeline_.feedback.momentum;
   info.state_bytes = sizeof(float) * (has_momentum ? 2 : 1);
 }
 

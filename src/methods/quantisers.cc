@@ -49,6 +49,7 @@ MethodPtr make_qsgd(Spec& spec) {
 MethodPtr make_terngrad(Spec& spec) {
   spec.describe("Three levels with stochastic rounding", "unbiased unless clipped",
                 "Wen et al. 2017");
+  spec.mark_experimental();
   QuantiseOptions options{.kind = QuantiserKind::ternary};
   spec.tune("dense_below=4096");
   options.bucket_values = read_bucket(spec, "0");
@@ -61,6 +62,7 @@ MethodPtr make_terngrad(Spec& spec) {
 
 MethodPtr make_natural(Spec& spec) {
   spec.describe("Stochastic rounding to powers of two", "unbiased", "Horvath et al. 2019");
+  spec.mark_experimental();
   const Pipeline pipeline =
       with_optional_feedback(spec, QuantiseOptions{.kind = QuantiserKind::natural});
   return from_pipeline(spec, pipeline, read_aggregation(spec));
@@ -69,6 +71,7 @@ MethodPtr make_natural(Spec& spec) {
 MethodPtr make_sign(Spec& spec) {
   spec.describe("Majority vote of signs, scaled by the mean magnitude",
                 "biased, without error feedback", "Bernstein et al. 2018");
+  spec.mark_experimental();
   Pipeline pipeline = scaled_signs(spec);
   pipeline.majority = true;
   pipeline.caveat =
@@ -83,6 +86,7 @@ MethodPtr make_sign(Spec& spec) {
 MethodPtr make_efsign(Spec& spec) {
   spec.describe("Signs scaled by the mean magnitude, with error feedback",
                 "biased, with error feedback", "Karimireddy et al. 2019");
+  spec.mark_experimental();
   Pipeline pipeline = signs_with_feedback(spec);
   pipeline.server_feedback = pipeline.has_feedback();
   return from_pipeline(spec, pipeline, read_aggregation(spec));
@@ -92,6 +96,7 @@ MethodPtr make_onebit(Spec& spec) {
   spec.describe("Scaled signs in both phases of the all-reduce",
                 "biased, with error feedback in both phases",
                 "Seide et al. 2014; Zhong et al. 2021 (BytePS-Compress)");
+  spec.mark_experimental();
   Pipeline pipeline = signs_with_feedback(spec);
   pipeline.server_feedback = spec.flag("server_feedback", true, "error feedback for the means too");
   return from_pipeline(spec, pipeline, Aggregation::two_shot);

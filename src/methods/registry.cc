@@ -51,12 +51,18 @@ constexpr auto kUseNames = std::to_array<UseNames>({
     {.use = Use::pipelines, .operation = "stage transfer", .listed = "pipelines"},
 });
 
+MethodPtr make_method(const Entry& entry, Spec& spec) {
+  MethodPtr method = entry.make(spec);
+  spec.read_defaults();
+  return method;
+}
+
 /// Owns the text that a public Method points to.
 class Listing {
  public:
   Method fill(const Entry& entry) {
     Spec spec({.name = entry.name, .words = {}});
-    const MethodPtr method = entry.make(spec);
+    const MethodPtr method = make_method(entry, spec);
     text_ = spec.description();
     if (entry.family == Family::lossy) text_.traits.insert(0, "lossy, ");
     for (const auto& [name, range, fallback, help] : text_.parameters)
@@ -111,17 +117,17 @@ std::size_t find_outer_plus(std::string_view text) {
 
 /// Also rejects the parameters that the entry does not read.
 MethodPtr make_checked(const Entry& entry, Spec& spec) {
-  if (spec.words().empty()) return entry.make(spec);
+  if (spec.words().empty()) return make_method(entry, spec);
   // Not from the listings: policies parse their candidates while those are built.
   Spec bare({.name = entry.name, .words = {}});
-  entry.make(bare);
+  make_method(entry, bare);
   const Spec::Description& known = bare.description();
   if (known.parameters.empty())
     fail(ErrorKind::invalid_argument, "method '{}' takes no parameters", entry.name);
   try {
     for (const SpecWord& word : spec.words())
       find_name(formatted("{}: parameter", entry.name), word.key, known.parameters);
-    return entry.make(spec);
+    return make_method(entry, spec);
   } catch (const Error& error) {
     if (known.usage.empty()) throw;
     fail(error.kind(), "{}; {}", error.what(), known.usage);
@@ -173,6 +179,7 @@ ParsedMethod parse_spec(std::string_view text, Defaults defaults) {
       .method = std::move(method),
       .name = entry.name,
       .is_experimental = spec.description().is_experimental,
+      .dropped_defaults = spec.description().dropped,
   };
 }
 
@@ -181,6 +188,7 @@ SpecInfo info_of(const ParsedMethod& parsed) {
   parsed.method->declare(info);
   info.stages.insert(info.stages.begin(), parsed.name);
   info.is_experimental = parsed.is_experimental;
+  info.dropped_defaults = parsed.dropped_defaults;
   info.operations.clear();  // of a second stage
   for (const UseNames& names : kUseNames)
     if (parsed.method->supports(names.use)) info.operations.push_back(names.operation);

@@ -12,6 +12,8 @@ struct ParsedMethod {
   // NOLINTNEXTLINE(readability-redundant-member-init): lets a designated initializer omit it
   std::string_view name = {};  ///< of the entry
   bool is_experimental = false;
+  // NOLINTNEXTLINE(readability-redundant-member-init): as above
+  std::vector<std::string> dropped_defaults = {};  ///< see SpecInfo
 };
 
 /// Any spec. Throws invalid_argument for an unknown name or parameter, and for an invalid value or

@@ -61,9 +61,11 @@ std::string MethodRules::spec_of(const TensorCoder& coder) const {
   return rule.method->chosen_spec(coder.name()).value_or(rule.canonical);
 }
 
-std::string MethodRules::warning() const {
-  for (const ParsedMethod& parsed : methods_)
-    if (std::string text = parsed.method->warning(); !text.empty()) return text;
+std::string MethodRules::warning(bool with_adam) const {
+  for (const ParsedMethod& parsed : methods_) {
+    std::string text = parsed.method->warning();
+    if (!text.empty() && (with_adam || text != kMeantForSgd)) return text;
+  }
   return {};
 }
 

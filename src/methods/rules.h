@@ -22,7 +22,7 @@ class MethodRules {
   std::string spec_of(const TensorCoder& coder) const;
 
   /// The first warning of any method.
-  std::string warning() const;
+  std::string warning(bool with_adam) const;
   void prepare(unsigned world);
   exchange::ExchangeFactory plan(const exchange::LossyLayout& layout);
 

@@ -27,6 +27,7 @@ MethodPtr make_topk(Spec& spec) {
 MethodPtr make_randomk(Spec& spec) {
   spec.describe("Random elements from a shared seed; no indices are sent",
                 "unbiased (or with error feedback)", "Stich et al. 2018; Wangni et al. 2018");
+  spec.mark_experimental();
   spec.tune("keep=0.1,min_count=2048,unbiased=false,feedback=true", "keep/unbiased/feedback");
   Pipeline pipeline;
   pipeline.select = selector({.selector = Selector::random_k});
@@ -79,7 +80,14 @@ MethodPtr make_dgc(Spec& spec) {
   pipeline.values = read_values(spec, "f16");
   feedback::FeedbackOptions& options = pipeline.feedback;
   options.kind = feedback::FeedbackKind::dgc;
-  options.momentum = spec.number<float>("momentum", "0.9", 0, 0.999999, "local momentum; 0: none");
+  spec.tune_on_request("momentum", "optimizer");
+  const Spec::Text momentum =
+      spec.text("momentum", "0.9", "0 to 0.999999, or optimizer",
+                "local momentum; optimizer, which defaults=tuned chooses: only SGD's");
+  pipeline.takes_momentum = momentum == "optimizer";
+  options.momentum = pipeline.takes_momentum
+                         ? 0
+                         : static_cast<float>(parse_number("momentum", momentum, 0, 0.999999));
   options.nesterov = spec.flag("nesterov", false, "use Nesterov momentum");
   options.mask = spec.flag("mask", true, "clear the momentum of the elements sent");
   options.clip_norm =

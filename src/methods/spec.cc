@@ -38,6 +38,41 @@ void Spec::tune(Text values, Text unless) {
     tunings_[key] = {.value = value, .unless = key == unless ? Text() : unless, .plain = {}};
 }
 
+void Spec::tune_on_request(Text key, Text value) {
+  if (stated_defaults() == Defaults::tuned && !sets(key)) imply(key, value);
+}
+
+void Spec::read_defaults() {
+  if (tunings_.empty()) return;
+  choice("defaults", "auto", {"auto", "tuned", "plain"},
+         "what auto stands for in the other parameters, whichever of them the spec sets");
+  std::erase_if(given_.words, [](const SpecWord& word) { return word.key == "defaults"; });
+}
+
+std::optional<Defaults> Spec::stated_defaults() const {
+  const auto word = std::ranges::find(given_.words, Text("defaults"), &SpecWord::key);
+  if (word == given_.words.end() || word->value == "auto") return {};
+  return word->value == "tuned" ? Defaults::tuned : Defaults::plain;
+}
+
+void Spec::imply(Text key, Text value) {
+  std::erase_if(given_.words, [key](const SpecWord& word) { return word.key == key; });
+  given_.words.push_back({.key = key, .value = value});
+}
+
+Spec::Text Spec::resolve(Text key, const Tuning& tuning) {
+  const bool is_tuned = defaults_ == Defaults::tuned && !sets(tuning.unless);
+  const Text usual = is_tuned ? tuning.value : tuning.plain;
+  if (const std::optional<Defaults> stated = stated_defaults()) {
+    const Text wanted = stated == Defaults::tuned ? tuning.value : tuning.plain;
+    if (wanted != usual) imply(key, wanted);
+    return wanted;
+  }
+  if (defaults_ == Defaults::tuned && usual != tuning.value && !is_among(key, tuning.unless))
+    description_.dropped.push_back(formatted("{}={}", key, tuning.value));
+  return usual;
+}
+
 bool Spec::sets(Text keys) const {
   return std::ranges::any_of(given_.words, [keys](const SpecWord& word) {
     return is_among(word.key, keys) && word.value != "auto";
@@ -60,7 +95,7 @@ Spec::Text Spec::text(Text key, Text fallback, std::string allowed, Text help) {
     if (value != plain)
       parameter.help += formatted(" in training{}{}, otherwise {}",
                                   unless.empty() ? "" : " without ", unless, plain);
-    if (!sets(key)) return defaults_ == Defaults::tuned && !sets(unless) ? value : plain;
+    if (!sets(key)) return resolve(key, found->second);
   }
   const auto word = std::ranges::find(given_.words, key, &SpecWord::key);
   if (word == given_.words.end()) return fallback;

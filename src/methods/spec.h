@@ -33,6 +33,7 @@ class Spec {
     std::string usage;  ///< if not empty, ends the errors about parameters
     std::vector<Parameter> parameters;
     bool is_experimental = false;
+    std::vector<std::string> dropped;  ///< see SpecInfo::dropped_defaults
   };
 
   explicit Spec(SpecStage given, Defaults defaults = Defaults::plain,
@@ -47,6 +48,12 @@ class Spec {
   /// otherwise for the fallback of the read. Checkpoints depend on both: changing a released one
   /// takes a new Defaults.
   void tune(Text values, Text unless = {});
+  /// Gives a parameter that is read later this value, but only with `defaults=tuned` in the spec.
+  void tune_on_request(Text key, Text value);
+  /// Reads `defaults`, if anything is tuned. The registry calls it after the method's own reads.
+  void read_defaults();
+  /// Takes over Description::dropped of a method inside this one.
+  void note_dropped(const std::vector<std::string>& dropped) { description_.dropped = dropped; }
 
   template <typename T = unsigned>
   T integer(Text key, Text fallback, std::uint64_t min, std::uint64_t max, Text help) {
@@ -83,6 +90,11 @@ class Spec {
   };
 
   bool sets(Text keys) const;  ///< any of them
+  std::optional<Defaults> stated_defaults() const;
+  /// Writes a parameter out, so that the canonical spec needs no `defaults`.
+  void imply(Text key, Text value);
+  /// The value of a tuned parameter that the spec leaves open.
+  Text resolve(Text key, const Tuning& tuning);
   static std::string range(std::uint64_t min, std::uint64_t max);
   static std::string range(double min, double max);
   static std::string range(const std::vector<Text>& words);

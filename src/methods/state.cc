@@ -35,11 +35,6 @@ std::string read_text(ByteReader& in, const char* field) {
   return {bytes.begin(), bytes.end()};
 }
 
-void write_bytes(ByteSpan bytes, ByteWriter& out) {
-  out.varint(bytes.size());
-  out.bytes(bytes);
-}
-
 Saved parse(ByteSpan bytes) {
   ByteReader in(bytes);
   if (in.u32("magic") != kStateMagic)
@@ -70,25 +65,40 @@ Saved parse(ByteSpan bytes) {
   return saved;
 }
 
-Bytes serialise(const Saved& saved) {
+/// Everything before the tensors, of which there are `count`.
+void write_head(const Saved& saved, std::size_t count, const ByteSink& sink) {
   Bytes bytes;
   ByteWriter out(bytes);
   out.u32(kStateMagic);
   out.u8(saved.defaults == lossy::Defaults::plain ? kPlainVersion : kTunedVersion);
-  write_bytes(bytes_of(saved.spec), out);
-  out.varint(saved.rank);
-  out.varint(saved.world);
-  out.varint(saved.step);
-  write_bytes(saved.shared, out);
-  out.varint(saved.tensors.size());
-  for (const auto& [name, tensor] : saved.tensors) {
-    write_bytes(bytes_of(name), out);
-    out.varint(tensor.shape.size());
-    for (const std::uint64_t dim : tensor.shape) out.varint(dim);
-    out.varint(tensor.is_exact);
-    write_bytes(tensor.state, out);
-  }
-  return bytes;
+  sink(bytes);
+  sink_sized(bytes_of(saved.spec), sink);
+  sink_varint(saved.rank, sink);
+  sink_varint(saved.world, sink);
+  sink_varint(saved.step, sink);
+  sink_sized(saved.shared, sink);
+  sink_varint(count, sink);
+}
+
+/// Everything before a tensor's state.
+void write_tensor_head(std::string_view name, std::span<const std::uint64_t> shape, bool is_exact,
+                       const ByteSink& sink) {
+  sink_sized(bytes_of(name), sink);
+  sink_varint(shape.size(), sink);
+  for (const std::uint64_t dim : shape) sink_varint(dim, sink);
+  sink_varint(is_exact ? 1 : 0, sink);
+}
+
+void write_loaded(std::string_view name, const Loaded& tensor, const ByteSink& sink) {
+  write_tensor_head(name, tensor.shape, tensor.is_exact, sink);
+  sink_sized(tensor.state, sink);
+}
+
+Bytes serialise(const Saved& saved) {
+  return source_bytes([&saved](const ByteSink& sink) {
+    write_head(saved, saved.tensors.size(), sink);
+    for (const auto& [name, tensor] : saved.tensors) write_loaded(name, tensor, sink);
+  });
 }
 
 void check_spec(const Saved& saved, std::string_view spec) {
@@ -269,7 +279,7 @@ std::vector<std::pair<std::string, std::string>> LossyState::plan() const {
   return specs;
 }
 
-std::string LossyState::warning() const { return state_->methods.warning(); }
+std::string LossyState::warning(bool with_adam) const { return state_->methods.warning(with_adam); }
 
 bool LossyState::spans_model() const { return state_->methods.base().spans_model(); }
 
@@ -386,15 +396,25 @@ std::span<const std::uint8_t> LossyState::network() const noexcept {
 }
 
 std::vector<std::uint8_t> LossyState::save() const {
-  Saved saved{state_->methods.canonical(), state_->rank, state_->world, state_->step, {}, {}};
-  saved.defaults = state_->methods.defaults();
+  return source_bytes([this](const ByteSink& sink) { save(sink); });
+}
+
+void LossyState::save(const ByteSink& sink) const {
+  Saved head{state_->methods.canonical(), state_->rank, state_->world, state_->step, {}, {}};
+  head.defaults = state_->methods.defaults();
   const ByteSpan shared = state_->methods.base().shared_state();
-  saved.shared.assign(shared.begin(), shared.end());
-  for (const auto& [name, coder] : state_->coders)
-    saved.tensors.emplace(
-        name, Loaded{{coder.shape().begin(), coder.shape().end()}, coder.is_exact(), coder.save()});
-  for (const auto& [name, waiting] : state_->loaded) saved.tensors.emplace(name, waiting);
-  return serialise(saved);
+  head.shared.assign(shared.begin(), shared.end());
+  write_head(head, state_->coders.size() + state_->loaded.size(), sink);
+  // The two maps have no name in common, and are merged in the order of the names.
+  auto waiting = state_->loaded.begin();
+  for (const auto& known : state_->coders) {
+    for (; waiting != state_->loaded.end() && waiting->first < known.first; ++waiting)
+      write_loaded(waiting->first, waiting->second, sink);
+    write_tensor_head(known.first, known.second.shape(), known.second.is_exact(), sink);
+    sink_sized([&known](const ByteSink& inner) { known.second.save(inner); }, sink);
+  }
+  for (; waiting != state_->loaded.end(); ++waiting)
+    write_loaded(waiting->first, waiting->second, sink);
 }
 
 void LossyState::load(std::span<const std::uint8_t> bytes) {
@@ -448,6 +468,12 @@ std::vector<std::uint8_t> LossyState::without_tensors(std::span<const std::uint8
   state.world = state_->world;
   state.tensors.clear();
   return serialise(state);
+}
+
+std::vector<std::uint8_t> LossyState::without_residuals(std::span<const std::uint8_t> saved,
+                                                        unsigned rank, unsigned world) {
+  exchange::check_rank(rank, world);
+  return merged_state(parse(saved), {}, rank, world);
 }
 
 std::vector<std::uint8_t> LossyState::inherit(std::span<const std::vector<std::uint8_t>> old,

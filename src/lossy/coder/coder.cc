@@ -68,9 +68,9 @@ void for_each_run(std::span<const TensorCoder::Range> owned, std::size_t n, cons
 
 constexpr std::uint8_t kVersion = 1;
 
-void write_floats(std::span<const float> values, ByteWriter& out) {
-  out.varint(values.size());
-  out.bytes(bytes_of(values));
+void write_floats(std::span<const float> values, const ByteSink& sink) {
+  sink_varint(values.size(), sink);
+  sink(bytes_of(values));
 }
 
 /// None, or as many as the tensor has.
@@ -440,28 +440,29 @@ void TensorCoder::note_chosen_sent(std::span<const float> decoded) {
 }
 
 Bytes TensorCoder::save() const {
+  return source_bytes([this](const ByteSink& sink) { save(sink); });
+}
+
+void TensorCoder::save(const ByteSink& sink) const {
   if (pending_ != Pending::nothing || !server_pending_.empty() ||
       (method_state_ && method_state_->is_pending()) || !next_momentum_.empty()) {
     TensorCoder committed = clone();
     committed.commit();
-    return committed.save();
+    committed.save(sink);
+    return;
   }
+  sink(ByteSpan(&kVersion, 1));
+  sink_sized([this](const ByteSink& inner) { feedback_.save(inner); }, sink);
   Bytes bytes;
   ByteWriter out(bytes);
-  out.u8(kVersion);
-  const Bytes kept = feedback_.save();
-  out.varint(kept.size());
-  out.bytes(kept);
   out.varint(sidco_.stages);
   out.varint(sidco_.steps);
   out.u64(std::bit_cast<std::uint64_t>(sidco_.ratio_sum));
   out.u64(std::bit_cast<std::uint64_t>(sidco_.correction));
-  write_floats(dense_momentum_, out);
-  write_floats(server_error_, out);
-  const Bytes own = method_state_ ? method_state_->save() : Bytes();
-  out.varint(own.size());
-  out.bytes(own);
-  return bytes;
+  sink(bytes);
+  write_floats(dense_momentum_, sink);
+  write_floats(server_error_, sink);
+  sink_sized(method_state_ ? method_state_->save() : Bytes(), sink);
 }
 
 void TensorCoder::load(ByteSpan bytes) {

@@ -173,6 +173,7 @@ class TensorCoder {
   void finish_dense(std::span<float> mean);
 
   Bytes save() const;
+  void save(const ByteSink& sink) const;
   /// Throws as Feedback::load does, changing nothing.
   void load(ByteSpan bytes);
   /// Takes the state of a coder of the same tensor; both are between steps.

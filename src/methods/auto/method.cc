@@ -24,13 +24,14 @@ MethodPtr make_auto(Spec& spec) {
   }
   if (parse_stage(text).name == "auto")
     fail(ErrorKind::invalid_argument, "auto: method cannot be auto; name a method such as topk");
-  const auto [canonical, method, name, is_experimental] =
+  const auto [canonical, method, name, is_experimental, dropped] =
       parse_method(text, Use::training, Defaults::tuned);
   if (method->spans_model())
     fail(ErrorKind::invalid_argument,
          "auto: {} works on the whole model and cannot be switched per tensor; use it without auto",
          canonical);
   if (is_experimental) spec.mark_experimental();
+  spec.note_dropped(dropped);
   spec.respell("method", canonical);
   options.names[2] = canonical;
   return std::make_unique<PolicyMethod>(

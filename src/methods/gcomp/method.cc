@@ -8,6 +8,7 @@ MethodPtr make_gcomp(Spec& spec) {
   spec.describe("Fewer mantissa bits for smaller values",
                 "bounded relative error, without error feedback",
                 "GComp, near-lossless gradient compression");
+  spec.mark_experimental();
   MantissaOptions options;
   options.top_bits = spec.integer("bits", "9", 0, 23, "mantissa bits of the largest values");
   options.top_octaves =

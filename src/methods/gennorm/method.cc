@@ -48,6 +48,7 @@ MethodPtr make_gennorm(Spec& spec) {
 MethodPtr make_co3(Spec& spec) {
   spec.describe("Floats of a few bits with a fitted exponent bias",
                 "biased, with decaying error feedback", "Chen et al. 2022 (CO3)");
+  spec.mark_experimental();
   GennormOptions options{.grid = Grid::float_bits};
   options.exponent_bits = spec.integer("exponent_bits", "3", 1, 7, "exponent bits");
   options.fraction_bits =

@@ -321,6 +321,7 @@ class Thc final : public LossyMethod {
 MethodPtr make_thc(Spec& spec) {
   spec.describe("Random rotation, then table indices that are summed as integers",
                 "unbiased except for clipping", "Li et al. 2024 (THC)");
+  spec.mark_experimental();
   ThcOptions options;
   TableOptions& table = options.table;
   table.bits = spec.integer("bits", "4", 1, 8, "bits per table index");
