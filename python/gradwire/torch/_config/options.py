@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, field, replace
+from typing import cast
 
 import gradwire
 from gradwire import _core
@@ -13,7 +14,7 @@ from gradwire.errors import ArgumentError
 from gradwire.torch._comm.connection_count import MOST_CONNECTIONS
 from gradwire.torch._comm.link import Link
 from gradwire.torch._comm.nodes import Nodes
-from gradwire.torch._config.rules import Parameters, Rules, make_rules, unknown_parameters
+from gradwire.torch._config.rules import Parameters, Rule, Rules, make_rules, unknown_parameters
 from gradwire.torch._config.spec import Spec, parse_spec
 
 _WAYS = ("auto", "two_shot", "gather_merge")
@@ -40,6 +41,7 @@ class Options:
     connections: int | None = None  #: between ranks of different nodes; None: chosen from the link
     has_free_order: bool = False  #: the user has named none
     has_device_backend: bool = False  #: the model is on a device that the group serves, as NCCL
+    given: tuple[Spec, ...] = ()  #: the model's spec and the rules', also under GRADWIRE_DISABLE
 
     def way(self, world: int) -> str:
         """The exchange that is used; beyond two ranks, gathering sends more than a ring."""
@@ -89,6 +91,7 @@ def make_options(
 ) -> Options:
     """Check the arguments of ``attach``; GRADWIRE_DISABLE=1 makes every spec "none" alone."""
     parsed, checked = parse_spec(spec), make_rules(rules, parameters)
+    given = (parsed, *(parse_spec(rule.spec) for rule in cast("list[Rule]", rules or [])))
     has_free_order = order is None
     gathered = _one_of("gather", gather, _GATHERS)
     if parsed.bits:
@@ -132,6 +135,7 @@ def make_options(
         shares_residuals=isinstance(local_group, str),
         connections=_count("connections", connections, MOST_CONNECTIONS),
         has_free_order=has_free_order,
+        given=given,
     )
 
 

@@ -5,7 +5,7 @@ In: the string. Out: a ``Spec``. Assumes: nothing of the string.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from gradwire import _core
 from gradwire._options import compress_options
@@ -25,6 +25,10 @@ class Spec:
     is_lossy: bool = False  #: ``method`` or a rule is lossy; the rest is sent losslessly
     options: tuple[tuple[str, str], ...] = ()  #: those given to "lossless"
     bits: int = 0  #: of "blockwise", which has no ``method`` and none of the lossy methods' state
+    # What the canonical text no longer shows:
+    warning: str = field(default="", compare=False)  #: about tuned defaults that are off
+    momentum: float = field(default=0.0, compare=False)  #: that the method applies by itself
+    states_momentum: bool = field(default=False, compare=False)
 
     @property
     def is_auto(self) -> bool:
@@ -92,7 +96,14 @@ def parse_spec(text: object) -> Spec:
             canonical = _core.canonical_method(compact)
         except ArgumentError as error:
             raise ArgumentError(f"spec {text!r}: {error}") from None
-        return Spec(canonical, method=canonical, is_lossy=True)
+        return Spec(
+            canonical,
+            method=canonical,
+            is_lossy=True,
+            warning=_defaults_warning(info.dropped_defaults),
+            momentum=info.momentum,
+            states_momentum="momentum=" in compact or "defaults=plain" in compact,
+        )
     if info.kind == "blockwise":
         bits = int(dict(info.options)["bits"])
         return Spec(f"blockwise(bits={bits})", bits=bits)
@@ -102,6 +113,15 @@ def parse_spec(text: object) -> Spec:
     if info.kind == "auto":
         return Spec(compact, cast, "auto", info.every)
     return Spec(compact, cast, compact.rpartition("+")[2], options=tuple(info.options))
+
+
+def _defaults_warning(dropped: list[str]) -> str:
+    if all(word.startswith("delay=") for word in dropped):
+        return ""  # that one depends on the optimizer, and has its own warning
+    return (
+        f"this spec turns off the tuned defaults {', '.join(dropped)}, which can cost accuracy. "
+        "Add defaults=tuned to keep them, or defaults=plain to silence this"
+    )
 
 
 def _compact(text: str) -> str:

@@ -10,7 +10,6 @@ import copy
 from collections import OrderedDict
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError, UnknownNameError
@@ -167,11 +166,10 @@ def _copy(targets: dict[str, Any], sources: dict[str, Any]) -> None:
 
 
 def _save_residuals(fragment: Fragment) -> dict[str, Any]:
-    parts = fragment.lossy.means.save() if fragment.lossy and not fragment.has_failed else {}
-    return {key: torch.frombuffer(bytearray(b), dtype=torch.uint8) for key, b in parts.items()}
+    return fragment.lossy.means.save() if fragment.lossy and not fragment.has_failed else {}
 
 
 def _load_residuals(fragment: Fragment, parts: dict[str, Any]) -> LossyReducer | None:
     if lossy := fragment.error_feedback():
-        lossy.means.load({key: part.cpu().numpy().tobytes() for key, part in parts.items()})
+        lossy.means.load({key: part.cpu().numpy() for key, part in parts.items()})
     return lossy

@@ -11,7 +11,6 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
@@ -50,11 +49,7 @@ def load_hops(hops: Sequence[LossyHop], options: Options, state: dict[str, Any])
 
 def _save(hop: LossyHop, lossy: LossyReducer) -> dict[str, Any]:
     """What the session's ``load_state_dict`` takes, and where it belongs."""
-    parts = {
-        name: torch.frombuffer(bytearray(part), dtype=torch.uint8)
-        for name, part in lossy.means.save().items()
-    }
-    return parts | {
+    return lossy.means.save() | {
         "version": 1,
         "spec": lossy.means.state.spec,
         "stats": hop.session.counters.state_dict(),

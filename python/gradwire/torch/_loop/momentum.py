@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 import torch
 
 from gradwire.torch._config.names import Names
+from gradwire.torch._config.spec import Spec
 
 _OFF = (0.0, False)
 _PATIENCE = 10  # steps of other optimizers, after which this model's should have been seen
@@ -20,9 +21,12 @@ class Momentum:
     authors. Other optimizers keep their momentum, and the method's is turned off.
     """
 
-    def __init__(self, names: Names, warn: Callable[[str], None]) -> None:
+    def __init__(self, names: Names, warn: Callable[[str], None], specs: Sequence[Spec]) -> None:
+        """specs: as the user gave them."""
         self.overrides: dict[str, tuple[float, bool]] = {}  #: (momentum, nesterov) by parameter
         self.names, self._warn = names, warn
+        self._has_own = any(spec.momentum for spec in specs)  # else only what SGD hands over
+        self._implied = max((s.momentum for s in specs if not s.states_momentum), default=0.0)
         self._next_buffers: dict[str, Any] = {}
         self._has_optimizer = False
         self._foreign_steps = 0
@@ -32,19 +36,18 @@ class Momentum:
         for name, parameter, group in held_by(optimizer, self.names):
             self._has_optimizer = True
             # Once off it stays off: a sharded optimizer runs an inner SGD on some ranks only.
-            if not momentum_of(group) or self.overrides.get(name) == _OFF:
+            if self.overrides.get(name) == _OFF:
                 continue
-            if type(optimizer) is torch.optim.SGD and group["momentum"] < 1:
+            if not momentum_of(group):
+                if name not in self.overrides:
+                    self._warn_of_added_momentum(optimizer)
+            elif type(optimizer) is torch.optim.SGD and group["momentum"] < 1:
                 self.overrides[name] = (float(group["momentum"]), bool(group["nesterov"]))
                 buffer = optimizer.state.get(parameter, {}).get("momentum_buffer")
                 self._next_buffers[name] = _decay_momentum(parameter, buffer, group)
             elif "betas" in group or _is_known(optimizer):
                 self.overrides[name] = _OFF
-                self._warn(
-                    f"{type(optimizer).__name__} has its own momentum, so momentum correction is "
-                    "turned off and plain error feedback remains. To keep the correction use "
-                    "torch.optim.SGD; to silence this, add momentum=0 to the spec"
-                )
+                self._warn_of_lost_correction(optimizer)
             else:
                 self._warn_of_double_momentum(optimizer)
 
@@ -67,17 +70,35 @@ class Momentum:
             if is_taken_over and name in reduced:
                 buffer = optimizer.state[parameter]["momentum_buffer"]
                 _remove_gradient(parameter, buffer, wanted, group)
-            elif not momentum_of(group) and _bypasses_method(parameter.grad):
+            elif self._has_own and not momentum_of(group) and _bypasses_method(parameter.grad):
                 self._warn(
                     "float64, complex and sparse gradients are sent losslessly and get no momentum "
                     "from the method; give torch.optim.SGD the momentum, which then covers all"
                 )
 
+    def _warn_of_added_momentum(self, optimizer: Any) -> None:
+        if self._implied and _is_known(optimizer):
+            self._warn(
+                f"{type(optimizer).__name__} has no momentum, but the method applies one of "
+                f"{self._implied:.3g}, which makes steps up to {1 / (1 - self._implied):.0f} times "
+                "as large. Add defaults=tuned to the spec to follow the optimizer, or "
+                f"momentum={self._implied:.3g} to silence this"
+            )
+
+    def _warn_of_lost_correction(self, optimizer: Any) -> None:
+        if self._has_own:
+            self._warn(
+                f"{type(optimizer).__name__} has its own momentum, so momentum correction is "
+                "turned off and plain error feedback remains. To keep the correction use "
+                "torch.optim.SGD; to silence this, add defaults=tuned or momentum=0 to the spec"
+            )
+
     def _warn_of_double_momentum(self, optimizer: Any) -> None:
-        self._warn(
-            f"if {type(optimizer).__name__} applies momentum to this model's gradients, it is "
-            "applied twice; add momentum=0 to the spec"
-        )
+        if self._has_own:
+            self._warn(
+                f"if {type(optimizer).__name__} applies momentum to this model's gradients, it is "
+                "applied twice; add momentum=0 to the spec"
+            )
 
 
 def held_by(optimizer: Any, names: Names) -> Iterator[tuple[str, Any, dict[str, Any]]]:

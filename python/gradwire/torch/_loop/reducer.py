@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 
 from gradwire._core import LossyDelay
@@ -111,7 +112,7 @@ class LossyReducer:
     def _watch_momentum(self) -> None:
         corrected = self.names.where(self.means.has_momentum)
         self._has_momentum = bool(corrected.parameters())
-        self._momentum = Momentum(corrected, self.means.warn)
+        self._momentum = Momentum(corrected, self.means.warn, self.means.given)
 
     def bind(self, optimizers: list[torch.optim.Optimizer], scaler: Scaler | None) -> None:
         if any(next(held_by(optimizer, self.names), None) for optimizer in optimizers):
@@ -147,7 +148,7 @@ class LossyReducer:
             loop | ({"coders": local.coders} if local and any(local.coders.values()) else {})
         )
 
-    def load(self, parts: dict[str, bytes], loop: str) -> None:
+    def load(self, parts: dict[str, np.ndarray], loop: str) -> None:
         """parts: for ``LossyMeans.load``. loop: from ``save``."""
         try:
             saved = json.loads(loop)
@@ -201,6 +202,8 @@ class LossyReducer:
         if self._has_momentum:
             self._momentum.after_step(optimizer, self._watch.reduced)
         held = {name: parameter.grad for name, parameter, _ in held_by(optimizer, self.names)}
+        if held and any("betas" in group for group in optimizer.param_groups):
+            self.means.warn_of_method(with_adam=True)
         self._clipping.note_step({name: grad for name, grad in held.items() if grad is not None})
         self._watch.consume(held)
         self._stepped.update(held)

@@ -134,18 +134,22 @@ class LossyMeans:
         self.delays: dict[str, _core.LossyDelay] = {}  #: of the last step, by parameter
         self.may_drift = self._state.resync_interval > 0  #: ranks may get different gradients
         self.wants_resync = False  #: the parameters are to be averaged after the last step
-        self._warn_once()
+        self.given = options.given
+        for spec in options.given:
+            self.warn(spec.warning, spec.text)
+        self.warn_of_method()
 
-    def _warn_once(self) -> None:
-        if not self._has_warned and self._state.warning:
+    def warn_of_method(self, *, with_adam: bool = False) -> None:
+        text = self._state.warning if with_adam else self._state.warning_without_adam
+        if text and not self._has_warned:
             self._has_warned = True
-            self.warn(self._state.warning)
+            self.warn(text)
 
-    def warn(self, text: str) -> None:
+    def warn(self, text: str, spec: str = "") -> None:
         """Log each text once, on rank 0."""
         if self.rank == 0 and text and text not in self._warnings:
             self._warnings.add(text)
-            _logger.warning("%s: %s", self.spec, text)
+            _logger.warning("%s: %s", spec or self.spec, text)
 
     @property
     def state(self) -> _core.LossyState:
@@ -189,10 +193,17 @@ class LossyMeans:
     def set_network(self, network: bytes) -> None:
         self._state.set_network(network)
 
-    def save(self) -> dict[str, bytes]:
-        """Return what is kept, and what a training that goes on has come to."""
-        parts = {"lossy": self._state.save(), "training": self._learning.save()}
-        return {name: part for name, part in parts.items() if part}
+    def save(self, output: np.ndarray | None = None) -> dict[str, torch.Tensor]:
+        """Return the state and that of a network in training, as tensors of bytes.
+
+        output: of at least ``state.saved_size`` bytes, to hold the former.
+        """
+        output = np.empty(self._state.saved_size, np.uint8) if output is None else output
+        self._state.save_into(output)
+        parts = {"lossy": torch.from_numpy(output)}
+        if training := self._learning.save():
+            parts["training"] = torch.frombuffer(bytearray(training), dtype=torch.uint8)
+        return parts
 
     def saved_bound(self) -> int:
         """The largest size of the part "lossy", in any step and on any rank."""
@@ -219,7 +230,7 @@ class LossyMeans:
     def new_backup(self) -> Backup:
         return Backup(self._state)
 
-    def load(self, parts: dict[str, bytes], coders: dict[str, int] | None = None) -> None:
+    def load(self, parts: dict[str, np.ndarray], coders: dict[str, int] | None = None) -> None:
         """Raises ArgumentError for a state of another method, rank, world or shape.
 
         coders: of the ``local_group`` that saved it.
@@ -230,7 +241,7 @@ class LossyMeans:
         if self.local_group is not None:
             self.local_group.resume(coders or {})
             self._buckets.clear()
-        self._learning.load(parts.get("training", b""))
+        self._learning.load(bytes(parts.get("training", b"")))
 
     # --- in a step --------------------------------------------------------------------------------
 
@@ -332,7 +343,7 @@ class LossyMeans:
         self._state.end_step(applied)
         if self.may_drift:
             self.wants_resync = applied and self._state.step % self._state.resync_interval == 0
-        self._warn_once()
+        self.warn_of_method()
         self._learning.end_step(applied=applied)
         self._wanted = replace(self._wanted, learning_rate_ratio=1.0)
 

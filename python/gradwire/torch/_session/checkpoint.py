@@ -6,6 +6,9 @@ has. So "lossy" is padded to a size that depends on the model and the spec alone
 again, without a copy, in one of the numbered slots under "ranks". Rank r of W lists the slots r,
 r + W, ... and fills slot r. For any W the ranks together list all slots, so on loading each rank
 receives exactly the old states that it inherits. ``state_dict`` needs no communication.
+
+The padding matters only for loading checkpoints in which DCP has stored "lossy" as a tensor, as it
+does for those of release 0.2.0. See ``_AnySize``.
 """
 
 from __future__ import annotations
@@ -14,9 +17,10 @@ import contextlib
 import json
 import logging
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 
 from gradwire import _core
@@ -29,16 +33,32 @@ _logger = logging.getLogger("gradwire.torch")
 _SLOTS = 256  # the most ranks from or to which DCP reshards
 _FOOTER = struct.Struct("<QII8s")  # length without padding, rank, world, magic
 _MAGIC = b"GWPADDED"
+_STANDS_IN = "stands_in"  # a key that is never saved: whether the owner coded the same tensors
+
+
+class _AnySize(torch.Tensor):  # type: ignore[misc]
+    """A tensor that DCP stores as an object, so that it loads into a model whose state has another
+    size, as after unfreezing a layer. It is pickled as a plain tensor."""
+
+    def __create_write_items__(self, key: str, _: object) -> list[Any]:
+        from torch.distributed.checkpoint.metadata import MetadataIndex
+        from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
+
+        return [WriteItem(MetadataIndex(key), WriteItemType.BYTE_IO)]
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self.as_subclass(torch.Tensor).__reduce_ex__(protocol)
 
 
 def save_lossy(lossy: LossyReducer | None, stats: dict[str, Any]) -> dict[str, Any]:
     if lossy is None:
         return {}
-    means, parts = lossy.means, lossy.means.save()
-    footer = _FOOTER.pack(len(parts["lossy"]), means.rank, means.world, _MAGIC)
-    state: dict[str, Any] = {"lossy": _to_tensor(parts["lossy"], means.saved_bound(), footer)}
-    if "training" in parts:
-        state["training"] = _to_tensor(parts["training"])
+    means, size = lossy.means, lossy.means.state.saved_size
+    # Zeros take no memory until they are written to.
+    padded = np.zeros(max(size, means.saved_bound()) + _FOOTER.size, np.uint8)
+    _FOOTER.pack_into(padded.data, -_FOOTER.size, size, means.rank, means.world, _MAGIC)
+    state: dict[str, Any] = means.save(padded)
+    state["lossy"] = state["lossy"].as_subclass(_AnySize)
     state["loop"] = lossy.save()
     slots: dict[str, Any] = dict.fromkeys(slot_names(means.rank, means.world))
     slots[str(means.rank)] = ({**state, "stats": stats},)  # DCP does not look into a tuple
@@ -52,9 +72,10 @@ def load_lossy(
     """Returns the statistics that belong to this rank."""
     spec, is_saved = options.spec.text, state.get("lossy") is not None
     if lossy is not None and is_saved:
-        state = {**state, **_own_entries(state, lossy.means)}
+        own = _stand_in if _STANDS_IN in state else _own_entries
+        state = {**state, **own(state, lossy.means)}
         _check_owner(state, lossy.means)
-        parts = {name: _to_bytes(state[name]) for name in ["lossy", "training"] if name in state}
+        parts = {name: _unpadded(state[name]) for name in ["lossy", "training"] if name in state}
         lossy.load(parts, state.get("loop", "{}"))
     elif is_saved and options.is_disabled:
         _logger.warning("GRADWIRE_DISABLE: the residuals of %s are dropped", state.get("spec"))
@@ -95,6 +116,18 @@ def merge_states(states: Sequence[dict[str, Any]], rank: int, world: int) -> dic
     return {**states[rank % len(states)], "lossy": _to_tensor(merged), "ranks": {}}
 
 
+def stand_in_state(states: Mapping[int, dict[str, Any]], rank: int) -> dict[str, Any]:
+    """What a rank loads if its own state is lost: another rank's, without the residuals.
+
+    states: at least one of a run, by rank. Raises ArgumentError.
+    """
+    first = states[min(states)]
+    if (size := node_size(first)) == 0:
+        raise ArgumentError("with nodes of several sizes, every rank needs its own state")
+    alike = [owner for owner in states if (owner - rank) % (size or 1) == 0]
+    return {**(states[alike[0]] if alike else first), _STANDS_IN: bool(alike)}
+
+
 def slot_names(rank: int, world: int) -> list[str]:
     return [str(slot) for slot in range(rank, max(world, _SLOTS), world)]
 
@@ -104,6 +137,13 @@ def _check_owner(state: dict[str, Any], means: LossyMeans) -> None:
     _, rank, world = _read_footer(state["lossy"])
     if world == means.world and rank != means.rank and '"coders"' in str(state.get("loop")):
         raise ArgumentError(f"state: it belongs to rank {rank}, and this is rank {means.rank}")
+
+
+def _stand_in(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:
+    if not state[_STANDS_IN]:
+        return {"lossy": _to_tensor(means.state.without_tensors(_to_bytes(state["lossy"])))}
+    own = _core.LossyState.without_residuals(_unpadded(state["lossy"]), *means.place)
+    return {"lossy": torch.from_numpy(own)}
 
 
 def _own_entries(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:
@@ -134,9 +174,8 @@ def _own_entries(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:
     return {**entries[0], "lossy": _to_tensor(merged)}
 
 
-def _to_tensor(data: bytes, padded: int = 0, footer: bytes = b"") -> Any:
-    buffer = bytearray().join([data, bytes(max(padded - len(data), 0)), footer])
-    return torch.frombuffer(buffer, dtype=torch.uint8)
+def _to_tensor(data: bytes) -> Any:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
 def _read_footer(tensor: Any) -> tuple[int, int, int]:
@@ -150,6 +189,10 @@ def _read_footer(tensor: Any) -> tuple[int, int, int]:
     return length, rank, world
 
 
-def _to_bytes(tensor: Any) -> bytes:
+def _unpadded(tensor: Any) -> np.ndarray:
     length, _, _ = _read_footer(tensor)
-    return bytes(tensor[:length].cpu().numpy())
+    return np.ascontiguousarray(tensor[:length].cpu().numpy())
+
+
+def _to_bytes(tensor: Any) -> bytes:
+    return _unpadded(tensor).tobytes()

@@ -92,6 +92,12 @@ def open_session(
         return Session(options, peers, counters, recovers=recovers)
     decline(parent := user_group(group))
     check(options := options_of(wishes))
+    if momentum := max(spec.momentum for spec in options.given):
+        _logger.warning(
+            "GRADWIRE_DISABLE: the momentum of %.3g that dgc applies is gone; if the optimizer has "
+            "no momentum of its own, give it that",
+            momentum,
+        )
     return PlainSession(options, parent, counters)
 
 
