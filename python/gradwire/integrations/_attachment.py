@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from functools import cache, partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -13,9 +14,9 @@ import torch.distributed as dist
 from gradwire.errors import FileError
 from gradwire.torch import HookState, ShardedState, Stats, attach, merge_states
 from gradwire.torch._config.spec import parse_spec
+from gradwire.torch._session.checkpoint import stand_in_state
 
 _logger = logging.getLogger("gradwire.torch")
-_T = TypeVar("_T")
 
 
 class Attachment:
@@ -100,50 +101,81 @@ class Attachment:
         """Write this rank's file, without communicating."""
         if self.state is None:
             return
-        path = self._path(folder, dist.get_rank())
+        path = _path(folder, self._name, dist.get_rank())
         path.parent.mkdir(parents=True, exist_ok=True)
         unfinished = path.with_suffix(".tmp")
         torch.save({"world": dist.get_world_size(), "state": self.state.state_dict()}, unfinished)
         unfinished.replace(path)
 
     def load(self, folder: str | Path) -> None:
-        """Read the files of ``save``. Raises FileError on all ranks if one of them cannot."""
+        """Read the files of ``save``, without communicating. Raises FileError.
+
+        Some may be missing, because many scripts save on the main process alone.
+        """
         if self.state is None:
             return
+        try:
+            self._load(_StateFiles(Path(folder), self._name))
+        except Exception as error:
+            raise FileError(
+                f"cannot load the gradwire state in {folder}: rank {dist.get_rank()}: "
+                f"{type(error).__name__}: {error}. Restore the files, or remove "
+                "gradwire*_state_*.pt to resume without the residuals"
+            ) from error
 
-        def read(rank: int) -> Any:
-            return torch.load(str(self._path(folder, rank)), "cpu", weights_only=True, mmap=True)
-
-        def describe() -> tuple[str | None, int, Any]:
-            if dist.get_rank() or not any(Path(folder).glob(f"{self._name}_state_*.pt")):
-                return None, 0, None
-            saved = read(0)
-            state = saved["state"]
-            return state["spec"], saved["world"], None if "lossy" in state else state
-
-        # Without error feedback rank 0's state serves all, so the other files may be missing.
-        spec, world, shared = _on_all_ranks(describe, folder)
-        _on_all_ranks(
-            lambda: self.restore(spec, world, lambda rank: shared or read(rank)["state"]), folder
+    def _load(self, files: _StateFiles) -> None:
+        assert self.state is not None
+        rank, spec = dist.get_rank(), files.first.get("spec")
+        if "lossy" not in files.first or spec != self.state.options.spec.text:
+            self.restore(spec, files.world, lambda _: files.first)  # any rank's serves all
+            return
+        needed = [rank] if files.world == dist.get_world_size() else range(files.world)
+        missing = [owner for owner in needed if not files.has(owner)]
+        if not missing or not isinstance(self.state, HookState):
+            self.restore(spec, files.world, files.read)
+            return
+        _logger.warning(
+            "the checkpoint lacks the state of rank %d, so the residuals of rank %d start at zero; "
+            "to keep them, save on all ranks",
+            missing[0],
+            rank,
         )
+        found = {owner: files.read(owner) for owner in range(files.world) if files.has(owner)}
+        self.state.load_state_dict(stand_in_state(found, rank))
+        self._reported = self.state.stats()
 
-    def _path(self, folder: str | Path, rank: int) -> Path:
-        return Path(folder, f"{self._name}_state_{rank}.pt")
+
+class _StateFiles:
+    """The ranks' files in a folder, which are mapped into memory when they are first needed."""
+
+    def __init__(self, folder: Path, name: str) -> None:
+        self._path = partial(_path, folder, name)
+        self._file = cache(partial(_read, self._path))
+        numbers = (path.stem.rpartition("_")[2] for path in folder.glob(f"{name}_state_*.pt"))
+        ranks = [int(number) for number in numbers if number.isdigit()]
+        first = self._file(min(ranks)) if ranks else {"world": 0, "state": {}}
+        self.world: int = first["world"]
+        self.first: dict[str, Any] = first["state"]  #: that of the lowest rank; empty if none
+
+    def has(self, rank: int) -> bool:
+        """A file that an earlier checkpoint has left in the folder does not count."""
+        if not self._path(rank).exists():
+            return False
+        world, state = self._file(rank)["world"], self.read(rank)
+        return world == self.world and _identity(state) == _identity(self.first)
+
+    def read(self, rank: int) -> dict[str, Any]:
+        state: dict[str, Any] = self._file(rank)["state"]
+        return state
 
 
-def _on_all_ranks(function: Callable[[], _T], folder: str | Path) -> _T:
-    """Return rank 0's result, or raise everywhere, so that no rank starts training alone."""
-    outcome: tuple[_T | None, str]
-    try:
-        outcome = function(), ""
-    except Exception as error:
-        outcome = None, f"rank {dist.get_rank()}: {type(error).__name__}: {error}"
-    outcomes: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(outcomes, outcome)
-    if causes := [cause for _, cause in outcomes if cause]:
-        raise FileError(
-            f"cannot load the gradwire state in {folder}: {causes[0]}. Restore the files of all "
-            "ranks, or remove gradwire*_state_*.pt to resume without the residuals"
-        )
-    result: _T = outcomes[0][0]
-    return result
+def _path(folder: str | Path, name: str, rank: int) -> Path:
+    return Path(folder, f"{name}_state_{rank}.pt")
+
+
+def _read(path_of: Callable[[int], Path], rank: int) -> Any:
+    return torch.load(str(path_of(rank)), "cpu", weights_only=True, mmap=True)
+
+
+def _identity(state: dict[str, Any]) -> tuple[str, int]:
+    return state["spec"], state["stats"]["steps"]

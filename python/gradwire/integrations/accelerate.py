@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
 from functools import partial
 from typing import Any
 
@@ -11,8 +10,6 @@ from gradwire.integrations._attachment import Attachment
 from gradwire.torch import HookState, ShardedState
 
 __all__ = ["attach"]
-
-_model_counts: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
 
 def attach(
@@ -23,6 +20,7 @@ def attach(
     Call it on all ranks, before ``load_state``. From then on ``accelerator.log`` adds
     ``gradwire/...`` metrics, and ``save_state`` and ``load_state`` include each rank's state.
     Further models of one accelerator are named ``gradwire_1`` and so on.
+    ``accelerator.free_memory`` forgets them all, as it does the models.
     spec, options: as for ``gradwire.torch.attach``.
     Returns the state, or None in a single process, where there is nothing to compress.
     """
@@ -31,26 +29,54 @@ def attach(
             f"expected an Accelerator, got {type(accelerator).__name__}: use "
             "attach(accelerator, model, spec)"
         )
-    count = _model_counts.get(accelerator, 0)
-    attachment = Attachment(spec, options, f"gradwire_{count}" if count else "gradwire")
+    if "_gradwire_attachments" not in vars(accelerator):
+        accelerator._gradwire_attachments = _extend(accelerator)
+    attachments: list[Attachment] = accelerator._gradwire_attachments
+    name = f"gradwire_{len(attachments)}" if attachments else "gradwire"
+    attachment = Attachment(spec, options, name)
     attachment.attach(model)
     attachment.bind(accelerator._optimizers, accelerator.scaler)
-    accelerator.prepare_optimizer = partial(_prepare, accelerator.prepare_optimizer, attachment)
-    _model_counts[accelerator] = count + 1
-    accelerator.register_save_state_pre_hook(lambda _, __, folder: attachment.save(folder))
-    accelerator.register_load_state_pre_hook(lambda _, folder: attachment.load(folder))
-    # Trackers want step numbers that never decrease, so the metrics join the script's own calls.
-    accelerator.log = partial(_log, accelerator.log, attachment)
+    attachments.append(attachment)
     return attachment.state
 
 
-def _prepare(original: Any, attachment: Attachment, *args: Any, **kwargs: Any) -> Any:
+def _extend(accelerator: Any) -> list[Attachment]:
+    """Make an accelerator serve the attachments that are in the returned list."""
+    attachments: list[Attachment] = []
+    accelerator.register_save_state_pre_hook(partial(_save, attachments))
+    accelerator.register_load_state_pre_hook(partial(_load, attachments))
+    accelerator.prepare_optimizer = partial(_prepare, accelerator.prepare_optimizer, attachments)
+    accelerator.free_memory = partial(_free, accelerator.free_memory, attachments)
+    # Trackers want step numbers that never decrease, so the metrics join the script's own calls.
+    accelerator.log = partial(_log, accelerator.log, attachments)
+    return attachments
+
+
+def _save(attachments: list[Attachment], _models: Any, _weights: Any, folder: str) -> None:
+    for attachment in attachments:
+        attachment.save(folder)
+
+
+def _load(attachments: list[Attachment], _models: Any, folder: str) -> None:
+    for attachment in attachments:
+        attachment.load(folder)
+
+
+def _prepare(original: Any, attachments: list[Attachment], *args: Any, **kwargs: Any) -> Any:
     optimizer = original(*args, **kwargs)
-    attachment.bind([optimizer], None)
+    for attachment in attachments:
+        attachment.bind([optimizer], None)
     return optimizer
 
 
+def _free(original: Any, attachments: list[Attachment], *objects: Any) -> Any:
+    """They are not closed: a model that the script still holds goes on working."""
+    attachments.clear()
+    return original(*objects)
+
+
 def _log(
-    original: Any, attachment: Attachment, values: dict[str, Any], *args: Any, **kwargs: Any
+    original: Any, attachments: list[Attachment], values: dict[str, Any], *args: Any, **kwargs: Any
 ) -> None:
-    original({**attachment.metrics(), **values}, *args, **kwargs)
+    metrics = {key: value for one in attachments for key, value in one.metrics().items()}
+    original({**metrics, **values}, *args, **kwargs)

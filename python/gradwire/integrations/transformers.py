@@ -12,7 +12,8 @@ except ImportError as error:
 
 from gradwire.errors import ArgumentError
 from gradwire.integrations._attachment import Attachment
-from gradwire.torch import HookState, ShardedState
+from gradwire.torch import HookState, ShardedOptimizer, ShardedState
+from gradwire.torch._loop.events import optimizers_in
 
 __all__ = ["GradwireCallback"]
 
@@ -39,6 +40,8 @@ class GradwireCallback(TrainerCallback):  # type: ignore[misc]
         load = partial(self._load, trainer._load_optimizer_and_scheduler)
         trainer._load_optimizer_and_scheduler = load
         trainer._save_rng_state = partial(self._save, trainer._save_rng_state)
+        save = partial(self._save_optimizer, trainer._save_optimizer_and_scheduler)
+        trainer._save_optimizer_and_scheduler = save
         trainer.log = partial(self._log, trainer.log)
 
     @property
@@ -60,6 +63,13 @@ class GradwireCallback(TrainerCallback):  # type: ignore[misc]
     def _save(self, original: Any, output_dir: str) -> None:
         original(output_dir)
         self._attachment.save(output_dir)
+
+    def _save_optimizer(self, original: Any, output_dir: str) -> None:
+        """All ranks get here, but only those that write ask the optimizer for its state."""
+        for optimizer in optimizers_in(self._trainer.optimizer):
+            if isinstance(optimizer, ShardedOptimizer):
+                optimizer.consolidate_state_dict(-1 if self._trainer.args.save_on_each_node else 0)
+        original(output_dir)
 
     def _log(self, original: Any, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         if "loss" in logs or "train_loss" in logs:
