@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import multiprocessing
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
@@ -16,29 +16,33 @@ from bench.common import machine
 from bench.methods import plan, report, train
 from bench.methods.results import FOLDER, Results
 
+Run = Callable[[train.Job], train.Result]
 
-def _set_up_process() -> None:
+
+def set_up_process() -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # the momentum of dead units decays into slow subnormals
 
 
-def _run_all(jobs: list[train.Job], processes: int) -> Iterator[train.Result]:
+def _run_all(run: Run, jobs: list[train.Job], processes: int) -> Iterator[train.Result]:
     if processes == 1:
-        yield from map(train.run, jobs)
+        yield from map(run, jobs)
         return
     context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(processes, context, _set_up_process) as pool:
-        yield from pool.map(train.run, jobs)
+    with ProcessPoolExecutor(processes, context, set_up_process) as pool:
+        yield from pool.map(run, jobs)
 
 
-def run_missing(jobs: list[train.Job], results: Results, processes: int = 1) -> None:
+def run_missing(
+    jobs: list[train.Job], results: Results, processes: int = 1, run: Run | None = None
+) -> None:
     missing = [job for job in jobs if job not in results.runs]
     if results.about["revision"] != machine.revision():
         raise SystemExit(
             f"{results.path} is from revision {results.about['revision']}; delete it to start "
             "again, or pass another --output"
         )
-    finished = zip(missing, _run_all(missing, processes), strict=True)
+    finished = zip(missing, _run_all(run or train.run, missing, processes), strict=True)
     for number, (job, result) in enumerate(finished, 1):
         results.add(job, result)
         score = result.scores or "diverged"
@@ -60,7 +64,7 @@ def main() -> None:
     args = parser.parse_args()
     if args.processes < 1:
         parser.error("--processes must be at least 1")
-    _set_up_process()
+    set_up_process()
 
     jobs = plan.short() if args.short else plan.full()
     if args.tune:
