@@ -77,6 +77,12 @@ def run_ranks(
     return results
 
 
+def act_as_launcher(rank: int, world: int) -> None:
+    """Set the variables by which frameworks recognize a distributed job."""
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world))
+    os.environ.update(LOCAL_WORLD_SIZE=str(world), MASTER_ADDR="127.0.0.1", HF_HUB_OFFLINE="1")
+
+
 def successes(results: list[Any]) -> list[Any]:
     """Return the results, or fail with the first rank's exception."""
     for rank, result in enumerate(results):

@@ -5,7 +5,6 @@ import copy
 import csv
 import importlib.util
 import io
-import os
 import runpy
 import unittest
 from pathlib import Path
@@ -16,7 +15,7 @@ import torch
 import torch.distributed as dist
 from gradwire.integrations._attachment import Attachment
 from lossy_training import batch, bits, make_module, train, wrapped
-from ranks import run_ranks, successes
+from ranks import act_as_launcher, run_ranks, successes
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -35,11 +34,6 @@ class Net(torch.nn.Module):
 
     def forward(self, x, y):
         return {"loss": (self.layers(x).float() - y).square().mean()}
-
-
-def act_as_launcher(rank, world):
-    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world))
-    os.environ.update(LOCAL_WORLD_SIZE=str(world), MASTER_ADDR="127.0.0.1", HF_HUB_OFFLINE="1")
 
 
 def check_runs(run, folder):
@@ -206,10 +200,12 @@ def resume_and_save(rank, world, folder):
     return attachment.state.stats().steps
 
 
-def test_state_files_follow_the_number_of_ranks_and_a_lost_one_stops_all(tmp_path):
+def test_state_files_follow_the_number_of_ranks_and_a_damaged_one_is_an_error(tmp_path):
     for world, steps in [(3, 2), (2, 4), (3, 6)]:
         assert run_ranks(resume_and_save, world, tmp_path) == [steps] * world
     (tmp_path / "gradwire_state_1.pt").unlink()
+    assert run_ranks(resume_and_save, 2, tmp_path) == [8, 8]
+    (tmp_path / "gradwire_state_0.pt").write_bytes(b"damaged")
     for failure in run_ranks(resume_and_save, 3, tmp_path):
         assert failure.kind == "FileError"
         assert "remove gradwire*_state_*.pt" in failure.message

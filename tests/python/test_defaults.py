@@ -105,6 +105,32 @@ def test_given_parameters_mean_what_they_did(spec):
     assert digest(Ranks(_core.canonical_method(spec))) == RELEASED[spec.partition("(")[0]]
 
 
+@pytest.mark.parametrize("name", RELEASED)
+def test_defaults_selects_the_values_of_auto(name):
+    plain, tuned = (_core.canonical_method(f"{name}(defaults={d})") for d in ("plain", "tuned"))
+    assert digest(Ranks(plain)) == RELEASED[name]
+    assert tuned == ("dgc(momentum=optimizer)" if name == "dgc" else name)
+
+
+@pytest.mark.parametrize(
+    ("spec", "written_out"),
+    [
+        ("topk(keep=0.02", "topk(keep=0.02,min_count=128,delay=compensate)"),
+        ("topk(min_count=0,keep=0.02", "topk(keep=0.02,delay=compensate)"),
+        ("powersgd(matrix_rank=1", "powersgd(matrix_rank=1,delay=compensate)"),
+        (
+            "dgc(keep=0.002,momentum=0.5",
+            "dgc(keep=0.002,momentum=0.5,min_count=224,warmup=300,values=int4,"
+            "dense_vectors=false,delay=compensate)",
+        ),
+    ],
+)
+def test_tuned_defaults_stay_on_beside_given_parameters(spec, written_out):
+    assert _core.canonical_method(f"{spec},defaults=tuned)") == _core.canonical_method(written_out)
+    assert _core.describe_spec(f"{spec})").dropped_defaults
+    assert not _core.describe_spec(f"{spec},defaults=tuned)").dropped_defaults
+
+
 def test_small_tensors_get_a_minimum_count_in_training_but_not_in_files():
     assert np.count_nonzero(Ranks("topk", 1).step()) == 128
     assert np.count_nonzero(Ranks("topk(keep=0.01,min_count=70)", 1).step()) == 70

@@ -1,0 +1,141 @@
+"""Calls that one rank may make alone stay so, and models come and go as without gradwire."""
+
+import gc
+import unittest
+import weakref
+
+import gradwire.torch
+import pytest
+import torch
+import torch.distributed as dist
+from gradwire.integrations._attachment import Attachment
+from lossy_training import STATEFUL, batch, bits, loss_of, make_module, train, wrapped
+from ranks import act_as_launcher, run_ranks, successes
+
+pytestmark = pytest.mark.timeout(300)
+
+
+def prepared(accelerator, spec):
+    from gradwire.integrations.accelerate import attach
+
+    model = make_module()
+    model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+    attach(accelerator, model, spec)
+    train(model, dist.get_rank(), range(2), plain=True, optimizer=optimizer)
+    return model
+
+
+def check_accelerate(rank, world, folder):
+    act_as_launcher(rank, world)
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True)
+    released = weakref.ref(next(prepared(accelerator, "topk").parameters()))
+    accelerator.free_memory()
+    gc.collect()
+    assert released() is None
+    prepared(accelerator, "powersgd")
+    if accelerator.is_main_process:
+        accelerator.save_state(folder)
+        accelerator.load_state(folder)
+        assert [path.name for path in folder.glob("gradwire*")] == ["gradwire_state_0.pt"]
+    accelerator.wait_for_everyone()
+    accelerator.load_state(folder)
+
+
+def test_accelerate_frees_a_model_and_lets_the_main_process_save_and_load_alone(tmp_path):
+    pytest.importorskip("accelerate")
+    successes(run_ranks(check_accelerate, 2, tmp_path, group_timeout_s=60))
+
+
+def check_main_process_save(rank, world, folder, specs, options):
+    case, weights = unittest.TestCase(), []
+    for spec in specs:
+        saving, loading = Attachment(spec, options), Attachment(spec, options)
+        saving.attach(model := wrapped())
+        train(model, rank, range(2), plain=True)
+        saving.save(folder)  # what the others leave here is out of date at the next save
+        train(model, rank, range(2, 4), plain=True)
+        if rank == 0:
+            saving.save(folder)
+        dist.barrier()
+        loading.attach(model := wrapped())
+        with (case.assertLogs if rank else case.assertNoLogs)("gradwire", "WARNING"):
+            loading.load(folder)
+        train(model, rank, range(4, 7), plain=True)
+        assert loading.state.stats().steps == 7
+        weights.append(bits(model))
+    return weights
+
+
+@pytest.mark.parametrize(
+    ("world", "specs", "options"),
+    [
+        (2, [*STATEFUL, "topk", "powersgd", "qsgd", "lgc", "lgreco"], {}),
+        (4, ["powersgd"], {"local_group": "auto", "nodes": [0, 0, 1, 1]}),
+    ],
+)
+def test_replicas_agree_after_a_save_on_rank_0_alone(tmp_path, world, specs, options):
+    first, *rest = successes(run_ranks(check_main_process_save, world, tmp_path, specs, options))
+    assert rest == [first] * (world - 1)
+
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = make_module()
+
+    def forward(self, x, y):
+        return {"loss": (self.layers(x) - y).square().mean()}
+
+
+def check_trainer(rank, world, folder):
+    act_as_launcher(rank, world)
+    from gradwire.integrations.transformers import GradwireCallback
+    from transformers import Trainer, TrainingArguments
+
+    rows = [{"x": x, "y": y} for step in range(4) for x, y in zip(*batch(0, step), strict=True)]
+    weights = []
+    for resume in (None, str(folder / "checkpoint-2")):
+        model = Net()
+        optimizer = gradwire.torch.ShardedOptimizer(torch.optim.AdamW, model.parameters())
+        arguments = TrainingArguments(
+            folder, use_cpu=True, max_steps=4, save_steps=2, disable_tqdm=True
+        )
+        trainer = Trainer(model, arguments, train_dataset=rows, optimizers=(optimizer, None))
+        trainer.add_callback(GradwireCallback(trainer))
+        trainer.train(resume)
+        dist.barrier()
+        weights.append(bits(model))
+    assert weights[0] == weights[1]
+
+
+def test_the_trainer_saves_and_resumes_a_sharded_optimizer(tmp_path):
+    pytest.importorskip("transformers")
+    successes(run_ranks(check_trainer, 2, tmp_path, group_timeout_s=60))
+
+
+def check_fabric(rank, world):
+    act_as_launcher(rank, world)
+    from lightning.fabric import Fabric
+
+    fabric = Fabric(accelerator="cpu", devices=world, strategy="ddp")
+    fabric.launch()
+    for spec in ("lossless", "topk"):
+        module, expected = make_module(), wrapped()
+        model, optimizer = fabric.setup(module, torch.optim.AdamW(module.parameters()))
+        state = gradwire.torch.attach(model, spec, optimizer=optimizer)
+        for step in range(3):
+            optimizer.zero_grad()
+            fabric.backward(loss_of(model, rank, step))
+            optimizer.step()
+        plain = torch.optim.AdamW(expected.parameters())
+        if spec != "lossless":
+            gradwire.torch.attach(expected, spec, optimizer=plain)
+        train(expected, rank, range(3), plain=True, optimizer=plain)
+        assert (bits(module), state.stats().steps) == (bits(expected), 3)
+
+
+def test_fabric_trains_like_ddp():
+    pytest.importorskip("lightning")
+    successes(run_ranks(check_fabric, 2, group_timeout_s=60))

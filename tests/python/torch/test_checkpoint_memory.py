@@ -1,0 +1,76 @@
+"""Saving a lossy state takes no more memory than one copy of it."""
+
+import io
+import re
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from gradwire.torch import ShardedOptimizer, attach
+from ranks import run_ranks, successes
+from torch.nn.parallel import DistributedDataParallel
+
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
+    pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13"),
+]
+
+SIDE = 3072  # one tensor, the worst case; its 36 MiB are above what malloc ever keeps
+STATE_BYTES = {"dgc(warmup=0)": 8 * SIDE**2, "powersgd": 4 * SIDE**2}
+
+
+def resident(field):
+    return 1024 * int(re.search(rf"{field}:\s+(\d+)", Path("/proc/self/status").read_text())[1])
+
+
+def growth(function):
+    Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+    before = resident("VmRSS")
+    function()
+    return resident("VmHWM") - before
+
+
+def saver(front_end, spec):
+    model = torch.nn.Linear(SIDE, SIDE, bias=False)
+    if front_end == "ShardedOptimizer":
+        optimizer = ShardedOptimizer(torch.optim.SGD, model.parameters(), spec=spec, lr=0.1)
+        model(torch.randn(2, SIDE)).sum().backward()
+        optimizer.step()
+        return optimizer.sharded_state_dict
+    if front_end == "DDP":
+        model = DistributedDataParallel(model)
+    else:
+        from torch.distributed.fsdp import fully_shard
+
+        fully_shard(model, mesh=dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("a", "b")))
+    state = attach(model, spec)
+    model(torch.randn(2, SIDE)).sum().backward()
+    return state.state_dict
+
+
+def check_memory(rank, world, front_end, spec):
+    return growth(saver(front_end, spec)) / STATE_BYTES[spec]
+
+
+@pytest.mark.parametrize(
+    ("front_end", "spec"),
+    [("DDP", "dgc(warmup=0)"), ("HSDP", "powersgd"), ("ShardedOptimizer", "powersgd")],
+)
+def test_state_dict_adds_one_copy_of_the_state(front_end, spec):
+    assert max(successes(run_ranks(check_memory, 2, front_end, spec))) < 1.15
+
+
+def check_file(rank, world):
+    model = DistributedDataParallel(torch.nn.Linear(256, 256, bias=False))
+    state = attach(model, "topk")
+    model(torch.randn(2, 256)).sum().backward()
+    torch.save(state.state_dict(), file := io.BytesIO())
+    assert file.tell() < 1.1 * 4 * 256**2
+    file.seek(0)
+    assert type(torch.load(file, weights_only=True)["lossy"]) is torch.Tensor
+
+
+def test_a_file_holds_the_state_once_as_a_plain_tensor():
+    successes(run_ranks(check_file, 2))

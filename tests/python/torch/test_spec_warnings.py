@@ -1,0 +1,115 @@
+"""A spec that would change training in silence warns once; `defaults=tuned` needs none."""
+
+import logging
+import os
+from functools import partial
+
+import pytest
+import torch
+from gradwire.torch import Rule, ShardedOptimizer, attach
+from lossy_training import bits, make_module, train, wrapped
+from ranks import run_ranks, successes
+from torch.nn.parallel import DistributedDataParallel
+
+SGD = partial(torch.optim.SGD, lr=0.01)
+MOMENTUM = partial(SGD, momentum=0.9)
+
+
+def listen():
+    """Return the list to which later warnings are added."""
+    heard, handler = [], logging.Handler(logging.WARNING)
+    handler.emit = lambda record: heard.append(record.getMessage())
+    logging.getLogger("gradwire").handlers = [handler]
+    return heard
+
+
+def warnings_of(rank, spec, optimizer, **options):
+    heard, model = listen(), wrapped()
+    optimizer = optimizer(model.parameters())
+    state = attach(model, spec, optimizer=optimizer, **options)
+    train(model, rank, range(3), plain=True, optimizer=optimizer)
+    state.close()
+    return heard
+
+
+def check_warnings(rank, world):
+    adam = torch.optim.AdamW
+    for spec, optimizer, expected in [
+        ("dgc(keep=0.001)", MOMENTUM, "min_count=224, delay=compensate, warmup=300, values=int4"),
+        ("auto(method=topk(keep=0.5))", SGD, "Add defaults=tuned"),
+        ("dgc", SGD, "up to 10 times as large"),
+        ("onebit", adam, "meant for SGD"),
+        ("lgc", adam, "meant for SGD"),
+        ("sign", SGD, "majority vote"),
+        ("dgc(keep=0.001,defaults=plain)", SGD, None),
+        ("dgc(momentum=0.9)", SGD, None),
+        ("dgc", MOMENTUM, None),
+        ("powersgd(matrix_rank=2)", MOMENTUM, None),
+        *((spec, MOMENTUM, None) for spec in ("onebit", "efsign", "terngrad", "lgc")),
+        *(("dgc(keep=0.01,defaults=tuned)", one, None) for one in (SGD, MOMENTUM, adam)),
+    ]:
+        found = [bool(expected) and expected in line for line in warnings_of(rank, spec, optimizer)]
+        assert found == ([True] if expected and rank == 0 else []), spec
+
+    rules = [Rule("0.weight", spec="topk(keep=0.1)")]
+    heard = warnings_of(rank, "qsgd", SGD, rules=rules)
+    assert rank or [line.partition(": ")[0] for line in heard] == ["topk(keep=0.1)"]
+    heard = listen()
+    ShardedOptimizer(torch.optim.SGD, make_module().parameters(), spec="topk(keep=0.1)", lr=1)
+    assert rank or "defaults=tuned" in heard[0]
+
+
+def test_each_hazard_warns_once_and_only_where_it_applies():
+    successes(run_ranks(check_warnings, 2))
+
+
+def distance(spec, momentum):
+    """How far 60 steps of a constant gradient move the weights."""
+    layer = torch.nn.Linear(64, 64, bias=False)
+    torch.nn.init.zeros_(layer.weight)
+    model, optimizer = DistributedDataParallel(layer), SGD(layer.parameters(), momentum=momentum)
+    attach(model, spec, optimizer=optimizer)
+    for _ in range(60):
+        optimizer.zero_grad()
+        model(torch.ones(1, 64)).sum().backward()
+        optimizer.step()
+    return -layer.weight.mean().item()
+
+
+def check_step_sizes(rank, world):
+    for momentum in (0, 0.9):
+        found = distance("dgc(mask=false,defaults=tuned)", momentum)
+        assert found == pytest.approx(distance("none", momentum), rel=0.1)
+    assert distance("dgc", 0) > 2 * distance("none", 0)  # as released
+
+
+def test_tuned_dgc_takes_steps_of_the_optimizers_size():
+    successes(run_ranks(check_step_sizes, 2))
+
+
+def check_disabled(rank, world):
+    os.environ["GRADWIRE_DISABLE"] = "1"
+    (line,) = warnings_of(rank, "dgc(keep=0.1)", SGD)
+    assert "the momentum of 0.9 that dgc applies is gone" in line
+    for spec in ("dgc(defaults=tuned)", "dgc(momentum=0)", "topk(keep=0.1)"):
+        assert warnings_of(rank, spec, SGD) == []
+
+
+def test_disabling_dgc_says_that_its_momentum_is_gone():
+    successes(run_ranks(check_disabled, 2))
+
+
+def check_resume(rank, world):
+    weights = []
+    for spec in ("topk(keep=0.1)", "topk(keep=0.1,defaults=plain)"):
+        first, second = wrapped(), wrapped()
+        saving = attach(first, "topk(keep=0.1)")
+        train(first, rank, range(2), plain=True)
+        attach(second, spec).load_state_dict(saving.state_dict())
+        train(second, rank, range(2), plain=True)
+        weights.append(bits(second))
+    assert weights[0] == weights[1]
+
+
+def test_silencing_the_warning_keeps_checkpoints_and_results():
+    successes(run_ranks(check_resume, 2))
