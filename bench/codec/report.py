@@ -9,7 +9,7 @@ from bench.codec import chart
 from bench.common import machine
 from bench.common.tables import markdown_table
 
-CHARTED = "gpt-bf16-mid-r0"
+CHARTED = "vit-late-bf16"
 SPEED_HEADING = ["codec", "size fraction", "encode GB/s", "of memcpy", "decode GB/s", "of memcpy"]
 
 

@@ -24,9 +24,7 @@ from numpy.typing import NDArray
 
 from bench.common import machine, samples
 
-HELD_OUT = [
-    *("gpt-bf16-mid-r0", "minilm-bf16-mid-r0", "resnet18-bf16-mid-r0", "vit-bf16-mid-r0"),
-]
+HELD_OUT = [f"{model}-late-bf16" for model in ("bert", "resnet50", "vgg16", "vit")]
 SIZES = [512 << i for i in range(12)]
 TABLES = ("dynamic", "static", "hybrid", "gennorm")
 PAIRS = {"16 symbols": "false", "pairs": "true"}

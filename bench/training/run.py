@@ -189,6 +189,7 @@ def main() -> None:
     results.with_suffix(".md").write_text(report.markdown(rows))
     speed_chart.draw(rows, results.with_suffix(".png"))
     speed_chart.draw_nodes(rows, results.with_name("nodes.png"))
+    speed_chart.draw_summary(rows, results.with_name("summary.png"))
     if failures:
         sys.exit("\n".join(failures))
 

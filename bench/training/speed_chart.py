@@ -7,6 +7,7 @@ from matplotlib.figure import Figure
 
 from bench.training.links import Link
 from bench.training.report import Row, has_plain_baseline, layout, speed_up
+from bench.training.suites import SUMMARY_COMPUTE_MS
 
 PANELS = {"bf16": "bf16 gradients", "autocast": "bf16 autocast (f32 gradients)"}
 SERIES = {
@@ -22,6 +23,12 @@ NODE_SERIES = {
     "local:lossless": ('lossless with local_group="auto" (other last bits)', "#6baed6"),
     "qsgd": ("qsgd (lossy)", "#e69f00"),
     "fp16_hook": ("PyTorch fp16 hook (lossy)", "#999999"),
+}
+SUMMARY_SERIES = {
+    "fp16_hook": NODE_SERIES["fp16_hook"],
+    "lossless": ("lossless (bit-identical)", "#08519c"),
+    "qsgd": NODE_SERIES["qsgd"],
+    "powersgd": ("powersgd (lossy)", "#009e73"),
 }
 TRAINERS = {
     "ddp": "DDP",
@@ -68,6 +75,25 @@ def draw_nodes(rows: list[Row], path: Path) -> None:
         _save(title, panels, list(NODE_SERIES.values()), path)
 
 
+def draw_summary(rows: list[Row], path: Path) -> None:
+    """Write the README's chart, unless no row belongs in it."""
+    panels: dict[str, Panel] = {}
+    for row in rows:
+        is_case = (layout(row), row["compute_ms"]) == ("2 x 4", SUMMARY_COMPUTE_MS)
+        if is_case and row["kind"] in TRAINERS and row["spec"] in SUMMARY_SERIES:
+            panel = panels.setdefault(
+                f"{TRAINERS[row['kind']]}, {PANELS.get(row['dtype'], 'f32')}", {}
+            )
+            bars = panel.setdefault(str(Link.parse(row["link"])), {})
+            bars[SUMMARY_SERIES[row["spec"]]] = speed_up(row)
+    title = (
+        "Speed-up of a step over plain PyTorch on 2 nodes of 4 ranks (red area: slower)\n"
+        f"5 million of GPT-2's gradients and {SUMMARY_COMPUTE_MS} ms of simulated compute"
+    )
+    if panels:
+        _save(title, panels, list(SUMMARY_SERIES.values()), path)
+
+
 def _is_plain_setup(row: Row) -> bool:
     return has_plain_baseline(row) and not (
         row["compute_ms"] or Link.parse(row["link"]).loss_percent
@@ -83,7 +109,13 @@ def _save(title: str, panels: dict[str, Panel], series: list[Series], path: Path
         axes.set_title(name, loc="left", fontsize=11, fontweight="bold")
         bars.update(_draw_panel(axes, panel, series))
     bars = {label: bars[label] for label, _ in series if label in bars}
-    figure.legend(bars.values(), bars.keys(), loc="outside lower center", ncols=3, frameon=False)
+    figure.legend(
+        bars.values(),
+        bars.keys(),
+        loc="outside lower center",
+        ncols=3 if len(bars) > 4 else 4,
+        frameon=False,
+    )
     figure.savefig(path, dpi=130)
 
 

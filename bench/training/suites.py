@@ -86,14 +86,26 @@ def _predicted(link: str, layout: str, dtype: str, compute: int, elements: int) 
     )
 
 
+SUMMARY_LINKS, SUMMARY_COMPUTE_MS = ("100mbit", "300mbit", "1gbit"), 500
+
+
+def _summary(kind: str, dtype: str) -> Grid:
+    specs = ["fp16_hook", "lossless", "qsgd", *["powersgd"] * (kind == "ddp")]
+    return Grid(SUMMARY_LINKS, specs, [kind], ["2x4"], dtypes=[dtype], compute=[SUMMARY_COMPUTE_MS])
+
+
 SUITES = {
+    "summary": [_summary("ddp", "autocast"), _summary("fsdp2_whole", "bf16")],
     "lossless": [Grid(LINKS[:4], models=tuple(MODELS))],
     "auto": [Grid(LINKS, ["lossless", "auto", "fp16_hook"])],
     "cpu": [Grid(["1gbit"], ["lossless(coder=stored)", "lossless(level=0)"])],
     "lossy": [
         Grid(
             ["1gbit"],
-            ["qsgd", "qgz", "thc", "topk", "dgc(warmup=0)", "powersgd", "fp16_hook"],
+            [
+                *("qsgd", "qgz", "thc", "gcomp", "onebit", "topk", "dgc(warmup=0)"),
+                *("sidco(warmup=0)", "lhc", "powersgd", "acpsgd", "fp16_hook"),
+            ],
             dtypes=["f32"],
         )
     ],
