@@ -8,6 +8,8 @@ BENCH_ARGS ?=
 METHODS_ARGS ?=
 PEERS_ARGS ?=
 TRAINING_ARGS ?=
+PARTS ?=
+NDZIP ?=
 FUZZ_SECONDS ?= 60
 DEVICE ?= cuda
 WERROR ?= OFF
@@ -18,7 +20,7 @@ BUILD_ARGS ?= -DGRADWIRE_WERROR=$(WERROR)
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup build demo test test-integrations test-arm bench bench-full bench-methods \
-	test-federated test-gpu test-wheel bench-training lint tidy fuzz format clean
+	test-federated test-gpu test-wheel bench-training reproduce docs lint tidy fuzz format clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 20
@@ -79,6 +81,16 @@ bench-training:  ## training steps on shaped links (needs root); TRAINING_ARGS=-
 	@scripts/setup.sh links
 	@scripts/build.sh release gradwire_product $(BUILD_ARGS)
 	$(PYTHON) -m bench.training.run $(TRAINING_ARGS)
+
+reproduce: build  ## the published results (about 6 CPU hours); PARTS="codec ...", NDZIP=PROGRAM
+	@scripts/setup.sh data links
+	@NDZIP="$(NDZIP)" scripts/reproduce.sh $(PARTS)
+
+docs:  ## the manual as a searchable site, in build/site
+	@scripts/setup.sh docs
+	$(PYTHON) -m mkdocs build
+	$(PYTHON) -m pytest --quiet tests/site
+	@echo "Open build/site/index.html, or run: $(PYTHON) -m mkdocs serve"
 
 .PHONY: hardware
 hardware:  ## lint, test and synthesize the ANS coder in SystemVerilog (experimental)

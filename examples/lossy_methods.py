@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from bench.common.tasks import FashionCnn
 
-SPECS = ["lossless", "qsgd", "thc", "powersgd", "topk(values=f16)", "dgc"]
+SPECS = ["lossless", "qsgd", "powersgd", "topk", "dgc(defaults=tuned)"]
 TASK = FashionCnn()
 
 

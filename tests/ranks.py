@@ -59,7 +59,7 @@ def run_ranks(
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PRELOADED)
     path, name = worker.__code__.co_filename, worker.__name__
-    port = _free_port()
+    port = free_port()
     ranks = []
     for rank in range(world):
         ours, theirs = context.Pipe()
@@ -154,7 +154,7 @@ def _load(path: str) -> Any:
     return module
 
 
-def _free_port() -> int:
+def free_port() -> int:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port: int = free.getsockname()[1]

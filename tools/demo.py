@@ -27,7 +27,7 @@ from bench.training import launch, links
 RANKS, STEPS = 2, 12
 TOKENS = 8  # per rank and step: many CPUs have no fast bfloat16 matrix products
 LINK = "100mbit"
-PLAIN, LOSSLESS, LOSSY = "plain DDP", "lossless", "topk(keep=0.01)"
+PLAIN, LOSSLESS, LOSSY = "plain DDP", "lossless", ("qsgd", "powersgd")
 
 
 class Run(NamedTuple):
@@ -42,9 +42,9 @@ class Run(NamedTuple):
 def train(spec: str, rank: int, steps: int) -> Run:
     task = models.Text(seed=0, ranks=RANKS, rank_batch=1)
     model = task.model = torch.nn.parallel.DistributedDataParallel(task.model)
-    if spec != PLAIN:
-        gradwire.torch.attach(model, spec)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+    if spec != PLAIN:
+        gradwire.torch.attach(model, spec, optimizer=optimizer)
     losses, times = [], []
     for batches in itertools.islice(task.batches(0), steps):
         start = time.perf_counter()
@@ -67,7 +67,7 @@ def run_rank(rank: int, folder: str) -> None:
     torch.set_num_threads(1)
     timeout = datetime.timedelta(minutes=5)
     dist.init_process_group("gloo", f"file://{folder}/store", timeout, RANKS, rank)
-    runs = {spec: train(spec, rank, STEPS) for spec in (PLAIN, LOSSLESS, LOSSY)}
+    runs = {spec: train(spec, rank, STEPS) for spec in (PLAIN, LOSSLESS, *LOSSY)}
     Path(folder, f"{rank}.json").write_text(json.dumps(runs))
     dist.barrier()
     dist.destroy_process_group()

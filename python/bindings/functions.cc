@@ -1,4 +1,5 @@
 // Free functions: whole tensors, headers, options.
+#include <algorithm>
 #include <optional>
 #include <utility>
 
@@ -107,6 +108,16 @@ std::vector<std::pair<std::string_view, std::string_view>> list_methods() {
   return list;
 }
 
+/// (summary, source, [(name, default, meaning) of each parameter]).
+nb::tuple describe_method(std::string_view name) {
+  const auto method = std::ranges::find(specs(), name, &Method::name);
+  if (method == specs().end()) throw nb::key_error("no method has this name");
+  nb::list parameters;
+  for (const MethodParameter& parameter : method->parameters)
+    parameters.append(nb::make_tuple(parameter.name, parameter.default_value, parameter.meaning));
+  return nb::make_tuple(method->summary, method->source, parameters);
+}
+
 }  // namespace
 
 void bind_functions(nb::module_& module) {
@@ -125,6 +136,7 @@ void bind_functions(nb::module_& module) {
 
   module.def("methods", &list_methods<methods>);
   module.def("specs", &list_methods<specs>);
+  module.def("describe_method", &describe_method, "name"_a);
   nb::class_<SpecInfo>(module, "SpecInfo")
       .def_ro("stages", &SpecInfo::stages)
       .def_ro("kind", &SpecInfo::kind)

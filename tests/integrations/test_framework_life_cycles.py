@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from gradwire.integrations._attachment import Attachment
+from guides import run_guide
 from lossy_training import STATEFUL, batch, bits, loss_of, make_module, train, wrapped
 from ranks import act_as_launcher, run_ranks, successes
 
@@ -113,6 +114,11 @@ def check_trainer(rank, world, folder):
 def test_the_trainer_saves_and_resumes_a_sharded_optimizer(tmp_path):
     pytest.importorskip("transformers")
     successes(run_ranks(check_trainer, 2, tmp_path, group_timeout_s=60))
+
+
+def test_the_guides_script_logs_its_bytes(tmp_path):
+    pytest.importorskip("transformers")
+    assert "gradwire/sent_bytes" in run_guide("frameworks", tmp_path)[0]
 
 
 def check_fabric(rank, world):

@@ -174,6 +174,7 @@ def run_cpp(code: str, folder: Path, prefix: Path) -> None:
         "docs/guide/tensors.md",
         "docs/guide/weight-sync.md",
         "docs/reference/cpp.md",
+        "docs/reference/tensors.md",
     ],
 )
 def test_the_snippets_of_the_manual_run(page: str, prefix: Path, folder: Path) -> None:

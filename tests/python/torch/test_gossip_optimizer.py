@@ -3,8 +3,6 @@
 import copy
 import io
 import os
-import re
-from pathlib import Path
 
 import gradwire
 import pytest
@@ -174,16 +172,3 @@ def loses_the_last_rank(rank, world, how):
 def test_a_lost_rank_is_an_error_beyond_its_neighbors(how, message):
     for failure in run_ranks(loses_the_last_rank, 3, how)[:2]:
         assert (failure.kind, message in failure.message) == ("TransportError", True), failure
-
-
-def runs_the_guide(rank, world, folder):
-    page = (Path(__file__).parents[3] / "docs/guide/gossip.md").read_text()
-    os.chdir(folder)
-    names = {"model": torch.nn.Linear(10, 6), "rank": rank}
-    names["loader"] = [(torch.randn(4, 10) + rank, torch.arange(4))] * 3
-    exec("\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), names)
-    return names["optimizer"].stats().steps, names["optimizer"].consensus_error()
-
-
-def test_the_guide_runs(tmp_path):
-    assert successes(run_ranks(runs_the_guide, 2, tmp_path)) == [(3, 0)] * 2

@@ -27,7 +27,7 @@ def trained(rank, spec, rules=None, steps=4, plain=True, dtype=torch.float32):
 
 
 def guide_snippets_run(rank, world):
-    for code in re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL):
+    for code in re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1:]:
         optimizer = torch.optim.SGD((model := wrapped()).parameters(), lr=0.1)
         exec(code, names := {"gradwire": gradwire, "model": model, "optimizer": optimizer})
         train(model, rank, range(2), plain=True, optimizer=optimizer)

@@ -33,8 +33,8 @@ class Rule:
     pattern: for the parameter's name, as ``named_parameters`` gives it without wrappers: ``*``,
     ``?``, ``[abc]``; ``*`` takes dots as well; ``a|b`` is one or the other. A tied parameter meets
     it by any of its names. spec: a lossy method, "lossless(...)", or "none", which is
-    "lossless(coder=stored)". role: "embedding", "norm", "bias" or "head" (docs/guide/ddp.md says
-    what each is). min_elements, max_elements: of the whole parameter, both included.
+    "lossless(coder=stored)". role: "embedding", "norm", "bias" or "head" (see
+    docs/reference/ddp.md). min_elements, max_elements: of the whole parameter, both included.
 
     It is checked by ``attach`` or ``hook``, so that other ranks are told.
 

@@ -1,0 +1,120 @@
+# The manual as a site: `make docs`. tools/site_hooks.py adds the files that it links to.
+site_name: gradwire
+site_dir: build/site
+strict: true
+use_directory_urls: false # so that it also opens from a folder
+hooks: [tools/site_hooks.py]
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.sections, navigation.tabs, search.highlight]
+
+validation:
+  absolute_links: warn
+  anchors: warn
+  omitted_files: warn
+  unrecognized_links: warn
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3, slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}}
+
+plugins:
+  - search
+  - offline
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [python]
+          options:
+            docstring_style: null
+            extensions: ["tools/docstrings.py:PlainDocstrings"]
+            filters: ["!^_"]
+            inherited_members: true
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_if_no_docstring: true
+            show_labels: false
+            show_root_heading: true
+            show_source: false
+
+not_in_nav: /repository/
+
+nav:
+  - Home: index.md
+  - Guides:
+      - Getting started:
+          - guide/install.md
+          - guide/network.md
+          - guide/ddp.md
+          - guide/fsdp.md
+          - guide/lossy.md
+          - guide/troubleshooting.md
+          - limitations.md
+      - Training:
+          - guide/nodes.md
+          - guide/gpu.md
+          - guide/frameworks.md
+          - guide/sharded-optimizer.md
+          - guide/policies.md
+          - guide/blockwise.md
+          - guide/backend.md
+          - guide/deepspeed.md
+          - guide/pipeline.md
+          - guide/mpi.md
+      - Across the internet:
+          - guide/diloco.md
+          - guide/gossip.md
+          - guide/flower.md
+          - guide/torchft.md
+      - Data:
+          - guide/tensors.md
+          - guide/files.md
+          - guide/weight-sync.md
+          - guide/model-compression.md
+      - Experimental:
+          - guide/block-masks.md
+          - guide/hardware.md
+  - Reference:
+      - Interfaces:
+          - reference/python.md
+          - reference/methods.md
+          - reference/cli.md
+          - reference/cpp.md
+          - reference/building.md
+          - reference/glossary.md
+      - Behavior:
+          - reference/ddp.md
+          - reference/sharding.md
+          - reference/lossy.md
+          - reference/networks.md
+          - reference/devices.md
+          - reference/integrations.md
+          - reference/backend.md
+          - reference/decentralized.md
+          - reference/mpi.md
+          - reference/tensors.md
+          - reference/hardware.md
+      - Formats:
+          - reference/format.md
+          - reference/store-format.md
+          - reference/exchange-protocol.md
+  - Benchmarks:
+      - benchmarks/training.md
+      - benchmarks/accuracy.md
+      - benchmarks/published.md
+      - benchmarks/codec.md
+      - benchmarks/systems.md
+      - benchmarks/diloco.md
+      - benchmarks/federated.md
+      - benchmarks/deltas.md
+      - benchmarks/files.md
+  - Development:
+      - repository/CONTRIBUTING.md
+      - internals/architecture.md
+      - internals/algorithms.md
+      - internals/extending.md
+  - Changelog: repository/CHANGELOG.md

@@ -1,0 +1,77 @@
+#!/usr/bin/env bash
+# scripts/reproduce.sh [PART...] measures what docs/benchmarks/published.md reports, into
+# build/reproduce. Without a part it runs all; the long ones resume after an interrupt.
+#   codec        the hybrid Huffman paper (15 minutes); NDZIP=PROGRAM adds ndzip
+#   study        accuracy and bytes of all lossy methods on small models (2 CPU hours)
+#   pretrained   fine-tuning DistilGPT2 (2 CPU hours)
+#   systems      policies, pipelines, gossip, masks, DiLoCo, deltas and sharding (1 CPU hour)
+#   links        step times on emulated links; needs root (15 minutes)
+#   hardware     the ANS cores
+set -euo pipefail
+cd "$(dirname "$0")/.."
+output=build/reproduce
+processes=${PROCESSES:-2} # of the two studies; DistilGPT2 takes 6 GB in each
+gradient=build/gradients/gpt2-f32.safetensors
+export OMP_NUM_THREADS=1
+
+# record NAME MODULE [ARGUMENT...] runs a benchmark and keeps what it prints.
+record() {
+  local name=$1
+  shift
+  echo "reproduce: python -m $*"
+  .venv/bin/python -m "$@" | tee "$output/$name.txt"
+}
+
+capture_gpt2() {
+  [ -f "$gradient" ] || .venv/bin/python -m bench.training.capture build/gradients --models gpt2
+}
+
+part_codec() {
+  .venv/bin/python -m bench.codec.capture
+  record codec bench.codec.paper --output "$output" ${NDZIP:+--ndzip "$NDZIP"}
+}
+
+part_study() { record study bench.methods.study --output "$output" --processes "$processes"; }
+
+part_pretrained() {
+  record pretrained bench.methods.pretrained --output "$output" --processes "$processes"
+}
+
+part_systems() {
+  capture_gpt2
+  record lgreco bench.systems.lgreco "$gradient"
+  record policies-fashion bench.systems.policies fashion
+  record policies-text bench.systems.policies text
+  record optimus bench.systems.optimus --seeds 0 1 2
+  record choco bench.systems.choco --epochs 3
+  record mpd bench.systems.mpd
+  record budget bench.systems.budget
+  record delta-dnn bench.deltas.errors
+  record diloco bench.diloco.loss ddp "none lr=1" \
+    "sparseloco(keep=0.04,decay=0.8,dense_vectors=false) lr=2.5" "sparseloco(keep=0.015625)"
+  record blockwise bench.methods.sharded --logical --specs "blockwise(bits=4)"
+}
+
+part_links() {
+  capture_gpt2
+  record links bench.training.run --suites lossy sharded optimizer --steps 3 --output "$output"
+  record auto bench.systems.planner 2500mbit f32:topk --steps 41
+  record adaptive bench.systems.adaptive
+}
+
+part_hardware() { make hardware | tee "$output/hardware.txt"; }
+
+[ $# -gt 0 ] || set -- codec study pretrained systems links hardware
+for part in "$@"; do
+  if ! declare -F "part_$part" >/dev/null; then
+    echo "reproduce: unknown part '$part'; see the top of $0" >&2
+    exit 2
+  fi
+  if [ "$part" = links ] && [ "$(id -u)" != 0 ]; then
+    echo "reproduce: the part 'links' needs root; name the others, as in PARTS=\"codec study\"" >&2
+    exit 2
+  fi
+done
+mkdir -p "$output"
+for part in "$@"; do "part_$part"; done
+echo "reproduce: the results are in $output"

@@ -1,0 +1,31 @@
+"""Runs the script with which a guide opens, as torchrun would."""
+
+import contextlib
+import io
+import os
+import re
+from pathlib import Path
+
+import torch.distributed as dist
+from ranks import act_as_launcher, free_port, run_ranks, successes
+
+GUIDES = Path(__file__).resolve().parents[1] / "docs/guide"
+
+
+def run_guide(name, folder):
+    """Return what each rank prints."""
+    page = (GUIDES / f"{name}.md").read_text()
+    world = int(re.search(r"torchrun --nproc-per-node (\d) train\.py", page)[1])
+    code = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
+    return successes(run_ranks(run_script, world, code, folder, free_port()))
+
+
+def run_script(rank, world, code, folder, port):
+    dist.barrier()
+    dist.destroy_process_group()
+    act_as_launcher(rank, world)
+    os.environ["MASTER_PORT"] = str(port)
+    os.chdir(folder)
+    with contextlib.redirect_stdout(io.StringIO()) as printed:
+        exec(code, {"__name__": "__main__"})
+    return printed.getvalue()

@@ -1,0 +1,35 @@
+"""The guides open with scripts that run. Those with other packages are in tests/integrations."""
+
+import re
+
+import pytest
+import torch
+from guides import run_guide
+
+pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
+
+
+@pytest.mark.parametrize(("name", "most"), [("ddp", 95), ("fsdp", 90), ("nodes", 95), ("lossy", 5)])
+def test_a_guide_sends_fewer_bytes(name, most, tmp_path):
+    shares = [float(re.search(r"([\d.]+)%", text)[1]) for text in run_guide(name, tmp_path)]
+    assert 0 < sum(shares) / len(shares) < most
+
+
+@pytest.mark.parametrize(
+    ("name", "files"),
+    [
+        ("sharded-optimizer", ["last.pt"]),
+        ("diloco", ["diloco-0.pt", "diloco-1.pt"]),
+        ("gossip", ["gossip-0.pt", "gossip-1.pt"]),
+        ("gpu", []),
+        ("blockwise", []),
+    ],
+)
+def test_a_guide_trains_and_saves(name, files, tmp_path):
+    assert run_guide(name, tmp_path) == ["", ""]
+    assert sorted(path.name for path in tmp_path.iterdir()) == files
+
+
+def test_the_rule_of_the_guide_to_policies_applies(tmp_path):
+    plan = "{'bias': 'lossless', 'weight': 'powersgd'}\n"
+    assert run_guide("policies", tmp_path) == [plan, plan]
