@@ -12,12 +12,12 @@ from ranks import act_as_launcher, free_port, run_ranks, successes
 GUIDES = Path(__file__).resolve().parents[1] / "docs/guide"
 
 
-def run_guide(name, folder):
-    """Return what each rank prints."""
+def run_guide(name, folder, before="", after=""):
+    """Return what each rank prints. before, after: code to put around the script."""
     page = (GUIDES / f"{name}.md").read_text()
     world = int(re.search(r"torchrun --nproc-per-node (\d) train\.py", page)[1])
     code = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
-    return successes(run_ranks(run_script, world, code, folder, free_port()))
+    return successes(run_ranks(run_script, world, before + code + after, folder, free_port()))
 
 
 def run_script(rank, world, code, folder, port):

@@ -69,7 +69,9 @@ def ndzip_bytes(program: Path, tensors: list[samples.Tensor]) -> int:
         raw, packed, back = (Path(folder, name) for name in ("raw", "packed", "back"))
         values.tofile(raw)
         for words in (["-i", raw, "-o", packed], ["-d", "-i", packed, "-o", back]):
-            command = [program, "-n", str(values.size), "-t", "float", "-e", "cpu", *words]
+            command = list(
+                map(str, [program, "-n", values.size, "-t", "float", "-e", "cpu", *words])
+            )
             done = subprocess.run(command, check=False, capture_output=True, text=True)
             if done.returncode:
                 raise SystemExit(f"{program} failed: {done.stderr.strip()}")

@@ -8,6 +8,7 @@ import gradwire.torch
 import pytest
 import torch
 import torch.distributed as dist
+from guides import run_guide
 from lossy_training import batch, make_module
 from ranks import run_ranks, successes
 
@@ -73,3 +74,14 @@ def test_zero_1_to_3_give_the_losses_of_gloo():
     expected = successes(run_ranks(train, 2, "gloo"))
     assert all(stage[-1] < stage[0] for stage in expected[0])
     assert successes(run_ranks(train, 2, "gradwire")) == expected
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(not PACKAGES.exists(), reason="needs scripts/setup.sh integrations")
+def test_the_guides_script_compresses(tmp_path):
+    before = f"import os, sys; sys.path.append({str(PACKAGES)!r})\n"
+    before += "os.environ['DS_ACCELERATOR'] = 'cpu'\n"
+    after = "print('sent', sum(g.stats().sent_bytes for g in dist.distributed_c10d._world.pg_map))"
+    assert all(
+        int(text.split()[-1]) > 0 for text in run_guide("deepspeed", tmp_path, before, after)
+    )

@@ -153,7 +153,7 @@ class _StateFiles:
         self._file = cache(partial(_read, self._path))
         numbers = (path.stem.rpartition("_")[2] for path in folder.glob(f"{name}_state_*.pt"))
         ranks = [int(number) for number in numbers if number.isdigit()]
-        first = self._file(min(ranks)) if ranks else {"world": 0, "state": {}}
+        first: Any = self._file(min(ranks)) if ranks else {"world": 0, "state": {}}
         self.world: int = first["world"]
         self.first: dict[str, Any] = first["state"]  #: that of the lowest rank; empty if none
 

@@ -16,7 +16,7 @@ from gradwire.doctor.examination import Findings, Prediction, examine  # noqa: E
 from gradwire.doctor.job import Cost, Job  # noqa: E402
 from gradwire.doctor.network import Network, Node, tcp_limits  # noqa: E402
 from gradwire.doctor.trials import Contender, Trial  # noqa: E402
-from ranks import _free_port, run_ranks, successes  # noqa: E402
+from ranks import free_port, run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 
 BUCKET = 25 * 2**20 // 2
@@ -103,7 +103,7 @@ def doctor(rank, world, port, arguments, breaks):
 
 def test_the_command_times_and_checks_each_contender():
     arguments = "--dtype autocast --specs lossless qsgd --json"
-    (code, text), *others = successes(run_ranks(doctor, 3, _free_port(), arguments, False))
+    (code, text), *others = successes(run_ranks(doctor, 3, free_port(), arguments, False))
     assert [code, *others] == [0, (0, ""), (0, "")]
     found = json.loads(text)
     assert [node["ranks"] for node in found["network"]["nodes"]] == [[0, 1], [2]]
@@ -119,7 +119,7 @@ def test_the_command_times_and_checks_each_contender():
 
 
 def test_wrong_gradients_fail_the_self_test():
-    results = successes(run_ranks(doctor, 2, _free_port(), "--dtype f32 --specs lossless", True))
+    results = successes(run_ranks(doctor, 2, free_port(), "--dtype f32 --specs lossless", True))
     assert [code for code, _ in results] == [1, 1]
     assert results[0][1].endswith("fp16_hook: the ranks have different gradients\n")
 

@@ -94,7 +94,8 @@ class HookState(Reporting, Steering):
         """Go on after a step that has failed, from the next backward pass on.
 
         All ranks call it, after ``backward()`` has raised on all of them; it does not communicate.
-        No gradient of the failed step is valid: zero them and repeat the step. Without a failure it
+        No gradient of the failed step is valid: zero them and repeat the step. With a lossy method,
+        whose residuals hold a part of them, go on to the next batch instead. Without a failure it
         changes nothing. Raises TransportError where a rank could not end the step in order (it has
         died, or has lost track of a peer): then only a new process group helps.
         """
