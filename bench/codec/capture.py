@@ -53,16 +53,23 @@ class ResNet50(_Images):
 
 
 class Vgg16(_Images):
-    """From random weights, with batch normalization and both hidden layers of 4,096 units."""
+    """From random weights, with both hidden layers of 4,096 units."""
 
-    steps, global_batch, learning_rate = 100, 32, 0.01
+    steps, global_batch = 100, 32
+
+    def __init__(self, *, normalizes: bool) -> None:
+        self._normalizes, self.learning_rate = normalizes, 0.01 if normalizes else 0.003
 
     def _build(self) -> nn.Module:
         model, width = nn.Sequential(), 3
         for channels, layers in _VGG16_STAGES:
             for _ in range(layers):
-                convolution = nn.Conv2d(width, channels, 3, padding=1, bias=False)
-                model.extend([convolution, nn.BatchNorm2d(width := channels), nn.ReLU()])
+                convolution = nn.Conv2d(width, channels, 3, padding=1, bias=not self._normalizes)
+                if not self._normalizes:  # with PyTorch's default, the signal would vanish
+                    nn.init.kaiming_normal_(convolution.weight, nonlinearity="relu")
+                norm = nn.BatchNorm2d(channels) if self._normalizes else nn.Identity()
+                model.extend([convolution, norm, nn.ReLU()])
+                width = channels
             model.append(nn.MaxPool2d(2))
         model.append(nn.Flatten())
         for inputs in (width, 4096):
@@ -103,7 +110,13 @@ class Bert(SubjectBert):
         return functional.cross_entropy(logits, batch.targets)
 
 
-TASKS: dict[str, Task] = {"resnet50": ResNet50(), "vgg16": Vgg16(), "vit": Vit(), "bert": Bert()}
+TASKS: dict[str, Task] = {
+    "resnet50": ResNet50(),
+    "vgg16": Vgg16(normalizes=False),
+    "vgg16bn": Vgg16(normalizes=True),
+    "vit": Vit(),
+    "bert": Bert(),
+}
 
 
 def _pretrained(name: str, labels: int) -> nn.Module:
