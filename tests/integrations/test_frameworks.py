@@ -54,7 +54,7 @@ def check_runs(run, folder):
             assert float(row["gradwire/encode_ms"]) > 0
     with unittest.TestCase().assertLogs("gradwire", "WARNING") as logs:
         run(LOSSY[0], folder / "late", folder / "plain")
-    assert "the checkpoint has no gradwire state" in logs.output[0]
+    assert "the checkpoint has no gradwire state" in "".join(logs.output)
 
 
 def check_trainer(rank, world, folder):

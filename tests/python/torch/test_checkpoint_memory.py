@@ -1,10 +1,13 @@
 """Saving a lossy state takes no more memory than one copy of it."""
 
+import copy
 import io
+import pickle
 import re
 import sys
 from pathlib import Path
 
+import gradwire
 import pytest
 import torch
 import torch.distributed as dist
@@ -62,7 +65,7 @@ def test_state_dict_adds_one_copy_of_the_state(front_end, spec):
     assert max(successes(run_ranks(check_memory, 2, front_end, spec))) < 1.15
 
 
-def check_file(rank, world):
+def check_file(rank, world, folder):
     model = DistributedDataParallel(torch.nn.Linear(256, 256, bias=False))
     state = attach(model, "topk")
     model(torch.randn(2, 256)).sum().backward()
@@ -70,7 +73,12 @@ def check_file(rank, world):
     assert file.tell() < 1.1 * 4 * 256**2
     file.seek(0)
     assert type(torch.load(file, weights_only=True)["lossy"]) is torch.Tensor
+    gradwire.save(saved := state.state_dict(), path := folder / f"{rank}.gw")
+    copies = copy.deepcopy(saved), pickle.loads(pickle.dumps(saved))
+    for one in (*copies, gradwire.load(path, framework="torch")):
+        state.load_state_dict(one)
+        assert torch.equal(state.state_dict()["lossy"], saved["lossy"])
 
 
-def test_a_file_holds_the_state_once_as_a_plain_tensor():
-    successes(run_ranks(check_file, 2))
+def test_a_file_holds_the_state_once_as_a_plain_tensor(tmp_path):
+    successes(run_ranks(check_file, 2, tmp_path))

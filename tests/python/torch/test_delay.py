@@ -14,7 +14,7 @@ from ranks import run_ranks, successes
 from torch.optim import SGD, Adam, AdamW, NAdam
 from torch.testing import assert_close
 
-SPEC = "topk(keep=0.125,delay={})"  # a delay of 7 steps
+SPEC = "topk(keep=0.125,delay={},defaults=plain)"  # a delay of 7 steps
 STEPS = 12
 LOGS = unittest.TestCase()
 
@@ -114,17 +114,19 @@ def test_the_loop_sees_its_own_groups_and_resumes_exactly():
 def check_warnings(rank, world):
     for spec, optimizer, text in [
         ("topk(keep=0.01)", AdamW, "delay=compensate"),
+        ("topk(keep=0.01,defaults=plain)", AdamW, "delay=compensate"),
         ("topk", NAdam, "lower its momentum"),
     ]:
         with LOGS.assertLogs("gradwire", "WARNING") as logs:
             found = fit(rank, spec, optimizer)
         assert [text in line for line in logs.output] == [True]
-        silent = "topk(delay=ignore)" if spec == "topk" else "topk(keep=0.01,delay=ignore)"
+        plain = "" if spec == "topk" else ",keep=0.01,defaults=plain"
+        silent = f"topk(delay=ignore{plain})"
         with LOGS.assertNoLogs("gradwire", "WARNING"):
             assert_close(found, fit(rank, silent, optimizer), rtol=0, atol=0)
     with LOGS.assertNoLogs("gradwire", "WARNING"):
         fit(rank, "topk", partial(NAdam, betas=(0.5, 0.999)))
-        fit(rank, "topk(keep=0.5)", AdamW)
+        fit(rank, "topk(keep=0.5,defaults=plain)", AdamW)
         fit(rank, "qsgd", NAdam)
 
 

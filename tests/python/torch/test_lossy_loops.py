@@ -222,12 +222,13 @@ def check_other_optimizers(rank, world):
     expect_warning = case.assertNoLogs if rank else case.assertLogs
     for optimizer in [AdamW, lambda p: ShardedOptimizer(SGD, p, lr=0.1, momentum=0.9)]:
         with expect_warning("gradwire", "WARNING") as logs:
-            found = fit(rank, "dgc(keep=0.1)", optimizer)
+            found = fit(rank, "dgc(keep=0.1,defaults=plain)", optimizer)
         assert rank or ["add momentum=0" in line for line in logs.output] == [True]
         with case.assertNoLogs("gradwire", "WARNING"):
-            assert_close(found, fit(rank, "dgc(keep=0.1,momentum=0)", optimizer), rtol=0, atol=0)
+            silent = fit(rank, "dgc(keep=0.1,momentum=0,defaults=plain)", optimizer)
+        assert_close(found, silent, rtol=0, atol=0)
     with expect_warning("gradwire", "WARNING") as logs:
-        fit(rank, "dgc", sgd(), dtype=torch.float64)
+        fit(rank, "dgc(momentum=0.9)", sgd(), dtype=torch.float64)
         model = wrapped()
         attach(model, "dgc")
         masters = AdamW(copy.deepcopy(model.module).parameters())

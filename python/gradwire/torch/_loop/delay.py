@@ -40,7 +40,10 @@ def can_compensate(optimizer: Any) -> bool:
 
 
 def delay_warning(optimizer: Any, *, compensate: bool) -> str:
-    """What to say about a long delay, if anything. compensate: what the spec asks for."""
+    """What to say about a long delay, if anything.
+
+    compensate: the spec asks for it, or the user has been told to.
+    """
     optimizer = getattr(optimizer, "optim", optimizer)  # inside a ZeroRedundancyOptimizer
     is_supported = can_compensate(optimizer)
     if is_supported and (compensate or isinstance(optimizer, torch.optim.SGD)):

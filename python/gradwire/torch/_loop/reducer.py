@@ -195,7 +195,8 @@ class LossyReducer:
             for _, group, delay in self._delayed(optimizer)
             if 0.5 < momentum_of(group) <= delay.steps / (delay.steps + 1)
         }:
-            self.means.warn(delay_warning(optimizer, compensate=compensate))
+            is_advised = any("delay=compensate" in spec.warning for spec in self.means.given)
+            self.means.warn(delay_warning(optimizer, compensate=compensate or is_advised))
 
     def after_optimizer_step(self, optimizer: Any) -> None:
         self._check_delays(optimizer)

@@ -46,6 +46,9 @@ class _AnySize(torch.Tensor):  # type: ignore[misc]
 
         return [WriteItem(MetadataIndex(key), WriteItemType.BYTE_IO)]
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        return self.clone()
+
     def __reduce_ex__(self, protocol: Any) -> Any:
         return self.as_subclass(torch.Tensor).__reduce_ex__(protocol)
 
