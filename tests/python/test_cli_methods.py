@@ -36,7 +36,10 @@ def test_every_spec_is_listed_with_what_it_declares():
     rows = re.findall(r"^(\S+) +[a-z, ]+? +(none|shard|tensor) +(Experimental)?", table, re.M)
     names = ["lossless", "none", "auto", "bf16", "fp16", "blockwise", *gradwire.lossy_methods()]
     assert [row[0] for row in rows] == names
-    assert {name for name, _, mark in rows if mark} == {"lgc", "lhc", "sgc", "probcomp"}
+    assert {name for name, _, mark in rows if mark} == {
+        *("lgc", "lhc", "sgc", "probcomp", "randomk", "terngrad", "natural", "sign", "efsign"),
+        *("onebit", "co3", "gcomp", "thc"),
+    }
     for name, state, _ in rows:
         assert state == _core.describe_spec(with_defaults(name)).state
     assert _core.describe_spec(with_defaults("auto")).every == _core.describe_spec("auto").every

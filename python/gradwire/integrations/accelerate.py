@@ -46,7 +46,8 @@ def _extend(accelerator: Any) -> list[Attachment]:
     accelerator.register_save_state_pre_hook(partial(_save, attachments))
     accelerator.register_load_state_pre_hook(partial(_load, attachments))
     accelerator.prepare_optimizer = partial(_prepare, accelerator.prepare_optimizer, attachments)
-    accelerator.free_memory = partial(_free, accelerator.free_memory, attachments)
+    if hasattr(accelerator, "free_memory"):
+        accelerator.free_memory = partial(_free, accelerator.free_memory, attachments)
     # Trackers want step numbers that never decrease, so the metrics join the script's own calls.
     accelerator.log = partial(_log, accelerator.log, attachments)
     return attachments
