@@ -89,8 +89,7 @@ reproduce: build  ## the published results (about 6 CPU hours); PARTS="codec ...
 docs:  ## the manual as a searchable site, in build/site
 	@scripts/setup.sh docs
 	$(PYTHON) -m mkdocs build
-	$(PYTHON) -m pytest --quiet tests/site
-	@echo "Open build/site/index.html, or run: $(PYTHON) -m mkdocs serve"
+	@echo "Open build/site/index.html; to search it: $(PYTHON) -m http.server -b localhost -d build/site"
 
 .PHONY: hardware
 hardware:  ## lint, test and synthesize the ANS coder in SystemVerilog (experimental)

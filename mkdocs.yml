@@ -2,7 +2,7 @@
 site_name: gradwire
 site_dir: build/site
 strict: true
-use_directory_urls: false # so that it also opens from a folder
+use_directory_urls: false # so that it also opens from a folder; search needs a server
 hooks: [tools/site_hooks.py]
 
 theme:
@@ -23,7 +23,6 @@ markdown_extensions:
 
 plugins:
   - search
-  - offline
   - mkdocstrings:
       handlers:
         python:
@@ -36,7 +35,6 @@ plugins:
             merge_init_into_class: true
             separate_signature: true
             show_bases: false
-            show_if_no_docstring: true
             show_labels: false
             show_root_heading: true
             show_source: false

@@ -15,5 +15,7 @@ cache=build/$preset/CMakeCache.txt
 if [ -f "$cache" ] && ! grep -qxF "CMAKE_HOME_DIRECTORY:INTERNAL=$PWD" "$cache"; then
   rm -rf "build/$preset"
 fi
+[ -f "$cache" ] || echo "build: configuring '$preset'; its first build takes a few minutes"
+export NINJA_STATUS=${NINJA_STATUS:-'[%f of %t files, %e s] '}
 cmake --preset "$preset" --log-level=WARNING "$@" >/dev/null  # warnings and errors: stderr
 cmake --build --preset "$preset" --target "$target"

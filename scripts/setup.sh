@@ -140,10 +140,13 @@ has_module() {
 if [ "${#wanted[@]}" -gt 0 ]; then
   echo "setup: installing Python packages into .venv: ${wanted[*]}"
   # First, or another package would pull in the CUDA build, which is ten times as large.
-  has_module torch ||
+  if ! has_module torch; then
+    echo "setup: downloading PyTorch, which may take a minute"
     "${install[@]}" --no-deps --retries 0 --timeout 10 \
       --index-url https://download.pytorch.org/whl/cpu torch==2.13.0 2>/dev/null ||
-    "${install[@]}" --no-deps torch==2.13.0
+      "${install[@]}" --no-deps torch==2.13.0
+    echo "setup: installing the other packages"
+  fi
   "${install[@]}" 'scikit-build-core>=0.11' 'nanobind>=2.4'
   # Only a link to python/ and the metadata: scripts/build.sh builds the extension.
   "${install[@]}" --no-build-isolation --config-settings=wheel.cmake=false \

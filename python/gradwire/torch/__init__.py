@@ -3,9 +3,8 @@
     model = DistributedDataParallel(module)
     gradwire.torch.attach(model, "lossless")
 
-Import it as ``import gradwire.torch``; it needs PyTorch (the extra ``torch``).
-``attach(model, spec)`` is one line in a script, ``hook(spec)`` makes the pair for
-``register_comm_hook``, ``stats(model)`` tells what was sent. docs/guide/ddp.md says what holds.
+Import it as ``import gradwire.torch``; it needs PyTorch (the extra ``torch``). Most scripts need
+only ``attach``, and ``stats`` to see what was sent.
 """
 
 try:

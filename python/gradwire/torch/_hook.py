@@ -60,8 +60,8 @@ def hook(
     spec: "lossless" (level 0 or 2, chosen from the measured link), "lossless(level=3)",
     "lossless(coder=stored)", "none" (a plain all-reduce on the user's group), "auto" or
     "auto(every=2000)" (the fastest of these, measured), "bf16" or "fp16" (a lossy cast, optionally
-    followed by "+lossless" or "+auto"), or a lossy method such as "dgc".
-    "auto(method=dgc)" uses that method only on the tensors where it saves time.
+    followed by "+lossless" or "+auto"), or a lossy method such as "powersgd".
+    "auto(method=qsgd)" uses that method only on the tensors where it saves time.
     "blockwise(bits=8)" and "blockwise(bits=4)" quantize on the model's device and process group.
     GRADWIRE_DISABLE=1 in the environment turns compression off.
     group: the process group that DDP uses; by default that of ``model``, else the default group.
@@ -77,7 +77,7 @@ def hook(
     for the one that sends less. The result is the same. Nodes of several ranks take
     their own route.
     piece_elements: elements that are encoded and sent at a time; None: 1 to 4 MiB, by bandwidth.
-    threads: for lossless coding; None: the cores that this rank has to spare.
+    threads: for coding; None: the cores that this rank has to spare.
     timeout: seconds without progress after which a step fails; None: the group's time-out.
     rules: see ``attach``.
     model: the module or its DDP wrapper. Rules and lossy methods need it for parameter names.
