@@ -5,7 +5,7 @@
 #   study        accuracy and bytes of all lossy methods on small models (2 CPU hours)
 #   pretrained   fine-tuning DistilGPT2 (2 CPU hours)
 #   systems      policies, pipelines, gossip, masks, DiLoCo, deltas and sharding (1 CPU hour)
-#   links        step times on emulated links; needs root (15 minutes)
+#   links        step times on emulated links; needs root (20 minutes)
 #   hardware     the ANS cores
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -31,7 +31,10 @@ part_codec() {
   record codec bench.codec.paper --output "$output" ${NDZIP:+--ndzip "$NDZIP"}
 }
 
-part_study() { record study bench.methods.study --output "$output" --processes "$processes"; }
+part_study() {
+  record study bench.methods.study --output "$output" --processes "$processes"
+  record shapes bench.methods.shapes --output "$output"
+}
 
 part_pretrained() {
   record pretrained bench.methods.pretrained --output "$output" --processes "$processes"
@@ -54,9 +57,13 @@ part_systems() {
 
 part_links() {
   capture_gpt2
-  record links bench.training.run --suites lossy sharded optimizer --steps 3 --output "$output"
+  record links bench.training.run --suites lossy sharded --steps 3 --output "$output"
   record auto bench.systems.planner 2500mbit f32:topk --steps 41
-  record adaptive bench.systems.adaptive
+  record diloco-overhead bench.diloco.overhead
+  record step-times bench.methods.step_times --output "$output"
+  if [ -f "$output/methods.json" ]; then # the study's steps and these times give times to a target
+    record study bench.methods.study --output "$output" --report-only
+  fi
 }
 
 part_hardware() { make hardware | tee "$output/hardware.txt"; }

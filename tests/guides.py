@@ -9,12 +9,12 @@ from pathlib import Path
 import torch.distributed as dist
 from ranks import act_as_launcher, free_port, run_ranks, successes
 
-GUIDES = Path(__file__).resolve().parents[1] / "docs/guide"
+ROOT = Path(__file__).resolve().parents[1]
 
 
 def run_guide(name, folder, before="", after=""):
     """Return what each rank prints. before, after: code to put around the script."""
-    page = (GUIDES / f"{name}.md").read_text()
+    page = (ROOT / ("" if name == "README" else "docs/guide") / f"{name}.md").read_text()
     world = int(re.search(r"torchrun --nproc-per-node (\d) train\.py", page)[1])
     code = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
     return successes(run_ranks(run_script, world, before + code + after, folder, free_port()))

@@ -24,7 +24,7 @@ import torch.distributed as dist
 from bench.common import models
 from bench.training import launch, links
 
-RANKS, STEPS = 2, 12
+RANKS, STEPS = 2, 30
 TOKENS = 8  # per rank and step: many CPUs have no fast bfloat16 matrix products
 LINK = "100mbit"
 PLAIN, LOSSLESS, LOSSY = "plain DDP", "lossless", ("qsgd", "powersgd")
@@ -91,11 +91,12 @@ def start_ranks(folder: str) -> None:
 def report(ranks: list[dict[str, Run]]) -> int:
     """Print rank 0's figures, compare the bits on every rank and return the exit code."""
     plain = ranks[0][PLAIN]
-    print(f"\n{'spec':16}  bytes per step  of plain  ms per step  speed-up  last loss")
+    print(f"\n{'spec':16}  bytes per step  of plain  ms per step  speed-up  late loss")
     for spec, run in ranks[0].items():
+        late_loss = statistics.fmean(run.losses[len(run.losses) // 2 :])
         print(
             f"{spec:16}{run.step_bytes:16,}{run.step_bytes / plain.step_bytes:10.1%}"
-            f"{run.step_ms:13.0f}{plain.step_ms / run.step_ms:9.2f}x{run.losses[-1]:11.6f}"
+            f"{run.step_ms:13.0f}{plain.step_ms / run.step_ms:9.2f}x{late_loss:11.6f}"
         )
     for rank, runs in enumerate(ranks):
         for field, name in (("losses", "losses"), ("weights_hash", "weights")):
@@ -103,7 +104,8 @@ def report(ranks: list[dict[str, Run]]) -> int:
             if repr(getattr(runs[LOSSLESS], field)) != repr(getattr(runs[PLAIN], field)):
                 print(f"demo: rank {rank}: {name} differ from plain DDP's", file=sys.stderr)
                 return 1
-    print(f'\nWith "{LOSSLESS}", all losses and the final weights are bit-identical to plain DDP.')
+    print(f"\nLate loss is the mean of the run's second half; {' and '.join(LOSSY)} are lossy.")
+    print(f'With "{LOSSLESS}", all losses and the final weights are bit-identical to plain DDP.')
     print(f'In your own script: gradwire.torch.attach(model, "{LOSSLESS}"). More in examples/.')
     return 0
 

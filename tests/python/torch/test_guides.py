@@ -9,7 +9,9 @@ from guides import run_guide
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
 
 
-@pytest.mark.parametrize(("name", "most"), [("ddp", 95), ("fsdp", 90), ("nodes", 95), ("lossy", 5)])
+@pytest.mark.parametrize(
+    ("name", "most"), [("README", 95), ("ddp", 95), ("fsdp", 90), ("nodes", 95), ("lossy", 5)]
+)
 def test_a_guide_sends_fewer_bytes(name, most, tmp_path):
     shares = [float(re.search(r"([\d.]+)%", text)[1]) for text in run_guide(name, tmp_path)]
     assert 0 < sum(shares) / len(shares) < most
