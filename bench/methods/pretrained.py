@@ -33,9 +33,10 @@ _SPECS = {
         "topk",
         "dgc",
         "powersgd(matrix_rank=1,defaults=tuned)",
+        "dgc(keep=0.002,warmup=0,defaults=tuned)",
     ],
     (_FAST, DistilGpt2.steps): ["dense", "dgc(warmup=0)"],
-    (_USUAL, _SHORT): ["dense", "topk", _DENSE_EMBEDDING],
+    (_USUAL, _SHORT): ["dense", "powersgd", "qsgd", "topk", _DENSE_EMBEDDING],
     (_UNCLIPPED, _SHORT): ["dense", "topk"],
     (_FAST, _SHORT): ["dense", "topk"],
 }

@@ -68,7 +68,10 @@ Spec::Text Spec::resolve(Text key, const Tuning& tuning) {
     if (wanted != usual) imply(key, wanted);
     return wanted;
   }
-  if (defaults_ == Defaults::tuned && usual != tuning.value && !is_among(key, tuning.unless))
+  const bool is_deliberate =
+      is_among(key, tuning.unless) ||
+      std::ranges::find(given_.words, Text("defaults"), &SpecWord::key) != given_.words.end();
+  if (defaults_ == Defaults::tuned && usual != tuning.value && !is_deliberate)
     description_.dropped.push_back(formatted("{}={}", key, tuning.value));
   return usual;
 }

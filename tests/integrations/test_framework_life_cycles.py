@@ -12,6 +12,7 @@ from gradwire.integrations._attachment import Attachment
 from guides import run_guide
 from lossy_training import STATEFUL, batch, bits, loss_of, make_module, train, wrapped
 from ranks import act_as_launcher, run_ranks, successes
+from torch.distributed.fsdp import fully_shard
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -74,11 +75,29 @@ def check_main_process_save(rank, world, folder, specs, options):
     [
         (2, [*STATEFUL, "topk", "powersgd", "qsgd", "lgc", "lgreco"], {}),
         (4, ["powersgd"], {"local_group": "auto", "nodes": [0, 0, 1, 1]}),
+        (3, ["powersgd"], {"local_group": "auto", "nodes": [0, 0, 1]}),
     ],
 )
 def test_replicas_agree_after_a_save_on_rank_0_alone(tmp_path, world, specs, options):
     first, *rest = successes(run_ranks(check_main_process_save, world, tmp_path, specs, options))
     assert rest == [first] * (world - 1)
+
+
+def check_sharded(rank, world, folder):
+    mesh = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicas", "shards"))
+    attachment = Attachment("powersgd", {})
+    attachment.attach(model := fully_shard(make_module(), mesh=mesh))
+    for savers in ([0, 1], [0]):
+        train(model, rank, range(2), plain=True)
+        if rank in savers:
+            attachment.save(folder)
+    dist.barrier()
+    with pytest.raises(gradwire.FileError, match="rank 1 is missing, or from another"):
+        attachment.load(folder)
+
+
+def test_a_sharded_model_refuses_an_outdated_file_on_all_ranks(tmp_path):
+    successes(run_ranks(check_sharded, 2, tmp_path, group_timeout_s=60))
 
 
 class Net(torch.nn.Module):
@@ -108,6 +127,7 @@ def check_trainer(rank, world, folder):
         trainer.train(resume)
         dist.barrier()
         weights.append(bits(model))
+        assert optimizer.state_dict()["state"]  # on all ranks, as a second stage asks for it
     assert weights[0] == weights[1]
 
 

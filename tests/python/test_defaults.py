@@ -131,6 +131,13 @@ def test_tuned_defaults_stay_on_beside_given_parameters(spec, written_out):
     assert not _core.describe_spec(f"{spec},defaults=tuned)").dropped_defaults
 
 
+@pytest.mark.parametrize("name", ["topk", "randomk", "dgc", "lgc", "probcomp", "sparseloco"])
+def test_writing_the_default_out_only_ends_the_warning(name):
+    silent = f"{name}(keep=0.05,defaults=auto)"
+    assert _core.canonical_method(silent) == _core.canonical_method(f"{name}(keep=0.05)")
+    assert not _core.describe_spec(silent).dropped_defaults
+
+
 def test_small_tensors_get_a_minimum_count_in_training_but_not_in_files():
     assert np.count_nonzero(Ranks("topk", 1).step()) == 128
     assert np.count_nonzero(Ranks("topk(keep=0.01,min_count=70)", 1).step()) == 70

@@ -108,20 +108,26 @@ class Attachment:
         unfinished.replace(path)
 
     def load(self, folder: str | Path) -> None:
-        """Read the files of ``save``, without communicating. Raises FileError.
+        """Read the files of ``save``. Raises FileError.
 
-        Some may be missing, because many scripts save on the main process alone.
+        Under DDP it does not communicate, and files may be missing: many scripts save, or load, on
+        the main process alone. With a sharded model all ranks have to take part anyway.
         """
         if self.state is None:
             return
+        causes = [""]
         try:
             self._load(_StateFiles(Path(folder), self._name))
         except Exception as error:
+            causes = [f"rank {dist.get_rank()}: {type(error).__name__}: {error}"]
+        if isinstance(self.state, ShardedState):
+            own, causes = causes[0], [""] * dist.get_world_size()
+            dist.all_gather_object(causes, own)
+        if cause := next(filter(None, causes), None):
             raise FileError(
-                f"cannot load the gradwire state in {folder}: rank {dist.get_rank()}: "
-                f"{type(error).__name__}: {error}. Restore the files, or remove "
-                "gradwire*_state_*.pt to resume without the residuals"
-            ) from error
+                f"cannot load the gradwire state in {folder}: {cause}. Restore the files, or "
+                "remove gradwire*_state_*.pt to resume without the residuals"
+            )
 
     def _load(self, files: _StateFiles) -> None:
         assert self.state is not None
@@ -131,9 +137,11 @@ class Attachment:
             return
         needed = [rank] if files.world == dist.get_world_size() else range(files.world)
         missing = [owner for owner in needed if not files.has(owner)]
-        if not missing or not isinstance(self.state, HookState):
+        if not missing:
             self.restore(spec, files.world, files.read)
             return
+        if isinstance(self.state, ShardedState):
+            raise FileError(f"the file of rank {missing[0]} is missing, or from another checkpoint")
         _logger.warning(
             "the checkpoint lacks the state of rank %d, so the residuals of rank %d start at zero; "
             "to keep them, save on all ranks",
@@ -141,7 +149,7 @@ class Attachment:
             rank,
         )
         found = {owner: files.read(owner) for owner in range(files.world) if files.has(owner)}
-        self.state.load_state_dict(stand_in_state(found, rank))
+        self.state.load_state_dict(stand_in_state(found))
         self._reported = self.state.stats()
 
 

@@ -66,10 +66,15 @@ class GradwireCallback(TrainerCallback):  # type: ignore[misc]
 
     def _save_optimizer(self, original: Any, output_dir: str) -> None:
         """All ranks get here, but only those that write ask the optimizer for its state."""
-        for optimizer in optimizers_in(self._trainer.optimizer):
-            if isinstance(optimizer, ShardedOptimizer):
-                optimizer.consolidate_state_dict(-1 if self._trainer.args.save_on_each_node else 0)
-        original(output_dir)
+        found = optimizers_in(self._trainer.optimizer)
+        sharded = [optimizer for optimizer in found if isinstance(optimizer, ShardedOptimizer)]
+        for optimizer in sharded:
+            optimizer.consolidate_state_dict(-1 if self._trainer.args.save_on_each_node else 0)
+        try:
+            original(output_dir)
+        finally:  # no step may follow, and other ranks could then not call state_dict
+            for optimizer in sharded:
+                optimizer._consolidated = None
 
     def _log(self, original: Any, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         if "loss" in logs or "train_loss" in logs:

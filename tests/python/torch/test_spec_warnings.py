@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 import torch
-from gradwire.torch import Rule, ShardedOptimizer, attach
+from gradwire.torch import DiLoCo, Rule, ShardedOptimizer, attach
 from lossy_training import bits, make_module, train, wrapped
 from ranks import run_ranks, successes
 from torch.nn.parallel import DistributedDataParallel
@@ -43,6 +43,7 @@ def check_warnings(rank, world):
         ("sign", SGD, "majority vote"),
         ("dgc(keep=0.001,defaults=plain)", SGD, None),
         ("dgc(momentum=0.9)", SGD, None),
+        ("topk(keep=0.1,defaults=auto)", SGD, None),
         ("dgc", MOMENTUM, None),
         ("powersgd(matrix_rank=2)", MOMENTUM, None),
         *((spec, MOMENTUM, None) for spec in ("onebit", "efsign", "terngrad", "lgc")),
@@ -57,6 +58,9 @@ def check_warnings(rank, world):
     heard = listen()
     ShardedOptimizer(torch.optim.SGD, make_module().parameters(), spec="topk(keep=0.1)", lr=1)
     assert rank or "defaults=tuned" in heard[0]
+    heard, module = listen(), make_module()
+    DiLoCo(module, SGD(module.parameters()), spec="topk(keep=0.1)", fragments=3)
+    assert len(heard) == (rank == 0)
 
 
 def test_each_hazard_warns_once_and_only_where_it_applies():
@@ -101,7 +105,7 @@ def test_disabling_dgc_says_that_its_momentum_is_gone():
 
 def check_resume(rank, world):
     weights = []
-    for spec in ("topk(keep=0.1)", "topk(keep=0.1,defaults=plain)"):
+    for spec in ("topk(keep=0.1)", "topk(keep=0.1,defaults=auto)"):
         first, second = wrapped(), wrapped()
         saving = attach(first, "topk(keep=0.1)")
         train(first, rank, range(2), plain=True)

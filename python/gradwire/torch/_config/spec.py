@@ -120,7 +120,7 @@ def _defaults_warning(dropped: list[str]) -> str:
         return ""  # that one depends on the optimizer, and has its own warning
     return (
         f"this spec turns off the tuned defaults {', '.join(dropped)}, which can cost accuracy. "
-        "Add defaults=tuned to keep them, or defaults=plain to silence this"
+        "Add defaults=tuned to keep them, or defaults=auto to silence this"
     )
 
 

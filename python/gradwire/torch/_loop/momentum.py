@@ -90,7 +90,7 @@ class Momentum:
             self._warn(
                 f"{type(optimizer).__name__} has its own momentum, so momentum correction is "
                 "turned off and plain error feedback remains. To keep the correction use "
-                "torch.optim.SGD; to silence this, add momentum=0 or defaults=tuned to the spec"
+                "torch.optim.SGD; to silence this, add momentum=0 to the spec"
             )
 
     def _warn_of_double_momentum(self, optimizer: Any) -> None:

@@ -77,13 +77,15 @@ class LossyMeans:
         options: Options,
         peers: Peers,
         names: Names,
-        shapes: Shapes | None = None,
-        scatters: bool = False,
+        shapes: Shapes | None,
+        scatters: bool,
+        warnings: set[str],
     ) -> None:
+        """warnings: those that have been logged, also by other states of the session."""
         self._arguments = peers, names, shapes, scatters
         self._wanted = self._facts = Facts()
         self._has_warned = False
-        self._warnings: set[str] = set()
+        self._warnings = warnings
         self.start_anew(options)
 
     def start_anew(self, options: Options) -> None:
@@ -215,6 +217,12 @@ class LossyMeans:
         group = self.local_group
         is_own = group is None or self._nodes.local[group.coders.get(name, 0)] == self.rank
         return is_own and name in self._tensors
+
+    def codes_like(self, rank: int) -> bool:
+        """Tell whether another rank keeps the state of the same tensors as this one."""
+        position = self._nodes.position
+        peers = (ranks[position : position + 1] for ranks in self._nodes.members)
+        return self.local_group is None or any(rank in ranks for ranks in peers)
 
     def writable_array(self, name: str, kind: _core.LossyArray) -> np.ndarray:
         """A flat view, valid until the next step; empty if the tensor has no such array."""

@@ -33,7 +33,7 @@ _logger = logging.getLogger("gradwire.torch")
 _SLOTS = 256  # the most ranks from or to which DCP reshards
 _FOOTER = struct.Struct("<QII8s")  # length without padding, rank, world, magic
 _MAGIC = b"GWPADDED"
-_STANDS_IN = "stands_in"  # a key that is never saved: whether the owner coded the same tensors
+_STANDS_IN = "stands_in"  # a key that is never saved: the states of other ranks
 
 
 class _AnySize(torch.Tensor):  # type: ignore[misc]
@@ -119,16 +119,12 @@ def merge_states(states: Sequence[dict[str, Any]], rank: int, world: int) -> dic
     return {**states[rank % len(states)], "lossy": _to_tensor(merged), "ranks": {}}
 
 
-def stand_in_state(states: Mapping[int, dict[str, Any]], rank: int) -> dict[str, Any]:
+def stand_in_state(states: Mapping[int, dict[str, Any]]) -> dict[str, Any]:
     """What a rank loads if its own state is lost: another rank's, without the residuals.
 
-    states: at least one of a run, by rank. Raises ArgumentError.
+    states: at least one of a run, by rank.
     """
-    first = states[min(states)]
-    if (size := node_size(first)) == 0:
-        raise ArgumentError("with nodes of several sizes, every rank needs its own state")
-    alike = [owner for owner in states if (owner - rank) % (size or 1) == 0]
-    return {**(states[alike[0]] if alike else first), _STANDS_IN: bool(alike)}
+    return {**states[min(states)], _STANDS_IN: states}
 
 
 def slot_names(rank: int, world: int) -> list[str]:
@@ -143,10 +139,11 @@ def _check_owner(state: dict[str, Any], means: LossyMeans) -> None:
 
 
 def _stand_in(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:
-    if not state[_STANDS_IN]:
-        return {"lossy": _to_tensor(means.state.without_tensors(_to_bytes(state["lossy"])))}
-    own = _core.LossyState.without_residuals(_unpadded(state["lossy"]), *means.place)
-    return {"lossy": torch.from_numpy(own)}
+    for rank, other in state[_STANDS_IN].items():
+        if means.codes_like(rank):
+            own = _core.LossyState.without_residuals(_unpadded(other["lossy"]), *means.place)
+            return {"lossy": torch.from_numpy(own), "loop": other.get("loop", "{}")}
+    return {"lossy": _to_tensor(means.state.without_tensors(_to_bytes(state["lossy"])))}
 
 
 def _own_entries(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:

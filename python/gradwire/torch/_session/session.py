@@ -74,6 +74,7 @@ class Session(PlainSession):
         self._has_exchanged = self._has_lossy = False  # in this step
         self._has_failed = False  # in a step that has ended
         self._may_regroup = False  # the lossy state, between ranks and nodes
+        self._warnings: set[str] = set()
 
     # --- on the caller's thread -------------------------------------------------------------------
 
@@ -105,7 +106,7 @@ class Session(PlainSession):
         """Make one of several states, which take turns as ``lossy`` from step to step."""
         if not self.options.spec.is_lossy:
             return None
-        means = LossyMeans(self.options, self.peers, names, shapes, scatters)
+        means = LossyMeans(self.options, self.peers, names, shapes, scatters, self._warnings)
         return LossyReducer(means, names, self._engine.maximum)
 
     def codes(self, tensor: torch.Tensor) -> bool:
