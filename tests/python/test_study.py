@@ -42,6 +42,15 @@ def test_dgc_matches_the_statement_of_its_paper():
         torch.testing.assert_close(found[0], expected[0])
 
 
+def test_with_adam_tuned_dgc_is_the_dgc_of_the_study():
+    specs = ["dgc(warmup=0)", "dgc(warmup=0,defaults=tuned)"]
+    bare, tuned = (train.make_reducer(spec, {"w": (40, 30), "b": (700,)}, 2) for spec in specs)
+    torch.manual_seed(0)
+    for expected in torch.randn(20, 2, 1900):
+        assert tuned.reduce(found := expected.clone(), 0.0) == bare.reduce(expected, 0.0)
+        assert torch.equal(found, expected)
+
+
 def test_a_study_resumes_within_one_revision(tmp_path, monkeypatch):
     ran, jobs = [], plan.short()
     monkeypatch.setattr(train, "run", lambda job: ran.append(job) or result(80))
