@@ -13,11 +13,12 @@ ROOT = Path(__file__).resolve().parents[1]
 
 
 def run_guide(name, folder, before="", after=""):
-    """Return what each rank prints. before, after: code to put around the script."""
+    """Return what each rank prints. before, after: code to run with the script's."""
     page = (ROOT / ("" if name == "README" else "docs/guide") / f"{name}.md").read_text()
     world = int(re.search(r"torchrun --nproc-per-node (\d) train\.py", page)[1])
     code = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
-    return successes(run_ranks(run_script, world, before + code + after, folder, free_port()))
+    body, end, _ = code.partition("dist.destroy_process_group()")
+    return successes(run_ranks(run_script, world, before + body + after + end, folder, free_port()))
 
 
 def run_script(rank, world, code, folder, port):

@@ -4,13 +4,13 @@ import re
 
 import pytest
 import torch
-from guides import run_guide
+from guides import ROOT, run_guide
 
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
 
 
 @pytest.mark.parametrize(
-    ("name", "most"), [("README", 95), ("ddp", 95), ("fsdp", 90), ("nodes", 95), ("lossy", 5)]
+    ("name", "most"), [("README", 95), ("ddp", 95), ("fsdp", 50), ("nodes", 95), ("lossy", 5)]
 )
 def test_a_guide_sends_fewer_bytes(name, most, tmp_path):
     shares = [float(re.search(r"([\d.]+)%", text)[1]) for text in run_guide(name, tmp_path)]
@@ -30,6 +30,20 @@ def test_a_guide_sends_fewer_bytes(name, most, tmp_path):
 def test_a_guide_trains_and_saves(name, files, tmp_path):
     assert run_guide(name, tmp_path) == ["", ""]
     assert sorted(path.name for path in tmp_path.iterdir()) == files
+
+
+def test_the_guides_lossy_checkpoint_holds_all_that_changes(tmp_path):
+    load = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/lossy.md").read_text(), re.S)[1]
+    steps = """
+for step in range(3):
+    model(torch.eye(256).roll(step + dist.get_rank(), 0)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+print(hash(tuple(model.module.weight.flatten().tolist())))
+"""
+    for text in run_guide("lossy", tmp_path, after=steps + load + steps):
+        unbroken, resumed = text.split()[-2:]
+        assert unbroken == resumed
 
 
 def test_the_rule_of_the_guide_to_policies_applies(tmp_path):
