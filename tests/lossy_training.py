@@ -32,6 +32,17 @@ def make_module(dtype: Any = torch.float32) -> Any:
     return nn.Sequential(*layers, nn.Linear(64, 8)).to(dtype)
 
 
+class Net(nn.Module):
+    """The module with its loss, as training frameworks call it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = make_module()
+
+    def forward(self, x: Any, y: Any) -> dict[str, Any]:
+        return {"loss": (self.layers(x).float() - y).square().mean()}
+
+
 def batch(rank: int, step: int, dtype: Any = torch.float32) -> Any:
     random = torch.Generator().manual_seed(1000 * step + rank)
     x = torch.randn(16, 32, generator=random, dtype=dtype)

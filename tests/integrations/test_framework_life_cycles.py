@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from gradwire.integrations._attachment import Attachment
 from guides import run_guide
-from lossy_training import STATEFUL, batch, bits, loss_of, make_module, train, wrapped
+from lossy_training import STATEFUL, Net, batch, bits, loss_of, make_module, train, wrapped
 from ranks import act_as_launcher, run_ranks, successes
 from torch.distributed.fsdp import fully_shard
 
@@ -98,15 +98,6 @@ def check_sharded(rank, world, folder):
 
 def test_a_sharded_model_refuses_an_outdated_file_on_all_ranks(tmp_path):
     successes(run_ranks(check_sharded, 2, tmp_path, group_timeout_s=60))
-
-
-class Net(torch.nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.layers = make_module()
-
-    def forward(self, x, y):
-        return {"loss": (self.layers(x) - y).square().mean()}
 
 
 def check_trainer(rank, world, folder):

@@ -14,7 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from gradwire.integrations._attachment import Attachment
-from lossy_training import batch, bits, make_module, train, wrapped
+from lossy_training import Net, batch, bits, train, wrapped
 from ranks import act_as_launcher, run_ranks, successes
 
 pytestmark = pytest.mark.timeout(300)
@@ -25,15 +25,6 @@ ROWS = [{"x": x, "y": y} for step in range(12) for x, y in zip(*batch(0, step), 
 
 def needs(package):
     return pytest.mark.skipif(not importlib.util.find_spec(package), reason=f"needs {package}")
-
-
-class Net(torch.nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.layers = make_module()
-
-    def forward(self, x, y):
-        return {"loss": (self.layers(x).float() - y).square().mean()}
 
 
 def check_runs(run, folder):

@@ -37,8 +37,10 @@ _STANDS_IN = "stands_in"  # a key that is never saved: the states of other ranks
 
 
 class _AnySize(torch.Tensor):  # type: ignore[misc]
-    """A tensor that DCP stores as an object, so that it loads into a model whose state has another
-    size, as after unfreezing a layer. It is pickled as a plain tensor."""
+    """A tensor that DCP stores as an object. It is pickled as a plain tensor.
+
+    So it loads into a model whose state has another size, as after unfreezing a layer.
+    """
 
     def __create_write_items__(self, key: str, _: object) -> list[Any]:
         from torch.distributed.checkpoint.metadata import MetadataIndex
