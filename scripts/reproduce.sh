@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # scripts/reproduce.sh [PART...] measures what docs/benchmarks/published.md reports, into
 # build/reproduce. Without a part it runs all; the long ones resume after an interrupt.
-#   codec        the hybrid Huffman paper (15 minutes); NDZIP=PROGRAM adds ndzip
+#   codec        the hybrid Huffman paper (12 minutes); NDZIP=PROGRAM adds ndzip
 #   study        accuracy and bytes of all lossy methods on small models (2 CPU hours)
 #   pretrained   fine-tuning DistilGPT2 (2 CPU hours)
-#   systems      policies, pipelines, gossip, masks, DiLoCo, deltas and sharding (1 CPU hour)
+#   systems      policies, pipelines, gossip, masks, DiLoCo, deltas and sharding (half an hour)
 #   links        step times on emulated links; needs root (20 minutes)
 #   hardware     the ANS cores
 set -euo pipefail
@@ -49,7 +49,7 @@ part_systems() {
   record choco bench.systems.choco --epochs 3
   record mpd bench.systems.mpd
   record budget bench.systems.budget
-  record delta-dnn bench.deltas.errors
+  record delta-dnn bench.deltas.errors --output "$output"
   record diloco bench.diloco.loss ddp "none lr=1" \
     "sparseloco(keep=0.04,decay=0.8,dense_vectors=false) lr=2.5" "sparseloco(keep=0.015625)"
   record blockwise bench.methods.sharded --logical --specs "blockwise(bits=4)"
