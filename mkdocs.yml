@@ -3,6 +3,7 @@ site_name: gradwire
 site_dir: build/site
 strict: true
 use_directory_urls: false # so that it also opens from a folder; search needs a server
+extra_css: [site.css]
 hooks: [tools/site_hooks.py]
 
 theme:
