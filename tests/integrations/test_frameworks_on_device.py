@@ -7,21 +7,12 @@ import pytest
 import torch
 import torch.distributed as dist
 from accelerator import simulation
-from lossy_training import batch, make_module
+from lossy_training import Net, batch
 
 pytestmark = pytest.mark.timeout(300)
 
 SPECS = ["lossless", "topk(keep=0.05)"]
 ROWS = [{"x": x, "y": y} for step in range(8) for x, y in zip(*batch(0, step), strict=True)]
-
-
-class Net(torch.nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.layers = make_module()
-
-    def forward(self, x, y):
-        return {"loss": (self.layers(x) - y).square().mean()}
 
 
 def act_as_launcher(rank, world, device):
