@@ -66,10 +66,10 @@ def _markdown(heading: list[str], rows: list[list[str]]) -> str:
 def updated_manual() -> str:
     text = MANUAL.read_text(encoding="utf-8")
     for table in (support_table(), defaults_table()):
-        heading = table.partition("\n")[0]
-        found = re.search(rf"^{re.escape(heading[:20])}.*(?:\n\|.*)*", text, re.MULTILINE)
-        if not found:
-            raise ValueError(f"{MANUAL} has no table that begins with {heading[:20]!r}")
+        start = " | ".join(table.split(" | ")[:2])  # of the heading
+        found = re.findall(rf"^{re.escape(start)} \|.*(?:\n\|.*)*", text, re.MULTILINE)
+        if len(found) != 1:
+            raise ValueError(f"{MANUAL} has {len(found)} tables that begin with {start!r}")
         text = text.replace(found[0], table)
     return text
 
