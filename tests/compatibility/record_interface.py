@@ -15,34 +15,26 @@ INTEGRATIONS = ["accelerate", "flower", "lightning", "torchft", "transformers"]
 COMPOUND_SPECS = [
     *("auto(every=9)", "auto(method=topk(keep=0.1))", "fp16+lossless(level=1)", "bf16+auto"),
     *("fp16+auto", "lossless(level=0)", "choco+lossless", "choco(gamma=0.1)+qsgd(levels=3)"),
+    *("dgc(momentum=optimizer)", "dgc(keep=0.002,defaults=tuned)"),
 ]
-# Only gradwire makes these objects, and only gradwire or a framework calls these methods.
-INTERNAL = re.compile(
-    r"gradwire\.torch\.(Hook|Sharded|Pipeline)State"
-    r"(\.(reduce\w*|all_\w+|end_pass|check_open_futures|rules|join_groups|exchanges|run|settle\w*))?"
-    r"|.*\.GradwireCallback\.(on_\w+|teardown)"
-)
+# Only gradwire can call these constructors, because their arguments are private objects.
+NOT_CONSTRUCTED = [f"gradwire.torch.{name}State" for name in ("Hook", "Sharded", "Pipeline")]
 
 
 def write_interface(release, path):
     commands = re.findall(r"^  ([a-z][a-z-]+)  ", run("--help").stdout.decode(), re.MULTILINE)
     interface = {
-        "python": public_api(MODULES),
+        "python": signatures.python_api(MODULES) | dict.fromkeys(NOT_CONSTRUCTED),
         "integrations": {
-            name: public_api([importlib.import_module(f"gradwire.integrations.{name}")])
+            name: signatures.python_api([importlib.import_module(f"gradwire.integrations.{name}")])
             for name in INTEGRATIONS
         },
-        "flags": {name: signatures.flags(name) for name in ["", *commands]},
+        "flags": {name: signatures.flags(name) for name in ["", *commands, signatures.DOCTOR]},
         "specs": listed_specs(),
         "headers": {h.name: list(cxx_uses(h)) for h in sorted(release.glob("include/*/*.h"))},
     }
     text = re.sub(r"\n {3,}|\n  (?=[]}])", "", json.dumps(interface, indent=1))
     path.write_text(text + "\n")
-
-
-def public_api(modules):
-    api = signatures.python_api(modules)
-    return {name: api[name] for name in api if not INTERNAL.fullmatch(name)}
 
 
 def listed_specs():
