@@ -5,8 +5,9 @@
         python -m compatibility.record RELEASE compatibility/VERSION
 
 RELEASE is a checkout in which `make test-integrations test-federated` has run. Needs ctags. 0.1.0
-is commit 842d05c, and 0.2.0 is 3641a10. The `record_*` modules follow the newest recorded release:
-extend them for the next one, and add it to releases.py. A recording is never rewritten.
+is commit 842d05c, 0.2.0 is 3641a10, and 0.3.0 is f88be4c3. The `record_*` modules follow the newest
+recorded release: extend them for the next one, and add it to releases.py. A recording is never
+rewritten.
 """
 
 import os
@@ -15,19 +16,24 @@ import sys
 import tempfile
 from pathlib import Path
 
+import gradwire
+from cli_testing import TOOL
 from compatibility.record_checkpoints import write_checkpoints
 from compatibility.record_files import write_files
 from compatibility.record_interface import write_interface
 
 
 def main(release, output):
+    for path in (Path(gradwire.__file__), TOOL):
+        if not path.resolve().is_relative_to(release):
+            sys.exit(f"{path} is not part of {release}; set PYTHONPATH and GRADWIRE_CLI")
     output.mkdir()
     write_interface(release, output / "interface.json")
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
         write_files()
         write_checkpoints()
-        shutil.make_archive(output / "files", "gztar", folder)
+        shutil.make_archive(output / "files", "xztar", folder)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,12 @@
 """Write a release's checkpoints, with the results of the next steps, into the working directory."""
 
 import copy
+from pathlib import Path
 
 import gradwire.torch
 import torch
 import torch.distributed.checkpoint as dcp
-from compatibility import scenarios
+from compatibility import moves, scenarios
 from gradwire.torch._lgc.autoencoder import LINEAR_WIDTHS, Autoencoder
 from ranks import run_ranks, successes
 
@@ -18,6 +19,7 @@ HOOKS = [
     *("topk", "dgc", "sign(dense_below=0)", "efsign(dense_below=0)", "onebit(dense_below=0)"),
     *("probcomp", "sparseloco", "sgc(threshold=0.01,block=64)", "lgreco", "adaptive"),
     "lgc(keep=0.1,dense_below=64,learn=50)",  # still learns after the last step
+    *("dgc(keep=0.1,defaults=tuned)", "blockwise(bits=8)", "blockwise(bits=4)"),
 ]
 NODES = [
     *("lossless", "none", "auto", "bf16+lossless", "topk", "topk(keep=0.1)", "dgc"),
@@ -25,21 +27,39 @@ NODES = [
     *("onebit(dense_below=0)", "thc"),
 ]
 DILOCO = ["lossless", "bf16", "sparseloco", "powersgd(matrix_rank=2)"]
+FEEDBACK = ["topk(keep=0.1)", "dgc(keep=0.1,defaults=plain)", "powersgd(matrix_rank=2)"]
 RUNS = {  # by the number of ranks and the function of scenarios.py
-    2: {"hooks": HOOKS, "fsdp": ["lossless"], "diloco": DILOCO, "overlapped_diloco": DILOCO[::2]},
+    2: {
+        "hooks": HOOKS,
+        "bound": ["topk(keep=0.1)", "dgc(keep=0.1,momentum=optimizer)"],
+        "fsdp": ["lossless", "qsgd", "blockwise(bits=4)"],
+        "diloco": DILOCO,
+        "overlapped_diloco": DILOCO[::2],
+    },
     4: {
         "nodes": NODES,
+        "shared_nodes": ["lossless", *FEEDBACK, "blockwise(bits=4)"],
+        "hsdp": ["lossless", *FEEDBACK, "qsgd", "blockwise(bits=4)"],
         "gossip": ["choco", "choco+lossless", "choco+powersgd(matrix_rank=2)"],
+        "bf16_gossip": ["choco"],
         "pipeline": ["optimus(matrix_rank=2,replica_rank=2)"],
     },
+}
+LOSSY_OPTIMIZERS = {
+    2: {"sharded_optimizer": [*FEEDBACK, "qsgd"]},
+    4: {"sharded_optimizer_by_node": FEEDBACK[:1]},
 }
 
 
 def write_checkpoints():
     for world in RUNS:
         successes(run_ranks(write_runs, world))
+        successes(run_ranks(write_lossy_optimizers, world))
     successes(run_ranks(write_optimizers, 2))
     successes(run_ranks(write_folders, 2))
+    successes(run_ranks(write_distributed, 4))
+    for world in (2, 4):
+        successes(run_ranks(write_moved, world))
 
 
 def write_runs(rank, world):
@@ -67,6 +87,31 @@ def write_optimizers(rank, world):
         after = scenarios.optimize(model, optimizer, rank, scenarios.AFTER)
         optimizers.append({**saved, "before": before, "after": after})
     torch.save(optimizers, f"optimizers-{rank}.pt")
+
+
+def write_lossy_optimizers(rank, world):
+    for name, specs in LOSSY_OPTIMIZERS[world].items():
+        saved = {}
+        for spec in specs:
+            optimizer, advance = getattr(scenarios, name)(spec, rank)
+            before = advance(scenarios.BEFORE)
+            states = {"whole": optimizer.state_dict(), "shard": optimizer.sharded_state_dict()}
+            saved[spec] = copy.deepcopy(states) | {"before": before}
+            saved[spec]["after"] = advance(scenarios.AFTER)
+            optimizer.close()
+        torch.save(saved, f"{name}-{rank}.pt")
+
+
+def write_distributed(rank, world):
+    for name in ("shared_nodes", "hsdp"):
+        state, advance = getattr(scenarios, name)(moves.SPEC, rank)
+        advance(scenarios.BEFORE)
+        dcp.save({"hook": state}, checkpoint_id=f"{name}-dcp")
+        state.close()
+
+
+def write_moved(rank, world):
+    torch.save(moves.results(rank, world, Path()), f"moved-to-{world}-{rank}.pt")
 
 
 def write_folders(rank, world):

@@ -18,6 +18,7 @@ def write_files():
     write_archives()
     write_folders()
     write_manifests()
+    write_reordered()
 
 
 def write_versions():
@@ -93,3 +94,14 @@ def write_manifests():
             rewound.publish(version, states.small(seed))
     for store in ("paged-store", "rewound-store"):
         assert json.loads(Path(store, "manifest.json").read_text())["format_version"] == 2
+
+
+def write_reordered():
+    """Write archives whose layouts reorder axes, with each of the transforms 8, 9, 11 and 12."""
+    for version in (1, 2):
+        torch.save(states.views(version), f"views{version}.pt")
+        run("delta", "--chain=views-store", f"--version={version}", f"views{version}.pt")
+    run("delta", "views1.pt", "views2.pt", "-o", "views-delta.gw")
+    np.savez("fortran.npz", **states.fortran())
+    np.savez_compressed("fortran-deflated.npz", **states.fortran())
+    run("compress", "views1.pt", "fortran.npz", "fortran-deflated.npz")

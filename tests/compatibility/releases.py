@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 FOLDER = Path(__file__).parent
-RELEASES = ["0.1.0", "0.2.0"]
+RELEASES = ["0.1.0", "0.2.0", "0.3.0"]
 
 
 def since(first):
@@ -20,4 +20,5 @@ def interface(release):
 
 
 def unpack(release, target):
-    subprocess.run(["tar", "xf", FOLDER / release / "files.tar.gz", "-C", target], check=True)
+    (archive,) = (FOLDER / release).glob("files.tar.*")
+    subprocess.run(["tar", "xf", archive, "-C", target], check=True)

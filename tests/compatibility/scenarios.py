@@ -1,7 +1,8 @@
 """The training runs that a release is recorded with, and that the tests resume.
 
 They use only elementwise operations, and factors that are powers of two wherever PyTorch may fuse a
-multiplication with an addition. So their results have the same bits on every CPU.
+multiplication with an addition. So their results have the same bits on every CPU. The exception is
+"blockwise" on a sharded model, which multiplies rounded sums by a matrix.
 """
 
 from functools import partial
@@ -78,6 +79,11 @@ def weights(model, optimizer, rank, steps):
     return torch.cat([x.flatten() for x in optimize(model, optimizer, rank, steps).values()])
 
 
+def pairs():
+    """The node of each rank, for nodes of two ranks."""
+    return [rank // 2 for rank in range(dist.get_world_size())]
+
+
 # Each function below starts a run. It returns the object that has the checkpoint, and a function
 # that takes steps and returns their gradients or the final weights.
 
@@ -89,6 +95,26 @@ def hooks(spec, rank, **options):
 
 def nodes(spec, rank):
     return hooks(spec, rank, local_group=dist.new_subgroups(2)[0])
+
+
+def shared_nodes(spec, rank):
+    """Both ranks of each node hold residuals."""
+    return hooks(spec, rank, local_group="auto", nodes=pairs())
+
+
+def bound(spec, rank):
+    """The hook follows an optimizer, so its checkpoint also describes the training loop."""
+    model = DistributedDataParallel(Probe())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5)
+
+    def advance(steps):
+        found = []
+        for step in steps:
+            found.append(gradients(model, rank, [step]))
+            optimizer.step()
+        return torch.cat(found)
+
+    return gradwire.torch.attach(model, spec, optimizer=optimizer), advance
 
 
 def accelerated(spec, rank):
@@ -111,6 +137,41 @@ def fsdp(spec, rank):
     return gradwire.torch.attach(model, spec), advance
 
 
+def hsdp(spec, rank, replicas=2):
+    """Each replica is a node."""
+    from torch.distributed.fsdp import fully_shard
+
+    world = dist.get_world_size()
+    shards = world // replicas
+    mesh = dist.init_device_mesh("cpu", (replicas, shards), mesh_dim_names=("replica", "shard"))
+    model = fully_shard(Probe(), mesh=mesh)
+
+    def advance(steps):
+        found = []
+        for step in steps:
+            model.zero_grad()
+            model(rank, step).backward()
+            found += [p.grad.to_local().flatten().clone() for p in model.parameters()]
+        return torch.cat(found)
+
+    return gradwire.torch.attach(model, spec, nodes=[r // shards for r in range(world)]), advance
+
+
+def sharded_optimizer(spec, rank, start=None, **options):
+    """start: the model's weights, which the optimizer's checkpoint does not hold."""
+    model = Probe()
+    if start is not None:
+        model.load_state_dict(start)
+    optimizer = gradwire.torch.ShardedOptimizer(
+        torch.optim.SGD, model.parameters(), spec=spec, lr=0.5, momentum=0.5, **options
+    )
+    return optimizer, partial(optimize, model, optimizer, rank)
+
+
+def sharded_optimizer_by_node(spec, rank, start=None):
+    return sharded_optimizer(spec, rank, start, local_group="auto", nodes=pairs())
+
+
 def diloco(spec, rank, **options):
     model = Probe()
     sgd = partial(torch.optim.SGD, lr=0.5, momentum=0.5, nesterov=True)
@@ -124,11 +185,15 @@ def overlapped_diloco(spec, rank):
     return diloco(spec, rank, fragments=2, delay=1)
 
 
-def gossip(spec, rank):
-    model = Probe()
+def gossip(spec, rank, dtype=torch.float32):
+    model = Probe().to(dtype)
     inner = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5)
     optimizer = gradwire.torch.GossipOptimizer(inner, spec)
     return optimizer, partial(weights, model, optimizer, rank)
+
+
+def bf16_gossip(spec, rank):
+    return gossip(spec, rank, torch.bfloat16)
 
 
 def pipeline(spec, rank):

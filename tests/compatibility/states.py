@@ -39,3 +39,22 @@ def small(version):
     weight = noise((64,), 6).numpy()
     weight[version] += 0.125
     return {"weight": weight}
+
+
+def views(version):
+    """Tensors that a file does not hold in row-major order, or not by themselves."""
+    weight, fused = noise((16, 24), 7), noise((8, 24), 8)
+    weight[::3, version] += 0.125
+    return {
+        "transposed": weight.T,
+        "tied": weight,
+        "conv": noise((8, 4, 3, 2), 9).half().contiguous(memory_format=torch.channels_last),
+        "left": fused[:, :10],
+        "right": fused[:, 10:],
+        "empty": torch.zeros(0, 3),
+    }
+
+
+def fortran():
+    x = np.asfortranarray(noise((6, 8, 10), 10).numpy())
+    return {"little": x, "big": (x * 2).astype(">f4")}

@@ -4,7 +4,7 @@ import copy
 
 import pytest
 import torch
-from compatibility import scenarios
+from compatibility import moves, scenarios
 from compatibility.releases import since
 from gradwire.torch import ShardedOptimizer, merge_optimizer_states, merge_states
 from gradwire.torch._compat import has_version
@@ -23,6 +23,14 @@ def same_bits(found, expected):
     return torch.equal(found.view(torch.int32), expected.view(torch.int32))
 
 
+def same_results(found, expected, name, spec):
+    if name in ("fsdp", "hsdp") and spec.startswith("blockwise"):
+        # The order of a sum of 32 values below 1 depends on the CPU. Another seed of the rounding
+        # changes the results by more than 0.01.
+        return torch.allclose(found, expected, rtol=0, atol=32 * 2**-23)
+    return same_bits(found, expected)
+
+
 def resume(rank, world, files, name):
     """Return the specs whose results differ, with the largest difference."""
     different = []
@@ -30,9 +38,9 @@ def resume(rank, world, files, name):
         state, advance = getattr(scenarios, name)(spec, rank)
         state.load_state_dict(checkpoint)
         found = advance(scenarios.AFTER)
-        if name in ("hooks", "nodes", "fsdp"):
+        if name in ("hooks", "bound", "nodes", "shared_nodes", "fsdp", "hsdp"):
             assert state.stats().steps == scenarios.AFTER.stop, spec
-        if not same_bits(found, expected):
+        if not same_results(found, expected, name, spec):
             different.append((spec, (found - expected).abs().max().item()))
         state.close()
     return different
@@ -57,6 +65,33 @@ def test_hook_checkpoints_resume_with_the_gradients_of_the_release(files):
 )
 def test_other_checkpoints_resume_with_the_results_of_the_release(files, name, world):
     assert successes(run_ranks(resume, world, files, name)) == [[]] * world
+
+
+@since("0.3.0")
+@pytest.mark.parametrize(
+    ("name", "world"),
+    [
+        ("bound", 2),
+        ("shared_nodes", 4),
+        ("bf16_gossip", 4),
+        pytest.param("hsdp", 4, marks=needs_torch("2.9")),
+    ],
+)
+def test_checkpoints_new_in_0_3_resume_with_the_results_of_the_release(files, name, world):
+    assert successes(run_ranks(resume, world, files, name)) == [[]] * world
+
+
+def resume_moved(rank, world, files):
+    found, expected = moves.results(rank, world, files), load(files, f"moved-to-{world}", rank)
+    assert expected
+    return [name for name in expected if not same_bits(found[name], expected[name])]
+
+
+@since("0.3.0")
+@needs_torch("2.9")
+@pytest.mark.parametrize("world", [2, 4])
+def test_residuals_move_to_other_nodes_and_meshes_as_in_the_release(files, world):
+    assert successes(run_ranks(resume_moved, world, files)) == [[]] * world
 
 
 def merge_into_one(rank, world, files, name, old_ranks):
@@ -118,3 +153,23 @@ def resume_optimizers(rank, world, files):
 @since("0.1.0")
 def test_optimizer_checkpoints_resume_with_the_weights_of_the_release(files):
     successes(run_ranks(resume_optimizers, 2, files))
+
+
+def resume_lossy_optimizers(rank, world, files, name):
+    saved = [load(files, name, r) for r in range(world)]
+    for spec, own in saved[rank].items():
+        merged = merge_optimizer_states([part[spec]["shard"] for part in saved])
+        for checkpoint in (own["whole"], own["shard"], merged):
+            optimizer, advance = getattr(scenarios, name)(spec, rank, own["before"])
+            optimizer.load_state_dict(copy.deepcopy(checkpoint))
+            found = advance(scenarios.AFTER)
+            assert all(same_bits(found[key], x) for key, x in own["after"].items()), spec
+            optimizer.close()
+
+
+@since("0.3.0")
+@pytest.mark.parametrize(
+    ("name", "world"), [("sharded_optimizer", 2), ("sharded_optimizer_by_node", 4)]
+)
+def test_lossy_optimizer_checkpoints_resume_with_the_weights_of_the_release(files, name, world):
+    successes(run_ranks(resume_lossy_optimizers, world, files, name))

@@ -141,3 +141,28 @@ def test_a_store_with_manifest_2_keeps_its_versions_and_takes_new_ones(files, na
     check(seeds | {50: 50})
     run("prune", store, "--keep=1")
     check({50: 50})
+
+
+def views(number):
+    return {name: x.numpy() for name, x in states.views(number).items()}
+
+
+@since("0.3.0")
+@pytest.mark.parametrize("name", ["views1.pt", "fortran.npz", "fortran-deflated.npz"])
+def test_files_with_reordered_axes_decompress_and_load(files, name):
+    assert run("decompress", files / f"{name}.gw", "-c").stdout == (files / name).read_bytes()
+    arrays = {key: x.astype(np.float32) for key, x in states.fortran().items()}
+    expected = views(1) if name == "views1.pt" else arrays
+    assert bits(gradwire.load(files / f"{name}.gw")) == bits(expected)
+
+
+@since("0.3.0")
+def test_deltas_and_stores_with_reordered_axes_apply_and_continue(files):
+    delta, store, out = files / "views-delta.gw", files / "views-store", files / "out.pt"
+    run("apply", files / "views1.pt", delta, "-o", out)
+    assert out.read_bytes() == (files / "views2.pt").read_bytes()
+    run("delta", "--chain", store, files / "views1.pt")
+    for number, source in {1: 1, 2: 2, 3: 1}.items():
+        assert bits(gradwire.WeightSubscriber(store).checkout(number)) == bits(views(source))
+        run("checkout", store, number, "-f", "-o", out)
+        assert out.read_bytes() == (files / f"views{source}.pt").read_bytes()
