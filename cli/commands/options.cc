@@ -6,10 +6,10 @@
 #include <cstdlib>
 #include <optional>
 #include <string_view>
-#include <thread>
 
 #include <fmt/format.h>
 
+#include "gradwire/cores.h"
 #include "gradwire/methods.h"
 #include "io/errors.h"
 
@@ -83,7 +83,7 @@ DecompressOptions decompress_options(const DecodeFlags& flags) {
 
 int thread_count(int threads) {
   if (threads > 0) return threads;
-  return std::clamp(static_cast<int>(std::thread::hardware_concurrency()), 1, kMostThreads);
+  return std::clamp(usable_cores(), 1, kMostThreads);
 }
 
 std::uint64_t parse_byte_count(const std::string& text) {

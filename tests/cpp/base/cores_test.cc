@@ -1,0 +1,47 @@
+#include "gradwire/cores.h"
+
+#include <sched.h>
+#include <thread>
+
+#include <gtest/gtest.h>
+
+#include "base/threads/cpu_quota.h"
+#include "support/fake_root.h"
+
+namespace gradwire {
+namespace {
+
+TEST(UsableCores, FollowsTheCpuMask) {
+  int cores = 0;
+  std::thread([&] {
+    cpu_set_t one{};
+    CPU_SET(::sched_getcpu(), &one);
+    ::sched_setaffinity(0, sizeof one, &one);
+    cores = usable_cores();
+  }).join();
+  EXPECT_EQ(cores, 1);
+}
+
+TEST(CpuQuota, IsTheSmallestAlongTheCgroupPath) {
+  const testing::FakeRoot root;
+  EXPECT_EQ(cpu_quota(root.path()), std::nullopt);
+  root.write("proc/self/cgroup", "0::/jobs/7/step\n");
+  root.write("sys/fs/cgroup/jobs/7/step/cpu.max", "max 100000\n");
+  EXPECT_EQ(cpu_quota(root.path()), std::nullopt);
+  root.write("sys/fs/cgroup/jobs/7/cpu.max", "800000 100000\n");
+  root.write("sys/fs/cgroup/jobs/cpu.max", "125000 50000\n");
+  EXPECT_EQ(cpu_quota(root.path()), 2.5);
+}
+
+TEST(CpuQuota, ReadsVersion1AtTheMountPointOfAContainer) {
+  const testing::FakeRoot root;
+  root.write("proc/self/cgroup", "5:cpuset:/other\n4:cpu,cpuacct:/docker/abc\n");
+  root.write("sys/fs/cgroup/cpu/cpu.cfs_period_us", "100000\n");
+  root.write("sys/fs/cgroup/cpu/cpu.cfs_quota_us", "-1\n");
+  EXPECT_EQ(cpu_quota(root.path()), std::nullopt);
+  root.write("sys/fs/cgroup/cpu/cpu.cfs_quota_us", "400000\n");
+  EXPECT_EQ(cpu_quota(root.path()), 4.0);
+}
+
+}  // namespace
+}  // namespace gradwire
