@@ -1,12 +1,21 @@
-"""Run one command on each emulated host."""
+"""Start the processes of a benchmark: the capture of gradients, and a command on each host."""
 
 import contextlib
 import os
 import subprocess
+import sys
 import time
+from pathlib import Path
 from typing import IO
 
-from bench.training.links import INTERFACE, Link, network
+from bench.training.links import INTERFACE, Link, network, on_host
+
+
+def capture_missing(models: set[str], folder: Path) -> None:
+    if missing := [m for m in sorted(models) if not (folder / f"{m}-f32.safetensors").exists()]:
+        capture = [sys.executable, "-m", "bench.training.capture", str(folder)]
+        if subprocess.run([*capture, "--models", *missing], check=False).returncode:
+            sys.exit("capturing gradients failed; it needs the `pretrained` extra and Hugging Face")
 
 
 def run_ranks(
@@ -23,8 +32,7 @@ def run_ranks(
         processes = []
         for host, (space, command) in enumerate(zip(spaces, commands, strict=True)):
             own_cores = (cores[(host * per_host + i) % len(cores)] for i in range(per_host))
-            prefix = ["ip", "netns", "exec", space, "taskset", "-c", ",".join(map(str, own_cores))]
-            prefix += ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', f"host{host}"]
+            prefix = [*on_host(space, host), "taskset", "-c", ",".join(map(str, own_cores))]
             process = subprocess.Popen([*prefix, *command], env=environment, stdout=stdout)
             processes.append(cleanup.enter_context(process))
             cleanup.callback(process.terminate)

@@ -27,12 +27,13 @@ class Link:
 
     @classmethod
     def parse(cls, text: str) -> "Link":
-        match = re.fullmatch(r"([1-9]\d*)([mg])bit(?:\+(\d+)ms)?(?:\+(\d\d?(?:\.\d+)?)%)?", text)
+        bandwidth = r"([1-9]\d*(?:\.\d{1,3}(?=g))?)([mg])bit"
+        match = re.fullmatch(bandwidth + r"(?:\+(\d+)ms)?(?:\+(\d\d?(?:\.\d+)?)%)?", text)
         if not match:
             raise ValueError(
                 f"link {text!r}: expected a form such as 1gbit, 100mbit+40ms or 300mbit+40ms+0.05%"
             )
-        megabits = int(match[1]) * (1000 if match[2] == "g" else 1)
+        megabits = round(float(match[1]) * (1000 if match[2] == "g" else 1))
         return cls(megabits, int(match[3] or 0), float(match[4] or 0))
 
     @property
@@ -51,8 +52,16 @@ def address(host: int) -> str:
     return f"{_SUBNET}.{host + 1}"
 
 
+def on_host(space: str, host: int) -> list[str]:
+    """Return the prefix that runs a command in a host's namespace, under the host's own name."""
+    rename = ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', f"host{host}"]
+    return ["ip", "netns", "exec", space, *rename]
+
+
 @contextlib.contextmanager
-def network(link: Link, hosts: int, passes: Filter | None = None) -> Iterator[list[str]]:
+def network(
+    link: Link, hosts: int, passes: Filter | None = None, congestion: str = "cubic"
+) -> Iterator[list[str]]:
     """Yield each host's namespace. Raises RuntimeError if `ip` or `tc` fails."""
     prefix = f"gw{uuid.uuid4().hex[:8]}"
     spaces, switch = [f"{prefix}-{host}" for host in range(hosts)], f"{prefix}-switch"
@@ -76,7 +85,7 @@ def network(link: Link, hosts: int, passes: Filter | None = None) -> Iterator[li
             _run(f"ip -n {space} link set {INTERFACE} up")
             _run(f"ip -n {space} link set lo up")
             _run(f"tc -n {space} qdisc add dev {INTERFACE} root {_token_bucket(link)}")
-            _use_stock_tcp(space, address(host))
+            _use_stock_tcp(space, address(host), congestion)
         yield spaces
 
 
@@ -97,12 +106,12 @@ def _token_bucket(link: Link) -> str:
     return f"tbf rate {link.megabits}mbit burst 256kb latency 15ms"
 
 
-def _use_stock_tcp(space: str, own_address: str) -> None:
+def _use_stock_tcp(space: str, own_address: str, congestion: str) -> None:
     for name, value in STOCK_TCP.items():
         _run(f"ip netns exec {space} tee /proc/sys/net/ipv4/{name}", value)
     # A namespace's default must be on the machine's list of allowed algorithms; a route's need not.
     for route in (f"{_SUBNET}.0/24", f"local {own_address}"):
-        _run(f"ip -n {space} route replace {route} dev {INTERFACE} congctl cubic")
+        _run(f"ip -n {space} route replace {route} dev {INTERFACE} congctl {congestion}")
 
 
 def _run(command: str, stdin: str = "") -> None:

@@ -20,7 +20,8 @@ def load_sample(path: Path, elements: int | None) -> list[torch.Tensor]:
     each reduced to evenly spaced rows where whole tensors would exceed it.
     """
     with safe_open(path, "pt") as file:
-        tensors = [file.get_tensor(name) for name in json.loads(file.metadata()["order"])]
+        order = (file.metadata() or {}).get("order")
+        tensors = [file.get_tensor(name) for name in (json.loads(order) if order else file.keys())]
     share = min(1.0, elements / sum(map(torch.numel, tensors))) if elements else 1.0
     by_shape = defaultdict(list)
     for index, tensor in enumerate(tensors):

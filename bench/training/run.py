@@ -9,7 +9,6 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 from collections import defaultdict
@@ -20,7 +19,7 @@ from typing import Any
 
 from bench.common import machine
 from bench.training import finetuning, report, speed_chart
-from bench.training.launch import run_ranks
+from bench.training.launch import capture_missing, run_ranks
 from bench.training.links import Link
 from bench.training.suites import DTYPES, MODELS, SUITES, TRAINERS, Case, select
 
@@ -98,21 +97,6 @@ def selected_cases(args: argparse.Namespace) -> Cases:
     return cases
 
 
-def capture_missing(cases: Cases, folder: Path) -> None:
-    models = sorted({case.model for case in cases if case.kind != "finetune"})
-    if missing := [m for m in models if not (folder / f"{m}-f32.safetensors").exists()]:
-        command = [
-            sys.executable,
-            "-m",
-            "bench.training.capture",
-            str(folder),
-            "--models",
-            *missing,
-        ]
-        if subprocess.run(command, check=False).returncode:
-            sys.exit("capturing gradients failed; it needs the `pretrained` extra and Hugging Face")
-
-
 def sample_elements(case: Case, requested: int | None) -> int:
     if case.elements:
         return requested or case.elements
@@ -166,7 +150,7 @@ def main() -> None:
         parser.error("shaping links needs root and the ip and tc commands of iproute2")
     for number in (signal.SIGTERM, signal.SIGHUP):  # unwind, which removes the namespaces
         signal.signal(number, lambda received, _: sys.exit(128 + received))
-    capture_missing(cases, args.captures)
+    capture_missing({case.model for case in cases if case.kind != "finetune"}, args.captures)
 
     by_network: dict[tuple[str, int, int], Cases] = defaultdict(dict)
     for case, specs in cases.items():
