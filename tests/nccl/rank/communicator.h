@@ -1,0 +1,51 @@
+#pragma once
+
+#include <array>
+#include <cstddef>
+#include <deque>
+#include <span>
+
+#include "block.h"
+#include "data_type.h"
+#include "library.h"
+
+namespace nccl_on_cpu {
+
+struct UniqueId {
+  std::array<unsigned char, 128> bytes;
+};
+
+/// An NCCL communicator with its own stream. Operations are queued, and `advance` runs them.
+class Communicator {
+ public:
+  struct Transfer {
+    bool sends;
+    int peer;
+    std::span<std::byte> data;
+  };
+
+  Communicator(const Library& nccl, const UniqueId& id, int rank, int rank_count);
+
+  void all_reduce(std::span<std::byte> data, const DataType& type);
+  void send_and_receive(std::span<const Transfer> group);
+
+  /// Gives each block of the running kernel one turn, and returns how many slices they processed.
+  std::size_t advance();
+  bool is_idle() const { return stream_.empty(); }
+  /// Whether the running kernel polls flags in its receive buffers.
+  bool polls_flags() const;
+  /// Throws if NCCL's proxy has reported an error.
+  void check() const;
+
+  void destroy();
+  void abort();
+
+ private:
+  void queue_launches(const DataType& type);
+
+  const Library* nccl_;
+  void* handle_ = nullptr;
+  std::deque<Kernel> stream_;
+};
+
+}  // namespace nccl_on_cpu

@@ -1,0 +1,171 @@
+#include <algorithm>
+#include <cstdint>
+#include <stdexcept>
+
+#include "kernels.h"
+#include "ring.h"
+
+namespace nccl_on_cpu {
+namespace {
+
+// ncclDevKernelArgs, which the first batch of each channel follows.
+namespace header {
+constexpr std::size_t kSize = 32;
+constexpr std::size_t kCommunicator = 0;
+constexpr std::size_t kChannelMask = 8;
+constexpr std::size_t kStorage = 16;
+constexpr std::uint8_t kStoredInArguments = 0;
+}  // namespace header
+
+// ncclDevWorkBatch.
+namespace batch {
+constexpr std::size_t kSize = 16;
+constexpr std::size_t kWorkOffset = 4;
+constexpr std::size_t kWorkMask = 8;
+constexpr unsigned kTypePointToPoint = 0;
+struct Flags {
+  std::uint32_t distance_to_next : 14;
+  std::uint32_t is_extended : 1;
+  std::uint32_t type : 2;
+  std::uint32_t function : 15;
+};
+}  // namespace batch
+
+// ncclDevWorkColl. The first, the middle and the last channels each have a count and a chunk size.
+namespace collective {
+constexpr std::size_t kSize = 128;
+constexpr std::size_t kFirstChannel = 0;
+constexpr std::size_t kLastChannel = 1;
+constexpr std::size_t kReceiveBuffer = 24;
+constexpr std::size_t kCounts = 80;
+constexpr std::size_t kChunkGrains = 104;
+constexpr std::size_t kChunkGrainBits = 21;
+constexpr std::size_t kGrainBytes[] = {16, 1920, 512};  // By protocol.
+}  // namespace collective
+
+// ncclDevWorkP2p, which holds a send and a receive.
+namespace transfer {
+constexpr std::size_t kSize = 48;
+constexpr std::size_t kAllChannels = 40;
+constexpr std::size_t kFirstChannel = 41;
+constexpr std::size_t kUsesLl = 46;
+struct Side {
+  std::size_t buffer, size, peer, channels, chunk;
+  unsigned ll_bit;
+  bool sends;
+};
+constexpr Side kSides[] = {
+    {.buffer = 0, .size = 16, .peer = 32, .channels = 42, .chunk = 44, .ll_bit = 1, .sends = true},
+    {.buffer = 8, .size = 24, .peer = 36, .channels = 43, .chunk = 45, .ll_bit = 2, .sends = false},
+};
+}  // namespace transfer
+
+/// NCCL's table of functions has one row for send and receive, and then three protocols each.
+Protocol protocol_of(const Library& nccl, int function) {
+  const int* const rows = &field<int>(nccl.symbol("ncclDevFuncRowToId")) + 1;
+  std::size_t row = 0;
+  while (rows[row] != function) ++row;
+  return static_cast<Protocol>(row % 3);
+}
+
+Block all_reduce(const Channel& channel, std::size_t id, Address work, Protocol protocol,
+                 const DataType& type) {
+  const std::size_t first = field<std::uint8_t>(work, collective::kFirstChannel);
+  const std::size_t last = field<std::uint8_t>(work, collective::kLastChannel);
+  const std::size_t* const counts = &field<std::size_t>(work, collective::kCounts);
+  std::size_t part = 0;
+  std::size_t skipped = 0;
+  if (id != first) {
+    part = id == last ? 2 : 1;
+    skipped = counts[0] + (id - first - 1) * counts[1];
+  }
+  const std::span data(field<Address>(work, collective::kReceiveBuffer) + skipped * type.width,
+                       counts[part] * type.width);
+  const std::size_t grains =
+      (field<std::uint64_t>(work, collective::kChunkGrains) >> part * collective::kChunkGrainBits) %
+      (1U << collective::kChunkGrainBits);
+  const std::size_t largest = grains * collective::kGrainBytes[static_cast<std::size_t>(protocol)];
+
+  std::vector<Round> rounds;
+  const std::size_t ranks = channel.rank_count();
+  for (std::size_t begin = 0; begin < data.size(); begin += ranks * largest) {
+    const std::size_t chunk =
+        std::min(largest, round_up(divide_up(data.size() - begin, ranks), 16));
+    rounds.push_back({.data = data, .begin = begin, .chunk_bytes = chunk, .stride = chunk});
+  }
+  return ring_all_reduce(channel, protocol, type, rounds);
+}
+
+/// A chunk size is a floating-point number with five bits of exponent and three of mantissa.
+std::size_t chunk_bytes(std::uint8_t code) {
+  const std::size_t mantissa = code % 8U;
+  return code < 8 ? mantissa : (8 + mantissa) << (code / 8U - 1);
+}
+
+/// This channel's share of a send or a receive, which has no slices if it takes no part.
+Block send_or_receive(const Channel& channel, std::size_t id, Address work,
+                      const transfer::Side& side) {
+  const std::size_t parts = field<std::uint8_t>(work, side.channels);
+  const std::size_t part = (id - field<std::uint8_t>(work, transfer::kFirstChannel)) %
+                           field<std::uint8_t>(work, transfer::kAllChannels);
+  Block block;
+  if (part >= parts) return block;
+
+  const bool uses_ll = (field<std::uint8_t>(work, transfer::kUsesLl) & side.ll_bit) != 0;
+  const Protocol protocol = uses_ll ? Protocol::ll : Protocol::simple;
+  const Connection::Shape shape{
+      .protocol = protocol,
+      .buffer_bytes = channel.buffer_bytes(protocol),
+  };
+  const std::size_t peer = field<unsigned>(work, side.peer);
+  if (side.sends) {
+    block.out = channel.to(peer, Channel::Use::point_to_point, shape);
+  } else {
+    block.in = channel.from(peer, Channel::Use::point_to_point, shape);
+  }
+
+  const std::span whole(field<Address>(work, side.buffer), field<std::size_t>(work, side.size));
+  const std::size_t share = round_up(divide_up(whole.size(), parts), 4096);
+  const auto data = clipped(whole, part * share, share);
+  const std::size_t chunk = chunk_bytes(field<std::uint8_t>(work, side.chunk));
+  for (std::size_t begin = 0; begin == 0 || begin < data.size(); begin += chunk) {
+    block.slices.push_back({
+        .data = clipped(data, begin, chunk),
+        .receives = !side.sends,
+        .stores = !side.sends,
+        .sends = side.sends,
+    });
+  }
+  return block;
+}
+
+}  // namespace
+
+Kernel kernel_of_2_30(const Library& nccl, KernelArguments& arguments, const DataType& type) {
+  Address base = arguments.data();
+  Address next_batch = base + header::kSize;
+  Kernel kernel;
+  for (const std::size_t id : set_bits(field<std::uint64_t>(base, header::kChannelMask))) {
+    const Channel channel(kLayout230, field<Address>(base, header::kCommunicator), id);
+    const auto flags = field<batch::Flags>(next_batch);
+    if (field<std::uint8_t>(base, header::kStorage) != header::kStoredInArguments ||
+        flags.distance_to_next != 0) {
+      throw std::runtime_error("the group has more operations than the stand-in kernel can run");
+    }
+    Address works = base + field<std::uint32_t>(next_batch, batch::kWorkOffset);
+    for (const std::size_t index : set_bits(field<std::uint64_t>(next_batch, batch::kWorkMask))) {
+      if (flags.type == batch::kTypePointToPoint) {
+        for (const transfer::Side& side : transfer::kSides) {
+          kernel.push_back(send_or_receive(channel, id, works + index * transfer::kSize, side));
+        }
+      } else {
+        kernel.push_back(all_reduce(channel, id, works + index * collective::kSize,
+                                    protocol_of(nccl, flags.function), type));
+      }
+    }
+    next_batch += batch::kSize;
+  }
+  return kernel;
+}
+
+}  // namespace nccl_on_cpu

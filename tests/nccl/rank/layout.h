@@ -1,0 +1,46 @@
+// Where the members of NCCL's device structures are. They differ between releases; to see them, run
+// gdb -batch -ex 'ptype /o struct NAME' libnccl.so.2
+#pragma once
+
+#include <cstddef>
+
+namespace nccl_on_cpu {
+
+struct Layout {
+  /// ncclKernelComm, formerly ncclDevComm.
+  struct Communicator {
+    std::size_t rank_count, buffer_sizes, channels;
+  } communicator;
+
+  /// ncclDevChannel.
+  struct Channel {
+    std::size_t size, peers, ring_previous, ring_next, ring_index;
+  } channel;
+
+  /// ncclConnInfo. A peer has four: two for sending and then two for receiving.
+  struct Connection {
+    std::size_t size, buffers, tail, head, slots, step;
+  } connection;
+
+  /// ncclConnFifo, which describes one slot of a connection. It was formerly just an int.
+  struct Slot {
+    std::size_t size, message_size;
+    bool has_offset;
+  } slot;
+};
+
+inline constexpr Layout kLayout218{
+    .communicator = {.rank_count = 4, .buffer_sizes = 8, .channels = 40},
+    .channel = {.size = 240, .peers = 0, .ring_previous = 8, .ring_next = 12, .ring_index = 24},
+    .connection = {.size = 96, .buffers = 0, .tail = 24, .head = 32, .slots = 64, .step = 80},
+    .slot = {.size = 4, .message_size = 0, .has_offset = false},
+};
+
+inline constexpr Layout kLayout230{
+    .communicator = {.rank_count = 4, .buffer_sizes = 16, .channels = 56},
+    .channel = {.size = 368, .peers = 0, .ring_previous = 8, .ring_next = 12, .ring_index = 32},
+    .connection = {.size = 152, .buffers = 0, .tail = 48, .head = 56, .slots = 96, .step = 104},
+    .slot = {.size = 24, .message_size = 8, .has_offset = true},
+};
+
+}  // namespace nccl_on_cpu

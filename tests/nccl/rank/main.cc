@@ -1,0 +1,234 @@
+// One rank of a job on NVIDIA's own build of NCCL, on an x86-64 machine without a GPU.
+//
+// CUDA and NVML are replaced by stand-ins on host memory, and NCCL's kernels by code for the CPU.
+// The rest is NCCL's: bootstrap, topology, tuning, plugin loader, proxy thread and transports.
+//
+// Usage: rank LIBNCCL. Each line of the standard input is a command, and is answered on the
+// standard output by "ok [RESULT]" or "error MESSAGE". COMM and BUFFER are names that the caller
+// chooses.
+//
+//   id                             Create a unique id, and return it in hexadecimal.
+//   init COMM ID RANK RANKS        Join a communicator.
+//   destroy COMM, abort COMM       Leave it.
+//   load BUFFER "PATH"             Fill a buffer from a file.
+//   zeros BUFFER SIZE              Fill it with zero bytes.
+//   save BUFFER "PATH"             Write it to a file.
+//   all_reduce COMM BUFFER TYPE    Queue a sum in place.
+//   group COMM {send|recv PEER BUFFER}...
+//                                  Queue sends and receives as one group.
+//   run [SLICES]                   Run all that is queued, or stop after that many slices.
+//   time COMM BUFFER RESULT TYPE BUCKET_BYTES STEPS
+//                                  Sum a copy of BUFFER into RESULT, bucket by bucket. For each
+//                                  step, return its seconds and the CPU seconds outside the
+//                                  stand-in.
+#include <chrono>
+#include <cstdio>
+#include <ctime>
+#include <filesystem>
+#include <fstream>
+#include <iomanip>
+#include <iostream>
+#include <limits>
+#include <map>
+#include <sstream>
+#include <string>
+#include <thread>
+#include <unistd.h>
+#include <vector>
+
+#include "communicator.h"
+
+namespace nccl_on_cpu {
+namespace {
+
+template <class T = std::string>
+T next(std::istream& words) {
+  T value{};
+  if (!(words >> value)) throw std::invalid_argument("an argument is missing or malformed");
+  return value;
+}
+
+std::string next_path(std::istream& words) { return next<std::filesystem::path>(words); }
+
+double seconds(clockid_t clock) {
+  timespec time{};
+  clock_gettime(clock, &time);
+  return static_cast<double>(time.tv_sec) + static_cast<double>(time.tv_nsec) * 1e-9;
+}
+
+/// This thread plays the GPU, so its time does not count.
+double host_cpu_seconds() {
+  return seconds(CLOCK_PROCESS_CPUTIME_ID) - seconds(CLOCK_THREAD_CPUTIME_ID);
+}
+
+class Job {
+ public:
+  explicit Job(const std::string& library) : nccl_(library) {}
+
+  void execute(std::istream& words, std::ostream& result) {
+    const std::string command = next(words);
+    if (command == "id") {
+      create_id(result);
+    } else if (command == "init") {
+      init(words);
+    } else if (command == "destroy" || command == "abort") {
+      const std::string name = next(words);
+      command == "abort" ? communicators_.at(name).abort() : communicators_.at(name).destroy();
+      communicators_.erase(name);
+    } else if (command == "load") {
+      load(words);
+    } else if (command == "zeros") {
+      auto& buffer = buffers_[next(words)];
+      buffer.assign(next<std::size_t>(words), {});
+    } else if (command == "save") {
+      save(words);
+    } else if (command == "all_reduce") {
+      Communicator& communicator = communicators_.at(next(words));
+      auto& buffer = buffers_.at(next(words));
+      communicator.all_reduce(buffer, data_type(next(words)));
+    } else if (command == "group") {
+      group(words);
+    } else if (command == "run") {
+      run((words >> std::ws).eof() ? kAllSlices : next<std::size_t>(words));
+    } else if (command == "time") {
+      time(words, result);
+    } else {
+      throw std::invalid_argument("unknown command " + command);
+    }
+  }
+
+ private:
+  static constexpr std::size_t kAllSlices = std::numeric_limits<std::size_t>::max();
+
+  void create_id(std::ostream& result) const {
+    UniqueId id{};
+    nccl_.call("ncclGetUniqueId", &id);
+    result << std::hex << std::setfill('0');
+    for (const int byte : id.bytes) result << std::setw(2) << byte;
+  }
+
+  void init(std::istream& words) {
+    const std::string name = next(words);
+    const std::string digits = next(words);
+    UniqueId id{};
+    for (std::size_t i = 0; i < id.bytes.size(); ++i) {
+      id.bytes[i] = static_cast<unsigned char>(std::stoi(digits.substr(2 * i, 2), nullptr, 16));
+    }
+    const int rank = next<int>(words);
+    communicators_.try_emplace(name, nccl_, id, rank, next<int>(words));
+  }
+
+  void load(std::istream& words) {
+    auto& buffer = buffers_[next(words)];
+    const std::string path = next_path(words);
+    buffer.resize(std::filesystem::file_size(path));
+    std::ifstream file(path, std::ios::binary);
+    if (!file.read(reinterpret_cast<char*>(buffer.data()), std::ssize(buffer))) {
+      throw std::runtime_error("cannot read " + path);
+    }
+  }
+
+  void save(std::istream& words) const {
+    const auto& buffer = buffers_.at(next(words));
+    const std::string path = next_path(words);
+    std::ofstream file(path, std::ios::binary);
+    if (!file.write(reinterpret_cast<const char*>(buffer.data()), std::ssize(buffer)).flush()) {
+      throw std::runtime_error("cannot write " + path);
+    }
+  }
+
+  void group(std::istream& words) {
+    Communicator& communicator = communicators_.at(next(words));
+    std::vector<Communicator::Transfer> transfers;
+    for (std::string direction; words >> direction;) {
+      transfers.push_back({
+          .sends = direction == "send",
+          .peer = next<int>(words),
+          .data = buffers_.at(next(words)),
+      });
+    }
+    communicator.send_and_receive(transfers);
+  }
+
+  /// The kernels of different communicators run concurrently.
+  void run(std::size_t slice_limit = kAllSlices) {
+    for (std::size_t slices = 0; slices < slice_limit;) {
+      const std::size_t before = slices;
+      bool is_idle = true;
+      bool polls_flags = false;
+      for (auto& [name, communicator] : communicators_) {
+        slices += communicator.advance();
+        is_idle &= communicator.is_idle();
+        polls_flags |= communicator.polls_flags();
+      }
+      if (is_idle) return;
+      if (slices != before) continue;
+      for (const auto& [name, communicator] : communicators_) communicator.check();
+      // Flags are watched while the transport writes them. Otherwise it may as well have the core.
+      if (polls_flags) {
+        std::this_thread::yield();
+      } else {
+        std::this_thread::sleep_for(std::chrono::microseconds(50));
+      }
+    }
+  }
+
+  void time(std::istream& words, std::ostream& result) {
+    Communicator& communicator = communicators_.at(next(words));
+    const auto& input = buffers_.at(next(words));
+    auto& sum = buffers_[next(words)];
+    const DataType& type = data_type(next(words));
+    const auto bucket = next<std::size_t>(words);
+    for (int steps = next<int>(words); steps > 0; --steps) {
+      sum = input;
+      std::array<std::byte, 64> barrier{};
+      communicator.all_reduce(barrier, type);
+      run();
+      const double cpu_before = host_cpu_seconds();
+      const double began = seconds(CLOCK_MONOTONIC);
+      for (std::size_t offset = 0; offset < sum.size(); offset += bucket) {
+        communicator.all_reduce(clipped(sum, offset, bucket), type);
+        run();
+      }
+      result << seconds(CLOCK_MONOTONIC) - began << ' ' << host_cpu_seconds() - cpu_before << ' ';
+    }
+  }
+
+  Library nccl_;
+  std::map<std::string, Communicator> communicators_;
+  std::map<std::string, std::vector<std::byte>> buffers_;
+};
+
+void serve(const std::string& library) {
+  // NCCL logs to the standard output, which therefore joins the standard error.
+  std::FILE* const answers = fdopen(dup(STDOUT_FILENO), "w");
+  dup2(STDERR_FILENO, STDOUT_FILENO);
+  std::setvbuf(stdout, nullptr, _IONBF, 0);
+
+  Job job(library);
+  for (std::string line; std::getline(std::cin, line);) {
+    std::string answer;
+    try {
+      std::istringstream words(line);
+      std::ostringstream result;
+      job.execute(words, result);
+      answer = "ok " + result.str();
+    } catch (const std::exception& error) {
+      answer = std::string("error ") + error.what();
+    }
+    std::fputs((answer + '\n').c_str(), answers);
+    std::fflush(answers);
+  }
+}
+
+}  // namespace
+}  // namespace nccl_on_cpu
+
+int main(int argc, char** argv) try {
+  if (argc != 2) throw std::invalid_argument("usage: rank LIBNCCL");
+  nccl_on_cpu::serve(argv[1]);
+  return 0;
+} catch (const std::exception& error) {
+  std::cerr << error.what() << '\n';
+  return 1;
+}

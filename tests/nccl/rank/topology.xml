@@ -1,0 +1,7 @@
+<system version="1">
+  <cpu numaid="0" affinity="ffffffff" arch="x86_64" vendor="AuthenticAMD" familyid="175" modelid="1">
+    <pci busid="0000:7f:00.0" class="0x030200" vendor="0x10de" device="0x20b0" subsystem_vendor="0x10de" subsystem_device="0x134f" link_speed="16.0 GT/s PCIe" link_width="16">
+      <gpu dev="0" sm="80" gdr="0"/>
+    </pci>
+  </cpu>
+</system>
