@@ -1,0 +1,68 @@
+"""The bytes that each rank contributes, prepared once and kept under build/nccl/inputs."""
+
+import hashlib
+import random
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from bench.nccl.ranks import FOLDER
+
+BUCKET_BYTES = 25 * 2**20  # DDP's default
+SMALL_BYTES, SMALL_COUNT = 64, 1000
+
+
+@dataclass(frozen=True)
+class Data:
+    label: str
+    nccl_type: str
+    #: Gradients are converted to these PyTorch types in turn. Without any, the bytes are random.
+    conversions: tuple[str, ...] = ()
+    bucket_bytes: int = BUCKET_BYTES
+
+
+DATA = {
+    "bf16": Data("bf16", "bf16", ("bfloat16",)),
+    "autocast": Data("autocast", "f32", ("bfloat16", "float32")),
+    "f16": Data("f16", "f16", ("float16",)),
+    "f32": Data("f32", "f32", ("float32",)),
+    # Sums of random bytes modulo 256 are as random as their terms.
+    "random": Data("random bytes", "u8"),
+    "small": Data(f"{SMALL_COUNT} x {SMALL_BYTES} bytes", "u8", bucket_bytes=SMALL_BYTES),
+}
+
+
+def prepare(name: str, hosts: int, elements: int, gradients: Path) -> list[Path]:
+    """Return a file for each rank."""
+    data, key = DATA[name], f"{name}-{hosts}-{elements}"
+    if data.conversions:
+        source = f"{gradients.resolve()} {gradients.stat().st_mtime_ns}"
+        key += "-" + hashlib.sha256(source.encode()).hexdigest()[:12]
+    paths = [FOLDER / "inputs" / f"{key}.{rank}" for rank in range(hosts)]
+    if not all(path.exists() for path in paths):
+        if data.conversions:
+            contents = _gradients(gradients, data, hosts, elements)
+        else:
+            size = SMALL_COUNT * SMALL_BYTES if name == "small" else 2 * elements
+            contents = (random.Random(rank).randbytes(size) for rank in range(hosts))
+        paths[0].parent.mkdir(parents=True, exist_ok=True)
+        for path, content in zip(paths, contents, strict=True):
+            partial = path.with_suffix(".partial")
+            partial.write_bytes(content)
+            partial.replace(path)
+    return paths
+
+
+def _gradients(path: Path, data: Data, hosts: int, elements: int) -> Iterator[bytes]:
+    """Each rank gets the rows in a different rotation, divided by the number of ranks as in DDP."""
+    # These imports take seconds, and most runs find their inputs prepared.
+    import torch
+
+    from bench.training.replay import load_sample
+
+    sample = load_sample(path, elements)
+    for rank in range(hosts):
+        values = torch.cat([tensor.roll(rank, 0).flatten() for tensor in sample])
+        for name in data.conversions:
+            values = values.to(getattr(torch, name))
+        yield (values / hosts).view(torch.uint8).numpy().tobytes()

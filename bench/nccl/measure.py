@@ -1,0 +1,130 @@
+"""Time the all-reduce of one case for several contenders, which take turns."""
+
+import contextlib
+import hashlib
+import os
+import statistics
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from bench.nccl.inputs import DATA
+from bench.nccl.ranks import Rank, ask_all, join, plugin_variables
+from bench.training.links import INTERFACE, Link, network, on_host
+
+
+@dataclass(frozen=True)
+class Contender:
+    label: str
+    plugin: Path | None
+    variables: dict[str, str]
+
+    @classmethod
+    def parse(cls, text: str, plugin: Path) -> "Contender":
+        """`text` is socket, gradwire or a plugin's path, and then any number of ,NAME=VALUE."""
+        name, *settings = text.split(",")
+        if not all("=" in setting for setting in settings):
+            raise ValueError(f"contender {text!r}: expected a form such as socket,NAME=VALUE")
+        path = {"socket": None, "gradwire": plugin}.get(name, Path(name).absolute())
+        variables = plugin_variables(path) | dict(setting.split("=", 1) for setting in settings)
+        return cls(" ".join([Path(name).name, *settings]), path, variables)
+
+
+@dataclass(frozen=True)
+class Case:
+    link: Link
+    hosts: int
+    data: str
+    steps: int
+    baseline: str = "socket"
+
+
+@dataclass(frozen=True)
+class Run:
+    """One set of processes. Times and bytes are per step, on host 0."""
+
+    seconds: float
+    cpu_seconds: float
+    wire_bytes: float
+    peak_memory_bytes: int
+    sum_digests: frozenset[bytes]
+    messages: list[str]
+
+
+@dataclass(frozen=True)
+class Method:
+    repeats: int
+    warm_up: int
+    congestion: str
+    pin: bool
+
+
+def measure(
+    case: Case, inputs: Sequence[Path], contenders: Sequence[Contender], method: Method
+) -> list[list[Run]]:
+    """Return each contender's runs."""
+    runs: list[list[Run]] = [[] for _ in contenders]
+    with network(case.link, case.hosts, congestion=method.congestion) as spaces:
+        prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
+        if method.pin:
+            cores = sorted(os.sched_getaffinity(0))
+            for host, prefix in enumerate(prefixes):
+                prefix += ["taskset", "-c", str(cores[host % len(cores)])]
+        order = list(zip(contenders, runs, strict=True))
+        for _ in range(method.repeats):
+            for contender, own in order:
+                own.append(_run(case, inputs, contender, prefixes, method.warm_up))
+            order.reverse()
+    return runs
+
+
+def _run(
+    case: Case,
+    inputs: Sequence[Path],
+    contender: Contender,
+    prefixes: list[list[str]],
+    warm_up: int,
+) -> Run:
+    data, variables = DATA[case.data], {"NCCL_SOCKET_IFNAME": INTERFACE} | contender.variables
+    with contextlib.ExitStack() as cleanup:
+        folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        ranks = [
+            cleanup.enter_context(Rank(host, folder / f"log{host}", variables, prefix))
+            for host, prefix in enumerate(prefixes)
+        ]
+        for rank, path in zip(ranks, inputs, strict=True):
+            rank.ask(f'load input "{path}"')
+        join(ranks, "world")
+        command = f"time world input sum {data.nccl_type} {data.bucket_bytes}"
+        ask_all(ranks, f"{command} {warm_up}")
+        before = _sent_bytes(ranks[0])
+        times = [float(word) for word in ask_all(ranks, f"{command} {case.steps}")[0].split()]
+        sent, peak = _sent_bytes(ranks[0]) - before, _peak_memory_bytes(ranks[0])
+
+        ask_all(ranks, "destroy world")
+        digests = set()
+        for rank in ranks:
+            rank.ask(f'save sum "{folder}/sum"')
+            digests.add(hashlib.sha256((folder / "sum").read_bytes()).digest())
+            rank.finish()
+            if not rank.networks() or ("Socket" in rank.networks()) != (contender.plugin is None):
+                raise RuntimeError(f"{contender.label}: NCCL chose otherwise:\n{rank.log()}")
+        return Run(
+            seconds=statistics.median(times[0::2]),
+            cpu_seconds=statistics.median(times[1::2]),
+            wire_bytes=sent / case.steps,
+            peak_memory_bytes=peak,
+            sum_digests=frozenset(digests),
+            messages=[line for line in ranks[0].log().splitlines() if line.startswith("gradwire:")],
+        )
+
+
+def _sent_bytes(rank: Rank) -> int:
+    devices = Path(f"/proc/{rank.process.pid}/net/dev").read_text()
+    return int(devices.partition(f"{INTERFACE}:")[2].split()[8])
+
+
+def _peak_memory_bytes(rank: Rank) -> int:
+    status = Path(f"/proc/{rank.process.pid}/status").read_text()
+    return 1024 * int(status.partition("VmHWM:")[2].split()[0])

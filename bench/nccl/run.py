@@ -1,0 +1,148 @@
+"""Measure NCCL's all-reduce between emulated hosts, with its socket transport and with the plugin.
+
+NVIDIA's own NCCL runs without a GPU, and the CPU does the additions. Needs root and iproute2.
+Without --link or --dtype, this runs the whole suite and writes nccl.md.
+"""
+
+import argparse
+import os
+import shutil
+import signal
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from bench.common import machine
+from bench.common.tables import markdown_table, table
+from bench.nccl import inputs, ranks, report
+from bench.nccl.measure import Case, Contender, Method, measure
+from bench.training.launch import capture_missing
+from bench.training.links import Link
+
+MODEL, CAPTURES = "gpt2", machine.ROOT / "build/gradients"
+SIXTEEN_SOCKETS = "socket,NCCL_SOCKET_NTHREADS=2,NCCL_NSOCKS_PERTHREAD=8"
+BOTH = ("bf16", "autocast")
+
+#: Slow links get fewer steps, which vary less there.
+SUITE = [
+    *(Case(Link(1000, 0), 2, data, 5) for data in BOTH),
+    *(Case(Link(2500, 0), 2, data, 7) for data in BOTH),
+    *(Case(Link(10_000, 0), 2, data, 15) for data in BOTH),
+    *(Case(Link(300, 0), 4, data, 2) for data in BOTH),
+    Case(Link(300, 40), 2, "bf16", 3),
+    Case(Link(300, 40, 0.05), 2, "bf16", 3, SIXTEEN_SOCKETS),
+    Case(Link(1000, 0), 2, "random", 3),
+    Case(Link(10_000, 0), 2, "random", 15),
+    Case(Link(10_000, 0), 2, "small", 15),
+]
+
+
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise ValueError(text)
+    return int(text)
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add("--plugin", type=Path, default=ranks.PLUGIN, help="what the contender `gradwire` loads")
+    add(
+        "--contenders",
+        nargs="+",
+        default=["gradwire"],
+        help="socket, gradwire or a plugin's path, each with optional variables, as in "
+        "gradwire,GRADWIRE_NCCL_THREADS=2; such variables are not inherited (default: gradwire)",
+    )
+    add("--baseline", help="the contender to compare with (default: socket)")
+    add("--gradients", type=Path, help=f"a safetensors file (default: captured from {MODEL})")
+    add("--elements", type=positive, default=24_000_000, help="(default: %(default)s)")
+    add("--steps", type=positive, help="timed steps per run (default: 2 to 15, by case)")
+    add("--warm-up", type=positive, default=1, help="untimed steps before them (default: 1)")
+    add("--repeats", type=positive, default=3, help="runs per contender (default: 3)")
+    add("--congestion", default="cubic", help="TCP's congestion control (default: cubic)")
+    add("--pin", action="store_true", help="confine each host to one core")
+    add("--verbose", action="store_true", help="show what the plugin prints")
+    add("--output", type=Path, default=machine.ROOT / "bench/results/nccl")
+    add = parser.add_argument_group("measure other cases, and only print them").add_argument
+    add("--link", nargs="+", help="bandwidth, round-trip time, loss: 2.5gbit, 300mbit+40ms+0.05%%")
+    add("--dtype", nargs="+", choices=inputs.DATA, help="(default: bf16)")
+    add("--hosts", type=positive, help="(default: 2)")
+    return parser
+
+
+def is_whole_suite(args: argparse.Namespace) -> bool:
+    return not (args.link or args.dtype or args.hosts)
+
+
+def selected_cases(args: argparse.Namespace) -> list[Case]:
+    if args.hosts == 1:
+        raise ValueError("--hosts: an all-reduce needs at least 2")
+    others = [
+        Case(Link.parse(link), args.hosts or 2, data, 5)
+        for link in args.link or ["1gbit"]
+        for data in args.dtype or ["bf16"]
+    ]
+    return [
+        replace(case, steps=args.steps or case.steps, baseline=args.baseline or case.baseline)
+        for case in (SUITE if is_whole_suite(args) else others)
+    ]
+
+
+def document(rows: list[list[str]], provenance: str, args: argparse.Namespace) -> str:
+    source = f"`{args.gradients.name}`" if args.gradients else f"the pretrained model {MODEL}"
+    return (
+        f"# All-reduce on NCCL {ranks.RELEASE}\n\n{provenance}\n"
+        f"A step sums about {args.elements:,} elements of gradients from {source}, in buckets of "
+        f"{inputs.BUCKET_BYTES >> 20} MiB, on NCCL's ring. Autocast gradients are bf16 values in "
+        f"f32. Each transport has {args.repeats} runs in new processes, and the transports take "
+        f"turns. TCP has Debian's default buffers and uses {args.congestion}. No GPU takes part: "
+        "the additions run on the same cores as the transports.\n\n"
+        f"{markdown_table(report.HEADING, rows)}\n{report.LEGEND}"
+    )
+
+
+def run(cases: list[Case], args: argparse.Namespace) -> None:
+    others = [Contender.parse(text, args.plugin.absolute()) for text in args.contenders]
+    ranks.install(ranks.RELEASE)
+    if not args.gradients and any(inputs.DATA[case.data].conversions for case in cases):
+        capture_missing({MODEL}, CAPTURES)
+    gradients = args.gradients or CAPTURES / f"{MODEL}-f32.safetensors"
+    method = Method(args.repeats, args.warm_up, args.congestion, args.pin)
+    provenance, rows, are_sums_equal = machine.markdown(machine.provenance()), [], True
+    for case in cases:
+        contenders = [Contender.parse(case.baseline, args.plugin.absolute()), *others]
+        files = inputs.prepare(case.data, case.hosts, args.elements, gradients)
+        runs = measure(case, files, contenders, method)
+        are_sums_equal &= report.have_equal_sums([run for own in runs for run in own])
+        rows += report.rows(case, contenders, runs)
+        print(table(report.HEADING, rows[-len(contenders) :]), end="\n\n", flush=True)
+        if args.verbose:
+            for contender, own in zip(contenders, runs, strict=True):
+                for message in own[-1].messages:
+                    print(f"[{contender.label}] {message}")
+    if is_whole_suite(args):
+        args.output.mkdir(parents=True, exist_ok=True)
+        (args.output / "nccl.md").write_text(document(rows, provenance, args))
+    if not are_sums_equal:
+        raise RuntimeError("the sums differ")
+
+
+def main() -> None:
+    parser = make_parser()
+    args = parser.parse_args()
+    for number in (signal.SIGTERM, signal.SIGHUP):  # Unwinding removes the namespaces.
+        signal.signal(number, lambda received, _: sys.exit(128 + received))
+    try:
+        cases = selected_cases(args)
+        if os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")):
+            parser.error("shaping links needs root and the ip and tc commands of iproute2")
+        run(cases, args)
+    except ValueError as error:
+        parser.error(str(error))
+    except (RuntimeError, OSError) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main()
