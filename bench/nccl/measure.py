@@ -57,6 +57,7 @@ class Method:
     repeats: int
     warm_up: int
     congestion: str
+    remote_bottleneck: bool
     pin: bool
 
 
@@ -65,7 +66,9 @@ def measure(
 ) -> list[list[Run]]:
     """Return each contender's runs."""
     runs: list[list[Run]] = [[] for _ in contenders]
-    with network(case.link, case.hosts, congestion=method.congestion) as spaces:
+    with network(
+        case.link, case.hosts, None, method.congestion, method.remote_bottleneck
+    ) as spaces:
         prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
         if method.pin:
             cores = sorted(os.sched_getaffinity(0))

@@ -21,6 +21,10 @@ from bench.training.links import Link
 
 MODEL, CAPTURES = "gpt2", machine.ROOT / "build/gradients"
 SIXTEEN_SOCKETS = "socket,NCCL_SOCKET_NTHREADS=2,NCCL_NSOCKS_PERTHREAD=8"
+BOTTLENECKS = {
+    "router": "a router whose queue holds one bandwidth-delay product and drops the rest",
+    "host": "the sender's own interface",
+}
 BOTH = ("bf16", "autocast")
 
 #: Slow links get fewer steps, which vary less there.
@@ -61,6 +65,12 @@ def make_parser() -> argparse.ArgumentParser:
     add("--warm-up", type=positive, default=1, help="untimed steps before them (default: 1)")
     add("--repeats", type=positive, default=3, help="runs per contender (default: 3)")
     add("--congestion", default="cubic", help="TCP's congestion control (default: cubic)")
+    add(
+        "--bottleneck",
+        choices=BOTTLENECKS,
+        default="router",
+        help="what limits the bandwidth of a link with latency or loss (default: router)",
+    )
     add("--pin", action="store_true", help="confine each host to one core")
     add("--verbose", action="store_true", help="show what the plugin prints")
     add("--output", type=Path, default=machine.ROOT / "bench/results/nccl")
@@ -96,7 +106,8 @@ def document(rows: list[list[str]], provenance: str, args: argparse.Namespace) -
         f"A step sums about {args.elements:,} elements of gradients from {source}, in buckets of "
         f"{inputs.BUCKET_BYTES >> 20} MiB, on NCCL's ring. Autocast gradients are bf16 values in "
         f"f32. Each transport has {args.repeats} runs in new processes, and the transports take "
-        f"turns. TCP has Debian's default buffers and uses {args.congestion}. No GPU takes part: "
+        f"turns. TCP has Debian's default buffers and uses {args.congestion}. On links with "
+        f"latency, the bottleneck is {BOTTLENECKS[args.bottleneck]}. No GPU takes part: "
         "the additions run on the same cores as the transports.\n\n"
         f"{markdown_table(report.HEADING, rows)}\n{report.LEGEND}"
     )
@@ -108,7 +119,9 @@ def run(cases: list[Case], args: argparse.Namespace) -> None:
     if not args.gradients and any(inputs.DATA[case.data].conversions for case in cases):
         capture_missing({MODEL}, CAPTURES)
     gradients = args.gradients or CAPTURES / f"{MODEL}-f32.safetensors"
-    method = Method(args.repeats, args.warm_up, args.congestion, args.pin)
+    method = Method(
+        args.repeats, args.warm_up, args.congestion, args.bottleneck == "router", args.pin
+    )
     provenance, rows, are_sums_equal = machine.markdown(machine.provenance()), [], True
     for case in cases:
         contenders = [Contender.parse(case.baseline, args.plugin.absolute()), *others]

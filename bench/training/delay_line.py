@@ -5,7 +5,6 @@ Unlike netem, which some kernels lack, it behaves the same on every machine.
 
 import contextlib
 import fcntl
-import heapq
 import os
 import random
 import select
@@ -13,6 +12,7 @@ import socket
 import struct
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 
 #: Tells whether to deliver an IPv4 packet.
@@ -25,19 +25,29 @@ _OFFLOAD_HEADER_BYTES = 10
 _IPV4_DESTINATION = slice(_OFFLOAD_HEADER_BYTES + 16, _OFFLOAD_HEADER_BYTES + 20)
 _MAX_PACKET_BYTES = 2**17
 _IDLE_SECONDS = 0.1
+_BATCH_SECONDS = 0.0003
 _MIN_QUEUE_SECONDS = 0.035  # what the token bucket of a port holds at 100 Mbit/s
 
 
 @contextlib.contextmanager
 def delay_line(
-    addresses: dict[str, str], seconds: float, megabits: int, loss: float, passes: Filter | None
+    addresses: dict[str, str],
+    seconds: float,
+    megabits: int,
+    loss: float,
+    passes: Filter | None,
+    is_bottleneck: bool,
 ) -> Iterator[None]:
     """Create the named devices and deliver packets to their IPv4 addresses after `seconds`.
 
-    Each packet is dropped with the probability `loss`.
+    Each packet is dropped with the probability `loss`. `is_bottleneck` says that the senders do not
+    limit their own bandwidth.
     """
     # Forwarding runs of segments saves most of the CPU time, but a loss must hit a single one.
-    offloads = _CHECKSUM_OFFLOAD | (0 if loss else _SEGMENTATION_OFFLOAD)
+    # Single segments are forwarded in batches, which costs less than waking for each.
+    by_segment = bool(loss) or is_bottleneck
+    offloads = _CHECKSUM_OFFLOAD | (0 if by_segment else _SEGMENTATION_OFFLOAD)
+    pause = _BATCH_SECONDS if by_segment else 0.0
     with contextlib.ExitStack() as cleanup:
         devices = {}
         for name, address in addresses.items():
@@ -47,11 +57,11 @@ def delay_line(
             fcntl.ioctl(device, _TUNSETIFF, request)
             fcntl.ioctl(device, _TUNSETOFFLOAD, offloads)
             devices[socket.inet_aton(address)] = device
-        # A sender limits its own bandwidth, but several together could exceed the receiver's.
-        byte_seconds = 8e-6 / megabits if len(devices) > 2 else 0.0
+        # Even senders that limit their own bandwidth could together exceed the receiver's.
+        byte_seconds = 8e-6 / megabits if is_bottleneck or len(devices) > 2 else 0.0
         stop = threading.Event()
         thread = threading.Thread(
-            target=_forward, args=(devices, seconds, byte_seconds, loss, passes, stop)
+            target=_forward, args=(devices, seconds, byte_seconds, loss, passes, pause, stop)
         )
         thread.start()
         cleanup.callback(thread.join)
@@ -65,27 +75,33 @@ def _forward(
     byte_seconds: float,
     loss: float,
     passes: Filter | None,
+    pause: float,
     stop: threading.Event,
 ) -> None:
-    in_flight: list[tuple[float, int, bytes]] = []
+    # Each target's packets are due in the order of their arrival.
+    in_flight: dict[int, deque[tuple[float, bytes]]] = {fd: deque() for fd in devices.values()}
     last_due = dict.fromkeys(devices.values(), 0.0)
     queue_seconds = max(2 * seconds, _MIN_QUEUE_SECONDS)  # a bandwidth-delay product
     draw = random.Random(0).random
     while not stop.is_set():
-        wait = max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else _IDLE_SECONDS
-        for source in select.select(devices.values(), [], [], wait)[0]:
+        if pause:
+            time.sleep(pause)
+        now = time.monotonic()
+        due = min((line[0][0] for line in in_flight.values() if line), default=now + _IDLE_SECONDS)
+        for source in select.select(devices.values(), [], [], max(0.0, due - now))[0]:
+            arrival = time.monotonic() + seconds
             for packet in _waiting_packets(source):
                 target = devices.get(packet[_IPV4_DESTINATION])
-                arrival = time.monotonic() + seconds
                 if target is None or last_due[target] - arrival > queue_seconds or draw() < loss:
                     continue
                 if passes is not None and not passes(packet[_OFFLOAD_HEADER_BYTES:]):
                     continue
                 last_due[target] = max(arrival, last_due[target]) + len(packet) * byte_seconds
-                heapq.heappush(in_flight, (last_due[target], target, packet))
-        while in_flight and in_flight[0][0] <= time.monotonic():
-            _, target, packet = heapq.heappop(in_flight)
-            os.write(target, packet)
+                in_flight[target].append((last_due[target], packet))
+        now = time.monotonic()
+        for target, line in in_flight.items():
+            while line and line[0][0] <= now:
+                os.write(target, line.popleft()[1])
 
 
 def _waiting_packets(device: int) -> Iterator[bytes]:

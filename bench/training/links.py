@@ -60,19 +60,31 @@ def on_host(space: str, host: int) -> list[str]:
 
 @contextlib.contextmanager
 def network(
-    link: Link, hosts: int, passes: Filter | None = None, congestion: str = "cubic"
+    link: Link,
+    hosts: int,
+    passes: Filter | None = None,
+    congestion: str = "cubic",
+    remote_bottleneck: bool = False,
 ) -> Iterator[list[str]]:
-    """Yield each host's namespace. Raises RuntimeError if `ip` or `tc` fails."""
+    """Yield each host's namespace. Raises RuntimeError if `ip` or `tc` fails.
+
+    Each host's own interface limits its bandwidth, and slows TCP down without dropping packets.
+    With `remote_bottleneck`, a link with latency or loss is limited on the path instead, as by a
+    router whose queue holds one bandwidth-delay product and drops the rest.
+    """
+    has_delay_line = bool(link.round_trip_ms or link.loss_percent or passes)
+    is_remote = remote_bottleneck and has_delay_line
     prefix = f"gw{uuid.uuid4().hex[:8]}"
     spaces, switch = [f"{prefix}-{host}" for host in range(hosts)], f"{prefix}-switch"
     with contextlib.ExitStack() as cleanup:
         for space in [*spaces, switch]:
             _run(f"ip netns add {space}")
             cleanup.callback(_run, f"ip netns del {space}")
-        if link.round_trip_ms or link.loss_percent or passes:
+        if has_delay_line:
             devices = {space: address(host) for host, space in enumerate(spaces)}
             seconds, loss = link.round_trip_ms / 2e3, link.loss_percent / 100
-            cleanup.enter_context(delay_line(devices, seconds, link.megabits, loss, passes))
+            line = delay_line(devices, seconds, link.megabits, loss, passes, is_remote)
+            cleanup.enter_context(line)
             for space in spaces:
                 _run(f"ip link set {space} txqueuelen 10000 netns {space}")
                 _run(f"ip -n {space} link set {space} name {INTERFACE}")
@@ -84,7 +96,8 @@ def network(
             _run(f"ip -n {space} addr add {address(host)}/24 dev {INTERFACE}")
             _run(f"ip -n {space} link set {INTERFACE} up")
             _run(f"ip -n {space} link set lo up")
-            _run(f"tc -n {space} qdisc add dev {INTERFACE} root {_token_bucket(link)}")
+            if not is_remote:
+                _run(f"tc -n {space} qdisc add dev {INTERFACE} root {_token_bucket(link)}")
             _use_stock_tcp(space, address(host), congestion)
         yield spaces
 
