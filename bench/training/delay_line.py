@@ -15,8 +15,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 
-#: Tells whether to deliver an IPv4 packet.
-Filter = Callable[[bytes], bool]
+#: Tells whether to deliver an IPv4 packet, or returns other bytes to deliver in its place. As
+#: with checksum offload, the receiver does not verify TCP's checksum.
+Filter = Callable[[bytes], bool | bytes]
 
 _TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0
 _TUN_WITH_OFFLOAD_HEADER = 0x5001  # IFF_TUN | IFF_NO_PI | IFF_VNET_HDR
@@ -94,8 +95,11 @@ def _forward(
                 target = devices.get(packet[_IPV4_DESTINATION])
                 if target is None or last_due[target] - arrival > queue_seconds or draw() < loss:
                     continue
-                if passes is not None and not passes(packet[_OFFLOAD_HEADER_BYTES:]):
+                verdict = passes is None or passes(packet[_OFFLOAD_HEADER_BYTES:])
+                if not verdict:
                     continue
+                if isinstance(verdict, bytes):
+                    packet = packet[:_OFFLOAD_HEADER_BYTES] + verdict
                 last_due[target] = max(arrival, last_due[target]) + len(packet) * byte_seconds
                 in_flight[target].append((last_due[target], packet))
         now = time.monotonic()

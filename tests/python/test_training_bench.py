@@ -79,10 +79,15 @@ def test_suites_that_share_a_case_measure_each_spec_once():
     assert cases[shared] == ["lossless", "auto", "fp16_hook"]
 
 
-@pytest.mark.parametrize("text", ["fast", "0mbit", "1gbit+40", "1gbit ", "1gbit+100%"])
+@pytest.mark.parametrize("text", ["fast", "0mbit", "1gbit+40", "1gbit ", "1gbit+100%", "2.5mbit"])
 def test_a_malformed_link_is_rejected(text):
     with pytest.raises(ValueError, match="expected a form such as"):
         load("links").Link.parse(text)
+
+
+def test_gigabits_may_have_a_fraction():
+    link = load("links").Link
+    assert link.parse("2.5gbit+4ms") == link(2500, 4)
 
 
 def make_row(link, step_ms):

@@ -1,0 +1,100 @@
+"""NCCL's all-reduce has the same plan and the same bits with the plugin as with its own sockets."""
+
+import socket
+
+import pytest
+from nccl.jobs import CLI, SOCKET, Job, assert_same_bytes, gradwire, plan, protocols
+
+from bench.nccl.ranks import ask_all, join
+
+# The counts give empty slices, odd tails, and more slices than a connection has slots. Small sums
+# come between large ones, so that a connection changes protocol where NCCL may choose.
+OPERATIONS = [
+    ("bf16", 1),
+    ("bf16", 5_000_001),
+    ("bf16", 32),
+    ("f16", 400_003),
+    ("f32", 2049),
+    ("f32", 700_001),
+    ("autocast", 600_000),
+    ("u8", 3),
+    ("u8", 1_000_001),
+    ("bf16", 70_001),
+]
+
+
+def all_sums(job, network):
+    join(job.ranks, "world")
+    sums = [job.all_reduce("world", kind, count) for kind, count in OPERATIONS]
+    ask_all(job.ranks, "destroy world")
+    job.finish(network)
+    return sums, [plan(rank) for rank in job.ranks]
+
+
+def protocol_variables(protocol):
+    return {"NCCL_PROTO": protocol} if protocol else {}
+
+
+@pytest.fixture(scope="module")
+def assert_equals_socket(tmp_path_factory):
+    results = {}
+
+    def check(job, protocol=None):
+        key = len(job.ranks), protocol
+        if key not in results:
+            variables = [SOCKET | protocol_variables(protocol)] * len(job.ranks)
+            with Job(tmp_path_factory.mktemp("socket"), variables) as plain:
+                results[key] = all_sums(plain, "Socket")
+        (sums, plans), (expected_sums, expected_plans) = all_sums(job, "gradwire"), results[key]
+        assert plans == expected_plans
+        for found, expected in zip(sums, expected_sums, strict=True):
+            assert_same_bytes(found, expected)
+
+    return check
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_the_protocols_that_nccl_chooses(start, assert_equals_socket, ranks):
+    job = start([gradwire()] * ranks)
+    assert_equals_socket(job)
+    assert protocols(job.ranks[0]) == {"LL", "SIMPLE"}
+
+
+@pytest.mark.parametrize(
+    ("ranks", "protocol", "settings"),
+    [
+        (4, "Simple", {}),
+        (2, "LL", {}),
+        (2, "LL", {"sockets": 4, "threads": 2}),
+        (2, "LL128", {"sockets": 4, "threads": 2}),
+    ],
+    ids=str,
+)
+def test_one_protocol(start, assert_equals_socket, ranks, protocol, settings):
+    job = start([gradwire(**settings) | protocol_variables(protocol)] * ranks)
+    assert_equals_socket(job, protocol)
+    assert protocols(job.ranks[0]) == {protocol.upper()}
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        ({"compress": "auto"}, {"compress": "auto"}),
+        ({"compress": "never", "sockets": 1, "threads": 3}, {"sockets": 5, "threads": 1}),
+    ],
+    ids=["defaults", "different on each rank"],
+)
+def test_settings(start, assert_equals_socket, settings):
+    assert_equals_socket(start([gradwire(**own) for own in settings]))
+
+
+def test_ipv6(start, assert_equals_socket):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError as error:
+        pytest.skip(f"needs IPv6 on loopback: {error}")
+    assert_equals_socket(start([gradwire() | {"NCCL_SOCKET_FAMILY": "AF_INET6"}] * 2))
+
+
+def test_the_command_selects_the_plugin(start, assert_equals_socket):
+    assert_equals_socket(start([{}] * 2, [[CLI, "nccl", "--force", "--"]] * 2))

@@ -1,0 +1,24 @@
+import subprocess
+import sys
+
+import pytest
+from nccl.jobs import sample
+
+from bench.common.machine import ROOT
+
+
+def test_the_benchmark_counts_the_bytes_that_the_plugin_saves(two_hosts, tmp_path):
+    if two_hosts().prefixes is None:
+        pytest.skip("needs root and network namespaces")
+    files = pytest.importorskip("safetensors.numpy")
+    pytest.importorskip("torch")
+    files.save_file({"w": sample("f32", 10**6, 0).reshape(1000, -1)}, tmp_path / "g.safetensors")
+    command = [sys.executable, "-m", "bench.nccl.run", "--link=1gbit+2ms", "--repeats=1"]
+    command += ["--steps=2", f"--gradients={tmp_path}/g.safetensors"]
+    command += ["--contenders", "gradwire,GRADWIRE_NCCL_COMPRESS=always"]
+    output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
+    plain, coded = (line.split() for line in output.splitlines() if line.startswith("2, "))
+    assert plain[-1] == coded[-1] == "yes"
+    # Each of two ranks sends half of its 2 MB to be summed, and half of the sum. Headers add 5%.
+    assert float(plain[-5]) == pytest.approx(2.1, abs=0.1)
+    assert float(coded[-5]) < 0.75 * float(plain[-5])
