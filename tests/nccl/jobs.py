@@ -13,6 +13,7 @@ from bench.common.machine import ROOT
 from bench.nccl.ranks import PLUGIN, RELEASE, Rank, ask_all, install, plugin_variables
 
 CLI = Path(os.environ.get("GRADWIRE_CLI") or ROOT / "build/release/gradwire")
+OLDEST, NEWEST = "2.18.3", "2.32.7"
 #: Only a hang reaches this limit.
 TIMEOUT_S = 60
 TYPES = {"bf16": ml_dtypes.bfloat16, "f16": np.float16, "f32": np.float32, "u8": np.uint8}
@@ -70,10 +71,10 @@ class Job(contextlib.ExitStack):
         ask_all(self.ranks, "run")
         return self.checked_sum(communicator, kind, count)
 
-    def queue_send(self, sender, receiver, values, space=None):
+    def queue_send(self, sender, receiver, values):
         """Send between the buffers named data, on the communicator named world."""
         self.put(sender, "data", values)
-        receiver.ask(f"zeros data {space or values.nbytes}")
+        receiver.ask(f"zeros data {values.nbytes}")
         sender.tell(f"group world send {receiver.index} data")
         receiver.ask(f"group world recv {sender.index} data")
         sender.answer()
@@ -83,6 +84,8 @@ class Job(contextlib.ExitStack):
         for rank in self.ranks:
             rank.finish()
             assert rank.networks() == {network}
+            announces = re.search(r"^gradwire: .* is in use", rank.log(), re.MULTILINE)
+            assert bool(announces) == (network == "gradwire")
 
 
 def nccl_type(kind):
@@ -131,6 +134,12 @@ def plan(rank):
 def protocols(rank):
     """The protocols that NCCL has chosen for all-reduces. Only rank 0 logs them."""
     return set(re.findall(r"Algo RING proto (\w+)", rank.log()))
+
+
+def reported_share(rank):
+    """The bytes that the plugin last said it has sent, as a share of NCCL's."""
+    reports = re.findall(r"^gradwire: .* sent .* \(([\d.]+)%\)", rank.log(), re.MULTILINE)
+    return float(reports[-1]) / 100
 
 
 def warnings(rank):

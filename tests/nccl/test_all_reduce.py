@@ -1,11 +1,12 @@
 """NCCL's all-reduce has the same plan and the same bits with the plugin as with its own sockets."""
 
-import socket
+import subprocess
 
 import pytest
-from nccl.jobs import CLI, SOCKET, Job, assert_same_bytes, gradwire, plan, protocols
+from nccl.jobs import CLI, SOCKET, Job, assert_same_bytes, gradwire, plan, protocols, reported_share
 
 from bench.nccl.ranks import ask_all, join
+from bench.training.links import INTERFACE
 
 # The counts give empty slices, odd tails, and more slices than a connection has slots. Small sums
 # come between large ones, so that a connection changes protocol where NCCL may choose.
@@ -58,6 +59,8 @@ def test_the_protocols_that_nccl_chooses(start, assert_equals_socket, ranks):
     job = start([gradwire()] * ranks)
     assert_equals_socket(job)
     assert protocols(job.ranks[0]) == {"LL", "SIMPLE"}
+    # Most of the bytes are bf16, which compresses to less than 0.7.
+    assert all(reported_share(rank) < 0.8 for rank in job.ranks)
 
 
 @pytest.mark.parametrize(
@@ -74,6 +77,8 @@ def test_one_protocol(start, assert_equals_socket, ranks, protocol, settings):
     job = start([gradwire(**settings) | protocol_variables(protocol)] * ranks)
     assert_equals_socket(job, protocol)
     assert protocols(job.ranks[0]) == {protocol.upper()}
+    if protocol == "LL":  # Its lines travel as they are.
+        assert reported_share(job.ranks[0]) >= 1
 
 
 @pytest.mark.parametrize(
@@ -88,12 +93,18 @@ def test_settings(start, assert_equals_socket, settings):
     assert_equals_socket(start([gradwire(**own) for own in settings]))
 
 
-def test_ipv6(start, assert_equals_socket):
-    try:
-        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-    except OSError as error:
-        pytest.skip(f"needs IPv6 on loopback: {error}")
-    assert_equals_socket(start([gradwire() | {"NCCL_SOCKET_FAMILY": "AF_INET6"}] * 2))
+def test_ipv6(start, two_hosts):
+    hosts = two_hosts()
+    if hosts.prefixes is None:
+        pytest.skip("needs root and network namespaces, because NCCL does not use ::1")
+    for host, prefix in enumerate(hosts.prefixes):
+        for change in ["flush", f"add fd00::{host + 1}/64 nodad"]:  # No IPv4 address is left.
+            subprocess.run([*prefix, "ip", "addr", *change.split(), "dev", INTERFACE], check=True)
+    job = start([gradwire(sockets=2) | hosts.variables] * 2, hosts.prefixes)
+    join(job.ranks, "world")
+    job.all_reduce("world", "bf16", 1_000_001)  # A sum of two terms has only one right result.
+    ask_all(job.ranks, "destroy world")
+    job.finish("gradwire")
 
 
 def test_the_command_selects_the_plugin(start, assert_equals_socket):

@@ -2,6 +2,7 @@
 
 import re
 import socket
+import threading
 
 import pytest
 from nccl.jobs import gradwire, sample, warnings
@@ -37,15 +38,35 @@ def test_a_killed_peer(start, two_hosts, protocol):
     survivor.finish()
 
 
+def test_a_host_that_falls_silent(start, two_hosts):
+    is_down = threading.Event()
+    hosts = two_hosts(lambda packet: not is_down.is_set())
+    job = start([gradwire(timeout=2) | hosts.variables] * 2, hosts.prefixes)
+    join(job.ranks, "world")
+    job.queue_all_reduce("world", "bf16", 12_000_000)
+    ask_all(job.ranks, "run 10")
+    is_down.set()
+    for rank in job.ranks:
+        rank.tell("run")
+    for rank in job.ranks:
+        with pytest.raises(RankError, match="NCCL error"):
+            rank.answer()
+        assert_warns(rank, hosts, "stopped answering")
+    ask_all(job.ranks, "abort world")
+    job.finish("gradwire")
+
+
 def test_a_message_that_is_larger_than_its_receive(start, two_hosts):
     hosts = two_hosts()
-    job = start([gradwire() | hosts.variables] * 2, hosts.prefixes)
+    variables = gradwire() | hosts.variables
+    # NCCL receives into whole slots, whose size the ranks must agree on.
+    job = start([variables, variables | {"NCCL_P2P_NET_CHUNKSIZE": "32768"}], hosts.prefixes)
     sender, receiver = job.ranks
     join(job.ranks, "world")
-    job.queue_send(sender, receiver, sample("bf16", 30_000, 0), space=40_000)
-    sender.ask("run")
+    job.queue_send(sender, receiver, sample("bf16", 2**20, 0))
+    sender.tell("run")
     assert_fails(receiver, "run")
-    assert_warns(receiver, hosts, "60000 bytes.*40000")
+    assert_warns(receiver, hosts, "131072 bytes.*32768")
     assert not job.get(receiver, "data").any()
 
 
@@ -93,12 +114,12 @@ def test_a_node_without_the_plugin(start, two_hosts, lacking):
     variables = [gradwire() | hosts.variables for _ in range(2)]
     del variables[lacking]["LD_LIBRARY_PATH"]
     job = start(variables, hosts.prefixes)
-    equipped = job.ranks[1 - lacking]
-    join(job.ranks, "world")
+    start_joining(job.ranks, "world")
+    for rank in job.ranks:
+        with pytest.raises(RankError, match="ncclCommInitRank: NCCL error"):
+            rank.answer()
     assert "Using network Socket" in job.ranks[lacking].log()
-    ask_all(job.ranks, "zeros data 1000")
-    job.ranks[lacking].tell("all_reduce world data bf16")
-    assert_fails(equipped, "all_reduce world data bf16")
+    equipped = job.ranks[1 - lacking]
     # NCCL's own handle has the peer's address, but not its name.
     address = hosts.addresses[lacking]
     assert any(address in line and "plugin" in line for line in warnings(equipped))

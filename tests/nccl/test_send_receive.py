@@ -4,9 +4,9 @@ import time
 
 import numpy as np
 import pytest
-from nccl.jobs import SOCKET, assert_same_bytes, gradwire, sample
+from nccl.jobs import NEWEST, SOCKET, assert_same_bytes, gradwire, sample
 
-from bench.nccl.ranks import ask_all, join
+from bench.nccl.ranks import RELEASE, ask_all, join
 
 SIZES = [0, 1, 7, 4096, 16_385, 131_072, 131_073, 1_000_002, 9 * 2**20 + 1]
 
@@ -18,11 +18,13 @@ def message(size, sender):
     return np.concatenate(parts)[:size]
 
 
-@pytest.mark.parametrize("network", ["Socket", "gradwire"])
-def test_every_rank_exchanges_with_every_other(start, network):
+@pytest.mark.parametrize(
+    ("network", "release"), [("Socket", RELEASE), ("gradwire", RELEASE), ("gradwire", NEWEST)]
+)
+def test_every_rank_exchanges_with_every_other(start, network, release):
     variables = SOCKET if network == "Socket" else gradwire()
     # Without these buffers NCCL would not send small messages under LL.
-    job = start([variables | {"NCCL_ALLOC_P2P_NET_LL_BUFFERS": "1"}] * 3)
+    job = start([variables | {"NCCL_ALLOC_P2P_NET_LL_BUFFERS": "1"}] * 3, release=release)
     join(job.ranks, "world")
     pairs = [(rank, [p for p in range(3) if p != rank.index]) for rank in job.ranks]
     for size in SIZES:

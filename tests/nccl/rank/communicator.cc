@@ -42,10 +42,10 @@ void Communicator::queue_launches(const DataType& type) {
   for (KernelArguments& arguments : take_launches()) {
     if (release == 218) {
       stream_.push_back(kernel_of_2_18(arguments, type));
-    } else if (release == 230) {
+    } else if (release == 230 || release == 232) {
       stream_.push_back(kernel_of_2_30(*nccl_, arguments, type));
     } else {
-      throw std::runtime_error("only NCCL 2.18 and 2.30 have stand-ins for their kernels");
+      throw std::runtime_error("only NCCL 2.18, 2.30 and 2.32 have stand-ins for their kernels");
     }
   }
 }

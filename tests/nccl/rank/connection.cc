@@ -17,7 +17,6 @@ constexpr std::size_t kLl128LinesPerUnit = 16;
 // With this mode in ncclConnFifo, the proxy has chosen the slot's place in a shared buffer.
 constexpr int kModeOffset = 1;
 constexpr std::size_t kSlotMode = 0;
-constexpr std::size_t kSlotOffset = 4;
 
 }  // namespace
 
@@ -103,7 +102,7 @@ Address Connection::slot() const {
   Address buffer = field<Address>(info_, layout_->connection.buffers + index * sizeof(Address));
   if (shape_.protocol == Protocol::simple && layout_->slot.has_offset &&
       field<int>(slot_description(), kSlotMode) == kModeOffset) {
-    return buffer + shared_field<int>(slot_description(), kSlotOffset).load();
+    return buffer + shared_field<int>(slot_description(), layout_->slot.offset).load();
   }
   return buffer + step() % kSlots * (shape_.buffer_bytes / kSlots);
 }

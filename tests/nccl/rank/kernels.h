@@ -11,7 +11,7 @@ namespace nccl_on_cpu {
 /// One ring all-reduce in place.
 Kernel kernel_of_2_18(KernelArguments& arguments, const DataType& type);
 
-/// One ring all-reduce in place, or a group of sends and receives with other ranks.
+/// One ring all-reduce in place, or a group of sends and receives. It also serves 2.32.
 Kernel kernel_of_2_30(const Library& nccl, KernelArguments& arguments, const DataType& type);
 
 }  // namespace nccl_on_cpu

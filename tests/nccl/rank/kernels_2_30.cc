@@ -27,20 +27,21 @@ struct Flags {
   std::uint32_t distance_to_next : 14;
   std::uint32_t is_extended : 1;
   std::uint32_t type : 2;
-  std::uint32_t function : 15;
+  std::uint32_t function : 13;  // 2.32 has another use for the two bits that are left.
 };
 }  // namespace batch
 
 // ncclDevWorkColl. The first, the middle and the last channels each have a count and a chunk size.
 namespace collective {
-constexpr std::size_t kSize = 128;
 constexpr std::size_t kFirstChannel = 0;
 constexpr std::size_t kLastChannel = 1;
-constexpr std::size_t kReceiveBuffer = 24;
-constexpr std::size_t kCounts = 80;
-constexpr std::size_t kChunkGrains = 104;
 constexpr std::size_t kChunkGrainBits = 21;
 constexpr std::size_t kGrainBytes[] = {16, 1920, 512};  // By protocol.
+struct Offsets {
+  std::size_t buffer, counts, chunk_grains;
+};
+constexpr Offsets kOffsets230{.buffer = 24, .counts = 80, .chunk_grains = 104};
+constexpr Offsets kOffsets232{.buffer = 8, .counts = 56, .chunk_grains = 80};
 }  // namespace collective
 
 // ncclDevWorkP2p, which holds a send and a receive.
@@ -62,27 +63,28 @@ constexpr Side kSides[] = {
 
 /// NCCL's table of functions has one row for send and receive, and then three protocols each.
 Protocol protocol_of(const Library& nccl, int function) {
-  const int* const rows = &field<int>(nccl.symbol("ncclDevFuncRowToId")) + 1;
-  std::size_t row = 0;
-  while (rows[row] != function) ++row;
-  return static_cast<Protocol>(row % 3);
+  constexpr std::size_t kRows = 2000;
+  const auto rows = std::span(&field<int>(nccl.symbol("ncclDevFuncRowToId")), kRows).subspan(1);
+  const auto row = std::ranges::find(rows, function);
+  if (row == rows.end()) throw std::runtime_error("NCCL has launched an unknown function");
+  return static_cast<Protocol>((row - rows.begin()) % 3);
 }
 
-Block all_reduce(const Channel& channel, std::size_t id, Address work, Protocol protocol,
-                 const DataType& type) {
+Block all_reduce(const Channel& channel, std::size_t id, Address work,
+                 const collective::Offsets& offsets, Protocol protocol, const DataType& type) {
   const std::size_t first = field<std::uint8_t>(work, collective::kFirstChannel);
   const std::size_t last = field<std::uint8_t>(work, collective::kLastChannel);
-  const std::size_t* const counts = &field<std::size_t>(work, collective::kCounts);
+  const std::size_t* const counts = &field<std::size_t>(work, offsets.counts);
   std::size_t part = 0;
   std::size_t skipped = 0;
   if (id != first) {
     part = id == last ? 2 : 1;
     skipped = counts[0] + (id - first - 1) * counts[1];
   }
-  const std::span data(field<Address>(work, collective::kReceiveBuffer) + skipped * type.width,
+  const std::span data(field<Address>(work, offsets.buffer) + skipped * type.width,
                        counts[part] * type.width);
   const std::size_t grains =
-      (field<std::uint64_t>(work, collective::kChunkGrains) >> part * collective::kChunkGrainBits) %
+      (field<std::uint64_t>(work, offsets.chunk_grains) >> part * collective::kChunkGrainBits) %
       (1U << collective::kChunkGrainBits);
   const std::size_t largest = grains * collective::kGrainBytes[static_cast<std::size_t>(protocol)];
 
@@ -142,26 +144,30 @@ Block send_or_receive(const Channel& channel, std::size_t id, Address work,
 }  // namespace
 
 Kernel kernel_of_2_30(const Library& nccl, KernelArguments& arguments, const DataType& type) {
+  const bool is_2_32 = nccl.version() / 100 == 232;
+  const Layout& layout = is_2_32 ? kLayout232 : kLayout230;
+  const auto& offsets = is_2_32 ? collective::kOffsets232 : collective::kOffsets230;
   Address base = arguments.data();
   Address next_batch = base + header::kSize;
   Kernel kernel;
   for (const std::size_t id : set_bits(field<std::uint64_t>(base, header::kChannelMask))) {
-    const Channel channel(kLayout230, field<Address>(base, header::kCommunicator), id);
+    const Channel channel(layout, field<Address>(base, header::kCommunicator), id);
     const auto flags = field<batch::Flags>(next_batch);
     if (field<std::uint8_t>(base, header::kStorage) != header::kStoredInArguments ||
         flags.distance_to_next != 0) {
       throw std::runtime_error("the group has more operations than the stand-in kernel can run");
     }
     Address works = base + field<std::uint32_t>(next_batch, batch::kWorkOffset);
-    for (const std::size_t index : set_bits(field<std::uint64_t>(next_batch, batch::kWorkMask))) {
-      if (flags.type == batch::kTypePointToPoint) {
+    const auto indices = set_bits(field<std::uint64_t>(next_batch, batch::kWorkMask));
+    if (flags.type == batch::kTypePointToPoint) {
+      for (const std::size_t index : indices) {
         for (const transfer::Side& side : transfer::kSides) {
           kernel.push_back(send_or_receive(channel, id, works + index * transfer::kSize, side));
         }
-      } else {
-        kernel.push_back(all_reduce(channel, id, works + index * collective::kSize,
-                                    protocol_of(nccl, flags.function), type));
       }
+    } else {
+      const Protocol protocol = protocol_of(nccl, flags.function);
+      kernel.push_back(all_reduce(channel, id, works, offsets, protocol, type));
     }
     next_batch += batch::kSize;
   }

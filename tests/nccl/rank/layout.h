@@ -24,7 +24,7 @@ struct Layout {
 
   /// ncclConnFifo, which describes one slot of a connection. It was formerly just an int.
   struct Slot {
-    std::size_t size, message_size;
+    std::size_t size, offset, message_size;
     bool has_offset;
   } slot;
 };
@@ -33,14 +33,22 @@ inline constexpr Layout kLayout218{
     .communicator = {.rank_count = 4, .buffer_sizes = 8, .channels = 40},
     .channel = {.size = 240, .peers = 0, .ring_previous = 8, .ring_next = 12, .ring_index = 24},
     .connection = {.size = 96, .buffers = 0, .tail = 24, .head = 32, .slots = 64, .step = 80},
-    .slot = {.size = 4, .message_size = 0, .has_offset = false},
+    .slot = {.size = 4, .offset = 0, .message_size = 0, .has_offset = false},
 };
 
 inline constexpr Layout kLayout230{
     .communicator = {.rank_count = 4, .buffer_sizes = 16, .channels = 56},
     .channel = {.size = 368, .peers = 0, .ring_previous = 8, .ring_next = 12, .ring_index = 32},
     .connection = {.size = 152, .buffers = 0, .tail = 48, .head = 56, .slots = 96, .step = 104},
-    .slot = {.size = 24, .message_size = 8, .has_offset = true},
+    .slot = {.size = 24, .offset = 4, .message_size = 8, .has_offset = true},
 };
+
+/// This release has no debug information. A dump of its structures shows these differences.
+inline constexpr Layout kLayout232 = [] {
+  Layout layout = kLayout230;
+  layout.channel.size = 400;
+  layout.slot = {.size = 32, .offset = 8, .message_size = 16, .has_offset = true};
+  return layout;
+}();
 
 }  // namespace nccl_on_cpu
