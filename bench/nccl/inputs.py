@@ -34,11 +34,11 @@ DATA = {
 
 def prepare(name: str, hosts: int, elements: int, gradients: Path) -> list[Path]:
     """Return a file for each rank."""
-    data, key = DATA[name], f"{name}-{hosts}-{elements}"
+    data, stem, version = DATA[name], f"{name}-{hosts}-{elements}-", "seeded"
     if data.conversions:
         source = f"{gradients.resolve()} {gradients.stat().st_mtime_ns}"
-        key += "-" + hashlib.sha256(source.encode()).hexdigest()[:12]
-    paths = [FOLDER / "inputs" / f"{key}.{rank}" for rank in range(hosts)]
+        version = hashlib.sha256(source.encode()).hexdigest()[:12]
+    paths = [FOLDER / "inputs" / f"{stem}{version}.{rank}" for rank in range(hosts)]
     if not all(path.exists() for path in paths):
         if data.conversions:
             contents = _gradients(gradients, data, hosts, elements)
@@ -46,6 +46,8 @@ def prepare(name: str, hosts: int, elements: int, gradients: Path) -> list[Path]
             size = SMALL_COUNT * SMALL_BYTES if name == "small" else 2 * elements
             contents = (random.Random(rank).randbytes(size) for rank in range(hosts))
         paths[0].parent.mkdir(parents=True, exist_ok=True)
+        for outdated in paths[0].parent.glob(f"{stem}*"):
+            outdated.unlink()
         for path, content in zip(paths, contents, strict=True):
             partial = path.with_suffix(".partial")
             partial.write_bytes(content)

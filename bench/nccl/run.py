@@ -115,6 +115,8 @@ def document(rows: list[list[str]], provenance: str, args: argparse.Namespace) -
 
 def run(cases: list[Case], args: argparse.Namespace) -> None:
     others = [Contender.parse(text, args.plugin.absolute()) for text in args.contenders]
+    if is_whole_suite(args):
+        args.output.mkdir(parents=True, exist_ok=True)
     ranks.install(ranks.RELEASE)
     if not args.gradients and any(inputs.DATA[case.data].conversions for case in cases):
         capture_missing({MODEL}, CAPTURES)
@@ -135,7 +137,6 @@ def run(cases: list[Case], args: argparse.Namespace) -> None:
                 for message in own[-1].messages:
                     print(f"[{contender.label}] {message}")
     if is_whole_suite(args):
-        args.output.mkdir(parents=True, exist_ok=True)
         (args.output / "nccl.md").write_text(document(rows, provenance, args))
     if not are_sums_equal:
         raise RuntimeError("the sums differ")

@@ -14,7 +14,7 @@ def test_the_benchmark_counts_the_bytes_that_the_plugin_saves(two_hosts, tmp_pat
     pytest.importorskip("torch")
     files.save_file({"w": sample("f32", 10**6, 0).reshape(1000, -1)}, tmp_path / "g.safetensors")
     command = [sys.executable, "-m", "bench.nccl.run", "--link=1gbit+2ms", "--repeats=1"]
-    command += ["--steps=2", f"--gradients={tmp_path}/g.safetensors"]
+    command += ["--steps=2", "--elements=1000000", f"--gradients={tmp_path}/g.safetensors"]
     command += ["--contenders", "gradwire,GRADWIRE_NCCL_COMPRESS=always"]
     output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
     plain, coded = (line.split() for line in output.splitlines() if line.startswith("2, "))
