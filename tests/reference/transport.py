@@ -1,0 +1,78 @@
+"""The transport's bytes, written from docs/reference/transport-protocol.md alone."""
+
+import socket
+import struct
+from typing import NamedTuple
+
+import xxhash
+
+from reference.decoder import Budget, decode_tensor
+from reference.wire import corrupt
+
+HANDLE = struct.Struct("<8s84xBxH16s16s")
+GREETING = struct.Struct("<8s16s16s64sBB6x")
+HEADER = struct.Struct("<IIIIQBBH")
+CODED, POLLED = 1, 2
+
+
+class Piece(NamedTuple):
+    message: int
+    message_bytes: int
+    offset: int
+    flags: int
+    data: bytes
+
+
+def write_handle(host, port, secret):
+    return HANDLE.pack(b"gradwire", 4, port, socket.inet_aton(host), secret)
+
+
+def read_handle(handle):
+    """Return the IPv4 address, the port and the secret."""
+    tag, family, port, address, secret = HANDLE.unpack(handle)
+    if (tag, family) != (b"gradwire", 4):
+        raise corrupt("not a handle for IPv4")
+    return socket.inet_ntoa(address[:4]), port, secret
+
+
+def write_greeting(secret, version, host, is_reply):
+    return GREETING.pack(b"gradwire", secret, version.encode(), host.encode(), is_reply, 1)
+
+
+def read_greeting(data, secret, is_reply):
+    """Return the version and the host name."""
+    tag, found, version, host, direction, _ = GREETING.unpack(data)
+    if (tag, found, direction) != (b"gradwire", secret, is_reply):
+        raise corrupt("not this connection's greeting")
+    return version.rstrip(b"\0").decode(), host.rstrip(b"\0").decode()
+
+
+def header_hash(fields, secret):
+    seed = int.from_bytes(secret[:8], "little")
+    return struct.pack("<I", xxhash.xxh3_64_intdigest(fields, seed) & 0xFFFFFFFF)
+
+
+def write_piece(secret, message, message_bytes, index, payload, shift=12, flags=0):
+    payload_hash = xxhash.xxh3_64_intdigest(payload)
+    fields = HEADER.pack(message, message_bytes, index, len(payload), payload_hash, shift, flags, 0)
+    return fields + header_hash(fields, secret) + payload
+
+
+def read_piece(stream, secret):
+    fields = stream.read(HEADER.size)
+    if stream.read(4) != header_hash(fields, secret):
+        raise corrupt("header_hash")
+    message, total, index, length, payload_hash, shift, flags, zero = HEADER.unpack(fields)
+    offset = index << shift
+    if zero or flags > 3 or not 12 <= shift <= 18 or offset >= max(total, 1):
+        raise corrupt("header")
+    size, data = min(1 << shift, total - offset), stream.read(length)
+    if xxhash.xxh3_64_intdigest(data) != payload_hash:
+        raise corrupt("payload_hash")
+    if flags & CODED:
+        _, shape, data = decode_tensor(data, 0, 0, Budget(size))
+        if len(shape) != 1 or length >= size:
+            raise corrupt("coded payload")
+    if len(data) != size:
+        raise corrupt("size of the piece")
+    return Piece(message, total, offset, flags, data)
