@@ -8,6 +8,11 @@ project(
 
 option(BUILD_SHARED_LIBS "Build the library as a shared one" OFF)
 option(GRADWIRE_CLI "Build the command line tool" ${PROJECT_IS_TOP_LEVEL})
+set(gradwire_nccl_default OFF)
+if(PROJECT_IS_TOP_LEVEL AND CMAKE_SYSTEM_NAME STREQUAL "Linux")
+  set(gradwire_nccl_default ON)
+endif()
+option(GRADWIRE_NCCL "Build the network plugin for NCCL (Linux)" ${gradwire_nccl_default})
 option(GRADWIRE_PYTHON "Build the Python extension" OFF)
 option(GRADWIRE_PYTHON_INPLACE "Copy the extension and its stub into python/gradwire" OFF)
 option(GRADWIRE_TESTS "Build the C++ tests and the fuzz replays" OFF)
@@ -46,7 +51,7 @@ target_link_libraries(gradwire_internal INTERFACE gradwire_deps::fmt gradwire_de
                                                   gradwire_deps::nlohmann_json)
 
 file(GLOB_RECURSE gradwire_sources CONFIGURE_DEPENDS src/*.cc)
-list(FILTER gradwire_sources EXCLUDE REGEX "/src/mpi/") # a library of its own
+list(FILTER gradwire_sources EXCLUDE REGEX "/src/(mpi|transport|nccl)/") # libraries of their own
 file(GLOB gradwire_headers CONFIGURE_DEPENDS include/gradwire/*.h)
 list(FILTER gradwire_headers EXCLUDE REGEX "/mpi\\.h$")
 
@@ -104,7 +109,7 @@ if(GRADWIRE_CLI)
     gradwire_cli_parts
     PUBLIC gradwire::gradwire gradwire_deps::fmt
     PRIVATE gradwire_deps::nlohmann_json gradwire_deps::zstd gradwire_deps::libzip
-            gradwire_deps::zlib)
+            gradwire_deps::zlib ${CMAKE_DL_LIBS})
   target_compile_definitions(gradwire_cli_parts PRIVATE ZLIB_CONST)
   add_executable(gradwire_cli cli/main.cc)
   set_target_properties(
@@ -121,8 +126,11 @@ if(GRADWIRE_CLI)
   add_dependencies(gradwire_product gradwire_cli)
 endif()
 
-# --- MPI, Python, tests, benchmarks: one file each -----------------------------
+# --- NCCL, MPI, Python, tests, benchmarks: one file each -----------------------
 
+if(GRADWIRE_NCCL)
+  include(GradwireNccl)
+endif()
 if(GRADWIRE_PYTHON)
   include(GradwirePython)
 endif()

@@ -1,5 +1,5 @@
-# `cmake --install` puts the library, the public headers, the package files and the command line
-# tool in place; a wheel takes the components `python` and `cli` only (pyproject.toml).
+# `cmake --install` puts the library, the public headers, the package files, the command line tool
+# and the NCCL plugin in place. A wheel takes the components `python`, `cli` and `nccl` only.
 
 include(CMakePackageConfigHelpers)
 
@@ -10,6 +10,16 @@ if(TARGET gradwire_cli)
     set(gradwire_bin_dir ${CMAKE_INSTALL_BINDIR})
   endif()
   install(TARGETS gradwire_cli RUNTIME DESTINATION ${gradwire_bin_dir} COMPONENT cli)
+endif()
+
+# The plugin has a folder of its own, because that folder goes into LD_LIBRARY_PATH. The command
+# line tool looks for it at ../lib/gradwire, so the name of the folder is "lib" on every system.
+if(TARGET gradwire_nccl_plugin)
+  set(gradwire_plugin_dir lib/gradwire)
+  if(SKBUILD)
+    set(gradwire_plugin_dir ${SKBUILD_DATA_DIR}/${gradwire_plugin_dir})
+  endif()
+  install(TARGETS gradwire_nccl_plugin LIBRARY DESTINATION ${gradwire_plugin_dir} COMPONENT nccl)
 endif()
 
 set(gradwire_package_dir ${CMAKE_INSTALL_LIBDIR}/cmake/gradwire)

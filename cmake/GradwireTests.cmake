@@ -6,6 +6,9 @@ file(GLOB_RECURSE gradwire_test_sources CONFIGURE_DEPENDS tests/cpp/*_test.cc)
 if(GRADWIRE_TESTS_ONLY)
   list(FILTER gradwire_test_sources INCLUDE REGEX "${GRADWIRE_TESTS_ONLY}")
 endif()
+if(NOT GRADWIRE_NCCL)
+  list(FILTER gradwire_test_sources EXCLUDE REGEX "/tests/cpp/(transport|nccl)/")
+endif()
 
 # Where none is installed, as for another CPU, the sources of Debian's package are built.
 include(FetchContent)
@@ -30,6 +33,7 @@ target_compile_definitions(
                          GRADWIRE_VERSION="${PROJECT_VERSION}")
 target_link_libraries(gradwire_tests PRIVATE gradwire::gradwire gradwire_internal GTest::gmock
                                              GTest::gtest_main gradwire_tensor_maker)
+target_link_libraries(gradwire_tests PRIVATE $<TARGET_NAME_IF_EXISTS:gradwire_network>)
 gradwire_warnings(gradwire_tests)
 # What is tested is the library; its tests need not be fast.
 target_compile_options(gradwire_tests PRIVATE -Og)

@@ -33,6 +33,8 @@ ALLOWED["exchange/protocol"] = {"base", "frame"}
 ALLOWED["exchange/exact"] = ALLOWED["lossy"] | {"exchange/protocol"}
 ALLOWED["exchange/lossy"] = ALLOWED["exchange"] | {"exchange/protocol", "exchange/exact"}
 ALLOWED["api"] = set(ORDER)  # implements the public headers and the C ABI
+ALLOWED["transport"] = {"base"}  # It moves bytes, and is handed its codec.
+ALLOWED["nccl"] = {"base", "frame", "lossless", "transport"}
 ALLOWED["mpi"] = set(ORDER)  # a library of its own: implements gradwire/mpi.h
 
 # Libraries that only some folders may include; others are free. A public header is a folder of its

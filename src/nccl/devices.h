@@ -1,0 +1,37 @@
+// The network devices that the plugin reports. Their order, speed and PCI path decide NCCL's rings
+// and so the order of its sums, which is why all of them equal those of NCCL's socket transport.
+#pragma once
+
+#include <string>
+#include <vector>
+
+#include "transport/address.h"
+
+namespace gradwire::nccl {
+
+/// One address of a network interface.
+struct Interface {
+  std::string name;
+  transport::Address address;
+  transport::Address netmask;
+  bool is_running = true;
+};
+
+/// Returns the system's IPv4 and IPv6 addresses in the kernel's order.
+std::vector<Interface> list_interfaces();
+
+/// Chooses interfaces by NCCL_SOCKET_IFNAME, NCCL_SOCKET_FAMILY and NCCL_COMM_ID, as the given
+/// release of NCCL does. A version is a number such as 22803 for 2.28.3.
+std::vector<Interface> choose_interfaces(const std::vector<Interface>& all, int nccl_version);
+
+struct Device {
+  Interface interface;
+  std::string pci_path;  ///< empty for a virtual interface
+  int megabits_per_s = 0;
+  unsigned default_sockets = 1;  ///< what NCCL would use per connection on this vendor's device
+};
+
+/// `sysfs` stands in for /sys/class/net in tests.
+Device describe_device(const Interface& interface, const std::string& sysfs = "/sys/class/net");
+
+}  // namespace gradwire::nccl

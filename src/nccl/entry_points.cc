@@ -1,0 +1,187 @@
+// The table of functions that NCCL looks up. Each one converts its arguments, calls the Plugin, and
+// turns an exception into a message and a result code.
+#include <dlfcn.h>
+#include <limits>
+
+#include "base/fail.h"
+#include "nccl/plugin.h"
+
+namespace gradwire::nccl {
+namespace {
+
+/// It is never destroyed, because NCCL's threads may still call the plugin while the process exits.
+Plugin& plugin() {
+  static auto* const instance = new Plugin;  // NOLINT(*-avoid-non-const-global-variables)
+  return *instance;
+}
+
+std::atomic<Logger>& logger() {
+  static std::atomic<Logger> function = nullptr;
+  return function;
+}
+
+/// Many jobs exit without closing their communicators.
+[[gnu::destructor]] void report_at_exit() { plugin().report().print_totals(); }
+
+void log(int level, const std::string& text) {
+  const Logger function = logger();
+  if (function == nullptr) return;
+  // NOLINTNEXTLINE(cppcoreguidelines-pro-type-vararg): NCCL's logger is like printf.
+  function(level, kLogInit | kLogNetwork, "gradwire", 0, "NET/gradwire: %s", text.c_str());
+}
+
+Result result_of(ErrorKind kind) {
+  switch (kind) {
+    case ErrorKind::invalid_argument:
+      return Result::invalid_argument;
+    case ErrorKind::unsupported:
+    case ErrorKind::limit:
+      return Result::invalid_usage;
+    case ErrorKind::io:
+      return Result::system_error;
+    default:
+      return Result::remote_error;
+  }
+}
+
+/// Frameworks quote NCCL's latest warning in their exceptions, but a later warning may replace it.
+/// So the cause goes to stderr as well.
+template <typename Call>
+Result guarded(const Call& call, const char* prefix = "") noexcept {
+  try {
+    call();
+    return Result::success;
+  } catch (const std::exception& error) {
+    const auto* const own = dynamic_cast<const Error*>(&error);
+    const Result result = own == nullptr ? Result::system_error : result_of(own->kind());
+    const std::string text = prefix + std::string(error.what());
+    print_line(text);
+    log(own != nullptr && own->kind() == ErrorKind::unsupported ? kLogInfo : kLogWarning, text);
+    return result;
+  }
+}
+
+/// Asks the library that contains the logger. If that fails, NCCL is taken to be a new release.
+int nccl_version(Logger function) {
+  int version = std::numeric_limits<int>::max();
+  Dl_info origin{};
+  if (::dladdr(reinterpret_cast<void*>(function), &origin) == 0) return version;
+  void* const library = ::dlopen(origin.dli_fname, RTLD_LAZY | RTLD_NOLOAD);
+  void* const symbol = ::dlsym(library == nullptr ? RTLD_DEFAULT : library, "ncclGetVersion");
+  if (symbol != nullptr) reinterpret_cast<Result (*)(int*)>(symbol)(&version);
+  if (library != nullptr) ::dlclose(library);
+  return version;
+}
+
+Link& link_at(void* pointer) { return *static_cast<Link*>(pointer); }
+
+std::span<std::uint8_t, kHandleBytes> handle_at(void* pointer) {
+  return std::span<std::uint8_t, kHandleBytes>(static_cast<std::uint8_t*>(pointer), kHandleBytes);
+}
+
+std::span<std::uint8_t> memory_at(void* data, int size) {
+  if (size < 0) fail(ErrorKind::invalid_argument, "a message cannot have {} bytes", size);
+  return {static_cast<std::uint8_t*>(data), static_cast<std::size_t>(size)};
+}
+
+Result init(Logger function) {
+  logger() = function;
+  return guarded([&] { plugin().initialize(nccl_version(function)); },
+                 "the NCCL plugin is not used: ");
+}
+
+Result count_devices(int* count) {
+  return guarded([&] { *count = plugin().device_count(); });
+}
+
+Result get_properties(int device, DeviceProperties* properties) {
+  return guarded([&] { *properties = plugin().properties(device); });
+}
+
+Result listen(int device, void* handle, void** listener) {
+  return guarded([&] { *listener = plugin().listen(device, handle_at(handle)).release(); });
+}
+
+Result connect(int device, void* handle, void** connection) {
+  *connection = nullptr;
+  return guarded([&] { *connection = plugin().connect(device, handle_at(handle)).release(); });
+}
+
+Result accept(void* listener, void** connection) {
+  *connection = nullptr;
+  return guarded([&] { *connection = plugin().accept(link_at(listener)).release(); });
+}
+
+Result register_memory(void* /*connection*/, void* /*data*/, int /*size*/, int kind,
+                       void** region) {
+  *region = nullptr;
+  return kind == kHostMemory ? Result::success : Result::internal_error;
+}
+
+// After an abort, NCCL frees its buffers between this call and the closing of the connection.
+Result deregister_memory(void* connection, void* /*region*/) {
+  return guarded([&] { Plugin::release_memory(link_at(connection)); });
+}
+
+Result send(void* connection, void* data, int size, int /*tag*/, void* /*region*/, void** request) {
+  return guarded([&] { *request = Plugin::send(link_at(connection), memory_at(data, size)); });
+}
+
+// NOLINTNEXTLINE(readability-non-const-parameter): the interface fixes the types.
+Result receive(void* connection, int count, void** data, int* sizes, int* /*tags*/,
+               void** /*regions*/, void** request) {
+  if (count != 1) return Result::internal_error;
+  return guarded(
+      [&] { *request = Plugin::receive(link_at(connection), memory_at(*data, *sizes)); });
+}
+
+// Host memory needs no flush.
+Result flush(void* /*connection*/, int /*count*/, void** /*data*/, int* /*sizes*/,
+             void** /*regions*/, void** request) {
+  *request = nullptr;
+  return Result::success;
+}
+
+Result test(void* request, int* is_done, int* size) {
+  *is_done = 0;
+  return guarded([&] {
+    const std::optional<std::size_t> bytes = plugin().test(*static_cast<Request*>(request));
+    if (!bytes) return;
+    *is_done = 1;
+    if (size != nullptr) *size = static_cast<int>(*bytes);
+  });
+}
+
+Result close_connection(void* connection) {
+  return guarded([&] { plugin().close(std::unique_ptr<Link>(static_cast<Link*>(connection))); });
+}
+
+Result close_listener(void* listener) {
+  delete static_cast<Link*>(listener);
+  return Result::success;
+}
+
+}  // namespace
+
+// NOLINTNEXTLINE(readability-identifier-naming): NCCL looks for this name.
+extern "C" const PluginV6 ncclNetPlugin_v6{
+    .name = "gradwire",
+    .init = init,
+    .count_devices = count_devices,
+    .get_properties = get_properties,
+    .listen = listen,
+    .connect = connect,
+    .accept = accept,
+    .register_memory = register_memory,
+    .register_dma_buffer = nullptr,
+    .deregister_memory = deregister_memory,
+    .send = send,
+    .receive = receive,
+    .flush = flush,
+    .test = test,
+    .close_sender = close_connection,
+    .close_receiver = close_connection,
+    .close_listener = close_listener,
+};
+
+}  // namespace gradwire::nccl

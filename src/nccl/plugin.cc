@@ -1,0 +1,168 @@
+#include "nccl/plugin.h"
+
+#include <strings.h>
+
+#include "base/fail.h"
+#include "gradwire/cores.h"
+#include "nccl/content.h"
+#include "nccl/handle.h"
+#include "nccl/piece_codec.h"
+#include "nccl/rdma.h"
+
+namespace gradwire::nccl {
+namespace {
+
+transport::Connection& connection_of(const Link& link) {
+  if (link.sender) return *link.sender;
+  return *link.receiver;
+}
+
+void refuse_to_displace(const Settings& settings) {
+  const std::string network = variable("NCCL_NET");
+  if (!network.empty() && ::strcasecmp(network.c_str(), "gradwire") != 0)
+    fail(ErrorKind::unsupported, "NCCL_NET selects '{}'", network);
+  if (settings.is_forced) return;
+  if (const std::optional<std::string> device = find_rdma_device()) {
+    fail(ErrorKind::unsupported,
+         "this node has InfiniBand or RoCE ({}), which is usually faster than compressed TCP. To "
+         "use the plugin anyway, pass --force to 'gradwire nccl' or set GRADWIRE_NCCL_FORCE=1",
+         *device);
+  }
+}
+
+}  // namespace
+
+void Plugin::initialize(int nccl_version) {
+  std::vector<Device> devices;
+  unsigned default_sockets = 1;
+  for (const Interface& interface : choose_interfaces(list_interfaces(), nccl_version)) {
+    devices.push_back(describe_device(interface));
+    default_sockets = std::max(default_sockets, devices.back().default_sockets);
+  }
+  const Settings settings = read_settings(default_sockets, usable_cores());
+  refuse_to_displace(settings);
+  if (devices.empty()) {
+    fail(ErrorKind::io, "no network interface matches NCCL_SOCKET_IFNAME='{}'",
+         variable("NCCL_SOCKET_IFNAME"));
+  }
+  report_.set_quiet(settings.is_quiet);
+  const std::scoped_lock lock(mutex_);
+  settings_ = settings;
+  devices_ = std::move(devices);
+  context_.reset();
+  connecting_.clear();  // An aborted communicator leaves its attempts behind.
+}
+
+int Plugin::device_count() {
+  const std::scoped_lock lock(mutex_);
+  return static_cast<int>(devices_.size());
+}
+
+const Device& Plugin::device_at(int index) const {
+  if (index < 0 || static_cast<std::size_t>(index) >= devices_.size())
+    fail(ErrorKind::invalid_argument, "there is no network device {}", index);
+  return devices_[index];
+}
+
+DeviceProperties Plugin::properties(int device) {
+  const std::scoped_lock lock(mutex_);
+  const Device& found = device_at(device);
+  // NCCL may initialize several transports, but asks for properties only of the one that it uses.
+  std::vector<std::string> names;
+  names.reserve(devices_.size());
+  for (const Device& each : devices_) names.push_back(each.interface.name);
+  const unsigned threads = settings_.transport.threads;
+  report_.announce(formatted("NCCL plugin {} is in use on {}, with {} coding thread{}",
+                             settings_.transport.version, joined(names, ", "), threads,
+                             threads == 1 ? "" : "s"));
+  return {
+      .name = found.interface.name.c_str(),
+      .pci_path = found.pci_path.empty() ? nullptr : found.pci_path.c_str(),
+      .guid = static_cast<std::uint64_t>(device),
+      .memory_kinds = kHostMemory,
+      .megabits_per_s = found.megabits_per_s,
+      .port = 0,
+      .latency = 0,
+      .max_connections = 65536,
+      .max_grouped_receives = 1,
+  };
+}
+
+std::shared_ptr<transport::Context> Plugin::shared_context() {
+  std::shared_ptr<transport::Context> context = context_.lock();
+  if (!context) {
+    context = std::make_shared<transport::Context>(settings_.transport, piece_codec());
+    context_ = context;
+  }
+  return context;
+}
+
+std::unique_ptr<Link> Plugin::listen(int device, std::span<std::uint8_t, kHandleBytes> handle) {
+  const std::scoped_lock lock(mutex_);
+  auto link = std::make_unique<Link>();
+  link->receiver =
+      std::make_unique<transport::Receiver>(shared_context(), device_at(device).interface.address);
+  write_handle(link->receiver->endpoint(), handle);
+  return link;
+}
+
+std::unique_ptr<Link> Plugin::connect(int device,
+                                      std::span<const std::uint8_t, kHandleBytes> handle) {
+  transport::Endpoint endpoint = read_handle(handle);
+  const std::scoped_lock lock(mutex_);
+  // The attempt is out of the map while it runs, so that a failure discards it.
+  auto attempt = connecting_.extract(endpoint.secret);
+  auto link = std::make_unique<Link>();
+  if (attempt) {
+    link->sender = std::move(attempt.mapped());
+  } else {
+    endpoint.address.scope = device_at(device).interface.address.scope;
+    link->sender = std::make_unique<transport::Sender>(shared_context(), endpoint);
+  }
+  if (!link->sender->connect()) {
+    connecting_.emplace(endpoint.secret, std::move(link->sender));
+    return nullptr;
+  }
+  ++open_links_;
+  return link;
+}
+
+std::unique_ptr<Link> Plugin::accept(Link& listener) {
+  if (!listener.receiver) fail(ErrorKind::invalid_argument, "a handle serves only one connection");
+  if (!listener.receiver->accept()) return nullptr;
+  auto link = std::make_unique<Link>();
+  link->receiver = std::move(listener.receiver);
+  const std::scoped_lock lock(mutex_);
+  ++open_links_;
+  return link;
+}
+
+void Plugin::close(std::unique_ptr<Link> link) {
+  if (!link) return;
+  link.reset();
+  const std::scoped_lock lock(mutex_);
+  if (--open_links_ == 0) report_.print_totals();
+}
+
+Request* Plugin::send(Link& link, ByteSpan message) {
+  auto completion = link.sender->send(message, send_options(message));
+  return &link.requests.emplace_back(Request{.link = &link, .completion = std::move(completion)});
+}
+
+Request* Plugin::receive(Link& link, std::span<std::uint8_t> buffer) {
+  auto completion = link.receiver->receive(buffer);
+  return &link.requests.emplace_back(Request{.link = &link, .completion = std::move(completion)});
+}
+
+std::optional<std::size_t> Plugin::test(Request& request) {
+  Link& link = *request.link;
+  if (!connection_of(link).progress(*request.completion)) return std::nullopt;
+  if (link.sender) report_.add(*request.completion);
+  const std::size_t bytes = request.completion->bytes;
+  link.requests.remove_if([&](const Request& each) { return &each == &request; });
+  return bytes;
+}
+
+void Plugin::release_memory(Link& link) { connection_of(link).pause_workers(); }
+
+}  // namespace gradwire::nccl

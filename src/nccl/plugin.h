@@ -1,0 +1,73 @@
+// The plugin's state, and NCCL's calls in terms of the transport.
+#pragma once
+
+#include <list>
+#include <map>
+
+#include "nccl/devices.h"
+#include "nccl/interface.h"
+#include "nccl/report.h"
+#include "nccl/settings.h"
+#include "transport/receiver.h"
+#include "transport/sender.h"
+
+namespace gradwire::nccl {
+
+struct Link;
+
+/// An open send or receive. NCCL holds a pointer to it until test() reports it as done.
+struct Request {
+  Link* link = nullptr;
+  std::shared_ptr<const transport::Completion> completion;
+};
+
+/// One of NCCL's connections. It has either a sender or a receiver.
+struct Link {
+  std::unique_ptr<transport::Sender> sender;
+  std::unique_ptr<transport::Receiver> receiver;
+  std::list<Request> requests;
+};
+
+/// Different links may be used by different threads at once. All functions throw Error.
+class Plugin {
+ public:
+  /// Reads the settings and finds the devices. Throws Error(unsupported) if the plugin leaves the
+  /// job to another transport. NCCL calls it again after its last communicator is gone.
+  void initialize(int nccl_version);
+
+  int device_count();
+  DeviceProperties properties(int device);
+
+  /// Returns a link that accept() completes.
+  std::unique_ptr<Link> listen(int device, std::span<std::uint8_t, kHandleBytes> handle);
+  /// These return null until the set-up is complete.
+  std::unique_ptr<Link> connect(int device, std::span<const std::uint8_t, kHandleBytes> handle);
+  std::unique_ptr<Link> accept(Link& listener);
+  void close(std::unique_ptr<Link> link);
+
+  static Request* send(Link& link, ByteSpan message);
+  static Request* receive(Link& link, std::span<std::uint8_t> buffer);
+  /// Advances the request's link. Once the request is done, frees it and returns the message's
+  /// size.
+  std::optional<std::size_t> test(Request& request);
+  /// Makes it safe to free the memory of open requests.
+  static void release_memory(Link& link);
+
+  Report& report() noexcept { return report_; }
+
+ private:
+  const Device& device_at(int index) const;
+  std::shared_ptr<transport::Context> shared_context();
+
+  std::mutex mutex_;
+  Settings settings_;
+  std::vector<Device> devices_;
+  /// The links own it, so the threads and buffers go away with the last of them.
+  std::weak_ptr<transport::Context> context_;
+  /// NCCL repeats connect() with the same handle, whose secret finds the attempt again.
+  std::map<transport::Secret, std::unique_ptr<transport::Sender>> connecting_;
+  std::size_t open_links_ = 0;
+  Report report_;
+};
+
+}  // namespace gradwire::nccl

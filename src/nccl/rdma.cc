@@ -1,0 +1,37 @@
+#include "nccl/rdma.h"
+
+#include <cstdlib>
+#include <fstream>
+#include <vector>
+
+#include "nccl/name_filter.h"
+#include "nccl/settings.h"
+
+namespace gradwire::nccl {
+namespace {
+
+std::vector<std::filesystem::path> entries_of(const std::filesystem::path& folder) {
+  std::error_code is_missing;
+  return {std::filesystem::directory_iterator(folder, is_missing), {}};
+}
+
+}  // namespace
+
+std::optional<std::string> find_rdma_device(const std::filesystem::path& root) {
+  if (std::strtol(variable("NCCL_IB_DISABLE").c_str(), nullptr, 0) != 0) return std::nullopt;
+  // A container sees its host's devices in /sys even if it was not given their device files.
+  if (entries_of(root / "dev/infiniband").empty()) return std::nullopt;
+  constexpr int kActive = 4;  // The file reads "4: ACTIVE".
+  for (const auto& device : entries_of(root / "sys/class/infiniband")) {
+    std::string name = device.filename();
+    for (const auto& port : entries_of(device / "ports")) {
+      int state = 0;
+      std::ifstream(port / "state") >> state;
+      const auto number = static_cast<int>(std::strtol(port.filename().c_str(), nullptr, 10));
+      if (state == kActive && passes_filter(variable("NCCL_IB_HCA"), name, number)) return name;
+    }
+  }
+  return std::nullopt;
+}
+
+}  // namespace gradwire::nccl

@@ -1,0 +1,91 @@
+#include "nccl/settings.h"
+
+#include <algorithm>
+#include <charconv>
+#include <cstdlib>
+#include <optional>
+
+#include "base/fail.h"
+
+namespace gradwire::nccl {
+namespace {
+
+constexpr int kMaxDefaultThreads = 8, kMaxThreads = 64;
+constexpr unsigned kMaxTimeoutSeconds = 3200;  // Linux's keep-alive reaches no further.
+
+/// Reads one of the plugin's own numbers strictly.
+std::optional<unsigned> own_number(const char* name, unsigned min, unsigned max) {
+  const std::string text = variable(name);
+  if (text.empty()) return std::nullopt;
+  unsigned value = 0;
+  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), value);
+  if (error != std::errc() || *end != '\0' || value < min || value > max) {
+    fail(ErrorKind::invalid_argument, "{} is '{}', but must be a whole number from {} to {}", name,
+         text, min, max);
+  }
+  return value;
+}
+
+/// Reads the number at the start of another program's variable, or 0 if there is none.
+unsigned foreign_number(const char* name) {
+  const std::string text = variable(name);
+  std::uint16_t value = 0;
+  std::from_chars(text.data(), text.data() + text.size(), value);
+  return value;
+}
+
+/// torchrun, DeepSpeed, Open MPI, MPICH and Slurm each have their own variable for this.
+int ranks_on_node() {
+  for (const char* const name : {
+           "LOCAL_WORLD_SIZE",
+           "LOCAL_SIZE",
+           "OMPI_COMM_WORLD_LOCAL_SIZE",
+           "MPI_LOCALNRANKS",
+           "SLURM_STEP_TASKS_PER_NODE",
+       }) {
+    if (const unsigned ranks = foreign_number(name); ranks > 0) return static_cast<int>(ranks);
+  }
+  return 1;
+}
+
+transport::Compression read_compression() {
+  const std::string text = variable("GRADWIRE_NCCL_COMPRESS");
+  if (text.empty() || text == "auto") return transport::Compression::automatic;
+  if (text == "always") return transport::Compression::always;
+  if (text == "never") return transport::Compression::never;
+  fail(ErrorKind::invalid_argument,
+       "GRADWIRE_NCCL_COMPRESS is '{}', but must be auto, always or never", text);
+}
+
+}  // namespace
+
+std::string variable(const char* name) {
+  const char* const value = std::getenv(name);
+  return value == nullptr ? "" : value;
+}
+
+Settings read_settings(unsigned default_sockets, int cores) {
+  Settings settings;
+  transport::Options& options = settings.transport;
+  options.compression = read_compression();
+  // Each rank keeps one of its cores for the thread that runs the training script.
+  options.threads = own_number("GRADWIRE_NCCL_THREADS", 1, kMaxThreads)
+                        .value_or(std::clamp(cores / ranks_on_node() - 1, 1, kMaxDefaultThreads));
+  if (const auto seconds = own_number("GRADWIRE_NCCL_TIMEOUT", 2, kMaxTimeoutSeconds))
+    options.timeout = std::chrono::seconds(*seconds);
+
+  if (const auto sockets = own_number("GRADWIRE_NCCL_SOCKETS", 1, transport::kMaxSockets)) {
+    options.min_sockets = options.max_sockets = *sockets;
+  } else {
+    // A job that was tuned for NCCL's socket transport does not get fewer sockets from the plugin.
+    const unsigned tuned = foreign_number("NCCL_SOCKET_NTHREADS") *
+                           std::max(foreign_number("NCCL_NSOCKS_PERTHREAD"), 1U);
+    options.min_sockets = std::min(tuned > 0 ? tuned : default_sockets, transport::kMaxSockets);
+    options.max_sockets = std::max(options.max_sockets, options.min_sockets);
+  }
+  settings.is_forced = own_number("GRADWIRE_NCCL_FORCE", 0, 1) == 1U;
+  settings.is_quiet = own_number("GRADWIRE_NCCL_QUIET", 0, 1) == 1U;
+  return settings;
+}
+
+}  // namespace gradwire::nccl

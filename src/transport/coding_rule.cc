@@ -1,0 +1,45 @@
+#include "transport/coding_rule.h"
+
+#include <algorithm>
+
+namespace gradwire::transport {
+namespace {
+
+/// A core that encodes also decodes its peer's pieces, and meanwhile moves no bytes for the other
+/// connections. Coding therefore counts as this many times the measured time of encoding.
+constexpr double kCostFactor = 3;
+/// One piece in this many is coded in any case, which keeps the measurements current.
+constexpr unsigned kProbeInterval = 64;
+constexpr double kSampleWeight = 1.0 / 8;
+
+/// A thread that was descheduled reports a time that is far too long, so samples are capped.
+void update_time(double& average, double sample) {
+  average =
+      average == 0 ? sample : average + kSampleWeight * (std::min(sample, 4 * average) - average);
+}
+
+}  // namespace
+
+bool CodingRule::should_code(std::size_t piece_bytes, std::size_t bytes_ahead, unsigned threads) {
+  const auto bytes = static_cast<double>(piece_bytes);
+  const double coding_s = kCostFactor * bytes * coding_s_per_byte_ / threads;
+  const double link_s =
+      (static_cast<double>(bytes_ahead) + saved_fraction_ * bytes) * link_s_per_byte_;
+  if (link_s_per_byte_ > 0 && coding_s > link_s && ++skipped_in_a_row_ < kProbeInterval)
+    return false;
+  skipped_in_a_row_ = 0;
+  return true;
+}
+
+void CodingRule::record_coding(std::size_t piece_bytes, std::size_t payload_bytes, double seconds) {
+  const auto bytes = static_cast<double>(piece_bytes);
+  const double saved = 1 - static_cast<double>(payload_bytes) / bytes;
+  saved_fraction_ += (coding_s_per_byte_ == 0 ? 1 : kSampleWeight) * (saved - saved_fraction_);
+  update_time(coding_s_per_byte_, seconds / bytes);
+}
+
+void CodingRule::record_link_rate(double bytes_per_s) {
+  if (bytes_per_s > 0) update_time(link_s_per_byte_, 1 / bytes_per_s);
+}
+
+}  // namespace gradwire::transport

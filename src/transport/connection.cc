@@ -1,0 +1,42 @@
+#include "transport/connection.h"
+
+#include "base/formatted.h"
+
+namespace gradwire::transport {
+namespace {
+
+/// The owner's other connections wait while progress() runs, so it returns after this many steps.
+constexpr int kStepsPerCall = 8;
+
+}  // namespace
+
+bool Connection::progress(const Completion& message) {
+  for (int i = 0; i < kStepsPerCall && !message.is_done; ++i)
+    if (!step()) break;
+  if (message.is_done) return true;
+  const Lock guard = lock();
+  if (error_) throw Error(*error_);
+  return false;
+}
+
+bool Connection::step() noexcept {
+  Lock guard = lock();
+  if (error_) return false;
+  try {
+    return advance(guard);
+  } catch (const Error& error) {
+    record_failure(error.kind(), error.what());
+  } catch (const std::exception& error) {
+    record_failure(ErrorKind::io, error.what());
+  }
+  return false;
+}
+
+void Connection::record_failure(ErrorKind kind, const char* cause) {
+  if (error_) return;
+  const char* const prefix = kind == ErrorKind::corrupt ? "a message arrived damaged: " : "";
+  error_.emplace(kind, formatted("peer {}: {}{}", peer_, prefix, cause));
+  shut_down_sockets();
+}
+
+}  // namespace gradwire::transport

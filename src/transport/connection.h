@@ -1,0 +1,77 @@
+// What Sender and Receiver have in common: progress, help from the pool, and failure.
+//
+// A connection carries ordered messages in one direction. It has no thread of its own and never
+// blocks: its owner calls progress() for as long as a message is open. Each call does a few steps,
+// such as coding a piece or moving it through a socket, and asks the pool to do further steps at
+// the same time. One mutex guards the state, and is released during coding and socket calls.
+#pragma once
+
+#include <atomic>
+#include <optional>
+
+#include "gradwire/error.h"
+#include "transport/context.h"
+
+namespace gradwire::transport {
+
+/// The state of one send or receive. The sizes are valid once `is_done` is set.
+struct Completion {
+  std::atomic<bool> is_done = false;
+  std::size_t bytes = 0;       ///< of the message
+  std::size_t wire_bytes = 0;  ///< of a send: what was written, headers included
+  /// Of a send: the bytes that were not coded because coding would have delayed the link.
+  std::size_t skipped_bytes = 0;
+};
+
+class Connection : private WorkerPool::Task {
+ public:
+  /// Advances all open messages, and returns whether this one is done. Once the connection has
+  /// failed, it throws an Error that names the peer for every message that is not.
+  bool progress(const Completion& message);
+
+  /// Returns when no thread of the pool uses the memory of any message. They do so again only after
+  /// the next progress(). An owner that abandons open messages calls this before it frees them.
+  void pause_workers() { context_->workers().withdraw(*this); }
+
+ protected:
+  using Lock = std::unique_lock<std::mutex>;
+
+  /// Releases a lock for as long as it lives.
+  class Unlocked {
+   public:
+    explicit Unlocked(Lock& lock) : lock_(&lock) { lock.unlock(); }
+    ~Unlocked() { lock_->lock(); }
+    Unlocked(const Unlocked&) = delete;
+    Unlocked& operator=(const Unlocked&) = delete;
+    Unlocked(Unlocked&&) = delete;
+    Unlocked& operator=(Unlocked&&) = delete;
+
+   private:
+    Lock* lock_;
+  };
+
+  explicit Connection(std::shared_ptr<Context> context) : context_(std::move(context)) {}
+
+  /// Does a bounded amount of work and returns whether there was any. An exception fails the
+  /// connection.
+  virtual bool advance(Lock& lock) = 0;
+  /// Lets the peer notice that this side has failed.
+  virtual void shut_down_sockets() noexcept = 0;
+
+  Lock lock() { return Lock(mutex_); }
+  Context& context() const noexcept { return *context_; }
+  const Options& options() const noexcept { return context_->options(); }
+  void request_help() { context_->workers().request_help(*this); }
+  void set_peer(std::string peer) { peer_ = std::move(peer); }
+
+ private:
+  bool step() noexcept final;
+  void record_failure(ErrorKind kind, const char* cause);
+
+  std::shared_ptr<Context> context_;
+  std::mutex mutex_;
+  std::string peer_;
+  std::optional<Error> error_;
+};
+
+}  // namespace gradwire::transport

@@ -1,0 +1,147 @@
+#include "transport/handshake.h"
+
+#include <cerrno>
+#include <unistd.h>
+
+#include "base/fail.h"
+
+namespace gradwire::transport {
+namespace {
+
+/// A refusal or a hang-up means that the listener is gone, so it gets few further attempts. An
+/// unreachable host may be a passing fault of routing or ARP, and gets about a minute.
+constexpr unsigned kAttemptsIfRefused = 5, kAttemptsIfUnreachable = 35;
+constexpr std::chrono::milliseconds kRetryStep{100};
+
+/// Silent strangers can hold only this many descriptors, and only for this long. A dialer that is
+/// dropped along with them tries again.
+constexpr std::size_t kMaxCandidates = 2 * std::size_t{kMaxSockets};
+constexpr std::chrono::seconds kGreetingTimeout{30};
+
+Secret random_secret() {
+  Secret secret{};
+  if (::getentropy(secret.data(), secret.size()) != 0)
+    fail(ErrorKind::io, "cannot draw a connection's secret: the system has no random source");
+  return secret;
+}
+
+/// Returns the name of the peer, after checking its version.
+std::string identify(const Greeting& greeting, const Address& address, const Options& options) {
+  std::string peer = formatted("{} ({})", greeting.host, to_string(address));
+  if (greeting.version != options.version) {
+    fail(ErrorKind::transport,
+         "peer {} runs gradwire {}, but this process runs {}; install the same version on all "
+         "nodes",
+         peer, greeting.version, options.version);
+  }
+  return peer;
+}
+
+}  // namespace
+
+std::optional<GreetedSocket> Dialer::poll() {
+  if (!socket_.is_open()) {
+    if (Clock::now() < next_attempt_) return std::nullopt;
+    socket_ = Socket::create(endpoint_.address.is_ipv6);
+    socket_.configure(options_->timeout);
+  }
+  if (const int error = exchange_greetings(); error != 0) retry(error);
+  if (!greeting_ || received_ < reply_.size()) return std::nullopt;
+  const std::optional<Greeting> reply = read_greeting(reply_, endpoint_.secret, true);
+  if (!reply) {
+    fail(ErrorKind::transport, "peer {}: another program answers on port {}",
+         to_string(endpoint_.address), endpoint_.address.port);
+  }
+  return GreetedSocket{
+      .socket = std::move(socket_),
+      .peer = identify(*reply, endpoint_.address, *options_),
+      .max_sockets = greeting_->max_sockets,
+  };
+}
+
+int Dialer::exchange_greetings() {
+  if (!greeting_) {
+    const int error = socket_.connect(endpoint_.address);
+    if (error != 0) return error == EINPROGRESS ? 0 : error;
+    // On a short path the count never grows, which lets the receiver close its listener.
+    const bool is_long = socket_.state().min_round_trip_s >= kLongRoundTripSeconds;
+    greeting_ = Greeting{
+        .secret = endpoint_.secret,
+        .max_sockets = is_long ? options_->max_sockets : options_->min_sockets,
+        .version = options_->version,
+        .host = host_name(),
+    };
+  }
+  if (written_ < Greeting::kBytes) {
+    const GreetingBytes bytes = write_greeting(*greeting_);
+    const IoResult result = socket_.write(ByteSpan(bytes).subspan(written_));
+    written_ += result.bytes;
+    return result.error;
+  }
+  const IoResult result = socket_.read(std::span(reply_).subspan(received_));
+  received_ += result.bytes;
+  return result.error;
+}
+
+void Dialer::retry(int error) {
+  const bool is_unreachable = error == EHOSTUNREACH || error == ENETUNREACH;
+  if (++failures_ >= (is_unreachable ? kAttemptsIfUnreachable : kAttemptsIfRefused)) {
+    fail(ErrorKind::transport, "peer {}, port {}: {}", to_string(endpoint_.address),
+         endpoint_.address.port, describe_failure(error));
+  }
+  socket_ = {};
+  greeting_.reset();
+  written_ = received_ = 0;
+  next_attempt_ = Clock::now() + failures_ * kRetryStep;
+}
+
+Listener::Listener(const Address& local, const Options& options)
+    : options_(&options),
+      socket_(Socket::listen(local)),
+      endpoint_{.address = socket_.local_address(), .secret = random_secret()} {}
+
+std::optional<GreetedSocket> Listener::poll() {
+  std::erase_if(candidates_, [](const Candidate& each) { return !each.socket.is_open(); });
+  // One new socket per call gives each candidate many chances before a flood can displace it.
+  if (auto accepted = socket_.accept()) {
+    if (candidates_.size() == kMaxCandidates) candidates_.pop_front();
+    candidates_.push_back({
+        .socket = std::move(accepted->first),
+        .origin = accepted->second,
+        .deadline = Clock::now() + kGreetingTimeout,
+    });
+  }
+  for (Candidate& candidate : candidates_)
+    if (auto greeted = examine(candidate)) return greeted;
+  return std::nullopt;
+}
+
+std::optional<GreetedSocket> Listener::examine(Candidate& candidate) {
+  const IoResult result =
+      candidate.socket.read(std::span(candidate.bytes).subspan(candidate.received));
+  candidate.received += result.bytes;
+  const bool is_complete = candidate.received == Greeting::kBytes;
+  if (!is_complete && result.error == 0 && Clock::now() < candidate.deadline) return std::nullopt;
+
+  Socket socket = std::move(candidate.socket);
+  if (!is_complete) return std::nullopt;
+  const std::optional<Greeting> greeting = read_greeting(candidate.bytes, endpoint_.secret, false);
+  if (!greeting) return std::nullopt;
+  socket.configure(options_->timeout);
+  // The reply goes out before the versions are compared, so that both sides report a mismatch. A
+  // new socket's buffer always has space for it.
+  const GreetingBytes reply = write_greeting({
+      .secret = endpoint_.secret,
+      .is_reply = true,
+      .version = options_->version,
+      .host = host_name(),
+  });
+  if (socket.write(reply).bytes != reply.size()) return std::nullopt;
+  return GreetedSocket{
+      .socket = std::move(socket),
+      .peer = identify(*greeting, candidate.origin, *options_),
+      .max_sockets = std::min(greeting->max_sockets, kMaxSockets),
+  };
+}
+
+}  // namespace gradwire::transport

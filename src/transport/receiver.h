@@ -1,0 +1,87 @@
+// The receiving end of a connection.
+//
+// Messages match receives in order. A socket whose next piece belongs to a message without a
+// receive is not read further, so TCP's flow control bounds the memory. An uncoded piece is read
+// straight into the receive buffer; a coded or polled one is verified in a buffer of its own first.
+#pragma once
+
+#include <deque>
+
+#include "transport/connection.h"
+#include "transport/handshake.h"
+
+namespace gradwire::transport {
+
+class Receiver final : public Connection {
+ public:
+  /// Listens on a free port of `local`. Throws Error(io) if that is not possible.
+  Receiver(std::shared_ptr<Context> context, const Address& local);
+  /// Abandons open receives.
+  ~Receiver() override { pause_workers(); }
+  Receiver(const Receiver&) = delete;
+  Receiver& operator=(const Receiver&) = delete;
+  Receiver(Receiver&&) = delete;
+  Receiver& operator=(Receiver&&) = delete;
+
+  const Endpoint& endpoint() const noexcept { return endpoint_; }
+
+  /// Advances the set-up and returns whether it is complete. Throws Error if it has failed.
+  bool accept();
+
+  /// Queues a receive once accept() has returned true. The message may be smaller than `buffer`,
+  /// whose remainder is not touched. The content is verified and complete when the receive is done.
+  std::shared_ptr<const Completion> receive(std::span<std::uint8_t> buffer);
+
+ private:
+  struct Message {
+    Completion completion;
+    std::span<std::uint8_t> buffer;
+    std::uint8_t piece_shift = 0;
+    std::vector<bool> has_begun;  ///< by piece; empty until the first header has arrived
+    std::size_t missing_pieces = 0;
+  };
+
+  struct Piece {
+    PieceHeader header;
+    std::shared_ptr<Message> message;  ///< null while the message has no receive
+    std::span<std::uint8_t> payload;   ///< lies in `buffer` or in the message
+    Buffer buffer;
+    std::size_t received = 0;
+  };
+
+  /// A socket and the piece that it is reading.
+  struct Lane {
+    Socket socket;
+    HeaderBytes header{};
+    std::size_t header_bytes = 0;
+    std::optional<Piece> piece;
+    bool is_busy = false;    ///< a thread is reading from it
+    bool has_ended = false;  ///< the stream has ended between two pieces
+  };
+
+  bool advance(Lock& lock) override;
+  void shut_down_sockets() noexcept override;
+
+  void add_lane(GreetedSocket greeted);
+  void accept_further_sockets();
+
+  bool waits_for_receive(const Lane& lane) const;
+  bool read_from(Lane& lane, Lock& lock);
+  std::size_t read_bytes(Lane& lane, std::span<std::uint8_t> out, Lock& lock);
+  void match(Piece& piece);
+  void deliver(Piece piece, Lock& lock);
+  void check_liveness();
+
+  std::optional<Listener> listener_;  ///< closed once the sender can add no socket
+  Endpoint endpoint_;
+  std::size_t max_sockets_ = 0;
+  Clock::time_point next_accept_;
+  std::vector<std::unique_ptr<Lane>> lanes_;
+  std::deque<std::shared_ptr<Message>> messages_;
+  std::uint32_t first_message_ = 0;  ///< the number of messages_.front()
+  unsigned pieces_in_delivery_ = 0;
+  int first_ending_ = 0;  ///< the IoResult::error of the first lane that has ended
+  std::optional<Clock::time_point> idle_since_;  ///< measured only once a lane has ended
+};
+
+}  // namespace gradwire::transport

@@ -1,0 +1,274 @@
+#include "transport/sender.h"
+
+#include <cerrno>
+
+#include "base/fail.h"
+#include "base/hash.h"
+
+namespace gradwire::transport {
+namespace {
+
+/// A piece of 128 KiB and its coded form fit into a core's L2 cache. On a long path, pieces of
+/// 32 KiB spread a message more evenly over the sockets.
+constexpr std::uint8_t kPieceShift = 17, kStripedPieceShift = 15;
+/// Coding a smaller piece costs more latency than it saves.
+constexpr std::size_t kMinCodedBytes = std::size_t{8} << 10U;
+/// A connection's sockets together hold about this many untransmitted bytes, unless it has a single
+/// socket on a short path. A slow socket therefore cannot collect pieces that others could send.
+constexpr std::size_t kUnsentBytes = std::size_t{512} << 10U;
+constexpr std::size_t kMinUnsentBytesPerSocket = std::size_t{32} << 10U;
+
+/// The bytes of a socket that wait for the link, which excludes those that are crossing it.
+std::size_t backlog(const TcpState& state) {
+  const auto crossing = static_cast<std::size_t>(state.bytes_per_s * state.min_round_trip_s);
+  const std::size_t queued = state.unacknowledged_bytes;
+  return std::max(state.unsent_bytes, queued - std::min(queued, crossing));
+}
+
+}  // namespace
+
+Sender::Sender(std::shared_ptr<Context> context, const Endpoint& endpoint)
+    : Connection(std::move(context)), endpoint_(endpoint) {
+  dialers_.emplace_back(endpoint_, options());
+}
+
+bool Sender::connect() {
+  const Lock guard = lock();
+  if (!lanes_.empty()) return true;
+  std::optional<GreetedSocket> greeted = dialers_.front().poll();
+  if (!greeted) return false;
+  dialers_.clear();
+  set_peer(std::move(greeted->peer));
+  socket_count_ = SocketCount(options().min_sockets, greeted->max_sockets);
+  is_long_path_ = greeted->socket.state().min_round_trip_s >= kLongRoundTripSeconds;
+  if (is_long_path_) greeted->socket.limit_unsent(kUnsentBytes);
+  add_lane(std::move(greeted->socket));
+  return true;
+}
+
+void Sender::add_lane(Socket socket) {
+  // Many sockets that each send a window at once would overflow a router's queue. A single socket
+  // is faster without pacing.
+  if (is_long_path_ && !lanes_.empty()) socket.enable_pacing();
+  lanes_.push_back(std::make_unique<Lane>());
+  lanes_.back()->socket = std::move(socket);
+}
+
+std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions options) {
+  if (data.size() > kMaxMessageBytes) {
+    fail(ErrorKind::limit, "cannot send a message of {} bytes; the limit is {}", data.size(),
+         kMaxMessageBytes);
+  }
+  const auto message = std::make_shared<Message>();
+  message->completion.bytes = data.size();
+  message->data = data;
+  message->options = options;
+
+  const Lock guard = lock();
+  message->next = {
+      .message = next_message_++,
+      .message_bytes = static_cast<std::uint32_t>(data.size()),
+      .piece_shift = is_long_path_ && lanes_in_use_ > 1 ? kStripedPieceShift : kPieceShift,
+      .is_polled = options.is_polled,
+  };
+  message->unwritten_pieces = piece_count(data.size(), message->next.piece_shift);
+  if (unfinished_messages_++ == 0 && is_long_path_) socket_count_.resume(Clock::now());
+  has_large_messages_ |= message->unwritten_pieces > 1;
+  messages_.push_back(message);
+  return {message, &message->completion};
+}
+
+unsigned Sender::sockets_in_use() {
+  const Lock guard = lock();
+  return static_cast<unsigned>(lanes_in_use_);
+}
+
+bool Sender::advance(Lock& lock) {
+  if (has_large_messages_) adjust_sockets();
+  const bool prepares = can_prepare();
+  if (prepares) prepare_piece(lock);
+  if (write_pieces(lock) || prepares) return true;
+  check_liveness();
+  return false;
+}
+
+// TCP sends no keep-alive probes while data is unacknowledged, and retransmits for 15 minutes.
+void Sender::check_liveness() {
+  if (Clock::now() < next_liveness_check_) return;
+  next_liveness_check_ = Clock::now() + std::chrono::seconds(1);
+  for (const auto& lane : lanes_) {
+    if (std::chrono::duration<double>(lane->socket.state().unanswered_s) > options().timeout)
+      throw Error(ErrorKind::transport, describe_failure(ETIMEDOUT));
+  }
+}
+
+void Sender::shut_down_sockets() noexcept {
+  for (const auto& lane : lanes_) lane->socket.shut_down();
+}
+
+// --- preparing pieces ----------------------------------------------------------------------------
+
+bool Sender::can_prepare() const {
+  return !messages_.empty() && queue_.size() < 2 * std::size_t{options().threads} + 2;
+}
+
+void Sender::prepare_piece(Lock& lock) {
+  const std::shared_ptr<Message> message = messages_.front();
+  PieceHeader header = message->next;
+  const ByteSpan data = message->data.subspan(piece_offset(header), piece_bytes(header));
+  if (++message->next.index == piece_count(header.message_bytes, header.piece_shift))
+    messages_.pop_front();
+
+  const bool is_large = data.size() >= kMinCodedBytes;
+  if (is_large) measure_link();
+  const bool may_code = is_large && message->options.may_code &&
+                        context().codec().encode != nullptr &&
+                        options().compression != Compression::never;
+  const bool codes = may_code && should_code(data.size());
+  if (may_code && !codes) message->completion.skipped_bytes += data.size();
+
+  // The piece keeps its place in the queue while this thread works on it.
+  Piece& piece = *queue_.emplace_back(std::make_unique<Piece>());
+  piece.message = message;
+  piece.payload = data;
+  if (is_large && can_prepare()) request_help();
+  std::chrono::duration<double> coding_time{};
+  {
+    const Unlocked unlocked(lock);
+    if (codes) {
+      piece.buffer = context().buffers().take();
+      const Clock::time_point start = Clock::now();
+      const std::size_t size = context().codec().encode(data, piece.buffer);
+      coding_time = Clock::now() - start;
+      header.is_coded = size > 0 && size < data.size();
+      if (header.is_coded) piece.payload = ByteSpan(piece.buffer).first(size);
+      if (!header.is_coded) context().buffers().give_back(std::move(piece.buffer));
+    }
+    header.payload_bytes = static_cast<std::uint32_t>(piece.payload.size());
+    header.payload_hash = hash64(piece.payload);
+    piece.header = write_header(header, endpoint_.secret);
+  }
+  if (codes) coding_rule_.record_coding(data.size(), piece.payload.size(), coding_time.count());
+  piece.is_prepared = true;
+}
+
+bool Sender::should_code(std::size_t piece_bytes) {
+  if (options().compression == Compression::always) return true;
+  std::size_t bytes_ahead = 0;
+  for (std::size_t i = 0; i < lanes_in_use_; ++i) bytes_ahead += backlog(lanes_[i]->state);
+  for (const auto& piece : queue_) bytes_ahead += piece->is_prepared ? piece->payload.size() : 0;
+  return coding_rule_.should_code(piece_bytes, bytes_ahead, options().threads);
+}
+
+// Each call reads the state of one socket, so that the cost does not grow with their number.
+void Sender::measure_link() {
+  measured_lane_ = (measured_lane_ + 1) % lanes_in_use_;
+  Lane& lane = *lanes_[measured_lane_];
+  lane.state = lane.socket.state();
+  double bytes_per_s = 0;
+  for (std::size_t i = 0; i < lanes_in_use_; ++i) bytes_per_s += lanes_[i]->state.bytes_per_s;
+  coding_rule_.record_link_rate(bytes_per_s);
+}
+
+// --- writing pieces ------------------------------------------------------------------------------
+
+bool Sender::has_work_for(std::size_t lane) const {
+  if (lanes_[lane]->is_busy) return false;
+  if (lanes_[lane]->piece) return true;
+  return lane < lanes_in_use_ && !queue_.empty() && queue_.front()->is_prepared;
+}
+
+bool Sender::write_pieces(Lock& lock) {
+  const std::size_t count = lanes_.size();
+  if (count == 1) {
+    bool has_written = false;
+    while (has_work_for(0) && write_to(*lanes_[0], lock)) {
+      has_written = true;
+      if (lanes_[0]->piece) break;  // The socket is full.
+    }
+    return has_written;
+  }
+  std::array<const Socket*, kMaxSockets> sockets{};
+  for (std::size_t i = 0; i < count; ++i)
+    if (has_work_for(i)) sockets[i] = &lanes_[i]->socket;
+  std::uint64_t ready = 0;
+  {
+    const Unlocked unlocked(lock);
+    ready = Socket::ready(std::span(sockets).first(count), Socket::Direction::write);
+  }
+  // The lanes take turns, so that all of them keep a large congestion window.
+  bool has_written = false;
+  for (std::size_t i = 0, first = next_lane_; i < count; ++i) {
+    const std::size_t lane = (first + i) % count;
+    if ((ready >> lane & 1U) == 0 || !has_work_for(lane)) continue;
+    if (!lanes_[lane]->piece) next_lane_ = lane + 1;
+    has_written |= write_to(*lanes_[lane], lock);
+  }
+  return has_written;
+}
+
+bool Sender::write_to(Lane& lane, Lock& lock) {
+  if (!lane.piece) {
+    lane.piece = std::move(queue_.front());
+    queue_.pop_front();
+  }
+  Piece& piece = *lane.piece;
+  const std::size_t in_header = std::min(piece.written, piece.header.size());
+  IoResult result;
+  lane.is_busy = true;
+  {
+    const Unlocked unlocked(lock);
+    result = lane.socket.write(ByteSpan(piece.header).subspan(in_header),
+                               piece.payload.subspan(piece.written - in_header));
+  }
+  lane.is_busy = false;
+  if (result.error != 0) throw Error(ErrorKind::transport, describe_failure(result.error));
+  piece.written += result.bytes;
+  if (is_long_path_ && dialers_.empty() && result.bytes > 0)
+    socket_count_.record(Clock::now(), result.bytes, lane.state);
+  if (piece.written == piece.header.size() + piece.payload.size()) {
+    Message& message = *piece.message;
+    message.completion.wire_bytes += piece.written;
+    if (--message.unwritten_pieces == 0) {
+      --unfinished_messages_;
+      message.completion.is_done = true;
+    }
+    context().buffers().give_back(std::move(piece.buffer));
+    lane.piece.reset();
+  }
+  return result.bytes > 0;
+}
+
+// --- the number of sockets -----------------------------------------------------------------------
+
+void Sender::adjust_sockets() {
+  if (lanes_.size() < socket_count_.wanted()) add_sockets();
+  const std::size_t in_use = std::min<std::size_t>(lanes_.size(), socket_count_.wanted());
+  if (in_use == lanes_in_use_) return;
+  lanes_in_use_ = in_use;
+  const std::size_t unsent =
+      is_long_path_ ? std::max(kUnsentBytes / in_use, kMinUnsentBytesPerSocket) : kUnsentBytes / 2;
+  for (const auto& lane : lanes_) lane->socket.limit_unsent(unsent);
+}
+
+void Sender::add_sockets() {
+  while (lanes_.size() + dialers_.size() < socket_count_.wanted())
+    dialers_.emplace_back(endpoint_, options());
+  try {
+    for (auto dialer = dialers_.begin(); dialer != dialers_.end();) {
+      std::optional<GreetedSocket> greeted = dialer->poll();
+      if (!greeted) {
+        ++dialer;
+        continue;
+      }
+      add_lane(std::move(greeted->socket));
+      dialer = dialers_.erase(dialer);
+    }
+  } catch (const Error&) {
+    // Further sockets are optional. If the peer is gone, the existing ones will report that.
+    dialers_.clear();
+    socket_count_.limit_to(static_cast<unsigned>(lanes_.size()));
+  }
+}
+
+}  // namespace gradwire::transport

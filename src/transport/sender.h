@@ -1,0 +1,104 @@
+// The sending end of a connection.
+//
+// A message is cut into pieces. Each piece is prepared (coded if that pays, and hashed), waits in a
+// short queue, and goes to the next socket that has space. Pieces leave the queue in order, so on
+// each socket a message's pieces precede those of later messages.
+#pragma once
+
+#include <deque>
+
+#include "transport/coding_rule.h"
+#include "transport/connection.h"
+#include "transport/handshake.h"
+#include "transport/socket_count.h"
+
+namespace gradwire::transport {
+
+struct SendOptions {
+  bool may_code = true;
+  /// The application reads the receive buffer before the receive is done. Each piece is then
+  /// verified before it touches that buffer, and is stored in ascending 8-byte words.
+  bool is_polled = false;
+};
+
+class Sender final : public Connection {
+ public:
+  Sender(std::shared_ptr<Context> context, const Endpoint& endpoint);
+  /// Abandons open messages. The kernel still delivers those that are done.
+  ~Sender() override { pause_workers(); }
+  Sender(const Sender&) = delete;
+  Sender& operator=(const Sender&) = delete;
+  Sender(Sender&&) = delete;
+  Sender& operator=(Sender&&) = delete;
+
+  /// Advances the set-up and returns whether it is complete. Throws Error if it has failed.
+  bool connect();
+
+  /// Queues a message once connect() has returned true. `data` must stay unchanged until the send
+  /// is done, which it is when the kernel has all of it. Throws Error(limit) from 2 GiB on.
+  std::shared_ptr<const Completion> send(ByteSpan data, SendOptions options = {});
+
+  /// The number of sockets that currently get pieces.
+  unsigned sockets_in_use();
+
+ private:
+  struct Message {
+    Completion completion;
+    ByteSpan data;
+    SendOptions options;
+    PieceHeader next;  ///< the header of the first piece that is not in the queue yet
+    std::size_t unwritten_pieces = 0;
+  };
+
+  struct Piece {
+    std::shared_ptr<Message> message;
+    bool is_prepared = false;
+    HeaderBytes header{};
+    ByteSpan payload;  ///< lies in `buffer` if coded, and otherwise in the message
+    Buffer buffer;
+    std::size_t written = 0;
+  };
+
+  /// A socket and the piece that it is writing.
+  struct Lane {
+    Socket socket;
+    std::unique_ptr<Piece> piece;
+    TcpState state;
+    bool is_busy = false;  ///< a thread is writing to it
+  };
+
+  bool advance(Lock& lock) override;
+  void shut_down_sockets() noexcept override;
+  void check_liveness();
+
+  bool can_prepare() const;
+  void prepare_piece(Lock& lock);
+  bool should_code(std::size_t piece_bytes);
+  void measure_link();
+
+  bool has_work_for(std::size_t lane) const;
+  bool write_pieces(Lock& lock);
+  bool write_to(Lane& lane, Lock& lock);
+
+  void add_lane(Socket socket);
+  void adjust_sockets();
+  void add_sockets();
+
+  Endpoint endpoint_;
+  std::vector<Dialer> dialers_;
+  std::vector<std::unique_ptr<Lane>> lanes_;
+  std::size_t lanes_in_use_ = 1;  ///< new pieces go to this many of the first lanes
+  std::size_t next_lane_ = 0;
+  std::size_t measured_lane_ = 0;
+  bool is_long_path_ = false;
+  bool has_large_messages_ = false;
+  std::size_t unfinished_messages_ = 0;
+  std::uint32_t next_message_ = 0;
+  std::deque<std::shared_ptr<Message>> messages_;  ///< those with pieces that are not queued yet
+  std::deque<std::unique_ptr<Piece>> queue_;
+  Clock::time_point next_liveness_check_;
+  CodingRule coding_rule_;
+  SocketCount socket_count_{1, 1};
+};
+
+}  // namespace gradwire::transport

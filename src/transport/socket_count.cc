@@ -1,0 +1,67 @@
+#include "transport/socket_count.h"
+
+#include <algorithm>
+
+#include "transport/options.h"
+
+namespace gradwire::transport {
+namespace {
+
+constexpr double kRoundTripsPerPeriod = 10, kMinPeriodSeconds = 0.1;
+/// A longer gap between two writes means that the receiver was late, and counts only this much.
+constexpr double kMaxGapRoundTrips = 4;
+/// The link counts as full once the average round trip is this many times the shortest one.
+constexpr double kFullLinkRoundTrip = 1.35;
+constexpr double kMinWaitingShare = 0.25;
+constexpr unsigned kGrowth = 4;
+constexpr double kMinGain = 1.1;
+constexpr unsigned kMaxPause = 256;
+
+}  // namespace
+
+void SocketCount::limit_to(unsigned max) {
+  max_ = max;
+  settled_ = std::min(settled_, max);
+  wanted_ = std::min(wanted_, max);
+}
+
+void SocketCount::record(Clock::time_point now, std::size_t bytes, const TcpState& state) {
+  const double round_trip = state.min_round_trip_s;
+  if (settled_ == max_ || round_trip < kLongRoundTripSeconds) return;
+  const std::chrono::duration<double> gap = now - std::exchange(last_record_, now);
+  period_.seconds += std::min(gap.count(), kMaxGapRoundTrips * round_trip);
+  period_.bytes += static_cast<double>(bytes);
+  period_.samples += 1;
+  period_.samples_with_waiting_data += state.unsent_bytes > 0 ? 1 : 0;
+  period_.relative_round_trips += state.round_trip_s / round_trip;
+
+  const double length = std::max(kRoundTripsPerPeriod * round_trip, kMinPeriodSeconds);
+  if (period_.seconds < (is_warm_ ? length : length / 2)) return;
+  const Period period = std::exchange(period_, {});
+  if (std::exchange(is_warm_, true)) judge(period);
+}
+
+void SocketCount::judge(const Period& period) {
+  const double bytes_per_s = period.bytes / period.seconds;
+  if (wanted_ != settled_ && bytes_per_s < kMinGain * settled_bytes_per_s_) {
+    periods_to_wait_ = pause_;
+    pause_ = std::min(2 * pause_, kMaxPause);
+    change_to(settled_);
+    return;
+  }
+  settled_ = wanted_;
+  settled_bytes_per_s_ = bytes_per_s;
+  if (periods_to_wait_ > 0) {
+    --periods_to_wait_;
+  } else if (period.samples_with_waiting_data >= kMinWaitingShare * period.samples &&
+             period.relative_round_trips < kFullLinkRoundTrip * period.samples) {
+    change_to(std::min(kGrowth * settled_, max_));
+  }
+}
+
+void SocketCount::change_to(unsigned count) {
+  wanted_ = count;
+  is_warm_ = false;
+}
+
+}  // namespace gradwire::transport

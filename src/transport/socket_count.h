@@ -1,0 +1,50 @@
+// Decides how many sockets a sender uses.
+//
+// More sockets help where TCP's window limits a path, which shows as data that waits in the sockets
+// although the round trip reveals no queue at the link. Only then does the sender try more of them,
+// and it keeps them only if the measured throughput rises. Trials become rare while they fail.
+#pragma once
+
+#include "transport/socket.h"
+
+namespace gradwire::transport {
+
+class SocketCount {
+ public:
+  SocketCount(unsigned min, unsigned max) : max_(max), settled_(min), wanted_(min) {}
+
+  unsigned wanted() const noexcept { return wanted_; }
+  /// Lowers the limit, because no further socket could be opened.
+  void limit_to(unsigned max);
+
+  /// The sender has data again. Its idle time is left out of the throughput, because that depends
+  /// on the job's other connections and not on the number of this one's sockets.
+  void resume(Clock::time_point now) { last_record_ = now; }
+  /// Records that the sockets have accepted `bytes` more, and the state of one of them.
+  void record(Clock::time_point now, std::size_t bytes, const TcpState& state);
+
+ private:
+  /// Sums over one measurement.
+  struct Period {
+    double seconds = 0;
+    double bytes = 0;
+    double samples = 0;
+    double samples_with_waiting_data = 0;
+    double relative_round_trips = 0;
+  };
+
+  void judge(const Period& period);
+  void change_to(unsigned count);
+
+  unsigned max_;
+  unsigned settled_;  ///< differs from `wanted_` during a trial
+  unsigned wanted_;
+  double settled_bytes_per_s_ = 0;
+  bool is_warm_ = false;  ///< new sockets are past TCP's slow start
+  unsigned pause_ = 1;    ///< the periods to wait after the next failed trial
+  unsigned periods_to_wait_ = 0;
+  Period period_;
+  Clock::time_point last_record_;
+};
+
+}  // namespace gradwire::transport

@@ -1,0 +1,114 @@
+// The sender's two decisions, on simulated links.
+#include <algorithm>
+
+#include <gtest/gtest.h>
+
+#include "transport/coding_rule.h"
+#include "transport/socket_count.h"
+
+namespace gradwire::transport {
+namespace {
+
+struct SimulatedTransfer {
+  double seconds = 0;
+  double coded_share = 0;
+};
+
+/// One core codes 4 GB/s down to two thirds, and feeds a link that drains its queue at `link_rate`.
+SimulatedTransfer simulate_coding(double link_rate) {
+  constexpr std::size_t kPiece = 131072;
+  constexpr int kPieces = 2000;
+  constexpr double kCodingSeconds = kPiece / 4e9;
+  CodingRule rule;
+  double now = 0;
+  double link_busy_until = 0;
+  int coded = 0;
+  for (int i = 0; i < kPieces; ++i) {
+    rule.record_link_rate(link_rate);
+    const double ahead = std::max(0.0, link_busy_until - now) * link_rate;
+    std::size_t payload = kPiece;
+    if (rule.should_code(kPiece, static_cast<std::size_t>(ahead), 1)) {
+      payload = 2 * kPiece / 3;
+      now += kCodingSeconds;
+      rule.record_coding(kPiece, payload, kCodingSeconds);
+      ++coded;
+    }
+    link_busy_until = std::max(link_busy_until, now) + static_cast<double>(payload) / link_rate;
+  }
+  return {.seconds = link_busy_until / (kPieces * kPiece), .coded_share = 1.0 * coded / kPieces};
+}
+
+TEST(CodingRule, CodesEverythingOnASlowLink) {
+  EXPECT_EQ(simulate_coding(1e9 / 8).coded_share, 1.0);
+  EXPECT_GT(simulate_coding(10e9 / 8).coded_share, 0.99);
+}
+
+// With a share p coded, the core needs p / 4e9 per byte and the link (1 - p / 3) / rate. The
+// shortest transfer is the one in which the two are equal.
+TEST(CodingRule, FindsTheBestShareOnALinkFasterThanTheCore) {
+  for (const double rate : {5e9, 12.5e9, 50e9}) {
+    const double best_share = 1 / (rate / 4e9 + 1.0 / 3);
+    const SimulatedTransfer transfer = simulate_coding(rate);
+    EXPECT_NEAR(transfer.coded_share, best_share, 0.02) << rate;
+    EXPECT_LT(transfer.seconds, 1.02 * best_share / 4e9) << rate;
+  }
+}
+
+TEST(CodingRule, CodesWhileTheLinkRateIsUnknownAndIgnoresOneDelayedMeasurement) {
+  CodingRule rule;
+  rule.record_coding(1000, 500, 1e-6);
+  rule.record_link_rate(0);
+  EXPECT_TRUE(rule.should_code(1000, 0, 1));
+  rule.record_link_rate(1e7);
+  rule.record_coding(1000, 500, 1.0);
+  EXPECT_TRUE(rule.should_code(1000, 0, 1));
+}
+
+struct SimulatedPath {
+  double min_round_trip_s = 0.04;
+  double socket_rate = 0;  ///< what TCP's window allows one socket
+  double link_rate = 0;
+  bool has_queue = true;  ///< a full link shows in the round trip
+};
+
+/// Returns the number of sockets at each millisecond of a sender that always has data.
+std::vector<unsigned> simulate_sockets(const SimulatedPath& path, int seconds) {
+  SocketCount count(1, 16);
+  std::vector<unsigned> history;
+  Clock::time_point now;
+  count.resume(now);
+  for (int i = 0; i < 1000 * seconds; ++i) {
+    now += std::chrono::milliseconds(1);
+    const double offered = count.wanted() * path.socket_rate;
+    const bool is_queueing = path.has_queue && offered >= path.link_rate;
+    count.record(now, static_cast<std::size_t>(std::min(offered, path.link_rate) / 1000),
+                 {
+                     .min_round_trip_s = path.min_round_trip_s,
+                     .round_trip_s = path.min_round_trip_s * (is_queueing ? 1.8 : 1.05),
+                     .unsent_bytes = 1000,
+                 });
+    history.push_back(count.wanted());
+  }
+  return history;
+}
+
+TEST(SocketCount, GrowsUntilTheLinkIsFull) {
+  EXPECT_EQ(simulate_sockets({.socket_rate = 2e6, .link_rate = 40e6}, 3).back(), 16U);
+  EXPECT_EQ(simulate_sockets({.socket_rate = 12e6, .link_rate = 40e6}, 30).back(), 4U);
+}
+
+TEST(SocketCount, StaysAtOneOnAFullLinkAndOnAShortPath) {
+  EXPECT_EQ(std::ranges::max(simulate_sockets({.socket_rate = 50e6, .link_rate = 40e6}, 30)), 1U);
+  const SimulatedPath lan{.min_round_trip_s = 1e-4, .socket_rate = 2e6, .link_rate = 40e6};
+  EXPECT_EQ(std::ranges::max(simulate_sockets(lan, 30)), 1U);
+}
+
+TEST(SocketCount, TakesBackSocketsThatDoNotHelpAndTriesThemRarely) {
+  const std::vector<unsigned> history =
+      simulate_sockets({.socket_rate = 50e6, .link_rate = 40e6, .has_queue = false}, 200);
+  EXPECT_EQ(std::ranges::max(history), 4U);
+  EXPECT_LT(std::ranges::count(history, 4U), std::ssize(history) / 20);
+}
+
+}  // namespace
+}  // namespace gradwire::transport

@@ -1,0 +1,216 @@
+#include <filesystem>
+#include <malloc.h>
+
+#include <gmock/gmock.h>
+
+#include "support/transport_testing.h"
+
+namespace gradwire::transport {
+namespace {
+
+using testing::LoopbackConnection;
+using testing::normal_bf16_bytes;
+using testing::poll_until;
+using testing::transport_context;
+
+constexpr std::size_t kMebibyte = std::size_t{1} << 20U;
+
+std::ptrdiff_t entries_in(const char* folder) {
+  return std::distance(std::filesystem::directory_iterator(folder), {});
+}
+
+struct SocketsAndThreads {
+  unsigned sockets, threads;
+};
+
+class TransportShapes : public ::testing::TestWithParam<SocketsAndThreads> {
+ protected:
+  static std::shared_ptr<Context> context() {
+    const auto [sockets, threads] = GetParam();
+    return transport_context({.min_sockets = sockets, .max_sockets = sockets, .threads = threads});
+  }
+};
+
+INSTANTIATE_TEST_SUITE_P(Transport, TransportShapes,
+                         ::testing::Values(SocketsAndThreads{1, 1}, SocketsAndThreads{1, 3},
+                                           SocketsAndThreads{5, 1}, SocketsAndThreads{5, 3}));
+
+TEST_P(TransportShapes, MessagesArriveWholeAndInOrderWhenReceivesArePostedLate) {
+  LoopbackConnection connection(context());
+  connection.grow_to(GetParam().sockets);
+  std::vector<Bytes> messages;
+  std::vector<std::shared_ptr<const Completion>> sends;
+  for (const std::size_t size : {0, 1, 64, 8191, 8192, 131072, 0, 131073, 1500002, 3, 65538, 0})
+    messages.push_back(normal_bf16_bytes(size, static_cast<unsigned>(messages.size())));
+  sends.reserve(messages.size());
+  for (const Bytes& message : messages)
+    sends.push_back(connection.sender().send(message, {.is_polled = sends.size() % 3 == 2}));
+  for (int i = 0; i < 20; ++i) connection.sender().progress(*sends.back());
+
+  for (std::size_t i = 0; i < messages.size(); ++i) {
+    Bytes buffer(messages[i].size() + 100, 0xAB);
+    const auto receive = connection.receiver().receive(buffer);
+    connection.finish(*sends[i], *receive);
+    EXPECT_EQ(receive->bytes, messages[i].size());
+    Bytes expected = messages[i];
+    expected.resize(buffer.size(), 0xAB);
+    EXPECT_TRUE(buffer == expected) << "message " << i;
+  }
+}
+
+TEST_P(TransportShapes, EachEndCanBeDrivenByItsOwnThreadWithManyOpenRequests) {
+  LoopbackConnection connection(context());
+  const Bytes data = normal_bf16_bytes(kMebibyte);
+  const auto message = [&](std::size_t i) { return ByteSpan(data).subspan(i * 32002); };
+  constexpr std::size_t kOpen = 32;
+  const std::jthread sending([&] {
+    std::vector<std::shared_ptr<const Completion>> sends(kOpen);
+    for (std::size_t i = 0; i < kOpen; ++i) sends[i] = connection.sender().send(message(i));
+    for (const auto& send : sends) poll_until([&] { return connection.sender().progress(*send); });
+  });
+  std::vector<Bytes> buffers(kOpen, Bytes(data.size()));
+  std::vector<std::shared_ptr<const Completion>> receives(kOpen);
+  for (std::size_t i = 0; i < kOpen; ++i) receives[i] = connection.receiver().receive(buffers[i]);
+  for (std::size_t i = 0; i < kOpen; ++i) {
+    poll_until([&] { return connection.receiver().progress(*receives[i]); });
+    buffers[i].resize(receives[i]->bytes);
+    EXPECT_TRUE(std::ranges::equal(buffers[i], message(i))) << "message " << i;
+  }
+}
+
+TEST_P(TransportShapes, ASenderMayCloseAsSoonAsItsSendIsDone) {
+  LoopbackConnection connection(context());
+  connection.grow_to(GetParam().sockets);
+  const Bytes message = normal_bf16_bytes(140000);
+  const auto send = connection.sender().send(message);
+  poll_until([&] { return connection.sender().progress(*send); });
+  connection.close_sender();
+  Bytes buffer(message.size());
+  const auto receive = connection.receiver().receive(buffer);
+  poll_until([&] { return connection.receiver().progress(*receive); });
+  EXPECT_TRUE(buffer == message);
+}
+
+// The sanitizers report a thread that touches the freed memory.
+TEST_P(TransportShapes, MemoryOfAbandonedMessagesCanBeFreedBeforeTheConnection) {
+  const Bytes data = normal_bf16_bytes(4 * kMebibyte);
+  for (int calls = 1; calls < 3; ++calls) {
+    LoopbackConnection connection(context());
+    Bytes message = data;
+    Bytes buffer(message.size());
+    const auto send = connection.sender().send(message);
+    const auto receive = connection.receiver().receive(buffer);
+    for (int i = 0; i < calls; ++i) {
+      connection.sender().progress(*send);
+      connection.receiver().progress(*receive);
+    }
+    connection.sender().pause_workers();
+    connection.receiver().pause_workers();
+    const Bytes before = buffer;
+    message = Bytes();
+    std::this_thread::sleep_for(std::chrono::milliseconds(5));
+    EXPECT_TRUE(buffer == before);
+    buffer = Bytes();
+  }
+}
+
+// This thread plays the GPU under LL128: a line's data must be there once its flag is.
+TEST_P(TransportShapes, APolledBufferNeverShowsAFlagBeforeItsData) {
+  LoopbackConnection connection(context());
+  connection.grow_to(GetParam().sockets);
+  constexpr std::size_t kLineWords = 16;
+  constexpr std::size_t kWords = 4096 * kLineWords;
+  std::vector<std::uint64_t> message(kWords);
+  std::vector<std::uint64_t> buffer(kWords);
+  for (std::uint64_t step = 1; step <= 6; ++step) {
+    std::ranges::fill(message, step);
+    std::size_t stale = 0;
+    std::jthread device([&] {
+      for (std::size_t end = kLineWords; end <= kWords; end += kLineWords) {
+        poll_until([&] { return std::atomic_ref(buffer[end - 1]).load() == step; });
+        for (std::size_t i = end - kLineWords; i < end; ++i) stale += buffer[i] != step ? 1 : 0;
+      }
+    });
+    const auto send =
+        connection.sender().send(bytes_of(message), {.may_code = step % 2 == 0, .is_polled = true});
+    connection.finish(*send, *connection.receiver().receive(
+                                 {reinterpret_cast<std::uint8_t*>(buffer.data()), 8 * kWords}));
+    device.join();
+    EXPECT_EQ(stale, 0U);
+  }
+}
+
+TEST(Transport, OnlyLargeCompressibleMessagesAreCoded) {
+  LoopbackConnection connection(transport_context());
+  Bytes buffer(kMebibyte);
+  const Bytes gradient = normal_bf16_bytes(kMebibyte);
+  EXPECT_LT(connection.transfer(gradient, buffer)->wire_bytes, 0.7 * kMebibyte);
+  const std::size_t with_headers = kMebibyte + 8 * PieceHeader::kBytes;
+  EXPECT_EQ(connection.transfer(gradient, buffer, {.may_code = false})->wire_bytes, with_headers);
+  EXPECT_EQ(connection.transfer(ByteSpan(gradient).first(4096), buffer)->wire_bytes,
+            4096 + PieceHeader::kBytes);
+  Bytes noise(kMebibyte);
+  std::ranges::generate(noise, std::mt19937(3));  // NOLINT(bugprone-random-generator-seed)
+  EXPECT_EQ(connection.transfer(noise, buffer)->wire_bytes, with_headers);
+  EXPECT_TRUE(buffer == noise);
+
+  LoopbackConnection plain(transport_context({.compression = Compression::never}));
+  EXPECT_EQ(plain.transfer(gradient, buffer)->wire_bytes, with_headers);
+}
+
+TEST(Transport, WorksOverIpv6) {
+  const Address address = testing::loopback_address("::1");
+  try {
+    Socket::listen(address);
+  } catch (const Error& error) {
+    GTEST_SKIP() << error.what();
+  }
+  LoopbackConnection connection(transport_context(), std::nullopt, address);
+  const Bytes message = normal_bf16_bytes(300000);
+  Bytes buffer(message.size());
+  connection.transfer(message, buffer);
+  EXPECT_TRUE(buffer == message);
+}
+
+TEST(Transport, SmallMessagesNeedOneSocketAtEachEndAndNoListener) {
+  const std::ptrdiff_t before = entries_in("/proc/self/fd");
+  LoopbackConnection connection(transport_context());
+  Bytes buffer(64);
+  connection.transfer(Bytes(64, 7), buffer);
+  EXPECT_EQ(entries_in("/proc/self/fd") - before, 2);
+}
+
+TEST(Transport, ThreadsAndMemoryDoNotGrowWithIdleConnections) {
+  std::thread([] {}).join();  // ThreadSanitizer starts its own thread along with the first one.
+  const std::ptrdiff_t threads_before = entries_in("/proc/self/task");
+  const Bytes message = normal_bf16_bytes(kMebibyte);
+  Bytes buffer(message.size());
+  const auto heap_bytes = [] { return ::mallinfo2().uordblks + ::mallinfo2().hblkhd; };
+  {
+    const auto context = transport_context({.threads = 3});
+    const std::size_t heap_before = heap_bytes();
+    std::deque<LoopbackConnection> connections;
+    for (int i = 0; i < 100; ++i) connections.emplace_back(context).transfer(message, buffer);
+    EXPECT_LE(entries_in("/proc/self/task") - threads_before, 2);
+    // One piece buffer at each end would take 56 MB. The shared ones and the codec's take a few.
+    EXPECT_LT(heap_bytes() - heap_before, 8 * kMebibyte);
+  }
+  poll_until([&] { return entries_in("/proc/self/task") <= threads_before; });
+}
+
+TEST(Transport, ABlockedSenderHoldsLessThan16MiBOfAHugeMessage) {
+  LoopbackConnection connection(
+      transport_context({.min_sockets = 32, .max_sockets = 32, .threads = 8}));
+  connection.grow_to(32);
+  const Bytes part = normal_bf16_bytes(kMebibyte);
+  const auto heap_bytes = [] { return ::mallinfo2().uordblks + ::mallinfo2().hblkhd; };
+  const std::size_t before = heap_bytes();
+  std::shared_ptr<const Completion> send;
+  for (int i = 0; i < 1024; ++i) send = connection.sender().send(part);
+  for (int i = 0; i < 500; ++i) EXPECT_FALSE(connection.sender().progress(*send));
+  connection.sender().pause_workers();
+  EXPECT_LT(heap_bytes(), before + 16 * kMebibyte);
+}
+
+}  // namespace
+}  // namespace gradwire::transport
