@@ -8,6 +8,7 @@
 #include <CLI/CLI.hpp>
 
 #include "commands/commands.h"
+#include "commands/nccl.h"
 #include "commands/shorthand.h"
 #include "io/errors.h"
 #include "io/path_argument.h"
@@ -307,6 +308,17 @@ void add_methods(CLI::App& app, int& exit_code) {
   when_chosen(*command, exit_code, [name] { return run_methods(*name); });
 }
 
+void add_nccl(CLI::App& app, int& exit_code, std::vector<std::string> job) {
+  CLI::App* const command = app.add_subcommand(
+      "nccl", "Run a job with lossless compression under NCCL: gradwire nccl -- COMMAND...");
+  const auto flags = std::make_shared<NcclFlags>();
+  flags->command = std::move(job);
+  command->add_flag("--force", flags->force, "Also in place of InfiniBand or another plugin");
+  command->add_flag("--kubernetes", flags->for_kubernetes,
+                    "Without a command, print the variables for a pod instead of for a shell");
+  command->callback([flags, &exit_code] { exit_code = run_nccl(*flags); });
+}
+
 Vocabulary vocabulary_of(const CLI::App& app) {
   Vocabulary vocabulary;
   for (const CLI::App* const command : app.get_subcommands({})) {
@@ -320,8 +332,8 @@ Vocabulary vocabulary_of(const CLI::App& app) {
   return vocabulary;
 }
 
-int parse_and_run(CLI::App& app, int argc, char** argv, const int& exit_code) {
-  const auto arguments = expand_shorthand({argv + 1, argv + argc}, vocabulary_of(app));
+int parse_and_run(CLI::App& app, const std::vector<std::string>& words, const int& exit_code) {
+  const auto arguments = expand_shorthand(words, vocabulary_of(app));
   try {
     app.parse(std::vector<std::string>(arguments.rbegin(), arguments.rend()));
     return exit_code;
@@ -345,7 +357,9 @@ int flushed(int code) {
 }
 
 int run(int argc, char** argv) {
-  install_signal_handlers();
+  std::vector<std::string> words(argv + 1, argv + argc);
+  const std::vector<std::string> job = take_nccl_command(words);
+  if (job.empty()) install_signal_handlers();  // A job would inherit the ignored signals.
   int exit_code = kExitOk;
   CLI::App app("Compression of gradients and other tensors, lossless by default.", "gradwire");
   app.set_version_flag("-V,--version", "gradwire " GRADWIRE_VERSION);
@@ -361,9 +375,10 @@ int run(int argc, char** argv) {
   add_bench(app, exit_code);
   add_train_tables(app, exit_code);
   add_methods(app, exit_code);
+  add_nccl(app, exit_code, job);
   app.footer(std::string(kShorthandHelp) + kFooter);
   for (CLI::App* const command : app.get_subcommands({})) command->footer(kFooter);
-  return flushed(parse_and_run(app, argc, argv, exit_code));
+  return flushed(parse_and_run(app, words, exit_code));
 }
 
 }  // namespace

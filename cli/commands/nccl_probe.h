@@ -1,0 +1,27 @@
+// Finds the network plugin for NCCL, and decides whether a job on this node should use it.
+#pragma once
+
+#include <cstdint>
+#include <filesystem>
+#include <string>
+
+namespace gradwire::cli {
+
+/// Returns the value of an environment variable, or "" if it is not set.
+std::string environment_value(const char* name);
+
+/// Looks beside the program, as in a build folder, and in ../lib/gradwire. Throws Error if the
+/// plugin is in neither place.
+std::filesystem::path find_nccl_plugin();
+
+enum class NcclChoice : std::uint8_t {
+  use_plugin,
+  force_plugin,    ///< the user has chosen TCP over whatever else the node has
+  keep_transport,  ///< InfiniBand or another plugin stays in charge; the reason has been printed
+};
+
+/// Loads and initializes the plugin in a child process, as NCCL will. Throws Error if it cannot be
+/// loaded or refuses its settings.
+NcclChoice probe_nccl_plugin(const std::filesystem::path& plugin, bool force);
+
+}  // namespace gradwire::cli
