@@ -1,0 +1,213 @@
+"""The plugin's interface, called as NCCL calls it. tests/nccl runs it under the real NCCL."""
+
+import io
+import os
+import re
+import socket
+import subprocess
+import sys
+import time
+
+import gradwire
+import ml_dtypes
+import numpy as np
+import pytest
+from cli_testing import ROOT, TOOL
+from reference import transport
+
+from bench.nccl.plugin import Plugin, PluginError
+
+PATH = TOOL.with_name("libnccl-net-gradwire.so")
+INVALID_ARGUMENT, INVALID_USAGE, REMOTE_ERROR = 4, 5, 6
+SECRET = bytes(range(16))
+
+
+@pytest.fixture
+def environment(monkeypatch):
+    for name in list(os.environ):
+        if name.startswith(("NCCL_", "GRADWIRE_NCCL_")):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("NCCL_IB_DISABLE", "1")
+    monkeypatch.setenv("GRADWIRE_NCCL_COMPRESS", "always")
+    monkeypatch.setenv("GRADWIRE_NCCL_QUIET", "1")
+    return monkeypatch
+
+
+@pytest.fixture
+def plugin(environment):
+    return Plugin(PATH)
+
+
+def wait(step, *arguments):
+    deadline = time.monotonic() + 60
+    while (result := step(*arguments)) is None:
+        assert time.monotonic() < deadline
+    return result
+
+
+def gradient(dtype, count):
+    return (np.random.default_rng(count).standard_normal(count) / 100).astype(dtype)
+
+
+@pytest.fixture
+def reference_sender(plugin):
+    """Greets the plugin as the reference implementation, with the given version."""
+    listener, handle = plugin.listen()
+    host, port, secret = transport.read_handle(handle)
+    with socket.create_connection((host, port), timeout=60) as peer:
+
+        def greet(version=gradwire.__version__):
+            peer.sendall(transport.write_greeting(secret, version, "node7", False))
+            return peer, secret, wait(plugin.accept, listener)
+
+        yield greet
+    plugin.call("close_listener", listener)
+
+
+def test_the_library_exports_only_its_table_and_needs_neither_cuda_nor_nccl():
+    symbols = subprocess.check_output(["nm", "-D", "--defined-only", PATH], text=True)
+    assert [line.split()[-1] for line in symbols.splitlines()] == ["ncclNetPlugin_v6"]
+    needed = re.findall(r"NEEDED.*\[(.*)\]", subprocess.getoutput(f"readelf -d '{PATH}'"))
+    assert needed
+    assert all(re.match(r"ld-|lib(c|m|dl|pthread|gcc_s|stdc\+\+)\.so", name) for name in needed)
+
+
+def test_devices_have_the_properties_of_nccls_socket_transport(plugin):
+    (device,) = plugin.devices()
+    values = [getattr(device, name) for name, _ in device._fields_]
+    assert (plugin.name, values) == ("gradwire", [b"lo", None, 0, 1, 10_000, 0, 0, 65_536, 1])
+
+
+def test_the_reference_decoder_reads_what_the_plugin_sends(plugin):
+    lines = gradient(np.float32, 4096).view(np.uint32)
+    lines[1::2] = 9
+    messages = [
+        (gradient(ml_dtypes.bfloat16, 70_001), [transport.CODED] * 2),
+        (gradient(np.float16, 5000), [transport.CODED]),
+        (gradient(np.float32, 3000), [transport.CODED]),
+        (gradient(np.float32, 17), [0]),
+        (np.zeros(0, np.uint8), [0]),
+        (lines, [transport.POLLED]),
+    ]
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        handle = transport.write_handle(*server.getsockname(), SECRET)
+        for _ in range(10):
+            assert plugin.connect(handle) is None
+        peer, stream = server.accept()[0], io.BytesIO()
+    with peer:
+        peer.sendall(transport.write_greeting(SECRET, gradwire.__version__, "node7", True))
+        sender = wait(plugin.connect, handle)
+        for values, _ in messages:
+            assert wait(plugin.test, plugin.send(sender, values)) == values.nbytes
+        plugin.call("close_sender", sender)
+        while data := peer.recv(1 << 20):
+            stream.write(data)
+    stream.seek(0)
+    greeting = transport.read_greeting(stream.read(transport.GREETING.size), SECRET, False)
+    assert greeting == (gradwire.__version__, socket.gethostname())
+    for number, (values, flags) in enumerate(messages):
+        pieces = [transport.read_piece(stream, SECRET) for _ in flags]
+        assert [(piece.message, piece.flags) for piece in pieces] == [(number, f) for f in flags]
+        assert b"".join(piece.data for piece in pieces) == values.tobytes()
+    assert not stream.read()
+
+
+def test_the_plugin_reads_pieces_of_the_reference_in_any_order(plugin, reference_sender):
+    peer, secret, receiver = reference_sender()
+    message, buffer = gradient(np.float32, 2500).tobytes(), np.zeros(20_000, np.uint8)
+    for index in (2, 0, 1):
+        peer.sendall(transport.write_piece(secret, 0, 10_000, index, message[index << 12 :][:4096]))
+    assert wait(plugin.test, plugin.receive(receiver, buffer)) == 10_000
+    assert buffer.tobytes() == message + bytes(10_000)
+    plugin.call("close_receiver", receiver)
+
+
+PAGE = bytes(4096)
+
+
+@pytest.mark.parametrize(
+    ("pieces", "code", "cause"),
+    [
+        ([(0, 8193, 0, PAGE)], INVALID_USAGE, "8193 bytes, but the receive has space for 8192"),
+        ([(0, 8192, 0, PAGE)] * 2, REMOTE_ERROR, "contradicts"),
+        ([(0, 8192, 0, PAGE), (0, 8000, 1, PAGE[:3904])], REMOTE_ERROR, "contradicts"),
+        ([(0, 8192, 0, PAGE), (1, 0, 0, b"")], REMOTE_ERROR, "missing"),
+        ([(2**32 - 1, 0, 0, b"")], REMOTE_ERROR, "which is complete"),
+        ([(0, 8192, 2, PAGE)], REMOTE_ERROR, "no piece 2"),
+        ([(0, 2**31, 0, PAGE)], REMOTE_ERROR, "no piece 0"),
+        ([(0, 4096, 0, PAGE, 40)], REMOTE_ERROR, r"2\^40"),
+        ([(0, 100, 0, PAGE)], REMOTE_ERROR, "cannot have a payload"),
+        ([(0, 4096, 0, PAGE, 12, 4)], REMOTE_ERROR, "unknown flags"),
+        ([(0, 4096, 0, PAGE[:99], 12, transport.CODED)], REMOTE_ERROR, "cannot be decoded"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_violation_names_the_peer_and_the_cause(plugin, reference_sender, pieces, code, cause):
+    peer, secret, receiver = reference_sender()
+    peer.sendall(b"".join(transport.write_piece(secret, *piece) for piece in pieces))
+    buffer = np.zeros(8192, np.uint8)
+    with pytest.raises(PluginError, match=rf"peer node7 \(127\.0\.0\.1\): .*{cause}") as caught:
+        wait(plugin.test, plugin.receive(receiver, buffer))
+    assert caught.value.code == code
+    plugin.call("close_receiver", receiver)
+
+
+def test_another_version_is_an_error(reference_sender):
+    with pytest.raises(PluginError, match=r"peer node7 .* runs gradwire 9\.9\.9") as caught:
+        reference_sender("9.9.9")
+    assert caught.value.code == REMOTE_ERROR
+
+
+def test_the_handle_of_another_transport_is_an_error(plugin):
+    own_transport = socket.AF_INET.to_bytes(2, "little") + bytes(2) + socket.inet_aton("127.0.0.9")
+    with pytest.raises(PluginError, match=r"peer 127\.0\.0\.9 does not use the gradwire plugin"):
+        plugin.connect(own_transport)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "code"),
+    [
+        ("NCCL_NET", "IB", INVALID_USAGE),
+        ("GRADWIRE_NCCL_THREADS", "0", INVALID_ARGUMENT),
+        ("NCCL_SOCKET_IFNAME", "nothing", 2),
+    ],
+)
+def test_a_refusal_to_start_is_explained_without_nccls_log(environment, capfd, name, value, code):
+    environment.setenv(name, value)
+    with pytest.raises(PluginError, match=name) as caught:
+        Plugin(PATH)
+    assert caught.value.code == code
+    assert re.fullmatch(f"gradwire: .* is not used: .*{name}.*\n", capfd.readouterr().err)
+
+
+JOB = """
+import _ctypes, os, sys, ml_dtypes, numpy as np
+from bench.nccl.plugin import Plugin
+
+data = (np.random.default_rng(0).standard_normal(500_000) / 100).astype(ml_dtypes.bfloat16)
+for _ in range(2):
+    plugin = Plugin(sys.argv[1])
+    plugin.devices()
+    sender, receiver = plugin.connect_to_itself()
+    buffer = np.zeros_like(data)
+    requests = [plugin.send(sender, data), plugin.receive(receiver, buffer)]
+    while requests:
+        requests = [request for request in requests if plugin.test(request) is None]
+    assert buffer.tobytes() == data.tobytes()
+    if os.fork() == 0:
+        sys.exit()
+    assert os.wait()[1] == 0
+    _ctypes.dlclose(plugin.library._handle)
+"""
+
+
+def test_unloading_forking_and_exiting_with_open_connections_leave_one_report(environment):
+    environment.setenv("GRADWIRE_NCCL_THREADS", "3")
+    environment.delenv("GRADWIRE_NCCL_QUIET")
+    command = [sys.executable, "-W", "ignore", "-c", JOB, PATH]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    started, totals = (line.partition("] ")[2] for line in done.stderr.splitlines())
+    assert started == f"NCCL plugin {gradwire.__version__} is in use on lo, with 3 coding threads"
+    assert re.fullmatch(r"sent 1\.3 MB for NCCL's 2\.0 MB \(6\d\.\d%\)", totals)
