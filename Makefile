@@ -8,6 +8,7 @@ BENCH_ARGS ?=
 METHODS_ARGS ?=
 PEERS_ARGS ?=
 TRAINING_ARGS ?=
+NCCL_ARGS ?=
 PARTS ?=
 NDZIP ?=
 FUZZ_SECONDS ?= 60
@@ -20,7 +21,7 @@ BUILD_ARGS ?= -DGRADWIRE_WERROR=$(WERROR)
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup build demo test test-integrations test-arm bench bench-full bench-methods \
-	test-federated test-gpu test-wheel bench-training reproduce docs lint tidy fuzz format clean
+	test-federated test-gpu test-nccl test-tsan bench-nccl test-wheel bench-training reproduce docs lint tidy fuzz format clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 20
@@ -53,7 +54,14 @@ test-federated: build  ## tests against Flower's and torchft's servers (Python 3
 	@scripts/test_federated.sh
 	build/venv-federated/bin/python -m pytest tests/compatibility/integrations -k federated
 
-test-gpu: build  ## the accelerator scenarios on real devices; DEVICE=xpu for Intel's
+test-nccl: build  ## the plugin under NVIDIA's own NCCL, without a GPU (x86-64; downloads NCCL)
+	@scripts/test_nccl.sh
+
+test-tsan:  ## the transport's C++ tests under ThreadSanitizer
+	@scripts/setup.sh --debian-only test
+	@scripts/test_tsan.sh
+
+test-gpu: build  ## the NCCL plugin and the accelerator scenarios on real devices; DEVICE=xpu for Intel's
 	@scripts/test_gpu.sh $(DEVICE)
 
 test-wheel: build  ## install a wheel outside the checkout and train two ranks with it
@@ -81,6 +89,10 @@ bench-training:  ## training steps on shaped links (needs root); TRAINING_ARGS=-
 	@scripts/setup.sh links
 	@scripts/build.sh release gradwire_product $(BUILD_ARGS)
 	$(PYTHON) -m bench.training.run $(TRAINING_ARGS)
+
+bench-nccl: build  ## NCCL's all-reduce with and without the plugin (needs root); NCCL_ARGS=--help
+	@scripts/setup.sh links
+	$(PYTHON) -m bench.nccl.run $(NCCL_ARGS)
 
 reproduce: build  ## the published results (about 6 CPU hours); PARTS="codec ...", NDZIP=PROGRAM
 	@scripts/setup.sh data links

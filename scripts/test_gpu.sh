@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # scripts/test_gpu.sh [TYPE] runs the scenarios of the simulated accelerator on real devices of that
-# type (default: cuda, which is also ROCm's name) with their own backend, such as NCCL.
+# type (default: cuda, which is also ROCm's name) with their own backend, such as NCCL. On NVIDIA's
+# devices it also compares NCCL's results with and without the plugin.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export GRADWIRE_TEST_DEVICE=${1:-cuda} OMP_NUM_THREADS=1
@@ -22,4 +23,4 @@ if count < 2:
 PYTHON
 mapfile -t files < <(grep -rlE 'import accelerator|from accelerator' tests/python tests/integrations \
   --include='test_*.py')
-exec .venv/bin/python -m pytest -k device "${files[@]}"
+exec .venv/bin/python -m pytest -k device tests/nccl/test_gpu.py "${files[@]}"

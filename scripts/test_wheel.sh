@@ -24,6 +24,15 @@ env/bin/gradwire decompress sample.gw -o sample.safetensors
 cmp "$sample" sample.safetensors
 env/bin/python -c 'import gradwire; gradwire.load("sample.gw")' # still without PyTorch
 
+# The wheel's command finds the wheel's plugin, and the loader accepts it under NCCL's name for it.
+env/bin/gradwire nccl --force -- env/bin/python -c '
+import ctypes, os
+ctypes.CDLL("libnccl-net-" + os.environ["NCCL_NET_PLUGIN"] + ".so").ncclNetPlugin_v6
+assert os.getcwd() + "/env/lib/gradwire/libnccl-net" in open("/proc/self/maps").read()'
+if [ "$(uname -m)" = x86_64 ]; then
+  GRADWIRE_CLI=$PWD/env/bin/gradwire "$root/scripts/test_nccl.sh" -q -k the_command_selects
+fi
+
 # Borrow PyTorch. The editable gradwire beside it stays inactive: nested .pth files are not read.
 site='import sysconfig; print(sysconfig.get_path("purelib"))'
 "$root/.venv/bin/python" -c "$site" >"$(env/bin/python -c "$site")/torch.pth"
