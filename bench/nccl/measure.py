@@ -38,6 +38,8 @@ class Case:
     data: str
     steps: int
     baseline: str = "socket"
+    #: Where the cores are the limit, runs differ by a fifth, and the median needs more of them.
+    repeat_factor: int = 1
 
 
 @dataclass(frozen=True)
@@ -75,7 +77,7 @@ def measure(
             for host, prefix in enumerate(prefixes):
                 prefix += ["taskset", "-c", str(cores[host % len(cores)])]
         order = list(zip(contenders, runs, strict=True))
-        for _ in range(method.repeats):
+        for _ in range(method.repeats * case.repeat_factor):
             for contender, own in order:
                 own.append(_run(case, inputs, contender, prefixes, method.warm_up))
             order.reverse()

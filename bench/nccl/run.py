@@ -31,13 +31,13 @@ BOTH = ("bf16", "autocast")
 SUITE = [
     *(Case(Link(1000, 0), 2, data, 5) for data in BOTH),
     *(Case(Link(2500, 0), 2, data, 7) for data in BOTH),
-    *(Case(Link(10_000, 0), 2, data, 15) for data in BOTH),
+    *(Case(Link(10_000, 0), 2, data, 7, repeat_factor=5) for data in BOTH),
     *(Case(Link(300, 0), 4, data, 2) for data in BOTH),
     Case(Link(300, 40), 2, "bf16", 3),
     Case(Link(300, 40, 0.05), 2, "bf16", 3, SIXTEEN_SOCKETS),
     Case(Link(1000, 0), 2, "random", 3),
-    Case(Link(10_000, 0), 2, "random", 15),
-    Case(Link(10_000, 0), 2, "small", 15),
+    Case(Link(10_000, 0), 2, "random", 7, repeat_factor=5),
+    Case(Link(10_000, 0), 2, "small", 7, repeat_factor=5),
 ]
 
 
@@ -61,7 +61,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--baseline", help="the contender to compare with (default: socket)")
     add("--gradients", type=Path, help=f"a safetensors file (default: captured from {MODEL})")
     add("--elements", type=positive, default=24_000_000, help="(default: %(default)s)")
-    add("--steps", type=positive, help="timed steps per run (default: 2 to 15, by case)")
+    add("--steps", type=positive, help="timed steps per run (default: 2 to 7, by case)")
     add("--warm-up", type=positive, default=1, help="untimed steps before them (default: 1)")
     add("--repeats", type=positive, default=3, help="runs per contender (default: 3)")
     add("--congestion", default="cubic", help="TCP's congestion control (default: cubic)")
@@ -105,8 +105,9 @@ def document(rows: list[list[str]], provenance: str, args: argparse.Namespace) -
         f"# All-reduce on NCCL {ranks.RELEASE}\n\n{provenance}\n"
         f"A step sums about {args.elements:,} elements of gradients from {source}, in buckets of "
         f"{inputs.BUCKET_BYTES >> 20} MiB, on NCCL's ring. Autocast gradients are bf16 values in "
-        f"f32. Each transport has {args.repeats} runs in new processes, and the transports take "
-        f"turns. TCP has Debian's default buffers and uses {args.congestion}. On links with "
+        f"f32. Each transport has {args.repeats} runs in new processes, or five times as many at "
+        f"10 Gbit/s, and the transports take turns. "
+        f"TCP has Debian's default buffers and uses {args.congestion}. On links with "
         f"latency, the bottleneck is {BOTTLENECKS[args.bottleneck]}. No GPU takes part: "
         "the additions run on the same cores as the transports.\n\n"
         f"{markdown_table(report.HEADING, rows)}\n{report.LEGEND}"

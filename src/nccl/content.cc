@@ -82,8 +82,8 @@ std::optional<DType> guess_dtype(ByteSpan piece) {
 
 transport::SendOptions send_options(ByteSpan message) {
   // NCCL sends such a message only when all its flags hold the number of the current step.
-  std::optional<std::uint64_t> flag = common_flag<std::uint32_t, 8>(message);
-  if (!flag) flag = common_flag<std::uint64_t, 128>(message);
+  std::optional<std::uint64_t> flag = common_flag<std::uint64_t, 128>(message);
+  if (!flag) flag = common_flag<std::uint32_t, 8>(message);
   // A flag is zero only once in 2^32 steps. Such a message is nearly always a tensor of zeros.
   return {.may_code = flag.value_or(0) == 0, .is_polled = flag.has_value()};
 }

@@ -50,7 +50,9 @@ TEST(NcclContent, LinesOfBothLlProtocolsArePolledAndNotCoded) {
     Bytes ll128 = ll;
     for (std::size_t at = 4; at < size; at += 8) store<std::uint32_t>(&ll[at], 77);
     for (std::size_t at = 120; at < size; at += 128) store<std::uint64_t>(&ll128[at], 77);
-    for (const Bytes& message : {ll, ll128}) {
+    Bytes ll128_of_zeros(size);
+    for (std::size_t at = 120; at < size; at += 128) ll128_of_zeros[at] = 77;
+    for (const Bytes& message : {ll, ll128, ll128_of_zeros}) {
       EXPECT_TRUE(send_options(message).is_polled);
       EXPECT_FALSE(send_options(message).may_code);
     }
