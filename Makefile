@@ -57,9 +57,8 @@ test-federated: build  ## tests against Flower's and torchft's servers (Python 3
 test-nccl: build  ## the plugin under NVIDIA's own NCCL, without a GPU (x86-64; downloads NCCL)
 	@scripts/test_nccl.sh
 
-test-tsan:  ## the transport's C++ tests under ThreadSanitizer
-	@scripts/setup.sh --debian-only test
-	@scripts/test_tsan.sh
+test-tsan: build  ## the transport's C++ tests under ThreadSanitizer
+	@scripts/test_tsan.sh $(BUILD_ARGS)
 
 test-gpu: build  ## the NCCL plugin and the accelerator scenarios on real devices; DEVICE=xpu for Intel's
 	@scripts/test_gpu.sh $(DEVICE)

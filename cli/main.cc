@@ -309,8 +309,11 @@ void add_methods(CLI::App& app, int& exit_code) {
 }
 
 void add_nccl(CLI::App& app, int& exit_code, std::vector<std::string> job) {
-  CLI::App* const command = app.add_subcommand(
-      "nccl", "Run a job with lossless compression under NCCL: gradwire nccl -- COMMAND...");
+  CLI::App* const command =
+      app.add_subcommand("nccl", "Run a job with lossless compression under NCCL");
+  command->footer(
+      "gradwire nccl [--force] -- COMMAND... becomes that command, whose exit code it then has.\n"
+      "Without a command, it prints the environment variables that select the plugin.");
   const auto flags = std::make_shared<NcclFlags>();
   flags->command = std::move(job);
   command->add_flag("--force", flags->force, "Also in place of InfiniBand or another plugin");
@@ -375,9 +378,9 @@ int run(int argc, char** argv) {
   add_bench(app, exit_code);
   add_train_tables(app, exit_code);
   add_methods(app, exit_code);
-  add_nccl(app, exit_code, job);
   app.footer(std::string(kShorthandHelp) + kFooter);
   for (CLI::App* const command : app.get_subcommands({})) command->footer(kFooter);
+  add_nccl(app, exit_code, job);
   return flushed(parse_and_run(app, words, exit_code));
 }
 

@@ -52,3 +52,21 @@ foreach(shard RANGE 3)
     gradwire_tests_${shard}
     PROPERTIES TIMEOUT 1200 ENVIRONMENT "GTEST_TOTAL_SHARDS=4;GTEST_SHARD_INDEX=${shard}")
 endforeach()
+
+# The transport, the plugin and their tests under ThreadSanitizer. Their codec shares nothing between
+# threads, and stays uninstrumented, which saves building the library a second time.
+if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
+  file(GLOB gradwire_network_tests CONFIGURE_DEPENDS tests/cpp/transport/*.cc tests/cpp/nccl/*.cc)
+  add_executable(gradwire_tsan_tests EXCLUDE_FROM_ALL ${gradwire_network_sources}
+                                                      ${gradwire_network_tests})
+  set_target_properties(gradwire_tsan_tests PROPERTIES RUNTIME_OUTPUT_DIRECTORY
+                                                       ${CMAKE_BINARY_DIR}/tests)
+  target_include_directories(gradwire_tsan_tests PRIVATE tests/cpp)
+  target_compile_definitions(
+    gradwire_tsan_tests PRIVATE GRADWIRE_TESTS_DIR="${CMAKE_CURRENT_SOURCE_DIR}/tests"
+                                GRADWIRE_VERSION="${PROJECT_VERSION}")
+  target_compile_options(gradwire_tsan_tests PRIVATE -fsanitize=thread -O1 -g1)
+  target_link_options(gradwire_tsan_tests PRIVATE -fsanitize=thread)
+  target_link_libraries(gradwire_tsan_tests PRIVATE gradwire::gradwire gradwire_internal GTest::gmock
+                                                    GTest::gtest_main)
+endif()

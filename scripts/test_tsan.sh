@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# Runs the tests of the transport and of the NCCL plugin under ThreadSanitizer.
+# scripts/test_tsan.sh [cmake arguments] runs the tests of the transport and of the NCCL plugin under
+# ThreadSanitizer.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-scripts/build.sh tsan gradwire_tests -DGRADWIRE_CLI=OFF '-DGRADWIRE_TESTS_ONLY=/(transport|nccl)/'
+scripts/build.sh release gradwire_tsan_tests "$@"
 # ThreadSanitizer cannot start under the wide address randomization of recent kernels.
 unrandomized=(setarch --addr-no-randomize)
 "${unrandomized[@]}" true 2>/dev/null || unrandomized=()
-TSAN_OPTIONS=halt_on_error=1 "${unrandomized[@]}" build/tsan/tests/gradwire_tests --gtest_brief=1
+TSAN_OPTIONS=halt_on_error=1 "${unrandomized[@]}" build/release/tests/gradwire_tsan_tests \
+  --gtest_brief=1

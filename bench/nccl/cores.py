@@ -18,7 +18,6 @@ from bench.common import machine
 from bench.common.tables import markdown_table
 from bench.nccl import inputs, ranks, run
 from bench.nccl.plugin import Plugin
-from bench.training.launch import capture_missing
 
 #: NCCL's default: two connections, each with four messages of 1 MiB under way.
 CONNECTIONS, OPEN_MESSAGES, MESSAGE_BYTES = 2, 4, 2**20
@@ -33,7 +32,7 @@ HEADING = [
 ]
 
 
-def ring_traffic(name: str, elements: int, gradients: Path) -> np.ndarray:
+def ring_traffic(name: str, elements: int, gradients: Path | None) -> np.ndarray:
     """Return what one of two ranks sends: half is its own gradient, and half the sum."""
     dtype = {"bf16": ml_dtypes.bfloat16, "f32": np.float32}[inputs.DATA[name].nccl_type]
     own, other = (np.fromfile(path, dtype) for path in inputs.prepare(name, 2, elements, gradients))
@@ -97,15 +96,12 @@ def row(label: str, path: Path, data: np.ndarray, compress: str, repeats: int) -
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--plugin", type=Path, default=ranks.PLUGIN)
-    parser.add_argument("--gradients", type=Path, help=f"(default: captured from {run.MODEL})")
+    parser.add_argument("--gradients", type=Path, help=f"(default: captured from {inputs.MODEL})")
     parser.add_argument("--elements", type=run.positive, default=24_000_000)
     parser.add_argument("--repeats", type=run.positive, default=7)
     args = parser.parse_args()
     os.environ |= {"NCCL_SOCKET_IFNAME": "lo", "GRADWIRE_NCCL_FORCE": "1"}
-    if not args.gradients:
-        capture_missing({run.MODEL}, run.CAPTURES)
-    gradients = args.gradients or run.CAPTURES / f"{run.MODEL}-f32.safetensors"
-    traffic = {name: ring_traffic(name, args.elements, gradients) for name in run.BOTH}
+    traffic = {name: ring_traffic(name, args.elements, args.gradients) for name in run.BOTH}
     rows = [row(name, args.plugin, data, "always", args.repeats) for name, data in traffic.items()]
     rows.append(row("bf16, not coded", args.plugin, traffic["bf16"], "never", args.repeats))
     print(machine.markdown(machine.provenance()))

@@ -6,8 +6,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from bench.common.machine import ROOT
 from bench.nccl.ranks import FOLDER
+from bench.training.launch import capture_missing
 
+MODEL, CAPTURES = "gpt2", ROOT / "build/gradients"
 BUCKET_BYTES = 25 * 2**20  # DDP's default
 SMALL_BYTES, SMALL_COUNT = 64, 1000
 
@@ -32,10 +35,10 @@ DATA = {
 }
 
 
-def prepare(name: str, hosts: int, elements: int, gradients: Path) -> list[Path]:
+def prepare(name: str, hosts: int, elements: int, gradients: Path | None) -> list[Path]:
     """Return a file for each rank."""
     data, stem, version = DATA[name], f"{name}-{hosts}-{elements}-", "seeded"
-    if data.conversions:
+    if data.conversions and gradients:
         source = f"{gradients.resolve()} {gradients.stat().st_mtime_ns}"
         version = hashlib.sha256(source.encode()).hexdigest()[:12]
     paths = [FOLDER / "inputs" / f"{stem}{version}.{rank}" for rank in range(hosts)]
@@ -55,16 +58,25 @@ def prepare(name: str, hosts: int, elements: int, gradients: Path) -> list[Path]
     return paths
 
 
-def _gradients(path: Path, data: Data, hosts: int, elements: int) -> Iterator[bytes]:
-    """Each rank gets the rows in a different rotation, divided by the number of ranks as in DDP."""
+def _gradients(path: Path | None, data: Data, hosts: int, elements: int) -> Iterator[bytes]:
+    """Each rank's gradient is divided by the number of ranks, as in DDP.
+
+    Without a file, each rank has the gradient of a batch of its own. With one, it has the rows of
+    that file in a different rotation. Those differ more in scale, so their sums compress less.
+    """
     # These imports take seconds, and most runs find their inputs prepared.
     import torch
 
     from bench.training.replay import load_sample
 
-    sample = load_sample(path, elements)
     for rank in range(hosts):
-        values = torch.cat([tensor.roll(rank, 0).flatten() for tensor in sample])
+        if path is None:
+            folder = CAPTURES / f"seed{rank}" if rank else CAPTURES
+            capture_missing({MODEL}, folder, seed=rank)
+            tensors = load_sample(folder / f"{MODEL}-f32.safetensors", elements)
+        else:
+            tensors = [tensor.roll(rank, 0) for tensor in load_sample(path, elements)]
+        values = torch.cat([tensor.flatten() for tensor in tensors])
         for name in data.conversions:
             values = values.to(getattr(torch, name))
         yield (values / hosts).view(torch.uint8).numpy().tobytes()

@@ -40,6 +40,7 @@ class Case:
     baseline: str = "socket"
     #: Where the cores are the limit, runs differ by a fifth, and the median needs more of them.
     repeat_factor: int = 1
+    pin: bool = False
 
 
 @dataclass(frozen=True)
@@ -72,7 +73,7 @@ def measure(
         case.link, case.hosts, None, method.congestion, method.remote_bottleneck
     ) as spaces:
         prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
-        if method.pin:
+        if method.pin or case.pin:
             cores = sorted(os.sched_getaffinity(0))
             for host, prefix in enumerate(prefixes):
                 prefix += ["taskset", "-c", str(cores[host % len(cores)])]

@@ -15,11 +15,10 @@ from pathlib import Path
 from bench.common import machine
 from bench.common.tables import markdown_table, table
 from bench.nccl import inputs, ranks, report
+from bench.nccl.inputs import MODEL
 from bench.nccl.measure import Case, Contender, Method, measure
-from bench.training.launch import capture_missing
 from bench.training.links import Link
 
-MODEL, CAPTURES = "gpt2", machine.ROOT / "build/gradients"
 SIXTEEN_SOCKETS = "socket,NCCL_SOCKET_NTHREADS=2,NCCL_NSOCKS_PERTHREAD=8"
 BOTTLENECKS = {
     "router": "a router whose queue holds one bandwidth-delay product and drops the rest",
@@ -37,7 +36,7 @@ SUITE = [
     Case(Link(300, 40, 0.05), 2, "bf16", 3, SIXTEEN_SOCKETS),
     Case(Link(1000, 0), 2, "random", 3),
     Case(Link(10_000, 0), 2, "random", 7, repeat_factor=5),
-    Case(Link(10_000, 0), 2, "small", 7, repeat_factor=5),
+    Case(Link(10_000, 0), 2, "small", 7, repeat_factor=5, pin=True),
 ]
 
 
@@ -100,13 +99,18 @@ def selected_cases(args: argparse.Namespace) -> list[Case]:
 
 
 def document(rows: list[list[str]], provenance: str, args: argparse.Namespace) -> str:
-    source = f"`{args.gradients.name}`" if args.gradients else f"the pretrained model {MODEL}"
+    source = (
+        f"`{args.gradients.name}`"
+        if args.gradients
+        else f"the pretrained model {MODEL}, with another batch on each rank"
+    )
     return (
         f"# All-reduce on NCCL {ranks.RELEASE}\n\n{provenance}\n"
         f"A step sums about {args.elements:,} elements of gradients from {source}, in buckets of "
         f"{inputs.BUCKET_BYTES >> 20} MiB, on NCCL's ring. Autocast gradients are bf16 values in "
         f"f32. Each transport has {args.repeats} runs in new processes, or five times as many at "
         f"10 Gbit/s, and the transports take turns. "
+        "For the 64-byte case each host has a core to itself. "
         f"TCP has Debian's default buffers and uses {args.congestion}. On links with "
         f"latency, the bottleneck is {BOTTLENECKS[args.bottleneck]}. No GPU takes part: "
         "the additions run on the same cores as the transports.\n\n"
@@ -119,16 +123,13 @@ def run(cases: list[Case], args: argparse.Namespace) -> None:
     if is_whole_suite(args):
         args.output.mkdir(parents=True, exist_ok=True)
     ranks.install(ranks.RELEASE)
-    if not args.gradients and any(inputs.DATA[case.data].conversions for case in cases):
-        capture_missing({MODEL}, CAPTURES)
-    gradients = args.gradients or CAPTURES / f"{MODEL}-f32.safetensors"
     method = Method(
         args.repeats, args.warm_up, args.congestion, args.bottleneck == "router", args.pin
     )
     provenance, rows, are_sums_equal = machine.markdown(machine.provenance()), [], True
     for case in cases:
         contenders = [Contender.parse(case.baseline, args.plugin.absolute()), *others]
-        files = inputs.prepare(case.data, case.hosts, args.elements, gradients)
+        files = inputs.prepare(case.data, case.hosts, args.elements, args.gradients)
         runs = measure(case, files, contenders, method)
         are_sums_equal &= report.have_equal_sums([run for own in runs for run in own])
         rows += report.rows(case, contenders, runs)

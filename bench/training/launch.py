@@ -11,9 +11,9 @@ from typing import IO
 from bench.training.links import INTERFACE, Link, network, on_host
 
 
-def capture_missing(models: set[str], folder: Path) -> None:
+def capture_missing(models: set[str], folder: Path, seed: int = 0) -> None:
     if missing := [m for m in sorted(models) if not (folder / f"{m}-f32.safetensors").exists()]:
-        capture = [sys.executable, "-m", "bench.training.capture", str(folder)]
+        capture = [sys.executable, "-m", "bench.training.capture", str(folder), f"--seed={seed}"]
         if subprocess.run([*capture, "--models", *missing], check=False).returncode:
             sys.exit("capturing gradients failed; it needs the `pretrained` extra and Hugging Face")
 

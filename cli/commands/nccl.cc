@@ -81,8 +81,11 @@ int run_nccl(const NcclFlags& flags) {
     fail(ErrorKind::invalid_argument, "--kubernetes prints variables, and takes no command");
   const std::filesystem::path plugin = find_nccl_plugin();
   const NcclChoice choice = probe_nccl_plugin(plugin, flags.force);
-  if (choice == NcclChoice::keep_transport)
+  if (choice == NcclChoice::keep_transport) {
+    // With this left over from an earlier call, NCCL would refuse the transport that is kept.
+    if (environment_value("NCCL_NET") == "gradwire") ::unsetenv("NCCL_NET");
     return flags.command.empty() ? kExitOk : replace_process(flags.command);
+  }
 
   Variables variables = plugin_variables(choice == NcclChoice::force_plugin);
   const std::string folder = plugin.parent_path();

@@ -74,7 +74,10 @@ std::uint8_t probe_in_child(const std::filesystem::path& plugin, bool force) {
     report("", "the NCCL plugin is not used: " + *other + ". To replace it, pass --force");
     return static_cast<std::uint8_t>(NcclChoice::keep_transport);
   }
-  ::unsetenv("NCCL_NET");
+  // The job gets its own NCCL_NET, and may run on nodes with other interfaces than this one.
+  for (const char* const name :
+       {"NCCL_NET", "NCCL_SOCKET_IFNAME", "NCCL_SOCKET_FAMILY", "NCCL_COMM_ID"})
+    ::unsetenv(name);
   if (force) ::setenv("GRADWIRE_NCCL_FORCE", "1", 1);
   void* const library = ::dlopen(plugin.c_str(), RTLD_NOW | RTLD_LOCAL);
   const void* const table = library == nullptr ? nullptr : ::dlsym(library, "ncclNetPlugin_v6");
@@ -82,8 +85,7 @@ std::uint8_t probe_in_child(const std::filesystem::path& plugin, bool force) {
     report("", ::dlerror());
     return kProbeCannotLoad;
   }
-  // The plugin prints its own reasons. A missing interface is no obstacle, because the job may run
-  // on other nodes than this command.
+  // The plugin prints its own reasons.
   const int result = static_cast<const NcclPluginHead*>(table)->init(nullptr);
   if (result == kNcclInvalidArgument) return kProbeBadSettings;
   if (result == kNcclInvalidUsage) return static_cast<std::uint8_t>(NcclChoice::keep_transport);

@@ -3,8 +3,9 @@
 
 namespace gradwire {
 
-/// Returns the number of cores in the calling thread's CPU mask, or fewer if a cgroup's CPU quota
-/// allows less. It is at least 1. Ranks that share a mask or a cgroup must divide the result.
-int usable_cores();
+/// Returns this process's share, at least 1, of the cores that its CPU mask and its cgroup's quota
+/// allow. `ranks` processes on this machine share those, except for a mask that is narrower than
+/// the parent process's: a launcher has then bound each rank to its own cores.
+int usable_cores(int ranks = 1);
 
 }  // namespace gradwire

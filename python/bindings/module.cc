@@ -7,7 +7,7 @@ NB_MODULE(_core, module) {
   using namespace gradwire::python;
   module.doc() = "Bindings of the C++ library; use the package gradwire instead.";
   module.def("version", &gradwire_version);
-  module.def("usable_cores", &gradwire::usable_cores);
+  module.def("usable_cores", &gradwire::usable_cores, nanobind::arg("ranks") = 1);
   nanobind::set_leak_warnings(false);  // the library never prints
   bind_errors();
   bind_functions(module);

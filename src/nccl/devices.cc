@@ -9,7 +9,6 @@
 
 #include "base/fail.h"
 #include "nccl/name_filter.h"
-#include "nccl/settings.h"
 
 namespace gradwire::nccl {
 namespace {
@@ -99,9 +98,9 @@ Device describe_device(const Interface& interface, const std::string& sysfs) {
   std::ifstream(folder / "speed") >> speed;
   std::ifstream(folder / "device/vendor") >> vendor;
   // Amazon and Google limit the rate of a single TCP flow.
-  unsigned sockets = 1;
-  if (vendor == "0x1d0f") sockets = 16;
-  if (vendor == "0x1ae0") sockets = 4;
+  NcclSockets sockets;
+  if (vendor == "0x1d0f") sockets = {.threads = 2, .per_thread = 8};
+  if (vendor == "0x1ae0") sockets = {.threads = 4, .per_thread = 1};
   return {
       .interface = interface,
       .pci_path = std::filesystem::canonical(folder / "device", is_virtual),

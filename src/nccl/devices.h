@@ -5,6 +5,7 @@
 #include <string>
 #include <vector>
 
+#include "nccl/settings.h"
 #include "transport/address.h"
 
 namespace gradwire::nccl {
@@ -28,7 +29,7 @@ struct Device {
   Interface interface;
   std::string pci_path;  ///< empty for a virtual interface
   int megabits_per_s = 0;
-  unsigned default_sockets = 1;  ///< what NCCL would use per connection on this vendor's device
+  NcclSockets default_sockets;  ///< on this vendor's devices
 };
 
 /// `sysfs` stands in for /sys/class/net in tests.

@@ -144,12 +144,16 @@ Result flush(void* /*connection*/, int /*count*/, void** /*data*/, int* /*sizes*
 
 Result test(void* request, int* is_done, int* size) {
   *is_done = 0;
-  return guarded([&] {
+  // NCCL 2.19 to 2.25 keep polling after an error, which must not be printed every time.
+  Link& link = *static_cast<Request*>(request)->link;
+  if (link.failure != Result::success) return link.failure;
+  link.failure = guarded([&] {
     const std::optional<std::size_t> bytes = plugin().test(*static_cast<Request*>(request));
     if (!bytes) return;
     *is_done = 1;
     if (size != nullptr) *size = static_cast<int>(*bytes);
   });
+  return link.failure;
 }
 
 Result close_connection(void* connection) {

@@ -34,12 +34,12 @@ void refuse_to_displace(const Settings& settings) {
 
 void Plugin::initialize(int nccl_version) {
   std::vector<Device> devices;
-  unsigned default_sockets = 1;
+  NcclSockets default_sockets;
   for (const Interface& interface : choose_interfaces(list_interfaces(), nccl_version)) {
     devices.push_back(describe_device(interface));
-    default_sockets = std::max(default_sockets, devices.back().default_sockets);
+    if (default_sockets.threads == 0) default_sockets = devices.back().default_sockets;
   }
-  const Settings settings = read_settings(default_sockets, usable_cores());
+  const Settings settings = read_settings(default_sockets, usable_cores(ranks_on_node()));
   refuse_to_displace(settings);
   if (devices.empty()) {
     fail(ErrorKind::io, "no network interface matches NCCL_SOCKET_IFNAME='{}'",

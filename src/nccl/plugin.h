@@ -26,6 +26,7 @@ struct Link {
   std::unique_ptr<transport::Sender> sender;
   std::unique_ptr<transport::Receiver> receiver;
   std::list<Request> requests;
+  Result failure = Result::success;  ///< of the first test that failed
 };
 
 /// Different links may be used by different threads at once. All functions throw Error.

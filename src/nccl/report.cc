@@ -63,7 +63,7 @@ void Report::print_totals() {
 void Report::print_totals_locked() {
   if (std::exchange(printed_bytes_, bytes_) == bytes_ || is_quiet_) return;
   if (bytes_ == 0) {
-    print_line("NCCL sent nothing over the network from this process");
+    print_line("had nothing to send: NCCL uses no network for this rank's messages");
     return;
   }
   std::string text = formatted("sent {} for NCCL's {} ({:.1f}%)", readable_bytes(wire_bytes_),

@@ -26,26 +26,12 @@ std::optional<unsigned> own_number(const char* name, unsigned min, unsigned max)
   return value;
 }
 
-/// Reads the number at the start of another program's variable, or 0 if there is none.
-unsigned foreign_number(const char* name) {
+/// Reads the number at the start of another program's variable, if there is one.
+unsigned foreign_number(const char* name, unsigned otherwise) {
   const std::string text = variable(name);
-  std::uint16_t value = 0;
+  auto value = static_cast<std::uint16_t>(otherwise);
   std::from_chars(text.data(), text.data() + text.size(), value);
   return value;
-}
-
-/// torchrun, DeepSpeed, Open MPI, MPICH and Slurm each have their own variable for this.
-int ranks_on_node() {
-  for (const char* const name : {
-           "LOCAL_WORLD_SIZE",
-           "LOCAL_SIZE",
-           "OMPI_COMM_WORLD_LOCAL_SIZE",
-           "MPI_LOCALNRANKS",
-           "SLURM_STEP_TASKS_PER_NODE",
-       }) {
-    if (const unsigned ranks = foreign_number(name); ranks > 0) return static_cast<int>(ranks);
-  }
-  return 1;
 }
 
 transport::Compression read_compression() {
@@ -64,23 +50,37 @@ std::string variable(const char* name) {
   return value == nullptr ? "" : value;
 }
 
-Settings read_settings(unsigned default_sockets, int cores) {
+// torchrun, DeepSpeed, Open MPI, MPICH and Slurm each have their own variable for this.
+int ranks_on_node() {
+  for (const char* const name : {
+           "LOCAL_WORLD_SIZE",
+           "LOCAL_SIZE",
+           "OMPI_COMM_WORLD_LOCAL_SIZE",
+           "MPI_LOCALNRANKS",
+           "SLURM_STEP_TASKS_PER_NODE",
+       }) {
+    if (const unsigned ranks = foreign_number(name, 0); ranks > 0) return static_cast<int>(ranks);
+  }
+  return 1;
+}
+
+Settings read_settings(NcclSockets defaults, int cores) {
   Settings settings;
   transport::Options& options = settings.transport;
   options.compression = read_compression();
   // Each rank keeps one of its cores for the thread that runs the training script.
   options.threads = own_number("GRADWIRE_NCCL_THREADS", 1, kMaxThreads)
-                        .value_or(std::clamp(cores / ranks_on_node() - 1, 1, kMaxDefaultThreads));
+                        .value_or(std::clamp(cores - 1, 1, kMaxDefaultThreads));
   if (const auto seconds = own_number("GRADWIRE_NCCL_TIMEOUT", 2, kMaxTimeoutSeconds))
     options.timeout = std::chrono::seconds(*seconds);
 
   if (const auto sockets = own_number("GRADWIRE_NCCL_SOCKETS", 1, transport::kMaxSockets)) {
     options.min_sockets = options.max_sockets = *sockets;
   } else {
-    // A job that was tuned for NCCL's socket transport does not get fewer sockets from the plugin.
-    const unsigned tuned = foreign_number("NCCL_SOCKET_NTHREADS") *
-                           std::max(foreign_number("NCCL_NSOCKS_PERTHREAD"), 1U);
-    options.min_sockets = std::min(tuned > 0 ? tuned : default_sockets, transport::kMaxSockets);
+    // A job does not get fewer sockets from the plugin than from NCCL's socket transport.
+    const unsigned sockets_of_nccl = foreign_number("NCCL_SOCKET_NTHREADS", defaults.threads) *
+                                     foreign_number("NCCL_NSOCKS_PERTHREAD", defaults.per_thread);
+    options.min_sockets = std::clamp(sockets_of_nccl, 1U, transport::kMaxSockets);
     options.max_sockets = std::max(options.max_sockets, options.min_sockets);
   }
   settings.is_forced = own_number("GRADWIRE_NCCL_FORCE", 0, 1) == 1U;

@@ -10,14 +10,23 @@ namespace gradwire::nccl {
 /// Returns the value of an environment variable, or "" if it is not set.
 std::string variable(const char* name);
 
+/// How NCCL's socket transport serves a connection. Without helper threads it uses one socket.
+struct NcclSockets {
+  unsigned threads = 0;
+  unsigned per_thread = 1;
+};
+
+/// Returns how many ranks the launcher has started on this node, or 1 if it does not say.
+int ranks_on_node();
+
 struct Settings {
   transport::Options transport;
   bool is_forced = false;
   bool is_quiet = false;
 };
 
-/// `default_sockets` is what NCCL would use on these devices, and `cores` what the ranks of this
-/// node share. Throws Error(invalid_argument), which names the variable, for a bad value.
-Settings read_settings(unsigned default_sockets, int cores);
+/// `defaults` are NCCL's for these devices, and `cores` is this rank's share. Throws
+/// Error(invalid_argument), which names the variable, for a bad value.
+Settings read_settings(NcclSockets defaults, int cores);
 
 }  // namespace gradwire::nccl

@@ -5,9 +5,9 @@
 namespace gradwire::transport {
 namespace {
 
-/// A core that encodes also decodes its peer's pieces, and meanwhile moves no bytes for the other
-/// connections. Coding therefore counts as this many times the measured time of encoding.
-constexpr double kCostFactor = 3;
+/// A core that encodes also decodes its peer's pieces, so coding counts as this many times the
+/// measured time of encoding.
+constexpr double kCostFactor = 2;
 /// One piece in this many is coded in any case, which keeps the measurements current.
 constexpr unsigned kProbeInterval = 64;
 constexpr double kSampleWeight = 1.0 / 8;

@@ -66,7 +66,8 @@ std::shared_ptr<const Completion> Receiver::receive(std::span<std::uint8_t> buff
 void Receiver::add_lane(GreetedSocket greeted) {
   lanes_.push_back(std::make_unique<Lane>());
   lanes_.back()->socket = std::move(greeted.socket);
-  if (lanes_.size() >= max_sockets_) listener_.reset();
+  if (lanes_.size() >= max_sockets_ || lanes_.back()->socket.are_descriptors_scarce())
+    listener_.reset();
 }
 
 void Receiver::accept_further_sockets() {
@@ -195,7 +196,8 @@ void Receiver::deliver(Piece piece, Lock& lock) {
   const PieceHeader& header = piece.header;
   Message& message = *piece.message;
   const std::span target = message.buffer.subspan(piece_offset(header), piece_bytes(header));
-  if (target.size() >= kMinSharedBytes && message.missing_pieces > 1) request_help();
+  const bool expects_more = message.missing_pieces > 1 || messages_.size() > 1;
+  if (target.size() >= kMinSharedBytes && expects_more) request_help();
   ++pieces_in_delivery_;
   {
     const Unlocked unlocked(lock);

@@ -13,6 +13,8 @@ namespace {
 constexpr std::uint8_t kPieceShift = 17, kStripedPieceShift = 15;
 /// Coding a smaller piece costs more latency than it saves.
 constexpr std::size_t kMinCodedBytes = std::size_t{8} << 10U;
+/// A connection keeps to one socket until it has carried a message of this size.
+constexpr std::size_t kMinStripedBytes = std::size_t{32} << 10U;
 /// A connection's sockets together hold about this many untransmitted bytes, unless it has a single
 /// socket on a short path. A slow socket therefore cannot collect pieces that others could send.
 constexpr std::size_t kUnsentBytes = std::size_t{512} << 10U;
@@ -73,7 +75,7 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
   };
   message->unwritten_pieces = piece_count(data.size(), message->next.piece_shift);
   if (unfinished_messages_++ == 0 && is_long_path_) socket_count_.resume(Clock::now());
-  has_large_messages_ |= message->unwritten_pieces > 1;
+  has_large_messages_ |= data.size() >= kMinStripedBytes;
   messages_.push_back(message);
   return {message, &message->completion};
 }
@@ -252,22 +254,21 @@ void Sender::adjust_sockets() {
 }
 
 void Sender::add_sockets() {
+  if (dialers_.empty() && lanes_.front()->socket.are_descriptors_scarce())
+    socket_count_.limit_to(static_cast<unsigned>(lanes_.size()));
   while (lanes_.size() + dialers_.size() < socket_count_.wanted())
     dialers_.emplace_back(endpoint_, options());
-  try {
-    for (auto dialer = dialers_.begin(); dialer != dialers_.end();) {
+  // No attempt is abandoned: the receiver may have accepted it, and would take its end for a fault.
+  for (auto dialer = dialers_.begin(); dialer != dialers_.end();) {
+    try {
       std::optional<GreetedSocket> greeted = dialer->poll();
-      if (!greeted) {
-        ++dialer;
-        continue;
-      }
-      add_lane(std::move(greeted->socket));
+      if (greeted) add_lane(std::move(greeted->socket));
+      dialer = greeted ? dialers_.erase(dialer) : dialer + 1;
+    } catch (const Error&) {
+      // Further sockets are optional. If the peer is gone, the existing ones will report that.
       dialer = dialers_.erase(dialer);
+      socket_count_.limit_to(static_cast<unsigned>(lanes_.size() + dialers_.size()));
     }
-  } catch (const Error&) {
-    // Further sockets are optional. If the peer is gone, the existing ones will report that.
-    dialers_.clear();
-    socket_count_.limit_to(static_cast<unsigned>(lanes_.size()));
   }
 }
 

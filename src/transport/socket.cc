@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <fcntl.h>
 #include <poll.h>
 #include <system_error>
 #include <unistd.h>
@@ -130,6 +131,15 @@ void Socket::limit_unsent(std::size_t bytes) const {
 // Any limit turns pacing on. This one is 17 Gbit/s, more than a socket reaches on a long path.
 void Socket::enable_pacing() const { set_option(SOL_SOCKET, SO_MAX_PACING_RATE, INT32_MAX); }
 
+// A new descriptor gets the lowest free number, which therefore bounds how many are in use.
+bool Socket::are_descriptors_scarce() const {
+  // NOLINTNEXTLINE(cppcoreguidelines-pro-type-vararg): POSIX
+  const int lowest_free = ::fcntl(descriptor_, F_DUPFD_CLOEXEC, 0);
+  if (lowest_free < 0) return true;
+  ::close(lowest_free);
+  return lowest_free > ::sysconf(_SC_OPEN_MAX) / 2;
+}
+
 Address Socket::local_address() const {
   sockaddr_storage storage{};
   auto* const address = reinterpret_cast<sockaddr*>(&storage);
@@ -144,13 +154,15 @@ TcpState Socket::state() const {
   ::getsockopt(descriptor_, IPPROTO_TCP, TCP_INFO, &info, &length);
   int queued = 0;
   ::ioctl(descriptor_, SIOCOUTQ, &queued);  // NOLINT(cppcoreguidelines-pro-type-vararg): POSIX
+  // Probes of a full receive window can be minutes apart, so a single open one means nothing.
+  const bool is_unanswered = info.tcpi_retransmits > 0 || info.tcpi_probes > 1;
   return {
       .min_round_trip_s = info.tcpi_min_rtt == UINT32_MAX ? 0 : info.tcpi_min_rtt * 1e-6,
       .round_trip_s = info.tcpi_rtt * 1e-6,
       .bytes_per_s = static_cast<double>(info.tcpi_delivery_rate),
       .unsent_bytes = info.tcpi_notsent_bytes,
       .unacknowledged_bytes = static_cast<std::size_t>(queued),
-      .unanswered_s = info.tcpi_retransmits > 0 ? info.tcpi_last_ack_recv * 1e-3 : 0,
+      .unanswered_s = is_unanswered ? info.tcpi_last_ack_recv * 1e-3 : 0,
   };
 }
 

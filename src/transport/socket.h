@@ -31,7 +31,7 @@ struct TcpState {
   double bytes_per_s = 0;   ///< the latest delivery rate
   std::size_t unsent_bytes = 0;
   std::size_t unacknowledged_bytes = 0;  ///< includes the unsent ones
-  double unanswered_s = 0;  ///< since the last acknowledgment, if TCP is retransmitting
+  double unanswered_s = 0;  ///< since the last acknowledgment, if TCP is waiting for one
 };
 
 class Socket {
@@ -67,6 +67,10 @@ class Socket {
   void limit_unsent(std::size_t bytes) const;
   /// Makes TCP spread each window over the round trip, instead of sending it in one burst.
   void enable_pacing() const;
+
+  /// Whether the process has used half of the descriptors that it may open. Optional sockets must
+  /// leave the rest to the job.
+  bool are_descriptors_scarce() const;
 
   Address local_address() const;
   TcpState state() const;

@@ -3,6 +3,7 @@
 import re
 import socket
 import threading
+import time
 
 import pytest
 from nccl.jobs import gradwire, sample, warnings
@@ -54,6 +55,22 @@ def test_a_host_that_falls_silent(start, two_hosts):
         assert_warns(rank, hosts, "stopped answering")
     ask_all(job.ranks, "abort world")
     job.finish("gradwire")
+
+
+def test_a_receiver_may_be_late_but_its_host_may_not_fall_silent(start, two_hosts):
+    is_down = threading.Event()
+    hosts = two_hosts(lambda packet: not is_down.is_set())
+    job = start([gradwire(timeout=2) | hosts.variables] * 2, hosts.prefixes)
+    sender, receiver = job.ranks
+    join(job.ranks, "world")
+    job.queue_send(sender, receiver, sample("u8", 40_000_000, 0))  # This fills TCP's window.
+    sender.tell("run")
+    time.sleep(2.5)
+    assert not warnings(sender)
+    is_down.set()
+    with pytest.raises(RankError, match="NCCL error"):
+        sender.answer()
+    assert_warns(sender, hosts, "stopped answering")
 
 
 def test_a_message_that_is_larger_than_its_receive(start, two_hosts):

@@ -1,6 +1,7 @@
 """ncclSend and ncclRecv deliver every byte."""
 
 import time
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -62,3 +63,20 @@ def test_a_late_receiver_gets_the_last_message_of_a_sender_that_leaves(start):
         sender.answer()
     assert_same_bytes(job.get(receiver, "data"), message(300_000, 0))
     job.finish("gradwire")
+
+
+def test_sends_use_several_sockets_and_threads_although_nccl_cuts_them_small(start):
+    counts = []
+    for sockets, threads in [(1, 1), (4, 2)]:
+        job = start([gradwire(sockets=sockets, threads=threads)] * 2)
+        sender, receiver = job.ranks
+        join(job.ranks, "world")
+        for _ in range(5):
+            job.queue_send(sender, receiver, message(9 * 2**20, 0))
+            ask_all(job.ranks, "run")
+        assert_same_bytes(job.get(receiver, "data"), message(9 * 2**20, 0))
+        process = Path(f"/proc/{receiver.process.pid}")
+        names = [path.read_text().strip() for path in process.glob("task/*/comm")]
+        counts.append((len(list((process / "fd").iterdir())), names.count("gradwire")))
+    assert counts[1][0] >= counts[0][0] + 3
+    assert [threads for _, threads in counts] == [0, 1]

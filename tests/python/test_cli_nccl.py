@@ -30,7 +30,7 @@ def job_variables(done):
 
 
 def test_the_command_gets_the_variables_and_keeps_its_library_path():
-    done = nccl("--", *SHOW)
+    done = nccl("--", *SHOW, NCCL_SOCKET_IFNAME="of-another-node")
     assert (job_variables(done), done.stderr) == (SELECTED, "")
     found = job_variables(nccl(*SHOW, LD_LIBRARY_PATH="/driver"))
     assert found == SELECTED | {"LD_LIBRARY_PATH": f"{FOLDER}:/driver"}
@@ -128,7 +128,7 @@ def test_infiniband_is_kept_unless_forced():
     prefix = ["unshare", "--map-root-user", "--mount", "sh", "-c", WITH_INFINIBAND, "sh"]
     if subprocess.run([*prefix, "true"], capture_output=True).returncode:
         pytest.skip("needs a mount namespace")
-    kept = nccl(*SHOW, prefix=prefix, NCCL_IB_DISABLE="0")
+    kept = nccl(*SHOW, prefix=prefix, NCCL_IB_DISABLE="0", NCCL_NET="gradwire")
     assert job_variables(kept) == {}
     assert re.search(r"is not used: .*InfiniBand or RoCE \(mlx5_0\).*--force", kept.stderr)
     forced = nccl("--force", *SHOW, prefix=prefix, NCCL_IB_DISABLE="0")

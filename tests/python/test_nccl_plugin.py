@@ -153,6 +153,17 @@ def test_a_violation_names_the_peer_and_the_cause(plugin, reference_sender, piec
     plugin.call("close_receiver", receiver)
 
 
+def test_a_failure_is_printed_once_however_often_nccl_polls(plugin, reference_sender, capfd):
+    peer, _, receiver = reference_sender()
+    peer.close()
+    request = plugin.receive(receiver, buffer := np.zeros(8, np.uint8))
+    for _ in range(3):
+        with pytest.raises(PluginError, match="closed"):
+            wait(plugin.test, request)
+    assert (len(capfd.readouterr().err.splitlines()), buffer.any()) == (1, False)
+    plugin.call("close_receiver", receiver)
+
+
 def test_another_version_is_an_error(reference_sender):
     with pytest.raises(PluginError, match=r"peer node7 .* runs gradwire 9\.9\.9") as caught:
         reference_sender("9.9.9")

@@ -2,13 +2,13 @@
 
 #include <algorithm>
 #include <array>
-#include <cmath>
 #include <fstream>
 #include <sched.h>
 #include <string>
 #include <thread>
+#include <unistd.h>
 
-#include "base/threads/cpu_quota.h"
+#include "base/threads/cpu_limits.h"
 
 namespace gradwire {
 namespace {
@@ -26,10 +26,11 @@ std::optional<double> quota_of_cgroup(const std::filesystem::path& folder) {
   return quota / period;
 }
 
-int cores_in_mask() {
+/// A `process` of 0 is the calling thread.
+int cores_in_mask([[maybe_unused]] pid_t process) {
 #ifdef __linux__
   std::array<cpu_set_t, 8> mask{};  // A single cpu_set_t is too small beyond 1,024 cores.
-  if (::sched_getaffinity(0, sizeof mask, mask.data()) == 0)
+  if (::sched_getaffinity(process, sizeof mask, mask.data()) == 0)
     return CPU_COUNT_S(sizeof mask, mask.data());
 #endif
   return static_cast<int>(std::thread::hardware_concurrency());
@@ -60,9 +61,19 @@ std::optional<double> cpu_quota(const std::filesystem::path& root) {
   return smallest;
 }
 
-int usable_cores() {
-  const double cores = cores_in_mask();
-  return std::max(1, static_cast<int>(std::min(cores, std::floor(cpu_quota().value_or(cores)))));
+int share_of_cores(const CpuLimits& limits, int ranks) {
+  ranks = std::max(ranks, 1);
+  int cores = std::min(limits.own_mask, std::max(limits.own_mask, limits.parent_mask) / ranks);
+  if (limits.quota && *limits.quota / ranks < cores)
+    cores = static_cast<int>(*limits.quota / ranks);
+  return std::max(cores, 1);
+}
+
+int usable_cores(int ranks) {
+  return share_of_cores({.own_mask = cores_in_mask(0),
+                         .parent_mask = cores_in_mask(::getppid()),
+                         .quota = cpu_quota()},
+                        ranks);
 }
 
 }  // namespace gradwire

@@ -5,7 +5,7 @@
 
 #include <gtest/gtest.h>
 
-#include "base/threads/cpu_quota.h"
+#include "base/threads/cpu_limits.h"
 #include "support/fake_root.h"
 
 namespace gradwire {
@@ -20,6 +20,14 @@ TEST(UsableCores, FollowsTheCpuMask) {
     cores = usable_cores();
   }).join();
   EXPECT_EQ(cores, 1);
+}
+
+TEST(UsableCores, RanksDivideASharedMaskAndTheQuotaButNotTheirOwnMasks) {
+  EXPECT_EQ(share_of_cores({.own_mask = 16, .parent_mask = 16, .quota = {}}, 4), 4);
+  EXPECT_EQ(share_of_cores({.own_mask = 12, .parent_mask = 96, .quota = {}}, 8), 12);
+  EXPECT_EQ(share_of_cores({.own_mask = 48, .parent_mask = 96, .quota = {}}, 8), 12);
+  EXPECT_EQ(share_of_cores({.own_mask = 96, .parent_mask = 96, .quota = 20.5}, 4), 5);
+  EXPECT_EQ(share_of_cores({.own_mask = 2, .parent_mask = 2, .quota = 0.5}, 4), 1);
 }
 
 TEST(CpuQuota, IsTheSmallestAlongTheCgroupPath) {

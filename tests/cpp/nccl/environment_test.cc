@@ -97,11 +97,11 @@ TEST_F(NcclEnvironment, ADeviceHasTheSpeedAndPciPathOfSysfs) {
   const Device card = describe_device(host()[1], root.path());
   EXPECT_EQ(card.megabits_per_s, 25000);
   EXPECT_EQ(card.pci_path, std::filesystem::canonical(root.path()) / "pci/0000:00:05.0");
-  EXPECT_EQ(card.default_sockets, 16U);
+  EXPECT_EQ(card.default_sockets.threads * card.default_sockets.per_thread, 16U);
   const Device loopback = describe_device(host()[0], root.path());
   EXPECT_EQ(loopback.megabits_per_s, 10000);
   EXPECT_EQ(loopback.pci_path, "");
-  EXPECT_EQ(loopback.default_sockets, 1U);
+  EXPECT_EQ(loopback.default_sockets.threads, 0U);
 }
 
 TEST_F(NcclEnvironment, AnRdmaDeviceCountsOnlyIfNcclCouldUseIt) {
@@ -121,24 +121,30 @@ TEST_F(NcclEnvironment, AnRdmaDeviceCountsOnlyIfNcclCouldUseIt) {
   EXPECT_EQ(find_rdma_device(root.path()), std::nullopt);
 }
 
-TEST_F(NcclEnvironment, TheRanksOfANodeShareItsCores) {
-  set("LOCAL_WORLD_SIZE", "1");
-  EXPECT_EQ(read_settings(1, 128).transport.threads, 8U);
+TEST_F(NcclEnvironment, ARankLeavesOneOfItsCoresToTheScript) {
+  set("LOCAL_WORLD_SIZE", "");
+  set("SLURM_STEP_TASKS_PER_NODE", "8(x2)");
+  EXPECT_EQ(ranks_on_node(), 8);
   set("LOCAL_WORLD_SIZE", "4");
-  EXPECT_EQ(read_settings(1, 16).transport.threads, 3U);
-  EXPECT_EQ(read_settings(1, 2).transport.threads, 1U);
+  EXPECT_EQ(ranks_on_node(), 4);
+  EXPECT_EQ(read_settings({}, 128).transport.threads, 8U);
+  EXPECT_EQ(read_settings({}, 4).transport.threads, 3U);
+  EXPECT_EQ(read_settings({}, 1).transport.threads, 1U);
   set("GRADWIRE_NCCL_THREADS", "5");
-  EXPECT_EQ(read_settings(1, 2).transport.threads, 5U);
+  EXPECT_EQ(read_settings({}, 2).transport.threads, 5U);
 }
 
 TEST_F(NcclEnvironment, AJobGetsAtLeastTheSocketsThatNcclWouldUse) {
-  EXPECT_EQ(read_settings(16, 2).transport.min_sockets, 16U);
+  const NcclSockets amazon{.threads = 2, .per_thread = 8};
+  EXPECT_EQ(read_settings({}, 2).transport.min_sockets, 1U);
+  EXPECT_EQ(read_settings(amazon, 2).transport.min_sockets, 16U);
   set("NCCL_SOCKET_NTHREADS", "4");
+  EXPECT_EQ(read_settings(amazon, 2).transport.min_sockets, 32U);
   set("NCCL_NSOCKS_PERTHREAD", "32");
-  EXPECT_EQ(read_settings(1, 2).transport.min_sockets, 64U);
+  EXPECT_EQ(read_settings({}, 2).transport.min_sockets, 64U);
   set("GRADWIRE_NCCL_SOCKETS", "3");
-  EXPECT_EQ(read_settings(16, 2).transport.min_sockets, 3U);
-  EXPECT_EQ(read_settings(16, 2).transport.max_sockets, 3U);
+  EXPECT_EQ(read_settings(amazon, 2).transport.min_sockets, 3U);
+  EXPECT_EQ(read_settings(amazon, 2).transport.max_sockets, 3U);
 }
 
 TEST_F(NcclEnvironment, ABadValueIsAnErrorThatNamesTheVariable) {
@@ -152,7 +158,7 @@ TEST_F(NcclEnvironment, ABadValueIsAnErrorThatNamesTheVariable) {
        }) {
     for (const char* const value : {"-1", "2x", "99999", "yes"}) {
       set(name, value);
-      EXPECT_THAT(testing::refusal(ErrorKind::invalid_argument, [] { read_settings(1, 2); }),
+      EXPECT_THAT(testing::refusal(ErrorKind::invalid_argument, [] { read_settings({}, 2); }),
                   ::testing::HasSubstr(name));
     }
     ::unsetenv(name);

@@ -159,9 +159,9 @@ class LoopbackConnection {
     return send;
   }
 
-  /// Transfers large messages until the sender uses this many sockets.
+  /// Transfers messages of the size of NCCL's sends until the sender uses this many sockets.
   void grow_to(unsigned sockets) {
-    const Bytes message(200000, 1);
+    const Bytes message(65536, 1);
     Bytes buffer(message.size());
     poll_until([&] { return transfer(message, buffer) && sender_->sockets_in_use() == sockets; });
   }

@@ -2,6 +2,7 @@
 #include <malloc.h>
 
 #include <gmock/gmock.h>
+#include <sys/resource.h>
 
 #include "support/transport_testing.h"
 
@@ -178,6 +179,23 @@ TEST(Transport, SmallMessagesNeedOneSocketAtEachEndAndNoListener) {
   Bytes buffer(64);
   connection.transfer(Bytes(64, 7), buffer);
   EXPECT_EQ(entries_in("/proc/self/fd") - before, 2);
+}
+
+TEST(Transport, FurtherSocketsLeaveHalfOfTheDescriptorsToTheJob) {
+  LoopbackConnection connection(transport_context({.min_sockets = 4, .max_sockets = 4}));
+  rlimit before{};
+  ::getrlimit(RLIMIT_NOFILE, &before);
+  const rlimit low{.rlim_cur = 200, .rlim_max = before.rlim_max};
+  ::setrlimit(RLIMIT_NOFILE, &low);
+  std::vector<Socket> others(101);
+  for (Socket& socket : others) socket = Socket::create(false);
+  const Bytes message(65536, 1);
+  Bytes buffer(message.size());
+  const std::ptrdiff_t descriptors = entries_in("/proc/self/fd");
+  for (int i = 0; i < 20; ++i) connection.transfer(message, buffer);
+  EXPECT_EQ(entries_in("/proc/self/fd"), descriptors);
+  EXPECT_TRUE(buffer == message);
+  ::setrlimit(RLIMIT_NOFILE, &before);
 }
 
 TEST(Transport, ThreadsAndMemoryDoNotGrowWithIdleConnections) {
