@@ -47,6 +47,7 @@ nav:
   - Guides:
       - Getting started:
           - guide/install.md
+          - guide/gpu.md
           - guide/network.md
           - guide/ddp.md
           - guide/fsdp.md
@@ -55,7 +56,6 @@ nav:
           - limitations.md
       - Training:
           - guide/nodes.md
-          - guide/gpu.md
           - guide/frameworks.md
           - guide/sharded-optimizer.md
           - guide/policies.md
@@ -90,6 +90,7 @@ nav:
           - reference/sharding.md
           - reference/lossy.md
           - reference/networks.md
+          - reference/nccl.md
           - reference/devices.md
           - reference/integrations.md
           - reference/backend.md
@@ -101,7 +102,9 @@ nav:
           - reference/format.md
           - reference/store-format.md
           - reference/exchange-protocol.md
+          - reference/transport-protocol.md
   - Benchmarks:
+      - benchmarks/nccl.md
       - benchmarks/training.md
       - benchmarks/accuracy.md
       - benchmarks/published.md
