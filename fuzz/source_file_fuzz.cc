@@ -45,8 +45,10 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   cli::OutputFile discarded({.path = "-", .overwrite = true});
   discarded.write(file);
   try {  // as a bare pickle too, whose length a mutation may change without breaking a zip file
-    const cli::ZipMembers members = {{"data.pkl", file}, {"data/0", file}, {"data/1", file}};
-    check_rebuilds(cli::interleaved(file, cli::torch_contents(members, "")), file);
+    const cli::ZipMember all{.name = {}, .data = file, .coding = cli::ZipMember::Coding::stored};
+    const cli::ZipMembers members = {{"data.pkl", all}, {"data/0", all}, {"data/1", all}};
+    check_rebuilds(cli::interleaved(file, cli::torch_contents(members, "", cli::Parser::current)),
+                   file);
   } catch (const gradwire::Error& error) {
     gradwire::fuzz::expect(error.kind() == gradwire::ErrorKind::corrupt, error.what());
   }

@@ -109,7 +109,8 @@ class Application {
 
   const TensorFiles& former_for(const FrameFile& frame, const std::string& below) {
     if (frame.kind() == SourceKind::files || frame.kind() == SourceKind::npy) {
-      for (const Parser parser : {Parser::current, Parser::legacy, Parser::legacy_without_zip64}) {
+      for (const Parser parser :
+           {Parser::current, Parser::release_0_3, Parser::legacy, Parser::legacy_without_zip64}) {
         const TensorFiles& former = open_former(frame, parser);
         if (has_same_parts(frame, FileReferences(former, below))) return former;
       }

@@ -34,10 +34,11 @@ bool applies_to(const RawLayout& layout, const InputFile& file) {
   if (may_be_raw(file)) return true;
   try {
     const InputBytes input(file.path);
-    return std::ranges::any_of(
-        read_source(file, input.bytes(), {}, Inflate::always).tensors, [&](const SourceTensor& t) {
-          return t.dtype == layout.dtype && layout.shape.value_or(t.shape) == t.shape;
-        });
+    return std::ranges::any_of(read_source(file, input.bytes(), layout, Inflate::always).tensors,
+                               [&](const SourceTensor& t) {
+                                 return t.dtype == layout.dtype &&
+                                        layout.shape.value_or(t.shape) == t.shape;
+                               });
   } catch (const Error&) {
     return true;  // the command itself reports the file
   }

@@ -51,6 +51,7 @@ class Encoder {
     output_->write(encoded_);
     output_->prepend(front);
 
+    warn_if_grown(source, label);
     const std::uint64_t needed = source.header.size() + full_bytes_;
     if (needed > default_file_limit(output_->size()) ||
         largest_ > default_max_output(output_->size())) {
@@ -62,6 +63,23 @@ class Encoder {
  private:
   /// Enough small tensors to keep all threads busy.
   static constexpr std::uint64_t kBatchBytes = std::uint64_t{8} << 20U;
+
+  void warn_if_grown(const Source& source, const std::string& label) const {
+    std::uint64_t file_bytes = 0;
+    for (const LayoutFile& file : source.files) {
+      if (file.path.empty() && source.files.size() > 1) continue;  // the merged shards
+      for (const Segment& segment : file.segments) file_bytes += segment.bytes;
+    }
+    const SourceTensor* largest = nullptr;
+    for (const SourceTensor& tensor : source.tensors) {
+      if (tensor.role != SourceTensor::Role::copy || tensor.tie != 0) continue;
+      if (largest == nullptr || tensor.bytes() > largest->bytes()) largest = &tensor;
+    }
+    if (largest == nullptr || output_->size() <= file_bytes + file_bytes / 10 + 4096) return;
+    report(label, fmt::format("warning: the output is larger than the input, because tensors such "
+                              "as {} are stored in addition to the bytes that they come from",
+                              in_quotes(largest->name)));
+  }
 
   void encode_batch() {
     if (batch_.empty()) return;

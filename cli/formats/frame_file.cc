@@ -70,6 +70,7 @@ void FrameFile::list_tensors() {
            fmt::format("tensor {}: the tensors together exceed 2^64 bytes", in_quotes(info.name)));
     }
     data_bytes_ += info.original_bytes;
+    if (is_delta(i)) delta_bytes_ += info.original_bytes;
   }
 }
 
@@ -217,6 +218,10 @@ void FrameFile::check_budget() const {
 
 void FrameFile::check_budget(std::uint64_t bytes) const {
   check_limit(bytes, default_max_output(bytes_.size()));
+}
+
+void FrameFile::check_interleaved(std::uint64_t bytes) const {
+  check_budget(bytes - std::min(bytes, delta_bytes_));
 }
 
 std::uint64_t default_file_limit(std::uint64_t compressed_bytes) {

@@ -62,6 +62,8 @@ class FrameFile {
   /// Throws Error(limit) when header and tensors are more bytes than the caller of the program
   /// allows. Deltas do not count: they restore to as much as their references have.
   void check_budget() const;
+  /// Throws Error(limit) unless entries of so many bytes may be in memory together.
+  void check_interleaved(std::uint64_t bytes) const;
   /// Throws ReferenceError for a delta that has no reference of its size, as read() does.
   void check_references() const;
 
@@ -84,6 +86,7 @@ class FrameFile {
   std::vector<TensorInfo> infos_;
   Layout layout_;
   std::uint64_t data_bytes_ = 0;
+  std::uint64_t delta_bytes_ = 0;  ///< as large as their references, so no limit counts them
 };
 
 /// The limit on a decompressed file without --max-output. Files are written tensor by tensor, so

@@ -106,6 +106,7 @@ LayoutFile MergedSource::add(const Source& part, const std::string& path,
     const bool is_weight = weight_prefix && i < part.tensors.size();
     std::vector<SourceTensor>& list = is_weight ? source_.tensors : source_.attachments;
     indices.push_back(list.size() + (is_weight ? 0 : weight_count_));
+    if (!is_weight && part.entry(i).role == SourceTensor::Role::copy) continue;
     list.emplace_back(part.entry(i))
         .name.insert(0, is_weight ? *weight_prefix : fmt::format("#{}:", valid_utf8(path)));
   }

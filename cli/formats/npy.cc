@@ -26,7 +26,7 @@ struct NpyType {
   DType dtype;
 };
 
-/// ml_dtypes writes its types as void ("V"); as nothing is computed, a wrong guess loses nothing.
+/// ml_dtypes writes its types as void ("V"). It has only one of two bytes, but many of one byte.
 constexpr std::array<NpyType, 15> kTypes{{
     {"<f4", DType::f32},
     {"<V2", DType::bf16},
@@ -143,6 +143,7 @@ SourceTensor npy_tensor(const NpyParts& layout, std::uint64_t size) {
   SourceTensor tensor{std::string(kSingleName), dtype.value_or(DType::u8), {data_bytes}, {}};
   const bool has_shape = dtype && dict.shape.size() <= kMostDimensions;
   if (dtype) tensor.shape = has_shape ? dict.shape : Dimensions{data_bytes / element_bytes};
+  tensor.is_dtype_assumed = dtype == DType::f8_e4m3;
   tensor.is_big_endian = dtype && dict.descr[0] == '>';
   if (dict.fortran_order && has_shape) {
     tensor.strides = row_major_strides({dict.shape.rbegin(), dict.shape.rend()});
@@ -182,6 +183,7 @@ SourceTensor read_deflated_npy(ByteSpan stream, std::uint64_t size) {
   SourceTensor tensor = npy_tensor(layout, size);
   tensor.prefix.assign(start.begin(), start.end() - std::ssize(layout.data));
   tensor.data = stream;
+  tensor.inflated = {.offset = tensor.prefix.size(), .bytes = size - tensor.prefix.size()};
   if (tensor.prefix.size() + tensor.bytes() != size)
     fail(ErrorKind::corrupt, "other bytes follow the npy array");
   return tensor;

@@ -1,5 +1,7 @@
 #include "formats/pickle.h"
 
+#include <algorithm>
+#include <ranges>
 #include <unordered_map>
 #include <utility>
 
@@ -9,16 +11,18 @@ namespace {
 /// The stack machine that Python's pickletools module documents.
 class PickleMachine {
  public:
-  explicit PickleMachine(Cursor& in) : in_(&in) {}
+  PickleMachine(Cursor& in, Parser parser)
+      : in_(&in), parser_(parser), is_current_(parser == Parser::current) {
+    if (!is_current_) return;
+    for (const char* const name : {"None", "True", "False"}) push(Kind::constant, name);
+    stack_.clear();
+  }
 
   Pickle run() {
-    // These bound the memory, and leave room for about 100,000 tensors.
-    constexpr std::size_t kMaxSteps = std::size_t{1} << 23U;
-    constexpr std::size_t kMaxValues = std::size_t{1} << 21U;
     for (std::size_t steps = 0;; ++steps) {
-      in_->require(steps < kMaxSteps && values_.size() < kMaxValues, "too many objects");
+      check_size(steps);
       const std::uint64_t opcode = in_->integer(1);
-      if (opcode == '.') return {.values = std::move(values_), .root = top()};
+      if (opcode == '.') return {.values = std::move(values_), .root = top(), .parser = parser_};
       step(opcode);
     }
   }
@@ -26,6 +30,16 @@ class PickleMachine {
  private:
   using Kind = PickleValue::Kind;
   using Indices = std::vector<std::uint32_t>;
+
+  /// Bounds the memory. An object takes about 150 bytes, and a tensor about 20 objects.
+  void check_size(std::size_t steps) const {
+    constexpr std::size_t kMaxValues = std::size_t{1} << 23U;
+    if (!is_current_)
+      in_->require(steps < kMaxValues && values_.size() < kMaxValues / 4, "too many objects");
+    if (std::max({values_.size(), memo_.size(), marks_.size()}) < kMaxValues) return;
+    fail(ErrorKind::limit,
+         "the pickle has more than 8 million objects; save long lists of them as tensors");
+  }
 
   void step(std::uint64_t opcode) {
     switch (opcode) {
@@ -44,14 +58,15 @@ class PickleMachine {
       case '1':  // POP_MARK
         pop(since_mark());
         break;
-      case 'N':   // NONE
+      case 'N':  // NONE
+        stack_.push_back(is_current_ ? 1 : 0);
+        break;
       case 0x88:  // NEWTRUE
       case 0x89:  // NEWFALSE
-        stack_.push_back(0);
+        stack_.push_back(is_current_ ? static_cast<std::uint32_t>(opcode - 0x86) : 0);
         break;
       case 'G':  // BINFLOAT
-        in_->take(8);
-        stack_.push_back(0);
+        push_encoded(Kind::real, in_->take(8));
         break;
       case 'K':  // BININT1
         push_integer(1, false);
@@ -121,6 +136,7 @@ class PickleMachine {
       case 'R':   // REDUCE
       case 0x81:  // NEWOBJ
         combine(Kind::call, &PickleValue::inputs, 2);
+        if (is_current_) take_pairs(values_.back());
         break;
       case 0x92:  // NEWOBJ_EX
         combine(Kind::call, &PickleValue::inputs, 3);
@@ -133,10 +149,10 @@ class PickleMachine {
         break;
       case 'q':  // BINPUT
       case 'r':  // LONG_BINPUT
-        memo_[in_->integer(opcode == 'q' ? 1 : 4)] = top();
+        memo_[in_->integer(opcode == 'q' ? 1 : 4)] = memoized();
         break;
       case 0x94:  // MEMOIZE
-        memo_.emplace(memo_.size(), top());
+        memo_.emplace(memo_.size(), memoized());
         break;
       case 'h':  // BINGET
       case 'j':  // LONG_BINGET
@@ -161,11 +177,54 @@ class PickleMachine {
 
   void push_integer(std::size_t width, bool is_signed) {
     const ByteSpan bytes = in_->take(width);
-    if (width > 8 || (is_signed && width > 0 && bytes.back() >= 128)) {
+    if (width > 8) {
       stack_.push_back(0);
+    } else if (is_signed && width > 0 && bytes.back() >= 128) {
+      push_encoded(Kind::negative, bytes);
     } else {
       push(Kind::integer).number = Cursor(bytes, "pickle").integer(width);
     }
+  }
+
+  void push_encoded(Kind kind, ByteSpan bytes) {
+    if (is_current_) {
+      push(kind, as_text(bytes));
+    } else {
+      stack_.push_back(0);
+    }
+  }
+
+  /// Python 2 pickles an OrderedDict as a call with a list of [key, value] lists.
+  void take_pairs(PickleValue& call) {
+    const Indices& arguments = values_[call.inputs[1]].items;
+    const std::string_view callee = values_[call.inputs[0]].text;
+    if ((callee != "OrderedDict" && callee != "dict") || arguments.size() != 1) return;
+    Indices& list = values_[arguments.front()].items;
+    const auto is_pair = [&](std::uint32_t item) { return values_[item].items.size() == 2; };
+    for (const std::uint32_t item : std::exchange(list, {})) {
+      if (!is_pair(item)) {
+        list.push_back(item);
+        continue;
+      }
+      call.pairs.insert(call.pairs.end(), values_[item].items.begin(), values_[item].items.end());
+    }
+  }
+
+  /// Frees a batch of numbers that is too long for a shape, and has no tensor to be the key of.
+  void forget_numbers(Indices& batch) {
+    constexpr std::size_t kLongBatch = 64;
+    const auto is_number = [&](std::uint32_t i) { return values_[i].kind < Kind::string; };
+    if (batch.size() < kLongBatch || !std::ranges::all_of(batch, is_number)) return;
+    for (std::uint32_t& index : std::views::reverse(batch)) {
+      if (index != values_.size() - 1 || index <= last_shared_) continue;
+      values_.pop_back();
+      index = 0;
+    }
+  }
+
+  std::uint32_t memoized() {
+    last_shared_ = std::max(last_shared_, top());
+    return top();
   }
 
   std::uint32_t top() const {
@@ -194,13 +253,18 @@ class PickleMachine {
   }
 
   void extend(Indices PickleValue::* member, std::size_t count) {
-    const Indices popped = pop(count);
+    Indices popped = pop(count);
+    if (is_current_) forget_numbers(popped);
     Indices& target = values_[top()].*member;
     target.insert(target.end(), popped.begin(), popped.end());
   }
 
   Cursor* in_;
-  std::vector<PickleValue> values_ = {PickleValue()};  ///< the first stands for all of kind `other`
+  Parser parser_;
+  bool is_current_;
+  /// The first stands for all of kind `other`, and the constants follow it.
+  std::deque<PickleValue> values_ = {PickleValue()};
+  std::uint32_t last_shared_ = 3;  ///< no later value is a constant or in the memo
   Indices stack_;
   std::vector<std::size_t> marks_;
   std::unordered_map<std::uint64_t, std::uint32_t> memo_;
@@ -208,6 +272,6 @@ class PickleMachine {
 
 }  // namespace
 
-Pickle read_pickle(Cursor& in) { return PickleMachine(in).run(); }
+Pickle read_pickle(Cursor& in, Parser parser) { return PickleMachine(in, parser).run(); }
 
 }  // namespace gradwire::cli

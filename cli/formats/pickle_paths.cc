@@ -1,5 +1,6 @@
 #include "formats/pickle_paths.h"
 
+#include <bit>
 #include <deque>
 #include <vector>
 
@@ -31,6 +32,31 @@ std::vector<bool> find_relevant(const Pickle& pickle,
     pending.insert(pending.end(), parents[index].begin(), parents[index].end());
   }
   return relevant;
+}
+
+/// What Python's str() gives for a key, or its repr() within a tuple. Empty for other objects.
+std::string key_text(const Pickle& pickle, const PickleValue& key, bool is_in_tuple) {
+  using Kind = PickleValue::Kind;
+  const ByteSpan bytes = as_bytes(key.text);
+  if (key.kind == Kind::integer) return std::to_string(key.number);
+  if (key.kind == Kind::negative) {
+    const std::uint64_t sign = ~std::uint64_t{0} << (8 * bytes.size() - 1);
+    const std::uint64_t bits = Cursor(bytes, "pickle").integer(bytes.size()) | sign;
+    return std::to_string(static_cast<std::int64_t>(bits));
+  }
+  if (key.kind == Kind::real) {
+    std::uint64_t bits = 0;
+    for (const std::uint8_t byte : bytes) bits = (bits << 8U) | byte;
+    const std::string text = fmt::format("{}", std::bit_cast<double>(bits));
+    return text.find_first_of(".en") == std::string::npos ? text + ".0" : text;
+  }
+  const std::string text(key.text.substr(0, kMaxKeyBytes));
+  if (is_in_tuple) return key.kind == Kind::string ? "'" + text + "'" : text;
+  if (key.kind != Kind::container || pickle.parser != Parser::current) return text;
+  std::string items;
+  for (std::size_t i = 0; i < key.items.size() && items.size() < kMaxKeyBytes; ++i)
+    items += (i == 0 ? "" : ", ") + key_text(pickle, pickle.values[key.items[i]], true);
+  return fmt::format("({}{})", items, key.items.size() == 1 ? "," : "");
 }
 
 class PathWalk {
@@ -68,13 +94,13 @@ class PathWalk {
 
   void follow_children(const PickleValue& value, bool is_argument_list) {
     for (const std::uint32_t input : value.inputs) follow(input, "", true);
-    for (std::size_t i = 0; i < value.items.size(); ++i)
-      follow(value.items[i], is_argument_list ? "" : std::to_string(i), false);
+    for (std::size_t i = 0; i < value.items.size(); ++i) {
+      if (relevant_[value.items[i]])
+        follow(value.items[i], is_argument_list ? "" : std::to_string(i), false);
+    }
     for (std::size_t i = 0; i + 1 < value.pairs.size(); i += 2) {
-      const PickleValue& key = pickle_->values[value.pairs[i]];
-      const std::string number = std::to_string(key.number);
-      follow(value.pairs[i + 1],
-             key.kind == PickleValue::Kind::integer ? std::string_view(number) : key.text, false);
+      if (!relevant_[value.pairs[i + 1]]) continue;
+      follow(value.pairs[i + 1], key_text(*pickle_, pickle_->values[value.pairs[i]], false), false);
     }
   }
 

@@ -64,6 +64,7 @@ class SegmentWriter {
       progress.advance(bytes);
       written += bytes;
       if (written < data.size()) continue;
+      open_bytes_ -= data.size();
       if (data.capacity() > spare_.capacity()) data.swap(spare_);
       open_.erase(index);
     }
@@ -71,17 +72,18 @@ class SegmentWriter {
 
  private:
   void decode(std::size_t index, Bytes& data) {
-    // The writer interleaves tensors with one block at a time.
-    if (open_.size() > 2)
-      fail(ErrorKind::corrupt, "file layout: more than two entries are interleaved");
+    // Beyond one tensor and one block, these are views that share a storage.
+    if (open_.size() > 2) frame_.check_interleaved(open_bytes_ + frame_.info(index).original_bytes);
     if (frame_.info(index).original_bytes > kBlockBytes) data.swap(spare_);
     frame_.read(index, data);
     to_file_bytes(frame_.layout().entries[index], frame_.info(index).dtype,
                   frame_.info(index).shape, data);
+    open_bytes_ += data.size();
   }
 
   const FrameFile& frame_;
   std::map<std::size_t, std::pair<Bytes, std::uint64_t>> open_;
+  std::uint64_t open_bytes_ = 0;
   Bytes spare_;
 };
 

@@ -9,6 +9,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "formats/coverage.h"
 #include "formats/deflate.h"
 #include "formats/safetensors_header.h"
 #include "formats/torch.h"
@@ -16,6 +17,7 @@
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/text.h"
+#include "io/weight_names.h"
 
 namespace gradwire::cli {
 
@@ -94,7 +96,7 @@ void concatenate(std::span<const ByteSpan> pieces, std::span<std::uint8_t> out) 
 }
 
 void inflate_elements(const SourceTensor& tensor, std::span<std::uint8_t> out) {
-  Bytes skipped(tensor.prefix.size());
+  Bytes skipped(tensor.inflated->offset);
   inflate_into(tensor.data, skipped, out);
 }
 
@@ -104,26 +106,64 @@ bool is_worth_inflating(const Contents& contents) {
   std::uint64_t before = 0, after = 0;
   Bytes scratch;
   for (const SourceTensor& tensor : contents.tensors) {
-    if (!tensor.is_deflated()) continue;
+    if (!tensor.is_deflated() || tensor.role == SourceTensor::Role::copy) continue;
     before += tensor.data.size() + kFrameOverhead;
     after += compress(tensor.view(scratch)).size();
-    if (tensor.is_big_endian || !tensor.strides.empty()) inflate_elements(tensor, scratch);
-    if (as_text(deflated(tensor.prefix, scratch)) != as_text(tensor.data)) return false;
-    release_pages(tensor.data);
   }
   return after <= before;
 }
 
+bool can_be_deflated_again(const SourceTensor& tensor) {
+  if (!tensor.is_deflated() || tensor.role == SourceTensor::Role::copy) return true;
+  Bytes content(tensor.prefix.size() + tensor.bytes());
+  inflate_into(tensor.data, content, {});
+  if (crc32_of(content) != tensor.inflated->crc)
+    fail(ErrorKind::corrupt,
+         fmt::format("the zip member of {} is damaged", in_quotes(tensor.name)));
+  const ByteSpan elements = ByteSpan(content).subspan(tensor.prefix.size());
+  const bool is_same = as_text(deflated(tensor.prefix, elements)) == as_text(tensor.data);
+  release_pages(tensor.data);
+  return is_same;
+}
+
 Contents read_zip(ByteSpan bytes, Inflate inflate, Parser parser) {
   Contents contents = zip_contents(bytes, parser);
-  if (inflate == Inflate::always || (inflate == Inflate::if_useful && is_worth_inflating(contents)))
+  std::vector<SourceTensor>& tensors = contents.tensors;
+  if (inflate == Inflate::always) return contents;
+  if (inflate == Inflate::required) {
+    std::erase_if(tensors, [](const SourceTensor& t) {
+      return t.role == SourceTensor::Role::padding && !can_be_deflated_again(t);
+    });
+    for (SourceTensor& tensor : tensors) {
+      if (tensor.role == SourceTensor::Role::tensor && !can_be_deflated_again(tensor))
+        tensor.role = SourceTensor::Role::copy;
+    }
     return contents;
-  if (std::erase_if(contents.tensors, [](const SourceTensor& t) { return t.is_deflated(); }) > 0) {
-    contents.unread.emplace_back(
-        ErrorKind::limit,
-        "its deflated arrays are not listed as tensors; use numpy.savez, not savez_compressed");
+  }
+  if (inflate == Inflate::if_useful && is_worth_inflating(contents) &&
+      std::ranges::all_of(tensors, can_be_deflated_again))
+    return contents;
+  if (std::erase_if(tensors, [](const SourceTensor& t) { return t.is_deflated(); }) > 0) {
+    contents.unread.emplace_back(ErrorKind::limit,
+                                 "its deflated arrays are not listed as tensors; use numpy.savez, "
+                                 "not savez_compressed, and do not zip a torch.save file again");
   }
   return contents;
+}
+
+/// NumPy writes the one-byte types of ml_dtypes alike, so --dtype may tell which one it is.
+void settle_assumed_dtypes(const RawLayout& raw, Contents& contents) {
+  for (SourceTensor& tensor : contents.tensors) {
+    if (!tensor.is_dtype_assumed) continue;
+    if (raw.dtype && element_size(*raw.dtype) == 1) {
+      tensor.dtype = *raw.dtype;
+      continue;
+    }
+    contents.notes.push_back(
+        fmt::format("the header of {} names no type, so f8_e4m3 is assumed; for a .npy file, "
+                    "--dtype chooses f8_e4m3, f8_e4m3fnuz, f8_e5m2fnuz, f8_e8m0 or u8",
+                    in_quotes(tensor.name)));
+  }
 }
 
 void restore_legacy_names(std::vector<SourceTensor>& tensors) {
@@ -140,7 +180,8 @@ void restore_legacy_names(std::vector<SourceTensor>& tensors) {
 /// that are not tied must stay in proportion to the file.
 void add_copies(std::vector<SourceTensor> copies, std::uint64_t file_bytes, Source& source) {
   const auto view_of = [](const SourceTensor& t) {
-    return std::tuple(t.data.data(), t.dtype, t.shape, t.strides);
+    return std::tuple(t.data.data(), t.inflated ? t.inflated->offset : 0, t.dtype, t.shape,
+                      t.strides);
   };
   if (copies.empty()) return;
   std::map<decltype(view_of(copies.front())), std::size_t> first;
@@ -178,20 +219,21 @@ LayoutEntry SourceTensor::layout() const {
     entry = {is_big_endian ? Transform::swap_and_deflate : Transform::deflate, data.size(),
              crc32_of(data), prefix};
   }
-  if (!strides.empty()) entry.axes = axes_in_memory_order(strides);
+  const Dimensions axes = axes_in_memory_order(strides);
+  if (!std::ranges::is_sorted(axes)) entry.axes = axes;
   return entry;
 }
 
 void SourceTensor::copy_to(std::span<std::uint8_t> out) const {
   if (!strides.empty()) {
-    Bytes inflated(is_deflated() ? out.size() : 0);
-    if (is_deflated()) inflate_elements(*this, inflated);
-    gather(is_deflated() ? inflated : data, shape, strides, element_size(dtype), out);
+    Bytes elements(is_deflated() ? inflated->bytes : 0);
+    if (is_deflated()) inflate_elements(*this, elements);
+    gather(is_deflated() ? elements : data, shape, strides, element_size(dtype), out);
     release_pages(data);
   } else if (is_deflated()) {
     inflate_elements(*this, out);
   } else {
-    concatenate(is_block() ? std::span(pieces) : std::span(&data, 1), out);
+    concatenate(is_block() ? std::span(pieces) : places(), out);
   }
   if (is_big_endian) swap_bytes(out, dtype);
 }
@@ -206,31 +248,41 @@ TensorView SourceTensor::view(Bytes& scratch) const {
 Source interleaved(ByteSpan bytes, Contents contents) {
   using Role = SourceTensor::Role;
   Source source{SourceKind::files, {}, {}, {}, {}, std::move(contents.unread)};
+  source.notes = std::move(contents.notes);
   std::unordered_set<std::string> names;
   const auto unique = [&](std::string name) {
     while (!names.insert(name).second) name += fmt::format("#{}", names.size());
     return name;
   };
+  const auto give_name = [&](SourceTensor& tensor) {
+    const std::string wanted = valid_utf8(tensor.name);
+    tensor.name = unique(wanted);
+    if (tensor.name == wanted) return;
+    source.notes.push_back(fmt::format("several tensors have the name {}, so one is listed as {}",
+                                       in_quotes(wanted), in_quotes(tensor.name)));
+  };
   std::vector<SourceTensor> parts, copies;
   for (SourceTensor& tensor : contents.tensors)
     (tensor.role == Role::copy ? copies : parts).push_back(std::move(tensor));
   std::ranges::stable_sort(parts, {}, [](const SourceTensor& t) { return t.data.data(); });
-  std::vector<std::pair<Role, std::size_t>> order;  // of the file: a list, and the index in it
-  const std::uint8_t* end = bytes.data();
+  std::vector<std::tuple<ByteSpan, Role, std::size_t>> order;  // a list, and the index in it
+  Coverage coverage;
   for (SourceTensor& tensor : parts) {
-    if (tensor.data.data() < end) {
+    if (!coverage.claim(tensor.places())) {
       source.unread.emplace_back(ErrorKind::corrupt,
                                  fmt::format("tensor {} overlaps another", in_quotes(tensor.name)));
       continue;
     }
-    end = tensor.data.data() + tensor.data.size();
-    tensor.name = unique(valid_utf8(tensor.name));
+    give_name(tensor);
     std::vector<SourceTensor>& list =
         tensor.role == Role::padding ? source.attachments : source.tensors;
-    order.emplace_back(tensor.role, list.size());
+    for (const ByteSpan run : tensor.places()) order.emplace_back(run, tensor.role, list.size());
     list.push_back(std::move(tensor));
   }
-  for (SourceTensor& copy : copies) copy.name = unique(valid_utf8(copy.name));
+  std::ranges::stable_sort(order, {}, [](const auto& place) {
+    return std::pair(std::get<ByteSpan>(place).data(), std::get<ByteSpan>(place).size());
+  });
+  for (SourceTensor& copy : copies) give_name(copy);
   add_copies(std::move(copies), bytes.size(), source);
 
   std::vector<Segment>& segments = source.files.emplace_back().segments;
@@ -249,10 +301,9 @@ Source interleaved(ByteSpan bytes, Contents contents) {
       gap = gap.subspan(count);
     }
   };
-  end = bytes.data();
-  for (const auto& [role, index] : order) {
+  const std::uint8_t* end = bytes.data();
+  for (const auto& [data, role, index] : order) {
     const std::size_t entry = index + (role == Role::padding ? source.tensors.size() : 0);
-    const ByteSpan data = source.entry(entry).data;
     add_gap({end, data.data()});
     segments.push_back({entry, data.size()});
     end = data.data() + data.size();
@@ -288,25 +339,31 @@ Source read_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw, 
     refuse_lfs_pointer(bytes);
     if (is_npy || looks_like_npy(bytes)) {
       contents = read_npy(bytes);
+      settle_assumed_dtypes(raw, contents);
       const SourceTensor& array = contents.tensors.front();
       if (may_have_kind && array.is_plain() &&
           array.data.data() + array.data.size() == bytes.data() + bytes.size())
-        return {SourceKind::npy, bytes.first(bytes.size() - array.data.size()), {array}};
+        return {.kind = SourceKind::npy,
+                .header = bytes.first(bytes.size() - array.data.size()),
+                .tensors = {array},
+                .notes = contents.notes};
     } else if (has_header) {
       Source source = read_safetensors(bytes);
       if (may_have_kind) return source;
       contents.tensors = std::move(source.tensors);
     } else if (as_text(bytes).starts_with("PK\3\4")) {
       contents = read_zip(bytes, inflate, parser);
+      settle_assumed_dtypes({}, contents);
     } else if (looks_like_legacy_torch(bytes)) {
-      contents = legacy_torch_contents(bytes);
+      contents = legacy_torch_contents(bytes, parser);
     }
   } catch (const Error& error) {
     const bool must_parse = is_npy || (has_header && is_standard_stream(file.path));
     if (must_parse && error.kind() != ErrorKind::unsupported) throw;
     contents.unread.push_back(error);
   }
-  if (parser != Parser::current) restore_legacy_names(contents.tensors);
+  if (parser >= Parser::legacy) restore_legacy_names(contents.tensors);
+  if (!file.is_named && is_random_state(file.path)) contents.notes.clear();
   return interleaved(bytes, std::move(contents));
 }
 

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "formats/layout.h"
+#include "formats/parser.h"
 #include "gradwire/error.h"
 #include "gradwire/frame.h"
 #include "io/paths.h"
@@ -32,7 +33,17 @@ struct SourceTensor {
   bool is_big_endian = false;
   /// Set instead of `data` for a block: bytes from between the tensors, concatenated.
   std::vector<ByteSpan> pieces = {};
-  /// If not empty, `data` is a deflate stream of these bytes and then the elements.
+  /// If not empty, the parts of `data` that are the tensor's own; others lie in between.
+  std::vector<ByteSpan> runs = {};
+
+  /// Where the elements are once a stream is inflated, from the first to the last.
+  struct Extent {
+    std::uint64_t offset = 0;
+    std::uint64_t bytes = 0;
+    std::uint32_t crc = 0;  ///< of all that the stream holds
+  };
+  /// If set, `data` is a deflate stream. Except in a copy, it holds `prefix` and the elements.
+  std::optional<Extent> inflated = std::nullopt;
   Bytes prefix = {};
 
   /// Empty if the elements are in row-major order.
@@ -40,7 +51,7 @@ struct SourceTensor {
 
   enum class Role {
     tensor,
-    copy,     ///< a view with gaps, or of bytes that another tensor has; no part of the file
+    copy,     ///< no part of the file, whose other entries hold its elements once more
     padding,  ///< the rest of a storage that has views; it becomes an attachment
   };
   Role role = Role::tensor;
@@ -49,12 +60,17 @@ struct SourceTensor {
   /// What Parser::legacy adds to the name of a tensor with strides.
   std::string_view legacy_suffix = {};
 
+  /// The file gives the size of an element but not its type.
+  bool is_dtype_assumed = false;
+
   bool is_block() const { return !pieces.empty(); }
-  bool is_deflated() const { return !prefix.empty(); }
+  bool is_deflated() const { return inflated.has_value(); }
   /// Whether `data` holds the elements as they are.
   bool is_plain() const {
-    return !is_block() && !is_big_endian && !is_deflated() && strides.empty();
+    return !is_block() && !is_big_endian && !is_deflated() && strides.empty() && runs.empty();
   }
+  /// The bytes of the file that it stands for.
+  std::span<const ByteSpan> places() const { return runs.empty() ? std::span(&data, 1) : runs; }
   std::uint64_t bytes() const;
   /// How to get the file's bytes back from the elements.
   LayoutEntry layout() const;
@@ -76,6 +92,7 @@ struct Source {
   std::vector<SourceTensor> attachments = {};
   std::vector<LayoutFile> files = {};
   std::vector<Error> unread = {};  ///< as in Contents
+  std::vector<std::string> notes = {};
 
   /// Entries are the tensors, then the attachments.
   std::size_t entries() const { return tensors.size() + attachments.size(); }
@@ -91,16 +108,13 @@ struct Contents {
   /// for what is no tensor, such as an array of objects, `limit` for a sound tensor that cannot be
   /// listed, and `corrupt` or `truncated` for damage.
   std::vector<Error> unread = {};
+  /// Where the tensors differ from what the file's own loader would give.
+  std::vector<std::string> notes = {};
 };
 
 /// A source of kind `files` for a file that holds these tensors anywhere within `bytes`. Makes
 /// names unique.
 Source interleaved(ByteSpan bytes, Contents contents);
-
-/// Deltas find their references by name, so those of earlier releases need the parser that they
-/// were made with. It lists tensors in memory order, as NAME.T or NAME.permuted, and no copies.
-/// With the minizip of Debian 12, it also missed what needs zip64.
-enum class Parser { current, legacy, legacy_without_zip64 };
 
 /// How to read a file that says nothing about itself.
 struct RawLayout {
@@ -108,13 +122,15 @@ struct RawLayout {
   std::optional<std::vector<std::uint64_t>> shape;  ///< absent: one dimension
 };
 
-/// Whether --dtype applies: to arguments other than folders, .safetensors and .npy files.
+/// Whether --dtype makes a raw array of it: true for arguments other than folders, .safetensors and
+/// .npy files.
 bool may_be_raw(const InputFile& file);
 
 /// When the deflated arrays of a zip file count as tensors.
 enum class Inflate {
   never,      ///< for lossy methods: other values would deflate to another size
   if_useful,  ///< if the file can be recreated from them, and does not grow
+  required,   ///< for subscribers; as copies if the file cannot be recreated from them
   always,     ///< for a file that is only read, which saves the slow test
 };
 

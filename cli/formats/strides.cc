@@ -4,6 +4,7 @@
 #include <cstring>
 #include <functional>
 #include <numeric>
+#include <ranges>
 
 namespace gradwire::cli {
 namespace {
@@ -46,6 +47,29 @@ Dimensions permuted(const Dimensions& values, const Dimensions& axes) {
   Dimensions result;
   for (const std::uint64_t axis : axes) result.push_back(values[axis]);
   return result;
+}
+
+std::vector<ByteSpan> runs_of(ByteSpan data, const Dimensions& shape, const Dimensions& strides,
+                              std::size_t width, std::uint64_t least_bytes, std::uint64_t most) {
+  Dimensions starts = {0};
+  std::uint64_t run = width;
+  const Dimensions axes = axes_in_memory_order(strides);
+  for (const std::uint64_t axis : std::views::reverse(axes)) {
+    if (shape[axis] == 1) continue;
+    const std::uint64_t step = strides[axis] * width;
+    if (starts.size() == 1 && step == run) {
+      run *= shape[axis];
+      continue;
+    }
+    const std::size_t inner = starts.size();
+    if (step < starts.back() + run || run < least_bytes || shape[axis] > most / inner) return {};
+    for (std::size_t i = inner; i < inner * shape[axis]; ++i)
+      starts.push_back(starts[i - inner] + step);
+  }
+  std::vector<ByteSpan> runs;
+  runs.reserve(starts.size());
+  for (const std::uint64_t start : starts) runs.push_back(data.subspan(start, run));
+  return runs;
 }
 
 // Copies short pieces of lines along one axis, so that a transposition stays within the cache.

@@ -52,8 +52,9 @@ const SourceTensor* TensorFile::find(const std::string& name, DType dtype,
   if (found == by_name_.end()) return nullptr;
   const SourceTensor& tensor = *found->second;
   // Version 0.1.0 stored the dtypes after `boolean` as bytes.
-  const bool has_dtype =
-      tensor.dtype == dtype || (dtype == DType::u8 && tensor.dtype > DType::boolean);
+  const bool has_dtype = tensor.dtype == dtype ||
+                         (tensor.is_dtype_assumed && element_size(dtype) == 1) ||
+                         (dtype == DType::u8 && tensor.dtype > DType::boolean);
   return has_dtype && tensor.bytes() == bytes ? &tensor : nullptr;
 }
 

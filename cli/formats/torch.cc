@@ -4,22 +4,12 @@
 #include <array>
 #include <utility>
 
+#include "formats/deflate.h"
 #include "formats/pickle_paths.h"
+#include "formats/torch_storage.h"
 
 namespace gradwire::cli {
 namespace {
-
-struct TorchView {
-  SourceTensor tensor;  ///< without data; a copy if its strides leave gaps or overlap
-  std::uint64_t offset = 0;
-  std::uint64_t bytes = 0;  ///< from its first element to its last
-};
-
-struct TorchStorage {
-  DType dtype = DType::u8;
-  bool is_complex = false;
-  std::vector<TorchView> views;
-};
 
 using TorchStorages = std::map<std::string_view, TorchStorage>;
 
@@ -61,8 +51,8 @@ std::uint64_t set_strides(const Dimensions& strides, SourceTensor& tensor) {
 /// Collects the storages that a pickle refers to, and the tensors in them.
 class StorageFinder {
  public:
-  StorageFinder(Pickle pickle, std::vector<Error>& unread)
-      : pickle_(std::move(pickle)), unread_(&unread) {}
+  StorageFinder(Pickle pickle, Contents& contents)
+      : pickle_(std::move(pickle)), unread_(&contents.unread), notes_(&contents.notes) {}
 
   TorchStorages find() {
     for (const PickleValue& value : pickle_.values) storage_of(value);
@@ -76,6 +66,7 @@ class StorageFinder {
     };
     if (!visit_paths(pickle_, is_tensor, add))
       unread_->emplace_back(ErrorKind::limit, "tied tensors have too many names to list them all");
+    note_numpy_arrays();
     return std::move(storages_);
   }
 
@@ -84,6 +75,23 @@ class StorageFinder {
   using Indices = std::vector<std::uint32_t>;
 
   const PickleValue& at(std::uint32_t index) const { return pickle_.values[index]; }
+
+  /// Their elements are encoded within the pickle, where they cannot be coded as a tensor.
+  void note_numpy_arrays() {
+    const auto is_array = [&](const PickleValue& value) {
+      if (value.kind != Kind::call) return false;
+      const std::string_view callee = at(value.inputs[0]).text;
+      const Indices& arguments = at(value.inputs[1]).items;
+      return callee == "_frombuffer" ||
+             (callee == "_reconstruct" && !arguments.empty() && at(arguments[0]).text == "ndarray");
+    };
+    if (std::ranges::none_of(pickle_.values, is_array)) return;
+    visit_paths(pickle_, is_array, [&](const PickleValue& /*array*/, const std::string& path) {
+      notes_->push_back(
+          fmt::format("{} is a pickled NumPy array, which is kept but not listed as a tensor",
+                      in_quotes(path)));
+    });
+  }
 
   /// The persistent id of a storage is ("storage", type, key, device, size).
   TorchStorage* storage_of(const PickleValue& value) {
@@ -160,44 +168,18 @@ class StorageFinder {
 
   Pickle pickle_;
   std::vector<Error>* unread_;
+  std::vector<std::string>* notes_;
   TorchStorages storages_;
 };
 
-/// Cuts a storage into its dense views, the first of any that overlap, and flat tensors in between.
-/// The other views become copies.
-void split_storage(std::string_view key, TorchStorage storage, ByteSpan data, Contents& contents) {
-  using Role = SourceTensor::Role;
-  std::uint64_t end = 0;
-  const auto add_flat = [&](std::uint64_t until) {
-    const std::size_t width = element_size(storage.dtype);
-    const std::uint64_t count = (until - end) / width;
-    if (count == 0) return;
-    contents.tensors.push_back({
-        .name = fmt::format("storage/{}+{}", key, end),
-        .dtype = storage.dtype,
-        .shape = {count},
-        .data = data.subspan(end, count * width),
-        .role = storage.views.empty() ? Role::tensor : Role::padding,
-    });
-  };
-  std::ranges::stable_sort(storage.views, [](const TorchView& a, const TorchView& b) {
-    return a.offset != b.offset ? a.offset < b.offset : a.bytes > b.bytes;
-  });
-  for (auto& [tensor, offset, bytes] : storage.views) {
-    if (offset + bytes > data.size()) {
-      contents.unread.emplace_back(
-          ErrorKind::corrupt, fmt::format("tensor {} exceeds its storage", in_quotes(tensor.name)));
-      continue;
-    }
-    tensor.data = data.subspan(offset, bytes);
-    if (offset < end || bytes == 0) tensor.role = Role::copy;
-    if (tensor.role != Role::copy) {
-      add_flat(offset);
-      end = offset + bytes;
-    }
-    contents.tensors.push_back(std::move(tensor));
-  }
-  add_flat(data.size());
+/// The content of a member other than a storage, in `buffer` if it has to be inflated.
+ByteSpan content_of(const ZipMember& member, Bytes& buffer) {
+  constexpr std::uint64_t kMostBytes = std::uint64_t{256} << 20U;
+  if (member.coding == ZipMember::Coding::stored) return member.data;
+  if (member.size > kMostBytes) fail(ErrorKind::limit, "it inflates to more than 256 MiB");
+  buffer.resize(member.size);
+  inflate_into(member.data, buffer, {});
+  return buffer;
 }
 
 void note_missing(std::string_view key, const TorchStorage& storage, Contents& contents) {
@@ -210,19 +192,21 @@ void note_missing(std::string_view key, const TorchStorage& storage, Contents& c
 
 }  // namespace
 
-Contents torch_contents(const ZipMembers& members, const std::string& folder) {
-  Cursor in(members.at(folder + "data.pkl"), "pickle");
+Contents torch_contents(const ZipMembers& members, const std::string& folder, Parser parser) {
+  Bytes inflated;
+  Cursor in(content_of(members.at(folder + "data.pkl"), inflated), "pickle");
   Contents contents;
-  for (auto& [key, storage] : StorageFinder(read_pickle(in), contents.unread).find()) {
+  for (auto& [key, storage] : StorageFinder(read_pickle(in, parser), contents).find()) {
     const auto member = members.find(fmt::format("{}data/{}", folder, key));
     if (member == members.end()) {
       note_missing(key, storage, contents);
     } else {
-      split_storage(key, std::move(storage), member->second, contents);
+      split_storage(key, std::move(storage), member->second, parser, contents);
     }
   }
   const auto order = members.find(folder + "byteorder");
-  const bool is_big_endian = order != members.end() && as_text(order->second) == "big";
+  const bool is_big_endian =
+      order != members.end() && as_text(content_of(order->second, inflated)) == "big";
   for (SourceTensor& tensor : contents.tensors) tensor.is_big_endian = is_big_endian;
   return contents;
 }
@@ -234,11 +218,11 @@ bool looks_like_legacy_torch(ByteSpan bytes) {
 
 // Five pickles (magic number, version, system, the object, the storage keys), then each storage as
 // its element count and its data.
-Contents legacy_torch_contents(ByteSpan bytes) {
+Contents legacy_torch_contents(ByteSpan bytes, Parser parser) {
   Cursor in(bytes, "torch.save file");
   for (int i = 0; i < 3; ++i) read_pickle(in);
   Contents contents;
-  TorchStorages storages = StorageFinder(read_pickle(in), contents.unread).find();
+  TorchStorages storages = StorageFinder(read_pickle(in, parser), contents).find();
   const Pickle keys = read_pickle(in);
   for (const std::uint32_t item : keys.values[keys.root].items) {
     const std::string_view key = keys.values[item].text.substr(0, kMaxKeyBytes);
@@ -247,7 +231,8 @@ Contents legacy_torch_contents(ByteSpan bytes) {
     const std::array<std::uint64_t, 2> count = {in.integer(8), storage.is_complex ? 2U : 1U};
     const ByteSpan data =
         in.take(checked_product(count, element_size(storage.dtype)).value_or(UINT64_MAX));
-    split_storage(key, std::move(storage), data, contents);
+    const ZipMember member{.name = {}, .data = data, .coding = ZipMember::Coding::stored};
+    split_storage(key, std::move(storage), member, parser, contents);
     release_pages(data);
   }
   for (const auto& [key, storage] : storages) note_missing(key, storage, contents);

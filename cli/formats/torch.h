@@ -13,10 +13,10 @@ namespace gradwire::cli {
 inline constexpr std::string_view kComplexSuffix = ".real_imag";
 
 /// The zip format; `folder` holds data.pkl and ends with a slash. Throws Error(corrupt).
-Contents torch_contents(const ZipMembers& members, const std::string& folder);
+Contents torch_contents(const ZipMembers& members, const std::string& folder, Parser parser);
 
 /// The format from before PyTorch 1.6, which many published models have. Throws Error(corrupt).
-Contents legacy_torch_contents(ByteSpan bytes);
+Contents legacy_torch_contents(ByteSpan bytes, Parser parser);
 bool looks_like_legacy_torch(ByteSpan bytes);
 
 }  // namespace gradwire::cli

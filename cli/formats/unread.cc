@@ -10,11 +10,14 @@
 namespace gradwire::cli {
 
 void warn_of_unread(const Source& source, const std::string& path) {
-  if (source.unread.empty()) return;
-  const std::size_t more = source.unread.size() - 1;
-  report(shown_input(path),
-         fmt::format("warning: {}{} (taken as plain bytes)", source.unread.front().what(),
-                     more == 0 ? "" : fmt::format(", and {} more", more)));
+  const auto warn = [&](std::string_view first, std::size_t count, std::string_view end) {
+    report(shown_input(path),
+           fmt::format("warning: {}{}{}", first,
+                       count == 1 ? "" : fmt::format(", and {} more", count - 1), end));
+  };
+  if (!source.unread.empty())
+    warn(source.unread.front().what(), source.unread.size(), " (taken as plain bytes)");
+  if (!source.notes.empty()) warn(source.notes.front(), source.notes.size(), "");
 }
 
 void refuse_unread(const Source& source, std::initializer_list<ErrorKind> kinds,

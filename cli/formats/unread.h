@@ -8,7 +8,7 @@
 
 namespace gradwire::cli {
 
-/// One line on stderr, if there are such parts.
+/// One line on stderr if there are such parts, and one if the source has notes.
 void warn_of_unread(const Source& source, const std::string& path);
 
 /// Throws the first one of these kinds, followed by the advice.

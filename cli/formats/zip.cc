@@ -47,16 +47,20 @@ std::size_t last_zip_size(ByteSpan bytes) {
                   : bytes.size();
 }
 
+void check_coding(const ZipMember& member) {
+  if (member.coding == Coding::other)
+    fail(ErrorKind::limit, "it is encrypted, or compressed by another method than deflate");
+  if (member.coding == Coding::deflated && member.size / kMaxDeflateRatio > member.data.size())
+    fail(ErrorKind::corrupt, "it claims more bytes than its deflate stream can hold");
+}
+
 Contents read_arrays(const ZipMember& member) {
   Contents contents;
   if (member.coding == Coding::stored) {
     contents = read_npy(member.data);
-  } else if (member.coding == Coding::other) {
-    fail(ErrorKind::limit, "it is encrypted, or compressed by another method than deflate");
-  } else if (member.size / kMaxDeflateRatio > member.data.size()) {
-    fail(ErrorKind::corrupt, "it claims more bytes than its deflate stream can hold");
   } else {
     contents.tensors.push_back(read_deflated_npy(member.data, member.size));
+    if (auto& inflated = contents.tensors.back().inflated) inflated->crc = member.crc;
   }
   const std::string key = member.name.substr(0, std::min(member.name.rfind('.'), kMaxKeyBytes));
   for (SourceTensor& array : contents.tensors) array.name.replace(0, kSingleName.size(), key);
@@ -73,27 +77,34 @@ void add_part(const std::string& place, const std::function<Contents()>& read, C
     part.unread.push_back(error);
   }
   std::ranges::move(part.tensors, std::back_inserter(all.tensors));
+  std::ranges::move(part.notes, std::back_inserter(all.notes));
   for (const Error& error : part.unread)
     all.unread.emplace_back(error.kind(), place + error.what());
 }
 
 /// The tensors of the first torch.save pickle, or else the arrays.
-Contents member_contents(const std::vector<ZipMember>& members) {
-  ZipMembers stored;
+Contents member_contents(const std::vector<ZipMember>& members, Parser parser) {
+  const auto is_readable = [&](const ZipMember& m) {
+    return m.coding == Coding::stored ||
+           (m.coding == Coding::deflated && parser == Parser::current &&
+            m.size / kMaxDeflateRatio <= m.data.size());
+  };
+  ZipMembers readable;
   for (const ZipMember& member : members) {
-    if (member.coding == Coding::stored) stored.emplace(member.name, member.data);
+    if (is_readable(member)) readable.emplace(member.name, member);
   }
   const auto is_pickle = [](const ZipMember& m) { return m.name.ends_with("/data.pkl"); };
   const auto pickle = std::ranges::find_if(
-      members, [&](const ZipMember& m) { return is_pickle(m) && m.coding == Coding::stored; });
+      members, [&](const ZipMember& m) { return is_pickle(m) && is_readable(m); });
   Contents contents;
   for (const ZipMember& member : members) {
     if (!is_pickle(member) && !member.name.ends_with(".npy")) continue;
     const auto read = [&] {
       if (pickle != members.end() && &member == &*pickle)
-        return torch_contents(stored, member.name.substr(0, member.name.rfind('/') + 1));
+        return torch_contents(readable, member.name.substr(0, member.name.rfind('/') + 1), parser);
       if (pickle != members.end())
         fail(ErrorKind::limit, "only the tensors of the first torch.save pickle are listed");
+      check_coding(member);
       if (is_pickle(member))
         fail(ErrorKind::limit, "the file was zipped again after torch.save; load and save it");
       return read_arrays(member);
@@ -169,7 +180,7 @@ Contents zip_contents(ByteSpan bytes, Parser parser) {
     const auto read = [&] {
       std::vector<ZipMember> members = list_members(zips[i]);
       if (parser == Parser::legacy_without_zip64) ignore_zip64(zips[i], members);
-      Contents contents = member_contents(members);
+      Contents contents = member_contents(members, parser);
       for (SourceTensor& tensor : contents.tensors) {
         if (zips.size() > 1) tensor.name = fmt::format("{}/{}", i, tensor.name);
       }

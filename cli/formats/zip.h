@@ -7,12 +7,13 @@
 #include <vector>
 
 #include "formats/source.h"
+#include "formats/zip_members.h"
 #include "io/output_file.h"
 
 namespace gradwire::cli {
 
-/// The uncompressed members of a zip file, by name.
-using ZipMembers = std::map<std::string, ByteSpan, std::less<>>;
+/// The stored and deflated members of a zip file, by name.
+using ZipMembers = std::map<std::string, ZipMember, std::less<>>;
 
 /// Takes one zip file or several concatenated ones.
 Contents zip_contents(ByteSpan bytes, Parser parser);

@@ -47,6 +47,11 @@ bool is_shadowed_by(const std::vector<WeightName>& written, const WeightName& ol
 
 }  // namespace
 
+bool is_random_state(const fs::path& path) {
+  const std::string name = path.filename();
+  return name.starts_with("rng_state") || name.starts_with("random_states");
+}
+
 fs::path without_gw(fs::path path) {
   return has_extension(path.native(), ".gw") ? path.replace_extension() : path;
 }

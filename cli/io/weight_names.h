@@ -23,6 +23,9 @@ struct WeightName {
 
 std::optional<WeightName> parse_weight_name(const std::filesystem::path& path);
 
+/// Whether it is the state of random number generators, as Trainer and Accelerate name it.
+bool is_random_state(const std::filesystem::path& path);
+
 std::filesystem::path without_gw(std::filesystem::path path);
 
 /// Throws Error(io) if, once `outputs` are written, their folders would still hold other weights

@@ -98,7 +98,7 @@ void publish_source(const Source& source, const CompressOptions& options, const 
 
 int publish(const InputSet& inputs, const RawLayout& raw, const CompressOptions& options,
             const PublishFlags& flags) {
-  const TensorFiles files(inputs, raw, Inflate::if_useful);
+  const TensorFiles files(inputs, raw, Inflate::required);
   const MergedSource merged(files, inputs);
   if (merged.source().kind == SourceKind::files && merged.source().tensors.empty()) {
     fail(ErrorKind::invalid_argument,

@@ -81,7 +81,7 @@ def test_a_safetensors_file_without_tensors_comes_back(tmp_path: Path) -> None:
 
 
 NPY_TYPES = ["<f4", "<f2", "<f8", "i1", "u1", "<i2", "<u2", "<i4", "<u4", "<i8", "<u8", "?"]
-NPY_ODD_TYPES = ["<c8", "<U3", "S5", "<M8[ns]", "<V2", "V1", "V7"]
+NPY_ODD_TYPES = ["<c8", "<U3", "S5", "<M8[ns]", "<V2", "V7"]
 
 
 @pytest.mark.parametrize("dtype", NPY_TYPES + NPY_ODD_TYPES)

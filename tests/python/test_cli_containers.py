@@ -1,5 +1,6 @@
 """Every tensor of a PyTorch or NumPy file keeps its name and values, or a message says why not."""
 
+import collections
 import io
 import itertools
 import pickle
@@ -8,6 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 import gradwire
+import ml_dtypes
 import numpy as np
 import pytest
 from cli_testing import ROOT, check_round_trip, info, npy, run
@@ -118,7 +120,7 @@ def test_subscribers_get_every_view_also_when_ties_change(source):
 
 
 def test_a_lossy_file_of_views_loads_like_the_file_that_it_restores():
-    state = {name: views(0)[name] for name in ("conv", "left")}
+    state = {name: views(0)[name] for name in ("conv", "left", "right")}
     torch.save(state | {"tied": state["conv"]}, "m.pt")
     run("compress", "m.pt", "--method", "qsgd")
     run("decompress", "-q", "m.pt.gw", "-o", "back.pt")
@@ -156,9 +158,6 @@ def write_unreadable(case):
     if case == "short storage":
         rezip("whole.pt", path, lambda name, data: data[:8] if name.endswith("data/1") else data)
         return path, "'b' exceeds its storage"
-    if case == "zipped again":
-        rezip("whole.pt", path, compression=zipfile.ZIP_DEFLATED)
-        return path, "zipped again"
     if case == "pointer":
         path.write_text(LFS_POINTER)
         return path, "Git LFS pointer"
@@ -181,7 +180,7 @@ def write_unreadable(case):
 
 
 DAMAGED = ["cut", "lost storage", "short storage", "pointer", "damaged array"]
-SOUND = ["zipped again", "bzip2", "unknown dtype", "enormous view", "conjugate", "many dimensions"]
+SOUND = ["bzip2", "unknown dtype", "enormous view", "conjugate", "many dimensions"]
 
 
 @pytest.mark.parametrize("case", DAMAGED + SOUND)
@@ -242,3 +241,99 @@ def test_an_npy_file_that_numpy_reads_is_accepted(header, tail):
     Path("m.npy").write_bytes(start + ARRAYS["w0"].tobytes() + tail)
     check_round_trip(Path("m.npy"), warns="the 7 bytes after" if tail else "")
     np.testing.assert_equal(gradwire.load("m.npy.gw"), {"data": np.load("m.npy")})
+
+
+class AsPython2Pickles(collections.OrderedDict):
+    def __reduce__(self):
+        return collections.OrderedDict, ([list(item) for item in self.items()],)
+
+
+def by_path(state, prefix=""):
+    if isinstance(state, torch.Tensor):
+        return {prefix[:-1]: state}
+    return {n: x for key in state for n, x in by_path(state[key], f"{prefix}{key}.").items()}
+
+
+@pytest.mark.parametrize("is_zip", [True, False])
+def test_names_are_the_keys_that_torch_load_gives(is_zip):
+    keys = [-1, -129, -(2**40), 7, 0.5, 2.0, 1e-7, True, None, (3, "q"), (4,), "text"]
+    state = {
+        "old": AsPython2Pickles((f"lin{k}.weight", torch.randn(3)) for k in range(3)),
+        "keys": {key: torch.randn(2) for key in keys},
+        "many": {k: torch.randn(1) for k in range(100)},
+    }
+    torch.save(state, "m.pt", _use_new_zipfile_serialization=is_zip)
+    check_round_trip(Path("m.pt"))
+    assert_same(gradwire.load("m.pt.gw", framework="torch"), by_path(torch.load("m.pt")))
+
+
+@pytest.mark.parametrize(
+    ("state", "words"),
+    [
+        ({"a.b": torch.ones(3), "a": {"b": torch.zeros(3)}}, "several tensors have the name 'a.b'"),
+        ({"w": torch.ones(3), "mean": np.ones(3)}, "'mean' is a pickled NumPy array"),
+    ],
+)
+def test_what_is_renamed_or_not_listed_is_reported(state, words):
+    torch.save(state, "m.pt")
+    check_round_trip(Path("m.pt"), warns=words)
+    run("delta", "--chain", "store", "m.pt", warns=words)
+
+
+def test_a_long_list_of_numbers_hides_no_tensor():
+    weight = torch.randn(8, 8)
+    torch.save({"order": [7] * 2_200_000, "losses": [0.5] * 1000, "weight": weight}, "m.pt")
+    run("delta", "--chain", "store", "m.pt")
+    assert_same(gradwire.WeightSubscriber("store").checkout(framework="torch"), {"weight": weight})
+
+
+@pytest.mark.parametrize("level", [6, 1])  # only zlib's default can be deflated again
+def test_deflated_files_are_published_with_their_tensors(level):
+    arrays = ARRAYS | {"ids": np.arange(10_000)}
+    np.savez("plain.npz", **arrays)
+    torch.save(views(0), "plain.pt")
+    for name in ("m.npz", "m.pt"):
+        rezip(f"plain{name[1:]}", name, compression=zipfile.ZIP_DEFLATED, compresslevel=level)
+        grows = level == 1 or name == "m.pt"
+        run("delta", "--chain", "store", name, warns="larger than the input" if grows else "")
+        assert run("checkout", "store", "-c").stdout == Path(name).read_bytes()
+    subscriber = gradwire.WeightSubscriber("store")
+    np.testing.assert_equal(subscriber.checkout(0), arrays)
+    assert_same(subscriber.checkout(1, framework="torch"), torch.load("m.pt"))
+
+
+def test_a_damaged_deflated_array_is_not_published():
+    np.savez("plain.npz", **ARRAYS)
+    rezip("plain.npz", "m.npz", compression=zipfile.ZIP_DEFLATED, compresslevel=0)
+    content = bytearray(Path("m.npz").read_bytes())
+    content[1000] ^= 1
+    Path("m.npz").write_bytes(content)
+    run("delta", "--chain", "store", "m.npz", code=3, warns="'w0' is damaged")
+
+
+@pytest.mark.parametrize("names", ["qkv", "qv", "k"])
+@pytest.mark.parametrize("is_transposed", [False, True])
+def test_slices_of_a_fused_matrix_are_stored_once(names, is_transposed):
+    parts = dict(zip("qkv", torch.randn(2, 64, 192).chunk(3, dim=2), strict=True))
+    state = {name: parts[name].mT if is_transposed else parts[name] for name in names}
+    torch.save(state, path := Path("m.pt"))
+    # Normally distributed float32 values take 0.83 of their size.
+    assert check_round_trip(path) < 0.87 * path.stat().st_size
+    assert_same(gradwire.load("m.pt.gw", framework="torch"), state)
+    _, layout, entries = decode_archive(Path("m.pt.gw").read_bytes())
+    assert rebuild_files(layout, entries)[b""][0] == path.read_bytes()
+
+
+def test_a_stored_archive_of_interleaved_views_is_restored():
+    original = (ROOT / "fuzz/corpus/source_file/columns.pt").read_bytes()
+    assert run("decompress", ROOT / "tests/data/columns.pt.gw", "-c").stdout == original
+
+
+def test_the_type_of_a_one_byte_npy_file_is_assumed_aloud_or_chosen():
+    array = np.tile([0.5, 1, 2, 3], 64).astype(ml_dtypes.float8_e4m3fnuz)
+    np.save("m.npy", array)
+    check_round_trip(Path("m.npy"), warns="f8_e4m3 is assumed")
+    check_round_trip(Path("m.npy"), "--dtype", "f8_e4m3fnuz")
+    assert gradwire.load("m.npy.gw")["data"].tolist() == array.tolist()
+    run("delta", "m.npy", "m.npy", "--dtype", "f8_e4m3fnuz", "-o", "d.gw")
+    assert run("apply", "m.npy", "d.gw", "-c").stdout == Path("m.npy").read_bytes()

@@ -194,7 +194,7 @@ def test_stored_deltas_of_every_container_still_find_their_references(tmp_path):
     """Deltas refer to tensors by the names that the parsers of their release gave them."""
     samples = ROOT / "fuzz" / "corpus" / "source_file"
     deltas = sorted((ROOT / "tests" / "data" / "container-deltas").iterdir())
-    assert len(deltas) == 7
+    assert len(deltas) == 8
     for delta in deltas:
         assert info(delta)["changed_share"] == 0
         restored = run("apply", samples / delta.stem, delta, "-o", "-").stdout
