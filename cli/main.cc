@@ -178,6 +178,14 @@ void add_chain_flags(CLI::App& command, PublishFlags& flags) {
       ->needs(chain)
       ->capture_default_str()
       ->group(group);
+  command
+      .add_option("--weights", flags.weights,
+                  "The files of the folder that subscribers get: a path, an index or a glob, "
+                  "repeatable (default: what Transformers would load)")
+      ->type_name("PATH")
+      ->allow_extra_args(false)
+      ->needs(chain)
+      ->group(group);
 }
 
 void add_delta(CLI::App& app, int& exit_code) {

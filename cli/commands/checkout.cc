@@ -32,7 +32,13 @@ void checkout(const CheckoutFlags& flags) {
     fail(ErrorKind::invalid_argument,
          "this version was not published as a folder; give a file name with -o");
   }
-  write_restored(version->frame(), {output.output, output.force, true}, flags.folder, output.quiet);
+  const Destination destination{output.output, output.force, true};
+  if (needs_conversion(version->frame(), output.output)) {
+    write_converted(version->frame(), destination, output.quiet);
+    if (!output.quiet) print("wrote the weights only, converted to a .safetensors file\n");
+    return;
+  }
+  write_restored(version->frame(), destination, flags.folder, output.quiet);
   if (is_folder && !output.quiet && !is_standard_stream(output.output)) {
     print("wrote the weights only; -o FOLDER/ restores every file of this version\n");
   }

@@ -5,6 +5,7 @@
 
 #include <fmt/format.h>
 
+#include "formats/file_format.h"
 #include "formats/frame_file.h"
 #include "gradwire/delta.h"
 #include "gradwire/hash.h"
@@ -52,6 +53,10 @@ class Encoder {
     output_->prepend(front);
 
     warn_if_grown(source, label);
+    if (const FileFormat format = format_by_name(output_->path()); format != FileFormat::unknown) {
+      report(output_->path(),
+             fmt::format("warning: this is a .gw file, but is named like {}", format_text(format)));
+    }
     const std::uint64_t needed = source.header.size() + full_bytes_;
     if (needed > default_file_limit(output_->size()) ||
         largest_ > default_max_output(output_->size())) {

@@ -9,7 +9,6 @@
 #include <nlohmann/json.hpp>
 
 #include "formats/safetensors_header.h"
-#include "formats/shards.h"
 #include "formats/unread.h"
 #include "io/text.h"
 
@@ -34,23 +33,6 @@ void add_entries(std::span<const std::uint8_t> header, std::uint64_t shift, Json
   }
 }
 
-/// The .safetensors files; without any, pytorch_model*.bin; without any, all files with tensors.
-/// Where there is an index, only the files that it lists.
-std::vector<const TensorFile*> weight_files(const TensorFiles& files, const IndexedFiles& indexed) {
-  const auto may_be_tensor = [](const Error& e) { return e.kind() != ErrorKind::unsupported; };
-  std::vector<const TensorFile*> shards, pickles, others;
-  for (const auto& file : files.files()) {
-    const Source& source = file->source();
-    if (indexed.unlisted.contains(file->below())) continue;
-    const bool is_listed = indexed.listed.contains(file->below());
-    if (source.kind == SourceKind::safetensors || is_listed) shards.push_back(file.get());
-    if (source.tensors.empty() && std::ranges::none_of(source.unread, may_be_tensor)) continue;
-    (file->below().find("pytorch_model") != std::string::npos ? pickles : others)
-        .push_back(file.get());
-  }
-  return !shards.empty() ? shards : !pickles.empty() ? pickles : others;
-}
-
 /// A subscriber would keep its old values of such a tensor.
 void check_complete(const TensorFile& file) {
   const std::string advice =
@@ -61,16 +43,16 @@ void check_complete(const TensorFile& file) {
 
 }  // namespace
 
-MergedSource::MergedSource(const TensorFiles& files, const InputSet& inputs) {
+MergedSource::MergedSource(const TensorFiles& files, const std::vector<const TensorFile*>& weights,
+                           const Folders& folders) {
   if (files.is_one_file()) {
     check_complete(*files.files().front());
     source_ = files.files().front()->source();
     return;
   }
   source_.kind = SourceKind::files;
-  for (const auto& [path, attributes] : inputs.folders)
+  for (const auto& [path, attributes] : folders)
     source_.files.push_back({path, true, attributes, {}});
-  const std::vector<const TensorFile*> weights = weight_files(files, indexed_files(inputs));
   const std::set<const TensorFile*> weight_set(weights.begin(), weights.end());
   std::unordered_map<std::string_view, int> uses;
   for (const TensorFile* const file : weights) {

@@ -14,7 +14,8 @@ namespace gradwire::cli {
 class MergedSource {
  public:
   /// Throws Error if a file of weights has tensors that cannot be read.
-  MergedSource(const TensorFiles& files, const InputSet& inputs);
+  MergedSource(const TensorFiles& files, const std::vector<const TensorFile*>& weights,
+               const Folders& folders);
   const Source& source() const { return source_; }
 
  private:

@@ -2,12 +2,14 @@
 
 #include <algorithm>
 #include <map>
+#include <set>
 #include <span>
 #include <utility>
 #include <vector>
 
 #include <fmt/format.h>
 
+#include "formats/file_format.h"
 #include "formats/npy.h"
 #include "formats/source.h"
 #include "formats/zip.h"
@@ -87,25 +89,46 @@ class SegmentWriter {
   Bytes spare_;
 };
 
-const LayoutFile& main_file(const FrameFile& frame) {
-  for (const LayoutFile& file : frame.layout().files)
-    if (file.path.empty()) return file;
+const LayoutFile* find_main_file(const FrameFile& frame) {
+  const auto found = std::ranges::find(frame.layout().files, "", &LayoutFile::path);
+  return found == frame.layout().files.end() ? nullptr : &*found;
+}
+
+[[noreturn]] void refuse_to_merge() {
   fail(ErrorKind::invalid_argument,
        "holds a folder that cannot be merged into one file; use gradwire checkout with -o FOLDER/");
 }
 
-/// Throws if the user chose the extension of a format that the source file does not have.
-void check_extension(const FrameFile& frame, const std::string& path) {
-  const SourceKind kind = frame.kind();
-  if (kind == SourceKind::raw || kind == SourceKind::files) return;
-  const std::string_view own = kind == SourceKind::npy ? ".npy" : ".safetensors";
-  for (const std::string_view other : {".safetensors", ".npy", ".npz"}) {
-    if (other == own || !has_extension(path, other)) continue;
-    fail(ErrorKind::invalid_argument,
-         fmt::format(
-             "holds a {} file and cannot convert it to {}; decompress --tensor extracts one tensor",
-             own, other));
-  }
+const LayoutFile& main_file(const FrameFile& frame) {
+  const LayoutFile* const file = find_main_file(frame);
+  if (file == nullptr) refuse_to_merge();
+  return *file;
+}
+
+FileFormat restored_format(const FrameFile& frame) {
+  if (frame.kind() == SourceKind::npy) return FileFormat::npy;
+  if (frame.kind() != SourceKind::files) return FileFormat::safetensors;
+  const std::vector<Segment>& segments = main_file(frame).segments;
+  if (segments.empty()) return FileFormat::unknown;
+  Bytes start;
+  frame.read(segments.front().entry, start);
+  return format_by_content(start);
+}
+
+[[noreturn]] void refuse_format(std::string_view content, const std::string& path) {
+  fail(ErrorKind::invalid_argument,
+       fmt::format("holds {} and cannot convert it to {}, as the name {} asks; choose another -o",
+                   content, format_text(format_by_name(path)), path));
+}
+
+/// Throws if the name of the output promises a format that the source file does not have.
+void check_format(const FrameFile& frame, const std::string& path) {
+  const FileFormat wanted = format_by_name(path);
+  if (wanted == FileFormat::unknown) return;
+  const FileFormat own = restored_format(frame);
+  // Other programs write pickles and tar files under the extensions of torch.save.
+  if (own != wanted && !(own == FileFormat::unknown && wanted == FileFormat::torch))
+    refuse_format(format_text(own), path);
 }
 
 }  // namespace
@@ -116,8 +139,10 @@ void print_written(const OutputFile& output, bool is_quiet) {
 }
 
 Bytes header_for(const std::string& path, TensorInfo tensor) {
-  if (has_extension(path, ".npy")) return npy_header(tensor.dtype, tensor.shape);
-  if (!has_extension(path, ".safetensors")) return {};
+  const FileFormat format = format_by_name(path);
+  if (format == FileFormat::unknown) return {};
+  if (format == FileFormat::npy) return npy_header(tensor.dtype, tensor.shape);
+  if (format != FileFormat::safetensors) refuse_format("a bare tensor", path);
   if (tensor.name.empty()) tensor.name = kSingleName;
   return safetensors_header({&tensor, 1});
 }
@@ -126,15 +151,50 @@ void write_restored(const FrameFile& frame, const Destination& destination,
                     const std::string& label, bool is_quiet) {
   frame.check_references();
   frame.check_budget();
-  check_extension(frame, destination.path);
+  // A file that gets its own extension back is as well named as it ever was.
+  const FileFormat wanted = format_by_name(destination.path);
+  const bool is_renamed = destination.follows_link && wanted != format_by_name(without_gw(label));
+  const bool is_bare =
+      frame.kind() == SourceKind::raw && frame.size() == 1 && (is_renamed || !frame.is_archive());
+  if (is_renamed && frame.kind() != SourceKind::raw) check_format(frame, destination.path);
   OutputFile output(destination);
   Progress progress(label, frame.data_bytes());
   if (frame.kind() == SourceKind::files) {
     SegmentWriter(frame).write(main_file(frame), output, progress);
     if (frame.is_lossy()) update_zip_checksums(output);
   } else {
-    output.write(frame.is_archive() ? frame.header() : header_for(destination.path, frame.info(0)));
+    output.write(is_bare ? header_for(destination.path, frame.info(0)) : frame.header());
     stream(frame, output, progress);
+  }
+  output.commit();
+  print_written(output, is_quiet);
+}
+
+bool needs_conversion(const FrameFile& frame, const std::string& path) {
+  if (format_by_name(path) != FileFormat::safetensors || frame.kind() == SourceKind::raw)
+    return false;
+  return (frame.kind() == SourceKind::files && find_main_file(frame) == nullptr) ||
+         restored_format(frame) != FileFormat::safetensors;
+}
+
+void write_converted(const FrameFile& frame, const Destination& destination, bool is_quiet) {
+  frame.check_references();
+  frame.check_budget();
+  std::set<std::string> prefixes;
+  for (const LayoutFile& file : frame.layout().files) prefixes.insert(file.path + ":");
+  std::vector<TensorInfo> tensors;
+  for (std::size_t i = 0; i < frame.tensor_count(); ++i) {
+    const std::string& name = tensors.emplace_back(frame.info(i)).name;
+    if (prefixes.contains(name.substr(0, name.find(':') + 1))) refuse_to_merge();
+  }
+  OutputFile output(destination);
+  output.write(safetensors_header(tensors));
+  Progress progress(destination.path, frame.data_bytes());
+  Bytes data;
+  for (std::size_t i = 0; i < tensors.size(); ++i) {
+    frame.read(i, data);
+    output.write(data);
+    progress.advance(data.size());
   }
   output.commit();
   print_written(output, is_quiet);

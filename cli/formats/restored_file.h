@@ -14,12 +14,19 @@ namespace gradwire::cli {
 void print_written(const OutputFile& output, bool is_quiet);
 
 /// The header that makes a .npy or .safetensors file of one tensor, if the path has that extension.
+/// Throws Error(invalid_argument) if the extension is that of another format.
 Bytes header_for(const std::string& path, TensorInfo tensor);
 
-/// Writes the source file; of a folder, the main file. A frame of one tensor gets the header that
-/// the path asks for. Prints path and size unless quiet. `label` is for the progress bar.
+/// Writes the source file; of a folder, the main file. A raw tensor gets the header that the path
+/// asks for. Prints path and size unless quiet. `label` is the path of the archive. Throws
+/// Error(invalid_argument) if the user named the output like a format that it does not have.
 void write_restored(const FrameFile& frame, const Destination& destination,
                     const std::string& label, bool is_quiet);
+
+/// Whether `path` asks for a .safetensors file, which the archive can only give by conversion.
+bool needs_conversion(const FrameFile& frame, const std::string& path);
+/// Writes the tensors, and nothing else of their files, as a .safetensors file.
+void write_converted(const FrameFile& frame, const Destination& destination, bool is_quiet);
 
 bool holds_folder(const FrameFile& frame);
 /// Writes every file of the archive of a folder into the folder that -o names, or none.

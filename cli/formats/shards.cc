@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <filesystem>
-#include <map>
 #include <set>
 
 #include <nlohmann/json.hpp>
@@ -11,6 +10,7 @@
 #include "formats/pickle.h"
 #include "io/file_list.h"
 #include "io/input_bytes.h"
+#include "io/output_file.h"
 #include "io/weight_names.h"
 
 namespace gradwire::cli {
@@ -26,10 +26,10 @@ bool is_present(const std::string& path) {
 }
 
 /// Returns nothing for invalid JSON.
-std::optional<ShardNames> listed_shards(const InputFile& index, bool is_json) {
-  const InputBytes input(index.path);
+std::optional<ShardNames> listed_shards(const std::string& index, bool is_json) {
+  const InputBytes input(index);
   std::string content(as_text(input.bytes()));
-  if (has_extension(index.path, ".gw")) {
+  if (has_extension(index, ".gw")) {
     const FrameFile frame(input.bytes(), {});
     frame.check_budget();
     content.clear();
@@ -84,27 +84,6 @@ bool is_unused_index(const fs::path& folder, const ShardNames& shards) {
   });
 }
 
-/// Empty for an index that is not in use.
-ShardNames used_shards(const InputFile& index) {
-  const fs::path path = without_gw(index.path);
-  const bool is_of_weights = parse_weight_name(path).has_value();
-  std::optional<ShardNames> listed;
-  try {
-    listed = listed_shards(index, has_extension(path.native(), ".json"));
-  } catch (const Error&) {
-    return {};  // not an index after all, or damage that the command itself reports
-  }
-  if (!listed && is_of_weights)
-    fail(ErrorKind::corrupt, "the shard index is not valid JSON; is the checkpoint complete?");
-  return !listed || is_unused_index(path.parent_path(), *listed) ? ShardNames() : *listed;
-}
-
-/// Of several indices in one folder, loaders take the lowest by default.
-int rank_of_index(const WeightName& name) {
-  const bool is_standard = name.stem == "model" || name.stem.ends_with("pytorch_model");
-  return (has_extension(name.extension, ".bin") ? 2 : 0) + (is_standard ? 0 : 1);
-}
-
 void check_present(const fs::path& path, const ShardNames& shards) {
   for (const std::string& name : shards) {
     if (is_present(path.parent_path() / name)) continue;
@@ -129,7 +108,7 @@ int check_shards(const InputSet& inputs) {
       if (file.is_named || !is_shard_index(without_gw(file.path))) continue;
       if (files == &inputs.skipped && !is_shard_index(file.path)) continue;
       const int code = guarded(file.path, [&] {
-        const ShardNames shards = used_shards(file);
+        const ShardNames shards = used_shards(file.path);
         check_present(file.path, shards);
         if (!shards.empty()) indexed_folders.insert(fs::path(file.path).parent_path());
       });
@@ -148,34 +127,18 @@ int check_shards(const InputSet& inputs) {
   return kExitOk;
 }
 
-IndexedFiles indexed_files(const InputSet& inputs) {
-  std::set<fs::path> with_safetensors;
-  for (const InputFile& file : inputs.files) {
-    if (has_extension(file.path, ".safetensors"))
-      with_safetensors.insert(fs::path(file.below).parent_path());
+std::set<std::string> used_shards(const std::string& index) {
+  const fs::path path = without_gw(index);
+  const bool is_of_weights = parse_weight_name(path).has_value();
+  std::optional<ShardNames> listed;
+  try {
+    listed = listed_shards(index, has_extension(path.native(), ".json"));
+  } catch (const Error&) {
+    return {};  // not an index after all, or damage that the command itself reports
   }
-  std::map<fs::path, std::map<int, ShardNames>> indices;  // by folder, then by rank
-  for (const InputFile& file : inputs.files) {
-    const std::optional<WeightName> name = parse_weight_name(file.path);
-    if (!name || name->kind != WeightName::Kind::index || name->is_compressed) continue;
-    const fs::path folder = fs::path(file.below).parent_path();
-    if (has_extension(name->extension, ".bin") && with_safetensors.contains(folder)) continue;
-    for (const std::string& shard : used_shards(file))
-      indices[folder][rank_of_index(*name)].insert((folder / shard).lexically_normal());
-  }
-  IndexedFiles result;
-  for (const InputFile& file : inputs.files) {
-    fs::path folder;
-    for (const fs::path& component : fs::path(file.below)) {
-      if (const auto found = indices.find(folder); found != indices.end()) {
-        const bool is_listed = found->second.begin()->second.contains(file.below);
-        (is_listed ? result.listed : result.unlisted).insert(file.below);
-        break;
-      }
-      folder /= component;
-    }
-  }
-  return result;
+  if (!listed && is_of_weights)
+    fail(ErrorKind::corrupt, "the shard index is not valid JSON; is the checkpoint complete?");
+  return !listed || is_unused_index(folder_of(path), *listed) ? ShardNames() : *listed;
 }
 
 }  // namespace gradwire::cli

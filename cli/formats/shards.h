@@ -16,11 +16,8 @@ bool is_shard_index(const std::string& path);
 /// a missing shard and returns the exit code.
 int check_shards(const InputSet& inputs);
 
-/// By InputFile::below. An index decides for its folder and all folders below it.
-struct IndexedFiles {
-  std::set<std::string> listed;
-  std::set<std::string> unlisted;
-};
-IndexedFiles indexed_files(const InputSet& inputs);
+/// The names that an index lists; none if it is left over from another format or variant. Throws
+/// Error(corrupt) for an index of weights that is not valid JSON.
+std::set<std::string> used_shards(const std::string& index);
 
 }  // namespace gradwire::cli

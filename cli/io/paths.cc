@@ -103,6 +103,11 @@ class FolderSearch {
 
 }  // namespace
 
+bool is_hidden(const fs::path& relative) {
+  return std::ranges::any_of(relative,
+                             [](const fs::path& p) { return p.native().starts_with('.'); });
+}
+
 bool names_folder(const std::string& path) {
   std::error_code error;
   return !is_standard_stream(path) && (path.ends_with('/') || fs::is_directory(path, error));

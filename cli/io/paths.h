@@ -54,6 +54,10 @@ int for_each_file(const InputSet& inputs, const std::function<void(const InputFi
 /// `output` and the folders that lead to it.
 void check_listings(const InputSet& inputs, const std::string& output);
 
+/// Whether a relative path has a component that starts with a dot. Loaders pass over such entries,
+/// in which caches and operating systems keep their own records.
+bool is_hidden(const std::filesystem::path& relative);
+
 /// Whether the path is a folder or ends with a slash.
 bool names_folder(const std::string& path);
 bool is_same_file(const std::string& a, const std::string& b);

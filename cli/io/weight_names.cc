@@ -45,6 +45,14 @@ bool is_shadowed_by(const std::vector<WeightName>& written, const WeightName& ol
   });
 }
 
+/// With PEFT installed, Transformers adds the adapter of a folder to the model in the same folder.
+bool is_combined_with(const std::string& written_key, const WeightName& old, const fs::path& path) {
+  const std::string gw = old.is_compressed ? ".gw" : "";
+  const bool has_adapter = fs::exists(path.parent_path() / ("adapter_config.json" + gw));
+  return (written_key == "model" + gw && old.stem == "adapter_model" && has_adapter) ||
+         (written_key == "adapter_model" + gw && model_key(old) == "model" + gw);
+}
+
 }  // namespace
 
 bool is_random_state(const fs::path& path) {
@@ -96,7 +104,12 @@ void check_no_stale_weights(const std::vector<fs::path>& outputs) {
       const std::optional<WeightName> old = parse_weight_name(path);
       if (!old || written.files.contains(path.filename())) continue;
       const auto model = written.models.find(model_key(*old));
-      if (model == written.models.end() || !is_shadowed_by(model->second, *old)) continue;
+      const auto is_combined = [&](const auto& entry) {
+        return is_combined_with(entry.first, *old, path);
+      };
+      if (model == written.models.end() ? std::ranges::none_of(written.models, is_combined)
+                                        : !is_shadowed_by(model->second, *old))
+        continue;
       fail(ErrorKind::io, fmt::format("{} belongs to another version, and would be loaded with or "
                                       "instead of the new weights; remove it, or choose another -o",
                                       path.string()));

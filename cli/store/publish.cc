@@ -8,6 +8,7 @@
 
 #include "formats/encoder.h"
 #include "formats/merged_source.h"
+#include "formats/model_files.h"
 #include "formats/unread.h"
 #include "gradwire/hash.h"
 #include "io/errors.h"
@@ -99,12 +100,14 @@ void publish_source(const Source& source, const CompressOptions& options, const 
 int publish(const InputSet& inputs, const RawLayout& raw, const CompressOptions& options,
             const PublishFlags& flags) {
   const TensorFiles files(inputs, raw, Inflate::required);
-  const MergedSource merged(files, inputs);
+  const ModelFiles model = find_model_files(files, flags.weights);
+  const MergedSource merged(files, model.weights, inputs.folders);
   if (merged.source().kind == SourceKind::files && merged.source().tensors.empty()) {
     fail(ErrorKind::invalid_argument,
          "the new version contains no tensors; for raw data give --dtype");
   }
   for (const auto& file : files.files()) warn_of_unread(file->source(), file->path());
+  report_model_files(model, !flags.weights.empty(), flags.quiet);
   const auto check_inputs = [&] {
     for (const InputFile& file : inputs.files) check_stamp(file.path, file.stamp);
     for (const auto& file : files.files()) file->input().check_unchanged();

@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "formats/source.h"
 #include "gradwire/options.h"
@@ -15,6 +16,7 @@ struct PublishFlags {
   std::optional<std::uint64_t> version;  ///< absent: the one after the newest
   std::uint64_t anchor_every = 20;       ///< versions from one anchor to the next
   bool rewind = false;                   ///< replace the versions from this one on
+  std::vector<std::string> weights;      ///< patterns of the files that subscribers get
   bool quiet = false;
 };
 

@@ -1,5 +1,8 @@
 """Folders of Hugging Face and of torch.distributed.checkpoint come back whole and usable."""
 
+import json
+
+import gradwire
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
@@ -63,6 +66,40 @@ def test_a_sharded_model_in_the_layout_of_the_hub_cache_loads_again(tmp_path):
         loaded = transformers.AutoModelForCausalLM.from_pretrained(back)
         torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
     assert snapshot(cache) == before
+
+
+def write_form(folder, form, seed):
+    """Add one of the forms in which Transformers finds a model, with weights of its own."""
+    model = tiny_model(seed)
+    if form == "bin":
+        torch.save(model.state_dict(), folder / "pytorch_model.bin")
+    elif form == "checkpoint":
+        model.save_pretrained(folder / "checkpoint-5")
+    else:
+        options = {"shards": {"max_shard_size": "8KB"}, "variant": {"variant": "fp16"}}
+        model.save_pretrained(scratch := folder.with_name(form), **options.get(form, {}))
+        for path in scratch.glob("model*"):
+            path.rename(folder / ("own.safetensors" if form == "named" else path.name))
+    if form == "named":
+        config = json.loads((folder / "config.json").read_text())
+        config["transformers_weights"] = "own.safetensors"
+        (folder / "config.json").write_text(json.dumps(config))
+
+
+@pytest.mark.parametrize(
+    "forms",
+    ["bin checkpoint", "bin variant", "bin shards variant", "shards single", "single named"],
+)
+def test_subscribers_get_the_weights_that_transformers_loads(tmp_path, forms):
+    folder, store = tmp_path / "model", tmp_path / "store"
+    tiny_model(0).config.save_pretrained(folder)
+    for seed, form in enumerate(forms.split()):
+        write_form(folder, form, seed)
+    run("delta", "--chain", store, folder, warns="--weights")
+    expected = transformers.AutoModelForCausalLM.from_pretrained(folder).state_dict()
+    model = tiny_model(99)
+    assert gradwire.WeightSubscriber(store).update(model).missing == ()
+    torch.testing.assert_close(model.state_dict(), expected, rtol=0, atol=0)
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")

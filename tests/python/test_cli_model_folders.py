@@ -1,4 +1,4 @@
-"""An index decides which files are the weights, and no command mixes two models in a folder."""
+"""The weights are those that a loader takes, and no command mixes two models in a folder."""
 
 import json
 import os
@@ -8,8 +8,10 @@ from pathlib import Path
 import gradwire
 import numpy as np
 import pytest
+import torch
 from cli_testing import TOOL, model, run, snapshot
 from killing import is_killed_at_change
+from safetensors.torch import load_file
 
 INDEX = "model.safetensors.index.json"
 
@@ -60,7 +62,7 @@ def command_for(way):
     "extra",
     [
         "model-00003-of-00004.safetensors",
-        "model.safetensors",
+        "model.fp16.safetensors",
         "consolidated.safetensors",
         "checkpoint-500/model.safetensors",
     ],
@@ -71,7 +73,7 @@ def test_only_the_files_of_the_index_are_weights_and_all_come_back(extra):
     Path("m", extra).write_bytes(model({"b": weights(1)["b"], "other": weights(1)["a"]}))
     run("compress", "m", "-o", "packed")
     run("decompress", "packed", "-o", "back")
-    run("delta", "--chain", "store", "m")
+    run("delta", "--chain", "store", "m", warns=f"but not of {extra}; --weights")
     np.testing.assert_equal(gradwire.WeightSubscriber("store").checkout(), weights(0))
     run("checkout", "store", "-o", "out/")
     assert snapshot(Path("out")) == snapshot(Path("back")) == snapshot(Path("m"))
@@ -82,8 +84,89 @@ def test_of_two_indices_the_standard_one_decides():
     Path("m/consolidated.safetensors").write_bytes(model({"other": weights(1)["a"]}))
     index = {"weight_map": {"other": "consolidated.safetensors"}}
     Path("m/consolidated.safetensors.index.json").write_text(json.dumps(index))
-    run("delta", "--chain", "store", "m")
+    run("delta", "--chain", "store", "m", warns="not of consolidated.safetensors")
     np.testing.assert_equal(gradwire.WeightSubscriber("store").checkout(), weights(0))
+
+
+def write_files(folder, files):
+    """Each file is JSON, or has one tensor whose name is given and whose values tell the file."""
+    for number, (name, content) in enumerate(files.items()):
+        path, values = Path(folder, name), np.full(3, number, "f4")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if name.endswith(".json"):
+            path.write_text(json.dumps(content))
+        elif name.endswith(".safetensors"):
+            path.write_bytes(model({content: values}))
+        else:
+            torch.save({content: torch.from_numpy(values)}, path)
+
+
+def published(*flags, warns=""):
+    told = run("delta", "--chain", "store", "m", *flags, warns=warns).stdout.decode()
+    return {n: int(x[0]) for n, x in gradwire.WeightSubscriber("store").checkout().items()}, told
+
+
+HEAD = {"pytorch_model.bin": "w", "2_Dense/model.safetensors": "head"}
+ADAPTER = {"adapter_model.safetensors": "lora", "adapter_config.json": {}}
+
+
+@pytest.mark.parametrize(
+    ("files", "expected", "warns"),
+    [
+        (HEAD, {"w": 0}, "not of 2_Dense/model.safetensors"),
+        (HEAD | {"modules.json": [{"path": ""}, {"path": "2_Dense"}]}, {"w": 0, "head": 1}, ""),
+        ({"pytorch_model.bin": "w", "model.safetensors": "w"}, {"w": 1}, ""),
+        ({"model.safetensors": "w"} | ADAPTER, {"w": 0, "lora": 1}, ""),
+        (ADAPTER | {"checkpoint-5/adapter_model.safetensors": "lora"}, {"lora": 0}, "not of check"),
+        ({"a.safetensors": "a", "b.safetensors": "b", "optimizer.pt": "m"}, {"a": 0, "b": 1}, ""),
+        ({"model.pt": "w", "head.safetensors": "head"}, {"head": 1}, "not of model.pt; --weights"),
+        ({"unet/model.safetensors": "u", "vae/pytorch_model.bin": "v"}, {"u": 0, "v": 1}, ""),
+        ({"a.pt": "w", "b.pt": "w"}, {"a.pt:w": 0, "b.pt:w": 1}, "a.pt, b.pt have tensors of the"),
+    ],
+)
+def test_subscribers_get_what_a_loader_takes_or_a_warning(files, expected, warns):
+    write_files("m", files)
+    assert published(warns=warns)[0] == expected
+
+
+def test_the_user_may_choose_the_weights_and_is_told_what_is_left_out():
+    files = {"model.safetensors": "w", "ema/model.safetensors": "w", "v1.pt": "a", "v2.pt": "b"}
+    write_files("m", files | {"model.gguf": "x"})
+    found, told = published("--weights", "ema/", "--weights", "v?.pt")
+    assert found == {"w": 1, "a": 2, "b": 3}
+    assert "but not of model.safetensors, model.gguf" in told
+    run("delta", "--chain", "store", "m", "--weights", "v3.pt", code=1, warns="matches no file")
+
+
+@pytest.mark.parametrize("way", ["decompress", "checkout"])
+@pytest.mark.parametrize(("old", "new"), [(ADAPTER, HEAD), (HEAD, ADAPTER)])
+def test_an_adapter_and_a_model_of_different_versions_never_share_a_folder(way, old, new):
+    write_files("out", old)
+    write_files("new", {name: x for name, x in new.items() if "/" not in name})
+    run(*command_for(way), "-f", code=2, warns="belongs to another version")
+
+
+def test_an_output_has_the_format_that_its_name_says_or_is_refused():
+    state = {"w": torch.randn(4, 5)}
+    Path("m").mkdir()
+    torch.save(state, "m/pytorch_model.bin")
+    np.savez("arrays.npz", w=state["w"].numpy())
+    gradwire.save(state, "saved.gw")
+    run("compress", "m/pytorch_model.bin", "-o", "torch.gw")
+    run("compress", "arrays.npz", "-o", "npz.gw")
+    for archive, own in {"saved.gw": ".safetensors", "torch.gw": ".pt", "npz.gw": ".npz"}.items():
+        for extension in (".safetensors", ".pt", ".npz", ".npy"):
+            run("decompress", archive, "-o", f"out{extension}", "-f", code=int(extension != own))
+    run("decompress", "saved.gw", "--tensor", "w", "-o", "w.pt", code=1, warns="cannot convert")
+    for source in ("m", "m/pytorch_model.bin", "arrays.npz"):
+        run("delta", "--chain", "store", source)
+        run("checkout", "store", "-fo", "latest.safetensors")
+        assert torch.equal(load_file("latest.safetensors")["w"], state["w"])
+    Path("raw").write_bytes(state["w"].numpy().tobytes())
+    run("compress", "raw", "--dtype", "f32", "--shape", "4x5")
+    run("decompress", "raw.gw", "-o", "raw.npy")
+    np.testing.assert_equal(np.load("raw.npy"), state["w"].numpy())
+    run("compress", "arrays.npz", "-o", "packed.npz", warns="is named like a .npz file")
 
 
 @pytest.mark.parametrize("way", ["decompress", "apply", "checkout"])

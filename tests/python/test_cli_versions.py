@@ -115,7 +115,7 @@ def test_the_shards_of_a_folder_are_one_version(tmp_path: Path) -> None:
     run("compress", tmp_path / "merged.safetensors", "-o", tmp_path / "x.gw")
     assert_same(gradwire.load(tmp_path / "x.gw"), VERSIONS[0])
     (shards / "again.safetensors").write_bytes(model({"bias": VERSIONS[0]["bias"]}))
-    run("delta", "--chain", store, shards)
+    run("delta", "--chain", store, shards, warns="PATH:NAME")
     names = set(gradwire.WeightSubscriber(store).checkout())
     assert {"again.safetensors:bias", "embed"} <= names
     assert "bias" not in names

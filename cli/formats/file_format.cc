@@ -1,0 +1,47 @@
+#include "formats/file_format.h"
+
+#include "formats/cursor.h"
+#include "formats/source.h"
+#include "formats/torch.h"
+#include "io/text.h"
+
+namespace gradwire::cli {
+
+FileFormat format_by_name(const std::string& path) {
+  const auto is = [&](std::string_view extension) { return has_extension(path, extension); };
+  if (is(".safetensors") || is(".sft")) return FileFormat::safetensors;
+  if (is(".npy")) return FileFormat::npy;
+  if (is(".npz")) return FileFormat::npz;
+  return is(".pt") || is(".pth") || is(".ckpt") ? FileFormat::torch : FileFormat::unknown;
+}
+
+FileFormat format_by_content(ByteSpan start) {
+  constexpr std::size_t kZipNameLengthAt = 26;
+  constexpr std::size_t kZipNameAt = 30;
+  if (looks_like_npy(start)) return FileFormat::npy;
+  if (looks_like_safetensors(start)) return FileFormat::safetensors;
+  if (looks_like_legacy_torch(start)) return FileFormat::torch;
+  if (!as_text(start).starts_with("PK\3\4") || start.size() < kZipNameAt)
+    return FileFormat::unknown;
+  const std::uint64_t length = Cursor(start.subspan(kZipNameLengthAt), "zip").integer(2);
+  return as_text(start).substr(kZipNameAt, length).ends_with(".npy") ? FileFormat::npz
+                                                                     : FileFormat::torch;
+}
+
+std::string_view format_text(FileFormat format) {
+  switch (format) {
+    case FileFormat::safetensors:
+      return "a .safetensors file";
+    case FileFormat::npy:
+      return "a .npy file";
+    case FileFormat::npz:
+      return "a .npz file";
+    case FileFormat::torch:
+      return "a torch.save file";
+    case FileFormat::unknown:
+      break;
+  }
+  return "data of another format";
+}
+
+}  // namespace gradwire::cli
