@@ -138,6 +138,12 @@ void add_compress(CLI::App& app, int& exit_code) {
       ->excludes("--method", "--budget");
   command->add_flag("--all-tensors", flags->all_tensors,
                     "Lossy: do not spare small tensors, quantization scales and optimizer state");
+  command->add_option("--exact", flags->exact, "Lossy: keep these tensors exact too; repeatable")
+      ->type_name("GLOB")
+      ->allow_extra_args(false);
+  command->add_option("--lossy", flags->lossy, "Lossy: do not spare these tensors; repeatable")
+      ->type_name("GLOB")
+      ->allow_extra_args(false);
   add_codec_flags(*command, flags->codec);
   add_raw_flags(*command, flags->raw);
   when_chosen(*command, exit_code, [flags] { return run_compress(*flags); });

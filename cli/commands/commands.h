@@ -17,6 +17,7 @@ struct CompressFlags {
   std::optional<std::string> budget;
   std::optional<double> max_error;
   bool all_tensors = false;
+  std::vector<std::string> exact, lossy;  ///< patterns of tensor names
   CodecFlags codec;
   RawFlags raw;
   OutputFlags output;

@@ -35,7 +35,7 @@ class Compression {
       : flags_(flags),
         options_(options),
         raw_(raw_layout(flags.raw, inputs)),
-        scope_(inputs, flags.all_tensors) {}
+        scope_(flags, inputs, raw_) {}
 
   void compress_file(const InputFile& file, Outputs& outputs) {
     const InputBytes input(file.path);
@@ -49,8 +49,8 @@ class Compression {
     check_removable(source, flags_.output);
     std::vector<std::string> methods;
     if (is_lossy_method(flags_.method)) {
-      for (const bool may_change : scope_.select(file, source))
-        methods.push_back(may_change ? flags_.method : "");
+      for (const Spared spared : scope_.select(file, source))
+        methods.push_back(spared == Spared::no ? flags_.method : "");
     }
     OutputFile output(outputs.next(file, input, compressed_name(file)));
     const EncodingReport result =
@@ -102,13 +102,13 @@ int run_compress(const CompressFlags& flags) {
     options = parse_method(flags.method, options);
   }
   const InputSet inputs = find_inputs(flags.files, Select::sources, flags.output.output);
-  Compression compression(flags, options, inputs);
   if (const int code = check_shards(inputs)) return code;
   const auto others = std::ranges::count_if(
       inputs.skipped, [](const InputFile& file) { return !has_extension(file.path, ".gw"); });
   if (others > 0 && !flags.output.quiet)
     print(fmt::format("leaving {} other files as they are; -o FOLDER takes every file\n", others));
   if (flags.budget || flags.max_error) return compress_to_budget(flags, options, inputs);
+  Compression compression(flags, options, inputs);
   Outputs outputs(flags.output, inputs, Outputs::Kind::compressed);
   outputs.add_file_list();
   const int code =

@@ -19,11 +19,12 @@ namespace {
 
 class BudgetedInputs {
  public:
-  BudgetedInputs(const CompressFlags& flags, const CompressOptions& options, const InputSet& inputs)
+  BudgetedInputs(const CompressFlags& flags, const CompressOptions& options, const InputSet& inputs,
+                 const RawLayout& raw)
       : flags_(&flags.output),
         options_(options),
         quiet_(flags.output.quiet),
-        scope_(inputs, flags.all_tensors),
+        scope_(flags, inputs, raw),
         planner_(options) {}
 
   /// Opens an input, and reports problems with its output before anything slow has begun.
@@ -44,17 +45,17 @@ class BudgetedInputs {
     std::size_t tensors = 0;
     Bytes scratch;
     for (auto& [file, input] : inputs_) {
+      input.first_tensor = tensors;
       Progress progress(input.label, input.content->bytes().size());
-      input.are_planned = scope_.select(*file, input.source);
-      for (std::size_t i = 0; i < input.are_planned.size(); ++i) {
+      input.verdicts = scope_.select(*file, input.source);
+      for (std::size_t i = 0; i < input.verdicts.size(); ++i) {
         const SourceTensor& tensor = input.source.tensors[i];
-        // The scope has judged the name, and fit_size() learns the size of the rest by writing.
-        if (input.are_planned[i]) planner_.add("", tensor.view(scratch));
+        // fit_size() learns the size of the rest by writing.
+        if (input.is_planned(i)) planner_.add(tensor.view(scratch), input.verdicts[i]);
+        tensors += input.is_planned(i) ? 1 : 0;
         release_pages(tensor.data);
         progress.advance(tensor.bytes());
       }
-      input.first_tensor = tensors;
-      tensors += std::ranges::count(input.are_planned, true);
     }
     const auto is_empty = [](const auto& entry) { return entry.second.source.tensors.empty(); };
     if (std::ranges::all_of(inputs_, is_empty)) fail(ErrorKind::invalid_argument, kNoLossyTensors);
@@ -91,7 +92,15 @@ class BudgetedInputs {
     if (quiet_) return;
     print(fmt::format("  {} bytes in total, relative L2 error {:.4g} (worst tensor {:.4g})\n",
                       with_separators(written_), plan.relative_l2, plan.largest_relative_l2));
-    scope_.print_spared();
+    std::size_t changed = 0;
+    for (const auto& [file, input] : inputs_) {
+      const std::vector<std::string> methods = input.methods_by(plan);
+      for (std::size_t i = 0; i < methods.size(); ++i) {
+        const bool is_lossy = !methods[i - input.source.tensors[i].tie].empty();
+        changed += is_lossy && input.verdicts[i] != Spared::no ? 1 : 0;
+      }
+    }
+    scope_.print_spared(changed);
   }
 
   const std::vector<std::string>& changed() const { return changed_; }
@@ -102,16 +111,26 @@ class BudgetedInputs {
     std::unique_ptr<InputBytes> content;
     Source source;
     Destination destination;
-    std::size_t first_tensor = 0;   ///< in the plan
-    std::vector<bool> are_planned;  ///< by tensor
+    std::size_t first_tensor = 0;  ///< in the plan
+    std::vector<Spared> verdicts;  ///< by tensor
+
+    /// A tied tensor follows the one that it is tied to.
+    bool is_planned(std::size_t i) const {
+      return verdicts[i] != Spared::yes && source.tensors[i].tie == 0;
+    }
+
+    std::vector<std::string> methods_by(const BudgetPlan& plan) const {
+      std::vector<std::string> methods(verdicts.size());
+      std::size_t next = first_tensor;
+      for (std::size_t i = 0; i < methods.size(); ++i) {
+        if (is_planned(i)) methods[i] = plan.methods[next++];
+      }
+      return methods;
+    }
   };
 
   EncodingReport encode(const Input& input, const BudgetPlan& plan, OutputFile& output) const {
-    std::vector<std::string> methods(input.are_planned.size());
-    std::size_t next = input.first_tensor;
-    for (std::size_t i = 0; i < methods.size(); ++i) {
-      if (input.are_planned[i]) methods[i] = plan.methods[next++];
-    }
+    const std::vector<std::string> methods = input.methods_by(plan);
     return write_archive(input.source, {.options = options_, .tensor_methods = methods},
                          input.label, output);
   }
@@ -135,7 +154,7 @@ int compress_to_budget(const CompressFlags& flags, const CompressOptions& option
   BudgetPlanner().fit_error(error);  // checks its range
   const RawLayout raw = raw_layout(flags.raw, inputs);
   Outputs outputs(flags.output, inputs, Outputs::Kind::compressed);
-  BudgetedInputs all(flags, options, inputs);
+  BudgetedInputs all(flags, options, inputs, raw);
   if (const int code =
           for_each_file(inputs, [&](const auto& file) { all.open(file, raw, outputs); }))
     return code;

@@ -2,10 +2,12 @@
 
 #include <algorithm>
 #include <filesystem>
+#include <fnmatch.h>
 
 #include <fmt/format.h>
 
 #include "gradwire/budget.h"
+#include "io/errors.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -16,39 +18,97 @@ bool is_array_file_in_folder(const InputFile& file) {
          (has_extension(file.path, ".safetensors") || has_extension(file.path, ".npy"));
 }
 
+TensorOutline outline_of(const SourceTensor& tensor) {
+  TensorOutline outline;
+  outline.name = tensor.name;
+  outline.dtype = tensor.dtype;
+  outline.shape = tensor.shape;
+  outline.space = 1;
+  outline.address = reinterpret_cast<std::uintptr_t>(tensor.data.data());
+  for (const std::uint64_t stride :
+       tensor.strides.empty() ? row_major_strides(tensor.shape) : tensor.strides)
+    outline.strides.push_back(static_cast<std::int64_t>(stride * element_size(tensor.dtype)));
+  return outline;
+}
+
 }  // namespace
 
-LossyScope::LossyScope(const InputSet& inputs, bool takes_all)
-    : has_arrays_(std::ranges::any_of(inputs.files, is_array_file_in_folder)),
-      takes_all_(takes_all) {}
+LossyScope::LossyScope(const CompressFlags& flags, const InputSet& inputs, const RawLayout& raw)
+    : flags_(&flags), has_arrays_(std::ranges::any_of(inputs.files, is_array_file_in_folder)) {
+  unmatched_.insert(flags.exact.begin(), flags.exact.end());
+  unmatched_.insert(flags.lossy.begin(), flags.lossy.end());
+  for (const InputFile& file : inputs.files) {
+    if (unmatched_.empty()) return;
+    if (!file.stamp || is_standard_stream(file.path)) {  // it can be read only once
+      checks_in_select_ = inputs.is_one_file;
+      return;
+    }
+    try {
+      const InputBytes input(file.path);
+      const Source source = read_source(file, input.bytes(), raw, Inflate::always);
+      for (const SourceTensor& tensor : source.tensors) choice_for(file, tensor);
+    } catch (const Error&) {
+      continue;  // the command itself reports the file
+    }
+  }
+  check_patterns();
+}
+
+void LossyScope::check_patterns() const {
+  if (unmatched_.empty()) return;
+  fail(ErrorKind::invalid_argument,
+       fmt::format("the pattern {} matches no tensor; gradwire info lists their names",
+                   in_quotes(*unmatched_.begin())));
+}
+
+std::optional<bool> LossyScope::choice_for(const InputFile& file, const SourceTensor& tensor) {
+  const auto matches = [&](const std::string& pattern) {
+    for (const std::string& name : {tensor.name, file.below + ":" + tensor.name}) {
+      if (name != pattern && ::fnmatch(pattern.c_str(), name.c_str(), 0) != 0) continue;
+      unmatched_.erase(pattern);
+      return true;
+    }
+    return false;
+  };
+  const bool is_lossy = std::ranges::count_if(flags_->lossy, matches) > 0 || flags_->all_tensors;
+  if (std::ranges::count_if(flags_->exact, matches) > 0) return true;
+  return is_lossy ? std::optional(false) : std::nullopt;
+}
 
 bool LossyScope::includes(const InputFile& file) const {
-  return takes_all_ || !has_arrays_ || file.is_named || is_array_file_in_folder(file);
+  return !has_arrays_ || file.is_named || is_array_file_in_folder(file);
 }
 
-std::vector<bool> LossyScope::select(const InputFile& file, const Source& source) {
-  const auto elements = [](const SourceTensor& t) { return t.bytes() / element_size(t.dtype); };
-  SmallTensors small;
-  for (const SourceTensor& tensor : source.tensors) small.count(elements(tensor));
+std::vector<Spared> LossyScope::select(const InputFile& file, const Source& source) {
   // A distributed checkpoint has no names to go by. optimizer.pt says what its tensors are.
-  const bool may_be_state = !includes(file) || has_extension(file.path, ".distcp");
   const std::string stem = std::filesystem::path(file.path).stem();
-  std::vector<bool> selected;
+  const bool may_be_state = !includes(file) || has_extension(file.path, ".distcp") ||
+                            is_scale_or_optimizer_state(stem + "/tensor");
+  std::vector<TensorOutline> outlines;
   for (const SourceTensor& tensor : source.tensors) {
+    TensorOutline& outline = outlines.emplace_back(outline_of(tensor));
+    outline.exact = choice_for(file, tensor);
+    if (!outline.exact && may_be_state) outline.exact = true;
     // A copy must agree with the bytes that rebuild the file.
-    const bool is_copy = tensor.role == SourceTensor::Role::copy;
-    const bool is_spared = !takes_all_ && (may_be_state || small.contains(elements(tensor)) ||
-                                           is_scale_or_optimizer_state(stem + "/" + tensor.name));
-    if (is_spared) ++spared_;
-    selected.push_back(!is_copy && !is_spared);
+    if (tensor.role == SourceTensor::Role::copy && tensor.tie == 0) outline.exact = true;
   }
-  return selected;
+  if (checks_in_select_) check_patterns();
+  // A method that is given for a single array is meant for it, whatever its size.
+  const bool is_for_one_array = !flags_->budget && !flags_->max_error && file.is_named &&
+                                outlines.size() == 1 && outlines.front().name == kSingleName;
+  const bool by_size = !is_for_one_array && flags_->method.find("dense_") == std::string::npos;
+  std::vector<Spared> verdicts = spared_tensors(outlines, by_size);
+  spared_ += verdicts.size() - std::ranges::count(verdicts, Spared::no);
+  return verdicts;
 }
 
-void LossyScope::print_spared() const {
-  if (spared_ == 0) return;
-  print(fmt::format("kept {} tensor{} exact (small, scales or training state); see --all-tensors\n",
-                    spared_, spared_ == 1 ? "" : "s"));
+void LossyScope::print_spared(std::size_t changed) const {
+  const std::size_t count = spared_ - changed;
+  if (count == 0) return;
+  print(
+      fmt::format("kept {} tensor{} exact (small, scales, training state or shared memory); see "
+                  "--exact, --lossy and --all-tensors\n",
+                  count, count == 1 ? "" : "s"));
 }
 
 }  // namespace gradwire::cli

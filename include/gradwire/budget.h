@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "gradwire/compress.h"
+#include "gradwire/sparing.h"
 
 namespace gradwire {
 
@@ -18,6 +19,10 @@ namespace gradwire {
 /// (`state.0.exp_avg_sq`). Their small values matter as much as their large ones, so a small L2
 /// error can ruin them.
 bool is_scale_or_optimizer_state(std::string_view name);
+
+/// Whether a shape has up to 65,536 elements along one axis, as biases and normalization statistics
+/// do. They are small, and a model is sensitive to them.
+bool is_short_vector(std::span<const std::uint64_t> shape);
 
 /// Tensors of up to 4,096 elements, provided that together they hold at most 1% of a model's
 /// elements. Changing them would save next to nothing.
@@ -64,6 +69,8 @@ class BudgetPlanner {
   /// elements, scales and optimizer state, and tensors such as masks that take less than one bit
   /// per element anyway.
   void add(std::string_view name, const TensorView& tensor);
+  /// The same with the verdict of spared_tensors(), which replaces the rules on names and sizes.
+  void add(const TensorView& tensor, Spared spared);
 
   /// The least error within `bytes`; the last call of `size_of` is for the returned plan.
   /// Throws Error(invalid_argument), naming the smallest possible size, if nothing fits.
@@ -79,6 +86,7 @@ class BudgetPlanner {
   };
   struct Measured {
     std::uint64_t elements = 0;
+    std::optional<bool> is_small;  ///< if absent, `small_` decides
     double squared_norm = 0;
     std::vector<Trial> trials;  ///< lossless, then the candidates
   };

@@ -5,7 +5,31 @@
 namespace gradwire::python {
 
 void bind_budget(nb::module_& module) {
-  module.def("is_scale_or_optimizer_state", &is_scale_or_optimizer_state, nb::arg("name"));
+  nb::class_<TensorOutline>(module, "TensorOutline")
+      .def("__init__",
+           [](TensorOutline* self, std::string name, std::string_view dtype, Shape shape,
+              std::uint64_t space, std::uint64_t address, std::vector<std::int64_t> strides) {
+             new (self) TensorOutline{
+                 .name = std::move(name),
+                 .dtype = parse_dtype(dtype),
+                 .shape = std::move(shape),
+                 .space = space,
+                 .address = address,
+                 .strides = std::move(strides),
+                 .exact = std::nullopt,
+             };
+           })
+      .def_ro("name", &TensorOutline::name)
+      .def_rw("exact", &TensorOutline::exact, nb::arg("exact").none());
+  nb::enum_<Spared>(module, "Spared")
+      .value("no", Spared::no)
+      .value("small", Spared::small)
+      .value("yes", Spared::yes);
+  using Outlines = std::vector<TensorOutline>;
+  module.def("spared_tensors",
+             [](const Outlines& all, bool by_size) { return spared_tensors(all, by_size); });
+  module.def("tensors_needing_range",
+             [](const Outlines& all) { return tensors_needing_range(all); });
   using Methods = std::vector<std::string>;
   using SizeOf = nb::typed<nb::callable, std::uint64_t(nb::any)>;
   nb::class_<BudgetPlanner>(module, "BudgetPlanner")
@@ -16,11 +40,11 @@ void bind_budget(nb::module_& module) {
                     return Methods(specs.begin(), specs.end());
                   })
       .def("add",
-           [](BudgetPlanner& planner, std::string_view name, const InputBytes& data,
-              std::string_view dtype, const Shape& shape) {
+           [](BudgetPlanner& planner, const InputBytes& data, std::string_view dtype,
+              const Shape& shape, Spared spared) {
              const nb::gil_scoped_release released;
-             planner.add(name,
-                         {.dtype = parse_dtype(dtype), .shape = shape, .data = span_of(data)});
+             planner.add({.dtype = parse_dtype(dtype), .shape = shape, .data = span_of(data)},
+                         spared);
            })
       .def("fit_size",
            [](const BudgetPlanner& planner, std::uint64_t bytes, const SizeOf& size_of) {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -48,6 +48,7 @@ from gradwire._options import (
     warn_if_over_limit,
 )
 from gradwire._places import errors_name
+from gradwire._spared import Exact
 from gradwire._targets import Target
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError, LimitError
@@ -67,7 +68,7 @@ def compress_batch(
     reference: Any = None,
     budget: float | None = None,
     max_error: float | None = None,
-    exact: Callable[[str], bool] | None = None,
+    exact: Exact = None,
 ) -> bytes:
     """Compress named tensors into one archive frame, in the order of the mapping.
 
@@ -78,8 +79,10 @@ def compress_batch(
     it lacks, or has with another dtype or shape, is compressed losslessly on its own.
     budget, max_error: choose a lossy method for each tensor, for the least error within that many
     bytes, or for the fewest bytes within that relative L2 error.
-    exact: given a tensor's name, whether a lossy ``method`` leaves it lossless. The default spares
-    small tensors, quantization scales and optimizer state.
+    exact: which tensors stay lossless all the same. By default these are small tensors,
+    quantization parameters, optimizer state, and whatever shares memory with them. A mapping such
+    as ``{"lm_head.*": True, "*.scales": False}`` makes exceptions; a function of the name replaces
+    the rule.
     Returns the frame, for ``decompress_batch``; it is also what a .gw file holds.
     Raises ArgumentError, naming the tensor, as ``compress``; thread-safe.
 
@@ -186,7 +189,7 @@ def save(
     reference: Any = None,
     budget: float | None = None,
     max_error: float | None = None,
-    exact: Callable[[str], bool] | None = None,
+    exact: Exact = None,
 ) -> None:
     """Write tensors to a .gw file, replacing it.
 
@@ -276,16 +279,15 @@ def _archive(state: Any, coding: Coding, reference: Any, limit: Limit) -> Bytes:
     former = None if reference is None else state_of(reference)
     if limit != (None, None):
         limit.check(coding, reference)
-        if coding.is_spared.exact is not None:
-            raise ArgumentError("exact goes with a lossy method, not with budget or max_error")
         flat = flatten(tensors) if is_nested(tensors) else tensors
         write = partial(write_archive, flat, coding, None)
         frame, original_bytes = write_within(limit, flat, coding, write)
         warn_if_over_limit(original_bytes, frame.size, stacklevel=4)
         return frame
     try:
-        # Other mappings may load each value on access, so they are not scanned beforehand.
-        if isinstance(tensors, dict) and is_nested(tensors):
+        # Other mappings may load each value on access, so only a lossy method scans them first.
+        is_scanned = isinstance(tensors, dict) or coding.lossy or coding.error
+        if is_scanned and is_nested(tensors):
             raise _NestedError
         if tensors is not state and has_numbers(tensors):
             raise _NestedError
@@ -308,6 +310,8 @@ def write_archive(
     writer = _core.ArchiveWriter(coding.options)
     first: dict[Any, tuple[str, int, int]] = {}  # name, index and size, by location and coding
     sizes = []
+    is_lossy = coding.lossy or coding.error
+    spared = coding.sparing.exact_names(tensors) if is_lossy else set()
 
     def add(index: int, name: Any, tensor: Any) -> None:
         if isinstance(tensor, NESTING):
@@ -317,13 +321,12 @@ def write_archive(
             raw = raw_tensor(tensor)
             former = _former(raw, reference.get(name)) if reference and name != STRUCTURE else None
             # Equal addresses mean shared memory only while a dict keeps all its values alive.
-            shared = location(tensor) if isinstance(tensors, dict) else None
+            place = location(tensor) if isinstance(tensors, dict) else None
             lossy, error = coding.lossy, coding.error
             if lossy_methods:
                 lossy = lossy_methods.get(name)
-            elif (lossy or error) and coding.is_spared(name, raw.shape):
+            elif name in spared:
                 lossy, error = None, 0
-            place = shared and (shared, (lossy, error) if coding.lossy or coding.error else None)
             size = raw.data.size
             if place in first and is_same_reference(raw, former, first[place][0]):
                 _, original, size = first[place]

@@ -43,12 +43,13 @@ def write_within(
     planner = _core.BudgetPlanner(coding.options)
     # Tied tensors are stored once, so they count once.
     first: dict[Any, str] = {}
+    verdicts = coding.sparing.verdicts(tensors)
     for name, tensor in tensors.items():
         with errors_name(None, name):
             raw = raw_tensor(tensor)
             place = location(tensor) if isinstance(tensors, dict) else None
             if first.setdefault(name if place is None else place, name) is name:
-                planner.add(str(name).encode(errors="replace").decode(), *raw)
+                planner.add(*raw, verdicts.get(name, _core.Spared.yes))
     last: list[Written] = []
 
     def size_of(methods: list[str]) -> int:

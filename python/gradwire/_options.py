@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from gradwire import _core
-from gradwire._spared import Spared
+from gradwire._spared import Exact, Sparing
 from gradwire.errors import ArgumentError
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -24,7 +24,7 @@ class Coding(NamedTuple):
     options: _core.CompressOptions  #: of those that go exactly
     lossy: str | None  #: the method, if it is a lossy one that takes no reference
     error: float  #: most that an element may be off that has a reference; 0: nothing is
-    is_spared: Spared  #: which tensors of a batch stay lossless all the same
+    sparing: Sparing  #: which tensors of a batch stay lossless all the same
 
 
 def compress_options(
@@ -49,18 +49,18 @@ def method_options(
     checksum: bool,
     *,
     has_reference: bool,
-    exact: Callable[[str], bool] | None = None,
+    exact: Exact = None,
 ) -> Coding:
     """Raises ArgumentError, too, for a method that needs a reference, or takes none."""
     is_lossy = _core.is_lossy_method(_word("method", method))
     lossless = "lossless" if is_lossy else method
     options = compress_options(lossless, level, coder, tables, threads, checksum)
-    is_spared = Spared(optional_function("exact", exact), method)
+    sparing = Sparing(exact, method)
     if not is_lossy:
-        return Coding(options, None, 0, is_spared)
+        return Coding(options, None, 0, sparing)
     if has_reference:
-        return Coding(options, None, _core.delta_error(method), is_spared)
-    return Coding(options, lossy_spec(method), 0, is_spared)
+        return Coding(options, None, _core.delta_error(method), sparing)
+    return Coding(options, lossy_spec(method), 0, sparing)
 
 
 def lossy_spec(method: str) -> str:

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <array>
-#include <cctype>
 #include <cmath>
 #include <numeric>
 
@@ -41,12 +40,6 @@ std::vector<std::string> budget_candidates() {
        })
     add(head);
   return specs;
-}
-
-/// Biases and normalisation statistics are small, and a model is sensitive to them.
-bool is_short_vector(const TensorView& tensor, std::uint64_t elements) {
-  return elements <= 65536 &&
-         std::ranges::count_if(tensor.shape, [](std::uint64_t dim) { return dim > 1; }) < 2;
 }
 
 double squared_distance(std::span<const float> a, std::span<const float> b) {
@@ -89,54 +82,7 @@ double squared_norm_of(std::span<const float> values) {
 /// A tensor's relative error may be this many times that of the whole.
 constexpr double kTensorErrorRatio = 2;
 
-/// In lower case, with the separators of paths as dots and a dot at each end.
-std::string dotted(std::string_view name) {
-  std::string path = ".";
-  for (const char c : name) {
-    const bool is_separator = std::string_view("/:[]'").find(c) != std::string_view::npos;
-    path += is_separator ? '.' : static_cast<char>(std::tolower(static_cast<unsigned char>(c)));
-  }
-  path.erase(path.find_last_not_of('.') + 1);
-  return path + '.';
-}
-
-bool contains_any(std::string_view text, std::initializer_list<std::string_view> parts) {
-  return std::ranges::any_of(
-      parts, [&](std::string_view part) { return text.find(part) != std::string_view::npos; });
-}
-
-/// Only the last component counts: `logit_scale.weight` is a layer.
-bool names_scales(std::string_view path) {
-  std::string last(path.substr(path.rfind('.', path.size() - 2)));
-  std::ranges::replace(last, '_', '.');
-  return contains_any(
-      last, {".scale.", ".scales.", ".absmax.", ".amax.", ".scb.", ".zeros.", ".zero.point."});
-}
-
-bool names_optimizer_state(std::string_view path) {
-  // Every optimizer of PyTorch keeps its tensors under state.NUMBER.
-  constexpr std::string_view kState = ".state.";
-  if (const std::size_t at = path.find(kState); at != std::string_view::npos) {
-    const std::string_view rest = path.substr(at + kState.size());
-    if (!rest.empty() && rest[rest.find_first_not_of("0123456789")] == '.') return true;
-  }
-  return contains_any(path, {
-                                "optimizer",
-                                ".optim.",
-                                "optim_state",
-                                "opt_state",
-                                "exp_avg",
-                                ".momentum_buffer.",
-                                ".square_avg.",
-                            });
-}
-
 }  // namespace
-
-bool is_scale_or_optimizer_state(std::string_view name) {
-  const std::string path = dotted(name);
-  return names_scales(path) || names_optimizer_state(path);
-}
 
 std::span<const std::string> BudgetPlanner::candidates() {
   static const std::vector<std::string> specs = budget_candidates();
@@ -144,6 +90,13 @@ std::span<const std::string> BudgetPlanner::candidates() {
 }
 
 void BudgetPlanner::add(std::string_view name, const TensorView& tensor) {
+  const bool is_spared = is_short_vector(tensor.shape) || is_scale_or_optimizer_state(name);
+  add(tensor, is_spared ? Spared::yes : Spared::no);
+  tensors_.back().is_small.reset();
+  small_.count(tensors_.back().elements);
+}
+
+void BudgetPlanner::add(const TensorView& tensor, Spared spared) {
   api::check_options(options_);
   api::check_tensor(tensor);
   const std::size_t exact_bytes = [&] {
@@ -153,8 +106,8 @@ void BudgetPlanner::add(std::string_view name, const TensorView& tensor) {
     return body.size();
   }();
   const std::uint64_t n = tensor.data.size() / element_size(tensor.dtype);
-  const bool may_change = api::can_be_lossy(tensor) && !is_short_vector(tensor, n) &&
-                          !is_scale_or_optimizer_state(name) && 8 * exact_bytes >= n;
+  const bool may_change =
+      api::can_be_lossy(tensor) && spared != Spared::yes && 8 * exact_bytes >= n;
   std::vector<float> widened;
   const auto values =
       may_change ? lossy::as_floats(tensor.data, tensor.dtype, widened) : std::span<const float>();
@@ -162,6 +115,7 @@ void BudgetPlanner::add(std::string_view name, const TensorView& tensor) {
   // All tensors have equally many trials, so that the solver compares with each uniform choice.
   Measured measured{
       .elements = n,
+      .is_small = spared == Spared::small,
       .squared_norm = std::isfinite(squares) ? squares : 0,
       .trials =
           std::vector(1 + candidates().size(), Trial{.bytes = static_cast<double>(exact_bytes)}),
@@ -173,7 +127,7 @@ void BudgetPlanner::add(std::string_view name, const TensorView& tensor) {
       if (method->pipeline().select && n > INT32_MAX) return;  // the format's limit on indices
       lossy::CoderMemory& memory = memories[worker];
       lossy::TensorCoder coder = method->make_coder(
-          {.name = std::string(name), .shape = {tensor.shape.begin(), tensor.shape.end()}}, 0, 1);
+          {.name = {}, .shape = {tensor.shape.begin(), tensor.shape.end()}}, 0, 1);
       memory.encoded.clear();
       coder.encode(values, tensor.dtype, lossy::CoderStep(),
                    frame::body_end(true, options_.checksum), memory, memory.encoded);
@@ -188,7 +142,6 @@ void BudgetPlanner::add(std::string_view name, const TensorView& tensor) {
       };
     });
   }
-  small_.count(n);
   squared_norm_ += measured.squared_norm;
   tensors_.push_back(std::move(measured));
 }
@@ -198,7 +151,8 @@ std::optional<BudgetPlanner::Choice> BudgetPlanner::choose(double Trial::* limit
   const auto minimised = limited == &Trial::bytes ? &Trial::squared_error : &Trial::bytes;
   const auto allowed = [&](std::size_t t, std::size_t k) {  // else lossless stands in for it
     const Measured& tensor = tensors_[t];
-    if (std::isfinite(tensor_error) && small_.contains(tensor.elements)) return std::size_t{0};
+    if (std::isfinite(tensor_error) && tensor.is_small.value_or(small_.contains(tensor.elements)))
+      return std::size_t{0};
     const double error = tensor.trials[k].squared_error;
     return error > 0 && std::sqrt(error / tensor.squared_norm) > tensor_error ? 0 : k;
   };

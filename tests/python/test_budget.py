@@ -33,7 +33,7 @@ def error_of(restored):
 
 
 def measure(tensors, **options):
-    frame = gradwire.compress_batch(tensors, **options)
+    frame = gradwire.compress_batch(tensors, exact={"*": False}, **options)
     bodies = sum(info.compressed_bytes for info in gradwire.info_batch(frame).values())
     return bodies, error_of(gradwire.decompress_batch(frame)), len(frame)
 
@@ -120,7 +120,7 @@ def test_the_memory_of_the_command_does_not_grow_with_the_number_of_tensors(tmp_
     def limit():  # the solver once kept 64 KiB and more per tensor
         resource.setrlimit(resource.RLIMIT_DATA, (100 << 20, 100 << 20))
 
-    command = [TOOL, "compress", tmp_path / "m.npz", "--max-error", "0.02"]
+    command = [TOOL, "compress", tmp_path / "m.npz", "--max-error", "0.02", "--all-tensors"]
     subprocess.run(command, check=True, preexec_fn=limit)
     found = np.stack(list(gradwire.load(tmp_path / "m.npz.gw").values()))
     assert 0.019 < (squares(found - arrays) / squares(arrays)) ** 0.5 <= 0.02
@@ -137,7 +137,8 @@ def test_sensitive_tensors_stay_exact_and_ties_count_once(tmp_path):
     a = WEIGHTS["a"]
     kept = {"bias": 1e6 * a[0], "ids": np.eye(4, dtype=int), "nan": np.where(a > 2, np.nan, a)}
     kept |= {"empty": a[:0], "mask": np.full((64, 64), -1e9, "f4")}
-    gradwire.save({"kept": kept, **WEIGHTS, "tied": a, "step": 3}, tmp_path / "m.gw", max_error=0.1)
+    state = {"kept": kept, **WEIGHTS, "tied": a, "step": 3}
+    gradwire.save(state, tmp_path / "m.gw", max_error=0.1, exact={"c": False})
     found = gradwire.load(tmp_path / "m.gw")
     np.testing.assert_equal([found.pop(k) for k in ("kept", "tied", "step")], [kept, found["a"], 3])
     assert error_of(found) == measure(WEIGHTS, max_error=0.1)[1]
@@ -187,10 +188,10 @@ def test_the_command_shares_one_limit_among_all_files(tmp_path):
     def error():
         return error_of({n: gradwire.load(packed / f"{n}.npy.gw")["data"] for n in WEIGHTS})
 
-    told = run("compress", model, "-o", packed, "--budget", "4K").stdout.decode()
+    told = run("compress", model, "-o", packed, "--budget", "4K", "--all-tensors").stdout.decode()
     assert 3800 < sum(path.stat().st_size for path in packed.iterdir()) <= 4096
     assert f"relative L2 error {error() ** 0.5:.4g}" in told
-    run("compress", model, "-o", packed, "-f", "--max-error", "0.05")
+    run("compress", model, "-o", packed, "-f", "--max-error", "0.05", "--all-tensors")
     assert error() == measure(WEIGHTS, max_error=0.05)[1]
     piped = run(
         "compress", "-", "-o", "-", "--budget", "1K", stdin=(model / "a.npy").read_bytes()

@@ -147,10 +147,10 @@ def test_a_config_that_is_in_the_output_folder_already_must_be_the_same():
 
 
 def test_a_lossy_method_spares_the_optimizer_state_beside_the_weights():
-    x = np.random.default_rng(0).standard_normal((20, 20), np.float32)
+    x = np.random.default_rng(0).standard_normal((40, 40), np.float32)
     np.savez(write("m", {"w.safetensors": model({"w": x})}) / "optimizer.npz", w=x)
     run("compress", "m", "--method", "topk(keep=0.25)")
-    assert np.count_nonzero(gradwire.load("m/w.safetensors.gw")["w"]) == 100
+    assert np.count_nonzero(gradwire.load("m/w.safetensors.gw")["w"]) == 400
     np.testing.assert_array_equal(gradwire.load("m/optimizer.npz.gw")["w"], x)
 
 

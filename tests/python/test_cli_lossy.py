@@ -35,9 +35,9 @@ def decompress_lossy(*arguments: object) -> bytes:
 def test_a_lossy_file_comes_back_with_the_values_of_its_method(tmp_path: Path) -> None:
     path, back = sample_of_three(tmp_path), tmp_path / "back.safetensors"
     packed = path.with_name("grads.safetensors.gw")
-    told = run("compress", path, "--method", " topk( keep=0.10 )").stdout.decode()
-    # 20 of 200 elements, and the 18 that go exactly.
-    assert "topk(keep=0.1): share of elements sent 0.1743, relative L2 error 0." in told
+    told = run("compress", path, "--method", " topk( keep=0.10 )", "--lossy", "w").stdout.decode()
+    # 20 of 200 elements; the vector and the integers are spared.
+    assert "topk(keep=0.1): share of elements sent 0.1000, relative L2 error 0." in told
     assert "share of signs kept" in told
     run("verify", packed)
     assert [t["pipeline"] == "lossy" for t in info(packed)["tensors"]] == [True, False, False]
@@ -64,7 +64,7 @@ def test_loss_is_noted_only_where_there_is_some(tmp_path: Path) -> None:
     check_round_trip(path, "--method", "topk(dense_below=1000)")
     check_round_trip(path, "--method", "lossless(level=3,coder=ans)")
     check_round_trip(path, "--method", "none")
-    assert run("compress", path, "-f", "-q", "--method", "qsgd").stdout == b""
+    assert run("compress", path, "-f", "-q", "--method", "qsgd", "--lossy=w").stdout == b""
     run("decompress", packed, "-q", "-o", tmp_path / "quiet.safetensors")  # nothing on stderr
     run("decompress", packed, "--tensor", "b", "-o", tmp_path / "b.npy")
     assert b"lossy method" in decompress_lossy(packed, "--tensor", "w", "-o", tmp_path / "w.npy")

@@ -8,6 +8,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 import torch
+from cli_testing import run
 from gradwire import WeightPublisher, WeightSubscriber
 from weight_versions import CountingStore, State
 
@@ -73,11 +74,80 @@ def test_an_optimizer_survives_a_lossy_checkpoint(tmp_path: Path) -> None:
     assert not torch.equal(loaded["net"]["weight"], model.weight)
 
 
-def test_a_spared_tensor_is_no_alias_of_a_lossy_one() -> None:
-    x = state(0)["mlp.weight"]
-    given = {"weight": x, "scale": x}
-    found = gradwire.decompress_batch(gradwire.compress_batch(given, method="topk"))
-    assert exact_names(found, given) == {"scale"}
+def entangled_state() -> dict[str, torch.Tensor]:
+    """The names of the tensors that may change start with "lossy"."""
+    torch.manual_seed(0)
+    master, matrix, tied, whole = (torch.randn(80, 80) for _ in range(4))
+    found = {"model": master, "optimizer.master": master, "encoder": matrix, "decoder": matrix.T}
+    found |= {"lossy_embed": tied, "lossy_head": tied, "whole": whole, "rows": whole[:60]}
+    found |= dict(zip(("lossy_q", "lossy_k"), torch.randn(80, 160).chunk(2, dim=1), strict=True))
+    found |= {"tiny": torch.randn(30, 30), "vector": torch.randn(5000)}
+    layers = {"mlx": ("weight", "biases"), "hqq": ("W_q", "zero"), "new": ("codes", "anything")}
+    for layer, (packed, offsets) in layers.items():
+        found[f"{layer}.{packed}"] = torch.zeros(80, 160, dtype=torch.uint8)
+        found[f"{layer}.{offsets}"] = torch.randn(80, 80)
+    return found | {"svd.wscales": torch.randn(80, 80), "svd.wzeros": torch.randn(80, 80)}
+
+
+def changed_by(path: str, given: dict[str, torch.Tensor], exact: dict[str, bool]) -> set[str]:
+    """Send a state through one of the lossy paths, in the current folder."""
+    if path.startswith("--"):
+        torch.save(given, "m.pt")
+        flags = [f"--{'exact' if is_exact else 'lossy'}={key}" for key, is_exact in exact.items()]
+        run("compress", "-f", *path.split(), *flags, "m.pt")
+        run("decompress", "-qf", "m.pt.gw", "-o", "back.pt")
+        found = gradwire.load("m.pt.gw", framework="torch")
+        torch.testing.assert_close(found, torch.load("back.pt"), rtol=0, atol=0)
+    elif path == "store":
+        publisher = WeightPublisher(store := CountingStore(), method=BOUNDED, exact=exact)
+        publisher.publish(
+            0, {n: x * 1.01 if x.is_floating_point() else x for n, x in given.items()}
+        )
+        publisher.publish(1, given)
+        found = WeightSubscriber(store).checkout(framework="torch")
+    else:
+        value = {"method": "qsgd", "max_error": 0.3}[path]
+        gradwire.save(given, "m.gw", exact=exact, **{path: value})
+        found = gradwire.load("m.gw", framework="torch")
+    return {name for name, x in given.items() if not torch.equal(found[name], x)}
+
+
+@pytest.mark.parametrize(
+    "path", ["method", "max_error", "store", "--method qsgd", "--max-error 0.3"]
+)
+def test_every_path_spares_the_same_tensors_and_takes_exceptions(
+    path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    given = entangled_state()
+    assert changed_by(path, given, {}) == {name for name in given if name.startswith("lossy")}
+    exceptions = {"*_head": True, "svd.*": False, "svd.wzeros": True, "model": False}
+    assert changed_by(path, given, exceptions) == {"lossy_q", "lossy_k", "svd.wscales"}
+
+
+def test_a_pattern_that_matches_nothing_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(gradwire.ArgumentError, match="'haed' matches no tensor"):
+        through_lossy_file(exact={"haed": True})
+    np.savez(path := tmp_path / "m.npz", **state(0))
+    for source in (path, "-"):
+        flags = ["--method=topk", "--exact=haed", "-o", tmp_path / "m.gw"]
+        run("compress", source, *flags, stdin=path.read_bytes(), code=1, warns="matches no tensor")
+    assert not (tmp_path / "m.gw").exists()
+
+
+def test_a_cast_accepts_learned_scales_and_takes_exceptions() -> None:
+    tiny = np.full(96, 1e-6, np.float32)
+    store, given = CountingStore(), {"block.layer_scale": tiny}
+    WeightPublisher(store, dtype="f16").publish(0, given)
+    given["mlp.weight"] = np.zeros((8, 8), np.int8)
+    with pytest.raises(gradwire.ArgumentError, match="exact="):
+        WeightPublisher(store, dtype="f16").publish(1, given)
+    for version, (is_exact, dtype) in enumerate([(False, np.float16), (True, np.float32)], 1):
+        WeightPublisher(store, dtype="f16", exact={"*_scale": is_exact}).publish(version, given)
+        assert WeightSubscriber(store).checkout()["block.layer_scale"].dtype == dtype
+    held = given | {"block.layer_scale": np.zeros(96, np.float16)}
+    WeightSubscriber(store, cast=True, exact={"*_scale": False}).update(held)
+    np.testing.assert_equal(held["block.layer_scale"], tiny.astype(np.float16))
 
 
 def test_what_is_asked_for_by_itself_is_coded(tmp_path: Path) -> None:
@@ -92,8 +162,6 @@ def test_what_is_asked_for_by_itself_is_coded(tmp_path: Path) -> None:
 def test_a_wrong_exact_is_refused() -> None:
     with pytest.raises(gradwire.ArgumentError, match="exact must be a function"):
         WeightPublisher(CountingStore(), exact=["w"])
-    with pytest.raises(gradwire.ArgumentError, match="not with budget or max_error"):
-        gradwire.compress_batch(state(0), max_error=0.1, exact=bool)
 
 
 @pytest.mark.parametrize(

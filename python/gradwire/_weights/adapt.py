@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradwire._arrays import RawTensor
-from gradwire._core import is_scale_or_optimizer_state
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
 
@@ -19,17 +18,17 @@ FLOATS = ("f64", "f32", "f16", "bf16")
 
 _BLOCK_ELEMENTS = 1 << 16
 _MOST_ERROR = 2.0**-7  # relative; twice what rounding to bfloat16 can cost
+_WAIVE = "; if it is no scale or optimizer state, pass exact={NAME: False}"
 
 # Added at any depth by torch.compile, activation checkpointing and FSDP1. DDP's "module" is also
 # an ordinary attribute name, so it needs more care.
 _WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 
 
-def cast(name: str, raw: RawTensor, dtype: str) -> RawTensor:
+def cast(raw: RawTensor, dtype: str, *, needs_range: bool) -> RawTensor:
     """Round to nearest even, like ``Tensor.to``; the result is ``raw`` or a copy.
 
-    Raises ArgumentError if a finite value becomes infinite, or if scales or optimizer state
-    underflow, since others are divided or multiplied by them.
+    Raises ArgumentError if a finite value becomes infinite, or with ``needs_range`` underflows.
     """
     if raw.dtype == dtype:
         return raw
@@ -38,7 +37,7 @@ def cast(name: str, raw: RawTensor, dtype: str) -> RawTensor:
     finfo: Any = ml_dtypes.finfo
     own, new = finfo(values.dtype), finfo(result.dtype)
     may_overflow = float(own.max) > float(new.max)
-    may_underflow = float(own.tiny) < float(new.tiny) and is_scale_or_optimizer_state(name)
+    may_underflow = float(own.tiny) < float(new.tiny) and needs_range
     with np.errstate(all="ignore"):
         for at in range(0, values.size, _BLOCK_ELEMENTS):
             old, rounded = values[at : at + _BLOCK_ELEMENTS], result[at : at + _BLOCK_ELEMENTS]
@@ -49,7 +48,9 @@ def cast(name: str, raw: RawTensor, dtype: str) -> RawTensor:
             if may_underflow:
                 exact = old.astype(np.float64)
                 is_off = np.abs(rounded.astype(np.float64) - exact) > np.abs(exact) * _MOST_ERROR
-                _refuse(is_off & np.isfinite(rounded) & (np.abs(old) >= own.tiny), old, rounded)
+                _refuse(
+                    is_off & np.isfinite(rounded) & (np.abs(old) >= own.tiny), old, rounded, _WAIVE
+                )
     return RawTensor(result.view(np.uint8), dtype, raw.shape)
 
 
@@ -60,13 +61,15 @@ def _has_infinity(values: NDArray[Any], largest: float) -> bool:
     return bool(magnitudes.max() > np.array(largest, values.dtype).view(bits.dtype))
 
 
-def _refuse(is_lost: NDArray[np.bool_], old: NDArray[Any], rounded: NDArray[Any]) -> None:
+def _refuse(
+    is_lost: NDArray[np.bool_], old: NDArray[Any], rounded: NDArray[Any], advice: str = ""
+) -> None:
     if is_lost.any():
         at = int(is_lost.argmax())
         raise ArgumentError(
             f"{float(old[at]):g} is out of range for {rounded.dtype} and would become "
             f"{float(rounded[at]):g}; use a dtype with more range, such as bfloat16 for float32, "
-            "or cast the tensors yourself"
+            f"or cast the tensors yourself{advice}"
         )
 
 

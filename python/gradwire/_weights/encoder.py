@@ -49,8 +49,9 @@ def encode_version(
     """
     is_anchor = plan.needs_anchor or not base
     fast = compress_options("lossless", 0, "auto", "hybrid", threads, True)
-    whole, delta = _Whole(coding.options if is_anchor else fast), _Delta(coding, base)
     is_bounded = bool(base and coding.error)
+    spared = coding.sparing.exact_names(tensors) if coding.error else set()
+    whole, delta = _Whole(coding.options if is_anchor else fast), _Delta(coding, base, spared)
 
     def add(name: str) -> None:
         with errors_name(None, name):
@@ -136,9 +137,9 @@ class _Whole(_Archive):
 class _Delta(_Archive):
     """All tensors of a version, each against that of the same name in the base."""
 
-    def __init__(self, coding: Coding, base: Sequence[Link]) -> None:
+    def __init__(self, coding: Coding, base: Sequence[Link], spared: set[str]) -> None:
         super().__init__(coding.options)
-        self._coding, self._base = coding, base
+        self._coding, self._base, self._spared = coding, base, spared
         self._kinds = base[-1].kinds() if base else {}
         self._changed: dict[Hashable, int] = {}
         self.changed = 0
@@ -146,9 +147,7 @@ class _Delta(_Archive):
     def add(self, name: str, raw: RawTensor, place: Hashable) -> None:
         has_former = name != STRUCTURE and self._kinds.get(name) == (raw.dtype, raw.shape)
         former = restore(self._base, name).data if has_former else None
-        error = self._coding.error
-        if error and self._coding.is_spared(name, raw.shape):
-            error = 0
+        error = 0 if name in self._spared else self._coding.error
         # Tied tensors stay tied only if their references were equal, too.
         key = place, error, _core.xxh3_64(raw.data), former is None or _core.xxh3_64(former)
         if self._begin(name, raw, key):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -17,6 +17,7 @@ from gradwire._arrays import RawTensor, raw_tensor
 from gradwire._nested import STRUCTURE, flatten, has_numbers, is_nested, state_of
 from gradwire._options import Coding, _whole_number, method_options, thread_count
 from gradwire._places import errors_name
+from gradwire._spared import Exact, Sparing, outlines
 from gradwire._weights import adapt
 from gradwire._weights.backends import open_store
 from gradwire._weights.chain import BadFileError, Link, open_route
@@ -52,6 +53,7 @@ class WeightPublisher:
     exact: as for ``compress_batch``.
     dtype: cast float16, bfloat16, float32 and float64 tensors to this one of the four. A value
     that would overflow, or a scale or optimizer state that would underflow, is an ArgumentError.
+    ``exact={PATTERN: False}`` allows the underflow, and ``{PATTERN: True}`` keeps a tensor's dtype.
     unwrap: remove the name prefixes of DDP, ``torch.compile``, FSDP and activation checkpointing.
     rewind: let a version replace all versions from its number on, as after resuming a checkpoint.
 
@@ -84,7 +86,7 @@ class WeightPublisher:
         dtype: Any = None,
         unwrap: bool = False,
         rewind: bool = False,
-        exact: Callable[[str], bool] | None = None,
+        exact: Exact = None,
     ) -> None:
         self._store = open_store(store)
         self._index = Index(self._store)
@@ -165,11 +167,11 @@ class WeightPublisher:
             )
         return tensors
 
-    def _read(self, name: str, tensor: Any) -> RawTensor:
+    def _read(self, sparing: Sparing, needing_range: set[str], name: str, tensor: Any) -> RawTensor:
         """Copy to the host, so that the delta, the hashes and the next reference agree."""
         given = raw = raw_tensor(tensor)
-        if self._dtype and raw.dtype in adapt.FLOATS:
-            raw = adapt.cast(name, raw, self._dtype)
+        if self._dtype and raw.dtype in adapt.FLOATS and not sparing.is_listed_as_exact(name):
+            raw = adapt.cast(raw, self._dtype, needs_range=name in needing_range)
         return raw._replace(data=raw.data.copy()) if raw is given else raw
 
     def _publish(self, version: int, state: dict[str, Any]) -> PublishReport:
@@ -209,7 +211,10 @@ class WeightPublisher:
             return []
 
     def _encode(self, plan: _core.StorePlan, state: dict[str, Any]) -> Encoded:
-        encode = partial(encode_version, state, self._read, plan, self._coding(), self._threads)
+        coding = self._coding()
+        ranged = coding.sparing.names_needing_range(outlines(state)) if self._dtype else set()
+        read = partial(self._read, coding.sparing, ranged)
+        encode = partial(encode_version, state, read, plan, coding, self._threads)
         with contextlib.suppress(BadFileError):  # a base that does not decode is lost, too
             return encode(self._base(plan.base))
         return encode([])

@@ -10,8 +10,10 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from gradwire._arrays import Bytes, RawTensor, raw_tensor, supported_dtype
+from gradwire._core import TensorOutline
 from gradwire._destination import Destination, has_plain_values, plain_values
 from gradwire._places import errors_name
+from gradwire._spared import Sparing
 from gradwire._targets import Target, not_covered
 from gradwire._weights import adapt
 from gradwire._weights.chain import Kinds
@@ -30,13 +32,14 @@ class Part:
 
     target: Target
     index: Any
+    needs_range: bool
 
-    def of(self, name: str, raw: RawTensor) -> RawTensor:
+    def of(self, raw: RawTensor) -> RawTensor:
         """The target's values; ``raw`` itself where they are the published ones."""
         if self.index is not None:
             elements = raw.data.view(f"u{numpy_dtype(raw.dtype).itemsize}").reshape(raw.shape)
             raw = raw_tensor(elements[self.index])._replace(dtype=raw.dtype)
-        return adapt.cast(name, raw, self.target.dtype)
+        return adapt.cast(raw, self.target.dtype, needs_range=self.needs_range)
 
 
 @dataclass(frozen=True)
@@ -60,6 +63,7 @@ class Selection:
     subset: bool
     rename: Rename | None
     slices: Slices | None
+    sparing: Sparing
 
     def place(
         self, kinds: Kinds, structure: Bytes | None, destination: Destination, strict: bool
@@ -67,10 +71,14 @@ class Selection:
         """Raises ArgumentError unless the target can take the version."""
         tensors = destination.tensors(is_nested=structure is not None)
         held = self._held_names(kinds, tensors)
+        ranged: set[str] = set()
+        if self.cast:
+            outlines = [TensorOutline(name, *kind, 0, 0, ()) for name, kind in kinds.items()]
+            ranged = self.sparing.names_needing_range(outlines)
         parts = {}
         for name, own in held.items():
             with errors_name(None, name):
-                parts[name] = self._part(own, tensors[own], *kinds[name])
+                parts[name] = Part(*self._target(own, tensors[own], *kinds[name]), name in ranged)
         taken = set(held.values())
         others = {name: x for name, x in destination.all_tensors().items() if name not in taken}
         missing = not_covered(others, (x.target for x in parts.values())) if others else []
@@ -115,7 +123,10 @@ class Selection:
                 )
         return {name: found[new] for new, name in published.items() if new in found}
 
-    def _part(self, name: str, tensor: Any, dtype: str, shape: tuple[int, ...]) -> Part:
+    def _target(
+        self, name: str, tensor: Any, dtype: str, shape: tuple[int, ...]
+    ) -> tuple[Target, Any]:
+        """The tensor as a target, and the index of the part that it holds."""
         own = supported_dtype(getattr(tensor, "dtype", dtype)) or dtype
         if own != dtype and own in adapt.FLOATS and dtype in adapt.FLOATS:
             if not self.cast:
@@ -134,7 +145,7 @@ class Selection:
             found = f"but slices selects {shape} of {whole}"
         if (held := tuple(getattr(tensor, "shape", shape))) != shape:
             raise ArgumentError(f"target has shape {held}, {found}")
-        return Part(Target(tensor, dtype, shape, "target"), index)
+        return Target(tensor, dtype, shape, "target"), index
 
     def _values(
         self, values: dict[Any, Any] | None, state: Mapping[Any, Any]

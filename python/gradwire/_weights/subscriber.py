@@ -15,6 +15,7 @@ from gradwire._nested import STRUCTURE, unflatten
 from gradwire._options import _whole_number, optional_function, thread_count
 from gradwire._packed import Packed
 from gradwire._places import errors_name
+from gradwire._spared import Exact, Sparing
 from gradwire._weights import chain as _chain
 from gradwire._weights.backends import open_store
 from gradwire._weights.chain import BadFileError, Kinds, Link, NotHeldError
@@ -46,7 +47,8 @@ class WeightSubscriber:
     """Follow the versions that a ``WeightPublisher`` writes.
 
     store: as for ``WeightPublisher``. threads: as for ``decompress``. cast: convert float tensors
-    to the target's float dtypes, with the range checks of ``WeightPublisher(dtype=)``.
+    to the target's float dtypes, with the range checks of ``WeightPublisher(dtype=)``;
+    ``exact={PATTERN: False}`` allows those published tensors to underflow.
     subset: skip the tensors that the target lacks; the version must then have all of the target's.
     rename: given a name of the version, returns the target's name for it, or None to skip it.
     slices: given the target's name and the published shape, returns the NumPy index of the part
@@ -75,6 +77,7 @@ class WeightSubscriber:
         subset: bool = False,
         rename: Rename | None = None,
         slices: Slices | None = None,
+        exact: Exact = None,
     ) -> None:
         self._store = open_store(store)
         self._index = Index(self._store)
@@ -84,6 +87,7 @@ class WeightSubscriber:
             bool(subset),
             optional_function("rename", rename),
             optional_function("slices", slices),
+            Sparing(exact),
         )
         self._version: int | None = None
         self._state_hash = ""
@@ -265,7 +269,7 @@ class WeightSubscriber:
         def new_values(name: str) -> Bytes:
             raw = restore(name)
             with errors_name(None, name):
-                part = parts[name].of(name, raw)
+                part = parts[name].of(raw)
             if part is not raw:
                 copies[name] = Packed(raw.data, raw.dtype)
             hashes[name] = _core.xxh3_64(part.data)

@@ -1,0 +1,41 @@
+// Which tensors of a model lossy compression leaves exact. Files, batches and version stores all
+// follow this rule, which docs/reference/tensors.md describes.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "gradwire/dtype.h"
+
+namespace gradwire {
+
+/// A tensor without its values.
+struct TensorOutline {
+  std::string name;
+  DType dtype = DType::f32;
+  std::vector<std::uint64_t> shape;
+  /// Tensors can share memory only within one address space, such as a device; 0 is none.
+  std::uint64_t space = 0;
+  std::uint64_t address = 0;
+  std::vector<std::int64_t> strides;  ///< in bytes, one per dimension if there is a space
+  std::optional<bool> exact;          ///< the user's choice, which replaces the rule
+};
+
+enum class Spared {
+  no,
+  small,  ///< exact, unless a budget cannot be met otherwise
+  yes,
+};
+
+/// Spares quantization parameters, optimizer state, views that overlap, and with `by_size` small
+/// tensors. Whatever shares memory with a spared tensor is spared too, even against `exact`.
+std::vector<Spared> spared_tensors(std::span<const TensorOutline> tensors, bool by_size = true);
+
+/// The quantization parameters and optimizer state, which must not underflow in a cast because
+/// other values are multiplied or divided by them. `exact = false` takes a tensor out.
+std::vector<bool> tensors_needing_range(std::span<const TensorOutline> tensors);
+
+}  // namespace gradwire
