@@ -126,3 +126,20 @@ def test_a_wrong_mapping_is_named(store: CountingStore, options: Any, message: s
     with pytest.raises(gradwire.ArgumentError, match=message):
         WeightSubscriber(store, **options).update(held)
     assert_same(held, blank(held))
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_the_target_gets_what_slices_selects_now(strict: bool) -> None:
+    experts, mine = np.random.default_rng(0).standard_normal((8, 32, 64), np.float32), [0, 1]
+    publisher = WeightPublisher(store := CountingStore())
+    publisher.publish(1, {"experts": experts})
+    subscriber = WeightSubscriber(store, slices=lambda name, shape: mine)
+    held = {"experts": np.zeros((2, 32, 64), np.float32)}
+    subscriber.update(held, strict=strict)
+    mine[:] = [4, 5]
+    assert subscriber.update(held, strict=strict).bytes == 0
+    np.testing.assert_equal(held["experts"], experts[mine])
+    mine[:], experts[:, 0, 0] = [7, 2], 1
+    publisher.publish(2, {"experts": experts})
+    assert subscriber.update(held, strict=strict).from_version == 1
+    np.testing.assert_equal(held["experts"], experts[mine])

@@ -34,6 +34,13 @@ class Part:
     index: Any
     needs_range: bool
 
+    def selection_key(self) -> list[Any] | None:
+        """A copy of the index that can be compared, whatever arrays it holds."""
+        if self.index is None:
+            return None
+        items = self.index if isinstance(self.index, tuple) else (self.index,)
+        return [x if x is ... or isinstance(x, slice) else np.asarray(x).tolist() for x in items]
+
     def of(self, raw: RawTensor) -> RawTensor:
         """The target's values; ``raw`` itself where they are the published ones."""
         if self.index is not None:

@@ -94,6 +94,7 @@ class WeightSubscriber:
         self._kinds: Kinds = {}
         self._structure: Bytes | None = None
         self._hashes: dict[str, int] = {}  # of what the target got
+        self._keys: dict[str, Any] = {}  # what slices selected
         self._copies: dict[str, Packed] = {}  # what the target does not hold bit for bit
 
     @property
@@ -234,12 +235,33 @@ class WeightSubscriber:
         if _core.xxh3_64(part.target.read()) != self._hashes.get(name):
             raise NotHeldError(f"tensor {name!r} was modified")
 
+    def _is_resliced(self, name: str, part: Part) -> bool:
+        """Whether slices selects another part now, which the copy of the tensor can supply."""
+        return name in self._copies and part.selection_key() != self._keys.get(name)
+
     def _confirm(self, destination: Destination, strict: bool) -> Placement:
         """Raise NotHeldError unless the target still has the tensors of the last update."""
         placement = self._selection.place(self._kinds, self._structure, destination, strict)
-        for name, part in placement.parts.items():
+        parts, targets, hashes = placement.parts, placement.targets(), {}
+        for name, part in parts.items():
+            if self._is_resliced(name, part):
+                continue
+            if part.selection_key() != self._keys.get(name):
+                raise NotHeldError(f"tensor {name!r} was whole, and is sliced now")
             self._check_held(name, part)
-        destination.write([], placement.targets().values(), placement.values)
+
+        def new_values(name: str) -> Bytes:
+            with errors_name(None, name):
+                data = (
+                    parts[name].of(RawTensor(self._copies[name].unpack(), *self._kinds[name])).data
+                )
+            hashes[name] = _core.xxh3_64(data)
+            return data
+
+        resliced = {name: x for name, x in targets.items() if self._is_resliced(name, parts[name])}
+        destination.write(prepare(resliced, new_values), targets.values(), placement.values)
+        self._hashes |= hashes
+        self._keys |= {name: parts[name].selection_key() for name in resliced}
         return placement
 
     def _apply(self, chain: list[Link], destination: Destination, strict: bool) -> Placement:
@@ -257,7 +279,7 @@ class WeightSubscriber:
                 raise NotHeldError(f"tensor {name!r} is missing")
             if name not in self._copies:
                 return parts[name].target.read()
-            if strict:
+            if strict and not self._is_resliced(name, parts[name]):
                 self._check_held(name, parts[name])
             return self._copies[name].unpack()
 
@@ -285,6 +307,7 @@ class WeightSubscriber:
         destination.write(prepare(distinct, new_values), targets.values(), placement.values)
         hashes |= {name: hashes[twin] for name, twin in twins.items()}
         copies |= {name: copies[twin] for name, twin in twins.items() if twin in copies}
+        self._keys = {name: part.selection_key() for name, part in parts.items()}
         self._version, self._state_hash = last.file.version, last.file.state
         self._kinds, self._structure, self._hashes, self._copies = kinds, structure, hashes, copies
         return placement
