@@ -324,11 +324,11 @@ void add_methods(CLI::App& app, int& exit_code) {
 Vocabulary vocabulary_of(const CLI::App& app) {
   Vocabulary vocabulary;
   for (const CLI::App* const command : app.get_subcommands({})) {
-    std::set<std::string>& names = vocabulary[command->get_name()];
+    std::map<std::string, bool>& names = vocabulary[command->get_name()];
     for (const CLI::Option* const option : command->get_options()) {
-      if (option->get_items_expected_max() == 0) continue;
-      for (const std::string& name : option->get_snames()) names.insert("-" + name);
-      for (const std::string& name : option->get_lnames()) names.insert("--" + name);
+      const bool takes_value = option->get_items_expected_max() != 0;
+      for (const std::string& name : option->get_snames()) names["-" + name] = takes_value;
+      for (const std::string& name : option->get_lnames()) names["--" + name] = takes_value;
     }
   }
   return vocabulary;

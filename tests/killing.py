@@ -6,9 +6,14 @@ What a killed program leaves is what its system calls have done, so it is stoppe
 
 from __future__ import annotations
 
+import atexit
 import ctypes
+import functools
 import os
+import shutil
 import signal
+import subprocess
+import tempfile
 from pathlib import Path
 
 _TRACEME, _SYSCALL, _SETOPTIONS = 0, 24, 0x4200
@@ -42,6 +47,34 @@ def is_killed_at_change(command: list[object], folder: Path, count: int) -> bool
             os.kill(process, signal.SIGKILL)
             os.waitpid(process, 0)
             return True
+
+
+def is_stopped_at_operation(command: list[object], count: int, failure: str) -> bool:
+    """Run a program with its ``count``-th change to any file failing; False if it makes fewer.
+
+    failure: "kill" ends it just before that change; after "full disk", nothing can be written.
+    """
+    variables = {"FAIL_AT": str(count), "FAILURE": failure}
+    return b"injected" in run_with_failures(command, variables).stderr
+
+
+def run_with_failures(
+    command: list[object], variables: dict[str, str]
+) -> subprocess.CompletedProcess[bytes]:
+    """Run a program with the failures of failing_files.c."""
+    environment = {**os.environ, **variables, "LD_PRELOAD": _failing_files()}
+    return subprocess.run(
+        list(map(str, command)), env=environment, capture_output=True, timeout=120, check=False
+    )
+
+
+@functools.cache
+def _failing_files() -> str:
+    folder = tempfile.mkdtemp()
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    source, library = Path(__file__).with_name("failing_files.c"), f"{folder}/failing_files.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+    return library
 
 
 def _start(command: list[str]) -> int:

@@ -12,33 +12,10 @@
 #include "formats/tensor_files.h"
 #include "gradwire/hash.h"
 #include "io/errors.h"
+#include "io/temporary_file.h"
 
 namespace gradwire::cli {
 namespace {
-
-bool is_equal(std::span<const std::uint8_t> a, std::span<const std::uint8_t> b) {
-  return std::equal(a.begin(), a.end(), b.begin(), b.end());
-}
-
-/// Whether a file is what the frame restores to, as after a delta that was applied before.
-bool is_result(const FrameFile& frame, const Source& source) {
-  if (frame.size() != source.entries() || !is_equal(frame.header(), source.header)) {
-    return false;
-  }
-  std::vector<std::uint8_t> data, scratch;
-  for (std::size_t i = 0; i < frame.size(); ++i) {
-    const std::span<const std::uint8_t> found = source.entry(i).view(scratch).data;
-    if (frame.info(i).original_bytes != found.size()) return false;
-    if (frame.is_delta(i)) {
-      if (xxh3_64(found) != frame.info(i).result_hash) return false;
-    } else {
-      frame.read(i, data);
-      if (!is_equal(data, found)) return false;
-    }
-    release_pages(found);
-  }
-  return true;
-}
 
 /// Whether the delta was made from files that were taken apart in the same way as these.
 bool has_same_parts(const FrameFile& frame, const References& references) {
@@ -61,8 +38,11 @@ Destination in_place(const std::string& path) {
   namespace fs = std::filesystem;
   if (!fs::is_regular_file(path))
     fail(ErrorKind::invalid_argument, "--in-place needs a regular file");
-  return {path, true,
-          is_same_file(fs::canonical(path).parent_path(), fs::absolute(path).parent_path())};
+  return {.path = path,
+          .overwrite = true,
+          .follows_link =
+              is_same_file(fs::canonical(path).parent_path(), fs::absolute(path).parent_path()),
+          .is_atomic = true};
 }
 
 /// One call of the command.
@@ -124,7 +104,7 @@ class Application {
     const std::string old = printable(shown_input(flags_.old_path));
     const bool is_new = std::ranges::any_of(former_, [&](const auto& entry) {
       const auto& files = entry.second.files();
-      return files.size() == 1 && is_result(frame, files.front()->source());
+      return files.size() == 1 && restores_to(frame, files.front()->source());
     });
     if (!is_new) {
       fail(error.kind(), fmt::format("{} is not the version that this delta was made from: {}", old,

@@ -27,6 +27,9 @@ inline constexpr const char* kNoLossyTensors =
     "numpy.savez instead of savez_compressed";
 /// Throws Error if --rm would remove a file that seems to be incomplete.
 void check_removable(const Source& source, const OutputFlags& flags);
+/// Reads an input such that it decompresses under its own name, unless -o gives it another.
+Source read_input(const InputFile& file, ByteSpan bytes, const RawLayout& raw, Inflate inflate,
+                  const OutputFlags& flags);
 /// On stderr, if --rm has removed one of these inputs, whose values have changed.
 void warn_of_lost_originals(const std::vector<std::string>& paths, const OutputFlags& flags);
 int run_compress(const CompressFlags& flags);

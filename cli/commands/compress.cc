@@ -40,8 +40,8 @@ class Compression {
   void compress_file(const InputFile& file, Outputs& outputs) {
     const InputBytes input(file.path);
     const bool is_lossy = is_lossy_method(flags_.method) && scope_.includes(file);
-    const Source source =
-        read_source(file, input.bytes(), raw_, is_lossy ? Inflate::never : Inflate::if_useful);
+    const Source source = read_input(file, input.bytes(), raw_,
+                                     is_lossy ? Inflate::never : Inflate::if_useful, flags_.output);
     if (is_lossy && file.is_named && source.kind == SourceKind::files && source.tensors.empty()) {
       refuse_unread(source, {ErrorKind::corrupt, ErrorKind::truncated}, "it has no tensors");
       fail(ErrorKind::invalid_argument, kNoLossyTensors);
@@ -81,6 +81,17 @@ class Compression {
 
 }  // namespace
 
+Source read_input(const InputFile& file, ByteSpan bytes, const RawLayout& raw, Inflate inflate,
+                  const OutputFlags& flags) {
+  Source source = read_source(file, bytes, raw, inflate);
+  const InputFile output{.path = compressed_name(file), .below = ""};
+  const bool is_named_after_it =
+      !is_standard_stream(file.path) && (flags.output.empty() || names_folder(flags.output));
+  if (!is_named_after_it || restored_name(output, source.kind) + ".gw" == output.path)
+    return source;
+  return interleaved(bytes, {.tensors = source.tensors, .notes = source.notes});
+}
+
 void check_removable(const Source& source, const OutputFlags& flags) {
   if (!flags.remove) return;
   refuse_unread(source, {ErrorKind::corrupt, ErrorKind::truncated},
@@ -101,7 +112,8 @@ int run_compress(const CompressFlags& flags) {
   } else {
     options = parse_method(flags.method, options);
   }
-  const InputSet inputs = find_inputs(flags.files, Select::sources, flags.output.output);
+  const InputSet inputs =
+      Outputs::find_remaining(flags.files, flags.output, Outputs::Kind::compressed);
   if (const int code = check_shards(inputs)) return code;
   const auto others = std::ranges::count_if(
       inputs.skipped, [](const InputFile& file) { return !has_extension(file.path, ".gw"); });

@@ -32,7 +32,7 @@ class BudgetedInputs {
     Input input;
     input.label = shown_input(file.path);
     input.content = std::make_unique<InputBytes>(file.path);
-    input.source = read_source(file, input.content->bytes(), raw, Inflate::never);
+    input.source = read_input(file, input.content->bytes(), raw, Inflate::never, *flags_);
     check_removable(input.source, *flags_);
     warn_of_unread(input.source, file.path);
     input.destination = outputs.next(file, *input.content, compressed_name(file));
@@ -154,6 +154,8 @@ int compress_to_budget(const CompressFlags& flags, const CompressOptions& option
   BudgetPlanner().fit_error(error);  // checks its range
   const RawLayout raw = raw_layout(flags.raw, inputs);
   Outputs outputs(flags.output, inputs, Outputs::Kind::compressed);
+  outputs.defer_removal();
+  if (outputs.is_only_removal_left()) return outputs.for_each([](const InputFile&) {});
   BudgetedInputs all(flags, options, inputs, raw);
   if (const int code =
           for_each_file(inputs, [&](const auto& file) { all.open(file, raw, outputs); }))

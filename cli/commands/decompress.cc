@@ -32,11 +32,10 @@ class Decompression {
 
   void decompress_file(const InputFile& file, Outputs& outputs) {
     const InputBytes input(file.path);
+    const std::vector<ByteSpan> frames = split_frames(input.bytes());
+    if (frames.size() > 1) return decompress_sequence(file, input, frames, outputs);
     const FrameFile frame(input.bytes(), options_);
-    if (flags_.output.remove && holds_folder(frame)) {
-      fail(ErrorKind::invalid_argument,
-           "holds a folder, of which --rm would leave only the weights; use gradwire checkout");
-    }
+    check_removable(frame);
     const Destination destination = outputs.next_restored(file, input, frame.kind());
     if (flags_.selects()) {
       write_selection(frame, destination);
@@ -47,6 +46,33 @@ class Decompression {
   }
 
  private:
+  void check_removable(const FrameFile& frame) const {
+    if (!flags_.output.remove || !holds_folder(frame)) return;
+    fail(ErrorKind::invalid_argument,
+         "holds a folder, of which --rm would leave only the weights; use gradwire checkout");
+  }
+
+  /// Concatenated files decompress to the concatenation of their sources, as with zstd.
+  void decompress_sequence(const InputFile& file, const InputBytes& input,
+                           const std::vector<ByteSpan>& frames, Outputs& outputs) {
+    if (flags_.selects())
+      fail(ErrorKind::invalid_argument, "--tensor and --range do not take concatenated files");
+    OutputFile output(outputs.next_restored(file, input, SourceKind::files));
+    for (const ByteSpan bytes : frames) {
+      DecompressOptions options = options_;
+      if (options.max_output > 0)  // it is a limit on all frames together
+        options.max_output = std::max<std::uint64_t>(1, options.max_output - output.size());
+      const FrameFile frame(bytes, options);
+      check_removable(frame);
+      append_restored(frame, output, shown_input(file.path));
+      if (options_.max_output > 0 && output.size() > options_.max_output)
+        fail(ErrorKind::limit, "decompresses to more than --max-output");
+      note_loss(frame, file);
+    }
+    output.commit();
+    print_written(output, flags_.output.quiet);
+  }
+
   /// Says once that a file does not come back as it was.
   void note_loss(const FrameFile& frame, const InputFile& file) {
     if (is_loss_noted_ || flags_.output.quiet) return;
@@ -90,7 +116,8 @@ class Decompression {
 }  // namespace
 
 int run_decompress(const DecompressFlags& flags) {
-  const InputSet inputs = find_inputs(flags.files, Select::archives, flags.output.output);
+  const InputSet inputs =
+      Outputs::find_remaining(flags.files, flags.output, Outputs::Kind::restored);
   Decompression decompression(flags, inputs);
   if (const int code = check_shards(inputs)) return code;
   Outputs outputs(flags.output, inputs, Outputs::Kind::restored);

@@ -19,10 +19,9 @@ namespace {
 
 using OrderedJson = nlohmann::ordered_json;
 
-FileReport report_file(const InputFile& file, const DecompressOptions& options,
-                       const RawLayout& raw, bool with_values, bool is_only_input) {
-  const InputBytes input(file.path);
-  const std::span<const std::uint8_t> bytes = input.bytes();
+FileReport report_file(const InputFile& file, const InputBytes& input, ByteSpan bytes,
+                       const DecompressOptions& options, const RawLayout& raw, bool with_values,
+                       bool is_only_input) {
   if (raw.dtype && looks_like_frame(bytes) && is_only_input) {
     fail(ErrorKind::invalid_argument, "--dtype and --shape do not apply to a .gw file");
   }
@@ -223,12 +222,15 @@ int run_info(const InfoFlags& flags) {
   const RawLayout raw = raw_layout(flags.raw, inputs);
   OrderedJson files = OrderedJson::array();
   const int code = for_each_file(inputs, [&](const InputFile& file) {
-    const FileReport report =
-        report_file(file, options, raw, !flags.headers_only, inputs.is_one_file);
-    if (flags.as_json) {
-      files.push_back(json_of(report));
-    } else {
-      print(text_of(report));
+    const InputBytes input(file.path);
+    for (const ByteSpan bytes : split_frames(input.bytes())) {
+      const FileReport report =
+          report_file(file, input, bytes, options, raw, !flags.headers_only, inputs.is_one_file);
+      if (flags.as_json) {
+        files.push_back(json_of(report));
+      } else {
+        print(text_of(report));
+      }
     }
   });
   if (flags.as_json) {

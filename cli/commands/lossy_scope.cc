@@ -37,6 +37,7 @@ LossyScope::LossyScope(const CompressFlags& flags, const InputSet& inputs, const
     : flags_(&flags), has_arrays_(std::ranges::any_of(inputs.files, is_array_file_in_folder)) {
   unmatched_.insert(flags.exact.begin(), flags.exact.end());
   unmatched_.insert(flags.lossy.begin(), flags.lossy.end());
+  if (inputs.is_resumed) return;  // a pattern may be meant for a file that is done
   for (const InputFile& file : inputs.files) {
     if (unmatched_.empty()) return;
     if (!file.stamp || is_standard_stream(file.path)) {  // it can be read only once

@@ -62,9 +62,9 @@ RawLayout raw_layout(const RawFlags& flags, const InputSet& inputs) {
   RawLayout layout;
   if (!flags.dtype.empty()) layout.dtype = parse_dtype(flags.dtype);
   if (!flags.shape.empty()) layout.shape = parse_shape(flags.shape);
-  if (layout.dtype && std::ranges::none_of(inputs.files, [&](const InputFile& file) {
-        return applies_to(layout, file);
-      })) {
+  if (layout.dtype && !inputs.is_resumed &&
+      std::ranges::none_of(inputs.files,
+                           [&](const InputFile& file) { return applies_to(layout, file); })) {
     fail(ErrorKind::invalid_argument,
          "--dtype and --shape describe raw files; they cannot convert folders, .safetensors or "
          ".npy files");

@@ -5,12 +5,12 @@
 #include <filesystem>
 #include <map>
 #include <numeric>
-#include <poll.h>
+#include <set>
 #include <unistd.h>
 #include <utility>
 
 #include <fmt/format.h>
-#include <sys/ioctl.h>
+#include <sys/stat.h>
 
 #include "io/errors.h"
 
@@ -43,13 +43,21 @@ std::size_t edit_distance(std::string_view a, std::string_view b) {
        fmt::format("unknown command {}{} (gradwire --help lists them)", in_quotes(word), hint));
 }
 
-/// Whether the program stands between two others, as under `tar -I`. Waits for the first byte.
+/// Whether the program stands between two others, as under `tar -I`.
 bool is_filter() {
-  if (::isatty(STDIN_FILENO) != 0 || ::isatty(STDOUT_FILENO) != 0) return false;
-  pollfd input = {.fd = STDIN_FILENO, .events = POLLIN, .revents = 0};
-  int bytes = 0;
-  // NOLINTNEXTLINE(cppcoreguidelines-pro-type-vararg): POSIX
-  return ::poll(&input, 1, -1) > 0 && ::ioctl(STDIN_FILENO, FIONREAD, &bytes) == 0 && bytes != 0;
+  struct stat input = {};
+  return ::isatty(STDOUT_FILENO) == 0 && ::fstat(STDIN_FILENO, &input) == 0 &&
+         !S_ISCHR(input.st_mode);
+}
+
+/// Options of zstd that tune what gradwire does not have, or ask for what it does anyway.
+bool is_ignored(const std::string& option) {
+  static const std::set<std::string> ignored = {
+      "-v",          "--verbose",  "--ultra",         "--long",   "--adapt",
+      "--rsyncable", "--progress", "--no-progress",   "--sparse", "--no-sparse",
+      "-C",          "--check",    "--single-thread",
+  };
+  return ignored.contains(option.substr(0, option.find('=')));
 }
 
 bool is_option(const std::string& word) { return word.size() > 1 && word[0] == '-'; }
@@ -90,7 +98,10 @@ class Call {
     }
     for (const std::vector<std::string>& option : options_) {
       // tar passes the same options when it extracts, and adds -d.
-      if (!has_command && words.front() != "compress" && option[0].starts_with("--level")) continue;
+      const std::string name = option[0].substr(0, option[0].find('='));
+      const bool is_for_compress =
+          vocabulary_->at("compress").contains(name) && !vocabulary_->at(words[0]).contains(name);
+      if (!has_command && is_for_compress && name != "-o" && name != "--output") continue;
       words.insert(words.end(), option.begin(), option.end());
     }
     if (std::ranges::any_of(operands_, is_option)) words.emplace_back("--");
@@ -104,18 +115,28 @@ class Call {
  private:
   void add_option(const std::string& option) {
     static const std::map<std::string, std::string> modes = {
-        {"-z", "compress"},   {"--compress", "compress"},
-        {"-d", "decompress"}, {"--decompress", "decompress"},
-        {"-t", "verify"},     {"--test", "verify"},
-        {"-l", "info"},       {"--list", "info"},
+        {"-z", "compress"},
+        {"--compress", "compress"},
+        {"-d", "decompress"},
+        {"--decompress", "decompress"},
+        {"-t", "verify"},
+        {"--test", "verify"},
+        {"-l", "info"},
+        {"--list", "info"},
+        {"--uncompress", "decompress"},
     };
     if (const auto mode = modes.find(option); mode != modes.end()) {
       mode_ = mode->second;
-    } else {
-      options_.push_back({option == "--fast" ? "--level=0" : option});
+    } else if (option == "-r" || option == "--recursive") {
+      is_recursive_ = true;
+    } else if (option == "--fast" || option.starts_with("--fast=") || option == "--best") {
+      options_.push_back({option == "--best" ? "--level=3" : "--level=0"});
+    } else if (!is_ignored(option)) {
+      options_.push_back({option == "--no-check" ? "--no-checksum" : option});
       const auto command = operands_.empty() ? vocabulary_->end() : vocabulary_->find(operands_[0]);
       const auto takes = [&](const std::string& name) {
-        return vocabulary_->at(name).contains(option);
+        const auto found = vocabulary_->at(name).find(option);
+        return found != vocabulary_->at(name).end() && found->second;
       };
       needs_value_ = command != vocabulary_->end() ? takes(command->first)
                                                    : takes("compress") || takes("decompress");
@@ -150,7 +171,8 @@ class Call {
     if (!mode_.empty()) return mode_;
     const std::string& first = operands_.front();
     std::error_code error;
-    const bool is_path = first == "-" || first.find_first_of("./") != std::string::npos ||
+    const bool is_path = is_recursive_ || first == "-" ||
+                         first.find_first_of("./") != std::string::npos ||
                          std::filesystem::is_regular_file(first, error);
     if (!is_path) refuse_command(first, *vocabulary_);
     return "compress";
@@ -161,6 +183,7 @@ class Call {
   std::vector<std::string> operands_;
   std::string mode_;
   bool needs_value_ = false;
+  bool is_recursive_ = false;
 };
 
 }  // namespace

@@ -2,14 +2,13 @@
 #pragma once
 
 #include <map>
-#include <set>
 #include <string>
 #include <vector>
 
 namespace gradwire::cli {
 
-/// The commands, each with its options that take a value, such as "--level" and "-o".
-using Vocabulary = std::map<std::string, std::set<std::string>>;
+/// The commands, each with its options, such as "--level" and "-o", and whether they take a value.
+using Vocabulary = std::map<std::string, std::map<std::string, bool>>;
 
 /// `help COMMAND` becomes `COMMAND --help`, and `-3` becomes `--level=3`. Without a command, -d, -t
 /// and -l choose one, the default is to compress, and stdin is the default input. Throws

@@ -17,10 +17,8 @@
 namespace gradwire::cli {
 namespace {
 
-void verify_file(const InputFile& file, const VerifyFlags& flags,
-                 const DecompressOptions& options) {
-  const InputBytes input(file.path);
-  const FrameFile frame(input.bytes(), options);
+void verify_frame(const InputFile& file, const InputBytes& input, const FrameFile& frame,
+                  const VerifyFlags& flags) {
   const std::uint64_t total = frame.header().size() + frame.data_bytes();
   frame.check_budget();
   Progress progress(shown_input(file.path), total);
@@ -60,8 +58,11 @@ int run_verify(const VerifyFlags& flags) {
   }
   const InputSet inputs = find_inputs(files, Select::archives);
   if (const int code = check_shards(inputs); store_code == kExitOk) store_code = code;
-  const int code =
-      for_each_file(inputs, [&](const InputFile& file) { verify_file(file, flags, options); });
+  const int code = for_each_file(inputs, [&](const InputFile& file) {
+    const InputBytes input(file.path);
+    for (const ByteSpan bytes : split_frames(input.bytes()))
+      verify_frame(file, input, FrameFile(bytes, options), flags);
+  });
   return store_code != kExitOk ? store_code : code;
 }
 

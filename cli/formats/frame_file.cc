@@ -224,6 +224,18 @@ void FrameFile::check_interleaved(std::uint64_t bytes) const {
   check_budget(bytes - std::min(bytes, delta_bytes_));
 }
 
+std::vector<ByteSpan> split_frames(ByteSpan bytes) {
+  std::vector<ByteSpan> frames;
+  while (looks_like_frame(bytes)) {
+    const std::uint64_t size = frame_size(bytes).value_or(bytes.size());
+    if (size >= bytes.size() || !looks_like_frame(bytes.subspan(size))) break;
+    frames.push_back(bytes.first(size));
+    bytes = bytes.subspan(size);
+  }
+  frames.push_back(bytes);
+  return frames;
+}
+
 std::uint64_t default_file_limit(std::uint64_t compressed_bytes) {
   return std::max(default_max_output(compressed_bytes), compressed_bytes * kMaxLosslessRatio);
 }

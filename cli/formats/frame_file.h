@@ -89,6 +89,9 @@ class FrameFile {
   std::uint64_t delta_bytes_ = 0;  ///< as large as their references, so no limit counts them
 };
 
+/// The frames of a file that is several concatenated ones, or else the whole file.
+std::vector<ByteSpan> split_frames(ByteSpan bytes);
+
 /// The limit on a decompressed file without --max-output. Files are written tensor by tensor, so
 /// unlike the limit on one tensor it does not depend on the machine's memory.
 std::uint64_t default_file_limit(std::uint64_t compressed_bytes);

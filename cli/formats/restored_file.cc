@@ -13,6 +13,7 @@
 #include "formats/npy.h"
 #include "formats/source.h"
 #include "formats/zip.h"
+#include "gradwire/hash.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/progress.h"
@@ -131,6 +132,19 @@ void check_format(const FrameFile& frame, const std::string& path) {
     refuse_format(format_text(own), path);
 }
 
+/// `header` precedes the tensors of a source that has no layout. `output` must be empty.
+void write_content(const FrameFile& frame, ByteSpan header, OutputFile& output,
+                   const std::string& label) {
+  Progress progress(label, frame.data_bytes());
+  if (frame.kind() == SourceKind::files) {
+    SegmentWriter(frame).write(main_file(frame), output, progress);
+    if (frame.is_lossy()) update_zip_checksums(output);
+  } else {
+    output.write(header);
+    stream(frame, output, progress);
+  }
+}
+
 }  // namespace
 
 void print_written(const OutputFile& output, bool is_quiet) {
@@ -157,17 +171,38 @@ void write_restored(const FrameFile& frame, const Destination& destination,
   const bool is_bare =
       frame.kind() == SourceKind::raw && frame.size() == 1 && (is_renamed || !frame.is_archive());
   if (is_renamed && frame.kind() != SourceKind::raw) check_format(frame, destination.path);
+  const Bytes header = is_bare ? header_for(destination.path, frame.info(0)) : frame.header();
   OutputFile output(destination);
-  Progress progress(label, frame.data_bytes());
-  if (frame.kind() == SourceKind::files) {
-    SegmentWriter(frame).write(main_file(frame), output, progress);
-    if (frame.is_lossy()) update_zip_checksums(output);
-  } else {
-    output.write(is_bare ? header_for(destination.path, frame.info(0)) : frame.header());
-    stream(frame, output, progress);
-  }
+  write_content(frame, header, output, label);
   output.commit();
   print_written(output, is_quiet);
+}
+
+void append_restored(const FrameFile& frame, OutputFile& output, const std::string& label) {
+  frame.check_references();
+  frame.check_budget();
+  OutputFile part({.path = "-", .overwrite = true});  // only a buffer, without commit()
+  write_content(frame, frame.header(), part, label);
+  output.write(part.content());
+}
+
+bool restores_to(const FrameFile& frame, const Source& source) {
+  if (frame.size() != source.entries() || !std::ranges::equal(frame.header(), source.header)) {
+    return false;
+  }
+  std::vector<std::uint8_t> data, scratch;
+  for (std::size_t i = 0; i < frame.size(); ++i) {
+    const std::span<const std::uint8_t> found = source.entry(i).view(scratch).data;
+    if (frame.info(i).original_bytes != found.size()) return false;
+    if (frame.is_delta(i)) {
+      if (xxh3_64(found) != frame.info(i).result_hash) return false;
+    } else {
+      frame.read(i, data);
+      if (as_text(data) != as_text(found)) return false;
+    }
+    release_pages(found);
+  }
+  return true;
 }
 
 bool needs_conversion(const FrameFile& frame, const std::string& path) {
@@ -211,22 +246,19 @@ void write_restored_folder(const FrameFile& frame, const OutputFlags& flags) {
   std::vector<std::filesystem::path> paths;
   for (const LayoutFile& file : frame.layout().files) {
     if (file.is_folder) folders.emplace(file.path, file.attributes);
-    // Failing at this file later would leave a mixture of two versions.
-    const std::filesystem::path path = std::filesystem::path(flags.output) / file.path;
-    if (!file.is_folder && !file.path.empty()) paths.push_back(path);
-    if (!flags.force && std::filesystem::is_regular_file(path)) {
-      fail(ErrorKind::io, fmt::format("{} exists; overwrite it with -f", path.string()));
-    }
+    if (!file.is_folder && !file.path.empty())
+      paths.push_back(std::filesystem::path(flags.output) / file.path);
   }
   check_no_stale_weights(paths);
+  OutputFolder root(flags.output, std::move(folders), flags.force);
   OutputBatch batch;
-  OutputFolder root(flags.output, std::move(folders));
   SegmentWriter writer(frame);
   for (const LayoutFile& file : frame.layout().files) {
     if (file.is_folder || file.path.empty()) continue;
     OutputFile output({.path = root.prepare(file.path),
                        .overwrite = flags.force,
                        .attributes = file.attributes,
+                       .keeps_same = true,
                        .batch = &batch});
     {
       std::uint64_t total = 0;

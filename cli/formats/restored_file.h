@@ -6,6 +6,7 @@
 #include <string>
 
 #include "formats/frame_file.h"
+#include "formats/source.h"
 #include "io/outputs.h"
 
 namespace gradwire::cli {
@@ -22,6 +23,12 @@ Bytes header_for(const std::string& path, TensorInfo tensor);
 /// Error(invalid_argument) if the user named the output like a format that it does not have.
 void write_restored(const FrameFile& frame, const Destination& destination,
                     const std::string& label, bool is_quiet);
+
+/// Appends the source file to what `output` holds.
+void append_restored(const FrameFile& frame, OutputFile& output, const std::string& label);
+
+/// Whether the frame holds the same entries as this source. A delta needs no reference for that.
+bool restores_to(const FrameFile& frame, const Source& source);
 
 /// Whether `path` asks for a .safetensors file, which the archive can only give by conversion.
 bool needs_conversion(const FrameFile& frame, const std::string& path);

@@ -102,10 +102,17 @@ bool is_shard_index(const std::string& path) {
 }
 
 int check_shards(const InputSet& inputs) {
+  // The first attempt has checked them, and the missing ones are in its output.
+  if (inputs.is_resumed && !inputs.is_in_place && !inputs.roots.empty()) return kExitOk;
+  const auto is_unchecked = [](const InputFile& file) {
+    const fs::path below = file.below;
+    return file.is_named || is_hidden(below.parent_path()) ||
+           below.filename().native().starts_with("._");
+  };
   std::set<fs::path> indexed_folders;
   for (const auto* const files : {&inputs.files, &inputs.skipped}) {
     for (const InputFile& file : *files) {
-      if (file.is_named || !is_shard_index(without_gw(file.path))) continue;
+      if (is_unchecked(file) || !is_shard_index(without_gw(file.path))) continue;
       if (files == &inputs.skipped && !is_shard_index(file.path)) continue;
       const int code = guarded(file.path, [&] {
         const ShardNames shards = used_shards(file.path);
@@ -116,7 +123,7 @@ int check_shards(const InputSet& inputs) {
     }
   }
   for (const InputFile& file : inputs.files) {
-    if (file.is_named || indexed_folders.contains(fs::path(file.path).parent_path())) continue;
+    if (is_unchecked(file) || indexed_folders.contains(fs::path(file.path).parent_path())) continue;
     const int code =
         guarded(file.path, [&] { check_present(file.path, neighbouring_shards(file.path)); });
     if (code != kExitOk) return code;

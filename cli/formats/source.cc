@@ -316,8 +316,10 @@ bool may_be_raw(const InputFile& file) {
   return file.is_named && !file.path.ends_with(".safetensors") && !file.path.ends_with(".npy");
 }
 
-Source read_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw, Inflate inflate,
-                   Parser parser) {
+namespace {
+
+Source parse_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw, Inflate inflate,
+                    Parser parser) {
   const bool is_raw = raw.dtype && may_be_raw(file);
   const bool is_npy = has_extension(file.path, ".npy");
   const bool is_safetensors = has_extension(file.path, ".safetensors");
@@ -365,6 +367,19 @@ Source read_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw, 
   if (parser >= Parser::legacy) restore_legacy_names(contents.tensors);
   if (!file.is_named && is_random_state(file.path)) contents.notes.clear();
   return interleaved(bytes, std::move(contents));
+}
+
+}  // namespace
+
+Source read_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw, Inflate inflate,
+                   Parser parser) {
+  try {
+    return parse_source(file, bytes, raw, inflate, parser);
+  } catch (const Error& error) {
+    // The Hugging Face cache marks a file that does not exist by an empty one in a hidden folder.
+    if (file.is_named || !is_hidden(file.below)) throw;
+    return interleaved(bytes, {.unread = std::vector(bytes.empty() ? 0 : 1, error)});
+  }
 }
 
 }  // namespace gradwire::cli

@@ -1,5 +1,6 @@
 #include "io/errors.h"
 
+#include <cerrno>
 #include <cstdio>
 #include <cstring>
 #include <exception>
@@ -34,7 +35,9 @@ int exit_code(ErrorKind kind) noexcept {
 void fail(ErrorKind kind, const std::string& message) { throw Error(kind, message); }
 
 void fail_errno(const std::string& what, int error) {
-  fail(ErrorKind::io, fmt::format("{}: {}", what, std::strerror(error)));
+  const std::string message = fmt::format("{}: {}", what, std::strerror(error));
+  if (error == ENOSPC || error == EDQUOT) throw DiskFull(message);
+  fail(ErrorKind::io, message);
 }
 
 std::string printable(std::string_view text) {

@@ -26,7 +26,12 @@ int exit_code(ErrorKind kind) noexcept;
 /// Throws Error.
 [[noreturn]] void fail(ErrorKind kind, const std::string& message);
 
-/// Throws Error(io): "WHAT: No such file or directory".
+class DiskFull : public Error {
+ public:
+  explicit DiskFull(const std::string& message) : Error(ErrorKind::io, message) {}
+};
+
+/// Throws Error(io), or DiskFull: "WHAT: No such file or directory".
 [[noreturn]] void fail_errno(const std::string& what, int error);
 
 /// The text with control characters escaped, so that a hostile name cannot drive the terminal.

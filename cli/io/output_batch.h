@@ -4,6 +4,8 @@
 #include <string>
 #include <vector>
 
+#include "io/file_stamp.h"
+
 namespace gradwire::cli {
 
 /// Holds finished outputs under their temporary names. Without commit() nothing of them remains.
@@ -16,18 +18,25 @@ class OutputBatch {
   OutputBatch(OutputBatch&&) = delete;
   OutputBatch& operator=(OutputBatch&&) = delete;
 
-  void add(const std::string& temporary, const std::string& path);
+  /// `descriptor` is that of the temporary file, whose lock the batch keeps.
+  void add(const std::string& temporary, const std::string& path, int descriptor);
   /// Removes the old files, then names the new ones. A crash in between leaves files missing, which
-  /// a loader notices, and never a mixture, which it does not. Throws Error(io).
+  /// a loader notices, and never a mixture, which it does not. A single file is replaced
+  /// atomically. Throws Error(io).
   void commit();
 
  private:
   struct Entry {
     std::string temporary;
     std::string path;
+    std::optional<FileStamp> stamp;
+    int lock = -1;
+
+    bool is_intact() const;
   };
 
   void flush_folders() const;
+  void release();
 
   std::vector<Entry> entries_;
 };

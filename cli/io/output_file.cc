@@ -10,40 +10,31 @@
 #include <utility>
 
 #include <fmt/format.h>
-#include <sys/file.h>
 #include <sys/stat.h>
 
-#include "gradwire/hash.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/signals.h"
+#include "io/temporary_file.h"
+#include "io/text.h"
 
 namespace gradwire::cli {
 namespace {
 
-constexpr std::string_view kTemporary = ".gradwire-";
-constexpr std::string_view kUnique = "XXXXXX";  // what mkstemp() replaces
-
-/// Tells remove_leftovers() that a new file is in use. False if that was quicker.
-bool lock(int descriptor) {
-  ::flock(descriptor, LOCK_EX);  // where there are no locks, leftovers stay
-  struct stat status = {};
-  return ::fstat(descriptor, &status) != 0 || status.st_nlink > 0;
-}
-
-void remove_unless_locked(const std::string& path) {
-  const int descriptor = ::open(path.c_str(), O_RDWR | O_NOFOLLOW | O_CLOEXEC);
-  if (descriptor < 0) return;
-  if (::flock(descriptor, LOCK_EX | LOCK_NB) == 0) ::unlink(path.c_str());
-  ::close(descriptor);
-}
-
-/// Where a link to an existing file leads, so that the link itself stays.
-std::string without_link(const std::string& path) {
+/// Where a link leads, even to a file that does not exist yet, so that the link itself stays.
+std::string without_link(std::filesystem::path path) {
+  constexpr int kMostLinks = 40;
   std::error_code error;
-  if (!std::filesystem::is_symlink(path, error)) return path;
-  const std::filesystem::path target = std::filesystem::canonical(path, error);
-  return error ? path : target.string();
+  for (int links = 0; std::filesystem::is_symlink(path, error); ++links) {
+    if (links == kMostLinks) fail_errno("cannot write " + path.string(), ELOOP);
+    path = path.parent_path() / std::filesystem::read_symlink(path);
+  }
+  return path;
+}
+
+/// FAT keeps times to two seconds.
+bool has_time_of(const struct stat& status, const Attributes& attributes) {
+  return std::abs(attributes_of(status).modified.tv_sec - attributes.modified.tv_sec) <= 2;
 }
 
 mode_t new_file_mode() {
@@ -66,16 +57,6 @@ void flush_folder(const std::string& folder) {
   ::close(descriptor);
 }
 
-void remove_leftovers(const std::string& path) {
-  std::error_code error;
-  for (const auto& entry : std::filesystem::directory_iterator(folder_of(path), error)) {
-    const std::string name = entry.path().filename().string();
-    if (name.starts_with(kTemporary) && name.size() == kTemporary.size() + kUnique.size()) {
-      remove_unless_locked(entry.path().string());
-    }
-  }
-}
-
 bool is_stream(const Destination& destination) {
   std::error_code error;
   return is_standard_stream(destination.path) ||
@@ -85,6 +66,7 @@ bool is_stream(const Destination& destination) {
 OutputFile::OutputFile(const Destination& destination)
     : path_(destination.path),
       overwrite_(destination.overwrite),
+      is_atomic_(destination.is_atomic),
       attributes_(destination.attributes),
       check_inputs_(destination.check_inputs),
       batch_(destination.batch) {
@@ -107,7 +89,11 @@ OutputFile::OutputFile(const Destination& destination)
   struct stat status = {};
   if (::stat(path_.c_str(), &status) == 0) {
     if (S_ISDIR(status.st_mode)) fail_write(EISDIR);
-    if (!overwrite_ && !(destination.accepts_same && S_ISREG(status.st_mode))) fail_write(EEXIST);
+    const bool may_be_same =
+        destination.accepts_same || !attributes_ || has_time_of(status, *attributes_);
+    if (!overwrite_ && !(may_be_same && S_ISREG(status.st_mode))) fail_write(EEXIST);
+    may_keep_existing_ = destination.keeps_same && S_ISREG(status.st_mode) &&
+                         status.st_nlink == 1 && !std::filesystem::is_symlink(path_);
     must_equal_existing_ = !overwrite_;
     // Others may read or write the new file only if both its source and the old file let them.
     const mode_t old = attributes_of(status).mode;
@@ -126,14 +112,10 @@ OutputFile::~OutputFile() {
 
 void OutputFile::open_temporary(std::optional<mode_t> mode) {
   const SignalPause pause;
-  std::string name;
-  do {
-    if (descriptor_ >= 0) ::close(descriptor_);
-    name = fmt::format("{}/{}{}", folder_of(path_), kTemporary, kUnique);
-    descriptor_ = ::mkstemp(name.data());
-    if (descriptor_ < 0) fail_write(errno);
-  } while (!lock(descriptor_));
-  temporary_ = name;
+  TemporaryFile file = create_temporary_for(path_);
+  if (file.descriptor < 0) fail_write(errno);
+  descriptor_ = file.descriptor;
+  temporary_ = std::move(file.path);
   note_temporary_file(temporary_);
   ::fchmod(descriptor_, mode.value_or(new_file_mode()));
 }
@@ -150,8 +132,18 @@ ByteSpan OutputFile::content() {
 }
 
 bool OutputFile::equals_existing() {
-  return xxh3_64_in_parts(content(), release_pages) ==
-         xxh3_64_in_parts(InputBytes(path_).bytes(), release_pages);
+  constexpr std::size_t kStep = std::size_t{1} << 20U;
+  const InputBytes existing(path_);
+  if (existing.bytes().size() != size_) return false;
+  const ByteSpan written = content();
+  for (std::size_t at = 0; at < size_; at += kStep) {
+    const ByteSpan ours = written.subspan(at, std::min<std::uint64_t>(kStep, size_ - at));
+    const ByteSpan theirs = existing.bytes().subspan(at, ours.size());
+    if (as_text(ours) != as_text(theirs)) return false;
+    release_pages(ours);
+    release_pages(theirs);
+  }
+  return true;
 }
 
 void OutputFile::overwrite(std::uint64_t offset, ByteSpan bytes) {
@@ -191,10 +183,20 @@ void OutputFile::commit() {
     if (descriptor_ == STDOUT_FILENO) return;
   } else if (must_equal_existing_) {
     if (!equals_existing()) fail_write(EEXIST);
+    flush_folder(folder_of(path_));
+  } else if (may_keep_existing_ && ::access(path_.c_str(), R_OK) == 0 && equals_existing()) {
+    struct stat status = {};
+    if (::fstat(descriptor_, &status) == 0) ::chmod(path_.c_str(), attributes_of(status).mode);
+    if (attributes_) ::utimensat(AT_FDCWD, path_.c_str(), times_of(*attributes_).data(), 0);
   } else {
+    if (!is_open_at(descriptor_, temporary_)) {
+      const SignalPause pause;
+      forget_temporary_file(std::exchange(temporary_, {}));
+      fail(ErrorKind::io, fmt::format("another program is writing {} too", printable(path_)));
+    }
     if (attributes_) ::futimens(descriptor_, times_of(*attributes_).data());
     if (batch_ != nullptr) {
-      batch_->add(std::exchange(temporary_, {}), path_);
+      batch_->add(std::exchange(temporary_, {}), path_, descriptor_);
     } else {
       rename_temporary();  // still open, and so locked
       flush_folder(folder_of(path_));
@@ -211,7 +213,7 @@ void OutputFile::rename_temporary() {
     ::unlink(temporary_.c_str());
   } else if (!overwrite_ && (errno == EEXIST || ::access(path_.c_str(), F_OK) == 0)) {
     fail_write(EEXIST);
-  } else if (::rename(temporary_.c_str(), path_.c_str()) != 0) {
+  } else if (!move_into_place(temporary_, path_, is_atomic_)) {
     fail_write(errno);
   }
   forget_temporary_file(std::exchange(temporary_, {}));

@@ -13,9 +13,6 @@
 
 namespace gradwire::cli {
 
-/// Removes temporary files that killed programs have left beside a file; those in use stay.
-void remove_leftovers(const std::string& path);
-
 /// "." for a bare name.
 std::string folder_of(const std::string& path);
 /// A name stays after a power cut only when its folder is flushed too; some file systems cannot.
@@ -28,8 +25,14 @@ struct Destination {
   /// nothing outside the outputs changes.
   bool follows_link = false;
   std::optional<Attributes> attributes = std::nullopt;
-  /// Without `overwrite`, an existing file is no error if it has the same content.
+  /// Without `overwrite`, an existing file with the same content is no error, so that a command can
+  /// be repeated. To fail early, one with another time than `attributes` is refused unless this is
+  /// set.
   bool accepts_same = false;
+  /// With `overwrite`, an existing file with the same content stays in place.
+  bool keeps_same = false;
+  /// On a mount that cannot rename, fail rather than write over an existing file.
+  bool is_atomic = false;
   /// Called once the content is on disk, and before it gets its name; throws to prevent that.
   std::function<void()> check_inputs = [] {};
   /// If set, this gives the file its name.
@@ -76,7 +79,9 @@ class OutputFile {
   std::string temporary_;  ///< empty for a stream, or after commit()
   int descriptor_ = -1;
   bool overwrite_;
+  bool is_atomic_;
   bool must_equal_existing_ = false;
+  bool may_keep_existing_ = false;
   std::optional<Mapping> mapping_;
   std::optional<Attributes> attributes_;
   std::function<void()> check_inputs_;

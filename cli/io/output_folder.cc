@@ -8,6 +8,10 @@
 
 namespace gradwire::cli {
 
+OutputFolder::~OutputFolder() {
+  for (const auto& [path, mode] : unlocked_) ::chmod(path.c_str(), mode);
+}
+
 std::string OutputFolder::prepare(const std::filesystem::path& relative) {
   create_all(relative.parent_path());
   return root_ / relative;
@@ -27,10 +31,19 @@ void OutputFolder::create(const std::filesystem::path& relative) {
     fail(ErrorKind::io,
          fmt::format("{} is a symbolic link; not writing outside the output folder", path));
   }
-  if (std::filesystem::is_directory(path, error)) return;
-  std::filesystem::create_directories(path, error);
-  if (error) fail_errno(fmt::format("cannot create folder {}", path), error.value());
   const auto known = folders_.find(relative);
+  const mode_t mode = known == folders_.end() ? 0777U : known->second.mode;
+  struct stat status = {};
+  if (::stat(path.c_str(), &status) == 0 && S_ISDIR(status.st_mode)) {
+    const mode_t own = status.st_mode & 07777U;
+    const bool may_unlock = (own & S_IWUSR) == 0 && (overwrite_ || (mode & S_IWUSR) == 0);
+    if (may_unlock && ::chmod(path.c_str(), own | S_IWUSR) == 0) unlocked_.emplace_back(path, own);
+    return;
+  }
+  // A private folder is private from the start, in case the command is killed.
+  if (::mkdir(path.c_str(), mode | 0700U) != 0) std::filesystem::create_directories(path, error);
+  if (error && !std::filesystem::is_directory(path))
+    fail_errno(fmt::format("cannot create folder {}", path), error.value());
   if (known == folders_.end()) return;
   ::chmod(path.c_str(), known->second.mode | 0700U);
   created_.emplace_back(path, known->second);

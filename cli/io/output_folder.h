@@ -17,8 +17,15 @@ using Folders = std::map<std::string, Attributes>;
 /// Folders that exist already keep their mode. Members throw Error(io).
 class OutputFolder {
  public:
-  OutputFolder(const std::string& root, Folders folders)
-      : root_(root), folders_(std::move(folders)) {}
+  /// A read-only folder of the user's is made writable meanwhile if `overwrite` is set, or if the
+  /// folder that it copies is read-only too.
+  OutputFolder(const std::string& root, Folders folders, bool overwrite)
+      : root_(root), folders_(std::move(folders)), overwrite_(overwrite) {}
+  ~OutputFolder();
+  OutputFolder(const OutputFolder&) = delete;
+  OutputFolder& operator=(const OutputFolder&) = delete;
+  OutputFolder(OutputFolder&&) = delete;
+  OutputFolder& operator=(OutputFolder&&) = delete;
 
   /// Creates the folders that lead to a file and returns its path. Follows no symbolic link below
   /// the root.
@@ -32,6 +39,8 @@ class OutputFolder {
 
   std::filesystem::path root_;
   Folders folders_;
+  bool overwrite_;
+  std::vector<std::pair<std::string, mode_t>> unlocked_;
   std::vector<std::pair<std::string, Attributes>> created_;  ///< parents first
 };
 

@@ -10,6 +10,7 @@
 
 #include "io/errors.h"
 #include "io/file_list.h"
+#include "io/move_marker.h"
 #include "io/text.h"
 #include "io/weight_names.h"
 
@@ -40,6 +41,16 @@ fs::path expected_name(const InputFile& input, Outputs::Kind kind) {
   return name.has_extension() ? name : name += ".safetensors";
 }
 
+fs::path expected_path(const InputFile& input, const std::string& output, Outputs::Kind kind) {
+  fs::path path = output.empty() ? fs::path(input.path) : fs::path(output) / input.below;
+  return path.replace_filename(expected_name(input, kind));
+}
+
+Move move_of(const std::string& folder, const OutputFlags& flags, Outputs::Kind kind) {
+  return {
+      .folder = folder, .output = flags.output, .compresses = kind == Outputs::Kind::compressed};
+}
+
 void remove_input(const InputFile& input) {
   if (::unlink(input.path.c_str()) != 0) fail_errno("cannot remove", errno);
 }
@@ -57,33 +68,61 @@ std::string restored_name(const InputFile& input, SourceKind kind) {
   if (kind == SourceKind::raw || kind == SourceKind::files)
     return name.string() + (had_extension ? "" : ".raw");
   const char* const extension = kind == SourceKind::npy ? ".npy" : ".safetensors";
-  return name.string() + (has_extension(name.native(), extension) ? "" : extension);
+  const bool has_it = has_extension(name.native(), extension) ||
+                      (kind != SourceKind::npy && has_extension(name.native(), ".sft"));
+  return name.string() + (has_it ? "" : extension);
+}
+
+InputSet Outputs::find_remaining(const std::vector<std::string>& arguments,
+                                 const OutputFlags& flags, Kind kind) {
+  const auto has_begun = [&](const std::string& path) {
+    return flags.remove && move_of(path, flags, kind).has_begun();
+  };
+  InputSet inputs =
+      find_inputs(arguments, kind == Kind::compressed ? Select::sources : Select::archives,
+                  flags.output, std::ranges::any_of(arguments, has_begun));
+  const auto is_done = [&](const InputFile& file) {
+    std::error_code error;
+    fs::path output = expected_path(file, flags.output, kind);
+    if (kind == Kind::restored && !fs::exists(output, error)) output.replace_extension();
+    return file.is_named && !is_standard_stream(file.path) &&
+           !fs::exists(fs::symlink_status(file.path, error)) && fs::is_regular_file(output, error);
+  };
+  // If no input is there at all, a program may have failed to write it, and the output is old.
+  if (!flags.remove || (inputs.roots.empty() && std::ranges::all_of(inputs.files, is_done)))
+    return inputs;
+  std::erase_if(inputs.files, [&](const InputFile& file) {
+    if (!is_done(file)) return false;
+    report(file.path, "warning: is gone and its output exists, so it is taken as done");
+    inputs.is_resumed = inputs.is_resumed || inputs.roots.empty();
+    return true;
+  });
+  return inputs;
 }
 
 Outputs::Outputs(OutputFlags flags, const InputSet& inputs, Kind kind)
-    : flags_(std::move(flags)), inputs_(&inputs) {
+    : flags_(std::move(flags)), inputs_(&inputs), kind_(kind) {
   protect(inputs);
   const std::string& output = flags_.output;
   std::error_code error;
   const bool is_new_folder = !inputs.folders.empty() && !is_standard_stream(output) &&
                              !has_extension(output, ".gw") && !fs::exists(output, error);
   if (!output.empty() && (is_new_folder || names_folder(output))) {
-    folder_.emplace(output, inputs.folders);
-  } else if (!output.empty() && !inputs.is_one_file) {
+    folder_.emplace(output, inputs.folders, flags_.force);
+  } else if (!output.empty() && !inputs.is_one_file &&
+             !(is_standard_stream(output) && inputs.folders.empty())) {
     fail(ErrorKind::invalid_argument,
          fmt::format("-o {}: several inputs need an output folder; end its name with /", output));
   }
-  plan_replacement(kind);
+  plan_replacement();
 }
 
-void Outputs::plan_replacement(Kind kind) {
+void Outputs::plan_replacement() {
   std::vector<fs::path> paths;
-  for (const InputFile& input : inputs_->files) {
-    fs::path path = folder_ ? fs::path(flags_.output) / input.below : fs::path(input.path);
-    paths.push_back(path.replace_filename(expected_name(input, kind)));
-  }
+  for (const InputFile& input : inputs_->files)
+    paths.push_back(expected_path(input, folder_ ? flags_.output : "", kind_));
   const bool is_separate = folder_ && !inputs_->is_in_place;
-  if (is_separate) check_no_stale_weights(paths);
+  if (is_separate && !inputs_->is_resumed) check_no_stale_weights(paths);
   const bool has_folder = !inputs_->folders.empty();
   const bool belong_together = flags_.force ? folder_ || has_folder : is_separate && has_folder;
   const auto exists = [](const fs::path& path) { return ::access(path.c_str(), F_OK) == 0; };
@@ -156,16 +195,38 @@ void Outputs::remove_file_lists() const {
   }
 }
 
+bool Outputs::is_only_removal_left() const {
+  return inputs_->is_resumed && std::ranges::all_of(inputs_->files, [&](const InputFile& file) {
+           const auto output = stamp_of(expected_path(file, flags_.output, kind_).string());
+           return output && file.stamp && output->seconds == file.stamp->seconds &&
+                  output->nanoseconds == file.stamp->nanoseconds;
+         });
+}
+
+void Outputs::remove(const InputFile& input) {
+  if (!has_removed_) {
+    for (const std::string& root : inputs_->roots) move_of(root, flags_, kind_).begin();
+  }
+  has_removed_ = true;
+  remove_input(input);
+}
+
+int Outputs::finish_move(int code) const {
+  if (code != kExitOk) return code;
+  for (const std::string& root : inputs_->roots) move_of(root, flags_, kind_).end();
+  return code;
+}
+
 int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
   // The list comes first and goes first, so that it is right after an interruption too.
   if (folder_ && !file_list_.empty()) write_file_list(file_list_, *folder_, batch());
   if (!batch_) remove_file_lists();
   // A link may lead to another input, which then has to stay until the link has been read.
-  const bool removes_at_once =
-      flags_.remove && !batch_ && std::ranges::none_of(inputs_->files, [](const InputFile& file) {
-        std::error_code error;
-        return fs::is_symlink(file.path, error);
-      });
+  const bool removes_at_once = flags_.remove && !batch_ && !defers_removal_ &&
+                               std::ranges::none_of(inputs_->files, [](const InputFile& file) {
+                                 std::error_code error;
+                                 return fs::is_symlink(file.path, error);
+                               });
   const auto check_again = [&](const InputFile& file) {
     check_stamp(file.path, file.stamp);
     if (flags_.remove) check_no_writer(file);
@@ -178,7 +239,7 @@ int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
       write(file);
       if (removes_at_once && !has_changed) {
         check_again(file);
-        remove_input(file);
+        remove(file);
       } else {
         written.files.push_back(file);
       }
@@ -202,8 +263,9 @@ int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
   }
   if (folder_ && code == kExitOk) folder_->finish();
   if (!flags_.remove || has_changed || late_code != kExitOk) return code;
+  if (defers_removal_ && code != kExitOk) return code;
   written.exit_code = code;
-  return for_each_file(written, remove_input);
+  return finish_move(for_each_file(written, [&](const InputFile& file) { remove(file); }));
 }
 
 }  // namespace gradwire::cli

@@ -27,8 +27,8 @@ std::string compressed_name(const InputFile& input);
 /// Removes .gw, and adds the extension of the source's kind if the name has lost it.
 std::string restored_name(const InputFile& input, SourceKind kind);
 
-/// One output per input: next to it, in the folder that -o names, or in the one file that -o names.
-/// Files in a folder are replaced all together or not at all.
+/// One output per input: next to it, in the folder that -o names, in the one file that -o names, or
+/// one after the other on stdout. Files in a folder are replaced all together or not at all.
 class Outputs {
  public:
   enum class Kind { compressed, restored };
@@ -36,6 +36,10 @@ class Outputs {
   /// `inputs` must outlive this. Throws Error(io) if the output folder holds other weights that
   /// would mix with the new ones.
   Outputs(OutputFlags flags, const InputSet& inputs, Kind kind);
+
+  /// Like find_inputs(), but with --rm it passes over what an interrupted attempt has finished.
+  static InputSet find_remaining(const std::vector<std::string>& arguments,
+                                 const OutputFlags& flags, Kind kind);
 
   /// No output may replace these files either.
   void protect(const InputSet& inputs);
@@ -47,17 +51,26 @@ class Outputs {
   Destination next_restored(const InputFile& input, const InputBytes& content, SourceKind kind);
   /// Makes for_each() list the compressed files in the output folder. Returns the list's size.
   std::size_t add_file_list();
+  /// For outputs that depend on each other: --rm removes nothing until all of them are written.
+  void defer_removal() { defers_removal_ = true; }
+  /// Whether an interrupted --rm had written every output, each with the time of its input.
+  bool is_only_removal_left() const;
   /// Calls `write` for each input, applies --rm and completes the folders. Returns the exit code.
   int for_each(const std::function<void(const InputFile&)>& write);
 
  private:
-  void plan_replacement(Kind kind);
+  void plan_replacement();
+  void remove(const InputFile& input);
+  int finish_move(int code) const;
   OutputBatch* batch() { return batch_ ? &*batch_ : nullptr; }
   void remove_file_lists() const;
   Destination locate(const InputFile& input, const std::string& name);
 
   OutputFlags flags_;
   const InputSet* inputs_;
+  Kind kind_;
+  bool defers_removal_ = false;
+  bool has_removed_ = false;
   std::optional<OutputFolder> folder_;
   std::optional<OutputBatch> batch_;
   std::string file_list_;

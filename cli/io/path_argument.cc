@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <array>
 #include <cctype>
+#include <charconv>
 #include <cstdlib>
 #include <pwd.h>
 #include <unistd.h>
@@ -31,11 +32,32 @@ const char* home_of(const std::string& user) {
   return entry == nullptr ? nullptr : entry->pw_dir;
 }
 
+std::string percent_decoded(const std::string& text) {
+  std::string decoded;
+  for (std::size_t at = 0; at < text.size(); ++at) {
+    const char* const digits = text.data() + at + 1;
+    unsigned byte = 0;
+    const bool is_escape = text[at] == '%' && at + 2 < text.size() &&
+                           std::from_chars(digits, digits + 2, byte, 16).ptr == digits + 2;
+    decoded += is_escape && byte != 0 ? static_cast<char>(byte) : text[at];
+    at += is_escape && byte != 0 ? 2 : 0;
+  }
+  return decoded;
+}
+
+/// A place that exists only under the name with the escapes is still found there.
+std::string path_of_file_url(const std::string& escaped) {
+  const std::string place = escaped.substr(0, escaped.find('/', escaped.rfind('%')));
+  const bool is_literal =
+      ::access(place.c_str(), F_OK) == 0 && ::access(percent_decoded(place).c_str(), F_OK) != 0;
+  return is_literal ? escaped : percent_decoded(escaped);
+}
+
 }  // namespace
 
 std::string resolve_path_argument(std::string path) {
-  if (path.starts_with("file://localhost/")) path.erase(0, path.find('t') + 1);
-  if (path.starts_with("file://")) path.erase(0, path.find('/') + 2);
+  if (path.starts_with("file://localhost/")) path.replace(0, path.find('t') + 1, "file://");
+  if (path.starts_with("file://")) path = path_of_file_url(path.substr(path.find('/') + 2));
   if (is_url(path)) {
     fail(ErrorKind::invalid_argument,
          fmt::format("{} is a URL, and the command takes local paths only; copy or mount it, or "

@@ -10,6 +10,8 @@
 #include "io/errors.h"
 #include "io/file_list.h"
 #include "io/input_bytes.h"
+#include "io/move_marker.h"
+#include "io/temporary_file.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -19,6 +21,22 @@ namespace fs = std::filesystem;
 
 constexpr std::array kTensorExtensions = {".safetensors", ".npy", ".npz",  ".pt",
                                           ".pth",         ".bin", ".ckpt", ".distcp"};
+
+bool has_tensor_extension(const std::string& path) {
+  return std::ranges::any_of(kTensorExtensions,
+                             [&](const char* e) { return has_extension(path, e); });
+}
+
+/// What an unfinished command keeps in a folder.
+bool is_own_record(const fs::path& path) {
+  return is_temporary_name(path.filename().native()) || path.filename() == kMoveMarkerName;
+}
+
+/// macOS keeps the extended attributes of NAME in ._NAME on foreign file systems.
+bool is_apple_double(const InputFile& file) {
+  return fs::path(file.path).filename().native().starts_with("._") &&
+         as_text(InputBytes(file.path).bytes()).starts_with(std::string_view("\0\5\26\7", 4));
+}
 
 class FolderSearch {
  public:
@@ -34,7 +52,7 @@ class FolderSearch {
     visit({folder, "", false, false});
     std::sort(set_.files.begin() + first, set_.files.end(),
               [](const InputFile& a, const InputFile& b) { return a.path < b.path; });
-    if (std::ssize(set_.files) > first) return;
+    if (std::ssize(set_.files) > first || set_.is_resumed) return;
     fail(
         ErrorKind::invalid_argument,
         fmt::format("the folder contains no {}files{}",
@@ -47,14 +65,20 @@ class FolderSearch {
 
  private:
   bool is_selected(const std::string& path) const {
-    if (select_ == Select::tensor_files) {
-      return std::ranges::any_of(kTensorExtensions,
-                                 [&](const char* e) { return has_extension(path, e); });
-    }
+    if (select_ == Select::tensor_files) return has_tensor_extension(path);
     return select_ == Select::all || has_extension(path, ".gw");
   }
 
+  /// Leaves out an entry that has no content, unless its name says that a model needs it.
+  static void pass_over(const InputFile& file, ErrorKind kind, const std::string& problem) {
+    const bool is_needed = has_tensor_extension(file.path) || has_extension(file.path, ".gw") ||
+                           has_extension(file.path, ".index.json");
+    if (is_needed && !is_hidden(file.below)) fail(kind, problem);
+    report(file.path, fmt::format("warning: {}; it is left out", problem));
+  }
+
   void visit(const InputFile& file) {
+    if (is_own_record(file.path)) return;
     struct stat status = {};
     const int error = ::stat(file.path.c_str(), &status) == 0 ? 0 : errno;
     if (error == 0 && S_ISDIR(status.st_mode)) return visit_folder(file, attributes_of(status));
@@ -65,8 +89,12 @@ class FolderSearch {
           .push_back(file);
       return;
     }
+    if (error == ENOENT || error == ELOOP || error == ENOTDIR)
+      return pass_over(file, ErrorKind::io, "is a link that leads nowhere");
     if (error != 0) fail_errno("cannot open", error);
-    if (!S_ISREG(status.st_mode)) fail(ErrorKind::unsupported, "is not a regular file");
+    if (!S_ISREG(status.st_mode))
+      return pass_over(file, ErrorKind::unsupported, "is not a regular file");
+    if (select_ != Select::all && is_apple_double(file)) return;
     set_.files.emplace_back(file).stamp = stamp_of(status);
   }
 
@@ -74,8 +102,13 @@ class FolderSearch {
     const bool is_root = folder.below.empty();
     if (!is_root && is_same_file(folder.path, output_)) return;
     if (!is_root && is_in_place_ && select_ != Select::all && fs::is_symlink(folder.path)) return;
-    for (const std::string& parent : parents_) {
-      if (is_same_file(parent, folder.path)) fail_errno("cannot open", ELOOP);
+    if (!is_root && fs::is_symlink(folder.path)) {
+      const std::string target = fs::canonical(folder.path) / "";
+      const auto is_within = [&](const std::string& parent) {
+        return (fs::canonical(parent) / "").native().starts_with(target);
+      };
+      if (std::ranges::any_of(parents_, is_within))
+        return pass_over(folder, ErrorKind::io, "is a link to a folder that contains it");
     }
     set_.folders.emplace(is_root ? "." : folder.below, attributes);
     const bool is_linked = folder.is_in_linked_folder || (!is_root && fs::is_symlink(folder.path));
@@ -119,8 +152,9 @@ bool is_same_file(const std::string& a, const std::string& b) {
 }
 
 InputSet find_inputs(const std::vector<std::string>& arguments, Select select,
-                     const std::string& output) {
+                     const std::string& output, bool is_resumed) {
   InputSet set;
+  set.is_resumed = is_resumed;
   for (const std::string& argument : arguments) {
     std::error_code error;
     if (is_standard_stream(argument) || !fs::is_directory(argument, error)) {
@@ -128,6 +162,7 @@ InputSet find_inputs(const std::vector<std::string>& arguments, Select select,
           {argument, fs::path(argument).filename(), true, false, stamp_of(argument)});
       continue;
     }
+    set.roots.push_back(argument);
     const int code = guarded(argument, [&] { FolderSearch(select, output, set).search(argument); });
     if (set.exit_code == 0) set.exit_code = code;
   }
@@ -141,7 +176,7 @@ void check_listings(const InputSet& inputs, const std::string& output) {
       output.empty() ? fs::path() : fs::weakly_canonical(fs::absolute(output)) / "";
   for (const auto& [folder, names] : inputs.listings) {
     for (const fs::path& path : fs::directory_iterator(folder)) {
-      if (names.contains(path.filename())) continue;
+      if (names.contains(path.filename()) || is_own_record(path)) continue;
       if (!own.starts_with((fs::weakly_canonical(path) / "").native())) throw InputChanged(folder);
     }
   }

@@ -23,6 +23,7 @@ struct InputFile {
 
 struct InputSet {
   std::vector<InputFile> files;
+  std::vector<std::string> roots;  ///< the arguments that are folders
   Folders folders;
   std::vector<InputFile> file_lists;  ///< found among archives
   std::vector<InputFile> skipped;     ///< files in the folders that were not selected
@@ -30,6 +31,7 @@ struct InputSet {
   std::map<std::string, std::set<std::string>> listings;
   bool is_one_file = false;  ///< exactly one file was named, and no folder
   bool is_in_place = false;  ///< a folder receives its own outputs
+  bool is_resumed = false;   ///< an interrupted --rm has removed some of the inputs
   int exit_code = 0;         ///< of the first path that led nowhere
 };
 
@@ -43,9 +45,9 @@ enum class Select {
 
 /// Replaces folders by the files in them (recursively, sorted, following symbolic links), leaving
 /// out the subfolder `output`, and linked subfolders unless there is a separate output. Reports
-/// paths that lead nowhere.
+/// paths that lead nowhere. Folders must have such files unless the command `is_resumed`.
 InputSet find_inputs(const std::vector<std::string>& arguments, Select select,
-                     const std::string& output = "");
+                     const std::string& output = "", bool is_resumed = false);
 
 /// Runs the work for each file; goes on after an error. Returns the first error's exit code.
 int for_each_file(const InputSet& inputs, const std::function<void(const InputFile&)>& work);

@@ -75,6 +75,8 @@ SignalPause::~SignalPause() { ::pthread_sigmask(SIG_SETMASK, &before_, nullptr);
 
 void note_temporary_file(const std::string& path) { temporary_paths->insert(path); }
 
+bool is_temporary_file_noted(const std::string& path) { return temporary_paths->contains(path); }
+
 void forget_temporary_file(const std::string& path) { temporary_paths->erase(path); }
 
 }  // namespace gradwire::cli

@@ -28,5 +28,6 @@ class SignalPause {
 /// Call both under a SignalPause.
 void note_temporary_file(const std::string& path);
 void forget_temporary_file(const std::string& path);
+bool is_temporary_file_noted(const std::string& path);
 
 }  // namespace gradwire::cli

@@ -1,5 +1,6 @@
 #include "store/publish.h"
 
+#include <algorithm>
 #include <memory>
 #include <utility>
 #include <vector>
@@ -9,6 +10,7 @@
 #include "formats/encoder.h"
 #include "formats/merged_source.h"
 #include "formats/model_files.h"
+#include "formats/restored_file.h"
 #include "formats/unread.h"
 #include "gradwire/hash.h"
 #include "io/errors.h"
@@ -48,20 +50,37 @@ std::unique_ptr<StoredVersion> open_base(VersionStore& store, const versioning::
   }
 }
 
-void publish_source(const Source& source, const CompressOptions& options, const PublishFlags& flags,
-                    const std::function<void()>& check_inputs) {
-  VersionFile file;
-  file.dense_bytes = data_bytes(source);
-  file.state = state_of(source);
-  std::filesystem::create_directories(flags.folder);
-  const versioning::FolderLock lock(flags.folder);
-  VersionStore store(flags.folder);
+/// Whether --version names the newest version and that has this content, as when the command is
+/// repeated.
+bool is_published(VersionStore& store, const Source& source, const VersionFile& wanted,
+                  const PublishFlags& flags) {
+  const std::optional<VersionFile> newest = store.index().newest();
+  if (flags.rewind || !newest || newest->version != flags.version || newest->state != wanted.state)
+    return false;
+  StoredFile stored(store, *newest, 1);
+  const FrameFile& frame = stored.frame();
+  return std::ranges::equal(frame.layout().files, source.files, {}, &LayoutFile::path,
+                            &LayoutFile::path) &&
+         restores_to(frame, source);
+}
+
+/// Removes the files of a failed attempt, unless it failed only after its commit.
+void withdraw(VersionStore& store, const std::vector<VersionFile>& added) {
   store.index().refresh();
+  const std::vector<VersionFile> listed = store.index().files();
+  for (const VersionFile& file : added) {
+    if (std::ranges::count(listed, file.name(), &VersionFile::name) == 0) store.remove(file.name());
+  }
+}
+
+/// Appends the files that it has written to `added`. `file` has the size and the state.
+void add_version(VersionStore& store, const Source& source, VersionFile file, bool is_locked,
+                 const CompressOptions& options, const PublishFlags& flags,
+                 const std::function<void()>& check_inputs, std::vector<VersionFile>& added) {
   const versioning::Plan plan = store.index().plan(flags.version, flags.anchor_every, flags.rewind);
   file.version = plan.version;
-  file.tag = lock.is_held() ? plan.tag : versioning::unique_tag();
+  file.tag = is_locked ? plan.tag : versioning::unique_tag();
 
-  std::vector<VersionFile> added;
   EncodingReport result;
   const auto add_file = [&](const References* references) {
     OutputFile output(
@@ -93,6 +112,38 @@ void publish_source(const Source& source, const CompressOptions& options, const 
   print(fmt::format("{}: version {}, {} -> {} bytes, {}\n", printable(flags.folder), file.version,
                     with_separators(before), with_separators(after),
                     change_text(result.changed, result.elements)));
+}
+
+void publish_source(const Source& source, const CompressOptions& options, const PublishFlags& flags,
+                    const std::function<void()>& check_inputs) {
+  VersionFile file;
+  file.dense_bytes = data_bytes(source);
+  file.state = state_of(source);
+  std::filesystem::create_directories(flags.folder);
+  VersionStore store(flags.folder);
+  const bool was_interrupted =
+      std::filesystem::exists(store.path(std::string(versioning::kLockName)));
+  const versioning::FolderLock lock(flags.folder);
+  store.index().refresh();
+  // Pruning with no limit removes only what is not listed. The store is sound even if that fails.
+  const auto clean_up = [&] {
+    if (was_interrupted && lock.is_held())
+      guarded(flags.folder, [&] { store.index().prune(UINT64_MAX); });
+  };
+  clean_up();
+  if (is_published(store, source, file, flags)) {
+    if (!flags.quiet)
+      print(fmt::format("{}: has version {} already\n", printable(flags.folder), *flags.version));
+    return;
+  }
+  std::vector<VersionFile> added;
+  try {
+    add_version(store, source, file, lock.is_held(), options, flags, check_inputs, added);
+  } catch (const Error&) {
+    if (!added.empty()) guarded(flags.folder, [&] { withdraw(store, added); });
+    throw;
+  }
+  clean_up();  // unlisted files above the newest version are left alone until it is passed
 }
 
 }  // namespace

@@ -59,9 +59,15 @@ std::vector<std::string> VersionStore::names() {
 }
 
 void VersionStore::write(const std::string& name, const std::string& content) {
-  OutputFile output({path(name), true});
-  output.write(as_bytes(content));
-  output.commit();
+  is_full_ = false;
+  try {
+    OutputFile output({.path = path(name), .overwrite = true, .is_atomic = true});
+    output.write(as_bytes(content));
+    output.commit();
+  } catch (const DiskFull&) {
+    is_full_ = true;
+    throw;
+  }
 }
 
 void VersionStore::remove(const std::string& name) { fs::remove(path(name)); }

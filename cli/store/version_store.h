@@ -37,10 +37,12 @@ class VersionStore : public versioning::Storage {
   void write(const std::string& name, const std::string& content) override;
   void remove(const std::string& name) override;
   std::vector<std::string> names() override;
+  bool is_full() override { return is_full_; }
 
  private:
   std::string folder_;
   versioning::Index index_;
+  bool is_full_ = false;
 };
 
 std::set<std::uint64_t> versions_of(const std::vector<VersionFile>& files);

@@ -14,6 +14,8 @@
 namespace gradwire::versioning {
 
 inline constexpr std::string_view kManifestName = "manifest.json";
+/// Exists while a FolderLock is held, and after its holder was killed.
+inline constexpr std::string_view kLockName = ".writer.lock";
 
 /// The manifest's entry for one anchor or delta archive.
 struct VersionFile {
@@ -62,6 +64,8 @@ class Storage {
   /// A missing file is no error.
   virtual void remove(const std::string& name) = 0;
   virtual std::vector<std::string> names() = 0;
+  /// Whether the last write failed for lack of space.
+  virtual bool is_full() { return false; }
   /// Compare-and-swap. The default is atomic only while the caller holds a lock.
   virtual bool replace(const std::string& name, const std::optional<std::string>& expected,
                        const std::string& content) {
@@ -99,6 +103,8 @@ class Index {
   std::optional<VersionFile> newest() const;
   /// A file of the given version, or of the newest. Throws Error(invalid_argument) if it is absent.
   VersionFile find(std::optional<std::uint64_t> version);
+  /// The delta of a version, if the store has one.
+  std::optional<VersionFile> delta_of(std::uint64_t version);
   /// All files, by ascending version.
   std::vector<VersionFile> files();
   /// The files to apply, in order, to restore a version: from the nearest anchor, or from `held` if
@@ -117,7 +123,7 @@ class Index {
   [[nodiscard]] bool commit(const std::vector<VersionFile>& added,
                             std::optional<std::uint64_t> keep = std::nullopt);
   /// Refreshes, then removes what the last `keep` versions do not need and what killed writers
-  /// left. Returns the number of files removed.
+  /// left, also if the storage is full. Returns the number of files removed.
   std::size_t prune(std::uint64_t keep);
 
  private:

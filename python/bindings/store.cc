@@ -28,6 +28,7 @@ class PythonStorage : public versioning::Storage {
   std::vector<std::string> names() override {
     return nb::cast<std::vector<std::string>>(backend_.attr("names")());
   }
+  bool is_full() override { return nb::cast<bool>(backend_.attr("is_full")); }
   bool replace(const std::string& name, const std::optional<std::string>& expected,
                const std::string& content) override {
     nb::object before = nb::none();
@@ -85,6 +86,7 @@ void bind_store(nb::module_& module) {
       .def("exists", &Index::exists)
       .def("newest", &Index::newest)
       .def("find", &Index::find, "version"_a.none())
+      .def("delta_of", &Index::delta_of, "version"_a)
       .def("files", &Index::files)
       .def("route", &Index::route, "version"_a, "without"_a, "held"_a.none())
       .def("plan", &Index::plan, "version"_a, "anchor_every"_a, "rewind"_a)

@@ -28,7 +28,7 @@ from gradwire._budget import Limit, write_within
 from gradwire._changes import prepare
 from gradwire._codec import TensorInfo, make_info
 from gradwire._destination import Destination, plain_values
-from gradwire._io import File, name_of, read_file, write_file
+from gradwire._io import File, name_of, read_file, warn_if_misnamed, write_file
 from gradwire._lazy import Archive
 from gradwire._nested import (
     NESTING,
@@ -205,7 +205,7 @@ def save(
     >>> sorted(gradwire.load(path))
     ['b', 'w']
     """
-    name_of(path)  # refuses what is no file before the work is done
+    warn_if_misnamed(path, ".gw")  # also refuses what is no file before the work is done
     named, reference, is_delta = _named(tensors), _named(reference), reference is not None
     if named is not tensors and exact is None and (budget, max_error) == (None, None):
         exact = _none_is_exact  # the method is meant for this one tensor

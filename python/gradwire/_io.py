@@ -9,6 +9,7 @@ import mmap
 import os
 import re
 import stat
+import warnings
 from pathlib import Path
 from typing import IO, Any, TypeAlias
 
@@ -25,6 +26,7 @@ from gradwire.errors import ArgumentError, CorruptError, FileError, TruncatedErr
 File: TypeAlias = str | os.PathLike[str] | IO[bytes]
 
 _DESCRIPTOR = re.compile(r"/dev/std(out|err)|(/dev|/proc/[^/]+)/fd/\d+")
+_TELLING_EXTENSIONS = (".safetensors", ".npy", ".npz", ".pt", ".pth", ".ckpt")
 _START_BYTES = 64
 _PIECE_BYTES = 1 << 24
 _COMPRESS_IT = "; read it with its own library, or convert it with `gradwire compress`"
@@ -85,6 +87,8 @@ def write_file(file: Any, data: memoryview) -> None:
             _write_stream(file, data)
         return
     with errors_name(name):
+        if name.endswith("/"):
+            raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
         fs, path = _resolve(file)
         if fs is not None:
             folder, _, leaf = path.rpartition("/")
@@ -93,7 +97,20 @@ def write_file(file: Any, data: memoryview) -> None:
             with open(path, "wb") as opened:
                 _write_stream(opened, data)
         else:
-            write_atomically(Path(path), data)
+            target = os.path.realpath(path) if os.path.islink(path) else path
+            if os.path.islink(target):
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+            write_atomically(Path(target), data, may_overwrite=True)
+
+
+def warn_if_misnamed(file: Any, extension: str) -> None:
+    """Warn if the name of a file in the format of ``extension`` promises another one."""
+    suffix = os.path.splitext(name_of(file))[1].lower().replace(".sft", ".safetensors")
+    if _is_path(file) and suffix != extension and suffix in _TELLING_EXTENSIONS:
+        warnings.warn(
+            f"{name_of(file)} is a {extension} file, but is named like a {suffix} file",
+            stacklevel=3,
+        )
 
 
 def _is_path(file: Any) -> bool:

@@ -27,7 +27,7 @@ bool is_still_at(int descriptor, const std::string& path) {
 
 // Locks a file, not the folder: NFS shares exclusive locks only for files open for writing.
 FolderLock::FolderLock(const std::string& folder, double timeout_seconds)
-    : path_(folder + "/.writer.lock") {
+    : path_(folder + "/" + std::string(kLockName)) {
   using Clock = std::chrono::steady_clock;
   const auto deadline = Clock::now() + std::chrono::duration<double>(timeout_seconds);
   while (true) {

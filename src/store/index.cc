@@ -33,6 +33,17 @@ struct Index::State {
     return true;
   }
 
+  /// The same; if the storage is full, removes the expendable files first to make room.
+  bool save_making_room(const std::vector<std::string>& expendable) {
+    try {
+      return save();
+    } catch (...) {  // the storage's own exceptions pass through
+      if (expendable.empty() || !storage->is_full()) throw;
+    }
+    for (const std::string& file : expendable) storage->remove(file);
+    return save();
+  }
+
   Storage* storage;
   std::string name{kManifestName};
   std::optional<std::string> text;
@@ -74,6 +85,11 @@ VersionFile Index::find(std::optional<std::uint64_t> version) {
   const std::size_t count = history.age_below(0);
   fail(ErrorKind::invalid_argument, "version {} is not in the store, which holds {}, {} to {}",
        wanted, count, history.at(count - 1)->number, last->number);
+}
+
+std::optional<VersionFile> Index::delta_of(std::uint64_t version) {
+  const Version* const found = state_->history.find(version);
+  return found == nullptr ? std::nullopt : found->delta;
 }
 
 std::vector<VersionFile> Index::files() {
@@ -198,7 +214,10 @@ std::size_t Index::prune(std::uint64_t keep) {
       return needed.contains(name) || !(is_past || is_page(name) || is_temporary(name));
     });
     if (names.empty() && dropped.empty()) return 0;
-    if (!state_->save()) continue;
+    // Pages stay until the manifest is written, so that a repeated prune can read it.
+    std::erase_if(dropped, is_page);
+    std::ranges::copy_if(names, std::back_inserter(dropped), is_temporary);
+    if (!state_->save_making_room(dropped)) continue;
     for (const std::string& name : names) state_->storage->remove(name);
     return names.size();
   }

@@ -214,7 +214,7 @@ def test_wrong_calls_are_told(files: Path) -> None:
     old, new = versions(files)
     assert "-o" in refused("delta", old, new)
     assert "-o" in refused("apply", old, files / "d.gw")
-    assert "exists" in refused("delta", old, new, "-o", files / "d.gw", code=2)
+    assert "exists" in refused("delta", new, old, "-o", files / "d.gw", code=2)
     assert "--in-place" in refused("apply", "--in-place", old, files / "d.gw", "-o", new)
     assert "one file" in refused("apply", "--in-place", "-", files / "d.gw")
 

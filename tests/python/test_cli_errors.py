@@ -60,7 +60,6 @@ def names_in(folder: Path) -> list[str]:
 @pytest.mark.parametrize(
     ("arguments", "word"),
     [
-        ([], "subcommand"),
         (["squash"], "--help"),
         (["compress"], "FILES"),
         (["compress", "x", "--level", "4"], "--level"),

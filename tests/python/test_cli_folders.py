@@ -2,17 +2,22 @@
 
 import json
 import os
+import shutil
+import subprocess
+import tempfile
 from pathlib import Path
 
 import gradwire
 import numpy as np
 import pytest
-from cli_testing import model, npy, restore_folder, run, snapshot
+from cli_testing import TOOL, model, npy, restore_folder, run, snapshot
+from killing import run_with_failures
 from reference.decoder import decode_archive
 from reference.layout import rebuild_files
 from weight_versions import VERSIONS, assert_same, blank
 
 INDEX = "model.safetensors.index.json"
+APPLE_DOUBLE = b"\0\5\26\7\0\2\0\0Mac OS X" + bytes(64)
 VOCABULARY = np.random.default_rng(0).bytes(20_000).hex().encode()
 
 
@@ -26,6 +31,10 @@ def write(folder, files):
         Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
         Path(folder, name).write_bytes(content)
     return Path(folder)
+
+
+def files_in(folder):
+    return {name: x for name, x in snapshot(Path(folder)).items() if x[0] is not None}
 
 
 def checkpoint(name, version):
@@ -77,8 +86,9 @@ def test_subscribers_of_a_folder_get_the_weights_and_unchanged_files_cost_little
     # The vocabulary's entropy is half its size.
     assert os.path.getsize("store/00000002.delta.gw") < len(VOCABULARY) / 4
     run("checkout", "store", 1, "-o", "back/")
-    run("checkout", "store", 2, "-o", "back/", code=2)
     assert snapshot(Path("back")) == snapshot(Path("1"))
+    run("checkout", "store", 2, "-o", "back/", code=2)
+    assert files_in("back") == files_in("1")
 
 
 def test_the_reference_decoder_rebuilds_a_folder():
@@ -183,7 +193,7 @@ def test_the_targets_of_links_are_never_modified_or_removed():
     Path("snap/b").symlink_to("a")
     Path("snap/sub").symlink_to("../blobs/sub")
     assert b"linked folder" in run("compress", "--rm", "snap", "-o", "out", code=1).stderr
-    assert os.listdir("snap") == ["sub"]
+    assert sorted(os.listdir("snap")) == [".gradwire-move", "sub"]
     assert sorted(path.stem for path in Path("out").glob("*.gw")) == ["a", "b", "m.safetensors"]
     assert (
         b"symbolic link" in run("compress", write("f", {"sub/y": b""}), "-o", "snap", code=2).stderr
@@ -191,14 +201,71 @@ def test_the_targets_of_links_are_never_modified_or_removed():
     assert snapshot(blobs) == before
 
 
-def test_what_cannot_be_read_is_named():
-    write("f", {"a": b"text"})
-    Path("f/dangling").symlink_to("nothing")
-    Path("f/loop").symlink_to(".")
-    said = run("compress", "f", "-o", "out", code=2).stderr
-    assert sorted(line.split(b": ")[1] for line in said.splitlines()) == [b"f/dangling", b"f/loop"]
-    os.mkfifo(write("g", {"a": b""}) / "pipe")
-    assert b"not a regular file" in run("compress", "g", "-o", "out", code=4).stderr
+@pytest.mark.parametrize("command", ["compress f -o out", "delta --chain out f"])
+def test_an_entry_without_content_is_named_and_stops_only_a_model_that_needs_it(command):
+    write("f", {"model.safetensors": model({"w": np.ones(3, "f4")})})
+    links = {"dangling": "nothing", "loop": ".", "up": "..", "null": os.devnull, "self": "self"}
+    for name, target in links.items():
+        Path("f", name).symlink_to(target)
+    os.mkfifo("f/pipe")
+    said = run(*command.split(), warns="it is left out").stderr.decode()
+    assert {line.split(": ")[1] for line in said.splitlines()} == {
+        f"f/{n}" for n in [*links, "pipe"]
+    }
+    Path("f/head.safetensors").symlink_to("nothing")
+    run(*command.split(), code=2, warns="head.safetensors: is a link that leads nowhere")
+
+
+@pytest.mark.parametrize("way", ["compress", "delta", "chain"])
+def test_records_of_the_hub_cache_and_of_macos_are_no_weights(way):
+    records = {f".no_exist/main/{name}": b"" for name in ("model.safetensors", INDEX)}
+    records |= {f"._{name}": APPLE_DOUBLE for name in ("model-00001-of-00002.safetensors", INDEX)}
+    old, new = (write(str(k), {"m.safetensors": model(VERSIONS[k]), **records}) for k in (0, 1))
+    assert snapshot(restore_folder(way, old, new, Path("out"))) == snapshot(new)
+    if way != "chain":
+        write(f"out/{way}-packed", {"._m.safetensors.gw": APPLE_DOUBLE})
+        run("verify", f"out/{way}-packed")
+
+
+@pytest.fixture
+def in_public_folder(monkeypatch):
+    """Other users cannot enter pytest's own folders."""
+    with tempfile.TemporaryDirectory() as folder:
+        os.chmod(folder, 0o777)
+        monkeypatch.chdir(folder)
+        yield
+
+
+@pytest.mark.usefixtures("in_public_folder")
+def test_a_read_only_output_folder_is_updated_and_stays_read_only():
+    write("m", {"sub/w.npy": npy(np.ones(9)), "notes": b"text"})
+    shutil.copy(TOOL, "tool")
+    user = 65534 if os.getuid() == 0 else None  # root ignores permissions
+    for text in (b"first", b"second"):
+        Path("m/notes").write_bytes(text)
+        for folder in ("m", "m/sub"):
+            Path(folder).chmod(0o555)
+        for command in (
+            "delta --chain store m",
+            "checkout -f store -o live/",
+            "compress -f m -o p",
+        ):
+            subprocess.run(["./tool", *command.split()], user=user, check=True)
+    assert Path("live/notes").read_bytes() == b"second"
+    assert {Path(folder).stat().st_mode & 0o777 for folder in ("live", "live/sub", "p")} == {0o555}
+
+
+def test_a_mount_without_rename_takes_files_but_no_store():
+    folder = write("m", {"w.npy": npy(np.ones(9)), "notes": b"text"})
+    commands = [
+        "compress m -o p",
+        "compress -f m -o p",
+        "decompress p -o back",
+        "delta --chain s m",
+    ]
+    done = [run_with_failures([TOOL, *c.split()], {"FAILURE": "no rename"}) for c in commands]
+    assert [result.returncode for result in done] == [0, 0, 0, 2]
+    assert files_in("back") == files_in(folder)
 
 
 def test_outputs_inside_the_input_are_not_compressed_again():

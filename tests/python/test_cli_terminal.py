@@ -8,9 +8,10 @@ import subprocess
 import tarfile
 from pathlib import Path
 
+import gradwire
 import numpy as np
 import pytest
-from cli_testing import TOOL, npy, run
+from cli_testing import TOOL, model, npy, run
 
 ARRAY = npy(np.random.default_rng(0).standard_normal((100, 100), "f4"))
 
@@ -28,6 +29,11 @@ def in_scratch_folder(tmp_path, monkeypatch):
 def test_a_misspelled_command_gets_a_suggestion(typed, meant):
     for arguments in ([typed, "x.npy"], ["help", typed]):
         run(*arguments, code=1, warns=f"did you mean '{meant}'?")
+
+
+def test_without_arguments_and_input_it_asks_for_a_command():
+    done = subprocess.run([TOOL], stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    assert (done.returncode, b"subcommand" in done.stderr) == (1, True)
 
 
 def test_help_is_a_command():
@@ -65,7 +71,7 @@ def test_the_options_of_zstd_decompress_test_and_list():
     assert sorted(os.listdir()) == ["-3", "-3.gw"]
 
 
-@pytest.mark.parametrize("options", ["", " -3 -T0"])
+@pytest.mark.parametrize("options", ["", " -3 -T0", " --no-checksum --long=27 -v --coder ans"])
 def test_tar_uses_it_as_its_compressor(options):
     tar = ["tar", "-I", f"{TOOL}{options}", "-f", "all.tar.gw"]
     subprocess.run([*tar, "-c", "x.npy"], check=True)
@@ -73,6 +79,29 @@ def test_tar_uses_it_as_its_compressor(options):
     with tarfile.open("all.tar") as archive:
         assert archive.getnames() == ["x.npy"]
     assert subprocess.run([*tar, "-xO"], check=True, capture_output=True).stdout == ARRAY
+
+
+def test_several_files_and_concatenated_ones_go_through_pipes():
+    Path("empty").touch()
+    packed = run("-c", "x.npy", "./empty", "x.npy").stdout
+    assert run("-d", stdin=packed).stdout == 2 * ARRAY
+    assert run("-t", stdin=packed).stdout.count(b": ok") == 3
+    run("-d", "--max-output", len(ARRAY) + 999, stdin=packed, code=5, warns="--max-output")
+    run("-d", stdin=packed[:-1], code=3)
+    run("-fv", "x.npy")
+    assert run("-dc", "x.npy.gw", "x.npy.gw").stdout == 2 * ARRAY
+    assert run("-d", stdin=run().stdout).stdout == b""
+
+
+@pytest.mark.parametrize("name", ["vae.sft", "blob", "weights.pt"])
+@pytest.mark.parametrize("content", [ARRAY, model({"w": np.ones(3, "f4")})], ids=["npy", "sft"])
+def test_a_file_comes_back_under_its_own_name(name, content):
+    Path("folder").mkdir()
+    Path("folder", name).write_bytes(content)
+    run("--rm", f"folder/{name}")
+    assert len(gradwire.load(f"folder/{name}.gw")) == 1
+    run("-dr", "--rm", "folder")
+    assert [(p.name, p.read_bytes()) for p in Path("folder").iterdir()] == [(name, content)]
 
 
 def test_a_store_lists_its_versions_and_has_a_latest_one():

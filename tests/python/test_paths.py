@@ -11,6 +11,7 @@ from typing import Any
 import gradwire
 import numpy as np
 import pytest
+from cli_testing import model, run
 from safetensors.numpy import save as safetensors_bytes
 from weight_versions import VERSIONS, assert_same
 
@@ -66,6 +67,57 @@ def test_a_url_never_becomes_a_local_folder(path: Any, message: str) -> None:
         with pytest.raises(gradwire.ArgumentError, match=message):
             call(path)
     assert not os.listdir()
+
+
+def write_by(way: str, path: str) -> None:
+    if way == "save":
+        gradwire.save(STATE, path)
+    else:
+        run("compress", "-", "-fo", path, stdin=model(STATE))
+
+
+@pytest.mark.parametrize("way", ["save", "command"])
+def test_save_and_the_command_treat_a_path_alike(work: Path, way: str) -> None:
+    for folder in ("my rün", "50%20off", "blobs"):
+        Path(folder).mkdir()
+    Path("blobs/old").touch()
+    Path("link").symlink_to("blobs/old")
+    Path("dangling").symlink_to("blobs/new")
+    places = {
+        (work / "my rün/a#1.gw").as_uri(): "my rün/a#1.gw",
+        f"file://localhost{work}/50%20off/b.gw": "50%20off/b.gw",  # exists only as it is written
+        "link": "blobs/old",
+        "dangling": "blobs/new",
+        "n" * 255: "n" * 255,
+    }
+    for given, place in places.items():
+        write_by(way, given)
+        assert_same(gradwire.load(place), STATE)
+        assert_same(gradwire.load(given), STATE)
+    assert len(os.listdir()) == 6
+
+
+def test_a_store_may_be_a_file_url_with_escapes(work: Path) -> None:
+    gradwire.WeightPublisher((work / "my run").as_uri()).publish(1, STATE)
+    assert os.listdir() == ["my run"]
+
+
+def test_a_name_that_promises_something_else_is_not_taken_silently() -> None:
+    with pytest.warns(UserWarning, match=r"named like a \.safetensors file"):
+        gradwire.save(STATE, "x.safetensors")
+    with pytest.raises(gradwire.FileError, match="Is a directory"):
+        gradwire.save(STATE, "folder/")
+
+
+def test_save_writes_directly_where_there_is_no_rename(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: Any) -> None:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+    monkeypatch.setattr(os, "replace", refuse)
+    for state in VERSIONS[:2]:
+        gradwire.save(state, "x.gw")
+        assert_same(gradwire.load("x.gw"), state)
+    assert os.listdir() == ["x.gw"]
 
 
 def test_file_objects_are_used_from_their_position() -> None:

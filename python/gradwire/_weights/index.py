@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 from collections.abc import Iterator
 from typing import Any
 
@@ -19,18 +20,30 @@ class IndexStorage:
     def __init__(self, store: Store) -> None:
         self._store = store
         self.is_locked = False
+        self.is_full = False  #: the last write failed for lack of space
         self.remove_error: Exception | None = None
 
     def read(self, name: str) -> bytes | None:
         return read_if_present(self._store, name)
 
     def write(self, name: str, data: bytes) -> None:
-        self._store.write(name, data)
+        with self._noting_space():
+            self._store.write(name, data)
 
     def replace(self, name: str, expected: bytes | None, data: bytes) -> bool:
-        if self.is_locked:
-            return compare_and_write(self._store, name, expected, data)
-        return bool(self._store.write_if_unchanged(name, expected, data))
+        with self._noting_space():
+            if self.is_locked:
+                return compare_and_write(self._store, name, expected, data)
+            return bool(self._store.write_if_unchanged(name, expected, data))
+
+    @contextlib.contextmanager
+    def _noting_space(self) -> Iterator[None]:
+        self.is_full = False
+        try:
+            yield
+        except OSError as error:
+            self.is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            raise
 
     def remove(self, name: str) -> None:
         """Never raises: a version is published even if older files stay behind."""

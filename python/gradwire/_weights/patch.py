@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from gradwire._archives import read_archive
 from gradwire._arrays import BytesLike, RawTensor, raw_bytes, raw_tensor, to_torch
-from gradwire._io import File, name_of, read_file, write_file
+from gradwire._io import File, name_of, read_file, warn_if_misnamed, write_file
 from gradwire._nested import STRUCTURE, flatten, state_of
 from gradwire._places import errors_name
 from gradwire._weights.adapt import FLOATS
@@ -91,6 +91,7 @@ def to_sparse_patch(
             if reason := _why_unpatchable(positions, values):
                 patch.unpatchable[name], patch.dense[name] = reason, array
     if path is not None:
+        warn_if_misnamed(path, ".safetensors")
         elements = sum(array.size for array in new.values())
         _write_safetensors(path, patch, _metadata(patch, elements))
     return patch
