@@ -238,6 +238,9 @@ void add_checkout(CLI::App& app, int& exit_code) {
           "A number, or latest (the default)")
       ->type_name("");
   add_write_flags(*command, flags->output);
+  add_path(*command, "--from", flags->from,
+           "Continue from this file or folder, which is only read, as well as from the output")
+      ->type_name("PATH");
   add_threads(*command, flags->threads);
   when_chosen(*command, exit_code, [flags] { return run_checkout(*flags); });
 }

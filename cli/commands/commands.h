@@ -67,6 +67,7 @@ int run_apply(const ApplyFlags& flags);
 struct CheckoutFlags {
   std::string folder;
   std::optional<std::uint64_t> version;
+  std::string from;  ///< a local file or folder that may hold an earlier version
   OutputFlags output;
   int threads = 1;
 };

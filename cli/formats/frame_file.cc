@@ -8,6 +8,7 @@
 
 #include "formats/source.h"
 #include "gradwire/delta.h"
+#include "gradwire/hash.h"
 #include "io/errors.h"
 #include "io/text.h"
 
@@ -124,6 +125,10 @@ void FrameFile::read(std::size_t first, std::span<const std::span<std::uint8_t>>
 void FrameFile::read_delta(std::size_t index, std::span<std::uint8_t> out) const {
   check_reference(index);
   references_->read(reference_name(index), info(index).dtype, out);
+  if (references_->is_result(reference_name(index))) {
+    if (xxh3_64(out) == info(index).result_hash) return;
+    throw ReferenceError("its local copy has changed while the command was running");
+  }
   try {
     if (reader_) {
       reader_->apply(index, out);

@@ -31,6 +31,10 @@ class FrameFile {
   /// Empty unless the kind is `files`.
   const Layout& layout() const { return layout_; }
   const TensorInfo& info(std::size_t index) const { return infos_[index]; }
+  /// Tied tensors have this index in common.
+  std::size_t original(std::size_t index) const {
+    return reader_ ? reader_->original(index) : index;
+  }
   bool is_lossy(std::size_t index) const { return infos_[index].pipeline == "lossy"; }
   /// Whether one of the tensors is.
   bool is_lossy() const;
@@ -97,7 +101,9 @@ std::vector<ByteSpan> split_frames(ByteSpan bytes);
 std::uint64_t default_file_limit(std::uint64_t compressed_bytes);
 
 /// The header of a .safetensors file that holds these tensors one behind the other.
-std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors);
+/// `metadata` is empty or a JSON object.
+std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors,
+                                             std::string_view metadata = {});
 
 /// "safetensors", "npy", "raw", "files", "none".
 std::string_view source_kind_name(SourceKind kind);

@@ -23,6 +23,8 @@ class References {
   virtual bool has(const std::string& name, DType dtype, std::uint64_t bytes) const = 0;
   /// Copies it to `out`, which has its size.
   virtual void read(const std::string& name, DType dtype, std::span<std::uint8_t> out) const = 0;
+  /// Whether read() gives what the delta leads to, so that it must not be applied.
+  virtual bool is_result(const std::string& /*name*/) const { return false; }
 };
 
 /// A delta was not made from what it is applied to.

@@ -41,8 +41,9 @@ std::vector<std::uint8_t> with_length(std::string text) {
   return header;
 }
 
-std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors) {
-  std::string text = "{";
+std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors,
+                                             std::string_view metadata) {
+  std::string text = metadata.empty() ? "{" : fmt::format(R"({{"__metadata__":{})", metadata);
   std::uint64_t begin = 0;
   for (const TensorInfo& tensor : tensors) {
     const std::uint64_t end = begin + tensor.original_bytes;

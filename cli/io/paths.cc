@@ -22,11 +22,6 @@ namespace fs = std::filesystem;
 constexpr std::array kTensorExtensions = {".safetensors", ".npy", ".npz",  ".pt",
                                           ".pth",         ".bin", ".ckpt", ".distcp"};
 
-bool has_tensor_extension(const std::string& path) {
-  return std::ranges::any_of(kTensorExtensions,
-                             [&](const char* e) { return has_extension(path, e); });
-}
-
 /// What an unfinished command keeps in a folder.
 bool is_own_record(const fs::path& path) {
   return is_temporary_name(path.filename().native()) || path.filename() == kMoveMarkerName;
@@ -135,6 +130,11 @@ class FolderSearch {
 };
 
 }  // namespace
+
+bool has_tensor_extension(const std::string& path) {
+  return std::ranges::any_of(kTensorExtensions,
+                             [&](const char* e) { return has_extension(path, e); });
+}
 
 bool is_hidden(const fs::path& relative) {
   return std::ranges::any_of(relative,

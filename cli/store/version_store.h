@@ -71,6 +71,7 @@ class StoredFile {
   /// Compares size and hash with the manifest. Errors name version and file.
   StoredFile(const VersionStore& store, const VersionFile& file, int threads);
   FrameFile& frame() { return *frame_; }
+  const FrameFile& frame() const { return *frame_; }
 
  private:
   std::optional<InputBytes> input_;

@@ -102,6 +102,24 @@ def test_subscribers_get_the_weights_that_transformers_loads(tmp_path, forms):
     torch.testing.assert_close(model.state_dict(), expected, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("shard_size", ["8KB", "1GB"])
+def test_transformers_reloads_a_checkpoint_that_follows_a_trainer(tmp_path, shard_size):
+    model, store, served = tiny_model(0), tmp_path / "store", tmp_path / "served"
+    model.save_pretrained(served, max_shard_size=shard_size)
+    publisher = gradwire.WeightPublisher(store)
+    publisher.publish(0, model)
+    (store / "00000000.anchor.gw").unlink()
+    for version in (1, 2):
+        model.transformer.wte.weight.data[version] += 1
+        publisher.publish(version, model)
+        if version == 1:
+            gradwire.WeightSubscriber(store).update_checkpoint(served)
+        else:
+            run("checkout", "-f", store, "-o", served)
+        loaded = transformers.AutoModelForCausalLM.from_pretrained(served)
+        torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 def test_a_distributed_checkpoint_is_coded_as_tensors_and_needs_its_shards(tmp_path):
     old, new = tmp_path / "old", tmp_path / "new"

@@ -96,6 +96,11 @@ class Link:
             )
         return self._reader.needs_reference(self._index[name])
 
+    def hashes(self, name: str) -> tuple[int, int]:
+        """The hashes of what a delta starts from and of what it leads to."""
+        info = self._reader.info(self._index[name])
+        return info["reference_hash"], info["result_hash"]
+
     def read(self, name: str, former: Bytes | None) -> RawTensor:
         """Restore a tensor; ArgumentError if ``former`` is not what the delta starts from."""
         index = self._index[name]
@@ -123,18 +128,21 @@ def open_route(
     held: VersionFile | None,
     bad: dict[str, GradwireError],
     threads: int,
+    fetched: Sequence[Link] = (),
 ) -> list[Link]:
     """Open the files of the shortest route; goes round those that cannot be read, and notes them.
 
-    Raises the first error of a file where there is no way round.
+    fetched: files that need not be read again. Raises the first error of a file where there is no
+    way round.
     """
+    known = {link.file.name: link for link in fetched}
     while True:
         try:
             route = index.route(wanted, list(bad), held)
         except CorruptError as gap:
             raise next(iter(bad.values()), gap) from None
         try:
-            return [fetch(index.store, file, threads) for file in route]
+            return [known.get(file.name) or fetch(index.store, file, threads) for file in route]
         except BadFileError as found:
             bad[found.file.name] = found.error
 

@@ -15,6 +15,7 @@ from gradwire._arrays import BytesLike, RawTensor, raw_bytes, raw_tensor, to_tor
 from gradwire._io import File, name_of, read_file, warn_if_misnamed, write_file
 from gradwire._nested import STRUCTURE, flatten, state_of
 from gradwire._places import errors_name
+from gradwire._safetensors import make_header
 from gradwire._weights.adapt import FLOATS
 from gradwire.dtypes import numpy_dtype, parse_dtype
 from gradwire.errors import ArgumentError
@@ -139,18 +140,7 @@ def _metadata(patch: SparsePatch, elements: int) -> dict[str, str]:
 def _write_safetensors(
     path: File, tensors: dict[str, NDArray[Any]], metadata: dict[str, str]
 ) -> None:
-    header: dict[str, Any] = {"__metadata__": metadata}
-    pieces: list[NDArray[np.uint8]] = []
-    at = 0
-    # Wider elements first: each tensor then begins at a multiple of its element's size.
-    for name, array in sorted(tensors.items(), key=lambda item: -item[1].itemsize):
-        raw = raw_tensor(array)
-        end = at + raw.data.size
-        dtype, size = ("F4", 2 * array.size) if raw.dtype == "f4x2" else (raw.dtype, array.size)
-        header[name] = {"dtype": dtype.upper(), "shape": [size], "data_offsets": [at, end]}
-        pieces.append(raw.data)
-        at = end
-    text = json.dumps(header).encode()
-    text += b" " * (-len(text) % 8)
-    start = np.frombuffer(len(text).to_bytes(8, "little") + text, np.uint8)
-    write_file(path, np.concatenate([start, *pieces]).data)
+    raws = {name: raw_tensor(array) for name, array in tensors.items()}
+    header, order = make_header({name: (x.dtype, x.shape) for name, x in raws.items()}, metadata)
+    pieces = [np.frombuffer(header, np.uint8), *(raws[name].data for name in order)]
+    write_file(path, np.concatenate(pieces).data)

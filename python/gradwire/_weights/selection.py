@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -77,7 +77,7 @@ class Selection:
     ) -> Placement:
         """Raises ArgumentError unless the target can take the version."""
         tensors = destination.tensors(is_nested=structure is not None)
-        held = self._held_names(kinds, tensors)
+        held = self.held_names(kinds, tensors)
         ranged: set[str] = set()
         if self.cast:
             outlines = [TensorOutline(name, *kind, 0, 0, ()) for name, kind in kinds.items()]
@@ -113,13 +113,18 @@ class Selection:
             raise ArgumentError(f"rename must return a string or None, got {new!r} for {name!r}")
         return new
 
-    def _held_names(self, kinds: Kinds, tensors: Mapping[str, Any]) -> dict[str, str]:
-        """The target's name for each tensor of the version that it takes."""
+    def renamed(self, names: Iterable[str]) -> dict[str, str]:
+        """The published names that ``rename`` keeps, by what it makes of them."""
         published: dict[str, str] = {}
-        for name in kinds:
+        for name in names:
             new = self._renamed(name)
             if new is not None and published.setdefault(new, name) != name:
                 raise ArgumentError(f"rename maps both {published[new]!r} and {name!r} to {new!r}")
+        return published
+
+    def held_names(self, names: Iterable[str], tensors: Mapping[str, Any]) -> dict[str, str]:
+        """The target's name for each tensor of the version that it takes."""
+        published = self.renamed(names)
         found = adapt.match(published, tensors)
         for new, name in published.items():
             if new not in found and not self.subset:

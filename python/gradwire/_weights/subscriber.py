@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -11,6 +12,7 @@ from gradwire._arrays import Bytes, Framework, RawTensor, check_framework, locat
 from gradwire._changes import prepare
 from gradwire._core import VersionFile
 from gradwire._destination import Destination
+from gradwire._files import local_path, url_of
 from gradwire._nested import STRUCTURE, unflatten
 from gradwire._options import _whole_number, optional_function, thread_count
 from gradwire._packed import Packed
@@ -19,6 +21,8 @@ from gradwire._spared import Exact, Sparing
 from gradwire._weights import chain as _chain
 from gradwire._weights.backends import open_store
 from gradwire._weights.chain import BadFileError, Kinds, Link, NotHeldError
+from gradwire._weights.checkpoint import Checkpoint
+from gradwire._weights.continuation import Continuation
 from gradwire._weights.index import Index
 from gradwire._weights.selection import Part, Placement, Rename, Selection, Slices
 from gradwire.errors import ArgumentError, CorruptError, FileError, GradwireError, TruncatedError
@@ -89,7 +93,8 @@ class WeightSubscriber:
             optional_function("slices", slices),
             Sparing(exact),
         )
-        self._version: int | None = None
+        self._last: tuple[int, str] | None = None  # number and state of the last update of any kind
+        self._version: int | None = None  # of the last update in memory
         self._state_hash = ""
         self._kinds: Kinds = {}
         self._structure: Bytes | None = None
@@ -100,7 +105,7 @@ class WeightSubscriber:
     @property
     def version(self) -> int | None:
         """The version of the last update; None before the first."""
-        return self._version
+        return None if self._last is None else self._last[0]
 
     def newest(self) -> int | None:
         """The newest version of the store, None in an empty one; reads the manifest only."""
@@ -113,7 +118,7 @@ class WeightSubscriber:
         Unlike a comparison of version numbers, this notices a publisher that rewound.
         """
         file = self._retrying(self._index.newest)
-        return file is not None and not self._holds(file)
+        return file is not None and (file.version, file.state) != self._last
 
     def update(
         self, target: Any, version: int | None = None, *, strict: bool = False
@@ -138,6 +143,35 @@ class WeightSubscriber:
         self._store.receive()
         destination = Destination(target)
         return self._retrying(lambda: self._update(destination, self._find(version), strict))
+
+    def update_checkpoint(
+        self,
+        path: str | os.PathLike[str],
+        version: int | None = None,
+        *,
+        start: str | os.PathLike[str] | None = None,
+    ) -> UpdateReport:
+        """Update a local checkpoint to a version, for a server that reloads it from disk.
+
+        path: a .safetensors file, or a model folder, which keeps its shards and its other files.
+        version: the newest by default. start: another file or folder to continue from, which is
+        only read. If ``path`` is a new folder, it gets the shards and other files of this one.
+
+        Local tensors are recognized by their hashes, so only the deltas since their version are
+        fetched, also by a new process; an anchor is fetched if they match no version. Files that
+        differ are replaced after all have been written. A crash can leave shards missing, which the
+        next call restores, but never a mixture. ``subset`` and ``rename`` apply as in ``update``.
+        Raises as ``update``, and ArgumentError if the version lacks a tensor of the folder.
+        """
+        if self._selection.cast or self._selection.slices:
+            raise ArgumentError("update_checkpoint writes whole tensors; leave out cast and slices")
+        if any(x is not None and url_of(x) for x in (path, start)):
+            raise ArgumentError("path and start must be local; only the store may be a URL")
+        self._store.receive()
+        places = local_path(path), None if start is None else local_path(start)
+        return self._retrying(
+            lambda: self._update_files(Checkpoint(*places, self._selection), self._find(version))
+        )
 
     def checkout(
         self, version: int | None = None, *, framework: Framework = "numpy"
@@ -214,6 +248,7 @@ class WeightSubscriber:
                 else:
                     chain = _chain.open_route(self._index, wanted.version, held, bad, self._threads)
                     placement = self._apply(chain, destination, strict)
+                self._last = wanted.version, wanted.state
                 return UpdateReport(
                     from_version=chain[0].file.base if chain else wanted.version,
                     to_version=wanted.version,
@@ -230,6 +265,35 @@ class WeightSubscriber:
                         f"the tensors are not those of version {self._version} any more: {error}"
                     ) from None
                 held = None
+
+    def _update_files(self, checkpoint: Checkpoint, wanted: VersionFile) -> UpdateReport:
+        def needed(link: Link) -> Iterable[str]:
+            return checkpoint.sources(link.kinds(), link).values()
+
+        bad: dict[str, GradwireError] = {}
+        while True:
+            found = Continuation.held(
+                wanted, checkpoint.held(), checkpoint.local
+            ) or Continuation.open(
+                self._index, wanted.version, checkpoint.local, needed, bad, self._threads
+            )
+            sources = checkpoint.sources(found.kinds, found.chain[-1] if found.chain else None)
+            try:
+                checkpoint.write(found, sources)
+                break
+            except BadFileError as error:
+                bad[error.file.name] = error.error
+            except NotHeldError as error:
+                raise ArgumentError(f"the checkpoint changed during the update: {error}") from None
+        self._last = wanted.version, wanted.state
+        taken = {*sources.values(), STRUCTURE}
+        return UpdateReport(
+            from_version=found.chain[0].file.base if found.chain else wanted.version,
+            to_version=wanted.version,
+            bytes=sum(link.file.bytes for link in found.chain),
+            skipped=tuple(name for name in found.kinds if name not in taken),
+            unreadable=tuple(bad),
+        )
 
     def _check_held(self, name: str, part: Part) -> None:
         if _core.xxh3_64(part.target.read()) != self._hashes.get(name):

@@ -1,0 +1,154 @@
+"""Restores a version from local tensors and deltas, and from an anchor only if they do not meet."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Mapping
+
+from gradwire import _core
+from gradwire._arrays import Bytes, element_count
+from gradwire._core import VersionFile
+from gradwire._safetensors import StoredTensor
+from gradwire._weights import chain as _chain
+from gradwire._weights.chain import BadFileError, Kinds, Link
+from gradwire._weights.index import Index
+from gradwire.dtypes import numpy_dtype
+from gradwire.errors import CorruptError, GradwireError
+
+
+class LocalTensors:
+    """The tensors of local files, found by their content."""
+
+    def __init__(self, files: Iterable[Mapping[str, StoredTensor]]) -> None:
+        self._files = list(files)  # keeps the ids of the tensors unique
+        self._unhashed: dict[int, list[StoredTensor]] = {}  # by size
+        self._hashed: dict[int, Bytes] = {}
+        self._hashes: dict[int, int] = {}  # by the id of a tensor
+        for tensors in self._files:
+            for tensor in tensors.values():
+                self._unhashed.setdefault(tensor.data.size, []).append(tensor)
+
+    def hash_of(self, tensor: StoredTensor) -> int:
+        if id(tensor) not in self._hashes:
+            self._hashes[id(tensor)] = found = _core.xxh3_64(tensor.data)
+            self._hashed[found] = tensor.data
+        return self._hashes[id(tensor)]
+
+    def find(self, size: int, wanted: int) -> Bytes | None:
+        candidates = self._unhashed.get(size, [])
+        while wanted not in self._hashed and candidates:
+            self.hash_of(candidates.pop())
+        return self._hashed.get(wanted)
+
+
+class Continuation:
+    """A version whose tensors can be read one at a time."""
+
+    def __init__(self) -> None:
+        self.kinds: Kinds = {}
+        self.chain: list[Link] = []  #: the files of the store that are used, oldest first
+        self._results: dict[str, Bytes] = {}
+        #: For each tensor, how many of the newest files lead to it from which local one.
+        self._starts: dict[str, tuple[int, Bytes]] = {}
+
+    @classmethod
+    def held(
+        cls, wanted: VersionFile, tensors: Mapping[str, StoredTensor], local: LocalTensors
+    ) -> Continuation | None:
+        """The version without any file of the store, if it is exactly these tensors."""
+        if sum(x.data.size for x in tensors.values()) != wanted.dense_bytes:
+            return None
+        version = cls()
+        version.kinds = {name: (x.dtype.lower(), x.shape) for name, x in tensors.items()}
+        version._results = {name: x.data for name, x in tensors.items()}
+        hashed = [
+            _core.HashedTensor(name, *version.kinds[name], local.hash_of(x))
+            for name, x in tensors.items()
+        ]
+        return version if _core.state_hash(hashed) == wanted.state else None
+
+    @classmethod
+    def open(
+        cls,
+        index: Index,
+        wanted: int,
+        local: LocalTensors,
+        needed: Callable[[Link], Iterable[str]],
+        bad: dict[str, GradwireError],
+        threads: int,
+    ) -> Continuation:
+        """Walk back through the deltas until each needed tensor meets a local one.
+
+        Starts from an anchor instead if that takes fewer bytes. Notes unreadable files in ``bad``.
+        """
+        version = cls()
+        try:
+            is_met = version._walk_back(index, wanted, local, needed, bad, threads)
+        except BadFileError as found:
+            bad[found.file.name], is_met = found.error, False
+        if not is_met:
+            fetched, version = version.chain, cls()
+            version.chain = _chain.open_route(index, wanted, None, bad, threads, fetched)
+        version.kinds = version.chain[-1].kinds()
+        return version
+
+    def _walk_back(
+        self,
+        index: Index,
+        wanted: int,
+        local: LocalTensors,
+        needed: Callable[[Link], Iterable[str]],
+        bad: dict[str, GradwireError],
+        threads: int,
+    ) -> bool:
+        file, spent, most = index.delta_of(wanted), 0, None
+        unresolved: list[str] = []
+        while file is not None and file.base is not None and file.name not in bad:
+            spent += file.bytes
+            if self.chain:  # not sooner, because it may read older pages of the manifest
+                most = most or _bytes_from_anchor(index, wanted, bad)
+                if spent > most:
+                    break
+            link = _chain.fetch(index.store, file, threads)
+            names = unresolved if self.chain else list(needed(link))
+            self.chain.insert(0, link)
+            kinds = link.kinds()
+            unresolved = [
+                x for x in names if link.is_delta(x) and not self._meet(link, x, kinds, local)
+            ]
+            if not unresolved:
+                return True
+            file = index.delta_of(file.base)
+        return False
+
+    def _meet(self, link: Link, name: str, kinds: Kinds, local: LocalTensors) -> bool:
+        dtype, shape = kinds[name]
+        size = element_count(shape) * numpy_dtype(dtype).itemsize
+        reference, result = link.hashes(name)
+        if len(self.chain) == 1 and (data := local.find(size, result)) is not None:
+            self._results[name] = data
+        elif (data := local.find(size, reference)) is not None:
+            self._starts[name] = len(self.chain), data
+        return data is not None
+
+    def is_same(self, name: str, tensor: StoredTensor, local: LocalTensors) -> bool:
+        """Whether a local tensor has the version's values."""
+        if name not in self._results and self.chain[-1].is_delta(name):
+            return local.hash_of(tensor) == self.chain[-1].hashes(name)[1]
+        data = self.read(name)
+        return data is tensor.data or local.hash_of(tensor) == _core.xxh3_64(data)
+
+    def read(self, name: str) -> Bytes:
+        """Raises BadFileError, or NotHeldError if a local file was written to meanwhile."""
+        if name in self._results:
+            return self._results[name]
+        if name not in self._starts:
+            return _chain.restore(self.chain, name).data
+        count, data = self._starts[name]
+        return _chain.restore(self.chain[-count:], name, lambda _: data).data
+
+
+def _bytes_from_anchor(index: Index, wanted: int, bad: Iterable[str]) -> int:
+    with contextlib.suppress(CorruptError):
+        return sum(file.bytes for file in index.route(wanted, list(bad), None))
+    return 2**64
