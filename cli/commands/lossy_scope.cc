@@ -90,8 +90,9 @@ std::vector<Spared> LossyScope::select(const InputFile& file, const Source& sour
     TensorOutline& outline = outlines.emplace_back(outline_of(tensor));
     outline.exact = choice_for(file, tensor);
     if (!outline.exact && may_be_state) outline.exact = true;
-    // A copy must agree with the bytes that rebuild the file.
-    if (tensor.role == SourceTensor::Role::copy && tensor.tie == 0) outline.exact = true;
+    // A copy or a deflated tensor must agree with the bytes that rebuild the file.
+    if ((tensor.role == SourceTensor::Role::copy && tensor.tie == 0) || tensor.is_deflated())
+      outline.exact = true;
   }
   if (checks_in_select_) check_patterns();
   // A method that is given for a single array is meant for it, whatever its size.

@@ -164,6 +164,13 @@ def test_a_lossy_method_spares_the_optimizer_state_beside_the_weights():
     np.testing.assert_array_equal(gradwire.load("m/optimizer.npz.gw")["w"], x)
 
 
+def test_deflated_arrays_beside_the_weights_stay_exact_even_with_all_tensors():
+    x = np.random.default_rng(0).standard_normal((40, 40), np.float32)
+    np.savez_compressed(write("m", {"w.safetensors": model({"w": x})}) / "other.npz", w=x)
+    run("compress", "m", "--method", "topk", "--all-tensors")
+    assert run("-dc", "m/other.npz.gw").stdout == Path("m/other.npz").read_bytes()
+
+
 def test_a_partly_written_index_is_an_error():
     write("m", {INDEX: b'{"weight_', "a.safetensors": model({})})
     assert b"not valid JSON" in run("compress", "m", code=3).stderr
