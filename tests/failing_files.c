@@ -11,8 +11,9 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/stat.h>
 #include <unistd.h>
+
+#include <sys/stat.h>
 
 #define NEXT(name) ((__typeof__(&(name)))dlsym(RTLD_NEXT, #name))
 
@@ -28,7 +29,8 @@ static int fails(enum Change change) {
     return change == kRenames;
   }
   const int kills = strcmp(failure, "kill") == 0;
-  if (first == NULL || (!kills && change == kFrees) || ++changes < strtol(first, NULL, 10)) return 0;
+  if (first == NULL || (!kills && change == kFrees) || ++changes < strtol(first, NULL, 10))
+    return 0;
   fputs("injected\n", stderr);
   if (kills) raise(SIGKILL);
   errno = ENOSPC;
@@ -46,7 +48,8 @@ int open(const char* path, int flags, ...) {
 }
 
 ssize_t write(int descriptor, const void* data, size_t size) {
-  return descriptor > STDERR_FILENO && fails(kNeedsSpace) ? -1 : NEXT(write)(descriptor, data, size);
+  return descriptor > STDERR_FILENO && fails(kNeedsSpace) ? -1
+                                                          : NEXT(write)(descriptor, data, size);
 }
 
 int fsync(int descriptor) {  // never flushes, which saves the tests most of their time
@@ -54,8 +57,12 @@ int fsync(int descriptor) {  // never flushes, which saves the tests most of the
   return fstat(descriptor, &status) == 0 && S_ISREG(status.st_mode) && fails(kNeedsSpace) ? -1 : 0;
 }
 
-int mkdir(const char* path, mode_t mode) { return fails(kNeedsSpace) ? -1 : NEXT(mkdir)(path, mode); }
-int rename(const char* from, const char* to) { return fails(kRenames) ? -1 : NEXT(rename)(from, to); }
+int mkdir(const char* path, mode_t mode) {
+  return fails(kNeedsSpace) ? -1 : NEXT(mkdir)(path, mode);
+}
+int rename(const char* from, const char* to) {
+  return fails(kRenames) ? -1 : NEXT(rename)(from, to);
+}
 int link(const char* from, const char* to) { return fails(kRenames) ? -1 : NEXT(link)(from, to); }
 int unlink(const char* path) { return fails(kFrees) ? -1 : NEXT(unlink)(path); }
 int remove(const char* path) { return fails(kFrees) ? -1 : NEXT(remove)(path); }

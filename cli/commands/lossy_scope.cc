@@ -64,12 +64,12 @@ void LossyScope::check_patterns() const {
 
 std::optional<bool> LossyScope::choice_for(const InputFile& file, const SourceTensor& tensor) {
   const auto matches = [&](const std::string& pattern) {
-    for (const std::string& name : {tensor.name, file.below + ":" + tensor.name}) {
-      if (name != pattern && ::fnmatch(pattern.c_str(), name.c_str(), 0) != 0) continue;
-      unmatched_.erase(pattern);
-      return true;
-    }
-    return false;
+    const auto is_matched = [&](const std::string& name) {
+      return name == pattern || ::fnmatch(pattern.c_str(), name.c_str(), 0) == 0;
+    };
+    if (!is_matched(tensor.name) && !is_matched(file.below + ":" + tensor.name)) return false;
+    unmatched_.erase(pattern);
+    return true;
   };
   const bool is_lossy = std::ranges::count_if(flags_->lossy, matches) > 0 || flags_->all_tensors;
   if (std::ranges::count_if(flags_->exact, matches) > 0) return true;

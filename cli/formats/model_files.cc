@@ -42,8 +42,9 @@ bool may_have_tensors(const TensorFile& file) {
 }
 
 bool holds_numbers(const TensorFile& file) {
-  constexpr std::array kUnparsed = {".gguf",    ".onnx", ".h5",    ".keras",
-                                    ".msgpack", ".ot",   ".tflite"};
+  constexpr std::array kUnparsed = {
+      ".gguf", ".onnx", ".h5", ".keras", ".msgpack", ".ot", ".tflite",
+  };
   return may_have_tensors(file) || std::ranges::any_of(kUnparsed, [&](const char* e) {
            return has_extension(file.below(), e);
          });

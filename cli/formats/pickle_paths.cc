@@ -47,10 +47,10 @@ std::string key_text(const Pickle& pickle, const PickleValue& key, bool is_in_tu
   if (key.kind == Kind::real) {
     std::uint64_t bits = 0;
     for (const std::uint8_t byte : bytes) bits = (bits << 8U) | byte;
-    const std::string text = fmt::format("{}", std::bit_cast<double>(bits));
+    std::string text = fmt::format("{}", std::bit_cast<double>(bits));
     return text.find_first_of(".en") == std::string::npos ? text + ".0" : text;
   }
-  const std::string text(key.text.substr(0, kMaxKeyBytes));
+  std::string text(key.text.substr(0, kMaxKeyBytes));
   if (is_in_tuple) return key.kind == Kind::string ? "'" + text + "'" : text;
   if (key.kind != Kind::container || pickle.parser != Parser::current) return text;
   std::string items;

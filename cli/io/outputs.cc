@@ -48,7 +48,10 @@ fs::path expected_path(const InputFile& input, const std::string& output, Output
 
 Move move_of(const std::string& folder, const OutputFlags& flags, Outputs::Kind kind) {
   return {
-      .folder = folder, .output = flags.output, .compresses = kind == Outputs::Kind::compressed};
+      .folder = folder,
+      .output = flags.output,
+      .compresses = kind == Outputs::Kind::compressed,
+  };
 }
 
 void remove_input(const InputFile& input) {
@@ -119,6 +122,7 @@ Outputs::Outputs(OutputFlags flags, const InputSet& inputs, Kind kind)
 
 void Outputs::plan_replacement() {
   std::vector<fs::path> paths;
+  paths.reserve(inputs_->files.size());
   for (const InputFile& input : inputs_->files)
     paths.push_back(expected_path(input, folder_ ? flags_.output : "", kind_));
   const bool is_separate = folder_ && !inputs_->is_in_place;

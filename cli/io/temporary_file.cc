@@ -23,7 +23,7 @@ constexpr std::string_view kTemporaryPrefix = ".gradwire-";
 constexpr std::size_t kTemporaryDigits = 6;
 
 int open_without_link(const std::string& path, int flags) {
-  // NOLINTNEXTLINE(cppcoreguidelines-pro-type-vararg): POSIX declares it so
+  // NOLINTNEXTLINE(cppcoreguidelines-pro-type-vararg,bugprone-signed-bitwise): POSIX declares it so
   return ::open(path.c_str(), flags | O_NOFOLLOW | O_CLOEXEC, 0600);
 }
 
@@ -100,7 +100,7 @@ bool move_into_place(const std::string& temporary, const std::string& path, bool
   const int error = errno;
   const bool cannot_rename =
       error == ENOSYS || error == EOPNOTSUPP || error == EXDEV || error == EBUSY;
-  if (cannot_rename && !(is_atomic && ::access(path.c_str(), F_OK) == 0))
+  if (cannot_rename && (!is_atomic || ::access(path.c_str(), F_OK) != 0))
     return copy_directly(temporary, path);
   errno = error;
   return false;

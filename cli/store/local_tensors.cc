@@ -16,7 +16,7 @@ void LocalTensors::add_file(const std::string& path) {
     const ByteSpan bytes = files_.emplace_back(path).bytes();
     add_source(read_raw(bytes, DType::u8, std::nullopt));
     const InputFile file{.path = path, .below = "", .is_named = false};
-    Source source = read_source(file, bytes, {}, Inflate::always);
+    Source source = read_source(file, bytes, RawLayout(), Inflate::always);
     // In the version of a folder, the header of such a file is an entry too.
     if (source.kind != SourceKind::files) source = interleaved(bytes, {.tensors = source.tensors});
     add_source(std::move(source));

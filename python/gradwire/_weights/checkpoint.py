@@ -34,7 +34,7 @@ _METADATA = {"format": "pt"}
 
 class _Model(NamedTuple):
     folder: Path
-    index: str | None  #: its file name
+    index_name: str | None
     shards: dict[str, list[str]]  #: by file name, the tensors that the index lists
 
 
@@ -145,7 +145,9 @@ class Checkpoint:
         for source in sorted(self._start.rglob("*")):
             below = source.relative_to(self._start)
             is_hidden = any(part.startswith(".") for part in below.parts)
-            is_weights = source.name.endswith(_OTHER_WEIGHTS) and str(below) != self._model.index
+            is_weights = (
+                source.name.endswith(_OTHER_WEIGHTS) and str(below) != self._model.index_name
+            )
             is_output = source.absolute().is_relative_to(self._path.absolute())
             if source.is_file() and not (
                 is_hidden or is_weights or is_output or (self._path / below).exists()
