@@ -139,6 +139,12 @@ void add_compress(CLI::App& app, int& exit_code) {
       ->excludes("--method", "--budget");
   command->add_flag("--all-tensors", flags->all_tensors,
                     "Lossy: do not spare small tensors, quantization scales and optimizer state");
+  command->add_option("--exact", flags->exact, "Lossy: keep these tensors exact too; repeatable")
+      ->type_name("GLOB")
+      ->allow_extra_args(false);
+  command->add_option("--lossy", flags->lossy, "Lossy: do not spare these tensors; repeatable")
+      ->type_name("GLOB")
+      ->allow_extra_args(false);
   add_codec_flags(*command, flags->codec);
   add_raw_flags(*command, flags->raw);
   when_chosen(*command, exit_code, [flags] { return run_compress(*flags); });
@@ -178,6 +184,14 @@ void add_chain_flags(CLI::App& command, PublishFlags& flags) {
       ->check(CLI::PositiveNumber)
       ->needs(chain)
       ->capture_default_str()
+      ->group(group);
+  command
+      .add_option("--weights", flags.weights,
+                  "The files of the folder that subscribers get: a path, an index or a glob, "
+                  "repeatable (default: what Transformers would load)")
+      ->type_name("PATH")
+      ->allow_extra_args(false)
+      ->needs(chain)
       ->group(group);
 }
 
@@ -225,6 +239,9 @@ void add_checkout(CLI::App& app, int& exit_code) {
           "A number, or latest (the default)")
       ->type_name("");
   add_write_flags(*command, flags->output);
+  add_path(*command, "--from", flags->from,
+           "Continue from this file or folder, which is only read, as well as from the output")
+      ->type_name("PATH");
   add_threads(*command, flags->threads);
   when_chosen(*command, exit_code, [flags] { return run_checkout(*flags); });
 }
@@ -325,11 +342,11 @@ void add_nccl(CLI::App& app, int& exit_code, std::vector<std::string> job) {
 Vocabulary vocabulary_of(const CLI::App& app) {
   Vocabulary vocabulary;
   for (const CLI::App* const command : app.get_subcommands({})) {
-    std::set<std::string>& names = vocabulary[command->get_name()];
+    std::map<std::string, bool>& names = vocabulary[command->get_name()];
     for (const CLI::Option* const option : command->get_options()) {
-      if (option->get_items_expected_max() == 0) continue;
-      for (const std::string& name : option->get_snames()) names.insert("-" + name);
-      for (const std::string& name : option->get_lnames()) names.insert("--" + name);
+      const bool takes_value = option->get_items_expected_max() != 0;
+      for (const std::string& name : option->get_snames()) names["-" + name] = takes_value;
+      for (const std::string& name : option->get_lnames()) names["--" + name] = takes_value;
     }
   }
   return vocabulary;

@@ -17,6 +17,7 @@ struct CompressFlags {
   std::optional<std::string> budget;
   std::optional<double> max_error;
   bool all_tensors = false;
+  std::vector<std::string> exact, lossy;  ///< patterns of tensor names
   CodecFlags codec;
   RawFlags raw;
   OutputFlags output;
@@ -26,6 +27,9 @@ inline constexpr const char* kNoLossyTensors =
     "numpy.savez instead of savez_compressed";
 /// Throws Error if --rm would remove a file that seems to be incomplete.
 void check_removable(const Source& source, const OutputFlags& flags);
+/// Reads an input such that it decompresses under its own name, unless -o gives it another.
+Source read_input(const InputFile& file, ByteSpan bytes, const RawLayout& raw, Inflate inflate,
+                  const OutputFlags& flags);
 /// On stderr, if --rm has removed one of these inputs, whose values have changed.
 void warn_of_lost_originals(const std::vector<std::string>& paths, const OutputFlags& flags);
 int run_compress(const CompressFlags& flags);
@@ -63,6 +67,7 @@ int run_apply(const ApplyFlags& flags);
 struct CheckoutFlags {
   std::string folder;
   std::optional<std::uint64_t> version;
+  std::string from;  ///< a local file or folder that may hold an earlier version
   OutputFlags output;
   int threads = 1;
 };

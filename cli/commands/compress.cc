@@ -35,13 +35,13 @@ class Compression {
       : flags_(flags),
         options_(options),
         raw_(raw_layout(flags.raw, inputs)),
-        scope_(inputs, flags.all_tensors) {}
+        scope_(flags, inputs, raw_) {}
 
   void compress_file(const InputFile& file, Outputs& outputs) {
     const InputBytes input(file.path);
     const bool is_lossy = is_lossy_method(flags_.method) && scope_.includes(file);
-    const Source source =
-        read_source(file, input.bytes(), raw_, is_lossy ? Inflate::never : Inflate::if_useful);
+    const Source source = read_input(file, input.bytes(), raw_,
+                                     is_lossy ? Inflate::never : Inflate::if_useful, flags_.output);
     if (is_lossy && file.is_named && source.kind == SourceKind::files && source.tensors.empty()) {
       refuse_unread(source, {ErrorKind::corrupt, ErrorKind::truncated}, "it has no tensors");
       fail(ErrorKind::invalid_argument, kNoLossyTensors);
@@ -49,8 +49,8 @@ class Compression {
     check_removable(source, flags_.output);
     std::vector<std::string> methods;
     if (is_lossy_method(flags_.method)) {
-      for (const bool may_change : scope_.select(file, source))
-        methods.push_back(may_change ? flags_.method : "");
+      for (const Spared spared : scope_.select(file, source))
+        methods.push_back(spared == Spared::no ? flags_.method : "");
     }
     OutputFile output(outputs.next(file, input, compressed_name(file)));
     const EncodingReport result =
@@ -81,6 +81,17 @@ class Compression {
 
 }  // namespace
 
+Source read_input(const InputFile& file, ByteSpan bytes, const RawLayout& raw, Inflate inflate,
+                  const OutputFlags& flags) {
+  Source source = read_source(file, bytes, raw, inflate);
+  const InputFile output{.path = compressed_name(file), .below = ""};
+  const bool is_named_after_it =
+      !is_standard_stream(file.path) && (flags.output.empty() || names_folder(flags.output));
+  if (!is_named_after_it || restored_name(output, source.kind) + ".gw" == output.path)
+    return source;
+  return interleaved(bytes, {.tensors = source.tensors, .notes = source.notes});
+}
+
 void check_removable(const Source& source, const OutputFlags& flags) {
   if (!flags.remove) return;
   refuse_unread(source, {ErrorKind::corrupt, ErrorKind::truncated},
@@ -101,14 +112,15 @@ int run_compress(const CompressFlags& flags) {
   } else {
     options = parse_method(flags.method, options);
   }
-  const InputSet inputs = find_inputs(flags.files, Select::sources, flags.output.output);
-  Compression compression(flags, options, inputs);
+  const InputSet inputs =
+      Outputs::find_remaining(flags.files, flags.output, Outputs::Kind::compressed);
   if (const int code = check_shards(inputs)) return code;
   const auto others = std::ranges::count_if(
       inputs.skipped, [](const InputFile& file) { return !has_extension(file.path, ".gw"); });
   if (others > 0 && !flags.output.quiet)
     print(fmt::format("leaving {} other files as they are; -o FOLDER takes every file\n", others));
   if (flags.budget || flags.max_error) return compress_to_budget(flags, options, inputs);
+  Compression compression(flags, options, inputs);
   Outputs outputs(flags.output, inputs, Outputs::Kind::compressed);
   outputs.add_file_list();
   const int code =

@@ -34,10 +34,11 @@ bool applies_to(const RawLayout& layout, const InputFile& file) {
   if (may_be_raw(file)) return true;
   try {
     const InputBytes input(file.path);
-    return std::ranges::any_of(
-        read_source(file, input.bytes(), {}, Inflate::always).tensors, [&](const SourceTensor& t) {
-          return t.dtype == layout.dtype && layout.shape.value_or(t.shape) == t.shape;
-        });
+    return std::ranges::any_of(read_source(file, input.bytes(), layout, Inflate::always).tensors,
+                               [&](const SourceTensor& t) {
+                                 return t.dtype == layout.dtype &&
+                                        layout.shape.value_or(t.shape) == t.shape;
+                               });
   } catch (const Error&) {
     return true;  // the command itself reports the file
   }
@@ -61,9 +62,9 @@ RawLayout raw_layout(const RawFlags& flags, const InputSet& inputs) {
   RawLayout layout;
   if (!flags.dtype.empty()) layout.dtype = parse_dtype(flags.dtype);
   if (!flags.shape.empty()) layout.shape = parse_shape(flags.shape);
-  if (layout.dtype && std::ranges::none_of(inputs.files, [&](const InputFile& file) {
-        return applies_to(layout, file);
-      })) {
+  if (layout.dtype && !inputs.is_resumed &&
+      std::ranges::none_of(inputs.files,
+                           [&](const InputFile& file) { return applies_to(layout, file); })) {
     fail(ErrorKind::invalid_argument,
          "--dtype and --shape describe raw files; they cannot convert folders, .safetensors or "
          ".npy files");

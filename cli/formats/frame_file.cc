@@ -8,6 +8,7 @@
 
 #include "formats/source.h"
 #include "gradwire/delta.h"
+#include "gradwire/hash.h"
 #include "io/errors.h"
 #include "io/text.h"
 
@@ -70,6 +71,7 @@ void FrameFile::list_tensors() {
            fmt::format("tensor {}: the tensors together exceed 2^64 bytes", in_quotes(info.name)));
     }
     data_bytes_ += info.original_bytes;
+    if (is_delta(i)) delta_bytes_ += info.original_bytes;
   }
 }
 
@@ -123,6 +125,10 @@ void FrameFile::read(std::size_t first, std::span<const std::span<std::uint8_t>>
 void FrameFile::read_delta(std::size_t index, std::span<std::uint8_t> out) const {
   check_reference(index);
   references_->read(reference_name(index), info(index).dtype, out);
+  if (references_->is_result(reference_name(index))) {
+    if (xxh3_64(out) == info(index).result_hash) return;
+    throw ReferenceError("its local copy has changed while the command was running");
+  }
   try {
     if (reader_) {
       reader_->apply(index, out);
@@ -217,6 +223,22 @@ void FrameFile::check_budget() const {
 
 void FrameFile::check_budget(std::uint64_t bytes) const {
   check_limit(bytes, default_max_output(bytes_.size()));
+}
+
+void FrameFile::check_interleaved(std::uint64_t bytes) const {
+  check_budget(bytes - std::min(bytes, delta_bytes_));
+}
+
+std::vector<ByteSpan> split_frames(ByteSpan bytes) {
+  std::vector<ByteSpan> frames;
+  while (looks_like_frame(bytes)) {
+    const std::uint64_t size = frame_size(bytes).value_or(bytes.size());
+    if (size >= bytes.size() || !looks_like_frame(bytes.subspan(size))) break;
+    frames.push_back(bytes.first(size));
+    bytes = bytes.subspan(size);
+  }
+  frames.push_back(bytes);
+  return frames;
 }
 
 std::uint64_t default_file_limit(std::uint64_t compressed_bytes) {

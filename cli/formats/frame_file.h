@@ -31,6 +31,10 @@ class FrameFile {
   /// Empty unless the kind is `files`.
   const Layout& layout() const { return layout_; }
   const TensorInfo& info(std::size_t index) const { return infos_[index]; }
+  /// Tied tensors have this index in common.
+  std::size_t original(std::size_t index) const {
+    return reader_ ? reader_->original(index) : index;
+  }
   bool is_lossy(std::size_t index) const { return infos_[index].pipeline == "lossy"; }
   /// Whether one of the tensors is.
   bool is_lossy() const;
@@ -62,6 +66,8 @@ class FrameFile {
   /// Throws Error(limit) when header and tensors are more bytes than the caller of the program
   /// allows. Deltas do not count: they restore to as much as their references have.
   void check_budget() const;
+  /// Throws Error(limit) unless entries of so many bytes may be in memory together.
+  void check_interleaved(std::uint64_t bytes) const;
   /// Throws ReferenceError for a delta that has no reference of its size, as read() does.
   void check_references() const;
 
@@ -84,14 +90,20 @@ class FrameFile {
   std::vector<TensorInfo> infos_;
   Layout layout_;
   std::uint64_t data_bytes_ = 0;
+  std::uint64_t delta_bytes_ = 0;  ///< as large as their references, so no limit counts them
 };
+
+/// The frames of a file that is several concatenated ones, or else the whole file.
+std::vector<ByteSpan> split_frames(ByteSpan bytes);
 
 /// The limit on a decompressed file without --max-output. Files are written tensor by tensor, so
 /// unlike the limit on one tensor it does not depend on the machine's memory.
 std::uint64_t default_file_limit(std::uint64_t compressed_bytes);
 
 /// The header of a .safetensors file that holds these tensors one behind the other.
-std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors);
+/// `metadata` is empty or a JSON object.
+std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors,
+                                             std::string_view metadata = {});
 
 /// "safetensors", "npy", "raw", "files", "none".
 std::string_view source_kind_name(SourceKind kind);

@@ -2,15 +2,18 @@
 
 #include <algorithm>
 #include <map>
+#include <set>
 #include <span>
 #include <utility>
 #include <vector>
 
 #include <fmt/format.h>
 
+#include "formats/file_format.h"
 #include "formats/npy.h"
 #include "formats/source.h"
 #include "formats/zip.h"
+#include "gradwire/hash.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/progress.h"
@@ -64,6 +67,7 @@ class SegmentWriter {
       progress.advance(bytes);
       written += bytes;
       if (written < data.size()) continue;
+      open_bytes_ -= data.size();
       if (data.capacity() > spare_.capacity()) data.swap(spare_);
       open_.erase(index);
     }
@@ -71,38 +75,73 @@ class SegmentWriter {
 
  private:
   void decode(std::size_t index, Bytes& data) {
-    // The writer interleaves tensors with one block at a time.
-    if (open_.size() > 2)
-      fail(ErrorKind::corrupt, "file layout: more than two entries are interleaved");
+    // Beyond one tensor and one block, these are views that share a storage.
+    if (open_.size() > 2) frame_.check_interleaved(open_bytes_ + frame_.info(index).original_bytes);
     if (frame_.info(index).original_bytes > kBlockBytes) data.swap(spare_);
     frame_.read(index, data);
     to_file_bytes(frame_.layout().entries[index], frame_.info(index).dtype,
                   frame_.info(index).shape, data);
+    open_bytes_ += data.size();
   }
 
   const FrameFile& frame_;
   std::map<std::size_t, std::pair<Bytes, std::uint64_t>> open_;
+  std::uint64_t open_bytes_ = 0;
   Bytes spare_;
 };
 
-const LayoutFile& main_file(const FrameFile& frame) {
-  for (const LayoutFile& file : frame.layout().files)
-    if (file.path.empty()) return file;
+const LayoutFile* find_main_file(const FrameFile& frame) {
+  const auto found = std::ranges::find(frame.layout().files, "", &LayoutFile::path);
+  return found == frame.layout().files.end() ? nullptr : &*found;
+}
+
+[[noreturn]] void refuse_to_merge() {
   fail(ErrorKind::invalid_argument,
        "holds a folder that cannot be merged into one file; use gradwire checkout with -o FOLDER/");
 }
 
-/// Throws if the user chose the extension of a format that the source file does not have.
-void check_extension(const FrameFile& frame, const std::string& path) {
-  const SourceKind kind = frame.kind();
-  if (kind == SourceKind::raw || kind == SourceKind::files) return;
-  const std::string_view own = kind == SourceKind::npy ? ".npy" : ".safetensors";
-  for (const std::string_view other : {".safetensors", ".npy", ".npz"}) {
-    if (other == own || !has_extension(path, other)) continue;
-    fail(ErrorKind::invalid_argument,
-         fmt::format(
-             "holds a {} file and cannot convert it to {}; decompress --tensor extracts one tensor",
-             own, other));
+const LayoutFile& main_file(const FrameFile& frame) {
+  const LayoutFile* const file = find_main_file(frame);
+  if (file == nullptr) refuse_to_merge();
+  return *file;
+}
+
+FileFormat restored_format(const FrameFile& frame) {
+  if (frame.kind() == SourceKind::npy) return FileFormat::npy;
+  if (frame.kind() != SourceKind::files) return FileFormat::safetensors;
+  const std::vector<Segment>& segments = main_file(frame).segments;
+  if (segments.empty()) return FileFormat::unknown;
+  Bytes start;
+  frame.read(segments.front().entry, start);
+  return format_by_content(start);
+}
+
+[[noreturn]] void refuse_format(std::string_view content, const std::string& path) {
+  fail(ErrorKind::invalid_argument,
+       fmt::format("holds {} and cannot convert it to {}, as the name {} asks; choose another -o",
+                   content, format_text(format_by_name(path)), path));
+}
+
+/// Throws if the name of the output promises a format that the source file does not have.
+void check_format(const FrameFile& frame, const std::string& path) {
+  const FileFormat wanted = format_by_name(path);
+  if (wanted == FileFormat::unknown) return;
+  const FileFormat own = restored_format(frame);
+  // Other programs write pickles and tar files under the extensions of torch.save.
+  if (own != wanted && !(own == FileFormat::unknown && wanted == FileFormat::torch))
+    refuse_format(format_text(own), path);
+}
+
+/// `header` precedes the tensors of a source that has no layout. `output` must be empty.
+void write_content(const FrameFile& frame, ByteSpan header, OutputFile& output,
+                   const std::string& label) {
+  Progress progress(label, frame.data_bytes());
+  if (frame.kind() == SourceKind::files) {
+    SegmentWriter(frame).write(main_file(frame), output, progress);
+    if (frame.is_lossy()) update_zip_checksums(output);
+  } else {
+    output.write(header);
+    stream(frame, output, progress);
   }
 }
 
@@ -114,8 +153,10 @@ void print_written(const OutputFile& output, bool is_quiet) {
 }
 
 Bytes header_for(const std::string& path, TensorInfo tensor) {
-  if (has_extension(path, ".npy")) return npy_header(tensor.dtype, tensor.shape);
-  if (!has_extension(path, ".safetensors")) return {};
+  const FileFormat format = format_by_name(path);
+  if (format == FileFormat::unknown) return {};
+  if (format == FileFormat::npy) return npy_header(tensor.dtype, tensor.shape);
+  if (format != FileFormat::safetensors) refuse_format("a bare tensor", path);
   if (tensor.name.empty()) tensor.name = kSingleName;
   return safetensors_header({&tensor, 1});
 }
@@ -124,15 +165,71 @@ void write_restored(const FrameFile& frame, const Destination& destination,
                     const std::string& label, bool is_quiet) {
   frame.check_references();
   frame.check_budget();
-  check_extension(frame, destination.path);
+  // A file that gets its own extension back is as well named as it ever was.
+  const FileFormat wanted = format_by_name(destination.path);
+  const bool is_renamed = destination.follows_link && wanted != format_by_name(without_gw(label));
+  const bool is_bare =
+      frame.kind() == SourceKind::raw && frame.size() == 1 && (is_renamed || !frame.is_archive());
+  if (is_renamed && frame.kind() != SourceKind::raw) check_format(frame, destination.path);
+  const Bytes header = is_bare ? header_for(destination.path, frame.info(0)) : frame.header();
   OutputFile output(destination);
-  Progress progress(label, frame.data_bytes());
-  if (frame.kind() == SourceKind::files) {
-    SegmentWriter(frame).write(main_file(frame), output, progress);
-    if (frame.is_lossy()) update_zip_checksums(output);
-  } else {
-    output.write(frame.is_archive() ? frame.header() : header_for(destination.path, frame.info(0)));
-    stream(frame, output, progress);
+  write_content(frame, header, output, label);
+  output.commit();
+  print_written(output, is_quiet);
+}
+
+void append_restored(const FrameFile& frame, OutputFile& output, const std::string& label) {
+  frame.check_references();
+  frame.check_budget();
+  OutputFile part({.path = "-", .overwrite = true});  // only a buffer, without commit()
+  write_content(frame, frame.header(), part, label);
+  output.write(part.content());
+}
+
+bool restores_to(const FrameFile& frame, const Source& source) {
+  if (frame.size() != source.entries() || !std::ranges::equal(frame.header(), source.header)) {
+    return false;
+  }
+  std::vector<std::uint8_t> data, scratch;
+  for (std::size_t i = 0; i < frame.size(); ++i) {
+    const std::span<const std::uint8_t> found = source.entry(i).view(scratch).data;
+    if (frame.info(i).original_bytes != found.size()) return false;
+    if (frame.is_delta(i)) {
+      if (xxh3_64(found) != frame.info(i).result_hash) return false;
+    } else {
+      frame.read(i, data);
+      if (as_text(data) != as_text(found)) return false;
+    }
+    release_pages(found);
+  }
+  return true;
+}
+
+bool needs_conversion(const FrameFile& frame, const std::string& path) {
+  if (format_by_name(path) != FileFormat::safetensors || frame.kind() == SourceKind::raw)
+    return false;
+  return (frame.kind() == SourceKind::files && find_main_file(frame) == nullptr) ||
+         restored_format(frame) != FileFormat::safetensors;
+}
+
+void write_converted(const FrameFile& frame, const Destination& destination, bool is_quiet) {
+  frame.check_references();
+  frame.check_budget();
+  std::set<std::string> prefixes;
+  for (const LayoutFile& file : frame.layout().files) prefixes.insert(file.path + ":");
+  std::vector<TensorInfo> tensors;
+  for (std::size_t i = 0; i < frame.tensor_count(); ++i) {
+    const std::string& name = tensors.emplace_back(frame.info(i)).name;
+    if (prefixes.contains(name.substr(0, name.find(':') + 1))) refuse_to_merge();
+  }
+  OutputFile output(destination);
+  output.write(safetensors_header(tensors));
+  Progress progress(destination.path, frame.data_bytes());
+  Bytes data;
+  for (std::size_t i = 0; i < tensors.size(); ++i) {
+    frame.read(i, data);
+    output.write(data);
+    progress.advance(data.size());
   }
   output.commit();
   print_written(output, is_quiet);
@@ -149,22 +246,19 @@ void write_restored_folder(const FrameFile& frame, const OutputFlags& flags) {
   std::vector<std::filesystem::path> paths;
   for (const LayoutFile& file : frame.layout().files) {
     if (file.is_folder) folders.emplace(file.path, file.attributes);
-    // Failing at this file later would leave a mixture of two versions.
-    const std::filesystem::path path = std::filesystem::path(flags.output) / file.path;
-    if (!file.is_folder && !file.path.empty()) paths.push_back(path);
-    if (!flags.force && std::filesystem::is_regular_file(path)) {
-      fail(ErrorKind::io, fmt::format("{} exists; overwrite it with -f", path.string()));
-    }
+    if (!file.is_folder && !file.path.empty())
+      paths.push_back(std::filesystem::path(flags.output) / file.path);
   }
   check_no_stale_weights(paths);
+  OutputFolder root(flags.output, std::move(folders), flags.force);
   OutputBatch batch;
-  OutputFolder root(flags.output, std::move(folders));
   SegmentWriter writer(frame);
   for (const LayoutFile& file : frame.layout().files) {
     if (file.is_folder || file.path.empty()) continue;
     OutputFile output({.path = root.prepare(file.path),
                        .overwrite = flags.force,
                        .attributes = file.attributes,
+                       .keeps_same = true,
                        .batch = &batch});
     {
       std::uint64_t total = 0;

@@ -37,10 +37,12 @@ class VersionStore : public versioning::Storage {
   void write(const std::string& name, const std::string& content) override;
   void remove(const std::string& name) override;
   std::vector<std::string> names() override;
+  bool is_full() override { return is_full_; }
 
  private:
   std::string folder_;
   versioning::Index index_;
+  bool is_full_ = false;
 };
 
 std::set<std::uint64_t> versions_of(const std::vector<VersionFile>& files);
@@ -69,6 +71,7 @@ class StoredFile {
   /// Compares size and hash with the manifest. Errors name version and file.
   StoredFile(const VersionStore& store, const VersionFile& file, int threads);
   FrameFile& frame() { return *frame_; }
+  const FrameFile& frame() const { return *frame_; }
 
  private:
   std::optional<InputBytes> input_;
