@@ -173,8 +173,16 @@ def after_backward(callback: Callable[[], None]) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
-def is_in_autograd_node() -> bool:
-    return torch._C._current_autograd_node() is not None
+def after_outermost_backward(callback: Callable[[], None]) -> None:
+    """Reentrant checkpointing runs whole backward passes inside a node of another one."""
+
+    def at_end() -> None:
+        if (node := torch._C._current_autograd_node()) is None:
+            callback()
+        else:
+            node.register_hook(lambda *_: after_outermost_backward(callback))
+
+    after_backward(at_end)
 
 
 def version_counter(tensor: Any) -> int:
@@ -392,7 +400,9 @@ def fsdp2_reduced_parameters(part: Any) -> list[Any]:
 
 def fsdp2_reads_early(part: Any) -> bool:
     """Tell whether FSDP2 hands a result to a hook or copies it before the backward pass ends."""
-    return not has_version("2.13") or any(
+    # Overlap repeats what FSDP2 does with a result, so it is limited to the tested versions.
+    is_known = has_version("2.13") and not has_version("2.15")
+    return not is_known or any(
         p.offload_to_cpu or p.sharded_param._post_accumulate_grad_hooks for p in part.fsdp_params
     )
 
@@ -410,10 +420,6 @@ def fsdp2_divisor(part: Any, dtype: torch.dtype) -> float | None:
     factors = _fsdp_collectives._get_gradient_divide_factors(shards, replicas, dtype, *options)
     divisor: float | None = factors[1]
     return divisor
-
-
-def has_backward_hooks(model: torch.nn.Module) -> bool:
-    return any(module._backward_hooks or module._backward_pre_hooks for module in model.modules())
 
 
 def fsdp2_comms(part: Any) -> Fsdp2Comms:

@@ -114,21 +114,22 @@ def test_corrupt_bytes_reach_every_rank_as_an_error(
 
 
 def check_corrupt_evaluation(rank: int, world: int) -> str:
-    """The last all-gather of a pass without gradients: its result reaches nobody."""
+    """The last all-gather of a pass without gradients is damaged on one rank."""
     model = sharded()
     attach(model, "lossless")
     with pytest.MonkeyPatch.context() as patch, torch.no_grad():
         arm = tamper(patch, "all_gather", 3, PAYLOAD)
-        model(torch.ones(8, 60))
+        outputs = [model(torch.ones(8, 60))]
         if rank == BAD_RANK:
             arm()
         with pytest.raises(gradwire.GradwireError) as caught:
-            model(torch.ones(8, 60))
+            outputs.extend(model(torch.ones(8, 60)) for _ in range(2))
+    assert all(torch.equal(output, outputs[0]) for output in outputs)
     dist.barrier()
     return str(caught.value)
 
 
-def test_a_corrupt_parameter_is_noticed_before_its_output_is_used() -> None:
+def test_a_corrupt_parameter_gives_no_output_and_reaches_all_ranks_by_the_next_pass() -> None:
     for message in successes(run_ranks(check_corrupt_evaluation, 3)):
         assert "checksum" in message
 

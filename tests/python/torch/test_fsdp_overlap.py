@@ -1,5 +1,6 @@
 """FSDP2's reductions run beside the backward pass, and give the bits of PyTorch's."""
 
+import copy
 from datetime import timedelta
 
 import pytest
@@ -10,6 +11,8 @@ from gradwire.torch import attach
 from ranks import run_ranks, successes
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import DTensor
+from torch.utils.checkpoint import checkpoint
 
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
 
@@ -90,6 +93,110 @@ def check_bits(rank, world):
 
 def test_accumulation_and_early_readers_get_pytorchs_bits_with_shards_on_several_nodes():
     successes(run_ranks(check_bits, 4))
+
+
+def read_early(mesh, how, spec):
+    """Two micro-batches in which something uses the last layer's gradient in the backward pass."""
+    model, seen = sharded(mesh), []
+    state = spec and attach(model, spec)
+    last = model[-1].weight
+    readers = {
+        "to_local": lambda: last.grad.to_local().tolist(),
+        "operator": lambda: (last.grad + 1).to_local().tolist(),
+        "list": lambda: torch._foreach_mul_([last.grad], 0.3) and None,
+        "copy": lambda: copy.deepcopy(last.grad).to_local().tolist(),
+        "one rank": lambda: (dist.get_rank() or last.grad.to_local().tolist(), dist.barrier()),
+    }
+    for step in range(2):
+        x = batch(step).requires_grad_()
+        penalty = sum(p.to_local().square().sum() for p in model.parameters() if how == "penalty")
+        if how in readers:
+            x.register_hook(lambda _: seen.append(readers[how]()))
+        (penalty + model(x).square().sum()).backward()
+        assert {type(p.grad) for p in model.parameters()} == {DTensor}
+    if state:
+        state.close()
+    return gradients(model), seen
+
+
+def retry(mesh, spec, zeroes):
+    model = sharded(mesh)
+    state = spec and attach(model, spec)
+    x = batch(0).requires_grad_()
+    x.register_hook(lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        model(x).square().sum().backward()
+    if zeroes == "before":
+        model.zero_grad(set_to_none=False)
+    model.reset_iter_state()
+    if zeroes == "after":
+        model.zero_grad(set_to_none=False)
+    model(batch(1)).square().sum().backward()
+    if state:
+        state.close()
+    return gradients(model)
+
+
+def check_unobservable(rank, world):
+    for mesh in (mesh_of(2), mesh_of(2, 1), mesh_of(1, 2)):
+        for how in ("to_local", "operator", "list", "copy", "one rank", "penalty"):
+            assert read_early(mesh, how, "lossless") == read_early(mesh, how, None), (mesh, how)
+        for zeroes in ("before", "after", "never"):
+            assert retry(mesh, "lossless", zeroes) == retry(mesh, None, zeroes), (mesh, zeroes)
+
+
+def test_hooks_penalties_and_abandoned_passes_see_the_gradients_of_plain_fsdp2():
+    successes(run_ranks(check_unobservable, 2))
+
+
+def check_reentrant(rank, world):
+    layers = [sharded(mesh_of(2), 1) for _ in range(2)]
+    state = attach(nn.ModuleList(layers), "lossless")
+    x = batch(0).requires_grad_()
+    for layer in layers:
+        x = checkpoint(layer, x, use_reentrant=True)
+    x.sum().backward()
+    assert {type(p.grad) for layer in layers for p in layer.parameters()} == {DTensor}
+    return state.stats().steps
+
+
+def test_passes_inside_reentrant_checkpoints_end_with_the_outer_one():
+    assert successes(run_ranks(check_reentrant, 2)) == [1, 1]
+
+
+def unequal_replicas(mesh, spec):
+    model = sharded(mesh, reshard_after_forward=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    state = spec and attach(model, spec, nodes=[0, 0, 1, 1], timeout=60)
+    for step in range(3):
+        count = 1 + (step + mesh["replicas"].get_local_rank()) % 2
+        for part in range(count):
+            model.set_requires_all_reduce(part == count - 1)
+            model(batch(step + part)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    weights = [p.to_local().tolist() for p in model.parameters()]
+    for layer in model:
+        layer.unshard()
+    if dist.get_rank() == 0:  # which evaluates alone
+        with torch.no_grad():
+            model(batch(0))
+    dist.barrier()
+    if state:
+        state.close()
+    return weights
+
+
+def check_unequal_replicas(rank, world):
+    expected = unequal_replicas(mesh := mesh_of(2, 2), None)
+    for spec in ("lossless", "auto"):
+        assert unequal_replicas(mesh, spec) == expected, spec
+    return [unequal_replicas(mesh, s) for s in ("topk(keep=0.1,dense_below=0)", "blockwise")]
+
+
+def test_no_rank_waits_where_plain_hsdp_does_not():
+    weights = successes(run_ranks(check_unequal_replicas, 4))
+    assert weights[:2] == weights[2:]
 
 
 def check_diverging(rank, world):

@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
@@ -70,21 +69,19 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
     for unit in units.values():
         state._on_close(unit, Unit.detach)
 
-    def end_forward(module: torch.nn.Module, *_: object) -> None:
-        """No output may be used before every rank has decoded the last all-gather."""
-        state._end_pass()
-        state._is_watched = _compat.has_backward_hooks(module)
-
     for module, own in modules.items():
-        for name in filter(partial(hasattr, module), _SETTERS):
-            setter = partial(_call_unwrapped, [units[part] for part in own], getattr(module, name))
-            setattr(module, name, setter)
-            state._on_close(module, operator.methodcaller("__delattr__", name))
-    if not state.options.is_disabled:
-        state._detachers.append(
-            model.register_forward_hook(torch.compiler.disable(end_forward)).remove
-        )
+        calls = dict.fromkeys(_SETTERS, partial(_call_unwrapped, [units[part] for part in own]))
+        for name, call in (calls | {"reset_iter_state": partial(_abandon_pass, state)}).items():
+            if hasattr(module, name):
+                setattr(module, name, partial(call, getattr(module, name)))
+                state._on_close(module, operator.methodcaller("__delattr__", name))
     return state
+
+
+def _abandon_pass(state: ShardedState, reset_iter_state: Callable[[], None]) -> None:
+    """End a pass that has raised. Ranks of the same groups that did not raise wait for this."""
+    reset_iter_state()
+    state._end_pass()
 
 
 def _check_replicas(replicate_group: Any, parts: Sequence[Any]) -> None:

@@ -2,15 +2,19 @@
 
 FSDP2 expects a result when its collective returns. It gets negative zeros, which it stores in
 ``.grad`` or adds to it without changing a bit, and the real result is added when it has arrived.
+Until then the gradient has a class that waits for the result on any access, so nobody can read or
+change it too early. One rank may do that alone, so waiting must never start a collective.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -19,6 +23,7 @@ from gradwire.torch._session.plain import PlainSession
 from gradwire.torch._session.transfer import Transfer
 
 _MOST_WHOLE = 2  # reduce-scatters in flight, each with a module's unsharded gradients
+_COMPLETE = "_gradwire_complete"  # the attribute of an incomplete gradient that waits for it
 
 
 class Pending(NamedTuple):
@@ -26,17 +31,16 @@ class Pending(NamedTuple):
     transfer: Transfer
 
 
-@dataclass
+@dataclass(eq=False)
 class Reduction:
-    """The gradients of one parameter group on their way."""
+    """The gradients of one parameter group on their last hop."""
 
     result: torch.Tensor
     pending: Pending | None
     is_whole: bool  #: a reduce-scatter is in flight
-    next_hop: Callable[[torch.Tensor], Pending | None] | None = None
     stream: torch.Stream | None = None  #: on which FSDP2 has written the gradients
     divisor: float | None = None  #: that FSDP2 applies to a result
-    #: Each local gradient, and its offset in the result.
+    #: Each gradient, and the offset of its shard in the result.
     targets: list[tuple[torch.Tensor, int]] = field(default_factory=list)
 
     def replace(self, output: torch.Tensor) -> None:
@@ -48,56 +52,95 @@ class Reduction:
     def on_stream(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext() if self.stream is None else _compat.copy_of(self.stream)
 
-    def wait(self) -> None:
-        if self.pending is not None:
-            self.pending.session.wait(self.pending.transfer)
-        self.pending, self.is_whole = None, False
-
 
 class Overlap:
     """Transfers start at the same points on all ranks; only additions depend on timing."""
 
-    def __init__(self) -> None:
+    def __init__(self, wait: Callable[[Pending | None], None]) -> None:
+        self._wait = wait
         self._queue: deque[Reduction] = deque()
         self._streams: set[torch.Stream] = set()
+        self._lock = threading.RLock()  # any thread may read a gradient
 
     def add(self, reduction: Reduction) -> None:
-        self._queue.append(reduction)
+        complete = functools.partial(self.finish, reduction)
+        with self._lock:
+            self._queue.append(reduction)
+            for gradient, _ in reduction.targets:
+                setattr(gradient, _COMPLETE, complete)
+                gradient.__class__ = _incomplete(type(gradient))
 
     def advance(self) -> None:
-        """Call it before a reduction: it starts the hops that are due, and frees memory."""
-        whole = [reduction for reduction in self._queue if reduction.is_whole]
-        for k, reduction in enumerate(whole):
-            if reduction.next_hop is not None or k <= len(whole) - _MOST_WHOLE:
-                with reduction.on_stream():
-                    reduction.wait()
-                    if (hop := reduction.next_hop) is not None:
-                        reduction.next_hop, reduction.pending = None, hop(reduction.result)
-        while self._queue and not self._queue[0].is_whole and _has_ended(self._queue[0].pending):
-            self._deliver(self._queue.popleft())
+        """Call it before a reduction: it frees the memory of earlier ones."""
+        with self._lock:
+            whole = [reduction for reduction in self._queue if reduction.is_whole]
+            due = whole[: max(len(whole) + 1 - _MOST_WHOLE, 0)]
+            while self._queue and (any(r in self._queue for r in due) or self._has_arrived()):
+                self._deliver()
 
-    def finish(self) -> None:
-        """Complete all gradients, as seen from the current stream."""
-        self.advance()
-        while self._queue:
-            self._deliver(self._queue.popleft())
-        while self._streams:
-            stream = self._streams.pop()
-            torch.accelerator.current_stream(stream.device).wait_stream(stream)
+    def finish(self, last: Reduction | None = None) -> None:
+        """Complete all gradients, or those up to ``last``, as seen from the current stream."""
+        with self._lock:
+            while self._queue if last is None else last in self._queue:
+                self._deliver()
+            for stream in self._streams:
+                torch.accelerator.current_stream(stream.device).wait_stream(stream)
+            if last is None:
+                self._streams.clear()
 
-    def _deliver(self, reduction: Reduction) -> None:
-        with reduction.on_stream(), torch.no_grad():
-            reduction.wait()
-            result = reduction.result
-            if reduction.divisor not in (None, 1):
-                result.div_(reduction.divisor)
-            for gradient, offset in reduction.targets:
-                part = result[offset : offset + gradient.numel()].view(gradient.shape)
-                gradient.add_(part.to(gradient.dtype))
-        if reduction.stream is not None:
-            self._streams.add(reduction.stream)
+    def discard(self) -> None:
+        """After a failure, leave the gradients as they are."""
+        with self._lock:
+            while self._queue:
+                self._release()
+
+    def _has_arrived(self) -> bool:
+        pending = self._queue[0].pending
+        return pending is None or pending.transfer.ended.is_set()
+
+    def _release(self) -> Reduction:
+        reduction = self._queue.popleft()
+        for gradient, _ in reduction.targets:
+            gradient.__class__ = type(gradient).__base__
+            delattr(gradient, _COMPLETE)
+        return reduction
+
+    def _deliver(self) -> None:
+        first = self._queue[0]
+        with first.on_stream(), torch.no_grad():
+            self._wait(first.pending)
+            result = self._release().result
+            if first.divisor not in (None, 1):
+                result.div_(first.divisor)
+            for gradient, offset in first.targets:
+                local = _compat.local_tensor(gradient)
+                local.add_(result[offset : offset + local.numel()].view_as(local).to(local.dtype))
+        if first.stream is not None:
+            self._streams.add(first.stream)
 
 
-def _has_ended(pending: Pending | None) -> bool:
-    """False if waiting would start a collective, which must not depend on timing."""
-    return pending is None or (pending.transfer.ended.is_set() and pending.transfer.rest is None)
+@functools.cache
+def _incomplete(base: type) -> type:
+    """A subclass whose objects become ``base`` again as soon as anything uses them."""
+
+    def get_attribute(gradient: torch.Tensor, name: str) -> Any:
+        _complete([gradient])
+        return object.__getattribute__(gradient, name)
+
+    def dispatch(
+        _: type, operator: Any, types: object, args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        _complete([*args, *(kwargs or {}).values()])
+        return operator(*args, **(kwargs or {}))
+
+    members = {"__getattribute__": get_attribute, "__torch_dispatch__": classmethod(dispatch)}
+    return type(base.__name__, (base,), {"__slots__": (), **members})
+
+
+def _complete(values: Sequence[object]) -> None:
+    for value in values:
+        if issubclass(type(value), torch.Tensor):
+            if complete := object.__getattribute__(value, "__dict__").get(_COMPLETE):
+                complete()
+        elif type(value) in (list, tuple):
+            _complete(value)  # type: ignore[arg-type]

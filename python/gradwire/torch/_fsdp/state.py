@@ -47,11 +47,11 @@ class ShardedState(Reporting, Steering):
         self._sessions: dict[Ranks, PlainSession] = {}
         self._first: PlainSession | None = None
         self._hops: dict[Ranks, LossyHop] = {}
-        self._overlap = Overlap()
+        self._overlap = Overlap(self._wait)
         self._detachers: list[Callable[[], object]] = []  # which must not keep the model alive
         self._is_closed = False
         self._has_reduced = False
-        self._is_watched = False  # by backward hooks, which may read gradients early
+        self._active: set[Ranks] = set()  # the groups that have communicated in this pass
         try:
             self.options = self._connect(kind, wishes, groups, check)
         except BaseException:
@@ -107,6 +107,8 @@ class ShardedState(Reporting, Steering):
         The model then uses PyTorch's own collectives, and can be attached again.
         """
         self._is_closed = True
+        with contextlib.suppress(GradwireError):  # a pass may have ended with an exception
+            self._overlap.finish()
         while self._detachers:
             self._detachers.pop()()
         while self._sessions:
@@ -126,6 +128,8 @@ class ShardedState(Reporting, Steering):
     ) -> Any:
         """Start an all-gather. FSDP waits only when it needs the result, so prefetches overlap."""
         session = self._session_for(group, layout, source)
+        if _compat.backward_pass_id() is not None:
+            self._active.add(ranks_of(group))
         if session is None:
             with self._bypassing(group, layout, source):
                 return plain(output, source, group)
@@ -139,6 +143,8 @@ class ShardedState(Reporting, Steering):
     ) -> Pending | None:
         """Start a reduction; None if the user's own collective has made it."""
         session = self._session_for(group, layout, source)
+        self._active.add(ranks_of(group))
+        self._has_reduced = True
         # Gloo has no PREMUL_SUM, and a script must also run with compression turned off.
         if op == dist.ReduceOp.PREMUL_SUM and (session is not None or source.is_cpu):
             source.mul_(_compat.premultiplier(op))
@@ -148,10 +154,6 @@ class ShardedState(Reporting, Steering):
         with self._bypassing(group, layout, source):
             plain(output, source, group, op)
         return None
-
-    def _crosses_nodes(self, group: Any) -> bool:
-        session = self._sessions.get(ranks_of(group))
-        return isinstance(session, Session) and session.peers.nodes.count > 1
 
     def _wait(self, pending: Pending | None) -> None:
         if pending is not None:
@@ -169,34 +171,37 @@ class ShardedState(Reporting, Steering):
 
     def _end_reduction(self) -> None:
         self._has_reduced = True
-        if _compat.backward_pass_id() is not None:
-            _compat.after_backward(self._end_pass)
-            return
-        with self._failing_together():  # pipeline schedules reduce after the backward pass
-            self._commit()
-            self._settle()
+        if _compat.backward_pass_id() is not None:  # pipeline schedules reduce outside of one
+            _compat.after_outermost_backward(self._end_pass)
 
     def _end_pass(self) -> None:
-        """Raise unless all ranks have decoded everything, and count a step if there was one."""
+        """Complete the gradients, and raise unless all ranks have decoded theirs.
+
+        It waits only for groups with which FSDP has communicated in this pass. The others need not
+        be at the same point, as the replicas that accumulate other numbers of micro-batches.
+        """
+        if not self._has_reduced:
+            return
+        self._has_reduced = False
         with self._failing_together():
-            self._overlap.finish()
-            # Reentrant checkpointing runs whole passes inside a node of the outer backward pass.
-            if not self._has_reduced or _compat.is_in_autograd_node():
-                self._settle()
-                return
-            self._has_reduced = False
             self._commit()
-            for ranks, session in self._sessions.items():
+            sessions, self._active = self._active_sessions(), set()
+            for ranks, session in sessions.items():
                 if ranks not in self._hops:
                     session.wait(session.end_step())
-            self._settle()
+            for session in sessions.values():
+                session.settle()
         self._counters.add_step()
 
     def _commit(self) -> None:
         self._overlap.finish()
         for hop in self._hops.values():
             if hop.names and self._sessions:
-                hop.commit([s for s in self._sessions.values() if s is not hop.session])
+                hop.commit([s for s in self._active_sessions().values() if s is not hop.session])
+
+    def _active_sessions(self) -> dict[Ranks, PlainSession]:
+        """In the same order on all ranks."""
+        return {ranks: s for ranks, s in self._sessions.items() if ranks in self._active}
 
     def _connect(
         self, kind: str, wishes: Wishes, groups: Iterable[Any], check_model: Callable[[], None]
@@ -258,11 +263,8 @@ class ShardedState(Reporting, Steering):
             self.error = error
             for session in self._sessions.values():
                 session.abort(error)
+            self._overlap.discard()
             raise
-
-    def _settle(self) -> None:
-        for session in self._sessions.values():
-            session.settle()
 
 
 class _Work(dist.Work):  # type: ignore[misc]

@@ -21,7 +21,7 @@ from gradwire.torch._comm.layout import (
     fill_bucket,
 )
 from gradwire.torch._config.names import Names
-from gradwire.torch._fsdp.overlap import Pending, Reduction
+from gradwire.torch._fsdp.overlap import Reduction
 from gradwire.torch._fsdp.state import ShardedState, plain_all_reduce, ranks_of
 
 _logger = logging.getLogger("gradwire.torch")
@@ -59,6 +59,7 @@ class Unit:
         self._defers = False
         self._deferred: Reduction | None = None
         self._plain_post_backward, part.post_backward = part.post_backward, self._post_backward
+        self._plain_finalize, part.finalize_backward = part.finalize_backward, self._finalize
         self.wrap()
 
     def wrap(self) -> None:
@@ -77,6 +78,7 @@ class Unit:
     def detach(self) -> None:
         self.unwrap()
         self._part.post_backward = self._plain_post_backward
+        self._part.finalize_backward = self._plain_finalize
 
     def _wrapped(self, plain: Any, call: Callable[..., Any], setter: str) -> Wrapper:
         if type(plain).__module__.startswith("torch."):
@@ -105,8 +107,7 @@ class Unit:
         if not (reduced and state._sessions):
             self._plain_post_backward(*unused)
             return
-        is_read = state._is_watched or self._plain.all_reduce_hook is not None
-        is_read = is_read or _compat.fsdp2_reads_early(part)
+        is_read = self._plain.all_reduce_hook is not None or _compat.fsdp2_reads_early(part)
         has_two_hops = self._mesh_replicas is not None and self._replicate_group is not None
         self._defers = not (is_read or has_two_hops) and _compat.backward_pass_id() is not None
         self._defers &= not state.options.spec.bits  # it overlaps on FSDP2's own stream
@@ -117,7 +118,7 @@ class Unit:
         self._plain_post_backward(*unused)
         if (deferred := self._deferred) is not None:
             sizes = (p.padded_sharded_param_size.numel() for p in reduced)
-            gradients = [_compat.local_tensor(p.sharded_param.grad) for p in reduced]
+            gradients = [p.sharded_param.grad for p in reduced]
             deferred.targets = list(
                 zip(gradients, itertools.accumulate(sizes, initial=0), strict=False)
             )
@@ -125,6 +126,11 @@ class Unit:
             state._overlap.add(deferred)
             self._deferred = None
         state._end_reduction()
+
+    def _finalize(self) -> None:
+        if _compat.backward_pass_id() is None:  # a pipeline schedule has reduced all gradients
+            self._state._end_pass()
+        self._plain_finalize()
 
     def _reduce_scatter(
         self,
@@ -138,9 +144,8 @@ class Unit:
         layout = self._layout(REDUCE_SCATTER, output_tensor, self._reduced, group)
         session = state._session_for(group, layout, input_tensor)
         defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
-        if defers and not (self._mesh_replicas is None and self._replicate_group is None):
-            # Inside a node it is quick, and the hop between replicas should start at once.
-            defers = state._crosses_nodes(group) and not _compat.fsdp2_adds_partial_sums(self._part)
+        adds_later = self._mesh_replicas is not None and _compat.fsdp2_adds_partial_sums(self._part)
+        defers = defers and self.scatters and not adds_later
         result = torch.empty_like(output_tensor) if defers else output_tensor
         pending = state._reduce(layout, result, input_tensor, group, op, self._plain.reduce_scatter)
         if defers:
@@ -150,24 +155,19 @@ class Unit:
             state._wait(pending)
 
     def _all_reduce(self, shard: torch.Tensor, group: Group, op: dist.ReduceOp) -> None:
+        if self._deferred is not None:  # the reduce-scatter was the last hop: this rank is alone
+            return
         state, layout = self._state, self._layout(ALL_REDUCE, shard, self._reduced, group)
-
-        def start(values: torch.Tensor) -> Pending | None:
-            return state._reduce(layout, values, values, group, op, plain_all_reduce)
-
-        if self._deferred is not None:
-            self._deferred.next_hop = start
-        elif (
-            self._defers
-            and len(layout.tensors) == len(self._reduced)
-            and state._session_for(group, layout, shard)
-        ):
-            result = shard.clone()
-            self._deferred = Reduction(result, start(result), is_whole=False)
-        else:
-            state._wait(start(shard))
-        if self._deferred is not None:
+        session = state._session_for(group, layout, shard)
+        defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
+        result = shard.clone() if defers else shard
+        pending = state._reduce(layout, result, result, group, op, plain_all_reduce)
+        if defers and pending is not None and pending.transfer.rest is None:
+            self._deferred = Reduction(result, pending, is_whole=False)
             self._deferred.replace(shard)
+        else:  # where a node gathers the result, all its ranks have to wait at the same point
+            state._wait(pending)
+            shard.copy_(result)
 
     def _average_replicas(self, shard: torch.Tensor) -> None:
         self._all_reduce(shard, self._replicate_group, dist.ReduceOp.AVG)
