@@ -5,6 +5,7 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
@@ -35,6 +36,30 @@ def test_ranks_connect_after_an_attempt_that_only_some_reached(arrived, late):
 
     with ThreadPoolExecutor(3) as pool:
         assert [ranks for _, ranks in pool.map(restart, range(3))] == [[0, 1, 2]] * 3
+
+
+def test_groups_with_the_same_keys_in_a_store_do_not_meet_each_other():
+    store, groups = dist.HashStore(), {0: [0, 1], 1: [0, 1], 2: [2, 3], 3: [2, 3]}
+
+    def join(rank):
+        time.sleep(0.2 if rank in (1, 2) else 0)
+        peers = Peers(NewGroup(store, rank % 2, 2, groups[rank]), timedelta(seconds=60))
+        return peers, peers.all_gather(torch.tensor(rank)).tolist()
+
+    with ThreadPoolExecutor(4) as pool:
+        assert [ranks for _, ranks in pool.map(join, range(4))] == list(groups.values())
+
+
+def test_reading_the_causes_of_a_failure_takes_two_requests_for_any_number_of_ranks():
+    peers = Peers(NewGroup(dist.HashStore(), 0, 1), timedelta(seconds=60))
+    peers.world, peers.job_ranks = 300, list(range(1000, 1300))
+    for peers.rank in range(299, 0, -1):
+        peers.publish("out of\nmemory")
+    peers.rank, peers._store = 0, mock.Mock(wraps=peers.store)
+    causes = peers.causes()
+    assert causes.startswith("rank 1299: out of\nmemory; rank 1298:")
+    assert causes.endswith("and 295 more ranks")
+    assert len(peers.store.method_calls) == 2
 
 
 def check_raised_timeout(rank, world):

@@ -42,7 +42,13 @@ def register_backend(
     uncompressed. threads, connections: as for ``hook``. Raises ArgumentError.
     """
     create = group_factory("register_backend", spec, min_bytes, threads, connections)
-    dist.Backend.register_backend("gradwire", create, devices=_compat.device_types())
+
+    def create_for(group: Any, _: object) -> CompressedGroup:
+        place = group.store, group.group_rank, group.group_size, group.timeout
+        return create(*place, job_ranks=group.global_ranks_in_group)
+
+    devices = _compat.device_types()
+    dist.Backend.register_backend("gradwire", create_for, extended_api=True, devices=devices)
 
 
 def group_factory(
@@ -95,24 +101,27 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         *,
         counters: Counters | None = None,
         same_shapes: bool = False,
+        job_ranks: Sequence[int] = (),
     ) -> None:
         """same_shapes: all ranks all-reduce equal shapes, so the codec may use rows and columns."""
         super().__init__(rank, size)
         self.compresses = not is_disabled() and size > 1
         self.counters, own = counters or Counters(), dist.PrefixStore("gloo", store)
+        parent = NewGroup(store, rank, size, job_ranks)
         if self.compresses:
             wishes = wishes._replace(timeout=timeout.total_seconds())
             purpose = f", as a backend with min_bytes {min_bytes}"
-            options, peers = join(NewGroup(store, rank, size), wishes, purpose, _check_spec, True)
+            options, peers = join(parent, wishes, purpose, _check_spec, True)
             self._session = Session(options, peers, self.counters)
             self._session.consequence = "the outputs of this operation are not valid"
+            self._session.job_step = lambda: None
             codec = options.spec.compress_options(options.link.level)
             self._messages = Messages(codec, min_bytes, self.counters)
             self._operations = Operations(self._session, self._messages, same_shapes)
             devices = [device for device, _ in make_devices(peers.interface)]
             self._gloo = _compat.gloo_backend(own, rank, size, timeout, devices, 2 * len(devices))
         else:
-            decline(NewGroup(store, rank, size))
+            decline(parent)
             self._gloo = dist.ProcessGroupGloo(own, rank, size, timeout)
         self._plain_group = dist.ProcessGroup(store, rank, size)
         for group in (self, self._plain_group):  # device meshes need a backend in this one too

@@ -24,17 +24,20 @@ class DisagreementError(ArgumentError):
 
 
 class Difference(NamedTuple):
-    """The first rank that differs from rank 0, and the first line in which it does."""
+    """The first rank that differs from its group's first, and the first line in which it does."""
 
+    first: int
     rank: int
-    rank_0_has: str
+    first_has: str
     rank_has: str
 
     def __str__(self) -> str:
-        return f"rank 0 has {self.rank_0_has}; rank {self.rank} has {self.rank_has}"
+        return f"rank {self.first} has {self.first_has}; rank {self.rank} has {self.rank_has}"
 
 
-def first_difference(all_gather: Callable[[Any], Any], lines: Sequence[str]) -> Difference | None:
+def first_difference(
+    all_gather: Callable[[Any], Any], lines: Sequence[str], job_ranks: Sequence[int]
+) -> Difference | None:
     """Compare lines over the ranks of a group: one small all-gather where all are alike."""
 
     def gather(own: bytes) -> list[bytes]:
@@ -49,10 +52,11 @@ def first_difference(all_gather: Callable[[Any], Any], lines: Sequence[str]) -> 
         return None
     texts = _gather_texts(gather, text[:_MAX_TEXT])
     pairs = zip_longest(texts[0].split("\n"), texts[rank].split("\n"), fillvalue=_NOTHING)
+    ranks = job_ranks[0], job_ranks[rank]
     for ours, theirs in pairs:
         if ours != theirs:
-            return Difference(rank, ours, theirs)
-    return Difference(rank, "other lines", "different ones after the first MiB")  # both were cut
+            return Difference(*ranks, ours, theirs)
+    return Difference(*ranks, "other lines", "different ones after the first MiB")  # both were cut
 
 
 def _gather_texts(gather: Callable[[bytes], list[bytes]], text: bytes) -> list[str]:

@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 import torch
 
 from gradwire import _core
+from gradwire.errors import GradwireError
 from gradwire.torch._comm.link import Window
 from gradwire.torch._comm.peers import CollectiveError, Peers, collective_errors
 from gradwire.torch._comm.stripes import Stripes
@@ -93,7 +94,8 @@ class Connections:
             if peer in self._stripes:
                 self._stripes[peer].check()
             elif peer in self._disconnected:
-                raise CollectiveError(f"the connection to rank {peer} closed during a message")
+                rank = self._peers.job_ranks[peer]
+                raise CollectiveError(f"the connection to rank {rank} closed during a message")
             elif not self._peers.is_connected(peer):
                 self._disconnected.add(peer)
 
@@ -113,7 +115,10 @@ class Connections:
 
     def _received(self, peer: int, _data: Any) -> None:
         self._awaited.remove(peer)
-        self._multiplexer.received(peer)
+        try:
+            self._multiplexer.received(peer)
+        except GradwireError as error:
+            raise self._peers.renumbered(error) from None
         self._post_receive(peer)
 
     def _post_receive(self, peer: int) -> None:

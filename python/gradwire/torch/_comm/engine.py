@@ -12,6 +12,7 @@ from functools import partial
 import numpy as np
 
 from gradwire import _core
+from gradwire.errors import GradwireError
 from gradwire.torch._comm.connections import JOIN_S, Connections, Event
 from gradwire.torch._comm.failures import POLL_S, error_of
 from gradwire.torch._comm.link import Window
@@ -82,7 +83,7 @@ class Engine:
         exchange = _core.maximum(values.view(np.uint8), self._peers.rank, self._peers.world)
         self.start(exchange, lambda _: None)
         self.drain()
-        if (error := error_of(exchange)) is not None:
+        if (error := error_of(exchange, self._peers)) is not None:
             raise error
         return [int(value) for value in values]
 
@@ -112,7 +113,7 @@ class Engine:
         if not self._running or self._connections is None:
             return has_moved
         try:
-            has_moved |= self._multiplexer.progress()
+            has_moved |= self._progress()
             self._connections.send()
             self._connections.listen()
             while (ticket := self._multiplexer.next_finished()) is not None:
@@ -125,6 +126,12 @@ class Engine:
         if has_moved:
             self._peers.last_progress = time.monotonic()
         return has_moved
+
+    def _progress(self) -> bool:
+        try:
+            return bool(self._multiplexer.progress())
+        except GradwireError as error:
+            raise self._peers.renumbered(error) from None
 
     def _wait(self) -> None:
         began = time.monotonic()

@@ -6,8 +6,10 @@ it also closes its connections; the others notice that and look the cause up.
 
 from __future__ import annotations
 
+import re
 import threading
 import time
+from collections.abc import Sequence
 
 from gradwire import _core, errors
 from gradwire.errors import GradwireError, TransportError
@@ -35,10 +37,15 @@ def kind_of(error: GradwireError) -> int:
     return _KIND_OF.get(type(error), TRANSPORT)
 
 
-def error_of(exchange: _core.Exchange, where: str = "") -> GradwireError | None:
-    """Return an exchange's failure as an exception; where: said in front of it."""
-    error = exchange.error()
-    return None if error is None else KINDS[error[0]](where + error[2])
+def error_of(
+    exchange: _core.Exchange, peers: Peers, ranks: Sequence[int] | None = None
+) -> GradwireError | None:
+    """Return an exchange's failure as an exception. ranks: as for ``Peers.in_job_ranks``."""
+    if (error := exchange.error()) is None:
+        return None
+    # The step in a message's header counts this group's exchanges, and not the job's steps.
+    text = re.sub(r"(bucket \d+), step \d+", r"\1", error[2])
+    return KINDS[error[0]](peers.in_job_ranks(text, ranks))
 
 
 class Failures:
@@ -58,10 +65,11 @@ class Failures:
                 if publish:
                     self._peers.publish(f"{type(error).__name__}: {error}")
 
-    def check(self, exchange: _core.Exchange, where: str = "") -> None:
+    def check(self, exchange: _core.Exchange, where: str, ranks: Sequence[int] | None) -> None:
         """Note the failure of a finished exchange; raise it if a peer cannot be followed."""
-        if (error := error_of(exchange, where)) is None:
+        if (error := error_of(exchange, self._peers, ranks)) is None:
             return
+        error = type(error)(f"{where}: {error}")
         if exchange.lost():
             raise error
         self.note(error, publish=not isinstance(error, TransportError))  # else a peer's failure
@@ -105,7 +113,7 @@ class Failures:
         """Adopt the cause behind a combined step status, unless this rank has one of its own."""
         if not status or type(self.error) not in (type(None), TransportError):
             return
-        rank, kind = status & 0xFFFFFFFF, KINDS[status >> 32]
+        rank, kind = self._peers.job_ranks[status & 0xFFFFFFFF], KINDS[status >> 32]
         cause = self._peers.causes() or f"rank {rank} raised {kind.__name__}"
         seen = "" if self.error is None else f"; {self.error}"
         self.error = TransportError(f"{where}: {cause}{seen}")
@@ -127,7 +135,8 @@ class Failures:
     def exception(self, consequence: str) -> GradwireError:
         """The error to raise to the user."""
         error = self.error or TransportError("the exchange has failed")
-        return type(error)(f"rank {self._peers.rank}: {error}; {consequence}")
+        rank = self._peers.job_ranks[self._peers.rank]
+        return type(error)(f"rank {rank}: {error}; {consequence}")
 
 
 def lost_peers(where: str, reason: str, causes: str) -> TransportError:

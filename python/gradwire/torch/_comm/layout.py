@@ -58,8 +58,10 @@ class Layout(NamedTuple):
             return repr((self.operation, self.bucket))
         return repr(self).partition(", operation=")[0] + ")"
 
-    def where(self, step: int) -> str:
-        return f"step {step}, {self.operation if self.is_last is None else 'bucket'} {self.bucket}"
+    @property
+    def label(self) -> str:
+        """How errors name it."""
+        return f"{self.operation if self.is_last is None else 'bucket'} {self.bucket}"
 
     def lines(self) -> list[str]:
         """What ranks compare, in words for who reads of a difference."""

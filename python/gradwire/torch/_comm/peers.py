@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import json
+import re
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -21,6 +23,7 @@ from gradwire.torch._comm.rendezvous import (
     connect,
     first_line,
     is_connected,
+    job_ranks,
     user_group,
     within,
 )
@@ -29,6 +32,7 @@ from gradwire.torch._comm.stripes import Stripes
 from gradwire.torch.reference import gloo_chunk_elements
 
 _PROBE_ELEMENTS = 2**19 + 4097
+_MOST_CAUSES = 4  # in a message; the earliest are the likeliest to be the origin
 _STORE_PAUSE_S = 10.0  # after a request that was not answered
 
 
@@ -58,6 +62,7 @@ class Peers:
         self._timeout = timeout
         self.rank: int = self.parent.rank()
         self.world: int = self.parent.size()
+        self.job_ranks = job_ranks(self.parent)  #: by which errors name the ranks
         self._backend_timeout = self.timeout
         self._backend, self._store, self.interface, self.listeners = connect(
             self.parent, self.timeout
@@ -127,7 +132,7 @@ class Peers:
 
     def compare(self, lines: Sequence[str]) -> Difference | None:
         """Compare lines over all ranks; the same answer on all of them."""
-        return first_difference(self.all_gather, lines)
+        return first_difference(self.all_gather, lines, self.job_ranks)
 
     def agree(self, lines: Sequence[str], subject: str = "ranks differ in what they run") -> None:
         """Raise DisagreementError on all ranks, naming the first line that differs."""
@@ -195,26 +200,45 @@ class Peers:
 
     # --- failures ---------------------------------------------------------------------------------
 
+    def in_job_ranks(self, text: str, ranks: Sequence[int] | None = None) -> str:
+        """Renumber the ranks in a message of the C++ library, which knows only its own group.
+
+        ranks: those of this group among which the exchange ran, if not all.
+        """
+        numbers = self.job_ranks if ranks is None else [self.job_ranks[rank] for rank in ranks]
+        names = {f"rank {k}": f"rank {number}" for k, number in enumerate(numbers)}
+        return re.sub(r"\brank \d+", lambda found: names.get(found[0], found[0]), text)
+
+    def renumbered(self, error: GradwireError) -> GradwireError:
+        return type(error)(self.in_job_ranks(str(error)))
+
     def publish(self, cause: str) -> None:
-        """Tell the other ranks, through the store, why this rank has failed."""
-        key = self._key(self.rank)
+        """Tell the other ranks, through the store, why this rank has failed.
+
+        All causes share a key, so that reading them takes two round trips for any number of ranks.
+        """
+        key, line = self._causes_key, json.dumps([self.job_ranks[self.rank], cause])
 
         def write(store: Any) -> str:
-            store.set(key, cause)
-            # set() does not wait, and peers look as soon as this rank leaves.
-            store.add(f"{key}/is_set", 1)
+            store.append(key, line + "\n")
+            # append() does not wait, and peers look as soon as this rank leaves.
+            store.add(f"{key}/count", 1)
             return ""
 
         self._ask_store(write)
 
     def causes(self) -> str:
         """What other ranks have published, "" for nothing."""
+        key = self._causes_key
 
         def read(store: Any) -> str:
-            failed = [rank for rank in self.others if store.add(f"{self._key(rank)}/is_set", 0)]
-            return "; ".join(f"rank {r}: {store.get(self._key(r)).decode()}" for r in failed)
+            return str(store.get(key).decode()) if store.add(f"{key}/count", 0) else ""
 
-        return self._ask_store(read)
+        entries = map(json.loads, self._ask_store(read).splitlines())
+        causes = [f"rank {r}: {cause}" for r, cause in entries if r != self.job_ranks[self.rank]]
+        if (more := len(causes) - _MOST_CAUSES) > 0:
+            causes[_MOST_CAUSES:] = [f"and {more} more ranks"]
+        return "; ".join(causes)
 
     def forget_failures(self) -> None:
         """Begin anew after a failed step; all ranks do it, each in its own time."""
@@ -239,8 +263,9 @@ class Peers:
             self._store_pause_until = time.monotonic() + _STORE_PAUSE_S
             return ""
 
-    def _key(self, rank: int) -> str:
-        return f"cause/{self._epoch}/{rank}"
+    @property
+    def _causes_key(self) -> str:
+        return f"causes/{self._epoch}"
 
 
 def seconds_to_timeout(seconds: float | timedelta | None) -> timedelta | None:

@@ -7,12 +7,13 @@ the ranks, and changes the names of the groups that the user creates later.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from datetime import timedelta
 from functools import partial
@@ -42,8 +43,10 @@ _Result = TypeVar("_Result")
 class NewGroup:
     """Stands for a process group that is under construction and not yet known to PyTorch."""
 
-    def __init__(self, store: Any, rank: int, size: int) -> None:
+    def __init__(self, store: Any, rank: int, size: int, job_ranks: Sequence[int] = ()) -> None:
+        """job_ranks: the members' numbers in the job, unless the group is the whole job."""
         self.store, self._rank, self._size = store, rank, size
+        self.job_ranks = list(job_ranks or range(size))
 
     def rank(self) -> int:
         return self._rank
@@ -61,6 +64,13 @@ def user_group(group: Any) -> Any:
     if dist.get_rank(group) < 0:
         raise ArgumentError(f"group: rank {dist.get_rank()} is not a member of this process group")
     return dist.group.WORLD if group is None else group
+
+
+def job_ranks(group: Any) -> list[int]:
+    """The members' numbers in the job, by which errors name them."""
+    if isinstance(group, NewGroup):
+        return group.job_ranks
+    return list(dist.get_process_group_ranks(group))
 
 
 class Connected(NamedTuple):
@@ -118,7 +128,7 @@ def decline(parent: Any) -> None:
 
     def announce() -> None:
         store = _shared_store(parent)
-        _post(store, _disabled_key(store, parent.rank()), str(parent.rank()))
+        _post(store, _disabled_key(store, parent.rank()), str(job_ranks(parent)[parent.rank()]))
 
     with contextlib.suppress(RuntimeError, TimeoutError, KeyError):
         within(STORE_S, announce)
@@ -163,7 +173,7 @@ def do_not_preempt() -> None:
 
 
 class _Member(NamedTuple):
-    name: str
+    name: str  #: of the host; in a roster that has been read, with the rank in front
     identity: str
     choice: Choice
 
@@ -183,7 +193,7 @@ def _meet(parent: Any, seconds: float) -> tuple[dist.Store, list[_Member]]:
     seen, store, entries = 0, None, list[str]()
     for _ in _polls(seconds):
         if store is not None and rank > 0 and (roster := _peek(store, "roster")):
-            return store, _members(roster)
+            return store, _members(roster, parent)
         if (latest := shared.add("meetings", 0)) != seen:
             seen, store = latest, dist.PrefixStore(str(latest), shared)
             if _peek(store, "roster") is None:
@@ -194,23 +204,28 @@ def _meet(parent: Any, seconds: float) -> tuple[dist.Store, list[_Member]]:
             entries.append(entry)
             if len(entries) == world:
                 _post(store, "roster", roster := f"[{','.join(entries)}]")
-                return store, _members(roster)
+                return store, _members(roster, parent)
         if (other := _peek(shared, disabled)) is not None:
             raise ArgumentError(f"GRADWIRE_DISABLE is set on rank {other}; set it on all or none")
     absent = (r for r in range(world) if store is None or _peek(store, f"rank/{r}") is None)
     raise TransportError(
-        f"rank {next(absent, 0)} did not join within {seconds:g} s; every rank of the group must "
-        "make the same gradwire call at the same point"
+        f"rank {job_ranks(parent)[next(absent, 0)]} did not join within {seconds:g} s; every rank "
+        "of the group must make the same gradwire call at the same point"
     )
 
 
-def _members(roster: str) -> list[_Member]:
-    return [_Member(name, host, Choice(*choice)) for name, host, choice in json.loads(roster)]
+def _members(roster: str, parent: Any) -> list[_Member]:
+    entries = zip(json.loads(roster), job_ranks(parent), strict=True)
+    return [_Member(f"rank {r} on {n}", host, Choice(*choice)) for (n, host, choice), r in entries]
 
 
 def _shared_store(parent: Any) -> dist.Store:
+    """PyTorch 2.6 to 2.9 give all groups that are split off together the same keys."""
     base = parent.store if isinstance(parent, NewGroup) else _compat.group_store(parent)
-    return dist.PrefixStore(f"gradwire/{parent.size()}", base)
+    ranks, prefix = job_ranks(parent), f"gradwire/{parent.size()}"
+    if ranks != list(range(len(ranks))):
+        prefix += "-" + hashlib.sha256(repr(ranks).encode()).hexdigest()[:32]
+    return dist.PrefixStore(prefix, base)
 
 
 def _disabled_key(store: dist.Store, rank: int) -> str:
@@ -267,7 +282,7 @@ def _connect_members(
         sockets.configure(ends)
         _await_all(store, "connected", world, timeout)
     except (ArgumentError, RuntimeError) as error:
-        failure = f"rank {rank} on {members[rank].name}: {first_line(error)}"
+        failure = f"{members[rank].name}: {first_line(error)}"
         with contextlib.suppress(RuntimeError):  # the store may have ended with its host
             failure = store.compare_set("failure", "", failure).decode()
             store.add("failure/is_set", 1)
@@ -322,6 +337,6 @@ def _unreachable(
                     raise OSError("that is a loopback address")
                 socket.create_connection((host, port), _REACH_S).close()
             except OSError as error:
-                target = f"rank {peer} on {member.name} at {host} port {port}"
+                target = f"{member.name} at {host} port {port}"
                 return f"cannot reach {target} from {own}: {error}"
     return None

@@ -85,7 +85,8 @@ class Stripes:
 
     def __init__(self, peers: Peers, peer: int, tag: int, plan: ConnectionPlan) -> None:
         self.count = ConnectionCount(plan)
-        self._peer, self._side = peer, int(peers.rank < peer)  # the peer's rank in each group
+        self._peer = peers.job_ranks[peer]  # as errors name it
+        self._side = int(peers.rank < peer)  # the peer's rank in each group
         self._lock = threading.RLock()
         self._wakeups = [threading.Condition(self._lock) for _ in range(plan.most)]
         self._idle: deque[int] = deque()

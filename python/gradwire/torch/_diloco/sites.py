@@ -67,13 +67,15 @@ class Sites:
             self._leaders = Session(
                 self.options, self._subgroup(leaders), self._counters, is_private=True
             )
-            self._leaders.consequence = f"that exchange numbers the ranks {leaders} from 0"
+            self._leaders.consequence = "the sites could not exchange their changes"
         if places.count(own) > 1:
             self._copies = self._subgroup([r for r, place in enumerate(places) if place == own])
 
     def _subgroup(self, ranks: list[int]) -> Peers:
         store = dist.PrefixStore(f"diloco/{ranks}", _compat.group_store(self._peers.parent))
-        peers = Peers(NewGroup(store, ranks.index(self.rank), len(ranks)), self._peers.timeout)
+        in_job = [self._peers.job_ranks[rank] for rank in ranks]
+        group = NewGroup(store, ranks.index(self.rank), len(ranks), in_job)
+        peers = Peers(group, self._peers.timeout)
         peers.nodes = Nodes([self._peers.nodes.numbers[rank] for rank in ranks], peers.rank)
         return peers
 

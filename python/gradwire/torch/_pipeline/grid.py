@@ -49,7 +49,7 @@ class Grid:
         store = dist.PrefixStore(f"gradwire/{name}", _compat.group_store(dist.group.WORLD))
         number = store.add(f"count/{dist.get_rank()}", 1)
         own = dist.PrefixStore(str(number), store)
-        return NewGroup(own, ranks.index(dist.get_rank()), len(ranks))
+        return NewGroup(own, ranks.index(dist.get_rank()), len(ranks), ranks)
 
     def abort(self, error: BaseException, where: str) -> BaseException:
         """End the waits of the other ranks, and return what this rank should raise."""

@@ -178,13 +178,15 @@ def _find_nodes(
     peers: Peers, stated: tuple[int, ...] | None, members: frozenset[int] | None
 ) -> Nodes:
     """stated, members: in ranks of the job."""
-    if stated is None and members is None:
-        return detect_nodes(peers.all_gather, peers.rank)
-    ranks = dist.get_process_group_ranks(peers.parent)
     if stated is not None:
-        return Nodes([stated[rank] for rank in ranks], peers.rank)
-    own = [k for k, rank in enumerate(ranks) if rank in (members or ())]
-    return join_members(peers.all_gather, peers.rank, own)
+        return Nodes([stated[rank] for rank in peers.job_ranks], peers.rank)
+    try:
+        if members is None:
+            return detect_nodes(peers.all_gather, peers.rank)
+        own = [k for k, rank in enumerate(peers.job_ranks) if rank in members]
+        return join_members(peers.all_gather, peers.rank, own)
+    except ArgumentError as error:
+        raise peers.renumbered(error) from None
 
 
 def _log_network(options: Options, peers: Peers) -> None:

@@ -10,6 +10,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -49,7 +50,9 @@ class PlainSession(Reporting):
         self.counters = self._counters = counters or Counters()
         self.tuner = Tuner(options, self.rank, self.world)
         self.lossy: LossyReducer | None = None
-        self.step = 0
+        self.step = 0  #: counted by ``end_step``, for the headers of messages
+        #: The step that errors name, which continues after a checkpoint; None without steps.
+        self.job_step: Callable[[], int | None] = partial(_steps_of, self.counters)
         self._counts_steps = counters is None
         self._lock = threading.Lock()
         self._in_flight = 0
@@ -82,13 +85,13 @@ class PlainSession(Reporting):
         output: of a reduce-scatter; the other results are in ``source``.
         done: called on any thread once the transfer has ended.
         """
-        transfer = Transfer(layout.where(self.step), done)
+        transfer = Transfer(self._place(layout), done)
         self._start_plain(transfer, layout, source, output, average)
         return transfer
 
     def end_step(self, done: Done | None = None) -> Transfer:
         """End the step after its transfers: lossy state is committed if all ranks have them."""
-        transfer = Transfer(f"step {self.step}", done)
+        transfer = Transfer(self._place(), done)
         self._once_idle(lambda: self._count_step(transfer))
         return transfer
 
@@ -158,6 +161,11 @@ class PlainSession(Reporting):
             raise ArgumentError(f"state has version {state.get('version')!r}, known is 1")
         self.counters.load_state_dict(load_lossy(self.lossy, self.options, state))
         self.tuner.resume(state)
+
+    def _place(self, layout: Layout | None = None) -> str:
+        step = self.job_step()
+        parts = [None if step is None else f"step {step}", layout and layout.label]
+        return ", ".join(filter(None, parts))
 
     def _start_plain(
         self,
@@ -273,6 +281,10 @@ class PlainSession(Reporting):
     def _fail(self, transfer: Transfer, error: Exception) -> None:
         transfer.end(TransportError(f"{transfer.where}: {error}"))
         self._arrived(transfer, 0)
+
+
+def _steps_of(counters: Counters) -> int:
+    return counters.read().steps
 
 
 def size_of(buffer: torch.Tensor) -> int:

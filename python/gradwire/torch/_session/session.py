@@ -121,7 +121,7 @@ class Session(PlainSession):
         average: Average = False,
         done: Done | None = None,
     ) -> Transfer:
-        transfer = Transfer(layout.where(self.step), done)
+        transfer = Transfer(self._place(layout), done)
         if layout.names and (self.lossy is None or layout.dtype not in CODED):
             layout = layout._replace(names=())
         with self._opening(transfer) as is_open:
@@ -182,7 +182,7 @@ class Session(PlainSession):
         self.wait(transfer)
 
     def end_step(self, done: Done | None = None) -> Transfer:
-        transfer = Transfer(f"step {self.step}", done)
+        transfer = Transfer(self._place(), done)
         has_exchanged = self._has_exchanged
         self._has_exchanged = self._has_lossy = False
         end = partial(self._end_step, transfer, has_exchanged)
@@ -209,7 +209,7 @@ class Session(PlainSession):
     @contextlib.contextmanager
     def bypass(self, layout: Layout, tensor: torch.Tensor) -> Iterator[None]:
         if self.options.spec.is_auto and is_exchanged(tensor) and tensor.numel():
-            self._where = layout.where(self.step)
+            self._where = self._place(layout)
             self.guarded(partial(self._agree_now, layout))
             self._prepare(layout, tensor.detach().view(-1))
         with super().bypass(layout, tensor), self.tuner.timing(tensor):
@@ -293,7 +293,7 @@ class Session(PlainSession):
         if layout not in self._agreed:
             self._agreed.add(layout)
             if self.options.spec.method:
-                self.wait(self._queue(layout.where(self.step), partial(self._agree, layout)))
+                self.wait(self._queue(self._place(layout), partial(self._agree, layout)))
             else:
                 self._agree(layout)
 
@@ -321,7 +321,7 @@ class Session(PlainSession):
         """Collectives of unequal lengths would end in an abort of Gloo's, or hang."""
         self._engine.drain()
         plan = [] if self.lossy is None else self.lossy.means.lines(layout)
-        subject = f"{layout.where(self.step)}: the ranks' models differ"
+        subject = f"{self._place(layout)}: the ranks' models differ"
         subject += "" if layout.is_last is None else ", or how DDP cuts them into buckets"
         lines = [*layout.lines(), *self.tuner.lines(), *plan]
         if self.options.spec.method:  # a rank that has gone on to an exchange notices this one
@@ -423,7 +423,9 @@ class Session(PlainSession):
             if broken is not None:
                 return self._die(broken, transfer.where)
             count()
-            self._failures.check(exchange, "" if self._recovers else f"{transfer.where}: ")
+            nodes = self.peers.nodes
+            ranks = [own[nodes.position] for own in nodes.members] if transfer.is_split else None
+            self._failures.check(exchange, transfer.where, ranks)
             if self.error is not None and not self._recovers:
                 self._failures.await_cause(transfer.where)
                 raise self.error

@@ -38,7 +38,7 @@ class UserGroup:
         tensor.copy_(own)
 
     def compare(self, lines: Sequence[str]) -> Difference | None:
-        return first_difference(self.all_gather, lines)
+        return first_difference(self.all_gather, lines, dist.get_process_group_ranks(self.parent))
 
 
 def as_bytes(tensor: torch.Tensor) -> torch.Tensor:

@@ -119,6 +119,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             self._step(**scaling)
         self.__dict__.update(scaling)
         self._counters.add_step()
+        self._connected().name_step(self._shard.step_count)  # the backward pass sends gradients
         return loss
 
     def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> Any:
@@ -297,6 +298,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
 
     def _step(self, grad_scale: Any = None, found_inf: Any = None) -> None:
         reducer = self._connected()
+        reducer.name_step(self._shard.step_count)
         scale = 1.0 if grad_scale is None else float(grad_scale)  # None after unscale_()
         scaler = "no GradScaler" if found_inf is None else f"a GradScaler with scale {scale}"
         self._expected_scale = None if found_inf is None else 1.0

@@ -66,6 +66,10 @@ class Reducer:
         self._clipped: list[tuple[int, int] | None] | None = None  # of gradients already reduced
         self._warns_of_edits = session.world > 1
 
+    def name_step(self, step: int) -> None:
+        """Say which step errors name from now on."""
+        self._session.job_step = lambda: step
+
     def add(self, owned: Sequence[Owned], optimizer: torch.optim.Optimizer) -> None:
         """optimizer: the one that steps the runs."""
         for one in owned:

@@ -43,6 +43,10 @@ class Shard:
         self._pass_back(outer)
 
     @property
+    def step_count(self) -> int:
+        return int(self._steps)
+
+    @property
     def optimizer(self) -> Any:
         return self._inner
 
