@@ -6,7 +6,6 @@ it also closes its connections; the others notice that and look the cause up.
 
 from __future__ import annotations
 
-import re
 import threading
 import time
 from collections.abc import Sequence
@@ -43,9 +42,7 @@ def error_of(
     """Return an exchange's failure as an exception. ranks: as for ``Peers.in_job_ranks``."""
     if (error := exchange.error()) is None:
         return None
-    # The step in a message's header counts this group's exchanges, and not the job's steps.
-    text = re.sub(r"(bucket \d+), step \d+", r"\1", error[2])
-    return KINDS[error[0]](peers.in_job_ranks(text, ranks))
+    return KINDS[error[0]](peers.in_job_ranks(error[2], ranks))
 
 
 class Failures:
@@ -71,6 +68,7 @@ class Failures:
             return
         error = type(error)(f"{where}: {error}")
         if exchange.lost():
+            self.note(error)
             raise error
         self.note(error, publish=not isinstance(error, TransportError))  # else a peer's failure
 

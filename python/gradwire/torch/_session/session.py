@@ -420,6 +420,8 @@ class Session(PlainSession):
 
     def _send(self, transfer: Transfer, exchange: _core.Exchange, count: Job, then: Job) -> None:
         def exchanged(broken: Exception | None) -> None:
+            if isinstance(broken, GradwireError):
+                broken = type(broken)(f"{transfer.where}: {broken}")
             if broken is not None:
                 return self._die(broken, transfer.where)
             count()
