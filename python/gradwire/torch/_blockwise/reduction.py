@@ -48,11 +48,13 @@ class Blockwise:
         seed: tuple[int, ...],
         average: bool,
         sizes: Sequence[int] | None = None,
+        names: Sequence[str] = (),
     ) -> Sent:
         """Write this rank's shard of the sum or mean. The source holds one shard per rank.
 
         seed: the same on all ranks, and different in each call.
         sizes: of the tensors in a shard. No group spans two, so none gets the other's noise.
+        names: as for ``all_reduce``.
         """
         output, source, sizes = output.detach(), source.detach(), _checked(output, sizes)
         if source.numel() != self._world * output.numel():
@@ -65,8 +67,13 @@ class Blockwise:
             output.copy_(source.reshape(output.shape))
             return self._sent
         values = _in_groups(source.reshape(self._world, -1), sizes)
-        counters = torch.arange(values.numel() // GROUP, device=source.device)
-        sums = self._sum(values, counters.view(self._world, -1), seed)
+        groups = [-(-size // GROUP) for size in sizes]
+        spans = zip(map(digest, names), groups, strict=True) if names else [(0, sum(groups))]
+        counters = [
+            torch.arange(self._world * count, device=source.device).view(self._world, count) + first
+            for first, count in spans
+        ]
+        sums = self._sum(values, torch.cat(counters, 1), seed)
         sums = sums.div_(self._world) if average else sums
         _write(self._tools(source)[0].restore(sums), sizes, output)
         return self._sent

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from functools import partial
 
 import torch
-import torch.distributed as dist
 
 from gradwire.errors import TransportError
 from gradwire.torch import _compat
@@ -29,7 +28,6 @@ class BlockwiseSession(PlainSession):
         super().__init__(options, peers.parent, counters)
         self._nodes = peers.nodes
         self._blockwise = Blockwise(options.spec.bits, peers.parent, peers.nodes)
-        self._first_rank = dist.get_global_rank(peers.parent, 0)  # tells a mesh's groups apart
         self._streams: dict[torch.device, torch.Stream] = {}
         peers.close()
 
@@ -61,14 +59,15 @@ class BlockwiseSession(PlainSession):
         average: Average,
     ) -> None:
         divisor = average(self.maximum).divisor if callable(average) else self.world
-        seed = (self.counters.read().steps, self._first_rank)
+        # The noise depends on neither the group nor a tensor's place, so that the copies that
+        # tensor parallelism keeps of a parameter are rounded alike.
+        noise = {"seed": (self.counters.read().steps, 0), "names": layout.names}
         if layout.operation == ALL_REDUCE:
             output, phases = tensor, 2
-            reduce = partial(self._blockwise.all_reduce, tensor, seed=seed, names=layout.names)
+            reduce = partial(self._blockwise.all_reduce, tensor, **noise)
         else:
             assert output is not None
-            seed_of_module, phases = (*seed, layout.bucket), 1
-            reduce = partial(self._blockwise.reduce_scatter, output, tensor, seed=seed_of_module)
+            reduce, phases = partial(self._blockwise.reduce_scatter, output, tensor, **noise), 1
         with self._overlapping(transfer, layout, tensor):
             sent, between = reduce(average=bool(average), sizes=list(map(math.prod, layout.shapes)))
             if divisor != self.world:
