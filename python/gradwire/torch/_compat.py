@@ -374,6 +374,13 @@ def fsdp2_parameter_groups(module: Any) -> list[Any]:
     return [state._fsdp_param_group] if state._fsdp_param_group else []
 
 
+def fsdp2_parameter(record: Any) -> torch.Tensor:
+    """The sharded parameter. FSDP2 notices only in its first pass that it has been replaced."""
+    if record.sharded_state.name != "SHARDED":
+        return record.sharded_param
+    return getattr(record._module_info.module, record._module_info.param_name, record.sharded_param)
+
+
 def fsdp2_process_groups(part: Any) -> tuple[Any, Any, Any]:
     """The groups of shards, of shards after the forward pass, and of replicas; each may be None."""
     return (
@@ -381,6 +388,11 @@ def fsdp2_process_groups(part: Any) -> tuple[Any, Any, Any]:
         getattr(part.post_forward_mesh_info, "shard_process_group", None),
         getattr(part.mesh_info, "replicate_process_group", None),
     )
+
+
+def fsdp2_model_placements(part: Any, parameter: Any) -> Sequence[Any]:
+    """A parameter's placements in the dimensions of tensor or expert parallelism."""
+    return tuple(parameter.placements[part.mesh_info.mesh.ndim :])
 
 
 def fsdp2_reduced_parameters(part: Any) -> list[Any]:

@@ -1,12 +1,14 @@
 """Meshes of several dimensions, whose groups are only parts of the job."""
 
+import logging
 import re
+from logging.handlers import BufferingHandler
 
 import pytest
 import torch
 import torch.distributed as dist
 from gradwire import ArgumentError, GradwireError
-from gradwire.torch import ShardedOptimizer, attach
+from gradwire.torch import Rule, ShardedOptimizer, attach
 from ranks import run_ranks, successes
 from tampering import ENVELOPE, PAYLOAD, tamper
 from torch import nn
@@ -26,6 +28,108 @@ def train(model, optimizer, steps, seed):
         x = torch.randn(8, 64, generator=generator)
         (model(x) - x).square().mean().backward()
         optimizer.step()
+
+
+def record_warnings():
+    logging.getLogger("gradwire.torch").addHandler(handler := BufferingHandler(100))
+    return lambda: " ".join(record.getMessage() for record in handler.buffer)
+
+
+def size_fraction(mesh, spec, rules, assigns):
+    torch.manual_seed(0)
+    model = shard(nn.Sequential(nn.Linear(64, 256), nn.Linear(256, 64)), mesh)
+    for layer in model if assigns else ():  # as Transformers does while it loads
+        layer.weight = nn.Parameter(layer.weight.detach().clone())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    state = attach(model, spec, rules, optimizer=optimizer)
+    train(model, optimizer, 2, dist.get_rank())
+    state.close()
+    return state.stats().size_fraction
+
+
+def check_specs_apply(rank, world):
+    warnings, flat = record_warnings(), dist.init_device_mesh("cpu", (2,))
+    hybrid = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
+    for mesh, spec, rules in [
+        (hybrid, "powersgd", None),
+        (hybrid, "lossless", [Rule("0.weight", spec="qsgd")]),
+        (flat, "qsgd", None),
+        (flat, "blockwise(bits=4)", None),
+    ]:
+        assert size_fraction(mesh, spec, rules, True) == size_fraction(mesh, spec, rules, False)
+    assert "optimizer=" not in warnings()
+
+    model = shard(nn.Sequential(nn.Linear(64, 64), nn.Linear(64, 64)), flat)
+    hidden = model.pop(1)
+    attach(model, "qsgd")
+    model.append(hidden)
+    with pytest.raises(ArgumentError, match="cannot match a gradient to its parameter"):
+        model(torch.ones(8, 64)).sum().backward()
+
+    for wrap in (DistributedDataParallel, lambda module: shard(module, hybrid)):
+        attach(model := wrap(nn.Linear(64, 64).double()), "qsgd")
+        for _ in range(2):
+            model(torch.ones(8, 64).double()).sum().backward()
+    return warnings().count("does not apply to float64 gradients")
+
+
+def test_a_lossy_spec_applies_or_says_that_it_does_not():
+    assert successes(run_ranks(check_specs_apply, 2)) == [2, 0]
+
+
+def check_experts(rank, world):
+    mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    for spec, dimension in [("powersgd", "shard"), ("qsgd", "replicate")]:
+        torch.manual_seed(0)
+        model = nn.Sequential()
+        model.dense, model.experts = nn.Linear(64, 256), nn.Linear(256, 64)
+        shard(model.experts, mesh[dimension])
+        shard(model, mesh)
+        with pytest.raises(ArgumentError, match=r"experts\.weight has none\. Exempt"):
+            attach(model, spec)
+        state = attach(model, spec, [Rule("experts.*", spec="lossless")])
+        train(model, torch.optim.SGD(model.parameters(), lr=0.1, foreach=False), 3, rank)
+        assert state.plan()["dense.weight"].startswith(spec)
+        assert "experts.weight" not in state.plan()
+        state.load_state_dict(state.state_dict())
+        state.close()
+
+
+def test_experts_without_replicas_stay_lossless_beside_lossy_layers():
+    successes(run_ranks(check_experts, 4))
+
+
+def tensor_parallel(mesh):
+    """The ranks split the first two layers unevenly, and both hold the last two."""
+    from torch.distributed.tensor import parallel
+
+    torch.manual_seed(0)
+    model = nn.Sequential(*map(nn.Linear, (64, 131, 64, 256), (131, 64, 256, 64)))
+    plan = {"0": parallel.ColwiseParallel(use_local_output=False), "1": parallel.RowwiseParallel()}
+    return shard(parallel.parallelize_module(model, mesh["tensor"], plan), mesh["across", "within"])
+
+
+def check_copies(rank, world):
+    warnings, copies = record_warnings(), []
+    for shape, specs in [((2, 1, 2), ["blockwise", "topk"]), ((1, 2, 2), ["blockwise", "qsgd"])]:
+        mesh = dist.init_device_mesh("cpu", shape, mesh_dim_names=("across", "within", "tensor"))
+        for spec in specs:
+            model = tensor_parallel(mesh)
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
+            state = attach(model, spec, optimizer=optimizer)
+            train(model, optimizer, 2, rank // 2)
+            state.close()
+            copies += [p.to_local().tolist() for p in model[2:].parameters()]
+        assert "drift apart" not in warnings() or shape[0] == 1
+        if shape[0] == 2:
+            attach(tensor_parallel(mesh), "lgreco").close()
+    assert ("drift apart" in warnings()) == (rank < 2)
+    return copies
+
+
+def test_the_copies_of_tensor_parallelism_stay_equal():
+    copies = successes(run_ranks(check_copies, 4))
+    assert copies[::2] == copies[1::2]
 
 
 def resumed(front_end, mesh):

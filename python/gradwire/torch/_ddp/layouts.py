@@ -56,6 +56,9 @@ class Layouts:
                     "assign residuals to them"
                 )
             layout = layout._replace(names=tuple(map(self._names.of, parameters)))
+        elif options.spec.is_lossy or options.spec.bits:
+            kind = "complex" if is_exchanged(buffer) and not is_real else dtype
+            self._session.warn_of_uncoded(kind if buffer.layout == torch.strided else "sparse")
         if seen is not None and seen.layout != layout:
             self._session.forget(seen.layout)
         self._seen[index] = _Seen(facts, [weakref.ref(p) for p in parameters], layout)

@@ -37,6 +37,10 @@ def load_hops(hops: Sequence[LossyHop], options: Options, state: dict[str, Any])
     slots, hops = state.get("lossy"), [hop for hop in hops if hop.lossy is not None]
     if slots and options.is_disabled:
         _logger.warning("GRADWIRE_DISABLE: the residuals of %s are dropped", state.get("spec"))
+    elif (
+        hops and not slots and state.get("spec") == options.spec.text and options.given[0].is_lossy
+    ):
+        _logger.warning("the saved run had compressed nothing; %s starts afresh", state["spec"])
     elif bool(slots) != bool(hops) or not isinstance(slots or {}, dict):
         raise ArgumentError(
             f"state: it is of {state.get('spec')!r}, this run's spec is {options.spec.text!r}; "

@@ -21,7 +21,7 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
     modules = _compat.fsdp1_modules(model)
     unhooked = [module for module in modules if not _compat.fsdp1_has_hook(module)]
 
-    def check() -> None:
+    def check(_: object) -> None:
         if replicate_group is not None:
             raise ArgumentError("replicate_group: only for FSDP2; with FSDP1 use HYBRID_SHARD")
         if wishes.gather != "whole":

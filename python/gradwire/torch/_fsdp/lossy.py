@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from gradwire.torch import _compat
 from gradwire.torch._config.names import Names
 from gradwire.torch._loop import discovery
 from gradwire.torch._loop.masters import values_of
@@ -20,7 +21,7 @@ class LossyHop:
         """shards: FSDP2's record of each parameter, by name. scatters: there are no replicas."""
         self.session, self.scatters = session, scatters
         self._shards = weakref.WeakValueDictionary(shards)  # they refer to the model
-        self.parameters: dict[str, torch.Tensor] = {n: s.sharded_param for n, s in shards.items()}
+        self.parameters: dict[str, torch.Tensor] = self._current()
         #: Of this rank's shards, with their padding.
         self.shapes = {name: tuple(s.padded_sharded_param_size) for name, s in shards.items()}
         self.names: set[str] = set()  #: that have been sent in this pass
@@ -31,9 +32,12 @@ class LossyHop:
 
     def refresh(self) -> None:
         """``load_state_dict`` and ``to_empty`` replace a model's parameters."""
-        self.parameters |= {name: shard.sharded_param for name, shard in self._shards.items()}
+        self.parameters |= self._current()
         if self.lossy is not None:
             self.lossy.follow_parameters(self.parameters)
+
+    def _current(self) -> dict[str, torch.Tensor]:
+        return {name: _compat.fsdp2_parameter(shard) for name, shard in self._shards.items()}
 
     def begin(self, names: Iterable[str]) -> None:
         """Call it before FSDP2 touches the gradients of these names."""

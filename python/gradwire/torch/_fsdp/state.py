@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -40,7 +40,7 @@ class ShardedState(Reporting, Steering):
     """
 
     def __init__(
-        self, kind: str, wishes: Wishes, groups: Iterable[Any], check: Callable[[], None]
+        self, kind: str, wishes: Wishes, groups: Iterable[Any], check: Callable[[Options], None]
     ) -> None:
         self.error: GradwireError | None = None
         self._counters = Counters()
@@ -160,7 +160,7 @@ class ShardedState(Reporting, Steering):
             with self._failing_together():
                 pending.session.wait(pending.transfer)
 
-    def _begin_reduction(self, lossy_ranks: Ranks, names: list[str]) -> None:
+    def _begin_reduction(self, lossy_ranks: Ranks, names: Sequence[str]) -> None:
         """names: that are about to take the lossy hop, if there is one."""
         with self._failing_together():
             self._overlap.advance()
@@ -204,14 +204,18 @@ class ShardedState(Reporting, Steering):
         return {ranks: s for ranks, s in self._sessions.items() if ranks in self._active}
 
     def _connect(
-        self, kind: str, wishes: Wishes, groups: Iterable[Any], check_model: Callable[[], None]
+        self,
+        kind: str,
+        wishes: Wishes,
+        groups: Iterable[Any],
+        check_model: Callable[[Options], None],
     ) -> Options:
         refusal: ArgumentError | None = None
 
         def check(options: Options) -> None:
             if refusal is not None:
                 raise refusal
-            check_model()
+            check_model(options)
             check_support(options.spec, kind, options.rules.specs())
 
         distinct = {ranks_of(g): g for g in groups if g is not None and g.size() > 1}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeAlias
@@ -11,6 +12,7 @@ from typing import Any, TypeAlias
 import torch
 import torch.distributed as dist
 
+from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._comm.layout import (
     ALL_GATHER,
@@ -41,18 +43,19 @@ class Unit:
         part: Any,
         number: int,
         replicate_group: Group | None,
-        names: Names,
+        names: Names | None,
     ) -> None:
-        """names: empty unless the spec is lossy."""
+        """names: None unless this parameter group's last hop is lossy."""
         self._state, self._part, self._number = state, part, number
         self._replicate_group = replicate_group
         # Keyed by FSDP's own objects, since load_state_dict and to_empty replace parameters.
-        self._rules = {p: state.options.rules.group_of(p.sharded_param) for p in part.fsdp_params}
-        self.names = {p: name for p in part.fsdp_params if (name := names.get(p.sharded_param))}
+        own = {p: _compat.fsdp2_parameter(p) for p in part.fsdp_params}
+        self._rules = {p: state.options.rules.group_of(tensor) for p, tensor in own.items()}
+        self.names = {p: name for p in own if names is not None and (name := names.get(own[p]))}
         shards, _, self._mesh_replicas = _compat.fsdp2_process_groups(part)
         replicas = replicas_of(part, replicate_group)
         self.scatters, last = replicas is None, shards if replicas is None else replicas
-        is_lossy = self.names and last is not None and last.size() > 1
+        is_lossy = names is not None and last is not None and last.size() > 1
         self.lossy_ranks = ranks_of(last) if is_lossy else ()  #: of the hop that is lossy
         # Of the reduction that FSDP2 is making:
         self._reduced: list[Any] = []
@@ -113,7 +116,7 @@ class Unit:
         self._defers &= not state.options.spec.bits  # it overlaps on FSDP2's own stream
         reaches_hop = part.all_reduce_grads or self._mesh_replicas is None or self.scatters
         is_lossy = self.lossy_ranks and reaches_hop
-        state._begin_reduction(self.lossy_ranks, [self.names[p] for p in reduced if is_lossy])
+        state._begin_reduction(self.lossy_ranks, self._names_of(reduced) if is_lossy else ())
         self._deferred = None
         self._plain_post_backward(*unused)
         if (deferred := self._deferred) is not None:
@@ -184,10 +187,28 @@ class Unit:
         """Padded shapes; if they do not add up, the shard is one flat tensor without a name."""
         shapes = [tuple(p.padded_sharded_param_size) for p in parameters]
         tensors = fill_bucket(shapes, [self._rules[p] for p in parameters], shard.numel())
-        is_lossy = self.lossy_ranks and group is not None and ranks_of(group) == self.lossy_ranks
-        is_lossy = is_lossy and len(tensors) == len(shapes)
-        names = tuple(self.names[p] for p in parameters if is_lossy)
+        names: tuple[str, ...] = ()
+        if self.lossy_ranks and group is not None and ranks_of(group) == self.lossy_ranks:
+            names = self._names_of(parameters)
+            if sum(map(math.prod, shapes)) != shard.numel():
+                self._refuse(
+                    f"the {shard.numel()} gradients of {', '.join(names)} do not fit their shapes"
+                )
         return Layout(self._number, dtype_name(shard.dtype), tensors, None, names, operation)
+
+    def _names_of(self, parameters: Sequence[Any]) -> tuple[str, ...]:
+        for p in parameters:
+            if p not in self.names:
+                shape = tuple(p.sharded_param.shape)
+                self._refuse(f"a parameter of shape {shape} was not in the model at attach()")
+        return tuple(self.names[p] for p in parameters)
+
+    def _refuse(self, reason: str) -> None:
+        with self._state._failing_together():
+            raise ArgumentError(
+                f"spec {self._state.options.spec.text!r} cannot match a gradient to its "
+                f"parameter: {reason}"
+            )
 
 
 class Wrapper:

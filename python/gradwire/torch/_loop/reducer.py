@@ -74,6 +74,8 @@ class LossyReducer:
         self._discards = False  # the loop has done so, and state is backed up from then on
         #: In the last pass. DDP's buckets are NaN then; other front ends see to that themselves.
         self.has_overflowed = False
+        #: Parameters whose state must not follow this rank's norms, as other ranks have copies.
+        self.unclipped: set[str] = set()
 
     def follow_ddp(self, model: Any) -> None:
         """model: the DDP or replicate model, if known."""
@@ -239,7 +241,7 @@ class LossyReducer:
         if self._clipping.is_spike:
             names = sorted(self.names.parameters())
             for name, factor in self._clipping.take_factors(names, self._maximum).items():
-                self.means.shrink(name, factor)
+                self.means.shrink(name, 1.0 if name in self.unclipped else factor)
         return self.means.begin_step(self.scale.growth)
 
     def _follow_active_ranks(self) -> None:

@@ -7,6 +7,7 @@ uses it for "none", for casts, and while "auto" chooses one of them, so NCCL sta
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -32,6 +33,7 @@ from gradwire.torch._session.user_group import UserGroup, as_bytes
 from gradwire.torch._stats import Counters, Reporting, Stats
 from gradwire.torch.reference import reference_mean
 
+_logger = logging.getLogger("gradwire.torch")
 Result = TypeVar("Result")
 Done = Callable[[Transfer], None]
 
@@ -59,6 +61,7 @@ class PlainSession(Reporting):
         self._when_idle: Callable[[], None] | None = None
         self._busy_until = 0.0
         self._is_closed = False
+        self._uncoded: set[str] = set()
 
     def track(
         self, names: Names, shapes: Shapes | None = None, scatters: bool = False
@@ -161,6 +164,16 @@ class PlainSession(Reporting):
             raise ArgumentError(f"state has version {state.get('version')!r}, known is 1")
         self.counters.load_state_dict(load_lossy(self.lossy, self.options, state))
         self.tuner.resume(state)
+
+    def warn_of_uncoded(self, kind: str) -> None:
+        """Say once that the lossy spec does not apply to gradients of some dtype or layout."""
+        if self.rank == 0 and kind not in self._uncoded:
+            _logger.warning(
+                "%s does not apply to %s gradients; they are sent without loss",
+                self.options.spec.text,
+                kind,
+            )
+        self._uncoded.add(kind)
 
     def _place(self, layout: Layout | None = None) -> str:
         step = self.job_step()

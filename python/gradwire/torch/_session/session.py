@@ -123,6 +123,8 @@ class Session(PlainSession):
     ) -> Transfer:
         transfer = Transfer(self._place(layout), done)
         if layout.names and (self.lossy is None or layout.dtype not in CODED):
+            if self.lossy is not None:
+                self.warn_of_uncoded(layout.dtype)
             layout = layout._replace(names=())
         with self._opening(transfer) as is_open:
             if is_open and not (self.tuner.spec.method or self._is_private):
