@@ -89,6 +89,11 @@ def reduce_scatter(output: Any, source: Any, group: Any, op: Any) -> None:
     scatter(output, source, op=op, group=group)
 
 
+def all_reduce(tensor: Any, _: Any, group: Any, op: Any) -> None:
+    """With the arguments of ``reduce_scatter``."""
+    dist.all_reduce(tensor, op, group)
+
+
 def premultiplier(op: Any) -> Any:
     """The factor of a PREMUL_SUM."""
     return op.__getstate__()[1]

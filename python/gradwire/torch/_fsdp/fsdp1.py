@@ -13,7 +13,7 @@ from gradwire.torch import _compat
 from gradwire.torch._comm.layout import REDUCE_SCATTER, BucketTensor, Layout, dtype_name
 from gradwire.torch._config.options import is_disabled
 from gradwire.torch._config.roles import Described
-from gradwire.torch._fsdp.state import ShardedState, plain_all_reduce
+from gradwire.torch._fsdp.state import ShardedState
 from gradwire.torch._session.joining import Wishes
 
 
@@ -58,6 +58,6 @@ def _reduce(module: Any, owner: int, state: ShardedState, gradient: Any, shard: 
         state._wait(state._reduce(scattered, shard, gradient, group, add, _compat.reduce_scatter))
         group = _compat.fsdp1_replicate_group(module)
     if group is not None:
-        state._wait(state._reduce(layout, result, result, group, add, plain_all_reduce))
+        state._wait(state._reduce(layout, result, result, group, add, _compat.all_reduce))
     state._end_reduction()
     result.div_(after)

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError
@@ -22,6 +21,7 @@ from gradwire.torch._config.support import check_support
 from gradwire.torch._fsdp.checkpoint import load_hops, save_hops
 from gradwire.torch._fsdp.lossy import LossyHop
 from gradwire.torch._fsdp.overlap import Overlap, Pending
+from gradwire.torch._fsdp.released import Released
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.joining import Wishes, open_session, options_of
 from gradwire.torch._session.plain import PlainSession
@@ -33,7 +33,7 @@ Ranks = tuple[int, ...]
 Plain = Callable[..., Any]  #: the uncompressed collective: (output, source, group[, op])
 
 
-class ShardedState(Reporting, Steering):
+class ShardedState(Reporting, Steering, Released):
     """The communication state of an FSDP model, as returned by ``attach``.
 
     ``error`` is the failure that every further pass raises, or None.
@@ -279,10 +279,6 @@ class _Work(dist.Work):  # type: ignore[misc]
     def wait(self, timeout: Any = None) -> bool:
         self._finish()
         return True
-
-
-def plain_all_reduce(tensor: torch.Tensor, _: torch.Tensor, group: Any, op: Any) -> None:
-    dist.all_reduce(tensor, op, group)
 
 
 def _is_average(op: Any) -> bool:

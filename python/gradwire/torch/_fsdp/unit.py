@@ -24,7 +24,7 @@ from gradwire.torch._comm.layout import (
 )
 from gradwire.torch._config.names import Names
 from gradwire.torch._fsdp.overlap import Reduction
-from gradwire.torch._fsdp.state import ShardedState, plain_all_reduce, ranks_of
+from gradwire.torch._fsdp.state import ShardedState, ranks_of
 
 _logger = logging.getLogger("gradwire.torch")
 Group: TypeAlias = dist.ProcessGroup
@@ -164,7 +164,7 @@ class Unit:
         session = state._session_for(group, layout, shard)
         defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
         result = shard.clone() if defers else shard
-        pending = state._reduce(layout, result, result, group, op, plain_all_reduce)
+        pending = state._reduce(layout, result, result, group, op, _compat.all_reduce)
         if defers and pending is not None and pending.transfer.rest is None:
             self._deferred = Reduction(result, pending, is_whole=False)
             self._deferred.replace(shard)

@@ -139,6 +139,10 @@ class PlainSession(Reporting):
         """The failure because of which further transfers fail."""
         return None
 
+    def check_open(self) -> bool:
+        """Fail the transfers that are overdue, and tell whether any was still awaited."""
+        return bool(self._in_flight)
+
     def abort(self, error: BaseException) -> None:
         """Publish a failure from elsewhere and disconnect, so that no peer waits for this rank."""
 

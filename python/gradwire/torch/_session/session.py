@@ -63,7 +63,7 @@ class Session(PlainSession):
         self._recovers, self._is_private = recovers, is_private
         self._failures = Failures(peers)
         self._engine = Engine(peers, options.link.window(), options.threads)
-        self._staging, self._watch = Staging(self._engine.submit), Watch(self._check_open)
+        self._staging, self._watch = Staging(self._engine.submit), Watch(self.check_open)
         self._closers = [weakref.finalize(self, x.close) for x in (self._engine, self._watch)]
         self._open: list[Transfer] = []
         self._agreed: set[Layout] = set()
@@ -563,7 +563,7 @@ class Session(PlainSession):
         for transfer in reversed(transfers):  # the step has ended before its first error is seen
             transfer.end(error)
 
-    def _check_open(self) -> bool:
+    def check_open(self) -> bool:
         with self._lock:
             awaited = [(t.awaited_since, t.where) for t in self._open if t.awaited_since]
         if awaited and self._failures.is_final:
