@@ -19,6 +19,7 @@ from gradwire.torch._compat import has_version  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
+from torch.distributed.algorithms.join import Join  # noqa: E402
 from torch.optim import SGD, AdamW  # noqa: E402
 
 
@@ -322,3 +323,37 @@ def check_device(rank, world, device):
 @accelerator.simulated_only
 def test_a_device_and_plain_collectives_give_the_same_bits():
     accelerator.run(check_device, 3, backend=accelerator.WITH_GLOO)
+
+
+def train_unevenly(rank, joins, spec):
+    """Rank 0 has 2 of 5 batches. Without Join it goes on with gradients of zero."""
+    model, optimizer = make(torch.float32, spec=spec)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+    with Join([optimizer], enable=joins):
+        for step in range(2 if joins and rank == 0 else 5):
+            optimizer.zero_grad()
+            factor = float(step < 2) if rank == 0 else torch.inf if step == 3 else 1.0
+            scaler.scale(loss_of(model, step) * factor).backward()
+            if step % 2 == 0:
+                scaler.unscale_(optimizer)
+                optimizer.clip_grad_norm_(0.1)
+            scaler.step(optimizer)
+            scaler.update()
+            scheduler.step()
+    optimizer.close()
+    return [p.tolist() for p in model.parameters()]
+
+
+def check_join(rank, world):
+    for spec in ("lossless", "none"):
+        assert train_unevenly(rank, True, spec) == train_unevenly(rank, False, spec)
+    with pytest.raises(gradwire.ArgumentError, match="divide_by_initial_world_size"):
+        Join([make()[1]], divide_by_initial_world_size=False)
+    return train_unevenly(rank, True, "topk(keep=0.5,dense_below=0)")
+
+
+@pytest.mark.skipif(not has_version("2.3"), reason="needs a GradScaler for the CPU")
+def test_a_rank_without_data_follows_the_others_under_join():
+    first, second = successes(run_ranks(check_join, 2))
+    assert first == second

@@ -69,5 +69,7 @@ def _stepped(
 def _refusal(optim_class: Any, reason: str) -> str:
     return (
         f"{optim_class.__name__} cannot be sharded: each rank has a part of every parameter, so an "
-        f"optimizer must be elementwise, like SGD and Adam; {reason}"
+        f"optimizer must be elementwise, like SGD and Adam; {reason}. To shard its state, use "
+        "fully_shard, or DistributedDataParallel with ZeroRedundancyOptimizer, and then "
+        "attach(model, spec)"
     )

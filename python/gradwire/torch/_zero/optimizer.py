@@ -24,6 +24,7 @@ from gradwire.torch._stats import Counters, Reporting, Stats
 from gradwire.torch._zero.optimizer_state import State, is_run, whole_state
 from gradwire.torch._zero.reducer import Reducer
 from gradwire.torch._zero.shard import Shard, parameters_of
+from gradwire.torch._zero.uneven import UnevenInputs
 
 _COPIED = ("max_norm", "gradient_norm", "_wishes", "_shard", "_consolidated")
 
@@ -40,6 +41,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
 
     _step_supports_amp_scaling = True  # a GradScaler then calls ``step`` on every rank
     _expected_scale: float | None = 1.0  # of clipped gradients; None once there was no GradScaler
+    _uneven: UnevenInputs | None = None  # inside Join
 
     def __init__(
         self,
@@ -130,11 +132,29 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         """
         reducer = self._connected()
         max_norm, norm_type = float(max_norm), float(norm_type)
+        if self._uneven is not None:
+            self._uneven.announce("clip_grad_norm_", max_norm, norm_type)
         with torch.no_grad():
             reducer.reduce([f"clip_grad_norm_({max_norm}, {norm_type})"], self._expected_scale)
             _check_norm(max_norm, norm_type)
             self.gradient_norm = reducer.clip(max_norm, norm_type, is_early=True)
         return torch.tensor(self.gradient_norm, device="cpu")
+
+    def join_hook(self, **options: Any) -> UnevenInputs:
+        """For ``Join([optimizer])``: a rank without data goes on stepping, with no gradients."""
+        self._uneven = UnevenInputs(self, options)
+        return self._uneven
+
+    @property
+    def join_device(self) -> torch.device:
+        """For ``Join``."""
+        device = parameters_of(self.param_groups)[0].device
+        return _compat.collective_device(self.join_process_group, device)
+
+    @property
+    def join_process_group(self) -> dist.ProcessGroup:
+        """For ``Join``."""
+        return dist.group.WORLD if self._group is None else self._group
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add parameters, on all ranks; rank 0's values are broadcast. Raises ArgumentError."""
@@ -300,13 +320,16 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         reducer = self._connected()
         reducer.name_step(self._shard.step_count)
         scale = 1.0 if grad_scale is None else float(grad_scale)  # None after unscale_()
+        if self._uneven is not None:
+            self._uneven.announce("step", scale, None if found_inf is None else 0.0)
         scaler = "no GradScaler" if found_inf is None else f"a GradScaler with scale {scale}"
         self._expected_scale = None if found_inf is None else 1.0
         reducer.reduce(["step()", scaler, *self._option_lines()], self._expected_scale and scale)
         self._consolidated = None
         if found_inf is not None and reducer.unscale(scale, bool(found_inf)):
             reducer.discard()
-            _compat.report_overflow(self._scaler or stepping_scaler(self), self)
+            if not (self._uneven and self._uneven.has_joined):
+                _compat.report_overflow(self._scaler or stepping_scaler(self), self)
             return
         if self.max_norm is not None:
             self.gradient_norm = reducer.clip(self.max_norm)
