@@ -9,9 +9,12 @@ Start it as you start the job, for example:
 from __future__ import annotations
 
 import argparse
+import contextlib
+import ctypes
 import math
 import os
 import sys
+from collections.abc import Iterator
 from datetime import timedelta
 
 import torch
@@ -44,6 +47,12 @@ def _duration(text: str) -> float:
     return float(text)
 
 
+def _timeout(text: str) -> float:
+    if not 0.001 <= _number(text) < 1e9:
+        raise argparse.ArgumentTypeError(f"expected a positive number of seconds, got {text!r}")
+    return float(text)
+
+
 def _number(text: str) -> float:
     try:
         return float(text)
@@ -70,7 +79,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--specs", type=_spec, nargs="+", default=SPECS, help=f"default: {' '.join(SPECS)}")
     add("--device", help="a device type; default: the accelerator, if there is one")
     add("--backend", help="of your job; default: PyTorch's for the device")
-    add("--timeout", type=_duration, default=120, help="seconds to wait for a rank (default: 120)")
+    add("--timeout", type=_timeout, default=120, help="seconds to wait for a rank (default: 120)")
     add("--json", action="store_true", help="print JSON, for scripts and bug reports")
     return parser
 
@@ -113,6 +122,19 @@ def _announce(contender: Contender) -> None:
         sys.stderr.write(f"Timing {report.label(contender)}\n")
 
 
+@contextlib.contextmanager
+def _libraries_print_to_stderr() -> Iterator[None]:
+    """Some versions of Gloo and NCCL print to standard output, which is for the report alone."""
+    saved = os.dup(1)
+    os.dup2(2, 1)
+    try:
+        yield
+    finally:
+        ctypes.CDLL(None).fflush(None)
+        os.dup2(saved, 1)
+        os.close(saved)
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Return 0, or 1 if the ranks cannot work together or a result is wrong."""
     parser = _parser()
@@ -123,9 +145,10 @@ def main(arguments: list[str] | None = None) -> int:
         parser.error("GRADWIRE_DISABLE is set, so there is nothing to measure")
     job = Job(args.parameters, args.dtype, args.step_ms / 1e3)
     try:
-        device = _own_device(args.device)
-        _start_group(args, device)
-        findings = examine(job, args.specs, device, _announce)
+        with _libraries_print_to_stderr():
+            device = _own_device(args.device)
+            _start_group(args, device)
+            findings = examine(job, args.specs, device, _announce)
     except (GradwireError, CollectiveError, RuntimeError, ValueError) as error:
         sys.stderr.write(f"gradwire.doctor, rank {os.environ['RANK']}: {first_line(error)}\n")
         return 1

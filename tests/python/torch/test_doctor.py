@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import accelerator  # noqa: E402
 from gradwire.doctor import report, trials  # noqa: E402
-from gradwire.doctor.__main__ import main  # noqa: E402
+from gradwire.doctor.__main__ import _libraries_print_to_stderr, main  # noqa: E402
 from gradwire.doctor.examination import Findings, Prediction, examine  # noqa: E402
 from gradwire.doctor.job import Cost, Job  # noqa: E402
 from gradwire.doctor.network import Network, Node, tcp_limits  # noqa: E402
@@ -80,6 +80,7 @@ def test_the_report_ends_with_a_line_that_clearly_pays_or_with_none(steps, endin
         ("--parameters many", "such as 350M"),
         ("--parameters 0", "such as 350M"),
         ("--step-ms nan", "at least 0"),
+        ("--timeout 0", "--timeout: expected a positive"),
         ("--specs zip", "zip"),
         ("", "start it with torchrun"),
     ],
@@ -88,6 +89,13 @@ def test_bad_arguments_are_explained(arguments, message, capsys):
     with pytest.raises(SystemExit, match="2"):
         main(f"--parameters 1.3B --dtype bf16 --step-ms 1 {arguments}".split())
     assert message in capsys.readouterr().err
+
+
+def test_what_libraries_print_stays_out_of_the_report(capfd):
+    with _libraries_print_to_stderr():
+        os.write(1, b"connected")
+    os.write(1, b"report")
+    assert capfd.readouterr() == ("report", "connected")
 
 
 def doctor(rank, world, port, arguments, breaks):
@@ -102,7 +110,7 @@ def doctor(rank, world, port, arguments, breaks):
 
 
 def test_the_command_times_and_checks_each_contender():
-    arguments = "--dtype autocast --specs lossless qsgd --json"
+    arguments = "--dtype autocast --specs lossless qsgd blockwise --json"
     (code, text), *others = successes(run_ranks(doctor, 3, free_port(), arguments, False))
     assert [code, *others] == [0, (0, ""), (0, "")]
     found = json.loads(text)
@@ -113,6 +121,7 @@ def test_the_command_times_and_checks_each_contender():
         ("lossless", None, False),
         ("lossless", "auto", False),
         ("qsgd", "auto", True),
+        ("blockwise", "auto", True),
     ]
     assert all(p["fault"] is None and p["step_s"] > 0.003 for p in found["predictions"])
     assert found["predictions"][2]["relative_error"] == found["predictions"][0]["relative_error"]
