@@ -156,3 +156,43 @@ def check_fabric(rank, world):
 def test_fabric_trains_like_ddp():
     pytest.importorskip("lightning")
     successes(run_ranks(check_fabric, 2, group_timeout_s=60))
+
+
+def check_second_trainer(rank, world):
+    act_as_launcher(rank, world)
+    from gradwire.integrations.lightning import GradwireCallback
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.strategies import ModelParallelStrategy
+
+    class Module(LightningModule):
+        def __init__(self):
+            super().__init__()
+            torch.manual_seed(0)
+            self.layer = torch.nn.Linear(8, 8)
+
+        def configure_model(self):
+            if type(self.layer) is torch.nn.Linear:
+                fully_shard(self.layer, mesh=self.device_mesh["data_parallel"])
+
+        def training_step(self, x):
+            return self.layer(x).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=0.1)
+
+    def fit(stages):
+        module, options = Module(), {"logger": False, "enable_checkpointing": False}
+        for callbacks in stages:
+            options |= {"strategy": ModelParallelStrategy(world, 1), "callbacks": [*callbacks]}
+            trainer = Trainer(accelerator="cpu", devices=world, max_epochs=1, **options)
+            trainer.fit(module, torch.utils.data.DataLoader(torch.randn(16, 8), 4))
+        return module.layer.weight.full_tensor().tolist()
+
+    first, second = GradwireCallback(), GradwireCallback()
+    assert fit([[first], [second], [first]]) == fit([[]] * 3)
+    assert first.hook_state.stats().steps == second.hook_state.stats().steps == 2
+
+
+def test_further_lightning_trainers_take_over_a_sharded_module():
+    pytest.importorskip("lightning")
+    successes(run_ranks(check_second_trainer, 2))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import weakref
 from collections.abc import Callable, Iterable
 from functools import cache, partial
 from pathlib import Path
@@ -17,6 +18,8 @@ from gradwire.torch._config.spec import parse_spec
 from gradwire.torch._session.checkpoint import stand_in_state
 
 _logger = logging.getLogger("gradwire.torch")
+#: The states of models whose training has ended, and which another framework object may take over.
+_released: weakref.WeakKeyDictionary[Any, HookState | ShardedState] = weakref.WeakKeyDictionary()
 
 
 class Attachment:
@@ -30,9 +33,11 @@ class Attachment:
         self._reported = Stats()
 
     def attach(self, model: Any) -> None:
-        if model is self._model:
+        if model is self._model and not (self.state is not None and self.state._is_closed):
+            _released.pop(model, None)
             return
         self.close()
+        _take_over(model)
         self.state, self._reported = None, Stats()
         if dist.is_initialized() and dist.get_world_size() > 1:
             self.state = attach(model, self._spec, **self._options)
@@ -51,6 +56,11 @@ class Attachment:
             if any(id(p) in own for group in optimizer.param_groups for p in group["params"])
         ]
         self.state.bind(optimizer=training, scaler=scaler)
+
+    def release(self) -> None:
+        """Training has ended. The model keeps its state until another attachment takes it over."""
+        if self.state is not None and self._model is not None and not self.state._is_closed:
+            _released[self._model] = self.state
 
     def close(self) -> None:
         if self.state is not None and self._model is not None:
@@ -151,6 +161,14 @@ class Attachment:
         found = {owner: files.read(owner) for owner in range(files.world) if files.has(owner)}
         self.state.load_state_dict(stand_in_state(found))
         self._reported = self.state.stats()
+
+
+def _take_over(model: Any) -> None:
+    """DDP wraps a module anew for each training run, but a sharded module keeps its hooks."""
+    for earlier, state in list(_released.items()):
+        is_shared = isinstance(state, ShardedState) and {*earlier.modules()} & {*model.modules()}
+        if earlier is model or is_shared:
+            _released.pop(earlier).close()
 
 
 class _StateFiles:

@@ -72,7 +72,8 @@ def _prepare(original: Any, attachments: list[Attachment], *args: Any, **kwargs:
 
 def _free(original: Any, attachments: list[Attachment], *objects: Any) -> Any:
     """They are not closed: a model that the script still holds goes on working."""
-    attachments.clear()
+    while attachments:
+        attachments.pop().release()
     return original(*objects)
 
 

@@ -64,6 +64,7 @@ class GradwireCallback(*_BASES):  # type: ignore[misc]
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         # Lightning raises this one on all ranks. After any other, peers may never join a gather.
         self._may_gather = type(exception).__name__ == "SIGTERMException"
+        self._attachment.release()
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         if self.hook_state is None:
@@ -81,3 +82,4 @@ class GradwireCallback(*_BASES):  # type: ignore[misc]
         self._loaded, self._optimizers = None, []
         if isinstance(self.hook_state, HookState):  # a sharded model goes on gathering parameters
             self._attachment.close()
+        self._attachment.release()

@@ -56,6 +56,9 @@ class GradwireCallback(TrainerCallback):  # type: ignore[misc]
         if checkpoint is not None:
             self._attachment.load(checkpoint)
 
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._attachment.release()
+
     def _load(self, original: Any, checkpoint: str | None) -> None:
         self._checkpoint = checkpoint
         original(checkpoint)
