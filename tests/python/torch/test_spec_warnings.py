@@ -52,6 +52,14 @@ def check_warnings(rank, world):
         found = [bool(expected) and expected in line for line in warnings_of(rank, spec, optimizer)]
         assert found == ([True] if expected and rank == 0 else []), spec
 
+    heard, model = listen(), wrapped()
+    state = attach(model, "powersgd")
+    torch.optim.LBFGS(make_module().parameters()).step(lambda: 0.0)  # of another model
+    assert not heard
+    torch.optim.LBFGS(model.parameters()).step(lambda: 0.0)
+    assert ["LBFGS" in line for line in heard] == [True] * (rank == 0)
+    state.close()
+
     rules = [Rule("0.weight", spec="topk(keep=0.1)")]
     heard = warnings_of(rank, "qsgd", SGD, rules=rules)
     assert rank or [line.partition(": ")[0] for line in heard] == ["topk(keep=0.1)"]

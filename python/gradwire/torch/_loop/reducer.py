@@ -178,6 +178,11 @@ class LossyReducer:
         self.scale.observed = scale
 
     def before_optimizer_step(self, optimizer: Any) -> None:
+        if isinstance(optimizer, torch.optim.LBFGS) and any(held_by(optimizer, self.names)):
+            self.means.warn(
+                "LBFGS estimates curvature from differences of gradients, which lossy compression "
+                "distorts, so it may not converge; use the spec 'lossless'"
+            )
         if self._has_momentum:
             self._momentum.before_step(optimizer)
 
