@@ -132,7 +132,7 @@ def has_device_backend(group: dist.ProcessGroup, device: torch.device) -> bool:
         backends = dict(pair.split(":") for pair in dist.get_backend_config(group).split(","))
     except ValueError:  # a group that PyTorch has not created
         return False
-    return str(backends.get(device.type)).endswith("ccl")
+    return "ccl" in backends.get(device.type, "")  # also "nccl2" and "nccl-lazy"
 
 
 def group_like(

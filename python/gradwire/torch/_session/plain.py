@@ -224,7 +224,7 @@ class PlainSession(Reporting):
         begin = self.tuner.begin_span(buffer)
 
         def summed(future: torch.futures.Future[object]) -> None:
-            """On a thread of the backend, where no collective may start."""
+            """It may run on a thread of the backend, where no collective may start."""
             try:
                 future.value()
                 if average is True:
@@ -243,7 +243,13 @@ class PlainSession(Reporting):
 
         with collective_errors():
             work = dist.all_reduce(buffer, group=self.group.parent, async_op=True)
-        work.get_future().then(summed)
+            # Before PyTorch 2.7 a transfer cannot order streams, so the caller's stream waits.
+            if blocks := not tensor.is_cpu and _compat.accelerator() is None:
+                work.wait()
+        if blocks:
+            summed(work.get_future())
+        else:
+            work.get_future().then(summed)
 
     def _arrived(self, transfer: Transfer, size: int) -> None:
         self.counters.add_plain(size, self._note_time(transfer))
