@@ -73,6 +73,10 @@ inline void communicate(const c10::OperatorHandle& op, Stack* stack) {
   const bool is_barrier = name == "c10d::barrier";
   const bool is_source = name == "c10d::send" || (name == "c10d::broadcast_" &&
                                                   find("root_rank").toInt() == group->getRank());
+  const bool is_gloo = group->hasBackendForDeviceType(c10::kCPU) &&
+                       group->getBackend(c10::kCPU) == group->getBackend(c10::kPrivateUse1);
+  TORCH_CHECK(!is_gloo || !name.starts_with("c10d::all") || !name.ends_with("coalesced_"), name,
+              ": Gloo takes no device tensors");
   std::vector<Operand> operands;
   std::vector<at::Tensor> outputs;
   std::size_t bytes = 0;

@@ -2,6 +2,7 @@
 
 import ctypes
 import functools
+import itertools
 import sys
 import threading
 import types
@@ -17,6 +18,7 @@ NAME = "sim"
 BACKEND = "simccl"
 
 _TORCH = str(Path(torch.__file__).parent)
+_splits = itertools.count()
 _waits = []
 _collectives = []
 
@@ -76,7 +78,12 @@ def install():
 
 
 def _split_group(split_ranks, timeout, **_):
-    return dist.new_subgroups_by_enumeration(split_ranks, timeout)[0]
+    """All groups get the same keys in the store, as PyTorch 2.6 to 2.9 give them."""
+    c10d, group = dist.distributed_c10d, dist.new_subgroups_by_enumeration(split_ranks, timeout)[0]
+    store = dist.PrefixStore(f"split {next(_splits)}", c10d._get_default_store())
+    if group is not None:
+        c10d._world.pg_map[group] = c10d._world.pg_map[group][0], store
+    return group
 
 
 def _device_module(library):

@@ -457,3 +457,26 @@ def old_pytorch(rank, world, device):
 @accelerator.simulated_only
 def test_ddp_waits_for_its_all_reduce_before_pytorch_2_7():
     accelerator.run(old_pytorch, 2)
+
+
+def backend_meshes(rank, world, device):
+    from torch.distributed import _functional_collectives as functional
+    from torch.distributed.tensor import DTensor, Shard
+
+    store = dist.PrefixStore("backend", dist.distributed_c10d._get_default_store())
+    dist.barrier()
+    dist.destroy_process_group()
+    gradwire.torch.register_backend()
+    dist.init_process_group("gradwire", store=store, rank=rank, world_size=world, device_id=device)
+    mesh = dist.init_device_mesh(device.type, (1, world), mesh_dim_names=("one", "all"))["all"]
+    group, own = mesh.get_group(), torch.full([3], rank + 1.0).to(device)
+    assert DTensor.from_local(own, mesh, [Shard(0)]).full_tensor().tolist() == [1] * 3 + [2] * 3
+    sums = functional.all_reduce_coalesced([own, own * 2], "sum", group)
+    assert [total.tolist() for total in sums] == [[3] * 3, [6] * 3]
+    assert gradwire.torch.stats(group).plain_bytes
+    with pytest.raises(gradwire.ArgumentError, match="cannot be split"):
+        group.split_group([0])
+
+
+def test_meshes_inherit_the_backend_and_gather_small_device_tensors():
+    accelerator.run(backend_meshes, 2)

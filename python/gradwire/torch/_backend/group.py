@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -24,6 +24,9 @@ from gradwire.torch._session.joining import Wishes, join, options_of
 from gradwire.torch._session.session import Session
 from gradwire.torch._session.staging import on_stream
 from gradwire.torch._stats import Counters, Stats
+
+#: Operations in which Gloo would read a device's memory from the host.
+_HOST_ONLY = {"allreduce_coalesced", "allgather_coalesced", "all_gather_single_coalesced"}
 
 
 def register_backend(
@@ -77,7 +80,8 @@ def _operation(name: str, plan: Callable[..., Any] | None = None) -> Callable[..
         work = plan(self, *args) if plan and self.compresses and has_options else None
         if work is None:
             self.counters.add_plain(_size(args[:1]), 0.0)
-            work = self._plain(name, *args, **kwargs)
+            is_staged = name in _HOST_ONLY and not all(t.is_cpu for t in _tensors(args))
+            work = (self._through_host if is_staged else self._plain)(name, *args, **kwargs)
         return work
 
     return method
@@ -141,6 +145,10 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def getBackendName(self) -> str:  # noqa: N802
         return "gradwire"
+
+    def split_group(self, *args: Any, **kwargs: Any) -> NoReturn:
+        """PyTorch's own would crash. Device meshes do not call it, as this group has no device."""
+        raise ArgumentError('a "gradwire" group cannot be split; use new_group(ranks)')
 
     def shutdown(self) -> None:
         self._starter.shutdown()
@@ -300,6 +308,18 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         transfer = partial(self._operations.transfer, sources, outputs)
         return self._submit([transfer], result or outputs.values(), sources.values())
 
+    def _through_host(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Pass an operation to Gloo with copies on the host; its first argument is the output."""
+        hosts = [_on_host(argument) for argument in args]
+        work, outputs = self._plain(name, *hosts, **kwargs), _tensors(args[0])
+
+        def finish() -> None:
+            work.wait()
+            for output, host in zip(outputs, _tensors(hosts[0]), strict=True):
+                output.data.copy_(host)
+
+        return self._submit([lambda: finish], outputs)
+
     def _plain(self, name: str, *args: Any, **kwargs: Any) -> Any:
         before = _compat.operation_count(self._gloo)
         work = getattr(self._plain_group, name)(*args, **kwargs)
@@ -366,7 +386,17 @@ def _by_rank(tensors: Sequence[Any] = ()) -> dict[int, Any]:
     return dict(enumerate(tensors))
 
 
-def _size(tensors: Any) -> int:
-    if isinstance(tensors, list | tuple):
-        return sum(map(_size, tensors))
-    return int(tensors.nbytes) if getattr(tensors, "layout", None) == torch.strided else 0
+def _tensors(value: Any) -> list[Any]:
+    if isinstance(value, list | tuple):
+        return [tensor for part in value for tensor in _tensors(part)]
+    return [value] if isinstance(value, torch.Tensor) else []
+
+
+def _on_host(value: Any) -> Any:
+    if isinstance(value, list | tuple):
+        return list(map(_on_host, value))
+    return value.detach().cpu() if isinstance(value, torch.Tensor) else value
+
+
+def _size(value: Any) -> int:
+    return sum(int(t.nbytes) for t in _tensors(value) if t.layout == torch.strided)
