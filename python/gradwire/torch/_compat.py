@@ -72,7 +72,7 @@ def gloo_backend(
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
-def set_gloo_timeout(backend: dist.ProcessGroupGloo, timeout: timedelta) -> None:
+def set_backend_timeout(backend: Any, timeout: timedelta) -> None:
     with contextlib.suppress(AttributeError):  # versions that cannot change a group's either
         backend._set_default_timeout(timeout)
 

@@ -7,7 +7,9 @@ of all threads but the one whose job that is.
 import copy
 import os
 import time
+from datetime import timedelta
 from functools import partial
+from unittest import mock
 
 import pytest
 
@@ -480,3 +482,31 @@ def backend_meshes(rank, world, device):
 
 def test_meshes_inherit_the_backend_and_gather_small_device_tensors():
     accelerator.run(backend_meshes, 2)
+
+
+def node_group(rank, world, device):
+    begin(TWO_BY_TWO)
+    group = dist.new_group(timeout=timedelta(seconds=100))
+    model = replicated(device, group)
+    simulation.take_collectives()
+    state = attach(model, "auto")
+    assert [call for call in simulation.take_collectives() if call.ranks == 2]
+    state.close()
+
+    state = attach(model, "lossless")
+    group.set_timeout(timedelta(seconds=150))
+    train(model, steps=range(1))
+    shares = state._session._shares
+    assert shares._backend.options._timeout == timedelta(seconds=150)
+    dist.barrier()
+    shares._backend = backend = mock.Mock()
+    try:
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        state.close()
+    assert (backend.abort.call_count, backend.shutdown.call_count) == (1, 0)
+
+
+@accelerator.simulated_only
+def test_the_group_of_a_node_is_made_in_attach_follows_the_time_out_and_can_be_left_alone():
+    accelerator.run(node_group, 4)

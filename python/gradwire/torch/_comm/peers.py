@@ -148,7 +148,7 @@ class Peers:
         began = time.monotonic()
         with collective_errors():
             if self._timeout is None and self._backend_timeout != (timeout := self.timeout):
-                _compat.set_gloo_timeout(self.backend, timeout)
+                _compat.set_backend_timeout(self.backend, timeout)
                 self._backend_timeout = timeout
             post().wait()
         self.last_progress = time.monotonic()

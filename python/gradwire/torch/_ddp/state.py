@@ -122,6 +122,7 @@ class HookState(Reporting, Steering):
         """Release the threads, buffers and connections. Backward passes raise until ``attach``.
 
         ``stats`` and ``state_dict`` keep working, and the user's process group is left alone.
+        Call it on all ranks, unless this one is handling an exception.
         """
         self._is_closed = True
         self._session.close()

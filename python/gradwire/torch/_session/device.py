@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -46,6 +47,16 @@ class DeviceSession(Session):
 
     # --- on the caller's thread -------------------------------------------------------------------
 
+    def connect_node(self, device: torch.device | None) -> None:
+        """Make the node's group before activations fill the device; None if that is unknown."""
+        if self._splits and self.options.spec.method:
+            self.call("connecting the node", partial(self._connect_node, device))
+
+    def _connect_node(self, device: torch.device | None, peers: Peers) -> None:
+        if peers.all_true(device is not None):
+            with collective_errors():
+                self._shares = Shares(peers, device)
+
     def track(
         self, names: Names, shapes: Shapes | None = None, scatters: bool = False
     ) -> LossyReducer | None:
@@ -69,7 +80,8 @@ class DeviceSession(Session):
         super().forget(layout._replace(is_split=True))
 
     def close(self) -> None:
-        self._close_shares(has_failed=bool(self._open))
+        # NCCL's orderly shutdown waits for the node, but a rank that has raised may be alone.
+        self._close_shares(has_failed=bool(self._open) or sys.exc_info()[0] is not None)
         super().close()
 
     def _start_exchange(

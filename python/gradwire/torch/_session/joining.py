@@ -88,7 +88,9 @@ def open_session(
         if options.spec.bits:
             return BlockwiseSession(options, peers, counters)
         if options.has_device_backend and options.has_free_order:
-            return DeviceSession(options, peers, counters, recovers=recovers)
+            session = DeviceSession(options, peers, counters, recovers=recovers)
+            session.connect_node(_only_device(wishes.parameters))
+            return session
         return Session(options, peers, counters, recovers=recovers)
     decline(parent := user_group(group))
     check(options := options_of(wishes))
@@ -172,6 +174,18 @@ def _device_of(group: dist.ProcessGroup | NewGroup, parameters: Parameters) -> t
     except ArgumentError:
         return None
     return device if kinds - {"meta"} == {device.type} else None
+
+
+def _only_device(parameters: Parameters) -> torch.device | None:
+    try:
+        devices = {described.tensor.device for described in parameters()}
+    except ArgumentError:
+        return None
+    return (
+        devices.pop()
+        if len(devices) == 1 and not {d.type for d in devices} & {"cpu", "meta"}
+        else None
+    )
 
 
 def _find_nodes(

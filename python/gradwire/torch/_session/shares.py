@@ -31,11 +31,18 @@ class Shares:
         self._group, self._backend = _compat.group_like(
             peers.parent, device, store, nodes.position, self._size, peers.timeout
         )
+        self._peers, self._timeout = peers, peers.timeout
+        # NCCL allocates its buffers in the first collective, and outside PyTorch's allocator.
+        share = self._scatter(torch.zeros(self._size, device=device))
+        self._group._allgather_base(share.new_empty(self._size), share).wait()
 
     def take(
         self, layout: Layout, source: torch.Tensor, coders: Mapping[str, int], divisor: int
     ) -> Share:
         """coders: of a lossy method. divisor: of the values, before they are summed."""
+        if self._timeout != (timeout := self._peers.timeout):
+            _compat.set_backend_timeout(self._backend, timeout)
+            self._timeout = timeout
         if layout.operation == ALL_GATHER:
             return self._of_gather(source)
         if divisor != 1:
