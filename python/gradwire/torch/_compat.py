@@ -205,6 +205,12 @@ def has_streams(tensor: torch.Tensor) -> bool:
     return (device := accelerator()) is not None and device.type == tensor.device.type
 
 
+def is_capturing(tensor: torch.Tensor) -> bool:
+    """Tell whether work on a tensor is being recorded in a CUDA graph or the like."""
+    module = getattr(torch, tensor.device.type, None)
+    return bool(getattr(module, "is_current_stream_capturing", bool)())
+
+
 def copy_of(stream: torch.Stream) -> torch.Stream:
     return torch.Stream(stream.stream_id, stream.device_index, stream.device_type)
 

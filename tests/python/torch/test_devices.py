@@ -510,3 +510,31 @@ def node_group(rank, world, device):
 @accelerator.simulated_only
 def test_the_group_of_a_node_is_made_in_attach_follows_the_time_out_and_can_be_left_alone():
     accelerator.run(node_group, 4)
+
+
+def two_devices(rank, world, device):
+    simulation.set_lag(kernel_s=1e-2)
+    other, stage = torch.device(device.type, 0), staging.Staging(lambda job: job())
+    for place in (device, other):
+        tensor = torch.ones(100, device=place)
+        host, copied = stage.fetch(tensor, slice(None))
+        if place == device:
+            copied.synchronize()
+            stage.give_back(host, slice(None), tensor)
+    assert not [fault for fault in simulation.take_faults() if "a context on" not in fault]
+
+
+@accelerator.simulated_only
+def test_a_device_does_not_overwrite_pinned_memory_that_another_still_reads():
+    accelerator.run(two_devices, 1)
+
+
+def capture(rank, world, device):
+    attach(model := replicated(device), "blockwise")
+    getattr(torch, device.type).is_current_stream_capturing = lambda: True
+    with pytest.raises(gradwire.ArgumentError, match="cannot be captured"):
+        model(0).backward()
+
+
+def test_blockwise_refuses_to_be_captured_in_a_graph():
+    accelerator.run(capture, 2)

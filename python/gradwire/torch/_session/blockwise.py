@@ -9,7 +9,7 @@ from functools import partial
 
 import torch
 
-from gradwire.errors import TransportError
+from gradwire.errors import ArgumentError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._blockwise import Blockwise
 from gradwire.torch._comm.layout import ALL_REDUCE, Layout
@@ -58,6 +58,11 @@ class BlockwiseSession(PlainSession):
         output: torch.Tensor | None,
         average: Average,
     ) -> None:
+        if _compat.is_capturing(tensor):
+            raise ArgumentError(
+                "blockwise cannot be captured in a device graph: every replay would round with the "
+                "same noise, which biases the gradients; capture only the forward pass"
+            )
         divisor = average(self.maximum).divisor if callable(average) else self.world
         # The noise depends on neither the group nor a tensor's place, so that the copies that
         # tensor parallelism keeps of a parameter are rounded alike.

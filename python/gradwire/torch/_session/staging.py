@@ -31,7 +31,7 @@ def on_stream(stream: torch.Stream | None) -> Iterator[None]:
 
 
 class Staging:
-    """All copies use one stream, which orders the reuse of pinned memory."""
+    """Each device has one stream for its copies, which orders the reuse of its pinned memory."""
 
     def __init__(self, submit: Callable[[Callable[[], None]], None]) -> None:
         """submit: hands a job to the communication thread."""
@@ -39,14 +39,14 @@ class Staging:
         self._waiter: ThreadPoolExecutor | None = None
         self._streams: dict[torch.device, torch.Stream] = {}
         #: Pinned blocks, each with the ranges that are in use.
-        self._arena: list[tuple[torch.Tensor, dict[int, int]]] = []
+        self._arenas: dict[torch.device, list[tuple[torch.Tensor, dict[int, int]]]] = {}
         self._lock = threading.Lock()
 
     def fetch(self, tensor: torch.Tensor, part: slice) -> tuple[torch.Tensor, torch.Event | None]:
         """Return a tensor like this on the host, which has ``part`` of it after the event."""
         if not _compat.has_streams(tensor):
             return tensor.cpu(), None
-        host = self._take(tensor.nbytes).view(tensor.dtype)
+        host = self._take(tensor.nbytes, tensor.device).view(tensor.dtype)
         with self.behind(tensor) as stream:
             host[part].copy_(tensor[part], non_blocking=True)
         return host, stream.record_event()
@@ -91,7 +91,7 @@ class Staging:
             output.copy_(host[part], non_blocking=True)
         output.record_stream(stream)
         with self._lock:
-            for block, used in self._arena:
+            for block, used in self._arenas.get(output.device, ()):
                 used.pop(host.data_ptr() - block.data_ptr(), None)
         return stream
 
@@ -103,7 +103,7 @@ class Staging:
     def release(self) -> None:
         """Free the pinned memory. The allocator keeps it until the copies in flight have run."""
         with self._lock:
-            self._arena = []
+            self._arenas = {}
 
     def close(self) -> None:
         self.release()
@@ -111,11 +111,12 @@ class Staging:
             self._waiter = None
             waiter.shutdown(wait=False)
 
-    def _take(self, size: int) -> torch.Tensor:
+    def _take(self, size: int, device: torch.device) -> torch.Tensor:
         """First fit. Blocks are powers of two, to which PyTorch would round them anyway."""
         needed = -(-size // _ALIGNMENT) * _ALIGNMENT
         with self._lock:
-            for block, used in self._arena:
+            arena = self._arenas.setdefault(device, [])
+            for block, used in arena:
                 free = 0
                 for begin, end in [*sorted(used.items()), (len(block), 0)]:
                     if begin - free >= needed:
@@ -125,5 +126,5 @@ class Staging:
             length = max(1 << (needed - 1).bit_length(), _LEAST_BLOCK)
             with torch.inference_mode(False):
                 block = torch.empty(length, dtype=torch.uint8, device="cpu", pin_memory=True)
-            self._arena.append((block, {0: needed}))
+            arena.append((block, {0: needed}))
             return block[:size]
