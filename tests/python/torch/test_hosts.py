@@ -54,7 +54,7 @@ def flow(packet):
     ("text", "expected"),
     [
         ("eth", ["eth10", "eth1"]),
-        ("ib,eth1", ["ib0", "eth10", "eth1"]),
+        ("ib,eth1", ["eth10", "eth1", "ib0"]),
         ("=eth1", ["eth1"]),
         ("^eth", ["ib0", "docker0", "lo"]),
         ("^=eth1,lo,docker0", ["eth10", "ib0"]),

@@ -84,10 +84,8 @@ def nccl_matches(text: str, names: Sequence[str]) -> list[str]:
     excludes, is_exact = text.startswith("^"), text.removeprefix("^").startswith("=")
     patterns = [pattern for pattern in text.lstrip("^=").split(",") if pattern]
 
-    def matching(pattern: str) -> list[str]:
-        return [n for n in names if (n == pattern if is_exact else n.startswith(pattern))]
-
-    named = [name for pattern in patterns for name in matching(pattern)]
+    # As in NCCL, the order is that of the interfaces and not that of the list.
+    named = [n for n in names if (n in patterns if is_exact else n.startswith(tuple(patterns)))]
     if not excludes:
         return named
     rest = [name for name in names if name not in named]
