@@ -31,8 +31,19 @@ from gradwire.torch._session.joining import Wishes, open_session
 from gradwire.torch._stats import Stats
 
 _states: weakref.WeakKeyDictionary[Any, HookState | ShardedState] = weakref.WeakKeyDictionary()
+_slots: weakref.WeakKeyDictionary[Any, _Slot] = weakref.WeakKeyDictionary()
 
 DdpHook = Callable[[HookState, Any], Any]
+
+
+class _Slot:
+    """What DDP holds in place of a state. It cannot drop a hook, so a later state moves in here."""
+
+    def __init__(self, state: HookState) -> None:
+        self.state = state
+
+    def reduce(self, bucket: Any) -> Any:
+        return self.state.reduce(bucket)
 
 
 def hook(
@@ -174,12 +185,13 @@ def attach(
                 "gather: a DDP model gathers no parameters; only for FSDP2 (fully_shard)"
             )
         state, ddp_hook = hook(spec, rules=rules, model=plain, **options)
-        if isinstance(earlier, HookState) and not earlier.options.is_disabled:
-            earlier._successor = state
+        if plain in _slots:
+            _slots[plain].state = state
         elif state.options.is_disabled:
             state._observe(plain)
         else:
-            _compat.register_comm_hook(plain, state, ddp_hook)
+            _compat.register_comm_hook(plain, slot := _Slot(state), ddp_hook)
+            _slots[plain] = slot
     else:
         state = attach_sharded(plain, spec, rules=rules, gather=gather, **options)
     _states[plain] = state

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import logging
+import weakref
 from typing import Any
 from unittest import mock
 
@@ -222,3 +224,49 @@ def test_sign_says_that_it_needs_its_own_optimizer_settings() -> None:
     ((warning,),) = successes(run_ranks(warnings_at_attach, 1))
     assert warning.startswith("sign: ")
     assert "optimizer settings of dense training do not carry over" in warning
+
+
+def check_refused_state(rank, world):
+    other = attach(model := wrapped(), "dgc", local_group="auto")
+    train(model, rank, range(2), plain=True)
+    results = []
+    for refuses in (False, True):
+        state = attach(model := wrapped(), "topk", nodes=[0] * world)
+        train(model, rank, range(2), plain=True)
+        if refuses:
+            with pytest.raises(gradwire.ArgumentError, match="this run uses"):
+                state.load_state_dict(other.state_dict())
+        train(model, rank, range(2, 4), plain=True)
+        results.append((bits(model), state.stats().steps))
+    assert results[0] == results[1]
+
+    first = weakref.ref(state)
+    state.close()
+    del state
+    attach(model, "topk")
+    gc.collect()
+    assert first() is None
+    train(model, rank, range(1), plain=True)
+
+
+def test_a_refused_state_changes_nothing_and_a_replaced_one_is_freed():
+    successes(run_ranks(check_refused_state, 2))
+
+
+def check_ratio_beside_scale(rank, world):
+    results = []
+    for growth in (1, 2):
+        state = attach(model := wrapped(), "topk")
+        for step in range(3):
+            model.zero_grad()
+            state.set_loss_scale(scale := growth**step)
+            state.set_learning_rate_ratio(2.0)
+            (scale * loss_of(model, rank, step)).backward()
+            torch.optim.SGD(model.parameters(), lr=0.1 / scale).step()
+        state.close()
+        results.append(bits(model))
+    assert results[0] == results[1]
+
+
+def test_a_learning_rate_ratio_holds_when_the_loss_scale_grows_by_as_much():
+    successes(run_ranks(check_ratio_beside_scale, 2))

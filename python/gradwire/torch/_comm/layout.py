@@ -56,7 +56,12 @@ class Layout(NamedTuple):
         """Under which checkpoints hold the plan of "auto"."""
         if self.is_last is None:
             return repr((self.operation, self.bucket))
-        return repr(self).partition(", operation=")[0] + ")"
+        tensors = [f"BucketTensor(shape={t.shape}, group={t.group})" for t in self.tensors]
+        listed = ", ".join(tensors) + "," * (len(tensors) == 1)
+        return (
+            f"Layout(bucket={self.bucket}, dtype={self.dtype!r}, tensors=({listed}), "
+            f"is_last={self.is_last}, names={self.names})"
+        )
 
     @property
     def label(self) -> str:

@@ -45,7 +45,6 @@ class HookState(Reporting, Steering):
         self._handles: list[torch.utils.hooks.RemovableHandle] = []
         self._observed_bytes = 0
         self._is_closed = False
-        self._successor: HookState | None = None  # DDP's hook cannot be replaced
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Threads and connections cannot be copied: a copy or pickle is the ``state_dict``."""
@@ -134,8 +133,6 @@ class HookState(Reporting, Steering):
 
     def reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Take a bucket over; returns the future of its mean, which lies in the bucket's memory."""
-        if self._successor is not None:
-            return self._successor.reduce(bucket)
         session = self._session
         try:
             self._check_order(bucket)

@@ -89,8 +89,13 @@ class ShardedState(Reporting, Steering, Released):
             plans = json.loads(state.get("plans", "[]"))
             for session, plan in zip(self._sessions.values(), plans, strict=False):
                 session.tuner.resume(plan)
+        before = self._counters.state_dict()
         self._counters.load_state_dict(state["stats"])
-        load_hops(list(self._hops.values()), self.options, state)
+        try:
+            load_hops(list(self._hops.values()), self.options, state)
+        except GradwireError:
+            self._counters.load_state_dict(before)
+            raise
 
     def plan(self) -> dict[str, str]:
         """Return, by parameter name, the spec that a lossy method, rule or policy now gives it."""

@@ -89,9 +89,18 @@ class Session(PlainSession):
         return lossy
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if state.get("lossy") is not None:
-            self._group_by_node(node_size(state) is not None)
-        super().load_state_dict(state)
+        # Regrouping replaces members of these objects, which come back if the state is refused.
+        owners = [] if self.lossy is None else [self.lossy, self.lossy.means]
+        options, tuner, members = self.options, self.tuner, [vars(x).copy() for x in owners]
+        try:
+            if state.get("lossy") is not None:
+                self._group_by_node(node_size(state) is not None)
+            super().load_state_dict(state)
+        except BaseException:
+            self.options, self.tuner = options, tuner
+            for owner, own in zip(owners, members, strict=True):
+                vars(owner).update(own)
+            raise
 
     def _group_by_node(self, wanted: bool) -> None:
         """Keep the lossy state by node or by rank, unless the user has chosen."""
