@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 import gradwire
+from gradwire import _core
 from gradwire.torch._comm.link import LONG_S, MIB, measure_link, spare_threads
 from gradwire.torch._comm.nodes import detect_nodes
 from gradwire.torch._comm.peers import Peers
@@ -106,7 +106,7 @@ def _own_node(peers: Peers, device: torch.device, threads: int) -> Node:
         interface=peers.interface.interface,
         interface_reason=peers.interface.reason,
         device=torch.cuda.get_device_name(device) if device.type == "cuda" else device.type,
-        cores=os.cpu_count() or 1,
+        cores=_core.usable_cores(),
         coding_threads=threads,
         tcp={file.name: " ".join(file.read_text().split()) for file in files if file.exists()},
         versions={"gradwire": gradwire.__version__, "torch": str(torch.__version__)},
