@@ -43,9 +43,9 @@ def write(results: Results) -> str:
     return text
 
 
-def _change(row: Row, metric: str, digits: int) -> str:
-    if change := row.change(metric):
-        return f"{change[0]:+.{digits}f} ± {change[1]:.{digits}f}".removesuffix(" ± nan")
+def change(row: Row, metric: str, digits: int) -> str:
+    if found := row.change(metric):
+        return f"{found[0]:+.{digits}f} ± {found[1]:.{digits}f}".removesuffix(" ± nan")
     return ""
 
 
@@ -57,8 +57,8 @@ def _scores(rows: dict[str, Row]) -> str:
             [
                 f"`{spec}`",
                 ", ".join(scores),
-                _change(row, "accuracy", 2),
-                _change(row, "loss", 3),
+                change(row, "accuracy", 2),
+                change(row, "loss", 3),
                 f"{row.mean('steady_bytes'):,.0f}",
                 f"{row.mean('dense_bytes') / row.mean('steady_bytes'):.1f}",
                 f"{row.mean('dense_bytes') / row.mean('mean_bytes'):.1f}",

@@ -6,9 +6,11 @@ import math
 import statistics
 import time
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from gradwire.torch._loop.delay import restore_groups, split_groups
+from torch.overrides import TorchFunctionMode
 
 from bench.common.tasks import ConstantRateCnn, DictionaryGpt, FashionCnn, Task, WideGpt
 from bench.methods.baselines import TorchFp16, TorchPowerSgd
@@ -17,10 +19,30 @@ from bench.methods.finetuning import SubjectBert
 from bench.methods.papers import PaperDgc, PaperLgc
 from bench.methods.ranks import Dense, DenseShortMomentum, Gradwire, Shapes
 
+
+class MuonGpt(DictionaryGpt):
+    """Muon trains the matrices of the blocks, at the size of AdamW's steps, and AdamW the rest."""
+
+    title = "GPT under Muon"
+
+
+class _Widening(TorchFunctionMode):  # type: ignore[misc]
+    """Multiplies bfloat16 matrices in float32 and rounds the result, as a GPU does.
+
+    A CPU without bfloat16 instructions would otherwise spend most of a run in Muon.
+    """
+
+    def __torch_function__(self, call: Any, _: object, args: Any = (), kwargs: Any = None) -> Any:
+        if call.__name__ in ("matmul", "addmm") and args[0].dtype == torch.bfloat16:
+            return call(*(matrix.float() for matrix in args), **(kwargs or {})).bfloat16()
+        return call(*args, **(kwargs or {}))
+
+
 TASKS: dict[str, Task] = {
     "cnn": FashionCnn(),
     "cnn_constant": ConstantRateCnn(),
     "gpt": DictionaryGpt(),
+    "gpt_muon": MuonGpt(),
     "gpt_wide": WideGpt(),
     "bert": SubjectBert(),
 }
@@ -66,7 +88,11 @@ class Replica:
         self.shapes: Shapes = {name: tuple(p.shape) for name, p in named.items()}
         self.weights = torch.nn.utils.parameters_to_vector(named.values()).detach()
         torch.nn.utils.vector_to_parameters(self.weights, named.values())
-        self.optimizer = task.optimizer(named.values())
+        has_muon = isinstance(task, MuonGpt)
+        hidden = {n: p for n, p in named.items() if has_muon and "blocks." in n and p.dim() == 2}
+        self.optimizer = task.optimizer([p for name, p in named.items() if name not in hidden])
+        options = {"weight_decay": 0.01, "adjust_lr_fn": "match_rms_adamw"}
+        self._muon = torch.optim.Muon(hidden.values(), **options) if hidden else None
         self._named, self._max_norm = named, task.max_norm
 
     def step(self, gradient: torch.Tensor, rate: float, delays: dict[str, float]) -> None:
@@ -82,6 +108,10 @@ class Replica:
         # Without PyTorch's hooks, through which a real DDP hook in this process would interfere.
         type(self.optimizer).step.__wrapped__(self.optimizer)
         restore_groups(self.optimizer)
+        if self._muon is not None:
+            self._muon.param_groups[0]["lr"] = rate
+            with _Widening():
+                type(self._muon).step.__wrapped__(self._muon)
 
 
 def make_reducer(spec: str, shapes: Shapes, ranks: int) -> Dense:
