@@ -1,4 +1,4 @@
-"""Every use of PyTorch's private interfaces, and the differences between its versions."""
+"""Most uses of PyTorch's private interfaces, and the differences between its versions."""
 
 from __future__ import annotations
 
@@ -27,6 +27,16 @@ def has_version(needed: str) -> bool:
 def require_version(needed: str, feature: str) -> None:
     if not has_version(needed):
         raise ArgumentError(f"{feature} needs PyTorch {needed} or later, found {torch.__version__}")
+
+
+def require_members(owner: object, names: str, feature: str) -> None:
+    """Raise ArgumentError if a private interface has moved. Setting it would have no effect."""
+    for name in names.split():
+        if not hasattr(owner, name):
+            raise ArgumentError(
+                f"{feature} does not work with PyTorch {torch.__version__}, whose "
+                f"{type(owner).__name__} has no {name}; upgrade gradwire, or use PyTorch 2.13"
+            )
 
 
 # --- process groups -------------------------------------------------------------------------------
@@ -316,6 +326,8 @@ def fsdp1_modules(model: Any) -> list[Any]:
 
 
 def fsdp1_has_hook(module: Any) -> bool:
+    names = "_comm_hook _comm_hook_state _gradient_predivide_factor _gradient_postdivide_factor"
+    require_members(module, names, "attach with FSDP1")
     return module._comm_hook is not None
 
 
@@ -333,6 +345,16 @@ def fsdp1_divide_factors(module: Any) -> tuple[float, float]:
 
 
 # --- FSDP2 ----------------------------------------------------------------------------------------
+
+
+_FSDP2 = "attach with fully_shard (FSDP2)"
+_FSDP2_GROUP_MEMBERS = (
+    "_all_gather_comm _reduce_scatter_comm _all_reduce_hook post_backward finalize_backward "
+    "fsdp_params mesh_info post_forward_mesh_info reduce_grads all_reduce_grads"
+)
+_FSDP2_PARAMETER_MEMBERS = (
+    "sharded_param sharded_state padded_sharded_param_size unsharded_accumulated_grad _module_info"
+)
 
 
 class Fsdp2Comms(NamedTuple):
@@ -381,8 +403,17 @@ def is_sharded(model: Any) -> bool:
 def fsdp2_parameter_groups(module: Any) -> list[Any]:
     state = module._get_fsdp_state()
     if hasattr(state, "_fsdp_param_groups"):  # since 2.12
-        return list(state._fsdp_param_groups)
-    return [state._fsdp_param_group] if state._fsdp_param_group else []
+        parts = list(state._fsdp_param_groups)
+    else:
+        require_members(state, "_fsdp_param_group", _FSDP2)
+        parts = [state._fsdp_param_group] if state._fsdp_param_group else []
+    for part in parts:
+        require_members(part, _FSDP2_GROUP_MEMBERS, _FSDP2)
+        if not hasattr(part.mesh_info, "replicate_process_group"):
+            require_members(part.mesh_info, "shard_process_group", _FSDP2)
+        for record in part.fsdp_params:
+            require_members(record, _FSDP2_PARAMETER_MEMBERS, _FSDP2)
+    return parts
 
 
 def fsdp2_parameter(record: Any) -> torch.Tensor:

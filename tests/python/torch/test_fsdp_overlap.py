@@ -6,8 +6,9 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from gradwire import GradwireError
+from gradwire import ArgumentError, GradwireError
 from gradwire.torch import attach
+from gradwire.torch._fsdp import overlap
 from ranks import run_ranks, successes
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
@@ -197,6 +198,21 @@ def check_unequal_replicas(rank, world):
 def test_no_rank_waits_where_plain_hsdp_does_not():
     weights = successes(run_ranks(check_unequal_replicas, 4))
     assert weights[:2] == weights[2:]
+
+
+def check_newer_pytorch(rank, world):
+    mesh, expected = mesh_of(2), read_early(mesh_of(2), "to_local", None)
+    torch.__version__ = type(torch.__version__)("2.99.0")
+    overlap.Overlap.add = None
+    assert read_early(mesh, "to_local", "lossless") == expected
+    model = sharded(mesh)
+    del model[1]._get_fsdp_state()._fsdp_param_group._reduce_scatter_comm
+    with pytest.raises(ArgumentError, match=r"2\.99\.0, whose \w+ has no _reduce_scatter_comm"):
+        attach(model, "lossless")
+
+
+def test_an_unknown_pytorch_gets_no_overlap_and_an_error_if_its_interfaces_have_moved():
+    successes(run_ranks(check_newer_pytorch, 2))
 
 
 def check_diverging(rank, world):
