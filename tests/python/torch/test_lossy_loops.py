@@ -196,8 +196,10 @@ def check_momentum_sgd(rank, world):
         found = fit(rank, "dgc(keep=0.1)", sgd(momentum=0.5), dtype=dtype)
         wanted = fit(rank, "dgc(keep=0.1,momentum=0.5)", sgd(), dtype=dtype)
         assert_close(found, wanted, rtol=0, atol=0)
-    with unittest.TestCase().assertNoLogs("gradwire", "WARNING"):
+    case = unittest.TestCase()
+    with (case.assertNoLogs if rank else case.assertLogs)("gradwire", "WARNING") as logs:
         wide = [fit(rank, spec, sgd(momentum=0.9), dtype=torch.float64) for spec in ("dgc", None)]
+    assert rank or ["does not apply to float64" in line for line in logs.output] == [True]
     assert_close(*wide)
 
     # The authors' weight decay: dense, after the exchange, with a momentum of its own.
@@ -233,7 +235,7 @@ def check_other_optimizers(rank, world):
         attach(model, "dgc")
         masters = AdamW(copy.deepcopy(model.module).parameters())
         train(model, rank, range(10), plain=True, optimizer=masters)
-    assert rank or ("get no momentum" in logs.output[0] and "applied twice" in logs.output[1])
+    assert rank or ("get no momentum" in logs.output[1] and "applied twice" in logs.output[2])
 
 
 def test_dgc_leaves_momentum_to_other_optimizers_and_says_so():

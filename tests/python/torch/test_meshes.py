@@ -21,12 +21,15 @@ def shard(module, mesh):
     return dist.fsdp.fully_shard(module, mesh=mesh)
 
 
-def train(model, optimizer, steps, seed):
+def train(model, optimizer, steps, seed, spike=None):
+    """spike: a step whose gradients are a hundred times as large, and are clipped."""
     generator = torch.Generator().manual_seed(seed)
-    for _ in range(steps):
+    for step in range(steps):
         optimizer.zero_grad()
         x = torch.randn(8, 64, generator=generator)
-        (model(x) - x).square().mean().backward()
+        (model(x) - x).square().mean().mul(100 if step == spike else 1).backward()
+        for parameter in model.parameters() if step == spike else ():
+            parameter.grad.div_(100)
         optimizer.step()
 
 
@@ -117,7 +120,7 @@ def check_copies(rank, world):
             model = tensor_parallel(mesh)
             optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
             state = attach(model, spec, optimizer=optimizer)
-            train(model, optimizer, 2, rank // 2)
+            train(model, optimizer, 6, rank // 2, spike=3)
             state.close()
             copies += [p.to_local().tolist() for p in model[2:].parameters()]
         assert "drift apart" not in warnings() or shape[0] == 1

@@ -57,8 +57,9 @@ class Layouts:
                 )
             layout = layout._replace(names=tuple(map(self._names.of, parameters)))
         elif options.spec.is_lossy or options.spec.bits:
-            kind = "complex" if is_exchanged(buffer) and not is_real else dtype
-            self._session.warn_of_uncoded(kind if buffer.layout == torch.strided else "sparse")
+            dtypes = {dtype_name(p.dtype) for p in self._names.parameters().values()}
+            if dtypes.isdisjoint(CODED):
+                self._session.warn_of_uncoded(" and ".join(sorted(dtypes)))
         if seen is not None and seen.layout != layout:
             self._session.forget(seen.layout)
         self._seen[index] = _Seen(facts, [weakref.ref(p) for p in parameters], layout)

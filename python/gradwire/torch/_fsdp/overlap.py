@@ -68,7 +68,8 @@ class Overlap:
             self._queue.append(reduction)
             for gradient, _ in reduction.targets:
                 setattr(gradient, _COMPLETE, complete)
-                gradient.__class__ = _incomplete(type(gradient))
+                base: type = type(gradient)
+                gradient.__class__ = _incomplete(base)
 
     def advance(self) -> None:
         """Call it before a reduction: it frees the memory of earlier ones."""

@@ -6,6 +6,7 @@ import contextlib
 import math
 from collections.abc import Iterator
 from functools import partial
+from typing import Any
 
 import torch
 
@@ -66,7 +67,7 @@ class BlockwiseSession(PlainSession):
         divisor = average(self.maximum).divisor if callable(average) else self.world
         # The noise depends on neither the group nor a tensor's place, so that the copies that
         # tensor parallelism keeps of a parameter are rounded alike.
-        noise = {"seed": (self.counters.read().steps, 0), "names": layout.names}
+        noise: dict[str, Any] = {"seed": (self.counters.read().steps, 0), "names": layout.names}
         if layout.operation == ALL_REDUCE:
             output, phases = tensor, 2
             reduce = partial(self._blockwise.all_reduce, tensor, **noise)

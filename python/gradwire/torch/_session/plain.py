@@ -170,7 +170,7 @@ class PlainSession(Reporting):
         self.tuner.resume(state)
 
     def warn_of_uncoded(self, kind: str) -> None:
-        """Say once that the lossy spec does not apply to gradients of some dtype or layout."""
+        """Say once that the lossy spec does not apply to gradients of some dtype."""
         if self.rank == 0 and kind not in self._uncoded:
             _logger.warning(
                 "%s does not apply to %s gradients; they are sent without loss",
