@@ -183,6 +183,11 @@ class LossyReducer:
                 "LBFGS estimates curvature from differences of gradients, which lossy compression "
                 "distorts, so it may not converge; use the spec 'lossless'"
             )
+        if "Muon" in type(optimizer).__name__ and any(held_by(optimizer, self.names)):
+            self.means.warn(
+                "lossy methods cost more accuracy under Muon than under AdamW, and powersgd the "
+                "least; compare with a lossless run"
+            )
         if self._has_momentum:
             self._momentum.before_step(optimizer)
 
