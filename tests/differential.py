@@ -12,6 +12,7 @@ import argparse
 import contextlib
 import itertools
 import random
+import re
 import sys
 import time
 import warnings
@@ -28,6 +29,7 @@ from torch.utils.checkpoint import checkpoint
 WORLD, WIDTH = 4, 12
 TIMEOUT_S = 60
 MESHES = [(4,), (2, 2), (2, 2), (4, 1), (1, 4)]
+_INVALID = re.compile(r"seed (\d+), with plain PyTorch")
 
 
 class SimulatedError(Exception):
@@ -327,7 +329,10 @@ def main():
     args = parser.parse_args()
     deadline, has_failed = time.monotonic() + 60 * args.minutes, False
     for first in itertools.count(args.first, args.count):
-        faults = faults_of(range(first, first + args.count), args.timeout)
+        seeds = list(range(first, first + args.count))
+        while found := _INVALID.search(" ".join(faults := faults_of(seeds, args.timeout))):
+            print(f"seed {found[1]} is left out: plain PyTorch cannot run it")
+            seeds.remove(int(found[1]))
         print(f"seeds {first} to {first + args.count - 1}:", *faults or ["equal"], sep="\n  ")
         has_failed |= bool(faults)
         if time.monotonic() >= deadline:

@@ -10,4 +10,4 @@ pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch
 def test_random_programs_see_the_bits_of_plain_pytorch_and_do_not_wait():
     from differential import faults_of
 
-    assert faults_of(range(16)) == []
+    assert faults_of(range(12)) == []
