@@ -1,7 +1,5 @@
 """Members of the states that gradwire itself no longer calls keep their released meaning."""
 
-import time
-
 import pytest
 import torch
 import torch.distributed as dist
@@ -23,8 +21,8 @@ def check_hook_state(rank, world):
     if rank == 0:  # at the end of its backward pass, before DDP waits
         engine = torch.autograd.Variable._execution_engine
         loss.register_hook(lambda _: engine.queue_callback(look))
-    while rank and not store.check(["looked"]):
-        time.sleep(0.01)
+    else:
+        store.wait(["looked"])
     loss.backward()
     state.error = None
     dist.barrier()
