@@ -1,4 +1,4 @@
-"""Every use of PyTorch's private interfaces, and the differences between its versions."""
+"""Most uses of PyTorch's private interfaces, and the differences between its versions."""
 
 from __future__ import annotations
 
@@ -27,6 +27,16 @@ def has_version(needed: str) -> bool:
 def require_version(needed: str, feature: str) -> None:
     if not has_version(needed):
         raise ArgumentError(f"{feature} needs PyTorch {needed} or later, found {torch.__version__}")
+
+
+def require_members(owner: object, names: str, feature: str) -> None:
+    """Raise ArgumentError if a private interface has moved. Setting it would have no effect."""
+    for name in names.split():
+        if not hasattr(owner, name):
+            raise ArgumentError(
+                f"{feature} does not work with PyTorch {torch.__version__}, whose "
+                f"{type(owner).__name__} has no {name}; upgrade gradwire, or use PyTorch 2.13"
+            )
 
 
 # --- process groups -------------------------------------------------------------------------------
@@ -72,7 +82,7 @@ def gloo_backend(
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
-def set_gloo_timeout(backend: dist.ProcessGroupGloo, timeout: timedelta) -> None:
+def set_backend_timeout(backend: Any, timeout: timedelta) -> None:
     with contextlib.suppress(AttributeError):  # versions that cannot change a group's either
         backend._set_default_timeout(timeout)
 
@@ -87,6 +97,11 @@ def reduce_scatter(output: Any, source: Any, group: Any, op: Any) -> None:
     # PyTorch 2.13 deprecates the second name.
     scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
     scatter(output, source, op=op, group=group)
+
+
+def all_reduce(tensor: Any, _: Any, group: Any, op: Any) -> None:
+    """With the arguments of ``reduce_scatter``."""
+    dist.all_reduce(tensor, op, group)
 
 
 def premultiplier(op: Any) -> Any:
@@ -127,7 +142,7 @@ def has_device_backend(group: dist.ProcessGroup, device: torch.device) -> bool:
         backends = dict(pair.split(":") for pair in dist.get_backend_config(group).split(","))
     except ValueError:  # a group that PyTorch has not created
         return False
-    return str(backends.get(device.type)).endswith("ccl")
+    return "ccl" in backends.get(device.type, "")  # also "nccl2" and "nccl-lazy"
 
 
 def group_like(
@@ -173,8 +188,16 @@ def after_backward(callback: Callable[[], None]) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
-def is_in_autograd_node() -> bool:
-    return torch._C._current_autograd_node() is not None
+def after_outermost_backward(callback: Callable[[], None]) -> None:
+    """Reentrant checkpointing runs whole backward passes inside a node of another one."""
+
+    def at_end() -> None:
+        if (node := torch._C._current_autograd_node()) is None:
+            callback()
+        else:
+            node.register_hook(lambda *_: after_outermost_backward(callback))
+
+    after_backward(at_end)
 
 
 def version_counter(tensor: Any) -> int:
@@ -190,6 +213,12 @@ def has_streams(tensor: torch.Tensor) -> bool:
     if tensor.is_cpu or tensor.layout != torch.strided or not tensor.numel():
         return False
     return (device := accelerator()) is not None and device.type == tensor.device.type
+
+
+def is_capturing(tensor: torch.Tensor) -> bool:
+    """Tell whether work on a tensor is being recorded in a CUDA graph or the like."""
+    module = getattr(torch, tensor.device.type, None)
+    return bool(getattr(module, "is_current_stream_capturing", bool)())
 
 
 def copy_of(stream: torch.Stream) -> torch.Stream:
@@ -297,6 +326,8 @@ def fsdp1_modules(model: Any) -> list[Any]:
 
 
 def fsdp1_has_hook(module: Any) -> bool:
+    names = "_comm_hook _comm_hook_state _gradient_predivide_factor _gradient_postdivide_factor"
+    require_members(module, names, "attach with FSDP1")
     return module._comm_hook is not None
 
 
@@ -314,6 +345,16 @@ def fsdp1_divide_factors(module: Any) -> tuple[float, float]:
 
 
 # --- FSDP2 ----------------------------------------------------------------------------------------
+
+
+_FSDP2 = "attach with fully_shard (FSDP2)"
+_FSDP2_GROUP_MEMBERS = (
+    "_all_gather_comm _reduce_scatter_comm _all_reduce_hook post_backward finalize_backward "
+    "fsdp_params mesh_info post_forward_mesh_info reduce_grads all_reduce_grads"
+)
+_FSDP2_PARAMETER_MEMBERS = (
+    "sharded_param sharded_state padded_sharded_param_size unsharded_accumulated_grad _module_info"
+)
 
 
 class Fsdp2Comms(NamedTuple):
@@ -362,8 +403,24 @@ def is_sharded(model: Any) -> bool:
 def fsdp2_parameter_groups(module: Any) -> list[Any]:
     state = module._get_fsdp_state()
     if hasattr(state, "_fsdp_param_groups"):  # since 2.12
-        return list(state._fsdp_param_groups)
-    return [state._fsdp_param_group] if state._fsdp_param_group else []
+        parts = list(state._fsdp_param_groups)
+    else:
+        require_members(state, "_fsdp_param_group", _FSDP2)
+        parts = [state._fsdp_param_group] if state._fsdp_param_group else []
+    for part in parts:
+        require_members(part, _FSDP2_GROUP_MEMBERS, _FSDP2)
+        if not hasattr(part.mesh_info, "replicate_process_group"):
+            require_members(part.mesh_info, "shard_process_group", _FSDP2)
+        for record in part.fsdp_params:
+            require_members(record, _FSDP2_PARAMETER_MEMBERS, _FSDP2)
+    return parts
+
+
+def fsdp2_parameter(record: Any) -> torch.Tensor:
+    """The sharded parameter. FSDP2 notices only in its first pass that it has been replaced."""
+    if record.sharded_state.name != "SHARDED":
+        return record.sharded_param
+    return getattr(record._module_info.module, record._module_info.param_name, record.sharded_param)
 
 
 def fsdp2_process_groups(part: Any) -> tuple[Any, Any, Any]:
@@ -373,6 +430,11 @@ def fsdp2_process_groups(part: Any) -> tuple[Any, Any, Any]:
         getattr(part.post_forward_mesh_info, "shard_process_group", None),
         getattr(part.mesh_info, "replicate_process_group", None),
     )
+
+
+def fsdp2_model_placements(part: Any, parameter: Any) -> Sequence[Any]:
+    """A parameter's placements in the dimensions of tensor or expert parallelism."""
+    return tuple(parameter.placements[part.mesh_info.mesh.ndim :])
 
 
 def fsdp2_reduced_parameters(part: Any) -> list[Any]:
@@ -392,7 +454,9 @@ def fsdp2_reduced_parameters(part: Any) -> list[Any]:
 
 def fsdp2_reads_early(part: Any) -> bool:
     """Tell whether FSDP2 hands a result to a hook or copies it before the backward pass ends."""
-    return not has_version("2.13") or any(
+    # Overlap repeats what FSDP2 does with a result, so it is limited to the tested versions.
+    is_known = has_version("2.13") and not has_version("2.15")
+    return not is_known or any(
         p.offload_to_cpu or p.sharded_param._post_accumulate_grad_hooks for p in part.fsdp_params
     )
 
@@ -410,10 +474,6 @@ def fsdp2_divisor(part: Any, dtype: torch.dtype) -> float | None:
     factors = _fsdp_collectives._get_gradient_divide_factors(shards, replicas, dtype, *options)
     divisor: float | None = factors[1]
     return divisor
-
-
-def has_backward_hooks(model: torch.nn.Module) -> bool:
-    return any(module._backward_hooks or module._backward_pre_hooks for module in model.modules())
 
 
 def fsdp2_comms(part: Any) -> Fsdp2Comms:

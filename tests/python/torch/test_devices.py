@@ -7,7 +7,9 @@ of all threads but the one whose job that is.
 import copy
 import os
 import time
+from datetime import timedelta
 from functools import partial
+from unittest import mock
 
 import pytest
 
@@ -389,13 +391,24 @@ def test_auto_times_a_sharded_model_without_synchronizing_the_device():
 def threads(rank, world, device):
     gloo = begin(range(world))
     os.environ.pop("LOCAL_WORLD_SIZE", None)
-    os.cpu_count, os.sched_getaffinity = lambda: 12, lambda _: range(12)
+    gradwire._core.usable_cores, os.sched_getaffinity = lambda: 12, lambda _: range(12)
     torch.get_num_threads = lambda: 6  # as Lightning sets it
     return [attach(replicated(*at), "lossless").options.threads for at in [(device,), (CPU, gloo)]]
 
 
 def test_a_rank_on_a_device_codes_on_its_share_of_the_cores():
     assert accelerator.run(threads, 2) == [[6, 1]] * 2
+
+
+@pytest.mark.parametrize(
+    ("usable", "own", "launcher", "share"), [(16, 16, 16, 4), (8, 128, 128, 2), (16, 16, 128, 16)]
+)
+def test_ranks_divide_a_shared_mask_or_quota_but_not_their_own_mask(
+    monkeypatch, usable, own, launcher, share
+):
+    monkeypatch.setattr(gradwire._core, "usable_cores", lambda: usable)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(launcher if pid else own))
+    assert link._share_of_cores(4) == share
 
 
 def collectives(group, device):
@@ -437,3 +450,102 @@ def backend(rank, world, device):
 
 def test_the_backend_takes_device_tensors():
     accelerator.run(backend, 2)
+
+
+def old_pytorch(rank, world, device):
+    gloo = begin(range(world))
+    torch.__version__ = type(torch.__version__)("2.6.0")
+    simulation.set_lag(kernel_s=1e-4, collective_s=1e-2)
+    for spec in ("none", "bf16", "auto", "lossless", "blockwise"):
+        results = []
+        for place in [(device,), (CPU, gloo)]:
+            state = attach(model := replicated(*place), spec)
+            results.append(train(model, steps=range(3))[0])
+            state.close()
+        assert results[0] == results[1], spec
+    # Those versions cannot set a thread's device, so a copy there may open a context.
+    assert not [fault for fault in simulation.take_faults() if "a context on" not in fault]
+
+
+@accelerator.simulated_only
+def test_ddp_waits_for_its_all_reduce_before_pytorch_2_7():
+    accelerator.run(old_pytorch, 2)
+
+
+def backend_meshes(rank, world, device):
+    from torch.distributed import _functional_collectives as functional
+    from torch.distributed.tensor import DTensor, Shard
+
+    store = dist.PrefixStore("backend", dist.distributed_c10d._get_default_store())
+    dist.barrier()
+    dist.destroy_process_group()
+    gradwire.torch.register_backend()
+    dist.init_process_group("gradwire", store=store, rank=rank, world_size=world, device_id=device)
+    mesh = dist.init_device_mesh(device.type, (1, world), mesh_dim_names=("one", "all"))["all"]
+    group, own = mesh.get_group(), torch.full([3], rank + 1.0).to(device)
+    assert DTensor.from_local(own, mesh, [Shard(0)]).full_tensor().tolist() == [1] * 3 + [2] * 3
+    sums = functional.all_reduce_coalesced([own, own * 2], "sum", group)
+    assert [total.tolist() for total in sums] == [[3] * 3, [6] * 3]
+    assert gradwire.torch.stats(group).plain_bytes
+    with pytest.raises(gradwire.ArgumentError, match="cannot be split"):
+        group.split_group([0])
+
+
+def test_meshes_inherit_the_backend_and_gather_small_device_tensors():
+    accelerator.run(backend_meshes, 2)
+
+
+def node_group(rank, world, device):
+    begin(TWO_BY_TWO)
+    group = dist.new_group(timeout=timedelta(seconds=100))
+    model = replicated(device, group)
+    simulation.take_collectives()
+    state = attach(model, "auto")
+    assert [call for call in simulation.take_collectives() if call.ranks == 2]
+    state.close()
+
+    state = attach(model, "lossless")
+    group.set_timeout(timedelta(seconds=150))
+    train(model, steps=range(1))
+    shares = state._session._shares
+    assert shares._backend.options._timeout == timedelta(seconds=150)
+    dist.barrier()
+    shares._backend = backend = mock.Mock()
+    try:
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        state.close()
+    assert (backend.abort.call_count, backend.shutdown.call_count) == (1, 0)
+
+
+@accelerator.simulated_only
+def test_the_group_of_a_node_is_made_in_attach_follows_the_time_out_and_can_be_left_alone():
+    accelerator.run(node_group, 4)
+
+
+def two_devices(rank, world, device):
+    simulation.set_lag(kernel_s=1e-2)
+    other, stage = torch.device(device.type, 0), staging.Staging(lambda job: job())
+    for place in (device, other):
+        tensor = torch.ones(100, device=place)
+        host, copied = stage.fetch(tensor, slice(None))
+        if place == device:
+            copied.synchronize()
+            stage.give_back(host, slice(None), tensor)
+    assert not [fault for fault in simulation.take_faults() if "a context on" not in fault]
+
+
+@accelerator.simulated_only
+def test_a_device_does_not_overwrite_pinned_memory_that_another_still_reads():
+    accelerator.run(two_devices, 1)
+
+
+def capture(rank, world, device):
+    attach(model := replicated(device), "blockwise")
+    getattr(torch, device.type).is_current_stream_capturing = lambda: True
+    with pytest.raises(gradwire.ArgumentError, match="cannot be captured"):
+        model(0).backward()
+
+
+def test_blockwise_refuses_to_be_captured_in_a_graph():
+    accelerator.run(capture, 2)

@@ -56,10 +56,17 @@ class Layout(NamedTuple):
         """Under which checkpoints hold the plan of "auto"."""
         if self.is_last is None:
             return repr((self.operation, self.bucket))
-        return repr(self).partition(", operation=")[0] + ")"
+        tensors = [f"BucketTensor(shape={t.shape}, group={t.group})" for t in self.tensors]
+        listed = ", ".join(tensors) + "," * (len(tensors) == 1)
+        return (
+            f"Layout(bucket={self.bucket}, dtype={self.dtype!r}, tensors=({listed}), "
+            f"is_last={self.is_last}, names={self.names})"
+        )
 
-    def where(self, step: int) -> str:
-        return f"step {step}, {self.operation if self.is_last is None else 'bucket'} {self.bucket}"
+    @property
+    def label(self) -> str:
+        """How errors name it."""
+        return f"{self.operation if self.is_last is None else 'bucket'} {self.bucket}"
 
     def lines(self) -> list[str]:
         """What ranks compare, in words for who reads of a difference."""

@@ -45,7 +45,6 @@ class HookState(Reporting, Steering):
         self._handles: list[torch.utils.hooks.RemovableHandle] = []
         self._observed_bytes = 0
         self._is_closed = False
-        self._successor: HookState | None = None  # DDP's hook cannot be replaced
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Threads and connections cannot be copied: a copy or pickle is the ``state_dict``."""
@@ -55,8 +54,25 @@ class HookState(Reporting, Steering):
 
     @property
     def error(self) -> GradwireError | None:
-        """The failure because of which further steps raise, or None."""
+        """The failure because of which further steps raise, or None.
+
+        Assigning None is ``reset()``; assigning an error ends the exchanges on all ranks.
+        """
         return self._session.error
+
+    @error.setter
+    def error(self, error: GradwireError | None) -> None:
+        if error is None:
+            self.reset()
+        else:
+            self._session.abort(error)
+
+    def check_open_futures(self) -> bool:
+        """Fail the futures that are overdue, and tell whether any was still open.
+
+        A thread of the hook does this regularly, so a script need not.
+        """
+        return self._session.check_open()
 
     def stats(self) -> Stats:
         """Return the totals of this rank so far."""
@@ -105,6 +121,7 @@ class HookState(Reporting, Steering):
         """Release the threads, buffers and connections. Backward passes raise until ``attach``.
 
         ``stats`` and ``state_dict`` keep working, and the user's process group is left alone.
+        Call it on all ranks, unless this one is handling an exception.
         """
         self._is_closed = True
         self._session.close()
@@ -116,8 +133,6 @@ class HookState(Reporting, Steering):
 
     def reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Take a bucket over; returns the future of its mean, which lies in the bucket's memory."""
-        if self._successor is not None:
-            return self._successor.reduce(bucket)
         session = self._session
         try:
             self._check_order(bucket)

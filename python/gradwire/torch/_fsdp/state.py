@@ -5,11 +5,10 @@ from __future__ import annotations
 import contextlib
 import json
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError
@@ -22,6 +21,7 @@ from gradwire.torch._config.support import check_support
 from gradwire.torch._fsdp.checkpoint import load_hops, save_hops
 from gradwire.torch._fsdp.lossy import LossyHop
 from gradwire.torch._fsdp.overlap import Overlap, Pending
+from gradwire.torch._fsdp.released import Released
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.joining import Wishes, open_session, options_of
 from gradwire.torch._session.plain import PlainSession
@@ -33,25 +33,25 @@ Ranks = tuple[int, ...]
 Plain = Callable[..., Any]  #: the uncompressed collective: (output, source, group[, op])
 
 
-class ShardedState(Reporting, Steering):
+class ShardedState(Reporting, Steering, Released):
     """The communication state of an FSDP model, as returned by ``attach``.
 
     ``error`` is the failure that every further pass raises, or None.
     """
 
     def __init__(
-        self, kind: str, wishes: Wishes, groups: Iterable[Any], check: Callable[[], None]
+        self, kind: str, wishes: Wishes, groups: Iterable[Any], check: Callable[[Options], None]
     ) -> None:
         self.error: GradwireError | None = None
         self._counters = Counters()
         self._sessions: dict[Ranks, PlainSession] = {}
         self._first: PlainSession | None = None
         self._hops: dict[Ranks, LossyHop] = {}
-        self._overlap = Overlap()
+        self._overlap = Overlap(self._wait)
         self._detachers: list[Callable[[], object]] = []  # which must not keep the model alive
         self._is_closed = False
         self._has_reduced = False
-        self._is_watched = False  # by backward hooks, which may read gradients early
+        self._active: set[Ranks] = set()  # the groups that have communicated in this pass
         try:
             self.options = self._connect(kind, wishes, groups, check)
         except BaseException:
@@ -89,8 +89,13 @@ class ShardedState(Reporting, Steering):
             plans = json.loads(state.get("plans", "[]"))
             for session, plan in zip(self._sessions.values(), plans, strict=False):
                 session.tuner.resume(plan)
+        before = self._counters.state_dict()
         self._counters.load_state_dict(state["stats"])
-        load_hops(list(self._hops.values()), self.options, state)
+        try:
+            load_hops(list(self._hops.values()), self.options, state)
+        except GradwireError:
+            self._counters.load_state_dict(before)
+            raise
 
     def plan(self) -> dict[str, str]:
         """Return, by parameter name, the spec that a lossy method, rule or policy now gives it."""
@@ -107,6 +112,8 @@ class ShardedState(Reporting, Steering):
         The model then uses PyTorch's own collectives, and can be attached again.
         """
         self._is_closed = True
+        with contextlib.suppress(GradwireError):  # a pass may have ended with an exception
+            self._overlap.finish()
         while self._detachers:
             self._detachers.pop()()
         while self._sessions:
@@ -126,6 +133,8 @@ class ShardedState(Reporting, Steering):
     ) -> Any:
         """Start an all-gather. FSDP waits only when it needs the result, so prefetches overlap."""
         session = self._session_for(group, layout, source)
+        if _compat.backward_pass_id() is not None:
+            self._active.add(ranks_of(group))
         if session is None:
             with self._bypassing(group, layout, source):
                 return plain(output, source, group)
@@ -139,6 +148,8 @@ class ShardedState(Reporting, Steering):
     ) -> Pending | None:
         """Start a reduction; None if the user's own collective has made it."""
         session = self._session_for(group, layout, source)
+        self._active.add(ranks_of(group))
+        self._has_reduced = True
         # Gloo has no PREMUL_SUM, and a script must also run with compression turned off.
         if op == dist.ReduceOp.PREMUL_SUM and (session is not None or source.is_cpu):
             source.mul_(_compat.premultiplier(op))
@@ -149,16 +160,12 @@ class ShardedState(Reporting, Steering):
             plain(output, source, group, op)
         return None
 
-    def _crosses_nodes(self, group: Any) -> bool:
-        session = self._sessions.get(ranks_of(group))
-        return isinstance(session, Session) and session.peers.nodes.count > 1
-
     def _wait(self, pending: Pending | None) -> None:
         if pending is not None:
             with self._failing_together():
                 pending.session.wait(pending.transfer)
 
-    def _begin_reduction(self, lossy_ranks: Ranks, names: list[str]) -> None:
+    def _begin_reduction(self, lossy_ranks: Ranks, names: Sequence[str]) -> None:
         """names: that are about to take the lossy hop, if there is one."""
         with self._failing_together():
             self._overlap.advance()
@@ -169,44 +176,51 @@ class ShardedState(Reporting, Steering):
 
     def _end_reduction(self) -> None:
         self._has_reduced = True
-        if _compat.backward_pass_id() is not None:
-            _compat.after_backward(self._end_pass)
-            return
-        with self._failing_together():  # pipeline schedules reduce after the backward pass
-            self._commit()
-            self._settle()
+        if _compat.backward_pass_id() is not None:  # pipeline schedules reduce outside of one
+            _compat.after_outermost_backward(self._end_pass)
 
     def _end_pass(self) -> None:
-        """Raise unless all ranks have decoded everything, and count a step if there was one."""
+        """Complete the gradients, and raise unless all ranks have decoded theirs.
+
+        It waits only for groups with which FSDP has communicated in this pass. The others need not
+        be at the same point, as the replicas that accumulate other numbers of micro-batches.
+        """
+        if not self._has_reduced:
+            return
+        self._has_reduced = False
         with self._failing_together():
-            self._overlap.finish()
-            # Reentrant checkpointing runs whole passes inside a node of the outer backward pass.
-            if not self._has_reduced or _compat.is_in_autograd_node():
-                self._settle()
-                return
-            self._has_reduced = False
             self._commit()
-            for ranks, session in self._sessions.items():
+            sessions, self._active = self._active_sessions(), set()
+            for ranks, session in sessions.items():
                 if ranks not in self._hops:
                     session.wait(session.end_step())
-            self._settle()
+            for session in sessions.values():
+                session.settle()
         self._counters.add_step()
 
     def _commit(self) -> None:
         self._overlap.finish()
         for hop in self._hops.values():
             if hop.names and self._sessions:
-                hop.commit([s for s in self._sessions.values() if s is not hop.session])
+                hop.commit([s for s in self._active_sessions().values() if s is not hop.session])
+
+    def _active_sessions(self) -> dict[Ranks, PlainSession]:
+        """In the same order on all ranks."""
+        return {ranks: s for ranks, s in self._sessions.items() if ranks in self._active}
 
     def _connect(
-        self, kind: str, wishes: Wishes, groups: Iterable[Any], check_model: Callable[[], None]
+        self,
+        kind: str,
+        wishes: Wishes,
+        groups: Iterable[Any],
+        check_model: Callable[[Options], None],
     ) -> Options:
         refusal: ArgumentError | None = None
 
         def check(options: Options) -> None:
             if refusal is not None:
                 raise refusal
-            check_model()
+            check_model(options)
             check_support(options.spec, kind, options.rules.specs())
 
         distinct = {ranks_of(g): g for g in groups if g is not None and g.size() > 1}
@@ -258,11 +272,8 @@ class ShardedState(Reporting, Steering):
             self.error = error
             for session in self._sessions.values():
                 session.abort(error)
+            self._overlap.discard()
             raise
-
-    def _settle(self) -> None:
-        for session in self._sessions.values():
-            session.settle()
 
 
 class _Work(dist.Work):  # type: ignore[misc]
@@ -273,10 +284,6 @@ class _Work(dist.Work):  # type: ignore[misc]
     def wait(self, timeout: Any = None) -> bool:
         self._finish()
         return True
-
-
-def plain_all_reduce(tensor: torch.Tensor, _: torch.Tensor, group: Any, op: Any) -> None:
-    dist.all_reduce(tensor, op, group)
 
 
 def _is_average(op: Any) -> bool:

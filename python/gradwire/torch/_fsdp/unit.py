@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeAlias
@@ -11,6 +12,7 @@ from typing import Any, TypeAlias
 import torch
 import torch.distributed as dist
 
+from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._comm.layout import (
     ALL_GATHER,
@@ -21,8 +23,8 @@ from gradwire.torch._comm.layout import (
     fill_bucket,
 )
 from gradwire.torch._config.names import Names
-from gradwire.torch._fsdp.overlap import Pending, Reduction
-from gradwire.torch._fsdp.state import ShardedState, plain_all_reduce, ranks_of
+from gradwire.torch._fsdp.overlap import Reduction
+from gradwire.torch._fsdp.state import ShardedState, ranks_of
 
 _logger = logging.getLogger("gradwire.torch")
 Group: TypeAlias = dist.ProcessGroup
@@ -41,24 +43,26 @@ class Unit:
         part: Any,
         number: int,
         replicate_group: Group | None,
-        names: Names,
+        names: Names | None,
     ) -> None:
-        """names: empty unless the spec is lossy."""
+        """names: None unless this parameter group's last hop is lossy."""
         self._state, self._part, self._number = state, part, number
         self._replicate_group = replicate_group
         # Keyed by FSDP's own objects, since load_state_dict and to_empty replace parameters.
-        self._rules = {p: state.options.rules.group_of(p.sharded_param) for p in part.fsdp_params}
-        self.names = {p: name for p in part.fsdp_params if (name := names.get(p.sharded_param))}
+        own = {p: _compat.fsdp2_parameter(p) for p in part.fsdp_params}
+        self._rules = {p: state.options.rules.group_of(tensor) for p, tensor in own.items()}
+        self.names = {p: name for p in own if names is not None and (name := names.get(own[p]))}
         shards, _, self._mesh_replicas = _compat.fsdp2_process_groups(part)
         replicas = replicas_of(part, replicate_group)
         self.scatters, last = replicas is None, shards if replicas is None else replicas
-        is_lossy = self.names and last is not None and last.size() > 1
+        is_lossy = names is not None and last is not None and last.size() > 1
         self.lossy_ranks = ranks_of(last) if is_lossy else ()  #: of the hop that is lossy
         # Of the reduction that FSDP2 is making:
         self._reduced: list[Any] = []
         self._defers = False
         self._deferred: Reduction | None = None
         self._plain_post_backward, part.post_backward = part.post_backward, self._post_backward
+        self._plain_finalize, part.finalize_backward = part.finalize_backward, self._finalize
         self.wrap()
 
     def wrap(self) -> None:
@@ -77,6 +81,7 @@ class Unit:
     def detach(self) -> None:
         self.unwrap()
         self._part.post_backward = self._plain_post_backward
+        self._part.finalize_backward = self._plain_finalize
 
     def _wrapped(self, plain: Any, call: Callable[..., Any], setter: str) -> Wrapper:
         if type(plain).__module__.startswith("torch."):
@@ -105,19 +110,18 @@ class Unit:
         if not (reduced and state._sessions):
             self._plain_post_backward(*unused)
             return
-        is_read = state._is_watched or self._plain.all_reduce_hook is not None
-        is_read = is_read or _compat.fsdp2_reads_early(part)
+        is_read = self._plain.all_reduce_hook is not None or _compat.fsdp2_reads_early(part)
         has_two_hops = self._mesh_replicas is not None and self._replicate_group is not None
         self._defers = not (is_read or has_two_hops) and _compat.backward_pass_id() is not None
         self._defers &= not state.options.spec.bits  # it overlaps on FSDP2's own stream
         reaches_hop = part.all_reduce_grads or self._mesh_replicas is None or self.scatters
         is_lossy = self.lossy_ranks and reaches_hop
-        state._begin_reduction(self.lossy_ranks, [self.names[p] for p in reduced if is_lossy])
+        state._begin_reduction(self.lossy_ranks, self._names_of(reduced) if is_lossy else ())
         self._deferred = None
         self._plain_post_backward(*unused)
         if (deferred := self._deferred) is not None:
             sizes = (p.padded_sharded_param_size.numel() for p in reduced)
-            gradients = [_compat.local_tensor(p.sharded_param.grad) for p in reduced]
+            gradients = [p.sharded_param.grad for p in reduced]
             deferred.targets = list(
                 zip(gradients, itertools.accumulate(sizes, initial=0), strict=False)
             )
@@ -125,6 +129,11 @@ class Unit:
             state._overlap.add(deferred)
             self._deferred = None
         state._end_reduction()
+
+    def _finalize(self) -> None:
+        if _compat.backward_pass_id() is None:  # a pipeline schedule has reduced all gradients
+            self._state._end_pass()
+        self._plain_finalize()
 
     def _reduce_scatter(
         self,
@@ -138,9 +147,8 @@ class Unit:
         layout = self._layout(REDUCE_SCATTER, output_tensor, self._reduced, group)
         session = state._session_for(group, layout, input_tensor)
         defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
-        if defers and not (self._mesh_replicas is None and self._replicate_group is None):
-            # Inside a node it is quick, and the hop between replicas should start at once.
-            defers = state._crosses_nodes(group) and not _compat.fsdp2_adds_partial_sums(self._part)
+        adds_later = self._mesh_replicas is not None and _compat.fsdp2_adds_partial_sums(self._part)
+        defers = defers and self.scatters and not adds_later
         result = torch.empty_like(output_tensor) if defers else output_tensor
         pending = state._reduce(layout, result, input_tensor, group, op, self._plain.reduce_scatter)
         if defers:
@@ -150,24 +158,19 @@ class Unit:
             state._wait(pending)
 
     def _all_reduce(self, shard: torch.Tensor, group: Group, op: dist.ReduceOp) -> None:
+        if self._deferred is not None:  # the reduce-scatter was the last hop: this rank is alone
+            return
         state, layout = self._state, self._layout(ALL_REDUCE, shard, self._reduced, group)
-
-        def start(values: torch.Tensor) -> Pending | None:
-            return state._reduce(layout, values, values, group, op, plain_all_reduce)
-
-        if self._deferred is not None:
-            self._deferred.next_hop = start
-        elif (
-            self._defers
-            and len(layout.tensors) == len(self._reduced)
-            and state._session_for(group, layout, shard)
-        ):
-            result = shard.clone()
-            self._deferred = Reduction(result, start(result), is_whole=False)
-        else:
-            state._wait(start(shard))
-        if self._deferred is not None:
+        session = state._session_for(group, layout, shard)
+        defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
+        result = shard.clone() if defers else shard
+        pending = state._reduce(layout, result, result, group, op, _compat.all_reduce)
+        if defers and pending is not None and pending.transfer.rest is None:
+            self._deferred = Reduction(result, pending, is_whole=False)
             self._deferred.replace(shard)
+        else:  # where a node gathers the result, all its ranks have to wait at the same point
+            state._wait(pending)
+            shard.copy_(result)
 
     def _average_replicas(self, shard: torch.Tensor) -> None:
         self._all_reduce(shard, self._replicate_group, dist.ReduceOp.AVG)
@@ -184,10 +187,28 @@ class Unit:
         """Padded shapes; if they do not add up, the shard is one flat tensor without a name."""
         shapes = [tuple(p.padded_sharded_param_size) for p in parameters]
         tensors = fill_bucket(shapes, [self._rules[p] for p in parameters], shard.numel())
-        is_lossy = self.lossy_ranks and group is not None and ranks_of(group) == self.lossy_ranks
-        is_lossy = is_lossy and len(tensors) == len(shapes)
-        names = tuple(self.names[p] for p in parameters if is_lossy)
+        names: tuple[str, ...] = ()
+        if self.lossy_ranks and group is not None and ranks_of(group) == self.lossy_ranks:
+            names = self._names_of(parameters)
+            if sum(map(math.prod, shapes)) != shard.numel():
+                self._refuse(
+                    f"the {shard.numel()} gradients of {', '.join(names)} do not fit their shapes"
+                )
         return Layout(self._number, dtype_name(shard.dtype), tensors, None, names, operation)
+
+    def _names_of(self, parameters: Sequence[Any]) -> tuple[str, ...]:
+        for p in parameters:
+            if p not in self.names:
+                shape = tuple(p.sharded_param.shape)
+                self._refuse(f"a parameter of shape {shape} was not in the model at attach()")
+        return tuple(self.names[p] for p in parameters)
+
+    def _refuse(self, reason: str) -> None:
+        with self._state._failing_together():
+            raise ArgumentError(
+                f"spec {self._state.options.spec.text!r} cannot match a gradient to its "
+                f"parameter: {reason}"
+            )
 
 
 class Wrapper:

@@ -74,6 +74,8 @@ class LossyReducer:
         self._discards = False  # the loop has done so, and state is backed up from then on
         #: In the last pass. DDP's buckets are NaN then; other front ends see to that themselves.
         self.has_overflowed = False
+        #: Parameters whose state must not follow this rank's norms, as other ranks have copies.
+        self.unclipped: set[str] = set()
 
     def follow_ddp(self, model: Any) -> None:
         """model: the DDP or replicate model, if known."""
@@ -176,6 +178,16 @@ class LossyReducer:
         self.scale.observed = scale
 
     def before_optimizer_step(self, optimizer: Any) -> None:
+        if isinstance(optimizer, torch.optim.LBFGS) and any(held_by(optimizer, self.names)):
+            self.means.warn(
+                "LBFGS estimates curvature from differences of gradients, which lossy compression "
+                "distorts, so it may not converge; use the spec 'lossless'"
+            )
+        if "Muon" in type(optimizer).__name__ and any(held_by(optimizer, self.names)):
+            self.means.warn(
+                "lossy methods cost more accuracy under Muon than under AdamW, and powersgd the "
+                "least; compare with a lossless run"
+            )
         if self._has_momentum:
             self._momentum.before_step(optimizer)
 
@@ -239,7 +251,7 @@ class LossyReducer:
         if self._clipping.is_spike:
             names = sorted(self.names.parameters())
             for name, factor in self._clipping.take_factors(names, self._maximum).items():
-                self.means.shrink(name, factor)
+                self.means.shrink(name, 1.0 if name in self.unclipped else factor)
         return self.means.begin_step(self.scale.growth)
 
     def _follow_active_ranks(self) -> None:

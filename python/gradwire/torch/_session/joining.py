@@ -88,7 +88,9 @@ def open_session(
         if options.spec.bits:
             return BlockwiseSession(options, peers, counters)
         if options.has_device_backend and options.has_free_order:
-            return DeviceSession(options, peers, counters, recovers=recovers)
+            session = DeviceSession(options, peers, counters, recovers=recovers)
+            session.connect_node(_only_device(wishes.parameters))
+            return session
         return Session(options, peers, counters, recovers=recovers)
     decline(parent := user_group(group))
     check(options := options_of(wishes))
@@ -174,17 +176,31 @@ def _device_of(group: dist.ProcessGroup | NewGroup, parameters: Parameters) -> t
     return device if kinds - {"meta"} == {device.type} else None
 
 
+def _only_device(parameters: Parameters) -> torch.device | None:
+    try:
+        devices = {described.tensor.device for described in parameters()}
+    except ArgumentError:
+        return None
+    return (
+        devices.pop()
+        if len(devices) == 1 and not {d.type for d in devices} & {"cpu", "meta"}
+        else None
+    )
+
+
 def _find_nodes(
     peers: Peers, stated: tuple[int, ...] | None, members: frozenset[int] | None
 ) -> Nodes:
     """stated, members: in ranks of the job."""
-    if stated is None and members is None:
-        return detect_nodes(peers.all_gather, peers.rank)
-    ranks = dist.get_process_group_ranks(peers.parent)
     if stated is not None:
-        return Nodes([stated[rank] for rank in ranks], peers.rank)
-    own = [k for k, rank in enumerate(ranks) if rank in (members or ())]
-    return join_members(peers.all_gather, peers.rank, own)
+        return Nodes([stated[rank] for rank in peers.job_ranks], peers.rank)
+    try:
+        if members is None:
+            return detect_nodes(peers.all_gather, peers.rank)
+        own = [k for k, rank in enumerate(peers.job_ranks) if rank in members]
+        return join_members(peers.all_gather, peers.rank, own)
+    except ArgumentError as error:
+        raise peers.renumbered(error) from None
 
 
 def _log_network(options: Options, peers: Peers) -> None:

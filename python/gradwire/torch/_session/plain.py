@@ -7,9 +7,11 @@ uses it for "none", for casts, and while "auto" chooses one of them, so NCCL sta
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -31,6 +33,7 @@ from gradwire.torch._session.user_group import UserGroup, as_bytes
 from gradwire.torch._stats import Counters, Reporting, Stats
 from gradwire.torch.reference import reference_mean
 
+_logger = logging.getLogger("gradwire.torch")
 Result = TypeVar("Result")
 Done = Callable[[Transfer], None]
 
@@ -49,13 +52,16 @@ class PlainSession(Reporting):
         self.counters = self._counters = counters or Counters()
         self.tuner = Tuner(options, self.rank, self.world)
         self.lossy: LossyReducer | None = None
-        self.step = 0
+        self.step = 0  #: counted by ``end_step``, for the headers of messages
+        #: The step that errors name, which continues after a checkpoint; None without steps.
+        self.job_step: Callable[[], int | None] = partial(_steps_of, self.counters)
         self._counts_steps = counters is None
         self._lock = threading.Lock()
         self._in_flight = 0
         self._when_idle: Callable[[], None] | None = None
         self._busy_until = 0.0
         self._is_closed = False
+        self._uncoded: set[str] = set()
 
     def track(
         self, names: Names, shapes: Shapes | None = None, scatters: bool = False
@@ -82,13 +88,13 @@ class PlainSession(Reporting):
         output: of a reduce-scatter; the other results are in ``source``.
         done: called on any thread once the transfer has ended.
         """
-        transfer = Transfer(layout.where(self.step), done)
+        transfer = Transfer(self._place(layout), done)
         self._start_plain(transfer, layout, source, output, average)
         return transfer
 
     def end_step(self, done: Done | None = None) -> Transfer:
         """End the step after its transfers: lossy state is committed if all ranks have them."""
-        transfer = Transfer(f"step {self.step}", done)
+        transfer = Transfer(self._place(), done)
         self._once_idle(lambda: self._count_step(transfer))
         return transfer
 
@@ -133,6 +139,10 @@ class PlainSession(Reporting):
         """The failure because of which further transfers fail."""
         return None
 
+    def check_open(self) -> bool:
+        """Fail the transfers that are overdue, and tell whether any was still awaited."""
+        return bool(self._in_flight)
+
     def abort(self, error: BaseException) -> None:
         """Publish a failure from elsewhere and disconnect, so that no peer waits for this rank."""
 
@@ -158,6 +168,21 @@ class PlainSession(Reporting):
             raise ArgumentError(f"state has version {state.get('version')!r}, known is 1")
         self.counters.load_state_dict(load_lossy(self.lossy, self.options, state))
         self.tuner.resume(state)
+
+    def warn_of_uncoded(self, kind: str) -> None:
+        """Say once that the lossy spec does not apply to gradients of some dtype."""
+        if self.rank == 0 and kind not in self._uncoded:
+            _logger.warning(
+                "%s does not apply to %s gradients; they are sent without loss",
+                self.options.spec.text,
+                kind,
+            )
+        self._uncoded.add(kind)
+
+    def _place(self, layout: Layout | None = None) -> str:
+        step = self.job_step()
+        parts = [None if step is None else f"step {step}", layout and layout.label]
+        return ", ".join(filter(None, parts))
 
     def _start_plain(
         self,
@@ -199,7 +224,7 @@ class PlainSession(Reporting):
         begin = self.tuner.begin_span(buffer)
 
         def summed(future: torch.futures.Future[object]) -> None:
-            """On a thread of the backend, where no collective may start."""
+            """It may run on a thread of the backend, where no collective may start."""
             try:
                 future.value()
                 if average is True:
@@ -218,7 +243,13 @@ class PlainSession(Reporting):
 
         with collective_errors():
             work = dist.all_reduce(buffer, group=self.group.parent, async_op=True)
-        work.get_future().then(summed)
+            # Before PyTorch 2.7 a transfer cannot order streams, so the caller's stream waits.
+            if blocks := not tensor.is_cpu and _compat.accelerator() is None:
+                work.wait()
+        if blocks:
+            summed(work.get_future())
+        else:
+            work.get_future().then(summed)
 
     def _arrived(self, transfer: Transfer, size: int) -> None:
         self.counters.add_plain(size, self._note_time(transfer))
@@ -273,6 +304,10 @@ class PlainSession(Reporting):
     def _fail(self, transfer: Transfer, error: Exception) -> None:
         transfer.end(TransportError(f"{transfer.where}: {error}"))
         self._arrived(transfer, 0)
+
+
+def _steps_of(counters: Counters) -> int:
+    return counters.read().steps
 
 
 def size_of(buffer: torch.Tensor) -> int:

@@ -63,7 +63,7 @@ class Session(PlainSession):
         self._recovers, self._is_private = recovers, is_private
         self._failures = Failures(peers)
         self._engine = Engine(peers, options.link.window(), options.threads)
-        self._staging, self._watch = Staging(self._engine.submit), Watch(self._check_open)
+        self._staging, self._watch = Staging(self._engine.submit), Watch(self.check_open)
         self._closers = [weakref.finalize(self, x.close) for x in (self._engine, self._watch)]
         self._open: list[Transfer] = []
         self._agreed: set[Layout] = set()
@@ -89,9 +89,18 @@ class Session(PlainSession):
         return lossy
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if state.get("lossy") is not None:
-            self._group_by_node(node_size(state) is not None)
-        super().load_state_dict(state)
+        # Regrouping replaces members of these objects, which come back if the state is refused.
+        owners = [] if self.lossy is None else [self.lossy, self.lossy.means]
+        options, tuner, members = self.options, self.tuner, [vars(x).copy() for x in owners]
+        try:
+            if state.get("lossy") is not None:
+                self._group_by_node(node_size(state) is not None)
+            super().load_state_dict(state)
+        except BaseException:
+            self.options, self.tuner = options, tuner
+            for owner, own in zip(owners, members, strict=True):
+                vars(owner).update(own)
+            raise
 
     def _group_by_node(self, wanted: bool) -> None:
         """Keep the lossy state by node or by rank, unless the user has chosen."""
@@ -121,8 +130,10 @@ class Session(PlainSession):
         average: Average = False,
         done: Done | None = None,
     ) -> Transfer:
-        transfer = Transfer(layout.where(self.step), done)
+        transfer = Transfer(self._place(layout), done)
         if layout.names and (self.lossy is None or layout.dtype not in CODED):
+            if self.lossy is not None:
+                self.warn_of_uncoded(layout.dtype)
             layout = layout._replace(names=())
         with self._opening(transfer) as is_open:
             if is_open and not (self.tuner.spec.method or self._is_private):
@@ -182,7 +193,7 @@ class Session(PlainSession):
         self.wait(transfer)
 
     def end_step(self, done: Done | None = None) -> Transfer:
-        transfer = Transfer(f"step {self.step}", done)
+        transfer = Transfer(self._place(), done)
         has_exchanged = self._has_exchanged
         self._has_exchanged = self._has_lossy = False
         end = partial(self._end_step, transfer, has_exchanged)
@@ -209,7 +220,7 @@ class Session(PlainSession):
     @contextlib.contextmanager
     def bypass(self, layout: Layout, tensor: torch.Tensor) -> Iterator[None]:
         if self.options.spec.is_auto and is_exchanged(tensor) and tensor.numel():
-            self._where = layout.where(self.step)
+            self._where = self._place(layout)
             self.guarded(partial(self._agree_now, layout))
             self._prepare(layout, tensor.detach().view(-1))
         with super().bypass(layout, tensor), self.tuner.timing(tensor):
@@ -293,7 +304,7 @@ class Session(PlainSession):
         if layout not in self._agreed:
             self._agreed.add(layout)
             if self.options.spec.method:
-                self.wait(self._queue(layout.where(self.step), partial(self._agree, layout)))
+                self.wait(self._queue(self._place(layout), partial(self._agree, layout)))
             else:
                 self._agree(layout)
 
@@ -321,7 +332,7 @@ class Session(PlainSession):
         """Collectives of unequal lengths would end in an abort of Gloo's, or hang."""
         self._engine.drain()
         plan = [] if self.lossy is None else self.lossy.means.lines(layout)
-        subject = f"{layout.where(self.step)}: the ranks' models differ"
+        subject = f"{self._place(layout)}: the ranks' models differ"
         subject += "" if layout.is_last is None else ", or how DDP cuts them into buckets"
         lines = [*layout.lines(), *self.tuner.lines(), *plan]
         if self.options.spec.method:  # a rank that has gone on to an exchange notices this one
@@ -420,10 +431,14 @@ class Session(PlainSession):
 
     def _send(self, transfer: Transfer, exchange: _core.Exchange, count: Job, then: Job) -> None:
         def exchanged(broken: Exception | None) -> None:
+            if isinstance(broken, GradwireError):
+                broken = type(broken)(f"{transfer.where}: {broken}")
             if broken is not None:
                 return self._die(broken, transfer.where)
             count()
-            self._failures.check(exchange, "" if self._recovers else f"{transfer.where}: ")
+            nodes = self.peers.nodes
+            ranks = [own[nodes.position] for own in nodes.members] if transfer.is_split else None
+            self._failures.check(exchange, transfer.where, ranks)
             if self.error is not None and not self._recovers:
                 self._failures.await_cause(transfer.where)
                 raise self.error
@@ -557,7 +572,7 @@ class Session(PlainSession):
         for transfer in reversed(transfers):  # the step has ended before its first error is seen
             transfer.end(error)
 
-    def _check_open(self) -> bool:
+    def check_open(self) -> bool:
         with self._lock:
             awaited = [(t.awaited_since, t.where) for t in self._open if t.awaited_since]
         if awaited and self._failures.is_final:
