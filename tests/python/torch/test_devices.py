@@ -391,24 +391,13 @@ def test_auto_times_a_sharded_model_without_synchronizing_the_device():
 def threads(rank, world, device):
     gloo = begin(range(world))
     os.environ.pop("LOCAL_WORLD_SIZE", None)
-    gradwire._core.usable_cores, os.sched_getaffinity = lambda: 12, lambda _: range(12)
+    gradwire._core.usable_cores = lambda ranks=1: 12 // ranks
     torch.get_num_threads = lambda: 6  # as Lightning sets it
     return [attach(replicated(*at), "lossless").options.threads for at in [(device,), (CPU, gloo)]]
 
 
 def test_a_rank_on_a_device_codes_on_its_share_of_the_cores():
     assert accelerator.run(threads, 2) == [[6, 1]] * 2
-
-
-@pytest.mark.parametrize(
-    ("usable", "own", "launcher", "share"), [(16, 16, 16, 4), (8, 128, 128, 2), (16, 16, 128, 16)]
-)
-def test_ranks_divide_a_shared_mask_or_quota_but_not_their_own_mask(
-    monkeypatch, usable, own, launcher, share
-):
-    monkeypatch.setattr(gradwire._core, "usable_cores", lambda: usable)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(launcher if pid else own))
-    assert link._share_of_cores(4) == share
 
 
 def collectives(group, device):

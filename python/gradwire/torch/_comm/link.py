@@ -98,18 +98,8 @@ def spare_threads(peers: Peers, on_device: bool) -> int:
         ranks = max(int(local), 1)
     elif on_device and dist.is_initialized() and peers.world < dist.get_world_size():
         ranks = max(ranks, torch.accelerator.device_count())
-    cores = _share_of_cores(ranks)
+    cores: int = _core.usable_cores(ranks)
     return min(max(cores - (0 if on_device else int(torch.get_num_threads())), 1), _MOST_THREADS)
-
-
-def _share_of_cores(ranks: int) -> int:
-    """The machine's ranks share their launcher's CPU mask and quota, unless it has bound each."""
-    usable: int = _core.usable_cores()
-    with contextlib.suppress(AttributeError, OSError):  # Linux only
-        own, launcher = (len(os.sched_getaffinity(pid)) for pid in (0, os.getppid()))
-        if usable == own < launcher:
-            return min(own, launcher // ranks)
-    return usable // ranks
 
 
 def measure_link(peers: Peers, threads: int, connections: int | None = None) -> Link:
