@@ -21,7 +21,8 @@ BUILD_ARGS ?= -DGRADWIRE_WERROR=$(WERROR)
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup build demo test test-integrations test-arm bench bench-full bench-methods \
-	test-federated test-gpu test-nccl test-tsan bench-nccl test-wheel bench-training reproduce docs lint tidy fuzz format clean
+	test-federated test-gpu test-nccl test-tsan test-versions test-wheel bench-nccl bench-training \
+	reproduce docs lint tidy fuzz format clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 20
@@ -59,6 +60,9 @@ test-nccl: build  ## the plugin under NVIDIA's own NCCL, without a GPU (x86-64; 
 
 test-tsan: build  ## the transport's C++ tests under ThreadSanitizer
 	@scripts/test_tsan.sh $(BUILD_ARGS)
+
+test-versions: build  ## the training tests on the oldest and newest PyTorch (slow; up to 18 GB)
+	@scripts/test_versions.sh
 
 test-gpu: build  ## the NCCL plugin and the accelerator scenarios on real devices; DEVICE=xpu for Intel's
 	@scripts/test_gpu.sh $(DEVICE)
