@@ -9,8 +9,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from nccl import gpu_job  # noqa: E402
 from nccl.jobs import CLI  # noqa: E402
+
+from nccl import gpu_job  # noqa: E402
 
 pytestmark = pytest.mark.skipif(
     torch.cuda.device_count() < 2 or torch.version.cuda is None, reason="needs 2 NVIDIA GPUs"
