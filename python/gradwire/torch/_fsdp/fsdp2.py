@@ -60,6 +60,11 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
     extra = [] if replicate_group is None else [user_group(replicate_group)]
     has_replicas = any(replicas_of(part, replicate_group) is not None for part in parts)
     state = ShardedState("HSDP" if has_replicas else "FSDP2", wishes, [*groups, *extra], check)
+    mesh_size = max(part.mesh_info.mesh.size() for part in parts) * (
+        extra[0].size() if extra else 1
+    )
+    for session in state._sessions.values():
+        session.may_have_copies = mesh_size < dist.get_world_size()
     spec = state.options.spec
     names = Names(describe(model)) if spec.is_lossy or spec.bits else None
     exact = _without_lossy_hop(parts, replicate_group, state.options)

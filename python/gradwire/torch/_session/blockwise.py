@@ -6,9 +6,9 @@ import contextlib
 import math
 from collections.abc import Iterator
 from functools import partial
-from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, TransportError
 from gradwire.torch import _compat
@@ -29,6 +29,7 @@ class BlockwiseSession(PlainSession):
         super().__init__(options, peers.parent, counters)
         self._nodes = peers.nodes
         self._blockwise = Blockwise(options.spec.bits, peers.parent, peers.nodes)
+        self._first_rank = dist.get_global_rank(peers.parent, 0)  # tells a mesh's groups apart
         self._streams: dict[torch.device, torch.Stream] = {}
         peers.close()
 
@@ -65,15 +66,19 @@ class BlockwiseSession(PlainSession):
                 "same noise, which biases the gradients; capture only the forward pass"
             )
         divisor = average(self.maximum).divisor if callable(average) else self.world
-        # The noise depends on neither the group nor a tensor's place, so that the copies that
-        # tensor parallelism keeps of a parameter are rounded alike.
-        noise: dict[str, Any] = {"seed": (self.counters.read().steps, 0), "names": layout.names}
+        # The copies that tensor parallelism keeps of a parameter must be rounded alike, so their
+        # noise may depend on neither the group nor a tensor's place.
+        seed = (self.counters.read().steps, 0 if self.may_have_copies else self._first_rank)
         if layout.operation == ALL_REDUCE:
             output, phases = tensor, 2
-            reduce = partial(self._blockwise.all_reduce, tensor, **noise)
+            reduce = partial(self._blockwise.all_reduce, tensor, seed=seed, names=layout.names)
         else:
             assert output is not None
-            reduce, phases = partial(self._blockwise.reduce_scatter, output, tensor, **noise), 1
+            names, phases = layout.names if self.may_have_copies else (), 1
+            seed_of_module = (*seed, layout.bucket)
+            reduce = partial(
+                self._blockwise.reduce_scatter, output, tensor, seed=seed_of_module, names=names
+            )
         with self._overlapping(transfer, layout, tensor):
             sent, between = reduce(average=bool(average), sizes=list(map(math.prod, layout.shapes)))
             if divisor != self.world:

@@ -42,6 +42,7 @@ class PlainSession(Reporting):
     """All ranks make the same calls in the same order; one thread at a time starts transfers."""
 
     consequence = "no gradient of this step is valid"  #: said behind an error
+    may_have_copies = True  #: ranks outside the model's mesh may hold the same parameters
 
     def __init__(
         self, options: Options, group: dist.ProcessGroup, counters: Counters | None = None
