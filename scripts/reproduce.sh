@@ -34,6 +34,7 @@ part_codec() {
 part_study() {
   record study bench.methods.study --output "$output" --processes "$processes"
   record shapes bench.methods.shapes --output "$output"
+  record muon bench.methods.muon --output "$output" --processes "$processes"
 }
 
 part_pretrained() {
