@@ -7,6 +7,7 @@
 
 #include "commands/commands.h"
 #include "commands/options.h"
+#include "formats/file_format.h"
 #include "formats/restored_file.h"
 #include "formats/shards.h"
 #include "formats/tensor_files.h"
@@ -45,6 +46,15 @@ Destination in_place(const std::string& path) {
           .is_atomic = true};
 }
 
+/// Whether `output` keeps the extension of an old file whose name never told its format.
+bool keeps_misleading_name(const TensorFiles& former, const std::string& output) {
+  if (!former.is_one_file()) return false;
+  const TensorFile& old = *former.files().front();
+  const FileFormat named = format_by_name(old.path());
+  return named != FileFormat::unknown && named == format_by_name(output) &&
+         named != format_by_content(old.input().bytes());
+}
+
 /// One call of the command.
 class Application {
  public:
@@ -56,7 +66,8 @@ class Application {
     FrameFile frame(input.bytes(), options_);
     const std::string name = restored_name(delta, frame.kind());
     const std::string below = std::filesystem::path(delta.below).parent_path() / name;
-    const FileReferences references(former_for(frame, below), below);
+    const TensorFiles& former = former_for(frame, below);
+    const FileReferences references(former, below);
     frame.set_references(references);
     Destination destination = flags_.in_place ? in_place(flags_.old_path)
                                               : outputs.next_restored(delta, input, frame.kind());
@@ -65,8 +76,11 @@ class Application {
       references.check_unchanged();
       if (flags_.in_place) check_stamp(flags_.old_path, former_files_.files.front().stamp);
     };
+    // write_restored() checks the format only if the label has another extension than the output.
+    const std::string label =
+        keeps_misleading_name(former, destination.path) ? flags_.old_path : shown_input(delta.path);
     try {
-      write_restored(frame, destination, shown_input(delta.path), flags_.output.quiet);
+      write_restored(frame, destination, label, flags_.output.quiet);
     } catch (const ReferenceError& error) {
       references.check_unchanged();
       explain(error, frame);

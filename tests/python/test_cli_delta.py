@@ -219,6 +219,14 @@ def test_wrong_calls_are_told(files: Path) -> None:
     assert "one file" in refused("apply", "--in-place", "-", files / "d.gw")
 
 
+def test_a_file_whose_name_never_told_its_format_keeps_that_name(files: Path) -> None:
+    old = (files / "old.safetensors").rename(files / "old.ckpt")
+    assert "cannot convert" in refused("apply", old, files / "d.gw", "-o", files / "x.npz")
+    run("apply", old, files / "d.gw", "-o", files / "next.ckpt")
+    run("apply", "--in-place", old, files / "d.gw")
+    assert old.read_bytes() == (files / "next.ckpt").read_bytes() == NEW
+
+
 # --- in place ------------------------------------------------------------------------------------
 
 
