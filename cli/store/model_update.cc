@@ -43,8 +43,28 @@ LocalModel read_model_index(const fs::path& folder, const std::string& name) {
   return model;
 }
 
+/// The file that config.json tells Transformers to load, or an empty string.
+std::string configured_weights(const fs::path& folder) {
+  if (!fs::is_regular_file(folder / "config.json")) return "";
+  const InputBytes input(folder / "config.json");
+  const auto config = nlohmann::json::parse(std::string(as_text(input.bytes())), nullptr, false);
+  const auto name = config.find("transformers_weights");
+  return name != config.end() && name->is_string() ? name->get<std::string>() : "";
+}
+
 std::optional<LocalModel> find_local_model(const fs::path& folder) {
   if (folder.empty()) return std::nullopt;
+  if (const std::string name = configured_weights(folder);
+      !name.empty() && fs::exists(folder / name)) {
+    const bool is_beside = fs::path(name).filename() == name;
+    if (is_beside && name.ends_with(".safetensors.index.json"))
+      return read_model_index(folder, name);
+    if (is_beside && name.ends_with(".safetensors"))
+      return LocalModel{.folder = folder, .index = "", .shards = {{name, {}}}};
+    fail(ErrorKind::unsupported,
+         fmt::format("{} names the weights {}, which is no .safetensors file beside it",
+                     (folder / "config.json").string(), in_quotes(name)));
+  }
   for (const std::string stem : {"model", "diffusion_pytorch_model", "adapter_model"}) {
     const std::string name = stem + ".safetensors";
     if (fs::exists(folder / name))

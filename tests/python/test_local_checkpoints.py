@@ -132,6 +132,21 @@ def test_a_model_that_the_version_does_not_fill_is_left_alone(way, change, words
     assert snapshot(Path("own")) == before
 
 
+@both_ways
+@pytest.mark.parametrize("name", ["tuned.safetensors", INDEX])
+def test_the_weights_that_the_configuration_names_are_updated(way, name):
+    publish_all("store", VERSIONS[:2])
+    save_model("own", VERSIONS[0])
+    for file in ("model.safetensors", "tuned.safetensors"):
+        Path("own", file).write_bytes(model(VERSIONS[0]))
+    Path("own/config.json").write_text(json.dumps({"transformers_weights": name}))
+    update(way, "copy/", start="own")
+    assert bits_in("copy") == bits_of(VERSIONS[1])
+    assert Path("copy", name).exists()
+    update(way, "own/")
+    assert all(x.read_bytes() == Path("own", x.name).read_bytes() for x in Path("copy").iterdir())
+
+
 def test_a_tensor_without_a_place_is_reported():
     publish_all("store", [VERSIONS[1] | {"value_head": np.ones(3, "f4")}])
     save_model("own", VERSIONS[0])

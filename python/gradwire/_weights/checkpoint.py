@@ -182,12 +182,35 @@ def _find_model(folder: Path | None) -> _Model | None:
     """The first that a loader would take."""
     if folder is None:
         return None
+    if (name := _configured_weights(folder)) and (folder / name).exists():
+        is_beside = Path(name).name == name
+        if is_beside and name.endswith(".safetensors.index.json"):
+            return _Model(folder, name, _read_index(folder / name))
+        if is_beside and name.endswith(".safetensors"):
+            return _Model(folder, None, {name: []})
+        raise ArgumentError(
+            f"{folder / 'config.json'} names the weights {name!r}, which is no .safetensors file "
+            "beside it"
+        )
     for stem in _STEMS:
         if (folder / (name := f"{stem}.safetensors")).exists():
             return _Model(folder, None, {name: []})
         if (index := folder / f"{name}.index.json").exists():
             return _Model(folder, index.name, _read_index(index))
     return None
+
+
+def _configured_weights(folder: Path) -> str | None:
+    """The file that config.json tells Transformers to load."""
+    if not (path := folder / "config.json").is_file():
+        return None
+    with errors_name(path):
+        text = path.read_bytes()
+    try:
+        name = json.loads(text)["transformers_weights"]
+    except (ValueError, TypeError, KeyError):
+        return None
+    return name if isinstance(name, str) else None
 
 
 def _read_index(path: Path) -> dict[str, list[str]]:
