@@ -148,6 +148,20 @@ class ShardPlanner {
   std::set<std::size_t> taken_;
 };
 
+bool is_adapter(const LocalModel& model) {
+  return !model.shards.empty() && model.shards.begin()->first.starts_with("adapter_model");
+}
+
+/// With PEFT installed, Transformers would add the adapter to weights that may include it already.
+void check_no_adapter(const fs::path& folder) {
+  for (const char* const name : {"adapter_model.safetensors", "adapter_model.bin"}) {
+    if (!fs::exists(folder / name) || !fs::exists(folder / "adapter_config.json")) continue;
+    fail(ErrorKind::io, fmt::format("{} belongs to another version, and would be loaded with the "
+                                    "new weights; remove it, or choose another -o",
+                                    (folder / name).string()));
+  }
+}
+
 /// Copies what the output lacks, except for other weights, which would be those of an old version.
 void copy_other_files(const std::string& from, const LocalModel& model, const OutputFlags& flags,
                       OutputFolder& root, OutputBatch& batch) {
@@ -158,6 +172,7 @@ void copy_other_files(const std::string& from, const LocalModel& model, const Ou
         fs::exists(fs::path(flags.output) / file.below))
       continue;
     if (has_tensor_extension(file.path) ||
+        (file.below == "adapter_config.json" && !is_adapter(model)) ||
         (is_shard_index(file.path) && file.below != model.index)) {
       if (!flags.quiet) print(fmt::format("{}: not copied\n", printable(file.path)));
       continue;
@@ -185,6 +200,7 @@ void update_model(const FrameFile& frame, const std::string& from, const OutputF
   shards.reserve(model->shards.size());
   for (const auto& [name, listed] : model->shards)
     shards.push_back(planner.plan(model->folder / name, listed));
+  if (!is_adapter(*model)) check_no_adapter(flags.output);
   planner.warn_of_left_out();
   OutputFolder root(flags.output, {}, flags.force);
   OutputBatch batch;

@@ -147,6 +147,36 @@ def test_the_weights_that_the_configuration_names_are_updated(way, name):
     assert all(x.read_bytes() == Path("own", x.name).read_bytes() for x in Path("copy").iterdir())
 
 
+@both_ways
+def test_an_old_adapter_does_not_stay_beside_the_new_model(way):
+    publish_all("store", VERSIONS[:2])
+    save_model("own", VERSIONS[0])
+    Path("own/adapter_config.json").write_text("{}")
+    Path("own/adapter_model.safetensors").write_bytes(model({"lora_A": np.ones(3, "f4")}))
+    before = snapshot(Path("own"))
+    if way == "command":
+        run("checkout", "-f", "store", "-o", "own/", code=2, warns="adapter_model")
+    else:
+        with pytest.raises(gradwire.ArgumentError, match="adapter_model"):
+            update(way, "own")
+    assert snapshot(Path("own")) == before
+    update(way, "copy/", start="own")
+    assert bits_in("copy") == bits_of(VERSIONS[1])
+    assert not list(Path("copy").glob("adapter*"))
+
+
+@both_ways
+def test_a_folder_with_only_an_adapter_is_updated(way):
+    publish_all("store", VERSIONS[:2])
+    Path("own").mkdir()
+    Path("own/adapter_config.json").write_text("{}")
+    Path("own/adapter_model.safetensors").write_bytes(model(VERSIONS[0]))
+    update(way, "copy/", start="own")
+    update(way, "own/")
+    assert bits_in("own") == bits_in("copy") == bits_of(VERSIONS[1])
+    assert Path("copy/adapter_config.json").exists()
+
+
 def test_a_tensor_without_a_place_is_reported():
     publish_all("store", [VERSIONS[1] | {"value_head": np.ones(3, "f4")}])
     save_model("own", VERSIONS[0])

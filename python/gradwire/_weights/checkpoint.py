@@ -37,6 +37,10 @@ class _Model(NamedTuple):
     index_name: str | None
     shards: dict[str, list[str]]  #: by file name, the tensors that the index lists
 
+    @property
+    def is_adapter(self) -> bool:
+        return any(name.startswith("adapter_model") for name in self.shards)
+
 
 class Checkpoint:
     """The file or model folder ``path``, and the one ``start`` that it may be made from."""
@@ -88,6 +92,8 @@ class Checkpoint:
         """Replace the files that differ. A crash leaves some missing, and never a mixture."""
         kinds = {own: version.kinds[name] for own, name in sources.items()}
         plans = list(self._plans(kinds))
+        if self._model is not None and not self._model.is_adapter:
+            _check_no_adapter(self._path)
         with errors_name(None), contextlib.ExitStack() as stack:
             staged = []
             for source, target in self._other_files():
@@ -148,11 +154,23 @@ class Checkpoint:
             is_weights = (
                 source.name.endswith(_OTHER_WEIGHTS) and str(below) != self._model.index_name
             )
+            if str(below) == "adapter_config.json" and not self._model.is_adapter:
+                continue
             is_output = source.absolute().is_relative_to(self._path.absolute())
             if source.is_file() and not (
                 is_hidden or is_weights or is_output or (self._path / below).exists()
             ):
                 yield source, self._path / below
+
+
+def _check_no_adapter(folder: Path) -> None:
+    """With PEFT installed, Transformers would add it to weights that may include it already."""
+    for name in ("adapter_model.safetensors", "adapter_model.bin"):
+        if (folder / name).exists() and (folder / "adapter_config.json").exists():
+            raise ArgumentError(
+                f"{folder / name} belongs to another version, and would be loaded with the new "
+                "weights; remove it, or update a new folder with this one as start="
+            )
 
 
 def _first_unlike(file: SafetensorsFile, kinds: Kinds) -> str | None:
