@@ -42,12 +42,7 @@ bool may_have_tensors(const TensorFile& file) {
 }
 
 bool holds_numbers(const TensorFile& file) {
-  constexpr std::array kUnparsed = {
-      ".gguf", ".onnx", ".h5", ".keras", ".msgpack", ".ot", ".tflite",
-  };
-  return may_have_tensors(file) || std::ranges::any_of(kUnparsed, [&](const char* e) {
-           return has_extension(file.below(), e);
-         });
+  return may_have_tensors(file) || is_unparsed_model(file.below());
 }
 
 bool is_training_state(const TensorFile& file) {
@@ -207,6 +202,13 @@ std::vector<const TensorFile*> with_shared_names(std::vector<const TensorFile*> 
 }
 
 }  // namespace
+
+bool is_unparsed_model(const std::string& path) {
+  constexpr std::array kExtensions = {
+      ".gguf", ".onnx", ".onnx_data", ".onnx.data", ".h5", ".keras", ".msgpack", ".ot", ".tflite",
+  };
+  return std::ranges::any_of(kExtensions, [&](const char* e) { return has_extension(path, e); });
+}
 
 ModelFiles find_model_files(const TensorFiles& files, const std::vector<std::string>& patterns) {
   ModelFiles model;

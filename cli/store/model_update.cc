@@ -7,6 +7,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "formats/model_files.h"
 #include "formats/restored_file.h"
 #include "formats/shards.h"
 #include "io/errors.h"
@@ -171,7 +172,7 @@ void copy_other_files(const std::string& from, const LocalModel& model, const Ou
     if (is_hidden(file.below) || model.shards.contains(file.below) ||
         fs::exists(fs::path(flags.output) / file.below))
       continue;
-    if (has_tensor_extension(file.path) ||
+    if (has_tensor_extension(file.path) || is_unparsed_model(file.path) ||
         (file.below == "adapter_config.json" && !is_adapter(model)) ||
         (is_shard_index(file.path) && file.below != model.index)) {
       if (!flags.quiet) print(fmt::format("{}: not copied\n", printable(file.path)));

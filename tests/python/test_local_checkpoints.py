@@ -91,7 +91,8 @@ def test_the_servers_own_model_is_continued_without_an_anchor(way, is_copied):
     publish_all("store", [state | {"tied": state["embed"]} for state in VERSIONS[:4]])
     remove_from_store("*.anchor.gw")
     save_model("own", VERSIONS[0])
-    Path("own/pytorch_model.bin").write_text("old weights")
+    for name in ("pytorch_model.bin", "tf_model.h5", "flax_model.msgpack", "q4.gguf", "model.onnx"):
+        Path("own", name).write_text("old weights")
     before, served = snapshot(Path("own")), "served/" if is_copied else "own/"
     for version in (2, 3):
         update(way, served, version, "own" if is_copied else None)

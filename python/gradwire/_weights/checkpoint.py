@@ -28,7 +28,10 @@ from gradwire._weights.selection import Selection
 from gradwire.errors import ArgumentError, CorruptError, FileError, GradwireError
 
 _STEMS = ("model", "diffusion_pytorch_model", "adapter_model")
-_OTHER_WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".npy", ".npz", ".index.json")
+_OTHER_WEIGHTS = (
+    *(".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".npy", ".npz", ".distcp", ".index.json"),
+    *(".gguf", ".onnx", ".onnx_data", ".onnx.data", ".h5", ".keras", ".msgpack", ".ot", ".tflite"),
+)
 _METADATA = {"format": "pt"}
 
 
