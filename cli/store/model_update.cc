@@ -163,6 +163,16 @@ void check_no_adapter(const fs::path& folder) {
   }
 }
 
+/// Some servers load another file than Transformers does, such as consolidated.safetensors.
+void warn_of_other_weights(const fs::path& folder, const LocalModel& model) {
+  std::error_code error;  // the folder may not exist yet
+  for (const fs::path& path : fs::directory_iterator(folder, error)) {
+    const std::string name = path.filename();
+    if (has_extension(name, ".safetensors") && !is_hidden(name) && !model.shards.contains(name))
+      report(path, "warning: is no shard of the model, so it keeps its old values");
+  }
+}
+
 /// Copies what the output lacks, except for other weights, which would be those of an old version.
 void copy_other_files(const std::string& from, const LocalModel& model, const OutputFlags& flags,
                       OutputFolder& root, OutputBatch& batch) {
@@ -203,6 +213,7 @@ void update_model(const FrameFile& frame, const std::string& from, const OutputF
     shards.push_back(planner.plan(model->folder / name, listed));
   if (!is_adapter(*model)) check_no_adapter(flags.output);
   planner.warn_of_left_out();
+  warn_of_other_weights(flags.output, *model);
   OutputFolder root(flags.output, {}, flags.force);
   OutputBatch batch;
   if (names_folder(from) && !is_same_file(from, flags.output))

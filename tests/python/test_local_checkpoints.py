@@ -52,6 +52,15 @@ def update(way, path, version=None, start=None):
         run("checkout", "-f", "store", "latest" if version is None else version, "-o", path, *flags)
 
 
+def update_with_warning(way, path, words):
+    if way == "command":
+        run("checkout", "-f", "store", "-o", path, warns=words)
+    else:
+        with pytest.warns(UserWarning, match="keeps its old values") as caught:
+            update(way, path)
+        assert any(words in str(warning.message) for warning in caught)
+
+
 def remove_from_store(*patterns):
     for path in [path for pattern in patterns for path in Path("store").glob(pattern)]:
         path.unlink()
@@ -144,7 +153,7 @@ def test_the_weights_that_the_configuration_names_are_updated(way, name):
     update(way, "copy/", start="own")
     assert bits_in("copy") == bits_of(VERSIONS[1])
     assert Path("copy", name).exists()
-    update(way, "own/")
+    update_with_warning(way, "own/", "model.safetensors")
     assert all(x.read_bytes() == Path("own", x.name).read_bytes() for x in Path("copy").iterdir())
 
 
@@ -176,6 +185,16 @@ def test_a_folder_with_only_an_adapter_is_updated(way):
     update(way, "own/")
     assert bits_in("own") == bits_in("copy") == bits_of(VERSIONS[1])
     assert Path("copy/adapter_config.json").exists()
+
+
+@both_ways
+def test_other_weights_that_stay_old_are_named(way):
+    publish_all("store", VERSIONS[:2])
+    save_model("own", VERSIONS[0])
+    (other := Path("own/consolidated.safetensors")).write_bytes(model(VERSIONS[0]))
+    update_with_warning(way, "own/", other.name)
+    other.unlink()
+    assert bits_in("own") == bits_of(VERSIONS[1])
 
 
 def test_a_tensor_without_a_place_is_reported():

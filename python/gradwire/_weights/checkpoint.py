@@ -8,6 +8,7 @@ import errno
 import json
 import os
 import shutil
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -97,6 +98,8 @@ class Checkpoint:
         plans = list(self._plans(kinds))
         if self._model is not None and not self._model.is_adapter:
             _check_no_adapter(self._path)
+        if self._model is not None:
+            _warn_of_other_weights(self._path, self._model)
         with errors_name(None), contextlib.ExitStack() as stack:
             staged = []
             for source, target in self._other_files():
@@ -174,6 +177,14 @@ def _check_no_adapter(folder: Path) -> None:
                 f"{folder / name} belongs to another version, and would be loaded with the new "
                 "weights; remove it, or update a new folder with this one as start="
             )
+
+
+def _warn_of_other_weights(folder: Path, model: _Model) -> None:
+    """Some servers load another file than Transformers does, such as consolidated.safetensors."""
+    for path in sorted(folder.glob("[!.]*.safetensors")):
+        if path.name not in model.shards:
+            message = f"{path} is no shard of the model, so it keeps its old values"
+            warnings.warn(message, stacklevel=2)
 
 
 def _first_unlike(file: SafetensorsFile, kinds: Kinds) -> str | None:
