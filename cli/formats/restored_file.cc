@@ -122,6 +122,14 @@ FileFormat restored_format(const FrameFile& frame) {
                    content, format_text(format_by_name(path)), path));
 }
 
+/// Whether a raw array is a whole file of that format, as when --dtype was given for one.
+bool is_raw_container(const FrameFile& frame, FileFormat format) {
+  if (format != FileFormat::torch && format != FileFormat::npz) return false;
+  Bytes content;
+  frame.read(0, content);
+  return format_by_content(content) == format;
+}
+
 /// Throws if the name of the output promises a format that the source file does not have.
 void check_format(const FrameFile& frame, const std::string& path) {
   const FileFormat wanted = format_by_name(path);
@@ -168,8 +176,8 @@ void write_restored(const FrameFile& frame, const Destination& destination,
   // A file that gets its own extension back is as well named as it ever was.
   const FileFormat wanted = format_by_name(destination.path);
   const bool is_renamed = destination.follows_link && wanted != format_by_name(without_gw(label));
-  const bool is_bare =
-      frame.kind() == SourceKind::raw && frame.size() == 1 && (is_renamed || !frame.is_archive());
+  const bool is_bare = frame.kind() == SourceKind::raw && frame.size() == 1 &&
+                       (is_renamed || !frame.is_archive()) && !is_raw_container(frame, wanted);
   if (is_renamed && frame.kind() != SourceKind::raw) check_format(frame, destination.path);
   const Bytes header = is_bare ? header_for(destination.path, frame.info(0)) : frame.header();
   OutputFile output(destination);

@@ -280,6 +280,15 @@ def test_what_is_renamed_or_not_listed_is_reported(state, words):
     run("delta", "--chain", "store", "m.pt", warns=words)
 
 
+def test_a_checkpoint_taken_as_raw_bytes_does_not_grow_and_comes_back_under_any_name():
+    torch.save({"windows": torch.randn(8192).unfold(0, 64, 1)}, path := Path("m.pt"))
+    run("compress", path, "--dtype", "u8", "-o", "raw.gw")
+    assert Path("raw.gw").stat().st_size < path.stat().st_size
+    run("decompress", "raw.gw", "-o", "back.pt")
+    assert Path("back.pt").read_bytes() == path.read_bytes()
+    run("decompress", "raw.gw", "-o", "back.npz", code=1, warns="cannot convert")
+
+
 def test_a_long_list_of_numbers_hides_no_tensor():
     weight = torch.randn(8, 8)
     torch.save({"order": [7] * 2_200_000, "losses": [0.5] * 1000, "weight": weight}, "m.pt")
