@@ -7,6 +7,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "formats/model_files.h"
 #include "formats/restored_file.h"
 #include "formats/shards.h"
 #include "io/errors.h"
@@ -43,8 +44,28 @@ LocalModel read_model_index(const fs::path& folder, const std::string& name) {
   return model;
 }
 
+/// The file that config.json tells Transformers to load, or an empty string.
+std::string configured_weights(const fs::path& folder) {
+  if (!fs::is_regular_file(folder / "config.json")) return "";
+  const InputBytes input(folder / "config.json");
+  const auto config = nlohmann::json::parse(std::string(as_text(input.bytes())), nullptr, false);
+  const auto name = config.find("transformers_weights");
+  return name != config.end() && name->is_string() ? name->get<std::string>() : "";
+}
+
 std::optional<LocalModel> find_local_model(const fs::path& folder) {
   if (folder.empty()) return std::nullopt;
+  if (const std::string name = configured_weights(folder);
+      !name.empty() && fs::exists(folder / name)) {
+    const bool is_beside = fs::path(name).filename() == name;
+    if (is_beside && name.ends_with(".safetensors.index.json"))
+      return read_model_index(folder, name);
+    if (is_beside && name.ends_with(".safetensors"))
+      return LocalModel{.folder = folder, .index = "", .shards = {{name, {}}}};
+    fail(ErrorKind::unsupported,
+         fmt::format("{} names the weights {}, which is no .safetensors file beside it",
+                     (folder / "config.json").string(), in_quotes(name)));
+  }
   for (const std::string stem : {"model", "diffusion_pytorch_model", "adapter_model"}) {
     const std::string name = stem + ".safetensors";
     if (fs::exists(folder / name))
@@ -128,6 +149,30 @@ class ShardPlanner {
   std::set<std::size_t> taken_;
 };
 
+bool is_adapter(const LocalModel& model) {
+  return !model.shards.empty() && model.shards.begin()->first.starts_with("adapter_model");
+}
+
+/// With PEFT installed, Transformers would add the adapter to weights that may include it already.
+void check_no_adapter(const fs::path& folder) {
+  for (const char* const name : {"adapter_model.safetensors", "adapter_model.bin"}) {
+    if (!fs::exists(folder / name) || !fs::exists(folder / "adapter_config.json")) continue;
+    fail(ErrorKind::io, fmt::format("{} belongs to another version, and would be loaded with the "
+                                    "new weights; remove it, or choose another -o",
+                                    (folder / name).string()));
+  }
+}
+
+/// Some servers load another file than Transformers does, such as consolidated.safetensors.
+void warn_of_other_weights(const fs::path& folder, const LocalModel& model) {
+  std::error_code error;  // the folder may not exist yet
+  for (const fs::path& path : fs::directory_iterator(folder, error)) {
+    const std::string name = path.filename();
+    if (has_extension(name, ".safetensors") && !is_hidden(name) && !model.shards.contains(name))
+      report(path, "warning: is no shard of the model, so it keeps its old values");
+  }
+}
+
 /// Copies what the output lacks, except for other weights, which would be those of an old version.
 void copy_other_files(const std::string& from, const LocalModel& model, const OutputFlags& flags,
                       OutputFolder& root, OutputBatch& batch) {
@@ -137,7 +182,8 @@ void copy_other_files(const std::string& from, const LocalModel& model, const Ou
     if (is_hidden(file.below) || model.shards.contains(file.below) ||
         fs::exists(fs::path(flags.output) / file.below))
       continue;
-    if (has_tensor_extension(file.path) ||
+    if (has_tensor_extension(file.path) || is_unparsed_model(file.path) ||
+        (file.below == "adapter_config.json" && !is_adapter(model)) ||
         (is_shard_index(file.path) && file.below != model.index)) {
       if (!flags.quiet) print(fmt::format("{}: not copied\n", printable(file.path)));
       continue;
@@ -165,7 +211,9 @@ void update_model(const FrameFile& frame, const std::string& from, const OutputF
   shards.reserve(model->shards.size());
   for (const auto& [name, listed] : model->shards)
     shards.push_back(planner.plan(model->folder / name, listed));
+  if (!is_adapter(*model)) check_no_adapter(flags.output);
   planner.warn_of_left_out();
+  warn_of_other_weights(flags.output, *model);
   OutputFolder root(flags.output, {}, flags.force);
   OutputBatch batch;
   if (names_folder(from) && !is_same_file(from, flags.output))

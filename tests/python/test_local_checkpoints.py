@@ -52,6 +52,15 @@ def update(way, path, version=None, start=None):
         run("checkout", "-f", "store", "latest" if version is None else version, "-o", path, *flags)
 
 
+def update_with_warning(way, path, words):
+    if way == "command":
+        run("checkout", "-f", "store", "-o", path, warns=words)
+    else:
+        with pytest.warns(UserWarning, match="keeps its old values") as caught:
+            update(way, path)
+        assert any(words in str(warning.message) for warning in caught)
+
+
 def remove_from_store(*patterns):
     for path in [path for pattern in patterns for path in Path("store").glob(pattern)]:
         path.unlink()
@@ -91,7 +100,8 @@ def test_the_servers_own_model_is_continued_without_an_anchor(way, is_copied):
     publish_all("store", [state | {"tied": state["embed"]} for state in VERSIONS[:4]])
     remove_from_store("*.anchor.gw")
     save_model("own", VERSIONS[0])
-    Path("own/pytorch_model.bin").write_text("old weights")
+    for name in ("pytorch_model.bin", "tf_model.h5", "flax_model.msgpack", "q4.gguf", "model.onnx"):
+        Path("own", name).write_text("old weights")
     before, served = snapshot(Path("own")), "served/" if is_copied else "own/"
     for version in (2, 3):
         update(way, served, version, "own" if is_copied else None)
@@ -130,6 +140,61 @@ def test_a_model_that_the_version_does_not_fill_is_left_alone(way, change, words
         with pytest.raises(gradwire.ArgumentError, match=words):
             update(way, "own")
     assert snapshot(Path("own")) == before
+
+
+@both_ways
+@pytest.mark.parametrize("name", ["tuned.safetensors", INDEX])
+def test_the_weights_that_the_configuration_names_are_updated(way, name):
+    publish_all("store", VERSIONS[:2])
+    save_model("own", VERSIONS[0])
+    for file in ("model.safetensors", "tuned.safetensors"):
+        Path("own", file).write_bytes(model(VERSIONS[0]))
+    Path("own/config.json").write_text(json.dumps({"transformers_weights": name}))
+    update(way, "copy/", start="own")
+    assert bits_in("copy") == bits_of(VERSIONS[1])
+    assert Path("copy", name).exists()
+    update_with_warning(way, "own/", "model.safetensors")
+    assert all(x.read_bytes() == Path("own", x.name).read_bytes() for x in Path("copy").iterdir())
+
+
+@both_ways
+def test_an_old_adapter_does_not_stay_beside_the_new_model(way):
+    publish_all("store", VERSIONS[:2])
+    save_model("own", VERSIONS[0])
+    Path("own/adapter_config.json").write_text("{}")
+    Path("own/adapter_model.safetensors").write_bytes(model({"lora_A": np.ones(3, "f4")}))
+    before = snapshot(Path("own"))
+    if way == "command":
+        run("checkout", "-f", "store", "-o", "own/", code=2, warns="adapter_model")
+    else:
+        with pytest.raises(gradwire.ArgumentError, match="adapter_model"):
+            update(way, "own")
+    assert snapshot(Path("own")) == before
+    update(way, "copy/", start="own")
+    assert bits_in("copy") == bits_of(VERSIONS[1])
+    assert not list(Path("copy").glob("adapter*"))
+
+
+@both_ways
+def test_a_folder_with_only_an_adapter_is_updated(way):
+    publish_all("store", VERSIONS[:2])
+    Path("own").mkdir()
+    Path("own/adapter_config.json").write_text("{}")
+    Path("own/adapter_model.safetensors").write_bytes(model(VERSIONS[0]))
+    update(way, "copy/", start="own")
+    update(way, "own/")
+    assert bits_in("own") == bits_in("copy") == bits_of(VERSIONS[1])
+    assert Path("copy/adapter_config.json").exists()
+
+
+@both_ways
+def test_other_weights_that_stay_old_are_named(way):
+    publish_all("store", VERSIONS[:2])
+    save_model("own", VERSIONS[0])
+    (other := Path("own/consolidated.safetensors")).write_bytes(model(VERSIONS[0]))
+    update_with_warning(way, "own/", other.name)
+    other.unlink()
+    assert bits_in("own") == bits_of(VERSIONS[1])
 
 
 def test_a_tensor_without_a_place_is_reported():

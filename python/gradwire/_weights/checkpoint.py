@@ -8,6 +8,7 @@ import errno
 import json
 import os
 import shutil
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -28,7 +29,10 @@ from gradwire._weights.selection import Selection
 from gradwire.errors import ArgumentError, CorruptError, FileError, GradwireError
 
 _STEMS = ("model", "diffusion_pytorch_model", "adapter_model")
-_OTHER_WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".npy", ".npz", ".index.json")
+_OTHER_WEIGHTS = (
+    *(".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".npy", ".npz", ".distcp", ".index.json"),
+    *(".gguf", ".onnx", ".onnx_data", ".onnx.data", ".h5", ".keras", ".msgpack", ".ot", ".tflite"),
+)
 _METADATA = {"format": "pt"}
 
 
@@ -36,6 +40,10 @@ class _Model(NamedTuple):
     folder: Path
     index_name: str | None
     shards: dict[str, list[str]]  #: by file name, the tensors that the index lists
+
+    @property
+    def is_adapter(self) -> bool:
+        return any(name.startswith("adapter_model") for name in self.shards)
 
 
 class Checkpoint:
@@ -88,6 +96,10 @@ class Checkpoint:
         """Replace the files that differ. A crash leaves some missing, and never a mixture."""
         kinds = {own: version.kinds[name] for own, name in sources.items()}
         plans = list(self._plans(kinds))
+        if self._model is not None and not self._model.is_adapter:
+            _check_no_adapter(self._path)
+        if self._model is not None:
+            _warn_of_other_weights(self._path, self._model)
         with errors_name(None), contextlib.ExitStack() as stack:
             staged = []
             for source, target in self._other_files():
@@ -148,11 +160,31 @@ class Checkpoint:
             is_weights = (
                 source.name.endswith(_OTHER_WEIGHTS) and str(below) != self._model.index_name
             )
+            if str(below) == "adapter_config.json" and not self._model.is_adapter:
+                continue
             is_output = source.absolute().is_relative_to(self._path.absolute())
             if source.is_file() and not (
                 is_hidden or is_weights or is_output or (self._path / below).exists()
             ):
                 yield source, self._path / below
+
+
+def _check_no_adapter(folder: Path) -> None:
+    """With PEFT installed, Transformers would add it to weights that may include it already."""
+    for name in ("adapter_model.safetensors", "adapter_model.bin"):
+        if (folder / name).exists() and (folder / "adapter_config.json").exists():
+            raise ArgumentError(
+                f"{folder / name} belongs to another version, and would be loaded with the new "
+                "weights; remove it, or update a new folder with this one as start="
+            )
+
+
+def _warn_of_other_weights(folder: Path, model: _Model) -> None:
+    """Some servers load another file than Transformers does, such as consolidated.safetensors."""
+    for path in sorted(folder.glob("[!.]*.safetensors")):
+        if path.name not in model.shards:
+            message = f"{path} is no shard of the model, so it keeps its old values"
+            warnings.warn(message, stacklevel=2)
 
 
 def _first_unlike(file: SafetensorsFile, kinds: Kinds) -> str | None:
@@ -182,12 +214,35 @@ def _find_model(folder: Path | None) -> _Model | None:
     """The first that a loader would take."""
     if folder is None:
         return None
+    if (name := _configured_weights(folder)) and (folder / name).exists():
+        is_beside = Path(name).name == name
+        if is_beside and name.endswith(".safetensors.index.json"):
+            return _Model(folder, name, _read_index(folder / name))
+        if is_beside and name.endswith(".safetensors"):
+            return _Model(folder, None, {name: []})
+        raise ArgumentError(
+            f"{folder / 'config.json'} names the weights {name!r}, which is no .safetensors file "
+            "beside it"
+        )
     for stem in _STEMS:
         if (folder / (name := f"{stem}.safetensors")).exists():
             return _Model(folder, None, {name: []})
         if (index := folder / f"{name}.index.json").exists():
             return _Model(folder, index.name, _read_index(index))
     return None
+
+
+def _configured_weights(folder: Path) -> str | None:
+    """The file that config.json tells Transformers to load."""
+    if not (path := folder / "config.json").is_file():
+        return None
+    with errors_name(path):
+        text = path.read_bytes()
+    try:
+        name = json.loads(text)["transformers_weights"]
+    except (ValueError, TypeError, KeyError):
+        return None
+    return name if isinstance(name, str) else None
 
 
 def _read_index(path: Path) -> dict[str, list[str]]:
