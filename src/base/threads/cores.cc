@@ -70,10 +70,13 @@ int share_of_cores(const CpuLimits& limits, int ranks) {
 }
 
 int usable_cores(int ranks) {
-  return share_of_cores({.own_mask = cores_in_mask(0),
-                         .parent_mask = cores_in_mask(::getppid()),
-                         .quota = cpu_quota()},
-                        ranks);
+  return share_of_cores(
+      {
+          .own_mask = cores_in_mask(0),
+          .parent_mask = cores_in_mask(::getppid()),
+          .quota = cpu_quota(),
+      },
+      ranks);
 }
 
 }  // namespace gradwire
