@@ -9,10 +9,10 @@ import gradwire
 import pytest
 import torch
 import torch.distributed as dist
+from faults import PAYLOAD, tamper
 from gradwire.torch import attach, register_backend, stats
 from gradwire.torch._backend import operations
 from ranks import run_ranks, successes
-from tampering import PAYLOAD, tamper
 from torch import nn
 
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")

@@ -3,7 +3,6 @@
 import math
 import os
 import random
-import socket
 import threading
 from datetime import timedelta
 
@@ -13,8 +12,9 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
+from faults import break_connection  # noqa: E402
 from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer, attach, register_backend  # noqa: E402
-from gradwire.torch._comm import sockets, stripes  # noqa: E402
+from gradwire.torch._comm import stripes  # noqa: E402
 from gradwire.torch._comm.connection_count import ConnectionCount, ConnectionPlan  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
@@ -155,36 +155,22 @@ def test_front_ends_take_the_number_of_connections_and_check_it():
     successes(run_ranks(check_front_ends, 2))
 
 
-def check_broken(rank, world, fault):
-    listeners, configure, stripes._GRACE_S = [], sockets.configure, 0.2
+def check_broken(rank, world, direction):
     model = replicated(spec="lossless", nodes=range(world), connections=3, timeout=60)
-    sockets.configure = lambda ends, size: (configure(ends, size), listeners.extend(ends))
     gradient(model, rank)  # DDP then rebuilds its buckets, which changes the order of summation
     expected = gradient(model, rank).clone()
-    dist.barrier()
-    if rank == 1 and fault == "closed":
-        for own in sockets._sockets_of(listeners):
-            own.shutdown(socket.SHUT_RDWR)
-            break
-    elif rank == 1:
-        file_chunk = stripes.Stripes._file_chunk
 
-        def damage(self, buffer):
-            stripes.Stripes._file_chunk = file_chunk
-            buffer[15] ^= 0x40  # the offset
-            file_chunk(self, buffer)
-
-        stripes.Stripes._file_chunk = damage
-
-    def train():
-        for _ in range(20):
+    def train(steps=200):
+        for _ in range(steps):
             assert torch.equal(gradient(model, rank), expected)
 
-    with pytest.raises(RuntimeError, match=r"connection to rank|damaged header") as caught:
+    if rank == 1:
+        break_connection(direction, lambda: train(3))
+    with pytest.raises(RuntimeError, match="connection to rank") as caught:
         train()
     assert "no progress" not in str(caught.value)
 
 
-@pytest.mark.parametrize("fault", ["closed", "damaged"])
-def test_one_broken_connection_of_several_is_an_error_on_all_ranks(fault):
-    successes(run_ranks(check_broken, 3, fault))
+@pytest.mark.parametrize("direction", ["in", "out"])
+def test_one_broken_connection_of_several_is_an_error_on_all_ranks(direction):
+    successes(run_ranks(check_broken, 3, direction))

@@ -2,12 +2,12 @@
 
 import os
 import signal
-from datetime import timedelta
 
 import pytest
 
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
+from faults import set_timeout  # noqa: E402
 from gradwire.torch import ShardedOptimizer, attach  # noqa: E402
 from gradwire.torch._comm import link as _link  # noqa: E402
 from gradwire.torch._comm.link import MIB, Link  # noqa: E402
@@ -122,7 +122,7 @@ def check_frozen(rank, world):
         backward(model, step, 1200)
     pids = [None] * world
     dist.all_gather_object(pids, os.getpid())
-    state._session.peers.timeout = timedelta(seconds=1)
+    set_timeout(state, 1)
     if rank == 0:  # which also hosts the store
         os.kill(pids[0], signal.SIGSTOP)
     with pytest.raises(RuntimeError, match="no gradient of this step is valid"):

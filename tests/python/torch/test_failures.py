@@ -17,10 +17,10 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
+from faults import ENVELOPE, HEADER, PAYLOAD, replace_exchanges, set_timeout, tamper  # noqa: E402
 from gradwire.torch import attach, hook  # noqa: E402
 from gradwire.torch._comm import peers as _peers  # noqa: E402
 from ranks import LIMIT_S, Failure, run_ranks, successes  # noqa: E402
-from tampering import ENVELOPE, HEADER, PAYLOAD, tamper  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
@@ -91,7 +91,7 @@ def check_raises(rank: int, world: int) -> Any:
 
     def break_the_thread(step: int) -> None:
         if step == 3 and rank == BAD_RANK:
-            state._session._exchange = _raise
+            replace_exchanges(state, _raise)
 
     return failing_step(model, rank, break_the_thread)
 
@@ -160,11 +160,6 @@ def test_a_bad_spec_on_one_rank_is_named_on_the_others(spec: str, words: str) ->
     assert words in other
 
 
-def shorten_timeout(state: Any) -> None:
-    """For the watch alone: a group cannot change its own, and the start may need a longer one."""
-    state._session.peers.timeout = timedelta(seconds=SHORT_TIMEOUT_S)
-
-
 def check_stalled(rank: int, world: int, spec: str) -> Any:
     """Rank 1 comes to its step only when rank 0 has given it up."""
     model, state = model_and_state(spec)
@@ -172,7 +167,7 @@ def check_stalled(rank: int, world: int, spec: str) -> Any:
 
     def stall(step: int) -> None:
         if step == 3 and rank != BAD_RANK:
-            shorten_timeout(state)
+            set_timeout(state, SHORT_TIMEOUT_S)
         if step == 3 and rank == BAD_RANK:
             store.wait(["given up"], timedelta(seconds=LIMIT_S))
 
@@ -197,9 +192,9 @@ def check_hanging(rank: int, world: int) -> Any:
 
     def hang(step: int) -> None:
         if step == 3:
-            shorten_timeout(state)
+            set_timeout(state, SHORT_TIMEOUT_S)
         if step == 3 and rank == BAD_RANK:
-            state._session._exchange = lambda *_: time.sleep(2 * LIMIT_S)
+            replace_exchanges(state, lambda: time.sleep(2 * LIMIT_S))
 
     return failing_step(model, rank, hang)
 

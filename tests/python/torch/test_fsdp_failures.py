@@ -16,10 +16,10 @@ import pytest
 torch = pytest.importorskip("torch", minversion="2.9")
 
 import gradwire  # noqa: E402
+from faults import ENVELOPE, HEADER, PAYLOAD, tamper  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
 from gradwire.torch._session.session import Session  # noqa: E402
 from ranks import LIMIT_S, Failure, run_ranks, successes  # noqa: E402
-from tampering import ENVELOPE, HEADER, PAYLOAD, tamper  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.fsdp import fully_shard  # noqa: E402

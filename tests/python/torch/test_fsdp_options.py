@@ -18,11 +18,11 @@ torch = pytest.importorskip("torch", minversion="2.9")
 import accelerator  # noqa: E402
 import gradwire  # noqa: E402
 from accelerator import simulation  # noqa: E402
+from faults import PAYLOAD, tamper  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
 from gradwire.torch._compat import fsdp2_modules, fsdp2_parameter_groups, has_version  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
-from tampering import PAYLOAD, tamper  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed import fsdp  # noqa: E402

@@ -8,6 +8,7 @@ import gradwire
 import pytest
 import torch
 import torch.distributed as dist
+from faults import set_timeout
 from gradwire.torch import GossipOptimizer
 from ranks import run_ranks, successes
 from torch.nn.utils import parameters_to_vector
@@ -151,7 +152,7 @@ def loses_the_last_rank(rank, world, how):
     train(model, optimizer, rank, [0])
     dist.barrier()
     if how == "stalls" and rank == 1:  # set now, so that a slow start cannot time out
-        optimizer._session.peers.timeout /= 1000
+        set_timeout(optimizer, 0.2)
     if rank == 2:
         if how == "dies":
             os._exit(1)

@@ -3,18 +3,16 @@
 import gc
 import os
 import signal
-import threading
 import time
 from datetime import timedelta
 from pathlib import Path
-from types import SimpleNamespace
 
 import gradwire
 import pytest
 import torch
 import torch.distributed as dist
+from faults import disconnect, on_segment, set_timeout
 from gradwire.torch import HookState, attach, hook
-from gradwire.torch._comm.connections import _Waiter
 from ranks import run_ranks, successes
 from torch.nn.parallel import DistributedDataParallel
 
@@ -85,29 +83,16 @@ def test_a_rank_that_never_attaches_is_named():
 
 
 def check_lost_send(rank, world):
-    """Gloo never ends a send that is in transit when the connection closes."""
-    model = make_model()
+    model = DistributedDataParallel(torch.nn.Linear(2000, 2000))  # This exceeds the window.
     state = attach(model, "lossless")
     for _ in range(2):
-        gradient(model, rank)
+        model(torch.randn(8, 2000)).square().sum().backward()
     dist.barrier()
     if rank == 1:
-        dist.barrier()
-        state._session.peers.leave()
-        return
-    add, ended = _Waiter.add, threading.Event()
-    lost = SimpleNamespace(wait=lambda _: ended.wait())
-
-    def lose(self, work, event):
-        add(self, lost, lambda: work)
-        if self is state._session._engine._connections._receives[1]:
-            dist.barrier()
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(_Waiter, "add", lose)
-        with pytest.raises(RuntimeError, match="connection to rank 1 closed during a message"):
-            gradient(model, rank)
-    ended.set()
+        on_segment(pytest.MonkeyPatch(), lambda *_: disconnect(state))
+    with pytest.raises(RuntimeError, match=r"[Cc]onnection|closure") as caught:
+        model(torch.randn(8, 2000)).square().sum().backward()
+    assert "no progress" not in str(caught.value)
 
 
 def test_a_connection_that_closes_during_a_message_is_noticed_before_the_time_out():
@@ -122,7 +107,7 @@ def check_stalled_store(rank, world):
     host = [os.getpid()]
     dist.broadcast_object_list(host)
     if rank == 1:
-        state._session.peers.timeout = timedelta(seconds=0.2)
+        set_timeout(state, 0.2)
         os.kill(host[0], signal.SIGSTOP)
         try:
             with pytest.raises(RuntimeError, match="no progress for"):

@@ -7,10 +7,10 @@ from logging.handlers import BufferingHandler
 import pytest
 import torch
 import torch.distributed as dist
+from faults import ENVELOPE, PAYLOAD, tamper
 from gradwire import ArgumentError, GradwireError
 from gradwire.torch import Rule, ShardedOptimizer, attach
 from ranks import run_ranks, successes
-from tampering import ENVELOPE, PAYLOAD, tamper
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -5,16 +5,15 @@ import os
 import signal
 import struct
 import threading
-from datetime import timedelta
 
 import gradwire
 import gradwire.torch
 import pytest
 import torch
 import torch.distributed as dist
+from faults import on_segment, set_timeout
 from gradwire.torch import DiLoCo, ShardedOptimizer, attach
 from gradwire.torch._comm import peers
-from gradwire.torch._comm.connections import Connections
 from gradwire.torch._comm.nodes import Nodes
 from lossy_training import bits, loss_of, make_module, train, wrapped
 from ranks import run_ranks, successes
@@ -179,21 +178,22 @@ def check_forwarder(rank, world, spec, fault):
     train(model, rank, range(2), plain=True)
     dist.all_gather_object(pids := [None] * world, os.getpid())
     survivors = dist.new_group([0, 1, 2])
-    received, before = Connections._received, bits(model)
+    before, injected = bits(model), []
 
-    def failing(self, peer, data):
+    def fail_once(peer, data):
         length, hop = struct.unpack_from("<8xIxB", data)
-        if hop and fault == "damage" and (rank, peer) == (2, 3) and length > 32:
-            Connections._received = received
+        if injected or not hop:
+            return
+        if fault == "damage" and (rank, peer) == (2, 3) and length > 32:
+            injected.append(fault)
             data[48] ^= 4
-        elif hop and fault != "damage" and (rank, peer) == (3, 1):
-            Connections._received = received
+        elif fault != "damage" and (rank, peer) == (3, 1):
+            injected.append(fault)
             os.kill(os.getpid(), getattr(signal, fault))
-        received(self, peer, data)
 
-    Connections._received = failing
+    on_segment(pytest.MonkeyPatch(), fail_once)
     if fault == "SIGSTOP":
-        state._session.peers.timeout = timedelta(seconds=2)
+        set_timeout(state, 2)
     for step in range(2, 50):  # until a forwarded message is the first of its segment
         try:
             train(model, rank, range(step, step + 1), plain=True)

@@ -14,9 +14,9 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
+from faults import ENVELOPE, HEADER, PAYLOAD, tamper  # noqa: E402
 from gradwire.torch import ShardedOptimizer  # noqa: E402
 from ranks import Failure, run_ranks, successes  # noqa: E402
-from tampering import ENVELOPE, HEADER, PAYLOAD, tamper  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
 

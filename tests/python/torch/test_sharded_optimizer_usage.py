@@ -5,7 +5,6 @@ import io
 import os
 import threading
 import warnings
-from datetime import timedelta
 
 import pytest
 
@@ -14,6 +13,7 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 import accelerator  # noqa: E402
 import gradwire  # noqa: E402
 from accelerator import simulation  # noqa: E402
+from faults import set_timeout  # noqa: E402
 from gradwire.torch import ShardedOptimizer, merge_optimizer_states  # noqa: E402
 from gradwire.torch._compat import has_version  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
@@ -147,7 +147,7 @@ def check_saving_on_rank_0(rank, world):
     assert optimizer.state_dict()["steps"] == 6
     dist.barrier()
     if rank == 0:
-        optimizer._reducer._session.peers.timeout = timedelta(seconds=0.1)
+        set_timeout(optimizer, 0.1)
         with pytest.raises(gradwire.TransportError, match="every rank must call"):
             optimizer.state_dict()
     dist.barrier()

@@ -1,0 +1,92 @@
+"""Injecting faults into a rank's communication. Only this module knows where to reach in.
+
+``owner`` is what a front end has returned, such as a hook's state or an optimizer.
+"""
+
+import contextlib
+import os
+import socket
+import struct
+from datetime import timedelta
+from pathlib import Path
+
+from gradwire.torch._comm.connections import Connections
+
+ENVELOPE, HEADER, PAYLOAD = 4, 20, 48  #: a byte of each, in a message
+_AGREEMENT = 32 + 16  # This is a header and the fingerprint of a new layout, not a gradient.
+_PHASES = {"reduce_scatter": {1}, "all_gather": {2}, "all_reduce": {1, 3}}
+_BYTE_COUNTS = struct.Struct("120xQQ")  # tcpi_bytes_acked and tcpi_bytes_received of tcp_info
+
+
+def on_segment(patch, inspect):
+    """Call ``inspect(peer, data)`` before a received segment is parsed. It may change the bytes."""
+    received = Connections._received
+
+    def inspecting(self, peer, data):
+        if self._tag == 0:
+            inspect(peer, data)
+        received(self, peer, data)
+
+    patch.setattr(Connections, "_received", inspecting)
+
+
+def tamper(patch, operation, number, at):
+    """Return a function that makes the number-th following exchange of an operation fail.
+
+    One bit changes in byte ``at`` of that exchange's first message from rank 0.
+    """
+    left = {"count": 0}
+
+    def damage(peer, data):
+        begin, more = 0, peer == 0
+        while more and left["count"]:
+            length, more, message, phase = struct.unpack_from("<8xII12xIB", data, begin)
+            if message == 0 and phase in _PHASES[operation] and length != _AGREEMENT:
+                left["count"] -= 1
+                if not left["count"]:
+                    data[begin + at] ^= 4
+            begin += 16 + length
+
+    on_segment(patch, damage)
+    return lambda: left.update(count=number)
+
+
+def set_timeout(owner, seconds):
+    """Shorten the time-out after the start, which may need a longer one."""
+    _session(owner).peers.timeout = timedelta(seconds=seconds)
+
+
+def replace_exchanges(owner, function):
+    """Make the communication thread call ``function()`` instead of starting an exchange."""
+    _session(owner)._exchange = lambda *_: function()
+
+
+def disconnect(owner):
+    """Close all of a rank's connections without publishing a cause."""
+    _session(owner).peers.leave()
+
+
+def break_connection(direction, work):
+    """Call ``work()``, and shut down the socket that carried the most bytes "out" or "in"."""
+    before, column = byte_counts(), direction == "in"
+    work()
+    after = byte_counts()
+    busiest = max(after, key=lambda n: after[n][column] - before.get(n, (0, 0))[column])
+    with socket.socket(fileno=os.dup(busiest)) as own:
+        own.shutdown(socket.SHUT_RDWR)
+
+
+def byte_counts():
+    """The bytes that each of this process's TCP sockets has sent and received, by descriptor."""
+    counts = {}
+    for path in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):
+            if path.is_socket():
+                with socket.socket(fileno=os.dup(int(path.name))) as own:
+                    info = own.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTE_COUNTS.size)
+                counts[int(path.name)] = _BYTE_COUNTS.unpack(info)
+    return counts
+
+
+def _session(owner):
+    return getattr(owner, "_reducer", owner)._session
