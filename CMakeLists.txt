@@ -51,9 +51,9 @@ target_link_libraries(gradwire_internal INTERFACE gradwire_deps::fmt gradwire_de
                                                   gradwire_deps::nlohmann_json)
 
 file(GLOB_RECURSE gradwire_sources CONFIGURE_DEPENDS src/*.cc)
-list(FILTER gradwire_sources EXCLUDE REGEX "/src/(mpi|transport|nccl)/") # libraries of their own
+list(FILTER gradwire_sources EXCLUDE REGEX "/src/(mpi|transport|tcp|nccl)/") # libraries of their own
 file(GLOB gradwire_headers CONFIGURE_DEPENDS include/gradwire/*.h)
-list(FILTER gradwire_headers EXCLUDE REGEX "/mpi\\.h$")
+list(FILTER gradwire_headers EXCLUDE REGEX "/(mpi|tcp)\\.h$")
 
 # The target has a longer name because the command line tool is the file build/gradwire.
 add_library(gradwire_library ${gradwire_sources})
@@ -126,8 +126,11 @@ if(GRADWIRE_CLI)
   add_dependencies(gradwire_product gradwire_cli)
 endif()
 
-# --- NCCL, MPI, Python, tests, benchmarks: one file each -----------------------
+# --- TCP, NCCL, MPI, Python, tests, benchmarks: one file each -----------------------
 
+if(GRADWIRE_NCCL OR GRADWIRE_PYTHON)
+  include(GradwireTcp)
+endif()
 if(GRADWIRE_NCCL)
   include(GradwireNccl)
 endif()

@@ -1,12 +1,12 @@
-# The TCP transport and, on top of it, <build>/libnccl-net-gradwire.so. Neither needs CUDA or NCCL.
+# The plugin <build>/libnccl-net-gradwire.so, which needs neither CUDA nor NCCL.
 
 # All but the entry points is a static library, which the tests and the fuzz targets link too.
-file(GLOB gradwire_network_sources CONFIGURE_DEPENDS src/transport/*.cc src/nccl/*.cc)
+file(GLOB gradwire_network_sources CONFIGURE_DEPENDS src/nccl/*.cc)
 list(FILTER gradwire_network_sources EXCLUDE REGEX "/entry_points\\.cc$")
 add_library(gradwire_network STATIC ${gradwire_network_sources})
 set_target_properties(gradwire_network PROPERTIES POSITION_INDEPENDENT_CODE ON)
 target_compile_definitions(gradwire_network PUBLIC GRADWIRE_VERSION="${PROJECT_VERSION}")
-target_link_libraries(gradwire_network PUBLIC gradwire::gradwire gradwire_internal ${CMAKE_DL_LIBS})
+target_link_libraries(gradwire_network PUBLIC gradwire_tcp gradwire_internal ${CMAKE_DL_LIBS})
 gradwire_warnings(gradwire_network)
 gradwire_group_by_folder(gradwire_network)
 

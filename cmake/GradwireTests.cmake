@@ -7,7 +7,7 @@ if(GRADWIRE_TESTS_ONLY)
   list(FILTER gradwire_test_sources INCLUDE REGEX "${GRADWIRE_TESTS_ONLY}")
 endif()
 if(NOT GRADWIRE_NCCL)
-  list(FILTER gradwire_test_sources EXCLUDE REGEX "/tests/cpp/(transport|nccl)/")
+  list(FILTER gradwire_test_sources EXCLUDE REGEX "/tests/cpp/(transport|tcp|nccl)/")
 endif()
 
 # Where none is installed, as for another CPU, the sources of Debian's package are built.
@@ -56,9 +56,10 @@ endforeach()
 # The transport, the plugin and their tests under ThreadSanitizer. Their codec shares nothing between
 # threads, and stays uninstrumented, which saves building the library a second time.
 if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
-  file(GLOB gradwire_network_tests CONFIGURE_DEPENDS tests/cpp/transport/*.cc tests/cpp/nccl/*.cc)
-  add_executable(gradwire_tsan_tests EXCLUDE_FROM_ALL ${gradwire_network_sources}
-                                                      ${gradwire_network_tests})
+  file(GLOB gradwire_network_tests CONFIGURE_DEPENDS tests/cpp/transport/*.cc tests/cpp/tcp/*.cc
+       tests/cpp/nccl/*.cc)
+  add_executable(gradwire_tsan_tests EXCLUDE_FROM_ALL ${gradwire_tcp_sources}
+                 ${gradwire_network_sources} ${gradwire_network_tests})
   set_target_properties(gradwire_tsan_tests PROPERTIES RUNTIME_OUTPUT_DIRECTORY
                                                        ${CMAKE_BINARY_DIR}/tests)
   target_include_directories(gradwire_tsan_tests PRIVATE tests/cpp)

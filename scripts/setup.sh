@@ -32,7 +32,7 @@ for group in "$@"; do
   [ "$group" = demo ] || packages+=("${build_packages[@]}")
   case $group in
     demo) [ "$(id -u)" != 0 ] || packages+=(iproute2) ;; # only root can shape a link
-    test) extras+=(test) packages+=(dataset-fashion-mnist iproute2) ;;
+    test) extras+=(test) packages+=(dataset-fashion-mnist iproute2 openssl) ;;
     lint) extras+=(test lint) packages+=(libbenchmark-dev) ;;
     integrations) extras+=(test integrations) deepspeed=1 ;;
     bench) extras+=(bench) packages+=(libbenchmark-dev) ;;

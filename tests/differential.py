@@ -83,7 +83,9 @@ class Program:
         self.close()
         if self.attaches:
             options = {} if spec == "none" else options
-            self.state = gradwire.torch.attach(self.model, spec, nodes=nodes, **options)
+            self.state = gradwire.torch.attach(
+                self.model, spec, nodes=nodes, connections=3, **options
+            )
 
     def close(self):
         if self.state is not None:

@@ -10,7 +10,7 @@ import struct
 from datetime import timedelta
 from pathlib import Path
 
-from gradwire.torch._comm.connections import Connections
+from gradwire.torch._comm.engine import Engine
 
 ENVELOPE, HEADER, PAYLOAD = 4, 20, 48  #: a byte of each, in a message
 _AGREEMENT = 32 + 16  # This is a header and the fingerprint of a new layout, not a gradient.
@@ -20,14 +20,17 @@ _BYTE_COUNTS = struct.Struct("120xQQ")  # tcpi_bytes_acked and tcpi_bytes_receiv
 
 def on_segment(patch, inspect):
     """Call ``inspect(peer, data)`` before a received segment is parsed. It may change the bytes."""
-    received = Connections._received
+    start = Engine.start
 
-    def inspecting(self, peer, data):
-        if self._tag == 0:
-            inspect(peer, data)
-        received(self, peer, data)
+    def start_inspected(engine, *arguments):
+        if engine.channel == 0:
+            engine._multiplexer.set_inspector(lambda *segment: is_active() and inspect(*segment))
+        start(engine, *arguments)
 
-    patch.setattr(Connections, "_received", inspecting)
+    def is_active():
+        return Engine.start is start_inspected
+
+    patch.setattr(Engine, "start", start_inspected)
 
 
 def tamper(patch, operation, number, at):

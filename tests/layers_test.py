@@ -34,6 +34,7 @@ ALLOWED["exchange/exact"] = ALLOWED["lossy"] | {"exchange/protocol"}
 ALLOWED["exchange/lossy"] = ALLOWED["exchange"] | {"exchange/protocol", "exchange/exact"}
 ALLOWED["api"] = set(ORDER)  # implements the public headers and the C ABI
 ALLOWED["transport"] = {"base"}  # It moves bytes, and is handed its codec.
+ALLOWED["tcp"] = {"base", "exchange/protocol", "transport"}  # It implements gradwire/tcp.h.
 ALLOWED["nccl"] = {"base", "frame", "lossless", "transport"}
 ALLOWED["mpi"] = set(ORDER)  # a library of its own: implements gradwire/mpi.h
 

@@ -1,5 +1,5 @@
 // Runs many exchanges at once over ordered point-to-point connections, without doing I/O itself.
-// This is what the Gloo and MPI transports drive; docs/reference/exchange-protocol.md shows how to
+// This is what the TCP and MPI transports drive; docs/reference/exchange-protocol.md shows how to
 // write another.
 #pragma once
 
@@ -14,6 +14,22 @@
 
 namespace gradwire {
 
+/// Decides which values of exact exchanges are coded, and which are sent as they are because the
+/// link is faster than the coder. Results are the same. Coding threads call it concurrently.
+class CodingPolicy {
+ public:
+  CodingPolicy() = default;
+  virtual ~CodingPolicy() = default;
+  CodingPolicy(const CodingPolicy&) = delete;
+  CodingPolicy& operator=(const CodingPolicy&) = delete;
+  CodingPolicy(CodingPolicy&&) = delete;
+  CodingPolicy& operator=(CodingPolicy&&) = delete;
+
+  virtual bool should_code(std::size_t bytes) = 0;
+  /// Coding `bytes` has given `coded_bytes` and has taken `seconds`.
+  virtual void record(std::size_t bytes, std::size_t coded_bytes, double seconds) = 0;
+};
+
 struct MultiplexerOptions {
   /// Encoded bytes in flight, to all peers together. Should exceed the bandwidth-delay product.
   std::size_t window_bytes = std::size_t{32} << 20U;
@@ -26,6 +42,7 @@ struct MultiplexerOptions {
   /// The node of each rank, as in ExchangeOptions; the same on all ranks. What a rank sends to all
   /// then crosses once per node, where one rank forwards it to the others.
   std::vector<std::uint32_t> nodes = {};  // NOLINT: designated initializers may then omit it
+  CodingPolicy* coding_policy = nullptr;  ///< outlives the multiplexer; null codes everything
 };
 
 /// One send or receive of a transport.
@@ -67,6 +84,9 @@ class Multiplexer {
   /// The oldest posted receive from `peer` has completed. Throws corrupt or transport if the
   /// framing is damaged; the connections must then be closed. Other damage fails one exchange.
   void received(unsigned peer);
+  /// Takes the next segment from a peer in the transport's own buffer, instead of post_receive()
+  /// and received(). 16 readable bytes must follow it. Throws as received() does.
+  void deliver(Segment segment);
   /// True if a started exchange waits for a message from `peer`.
   bool expects(unsigned peer) const;
   /// All such peers. A transport need not post receives for a peer before it is among them.

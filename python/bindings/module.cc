@@ -15,6 +15,7 @@ NB_MODULE(_core, module) {
   bind_archives(module);
   bind_exchange(module);
   bind_multiplexer(module);
+  bind_tcp(module);
   bind_gossip(module);
   bind_budget(module);
   bind_planner(module);

@@ -3,12 +3,9 @@
 #include <algorithm>
 #include <filesystem>
 #include <fstream>
-#include <ifaddrs.h>
-
-#include <net/if.h>
 
 #include "base/fail.h"
-#include "nccl/name_filter.h"
+#include "transport/name_filter.h"
 
 namespace gradwire::nccl {
 namespace {
@@ -31,7 +28,7 @@ std::vector<Interface> matching(const std::vector<Interface>& all, std::string_v
     if (family == (each.address.is_ipv6 ? "AF_INET" : "AF_INET6")) continue;
     if ((skips_down && !each.is_running) || is_ipv6_loopback(each.address)) continue;
     const bool is_new = std::ranges::find(chosen, each.name, &Interface::name) == chosen.end();
-    if (is_new && chosen.size() < kMaxDevices && passes_filter(filter, each.name))
+    if (is_new && chosen.size() < kMaxDevices && transport::passes_filter(filter, each.name))
       chosen.push_back(each);
   }
   return chosen;
@@ -59,24 +56,6 @@ std::vector<Interface> in_subnet_of_root(const std::vector<Interface>& all) {
 }
 
 }  // namespace
-
-std::vector<Interface> list_interfaces() {
-  ifaddrs* first = nullptr;
-  if (::getifaddrs(&first) != 0) fail(ErrorKind::io, "cannot list the network interfaces");
-  std::vector<Interface> all;
-  for (const ifaddrs* each = first; each != nullptr; each = each->ifa_next) {
-    const std::optional<transport::Address> address = transport::from_sockaddr(each->ifa_addr);
-    if (!address) continue;
-    all.push_back({
-        .name = each->ifa_name,
-        .address = *address,
-        .netmask = transport::from_sockaddr(each->ifa_netmask).value_or(transport::Address{}),
-        .is_running = (each->ifa_flags & IFF_RUNNING) != 0,
-    });
-  }
-  ::freeifaddrs(first);
-  return all;
-}
 
 std::vector<Interface> choose_interfaces(const std::vector<Interface>& all, int nccl_version) {
   const bool skips_down = nccl_version >= kFirstVersionThatSkipsDown;

@@ -6,20 +6,11 @@
 #include <vector>
 
 #include "nccl/settings.h"
-#include "transport/address.h"
+#include "transport/interfaces.h"
 
 namespace gradwire::nccl {
 
-/// One address of a network interface.
-struct Interface {
-  std::string name;
-  transport::Address address;
-  transport::Address netmask;
-  bool is_running = true;
-};
-
-/// Returns the system's IPv4 and IPv6 addresses in the kernel's order.
-std::vector<Interface> list_interfaces();
+using transport::Interface;
 
 /// Chooses interfaces by NCCL_SOCKET_IFNAME, NCCL_SOCKET_FAMILY and NCCL_COMM_ID, as the given
 /// release of NCCL does. A version is a number such as 22803 for 2.28.3.

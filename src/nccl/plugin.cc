@@ -35,7 +35,7 @@ void refuse_to_displace(const Settings& settings) {
 void Plugin::initialize(int nccl_version) {
   std::vector<Device> devices;
   NcclSockets default_sockets;
-  for (const Interface& interface : choose_interfaces(list_interfaces(), nccl_version)) {
+  for (const Interface& interface : choose_interfaces(transport::list_interfaces(), nccl_version)) {
     devices.push_back(describe_device(interface));
     if (default_sockets.threads == 0) default_sockets = devices.back().default_sockets;
   }

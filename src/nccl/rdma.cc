@@ -4,8 +4,8 @@
 #include <fstream>
 #include <vector>
 
-#include "nccl/name_filter.h"
 #include "nccl/settings.h"
+#include "transport/name_filter.h"
 
 namespace gradwire::nccl {
 namespace {
@@ -28,7 +28,8 @@ std::optional<std::string> find_rdma_device(const std::filesystem::path& root) {
       int state = 0;
       std::ifstream(port / "state") >> state;
       const auto number = static_cast<int>(std::strtol(port.filename().c_str(), nullptr, 10));
-      if (state == kActive && passes_filter(variable("NCCL_IB_HCA"), name, number)) return name;
+      if (state == kActive && transport::passes_filter(variable("NCCL_IB_HCA"), name, number))
+        return name;
     }
   }
   return std::nullopt;

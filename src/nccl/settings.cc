@@ -11,6 +11,7 @@ namespace gradwire::nccl {
 namespace {
 
 constexpr int kMaxDefaultThreads = 8, kMaxThreads = 64;
+constexpr unsigned kMaxNcclSockets = 64;       // NCCL's socket transport has the same limit.
 constexpr unsigned kMaxTimeoutSeconds = 3200;  // Linux's keep-alive reaches no further.
 
 /// Reads one of the plugin's own numbers strictly.
@@ -74,13 +75,13 @@ Settings read_settings(NcclSockets defaults, int cores) {
   if (const auto seconds = own_number("GRADWIRE_NCCL_TIMEOUT", 2, kMaxTimeoutSeconds))
     options.timeout = std::chrono::seconds(*seconds);
 
-  if (const auto sockets = own_number("GRADWIRE_NCCL_SOCKETS", 1, transport::kMaxSockets)) {
+  if (const auto sockets = own_number("GRADWIRE_NCCL_SOCKETS", 1, kMaxNcclSockets)) {
     options.min_sockets = options.max_sockets = *sockets;
   } else {
     // A job does not get fewer sockets from the plugin than from NCCL's socket transport.
     const unsigned sockets_of_nccl = foreign_number("NCCL_SOCKET_NTHREADS", defaults.threads) *
                                      foreign_number("NCCL_NSOCKS_PERTHREAD", defaults.per_thread);
-    options.min_sockets = std::clamp(sockets_of_nccl, 1U, transport::kMaxSockets);
+    options.min_sockets = std::clamp(sockets_of_nccl, 1U, kMaxNcclSockets);
     options.max_sockets = std::max(options.max_sockets, options.min_sockets);
   }
   settings.is_forced = own_number("GRADWIRE_NCCL_FORCE", 0, 1) == 1U;

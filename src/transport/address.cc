@@ -1,5 +1,6 @@
 #include "transport/address.h"
 
+#include <algorithm>
 #include <cstring>
 #include <netdb.h>
 #include <unistd.h>
@@ -8,6 +9,21 @@
 #include <netinet/in.h>
 
 namespace gradwire::transport {
+namespace {
+
+std::vector<Address> look_up(const std::string& host) {
+  addrinfo hints{};
+  hints.ai_socktype = SOCK_STREAM;
+  addrinfo* found = nullptr;
+  if (host.empty() || ::getaddrinfo(host.c_str(), nullptr, &hints, &found) != 0) return {};
+  std::vector<Address> all;
+  for (const addrinfo* each = found; each != nullptr; each = each->ai_next)
+    if (const auto address = from_sockaddr(each->ai_addr)) all.push_back(*address);
+  ::freeaddrinfo(found);
+  return all;
+}
+
+}  // namespace
 
 std::optional<Address> from_sockaddr(const sockaddr* address) {
   if (address == nullptr) return std::nullopt;
@@ -47,14 +63,23 @@ socklen_t to_sockaddr(const Address& address, sockaddr_storage& out) {
   return sizeof v4;
 }
 
+bool is_loopback(const Address& address) {
+  return address.is_ipv6 ? to_string(address) == "::1" : address.bytes[0] == 127;
+}
+
+bool is_link_local(const Address& address) {
+  return address.is_ipv6 && address.bytes[0] == 0xfe && (address.bytes[1] & 0xc0U) == 0x80;
+}
+
 std::optional<Address> resolve(const std::string& host) {
-  addrinfo hints{};
-  hints.ai_socktype = SOCK_STREAM;
-  addrinfo* found = nullptr;
-  if (::getaddrinfo(host.c_str(), nullptr, &hints, &found) != 0) return std::nullopt;
-  const std::optional<Address> address = from_sockaddr(found->ai_addr);
-  ::freeaddrinfo(found);
-  return address;
+  const std::vector<Address> all = look_up(host);
+  return all.empty() ? std::nullopt : std::optional(all.front());
+}
+
+std::vector<Address> resolve_all(const std::string& host) {
+  std::vector<Address> all = look_up(host);
+  std::ranges::stable_sort(all, {}, &Address::is_ipv6);
+  return all;
 }
 
 std::string to_string(const Address& address) {

@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include <sys/socket.h>
 
@@ -22,8 +23,14 @@ std::optional<Address> from_sockaddr(const sockaddr* address);
 /// Fills `out` and returns the length that the socket calls expect.
 socklen_t to_sockaddr(const Address& address, sockaddr_storage& out);
 
+bool is_loopback(const Address& address);
+/// Whether it is an IPv6 address that is valid on one link only.
+bool is_link_local(const Address& address);
+
 /// Looks up a host name or parses a numeric address. A lookup blocks.
 std::optional<Address> resolve(const std::string& host);
+/// Returns all addresses of a host, those of IPv4 first.
+std::vector<Address> resolve_all(const std::string& host);
 
 /// Formats the address without its port, as in "10.0.0.1" or "fd00::1".
 std::string to_string(const Address& address);

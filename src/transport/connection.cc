@@ -32,10 +32,28 @@ bool Connection::step() noexcept {
   return false;
 }
 
+bool Connection::watch(Poller& poller) {
+  const Lock guard = lock();
+  return !error_ && watch_sockets(poller);
+}
+
+std::optional<Error> Connection::failure() {
+  const Lock guard = lock();
+  return error_;
+}
+
+void Connection::abort(const Error& error) {
+  const Lock guard = lock();
+  peer_.clear();
+  record_failure(error.kind(), error.what());
+}
+
 void Connection::record_failure(ErrorKind kind, const char* cause) {
   if (error_) return;
   const char* const prefix = kind == ErrorKind::corrupt ? "a message arrived damaged: " : "";
-  error_.emplace(kind, formatted("peer {}: {}{}", peer_, prefix, cause));
+  // Before the peer has greeted, the cause names its address.
+  error_.emplace(kind, peer_.empty() ? cause : formatted("peer {}: {}{}", peer_, prefix, cause));
+  count_event();
   shut_down_sockets();
 }
 

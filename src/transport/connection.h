@@ -3,7 +3,8 @@
 // A connection carries ordered messages in one direction. It has no thread of its own and never
 // blocks: its owner calls progress() for as long as a message is open. Each call does a few steps,
 // such as coding a piece or moving it through a socket, and asks the pool to do further steps at
-// the same time. One mutex guards the state, and is released during coding and socket calls.
+// the same time. An owner that sleeps meanwhile uses watch() and step() instead. One mutex guards
+// the state, and is released during coding and socket calls.
 #pragma once
 
 #include <atomic>
@@ -11,6 +12,7 @@
 
 #include "gradwire/error.h"
 #include "transport/context.h"
+#include "transport/poller.h"
 
 namespace gradwire::transport {
 
@@ -32,6 +34,16 @@ class Connection : private WorkerPool::Task {
   /// Returns when no thread of the pool uses the memory of any message. They do so again only after
   /// the next progress(). An owner that abandons open messages calls this before it frees them.
   void pause_workers() { context_->workers().withdraw(*this); }
+
+  /// Does a bounded amount of work and returns whether there was any.
+  bool step() noexcept final;
+  /// Adds the sockets that step() waits for, and returns whether it has work without them.
+  bool watch(Poller& poller);
+  /// Counts the messages that were completed, and a failure.
+  std::uint64_t events() const noexcept { return events_; }
+  std::optional<Error> failure();
+  /// Fails the connection, which the peer notices.
+  void abort(const Error& error);
 
  protected:
   using Lock = std::unique_lock<std::mutex>;
@@ -55,6 +67,7 @@ class Connection : private WorkerPool::Task {
   /// Does a bounded amount of work and returns whether there was any. An exception fails the
   /// connection.
   virtual bool advance(Lock& lock) = 0;
+  virtual bool watch_sockets(Poller& poller) = 0;
   /// Lets the peer notice that this side has failed.
   virtual void shut_down_sockets() noexcept = 0;
 
@@ -62,16 +75,17 @@ class Connection : private WorkerPool::Task {
   Context& context() const noexcept { return *context_; }
   const Options& options() const noexcept { return context_->options(); }
   void request_help() { context_->workers().request_help(*this); }
+  void count_event() noexcept { ++events_; }
   void set_peer(std::string peer) { peer_ = std::move(peer); }
 
  private:
-  bool step() noexcept final;
   void record_failure(ErrorKind kind, const char* cause);
 
   std::shared_ptr<Context> context_;
   std::mutex mutex_;
   std::string peer_;
   std::optional<Error> error_;
+  std::atomic<std::uint64_t> events_ = 0;
 };
 
 }  // namespace gradwire::transport

@@ -3,6 +3,8 @@
 #include <cerrno>
 #include <unistd.h>
 
+#include <sys/random.h>
+
 #include "base/fail.h"
 
 namespace gradwire::transport {
@@ -15,15 +17,8 @@ constexpr std::chrono::milliseconds kRetryStep{100};
 
 /// Silent strangers can hold only this many descriptors, and only for this long. A dialer that is
 /// dropped along with them tries again.
-constexpr std::size_t kMaxCandidates = 2 * std::size_t{kMaxSockets};
+constexpr std::size_t kMaxCandidates = kMaxSockets;
 constexpr std::chrono::seconds kGreetingTimeout{30};
-
-Secret random_secret() {
-  Secret secret{};
-  if (::getentropy(secret.data(), secret.size()) != 0)
-    fail(ErrorKind::io, "cannot draw a connection's secret: the system has no random source");
-  return secret;
-}
 
 /// Returns the name of the peer, after checking its version.
 std::string identify(const Greeting& greeting, const Address& address, const Options& options) {
@@ -39,11 +34,19 @@ std::string identify(const Greeting& greeting, const Address& address, const Opt
 
 }  // namespace
 
+Secret random_secret() {
+  Secret secret{};
+  if (::getentropy(secret.data(), secret.size()) != 0)
+    fail(ErrorKind::io, "cannot draw a connection's secret: the system has no random source");
+  return secret;
+}
+
 std::optional<GreetedSocket> Dialer::poll() {
   if (!socket_.is_open()) {
     if (Clock::now() < next_attempt_) return std::nullopt;
     socket_ = Socket::create(endpoint_.address.is_ipv6);
-    socket_.configure(options_->timeout);
+    socket_.configure(*options_);
+    socket_.secure(*options_, false);
   }
   if (const int error = exchange_greetings(); error != 0) retry(error);
   if (!greeting_ || received_ < reply_.size()) return std::nullopt;
@@ -59,6 +62,16 @@ std::optional<GreetedSocket> Dialer::poll() {
   };
 }
 
+bool Dialer::watch(Poller& poller) const {
+  if (!socket_.is_open()) {
+    poller.wake_by(next_attempt_);
+    return Clock::now() >= next_attempt_;
+  }
+  const bool has_greeted = written_ == Greeting::kBytes;
+  poller.watch(socket_, has_greeted ? Socket::Direction::read : Socket::Direction::write);
+  return false;
+}
+
 int Dialer::exchange_greetings() {
   if (!greeting_) {
     const int error = socket_.connect(endpoint_.address);
@@ -68,6 +81,7 @@ int Dialer::exchange_greetings() {
     greeting_ = Greeting{
         .secret = endpoint_.secret,
         .max_sockets = is_long ? options_->max_sockets : options_->min_sockets,
+        .sender_id = options_->sender_id,
         .version = options_->version,
         .host = host_name(),
     };
@@ -95,16 +109,23 @@ void Dialer::retry(int error) {
   next_attempt_ = Clock::now() + failures_ * kRetryStep;
 }
 
-Listener::Listener(const Address& local, const Options& options)
+Listener::Listener(const Endpoint& local, const Options& options)
     : options_(&options),
-      socket_(Socket::listen(local)),
-      endpoint_{.address = socket_.local_address(), .secret = random_secret()} {}
+      socket_(Socket::listen(local.address)),
+      endpoint_{.address = socket_.local_address(), .secret = local.secret} {}
+
+void Listener::watch(Poller& poller) const {
+  poller.watch(socket_, Socket::Direction::read);
+  for (const Candidate& candidate : candidates_)
+    if (candidate.socket.is_open()) poller.watch(candidate.socket, Socket::Direction::read);
+}
 
 std::optional<GreetedSocket> Listener::poll() {
   std::erase_if(candidates_, [](const Candidate& each) { return !each.socket.is_open(); });
   // One new socket per call gives each candidate many chances before a flood can displace it.
   if (auto accepted = socket_.accept()) {
     if (candidates_.size() == kMaxCandidates) candidates_.pop_front();
+    accepted->first.secure(*options_, true);
     candidates_.push_back({
         .socket = std::move(accepted->first),
         .origin = accepted->second,
@@ -127,7 +148,7 @@ std::optional<GreetedSocket> Listener::examine(Candidate& candidate) {
   if (!is_complete) return std::nullopt;
   const std::optional<Greeting> greeting = read_greeting(candidate.bytes, endpoint_.secret, false);
   if (!greeting) return std::nullopt;
-  socket.configure(options_->timeout);
+  socket.configure(*options_);
   // The reply goes out before the versions are compared, so that both sides report a mismatch. A
   // new socket's buffer always has space for it.
   const GreetingBytes reply = write_greeting({
@@ -141,6 +162,7 @@ std::optional<GreetedSocket> Listener::examine(Candidate& candidate) {
       .socket = std::move(socket),
       .peer = identify(*greeting, candidate.origin, *options_),
       .max_sockets = std::min(greeting->max_sockets, kMaxSockets),
+      .sender_id = greeting->sender_id,
   };
 }
 

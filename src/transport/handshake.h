@@ -5,7 +5,7 @@
 #include <deque>
 
 #include "transport/options.h"
-#include "transport/socket.h"
+#include "transport/poller.h"
 #include "transport/wire.h"
 
 namespace gradwire::transport {
@@ -16,11 +16,15 @@ struct Endpoint {
   Secret secret{};
 };
 
+/// Throws Error(io) if the system has no source of random bytes.
+Secret random_secret();
+
 /// A socket on which both sides have greeted.
 struct GreetedSocket {
   Socket socket;
   std::string peer;          ///< the peer's host name and address, for messages
   unsigned max_sockets = 1;  ///< that the connection may grow to
+  std::uint32_t sender_id = 0;
 };
 
 class Dialer {
@@ -32,6 +36,8 @@ class Dialer {
   /// Returns the socket once the listener has replied. Failed attempts are repeated a few times.
   /// Throws an Error that names the peer if it is unreachable or runs another version.
   std::optional<GreetedSocket> poll();
+  /// Adds what poll() waits for. Returns whether it can go on at once.
+  bool watch(Poller& poller) const;
 
  private:
   /// Advances the current attempt and returns the error that ended it, or 0.
@@ -51,14 +57,15 @@ class Dialer {
 
 class Listener {
  public:
-  /// Listens on a free port of `local` and draws a secret. `options` must outlive the listener.
-  Listener(const Address& local, const Options& options);
+  /// Listens on a free port of the address. `options` must outlive the listener.
+  Listener(const Endpoint& local, const Options& options);
 
   const Endpoint& endpoint() const noexcept { return endpoint_; }
 
   /// Returns the next socket whose greeting had the secret, and silently drops all others.
   /// Throws an Error that names the peer if it runs another version.
   std::optional<GreetedSocket> poll();
+  void watch(Poller& poller) const;
 
  private:
   /// An accepted socket whose greeting is not complete yet.

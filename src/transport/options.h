@@ -1,16 +1,20 @@
-// The settings of a process's connections. Only `version` has to agree between peers.
+// The settings of a process's connections. Peers must agree on `version`, `hashes_payloads`
+// and on whether they use TLS.
 #pragma once
 
 #include <chrono>
 #include <cstdint>
+#include <memory>
 #include <string>
 
 namespace gradwire::transport {
 
-inline constexpr unsigned kMaxSockets = 64;
+inline constexpr unsigned kMaxSockets = 128;
 
 /// TCP's window can only limit a path whose round trip takes at least this long.
 inline constexpr double kLongRoundTripSeconds = 1e-3;
+
+class TlsContext;
 
 enum class Compression : std::uint8_t { automatic, always, never };
 
@@ -18,11 +22,20 @@ struct Options {
   /// A connection that carries large messages uses between `min_sockets` and `max_sockets`.
   unsigned min_sockets = 1;
   unsigned max_sockets = 16;
+  /// It keeps to one socket until it has carried a message of this size.
+  std::size_t min_striped_bytes = std::size_t{32} << 10U;
   /// The threads that code and move pieces, including the one that calls progress().
   unsigned threads = 1;
   Compression compression = Compression::automatic;
   /// A connection fails once the peer's host has been silent for this long.
   std::chrono::seconds timeout{300};
+  /// This is below the 30 s after which the most impatient NATs forget a connection.
+  std::chrono::seconds keep_alive{25};
+  /// False leaves the detection of damaged payloads to the application.
+  bool hashes_payloads = true;
+  /// Tells a listener that serves many senders which one a socket belongs to.
+  std::uint32_t sender_id = 0;
+  std::shared_ptr<const TlsContext> tls = {};  ///< null for plain text
   std::string version = GRADWIRE_VERSION;
 };
 

@@ -41,8 +41,28 @@ void decode_piece(const Codec& codec, ByteSpan payload, std::span<std::uint8_t> 
 
 Receiver::Receiver(std::shared_ptr<Context> context, const Address& local)
     : Connection(std::move(context)),
-      listener_(std::in_place, local, options()),
+      listener_(std::in_place, Endpoint{.address = local, .secret = random_secret()}, options()),
       endpoint_(listener_->endpoint()) {}
+
+Receiver::Receiver(std::shared_ptr<Context> context, const Secret& secret, Allocator allocate)
+    : Connection(std::move(context)),
+      endpoint_{.address = {}, .secret = secret},
+      allocate_(std::move(allocate)) {}
+
+void Receiver::add_socket(GreetedSocket greeted) {
+  const Lock guard = lock();
+  if (lanes_.size() == kMaxSockets) return;
+  set_peer(greeted.peer);
+  add_lane(std::move(greeted));
+}
+
+std::optional<Arrival> Receiver::take() {
+  const Lock guard = lock();
+  if (arrivals_.empty()) return std::nullopt;
+  Arrival arrival = std::move(arrivals_.front());
+  arrivals_.pop_front();
+  return arrival;
+}
 
 bool Receiver::accept() {
   const Lock guard = lock();
@@ -86,14 +106,22 @@ void Receiver::shut_down_sockets() noexcept {
   for (const auto& lane : lanes_) lane->socket.shut_down();
 }
 
+bool Receiver::is_readable(const Lane& lane) const {
+  return !lane.is_busy && !lane.has_ended && !waits_for_receive(lane);
+}
+
+bool Receiver::watch_sockets(Poller& poller) {
+  if (listener_) listener_->watch(poller);
+  for (const auto& lane : lanes_)
+    if (is_readable(*lane)) poller.watch(lane->socket, Socket::Direction::read);
+  return false;
+}
+
 bool Receiver::advance(Lock& lock) {
-  if (messages_.empty()) return false;
+  if (messages_.empty() && !allocate_) return false;
   accept_further_sockets();
-  const auto is_readable = [&](const Lane& lane) {
-    return !lane.is_busy && !lane.has_ended && !waits_for_receive(lane);
-  };
   const std::size_t count = lanes_.size();
-  std::uint64_t ready = 1;
+  Socket::Set ready = 1;
   if (count > 1) {
     std::array<const Socket*, kMaxSockets> sockets{};
     for (std::size_t i = 0; i < count; ++i)
@@ -106,8 +134,7 @@ bool Receiver::advance(Lock& lock) {
     Lane& lane = *lanes_[i];
     // A piece that has waited for its receive may be empty, and then no byte announces it.
     const bool has_waited = lane.piece && !lane.piece->message;
-    if (((ready >> i & 1U) != 0 || has_waited) && is_readable(lane))
-      has_advanced |= read_from(lane, lock);
+    if ((ready[i] || has_waited) && is_readable(lane)) has_advanced |= read_from(lane, lock);
   }
   if (has_advanced) idle_since_.reset();
   if (!has_advanced) check_liveness();
@@ -128,6 +155,7 @@ bool Receiver::read_from(Lane& lane, Lock& lock) {
     lane.header_bytes += bytes;
     if (lane.header_bytes < lane.header.size()) return bytes > 0;
     lane.piece.emplace().header = read_header(lane.header, endpoint_.secret);
+    if (allocate_) allocate_for(lane.piece->header);
   }
   if (waits_for_receive(lane)) return true;
   Piece& piece = *lane.piece;
@@ -151,12 +179,25 @@ std::size_t Receiver::read_bytes(Lane& lane, std::span<std::uint8_t> out, Lock& 
     result = lane.socket.read(out);
   }
   lane.is_busy = false;
-  if (result.error == 0) return result.bytes;
+  if (result.error == 0 || result.bytes > 0) return result.bytes;
   if (lane.header_bytes > 0) throw Error(ErrorKind::transport, describe_failure(result.error));
   // A sender may close as soon as its kernel has everything, while other sockets still deliver.
   lane.has_ended = true;
   if (first_ending_ == 0) first_ending_ = result.error;
   return 0;
+}
+
+// Over several sockets, a message can begin before earlier ones have.
+void Receiver::allocate_for(const PieceHeader& header) {
+  constexpr std::uint32_t kMaxOpenMessages = 1U << 20U;
+  const std::uint32_t position = header.message - first_message_;
+  if (position >= kMaxOpenMessages)
+    fail(ErrorKind::corrupt, "a piece belongs to message {}, which is not open", header.message);
+  while (messages_.size() <= position) messages_.push_back(std::make_shared<Message>());
+  Message& message = *messages_[position];
+  if (message.allocated) return;
+  message.allocated = allocate_(header.message_bytes);
+  message.buffer = std::span(*message.allocated).first(header.message_bytes);
 }
 
 void Receiver::match(Piece& piece) {
@@ -201,7 +242,7 @@ void Receiver::deliver(Piece piece, Lock& lock) {
   ++pieces_in_delivery_;
   {
     const Unlocked unlocked(lock);
-    if (hash64(piece.payload) != header.payload_hash) {
+    if (options().hashes_payloads && hash64(piece.payload) != header.payload_hash) {
       fail(ErrorKind::corrupt, "piece {} of message {} does not match its checksum", header.index,
            header.message);
     }
@@ -220,6 +261,9 @@ void Receiver::deliver(Piece piece, Lock& lock) {
   --pieces_in_delivery_;
   if (--message.missing_pieces == 0) message.completion.is_done = true;
   while (!messages_.empty() && messages_.front()->completion.is_done) {
+    Message& done = *messages_.front();
+    if (allocate_) arrivals_.push_back({std::move(done.allocated), done.buffer, Clock::now()});
+    count_event();
     messages_.pop_front();
     ++first_message_;
   }
@@ -227,7 +271,7 @@ void Receiver::deliver(Piece piece, Lock& lock) {
 
 // Fails the connection if the oldest receive can no longer be completed.
 void Receiver::check_liveness() {
-  if (messages_.empty() || pieces_in_delivery_ > 0) return;
+  if ((messages_.empty() && !allocate_) || pieces_in_delivery_ > 0) return;
   bool is_stuck = std::ranges::all_of(
       lanes_, [&](const auto& lane) { return lane->has_ended || waits_for_receive(*lane); });
   if (first_ending_ == 0) {

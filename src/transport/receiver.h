@@ -3,19 +3,33 @@
 // Messages match receives in order. A socket whose next piece belongs to a message without a
 // receive is not read further, so TCP's flow control bounds the memory. An uncoded piece is read
 // straight into the receive buffer; a coded or polled one is verified in a buffer of its own first.
+// A receiver with an allocator needs no receives: it gets a buffer for each message that begins.
 #pragma once
 
 #include <deque>
+#include <functional>
 
 #include "transport/connection.h"
 #include "transport/handshake.h"
 
 namespace gradwire::transport {
 
+/// A complete message in a buffer from a receiver's allocator.
+struct Arrival {
+  std::shared_ptr<Buffer> buffer;
+  std::span<std::uint8_t> bytes;
+  Clock::time_point time;
+};
+
 class Receiver final : public Connection {
  public:
+  /// Returns a buffer of at least this size.
+  using Allocator = std::function<std::shared_ptr<Buffer>(std::size_t)>;
+
   /// Listens on a free port of `local`. Throws Error(io) if that is not possible.
   Receiver(std::shared_ptr<Context> context, const Address& local);
+  /// Gets its sockets from add_socket(), and hands out its messages through take().
+  Receiver(std::shared_ptr<Context> context, const Secret& secret, Allocator allocate);
   /// Abandons open receives.
   ~Receiver() override { pause_workers(); }
   Receiver(const Receiver&) = delete;
@@ -32,10 +46,15 @@ class Receiver final : public Connection {
   /// whose remainder is not touched. The content is verified and complete when the receive is done.
   std::shared_ptr<const Completion> receive(std::span<std::uint8_t> buffer);
 
+  void add_socket(GreetedSocket greeted);
+  /// Returns the next message once it is complete, also after the connection has failed.
+  std::optional<Arrival> take();
+
  private:
   struct Message {
     Completion completion;
     std::span<std::uint8_t> buffer;
+    std::shared_ptr<Buffer> allocated;
     std::uint8_t piece_shift = 0;
     std::vector<bool> has_begun;  ///< by piece; empty until the first header has arrived
     std::size_t missing_pieces = 0;
@@ -60,20 +79,25 @@ class Receiver final : public Connection {
   };
 
   bool advance(Lock& lock) override;
+  bool watch_sockets(Poller& poller) override;
   void shut_down_sockets() noexcept override;
 
   void add_lane(GreetedSocket greeted);
   void accept_further_sockets();
 
   bool waits_for_receive(const Lane& lane) const;
+  bool is_readable(const Lane& lane) const;
   bool read_from(Lane& lane, Lock& lock);
   std::size_t read_bytes(Lane& lane, std::span<std::uint8_t> out, Lock& lock);
+  void allocate_for(const PieceHeader& header);
   void match(Piece& piece);
   void deliver(Piece piece, Lock& lock);
   void check_liveness();
 
   std::optional<Listener> listener_;  ///< closed once the sender can add no socket
   Endpoint endpoint_;
+  Allocator allocate_;
+  std::deque<Arrival> arrivals_;
   std::size_t max_sockets_ = 0;
   Clock::time_point next_accept_;
   std::vector<std::unique_ptr<Lane>> lanes_;

@@ -13,8 +13,6 @@ namespace {
 constexpr std::uint8_t kPieceShift = 17, kStripedPieceShift = 15;
 /// Coding a smaller piece costs more latency than it saves.
 constexpr std::size_t kMinCodedBytes = std::size_t{8} << 10U;
-/// A connection keeps to one socket until it has carried a message of this size.
-constexpr std::size_t kMinStripedBytes = std::size_t{32} << 10U;
 /// A connection's sockets together hold about this many untransmitted bytes, unless it has a single
 /// socket on a short path. A slow socket therefore cannot collect pieces that others could send.
 constexpr std::size_t kUnsentBytes = std::size_t{512} << 10U;
@@ -36,7 +34,10 @@ Sender::Sender(std::shared_ptr<Context> context, const Endpoint& endpoint)
 
 bool Sender::connect() {
   const Lock guard = lock();
-  if (!lanes_.empty()) return true;
+  return !lanes_.empty() || connect_first_socket();
+}
+
+bool Sender::connect_first_socket() {
   std::optional<GreetedSocket> greeted = dialers_.front().poll();
   if (!greeted) return false;
   dialers_.clear();
@@ -64,18 +65,19 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
   const auto message = std::make_shared<Message>();
   message->completion.bytes = data.size();
   message->data = data;
-  message->options = options;
+  message->options = std::move(options);
 
   const Lock guard = lock();
   message->next = {
       .message = next_message_++,
       .message_bytes = static_cast<std::uint32_t>(data.size()),
       .piece_shift = is_long_path_ && lanes_in_use_ > 1 ? kStripedPieceShift : kPieceShift,
-      .is_polled = options.is_polled,
+      .is_polled = message->options.is_polled,
   };
   message->unwritten_pieces = piece_count(data.size(), message->next.piece_shift);
   if (unfinished_messages_++ == 0 && is_long_path_) socket_count_.resume(Clock::now());
-  has_large_messages_ |= data.size() >= kMinStripedBytes;
+  has_large_messages_ |= data.size() >= context().options().min_striped_bytes;
+  unwritten_bytes_ += data.size();
   messages_.push_back(message);
   return {message, &message->completion};
 }
@@ -85,7 +87,40 @@ unsigned Sender::sockets_in_use() {
   return static_cast<unsigned>(lanes_in_use_);
 }
 
+unsigned Sender::sockets_wanted() {
+  const Lock guard = lock();
+  return socket_count_.wanted();
+}
+
+double Sender::min_round_trip_s() {
+  const Lock guard = lock();
+  return lanes_.empty() ? 0 : lanes_.front()->socket.state().min_round_trip_s;
+}
+
+std::size_t Sender::backlog_bytes() {
+  const Lock guard = lock();
+  if (lanes_.empty()) return unwritten_bytes_;
+  measure_link();
+  std::size_t bytes = unwritten_bytes_;
+  for (std::size_t i = 0; i < lanes_in_use_; ++i) bytes += backlog(lanes_[i]->state);
+  return bytes;
+}
+
+bool Sender::is_idle() {
+  const Lock guard = lock();
+  return unfinished_messages_ == 0 && dialers_.empty();
+}
+
+bool Sender::watch_sockets(Poller& poller) {
+  bool has_work = !lanes_.empty() && can_prepare();
+  for (const Dialer& dialer : dialers_) has_work |= dialer.watch(poller);
+  for (std::size_t i = 0; i < lanes_.size(); ++i)
+    if (has_work_for(i)) poller.watch(lanes_[i]->socket, Socket::Direction::write);
+  return has_work;
+}
+
 bool Sender::advance(Lock& lock) {
+  if (lanes_.empty()) return connect_first_socket();
   if (has_large_messages_) adjust_sockets();
   const bool prepares = can_prepare();
   if (prepares) prepare_piece(lock);
@@ -99,12 +134,15 @@ void Sender::check_liveness() {
   if (Clock::now() < next_liveness_check_) return;
   next_liveness_check_ = Clock::now() + std::chrono::seconds(1);
   for (const auto& lane : lanes_) {
+    if (lane->socket.has_peer_closed())
+      throw Error(ErrorKind::transport, describe_failure(IoResult::kEndOfStream));
     if (std::chrono::duration<double>(lane->socket.state().unanswered_s) > options().timeout)
       throw Error(ErrorKind::transport, describe_failure(ETIMEDOUT));
   }
 }
 
 void Sender::shut_down_sockets() noexcept {
+  dialers_.clear();
   for (const auto& lane : lanes_) lane->socket.shut_down();
 }
 
@@ -122,16 +160,17 @@ void Sender::prepare_piece(Lock& lock) {
     messages_.pop_front();
 
   const bool is_large = data.size() >= kMinCodedBytes;
-  if (is_large) measure_link();
   const bool may_code = is_large && message->options.may_code &&
                         context().codec().encode != nullptr &&
                         options().compression != Compression::never;
+  if (may_code || (is_large && is_long_path_)) measure_link();
   const bool codes = may_code && should_code(data.size());
   if (may_code && !codes) message->completion.skipped_bytes += data.size();
 
   // The piece keeps its place in the queue while this thread works on it.
   Piece& piece = *queue_.emplace_back(std::make_unique<Piece>());
   piece.message = message;
+  piece.message_bytes = data.size();
   piece.payload = data;
   if (is_large && can_prepare()) request_help();
   std::chrono::duration<double> coding_time{};
@@ -147,7 +186,7 @@ void Sender::prepare_piece(Lock& lock) {
       if (!header.is_coded) context().buffers().give_back(std::move(piece.buffer));
     }
     header.payload_bytes = static_cast<std::uint32_t>(piece.payload.size());
-    header.payload_hash = hash64(piece.payload);
+    if (options().hashes_payloads) header.payload_hash = hash64(piece.payload);
     piece.header = write_header(header, endpoint_.secret);
   }
   if (codes) coding_rule_.record_coding(data.size(), piece.payload.size(), coding_time.count());
@@ -193,7 +232,7 @@ bool Sender::write_pieces(Lock& lock) {
   std::array<const Socket*, kMaxSockets> sockets{};
   for (std::size_t i = 0; i < count; ++i)
     if (has_work_for(i)) sockets[i] = &lanes_[i]->socket;
-  std::uint64_t ready = 0;
+  Socket::Set ready;
   {
     const Unlocked unlocked(lock);
     ready = Socket::ready(std::span(sockets).first(count), Socket::Direction::write);
@@ -202,7 +241,7 @@ bool Sender::write_pieces(Lock& lock) {
   bool has_written = false;
   for (std::size_t i = 0, first = next_lane_; i < count; ++i) {
     const std::size_t lane = (first + i) % count;
-    if ((ready >> lane & 1U) == 0 || !has_work_for(lane)) continue;
+    if (!ready[lane] || !has_work_for(lane)) continue;
     if (!lanes_[lane]->piece) next_lane_ = lane + 1;
     has_written |= write_to(*lanes_[lane], lock);
   }
@@ -231,9 +270,11 @@ bool Sender::write_to(Lane& lane, Lock& lock) {
   if (piece.written == piece.header.size() + piece.payload.size()) {
     Message& message = *piece.message;
     message.completion.wire_bytes += piece.written;
+    unwritten_bytes_ -= piece.message_bytes;
     if (--message.unwritten_pieces == 0) {
       --unfinished_messages_;
       message.completion.is_done = true;
+      count_event();
     }
     context().buffers().give_back(std::move(piece.buffer));
     lane.piece.reset();
@@ -244,7 +285,7 @@ bool Sender::write_to(Lane& lane, Lock& lock) {
 // --- the number of sockets -----------------------------------------------------------------------
 
 void Sender::adjust_sockets() {
-  if (lanes_.size() < socket_count_.wanted()) add_sockets();
+  if (lanes_.size() < socket_count_.wanted() || !dialers_.empty()) add_sockets();
   const std::size_t in_use = std::min<std::size_t>(lanes_.size(), socket_count_.wanted());
   if (in_use == lanes_in_use_) return;
   lanes_in_use_ = in_use;

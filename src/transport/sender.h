@@ -19,6 +19,8 @@ struct SendOptions {
   /// The application reads the receive buffer before the receive is done. Each piece is then
   /// verified before it touches that buffer, and is stored in ascending 8-byte words.
   bool is_polled = false;
+  /// Keeps the data alive for as long as the connection needs it.
+  std::shared_ptr<void> owner = {};
 };
 
 class Sender final : public Connection {
@@ -31,15 +33,24 @@ class Sender final : public Connection {
   Sender(Sender&&) = delete;
   Sender& operator=(Sender&&) = delete;
 
-  /// Advances the set-up and returns whether it is complete. Throws Error if it has failed.
+  /// Advances the set-up and returns whether it is complete. Throws Error if it has failed. Steps
+  /// advance it too.
   bool connect();
 
-  /// Queues a message once connect() has returned true. `data` must stay unchanged until the send
-  /// is done, which it is when the kernel has all of it. Throws Error(limit) from 2 GiB on.
+  /// Queues a message. `data` must stay unchanged until the send is done, which it is when the
+  /// kernel has all of it. Throws Error(limit) from 2 GiB on.
   std::shared_ptr<const Completion> send(ByteSpan data, SendOptions options = {});
 
   /// The number of sockets that currently get pieces.
   unsigned sockets_in_use();
+  /// The same, including those that are being opened.
+  unsigned sockets_wanted();
+  /// The shortest round trip that TCP has seen, or 0.
+  double min_round_trip_s();
+  /// The bytes that wait for the link, here and in the kernel.
+  std::size_t backlog_bytes();
+  /// Whether steps have nothing to do until the next send.
+  bool is_idle();
 
  private:
   struct Message {
@@ -52,6 +63,7 @@ class Sender final : public Connection {
 
   struct Piece {
     std::shared_ptr<Message> message;
+    std::size_t message_bytes = 0;  ///< that it covers
     bool is_prepared = false;
     HeaderBytes header{};
     ByteSpan payload;  ///< lies in `buffer` if coded, and otherwise in the message
@@ -68,6 +80,7 @@ class Sender final : public Connection {
   };
 
   bool advance(Lock& lock) override;
+  bool watch_sockets(Poller& poller) override;
   void shut_down_sockets() noexcept override;
   void check_liveness();
 
@@ -80,6 +93,7 @@ class Sender final : public Connection {
   bool write_pieces(Lock& lock);
   bool write_to(Lane& lane, Lock& lock);
 
+  bool connect_first_socket();
   void add_lane(Socket socket);
   void adjust_sockets();
   void add_sockets();
@@ -93,6 +107,7 @@ class Sender final : public Connection {
   bool is_long_path_ = false;
   bool has_large_messages_ = false;
   std::size_t unfinished_messages_ = 0;
+  std::size_t unwritten_bytes_ = 0;  ///< of the messages, before coding
   std::uint32_t next_message_ = 0;
   std::deque<std::shared_ptr<Message>> messages_;  ///< those with pieces that are not queued yet
   std::deque<std::unique_ptr<Piece>> queue_;

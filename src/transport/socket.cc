@@ -7,18 +7,21 @@
 #include <system_error>
 #include <unistd.h>
 
-#include <linux/sockios.h>
-#include <linux/tcp.h>
 #include <netinet/in.h>
 #include <sys/ioctl.h>
+#ifdef __linux__
+#include <linux/sockios.h>
+#include <linux/tcp.h>
+#else
+#include <netinet/tcp.h>
+#endif
 
 #include "base/fail.h"
+#include "transport/tls.h"
 
 namespace gradwire::transport {
 namespace {
 
-/// This is below the 30 s after which the most impatient NATs forget a connection.
-constexpr int kKeepAliveSeconds = 25;
 constexpr int kMaxKeepAliveProbes = 127;  // Linux accepts no more.
 
 std::string errno_text(int error) { return std::generic_category().message(error); }
@@ -33,12 +36,54 @@ iovec to_iovec(ByteSpan bytes) {
   return {.iov_base = const_cast<std::uint8_t*>(bytes.data()), .iov_len = bytes.size()};
 }
 
+IoResult read_plain(int descriptor, std::span<std::uint8_t> out) {
+  const ssize_t count = ::recv(descriptor, out.data(), out.size(), 0);
+  return count == 0 ? IoResult{.error = IoResult::kEndOfStream} : io_result(count);
+}
+
+IoResult write_plain(int descriptor, ByteSpan head, ByteSpan body = {}) {
+  std::array parts{to_iovec(head), to_iovec(body)};
+  msghdr message{};
+  message.msg_iov = parts.data();
+  message.msg_iovlen = parts.size();
+  return io_result(::sendmsg(descriptor, &message, MSG_NOSIGNAL));
+}
+
+// Linux sets the flags in the same call, so that no other thread can execute a program in between.
+#ifdef __linux__
+int open_socket(int family, int type) {
+  return ::socket(family, type | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
+}
+
+int accept_socket(int listener, sockaddr* origin, socklen_t* length) {
+  return ::accept4(listener, origin, length, SOCK_NONBLOCK | SOCK_CLOEXEC);
+}
+#else
+int open_socket(int family, int type) {
+  const int descriptor = ::socket(family, type, 0);
+  if (descriptor >= 0) make_non_blocking(descriptor);
+  return descriptor;
+}
+
+int accept_socket(int listener, sockaddr* origin, socklen_t* length) {
+  const int descriptor = ::accept(listener, origin, length);
+  if (descriptor >= 0) make_non_blocking(descriptor);
+  return descriptor;
+}
+#endif
+
 }  // namespace
+
+void make_non_blocking(int descriptor) {
+  ::fcntl(descriptor, F_SETFL, O_NONBLOCK);  // NOLINT(cppcoreguidelines-pro-type-vararg): POSIX
+  ::fcntl(descriptor, F_SETFD, FD_CLOEXEC);  // NOLINT(cppcoreguidelines-pro-type-vararg): POSIX
+}
 
 std::string describe_failure(int error) {
   if (error == IoResult::kEndOfStream || error == ECONNRESET || error == EPIPE)
     return "the connection was closed; the peer's process has probably failed or exited";
   if (error == ETIMEDOUT) return "its host has stopped answering; the host or the link is down";
+  if (error == IoResult::kTlsFailure) return "TLS has refused a certificate or damaged bytes";
   return "the connection failed: " + errno_text(error);
 }
 
@@ -50,12 +95,12 @@ Socket::~Socket() {
 
 Socket& Socket::operator=(Socket&& other) noexcept {
   const Socket former(std::exchange(descriptor_, std::exchange(other.descriptor_, -1)));
+  tls_ = std::move(other.tls_);
   return *this;
 }
 
 Socket Socket::create(bool is_ipv6) {
-  Socket socket(
-      ::socket(is_ipv6 ? AF_INET6 : AF_INET, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
+  Socket socket(open_socket(is_ipv6 ? AF_INET6 : AF_INET, SOCK_STREAM));
   if (!socket.is_open()) fail(ErrorKind::io, "cannot create a socket: {}", errno_text(errno));
   return socket;
 }
@@ -72,6 +117,15 @@ Socket Socket::listen(const Address& local) {
   return socket;
 }
 
+std::optional<Address> Socket::source_address(Address remote) {
+  remote.port = 9;  // Any port serves, since connecting a UDP socket only selects a route.
+  const Socket probe(open_socket(remote.is_ipv6 ? AF_INET6 : AF_INET, SOCK_DGRAM));
+  if (!probe.is_open() || probe.connect(remote) != 0) return std::nullopt;
+  Address local = probe.local_address();
+  local.port = 0;
+  return local;
+}
+
 int Socket::connect(const Address& remote) const {
   sockaddr_storage storage{};
   const socklen_t length = to_sockaddr(remote, storage);
@@ -84,7 +138,7 @@ std::optional<std::pair<Socket, Address>> Socket::accept() const {
   sockaddr_storage storage{};
   auto* const origin = reinterpret_cast<sockaddr*>(&storage);
   socklen_t length = sizeof storage;
-  Socket socket(::accept4(descriptor_, origin, &length, SOCK_NONBLOCK | SOCK_CLOEXEC));
+  Socket socket(accept_socket(descriptor_, origin, &length));
   if (socket.is_open())
     return std::pair(std::move(socket), from_sockaddr(origin).value_or(Address{}));
   // Any other error concerns only the connection that was about to be accepted.
@@ -95,16 +149,15 @@ std::optional<std::pair<Socket, Address>> Socket::accept() const {
 
 IoResult Socket::read(std::span<std::uint8_t> out) const {
   if (out.empty()) return {};
-  const ssize_t count = ::recv(descriptor_, out.data(), out.size(), 0);
-  return count == 0 ? IoResult{.error = IoResult::kEndOfStream} : io_result(count);
+  return tls_ ? tls_->read(out) : read_plain(descriptor_, out);
 }
 
 IoResult Socket::write(ByteSpan head, ByteSpan body) const {
-  std::array parts{to_iovec(head), to_iovec(body)};
-  msghdr message{};
-  message.msg_iov = parts.data();
-  message.msg_iovlen = parts.size();
-  return io_result(::sendmsg(descriptor_, &message, MSG_NOSIGNAL));
+  if (!tls_) return write_plain(descriptor_, head, body);
+  const IoResult first = tls_->write(head);
+  if (first.bytes < head.size()) return first;
+  const IoResult second = tls_->write(body);
+  return {.bytes = first.bytes + second.bytes, .error = second.error};
 }
 
 void Socket::shut_down() const noexcept { ::shutdown(descriptor_, SHUT_RDWR); }
@@ -114,12 +167,25 @@ void Socket::set_option(int level, int name, int value) const {
   ::setsockopt(descriptor_, level, name, &value, sizeof value);
 }
 
-void Socket::configure(std::chrono::seconds timeout) const {
-  const int seconds = static_cast<int>(timeout.count());
-  const int interval = std::clamp(seconds / 4, 1, kKeepAliveSeconds);
+void Socket::secure(const Options& options, bool is_server) {
+  if (!options.tls) return;
+  TlsStream::Wire wire{
+      .read = [own = descriptor_](std::span<std::uint8_t> out) { return read_plain(own, out); },
+      .write = [own = descriptor_](ByteSpan bytes) { return write_plain(own, bytes); },
+  };
+  tls_ = std::make_shared<TlsStream>(*options.tls, std::move(wire), is_server);
+}
+
+void Socket::configure(const Options& options) const {
+  const int seconds = static_cast<int>(options.timeout.count());
+  const int interval = std::clamp(seconds / 4, 1, static_cast<int>(options.keep_alive.count()));
   set_option(IPPROTO_TCP, TCP_NODELAY, 1);
   set_option(SOL_SOCKET, SO_KEEPALIVE, 1);
+#ifdef __APPLE__
+  set_option(IPPROTO_TCP, TCP_KEEPALIVE, interval);
+#else
   set_option(IPPROTO_TCP, TCP_KEEPIDLE, interval);
+#endif
   set_option(IPPROTO_TCP, TCP_KEEPINTVL, interval);
   set_option(IPPROTO_TCP, TCP_KEEPCNT, std::clamp(seconds / interval - 1, 1, kMaxKeepAliveProbes));
 }
@@ -129,7 +195,11 @@ void Socket::limit_unsent(std::size_t bytes) const {
 }
 
 // Any limit turns pacing on. This one is 17 Gbit/s, more than a socket reaches on a long path.
-void Socket::enable_pacing() const { set_option(SOL_SOCKET, SO_MAX_PACING_RATE, INT32_MAX); }
+void Socket::enable_pacing() const {
+#ifdef __linux__
+  set_option(SOL_SOCKET, SO_MAX_PACING_RATE, INT32_MAX);
+#endif
+}
 
 // A new descriptor gets the lowest free number, which therefore bounds how many are in use.
 bool Socket::are_descriptors_scarce() const {
@@ -149,6 +219,9 @@ Address Socket::local_address() const {
 }
 
 TcpState Socket::state() const {
+#ifndef __linux__
+  return {};
+#else
   tcp_info info{};  // An older kernel fills only the beginning.
   socklen_t length = sizeof info;
   ::getsockopt(descriptor_, IPPROTO_TCP, TCP_INFO, &info, &length);
@@ -164,19 +237,37 @@ TcpState Socket::state() const {
       .unacknowledged_bytes = static_cast<std::size_t>(queued),
       .unanswered_s = is_unanswered ? info.tcpi_last_ack_recv * 1e-3 : 0,
   };
+#endif
 }
 
-std::uint64_t Socket::ready(std::span<const Socket* const> sockets, Direction direction) {
-  std::array<pollfd, 64> watched{};
+pollfd Socket::poll_request(Direction direction) const {
+  if (tls_) direction = tls_->blocked_on().value_or(direction);
   const short events = direction == Direction::read ? POLLIN : POLLOUT;
+  return {.fd = descriptor_, .events = events, .revents = 0};
+}
+
+bool Socket::has_buffered_input(Direction direction) const {
+  return tls_ && direction == Direction::read && tls_->has_buffered_input();
+}
+
+// The receiving end writes nothing after its greeting, so only its end makes the socket readable.
+bool Socket::has_peer_closed() const {
+  pollfd watched{.fd = descriptor_, .events = POLLIN, .revents = 0};
+  return ::poll(&watched, 1, 0) > 0;
+}
+
+Socket::Set Socket::ready(std::span<const Socket* const> sockets, Direction direction) {
+  std::array<pollfd, kMaxSockets> watched{};
   for (std::size_t i = 0; i < sockets.size(); ++i) {
-    watched.at(i).fd = sockets[i] == nullptr ? -1 : sockets[i]->descriptor_;
-    watched.at(i).events = events;
+    watched.at(i).fd = -1;
+    if (sockets[i] != nullptr) watched.at(i) = sockets[i]->poll_request(direction);
   }
-  if (::poll(watched.data(), sockets.size(), 0) <= 0) return 0;
-  std::uint64_t bits = 0;
-  for (std::size_t i = 0; i < sockets.size(); ++i)
-    if (watched[i].revents != 0) bits |= std::uint64_t{1} << i;
+  ::poll(watched.data(), sockets.size(), 0);
+  Set bits;
+  for (std::size_t i = 0; i < sockets.size(); ++i) {
+    bits[i] = watched[i].revents != 0 ||
+              (sockets[i] != nullptr && sockets[i]->has_buffered_input(direction));
+  }
   return bits;
 }
 

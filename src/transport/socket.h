@@ -1,14 +1,18 @@
 // A non-blocking TCP socket. This is the only part of the transport that makes socket calls.
 #pragma once
 
+#include <bitset>
 #include <chrono>
+#include <memory>
 #include <optional>
+#include <poll.h>
 #include <span>
 #include <string>
 #include <utility>
 
 #include "base/bytes.h"
 #include "transport/address.h"
+#include "transport/options.h"
 
 namespace gradwire::transport {
 
@@ -16,9 +20,9 @@ using Clock = std::chrono::steady_clock;
 
 /// The outcome of a read or write that may have moved only part of the bytes, or none.
 struct IoResult {
-  static constexpr int kEndOfStream = -1;
+  static constexpr int kEndOfStream = -1, kTlsFailure = -2;
   std::size_t bytes = 0;
-  int error = 0;  ///< 0, kEndOfStream or an errno value
+  int error = 0;  ///< 0, one of the two constants or an errno value
 };
 
 /// Describes IoResult::error in words that can follow the name of the peer.
@@ -34,12 +38,20 @@ struct TcpState {
   double unanswered_s = 0;  ///< since the last acknowledgment, if TCP is waiting for one
 };
 
+/// Also keeps the descriptor from programs that the process executes.
+void make_non_blocking(int descriptor);
+
+class TlsStream;
+
 class Socket {
  public:
+  enum class Direction : std::uint8_t { read, write };
+
   Socket() = default;
   /// Ends the stream also if a forked process still holds a copy of the descriptor.
   ~Socket();
-  Socket(Socket&& other) noexcept : descriptor_(std::exchange(other.descriptor_, -1)) {}
+  Socket(Socket&& other) noexcept
+      : descriptor_(std::exchange(other.descriptor_, -1)), tls_(std::move(other.tls_)) {}
   Socket& operator=(Socket&& other) noexcept;
   Socket(const Socket&) = delete;
   Socket& operator=(const Socket&) = delete;
@@ -48,6 +60,9 @@ class Socket {
   static Socket listen(const Address& local);
   /// Creates a socket for connect(). Throws Error(io) if the process has no descriptor left.
   static Socket create(bool is_ipv6);
+
+  /// Returns the local address from which packets to `remote` would leave. It sends nothing.
+  static std::optional<Address> source_address(Address remote);
 
   /// Starts or continues to connect. Returns 0 once connected, EINPROGRESS, or another errno value.
   int connect(const Address& remote) const;
@@ -61,8 +76,10 @@ class Socket {
   void shut_down() const noexcept;
 
   /// Turns off Nagle's algorithm, and fails the socket once the peer's host has not answered
-  /// keep-alive probes for about `timeout`. A peer that is merely busy still answers them.
-  void configure(std::chrono::seconds timeout) const;
+  /// keep-alive probes for about the time-out. A peer that is merely busy still answers them.
+  void configure(const Options& options) const;
+  /// Encrypts all further reads and writes, if the options ask for TLS.
+  void secure(const Options& options, bool is_server);
   /// Makes the socket count as full while this many bytes have not been transmitted.
   void limit_unsent(std::size_t bytes) const;
   /// Makes TCP spread each window over the round trip, instead of sending it in one burst.
@@ -76,16 +93,25 @@ class Socket {
   TcpState state() const;
   bool is_open() const noexcept { return descriptor_ >= 0; }
 
-  enum class Direction : std::uint8_t { read, write };
-  /// Returns a bit for each of at most 64 sockets that is ready or has failed. Null entries are
-  /// skipped. It never waits.
-  static std::uint64_t ready(std::span<const Socket* const> sockets, Direction direction);
+  /// What poll() has to wait for until a read or a write can go on.
+  pollfd poll_request(Direction direction) const;
+  /// Whether a read would return bytes that poll() cannot see, because TLS has taken them already.
+  bool has_buffered_input(Direction direction) const;
+
+  /// Whether the receiver has closed a socket that only sends.
+  bool has_peer_closed() const;
+
+  using Set = std::bitset<kMaxSockets>;
+  /// Returns a bit for each socket that is ready or has failed. Null entries are skipped. It never
+  /// waits.
+  static Set ready(std::span<const Socket* const> sockets, Direction direction);
 
  private:
   explicit Socket(int descriptor) : descriptor_(descriptor) {}
   void set_option(int level, int name, int value) const;
 
   int descriptor_ = -1;
+  std::shared_ptr<TlsStream> tls_;
 };
 
 }  // namespace gradwire::transport

@@ -10,6 +10,7 @@ namespace {
 
 constexpr std::string_view kGreetingMagic = "gradwire";
 constexpr std::size_t kSecretAt = 8, kVersionAt = 24, kHostAt = 40, kRoleAt = 104, kSocketsAt = 105;
+constexpr std::size_t kSenderAt = 108;
 constexpr std::size_t kCheckedHeaderBytes = 28;
 constexpr unsigned kCodedFlag = 1, kPolledFlag = 2;
 
@@ -43,6 +44,7 @@ GreetingBytes write_greeting(const Greeting& greeting) {
   write_text(greeting.host, all.subspan(kHostAt, kRoleAt - kHostAt));
   bytes[kRoleAt] = greeting.is_reply ? 1 : 0;
   bytes[kSocketsAt] = static_cast<std::uint8_t>(greeting.max_sockets);
+  store(&bytes[kSenderAt], greeting.sender_id);
   return bytes;
 }
 
@@ -59,6 +61,7 @@ std::optional<Greeting> read_greeting(const GreetingBytes& bytes, const Secret& 
       .secret = secret,
       .is_reply = is_reply,
       .max_sockets = bytes[kSocketsAt],
+      .sender_id = load<std::uint32_t>(&bytes[kSenderAt]),
       .version = read_text(all.subspan(kVersionAt, kHostAt - kVersionAt)),
       .host = read_text(all.subspan(kHostAt, kRoleAt - kHostAt)),
   };

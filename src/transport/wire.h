@@ -18,6 +18,7 @@ struct Greeting {
   Secret secret{};
   bool is_reply = false;
   unsigned max_sockets = 1;  ///< that the sender may open for this connection
+  std::uint32_t sender_id = 0;
   std::string version;
   std::string host;
 };

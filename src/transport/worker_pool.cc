@@ -4,7 +4,29 @@
 #include <pthread.h>
 #include <system_error>
 
+#include "base/fail.h"
+
 namespace gradwire::transport {
+
+std::thread start_thread(std::function<void()> function) {
+  sigset_t all{};
+  sigset_t before{};
+  sigfillset(&all);
+  ::pthread_sigmask(SIG_SETMASK, &all, &before);
+  std::thread thread;
+  std::error_code failure;
+  try {
+    thread = std::thread(std::move(function));
+  } catch (const std::system_error& error) {
+    failure = error.code();
+  }
+  ::pthread_sigmask(SIG_SETMASK, &before, nullptr);
+  if (failure) fail(ErrorKind::limit, "cannot start a thread: {}", failure.message());
+#ifdef __linux__
+  ::pthread_setname_np(thread.native_handle(), "gradwire");
+#endif
+  return thread;
+}
 
 WorkerPool::~WorkerPool() {
   {
@@ -22,7 +44,7 @@ void WorkerPool::request_help(Task& task) {
   if (sleeping_ > 0) {
     has_task_.notify_one();
   } else if (threads_.size() < max_threads_) {
-    start_thread();
+    add_thread();
   }
 }
 
@@ -42,19 +64,13 @@ bool WorkerPool::enqueue(Task& task) {
   return true;
 }
 
-void WorkerPool::start_thread() {
-  // The thread inherits a full signal mask, so the program's handlers never run on it.
-  sigset_t all{};
-  sigset_t before{};
-  ::sigfillset(&all);
-  ::pthread_sigmask(SIG_SETMASK, &all, &before);
+void WorkerPool::add_thread() {
   try {
-    threads_.emplace_back([this] { work(); });
-    ::pthread_setname_np(threads_.back().native_handle(), "gradwire");
-  } catch (const std::system_error&) {  // NOLINT(bugprone-empty-catch)
+    threads_.reserve(threads_.size() + 1);
+    threads_.push_back(start_thread([this] { work(); }));
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
     // The process may not start more threads. Callers do all the work that nobody helps with.
   }
-  ::pthread_sigmask(SIG_SETMASK, &before, nullptr);
 }
 
 void WorkerPool::work() {

@@ -3,11 +3,15 @@
 
 #include <condition_variable>
 #include <deque>
+#include <functional>
 #include <mutex>
 #include <thread>
 #include <vector>
 
 namespace gradwire::transport {
+
+/// Starts a thread on which the program's signal handlers never run. Throws Error(limit).
+std::thread start_thread(std::function<void()> function);
 
 /// Threads start when they are first needed, and sleep while no task has work.
 class WorkerPool {
@@ -48,7 +52,7 @@ class WorkerPool {
 
  private:
   bool enqueue(Task& task);
-  void start_thread();
+  void add_thread();
   void work();
 
   unsigned max_threads_;

@@ -54,13 +54,13 @@ def test_modules_import_only_lower_layers():
 
 
 def test_front_ends_leave_threads_and_connections_to_the_session():
-    plumbing = ("gradwire.torch._comm.engine.", "gradwire.torch._comm.connections.")
+    plumbing = "gradwire.torch._comm.engine."
     users = {
         part_of(module)
         for module, text in modules()
         if any(name.startswith(plumbing) for name in imports_of(text))
     }
-    assert users == {"_comm", "_session"}
+    assert users == {"_session"}
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 import gradwire
 from gradwire import _core
-from gradwire.torch._comm.link import LONG_S, MIB, measure_link, spare_threads
+from gradwire.torch._comm.link import LONG_S, MIB, allow_connections, measure_link, spare_threads
 from gradwire.torch._comm.nodes import detect_nodes
 from gradwire.torch._comm.peers import Peers
 
@@ -48,6 +48,7 @@ def survey(device: torch.device) -> Network:
     try:
         peers.nodes = detect_nodes(peers.all_gather, peers.rank)
         threads = spare_threads(peers, device.type != "cpu")
+        allow_connections(peers, None)
         link = measure_link(peers, threads)
         own = _own_node(peers, device, threads)
     finally:
@@ -55,7 +56,7 @@ def survey(device: torch.device) -> Network:
     ranks = [own] * peers.world
     dist.all_gather_object(ranks, own)
     nodes = [ranks[members[0]] for members in peers.nodes.members]
-    return Network(nodes, link.bytes_per_s, link.round_trip_s, link.connections.first)
+    return Network(nodes, link.bytes_per_s, link.round_trip_s, link.connections)
 
 
 def tcp_limits(network: Network, backend_bytes_per_s: float) -> list[dict[str, str]]:

@@ -44,8 +44,8 @@ class AmongNodes final : public TurnExchange {
   AmongNodes(Exchange& inner, Topology topology, unsigned rank)
       : inner_(&dynamic_cast<TurnExchange&>(inner)), topology_(std::move(topology)), rank_(rank) {}
 
-  std::vector<OutgoingTurn> produce(BufferPool& pool, int threads) override {
-    std::vector<OutgoingTurn> turns = inner_->produce(pool, threads);
+  std::vector<OutgoingTurn> produce(const SendContext& context, int threads) override {
+    std::vector<OutgoingTurn> turns = inner_->produce(context, threads);
     for (OutgoingTurn& turn : turns) {
       Turn messages(topology_.world());
       for (unsigned node = 0; node < topology_.count(); ++node)

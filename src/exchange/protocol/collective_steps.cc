@@ -23,7 +23,7 @@ std::optional<ExchangeStep> CollectiveSteps::next(Flows& flows) {
     ++step.envelopes;
   }
   for (std::size_t k = 0; k < step.envelopes; ++k)
-    announced_.push_back(std::move(flows.produce(pool_, 1).front().messages));
+    announced_.push_back(std::move(flows.produce({.buffers = &pool_}, 1).front().messages));
 
   const FlowShape& shape = flows.last().shape();
   ExchangeStep made;

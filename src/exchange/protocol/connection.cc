@@ -30,7 +30,7 @@ std::size_t Outbox::push(Envelope envelope, const Message& message) {
   for (std::size_t at = 0; at < record.size(); at += segment_bytes_)
     seal(record.subspan(at, std::min(segment_bytes_, record.size() - at)), message.buffer);
   if (small_bytes_ > 0) return record.size();  // at least a quarter of a segment
-  return std::max(record.size(), message.buffer->size() / kLeastFill);
+  return std::max(record.size(), message.buffer_bytes / kLeastFill);
 }
 
 void Outbox::add_to_batch(const Envelope& envelope, ByteSpan message) {
@@ -60,7 +60,7 @@ void Outbox::flush() {
   batch_bytes_ = 0;
 }
 
-void Outbox::seal(std::span<std::uint8_t> bytes, const std::shared_ptr<Buffer>& buffer) {
+void Outbox::seal(std::span<std::uint8_t> bytes, const std::shared_ptr<void>& buffer) {
   ready_.push_back({.peer = peer_, .bytes = bytes, .owner = buffer});
   ++sealed_;
 }
@@ -81,12 +81,24 @@ void Outbox::sent() {
 Inbox::Inbox(unsigned peer, const MultiplexerOptions& options, BufferPool& pool)
     : peer_(peer), segment_bytes_(options.segment_bytes), pool_(&pool) {}
 
+void Inbox::check_size(std::size_t bytes) const {
+  if (bytes > segment_bytes_) {
+    fail(ErrorKind::transport, "from rank {}: a segment of {} bytes, at most {} allowed", peer_,
+         bytes, segment_bytes_);
+  }
+}
+
+void Inbox::adopt(Segment segment) {
+  if (!posted_.empty())
+    fail(ErrorKind::invalid_argument, "deliver: a receive from rank {} is posted", peer_);
+  check_size(segment.bytes.size());
+  posted_.push_back(
+      {.space = {.buffer = std::move(segment.owner), .bytes = segment.bytes}, .is_exact = true});
+}
+
 Segment Inbox::post(std::optional<std::size_t> bytes) {
   const std::size_t size = bytes.value_or(segment_bytes_);
-  if (size > segment_bytes_) {
-    fail(ErrorKind::transport, "from rank {}: a segment of {} bytes, at most {} allowed", peer_,
-         size, segment_bytes_);
-  }
+  check_size(size);
   const std::shared_ptr<Buffer> buffer = pool_->take(size);
   const std::span space(buffer->data(), size);
   // A reused buffer still begins with a valid envelope, which an empty segment would leave there.
@@ -123,8 +135,8 @@ std::size_t Inbox::read_records(const Message& segment) {
     }
     Message message{.buffer = segment.buffer, .bytes = rest.first(envelope.length)};
     if (envelope.length < segment.bytes.size() / kLeastFill) {
-      message.buffer = pool_->take(kEnvelope + envelope.length);
-      message.bytes = {message.buffer->data() + kEnvelope, envelope.length};
+      const std::shared_ptr<Buffer> copy = pool_->take(kEnvelope + envelope.length);
+      message = {.buffer = copy, .bytes = {copy->data() + kEnvelope, envelope.length}};
       std::copy_n(rest.data(), envelope.length, message.bytes.data());
     }
     arrived_.push_back({.envelope = envelope, .message = std::move(message)});

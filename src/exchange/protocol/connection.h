@@ -27,7 +27,7 @@ class Outbox {
  private:
   void add_to_batch(const Envelope& envelope, ByteSpan message);
   void flush();
-  void seal(std::span<std::uint8_t> bytes, const std::shared_ptr<Buffer>& buffer);
+  void seal(std::span<std::uint8_t> bytes, const std::shared_ptr<void>& buffer);
 
   unsigned rank_, peer_;
   std::size_t segment_bytes_, small_bytes_;
@@ -49,6 +49,8 @@ class Inbox {
   Inbox(unsigned peer, const MultiplexerOptions& options, BufferPool& pool);
 
   Segment post(std::optional<std::size_t> bytes);
+  /// Posts a segment that has arrived in the transport's own buffer.
+  void adopt(Segment segment);
   /// The messages that end in the oldest posted segment. Throws for damaged framing.
   std::vector<Record> received();
 
@@ -58,6 +60,7 @@ class Inbox {
     bool is_exact = false;  ///< the segment fills it
   };
 
+  void check_size(std::size_t bytes) const;
   /// Both return how many bytes of the segment are in use.
   std::size_t read_records(const Message& segment);
   std::size_t continue_long(ByteSpan bytes);

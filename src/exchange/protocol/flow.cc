@@ -11,7 +11,7 @@ namespace gradwire::exchange {
 std::uint8_t* PayloadWriter::reserve(std::size_t bytes) {
   constexpr std::size_t kMost = std::size_t{1} << 31;
   if (bytes > kMost) fail(ErrorKind::limit, "a message of {} bytes, {} allowed", bytes, kMost);
-  buffer_ = pool_.take(kEnvelope + kPieceHeader + bytes);
+  buffer_ = context_.buffers->take(kEnvelope + kPieceHeader + bytes);
   return buffer_->data() + kEnvelope + kPieceHeader;
 }
 
@@ -26,7 +26,8 @@ Message PayloadWriter::finish(PieceHeader header, std::size_t bytes) {
   header.length = static_cast<std::uint32_t>(bytes);
   header.checksum = hash64(message.subspan(kPieceHeader));
   write_header(header, message.data());
-  return {std::move(buffer_), message};
+  const std::size_t buffer_bytes = buffer_->size();
+  return {std::move(buffer_), message, buffer_bytes};
 }
 
 void PieceHandler::read(std::size_t piece, std::span<const Payload> payloads) {
@@ -94,10 +95,11 @@ void Flow::for_turns(std::size_t count, int threads, const Work& work) {
     if (const auto& error = failure.error()) failure_.note(error->kind(), error->what());
 }
 
-std::vector<OutgoingTurn> Flow::produce(std::size_t count, BufferPool& pool, int threads) {
+std::vector<OutgoingTurn> Flow::produce(std::size_t count, const SendContext& context,
+                                        int threads) {
   std::vector<OutgoingTurn> turns(handler_.is_concurrent() ? count : 1);
   for_turns(turns.size(), threads, [&](std::size_t i, Failure& failure) {
-    turns[i] = write_turn(produced_ + i, pool, failure);
+    turns[i] = write_turn(produced_ + i, context, failure);
   });
   for (const OutgoingTurn& turn : turns) {
     for (const unsigned p : links(produced_++).to) {
@@ -110,7 +112,7 @@ std::vector<OutgoingTurn> Flow::produce(std::size_t count, BufferPool& pool, int
 }
 
 /// A rank that has failed goes on with empty messages, so that no peer waits.
-OutgoingTurn Flow::write_turn(std::size_t k, BufferPool& pool, Failure& failure) {
+OutgoingTurn Flow::write_turn(std::size_t k, const SendContext& context, Failure& failure) {
   Turn turn(shape_.world);
   const Message* shared = nullptr;
   for (const unsigned p : links(k).to) {
@@ -119,7 +121,7 @@ OutgoingTurn Flow::write_turn(std::size_t k, BufferPool& pool, Failure& failure)
       turn[p] = *shared;
       continue;
     }
-    PayloadWriter out(pool);
+    PayloadWriter out(context);
     std::size_t bytes = 0;
     if (has_piece) failure.attempt([&] { bytes = handler_.write(p, k, out); });
     PieceHeader header{.place = place(shape_.rank, p, k, shape_.place.phase),

@@ -13,14 +13,15 @@ namespace gradwire::exchange {
 /// Lets a handler encode straight into the buffer that is sent.
 class PayloadWriter {
  public:
-  explicit PayloadWriter(BufferPool& pool) : pool_(pool) {}
+  explicit PayloadWriter(const SendContext& context) : context_(context) {}
+  CodingPolicy* policy() const noexcept { return context_.policy; }
   std::uint8_t* reserve(std::size_t bytes);
   /// Returns the payload's size.
   std::size_t copy(ByteSpan payload);
   Message finish(PieceHeader header, std::size_t bytes);
 
  private:
-  BufferPool& pool_;
+  SendContext context_;
   std::shared_ptr<Buffer> buffer_;
 };
 
@@ -123,7 +124,7 @@ class Flow {
        WayBytes ExchangeStats::* way);
 
   /// The next turns: at least one, at most `count`.
-  std::vector<OutgoingTurn> produce(std::size_t count, BufferPool& pool, int threads);
+  std::vector<OutgoingTurn> produce(std::size_t count, const SendContext& context, int threads);
   void consume(std::span<const Turn> turns, int threads);
 
   const FlowShape& shape() const noexcept { return shape_; }
@@ -147,7 +148,7 @@ class Flow {
   PieceHeader read_peer_header(unsigned peer, std::size_t k, ByteSpan message);
   template <typename Work>
   void for_turns(std::size_t count, int threads, const Work& work);
-  OutgoingTurn write_turn(std::size_t k, BufferPool& pool, Failure& failure);
+  OutgoingTurn write_turn(std::size_t k, const SendContext& context, Failure& failure);
   std::vector<Payload> read_headers(std::size_t k, const Turn& turn);
   void check_header(unsigned peer, const PieceHeader& header, std::size_t bytes) const;
   void read_payloads(std::size_t k, std::span<const Payload> payloads);

@@ -38,14 +38,14 @@ void Flows::interleave() {
   }
 }
 
-std::vector<OutgoingTurn> Flows::produce(BufferPool& pool, int threads) {
+std::vector<OutgoingTurn> Flows::produce(const SendContext& context, int threads) {
   const std::size_t most = std::min(schedule_.size(), produced_ + static_cast<unsigned>(threads));
   std::size_t end = produced_;
   while (end < most && schedule_[end].needs <= consumed_ &&
          schedule_[end].flow == schedule_[produced_].flow)
     ++end;
   if (end == produced_) return {};
-  auto turns = schedule_[produced_].flow->produce(end - produced_, pool, threads);
+  auto turns = schedule_[produced_].flow->produce(end - produced_, context, threads);
   produced_ += turns.size();
   return turns;
 }

@@ -18,7 +18,7 @@ class Flows : public TurnExchange {
   void add(const FlowShape& shape, std::unique_ptr<TurnHandler> handler,
            WayBytes ExchangeStats::* way);
 
-  std::vector<OutgoingTurn> produce(BufferPool& pool, int threads) override;
+  std::vector<OutgoingTurn> produce(const SendContext& context, int threads) override;
   void consume(std::span<const Turn> turns, int threads) override;
   std::optional<ExchangeStep> next() override { return steps_.next(*this); }
   void complete(std::uint64_t id, ByteSpan received) override {

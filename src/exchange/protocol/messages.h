@@ -4,14 +4,15 @@
 
 #include "exchange/protocol/buffer_pool.h"
 #include "exchange/protocol/wire.h"
-#include "gradwire/exchange.h"
+#include "gradwire/multiplexer.h"
 
 namespace gradwire::exchange {
 
 /// Header and payload. A message has kEnvelope free bytes in front of it.
 struct Message {
-  std::shared_ptr<Buffer> buffer;  ///< null: no message, as the ranks are not linked
+  std::shared_ptr<void> buffer;  ///< null: no message, as the ranks are not linked
   std::span<std::uint8_t> bytes;
+  std::size_t buffer_bytes = 0;  ///< that the message keeps in use, if many more than its own
 };
 
 /// By peer. Peers that get the same message share its buffer.
@@ -30,10 +31,16 @@ struct OutgoingTurn {
   Reach reach = Reach::some;
 };
 
+/// What a transport lends to an exchange for writing messages.
+struct SendContext {
+  BufferPool* buffers = nullptr;
+  CodingPolicy* policy = nullptr;  ///< null to code every piece
+};
+
 class TurnExchange : public Exchange {
  public:
   /// Encodes up to `threads` further turns; none if the next one needs messages that have not come.
-  virtual std::vector<OutgoingTurn> produce(BufferPool& pool, int threads) = 0;
+  virtual std::vector<OutgoingTurn> produce(const SendContext& context, int threads) = 0;
   /// Takes what came for the oldest produced turns. Damage fails the exchange and is not thrown.
   virtual void consume(std::span<const Turn> turns, int threads) = 0;
   virtual ExchangeStats& counters() noexcept = 0;

@@ -76,7 +76,8 @@ class Multiplexer::State {
 
   bool produce(Running& running) {
     if (!may_produce(running)) return false;
-    const auto turns = running.exchange->produce(pool_, options_.threads);
+    const auto turns =
+        running.exchange->produce({&pool_, options_.coding_policy}, options_.threads);
     for (const exchange::OutgoingTurn& turn : turns) {
       const auto& posted = running.turns.emplace_back(router_.post(running.ticket, turn));
       running.exchange->counters().between_nodes += posted.between_nodes;
@@ -147,6 +148,7 @@ Segment Multiplexer::post_receive(unsigned peer, std::optional<std::size_t> byte
   return state_->router().post_receive(peer, bytes);
 }
 void Multiplexer::received(unsigned peer) { state_->router().received(peer); }
+void Multiplexer::deliver(Segment segment) { state_->router().deliver(std::move(segment)); }
 bool Multiplexer::expects(unsigned peer) const { return state_->router().expects(peer); }
 std::vector<unsigned> Multiplexer::expected() const { return state_->router().expected(); }
 

@@ -56,8 +56,8 @@ void Rounds::complete(std::uint64_t id, std::span<const std::uint8_t> received) 
   advance_if_done();
 }
 
-std::vector<OutgoingTurn> Rounds::produce(BufferPool& pool, int threads) {
-  return dynamic_cast<TurnExchange&>(*current_).produce(pool, threads);
+std::vector<OutgoingTurn> Rounds::produce(const SendContext& context, int threads) {
+  return dynamic_cast<TurnExchange&>(*current_).produce(context, threads);
 }
 
 void Rounds::consume(std::span<const Turn> turns, int threads) {

@@ -14,7 +14,7 @@ namespace gradwire::exchange {
 
 class Rounds : public TurnExchange {
  public:
-  std::vector<OutgoingTurn> produce(BufferPool& pool, int threads) override;
+  std::vector<OutgoingTurn> produce(const SendContext& context, int threads) override;
   void consume(std::span<const Turn> turns, int threads) override;
   std::optional<ExchangeStep> next() override;
   void complete(std::uint64_t id, std::span<const std::uint8_t> received) override;

@@ -113,6 +113,12 @@ void Router::received(unsigned peer) {
   for (const Record& record : inboxes_[checked(peer)].received()) sort(peer, record);
 }
 
+void Router::deliver(Segment segment) {
+  const unsigned peer = checked(segment.peer);
+  inboxes_[peer].adopt(std::move(segment));
+  received(peer);
+}
+
 bool Router::expects(unsigned peer) const { return missing_[checked(peer)] > 0; }
 
 std::vector<unsigned> Router::expected() const {

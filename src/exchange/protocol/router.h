@@ -47,6 +47,7 @@ class Router {
   void sent(unsigned peer);
   Segment post_receive(unsigned peer, std::optional<std::size_t> bytes);
   void received(unsigned peer);
+  void deliver(Segment segment);
   bool expects(unsigned peer) const;
   std::vector<unsigned> expected() const;
 

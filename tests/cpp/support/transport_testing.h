@@ -70,12 +70,15 @@ class FaultyRelay {
   };
 
   void forward(Pair& pair, bool is_faulty) const {
-    Bytes reply(transport::Greeting::kBytes);
-    reply.resize(pair.receiver.read(reply).bytes);
-    if (!reply.empty()) pair.sender.write(reply);
+    Bytes reply(4096);
+    const transport::IoResult answer = pair.receiver.read(reply);
+    if (answer.bytes > 0) pair.sender.write(ByteSpan(reply).first(answer.bytes));
+    if (answer.error != 0 && !pair.discards) pair.sender.shut_down();
     if (pair.pending.empty()) {
       pair.pending.resize(1U << 16U);
-      pair.pending.resize(pair.sender.read(pair.pending).bytes);
+      const transport::IoResult result = pair.sender.read(pair.pending);
+      pair.pending.resize(result.bytes);
+      if (result.error != 0) pair.receiver.shut_down();
       const std::size_t start = std::exchange(pair.position, pair.position + pair.pending.size());
       const std::size_t at = fault_.offset + transport::Greeting::kBytes;
       if (is_faulty && fault_.offset != SIZE_MAX && start <= at && at < pair.position)

@@ -1,89 +1,27 @@
 """Several connections between two ranks: the same results, their number, and their failures."""
 
-import math
+import contextlib
 import os
-import random
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
 import threading
-from datetime import timedelta
 
-import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
-from faults import break_connection  # noqa: E402
+from faults import break_connection, byte_counts  # noqa: E402
 from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer, attach, register_backend  # noqa: E402
-from gradwire.torch._comm import stripes  # noqa: E402
-from gradwire.torch._comm.connection_count import ConnectionCount, ConnectionPlan  # noqa: E402
-from gradwire.torch._comm.peers import Peers  # noqa: E402
+from gradwire.torch._comm.link import Link  # noqa: E402
+from gradwire.torch._session import joining  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
-
-TIMEOUT = timedelta(seconds=100)
-
-
-class Sender:
-    """Keeps a simulated link busy, whose throughput depends on the number of connections."""
-
-    def __init__(self, plan):
-        self.count, self._now, self._random = ConnectionCount(plan), 0.0, random.Random(0)
-
-    def share_of(self, wanted, throughput, seconds=400, is_limited=True):
-        """The share of the time in which the wanted number is in use."""
-        counts = []
-        for _ in range(4 * seconds):
-            self._now += 0.25
-            size = throughput(self.count.in_use) * 1e6 * self._random.uniform(0.95, 1.05)
-            self.count.record(int(size), self._now, is_limited=is_limited)
-            counts.append(self.count.in_use)
-        return counts.count(wanted) / len(counts)
-
-
-def test_the_number_of_connections_follows_the_link_as_it_changes():
-    sender = Sender(ConnectionPlan(32, 4, 1.0))
-    assert sender.share_of(4, lambda n: 32) > 0.9
-    assert sender.share_of(32, lambda n: n) > 0.9  # packets get lost
-    assert sender.share_of(2, lambda n: 64 / (1 + abs(math.log2(n / 2)))) > 0.9  # a short queue
-
-
-def test_the_number_stays_if_it_is_fixed_or_nothing_waits_for_a_connection():
-    assert Sender(ConnectionPlan(8, 8)).share_of(8, lambda n: 1 / n) == 1
-    assert Sender(ConnectionPlan(8, 2, 1.0)).share_of(2, lambda n: n, is_limited=False) == 1
-
-
-def check_stream(rank, world):
-    peers = Peers(None, None)
-    open_files = len(os.listdir("/dev/fd"))
-    link = stripes.Stripes(peers, 1 - rank, 0, ConnectionPlan(5, 5))
-    sizes = [1, 2**14, 2**14 + 1, 3_000_001, 7, 2**18, 100_000] * 3
-
-    def messages(sender):
-        generator = np.random.default_rng(sender)
-        return [generator.integers(256, size=size, dtype=np.uint8) for size in sizes]
-
-    for in_use in (5, 1, 3):
-        link.count.in_use = in_use
-        sends = [link.send(message) for message in messages(rank)]
-        for expected in messages(1 - rank):
-            buffer = np.zeros(len(expected) + 9, np.uint8)
-            link.receive(buffer).wait(TIMEOUT)
-            np.testing.assert_array_equal(buffer, np.pad(expected, (0, 9)))
-        for send in sends:
-            send.wait(TIMEOUT)
-    link.send(np.ones(10, np.uint8)).wait(TIMEOUT)
-    with pytest.raises(RuntimeError, match="exceeds its receive buffer"):
-        link.receive(np.zeros(9, np.uint8)).wait(TIMEOUT)
-    dist.barrier()
-    link.close()
-    assert not [thread for thread in threading.enumerate() if thread.name == "gradwire-link"]
-    assert len(os.listdir("/dev/fd")) <= open_files  # one of the start may have closed late
-
-
-def test_messages_arrive_whole_and_in_order_over_any_number_of_connections():
-    successes(run_ranks(check_stream, 2))
 
 
 def replicated(**options):
@@ -116,8 +54,8 @@ def test_results_do_not_depend_on_the_connections():
 
 def check_front_ends(rank, world):
     os.environ["GRADWIRE_NODE"] = str(rank)
-    plans, create = [], stripes.Stripes.__init__
-    stripes.Stripes.__init__ = lambda *arguments: plans.append(arguments[-1]) or create(*arguments)
+    counts, allow = [], joining.allow_connections
+    joining.allow_connections = lambda peers, count: counts.append(count) or allow(peers, count)
 
     def sgd(model):
         return torch.optim.SGD(model.parameters(), lr=0.1)
@@ -138,11 +76,11 @@ def check_front_ends(rank, world):
         fsdp,
         backend,
     ):
-        plans.clear()
+        counts.clear()
         optimizer = make(model := torch.nn.Linear(64, 64), connections=2)
         model(torch.ones(64)).sum().backward()
         optimizer.step()
-        assert set(plans) == {ConnectionPlan(2, 2)}
+        assert set(counts) == {2}
         dist.barrier()
     for wrong in (0, 129, True, "auto"):
         with pytest.raises(gradwire.ArgumentError, match="connections must be 1 to 128"):
@@ -174,3 +112,107 @@ def check_broken(rank, world, direction):
 @pytest.mark.parametrize("direction", ["in", "out"])
 def test_one_broken_connection_of_several_is_an_error_on_all_ranks(direction):
     successes(run_ranks(check_broken, 3, direction))
+
+
+def check_socket_count(rank, world):
+    model = replicated(spec="lossless", nodes=range(world), connections=5)
+    before = len(byte_counts())
+    dist.barrier()
+    for _ in range(10):
+        gradient(model, rank)
+    return len(byte_counts()) - before
+
+
+def test_the_stated_number_of_connections_is_opened_in_each_direction():
+    assert successes(run_ranks(check_socket_count, 2)) == [10, 10]
+
+
+def check_strangers(rank, world):
+    plain, model = replicated(), replicated()
+    state = attach(model, "lossless")
+    address = ("127.0.0.1", state._session.peers.tcp.port)
+    silent, slow, wrong = (socket.create_connection(address, 60) for _ in range(3))
+    slow.sendall(b"grad")
+    wrong.sendall(b"gradwire".ljust(112, b"\0") + bytes(1000))
+    with silent, slow, wrong:
+        for _ in range(3):
+            assert torch.equal(gradient(model, rank), gradient(plain, rank))
+        with contextlib.suppress(ConnectionResetError):
+            assert wrong.recv(1) == b""
+
+
+def test_strangers_get_no_answer_and_do_not_disturb_the_job():
+    successes(run_ranks(check_strangers, 2))
+
+
+def check_fast_link(rank, world):
+    # This link is so fast that no coder keeps up with it.
+    joining.measure_link = lambda *_: Link(1e14, 1e-6, 1e-9, 4e-9)
+    sent = {}
+    for spec, nodes in [("lossless", [0, 1]), ("lossless(level=0)", [0, 1]), ("lossless", [0, 0])]:
+        plain, model = replicated(), replicated()
+        state = attach(model, spec, nodes=nodes)
+        for _ in range(10):
+            assert torch.equal(gradient(model, rank), gradient(plain, rank))
+        sent[spec, nodes[1]] = state.stats().sent_bytes / (10 * 4 * 400 * 401)
+    assert sent["lossless", 1] > 0.97
+    assert max(sent["lossless(level=0)", 1], sent["lossless", 0]) < 0.9
+
+
+def test_values_go_uncoded_between_nodes_if_the_link_outruns_the_coder_and_no_level_is_named():
+    successes(run_ranks(check_fast_link, 2))
+
+
+def check_fork(rank, world):
+    plain, model = replicated(), replicated()
+    state = attach(model, "lossless", threads=2)
+    assert torch.equal(gradient(model, rank), gradient(plain, rank))
+    if (child := os.fork()) == 0:
+        state._session._engine.close()
+        state._session.peers.tcp.close()
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+    assert torch.equal(gradient(model, rank), gradient(plain, rank))
+
+
+def test_a_forked_child_that_exits_leaves_the_connections_open():
+    successes(run_ranks(check_fork, 2))
+
+
+def check_interrupt(rank, world):
+    optimizer = GossipOptimizer(torch.optim.SGD(torch.nn.Linear(4, 4).parameters(), lr=0.1))
+    if rank == 0:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        threading.Timer(0.3, signal.pthread_kill, (threading.get_ident(), signal.SIGINT)).start()
+        with pytest.raises(KeyboardInterrupt):
+            optimizer.step()  # The other rank never takes its step.
+        optimizer.close()
+        assert "gradwire-exchange" not in [thread.name for thread in threading.enumerate()]
+
+
+def test_ctrl_c_ends_a_wait_and_closing_then_ends_the_thread():
+    successes(run_ranks(check_interrupt, 2))
+
+
+def check_tls(rank, world, folder):
+    os.environ["GLOO_DEVICE_TRANSPORT"] = "TCP_TLS"
+    for name, file in [("PKEY", "key"), ("CERT", "certificate"), ("CA_FILE", "certificate")]:
+        os.environ[f"GLOO_DEVICE_TRANSPORT_TCP_TLS_{name}"] = str(folder / file)
+    # PyTorch has read the first variable already, and so this Gloo goes on without TLS.
+    plain, model = replicated(), replicated()
+    state = attach(model, "lossless", nodes=range(world), connections=3)
+    for _ in range(3):
+        assert torch.equal(gradient(model, rank), gradient(plain, rank))
+    client = ssl.create_default_context(cafile=folder / "certificate")
+    client.load_cert_chain(folder / "certificate", folder / "key")
+    client.check_hostname = False
+    address = ("127.0.0.1", state._session.peers.tcp.port)
+    with socket.create_connection(address, 60) as raw, client.wrap_socket(raw) as secured:
+        return secured.version()
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
+def test_the_transport_uses_tls_when_gloo_is_told_to(tmp_path):
+    request = "req -x509 -newkey rsa:2048 -nodes -keyout key -out certificate -subj /CN=job"
+    subprocess.run(["openssl", *request.split()], cwd=tmp_path, check=True, capture_output=True)
+    assert successes(run_ranks(check_tls, 2, tmp_path)) == ["TLSv1.3"] * 2

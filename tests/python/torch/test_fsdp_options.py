@@ -20,8 +20,8 @@ import gradwire  # noqa: E402
 from accelerator import simulation  # noqa: E402
 from faults import PAYLOAD, tamper  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
-from gradwire.torch._comm.peers import Peers  # noqa: E402
 from gradwire.torch._compat import fsdp2_modules, fsdp2_parameter_groups, has_version  # noqa: E402
+from gradwire.torch._session import joining  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
@@ -79,7 +79,7 @@ def local(tensor):
 
 def compare(make, step=backward, configure=lambda _: None):
     """Train with and without gradwire; ``configure`` is applied to all modules after attach."""
-    Peers.reduces_like_gloo = lambda _: True  # costs more than the training
+    joining.reduces_like_gloo = lambda _: True  # costs more than the training
     plain, ours = make(), make()
     state = attach(ours, "lossless")
     for module in [*fsdp2_modules(plain), *fsdp2_modules(ours)]:

@@ -4,7 +4,6 @@ import contextlib
 import ctypes
 import os
 import socket
-import threading
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -16,8 +15,7 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 import gradwire  # noqa: E402
 from gradwire.torch import DiLoCo, attach  # noqa: E402
 from gradwire.torch._backend.group import group_factory  # noqa: E402
-from gradwire.torch._comm import link, rendezvous, sockets  # noqa: E402
-from gradwire.torch._comm.interfaces import nccl_matches  # noqa: E402
+from gradwire.torch._comm import gloo, link, rendezvous  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
@@ -48,21 +46,6 @@ def enter(space):
 
 def flow(packet):
     return frozenset([packet[12:16] + packet[20:22], packet[16:20] + packet[22:24]])
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("eth", ["eth10", "eth1"]),
-        ("ib,eth1", ["eth10", "eth1", "ib0"]),
-        ("=eth1", ["eth1"]),
-        ("^eth", ["ib0", "docker0", "lo"]),
-        ("^=eth1,lo,docker0", ["eth10", "ib0"]),
-        ("wlan", []),
-    ],
-)
-def test_nccl_socket_ifname_is_read_as_nccl_reads_it(text, expected):
-    assert nccl_matches(text, ["lo", "docker0", "eth10", "eth1", "ib0"]) == expected
 
 
 def check_interfaces(rank, world, spaces):
@@ -127,14 +110,16 @@ def check_quiet(rank, world, spaces):
     enter(spaces[rank])
 
     def site(keep_alive_s, **options):
-        sockets.KEEP_ALIVE_S, model = keep_alive_s, torch.nn.Linear(256, 256)
+        gloo.KEEP_ALIVE_S, model = keep_alive_s, torch.nn.Linear(256, 256)
         optimizer = DiLoCo(model, torch.optim.SGD(model.parameters(), lr=0.1), **options)
         optimizer.sync()
         return optimizer
 
     kept = [site(1, connections=1), site(1, connections=3)]
+    peers = Peers(None, TIMEOUT)  # Small collectives have connections of their own.
     forgotten = site(1000, timeout=4)
     time.sleep(FORGET_S + 1)
+    assert peers.all_true(True)
     for optimizer in kept:
         optimizer.sync()
     with pytest.raises(gradwire.TransportError):
@@ -181,22 +166,18 @@ def test_one_stalled_connection_of_several_is_an_error_on_all_ranks():
 
 def check_long_link(rank, world, spaces):
     enter(spaces[rank])
-    joining.measure_link, link._PROBE_S = link.measure_link, 0.05
+    # Socket buffers this small limit one connection to a fraction of the long link.
+    Path("/proc/sys/net/ipv4/tcp_wmem").write_text("4096 16384 32768")
+    joining.measure_link = link.measure_link
     plain, model = (DistributedDataParallel(torch.nn.Linear(512, 512)) for _ in range(2))
     model.load_state_dict(plain.state_dict())
     state, batch = attach(model, "lossless"), torch.randn(64, 512) + rank
     for module in (plain, model):
         module(batch).square().sum().backward()
     assert torch.equal(model.module.weight.grad, plain.module.weight.grad)
-    threads = [thread for thread in threading.enumerate() if thread.name == "gradwire-link"]
-    dist.barrier()
-    state.close()
-    for thread in threads:
-        thread.join(30)
-    assert not any(thread.is_alive() for thread in threads)
-    return len(threads)
+    return state.options.link.connections
 
 
 def test_only_a_long_link_gets_several_connections():
     assert min(on_hosts(check_long_link, 2, text="50mbit+20ms")) > 2
-    assert on_hosts(check_long_link, 2, text="1gbit") == [0, 0]
+    assert on_hosts(check_long_link, 2, text="1gbit") == [1, 1]

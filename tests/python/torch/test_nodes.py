@@ -4,17 +4,17 @@ import logging
 import os
 import signal
 import struct
-import threading
+from types import SimpleNamespace
 
 import gradwire
 import gradwire.torch
 import pytest
 import torch
 import torch.distributed as dist
-from faults import on_segment, set_timeout
+from faults import byte_counts, on_segment, set_timeout
 from gradwire.torch import DiLoCo, ShardedOptimizer, attach
-from gradwire.torch._comm import peers
 from gradwire.torch._comm.nodes import Nodes
+from gradwire.torch._session import gloo_order
 from lossy_training import bits, loss_of, make_module, train, wrapped
 from ranks import run_ranks, successes
 from torch import nn
@@ -217,29 +217,31 @@ def test_a_fault_of_a_forwarding_rank_is_an_error_on_all(spec, fault):
         assert fault != "damage" or "checksum does not match" in message
 
 
-def check_threads(rank, world):
-    attach(
-        model := DistributedDataParallel(make_module()), "qsgd", nodes=[r // 3 for r in range(9)]
-    )
+def check_connections(rank, world):
+    model = DistributedDataParallel(make_module())
+    attach(model, "qsgd", nodes=[r // 3 for r in range(world)])
+    dist.barrier()
+    before = len(byte_counts()), len(os.listdir("/proc/self/task"))
+    dist.barrier()
     loss_of(model, rank, 0).backward()
-    return sum(thread.name == "gradwire-wait" for thread in threading.enumerate())
+    dist.barrier()
+    return len(byte_counts()) - before[0], len(os.listdir("/proc/self/task")) - before[1]
 
 
-def test_threads_follow_the_peers_of_the_routes():
-    assert successes(run_ranks(check_threads, 9)) == [2 * (2 + 2)] * 9
+def test_sockets_follow_the_peers_of_the_routes_and_need_no_threads():
+    assert successes(run_ranks(check_connections, 9)) == [(2 * (2 + 2), 0)] * 9
 
 
 def test_the_order_probe_holds_a_bounded_number_of_values(monkeypatch):
-    sizes, probe_values = [], peers.probe_values
+    sizes, probe_values = [], gloo_order.probe_values
 
     def counting(rank, span, dtype):
         sizes.append(len(span))
         return probe_values(rank, span, dtype)
 
-    monkeypatch.setattr(peers, "probe_values", counting)
-    alone = peers.Peers.__new__(peers.Peers)
-    alone.rank, alone.world, alone.all_reduce, alone.all_true = 3, 256, lambda _: None, bool
-    assert not alone.adds_like_gloo()  # nothing was added
+    monkeypatch.setattr(gloo_order, "probe_values", counting)
+    alone = SimpleNamespace(rank=3, world=256, all_reduce=lambda _: None, all_true=bool)
+    assert not gloo_order.adds_like_gloo(alone)  # nothing was added
     assert sum(sizes) < 2**21
 
 

@@ -12,8 +12,9 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
+from faults import byte_counts  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
-from gradwire.torch._comm import sockets  # noqa: E402
+from gradwire.torch._comm.link import measure_link  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
 from gradwire.torch._comm.rendezvous import NewGroup  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
@@ -86,24 +87,25 @@ def test_a_time_out_that_is_raised_after_attach_holds_for_exchanges_and_collecti
 
 def check_keep_alives(rank, world):
     def connections():
-        return {
-            (own.getsockname(), own.getpeername()): (
-                bool(own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)),
-                os.get_blocking(own.fileno()),
-            )
-            for own in sockets._tcp_sockets()
-            if not own.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
-        }
+        found = {}
+        for number in byte_counts():
+            with socket.socket(fileno=os.dup(number)) as own:
+                if not own.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                    is_on = bool(own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
+                    found[own.getsockname(), own.getpeername()] = is_on
+        return found
 
     dist.barrier()
-    before = connections()
-    socket.setdefaulttimeout(5)
+    users = connections()
     peers = Peers(None, None)
+    before = connections()
+    peers.all_true(True)
+    measure_link(peers, 1)
     after = connections()
     peers.all_true(True)
-    assert {ends: after.pop(ends) for ends in before} == before
-    return [is_on for is_on, _ in after.values()]
+    assert {ends: after[ends] for ends in users} == users
+    return {is_on for ends, is_on in after.items() if ends not in before}
 
 
 def test_keep_alives_are_set_on_our_connections_and_on_no_others():
-    assert successes(run_ranks(check_keep_alives, 3)) == [[True, True]] * 3
+    assert successes(run_ranks(check_keep_alives, 3)) == [{True}] * 3

@@ -16,7 +16,7 @@ from gradwire.torch import _compat
 from gradwire.torch._backend.messages import Messages, is_float, receive_plain
 from gradwire.torch._backend.operations import Finish, Operations
 from gradwire.torch._backend.work import CollectiveWork
-from gradwire.torch._comm.peers import disconnect
+from gradwire.torch._comm.gloo import abort_gloo
 from gradwire.torch._comm.rendezvous import NewGroup, decline, make_devices
 from gradwire.torch._config.options import Options, is_disabled
 from gradwire.torch._config.support import check_support
@@ -122,7 +122,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
             codec = options.spec.compress_options(options.link.level)
             self._messages = Messages(codec, min_bytes, self.counters)
             self._operations = Operations(self._session, self._messages, same_shapes)
-            devices = [device for device, _ in make_devices(peers.interface)]
+            devices = make_devices(peers.interface)
             self._gloo = _compat.gloo_backend(own, rank, size, timeout, devices, 2 * len(devices))
         else:
             decline(parent)
@@ -159,7 +159,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
     def abort(self) -> None:
         if self.compresses:
             self._session.abort(TransportError("the process group was aborted"))
-        disconnect(self._gloo)
+        abort_gloo(self._gloo)
 
     # --- reductions -------------------------------------------------------------------------------
 

@@ -97,7 +97,7 @@ class Failures:
     def check_progress(self, since: float) -> None:
         """Raise CollectiveError if a wait is overdue, or is for a peer that has given up."""
         peers = self._peers
-        waited = time.monotonic() - max(since, peers.last_progress)
+        waited = peers.idle_s(since)
         if waited > peers.timeout.total_seconds():
             raise CollectiveError(f"no progress for {waited:.1f} s")
         if waited > POLL_S and not all(map(peers.is_connected, peers.others)) and peers.causes():

@@ -1,10 +1,11 @@
-"""The private Gloo group, on which no collective of the user can come between ours."""
+"""A group's private connections, on which no collective of the user can come between ours."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import re
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -14,24 +15,22 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
+from gradwire.torch._comm import gloo
 from gradwire.torch._comm.agreement import Difference, DisagreementError, first_difference
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._comm.rendezvous import (
+    JOIN_S,
     STORE_S,
     connect,
     first_line,
-    is_connected,
     job_ranks,
     user_group,
     within,
 )
-from gradwire.torch._comm.rendezvous import disconnect as disconnect
-from gradwire.torch._comm.stripes import Stripes
-from gradwire.torch.reference import gloo_chunk_elements
 
-_PROBE_ELEMENTS = 2**19 + 4097
 _MOST_CAUSES = 4  # in a message; the earliest are the likeliest to be the origin
 _STORE_PAUSE_S = 10.0  # after a request that was not answered
 
@@ -64,11 +63,11 @@ class Peers:
         self.world: int = self.parent.size()
         self.job_ranks = job_ranks(self.parent)  #: by which errors name the ranks
         self._backend_timeout = self.timeout
-        self._backend, self._store, self.interface, self.listeners = connect(
+        self._backend, self._tcp, self._store, self.interface, remote = connect(
             self.parent, self.timeout
         )
-        self.stripes: weakref.WeakSet[Stripes] = weakref.WeakSet()  #: closed by ``leave``
-        self.last_progress = time.monotonic()
+        self._stop_keep_alive = self._start_keep_alive(remote) if remote else lambda: None
+        self.last_progress = time.monotonic()  #: outside the transport, which tracks its own
         self._wait_s = 0.0
         self._epoch = 0  # failures that all ranks have left behind
         self._store_pause_until = 0.0
@@ -95,15 +94,41 @@ class Peers:
         return backend
 
     @property
+    def tcp(self) -> _core.TcpGroup:
+        """The transport that carries the exchanges."""
+        if (tcp := self._tcp) is None:
+            raise RuntimeError("the connections have been closed")
+        return tcp
+
+    @property
     def store(self) -> dist.Store:
         """With keys of this group's own."""
         return self._store
 
     def close(self) -> None:
-        """Release the sockets and Gloo's threads."""
+        """Release the sockets and the threads."""
+        self._stop_keep_alive()
+        tcp, self._tcp = self._tcp, None
+        if tcp is not None:
+            tcp.close()
         held, self._backend, self._store = [self._backend], None, None
         with contextlib.suppress(RuntimeError, TimeoutError):
             within(STORE_S, held.clear)  # the destructor waits for collectives in flight
+
+    def _start_keep_alive(self, remote: list[int]) -> Callable[[], None]:
+        stop, interfaces = threading.Event(), self.interface.interface.count(",") + 1
+        arguments = (weakref.ref(self._backend), remote, interfaces, gloo.KEEP_ALIVE_S, stop)
+        thread = threading.Thread(
+            None, gloo.keep_alive, "gradwire-keep-alive", arguments, daemon=True
+        )
+        thread.start()
+
+        def end() -> None:
+            stop.set()
+            if threading.current_thread() is not thread:
+                thread.join(JOIN_S)
+
+        return weakref.finalize(self, end)
 
     # --- collectives ------------------------------------------------------------------------------
 
@@ -154,50 +179,6 @@ class Peers:
         self.last_progress = time.monotonic()
         self._wait_s += self.last_progress - began
 
-    def adds_like_gloo(self) -> bool:
-        """Tell whether this Gloo's all-reduce adds in the order that ``order="gloo"`` stands for.
-
-        Each rank knows what all ranks put in and checks a share; all give the same answer.
-        """
-        verdicts = [  # all of them, whatever the first says: other ranks may see it otherwise
-            self._adds_like_gloo(dtype, n)
-            for dtype, n in [
-                (torch.float32, _PROBE_ELEMENTS),
-                (torch.bfloat16, 10_007),
-                (torch.float16, 10_007),
-            ]
-        ]
-        return self.all_true(all(verdicts))
-
-    def _adds_like_gloo(self, dtype: Any, n: int) -> bool:
-        own = probe_values(self.rank, range(n), dtype).mul_(1.0 / self.world)
-        self.all_reduce(own)
-        share = range(n * self.rank // self.world, n * (self.rank + 1) // self.world)
-        expected = _ring_sum(share, n, dtype, self.world, 1.0 / self.world)
-        return bool(torch.equal(own[share.start : share.stop], expected))
-
-    def reduces_like_gloo(self) -> bool:
-        """Tell whether this Gloo also reduce-scatters as ``order="gloo"`` says."""
-        if not _compat.has_version("2.9"):  # its Gloo may have no averaging reduce-scatter
-            return self.adds_like_gloo()
-        verdicts = [
-            self._scatters_as_known(dtype, n)
-            for dtype, n in [
-                (torch.float32, _PROBE_ELEMENTS // self.world),
-                (torch.bfloat16, 10_007 // self.world + 1),
-            ]
-        ]
-        return self.all_true(all(verdicts)) and self.adds_like_gloo()
-
-    def _scatters_as_known(self, dtype: Any, n: int) -> bool:
-        own = probe_values(self.rank, range(n * self.world), dtype)
-        found = torch.empty(n, dtype=dtype, device="cpu")
-        self.reduce_scatter(found, own, dist.ReduceOp.AVG)
-        shard = range(n * self.rank, n * (self.rank + 1))
-        return bool(
-            torch.equal(found, _ring_sum(shard, len(own), dtype, self.world, 1.0).div_(self.world))
-        )
-
     # --- failures ---------------------------------------------------------------------------------
 
     def in_job_ranks(self, text: str, ranks: Sequence[int] | None = None) -> str:
@@ -247,13 +228,19 @@ class Peers:
         self._epoch += 1
 
     def is_connected(self, peer: int) -> bool:
-        return (backend := self._backend) is not None and is_connected(backend, peer)
+        return (backend := self._backend) is not None and gloo.is_connected(backend, peer)
+
+    def idle_s(self, since: float) -> float:
+        """The seconds without progress in any exchange or collective, counted from ``since`` on."""
+        idle_s = time.monotonic() - max(since, self.last_progress)
+        return idle_s if (tcp := self._tcp) is None else min(idle_s, tcp.idle_s())
 
     def leave(self) -> None:
+        """Close the connections, so that all waits for this rank fail."""
+        if (tcp := self._tcp) is not None:
+            tcp.close()
         if (backend := self._backend) is not None:
-            disconnect(backend)
-        for stripes in list(self.stripes):
-            stripes.leave()
+            gloo.abort_gloo(backend)
 
     def _ask_store(self, request: Callable[[Any], str]) -> str:
         store = self._store
@@ -279,27 +266,3 @@ def seconds_to_timeout(seconds: float | timedelta | None) -> timedelta | None:
         if timeout.total_seconds() > 0:
             return timeout
     raise ArgumentError(f"timeout must be a positive number of seconds, got {seconds!r}")
-
-
-def probe_values(rank: int, span: range, dtype: torch.dtype) -> torch.Tensor:
-    """Floats of many exponents, the same on every machine, so that each order gives other bits."""
-    period = 10_007
-    places = torch.arange(span.start, span.start + min(len(span), period), device="cpu") % period
-    mixed = (places + 1) * 2654435761 + (rank + 1) * 40503 * 65537
-    mixed ^= mixed >> 13
-    mantissa = (mixed % 16_777_213 - 8_388_606).float()
-    scales = mantissa.new_tensor([2.0 ** -(24 + k) for k in range(7)])
-    values = (mantissa * scales[(mixed >> 5) % 7]).to(dtype)
-    return values.repeat(len(span) // period + 1)[: len(span)]
-
-
-def _ring_sum(span: range, n: int, dtype: torch.dtype, world: int, factor: float) -> torch.Tensor:
-    """A part of the sum of all ranks' n probe values, made from one rank's at a time."""
-    total = torch.zeros(len(span), dtype=dtype, device="cpu")
-    chunk = gloo_chunk_elements(n, total.element_size(), world)
-    for c in range(span.start // chunk, -(-span.stop // chunk)):
-        part = range(max(span.start, c * chunk), min(span.stop, (c + 1) * chunk))
-        view = total[part.start - span.start : part.stop - span.start]
-        for k in range(1, world + 1):
-            view += probe_values((c - k) % world, part, dtype).mul_(factor)
-    return total

@@ -1,5 +1,6 @@
-"""Connecting a private Gloo group through the store of the user's process group.
+"""Connecting the ranks of a group through the store of the user's process group.
 
+They get a private Gloo group for small collectives, and gradwire's own transport for exchanges.
 PyTorch's ``new_group`` is avoided: it needs all ranks of the job or equal group histories, sorts
 the ranks, and changes the names of the groups that the user creates later.
 """
@@ -10,6 +11,7 @@ import contextlib
 import hashlib
 import json
 import os
+import secrets
 import socket
 import threading
 import time
@@ -17,21 +19,20 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-import torch
 import torch.distributed as dist
 
+from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError, TransportError
 from gradwire.torch import _compat
-from gradwire.torch._comm import sockets
-from gradwire.torch._comm.interfaces import Choice, final_choice, first_choice, host_identity
-from gradwire.torch._comm.sockets import Endpoint
+from gradwire.torch._comm import gloo
 
+JOIN_S = 2.0  #: for a thread that has been told to end
 STORE_S = 3.0  #: a store ignores its own time-out while the rank that hosts it is stalled
 _REACH_S = 4.0  # TCP repeats a lost request to connect after 1 and 3 s
-_UNUSED_TAG = 840  # Gloo picks its network interface by tag, modulo up to _INTERFACES
-_INTERFACES = 8
+_TLS_FILES = ("PKEY", "CERT", "CA_FILE", "CA_PATH")
 _FAILED = "connecting the ranks over Gloo failed"
 _ADVICE = (
     "Set GLOO_SOCKET_IFNAME to a network interface that all hosts can reach, and let their "
@@ -75,16 +76,17 @@ def job_ranks(group: Any) -> list[int]:
 
 class Connected(NamedTuple):
     backend: dist.ProcessGroupGloo
+    tcp: _core.TcpGroup
     store: dist.Store  #: with keys of this group alone
-    interface: Choice
-    listeners: set[Endpoint]  #: of all ranks
+    interface: _core.InterfaceChoice
+    remote: list[int]  #: the ranks on other hosts
 
 
 def connect(parent: Any, timeout: timedelta) -> Connected:
     """Connect the ranks of ``parent``, in their order. Raises TransportError or ArgumentError."""
 
     def create() -> Connected:
-        do_not_preempt()
+        _do_not_preempt()
         store, members = _meet(parent, timeout.total_seconds())
         return _connect_members(store, members, parent.rank(), timeout)
 
@@ -96,31 +98,15 @@ def connect(parent: Any, timeout: timedelta) -> Connected:
         raise TransportError(f"{_FAILED}: {first_line(error)}. {_ADVICE}") from error
 
 
-def make_devices(choice: Choice) -> list[tuple[dist.ProcessGroupGloo.Device, Endpoint | None]]:
+def make_devices(choice: _core.InterfaceChoice) -> list[dist.ProcessGroupGloo.Device]:
     """Create Gloo's devices, each with a thread for I/O and an address that it listens on."""
-    places = [{"interface": name} for name in choice.names] or [{"hostname": choice.address}]
-    return [sockets.with_listener(partial(_compat.gloo_device, **place)) for place in places]
+    if not choice.is_named:
+        return [_compat.gloo_device(hostname=choice.address)]
+    return [_compat.gloo_device(interface=name) for name in choice.interface.split(",")]
 
 
-def is_connected(gloo: dist.ProcessGroupGloo, peer: int) -> bool:
-    """Probe a connection with a receive that is never matched, which costs Gloo a few bytes."""
-    try:
-        gloo.recv([torch.empty(1, device="cpu")], peer, _UNUSED_TAG)
-    except RuntimeError:
-        return False
-    return True
-
-
-def disconnect(gloo: Any) -> None:
-    """Close a Gloo backend's connections, so that waits on them fail, here and on the peers.
-
-    Gloo's ``abort`` does nothing, but Gloo closes all connections when a receive times out.
-    """
-    buffer = torch.empty(1, device="cpu")
-    for peer in set(range(gloo.size())) - {gloo.rank()}:
-        for tag in range(_UNUSED_TAG, _UNUSED_TAG + _INTERFACES):
-            with contextlib.suppress(RuntimeError):
-                gloo.recv([buffer], peer, tag).wait(timedelta(milliseconds=1))
+def describe_interface(choice: _core.InterfaceChoice) -> str:
+    return f"{choice.address or 'an address'} ({choice.interface or 'no name'}, {choice.reason})"
 
 
 def decline(parent: Any) -> None:
@@ -158,7 +144,7 @@ def first_line(error: BaseException) -> str:
     return str(error).partition("\n")[0].strip()
 
 
-def do_not_preempt() -> None:
+def _do_not_preempt() -> None:
     """Keep the threads that this thread starts from preempting others when they wake up.
 
     Gloo's event loop spins while a sender holds the connection's lock. If it has preempted that
@@ -174,8 +160,8 @@ def do_not_preempt() -> None:
 
 class _Member(NamedTuple):
     name: str  #: of the host; in a roster that has been read, with the rank in front
-    identity: str
-    choice: Choice
+    identity: str  #: equal for processes that can reach each other by loopback
+    address: str  #: on which it would listen if it knew of no other hosts
 
 
 def _meet(parent: Any, seconds: float) -> tuple[dist.Store, list[_Member]]:
@@ -186,8 +172,7 @@ def _meet(parent: Any, seconds: float) -> tuple[dist.Store, list[_Member]]:
     """
     shared, rank, world = _shared_store(parent), parent.rank(), parent.size()
     disabled = _disabled_key(shared, rank)
-    choice = first_choice(_compat.store_host(shared) or os.environ.get("MASTER_ADDR"))
-    own = json.dumps(_Member(socket.gethostname(), host_identity(), choice))
+    own = json.dumps(_Member(socket.gethostname(), _host_identity(), _interface(shared).address))
     if rank == 0:
         shared.add("meetings", 1)
     seen, store, entries = 0, None, list[str]()
@@ -216,7 +201,15 @@ def _meet(parent: Any, seconds: float) -> tuple[dist.Store, list[_Member]]:
 
 def _members(roster: str, parent: Any) -> list[_Member]:
     entries = zip(json.loads(roster), job_ranks(parent), strict=True)
-    return [_Member(f"rank {r} on {n}", host, Choice(*choice)) for (n, host, choice), r in entries]
+    return [_Member(f"rank {r} on {n}", host, address) for (n, host, address), r in entries]
+
+
+def _host_identity() -> str:
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot} {Path('/proc/self/ns/net').readlink()}"
+    except OSError:
+        return socket.gethostname()
 
 
 def _shared_store(parent: Any) -> dist.Store:
@@ -256,9 +249,17 @@ def _polls(seconds: float) -> Iterator[None]:
 # --- connecting -----------------------------------------------------------------------------------
 
 
-def _interface(members: list[_Member], rank: int) -> Choice:
-    own = members[rank]
-    return final_choice(own.choice, [m.choice for m in members if m.identity != own.identity])
+def _interface(store: dist.Store, remote: Sequence[str] = ()) -> _core.InterfaceChoice:
+    host = _compat.store_host(store) or os.environ.get("MASTER_ADDR", "")
+    return _core.choose_interface(host, remote)
+
+
+def _listen(store: dist.Store, rank: int, world: int, address: str) -> _core.TcpGroup:
+    """Open the transport's port. It uses TLS if Gloo does, and with the same files."""
+    secret = bytes.fromhex(store.compare_set("secret", "", secrets.token_hex(16)).decode())
+    files = [os.environ.get(f"GLOO_DEVICE_TRANSPORT_TCP_TLS_{name}", "") for name in _TLS_FILES]
+    tls = files if os.environ.get("GLOO_DEVICE_TRANSPORT") == "TCP_TLS" else None
+    return _core.TcpGroup(rank, world, address, list(secret), gloo.KEEP_ALIVE_S, tls)
 
 
 def _connect_members(
@@ -266,28 +267,30 @@ def _connect_members(
 ) -> Connected:
     """All ranks succeed, or all raise the error of a rank that has failed."""
     world = len(members)
+    remote = [r for r, member in enumerate(members) if member.identity != members[rank].identity]
     try:
-        choice = _interface(members, rank)
-        devices, own = zip(*make_devices(choice), strict=True)
-        store.set(f"listeners/{rank}", json.dumps([end for end in own if end]))
+        choice = _interface(store, [members[peer].address for peer in remote])
+        devices = make_devices(choice)
+        tcp = _listen(store, rank, world, choice.address)
+        store.set(f"listener/{rank}", json.dumps([choice.address, tcp.port, choice.is_loopback]))
         # Gloo would wait for a rank without a device, and meanwhile block the store.
         _await_all(store, "listening", world, timeout)
-        texts = store.multi_get([f"listeners/{peer}" for peer in range(world)])
-        listeners = [[(host, port) for host, port in json.loads(text)] for text in texts]
+        texts = store.multi_get([f"listener/{peer}" for peer in range(world)])
+        listeners = [json.loads(text) for text in texts]
+        tcp.set_peers([(host, port) for host, port, _ in listeners])
+        others = {members[peer].name: listeners[peer] for peer in remote}
         backend = _await_backend(
             partial(_compat.gloo_backend, store, rank, world, timeout, devices, 2 * len(devices)),
-            lambda: _unreachable(members, listeners, rank, choice) or _peek(store, "failure"),
+            lambda: _unreachable(others, choice) or _peek(store, "failure"),
         )
-        ends = {end for each in listeners for end in each}
-        sockets.configure(ends)
         _await_all(store, "connected", world, timeout)
-    except (ArgumentError, RuntimeError) as error:
+    except (GradwireError, RuntimeError) as error:
         failure = f"{members[rank].name}: {first_line(error)}"
         with contextlib.suppress(RuntimeError):  # the store may have ended with its host
             failure = store.compare_set("failure", "", failure).decode()
             store.add("failure/is_set", 1)
         raise TransportError(f"{_FAILED}: {failure}. {_ADVICE}") from error
-    return Connected(backend, store, choice, ends)
+    return Connected(backend, tcp, store, choice, remote)
 
 
 def _await_all(store: dist.Store, stage: str, world: int, timeout: timedelta) -> None:
@@ -323,20 +326,18 @@ def _await_backend(
 
 
 def _unreachable(
-    members: list[_Member], listeners: list[list[Endpoint]], rank: int, own: Choice
+    listeners: dict[str, tuple[str, int, bool]], own: _core.InterfaceChoice
 ) -> str | None:
     """Describe the first other host that does not accept a connection from this rank."""
     tried = set()
-    for peer, member in enumerate(members):
-        for host, port in listeners[peer]:
-            if member.identity == members[rank].identity or host in tried:
-                continue
-            tried.add(host)
-            try:
-                if Choice(host, "").is_loopback:
-                    raise OSError("that is a loopback address")
+    for name, (host, port, is_loopback) in listeners.items():
+        try:
+            if is_loopback:
+                raise OSError("that is a loopback address")
+            if host not in tried:
                 socket.create_connection((host, port), _REACH_S).close()
-            except OSError as error:
-                target = f"{member.name} at {host} port {port}"
-                return f"cannot reach {target} from {own}: {error}"
+        except OSError as error:
+            target = f"{name} at {host} port {port}"
+            return f"cannot reach {target} from {describe_interface(own)}: {error}"
+        tried.add(host)
     return None

@@ -11,8 +11,7 @@ from gradwire import _core
 from gradwire._options import thread_count
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
-from gradwire.torch._comm.connection_count import MOST_CONNECTIONS
-from gradwire.torch._comm.link import Link
+from gradwire.torch._comm.link import MOST_CONNECTIONS, Link, Window
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.rules import Parameters, Rule, Rules, make_rules, unknown_parameters
 from gradwire.torch._config.spec import Spec, parse_spec
@@ -48,6 +47,14 @@ class Options:
         if self.exchange != "auto":
             return self.exchange
         return "gather_merge" if world == 2 else "two_shot"
+
+    def window(self, nodes: Nodes) -> Window:
+        """Plain ``lossless`` sends values uncoded while a link between nodes outruns the coder."""
+        link, spec = self.link, self.spec
+        has_no_level = not spec.is_auto and spec.level(-1) == -1
+        if has_no_level and nodes.count > 1 and link.level_0_s and not link.is_slow:
+            return replace(link.window(), fast_link_bytes_per_s=link.bytes_per_s / len(nodes.local))
+        return link.window()
 
     def piece_of(self, dtype: str, nodes: Nodes) -> int:
         """Elements of a dtype that are encoded and sent at a time."""

@@ -11,7 +11,8 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError, GradwireError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.failures import Failures, lost_peers
-from gradwire.torch._comm.peers import CollectiveError, Peers, disconnect
+from gradwire.torch._comm.gloo import abort_gloo
+from gradwire.torch._comm.peers import CollectiveError, Peers
 from gradwire.torch._comm.rendezvous import NewGroup, first_line
 
 
@@ -59,7 +60,7 @@ class Grid:
             self._failures.note(error, publish=not causes)
         self._failures.abort(error, where)
         for group in self._groups:
-            disconnect(group)
+            abort_gloo(group)
         return error
 
 

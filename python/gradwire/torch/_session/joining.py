@@ -18,7 +18,7 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.failures import lost_peers
-from gradwire.torch._comm.link import measure_link, spare_threads
+from gradwire.torch._comm.link import allow_connections, measure_link, spare_threads
 from gradwire.torch._comm.nodes import (
     Nodes,
     detect_nodes,
@@ -27,11 +27,12 @@ from gradwire.torch._comm.nodes import (
     stated_nodes,
 )
 from gradwire.torch._comm.peers import CollectiveError, Peers, seconds_to_timeout
-from gradwire.torch._comm.rendezvous import NewGroup, decline, user_group
+from gradwire.torch._comm.rendezvous import NewGroup, decline, describe_interface, user_group
 from gradwire.torch._config.options import Options, is_disabled, make_options
 from gradwire.torch._config.rules import Parameters, unknown_parameters
 from gradwire.torch._session.blockwise import BlockwiseSession
 from gradwire.torch._session.device import DeviceSession
+from gradwire.torch._session.gloo_order import adds_like_gloo, reduces_like_gloo
 from gradwire.torch._session.plain import PlainSession
 from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters
@@ -117,7 +118,7 @@ def join(
     checked for reduce-scatters too.
     Raises ArgumentError, on every rank, for a bad option or when ranks differ.
     """
-    adds_as_known = Peers.reduces_like_gloo if scatters else Peers.adds_like_gloo
+    adds_as_known = reduces_like_gloo if scatters else adds_like_gloo
     purpose += " with GRADWIRE_DISABLE" if is_disabled() else ""
     refusal: ArgumentError | None = None
     limit = None
@@ -141,6 +142,7 @@ def join(
             if refusal is not None:
                 raise refusal
             peers.nodes = _find_nodes(peers, stated, members)
+            allow_connections(peers, options.connections)
             device = _device_of(peers.parent, wishes.parameters)
             spare = spare_threads(peers, device is not None)
             is_served = device is not None and _compat.has_device_backend(peers.parent, device)
@@ -150,8 +152,7 @@ def join(
                 has_device_backend=peers.all_true(is_served),
             )
             if options.spec.method:
-                link = measure_link(peers, options.threads, options.connections)
-                options = replace(options, link=link.with_connections(options.connections))
+                options = replace(options, link=measure_link(peers, options.threads))
             options = _settle_order(options, wishes.order is not None, peers, adds_as_known)
             on_error.pop_all()
     except CollectiveError as error:
@@ -208,7 +209,9 @@ def _log_network(options: Options, peers: Peers) -> None:
     if rank == 0 and peers.world > 1 and _logger.isEnabledFor(logging.INFO):
         place = "inside the node" if peers.nodes.count == 1 else "between nodes"
         link = f"; link {place}: {options.link}" if options.spec.method else ""
-        _logger.info("%s; rank 0 is at %s%s", peers.nodes, peers.interface, link)
+        _logger.info(
+            "%s; rank 0 is at %s%s", peers.nodes, describe_interface(peers.interface), link
+        )
 
 
 def _settle_order(

@@ -45,6 +45,10 @@ _CONTROL = Window(2**16, 2**16)
 Job = Callable[[], None]
 
 
+def _can_receive(output: torch.Tensor, values: torch.Tensor) -> bool:
+    return (output.dtype, output.shape) == (values.dtype, values.shape)
+
+
 class Session(PlainSession):
     """``PlainSession`` documents the calls that it overrides."""
 
@@ -62,7 +66,7 @@ class Session(PlainSession):
         self.peers, self.buckets = peers, Buckets(options, peers)
         self._recovers, self._is_private = recovers, is_private
         self._failures = Failures(peers)
-        self._engine = Engine(peers, options.link.window(), options.threads)
+        self._engine = Engine(peers, options.window(peers.nodes), options.threads)
         self._staging, self._watch = Staging(self._engine.submit), Watch(self.check_open)
         self._closers = [weakref.finalize(self, x.close) for x in (self._engine, self._watch)]
         self._open: list[Transfer] = []
@@ -242,7 +246,7 @@ class Session(PlainSession):
     @cached_property
     def _control(self) -> Engine:
         """Ranks must be able to agree while they have started different numbers of exchanges."""
-        engine = Engine(self.peers, _CONTROL, tag=1)
+        engine = Engine(self.peers, _CONTROL, channel=1)
         self._closers.append(weakref.finalize(self, engine.close))
         return engine
 
@@ -463,14 +467,18 @@ class Session(PlainSession):
         if buffer is not host:
             host.copy_(buffer)
         part = self._shard(layout, host) if layout.operation == REDUCE_SCATTER else slice(None)
+        # The division also moves a reduce-scatter's shard into its output, where it can.
+        scatters = output.is_cpu and layout.operation == REDUCE_SCATTER
+        is_fused = average is True and scatters and _can_receive(output, host[part])
+        mean = output.detach() if is_fused else host[part] if average is True else None
         if average is True and self.options.order == "gloo":  # as Gloo's AVG
-            host[part].div_(self.world)
+            torch.div(host[part], self.world, out=mean)
         elif average is True:  # as ``reference_mean``
-            host[part].mul_(1.0 / self.world)
+            torch.mul(host[part], 1.0 / self.world, out=mean)
         if not output.is_cpu:
             if (stream := self._staging.give_back(host, part, output)) is not None:
                 transfer.written_by(stream)
-        elif layout.operation == REDUCE_SCATTER:
+        elif scatters and not is_fused:
             output.copy_(host[part])
         self._note_time(transfer)
         self._finish(transfer)

@@ -14,9 +14,9 @@ import torch
 import torch.distributed as dist
 
 from gradwire.torch import _compat
+from gradwire.torch._comm.gloo import abort_gloo
 from gradwire.torch._comm.layout import ALL_GATHER, REDUCE_SCATTER, Layout, slices
 from gradwire.torch._comm.peers import Peers
-from gradwire.torch._comm.rendezvous import disconnect
 
 #: A rank's share, and what completes the operation once the share holds the exchange's result.
 Share = tuple[torch.Tensor, Callable[[], None] | None]
@@ -69,7 +69,7 @@ class Shares:
             if not has_failed:
                 self._backend.shutdown()
             elif self._backend.name() == "gloo":
-                disconnect(self._backend)
+                abort_gloo(self._backend)
             else:
                 self._backend.abort()
 

@@ -6,8 +6,8 @@ import threading
 import weakref
 from collections.abc import Callable
 
-from gradwire.torch._comm.connections import JOIN_S
 from gradwire.torch._comm.failures import POLL_S
+from gradwire.torch._comm.rendezvous import JOIN_S
 
 
 class Watch:

@@ -1,9 +1,9 @@
-#include "nccl/name_filter.h"
+#include "transport/name_filter.h"
 
 #include <algorithm>
 #include <string>
 
-namespace gradwire::nccl {
+namespace gradwire::transport {
 namespace {
 
 /// Removes and returns the text up to the first separator.
@@ -33,4 +33,4 @@ bool passes_filter(std::string_view filter, std::string_view name, std::optional
   return is_empty != is_inverted;
 }
 
-}  // namespace gradwire::nccl
+}  // namespace gradwire::transport

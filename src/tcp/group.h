@@ -1,0 +1,24 @@
+// What a TcpGroup shares with the multiplexers that run over it.
+#pragma once
+
+#include <atomic>
+#include <unistd.h>
+
+#include "gradwire/tcp.h"
+#include "transport/mesh.h"
+
+namespace gradwire {
+
+struct TcpGroup::State {
+  unsigned rank = 0, world = 1;
+  transport::Mesh mesh;
+  std::vector<transport::Mesh::Peer> peers = {};
+  std::weak_ptr<Bytes> probe = {};
+  pid_t process = ::getpid();
+  std::atomic<transport::Clock::time_point> last_progress = transport::Clock::now();
+};
+
+/// Names the peer in the failure of a connection.
+std::string describe_loss(unsigned peer, const Error& failure);
+
+}  // namespace gradwire
