@@ -265,14 +265,20 @@ bool Sender::write_to(Lane& lane, Lock& lock) {
   lane.is_busy = false;
   if (result.error != 0) throw Error(ErrorKind::transport, describe_failure(result.error));
   piece.written += result.bytes;
-  if (is_long_path_ && dialers_.empty() && result.bytes > 0)
-    socket_count_.record(Clock::now(), result.bytes, lane.state);
-  if (piece.written == piece.header.size() + piece.payload.size()) {
+  const bool is_written = piece.written == piece.header.size() + piece.payload.size();
+  is_backed_up_ |= !is_written;
+  if (is_long_path_ && dialers_.empty() && result.bytes > 0) {
+    // A send buffer that limits the path holds only bytes in flight, and the others wait here.
+    TcpState state = lane.state;
+    if (is_backed_up_) state.unsent_bytes += unwritten_bytes_;
+    socket_count_.record(Clock::now(), result.bytes, state);
+  }
+  if (is_written) {
     Message& message = *piece.message;
     message.completion.wire_bytes += piece.written;
     unwritten_bytes_ -= piece.message_bytes;
     if (--message.unwritten_pieces == 0) {
-      --unfinished_messages_;
+      if (--unfinished_messages_ == 0) is_backed_up_ = false;
       message.completion.is_done = true;
       count_event();
     }

@@ -106,6 +106,7 @@ class Sender final : public Connection {
   std::size_t measured_lane_ = 0;
   bool is_long_path_ = false;
   bool has_large_messages_ = false;
+  bool is_backed_up_ = false;  ///< a socket has been full since the sender last ran out of data
   std::size_t unfinished_messages_ = 0;
   std::size_t unwritten_bytes_ = 0;  ///< of the messages, before coding
   std::uint32_t next_message_ = 0;

@@ -15,6 +15,8 @@ constexpr double kFullLinkRoundTrip = 1.35;
 constexpr double kMinWaitingShare = 0.25;
 constexpr unsigned kGrowth = 4;
 constexpr double kMinGain = 1.1;
+/// After a failed trial, the next one waits until throughput has fallen to this share.
+constexpr double kWorseLink = 0.7;
 constexpr unsigned kMaxPause = 256;
 
 }  // namespace
@@ -43,20 +45,34 @@ void SocketCount::record(Clock::time_point now, std::size_t bytes, const TcpStat
 
 void SocketCount::judge(const Period& period) {
   const double bytes_per_s = period.bytes / period.seconds;
-  if (wanted_ != settled_ && bytes_per_s < kMinGain * settled_bytes_per_s_) {
-    periods_to_wait_ = pause_;
-    pause_ = std::min(2 * pause_, kMaxPause);
-    change_to(settled_);
-    return;
+  if (wanted_ != settled_) {
+    if (bytes_per_s < kMinGain * settled_bytes_per_s()) {
+      full_link_bytes_per_s_ = settled_bytes_per_s();
+      periods_since_failure_ = 0;
+      pause_ = std::min(2 * pause_, kMaxPause);
+      change_to(settled_);
+      return;
+    }
+    settled_ = wanted_;
+    full_link_bytes_per_s_ = 0;
+    pause_ = 1;
   }
-  settled_ = wanted_;
-  settled_bytes_per_s_ = bytes_per_s;
-  if (periods_to_wait_ > 0) {
-    --periods_to_wait_;
-  } else if (period.samples_with_waiting_data >= kMinWaitingShare * period.samples &&
-             period.relative_round_trips < kFullLinkRoundTrip * period.samples) {
+  recent_bytes_per_s_.at(periods_++ % recent_bytes_per_s_.size()) = bytes_per_s;
+  ++periods_since_failure_;
+  if (may_try_again() && period.samples_with_waiting_data >= kMinWaitingShare * period.samples &&
+      period.relative_round_trips < kFullLinkRoundTrip * period.samples) {
     change_to(std::min(kGrowth * settled_, max_));
   }
+}
+
+// One period can be slow by chance, as when BBR drains its queue. A trial must beat the best.
+double SocketCount::settled_bytes_per_s() const { return std::ranges::max(recent_bytes_per_s_); }
+
+// BBR keeps the round trip short on a full link too, so only a failed trial shows that it is full.
+bool SocketCount::may_try_again() const {
+  if (periods_ < 2 || periods_since_failure_ < pause_) return false;
+  return full_link_bytes_per_s_ == 0 || periods_since_failure_ >= kMaxPause ||
+         settled_bytes_per_s() < kWorseLink * full_link_bytes_per_s_;
 }
 
 void SocketCount::change_to(unsigned count) {

@@ -2,7 +2,8 @@
 //
 // More sockets help where TCP's window limits a path, which shows as data that waits in the sockets
 // although the round trip reveals no queue at the link. Only then does the sender try more of them,
-// and it keeps them only if the measured throughput rises. Trials become rare while they fail.
+// and it keeps them only if the measured throughput rises. After a failed trial it
+// tries again only if the link gets clearly slower, or after a long time.
 #pragma once
 
 #include "transport/socket.h"
@@ -34,15 +35,19 @@ class SocketCount {
   };
 
   void judge(const Period& period);
+  double settled_bytes_per_s() const;
+  bool may_try_again() const;
   void change_to(unsigned count);
 
   unsigned max_;
   unsigned settled_;  ///< differs from `wanted_` during a trial
   unsigned wanted_;
-  double settled_bytes_per_s_ = 0;
-  bool is_warm_ = false;  ///< new sockets are past TCP's slow start
-  unsigned pause_ = 1;    ///< the periods to wait after the next failed trial
-  unsigned periods_to_wait_ = 0;
+  std::array<double, 3> recent_bytes_per_s_{};  ///< of the latest periods outside failed trials
+  std::size_t periods_ = 0;                     ///< that have been entered there
+  double full_link_bytes_per_s_ = 0;            ///< which the last trial could not beat, or 0
+  bool is_warm_ = false;                        ///< new sockets are past TCP's slow start
+  unsigned pause_ = 1;  ///< the fewest periods between a failed trial and the next
+  unsigned periods_since_failure_ = 0;
   Period period_;
   Clock::time_point last_record_;
 };

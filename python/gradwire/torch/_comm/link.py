@@ -23,7 +23,7 @@ MOST_CONNECTIONS = 128
 _PINGS = 8
 _MOST_THREADS = 8
 LONG_S = 0.002  #: a round trip above which one connection may not fill a link
-_MOST_PROBE_BYTES = 32 * MIB
+_MOST_PROBE_BYTES = 128 * MIB
 _RETRANSMISSION_S = 0.25  # TCP's shortest time-out, for which one connection may hold up the stream
 
 
@@ -47,6 +47,7 @@ class Link:
     level_2_s: float = 0.0
     piece_bytes: int = MIB  #: of values that are encoded and sent at a time
     message_s: float = 1e-4  #: CPU time to send and receive a message, whatever its size
+    byte_s: float = 0.0  #: CPU time to send and receive a byte
     connections: int = 1  #: to a rank on another node, as in use after the measurement
 
     @property
@@ -113,9 +114,9 @@ def measure_link(peers: Peers, threads: int) -> Link:
     round_trip_s, latency_s, message_s, most_threads, level_0_s, level_2_s = _worst(
         peers, [*measured, threads, *coding]
     )
-    bytes_per_s, connections = _bandwidth(peers, round_trip_s, latency_s > LONG_S)
+    bytes_per_s, *rest = _bandwidth(peers, round_trip_s, latency_s > LONG_S)
     piece = piece_bytes(bytes_per_s, max(len(_ring(peers)) - 1, most_threads))
-    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, message_s, connections)
+    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, message_s, *rest)
 
 
 def piece_bytes(bytes_per_s: float, at_once: float) -> int:
@@ -151,27 +152,27 @@ def _round_trip_s(peers: Peers) -> float:
     return statistics.median(b - a for a, b in zip(times[1:], times[3:], strict=False))
 
 
-def _bandwidth(peers: Peers, round_trip_s: float, is_long: bool) -> tuple[float, int]:
-    """Return the bytes per second, and the number of connections that carry them."""
+def _bandwidth(peers: Peers, round_trip_s: float, is_long: bool) -> tuple[float, float, int]:
+    """Return the bytes per second, the CPU time per byte, and the number of connections."""
     # Transfers grow until one takes two round trips, which it would not during TCP's slow start.
     for size in (MIB // 4, MIB, 4 * MIB, 16 * MIB):
-        seconds, count = _transfer(peers, size)
+        seconds, byte_s, count = _transfer(peers, size)
         if seconds > 2 * round_trip_s and (seconds > 0.05 or size >= 4 * MIB):
             break
     best = rate = size / seconds
-    # A sender needs about fifteen round trips of traffic to decide on more connections.
+    # A sender needs about 25 round trips of traffic to decide on more connections.
     for _ in range(4 if is_long and peers.nodes.count > 1 else 0):
-        size = int(min(max(rate * max(10 * round_trip_s, 0.1), MIB / 16), _MOST_PROBE_BYTES))
-        before, (seconds, count) = count, _transfer(peers, size)
+        size = int(min(max(rate * max(15 * round_trip_s, 0.15), MIB / 16), _MOST_PROBE_BYTES))
+        before, (seconds, byte_s, count) = count, _transfer(peers, size)
         best = max(best, rate := size / seconds)
-        if count == before:
+        if count <= before:
             break
-    return best, count
+    return best, byte_s, count
 
 
-def _transfer(peers: Peers, size: int) -> tuple[float, int]:
+def _transfer(peers: Peers, size: int) -> tuple[float, float, int]:
     """Send ``size`` bytes twice, and time the second half, without latency or burst allowances."""
-    own = [0.0, 0]
+    own, cpu_began = [0.0, 0.0, 0], time.process_time()
     if _measures(peers):
         count, began = -(-size // MIB), time.monotonic()
         for _ in range(2 * count):
@@ -179,9 +180,10 @@ def _transfer(peers: Peers, size: int) -> tuple[float, int]:
         times = [_await_probe(peers) for _ in range(2 * count)]
         # A rank that was not scheduled in between sees both halves arrive at once.
         seconds = max(times[-1] - times[count - 1], (times[-1] - began) / 8)
-        own = [seconds, peers.tcp.sockets(_neighbor(peers, 1))]
-    seconds, connections = _worst(peers, own)
-    return seconds, int(connections)
+        byte_s = (time.process_time() - cpu_began) / (2 * size)
+        own = [seconds, byte_s, peers.tcp.sockets(_neighbor(peers, 1))]
+    seconds, byte_s, connections = _worst(peers, own)
+    return seconds, byte_s, int(connections)
 
 
 def _await_probe(peers: Peers) -> float:

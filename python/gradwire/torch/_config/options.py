@@ -52,9 +52,13 @@ class Options:
         """Plain ``lossless`` sends values uncoded while a link between nodes outruns the coder."""
         link, spec = self.link, self.spec
         has_no_level = not spec.is_auto and spec.level(-1) == -1
-        if has_no_level and nodes.count > 1 and link.level_0_s and not link.is_slow:
-            return replace(link.window(), fast_link_bytes_per_s=link.bytes_per_s / len(nodes.local))
-        return link.window()
+        # Without a spare core, coding also spares the CPU up to two thirds of the kernel's work.
+        kernel_s = link.byte_s if self.threads == 1 else 0.0
+        is_limit = not link.is_slow and link.level_0_s > kernel_s * 2 / 3
+        if not (has_no_level and nodes.count > 1 and is_limit):
+            return link.window()
+        byte_s = len(nodes.local) / link.bytes_per_s + kernel_s
+        return replace(link.window(), fast_link_bytes_per_s=1 / byte_s)
 
     def piece_of(self, dtype: str, nodes: Nodes) -> int:
         """Elements of a dtype that are encoded and sent at a time."""
