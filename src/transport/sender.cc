@@ -9,8 +9,9 @@ namespace gradwire::transport {
 namespace {
 
 /// A piece of 128 KiB and its coded form fit into a core's L2 cache. On a long path, pieces of
-/// 32 KiB spread a message more evenly over the sockets.
+/// 32 KiB spread a message more evenly over the sockets. On a fast one they cost too much CPU time.
 constexpr std::uint8_t kPieceShift = 17, kStripedPieceShift = 15;
+constexpr double kFastLinkBytesPerSecond = 200e6;
 /// Coding a smaller piece costs more latency than it saves.
 constexpr std::size_t kMinCodedBytes = std::size_t{8} << 10U;
 /// A connection's sockets together hold about this many untransmitted bytes, unless it has a single
@@ -71,7 +72,7 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
   message->next = {
       .message = next_message_++,
       .message_bytes = static_cast<std::uint32_t>(data.size()),
-      .piece_shift = is_long_path_ && lanes_in_use_ > 1 ? kStripedPieceShift : kPieceShift,
+      .piece_shift = needs_small_pieces() ? kStripedPieceShift : kPieceShift,
       .is_polled = message->options.is_polled,
   };
   message->unwritten_pieces = piece_count(data.size(), message->next.piece_shift);
@@ -80,6 +81,10 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
   unwritten_bytes_ += data.size();
   messages_.push_back(message);
   return {message, &message->completion};
+}
+
+bool Sender::needs_small_pieces() const {
+  return is_long_path_ && lanes_in_use_ > 1 && link_bytes_per_s() < kFastLinkBytesPerSecond;
 }
 
 unsigned Sender::sockets_in_use() {
@@ -206,9 +211,13 @@ void Sender::measure_link() {
   measured_lane_ = (measured_lane_ + 1) % lanes_in_use_;
   Lane& lane = *lanes_[measured_lane_];
   lane.state = lane.socket.state();
+  coding_rule_.record_link_rate(link_bytes_per_s());
+}
+
+double Sender::link_bytes_per_s() const {
   double bytes_per_s = 0;
   for (std::size_t i = 0; i < lanes_in_use_; ++i) bytes_per_s += lanes_[i]->state.bytes_per_s;
-  coding_rule_.record_link_rate(bytes_per_s);
+  return bytes_per_s;
 }
 
 // --- writing pieces ------------------------------------------------------------------------------

@@ -88,6 +88,8 @@ class Sender final : public Connection {
   void prepare_piece(Lock& lock);
   bool should_code(std::size_t piece_bytes);
   void measure_link();
+  double link_bytes_per_s() const;
+  bool needs_small_pieces() const;
 
   bool has_work_for(std::size_t lane) const;
   bool write_pieces(Lock& lock);
