@@ -65,3 +65,34 @@ def check_sharded_state(rank, world):
 @pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 def test_a_sharded_state_makes_collectives_for_a_script():
     successes(run_ranks(check_sharded_state, 2))
+
+
+def check_exchanges(rank, world):
+    mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("across", "within"))
+    model = dist.fsdp.fully_shard(torch.nn.Linear(8, 8), mesh=mesh["within"])
+    state, group = attach(model, "lossless"), mesh.get_group("across")
+    shard, whole, tensors = torch.full([2], rank // 2 + 1.0), torch.empty(4), [((2,), 0)]
+    assert state.exchanges(group, shard, "gradients") is None
+    state.join_groups([group, mesh.get_group("within")], lambda _: True, list)
+    assert state.exchanges(group, shard.long(), "gradients") is None
+    assert state.stats().plain_bytes == 8 + 16
+    exchanges = state.exchanges(group, shard, "gradients")
+    assert (exchanges.world, exchanges.options.gather, exchanges.error) == (2, "whole", None)
+    for series in (None, 0, 0):
+        exchanges.all_gather(whole.zero_(), shard, tensors, series)
+        assert whole.tolist() == [1, 1, 2, 2]
+    exchanges.reduce_scatter(shard, whole, tensors, False)
+    assert shard.tolist() == [rank // 2 * 2 + 2] * 2
+    exchanges.all_reduce(shard, tensors, True)
+    assert shard.tolist() == [3, 3]
+    assert exchanges.call("in the script", lambda _: 7) == 7
+    model(torch.ones(8)).sum().backward()
+    assert state.stats().steps == 1
+    exchanges.leave()
+    with pytest.raises(TransportError):
+        exchanges.settle()
+
+
+@pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
+def test_a_script_joins_further_groups_and_exchanges_over_them():
+    successes(run_ranks(check_exchanges, 4))

@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
-import torch
+import torch.distributed as dist
 
 from gradwire.torch import _compat
-from gradwire.torch._comm.layout import (
-    ALL_GATHER,
-    ALL_REDUCE,
-    REDUCE_SCATTER,
-    BucketTensor,
-    Layout,
-    dtype_name,
-)
-from gradwire.torch._config.rules import Rules
-
-Tensors = Sequence[tuple[Sequence[int], int]]  #: the shape and the rule's number of each tensor
+from gradwire.torch._comm.layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER
+from gradwire.torch._config.rules import Parameters, Rules
+from gradwire.torch._fsdp.released_group import GroupCollectives, Tensors, layout_of
 
 
 class Released:
@@ -29,6 +21,30 @@ class Released:
         """The model's rules."""
         rules: Rules = self.options.rules
         return rules
+
+    def join_groups(
+        self: Any, groups: Iterable[Any], probe: object, parameters: Parameters
+    ) -> None:
+        """Connect further process groups for ``exchanges``. probe: is ignored.
+
+        parameters: returns those of the model, and is called only if there are rules.
+        """
+        wishes = self._wishes._replace(parameters=parameters)
+        for group in groups:
+            ranks = tuple(dist.get_process_group_ranks(group))
+            if len(ranks) > 1 and ranks not in self._sessions:
+                self._open(group, wishes, lambda _: None).options.rules.release()
+
+    def exchanges(self: Any, group: Any, tensor: Any, name: str) -> GroupCollectives | None:
+        """Return the collectives that compress a tensor in a group. name: is ignored.
+
+        None means that the caller makes a plain collective, whose bytes this call counts.
+        """
+        session = self._sessions.get(tuple(dist.get_process_group_ranks(group)))
+        if session is not None and session.codes(tensor):
+            return GroupCollectives(session)
+        self._counters.add_plain(tensor.nbytes, 0.0)
+        return None
 
     def run(self: Any, call: Callable[[], None]) -> None:
         """Make a call; a GradwireError in it ends the model's exchanges on all ranks."""
@@ -55,7 +71,7 @@ class Released:
         self: Any, output: Any, source: Any, group: Any, tensors: Tensors, owner: int, plain: Any
     ) -> Any:
         """Start an all-gather, and return its work. plain: the uncompressed collective."""
-        layout = _layout(ALL_GATHER, source, tensors, owner)
+        layout = layout_of(ALL_GATHER, source, tensors, owner)
         layout = layout._replace(sends_deltas=self.options.gather == "delta")
         return self._all_gather(layout, output, source, group, plain)
 
@@ -70,7 +86,7 @@ class Released:
         plain: Any,
     ) -> None:
         """Reduce-scatter without loss. plain: the uncompressed collective."""
-        layout = _layout(REDUCE_SCATTER, source, tensors, owner)
+        layout = layout_of(REDUCE_SCATTER, source, tensors, owner)
         self._wait(self._reduce(layout, output, source, group, op, plain))
         self._end_reduction()
 
@@ -78,11 +94,6 @@ class Released:
         self: Any, tensor: Any, group: Any, op: Any, tensors: Tensors, owner: int
     ) -> None:
         """All-reduce without loss."""
-        layout = _layout(ALL_REDUCE, tensor, tensors, owner)
+        layout = layout_of(ALL_REDUCE, tensor, tensors, owner)
         self._wait(self._reduce(layout, tensor, tensor, group, op, _compat.all_reduce))
         self._end_reduction()
-
-
-def _layout(operation: str, data: torch.Tensor, tensors: Tensors, owner: int) -> Layout:
-    own = tuple(BucketTensor(tuple(shape), group) for shape, group in tensors)
-    return Layout(owner, dtype_name(data.dtype), own, operation=operation)

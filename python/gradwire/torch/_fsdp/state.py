@@ -17,6 +17,7 @@ from gradwire.torch._comm.layout import (
     Layout,
 )
 from gradwire.torch._config.options import Options
+from gradwire.torch._config.rules import unknown_parameters
 from gradwire.torch._config.support import check_support
 from gradwire.torch._fsdp.checkpoint import load_hops, save_hops
 from gradwire.torch._fsdp.lossy import LossyHop
@@ -43,6 +44,8 @@ class ShardedState(Reporting, Steering, Released):
         self, kind: str, wishes: Wishes, groups: Iterable[Any], check: Callable[[Options], None]
     ) -> None:
         self.error: GradwireError | None = None
+        self._kind = kind
+        self._wishes = wishes._replace(parameters=unknown_parameters)  # they refer to the model
         self._counters = Counters()
         self._sessions: dict[Ranks, PlainSession] = {}
         self._first: PlainSession | None = None
@@ -53,7 +56,7 @@ class ShardedState(Reporting, Steering, Released):
         self._has_reduced = False
         self._active: set[Ranks] = set()  # the groups that have communicated in this pass
         try:
-            self.options = self._connect(kind, wishes, groups, check)
+            self.options = self._connect(wishes, groups, check)
         except BaseException:
             self.close()
             raise
@@ -209,11 +212,7 @@ class ShardedState(Reporting, Steering, Released):
         return {ranks: s for ranks, s in self._sessions.items() if ranks in self._active}
 
     def _connect(
-        self,
-        kind: str,
-        wishes: Wishes,
-        groups: Iterable[Any],
-        check_model: Callable[[Options], None],
+        self, wishes: Wishes, groups: Iterable[Any], check_model: Callable[[Options], None]
     ) -> Options:
         refusal: ArgumentError | None = None
 
@@ -221,15 +220,12 @@ class ShardedState(Reporting, Steering, Released):
             if refusal is not None:
                 raise refusal
             check_model(options)
-            check_support(options.spec, kind, options.rules.specs())
+            check_support(options.spec, self._kind, options.rules.specs())
 
         distinct = {ranks_of(g): g for g in groups if g is not None and g.size() > 1}
-        for ranks, group in distinct.items():
+        for group in distinct.values():
             try:
-                session = self._sessions[ranks] = open_session(
-                    group, wishes, f", for {kind}", check, counters=self._counters, scatters=True
-                )
-                session.consequence = "parameters and gradients of this step are not valid"
+                self._open(group, wishes, check)
             except ArgumentError as error:  # the ranks of the other groups must hear of it too
                 refusal = refusal or error
         if refusal is not None:
@@ -246,6 +242,13 @@ class ShardedState(Reporting, Steering, Released):
         options = options_of(wishes)
         check(options)
         return options
+
+    def _open(self, group: Any, wishes: Wishes, check: Callable[[Options], None]) -> PlainSession:
+        session = self._sessions[ranks_of(group)] = open_session(
+            group, wishes, f", for {self._kind}", check, counters=self._counters, scatters=True
+        )
+        session.consequence = "parameters and gradients of this step are not valid"
+        return session
 
     def _session_for(self, group: Any, layout: Layout, data: Any) -> PlainSession | None:
         """None: the user's own collective is to be used."""
