@@ -126,7 +126,8 @@ def check_copies(rank, world):
         assert "drift apart" not in warnings() or shape[0] == 1
         if shape[0] == 2:
             attach(tensor_parallel(mesh), "lgreco").close()
-    assert ("drift apart" in warnings()) == (rank < 2)
+            attach(tensor_parallel(mesh), "sign").close()
+    assert warnings().count("drift apart") == 2 * (rank < 2)
     return copies
 
 

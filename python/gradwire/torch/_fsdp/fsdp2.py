@@ -146,8 +146,9 @@ def _protect_copies(state: ShardedState, units: dict[Any, Unit]) -> None:
         lossy.unclipped = set(copies)
         for name in copies:
             spec = state.options.given[state.options.rules.group_of(named[name][0])]
+            info = describe_spec(spec.text)
             # The tied votes of sign follow an element's place among the module's gradients.
-            if describe_spec(spec.text).spans_model or spec.text.startswith("sign"):
+            if info.spans_model or "sign" in info.stages:
                 lossy.means.warn(
                     "this method also depends on other parameters, so the copies that tensor "
                     f"parallelism keeps of {name} can drift apart. Exempt all parameters that it "
