@@ -90,7 +90,16 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
             if hasattr(module, name):
                 setattr(module, name, partial(call, getattr(module, name)))
                 state._on_close(module, operator.methodcaller("__delattr__", name))
+        # After a backward pass has raised, older versions skip the all-gather that would fail.
+        if not _compat.has_version("2.13"):
+            hook = module.register_forward_pre_hook(partial(_raise_failure, state), prepend=True)
+            state._detachers.append(hook.remove)
     return state
+
+
+def _raise_failure(state: ShardedState, *_: object) -> None:
+    if state.error is not None:
+        raise state.error
 
 
 def _abandon_pass(state: ShardedState, reset_iter_state: Callable[[], None]) -> None:
