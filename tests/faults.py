@@ -56,17 +56,21 @@ def tamper(patch, operation, number, at):
 
 def set_timeout(owner, seconds):
     """Shorten the time-out after the start, which may need a longer one."""
-    _session(owner).peers.timeout = timedelta(seconds=seconds)
+    peers_of(owner).timeout = timedelta(seconds=seconds)
 
 
 def replace_exchanges(owner, function):
     """Make the communication thread call ``function()`` instead of starting an exchange."""
-    _session(owner)._exchange = lambda *_: function()
+    _session(owner)._connected.host._exchange = lambda *_: function()
+
+
+def peers_of(owner):
+    return _session(owner)._connected.peers
 
 
 def disconnect(owner):
     """Close all of a rank's connections without publishing a cause."""
-    _session(owner).peers.leave()
+    peers_of(owner).leave()
 
 
 def break_connection(direction, work):

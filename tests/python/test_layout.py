@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 import gradwire  # noqa: E402
 import gradwire.torch  # noqa: E402
 from gradwire.torch._comm.layout import bucket_tensors, memory_shape  # noqa: E402
-from gradwire.torch._config.options import make_options  # noqa: E402
+from gradwire.torch._config.options import Arguments, check_arguments  # noqa: E402
 from gradwire.torch._config.spec import parse_spec  # noqa: E402
 from gradwire.torch.reference import gloo_chunk_elements  # noqa: E402
 
@@ -82,7 +82,7 @@ def test_bad_specs_are_refused_with_a_hint(text: object, words: str) -> None:
 def test_bad_options_are_refused() -> None:
     for order, exchange, piece in [("ring", "auto", 9), ("gloo", "x", 9), ("gloo", "auto", 0)]:
         with pytest.raises(gradwire.ArgumentError):
-            make_options("lossless", order, exchange, piece)
+            check_arguments(Arguments("lossless", order, exchange, piece))
 
 
 def test_a_hook_needs_a_process_group() -> None:

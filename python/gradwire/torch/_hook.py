@@ -18,7 +18,7 @@ from gradwire.torch import _compat
 from gradwire.torch._backend.group import CompressedGroup
 from gradwire.torch._config.ddp import check_supported, group_of
 from gradwire.torch._config.names import Names
-from gradwire.torch._config.options import Options
+from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.roles import describe
 from gradwire.torch._config.rules import Parameters, Rule, unknown_parameters
 from gradwire.torch._config.support import check_support
@@ -27,7 +27,7 @@ from gradwire.torch._fsdp import attach_sharded
 from gradwire.torch._fsdp.state import ShardedState
 from gradwire.torch._loop.events import optimizers_in
 from gradwire.torch._loop.scaling import Scaler, check_scaler
-from gradwire.torch._session.joining import Wishes, open_session
+from gradwire.torch._session.joining import open_session
 from gradwire.torch._stats import Stats
 
 _states: weakref.WeakKeyDictionary[Any, HookState | ShardedState] = weakref.WeakKeyDictionary()
@@ -100,7 +100,7 @@ def hook(
     library version, and TransportError if they cannot connect.
     """
     parameters = _parameters_of(model)
-    wishes = Wishes(
+    arguments = Arguments(
         spec,
         order,
         exchange,
@@ -132,12 +132,12 @@ def hook(
                 "gradwire.torch.attach(model, spec), or pass the module as hook(spec, model=...)"
             )
 
-    session = open_session(group, wishes, "", check, recovers=True)
+    session = open_session(group, arguments, "", check, recovers=True)
     options = session.options
     has_names = model is not None and (
         options.spec.is_lossy or options.spec.is_auto or options.spec.bits
     )
-    names = Names(wishes.parameters() if has_names else ())
+    names = Names(arguments.parameters() if has_names else ())
     state = HookState(session, names, parallel)
     state.bind(optimizer=optimizer, scaler=scaler)
     return state, gradwire_hook

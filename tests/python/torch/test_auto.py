@@ -77,7 +77,7 @@ def gradients_of_steps(model: Any, rank: int, steps: int) -> list[bytes]:
 
 def make_up_times(patch: pytest.MonkeyPatch, state: Any, rank: int, quickest: str) -> list[str]:
     """Let a rank measure what was made up, each rank other numbers; returns the specs in use."""
-    tuner, used = state._session.tuner, []
+    tuner, used = state._session._context.tuner, []
 
     def take_times() -> tuple[float, ...]:
         used.append(tuner.spec.text)
@@ -177,7 +177,7 @@ def check_planned(rank: int, world: int) -> None:
     expected = gradients_of_steps(make_model(), rank, 34)
     state = attach(model := make_model(), "auto")
     times = iter([1000] * 7 + [1000, 900, 900, 800] * 7)
-    state._session.tuner._take_times = lambda: (next(times), 700, 700, 70)
+    state._session._context.tuner._take_times = lambda: (next(times), 700, 700, 70)
     assert gradients_of_steps(model, rank, 34) == expected
     assert state.plan()["3.bias"] == "none" != state.plan()["2.weight"]
     assert state.stats().groups["auto"].original_bytes == state.stats().original_bytes
@@ -209,13 +209,15 @@ def check_failure(rank: int, world: int) -> Any:
     with pytest.MonkeyPatch.context() as patch:
         used = make_up_times(patch, state, rank, "lossless(level=2)")
         gradients_of_steps(model, rank, 8)
-        assert state._session.tuner.spec.method  # in the trial
+        assert state._session._context.tuner.spec.method  # in the trial
         with pytest.MonkeyPatch.context() as broken:
             if rank == 1:
                 broken.setattr(
-                    state._session._failures,
+                    state._session._supervisor.failures,
                     "check",
-                    lambda *_: state._session._failures.note(gradwire.CorruptError("harm")),
+                    lambda *_: state._session._supervisor.failures.note(
+                        gradwire.CorruptError("harm")
+                    ),
                 )
             with pytest.raises(RuntimeError, match="harm"):
                 gradients_of_steps(model, rank, 3)

@@ -14,7 +14,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
-from faults import break_connection, byte_counts  # noqa: E402
+from faults import break_connection, byte_counts, peers_of  # noqa: E402
 from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer, attach, register_backend  # noqa: E402
 from gradwire.torch._comm.link import Link  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
@@ -130,7 +130,7 @@ def test_the_stated_number_of_connections_is_opened_in_each_direction():
 def check_strangers(rank, world):
     plain, model = replicated(), replicated()
     state = attach(model, "lossless")
-    address = ("127.0.0.1", state._session.peers.tcp.port)
+    address = ("127.0.0.1", peers_of(state).tcp.port)
     silent, slow, wrong = (socket.create_connection(address, 60) for _ in range(3))
     slow.sendall(b"grad")
     wrong.sendall(b"gradwire".ljust(112, b"\0") + bytes(1000))
@@ -168,8 +168,8 @@ def check_fork(rank, world):
     state = attach(model, "lossless", threads=2)
     assert torch.equal(gradient(model, rank), gradient(plain, rank))
     if (child := os.fork()) == 0:
-        state._session._engine.close()
-        state._session.peers.tcp.close()
+        state._session._supervisor.engine.close()
+        peers_of(state).tcp.close()
         os._exit(0)
     assert os.waitpid(child, 0)[1] == 0
     assert torch.equal(gradient(model, rank), gradient(plain, rank))
@@ -206,7 +206,7 @@ def check_tls(rank, world, folder):
     client = ssl.create_default_context(cafile=folder / "certificate")
     client.load_cert_chain(folder / "certificate", folder / "key")
     client.check_hostname = False
-    address = ("127.0.0.1", state._session.peers.tcp.port)
+    address = ("127.0.0.1", peers_of(state).tcp.port)
     with socket.create_connection(address, 60) as raw, client.wrap_socket(raw) as secured:
         return secured.version()
 

@@ -31,7 +31,8 @@ from device_training import (  # noqa: E402
 )
 from gradwire.torch import DiLoCo, GossipOptimizer, Rule, ShardedOptimizer, attach  # noqa: E402
 from gradwire.torch._comm import link  # noqa: E402
-from gradwire.torch._session import joining, staging  # noqa: E402
+from gradwire.torch._session import joining  # noqa: E402
+from gradwire.torch._session.routes import staging  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 
 pytestmark = pytest.mark.timeout(300)
@@ -345,7 +346,7 @@ def policies(rank, world, device):
     begin(TWO_BY_TWO)
     joining.measure_link = lambda *_: link.Link(1e6, level_0_s=1e-9)
     state = attach(model := replicated(device), "auto")
-    tuner, noted, is_checked = state._session.tuner, [], False
+    tuner, noted, is_checked = state._session._context.tuner, [], False
     tuner.note_bucket = lambda *times, note=tuner.note_bucket: (
         noted.append(times[1]),
         note(*times),
@@ -496,7 +497,7 @@ def node_group(rank, world, device):
     state = attach(model, "lossless")
     group.set_timeout(timedelta(seconds=150))
     train(model, steps=range(1))
-    shares = state._session._shares
+    shares = state._session._connected.shares.node
     assert shares._backend.options._timeout == timedelta(seconds=150)
     dist.barrier()
     shares._backend = backend = mock.Mock()

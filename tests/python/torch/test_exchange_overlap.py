@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
-from faults import set_timeout  # noqa: E402
+from faults import peers_of, set_timeout  # noqa: E402
 from gradwire.torch import ShardedOptimizer, attach  # noqa: E402
 from gradwire.torch._comm import link as _link  # noqa: E402
 from gradwire.torch._comm.link import MIB, Link  # noqa: E402
@@ -57,7 +57,7 @@ def check_defaults(rank, world):
         state = attach(model, spec, threads=1 + rank, piece_elements=2048)
         assert losses(model, rank, 4) == expected
         found.append((state.stats().level, state.stats().from_owners.sent_bytes > 0))
-    return found, _link.measure_link(state._session.peers, 1)
+    return found, _link.measure_link(peers_of(state), 1)
 
 
 def test_the_level_follows_the_link_which_all_ranks_measure_alike():

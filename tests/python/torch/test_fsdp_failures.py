@@ -18,7 +18,7 @@ torch = pytest.importorskip("torch", minversion="2.9")
 import gradwire  # noqa: E402
 from faults import ENVELOPE, HEADER, PAYLOAD, tamper  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
-from gradwire.torch._session.session import Session  # noqa: E402
+from gradwire.torch._session.routes.host import HostRoute  # noqa: E402
 from ranks import LIMIT_S, Failure, run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
@@ -197,7 +197,7 @@ def check_raises(rank: int, world: int) -> Any:
 
     def break_it(step: int) -> None:
         if (rank, step) == (BAD_RANK, BAD_STEP):
-            patch.setattr(Session, "_deliver", _raise)
+            patch.setattr(HostRoute, "_deliver", _raise)
 
     with pytest.MonkeyPatch.context() as patch:
         result = failing_step(model, rank, break_it)

@@ -11,7 +11,7 @@ import gradwire
 import pytest
 import torch
 import torch.distributed as dist
-from faults import disconnect, on_segment, set_timeout
+from faults import disconnect, on_segment, peers_of, set_timeout
 from gradwire.torch import HookState, attach, hook
 from ranks import run_ranks, successes
 from torch.nn.parallel import DistributedDataParallel
@@ -137,7 +137,7 @@ def check_users_backend(rank, world):
     assert calls == [dist.group.WORLD] * 2
     without_cpu = dist.new_group(backend="cuda:gloo", timeout=timedelta(seconds=123))
     state, _ = hook("lossless", group=without_cpu)
-    assert state._session.peers.timeout == timedelta(seconds=123)
+    assert peers_of(state).timeout == timedelta(seconds=123)
     model = make_model()
     with torch.device("meta"):  # host buffers do not follow the default device
         attach(model, "lossless")

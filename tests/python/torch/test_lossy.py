@@ -12,7 +12,7 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 import gradwire  # noqa: E402
 from gradwire.torch import Lossy, Rule, Stats, attach, hook, stats  # noqa: E402
 from gradwire.torch._comm.layout import BucketTensor, Layout  # noqa: E402
-from gradwire.torch._config.options import make_options  # noqa: E402
+from gradwire.torch._config.options import Arguments, check_arguments  # noqa: E402
 from gradwire.torch._config.spec import parse_spec  # noqa: E402
 from lossy_training import (  # noqa: E402
     SPECS,
@@ -225,11 +225,11 @@ def test_bad_specs_are_refused(text: str, words: str) -> None:
 def test_options_that_say_nothing_for_a_lossy_spec_are_refused(monkeypatch: Any) -> None:
     for order, exchange, words in [("gloo", "auto", "order"), (None, "two_shot", "omit exchange=")]:
         with pytest.raises(gradwire.ArgumentError, match=words):
-            make_options("qsgd", order, exchange, None)
-    options = make_options(" topk( keep = 0.010, values = f32 )", None, "auto", None)
+            check_arguments(Arguments("qsgd", order, exchange, None))
+    options = check_arguments(Arguments(" topk( keep = 0.010, values = f32 )", None, "auto", None))
     assert (options.spec.text, options.order) == ("topk(keep=0.01)", "rank")
     monkeypatch.setenv("GRADWIRE_DISABLE", "1")
-    assert make_options("qsgd", None, "auto", None).spec.text == "none"
+    assert check_arguments(Arguments("qsgd", None, "auto", None)).spec.text == "none"
 
 
 def test_layouts_name_what_a_lossy_method_keeps() -> None:

@@ -16,7 +16,7 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 import gradwire  # noqa: E402
 from gradwire.torch import Group, Rule, attach, hook, stats  # noqa: E402
 from gradwire.torch._comm import link as _link  # noqa: E402
-from gradwire.torch._config.options import make_options  # noqa: E402
+from gradwire.torch._config.options import Arguments, check_arguments  # noqa: E402
 from gradwire.torch._config.roles import describe  # noqa: E402
 from gradwire.torch._config.rules import make_rules  # noqa: E402
 from gradwire.torch._session import joining as _joining  # noqa: E402
@@ -143,10 +143,12 @@ def test_rules_need_a_spec_that_codes_and_names() -> None:
     rules = [Rule("*.bias", spec="none")]
     for spec, instead in [("none", f"'{STORED}'"), ("bf16", f"'bf16+{STORED}'")]:
         with pytest.raises(gradwire.ArgumentError) as caught:
-            make_options(spec, "gloo", "auto", None, rules, partial(describe, Reader()))
+            check_arguments(
+                Arguments(spec, "gloo", "auto", rules=rules, parameters=partial(describe, Reader()))
+            )
         assert instead in str(caught.value)
     with pytest.raises(gradwire.ArgumentError, match=r"torch\.attach"):
-        make_options("lossless", "gloo", "auto", None, rules)
+        check_arguments(Arguments("lossless", "gloo", rules=rules))
     with pytest.raises(gradwire.ArgumentError, match="the module that DDP wraps"):
         describe("Reader")
 
@@ -154,7 +156,9 @@ def test_rules_need_a_spec_that_codes_and_names() -> None:
 def test_the_kill_switch_drops_rules(monkeypatch: Any) -> None:
     monkeypatch.setenv("GRADWIRE_DISABLE", "1")
     rules = [Rule("*", spec="none")]
-    options = make_options("lossless", "gloo", "auto", None, rules, partial(describe, Reader()))
+    options = check_arguments(
+        Arguments("lossless", "gloo", "auto", rules=rules, parameters=partial(describe, Reader()))
+    )
     assert (options.spec.text, bool(options.rules)) == ("none", False)
 
 

@@ -10,6 +10,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
+from faults import peers_of  # noqa: E402
 from gradwire.torch import HookState, attach, hook, stats  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
@@ -221,7 +222,7 @@ def check_state(rank: int, world: int) -> Any:
         attach(mlp(), "lossless")
     with pytest.raises(gradwire.ArgumentError, match="no hook"):
         stats(DistributedDataParallel(mlp()))
-    return state.options.piece_of("f32", state._session.peers.nodes)
+    return state.options.piece_of("f32", peers_of(state).nodes)
 
 
 def test_state_resumes_and_misuse_is_refused() -> None:

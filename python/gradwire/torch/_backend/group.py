@@ -18,9 +18,9 @@ from gradwire.torch._backend.operations import Finish, Operations
 from gradwire.torch._backend.work import CollectiveWork
 from gradwire.torch._comm.gloo import abort_gloo
 from gradwire.torch._comm.rendezvous import NewGroup, decline, make_devices
-from gradwire.torch._config.options import Options, is_disabled
+from gradwire.torch._config.options import Arguments, Options, check_arguments, is_disabled
 from gradwire.torch._config.support import check_support
-from gradwire.torch._session.joining import Wishes, join, options_of
+from gradwire.torch._session.joining import join
 from gradwire.torch._session.session import Session
 from gradwire.torch._session.staging import on_stream
 from gradwire.torch._stats import Counters, Stats
@@ -61,9 +61,9 @@ def group_factory(
     _compat.require_version("2.13", caller)
     if not isinstance(min_bytes, int) or min_bytes < 1:
         raise ArgumentError(f"min_bytes must be a positive integer, got {min_bytes!r}")
-    wishes = Wishes(spec, threads=threads, connections=connections)
-    _check_spec(options_of(wishes))
-    return partial(CompressedGroup, wishes=wishes, min_bytes=min_bytes)
+    arguments = Arguments(spec, threads=threads, connections=connections)
+    _check_spec(check_arguments(arguments))
+    return partial(CompressedGroup, arguments=arguments, min_bytes=min_bytes)
 
 
 def _check_spec(options: Options) -> None:
@@ -100,7 +100,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         rank: int,
         size: int,
         timeout: timedelta,
-        wishes: Wishes,
+        arguments: Arguments,
         min_bytes: int,
         *,
         counters: Counters | None = None,
@@ -113,15 +113,15 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         self.counters, own = counters or Counters(), dist.PrefixStore("gloo", store)
         parent = NewGroup(store, rank, size, job_ranks)
         if self.compresses:
-            wishes = wishes._replace(timeout=timeout.total_seconds())
+            arguments = arguments._replace(timeout=timeout.total_seconds())
             purpose = f", as a backend with min_bytes {min_bytes}"
-            options, peers = join(parent, wishes, purpose, _check_spec, True)
+            options, peers = join(parent, arguments, purpose, _check_spec, True)
             self._session = Session(options, peers, self.counters)
-            self._session.consequence = "the outputs of this operation are not valid"
-            self._session.job_step = lambda: None
+            self._session.set_error_hint("the outputs of this operation are not valid")
+            self._session.set_job_step(None)
             codec = options.spec.compress_options(options.link.level)
             self._messages = Messages(codec, min_bytes, self.counters)
-            self._operations = Operations(self._session, self._messages, same_shapes)
+            self._operations = Operations(self._session, peers, self._messages, same_shapes)
             devices = make_devices(peers.interface)
             self._gloo = _compat.gloo_backend(own, rank, size, timeout, devices, 2 * len(devices))
         else:

@@ -22,7 +22,7 @@ from gradwire.torch._comm.layout import (
     dtype_name,
     memory_order,
 )
-from gradwire.torch._comm.peers import collective_errors
+from gradwire.torch._comm.peers import Peers, collective_errors
 from gradwire.torch._session.session import Session
 from gradwire.torch._session.transfer import Transfer
 
@@ -32,8 +32,10 @@ _MOST_SIZES = 256  # whose buckets are kept; sequence lengths may change in ever
 
 
 class Operations:
-    def __init__(self, session: Session, messages: Messages, same_shapes: bool) -> None:
-        self._peers, self._session, self._messages = session.peers, session, messages
+    def __init__(
+        self, session: Session, peers: Peers, messages: Messages, same_shapes: bool
+    ) -> None:
+        self._peers, self._session, self._messages = peers, session, messages
         self._layouts: set[Layout] = set()
         self._count = 0
         self._same_shapes = same_shapes

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, field, replace
-from typing import cast
+from typing import NamedTuple, cast
 
 import gradwire
 from gradwire import _core
 from gradwire._options import thread_count
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
+from gradwire.torch._comm.layout import ALL_REDUCE, Layout
 from gradwire.torch._comm.link import MOST_CONNECTIONS, Link, Window
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.rules import Parameters, Rule, Rules, make_rules, unknown_parameters
@@ -42,8 +43,13 @@ class Options:
     has_device_backend: bool = False  #: the model is on a device that the group serves, as NCCL
     given: tuple[Spec, ...] = ()  #: the model's spec and the rules', also under GRADWIRE_DISABLE
 
+    def collective(self, layout: Layout, parties: int) -> str:
+        """The exchange for a bucket. Beyond two parties, gathering would send more than a ring."""
+        if layout.operation != ALL_REDUCE:
+            return layout.operation
+        return self.way(parties)
+
     def way(self, world: int) -> str:
-        """The exchange that is used; beyond two ranks, gathering sends more than a ring."""
         if self.exchange != "auto":
             return self.exchange
         return "gather_merge" if world == 2 else "two_shot"
@@ -88,19 +94,28 @@ class Options:
         return replace(self, order=order)
 
 
-def make_options(
-    spec: object,
-    order: object,
-    exchange: object,
-    piece_elements: object,
-    rules: object = None,
-    parameters: Parameters = unknown_parameters,
-    gather: object = "whole",
-    threads: int | None = None,
-    local_group: object = None,
-    connections: object = None,
-) -> Options:
-    """Check the arguments of ``attach``; GRADWIRE_DISABLE=1 makes every spec "none" alone."""
+class Arguments(NamedTuple):
+    """The options as a user has given them, unchecked. ``hook`` documents each."""
+
+    spec: object
+    order: object = None
+    exchange: object = "auto"
+    piece_elements: object = None
+    timeout: float | None = None
+    rules: object = None
+    parameters: Parameters = unknown_parameters  #: that the rules are for
+    gather: object = "whole"  #: FSDP2 only
+    threads: int | None = None
+    local_group: object = None
+    nodes: object = None
+    connections: object = None
+
+
+def check_arguments(arguments: Arguments) -> Options:
+    """Check them on this rank alone. GRADWIRE_DISABLE=1 makes every spec "none"."""
+    spec, order, exchange, piece_elements, _, rules, parameters = arguments[:7]
+    gather, threads = arguments.gather, arguments.threads
+    local_group, connections = arguments.local_group, arguments.connections
     parsed, checked = parse_spec(spec), make_rules(rules, parameters)
     given = (parsed, *(parse_spec(rule.spec) for rule in cast("list[Rule]", rules or [])))
     has_free_order = order is None

@@ -14,7 +14,7 @@ from gradwire.errors import ArgumentError
 from gradwire.torch._comm.layout import Layout, bucket_tensors, dtype_name, is_exchanged
 from gradwire.torch._config.names import Names
 from gradwire.torch._lossy.means import CODED
-from gradwire.torch._session.plain import PlainSession
+from gradwire.torch._session.session import Session
 
 _CASTABLE = {torch.float32, torch.float64}
 
@@ -31,7 +31,7 @@ class _Seen(NamedTuple):
 
 
 class Layouts:
-    def __init__(self, session: PlainSession, names: Names) -> None:
+    def __init__(self, session: Session, names: Names) -> None:
         self._session, self._names = session, names
         self._seen: dict[int, _Seen] = {}
 
@@ -69,7 +69,7 @@ class Layouts:
         """The spec of each named parameter under a lossless "auto"."""
         plan = {}
         for _, references, layout in self._seen.values():
-            specs = self._session.tuner.specs_of(layout)
+            specs = self._session.specs_of(layout)
             for reference, spec in zip(references, itertools.cycle(specs)):  # one if coded flat
                 if (parameter := reference()) is not None and (name := self._names.get(parameter)):
                     plan[name] = spec

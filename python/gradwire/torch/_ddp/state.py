@@ -18,16 +18,16 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._ddp.averaging import Averaging, StepScale
 from gradwire.torch._ddp.layouts import Layouts
 from gradwire.torch._loop.reducer import LossyReducer
-from gradwire.torch._session.plain import PlainSession
+from gradwire.torch._session.session import Session
 from gradwire.torch._session.steering import Steering
-from gradwire.torch._session.transfer import Transfer
+from gradwire.torch._session.transfer import Pending, StepEnd, Transfer
 from gradwire.torch._stats import Reporting, Stats
 
 
 class HookState(Reporting, Steering):
     """The state of a DDP communication hook; ``hook`` and ``attach`` create it."""
 
-    def __init__(self, session: PlainSession, names: Names, model: Any = None) -> None:
+    def __init__(self, session: Session, names: Names, model: Any = None) -> None:
         """model: the DDP or replicate model, whose options are followed, if it is known."""
         self.options = options = session.options
         self._session, self._counters = session, session.counters
@@ -40,8 +40,8 @@ class HookState(Reporting, Steering):
         self._may_skip = skips_buckets(model)
         self._next_index = 0
         self._scale: StepScale
-        self._end: Transfer | None = None  # of the last step
-        self._split: list[tuple[Transfer, Callable[[Transfer, Transfer], None]]] = []
+        self._end: StepEnd | None = None  # of the last step
+        self._split: list[tuple[Transfer, Callable[[Transfer, Pending], None]]] = []
         self._handles: list[torch.utils.hooks.RemovableHandle] = []
         self._observed_bytes = 0
         self._is_closed = False
@@ -144,7 +144,7 @@ class HookState(Reporting, Steering):
         future = torch.futures.Future(devices=[buffer.device] * _compat.has_streams(buffer))
         once = threading.Lock()
 
-        def finish(transfer: Transfer, end: Transfer | None = None) -> None:
+        def finish(transfer: Transfer, end: Pending | None = None) -> None:
             if not once.acquire(blocking=False):  # it may have failed while it was being split
                 return
             if (error := transfer.error or (end and end.error)) is not None:
@@ -154,13 +154,14 @@ class HookState(Reporting, Steering):
             else:
                 transfer.complete(future, buffer)
 
-        def finish_whole(transfer: Transfer, end: Transfer | None = None) -> None:
-            if not transfer.is_split:
+        def finish_whole(transfer: Pending, end: Pending | None = None) -> None:
+            assert isinstance(transfer, Transfer)
+            if not transfer.layout.is_split:
                 finish(transfer, end)
 
         done = None if layout.is_last else finish_whole
         transfer = session.start(layout, buffer, average=scale, done=done)
-        if transfer.is_split:
+        if transfer.layout.is_split:
             self._split.append((transfer, finish))
         if layout.is_last:  # its future waits for the end of the step
             self._end_step(partial(finish_whole, transfer))
@@ -191,7 +192,7 @@ class HookState(Reporting, Steering):
                 _compat.after_backward(self._end_skipped_step)
         self._next_index = index + 1
 
-    def _end_step(self, done: Callable[[Transfer], None] | None = None) -> Transfer:
+    def _end_step(self, done: Callable[[Pending], None] | None = None) -> StepEnd:
         self._next_index = 0
         self._averaging.end_step()
         self._end = end = self._session.end_step(done)

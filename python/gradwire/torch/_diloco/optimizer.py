@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from gradwire.errors import ArgumentError
-from gradwire.torch._config.options import Options
+from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.rules import Rule
 from gradwire.torch._config.spec import parse_spec
 from gradwire.torch._config.support import check_support
@@ -19,7 +19,7 @@ from gradwire.torch._diloco import checkpoint
 from gradwire.torch._diloco.replica import Replica
 from gradwire.torch._diloco.rounds import Rounds, Schedule
 from gradwire.torch._diloco.sites import Sites
-from gradwire.torch._session.joining import Wishes, join
+from gradwire.torch._session.joining import join
 from gradwire.torch._stats import Counters, Reporting, Stats
 
 _wrapped: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -74,7 +74,7 @@ class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             schedule.check(len(replica().trained))
             check_support(options.spec, "DiLoCo", options.rules.specs())
 
-        wishes = Wishes(
+        arguments = Arguments(
             _outer_spec(spec),
             order="rank",
             timeout=timeout,
@@ -83,7 +83,7 @@ class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             connections=connections,
         )
         self._counters = Counters()
-        sites = Sites(*join(group, wishes, ", for DiLoCo", check), self._counters)
+        sites = Sites(*join(group, arguments, ", for DiLoCo", check), self._counters)
         with contextlib.ExitStack() as on_error:
             on_error.callback(sites.close)
             with sites.guard("creating DiLoCo"):

@@ -44,8 +44,9 @@ class Sites:
         self._peers, self._counters = peers, counters
         self.compare, self.all_true = peers.compare, peers.all_true
         self._all = Session(options, peers, counters, is_private=True)
-        self._all.consequence = "DiLoCo was not created"
+        self._all.set_error_hint("DiLoCo was not created")
         self._leaders: Session | None = None  # None unless this rank is one
+        self._leader_peers = peers
         self._copies: Peers | None = None  # the ranks of this site with this shard, if several
         self._shard, self._shard_count = 0, 1
         self.place = ""  #: identifies this rank and the arrangement of all ranks
@@ -64,10 +65,11 @@ class Sites:
         if len(leaders) == len(places):
             self._leaders = self._all
         elif self.rank in leaders:
+            self._leader_peers = self._subgroup(leaders)
             self._leaders = Session(
-                self.options, self._subgroup(leaders), self._counters, is_private=True
+                self.options, self._leader_peers, self._counters, is_private=True
             )
-            self._leaders.consequence = "the sites could not exchange their changes"
+            self._leaders.set_error_hint("the sites could not exchange their changes")
         if places.count(own) > 1:
             self._copies = self._subgroup([r for r, place in enumerate(places) if place == own])
 
@@ -86,7 +88,7 @@ class Sites:
     # --- failures ---------------------------------------------------------------------------------
 
     def start_training(self) -> None:
-        self._all.consequence = "restart from a checkpoint; state_dict() still works"
+        self._all.set_error_hint("restart from a checkpoint; state_dict() still works")
 
     def check(self) -> None:
         """Raise if an operation has failed or the connections are closed."""
@@ -141,7 +143,7 @@ class Sites:
             if differs:
                 host = _bytes(tensor)
                 if self._leaders is not None:
-                    self._leaders.peers.broadcast(host)
+                    self._leader_peers.broadcast(host)
                 if self._copies is not None:
                     self._copies.broadcast(host)
                 _set_bytes(tensor, host)
@@ -155,10 +157,10 @@ class Sites:
     def average(self, buckets: dict[Layout, Any], lossy: LossyReducer | None) -> None:
         """Returns only if every site has the means."""
         if (leaders := self._leaders) is not None:
-            leaders.lossy = lossy
+            leaders.use_lossy(lossy)
             for layout, values in buckets.items():
                 leaders.start(layout, values, average=True)
-            leaders.wait(leaders.end_step())
+            leaders.finish_step()
         if leaders is not self._all:
             self._all.maximum([0])
         if self._copies is not None:

@@ -6,11 +6,11 @@ from typing import Any
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
+from gradwire.torch._config.options import Arguments
 from gradwire.torch._fsdp import fsdp1, fsdp2
 from gradwire.torch._fsdp.state import ShardedState
 from gradwire.torch._loop.events import optimizers_in
 from gradwire.torch._loop.scaling import Scaler, check_scaler
-from gradwire.torch._session.joining import Wishes
 
 
 def attach_sharded(
@@ -28,6 +28,6 @@ def attach_sharded(
     attach = fsdp1.attach if _compat.fsdp1_modules(model) else fsdp2.attach
     optimizers_in(optimizer)
     check_scaler(scaler)
-    state = attach(model, Wishes(spec, **options), replicate_group)
+    state = attach(model, Arguments(spec, **options), replicate_group)
     state.bind(optimizer=optimizer, scaler=scaler)
     return state

@@ -11,20 +11,19 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._comm.layout import REDUCE_SCATTER, BucketTensor, Layout, dtype_name
-from gradwire.torch._config.options import is_disabled
+from gradwire.torch._config.options import Arguments, is_disabled
 from gradwire.torch._config.roles import Described
 from gradwire.torch._fsdp.state import ShardedState
-from gradwire.torch._session.joining import Wishes
 
 
-def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
+def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedState:
     modules = _compat.fsdp1_modules(model)
     unhooked = [module for module in modules if not _compat.fsdp1_has_hook(module)]
 
     def check(_: object) -> None:
         if replicate_group is not None:
             raise ArgumentError("replicate_group: only for FSDP2; with FSDP1 use HYBRID_SHARD")
-        if wishes.gather != "whole":
+        if arguments.gather != "whole":
             raise ArgumentError(
                 "gather: FSDP1 gathers its parameters itself; only for FSDP2 (fully_shard)"
             )
@@ -32,7 +31,7 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
             raise ArgumentError("register_comm_hook: this model already has a communication hook")
 
     groups = [g for m in modules for g in (m.process_group, _compat.fsdp1_replicate_group(m))]
-    state = ShardedState("FSDP1", wishes._replace(parameters=_flat_parameters), groups, check)
+    state = ShardedState("FSDP1", arguments._replace(parameters=_flat_parameters), groups, check)
     for number, module in enumerate(unhooked):
         _compat.fsdp1_set_hook(module, partial(_reduce, module, number), state)
         state._on_close(module, lambda held: _compat.fsdp1_set_hook(held, None, None))

@@ -17,13 +17,12 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._comm.rendezvous import user_group
 from gradwire.torch._config.names import Names
-from gradwire.torch._config.options import Options, is_disabled
+from gradwire.torch._config.options import Arguments, Options, is_disabled
 from gradwire.torch._config.roles import describe
 from gradwire.torch._config.spec import describe_spec
 from gradwire.torch._config.support import is_supported
 from gradwire.torch._fsdp.state import ShardedState, ranks_of
 from gradwire.torch._fsdp.unit import Unit, Wrapper, replicas_of
-from gradwire.torch._session.joining import Wishes
 
 _FIRST_VERSION = "2.9"  # with custom collectives
 # The methods of FSDPModule that would discard the wrappers, or reject them.
@@ -36,10 +35,10 @@ _SETTERS = (
 )
 
 
-def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
-    wishes = wishes._replace(parameters=partial(describe, model))
+def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedState:
+    arguments = arguments._replace(parameters=partial(describe, model))
     if is_disabled() and replicate_group is None and not _compat.has_version(_FIRST_VERSION):
-        return ShardedState("FSDP2", wishes, [], lambda _: None)
+        return ShardedState("FSDP2", arguments, [], lambda _: None)
     _compat.require_version(_FIRST_VERSION, "attach with fully_shard (FSDP2)")
     modules = {m: _compat.fsdp2_parameter_groups(m) for m in _compat.fsdp2_modules(model)}
     # The modules of fully_shard([a, b]) share their parameter group.
@@ -59,12 +58,13 @@ def attach(model: Any, wishes: Wishes, replicate_group: Any) -> ShardedState:
 
     extra = [] if replicate_group is None else [user_group(replicate_group)]
     has_replicas = any(replicas_of(part, replicate_group) is not None for part in parts)
-    state = ShardedState("HSDP" if has_replicas else "FSDP2", wishes, [*groups, *extra], check)
+    state = ShardedState("HSDP" if has_replicas else "FSDP2", arguments, [*groups, *extra], check)
     mesh_size = max(part.mesh_info.mesh.size() for part in parts) * (
         extra[0].size() if extra else 1
     )
     for session in state._sessions.values():
-        session.may_have_copies = mesh_size < dist.get_world_size()
+        if mesh_size >= dist.get_world_size():
+            session.assume_no_copies()
     spec = state.options.spec
     names = Names(describe(model)) if spec.is_lossy or spec.bits else None
     exact = _without_lossy_hop(parts, replicate_group, state.options)

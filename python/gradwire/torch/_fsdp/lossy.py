@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import weakref
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -12,12 +11,11 @@ import torch
 from gradwire.torch import _compat
 from gradwire.torch._config.names import Names
 from gradwire.torch._loop import discovery
-from gradwire.torch._loop.masters import values_of
-from gradwire.torch._session.plain import PlainSession
+from gradwire.torch._session.session import Session
 
 
 class LossyHop:
-    def __init__(self, session: PlainSession, shards: Mapping[str, Any], scatters: bool) -> None:
+    def __init__(self, session: Session, shards: Mapping[str, Any], scatters: bool) -> None:
         """shards: FSDP2's record of each parameter, by name. scatters: there are no replicas."""
         self.session, self.scatters = session, scatters
         self._shards = weakref.WeakValueDictionary(shards)  # they refer to the model
@@ -46,16 +44,13 @@ class LossyHop:
             self.lossy.note_accumulation()
         self.names.update(names)
 
-    def commit(self, others: Iterable[PlainSession]) -> None:
+    def commit(self, others: Iterable[Session]) -> None:
         """End the pass once its transfers have ended. others: the model's other sessions."""
         names, self.names = self.names, set()
         if self.lossy is not None:
             for other in others:  # an overflow in any shard skips the step
                 self.lossy.overflows = bool(other.maximum([self.lossy.overflows])[0])
-        self.session.wait(self.session.end_step())
+        shards = (self._shards[name] for name in names)
+        self.session.finish_step(shard.sharded_param.grad for shard in shards)
         for other in others:  # and a failure in any shard fails it
             other.maximum([0])
-        if self.lossy is not None and self.lossy.has_overflowed:
-            for gradient in (self._shards[name].sharded_param.grad for name in names):
-                if gradient is not None:
-                    values_of(gradient).fill_(math.nan)

@@ -19,15 +19,15 @@ from typing import Any, NamedTuple
 import torch
 
 from gradwire.torch import _compat
-from gradwire.torch._session.plain import PlainSession
+from gradwire.torch._session.session import Session
 from gradwire.torch._session.transfer import Transfer
 
 _MOST_WHOLE = 2  # reduce-scatters in flight, each with a module's unsharded gradients
 _COMPLETE = "_gradwire_complete"  # the attribute of an incomplete gradient that waits for it
 
 
-class Pending(NamedTuple):
-    session: PlainSession
+class InFlight(NamedTuple):
+    session: Session
     transfer: Transfer
 
 
@@ -36,7 +36,7 @@ class Reduction:
     """The gradients of one parameter group on their last hop."""
 
     result: torch.Tensor
-    pending: Pending | None
+    pending: InFlight | None
     is_whole: bool  #: a reduce-scatter is in flight
     stream: torch.Stream | None = None  #: on which FSDP2 has written the gradients
     divisor: float | None = None  #: that FSDP2 applies to a result
@@ -56,7 +56,7 @@ class Reduction:
 class Overlap:
     """Transfers start at the same points on all ranks; only additions depend on timing."""
 
-    def __init__(self, wait: Callable[[Pending | None], None]) -> None:
+    def __init__(self, wait: Callable[[InFlight | None], None]) -> None:
         self._wait = wait
         self._queue: deque[Reduction] = deque()
         self._streams: set[torch.Stream] = set()

@@ -29,11 +29,11 @@ class Released:
 
         parameters: returns those of the model, and is called only if there are rules.
         """
-        wishes = self._wishes._replace(parameters=parameters)
+        arguments = self._arguments._replace(parameters=parameters)
         for group in groups:
             ranks = tuple(dist.get_process_group_ranks(group))
             if len(ranks) > 1 and ranks not in self._sessions:
-                self._open(group, wishes, lambda _: None).options.rules.release()
+                self._open(group, arguments, lambda _: None).options.rules.release()
 
     def exchanges(self: Any, group: Any, tensor: Any, name: str) -> GroupCollectives | None:
         """Return the collectives that compress a tensor in a group. name: is ignored.

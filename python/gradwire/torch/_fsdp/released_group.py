@@ -16,7 +16,7 @@ from gradwire.torch._comm.layout import (
     Layout,
     dtype_name,
 )
-from gradwire.torch._session.plain import PlainSession, Result
+from gradwire.torch._session.session import Result, Session
 
 Tensors = Sequence[tuple[Sequence[int], int]]  #: the shape and the rule's number of each tensor
 
@@ -24,7 +24,7 @@ Tensors = Sequence[tuple[Sequence[int], int]]  #: the shape and the rule's numbe
 class GroupCollectives:
     """Blocking, lossless collectives over one group, whose ranks all make the same calls."""
 
-    def __init__(self, session: PlainSession) -> None:
+    def __init__(self, session: Session) -> None:
         self._session = session
         self.options, self.world = session.options, session.world
         self.consequence = session.consequence

@@ -16,16 +16,15 @@ from gradwire.torch import _compat
 from gradwire.torch._comm.layout import (
     Layout,
 )
-from gradwire.torch._config.options import Options
+from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.rules import unknown_parameters
 from gradwire.torch._config.support import check_support
 from gradwire.torch._fsdp.checkpoint import load_hops, save_hops
 from gradwire.torch._fsdp.lossy import LossyHop
-from gradwire.torch._fsdp.overlap import Overlap, Pending
+from gradwire.torch._fsdp.overlap import InFlight, Overlap
 from gradwire.torch._fsdp.released import Released
 from gradwire.torch._loop.reducer import LossyReducer
-from gradwire.torch._session.joining import Wishes, open_session, options_of
-from gradwire.torch._session.plain import PlainSession
+from gradwire.torch._session.joining import open_session
 from gradwire.torch._session.session import Session
 from gradwire.torch._session.steering import Steering
 from gradwire.torch._stats import Counters, Reporting, Stats
@@ -41,14 +40,20 @@ class ShardedState(Reporting, Steering, Released):
     """
 
     def __init__(
-        self, kind: str, wishes: Wishes, groups: Iterable[Any], check: Callable[[Options], None]
+        self,
+        kind: str,
+        arguments: Arguments,
+        groups: Iterable[Any],
+        check: Callable[[Options], None],
     ) -> None:
         self.error: GradwireError | None = None
         self._kind = kind
-        self._wishes = wishes._replace(parameters=unknown_parameters)  # they refer to the model
+        self._arguments = arguments._replace(
+            parameters=unknown_parameters
+        )  # they refer to the model
         self._counters = Counters()
-        self._sessions: dict[Ranks, PlainSession] = {}
-        self._first: PlainSession | None = None
+        self._sessions: dict[Ranks, Session] = {}
+        self._first: Session | None = None
         self._hops: dict[Ranks, LossyHop] = {}
         self._overlap = Overlap(self._wait)
         self._detachers: list[Callable[[], object]] = []  # which must not keep the model alive
@@ -56,7 +61,7 @@ class ShardedState(Reporting, Steering, Released):
         self._has_reduced = False
         self._active: set[Ranks] = set()  # the groups that have communicated in this pass
         try:
-            self.options = self._connect(wishes, groups, check)
+            self.options = self._connect(arguments, groups, check)
         except BaseException:
             self.close()
             raise
@@ -78,7 +83,7 @@ class ShardedState(Reporting, Steering, Released):
             "stats": self._counters.state_dict(),
         }
         if self.options.spec.is_auto:
-            state["plans"] = json.dumps([s.tuner.save() for s in self._sessions.values()])
+            state["plans"] = json.dumps([s.save_choice() for s in self._sessions.values()])
         return state | save_hops(list(self._hops.values()))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -91,7 +96,7 @@ class ShardedState(Reporting, Steering, Released):
         if not self._has_begun:  # later, a pass may be under way
             plans = json.loads(state.get("plans", "[]"))
             for session, plan in zip(self._sessions.values(), plans, strict=False):
-                session.tuner.resume(plan)
+                session.resume_choice(plan)
         before = self._counters.state_dict()
         self._counters.load_state_dict(state["stats"])
         try:
@@ -144,11 +149,11 @@ class ShardedState(Reporting, Steering, Released):
         own = output.view(session.world, -1)[session.rank]
         if own.data_ptr() != source.data_ptr():
             own.copy_(source)
-        return _Work(partial(self._wait, Pending(session, session.start(layout, output))))
+        return _Work(partial(self._wait, InFlight(session, session.start(layout, output))))
 
     def _reduce(
         self, layout: Layout, output: Any, source: Any, group: Any, op: Any, plain: Plain
-    ) -> Pending | None:
+    ) -> InFlight | None:
         """Start a reduction; None if the user's own collective has made it."""
         session = self._session_for(group, layout, source)
         self._active.add(ranks_of(group))
@@ -158,12 +163,12 @@ class ShardedState(Reporting, Steering, Released):
             source.mul_(_compat.premultiplier(op))
             op = dist.ReduceOp.SUM
         if session is not None:
-            return Pending(session, session.start(layout, source, output, average=_is_average(op)))
+            return InFlight(session, session.start(layout, source, output, average=_is_average(op)))
         with self._bypassing(group, layout, source):
             plain(output, source, group, op)
         return None
 
-    def _wait(self, pending: Pending | None) -> None:
+    def _wait(self, pending: InFlight | None) -> None:
         if pending is not None:
             with self._failing_together():
                 pending.session.wait(pending.transfer)
@@ -196,7 +201,7 @@ class ShardedState(Reporting, Steering, Released):
             sessions, self._active = self._active_sessions(), set()
             for ranks, session in sessions.items():
                 if ranks not in self._hops:
-                    session.wait(session.end_step())
+                    session.finish_step()
             for session in sessions.values():
                 session.settle()
         self._counters.add_step()
@@ -207,12 +212,12 @@ class ShardedState(Reporting, Steering, Released):
             if hop.names and self._sessions:
                 hop.commit([s for s in self._active_sessions().values() if s is not hop.session])
 
-    def _active_sessions(self) -> dict[Ranks, PlainSession]:
+    def _active_sessions(self) -> dict[Ranks, Session]:
         """In the same order on all ranks."""
         return {ranks: s for ranks, s in self._sessions.items() if ranks in self._active}
 
     def _connect(
-        self, wishes: Wishes, groups: Iterable[Any], check_model: Callable[[Options], None]
+        self, arguments: Arguments, groups: Iterable[Any], check_model: Callable[[Options], None]
     ) -> Options:
         refusal: ArgumentError | None = None
 
@@ -225,32 +230,30 @@ class ShardedState(Reporting, Steering, Released):
         distinct = {ranks_of(g): g for g in groups if g is not None and g.size() > 1}
         for group in distinct.values():
             try:
-                self._open(group, wishes, check)
+                self._open(group, arguments, check)
             except ArgumentError as error:  # the ranks of the other groups must hear of it too
                 refusal = refusal or error
         if refusal is not None:
             raise refusal
-        connected = [session for session in self._sessions.values() if isinstance(session, Session)]
-        if any(session.peers.nodes.count > 1 for session in connected):
-            # HSDP shards inside a node, where coding rarely pays.
-            for session in connected:
-                pays = session.options.link.is_slow or session.options.spec.is_auto
-                session.buckets.is_coded = session.peers.nodes.count > 1 or pays
+        # HSDP shards inside a node, where coding rarely pays.
+        inside = [session for session in self._sessions.values() if not session.spans_nodes]
+        for session in inside if len(inside) < len(self._sessions) else ():
+            session.code_only_if_slow()
         self._first = next(iter(self._sessions.values()), None)
         if self._first is not None:
             return self._first.options
-        options = options_of(wishes)
+        options = check_arguments(arguments)
         check(options)
         return options
 
-    def _open(self, group: Any, wishes: Wishes, check: Callable[[Options], None]) -> PlainSession:
+    def _open(self, group: Any, arguments: Arguments, check: Callable[[Options], None]) -> Session:
         session = self._sessions[ranks_of(group)] = open_session(
-            group, wishes, f", for {self._kind}", check, counters=self._counters, scatters=True
+            group, arguments, f", for {self._kind}", check, counters=self._counters, scatters=True
         )
-        session.consequence = "parameters and gradients of this step are not valid"
+        session.set_error_hint("parameters and gradients of this step are not valid")
         return session
 
-    def _session_for(self, group: Any, layout: Layout, data: Any) -> PlainSession | None:
+    def _session_for(self, group: Any, layout: Layout, data: Any) -> Session | None:
         """None: the user's own collective is to be used."""
         if self.error is not None:
             raise self.error

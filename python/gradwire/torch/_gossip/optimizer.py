@@ -11,12 +11,12 @@ import torch
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import user_group
+from gradwire.torch._config.options import Arguments
 from gradwire.torch._config.support import check_support
 from gradwire.torch._gossip.replica import Replica
 from gradwire.torch._loop.masters import Copies, assign, copies_of
 from gradwire.torch._loop.undo import UndoDetector
-from gradwire.torch._session.joining import Wishes, open_session
-from gradwire.torch._session.session import Session
+from gradwire.torch._session.joining import open_session
 from gradwire.torch._session.user_group import UserGroup
 from gradwire.torch._stats import Counters, Reporting, Stats
 
@@ -67,12 +67,12 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         self.optimizer = optimizer  #: the wrapped one
         self._spec, self._group = spec, user_group(group)
         self._counters = Counters()
-        wishes = Wishes("lossless", order="rank", timeout=timeout, connections=connections)
+        arguments = Arguments("lossless", order="rank", timeout=timeout, connections=connections)
         self._session = open_session(
-            group, wishes, ", for GossipOptimizer", check, counters=self._counters
+            group, arguments, ", for GossipOptimizer", check, counters=self._counters
         )
         self._session.group.device = self._parameters()[0].device
-        self._session.consequence = _CONSEQUENCE
+        self._session.set_error_hint(_CONSEQUENCE)
         self._agree("GossipOptimizer", [*self._replica.lines(), *_describe(self._parameters())])
         copies = copies_of(optimizer, self._replica.parameters)
         self._session.call("initial parameters", lambda p: _broadcast(p, self._parameters()))
@@ -98,7 +98,7 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             self._restart(replica, self._replica.gossip.rounds)
         copies = copies_of(self.optimizer, self._replica.parameters)
         self._undo.before_round()
-        if isinstance(session := self._session, Session):
+        if not (session := self._session).options.is_disabled:
             session.guarded(self._undo.check)
             self._replica.gossip_round(session, copies)
         else:

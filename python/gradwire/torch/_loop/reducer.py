@@ -30,7 +30,9 @@ from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start
 from gradwire.torch._loop.clipping import Clipping
 from gradwire.torch._loop.delay import delay_warning
 from gradwire.torch._loop.gradients import GradientWatch
+from gradwire.torch._loop.masters import values_of
 from gradwire.torch._loop.momentum import Momentum, held_by, momentum_of
+from gradwire.torch._loop.replicas import average_replicas
 from gradwire.torch._loop.scaling import LossScale, Scaler
 from gradwire.torch._lossy.means import LossyMeans, fingerprint
 
@@ -72,8 +74,7 @@ class LossyReducer:
         self._backed_up: set[str] = set()  # since their last optimizer step
         self._dropped: set[str] = set()  # by DDP in the last pass, as unused
         self._discards = False  # the loop has done so, and state is backed up from then on
-        #: In the last pass. DDP's buckets are NaN then; other front ends see to that themselves.
-        self.has_overflowed = False
+        self.has_overflowed = False  #: in the last pass
         #: Parameters whose state must not follow this rank's norms, as other ranks have copies.
         self.unclipped: set[str] = set()
 
@@ -335,11 +336,6 @@ class LossyReducer:
 
     # --- at its end -------------------------------------------------------------------------------
 
-    @property
-    def is_active(self) -> bool:
-        """False, until the pass ends, on a rank that has run out of data under ``join``."""
-        return bool(self._watch.used) or not self._is_ddp
-
     def numbers(self) -> list[int]:
         """What ranks combine by maximum, for ``take_numbers``."""
         now = self._pass
@@ -370,8 +366,18 @@ class LossyReducer:
             "steps itself, call state.set_loss_scale(1.0) first"
         )
 
-    def end_pass(self, *, has_failed: bool) -> None:
-        """Commit or roll back, and deliver the remaining buckets. Raises CollectiveError."""
+    def end_pass(self, *, has_failed: bool) -> int | None:
+        """Commit or roll back, and deliver the remaining buckets. Raises CollectiveError.
+
+        If the method has replicas averaged after this pass, it returns the bytes that this took.
+        """
+        is_active = bool(self._watch.used) or not self._is_ddp  # Under join, data may have run out.
+        self._commit_or_roll_back(has_failed=has_failed)
+        if not self.means.wants_resync:
+            return None
+        return average_replicas(self.names, self.means.peers, is_active=is_active)
+
+    def _commit_or_roll_back(self, *, has_failed: bool) -> None:
         now, self._pass = self._pass, _Pass()
         self.has_overflowed = now.overflows
         self.means.end_step(applied=not (has_failed or now.overflows))
@@ -390,7 +396,7 @@ class LossyReducer:
                 self._before_pass.restore(name)
         for layout, buffer, done in now.held:
             if now.overflows:
-                buffer.fill_(math.nan)
+                mark_overflow([buffer])
             elif unused:
                 self._leave_unchanged(unused, layout, buffer)
             done()
@@ -410,6 +416,13 @@ class LossyReducer:
                 part.copy_(self._watch.carried[name].values)
             elif name in unused:
                 part.zero_()
+
+
+def mark_overflow(gradients: Iterable[torch.Tensor | None]) -> None:
+    """Make gradients NaN, so that the loop skips the step although the overflow was elsewhere."""
+    for gradient in gradients:
+        if gradient is not None:
+            values_of(gradient).fill_(math.nan)
 
 
 def _is_finite(buffer: Any) -> bool:

@@ -82,6 +82,7 @@ class LossyMeans:
         warnings: set[str],
     ) -> None:
         """warnings: those that have been logged, also by other states of the session."""
+        self.peers = peers
         self._arguments = peers, names, shapes, scatters
         self._wanted = self._facts = Facts()
         self._has_warned = False

@@ -11,10 +11,11 @@ import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
 from gradwire.torch._comm.layout import BucketTensor, Layout, dtype_name
+from gradwire.torch._config.options import Arguments
 from gradwire.torch._pipeline.grid import Grid
 from gradwire.torch._pipeline.plan import Plan, local
 from gradwire.torch._pipeline.replicas import Replicas
-from gradwire.torch._session.joining import Wishes, join
+from gradwire.torch._session.joining import join
 from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters
 
@@ -31,13 +32,13 @@ class Gradients:
             tensors = {name: local(parameter) for name, parameter in plan.averaged.items()}
             self.replicas = Replicas(tensors, plan.replica_spec, replicate_group, connections)
         if plan.tied:
-            wishes = Wishes(
+            arguments = Arguments(
                 "lossless",
                 exchange="two_shot",
                 timeout=grid.peers.timeout.total_seconds(),
                 connections=connections,
             )
-            joined = join(grid.subgroup(plan.tied_ranks), wishes, ", for tied parameters")
+            joined = join(grid.subgroup(plan.tied_ranks), arguments, ", for tied parameters")
             self.embedding = Session(*joined, Counters(), is_private=True)
         self._broadcast_weights(replicate_group)
 

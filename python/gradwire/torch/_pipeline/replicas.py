@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 
 import torch
@@ -10,7 +9,8 @@ import torch.distributed as dist
 
 from gradwire.torch._comm.layout import BucketTensor, Layout, dtype_name
 from gradwire.torch._config.names import Names
-from gradwire.torch._session.joining import Wishes, open_session
+from gradwire.torch._config.options import Arguments
+from gradwire.torch._session.joining import open_session
 from gradwire.torch._session.transfer import Scale
 
 _BUCKET_BYTES = 25 * 2**20  # as in DDP
@@ -25,7 +25,7 @@ class Replicas:
         connections: int | None,
     ) -> None:
         """tensors: this rank's part of each parameter."""
-        self.session = open_session(group, Wishes(spec, connections=connections), recovers=True)
+        self.session = open_session(group, Arguments(spec, connections=connections), recovers=True)
         self._tensors = {_saved_name(name): tensor for name, tensor in tensors.items()}
         self.session.track(Names.from_mapping(self._tensors))
         self._buckets: list[list[str]] = []
@@ -46,10 +46,8 @@ class Replicas:
                 index, dtype_name(flat.dtype), tensors, names=tuple(map(_saved_name, names))
             )
             session.start(layout, flat, average=lambda _: Scale(session.world))
-        session.wait(session.end_step())
+        session.finish_step(flats)
         for names, flat in zip(self._buckets, flats, strict=True):
-            if session.lossy is not None and session.lossy.has_overflowed:
-                flat.fill_(math.nan)
             means = flat.split([gradients[name].numel() for name in names])
             for name, mean in zip(names, means, strict=True):
                 gradients[name].copy_(mean.view_as(gradients[name]))

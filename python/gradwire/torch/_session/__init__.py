@@ -1,1 +1,1 @@
-"""The exchange core under every front end; ``session.py`` is the place to start."""
+"""The communication core under every front end. Start with ``session.py``."""

@@ -10,7 +10,7 @@ import contextlib
 import logging
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -28,85 +28,47 @@ from gradwire.torch._comm.nodes import (
 )
 from gradwire.torch._comm.peers import CollectiveError, Peers, seconds_to_timeout
 from gradwire.torch._comm.rendezvous import NewGroup, decline, describe_interface, user_group
-from gradwire.torch._config.options import Options, is_disabled, make_options
-from gradwire.torch._config.rules import Parameters, unknown_parameters
-from gradwire.torch._session.blockwise import BlockwiseSession
-from gradwire.torch._session.device import DeviceSession
+from gradwire.torch._config.options import Arguments, Options, check_arguments, is_disabled
+from gradwire.torch._config.rules import Parameters
 from gradwire.torch._session.gloo_order import adds_like_gloo, reduces_like_gloo
-from gradwire.torch._session.plain import PlainSession
 from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters
 
 _logger = logging.getLogger("gradwire.torch")
 
 
-class Wishes(NamedTuple):
-    """What a user asks for, unchecked; ``hook`` says what each means."""
-
-    spec: object
-    order: object = None
-    exchange: object = "auto"
-    piece_elements: object = None
-    timeout: float | None = None
-    rules: object = None
-    parameters: Parameters = unknown_parameters  #: that the rules are for
-    gather: object = "whole"  #: FSDP2 only
-    threads: int | None = None
-    local_group: Any = None
-    nodes: object = None
-    connections: object = None
-
-
-def options_of(wishes: Wishes) -> Options:
-    """Check what a user asks for, on this rank alone. Raises ArgumentError."""
-    return make_options(
-        wishes.spec,
-        wishes.order,
-        wishes.exchange,
-        wishes.piece_elements,
-        wishes.rules,
-        wishes.parameters,
-        wishes.gather,
-        wishes.threads,
-        wishes.local_group,
-        wishes.connections,
-    )
-
-
 def open_session(
     group: dist.ProcessGroup | NewGroup | None,
-    wishes: Wishes,
+    arguments: Arguments,
     purpose: str = "",
     check: Callable[[Options], None] = lambda _: None,
     *,
     counters: Counters | None = None,
     recovers: bool = False,
     scatters: bool = False,
-) -> PlainSession:
-    """Return a ``Session``, or under GRADWIRE_DISABLE a plain one; see ``join`` and ``Session``."""
+) -> Session:
+    """Connect the ranks, unless GRADWIRE_DISABLE is set. See ``join`` and ``Session``."""
     if not is_disabled():
-        options, peers = join(group, wishes, purpose, check, scatters)
-        if options.spec.bits:
-            return BlockwiseSession(options, peers, counters)
-        if options.has_device_backend and options.has_free_order:
-            session = DeviceSession(options, peers, counters, recovers=recovers)
-            session.connect_node(_only_device(wishes.parameters))
-            return session
-        return Session(options, peers, counters, recovers=recovers)
+        options, peers = join(group, arguments, purpose, check, scatters)
+        uses_device = options.has_device_backend and options.has_free_order
+        session = Session(options, peers, counters, recovers=recovers, uses_device=uses_device)
+        if uses_device:
+            session.connect_node(_only_device(arguments.parameters))
+        return session
     decline(parent := user_group(group))
-    check(options := options_of(wishes))
+    check(options := check_arguments(arguments))
     if momentum := max(spec.momentum for spec in options.given):
         _logger.warning(
             "GRADWIRE_DISABLE: the momentum of %.3g that dgc applies is gone; if the optimizer has "
             "no momentum of its own, give it that",
             momentum,
         )
-    return PlainSession(options, parent, counters)
+    return Session(options, parent, counters)
 
 
 def join(
     group: Any,
-    wishes: Wishes,
+    arguments: Arguments,
     purpose: str = "",
     check: Callable[[Options], None] = lambda _: None,
     scatters: bool = False,
@@ -123,12 +85,12 @@ def join(
     refusal: ArgumentError | None = None
     limit = None
     try:
-        limit = seconds_to_timeout(wishes.timeout)
-        options = options_of(wishes)
+        limit = seconds_to_timeout(arguments.timeout)
+        options = check_arguments(arguments)
         check(options)
-        head = f"{options.facts()}{'' if wishes.order else ' by default'}{purpose}"
-        stated = stated_nodes(wishes.nodes, wishes.local_group)
-        members = stated_members(wishes.local_group)
+        head = f"{options.facts()}{'' if arguments.order else ' by default'}{purpose}"
+        stated = stated_nodes(arguments.nodes, arguments.local_group)
+        members = stated_members(arguments.local_group)
         layout = "detected nodes" if members is None else "the nodes of a process group"
         layout = layout if stated is None else f"nodes {list(stated)}"
         facts = [head, layout, *options.rules.lines()]
@@ -143,7 +105,7 @@ def join(
                 raise refusal
             peers.nodes = _find_nodes(peers, stated, members)
             allow_connections(peers, options.connections)
-            device = _device_of(peers.parent, wishes.parameters)
+            device = _device_of(peers.parent, arguments.parameters)
             spare = spare_threads(peers, device is not None)
             is_served = device is not None and _compat.has_device_backend(peers.parent, device)
             options = replace(
@@ -153,7 +115,7 @@ def join(
             )
             if options.spec.method:
                 options = replace(options, link=measure_link(peers, options.threads))
-            options = _settle_order(options, wishes.order is not None, peers, adds_as_known)
+            options = _settle_order(options, arguments.order is not None, peers, adds_as_known)
             on_error.pop_all()
     except CollectiveError as error:
         raise refusal or lost_peers("setting up the exchange", str(error), "") from None

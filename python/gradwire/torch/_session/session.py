@@ -1,129 +1,203 @@
-"""Compressed collectives over one group of ranks, several in flight at once.
-
-A transfer passes ``start`` on the caller's thread, then ``_run``, ``_exchange``, ``_send`` and
-``_deliver`` on the communication thread. A rank that fails publishes its cause and disconnects.
-Only if the session ``recovers`` and the rank can still follow its peers does it go on to the end
-of the step, which then fails on all ranks until ``reset``.
-"""
+"""``Session``: compressed collectives over one group of ranks, several in flight at once."""
 
 from __future__ import annotations
 
 import contextlib
-import time
-import weakref
-from collections.abc import Callable, Iterator, Sequence
+import logging
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import cached_property, partial
 from typing import Any
 
-import numpy as np
 import torch
+import torch.distributed as dist
 
 from gradwire import _core
-from gradwire.errors import GradwireError, TransportError
-from gradwire.torch._comm.engine import Engine
-from gradwire.torch._comm.failures import Failures, kind_of
-from gradwire.torch._comm.layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
-from gradwire.torch._comm.link import Window
-from gradwire.torch._comm.peers import CollectiveError, Peers
+from gradwire.errors import ArgumentError, GradwireError, TransportError
+from gradwire.torch._comm.layout import Layout, is_exchanged
+from gradwire.torch._comm.peers import Peers, collective_errors
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
-from gradwire.torch._loop.bucketing import Bucket
-from gradwire.torch._loop.reducer import LossyReducer
-from gradwire.torch._loop.replicas import average_replicas
-from gradwire.torch._lossy.means import CODED, LossyMeans, Shapes, fingerprint
-from gradwire.torch._session.buckets import Buckets
-from gradwire.torch._session.checkpoint import node_size
-from gradwire.torch._session.plain import Done, PlainSession, Result, size_of
-from gradwire.torch._session.staging import Staging
-from gradwire.torch._session.transfer import Average, Scale, Source, Transfer
+from gradwire.torch._config.spec import parse_spec
+from gradwire.torch._loop.reducer import LossyReducer, mark_overflow
+from gradwire.torch._lossy.means import CODED, LossyMeans, Shapes
+from gradwire.torch._session.agreements import Agreements
+from gradwire.torch._session.checkpoint import load_lossy, node_size, save_lossy
+from gradwire.torch._session.context import Context
+from gradwire.torch._session.routes.blockwise import BlockwiseRoute
+from gradwire.torch._session.routes.host import HostRoute
+from gradwire.torch._session.routes.node_shares import NodeSharesRoute
+from gradwire.torch._session.routes.user_group import UserGroupRoute
+from gradwire.torch._session.supervisor import Result, Supervisor
+from gradwire.torch._session.transfer import (
+    Average,
+    Operands,
+    Outcome,
+    Pending,
+    Source,
+    StepEnd,
+    Transfer,
+)
 from gradwire.torch._session.tuner import Tuner
-from gradwire.torch._session.watch import Watch
-from gradwire.torch._stats import Counters
+from gradwire.torch._session.user_group import UserGroup
+from gradwire.torch._stats import Counters, Stats
 
-_CONTROL = Window(2**16, 2**16)
-Job = Callable[[], None]
-
-
-def _can_receive(output: torch.Tensor, values: torch.Tensor) -> bool:
-    return (output.dtype, output.shape) == (values.dtype, values.shape)
+_logger = logging.getLogger("gradwire.torch")
+Done = Callable[[Pending], None]
 
 
-class Session(PlainSession):
-    """``PlainSession`` documents the calls that it overrides."""
+class _Connected:
+    """The parts of a session that need gradwire's own connections."""
+
+    def __init__(
+        self, context: Context, peers: Peers, *, recovers: bool, uses_device: bool
+    ) -> None:
+        self.peers = peers
+        self.supervisor = Supervisor(context, peers, recovers=recovers)
+        self.agreements = Agreements(context, self.supervisor)
+        self.host = HostRoute(context, self.supervisor, self.agreements)
+        self.shares: NodeSharesRoute | None = None
+        if uses_device and peers.nodes.is_even and not peers.nodes.is_flat:
+            self.shares = NodeSharesRoute(context, self.supervisor, self.host)
+
+
+class Session:
+    """All ranks make the same calls in the same order, and one thread at a time starts transfers.
+
+    ``start`` sends each transfer along one of the ``routes``. A step consists of any number of
+    transfers and ``end_step``, which commits error feedback only if all ranks have succeeded.
+    """
 
     def __init__(
         self,
         options: Options,
-        peers: Peers,
+        group: Peers | dist.ProcessGroup,
         counters: Counters | None = None,
         *,
         recovers: bool = False,
         is_private: bool = False,
+        uses_device: bool = False,
     ) -> None:
-        """is_private: uncompressed transfers stay off the user's group too."""
-        super().__init__(options, peers.parent, counters)
-        self.peers, self.buckets = peers, Buckets(options, peers)
-        self._recovers, self._is_private = recovers, is_private
-        self._failures = Failures(peers)
-        self._engine = Engine(peers, options.window(peers.nodes), options.threads)
-        self._staging, self._watch = Staging(self._engine.submit), Watch(self.check_open)
-        self._closers = [weakref.finalize(self, x.close) for x in (self._engine, self._watch)]
-        self._open: list[Transfer] = []
-        self._agreed: set[Layout] = set()
-        self._agreement: Transfer | None = None  # the latest
-        self._running: set[Layout] = set()
-        self._where = "before the first exchange"
-        self._is_settled = True
-        self._has_exchanged = self._has_lossy = False  # in this step
-        self._has_failed = False  # in a step that has ended
-        self._may_regroup = False  # the lossy state, between ranks and nodes
+        """Given only a process group, the session has its errors and time-outs, and no threads.
+
+        counters: shared with other sessions, in which case their owner counts the steps.
+        recovers: a damaged exchange fails its step only, after which ``reset`` continues.
+        is_private: uncompressed transfers stay off the user's process group too.
+        uses_device: the group is a device backend, which may sum inside the nodes.
+        """
+        peers = group if isinstance(group, Peers) else None
+        self._context = context = Context(options, peers.parent if peers else group, counters)
+        self.rank, self.world, self.counters = context.rank, context.world, context.counters
+        self.group = context.group
+        self._blockwise: BlockwiseRoute | None = None
+        self._connected: _Connected | None = None
+        if peers is not None and options.spec.bits:
+            self._blockwise = BlockwiseRoute(context, peers.nodes)
+            peers.close()  # The ranks needed them only to agree and to find their nodes.
+        elif peers is not None:
+            self._connected = _Connected(context, peers, recovers=recovers, uses_device=uses_device)
+        self._plain = UserGroupRoute(context, self._supervisor)
+        if peers and uses_device and peers.nodes.count == 1 and not (spec := options.spec).is_lossy:
+            if spec.method and not spec.is_auto:  # Inside a node, the device backend is faster.
+                spec = parse_spec(spec.text.partition("+")[0] if spec.cast else "none")
+            context.tuner = Tuner(replace(options, spec=spec), self.rank, 1)
+        self._is_private, self._is_closed = is_private, False
+        self._may_regroup = False  # Error feedback may be kept by rank or by node.
         self._warnings: set[str] = set()
 
-    # --- on the caller's thread -------------------------------------------------------------------
+    # --- setting up -------------------------------------------------------------------------------
+
+    @property
+    def options(self) -> Options:
+        return self._context.options
+
+    @property
+    def lossy(self) -> LossyReducer | None:
+        """The error-feedback state that ``track`` or ``use_lossy`` has set."""
+        return self._context.lossy
+
+    @property
+    def spans_nodes(self) -> bool:
+        return self._connected is not None and self._connected.peers.nodes.count > 1
+
+    def connect_node(self, device: torch.device | None) -> None:
+        """Make the node's device group before activations fill the device, if that is known."""
+        shares = self._connected and self._connected.shares
+
+        def connect(peers: Peers | UserGroup) -> None:
+            assert shares is not None
+            assert isinstance(peers, Peers)
+            if peers.all_true(device is not None) and device is not None:
+                with collective_errors():
+                    shares.node.connect(device)
+
+        if shares is not None and self.options.spec.method:
+            self.call("connecting the node", connect)
+
+    def code_only_if_slow(self) -> None:
+        """Send values uncoded unless the link is slow. Call it before the first transfer."""
+        if self._connected is not None and not self.options.spec.is_auto:
+            self._connected.host.buckets.is_coded = self.options.link.is_slow
+
+    def assume_no_copies(self) -> None:
+        """Promise that no rank outside the model's mesh holds the same parameters."""
+        if self._blockwise is not None:
+            self._blockwise.may_have_copies = False
+
+    def set_error_hint(self, text: str) -> None:
+        """Set the end of later error messages, which tells the user what an error has left."""
+        self._context.error_hint = text
+
+    def set_job_step(self, step: int | None) -> None:
+        """Set the step that errors name, instead of the one in the statistics."""
+        self._context.job_step = lambda: step
 
     def track(
         self, names: Names, shapes: Shapes | None = None, scatters: bool = False
     ) -> LossyReducer | None:
+        """Keep the error-feedback state of a lossy spec for these tensors, which layouts may name.
+
+        shapes: of what this rank exchanges of each, if that is not the whole tensor.
+        scatters: they go by reduce-scatter, for which the method must keep no state per element.
+        """
         if (lossy := self.new_lossy(names, shapes, scatters)) is not None:
-            self.lossy = lossy
-            self.tuner = Tuner(self.options, self.rank, self.world, lossy.means.state)
-            is_stated = self.options.is_hierarchical or not self.options.has_free_order
+            context, options = self._context, self.options
+            context.lossy = lossy
+            context.tuner = Tuner(options, self.rank, self.world, lossy.means.state)
+            is_stated = options.is_hierarchical or not options.has_free_order
             self._may_regroup = not (is_stated or shapes or lossy.means.state.spans_model)
+            if self._connected is not None and self._connected.shares is not None:
+                self._keep_by_node(True)
         return lossy
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        # Regrouping replaces members of these objects, which come back if the state is refused.
-        owners = [] if self.lossy is None else [self.lossy, self.lossy.means]
-        options, tuner, members = self.options, self.tuner, [vars(x).copy() for x in owners]
-        try:
-            if state.get("lossy") is not None:
-                self._group_by_node(node_size(state) is not None)
-            super().load_state_dict(state)
-        except BaseException:
-            self.options, self.tuner = options, tuner
-            for owner, own in zip(owners, members, strict=True):
-                vars(owner).update(own)
-            raise
-
-    def _group_by_node(self, wanted: bool) -> None:
-        """Keep the lossy state by node or by rank, unless the user has chosen."""
-        if self.lossy is not None and self._may_regroup and wanted != self.options.is_hierarchical:
-            self.options = replace(self.options, is_hierarchical=wanted, shares_residuals=wanted)
-            self.lossy.start_anew(self.options)
-            self.tuner = Tuner(self.options, self.rank, self.world, self.lossy.means.state)
 
     def new_lossy(
         self, names: Names, shapes: Shapes | None = None, scatters: bool = False
     ) -> LossyReducer | None:
-        """Make one of several states, which take turns as ``lossy`` from step to step."""
-        if not self.options.spec.is_lossy:
+        """Make one of several error-feedback states, which take turns through ``use_lossy``."""
+        if (own := self._connected) is None or not self.options.spec.is_lossy:
             return None
-        means = LossyMeans(self.options, self.peers, names, shapes, scatters, self._warnings)
-        return LossyReducer(means, names, self._engine.maximum)
+        means = LossyMeans(self.options, own.peers, names, shapes, scatters, self._warnings)
+        return LossyReducer(means, names, own.supervisor.engine.maximum)
+
+    def use_lossy(self, lossy: LossyReducer | None) -> None:
+        self._context.lossy = lossy
+
+    def _keep_by_node(self, by_node: bool) -> None:
+        """Keep error feedback by node or by rank, unless the user has chosen."""
+        context, lossy = self._context, self.lossy
+        if lossy is not None and self._may_regroup and by_node != self.options.is_hierarchical:
+            context.options = replace(
+                self.options, is_hierarchical=by_node, shares_residuals=by_node
+            )
+            lossy.start_anew(self.options)
+            context.tuner = Tuner(self.options, self.rank, self.world, lossy.means.state)
+
+    # --- a step -----------------------------------------------------------------------------------
 
     def codes(self, tensor: torch.Tensor) -> bool:
-        return bool(self.tuner.spec.method and is_exchanged(tensor) and tensor.numel())
+        """Tell whether ``start`` would now compress a tensor."""
+        has_method = self._connected is not None and self._context.tuner.spec.method is not None
+        return has_method and is_exchanged(tensor) and tensor.numel() > 0
 
     def start(
         self,
@@ -134,42 +208,44 @@ class Session(PlainSession):
         average: Average = False,
         done: Done | None = None,
     ) -> Transfer:
-        transfer = Transfer(self._place(layout), done)
-        if layout.names and (self.lossy is None or layout.dtype not in CODED):
-            if self.lossy is not None:
-                self.warn_of_uncoded(layout.dtype)
-            layout = layout._replace(names=())
-        with self._opening(transfer) as is_open:
-            if is_open and not (self.tuner.spec.method or self._is_private):
-                self._agree_now(layout)
-                self._start_plain(transfer, layout, source, output, average)
-            elif is_open:
-                self._start_exchange(transfer, layout, source, output, average)
+        """Begin the layout's operation, whose failure ``wait`` raises.
+
+        source: all ranks' shards, rank 0's first, except in an all-reduce. It is overwritten.
+        output: of a reduce-scatter; the other results are in ``source``.
+        done: called on any thread once the transfer has ended.
+        """
+        operands, own = Operands(source, output, average), self._connected
+        transfer = Transfer(self._context.place(layout), self._lossless_if_needed(layout), done)
+        if own is None:
+            self._start_unconnected(transfer, operands)
+            return transfer
+        with own.supervisor.opening(transfer) as is_open:
+            if not is_open:
+                return transfer
+            if not (self._context.tuner.spec.method or self._is_private):
+                own.agreements.require(transfer.layout)
+                self._plain.start(transfer, operands)
+            elif own.shares is not None and own.shares.takes(transfer.layout, operands):
+                own.shares.start(transfer, operands)
+            else:
+                own.host.start(transfer, operands)
         return transfer
 
-    def _start_exchange(
-        self,
-        transfer: Transfer,
-        layout: Layout,
-        source: Source,
-        output: torch.Tensor | None,
-        average: Average,
-    ) -> None:
-        self._has_exchanged = True
-        if layout.names and self.lossy is not None and not self._has_lossy:
-            self._has_lossy = True
-            self._submit(transfer, self._begin_lossy, self.lossy.scale.read_scaler())
-        if layout not in self._agreed:
-            self._agreed.add(layout)
-            self._agreement = self._queue(transfer.where, partial(self._agree, layout))
-        copied = None
-        if not callable(source):
-            output = source if output is None else output
-            if not source.is_cpu:
-                own = self._shard(layout, source) if layout.operation == ALL_GATHER else slice(None)
-                source, copied = self._staging.fetch(source, own)
-        job = partial(self._run, transfer, layout, source, output, average, copied is not None)
-        self._submit(transfer, job, copied)
+    def _lossless_if_needed(self, layout: Layout) -> Layout:
+        """Drop the names, which select the lossy method, where there is none for this dtype."""
+        if self._blockwise or not layout.names or (self.lossy and layout.dtype in CODED):
+            return layout
+        if self.lossy is not None:
+            self.warn_of_uncoded(layout.dtype)
+        return layout._replace(names=())
+
+    def _start_unconnected(self, transfer: Transfer, operands: Operands) -> None:
+        if self._blockwise is None:
+            self._plain.start(transfer, operands)
+            return
+        with self._blockwise.reporting(transfer):
+            self.settle()
+            (self._blockwise if transfer.layout.names else self._plain).start(transfer, operands)
 
     def gossip(
         self,
@@ -177,418 +253,204 @@ class Session(PlainSession):
         source: torch.Tensor,
         read: Callable[[torch.Tensor], torch.Tensor] = lambda values: values,
     ) -> None:
-        """Update flat float32 values by a round, which waits for neighbors only.
+        """Update flat float32 values by a round of gossip, which waits for neighbors only.
 
-        read: given them on the host, returns the values that take part in their place.
+        read: given the values on the host, returns those that take part in their place.
         """
-        transfer = Transfer(f"gossip round {gossip.rounds + 1}")
-
-        def run(host: torch.Tensor) -> None:
-            values, layout = read(host), Layout(0, "float32", ())
-            exchange = gossip.round(values.numpy(), self.options.link.bytes_per_s)
-            count = partial(self._count, exchange, values.nbytes, ["gossip"], ALL_REDUCE)
-            deliver = partial(self._deliver, transfer, layout, host, values, source, False)
-            self._send(transfer, exchange, count, torch.inference_mode()(deliver))
-
-        with self._opening(transfer) as is_open:
+        assert self._connected is not None
+        transfer = Transfer(f"gossip round {gossip.rounds + 1}", Layout(0, "float32", ()))
+        with self._connected.supervisor.opening(transfer) as is_open:
             if is_open:
-                host, copied = self._staging.fetch(source, slice(None))
-                self._submit(transfer, partial(run, host), copied)
+                self._connected.host.start_gossip(transfer, gossip, source, read)
         self.wait(transfer)
-
-    def end_step(self, done: Done | None = None) -> Transfer:
-        transfer = Transfer(self._place(), done)
-        has_exchanged = self._has_exchanged
-        self._has_exchanged = self._has_lossy = False
-        end = partial(self._end_step, transfer, has_exchanged)
-
-        def begin() -> None:
-            # A step that is measured ends when the device has run its collectives.
-            last = self.tuner.spans.last if self.tuner.is_measuring else None
-            if has_exchanged or self.tuner.decides or last is not None:
-                self._submit(transfer, end, last)
-            else:  # it takes no collective, and so no other thread
-                self._attempt(transfer, end)
-
-        with self._opening(transfer) as is_open:
-            if is_open:
-                self._once_idle(begin)
-        return transfer
-
-    def wait(self, transfer: Transfer) -> None:
-        self._where, transfer.awaited_since = transfer.where, time.monotonic()
-        self._watch.wake()
-        super().wait(transfer)
-        self._is_settled = transfer.is_joint
 
     @contextlib.contextmanager
     def bypass(self, layout: Layout, tensor: torch.Tensor) -> Iterator[None]:
-        if self.options.spec.is_auto and is_exchanged(tensor) and tensor.numel():
-            self._where = self._place(layout)
-            self.guarded(partial(self._agree_now, layout))
-            self._prepare(layout, tensor.detach().view(-1))
-        with super().bypass(layout, tensor), self.tuner.timing(tensor):
+        """Account for a collective that the front end makes itself, where ``codes`` is False."""
+        context, own = self._context, self._connected
+        if (
+            own is not None
+            and self.options.spec.is_auto
+            and is_exchanged(tensor)
+            and tensor.numel()
+        ):
+            own.supervisor.where = context.place(layout)
+            self.guarded(lambda: own.agreements.require(layout))
+            context.convert(layout, tensor.detach().view(-1))
+        self.counters.add_plain(tensor.nbytes, 0.0)
+        with context.tuner.timing(tensor):
             yield
 
-    def maximum(self, numbers: Sequence[int]) -> list[int]:
-        transfer = Transfer(self._where)
+    def end_step(self, done: Done | None = None) -> StepEnd:
+        """Begin to end the step, behind all of its transfers."""
+        end = StepEnd(self._context.place(), done)
 
-        def job() -> None:
-            transfer.numbers, transfer.is_joint = self._control.maximum(numbers), True
-            self._finish(transfer)
+        def count() -> None:
+            self._context.count_step()
+            end.outcome = Outcome.APPLIED
+            end.end()
 
-        with self._opening(transfer) as is_open:
+        if (own := self._connected) is None:
+            self._plain.once_idle(count)
+            return end
+        begin = own.host.end_step(end)
+        with own.supervisor.opening(end) as is_open:
             if is_open:
-                self._control.submit(partial(self._attempt, transfer, job))
-        self.wait(transfer)
-        return transfer.numbers
+                self._plain.once_idle(begin)
+        return end
 
-    @cached_property
-    def _control(self) -> Engine:
-        """Ranks must be able to agree while they have started different numbers of exchanges."""
-        engine = Engine(self.peers, _CONTROL, channel=1)
-        self._closers.append(weakref.finalize(self, engine.close))
-        return engine
+    def finish_step(self, gradients: Iterable[torch.Tensor | None] = ()) -> Outcome:
+        """End the step and wait. It raises on all ranks if one has failed.
 
-    def call(self, where: str, function: Callable[[Peers], Result]) -> Result:
-        self.settle()
-        self._where = where
-        result = self.guarded(lambda: function(self.peers))
-        self.peers.take_wait_s()
-        return result
+        gradients: become NaN after an overflow on any rank, so that every loop skips the step.
+        """
+        self.wait(end := self.end_step())
+        if end.outcome is Outcome.OVERFLOWED:
+            mark_overflow(gradients)
+        return end.outcome
 
-    def guarded(self, call: Callable[[], Result]) -> Result:
-        """``call`` without settling first."""
-        if self._agreement is not None:  # collectives on ``peers`` must not overtake it
-            self._agreement.awaited_since = time.monotonic()
-            self._watch.wake()
-            self._agreement.ended.wait()
-        if not self._is_over:
-            try:
-                return call()
-            except Exception as error:
-                self.abort(error)
-        raise self._final_error()
-
-    def settle(self) -> None:
-        if not self._is_settled:
-            self.maximum([0])
-        if self._is_over:
-            raise self._final_error()
+    def wait(self, work: Pending) -> None:
+        """Other ranks may still fail in a transfer, until ``settle`` or the end of the step."""
+        if (supervisor := self._supervisor) is not None:
+            supervisor.wait(work)
+        elif work.ended.wait() and work.error is not None:
+            raise work.error
+        if not isinstance(work, Transfer):
+            return
+        work.order_stream()
+        if supervisor is not None and (gather := work.gather) is not None:
+            work.gather = None
+            work.written_by(supervisor.guarded(gather))
+            work.order_stream()
 
     def forget(self, layout: Layout) -> None:
-        self._agreed.discard(layout)
-        self._staging.submit(partial(self._forget, layout))
+        """Free what is kept for a layout, on all ranks. Error feedback stays with its tensors."""
+        if (own := self._connected) is not None:
+            for each in {layout, layout._replace(is_split=own.shares is not None)}:
+                own.agreements.forget(each)
+                own.host.forget(each)
 
-    def reset(self) -> None:
-        if self.error is None:
-            return
-        if not self._has_failed or self._failures.is_final:
-            raise TransportError(f"the exchanges of this hook have ended for good: {self.error}")
-        self.buckets.reset()
-        if self.lossy is not None:
-            self.lossy.means.reset()
-        self._staging.join()
-        self._staging.release()
-        self._has_failed = False
-        self._failures.reset()
+    # --- small collectives ------------------------------------------------------------------------
 
-    def close(self) -> None:
-        self._failures.close("the exchange")
-        self._staging.close()
-        for close in self._closers:
-            close()
-        self.peers.close()
-        self.buckets = Buckets(self.options, self.peers)
-        if self.lossy is not None:
-            self.lossy.close()
-        self._fail_open()
+    def maximum(self, numbers: Sequence[int]) -> list[int]:
+        """Return the elementwise maximum over all ranks. It implies ``settle``."""
+        return (self._supervisor or self.group).maximum(numbers)
 
-    def _agree_now(self, layout: Layout) -> None:
-        if layout not in self._agreed:
-            self._agreed.add(layout)
-            if self.options.spec.method:
-                self.wait(self._queue(self._place(layout), partial(self._agree, layout)))
-            else:
-                self._agree(layout)
+    def settle(self) -> None:
+        """Raise unless all ranks have finished the transfers that this one has waited for."""
+        if self._supervisor is not None:
+            self._supervisor.settle()
+        elif self._is_closed:
+            raise TransportError("the exchange has been closed")
 
-    def _maximum_now(self, numbers: list[int]) -> list[int]:
-        return list(self.peers.all_gather(torch.tensor(numbers, device="cpu")).amax(0).tolist())
+    def call(self, where: str, function: Callable[[Peers | UserGroup], Result]) -> Result:
+        """Settle, and call a function with a group for small collectives.
 
-    def _queue(self, where: str, job: Job) -> Transfer:
-        with self._opening(transfer := Transfer(where)) as is_open:
-            if is_open:
-                self._submit(transfer, job)
-                self._submit(transfer, partial(self._finish, transfer))
-        return transfer
+        If it raises, the ranks that would wait for this one get an error that begins with
+        ``where``. So it also suits local work between collectives, such as an optimizer's step.
+        """
+        self.settle()
+        if (own := self._connected) is None:
+            return function(self.group)
+        own.supervisor.where = where
+        result = self.guarded(lambda: function(own.peers))
+        own.peers.take_wait_s()
+        return result
 
-    def _submit(self, transfer: Transfer, job: Job, copied: torch.Event | None = None) -> None:
-        self._staging.submit(partial(self._attempt, transfer, job), copied)
+    def guarded(self, function: Callable[[], Result]) -> Result:
+        """Like ``call``, but without waiting for other ranks first."""
+        if (own := self._connected) is None:
+            return function()
+        own.agreements.await_queued()
+        return own.supervisor.guarded(function)
 
-    # --- on the communication thread --------------------------------------------------------------
+    # --- failures and the end ---------------------------------------------------------------------
 
-    def _begin_lossy(self) -> None:
-        assert self.lossy is not None
-        if (error := self.lossy.begin_pass()) is not None:
-            self._failures.note(error)
-
-    def _agree(self, layout: Layout) -> None:
-        """Collectives of unequal lengths would end in an abort of Gloo's, or hang."""
-        self._engine.drain()
-        plan = [] if self.lossy is None else self.lossy.means.lines(layout)
-        subject = f"{self._place(layout)}: the ranks' models differ"
-        subject += "" if layout.is_last is None else ", or how DDP cuts them into buckets"
-        lines = [*layout.lines(), *self.tuner.lines(), *plan]
-        if self.options.spec.method:  # a rank that has gone on to an exchange notices this one
-            high, low = self._engine.maximum(fingerprint("\n".join(lines)))
-            if high == -low:
-                return
-        self.peers.agree(lines, subject)
-        self.peers.take_wait_s()
-
-    def _forget(self, layout: Layout) -> None:
-        with contextlib.suppress(Exception):  # which has failed the exchanges already
-            self._engine.drain()
-        self.buckets.forget(layout)
-
-    def _run(
-        self,
-        transfer: Transfer,
-        layout: Layout,
-        source: Source,
-        output: torch.Tensor,
-        average: Average,
-        is_staged: bool,
-    ) -> None:
-        self.peers.last_progress = time.monotonic()
-        transfer.began = self.peers.last_progress if is_staged else transfer.began
-        scale = average(self._engine.maximum) if callable(average) else None
-        host = source() if callable(source) else source
-        host = host.detach() if host.requires_grad else host  # a sparse one must stay itself
-        buffer = self._prepare(layout, host)
-        if layout.names and scale is None:  # lossy exchanges give means
-            scale = Scale(self.world if average else 1)
-        deliver = partial(
-            self._deliver, transfer, layout, host, buffer, output, scale or bool(average)
-        )
-        deliver = torch.inference_mode()(deliver)  # which may write to tensors of either mode
-        exchange = partial(self._exchange, transfer, scale, host.element_size())
-        if layout.names and self.lossy is not None:
-            self.lossy.reduce(Bucket(layout, buffer, deliver), exchange)
-        elif self.tuner.spec.method and is_exchanged(buffer):
-            exchange(layout, buffer, deliver)
-        else:
-            self._engine.drain()
-            if scale is not None:
-                self._scale(scale, buffer)
-            if size := size_of(buffer):
-                self.peers.all_reduce(buffer)
-            self.counters.add_plain(size, self.peers.take_wait_s())
-            deliver()
-
-    def _prepare(self, layout: Layout, tensor: torch.Tensor) -> torch.Tensor:
-        buffer = super()._prepare(layout, tensor)
-        if self.tuner.wants_gradients and is_exchanged(buffer):
-            self.tuner.offer(layout, buffer, self.buckets.route(layout))
-        return buffer
-
-    def _exchange(
-        self,
-        transfer: Transfer,
-        scale: Scale | None,
-        element_size: int,
-        layout: Layout,
-        buffer: torch.Tensor,
-        done: Job,
-    ) -> None:
-        """element_size: of the uncompressed values."""
-        if layout in self._running:  # a bucket carries one exchange at a time
-            self._engine.drain()
-        scales, factor = scale is not None, 1.0
-        if scale is not None and self.options.order != "gloo":
-            factor = self.world / scale.divisor
-            if self.options.is_hierarchical and buffer.dtype == torch.float16 and not layout.names:
-                scales = False  # a node's sum could overflow where the mean does not
-                buffer.mul_(1.0 / self.world)
-        elif scale is not None and (scale.apply or scale.divisor != self.world):
-            scales = False
-            self._scale(scale, buffer)
-        exchange = self._new_exchange(layout, buffer.view(torch.uint8).numpy(), scales)
-        if self.error is not None:
-            exchange.cancel(kind_of(self.error), str(self.error))
-
-        def finish() -> None:
-            self._running.discard(layout)
-            if factor != 1.0:
-                buffer.mul_(factor)
-            done()
-
-        self._running.add(layout)
-        size, labels = buffer.numel() * element_size, self.options.labels()
-        count = partial(self._count, exchange, size, labels, layout.operation)
-        self._send(transfer, exchange, count, finish)
-
-    def _new_exchange(self, layout: Layout, data: np.ndarray, scales: bool) -> _core.Exchange:
-        if layout.names and self.lossy is not None:
-            return self.lossy.means.exchange(layout, data, self.step % 2**32)
-        return self.buckets.exchange(layout, data, self.step % 2**32, self.tuner, scales)
-
-    def _send(self, transfer: Transfer, exchange: _core.Exchange, count: Job, then: Job) -> None:
-        def exchanged(broken: Exception | None) -> None:
-            if isinstance(broken, GradwireError):
-                broken = type(broken)(f"{transfer.where}: {broken}")
-            if broken is not None:
-                return self._die(broken, transfer.where)
-            count()
-            nodes = self.peers.nodes
-            ranks = [own[nodes.position] for own in nodes.members] if transfer.is_split else None
-            self._failures.check(exchange, transfer.where, ranks)
-            if self.error is not None and not self._recovers:
-                self._failures.await_cause(transfer.where)
-                raise self.error
-            return then()
-
-        self._engine.start(exchange, exchanged)
-
-    def _count(self, exchange: _core.Exchange, size: int, labels: list[str], kind: str) -> None:
-        ring_bytes = self.peers.nodes.ring_bytes(size, 2 if kind == ALL_REDUCE else 1)
-        waited_s = self._engine.take_wait_s()
-        self.counters.add_exchange(exchange.stats(), ring_bytes, waited_s, labels, kind)
-
-    def _deliver(
-        self,
-        transfer: Transfer,
-        layout: Layout,
-        host: torch.Tensor,
-        buffer: torch.Tensor,
-        output: torch.Tensor,
-        average: Scale | bool,
-    ) -> None:
-        if buffer is not host:
-            host.copy_(buffer)
-        part = self._shard(layout, host) if layout.operation == REDUCE_SCATTER else slice(None)
-        # The division also moves a reduce-scatter's shard into its output, where it can.
-        scatters = output.is_cpu and layout.operation == REDUCE_SCATTER
-        is_fused = average is True and scatters and _can_receive(output, host[part])
-        mean = output.detach() if is_fused else host[part] if average is True else None
-        if average is True and self.options.order == "gloo":  # as Gloo's AVG
-            torch.div(host[part], self.world, out=mean)
-        elif average is True:  # as ``reference_mean``
-            torch.mul(host[part], 1.0 / self.world, out=mean)
-        if not output.is_cpu:
-            if (stream := self._staging.give_back(host, part, output)) is not None:
-                transfer.written_by(stream)
-        elif scatters and not is_fused:
-            output.copy_(host[part])
-        self._note_time(transfer)
-        self._finish(transfer)
-
-    def _shard(self, layout: Layout, tensor: torch.Tensor) -> slice:
-        length = len(tensor) // self.world
-        return slice(self.rank * length, (self.rank + 1) * length)
-
-    def _end_step(self, transfer: Transfer, has_exchanged: bool) -> None:
-        for came, seconds in self.tuner.spans.take():
-            self.tuner.note_bucket(came, seconds)
-        lossy, numbers, verdict = self.lossy, self.tuner.numbers(), 0
-        if lossy is not None:
-            lossy.flush()
-        if has_exchanged or numbers:
-            self._engine.drain()
-            facts = [] if lossy is None else lossy.numbers()
-            verdict, *joined = self._engine.maximum([self._failures.status(), *facts, *numbers])
-            self._failures.take_status(verdict, transfer.where)
-            if lossy is not None and self.error is None:
-                self._failures.error = lossy.take_numbers(joined[: len(facts)])
-            numbers, transfer.is_joint = joined[len(facts) :], True
-        has_failed = bool(verdict) or self.error is not None
-        if lossy is not None:
-            is_active = lossy.is_active
-            lossy.end_pass(has_failed=has_failed)
-            if lossy.means.wants_resync:
-                size = average_replicas(lossy.names, self.peers, is_active=is_active)
-                self.counters.add_plain(size, self.peers.take_wait_s())
-        if self.tuner.end_step(numbers, has_failed):
-            self.buckets.keep_plan(self.tuner.plan_id)
-        self._has_failed = has_failed
-        self._count_step(transfer)
-        if has_failed:
-            self._fail_open()
-
-    # --- failures, on any thread ------------------------------------------------------------------
+    @property
+    def _supervisor(self) -> Supervisor | None:
+        return None if self._connected is None else self._connected.supervisor
 
     @property
     def error(self) -> GradwireError | None:
-        return self._failures.error
-
-    @property
-    def _is_over(self) -> bool:
-        return self._has_failed or self._failures.is_final
-
-    def abort(self, error: BaseException) -> None:
-        self._die(error, self._where)
-
-    @contextlib.contextmanager
-    def _opening(self, transfer: Transfer) -> Iterator[bool]:
-        """Tell whether a transfer may begin; what the block raises becomes its error."""
-        with self._lock:
-            if is_open := not self._is_over:
-                self._open.append(transfer)
-        if not is_open:
-            transfer.end(self._final_error())
-        elif transfer.awaited_since is not None:
-            self._watch.wake()
-        try:
-            yield is_open
-        except Exception as error:
-            self._die(error, transfer.where)
-
-    def _attempt(self, transfer: Transfer, job: Job) -> None:
-        try:
-            if not self._failures.is_final:
-                job()
-        except BaseException as error:  # nothing may end the thread with transfers open
-            self._die(error, transfer.where)
-
-    def _arrived(self, transfer: Transfer, size: int) -> None:
-        self.peers.last_progress = time.monotonic()
-        super()._arrived(transfer, size)
-
-    def _finish(self, transfer: Transfer) -> None:
-        """After a failure transfers stay open to the end of the step, which tells its cause."""
-        if self.error is None:
-            with self._lock:
-                if transfer in self._open:
-                    self._open.remove(transfer)
-            transfer.end()
-
-    def _fail(self, transfer: Transfer, error: Exception) -> None:
-        self._engine.submit(partial(self._die, error, transfer.where))  # off the backend's thread
-
-    def _die(self, error: BaseException, where: str) -> None:
-        self._failures.abort(error, where)
-        self._fail_open()
-
-    def _final_error(self) -> GradwireError:
-        advice = "" if self.lossy is None else self.lossy.advice(self.error)
-        return self._failures.exception(f"{self.consequence}{advice}")
-
-    def _fail_open(self) -> None:
-        with self._lock:
-            transfers, self._open = self._open, []
-            error = self._final_error()  # now: whoever gets it may call reset() at once
-        for transfer in reversed(transfers):  # the step has ended before its first error is seen
-            transfer.end(error)
+        """The failure because of which further transfers fail."""
+        return None if self._supervisor is None else self._supervisor.error
 
     def check_open(self) -> bool:
-        with self._lock:
-            awaited = [(t.awaited_since, t.where) for t in self._open if t.awaited_since]
-        if awaited and self._failures.is_final:
-            self._fail_open()
-        elif awaited:
-            since, where = min(awaited)
-            try:
-                self._failures.check_progress(since)
-            except CollectiveError as error:
-                self._die(error, where)
-        return bool(awaited)
+        """Fail the transfers that are overdue, and tell whether any is still being waited for."""
+        return self._plain.is_busy if self._supervisor is None else self._supervisor.check_open()
+
+    def abort(self, error: BaseException) -> None:
+        """Publish a failure from elsewhere and disconnect, so that no peer waits for this rank."""
+        if self._supervisor is not None:
+            self._supervisor.abort(error)
+
+    def reset(self) -> None:
+        """Go on after a step that has failed on all ranks. Raises TransportError if it cannot."""
+        if (own := self._connected) is None or self.error is None:
+            return
+        own.supervisor.check_recoverable()
+        own.host.buckets.reset()
+        if self.lossy is not None:
+            self.lossy.means.reset()
+        own.supervisor.reset()
+
+    def close(self) -> None:
+        """Release threads, buffers and connections. Statistics and state remain."""
+        self._is_closed = True
+        if (own := self._connected) is None:
+            return
+        if own.shares is not None:
+            # NCCL's orderly shutdown waits for the node, but a rank that has raised may be alone.
+            is_raising = sys.exc_info()[0] is not None
+            own.shares.node.close(has_failed=own.supervisor.has_open_work or is_raising)
+        own.supervisor.close()
+        own.host.close()
+        if self.lossy is not None:
+            self.lossy.close()
+
+    # --- statistics and checkpoints ---------------------------------------------------------------
+
+    def stats(self) -> Stats:
+        """Return the totals of this rank so far."""
+        return self._context.tuner.describe(self.counters.read())
+
+    def specs_of(self, layout: Layout) -> list[str]:
+        """Return the lossless spec that each tensor of a layout now gets."""
+        return self._context.tuner.specs_of(layout)
+
+    def save_choice(self) -> dict[str, str]:
+        """Return what "auto" has chosen."""
+        return self._context.tuner.save()
+
+    def resume_choice(self, state: dict[str, Any]) -> None:
+        self._context.tuner.resume(state)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return statistics, the choice of "auto" and this rank's error feedback, all locally."""
+        stats = self.counters.state_dict()
+        head = {"version": 1, "spec": self.options.spec.text, "order": self.options.order}
+        return head | self.save_choice() | {"stats": stats} | save_lossy(self.lossy, stats)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state, or raise ArgumentError and change nothing."""
+        if state.get("version") != 1:
+            raise ArgumentError(f"state has version {state.get('version')!r}, known is 1")
+        # Regrouping replaces members of these objects, which come back if the state is refused.
+        owners = [self._context, *([] if self.lossy is None else [self.lossy, self.lossy.means])]
+        members = [vars(owner).copy() for owner in owners]
+        try:
+            if state.get("lossy") is not None:
+                self._keep_by_node(node_size(state) is not None)
+            self.counters.load_state_dict(load_lossy(self.lossy, self.options, state))
+            self.resume_choice(state)
+        except BaseException:
+            for owner, own in zip(owners, members, strict=True):
+                vars(owner).update(own)
+            raise
+
+    def warn_of_uncoded(self, dtypes: str) -> None:
+        """Say once that the lossy spec does not apply to gradients of some dtypes."""
+        text = f"does not apply to {dtypes} gradients; they are sent without loss"
+        if self.rank == 0 and text not in self._warnings:
+            _logger.warning("%s %s", self.options.spec.text, text)
+        self._warnings.add(text)

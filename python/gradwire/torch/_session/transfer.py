@@ -1,15 +1,18 @@
-"""What a session hands back for work that it has begun."""
+"""One collective operation of a session, from its start to its result."""
 
 from __future__ import annotations
 
+import enum
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
 import torch
 
-from gradwire.torch._session.staging import on_stream
+from gradwire.torch._comm.layout import Layout
+from gradwire.torch._session.routes.staging import on_stream
 
 #: Returns the elementwise maximum over all ranks.
 Maximum = Callable[[list[int]], list[int]]
@@ -19,8 +22,16 @@ class Scale(NamedTuple):
     """Makes a mean as DDP does, by scaling each rank's values before they are summed."""
 
     divisor: int
-    #: Scales in place. None: all ranks multiply by 1 / world, which exchanges do as they decode.
-    apply: Callable[[torch.Tensor], object] | None = None
+    #: Scales in place. If None, all ranks multiply by 1 / world, which exchanges do as they decode.
+    function: Callable[[torch.Tensor], object] | None = None
+
+    def apply(self, values: torch.Tensor) -> None:
+        if self.function is not None:
+            self.function(values)
+        elif values.layout != torch.strided:
+            values.div_(self.divisor)
+        elif values.is_floating_point() or values.is_complex():
+            values.mul_(1.0 / self.divisor)
 
 
 #: False sums, and True divides the sum. A function runs in the order of the session's collectives.
@@ -29,22 +40,37 @@ Average = bool | Callable[[Maximum], Scale]
 Source: TypeAlias = torch.Tensor | Callable[[], torch.Tensor]
 
 
-class Transfer:
-    """It ends once, on any thread; ``Session.wait`` raises its error."""
+class Stage(enum.Enum):
+    """The states of a transfer, in their order. A route skips those that it does not need."""
 
-    def __init__(self, where: str, done: Callable[[Transfer], None] | None = None) -> None:
-        self.where = where  #: said in front of an error
+    STARTED = "starting"
+    STAGING = "copying from the device"
+    QUEUED = "waiting for earlier work"
+    EXCHANGING = "exchanging"
+    #: The result is in place, but an error elsewhere in the step may still invalidate it.
+    DELIVERED = "waiting for the end of the step"
+
+
+class Outcome(enum.Enum):
+    """How a step has ended, which is the same on all ranks."""
+
+    APPLIED = enum.auto()  #: The gradients are valid, and error feedback has been committed.
+    OVERFLOWED = enum.auto()  #: A gradient was not finite, and error feedback is rolled back.
+    FAILED = enum.auto()  #: A rank has an error, which ``Session.wait`` raises.
+
+
+class Pending:
+    """Work that a session has begun. It ends once, on any thread; ``Session.wait`` waits for it."""
+
+    def __init__(self, where: str, done: Callable[[Pending], None] | None = None) -> None:
+        self.where = where  #: names the step and the bucket in error messages
+        self.stage = Stage.STARTED
         self.began = time.monotonic()
-        #: Time-outs count from here; a transfer that nobody waits for has none.
+        #: The time-out counts from here. Work that nobody waits for has none.
         self.awaited_since = None if done is None else self.began
         self.error: Exception | None = None
-        self.numbers: list[int] = []  #: the result of ``maximum``
-        self.is_joint = False  #: it ends only if all ranks have come this far
-        self.has_span = False  #: it is timed on the device
-        self.is_split = False  #: the result is complete only after ``Session.wait``
-        self.rest: Callable[[], None] | None = None  #: what ``wait`` has to do for that
+        self.is_barrier = False  #: it ends only once all ranks have come this far
         self.ended = threading.Event()
-        self._written: tuple[torch.Stream, torch.Event] | None = None
         self._done, self._once = done, threading.Lock()
 
     def end(self, error: Exception | None = None) -> None:
@@ -54,17 +80,44 @@ class Transfer:
             if done is not None:
                 done(self)
 
+
+class StepEnd(Pending):
+    outcome = Outcome.FAILED  #: until the step has ended otherwise
+
+
+@dataclass
+class Operands:
+    """What a transfer reads and writes. Only its route holds them, so that they are freed early."""
+
+    source: Source  #: all ranks' shards, except in an all-reduce
+    output: torch.Tensor | None  #: of a reduce-scatter; other results replace the source
+    average: Average
+
+
+class Transfer(Pending):
+    """An all-reduce, reduce-scatter or all-gather of one flat buffer."""
+
+    def __init__(
+        self, where: str, layout: Layout, done: Callable[[Pending], None] | None = None
+    ) -> None:
+        super().__init__(where, done)
+        self.layout = layout
+        self.is_timed_on_device = False
+        #: Gathers the node's shares of the result. ``Session.wait`` calls it on its own thread.
+        self.gather: Callable[[], torch.Stream] | None = None
+        self._written: tuple[torch.Stream, torch.Event] | None = None
+
     def written_by(self, stream: torch.Stream) -> None:
-        """The result is on a device once what has been queued on this stream has run."""
+        """Note that the result is on the device once this stream has run what is queued on it."""
         self._written = stream, stream.record_event()
 
     def order_stream(self) -> None:
-        """Let the current stream wait for the result; the host does not."""
+        """Let the current stream wait for the result, without blocking the host."""
         if self._written is not None:
             stream, event = self._written
             torch.accelerator.current_stream(stream.device).wait_event(event)
 
     def complete(self, future: torch.futures.Future[torch.Tensor], result: torch.Tensor) -> None:
-        """Whoever waits for a future waits for the stream that was current at its completion."""
-        with on_stream(self._written and self._written[0]):
+        """Complete a future on the stream that wrote the result, for which its users then wait."""
+        with on_stream(self._written[0] if self._written else None):
             future.set_result(result)

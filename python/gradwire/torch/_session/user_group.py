@@ -37,6 +37,11 @@ class UserGroup:
         dist.all_reduce(own := self.moved(tensor), op, self.parent)
         tensor.copy_(own)
 
+    def maximum(self, numbers: Sequence[int]) -> list[int]:
+        values = torch.tensor(numbers, dtype=torch.int64, device="cpu")
+        self.all_reduce(values, dist.ReduceOp.MAX)
+        return list(values.tolist())
+
     def compare(self, lines: Sequence[str]) -> Difference | None:
         return first_difference(self.all_gather, lines, dist.get_process_group_ranks(self.parent))
 

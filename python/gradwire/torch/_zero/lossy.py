@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -13,14 +12,14 @@ from gradwire.torch._comm.layout import BucketTensor, Layout, dtype_name
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.spec import describe_spec
 from gradwire.torch._session.checkpoint import merge_states
-from gradwire.torch._session.plain import PlainSession
+from gradwire.torch._session.session import Session
 from gradwire.torch._zero.owned import Bucket, Owned
 
 
 class LossyGradients:
     """Stateless quantizers scatter. Error feedback needs whole tensors, and so an all-reduce."""
 
-    def __init__(self, session: PlainSession, owned: Sequence[Owned]) -> None:
+    def __init__(self, session: Session, owned: Sequence[Owned]) -> None:
         self._session, self._owned = session, owned
         self._scatters = describe_spec(session.options.spec.text).state == "none"
         shapes = {o.name: o.cut.slot if self._scatters else o.cut.whole for o in owned}
@@ -38,10 +37,7 @@ class LossyGradients:
         start = self._scatter if self._scatters else self._all_reduce
         for finish in [start(bucket, used) for bucket in buckets if bucket.is_in(used)]:
             finish()
-        self._session.wait(self._session.end_step())
-        for one in self._owned if self.lossy.has_overflowed else ():
-            if one.run.grad is not None:
-                one.run.grad.fill_(math.nan)
+        self._session.finish_step(one.run.grad for one in self._owned)
 
     def save(self) -> dict[str, Any]:
         state = self._session.state_dict()

@@ -17,9 +17,9 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._comm.nodes import stated_members
+from gradwire.torch._config.options import Arguments
 from gradwire.torch._loop.discovery import stepping_scaler
 from gradwire.torch._loop.scaling import Scaler, check_scaler
-from gradwire.torch._session.joining import Wishes
 from gradwire.torch._stats import Counters, Reporting, Stats
 from gradwire.torch._zero.optimizer_state import State, is_run, whole_state
 from gradwire.torch._zero.reducer import Reducer
@@ -76,7 +76,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         self.gradient_norm: float | None = None  #: of the last mean gradient, before clipping
         if isinstance(local_group, dist.ProcessGroup):  # which a copy could not hold
             local_group = stated_members(local_group)
-        self._wishes = Wishes(
+        self._wishes = Arguments(
             spec,
             order="rank",
             timeout=timeout,

@@ -26,7 +26,7 @@ from gradwire.torch._comm.layout import (
     memory_order,
     memory_shape,
 )
-from gradwire.torch._session.plain import PlainSession
+from gradwire.torch._session.session import Session
 from gradwire.torch._session.transfer import Source
 
 NARROW = {torch.bfloat16, torch.float16}  #: whose owner steps a float32 master
@@ -148,7 +148,7 @@ class Bucket:
     number: of the bucket, among those of the session.
     """
 
-    def __init__(self, number: int, owned: Sequence[Owned], session: PlainSession) -> None:
+    def __init__(self, number: int, owned: Sequence[Owned], session: Session) -> None:
         self.number = number
         self.owned = owned
         self._session = session

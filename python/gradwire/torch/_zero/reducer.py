@@ -15,10 +15,10 @@ import torch
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._config.options import Options
+from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.support import check_support
 from gradwire.torch._lossy.means import fingerprint
-from gradwire.torch._session.joining import Wishes, open_session
+from gradwire.torch._session.joining import open_session
 from gradwire.torch._stats import Counters
 from gradwire.torch._zero.lossy import LossyGradients
 from gradwire.torch._zero.overlap import Overlap
@@ -42,7 +42,7 @@ class Reducer:
     """Gives owned runs their mean gradients, and sends the updated runs to all ranks."""
 
     def __init__(
-        self, group: Any, wishes: Wishes, prepare: Callable[[], list[Any]], counters: Counters
+        self, group: Any, arguments: Arguments, prepare: Callable[[], list[Any]], counters: Counters
     ) -> None:
         """prepare: returns the parameters; its ArgumentError is raised on every rank."""
         parameters: list[Any] = []
@@ -52,8 +52,9 @@ class Reducer:
             parameters.extend(prepare())
 
         purpose = ", for ShardedOptimizer"
-        self._session = session = open_session(group, wishes, purpose, check, counters=counters)
-        session.group.device, session.consequence = parameters[0].device, _UNCHANGED
+        self._session = session = open_session(group, arguments, purpose, check, counters=counters)
+        session.group.device = parameters[0].device
+        session.set_error_hint(_UNCHANGED)
         self._is_plain = session.options.spec.method is None
         self.level = session.stats().level
         self._owned: list[Owned] = []
@@ -68,7 +69,7 @@ class Reducer:
 
     def name_step(self, step: int) -> None:
         """Say which step errors name from now on."""
-        self._session.job_step = lambda: step
+        self._session.set_job_step(step)
 
     def add(self, owned: Sequence[Owned], optimizer: torch.optim.Optimizer) -> None:
         """optimizer: the one that steps the runs."""
@@ -205,27 +206,27 @@ class Reducer:
         """Step the runs once every rank has its gradients, and gather the new parameters."""
         session = self._session
         session.settle()
-        session.consequence = _LOST
+        session.set_error_hint(_LOST)
         session.call(name, lambda _: step())
         self.discard()
         if self._is_plain:  # the user's group would wait for a rank that has failed
             session.maximum([0])
         session.call("step()", lambda _: self._gather_parameters())
         session.settle()
-        session.consequence = _UNCHANGED
+        session.set_error_hint(_UNCHANGED)
 
     def agree_to_save(self, lines: list[str]) -> None:
         """Agree on gathering the state; a rank that is alone in it is told why it waits."""
         advice = threading.Timer(_ADVICE_AFTER_S, _logger.warning, ["waiting: %s", _SAVING_ADVICE])
         self._session.settle()
-        self._session.consequence = _SAVING_ADVICE
+        self._session.set_error_hint(_SAVING_ADVICE)
         advice.start()
         try:
             self.agree([_SAVING, *lines])
         finally:
             advice.cancel()
             advice.join()
-            self._session.consequence = _UNCHANGED
+            self._session.set_error_hint(_UNCHANGED)
 
     def gather_runs(self, index: int, run: Any) -> Any:
         """Return all ranks' runs of one state tensor of a parameter, padded, on the CPU."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Mapping
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -22,16 +23,22 @@ from gradwire.torch._comm.peers import Peers
 Share = tuple[torch.Tensor, Callable[[], None] | None]
 
 
-class Shares:
-    def __init__(self, peers: Peers, device: torch.device) -> None:
+class NodeGroup:
+    def __init__(self, peers: Peers) -> None:
         nodes = peers.nodes
         self._rank, self._nodes, self._size = peers.rank, nodes, len(nodes.local)
         self._order = [rank for ranks in zip(*nodes.members, strict=True) for rank in ranks]
+        self._peers, self._timeout = peers, peers.timeout
+        # PyTorch's types of a process group and a backend lack the methods that are used here.
+        self._group: Any = None
+        self._backend: Any = None
+
+    def connect(self, device: torch.device) -> None:
+        peers, nodes, self._timeout = self._peers, self._nodes, self._peers.timeout
         store = dist.PrefixStore(f"node/{nodes.index}", peers.store)
         self._group, self._backend = _compat.group_like(
             peers.parent, device, store, nodes.position, self._size, peers.timeout
         )
-        self._peers, self._timeout = peers, peers.timeout
         # NCCL allocates its buffers in the first collective, and outside PyTorch's allocator.
         share = self._scatter(torch.zeros(self._size, device=device))
         self._group._allgather_base(share.new_empty(self._size), share).wait()
@@ -39,7 +46,12 @@ class Shares:
     def take(
         self, layout: Layout, source: torch.Tensor, coders: Mapping[str, int], divisor: int
     ) -> Share:
-        """coders: of a lossy method. divisor: of the values, before they are summed."""
+        """Sum over the node, after dividing by ``divisor``, and return this rank's share.
+
+        coders: for a lossy method, the position in the node of the rank that codes each parameter.
+        """
+        if self._backend is None:
+            self.connect(source.device)
         if self._timeout != (timeout := self._peers.timeout):
             _compat.set_backend_timeout(self._backend, timeout)
             self._timeout = timeout
@@ -65,13 +77,16 @@ class Shares:
 
     def close(self, *, has_failed: bool) -> None:
         """After a failure, other ranks may be in a collective that this one will not join."""
+        backend, self._backend, self._group = self._backend, None, None
+        if backend is None:
+            return
         with contextlib.suppress(RuntimeError):
             if not has_failed:
-                self._backend.shutdown()
-            elif self._backend.name() == "gloo":
-                abort_gloo(self._backend)
+                backend.shutdown()
+            elif backend.name() == "gloo":
+                abort_gloo(backend)
             else:
-                self._backend.abort()
+                backend.abort()
 
     def _scatter(self, whole: torch.Tensor) -> torch.Tensor:
         share = whole.new_empty(len(whole) // self._size)

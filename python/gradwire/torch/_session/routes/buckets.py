@@ -24,9 +24,8 @@ class Buckets:
         self._buckets: dict[tuple[int, int, bool], _core.ExchangeBucket] = {}
 
     def route(self, layout: Layout) -> str:
-        is_whole = layout.operation == ALL_REDUCE
         parties = self._peers.nodes.count if layout.is_split else self._peers.world
-        return self._options.way(parties) if is_whole else layout.operation
+        return self._options.collective(layout, parties)
 
     def exchange(
         self, layout: Layout, data: np.ndarray, step: int, tuner: Tuner, scales: bool

@@ -1,4 +1,4 @@
-"""The session of "blockwise": named tensors are quantized on their device and the user's group."""
+"""The route of "blockwise": tensors are quantized on their device, and use the user's group."""
 
 from __future__ import annotations
 
@@ -14,43 +14,36 @@ from gradwire.errors import ArgumentError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._blockwise import Blockwise
 from gradwire.torch._comm.layout import ALL_REDUCE, Layout
-from gradwire.torch._comm.peers import CollectiveError, Peers, collective_errors
-from gradwire.torch._config.options import Options
-from gradwire.torch._session.plain import PlainSession
-from gradwire.torch._session.transfer import Average, Source, Transfer
-from gradwire.torch._stats import Counters
+from gradwire.torch._comm.nodes import Nodes
+from gradwire.torch._comm.peers import CollectiveError, collective_errors
+from gradwire.torch._session.context import Context
+from gradwire.torch._session.transfer import Average, Operands, Transfer
 
 
-class BlockwiseSession(PlainSession):
+class BlockwiseRoute:
     """Its only state is the number of steps in the statistics, which seeds the rounding."""
 
-    def __init__(self, options: Options, peers: Peers, counters: Counters | None = None) -> None:
-        """peers: closed here; the ranks have used them to agree and to find their nodes."""
-        super().__init__(options, peers.parent, counters)
-        self._nodes = peers.nodes
-        self._blockwise = Blockwise(options.spec.bits, peers.parent, peers.nodes)
-        self._first_rank = dist.get_global_rank(peers.parent, 0)  # tells a mesh's groups apart
+    def __init__(self, context: Context, nodes: Nodes) -> None:
+        self.may_have_copies = True  #: ranks outside the model's mesh may hold the same parameters
+        self._context, self._nodes, group = context, nodes, context.group.parent
+        self._blockwise = Blockwise(context.options.spec.bits, group, nodes)
+        self._first_rank = dist.get_global_rank(group, 0)  # It tells a mesh's groups apart.
         self._streams: dict[torch.device, torch.Stream] = {}
-        peers.close()
 
-    def _start_plain(
-        self,
-        transfer: Transfer,
-        layout: Layout,
-        source: Source,
-        output: torch.Tensor | None,
-        average: Average,
-    ) -> None:
+    @contextlib.contextmanager
+    def reporting(self, transfer: Transfer) -> Iterator[None]:
+        """Turn a failure of the user's group into the transfer's error."""
         try:
-            self.settle()
-            if not layout.names:
-                return super()._start_plain(transfer, layout, source, output, average)
-            tensor = source() if callable(source) else source
-            with collective_errors():
-                self._reduce(transfer, layout, tensor, output, average)
+            yield
         except (CollectiveError, TransportError) as error:
-            return transfer.end(TransportError(f"{transfer.where}: {error}; {self.consequence}"))
-        return self._finish(transfer)
+            transfer.end(TransportError(f"{transfer.where}: {error}; {self._context.error_hint}"))
+
+    def start(self, transfer: Transfer, operands: Operands) -> None:
+        source = operands.source
+        tensor = source() if callable(source) else source
+        with collective_errors():
+            self._reduce(transfer, transfer.layout, tensor, operands.output, operands.average)
+        transfer.end()
 
     def _reduce(
         self,
@@ -65,10 +58,11 @@ class BlockwiseSession(PlainSession):
                 "blockwise cannot be captured in a device graph: every replay would round with the "
                 "same noise, which biases the gradients; capture only the forward pass"
             )
-        divisor = average(self.maximum).divisor if callable(average) else self.world
+        counters, world = self._context.counters, self._context.world
+        divisor = average(self._context.group.maximum).divisor if callable(average) else world
         # The copies that tensor parallelism keeps of a parameter must be rounded alike, so their
         # noise may depend on neither the group nor a tensor's place.
-        seed = (self.counters.read().steps, 0 if self.may_have_copies else self._first_rank)
+        seed = (counters.read().steps, 0 if self.may_have_copies else self._first_rank)
         if layout.operation == ALL_REDUCE:
             output, phases = tensor, 2
             reduce = partial(self._blockwise.all_reduce, tensor, seed=seed, names=layout.names)
@@ -81,11 +75,11 @@ class BlockwiseSession(PlainSession):
             )
         with self._overlapping(transfer, layout, tensor):
             sent, between = reduce(average=bool(average), sizes=list(map(math.prod, layout.shapes)))
-            if divisor != self.world:
-                output.mul_(self.world / divisor)
-        dense = phases * tensor.nbytes * (self.world - 1) // self.world
+            if divisor != world:
+                output.mul_(world / divisor)
+        dense = phases * tensor.nbytes * (world - 1) // world
         ring_bytes = self._nodes.ring_bytes(tensor.nbytes, phases)
-        self.counters.add_quantized(layout.operation, dense, sent, between, ring_bytes)
+        counters.add_quantized(layout.operation, dense, sent, between, ring_bytes)
 
     @contextlib.contextmanager
     def _overlapping(

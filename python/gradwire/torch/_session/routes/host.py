@@ -1,0 +1,307 @@
+"""Compressed exchanges on the communication thread, over gradwire's own connections.
+
+``start`` runs on the caller's thread. The transfer then passes ``_prepare``, ``_exchange``,
+``_send`` and ``_deliver`` on the communication thread, and ``_end_step`` commits or rolls back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+
+from gradwire import _core
+from gradwire.errors import GradwireError
+from gradwire.torch._comm.failures import kind_of
+from gradwire.torch._comm.layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
+from gradwire.torch._loop.bucketing import Bucket
+from gradwire.torch._session.agreements import Agreements
+from gradwire.torch._session.context import Context
+from gradwire.torch._session.routes import share_packing
+from gradwire.torch._session.routes.buckets import Buckets
+from gradwire.torch._session.routes.user_group import size_of
+from gradwire.torch._session.supervisor import Job, Supervisor
+from gradwire.torch._session.transfer import (
+    Operands,
+    Outcome,
+    Scale,
+    Stage,
+    StepEnd,
+    Transfer,
+)
+
+
+@dataclass
+class _Buffers:
+    """A transfer's values on the communication thread."""
+
+    host: torch.Tensor  #: the source, or its copy in host memory
+    wire: torch.Tensor  #: the same in the dtype that travels, which the exchange overwrites
+    output: torch.Tensor
+    scale: Scale | None = None  #: to apply before summing
+    divides_sum: bool = False
+
+
+class HostRoute:
+    def __init__(self, context: Context, supervisor: Supervisor, agreements: Agreements) -> None:
+        self._context, self._supervisor, self._agreements = context, supervisor, agreements
+        self._peers, self._engine = supervisor.peers, supervisor.engine
+        self.buckets = Buckets(context.options, self._peers)
+        self._running: set[Layout] = set()
+        self._has_exchanged = self._has_lossy = False  # in this step
+
+    # --- on the caller's thread -------------------------------------------------------------------
+
+    def start(self, transfer: Transfer, operands: Operands) -> None:
+        layout, lossy, supervisor = transfer.layout, self._context.lossy, self._supervisor
+        self._has_exchanged = True
+        if layout.names and lossy is not None and not self._has_lossy:
+            self._has_lossy = True
+            supervisor.submit(transfer, self._begin_lossy_pass, lossy.scale.read_scaler())
+        self._agreements.queue(layout)
+        copied, source = None, operands.source
+        if not callable(source):
+            operands.output = source if operands.output is None else operands.output
+            if not source.is_cpu:
+                own = self._shard(layout, source) if layout.operation == ALL_GATHER else slice(None)
+                operands.source, copied = supervisor.staging.fetch(source, own)
+        supervisor.submit(transfer, partial(self._prepare, transfer, operands), copied)
+
+    def start_gossip(
+        self,
+        transfer: Transfer,
+        gossip: _core.Gossip,
+        source: torch.Tensor,
+        read: Callable[[torch.Tensor], torch.Tensor],
+    ) -> None:
+        host, copied = self._supervisor.staging.fetch(source, slice(None))
+
+        def run() -> None:
+            buffers = _Buffers(host, read(host), source)
+            exchange = gossip.round(buffers.wire.numpy(), self._context.options.link.bytes_per_s)
+            deliver = partial(self._deliver, transfer, buffers)
+            self._send(transfer, exchange, buffers.wire.nbytes, ["gossip"], deliver)
+
+        self._supervisor.submit(transfer, run, copied)
+
+    def end_step(self, end: StepEnd) -> Job:
+        """Close the step to further transfers, and return the function that begins to end it."""
+        job = partial(self._end_step, end, has_exchanged := self._has_exchanged)
+        self._has_exchanged = self._has_lossy = False
+
+        def begin() -> None:
+            tuner = self._context.tuner
+            # A step that is measured ends when the device has run its collectives.
+            last = tuner.spans.last if tuner.is_measuring else None
+            if has_exchanged or tuner.decides or last is not None:
+                self._supervisor.submit(end, job, last)
+            else:  # It needs no collective, and so no other thread.
+                self._supervisor.attempt(end, job)
+
+        return begin
+
+    def forget(self, layout: Layout) -> None:
+        def job() -> None:
+            with contextlib.suppress(Exception):  # It has failed the exchanges already.
+                self._engine.drain()
+            self.buckets.forget(layout)
+
+        self._supervisor.staging.submit(job)
+
+    def close(self) -> None:
+        self.buckets = Buckets(self._context.options, self._peers)
+
+    # --- on the communication thread --------------------------------------------------------------
+
+    def _begin_lossy_pass(self) -> None:
+        assert self._context.lossy is not None
+        if (error := self._context.lossy.begin_pass()) is not None:
+            self._supervisor.failures.note(error)
+
+    def _prepare(self, transfer: Transfer, operands: Operands) -> None:
+        """Bring the values into the form that travels, and choose what sums them."""
+        context, layout = self._context, transfer.layout
+        self._peers.last_progress = time.monotonic()
+        if transfer.stage is Stage.STAGING:
+            transfer.began = self._peers.last_progress
+        transfer.stage = Stage.EXCHANGING
+        source, average = operands.source, operands.average
+        scale = average(self._engine.maximum) if callable(average) else None
+        host = source() if callable(source) else source
+        host = host.detach() if host.requires_grad else host  # A sparse tensor must stay itself.
+        if share_packing.is_by_parameter(layout):
+            wire = share_packing.spread(context.lossy, layout, host)
+        else:
+            wire = context.convert(layout, host)
+        if layout.names and scale is None:  # Lossy exchanges give means.
+            scale = Scale(context.world if average else 1)
+        assert operands.output is not None
+        buffers = _Buffers(host, wire, operands.output, scale, scale is None and bool(average))
+        deliver = partial(self._deliver, transfer, buffers)
+        if layout.names and context.lossy is not None:
+            exchange = partial(self._exchange, transfer, buffers)
+            context.lossy.reduce(Bucket(layout, wire, deliver), exchange)
+        elif context.tuner.spec.method and is_exchanged(wire):
+            self._exchange(transfer, buffers, layout, wire, deliver)
+        else:
+            self._engine.drain()
+            if scale is not None:
+                scale.apply(wire)
+            if size := size_of(wire):
+                self._peers.all_reduce(wire)
+            context.counters.add_plain(size, self._peers.take_wait_s())
+            deliver()
+
+    def _exchange(
+        self, transfer: Transfer, buffers: _Buffers, layout: Layout, bucket: torch.Tensor, done: Job
+    ) -> None:
+        """Sum a bucket in place. Error feedback may have regrouped or converted the transfer's."""
+        context, nodes = self._context, self._peers.nodes
+        if layout in self._running:  # A bucket carries one exchange at a time.
+            self._engine.drain()
+        values = share_packing.pack(context.lossy, layout, bucket)
+        averages, factor = self._scale(buffers.scale, layout, values)
+        data, step = values.view(torch.uint8).numpy(), context.step % 2**32
+        if layout.names and context.lossy is not None:
+            exchange = context.lossy.means.exchange(layout, data, step)
+        else:
+            exchange = self.buckets.exchange(layout, data, step, context.tuner, averages)
+        size = values.numel() * buffers.host.element_size()
+        if layout.is_split:
+            exchange = _core.among_nodes(exchange, nodes.numbers, context.rank)
+            size *= len(nodes.local)  # A ring would carry the whole bucket.
+        if (error := self._supervisor.error) is not None:
+            exchange.cancel(kind_of(error), str(error))
+
+        def finish() -> None:
+            self._running.discard(layout)
+            if factor != 1.0:
+                values.mul_(factor)
+            share_packing.unpack(context.lossy, layout, values, bucket)
+            done()
+
+        self._running.add(layout)
+        self._send(transfer, exchange, size, context.options.labels(), finish)
+
+    def _scale(
+        self, scale: Scale | None, layout: Layout, values: torch.Tensor
+    ) -> tuple[bool, float]:
+        """Return whether the exchange is to divide by the world size, and a factor for its result.
+
+        Where neither gives the bits that the front end expects, the values are scaled here.
+        """
+        options, world = self._context.options, self._context.world
+        if scale is None:
+            return False, 1.0
+        if layout.is_split:  # The node's sum has been divided on the device.
+            return False, world / scale.divisor
+        if options.order != "gloo":
+            # In float16, a node's sum could overflow where the mean does not.
+            if options.is_hierarchical and values.dtype == torch.float16 and not layout.names:
+                values.mul_(1.0 / world)
+                return False, world / scale.divisor
+            return True, world / scale.divisor
+        if scale.function is not None or scale.divisor != world:
+            scale.apply(values)
+            return False, 1.0
+        return True, 1.0
+
+    def _send(
+        self, transfer: Transfer, exchange: _core.Exchange, size: int, labels: list[str], then: Job
+    ) -> None:
+        """Put an exchange of ``size`` uncompressed bytes in flight, and check its result."""
+        supervisor, nodes, layout = self._supervisor, self._peers.nodes, transfer.layout
+
+        def exchanged(broken: Exception | None) -> None:
+            if isinstance(broken, GradwireError):
+                broken = type(broken)(f"{transfer.where}: {broken}")
+            if broken is not None:
+                supervisor.abort(broken, transfer.where)
+                return
+            ring_bytes = nodes.ring_bytes(size, 2 if layout.operation == ALL_REDUCE else 1)
+            self._context.counters.add_exchange(
+                exchange.stats(), ring_bytes, self._engine.take_wait_s(), labels, layout.operation
+            )
+            ranks = [own[nodes.position] for own in nodes.members] if layout.is_split else None
+            supervisor.failures.check(exchange, transfer.where, ranks)
+            if supervisor.error is not None and not supervisor.recovers:
+                supervisor.failures.await_cause(transfer.where)
+                raise supervisor.error
+            then()
+
+        self._engine.start(exchange, exchanged)
+
+    def _deliver(self, transfer: Transfer, buffers: _Buffers) -> None:
+        """Move the result to where the front end expects it, and end the transfer."""
+        layout, host, output = transfer.layout, buffers.host, buffers.output
+        with torch.inference_mode():  # It may write to tensors of either mode.
+            result = share_packing.pack(self._context.lossy, layout, buffers.wire)
+            if result is not host:
+                host.copy_(result)
+            scatters = layout.operation == REDUCE_SCATTER
+            part = self._shard(layout, host) if scatters else slice(None)
+            if scatters and output.is_cpu:
+                self._move_shard(host[part], output, divides=buffers.divides_sum)
+            elif buffers.divides_sum:
+                self._move_shard(host[part], host[part], divides=True)
+            if not output.is_cpu:
+                stream = self._supervisor.staging.give_back(host, part, output)
+                if stream is not None:
+                    transfer.written_by(stream)
+        self._context.note_time(transfer)
+        self._supervisor.finish(transfer)
+
+    def _move_shard(self, sums: torch.Tensor, output: torch.Tensor, *, divides: bool) -> None:
+        """Copy and divide in one pass, unless the output has another dtype or shape."""
+        is_alike = (output.dtype, output.shape) == (sums.dtype, sums.shape)
+        means = output.detach() if is_alike else sums
+        if divides and self._context.options.order == "gloo":  # This rounds as Gloo's AVG does.
+            torch.div(sums, self._context.world, out=means)
+        elif divides:  # This rounds as ``reference_mean`` does.
+            torch.mul(sums, 1.0 / self._context.world, out=means)
+        if not (divides and is_alike):
+            output.copy_(sums)
+
+    def _shard(self, layout: Layout, values: torch.Tensor) -> slice:
+        """This rank's part of a buffer that has one for each rank, or in shares for each node."""
+        context, nodes = self._context, self._peers.nodes
+        index, count = (
+            (nodes.index, nodes.count) if layout.is_split else (context.rank, context.world)
+        )
+        length = len(values) // count
+        return slice(index * length, (index + 1) * length)
+
+    def _end_step(self, end: StepEnd, has_exchanged: bool) -> None:
+        """Combine the ranks' status. Error feedback is then committed, or rolled back."""
+        context, failures = self._context, self._supervisor.failures
+        tuner, lossy = context.tuner, context.lossy
+        end.stage = Stage.EXCHANGING
+        for came, seconds in tuner.spans.take():
+            tuner.note_bucket(came, seconds)
+        numbers, status = tuner.numbers(), 0
+        if lossy is not None:
+            lossy.flush()
+        if has_exchanged or numbers:
+            self._engine.drain()
+            facts = [] if lossy is None else lossy.numbers()
+            status, *joined = self._engine.maximum([failures.status(), *facts, *numbers])
+            failures.take_status(status, end.where)
+            if lossy is not None and failures.error is None:
+                failures.error = lossy.take_numbers(joined[: len(facts)])
+            numbers, end.is_barrier = joined[len(facts) :], True
+        has_failed = bool(status) or failures.error is not None
+        if lossy is not None and (size := lossy.end_pass(has_failed=has_failed)) is not None:
+            context.counters.add_plain(size, self._peers.take_wait_s())
+        if tuner.end_step(numbers, has_failed):
+            self.buckets.keep_plan(tuner.plan_id)
+        context.count_step()
+        if has_failed:
+            self._supervisor.fail_step()
+        else:
+            has_overflowed = lossy is not None and lossy.has_overflowed
+            end.outcome = Outcome.OVERFLOWED if has_overflowed else Outcome.APPLIED
+            self._supervisor.finish(end)

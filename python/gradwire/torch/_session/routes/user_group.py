@@ -1,0 +1,137 @@
+"""Uncompressed collectives on the user's own group, device and thread.
+
+This is the only route under GRADWIRE_DISABLE. It also serves "none", casts, and "auto" while that
+chooses one of them, so that NCCL stays NCCL.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+import torch
+import torch.distributed as dist
+
+from gradwire.errors import TransportError
+from gradwire.torch import _compat
+from gradwire.torch._comm.layout import ALL_GATHER, ALL_REDUCE
+from gradwire.torch._comm.peers import CollectiveError, collective_errors
+from gradwire.torch._comm.rendezvous import first_line
+from gradwire.torch._session.context import Context
+from gradwire.torch._session.supervisor import Job, Supervisor
+from gradwire.torch._session.transfer import Average, Operands, Stage, Transfer
+from gradwire.torch._session.user_group import as_bytes
+from gradwire.torch.reference import reference_mean
+
+
+class UserGroupRoute:
+    def __init__(self, context: Context, supervisor: Supervisor | None) -> None:
+        """Without a supervisor, errors and time-outs are those of the user's backend."""
+        self._context, self._supervisor = context, supervisor
+        self._finish: Callable[[Transfer], None] = supervisor.finish if supervisor else Transfer.end
+        self._lock = threading.Lock()
+        self._in_flight = 0
+        self._when_idle: Job | None = None
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._in_flight)
+
+    def start(self, transfer: Transfer, operands: Operands) -> None:
+        source = operands.source
+        values = source() if callable(source) else source
+        transfer.stage = Stage.EXCHANGING
+        if transfer.layout.operation == ALL_REDUCE:
+            self._all_reduce(transfer, values, operands.average)
+            return
+        group, rows = self._context.group, values.view(self._context.world, -1)
+        if transfer.layout.operation == ALL_GATHER:
+            rows.copy_(group.all_gather(rows[group.rank]))
+            self._context.counters.add_plain(rows[0].nbytes, 0.0)
+        else:  # An all-to-all sends as much as a reduce-scatter, and leaves the order to us.
+            sent = group.moved(values)
+            received = torch.empty_like(sent)
+            dist.all_to_all_single(as_bytes(received), as_bytes(sent), group=group.parent)
+            mean = reference_mean(received.chunk(group.world))
+            assert operands.output is not None
+            operands.output.copy_(mean if operands.average else mean.mul_(group.world))
+            self._context.counters.add_plain(values.nbytes, 0.0)
+        self._finish(transfer)
+
+    def once_idle(self, then: Job) -> None:
+        """Call a function, on any thread, as soon as no all-reduce is in flight."""
+        with self._lock:
+            if self._in_flight:
+                self._when_idle = then
+                return
+        then()
+
+    def _all_reduce(self, transfer: Transfer, values: torch.Tensor, average: Average) -> None:
+        context = self._context
+        buffer = context.convert(transfer.layout, values)
+        if callable(average):
+            average(self._maximum).apply(buffer)
+        with self._lock:
+            self._in_flight += 1
+        if not (size := size_of(buffer)):  # Gloo refuses an empty tensor.
+            self._arrived(transfer, size)
+            return
+        begin = context.tuner.begin_span(buffer)
+
+        def summed(future: torch.futures.Future[list[torch.Tensor]]) -> None:
+            """This may run on a thread of the backend, where no collective may start."""
+            try:
+                future.value()
+                if average is True:
+                    buffer.div_(context.world)
+                if buffer is not values:
+                    values.copy_(buffer)
+                if begin is not None:
+                    context.tuner.spans.add(begin)
+                if _compat.has_streams(values):
+                    transfer.written_by(torch.accelerator.current_stream(values.device))
+            except RuntimeError as error:
+                self._failed(transfer, first_line(error))
+            else:
+                transfer.is_timed_on_device = begin is not None
+                self._arrived(transfer, size)
+
+        with collective_errors():
+            work = dist.all_reduce(buffer, group=context.group.parent, async_op=True)
+            # Before PyTorch 2.7 a transfer cannot order streams, so the caller's stream waits.
+            if blocks := not values.is_cpu and _compat.accelerator() is None:
+                work.wait()
+        if blocks:
+            summed(work.get_future())
+        else:
+            work.get_future().then(summed)
+
+    def _maximum(self, numbers: list[int]) -> list[int]:
+        if self._supervisor is None:
+            return self._context.group.maximum(numbers)
+        gathered = self._supervisor.peers.all_gather(torch.tensor(numbers, device="cpu"))
+        return list(gathered.amax(0).tolist())
+
+    def _arrived(self, transfer: Transfer, size: int) -> None:
+        self._context.counters.add_plain(size, self._context.note_time(transfer))
+        with self._lock:
+            self._in_flight -= 1
+            then = None if self._in_flight else self._when_idle
+            self._when_idle = self._when_idle if self._in_flight else None
+        self._finish(transfer)
+        if then is not None:
+            then()
+
+    def _failed(self, transfer: Transfer, reason: str) -> None:
+        if self._supervisor is not None:
+            self._supervisor.abort_later(transfer, CollectiveError(reason))
+        else:
+            transfer.end(TransportError(f"{transfer.where}: {reason}"))
+            self._arrived(transfer, 0)
+
+
+def size_of(buffer: torch.Tensor) -> int:
+    """The bytes of a tensor. A sparse one is never empty, since other ranks may have entries."""
+    is_dense = buffer.layout == torch.strided
+    elements = buffer.numel() if is_dense else max(_compat.sparse_entries(buffer), 1)
+    return int(elements * buffer.element_size())
