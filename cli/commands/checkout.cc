@@ -55,6 +55,42 @@ void write_version(const FrameFile& frame, const CheckoutFlags& flags) {
   }
 }
 
+/// A version that is continued from local tensors if possible, and else restored from an anchor.
+class OpenedVersion {
+ public:
+  /// `local` is null if there is nothing to continue from.
+  OpenedVersion(VersionStore& store, std::optional<std::uint64_t> wanted,
+                const CheckoutFlags& flags, LocalTensors* local,
+                const ContinuedVersion::Fallback& fallback) {
+    const int threads = thread_count(flags.threads);
+    const auto needed = [&](const FrameFile& file) { return needed_entries(file, flags, *local); };
+    // Open files stay readable when a writer removes them, so only opening is retried.
+    for (int attempt = 1; continued_ == nullptr && anchored_ == nullptr; ++attempt) {
+      try {
+        number_ = store.index().find(wanted).version;
+        if (local != nullptr)
+          continued_ = ContinuedVersion::open(store, number_, threads, *local, needed, fallback);
+        if (continued_ == nullptr)
+          anchored_ = std::make_unique<StoredVersion>(store, number_, threads);
+      } catch (const Error&) {
+        if (attempt == kReadAttempts || !store.index().refresh()) throw;
+      }
+    }
+  }
+
+  std::uint64_t number() const { return number_; }
+  const FrameFile& frame() const { return anchored_ ? anchored_->frame() : continued_->frame(); }
+  std::string origin() const {
+    if (anchored_) return "an anchor";
+    return fmt::format("local files and {} bytes of deltas", with_separators(continued_->bytes()));
+  }
+
+ private:
+  std::uint64_t number_ = 0;
+  std::unique_ptr<ContinuedVersion> continued_;
+  std::unique_ptr<StoredVersion> anchored_;
+};
+
 void checkout(const CheckoutFlags& flags) {
   const OutputFlags& output = flags.output;
   if (output.output.empty()) {
@@ -66,28 +102,20 @@ void checkout(const CheckoutFlags& flags) {
     fail_errno("cannot open " + flags.from, ENOENT);
   VersionStore store(flags.folder);
   store.open();
-  const int threads = thread_count(flags.threads);
   const bool may_continue = !flags.from.empty() || std::filesystem::exists(output.output);
   LocalTensors local;
-  const auto needed = [&](const FrameFile& frame) { return needed_entries(frame, flags, local); };
-  // Open files stay readable when a writer removes them, so only opening is retried.
-  std::unique_ptr<ContinuedVersion> continued;
-  std::optional<StoredVersion> anchored;
-  std::uint64_t version = 0;
-  for (int attempt = 1; continued == nullptr && !anchored; ++attempt) {
-    try {
-      version = store.index().find(flags.version).version;
-      if (may_continue) continued = ContinuedVersion::open(store, version, threads, local, needed);
-      if (continued == nullptr) anchored.emplace(store, version, threads);
-    } catch (const Error&) {
-      if (attempt == kReadAttempts || !store.index().refresh()) throw;
-    }
-  }
-  write_version(anchored ? anchored->frame() : continued->frame(), flags);
+  std::optional<OpenedVersion> version, reopened;
+  std::optional<FrameReferences> results;
+  const auto fallback = [&]() -> const References& {
+    if (results) return *results;
+    reopened.emplace(store, version->number(), flags, &local, nullptr);
+    return results.emplace(reopened->frame());
+  };
+  version.emplace(store, flags.version, flags, may_continue ? &local : nullptr, fallback);
+  write_version(version->frame(), flags);
   if (output.quiet || is_standard_stream(output.output) || !may_continue) return;
-  print(anchored ? fmt::format("version {}, restored from an anchor\n", version)
-                 : fmt::format("version {}, restored from local files and {} bytes of deltas\n",
-                               version, with_separators(continued->bytes())));
+  print(fmt::format("version {}, restored from {}\n", version->number(),
+                    reopened ? reopened->origin() : version->origin()));
 }
 
 }  // namespace

@@ -137,6 +137,9 @@ void FrameFile::read_delta(std::size_t index, std::span<std::uint8_t> out) const
     }
   } catch (const Error& error) {
     if (error.kind() != ErrorKind::invalid_argument) throw;
+    if (references_->recover(reference_name(index), info(index).dtype, out) &&
+        xxh3_64(out) == info(index).result_hash)
+      return;
     throw ReferenceError(
         fmt::format("tensor {}: {}", in_quotes(reference_name(index)), std::string(error.what())));
   }

@@ -25,6 +25,12 @@ class References {
   virtual void read(const std::string& name, DType dtype, std::span<std::uint8_t> out) const = 0;
   /// Whether read() gives what the delta leads to, so that it must not be applied.
   virtual bool is_result(const std::string& /*name*/) const { return false; }
+  /// Called if read() gave other values than the delta was made from. Returns whether it could put
+  /// what the delta leads to into `out` by other means.
+  virtual bool recover(const std::string& /*name*/, DType /*dtype*/,
+                       std::span<std::uint8_t> /*out*/) const {
+    return false;
+  }
 };
 
 /// A delta was not made from what it is applied to.

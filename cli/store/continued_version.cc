@@ -33,17 +33,31 @@ void ContinuedVersion::Step::read(const std::string& name, DType dtype,
   }
 }
 
+bool ContinuedVersion::Step::recover(const std::string& name, DType dtype,
+                                     std::span<std::uint8_t> out) const {
+  if (!fallback || !fallback().has(name, dtype, out.size())) return false;
+  fallback().read(name, dtype, out);
+  return true;
+}
+
 void ContinuedVersion::resolve(Step& step, LocalTensors& local, Wanted& wanted) {
   const FrameFile& frame = step.stored.frame();
   Wanted unresolved;
+  const SourceTensor* witness = nullptr;  // shows that its file has the previous version
   for (std::size_t i = 0; i < frame.size(); ++i) {
     const TensorInfo& info = frame.info(i);
     const auto entry = wanted.find(info.name);
     if (entry == wanted.end() || entry->second != info.original_bytes) continue;
     wanted.erase(entry);
     if (!frame.is_delta(i)) continue;
-    const SourceTensor* found = local.find(info.name, info.original_bytes, info.reference_hash);
-    if (found == nullptr || info.result_hash == info.reference_hash) {
+    const SourceTensor* found = witness == nullptr
+                                    ? nullptr
+                                    : local.unread_beside(*witness, info.name, info.original_bytes);
+    if (found == nullptr && info.result_hash != info.reference_hash) {
+      found = local.find(info.name, info.original_bytes, info.reference_hash);
+      if (found != nullptr && step.fallback) witness = found;
+    }
+    if (found == nullptr) {
       found = local.find(info.name, info.original_bytes, info.result_hash);
       if (found != nullptr) step.results.insert(info.name);
     }
@@ -59,7 +73,8 @@ void ContinuedVersion::resolve(Step& step, LocalTensors& local, Wanted& wanted) 
 
 std::unique_ptr<ContinuedVersion> ContinuedVersion::open(VersionStore& store, std::uint64_t version,
                                                          int threads, LocalTensors& local,
-                                                         const Needed& needed) {
+                                                         const Needed& needed,
+                                                         const Fallback& fallback) {
   auto result = std::make_unique<ContinuedVersion>();
   std::vector<std::unique_ptr<Step>>& steps = result->steps_;
   std::optional<std::uint64_t> most_bytes;  // finding it may read older pages of the manifest
@@ -74,6 +89,7 @@ std::unique_ptr<ContinuedVersion> ContinuedVersion::open(VersionStore& store, st
       if (steps.size() > 1) {
         steps[steps.size() - 2]->earlier = &step;
       } else {
+        step.fallback = fallback;
         const FrameFile& frame = step.stored.frame();
         for (const std::size_t i : needed(frame))
           wanted.emplace(frame.info(i).name, frame.info(i).original_bytes);

@@ -37,6 +37,7 @@ void LocalTensors::add_source(Source source) {
   const Source& kept = sources_.emplace_back(std::move(source));
   for (std::size_t i = 0; i < kept.entries(); ++i) {
     const SourceTensor& entry = kept.entry(i);
+    owners_.emplace(&entry, &kept);
     if (entry.tie == 0) unhashed_.emplace(std::pair(entry.bytes(), entry.name), &entry);
   }
 }
@@ -57,6 +58,16 @@ const SourceTensor* LocalTensors::find(const std::string& name, std::uint64_t by
     }
   }
   return hashed_.at({bytes, hash});
+}
+
+const SourceTensor* LocalTensors::unread_beside(const SourceTensor& neighbor,
+                                                const std::string& name,
+                                                std::uint64_t bytes) const {
+  for (auto [at, end] = unhashed_.equal_range({bytes, name}); at != end; ++at) {
+    if (at->second->is_plain() && owners_.at(at->second) == owners_.at(&neighbor))
+      return at->second;
+  }
+  return nullptr;
 }
 
 }  // namespace gradwire::cli

@@ -94,6 +94,22 @@ def test_a_file_that_no_delta_continues_is_restored_from_an_anchor(way, held):
 
 
 @both_ways
+@pytest.mark.parametrize("odd", range(3))
+@pytest.mark.parametrize("held", [0, 2, 3])
+def test_a_file_of_the_previous_version_may_have_a_tensor_of_another(way, odd, held):
+    states = [{f"w{k}": np.arange(5000, dtype="f4") + k for k in range(3)} for _ in range(4)]
+    for version, state in enumerate(states):
+        for tensor in state.values():
+            tensor[: 10 * version] = -1
+    publish_all("store", states[:3])
+    if held < 3:  # The deltas reach these, but only the anchor replaces a tensor of no version.
+        remove_from_store("*.anchor.gw")
+    Path("w.safetensors").write_bytes(model(states[1] | {f"w{odd}": states[held][f"w{odd}"]}))
+    update(way, "w.safetensors")
+    assert bits_in("w.safetensors") == bits_of(states[2])
+
+
+@both_ways
 @pytest.mark.parametrize("is_copied", [False, True])
 def test_the_servers_own_model_is_continued_without_an_anchor(way, is_copied):
     """The trainer's state has a tied tensor, which checkpoints leave out."""
