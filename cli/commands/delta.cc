@@ -6,6 +6,7 @@
 #include "formats/shards.h"
 #include "formats/tensor_files.h"
 #include "formats/unread.h"
+#include "gradwire/model_folder.h"
 #include "io/errors.h"
 
 namespace gradwire::cli {
@@ -23,7 +24,7 @@ void write_delta(const InputFile& file, const RawLayout& raw, const TensorFiles&
   OutputFile output(destination);
   // An index stays readable by itself, so that missing shards are noticed before anything is
   // applied.
-  if (!is_shard_index(file.path)) encoding.references = &references;
+  if (!versioning::is_shard_index(file.path)) encoding.references = &references;
   const EncodingReport result =
       write_archive(opened.source(), encoding, shown_input(file.path), output);
   output.commit();

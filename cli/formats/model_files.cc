@@ -12,6 +12,7 @@
 
 #include "formats/shards.h"
 #include "gradwire/budget.h"
+#include "gradwire/model_folder.h"
 #include "io/errors.h"
 #include "io/text.h"
 #include "io/weight_names.h"
@@ -42,7 +43,7 @@ bool may_have_tensors(const TensorFile& file) {
 }
 
 bool holds_numbers(const TensorFile& file) {
-  return may_have_tensors(file) || is_unparsed_model(file.below());
+  return may_have_tensors(file) || versioning::is_unparsed_model(file.below());
 }
 
 bool is_training_state(const TensorFile& file) {
@@ -129,7 +130,7 @@ class ModelSearch {
   FileSet files_of(const fs::path& path) const {
     const TensorFile* const file = at(path);
     if (file == nullptr) return {};
-    if (!is_shard_index(path)) return {file};
+    if (!versioning::is_shard_index(path)) return {file};
     FileSet shards;
     for (const std::string& name : used_shards(file->path()))
       shards.insert(at(path.parent_path() / name));
@@ -202,13 +203,6 @@ std::vector<const TensorFile*> with_shared_names(std::vector<const TensorFile*> 
 }
 
 }  // namespace
-
-bool is_unparsed_model(const std::string& path) {
-  constexpr std::array kExtensions = {
-      ".gguf", ".onnx", ".onnx_data", ".onnx.data", ".h5", ".keras", ".msgpack", ".ot", ".tflite",
-  };
-  return std::ranges::any_of(kExtensions, [&](const char* e) { return has_extension(path, e); });
-}
 
 ModelFiles find_model_files(const TensorFiles& files, const std::vector<std::string>& patterns) {
   ModelFiles model;

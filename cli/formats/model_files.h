@@ -14,9 +14,6 @@ struct ModelFiles {
   bool is_guess = false;                    ///< neither the user nor a loader's name has decided
 };
 
-/// Whether the name is that of weights in a format that gradwire does not read, such as GGUF.
-bool is_unparsed_model(const std::string& path);
-
 /// The files that `patterns` match, or else those that Transformers would load, or else a guess.
 /// Throws Error(invalid_argument) for a pattern that matches no tensors.
 ModelFiles find_model_files(const TensorFiles& files, const std::vector<std::string>& patterns);

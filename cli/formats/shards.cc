@@ -8,6 +8,7 @@
 
 #include "formats/frame_file.h"
 #include "formats/pickle.h"
+#include "gradwire/model_folder.h"
 #include "io/file_list.h"
 #include "io/input_bytes.h"
 #include "io/output_file.h"
@@ -95,12 +96,6 @@ void check_present(const fs::path& path, const ShardNames& shards) {
 
 }  // namespace
 
-bool is_shard_index(const std::string& path) {
-  const std::string name = fs::path(path).filename();
-  return name == ".metadata" || has_extension(name, ".index.json") ||
-         (name.find(".index.") != std::string::npos && name.ends_with(".json"));
-}
-
 int check_shards(const InputSet& inputs) {
   // The first attempt has checked them, and the missing ones are in its output.
   if (inputs.is_resumed && !inputs.is_in_place && !inputs.roots.empty()) return kExitOk;
@@ -112,8 +107,8 @@ int check_shards(const InputSet& inputs) {
   std::set<fs::path> indexed_folders;
   for (const auto* const files : {&inputs.files, &inputs.skipped}) {
     for (const InputFile& file : *files) {
-      if (is_unchecked(file) || !is_shard_index(without_gw(file.path))) continue;
-      if (files == &inputs.skipped && !is_shard_index(file.path)) continue;
+      if (is_unchecked(file) || !versioning::is_shard_index(without_gw(file.path))) continue;
+      if (files == &inputs.skipped && !versioning::is_shard_index(file.path)) continue;
       const int code = guarded(file.path, [&] {
         const ShardNames shards = used_shards(file.path);
         check_present(file.path, shards);

@@ -7,6 +7,7 @@
 
 #include <fmt/format.h>
 
+#include "gradwire/model_folder.h"
 #include "io/errors.h"
 #include "io/file_list.h"
 #include "io/input_bytes.h"
@@ -18,9 +19,6 @@ namespace gradwire::cli {
 namespace {
 
 namespace fs = std::filesystem;
-
-constexpr std::array kTensorExtensions = {".safetensors", ".npy", ".npz",  ".pt",
-                                          ".pth",         ".bin", ".ckpt", ".distcp"};
 
 /// What an unfinished command keeps in a folder.
 bool is_own_record(const fs::path& path) {
@@ -60,13 +58,14 @@ class FolderSearch {
 
  private:
   bool is_selected(const std::string& path) const {
-    if (select_ == Select::tensor_files) return has_tensor_extension(path);
+    if (select_ == Select::tensor_files) return versioning::has_tensor_extension(path);
     return select_ == Select::all || has_extension(path, ".gw");
   }
 
   /// Leaves out an entry that has no content, unless its name says that a model needs it.
   static void pass_over(const InputFile& file, ErrorKind kind, const std::string& problem) {
-    const bool is_needed = has_tensor_extension(file.path) || has_extension(file.path, ".gw") ||
+    const bool is_needed = versioning::has_tensor_extension(file.path) ||
+                           has_extension(file.path, ".gw") ||
                            has_extension(file.path, ".index.json");
     if (is_needed && !is_hidden(file.below)) fail(kind, problem);
     report(file.path, fmt::format("warning: {}; it is left out", problem));
@@ -130,11 +129,6 @@ class FolderSearch {
 };
 
 }  // namespace
-
-bool has_tensor_extension(const std::string& path) {
-  return std::ranges::any_of(kTensorExtensions,
-                             [&](const char* e) { return has_extension(path, e); });
-}
 
 bool is_hidden(const fs::path& relative) {
   return std::ranges::any_of(relative,

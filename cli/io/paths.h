@@ -56,8 +56,6 @@ int for_each_file(const InputSet& inputs, const std::function<void(const InputFi
 /// `output` and the folders that lead to it.
 void check_listings(const InputSet& inputs, const std::string& output);
 
-bool has_tensor_extension(const std::string& path);
-
 /// Whether a relative path has a component that starts with a dot. Loaders pass over such entries,
 /// in which caches and operating systems keep their own records.
 bool is_hidden(const std::filesystem::path& relative);

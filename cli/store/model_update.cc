@@ -1,16 +1,17 @@
 #include "store/model_update.h"
 
+#include <algorithm>
 #include <filesystem>
+#include <functional>
 #include <map>
 #include <set>
 
 #include <fmt/format.h>
-#include <nlohmann/json.hpp>
 
-#include "formats/model_files.h"
 #include "formats/restored_file.h"
-#include "formats/shards.h"
+#include "gradwire/model_folder.h"
 #include "io/errors.h"
+#include "io/input_bytes.h"
 #include "io/progress.h"
 #include "io/text.h"
 
@@ -18,63 +19,9 @@ namespace gradwire::cli {
 namespace {
 
 namespace fs = std::filesystem;
+using versioning::LocalModel;
 
-struct LocalModel {
-  fs::path folder;
-  std::string index;  ///< its file name, if there is one
-  /// By file name, the tensors that the index lists.
-  std::map<std::string, std::vector<std::string>> shards;
-};
-
-LocalModel read_model_index(const fs::path& folder, const std::string& name) {
-  LocalModel model{.folder = folder, .index = name, .shards = {}};
-  const InputBytes input(folder / name);
-  const auto index = nlohmann::json::parse(std::string(as_text(input.bytes())), nullptr, false);
-  if (!index.contains("weight_map") || !index["weight_map"].is_object())
-    fail(ErrorKind::corrupt, fmt::format("{} is not a shard index", (folder / name).string()));
-  for (const auto& [tensor, shard] : index["weight_map"].items()) {
-    const std::string file = shard.is_string() ? shard.get<std::string>() : "";
-    if (fs::path(file).filename() != file || !has_extension(file, ".safetensors")) {
-      fail(ErrorKind::unsupported,
-           fmt::format("{} lists {}, which is no .safetensors file beside it",
-                       (folder / name).string(), in_quotes(file)));
-    }
-    model.shards[file].push_back(tensor);
-  }
-  return model;
-}
-
-/// The file that config.json tells Transformers to load, or an empty string.
-std::string configured_weights(const fs::path& folder) {
-  if (!fs::is_regular_file(folder / "config.json")) return "";
-  const InputBytes input(folder / "config.json");
-  const auto config = nlohmann::json::parse(std::string(as_text(input.bytes())), nullptr, false);
-  const auto name = config.find("transformers_weights");
-  return name != config.end() && name->is_string() ? name->get<std::string>() : "";
-}
-
-std::optional<LocalModel> find_local_model(const fs::path& folder) {
-  if (folder.empty()) return std::nullopt;
-  if (const std::string name = configured_weights(folder);
-      !name.empty() && fs::exists(folder / name)) {
-    const bool is_beside = fs::path(name).filename() == name;
-    if (is_beside && name.ends_with(".safetensors.index.json"))
-      return read_model_index(folder, name);
-    if (is_beside && name.ends_with(".safetensors"))
-      return LocalModel{.folder = folder, .index = "", .shards = {{name, {}}}};
-    fail(ErrorKind::unsupported,
-         fmt::format("{} names the weights {}, which is no .safetensors file beside it",
-                     (folder / "config.json").string(), in_quotes(name)));
-  }
-  for (const std::string stem : {"model", "diffusion_pytorch_model", "adapter_model"}) {
-    const std::string name = stem + ".safetensors";
-    if (fs::exists(folder / name))
-      return LocalModel{.folder = folder, .index = "", .shards = {{name, {}}}};
-    if (fs::exists(folder / (name + ".index.json")))
-      return read_model_index(folder, name + ".index.json");
-  }
-  return std::nullopt;
-}
+constexpr std::string_view kStructureName = "gradwire:structure";
 
 struct ShardPlan {
   std::string name;
@@ -88,24 +35,19 @@ class ShardPlanner {
     for (std::size_t i = 0; i < frame.tensor_count(); ++i) by_name_.emplace(frame.info(i).name, i);
   }
 
-  /// Keeps the shard's header. One that an interruption has removed gets a new one.
+  /// Keeps the shard's header. One that is missing or damaged gets a new one.
   ShardPlan plan(const fs::path& path, const std::vector<std::string>& listed) {
-    ShardPlan shard{.name = path.filename(), .header = {}, .entries = {}};
-    if (!fs::exists(path)) {
-      std::vector<TensorInfo> tensors;
-      tensors.reserve(listed.size());
-      for (const std::string& name : listed)
-        tensors.push_back(frame_->info(shard.entries.emplace_back(take(name, path))));
-      shard.header = safetensors_header(tensors, R"({"format":"pt"})");
-      return shard;
-    }
+    if (!fs::exists(path)) return plan_anew(path, listed);
     const InputBytes input(path);
     Source source;
     try {
       source = read_safetensors(input.bytes());
     } catch (const Error& error) {
+      if (error.kind() == ErrorKind::truncated || error.kind() == ErrorKind::corrupt)
+        return plan_anew(path, listed);
       fail(error.kind(), fmt::format("{}: {}", path.string(), error.what()));
     }
+    ShardPlan shard{.name = path.filename(), .header = {}, .entries = {}};
     shard.header.assign(source.header.begin(), source.header.end());
     for (const SourceTensor& tensor : source.tensors) {
       const TensorInfo& info = frame_->info(shard.entries.emplace_back(take(tensor.name, path)));
@@ -122,7 +64,7 @@ class ShardPlanner {
   void warn_of_left_out() const {
     std::vector<std::string> names;
     for (const auto& [name, index] : by_name_) {
-      if (!taken_.contains(frame_->original(index)) && name != "gradwire:structure")
+      if (!taken_.contains(frame_->original(index)) && name != kStructureName)
         names.push_back(name);
     }
     if (names.empty()) return;
@@ -132,6 +74,26 @@ class ShardPlanner {
   }
 
  private:
+  ShardPlan plan_anew(const fs::path& path, std::vector<std::string> names) {
+    if (names.empty()) {
+      report(path, "warning: its header is damaged, so it gets all tensors of the version");
+      for (const auto& [name, index] : by_name_) {
+        if (name != kStructureName) names.push_back(name);
+      }
+    }
+    ShardPlan shard{.name = path.filename(), .header = {}, .entries = {}};
+    for (const std::string& name : names) shard.entries.push_back(take(name, path));
+    // With wider elements first, each tensor begins at a multiple of its element's size.
+    std::ranges::stable_sort(shard.entries, std::greater<>(), [&](std::size_t entry) {
+      return element_size(frame_->info(entry).dtype);
+    });
+    std::vector<TensorInfo> tensors;
+    tensors.reserve(shard.entries.size());
+    for (const std::size_t entry : shard.entries) tensors.push_back(frame_->info(entry));
+    shard.header = safetensors_header(tensors, R"({"format":"pt"})");
+    return shard;
+  }
+
   std::size_t take(const std::string& name, const fs::path& path) {
     const auto found = by_name_.find(name);
     if (found == by_name_.end()) {
@@ -149,30 +111,6 @@ class ShardPlanner {
   std::set<std::size_t> taken_;
 };
 
-bool is_adapter(const LocalModel& model) {
-  return !model.shards.empty() && model.shards.begin()->first.starts_with("adapter_model");
-}
-
-/// With PEFT installed, Transformers would add the adapter to weights that may include it already.
-void check_no_adapter(const fs::path& folder) {
-  for (const char* const name : {"adapter_model.safetensors", "adapter_model.bin"}) {
-    if (!fs::exists(folder / name) || !fs::exists(folder / "adapter_config.json")) continue;
-    fail(ErrorKind::io, fmt::format("{} belongs to another version, and would be loaded with the "
-                                    "new weights; remove it, or choose another -o",
-                                    (folder / name).string()));
-  }
-}
-
-/// Some servers load another file than Transformers does, such as consolidated.safetensors.
-void warn_of_other_weights(const fs::path& folder, const LocalModel& model) {
-  std::error_code error;  // the folder may not exist yet
-  for (const fs::path& path : fs::directory_iterator(folder, error)) {
-    const std::string name = path.filename();
-    if (has_extension(name, ".safetensors") && !is_hidden(name) && !model.shards.contains(name))
-      report(path, "warning: is no shard of the model, so it keeps its old values");
-  }
-}
-
 /// Copies what the output lacks, except for other weights, which would be those of an old version.
 void copy_other_files(const std::string& from, const LocalModel& model, const OutputFlags& flags,
                       OutputFolder& root, OutputBatch& batch) {
@@ -182,9 +120,7 @@ void copy_other_files(const std::string& from, const LocalModel& model, const Ou
     if (is_hidden(file.below) || model.shards.contains(file.below) ||
         fs::exists(fs::path(flags.output) / file.below))
       continue;
-    if (has_tensor_extension(file.path) || is_unparsed_model(file.path) ||
-        (file.below == "adapter_config.json" && !is_adapter(model)) ||
-        (is_shard_index(file.path) && file.below != model.index)) {
+    if (model.is_other_weights(file.below)) {
       if (!flags.quiet) print(fmt::format("{}: not copied\n", printable(file.path)));
       continue;
     }
@@ -197,8 +133,8 @@ void copy_other_files(const std::string& from, const LocalModel& model, const Ou
 }  // namespace
 
 void update_model(const FrameFile& frame, const std::string& from, const OutputFlags& flags) {
-  std::optional<LocalModel> model = find_local_model(flags.output);
-  if (!model) model = find_local_model(from);
+  std::optional<LocalModel> model = versioning::find_local_model(flags.output);
+  if (!model) model = versioning::find_local_model(from);
   if (!model) {
     fail(ErrorKind::invalid_argument,
          "this version was not published as a folder; give a file name with -o, or with -o or "
@@ -211,9 +147,14 @@ void update_model(const FrameFile& frame, const std::string& from, const OutputF
   shards.reserve(model->shards.size());
   for (const auto& [name, listed] : model->shards)
     shards.push_back(planner.plan(model->folder / name, listed));
-  if (!is_adapter(*model)) check_no_adapter(flags.output);
+  if (const auto adapter = model->adapter_in(flags.output)) {
+    fail(ErrorKind::io, fmt::format("{} belongs to another version, and would be loaded with the "
+                                    "new weights; remove it, or choose another -o",
+                                    adapter->string()));
+  }
   planner.warn_of_left_out();
-  warn_of_other_weights(flags.output, *model);
+  for (const fs::path& path : model->other_safetensors_in(flags.output))
+    report(path, "warning: is no shard of the model, so it keeps its old values");
   OutputFolder root(flags.output, {}, flags.force);
   OutputBatch batch;
   if (names_folder(from) && !is_same_file(from, flags.output))

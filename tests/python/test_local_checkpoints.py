@@ -56,7 +56,7 @@ def update_with_warning(way, path, words):
     if way == "command":
         run("checkout", "-f", "store", "-o", path, warns=words)
     else:
-        with pytest.warns(UserWarning, match="keeps its old values") as caught:
+        with pytest.warns(UserWarning, match="keeps its old values|header is damaged") as caught:
             update(way, path)
         assert any(words in str(warning.message) for warning in caught)
 
@@ -116,7 +116,7 @@ def test_the_servers_own_model_is_continued_without_an_anchor(way, is_copied):
     publish_all("store", [state | {"tied": state["embed"]} for state in VERSIONS[:4]])
     remove_from_store("*.anchor.gw")
     save_model("own", VERSIONS[0])
-    for name in ("pytorch_model.bin", "tf_model.h5", "flax_model.msgpack", "q4.gguf", "model.onnx"):
+    for name in ("pytorch_model.bin", "tf_model.h5", "flax_model.msgpack", "q4.GGUF", "model.onnx"):
         Path("own", name).write_text("old weights")
     before, served = snapshot(Path("own")), "served/" if is_copied else "own/"
     for version in (2, 3):
@@ -211,6 +211,37 @@ def test_other_weights_that_stay_old_are_named(way):
     update_with_warning(way, "own/", other.name)
     other.unlink()
     assert bits_in("own") == bits_of(VERSIONS[1])
+
+
+@both_ways
+@pytest.mark.parametrize("kept", [-1, 20, 0])
+@pytest.mark.parametrize("name", ["model-00002-of-00002.safetensors", "model.safetensors"])
+def test_a_truncated_shard_is_restored(way, name, kept):
+    publish_all("store", VERSIONS[:2])
+    Path("own").mkdir()
+    if name == "model.safetensors":
+        Path("own", name).write_bytes(model(VERSIONS[0]))
+    else:
+        save_model("own", VERSIONS[0])
+    Path("own", name).write_bytes(Path("own", name).read_bytes()[:kept])
+    if name == "model.safetensors" and kept >= 0:
+        update_with_warning(way, "own/", "gets all tensors")
+    else:
+        update(way, "own/")
+    assert bits_in("own") == bits_of(VERSIONS[1])
+
+
+@both_ways
+def test_a_truncated_model_is_not_replaced_by_a_part_of_it(way):
+    publish_all("store", [{"bias": VERSIONS[1]["bias"]}])
+    Path("own").mkdir()
+    Path("own/model.safetensors").write_bytes(cut := model(VERSIONS[0])[:-1])
+    if way == "command":
+        run("checkout", "-f", "store", "-o", "own/", code=1, warns="lacks tensor")
+    else:
+        with pytest.raises(gradwire.ArgumentError, match="lacks tensor"):
+            update(way, "own")
+    assert Path("own/model.safetensors").read_bytes() == cut
 
 
 def test_a_tensor_without_a_place_is_reported():

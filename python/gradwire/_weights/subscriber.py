@@ -159,8 +159,8 @@ class WeightSubscriber:
 
         Local tensors are recognized by their hashes, so only the deltas since their version are
         fetched, also by a new process; an anchor is fetched if they match no version. Files that
-        differ are replaced after all have been written. A crash can leave shards missing, which the
-        next call restores, but never a mixture. ``subset`` and ``rename`` apply as in ``update``.
+        differ are replaced after all have been written. A crash never leaves a mixture, and missing
+        or truncated shards are restored. ``subset`` and ``rename`` apply as in ``update``.
         Raises as ``update``, and ArgumentError if the version lacks a tensor of the folder.
         """
         if self._selection.cast or self._selection.slices:

@@ -1,0 +1,152 @@
+#include "gradwire/model_folder.h"
+
+#include <algorithm>
+#include <cctype>
+#include <cerrno>
+#include <fstream>
+#include <system_error>
+
+#include <nlohmann/json.hpp>
+
+#include "base/fail.h"
+
+namespace gradwire::versioning {
+namespace {
+
+namespace fs = std::filesystem;
+
+/// Ignores the case of the path.
+bool ends_with_any(std::string_view path, std::initializer_list<std::string_view> endings) {
+  return std::ranges::any_of(endings, [&](std::string_view ending) {
+    return path.size() >= ending.size() &&
+           std::equal(ending.rbegin(), ending.rend(), path.rbegin(),
+                      [](char lower, unsigned char c) { return lower == std::tolower(c); });
+  });
+}
+
+bool is_file(const fs::path& path) {
+  std::error_code error;
+  return fs::is_regular_file(path, error);
+}
+
+/// Parses the JSON value that starts at `offset`, whatever follows it. Null if it is invalid.
+nlohmann::json json_in(const fs::path& path, std::streamoff offset = 0) {
+  std::ifstream file(path, std::ios::binary);
+  if (!file)
+    fail(ErrorKind::io, "cannot open {}: {}", path.string(),
+         std::generic_category().message(errno));
+  nlohmann::json value;
+  try {
+    file.seekg(offset) >> value;
+  } catch (const nlohmann::json::exception&) {
+    return nullptr;
+  }
+  return value;
+}
+
+void check_is_beside(const fs::path& listing, const std::string& name, std::string_view ending) {
+  if (fs::path(name).filename() == name && ends_with_any(name, {ending})) return;
+  fail(ErrorKind::unsupported, "{} names the weights '{}', which is no .safetensors file beside it",
+       listing.string(), name);
+}
+
+LocalModel sharded_model(const fs::path& folder, const std::string& name) {
+  LocalModel model{.folder = folder, .index = name, .shards = {}};
+  const nlohmann::json index = json_in(folder / name);
+  if (!index.contains("weight_map") || !index["weight_map"].is_object())
+    fail(ErrorKind::corrupt, "{} is not a shard index", (folder / name).string());
+  for (const auto& [tensor, shard] : index["weight_map"].items()) {
+    const std::string file = shard.is_string() ? shard.get<std::string>() : "";
+    check_is_beside(folder / name, file, ".safetensors");
+    model.shards[file].push_back(tensor);
+  }
+  return model;
+}
+
+LocalModel single_file_model(const fs::path& folder, const std::string& name) {
+  constexpr std::streamoff kLengthBytes = 8;
+  LocalModel model{.folder = folder, .index = "", .shards = {}};
+  std::vector<std::string>& tensors = model.shards[name];
+  const nlohmann::json header = json_in(folder / name, kLengthBytes);
+  if (!header.is_object()) return model;
+  for (const auto& entry : header.items()) {
+    if (entry.key() != "__metadata__") tensors.push_back(entry.key());
+  }
+  return model;
+}
+
+/// The file that config.json tells Transformers to load, or an empty string.
+std::string configured_weights(const fs::path& folder) {
+  if (!is_file(folder / "config.json")) return "";
+  const nlohmann::json config = json_in(folder / "config.json");
+  const auto name = config.find("transformers_weights");
+  return name != config.end() && name->is_string() ? name->get<std::string>() : "";
+}
+
+bool is_adapter(const LocalModel& model) {
+  return !model.shards.empty() && model.shards.begin()->first.starts_with("adapter_model");
+}
+
+}  // namespace
+
+bool has_tensor_extension(std::string_view path) {
+  return ends_with_any(path,
+                       {".safetensors", ".npy", ".npz", ".pt", ".pth", ".bin", ".ckpt", ".distcp"});
+}
+
+bool is_unparsed_model(std::string_view path) {
+  return ends_with_any(path, {".gguf", ".onnx", ".onnx_data", ".onnx.data", ".h5", ".keras",
+                              ".msgpack", ".ot", ".tflite"});
+}
+
+bool is_shard_index(const fs::path& path) {
+  const std::string name = path.filename();
+  return name == ".metadata" || ends_with_any(name, {".index.json"}) ||
+         (name.find(".index.") != std::string::npos && name.ends_with(".json"));
+}
+
+bool LocalModel::is_other_weights(const fs::path& relative) const {
+  if (relative == index || shards.contains(relative)) return false;
+  return has_tensor_extension(relative.native()) || is_unparsed_model(relative.native()) ||
+         is_shard_index(relative) || (relative == "adapter_config.json" && !is_adapter(*this));
+}
+
+std::optional<fs::path> LocalModel::adapter_in(const fs::path& output) const {
+  if (is_adapter(*this) || !is_file(output / "adapter_config.json")) return std::nullopt;
+  for (const char* const name : {"adapter_model.safetensors", "adapter_model.bin"}) {
+    if (is_file(output / name)) return output / name;
+  }
+  return std::nullopt;
+}
+
+std::vector<fs::path> LocalModel::other_safetensors_in(const fs::path& output) const {
+  std::vector<fs::path> found;
+  std::error_code error;  // the folder may not exist yet
+  for (const fs::path& path : fs::directory_iterator(output, error)) {
+    const std::string name = path.filename();
+    if (ends_with_any(name, {".safetensors"}) && !name.starts_with('.') && !shards.contains(name))
+      found.push_back(path);
+  }
+  std::ranges::sort(found);
+  return found;
+}
+
+std::optional<LocalModel> find_local_model(const fs::path& folder) {
+  if (folder.empty()) return std::nullopt;
+  if (const std::string name = configured_weights(folder);
+      is_file(folder / name) && !name.empty()) {
+    const bool is_index = is_shard_index(name);
+    check_is_beside(folder / "config.json", name,
+                    is_index ? ".safetensors.index.json" : ".safetensors");
+    return is_index ? sharded_model(folder, name) : single_file_model(folder, name);
+  }
+  for (const std::string stem : {"model", "diffusion_pytorch_model", "adapter_model"}) {
+    const std::string name = stem + ".safetensors";
+    if (is_file(folder / name)) return single_file_model(folder, name);
+    if (is_file(folder / (name + ".index.json")))
+      return sharded_model(folder, name + ".index.json");
+  }
+  return std::nullopt;
+}
+
+}  // namespace gradwire::versioning
