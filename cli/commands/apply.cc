@@ -50,9 +50,8 @@ Destination in_place(const std::string& path) {
 bool keeps_misleading_name(const TensorFiles& former, const std::string& output) {
   if (!former.is_one_file()) return false;
   const TensorFile& old = *former.files().front();
-  const FileFormat named = format_by_name(old.path());
-  return named != FileFormat::unknown && named == format_by_name(output) &&
-         named != format_by_content(old.input().bytes());
+  return are_named_alike(old.path(), output) &&
+         contradicts_name(format_by_content(old.input().bytes()), old.path());
 }
 
 /// One call of the command.

@@ -1,8 +1,12 @@
 #include "formats/file_format.h"
 
+#include <algorithm>
+#include <array>
+
 #include "formats/cursor.h"
 #include "formats/source.h"
 #include "formats/torch.h"
+#include "gradwire/model_folder.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -26,6 +30,25 @@ FileFormat format_by_content(ByteSpan start) {
   const std::uint64_t length = Cursor(start.subspan(kZipNameLengthAt), "zip").integer(2);
   return as_text(start).substr(kZipNameAt, length).ends_with(".npy") ? FileFormat::npz
                                                                      : FileFormat::torch;
+}
+
+bool contradicts_name(FileFormat content, const std::string& path) {
+  const FileFormat named = format_by_name(path);
+  // Other programs write pickles and tar files under the extensions of torch.save.
+  if (content == FileFormat::unknown) return named != content && named != FileFormat::torch;
+  if (named != FileFormat::unknown) return named != content;
+  // A .keras file is a zip file, and so looks like torch.save's.
+  if (has_extension(path, ".bin") || has_extension(path, ".keras"))
+    return content != FileFormat::torch;
+  return versioning::is_unparsed_model(path) || has_extension(path, ".gw");
+}
+
+bool are_named_alike(const std::string& path, const std::string& other) {
+  constexpr std::array kFormats = {FileFormat::safetensors, FileFormat::npy, FileFormat::npz,
+                                   FileFormat::torch, FileFormat::unknown};
+  return std::ranges::all_of(kFormats, [&](FileFormat format) {
+    return contradicts_name(format, path) == contradicts_name(format, other);
+  });
 }
 
 std::string_view format_text(FileFormat format) {

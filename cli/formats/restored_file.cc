@@ -1,6 +1,7 @@
 #include "formats/restored_file.h"
 
 #include <algorithm>
+#include <filesystem>
 #include <map>
 #include <set>
 #include <span>
@@ -118,8 +119,9 @@ FileFormat restored_format(const FrameFile& frame) {
 
 [[noreturn]] void refuse_format(std::string_view content, const std::string& path) {
   fail(ErrorKind::invalid_argument,
-       fmt::format("holds {} and cannot convert it to {}, as the name {} asks; choose another -o",
-                   content, format_text(format_by_name(path)), path));
+       fmt::format("holds {} and cannot convert it to a {} file, as the name {} asks; choose "
+                   "another -o",
+                   content, std::filesystem::path(path).extension().string(), path));
 }
 
 /// Whether a raw array is a whole file of that format, as when --dtype was given for one.
@@ -132,12 +134,9 @@ bool is_raw_container(const FrameFile& frame, FileFormat format) {
 
 /// Throws if the name of the output promises a format that the source file does not have.
 void check_format(const FrameFile& frame, const std::string& path) {
-  const FileFormat wanted = format_by_name(path);
-  if (wanted == FileFormat::unknown) return;
+  if (are_named_alike(path, "")) return;  // the name promises nothing
   const FileFormat own = restored_format(frame);
-  // Other programs write pickles and tar files under the extensions of torch.save.
-  if (own != wanted && !(own == FileFormat::unknown && wanted == FileFormat::torch))
-    refuse_format(format_text(own), path);
+  if (contradicts_name(own, path)) refuse_format(format_text(own), path);
 }
 
 /// `header` precedes the tensors of a source that has no layout. `output` must be empty.
@@ -178,7 +177,9 @@ void write_restored(const FrameFile& frame, const Destination& destination,
   const bool is_renamed = destination.follows_link && wanted != format_by_name(without_gw(label));
   const bool is_bare = frame.kind() == SourceKind::raw && frame.size() == 1 &&
                        (is_renamed || !frame.is_archive()) && !is_raw_container(frame, wanted);
-  if (is_renamed && frame.kind() != SourceKind::raw) check_format(frame, destination.path);
+  if (destination.follows_link && frame.kind() != SourceKind::raw &&
+      !are_named_alike(destination.path, without_gw(label)))
+    check_format(frame, destination.path);
   const Bytes header = is_bare ? header_for(destination.path, frame.info(0)) : frame.header();
   OutputFile output(destination);
   write_content(frame, header, output, label);
