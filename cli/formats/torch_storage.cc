@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 
 #include "formats/coverage.h"
+#include "gradwire/sparing.h"
 #include "io/errors.h"
 
 namespace gradwire::cli {
@@ -26,8 +27,6 @@ SourceTensor flat_tensor(std::string_view key, const TorchStorage& storage, std:
 /// Lets views with gaps, such as the columns of a fused matrix, stand for their own bytes. Returns
 /// whether any does.
 bool claim_views_with_gaps(TorchStorage& storage, std::uint64_t size, Coverage& coverage) {
-  // Each run costs a few bytes in the layout and more in memory, so short ones do not pay.
-  constexpr std::uint64_t kLeastRunBytes = 32;
   std::uint64_t runs_left = 4 * (size / kLeastRunBytes);  // bounds the time of failed attempts
   bool has_claimed = false;
   for (auto& [tensor, offset, bytes] : storage.views) {

@@ -12,6 +12,10 @@
 
 namespace gradwire {
 
+/// A view with gaps between shorter runs of elements is spared. In a checkpoint file, each run
+/// costs a few bytes to describe, so such a view is not stored apart from its storage.
+inline constexpr std::uint64_t kLeastRunBytes = 32;
+
 /// A tensor without its values.
 struct TensorOutline {
   std::string name;
@@ -30,8 +34,9 @@ enum class Spared {
   yes,
 };
 
-/// Spares quantization parameters, optimizer state, views that overlap, and with `by_size` small
-/// tensors. Whatever shares memory with a spared tensor is spared too, even against `exact`.
+/// Spares quantization parameters, optimizer state, views that overlap, repeat elements or are
+/// finely strided, and with `by_size` small tensors. Whatever shares memory with a spared tensor is
+/// spared too, even against `exact`.
 std::vector<Spared> spared_tensors(std::span<const TensorOutline> tensors, bool by_size = true);
 
 /// The quantization parameters and optimizer state, which must not underflow in a cast because

@@ -68,9 +68,10 @@ def outlines(tensors: Mapping[str, Any]) -> list[TensorOutline]:
         try:
             dtype = supported_dtype(tensor.dtype) if hasattr(tensor, "dtype") else None
             dtype, shape = (dtype, tuple(tensor.shape)) if dtype else raw_tensor(tensor)[1:]
+            at = location(tensor)
             # Equal addresses mean shared memory only while a dict keeps all its values alive.
-            at = location(tensor) if isinstance(tensors, dict) else None
-            space = spaces.setdefault(at.device, len(spaces) + 1) if at else 0
+            is_kept = isinstance(tensors, dict)
+            space = spaces.setdefault(at.device, len(spaces) + 1) if at and is_kept else 0
             address, strides = (at.address, at.strides) if at else (0, ())
             found.append(TensorOutline(name, dtype, shape, space, address, strides))
         except (ArgumentError, TypeError, RuntimeError):

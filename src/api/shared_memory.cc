@@ -51,6 +51,21 @@ auto view_key(const TensorOutline& tensor) {
 
 }  // namespace
 
+bool is_scattered(const TensorOutline& tensor) {
+  if (tensor.strides.size() != tensor.shape.size() || std::ranges::count(tensor.shape, 0) > 0)
+    return false;
+  std::multimap<std::uint64_t, std::uint64_t> sizes;  // by step, so the innermost axis is first
+  for (std::size_t i = 0; i < tensor.shape.size(); ++i) {
+    if (tensor.shape[i] > 1) sizes.emplace(stride_length(tensor.strides[i]), tensor.shape[i]);
+  }
+  std::uint64_t reach = element_size(tensor.dtype);
+  for (const auto& [step, size] : sizes) {
+    if (step < reach || (step > reach && reach < kLeastRunBytes)) return true;
+    reach += (size - 1) * step;
+  }
+  return false;
+}
+
 std::vector<SharedMemory> shared_memory_groups(std::span<const TensorOutline> tensors) {
   constexpr std::size_t kMostInterleaved = 1024;  // bounds the pairs that are compared
   std::vector<std::size_t> leaders(tensors.size());

@@ -17,4 +17,8 @@ struct SharedMemory {
 /// matrix, stay apart; where that cannot be shown, they count as overlapping.
 std::vector<SharedMemory> shared_memory_groups(std::span<const TensorOutline> tensors);
 
+/// Whether a view repeats elements, or has gaps between runs of less than kLeastRunBytes. Such a
+/// view cannot stand for its own bytes of a checkpoint file.
+bool is_scattered(const TensorOutline& tensor);
+
 }  // namespace gradwire::api

@@ -139,8 +139,8 @@ std::vector<Spared> spared_tensors(std::span<const TensorOutline> tensors, bool 
     for (const std::size_t i : group.tensors) {
       const TensorOutline& tensor = tensors[i];
       // Coded one by one, views that overlap would get different values for the same element.
-      const bool by_rule =
-          !group.are_tied || is_beside[i] || is_scale_or_optimizer_state(tensor.name);
+      const bool by_rule = !group.are_tied || api::is_scattered(tensor) || is_beside[i] ||
+                           is_scale_or_optimizer_state(tensor.name);
       if (tensor.exact.value_or(by_rule)) all = Spared::yes;
       if (!tensor.exact && by_size) all = std::max(all, spared_by_size(tensor, small));
     }

@@ -1,5 +1,6 @@
 """Lossy methods and casts destroy nothing that they were not asked to."""
 
+from collections import UserDict
 from pathlib import Path
 from typing import Any
 
@@ -81,6 +82,9 @@ def entangled_state() -> dict[str, torch.Tensor]:
     found = {"model": master, "optimizer.master": master, "encoder": matrix, "decoder": matrix.T}
     found |= {"lossy_embed": tied, "lossy_head": tied, "whole": whole, "rows": whole[:60]}
     found |= dict(zip(("lossy_q", "lossy_k"), torch.randn(80, 160).chunk(2, dim=1), strict=True))
+    found |= {"expanded": torch.randn(80).expand(80, 80), "stepped": torch.randn(80, 160)[:, ::2]}
+    found |= {"windows": torch.randn(240).unfold(0, 80, 2), "runs": torch.randn(900, 9)[:, :7]}
+    found |= {"lossy_runs": torch.randn(900, 9)[:, :8], "lossy_transposed": torch.randn(2, 4000).T}
     found |= {"tiny": torch.randn(30, 30), "vector": torch.randn(5000)}
     layers = {"mlx": ("weight", "biases"), "hqq": ("W_q", "zero"), "new": ("codes", "anything")}
     for layer, (packed, offsets) in layers.items():
@@ -122,7 +126,18 @@ def test_every_path_spares_the_same_tensors_and_takes_exceptions(
     given = entangled_state()
     assert changed_by(path, given, {}) == {name for name in given if name.startswith("lossy")}
     exceptions = {"*_head": True, "svd.*": False, "svd.wzeros": True, "model": False}
-    assert changed_by(path, given, exceptions) == {"lossy_q", "lossy_k", "svd.wscales"}
+    changed = {"lossy_q", "lossy_k", "lossy_runs", "lossy_transposed", "svd.wscales"}
+    assert changed_by(path, given, exceptions) == changed
+
+
+@pytest.mark.parametrize("mapping", [dict, UserDict])
+def test_strided_arrays_are_spared_unless_asked_for(mapping: Any) -> None:
+    wide = np.random.default_rng(0).standard_normal((3, 80, 160), np.float32)
+    given = {"stepped": wide[0, :, ::2], "repeated": np.broadcast_to(wide[1, 0], (80, 160))}
+    given["reversed"] = wide[2, ::-1, ::-1]
+    for exact, expected in (None, {"stepped", "repeated"}), ({"stepped": False}, {"repeated"}):
+        frame = gradwire.compress_batch(mapping(given), method="qsgd", exact=exact)
+        assert exact_names(gradwire.decompress_batch(frame), given) == expected
 
 
 def test_a_pattern_that_matches_nothing_is_refused(tmp_path: Path) -> None:
