@@ -7,6 +7,7 @@
 #include "commands/lossy_scope.h"
 #include "formats/encoder.h"
 #include "formats/shards.h"
+#include "formats/stored_views.h"
 #include "formats/unread.h"
 #include "gradwire/methods.h"
 #include "io/errors.h"
@@ -40,18 +41,20 @@ class Compression {
   void compress_file(const InputFile& file, Outputs& outputs) {
     const InputBytes input(file.path);
     const bool is_lossy = is_lossy_method(flags_.method) && scope_.includes(file);
-    const Source source = read_input(file, input.bytes(), raw_,
-                                     is_lossy ? Inflate::never : Inflate::if_useful, flags_.output);
+    Source source = read_input(file, input.bytes(), raw_,
+                               is_lossy ? Inflate::never : Inflate::if_useful, flags_.output);
     if (is_lossy && file.is_named && source.kind == SourceKind::files && source.tensors.empty()) {
       refuse_unread(source, {ErrorKind::corrupt, ErrorKind::truncated}, "it has no tensors");
       fail(ErrorKind::invalid_argument, kNoLossyTensors);
     }
     check_removable(source, flags_.output);
+    std::vector<Spared> verdicts;
+    if (is_lossy_method(flags_.method)) verdicts = scope_.select(file, source);
+    replace_copies_by_views(input.bytes(), source, verdicts);
     std::vector<std::string> methods;
-    if (is_lossy_method(flags_.method)) {
-      for (const Spared spared : scope_.select(file, source))
-        methods.push_back(spared == Spared::no ? flags_.method : "");
-    }
+    methods.reserve(verdicts.size());
+    for (const Spared spared : verdicts)
+      methods.push_back(spared == Spared::no ? flags_.method : "");
     OutputFile output(outputs.next(file, input, compressed_name(file)));
     const EncodingReport result =
         write_archive(source, {options_, nullptr, methods}, shown_input(file.path), output);

@@ -8,6 +8,7 @@
 #include "commands/commands.h"
 #include "commands/lossy_scope.h"
 #include "formats/encoder.h"
+#include "formats/stored_views.h"
 #include "formats/unread.h"
 #include "gradwire/budget.h"
 #include "io/errors.h"
@@ -48,6 +49,7 @@ class BudgetedInputs {
       input.first_tensor = tensors;
       Progress progress(input.label, input.content->bytes().size());
       input.verdicts = scope_.select(*file, input.source);
+      replace_copies_by_views(input.content->bytes(), input.source, input.verdicts);
       for (std::size_t i = 0; i < input.verdicts.size(); ++i) {
         const SourceTensor& tensor = input.source.tensors[i];
         // fit_size() learns the size of the rest by writing.

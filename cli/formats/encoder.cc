@@ -26,8 +26,11 @@ class Encoder {
     for (std::size_t i = 0; i < source.entries(); ++i) total += source.entry(i).bytes();
     Progress progress(label, total);
     Layout layout{.entries = {}, .files = source.files};
+    // Views are the last of the tensors, and the first of the archive's attachments.
+    const std::size_t stored =
+        source.tensors.size() - std::ranges::count_if(source.tensors, &SourceTensor::is_view);
     for (std::size_t i = 0; i < source.entries(); ++i) {
-      if (i == source.tensors.size()) {
+      if (i == stored) {
         encode_batch();
         writer_.begin_attachments();
       }
@@ -35,6 +38,8 @@ class Encoder {
       layout.entries.push_back(entry.layout());
       if (entry.is_block()) {
         layout.entries.back().transform = add_block(entry);
+      } else if (entry.is_view()) {
+        add_view(entry, i);
       } else if (entry.tie == 0 || !add_alias(source, i)) {
         add_tensor(entry, i);
       }
@@ -77,7 +82,7 @@ class Encoder {
     }
     const SourceTensor* largest = nullptr;
     for (const SourceTensor& tensor : source.tensors) {
-      if (tensor.role != SourceTensor::Role::copy || tensor.tie != 0) continue;
+      if (tensor.role != SourceTensor::Role::copy || tensor.tie != 0 || tensor.is_view()) continue;
       if (largest == nullptr || tensor.bytes() > largest->bytes()) largest = &tensor;
     }
     if (largest == nullptr || output_->size() <= file_bytes + file_bytes / 10 + 4096) return;
@@ -125,6 +130,22 @@ class Encoder {
     writer_.add_alias(alias.name, original);
     count(alias, is_delta);
     return true;
+  }
+
+  void add_view(const SourceTensor& view, std::size_t index) {
+    const std::string name = std::string(kViewPrefix) + view.name;
+    if (view.tie != 0) {
+      writer_.add_alias(name, index - view.tie);
+    } else {
+      Bytes fields;
+      for (const std::uint64_t field : view.description) {
+        for (unsigned shift = 0; shift < 64; shift += 8)
+          fields.push_back(static_cast<std::uint8_t>(field >> shift));
+      }
+      const std::array<std::uint64_t, 1> shape = {view.description.size()};
+      writer_.add(name, {.dtype = DType::u64, .shape = shape, .data = fields});
+    }
+    count(view, false);
   }
 
   void add_tensor(const SourceTensor& tensor, std::size_t index) {

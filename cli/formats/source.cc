@@ -191,8 +191,8 @@ void add_copies(std::vector<SourceTensor> copies, std::uint64_t file_bytes, Sour
   for (SourceTensor& copy : copies) {
     if (const auto same = first.find(view_of(copy)); same != first.end()) {
       copy.tie = source.tensors.size() - same->second;
-    } else if (copy.bytes() <= room) {
-      room -= copy.bytes();
+    } else if (copy.is_view() || copy.bytes() <= room) {
+      room -= copy.is_view() ? 0 : copy.bytes();
       first.emplace(view_of(copy), source.tensors.size());
     } else {
       source.unread.emplace_back(

@@ -57,6 +57,8 @@ struct SourceTensor {
   Role role = Role::tensor;
   /// If not 0, the entry so many places earlier is the same view of the same bytes.
   std::size_t tie = 0;
+  /// If not empty, the archive has this instead of the elements of a copy (format.md 8.3).
+  Dimensions description = {};
   /// What Parser::legacy adds to the name of a tensor with strides.
   std::string_view legacy_suffix = {};
 
@@ -64,6 +66,7 @@ struct SourceTensor {
   bool is_dtype_assumed = false;
 
   bool is_block() const { return !pieces.empty(); }
+  bool is_view() const { return !description.empty(); }
   bool is_deflated() const { return inflated.has_value(); }
   /// Whether `data` holds the elements as they are.
   bool is_plain() const {

@@ -24,7 +24,7 @@ struct TensorInfo {
   std::uint64_t elements = 0;
   std::uint64_t original_bytes = 0;
   std::uint64_t compressed_bytes = 0;
-  std::string pipeline;    ///< "planes", "scaled", "kernels", "lossy", "reference" (a delta)
+  std::string pipeline;  ///< "planes", "scaled", "kernels", "lossy", "reference" (a delta), "view"
   std::string prediction;  ///< such as "rows+columns/2", "constant", "taps(a=1)"
   std::string signs;       ///< "raw", "rank_one", "tap", "guess"; of a lossy one "in values"
   /// "none", "in-band", "map", "rows", "columns", joined by +; of a lossy one how what is sent is
@@ -134,6 +134,10 @@ class ArchiveWriter {
   struct State;
   std::unique_ptr<State> state_;
 };
+
+/// The first attachments of an archive are views if their names start with this. ArchiveReader
+/// lists them as tensors, and reads them out of another entry (docs/reference/format.md 8.3).
+inline constexpr std::string_view kViewPrefix = "gradwire:view:";
 
 /// Reads an archive that stays in the caller's memory (a mapped file will do). Thread-safe for
 /// reading.

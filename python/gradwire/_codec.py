@@ -232,7 +232,7 @@ class TensorInfo:
     elements: int
     original_bytes: int
     compressed_bytes: int
-    pipeline: str  #: "planes", "scaled", "kernels", "lossy", "reference" (a delta)
+    pipeline: str  #: "planes", "scaled", "kernels", "lossy", "reference" (a delta), "view"
     prediction: str
     signs: str
     zeros: str

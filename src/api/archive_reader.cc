@@ -1,8 +1,10 @@
 // ArchiveReader of gradwire/frame.h.
 
 #include <algorithm>
+#include <mutex>
 #include <unordered_map>
 
+#include "api/archive_view.h"
 #include "api/frame_access.h"
 #include "api/source_header.h"
 #include "base/fail.h"
@@ -20,9 +22,14 @@ struct ArchiveReader::State {
   std::uint64_t budget = 0;
   frame::Archive archive;
   std::vector<std::uint8_t> source;
-  std::size_t attachments = 0;
+  std::size_t attachments = 0;  ///< without the views
+  std::size_t views = 0;        ///< the last of the tensors
   std::unordered_map<std::string_view, std::size_t> by_name;
   mutable api::ScratchPool scratch;
+  /// The views of one base follow each other, so keeping the last one decodes it only once.
+  mutable std::mutex base_mutex;
+  mutable std::optional<std::uint64_t> base_index;
+  mutable Tensor base;
 
   void read_source() {
     if (archive.source == frame::Source::none) return;
@@ -41,6 +48,85 @@ struct ArchiveReader::State {
       tensors.push_back({archive.entries[k].name, header.dtype, header.dims, header.bytes()});
     }
     source = api::render_safetensors(source, tensors, spaces, budget);
+  }
+
+  void list_views() {
+    for (; attachments > 0; --attachments, ++views) {
+      std::string& name = archive.entries[archive.entries.size() - attachments].name;
+      if (!name.starts_with(kViewPrefix)) return;
+      name.erase(0, kViewPrefix.size());
+    }
+  }
+
+  bool is_view(std::uint64_t index) const {
+    const std::size_t end = archive.entries.size() - attachments;
+    return index < end && index >= end - views;
+  }
+
+  api::ArchiveView view(std::size_t index) const {
+    const api::ScratchLoan loan(scratch);
+    const api::OpenTensor stored = open(index, UINT64_MAX, options.verify);
+    if (stored.header().bytes() > api::ArchiveView::kMostDescriptionBytes)
+      fail(ErrorKind::corrupt, "view: its description has {} bytes", stored.header().bytes());
+    Tensor description;
+    stored.restore(description, 1, *loan);
+    const std::uint64_t source_index = api::ArchiveView::base_of(description);
+    if (source_index >= archive.entries.size() || is_view(source_index))
+      fail(ErrorKind::corrupt, "view: its base {} is not a stored entry", source_index);
+    return {description, open(source_index, UINT64_MAX, false).header()};
+  }
+
+  void read_view(const api::ArchiveView& view, std::uint64_t first, std::span<std::uint8_t> out,
+                 int threads) const {
+    const std::scoped_lock lock(base_mutex);
+    if (base_index != view.base()) {
+      base_index.reset();
+      const api::ScratchLoan loan(scratch);
+      open(view.base(), std::max<std::uint64_t>(out.size(), budget), options.verify)
+          .restore(base, threads, *loan);
+      base_index = view.base();
+    }
+    view.gather(base.data, first, out);
+  }
+
+  Bytes view_range(const api::ArchiveView& view, std::uint64_t first, std::uint64_t last,
+                   int threads) const {
+    if (first > last || last > view.elements()) {
+      fail(ErrorKind::invalid_argument, "range {}:{} is not within the tensor's {} elements", first,
+           last, view.elements());
+    }
+    const std::uint64_t size = (last - first) * element_size(view.dtype());
+    if (size > budget) {
+      fail(ErrorKind::limit,
+           "view: {} bytes of output are more than the limit of {}; raise max_output to allow it",
+           size, budget);
+    }
+    Bytes out(size);
+    read_view(view, first, out, threads);
+    return out;
+  }
+
+  Tensor restore(std::size_t index, int threads) const {
+    if (is_view(index)) {
+      const api::ArchiveView found = view(index);
+      return {found.dtype(), found.shape(), view_range(found, 0, found.elements(), threads)};
+    }
+    const api::ScratchLoan loan(scratch);
+    Tensor tensor;
+    open(index, budget, options.verify).restore(tensor, threads, *loan);
+    return tensor;
+  }
+
+  void decode(std::size_t index, std::span<std::uint8_t> out, int threads) const {
+    if (is_view(index)) {
+      const api::ArchiveView found = view(index);
+      if (out.size() == found.bytes()) return read_view(found, 0, out, threads);
+      fail(ErrorKind::invalid_argument,
+           "decompress: the output has {} bytes, but the tensor has {}", out.size(), found.bytes());
+    }
+    const api::ScratchLoan loan(scratch);
+    open(index, std::max<std::uint64_t>(out.size(), budget), options.verify)
+        .decode(out, threads, *loan);
   }
 
   const frame::ArchiveEntry& entry(std::size_t index) const {
@@ -66,7 +152,7 @@ struct ArchiveReader::State {
     };
     std::vector<std::size_t> small;
     for (std::size_t i = first; i < first + count; ++i) {
-      if (options.threads > 1 && bytes_of(i) <= kSmallBytes) {
+      if (options.threads > 1 && bytes_of(i) <= kSmallBytes && !is_view(i)) {
         small.push_back(i);
       } else {
         restore_named(i, options.threads);
@@ -106,7 +192,11 @@ ArchiveReader::ArchiveReader(std::span<const std::uint8_t> frame, const Decompre
   in.expect_end("directory");
   frame::read_directory(directory, archive);
   state_->read_source();
-  for (std::size_t k = 0; k < size(); ++k) state_->by_name.emplace(archive.entries[k].name, k);
+  state_->list_views();
+  for (std::size_t k = 0; k < size(); ++k) {
+    if (!state_->by_name.emplace(name(k), k).second)
+      fail(ErrorKind::corrupt, "directory: a view has the name '{}' of a tensor", name(k));
+  }
 }
 ArchiveReader::~ArchiveReader() = default;
 
@@ -142,12 +232,28 @@ std::size_t ArchiveReader::find(std::string_view name) const {
 TensorInfo ArchiveReader::info(std::size_t index) const {
   const api::OpenTensor open = state_->open(index, UINT64_MAX, false);
   TensorInfo info = open.describe(state_->archive.entries[index].length, state_->budget);
+  if (state_->is_view(index)) {
+    const api::ArchiveView view = state_->view(index);
+    TensorInfo viewed;
+    viewed.dtype = view.dtype();
+    viewed.shape = view.shape();
+    viewed.elements = view.elements();
+    viewed.original_bytes = view.bytes();
+    viewed.compressed_bytes = info.compressed_bytes;
+    viewed.pipeline = "view";
+    viewed.checksums = info.checksums;
+    info = std::move(viewed);
+  }
   info.name = name(index);
   if (original(index) != index) info.compressed_bytes = 0;
   return info;
 }
 
 Tensor ArchiveReader::header(std::size_t index) const {
+  if (state_->is_view(index)) {
+    const api::ArchiveView view = state_->view(index);
+    return {view.dtype(), view.shape(), {}};
+  }
   // Callers allocate by the result, so a size out of proportion is checked against the whole body.
   const frame::ArchiveEntry& entry = state_->entry(index);
   frame::TensorHeader peeked = frame::peek_tensor_header(body(index), entry.offset);
@@ -157,18 +263,11 @@ Tensor ArchiveReader::header(std::size_t index) const {
 }
 
 Tensor ArchiveReader::tensor(std::size_t index) const {
-  const DecompressOptions& options = state_->options;
-  const api::ScratchLoan scratch(state_->scratch);
-  Tensor tensor;
-  state_->open(index, state_->budget, options.verify).restore(tensor, options.threads, *scratch);
-  return tensor;
+  return state_->restore(index, state_->options.threads);
 }
 
 void ArchiveReader::tensor_into(std::size_t index, std::span<std::uint8_t> out) const {
-  const DecompressOptions& options = state_->options;
-  const std::uint64_t most = std::max<std::uint64_t>(out.size(), state_->budget);
-  const api::ScratchLoan scratch(state_->scratch);
-  state_->open(index, most, options.verify).decode(out, options.threads, *scratch);
+  state_->decode(index, out, state_->options.threads);
 }
 
 std::vector<Tensor> ArchiveReader::tensors() const {
@@ -176,7 +275,8 @@ std::vector<Tensor> ArchiveReader::tensors() const {
   std::vector<std::uint64_t> bytes;
   std::uint64_t left = state_->budget;
   for (std::size_t i = 0; i < all.size(); ++i) {
-    bytes.push_back(state_->open(i, UINT64_MAX, false).header().bytes());
+    bytes.push_back(state_->is_view(i) ? state_->view(i).bytes()
+                                       : state_->open(i, UINT64_MAX, false).header().bytes());
     if (bytes.back() > left)
       fail(ErrorKind::limit,
            "the tensors take more than the limit of {} bytes; raise max_output to allow it",
@@ -184,10 +284,8 @@ std::vector<Tensor> ArchiveReader::tensors() const {
     left -= bytes.back();
   }
   const auto bytes_of = [&](std::size_t i) { return bytes[i]; };
-  state_->for_each(0, all.size(), bytes_of, [&](std::size_t i, int threads) {
-    const api::ScratchLoan scratch(state_->scratch);
-    state_->open(i, state_->budget, state_->options.verify).restore(all[i], threads, *scratch);
-  });
+  state_->for_each(0, all.size(), bytes_of,
+                   [&](std::size_t i, int threads) { all[i] = state_->restore(i, threads); });
   return all;
 }
 
@@ -198,10 +296,7 @@ void ArchiveReader::tensors_into(std::size_t first,
          first, first + outs.size(), size());
   const auto bytes_of = [&](std::size_t i) { return outs[i - first].size(); };
   state_->for_each(first, outs.size(), bytes_of, [&](std::size_t i, int threads) {
-    const std::span<std::uint8_t> out = outs[i - first];
-    const std::uint64_t most = std::max<std::uint64_t>(out.size(), state_->budget);
-    const api::ScratchLoan scratch(state_->scratch);
-    state_->open(i, most, state_->options.verify).decode(out, threads, *scratch);
+    state_->decode(i, outs[i - first], threads);
   });
 }
 
@@ -215,6 +310,7 @@ void ArchiveReader::check_reference(std::size_t index,
 }
 
 void ArchiveReader::apply(std::size_t index, std::span<std::uint8_t> elements) const {
+  if (state_->is_view(index)) return tensor_into(index, elements);
   const DecompressOptions& options = state_->options;
   const std::uint64_t most = std::max<std::uint64_t>(elements.size(), state_->budget);
   const api::ScratchLoan scratch(state_->scratch);
@@ -222,6 +318,7 @@ void ArchiveReader::apply(std::size_t index, std::span<std::uint8_t> elements) c
 }
 
 Tensor ArchiveReader::tensor(std::size_t index, std::span<const std::uint8_t> reference) const {
+  if (state_->is_view(index)) return tensor(index);
   const DecompressOptions& options = state_->options;
   const api::ScratchLoan scratch(state_->scratch);
   Tensor tensor;
@@ -233,6 +330,7 @@ Tensor ArchiveReader::tensor(std::size_t index, std::span<const std::uint8_t> re
 
 std::vector<std::uint8_t> ArchiveReader::range(std::size_t index, std::uint64_t first,
                                                std::uint64_t last) const {
+  if (state_->is_view(index)) return state_->view_range(state_->view(index), first, last, 1);
   return state_->open(index, UINT64_MAX, state_->options.verify).range(first, last, state_->budget);
 }
 

@@ -24,8 +24,8 @@ TakeBudget = Callable[[int, str], None]
 
 def read_source(
     payload: bytes, tensors: Sequence[NamedArray], take_budget: TakeBudget
-) -> tuple[str, bytes]:
-    """The kind, and the bytes that the source file has before its data."""
+) -> tuple[str, bytes, int]:
+    """The kind, the bytes that the source file has before its data, and the attachments."""
     reader = Reader(payload, "source")
     kind = reader.u8("kind")
     if kind not in SOURCE_KINDS:
@@ -39,10 +39,10 @@ def read_source(
         header = render_header(octets, tensors, reader.varint("spaces", 0, 65535))
         take_budget(len(header) - byte_count, "source")
         octets = header
-    if SOURCE_KINDS[kind] == "files":
-        reader.varint("attachments", 0, len(tensors))
+    has_files = SOURCE_KINDS[kind] == "files"
+    attachments = reader.varint("attachments", 0, len(tensors)) if has_files else 0
     reader.finish()
-    return SOURCE_KINDS[kind], octets
+    return SOURCE_KINDS[kind], octets, attachments
 
 
 def render_header(prefix: bytes, tensors: Sequence[NamedArray], spaces: int) -> bytes:

@@ -43,6 +43,7 @@ from .sections import (
     refuse_others,
     refuse_unknown,
 )
+from .views import with_views
 from .wire import FormatError, Reader, corrupt, features_seen, unsupported
 
 DEFAULT_MAX_OUTPUT = 1 << 28
@@ -112,7 +113,8 @@ def decode_archive(
     bodies.finish()
     kind, header = "none", b""
     if sections[SOURCE].present:
-        kind, header = read_source(sections[SOURCE].payload, tensors, budget.take)
+        kind, header, attachments = read_source(sections[SOURCE].payload, tensors, budget.take)
+        tensors = with_views(tensors, attachments, budget.take)
     features_seen.add(f"source/{kind}")
     return kind, header, tensors
 
