@@ -44,8 +44,10 @@ bool contradicts_name(FileFormat content, const std::string& path) {
 }
 
 bool are_named_alike(const std::string& path, const std::string& other) {
-  constexpr std::array kFormats = {FileFormat::safetensors, FileFormat::npy, FileFormat::npz,
-                                   FileFormat::torch, FileFormat::unknown};
+  constexpr std::array kFormats = {
+      FileFormat::safetensors, FileFormat::npy,     FileFormat::npz,
+      FileFormat::torch,       FileFormat::unknown,
+  };
   return std::ranges::all_of(kFormats, [&](FileFormat format) {
     return contradicts_name(format, path) == contradicts_name(format, other);
   });

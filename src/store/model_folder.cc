@@ -95,8 +95,8 @@ bool has_tensor_extension(std::string_view path) {
 }
 
 bool is_unparsed_model(std::string_view path) {
-  return ends_with_any(path, {".gguf", ".onnx", ".onnx_data", ".onnx.data", ".h5", ".keras",
-                              ".msgpack", ".ot", ".tflite"});
+  return ends_with_any(path, {".gguf", ".h5", ".keras", ".msgpack", ".ot", ".tflite"}) ||
+         ends_with_any(path, {".onnx", ".onnx_data", ".onnx.data"});
 }
 
 bool is_shard_index(const fs::path& path) {
