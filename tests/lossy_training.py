@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
+from old_pytorch import bucket_cap
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -51,6 +52,8 @@ def batch(rank: int, step: int, dtype: Any = torch.float32) -> Any:
 
 def loss_of(model: Any, rank: int, step: int) -> Any:
     x, y = batch(rank, step, next(model.parameters()).dtype)
+    if y.dtype == torch.bfloat16:  # for which PyTorch 2.2 has no mse_loss
+        return (model(x) - y).square().mean()
     return nn.functional.mse_loss(model(x), y)
 
 
@@ -59,7 +62,8 @@ def sgd(model: Any, *, plain: bool) -> Any:
 
 
 def wrapped(bucket_mb: float = 0.01, dtype: Any = torch.float32, **options: Any) -> Any:
-    return DistributedDataParallel(make_module(dtype), bucket_cap_mb=bucket_mb, **options)
+    cap = bucket_cap(bucket_mb)
+    return DistributedDataParallel(make_module(dtype), bucket_cap_mb=cap, **options)
 
 
 def train(

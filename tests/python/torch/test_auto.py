@@ -14,9 +14,9 @@ from gradwire.torch import attach, stats  # noqa: E402
 from gradwire.torch._comm.link import Link  # noqa: E402
 from gradwire.torch._config.spec import parse_spec  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
+from old_pytorch import fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
-from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 pytestmark = pytest.mark.timeout(300)

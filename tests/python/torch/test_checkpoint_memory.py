@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
-    pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13"),
+    pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9"),
 ]
 
 SIDE = 3072  # one tensor, the worst case; its 36 MiB are above what malloc ever keeps

@@ -11,11 +11,12 @@ from gradwire.torch import attach
 from gradwire.torch._fsdp import overlap
 from ranks import run_ranks, successes
 from torch import nn
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 from torch.utils.checkpoint import checkpoint
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
+pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
+has_overlap = "2.13" <= torch.__version__ < "2.15"
 
 
 def mesh_of(*shape):
@@ -55,6 +56,7 @@ def check_overlap(rank, world):
         assert gradients(model) == gradients(plain)
 
 
+@pytest.mark.skipif(not has_overlap, reason="only PyTorch 2.13 and 2.14 overlap")
 def test_the_backward_pass_does_not_wait_for_its_reductions():
     successes(run_ranks(check_overlap, 2))
 
@@ -142,7 +144,7 @@ def check_unobservable(rank, world):
     for mesh in (mesh_of(2), mesh_of(2, 1), mesh_of(1, 2)):
         for how in ("to_local", "operator", "list", "copy", "one rank", "penalty"):
             assert read_early(mesh, how, "lossless") == read_early(mesh, how, None), (mesh, how)
-        for zeroes in ("before", "after", "never"):
+        for zeroes in ("before", "after", "never") * hasattr(FSDPModule, "reset_iter_state"):
             assert retry(mesh, "lossless", zeroes) == retry(mesh, None, zeroes), (mesh, zeroes)
 
 

@@ -20,9 +20,10 @@ from gradwire.torch._config.options import make_options  # noqa: E402
 from gradwire.torch._config.roles import describe  # noqa: E402
 from gradwire.torch._config.rules import make_rules  # noqa: E402
 from gradwire.torch._session import joining as _joining  # noqa: E402
+from old_pytorch import fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
-from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard  # noqa: E402
+from torch.distributed.fsdp import FullyShardedDataParallel  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 pytestmark = [

@@ -15,7 +15,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
+pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 
 ADAM = (torch.optim.AdamW, {"lr": 0.01})
 SGD = (torch.optim.SGD, {"lr": 0.05, "momentum": 0.9, "weight_decay": 0.01})
@@ -146,9 +146,9 @@ def check_hybrid(rank, world, folder):
     saved = dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
     saved["optimizer"]["state"].pop("unused")
     dcp.load({**saved, "gradwire": state}, checkpoint_id=folder)
-    options = torch.distributed.checkpoint.state_dict.StateDictOptions(strict=False)
+    saved["optimizer"]["state"]["unused"] = {}
     loaded = {"model_state_dict": saved["model"], "optim_state_dict": saved["optimizer"]}
-    set_state_dict(model, optimizer, **loaded, options=options)
+    set_state_dict(model, optimizer, **loaded)
     assert torch.equal(train(model, optimizer, range(2, 4)), expected)
 
     assert torch.equal(check_overflow(*prepared(shard(Model(), mesh), spec)), expected)

@@ -9,7 +9,7 @@ from lossy_training import bits, make_module, train
 from ranks import run_ranks, successes
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
+pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 
 
 def hybrid(module):
