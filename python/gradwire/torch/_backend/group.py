@@ -21,8 +21,8 @@ from gradwire.torch._comm.rendezvous import NewGroup, decline, make_devices
 from gradwire.torch._config.options import Arguments, Options, check_arguments, is_disabled
 from gradwire.torch._config.support import check_support
 from gradwire.torch._session.joining import join
+from gradwire.torch._session.routes.staging import on_stream
 from gradwire.torch._session.session import Session
-from gradwire.torch._session.staging import on_stream
 from gradwire.torch._stats import Counters, Stats
 
 #: Operations in which Gloo would read a device's memory from the host.
