@@ -69,9 +69,9 @@ function(gradwire_group_by_folder target)
     file(RELATIVE_PATH path ${CMAKE_CURRENT_SOURCE_DIR} ${source})
     # Separate: each other method, so that a new one meets no other's names, and the predictors,
     # which would keep the other cores waiting.
-    string(REGEX MATCH "^[^/]+/(methods/[^/]+/|stages/predict/|[^/]+/)?" folder ${path})
+    string(REGEX MATCH "^[^/]+/(methods/(experimental/)?[^/]+/|stages/predict/|[^/]+/)?" folder ${path})
     string(REGEX REPLACE "^src/(${small_layers})/$" "src/base/" folder ${folder})
-    string(REGEX REPLACE "^src/methods/(${small_methods})/$" "src/methods/" folder ${folder})
+    string(REGEX REPLACE "^src/methods/(experimental/)?(${small_methods})/$" "src/methods/" folder ${folder})
     string(MAKE_C_IDENTIFIER "${folder}" group)
     set_source_files_properties(${source} PROPERTIES UNITY_GROUP ${group})
   endforeach()

@@ -5,7 +5,7 @@
 // its default options, and with what lies 12 octaves or more below the largest made zero; the
 // errors (relative L2) of both.
 
-#include "methods/gcomp/mantissa.h"
+#include "methods/experimental/gcomp/mantissa.h"
 
 #include <cmath>
 #include <cstdio>

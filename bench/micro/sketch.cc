@@ -2,7 +2,7 @@
 // values, of which a share is not 0 on this rank, and four times that in the union of the ranks.
 // With 0 cells the union's values are sent as they are: what the sketch has to be compared with.
 
-#include "methods/lhc/sketch.h"
+#include "methods/experimental/lhc/sketch.h"
 
 #include <cstring>
 #include <vector>
@@ -10,7 +10,7 @@
 #include <benchmark/benchmark.h>
 
 #include "base/numeric/counter_random.h"
-#include "methods/lhc/grid.h"
+#include "methods/experimental/lhc/grid.h"
 
 namespace {
 

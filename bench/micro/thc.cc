@@ -1,7 +1,7 @@
 // What does a step of THC cost a rank? The parts one by one, beside a copy of the values, for a
 // rotation over everything and one over blocks of 1024.
 
-#include "methods/thc/thc.h"
+#include "methods/experimental/thc/thc.h"
 
 #include <cstring>
 #include <vector>
@@ -9,7 +9,7 @@
 #include <benchmark/benchmark.h>
 
 #include "lossy/transform/hadamard.h"
-#include "methods/thc/lanes.h"
+#include "methods/experimental/thc/lanes.h"
 
 namespace {
 

@@ -3,7 +3,7 @@
 #include <algorithm>
 
 #include "base/fail.h"
-#include "methods/lgc/method.h"
+#include "methods/learned.h"
 #include "methods/policy/method.h"
 
 namespace gradwire {
@@ -217,9 +217,9 @@ lossy::PolicyMethod* policy_of(const exchange::LossyParameters& state) noexcept 
   return dynamic_cast<lossy::PolicyMethod*>(&state.methods.base());
 }
 
-/// Null for other methods. LossyState's training interface is specific to LGC.
-lossy::Lgc* lgc_of(const exchange::LossyParameters& state) noexcept {
-  return dynamic_cast<lossy::Lgc*>(&state.methods.base());
+/// Null for a method without a network.
+lossy::LearnedMethod* learned_of(const exchange::LossyParameters& state) noexcept {
+  return dynamic_cast<lossy::LearnedMethod*>(&state.methods.base());
 }
 
 }  // namespace
@@ -366,33 +366,33 @@ std::uint64_t LossyState::saved_bound(std::span<const LossyTensor> tensors) cons
   return bytes;
 }
 
-bool LossyState::wants_samples() const noexcept { return lgc_of(*state_) && network().empty(); }
+bool LossyState::wants_samples() const noexcept { return learned_of(*state_) && network().empty(); }
 
 bool LossyState::learns_ring() const noexcept {
-  return lgc_of(*state_) && lgc_of(*state_)->options().is_ring;
+  return learned_of(*state_) && learned_of(*state_)->training().is_ring;
 }
 
 bool LossyState::learns_linear_decoder() const noexcept {
-  return lgc_of(*state_) && lgc_of(*state_)->options().is_linear;
+  return learned_of(*state_) && learned_of(*state_)->training().has_linear_decoder;
 }
 
 bool LossyState::wants_network() const noexcept {
   return wants_samples() &&
-         step() >= state_->methods.base().pipeline().start + lgc_of(*state_)->options().learn;
+         step() >= state_->methods.base().pipeline().start + learned_of(*state_)->training().steps;
 }
 
 std::vector<LearningSample> LossyState::take_samples() {
-  return lgc_of(*state_) ? lgc_of(*state_)->take_samples() : std::vector<LearningSample>();
+  return learned_of(*state_) ? learned_of(*state_)->take_samples() : std::vector<LearningSample>();
 }
 
 void LossyState::set_network(std::span<const std::uint8_t> bytes) {
-  if (!lgc_of(*state_))
+  if (!learned_of(*state_))
     fail(ErrorKind::invalid_argument, "set_network: {} does not use a network", spec());
-  lgc_of(*state_)->set_network(bytes);
+  learned_of(*state_)->set_network(bytes);
 }
 
 std::span<const std::uint8_t> LossyState::network() const noexcept {
-  return lgc_of(*state_) ? state_->methods.base().shared_state() : ByteSpan();
+  return learned_of(*state_) ? state_->methods.base().shared_state() : ByteSpan();
 }
 
 std::vector<std::uint8_t> LossyState::save() const {

@@ -3,8 +3,8 @@
 
 #include "exchange/lossy/sum.h"
 #include "exchange/lossy/work.h"
+#include "methods/experimental/thc/thc.h"
 #include "methods/registry.h"
-#include "methods/thc/thc.h"
 #include "support/lossy_testing.h"
 #include "support/targets_testing.h"
 

@@ -7,7 +7,7 @@
 
 #include "base/bytes.h"
 #include "base/numeric/counter_random.h"
-#include "methods/lgc/network.h"
+#include "methods/experimental/lgc/network.h"
 
 namespace gradwire::testing {
 

@@ -7,7 +7,7 @@
 #include <gtest/gtest.h>
 
 #include "base/numeric/counter_random.h"
-#include "methods/lhc/sketch.h"
+#include "methods/experimental/lhc/sketch.h"
 
 namespace gradwire::lossy {
 

@@ -8,9 +8,9 @@
 #include <gtest/gtest.h>
 
 #include "base/numeric/counter_random.h"
-#include "methods/thc/lanes.h"
-#include "methods/thc/normal.h"
-#include "methods/thc/thc.h"
+#include "methods/experimental/thc/lanes.h"
+#include "methods/experimental/thc/normal.h"
+#include "methods/experimental/thc/thc.h"
 #include "support/error_testing.h"
 
 namespace gradwire::lossy::thc_testing {

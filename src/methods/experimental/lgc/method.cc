@@ -1,0 +1,107 @@
+#include "methods/experimental/lgc/method.h"
+
+#include <utility>
+
+#include "base/formatted.h"
+#include "exchange/lossy/mixed.h"
+#include "exchange/lossy/sparse.h"
+
+namespace gradwire::lossy {
+
+exchange::ExchangeFactory Lgc::plan(const exchange::LossyLayout& layout) {
+  exchange::ExchangeFactory learned = [this](exchange::LossyCall call) {
+    if (network_) call.place.agreement ^= network_->hash();
+    return start_lgc_rounds(call, *this);
+  };
+  // The learned group is first, so that its exchanges start in the order of the buckets.
+  std::vector<std::size_t> groups;
+  groups.reserve(layout.tensors.size());
+  for (const exchange::LossyPart& part : layout.tensors)
+    groups.push_back(!part.coder->is_exact() && part.n < options_.topk_below ? 1 : 0);
+  if (std::ranges::count(groups, 1U) == 0) return learned;
+  const auto plan_group = [&](std::size_t group, const exchange::LossyLayout& members) {
+    return group == 0 ? learned : plan_smaller_sparse(members);
+  };
+  return plan_mixed(layout, groups, plan_group, /*reports_groups=*/false);
+}
+
+Pipeline Lgc::pipeline_for(std::span<const std::uint64_t> shape) const {
+  Pipeline own = pipeline();
+  std::uint64_t elements = 1;
+  for (const std::uint64_t dim : shape) elements *= dim;
+  if (elements >= options_.topk_below) own.min_count = std::max(own.min_count, options_.min_coded);
+  return own;
+}
+
+ByteSpan Lgc::shared_state() const noexcept {
+  if (!network_) return {};
+  return network_->bytes();
+}
+
+void Lgc::load_shared_state(ByteSpan bytes) {
+  network_ = bytes.empty() ? std::nullopt : std::optional(Network(bytes));
+  samples_.clear();
+}
+
+std::string Lgc::agreement() const {
+  return network_ ? formatted("network {:016x}\n", network_->hash()) : "";
+}
+
+void Lgc::set_network(ByteSpan bytes) {
+  network_ = Network(bytes);
+  samples_.clear();
+}
+
+void Lgc::add_sample(std::uint64_t step, std::uint64_t sequence, LearningSample sample) {
+  if (std::exchange(sampled_step_, step) != step) samples_.clear();
+  samples_.emplace(sequence, std::move(sample));
+}
+
+std::vector<LearningSample> Lgc::take_samples() {
+  std::vector<LearningSample> samples;
+  for (auto& entry : std::exchange(samples_, {})) samples.push_back(std::move(entry.second));
+  return samples;
+}
+
+MethodPtr make_lgc(Spec& spec) {
+  spec.describe("Values at a leader's top-k indices, coded by an autoencoder",
+                "biased, with error feedback; trains a network on the first steps",
+                "Abrahamyan et al. 2021 (LGC)");
+  spec.mark_experimental();
+  spec.tune(
+      "keep=0.004,min_count=128,min_coded=512,topk_below=4096,values=int4,warmup=300,"
+      "momentum=optimizer,dense_below=0,dense_vectors=false",
+      "keep");
+  spec.tune("decoder=linear");
+  Pipeline pipeline;
+  pipeline.select = selector({.selector = Selector::top_k});
+  read_keep(spec, pipeline, "0.001");
+  LgcOptions options;
+  options.is_ring = spec.choice("mode", "ring", {"ring", "server"},
+                                "decode the mean of all codes, or the leader's code") == 0;
+  options.is_linear = spec.choice("decoder", "nonlinear", {"linear", "nonlinear"},
+                                  "error feedback is exact only with a linear decoder") == 0;
+  options.learn = read_count(spec, "learn", "300", "steps after start that train the network");
+  options.innovation = spec.number("innovation", "0.00001", 1e-9, 1,
+                                   "mode=server: fraction of elements that each rank sends itself");
+  options.topk_below =
+      read_count(spec, "topk_below", "0", "tensors with fewer elements use plain top-k");
+  options.min_coded =
+      read_count(spec, "min_coded", "0", "fewest elements per tensor that the network codes");
+  pipeline.values = read_values(spec, "f16");
+  read_feedback(spec, pipeline);
+  require_feedback(spec, pipeline);
+  const bool corrects = spec.choice("momentum", "0", {"optimizer", "0"},
+                                    "take over SGD's momentum and apply it as dgc does") == 0;
+  if (corrects && pipeline.has_feedback()) {
+    pipeline.takes_momentum = true;
+    pipeline.feedback.kind = feedback::FeedbackKind::dgc;
+    pipeline.feedback.momentum = 0;
+    pipeline.feedback.mask = pipeline.on_delay != OnDelay::compensate;
+  }
+  pipeline.caveat = kMeantForSgd;
+  read_exemptions(spec, pipeline, {.dense_below = "1024"});
+  return std::make_unique<Lgc>(pipeline, options);
+}
+
+}  // namespace gradwire::lossy
