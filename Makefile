@@ -38,7 +38,7 @@ demo:  ## train two ranks with and without gradwire
 	@scripts/setup.sh demo
 	@scripts/build.sh release gradwire_python $(BUILD_ARGS) \
 		-DGRADWIRE_CLI=OFF -DGRADWIRE_MPI=OFF -DGRADWIRE_TESTS=OFF
-	$(PYTHON) -m tools.demo
+	$(PYTHON) -m examples.demo
 
 test:  ## the C++ and Python tests
 	@scripts/setup.sh test

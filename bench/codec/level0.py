@@ -19,7 +19,7 @@ from typing import Any, Literal, NamedTuple
 
 import gradwire
 import numpy as np
-from gradwire._arrays import raw_tensor, to_torch
+from gradwire._tensors.arrays import raw_tensor, to_torch
 from gradwire.dtypes import numpy_dtype, parse_dtype
 from numpy.typing import NDArray
 

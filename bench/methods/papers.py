@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 
 import torch
-from gradwire.torch._lgc.autoencoder import Autoencoder
+from gradwire.torch._experimental.lgc.autoencoder import Autoencoder
 from torch.nn import functional
 
 from bench.methods.ranks import Dense, Shapes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 from gradwire import _core
-from gradwire.torch._lgc.trainer import trainer_for
+from gradwire.torch._experimental.lgc.trainer import trainer_for
 
 from bench.common.loopback import run_together
 

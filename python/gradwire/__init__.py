@@ -13,16 +13,7 @@ loop: ``Compressor``, ``Decompressor``; weights that others follow: ``WeightPubl
 ``WeightSubscriber``, ``to_sparse_patch``. All errors are ``GradwireError``.
 """
 
-from gradwire._archives import (
-    apply_batch,
-    compress_batch,
-    decompress_batch,
-    info_batch,
-    load,
-    open,
-    save,
-)
-from gradwire._codec import (
+from gradwire._coding.codec import (
     TensorInfo,
     apply,
     compress,
@@ -33,10 +24,20 @@ from gradwire._codec import (
     order0_bound,
     zero_share,
 )
-from gradwire._contexts import Compressor, Decompressor
+from gradwire._coding.contexts import Compressor, Decompressor
+from gradwire._coding.lossy import LossyReport, compress_lossy, lossy_methods
 from gradwire._core import version as _version
-from gradwire._lazy import Archive, LazyTensor
-from gradwire._lossy import LossyReport, compress_lossy, lossy_methods
+from gradwire._moved import keep_old_names as _keep_old_names
+from gradwire._storage.archives import (
+    apply_batch,
+    compress_batch,
+    decompress_batch,
+    info_batch,
+    load,
+    open,
+    save,
+)
+from gradwire._storage.lazy import Archive, LazyTensor
 from gradwire._weights.group_store import ProcessGroupStore
 from gradwire._weights.patch import SparsePatch, to_sparse_patch
 from gradwire._weights.publisher import PublishReport, WeightPublisher
@@ -54,6 +55,15 @@ from gradwire.errors import (
 )
 
 __version__ = _version()
+_keep_old_names(
+    __name__,
+    {
+        "_codec": "_coding.codec",
+        "_lossy": "_coding.lossy",
+        "_publisher": "_weights.publisher",
+        "_subscriber": "_weights.subscriber",
+    },
+)
 
 __all__ = [
     "Archive",

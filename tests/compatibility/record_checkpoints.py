@@ -7,7 +7,7 @@ import gradwire.torch
 import torch
 import torch.distributed.checkpoint as dcp
 from compatibility import moves, scenarios
-from gradwire.torch._lgc.autoencoder import LINEAR_WIDTHS, Autoencoder
+from gradwire.torch._experimental.lgc.autoencoder import LINEAR_WIDTHS, Autoencoder
 from ranks import run_ranks, successes
 
 TRAINED_LGC = "lgc(keep=0.1,dense_below=64)"

@@ -11,8 +11,8 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 from gradwire.errors import ArgumentError, CorruptError, UnsupportedError  # noqa: E402
-from gradwire.torch._lgc.autoencoder import LINEAR_WIDTHS, Autoencoder, Widths  # noqa: E402
-from gradwire.torch._lgc.trainer import AutoencoderTrainer, blocks_of, server_loss  # noqa: E402
+from gradwire.torch._experimental.lgc.autoencoder import LINEAR_WIDTHS, Autoencoder, Widths  # noqa: E402
+from gradwire.torch._experimental.lgc.trainer import AutoencoderTrainer, blocks_of, server_loss  # noqa: E402
 
 # Several threads, which wait for each other, take ten times as long on busy cores.
 pytestmark = pytest.mark.usefixtures("one_thread")

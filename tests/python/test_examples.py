@@ -93,6 +93,7 @@ def test_the_python_example_runs() -> None:
 def test_every_example_is_tested() -> None:
     names = {path.name for path in EXAMPLES.iterdir() if not path.name.startswith((".", "_"))}
     assert names == {
+        "demo.py",
         "diloco.py",
         "finetune.py",
         "fsdp2.py",
@@ -113,7 +114,7 @@ def test_every_example_is_tested() -> None:
 def test_the_installed_headers_are_the_public_ones(prefix: Path) -> None:
     installed = {path.name for path in (prefix / "include" / "gradwire").iterdir()}
     public = {path.name for path in (ROOT / "include" / "gradwire").glob("*.h")}
-    assert installed - {"mpi.h"} == public - {"mpi.h"}
+    assert installed - {"mpi.h"} == public - {"mpi.h", "tcp.h"}
     assert ("mpi.h" in installed) == any(prefix.glob("lib*/**/libgradwire_mpi.*"))
 
 

@@ -6,7 +6,7 @@ import gradwire
 import numpy as np
 import pytest
 from gradwire import _core
-from gradwire._options import compress_options
+from gradwire._coding.options import compress_options
 from numpy.typing import NDArray
 
 Bytes = NDArray[np.uint8]

@@ -1,21 +1,25 @@
 """The layers of gradwire.torch: a module imports only from its own layer and those before it."""
 
 import ast
+import re
 from pathlib import Path
 
 import pytest
 
 PACKAGE = Path(__file__).parents[2] / "python" / "gradwire" / "torch"
-FRONT_ENDS = {"_ddp", "_fsdp", "_zero", "_backend", "_diloco", "_gossip", "_pipeline", "_mpd"}
+FRONT_ENDS = {
+    f"_frontends.{name}"
+    for name in ("ddp", "fsdp", "zero", "backend", "diloco", "gossip", "pipeline")
+}
 #: The members of a set do not import each other.
 LAYERS = [
-    {"_compat", "_stats", "reference", "_config.spec"},
+    {"_compat", "_stats", "_layout", "_extension", "reference", "_config.spec"},
     {"_comm"},
-    {"_config", "_lgc", "_blockwise"},
+    {"_config", "_experimental", "_blockwise"},
     {"_lossy"},
     {"_loop"},
     {"_session"},
-    FRONT_ENDS,
+    {"_frontends", *FRONT_ENDS},
     {"_hook"},
     {"__init__"},
 ]
@@ -23,7 +27,8 @@ HEIGHTS = {part: height for height, layer in enumerate(LAYERS) for part in layer
 
 
 def part_of(module):
-    return module if module in HEIGHTS else module.partition(".")[0]
+    first_two = ".".join(module.split(".")[:2])
+    return first_two if first_two in HEIGHTS else module.partition(".")[0]
 
 
 def imports_of(text):
@@ -63,10 +68,27 @@ def test_front_ends_leave_threads_and_connections_to_the_session():
     assert users == {"_session"}
 
 
+def test_front_ends_use_only_the_public_calls_of_a_session():
+    inner = ("agreements", "context", "routes", "supervisor", "tuner", "watch")
+    found = []
+    for module, text in modules():
+        if part_of(module) in FRONT_ENDS:
+            prefixes = tuple(f"gradwire.torch._session.{name}." for name in inner)
+            found += [name for name in imports_of(text) if name.startswith(prefixes)]
+            found += re.findall(r"session\._\w+|session\.\w+ = ", text)
+    assert found == []
+
+
+def test_the_core_names_no_experimental_method():
+    for module, text in modules():
+        if part_of(module) not in ("_experimental", "__init__"):
+            assert not re.findall(r"_experimental\.\w+ import", text), module
+
+
 @pytest.mark.parametrize(
     ("module", "line"),
     [
-        ("_fsdp.state", "from gradwire.torch._ddp.state import HookState"),
+        ("_frontends.fsdp.state", "from gradwire.torch._frontends.ddp.state import HookState"),
         ("_comm.peers", "from gradwire.torch import _session"),
         ("_loop.delay", "def f():\n    import gradwire.torch._hook"),
     ],

@@ -13,9 +13,9 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
 import gradwire.torch  # noqa: E402
-from gradwire.torch._comm.layout import bucket_tensors, memory_shape  # noqa: E402
 from gradwire.torch._config.options import Arguments, check_arguments  # noqa: E402
 from gradwire.torch._config.spec import parse_spec  # noqa: E402
+from gradwire.torch._layout import bucket_tensors, memory_shape  # noqa: E402
 from gradwire.torch.reference import gloo_chunk_elements  # noqa: E402
 
 MODULES = [module.name for module in pkgutil.iter_modules(gradwire.torch.__path__)]

@@ -1,4 +1,4 @@
-"""Frames that break one rule of format.md each (tests/malformed, tools/make_malformed.py)."""
+"""Frames that break one rule of format.md each (tests/generators/make_malformed.py)."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_accepted_frames_decode_to_the_same_bytes(case: dict) -> None:
 
 
 def test_files_are_those_that_the_tool_writes() -> None:
-    tool = ROOT / "tools" / "make_malformed.py"
+    tool = ROOT / "tests" / "generators" / "make_malformed.py"
     ran = subprocess.run([sys.executable, tool, "--check"], capture_output=True, text=True)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert {path.name for path in FOLDER.glob("*.gw")} == {case["file"] for case in CASES}

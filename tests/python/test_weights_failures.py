@@ -13,7 +13,7 @@ import gradwire
 import numpy as np
 import pytest
 import torch
-from gradwire import _targets
+from gradwire._tensors import targets as _targets
 from gradwire._weights.backends import FolderStore
 from weight_versions import VERSIONS, State, assert_same, blank, make_state, publish_all, step
 

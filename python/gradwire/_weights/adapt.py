@@ -10,7 +10,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from gradwire._arrays import RawTensor
+from gradwire._tensors.arrays import RawTensor
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
 

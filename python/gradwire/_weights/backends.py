@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gradwire import _core
-from gradwire._files import local_path, temporary_name, url_of, write_atomically
+from gradwire._storage.files import local_path, temporary_name, url_of, write_atomically
 from gradwire._weights.pages import Pages
 from gradwire._weights.store import Store, file_errors, read_if_present
 from gradwire.errors import ArgumentError, FileError

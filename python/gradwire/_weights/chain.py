@@ -13,9 +13,9 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from gradwire import _core
-from gradwire._arrays import Bytes, RawTensor
+from gradwire._coding.options import output_budget
 from gradwire._core import VersionFile
-from gradwire._options import output_budget
+from gradwire._tensors.arrays import Bytes, RawTensor
 from gradwire._weights.index import Index
 from gradwire._weights.pages import Pages
 from gradwire._weights.store import Store, file_errors

@@ -12,16 +12,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from gradwire._core import LocalModel, find_local_model
-from gradwire._files import StagedFile, sync_folder
-from gradwire._nested import STRUCTURE
-from gradwire._places import errors_name
-from gradwire._safetensors import (
+from gradwire._storage.files import StagedFile, sync_folder
+from gradwire._storage.places import errors_name
+from gradwire._storage.safetensors import (
     SafetensorsFile,
     StoredTensor,
     header_kind,
     make_header,
     read_safetensors,
 )
+from gradwire._tensors.nested import STRUCTURE
 from gradwire._weights.chain import Kinds, Link
 from gradwire._weights.continuation import Continuation, LocalTensors
 from gradwire._weights.selection import Selection

@@ -6,9 +6,9 @@ import contextlib
 from collections.abc import Callable, Iterable, Mapping
 
 from gradwire import _core
-from gradwire._arrays import Bytes, element_count
 from gradwire._core import VersionFile
-from gradwire._safetensors import StoredTensor
+from gradwire._storage.safetensors import StoredTensor
+from gradwire._tensors.arrays import Bytes, element_count
 from gradwire._weights import chain as _chain
 from gradwire._weights.chain import BadFileError, Kinds, Link
 from gradwire._weights.index import Index

@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 
 from gradwire import _core
-from gradwire._arrays import Bytes, RawTensor, location
-from gradwire._nested import STRUCTURE
-from gradwire._options import Coding, compress_options
-from gradwire._places import errors_name
+from gradwire._coding.options import Coding, compress_options
+from gradwire._storage.places import errors_name
+from gradwire._tensors.arrays import Bytes, RawTensor, location
+from gradwire._tensors.nested import STRUCTURE
 from gradwire._weights.chain import Link, release, restore
 from gradwire._weights.pages import Pages
 

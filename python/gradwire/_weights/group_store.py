@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from gradwire._arrays import Bytes
+from gradwire._tensors.arrays import Bytes
 from gradwire._weights.store import Store
 from gradwire.errors import ArgumentError, FileError, TransportError
 

@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gradwire._archives import read_archive
-from gradwire._arrays import BytesLike, RawTensor, raw_bytes, raw_tensor, to_torch
-from gradwire._io import File, name_of, read_file, warn_if_misnamed, write_file
-from gradwire._nested import STRUCTURE, flatten, state_of
-from gradwire._places import errors_name
-from gradwire._safetensors import make_header
+from gradwire._storage.archives import read_archive
+from gradwire._storage.io import File, name_of, read_file, warn_if_misnamed, write_file
+from gradwire._storage.places import errors_name
+from gradwire._storage.safetensors import make_header
+from gradwire._tensors.arrays import BytesLike, RawTensor, raw_bytes, raw_tensor, to_torch
+from gradwire._tensors.nested import STRUCTURE, flatten, state_of
 from gradwire._weights.adapt import FLOATS
 from gradwire.dtypes import numpy_dtype, parse_dtype
 from gradwire.errors import ArgumentError

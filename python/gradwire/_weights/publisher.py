@@ -12,12 +12,12 @@ from typing import Any
 import numpy as np
 
 from gradwire import _core
-from gradwire._archives import check_name
-from gradwire._arrays import RawTensor, raw_tensor
-from gradwire._nested import STRUCTURE, flatten, has_numbers, is_nested, state_of
-from gradwire._options import Coding, _whole_number, method_options, thread_count
-from gradwire._places import errors_name
-from gradwire._spared import Exact, Sparing, outlines
+from gradwire._coding.options import Coding, _whole_number, method_options, thread_count
+from gradwire._coding.spared import Exact, Sparing, outlines
+from gradwire._storage.archives import check_name
+from gradwire._storage.places import errors_name
+from gradwire._tensors.arrays import RawTensor, raw_tensor
+from gradwire._tensors.nested import STRUCTURE, flatten, has_numbers, is_nested, state_of
 from gradwire._weights import adapt
 from gradwire._weights.backends import open_store
 from gradwire._weights.chain import BadFileError, Link, open_route

@@ -9,12 +9,12 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from gradwire._arrays import Bytes, RawTensor, raw_tensor, supported_dtype
+from gradwire._coding.spared import Sparing
 from gradwire._core import TensorOutline
-from gradwire._destination import Destination, has_plain_values, plain_values
-from gradwire._places import errors_name
-from gradwire._spared import Sparing
-from gradwire._targets import Target, not_covered
+from gradwire._storage.places import errors_name
+from gradwire._tensors.arrays import Bytes, RawTensor, raw_tensor, supported_dtype
+from gradwire._tensors.destination import Destination, has_plain_values, plain_values
+from gradwire._tensors.targets import Target, not_covered
 from gradwire._weights import adapt
 from gradwire._weights.chain import Kinds
 from gradwire.dtypes import numpy_dtype

@@ -8,16 +8,23 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from gradwire import _core
-from gradwire._arrays import Bytes, Framework, RawTensor, check_framework, location, to_framework
-from gradwire._changes import prepare
+from gradwire._coding.options import _whole_number, optional_function, thread_count
+from gradwire._coding.packed import Packed
+from gradwire._coding.spared import Exact, Sparing
 from gradwire._core import VersionFile
-from gradwire._destination import Destination
-from gradwire._files import local_path, url_of
-from gradwire._nested import STRUCTURE, unflatten
-from gradwire._options import _whole_number, optional_function, thread_count
-from gradwire._packed import Packed
-from gradwire._places import errors_name
-from gradwire._spared import Exact, Sparing
+from gradwire._storage.files import local_path, url_of
+from gradwire._storage.places import errors_name
+from gradwire._tensors.arrays import (
+    Bytes,
+    Framework,
+    RawTensor,
+    check_framework,
+    location,
+    to_framework,
+)
+from gradwire._tensors.changes import prepare
+from gradwire._tensors.destination import Destination
+from gradwire._tensors.nested import STRUCTURE, unflatten
 from gradwire._weights import chain as _chain
 from gradwire._weights.backends import open_store
 from gradwire._weights.chain import BadFileError, Kinds, Link, NotHeldError

@@ -13,8 +13,8 @@ from torchft.process_group import ProcessGroupWrapper
 
 from gradwire.errors import ArgumentError, GradwireError, TransportError
 from gradwire.torch import _compat
-from gradwire.torch._backend.group import group_factory
 from gradwire.torch._comm.peers import seconds_to_timeout
+from gradwire.torch._frontends.backend.group import group_factory
 from gradwire.torch._stats import Counters, Stats
 
 __all__ = ["ProcessGroupGradwire"]

@@ -15,20 +15,34 @@ except ImportError as error:
 if not _distributed.is_available():
     raise ImportError("gradwire.torch needs a PyTorch that is built with torch.distributed")
 
-from gradwire.torch._backend.group import register_backend
+from gradwire._moved import keep_old_names as _keep_old_names
 from gradwire.torch._config.rules import Rule
-from gradwire.torch._ddp.state import HookState
-from gradwire.torch._diloco.optimizer import DiLoCo
-from gradwire.torch._fsdp.state import ShardedState
-from gradwire.torch._gossip.optimizer import GossipOptimizer
+from gradwire.torch._experimental.mpd import BlockLinear, BlockMask, export_blocks, mask_blocks
+from gradwire.torch._frontends.backend.group import register_backend
+from gradwire.torch._frontends.ddp.state import HookState
+from gradwire.torch._frontends.diloco.optimizer import DiLoCo
+from gradwire.torch._frontends.fsdp.state import ShardedState
+from gradwire.torch._frontends.gossip.optimizer import GossipOptimizer
+from gradwire.torch._frontends.pipeline.state import PipelineState, attach_pipeline
+from gradwire.torch._frontends.zero.optimizer import ShardedOptimizer
+from gradwire.torch._frontends.zero.optimizer_state import merge_optimizer_states
 from gradwire.torch._hook import attach, hook, stats
-from gradwire.torch._mpd import BlockLinear, BlockMask, export_blocks, mask_blocks
-from gradwire.torch._pipeline.state import PipelineState, attach_pipeline
 from gradwire.torch._session.checkpoint import merge_states
 from gradwire.torch._stats import BetweenNodes, Choice, Group, Lossy, Stats, Way
-from gradwire.torch._zero.optimizer import ShardedOptimizer
-from gradwire.torch._zero.optimizer_state import merge_optimizer_states
 from gradwire.torch.reference import reference_mean, reference_reduce_scatter
+
+_keep_old_names(
+    __name__,
+    {
+        "_comm.joining": "_session.joining",
+        "_mpd": "_experimental.mpd",
+        "_rules": "_config.rules",
+        "_zero": "_frontends.zero",
+        "_zero.optimizer": "_frontends.zero.optimizer",
+        "_zero.owned": "_frontends.zero.owned",
+        "_zero.shard": "_frontends.zero.shard",
+    },
+)
 
 __all__ = [
     "BetweenNodes",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -565,3 +565,18 @@ def report_overflow(scaler: Any, optimizer: Any) -> None:
         raise ArgumentError("cannot report the overflow: scaler= is not the GradScaler in use")
     flags = {scaler._scale.device: torch.ones_like(scaler._scale)}
     scaler._per_optimizer_states[id(optimizer)]["found_inf_per_device"] = flags
+
+
+@contextlib.contextmanager
+def on_stream(stream: torch.Stream | None) -> Iterator[None]:
+    """The stream's device stays current: going back to a new thread's 0 would open a context."""
+    if stream is None:
+        yield
+        return
+    torch.accelerator.set_device_index(stream.device_index)
+    previous = torch.accelerator.current_stream()
+    torch.accelerator.set_stream(stream)
+    try:
+        yield
+    finally:
+        torch.accelerator.set_stream(previous)

@@ -15,16 +15,16 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._backend.group import CompressedGroup
 from gradwire.torch._config.ddp import check_supported, group_of
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.roles import describe
 from gradwire.torch._config.rules import Parameters, Rule, unknown_parameters
 from gradwire.torch._config.support import check_support
-from gradwire.torch._ddp.state import HookState
-from gradwire.torch._fsdp import attach_sharded
-from gradwire.torch._fsdp.state import ShardedState
+from gradwire.torch._frontends.backend.group import CompressedGroup
+from gradwire.torch._frontends.ddp.state import HookState
+from gradwire.torch._frontends.fsdp import attach_sharded
+from gradwire.torch._frontends.fsdp.state import ShardedState
 from gradwire.torch._loop.events import optimizers_in
 from gradwire.torch._loop.scaling import Scaler, check_scaler
 from gradwire.torch._session.joining import open_session

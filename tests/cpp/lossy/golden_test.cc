@@ -1,6 +1,6 @@
 // The golden frames of lossy bodies (tests/golden/lossy-*.gw) hold what was sent. With
 // GRADWIRE_WRITE_GOLDEN=FOLDER in the environment the frames are written there: that is what
-// tools/make_golden.py does.
+// tests/generators/make_golden.py does.
 #include <cstdlib>
 #include <filesystem>
 #include <fstream>

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from faults import PAYLOAD, tamper
 from gradwire.torch import attach, register_backend, stats
-from gradwire.torch._backend import operations
+from gradwire.torch._frontends.backend import operations
 from ranks import run_ranks, successes
 from torch import nn
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 from gradwire.torch import ShardedOptimizer, attach
 from gradwire.torch._compat import grad_scaler_class
-from gradwire.torch._zero import optimizer as sharded
+from gradwire.torch._frontends.zero import optimizer as sharded
 from lossy_training import bits, loss_of, make_module, train, wrapped
 from ranks import run_ranks, successes
 from torch.optim import SGD, AdamW

@@ -4,8 +4,7 @@ import pytest
 from cli_testing import SAMPLES
 from ranks import run_ranks, successes
 
-from examples import compress_files, lossy_methods, weight_sync
-from tools import demo
+from examples import compress_files, demo, lossy_methods, weight_sync
 
 
 def runs(plain_loss=0.5, loss=0.5, weights="abc"):

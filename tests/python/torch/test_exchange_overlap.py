@@ -11,8 +11,8 @@ from faults import peers_of, set_timeout  # noqa: E402
 from gradwire.torch import ShardedOptimizer, attach  # noqa: E402
 from gradwire.torch._comm import link as _link  # noqa: E402
 from gradwire.torch._comm.link import MIB, Link  # noqa: E402
+from gradwire.torch._frontends.zero import owned as _owned  # noqa: E402
 from gradwire.torch._session import joining as _joining  # noqa: E402
-from gradwire.torch._zero import owned as _owned  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402

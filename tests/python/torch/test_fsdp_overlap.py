@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from gradwire import ArgumentError, GradwireError
 from gradwire.torch import attach
-from gradwire.torch._fsdp import overlap
+from gradwire.torch._frontends.fsdp import overlap
 from ranks import run_ranks, successes
 from torch import nn
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard

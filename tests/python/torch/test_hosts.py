@@ -14,9 +14,9 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
 from gradwire.torch import DiLoCo, attach  # noqa: E402
-from gradwire.torch._backend.group import group_factory  # noqa: E402
 from gradwire.torch._comm import gloo, link, rendezvous  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
+from gradwire.torch._frontends.backend.group import group_factory  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402

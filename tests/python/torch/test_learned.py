@@ -11,8 +11,8 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
-from gradwire.torch._lgc import trainer as _trainer  # noqa: E402
-from gradwire.torch._lgc.autoencoder import LINEAR_WIDTHS, Autoencoder, Widths  # noqa: E402
+from gradwire.torch._experimental.lgc import trainer as _trainer  # noqa: E402
+from gradwire.torch._experimental.lgc.autoencoder import LINEAR_WIDTHS, Autoencoder, Widths  # noqa: E402
 from lossy_training import bits, loss_of, sgd, train, wrapped  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 

@@ -11,9 +11,9 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
 from gradwire.torch import Lossy, Rule, Stats, attach, hook, stats  # noqa: E402
-from gradwire.torch._comm.layout import BucketTensor, Layout  # noqa: E402
 from gradwire.torch._config.options import Arguments, check_arguments  # noqa: E402
 from gradwire.torch._config.spec import parse_spec  # noqa: E402
+from gradwire.torch._layout import BucketTensor, Layout  # noqa: E402
 from lossy_training import (  # noqa: E402
     SPECS,
     WAYS,

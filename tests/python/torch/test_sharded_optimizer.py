@@ -16,7 +16,7 @@ from gradwire.torch import (  # noqa: E402
     merge_optimizer_states,
     reference_mean,
 )
-from gradwire.torch._zero import owned as _owned  # noqa: E402
+from gradwire.torch._frontends.zero import owned as _owned  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402

@@ -9,7 +9,7 @@ import numpy as np
 
 import gradwire
 from gradwire import _core
-from gradwire._arrays import raw_tensor
+from gradwire._tensors.arrays import raw_tensor
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError
 from gradwire.integrations.flower._records import FLOATS, TENSOR, Values, decode, exact

@@ -114,9 +114,9 @@ def measure_link(peers: Peers, threads: int) -> Link:
     round_trip_s, latency_s, message_s, most_threads, level_0_s, level_2_s = _worst(
         peers, [*measured, threads, *coding]
     )
-    bytes_per_s, *rest = _bandwidth(peers, round_trip_s, latency_s > LONG_S)
+    bytes_per_s, byte_s, count = _bandwidth(peers, round_trip_s, latency_s > LONG_S)
     piece = piece_bytes(bytes_per_s, max(len(_ring(peers)) - 1, most_threads))
-    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, message_s, *rest)
+    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, message_s, byte_s, count)
 
 
 def piece_bytes(bytes_per_s: float, at_once: float) -> int:

@@ -63,6 +63,7 @@ class Peers:
         self.world: int = self.parent.size()
         self.job_ranks = job_ranks(self.parent)  #: by which errors name the ranks
         self._backend_timeout = self.timeout
+        self._tcp: _core.TcpGroup | None
         self._backend, self._tcp, self._store, self.interface, remote = connect(
             self.parent, self.timeout
         )

@@ -8,14 +8,14 @@ from typing import NamedTuple, cast
 
 import gradwire
 from gradwire import _core
-from gradwire._options import thread_count
+from gradwire._coding.options import thread_count
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
-from gradwire.torch._comm.layout import ALL_REDUCE, Layout
 from gradwire.torch._comm.link import MOST_CONNECTIONS, Link, Window
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.rules import Parameters, Rule, Rules, make_rules, unknown_parameters
 from gradwire.torch._config.spec import Spec, parse_spec
+from gradwire.torch._layout import ALL_REDUCE, Layout
 
 _WAYS = ("auto", "two_shot", "gather_merge")
 _ORDERS = ("gloo", "rank")

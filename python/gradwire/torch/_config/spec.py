@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from gradwire import _core
-from gradwire._options import compress_options
+from gradwire._coding.options import compress_options
 from gradwire.errors import ArgumentError
 
 _TORCH_DTYPES = {"bf16": "bfloat16", "f16": "float16"}

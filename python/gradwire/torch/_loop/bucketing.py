@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from gradwire.torch._comm.layout import Layout, slices
+from gradwire.torch._layout import Layout, slices
 from gradwire.torch._lossy.means import fingerprint
 
 Plan = list[tuple[int, list[str]]]  #: index and parameter names of each bucket

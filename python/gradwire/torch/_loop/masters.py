@@ -26,7 +26,7 @@ def values_of(tensor: Any) -> Any:
 
 def follows_parameters(optimizer: Any) -> bool:
     """Tell whether an optimizer is known to continue from whatever its parameters hold."""
-    return type(optimizer).__module__.startswith(("torch.", "gradwire.torch._zero."))
+    return type(optimizer).__module__.startswith(("torch.", "gradwire.torch._frontends.zero."))
 
 
 def copies_of(optimizer: Any, parameters: Mapping[Key, Any]) -> dict[Key, Copies]:

@@ -22,9 +22,9 @@ import torch
 from gradwire._core import LossyDelay
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
-from gradwire.torch._comm.layout import ALL_REDUCE, Layout, slices
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
+from gradwire.torch._layout import ALL_REDUCE, Layout, slices
 from gradwire.torch._loop import discovery, events
 from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start
 from gradwire.torch._loop.clipping import Clipping
@@ -32,7 +32,6 @@ from gradwire.torch._loop.delay import delay_warning
 from gradwire.torch._loop.gradients import GradientWatch
 from gradwire.torch._loop.masters import values_of
 from gradwire.torch._loop.momentum import Momentum, held_by, momentum_of
-from gradwire.torch._loop.replicas import average_replicas
 from gradwire.torch._loop.scaling import LossScale, Scaler
 from gradwire.torch._lossy.means import LossyMeans, fingerprint
 
@@ -366,16 +365,16 @@ class LossyReducer:
             "steps itself, call state.set_loss_scale(1.0) first"
         )
 
-    def end_pass(self, *, has_failed: bool) -> int | None:
+    def end_pass(self, *, has_failed: bool) -> int:
         """Commit or roll back, and deliver the remaining buckets. Raises CollectiveError.
 
-        If the method has replicas averaged after this pass, it returns the bytes that this took.
+        Returns the bytes that the method has sent uncompressed after the pass.
         """
         is_active = bool(self._watch.used) or not self._is_ddp  # Under join, data may have run out.
         self._commit_or_roll_back(has_failed=has_failed)
-        if not self.means.wants_resync:
-            return None
-        return average_replicas(self.names, self.means.peers, is_active=is_active)
+        applied = not (has_failed or self.has_overflowed)
+        parameters = self.names.parameters()
+        return self.means.extension.end_step(parameters, applied=applied, is_active=is_active)
 
     def _commit_or_roll_back(self, *, has_failed: bool) -> None:
         now, self._pass = self._pass, _Pass()

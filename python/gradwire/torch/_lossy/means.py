@@ -21,11 +21,11 @@ import torch
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, GradwireError
-from gradwire.torch._comm.layout import ALL_REDUCE, Layout, Shape, dtype_name, memory_shape, slices
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
-from gradwire.torch._lgc.learning import Learning
+from gradwire.torch._experimental import extension_for
+from gradwire.torch._layout import ALL_REDUCE, Layout, Shape, dtype_name, memory_shape, slices
 from gradwire.torch._lossy.local_group import LocalGroup
 
 _logger = logging.getLogger("gradwire.torch")
@@ -82,7 +82,6 @@ class LossyMeans:
         warnings: set[str],
     ) -> None:
         """warnings: those that have been logged, also by other states of the session."""
-        self.peers = peers
         self._arguments = peers, names, shapes, scatters
         self._wanted = self._facts = Facts()
         self._has_warned = False
@@ -105,14 +104,14 @@ class LossyMeans:
         parameters = names.parameters()
         parts = {name + part: p for name, p in parameters.items() for part in self._parts}
         text = options.rules.lossy_text(options.spec, parts)
-        #: Whom the method sees: this rank and the world, or this node and the number of nodes.
+        #: The method's rank and world size: those of this rank, or under local_group of its node.
         self.place = (
             (nodes.index, nodes.count) if options.is_hierarchical else (peers.rank, peers.world)
         )
         self._state = _core.LossyState(text, *self.place, threads=options.threads)
         self.has_momentum = self._state.has_momentum
         self.adjust = self._state.adjust
-        self._learning = Learning(self._state, peers)
+        self.extension = extension_for(self._state, peers)
         self._buckets: dict[int, tuple[Layout, _core.LossyBucket]] = {}
         self._shares: dict[int, _core.LossyBucket] = {}  # this rank's tensors of split buckets
         group_of = options.rules.group_of
@@ -136,7 +135,6 @@ class LossyMeans:
         self._led_delays: list[_core.LossyDelay] | None = None
         self.delays: dict[str, _core.LossyDelay] = {}  #: of the last step, by parameter
         self.may_drift = self._state.resync_interval > 0  #: ranks may get different gradients
-        self.wants_resync = False  #: the parameters are to be averaged after the last step
         self.given = options.given
         for spec in options.given:
             self.warn(spec.warning, spec.text)
@@ -204,14 +202,14 @@ class LossyMeans:
         output = np.empty(self._state.saved_size, np.uint8) if output is None else output
         self._state.save_into(output)
         parts = {"lossy": torch.from_numpy(output)}
-        if training := self._learning.save():
+        if training := self.extension.save():
             parts["training"] = torch.frombuffer(bytearray(training), dtype=torch.uint8)
         return parts
 
     def saved_bound(self) -> int:
         """The largest size of the part "lossy", in any step and on any rank."""
         tensors = [(name, *tensor) for name, tensor in self._tensors.items()]
-        return self._state.saved_bound(tensors) + self._learning.network_bound()
+        return self._state.saved_bound(tensors) + self.extension.saved_bound()
 
     def codes(self, name: str) -> bool:
         """Tell whether this rank keeps the state of a whole tensor of this name."""
@@ -250,7 +248,7 @@ class LossyMeans:
         if self.local_group is not None:
             self.local_group.resume(coders or {})
             self._buckets.clear()
-        self._learning.load(bytes(parts.get("training", b"")))
+        self.extension.load(bytes(parts.get("training", b"")))
 
     # --- in a step --------------------------------------------------------------------------------
 
@@ -260,7 +258,7 @@ class LossyMeans:
         if self._facts.learning_rate_ratio == scale_growth:
             # Scripts for 0.1.0 report a change of the loss scale this way; it is handled already.
             self._facts = replace(self._facts, learning_rate_ratio=1.0)
-        return self._learning.take_error()
+        return self.extension.take_error()
 
     def bucket(self, layout: Layout) -> _core.LossyBucket:
         known = self._buckets.get(layout.bucket)
@@ -343,17 +341,14 @@ class LossyMeans:
     def end_step(self, *, applied: bool) -> None:
         """End a step. applied: all ranks use its means; else what was sent stays in what is kept.
 
-        The ratio of learning rates was of this step alone. Raises CollectiveError.
+        The ratio of learning rates was of this step alone.
         """
         delays = (
             self._state.delays(self._facts.keep) if self._led_delays is None else self._led_delays
         )
         self.delays = {delay.name: delay for delay in delays}
         self._state.end_step(applied)
-        if self.may_drift:
-            self.wants_resync = applied and self._state.step % self._state.resync_interval == 0
         self.warn_of_method()
-        self._learning.end_step(applied=applied)
         self._wanted = replace(self._wanted, learning_rate_ratio=1.0)
 
     def _said(self) -> str:

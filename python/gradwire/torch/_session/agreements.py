@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from gradwire.torch._comm.layout import Layout
+from gradwire.torch._layout import Layout
 from gradwire.torch._lossy.means import fingerprint
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.supervisor import Supervisor

@@ -10,8 +10,8 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from gradwire.torch._comm.layout import Layout, is_exchanged
 from gradwire.torch._config.options import Options
+from gradwire.torch._layout import Layout, is_exchanged
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.transfer import Transfer
 from gradwire.torch._session.tuner import Tuner

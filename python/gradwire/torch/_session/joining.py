@@ -35,6 +35,7 @@ from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters
 
 _logger = logging.getLogger("gradwire.torch")
+Wishes = Arguments  # Pickles of a ShardedOptimizer from releases 0.2 and 0.3 use this name.
 
 
 def open_session(

@@ -14,11 +14,11 @@ import torch.distributed as dist
 
 from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError, TransportError
-from gradwire.torch._comm.layout import Layout, is_exchanged
 from gradwire.torch._comm.peers import Peers, collective_errors
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import parse_spec
+from gradwire.torch._layout import Layout, is_exchanged
 from gradwire.torch._loop.reducer import LossyReducer, mark_overflow
 from gradwire.torch._lossy.means import CODED, LossyMeans, Shapes
 from gradwire.torch._session.agreements import Agreements
@@ -122,7 +122,7 @@ class Session:
 
     def connect_node(self, device: torch.device | None) -> None:
         """Make the node's device group before activations fill the device, if that is known."""
-        shares = self._connected and self._connected.shares
+        shares = None if self._connected is None else self._connected.shares
 
         def connect(peers: Peers | UserGroup) -> None:
             assert shares is not None
@@ -143,6 +143,10 @@ class Session:
         """Promise that no rank outside the model's mesh holds the same parameters."""
         if self._blockwise is not None:
             self._blockwise.may_have_copies = False
+
+    @property
+    def error_hint(self) -> str:
+        return self._context.error_hint
 
     def set_error_hint(self, text: str) -> None:
         """Set the end of later error messages, which tells the user what an error has left."""

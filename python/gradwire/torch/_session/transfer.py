@@ -11,8 +11,8 @@ from typing import NamedTuple, TypeAlias
 
 import torch
 
-from gradwire.torch._comm.layout import Layout
-from gradwire.torch._session.routes.staging import on_stream
+from gradwire.torch import _compat
+from gradwire.torch._layout import Layout
 
 #: Returns the elementwise maximum over all ranks.
 Maximum = Callable[[list[int]], list[int]]
@@ -119,5 +119,5 @@ class Transfer(Pending):
 
     def complete(self, future: torch.futures.Future[torch.Tensor], result: torch.Tensor) -> None:
         """Complete a future on the stream that wrote the result, for which its users then wait."""
-        with on_stream(self._written[0] if self._written else None):
+        with _compat.on_stream(self._written[0] if self._written else None):
             future.set_result(result)

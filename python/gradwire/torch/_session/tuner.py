@@ -20,9 +20,9 @@ from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
-from gradwire.torch._comm.layout import Layout, Tensors
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import Spec, parse_spec
+from gradwire.torch._layout import Layout, Tensors
 from gradwire.torch._session.spans import Spans
 from gradwire.torch._stats import Choice, Stats
 

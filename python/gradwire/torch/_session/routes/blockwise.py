@@ -13,9 +13,9 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._blockwise import Blockwise
-from gradwire.torch._comm.layout import ALL_REDUCE, Layout
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._comm.peers import CollectiveError, collective_errors
+from gradwire.torch._layout import ALL_REDUCE, Layout
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.transfer import Average, Operands, Transfer
 

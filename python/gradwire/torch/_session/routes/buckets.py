@@ -9,10 +9,10 @@ import numpy as np
 
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
-from gradwire.torch._comm.layout import ALL_REDUCE, BucketTensor, Layout
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import parse_spec
+from gradwire.torch._layout import ALL_REDUCE, BucketTensor, Layout
 from gradwire.torch._session.tuner import Coding, Tuner
 
 

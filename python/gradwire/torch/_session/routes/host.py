@@ -17,7 +17,7 @@ import torch
 from gradwire import _core
 from gradwire.errors import GradwireError
 from gradwire.torch._comm.failures import kind_of
-from gradwire.torch._comm.layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
+from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
 from gradwire.torch._loop.bucketing import Bucket
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
@@ -294,7 +294,7 @@ class HostRoute:
                 failures.error = lossy.take_numbers(joined[: len(facts)])
             numbers, end.is_barrier = joined[len(facts) :], True
         has_failed = bool(status) or failures.error is not None
-        if lossy is not None and (size := lossy.end_pass(has_failed=has_failed)) is not None:
+        if lossy is not None and (size := lossy.end_pass(has_failed=has_failed)):
             context.counters.add_plain(size, self._peers.take_wait_s())
         if tuner.end_step(numbers, has_failed):
             self.buckets.keep_plan(tuner.plan_id)

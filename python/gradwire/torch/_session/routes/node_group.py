@@ -16,8 +16,8 @@ import torch.distributed as dist
 
 from gradwire.torch import _compat
 from gradwire.torch._comm.gloo import abort_gloo
-from gradwire.torch._comm.layout import ALL_GATHER, REDUCE_SCATTER, Layout, slices
 from gradwire.torch._comm.peers import Peers
+from gradwire.torch._layout import ALL_GATHER, REDUCE_SCATTER, Layout, slices
 
 #: A rank's share, and what completes the operation once the share holds the exchange's result.
 Share = tuple[torch.Tensor, Callable[[], None] | None]

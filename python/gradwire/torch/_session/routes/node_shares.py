@@ -12,8 +12,8 @@ from functools import partial
 import torch
 
 from gradwire.torch import _compat
-from gradwire.torch._comm.layout import ALL_REDUCE, Layout, is_exchanged
 from gradwire.torch._comm.peers import collective_errors
+from gradwire.torch._layout import ALL_REDUCE, Layout, is_exchanged
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.routes.host import HostRoute
 from gradwire.torch._session.routes.node_group import NodeGroup

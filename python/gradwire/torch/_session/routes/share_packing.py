@@ -11,7 +11,7 @@ import math
 import numpy as np
 import torch
 
-from gradwire.torch._comm.layout import ALL_REDUCE, Layout
+from gradwire.torch._layout import ALL_REDUCE, Layout
 from gradwire.torch._loop.reducer import LossyReducer
 
 

@@ -15,21 +15,6 @@ _LEAST_BLOCK = 2**24
 _ALIGNMENT = 512
 
 
-@contextlib.contextmanager
-def on_stream(stream: torch.Stream | None) -> Iterator[None]:
-    """The stream's device stays current: going back to a new thread's 0 would open a context."""
-    if stream is None:
-        yield
-        return
-    torch.accelerator.set_device_index(stream.device_index)
-    previous = torch.accelerator.current_stream()
-    torch.accelerator.set_stream(stream)
-    try:
-        yield
-    finally:
-        torch.accelerator.set_stream(previous)
-
-
 class Staging:
     """Each device has one stream for its copies, which orders the reuse of its pinned memory."""
 
@@ -87,7 +72,7 @@ class Staging:
         if stream is None:
             output.copy_((host[part] if host.layout == torch.strided else host).to(output.device))
             return None
-        with on_stream(stream):
+        with _compat.on_stream(stream):
             output.copy_(host[part], non_blocking=True)
         output.record_stream(stream)
         with self._lock:

@@ -14,9 +14,9 @@ import torch.distributed as dist
 
 from gradwire.errors import TransportError
 from gradwire.torch import _compat
-from gradwire.torch._comm.layout import ALL_GATHER, ALL_REDUCE
 from gradwire.torch._comm.peers import CollectiveError, collective_errors
 from gradwire.torch._comm.rendezvous import first_line
+from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.supervisor import Job, Supervisor
 from gradwire.torch._session.transfer import Average, Operands, Stage, Transfer

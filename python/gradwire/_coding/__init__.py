@@ -1,0 +1,1 @@
+"""Compressing tensors in memory: single calls, contexts, lossy methods and their options."""

@@ -1,0 +1,83 @@
+"""The tensors of a batch that stay exact: the library's rule, and the user's exceptions to it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from fnmatch import fnmatchcase
+from typing import Any, TypeAlias
+
+from gradwire import _core
+from gradwire._core import Spared, TensorOutline
+from gradwire._tensors.arrays import location, raw_tensor, supported_dtype
+from gradwire.errors import ArgumentError
+
+#: A function of the name that replaces the rule, or exceptions to the rule by glob pattern.
+Exact: TypeAlias = Callable[[str], bool] | Mapping[str, bool] | None
+
+
+class Sparing:
+    """Applies the ``exact`` argument. method: the spec that the other tensors are coded by."""
+
+    def __init__(self, exact: Exact, method: str = "") -> None:
+        is_patterns = isinstance(exact, Mapping) and all(isinstance(key, str) for key in exact)
+        if not (exact is None or callable(exact) or is_patterns):
+            raise ArgumentError(
+                "exact must be a function, a mapping from patterns to True or False, or None, "
+                f"got {type(exact).__name__}"
+            )
+        self._function = exact if callable(exact) else None
+        self._patterns = dict(exact) if isinstance(exact, Mapping) else {}
+        # With dense_below or dense_vectors, the spec itself says which sizes stay lossless.
+        self._by_size = "dense_" not in method
+
+    def verdicts(self, tensors: Mapping[str, Any]) -> dict[str, Spared]:
+        """By name. A value that is no tensor is left out, for its writer to report."""
+        found = self._with_choices(outlines(tensors))
+        verdicts = _core.spared_tensors(found, self._by_size)
+        return {x.name: verdict for x, verdict in zip(found, verdicts, strict=True)}
+
+    def exact_names(self, tensors: Mapping[str, Any]) -> set[str]:
+        return {name for name, verdict in self.verdicts(tensors).items() if verdict != Spared.no}
+
+    def names_needing_range(self, tensors: list[TensorOutline]) -> set[str]:
+        """The tensors that must not underflow in a cast."""
+        needs = _core.tensors_needing_range(self._with_choices(tensors))
+        return {x.name for x, is_needed in zip(tensors, needs, strict=True) if is_needed}
+
+    def is_listed_as_exact(self, name: str) -> bool:
+        return any(exact and _matches(name, key) for key, exact in self._patterns.items())
+
+    def _with_choices(self, tensors: list[TensorOutline]) -> list[TensorOutline]:
+        if self._function is not None:
+            for tensor in tensors:
+                tensor.exact = bool(self._function(tensor.name))
+        for pattern, exact in self._patterns.items():
+            matches = [tensor for tensor in tensors if _matches(tensor.name, pattern)]
+            if not matches:
+                raise ArgumentError(f"exact: the pattern {pattern!r} matches no tensor")
+            for tensor in matches:
+                tensor.exact = bool(tensor.exact or exact)
+        return tensors
+
+
+def outlines(tensors: Mapping[str, Any]) -> list[TensorOutline]:
+    """Describe tensors without reading their values or copying them from a device."""
+    found = []
+    spaces: dict[str, int] = {}
+    for name, tensor in tensors.items():
+        try:
+            dtype = supported_dtype(tensor.dtype) if hasattr(tensor, "dtype") else None
+            dtype, shape = (dtype, tuple(tensor.shape)) if dtype else raw_tensor(tensor)[1:]
+            at = location(tensor)
+            # Equal addresses mean shared memory only while a dict keeps all its values alive.
+            is_kept = isinstance(tensors, dict)
+            space = spaces.setdefault(at.device, len(spaces) + 1) if at and is_kept else 0
+            address, strides = (at.address, at.strides) if at else (0, ())
+            found.append(TensorOutline(name, dtype, shape, space, address, strides))
+        except (ArgumentError, TypeError, RuntimeError):
+            continue
+    return found
+
+
+def _matches(name: str, pattern: str) -> bool:
+    return name == pattern or fnmatchcase(name, pattern)

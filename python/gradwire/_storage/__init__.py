@@ -1,0 +1,1 @@
+"""Archives of many tensors, and the files and URLs that hold them."""

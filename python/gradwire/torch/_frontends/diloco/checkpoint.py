@@ -1,0 +1,175 @@
+"""Saving and restoring one rank's inner and outer state.
+
+torch.distributed.checkpoint keeps one rank's copy of every key and loads only the keys that a fresh
+state has. So all of a rank's state lies under its own key, in a tuple, which it does not look into.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import OrderedDict
+from typing import Any
+
+import torch.distributed as dist
+
+from gradwire.errors import ArgumentError, GradwireError, UnknownNameError
+from gradwire.torch._frontends.diloco.fragment import Fragment
+from gradwire.torch._frontends.diloco.rounds import Rounds
+from gradwire.torch._loop.masters import assign, values_of
+from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._stats import Counters
+
+_VERSION = 1
+
+
+class _State(dict[str, Any]):
+    """Tells helpers that take an optimizer's state apart what to do instead."""
+
+    def __missing__(self, key: str) -> Any:
+        raise UnknownNameError(
+            f"the state of DiLoCo has no {key!r}, because all of it is specific to a rank. Do not "
+            "use get_state_dict(); save optimizer.state_dict() whole, or pass the optimizer itself "
+            "to torch.distributed.checkpoint"
+        )
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return OrderedDict, (), None, None, iter(self.items())  # for weights_only=True
+
+
+def save(rounds: Rounds, inner: Any, counters: Counters) -> dict[str, Any]:
+    rounds.wait()
+    flying = rounds.in_flight
+    state = {
+        **_layout(rounds),
+        "origin": _origin(rounds),
+        "step": rounds.step,
+        "round_steps": [fragment.step for fragment in rounds.fragments],
+        "inner": inner.state_dict(),
+        "outer": rounds.outer.state_dict(),
+        "global": dict(rounds.weights),
+        "local": _local(rounds),
+        "in_flight": flying.index if flying else None,
+        "means": dict(flying.gradients) if flying else {},
+        "sent": dict(flying.sent) if flying else {},
+        "residuals": [_save_residuals(fragment) for fragment in rounds.fragments],
+        "stats": counters.state_dict(),
+    }
+    return _State(diloco={str(dist.get_rank()): (state,)})
+
+
+def load(rounds: Rounds, inner: Any, counters: Counters, state_dict: dict[str, Any]) -> None:
+    rounds.wait()
+    state: dict[str, Any] = {}
+    residuals: list[LossyReducer | None] = []
+    problem, position = "", "a state of the inner optimizer"
+    try:
+        if "diloco" in state_dict:
+            ((state,),) = state_dict["diloco"].values()
+            _check(rounds, state)
+            position = f"a state of step {state['step']}, fragment {state['in_flight']} in flight"
+            if state["origin"] == _origin(rounds):
+                pairs = zip(rounds.fragments, state["residuals"], strict=True)
+                residuals = [_load_residuals(fragment, parts) for fragment, parts in pairs]
+        _check_groups("inner", inner, state["inner"] if state else state_dict)
+    except GradwireError as error:
+        problem = str(error)
+    except (LookupError, TypeError, ValueError, AttributeError) as error:
+        problem = f"this is not a state of DiLoCo or of its inner optimizer ({error!r})"
+
+    sites = rounds.sites
+    with sites.guard("load_state_dict()"):
+        sites.agree(["load_state_dict()"])
+        difference = sites.compare([f"an error: {problem}" if problem else position])
+    if problem or difference:
+        raise ArgumentError(f"load_state_dict(): {problem or difference}")
+    with sites.guard("load_state_dict()"):
+        rounds.replica.reshard()
+        inner.load_state_dict(state["inner"] if state else state_dict)
+        if not state:
+            rounds.outer.state.clear()
+            rounds.restart()
+            return
+        _restore(rounds, state, residuals if sites.all_true(bool(residuals)) else [])
+        counters.load_state_dict(state["stats"])
+        sites.agree(["the loaded weights"], rounds.weights.values())
+
+
+def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyReducer | None]) -> None:
+    """residuals: by fragment; empty unless every rank has the state that it saved itself."""
+    rounds.step = state["step"]
+    rounds.outer.load_state_dict(copy.deepcopy(state["outer"]))
+    _copy(rounds.weights, state["global"])
+    _copy(_local(rounds), state["local"])
+    copies = {} if residuals else rounds.copies()  # the loaded masters match the local weights
+    for name, tensors in copies.items():
+        assign(tensors, state["global"][name])
+    for k, fragment in enumerate(rounds.fragments):
+        fragment.step = state["round_steps"][k]
+        fragment.lossy = residuals[k] if residuals else fragment.error_feedback()
+    rounds.in_flight = None if state["in_flight"] is None else rounds.fragments[state["in_flight"]]
+    if flying := rounds.in_flight:
+        _copy(flying.gradients, state["means"])
+        sent = state["sent"] if residuals else {name: c[0] for name, c in copies.items()}
+        flying.sent = {name: sent[name].to("cpu", copy=True) for name in flying.gradients}
+    if not residuals:
+        rounds.sites.warn(
+            "the state is from another rank, other sites, another spec or a failed round; "
+            "continuing from its global weights, without residuals and unsynchronized steps"
+        )
+
+
+def _layout(rounds: Rounds) -> dict[str, Any]:
+    """What a state must match to be loaded at all."""
+    return {
+        "version": _VERSION,
+        "fragments": len(rounds.fragments),
+        "outer_optimizer": type(rounds.outer).__name__,
+        "shard": rounds.replica.shard(),
+    }
+
+
+def _origin(rounds: Rounds) -> list[str]:
+    """What a state must match to be resumed exactly."""
+    options = rounds.sites.options
+    failed = ["after a failed round"] if any(f.has_failed for f in rounds.fragments) else []
+    return [rounds.sites.place, options.spec.text, *options.rules.lines(), *failed]
+
+
+def _local(rounds: Rounds) -> dict[str, Any]:
+    tensors = {**rounds.replica.trained, **rounds.replica.buffers()}
+    return {name: values_of(tensor) for name, tensor in tensors.items()}
+
+
+def _check(rounds: Rounds, state: dict[str, Any]) -> None:
+    for key, value in _layout(rounds).items():
+        if state[key] != value:
+            raise ArgumentError(f"the state has {key} {state[key]!r:.40}, this rank {value!r:.40}")
+    _check_groups("outer", rounds.outer, state["outer"])
+    expected = {"global": rounds.weights, "local": _local(rounds)}
+    if state["in_flight"] is not None:
+        expected["means"] = expected["sent"] = rounds.fragments[state["in_flight"]].gradients
+    for key, tensors in expected.items():
+        ours, theirs = ({(n, t.shape) for n, t in d.items()} for d in (tensors, state[key]))
+        if ours != theirs:
+            raise ArgumentError(f"the state and the model differ in {min(ours ^ theirs)[0]!r}")
+
+
+def _check_groups(which: str, optimizer: Any, state: dict[str, Any]) -> None:
+    sizes = [len(group["params"]) for group in state["param_groups"]]
+    if sizes != [len(group["params"]) for group in optimizer.param_groups]:
+        raise ArgumentError(f"the state has other parameter groups than the {which} optimizer")
+
+
+def _copy(targets: dict[str, Any], sources: dict[str, Any]) -> None:
+    for name, target in targets.items():
+        target.copy_(sources[name])
+
+
+def _save_residuals(fragment: Fragment) -> dict[str, Any]:
+    return fragment.lossy.means.save() if fragment.lossy and not fragment.has_failed else {}
+
+
+def _load_residuals(fragment: Fragment, parts: dict[str, Any]) -> LossyReducer | None:
+    if lossy := fragment.error_feedback():
+        lossy.means.load({key: part.cpu().numpy() for key, part in parts.items()})
+    return lossy

@@ -1,0 +1,100 @@
+"""Parameters that are synchronized together, with their global weights and error feedback."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from gradwire.errors import ArgumentError
+from gradwire.torch._config.names import Names
+from gradwire.torch._frontends.diloco.sites import Sites
+from gradwire.torch._layout import BucketTensor, Layout, dtype_name
+from gradwire.torch._loop.masters import Copies, assign, values_of
+from gradwire.torch._loop.reducer import LossyReducer
+
+
+def partition(parameters: dict[str, Any], count: int) -> list[dict[str, Any]]:
+    """Split into parts of similar size. Equal layers are dealt out in turn."""
+    parts: list[dict[str, Any]] = [{} for _ in range(count)]
+    sizes = [0] * count
+    for name, parameter in sorted(parameters.items(), key=lambda item: -item[1].numel()):
+        smallest = sizes.index(min(sizes))
+        parts[smallest][name] = parameter
+        sizes[smallest] += parameter.numel()
+    return parts
+
+
+class Fragment:
+    """A round is ``begin``, then ``exchange`` on any thread, then ``finish``."""
+
+    def __init__(self, index: int, parameters: dict[str, Any], names: Names, sites: Sites) -> None:
+        self.index, self.parameters = index, parameters
+        self.step = 0  #: after which the last round began
+        self.weights = {name: _host_like(values_of(p)) for name, p in parameters.items()}
+        self.gradients: dict[str, Any] = {}  #: this site's outer gradients, then their means
+        self.sent: dict[str, Any] = {}  #: the local weights when an overlapped round began
+        self._names, self._sites = names.where(parameters.__contains__), sites
+        self._buckets: dict[Layout, Any] = {}
+        for dtype in (torch.float32, torch.float64):
+            if members := {n: w for n, w in self.weights.items() if w.dtype == dtype and w.numel()}:
+                self._add_bucket(members, dtype)
+        self.lossy: LossyReducer | None = None
+        self.has_failed = False  #: in the last exchange, which leaves no valid residuals
+
+    def _add_bucket(self, members: dict[str, Any], dtype: Any) -> None:
+        sizes = [weight.numel() for weight in members.values()]
+        flat = torch.zeros(sum(sizes), dtype=dtype, device="cpu")
+        tensors = []
+        for (name, weight), part in zip(members.items(), flat.split(sizes), strict=True):
+            self.gradients[name] = part.view(weight.shape)
+            rule = self._sites.options.rules.group_of(self.parameters[name])
+            tensors.append(BucketTensor(tuple(weight.shape), rule))
+        layout = Layout(self.index, dtype_name(dtype), tuple(tensors), names=tuple(members))
+        self._buckets[layout] = flat
+
+    def error_feedback(self) -> LossyReducer | None:
+        """Make a state without residuals."""
+        return self._sites.error_feedback(self._names)
+
+    def adopt_local_weights(self) -> None:
+        for name, weight in self.weights.items():
+            weight.copy_(values_of(self.parameters[name]))
+
+    def begin(self, step: int, copies: dict[str, Copies], *, overlaps: bool) -> None:
+        self.step, self.sent = step, {}
+        for name, gradient in self.gradients.items():
+            local = copies[name][0].to("cpu", copy=overlaps)
+            if overlaps:
+                self.sent[name] = local
+            # A 16-bit parameter started from the rounded global weight; that is no progress.
+            torch.sub(self.weights[name].to(local.dtype).to(gradient.dtype), local, out=gradient)
+
+    def exchange(self, where: str) -> None:
+        self.has_failed = True
+        with self._sites.guard(where):
+            for name, gradient in self.gradients.items():
+                if not gradient.sum().isfinite():
+                    raise ArgumentError(f"{where}: parameter {name!r} is not finite")
+            self._sites.agree([where], self.weights.values())
+            self._sites.average(self._buckets, self.lossy)
+        self.has_failed = False
+
+    def finish(self, outer_optimizer: Any, copies: dict[str, Copies]) -> None:
+        """Step the global weights and continue from them, plus the progress since ``begin``."""
+        for name, gradient in self.gradients.items():
+            self.weights[name].grad = gradient
+        outer_optimizer.step()
+        for name, weight in self.weights.items():
+            weight.grad = None
+            if name in self.sent:
+                progress = self.gradients[name].copy_(copies[name][0]).sub_(self.sent[name])
+                assign(copies[name], progress.add_(weight))
+            else:
+                assign(copies[name], weight)
+        self.sent = {}
+
+
+def _host_like(values: Any) -> Any:
+    dtype = torch.float64 if values.dtype == torch.float64 else torch.float32
+    return torch.empty(values.shape, dtype=dtype, device="cpu")

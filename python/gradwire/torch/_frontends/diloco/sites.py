@@ -1,0 +1,214 @@
+"""Communication between sites and inside them.
+
+Of the ranks of a site that hold the same shard, only the first, the leader, uses the slow link. It
+averages with that shard's leaders at the other sites and broadcasts the result in its own.
+
+Every operation begins with ``agree``, so ranks that are in different operations get an error
+instead of waiting for each other. One thread at a time makes operations.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from gradwire import _core
+from gradwire.errors import TransportError
+from gradwire.torch import _compat
+from gradwire.torch._comm.agreement import DisagreementError
+from gradwire.torch._comm.nodes import Nodes
+from gradwire.torch._comm.peers import Peers
+from gradwire.torch._comm.rendezvous import NewGroup
+from gradwire.torch._config.names import Names
+from gradwire.torch._config.options import Options
+from gradwire.torch._frontends.diloco.replica import Replica, lines_of
+from gradwire.torch._layout import Layout
+from gradwire.torch._loop.masters import values_of
+from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._lossy.means import fingerprint
+from gradwire.torch._session.session import Session
+from gradwire.torch._stats import Counters
+
+_logger = logging.getLogger("gradwire.torch")
+_LOWEST = -(2**63)
+
+
+class Sites:
+    def __init__(self, options: Options, peers: Peers, counters: Counters) -> None:
+        self.options, self.rank = options, peers.rank
+        self._peers, self._counters = peers, counters
+        self.compare, self.all_true = peers.compare, peers.all_true
+        self._all = Session(options, peers, counters, is_private=True)
+        self._all.set_error_hint("DiLoCo was not created")
+        self._leaders: Session | None = None  # None unless this rank is one
+        self._leader_peers = peers
+        self._copies: Peers | None = None  # the ranks of this site with this shard, if several
+        self._shard, self._shard_count = 0, 1
+        self.place = ""  #: identifies this rank and the arrangement of all ranks
+
+    def connect(self, replica: Replica) -> None:
+        own = replica.site(), fingerprint(replica.shard())[0]
+        places = list(map(tuple, self._peers.all_gather(torch.tensor(own, device="cpu")).tolist()))
+        sites, shards = (list(dict.fromkeys(column)) for column in zip(*places, strict=True))
+        if len(set(places)) != len(sites) * len(shards):
+            raise DisagreementError("all sites must shard the model in the same way")
+        if len(sites) == 1 and len(places) > 1:
+            self.warn("all ranks form one site; give DDP or fully_shard only the ranks of a site")
+        self.place = f"rank {self.rank} of {fingerprint(str(places))[0]}"
+        self._shard, self._shard_count = shards.index(own[1]), len(shards)
+        leaders = [places.index((site, own[1])) for site in sites]
+        if len(leaders) == len(places):
+            self._leaders = self._all
+        elif self.rank in leaders:
+            self._leader_peers = self._subgroup(leaders)
+            self._leaders = Session(
+                self.options, self._leader_peers, self._counters, is_private=True
+            )
+            self._leaders.set_error_hint("the sites could not exchange their changes")
+        if places.count(own) > 1:
+            self._copies = self._subgroup([r for r, place in enumerate(places) if place == own])
+
+    def _subgroup(self, ranks: list[int]) -> Peers:
+        store = dist.PrefixStore(f"diloco/{ranks}", _compat.group_store(self._peers.parent))
+        in_job = [self._peers.job_ranks[rank] for rank in ranks]
+        group = NewGroup(store, ranks.index(self.rank), len(ranks), in_job)
+        peers = Peers(group, self._peers.timeout)
+        peers.nodes = Nodes([self._peers.nodes.numbers[rank] for rank in ranks], peers.rank)
+        return peers
+
+    def warn(self, text: str) -> None:
+        if self.rank == 0:
+            _logger.warning("DiLoCo: %s", text)
+
+    # --- failures ---------------------------------------------------------------------------------
+
+    def start_training(self) -> None:
+        self._all.set_error_hint("restart from a checkpoint; state_dict() still works")
+
+    def check(self) -> None:
+        """Raise if an operation has failed or the connections are closed."""
+        self._all.guarded(lambda: None)
+
+    @contextlib.contextmanager
+    def guard(self, where: str) -> Iterator[None]:
+        """An error in the block is final, and becomes an error on all other ranks."""
+        self._all.call(where, lambda _: None)
+        try:
+            with torch.inference_mode(False), torch.no_grad():
+                yield
+        except BaseException as error:
+            self._all.abort(error)
+            if self._leaders is not None:
+                self._leaders.abort(TransportError(f"{where}: {error}"))
+            if self._copies is not None:
+                self._copies.leave()
+            if isinstance(error, Exception):
+                self.check()
+            raise
+
+    def close(self) -> None:
+        for group in {self._all, self._leaders, self._copies}:
+            if group is not None:
+                group.close()
+
+    # --- operations, inside guard -----------------------------------------------------------------
+
+    def agree(self, lines: list[str], weights: Iterable[Any] = ()) -> None:
+        """Raise unless all ranks give the same lines, and all sites the same global weights."""
+        numbers = fingerprint("\n".join(lines)) + self._slots("".join(map(_digest, weights)))
+        lines_differ, *shards_differ = self._differences(numbers)
+        if lines_differ:
+            self._peers.agree(lines)
+        if any(shards_differ):
+            raise DisagreementError(
+                "the sites' global weights differ; all need the same checkpoint, outer optimizer, "
+                "outer learning rate and PyTorch version"
+            )
+
+    def differ(self, tensors: Iterable[Any]) -> bool:
+        """Tell all ranks whether two with the same shard have different values."""
+        return any(self._differences(self._slots("".join(map(_digest, tensors)))))
+
+    def broadcast(self, tensors: list[Any]) -> None:
+        """Copy the first site's tensors to all. Those that are equal already are not sent."""
+        differences = self._differences([n for t in tensors for n in self._slots(_digest(t))])
+        for tensor, differs in zip(
+            tensors, differences[self._shard :: self._shard_count], strict=True
+        ):
+            if differs:
+                host = _bytes(tensor)
+                if self._leaders is not None:
+                    self._leader_peers.broadcast(host)
+                if self._copies is not None:
+                    self._copies.broadcast(host)
+                _set_bytes(tensor, host)
+
+    def error_feedback(self, names: Names) -> LossyReducer | None:
+        if self._leaders is None or (lossy := self._leaders.new_lossy(names)) is None:
+            return None
+        lossy.turn_momentum_off()  # that is the outer optimizer's job
+        return lossy
+
+    def average(self, buckets: dict[Layout, Any], lossy: LossyReducer | None) -> None:
+        """Returns only if every site has the means."""
+        if (leaders := self._leaders) is not None:
+            leaders.use_lossy(lossy)
+            for layout, values in buckets.items():
+                leaders.start(layout, values, average=True)
+            leaders.finish_step()
+        if leaders is not self._all:
+            self._all.maximum([0])
+        if self._copies is not None:
+            for values in buckets.values():
+                self._copies.broadcast(values)
+
+    def merge_buffers(self, buffers: dict[str, Any], step: int) -> None:
+        """Of the buffers that differ between ranks, average floats and copy others from rank 0."""
+        if not buffers:
+            return
+        self.agree([f"buffers after step {step}", *lines_of("buffer", buffers)])
+        tensors = list(map(values_of, buffers.values()))
+        differences = self._differences([n for t in tensors for n in fingerprint(_digest(t))])
+        changed = [t for t, differs in zip(tensors, differences, strict=True) if differs]
+        if floats := [t for t in changed if t.is_floating_point()]:
+            total = torch.cat([t.cpu().reshape(-1).double() for t in floats])
+            self._peers.all_reduce(total)
+            self._counters.add_plain(total.nbytes, self._peers.take_wait_s())
+            means = total.div_(self._peers.world).split([t.numel() for t in floats])
+            for tensor, mean in zip(floats, means, strict=True):
+                tensor.copy_(mean.view(tensor.shape))
+        if others := [t for t in changed if not t.is_floating_point()]:
+            joined = torch.cat(list(map(_bytes, others)))
+            self._peers.broadcast(joined)
+            self._counters.add_plain(joined.nbytes, self._peers.take_wait_s())
+            for tensor, part in zip(others, joined.split([t.nbytes for t in others]), strict=True):
+                _set_bytes(tensor, part.clone())  # aligned
+
+    def _slots(self, text: str) -> list[int]:
+        """A fingerprint that is compared only among the ranks with this rank's shard."""
+        slots = [_LOWEST] * (2 * self._shard_count)
+        slots[2 * self._shard : 2 * self._shard + 2] = fingerprint(text)
+        return slots
+
+    def _differences(self, fingerprints: list[int]) -> list[bool]:
+        joined = self._all.maximum(fingerprints)
+        return [high != -low for high, low in zip(joined[::2], joined[1::2], strict=True)]
+
+
+def _bytes(tensor: Any) -> Any:
+    host = values_of(tensor).cpu().contiguous()
+    return host.as_strided([host.numel()], [1]).view(torch.uint8)
+
+
+def _set_bytes(tensor: Any, data: Any) -> None:
+    target = values_of(tensor)
+    target.copy_(data.view(target.dtype).view(target.shape))
+
+
+def _digest(tensor: Any) -> str:
+    return _core.hash_text(_bytes(tensor).numpy())

@@ -1,0 +1,188 @@
+"""FSDP2: attaches to each parameter group of ``fully_shard``.
+
+The FSDP-based ``replicate`` has the same parameter groups, with an all-reduce only.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from gradwire.errors import ArgumentError
+from gradwire.torch import _compat
+from gradwire.torch._comm.rendezvous import user_group
+from gradwire.torch._config.names import Names
+from gradwire.torch._config.options import Arguments, Options, is_disabled
+from gradwire.torch._config.roles import describe
+from gradwire.torch._config.spec import describe_spec
+from gradwire.torch._config.support import is_supported
+from gradwire.torch._frontends.fsdp.state import ShardedState, ranks_of
+from gradwire.torch._frontends.fsdp.unit import Unit, Wrapper, replicas_of
+
+_FIRST_VERSION = "2.9"  # with custom collectives
+# The methods of FSDPModule that would discard the wrappers, or reject them.
+_SETTERS = (
+    "set_all_reduce_hook",
+    "set_allocate_memory_from_process_group_for_comm",
+    "set_custom_all_gather",
+    "set_custom_reduce_scatter",
+    "set_symm_mem_for_comm",
+)
+
+
+def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedState:
+    arguments = arguments._replace(parameters=partial(describe, model))
+    if is_disabled() and replicate_group is None and not _compat.has_version(_FIRST_VERSION):
+        return ShardedState("FSDP2", arguments, [], lambda _: None)
+    _compat.require_version(_FIRST_VERSION, "attach with fully_shard (FSDP2)")
+    modules = {m: _compat.fsdp2_parameter_groups(m) for m in _compat.fsdp2_modules(model)}
+    # The modules of fully_shard([a, b]) share their parameter group.
+    parts = list(dict.fromkeys(part for own in modules.values() for part in own))
+    if not parts:
+        raise ArgumentError("fully_shard manages no parameter of this model")
+    if any(isinstance(_compat.fsdp2_comms(part).all_gather, Wrapper) for part in parts):
+        raise ArgumentError("a part of this model has a gradwire hook already; attach only once")
+    for module in modules:  # after a forward pass, a module may hold unsharded parameters
+        module.reshard()
+    groups = [group for part in parts for group in _compat.fsdp2_process_groups(part)]
+
+    def check(options: Options) -> None:
+        if replicate_group is not None:
+            _check_replicas(replicate_group, parts)
+        _check_lossless(_without_lossy_hop(parts, replicate_group, options), options, model)
+
+    extra = [] if replicate_group is None else [user_group(replicate_group)]
+    has_replicas = any(replicas_of(part, replicate_group) is not None for part in parts)
+    state = ShardedState("HSDP" if has_replicas else "FSDP2", arguments, [*groups, *extra], check)
+    mesh_size = max(part.mesh_info.mesh.size() for part in parts) * (
+        extra[0].size() if extra else 1
+    )
+    for session in state._sessions.values():
+        if mesh_size >= dist.get_world_size():
+            session.assume_no_copies()
+    spec = state.options.spec
+    names = Names(describe(model)) if spec.is_lossy or spec.bits else None
+    exact = _without_lossy_hop(parts, replicate_group, state.options)
+    units = {
+        part: Unit(state, part, k, replicate_group, None if part in exact else names)
+        for k, part in enumerate(parts)
+    }
+    hops = dict.fromkeys(unit.lossy_ranks for unit in units.values() if spec.is_lossy)
+    for ranks in filter(None, hops):
+        own = [unit for unit in units.values() if unit.lossy_ranks == ranks]
+        shards = {name: shard for unit in own for shard, name in unit.names.items()}
+        state._add_hop(ranks, shards, own[0].scatters)
+    if spec.is_lossy:
+        _protect_copies(state, units)
+    for options in (state.options, *(session.options for session in state._sessions.values())):
+        options.rules.release()
+    for unit in units.values():
+        state._on_close(unit, Unit.detach)
+
+    for module, own in modules.items():
+        calls = dict.fromkeys(_SETTERS, partial(_call_unwrapped, [units[part] for part in own]))
+        for name, call in (calls | {"reset_iter_state": partial(_abandon_pass, state)}).items():
+            if hasattr(module, name):
+                setattr(module, name, partial(call, getattr(module, name)))
+                state._on_close(module, operator.methodcaller("__delattr__", name))
+        # After a backward pass has raised, older versions skip the all-gather that would fail.
+        if not _compat.has_version("2.13"):
+            hook = module.register_forward_pre_hook(partial(_raise_failure, state), prepend=True)
+            state._detachers.append(hook.remove)
+    return state
+
+
+def _raise_failure(state: ShardedState, *_: object) -> None:
+    if state.error is not None:
+        raise state.error
+
+
+def _abandon_pass(state: ShardedState, reset_iter_state: Callable[[], None]) -> None:
+    """End a pass that has raised. Ranks of the same groups that did not raise wait for this."""
+    reset_iter_state()
+    state._end_pass()
+
+
+def _without_lossy_hop(parts: Sequence[Any], replicate_group: Any, options: Options) -> list[Any]:
+    """The parameter groups of a hybrid model that have no replicas and must stay lossless.
+
+    Their reduce-scatter can keep no residuals, nor share its ranks with a lossy all-reduce.
+    """
+    replicas = {part: replicas_of(part, replicate_group) for part in parts}
+    taken = {ranks_of(group) for group in replicas.values() if group is not None}
+    if not (taken and options.spec.is_lossy):
+        return []
+    fits = all(is_supported(text, "FSDP2") for text in (options.spec.text, *options.rules.specs()))
+    return [
+        part
+        for part in parts
+        if replicas[part] is None
+        and (shards := _compat.fsdp2_process_groups(part)[0]) is not None
+        and shards.size() > 1
+        and (not fits or ranks_of(shards) in taken)
+    ]
+
+
+def _check_lossless(parts: Sequence[Any], options: Options, model: torch.nn.Module) -> None:
+    own = {id(_compat.fsdp2_parameter(p)) for part in parts for p in part.fsdp_params}
+    for one in describe(model) if own else ():
+        spec = options.given[options.rules.group_of(one.tensor)]
+        if id(one.tensor) in own and spec.is_lossy:
+            raise ArgumentError(
+                f"spec {spec.text!r} works between this model's replicas, but {one.names[0]} has "
+                "none. Exempt all such parameters, as in "
+                f"rules=[gradwire.torch.Rule({one.names[0]!r}, spec='lossless')]; patterns take *"
+            )
+
+
+def _protect_copies(state: ShardedState, units: dict[Any, Unit]) -> None:
+    """Ranks that tensor parallelism gives the same parameter must also compress it alike."""
+    named = {
+        name: (_compat.fsdp2_parameter(record), part)
+        for part, unit in units.items()
+        for record, name in unit.names.items()
+    }
+    placements = {n: _compat.fsdp2_model_placements(part, p) for n, (p, part) in named.items()}
+    if not any(placements.values()):
+        return
+    copies = [name for name, own in placements.items() if all(p.is_replicate() for p in own)]
+    for lossy in state._lossy_states():
+        lossy.unclipped = set(copies)
+        for name in copies:
+            spec = state.options.given[state.options.rules.group_of(named[name][0])]
+            info = describe_spec(spec.text)
+            # The tied votes of sign follow an element's place among the module's gradients.
+            if info.spans_model or "sign" in info.stages:
+                lossy.means.warn(
+                    "this method also depends on other parameters, so the copies that tensor "
+                    f"parallelism keeps of {name} can drift apart. Exempt all parameters that it "
+                    f"does not split, as in rules=[gradwire.torch.Rule({name!r}, spec='lossless')]"
+                )
+                break
+
+
+def _check_replicas(replicate_group: Any, parts: Sequence[Any]) -> None:
+    others = set(dist.get_process_group_ranks(replicate_group)) - {dist.get_rank()}
+    for group in {_compat.fsdp2_process_groups(part)[0] for part in parts} - {None}:
+        if shared := others.intersection(dist.get_process_group_ranks(group)):
+            raise ArgumentError(
+                f"replicate_group: rank {min(shared)} holds other shards than rank "
+                f"{dist.get_rank()}; give the ranks that hold the same shards"
+            )
+
+
+def _call_unwrapped(
+    units: Sequence[Unit], setter: Callable[..., None], *args: Any, **kwargs: Any
+) -> None:
+    for unit in units:
+        unit.unwrap()
+    try:
+        setter(*args, **kwargs)
+    finally:
+        for unit in units:
+            unit.wrap()

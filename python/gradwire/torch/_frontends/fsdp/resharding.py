@@ -1,0 +1,250 @@
+"""Moves saved residuals and momenta to the ranks that hold their elements on another mesh.
+
+Replica j of R inherits the sum of the old replicas j, j + R, ..., as a rank does under DDP. All
+ranks of the job take part, on the default process group, one array of one parameter at a time.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from gradwire._core import LossyArray, LossyState
+from gradwire.errors import ArgumentError, GradwireError
+from gradwire.torch import _compat
+from gradwire.torch._frontends.fsdp.lossy import LossyHop
+from gradwire.torch._lossy.means import LossyMeans
+
+_Result = TypeVar("_Result")
+_Box = tuple[range, ...]  #: indices of the whole parameter, by dimension
+_OF_THE_MESH = ("buckets", "coders", "node_size")  #: keys of ``LossyReducer.save``
+
+
+class _Shard(NamedTuple):
+    """One replica's part of a parameter."""
+
+    rank: int  #: that has its arrays now
+    replica: int
+    replicas: int
+    whole: tuple[int, ...]
+    padded: tuple[int, ...]
+    box: _Box
+
+    def view(self, array: np.ndarray, box: _Box) -> np.ndarray:
+        pairs = zip(box, self.box, strict=True)
+        cuts = [slice(part.start - own.start, part.stop - own.start) for part, own in pairs]
+        view: np.ndarray = array.reshape(self.padded)[tuple(cuts)]
+        return view
+
+
+@dataclass
+class _Inventory:
+    """What a rank has received of the checkpoint, and what it needs."""
+
+    worlds: dict[int, int] = field(default_factory=dict)  #: by the rank that saved
+    #: each hop's parameter names, and its entry without tensors
+    outlines: list[tuple[set[str], dict[str, Any]]] = field(default_factory=list)
+    sources: list[tuple[str, LossyArray, _Shard]] = field(default_factory=list)
+    targets: dict[str, _Shard] = field(default_factory=dict)
+
+
+def placement_of(hop: LossyHop) -> dict[str, Any]:
+    """Where a rank's state belongs, in plain values."""
+    means = _means_of(hop)
+    parameters = hop.parameters
+    meshes = {parameter.device_mesh for parameter in parameters.values()}
+    return {
+        "meshes": sorted(str(mesh.mesh.tolist()) for mesh in meshes),
+        "ranks": dist.get_process_group_ranks(hop.session.group.parent),
+        "replica": means.place,
+        "nodes": means.local_group and means.local_group.nodes,
+        "shards": {
+            name: (
+                tuple(parameter.shape),
+                hop.shapes[name],
+                *_compat.local_offsets_and_sizes(parameter),
+            )
+            for name, parameter in parameters.items()
+        },
+    }
+
+
+def reshard(hops: Sequence[LossyHop], saved: dict[int, dict[str, Any]]) -> None:
+    """saved: the states that this rank has received, by the rank that saved them."""
+    arrays: dict[tuple[str, LossyArray, _Shard], np.ndarray] = {}
+    inventories = _on_all_ranks(lambda: _take_stock(hops, saved, arrays))
+    _check(inventories)
+    _on_all_ranks(lambda: _restart(hops, inventories))
+
+    # Tensor parallelism may replicate a shard. One of the copies is enough.
+    sources: dict[tuple[str, LossyArray], dict[tuple[int, _Box], _Shard]] = defaultdict(dict)
+    for inventory in inventories:
+        for name, kind, shard in inventory.sources:
+            sources[name, kind].setdefault((shard.replica, shard.box), shard)
+    owners = {name: _means_of(hop) for hop in hops for name in hop.shapes}
+    dropped: set[str] = set()
+    for (name, kind), shards in sources.items():
+        targets = [inventory.targets.get(name) for inventory in inventories]
+        held = {shard: arrays.get((name, kind, shard)) for shard in shards.values()}
+        received = _exchange(held, targets, kind)
+        if received is not None and received.any():
+            if (array := owners[name].writable_array(name, kind)).size:
+                array[:] = received
+            else:
+                dropped.add(name)
+        elif not any(targets):
+            dropped.add(name)
+    if dropped:
+        _means_of(hops[0]).warn(
+            f"the saved residuals of {', '.join(sorted(dropped))} are dropped, because on this "
+            "mesh their shards are sent losslessly or not at all"
+        )
+
+
+def _take_stock(
+    hops: Sequence[LossyHop],
+    saved: dict[int, dict[str, Any]],
+    arrays: dict[tuple[str, LossyArray, _Shard], np.ndarray],
+) -> _Inventory:
+    """Also fills ``arrays`` with views of the sources."""
+    inventory = _Inventory({rank: one["world"] for rank, one in saved.items()})
+    for entry in (entry for one in saved.values() for entry in one["hops"]):
+        placement, data = entry["placement"], entry["lossy"].cpu().numpy().tobytes()
+        state = LossyState(entry["spec"], *placement["replica"])
+        state.load(data)
+        outline = {"lossy": state.without_tensors(data), "loop": entry["loop"]}
+        if "training" in entry:
+            outline["training"] = entry["training"].cpu()
+        inventory.outlines.append((set(placement["shards"]), outline))
+        for name, shard in _shards(placement).items():
+            for kind in LossyArray:
+                if (array := state.array(name, kind)).any():
+                    arrays[name, kind, shard] = array
+    inventory.sources = list(arrays)
+    for hop in hops:
+        shards = _shards(placement_of(hop))
+        inventory.targets |= {n: shard for n, shard in shards.items() if _means_of(hop).codes(n)}
+    return inventory
+
+
+def _check(inventories: Sequence[_Inventory]) -> None:
+    ranks = sorted(rank for inventory in inventories for rank in inventory.worlds)
+    worlds = {world for inventory in inventories for world in inventory.worlds.values()}
+    if len(worlds) != 1 or ranks != list(range(max(worlds))):
+        raise ArgumentError(
+            f"state: it was saved by {max(worlds, default=0)} ranks, but this job has loaded the "
+            f"states of ranks {ranks}; change the number of ranks with "
+            "torch.distributed.checkpoint, which does so for up to 256"
+        )
+    shapes = {n: shard.whole for one in inventories for n, shard in one.targets.items()}
+    for name, _, shard in (source for one in inventories for source in one.sources):
+        if shapes.get(name, shard.whole) != shard.whole:
+            raise ArgumentError(
+                f"state: {name} was saved with shape {shard.whole}, and has {shapes[name]} here"
+            )
+
+
+def _restart(hops: Sequence[LossyHop], inventories: Sequence[_Inventory]) -> None:
+    for hop in hops:
+        _restart_hop(hop, inventories)
+
+
+def _restart_hop(hop: LossyHop, inventories: Sequence[_Inventory]) -> None:
+    """Load the step, the schedules and what is known of the loop, with zero residuals."""
+    lossy = hop.lossy
+    assert lossy is not None
+    own = set(hop.shapes)
+    outlines = [outline for one in inventories for names, outline in one.outlines if names & own]
+    if not outlines:
+        raise ArgumentError(f"state: it is of another model, without {next(iter(hop.shapes))}")
+    loops = [json.loads(outline["loop"]) for outline in outlines]
+    loop = {key: value for key, value in loops[0].items() if key not in _OF_THE_MESH}
+    loop |= {key: value for key, value in json.loads(lossy.save()).items() if key in _OF_THE_MESH}
+    loop["momentum"] = {n: m for one in loops for n, m in one["momentum"].items() if n in own}
+    data = bytearray(lossy.means.state.without_tensors(outlines[0]["lossy"]))
+    entry = {"lossy": torch.frombuffer(data, dtype=torch.uint8), "loop": json.dumps(loop)}
+    stats = hop.session.counters.state_dict()
+    hop.session.load_state_dict(outlines[0] | entry | {"version": 1, "stats": stats})
+
+
+def _exchange(
+    sources: dict[_Shard, np.ndarray | None], targets: Sequence[_Shard | None], kind: LossyArray
+) -> np.ndarray | None:
+    """Return this rank's new array. sources: with an array if it is here. targets: by rank."""
+    own = targets[dist.get_rank()]
+    sent = [np.empty(0, np.float32)]
+    sent_sizes, received_sizes = [0] * len(targets), [0] * len(targets)
+    here = {source: array for source, array in sources.items() if array is not None}
+    for target in filter(None, targets):
+        for source, array in here.items():
+            if (box := _inherited(source, target, kind)) is not None:
+                sent.append(source.view(array, box).ravel())
+                sent_sizes[target.rank] += sent[-1].size
+    parts = [
+        (source.rank, box)
+        for source in sources  # which are in the order of their ranks
+        if own is not None and (box := _inherited(source, own, kind)) is not None
+    ]
+    for rank, box in parts:
+        received_sizes[rank] += math.prod(map(len, box))
+
+    device = _compat.collective_device(dist.group.WORLD, torch.device("cpu"))
+    received = torch.empty(sum(received_sizes), dtype=torch.float32, device=device)
+    outgoing = torch.from_numpy(np.concatenate(sent)).to(device)
+    dist.all_to_all_single(received, outgoing, received_sizes, sent_sizes)
+    if own is None:
+        return None
+    total, values = np.zeros(math.prod(own.padded), np.float32), received.cpu().numpy()
+    for _, box in parts:
+        view = own.view(total, box)
+        view += values[: view.size].reshape(view.shape)
+        values = values[view.size :]
+    return total
+
+
+def _inherited(source: _Shard, target: _Shard, kind: LossyArray) -> _Box | None:
+    if kind == LossyArray.mean_momentum:  # all replicas have the same
+        inherits = source.replica == target.replica % source.replicas
+    else:
+        inherits = source.replica % target.replicas == target.replica
+    pairs = zip(source.box, target.box, strict=True)
+    box = tuple(range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in pairs)
+    return box if inherits and all(box) else None
+
+
+def _shards(placement: dict[str, Any]) -> dict[str, _Shard]:
+    rank, (replica, replicas) = dist.get_rank(), placement["replica"]
+    shards = {}
+    for name, (whole, padded, offsets, sizes) in placement["shards"].items():
+        box = tuple(range(first, first + n) for first, n in zip(offsets, sizes, strict=True))
+        shards[name] = _Shard(rank, replica, replicas, whole, padded, box)
+    return shards
+
+
+def _on_all_ranks(work: Callable[[], _Result]) -> list[_Result]:
+    """Return every rank's result. If one of them fails, all raise."""
+    result: _Result | None = None
+    failure = None
+    try:
+        result = work()
+    except (GradwireError, LookupError, TypeError, ValueError) as error:
+        failure = f"{error} (rank {dist.get_rank()}, while resharding the state)"
+    outcomes: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(outcomes, (result, failure))
+    for _, failure in outcomes:
+        if failure is not None:
+            raise ArgumentError(failure)
+    return [result for result, _ in outcomes]
+
+
+def _means_of(hop: LossyHop) -> LossyMeans:
+    assert hop.lossy is not None
+    return hop.lossy.means

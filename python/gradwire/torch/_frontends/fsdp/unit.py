@@ -1,0 +1,222 @@
+"""The collectives of one FSDP2 parameter group, routed through the model's state."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, TypeAlias
+
+import torch
+import torch.distributed as dist
+
+from gradwire.errors import ArgumentError
+from gradwire.torch import _compat
+from gradwire.torch._config.names import Names
+from gradwire.torch._frontends.fsdp.overlap import Reduction
+from gradwire.torch._frontends.fsdp.state import ShardedState, ranks_of
+from gradwire.torch._layout import (
+    ALL_GATHER,
+    ALL_REDUCE,
+    REDUCE_SCATTER,
+    Layout,
+    dtype_name,
+    fill_bucket,
+)
+
+_logger = logging.getLogger("gradwire.torch")
+Group: TypeAlias = dist.ProcessGroup
+
+
+def replicas_of(part: Any, replicate_group: Group | None) -> Group | None:
+    """The group of a parameter group's last all-reduce, if it has several ranks."""
+    groups = (replicate_group, _compat.fsdp2_process_groups(part)[2])
+    return next((group for group in groups if group is not None and group.size() > 1), None)
+
+
+class Unit:
+    def __init__(
+        self,
+        state: ShardedState,
+        part: Any,
+        number: int,
+        replicate_group: Group | None,
+        names: Names | None,
+    ) -> None:
+        """names: None unless this parameter group's last hop is lossy."""
+        self._state, self._part, self._number = state, part, number
+        self._replicate_group = replicate_group
+        # Keyed by FSDP's own objects, since load_state_dict and to_empty replace parameters.
+        own = {p: _compat.fsdp2_parameter(p) for p in part.fsdp_params}
+        self._rules = {p: state.options.rules.group_of(tensor) for p, tensor in own.items()}
+        self.names = {p: name for p in own if names is not None and (name := names.get(own[p]))}
+        shards, _, self._mesh_replicas = _compat.fsdp2_process_groups(part)
+        replicas = replicas_of(part, replicate_group)
+        self.scatters, last = replicas is None, shards if replicas is None else replicas
+        is_lossy = names is not None and last is not None and last.size() > 1
+        self.lossy_ranks = ranks_of(last) if is_lossy else ()  #: of the hop that is lossy
+        # Of the reduction that FSDP2 is making:
+        self._reduced: list[Any] = []
+        self._defers = False
+        self._deferred: Reduction | None = None
+        self._plain_post_backward, part.post_backward = part.post_backward, self._post_backward
+        self._plain_finalize, part.finalize_backward = part.finalize_backward, self._finalize
+        self.wrap()
+
+    def wrap(self) -> None:
+        self._plain = gather, scatter, replicas, hook = _compat.fsdp2_comms(self._part)
+        wrapped = _compat.Fsdp2Comms(
+            self._wrapped(gather, self._all_gather, "set_custom_all_gather"),
+            self._wrapped(scatter, self._reduce_scatter, "set_custom_reduce_scatter"),
+            None if replicas is None else _compat.GroupProxy(replicas, self._all_reduce),
+            hook if self._replicate_group is None else self._average_replicas,
+        )
+        _compat.fsdp2_set_comms(self._part, wrapped)
+
+    def unwrap(self) -> None:
+        _compat.fsdp2_set_comms(self._part, self._plain)
+
+    def detach(self) -> None:
+        self.unwrap()
+        self._part.post_backward = self._plain_post_backward
+        self._part.finalize_backward = self._plain_finalize
+
+    def _wrapped(self, plain: Any, call: Callable[..., Any], setter: str) -> Wrapper:
+        if type(plain).__module__.startswith("torch."):
+            return Wrapper(plain, call)
+        if (
+            self._state.options.spec.method or self.names
+        ):  # the user's collective may compute anything
+            _logger.warning("%s: %s stays in use, uncompressed", setter, type(plain).__name__)
+        return Wrapper(plain, plain)
+
+    def _all_gather(
+        self,
+        output_tensor: torch.Tensor,
+        input_tensor: torch.Tensor,
+        group: Group,
+        async_op: bool = False,
+    ) -> dist.Work | None:
+        layout = self._layout(ALL_GATHER, input_tensor, self._part.fsdp_params)
+        layout = layout._replace(sends_deltas=self._state.options.gather == "delta")
+        plain = partial(self._plain.all_gather, async_op=async_op)
+        return self._state._all_gather(layout, output_tensor, input_tensor, group, plain)
+
+    def _post_backward(self, *unused: object) -> None:
+        state, part = self._state, self._part
+        self._reduced = reduced = _compat.fsdp2_reduced_parameters(part)
+        if not (reduced and state._sessions):
+            self._plain_post_backward(*unused)
+            return
+        is_read = self._plain.all_reduce_hook is not None or _compat.fsdp2_reads_early(part)
+        has_two_hops = self._mesh_replicas is not None and self._replicate_group is not None
+        self._defers = not (is_read or has_two_hops) and _compat.backward_pass_id() is not None
+        self._defers &= not state.options.spec.bits  # it overlaps on FSDP2's own stream
+        reaches_hop = part.all_reduce_grads or self._mesh_replicas is None or self.scatters
+        is_lossy = self.lossy_ranks and reaches_hop
+        state._begin_reduction(self.lossy_ranks, self._names_of(reduced) if is_lossy else ())
+        self._deferred = None
+        self._plain_post_backward(*unused)
+        if (deferred := self._deferred) is not None:
+            sizes = (p.padded_sharded_param_size.numel() for p in reduced)
+            gradients = [p.sharded_param.grad for p in reduced]
+            deferred.targets = list(
+                zip(gradients, itertools.accumulate(sizes, initial=0), strict=False)
+            )
+            deferred.divisor = _compat.fsdp2_divisor(part, deferred.result.dtype)
+            state._overlap.add(deferred)
+            self._deferred = None
+        state._end_reduction()
+
+    def _finalize(self) -> None:
+        if _compat.backward_pass_id() is None:  # a pipeline schedule has reduced all gradients
+            self._state._end_pass()
+        self._plain_finalize()
+
+    def _reduce_scatter(
+        self,
+        output_tensor: torch.Tensor,
+        input_tensor: torch.Tensor,
+        group: Group,
+        op: dist.ReduceOp,
+        async_op: bool = False,
+    ) -> None:
+        state = self._state
+        layout = self._layout(REDUCE_SCATTER, output_tensor, self._reduced, group)
+        session = state._session_for(group, layout, input_tensor)
+        defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
+        adds_later = self._mesh_replicas is not None and _compat.fsdp2_adds_partial_sums(self._part)
+        defers = defers and self.scatters and not adds_later
+        result = torch.empty_like(output_tensor) if defers else output_tensor
+        pending = state._reduce(layout, result, input_tensor, group, op, self._plain.reduce_scatter)
+        if defers:
+            self._deferred = Reduction(result, pending, is_whole=True)
+            self._deferred.replace(output_tensor)
+        else:
+            state._wait(pending)
+
+    def _all_reduce(self, shard: torch.Tensor, group: Group, op: dist.ReduceOp) -> None:
+        if self._deferred is not None:  # the reduce-scatter was the last hop: this rank is alone
+            return
+        state, layout = self._state, self._layout(ALL_REDUCE, shard, self._reduced, group)
+        session = state._session_for(group, layout, shard)
+        defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
+        result = shard.clone() if defers else shard
+        pending = state._reduce(layout, result, result, group, op, _compat.all_reduce)
+        if defers and pending is not None and pending.transfer.gather is None:
+            self._deferred = Reduction(result, pending, is_whole=False)
+            self._deferred.replace(shard)
+        else:  # where a node gathers the result, all its ranks have to wait at the same point
+            state._wait(pending)
+            shard.copy_(result)
+
+    def _average_replicas(self, shard: torch.Tensor) -> None:
+        self._all_reduce(shard, self._replicate_group, dist.ReduceOp.AVG)
+        if self._plain.all_reduce_hook is not None:
+            self._plain.all_reduce_hook(shard)
+
+    def _layout(
+        self,
+        operation: str,
+        shard: torch.Tensor,
+        parameters: Sequence[Any],
+        group: Group | None = None,
+    ) -> Layout:
+        """Padded shapes; if they do not add up, the shard is one flat tensor without a name."""
+        shapes = [tuple(p.padded_sharded_param_size) for p in parameters]
+        tensors = fill_bucket(shapes, [self._rules[p] for p in parameters], shard.numel())
+        names: tuple[str, ...] = ()
+        if self.lossy_ranks and group is not None and ranks_of(group) == self.lossy_ranks:
+            names = self._names_of(parameters)
+            if sum(map(math.prod, shapes)) != shard.numel():
+                self._refuse(
+                    f"the {shard.numel()} gradients of {', '.join(names)} do not fit their shapes"
+                )
+        return Layout(self._number, dtype_name(shard.dtype), tensors, None, names, operation)
+
+    def _names_of(self, parameters: Sequence[Any]) -> tuple[str, ...]:
+        for p in parameters:
+            if p not in self.names:
+                shape = tuple(p.sharded_param.shape)
+                self._refuse(f"a parameter of shape {shape} was not in the model at attach()")
+        return tuple(self.names[p] for p in parameters)
+
+    def _refuse(self, reason: str) -> None:
+        with self._state._failing_together():
+            raise ArgumentError(
+                f"spec {self._state.options.spec.text!r} cannot match a gradient to its "
+                f"parameter: {reason}"
+            )
+
+
+class Wrapper:
+    """FSDP2's interface of a collective; buffers still come from the wrapped one."""
+
+    def __init__(self, plain: Any, call: Callable[..., Any]) -> None:
+        self.allocate = plain.allocate
+        self._call = call
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._call(*args, **kwargs)
