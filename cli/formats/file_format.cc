@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <filesystem>
 
 #include "formats/cursor.h"
 #include "formats/source.h"
@@ -37,9 +38,12 @@ bool contradicts_name(FileFormat content, const std::string& path) {
   // Other programs write pickles and tar files under the extensions of torch.save.
   if (content == FileFormat::unknown) return named != content && named != FileFormat::torch;
   if (named != FileFormat::unknown) return named != content;
+  // Loaders open pytorch_model.bin and the like with torch.load. Other .bin names promise nothing.
+  const bool is_model_bin =
+      has_extension(path, ".bin") &&
+      std::filesystem::path(path).filename().string().find("model") != std::string::npos;
   // A .keras file is a zip file, and so looks like torch.save's.
-  if (has_extension(path, ".bin") || has_extension(path, ".keras"))
-    return content != FileFormat::torch;
+  if (is_model_bin || has_extension(path, ".keras")) return content != FileFormat::torch;
   return versioning::is_unparsed_model(path) || has_extension(path, ".gw");
 }
 

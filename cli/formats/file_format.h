@@ -16,8 +16,8 @@ FileFormat format_by_name(const std::string& path);
 /// Goes by the first bytes. Any zip file that does not start with an array counts as torch.save's.
 FileFormat format_by_content(ByteSpan start);
 
-/// Whether a program that goes by the name would fail on a file of this format. A .bin file is
-/// torch.save's or plain bytes, and .gw, .gguf and the like are none of the known formats.
+/// Whether a program that goes by the name would fail on a file of this format. A model's .bin file
+/// is torch.save's or plain bytes, and .gw, .gguf and the like are none of the known formats.
 bool contradicts_name(FileFormat content, const std::string& path);
 
 /// Whether both names promise the same, if anything.

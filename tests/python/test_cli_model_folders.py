@@ -236,7 +236,7 @@ def test_each_file_of_a_delta_finds_the_reference_at_its_own_path():
     assert contents("out") == contents("new")
 
 
-@pytest.mark.parametrize("name", ["pytorch_model.bin", "x.BIN", "x.gguf", "x.onnx", "x.gw"])
+@pytest.mark.parametrize("name", ["pytorch_model.bin", "model.BIN", "x.gguf", "x.onnx", "x.gw"])
 def test_safetensors_are_not_written_under_the_name_of_another_format(name):
     gradwire.save(state := {"w": torch.ones(4, 5)}, "saved.gw")
     gradwire.WeightPublisher("store").publish(0, state)
@@ -248,14 +248,17 @@ def test_safetensors_are_not_written_under_the_name_of_another_format(name):
 def test_bin_names_a_torch_file_plain_bytes_or_what_was_named_so_before():
     torch.save({"w": (weight := torch.randn(4, 5))}, "m.pt")
     run("delta", "--chain", "store", "m.pt")
-    run("checkout", "store", "-o", "torch.bin")
-    assert torch.equal(torch.load("torch.bin")["w"], weight)
+    run("checkout", "store", "-o", "model.bin")
+    assert torch.equal(torch.load("model.bin")["w"], weight)
     run("checkout", "store", "-o", "w.safetensors")
-    odd = Path("w.safetensors").rename("odd.bin")
+    run("checkout", "store", "-o", "any.bin")
+    run("compress", "w.safetensors")
+    run("decompress", "w.safetensors.gw", "-o", "out.bin")
+    odd = Path("w.safetensors").rename("odd_model.bin")
     run("compress", odd)
-    run("decompress", "odd.bin.gw", "-o", "back.bin")
-    assert Path("back.bin").read_bytes() == odd.read_bytes()
-    run("delta", odd, "back.bin", "-o", "d.gw")
+    run("decompress", "odd_model.bin.gw", "-o", "back_model.bin")
+    assert Path("back_model.bin").read_bytes() == odd.read_bytes()
+    run("delta", odd, "back_model.bin", "-o", "d.gw")
     run("apply", "--in-place", odd, "d.gw")
-    run("decompress", "odd.bin.gw", "--tensor", "w", "-o", "raw.bin")
+    run("decompress", "odd_model.bin.gw", "--tensor", "w", "-o", "raw.bin")
     assert Path("raw.bin").read_bytes() == weight.numpy().tobytes()
