@@ -19,13 +19,16 @@ _BYTE_COUNTS = struct.Struct("120xQQ")  # tcpi_bytes_acked and tcpi_bytes_receiv
 
 
 def on_segment(patch, inspect):
-    """Call ``inspect(peer, data)`` before a received segment is parsed. It may change the bytes."""
+    """Call ``inspect(peer, data)`` before a received segment is parsed. It may change the bytes.
+
+    It replaces the function of an earlier call.
+    """
     start = Engine.start
 
     def start_inspected(engine, *arguments):
+        start(engine, *arguments)
         if engine.channel == 0:
             engine._multiplexer.set_inspector(lambda *segment: is_active() and inspect(*segment))
-        start(engine, *arguments)
 
     def is_active():
         return Engine.start is start_inspected

@@ -2,11 +2,11 @@
 
 import contextlib
 import os
-import shutil
 import signal
 import socket
 import ssl
 import subprocess
+import sys
 import threading
 
 import pytest
@@ -127,6 +127,20 @@ def test_the_stated_number_of_connections_is_opened_in_each_direction():
     assert successes(run_ranks(check_socket_count, 2)) == [10, 10]
 
 
+def check_leaders(rank, world):
+    os.environ["GRADWIRE_NODE"] = str(rank // 2)
+    site, _ = dist.new_subgroups(2)
+    model = DistributedDataParallel(torch.nn.Linear(64, 64), process_group=site)
+    optimizer = DiLoCo(model, torch.optim.SGD(model.parameters(), lr=0.1), 1, connections=3)
+    model(torch.ones(64)).sum().backward()
+    optimizer.step()
+    return optimizer._rounds.sites._leader_peers.tcp.sockets(1 - rank // 2) if rank % 2 == 0 else 0
+
+
+def test_the_leaders_of_diloco_sites_get_the_stated_number_too():
+    assert successes(run_ranks(check_leaders, 4)) == [3, 0, 3, 0]
+
+
 def check_strangers(rank, world):
     plain, model = replicated(), replicated()
     state = attach(model, "lossless")
@@ -194,10 +208,13 @@ def test_ctrl_c_ends_a_wait_and_closing_then_ends_the_thread():
     successes(run_ranks(check_interrupt, 2))
 
 
+def tls_files(folder):
+    files = {"PKEY": "key", "CERT": "certificate", "CA_FILE": "certificate"}
+    return {f"GLOO_DEVICE_TRANSPORT_TCP_TLS_{k}": str(folder / name) for k, name in files.items()}
+
+
 def check_tls(rank, world, folder):
-    os.environ["GLOO_DEVICE_TRANSPORT"] = "TCP_TLS"
-    for name, file in [("PKEY", "key"), ("CERT", "certificate"), ("CA_FILE", "certificate")]:
-        os.environ[f"GLOO_DEVICE_TRANSPORT_TCP_TLS_{name}"] = str(folder / file)
+    os.environ.update(tls_files(folder), GLOO_DEVICE_TRANSPORT="TCP_TLS")
     # PyTorch has read the first variable already, and so this Gloo goes on without TLS.
     plain, model = replicated(), replicated()
     state = attach(model, "lossless", nodes=range(world), connections=3)
@@ -211,8 +228,38 @@ def check_tls(rank, world, folder):
         return secured.version()
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
-def test_the_transport_uses_tls_when_gloo_is_told_to(tmp_path):
+@pytest.fixture
+def certified(tmp_path):
+    """A folder with a key and a certificate that is its own authority."""
     request = "req -x509 -newkey rsa:2048 -nodes -keyout key -out certificate -subj /CN=job"
     subprocess.run(["openssl", *request.split()], cwd=tmp_path, check=True, capture_output=True)
-    assert successes(run_ranks(check_tls, 2, tmp_path)) == ["TLSv1.3"] * 2
+    return tmp_path
+
+
+def test_the_transport_uses_tls_when_gloo_is_told_to(certified):
+    assert successes(run_ranks(check_tls, 2, certified)) == ["TLSv1.3"] * 2
+
+
+JOB = """
+import sys, torch, gradwire.torch
+rank = int(sys.argv[1])
+torch.distributed.init_process_group("gloo", sys.argv[2], rank=rank, world_size=2)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(400, 400))
+gradwire.torch.attach(model, "lossless", timeout=60)
+model(torch.full((400,), 2.0 * rank)).sum().backward()
+assert model.module.weight.grad.unique().tolist() == [1.0]
+torch.distributed.barrier()
+"""
+
+
+@pytest.mark.skipif(torch.version.cuda is None, reason="PyTorch's CPU build has no TLS in Gloo")
+def test_a_job_whose_gloo_uses_tls_trains_and_exits(certified):
+    variables = {"GLOO_DEVICE_TRANSPORT": "TCP_TLS", "GLOO_SOCKET_IFNAME": "lo"}
+    variables = os.environ | variables | tls_files(certified)
+    ranks = [
+        subprocess.Popen(
+            [sys.executable, "-c", JOB, rank, f"file://{certified}/store"], env=variables
+        )
+        for rank in "01"
+    ]
+    assert [rank.wait(200) for rank in ranks] == [0, 0]

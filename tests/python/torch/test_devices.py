@@ -331,7 +331,7 @@ def optimizers(rank, world, device):
             optimizer = make(model := Model(place), group)
             _, waits = train(model, optimizer)
             # ShardedOptimizer has to ask whether gradients were edited after they were sent.
-            assert not [wait for wait in waits if "_zero/overlap.py" not in wait.place], waits
+            assert not [wait for wait in waits if "zero/overlap.py" not in wait.place], waits
             results.append(train(model, optimizer)[0])
             optimizer.close()
         assert results[0] == results[1]

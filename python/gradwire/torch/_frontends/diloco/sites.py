@@ -21,6 +21,7 @@ from gradwire import _core
 from gradwire.errors import TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.agreement import DisagreementError
+from gradwire.torch._comm.link import allow_connections
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import NewGroup
@@ -79,6 +80,7 @@ class Sites:
         group = NewGroup(store, ranks.index(self.rank), len(ranks), in_job)
         peers = Peers(group, self._peers.timeout)
         peers.nodes = Nodes([self._peers.nodes.numbers[rank] for rank in ranks], peers.rank)
+        allow_connections(peers, self.options.connections)
         return peers
 
     def warn(self, text: str) -> None:
