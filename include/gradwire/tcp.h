@@ -17,9 +17,11 @@ namespace gradwire {
 
 /// Where a rank listens, and why.
 struct InterfaceChoice {
+  // NOLINTBEGIN(readability-redundant-member-init): designated initializers may omit these
   std::string address = {};    ///< empty if the user has named an interface that does not exist
   std::string interface = {};  ///< its name, or all names in GLOO_SOCKET_IFNAME
   std::string reason = {};
+  // NOLINTEND(readability-redundant-member-init)
   bool is_named = false;  ///< by the user, in an environment variable
   bool is_loopback = false;
 };
@@ -38,7 +40,8 @@ struct TcpOptions {
   std::string address;                    ///< of this host, on which to listen
   std::array<std::uint8_t, 16> secret{};  ///< the same on all ranks, and unknown to others
   unsigned keep_alive_s = 25;             ///< the silence after which TCP sends a probe
-  std::optional<TlsFiles> tls = {};
+  std::optional<TlsFiles> tls =
+      {};  // NOLINT(readability-redundant-member-init): it may then be omitted
 };
 
 /// A rank's port and connections, served by one thread. A forked child leaves them untouched.
@@ -77,9 +80,9 @@ class TcpGroup {
 
 /// What TcpMultiplexer::advance() has ended with.
 struct TcpProgress {
-  std::vector<std::uint32_t> finished = {};  ///< tickets, as from Multiplexer::next_finished()
+  std::vector<std::uint32_t> finished;  ///< tickets, as from Multiplexer::next_finished()
   bool is_ready = false;  ///< nothing else can be done, and the window has space for an exchange
-  std::string lost = {};  ///< why a connection that is needed has failed, or empty
+  std::string lost;       ///< why a connection that is needed has failed, or empty
   double waited_s = 0;    ///< for the network
 };
 

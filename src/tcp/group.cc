@@ -47,8 +47,10 @@ std::string describe_loss(unsigned peer, const Error& failure) {
 
 TcpGroup::TcpGroup(unsigned rank, unsigned world, const TcpOptions& options) {
   exchange::check_rank(rank, world);
-  const transport::Endpoint local{.address = parse_address(options.address),
-                                  .secret = options.secret};
+  const transport::Endpoint local{
+      .address = parse_address(options.address),
+      .secret = options.secret,
+  };
   auto allocate = [pool = exchange::BufferPool(kIdleReceiveBytes)](std::size_t bytes) mutable {
     return pool.take(bytes);
   };

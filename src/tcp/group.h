@@ -12,8 +12,10 @@ namespace gradwire {
 struct TcpGroup::State {
   unsigned rank = 0, world = 1;
   transport::Mesh mesh;
+  // NOLINTBEGIN(readability-redundant-member-init): designated initializers may omit these
   std::vector<transport::Mesh::Peer> peers = {};
   std::weak_ptr<Bytes> probe = {};
+  // NOLINTEND(readability-redundant-member-init)
   pid_t process = ::getpid();
   std::atomic<transport::Clock::time_point> last_progress = transport::Clock::now();
 };

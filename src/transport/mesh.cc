@@ -44,7 +44,7 @@ Mesh::Mesh(unsigned rank, unsigned world, const Endpoint& local, Options options
       world_(world),
       context_(std::make_shared<Context>(std::move(options))),
       allocate_(std::move(allocate)),
-      listener_(std::in_place, local, context_->options()),
+      listener_(std::make_unique<Listener>(local, context_->options())),
       local_(listener_->endpoint()) {
   allow_descriptors(std::size_t{2 * kChannels + 1} * world);
   thread_ = start_thread([this] { serve(); });

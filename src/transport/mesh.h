@@ -85,7 +85,7 @@ class Mesh {
   unsigned rank_, world_;
   std::shared_ptr<Context> context_;
   Receiver::Allocator allocate_;
-  std::optional<Listener> listener_;
+  std::unique_ptr<Listener> listener_;
   Endpoint local_;
   Poller poller_;
   Clock::time_point next_round_;  ///< in which all connections get a step, ready or not

@@ -35,7 +35,7 @@ struct Options {
   bool hashes_payloads = true;
   /// Tells a listener that serves many senders which one a socket belongs to.
   std::uint32_t sender_id = 0;
-  std::shared_ptr<const TlsContext> tls = {};  ///< null for plain text
+  std::shared_ptr<const TlsContext> tls = nullptr;  ///< null for plain text
   std::string version = GRADWIRE_VERSION;
 };
 

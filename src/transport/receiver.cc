@@ -46,7 +46,7 @@ Receiver::Receiver(std::shared_ptr<Context> context, const Address& local)
 
 Receiver::Receiver(std::shared_ptr<Context> context, const Secret& secret, Allocator allocate)
     : Connection(std::move(context)),
-      endpoint_{.address = {}, .secret = secret},
+      endpoint_{.address = Address(), .secret = secret},
       allocate_(std::move(allocate)) {}
 
 void Receiver::add_socket(GreetedSocket greeted) {
@@ -262,7 +262,13 @@ void Receiver::deliver(Piece piece, Lock& lock) {
   if (--message.missing_pieces == 0) message.completion.is_done = true;
   while (!messages_.empty() && messages_.front()->completion.is_done) {
     Message& done = *messages_.front();
-    if (allocate_) arrivals_.push_back({std::move(done.allocated), done.buffer, Clock::now()});
+    if (allocate_) {
+      arrivals_.push_back({
+          .buffer = std::move(done.allocated),
+          .bytes = done.buffer,
+          .time = Clock::now(),
+      });
+    }
     count_event();
     messages_.pop_front();
     ++first_message_;

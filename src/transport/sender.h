@@ -20,7 +20,7 @@ struct SendOptions {
   /// verified before it touches that buffer, and is stored in ascending 8-byte words.
   bool is_polled = false;
   /// Keeps the data alive for as long as the connection needs it.
-  std::shared_ptr<void> owner = {};
+  std::shared_ptr<void> owner = nullptr;
 };
 
 class Sender final : public Connection {

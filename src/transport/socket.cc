@@ -52,6 +52,7 @@ IoResult write_plain(int descriptor, ByteSpan head, ByteSpan body = {}) {
 // Linux sets the flags in the same call, so that no other thread can execute a program in between.
 #ifdef __linux__
 int open_socket(int family, int type) {
+  // NOLINTNEXTLINE(bugprone-signed-bitwise): POSIX
   return ::socket(family, type | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
 }
 

@@ -63,7 +63,7 @@ long control_wire(void* /*bio*/, int command, long /*number*/, void* /*pointer*/
 void* wire_method() {
   static void* const method = [] {
     void* const made =
-        openssl<void*>("BIO_meth_new", openssl("BIO_get_new_index") | kSourceAndSink, "gradwire");
+        openssl<void*>("BIO_meth_new", openssl("BIO_get_new_index") + kSourceAndSink, "gradwire");
     if (made == nullptr) throw std::bad_alloc();
     openssl("BIO_meth_set_read", made, &read_wire);
     openssl("BIO_meth_set_write", made, &write_wire);

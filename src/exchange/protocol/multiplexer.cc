@@ -76,8 +76,8 @@ class Multiplexer::State {
 
   bool produce(Running& running) {
     if (!may_produce(running)) return false;
-    const auto turns =
-        running.exchange->produce({&pool_, options_.coding_policy}, options_.threads);
+    const auto turns = running.exchange->produce(
+        {.buffers = &pool_, .policy = options_.coding_policy}, options_.threads);
     for (const exchange::OutgoingTurn& turn : turns) {
       const auto& posted = running.turns.emplace_back(router_.post(running.ticket, turn));
       running.exchange->counters().between_nodes += posted.between_nodes;

@@ -149,8 +149,8 @@ class LoopbackConnection {
   }
 
   /// Transfers one message into `buffer` and returns the completed send.
-  std::shared_ptr<const transport::Completion> transfer(ByteSpan message, Bytes& buffer,
-                                                        transport::SendOptions options = {}) {
+  std::shared_ptr<const transport::Completion> transfer(
+      ByteSpan message, Bytes& buffer, const transport::SendOptions& options = {}) {
     auto send = sender_->send(message, options);
     try {
       finish(*send, *receiver_->receive(buffer));

@@ -20,7 +20,7 @@ using RelayFault = testing::FaultyRelay::Fault;
 /// Two ranks on threads. What rank 0 sends passes a relay.
 class TcpPair {
  public:
-  explicit TcpPair(unsigned sockets, RelayFault fault = {},
+  explicit TcpPair(unsigned sockets, RelayFault fault = RelayFault(),
                    const TcpOptions& first = testing::loopback_options(),
                    const TcpOptions& second = testing::loopback_options())
       : first_(0, 2, first), second_(1, 2, second), relay_(address_of(second_), fault) {
@@ -168,7 +168,11 @@ TEST_F(TcpTls, PlainTextAndForeignCertificatesDoNotGetIn) {
 TEST_F(TcpTls, AFileThatCannotBeReadIsNamed) {
   TcpOptions options = testing::loopback_options();
   options.tls = {
-      .key = "", .certificate = "absent.pem", .authority_file = "", .authority_folder = ""};
+      .key = "",
+      .certificate = "absent.pem",
+      .authority_file = "",
+      .authority_folder = "",
+  };
   EXPECT_THAT(testing::refusal(ErrorKind::invalid_argument, [&] { TcpGroup(0, 1, options); }),
               HasSubstr("certificate 'absent.pem'"));
 }

@@ -41,8 +41,10 @@ void await_all(std::atomic<unsigned>& count, unsigned world) {
 }
 
 bool run_rank(Board& board, unsigned rank, unsigned world, unsigned sockets) {
-  const Usage before{.threads = process_status("Threads:"),
-                     .kibibytes = process_status("RssAnon:")};
+  const Usage before{
+      .threads = process_status("Threads:"),
+      .kibibytes = process_status("RssAnon:"),
+  };
   testing::TcpRank own(rank, world);
   board.ports.at(rank) = own.group().port();
   await_all(board.listening, world);
@@ -61,8 +63,10 @@ bool run_rank(Board& board, unsigned rank, unsigned world, unsigned sockets) {
 
 /// Returns the most that any rank needs for all-reduces of 4 MiB.
 Usage most_usage(unsigned world, unsigned sockets) {
+  // NOLINTBEGIN(bugprone-signed-bitwise): POSIX
   void* const memory =
       ::mmap(nullptr, sizeof(Board), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+  // NOLINTEND(bugprone-signed-bitwise)
   Board& board = *new (memory) Board;
   std::vector<pid_t> children;
   for (unsigned rank = 0; rank < world; ++rank) {

@@ -18,7 +18,7 @@ class InterfaceRule : public ::testing::Test {
     return {
         .name = name,
         .address = resolve(address).value_or(Address{}),
-        .netmask = {},
+        .netmask = Address(),
         .is_running = is_running,
     };
   }
