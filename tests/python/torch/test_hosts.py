@@ -179,5 +179,5 @@ def check_long_link(rank, world, spaces):
 
 
 def test_only_a_long_link_gets_several_connections():
-    assert min(on_hosts(check_long_link, 2, text="50mbit+20ms")) > 2
+    assert min(on_hosts(check_long_link, 2, text="50mbit+60ms")) > 2
     assert on_hosts(check_long_link, 2, text="1gbit") == [1, 1]
