@@ -25,6 +25,7 @@ _MOST_THREADS = 8
 LONG_S = 0.002  #: a round trip above which one connection may not fill a link
 _MOST_PROBE_BYTES = 128 * MIB
 _RETRANSMISSION_S = 0.25  # TCP's shortest time-out, for which one connection may hold up the stream
+_MOST_RETRANSMISSION_BYTES = 10 * MIB  # More would push a fast link's window out of the cache.
 
 
 @dataclass(frozen=True)
@@ -64,7 +65,7 @@ class Link:
         """Twice the bandwidth-delay product, with 10 ms more delay for a thread that is busy."""
         wanted = 2 * self.bytes_per_s * (self.round_trip_s + 0.01)
         if self.connections > 1:
-            wanted += self.bytes_per_s * _RETRANSMISSION_S
+            wanted += min(self.bytes_per_s * _RETRANSMISSION_S, _MOST_RETRANSMISSION_BYTES)
         most = 64 * MIB if self.round_trip_s > LONG_S else 8 * MIB  # small windows stay in cache
         least = max(4 * MIB, 2 * self.piece_bytes)
         # A segment holds a piece that does not compress.
