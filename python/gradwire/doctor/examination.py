@@ -46,7 +46,11 @@ class Findings:
         return [f"{p.contender.name}: {p.trial.fault}" for p in self.predictions if p.trial.fault]
 
     def best(self, *, is_lossy: bool) -> Prediction | None:
-        """The first spec that no later one clearly beats, if it beats all that is as accurate."""
+        """Return the spec to recommend, or None if none is clearly faster than its alternatives.
+
+        Those are plain PyTorch and, for a lossy spec, the lossless ones and PyTorch's lossy hooks.
+        A later spec replaces an earlier one only if it is clearly faster than that too.
+        """
         rivals = [p for p in self.predictions if is_lossy or not p.contender.is_lossy]
         ours = [p for p in rivals if p.contender.is_gradwire and p.contender.is_lossy == is_lossy]
         best, step_s = None, min(p.step_s for p in rivals if p not in ours)

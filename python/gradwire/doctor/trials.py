@@ -41,7 +41,7 @@ class Contender:
         if not self.is_gradwire:
             return self.name == FP16_HOOK
         spec = parse_spec(self.name)
-        return spec.is_lossy or spec.cast is not None or spec.bits > 0
+        return spec.is_lossy or spec.cast is not None or spec.is_blockwise
 
     @property
     def arguments(self) -> str:

@@ -126,7 +126,7 @@ def hook(
         optimizers_in(optimizer)
         check_scaler(scaler)
         check_support(options.spec, "DDP", options.rules.specs())
-        if (options.spec.is_lossy or options.spec.bits) and model is None:
+        if (options.spec.is_lossy or options.spec.is_blockwise) and model is None:
             raise ArgumentError(
                 f"spec {spec!r} keeps its state by parameter name: use "
                 "gradwire.torch.attach(model, spec), or pass the module as hook(spec, model=...)"
@@ -135,7 +135,7 @@ def hook(
     session = open_session(group, arguments, "", check, recovers=True)
     options = session.options
     has_names = model is not None and (
-        options.spec.is_lossy or options.spec.is_auto or options.spec.bits
+        options.spec.is_lossy or options.spec.is_auto or options.spec.is_blockwise
     )
     names = Names(arguments.parameters() if has_names else ())
     state = HookState(session, names, parallel)

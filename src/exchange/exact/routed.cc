@@ -275,7 +275,7 @@ std::unique_ptr<Exchange> start_routed(RoutedBucket& bucket, const RouteTable& t
   auto flows = std::make_unique<RoutedFlows>(bucket, table, data, sums);
   FlowShape next = shape;
   next.turns = table.results().work.size();
-  // Enough turns in flight for all nodes to send at once, where they hold results in turn.
+  // Nodes own the results in rotation, so this many turns must overlap to keep all links busy.
   next.lag = 2 * std::size_t{std::max(bucket.topology.count(), 4U)};
   const auto add = [&](std::uint8_t phase, const RouteTable::Stage& stage, auto handler) {
     next.place.phase = phase;

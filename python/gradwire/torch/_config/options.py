@@ -39,7 +39,7 @@ class Options:
     is_disabled: bool = False  #: by GRADWIRE_DISABLE, which has made the spec "none"
     shares_residuals: bool = False  #: it is "auto"; else a node's first rank has them all
     connections: int | None = None  #: between ranks of different nodes; None: chosen from the link
-    has_free_order: bool = False  #: the user has named none
+    has_free_order: bool = False  #: the user has not asked for a particular summation order
     has_device_backend: bool = False  #: the model is on a device that the group serves, as NCCL
     given: tuple[Spec, ...] = ()  #: the model's spec and the rules', also under GRADWIRE_DISABLE
 
@@ -120,7 +120,7 @@ def check_arguments(arguments: Arguments) -> Options:
     given = (parsed, *(parse_spec(rule.spec) for rule in cast("list[Rule]", rules or [])))
     has_free_order = order is None
     gathered = _one_of("gather", gather, _GATHERS)
-    if parsed.bits:
+    if parsed.is_blockwise:
         _check_blockwise(parsed, order, exchange, checked, gathered)
         order, local_group = "rank", None  # it sums by node anyway
     if checked.has_lossy() and not parsed.is_lossy:

@@ -188,7 +188,7 @@ def _rule_spec(text: object) -> Spec:
             f"spec {text!r}: a bucket is sent in one dtype, so a cast is for the whole model; put "
             "it in the model's spec, as in attach(model, 'bf16+lossless', rules=...)"
         )
-    if spec.bits:
+    if spec.is_blockwise:
         raise ArgumentError(f"spec {text!r} is for the whole model, as in attach(model, {text!r})")
     if spec.is_auto:
         raise ArgumentError(

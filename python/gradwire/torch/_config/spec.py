@@ -26,9 +26,28 @@ class Spec:
     options: tuple[tuple[str, str], ...] = ()  #: those given to "lossless"
     bits: int = 0  #: of "blockwise", which has no ``method`` and none of the lossy methods' state
     # What the canonical text no longer shows:
-    warning: str = field(default="", compare=False)  #: about tuned defaults that are off
+    dropped_defaults: tuple[str, ...] = field(default=(), compare=False)  #: such as "warmup=300"
     momentum: float = field(default=0.0, compare=False)  #: that the method applies by itself
     states_momentum: bool = field(default=False, compare=False)
+
+    @property
+    def is_blockwise(self) -> bool:
+        return self.bits > 0
+
+    @property
+    def drops_delay_compensation(self) -> bool:
+        return "delay=compensate" in self.dropped_defaults
+
+    @property
+    def warning(self) -> str:
+        """The warning about tuned defaults that are off, or ""."""
+        # Delay compensation depends on the optimizer, and has its own warning.
+        if all(default.partition("=")[0] == "delay" for default in self.dropped_defaults):
+            return ""
+        return (
+            f"this spec turns off the tuned defaults {', '.join(self.dropped_defaults)}, which can "
+            "cost accuracy. Add defaults=tuned to keep them, or defaults=auto to silence this"
+        )
 
     @property
     def is_auto(self) -> bool:
@@ -100,7 +119,7 @@ def parse_spec(text: object) -> Spec:
             canonical,
             method=canonical,
             is_lossy=True,
-            warning=_defaults_warning(info.dropped_defaults),
+            dropped_defaults=tuple(info.dropped_defaults),
             momentum=info.momentum,
             states_momentum="momentum=" in compact or "defaults=plain" in compact,
         )
@@ -113,15 +132,6 @@ def parse_spec(text: object) -> Spec:
     if info.kind == "auto":
         return Spec(compact, cast, "auto", info.every)
     return Spec(compact, cast, compact.rpartition("+")[2], options=tuple(info.options))
-
-
-def _defaults_warning(dropped: list[str]) -> str:
-    if all(word.startswith("delay=") for word in dropped):
-        return ""  # that one depends on the optimizer, and has its own warning
-    return (
-        f"this spec turns off the tuned defaults {', '.join(dropped)}, which can cost accuracy. "
-        "Add defaults=tuned to keep them, or defaults=auto to silence this"
-    )
 
 
 def _compact(text: str) -> str:

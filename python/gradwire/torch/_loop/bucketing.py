@@ -16,10 +16,12 @@ from gradwire.torch._layout import Layout, slices
 from gradwire.torch._lossy.means import fingerprint
 
 Plan = list[tuple[int, list[str]]]  #: index and parameter names of each bucket
-Start = Callable[[Layout, Any, Callable[[], None]], None]  #: starts the exchange of a ``Bucket``
+Start = Callable[
+    [Layout, Any, Callable[[], None]], None
+]  #: starts the exchange of a ``PendingMean``
 
 
-class Bucket(NamedTuple):
+class PendingMean(NamedTuple):
     layout: Layout
     buffer: Any
     done: Callable[[], None]  #: to be called when the buffer holds the mean
@@ -30,7 +32,7 @@ class Bucketing:
         self.plan: Plan = []  #: of the last pass
         self._saved: Plan = []
         self._provisional_passes = provisional_passes
-        self._waiting: list[tuple[Bucket, Start]] = []
+        self._waiting: list[tuple[PendingMean, Start]] = []
 
     def resume(self, plan: Plan) -> None:
         self.plan = self._saved = plan
@@ -44,7 +46,7 @@ class Bucketing:
                 return
         self._saved = []
 
-    def add(self, bucket: Bucket, start: Start) -> None:
+    def add(self, bucket: PendingMean, start: Start) -> None:
         if self._saved:
             self._waiting.append((bucket, start))
         else:
@@ -55,12 +57,12 @@ class Bucketing:
         for bucket in _regroup([bucket for bucket, _ in waiting], self._saved):
             self._start(bucket, waiting[-1][1])
 
-    def _start(self, bucket: Bucket, start: Start) -> None:
+    def _start(self, bucket: PendingMean, start: Start) -> None:
         self.plan.append((bucket.layout.bucket, list(bucket.layout.names)))
         start(*bucket)
 
 
-def _regroup(buckets: list[Bucket], plan: Plan) -> list[Bucket]:
+def _regroup(buckets: list[PendingMean], plan: Plan) -> list[PendingMean]:
     """Return copies that follow the plan, or the buckets themselves if the model has changed."""
     parts = {name: part for b in buckets for name, part in slices(b.layout, b.buffer).items()}
     if sorted(parts) != sorted(name for _, names in plan for name in names):
@@ -87,4 +89,4 @@ def _regroup(buckets: list[Bucket], plan: Plan) -> list[Bucket]:
         for bucket in buckets:
             bucket.done()
 
-    return [Bucket(*copy, done) for copy in copies]
+    return [PendingMean(*copy, done) for copy in copies]

@@ -26,7 +26,7 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._layout import ALL_REDUCE, Layout, slices
 from gradwire.torch._loop import discovery, events
-from gradwire.torch._loop.bucketing import Bucket, Bucketing, Start
+from gradwire.torch._loop.bucketing import Bucketing, PendingMean, Start
 from gradwire.torch._loop.clipping import Clipping
 from gradwire.torch._loop.delay import delay_warning
 from gradwire.torch._loop.gradients import GradientWatch
@@ -49,7 +49,7 @@ class _Pass:
     agreement: str = ""
     names: list[str] = field(default_factory=list)
     idle: set[str] = field(default_factory=set)  #: on this rank
-    held: list[Bucket] = field(default_factory=list)  #: until all ranks' findings are known
+    held: list[PendingMean] = field(default_factory=list)  #: until all ranks' findings are known
 
 
 class LossyReducer:
@@ -138,7 +138,11 @@ class LossyReducer:
         self._backed_up = set()
         self._pass = _Pass()
 
-    def save(self) -> str:
+    def save(self, output: np.ndarray | None = None) -> dict[str, Any]:
+        """Return the entries of a checkpoint. output: as for ``LossyMeans.save``."""
+        return {**self.means.save(output), "loop": self.save_loop()}
+
+    def save_loop(self) -> str:
         """What has been learned about the loop; only its record of norms differs by rank."""
         momentum, plan = self._momentum.overrides, self._bucketing.plan
         loop: dict[str, object] = {"unit": self.scale.unit, "momentum": momentum, "buckets": plan}
@@ -151,7 +155,7 @@ class LossyReducer:
         )
 
     def load(self, parts: dict[str, np.ndarray], loop: str) -> None:
-        """parts: for ``LossyMeans.load``. loop: from ``save``."""
+        """parts: for ``LossyMeans.load``. loop: from ``save_loop``."""
         try:
             saved = json.loads(loop)
             momentum = {n: (float(m), bool(k)) for n, (m, k) in saved.get("momentum", {}).items()}
@@ -207,7 +211,7 @@ class LossyReducer:
             for _, group, delay in self._delayed(optimizer)
             if 0.5 < momentum_of(group) <= delay.steps / (delay.steps + 1)
         }:
-            is_advised = any("delay=compensate" in spec.warning for spec in self.means.given)
+            is_advised = any(s.warning and s.drops_delay_compensation for s in self.means.given)
             self.means.warn(delay_warning(optimizer, compensate=compensate or is_advised))
 
     def after_optimizer_step(self, optimizer: Any) -> None:
@@ -271,7 +275,7 @@ class LossyReducer:
             if fixed >= 0:
                 overrides[name] = (fixed / _FIXED_POINT, bool(is_nesterov))
 
-    def reduce(self, bucket: Bucket, start: Start) -> None:
+    def reduce(self, bucket: PendingMean, start: Start) -> None:
         """Replace a bucket's values by their lossy mean, and then call its ``done``."""
         now, (layout, buffer, _) = self._pass, bucket
         now.names += layout.names
@@ -289,7 +293,9 @@ class LossyReducer:
                 now.overflows = True
                 buffer.zero_()
         self._prepare_state(layout)
-        self._bucketing.add(Bucket(layout, buffer, partial(self._reduced, bucket, buffer)), start)
+        self._bucketing.add(
+            PendingMean(layout, buffer, partial(self._reduced, bucket, buffer)), start
+        )
 
     def flush(self) -> None:
         """Call after the last bucket of a pass."""
@@ -310,7 +316,7 @@ class LossyReducer:
             if accumulates or name in self._momentum.overrides:
                 self.means.adjust(name, accumulates, *self._momentum.overrides.get(name, ()))
 
-    def _reduced(self, bucket: Bucket, mean: Any) -> None:
+    def _reduced(self, bucket: PendingMean, mean: Any) -> None:
         now, (layout, buffer, done) = self._pass, bucket
         if self._stepped and layout.operation == ALL_REDUCE:
             means = self.means.own_parts(layout, mean) if layout.is_split else slices(layout, mean)

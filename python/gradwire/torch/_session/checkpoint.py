@@ -62,9 +62,8 @@ def save_lossy(lossy: LossyReducer | None, stats: dict[str, Any]) -> dict[str, A
     # Zeros take no memory until they are written to.
     padded = np.zeros(max(size, means.saved_bound()) + _FOOTER.size, np.uint8)
     _FOOTER.pack_into(padded.data, -_FOOTER.size, size, means.rank, means.world, _MAGIC)
-    state: dict[str, Any] = means.save(padded)
+    state = lossy.save(padded)
     state["lossy"] = state["lossy"].as_subclass(_AnySize)
-    state["loop"] = lossy.save()
     slots: dict[str, Any] = dict.fromkeys(slot_names(means.rank, means.world))
     slots[str(means.rank)] = ({**state, "stats": stats},)  # DCP does not look into a tuple
     slots["world"] = torch.tensor(means.world, device="cpu")
@@ -96,8 +95,15 @@ def load_lossy(
 def node_size(state: dict[str, Any]) -> int | None:
     """The ranks per node of a state that is kept by node; 0 for nodes of several sizes."""
     with contextlib.suppress(KeyError, TypeError, ValueError):
-        return int(json.loads(state["loop"])["node_size"])
+        return int(_loop_of(state)["node_size"])
     return None
+
+
+def _loop_of(state: dict[str, Any]) -> dict[str, Any]:
+    """A damaged entry reads as empty here, and ``LossyReducer.load`` reports it."""
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        return dict(json.loads(state["loop"]))
+    return {}
 
 
 def merge_states(states: Sequence[dict[str, Any]], rank: int, world: int) -> dict[str, Any]:
@@ -136,7 +142,7 @@ def slot_names(rank: int, world: int) -> list[str]:
 def _check_owner(state: dict[str, Any], means: LossyMeans) -> None:
     """The states of a node's ranks look alike to the method, but hold different parameters."""
     _, rank, world = _read_footer(state["lossy"])
-    if world == means.world and rank != means.rank and '"coders"' in str(state.get("loop")):
+    if world == means.world and rank != means.rank and "coders" in _loop_of(state):
         raise ArgumentError(f"state: it belongs to rank {rank}, and this is rank {means.rank}")
 
 

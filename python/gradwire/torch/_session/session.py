@@ -91,7 +91,7 @@ class Session:
         self.group = context.group
         self._blockwise: BlockwiseRoute | None = None
         self._connected: _Connected | None = None
-        if peers is not None and options.spec.bits:
+        if peers is not None and options.spec.is_blockwise:
             self._blockwise = BlockwiseRoute(context, peers.nodes)
             peers.close()  # The ranks needed them only to agree and to find their nodes.
         elif peers is not None:

@@ -74,6 +74,6 @@ class Steering:
 
     def _need_lossy(self, call: str) -> list[LossyReducer]:
         if not (self.options.spec.is_lossy or self.options.is_disabled):
-            reason = "has no such setting" if self.options.spec.bits else "is not lossy"
+            reason = "has no such setting" if self.options.spec.is_blockwise else "is not lossy"
             raise ArgumentError(f"{call}: spec {self.options.spec.text!r} {reason}")
         return self._lossy_states()

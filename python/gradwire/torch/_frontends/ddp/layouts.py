@@ -49,14 +49,14 @@ class Layouts:
         tensors = bucket_tensors(parameters, buffer.numel(), options.rules.group_of)
         layout = Layout(index, dtype, tensors, bucket.is_last())
         is_real = is_exchanged(buffer) and not any(p.is_complex() for p in parameters)
-        if (options.spec.is_lossy or options.spec.bits) and dtype in CODED and is_real:
+        if (options.spec.is_lossy or options.spec.is_blockwise) and dtype in CODED and is_real:
             if len(tensors) != len(parameters):
                 raise ArgumentError(
                     f"bucket {index} is not filled by its parameters, so a lossy method cannot "
                     "assign residuals to them"
                 )
             layout = layout._replace(names=tuple(map(self._names.of, parameters)))
-        elif options.spec.is_lossy or options.spec.bits:
+        elif options.spec.is_lossy or options.spec.is_blockwise:
             dtypes = {dtype_name(p.dtype) for p in self._names.parameters().values()}
             if dtypes.isdisjoint(CODED):
                 self._session.warn_of_uncoded(" and ".join(sorted(dtypes)))

@@ -53,11 +53,10 @@ def load_hops(hops: Sequence[LossyHop], options: Options, state: dict[str, Any])
 
 def _save(hop: LossyHop, lossy: LossyReducer) -> dict[str, Any]:
     """What the session's ``load_state_dict`` takes, and where it belongs."""
-    return lossy.means.save() | {
+    return lossy.save() | {
         "version": 1,
         "spec": lossy.means.state.spec,
         "stats": hop.session.counters.state_dict(),
-        "loop": lossy.save(),
         "placement": placement_of(hop),
     }
 

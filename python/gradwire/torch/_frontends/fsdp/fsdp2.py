@@ -66,7 +66,7 @@ def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedSta
         if mesh_size >= dist.get_world_size():
             session.assume_no_copies()
     spec = state.options.spec
-    names = Names(describe(model)) if spec.is_lossy or spec.bits else None
+    names = Names(describe(model)) if spec.is_lossy or spec.is_blockwise else None
     exact = _without_lossy_hop(parts, replicate_group, state.options)
     units = {
         part: Unit(state, part, k, replicate_group, None if part in exact else names)

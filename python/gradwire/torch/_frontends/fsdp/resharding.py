@@ -167,7 +167,9 @@ def _restart_hop(hop: LossyHop, inventories: Sequence[_Inventory]) -> None:
         raise ArgumentError(f"state: it is of another model, without {next(iter(hop.shapes))}")
     loops = [json.loads(outline["loop"]) for outline in outlines]
     loop = {key: value for key, value in loops[0].items() if key not in _OF_THE_MESH}
-    loop |= {key: value for key, value in json.loads(lossy.save()).items() if key in _OF_THE_MESH}
+    loop |= {
+        key: value for key, value in json.loads(lossy.save_loop()).items() if key in _OF_THE_MESH
+    }
     loop["momentum"] = {n: m for one in loops for n, m in one["momentum"].items() if n in own}
     data = bytearray(lossy.means.state.without_tensors(outlines[0]["lossy"]))
     entry = {"lossy": torch.frombuffer(data, dtype=torch.uint8), "loop": json.dumps(loop)}

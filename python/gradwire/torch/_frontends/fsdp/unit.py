@@ -113,7 +113,7 @@ class Unit:
         is_read = self._plain.all_reduce_hook is not None or _compat.fsdp2_reads_early(part)
         has_two_hops = self._mesh_replicas is not None and self._replicate_group is not None
         self._defers = not (is_read or has_two_hops) and _compat.backward_pass_id() is not None
-        self._defers &= not state.options.spec.bits  # it overlaps on FSDP2's own stream
+        self._defers &= not state.options.spec.is_blockwise  # it overlaps on FSDP2's own stream
         reaches_hop = part.all_reduce_grads or self._mesh_replicas is None or self.scatters
         is_lossy = self.lossy_ranks and reaches_hop
         state._begin_reduction(self.lossy_ranks, self._names_of(reduced) if is_lossy else ())

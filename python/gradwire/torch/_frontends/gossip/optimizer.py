@@ -13,7 +13,7 @@ from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import user_group
 from gradwire.torch._config.options import Arguments
 from gradwire.torch._config.support import check_support
-from gradwire.torch._frontends.gossip.replica import Replica
+from gradwire.torch._frontends.gossip.replica import GossipReplica
 from gradwire.torch._loop.masters import Copies, assign, copies_of
 from gradwire.torch._loop.undo import UndoDetector
 from gradwire.torch._session.joining import open_session
@@ -206,12 +206,12 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
     def _trainable(self) -> set[int]:
         return {index for index, p in enumerate(self._parameters()) if p.requires_grad}
 
-    def _make_replica(self, indices: Iterable[int]) -> Replica:
+    def _make_replica(self, indices: Iterable[int]) -> GossipReplica:
         parameters = self._parameters()
         chosen = {index: parameters[index] for index in sorted(indices)}
-        return Replica(chosen, self._spec, self._edges, self._group)
+        return GossipReplica(chosen, self._spec, self._edges, self._group)
 
-    def _restart(self, replica: Replica, rounds: int) -> None:
+    def _restart(self, replica: GossipReplica, rounds: int) -> None:
         def average(peers: Peers | UserGroup) -> None:
             self._undo.check()
             for tensors in copies_of(self.optimizer, replica.parameters).values():

@@ -14,7 +14,7 @@ from gradwire.torch._loop.masters import Copies, assign
 from gradwire.torch._session.session import Session
 
 
-class Replica:
+class GossipReplica:
     """Parameters of any float dtype, layout and device, staged in one float32 host buffer.
 
     A round often moves a 16-bit weight by less than its precision. So the buffer keeps the

@@ -24,7 +24,7 @@ _PAUSE = 100  # steps without overlap after a wrong prediction
 _MIXER = 0x2545F4914F6CDD1D
 
 
-class Reduction:
+class EarlyReduction:
     """A bucket's reduce-scatter. Gradients are packed when the window has room, to bound memory."""
 
     def __init__(self, bucket: Bucket, is_early: bool) -> None:
@@ -65,14 +65,14 @@ def _hash(packed: torch.Tensor) -> int | torch.Tensor:
     return odd.mul_(_MIXER).mul_(words).sum()  # modulo 2^64, where an odd factor loses no change
 
 
-class Overlap:
+class EarlyReductions:
     """Starts reductions from gradient hooks, in an order that the ranks have agreed on."""
 
     def __init__(self, is_enabled: bool) -> None:
         self._is_enabled = is_enabled
         self._buckets: list[Bucket] = []
         self._order: list[int] = []  # of the buckets that may start early
-        self._started: dict[int, Reduction] = {}
+        self._started: dict[int, EarlyReduction] = {}
         self._seen: Counter[int] = Counter()  # accumulations into each bucket
         self._expected: Counter[int] = Counter()  # as in the last step
         self._ready_at: Counter[int] = Counter()
@@ -125,7 +125,7 @@ class Overlap:
                 reduction.mean()
         for k in needed:
             if stale[k] or k not in self._started:
-                self._started[k] = Reduction(self._buckets[k], is_early=False)
+                self._started[k] = EarlyReduction(self._buckets[k], is_early=False)
         for k in needed:
             self._buckets[k].take_mean(self._started[k].mean(), used)
         self._pause = _PAUSE if any(stale) else max(self._pause - 1, 0)
@@ -161,4 +161,4 @@ class Overlap:
 
     def _start_next(self) -> None:
         k = self._order[len(self._started)]
-        self._started[k] = Reduction(self._buckets[k], is_early=True)
+        self._started[k] = EarlyReduction(self._buckets[k], is_early=True)

@@ -18,7 +18,7 @@ from gradwire.torch import _compat
 from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.zero.lossy import LossyGradients
-from gradwire.torch._frontends.zero.overlap import Overlap
+from gradwire.torch._frontends.zero.overlap import EarlyReductions
 from gradwire.torch._frontends.zero.owned import Bucket, Owned, bucket_members
 from gradwire.torch._lossy.means import fingerprint
 from gradwire.torch._session.joining import open_session
@@ -61,7 +61,9 @@ class Reducer:
         self._buckets: list[Bucket] = []
         # On the user's group, an early start could come between the user's own collectives.
         # A lossy method must not see a gradient twice, so it cannot start on a prediction.
-        self._overlap = Overlap(is_enabled=not (self._is_plain or session.options.spec.is_lossy))
+        self._overlap = EarlyReductions(
+            is_enabled=not (self._is_plain or session.options.spec.is_lossy)
+        )
         self.lossy: LossyGradients | None = None
         self._used: set[int] = set()  # ids of the parameters with a gradient on some rank
         self._clipped: list[tuple[int, int] | None] | None = None  # of gradients already reduced

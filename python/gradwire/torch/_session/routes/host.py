@@ -18,7 +18,7 @@ from gradwire import _core
 from gradwire.errors import GradwireError
 from gradwire.torch._comm.failures import kind_of
 from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
-from gradwire.torch._loop.bucketing import Bucket
+from gradwire.torch._loop.bucketing import PendingMean
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.routes import share_packing
@@ -144,7 +144,7 @@ class HostRoute:
         deliver = partial(self._deliver, transfer, buffers)
         if layout.names and context.lossy is not None:
             exchange = partial(self._exchange, transfer, buffers)
-            context.lossy.reduce(Bucket(layout, wire, deliver), exchange)
+            context.lossy.reduce(PendingMean(layout, wire, deliver), exchange)
         elif context.tuner.spec.method and is_exchanged(wire):
             self._exchange(transfer, buffers, layout, wire, deliver)
         else:
