@@ -112,8 +112,16 @@ bool Receiver::is_readable(const Lane& lane) const {
 
 bool Receiver::watch_sockets(Poller& poller) {
   if (listener_) listener_->watch(poller);
-  for (const auto& lane : lanes_)
-    if (is_readable(*lane)) poller.watch(lane->socket, Socket::Direction::read);
+  for (const auto& lane : lanes_) {
+    if (!is_readable(*lane)) continue;
+    // Waking once per piece costs far less than waking for each of its packets.
+    const std::size_t missing =
+        lane->piece ? std::max<std::size_t>(lane->piece->payload.size() - lane->piece->received, 1)
+                    : 1;
+    if (std::exchange(lane->read_threshold, missing) != missing)
+      lane->socket.set_read_threshold(missing);
+    poller.watch(lane->socket, Socket::Direction::read);
+  }
   return false;
 }
 

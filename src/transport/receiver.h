@@ -74,6 +74,7 @@ class Receiver final : public Connection {
     HeaderBytes header{};
     std::size_t header_bytes = 0;
     std::optional<Piece> piece;
+    std::size_t read_threshold = 1;
     bool is_busy = false;    ///< a thread is reading from it
     bool has_ended = false;  ///< the stream has ended between two pieces
   };

@@ -195,6 +195,11 @@ void Socket::limit_unsent(std::size_t bytes) const {
   set_option(IPPROTO_TCP, TCP_NOTSENT_LOWAT, static_cast<int>(bytes));
 }
 
+// TLS may have taken a part of the bytes already, so it has to see every arrival.
+void Socket::set_read_threshold(std::size_t bytes) const {
+  if (!tls_) set_option(SOL_SOCKET, SO_RCVLOWAT, static_cast<int>(bytes));
+}
+
 // Any limit turns pacing on. This one is 17 Gbit/s, more than a socket reaches on a long path.
 void Socket::enable_pacing() const {
 #ifdef __linux__

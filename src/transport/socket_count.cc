@@ -15,6 +15,11 @@ constexpr double kFullLinkRoundTrip = 1.35;
 constexpr double kMinWaitingShare = 0.25;
 constexpr unsigned kGrowth = 4;
 constexpr double kMinGain = 1.1;
+/// New sockets fill the path's queues at first, which looks like a gain. One below this factor must
+/// therefore last for several periods.
+constexpr double kClearGain = 2;
+constexpr double kRisingRate = 1.2;
+constexpr unsigned kPeriodsToConfirm = 3;
 /// After a failed trial, the next one waits until throughput has fallen to this share.
 constexpr double kWorseLink = 0.7;
 constexpr unsigned kMaxPause = 256;
@@ -45,6 +50,7 @@ void SocketCount::record(Clock::time_point now, std::size_t bytes, const TcpStat
 
 void SocketCount::judge(const Period& period) {
   const double bytes_per_s = period.bytes / period.seconds;
+  const unsigned before = settled_;
   if (wanted_ != settled_) {
     if (bytes_per_s < kMinGain * settled_bytes_per_s()) {
       full_link_bytes_per_s_ = settled_bytes_per_s();
@@ -53,13 +59,18 @@ void SocketCount::judge(const Period& period) {
       change_to(settled_);
       return;
     }
+    const bool is_clear = bytes_per_s >= kClearGain * settled_bytes_per_s();
+    if (!is_clear && ++trial_periods_ < kPeriodsToConfirm) return;
     settled_ = wanted_;
     full_link_bytes_per_s_ = 0;
     pause_ = 1;
   }
+  // While TCP is still speeding up by itself, a trial would get the credit for that.
+  const bool is_rising = wanted_ == before && bytes_per_s > kRisingRate * settled_bytes_per_s();
   recent_bytes_per_s_.at(periods_++ % recent_bytes_per_s_.size()) = bytes_per_s;
   ++periods_since_failure_;
-  if (may_try_again() && period.samples_with_waiting_data >= kMinWaitingShare * period.samples &&
+  if (!is_rising && may_try_again() &&
+      period.samples_with_waiting_data >= kMinWaitingShare * period.samples &&
       period.relative_round_trips < kFullLinkRoundTrip * period.samples) {
     change_to(std::min(kGrowth * settled_, max_));
   }
@@ -70,7 +81,7 @@ double SocketCount::settled_bytes_per_s() const { return std::ranges::max(recent
 
 // BBR keeps the round trip short on a full link too, so only a failed trial shows that it is full.
 bool SocketCount::may_try_again() const {
-  if (periods_ < 2 || periods_since_failure_ < pause_) return false;
+  if (periods_since_failure_ < pause_) return false;
   return full_link_bytes_per_s_ == 0 || periods_since_failure_ >= kMaxPause ||
          settled_bytes_per_s() < kWorseLink * full_link_bytes_per_s_;
 }
@@ -78,6 +89,7 @@ bool SocketCount::may_try_again() const {
 void SocketCount::change_to(unsigned count) {
   wanted_ = count;
   is_warm_ = false;
+  trial_periods_ = 0;
 }
 
 }  // namespace gradwire::transport

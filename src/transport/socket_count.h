@@ -47,6 +47,7 @@ class SocketCount {
   double full_link_bytes_per_s_ = 0;            ///< which the last trial could not beat, or 0
   bool is_warm_ = false;                        ///< new sockets are past TCP's slow start
   unsigned pause_ = 1;  ///< the fewest periods between a failed trial and the next
+  unsigned trial_periods_ = 0;
   unsigned periods_since_failure_ = 0;
   Period period_;
   Clock::time_point last_record_;

@@ -103,6 +103,30 @@ TEST(SocketCount, StaysAtOneOnAFullLinkAndOnAShortPath) {
   EXPECT_EQ(std::ranges::max(simulate_sockets(lan, 30)), 1U);
 }
 
+TEST(SocketCount, DoesNotKeepSocketsForAGainThatPasses) {
+  SocketCount count(1, 16);
+  Clock::time_point now;
+  count.resume(now);
+  const TcpState full{.min_round_trip_s = 0.04, .round_trip_s = 0.042, .unsent_bytes = 1000};
+  for (int ms = 0, trial_ms = 0; ms < 10000; ++ms) {
+    trial_ms += count.wanted() > 1 ? 1 : 0;
+    const bool fills_queues = count.wanted() > 1 && trial_ms < 700;
+    count.record(now += std::chrono::milliseconds(1), fills_queues ? 50000 : 40000, full);
+  }
+  EXPECT_EQ(count.wanted(), 1U);
+}
+
+TEST(SocketCount, TriesNothingWhileOneSocketSpeedsUp) {
+  SocketCount count(1, 16);
+  Clock::time_point now;
+  count.resume(now);
+  const TcpState waiting{.min_round_trip_s = 0.04, .round_trip_s = 0.042, .unsent_bytes = 1000};
+  for (std::size_t ms = 0; ms < 2000; ++ms) {
+    count.record(now += std::chrono::milliseconds(1), ms * ms, waiting);
+    ASSERT_EQ(count.wanted(), 1U);
+  }
+}
+
 TEST(SocketCount, TakesBackSocketsThatDoNotHelpAndTriesThemRarely) {
   const std::vector<unsigned> history =
       simulate_sockets({.socket_rate = 50e6, .link_rate = 40e6, .has_queue = false}, 200);

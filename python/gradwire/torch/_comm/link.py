@@ -162,11 +162,12 @@ def _bandwidth(peers: Peers, round_trip_s: float, is_long: bool) -> tuple[float,
             break
     best = rate = size / seconds
     # A sender needs about 25 round trips of traffic to decide on more connections.
-    for _ in range(4 if is_long and peers.nodes.count > 1 else 0):
+    for _ in range(5 if is_long and peers.nodes.count > 1 else 0):
         size = int(min(max(rate * max(15 * round_trip_s, 0.15), MIB / 16), _MOST_PROBE_BYTES))
         before, (seconds, byte_s, count) = count, _transfer(peers, size)
-        best = max(best, rate := size / seconds)
-        if count <= before:
+        is_rising = (rate := size / seconds) > 1.2 * best
+        best = max(best, rate)
+        if count <= before and not is_rising:
             break
     return best, byte_s, count
 
