@@ -10,7 +10,8 @@ import gradwire
 import numpy as np
 import pytest
 import torch
-from gradwire import WeightPublisher, WeightSubscriber, _targets
+from gradwire import WeightPublisher, WeightSubscriber
+from gradwire._tensors import targets as _targets
 from ranks import run_ranks
 from weight_versions import VERSIONS, CountingStore, assert_same, blank, publish_all
 
