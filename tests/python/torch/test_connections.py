@@ -120,7 +120,9 @@ def check_socket_count(rank, world):
     dist.barrier()
     for _ in range(10):
         gradient(model, rank)
-    return len(byte_counts()) - before
+    added = len(byte_counts()) - before
+    dist.barrier()  # A rank that returns closes its connections.
+    return added
 
 
 def test_the_stated_number_of_connections_is_opened_in_each_direction():
@@ -225,7 +227,9 @@ def check_tls(rank, world, folder):
     client.check_hostname = False
     address = ("127.0.0.1", peers_of(state).tcp.port)
     with socket.create_connection(address, 60) as raw, client.wrap_socket(raw) as secured:
-        return secured.version()
+        version = secured.version()
+    dist.barrier()
+    return version
 
 
 @pytest.fixture

@@ -226,7 +226,9 @@ def check_connections(rank, world):
     dist.barrier()
     loss_of(model, rank, 0).backward()
     dist.barrier()
-    return len(byte_counts()) - before[0], len(os.listdir("/proc/self/task")) - before[1]
+    added = len(byte_counts()) - before[0], len(os.listdir("/proc/self/task")) - before[1]
+    dist.barrier()  # A rank that returns closes its connections.
+    return added
 
 
 def test_sockets_follow_the_peers_of_the_routes_and_need_no_threads():
