@@ -9,7 +9,7 @@ namespace {
 
 /// Large batches keep the threads busy, and small ones the link. Selection has serial steps in each
 /// tensor, so it takes whole tensors to share it, but its messages are short.
-std::uint64_t batch_elements(const PendingMean& work) {
+std::uint64_t batch_elements(const LossyWork& work) {
   constexpr std::uint64_t kDenseShare = std::uint64_t{1} << 18U;
   constexpr std::uint64_t kSparseShare = std::uint64_t{1} << 22U;
   const std::size_t threads = lossy::team_size(work.memory);
@@ -29,7 +29,7 @@ std::vector<std::uint64_t> sizes_of(const std::vector<LossyPiece>& pieces) {
 
 }  // namespace
 
-TurnBatches::TurnBatches(const PendingMean& work, std::vector<std::uint64_t> sizes)
+TurnBatches::TurnBatches(const LossyWork& work, std::vector<std::uint64_t> sizes)
     : work_(work), sizes_(std::move(sizes)) {
   const std::uint64_t enough = batch_elements(work);
   std::uint64_t elements = 0;
@@ -41,7 +41,7 @@ TurnBatches::TurnBatches(const PendingMean& work, std::vector<std::uint64_t> siz
   }
 }
 
-TurnBatches::TurnBatches(const PendingMean& work, const std::vector<LossyPiece>& pieces)
+TurnBatches::TurnBatches(const LossyWork& work, const std::vector<LossyPiece>& pieces)
     : TurnBatches(work, sizes_of(pieces)) {}
 
 void TurnBatches::write_through(std::size_t turn, const Write& write) {
@@ -49,7 +49,7 @@ void TurnBatches::write_through(std::size_t turn, const Write& write) {
   const Timer timer(work_.stats.encode_s);
   const std::size_t first = std::exchange(written_, *std::ranges::upper_bound(ends_, turn));
   work_.for_each(std::span(sizes_).subspan(first, written_ - first),
-                 [&](std::size_t i, const PendingMean& own) { write(first + i, own); });
+                 [&](std::size_t i, const LossyWork& own) { write(first + i, own); });
 }
 
 void TurnBatches::read(std::size_t turn, std::span<const Payload> payloads, const Read& read) {
@@ -80,7 +80,7 @@ void TurnBatches::read_waiting(const Read& read) {
   const std::vector<Waiting> batch = std::exchange(waiting_, {});
   work_.for_each(
       std::span(sizes_).subspan(batch.front().turn, batch.size()),
-      [&](std::size_t i, const PendingMean& own) { read(batch[i].turn, batch[i].payloads, own); });
+      [&](std::size_t i, const LossyWork& own) { read(batch[i].turn, batch[i].payloads, own); });
 }
 
 }  // namespace gradwire::exchange

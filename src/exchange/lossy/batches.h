@@ -9,14 +9,14 @@ namespace gradwire::exchange {
 
 class TurnBatches {
  public:
-  using Write = std::function<void(std::size_t turn, const PendingMean& own)>;
+  using Write = std::function<void(std::size_t turn, const LossyWork& own)>;
   using Read = std::function<void(std::size_t turn, std::span<const Payload> payloads,
-                                  const PendingMean& own)>;
+                                  const LossyWork& own)>;
 
   /// `sizes`: the elements that each turn codes. With one thread every turn is a batch.
-  TurnBatches(const PendingMean& work, std::vector<std::uint64_t> sizes);
+  TurnBatches(const LossyWork& work, std::vector<std::uint64_t> sizes);
   /// A turn for each piece.
-  TurnBatches(const PendingMean& work, const std::vector<LossyPiece>& pieces);
+  TurnBatches(const LossyWork& work, const std::vector<LossyPiece>& pieces);
 
   /// Makes sure that `write` has been called for the turn, and for the rest of its batch.
   void write_through(std::size_t turn, const Write& write);
@@ -33,7 +33,7 @@ class TurnBatches {
   };
   void read_waiting(const Read& read);
 
-  PendingMean work_;
+  LossyWork work_;
   std::vector<std::uint64_t> sizes_;
   std::vector<std::size_t> ends_;  ///< of the batches
   std::size_t written_ = 0;

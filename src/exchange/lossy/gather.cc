@@ -3,7 +3,7 @@
 namespace gradwire::exchange {
 namespace {
 
-void encode_tensor(const LossyPart& part, const PendingMean& work, Bytes& payload) {
+void encode_tensor(const LossyPart& part, const LossyWork& work, Bytes& payload) {
   Bytes& body = work.memory.encoded;
   body.clear();
   const lossy::BodyBytes bytes = part.coder->encode(work.gradient(part), work.dtype, work.step,
@@ -26,7 +26,7 @@ void LossyGather::run_alone() {
 }
 
 ByteSpan LossyGather::encode_piece(std::size_t k) {
-  batches_.write_through(k, [this](std::size_t piece, const PendingMean& work) {
+  batches_.write_through(k, [this](std::size_t piece, const LossyWork& work) {
     Bytes& payload = own_[piece];
     if (auto& spare = work.memory.spare_payloads; !spare.empty()) {
       payload = std::move(spare.back());
@@ -46,7 +46,7 @@ void LossyGather::read(std::size_t k, std::span<const Payload> payloads) {
 }
 
 void LossyGather::add_piece(std::size_t k, std::span<const Payload> payloads,
-                            const PendingMean& work) {
+                            const LossyWork& work) {
   Bytes own = take_own(k);
   std::vector<ByteReader> readers;
   for (const Payload& payload : payloads) readers.emplace_back(payload.bytes);
@@ -75,7 +75,7 @@ void LossyGather::add_piece(std::size_t k, std::span<const Payload> payloads,
 ExchangeFactory plan_gather(const LossyLayout& layout) {
   return [pieces = cut_lossy(layout.tensors, layout.dtype)](const LossyCall& call) {
     auto flows = std::make_unique<LossyFlows>();
-    auto handler = std::make_unique<LossyGather>(PendingMean{call, flows->counters()}, pieces);
+    auto handler = std::make_unique<LossyGather>(LossyWork{call, flows->counters()}, pieces);
     if (call.world == 1)
       flows->failure().attempt([&] { handler->run_alone(); });
     else

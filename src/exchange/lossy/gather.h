@@ -11,7 +11,7 @@ namespace gradwire::exchange {
 /// Writes the means to the bucket. The pieces must outlive it.
 class LossyGather final : public TurnHandler {
  public:
-  LossyGather(const PendingMean& work, const std::vector<LossyPiece>& pieces)
+  LossyGather(const LossyWork& work, const std::vector<LossyPiece>& pieces)
       : work_(work),
         pieces_(&pieces),
         batches_(work, pieces),
@@ -36,9 +36,9 @@ class LossyGather final : public TurnHandler {
 
  private:
   ByteSpan encode_piece(std::size_t k);
-  void add_piece(std::size_t k, std::span<const Payload> payloads, const PendingMean& work);
+  void add_piece(std::size_t k, std::span<const Payload> payloads, const LossyWork& work);
 
-  PendingMean work_;
+  LossyWork work_;
   const std::vector<LossyPiece>* pieces_;
   TurnBatches batches_;
   std::vector<Bytes> own_;  ///< by piece: payloads in flight, followed by the decoder's slack

@@ -46,7 +46,7 @@ class LossyRounds : public Rounds {
 
   std::uint32_t index_of(std::size_t round) const noexcept;
 
-  PendingMean work_;
+  LossyWork work_;
 
  private:
   std::vector<LossyPart> exact_parts_;

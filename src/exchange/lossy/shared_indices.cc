@@ -25,7 +25,7 @@ class SharedIndexRound final : public LossyRounds {
   void for_each_part(const Use& use) {
     std::vector<std::size_t> firsts{0};
     for (const auto& tensor : layout_) firsts.push_back(firsts.back() + tensor.first);
-    work_.for_each_tensor([&](std::size_t i, const PendingMean& work) {
+    work_.for_each_tensor([&](std::size_t i, const LossyWork& work) {
       use(work.tensors[i], std::span(values_).subspan(firsts[i], layout_[i].first), work);
     });
   }
@@ -33,7 +33,7 @@ class SharedIndexRound final : public LossyRounds {
   void prepare(std::size_t round) override {
     if (round > 0) return;
     const Timer timer(work_.stats.encode_s);
-    for_each_part([](const LossyPart& part, std::span<float> sent, const PendingMean& work) {
+    for_each_part([](const LossyPart& part, std::span<float> sent, const LossyWork& work) {
       const bool is_exact = work.is_exact(part);
       const std::span<const float> gradient = work.gradient(part);
       std::ranges::copy(is_exact ? gradient : work.select(part, gradient), sent.begin());
@@ -47,7 +47,7 @@ class SharedIndexRound final : public LossyRounds {
 
   void finish() override {
     const Timer timer(work_.stats.decode_s);
-    for_each_part([](const LossyPart& part, std::span<float> means, const PendingMean& work) {
+    for_each_part([](const LossyPart& part, std::span<float> means, const LossyWork& work) {
       if (work.is_exact(part)) {
         work.put(means, part);
         return;

@@ -90,7 +90,7 @@ ByteSpan SparseOwners::selection(std::size_t k, unsigned owner) {
   return without_slack(selections_.at(k)[owner]);
 }
 
-void SparseOwners::select(std::size_t k, const PendingMean& work) {
+void SparseOwners::select(std::size_t k, const LossyWork& work) {
   const Interleaving layout((*pieces_)[k], work.world);
   std::vector<lossy::Selected> shares(work.world);
   std::uint64_t count = 0;
@@ -124,7 +124,7 @@ void SparseOwners::adopt(std::size_t k, const Bytes& gathered) {
   selections_[k][work_.rank] = own_share_of(k, without_slack(gathered), work_);
 }
 
-Bytes SparseOwners::own_share_of(std::size_t k, ByteSpan gathered, const PendingMean& work) const {
+Bytes SparseOwners::own_share_of(std::size_t k, ByteSpan gathered, const LossyWork& work) const {
   const Interleaving layout((*pieces_)[k], work.world);
   std::vector<lossy::Selected> shares(work.world);
   ByteReader in(gathered);
@@ -145,7 +145,7 @@ void SparseOwners::average(std::size_t k, std::span<const Payload> payloads) {
 }
 
 void SparseOwners::add_shares(std::size_t k, std::span<const Payload> payloads,
-                              const PendingMean& work) {
+                              const LossyWork& work) {
   std::vector<Payload> shares(payloads.begin(), payloads.end());
   std::vector<Bytes> converted(work.world);
   for (Payload& share : shares) {
@@ -177,7 +177,7 @@ void SparseOwners::place(std::size_t k, std::span<const Payload> payloads) {
 }
 
 void SparseOwners::write_means(std::size_t k, std::span<const Payload> payloads,
-                               const PendingMean& work) {
+                               const LossyWork& work) {
   const Interleaving layout((*pieces_)[k], work.world);
   const std::uint64_t slots = layout.slots();
   std::vector<float>& dense = work.memory.gathered;
@@ -199,7 +199,7 @@ void SparseOwners::write_means(std::size_t k, std::span<const Payload> payloads,
   }
 }
 
-Bytes SparseOwners::encode(const PendingMean& work, const lossy::Selected& share, std::uint64_t slots,
+Bytes SparseOwners::encode(const LossyWork& work, const lossy::Selected& share, std::uint64_t slots,
                            LossyBytes& stats, Bytes payload) {
   lossy::CoderMemory& memory = work.memory;
   memory.encoded.clear();
@@ -219,7 +219,7 @@ Bytes SparseOwners::encode(const PendingMean& work, const lossy::Selected& share
     bytes = lossy::encode_exact(memory.gathered, {&slots, 1}, DType::f32, frame::BodyEnd::none,
                                 memory, memory.encoded);
   }
-  bytes.elements = bytes.selected = 0;  // PendingMean::select counts them by tensor
+  bytes.elements = bytes.selected = 0;  // LossyWork::select counts them by tensor
   append_body(memory.encoded, bytes, 0, stats, payload);
   payload.resize(payload.size() + frame::kTrailerSlack);
   return payload;

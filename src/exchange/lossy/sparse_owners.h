@@ -11,7 +11,7 @@ namespace gradwire::exchange {
 /// The payloads of both phases of one exchange. The pieces must outlive it.
 class SparseOwners {
  public:
-  SparseOwners(const PendingMean& work, const std::vector<LossyPiece>& pieces)
+  SparseOwners(const LossyWork& work, const std::vector<LossyPiece>& pieces)
       : work_(work),
         pieces_(&pieces),
         to_owners_(work, pieces),
@@ -38,16 +38,16 @@ class SparseOwners {
   SumCounts counts() const noexcept { return total_of(counts_); }
 
  private:
-  void select(std::size_t k, const PendingMean& work);
-  void add_shares(std::size_t k, std::span<const Payload> payloads, const PendingMean& work);
-  void write_means(std::size_t k, std::span<const Payload> payloads, const PendingMean& work);
+  void select(std::size_t k, const LossyWork& work);
+  void add_shares(std::size_t k, std::span<const Payload> payloads, const LossyWork& work);
+  void write_means(std::size_t k, std::span<const Payload> payloads, const LossyWork& work);
   /// What a rank that has sent this payload of phase 3 would have sent this rank in phase 1.
-  Bytes own_share_of(std::size_t k, ByteSpan gathered, const PendingMean& work) const;
+  Bytes own_share_of(std::size_t k, ByteSpan gathered, const LossyWork& work) const;
   /// Appends a body and the decoder's slack to `payload`.
-  static Bytes encode(const PendingMean& work, const lossy::Selected& share, std::uint64_t slots,
+  static Bytes encode(const LossyWork& work, const lossy::Selected& share, std::uint64_t slots,
                       LossyBytes& stats, Bytes payload = {});
 
-  PendingMean work_;
+  LossyWork work_;
   const std::vector<LossyPiece>* pieces_;
   TurnBatches to_owners_, from_owners_;
   std::vector<std::vector<Bytes>> selections_;  ///< by piece and owner

@@ -37,7 +37,7 @@ std::vector<std::uint64_t> summed_elements(const LossyShards& shards, unsigned r
 class LossyOwners {
  public:
   /// `scatters`: the means stay with their owners.
-  LossyOwners(const PendingMean& work, const LossyShards& shards, std::size_t turns, bool scatters)
+  LossyOwners(const LossyWork& work, const LossyShards& shards, std::size_t turns, bool scatters)
       : work_(work),
         shards_(shards),
         scatters_(scatters),
@@ -64,9 +64,9 @@ class LossyOwners {
   const std::vector<LossyPiece>& own() const noexcept { return shards_[work_.rank]; }
 
  private:
-  void add_piece(std::size_t k, std::span<const Payload> payloads, const PendingMean& work);
+  void add_piece(std::size_t k, std::span<const Payload> payloads, const LossyWork& work);
 
-  PendingMean work_;
+  LossyWork work_;
   const LossyShards& shards_;
   bool scatters_;
   TurnBatches peers_, sums_;
@@ -111,7 +111,7 @@ class LossyFromOwners final : public TurnHandler {
   std::shared_ptr<LossyOwners> owners_;
 };
 
-Bytes encode_term(const LossyPiece& piece, const PendingMean& work) {
+Bytes encode_term(const LossyPiece& piece, const LossyWork& work) {
   Bytes payload;
   for (const LossyPart& part : piece.parts) {
     Bytes& body = work.memory.encoded;
@@ -123,7 +123,7 @@ Bytes encode_term(const LossyPiece& piece, const PendingMean& work) {
   return payload;
 }
 
-void place_means(const LossyPiece& piece, ByteSpan payload, const PendingMean& work) {
+void place_means(const LossyPiece& piece, ByteSpan payload, const LossyWork& work) {
   ByteReader in(payload);
   for (const LossyPart& part : piece.parts) {
     LossySum sum(false, work.memory);
@@ -141,7 +141,7 @@ void LossyOwners::begin() {
   for (const LossyPart& tensor : work_.tensors) owned.try_emplace(tensor.coder);
   for (const LossyPiece& piece : own())
     for (const LossyPart& part : piece.parts) owned[part.coder].push_back(part.range());
-  work_.for_each_tensor([&](std::size_t i, const PendingMean& work) {
+  work_.for_each_tensor([&](std::size_t i, const LossyWork& work) {
     const LossyPart& tensor = work.tensors[i];
     // Without feedback nothing reads the whole gradient, so it need not be widened to f32.
     const auto gradient =
@@ -151,7 +151,7 @@ void LossyOwners::begin() {
 }
 
 Bytes LossyOwners::take_term(unsigned owner, std::size_t k) {
-  peers_.write_through(k, [this](std::size_t turn, const PendingMean& work) {
+  peers_.write_through(k, [this](std::size_t turn, const LossyWork& work) {
     for (unsigned peer = 0; peer < shards_.size(); ++peer) {
       if (peer == work.rank || turn >= shard(peer).size()) continue;
       const LossyPiece& piece = shard(peer)[turn];
@@ -163,14 +163,14 @@ Bytes LossyOwners::take_term(unsigned owner, std::size_t k) {
 }
 
 void LossyOwners::arrive(std::size_t k, std::span<const Payload> payloads) {
-  sums_.write_through(k, [this](std::size_t turn, const PendingMean& work) {
+  sums_.write_through(k, [this](std::size_t turn, const LossyWork& work) {
     append_slack(terms_[turn][work.rank] = encode_term(own()[turn], work));
   });
   sums_.read(k, payloads, std::bind_front(&LossyOwners::add_piece, this));
 }
 
 void LossyOwners::add_piece(std::size_t k, std::span<const Payload> payloads,
-                            const PendingMean& work) {
+                            const LossyWork& work) {
   const LossyPiece& piece = own()[k];
   const Bytes term = std::exchange(terms_[k][work.rank], {});
   std::vector<ByteReader> readers;
@@ -200,7 +200,7 @@ void LossyOwners::add_piece(std::size_t k, std::span<const Payload> payloads,
 
 void LossyOwners::place(std::size_t k, std::span<const Payload> payloads) {
   peers_.read(
-      k, payloads, [this](std::size_t turn, std::span<const Payload> means, const PendingMean& work) {
+      k, payloads, [this](std::size_t turn, std::span<const Payload> means, const LossyWork& work) {
         for (const Payload& mean : means)
           from_peer(mean.peer, [&] { place_means(shard(mean.peer)[turn], mean.bytes, work); });
       });
@@ -212,7 +212,7 @@ ExchangeFactory plan_owners(LossyShards cut, bool scatters) {
   return [shards = std::move(cut), turns, scatters](const LossyCall& call) {
     auto flows = std::make_unique<LossyFlows>();
     const auto owners =
-        std::make_shared<LossyOwners>(PendingMean{call, flows->counters()}, shards, turns, scatters);
+        std::make_shared<LossyOwners>(LossyWork{call, flows->counters()}, shards, turns, scatters);
     flows->failure().attempt([&] {
       owners->begin();
       for (std::size_t k = 0; call.world == 1 && k < turns; ++k) owners->arrive(k, {});

@@ -6,7 +6,7 @@
 
 namespace gradwire::exchange {
 
-std::span<const float> PendingMean::select(const LossyPart& part,
+std::span<const float> LossyWork::select(const LossyPart& part,
                                          std::span<const float> gradient) const {
   const std::span<const float> values = part.coder->select_rounded(gradient, step, memory);
   stats.lossy.elements += part.n;
@@ -15,7 +15,7 @@ std::span<const float> PendingMean::select(const LossyPart& part,
   return values;
 }
 
-void PendingMean::for_each(std::span<const std::uint64_t> sizes, const Task& task) const {
+void LossyWork::for_each(std::span<const std::uint64_t> sizes, const Task& task) const {
   if (memory.team == nullptr) {
     for (std::size_t i = 0; i < sizes.size(); ++i) task(i, *this);
     return;
@@ -32,7 +32,7 @@ void PendingMean::for_each(std::span<const std::uint64_t> sizes, const Task& tas
   }
 }
 
-void PendingMean::for_each_tensor(const Task& task) const {
+void LossyWork::for_each_tensor(const Task& task) const {
   std::vector<std::uint64_t> sizes;
   sizes.reserve(tensors.size());
   for (const LossyPart& tensor : tensors) sizes.push_back(tensor.n);

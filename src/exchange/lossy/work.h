@@ -63,13 +63,13 @@ struct LossyCall {
 };
 
 /// A call, with the counters of the exchange that serves it.
-struct PendingMean : LossyCall {
+struct LossyWork : LossyCall {
   ExchangeStats& stats;
 
   /// TensorCoder::select_rounded, counted in `stats`.
   std::span<const float> select(const LossyPart& part, std::span<const float> gradient) const;
 
-  using Task = std::function<void(std::size_t index, const PendingMean& own)>;
+  using Task = std::function<void(std::size_t index, const LossyWork& own)>;
   /// Runs a task for each of `sizes`, in elements, on the state's threads; see CoderTeam::run.
   /// `own` has that thread's scratch and byte counters.
   void for_each(std::span<const std::uint64_t> sizes, const Task& task) const;

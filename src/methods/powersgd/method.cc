@@ -135,7 +135,7 @@ void LowRankRounds::prepare(std::size_t round) {
 }
 
 void LowRankRounds::fill(std::size_t round) {
-  work_.for_each_tensor([&](std::size_t i, const PendingMean& work) {
+  work_.for_each_tensor([&](std::size_t i, const LossyWork& work) {
     const LossyPart& part = work.tensors[i];
     float* const to = buffer_.data() + firsts_[i];
     if (round == 0) {
@@ -166,7 +166,7 @@ std::unique_ptr<Exchange> LowRankRounds::make(std::size_t round) {
 
 void LowRankRounds::finish() {
   const Timer timer(work_.stats.decode_s);
-  work_.for_each_tensor([&](std::size_t i, const PendingMean& work) {
+  work_.for_each_tensor([&](std::size_t i, const LossyWork& work) {
     const LossyPart& part = work.tensors[i];
     const float* const from = buffer_.data() + firsts_[i];
     if (work.is_exact(part)) {
