@@ -40,8 +40,7 @@ struct TcpOptions {
   std::string address;                    ///< of this host, on which to listen
   std::array<std::uint8_t, 16> secret{};  ///< the same on all ranks, and unknown to others
   unsigned keep_alive_s = 25;             ///< the silence after which TCP sends a probe
-  std::optional<TlsFiles> tls =
-      {};  // NOLINT(readability-redundant-member-init): it may then be omitted
+  std::optional<TlsFiles> tls = std::nullopt;
 };
 
 /// A rank's port and connections, served by one thread. A forked child leaves them untouched.

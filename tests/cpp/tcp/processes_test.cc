@@ -63,10 +63,8 @@ bool run_rank(Board& board, unsigned rank, unsigned world, unsigned sockets) {
 
 /// Returns the most that any rank needs for all-reduces of 4 MiB.
 Usage most_usage(unsigned world, unsigned sockets) {
-  // NOLINTBEGIN(bugprone-signed-bitwise): POSIX
   void* const memory =
       ::mmap(nullptr, sizeof(Board), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
-  // NOLINTEND(bugprone-signed-bitwise)
   Board& board = *new (memory) Board;
   std::vector<pid_t> children;
   for (unsigned rank = 0; rank < world; ++rank) {
@@ -99,7 +97,7 @@ TEST(TcpProcesses, ThreadsAndMemoryDoNotGrowWithPeersOrSockets) {
   for (const auto& [world, sockets] : {std::pair{2U, 1U}, {2U, 16U}, {32U, 1U}, {32U, 4U}}) {
     const Usage usage = most_usage(world, sockets);
     EXPECT_EQ(usage.threads, 1);
-    EXPECT_LT(usage.kibibytes, 32 << 10);
+    EXPECT_LT(usage.kibibytes, 32 * 1024);
   }
 }
 

@@ -33,7 +33,11 @@ class Lgc final : public LearnedMethod {
   std::optional<Network>& network() noexcept { return network_; }
   void set_network(ByteSpan bytes) override;
   Training training() const noexcept override {
-    return {options_.is_ring, options_.is_linear, options_.learn};
+    return {
+        .is_ring = options_.is_ring,
+        .has_linear_decoder = options_.is_linear,
+        .steps = options_.learn,
+    };
   }
 
   /// Samples are ordered by the start of their exchanges, which is the same on all ranks.
