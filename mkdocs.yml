@@ -99,10 +99,10 @@ nav:
           - reference/tensors.md
           - reference/hardware.md
       - Formats:
-          - reference/format.md
-          - reference/store-format.md
-          - reference/exchange-protocol.md
-          - reference/transport-protocol.md
+          - spec/format.md
+          - spec/store-format.md
+          - spec/exchange-protocol.md
+          - spec/transport-protocol.md
   - Benchmarks:
       - benchmarks/nccl.md
       - benchmarks/training.md

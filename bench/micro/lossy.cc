@@ -38,7 +38,7 @@ const std::vector<float>& gradient() {
   return values;
 }
 
-/// A network of lgc, of the widths that training uses (docs/reference/exchange-protocol.md 9.4);
+/// A network of lgc, of the widths that training uses (docs/spec/exchange-protocol.md 9.4);
 /// small weights, as what it decodes does not matter here.
 std::vector<std::uint8_t> network() {
   constexpr std::array<std::uint16_t, 9> kWidths{64, 128, 256, 64, 4, 32, 64, 128, 32};

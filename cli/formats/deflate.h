@@ -1,4 +1,4 @@
-// Deflate streams that can be recreated byte for byte (docs/reference/format.md 8.2).
+// Deflate streams that can be recreated byte for byte (docs/spec/format.md 8.2).
 #pragma once
 
 #include "io/mapping.h"

@@ -1,4 +1,4 @@
-// How files are rebuilt from the entries of an archive (docs/reference/format.md 8.2).
+// How files are rebuilt from the entries of an archive (docs/spec/format.md 8.2).
 #pragma once
 
 #include <optional>

@@ -1,4 +1,4 @@
-// Keeps an archive from growing by views that overlap (docs/reference/format.md 8.3).
+// Keeps an archive from growing by views that overlap (docs/spec/format.md 8.3).
 #pragma once
 
 #include <vector>

@@ -1,4 +1,4 @@
-// Experimental. Writes the rANS streams of docs/reference/format.md 4.3 that use an alias table.
+// Experimental. Writes the rANS streams of docs/spec/format.md 4.3 that use an alias table.
 // Like the library it works backwards: beats of symbols enter last first, and beats of the stream
 // leave last first. docs/reference/hardware.md describes the ports and the table.
 module ans_encoder #(

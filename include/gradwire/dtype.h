@@ -7,7 +7,7 @@
 
 namespace gradwire {
 
-/// Wire ids are those of docs/reference/format.md, "dtype"; they never change.
+/// Wire ids are those of docs/spec/format.md, "dtype"; they never change.
 enum class DType : std::uint8_t {
   f32 = 1,
   bf16 = 2,

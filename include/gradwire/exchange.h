@@ -60,7 +60,7 @@ struct ExchangeOptions {
   /// Without `nodes`, every rank keeps a copy. Needs even_shards.
   bool gather_deltas = false;
   /// By rank: servers own the shards and add what workers give (two_shot only, see
-  /// docs/reference/exchange-protocol.md 1). At least one worker and one server. Empty: every rank
+  /// docs/spec/exchange-protocol.md 1). At least one worker and one server. Empty: every rank
   /// is both.
   std::vector<Role> roles = {};
   /// By rank, a number that the ranks of a node share (see gradwire/nodes.h); empty for one node.
@@ -149,7 +149,7 @@ class Exchange {
   virtual bool lost() const noexcept = 0;
   /// Marks this rank as failed: it goes on with the steps, so that no peer waits, and tells them.
   /// A failure in the last steps reaches no peer in time: see
-  /// docs/reference/exchange-protocol.md 7.
+  /// docs/spec/exchange-protocol.md 7.
   virtual void cancel(ErrorKind kind, const std::string& message) = 0;
   /// The first failure that this rank has seen, its own or a peer's.
   virtual const std::optional<Error>& error() const noexcept = 0;
@@ -208,7 +208,7 @@ struct AdditiveBucket {
 };
 
 /// An all-reduce of integers by the transport's own all-reduces
-/// (docs/reference/exchange-protocol.md 8). `data` is the bucket's memory: read, then overwritten;
+/// (docs/spec/exchange-protocol.md 8). `data` is the bucket's memory: read, then overwritten;
 /// it must outlive the exchange. Throws invalid_argument for ranks or sizes that do not fit, and
 /// for i32_sum unless world * most is below 2^31. A value beyond `most` makes the exchange fail on
 /// all ranks, with an error that names it on its own.

@@ -78,7 +78,7 @@ inline constexpr std::uint64_t kMaxLosslessRatio = 53248;
 /// never less than 1 GiB or 64 times the input. A delta may always be as large as its reference.
 std::uint64_t default_max_output(std::uint64_t input_bytes) noexcept;
 
-/// What the source of an archive was (docs/reference/format.md 8).
+/// What the source of an archive was (docs/spec/format.md 8).
 enum class SourceKind : std::uint8_t { none = 0, safetensors = 1, npy = 2, raw = 3, files = 5 };
 
 /// A tensor of an archive; somebody else owns both.
@@ -136,7 +136,7 @@ class ArchiveWriter {
 };
 
 /// The first attachments of an archive are views if their names start with this. ArchiveReader
-/// lists them as tensors, and reads them out of another entry (docs/reference/format.md 8.3).
+/// lists them as tensors, and reads them out of another entry (docs/spec/format.md 8.3).
 inline constexpr std::string_view kViewPrefix = "gradwire:view:";
 
 /// Reads an archive that stays in the caller's memory (a mapped file will do). Thread-safe for

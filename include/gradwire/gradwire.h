@@ -11,7 +11,7 @@
 extern "C" {
 #endif
 
-/* Same numbers as the wire ids in docs/reference/format.md, "dtype". */
+/* Same numbers as the wire ids in docs/spec/format.md, "dtype". */
 typedef enum {
   GRADWIRE_F32 = 1,
   GRADWIRE_BF16,

@@ -197,7 +197,7 @@ class LossyState {
   bool wants_network() const noexcept;
   /// Those of the last step, on every rank the same; leaves none.
   std::vector<LearningSample> take_samples();
-  /// Codes go by this network from now on (docs/reference/exchange-protocol.md 9.4): to be called
+  /// Codes go by this network from now on (docs/spec/exchange-protocol.md 9.4): to be called
   /// on all ranks, between steps. Throws Error(corrupt | truncated | unsupported | limit) for bytes
   /// that are none, Error(invalid_argument) where the method has no network; nothing is changed
   /// then.

@@ -1,5 +1,5 @@
 // Runs many exchanges at once over ordered point-to-point connections, without doing I/O itself.
-// This is what the TCP and MPI transports drive; docs/reference/exchange-protocol.md shows how to
+// This is what the TCP and MPI transports drive; docs/spec/exchange-protocol.md shows how to
 // write another.
 #pragma once
 

@@ -1,6 +1,6 @@
 // The index of a version store: which files make up a version, which to read to restore one, and
 // which may be removed. Callers read and write the version files themselves.
-// The format and the writer protocol are in docs/reference/store-format.md.
+// The format and the writer protocol are in docs/spec/store-format.md.
 #pragma once
 
 #include <cstdint>

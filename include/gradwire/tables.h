@@ -1,4 +1,4 @@
-// Train families of prebuilt code tables (docs/reference/format.md 4.5).
+// Train families of prebuilt code tables (docs/spec/format.md 4.5).
 #pragma once
 
 #include <cstdint>

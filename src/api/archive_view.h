@@ -1,4 +1,4 @@
-// A tensor of an archive that is read out of another entry (docs/reference/format.md 8.3).
+// A tensor of an archive that is read out of another entry (docs/spec/format.md 8.3).
 #pragma once
 
 #include <cstdint>

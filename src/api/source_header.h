@@ -1,5 +1,5 @@
 // The header of an archive's source file: kept verbatim, or derived from the directory
-// (docs/reference/format.md 8.1).
+// (docs/spec/format.md 8.1).
 // In: a safetensors header and the tensors of its archive.
 // Out: the `source` section; and the header again.
 // Assumes: nothing of the header; what cannot be derived byte for byte is kept verbatim.

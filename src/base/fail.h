@@ -1,6 +1,6 @@
 // In: an error kind and a format string.
 // Out: a thrown Error whose message is a sentence.
-// Assumes: the message names the operation, the field of docs/reference/format.md, the byte offset,
+// Assumes: the message names the operation, the field of docs/spec/format.md, the byte offset,
 // the value found and the values allowed.
 #pragma once
 

@@ -1,6 +1,6 @@
 // Parameters of the float pipelines, shared by the frame that carries them and the stages that
 // obey them.
-// In: fields of the `tensor` section (docs/reference/format.md 3.1, 6.1).
+// In: fields of the `tensor` section (docs/spec/format.md 3.1, 6.1).
 // Out: derived sizes.
 // Assumes: ranges as read_tensor_header checks them.
 #pragma once

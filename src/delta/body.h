@@ -1,4 +1,4 @@
-// Reference bodies (docs/reference/format.md 12): a tensor as its difference from another one.
+// Reference bodies (docs/spec/format.md 12): a tensor as its difference from another one.
 // In: the elements of a tensor and of its reference; or the bytes of a body and the reference.
 // Out: those bytes; or the tensor, in the place of its reference.
 // Assumes: nothing of the bytes. Whether a delta pays is for the caller to see.

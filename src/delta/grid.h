@@ -1,5 +1,5 @@
 // Grids: the numbers of a float dtype that are multiples of a power of two, and steps from one to
-// another (docs/reference/format.md 12.6).
+// another (docs/spec/format.md 12.6).
 // In: bits of elements; how far an element may be from what is sent of it.
 // Out: points, and the elements that are sent.
 // Assumes: a dtype that is_float holds for.

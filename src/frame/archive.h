@@ -1,4 +1,4 @@
-// Archive bodies: source, tensors, directory, footer (docs/reference/format.md 8).
+// Archive bodies: source, tensors, directory, footer (docs/spec/format.md 8).
 // In: the bytes of an archive frame, or its parts.
 // Out: checked entries, or the frame.
 // Assumes: nothing of the bytes.

@@ -1,4 +1,4 @@
-// How lossy and reference bodies end: the section `check` (docs/reference/format.md 11).
+// How lossy and reference bodies end: the section `check` (docs/spec/format.md 11).
 // In: the bytes of a body.
 // Out: the section appended, or compared.
 // Assumes: nothing of the bytes.

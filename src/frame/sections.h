@@ -1,4 +1,4 @@
-// Frames and their sections (docs/reference/format.md 1): where things stand, not what they mean.
+// Frames and their sections (docs/spec/format.md 1): where things stand, not what they mean.
 // In: the bytes of a frame.
 // Out: its prelude and the spans of its sections, or those bytes written.
 // Assumes: nothing of the bytes; all lengths are checked here.

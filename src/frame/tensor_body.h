@@ -1,4 +1,4 @@
-// A tensor body's index, chunks and trailer (docs/reference/format.md 2.2, 2.3).
+// A tensor body's index, chunks and trailer (docs/spec/format.md 2.2, 2.3).
 // In: the bytes of a body, whole or its parts one after the other.
 // Out: chunk spans, checksums; or those bytes written.
 // Assumes: nothing of the bytes; every chunk span returned lies in the frame with 16 readable

@@ -1,4 +1,4 @@
-// The `tensor` section (docs/reference/format.md 2.1, 3.1, 5, 6.1): shape, pipeline and its
+// The `tensor` section (docs/spec/format.md 2.1, 3.1, 5, 6.1): shape, pipeline and its
 // parameters. In: the section's bytes, or a filled header. Out: a checked header, or bytes.
 // Assumes: nothing of the bytes; a header that read_tensor_header returns is safe to size buffers
 // from once `elements` has been held against the output budget.
@@ -70,7 +70,7 @@ constexpr bool has_own_body(Pipeline pipeline) noexcept {
   return pipeline == Pipeline::lossy || is_reference_body(pipeline);
 }
 
-/// Of a body of its own kind (docs/reference/format.md 11, 12) what stands before its parameters;
+/// Of a body of its own kind (docs/spec/format.md 11, 12) what stands before its parameters;
 /// `in` is then there.
 TensorHeader read_tensor_header(ByteReader& in);
 void write_tensor_header(const TensorHeader& header, ByteWriter& out);

@@ -1,4 +1,4 @@
-// The common layout of coded chunks (docs/reference/format.md 3.6): head, raw, streams, escape
+// The common layout of coded chunks (docs/spec/format.md 3.6): head, raw, streams, escape
 // records. In: a chunk's bytes after its side bytes, and how many streams it has. Out: its parts.
 // Assumes: 16 readable bytes behind the chunk.
 #pragma once

@@ -1,4 +1,4 @@
-// The level 0 encoder (docs/reference/format.md 13). TensorDecoder reads its output.
+// The level 0 encoder (docs/spec/format.md 13). TensorDecoder reads its output.
 // In: a tensor of any dtype and shape.
 // Out: a body or frame of at most encoded_bound() bytes, which do not depend on the CPU, the number
 // of threads or earlier calls.

@@ -1,4 +1,4 @@
-// Dead rows and columns, scales and signs of a tensor (docs/reference/format.md 3.2 to 3.4).
+// Dead rows and columns, scales and signs of a tensor (docs/spec/format.md 3.2 to 3.4).
 // In: the grid and its sections.
 // Out: section payloads, or a grid that covers the view.
 // Assumes: the header has been checked; the payloads are untrusted.

@@ -1,4 +1,4 @@
-// Prebuilt code tables from the histograms that the encoder makes (docs/reference/format.md 4.5).
+// Prebuilt code tables from the histograms that the encoder makes (docs/spec/format.md 4.5).
 // In: tensors.
 // Out: a family of tables and its text.
 // Assumes: data and shape agree. The result depends on the tensors, their order and the options'

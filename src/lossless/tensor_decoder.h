@@ -1,4 +1,4 @@
-// Decoding of one tensor, chunk by chunk (docs/reference/format.md 2 to 6).
+// Decoding of one tensor, chunk by chunk (docs/spec/format.md 2 to 6).
 // In: a parsed body.
 // Out: the bytes of any chunk, checked against its checksum if asked.
 // Assumes: the body outlives the decoder. Chunks may be decoded in any order and by several

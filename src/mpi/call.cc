@@ -11,7 +11,7 @@
 namespace gradwire::mpi {
 namespace {
 
-/// Of what peers say to each other in docs/reference/exchange-protocol.md 7; ranks of other
+/// Of what peers say to each other in docs/spec/exchange-protocol.md 7; ranks of other
 /// versions are refused by it.
 constexpr int kProtocol = 2;
 

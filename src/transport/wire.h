@@ -1,4 +1,4 @@
-// The bytes that the transport puts on a socket: docs/reference/transport-protocol.md.
+// The bytes that the transport puts on a socket: docs/spec/transport-protocol.md.
 #pragma once
 
 #include <algorithm>

@@ -8,7 +8,7 @@
 namespace gradwire::testing {
 namespace {
 
-constexpr int kDataTag = 2;  ///< docs/reference/exchange-protocol.md 7
+constexpr int kDataTag = 2;  ///< docs/spec/exchange-protocol.md 7
 
 std::map<int, std::uint64_t>& messages() {
   static std::map<int, std::uint64_t> counts;

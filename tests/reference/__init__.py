@@ -1,1 +1,1 @@
-"""Reference decoder of gradwire frames, written from docs/reference/format.md alone."""
+"""Reference decoder of gradwire frames, written from docs/spec/format.md alone."""

@@ -1,4 +1,4 @@
-"""Puts frames together by hand, true ones and lying ones, from docs/reference/format.md.
+"""Puts frames together by hand, true ones and lying ones, from docs/spec/format.md.
 
 In: fields, symbols, chunks. Out: bytes of a frame. Nothing is checked: what a test asks for is
 written, so that a frame can break one rule and keep all others.

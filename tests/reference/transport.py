@@ -1,4 +1,4 @@
-"""The transport's bytes, written from docs/reference/transport-protocol.md alone."""
+"""The transport's bytes, written from docs/spec/transport-protocol.md alone."""
 
 import socket
 import struct

@@ -1,6 +1,6 @@
 """Nested state, such as an optimizer's, as named tensors plus a JSON description of the rest.
 
-The description is specified in docs/reference/store-format.md. Nothing is pickled.
+The description is specified in docs/spec/store-format.md. Nothing is pickled.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-// The fields of a float: sign, exponent bits, fraction bits (docs/reference/format.md 2.1).
+// The fields of a float: sign, exponent bits, fraction bits (docs/spec/format.md 2.1).
 // In: a float dtype.
 // Out: field widths.
 // Assumes: is_float(dtype).

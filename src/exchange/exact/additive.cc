@@ -1,4 +1,4 @@
-// The all-reduce of what can be summed as it is (docs/reference/exchange-protocol.md 8): pieces,
+// The all-reduce of what can be summed as it is (docs/spec/exchange-protocol.md 8): pieces,
 // then a closing step in which all ranks learn whether all have the same result.
 
 #include <algorithm>

@@ -1,5 +1,5 @@
 // All-gathers that send how shards differ from the last result, of which each node keeps one copy
-// (docs/reference/exchange-protocol.md 4.1).
+// (docs/spec/exchange-protocol.md 4.1).
 #pragma once
 
 #include <optional>

@@ -1,5 +1,5 @@
 // Means of sparse gradients in two shots, whose traffic stays bounded as ranks are added. They
-// equal those of a gather. See docs/reference/exchange-protocol.md 9.2.
+// equal those of a gather. See docs/spec/exchange-protocol.md 9.2.
 #pragma once
 
 #include "exchange/lossy/batches.h"

@@ -1,5 +1,5 @@
 // What goes between two ranks: envelopes and headers of messages
-// (docs/reference/exchange-protocol.md 5). In: fields of a header. Out: its bytes, and back with
+// (docs/spec/exchange-protocol.md 5). In: fields of a header. Out: its bytes, and back with
 // every field checked. Assumes: nothing of the bytes.
 #pragma once
 

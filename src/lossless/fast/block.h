@@ -1,4 +1,4 @@
-// What level 0's encoder and decoder share (docs/reference/format.md 13).
+// What level 0's encoder and decoder share (docs/spec/format.md 13).
 // In: a tensor's dtype and its view as a matrix.
 // Out: the geometry and working memory of a block.
 // Assumes: one thread per BlockMemory.

@@ -1,4 +1,4 @@
-// Lossy bodies (docs/reference/format.md 11): which elements of a tensor have values, and which
+// Lossy bodies (docs/spec/format.md 11): which elements of a tensor have values, and which
 // values. In: selected elements and what a quantiser made of their values; or the bytes of a body.
 // Out: those bytes; or the values of the selected elements.
 // Assumes: nothing of the bytes. What selected the elements, and what the sender keeps of the
@@ -26,7 +26,7 @@ enum class Selection : std::uint8_t {
 
 enum class ValueForm : std::uint8_t { floats = 0, levels = 1, octets = 2, table = 3 };
 
-/// How symbols become values: the rules of docs/reference/format.md 11.3.
+/// How symbols become values: the rules of docs/spec/format.md 11.3.
 struct ValueRule {
   ValueForm form = ValueForm::floats;
   DType dtype = DType::f32;  ///< of symbols: floats f32, bf16, f16; octets an f8; others u8 or u16

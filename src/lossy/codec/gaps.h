@@ -1,4 +1,4 @@
-// Ascending indices as the gaps between them (docs/reference/format.md 11.2).
+// Ascending indices as the gaps between them (docs/spec/format.md 11.2).
 // In: indices, ascending; or the bytes of as many gaps.
 // Out: those bytes; or the indices.
 // Assumes: nothing of the bytes.

@@ -1,4 +1,4 @@
-// Symbols of which most stand for zero, without those (docs/reference/format.md 11.2).
+// Symbols of which most stand for zero, without those (docs/spec/format.md 11.2).
 // In: a tensor's symbols, one an element.
 // Out: the elements whose symbols stand for something else, and these symbols.
 // Assumes: the symbols are a quantiser's own.

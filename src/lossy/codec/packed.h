@@ -1,4 +1,4 @@
-// Packed arrays (docs/reference/format.md 11.3): elements as they are, or losslessly coded where
+// Packed arrays (docs/spec/format.md 11.3): elements as they are, or losslessly coded where
 // that is less. In: elements of one dtype; or the payload of a section. Out: the payload; or the
 // elements. Assumes: the reader knows dtype and count; nothing else of the bytes, behind which 16
 // more can be read.

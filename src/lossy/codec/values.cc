@@ -1,4 +1,4 @@
-// Symbols to values (docs/reference/format.md 11.3).
+// Symbols to values (docs/spec/format.md 11.3).
 #include <algorithm>
 #include <bit>
 #include <cmath>

@@ -95,7 +95,7 @@ class TensorCoder {
   /// the element, for a gradient that is not finite; the state is then as it was.
   BodyBytes encode(std::span<const float> gradient, DType dtype, const CoderStep& step,
                    frame::BodyEnd end, CoderMemory& memory, Bytes& out);
-  // In parts, for methods that send every element (docs/reference/exchange-protocol.md 9.2):
+  // In parts, for methods that send every element (docs/spec/exchange-protocol.md 9.2):
   // `begin_parts`, then each part once, in any order.
 
   /// A run of a tensor's elements.

@@ -1,4 +1,4 @@
-// A byte-symbol coder without code tables or bit-serial steps (docs/reference/format.md 13.3). Each
+// A byte-symbol coder without code tables or bit-serial steps (docs/spec/format.md 13.3). Each
 // tier names three frequent values in 2 bits and defers all other symbols to the next tier. In:
 // bytes; blocks that fit the L1 cache are fastest. Out: a stream of at most n + 1 bytes, which does
 // not record n. Assumes: kPadding accessible bytes after the symbols and after the encoder's n + 1

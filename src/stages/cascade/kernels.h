@@ -1,5 +1,5 @@
 // The inner loops of the cascade coder, one table per instruction set.
-// In: byte symbols, 2-bit codes and bitmaps (docs/reference/format.md 13.3).
+// In: byte symbols, 2-bit codes and bitmaps (docs/spec/format.md 13.3).
 // Out: identical bytes from every table.
 // Assumes: kPadding writable bytes after every output and, unless a kernel says otherwise, as many
 // readable bytes after every input. Their values never affect a result.

@@ -1,4 +1,4 @@
-// A chunk's changes, to bits and back (docs/reference/format.md 12.5).
+// A chunk's changes, to bits and back (docs/spec/format.md 12.5).
 // In: a chunk's elements in the reference and in the result, laws; or the reference and bits.
 // Out: bits; or the result, in the place of the reference.
 // Assumes: at most kMaxChunk elements; nothing of the bits.

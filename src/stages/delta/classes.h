@@ -1,4 +1,4 @@
-// Elements by class, and the places of a class's elements (docs/reference/format.md 12.2).
+// Elements by class, and the places of a class's elements (docs/spec/format.md 12.2).
 // In: the reference's elements of a chunk.
 // Out: how many elements each class has; the place of the r-th of a class, in any order of r that
 // ascends.

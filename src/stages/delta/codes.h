@@ -1,4 +1,4 @@
-// Golomb-Rice codes, some of one width of low bits together (docs/reference/format.md 12.4, 12.5).
+// Golomb-Rice codes, some of one width of low bits together (docs/spec/format.md 12.4, 12.5).
 // In: numbers; or bits.
 // Out: bits; or numbers.
 // Assumes: the caller sees to numbers that are too large, and to what stands behind the last code.

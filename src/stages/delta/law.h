@@ -1,4 +1,4 @@
-// How the elements of a class change (docs/reference/format.md 12.3).
+// How the elements of a class change (docs/spec/format.md 12.3).
 // In: counts of a tensor's changes, or bits.
 // Out: laws, fitted to the counts; or their bits.
 // Assumes: nothing of the bits.

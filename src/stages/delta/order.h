@@ -1,4 +1,4 @@
-// Elements as integers of the same order, and their differences (docs/reference/format.md 12.2).
+// Elements as integers of the same order, and their differences (docs/spec/format.md 12.2).
 // In: the bits of elements.
 // Out: integers modulo 2^B of which neighbours are one apart; a difference's sign and size.
 // Assumes: nothing; every pattern of bits, -0.0 and NaN too, has its integer.

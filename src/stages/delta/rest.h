@@ -1,5 +1,5 @@
 // What is left of a large change, in a Golomb-Rice code with an end
-// (docs/reference/format.md 12.5). In: a number below 2^width; or bits. Out: bits; or the number.
+// (docs/spec/format.md 12.5). In: a number below 2^width; or bits. Out: bits; or the number.
 // Assumes: nothing of the bits; an overrun is seen by the reader.
 #pragma once
 

@@ -1,5 +1,5 @@
 // Flags as Golomb-Rice codes of the distances between the rarer ones
-// (docs/reference/format.md 12.4). In: places of set flags, ascending; or bits. Out: bits; or those
+// (docs/spec/format.md 12.4). In: places of set flags, ascending; or bits. Out: bits; or those
 // places. Assumes: both sides know how many flags there are, at most 2^16. Source: Golomb 1966,
 // Rice 1979.
 #pragma once

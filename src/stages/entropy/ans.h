@@ -1,4 +1,4 @@
-// rANS with 32 interleaved lanes and 12-bit probabilities (docs/reference/format.md 4.3).
+// rANS with 32 interleaved lanes and 12-bit probabilities (docs/spec/format.md 4.3).
 // In: frequencies that sum to 4096.
 // Out: one stream: the lanes' states, then 16-bit words.
 // Assumes: the frequencies were checked; of coded bytes, nothing but the slack of sequence.h. The

@@ -1,5 +1,5 @@
 // Code lengths and frequencies from weights, by the normative rules of
-// docs/reference/format.md 4.4; and the best frequencies, which no rule asks for. In: integer
+// docs/spec/format.md 4.4; and the best frequencies, which no rule asks for. In: integer
 // weights of up to 256 symbols. Out: lengths of a complete code, or frequencies of sum 4096.
 // Assumes: the sum of the weights is below 2^52.
 #pragma once

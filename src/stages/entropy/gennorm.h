@@ -1,5 +1,5 @@
 // Tables given by two to four bytes: residuals of a generalised normal variable, of a mixture of
-// two, or of one about a mean (docs/reference/format.md 4.6, 10).
+// two, or of one about a mean (docs/spec/format.md 4.6, 10).
 // In: the bytes' values, or a histogram.
 // Out: integer weights, the same on every CPU; or the fit.
 // Assumes: nothing of the bytes; not all of their values are tables.

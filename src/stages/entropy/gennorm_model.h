@@ -1,4 +1,4 @@
-// What the weights and the fits of gennorm tables share (docs/reference/format.md 4.6, 10).
+// What the weights and the fits of gennorm tables share (docs/spec/format.md 4.6, 10).
 // In: parameters, or their fields.
 // Out: fields, parameters, numbers of the frozen table.
 // Assumes: rows below 16, medians and shares below 64, means below 256.

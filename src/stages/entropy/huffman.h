@@ -1,5 +1,5 @@
 // Canonical Huffman codes of at most 11 bits, written least significant bit first in K contiguous
-// streams (docs/reference/format.md 4.2).
+// streams (docs/spec/format.md 4.2).
 // In: code lengths of a complete code.
 // Out: bytes or symbols; with pairs, one code stands for two neighbouring symbols below 16.
 // Assumes: the lengths were checked (is_complete_code); of coded bytes, nothing.

@@ -1,4 +1,4 @@
-// Small side information: integer arrays and flag maps (docs/reference/format.md 7).
+// Small side information: integer arrays and flag maps (docs/spec/format.md 7).
 // In: scales, run lengths, bitmaps.
 // Out: their cheapest encoding, appended.
 // Assumes: the reader knows the count; nothing else of the bytes.

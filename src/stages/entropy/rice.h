@@ -1,4 +1,4 @@
-// Golomb-Rice codes of distances: mode 5 of an integer array (docs/reference/format.md 7.1).
+// Golomb-Rice codes of distances: mode 5 of an integer array (docs/spec/format.md 7.1).
 // In: integers; or the bytes behind the mode.
 // Out: those bytes; or the integers.
 // Assumes: the reader knows the count; nothing else of the bytes. Source: Golomb 1966, Rice 1979;

@@ -1,4 +1,4 @@
-// Sequences of symbols to streams of bytes and back (docs/reference/format.md 4.2, 4.3), behind one
+// Sequences of symbols to streams of bytes and back (docs/spec/format.md 4.2, 4.3), behind one
 // interface.
 // In: symbols as bytes and a resolved table.
 // Out: streams, one behind the other, and their sizes.

@@ -1,4 +1,4 @@
-// A sequence with a Huffman code and a stream of its own (docs/reference/format.md 7).
+// A sequence with a Huffman code and a stream of its own (docs/spec/format.md 7).
 // In: symbols under 256.
 // Out: code lengths as nibbles, the stream's size and the stream.
 // Assumes: the reader knows how many symbols there are; nothing else of the bytes.

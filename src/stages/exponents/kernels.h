@@ -1,4 +1,4 @@
-// Level 0's float transforms, one table per instruction set (docs/reference/format.md 13.1, 13.2).
+// Level 0's float transforms, one table per instruction set (docs/spec/format.md 13.1, 13.2).
 // In: a block of floats, or its byte planes.
 // Out: the other form; exponents minus their prediction from row and column scales.
 // Assumes: elements are accessed exactly and may be unaligned. The exponents and scales given to

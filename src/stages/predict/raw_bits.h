@@ -1,4 +1,4 @@
-// Raw bits of a block of elements (docs/reference/format.md 6.5), between a bitstream and the
+// Raw bits of a block of elements (docs/spec/format.md 6.5), between a bitstream and the
 // elements' low bits. In: elements of 16 bits, for each a mask of its low bits that stand in the
 // stream. Out: those bits of all elements, one after the other; or the elements with them. Assumes:
 // masks are 2^r - 1 with r <= 10; where elements are filled, their masked bits are 0.

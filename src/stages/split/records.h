@@ -1,4 +1,4 @@
-// Raw records: the bits of an element that no model predicts (docs/reference/format.md 3.5).
+// Raw records: the bits of an element that no model predicts (docs/spec/format.md 3.5).
 // In: records as words of the tensor's width, one a coded element.
 // Out: byte planes + a bitstream, or, when counted, second symbols + a bitstream; and back.
 // Assumes: dst has record_room bytes. Readers check nothing: the caller compares sizes first

@@ -165,7 +165,7 @@ TEST(AdditiveExchange, PostsFourPiecesAheadAndTheClosingAlone) {
   EXPECT_THROW(exchange.complete(7, {}), Error);
 }
 
-/// The bytes of one small sum, worked by hand from docs/reference/exchange-protocol.md 8.
+/// The bytes of one small sum, worked by hand from docs/spec/exchange-protocol.md 8.
 TEST(AdditiveExchange, ChecksAsItsDocumentSays) {
   AdditiveBucket bucket{.world = 2, .elements = 3, .most = 10};
   Bytes data(12);

@@ -210,8 +210,7 @@ TEST(StaticFamily, CodesEverySymbolAndHasItsHash) {
     }
   }
   EXPECT_EQ(static_family_size(), entropy::static_tables().size());
-  EXPECT_EQ(static_family_hash(), 0x962cbc35319b932c)
-      << "docs/reference/format.md 4.5 has this hash";
+  EXPECT_EQ(static_family_hash(), 0x962cbc35319b932c) << "docs/spec/format.md 4.5 has this hash";
 }
 
 TEST(StaticFamily, DecodesAfterARoundTrip) {

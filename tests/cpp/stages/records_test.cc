@@ -26,7 +26,7 @@ std::vector<Word> random_records(std::size_t n, unsigned q, std::uint64_t seed) 
   return records;
 }
 
-/// docs/reference/format.md 3.5, bit by bit.
+/// docs/spec/format.md 3.5, bit by bit.
 template <typename Word>
 Bytes naive_pack(const std::vector<Word>& records, unsigned q) {
   Bytes bytes;

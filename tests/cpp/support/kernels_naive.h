@@ -1,4 +1,4 @@
-// The kernel pipeline's symbols as docs/reference/format.md 6.2 to 6.5 defines them, element by
+// The kernel pipeline's symbols as docs/spec/format.md 6.2 to 6.5 defines them, element by
 // element.
 #pragma once
 
@@ -42,7 +42,7 @@ inline int width_of(std::uint32_t value) {
   return bits;
 }
 
-/// docs/reference/format.md 6.2 to 6.5 element by element, in its own letters and in 64 bits.
+/// docs/spec/format.md 6.2 to 6.5 element by element, in its own letters and in 64 bits.
 template <typename Word>
 class Naive {
  public:

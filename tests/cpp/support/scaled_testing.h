@@ -25,7 +25,7 @@ struct Result {
 
 inline std::int64_t floor_half(std::int64_t value) { return (value - (value & 1)) / 2; }
 
-/// docs/reference/format.md 3.3 to 3.5 word by word, in its own letters. `wraps`: an exponent may
+/// docs/spec/format.md 3.3 to 3.5 word by word, in its own letters. `wraps`: an exponent may
 /// be told from its prediction modulo 256, as decoders add them.
 template <typename Word>
 Result<Word> naive_apply(const ScaledRun& run, const std::vector<Word>& words, bool mapped,

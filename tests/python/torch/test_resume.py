@@ -20,7 +20,7 @@ CONTEXT = 8  #: bytes from which the next one is told
 
 
 def text() -> Any:
-    document = pathlib.Path(__file__).parents[3] / "docs/reference/format.md"
+    document = pathlib.Path(__file__).parents[3] / "docs/spec/format.md"
     return torch.frombuffer(bytearray(document.read_bytes()), dtype=torch.uint8).long()
 
 

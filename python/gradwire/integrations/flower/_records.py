@@ -1,4 +1,4 @@
-"""The wire form of an ArrayRecord; see "Flower messages" in docs/reference/exchange-protocol.md.
+"""The wire form of an ArrayRecord; see "Flower messages" in docs/spec/exchange-protocol.md.
 
 All frames of a record share one Array, because Flower makes two requests for each Array.
 """

@@ -1,6 +1,6 @@
 // The networks of learned compression: an encoder that makes a quarter of the floats of a run of
 // values, say, and a decoder that makes the values of them (Abrahamyan et al. 2021, LGC).
-// In: the bytes of a network that was trained elsewhere (docs/reference/exchange-protocol.md 9.4);
+// In: the bytes of a network that was trained elsewhere (docs/spec/exchange-protocol.md 9.4);
 // values near 1. Out: codes; values. Assumes: nothing of the bytes. A network is read once and used
 // by one thread at a time. Sums have one order on every CPU, so that ranks decode the same bits.
 #pragma once

@@ -3,7 +3,7 @@
 // Out: an exchange; in the end the means lie in the bucket. Without a network, what one is to be
 // trained on.
 // Assumes: what is given by reference outlives it. The same network on all ranks, or none.
-// Rounds (docs/reference/exchange-protocol.md 9.4): tensors that go exactly, if there are any;
+// Rounds (docs/spec/exchange-protocol.md 9.4): tensors that go exactly, if there are any;
 // every rank's message, the leader's with the places; the values there, or the mean of their codes.
 // How long a round is follows from shapes and settings, so that a rank that has failed can make it.
 #include "exchange/lossy/rounds.h"

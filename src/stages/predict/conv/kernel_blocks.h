@@ -130,7 +130,7 @@ constexpr Top top_of(Word word) noexcept {
   return static_cast<Top>(word >> (8 * (sizeof(Word) - sizeof(Top))));
 }
 
-/// Low bits of words (docs/reference/format.md 6.5): records, or raw bits and their count.
+/// Low bits of words (docs/spec/format.md 6.5): records, or raw bits and their count.
 class LowBits {
  public:
   explicit LowBits(const KernelRun& run)

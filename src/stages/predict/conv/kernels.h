@@ -1,4 +1,4 @@
-// Convolution kernels, each tap given a guess from the earlier ones (docs/reference/format.md 6):
+// Convolution kernels, each tap given a guess from the earlier ones (docs/spec/format.md 6):
 // the lattice coder. In: the words of whole kernels, tap parameters, a scale a kernel. Out: symbols
 // and raw bits in tap-major order, escapes; and back. Assumes: n is a multiple of taps x inner.
 // Integers only; a decoder's symbols are below the alphabet.

@@ -1,4 +1,4 @@
-// Blocks of elements on the lattice (docs/reference/format.md 6.3, 6.4): symbols and raw bits given
+// Blocks of elements on the lattice (docs/spec/format.md 6.3, 6.4): symbols and raw bits given
 // integer guesses, and back. In: sign, exponent and top L fraction bits of elements of one tap, X
 // of their guesses, what is known of their kernels. Out: symbol, mask of raw bits and value of
 // each; or the elements. Assumes: |X| < 2^31. All formulas are those of the format, in its letters.

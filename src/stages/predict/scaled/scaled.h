@@ -1,4 +1,4 @@
-// The scaled predictor (docs/reference/format.md 3.3 to 3.5): exponents, and with step_log2 the
+// The scaled predictor (docs/spec/format.md 3.3 to 3.5): exponents, and with step_log2 the
 // first fraction bits, given a scale a row and a scale a column; signs given a bit a row and a bit
 // a column, or the previous tap. In: words of a run of elements and where it stands in the view.
 // Out: a symbol and a raw record for every position (zeros included, so that loops stay straight),

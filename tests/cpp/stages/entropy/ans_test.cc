@@ -20,7 +20,7 @@ Table ans_table(const Values& frequencies, unsigned alphabet, bool pairs = false
   return table;
 }
 
-/// Owner and offset of every slot, told as docs/reference/format.md 4.3 tells it.
+/// Owner and offset of every slot, told as docs/spec/format.md 4.3 tells it.
 struct NaiveSlots {
   std::array<unsigned, kAnsSlots> symbol{};
   std::array<unsigned, kAnsSlots> offset{};

@@ -8,7 +8,7 @@ namespace {
 using testing::Encoded;
 using testing::Symbols;
 
-/// The decoder of docs/reference/format.md 4.2 bit by bit; what it cannot read ends the result
+/// The decoder of docs/spec/format.md 4.2 bit by bit; what it cannot read ends the result
 /// early.
 Symbols naive_decode(const Values& lengths, const std::uint8_t* src, std::size_t bytes,
                      std::size_t units) {
