@@ -38,6 +38,7 @@ part_study() {
 }
 
 part_pretrained() {
+  record rates bench.methods.rates --output "$output"
   record pretrained bench.methods.pretrained --output "$output" --processes "$processes"
 }
 

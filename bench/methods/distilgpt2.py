@@ -13,7 +13,6 @@ from bench.common.models import Batch
 from bench.common.tasks import Split, Task, random_splits
 
 MODEL = "distilbert/distilgpt2"
-EMBEDDING = "transformer.wte.weight"  #: tied to the head; 47% of the parameters
 _TOKENS = 32
 
 
@@ -22,10 +21,10 @@ class DistilGpt2(Task):
 
     title = "DistilGPT2"
     steps, global_batch = 400, 4
-    metric = "loss"
+    metric, max_norm = "loss", 1.0
 
-    def __init__(self, learning_rate: float = 1e-4, max_norm: float | None = 1.0) -> None:
-        self.learning_rate, self.max_norm = learning_rate, max_norm
+    def __init__(self, learning_rate: float = 1e-4) -> None:
+        self.learning_rate = learning_rate
 
     def _pretrained(self) -> nn.Module:
         from transformers import GPT2LMHeadModel

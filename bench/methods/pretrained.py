@@ -1,6 +1,6 @@
-"""Fine-tune DistilGPT2 with lossy methods, and test what costs top-k its accuracy.
+"""Fine-tune DistilGPT2 with lossy methods at fixed learning rates, for longer than rates.py does.
 
-See docs/benchmarks/accuracy.md. It takes about two CPU hours, and resumes.
+See docs/benchmarks/accuracy.md. It takes about 90 CPU minutes, and resumes.
 """
 
 from __future__ import annotations
@@ -11,22 +11,18 @@ import time
 from pathlib import Path
 
 import torch
-from gradwire import _core
 
 from bench.common import machine
 from bench.common.tables import markdown_table
 from bench.methods import study
-from bench.methods.distilgpt2 import EMBEDDING, DistilGpt2
-from bench.methods.ranks import Gradwire
+from bench.methods.distilgpt2 import DistilGpt2
 from bench.methods.results import FOLDER, Results
 from bench.methods.train import Job, Result, Training
 
-_USUAL, _FAST, _UNCLIPPED = "1e-4, clipped", "4e-4, clipped", "1e-4, not clipped"
-_TASKS = {_USUAL: DistilGpt2(), _FAST: DistilGpt2(4e-4), _UNCLIPPED: DistilGpt2(max_norm=None)}
-_RANKS, _SHORT = 2, 100
-_DENSE_EMBEDDING = f"topk\nlossless\t{EMBEDDING}"
+RANKS = 2
+#: The specs that run at each learning rate.
 _SPECS = {
-    (_USUAL, DistilGpt2.steps): [
+    "1e-4": [
         "dense",
         "powersgd",
         "qsgd",
@@ -35,43 +31,38 @@ _SPECS = {
         "powersgd(matrix_rank=1,defaults=tuned)",
         "dgc(keep=0.002,warmup=0,defaults=tuned)",
     ],
-    (_FAST, DistilGpt2.steps): ["dense", "dgc(warmup=0)"],
-    (_USUAL, _SHORT): ["dense", "powersgd", "qsgd", "topk", _DENSE_EMBEDDING],
-    (_UNCLIPPED, _SHORT): ["dense", "topk"],
-    (_FAST, _SHORT): ["dense", "topk"],
+    "4e-4": ["dense", "dgc(warmup=0)"],
 }
 _LEGEND = (
-    "Kept is the share of dense training's fall in test loss. Distance is from the pretrained "
-    "weights, relative to dense training. The reduction in bytes covers the whole run. See "
+    "Distance is from the pretrained weights, relative to dense training at the same rate. The "
+    "reduction in bytes covers the whole run. See "
     "[the method](../../../docs/benchmarks/accuracy.md#fine-tuning-distilgpt2).\n"
 )
 
 
 def jobs() -> list[Job]:
     return [
-        Job(task, spec, 0, steps, _RANKS)
-        for (task, steps), specs in _SPECS.items()
+        Job(rate, spec, 0, DistilGpt2.steps, RANKS)
+        for rate, specs in _SPECS.items()
         for spec in specs
     ]
 
 
 def run(job: Job) -> Result:
-    task = _TASKS[job.task]
+    """The job's task is the learning rate. A run that diverges has no scores."""
+    task = DistilGpt2(float(job.task))
     training = Training(task, job)
     replica, sent = training.replicas[0], training.sent
     start, scores = replica.weights.clone(), {}
     if job.spec == "dense":
         scores["initial_loss"] = task.score(replica.model, "test")
     began = time.process_time()
-    if not all(training.step() for _ in range(job.steps)):
-        raise RuntimeError(f"{job} has diverged")
+    has_converged = all(training.step() for _ in range(job.steps))
     cpu_s = time.process_time() - began
-    scores |= task.evaluate(replica.model, "test")
-    scores["distance"] = float(start.sub_(replica.weights).norm(dtype=torch.float64))
-    # Clipping would cut the residual by another factor than the gradients before it.
-    if isinstance(training.reducer, Gradwire) and not task.max_norm:
-        replica.step(_residual(training.reducer), task.learning_rate / 2, training.reducer.delays)
-        scores["flushed_loss"] = task.score(replica.model, "test")
+    if has_converged:
+        scores |= task.evaluate(replica.model, "test")
+        scores["validation_loss"] = task.score(replica.model, "validation")
+        scores["distance"] = float(start.sub_(replica.weights).norm(dtype=torch.float64))
     return Result(
         scores={name: round(score, 4) for name, score in scores.items()},
         dense_bytes=training.reducer.dense_bytes,
@@ -82,46 +73,25 @@ def run(job: Job) -> Result:
     )
 
 
-def _residual(reducer: Gradwire) -> torch.Tensor:
-    """The mean over the ranks of all that they have not sent."""
-    mean = torch.zeros(sum(reducer.sizes))
-    for name, part in zip(reducer.shapes, mean.split(reducer.sizes), strict=True):
-        for state in reducer.states:
-            if (own := state.writable_array(name, _core.LossyArray.residual)).size:
-                part.add_(torch.from_numpy(own), alpha=1 / reducer.ranks)
-    return mean
-
-
 def report(results: Results) -> str:
     parts = ["# Fine-tuning DistilGPT2\n", machine.markdown(results.about), _LEGEND]
-    for task, steps in _SPECS:
-        if rows := {spec: row.runs[0] for spec, row in results.rows(task, steps).items()}:
+    for rate, steps in dict.fromkeys((job.task, job.steps) for job in results.runs):
+        if rows := {spec: row.runs[0] for spec, row in results.rows(rate, steps).items()}:
             first = rows["dense"].scores["initial_loss"]
-            parts += [f"## {steps} steps from a loss of {first:.3f}, rate {task}\n", _table(rows)]
+            parts += [f"## {steps} steps from a loss of {first:.3f}, rate {rate}\n", _table(rows)]
     return "\n".join(parts)
 
 
 def _table(rows: dict[str, Result]) -> str:
-    dense, lines = rows["dense"].scores, []
-
-    def loss_cells(loss: float) -> list[str]:
-        kept = (dense["initial_loss"] - loss) / (dense["initial_loss"] - dense["loss"])
-        return [f"{loss:.3f}", f"{kept:.1%}"]
-
+    lines = []
     for spec, result in rows.items():
-        label = "`topk`, embedding lossless" if spec == _DENSE_EMBEDDING else f"`{spec}`"
+        scores = ["diverged", "-"]
+        if "loss" in result.scores:
+            distance = result.scores["distance"] / rows["dense"].scores["distance"]
+            scores = [f"{result.scores['loss']:.3f}", f"{distance:.2f}"]
         sizes = (result.mean_bytes, result.steady_bytes)
-        lines.append(
-            [
-                label,
-                *loss_cells(result.scores["loss"]),
-                f"{result.scores['distance'] / dense['distance']:.2f}",
-                *(f"{result.dense_bytes / size:,.1f}" for size in sizes),
-            ]
-        )
-        if flushed := result.scores.get("flushed_loss"):
-            lines.append([f"{label}, then its residual", *loss_cells(flushed), "", "", ""])
-    heading = ["Spec", "Test loss", "Kept", "Distance", "Reduction", "In the last quarter"]
+        lines.append([f"`{spec}`", *scores, *(f"{result.dense_bytes / n:,.1f}" for n in sizes)])
+    heading = ["Spec", "Test loss", "Distance", "Reduction", "In the last quarter"]
     return markdown_table(heading, lines)
 
 

@@ -1,14 +1,16 @@
 """The study of DistilGPT2, on a tiny GPT-2 with random weights."""
 
+import math
+
 import pytest
 import torch
 import transformers
 
 from bench.common.tasks import Task, random_splits
-from bench.methods import pretrained
+from bench.methods import pretrained, rates
 from bench.methods.distilgpt2 import DistilGpt2
 from bench.methods.results import Results
-from bench.methods.train import Job
+from bench.methods.train import Job, Result
 
 
 @pytest.fixture(autouse=True)
@@ -39,11 +41,30 @@ def test_one_pass_gives_each_rank_autograds_gradients():
 def test_the_report_compares_each_run_with_its_dense_one(tmp_path):
     results = Results(tmp_path / "pretrained.json")
     for spec in ("dense", "topk"):
-        job = Job("1e-4, not clipped", spec, 0, 100, 2)
+        job = Job("1e-4", spec, 0, 100, 2)
         results.add(job, pretrained.run(job))
-    dense, topk, flushed = (
-        line.split(" | ") for line in pretrained.report(results).split("\n")[-4:-1]
-    )
-    assert dense[2:5] == ["100.0%", "1.00", "1.0"]
-    assert float(topk[4]) > 2
-    assert float(flushed[1]) < float(topk[1])
+    dense, topk = (line.split(" | ") for line in pretrained.report(results).split("\n")[-3:-1])
+    assert dense[2:4] == ["1.00", "1.0"]
+    assert float(topk[3]) > 2
+
+
+@pytest.mark.parametrize("best", [1e-4, 4e-4, 3.2e-3])
+def test_the_search_tries_both_neighbors_of_the_best_rate(best):
+    tried = set()
+
+    def loss_at(rate):
+        tried.add(rate)
+        return abs(math.log(rate / best))
+
+    assert rates.search(4e-4, loss_at) == best
+    assert {best / 2, best * 2} <= tried
+
+
+def test_a_lossy_run_is_compared_with_the_dense_run_that_validates_best(tmp_path):
+    results = Results(tmp_path / "rates.json")
+    runs = [("dense", "1e-4", 4.0, 3.0), ("dense", "2e-4", 3.5, 4.0), ("qsgd", "1e-4", 4.0, 4.5)]
+    for spec, rate, validation, test in runs:
+        scores = {"initial_loss": 6.0, "validation_loss": validation, "loss": test}
+        results.add(Job(rate, spec, 0, 100, 2), Result(scores, 10, 1, 1, 0, []))
+    kept = [line.split(" | ")[4] for line in rates.report(results).split("\n")[-4:-1]]
+    assert kept == ["150.0%", "100.0%", "75.0%"]
