@@ -8,7 +8,7 @@ from pathlib import Path
 
 from bench.common.machine import ROOT
 from bench.nccl.ranks import FOLDER
-from bench.training.launch import capture_missing
+from bench.training.launch import autocast_capture, capture_missing, capture_missing_autocast
 
 MODEL, CAPTURES = "gpt2", ROOT / "build/gradients"
 BUCKET_BYTES = 25 * 2**20  # DDP's default
@@ -22,11 +22,14 @@ class Data:
     #: Gradients are converted to these PyTorch types in turn. Without any, the bytes are random.
     conversions: tuple[str, ...] = ()
     bucket_bytes: int = BUCKET_BYTES
+    #: This many passes under autocast have accumulated. With 0, there is one pass in float32.
+    micro_batches: int = 0
 
 
 DATA = {
     "bf16": Data("bf16", "bf16", ("bfloat16",)),
-    "autocast": Data("autocast", "f32", ("bfloat16", "float32")),
+    "autocast": Data("autocast", "f32", ("float32",), micro_batches=1),
+    "accumulated": Data("autocast, 4 micro-batches", "f32", ("float32",), micro_batches=4),
     "f16": Data("f16", "f16", ("float16",)),
     "f32": Data("f32", "f32", ("float32",)),
     # Sums of random bytes modulo 256 are as random as their terms.
@@ -37,7 +40,11 @@ DATA = {
 
 def prepare(name: str, hosts: int, elements: int, gradients: Path | None) -> list[Path]:
     """Return a file for each rank."""
-    data, stem, version = DATA[name], f"{name}-{hosts}-{elements}-", "seeded"
+    data, stem, version = (
+        DATA[name],
+        f"{name}-{hosts}-{elements}-",
+        f"seeded{DATA[name].micro_batches}",
+    )
     if data.conversions and gradients:
         source = f"{gradients.resolve()} {gradients.stat().st_mtime_ns}"
         version = hashlib.sha256(source.encode()).hexdigest()[:12]
@@ -72,8 +79,13 @@ def _gradients(path: Path | None, data: Data, hosts: int, elements: int) -> Iter
     for rank in range(hosts):
         if path is None:
             folder = CAPTURES / f"seed{rank}" if rank else CAPTURES
-            capture_missing({MODEL}, folder, seed=rank)
-            tensors = load_sample(folder / f"{MODEL}-f32.safetensors", elements)
+            if data.micro_batches:
+                capture_missing_autocast(MODEL, {data.micro_batches}, folder, seed=rank)
+                captured = autocast_capture(folder, MODEL, data.micro_batches)
+            else:
+                capture_missing({MODEL}, folder, seed=rank)
+                captured = folder / f"{MODEL}-f32.safetensors"
+            tensors = load_sample(captured, elements)
         else:
             tensors = [tensor.roll(rank, 0) for tensor in load_sample(path, elements)]
         values = torch.cat([tensor.flatten() for tensor in tensors])

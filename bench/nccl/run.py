@@ -28,7 +28,7 @@ BOTH = ("bf16", "autocast")
 
 #: Slow links get fewer steps, which vary less there.
 SUITE = [
-    *(Case(Link(1000, 0), 2, data, 5) for data in BOTH),
+    *(Case(Link(1000, 0), 2, data, 5) for data in (*BOTH, "accumulated")),
     *(Case(Link(2500, 0), 2, data, 7) for data in BOTH),
     *(Case(Link(10_000, 0), 2, data, 7, repeat_factor=5) for data in BOTH),
     *(Case(Link(300, 0), 4, data, 2) for data in BOTH),
@@ -107,9 +107,9 @@ def document(rows: list[list[str]], provenance: str, args: argparse.Namespace) -
     return (
         f"# All-reduce on NCCL {ranks.RELEASE}\n\n{provenance}\n"
         f"A step sums about {args.elements:,} elements of gradients from {source}, in buckets of "
-        f"{inputs.BUCKET_BYTES >> 20} MiB, on NCCL's ring. Autocast gradients are bf16 values in "
-        f"f32. Each transport has {args.repeats} runs in new processes, or five times as many at "
-        f"10 Gbit/s, and the transports take turns. "
+        f"{inputs.BUCKET_BYTES >> 20} MiB, on NCCL's ring. Autocast gradients come from "
+        f"passes under bf16 autocast. Each transport has {args.repeats} runs in new processes, "
+        "or five times as many at 10 Gbit/s, and the transports take turns. "
         "For the 64-byte case each host has a core to itself. "
         f"TCP has Debian's default buffers and uses {args.congestion}. On links with "
         f"latency, the bottleneck is {BOTTLENECKS[args.bottleneck]}. No GPU takes part: "

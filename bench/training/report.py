@@ -94,7 +94,7 @@ OMITTED = {
 
 
 def _cells(row: Row) -> dict[str, str]:
-    omitted = OMITTED.get(row["kind"], {"micro-batches"})
+    omitted = OMITTED.get(row["kind"], set() if row["compute_ms"] else {"micro-batches"})
     if not row["compute_ms"]:
         omitted = omitted | {"compute ms"}
     if row["kind"] != "doctor":

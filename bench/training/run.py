@@ -19,9 +19,9 @@ from typing import Any
 
 from bench.common import machine
 from bench.training import finetuning, report, speed_chart
-from bench.training.launch import capture_missing, run_ranks
+from bench.training.launch import capture_missing, capture_missing_autocast, run_ranks
 from bench.training.links import Link
-from bench.training.suites import DTYPES, MODELS, SUITES, TRAINERS, Case, select
+from bench.training.suites import DTYPES, MODELS, REAL_AUTOCAST, SUITES, TRAINERS, Case, select
 
 Cases = dict[Case, list[str]]
 
@@ -88,6 +88,8 @@ def selected_cases(args: argparse.Namespace) -> Cases:
         Link.parse(case.link)
         if case.compute_ms and case.kind in ("backend", "finetune"):
             raise ValueError(f"--compute: {case.kind} cannot simulate it; select other --suites")
+        if case.dtype == REAL_AUTOCAST and case.kind in ("doctor", "finetune"):
+            raise ValueError(f"--dtypes: {case.kind} takes no {REAL_AUTOCAST}; use autocast")
         if case.kind == "finetune" and specs != ["lossless"]:
             raise ValueError(
                 "--specs: the finetune suite only runs lossless; select other --suites"
@@ -151,6 +153,9 @@ def main() -> None:
     for number in (signal.SIGTERM, signal.SIGHUP):  # unwind, which removes the namespaces
         signal.signal(number, lambda received, _: sys.exit(128 + received))
     capture_missing({case.model for case in cases if case.kind != "finetune"}, args.captures)
+    for model in MODELS:
+        counts = {c.micro_batches for c in cases if (c.model, c.dtype) == (model, REAL_AUTOCAST)}
+        capture_missing_autocast(model, counts, args.captures)
 
     by_network: dict[tuple[str, int, int], Cases] = defaultdict(dict)
     for case, specs in cases.items():

@@ -7,7 +7,7 @@ from matplotlib.figure import Figure
 
 from bench.training.links import Link
 from bench.training.report import Row, has_plain_baseline, layout, speed_up
-from bench.training.suites import SUMMARY_COMPUTE_MS
+from bench.training.suites import REAL_AUTOCAST, SUMMARY_COMPUTE_MS
 
 PANELS = {"bf16": "bf16 gradients", "autocast": "bf16 autocast (f32 gradients)"}
 SERIES = {
@@ -27,6 +27,7 @@ NODE_SERIES = {
 SUMMARY_SERIES = {
     "fp16_hook": NODE_SERIES["fp16_hook"],
     "lossless": ("lossless (bit-identical)", "#08519c"),
+    "bf16+lossless": ("bf16+lossless (lossy)", "#6baed6"),
     "qsgd": NODE_SERIES["qsgd"],
     "powersgd": ("powersgd (lossy)", "#009e73"),
 }
@@ -77,17 +78,17 @@ def draw_nodes(rows: list[Row], path: Path) -> None:
 
 def draw_summary(rows: list[Row], path: Path) -> None:
     """Write the README's chart, unless no row belongs in it."""
+    accumulation = {1: "without accumulation", 16: "16 micro-batches per step"}
     panels: dict[str, Panel] = {}
     for row in rows:
-        is_case = (layout(row), row["compute_ms"]) == ("2 x 4", SUMMARY_COMPUTE_MS)
-        if is_case and row["kind"] in TRAINERS and row["spec"] in SUMMARY_SERIES:
-            panel = panels.setdefault(
-                f"{TRAINERS[row['kind']]}, {PANELS.get(row['dtype'], 'f32')}", {}
-            )
+        case = (row["kind"], row["dtype"], layout(row), row["compute_ms"])
+        is_case = case == ("ddp", REAL_AUTOCAST, "2 x 4", SUMMARY_COMPUTE_MS)
+        if is_case and row["micro_batches"] in accumulation and row["spec"] in SUMMARY_SERIES:
+            panel = panels.setdefault(f"bf16 autocast, {accumulation[row['micro_batches']]}", {})
             bars = panel.setdefault(str(Link.parse(row["link"])), {})
             bars[SUMMARY_SERIES[row["spec"]]] = speed_up(row)
     title = (
-        "Speed-up of a step over plain PyTorch on 2 nodes of 4 ranks (red area: slower)\n"
+        "Speed-up of a step over plain DDP on 2 nodes of 4 ranks (red area: slower)\n"
         f"5 million of GPT-2's gradients and {SUMMARY_COMPUTE_MS} ms of simulated compute"
     )
     if panels:

@@ -12,7 +12,9 @@ MODELS = {
     "resnet-50": ("microsoft/resnet-50", "ImageClassification"),
     "vit-base-patch16-224": ("google/vit-base-patch16-224", "ImageClassification"),
 }
-DTYPES = ("bf16", "autocast", "f32")
+#: Gradients of passes under autocast. "autocast" means float32 gradients rounded to bfloat16.
+REAL_AUTOCAST = "real_autocast"
+DTYPES = ("bf16", "autocast", REAL_AUTOCAST, "f32")
 TRAINERS = (
     "ddp",
     "fsdp2",
@@ -43,7 +45,7 @@ class Case:
     ranks: int  #: of all hosts together
     model: str
     dtype: str
-    micro_batches: int
+    micro_batches: int  #: that have accumulated in REAL_AUTOCAST gradients
     per_host: int = 1
     compute_ms: int = 0  #: simulated accelerator time per step
     elements: int = 0  #: of the sample; 0 for the default
@@ -87,15 +89,21 @@ def _predicted(link: str, layout: str, dtype: str, compute: int, elements: int) 
 
 
 SUMMARY_LINKS, SUMMARY_COMPUTE_MS = ("100mbit", "300mbit", "1gbit"), 500
-
-
-def _summary(kind: str, dtype: str) -> Grid:
-    specs = ["fp16_hook", "lossless", "qsgd", *["powersgd"] * (kind == "ddp")]
-    return Grid(SUMMARY_LINKS, specs, [kind], ["2x4"], dtypes=[dtype], compute=[SUMMARY_COMPUTE_MS])
-
+_SUMMARY = Grid(
+    SUMMARY_LINKS,
+    ["fp16_hook", "lossless", "bf16+lossless", "qsgd", "powersgd"],
+    layouts=["2x4"],
+    dtypes=[REAL_AUTOCAST],
+    micro_batches=[1, 16],
+    compute=[SUMMARY_COMPUTE_MS],
+)
 
 SUITES = {
-    "summary": [_summary("ddp", "autocast"), _summary("fsdp2_whole", "bf16")],
+    "summary": [
+        _SUMMARY,
+        replace(_SUMMARY, links=["300mbit"], micro_batches=[4]),
+        replace(_SUMMARY, kinds=["fsdp2_whole"], dtypes=["bf16"], specs=["lossless", "qsgd"]),
+    ],
     "lossless": [Grid(LINKS[:4], models=tuple(MODELS))],
     "auto": [Grid(LINKS, ["lossless", "auto", "fp16_hook"])],
     "cpu": [Grid(["1gbit"], ["lossless(coder=stored)", "lossless(level=0)"])],
@@ -119,7 +127,7 @@ SUITES = {
             ["lossless(level=0)", "lossless(level=2)"],
             ["bytes"],
             ["2x1", "8x1"],
-            dtypes=["autocast"],
+            dtypes=[REAL_AUTOCAST],
             micro_batches=[1, 4, 16],
         )
     ],
@@ -192,7 +200,8 @@ def select(grids: Iterable[Grid]) -> dict[Case, list[str]]:
             grid.micro_batches,
             grid.compute,
         ):
-            case = Case(kind, link, hosts * per_host, model, dtype, batches, per_host, compute)
+            accumulated = batches if dtype == REAL_AUTOCAST else 1
+            case = Case(kind, link, hosts * per_host, model, dtype, accumulated, per_host, compute)
             case = replace(case, elements=grid.elements, baseline=grid.baseline)
             for spec in grid.specs:
                 if kind in TORCH_SPECS.get(spec, [kind]) and spec not in cases.get(case, []):

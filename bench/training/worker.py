@@ -19,10 +19,11 @@ import torch.distributed as dist
 from gradwire.doctor.examination import examine
 from gradwire.doctor.job import Job
 
+from bench.training.launch import autocast_capture
 from bench.training.links import INTERFACE
 from bench.training.replay import load_sample, with_random_signs
 from bench.training.report import Row, summary
-from bench.training.suites import LOCAL, TORCH_SPECS, Case
+from bench.training.suites import LOCAL, REAL_AUTOCAST, TORCH_SPECS, Case
 from bench.training.trainers import BY_KIND, Trainer
 
 MAX_TUNING_STEPS = 60
@@ -30,16 +31,13 @@ KINDS_WITH_OPTIMIZER = ("fsdp2", "optimizer", "diloco")
 
 
 def load_gradients(case: Case, captures: Path, elements: int | None) -> list[torch.Tensor]:
-    """Each rank and micro-batch gets the captured rows in a different rotation."""
-    stored = "f32" if case.dtype == "f32" else "bf16"
+    """Each rank gets the captured rows in a different rotation."""
+    if case.dtype == REAL_AUTOCAST:
+        path = autocast_capture(captures, case.model, case.micro_batches)
+    else:
+        path = captures / f"{case.model}-{'f32' if case.dtype == 'f32' else 'bf16'}.safetensors"
     dtype = torch.bfloat16 if case.dtype == "bf16" else torch.float32
-    gradients = []
-    for captured in load_sample(captures / f"{case.model}-{stored}.safetensors", elements):
-        total = captured.roll(dist.get_rank(), 0).to(dtype)
-        for batch in range(1, case.micro_batches):
-            total += captured.roll(dist.get_rank() + batch * case.ranks, 0)
-        gradients.append(total)
-    return gradients
+    return [rows.roll(dist.get_rank(), 0).to(dtype) for rows in load_sample(path, elements)]
 
 
 def host_bytes() -> int:

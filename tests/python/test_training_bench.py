@@ -130,6 +130,7 @@ def test_layout_compute_and_loss_have_rows_of_their_own(tmp_path):
 
 def test_the_summary_chart_needs_its_suite(tmp_path):
     row, path = make_row("1gbit", 50) | {"ranks": 8, "per_host": 4}, tmp_path / "summary.png"
+    row["dtype"] = load("suites").REAL_AUTOCAST
     for compute_ms in (0, load("suites").SUMMARY_COMPUTE_MS):
         load("speed_chart").draw_summary([row | {"compute_ms": compute_ms}], path)
         assert path.exists() == bool(compute_ms)
