@@ -9,6 +9,8 @@ from dataclasses import asdict
 from gradwire.doctor.examination import Findings, Prediction
 from gradwire.doctor.trials import FP16_HOOK, PLAIN, Contender
 
+_PLUGIN = "gradwire nccl -- torchrun ..."
+
 
 def label(contender: Contender) -> str:
     names = {PLAIN: "PyTorch alone", FP16_HOOK: "PyTorch's fp16 hook"}
@@ -37,6 +39,7 @@ def as_json(findings: Findings) -> str:
     verdict = {
         "predictions": predictions,
         "line": _line(findings.best(is_lossy=False)),
+        "command": _PLUGIN if _suits_plugin(findings) else None,
         "lossy_line": _line(findings.best(is_lossy=True)),
         "advice": "\n".join(advice(findings)),
     }
@@ -51,17 +54,33 @@ def advice(findings: Findings) -> list[str]:
         return ["gradwire will not help this job: no spec makes a step clearly faster."]
     if lossless is None:
         lines = ["gradwire will not help this job without changing its results."]
+    elif _suits_plugin(findings):
+        lines = [
+            "Start the unchanged job with the NCCL plugin, which keeps NCCL's bits:",
+            f"    {_PLUGIN}",
+            "The plugin itself was not timed. If the last bits may change, steps should be "
+            f"{lossless.speed_up:.1f} times as fast with this line after DDP:",
+            f"    {_line(lossless)}",
+        ]
     else:
         lines = [
             f"Steps should be {lossless.speed_up:.1f} times as fast with this line after DDP:",
             f"    {_line(lossless)}",
         ]
+    if lossless is not None and findings.job.dtype == "autocast":
+        lines.append("With gradient accumulation it gains less; --dtype f32 gives a lower bound.")
     if lossy is not None:
         lines += [
             f"If results may change, {lossy.speed_up:.1f} times as fast; check the accuracy:",
             f"    {_line(lossy)}",
         ]
     return lines
+
+
+def _suits_plugin(findings: Findings) -> bool:
+    """Tell whether NCCL crosses a link between nodes on which lossless compression pays."""
+    crosses_nodes = "nccl" in findings.backend and len(findings.network.nodes) > 1
+    return crosses_nodes and findings.best(is_lossy=False) is not None
 
 
 def _line(prediction: Prediction | None) -> str | None:

@@ -75,6 +75,27 @@ def test_the_report_ends_with_a_line_that_clearly_pays_or_with_none(steps, endin
 
 
 @pytest.mark.parametrize(
+    ("backend", "step_s", "is_advised"),
+    [
+        ("nccl", 0.5, True),
+        ("cpu:gloo,cuda:nccl", 0.5, True),
+        ("nccl", 1, False),
+        ("gloo", 0.5, False),
+    ],
+)
+def test_under_nccl_the_plugin_is_the_first_advice(backend, step_s, is_advised):
+    predictions = [
+        Prediction(Contender(name), Trial(Cost(0, 0), [], 0, None), seconds, 1 / seconds)
+        for name, seconds in {"plain": 1, "lossless": step_s}.items()
+    ]
+    findings = Findings(Job(1, "autocast", 0), backend, 1e6, two_nodes(0), [], predictions)
+    advice = report.advice(findings)
+    assert ("    gradwire nccl -- torchrun ..." in advice[:2]) == is_advised
+    assert bool(json.loads(report.as_json(findings))["command"]) == is_advised
+    assert ("gradient accumulation" in advice[-1]) == (step_s < 1)
+
+
+@pytest.mark.parametrize(
     ("arguments", "message"),
     [
         ("--parameters many", "such as 350M"),
