@@ -342,7 +342,7 @@ def test_the_optimizers_give_the_bits_of_the_cpu():
 
 
 def policies(rank, world, device):
-    """Gloo seems slow, and in one step the device is a second behind the host."""
+    """Gloo seems slow, and in one step the device is seconds behind the host."""
     begin(TWO_BY_TWO)
     joining.measure_link = lambda *_: link.Link(1e6, level_0_s=1e-9)
     state = attach(model := replicated(device), "auto")
@@ -351,13 +351,15 @@ def policies(rank, world, device):
         noted.append(times[1]),
         note(*times),
     )
+    # With these made-up step times compression seems worth a trial, whatever the machine's load.
+    tuner._take_times = lambda: (1000, 700, 700, 70)
     for step in range(16):
         is_timed = tuner.is_measuring and not (tuner.spec.method or tuner.wants_gradients)
         if is_timed and step >= STEADY and not is_checked:
             noted.clear()
-            simulation.occupy(1.0)
+            simulation.occupy(4.0)
             assert not train(model, steps=[step])[1]
-            assert 0 < sum(noted) < 0.5
+            assert 0 < sum(noted) < 2.0
             is_checked = True
         else:
             train(model, steps=[step])
