@@ -51,7 +51,8 @@ struct SpecInfo {
   /// The tuned defaults, such as "warmup=300", that are off because the spec sets `keep` or the
   /// like. Empty if it has the parameter `defaults`.
   std::vector<std::string> dropped_defaults;
-  float momentum = 0;  ///< that the method applies unless it is given the optimizer's
+  float momentum = 0;            ///< that the method applies unless it is given the optimizer's
+  bool states_momentum = false;  ///< the spec chooses that momentum, also by `defaults=plain`
 };
 
 /// Throws Error(invalid_argument) for an invalid spec, with near names for unknown words.

@@ -42,6 +42,7 @@ struct PlannerOptions {
   std::size_t guess = 0;       ///< if not 0, a candidate for up to 100 steps before the first one
   double message_s = 1e-4;     ///< the transport's cost per message
   double piece_bytes = 1U << 20U;  ///< the largest partition; 0: do not plan partitions
+  bool plans_tensors = true;       ///< false: all tensors get the main candidate, in one partition
 };
 
 /// Each rank has one and makes the same calls. In each step: `observe` every bucket if

@@ -80,6 +80,7 @@ MethodPtr make_dgc(Spec& spec) {
   pipeline.values = read_values(spec, "f16");
   feedback::FeedbackOptions& options = pipeline.feedback;
   options.kind = feedback::FeedbackKind::dgc;
+  pipeline.states_momentum = spec.states("momentum");
   spec.tune_on_request("momentum", "optimizer");
   const Spec::Text momentum =
       spec.text("momentum", "0.9", "0 to 0.999999, or optimizer",

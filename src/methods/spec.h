@@ -50,6 +50,8 @@ class Spec {
   void tune(Text values, Text unless = {});
   /// Gives a parameter that is read later this value, but only with `defaults=tuned` in the spec.
   void tune_on_request(Text key, Text value);
+  /// Whether the spec sets a parameter, or asks for its plain default with `defaults=plain`.
+  bool states(Text key) const { return sets(key) || stated_defaults() == Defaults::plain; }
   /// Reads `defaults`, if anything is tuned. The registry calls it after the method's own reads.
   void read_defaults();
   /// Takes over Description::dropped of a method inside this one.

@@ -39,6 +39,7 @@ struct Pipeline {
   feedback::FeedbackOptions feedback{.kind = feedback::FeedbackKind::none};
   bool takes_momentum =
       false;  ///< kind dgc with momentum 0, until a caller hands over the optimizer's
+  bool states_momentum = false;  ///< see SpecInfo
   OnDelay on_delay = OnDelay::ignore;
   double delay = 0;  ///< in steps, of a method without `keep`
 

@@ -127,7 +127,7 @@ void AutoPolicy::select_contenders(const Observations& seen) {
       uniform_plan(2),
       model.best_plan(),
   };
-  if (plans.back().tensors.empty()) plans.pop_back();
+  if (!options_.plans_tensors || plans.back().tensors.empty()) plans.pop_back();
   std::erase(plans, profiled_.plan);
   for (const TensorPlan& plan : plans) {
     const double step_s = predict_step_s(times, model.exchange_s(plan));

@@ -121,7 +121,7 @@ def parse_spec(text: object) -> Spec:
             is_lossy=True,
             dropped_defaults=tuple(info.dropped_defaults),
             momentum=info.momentum,
-            states_momentum="momentum=" in compact or "defaults=plain" in compact,
+            states_momentum=info.states_momentum,
         )
     if info.kind == "blockwise":
         bits = int(dict(info.options)["bits"])
