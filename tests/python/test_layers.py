@@ -13,7 +13,7 @@ FRONT_ENDS = {
 }
 #: The members of a set do not import each other.
 LAYERS = [
-    {"_compat", "_stats", "_layout", "_extension", "reference", "_config.spec"},
+    {"_compat", "_stats", "_layout", "_packing", "_extension", "reference", "_config.spec"},
     {"_comm"},
     {"_config", "_experimental", "_blockwise"},
     {"_lossy"},
@@ -77,6 +77,13 @@ def test_front_ends_use_only_the_public_calls_of_a_session():
             found += [name for name in imports_of(text) if name.startswith(prefixes)]
             found += re.findall(r"session\._\w+|session\.\w+ = ", text)
     assert found == []
+
+
+def test_front_ends_learn_of_gradwire_disable_from_their_options():
+    for module, text in modules():
+        if part_of(module) in FRONT_ENDS:
+            assert "gradwire._environment.is_disabled" not in set(imports_of(text)), module
+            assert "os.environ" not in text, module
 
 
 def test_the_core_names_no_experimental_method():

@@ -20,6 +20,7 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
+from gradwire._environment import is_disabled
 from gradwire.doctor import report
 from gradwire.doctor.examination import SPECS, examine
 from gradwire.doctor.job import DTYPES, Job
@@ -27,7 +28,6 @@ from gradwire.doctor.trials import Contender
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch._comm.peers import CollectiveError, Peers
 from gradwire.torch._comm.rendezvous import NewGroup, first_line
-from gradwire.torch._config.options import is_disabled
 from gradwire.torch._config.spec import parse_spec
 
 _SUFFIXES = {"k": 1e3, "m": 1e6, "b": 1e9, "g": 1e9}

@@ -1,22 +1,22 @@
-"""How the parameters of a bucket lie in its memory.
+"""``Layout``: describes a flat buffer to the session, and to the ranks that compare it.
 
-In: the parameters of a DDP bucket. Out: their shapes in memory order, their groups, and lines to
-compare.
-Assumes: they lie densely one behind the other, each in its own order of strides, as in PyTorch.
+The tensors lie densely one behind the other, each in its own order of strides, as in DDP's buckets.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeAlias
 
 import torch
+import torch.distributed as dist
 
 EXCHANGED = {torch.float32, torch.float64, torch.bfloat16, torch.float16}
 REDUCE_SCATTER, ALL_GATHER, ALL_REDUCE = "reduce_scatter", "all_gather", "all_reduce"
 
 Shape = tuple[int, ...]
+Operator: TypeAlias = "dist.ReduceOp | dist.ReduceOp.RedOpType"
 
 
 class BucketTensor(NamedTuple):
@@ -38,7 +38,7 @@ Tensors = tuple[BucketTensor, ...]
 class Layout(NamedTuple):
     """What an exchange depends on beside values; the same on all ranks, unlike addresses."""
 
-    bucket: int  #: or module; each has its own coding plans and last gather
+    bucket: int  #: or the number of an FSDP module
     dtype: str  #: in which the values travel
     tensors: tuple[BucketTensor, ...]  #: of one shard, except in an all-reduce
     is_last: bool | None = None  #: of DDP's buckets only
@@ -50,18 +50,6 @@ class Layout(NamedTuple):
     @property
     def shapes(self) -> tuple[Shape, ...]:
         return tuple(tensor.shape for tensor in self.tensors)
-
-    @property
-    def plan_key(self) -> str:
-        """Under which checkpoints hold the plan of "auto"."""
-        if self.is_last is None:
-            return repr((self.operation, self.bucket))
-        tensors = [f"BucketTensor(shape={t.shape}, group={t.group})" for t in self.tensors]
-        listed = ", ".join(tensors) + "," * (len(tensors) == 1)
-        return (
-            f"Layout(bucket={self.bucket}, dtype={self.dtype!r}, tensors=({listed}), "
-            f"is_last={self.is_last}, names={self.names})"
-        )
 
     @property
     def label(self) -> str:
@@ -123,7 +111,7 @@ def memory_shape(shape: Sequence[int], strides: Sequence[int]) -> Shape:
 
 
 def bucket_tensors(
-    parameters: Sequence[Any], elements: int, group_of: Callable[[Any], int]
+    parameters: Sequence[torch.Tensor], elements: int, group_of: Callable[[torch.Tensor], int]
 ) -> tuple[BucketTensor, ...]:
     """Return the tensors of a bucket's parameters, or one flat run when they do not add up."""
     shapes = [memory_shape(tuple(p.shape), p.stride()) for p in parameters]

@@ -173,19 +173,17 @@ def test_a_saved_choice_is_taken_over_and_must_be_that_of_all_ranks() -> None:
 
 
 def check_planned(rank: int, world: int) -> None:
-    """The per-tensor plan is the last of four on trial. It wins, is used and is saved."""
+    """Level 2 is the last of three on trial. It wins, is used and is saved."""
     expected = gradients_of_steps(make_model(), rank, 34)
     state = attach(model := make_model(), "auto")
-    times = iter([1000] * 7 + [1000, 900, 900, 800] * 7)
+    times = iter([1000] * 7 + [1000, 900, 800] * 9)
     state._session._context.tuner._take_times = lambda: (next(times), 700, 700, 70)
     assert gradients_of_steps(model, rank, 34) == expected
-    assert state.plan()["3.bias"] == "none" != state.plan()["2.weight"]
+    assert state.plan()["3.bias"] == state.plan()["2.weight"] == "lossless(level=2)"
     assert state.stats().groups["auto"].original_bytes == state.stats().original_bytes
     assert state.stats().policy_ms > 0
     resumed = attach(restarted := make_model(), "auto")
-    with pytest.raises(gradwire.ArgumentError, match="damaged"):
-        resumed.load_state_dict(state.state_dict() | {"plan": "0102"})
-    resumed.load_state_dict(state.state_dict())
+    resumed.load_state_dict(state.state_dict() | {"plan": "020701"})  # as release 0.3 saved it
     gradients_of_steps(restarted, rank, 2)
     assert resumed.plan() == state.plan()
 
@@ -198,7 +196,7 @@ def check_planned(rank: int, world: int) -> None:
         model(torch.ones(8))
 
 
-def test_a_plan_per_tensor_keeps_the_bits_and_resumes() -> None:
+def test_the_winner_keeps_the_bits_and_resumes() -> None:
     successes(run_ranks(check_planned, 2))
 
 

@@ -78,6 +78,7 @@ def check_exchanges(rank, world):
     assert state.stats().plain_bytes == 8 + 16
     exchanges = state.exchanges(group, shard, "gradients")
     assert (exchanges.world, exchanges.options.gather, exchanges.error) == (2, "whole", None)
+    assert exchanges.consequence == "parameters and gradients of this step are not valid"
     for series in (None, 0, 0):
         exchanges.all_gather(whole.zero_(), shard, tensors, series)
         assert whole.tolist() == [1, 1, 2, 2]

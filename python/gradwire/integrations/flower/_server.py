@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from typing import Any
 from flwr.app import ConfigRecord, Error, Message, MessageType, RecordDict
 from flwr.common.constant import ErrorCode
 
+from gradwire._environment import is_disabled
 from gradwire.errors import ArgumentError, LimitError, UnsupportedError
 from gradwire.integrations.flower._records import (
     KEY,
@@ -65,7 +65,7 @@ class Server:
 
     def encode(self, messages: Iterable[Any]) -> list[Any]:
         originals, self._pending = list(messages), []
-        if os.environ.get("GRADWIRE_DISABLE", "0") not in ("", "0"):
+        if is_disabled():
             return originals
         # By object identity: most nodes get the same record and hold the same reference.
         snapshots: dict[int, Any] = {}

@@ -62,11 +62,17 @@ class Failures:
                 if publish:
                     self._peers.publish(f"{type(error).__name__}: {error}")
 
-    def check(self, exchange: _core.Exchange, where: str, ranks: Sequence[int] | None) -> None:
-        """Note the failure of a finished exchange; raise it if a peer cannot be followed."""
+    def check(
+        self, exchange: _core.Exchange, where: str, ranks: Sequence[int] | None, advice: str
+    ) -> None:
+        """Note the failure of a finished exchange; raise it if a peer cannot be followed.
+
+        ``advice`` is added if the exchange has refused this rank's values.
+        """
         if (error := error_of(exchange, self._peers, ranks)) is None:
             return
-        error = type(error)(f"{where}: {error}")
+        is_refusal = isinstance(error, errors.ArgumentError)
+        error = type(error)(f"{where}: {error}{advice if is_refusal else ''}")
         if exchange.lost():
             self.note(error)
             raise error

@@ -1,4 +1,7 @@
-"""What Gloo's interface lacks: ending the waits on a group, and keeping its connections alive."""
+"""What Gloo's interface lacks: ending the waits on a group, and keeping its connections alive.
+
+A group is a ``ProcessGroup`` or a ``ProcessGroupGloo``, whose declared type lacks ``recv``.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import contextlib
 import threading
 import weakref
 from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -15,7 +19,7 @@ _UNUSED_TAG = 840  # Gloo picks its network interface by tag, modulo up to _INTE
 _INTERFACES = 8
 
 
-def is_connected(gloo: dist.ProcessGroupGloo, peer: int, interface: int = 0) -> bool:
+def is_connected(gloo: Any, peer: int, interface: int = 0) -> bool:
     """Probe a connection with a receive that is never matched, which Gloo announces to the peer."""
     try:
         gloo.recv([torch.empty(1, device="cpu")], peer, _UNUSED_TAG + interface)
@@ -24,7 +28,12 @@ def is_connected(gloo: dist.ProcessGroupGloo, peer: int, interface: int = 0) -> 
     return True
 
 
-def abort_gloo(gloo: dist.ProcessGroupGloo | dist.ProcessGroup) -> None:
+def is_intact(gloo: Any) -> bool:
+    """Tell whether all connections of a Gloo group are open."""
+    return all(is_connected(gloo, peer) for peer in range(gloo.size()) if peer != gloo.rank())
+
+
+def abort_gloo(gloo: Any) -> None:
     """Make all waits on a Gloo group fail, here and on the peers.
 
     Gloo's own ``abort`` does nothing. Its only way to that end is a receive that expires.

@@ -47,7 +47,6 @@ class Link:
     level_0_s: float = 0.0  #: seconds to encode and decode a byte at level 0
     level_2_s: float = 0.0
     piece_bytes: int = MIB  #: of values that are encoded and sent at a time
-    message_s: float = 1e-4  #: CPU time to send and receive a message, whatever its size
     byte_s: float = 0.0  #: CPU time to send and receive a byte
     connections: int = 1  #: to a rank on another node, as in use after the measurement
 
@@ -106,18 +105,18 @@ def measure_link(peers: Peers, threads: int) -> Link:
     """
     if peers.world == 1:
         return Link()
-    measured, began = [0.0, 0.0, 0.0], time.process_time()
+    measured = [0.0, 0.0]
     if _measures(peers):
         round_trip_s = _round_trip_s(peers)
         latency_s = peers.tcp.min_round_trip_s(_neighbor(peers, 1)) or round_trip_s
-        measured = [round_trip_s, latency_s, (time.process_time() - began) / _PINGS]
+        measured = [round_trip_s, latency_s]
     coding = [seconds / threads for seconds in _coding_s()]
-    round_trip_s, latency_s, message_s, most_threads, level_0_s, level_2_s = _worst(
+    round_trip_s, latency_s, most_threads, level_0_s, level_2_s = _worst(
         peers, [*measured, threads, *coding]
     )
     bytes_per_s, byte_s, count = _bandwidth(peers, round_trip_s, latency_s > LONG_S)
     piece = piece_bytes(bytes_per_s, max(len(_ring(peers)) - 1, most_threads))
-    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, message_s, byte_s, count)
+    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, byte_s, count)
 
 
 def piece_bytes(bytes_per_s: float, at_once: float) -> int:

@@ -30,6 +30,7 @@ from gradwire.torch._comm.rendezvous import (
     user_group,
     within,
 )
+from gradwire.torch._layout import Operator
 
 _MOST_CAUSES = 4  # in a message; the earliest are the likeliest to be the origin
 _STORE_PAUSE_S = 10.0  # after a request that was not answered
@@ -64,6 +65,8 @@ class Peers:
         self.job_ranks = job_ranks(self.parent)  #: by which errors name the ranks
         self._backend_timeout = self.timeout
         self._tcp: _core.TcpGroup | None
+        self._backend: dist.ProcessGroupGloo | None
+        self._store: dist.Store | None
         self._backend, self._tcp, self._store, self.interface, remote = connect(
             self.parent, self.timeout
         )
@@ -103,8 +106,10 @@ class Peers:
 
     @property
     def store(self) -> dist.Store:
-        """With keys of this group's own."""
-        return self._store
+        """A store whose keys belong to this group alone."""
+        if (store := self._store) is None:
+            raise RuntimeError("the connections have been closed")
+        return store
 
     def close(self) -> None:
         """Release the sockets and the threads."""
@@ -118,7 +123,7 @@ class Peers:
 
     def _start_keep_alive(self, remote: list[int]) -> Callable[[], None]:
         stop, interfaces = threading.Event(), self.interface.interface.count(",") + 1
-        arguments = (weakref.ref(self._backend), remote, interfaces, gloo.KEEP_ALIVE_S, stop)
+        arguments = (weakref.ref(self.backend), remote, interfaces, gloo.KEEP_ALIVE_S, stop)
         thread = threading.Thread(
             None, gloo.keep_alive, "gradwire-keep-alive", arguments, daemon=True
         )
@@ -133,18 +138,18 @@ class Peers:
 
     # --- collectives ------------------------------------------------------------------------------
 
-    def all_reduce(self, tensor: Any, op: Any = dist.ReduceOp.SUM) -> None:
+    def all_reduce(self, tensor: torch.Tensor, op: Operator = dist.ReduceOp.SUM) -> None:
         real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
         self._wait(lambda: self.backend.allreduce([real], op))
 
-    def reduce_scatter(self, output: Any, source: Any, op: Any = dist.ReduceOp.SUM) -> None:
+    def reduce_scatter(self, output: torch.Tensor, source: torch.Tensor, op: Operator) -> None:
         self._wait(lambda: _compat.backend_reduce_scatter(self.backend, output, source, op))
 
-    def broadcast(self, tensor: Any, root: int = 0) -> None:
+    def broadcast(self, tensor: torch.Tensor, root: int = 0) -> None:
         """Overwrite a tensor by the root's."""
         self._wait(lambda: self.backend.broadcast(tensor, root))
 
-    def all_gather(self, tensor: Any) -> Any:
+    def all_gather(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return the tensors of all ranks, stacked; they are as long on all of them."""
         gathered = torch.empty((self.world, *tensor.shape), dtype=tensor.dtype, device="cpu")
         if tensor.numel():
@@ -170,7 +175,7 @@ class Peers:
         waited, self._wait_s = self._wait_s, 0.0
         return waited
 
-    def _wait(self, post: Callable[[], Any]) -> None:
+    def _wait(self, post: Callable[[], dist.Work]) -> None:
         began = time.monotonic()
         with collective_errors():
             if self._timeout is None and self._backend_timeout != (timeout := self.timeout):
@@ -203,7 +208,7 @@ class Peers:
         """
         key, line = self._causes_key, json.dumps([self.job_ranks[self.rank], cause])
 
-        def write(store: Any) -> str:
+        def write(store: Any) -> str:  # PyTorch's type of a store lacks ``append``.
             store.append(key, line + "\n")
             # append() does not wait, and peers look as soon as this rank leaves.
             store.add(f"{key}/count", 1)
@@ -215,7 +220,7 @@ class Peers:
         """What other ranks have published, "" for nothing."""
         key = self._causes_key
 
-        def read(store: Any) -> str:
+        def read(store: dist.Store) -> str:
             return str(store.get(key).decode()) if store.add(f"{key}/count", 0) else ""
 
         entries = map(json.loads, self._ask_store(read).splitlines())
@@ -243,7 +248,7 @@ class Peers:
         if (backend := self._backend) is not None:
             gloo.abort_gloo(backend)
 
-    def _ask_store(self, request: Callable[[Any], str]) -> str:
+    def _ask_store(self, request: Callable[[dist.Store], str]) -> str:
         store = self._store
         if store is None or time.monotonic() < self._store_pause_until:
             return ""

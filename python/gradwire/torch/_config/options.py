@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, cast
 
 import gradwire
 from gradwire import _core
 from gradwire._coding.options import thread_count
+from gradwire._environment import is_disabled
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
 from gradwire.torch._comm.link import MOST_CONNECTIONS, Link, Window
@@ -78,8 +78,7 @@ class Options:
 
     def labels(self) -> list[str]:
         """The names of groups for statistics: the spec of what no rule matches, then the rules."""
-        planned = self.spec.candidates(self.order) if self.spec.is_auto else []
-        return [self.spec.text, *self.rules.labels(), *(self.spec.text for _ in planned)]
+        return [self.spec.text, *self.rules.labels()]
 
     def facts(self) -> str:
         """One line, the same on ranks that understand each other; rules have their own."""
@@ -113,13 +112,12 @@ class Arguments(NamedTuple):
 
 def check_arguments(arguments: Arguments) -> Options:
     """Check them on this rank alone. GRADWIRE_DISABLE=1 makes every spec "none"."""
-    spec, order, exchange, piece_elements, _, rules, parameters = arguments[:7]
-    gather, threads = arguments.gather, arguments.threads
-    local_group, connections = arguments.local_group, arguments.connections
-    parsed, checked = parse_spec(spec), make_rules(rules, parameters)
+    spec, order, exchange = arguments.spec, arguments.order, arguments.exchange
+    rules, local_group, threads = arguments.rules, arguments.local_group, arguments.threads
+    parsed, checked = parse_spec(spec), make_rules(rules, arguments.parameters)
     given = (parsed, *(parse_spec(rule.spec) for rule in cast("list[Rule]", rules or [])))
     has_free_order = order is None
-    gathered = _one_of("gather", gather, _GATHERS)
+    gathered = _one_of("gather", arguments.gather, _GATHERS)
     if parsed.is_blockwise:
         _check_blockwise(parsed, order, exchange, checked, gathered)
         order, local_group = "rank", None  # it sums by node anyway
@@ -135,7 +133,7 @@ def check_arguments(arguments: Arguments) -> Options:
         order = order or "rank"
     if local_group is not None:
         parsed, order = _between_nodes(parsed, order), order or "rank"
-    if is_disabled():
+    if disabled := is_disabled():
         parsed, checked, gathered = parse_spec("none"), Rules(), "whole"
     if checked and parsed.method is None:
         stored = f"{parsed.text}+" if parsed.cast else ""
@@ -152,22 +150,17 @@ def check_arguments(arguments: Arguments) -> Options:
         parsed,
         _one_of("order", order or "gloo", _ORDERS),
         _one_of("exchange", exchange, _WAYS),
-        _count("piece_elements", piece_elements, _MAX_PIECE),
+        _count("piece_elements", arguments.piece_elements, _MAX_PIECE),
         checked,
         gathered,
         (parsed.threads or 0) if threads is None else thread_count(threads),
         is_hierarchical=local_group is not None,
-        is_disabled=is_disabled(),
+        is_disabled=disabled,
         shares_residuals=isinstance(local_group, str),
-        connections=_count("connections", connections, MOST_CONNECTIONS),
+        connections=_count("connections", arguments.connections, MOST_CONNECTIONS),
         has_free_order=has_free_order,
         given=given,
     )
-
-
-def is_disabled() -> bool:
-    """Tell whether the environment says that nothing is to be compressed."""
-    return os.environ.get("GRADWIRE_DISABLE", "0") not in ("", "0")
 
 
 def _between_nodes(spec: Spec, order: object) -> Spec:

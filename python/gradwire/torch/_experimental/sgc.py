@@ -9,6 +9,7 @@ import torch
 from gradwire import _core
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._extension import Extension
+from gradwire.torch._packing import pack, unpack
 
 _BATCH_ELEMENTS = 2**24  # per all-reduce
 
@@ -46,10 +47,8 @@ def _average(parameters: Mapping[str, torch.Tensor], peers: Peers, *, is_active:
     size = 0
     for batch in batches:
         wide = torch.promote_types(batch[0].dtype, torch.float32)
-        flat = torch.cat([tensor.to("cpu", wide).flatten() for tensor in batch])
+        flat = pack(tensor.to("cpu", wide) for tensor in batch)
         peers.all_reduce(flat if is_active else flat.zero_())
-        means = flat.div_(active).split([tensor.numel() for tensor in batch])
-        for tensor, mean in zip(batch, means, strict=True):
-            tensor.copy_(mean.view(tensor.shape))
+        unpack(flat.div_(active), batch)
         size += flat.nbytes
     return size

@@ -8,22 +8,21 @@ then a resumed run regroups its gradients as the saved run had them.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
-from gradwire.torch._layout import Layout, slices
+from gradwire.torch._layout import Layout, dtype_name, slices
 from gradwire.torch._lossy.means import fingerprint
 
 Plan = list[tuple[int, list[str]]]  #: index and parameter names of each bucket
-Start = Callable[
-    [Layout, Any, Callable[[], None]], None
-]  #: starts the exchange of a ``PendingMean``
+#: Starts the exchange of a ``PendingMean``.
+Start = Callable[[Layout, torch.Tensor, Callable[[], None]], None]
 
 
 class PendingMean(NamedTuple):
     layout: Layout
-    buffer: Any
+    buffer: torch.Tensor
     done: Callable[[], None]  #: to be called when the buffer holds the mean
 
 
@@ -70,10 +69,10 @@ def _regroup(buckets: list[PendingMean], plan: Plan) -> list[PendingMean]:
     if any(len({parts[name].dtype for name in names}) != 1 for _, names in plan):
         return buckets
     tensors = {n: t for b in buckets for n, t in zip(b.layout.names, b.layout.tensors, strict=True)}
-    copies: list[tuple[Layout, Any]] = []
+    copies: list[tuple[Layout, torch.Tensor]] = []
     for index, names in plan:
         buffer = torch.cat([parts[name] for name in names])
-        dtype = str(buffer.dtype).removeprefix("torch.")
+        dtype = dtype_name(buffer.dtype)
         layout = Layout(index, dtype, tuple(tensors[n] for n in names), False, tuple(names))
         copies.append((layout._replace(is_split=buckets[0].layout.is_split), buffer))
     remaining = len(copies)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import math
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -89,7 +89,7 @@ class LossyReducer:
         self.means.start_anew(options)
         self._before_step, self._before_pass = self.means.new_backup(), self.means.new_backup()
 
-    def follow_parameters(self, parameters: dict[str, torch.Tensor]) -> None:
+    def follow_parameters(self, parameters: Mapping[str, torch.Tensor]) -> None:
         """Take the tensors that optimizers now step under these names."""
         if any(self.names.get(tensor) != name for name, tensor in parameters.items()):
             self.names = Names.from_mapping(parameters)
@@ -362,9 +362,10 @@ class LossyReducer:
             )
         return self.means.take_numbers(facts)
 
-    def advice(self, error: GradwireError | None) -> str:
-        """What to append to the message of a failed step."""
-        if "of the gradient is" not in str(error):
+    @property
+    def advice(self) -> str:
+        """What to add to the error of a method that has refused this rank's gradients."""
+        if self._pass.may_overflow:  # The method then never sees a non-finite value.
             return ""
         return (
             ". With a GradScaler, call state.bind(scaler=scaler). If the loop skips non-finite "

@@ -32,7 +32,7 @@ class LocalGroup:
         self.size = len(peers.nodes.local) if peers.nodes.is_even else 0  #: of all nodes, if one
         self._count = 1 if spans_model else min(map(len, peers.nodes.members))
         #: Only the first rank of each node follows the method's decisions.
-        self.is_led = spans_model and peers.nodes.count < peers.world
+        self.first_rank_decides = spans_model and peers.nodes.count < peers.world
         self.coders: dict[str, int] = {}  #: local rank by parameter; 0 for those not named
         # DDP fills its buckets from the last parameter on, so this also balances each bucket.
         loads = [0] * (self._count if shares else 1)
@@ -54,7 +54,7 @@ class LocalGroup:
 
     def leader_lines(self, lines: list[str]) -> list[str]:
         """What ranks compare in place of ``lines``; a collective."""
-        if not self.is_led:
+        if not self.first_rank_decides:
             return lines
         digests = self._peers.all_gather(
             torch.tensor([zlib.crc32(repr(lines).encode())], device="cpu")

@@ -323,13 +323,13 @@ class LossyMeans:
     def numbers(self) -> list[int]:
         """What ranks join by maximum to see whether their facts are the same."""
         numbers = fingerprint(self._said())
-        if self.local_group is not None and self.local_group.is_led:
+        if self.local_group is not None and self.local_group.first_rank_decides:
             numbers += self.local_group.delay_numbers(self._state.delays(self._facts.keep))
         return numbers
 
     def take_numbers(self, joined: list[int]) -> ArgumentError | None:
         """Returns an error where ranks had other facts; alike on all of them."""
-        if self.local_group is not None and self.local_group.is_led:
+        if self.local_group is not None and self.local_group.first_rank_decides:
             self._led_delays = self.local_group.delays(joined[2:])
         if joined[0] == -joined[1]:
             return None

@@ -64,8 +64,7 @@ def save_lossy(lossy: LossyReducer | None, stats: dict[str, Any]) -> dict[str, A
     _FOOTER.pack_into(padded.data, -_FOOTER.size, size, means.rank, means.world, _MAGIC)
     state = lossy.save(padded)
     state["lossy"] = state["lossy"].as_subclass(_AnySize)
-    slots: dict[str, Any] = dict.fromkeys(slot_names(means.rank, means.world))
-    slots[str(means.rank)] = ({**state, "stats": stats},)  # DCP does not look into a tuple
+    slots = rank_slots({**state, "stats": stats}, means.rank, means.world)
     slots["world"] = torch.tensor(means.world, device="cpu")
     return {**state, "ranks": slots}
 
@@ -74,22 +73,31 @@ def load_lossy(
     lossy: LossyReducer | None, options: Options, state: dict[str, Any]
 ) -> dict[str, Any]:
     """Returns the statistics that belong to this rank."""
-    spec, is_saved = options.spec.text, state.get("lossy") is not None
+    is_saved = state.get("lossy") is not None
     if lossy is not None and is_saved:
         own = _stand_in if _STANDS_IN in state else _own_entries
         state = {**state, **own(state, lossy.means)}
         _check_owner(state, lossy.means)
         parts = {name: _unpadded(state[name]) for name in ["lossy", "training"] if name in state}
         lossy.load(parts, state.get("loop", "{}"))
-    elif is_saved and options.is_disabled:
-        _logger.warning("GRADWIRE_DISABLE: the residuals of %s are dropped", state.get("spec"))
     elif lossy is not None or is_saved:
-        raise ArgumentError(
-            f"state: it is of {state.get('spec')!r}, this run's spec is {spec!r}; resume with the "
-            "saved spec and rules, or skip load_state_dict to start without residuals"
-        )
+        refuse_other_spec(options, state)
     stats: dict[str, Any] = state["stats"]
     return stats
+
+
+def refuse_other_spec(options: Options, state: dict[str, Any], condition: str = "") -> None:
+    """Handle a state that has error feedback where this run has none, or the reverse.
+
+    Raises ArgumentError, except under GRADWIRE_DISABLE. ``condition`` extends its advice.
+    """
+    if not options.is_disabled:
+        raise ArgumentError(
+            f"state: it is of {state.get('spec')!r}, this run's spec is {options.spec.text!r}; "
+            f"resume with the saved spec and rules{condition}, or skip load_state_dict to start "
+            "without residuals"
+        )
+    _logger.warning("GRADWIRE_DISABLE: the residuals of %s are dropped", state.get("spec"))
 
 
 def node_size(state: dict[str, Any]) -> int | None:
@@ -135,7 +143,12 @@ def stand_in_state(states: Mapping[int, dict[str, Any]]) -> dict[str, Any]:
     return {**states[min(states)], _STANDS_IN: states}
 
 
-def slot_names(rank: int, world: int) -> list[str]:
+def rank_slots(own: dict[str, Any], rank: int, world: int) -> dict[str, Any]:
+    """Return the slots that a rank lists. Its state is in a tuple, which DCP does not look into."""
+    return {**dict.fromkeys(_slot_names(rank, world)), str(rank): (own,)}
+
+
+def _slot_names(rank: int, world: int) -> list[str]:
     return [str(slot) for slot in range(rank, max(world, _SLOTS), world)]
 
 
@@ -157,7 +170,7 @@ def _stand_in(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:
 def _own_entries(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:
     """The entries of this rank that DCP may have replaced by another rank's."""
     rank, world = means.rank, means.world
-    slots, names = state.get("ranks", {}), slot_names(rank, world)
+    slots, names = state.get("ranks", {}), _slot_names(rank, world)
     _, saved_rank, saved_world = _read_footer(state["lossy"])
     if set(slots) != {*names, "world"} or saved_world != int(slots["world"]):
         return {}

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from gradwire._environment import is_disabled
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.failures import lost_peers
@@ -28,7 +29,7 @@ from gradwire.torch._comm.nodes import (
 )
 from gradwire.torch._comm.peers import CollectiveError, Peers, seconds_to_timeout
 from gradwire.torch._comm.rendezvous import NewGroup, decline, describe_interface, user_group
-from gradwire.torch._config.options import Arguments, Options, check_arguments, is_disabled
+from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.rules import Parameters
 from gradwire.torch._session.gloo_order import adds_like_gloo, reduces_like_gloo
 from gradwire.torch._session.session import Session

@@ -39,7 +39,7 @@ from gradwire.torch._session.transfer import (
     Transfer,
 )
 from gradwire.torch._session.tuner import Tuner
-from gradwire.torch._session.user_group import UserGroup
+from gradwire.torch._session.user_group import UserGroup, as_bytes
 from gradwire.torch._stats import Counters, Stats
 
 _logger = logging.getLogger("gradwire.torch")
@@ -85,8 +85,8 @@ class Session:
         is_private: uncompressed transfers stay off the user's process group too.
         uses_device: the group is a device backend, which may sum inside the nodes.
         """
-        peers = group if isinstance(group, Peers) else None
-        self._context = context = Context(options, peers.parent if peers else group, counters)
+        peers, parent = (group, group.parent) if isinstance(group, Peers) else (None, group)
+        self._context = context = Context(options, parent, counters)
         self.rank, self.world, self.counters = context.rank, context.world, context.counters
         self.group = context.group
         self._blockwise: BlockwiseRoute | None = None
@@ -361,6 +361,17 @@ class Session:
         own.peers.take_wait_s()
         return result
 
+    def broadcast(self, where: str, tensors: Iterable[torch.Tensor]) -> None:
+        """Overwrite tensors by those of rank 0, without compression."""
+
+        def send(peers: Peers | UserGroup) -> None:
+            for tensor in filter(torch.numel, tensors):
+                values = tensor.detach().cpu().contiguous()
+                peers.broadcast(as_bytes(values))
+                tensor.detach().copy_(values)
+
+        self.call(where, send)
+
     def guarded(self, function: Callable[[], Result]) -> Result:
         """Like ``call``, but without waiting for other ranks first."""
         if (own := self._connected) is None:
@@ -420,7 +431,9 @@ class Session:
 
     def specs_of(self, layout: Layout) -> list[str]:
         """Return the lossless spec that each tensor of a layout now gets."""
-        return self._context.tuner.specs_of(layout)
+        spec = self._context.tuner.spec
+        specs = [spec.text, *self.options.rules.specs()]
+        return [specs[tensor.group] if spec.method else spec.text for tensor in layout.tensors]
 
     def save_choice(self) -> dict[str, str]:
         """Return what "auto" has chosen."""

@@ -192,9 +192,7 @@ class Supervisor:
         self.engine.submit(partial(self.abort, error, work.where))
 
     def final_error(self) -> GradwireError:
-        lossy = self._context.lossy
-        advice = "" if lossy is None else lossy.advice(self.error)
-        return self.failures.exception(f"{self._context.error_hint}{advice}")
+        return self.failures.exception(self._context.error_hint)
 
     def check_open(self) -> bool:
         """Fail the work that is overdue, and tell whether any is still being waited for."""

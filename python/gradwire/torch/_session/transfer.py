@@ -52,11 +52,12 @@ class Stage(enum.Enum):
 
 
 class Outcome(enum.Enum):
-    """How a step has ended, which is the same on all ranks."""
+    """How a step has ended. For the last two, ``Session.wait`` also raises the cause."""
 
     APPLIED = enum.auto()  #: The gradients are valid, and error feedback has been committed.
     OVERFLOWED = enum.auto()  #: A gradient was not finite, and error feedback is rolled back.
-    FAILED = enum.auto()  #: A rank has an error, which ``Session.wait`` raises.
+    FAILED = enum.auto()  #: A rank has an error. Nothing is committed; ``reset`` continues.
+    ABANDONED = enum.auto()  #: A rank has left before the end, so the session cannot continue.
 
 
 class Pending:
@@ -82,7 +83,7 @@ class Pending:
 
 
 class StepEnd(Pending):
-    outcome = Outcome.FAILED  #: until the step has ended otherwise
+    outcome = Outcome.ABANDONED  #: This holds unless all ranks reach the end of the step.
 
 
 @dataclass

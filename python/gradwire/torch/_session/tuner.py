@@ -1,4 +1,4 @@
-"""Gives the library's policy this rank's gradients and step times, and tells the spec in use.
+"""Measures steps for the policies "auto" and "adaptive", and holds the spec that they choose.
 
 For a fixed spec there is no policy, and nothing changes from step to step.
 """
@@ -12,17 +12,16 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
-from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import Spec, parse_spec
-from gradwire.torch._layout import Layout, Tensors
+from gradwire.torch._layout import Layout
 from gradwire.torch._session.spans import Spans
 from gradwire.torch._stats import Choice, Stats
 
@@ -33,21 +32,13 @@ _SUCCESSORS = {"lossless(level=1)": "lossless(level=0)", "lossless": "lossless(l
 _PLAIN = Spec("none")
 
 
-class Coding(NamedTuple):
-    """The arguments of an ``ExchangeBucket`` that follow from the rules and the plan."""
-
-    tensors: Tensors
-    groups: list[_core.CompressOptions]
-    partitions: list[int]
-
-
 class Tuner:
     """Its attributes are the same on all ranks, and change only between steps."""
 
     def __init__(
         self, options: Options, rank: int, world: int, lossy: _core.LossyState | None = None
     ) -> None:
-        """lossy: runs its policy, if it has one, inside its own exchanges."""
+        """A lossy state that has a policy runs it itself, and this object only reports on it."""
         self._options, self._rank, self._lossy = options, rank, lossy
         self._names = options.spec.candidates(options.order if world > 1 else "gloo")
         self._specs = [parse_spec(text) for text in self._names]
@@ -59,20 +50,19 @@ class Tuner:
         self._busy_s = self._blocked_s = self._last_s = self._last_came = 0.0
         self.spans = Spans()
         self.spec = self._specs[0]
-        self.plan_id = 0
         self.is_measuring = self.wants_gradients = False
         self.decides = False  #: ranks combine ``numbers`` at the end of this step
         self._follow_policy()
 
     def lines(self) -> list[str]:
-        """What ranks compare when they compare buckets."""
+        """Return the lines that ranks compare when a layout is new."""
         if self._planner is None:
             return []
         origin = "a decision or a checkpoint" if self._planner.save() else "the start"
-        return [f"auto with {self.spec.text}, plan {self.plan_id:x}, from {origin}"]
+        return [f"auto with {self.spec.text}, from {origin}"]
 
     def describe(self, totals: Stats) -> Stats:
-        """Return the totals with what is in use."""
+        """Add the spec and the level in use to the totals."""
         status, choice = self._status, None
         if status is not None and status.spec:
             median_s = statistics.median(list(self._times) or [0.0])
@@ -86,48 +76,28 @@ class Tuner:
         return replace(totals, choice=choice, level=level, policy_ms=policy_ms)
 
     def save(self) -> dict[str, str]:
-        """A fresh state has no "plan", so that older distributed checkpoints load into it."""
+        """Return the spec that "auto" has chosen, which is "" before its first decision."""
         saved = self._planner.save() if self._planner else b""
-        choice = {"choice": self._names[saved[0]] if saved else ""}
-        return choice | ({"plan": saved.hex()} if len(saved) > 1 else {})
+        return {"choice": self._names[saved[0]] if saved else ""}
 
     def resume(self, state: dict[str, Any]) -> None:
-        """Begin with the plan of an earlier run; without effect once a step has been made."""
+        """Begin with the choice of an earlier run. This has no effect after the first step.
+
+        Releases 0.2 and 0.3 also saved a "plan" by tensor, which never affects the results.
+        """
         cast, plus, method = str(state.get("choice")).rpartition("+")
         choice = cast + plus + _SUCCESSORS.get(method, method)
         if self._planner is not None and self._ended is None and choice in self._names:
-            try:
-                plan = bytes.fromhex(state.get("plan", ""))
-                self._planner.load(plan or bytes([self._names.index(choice)]))
-            except (GradwireError, TypeError, ValueError) as error:
-                raise ArgumentError(f"state: the plan of auto is damaged: {error}") from None
+            self._planner.load(bytes([self._names.index(choice)]))
         self._follow_policy()
 
     # --- in a step --------------------------------------------------------------------------------
 
-    def coding(self, layout: Layout) -> Coding:
-        tensors = layout.tensors
-        groups = self._options.rules.compress_options(self._options.link.level)
-        if self._planner is None:
-            return Coding(tensors, groups, [])
-        assigned = self._planner.assign(layout.plan_key, tensors, len(groups) + 1)
-        return Coding(
-            tuple(t._replace(group=group) for t, (group, _) in zip(tensors, assigned, strict=True)),
-            groups + _core.Planner.codings(),
-            [partitions for _, partitions in assigned],
-        )
-
-    def specs_of(self, layout: Layout) -> list[str]:
-        if self.spec.method is None:
-            return [self.spec.text] * len(layout.tensors)
-        specs = [self.spec.text, *self._options.rules.specs(), *self._names]
-        return [specs[tensor.group] for tensor in self.coding(layout).tensors]
-
     def offer(self, layout: Layout, buffer: torch.Tensor, route: str) -> None:
-        """Show a flat bucket before it is exchanged, in a step that ``wants_gradients``."""
+        """Let "auto" sample a bucket before its exchange, in a step that ``wants_gradients``."""
         assert self._planner is not None
         dtype, data = parse_dtype(buffer.dtype), buffer.cpu().view(torch.uint8).numpy()
-        self._planner.observe(layout.plan_key, dtype, layout.tensors, data, _core.Route[route])
+        self._planner.observe(layout.label, dtype, layout.tensors, data, _core.Route[route])
 
     @contextlib.contextmanager
     def timing(self, tensor: torch.Tensor) -> Iterator[None]:
@@ -140,12 +110,12 @@ class Tuner:
             self._blocked_s += time.monotonic() - began
 
     def begin_span(self, tensor: torch.Tensor) -> torch.Event | None:
-        """None unless a policy wants the time of a plain collective on a device."""
+        """Start timing a plain collective on a device, if a policy needs that time."""
         is_wanted = self.is_measuring or (self._lossy is not None and self.spec is _PLAIN)
         return self.spans.mark(tensor.device) if is_wanted and _compat.has_streams(tensor) else None
 
     def note_bucket(self, came: float, seconds: float) -> None:
-        """A bucket has been added. came: when DDP handed it over, on the monotonic clock."""
+        """Count a finished bucket, which the front end handed over at the time ``came``."""
         if self._lossy is not None and self.spec is _PLAIN:
             self._lossy.note_plain(seconds)
         self._busy_s += seconds
@@ -155,10 +125,11 @@ class Tuner:
     # --- at its end -------------------------------------------------------------------------------
 
     def numbers(self) -> list[int]:
+        """Return this rank's measurements, of which ``end_step`` takes the maximum over ranks."""
         return self._planner.numbers() if self._planner else []
 
     def end_step(self, combined: list[int], has_failed: bool) -> bool:
-        """combined: the maximum of all ranks' ``numbers``. Returns whether a measurement ended."""
+        """Advance the policy, and tell whether it has ended a measurement."""
         before, times = self._status, self._take_times()
         if self._planner is not None and has_failed:
             self._planner.fail_step()
@@ -185,7 +156,7 @@ class Tuner:
 
     def _follow_policy(self) -> None:
         if (planner := self._planner) is not None:
-            self.spec, self.plan_id = self._specs[planner.candidate], planner.plan_id
+            self.spec = self._specs[planner.candidate]
             self.wants_gradients, self.decides = planner.wants_gradients, planner.decides
             self._status = planner.status()
         elif self._lossy is not None:
@@ -198,8 +169,7 @@ class Tuner:
 def _make_planner(options: Options, names: list[str], world: int) -> _core.Planner:
     link, settings = options.link, _core.PlannerOptions()
     settings.names, settings.world, settings.every = names, world, options.spec.every
-    settings.message_s = link.message_s
-    settings.piece_bytes = 0 if options.piece_elements else link.piece_bytes
+    settings.plans_tensors = False  # A plan by tensor has never been measured to be faster.
     if link.is_slow and not options.has_device_backend:  # which may have a faster network
         settings.guess = 1 if link.level == 0 else 2
     return _core.Planner(settings, options.threads)

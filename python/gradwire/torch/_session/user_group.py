@@ -9,6 +9,7 @@ import torch.distributed as dist
 
 from gradwire.torch import _compat
 from gradwire.torch._comm.agreement import Difference, first_difference
+from gradwire.torch._layout import Operator
 
 
 class UserGroup:
@@ -33,7 +34,7 @@ class UserGroup:
         dist.broadcast(own := self.moved(tensor), dist.get_global_rank(self.parent, 0), self.parent)
         tensor.copy_(own)
 
-    def all_reduce(self, tensor: torch.Tensor, op: dist.ReduceOp = dist.ReduceOp.SUM) -> None:
+    def all_reduce(self, tensor: torch.Tensor, op: Operator = dist.ReduceOp.SUM) -> None:
         dist.all_reduce(own := self.moved(tensor), op, self.parent)
         tensor.copy_(own)
 

@@ -15,7 +15,7 @@ from gradwire.errors import ArgumentError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.gloo import abort_gloo
 from gradwire.torch._comm.rendezvous import NewGroup, decline, make_devices
-from gradwire.torch._config.options import Arguments, Options, check_arguments, is_disabled
+from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.backend.messages import Messages, is_float, receive_plain
 from gradwire.torch._frontends.backend.operations import Finish, Operations
@@ -108,7 +108,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
     ) -> None:
         """same_shapes: all ranks all-reduce equal shapes, so the codec may use rows and columns."""
         super().__init__(rank, size)
-        self.compresses = not is_disabled() and size > 1
+        self.compresses = size > 1 and not check_arguments(arguments).is_disabled
         self.counters, own = counters or Counters(), dist.PrefixStore("gloo", store)
         parent = NewGroup(store, rank, size, job_ranks)
         if self.compresses:

@@ -23,6 +23,7 @@ from gradwire.torch._layout import (
     dtype_name,
     memory_order,
 )
+from gradwire.torch._packing import pack
 from gradwire.torch._session.session import Session
 from gradwire.torch._session.transfer import Transfer
 
@@ -46,7 +47,7 @@ class Operations:
             tensors = [tensors[0].permute(memory_order(tensors[0].stride()))]
             flat = tensors[0].contiguous().view(-1)
         else:
-            flat = torch.cat([tensor.reshape(-1) for tensor in tensors])
+            flat = pack(tensors)
         shaped = tensors[0] if self._same_shapes and len(tensors) == 1 else flat
         transfer = self._session.start(self._layout(ALL_REDUCE, shaped), flat, average=average)
         return partial(self._finish, transfer, flat, tensors)

@@ -6,7 +6,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -18,13 +18,13 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._frontends.ddp.averaging import Averaging, StepScale
 from gradwire.torch._frontends.ddp.layouts import Layouts
 from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._session.lossy_controls import LossyControls
 from gradwire.torch._session.session import Session
-from gradwire.torch._session.steering import Steering
 from gradwire.torch._session.transfer import Pending, StepEnd, Transfer
 from gradwire.torch._stats import Reporting, Stats
 
 
-class HookState(Reporting, Steering):
+class HookState(Reporting, LossyControls):
     """The state of a DDP communication hook; ``hook`` and ``attach`` create it."""
 
     def __init__(self, session: Session, names: Names, model: Any = None) -> None:
@@ -141,16 +141,17 @@ class HookState(Reporting, Steering):
             session.abort(error)
             raise
         buffer, scale = bucket.buffer(), partial(self._scale, bucket.parameters())
+        future: torch.futures.Future[torch.Tensor]
         future = torch.futures.Future(devices=[buffer.device] * _compat.has_streams(buffer))
         once = threading.Lock()
 
         def finish(transfer: Transfer, end: Pending | None = None) -> None:
             if not once.acquire(blocking=False):  # it may have failed while it was being split
                 return
-            if (error := transfer.error or (end and end.error)) is not None:
+            if (error := transfer.error or (end.error if end else None)) is not None:
                 if _compat.has_streams(buffer):  # else the future opens a context on device 0
                     torch.accelerator.set_device_index(buffer.device.index)
-                future.set_exception(error)
+                future.set_exception(cast(Any, error))  # PyTorch declares the type of a result.
             else:
                 transfer.complete(future, buffer)
 
@@ -167,7 +168,8 @@ class HookState(Reporting, Steering):
             self._end_step(partial(finish_whole, transfer))
         # DDP casts an exception that is set on a future to a tensor and loses its text; one that a
         # callback raises reaches the caller of backward().
-        return future.then(lambda done: done.value())
+        mean: torch.futures.Future[torch.Tensor] = future.then(lambda done: done.value())
+        return mean
 
     def _check_order(self, bucket: dist.GradBucket) -> None:
         if isinstance(bucket, tuple):

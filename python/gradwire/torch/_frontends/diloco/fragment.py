@@ -12,6 +12,7 @@ from gradwire.torch._frontends.diloco.sites import Sites
 from gradwire.torch._layout import BucketTensor, Layout, dtype_name
 from gradwire.torch._loop.masters import Copies, assign, values_of
 from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._packing import views
 
 
 def partition(parameters: dict[str, Any], count: int) -> list[dict[str, Any]]:
@@ -43,13 +44,13 @@ class Fragment:
         self.has_failed = False  #: in the last exchange, which leaves no valid residuals
 
     def _add_bucket(self, members: dict[str, Any], dtype: Any) -> None:
-        sizes = [weight.numel() for weight in members.values()]
-        flat = torch.zeros(sum(sizes), dtype=dtype, device="cpu")
-        tensors = []
-        for (name, weight), part in zip(members.items(), flat.split(sizes), strict=True):
-            self.gradients[name] = part.view(weight.shape)
-            rule = self._sites.options.rules.group_of(self.parameters[name])
-            tensors.append(BucketTensor(tuple(weight.shape), rule))
+        flat = torch.zeros(sum(map(torch.numel, members.values())), dtype=dtype, device="cpu")
+        self.gradients.update(zip(members, views(flat, members.values()), strict=True))
+        rule_of = self._sites.options.rules.group_of
+        tensors = [
+            BucketTensor(tuple(weight.shape), rule_of(self.parameters[name]))
+            for name, weight in members.items()
+        ]
         layout = Layout(self.index, dtype_name(dtype), tuple(tensors), names=tuple(members))
         self._buckets[layout] = flat
 

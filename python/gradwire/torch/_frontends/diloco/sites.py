@@ -32,6 +32,7 @@ from gradwire.torch._layout import Layout
 from gradwire.torch._loop.masters import values_of
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy.means import fingerprint
+from gradwire.torch._packing import pack, unpack
 from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters
 
@@ -178,12 +179,10 @@ class Sites:
         differences = self._differences([n for t in tensors for n in fingerprint(_digest(t))])
         changed = [t for t, differs in zip(tensors, differences, strict=True) if differs]
         if floats := [t for t in changed if t.is_floating_point()]:
-            total = torch.cat([t.cpu().reshape(-1).double() for t in floats])
+            total = pack(t.cpu().double() for t in floats)
             self._peers.all_reduce(total)
             self._counters.add_plain(total.nbytes, self._peers.take_wait_s())
-            means = total.div_(self._peers.world).split([t.numel() for t in floats])
-            for tensor, mean in zip(floats, means, strict=True):
-                tensor.copy_(mean.view(tensor.shape))
+            unpack(total.div_(self._peers.world), floats)
         if others := [t for t in changed if not t.is_floating_point()]:
             joined = torch.cat(list(map(_bytes, others)))
             self._peers.broadcast(joined)

@@ -18,7 +18,7 @@ from gradwire.torch._config.options import Options
 from gradwire.torch._frontends.fsdp.lossy import LossyHop
 from gradwire.torch._frontends.fsdp.resharding import placement_of, reshard
 from gradwire.torch._loop.reducer import LossyReducer
-from gradwire.torch._session.checkpoint import slot_names
+from gradwire.torch._session.checkpoint import rank_slots, refuse_other_spec
 
 _logger = logging.getLogger("gradwire.torch")
 
@@ -28,25 +28,15 @@ def save_hops(hops: Sequence[LossyHop]) -> dict[str, Any]:
     if not entries:
         return {}
     rank, world = dist.get_rank(), dist.get_world_size()
-    slots: dict[str, Any] = dict.fromkeys(slot_names(rank, world))
-    slots[str(rank)] = ({"world": world, "hops": entries},)  # DCP does not look into a tuple
-    return {"lossy": slots}
+    return {"lossy": rank_slots({"world": world, "hops": entries}, rank, world)}
 
 
 def load_hops(hops: Sequence[LossyHop], options: Options, state: dict[str, Any]) -> None:
     slots, hops = state.get("lossy"), [hop for hop in hops if hop.lossy is not None]
-    if slots and options.is_disabled:
-        _logger.warning("GRADWIRE_DISABLE: the residuals of %s are dropped", state.get("spec"))
-    elif (
-        hops and not slots and state.get("spec") == options.spec.text and options.given[0].is_lossy
-    ):
+    if hops and not slots and state.get("spec") == options.spec.text and options.given[0].is_lossy:
         _logger.warning("the saved run had compressed nothing; %s starts afresh", state["spec"])
     elif bool(slots) != bool(hops) or not isinstance(slots or {}, dict):
-        raise ArgumentError(
-            f"state: it is of {state.get('spec')!r}, this run's spec is {options.spec.text!r}; "
-            "resume with the saved spec and rules and more than one rank, or skip load_state_dict "
-            "to start without residuals"
-        )
+        refuse_other_spec(options, state, " and more than one rank")
     elif slots:
         _load(hops, {int(rank): slot[0] for rank, slot in slots.items() if slot is not None})
 

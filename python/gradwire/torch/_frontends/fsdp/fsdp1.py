@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._config.options import Arguments, is_disabled
+from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.roles import Described
 from gradwire.torch._frontends.fsdp.state import ShardedState
 from gradwire.torch._layout import REDUCE_SCATTER, BucketTensor, Layout, dtype_name
@@ -20,14 +20,14 @@ def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedSta
     modules = _compat.fsdp1_modules(model)
     unhooked = [module for module in modules if not _compat.fsdp1_has_hook(module)]
 
-    def check(_: object) -> None:
+    def check(options: Options) -> None:
         if replicate_group is not None:
             raise ArgumentError("replicate_group: only for FSDP2; with FSDP1 use HYBRID_SHARD")
         if arguments.gather != "whole":
             raise ArgumentError(
                 "gather: FSDP1 gathers its parameters itself; only for FSDP2 (fully_shard)"
             )
-        if unhooked != modules and not is_disabled():
+        if unhooked != modules and not options.is_disabled:
             raise ArgumentError("register_comm_hook: this model already has a communication hook")
 
     groups = [g for m in modules for g in (m.process_group, _compat.fsdp1_replicate_group(m))]

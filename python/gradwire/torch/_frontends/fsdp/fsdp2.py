@@ -17,7 +17,7 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._comm.rendezvous import user_group
 from gradwire.torch._config.names import Names
-from gradwire.torch._config.options import Arguments, Options, is_disabled
+from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.roles import describe
 from gradwire.torch._config.spec import describe_spec
 from gradwire.torch._config.support import is_supported
@@ -37,7 +37,8 @@ _SETTERS = (
 
 def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedState:
     arguments = arguments._replace(parameters=partial(describe, model))
-    if is_disabled() and replicate_group is None and not _compat.has_version(_FIRST_VERSION):
+    is_too_old = not _compat.has_version(_FIRST_VERSION)
+    if is_too_old and replicate_group is None and check_arguments(arguments).is_disabled:
         return ShardedState("FSDP2", arguments, [], lambda _: None)
     _compat.require_version(_FIRST_VERSION, "attach with fully_shard (FSDP2)")
     modules = {m: _compat.fsdp2_parameter_groups(m) for m in _compat.fsdp2_modules(model)}

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable, Mapping
-from typing import Any
-
-import torch
+from typing import TYPE_CHECKING, Any, cast
 
 from gradwire.torch import _compat
 from gradwire.torch._config.names import Names
 from gradwire.torch._loop import discovery
 from gradwire.torch._session.session import Session
+
+if TYPE_CHECKING:
+    from torch.distributed.tensor import DTensor
 
 
 class LossyHop:
@@ -19,7 +20,7 @@ class LossyHop:
         """shards: FSDP2's record of each parameter, by name. scatters: there are no replicas."""
         self.session, self.scatters = session, scatters
         self._shards = weakref.WeakValueDictionary(shards)  # they refer to the model
-        self.parameters: dict[str, torch.Tensor] = self._current()
+        self.parameters = self._current()
         #: Of this rank's shards, with their padding.
         self.shapes = {name: tuple(s.padded_sharded_param_size) for name, s in shards.items()}
         self.names: set[str] = set()  #: that have been sent in this pass
@@ -34,8 +35,9 @@ class LossyHop:
         if self.lossy is not None:
             self.lossy.follow_parameters(self.parameters)
 
-    def _current(self) -> dict[str, torch.Tensor]:
-        return {name: _compat.fsdp2_parameter(shard) for name, shard in self._shards.items()}
+    def _current(self) -> dict[str, DTensor]:
+        shards = self._shards.items()
+        return {name: cast("DTensor", _compat.fsdp2_parameter(shard)) for name, shard in shards}
 
     def begin(self, names: Iterable[str]) -> None:
         """Call it before FSDP2 touches the gradients of these names."""

@@ -102,7 +102,7 @@ class Overlap:
     def _release(self) -> Reduction:
         reduction = self._queue.popleft()
         for gradient, _ in reduction.targets:
-            gradient.__class__ = type(gradient).__base__
+            gradient.__class__ = type(gradient).__bases__[0]
             delattr(gradient, _COMPLETE)
         return reduction
 

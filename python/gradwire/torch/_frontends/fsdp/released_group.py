@@ -28,7 +28,7 @@ class GroupCollectives:
     def __init__(self, session: Session) -> None:
         self._session = session
         self.options, self.world = session.options, session.world
-        self.error_hint = session.error_hint
+        self.consequence = session.error_hint
 
     @property
     def error(self) -> GradwireError | None:

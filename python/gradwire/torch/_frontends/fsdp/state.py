@@ -7,8 +7,9 @@ import json
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
+import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError
@@ -20,20 +21,20 @@ from gradwire.torch._frontends.fsdp.checkpoint import load_hops, save_hops
 from gradwire.torch._frontends.fsdp.lossy import LossyHop
 from gradwire.torch._frontends.fsdp.overlap import InFlight, Overlap
 from gradwire.torch._frontends.fsdp.released import Released
-from gradwire.torch._layout import (
-    Layout,
-)
+from gradwire.torch._layout import Layout, Operator
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.joining import open_session
+from gradwire.torch._session.lossy_controls import LossyControls
 from gradwire.torch._session.session import Session
-from gradwire.torch._session.steering import Steering
 from gradwire.torch._stats import Counters, Reporting, Stats
 
 Ranks = tuple[int, ...]
-Plain = Callable[..., Any]  #: the uncompressed collective: (output, source, group[, op])
+Group: TypeAlias = dist.ProcessGroup
+#: The uncompressed collective, which takes (output, source, group) and perhaps an operator.
+Plain: TypeAlias = Callable[..., "dist.Work | None"]
 
 
-class ShardedState(Reporting, Steering, Released):
+class ShardedState(Reporting, LossyControls, Released):
     """The communication state of an FSDP model, as returned by ``attach``.
 
     ``error`` is the failure that every further pass raises, or None.
@@ -43,14 +44,13 @@ class ShardedState(Reporting, Steering, Released):
         self,
         kind: str,
         arguments: Arguments,
-        groups: Iterable[Any],
+        groups: Iterable[Group | None],
         check: Callable[[Options], None],
     ) -> None:
         self.error: GradwireError | None = None
         self._kind = kind
-        self._arguments = arguments._replace(
-            parameters=unknown_parameters
-        )  # they refer to the model
+        # Keeping the function that lists the parameters would keep the model alive.
+        self._arguments = arguments._replace(parameters=unknown_parameters)
         self._counters = Counters()
         self._sessions: dict[Ranks, Session] = {}
         self._first: Session | None = None
@@ -137,8 +137,8 @@ class ShardedState(Reporting, Steering, Released):
         self._hops[ranks] = LossyHop(self._sessions[ranks], shards, scatters)
 
     def _all_gather(
-        self, layout: Layout, output: Any, source: Any, group: Any, plain: Plain
-    ) -> Any:
+        self, layout: Layout, output: torch.Tensor, source: torch.Tensor, group: Group, plain: Plain
+    ) -> dist.Work | None:
         """Start an all-gather. FSDP waits only when it needs the result, so prefetches overlap."""
         session = self._session_for(group, layout, source)
         if _compat.backward_pass_id() is not None:
@@ -152,7 +152,13 @@ class ShardedState(Reporting, Steering, Released):
         return _Work(partial(self._wait, InFlight(session, session.start(layout, output))))
 
     def _reduce(
-        self, layout: Layout, output: Any, source: Any, group: Any, op: Any, plain: Plain
+        self,
+        layout: Layout,
+        output: torch.Tensor,
+        source: torch.Tensor,
+        group: Group,
+        op: Operator,
+        plain: Plain,
     ) -> InFlight | None:
         """Start a reduction; None if the user's own collective has made it."""
         session = self._session_for(group, layout, source)
@@ -217,7 +223,10 @@ class ShardedState(Reporting, Steering, Released):
         return {ranks: s for ranks, s in self._sessions.items() if ranks in self._active}
 
     def _connect(
-        self, arguments: Arguments, groups: Iterable[Any], check_model: Callable[[Options], None]
+        self,
+        arguments: Arguments,
+        groups: Iterable[Group | None],
+        check_model: Callable[[Options], None],
     ) -> Options:
         refusal: ArgumentError | None = None
 
@@ -246,14 +255,16 @@ class ShardedState(Reporting, Steering, Released):
         check(options)
         return options
 
-    def _open(self, group: Any, arguments: Arguments, check: Callable[[Options], None]) -> Session:
+    def _open(
+        self, group: Group, arguments: Arguments, check: Callable[[Options], None]
+    ) -> Session:
         session = self._sessions[ranks_of(group)] = open_session(
             group, arguments, f", for {self._kind}", check, counters=self._counters, scatters=True
         )
         session.set_error_hint("parameters and gradients of this step are not valid")
         return session
 
-    def _session_for(self, group: Any, layout: Layout, data: Any) -> Session | None:
+    def _session_for(self, group: Group, layout: Layout, data: torch.Tensor) -> Session | None:
         """None: the user's own collective is to be used."""
         if self.error is not None:
             raise self.error
@@ -261,7 +272,7 @@ class ShardedState(Reporting, Steering, Released):
         return session if session is not None and (layout.names or session.codes(data)) else None
 
     @contextlib.contextmanager
-    def _bypassing(self, group: Any, layout: Layout, data: Any) -> Iterator[None]:
+    def _bypassing(self, group: Group, layout: Layout, data: torch.Tensor) -> Iterator[None]:
         session = self._sessions.get(ranks_of(group))
         counted = contextlib.nullcontext() if session is None else session.bypass(layout, data)
         with self._failing_together(), counted:
@@ -287,16 +298,16 @@ class _Work(dist.Work):  # type: ignore[misc]
         super().__init__()
         self._finish = finish
 
-    def wait(self, timeout: Any = None) -> bool:
+    def wait(self, timeout: object = None) -> bool:
         self._finish()
         return True
 
 
-def _is_average(op: Any) -> bool:
+def _is_average(op: Operator) -> bool:
     if op not in (dist.ReduceOp.AVG, dist.ReduceOp.SUM):
         raise ArgumentError(f"cannot reduce with {op}: only sums and averages are supported")
     return bool(op == dist.ReduceOp.AVG)
 
 
-def ranks_of(group: Any) -> Ranks:
+def ranks_of(group: Group) -> Ranks:
     return tuple(dist.get_process_group_ranks(group))

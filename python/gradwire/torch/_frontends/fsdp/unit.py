@@ -7,7 +7,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -16,18 +16,18 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._config.names import Names
 from gradwire.torch._frontends.fsdp.overlap import Reduction
-from gradwire.torch._frontends.fsdp.state import ShardedState, ranks_of
+from gradwire.torch._frontends.fsdp.state import Group, ShardedState, ranks_of
 from gradwire.torch._layout import (
     ALL_GATHER,
     ALL_REDUCE,
     REDUCE_SCATTER,
     Layout,
+    Operator,
     dtype_name,
     fill_bucket,
 )
 
 _logger = logging.getLogger("gradwire.torch")
-Group: TypeAlias = dist.ProcessGroup
 
 
 def replicas_of(part: Any, replicate_group: Group | None) -> Group | None:
@@ -86,9 +86,8 @@ class Unit:
     def _wrapped(self, plain: Any, call: Callable[..., Any], setter: str) -> Wrapper:
         if type(plain).__module__.startswith("torch."):
             return Wrapper(plain, call)
-        if (
-            self._state.options.spec.method or self.names
-        ):  # the user's collective may compute anything
+        # The user's collective may compute anything, so it cannot be replaced.
+        if self._state.options.spec.method or self.names:
             _logger.warning("%s: %s stays in use, uncompressed", setter, type(plain).__name__)
         return Wrapper(plain, plain)
 
@@ -140,7 +139,7 @@ class Unit:
         output_tensor: torch.Tensor,
         input_tensor: torch.Tensor,
         group: Group,
-        op: dist.ReduceOp,
+        op: Operator,
         async_op: bool = False,
     ) -> None:
         state = self._state
@@ -157,7 +156,7 @@ class Unit:
         else:
             state._wait(pending)
 
-    def _all_reduce(self, shard: torch.Tensor, group: Group, op: dist.ReduceOp) -> None:
+    def _all_reduce(self, shard: torch.Tensor, group: Group, op: Operator) -> None:
         if self._deferred is not None:  # the reduce-scatter was the last hop: this rank is alone
             return
         state, layout = self._state, self._layout(ALL_REDUCE, shard, self._reduced, group)
@@ -173,6 +172,7 @@ class Unit:
             shard.copy_(result)
 
     def _average_replicas(self, shard: torch.Tensor) -> None:
+        assert self._replicate_group is not None
         self._all_reduce(shard, self._replicate_group, dist.ReduceOp.AVG)
         if self._plain.all_reduce_hook is not None:
             self._plain.all_reduce_hook(shard)

@@ -16,6 +16,7 @@ from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.gossip.replica import GossipReplica
 from gradwire.torch._loop.masters import Copies, assign, copies_of
 from gradwire.torch._loop.undo import UndoDetector
+from gradwire.torch._packing import pack, views
 from gradwire.torch._session.joining import open_session
 from gradwire.torch._session.user_group import UserGroup
 from gradwire.torch._stats import Counters, Reporting, Stats
@@ -75,7 +76,7 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         self._session.set_error_hint(_CONSEQUENCE)
         self._agree("GossipOptimizer", [*self._replica.lines(), *_describe(self._parameters())])
         copies = copies_of(optimizer, self._replica.parameters)
-        self._session.call("initial parameters", lambda p: _broadcast(p, self._parameters()))
+        self._session.broadcast("initial parameters", self._parameters())
         for tensors in copies.values():
             assign(tensors, tensors[-1])
         self._replica.restart(self._replica.parameters, 0)
@@ -188,12 +189,12 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         tensors = [found[0] for found in copies.values()]
         if not tensors:
             return
-        flat = torch.cat([group.moved(tensor).flatten() for tensor in tensors])
+        flat = pack(map(group.moved, tensors))
         flat = flat.to(torch.promote_types(flat.dtype, torch.float32))
         group.all_reduce(flat)
-        means = flat.div_(group.world).split([tensor.numel() for tensor in tensors])
+        means = views(flat.div_(group.world), tensors)
         for found, mean in zip(copies.values(), means, strict=True):
-            assign(found, mean.view(found[0].shape))
+            assign(found, mean)
         self._counters.add_plain(flat.nbytes, 0.0)
 
     def _share_state(self) -> None:
@@ -252,13 +253,6 @@ def _group_sizes(groups: list[dict[str, Any]]) -> list[int]:
 
 def _describe(tensors: list[Any]) -> list[str]:
     return [f"tensor {k} of shape {tuple(t.shape)} in {t.dtype}" for k, t in enumerate(tensors)]
-
-
-def _broadcast(peers: Peers | UserGroup, tensors: list[Any]) -> None:
-    for tensor in filter(torch.numel, tensors):
-        values = tensor.detach().cpu().contiguous()
-        peers.broadcast(values.view(-1).view(torch.uint8))
-        tensor.detach().copy_(values)
 
 
 def _mean(peers: Peers | UserGroup, tensor: Any) -> Any:

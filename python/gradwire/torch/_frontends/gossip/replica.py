@@ -11,6 +11,7 @@ from gradwire import _core
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._loop.masters import Copies, assign
+from gradwire.torch._packing import pack, views
 from gradwire.torch._session.session import Session
 
 
@@ -41,10 +42,9 @@ class GossipReplica:
         self.parameters = parameters
         shapes = [(f"parameter {index}", tuple(p.shape)) for index, p in parameters.items()]
         self.gossip = _core.Gossip(spec, shapes, group.rank(), group.size(), edges)
-        sizes = [p.numel() for p in parameters.values()]
-        self._values = torch.zeros(sum(sizes), dtype=torch.float32, device="cpu")
-        parts = zip(parameters.items(), self._values.split(sizes) if sizes else (), strict=True)
-        self._parts = {index: part.view(p.shape) for (index, p), part in parts}
+        size = sum(p.numel() for p in parameters.values())
+        self._values = torch.zeros(size, dtype=torch.float32, device="cpu")
+        self._parts = dict(zip(parameters, views(self._values, parameters.values()), strict=True))
 
     def lines(self) -> list[str]:
         """What ranks compare."""
@@ -55,12 +55,14 @@ class GossipReplica:
         """Move the weights by a round. Those on one device are staged together."""
         weights = [copies[index][0] for index in self._parts]
         if len({w.device for w in weights}) == 1 and _compat.has_streams(weights[0]):
-            flat = torch.cat([weight.float().flatten() for weight in weights])
-            session.gossip(self.gossip, flat, lambda host: self._read(weights, self._cut(host)))
+            flat = pack(weight.float() for weight in weights)
+            session.gossip(
+                self.gossip, flat, lambda host: self._read(weights, views(host, weights))
+            )
         else:
             flat = self._read(weights, weights)
             session.gossip(self.gossip, flat)
-        for index, old, new in zip(self._parts, weights, self._cut(flat), strict=True):
+        for index, old, new in zip(self._parts, weights, views(flat, weights), strict=True):
             if old.dtype == torch.float64:  # keeps the bits that float32 lacks
                 new = old + (new.to(old.device) - old.float())
             assign(copies[index], new)
@@ -73,11 +75,6 @@ class GossipReplica:
             else:
                 part.copy_(source)
         return self._values
-
-    def _cut(self, flat: torch.Tensor) -> list[torch.Tensor]:
-        parts = self._parts.values()
-        runs = flat.split([part.numel() for part in parts]) if parts else ()
-        return [run.view(part.shape) for run, part in zip(runs, parts, strict=True)]
 
     def restart(self, values: Mapping[int, Any], rounds: int) -> None:
         """Start the estimates anew from values that are identical on all ranks."""

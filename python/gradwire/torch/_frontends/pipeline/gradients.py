@@ -49,10 +49,9 @@ class Gradients:
                 tensor.copy_(values)
         if self.embedding is not None:
             copies = [local(parameter) for parameter in self._plan.tied.values()]
-            values = copies[0].contiguous()
-            self.embedding.call("the tied parameter", lambda peers: peers.broadcast(values))
-            for copy in copies:
-                copy.copy_(values)
+            self.embedding.broadcast("the tied parameter", copies[:1])
+            for copy in copies[1:]:
+                copy.copy_(copies[0])
 
     @contextlib.contextmanager
     def accumulating(self, divisor: int) -> Iterator[None]:

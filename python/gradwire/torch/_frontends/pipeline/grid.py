@@ -11,7 +11,7 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError, GradwireError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.failures import Failures, lost_peers
-from gradwire.torch._comm.gloo import abort_gloo
+from gradwire.torch._comm.gloo import abort_gloo, is_intact
 from gradwire.torch._comm.peers import CollectiveError, Peers
 from gradwire.torch._comm.rendezvous import NewGroup, first_line
 
@@ -55,7 +55,7 @@ class Grid:
     def abort(self, error: BaseException, where: str) -> BaseException:
         """End the waits of the other ranks, and return what this rank should raise."""
         causes = self.peers.causes()
-        if _is_disconnection(error) or (causes and isinstance(error, TransportError)):
+        if self._is_disconnection(error) or (causes and isinstance(error, TransportError)):
             error = lost_peers(where, first_line(error), causes)
             self._failures.note(error, publish=not causes)
         self._failures.abort(error, where)
@@ -63,12 +63,11 @@ class Grid:
             abort_gloo(group)
         return error
 
-
-def _is_disconnection(error: BaseException) -> bool:
-    """Gloo raises plain RuntimeErrors, which name its source file or the closed connection."""
-    signs = ("gloo/transport", "pair closure", "by peer")
-    is_gloos = type(error) is RuntimeError and any(sign in first_line(error) for sign in signs)
-    return is_gloos or isinstance(error, CollectiveError)
+    def _is_disconnection(self, error: BaseException) -> bool:
+        """Gloo raises a plain RuntimeError, and has by then closed the connection that failed."""
+        if type(error) is not RuntimeError:
+            return isinstance(error, CollectiveError)
+        return not all(map(is_intact, self._groups))
 
 
 def _gather(value: Any, group: Any) -> list[Any]:

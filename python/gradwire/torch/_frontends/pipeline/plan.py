@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from gradwire import _core
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._config.options import is_disabled
+from gradwire.torch._config.options import Arguments, check_arguments
 from gradwire.torch._config.roles import plain_name
 from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.pipeline.grid import Grid
@@ -29,7 +29,7 @@ class Plan:
     """Raises ArgumentError on all ranks if one has invalid arguments, or if they differ."""
 
     def __init__(self, schedule: Any, spec: str, tied: Any, grid: Grid) -> None:
-        self.is_disabled = is_disabled()
+        self.is_disabled = check_arguments(Arguments("lossless")).is_disabled
         own: _Facts | str
         try:
             own = self._read(schedule, spec, tied, grid.replica_count)
@@ -70,8 +70,8 @@ class Plan:
         self.placement = f"stages {indices} of {first.num_stages} with {replicas} replicas"
         run = (
             f"{self.settings.spec} on {type(schedule).__name__} with {first.num_stages} stages and "
-            f"{_compat.micro_batches(schedule)} micro-batches{', GRADWIRE_DISABLE' * is_disabled()}"
-        )
+            f"{_compat.micro_batches(schedule)} micro-batches"
+        ) + ", GRADWIRE_DISABLE" * self.is_disabled
         roles = {"trained": self.averaged, "tied": self.tied, "frozen": self.frozen}
         shapes = {role: {n: _describe(p) for n, p in some.items()} for role, some in roles.items()}
         model = [f"{role} {n!r} {shape}" for role in roles for n, shape in shapes[role].items()]

@@ -10,6 +10,7 @@ import torch.distributed as dist
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Arguments
 from gradwire.torch._layout import BucketTensor, Layout, dtype_name
+from gradwire.torch._packing import pack, unpack
 from gradwire.torch._session.joining import open_session
 from gradwire.torch._session.transfer import Scale
 
@@ -40,7 +41,7 @@ class Replicas:
     def average(self, gradients: Mapping[str, torch.Tensor]) -> None:
         session, flats = self.session, []
         for index, names in enumerate(self._buckets):
-            flats.append(flat := torch.cat([gradients[name].reshape(-1) for name in names]))
+            flats.append(flat := pack(gradients[name] for name in names))
             tensors = tuple(BucketTensor(tuple(gradients[name].shape)) for name in names)
             layout = Layout(
                 index, dtype_name(flat.dtype), tensors, names=tuple(map(_saved_name, names))
@@ -48,9 +49,7 @@ class Replicas:
             session.start(layout, flat, average=lambda _: Scale(session.world))
         session.finish_step(flats)
         for names, flat in zip(self._buckets, flats, strict=True):
-            means = flat.split([gradients[name].numel() for name in names])
-            for name, mean in zip(names, means, strict=True):
-                gradients[name].copy_(mean.view_as(gradients[name]))
+            unpack(flat, [gradients[name] for name in names])
 
 
 def _saved_name(name: str) -> str:

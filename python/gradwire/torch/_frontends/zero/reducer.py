@@ -92,15 +92,7 @@ class Reducer:
 
     def broadcast(self, parameters: Sequence[Any]) -> None:
         """Overwrite parameters by rank 0's."""
-
-        def send(peers: Any) -> None:
-            for parameter in parameters:
-                values = parameter.detach().cpu().contiguous()
-                if values.numel():
-                    peers.broadcast(values.view(-1).view(torch.uint8))
-                    parameter.detach().copy_(values)
-
-        self._session.call("the initial parameters", send)
+        self._session.broadcast("the initial parameters", parameters)
 
     def agree(self, lines: list[str]) -> list[int]:
         """Raise ArgumentError on all ranks unless all are about to do what ``lines`` say.

@@ -169,7 +169,7 @@ class HostRoute:
         if layout.names and context.lossy is not None:
             exchange = context.lossy.means.exchange(layout, data, step)
         else:
-            exchange = self.buckets.exchange(layout, data, step, context.tuner, averages)
+            exchange = self.buckets.exchange(layout, data, step, context.tuner.spec, averages)
         size = values.numel() * buffers.host.element_size()
         if layout.is_split:
             exchange = _core.among_nodes(exchange, nodes.numbers, context.rank)
@@ -227,7 +227,9 @@ class HostRoute:
                 exchange.stats(), ring_bytes, self._engine.take_wait_s(), labels, layout.operation
             )
             ranks = [own[nodes.position] for own in nodes.members] if layout.is_split else None
-            supervisor.failures.check(exchange, transfer.where, ranks)
+            lossy = self._context.lossy
+            advice = lossy.advice if lossy is not None and layout.names else ""
+            supervisor.failures.check(exchange, transfer.where, ranks, advice)
             if supervisor.error is not None and not supervisor.recovers:
                 supervisor.failures.await_cause(transfer.where)
                 raise supervisor.error
@@ -297,9 +299,10 @@ class HostRoute:
         if lossy is not None and (size := lossy.end_pass(has_failed=has_failed)):
             context.counters.add_plain(size, self._peers.take_wait_s())
         if tuner.end_step(numbers, has_failed):
-            self.buckets.keep_plan(tuner.plan_id)
+            self.buckets.keep_only(tuner.spec)
         context.count_step()
         if has_failed:
+            end.outcome = Outcome.FAILED
             self._supervisor.fail_step()
         else:
             has_overflowed = lossy is not None and lossy.has_overflowed

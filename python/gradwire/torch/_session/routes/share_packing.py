@@ -11,6 +11,7 @@ import math
 import numpy as np
 import torch
 
+from gradwire.torch import _packing
 from gradwire.torch._layout import ALL_REDUCE, Layout
 from gradwire.torch._loop.reducer import LossyReducer
 
@@ -37,6 +38,4 @@ def unpack(
     lossy: LossyReducer | None, layout: Layout, share: torch.Tensor, bucket: torch.Tensor
 ) -> None:
     if lossy is not None and share is not bucket and len(share):
-        parts = list(lossy.means.own_parts(layout, bucket).values())
-        for part, values in zip(parts, share.split([len(p) for p in parts]), strict=True):
-            part.copy_(values)
+        _packing.unpack(share, lossy.means.own_parts(layout, bucket).values())

@@ -1,4 +1,4 @@
-"""What a script may tell the lossy methods of a model, or ask of them."""
+"""The public methods by which a script controls a lossy spec, under DDP and FSDP alike."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._loop.scaling import Scaler, check_scaler
 
 
-class Steering:
+class LossyControls:
     options: Options
 
     def _lossy_states(self) -> list[LossyReducer]:
