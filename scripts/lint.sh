@@ -39,6 +39,7 @@ case "${1:-check}" in
     check "ruff check" "$bin/ruff" check --quiet .
     check "ruff format" "$bin/ruff" format --check --quiet .
     check mypy "$bin/mypy"
+    check "mypy with PyTorch's types" "$bin/mypy" --config-file scripts/mypy_torch.ini
     check clang-tidy "$bin/python" scripts/tidy.py
     check layers "$bin/python" -m pytest --quiet tests/layers_test.py
     exit "$status"
