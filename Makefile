@@ -67,7 +67,13 @@ test-versions: build  ## the training tests on the oldest and newest PyTorch (sl
 test-gpu: build  ## the NCCL plugin and the accelerator scenarios on real devices; DEVICE=xpu for Intel's
 	@scripts/test_gpu.sh $(DEVICE)
 
-test-wheel: build  ## install a wheel outside the checkout and train two ranks with it
+.PHONY: wheel
+wheel:  ## a portable wheel, in dist/
+	@scripts/setup.sh wheel
+	@scripts/build_wheel.sh dist $(BUILD_ARGS)
+
+test-wheel: build  ## audit the portable wheel, install it outside the checkout and use it
+	@scripts/setup.sh wheel
 	@scripts/test_wheel.sh -DGRADWIRE_COMPACT_FALLBACK=ON $(BUILD_ARGS)
 
 test-arm:  ## tests of what differs by CPU, built for 64-bit ARM, under qemu (slow)

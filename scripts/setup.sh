@@ -3,6 +3,7 @@
 # It returns at once if there is nothing to do, so every make target calls it.
 #   demo           the Python extension's build tools and PyTorch; every group includes these
 #   test, lint     what `make test` and `make lint` need (the default is both)
+#   wheel          auditwheel and a static libzip, for `make wheel`
 #   integrations   the third-party packages of tests/integrations
 #   bench, peers   the benchmarks' packages; also the codecs that they compare with
 #   links          iproute2 and pretrained-model packages, for the training benchmark
@@ -32,8 +33,10 @@ for group in "$@"; do
   [ "$group" = demo ] || packages+=("${build_packages[@]}")
   case $group in
     demo) [ "$(id -u)" != 0 ] || packages+=(iproute2) ;; # only root can shape a link
-    test) extras+=(test) packages+=(dataset-fashion-mnist iproute2 openssl) ;;
+    # With the extra `wheel`, so that `make test-wheel` leaves .venv alone while others use it.
+    test) extras+=(test wheel) packages+=(dataset-fashion-mnist iproute2 openssl) ;;
     lint) extras+=(test lint) packages+=(libbenchmark-dev) ;;
+    wheel) extras+=(wheel) libzip=1 ;;
     integrations) extras+=(test integrations) deepspeed=1 ;;
     bench) extras+=(bench) packages+=(libbenchmark-dev) ;;
     peers) extras+=(bench) packages+=(libbenchmark-dev libhtscodecs2) peers=1 ;;
@@ -108,6 +111,8 @@ find_python() {
 
 install_packages $(printf '%s\n' "${packages[@]}" | sort -u)
 [ -z "${debian_only:-}" ] || exit 0
+
+if [ -n "${libzip:-}" ] && command -v dpkg-query >/dev/null; then scripts/setup_libzip.sh; fi
 
 if ! .venv/bin/python -c 'import sys; assert sys.version_info >= (3, 10)' 2>/dev/null; then
   if ! python=$(find_python); then

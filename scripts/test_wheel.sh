@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# scripts/test_wheel.sh [cmake arguments]: build a wheel, install it outside the checkout and use it.
+# scripts/test_wheel.sh [cmake arguments]: build the portable wheel, audit it, install it outside the
+# checkout and use it. It needs `scripts/setup.sh wheel`.
 # With the arguments of the release build, ccache already has nearly all of its objects.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -8,13 +9,23 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 pip=("$root/.venv/bin/python" -m pip --disable-pip-version-check --quiet)
 
-export CXX=${CXX:-c++} # as CMake names it; pip would say g++, which ccache takes for another one
-# For ccache too: pip's own copy of nanobind has a new path each time.
-nanobind=$(.venv/bin/python -m nanobind --cmake_dir)
-CCACHE_BASEDIR=$root CMAKE_ARGS="$*" "${pip[@]}" wheel --no-deps --wheel-dir "$work" \
-  --config-settings=cmake.define.nanobind_DIR="$nanobind" .
+scripts/build_wheel.sh "$work" "$@"
 cp tests/wheel_training.py "$work"
 cd "$work"
+
+# This machine has libraries that a user's may lack, so running the wheel cannot reveal them.
+"$root/.venv/bin/python" -m auditwheel show --json gradwire-*.whl >audit.json
+"$root/.venv/bin/python" - <<'PY'
+import json, platform, zipfile
+audit = json.load(open("audit.json"))
+wheel, tag = audit["wheel"], audit["overall_tag"]
+assert not audit["external_libs"], f"the wheel needs {audit['external_libs']}"
+assert tag.startswith("manylinux") and tag in wheel, f"{wheel} is only fit for {tag}"
+if platform.libc_ver() == ("glibc", "2.36"):  # The manual promises this tag on Debian 12.
+    assert tag.startswith("manylinux_2_35_"), audit["versioned_symbols"]
+assert any(name.endswith("/THIRD_PARTY_NOTICES") for name in zipfile.ZipFile(wheel).namelist())
+PY
+
 "$root/.venv/bin/python" -m venv --without-pip env
 "${pip[@]}" --python env/bin/python install --no-compile gradwire-*.whl
 
@@ -23,6 +34,12 @@ env/bin/gradwire compress "$sample" -o sample.gw
 env/bin/gradwire decompress sample.gw -o sample.safetensors
 cmp "$sample" sample.safetensors
 env/bin/python -c 'import gradwire; gradwire.load("sample.gw")' # still without PyTorch
+
+# The wheel has its own build of libzip, which must find the members of a zip file.
+env/bin/python -c 'import numpy; numpy.savez("arrays.npz", weight=numpy.ones(4096, "f4"))'
+env/bin/gradwire compress arrays.npz -o arrays.gw
+env/bin/gradwire decompress arrays.gw -o - | cmp arrays.npz -
+env/bin/python -c 'import gradwire; assert gradwire.load("arrays.gw")["weight"].sum() == 4096'
 
 # The wheel's command finds the wheel's plugin, and the loader accepts it under NCCL's name for it.
 env/bin/gradwire nccl --force -- env/bin/python -c '
