@@ -37,4 +37,13 @@ CMAKE_ARGS="$*" $python -m pip --disable-pip-version-check --quiet wheel --no-de
   "${defines[@]/#/--config-settings=cmake.define.}" .
 
 # Without a patcher, auditwheel fails if a library would have to be bundled.
-$python -m auditwheel repair --patcher none --wheel-dir "$folder" "$work"/plain/*.whl
+auditwheel=("$python" -m auditwheel)
+if ! "${auditwheel[@]}" repair --patcher none --wheel-dir "$work/tagged" "$work"/plain/*.whl; then
+  "${auditwheel[@]}" show "$work"/plain/*.whl >&2
+  echo "wheel: not portable; link the libraries that auditwheel lists above statically" >&2
+  exit 1
+fi
+wheel=$(basename "$work"/tagged/*.whl)
+mkdir -p "$folder"
+mv "$work/tagged/$wheel" "$folder"
+echo "wheel: wrote $folder/$wheel"
