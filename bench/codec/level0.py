@@ -2,7 +2,7 @@
 
     python -m bench.codec.level0 DIR [--only TEXT] [--mebibytes N] [--rounds N] [--output FILE]
 
-DIR holds .safetensors files. docs/benchmarks/codec.md describes the method.
+DIR holds .safetensors files. bench/README.md describes the method.
 """
 
 from __future__ import annotations

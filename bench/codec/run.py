@@ -1,6 +1,6 @@
 """Measure gradwire and the installed baselines on a folder of .safetensors files.
 
-Writes sizes.json and speed.json, and the report codec.md. docs/benchmarks/codec.md has the method.
+Writes sizes.json and speed.json, and the report codec.md. bench/README.md has the method.
 """
 
 import argparse

@@ -15,7 +15,7 @@ from bench.training.links import Link
 _LEGEND = (
     "Change is the mean paired difference from dense, with its standard error. Bytes are per rank "
     "and step after any warm-up, and reductions are relative to a dense all-reduce. CPU time is "
-    "that of all ranks. See [the method](../../../docs/benchmarks/accuracy.md#method).\n"
+    "that of all ranks. See [the method](../../README.md#accuracy).\n"
 )
 
 

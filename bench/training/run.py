@@ -1,7 +1,7 @@
 """Measure training steps on shaped links against plain PyTorch. Needs root and iproute2.
 
 Results are merged into training.json, from which training.md and the charts are generated.
-docs/benchmarks/training.md describes the method.
+bench/README.md describes the method.
 """
 
 import argparse
