@@ -62,6 +62,7 @@ nav:
           - guide/blockwise.md
           - guide/backend.md
           - guide/deepspeed.md
+          - guide/tensor-parallel.md
           - guide/pipeline.md
           - guide/mpi.md
       - Across the internet:
@@ -74,9 +75,7 @@ nav:
           - guide/files.md
           - guide/weight-sync.md
           - guide/model-compression.md
-      - Experimental:
-          - guide/block-masks.md
-          - guide/hardware.md
+      - experimental.md
   - Reference:
       - Interfaces:
           - reference/python.md
@@ -97,8 +96,7 @@ nav:
           - reference/decentralized.md
           - reference/mpi.md
           - reference/tensors.md
-          - reference/hardware.md
-      - Formats:
+      - Specifications:
           - spec/format.md
           - spec/store-format.md
           - spec/exchange-protocol.md
@@ -114,6 +112,7 @@ nav:
       - benchmarks/federated.md
       - benchmarks/deltas.md
       - benchmarks/files.md
+      - repository/bench/README.md
   - Development:
       - repository/CONTRIBUTING.md
       - internals/architecture.md

@@ -1,5 +1,5 @@
 // What a host writes to the table ports of the cores, by address, for a table of up to 16 symbols
-// without pairs. docs/reference/hardware.md lists the fields.
+// without pairs. hardware/README.md lists the fields.
 #pragma once
 
 #include <algorithm>

@@ -1,6 +1,6 @@
 // Experimental. Reads the rANS streams of docs/spec/format.md 4.3 that use an alias table.
 // Whatever the bytes are, it emits the given number of symbols and takes beats up to `in_last`, so
-// damage cannot stall it or its neighbors. docs/reference/hardware.md has the ports and the table.
+// damage cannot stall it or its neighbors. hardware/README.md has the ports and the table.
 module ans_decoder #(
     parameter int LANES = 8  // 1, 2, 4 or 8
 ) (

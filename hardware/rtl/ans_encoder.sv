@@ -1,6 +1,6 @@
 // Experimental. Writes the rANS streams of docs/spec/format.md 4.3 that use an alias table.
 // Like the library it works backwards: beats of symbols enter last first, and beats of the stream
-// leave last first. docs/reference/hardware.md describes the ports and the table.
+// leave last first. hardware/README.md describes the ports and the table.
 module ans_encoder #(
     parameter int LANES = 8  // 1, 2, 4 or 8
 ) (

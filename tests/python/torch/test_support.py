@@ -153,8 +153,8 @@ def test_a_supported_cell_trains_and_any_other_is_refused():
 
 
 def test_the_manual_has_the_current_table():
-    written = support_table.MANUAL.read_text(encoding="utf-8")
-    assert written == support_table.updated_manual(), "run python -m tools.support_table"
+    for page, updated in support_table.updated_pages().items():
+        assert page.read_text(encoding="utf-8") == updated, "run python -m tools.support_table"
 
 
 @pytest.mark.parametrize(
