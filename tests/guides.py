@@ -12,11 +12,22 @@ from ranks import act_as_launcher, free_port, run_ranks, successes
 ROOT = Path(__file__).resolve().parents[1]
 
 
+def page_of(name):
+    return (ROOT / ("" if name == "README" else "docs/guide") / f"{name}.md").read_text()
+
+
+def snippets_of(name):
+    return re.findall(r"```python\n(.*?)```", page_of(name), re.DOTALL)
+
+
 def run_guide(name, folder, before="", after=""):
     """Return what each rank prints. before, after: code to run with the script's."""
-    page = (ROOT / ("" if name == "README" else "docs/guide") / f"{name}.md").read_text()
+    page = page_of(name)
     world = int(re.search(r"torchrun --nproc-per-node (\d) train\.py", page)[1])
-    code = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
+    code = snippets_of(name)[0]
+    if "in place of `attach` in [the DDP script]" in page:
+        start, end = re.split(r"^state = .*\n", snippets_of("ddp")[0], flags=re.MULTILINE)
+        code = start + code + end
     body, end, _ = code.partition("dist.destroy_process_group()")
     return successes(run_ranks(run_script, world, before + body + after + end, folder, free_port()))
 

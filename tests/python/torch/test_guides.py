@@ -4,13 +4,22 @@ import re
 
 import pytest
 import torch
-from guides import ROOT, run_guide
+from guides import run_guide, snippets_of
 
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
 
 
 @pytest.mark.parametrize(
-    ("name", "most"), [("README", 95), ("ddp", 95), ("fsdp", 50), ("nodes", 95), ("lossy", 5)]
+    ("name", "most"),
+    [
+        ("README", 95),
+        ("ddp", 95),
+        ("fsdp", 50),
+        ("nodes", 95),
+        ("lossy", 5),
+        ("blockwise", 30),
+        ("tensor-parallel", 10),
+    ],
 )
 def test_a_guide_sends_fewer_bytes(name, most, tmp_path):
     shares = [float(re.search(r"([\d.]+)%", text)[1]) for text in run_guide(name, tmp_path)]
@@ -24,7 +33,6 @@ def test_a_guide_sends_fewer_bytes(name, most, tmp_path):
         ("diloco", ["diloco-0.pt", "diloco-1.pt"]),
         ("gossip", ["gossip-0.pt", "gossip-1.pt"]),
         ("gpu", []),
-        ("blockwise", []),
     ],
 )
 def test_a_guide_trains_and_saves(name, files, tmp_path):
@@ -33,7 +41,7 @@ def test_a_guide_trains_and_saves(name, files, tmp_path):
 
 
 def test_the_guides_lossy_checkpoint_holds_all_that_changes(tmp_path):
-    load = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/lossy.md").read_text(), re.S)[1]
+    _, save, load = snippets_of("lossy")
     steps = """
 for step in range(3):
     model(torch.eye(256).roll(step + dist.get_rank(), 0)).square().mean().backward()
@@ -41,11 +49,35 @@ for step in range(3):
     optimizer.zero_grad()
 print(hash(tuple(model.module.weight.flatten().tolist())))
 """
-    for text in run_guide("lossy", tmp_path, after=steps + load + steps):
+    for text in run_guide("lossy", tmp_path, after=save + steps + load + steps):
         unbroken, resumed = text.split()[-2:]
         assert unbroken == resumed
 
 
 def test_the_rule_of_the_guide_to_policies_applies(tmp_path):
     plan = "{'bias': 'lossless', 'weight': 'powersgd'}\n"
-    assert run_guide("policies", tmp_path) == [plan, plan]
+    for text in run_guide("policies", tmp_path, after="print(state.plan())\n"):
+        assert text.endswith(plan)
+
+
+def test_the_guides_retry_after_running_out_of_memory_gives_the_batchs_gradients(tmp_path):
+    (retry,) = snippets_of("troubleshooting")
+    check = f"""
+def run_out_once(gradient):
+    handle.remove()
+    raise torch.OutOfMemoryError
+
+def fail_in_backward(module, inputs, output):
+    output.register_hook(run_out_once)
+
+batch = torch.randn(32, 256)
+handle = model[0].register_forward_hook(fail_in_backward)
+{retry}
+retried = [p.grad.to_local().tolist() for p in model.parameters()]
+optimizer.zero_grad()
+for half in batch.chunk(2):
+    (model(half).square().mean() / 2).backward()
+assert not model[0]._forward_hooks.get(handle.id)
+assert retried == [p.grad.to_local().tolist() for p in model.parameters()]
+"""
+    run_guide("fsdp", tmp_path, after=check)
