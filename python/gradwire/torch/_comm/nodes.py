@@ -37,11 +37,6 @@ class Nodes:
         following = [*self.numbers[1:], self.numbers[0]]
         self._exits = sum(following[member] != self.index for member in self.local)
 
-    @property
-    def route_peers(self) -> int:
-        """About how many ranks this one talks to: those of its node, and one of each other."""
-        return len(self.local) + self.count - 2
-
     def ring_bytes(self, size: int, phases: int = 2) -> int:
         """This rank's share of what a ring over the ranks sends out of its node.
 
