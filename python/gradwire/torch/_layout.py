@@ -23,7 +23,7 @@ class BucketTensor(NamedTuple):
     """One tensor of a bucket."""
 
     shape: Shape  #: in memory order
-    group: int = 0  #: of ``Rules``, which says how it is coded
+    group: int = 0  #: This is its group in ``Rules``. The model's own spec codes group 0.
 
     def line(self, k: int, name: str = "") -> str:
         """What ranks compare of tensor k."""
@@ -41,8 +41,8 @@ class Layout(NamedTuple):
     bucket: int  #: or the number of an FSDP module
     dtype: str  #: in which the values travel
     tensors: tuple[BucketTensor, ...]  #: of one shard, except in an all-reduce
-    is_last: bool | None = None  #: of DDP's buckets only
-    names: tuple[str, ...] = ()  #: of the tensors, where they go by a lossy method
+    is_last: bool | None = None  #: Whether a DDP bucket ends its step; None outside DDP.
+    names: tuple[str, ...] = ()  #: Naming the tensors selects the lossy or blockwise method.
     operation: str = ALL_REDUCE
     sends_deltas: bool = False  #: an all-gather, for which ranks keep a copy of the last one
     is_split: bool = False  #: a node's ranks exchange a share each, and do the rest on the device

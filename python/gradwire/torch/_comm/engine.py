@@ -73,7 +73,7 @@ class Engine:
             raise self._error
 
     def maximum(self, numbers: Sequence[int]) -> list[int]:
-        """Return the elementwise maximum over all ranks, after half a round trip."""
+        """Return the elementwise maximum over all ranks. This also finishes all open exchanges."""
         values = np.array(numbers, np.int64)
         exchange = _core.maximum(values.view(np.uint8), self._peers.rank, self._peers.world)
         self.start(exchange, lambda _: None)

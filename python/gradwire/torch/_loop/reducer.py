@@ -1,4 +1,4 @@
-"""Takes DDP's buckets through a lossy method so that its state matches what the loop applies.
+"""Keeps a lossy method's state consistent with the gradients that the training loop applies.
 
 Error feedback assumes that each gradient is compressed once and each mean is applied. Loops break
 both. Without ``no_sync`` a bucket still contains the means of earlier micro-batches: they are
@@ -65,6 +65,8 @@ class LossyReducer:
         self._watch = GradientWatch({})
         self._watch_momentum()
         self._bucketing = Bucketing()
+        # The first backup undoes all passes since the last optimizer step, after an overflow or a
+        # discard. The second undoes one pass for a parameter that no rank has used.
         self._before_step, self._before_pass = means.new_backup(), means.new_backup()
         self._pass = _Pass()
         self._is_ddp = False
@@ -230,7 +232,7 @@ class LossyReducer:
         for name in names:
             if name in self._backed_up:
                 self._before_step.restore(name)
-            else:  # the first time: what was there before is lost with it
+            else:  # There is no backup yet, so the state is zeroed, older residuals included.
                 self.means.shrink(name, 0.0)
             self._discards = True
 

@@ -216,6 +216,7 @@ class Session:
 
         source: all ranks' shards, rank 0's first, except in an all-reduce. It is overwritten.
         output: of a reduce-scatter; the other results are in ``source``.
+        average: selects the sum, the mean or another scale; see ``Average``.
         done: called on any thread once the transfer has ended.
         """
         operands, own = Operands(source, output, average), self._connected
@@ -314,7 +315,11 @@ class Session:
         return end.outcome
 
     def wait(self, work: Pending) -> None:
-        """Other ranks may still fail in a transfer, until ``settle`` or the end of the step."""
+        """Block until the work has ended on this rank, and raise its error if it has one.
+
+        With node shares this also gathers the result, so all ranks of the node must call it. A
+        failure on another rank may show only in ``settle`` or at the end of the step.
+        """
         if (supervisor := self._supervisor) is not None:
             supervisor.wait(work)
         elif work.ended.wait() and work.error is not None:

@@ -22,7 +22,8 @@ class Scale(NamedTuple):
     """Makes a mean as DDP does, by scaling each rank's values before they are summed."""
 
     divisor: int
-    #: Scales in place. If None, all ranks multiply by 1 / world, which exchanges do as they decode.
+    #: Scales values in place. If it is None, they are multiplied by 1 / divisor, which an exchange
+    #: can do while it decodes if the divisor is the world size.
     function: Callable[[torch.Tensor], object] | None = None
 
     def apply(self, values: torch.Tensor) -> None:
@@ -34,7 +35,8 @@ class Scale(NamedTuple):
             values.mul_(1.0 / self.divisor)
 
 
-#: False sums, and True divides the sum. A function runs in the order of the session's collectives.
+#: False gives the sum, and True gives the mean. A function returns the ``Scale`` to apply. It is
+#: called in the same order on all ranks, so it may use the collective that it is given.
 Average = bool | Callable[[Maximum], Scale]
 #: A flat tensor, or a function that makes it on the host once it can be sent, to bound memory.
 Source: TypeAlias = torch.Tensor | Callable[[], torch.Tensor]

@@ -87,7 +87,8 @@ def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedSta
 
     for module, own in modules.items():
         calls = dict.fromkeys(_SETTERS, partial(_call_unwrapped, [units[part] for part in own]))
-        for name, call in (calls | {"reset_iter_state": partial(_abandon_pass, state)}).items():
+        calls["reset_iter_state"] = partial(_end_interrupted_pass, state)
+        for name, call in calls.items():
             if hasattr(module, name):
                 setattr(module, name, partial(call, getattr(module, name)))
                 state._on_close(module, operator.methodcaller("__delattr__", name))
@@ -103,8 +104,11 @@ def _raise_failure(state: ShardedState, *_: object) -> None:
         raise state.error
 
 
-def _abandon_pass(state: ShardedState, reset_iter_state: Callable[[], None]) -> None:
-    """End a pass that has raised. Ranks of the same groups that did not raise wait for this."""
+def _end_interrupted_pass(state: ShardedState, reset_iter_state: Callable[[], None]) -> None:
+    """End the step normally after a backward pass has raised, and commit what was reduced.
+
+    Ranks whose pass did not raise are waiting for this rank at the end of their step.
+    """
     reset_iter_state()
     state._end_pass()
 

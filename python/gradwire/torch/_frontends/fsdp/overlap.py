@@ -33,11 +33,11 @@ class InFlight(NamedTuple):
 
 @dataclass(eq=False)
 class Reduction:
-    """The gradients of one parameter group on their last hop."""
+    """The last collective of a parameter group's gradients, whose result is added later."""
 
     result: torch.Tensor
     pending: InFlight | None
-    is_whole: bool  #: a reduce-scatter is in flight
+    is_reduce_scatter: bool  #: It then keeps the unsharded gradients in memory.
     stream: torch.Stream | None = None  #: on which FSDP2 has written the gradients
     divisor: float | None = None  #: that FSDP2 applies to a result
     #: Each gradient, and the offset of its shard in the result.
@@ -72,9 +72,12 @@ class Overlap:
                 gradient.__class__ = _incomplete(base)
 
     def advance(self) -> None:
-        """Call it before a reduction: it frees the memory of earlier ones."""
+        """Complete the reductions that have arrived; call this before starting another.
+
+        It also waits until fewer than ``_MOST_WHOLE`` reduce-scatters remain, to bound memory.
+        """
         with self._lock:
-            whole = [reduction for reduction in self._queue if reduction.is_whole]
+            whole = [reduction for reduction in self._queue if reduction.is_reduce_scatter]
             due = whole[: max(len(whole) + 1 - _MOST_WHOLE, 0)]
             while self._queue and (any(r in self._queue for r in due) or self._has_arrived()):
                 self._deliver()

@@ -160,7 +160,7 @@ class ShardedState(Reporting, LossyControls, Released):
         op: Operator,
         plain: Plain,
     ) -> InFlight | None:
-        """Start a reduction; None if the user's own collective has made it."""
+        """Start a reduction in the session, or run ``plain`` uncompressed and return None."""
         session = self._session_for(group, layout, source)
         self._active.add(ranks_of(group))
         self._has_reduced = True
@@ -265,7 +265,7 @@ class ShardedState(Reporting, LossyControls, Released):
         return session
 
     def _session_for(self, group: Group, layout: Layout, data: torch.Tensor) -> Session | None:
-        """None: the user's own collective is to be used."""
+        """Return the session that compresses the data, or None if it goes uncompressed."""
         if self.error is not None:
             raise self.error
         session, self._has_begun = self._sessions.get(ranks_of(group)), True

@@ -151,7 +151,7 @@ class Unit:
         result = torch.empty_like(output_tensor) if defers else output_tensor
         pending = state._reduce(layout, result, input_tensor, group, op, self._plain.reduce_scatter)
         if defers:
-            self._deferred = Reduction(result, pending, is_whole=True)
+            self._deferred = Reduction(result, pending, is_reduce_scatter=True)
             self._deferred.replace(output_tensor)
         else:
             state._wait(pending)
@@ -165,7 +165,7 @@ class Unit:
         result = shard.clone() if defers else shard
         pending = state._reduce(layout, result, result, group, op, _compat.all_reduce)
         if defers and pending is not None and pending.transfer.gather is None:
-            self._deferred = Reduction(result, pending, is_whole=False)
+            self._deferred = Reduction(result, pending, is_reduce_scatter=False)
             self._deferred.replace(shard)
         else:  # where a node gathers the result, all its ranks have to wait at the same point
             state._wait(pending)

@@ -1,4 +1,4 @@
-"""The routes that a session's transfers can take. Each has ``start(transfer)``.
+"""The routes that a session's transfers can take. Each has ``start(transfer, operands)``.
 
 ``user_group``: an uncompressed collective on the user's process group.
 ``blockwise``: the same, with values that are quantized on their device.

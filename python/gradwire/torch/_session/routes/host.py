@@ -1,7 +1,7 @@
 """Compressed exchanges on the communication thread, over gradwire's own connections.
 
 ``start`` runs on the caller's thread. The transfer then passes ``_prepare``, ``_exchange``,
-``_send`` and ``_deliver`` on the communication thread, and ``_end_step`` commits or rolls back.
+``_send`` and ``_deliver`` on the communication thread, and ``_end_step`` sets the outcome.
 """
 
 from __future__ import annotations
@@ -278,7 +278,11 @@ class HostRoute:
         return slice(index * length, (index + 1) * length)
 
     def _end_step(self, end: StepEnd, has_exchanged: bool) -> None:
-        """Combine the ranks' status. Error feedback is then committed, or rolled back."""
+        """Combine the ranks' status, and end the step with the outcome that follows from it.
+
+        Error feedback is committed on success and restored after an overflow. After a failure it
+        is neither, so the residuals keep the step's gradients.
+        """
         context, failures = self._context, self._supervisor.failures
         tuner, lossy = context.tuner, context.lossy
         end.stage = Stage.EXCHANGING
