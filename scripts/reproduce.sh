@@ -2,8 +2,8 @@
 # scripts/reproduce.sh [PART...] measures what docs/benchmarks/published.md reports, into
 # build/reproduce. Without a part it runs all; the long ones resume after an interrupt.
 #   codec        the hybrid Huffman paper (12 minutes); NDZIP=PROGRAM adds ndzip
-#   study        accuracy and bytes of all lossy methods on small models (2 CPU hours)
-#   pretrained   fine-tuning DistilGPT2 (2 CPU hours)
+#   study        accuracy and bytes of all lossy methods on small models (2.5 CPU hours)
+#   pretrained   fine-tuning DistilGPT2 (2.5 CPU hours)
 #   systems      policies, pipelines, gossip, masks, DiLoCo, deltas and sharding (half an hour)
 #   links        step times on emulated links; needs root (20 minutes)
 #   hardware     the ANS cores
