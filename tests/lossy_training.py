@@ -14,6 +14,7 @@ from gradwire.dtypes import parse_dtype
 from old_pytorch import bucket_cap
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from training_loop import take_steps
 
 from bench.common.loopback import run_together
 
@@ -70,14 +71,7 @@ def train(
     model: Any, rank: int, steps: range, *, plain: bool, optimizer: Any = None
 ) -> list[float]:
     optimizer = optimizer or sgd(model, plain=plain)
-    losses = []
-    for step in steps:
-        optimizer.zero_grad()
-        loss = loss_of(model, rank, step)
-        loss.backward()
-        optimizer.step()
-        losses.append(loss.item())
-    return losses
+    return take_steps(optimizer, lambda step: loss_of(model, rank, step), steps)
 
 
 def bits(model: Any) -> list[bytes]:

@@ -16,6 +16,7 @@ from gradwire.torch import DiLoCo, Rule, _compat
 from ranks import run_ranks, successes
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from training_loop import take_steps
 
 NESTEROV = partial(torch.optim.SGD, lr=0.7, momentum=0.9, nesterov=True)
 SPARSE = "sparseloco(keep=0.1,dense_below=0)"
@@ -43,10 +44,7 @@ def loss_of(model, step):
 
 
 def train(model, optimizer, *steps):
-    for step in range(*steps):
-        optimizer.zero_grad()
-        loss_of(model, step).backward()
-        optimizer.step()
+    take_steps(optimizer, partial(loss_of, model), range(*steps))
 
 
 def local(tensor):

@@ -21,6 +21,7 @@ from torch.distributed.fsdp import (  # noqa: E402
     ShardingStrategy,
     fully_shard,
 )
+from training_loop import take_steps  # noqa: E402
 
 pytestmark = [
     pytest.mark.timeout(300),
@@ -80,13 +81,9 @@ def loss_of(model: Any, rank: int, step: int) -> Any:
 def train(model: Any, rank: int, steps: int = STEPS) -> list[Any]:
     """Losses of some steps, and the bits after them."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    losses = []
-    for step in range(steps):
-        loss = loss_of(model, rank, step)
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-        losses.append(loss.item())
+    losses = take_steps(
+        optimizer, lambda step: loss_of(model, rank, step), range(steps), zero_after_forward=True
+    )
     return [*losses, *state_bits(model)]
 
 

@@ -19,6 +19,7 @@ from torch.distributed.fsdp import (  # noqa: E402
     fully_shard,
 )
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+from training_loop import take_steps  # noqa: E402
 
 pytestmark = [
     pytest.mark.timeout(300),
@@ -63,13 +64,11 @@ def evaluate(model: Any, rank: int) -> bytes:
 def train(model: Any, rank: int, first: int, steps: int) -> list[Any]:
     """Losses, and the bits after them."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
-    found: list[Any] = []
-    for step in range(first, first + steps):
-        loss = model(batch(rank, step)).float().pow(2).mean()
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-        found.append(loss.item())
+
+    def loss_at(step: int) -> Any:
+        return model(batch(rank, step)).float().pow(2).mean()
+
+    found = take_steps(optimizer, loss_at, range(first, first + steps), zero_after_forward=True)
     return [*found, *parameter_bits(model)]
 
 

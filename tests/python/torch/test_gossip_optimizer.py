@@ -12,6 +12,7 @@ from faults import set_timeout
 from gradwire.torch import GossipOptimizer
 from ranks import run_ranks, successes
 from torch.nn.utils import parameters_to_vector
+from training_loop import take_steps
 
 
 def sgd(model):
@@ -24,10 +25,7 @@ def loss_of(model, rank, step):
 
 
 def train(model, optimizer, rank, steps):
-    for step in steps:
-        optimizer.zero_grad()
-        loss_of(model, rank, step).backward()
-        optimizer.step()
+    take_steps(optimizer, lambda step: loss_of(model, rank, step), steps)
     return parameters_to_vector(model.parameters()).detach()
 
 

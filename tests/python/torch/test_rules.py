@@ -25,6 +25,7 @@ from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.fsdp import FullyShardedDataParallel  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+from training_loop import take_steps  # noqa: E402
 
 pytestmark = [
     pytest.mark.timeout(300),
@@ -194,14 +195,12 @@ def bits(tensor: Any) -> bytes:
 
 def train(model: Any, rank: int, steps: int = 4) -> list[Any]:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
-    losses = []
-    for step in range(steps):
+
+    def loss_at(step: int) -> Any:
         x, y = batch(rank, step)
-        loss = nn.functional.cross_entropy(model(x), y)
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-        losses.append(loss.item())
+        return nn.functional.cross_entropy(model(x), y)
+
+    losses = take_steps(optimizer, loss_at, range(steps), zero_after_forward=True)
     return [*losses, *(bits(t) for p in model.parameters() for t in (p, p.grad))]
 
 

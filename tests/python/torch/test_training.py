@@ -15,6 +15,7 @@ from gradwire.torch import HookState, attach, hook, stats  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+from training_loop import take_steps  # noqa: E402
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -32,14 +33,12 @@ def batch(rank: int, step: int, width: int = 40) -> tuple[Any, Any]:
 def train(model: Any, rank: int, steps: int) -> list[float]:
     """Losses of some steps; the last one is the first weight's sum, so that the end counts too."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    losses = []
-    for step in range(steps):
+
+    def loss_at(step: int) -> Any:
         x, y = batch(rank, step)
-        loss = nn.functional.cross_entropy(model(x), y)
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-        losses.append(loss.item())
+        return nn.functional.cross_entropy(model(x), y)
+
+    losses = take_steps(optimizer, loss_at, range(steps), zero_after_forward=True)
     return [*losses, next(model.parameters()).double().sum().item()]
 
 
