@@ -60,15 +60,18 @@ def run_ranks(
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PRELOADED)
     path, name = worker.__code__.co_filename, worker.__name__
-    port = free_port()
     ranks = []
-    for rank in range(world):
-        ours, theirs = context.Pipe()
-        place = (path, name, rank, world, port, group_timeout_s)
-        process = context.Process(target=_run, args=(theirs, place, arguments), daemon=True)
-        process.start()
-        theirs.close()
-        ranks.append((process, ours))
+    # Rank 0's store takes over this socket. No other process can get its port in between, and no
+    # rank is refused for coming first, which would make it sleep before its next attempt.
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        for rank in range(world):
+            ours, theirs = context.Pipe()
+            place = (path, name, rank, world, port, None if rank else listener, group_timeout_s)
+            process = context.Process(target=_run, args=(theirs, place, arguments), daemon=True)
+            process.start()
+            theirs.close()
+            ranks.append((process, ours))
     deadline = time.monotonic() + limit_s
     results = [_result(connection, deadline) for _, connection in ranks]
     for process, connection in ranks:
@@ -106,10 +109,9 @@ def _result(connection: Connection, deadline: float) -> Any:
 
 
 def _run(connection: Connection, place: tuple[Any, ...], arguments: tuple[Any, ...]) -> None:
-    path, name, rank, world, port, timeout_s = place
     gc.freeze()  # a full collection would visit, and so copy, the whole inherited heap
     try:
-        result = _run_worker(path, name, rank, world, port, timeout_s, arguments)
+        result = _run_worker(*place, arguments)
     except BaseException as error:
         result = Failure(type(error).__name__, str(error), traceback.format_exc())
     connection.send(result)
@@ -125,6 +127,7 @@ def _run_worker(
     rank: int,
     world: int,
     port: int,
+    listener: socket.socket | None,
     timeout_s: float,
     arguments: tuple[Any, ...],
 ) -> Any:
@@ -138,13 +141,12 @@ def _run_worker(
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     torch.set_num_threads(1)
     torch.manual_seed(1234)
-    dist.init_process_group(
-        "gloo",
-        init_method=f"tcp://127.0.0.1:{port}",
-        rank=rank,
-        world_size=world,
-        timeout=timedelta(seconds=timeout_s),
-    )
+    timeout = timedelta(seconds=timeout_s)
+    descriptor = listener.detach() if listener else None
+    store = dist.TCPStore("127.0.0.1", port, world, rank == 0, timeout, master_listen_fd=descriptor)
+    store = dist.PrefixStore("default_pg", store)  # init_process_group wraps its own stores so.
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=world, timeout=timeout)
+    del store  # It ends with the group, as in a job.
     return getattr(_load(path), name)(rank, world, *arguments)
 
 
@@ -158,7 +160,13 @@ def _load(path: str) -> Any:
 
 
 def free_port() -> int:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port: int = free.getsockname()[1]
+    """Return a port for a server that sets SO_REUSEADDR, as PyTorch's store does.
+
+    The port stays bound until this process ends, so the kernel gives it to no other socket.
+    """
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        port: int = holder.getsockname()[1]
+        holder.detach()
     return port
