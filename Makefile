@@ -20,7 +20,7 @@ BUILD_ARGS ?= -DGRADWIRE_WERROR=$(WERROR)
 # PyTorch, which triples its start-up time.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup build demo test test-integrations test-arm bench bench-full bench-methods \
+.PHONY: help setup build demo test test-all test-integrations test-arm bench bench-full bench-methods \
 	test-federated test-gpu test-nccl test-tsan test-versions test-wheel bench-nccl bench-training \
 	reproduce docs lint tidy fuzz format clean
 
@@ -40,10 +40,15 @@ demo:  ## train two ranks with and without gradwire
 		-DGRADWIRE_CLI=OFF -DGRADWIRE_MPI=OFF -DGRADWIRE_TESTS=OFF
 	$(PYTHON) -m examples.demo
 
-test:  ## the C++ and Python tests
+test:  ## the C++ and Python tests, except the slow ones
 	@scripts/setup.sh test
 	@scripts/build.sh release all $(BUILD_ARGS)
-	@scripts/test.sh
+	@scripts/test.sh quick
+
+test-all:  ## the C++ and Python tests, including the slow ones
+	@scripts/setup.sh test
+	@scripts/build.sh release all $(BUILD_ARGS)
+	@scripts/test.sh all
 
 test-integrations: build  ## tests against third-party frameworks and storage clients
 	@scripts/setup.sh integrations peers

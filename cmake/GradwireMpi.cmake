@@ -67,3 +67,4 @@ foreach(ranks 1 2 3 4)
     mpi_test_${ranks} PROPERTIES TIMEOUT 300 RUN_SERIAL ON
                                  ENVIRONMENT "${gradwire_mpi_environment}")
 endforeach()
+set_tests_properties(mpi_test_3 mpi_test_4 PROPERTIES LABELS slow)

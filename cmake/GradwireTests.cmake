@@ -44,13 +44,37 @@ target_compile_options(
                          $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-stringop-overflow>
                          $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-stringop-overread>)
 
+# These cases take a second or more each. They get the label `slow`, which `make test` leaves out.
+set(gradwire_slow_cases
+    Addition.OfAllHalfPatternsIsTheReferences
+    ArchiveThreads.ThreadsChangeNoByteWhateverTheSizesOfTensors
+    DecodeAdd.IsTheSumOfEveryContent
+    Exchange.GivesTheReferencesBitsForPiecesOfSeveralChunks
+    GuardPages.TensorsAndFrames
+    Hostile.EveryFlippedBitIs*
+    Hostile.Random*
+    LossyState.FeedbackOnBothSidesKeepsWhatIsMissingSmall
+    LowRankFeedback.AnErrorAgainstTheMeanOutputGrowsAndAgainstTheOwnItDoesNot
+    Memory.IsInputAndOutputAndSixteenMebibytes
+    NodeRoutes.GiveTheReferenceBitsWhateverTheLayoutWindowAndTiming
+    NodeRoutes.NeverSendMoreBetweenNodesThanARing
+    RoundTrip.SizesAroundEveryBorder
+    Scaled.ShortRunsAtAnyPlaceComeBack
+    Sketch.IsExactForAThousandRandomUnions
+    TcpProcesses.ThreadsAndMemoryDoNotGrowWithPeersOrSockets)
+list(JOIN gradwire_slow_cases ":" gradwire_slow_filter)
+
 # A few shards: a process per case would spend longer on starting than on testing.
 foreach(shard RANGE 3)
-  add_test(NAME gradwire_tests_${shard} COMMAND gradwire_tests --gtest_brief=1
-           WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
+  add_test(NAME gradwire_tests_${shard}
+           COMMAND gradwire_tests --gtest_brief=1 --gtest_filter=-${gradwire_slow_filter})
+  add_test(NAME gradwire_slow_tests_${shard}
+           COMMAND gradwire_tests --gtest_brief=1 --gtest_filter=${gradwire_slow_filter})
+  set_tests_properties(gradwire_slow_tests_${shard} PROPERTIES LABELS slow)
   set_tests_properties(
-    gradwire_tests_${shard}
-    PROPERTIES TIMEOUT 1200 ENVIRONMENT "GTEST_TOTAL_SHARDS=4;GTEST_SHARD_INDEX=${shard}")
+    gradwire_tests_${shard} gradwire_slow_tests_${shard}
+    PROPERTIES TIMEOUT 1200 WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR}
+               ENVIRONMENT "GTEST_TOTAL_SHARDS=4;GTEST_SHARD_INDEX=${shard}")
 endforeach()
 
 # The transport, the plugin and their tests under ThreadSanitizer. Their codec shares nothing between

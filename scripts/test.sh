@@ -1,20 +1,27 @@
 #!/usr/bin/env bash
-# Every test, C++ and Python. Those of several ranks run beside the others: they mostly wait, for
-# each other and for time-outs.
+# scripts/test.sh [quick|slow|all] runs the C++ and Python tests of the release build: those that
+# are not marked as slow (the default), those that are, or both.
 set -uo pipefail
 cd "$(dirname "$0")/.."
+cores=$(nproc) # It would obey the OMP_NUM_THREADS below.
 export GRADWIRE_CLI=$PWD/build/release/gradwire
 export OMP_NUM_THREADS=1 # small tensors: threads of PyTorch would only wait for each other
 unset PYTHONDONTWRITEBYTECODE # every rank would recompile PyTorch
-log=build/pytest-torch.log
-failed=0
 
-.venv/bin/python -m pytest -p no:cacheprovider tests/python/torch >"$log" 2>&1 &
-training=$!
-ctest --preset release --no-tests=ignore || failed=1
-.venv/bin/python -m pytest --ignore tests/python/torch || failed=1
-wait "$training"
-result=$?
-cat "$log"
-[ "$result" = 0 ] || [ "$result" = 5 ] || failed=1 # 5: no test there, PyTorch is not installed
+case ${1:-quick} in
+  quick) labels=(--label-exclude slow) marks='not slow' ;;
+  slow) labels=(--label-regex slow) marks=slow ;;
+  all) labels=() marks= ;;
+  *)
+    echo "test: unknown selection '$1'; see the top of $0" >&2
+    exit 2
+    ;;
+esac
+
+# One more worker than cores keeps them busy while ranks wait for each other. A worker takes whole
+# files, so that their fixtures are built once.
+workers=(--numprocesses $((cores + 1)) --maxprocesses 6 --dist loadfile)
+failed=0
+ctest --preset release --no-tests=error "${labels[@]}" || failed=1
+.venv/bin/python -m pytest "${workers[@]}" -m "$marks" || failed=1
 exit "$failed"
