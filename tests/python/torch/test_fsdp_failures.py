@@ -26,7 +26,7 @@ from torch.distributed.fsdp import fully_shard  # noqa: E402
 
 pytestmark = pytest.mark.timeout(300)
 
-SHORT_TIMEOUT_S = 10.0
+SHORT_TIMEOUT_S = 1.0  # Only the step that must fail has it.
 BAD_RANK = 1
 BAD_STEP = 3
 
@@ -161,6 +161,8 @@ def check_stalled(rank: int, world: int) -> Any:
     store = dist.distributed_c10d._get_default_store()
 
     def stall(step: int) -> None:
+        if step == BAD_STEP and rank != BAD_RANK:
+            dist.distributed_c10d._set_pg_timeout(timedelta(seconds=SHORT_TIMEOUT_S))
         if (rank, step) == (BAD_RANK, BAD_STEP):
             store.wait(["given up"], timedelta(seconds=LIMIT_S))
 
@@ -171,7 +173,7 @@ def check_stalled(rank: int, world: int) -> Any:
 
 
 def test_a_rank_that_stalls_is_an_error_after_the_time_out() -> None:
-    first, second = successes(run_ranks(check_stalled, 2, group_timeout_s=SHORT_TIMEOUT_S))
+    first, second = successes(run_ranks(check_stalled, 2))
     assert "time-out" in first[0]
     assert second[0]
 

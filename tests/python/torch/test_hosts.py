@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import os
 import socket
+import threading
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
+from faults import set_timeout  # noqa: E402
 from gradwire.torch import DiLoCo, attach  # noqa: E402
 from gradwire.torch._comm import gloo, link, rendezvous  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
@@ -30,10 +32,15 @@ FORGET_S = 2.5
 
 def on_hosts(worker, hosts, *arguments, text="1gbit", passes=None):
     with contextlib.ExitStack() as cleanup:
+        threads = set(threading.enumerate())
         try:
             spaces = cleanup.enter_context(network(Link.parse(text), hosts, passes))
         except (OSError, RuntimeError) as error:
             pytest.skip(f"needs root and network namespaces: {error}")
+        # A delay line that waits for a core adds latency, which a sender takes for a full link.
+        for line in set(threading.enumerate()) - threads:
+            with contextlib.suppress(PermissionError):
+                os.sched_setscheduler(line.native_id, os.SCHED_FIFO, os.sched_param(1))
         return successes(run_ranks(worker, hosts, spaces, *arguments))
 
 
@@ -141,7 +148,7 @@ def test_connections_survive_a_firewall_that_forgets_idle_ones():
 def check_stalled(rank, world, spaces):
     enter(spaces[rank])
     model = DistributedDataParallel(torch.nn.Linear(512, 512))
-    attach(model, "lossless", connections=4, timeout=4)
+    set_timeout(attach(model, "lossless", connections=4), 4)
 
     def train():
         for _ in range(20):

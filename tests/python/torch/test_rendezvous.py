@@ -67,14 +67,14 @@ def check_raised_timeout(rank, world):
     group = dist.new_group(timeout=timedelta(seconds=60))
     model = DistributedDataParallel(torch.nn.Linear(8, 8), process_group=group)
     dist.barrier()
-    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=1.5), group)
+    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=6), group)  # Joining must fit in.
     peers = Peers(group, None)
     attach(model, "lossless")
     dist.distributed_c10d._set_pg_timeout(timedelta(seconds=60), group)
     for _ in range(3):  # DDP itself waits for all ranks in the second step
         model(torch.ones(8)).sum().backward()
     with ThreadPoolExecutor(1) as pool:
-        time.sleep(2.5 if rank == 0 else 0)
+        time.sleep(7 if rank == 0 else 0)
         gathered = pool.submit(peers.all_gather, torch.tensor(rank))
         model(torch.ones(8)).sum().backward()
         return gathered.result().tolist()
