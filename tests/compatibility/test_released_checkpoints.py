@@ -51,6 +51,7 @@ def test_hook_checkpoints_resume_with_the_gradients_of_the_release(files):
     assert successes(run_ranks(resume, 2, files, "hooks")) == [[], []]
 
 
+@pytest.mark.slow
 @since("0.2.0")
 @pytest.mark.parametrize(
     ("name", "world"),
@@ -67,6 +68,7 @@ def test_other_checkpoints_resume_with_the_results_of_the_release(files, name, w
     assert successes(run_ranks(resume, world, files, name)) == [[]] * world
 
 
+@pytest.mark.slow
 @since("0.3.0")
 @pytest.mark.parametrize(
     ("name", "world"),
@@ -87,6 +89,7 @@ def resume_moved(rank, world, files):
     return [name for name in expected if not same_bits(found[name], expected[name])]
 
 
+@pytest.mark.slow
 @since("0.3.0")
 @needs_torch("2.9")
 @pytest.mark.parametrize("world", [2, 4])
@@ -106,11 +109,13 @@ def merge_into_one(rank, world, files, name, old_ranks):
         state.close()
 
 
+@pytest.mark.slow
 @since("0.1.0")
 def test_hook_checkpoints_merge_for_fewer_ranks(files):
     successes(run_ranks(merge_into_one, 1, files, "hooks", [0, 1]))
 
 
+@pytest.mark.slow
 @since("0.2.0")
 def test_the_checkpoints_of_each_nodes_first_rank_merge_for_fewer_nodes(files):
     successes(run_ranks(merge_into_one, 2, files, "nodes", [0, 2]))
@@ -167,6 +172,7 @@ def resume_lossy_optimizers(rank, world, files, name):
             optimizer.close()
 
 
+@pytest.mark.slow
 @since("0.3.0")
 @pytest.mark.parametrize(
     ("name", "world"), [("sharded_optimizer", 2), ("sharded_optimizer_by_node", 4)]

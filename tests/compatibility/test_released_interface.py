@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 
+import pytest
 from cli_testing import ROOT
 from compatibility import signatures, specs
 from compatibility.releases import interface, since
@@ -20,12 +21,14 @@ def test_released_specs_still_parse(release):
         specs.check(spec)
 
 
+@pytest.mark.slow
 @since("0.1.0")
 def test_released_flags_are_still_listed(release):
     for command, released in interface(release)["flags"].items():
         assert set(released) - set(signatures.flags(command)) == set(), command
 
 
+@pytest.mark.slow
 @since("0.1.0")
 def test_released_c_and_cxx_calls_still_compile(release, tmp_path):
     headers, compiler = dict(interface(release)["headers"]), shutil.which("mpicxx")

@@ -36,6 +36,7 @@ def test_pickled_objects_load_and_work(release):
     successes(run_ranks(check_objects, 1, release))
 
 
+@pytest.mark.slow
 def test_a_pickle_loads_before_gradwire_has_been_imported():
     script = "import pickle; pickle.loads(b'cgradwire.torch._zero.shard\\nShard\\n.')"
     subprocess.run([sys.executable, "-c", script], check=True)

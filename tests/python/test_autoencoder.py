@@ -119,6 +119,7 @@ def test_widths_that_no_network_has_are_refused(widths: Any) -> None:
 # --- training -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ring", [True, False])
 def test_training_takes_the_error_well_below_that_of_sending_nothing(ring: bool) -> None:
     begun = AutoencoderTrainer(ring, seed=7, widths=SMALL)
@@ -126,6 +127,7 @@ def test_training_takes_the_error_well_below_that_of_sending_nothing(ring: bool)
     assert error(trained(range(100), ring=ring).network(), ring=ring) < 0.7
 
 
+@pytest.mark.slow
 def test_a_loss_is_returned_and_falls() -> None:
     trainer = AutoencoderTrainer(True, widths=SMALL)
     assert trainer.learn([]) == 0.0

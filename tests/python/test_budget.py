@@ -113,6 +113,7 @@ def test_the_command_spares_them_unless_it_is_told_otherwise(tmp_path, flags):
         assert unchanged(gradwire.load(packed), state) == list(state)
 
 
+@pytest.mark.slow
 def test_the_memory_of_the_command_does_not_grow_with_the_number_of_tensors(tmp_path):
     arrays = np.random.default_rng(0).standard_normal((2000, 16, 16), "f4")
     np.savez(tmp_path / "m.npz", *arrays)

@@ -244,6 +244,7 @@ def test_every_prefix_and_left_over_bytes_are_refused(tmp_path: Path) -> None:
     assert names_in(tmp_path) == ["cut.gw"]
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_is_found(tmp_path: Path) -> None:
     frame = small_frame()
     path = tmp_path / "flipped.gw"

@@ -207,6 +207,7 @@ def test_a_failure_replaces_and_removes_no_file(flags):
     assert (contents("out"), sorted(os.listdir("out")), contents("packed")) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["decompress", "checkout"])
 def test_a_command_that_is_killed_at_any_point_leaves_no_mixture(way):
     save("old", weights(0), 2)

@@ -49,6 +49,7 @@ def state_of(folder):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["kill", "full disk"])
 @pytest.mark.parametrize(
     "command",

@@ -251,6 +251,7 @@ def test_a_full_disk_leaves_the_store_as_it_was(store: Path) -> None:
     run("verify", store)
 
 
+@pytest.mark.slow
 def test_a_writer_killed_at_any_point_is_continued(tmp_path: Path) -> None:
     store = tmp_path / "store"
     source = tmp_path / "second.safetensors"

@@ -43,6 +43,7 @@ def release(tmp_path):
     return {"URL": archive.as_uri(), "SHA256": hashlib.sha256(archive.read_bytes()).hexdigest()}
 
 
+@pytest.mark.slow
 def test_a_release_is_verified_and_downloaded_once(tmp_path, release):
     error = configure(tmp_path, TOY, **release | {"URL": release["URL"] + ".missing"})
     assert "cannot download" in error
@@ -54,6 +55,7 @@ def test_a_release_is_verified_and_downloaded_once(tmp_path, release):
     assert answer(tmp_path) == 42
 
 
+@pytest.mark.slow
 def test_a_source_folder_beats_the_system_which_beats_the_release(tmp_path, release):
     (tmp_path / "system").mkdir()
     (tmp_path / "system/toy.h").write_text("#define toy() 7\n")

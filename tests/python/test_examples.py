@@ -66,6 +66,7 @@ def programs(prefix: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["c_round_trip", "cpp_round_trip"])
 def test_an_example_builds_against_the_installed_library_and_runs(programs, name: str) -> None:
     output = run([str(programs / name)])
@@ -73,6 +74,7 @@ def test_an_example_builds_against_the_installed_library_and_runs(programs, name
     assert "DIFFERENT" not in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_the_mpi_example_averages_alike_on_all_ranks(programs, ranks: int) -> None:
     if not (programs / "mpi_average").exists():

@@ -101,6 +101,7 @@ def test_golden_files_are_those_of_the_manifest() -> None:
     assert sum(path.stat().st_size for path in FOLDER.glob("*.gw")) < 600_000
 
 
+@pytest.mark.slow
 def test_golden_files_use_every_feature_of_the_format() -> None:
     wire.features_seen.clear()
     for name, row in MANIFEST.items():

@@ -24,6 +24,7 @@ def zeros(path, count, size):
     os.truncate(path, path.write_bytes(safetensors(entries, b"")) + count * size)
 
 
+@pytest.mark.slow
 def test_the_most_compressible_file_above_1_gib_opens_or_the_writer_says_how(tmp_path):
     source, packed = tmp_path / "zeros.safetensors", tmp_path / "zeros.gw"
     zeros(source, 33, 32 << 20)

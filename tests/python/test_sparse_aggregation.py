@@ -148,6 +148,7 @@ def test_the_choice_follows_the_overlap_of_the_selections():
     assert check_default_against_both_ways(spec, 16, lambda noise: noise[[0] * 16])
 
 
+@pytest.mark.slow
 def test_the_choice_follows_how_many_elements_pass_a_threshold():
     spec = "threshold(bound=4,values=int8,{})"
     assert not check_default_against_both_ways(spec, 16, lambda noise: 0.9 * noise)
@@ -171,6 +172,7 @@ def test_ranks_that_choose_differently_get_the_means_of_a_gather(spec, dtype, ke
     assert len(set(default.gathered)) == 1
 
 
+@pytest.mark.slow
 def test_a_rank_may_rebuild_its_bucket_alone():
     shapes = {"a": (900, 1000), "bias": (5,), "b": (500, 1000)}  # two pieces
     default, gather = (

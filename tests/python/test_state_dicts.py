@@ -137,6 +137,7 @@ def on_a_device(rank, world, device, folder):
     return same(gradwire.Decompressor().decode_add(frame, x), 2 * weights())
 
 
+@pytest.mark.slow
 def test_device_tensors_are_staged_and_sharded_ones_explained(tmp_path):
     assert accelerator.run(on_a_device, 1, tmp_path, backend=accelerator.WITH_GLOO) == [True]
 

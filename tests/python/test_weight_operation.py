@@ -29,6 +29,7 @@ def pages(store):
     return [name for name in store.files if name.startswith("manifest.") and name.count(".") == 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keep", [None, 70])
 def test_traffic_does_not_grow_with_history(keep):
     store = CountingStore()

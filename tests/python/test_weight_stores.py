@@ -156,6 +156,7 @@ def follow_on_a_device(rank, world, device):
         assert [call.nbytes for call in simulation.take_collectives()].count(1000) > 2
 
 
+@pytest.mark.slow
 def test_a_version_passes_through_a_device_in_pieces():
     pytest.importorskip("accelerator").run(follow_on_a_device, 2)
 

@@ -64,6 +64,7 @@ NO_SPACE = gradwire.FileError(errno.ENOSPC, os.strerror(errno.ENOSPC), "somewher
 # --- a publisher that fails ----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:old versions could not be removed")
 @pytest.mark.parametrize("when", ["before", "half", "after"])
 @pytest.mark.parametrize("error", [KILLED, NO_SPACE], ids=["killed", "no space"])

@@ -13,7 +13,7 @@ from torch import nn  # noqa: E402
 from torch.distributed.device_mesh import init_device_mesh  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
-pytestmark = [pytest.mark.timeout(300), accelerator.simulated_only]
+pytestmark = [pytest.mark.timeout(300), pytest.mark.slow, accelerator.simulated_only]
 
 HOUR_S = 3600.0
 

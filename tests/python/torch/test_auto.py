@@ -117,6 +117,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "order", "quickest"), CASES)
 def test_bits_stay_while_candidates_are_tried(spec: str, order: str, quickest: str) -> None:
     first, second = successes(run_ranks(check_bits, 2, spec, order, quickest))
@@ -141,6 +142,7 @@ def check_measured(rank: int, world: int) -> Any:
     return choice.spec, choice.reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", [2, 3])
 def test_all_ranks_choose_alike_from_what_they_measure(world: int) -> None:
     results = successes(run_ranks(check_measured, world))

@@ -56,6 +56,7 @@ def check_bound(rank, world, spec):
     assert results[0] == results[1] == results[2]
 
 
+@pytest.mark.slow
 @needs_cpu_scaler
 @pytest.mark.parametrize("spec", ["dgc", "topk"])
 def test_binding_gives_the_results_of_discovery_and_close_removes_every_hook(spec):

@@ -153,6 +153,7 @@ def check_bytes(rank, world):
         assert 4 / 32 < sent.between_nodes_bytes / (phases * shard.nbytes) <= 0.14
 
 
+@pytest.mark.slow
 def test_the_error_is_unbiased_and_has_the_derived_variance():
     successes(run_ranks(check_errors, 4))
 

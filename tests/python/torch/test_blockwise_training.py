@@ -100,6 +100,7 @@ def check_training(rank, world, folder):
     return weights
 
 
+@pytest.mark.slow
 def test_replicas_agree_resume_from_a_distributed_checkpoint_and_skip_an_overflow(tmp_path):
     weights = successes(run_ranks(check_training, 4, tmp_path))
     assert [own["DDP"] for own in weights] == [weights[0]["DDP"]] * 4
@@ -152,6 +153,7 @@ def check_device(rank, world, device):
     assert simulation.pinned_bytes() == 0
 
 
+@pytest.mark.slow
 @accelerator.simulated_only
 def test_gradients_stay_on_the_device_and_the_host_never_waits():
     accelerator.run(check_device, 4)

@@ -57,6 +57,7 @@ def overhead(payload: int, coded: float, elements: float) -> float:
     return (payload - 64 * elements / PIECE) / coded - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", [2, 3])
 def test_payload_is_the_codecs_size(world: int) -> None:
     elements = STEPS * sum(parameter.numel() for parameter in model().parameters())

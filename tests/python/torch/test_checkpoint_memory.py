@@ -57,6 +57,7 @@ def check_memory(rank, world, front_end, spec):
     return growth(saver(front_end, spec)) / STATE_BYTES[spec]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("front_end", "spec"),
     [("DDP", "dgc(warmup=0)"), ("HSDP", "powersgd"), ("ShardedOptimizer", "powersgd")],

@@ -82,6 +82,7 @@ def check_spike(rank, world):
             assert last_update(front_end, spec, 1000.0, 1e9) > 10 * usual, (front_end, spec)
 
 
+@pytest.mark.slow
 def test_a_clipped_spike_does_not_come_back():
     successes(run_ranks(check_spike, 2))
 
@@ -107,6 +108,7 @@ def check_discards(rank, world):
         torch.testing.assert_close(small, large, msg=f"{front_end} {spec}")
 
 
+@pytest.mark.slow
 def test_discarded_gradients_do_not_train_the_model():
     successes(run_ranks(check_discards, 2))
 

@@ -93,6 +93,7 @@ def check_options(rank, world):
             assert_same_training(make, rank, (options, loop), **loop)
 
 
+@pytest.mark.slow
 def test_options_and_loops_give_plain_bits():
     successes(run_ranks(check_options, 3))
 
@@ -132,6 +133,7 @@ def check_groups(rank, world):
     dist.barrier(dist.new_group([0, 1, 2]))  # the user's later groups still find each other
 
 
+@pytest.mark.slow
 def test_groups_meshes_and_replicate_give_plain_bits():
     successes(run_ranks(check_groups, 3))
 

@@ -73,6 +73,7 @@ def check_settings(rank, world):
         assert_close(fit(rank, undelayed, AdamW), fit(rank, "none", AdamW))
 
 
+@pytest.mark.slow
 def test_only_delayed_parameters_get_a_shorter_momentum():
     successes(run_ranks(check_settings, 2))
 

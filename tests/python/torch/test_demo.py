@@ -49,6 +49,7 @@ def try_methods(rank, world):
     return [lossy_methods.train(spec, 1)[1] for spec in lossy_methods.SPECS]
 
 
+@pytest.mark.slow
 def test_every_lossy_method_of_the_example_sends_less_than_lossless():
     for lossless, *lossy in successes(run_ranks(try_methods, 2)):
         assert 0 < min(lossy) <= max(lossy) < lossless

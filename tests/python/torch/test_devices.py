@@ -35,7 +35,7 @@ from gradwire.torch._session import joining  # noqa: E402
 from gradwire.torch._session.routes import staging  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 TOPK = "topk(keep=0.1,dense_below=0)"
 LOSSY = [TOPK, "dgc(keep=0.1)", "qsgd", "powersgd(matrix_rank=2)"]

@@ -249,6 +249,7 @@ def check_sites(rank, world):
         wrap(sharded(0) if rank < 2 else network())
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not _compat.has_version("2.9"), reason="FSDP2 on Gloo")
 def test_ddp_and_fsdp2_inside_sites():
     successes(run_ranks(check_sites, 4))
@@ -341,6 +342,7 @@ def check_device(rank, world, accelerated):
     assert results[0] == results[1]
 
 
+@pytest.mark.slow
 @accelerator.simulated_only
 def test_a_model_on_a_device_gives_the_same_bits():
     accelerator.run(check_device, 2)

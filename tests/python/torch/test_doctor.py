@@ -109,6 +109,7 @@ def doctor(rank, world, port, arguments, breaks):
         return main(f"--parameters 50k --step-ms 3 {arguments}".split()), output.getvalue()
 
 
+@pytest.mark.slow
 def test_the_command_times_and_checks_each_contender():
     arguments = "--dtype autocast --specs lossless qsgd blockwise --json"
     (code, text), *others = successes(run_ranks(doctor, 3, free_port(), arguments, False))
@@ -138,5 +139,6 @@ def examine_device(rank, world, device):
     return len(findings.predictions), findings.faults
 
 
+@pytest.mark.slow
 def test_the_doctor_runs_on_an_accelerator_and_its_backend():
     assert accelerator.run(examine_device, 2) == [(4, [])] * 2

@@ -79,6 +79,7 @@ def check_sharded_auto(rank, world):
     return state.stats().choice.reason
 
 
+@pytest.mark.slow
 def test_auto_keeps_the_losses_of_fsdp2_with_prefetching():
     (reason,) = set(successes(run_ranks(check_sharded_auto, 2)))
     assert reason.startswith(("measured", "nothing is predicted"))

@@ -112,7 +112,7 @@ def check_equal(rank: int, world: int, names: list[str]) -> None:
         assert sent.exchanged == sent.reduce_scatter + sent.all_gather
 
 
-@pytest.mark.parametrize("world", [2, 3, 4])
+@pytest.mark.parametrize("world", [2, *(pytest.param(n, marks=pytest.mark.slow) for n in (3, 4))])
 def test_ten_steps_have_the_bits_of_fsdp2(world: int) -> None:
     names = list(POLICIES) if world == 3 else ["f32", "bf16 sums"]
     successes(run_ranks(check_equal, world, names))
@@ -181,6 +181,7 @@ def check_forward_only(rank: int, world: int) -> None:
     assert stats(ours).steps == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "check",
     [check_dtypes, check_accumulation, check_unused, check_forward_only],
@@ -217,6 +218,7 @@ def ours_of(model: Any, **options: Any) -> Any:
     return fsdp2_comms(fsdp2_parameter_groups(model)[0]).reduce_scatter
 
 
+@pytest.mark.slow
 def test_rank_order_is_the_references() -> None:
     successes(run_ranks(check_rank_order, 3))
 
@@ -236,6 +238,7 @@ def check_replicas(rank: int, world: int) -> None:
     assert sent.steps == STEPS
 
 
+@pytest.mark.slow
 def test_the_slow_hop_of_hsdp_has_the_bits_of_native_hsdp() -> None:
     successes(run_ranks(check_replicas, 4))
 
@@ -269,7 +272,7 @@ def check_fsdp1(rank: int, world: int) -> None:
         assert sent.all_gather.sent_bytes == 0
 
 
-@pytest.mark.parametrize("world", [2, 3])
+@pytest.mark.parametrize("world", [2, pytest.param(3, marks=pytest.mark.slow)])
 def test_ten_steps_have_the_bits_of_fsdp1(world: int) -> None:
     successes(run_ranks(check_fsdp1, world))
 

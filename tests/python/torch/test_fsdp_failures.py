@@ -93,6 +93,7 @@ def check_corrupt(rank: int, world: int, way: str, number: int, at: int) -> Any:
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", [2, 3])
 @pytest.mark.parametrize(
     ("way", "number", "at", "words"),
@@ -145,6 +146,7 @@ def check_killed(rank: int, world: int) -> Any:
     return failing_step(model, rank, die)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", [2, 3])
 def test_a_killed_rank_is_an_error_on_the_others(world: int) -> None:
     results = run_ranks(check_killed, world)

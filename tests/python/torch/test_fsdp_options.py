@@ -281,6 +281,7 @@ def check_closing(rank, world):
     assert gone() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "check",
     [
@@ -330,6 +331,7 @@ def check_meshes(rank, world):
         train(model)
 
 
+@pytest.mark.slow
 def test_two_dimensional_meshes_compress_and_fail_in_both_dimensions():
     successes(run_ranks(check_meshes, 4))
 
@@ -354,6 +356,7 @@ def check_device(rank, world, device):
             assert is_plain == (state.stats().sent_bytes == 0) == (spec != "lossless")
 
 
+@pytest.mark.slow
 @accelerator.simulated_only
 def test_device_tensors_are_staged_only_to_be_compressed():
     accelerator.run(check_device, 2)
@@ -369,6 +372,7 @@ def run_example(rank, world, runs):
     return printed
 
 
+@pytest.mark.slow
 def test_the_example_has_the_plain_losses_and_resumes_on_more_ranks(tmp_path):
     runs = [("1", 3, None), ("0", 1, tmp_path), ("0", 2, tmp_path)]
     plain, first, resumed = successes(run_ranks(run_example, 2, runs))[0]
@@ -378,6 +382,7 @@ def test_the_example_has_the_plain_losses_and_resumes_on_more_ranks(tmp_path):
     assert wider[0].startswith("step 3: loss ")
 
 
+@pytest.mark.slow
 def test_the_example_resumes_a_lossy_hybrid_run_with_the_same_losses(tmp_path):
     lossy = ("powersgd(start=0)", 2)
     runs = [("0", 4, None, *lossy), ("0", 2, tmp_path, *lossy), ("0", 2, tmp_path, *lossy)]

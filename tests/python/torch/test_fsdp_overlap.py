@@ -94,6 +94,7 @@ def check_bits(rank, world):
         state.close()
 
 
+@pytest.mark.slow
 def test_accumulation_and_early_readers_get_pytorchs_bits_with_shards_on_several_nodes():
     successes(run_ranks(check_bits, 4))
 
@@ -148,6 +149,7 @@ def check_unobservable(rank, world):
             assert retry(mesh, "lossless", zeroes) == retry(mesh, None, zeroes), (mesh, zeroes)
 
 
+@pytest.mark.slow
 def test_hooks_penalties_and_abandoned_passes_see_the_gradients_of_plain_fsdp2():
     successes(run_ranks(check_unobservable, 2))
 
@@ -197,6 +199,7 @@ def check_unequal_replicas(rank, world):
     return [unequal_replicas(mesh, s) for s in ("topk(keep=0.1,dense_below=0)", "blockwise")]
 
 
+@pytest.mark.slow
 def test_no_rank_waits_where_plain_hsdp_does_not():
     weights = successes(run_ranks(check_unequal_replicas, 4))
     assert weights[:2] == weights[2:]

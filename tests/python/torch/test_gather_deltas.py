@@ -126,6 +126,7 @@ def check_training(rank: int, world: int, nodes: str) -> None:
     check_equal(rank)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", ["ab", "aba"])
 def test_training_has_the_bits_of_fsdp2_in_few_bytes(nodes: str) -> None:
     successes(run_ranks(check_training, len(nodes), nodes))

@@ -133,6 +133,7 @@ def check_quiet(rank, world, spaces):
         forgotten.sync()
 
 
+@pytest.mark.slow
 def test_connections_survive_a_firewall_that_forgets_idle_ones():
     last_seen = {}
 
@@ -158,6 +159,7 @@ def check_stalled(rank, world, spaces):
         train()
 
 
+@pytest.mark.slow
 def test_one_stalled_connection_of_several_is_an_error_on_all_ranks():
     carried, stalled = {}, []
 
@@ -185,6 +187,7 @@ def check_long_link(rank, world, spaces):
     return state.options.link.connections
 
 
+@pytest.mark.slow
 def test_only_a_long_link_gets_several_connections():
     assert min(on_hosts(check_long_link, 2, text="50mbit+60ms")) > 2
     assert on_hosts(check_long_link, 2, text="1gbit") == [1, 1]

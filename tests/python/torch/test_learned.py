@@ -79,6 +79,7 @@ def check_resumed(rank: int, world: int, stops: list[int]) -> Any:
     return bits(whole)
 
 
+@pytest.mark.slow
 def test_a_job_that_learns_goes_on_as_if_it_had_not_stopped() -> None:
     one, other = successes(run_ranks(check_resumed, 2, [3, 5, 6]))
     assert one == other

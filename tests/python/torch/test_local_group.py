@@ -57,6 +57,7 @@ def two_nodes_act_like_two_ranks(rank, world):
             attach(wrapped(), "lossless", **options)
 
 
+@pytest.mark.slow
 def test_traffic_between_nodes_is_that_of_one_rank_each():
     successes(run_ranks(two_nodes_act_like_two_ranks, 4))
 
@@ -101,6 +102,7 @@ def auto_shares_the_work(rank, world):
     assert model.module[-1].bias.grad[0] == 40000
 
 
+@pytest.mark.slow
 def test_auto_gives_the_results_of_one_rank_per_node_and_resumes():
     successes(run_ranks(auto_shares_the_work, 4))
 

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import lossy_training
+import pytest
 import torch
 from ranks import run_ranks, successes
 
@@ -72,5 +73,6 @@ def compare(rank, world):
             assert error < tolerance, (spec, error)
 
 
+@pytest.mark.slow
 def test_logical_ranks_reach_the_weights_of_real_ranks():
     successes(run_ranks(compare, 3))

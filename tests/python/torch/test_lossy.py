@@ -74,7 +74,7 @@ def check_stats(sent: Stats, spec: str, world: int) -> None:
         assert lossy.value_bits < 17
 
 
-@pytest.mark.parametrize("world", [2, 3])
+@pytest.mark.parametrize("world", [2, pytest.param(3, marks=pytest.mark.slow)])
 def test_ranks_have_the_bits_of_one_process(world: int) -> None:
     first, *others = successes(run_ranks(check_values, world))
     assert all(found == first for found in others)
@@ -160,6 +160,7 @@ def check_training(rank: int, _world: int) -> list[tuple[float, float]]:
     return ends
 
 
+@pytest.mark.slow
 def test_training_gets_somewhere() -> None:
     for ends in successes(run_ranks(check_training, 2)):
         for spec, (first, last) in zip(TRAINED, ends, strict=True):

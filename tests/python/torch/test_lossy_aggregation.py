@@ -36,6 +36,7 @@ def check_checkpoint_on_one_rank(rank, world):
             train(model, rank, range(1), plain=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", [check_same_weights, check_checkpoint_on_one_rank])
 def test_on_three_ranks(check):
     results = successes(run_ranks(check, 3))

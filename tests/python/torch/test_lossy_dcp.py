@@ -49,6 +49,7 @@ def check_same_ranks(rank, world, folder, specs):
         check_resume(rank, spec, folder / spec)
 
 
+@pytest.mark.slow
 def test_a_run_resumes_bit_for_bit(tmp_path):
     assert successes(run_ranks(check_same_ranks, 2, tmp_path, STATEFUL)) == [None, None]
 
@@ -72,6 +73,7 @@ def check_resharded(rank, world, folder, old_world):
     return sizes
 
 
+@pytest.mark.slow
 def test_another_number_of_ranks_gets_the_merged_states(tmp_path):
     for old_world, world in [(0, 2), (2, 3), (3, 1)]:
         sizes = successes(run_ranks(check_resharded, world, tmp_path, old_world))

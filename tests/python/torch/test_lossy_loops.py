@@ -156,6 +156,7 @@ def check_loops(rank, world, specs):
                 raise AssertionError(f"{spec}: {check.__name__}") from error
 
 
+@pytest.mark.slow
 def test_every_dtype_in_every_loop():
     assert successes(run_ranks(check_loops, 2, STATEFUL)) == [None, None]
 
@@ -215,6 +216,7 @@ def check_momentum_sgd(rank, world):
     assert_close(found, list(model.parameters()), rtol=0, atol=1e-4)  # values are sent as float16
 
 
+@pytest.mark.slow
 def test_dgc_takes_over_the_momentum_of_sgd():
     assert successes(run_ranks(check_momentum_sgd, 2)) == [None, None]
 

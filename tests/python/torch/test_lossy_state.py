@@ -86,6 +86,7 @@ def check_more_ranks(rank: int, world: int, states: list[Any]) -> list[bytes]:
     return bits(model)
 
 
+@pytest.mark.slow
 def test_a_job_goes_on_as_if_it_had_not_stopped() -> None:
     states = successes(run_ranks(check_resumed, 2))
     one, *others = successes(run_ranks(check_more_ranks, 3, states))

@@ -98,6 +98,7 @@ def check_experts(rank, world):
         state.close()
 
 
+@pytest.mark.slow
 def test_experts_without_replicas_stay_lossless_beside_lossy_layers():
     successes(run_ranks(check_experts, 4))
 
@@ -131,6 +132,7 @@ def check_copies(rank, world):
     return copies
 
 
+@pytest.mark.slow
 def test_the_copies_of_tensor_parallelism_stay_equal():
     copies = successes(run_ranks(check_copies, 4))
     assert copies[::2] == copies[1::2]
@@ -181,6 +183,7 @@ def check_errors(rank, world):
     return messages
 
 
+@pytest.mark.slow
 def test_errors_name_the_ranks_and_the_step_of_the_job():
     results = successes(run_ranks(check_errors, 4))
     assert len(results[1]) == len(results[3]) == 3

@@ -90,6 +90,7 @@ def check_front_ends(rank, world, layout, dtype):
         assert not alone or alone.stats().between_nodes == gradwire.torch.BetweenNodes(0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("layout", "dtype"), LAYOUTS)
 def test_front_ends_keep_their_bits_and_send_less_than_a_ring(layout, dtype):
     successes(run_ranks(check_front_ends, len(layout), layout, dtype))
@@ -120,6 +121,7 @@ def check_hsdp(rank, world):
     assert stats.between_nodes.size_fraction < 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 def test_hsdp_codes_only_between_nodes():
     successes(run_ranks(check_hsdp, 4))
@@ -142,6 +144,7 @@ def check_detection(rank, world):
     return messages
 
 
+@pytest.mark.slow
 def test_rank_0_logs_the_nodes_that_launchers_or_users_name():
     first, *others = successes(run_ranks(check_detection, 4))
     assert others == [[], [], []]
@@ -209,6 +212,7 @@ def check_forwarder(rank, world, spec, fault):
     return message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["lossless", "topk(way=gather)"])
 @pytest.mark.parametrize("fault", ["SIGKILL", "SIGSTOP", "damage"])
 def test_a_fault_of_a_forwarding_rank_is_an_error_on_all(spec, fault):

@@ -76,6 +76,7 @@ def fifty_steps(rank: int, _world: int) -> list[float]:
     return plain
 
 
+@pytest.mark.slow
 def test_fifty_steps_converge_to_the_same_losses() -> None:
     for losses in successes(run_ranks(fifty_steps, 2)):
         assert sum(losses[-5:]) < 0.9 * sum(losses[:5])
@@ -108,6 +109,7 @@ def test_a_job_goes_on_in_new_processes_as_if_it_had_not_stopped(tmp_path: Any) 
     assert [a + b for a, b in zip(started, resumed, strict=True)] == whole
 
 
+@pytest.mark.slow
 def test_a_job_goes_on_with_another_number_of_ranks(tmp_path: Any) -> None:
     path = tmp_path / "checkpoint"
     successes(run_ranks(start_and_save, 2, path))
@@ -126,6 +128,7 @@ def compiled(rank: int, _world: int) -> list[list[float]]:
     return both
 
 
+@pytest.mark.slow
 def test_a_compiled_model_trains_to_the_same_losses() -> None:
     for plain, ours in successes(run_ranks(compiled, 2)):
         assert plain == ours

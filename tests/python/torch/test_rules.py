@@ -294,6 +294,7 @@ def test_bits_do_not_depend_on_rules_and_bytes_do(check: Any) -> None:
     successes(run_ranks(check, 2))
 
 
+@pytest.mark.slow
 def test_three_ranks_have_the_bits_of_ddp_and_wrappers_do_not_change_names() -> None:
     successes(run_ranks(check_three, 3))
 

@@ -231,6 +231,7 @@ def check_more_ranks(rank, world, folder, saved):
     assert_inherited(run, {LossyArray.residual: torch.tensor(saved)})
 
 
+@pytest.mark.slow
 def test_residuals_and_momenta_move_to_other_meshes_and_numbers_of_ranks(tmp_path):
     saved = successes(run_ranks(check_four_ranks, 4, tmp_path))[0]
     saved = successes(run_ranks(check_three_ranks, 3, tmp_path, saved))[0]

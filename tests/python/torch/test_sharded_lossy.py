@@ -99,6 +99,7 @@ def check_like_ddp(rank, world):
         assert torch.equal(train(model, optimizer, range(5)), expected), spec
 
 
+@pytest.mark.slow
 def test_hsdp_and_the_sharded_optimizer_train_as_ddp_does():
     successes(run_ranks(check_like_ddp, 2))
 
@@ -158,6 +159,7 @@ def check_hybrid(rank, world, folder):
     dist.barrier()
 
 
+@pytest.mark.slow
 def test_hsdp_resumes_skips_an_overflow_in_all_shards_and_raises_without_scaling(tmp_path):
     successes(run_ranks(check_hybrid, 4, tmp_path))
 
@@ -191,6 +193,7 @@ def check_scatter(rank, world):
     assert check_overflow(model, torch.optim.SGD(model.parameters(), 0.01), state).isfinite().all()
 
 
+@pytest.mark.slow
 def test_fsdp2_scatters_unbiased_quantized_gradients_and_refuses_residuals():
     successes(run_ranks(check_scatter, 4))
 
@@ -232,6 +235,7 @@ def check_optimizer(rank, world):
     assert torch.equal(weights(model), expected)
 
 
+@pytest.mark.slow
 def test_the_sharded_optimizer_resumes_and_follows_a_grad_scaler():
     successes(run_ranks(check_optimizer, 2))
 
@@ -246,6 +250,7 @@ def check_files(rank, world, folder):
     return attachment.state.stats().steps
 
 
+@pytest.mark.slow
 def test_the_integrations_files_resume_on_other_numbers_of_ranks(tmp_path):
     for steps, world in enumerate((2, 3, 2), 1):
         assert successes(run_ranks(check_files, world, tmp_path)) == [steps] * world

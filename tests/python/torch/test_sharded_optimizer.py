@@ -198,6 +198,7 @@ def check_norm(rank: int, world: int) -> None:
         torch.testing.assert_close(found.detach(), old - step * (0.01 / norm))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", [check_ways, check_norm], ids=lambda check: check.__name__)
 def test_other_ways_to_step(check: Any) -> None:
     successes(run_ranks(check, 3))
@@ -265,6 +266,7 @@ def go_on(rank: int, world: int, dtype: Any, weights: bytes, whole: bytes, merge
         assert len(digests(plain)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_a_state_is_taken_over_by_other_ranks_and_by_the_plain_optimizer(dtype: Any) -> None:
     ranks = successes(run_ranks(begin, 2, dtype))

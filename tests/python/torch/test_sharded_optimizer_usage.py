@@ -124,6 +124,7 @@ def check_distributed_checkpoint(rank, world, folder):
     assert train(*run) == train(*saving)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not has_version("2.5"), reason="needs newer checkpoint options")
 def test_distributed_checkpoints_leave_the_run_unchanged_and_resume_it(tmp_path):
     successes(run_ranks(check_distributed_checkpoint, 3, tmp_path))
@@ -320,6 +321,7 @@ def check_device(rank, world, device):
         assert bool(simulation.take_collectives()) == is_plain
 
 
+@pytest.mark.slow
 @accelerator.simulated_only
 def test_a_device_and_plain_collectives_give_the_same_bits():
     accelerator.run(check_device, 3, backend=accelerator.WITH_GLOO)

@@ -189,6 +189,7 @@ def returns_in_one_step(rank, world):
         torch.testing.assert_close(*results, atol=0.01, rtol=0)
 
 
+@pytest.mark.slow
 def test_large_steps_towards_a_sites_own_optimum_are_no_error():
     successes(run_ranks(returns_in_one_step, 2))
 
@@ -210,6 +211,7 @@ def shards_the_optimizer(rank, world):
     assert distance(model.parameters()) == 0
 
 
+@pytest.mark.slow
 def test_the_masters_of_a_sharded_optimizer_follow_a_round():
     successes(run_ranks(shards_the_optimizer, 4))
 
@@ -227,6 +229,7 @@ def gossips_in_16_bits(rank, world, dtype):
     assert float((flat(model.parameters()) - mean).abs().max()) <= spacing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [BF16, torch.float16])
 def test_gossip_reaches_the_mean_up_to_rounding(dtype):
     successes(run_ranks(gossips_in_16_bits, 2, dtype))

@@ -74,6 +74,7 @@ def check_warnings(rank, world):
     assert len(heard) == (rank == 0)
 
 
+@pytest.mark.slow
 def test_each_hazard_warns_once_and_only_where_it_applies():
     successes(run_ranks(check_warnings, 2))
 
@@ -98,6 +99,7 @@ def check_step_sizes(rank, world):
     assert distance("dgc", 0) > 2 * distance("none", 0)  # as released
 
 
+@pytest.mark.slow
 def test_tuned_dgc_takes_steps_of_the_optimizers_size():
     successes(run_ranks(check_step_sizes, 2))
 

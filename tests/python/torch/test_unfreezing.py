@@ -57,6 +57,7 @@ def check_stages(rank, world, folder):
     return weights
 
 
+@pytest.mark.slow
 def test_residuals_survive_freezing_and_unfreezing(tmp_path):
     first, second = successes(run_ranks(check_stages, 2, tmp_path))
     assert first == second
