@@ -4,7 +4,6 @@ import contextlib
 import ctypes
 import os
 import socket
-import threading
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -32,15 +31,10 @@ FORGET_S = 2.5
 
 def on_hosts(worker, hosts, *arguments, text="1gbit", passes=None):
     with contextlib.ExitStack() as cleanup:
-        threads = set(threading.enumerate())
         try:
             spaces = cleanup.enter_context(network(Link.parse(text), hosts, passes))
         except (OSError, RuntimeError) as error:
             pytest.skip(f"needs root and network namespaces: {error}")
-        # A delay line that waits for a core adds latency, which a sender takes for a full link.
-        for line in set(threading.enumerate()) - threads:
-            with contextlib.suppress(PermissionError):
-                os.sched_setscheduler(line.native_id, os.SCHED_FIFO, os.sched_param(1))
         return successes(run_ranks(worker, hosts, spaces, *arguments))
 
 
@@ -176,7 +170,8 @@ def test_one_stalled_connection_of_several_is_an_error_on_all_ranks():
 def check_long_link(rank, world, spaces):
     enter(spaces[rank])
     # Socket buffers this small limit one connection to a fraction of the long link.
-    Path("/proc/sys/net/ipv4/tcp_wmem").write_text("4096 16384 32768")
+    # They must exceed a piece of 128 KiB, or one socket with whole pieces is as fast as four.
+    Path("/proc/sys/net/ipv4/tcp_wmem").write_text("4096 262144 262144")
     joining.measure_link = link.measure_link
     plain, model = (DistributedDataParallel(torch.nn.Linear(512, 512)) for _ in range(2))
     model.load_state_dict(plain.state_dict())
@@ -189,5 +184,5 @@ def check_long_link(rank, world, spaces):
 
 @pytest.mark.slow
 def test_only_a_long_link_gets_several_connections():
-    assert min(on_hosts(check_long_link, 2, text="50mbit+60ms")) > 2
+    assert min(on_hosts(check_long_link, 2, text="300mbit+120ms")) > 2
     assert on_hosts(check_long_link, 2, text="1gbit") == [1, 1]
