@@ -135,6 +135,7 @@ def test_a_loss_is_returned_and_falls() -> None:
     assert 0 < sum(losses[-5:]) < 0.8 * sum(losses[:5])
 
 
+@pytest.mark.slow
 def test_the_same_seed_and_samples_give_the_same_bytes() -> None:
     one = trained(range(5)).network()
     assert one == trained(range(5)).network()

@@ -84,6 +84,7 @@ NPY_TYPES = ["<f4", "<f2", "<f8", "i1", "u1", "<i2", "<u2", "<i4", "<u4", "<i8",
 NPY_ODD_TYPES = ["<c8", "<U3", "S5", "<M8[ns]", "<V2", "V7"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", NPY_TYPES + NPY_ODD_TYPES)
 @pytest.mark.parametrize("shape", [(), (0, 2), (7,), (3, 4, 5)])
 def test_an_npy_file_comes_back_byte_for_byte(

@@ -70,6 +70,7 @@ def file_names():
     return sorted(str(path) for path in Path().rglob("*") if path.is_file())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [append, replace, rewrite])
 @pytest.mark.parametrize(
     ("command", "name"),

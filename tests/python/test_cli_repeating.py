@@ -104,6 +104,7 @@ def test_an_incomplete_model_is_not_completed_from_an_older_output(start, tmp_pa
     run("compress", "-f", "--rm", "old", "-o", "packed", code=3, warns="is missing")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pruner", ["command", "python"])
 def test_a_store_that_has_filled_its_disk_can_be_pruned(start, tmp_path, pruner):
     namespace = ["unshare", "--map-root-user", "--mount", "sh", "-ec"]

@@ -130,6 +130,7 @@ def compress_and_compare(array: np.ndarray, **options: Any) -> None:
     assert assert_decoders_agree(frame) == [np.ascontiguousarray(array).tobytes()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [0, 1, 2, 3])
 @pytest.mark.parametrize("coder", ["huffman", "ans"])
 @pytest.mark.parametrize("path", sorted((ROOT / "tests" / "data").glob("*.safetensors")))

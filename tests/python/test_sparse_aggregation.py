@@ -45,6 +45,7 @@ def both_ways(spec, *arguments):
     return [Ranks(spec.format(f"way={way}"), *arguments) for way in ("gather", "two_shot")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("world", "dtype"), [(1, "f32"), (2, "f16"), (5, "f32"), (7, "bf16")])
 @pytest.mark.parametrize(
     "spec",
@@ -104,6 +105,7 @@ def test_nan_pass_always_gathers():
         Ranks("topk(nan=pass,way=two_shot)", 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["topk({})", "sidco({})", "dgc({})", "topk(start=1,{})"])
 def test_on_many_ranks_the_default_sends_less_than_a_gather_and_than_dense(spec):
     default, gather = Ranks(spec.format("decay=1"), 48), Ranks(spec.format("way=gather"), 48)

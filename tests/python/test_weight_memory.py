@@ -23,6 +23,7 @@ def large(version: int) -> State:
     return {"embed": embed, "dense": dense * np.float32(1 + version / 1024), "head": head}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "error"), [("lossless", 0), ("delta_dnn(error=1e-5)", 1e-5)])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_large_versions_arrive(

@@ -46,6 +46,7 @@ def test_traffic_does_not_grow_with_history(keep):
     assert_same(held, tiny(479))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "keep"), [(0, None), (1, None), (2, 50), (3, 2)])
 def test_random_publishes_rewinds_and_prunes_agree_with_a_model(seed, keep):
     rng, store, model, version = random.Random(seed), CountingStore(), {}, 100

@@ -109,6 +109,7 @@ def check_wrappers(rank, world):
     state.close()
 
 
+@pytest.mark.slow
 def test_wrapped_optimizers_are_followed_and_other_objects_refused():
     successes(run_ranks(check_wrappers, 2))
 

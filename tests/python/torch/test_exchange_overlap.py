@@ -131,6 +131,7 @@ def check_frozen(rank, world):
     os.kill(pids[0], signal.SIGCONT)
 
 
+@pytest.mark.slow
 def test_a_rank_that_freezes_under_a_full_window_is_an_error_on_all():
     successes(run_ranks(check_frozen, 2))
 

@@ -45,6 +45,7 @@ def check_learned(rank: int, world: int, spec: str, bucket_mb: float) -> Any:
     return [*bits(model), network]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("world", "mode", "bucket_mb"),
     [(2, "ring,decoder=nonlinear", 25.0), (2, "server", 0.01), (3, "ring", 0.01)],

@@ -126,6 +126,7 @@ def resumes_elsewhere(rank, world, folder):
         assert bits(models[0]) == bits(models[1]) != bits(models[2])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch.__version__ < "2.9", reason="old DCP saves only rank 0's objects")
 def test_auto_resumes_on_fewer_nodes_and_only_its_own_state(tmp_path):
     successes(run_ranks(resumes_elsewhere, 4, tmp_path))
@@ -178,6 +179,7 @@ def uneven_nodes(rank, world):
     return bits(model)
 
 
+@pytest.mark.slow
 def test_uneven_nodes_give_the_mean_and_fail_together():
     first, last = successes(run_ranks(uneven_nodes, 3)[::2])
     assert first == last

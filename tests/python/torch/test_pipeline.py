@@ -280,11 +280,20 @@ def check_guide(rank, folder):
     return names["module"].weight.detach().numpy().tobytes()
 
 
+def check_loops(rank, world):
+    groups = new_groups()
+    check_schedules(groups)
+    check_unused_parameters_and_overflow(groups, rank)
+
+
+@pytest.mark.slow
+def test_every_schedule_matches_the_reference():
+    successes(run_ranks(check_loops, 4))
+
+
 def check_all(rank, world, folder):
     groups = new_groups()
     check_arguments(groups, rank)
-    check_schedules(groups)
-    check_unused_parameters_and_overflow(groups, rank)
     saved = check_selective_compression_and_resuming(groups, folder)
     check_failures(groups, rank, saved)
     return check_guide(rank, folder)

@@ -131,6 +131,7 @@ def plans_from_different_runs_fail_on_all_ranks(rank, world):
         train(model, rank, range(1), plain=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "world"),
     [

@@ -287,6 +287,7 @@ def check_document(rank: int, world: int) -> None:
     assert sent["*.bias|*norm*"].size_fraction >= 1 > sent["lossless"].size_fraction
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "check", [check_bits_and_bytes, check_casts_and_state, check_auto, check_document]
 )

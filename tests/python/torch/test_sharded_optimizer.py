@@ -132,7 +132,7 @@ def check_equal(rank: int, world: int) -> None:
         assert unchanged <= sent.all_gather.original_bytes / STEPS / 100
 
 
-@pytest.mark.parametrize("world", [1, 2, 3])
+@pytest.mark.parametrize("world", [1, 2, pytest.param(3, marks=pytest.mark.slow)])
 def test_steps_have_the_bits_of_the_plain_optimizer(world: int) -> None:
     successes(run_ranks(check_equal, world))
 

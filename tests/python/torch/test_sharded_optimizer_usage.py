@@ -276,6 +276,7 @@ def check_closing(rank, world):
         optimizer.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "check",
     [

@@ -126,6 +126,7 @@ def follows_masters(rank, world, kind, is_disabled):
     assert torch.equal(flat(model.parameters()), flat(wide.to(BF16).parameters()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "is_disabled"), [*((kind, False) for kind in WRAPPERS), ("gossip", True)]
 )

@@ -190,6 +190,7 @@ def check_scaler(rank: int, world: int) -> list[float]:
     return scales
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", [2, 3])
 @pytest.mark.parametrize("check", [check_features, check_layouts], ids=lambda f: f.__name__)
 def test_what_ddp_can_do_gives_the_same_gradients(check: Any, world: int) -> None:
