@@ -101,6 +101,7 @@ def test_golden_files_are_those_of_the_manifest() -> None:
     assert sum(path.stat().st_size for path in FOLDER.glob("*.gw")) < 600_000
 
 
+@pytest.mark.slow
 def test_golden_files_use_every_feature_of_the_format() -> None:
     wire.features_seen.clear()
     for name, row in MANIFEST.items():
@@ -129,6 +130,7 @@ def compress_and_compare(array: np.ndarray, **options: Any) -> None:
     assert assert_decoders_agree(frame) == [np.ascontiguousarray(array).tobytes()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [0, 1, 2, 3])
 @pytest.mark.parametrize("coder", ["huffman", "ans"])
 @pytest.mark.parametrize("path", sorted((ROOT / "tests" / "data").glob("*.safetensors")))

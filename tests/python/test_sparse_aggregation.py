@@ -45,6 +45,7 @@ def both_ways(spec, *arguments):
     return [Ranks(spec.format(f"way={way}"), *arguments) for way in ("gather", "two_shot")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("world", "dtype"), [(1, "f32"), (2, "f16"), (5, "f32"), (7, "bf16")])
 @pytest.mark.parametrize(
     "spec",
@@ -104,6 +105,7 @@ def test_nan_pass_always_gathers():
         Ranks("topk(nan=pass,way=two_shot)", 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["topk({})", "sidco({})", "dgc({})", "topk(start=1,{})"])
 def test_on_many_ranks_the_default_sends_less_than_a_gather_and_than_dense(spec):
     default, gather = Ranks(spec.format("decay=1"), 48), Ranks(spec.format("way=gather"), 48)
@@ -148,6 +150,7 @@ def test_the_choice_follows_the_overlap_of_the_selections():
     assert check_default_against_both_ways(spec, 16, lambda noise: noise[[0] * 16])
 
 
+@pytest.mark.slow
 def test_the_choice_follows_how_many_elements_pass_a_threshold():
     spec = "threshold(bound=4,values=int8,{})"
     assert not check_default_against_both_ways(spec, 16, lambda noise: 0.9 * noise)
@@ -171,6 +174,7 @@ def test_ranks_that_choose_differently_get_the_means_of_a_gather(spec, dtype, ke
     assert len(set(default.gathered)) == 1
 
 
+@pytest.mark.slow
 def test_a_rank_may_rebuild_its_bucket_alone():
     shapes = {"a": (900, 1000), "bias": (5,), "b": (500, 1000)}  # two pieces
     default, gather = (

@@ -16,6 +16,7 @@ from gradwire.torch import DiLoCo, Rule, _compat
 from ranks import run_ranks, successes
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from training_loop import take_steps
 
 NESTEROV = partial(torch.optim.SGD, lr=0.7, momentum=0.9, nesterov=True)
 SPARSE = "sparseloco(keep=0.1,dense_below=0)"
@@ -43,10 +44,7 @@ def loss_of(model, step):
 
 
 def train(model, optimizer, *steps):
-    for step in range(*steps):
-        optimizer.zero_grad()
-        loss_of(model, step).backward()
-        optimizer.step()
+    take_steps(optimizer, partial(loss_of, model), range(*steps))
 
 
 def local(tensor):
@@ -251,6 +249,7 @@ def check_sites(rank, world):
         wrap(sharded(0) if rank < 2 else network())
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not _compat.has_version("2.9"), reason="FSDP2 on Gloo")
 def test_ddp_and_fsdp2_inside_sites():
     successes(run_ranks(check_sites, 4))
@@ -343,6 +342,7 @@ def check_device(rank, world, accelerated):
     assert results[0] == results[1]
 
 
+@pytest.mark.slow
 @accelerator.simulated_only
 def test_a_model_on_a_device_gives_the_same_bits():
     accelerator.run(check_device, 2)

@@ -79,6 +79,7 @@ def check_sharded_auto(rank, world):
     return state.stats().choice.reason
 
 
+@pytest.mark.slow
 def test_auto_keeps_the_losses_of_fsdp2_with_prefetching():
     (reason,) = set(successes(run_ranks(check_sharded_auto, 2)))
     assert reason.startswith(("measured", "nothing is predicted"))
@@ -130,6 +131,7 @@ def check_frozen(rank, world):
     os.kill(pids[0], signal.SIGCONT)
 
 
+@pytest.mark.slow
 def test_a_rank_that_freezes_under_a_full_window_is_an_error_on_all():
     successes(run_ranks(check_frozen, 2))
 

@@ -21,6 +21,7 @@ from torch.distributed.fsdp import (  # noqa: E402
     ShardingStrategy,
     fully_shard,
 )
+from training_loop import take_steps  # noqa: E402
 
 pytestmark = [
     pytest.mark.timeout(300),
@@ -80,13 +81,9 @@ def loss_of(model: Any, rank: int, step: int) -> Any:
 def train(model: Any, rank: int, steps: int = STEPS) -> list[Any]:
     """Losses of some steps, and the bits after them."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    losses = []
-    for step in range(steps):
-        loss = loss_of(model, rank, step)
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-        losses.append(loss.item())
+    losses = take_steps(
+        optimizer, lambda step: loss_of(model, rank, step), range(steps), zero_after_forward=True
+    )
     return [*losses, *state_bits(model)]
 
 
@@ -115,7 +112,7 @@ def check_equal(rank: int, world: int, names: list[str]) -> None:
         assert sent.exchanged == sent.reduce_scatter + sent.all_gather
 
 
-@pytest.mark.parametrize("world", [2, 3, 4])
+@pytest.mark.parametrize("world", [2, *(pytest.param(n, marks=pytest.mark.slow) for n in (3, 4))])
 def test_ten_steps_have_the_bits_of_fsdp2(world: int) -> None:
     names = list(POLICIES) if world == 3 else ["f32", "bf16 sums"]
     successes(run_ranks(check_equal, world, names))
@@ -184,6 +181,7 @@ def check_forward_only(rank: int, world: int) -> None:
     assert stats(ours).steps == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "check",
     [check_dtypes, check_accumulation, check_unused, check_forward_only],
@@ -220,6 +218,7 @@ def ours_of(model: Any, **options: Any) -> Any:
     return fsdp2_comms(fsdp2_parameter_groups(model)[0]).reduce_scatter
 
 
+@pytest.mark.slow
 def test_rank_order_is_the_references() -> None:
     successes(run_ranks(check_rank_order, 3))
 
@@ -239,6 +238,7 @@ def check_replicas(rank: int, world: int) -> None:
     assert sent.steps == STEPS
 
 
+@pytest.mark.slow
 def test_the_slow_hop_of_hsdp_has_the_bits_of_native_hsdp() -> None:
     successes(run_ranks(check_replicas, 4))
 
@@ -272,7 +272,7 @@ def check_fsdp1(rank: int, world: int) -> None:
         assert sent.all_gather.sent_bytes == 0
 
 
-@pytest.mark.parametrize("world", [2, 3])
+@pytest.mark.parametrize("world", [2, pytest.param(3, marks=pytest.mark.slow)])
 def test_ten_steps_have_the_bits_of_fsdp1(world: int) -> None:
     successes(run_ranks(check_fsdp1, world))
 

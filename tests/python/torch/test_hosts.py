@@ -13,6 +13,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
+from faults import set_timeout  # noqa: E402
 from gradwire.torch import DiLoCo, attach  # noqa: E402
 from gradwire.torch._comm import gloo, link, rendezvous  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
@@ -126,6 +127,7 @@ def check_quiet(rank, world, spaces):
         forgotten.sync()
 
 
+@pytest.mark.slow
 def test_connections_survive_a_firewall_that_forgets_idle_ones():
     last_seen = {}
 
@@ -141,7 +143,7 @@ def test_connections_survive_a_firewall_that_forgets_idle_ones():
 def check_stalled(rank, world, spaces):
     enter(spaces[rank])
     model = DistributedDataParallel(torch.nn.Linear(512, 512))
-    attach(model, "lossless", connections=4, timeout=4)
+    set_timeout(attach(model, "lossless", connections=4), 4)
 
     def train():
         for _ in range(20):
@@ -151,6 +153,7 @@ def check_stalled(rank, world, spaces):
         train()
 
 
+@pytest.mark.slow
 def test_one_stalled_connection_of_several_is_an_error_on_all_ranks():
     carried, stalled = {}, []
 
@@ -167,7 +170,8 @@ def test_one_stalled_connection_of_several_is_an_error_on_all_ranks():
 def check_long_link(rank, world, spaces):
     enter(spaces[rank])
     # Socket buffers this small limit one connection to a fraction of the long link.
-    Path("/proc/sys/net/ipv4/tcp_wmem").write_text("4096 16384 32768")
+    # They must exceed a piece of 128 KiB, or one socket with whole pieces is as fast as four.
+    Path("/proc/sys/net/ipv4/tcp_wmem").write_text("4096 262144 262144")
     joining.measure_link = link.measure_link
     plain, model = (DistributedDataParallel(torch.nn.Linear(512, 512)) for _ in range(2))
     model.load_state_dict(plain.state_dict())
@@ -178,6 +182,7 @@ def check_long_link(rank, world, spaces):
     return state.options.link.connections
 
 
+@pytest.mark.slow
 def test_only_a_long_link_gets_several_connections():
-    assert min(on_hosts(check_long_link, 2, text="50mbit+60ms")) > 2
+    assert min(on_hosts(check_long_link, 2, text="300mbit+120ms")) > 2
     assert on_hosts(check_long_link, 2, text="1gbit") == [1, 1]

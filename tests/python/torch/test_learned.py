@@ -45,6 +45,7 @@ def check_learned(rank: int, world: int, spec: str, bucket_mb: float) -> Any:
     return [*bits(model), network]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("world", "mode", "bucket_mb"),
     [(2, "ring,decoder=nonlinear", 25.0), (2, "server", 0.01), (3, "ring", 0.01)],
@@ -79,6 +80,7 @@ def check_resumed(rank: int, world: int, stops: list[int]) -> Any:
     return bits(whole)
 
 
+@pytest.mark.slow
 def test_a_job_that_learns_goes_on_as_if_it_had_not_stopped() -> None:
     one, other = successes(run_ranks(check_resumed, 2, [3, 5, 6]))
     assert one == other

@@ -25,6 +25,7 @@ from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.fsdp import FullyShardedDataParallel  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+from training_loop import take_steps  # noqa: E402
 
 pytestmark = [
     pytest.mark.timeout(300),
@@ -194,14 +195,12 @@ def bits(tensor: Any) -> bytes:
 
 def train(model: Any, rank: int, steps: int = 4) -> list[Any]:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
-    losses = []
-    for step in range(steps):
+
+    def loss_at(step: int) -> Any:
         x, y = batch(rank, step)
-        loss = nn.functional.cross_entropy(model(x), y)
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-        losses.append(loss.item())
+        return nn.functional.cross_entropy(model(x), y)
+
+    losses = take_steps(optimizer, loss_at, range(steps), zero_after_forward=True)
     return [*losses, *(bits(t) for p in model.parameters() for t in (p, p.grad))]
 
 
@@ -288,6 +287,7 @@ def check_document(rank: int, world: int) -> None:
     assert sent["*.bias|*norm*"].size_fraction >= 1 > sent["lossless"].size_fraction
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "check", [check_bits_and_bytes, check_casts_and_state, check_auto, check_document]
 )
@@ -295,6 +295,7 @@ def test_bits_do_not_depend_on_rules_and_bytes_do(check: Any) -> None:
     successes(run_ranks(check, 2))
 
 
+@pytest.mark.slow
 def test_three_ranks_have_the_bits_of_ddp_and_wrappers_do_not_change_names() -> None:
     successes(run_ranks(check_three, 3))
 
