@@ -1,7 +1,7 @@
 """Fine-tune DistilGPT2 at the best learning rate of dense training and of each recommended spec.
 
 The rate is doubled or halved until both neighbors of the best one have a higher validation loss.
-See docs/benchmarks/accuracy.md. It takes about 45 CPU minutes, and resumes.
+See docs/benchmarks/accuracy.md. It takes about a CPU hour, and resumes.
 """
 
 from __future__ import annotations
