@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.training.links import Link
+from bench.training.suites import REAL_AUTOCAST
 
 Row = dict[str, Any]
 
@@ -94,7 +95,9 @@ OMITTED = {
 
 
 def _cells(row: Row) -> dict[str, str]:
-    omitted = OMITTED.get(row["kind"], set() if row["compute_ms"] else {"micro-batches"})
+    omitted = OMITTED.get(
+        row["kind"], set() if row["dtype"] == REAL_AUTOCAST else {"micro-batches"}
+    )
     if not row["compute_ms"]:
         omitted = omitted | {"compute ms"}
     if row["kind"] != "doctor":
@@ -136,7 +139,8 @@ def _title(row: Row) -> str:
     if not has_plain_baseline(row):
         title = f"{title.partition(' against ')[0]}: several connections against one"
     hosts = ", several ranks per host" if row["per_host"] > 1 and row["kind"] != "doctor" else ""
-    return title + hosts + (", simulated compute" if row["compute_ms"] else "")
+    compute = ", simulated compute" if row["compute_ms"] else ""
+    return title + hosts + compute + (", real autocast" if row["dtype"] == REAL_AUTOCAST else "")
 
 
 def markdown(rows: list[Row]) -> str:
