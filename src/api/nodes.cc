@@ -2,23 +2,18 @@
 
 #include <algorithm>
 #include <array>
-#include <cstdlib>
 #include <filesystem>
 #include <fstream>
 #include <map>
 #include <string>
 #include <unistd.h>
 
+#include "base/environment.h"
 #include "base/fail.h"
 #include "base/hash.h"
 
 namespace gradwire {
 namespace {
-
-std::string environment_variable(const char* name) {
-  const char* const value = std::getenv(name);
-  return value == nullptr ? "" : value;
-}
 
 std::string host_name() {
   std::array<char, 256> name{};

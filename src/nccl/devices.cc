@@ -4,6 +4,7 @@
 #include <filesystem>
 #include <fstream>
 
+#include "base/environment.h"
 #include "base/fail.h"
 #include "transport/name_filter.h"
 
@@ -22,7 +23,7 @@ bool is_ipv6_loopback(const transport::Address& address) {
 /// Returns the first usable address of each interface that passes the filter.
 std::vector<Interface> matching(const std::vector<Interface>& all, std::string_view filter,
                                 bool skips_down) {
-  const std::string family = variable("NCCL_SOCKET_FAMILY");
+  const std::string family = environment_variable("NCCL_SOCKET_FAMILY");
   std::vector<Interface> chosen;
   for (const Interface& each : all) {
     if (family == (each.address.is_ipv6 ? "AF_INET" : "AF_INET6")) continue;
@@ -45,7 +46,7 @@ bool is_in_subnet(const transport::Address& address, const Interface& interface)
 
 /// NCCL_COMM_ID is "HOST:PORT" or "[IPV6]:PORT".
 std::vector<Interface> in_subnet_of_root(const std::vector<Interface>& all) {
-  std::string host = variable("NCCL_COMM_ID");
+  std::string host = environment_variable("NCCL_COMM_ID");
   host =
       host.starts_with('[') ? host.substr(1, host.find(']') - 1) : host.substr(0, host.find(':'));
   if (host.empty()) return {};
@@ -59,7 +60,7 @@ std::vector<Interface> in_subnet_of_root(const std::vector<Interface>& all) {
 
 std::vector<Interface> choose_interfaces(const std::vector<Interface>& all, int nccl_version) {
   const bool skips_down = nccl_version >= kFirstVersionThatSkipsDown;
-  const std::string filter = variable("NCCL_SOCKET_IFNAME");
+  const std::string filter = environment_variable("NCCL_SOCKET_IFNAME");
   if (filter.size() > 1) return matching(all, filter, skips_down);  // NCCL ignores one letter.
   std::vector<Interface> chosen = matching(all, "ib", skips_down);
   if (chosen.empty()) chosen = in_subnet_of_root(all);

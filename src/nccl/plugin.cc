@@ -2,6 +2,7 @@
 
 #include <strings.h>
 
+#include "base/environment.h"
 #include "base/fail.h"
 #include "gradwire/cores.h"
 #include "nccl/content.h"
@@ -18,7 +19,7 @@ transport::Connection& connection_of(const Link& link) {
 }
 
 void refuse_to_displace(const Settings& settings) {
-  const std::string network = variable("NCCL_NET");
+  const std::string network = environment_variable("NCCL_NET");
   if (!network.empty() && ::strcasecmp(network.c_str(), "gradwire") != 0)
     fail(ErrorKind::unsupported, "NCCL_NET selects '{}'", network);
   if (settings.is_forced) return;
@@ -43,7 +44,7 @@ void Plugin::initialize(int nccl_version) {
   refuse_to_displace(settings);
   if (devices.empty()) {
     fail(ErrorKind::io, "no network interface matches NCCL_SOCKET_IFNAME='{}'",
-         variable("NCCL_SOCKET_IFNAME"));
+         environment_variable("NCCL_SOCKET_IFNAME"));
   }
   report_.set_quiet(settings.is_quiet);
   const std::scoped_lock lock(mutex_);

@@ -4,6 +4,7 @@
 #include <fstream>
 #include <vector>
 
+#include "base/environment.h"
 #include "nccl/settings.h"
 #include "transport/name_filter.h"
 
@@ -18,7 +19,8 @@ std::vector<std::filesystem::path> entries_of(const std::filesystem::path& folde
 }  // namespace
 
 std::optional<std::string> find_rdma_device(const std::filesystem::path& root) {
-  if (std::strtol(variable("NCCL_IB_DISABLE").c_str(), nullptr, 0) != 0) return std::nullopt;
+  if (std::strtol(environment_variable("NCCL_IB_DISABLE").c_str(), nullptr, 0) != 0)
+    return std::nullopt;
   // A container sees its host's devices in /sys even if it was not given their device files.
   if (entries_of(root / "dev/infiniband").empty()) return std::nullopt;
   constexpr int kActive = 4;  // The file reads "4: ACTIVE".
@@ -28,7 +30,8 @@ std::optional<std::string> find_rdma_device(const std::filesystem::path& root) {
       int state = 0;
       std::ifstream(port / "state") >> state;
       const auto number = static_cast<int>(std::strtol(port.filename().c_str(), nullptr, 10));
-      if (state == kActive && transport::passes_filter(variable("NCCL_IB_HCA"), name, number))
+      if (state == kActive &&
+          transport::passes_filter(environment_variable("NCCL_IB_HCA"), name, number))
         return name;
     }
   }

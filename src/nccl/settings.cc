@@ -5,6 +5,7 @@
 #include <cstdlib>
 #include <optional>
 
+#include "base/environment.h"
 #include "base/fail.h"
 
 namespace gradwire::nccl {
@@ -16,7 +17,7 @@ constexpr unsigned kMaxTimeoutSeconds = 3200;  // Linux's keep-alive reaches no 
 
 /// Reads one of the plugin's own numbers strictly.
 std::optional<unsigned> own_number(const char* name, unsigned min, unsigned max) {
-  const std::string text = variable(name);
+  const std::string text = environment_variable(name);
   if (text.empty()) return std::nullopt;
   unsigned value = 0;
   const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), value);
@@ -29,14 +30,14 @@ std::optional<unsigned> own_number(const char* name, unsigned min, unsigned max)
 
 /// Reads the number at the start of another program's variable, if there is one.
 unsigned foreign_number(const char* name, unsigned otherwise) {
-  const std::string text = variable(name);
+  const std::string text = environment_variable(name);
   auto value = static_cast<std::uint16_t>(otherwise);
   std::from_chars(text.data(), text.data() + text.size(), value);
   return value;
 }
 
 transport::Compression read_compression() {
-  const std::string text = variable("GRADWIRE_NCCL_COMPRESS");
+  const std::string text = environment_variable("GRADWIRE_NCCL_COMPRESS");
   if (text.empty() || text == "auto") return transport::Compression::automatic;
   if (text == "always") return transport::Compression::always;
   if (text == "never") return transport::Compression::never;
@@ -45,11 +46,6 @@ transport::Compression read_compression() {
 }
 
 }  // namespace
-
-std::string variable(const char* name) {
-  const char* const value = std::getenv(name);
-  return value == nullptr ? "" : value;
-}
 
 // torchrun, DeepSpeed, Open MPI, MPICH and Slurm each have their own variable for this.
 int ranks_on_node() {

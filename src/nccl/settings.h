@@ -1,14 +1,9 @@
 // The plugin's environment variables: docs/reference/nccl.md.
 #pragma once
 
-#include <string>
-
 #include "transport/options.h"
 
 namespace gradwire::nccl {
-
-/// Returns the value of an environment variable, or "" if it is not set.
-std::string variable(const char* name);
 
 /// How NCCL's socket transport serves a connection. Without helper threads it uses one socket.
 struct NcclSockets {

@@ -1,13 +1,13 @@
 #include "transport/interfaces.h"
 
 #include <algorithm>
-#include <cstdlib>
 #include <fstream>
 #include <ifaddrs.h>
 #include <sstream>
 
 #include <net/if.h>
 
+#include "base/environment.h"
 #include "base/fail.h"
 #include "transport/name_filter.h"
 #include "transport/socket.h"
@@ -16,11 +16,6 @@ namespace gradwire::transport {
 namespace {
 
 using Interfaces = std::vector<Interface>;
-
-std::string environment(const char* name) {
-  const char* const value = std::getenv(name);  // NOLINT(concurrency-mt-unsafe)
-  return value == nullptr ? "" : value;
-}
 
 /// These bridges end inside the host, so other hosts cannot reach them.
 bool is_bridge(const Interface& interface) {
@@ -136,11 +131,12 @@ InterfaceChoice choose_interface(std::vector<Interface> all, const std::string& 
   std::ranges::stable_sort(all, {}, [](const Interface& each) {
     return std::pair(is_link_local(each.address), each.address.is_ipv6);
   });
-  if (const std::string names = environment("GLOO_SOCKET_IFNAME"); !names.empty())
+  if (const std::string names = environment_variable("GLOO_SOCKET_IFNAME"); !names.empty())
     return named_for_gloo(all, names);
   std::erase_if(
       all, [](const Interface& each) { return !each.is_running || is_link_local(each.address); });
-  std::optional<InterfaceChoice> choice = named_for_nccl(all, environment("NCCL_SOCKET_IFNAME"));
+  std::optional<InterfaceChoice> choice =
+      named_for_nccl(all, environment_variable("NCCL_SOCKET_IFNAME"));
   if (!choice) {
     const std::optional<Address> local = route_to(store_host);
     const Address loopback{.bytes = {127, 0, 0, 1}};
