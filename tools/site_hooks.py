@@ -18,6 +18,28 @@ ROOT = Path(__file__).resolve().parent.parent
 #: Code, which is left alone, or the path in a relative link.
 _LINK = re.compile(r"^```.*?^```|`[^`\n]*`|(?<=\]\()(?!\w+:)([^)#\s]+)", re.DOTALL | re.MULTILINE)
 _LANGUAGES = {".py": "python", ".cc": "cpp", ".h": "cpp", ".sh": "sh", ".cmake": "cmake"}
+#: These directives of mkdocstrings are added here, since the page is also read as plain Markdown.
+_DOCSTRINGS = """
+::: gradwire.torch.attach
+
+::: gradwire.torch.hook
+
+::: gradwire.torch
+    options:
+      filters: ["!^_", "!^(attach|hook)$"]
+
+::: gradwire.integrations.transformers
+
+::: gradwire.integrations.lightning
+
+::: gradwire.integrations.accelerate
+
+::: gradwire.integrations.flower
+
+::: gradwire.integrations.torchft
+
+::: gradwire
+"""
 
 
 def site_path(path: str) -> str:
@@ -36,7 +58,7 @@ def page_text(path: str) -> str:
         return f"# {path}\n\n" + "".join(f"- [{name}]({source.name}/{name})\n" for name in names)
     text = source.read_text(encoding="utf-8")
     if source.suffix == ".md":
-        return text
+        return text + _DOCSTRINGS if path == "docs/reference/python.md" else text
     return f"# {path}\n\n````{_LANGUAGES.get(source.suffix, 'text')}\n{text.rstrip()}\n````\n"
 
 
