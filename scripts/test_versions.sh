@@ -4,13 +4,15 @@
 # Each gets an environment in build/ on top of .venv, of up to 6 GB with its CUDA libraries.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+workers=$(($(nproc) + 1)) # It would obey the OMP_NUM_THREADS below.
 export OMP_NUM_THREADS=1
+unset PYTHONDONTWRITEBYTECODE # every rank would recompile PyTorch
 
 versions=()
 while [ $# -gt 0 ] && [ "$1" != -- ]; do versions+=("$1") && shift; done
 [ $# -eq 0 ] || shift
 [ ${#versions[@]} -gt 0 ] || versions=(2.2 2.9 newest)
-[ $# -gt 0 ] || set -- tests/python/torch
+[ $# -gt 0 ] || set -- --numprocesses "$workers" --maxprocesses 6 --dist loadfile tests/python/torch
 
 site_packages() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 
