@@ -44,7 +44,7 @@ target_compile_options(
                          $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-stringop-overflow>
                          $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-stringop-overread>)
 
-# These cases take a second or more each. They get the label `slow`, which `make test` leaves out.
+# These cases take half a second or more each. They get the label `slow`, which `make test` leaves out.
 set(gradwire_slow_cases
     Addition.OfAllHalfPatternsIsTheReferences
     ArchiveThreads.ThreadsChangeNoByteWhateverTheSizesOfTensors
@@ -58,10 +58,17 @@ set(gradwire_slow_cases
     Memory.IsInputAndOutputAndSixteenMebibytes
     NodeRoutes.GiveTheReferenceBitsWhateverTheLayoutWindowAndTiming
     NodeRoutes.NeverSendMoreBetweenNodesThanARing
+    NodeRoutes.PayLatencyPerStepAndUseFewPeers
+    Ranks/AllReduce.GivesTheReferencesBitsForLargeBuckets/*
     RoundTrip.SizesAroundEveryBorder
+    Scaled.All*WordsComeBackInEveryMode
     Scaled.ShortRunsAtAnyPlaceComeBack
     Sketch.IsExactForAThousandRandomUnions
-    TcpProcesses.ThreadsAndMemoryDoNotGrowWithPeersOrSockets)
+    Streaming.EveryFlippedBitIsNoticed
+    Tcp.DamageOrABreakAnywhereIsAnErrorOnBothRanks
+    TcpProcesses.ThreadsAndMemoryDoNotGrowWithPeersOrSockets
+    TcpTls.PlainTextAndForeignCertificatesDoNotGetIn
+    TransportFailure.AnyFlippedBitIsReported)
 list(JOIN gradwire_slow_cases ":" gradwire_slow_filter)
 
 # A few shards: a process per case would spend longer on starting than on testing.

@@ -46,6 +46,7 @@ def resume(rank, world, files, name):
     return different
 
 
+@pytest.mark.slow
 @since("0.1.0")
 def test_hook_checkpoints_resume_with_the_gradients_of_the_release(files):
     assert successes(run_ranks(resume, 2, files, "hooks")) == [[], []]

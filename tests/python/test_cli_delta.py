@@ -258,6 +258,7 @@ def test_a_full_disk_leaves_the_old_file(files: Path) -> None:
     assert sorted(os.listdir(files)) == before
 
 
+@pytest.mark.slow
 def test_a_program_killed_at_any_point_leaves_the_old_or_the_new_file(tmp_path: Path) -> None:
     folder = tmp_path / "weights"
     folder.mkdir()

@@ -233,6 +233,7 @@ def small_frame() -> bytes:
     return compressed(values, "--dtype", "f32", "--shape", "10,30")
 
 
+@pytest.mark.slow
 def test_every_prefix_and_left_over_bytes_are_refused(tmp_path: Path) -> None:
     frame = small_frame()
     path = tmp_path / "cut.gw"

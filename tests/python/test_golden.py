@@ -109,6 +109,7 @@ def test_golden_files_use_every_feature_of_the_format() -> None:
     assert wire.features_seen >= FEATURES, FEATURES - wire.features_seen
 
 
+@pytest.mark.slow
 def test_every_prefix_of_a_golden_file_is_truncated() -> None:
     for name in MANIFEST:
         frame = (FOLDER / name).read_bytes()

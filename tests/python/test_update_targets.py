@@ -155,6 +155,7 @@ def follow_with_fsdp(rank: int, world: int) -> bool:
     return all(results)
 
 
+@pytest.mark.slow
 def test_an_fsdp1_model_is_updated_on_all_ranks() -> None:
     assert run_ranks(follow_with_fsdp, 2) == [True, True]
 

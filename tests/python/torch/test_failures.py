@@ -178,7 +178,7 @@ def check_stalled(rank: int, world: int, spec: str) -> Any:
     return result
 
 
-@pytest.mark.parametrize("spec", ["lossless", "none"])
+@pytest.mark.parametrize("spec", ["lossless", pytest.param("none", marks=pytest.mark.slow)])
 def test_a_rank_that_stalls_is_an_error_after_the_time_out(spec: str) -> None:
     first, second = successes(run_ranks(check_stalled, 2, spec))
     assert "no progress for" in first[0]
@@ -200,6 +200,7 @@ def check_hanging(rank: int, world: int) -> Any:
     return failing_step(model, rank, hang)
 
 
+@pytest.mark.slow
 def test_no_future_stays_open_when_the_thread_hangs() -> None:
     for message, ended in successes(run_ranks(check_hanging, 2)):
         assert "no gradient of this step is valid" in message

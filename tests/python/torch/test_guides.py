@@ -14,11 +14,11 @@ pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorc
     [
         ("README", 95),
         ("ddp", 95),
-        ("fsdp", 50),
-        ("nodes", 95),
+        pytest.param("fsdp", 50, marks=pytest.mark.slow),
+        pytest.param("nodes", 95, marks=pytest.mark.slow),
         ("lossy", 5),
         ("blockwise", 30),
-        ("tensor-parallel", 10),
+        pytest.param("tensor-parallel", 10, marks=pytest.mark.slow),
     ],
 )
 def test_a_guide_sends_fewer_bytes(name, most, tmp_path):
@@ -35,6 +35,7 @@ def test_a_guide_sends_fewer_bytes(name, most, tmp_path):
         ("gpu", []),
     ],
 )
+@pytest.mark.slow
 def test_a_guide_trains_and_saves(name, files, tmp_path):
     assert run_guide(name, tmp_path) == ["", ""]
     assert sorted(path.name for path in tmp_path.iterdir()) == files
@@ -60,6 +61,7 @@ def test_the_rule_of_the_guide_to_policies_applies(tmp_path):
         assert text.endswith(plan)
 
 
+@pytest.mark.slow
 def test_the_guides_retry_after_running_out_of_memory_gives_the_batchs_gradients(tmp_path):
     (retry,) = snippets_of("troubleshooting")
     check = f"""

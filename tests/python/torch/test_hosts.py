@@ -99,6 +99,7 @@ def check_unreachable(rank, world, spaces):
     return str(caught.value)
 
 
+@pytest.mark.slow
 def test_all_ranks_learn_which_two_cannot_reach_each_other():
     blocked = {socket.inet_aton(address(host)) for host in (1, 2)}
     for message in on_hosts(check_unreachable, 3, passes=lambda p: {p[12:16], p[16:20]} != blocked):

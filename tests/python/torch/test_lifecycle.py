@@ -117,6 +117,7 @@ def check_stalled_store(rank, world):
     dist.barrier()
 
 
+@pytest.mark.slow
 def test_a_stalled_rank_that_hosts_the_store_is_an_error_on_the_others():
     successes(run_ranks(check_stalled_store, 2))
 
