@@ -260,6 +260,12 @@ torch.distributed.barrier()
 def test_a_job_whose_gloo_uses_tls_trains_and_exits(certified):
     variables = {"GLOO_DEVICE_TRANSPORT": "TCP_TLS", "GLOO_SOCKET_IFNAME": "lo"}
     variables = os.environ | variables | tls_files(certified)
+    probe = "import torch; torch.distributed.ProcessGroupGloo.create_device(interface='lo')"
+    plain = subprocess.run(
+        [sys.executable, "-c", probe], env=variables, capture_output=True, text=True, check=False
+    )
+    if "unsupported gloo device" in plain.stderr:
+        pytest.skip("this build of PyTorch has no TLS in Gloo")
     ranks = [
         subprocess.Popen(
             [sys.executable, "-c", JOB, rank, f"file://{certified}/store"], env=variables
