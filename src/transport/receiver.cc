@@ -162,7 +162,7 @@ bool Receiver::read_from(Lane& lane, Lock& lock) {
     bytes = read_bytes(lane, std::span(lane.header).subspan(lane.header_bytes), lock);
     lane.header_bytes += bytes;
     if (lane.header_bytes < lane.header.size()) return bytes > 0;
-    lane.piece.emplace().header = read_header(lane.header, endpoint_.secret);
+    lane.piece.emplace(Piece{}).header = read_header(lane.header, endpoint_.secret);
     if (allocate_) allocate_for(lane.piece->header);
   }
   if (waits_for_receive(lane)) return true;
