@@ -43,7 +43,7 @@ for group in "$@"; do
     links) extras+=(bench pretrained) packages+=(iproute2) ;;
     data) packages+=(dataset-fashion-mnist dict-gcide) ;;
     docs) extras+=(docs) ;;
-    fuzz) packages+=(clang-14 libclang-rt-14-dev) ;;
+    fuzz) packages+=(clang-16 libclang-rt-16-dev) ;;
     arm) packages+=(g++-aarch64-linux-gnu qemu-user-static) ;;
     hardware) packages+=(verilator yosys) ;;
     verilator) packages+=(verilator) ;;
