@@ -23,5 +23,6 @@ esac
 workers=(--numprocesses $((cores + 1)) --maxprocesses 6 --dist loadfile)
 failed=0
 ctest --preset release --no-tests=error "${labels[@]}" || failed=1
+echo "test: collecting the Python tests"
 .venv/bin/python -m pytest "${workers[@]}" -m "$marks" || failed=1
 exit "$failed"

@@ -135,6 +135,7 @@ def resume_folders(rank, world, files):
     assert same_bits(advance(scenarios.AFTER), expected)
 
 
+@pytest.mark.slow
 @since("0.2.0")
 @needs_torch("2.9")
 def test_hooks_resume_from_distributed_checkpoints_and_those_of_frameworks(files):

@@ -43,6 +43,7 @@ def test_frames_archives_and_deltas_load(files):
     assert out.read_bytes() == (files / "v2.safetensors").read_bytes()
 
 
+@pytest.mark.slow
 @since("0.1.0")
 @pytest.mark.parametrize("name", ["cli-store", "python-store"])
 def test_a_store_keeps_its_versions_and_takes_new_ones(files, name):

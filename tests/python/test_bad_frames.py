@@ -56,6 +56,7 @@ def test_every_prefix_is_truncated(case: str) -> None:
             restore(case, frame[:n])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", FRAMES)
 def test_every_flipped_bit_is_an_error(case: str) -> None:
     frame = FRAMES[case]()

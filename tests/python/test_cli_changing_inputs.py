@@ -115,6 +115,7 @@ CHANGES_OF_A_FOLDER = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES_OF_A_FOLDER)
 @pytest.mark.parametrize("command", ["compress m -o out", "delta --chain out m"])
 def test_a_folder_that_is_saved_again_meanwhile_is_an_error(command, change):

@@ -289,6 +289,7 @@ def test_a_checkpoint_taken_as_raw_bytes_does_not_grow_and_comes_back_under_any_
     run("decompress", "raw.gw", "-o", "back.npz", code=1, warns="cannot convert")
 
 
+@pytest.mark.slow
 def test_a_long_list_of_numbers_hides_no_tensor():
     weight = torch.randn(8, 8)
     torch.save({"order": [7] * 2_200_000, "losses": [0.5] * 1000, "weight": weight}, "m.pt")
@@ -320,6 +321,7 @@ def test_a_damaged_deflated_array_is_not_published():
     run("delta", "--chain", "store", "m.npz", code=3, warns="'w0' is damaged")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["qkv", "qv", "k"])
 @pytest.mark.parametrize("is_transposed", [False, True])
 def test_slices_of_a_fused_matrix_are_stored_once(names, is_transposed):

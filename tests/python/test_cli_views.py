@@ -45,6 +45,7 @@ def described(tensors):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_zip", [True, False])
 @pytest.mark.parametrize("case", states())
 def test_views_do_not_grow_the_file_and_keep_their_values(case, is_zip):

@@ -151,6 +151,7 @@ def test_decoders_agree_on_pieces_of_real_gradients(path: Path, coder: str, leve
         compress_and_compare(array[:6000] if array.ndim == 1 else array, level=level, coder=coder)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
 def test_decoders_agree_on_any_bits(data: st.DataObject) -> None:

@@ -57,6 +57,7 @@ def test_memory_does_not_grow_with_the_file(tmp_path):
     (tmp_path / "m.gw").unlink()
 
 
+@pytest.mark.slow
 def test_large_files_and_pipes_give_the_same_archive(tmp_path):
     x = np.random.default_rng(0).integers(0, 2**63, 3 << 17)
     source = model({str(i): x + i for i in range(7)})  # more than the buffers hold

@@ -293,6 +293,7 @@ def test_a_subscriber_of_a_url_fetches_only_what_is_new(tmp_path, method):
         assert bits_in("own") == bits_of(subscriber.checkout())
 
 
+@pytest.mark.slow
 @both_ways
 def test_a_killed_update_leaves_no_mixture_and_the_next_one_finishes_it(way):
     publish_all("store", VERSIONS[:2])

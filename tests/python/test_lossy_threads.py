@@ -56,6 +56,7 @@ def outcome(spec, threads, world=2, shapes=SHAPES, dtype="f32", start="start"):
     return [*seen, *(_core.xxh3_64(np.frombuffer(state.save(), np.uint8)) for state in states)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", METHODS)
 def test_every_method_is_bit_identical(spec):
     assert outcome(spec, 1) == outcome(spec, 2) == outcome(spec, 4)

@@ -144,6 +144,7 @@ def check_default_against_both_ways(spec, world, gradients, keep=None):
     return all_ways[0].is_two_shot
 
 
+@pytest.mark.slow
 def test_the_choice_follows_the_overlap_of_the_selections():
     spec = "topk(keep=0.03,values=int4,{})"
     assert not check_default_against_both_ways(spec, 16, lambda noise: noise)
@@ -157,6 +158,7 @@ def test_the_choice_follows_how_many_elements_pass_a_threshold():
     assert check_default_against_both_ways(spec, 16, lambda noise: 10 * noise)
 
 
+@pytest.mark.slow
 def test_the_choice_follows_the_keep_of_the_step():
     spec = "topk(keep=0.001,values=int8,{})"
     assert check_default_against_both_ways(spec, 16, lambda noise: noise, keep=0.5)

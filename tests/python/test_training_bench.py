@@ -171,6 +171,7 @@ sys.stdout.write(json.dumps(found) + "\\n")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["1gbit", "1gbit+2ms", "1gbit+3%"])
 def test_hosts_have_their_own_names_and_stock_tcp(link, tmp_path):
     skip_unless_emulated(link)

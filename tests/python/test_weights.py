@@ -14,6 +14,7 @@ from weight_versions import VERSIONS, assert_same, blank, make_state, publish_al
 # --- publishing and following --------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_ten_versions_of_a_model_in_training_arrive_bit_for_bit(
     tmp_path: Path, one_thread: None
 ) -> None:

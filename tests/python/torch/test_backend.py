@@ -231,6 +231,7 @@ def check_failures(rank, world):
     assert not work.is_success()
 
 
+@pytest.mark.slow
 def test_mismatches_damage_and_a_dead_rank_are_errors():
     successes(run_ranks(check_failures, 2)[:1])
 

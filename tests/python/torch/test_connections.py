@@ -109,6 +109,7 @@ def check_broken(rank, world, direction):
     assert "no progress" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["in", "out"])
 def test_one_broken_connection_of_several_is_an_error_on_all_ranks(direction):
     successes(run_ranks(check_broken, 3, direction))
@@ -175,6 +176,7 @@ def check_fast_link(rank, world):
     assert max(sent["lossless(level=0)", 1], sent["lossless", 0]) < 0.9
 
 
+@pytest.mark.slow
 def test_values_go_uncoded_between_nodes_if_the_link_outruns_the_coder_and_no_level_is_named():
     successes(run_ranks(check_fast_link, 2))
 

@@ -390,6 +390,7 @@ def check_errors(rank, world):
         train(model, restarted, 4)
 
 
+@pytest.mark.slow
 def test_a_mistake_on_one_rank_is_an_error_on_all():
     successes(run_ranks(check_errors, 2))
 
@@ -422,6 +423,7 @@ def lose_a_site(rank, world):
     assert is_replicated(model, survivors)
 
 
+@pytest.mark.slow
 def test_a_lost_site_is_an_error_and_the_others_can_restart():
     *survivors, lost = run_ranks(lose_a_site, 3)
     successes(survivors)

@@ -76,7 +76,10 @@ def check_killed(rank: int, world: int, spec: str) -> Any:
     return failing_step(model, rank, die)
 
 
-@pytest.mark.parametrize(("world", "spec"), [(2, "lossless"), (3, "lossless"), (3, "none")])
+@pytest.mark.parametrize(
+    ("world", "spec"),
+    [(2, "lossless"), *(pytest.param(3, s, marks=pytest.mark.slow) for s in ("lossless", "none"))],
+)
 def test_a_killed_rank_is_an_error_on_the_others(world: int, spec: str) -> None:
     results = run_ranks(check_killed, world, spec)
     assert isinstance(results[BAD_RANK], Failure)
@@ -178,7 +181,8 @@ def check_stalled(rank: int, world: int, spec: str) -> Any:
     return result
 
 
-@pytest.mark.parametrize("spec", ["lossless", pytest.param("none", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", ["lossless", "none"])
 def test_a_rank_that_stalls_is_an_error_after_the_time_out(spec: str) -> None:
     first, second = successes(run_ranks(check_stalled, 2, spec))
     assert "no progress for" in first[0]

@@ -174,6 +174,7 @@ def check_stalled(rank: int, world: int) -> Any:
     return result
 
 
+@pytest.mark.slow
 def test_a_rank_that_stalls_is_an_error_after_the_time_out() -> None:
     first, second = successes(run_ranks(check_stalled, 2))
     assert "time-out" in first[0]

@@ -166,6 +166,7 @@ def loses_the_last_rank(rank, world, how):
             dist.send(torch.empty(1), 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "message"), [("dies", "has died"), ("stalls", "no progress"), ("nan", "not finite")]
 )

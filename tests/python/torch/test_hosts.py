@@ -83,6 +83,7 @@ def check_interfaces(rank, world, spaces):
     return reasons
 
 
+@pytest.mark.slow
 def test_hosts_find_their_interface():
     named = ["NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "the first interface"]
     assert on_hosts(check_interfaces, 2) == [

@@ -142,6 +142,7 @@ def check_training_fails(rank: int, world: int, failing_step: int) -> Any:
     return message, [*bits(model), state.network]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing_step", [1, 4])
 def test_training_that_fails_is_an_error_on_all_ranks(failing_step: int) -> None:
     one, other = successes(run_ranks(check_training_fails, 2, failing_step))

@@ -22,6 +22,7 @@ from torch import distributed as dist  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arrived", [[0], [1], [0, 1], [1, 2]])
 @pytest.mark.parametrize("late", [0, 2])
 def test_ranks_connect_after_an_attempt_that_only_some_reached(arrived, late):

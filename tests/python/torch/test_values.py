@@ -91,7 +91,9 @@ def check_exact(rank: int, world: int) -> int:
     return cases
 
 
-@pytest.mark.parametrize("world", [1, 2, 3, pytest.param(4, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "world", [1, 2, *(pytest.param(n, marks=pytest.mark.slow) for n in (3, 4))]
+)
 def test_exact_specs_give_every_bit_of_ddp_and_of_the_reference(world: int) -> None:
     results = successes(run_ranks(check_exact, world))
     all_cases = len(EXACT) * len(SIZES) * len(DTYPES)
