@@ -12,6 +12,7 @@ from functools import partial
 from unittest import mock
 
 import pytest
+from gradwire.torch._session.routes.node_group import NodeGroup
 
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
@@ -219,6 +220,31 @@ def failure(rank, world, device):
 
 def test_a_failure_in_one_share_reaches_all_ranks():
     accelerator.run(failure, 4)
+
+
+def abort_before_the_nodes_sum(rank, world, device):
+    begin(TWO_BY_TWO)
+    model = replicated(device)
+    state = attach(model, TOPK)
+    train(model, steps=range(2))
+    dist.barrier()
+    take = NodeGroup.take
+
+    def abort_and_take(*arguments):
+        state.error = gradwire.TransportError("a peer has left")
+        return take(*arguments)
+
+    with (
+        mock.patch.object(NodeGroup, "take", abort_and_take),
+        mock.patch.object(NodeGroup, "connect") as connect,
+        pytest.raises(RuntimeError, match="a peer has left"),
+    ):
+        model(0).backward()
+    connect.assert_not_called()
+
+
+def test_an_aborted_rank_does_not_connect_its_node_again():
+    accelerator.run(abort_before_the_nodes_sum, 4)
 
 
 def fused_adam(rank, world, device):

@@ -16,11 +16,12 @@ import torch.distributed as dist
 
 from gradwire.torch import _compat
 from gradwire.torch._comm.gloo import abort_gloo
-from gradwire.torch._comm.peers import Peers
+from gradwire.torch._comm.peers import CollectiveError, Peers
 from gradwire.torch._layout import ALL_GATHER, REDUCE_SCATTER, Layout, slices
 
 #: A rank's share, and what completes the operation once the share holds the exchange's result.
 Share = tuple[torch.Tensor, Callable[[], None] | None]
+_CLOSED = "the node's group has been closed"
 
 
 class NodeGroup:
@@ -32,6 +33,7 @@ class NodeGroup:
         # PyTorch's types of a process group and a backend lack the methods that are used here.
         self._group: Any = None
         self._backend: Any = None
+        self._is_closed = False
 
     def connect(self, device: torch.device) -> None:
         peers, nodes, self._timeout = self._peers, self._nodes, self._peers.timeout
@@ -39,6 +41,9 @@ class NodeGroup:
         self._group, self._backend = _compat.group_like(
             peers.parent, device, store, nodes.position, self._size, peers.timeout
         )
+        if self._is_closed:  # Another thread has aborted the session in the meantime.
+            self.close(has_failed=True)
+            raise CollectiveError(_CLOSED)
         # NCCL allocates its buffers in the first collective, and outside PyTorch's allocator.
         share = self._scatter(torch.zeros(self._size, device=device))
         self._group._allgather_base(share.new_empty(self._size), share).wait()
@@ -50,7 +55,11 @@ class NodeGroup:
 
         coders: for a lossy method, the position in the node of the rank that codes each parameter.
         """
-        if self._backend is None:
+        # Another thread may close the group at any time, after which no rank would join a new one.
+        has_backend = self._backend is not None
+        if self._is_closed:
+            raise CollectiveError(_CLOSED)
+        if not has_backend:
             self.connect(source.device)
         if self._timeout != (timeout := self._peers.timeout):
             _compat.set_backend_timeout(self._backend, timeout)
@@ -77,6 +86,7 @@ class NodeGroup:
 
     def close(self, *, has_failed: bool) -> None:
         """After a failure, other ranks may be in a collective that this one will not join."""
+        self._is_closed = True
         backend, self._backend, self._group = self._backend, None, None
         if backend is None:
             return
