@@ -55,11 +55,9 @@ class NodeGroup:
 
         coders: for a lossy method, the position in the node of the rank that codes each parameter.
         """
-        # Another thread may close the group at any time, after which no rank would join a new one.
-        has_backend = self._backend is not None
-        if self._is_closed:
-            raise CollectiveError(_CLOSED)
-        if not has_backend:
+        if self._backend is None:
+            if self._is_closed:  # No other rank would join a new group.
+                raise CollectiveError(_CLOSED)
             self.connect(source.device)
         if self._timeout != (timeout := self._peers.timeout):
             _compat.set_backend_timeout(self._backend, timeout)
