@@ -12,7 +12,6 @@ from functools import partial
 from unittest import mock
 
 import pytest
-from gradwire.torch._session.routes.node_group import NodeGroup
 
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
@@ -34,6 +33,7 @@ from gradwire.torch import DiLoCo, GossipOptimizer, Rule, ShardedOptimizer, atta
 from gradwire.torch._comm import link  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
 from gradwire.torch._session.routes import staging  # noqa: E402
+from gradwire.torch._session.routes.node_group import NodeGroup  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
