@@ -44,7 +44,7 @@ target_compile_options(
                          $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-stringop-overflow>
                          $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-stringop-overread>)
 
-# These cases take half a second or more each. They get the label `slow`, which `make test` leaves out.
+# These cases take longest. They get the label `slow`, which `make test` leaves out.
 set(gradwire_slow_cases
     Addition.OfAllHalfPatternsIsTheReferences
     ArchiveThreads.ThreadsChangeNoByteWhateverTheSizesOfTensors

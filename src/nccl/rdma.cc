@@ -5,7 +5,6 @@
 #include <vector>
 
 #include "base/environment.h"
-#include "nccl/settings.h"
 #include "transport/name_filter.h"
 
 namespace gradwire::nccl {
