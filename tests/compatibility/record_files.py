@@ -19,6 +19,7 @@ def write_files():
     write_folders()
     write_manifests()
     write_reordered()
+    write_shared_storages()
 
 
 def write_versions():
@@ -105,3 +106,13 @@ def write_reordered():
     np.savez("fortran.npz", **states.fortran())
     np.savez_compressed("fortran-deflated.npz", **states.fortran())
     run("compress", "views1.pt", "fortran.npz", "fortran-deflated.npz")
+
+
+def write_shared_storages():
+    """Write archives whose layouts interleave many entries, and archives with views."""
+    for name in ("interleaved", "overlapping"):
+        for version in (1, 2):
+            torch.save(getattr(states, name)(version), f"{name}{version}.pt")
+            run("delta", f"--chain={name}-store", f"--version={version}", f"{name}{version}.pt")
+        run("delta", f"{name}1.pt", f"{name}2.pt", "-o", f"{name}-delta.gw")
+        run("compress", f"{name}1.pt")

@@ -1,4 +1,4 @@
-"""Write a release's Python signatures, flags, spec strings and uses of its C and C++ headers."""
+"""Write a release's Python signatures, flags, variables, spec strings and uses of its headers."""
 
 import importlib
 import json
@@ -17,6 +17,14 @@ COMPOUND_SPECS = [
     *("fp16+auto", "lossless(level=0)", "choco+lossless", "choco(gamma=0.1)+qsgd(levels=3)"),
     *("dgc(momentum=optimizer)", "dgc(keep=0.002,defaults=tuned)"),
 ]
+PLUGIN_VARIABLES = {  # Each has all of its words, or the ends of its range.
+    "GRADWIRE_NCCL_COMPRESS": ["auto", "always", "never"],
+    "GRADWIRE_NCCL_FORCE": ["0", "1"],
+    "GRADWIRE_NCCL_QUIET": ["0", "1"],
+    "GRADWIRE_NCCL_SOCKETS": ["1", "64"],
+    "GRADWIRE_NCCL_THREADS": ["1", "64"],
+    "GRADWIRE_NCCL_TIMEOUT": ["2", "3200"],
+}
 # Only gradwire can call these constructors, because their arguments are private objects.
 NOT_CONSTRUCTED = [f"gradwire.torch.{name}State" for name in ("Hook", "Sharded", "Pipeline")]
 
@@ -30,6 +38,7 @@ def write_interface(release, path):
             for name in INTEGRATIONS
         },
         "flags": {name: signatures.flags(name) for name in ["", *commands, signatures.DOCTOR]},
+        "plugin_variables": PLUGIN_VARIABLES,
         "specs": listed_specs(),
         "headers": {h.name: list(cxx_uses(h)) for h in sorted(release.glob("include/*/*.h"))},
     }

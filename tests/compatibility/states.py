@@ -58,3 +58,24 @@ def views(version):
 def fortran():
     x = np.asfortranarray(noise((6, 8, 10), 10).numpy())
     return {"little": x, "big": (x * 2).astype(">f4")}
+
+
+def interleaved(version):
+    """Column slices of a fused matrix, so that four entries alternate in a file."""
+    fused = noise((8, 1024), 11)
+    fused[::3, version::256] += 0.125
+    return dict(zip("qkv", fused.chunk(4, dim=1), strict=False))
+
+
+def overlapping(version):
+    """Tensors that repeat elements, either of another tensor or of a storage that none fills."""
+    table, series = noise((32, 48), 12), noise((512,), 13)
+    table[::3, version] += 0.125
+    return {
+        "table": table,
+        "rows": table[4:],
+        "columns": table.T[1::2],
+        "windows": series.unfold(0, 64, 8),
+        "repeated": series[5:69].expand(32, 64),
+        "zeros": torch.zeros(2**14),  # Without it, a store warns that it is larger than the file.
+    }

@@ -144,8 +144,8 @@ def test_a_store_with_manifest_2_keeps_its_versions_and_takes_new_ones(files, na
     check({50: 50})
 
 
-def views(number):
-    return {name: x.numpy() for name, x in states.views(number).items()}
+def views(number, state="views"):
+    return {name: x.numpy() for name, x in getattr(states, state)(number).items()}
 
 
 @since("0.3.0")
@@ -157,13 +157,26 @@ def test_files_with_reordered_axes_decompress_and_load(files, name):
     assert bits(gradwire.load(files / f"{name}.gw")) == bits(expected)
 
 
+def check_delta_and_store(files, state):
+    delta, store, out = files / f"{state}-delta.gw", files / f"{state}-store", files / "out.pt"
+    run("apply", files / f"{state}1.pt", delta, "-o", out)
+    assert out.read_bytes() == (files / f"{state}2.pt").read_bytes()
+    run("delta", "--chain", store, files / f"{state}1.pt")
+    for number, source in {1: 1, 2: 2, 3: 1}.items():
+        assert bits(gradwire.WeightSubscriber(store).checkout(number)) == bits(views(source, state))
+        run("checkout", store, number, "-f", "-o", out)
+        assert out.read_bytes() == (files / f"{state}{source}.pt").read_bytes()
+
+
 @since("0.3.0")
 def test_deltas_and_stores_with_reordered_axes_apply_and_continue(files):
-    delta, store, out = files / "views-delta.gw", files / "views-store", files / "out.pt"
-    run("apply", files / "views1.pt", delta, "-o", out)
-    assert out.read_bytes() == (files / "views2.pt").read_bytes()
-    run("delta", "--chain", store, files / "views1.pt")
-    for number, source in {1: 1, 2: 2, 3: 1}.items():
-        assert bits(gradwire.WeightSubscriber(store).checkout(number)) == bits(views(source))
-        run("checkout", store, number, "-f", "-o", out)
-        assert out.read_bytes() == (files / f"views{source}.pt").read_bytes()
+    check_delta_and_store(files, "views")
+
+
+@since("0.4.0")
+@pytest.mark.parametrize("state", ["interleaved", "overlapping"])
+def test_tensors_that_share_a_storage_decompress_load_and_continue(files, state):
+    archive = files / f"{state}1.pt.gw"
+    assert run("decompress", archive, "-c").stdout == archive.with_suffix("").read_bytes()
+    assert bits(gradwire.load(archive)) == bits(views(1, state))
+    check_delta_and_store(files, state)

@@ -1,0 +1,69 @@
+"""The released variables of the NCCL plugin and flags of `gradwire nccl` keep their effects."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+from cli_testing import ROOT, TOOL
+from compatibility.releases import FOLDER, interface, since
+
+JOB = [sys.executable, FOLDER / "plugin_job.py"]
+NODE = {
+    "PATH": os.environ["PATH"],
+    "PYTHONPATH": str(ROOT),
+    "NCCL_IB_DISABLE": "1",
+    "NCCL_SOCKET_IFNAME": "lo",
+}
+
+
+def start(*command, **variables):
+    return subprocess.run(command, env=NODE | variables, capture_output=True, text=True, timeout=60)
+
+
+def nccl(*arguments, **variables):
+    return start(TOOL, "nccl", *arguments, **variables)
+
+
+def result(done):
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+@since("0.4.0")
+def test_released_variables_are_read_and_take_their_values(release):
+    for name, values in interface(release)["plugin_variables"].items():
+        assert name in nccl("true", **{name: "nonsense"}).stderr
+        for value in values:
+            done = nccl("printenv", "NCCL_NET_PLUGIN", **{name: value})
+            assert (done.stdout, name in done.stderr) == ("gradwire\n", False), (name, value)
+
+
+def test_variables_set_the_threads_sockets_timeout_and_compression():
+    settings = {"THREADS": "3", "SOCKETS": "2", "TIMEOUT": "8", "COMPRESS": "always"}
+    done = nccl("--", *JOB, **{f"GRADWIRE_NCCL_{name}": x for name, x in settings.items()})
+    # The exponents of normal values have 2.5 bits of entropy, which leaves 26.5 of 32 bits.
+    expected = {"sockets": 2, "timeout": 8, "size_fraction": pytest.approx(26.5 / 32, abs=0.03)}
+    assert result(done) == expected
+    assert "3 coding threads" in done.stderr
+
+
+def test_variables_turn_off_compression_and_the_report():
+    done = nccl(*JOB, GRADWIRE_NCCL_COMPRESS="never", GRADWIRE_NCCL_QUIET="1")
+    assert result(done)["size_fraction"] >= 1
+    assert done.stderr == ""
+
+
+def test_only_force_replaces_another_transport():
+    show, other = ["printenv", "NCCL_NET_PLUGIN"], {"NCCL_NET_PLUGIN": "ofi", "NCCL_NET": "OFI"}
+    assert nccl(*show, **other).stdout == "ofi\n"
+    assert nccl("--force", *show, **other).stdout == "gradwire\n"
+    assert nccl(*show, **other, GRADWIRE_NCCL_FORCE="1").stdout == "gradwire\n"
+
+
+def test_the_printed_variables_select_the_plugin_in_a_shell_and_in_a_pod():
+    assert result(start("sh", "-c", nccl().stdout + 'exec "$@"', "sh", *JOB))["sockets"]
+    pod = re.findall(r"- name: (.*)\n +value: (.*)", nccl("--kubernetes").stdout)
+    assert result(start(*JOB, **{name: json.loads(value) for name, value in pod}))["sockets"]
