@@ -18,6 +18,11 @@ set(CMAKE_CXX_EXTENSIONS OFF)
 set(CMAKE_CXX_SCAN_FOR_MODULES OFF)
 set(CMAKE_UNITY_BUILD_BATCH_SIZE 36) # for targets that are not grouped by folder
 
+# Assertions contain __FILE__. With the checkout's path in it, ccache would miss in every new clone.
+set(gradwire_relative_paths
+    "$<$<CXX_COMPILER_ID:GNU,Clang>:-fmacro-prefix-map=${PROJECT_SOURCE_DIR}/=>")
+add_compile_options("$<$<CONFIG:Debug>:${gradwire_relative_paths}>")
+
 if(GRADWIRE_SANITIZE)
   add_compile_definitions(GRADWIRE_NO_FLATTEN)
   add_compile_options(-fsanitize=${GRADWIRE_SANITIZE} -fno-omit-frame-pointer)

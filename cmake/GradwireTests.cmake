@@ -1,6 +1,9 @@
 # Every tests/cpp/*_test.cc (at any depth) is part of the GoogleTest executable
 # <build>/tests/gradwire_tests. The tests may include the headers of
 # src/. GRADWIRE_TESTS_ONLY is a regular expression of paths that leaves out all others.
+# They run from the root of the checkout, whose path would keep ccache from reusing their objects.
+
+add_compile_options(${gradwire_relative_paths})
 
 file(GLOB_RECURSE gradwire_test_sources CONFIGURE_DEPENDS tests/cpp/*_test.cc)
 if(GRADWIRE_TESTS_ONLY)
@@ -29,7 +32,7 @@ add_executable(gradwire_tests ${gradwire_test_sources} tests/cpp/support/allocat
 set_target_properties(gradwire_tests PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/tests)
 target_include_directories(gradwire_tests PRIVATE tests/cpp)
 target_compile_definitions(
-  gradwire_tests PRIVATE GRADWIRE_TESTS_DIR="${CMAKE_CURRENT_SOURCE_DIR}/tests"
+  gradwire_tests PRIVATE GRADWIRE_TESTS_DIR="tests"
                          GRADWIRE_VERSION="${PROJECT_VERSION}")
 target_link_libraries(gradwire_tests PRIVATE gradwire::gradwire gradwire_internal GTest::gmock
                                              GTest::gtest_main gradwire_tensor_maker)
@@ -95,7 +98,7 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
                                                        ${CMAKE_BINARY_DIR}/tests)
   target_include_directories(gradwire_tsan_tests PRIVATE tests/cpp)
   target_compile_definitions(
-    gradwire_tsan_tests PRIVATE GRADWIRE_TESTS_DIR="${CMAKE_CURRENT_SOURCE_DIR}/tests"
+    gradwire_tsan_tests PRIVATE GRADWIRE_TESTS_DIR="tests"
                                 GRADWIRE_VERSION="${PROJECT_VERSION}")
   target_compile_options(gradwire_tsan_tests PRIVATE -fsanitize=thread -O1 -g1)
   target_link_options(gradwire_tsan_tests PRIVATE -fsanitize=thread)

@@ -38,8 +38,10 @@ case "${1:-check}" in
     check clang-format clang_format
     check "ruff check" "$bin/ruff" check --quiet .
     check "ruff format" "$bin/ruff" format --check --quiet .
-    check mypy "$bin/mypy"
-    check "mypy with PyTorch's types" "$bin/mypy" --config-file scripts/mypy_torch.ini
+    cache=${GRADWIRE_CI_CACHE:-.}/.mypy_cache
+    check mypy "$bin/mypy" --cache-dir "$cache"
+    check "mypy with PyTorch's types" "$bin/mypy" --config-file scripts/mypy_torch.ini \
+      --cache-dir "$cache/torch"
     check clang-tidy "$bin/python" scripts/tidy.py
     check layers "$bin/python" -m pytest --quiet tests/layers_test.py
     exit "$status"

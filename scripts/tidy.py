@@ -1,10 +1,14 @@
 """Run clang-tidy on the C++ files that tidy_exempt.txt does not list, or on the given files.
 
-Parsing headers takes most of the time, so many files are checked as one translation unit.
+Parsing headers takes most of the time, so many files are checked as one translation unit. A unit
+that has passed is checked again only if a file that it includes has changed.
 """
 
+import hashlib
+import os
 import platform
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -12,6 +16,7 @@ import sysconfig
 import tempfile
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -20,6 +25,7 @@ import nanobind
 ROOT = Path(__file__).resolve().parents[1]
 FOLDERS = ("tests", "src", "include", "cli", "python/bindings", "fuzz", "bench", "examples")
 OTHER_CPU = "_avx2.h" if platform.machine() == "aarch64" else "_neon.h"  # does not compile here
+PASSES = Path(os.environ.get("GRADWIRE_CI_CACHE", ROOT / "build"), "tidy")
 
 
 def checked_files() -> list[Path]:
@@ -66,6 +72,31 @@ def findings(files: list[Path]) -> str:
     return f"{done.stdout}{done.stderr}clang-tidy failed\n" if done.returncode else ""
 
 
+def hash_of_inputs(files: list[Path]) -> str | None:
+    """Hash all that the findings depend on, but not the checkout's path. None if that fails."""
+    unit = "".join(f'#include "{path}"\n' for path in files)
+    command = ["c++", "-M", "-MT", "unit", *compiler_flags(), "-xc++", "-"]
+    done = subprocess.run(command, input=unit, capture_output=True, text=True, check=False)
+    if done.returncode:
+        return None
+    digest = hashlib.sha256((version("clang-tidy") + unit.replace(str(ROOT), "")).encode())
+    included = shlex.split(done.stdout.replace("\\\n", ""))[1:]
+    for path in (Path(__file__), ROOT / ".clang-tidy", *map(Path, included)):
+        digest.update(hashlib.sha256(path.read_bytes()).digest())
+    return digest.hexdigest()
+
+
+def cached_findings(files: list[Path]) -> str:
+    key = hash_of_inputs(files)
+    if key and (PASSES / key).exists():
+        return ""
+    report = findings(files)
+    if key and not report and key == hash_of_inputs(files):
+        PASSES.mkdir(parents=True, exist_ok=True)
+        (PASSES / key).touch()
+    return report
+
+
 def unit_of(path: Path) -> tuple[str, ...]:
     parts = path.parent.relative_to(ROOT).parts
     if parts[0] in ("src", "include") and parts[1:2] != ("methods",):
@@ -79,7 +110,7 @@ def main() -> int:
         if not path.name.endswith(OTHER_CPU):
             by_unit[unit_of(path)].append(path)
     with ThreadPoolExecutor(2) as pool:
-        report = "".join(pool.map(findings, by_unit.values()))
+        report = "".join(pool.map(cached_findings, by_unit.values()))
     print(report, end="")
     return 1 if report else 0
 

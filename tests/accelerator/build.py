@@ -3,6 +3,7 @@
 import fcntl
 import hashlib
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -28,11 +29,14 @@ def library():
 
 def _compile(path):
     root = Path(torch.__file__).parent
-    command = [
-        os.environ.get("CXX", "c++"),
-        *("-std=c++20", "-shared", "-fPIC", "-Wall", "-Wextra", "-isystem", root / "include"),
-        *(_SOURCES / "library.cc", "-o", path, f"-L{root / 'lib'}", "-lc10", "-ltorch_cpu"),
-    ]
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
-    if result.returncode:
-        raise RuntimeError(f"the simulated device does not compile:\n{result.stderr}")
+    compiler, compiled = os.environ.get("CXX", "c++"), path.with_suffix(".o")
+    launcher = ["ccache"] if shutil.which("ccache") else []  # It caches no command that also links.
+    flags = ["-std=c++20", "-fPIC", "-Wall", "-Wextra", "-isystem", root / "include"]
+    env = os.environ | {"CCACHE_BASEDIR": str(_SOURCES.parents[1])}
+    for command in (
+        [*launcher, compiler, *flags, "-c", _SOURCES / "library.cc", "-o", compiled],
+        [compiler, "-shared", compiled, "-o", path, f"-L{root / 'lib'}", "-lc10", "-ltorch_cpu"],
+    ):
+        result = subprocess.run(command, cwd=_OUTPUT, env=env, capture_output=True, text=True)
+        if result.returncode:
+            raise RuntimeError(f"the simulated device does not compile:\n{result.stderr}")

@@ -1,0 +1,107 @@
+# Runs, skips and reports the stages that .ci/run defines.
+
+logs=build/ci
+names=()
+declare -A needs commands pathspecs chosen running
+
+# stage NAME NEEDED COMMAND defines a stage, which runs only if the stage NEEDED has passed.
+stage() {
+  names+=("$1")
+  needs[$1]=$2 commands[$1]=$3
+}
+
+# inputs NAME PATHSPEC... lets a stage be skipped while these files and the installed packages are
+# those with which it has last passed.
+inputs() { pathspecs[$1]=${*:2}; }
+
+# It fails for a stage without inputs, outside a Git checkout, and on systems other than Debian.
+hash_of_inputs() {
+  local specs files
+  read -ra specs <<<"${pathspecs[$1]:-}"
+  [ "${#specs[@]}" -gt 0 ] || return
+  mapfile -d '' files < <(git ls-files -z --cached --others --exclude-standard -- "${specs[@]}")
+  [ "${#files[@]}" -gt 0 ] || return
+  {
+    echo "${CC:-} ${CXX:-} ${CXXFLAGS:-} $UID" .venv/lib/*/site-packages/*.dist-info
+    sha256sum -- "${files[@]}" && stat --format=%a -- "${files[@]}" && dpkg-query --show
+  } | sha256sum
+} 2>/dev/null
+
+# It takes the arguments of .ci/run.
+choose() {
+  local name
+  may_skip=$(($# == 0))
+  if [ $# = 0 ] || [ "$*" = --all ]; then set -- "${names[@]}"; fi
+  for name in "$@"; do
+    if [[ -z $name || -z ${commands[$name]:-} ]]; then
+      echo "usage: .ci/run [--all | STAGE...]; the stages are: ${names[*]}" >&2
+      exit 2
+    fi
+    while [ -n "$name" ]; do
+      chosen[$name]=1
+      name=${needs[$name]}
+    done
+  done
+  rm -rf "$logs"
+  mkdir -p "$logs" "$GRADWIRE_CI_CACHE/passed" || exit
+}
+
+run_stage() {
+  local name=$1 began=$SECONDS record=$GRADWIRE_CI_CACHE/passed/$1 hash result=FAILED
+  hash=$(hash_of_inputs "$name") || hash=
+  if [ -n "${needs[$name]}" ] && ! grep -qs 'passed$' "$logs/${needs[$name]}.result"; then
+    result="NOT RUN: it needs ${needs[$name]}"
+  elif ((may_skip)) && [ -n "$hash" ] && grep -qsxF "$hash" "$record"; then
+    result='skipped: it has passed with the same inputs'
+  else
+    flock "$logs" echo "=== $name: ${commands[$name]}"
+    rm -f "$record"
+    if bash -c "${commands[$name]}" </dev/null >"$logs/$name.log" 2>&1; then
+      result=passed
+      if [[ -n $hash && $hash = "$(hash_of_inputs "$name")" ]]; then echo "$hash" >"$record"; fi
+    fi
+  fi
+  echo "$began $((SECONDS - began)) $result" >"$logs/$name.result"
+  echo "=== $name $result ($((SECONDS - began)) s)" >>"$logs/$name.log"
+  flock "$logs" cat "$logs/$name.log"
+}
+
+# run STAGE... runs those that are chosen, in turn, and goes on after a failure.
+run() {
+  local name
+  for name in "$@"; do
+    if [ -n "${chosen[$name]:-}" ]; then run_stage "$name"; fi
+  done
+}
+
+# start STAGE... does the same in the background, in a process group that ends with this script.
+start() {
+  set -m
+  run "$@" &
+  running[$1]=$!
+  set +m
+}
+trap 'for pid in "${running[@]}"; do kill -- "-$pid" 2>/dev/null; done' EXIT
+
+# finish STAGE... waits for each `start` that began with one of these.
+finish() {
+  local name
+  for name in "$@"; do
+    wait "${running[$name]}"
+    unset "running[$name]"
+  done
+}
+
+# It prints the table of stages, and fails unless each chosen one has passed or was skipped.
+summarize() {
+  local name began seconds result verdict=passed row='%-13s %8s %8s  %s\n'
+  printf "\n$row" stage 'start, s' 'time, s' result
+  for name in "${names[@]}"; do
+    [ -n "${chosen[$name]:-}" ] || continue
+    read -r began seconds result <"$logs/$name.result" || began=- seconds=- result='NOT RUN'
+    printf "$row" "$name" "$began" "$seconds" "$result"
+    [[ $result = passed || $result = skipped* ]] || verdict=FAILED
+  done
+  printf "$row" total 0 "$SECONDS" "$verdict"
+  [ "$verdict" = passed ]
+}
