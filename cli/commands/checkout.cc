@@ -37,12 +37,20 @@ std::vector<std::size_t> needed_entries(const FrameFile& frame, const CheckoutFl
   return entries;
 }
 
-void write_version(const FrameFile& frame, const CheckoutFlags& flags) {
+/// A version that was published in the output's format is restored byte for byte. Any other one
+/// supplies only the tensors of a checkpoint.
+void write_version(const FrameFile& frame, const CheckoutFlags& flags,
+                   versioning::CheckpointLock& lock) {
   const OutputFlags& output = flags.output;
   if (names_folder(output.output)) {
-    if (holds_folder(frame)) return write_restored_folder(frame, output);
+    if (holds_folder(frame)) return write_restored_folder(frame, output, lock);
+    lock.acquire();
     return update_model(frame, flags.from, output);
   }
+  if (has_extension(output.output, ".safetensors") &&
+      (frame.kind() == SourceKind::none || needs_conversion(frame, output.output)) &&
+      is_checkpoint_file(frame, flags.from, output.output))
+    return update_model(frame, flags.from, output);
   const Destination destination{output.output, output.force, true};
   if (needs_conversion(frame, output.output)) {
     write_converted(frame, destination, output.quiet);
@@ -100,6 +108,10 @@ void checkout(const CheckoutFlags& flags) {
     fail(ErrorKind::invalid_argument, "-o names the store itself");
   if (!flags.from.empty() && !std::filesystem::exists(flags.from))
     fail_errno("cannot open " + flags.from, ENOENT);
+  // The newest version and the local tensors are looked up only after another writer has finished.
+  versioning::CheckpointLock lock(output.output, names_folder(output.output));
+  if (std::filesystem::is_directory(output.output) || has_extension(output.output, ".safetensors"))
+    lock.acquire();
   VersionStore store(flags.folder);
   store.open();
   const bool may_continue = !flags.from.empty() || std::filesystem::exists(output.output);
@@ -112,7 +124,7 @@ void checkout(const CheckoutFlags& flags) {
     return results.emplace(reopened->frame());
   };
   version.emplace(store, flags.version, flags, may_continue ? &local : nullptr, fallback);
-  write_version(version->frame(), flags);
+  write_version(version->frame(), flags, lock);
   if (output.quiet || is_standard_stream(output.output) || !may_continue) return;
   print(fmt::format("version {}, restored from {}\n", version->number(),
                     reopened ? reopened->origin() : version->origin()));

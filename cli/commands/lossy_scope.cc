@@ -96,10 +96,19 @@ std::vector<Spared> LossyScope::select(const InputFile& file, const Source& sour
   }
   if (checks_in_select_) check_patterns();
   // A method that is given for a single array is meant for it, whatever its size.
-  const bool is_for_one_array = !flags_->budget && !flags_->max_error && file.is_named &&
-                                outlines.size() == 1 && outlines.front().name == kSingleName;
+  const bool has_method = !flags_->budget && !flags_->max_error;
+  const bool is_for_one_array =
+      has_method && file.is_named && outlines.size() == 1 && outlines.front().name == kSingleName;
   const bool by_size = !is_for_one_array && flags_->method.find("dense_") == std::string::npos;
   std::vector<Spared> verdicts = spared_tensors(outlines, by_size);
+  Bytes scratch;
+  for (std::size_t i = 0; has_method && !is_for_one_array && i < verdicts.size(); ++i) {
+    const SourceTensor& tensor = source.tensors[i];
+    if (verdicts[i] != Spared::no) continue;
+    if (is_spared_by_values(tensor.dtype, tensor.view(scratch).data, flags_->method))
+      verdicts[i] = Spared::yes;
+    release_pages(tensor.data);
+  }
   spared_ += verdicts.size() - std::ranges::count(verdicts, Spared::no);
   return verdicts;
 }
@@ -107,10 +116,10 @@ std::vector<Spared> LossyScope::select(const InputFile& file, const Source& sour
 void LossyScope::print_spared(std::size_t changed) const {
   const std::size_t count = spared_ - changed;
   if (count == 0) return;
-  print(
-      fmt::format("kept {} tensor{} exact (small, scales, training state or shared memory); see "
-                  "--exact, --lossy and --all-tensors\n",
-                  count, count == 1 ? "" : "s"));
+  print(fmt::format(
+      "kept {} tensor{} exact (small, scales, masks, training state or shared memory); see "
+      "--exact, --lossy and --all-tensors\n",
+      count, count == 1 ? "" : "s"));
 }
 
 }  // namespace gradwire::cli

@@ -101,9 +101,7 @@ std::vector<ByteSpan> split_frames(ByteSpan bytes);
 std::uint64_t default_file_limit(std::uint64_t compressed_bytes);
 
 /// The header of a .safetensors file that holds these tensors one behind the other.
-/// `metadata` is empty or a JSON object.
-std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors,
-                                             std::string_view metadata = {});
+std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors);
 
 /// "safetensors", "npy", "raw", "files", "none".
 std::string_view source_kind_name(SourceKind kind);

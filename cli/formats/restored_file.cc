@@ -248,7 +248,8 @@ bool holds_folder(const FrameFile& frame) {
   return std::ranges::any_of(frame.layout().files, &LayoutFile::is_folder);
 }
 
-void write_restored_folder(const FrameFile& frame, const OutputFlags& flags) {
+void write_restored_folder(const FrameFile& frame, const OutputFlags& flags,
+                           versioning::CheckpointLock& lock) {
   frame.check_references();
   frame.check_budget();
   Folders folders;
@@ -258,8 +259,10 @@ void write_restored_folder(const FrameFile& frame, const OutputFlags& flags) {
     if (!file.is_folder && !file.path.empty())
       paths.push_back(std::filesystem::path(flags.output) / file.path);
   }
-  check_no_stale_weights(paths);
   OutputFolder root(flags.output, std::move(folders), flags.force);
+  root.prepare(".");  // The lock would create the folder without the version's permissions.
+  lock.acquire();
+  check_no_stale_weights(paths);
   OutputBatch batch;
   SegmentWriter writer(frame);
   for (const LayoutFile& file : frame.layout().files) {

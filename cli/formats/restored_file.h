@@ -7,6 +7,7 @@
 
 #include "formats/frame_file.h"
 #include "formats/source.h"
+#include "gradwire/checkpoint.h"
 #include "io/outputs.h"
 
 namespace gradwire::cli {
@@ -37,6 +38,7 @@ void write_converted(const FrameFile& frame, const Destination& destination, boo
 
 bool holds_folder(const FrameFile& frame);
 /// Writes every file of the archive of a folder into the folder that -o names, or none.
-void write_restored_folder(const FrameFile& frame, const OutputFlags& flags);
+void write_restored_folder(const FrameFile& frame, const OutputFlags& flags,
+                           versioning::CheckpointLock& lock);
 
 }  // namespace gradwire::cli

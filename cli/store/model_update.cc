@@ -1,15 +1,12 @@
 #include "store/model_update.h"
 
 #include <algorithm>
-#include <filesystem>
-#include <functional>
 #include <map>
-#include <set>
 
 #include <fmt/format.h>
 
 #include "formats/restored_file.h"
-#include "gradwire/model_folder.h"
+#include "gradwire/checkpoint.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/progress.h"
@@ -19,158 +16,78 @@ namespace gradwire::cli {
 namespace {
 
 namespace fs = std::filesystem;
-using versioning::LocalModel;
 
-constexpr std::string_view kStructureName = "gradwire:structure";
+std::map<std::string, std::size_t> tensor_indices(const FrameFile& frame) {
+  std::map<std::string, std::size_t> indices;
+  for (std::size_t i = 0; i < frame.tensor_count(); ++i) indices.emplace(frame.info(i).name, i);
+  return indices;
+}
 
-struct ShardPlan {
-  std::string name;
-  Bytes header;
-  std::vector<std::size_t> entries;  ///< of the version, in the order of the file
-};
-
-class ShardPlanner {
- public:
-  explicit ShardPlanner(const FrameFile& frame) : frame_(&frame) {
-    for (std::size_t i = 0; i < frame.tensor_count(); ++i) by_name_.emplace(frame.info(i).name, i);
+versioning::CheckpointPlan plan_update(const FrameFile& frame,
+                                       const versioning::Checkpoint& checkpoint) {
+  std::vector<versioning::OfferedTensor> version;
+  for (std::size_t i = 0; i < frame.tensor_count(); ++i) {
+    const TensorInfo& info = frame.info(i);
+    version.push_back({
+        .entry = safetensors::entry_for(info.name, info.dtype, info.shape),
+        .original = frame.original(i),
+    });
   }
-
-  /// Keeps the shard's header. One that is missing or damaged gets a new one.
-  ShardPlan plan(const fs::path& path, const std::vector<std::string>& listed) {
-    if (!fs::exists(path)) return plan_anew(path, listed);
-    const InputBytes input(path);
-    Source source;
-    try {
-      source = read_safetensors(input.bytes());
-    } catch (const Error& error) {
-      if (error.kind() == ErrorKind::truncated || error.kind() == ErrorKind::corrupt)
-        return plan_anew(path, listed);
-      fail(error.kind(), fmt::format("{}: {}", path.string(), error.what()));
-    }
-    ShardPlan shard{.name = path.filename(), .header = {}, .entries = {}};
-    shard.header.assign(source.header.begin(), source.header.end());
-    for (const SourceTensor& tensor : source.tensors) {
-      const TensorInfo& info = frame_->info(shard.entries.emplace_back(take(tensor.name, path)));
-      if (info.dtype == tensor.dtype && info.shape == tensor.shape) continue;
-      fail(ErrorKind::invalid_argument,
-           fmt::format("tensor {} is {} of {} in {}, but {} of {} in the version",
-                       in_quotes(tensor.name), shape_text(tensor.shape), dtype_name(tensor.dtype),
-                       path.string(), shape_text(info.shape), dtype_name(info.dtype)));
-    }
-    return shard;
+  try {
+    return checkpoint.plan(version);
+  } catch (const versioning::StaleWeightsError& error) {
+    fail(ErrorKind::io, error.what());  // Every command has this exit code for a file in the way.
   }
+}
 
-  /// Tied tensors, which checkpoints store once, and the description of nested state do not count.
-  void warn_of_left_out() const {
-    std::vector<std::string> names;
-    for (const auto& [name, index] : by_name_) {
-      if (!taken_.contains(frame_->original(index)) && name != kStructureName)
-        names.push_back(name);
-    }
-    if (names.empty()) return;
+void print_plan(const versioning::CheckpointPlan& plan, const fs::path& from, bool is_quiet) {
+  for (const auto& [path, text] : plan.warnings) report(path, "warning: " + text);
+  if (!plan.unplaced.empty()) {
     report("", fmt::format("warning: the model has no place for {} of the version's tensors, such "
                            "as {}; they are left out",
-                           names.size(), in_quotes(names.front())));
+                           plan.unplaced.size(), in_quotes(plan.unplaced.front())));
   }
-
- private:
-  ShardPlan plan_anew(const fs::path& path, std::vector<std::string> names) {
-    if (names.empty()) {
-      report(path, "warning: its header is damaged, so it gets all tensors of the version");
-      for (const auto& [name, index] : by_name_) {
-        if (name != kStructureName) names.push_back(name);
-      }
-    }
-    ShardPlan shard{.name = path.filename(), .header = {}, .entries = {}};
-    for (const std::string& name : names) shard.entries.push_back(take(name, path));
-    // With wider elements first, each tensor begins at a multiple of its element's size.
-    std::ranges::stable_sort(shard.entries, std::greater<>(), [&](std::size_t entry) {
-      return element_size(frame_->info(entry).dtype);
-    });
-    std::vector<TensorInfo> tensors;
-    tensors.reserve(shard.entries.size());
-    for (const std::size_t entry : shard.entries) tensors.push_back(frame_->info(entry));
-    shard.header = safetensors_header(tensors, R"({"format":"pt"})");
-    return shard;
-  }
-
-  std::size_t take(const std::string& name, const fs::path& path) {
-    const auto found = by_name_.find(name);
-    if (found == by_name_.end()) {
-      fail(ErrorKind::invalid_argument,
-           fmt::format("the version lacks tensor {} of {}, which would keep its old values; "
-                       "publish the whole model under the names of the checkpoint",
-                       in_quotes(name), path.string()));
-    }
-    taken_.insert(frame_->original(found->second));
-    return found->second;
-  }
-
-  const FrameFile* frame_;
-  std::map<std::string, std::size_t> by_name_;
-  std::set<std::size_t> taken_;
-};
-
-/// Copies what the output lacks, except for other weights, which would be those of an old version.
-void copy_other_files(const std::string& from, const LocalModel& model, const OutputFlags& flags,
-                      OutputFolder& root, OutputBatch& batch) {
-  const InputSet inputs = find_inputs({from}, Select::all, flags.output);
-  if (inputs.exit_code != kExitOk) fail(ErrorKind::io, fmt::format("cannot copy {}", from));
-  for (const InputFile& file : inputs.files) {
-    if (is_hidden(file.below) || model.shards.contains(file.below) ||
-        fs::exists(fs::path(flags.output) / file.below))
-      continue;
-    if (model.is_other_weights(file.below)) {
-      if (!flags.quiet) print(fmt::format("{}: not copied\n", printable(file.path)));
-      continue;
-    }
-    OutputFile output({.path = root.prepare(file.below), .batch = &batch});
-    output.write(InputBytes(file.path).bytes());
-    output.commit();
-  }
+  if (is_quiet) return;
+  for (const fs::path& file : plan.not_copied)
+    print(fmt::format("{}: not copied\n", printable((from / file).native())));
 }
 
 }  // namespace
 
+bool is_checkpoint_file(const FrameFile& frame, const std::string& from,
+                        const std::string& output) {
+  const auto indices = tensor_indices(frame);
+  return std::ranges::any_of(versioning::Checkpoint(output, from, false).names(),
+                             [&](const std::string& name) { return indices.contains(name); });
+}
+
 void update_model(const FrameFile& frame, const std::string& from, const OutputFlags& flags) {
-  std::optional<LocalModel> model = versioning::find_local_model(flags.output);
-  if (!model) model = versioning::find_local_model(from);
-  if (!model) {
-    fail(ErrorKind::invalid_argument,
-         "this version was not published as a folder; give a file name with -o, or with -o or "
-         "--from a folder that has the model in .safetensors files");
-  }
+  const bool is_folder = names_folder(flags.output);
   frame.check_references();
   frame.check_budget();
-  ShardPlanner planner(frame);
-  std::vector<ShardPlan> shards;
-  shards.reserve(model->shards.size());
-  for (const auto& [name, listed] : model->shards)
-    shards.push_back(planner.plan(model->folder / name, listed));
-  if (const auto adapter = model->adapter_in(flags.output)) {
-    fail(ErrorKind::io, fmt::format("{} belongs to another version, and would be loaded with the "
-                                    "new weights; remove it, or choose another -o",
-                                    adapter->string()));
-  }
-  planner.warn_of_left_out();
-  for (const fs::path& path : model->other_safetensors_in(flags.output))
-    report(path, "warning: is no shard of the model, so it keeps its old values");
+  const versioning::CheckpointPlan plan = plan_update(frame, {flags.output, from, is_folder});
+  print_plan(plan, from, flags.quiet);
   OutputFolder root(flags.output, {}, flags.force);
   OutputBatch batch;
-  if (names_folder(from) && !is_same_file(from, flags.output))
-    copy_other_files(from, *model, flags, root, batch);
+  for (const fs::path& file : plan.copied) {
+    OutputFile output({.path = root.prepare(file), .batch = &batch});
+    output.write(InputBytes(from / file).bytes());
+    output.commit();
+  }
+  const auto indices = tensor_indices(frame);
   Progress progress(flags.output, frame.data_bytes());
   Bytes data;
-  for (const ShardPlan& shard : shards) {
+  for (const auto& [path, header] : plan.shards) {
     OutputFile output({
-        .path = root.prepare(shard.name),
+        .path = is_folder ? root.prepare(path.filename()) : flags.output,
         .overwrite = flags.force,
+        .follows_link = !is_folder,
         .keeps_same = true,
-        .batch = &batch,
+        .batch = is_folder ? &batch : nullptr,
     });
-    output.write(shard.header);
-    for (const std::size_t entry : shard.entries) {
-      frame.read(entry, data);
+    output.write(header.bytes);
+    for (const safetensors::Entry& entry : header.entries) {
+      frame.read(indices.at(entry.name), data);
       output.write(data);
       progress.advance(data.size());
     }

@@ -1,4 +1,4 @@
-// Writes the weights of a version into the shards of a model folder that has everything else.
+// Writes the weights of a version into a local checkpoint that has everything else.
 #pragma once
 
 #include <string>
@@ -8,9 +8,11 @@
 
 namespace gradwire::cli {
 
-/// The shards are those of the output folder or, if that has no model, of the folder `from`, whose
-/// other files are then copied too. Replaces all files that differ, or none. Throws
-/// Error(invalid_argument) if there is no such model, or the version lacks one of its tensors.
+/// Whether the output file, or else `from`, has one of the version's tensors. Any other file is no
+/// checkpoint of this model, and -f simply overwrites it.
+bool is_checkpoint_file(const FrameFile& frame, const std::string& from, const std::string& output);
+
+/// Carries out the plan of versioning::Checkpoint. Replaces all files that differ, or none.
 void update_model(const FrameFile& frame, const std::string& from, const OutputFlags& flags);
 
 }  // namespace gradwire::cli

@@ -1,5 +1,4 @@
-// What the files of a local model folder mean to the programs that load it. The command and Python
-// both follow these rules when they write a version of a store into such a folder.
+// What the files of a local model folder mean to the programs that load it.
 #pragma once
 
 #include <filesystem>
@@ -27,7 +26,7 @@ struct LocalModel {
   std::map<std::string, std::vector<std::string>> shards;
 
   /// Whether a file of the model's folder, given relative to it, holds or describes other weights.
-  /// In an updated copy of the folder, they would be those of an old version.
+  /// In an updated copy of the folder, they may be those of an old version.
   bool is_other_weights(const std::filesystem::path& relative) const;
   /// A PEFT adapter in `output` that Transformers would add to this model's new weights, which may
   /// include it already.

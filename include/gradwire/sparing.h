@@ -6,6 +6,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "gradwire/dtype.h"
@@ -38,6 +39,10 @@ enum class Spared {
 /// finely strided, and with `by_size` small tensors. Whatever shares memory with a spared tensor is
 /// spared too, even against `exact`.
 std::vector<Spared> spared_tensors(std::span<const TensorOutline> tensors, bool by_size = true);
+
+/// Whether a model's tensor stays exact under a lossy `method` because it has NaN or infinity, as
+/// masks and packed weights do. A method with the parameter `nan` decides that itself.
+bool is_spared_by_values(DType dtype, std::span<const std::uint8_t> data, std::string_view method);
 
 /// The quantization parameters and optimizer state, which must not underflow in a cast because
 /// other values are multiplied or divided by them. `exact = false` takes a tensor out.

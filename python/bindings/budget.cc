@@ -28,6 +28,10 @@ void bind_budget(nb::module_& module) {
   using Outlines = std::vector<TensorOutline>;
   module.def("spared_tensors",
              [](const Outlines& all, bool by_size) { return spared_tensors(all, by_size); });
+  module.def("is_spared_by_values",
+             [](const InputBytes& data, std::string_view dtype, std::string_view method) {
+               return is_spared_by_values(parse_dtype(dtype), span_of(data), method);
+             });
   module.def("tensors_needing_range",
              [](const Outlines& all) { return tensors_needing_range(all); });
   using Methods = std::vector<std::string>;

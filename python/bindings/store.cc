@@ -3,11 +3,7 @@
 
 #include <utility>
 
-#include <nanobind/stl/filesystem.h>
-#include <nanobind/stl/map.h>
-
 #include "bindings.h"
-#include "gradwire/model_folder.h"
 
 namespace gradwire::python {
 namespace {
@@ -73,23 +69,12 @@ void bind_version_file(nb::module_& module) {
   module.def("unique_tag", &versioning::unique_tag);
 }
 
-void bind_local_model(nb::module_& module) {
-  using versioning::LocalModel;
-  nb::class_<LocalModel>(module, "LocalModel")
-      .def_ro("folder", &LocalModel::folder)
-      .def_ro("shards", &LocalModel::shards)
-      .def("is_other_weights", &LocalModel::is_other_weights, "relative"_a)
-      .def("adapter_in", &LocalModel::adapter_in, "output"_a)
-      .def("other_safetensors_in", &LocalModel::other_safetensors_in, "output"_a);
-  module.def("find_local_model", &versioning::find_local_model, "folder"_a);
-}
-
 }  // namespace
 
 void bind_store(nb::module_& module) {
   using versioning::FolderLock, versioning::Index, versioning::Plan;
   bind_version_file(module);
-  bind_local_model(module);
+  bind_checkpoint(module);
   nb::class_<Plan>(module, "StorePlan")
       .def_ro("version", &Plan::version)
       .def_ro("base", &Plan::base)

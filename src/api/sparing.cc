@@ -8,7 +8,9 @@
 #include <numeric>
 
 #include "api/shared_memory.h"
+#include "base/numeric/magnitude.h"
 #include "gradwire/budget.h"
+#include "lossy/codec/elements.h"
 
 namespace gradwire {
 namespace {
@@ -147,6 +149,19 @@ std::vector<Spared> spared_tensors(std::span<const TensorOutline> tensors, bool 
     for (const std::size_t i : group.tensors) spared[i] = all;
   }
   return spared;
+}
+
+bool is_spared_by_values(DType dtype, std::span<const std::uint8_t> data, std::string_view method) {
+  if (!lossy::is_lossy_dtype(dtype) || method.find("nan") != std::string_view::npos) return false;
+  const std::size_t width = element_size(dtype);
+  std::array<float, 4096> buffer{};
+  while (data.size() >= width) {
+    const std::span values(buffer.data(), std::min(buffer.size(), data.size() / width));
+    lossy::to_floats(data.first(values.size() * width), dtype, values);
+    if (!all_finite(values)) return true;
+    data = data.subspan(values.size() * width);
+  }
+  return false;
 }
 
 std::vector<bool> tensors_needing_range(std::span<const TensorOutline> tensors) {

@@ -9,6 +9,7 @@
 #include <nlohmann/json.hpp>
 
 #include "base/fail.h"
+#include "gradwire/safetensors.h"
 
 namespace gradwire::versioning {
 namespace {
@@ -29,15 +30,15 @@ bool is_file(const fs::path& path) {
   return fs::is_regular_file(path, error);
 }
 
-/// Parses the JSON value that starts at `offset`, whatever follows it. Null if it is invalid.
-nlohmann::json json_in(const fs::path& path, std::streamoff offset = 0) {
+/// Null if it is invalid.
+nlohmann::json json_in(const fs::path& path) {
   std::ifstream file(path, std::ios::binary);
   if (!file)
     fail(ErrorKind::io, "cannot open {}: {}", path.string(),
          std::generic_category().message(errno));
   nlohmann::json value;
   try {
-    file.seekg(offset) >> value;
+    file >> value;
   } catch (const nlohmann::json::exception&) {
     return nullptr;
   }
@@ -64,13 +65,10 @@ LocalModel sharded_model(const fs::path& folder, const std::string& name) {
 }
 
 LocalModel single_file_model(const fs::path& folder, const std::string& name) {
-  constexpr std::streamoff kLengthBytes = 8;
   LocalModel model{.folder = folder, .index = "", .shards = {}};
   std::vector<std::string>& tensors = model.shards[name];
-  const nlohmann::json header = json_in(folder / name, kLengthBytes);
-  if (!header.is_object()) return model;
-  for (const auto& entry : header.items()) {
-    if (entry.key() != "__metadata__") tensors.push_back(entry.key());
+  if (const auto header = safetensors::read_header(folder / name)) {
+    for (const safetensors::Entry& entry : header->entries) tensors.push_back(entry.name);
   }
   return model;
 }

@@ -1,8 +1,11 @@
 """A local checkpoint follows a store from whatever version it holds, by command or subscriber."""
 
+import fcntl
 import json
 import os
 import shutil
+import signal
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import gradwire
@@ -11,11 +14,14 @@ import pytest
 import torch
 from cli_testing import TOOL, model, run, snapshot
 from killing import is_stopped_at_operation
-from safetensors.torch import load_file
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
 from weight_versions import VERSIONS, publish_all
 
 INDEX = "model.safetensors.index.json"
 both_ways = pytest.mark.parametrize("way", ["command", "subscriber"])
+FILE = "own/model.safetensors"
+file_and_folder = pytest.mark.parametrize("path", [FILE, "own/"])
 
 
 @pytest.fixture(autouse=True)
@@ -32,6 +38,17 @@ def save_model(folder, state):
     Path(folder, INDEX).write_text(json.dumps({"weight_map": files}))
     Path(folder, "config.json").write_text("{}")
     Path(folder, "tokenizer.json").write_bytes(np.random.default_rng(0).bytes(20_000))
+
+
+def save_one_shard(state):
+    Path("own").mkdir(exist_ok=True)
+    Path("plain").write_bytes(model(state))
+    save_file(load_file("plain"), FILE, {"license": "ours"})
+
+
+def metadata_in(path):
+    with safe_open(Path(path, "model.safetensors") if Path(path).is_dir() else path, "pt") as file:
+        return file.metadata()
 
 
 def bits_in(path):
@@ -52,12 +69,12 @@ def update(way, path, version=None, start=None):
         run("checkout", "-f", "store", "latest" if version is None else version, "-o", path, *flags)
 
 
-def update_with_warning(way, path, words):
+def update_with_warning(way, path, words, start=None):
     if way == "command":
-        run("checkout", "-f", "store", "-o", path, warns=words)
+        run("checkout", "-f", "store", "-o", path, *["--from", start] * bool(start), warns=words)
     else:
-        with pytest.warns(UserWarning, match="keeps its old values|header is damaged") as caught:
-            update(way, path)
+        with pytest.warns(UserWarning, match=": ") as caught:
+            update(way, path, start=start)
         assert any(words in str(warning.message) for warning in caught)
 
 
@@ -232,16 +249,138 @@ def test_a_truncated_shard_is_restored(way, name, kept):
 
 
 @both_ways
-def test_a_truncated_model_is_not_replaced_by_a_part_of_it(way):
+@file_and_folder
+@pytest.mark.parametrize("kept", [None, -1])
+def test_a_whole_or_truncated_model_is_not_replaced_by_a_part_of_it(way, path, kept):
     publish_all("store", [{"bias": VERSIONS[1]["bias"]}])
     Path("own").mkdir()
-    Path("own/model.safetensors").write_bytes(cut := model(VERSIONS[0])[:-1])
+    Path(FILE).write_bytes(before := model(VERSIONS[0])[:kept])
     if way == "command":
-        run("checkout", "-f", "store", "-o", "own/", code=1, warns="lacks tensor")
+        run("checkout", "-f", "store", "-o", path, code=1, warns="lacks tensor")
     else:
         with pytest.raises(gradwire.ArgumentError, match="lacks tensor"):
-            update(way, "own")
-    assert Path("own/model.safetensors").read_bytes() == cut
+            update(way, path)
+    assert Path(FILE).read_bytes() == before
+
+
+@both_ways
+@file_and_folder
+@pytest.mark.parametrize("damage", ["none", "cut", "length", "offsets"])
+def test_metadata_is_kept_and_tied_tensors_need_no_place(way, path, damage):
+    publish_all("store", [state | {"tied": state["embed"]} for state in VERSIONS[:2]])
+    save_one_shard(VERSIONS[0])
+    data = Path(FILE).read_bytes()
+    damaged = {
+        "cut": data[:-1],
+        "length": b"\xff" * 8 + data[8:],
+        "offsets": data.replace(b'offsets":[0,', b'offsets":[1,'),
+    }
+    Path(FILE).write_bytes(damaged.get(damage, data))
+    update(way, copy := "copy.safetensors" if path == FILE else "copy/", start=path)
+    update(way, path)
+    assert bits_in(path) == bits_in(copy) == bits_of(VERSIONS[1])
+    assert metadata_in(path) == metadata_in(copy) == {"license": "ours"}
+
+
+@file_and_folder
+def test_subset_rename_and_wrapper_prefixes_apply(path):
+    state = VERSIONS[1] | {"head": np.ones(3, "f4")}
+    publish_all("store", [{f"MODULE.{name.upper()}": x for name, x in state.items()}])
+    save_one_shard(VERSIONS[0])
+    subscriber = gradwire.WeightSubscriber("store", subset=True, rename=str.lower)
+    assert subscriber.update_checkpoint(path).skipped == ("MODULE.HEAD",)
+    assert bits_in(path) == bits_of(VERSIONS[1])
+
+
+@both_ways
+@pytest.mark.parametrize("name", ["extra", "bias"])
+def test_a_file_takes_new_tensors_and_shapes_with_a_warning(way, name):
+    publish_all("store", [state := VERSIONS[1] | {name: np.ones(3, "f2")}])
+    save_one_shard(VERSIONS[0])
+    update_with_warning(way, FILE, f"'{name}'")
+    assert (bits_in(FILE), metadata_in(FILE)) == (bits_of(state), {"license": "ours"})
+
+
+def test_the_command_overwrites_a_file_of_another_model():
+    publish_all("store", VERSIONS[:1])
+    save_one_shard({"other": np.ones(3, "f4")})
+    update("command", FILE)
+    assert bits_in(FILE) == bits_of(VERSIONS[0])
+
+
+@both_ways
+def test_a_new_folder_gets_the_side_files_but_no_old_weights(way):
+    publish_all("store", VERSIONS[:2])
+    save_one_shard(VERSIONS[0])
+    needed = ["speakers.pt", "tokenizer.bin", "head.safetensors", "2_Dense/model.safetensors"]
+    old = ["ema.safetensors", "optimizer.pt", "original/consolidated.00.pth"]
+    for name in [*needed, *old, ".git/config", "../outside/vocabulary.txt", "large.pt"]:
+        Path("own", name).parent.mkdir(exist_ok=True)
+        Path("own", name).write_bytes(model({"linear": np.ones(3, "f4")}))
+    shutil.copy(FILE, "own/ema.safetensors")
+    os.truncate("own/large.pt", 2**26 + 1)
+    Path("own/linked").symlink_to("../outside")
+    Path("outside/circle").symlink_to("../own")
+    update_with_warning(way, "own/new/", "large.pt", start="own/")
+    found = {name for name, (content, *_) in snapshot(Path("own/new")).items() if content}
+    assert found == {*needed, "linked/vocabulary.txt", "model.safetensors"}
+    Path("own/large.pt").unlink()
+    report = gradwire.WeightSubscriber("store").update_checkpoint("own/new", start="own")
+    assert list(report.not_copied) == old
+
+
+@both_ways
+def test_a_refused_update_leaves_no_new_folder(way):
+    publish_all("store", VERSIONS[:1])
+    with pytest.raises((AssertionError, gradwire.ArgumentError), match="--from or start="):
+        update(way, "new/")
+    assert os.listdir() == ["store"]
+
+
+@pytest.fixture
+def reader():
+    """The descriptor of the folder "own", with a shared lock."""
+    publish_all("store", VERSIONS[:2])
+    save_one_shard(VERSIONS[0])
+    fcntl.flock(descriptor := os.open("own", os.O_RDONLY), fcntl.LOCK_SH)
+    yield descriptor
+    os.close(descriptor)
+
+
+@both_ways
+@file_and_folder
+def test_a_writer_waits_for_the_lock_and_then_takes_the_newest_version(way, path, reader):
+    with ThreadPoolExecutor() as pool:
+        has_ended = wait([writer := pool.submit(update, way, path)], timeout=0.2).done
+        publish_all("store", VERSIONS[2:3], first=2)
+        fcntl.flock(reader, fcntl.LOCK_UN)
+        writer.result()
+    assert not has_ended
+    assert bits_in(path) == bits_of(VERSIONS[2])
+
+
+def test_a_waiting_subscriber_can_be_interrupted(reader):
+    subscriber = gradwire.WeightSubscriber("store")
+    former = signal.signal(signal.SIGALRM, signal.default_int_handler)
+    with pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        signal.setitimer(signal.ITIMER_REAL, 0.1)
+        subscriber.update_checkpoint("own")
+    signal.signal(signal.SIGALRM, former)
+
+
+@pytest.mark.parametrize("is_published_as_folder", [False, True])
+def test_concurrent_writers_leave_one_version(is_published_as_folder):
+    for number, state in enumerate(VERSIONS[:4]):
+        save_model("own", state)
+        if is_published_as_folder:
+            run("delta", "--chain", "store", "own")
+        else:
+            publish_all("store", [state], first=number)
+    callers = ["command", "subscriber"] * 2
+    with ThreadPoolExecutor(4) as pool:
+        for path in ("a/", "a/", "b/c/", "b/c/"):
+            list(pool.map(update, callers, [path] * 4, range(4), ["own"] * 4))
+            assert bits_in(path) in map(bits_of, VERSIONS[:4])
 
 
 def test_a_tensor_without_a_place_is_reported():

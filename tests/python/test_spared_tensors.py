@@ -215,3 +215,21 @@ def test_a_cast_keeps_infinities_masks_and_ordinary_rounding(dtype: torch.dtype)
     WeightPublisher(store, dtype=dtype).publish(0, given)
     found = WeightSubscriber(store).checkout(framework="torch")
     assert all(torch.equal(found[name], x.to(dtype)) for name, x in given.items())
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("value", [-torch.inf, torch.nan])
+def test_a_models_tensors_with_nan_or_infinity_stay_exact(dtype, value, tmp_path):
+    weight = torch.randn(90, 90, generator=torch.Generator().manual_seed(0)).to(dtype)
+    mask = weight.clone()
+    mask[-1, -1] = value
+    torch.save(state := {"weight": weight, "mask": mask, "tied": mask}, path := tmp_path / "m.pt")
+    run("compress", path, "--method=qsgd(nan=refuse)", code=1, warns="element 8099")
+    assert b"kept 2 tensors exact" in run("compress", path, "--method=qsgd").stdout
+    gradwire.save(state, tmp_path / "saved.gw", method="qsgd")
+    for name in ("m.pt.gw", "saved.gw"):
+        found = gradwire.load(tmp_path / name, framework="torch")
+        exact = [
+            k for k, x in state.items() if found[k].view(torch.uint8).equal(x.view(torch.uint8))
+        ]
+        assert exact == ["mask", "tied"]

@@ -25,6 +25,7 @@ class Coding(NamedTuple):
     lossy: str | None  #: the method, if it is a lossy one that takes no reference
     error: float  #: most that an element may be off that has a reference; 0: nothing is
     sparing: Sparing  #: which tensors of a batch stay lossless all the same
+    is_model: bool = False  #: whether NaN and infinity are expected, unlike in gradients
 
 
 def compress_options(

@@ -212,6 +212,7 @@ def save(
     coding = method_options(
         method, level, coder, tables, threads, checksum, has_reference=is_delta, exact=exact
     )
+    coding = coding._replace(is_model=named is tensors)
     write_file(path, _archive(named, coding, reference, Limit(budget, max_error)).data)
 
 
@@ -327,6 +328,8 @@ def write_archive(
                 lossy = lossy_methods.get(name)
             elif name in spared:
                 lossy, error = None, 0
+            elif lossy and coding.is_model and _core.is_spared_by_values(*raw[:2], lossy):
+                lossy = None
             size = raw.data.size
             if place in first and is_same_reference(raw, former, first[place][0]):
                 _, original, size = first[place]

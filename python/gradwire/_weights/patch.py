@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gradwire import _core
 from gradwire._storage.archives import read_archive
 from gradwire._storage.io import File, name_of, read_file, warn_if_misnamed, write_file
 from gradwire._storage.places import errors_name
-from gradwire._storage.safetensors import make_header
 from gradwire._tensors.arrays import BytesLike, RawTensor, raw_bytes, raw_tensor, to_torch
 from gradwire._tensors.nested import STRUCTURE, flatten, state_of
 from gradwire._weights.adapt import FLOATS
@@ -141,6 +141,7 @@ def _write_safetensors(
     path: File, tensors: dict[str, NDArray[Any]], metadata: dict[str, str]
 ) -> None:
     raws = {name: raw_tensor(array) for name, array in tensors.items()}
-    header, order = make_header({name: (x.dtype, x.shape) for name, x in raws.items()}, metadata)
-    pieces = [np.frombuffer(header, np.uint8), *(raws[name].data for name in order)]
+    entries = [_core.SafetensorsEntry(name, x.dtype, x.shape) for name, x in raws.items()]
+    header = _core.make_safetensors_header(entries, metadata)
+    pieces = [np.frombuffer(header.data, np.uint8), *(raws[x.name].data for x in header.entries)]
     write_file(path, np.concatenate(pieces).data)

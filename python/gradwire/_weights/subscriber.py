@@ -28,7 +28,7 @@ from gradwire._tensors.nested import STRUCTURE, unflatten
 from gradwire._weights import chain as _chain
 from gradwire._weights.backends import open_store
 from gradwire._weights.chain import BadFileError, Kinds, Link, NotHeldError
-from gradwire._weights.checkpoint import Checkpoint
+from gradwire._weights.checkpoint import Checkpoint, locked
 from gradwire._weights.continuation import Continuation
 from gradwire._weights.index import Index
 from gradwire._weights.selection import Part, Placement, Rename, Selection, Slices
@@ -52,6 +52,8 @@ class UpdateReport:
     skipped: tuple[str, ...] = field(default=(), compare=False)
     #: files that could not be used, so that another route was taken
     unreadable: tuple[str, ...] = field(default=(), compare=False)
+    #: files of ``start`` that ``update_checkpoint`` left out, such as other forms of the weights
+    not_copied: tuple[str, ...] = field(default=(), compare=False)
 
 
 class WeightSubscriber:
@@ -167,8 +169,9 @@ class WeightSubscriber:
         Local tensors are recognized by their hashes, so only the deltas since their version are
         fetched, also by a new process; an anchor is fetched if they match no version. Files that
         differ are replaced after all have been written. A crash never leaves a mixture, and missing
-        or truncated shards are restored. ``subset`` and ``rename`` apply as in ``update``.
-        Raises as ``update``, and ArgumentError if the version lacks a tensor of the folder.
+        or truncated shards are restored. Writers of one checkpoint take turns. ``subset`` and
+        ``rename`` apply as in ``update``.
+        Raises as ``update``, and ArgumentError if the version lacks a tensor of the checkpoint.
         """
         if self._selection.cast or self._selection.slices:
             raise ArgumentError("update_checkpoint writes whole tensors; leave out cast and slices")
@@ -176,9 +179,9 @@ class WeightSubscriber:
             raise ArgumentError("path and start must be local; only the store may be a URL")
         self._store.receive()
         places = local_path(path), None if start is None else local_path(start)
-        return self._retrying(
-            lambda: self._update_files(Checkpoint(*places, self._selection), self._find(version))
-        )
+        with locked(places[0]):
+            checkpoint = Checkpoint(*places, self._selection)
+            return self._retrying(lambda: self._update_files(checkpoint, self._find(version)))
 
     def checkout(
         self, version: int | None = None, *, framework: Framework = "numpy"
@@ -275,7 +278,7 @@ class WeightSubscriber:
 
     def _update_files(self, checkpoint: Checkpoint, wanted: VersionFile) -> UpdateReport:
         def needed(link: Link) -> Iterable[str]:
-            return checkpoint.sources(link.kinds(), link).values()
+            return checkpoint.plan(link.kinds(), link).sources.values()
 
         bad: dict[str, GradwireError] = {}
         while True:
@@ -284,22 +287,23 @@ class WeightSubscriber:
             ) or Continuation.open(
                 self._index, wanted.version, checkpoint.local, needed, bad, self._threads
             )
-            sources = checkpoint.sources(found.kinds, found.chain[-1] if found.chain else None)
+            plan = checkpoint.plan(found.kinds, found.chain[-1] if found.chain else None)
             try:
-                checkpoint.write(found, sources)
+                checkpoint.write(found, plan)
                 break
             except BadFileError as error:
                 bad[error.file.name] = error.error
             except NotHeldError as error:
                 raise ArgumentError(f"the checkpoint changed during the update: {error}") from None
         self._last = wanted.version, wanted.state
-        taken = {*sources.values(), STRUCTURE}
+        taken = {*plan.sources.values(), STRUCTURE}
         return UpdateReport(
             from_version=found.chain[0].file.base if found.chain else wanted.version,
             to_version=wanted.version,
             bytes=sum(link.file.bytes for link in found.chain),
             skipped=tuple(name for name in found.kinds if name not in taken),
             unreadable=tuple(bad),
+            not_copied=tuple(map(str, plan.files.not_copied)),
         )
 
     def _check_held(self, name: str, part: Part) -> None:

@@ -1,0 +1,67 @@
+// Local checkpoints and the headers of their files.
+#include "gradwire/checkpoint.h"
+
+#include <nanobind/stl/filesystem.h>
+#include <nanobind/stl/map.h>
+
+#include "bindings.h"
+
+namespace gradwire::python {
+namespace {
+
+void bind_safetensors(nb::module_& module) {
+  using safetensors::Entry, safetensors::Header;
+  nb::class_<Entry>(module, "SafetensorsEntry")
+      .def("__init__",
+           [](Entry* self, const std::string& name, std::string_view dtype, const Shape& shape) {
+             new (self) Entry(safetensors::entry_for(name, parse_dtype(dtype), shape));
+           })
+      .def_ro("name", &Entry::name)
+      .def_ro("dtype", &Entry::dtype)
+      .def_ro("shape", &Entry::shape)
+      .def_ro("size", &Entry::bytes);
+  nb::class_<Header>(module, "SafetensorsHeader")
+      .def_ro("entries", &Header::entries)
+      .def_prop_ro("data", [](const Header& header) {
+        return nb::bytes(header.bytes.data(), header.bytes.size());
+      });
+  module.def("make_safetensors_header", &safetensors::make_aligned_header);
+  module.def("read_safetensors_header", &safetensors::read_header);
+}
+
+void acquire_interruptibly(versioning::CheckpointLock& lock) {
+  const nb::gil_scoped_release released;
+  lock.acquire([] {
+    const nb::gil_scoped_acquire acquired;
+    if (PyErr_CheckSignals() != 0) throw nb::python_error();
+  });
+}
+
+}  // namespace
+
+void bind_checkpoint(nb::module_& module) {
+  using std::filesystem::path;
+  using versioning::Checkpoint, versioning::CheckpointLock, versioning::CheckpointPlan,
+      versioning::LocalModel;
+  bind_safetensors(module);
+  nb::class_<LocalModel>(module, "LocalModel").def_ro("shards", &LocalModel::shards);
+  module.def("find_local_model", &versioning::find_local_model);
+  nb::class_<CheckpointLock>(module, "CheckpointLock")
+      .def(nb::init<path, bool>())
+      .def("acquire", &acquire_interruptibly)
+      .def("release", &CheckpointLock::release);
+  nb::class_<versioning::OfferedTensor>(module, "OfferedTensor")
+      .def(nb::init<safetensors::Entry, std::size_t>());
+  nb::class_<CheckpointPlan>(module, "CheckpointPlan")
+      .def_ro("shards", &CheckpointPlan::shards)
+      .def_ro("copied", &CheckpointPlan::copied)
+      .def_ro("not_copied", &CheckpointPlan::not_copied)
+      .def_ro("unplaced", &CheckpointPlan::unplaced)
+      .def_ro("warnings", &CheckpointPlan::warnings);
+  nb::class_<Checkpoint>(module, "Checkpoint")
+      .def(nb::init<path, path, bool>())
+      .def("names", &Checkpoint::names)
+      .def("plan", &Checkpoint::plan);
+}
+
+}  // namespace gradwire::python

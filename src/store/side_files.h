@@ -1,0 +1,12 @@
+// What an update does with the files of a model folder that are no shards.
+#pragma once
+
+#include "gradwire/checkpoint.h"
+
+namespace gradwire::versioning {
+
+/// Completes a plan that has its shards. Throws StaleWeightsError or Error(io).
+void plan_side_files(const LocalModel& model, const std::filesystem::path& output,
+                     const std::filesystem::path& start, CheckpointPlan& plan);
+
+}  // namespace gradwire::versioning
