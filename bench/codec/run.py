@@ -4,7 +4,6 @@ Writes sizes.json and speed.json, and the report codec.md. bench/README.md has t
 """
 
 import argparse
-import json
 import os
 import sys
 from collections.abc import Callable
@@ -12,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.codec import memory, peers, report, timing
-from bench.common import command, machine, samples
+from bench.common import command, machine, records, samples
 
 Baselines = dict[str, peers.Peer]
 
@@ -57,7 +56,7 @@ def record(
     for path in files:
         print(f"{target.stem}: {path.name}", file=sys.stderr, flush=True)
         results["files"][path.stem] = {"sha256": samples.sha256_of(path), **measure(path)}
-        target.write_text(json.dumps(results, indent=1) + "\n")  # survives an interrupt
+        records.write(target, results)  # survives an interrupt
 
 
 def main() -> None:

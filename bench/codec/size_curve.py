@@ -13,7 +13,6 @@ Writes size_curve.json, size_curve.md and size_curve.png.
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 from collections import defaultdict
 from pathlib import Path
@@ -22,7 +21,7 @@ from typing import Any
 import gradwire
 from numpy.typing import NDArray
 
-from bench.common import machine, samples
+from bench.common import machine, records, samples
 
 HELD_OUT = [f"{model}-late-bf16" for model in ("bert", "resnet50", "vgg16", "vit")]
 SIZES = [512 << i for i in range(12)]
@@ -175,7 +174,7 @@ def main() -> None:
     )
     result = machine.provenance() | {"rows": rows}
     arguments.output.mkdir(parents=True, exist_ok=True)
-    (arguments.output / "size_curve.json").write_text(json.dumps(result, indent=1) + "\n")
+    records.write(arguments.output / "size_curve.json", result)
     (arguments.output / "size_curve.md").write_text(report(result))
     draw(rows, arguments.output / "size_curve.png")
 

@@ -12,7 +12,6 @@ Assumes: PyTorch.
 from __future__ import annotations
 
 import argparse
-import json
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,7 @@ import ml_dtypes
 import numpy as np
 import torch
 
-from bench.common import machine, models
+from bench.common import machine, models, records
 from bench.common.tables import markdown_table
 
 HERE = Path(__file__).resolve().parent
@@ -114,7 +113,7 @@ def main() -> None:
     about = machine.provenance()
     rows = measure()
     output.mkdir(parents=True, exist_ok=True)
-    (output / "errors.json").write_text(json.dumps({**about, "rows": rows}, indent=1) + "\n")
+    records.write(output / "errors.json", {**about, "rows": rows})
     (output / "errors.md").write_text(markdown_table(HEADING, list(map(cells, rows))))
 
 

@@ -19,7 +19,7 @@ import gradwire
 import ml_dtypes
 import numpy as np
 
-from bench.common import machine
+from bench.common import machine, records
 from bench.common.tables import markdown_table
 from bench.deltas import costs, speed, versions
 from bench.deltas.versions import Pair
@@ -115,7 +115,7 @@ def measure_speed() -> dict[str, float]:
 def write(results: dict[str, Any], folder: Path) -> None:
     """Write results, tables and charts."""
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "deltas.json").write_text(json.dumps(results, indent=1) + "\n")
+    records.write(folder / "deltas.json", results)
     rows, speeds = results["pairs"], results["speed"]
     text = f"# Deltas\n\n{machine.markdown(results)}\n"
     text += markdown_table(heading(rows), list(map(cells, rows)))

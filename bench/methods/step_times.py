@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from bench.common import machine
+from bench.common import machine, records
 from bench.common.tasks import Task
 from bench.methods import baselines, plan
 from bench.methods.results import FOLDER
@@ -79,7 +79,7 @@ def main() -> None:
             links[link] = json.loads(Path(folder, "0").read_text())
         print(link, links[link], flush=True)
     saved = {"about": machine.provenance(), "links": links}
-    (args.output / "step_times.json").write_text(json.dumps(saved, indent=1) + "\n")
+    records.write(args.output / "step_times.json", saved)
 
 
 if __name__ == "__main__":
