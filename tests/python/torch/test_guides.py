@@ -14,7 +14,7 @@ pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorc
     [
         ("README", 95),
         ("ddp", 95),
-        pytest.param("fsdp", 50, marks=pytest.mark.slow),
+        pytest.param("fsdp", 95, marks=pytest.mark.slow),
         pytest.param("nodes", 95, marks=pytest.mark.slow),
         ("lossy", 5),
         ("blockwise", 30),
@@ -24,6 +24,13 @@ pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorc
 def test_a_guide_sends_fewer_bytes(name, most, tmp_path):
     shares = [float(re.search(r"([\d.]+)%", text)[1]) for text in run_guide(name, tmp_path)]
     assert 0 < sum(shares) / len(shares) < most
+
+
+@pytest.mark.slow
+def test_the_guides_delta_gathers_halve_the_bytes_between_nodes(tmp_path):
+    before = 'import os\nos.environ["GRADWIRE_NODE"] = os.environ["RANK"]\n'
+    for text in run_guide("fsdp", tmp_path, before):
+        assert 0 < float(re.search(r"([\d.]+)%", text)[1]) < 50
 
 
 @pytest.mark.parametrize(
