@@ -41,8 +41,7 @@ std::string shape_text(std::span<const std::uint64_t> shape) {
 }
 
 bool looks_like_frame(std::span<const std::uint8_t> bytes) {
-  constexpr std::string_view kMagic = "GRDW";
-  return bytes.size() >= kMagic.size() && std::equal(kMagic.begin(), kMagic.end(), bytes.begin());
+  return as_text(bytes).starts_with("GRDW");
 }
 
 void refuse_lfs_pointer(ByteSpan bytes) {
