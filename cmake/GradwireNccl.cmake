@@ -1,7 +1,7 @@
 # The plugin <build>/libnccl-net-gradwire.so, which needs neither CUDA nor NCCL.
 
 # All but the entry points is a static library, which the tests and the fuzz targets link too.
-file(GLOB gradwire_network_sources CONFIGURE_DEPENDS src/nccl/*.cc)
+file(GLOB_RECURSE gradwire_network_sources CONFIGURE_DEPENDS src/nccl/*.cc)
 list(FILTER gradwire_network_sources EXCLUDE REGEX "/entry_points\\.cc$")
 add_library(gradwire_network STATIC ${gradwire_network_sources})
 set_target_properties(gradwire_network PROPERTIES POSITION_INDEPENDENT_CODE ON)
