@@ -39,7 +39,8 @@ void append_piece(fuzz::FuzzInput& input, transport::PieceHeader header,
   const ByteSpan piece =
       ByteSpan(script.messages.back()).subspan(piece_offset(header), piece_bytes(header));
   Bytes payload(piece.size() + transport::kCodecSlackBytes);
-  payload.resize(input.flag() ? nccl::piece_codec().encode(piece, payload) : 0);
+  payload.resize(
+      nccl::piece_codec().make_encoder()->encode(piece, input.flag(), payload).payload_bytes);
   header.is_coded = !payload.empty() && payload.size() < piece.size();
   if (!header.is_coded) payload.assign(piece.begin(), piece.end());
   header.is_polled = input.flag();

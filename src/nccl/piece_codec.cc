@@ -1,6 +1,7 @@
 #include "nccl/piece_codec.h"
 
 #include "base/fail.h"
+#include "base/hash.h"
 #include "lossless/fast.h"
 #include "lossless/tensor_decoder.h"
 #include "lossless/tensor_encoder.h"
@@ -28,8 +29,30 @@ void decode_piece(ByteSpan payload, std::span<std::uint8_t> piece) {
   lossless::TensorDecoder(body, false).decode_all(piece, scratch);
 }
 
+class PieceEncoder final : public transport::Encoder {
+ public:
+  transport::EncodedPiece encode(ByteSpan piece, bool codes, std::span<std::uint8_t> out) override {
+    const std::size_t size = codes ? encode_piece(piece, out) : 0;
+    if (size == 0 || size >= piece.size()) return {.checksum = hash64(piece)};
+    return {.payload_bytes = size, .checksum = hash64(out.first(size))};
+  }
+};
+
+class PieceDecoder final : public transport::Decoder {
+ public:
+  std::uint64_t checksum(ByteSpan payload) const override { return hash64(payload); }
+  void decode(ByteSpan payload, std::span<std::uint8_t> piece) override {
+    decode_piece(payload, piece);
+  }
+};
+
 }  // namespace
 
-transport::Codec piece_codec() { return {.encode = encode_piece, .decode = decode_piece}; }
+transport::Codec piece_codec() {
+  return {
+      .make_encoder = [] { return std::make_unique<PieceEncoder>(); },
+      .make_decoder = [] { return std::make_unique<PieceDecoder>(); },
+  };
+}
 
 }  // namespace gradwire::nccl

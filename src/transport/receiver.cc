@@ -1,7 +1,6 @@
 #include "transport/receiver.h"
 
 #include "base/fail.h"
-#include "base/hash.h"
 
 namespace gradwire::transport {
 namespace {
@@ -28,10 +27,10 @@ void copy_in_order(ByteSpan from, std::span<std::uint8_t> to) {
   while (at < to.size()) copy_byte();
 }
 
-void decode_piece(const Codec& codec, ByteSpan payload, std::span<std::uint8_t> out) {
-  if (codec.decode == nullptr) fail(ErrorKind::corrupt, "a piece is coded, but none may be");
+void decode_piece(Decoder* decoder, ByteSpan payload, std::span<std::uint8_t> out) {
+  if (decoder == nullptr) fail(ErrorKind::corrupt, "a piece is coded, but none may be");
   try {
-    codec.decode(payload, out);
+    decoder->decode(payload, out);
   } catch (const Error& error) {
     fail(ErrorKind::corrupt, "a piece cannot be decoded: {}", error.what());
   }
@@ -250,17 +249,17 @@ void Receiver::deliver(Piece piece, Lock& lock) {
   ++pieces_in_delivery_;
   {
     const Unlocked unlocked(lock);
-    if (options().hashes_payloads && hash64(piece.payload) != header.payload_hash) {
+    if (decoder_ && decoder_->checksum(piece.payload) != header.payload_hash) {
       fail(ErrorKind::corrupt, "piece {} of message {} does not match its checksum", header.index,
            header.message);
     }
     if (header.is_coded && header.is_polled) {
       Buffer decoded = context().buffers().take();
-      decode_piece(context().codec(), piece.payload, std::span(decoded).first(target.size()));
+      decode_piece(decoder_.get(), piece.payload, std::span(decoded).first(target.size()));
       copy_in_order(decoded, target);
       context().buffers().give_back(std::move(decoded));
     } else if (header.is_coded) {
-      decode_piece(context().codec(), piece.payload, target);
+      decode_piece(decoder_.get(), piece.payload, target);
     } else if (header.is_polled) {
       copy_in_order(piece.payload, target);
     }

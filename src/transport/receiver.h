@@ -97,6 +97,7 @@ class Receiver final : public Connection {
 
   std::optional<Listener> listener_;  ///< closed once the sender can add no socket
   Endpoint endpoint_;
+  std::unique_ptr<Decoder> decoder_ = context().codec().make_decoder();  ///< may be null
   Allocator allocate_;
   std::deque<Arrival> arrivals_;
   std::size_t max_sockets_ = 0;

@@ -3,7 +3,6 @@
 #include <cerrno>
 
 #include "base/fail.h"
-#include "base/hash.h"
 
 namespace gradwire::transport {
 namespace {
@@ -165,8 +164,7 @@ void Sender::prepare_piece(Lock& lock) {
     messages_.pop_front();
 
   const bool is_large = data.size() >= kMinCodedBytes;
-  const bool may_code = is_large && message->options.may_code &&
-                        context().codec().encode != nullptr &&
+  const bool may_code = is_large && message->options.may_code && encoder_ &&
                         options().compression != Compression::never;
   if (may_code || (is_large && is_long_path_)) measure_link();
   const bool codes = may_code && should_code(data.size());
@@ -181,17 +179,17 @@ void Sender::prepare_piece(Lock& lock) {
   std::chrono::duration<double> coding_time{};
   {
     const Unlocked unlocked(lock);
-    if (codes) {
+    if (encoder_) {
       piece.buffer = context().buffers().take();
       const Clock::time_point start = Clock::now();
-      const std::size_t size = context().codec().encode(data, piece.buffer);
+      const auto [size, checksum] = encoder_->encode(data, codes, piece.buffer);
+      header.payload_hash = checksum;
       coding_time = Clock::now() - start;
-      header.is_coded = size > 0 && size < data.size();
+      header.is_coded = size > 0;
       if (header.is_coded) piece.payload = ByteSpan(piece.buffer).first(size);
       if (!header.is_coded) context().buffers().give_back(std::move(piece.buffer));
     }
     header.payload_bytes = static_cast<std::uint32_t>(piece.payload.size());
-    if (options().hashes_payloads) header.payload_hash = hash64(piece.payload);
     piece.header = write_header(header, endpoint_.secret);
   }
   if (codes) coding_rule_.record_coding(data.size(), piece.payload.size(), coding_time.count());

@@ -101,6 +101,7 @@ class Sender final : public Connection {
   void add_sockets();
 
   Endpoint endpoint_;
+  std::unique_ptr<Encoder> encoder_ = context().codec().make_encoder();  ///< may be null
   std::vector<Dialer> dialers_;
   std::vector<std::unique_ptr<Lane>> lanes_;
   std::size_t lanes_in_use_ = 1;  ///< new pieces go to this many of the first lanes

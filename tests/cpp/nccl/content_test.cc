@@ -76,15 +76,16 @@ TEST(NcclContent, ThePieceCodecRestoresEveryBitAndRefusesAnotherSize) {
        }) {
     piece.resize(transport::kMaxPieceBytes);
     Bytes payload(piece.size() + transport::kCodecSlackBytes);
-    const std::size_t size = codec.encode(piece, payload);
+    const std::size_t size = codec.make_encoder()->encode(piece, true, payload).payload_bytes;
     ASSERT_GT(size, 0U);
     EXPECT_LT(size, 0.9 * static_cast<double>(piece.size()));
     Bytes restored(piece.size(), 0xFF);
-    codec.decode(ByteSpan(payload).first(size), restored);
+    codec.make_decoder()->decode(ByteSpan(payload).first(size), restored);
     EXPECT_TRUE(restored == piece);
     restored.resize(piece.size() + 4);
-    testing::refusal(ErrorKind::corrupt,
-                     [&] { codec.decode(ByteSpan(payload).first(size), restored); });
+    testing::refusal(ErrorKind::corrupt, [&] {
+      codec.make_decoder()->decode(ByteSpan(payload).first(size), restored);
+    });
   }
 }
 
