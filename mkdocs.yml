@@ -101,6 +101,7 @@ nav:
           - spec/store-format.md
           - spec/exchange-protocol.md
           - spec/transport-protocol.md
+          - spec/history.md
   - Benchmarks:
       - benchmarks/nccl.md
       - benchmarks/training.md
