@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import xxhash
 
-from reference.decoder import Budget, decode_tensor
+from reference.history import History, checksum
 from reference.wire import corrupt
 
 HANDLE = struct.Struct("<8s84xBxH16s16s")
@@ -52,27 +52,26 @@ def header_hash(fields, secret):
     return struct.pack("<I", xxhash.xxh3_64_intdigest(fields, seed) & 0xFFFFFFFF)
 
 
-def write_piece(secret, message, message_bytes, index, payload, shift=12, flags=0):
-    payload_hash = xxhash.xxh3_64_intdigest(payload)
-    fields = HEADER.pack(message, message_bytes, index, len(payload), payload_hash, shift, flags, 0)
+def write_piece(secret, message, message_bytes, index, payload, shift=12, flags=0, check=None):
+    check = checksum(payload) if check is None else check
+    fields = HEADER.pack(message, message_bytes, index, len(payload), check, shift, flags, 0)
     return fields + header_hash(fields, secret) + payload
 
 
-def read_piece(stream, secret):
+def read_piece(stream, secret, history=None):
     fields = stream.read(HEADER.size)
     if stream.read(4) != header_hash(fields, secret):
         raise corrupt("header_hash")
-    message, total, index, length, payload_hash, shift, flags, zero = HEADER.unpack(fields)
+    message, total, index, length, stated, shift, flags, _ = HEADER.unpack(fields)
     offset = index << shift
-    if zero or flags > 3 or not 12 <= shift <= 18 or offset >= max(total, 1):
+    if flags > 3 or not 12 <= shift <= 18 or offset >= max(total, 1):
         raise corrupt("header")
     size, data = min(1 << shift, total - offset), stream.read(length)
-    if xxhash.xxh3_64_intdigest(data) != payload_hash:
-        raise corrupt("payload_hash")
+    found = checksum(data)
     if flags & CODED:
-        _, shape, data = decode_tensor(data, 0, 0, Budget(size))
-        if len(shape) != 1 or length >= size:
-            raise corrupt("coded payload")
+        data, found = (history or History()).decode(data, size)
+    if found != stated:
+        raise corrupt("checksum")
     if len(data) != size:
         raise corrupt("size of the piece")
     return Piece(message, total, offset, flags, data)

@@ -1,0 +1,83 @@
+"""Coded pieces and notices, written from docs/spec/history.md alone."""
+
+import struct
+
+import xxhash
+
+from reference.cascade import read_stream
+from reference.decoder import Budget, decode_tensor
+from reference.wire import Reader, corrupt
+
+BLOCK, PAGE, SEGMENT = 2**15, 2**12, 2**21
+RECORD = struct.Struct("<IHHI")
+PLAIN, TENSOR, CONTINUED, CONSTANT, REFERENCE, DELTA = range(6)
+KEEP, DROP, RELEASE = 1, 2, 3
+
+
+def write_notice(kind, segment, messages=0):
+    fields = struct.pack("<IIQ", kind, segment, messages)
+    return fields + struct.pack("<Q", xxhash.xxh3_64_intdigest(fields))
+
+
+def checksum(data, table=None):
+    value = 0 if table is None else xxhash.xxh3_64_intdigest(table)
+    for at in range(0, len(data), BLOCK):
+        value = value * 0x9E3779B97F4A7C15 + xxhash.xxh3_64_intdigest(data[at : at + BLOCK])
+    return value % 2**64
+
+
+def apply_delta(body, old):
+    reader, block, n = Reader(body, "delta"), bytearray(old), len(old) // 2
+    for plane in range(2):
+        count = int.from_bytes(reader.take(2, "count"), "little")
+        if count == 0:
+            continue
+        steps = [0] + [1] * (n - 1) if count == 65535 else reader.take(count, "steps")
+        position = 0
+        for step, difference in zip(steps, read_stream(reader, len(steps)), strict=True):
+            position += step
+            if position >= n or len(steps) > n:
+                raise corrupt("delta: position")
+            block[2 * position + plane] = (block[2 * position + plane] + int(difference)) % 256
+    block[2 * n :] = reader.take(len(old) % 2, "last byte")
+    reader.finish()
+    return bytes(block)
+
+
+class History:
+    """The receiving end of one connection, with memory for everything."""
+
+    def __init__(self):
+        self.slots, self.kinds_seen = {}, set()
+
+    def decode(self, payload, size):
+        """Return the piece and its checksum."""
+        reader, piece, tensor = Reader(payload, "piece"), b"", b""
+        table = bytes(reader.take(RECORD.size * -(-size // BLOCK), "table"))
+        for segment, page, kind, length in RECORD.iter_unpack(table):
+            body, wanted = bytes(reader.take(length, "body")), min(BLOCK, size - len(piece))
+            if bool(tensor) != (kind == CONTINUED) or (body and kind in (CONTINUED, REFERENCE)):
+                raise corrupt("record")
+            if kind == TENSOR:
+                _, (_,), tensor = decode_tensor(body, 0, 0, Budget(size))
+            if kind in (TENSOR, CONTINUED):
+                block, tensor = tensor[:BLOCK], tensor[BLOCK:]
+            elif kind == PLAIN:
+                block = body
+            elif kind == CONSTANT and length == 8:
+                block = (body * (BLOCK // 8))[:wanted]
+            elif kind in (REFERENCE, DELTA) and (segment, page) in self.slots:
+                block = self.slots[segment, page]
+                block = apply_delta(body, block) if kind == DELTA else block
+            else:
+                raise corrupt("kind or slot")
+            if len(block) != wanted or (segment and page * PAGE + wanted > SEGMENT):
+                raise corrupt("size of a block")
+            if segment:
+                self.slots[segment, page] = block
+            self.kinds_seen.add(kind)
+            piece += block
+        reader.finish()
+        if tensor:
+            raise corrupt("size of a tensor")
+        return piece, checksum(piece, table)
