@@ -8,7 +8,7 @@ if(NOT GRADWIRE_CLI)
   list(FILTER gradwire_fuzz_sources EXCLUDE REGEX "/(source_file|file_layout)_fuzz")
 endif()
 if(NOT GRADWIRE_NCCL)
-  list(FILTER gradwire_fuzz_sources EXCLUDE REGEX "/transport_fuzz")
+  list(FILTER gradwire_fuzz_sources EXCLUDE REGEX "/(history|transport)_fuzz")
 endif()
 
 if(GRADWIRE_FUZZ)

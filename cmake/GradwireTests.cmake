@@ -102,3 +102,11 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
   target_link_libraries(gradwire_tsan_tests PRIVATE gradwire::gradwire gradwire_internal GTest::gmock
                                                     GTest::gtest_main)
 endif()
+
+# bench/nccl/cores.py builds and runs this. It takes its synthetic weights from the tests.
+if(GRADWIRE_NCCL)
+  add_executable(gradwire_bench_history EXCLUDE_FROM_ALL bench/nccl/history.cc)
+  target_include_directories(gradwire_bench_history PRIVATE tests/cpp)
+  target_link_libraries(gradwire_bench_history PRIVATE gradwire_network)
+  gradwire_warnings(gradwire_bench_history)
+endif()

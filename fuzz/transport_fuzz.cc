@@ -1,10 +1,9 @@
-// In: messages, edits to their pieces before the checksums are computed (a faulty peer), and edits
-// to the stream after that (a faulty network). Out: a receiver that reads the stream from a socket
-// ends every receive with a result or an Error, and no network fault changes a result.
+// In: messages, edits to their pieces before the headers' checksums are computed (a faulty peer),
+// and edits to the stream after that (a faulty network). Out: a receiver that reads the stream from
+// a socket ends every receive with a result or an Error, and no network fault changes a result.
 
 #include <cerrno>
 
-#include "base/hash.h"
 #include "fuzz_input.h"
 #include "nccl/piece_codec.h"
 #include "transport/receiver.h"
@@ -28,10 +27,11 @@ void edit_header(fuzz::FuzzInput& input, transport::PieceHeader& header) {
       &header.index,
       &header.payload_bytes,
   };
-  const std::size_t field = input.between(0, fields.size() + 1);
+  const std::size_t field = input.between(0, fields.size() + 2);
   if (field < fields.size()) *fields.at(field) = value;
   if (field == fields.size()) header.piece_shift = static_cast<std::uint8_t>(value);
-  if (field > fields.size()) header.is_coded = !header.is_coded;
+  if (field == fields.size() + 2) header.distance = static_cast<std::uint16_t>(value);
+  if (field == fields.size() + 1) header.is_coded = !header.is_coded;
 }
 
 void append_piece(fuzz::FuzzInput& input, transport::PieceHeader header,
@@ -39,9 +39,12 @@ void append_piece(fuzz::FuzzInput& input, transport::PieceHeader header,
   const ByteSpan piece =
       ByteSpan(script.messages.back()).subspan(piece_offset(header), piece_bytes(header));
   Bytes payload(piece.size() + transport::kCodecSlackBytes);
-  payload.resize(
-      nccl::piece_codec().make_encoder()->encode(piece, input.flag(), payload).payload_bytes);
-  header.is_coded = !payload.empty() && payload.size() < piece.size();
+  const auto effort = input.flag() ? transport::Effort::full : transport::Effort::none;
+  const transport::EncodedPiece encoded =
+      nccl::piece_codec(nullptr).make_encoder()->encode({.data = piece, .effort = effort}, payload);
+  payload.resize(encoded.payload_bytes);
+  header.checksum = encoded.checksum;
+  header.is_coded = !payload.empty();
   if (!header.is_coded) payload.assign(piece.begin(), piece.end());
   header.is_polled = input.flag();
   header.payload_bytes = static_cast<std::uint32_t>(payload.size());
@@ -53,7 +56,6 @@ void append_piece(fuzz::FuzzInput& input, transport::PieceHeader header,
       payload[input.between(0, payload.size() - 1)] = input.u8();
     }
   }
-  header.payload_hash = hash64(payload);
   ByteWriter out(script.stream);
   out.bytes(write_header(header, secret));
   out.bytes(payload);
@@ -94,7 +96,7 @@ transport::Address next_loopback_address() {
 // NOLINTNEXTLINE(readability-identifier-naming)
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   static const auto context =
-      std::make_shared<transport::Context>(transport::Options(), nccl::piece_codec());
+      std::make_shared<transport::Context>(transport::Options(), nccl::piece_codec(nullptr));
   transport::Receiver receiver(context, next_loopback_address());
   const transport::Endpoint endpoint = receiver.endpoint();
   fuzz::FuzzInput input(data, size);

@@ -34,15 +34,15 @@ class ExponentVotes {
   unsigned close_ = 0;
 };
 
-/// Returns the value that all flags share, if the message consists of such lines. A line of
+/// Returns whether the message consists of lines with equal flags. A line of
 /// `kLine` bytes ends with its flag.
 template <typename Flag, std::size_t kLine>
-std::optional<Flag> common_flag(ByteSpan message) {
-  if (message.size() < kLine) return std::nullopt;
+bool has_equal_flags(ByteSpan message) {
+  if (message.size() < kLine) return false;
   const auto flag = load<Flag>(&message[kLine - sizeof(Flag)]);
   for (std::size_t end = 2 * kLine; end <= message.size(); end += kLine)
-    if (load<Flag>(&message[end - sizeof(Flag)]) != flag) return std::nullopt;
-  return flag;
+    if (load<Flag>(&message[end - sizeof(Flag)]) != flag) return false;
+  return true;
 }
 
 }  // namespace
@@ -82,10 +82,8 @@ std::optional<DType> guess_dtype(ByteSpan piece) {
 
 transport::SendOptions send_options(ByteSpan message) {
   // NCCL sends such a message only when all its flags hold the number of the current step.
-  std::optional<std::uint64_t> flag = common_flag<std::uint64_t, 128>(message);
-  if (!flag) flag = common_flag<std::uint32_t, 8>(message);
-  // A flag is zero only once in 2^32 steps. Such a message is nearly always a tensor of zeros.
-  return {.may_code = flag.value_or(0) == 0, .is_polled = flag.has_value()};
+  return {.is_polled = has_equal_flags<std::uint64_t, 128>(message) ||
+                       has_equal_flags<std::uint32_t, 8>(message)};
 }
 
 }  // namespace gradwire::nccl

@@ -14,7 +14,8 @@ namespace gradwire::nccl {
 std::optional<DType> guess_dtype(ByteSpan piece);
 
 /// Under the protocols LL and LL128 the GPU polls flags in the receive buffer while it is being
-/// written. Every such message is marked as polled, and is not coded.
+/// written. Every such message is marked as polled. A constant tensor looks the same, and is marked
+/// too.
 transport::SendOptions send_options(ByteSpan message);
 
 }  // namespace gradwire::nccl

@@ -1,11 +1,15 @@
-// Level 0 as the transport's codec, for pieces of unknown data type.
+// The plugin's codec: the history, and level 0 for what is new.
 #pragma once
 
-#include "transport/context.h"
+#include "nccl/history/monitor.h"
+#include "transport/codec.h"
 
 namespace gradwire::nccl {
 
-/// A payload is the body of a one-dimensional tensor without checksums, as in an archive.
+/// Without a monitor there is no history.
+transport::Codec piece_codec(const std::shared_ptr<history::Monitor>& monitor);
+
+/// Takes the history's settings from the environment.
 transport::Codec piece_codec();
 
 }  // namespace gradwire::nccl

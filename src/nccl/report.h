@@ -30,7 +30,8 @@ class Report {
   std::mutex mutex_;
   bool is_quiet_ = false;
   std::atomic<int> process_ = 0;  ///< the one that has announced the plugin
-  std::uint64_t bytes_ = 0, wire_bytes_ = 0, skipped_bytes_ = 0;
+  std::uint64_t bytes_ = 0, wire_bytes_ = 0;
+  transport::Tally tally_;
   std::optional<std::uint64_t> printed_bytes_;
   transport::Clock::time_point next_report_;
   std::chrono::seconds interval_{60};

@@ -1,33 +1,84 @@
 // What turns pieces into payloads and back. The transport itself only moves bytes.
 #pragma once
 
+#include <array>
 #include <functional>
 #include <memory>
 
-#include "base/bytes.h"
+#include "transport/socket.h"
 
 namespace gradwire::transport {
+
+/// How bytes of a message were sent. Those after `coded` are the reasons for leaving them uncoded.
+enum class SentAs : std::uint8_t {
+  reference,
+  delta,
+  coded,
+  faster_uncoded,
+  incompressible,
+  too_small,
+  turned_off,
+};
+
+/// Counts bytes of messages by how they were sent.
+class Tally {
+ public:
+  std::uint64_t& operator[](SentAs form) { return bytes_[static_cast<std::size_t>(form)]; }
+  std::uint64_t operator[](SentAs form) const { return bytes_[static_cast<std::size_t>(form)]; }
+  void operator+=(const Tally& other) {
+    for (std::size_t i = 0; i < bytes_.size(); ++i) bytes_[i] += other.bytes_[i];
+  }
+
+ private:
+  std::array<std::uint64_t, static_cast<std::size_t>(SentAs::turned_off) + 1> bytes_{};
+};
+
+/// `low` allows only what takes less CPU time than sending the bytes that it saves.
+enum class Effort : std::uint8_t { none, low, full };
+
+struct OutgoingPiece {
+  ByteSpan data;
+  std::uint64_t message = 0;   ///< counts the connection's messages
+  std::uint64_t position = 0;  ///< counts their bytes
+  Effort effort = Effort::full;
+};
+
+/// Coding `input_bytes` took `seconds` and gave `output_bytes`.
+struct CodingSample {
+  std::size_t input_bytes = 0, output_bytes = 0;
+  double seconds = 0;
+};
 
 struct EncodedPiece {
   std::size_t payload_bytes = 0;  ///< 0 if the piece is sent as it is
   std::uint64_t checksum = 0;
+  /// The piece is decoded only once this many messages are complete, which excludes its own.
+  std::uint64_t needed_messages = 0;
+  Tally tally;
+  CodingSample coding;  ///< of the work that needed full effort
 };
 
-/// Each sender has its own. Several threads use it at once.
+/// Each sender has its own. Several threads use it at once, so pieces come in any order.
 class Encoder {  // NOLINT(cppcoreguidelines-special-member-functions): an interface
  public:
   virtual ~Encoder() = default;
+  /// Whether it wants a socket to its decoder. That comes later, and may never come.
+  virtual bool uses_control_socket() const = 0;
+  virtual void attach(Socket control) = 0;
   /// `out` is kCodecSlackBytes larger than the piece.
-  virtual EncodedPiece encode(ByteSpan piece, bool codes, std::span<std::uint8_t> out) = 0;
+  virtual EncodedPiece encode(const OutgoingPiece& piece, std::span<std::uint8_t> out) = 0;
 };
 
 /// Each receiver has its own. Several threads use it at once.
 class Decoder {  // NOLINT(cppcoreguidelines-special-member-functions): an interface
  public:
   virtual ~Decoder() = default;
-  virtual std::uint64_t checksum(ByteSpan payload) const = 0;
-  /// Fills all of `piece`, or throws Error.
-  virtual void decode(ByteSpan payload, std::span<std::uint8_t> piece) = 0;
+  virtual void attach(Socket control) = 0;
+  virtual void set_complete_messages(std::uint64_t count) = 0;
+  /// Returns the checksum of a piece that came as it is.
+  virtual std::uint64_t checksum(ByteSpan piece) const = 0;
+  /// Fills all of `piece` and returns its checksum, or throws Error.
+  virtual std::uint64_t decode(ByteSpan payload, std::span<std::uint8_t> piece) = 0;
 };
 
 struct Codec {

@@ -20,7 +20,7 @@ void update_time(double& average, double sample) {
 
 }  // namespace
 
-bool CodingRule::should_code(std::size_t piece_bytes, std::size_t bytes_ahead, unsigned threads) {
+bool CodingRule::should_code(std::size_t piece_bytes, std::size_t bytes_ahead, double threads) {
   const auto bytes = static_cast<double>(piece_bytes);
   const double coding_s = kCostFactor * bytes * coding_s_per_byte_ / threads;
   const double link_s =

@@ -17,7 +17,7 @@ namespace gradwire::transport {
 class CodingRule {
  public:
   /// `bytes_ahead` wait for the link already. `threads` is how many can code at the same time.
-  bool should_code(std::size_t piece_bytes, std::size_t bytes_ahead, unsigned threads);
+  bool should_code(std::size_t piece_bytes, std::size_t bytes_ahead, double threads);
 
   /// Records that coding a piece took `seconds` and gave `payload_bytes`.
   void record_coding(std::size_t piece_bytes, std::size_t payload_bytes, double seconds);

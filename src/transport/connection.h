@@ -21,8 +21,7 @@ struct Completion {
   std::atomic<bool> is_done = false;
   std::size_t bytes = 0;       ///< of the message
   std::size_t wire_bytes = 0;  ///< of a send: what was written, headers included
-  /// Of a send: the bytes that were not coded because coding would have delayed the link.
-  std::size_t skipped_bytes = 0;
+  Tally tally;                 ///< of a send with an encoder
 };
 
 class Connection : private WorkerPool::Task {

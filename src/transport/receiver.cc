@@ -27,10 +27,10 @@ void copy_in_order(ByteSpan from, std::span<std::uint8_t> to) {
   while (at < to.size()) copy_byte();
 }
 
-void decode_piece(Decoder* decoder, ByteSpan payload, std::span<std::uint8_t> out) {
+std::uint64_t decode_piece(Decoder* decoder, ByteSpan payload, std::span<std::uint8_t> out) {
   if (decoder == nullptr) fail(ErrorKind::corrupt, "a piece is coded, but none may be");
   try {
-    decoder->decode(payload, out);
+    return decoder->decode(payload, out);
   } catch (const Error& error) {
     fail(ErrorKind::corrupt, "a piece cannot be decoded: {}", error.what());
   }
@@ -50,9 +50,8 @@ Receiver::Receiver(std::shared_ptr<Context> context, const Secret& secret, Alloc
 
 void Receiver::add_socket(GreetedSocket greeted) {
   const Lock guard = lock();
-  if (lanes_.size() == kMaxSockets) return;
   set_peer(greeted.peer);
-  add_lane(std::move(greeted));
+  adopt(std::move(greeted));
 }
 
 std::optional<Arrival> Receiver::take() {
@@ -70,7 +69,8 @@ bool Receiver::accept() {
   if (!greeted) return false;
   set_peer(greeted->peer);
   max_sockets_ = greeted->max_sockets;
-  add_lane(std::move(*greeted));
+  expects_control_socket_ = decoder_ && greeted->sender_id == kAnnouncesControlSocket;
+  adopt(std::move(*greeted));
   return true;
 }
 
@@ -82,18 +82,24 @@ std::shared_ptr<const Completion> Receiver::receive(std::span<std::uint8_t> buff
   return {message, &message->completion};
 }
 
-void Receiver::add_lane(GreetedSocket greeted) {
-  lanes_.push_back(std::make_unique<Lane>());
-  lanes_.back()->socket = std::move(greeted.socket);
-  if (lanes_.size() >= max_sockets_ || lanes_.back()->socket.are_descriptors_scarce())
-    listener_.reset();
+void Receiver::adopt(GreetedSocket greeted) {
+  if (expects_control_socket_ && greeted.sender_id == kIsControlSocket) {
+    expects_control_socket_ = false;
+    decoder_->attach(std::move(greeted.socket));
+  } else if (lanes_.size() < kMaxSockets &&
+             (allocate_ || lanes_.empty() || greeted.sender_id != kIsControlSocket)) {
+    lanes_.push_back(std::make_unique<Lane>());
+    lanes_.back()->socket = std::move(greeted.socket);
+  }
+  const bool is_complete = lanes_.size() >= max_sockets_ && !expects_control_socket_;
+  if (is_complete || lanes_.back()->socket.are_descriptors_scarce()) listener_.reset();
 }
 
 void Receiver::accept_further_sockets() {
   if (!listener_ || Clock::now() < next_accept_) return;
   try {
     std::optional<GreetedSocket> greeted = listener_->poll();
-    if (greeted) add_lane(std::move(*greeted));
+    if (greeted) adopt(std::move(*greeted));
     if (!greeted) next_accept_ = Clock::now() + kAcceptInterval;
   } catch (const Error&) {
     listener_.reset();  // The sender then continues with the sockets that it has.
@@ -106,13 +112,14 @@ void Receiver::shut_down_sockets() noexcept {
 }
 
 bool Receiver::is_readable(const Lane& lane) const {
-  return !lane.is_busy && !lane.has_ended && !waits_for_receive(lane);
+  return !lane.is_busy && !lane.has_ended && !must_wait(lane);
 }
 
 bool Receiver::watch_sockets(Poller& poller) {
   if (listener_) listener_->watch(poller);
   for (const auto& lane : lanes_) {
     if (!is_readable(*lane)) continue;
+    if (!lane->unread.empty()) return true;
     // Waking once per piece costs far less than waking for each of its packets.
     const std::size_t missing =
         lane->piece ? std::max<std::size_t>(lane->piece->payload.size() - lane->piece->received, 1)
@@ -141,7 +148,8 @@ bool Receiver::advance(Lock& lock) {
     Lane& lane = *lanes_[i];
     // A piece that has waited for its receive may be empty, and then no byte announces it.
     const bool has_waited = lane.piece && !lane.piece->message;
-    if ((ready[i] || has_waited) && is_readable(lane)) has_advanced |= read_from(lane, lock);
+    if ((ready[i] || has_waited || !lane.unread.empty()) && is_readable(lane))
+      has_advanced |= read_from(lane, lock);
   }
   if (has_advanced) idle_since_.reset();
   if (!has_advanced) check_liveness();
@@ -149,10 +157,12 @@ bool Receiver::advance(Lock& lock) {
 }
 
 // Numbers wrap around. One that lies behind counts as posted here, so that match() rejects it.
-bool Receiver::waits_for_receive(const Lane& lane) const {
+bool Receiver::must_wait(const Lane& lane) const {
   if (!lane.piece || lane.piece->message) return false;
-  const auto distance = static_cast<std::int32_t>(lane.piece->header.message - first_message_);
-  return distance >= 0 && static_cast<std::size_t>(distance) >= messages_.size();
+  const PieceHeader& header = lane.piece->header;
+  const auto ahead = static_cast<std::int32_t>(header.message - first_message_);
+  if (header.distance > 0 && ahead >= header.distance) return true;
+  return ahead >= 0 && static_cast<std::size_t>(ahead) >= messages_.size();
 }
 
 bool Receiver::read_from(Lane& lane, Lock& lock) {
@@ -164,7 +174,7 @@ bool Receiver::read_from(Lane& lane, Lock& lock) {
     lane.piece.emplace(Piece{}).header = read_header(lane.header, endpoint_.secret);
     if (allocate_) allocate_for(lane.piece->header);
   }
-  if (waits_for_receive(lane)) return true;
+  if (must_wait(lane)) return true;
   Piece& piece = *lane.piece;
   if (!piece.message) match(piece);
   const std::size_t more = read_bytes(lane, piece.payload.subspan(piece.received), lock);
@@ -179,15 +189,28 @@ bool Receiver::read_from(Lane& lane, Lock& lock) {
 }
 
 std::size_t Receiver::read_bytes(Lane& lane, std::span<std::uint8_t> out, Lock& lock) {
+  const auto take_unread = [&] {
+    const std::size_t count = std::min(out.size(), lane.unread.size());
+    std::copy_n(lane.unread.begin(), count, out.begin());
+    lane.unread = lane.unread.subspan(count);
+    out = out.subspan(count);
+    return count;
+  };
+  const std::size_t taken = take_unread();
+  if (out.empty()) return taken;
+  const bool is_short = out.size() < lane.read_ahead.size();
   IoResult result;
   lane.is_busy = true;
   {
     const Unlocked unlocked(lock);
-    result = lane.socket.read(out);
+    result = lane.socket.read(is_short ? lane.read_ahead : out);
   }
   lane.is_busy = false;
-  if (result.error == 0 || result.bytes > 0) return result.bytes;
-  if (lane.header_bytes > 0) throw Error(ErrorKind::transport, describe_failure(result.error));
+  if (is_short) lane.unread = ByteSpan(lane.read_ahead).first(result.bytes);
+  if (result.error == 0 || result.bytes > 0)
+    return taken + (is_short ? take_unread() : result.bytes);
+  if (lane.header_bytes + taken > 0)
+    throw Error(ErrorKind::transport, describe_failure(result.error));
   // A sender may close as soon as its kernel has everything, while other sockets still deliver.
   lane.has_ended = true;
   if (first_ending_ == 0) first_ending_ = result.error;
@@ -240,6 +263,25 @@ void Receiver::match(Piece& piece) {
   piece.message = messages_[position];
 }
 
+void Receiver::restore(const Piece& piece, std::span<std::uint8_t> target) {
+  const PieceHeader& header = piece.header;
+  Buffer buffer = header.is_coded && header.is_polled ? context().buffers().take() : Buffer();
+  std::span restored = piece.payload;
+  std::uint64_t checksum = header.checksum;
+  if (header.is_coded) {
+    restored = header.is_polled ? std::span(buffer).first(target.size()) : target;
+    checksum = decode_piece(decoder_.get(), piece.payload, restored);
+  } else if (decoder_) {
+    checksum = decoder_->checksum(restored);
+  }
+  if (checksum != header.checksum) {
+    fail(ErrorKind::corrupt, "piece {} of message {} does not match its checksum", header.index,
+         header.message);
+  }
+  if (header.is_polled) copy_in_order(restored, target);
+  context().buffers().give_back(std::move(buffer));
+}
+
 void Receiver::deliver(Piece piece, Lock& lock) {
   const PieceHeader& header = piece.header;
   Message& message = *piece.message;
@@ -249,20 +291,7 @@ void Receiver::deliver(Piece piece, Lock& lock) {
   ++pieces_in_delivery_;
   {
     const Unlocked unlocked(lock);
-    if (decoder_ && decoder_->checksum(piece.payload) != header.payload_hash) {
-      fail(ErrorKind::corrupt, "piece {} of message {} does not match its checksum", header.index,
-           header.message);
-    }
-    if (header.is_coded && header.is_polled) {
-      Buffer decoded = context().buffers().take();
-      decode_piece(decoder_.get(), piece.payload, std::span(decoded).first(target.size()));
-      copy_in_order(decoded, target);
-      context().buffers().give_back(std::move(decoded));
-    } else if (header.is_coded) {
-      decode_piece(decoder_.get(), piece.payload, target);
-    } else if (header.is_polled) {
-      copy_in_order(piece.payload, target);
-    }
+    restore(piece, target);
     context().buffers().give_back(std::move(piece.buffer));
   }
   --pieces_in_delivery_;
@@ -279,6 +308,7 @@ void Receiver::deliver(Piece piece, Lock& lock) {
     count_event();
     messages_.pop_front();
     ++first_message_;
+    if (decoder_) decoder_->set_complete_messages(++complete_messages_);
   }
 }
 
@@ -286,7 +316,7 @@ void Receiver::deliver(Piece piece, Lock& lock) {
 void Receiver::check_liveness() {
   if ((messages_.empty() && !allocate_) || pieces_in_delivery_ > 0) return;
   bool is_stuck = std::ranges::all_of(
-      lanes_, [&](const auto& lane) { return lane->has_ended || waits_for_receive(*lane); });
+      lanes_, [&](const auto& lane) { return lane->has_ended || must_wait(*lane); });
   if (first_ending_ == 0) {
     if (is_stuck) fail(ErrorKind::corrupt, "a part of message {} is missing", first_message_);
     return;

@@ -1,8 +1,9 @@
 // The receiving end of a connection.
 //
 // Messages match receives in order. A socket whose next piece belongs to a message without a
-// receive is not read further, so TCP's flow control bounds the memory. An uncoded piece is read
-// straight into the receive buffer; a coded or polled one is verified in a buffer of its own first.
+// receive is not read further, so TCP's flow control bounds the memory. The same holds while the
+// piece needs earlier messages to be complete. Pieces are read or decoded straight into the receive
+// buffer, except that a polled one is verified in a buffer of its own first.
 // A receiver with an allocator needs no receives: it gets a buffer for each message that begins.
 #pragma once
 
@@ -74,6 +75,9 @@ class Receiver final : public Connection {
     HeaderBytes header{};
     std::size_t header_bytes = 0;
     std::optional<Piece> piece;
+    /// Short reads take more than they need, so that one system call serves several small pieces.
+    std::array<std::uint8_t, 1024> read_ahead{};
+    ByteSpan unread;  ///< lies in `read_ahead`
     std::size_t read_threshold = 1;
     bool is_busy = false;    ///< a thread is reading from it
     bool has_ended = false;  ///< the stream has ended between two pieces
@@ -83,15 +87,16 @@ class Receiver final : public Connection {
   bool watch_sockets(Poller& poller) override;
   void shut_down_sockets() noexcept override;
 
-  void add_lane(GreetedSocket greeted);
+  void adopt(GreetedSocket greeted);
   void accept_further_sockets();
 
-  bool waits_for_receive(const Lane& lane) const;
+  bool must_wait(const Lane& lane) const;
   bool is_readable(const Lane& lane) const;
   bool read_from(Lane& lane, Lock& lock);
   std::size_t read_bytes(Lane& lane, std::span<std::uint8_t> out, Lock& lock);
   void allocate_for(const PieceHeader& header);
   void match(Piece& piece);
+  void restore(const Piece& piece, std::span<std::uint8_t> target);
   void deliver(Piece piece, Lock& lock);
   void check_liveness();
 
@@ -101,10 +106,12 @@ class Receiver final : public Connection {
   Allocator allocate_;
   std::deque<Arrival> arrivals_;
   std::size_t max_sockets_ = 0;
+  bool expects_control_socket_ = false;
   Clock::time_point next_accept_;
   std::vector<std::unique_ptr<Lane>> lanes_;
   std::deque<std::shared_ptr<Message>> messages_;
-  std::uint32_t first_message_ = 0;  ///< the number of messages_.front()
+  std::uint32_t first_message_ = 0;      ///< the number of messages_.front()
+  std::uint64_t complete_messages_ = 0;  ///< the same without wrapping around
   unsigned pieces_in_delivery_ = 0;
   int first_ending_ = 0;  ///< the IoResult::error of the first lane that has ended
   std::optional<Clock::time_point> idle_since_;  ///< measured only once a lane has ended

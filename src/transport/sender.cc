@@ -11,8 +11,10 @@ namespace {
 /// 32 KiB spread a message more evenly over the sockets. On a fast one they cost too much CPU time.
 constexpr std::uint8_t kPieceShift = 17, kStripedPieceShift = 15;
 constexpr double kFastLinkBytesPerSecond = 200e6;
-/// Coding a smaller piece costs more latency than it saves.
-constexpr std::size_t kMinCodedBytes = std::size_t{8} << 10U;
+/// A smaller piece is not worth a look at the link, or another thread.
+constexpr std::size_t kMinLargeBytes = std::size_t{8} << 10U;
+/// Copying a smaller payload behind another one is cheaper than a system call and a packet.
+constexpr std::size_t kMaxJoinedBytes = std::size_t{24} << 10U;
 /// A connection's sockets together hold about this many untransmitted bytes, unless it has a single
 /// socket on a short path. A slow socket therefore cannot collect pieces that others could send.
 constexpr std::size_t kUnsentBytes = std::size_t{512} << 10U;
@@ -25,11 +27,18 @@ std::size_t backlog(const TcpState& state) {
   return std::max(state.unsent_bytes, queued - std::min(queued, crossing));
 }
 
+double now_s() { return std::chrono::duration<double>(Clock::now().time_since_epoch()).count(); }
+
 }  // namespace
 
 Sender::Sender(std::shared_ptr<Context> context, const Endpoint& endpoint)
-    : Connection(std::move(context)), endpoint_(endpoint) {
-  dialers_.emplace_back(endpoint_, options());
+    : Connection(std::move(context)),
+      endpoint_(endpoint),
+      wants_control_socket_(encoder_ && encoder_->uses_control_socket() &&
+                            options().compression != Compression::never) {
+  if (wants_control_socket_) first_options_.sender_id = kAnnouncesControlSocket;
+  control_options_.sender_id = kIsControlSocket;
+  dialers_.emplace_back(endpoint_, first_options_);
 }
 
 bool Sender::connect() {
@@ -68,8 +77,9 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
   message->options = std::move(options);
 
   const Lock guard = lock();
+  message->number = next_message_++;
   message->next = {
-      .message = next_message_++,
+      .message = static_cast<std::uint32_t>(message->number),
       .message_bytes = static_cast<std::uint32_t>(data.size()),
       .piece_shift = needs_small_pieces() ? kStripedPieceShift : kPieceShift,
       .is_polled = message->options.is_polled,
@@ -83,7 +93,7 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
 }
 
 bool Sender::needs_small_pieces() const {
-  return is_long_path_ && lanes_in_use_ > 1 && link_bytes_per_s() < kFastLinkBytesPerSecond;
+  return is_long_path_ && lanes_in_use_ > 1 && link_meter_.bytes_per_s() < kFastLinkBytesPerSecond;
 }
 
 unsigned Sender::sockets_in_use() {
@@ -106,7 +116,7 @@ std::size_t Sender::backlog_bytes() {
   if (lanes_.empty()) return unwritten_bytes_;
   measure_link();
   std::size_t bytes = unwritten_bytes_;
-  for (std::size_t i = 0; i < lanes_in_use_; ++i) bytes += backlog(lanes_[i]->state);
+  for (const auto& lane : lanes_) bytes += backlog(lane->state);
   return bytes;
 }
 
@@ -126,6 +136,7 @@ bool Sender::watch_sockets(Poller& poller) {
 bool Sender::advance(Lock& lock) {
   if (lanes_.empty()) return connect_first_socket();
   if (has_large_messages_) adjust_sockets();
+  if (wants_control_socket_ && prepared_bytes_ >= options().min_striped_bytes) add_control_socket();
   const bool prepares = can_prepare();
   if (prepares) prepare_piece(lock);
   if (write_pieces(lock) || prepares) return true;
@@ -147,6 +158,7 @@ void Sender::check_liveness() {
 
 void Sender::shut_down_sockets() noexcept {
   dialers_.clear();
+  control_dialer_.reset();
   for (const auto& lane : lanes_) lane->socket.shut_down();
 }
 
@@ -163,12 +175,16 @@ void Sender::prepare_piece(Lock& lock) {
   if (++message->next.index == piece_count(header.message_bytes, header.piece_shift))
     messages_.pop_front();
 
-  const bool is_large = data.size() >= kMinCodedBytes;
-  const bool may_code = is_large && message->options.may_code && encoder_ &&
-                        options().compression != Compression::never;
-  if (may_code || (is_large && is_long_path_)) measure_link();
-  const bool codes = may_code && should_code(data.size());
-  if (may_code && !codes) message->completion.skipped_bytes += data.size();
+  const bool is_large = data.size() >= kMinLargeBytes;
+  const bool adapts =
+      is_long_path_ || (encoder_ && options().compression == Compression::automatic);
+  if (is_large && adapts && link_meter_.is_due(now_s(), lanes_.size())) measure_link();
+  const OutgoingPiece outgoing{
+      .data = data,
+      .message = message->number,
+      .position = std::exchange(prepared_bytes_, prepared_bytes_ + data.size()),
+      .effort = choose_effort(data.size()),
+  };
 
   // The piece keeps its place in the queue while this thread works on it.
   Piece& piece = *queue_.emplace_back(std::make_unique<Piece>());
@@ -176,46 +192,51 @@ void Sender::prepare_piece(Lock& lock) {
   piece.message_bytes = data.size();
   piece.payload = data;
   if (is_large && can_prepare()) request_help();
-  std::chrono::duration<double> coding_time{};
-  {
-    const Unlocked unlocked(lock);
-    if (encoder_) {
-      piece.buffer = context().buffers().take();
-      const Clock::time_point start = Clock::now();
-      const auto [size, checksum] = encoder_->encode(data, codes, piece.buffer);
-      header.payload_hash = checksum;
-      coding_time = Clock::now() - start;
-      header.is_coded = size > 0;
-      if (header.is_coded) piece.payload = ByteSpan(piece.buffer).first(size);
-      if (!header.is_coded) context().buffers().give_back(std::move(piece.buffer));
-    }
-    header.payload_bytes = static_cast<std::uint32_t>(piece.payload.size());
-    piece.header = write_header(header, endpoint_.secret);
-  }
-  if (codes) coding_rule_.record_coding(data.size(), piece.payload.size(), coding_time.count());
+  if (encoder_) encode(piece, outgoing, header, lock);
+  header.payload_bytes = static_cast<std::uint32_t>(piece.payload.size());
+  piece.header = write_header(header, endpoint_.secret);
   piece.is_prepared = true;
 }
 
-bool Sender::should_code(std::size_t piece_bytes) {
-  if (options().compression == Compression::always) return true;
-  std::size_t bytes_ahead = 0;
-  for (std::size_t i = 0; i < lanes_in_use_; ++i) bytes_ahead += backlog(lanes_[i]->state);
+void Sender::encode(Piece& piece, const OutgoingPiece& outgoing, PieceHeader& header, Lock& lock) {
+  EncodedPiece encoded;
+  {
+    const Unlocked unlocked(lock);
+    piece.buffer = context().buffers().take();
+    encoded = encoder_->encode(outgoing, piece.buffer);
+    header.is_coded = encoded.payload_bytes > 0;
+    if (header.is_coded) piece.payload = ByteSpan(piece.buffer).first(encoded.payload_bytes);
+    if (!header.is_coded) context().buffers().give_back(std::move(piece.buffer));
+  }
+  header.checksum = encoded.checksum;
+  if (encoded.needed_messages > 0) {
+    header.distance = static_cast<std::uint16_t>(
+        std::min<std::uint64_t>(outgoing.message + 1 - encoded.needed_messages, UINT16_MAX));
+  }
+  piece.message->completion.tally += encoded.tally;
+  if (const CodingSample& sample = encoded.coding; sample.input_bytes > 0)
+    coding_rule_.record_coding(sample.input_bytes, sample.output_bytes, sample.seconds);
+}
+
+Effort Sender::choose_effort(std::size_t piece_bytes) {
+  if (!encoder_ || options().compression == Compression::never) return Effort::none;
+  if (options().compression == Compression::always) return Effort::full;
+  std::size_t bytes_ahead = link_meter_.backlog_bytes(now_s(), written_bytes_);
   for (const auto& piece : queue_) bytes_ahead += piece->is_prepared ? piece->payload.size() : 0;
-  return coding_rule_.should_code(piece_bytes, bytes_ahead, options().threads);
+  const bool codes = coding_rule_.should_code(piece_bytes, bytes_ahead, options().threads);
+  return codes ? Effort::full : Effort::low;
 }
 
-// Each call reads the state of one socket, so that the cost does not grow with their number.
 void Sender::measure_link() {
-  measured_lane_ = (measured_lane_ + 1) % lanes_in_use_;
-  Lane& lane = *lanes_[measured_lane_];
-  lane.state = lane.socket.state();
-  coding_rule_.record_link_rate(link_bytes_per_s());
-}
-
-double Sender::link_bytes_per_s() const {
-  double bytes_per_s = 0;
-  for (std::size_t i = 0; i < lanes_in_use_; ++i) bytes_per_s += lanes_[i]->state.bytes_per_s;
-  return bytes_per_s;
+  LinkSample sample{.time_s = now_s(), .written_bytes = written_bytes_};
+  for (const auto& lane : lanes_) {
+    lane->state = lane->socket.state();
+    sample.unacknowledged_bytes += lane->state.unacknowledged_bytes;
+    sample.backlog_bytes += backlog(lane->state);
+    sample.socket_bytes_per_s = std::max(sample.socket_bytes_per_s, lane->state.bytes_per_s);
+  }
+  link_meter_.record(sample, lanes_.size());
+  coding_rule_.record_link_rate(link_meter_.bytes_per_s());
 }
 
 // --- writing pieces ------------------------------------------------------------------------------
@@ -223,7 +244,11 @@ double Sender::link_bytes_per_s() const {
 bool Sender::has_work_for(std::size_t lane) const {
   if (lanes_[lane]->is_busy) return false;
   if (lanes_[lane]->piece) return true;
-  return lane < lanes_in_use_ && !queue_.empty() && queue_.front()->is_prepared;
+  if (lane >= lanes_in_use_ || queue_.empty() || !queue_.front()->is_prepared) return false;
+  // A small payload waits for the next pieces of its message, so that one write takes them all.
+  const Piece& next = *queue_.front();
+  return next.payload.size() >= kMaxJoinedBytes || !can_prepare() ||
+         messages_.front() != next.message;
 }
 
 bool Sender::write_pieces(Lock& lock) {
@@ -255,11 +280,28 @@ bool Sender::write_pieces(Lock& lock) {
   return has_written;
 }
 
-bool Sender::write_to(Lane& lane, Lock& lock) {
-  if (!lane.piece) {
-    lane.piece = std::move(queue_.front());
-    queue_.pop_front();
+std::unique_ptr<Sender::Piece> Sender::take_pieces() {
+  std::unique_ptr<Piece> first = std::move(queue_.front());
+  queue_.pop_front();
+  // Joining stops at the size of an uncoded piece, which keeps the sockets evenly loaded.
+  const std::size_t limit = first->buffer.empty() ? 0 : first->message_bytes;
+  for (; !queue_.empty(); queue_.pop_front()) {
+    Piece& next = *queue_.front();
+    if (!next.is_prepared || next.message != first->message) break;
+    const std::size_t bytes = first->payload.size() + next.header.size() + next.payload.size();
+    if (next.payload.size() >= kMaxJoinedBytes || bytes > limit) break;
+    std::uint8_t* const end = &first->buffer[first->payload.size()];
+    std::ranges::copy(next.payload, std::ranges::copy(next.header, end).out);
+    first->payload = ByteSpan(first->buffer).first(bytes);
+    first->message_bytes += next.message_bytes;
+    ++first->count;
+    context().buffers().give_back(std::move(next.buffer));
   }
+  return first;
+}
+
+bool Sender::write_to(Lane& lane, Lock& lock) {
+  if (!lane.piece) lane.piece = take_pieces();
   Piece& piece = *lane.piece;
   const std::size_t in_header = std::min(piece.written, piece.header.size());
   IoResult result;
@@ -272,6 +314,7 @@ bool Sender::write_to(Lane& lane, Lock& lock) {
   lane.is_busy = false;
   if (result.error != 0) throw Error(ErrorKind::transport, describe_failure(result.error));
   piece.written += result.bytes;
+  written_bytes_ += result.bytes;
   const bool is_written = piece.written == piece.header.size() + piece.payload.size();
   is_backed_up_ |= !is_written;
   if (is_long_path_ && dialers_.empty() && result.bytes > 0) {
@@ -284,7 +327,8 @@ bool Sender::write_to(Lane& lane, Lock& lock) {
     Message& message = *piece.message;
     message.completion.wire_bytes += piece.written;
     unwritten_bytes_ -= piece.message_bytes;
-    if (--message.unwritten_pieces == 0) {
+    message.unwritten_pieces -= piece.count;
+    if (message.unwritten_pieces == 0) {
       if (--unfinished_messages_ == 0) is_backed_up_ = false;
       message.completion.is_done = true;
       count_event();
@@ -324,6 +368,23 @@ void Sender::add_sockets() {
       socket_count_.limit_to(static_cast<unsigned>(lanes_.size() + dialers_.size()));
     }
   }
+}
+
+void Sender::add_control_socket() {
+  if (!control_dialer_) {
+    wants_control_socket_ = !lanes_.front()->socket.are_descriptors_scarce();
+    if (!wants_control_socket_) return;
+    control_dialer_.emplace(endpoint_, control_options_);
+  }
+  try {
+    std::optional<GreetedSocket> greeted = control_dialer_->poll();
+    if (!greeted) return;
+    encoder_->attach(std::move(greeted->socket));
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
+    // The encoder works without this socket.
+  }
+  control_dialer_.reset();
+  wants_control_socket_ = false;
 }
 
 }  // namespace gradwire::transport

@@ -10,12 +10,12 @@
 #include "transport/coding_rule.h"
 #include "transport/connection.h"
 #include "transport/handshake.h"
+#include "transport/link_meter.h"
 #include "transport/socket_count.h"
 
 namespace gradwire::transport {
 
 struct SendOptions {
-  bool may_code = true;
   /// The application reads the receive buffer before the receive is done. Each piece is then
   /// verified before it touches that buffer, and is stored in ascending 8-byte words.
   bool is_polled = false;
@@ -57,6 +57,7 @@ class Sender final : public Connection {
     Completion completion;
     ByteSpan data;
     SendOptions options;
+    std::uint64_t number = 0;
     PieceHeader next;  ///< the header of the first piece that is not in the queue yet
     std::size_t unwritten_pieces = 0;
   };
@@ -64,6 +65,7 @@ class Sender final : public Connection {
   struct Piece {
     std::shared_ptr<Message> message;
     std::size_t message_bytes = 0;  ///< that it covers
+    std::size_t count = 1;          ///< includes the pieces that were appended to its payload
     bool is_prepared = false;
     HeaderBytes header{};
     ByteSpan payload;  ///< lies in `buffer` if coded, and otherwise in the message
@@ -86,36 +88,44 @@ class Sender final : public Connection {
 
   bool can_prepare() const;
   void prepare_piece(Lock& lock);
-  bool should_code(std::size_t piece_bytes);
+  void encode(Piece& piece, const OutgoingPiece& outgoing, PieceHeader& header, Lock& lock);
+  Effort choose_effort(std::size_t piece_bytes);
   void measure_link();
-  double link_bytes_per_s() const;
   bool needs_small_pieces() const;
 
   bool has_work_for(std::size_t lane) const;
   bool write_pieces(Lock& lock);
+  std::unique_ptr<Piece> take_pieces();
   bool write_to(Lane& lane, Lock& lock);
 
   bool connect_first_socket();
   void add_lane(Socket socket);
   void adjust_sockets();
   void add_sockets();
+  void add_control_socket();
 
   Endpoint endpoint_;
   std::unique_ptr<Encoder> encoder_ = context().codec().make_encoder();  ///< may be null
+  /// These differ from the context's only in `sender_id`.
+  Options first_options_ = options(), control_options_ = options();
   std::vector<Dialer> dialers_;
+  std::optional<Dialer> control_dialer_;
+  bool wants_control_socket_;
   std::vector<std::unique_ptr<Lane>> lanes_;
   std::size_t lanes_in_use_ = 1;  ///< new pieces go to this many of the first lanes
   std::size_t next_lane_ = 0;
-  std::size_t measured_lane_ = 0;
   bool is_long_path_ = false;
   bool has_large_messages_ = false;
   bool is_backed_up_ = false;  ///< a socket has been full since the sender last ran out of data
   std::size_t unfinished_messages_ = 0;
   std::size_t unwritten_bytes_ = 0;  ///< of the messages, before coding
-  std::uint32_t next_message_ = 0;
+  std::uint64_t next_message_ = 0;
+  std::uint64_t prepared_bytes_ = 0;  ///< of all messages so far, before coding
+  std::uint64_t written_bytes_ = 0;
   std::deque<std::shared_ptr<Message>> messages_;  ///< those with pieces that are not queued yet
   std::deque<std::unique_ptr<Piece>> queue_;
   Clock::time_point next_liveness_check_;
+  LinkMeter link_meter_;
   CodingRule coding_rule_;
   SocketCount socket_count_{1, 1};
 };

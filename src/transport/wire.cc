@@ -73,10 +73,11 @@ HeaderBytes write_header(const PieceHeader& header, const Secret& secret) {
   store(&bytes[4], header.message_bytes);
   store(&bytes[8], header.index);
   store(&bytes[12], header.payload_bytes);
-  store(&bytes[16], header.payload_hash);
+  store(&bytes[16], header.checksum);
   bytes[24] = header.piece_shift;
   bytes[25] = static_cast<std::uint8_t>((header.is_coded ? kCodedFlag : 0U) |
                                         (header.is_polled ? kPolledFlag : 0U));
+  store(&bytes[26], header.distance);
   store(&bytes[kCheckedHeaderBytes], header_checksum(bytes, secret));
   return bytes;
 }
@@ -93,9 +94,10 @@ PieceHeader read_header(const HeaderBytes& bytes, const Secret& secret) {
       .piece_shift = bytes[24],
       .is_coded = (flags & kCodedFlag) != 0,
       .is_polled = (flags & kPolledFlag) != 0,
-      .payload_hash = load<std::uint64_t>(&bytes[16]),
+      .distance = load<std::uint16_t>(&bytes[26]),
+      .checksum = load<std::uint64_t>(&bytes[16]),
   };
-  if (flags > (kCodedFlag | kPolledFlag) || load<std::uint16_t>(&bytes[26]) != 0)
+  if (flags > (kCodedFlag | kPolledFlag))
     fail(ErrorKind::corrupt, "a piece's header has unknown flags");
   if (header.piece_shift < kMinPieceShift || header.piece_shift > kMaxPieceShift ||
       header.message_bytes > kMaxMessageBytes ||
@@ -104,7 +106,7 @@ PieceHeader read_header(const HeaderBytes& bytes, const Secret& secret) {
          header.message_bytes, header.index, header.piece_shift);
   }
   const std::size_t bytes_in_piece = piece_bytes(header);
-  if (header.is_coded ? header.payload_bytes >= bytes_in_piece
+  if (header.is_coded ? header.payload_bytes > bytes_in_piece + kMaxPayloadOverhead
                       : header.payload_bytes != bytes_in_piece) {
     fail(ErrorKind::corrupt, "a piece of {} bytes cannot have a payload of {} bytes",
          bytes_in_piece, header.payload_bytes);

@@ -23,6 +23,9 @@ struct Greeting {
   std::string host;
 };
 
+/// These values of `sender_id` apply where a receiver has a listener of its own.
+inline constexpr std::uint32_t kAnnouncesControlSocket = 1, kIsControlSocket = 2;
+
 using GreetingBytes = std::array<std::uint8_t, Greeting::kBytes>;
 
 GreetingBytes write_greeting(const Greeting& greeting);
@@ -34,6 +37,8 @@ inline constexpr std::size_t kMaxMessageBytes = (std::size_t{1} << 31U) - 1;
 inline constexpr unsigned kMinPieceShift = 12;
 inline constexpr unsigned kMaxPieceShift = 18;
 inline constexpr std::size_t kMaxPieceBytes = std::size_t{1} << kMaxPieceShift;
+/// A coded payload may be this much larger than its piece.
+inline constexpr std::size_t kMaxPayloadOverhead = 96;
 
 /// An empty message has one piece.
 constexpr std::size_t piece_count(std::size_t message_bytes, unsigned piece_shift) {
@@ -50,7 +55,9 @@ struct PieceHeader {
   std::uint8_t piece_shift = 0;
   bool is_coded = false;
   bool is_polled = false;
-  std::uint64_t payload_hash = 0;
+  /// Unless this is 0, the messages that lie at least so far back must be complete first.
+  std::uint16_t distance = 0;
+  std::uint64_t checksum = 0;
 };
 
 using HeaderBytes = std::array<std::uint8_t, PieceHeader::kBytes>;

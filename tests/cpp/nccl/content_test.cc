@@ -54,18 +54,32 @@ TEST(NcclContent, LinesOfBothLlProtocolsArePolledAndNotCoded) {
     for (std::size_t at = 120; at < size; at += 128) ll128_of_zeros[at] = 77;
     for (const Bytes& message : {ll, ll128, ll128_of_zeros}) {
       EXPECT_TRUE(send_options(message).is_polled);
-      EXPECT_FALSE(send_options(message).may_code);
     }
   }
-  const transport::SendOptions plain = send_options(testing::normal_bf16_bytes(4096));
-  EXPECT_TRUE(plain.may_code && !plain.is_polled);
-  // LL's flag wraps around to zero, so zeros are stored with care, but they are still coded.
-  const transport::SendOptions zeros = send_options(Bytes(4096, 0));
-  EXPECT_TRUE(zeros.may_code && zeros.is_polled);
+  EXPECT_FALSE(send_options(testing::normal_bf16_bytes(4096)).is_polled);
+  // LL's flag wraps around to zero.
+  EXPECT_TRUE(send_options(Bytes(4096, 0)).is_polled);
+}
+
+TEST(NcclContent, TensorsThatLookLikeLinesWithFlagsAreCompressed) {
+  testing::LoopbackConnection connection(testing::transport_context());
+  const auto size_fraction = [&](ByteSpan message) {
+    EXPECT_TRUE(send_options(message).is_polled);
+    Bytes buffer(message.size());
+    const auto send = connection.transfer(message, buffer, send_options(message));
+    EXPECT_TRUE(std::ranges::equal(buffer, message));
+    return static_cast<double>(send->wire_bytes) / static_cast<double>(message.size());
+  };
+  EXPECT_LT(size_fraction(bytes_of(std::vector<float>(250001, 1.0F))), 0.002);
+  EXPECT_LT(size_fraction(bytes_of(std::vector<std::int64_t>(125000, -100))), 0.002);
+  Bytes with_constant_column = testing::normal_bf16_bytes(128000);
+  for (std::size_t at = 120; at < with_constant_column.size(); at += 128)
+    store<std::uint64_t>(&with_constant_column[at], 0x3F803F803F803F80);
+  EXPECT_LT(size_fraction(with_constant_column), 0.75);
 }
 
 TEST(NcclContent, ThePieceCodecRestoresEveryBitAndRefusesAnotherSize) {
-  const transport::Codec codec = piece_codec();
+  const transport::Codec codec = piece_codec(nullptr);
   Bytes integers(transport::kMaxPieceBytes);
   for (std::size_t at = 0; at < integers.size(); at += 8) store(&integers[at], at % 50257);
   for (Bytes piece : {
@@ -74,14 +88,15 @@ TEST(NcclContent, ThePieceCodecRestoresEveryBitAndRefusesAnotherSize) {
            integers,
            Bytes(integers.size(), 0),
        }) {
-    piece.resize(transport::kMaxPieceBytes);
+    piece.resize(transport::kMaxPieceBytes - 4);
     Bytes payload(piece.size() + transport::kCodecSlackBytes);
-    const std::size_t size = codec.make_encoder()->encode(piece, true, payload).payload_bytes;
+    const std::size_t size = codec.make_encoder()->encode({.data = piece}, payload).payload_bytes;
     ASSERT_GT(size, 0U);
     EXPECT_LT(size, 0.9 * static_cast<double>(piece.size()));
     Bytes restored(piece.size(), 0xFF);
     codec.make_decoder()->decode(ByteSpan(payload).first(size), restored);
     EXPECT_TRUE(restored == piece);
+    if (size < 200) continue;  // Constant blocks have any size.
     restored.resize(piece.size() + 4);
     testing::refusal(ErrorKind::corrupt, [&] {
       codec.make_decoder()->decode(ByteSpan(payload).first(size), restored);

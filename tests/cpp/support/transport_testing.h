@@ -107,10 +107,12 @@ class FaultyRelay {
   std::deque<Pair> pairs_;
 };
 
-inline std::shared_ptr<transport::Context> transport_context(transport::Options options = {}) {
+inline std::shared_ptr<transport::Context> transport_context(
+    transport::Options options = {},
+    const std::shared_ptr<nccl::history::Monitor>& monitor = nullptr) {
   if (options.compression == transport::Compression::automatic)
     options.compression = transport::Compression::always;
-  return std::make_shared<transport::Context>(options, nccl::piece_codec());
+  return std::make_shared<transport::Context>(options, nccl::piece_codec(monitor));
 }
 
 /// A connected sender and receiver that one thread drives in turn.
@@ -119,10 +121,16 @@ class LoopbackConnection {
   explicit LoopbackConnection(const std::shared_ptr<transport::Context>& context,
                               std::optional<FaultyRelay::Fault> fault = std::nullopt,
                               const transport::Address& address = loopback_address())
-      : receiver_(std::make_unique<transport::Receiver>(context, address)) {
+      : LoopbackConnection(context, context, fault, address) {}
+
+  LoopbackConnection(const std::shared_ptr<transport::Context>& sending,
+                     const std::shared_ptr<transport::Context>& receiving,
+                     std::optional<FaultyRelay::Fault> fault = std::nullopt,
+                     const transport::Address& address = loopback_address())
+      : receiver_(std::make_unique<transport::Receiver>(receiving, address)) {
     transport::Endpoint endpoint = receiver_->endpoint();
     if (fault) endpoint.address = relay_.emplace(endpoint.address, *fault).address();
-    sender_ = std::make_unique<transport::Sender>(context, endpoint);
+    sender_ = std::make_unique<transport::Sender>(sending, endpoint);
     poll_until([&] {
       if (relay_) relay_->forward();
       const bool is_connected = sender_->connect();

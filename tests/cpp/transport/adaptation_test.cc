@@ -4,6 +4,7 @@
 #include <gtest/gtest.h>
 
 #include "transport/coding_rule.h"
+#include "transport/link_meter.h"
 #include "transport/socket_count.h"
 
 namespace gradwire::transport {
@@ -62,6 +63,46 @@ TEST(CodingRule, CodesWhileTheLinkRateIsUnknownAndIgnoresOneDelayedMeasurement) 
   rule.record_link_rate(1e7);
   rule.record_coding(1000, 500, 1.0);
   EXPECT_TRUE(rule.should_code(1000, 0, 1));
+}
+
+/// A sender that can write 2 GB/s keeps up to 2 MB queued for a link. Its sockets see only bursts.
+void simulate_link(LinkMeter& meter, LinkSample& sample, double link_rate, std::size_t sockets) {
+  const double interval = LinkMeter::interval_s(sockets);
+  for (const std::uint64_t end = sample.written_bytes + 80'000'000; sample.written_bytes < end;) {
+    const auto sent = static_cast<std::size_t>(link_rate * interval);
+    const std::size_t written =
+        std::min(static_cast<std::size_t>(2e9 * interval), 2'000'000 + sent - sample.backlog_bytes);
+    sample.time_s += interval;
+    sample.written_bytes += written;
+    sample.backlog_bytes = std::max(sample.backlog_bytes + written, sent) - sent;
+    sample.unacknowledged_bytes = sample.backlog_bytes;
+    sample.socket_bytes_per_s = 5e9;
+    meter.record(sample, sockets);
+  }
+}
+
+TEST(LinkMeter, FollowsTheLinkWithAnyNumberOfSocketsAndTellsItFromASlowSender) {
+  for (const std::size_t sockets : {1, 4, 16}) {
+    LinkMeter meter;
+    LinkSample sample;
+    for (const double rate : {125e6, 1250e6, 3e9, 312e6}) {
+      simulate_link(meter, sample, rate, sockets);
+      EXPECT_GT(meter.bytes_per_s(), rate > 2e9 ? 10 * rate : 0.98 * rate);
+      EXPECT_TRUE(rate > 2e9 || meter.bytes_per_s() < 1.02 * rate) << meter.bytes_per_s();
+    }
+  }
+}
+
+TEST(LinkMeter, IgnoresALateReceiverAndAnIdleSender) {
+  LinkMeter meter;
+  LinkSample sample;
+  simulate_link(meter, sample, 1e9, 1);
+  for (const std::size_t backlog : {sample.backlog_bytes, std::size_t{0}}) {
+    sample.time_s += 10;
+    sample.backlog_bytes = sample.unacknowledged_bytes = backlog;
+    meter.record(sample, 1);
+    EXPECT_NEAR(meter.bytes_per_s(), 1e9, 2e7);
+  }
 }
 
 struct SimulatedPath {

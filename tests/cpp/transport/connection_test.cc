@@ -26,9 +26,14 @@ struct SocketsAndThreads {
 
 class TransportShapes : public ::testing::TestWithParam<SocketsAndThreads> {
  protected:
-  static std::shared_ptr<Context> context() {
+  static std::shared_ptr<Context> context(Compression compression = Compression::always) {
     const auto [sockets, threads] = GetParam();
-    return transport_context({.min_sockets = sockets, .max_sockets = sockets, .threads = threads});
+    return transport_context({
+        .min_sockets = sockets,
+        .max_sockets = sockets,
+        .threads = threads,
+        .compression = compression,
+    });
   }
 };
 
@@ -117,13 +122,15 @@ TEST_P(TransportShapes, MemoryOfAbandonedMessagesCanBeFreedBeforeTheConnection) 
 
 // This thread plays the GPU under LL128: a line's data must be there once its flag is.
 TEST_P(TransportShapes, APolledBufferNeverShowsAFlagBeforeItsData) {
-  LoopbackConnection connection(context());
-  connection.grow_to(GetParam().sockets);
+  std::array connections{LoopbackConnection(context()),
+                         LoopbackConnection(context(Compression::never))};
+  for (auto& connection : connections) connection.grow_to(GetParam().sockets);
   constexpr std::size_t kLineWords = 16;
   constexpr std::size_t kWords = 4096 * kLineWords;
   std::vector<std::uint64_t> message(kWords);
   std::vector<std::uint64_t> buffer(kWords);
   for (std::uint64_t step = 1; step <= 6; ++step) {
+    LoopbackConnection& connection = connections.at(step % 2);
     std::ranges::fill(message, step);
     std::size_t stale = 0;
     std::jthread device([&] {
@@ -132,8 +139,7 @@ TEST_P(TransportShapes, APolledBufferNeverShowsAFlagBeforeItsData) {
         for (std::size_t i = end - kLineWords; i < end; ++i) stale += buffer[i] != step ? 1 : 0;
       }
     });
-    const auto send =
-        connection.sender().send(bytes_of(message), {.may_code = step % 2 == 0, .is_polled = true});
+    const auto send = connection.sender().send(bytes_of(message), {.is_polled = true});
     connection.finish(*send, *connection.receiver().receive(
                                  {reinterpret_cast<std::uint8_t*>(buffer.data()), 8 * kWords}));
     device.join();
@@ -147,7 +153,6 @@ TEST(Transport, OnlyLargeCompressibleMessagesAreCoded) {
   const Bytes gradient = normal_bf16_bytes(kMebibyte);
   EXPECT_LT(connection.transfer(gradient, buffer)->wire_bytes, 0.7 * kMebibyte);
   const std::size_t with_headers = kMebibyte + 8 * PieceHeader::kBytes;
-  EXPECT_EQ(connection.transfer(gradient, buffer, {.may_code = false})->wire_bytes, with_headers);
   EXPECT_EQ(connection.transfer(ByteSpan(gradient).first(4096), buffer)->wire_bytes,
             4096 + PieceHeader::kBytes);
   Bytes noise(kMebibyte);
@@ -157,6 +162,20 @@ TEST(Transport, OnlyLargeCompressibleMessagesAreCoded) {
 
   LoopbackConnection plain(transport_context({.compression = Compression::never}));
   EXPECT_EQ(plain.transfer(gradient, buffer)->wire_bytes, with_headers);
+}
+
+TEST(Transport, ASendCountsItsBytesByHowTheyWent) {
+  LoopbackConnection connection(transport_context());
+  Bytes message = normal_bf16_bytes(2 * 131072 + 100);
+  std::generate_n(message.begin(), 131072,
+                  std::mt19937(3));  // NOLINT(bugprone-random-generator-seed)
+  Bytes buffer(message.size());
+  const Tally tally = connection.transfer(message, buffer)->tally;
+  EXPECT_EQ(tally[SentAs::incompressible], 131072U);
+  EXPECT_EQ(tally[SentAs::coded], 131072U);
+  EXPECT_EQ(tally[SentAs::too_small], 100U);
+  LoopbackConnection plain(transport_context({.compression = Compression::never}));
+  EXPECT_EQ(plain.transfer(message, buffer)->tally[SentAs::turned_off], message.size());
 }
 
 TEST(Transport, WorksOverIpv6) {

@@ -20,24 +20,25 @@ auto names_peer_and(const std::string& cause) {
 }
 
 TEST(TransportFailure, AnyFlippedBitIsReported) {
-  const auto context = transport_context();
   const Bytes message = normal_bf16_bytes(140000);
-  for (const bool may_code : {true, false}) {
-    for (std::size_t offset = 0; offset < 92000; offset += offset < 48 ? 1 : 9973) {
+  for (const Compression compression : {Compression::always, Compression::never}) {
+    const auto context = transport_context({.compression = compression});
+    for (std::size_t offset = 0; offset < 92000; offset += offset < 80 ? 1 : 9973) {
       LoopbackConnection connection(context, Fault{.offset = offset});
       Bytes buffer(message.size());
-      const auto transfer = [&] { connection.transfer(message, buffer, {.may_code = may_code}); };
-      EXPECT_THAT(refusal(ErrorKind::corrupt, transfer), names_peer_and("checksum")) << offset;
+      const auto transfer = [&] { connection.transfer(message, buffer); };
+      EXPECT_THAT(refusal(ErrorKind::corrupt, transfer), names_peer_and("arrived damaged"))
+          << offset;
     }
   }
 }
 
 TEST(TransportFailure, DamagedBytesNeverReachAPolledBuffer) {
-  LoopbackConnection connection(transport_context(), Fault{.offset = 5000});
+  LoopbackConnection connection(transport_context({.compression = Compression::never}),
+                                Fault{.offset = 5000});
   Bytes buffer(20000, 0);
-  refusal(ErrorKind::corrupt, [&] {
-    connection.transfer(Bytes(20000, 1), buffer, {.may_code = false, .is_polled = true});
-  });
+  refusal(ErrorKind::corrupt,
+          [&] { connection.transfer(Bytes(20000, 1), buffer, {.is_polled = true}); });
   EXPECT_EQ(std::ranges::count(buffer, 0), 20000);
 }
 

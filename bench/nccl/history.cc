@@ -1,0 +1,60 @@
+// Times the plugin's history on one core that both encodes and decodes, without sockets.
+//
+// Usage: gradwire_bench_history MEGABYTES SHARE_OF_WORDS_CHANGED. It prints the median step's GB/s,
+// the size fraction, and the memory of the sender, the receiver and the whole process over the
+// size of the weights. bench/nccl/cores.py makes a table of that.
+#include <fstream>
+#include <iostream>
+#include <unistd.h>
+
+#include "support/history_testing.h"
+
+namespace {
+
+using namespace gradwire;
+
+double resident_bytes() {
+  double pages = 0;
+  std::ifstream("/proc/self/statm") >> pages >> pages;
+  return pages * static_cast<double>(::getpagesize());
+}
+
+void measure(std::size_t size, double share) {
+  constexpr int kWarmUpSteps = 4;
+  constexpr int kSteps = 5;
+  std::mt19937_64 random(size);
+  Bytes weights = testing::random_weights(size, random);
+  Bytes ring(std::size_t{8} << 20U);  // NCCL receives into 4 MiB for each of two channels.
+  const double before = resident_bytes();
+  const auto sending = std::make_shared<nccl::history::Monitor>(nccl::history::Settings());
+  const auto receiving = std::make_shared<nccl::history::Monitor>(nccl::history::Settings());
+  testing::HistoryPair pair(sending, receiving);
+  std::vector<double> seconds;
+  std::size_t payload_bytes = 0;
+  for (int step = -kWarmUpSteps; step < kSteps; ++step) {
+    testing::change_words(weights, share, random);
+    const auto start = transport::Clock::now();
+    pair.transfer(weights, ring);
+    const std::chrono::duration<double> time = transport::Clock::now() - start;
+    if (step >= 0) seconds.push_back(time.count());
+    payload_bytes = pair.take_payload_bytes();
+  }
+  std::ranges::sort(seconds);
+  const auto relative = [&](auto bytes) {
+    return static_cast<double>(bytes) / static_cast<double>(size);
+  };
+  std::cout << 1e-9 / relative(seconds[kSteps / 2]) << ' ' << relative(payload_bytes) << ' '
+            << relative(sending->budget().held_bytes()) << ' '
+            << relative(receiving->budget().held_bytes()) << ' '
+            << relative(resident_bytes() - before) << '\n';
+}
+
+}  // namespace
+
+int main(int count, char** arguments) try {
+  if (count != 3) throw std::invalid_argument("expected MEGABYTES SHARE_OF_WORDS_CHANGED");
+  measure(std::stoul(arguments[1]) * 1'000'000, std::stod(arguments[2]));
+} catch (const std::exception& error) {
+  std::cerr << error.what() << '\n';
+  return 1;
+}

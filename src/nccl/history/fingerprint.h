@@ -1,0 +1,31 @@
+// What a sender remembers of a block in order to recognize it, also after it has changed a little.
+#pragma once
+
+#include <array>
+#include <optional>
+
+#include "base/bytes.h"
+
+namespace gradwire::nccl::history {
+
+/// A smaller block is not worth a page.
+inline constexpr std::size_t kMinBlockBytes = 1024;
+
+struct Fingerprint {
+  std::uint64_t hash = 0;
+  std::uint32_t bytes = 0;
+  /// These are upper halves of 32-bit words, so each starts with a value's sign in f32, in the
+  /// 16-bit types and in packed ones.
+  std::array<std::uint16_t, 32> samples{};
+};
+
+/// The block has at least kMinBlockBytes.
+Fingerprint fingerprint_of(ByteSpan block, std::uint64_t hash);
+
+/// Returns keys of which a slightly changed block is likely to keep at least one.
+std::array<std::uint64_t, 3> similarity_keys(const Fingerprint& print);
+
+/// Returns how much the samples differ, or nothing if the blocks seem unrelated.
+std::optional<unsigned> distance(const Fingerprint& a, const Fingerprint& b);
+
+}  // namespace gradwire::nccl::history

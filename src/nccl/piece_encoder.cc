@@ -1,0 +1,152 @@
+#include "nccl/piece_encoder.h"
+
+#include "base/hash.h"
+#include "lossless/fast.h"
+#include "lossless/tensor_encoder.h"
+#include "nccl/block_table.h"
+#include "nccl/content.h"
+#include "nccl/history/delta.h"
+
+namespace gradwire::nccl {
+namespace {
+
+using transport::Effort;
+using transport::SentAs;
+
+/// Coding fewer bytes costs more latency than it saves.
+constexpr std::size_t kMinCodedBytes = std::size_t{8} << 10U;
+constexpr std::size_t kMinConstantBytes = 64;
+
+bool is_constant(ByteSpan block) {
+  return block.size() >= kMinConstantBytes &&
+         std::memcmp(block.data(), &block[kConstantBytes], block.size() - kConstantBytes) == 0;
+}
+
+/// Returns the size of the tensor body in `out`, or that of `data` if it is not smaller.
+std::size_t encode_tensor(ByteSpan data, std::span<std::uint8_t> out) {
+  const std::optional<DType> dtype = guess_dtype(data);
+  if (!dtype) return data.size();
+  const std::array<std::uint64_t, 1> shape{data.size() / element_size(*dtype)};
+  if (lossless::encoded_bound(*dtype, shape[0]) + lossless::kFastSlack > out.size())
+    return data.size();
+  thread_local lossless::FastMemory memory;
+  const TensorView tensor{.dtype = *dtype, .shape = shape, .data = data};
+  return std::min(lossless::encode_fast(tensor, memory, out.data()), data.size());
+}
+
+/// Takes the blocks of a piece in order. Whole blocks wait, so that neighbors are coded together.
+class PayloadWriter {
+ public:
+  PayloadWriter(const transport::OutgoingPiece& piece, std::span<std::uint8_t> out)
+      : piece_(piece), out_(out), size_(block_count(piece.data.size()) * sizeof(BlockRecord)) {}
+
+  void add_whole(history::Slot slot) {
+    table_[count_++] = {.segment = slot.segment, .page = slot.page};
+    needs_table_ |= slot.segment != 0;
+  }
+
+  void add(BlockKind kind, SentAs sent_as, history::Slot slot, ByteSpan body) {
+    needs_table_ = true;
+    write_whole_blocks();
+    result_.tally[sent_as] += blocks_of(piece_.data, count_).size();
+    table_[count_] = {.segment = slot.segment, .page = slot.page, .kind = kind};
+    append(count_, body);
+    first_waiting_ = ++count_;
+  }
+
+  transport::EncodedPiece finish(std::span<const std::uint64_t> hashes) {
+    write_whole_blocks();
+    if (needs_table_) {
+      const ByteSpan table = bytes_of(std::span(table_).first(count_));
+      std::ranges::copy(table, out_.begin());
+      result_.payload_bytes = size_;
+      result_.checksum = hash64(table);
+    }
+    for (const std::uint64_t hash : hashes)
+      result_.checksum = extend_checksum(result_.checksum, hash);
+    return result_;
+  }
+
+ private:
+  void append(std::size_t block, ByteSpan body) {
+    std::ranges::copy(body, &out_[size_]);
+    table_[block].body_bytes = static_cast<std::uint32_t>(body.size());
+    size_ += body.size();
+  }
+
+  void write_whole_blocks() {
+    if (first_waiting_ == count_) return;
+    const ByteSpan data = blocks_of(piece_.data, first_waiting_, count_ - first_waiting_);
+    const SentAs sent_as = code(data);
+    result_.tally[sent_as] += data.size();
+    // Without a table the piece goes to the socket straight from the message.
+    if (sent_as == SentAs::coded || !needs_table_) return;
+    for (std::size_t i = first_waiting_; i < count_; ++i) append(i, blocks_of(piece_.data, i));
+  }
+
+  /// Writes the waiting blocks as a tensor, or returns why it does not.
+  SentAs code(ByteSpan data) {
+    if (piece_.effort == Effort::none) return SentAs::turned_off;
+    if (data.size() < kMinCodedBytes) return SentAs::too_small;
+    if (piece_.effort == Effort::low) return SentAs::faster_uncoded;
+    const auto start = transport::Clock::now();
+    const std::size_t bytes = encode_tensor(data, out_.subspan(size_));
+    if (bytes == data.size()) return SentAs::incompressible;
+    result_.coding.seconds +=
+        std::chrono::duration<double>(transport::Clock::now() - start).count();
+    result_.coding.input_bytes += data.size();
+    result_.coding.output_bytes += bytes;
+    for (std::size_t i = first_waiting_; i < count_; ++i) table_[i].kind = BlockKind::continued;
+    table_[first_waiting_].kind = BlockKind::tensor;
+    table_[first_waiting_].body_bytes = static_cast<std::uint32_t>(bytes);
+    size_ += bytes;
+    needs_table_ = true;
+    return SentAs::coded;
+  }
+
+  transport::OutgoingPiece piece_;
+  std::span<std::uint8_t> out_;
+  std::size_t size_;
+  BlockTable table_{};
+  std::size_t count_ = 0, first_waiting_ = 0;
+  bool needs_table_ = false;
+  transport::EncodedPiece result_;
+};
+
+}  // namespace
+
+transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& piece,
+                                             std::span<std::uint8_t> out) {
+  using Choice = history::SenderHistory::Choice;
+  thread_local Buffer delta(history::kBlockBytes + history::kDeltaSlackBytes);
+  history::Moment now{.message = piece.message, .time = transport::Clock::now()};
+  PayloadWriter writer(piece, out);
+  std::array<std::uint64_t, kMaxBlocks> hashes{};
+  std::uint64_t needed_messages = 0;
+  const std::size_t count = block_count(piece.data.size());
+  for (std::size_t i = 0; i < count; ++i) {
+    const ByteSpan block = blocks_of(piece.data, i);
+    hashes[i] = hash64(block);
+    if (piece.effort != Effort::none && is_constant(block)) {
+      writer.add(BlockKind::constant, SentAs::coded, {}, block.first(kConstantBytes));
+      continue;
+    }
+    now.position = piece.position + i * history::kBlockBytes;
+    const Choice choice = history_ && piece.effort != Effort::none
+                              ? history_->choose(block, hashes[i], now, delta.data())
+                              : Choice{};
+    needed_messages = std::max(needed_messages, choice.needed_messages);
+    if (choice.form == Choice::Form::reference) {
+      writer.add(BlockKind::reference, SentAs::reference, choice.slot, {});
+    } else if (choice.form == Choice::Form::delta) {
+      writer.add(BlockKind::delta, SentAs::delta, choice.slot, {delta.data(), choice.delta_bytes});
+    } else {
+      writer.add_whole(choice.slot);
+    }
+  }
+  transport::EncodedPiece result = writer.finish(std::span(hashes).first(count));
+  result.needed_messages = needed_messages;
+  return result;
+}
+
+}  // namespace gradwire::nccl

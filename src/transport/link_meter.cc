@@ -1,0 +1,49 @@
+#include "transport/link_meter.h"
+
+#include <algorithm>
+#include <cmath>
+
+namespace gradwire::transport {
+namespace {
+
+constexpr double kMemoryBytes = 8e6, kMinMeasuredBytes = 5e5;
+/// This much may be unacknowledged on an idle link, because acknowledgments are delayed.
+constexpr std::size_t kIdleBacklogBytes = std::size_t{64} << 10U;
+constexpr double kFastestBytesPerSecond = 1e11;
+
+}  // namespace
+
+double LinkMeter::interval_s(std::size_t sockets) {
+  return 5e-4 + 5e-5 * static_cast<double>(sockets);
+}
+
+void LinkMeter::record(const LinkSample& sample, std::size_t sockets) {
+  const auto acknowledged = [](const LinkSample& each) {
+    return static_cast<double>(each.written_bytes) - static_cast<double>(each.unacknowledged_bytes);
+  };
+  const double bytes = std::max(acknowledged(sample) - acknowledged(last_), 0.0);
+  const double seconds = sample.time_s - last_.time_s;
+  const bool has_backlog = sample.backlog_bytes > kIdleBacklogBytes;
+  last_ = sample;
+  const double weight = std::exp(-bytes / kMemoryBytes);
+  acknowledged_bytes_ *= weight;
+  backlog_s_ *= weight;
+  // After a pause it is unknown when the backlog ended. One that has not moved was waiting for a
+  // late receiver, and not for the link.
+  if (seconds > 2 * interval_s(sockets) && (!has_backlog || bytes == 0)) return;
+  acknowledged_bytes_ += bytes;
+  if (has_backlog) backlog_s_ += seconds;
+}
+
+double LinkMeter::bytes_per_s() const {
+  if (acknowledged_bytes_ < kMinMeasuredBytes) return last_.socket_bytes_per_s;
+  return acknowledged_bytes_ / std::max(backlog_s_, acknowledged_bytes_ / kFastestBytesPerSecond);
+}
+
+std::size_t LinkMeter::backlog_bytes(double time_s, std::uint64_t written_bytes) const {
+  const auto queued =
+      static_cast<double>(last_.backlog_bytes + written_bytes - last_.written_bytes);
+  return static_cast<std::size_t>(std::max(queued - (time_s - last_.time_s) * bytes_per_s(), 0.0));
+}
+
+}  // namespace gradwire::transport

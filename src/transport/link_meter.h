@@ -1,0 +1,46 @@
+// Measures the rate at which a connection's bytes are acknowledged while they wait for the link.
+//
+// The delivery rates of single sockets cannot be added: sockets take turns, so each measures a
+// burst. Throughput over all time is no better, since it cannot tell a slow link from a slow CPU.
+// So the meter divides all acknowledged bytes by only the time in which there was a backlog. A link
+// that never has one counts as infinitely fast.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+
+namespace gradwire::transport {
+
+/// The sums over a connection's sockets at one time.
+struct LinkSample {
+  double time_s = 0;
+  std::uint64_t written_bytes = 0;
+  std::size_t unacknowledged_bytes = 0;
+  std::size_t backlog_bytes = 0;  ///< those of them that are not crossing the link yet
+  /// The fastest socket's delivery rate, which serves for traffic too sparse to be measured.
+  double socket_bytes_per_s = 0;
+};
+
+class LinkMeter {
+ public:
+  /// A sample is due this often while pieces are sent, and less often with many sockets.
+  static double interval_s(std::size_t sockets);
+
+  bool is_due(double time_s, std::size_t sockets) const {
+    return time_s - last_.time_s >= interval_s(sockets);
+  }
+  void record(const LinkSample& sample, std::size_t sockets);
+
+  /// Returns 0 if nothing is known.
+  double bytes_per_s() const;
+  /// Extrapolates the backlog from the last sample.
+  std::size_t backlog_bytes(double time_s, std::uint64_t written_bytes) const;
+
+ private:
+  LinkSample last_;
+  // These sums forget the past as more bytes are acknowledged.
+  double acknowledged_bytes_ = 0;
+  double backlog_s_ = 0;
+};
+
+}  // namespace gradwire::transport

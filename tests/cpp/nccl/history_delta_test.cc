@@ -1,0 +1,42 @@
+#include <gtest/gtest.h>
+
+#include "base/simd/simd.h"
+#include "nccl/history/delta.h"
+#include "support/history_testing.h"
+
+namespace gradwire::nccl::history {
+namespace {
+
+void check_block_delta(const Bytes& before, const Bytes& after) {
+  Bytes copy = before;
+  Bytes delta(after.size() + kDeltaSlackBytes);
+  const ByteSpan written = ByteSpan(delta).first(encode_delta(after, copy.data(), delta.data()));
+  EXPECT_TRUE(copy == after);
+  Bytes restored = before;
+  apply_delta(written, restored);
+  EXPECT_TRUE(restored == after);
+  EXPECT_THROW(apply_delta(written.first(written.size() - 1), restored), Error);
+}
+
+TEST(NcclHistoryDelta, RestoresEverySizeAndDensityOnEveryTarget) {
+  const simd::Target usual = simd::target();
+  for (const simd::Target target : simd::targets()) {
+    simd::use(target);
+    for (const std::size_t size : {1, 2, 63, 64, 1025, 1088, 4158, 32767, 32768}) {
+      std::mt19937_64 random(size);
+      const Bytes before = testing::random_weights(size, random);
+      for (const double share : {0.0, 0.0005, 0.01, 0.06, 0.07, 0.5, 1.0}) {
+        Bytes after = before;
+        testing::change_words(after, share, random);
+        check_block_delta(before, after);
+      }
+      Bytes noise(size);
+      std::ranges::generate(noise, [&] { return static_cast<std::uint8_t>(random()); });
+      check_block_delta(before, noise);
+    }
+  }
+  simd::use(usual);
+}
+
+}  // namespace
+}  // namespace gradwire::nccl::history

@@ -1,0 +1,106 @@
+// Synthetic weights, and both ends of a history without the transport between them.
+#pragma once
+
+#include "nccl/piece_decoder.h"
+#include "nccl/piece_encoder.h"
+#include "support/transport_testing.h"
+
+namespace gradwire::testing {
+
+/// Returns bf16 values with random signs and fractions, and the exponents of a few octaves.
+inline Bytes random_weights(std::size_t size, std::mt19937_64& random) {
+  Bytes bytes(size + 8);
+  for (std::size_t at = 0; at < size; at += 8)
+    store(&bytes[at], (random() & 0x81FF81FF81FF81FFU) | 0x3C003C003C003C00U);
+  bytes.resize(size);
+  return bytes;
+}
+
+/// Moves this share of the 16-bit words as an optimizer does: by more than k units in 1 of 2k
+/// cases.
+inline void change_words(std::span<std::uint8_t> bytes, double share, std::mt19937_64& random) {
+  if (share == 0) return;
+  const auto gaps = static_cast<std::size_t>(2 / share - 1);
+  for (std::size_t at = 2 * (random() % gaps); at + 1 < bytes.size();) {
+    const std::uint64_t bits = random();
+    const std::uint64_t units = 1 + 512 / (1 + (bits >> 54U));
+    const std::uint64_t word = load<std::uint16_t>(&bytes[at]);
+    store(&bytes[at],
+          static_cast<std::uint16_t>((bits >> 32U) % 2 == 0 ? word + units : word - units));
+    at += 2 * (1 + static_cast<std::uint32_t>(bits) % gaps);
+  }
+}
+
+/// Returns two connected sockets.
+inline std::pair<transport::Socket, transport::Socket> socket_pair() {
+  const transport::Socket listener = transport::Socket::listen(loopback_address());
+  transport::Socket dialing = transport::Socket::create(false);
+  poll_until([&] { return dialing.connect(listener.local_address()) == 0; });
+  while (true) {
+    auto accepted = listener.accept();
+    if (!accepted) continue;
+    dialing.configure({});
+    accepted->first.configure({});
+    return {std::move(dialing), std::move(accepted->first)};
+  }
+}
+
+/// Each piece is a message of its own.
+class HistoryPair {
+ public:
+  using Monitor = std::shared_ptr<nccl::history::Monitor>;
+  static constexpr std::size_t kPieceBytes = std::size_t{128} << 10U;
+
+  HistoryPair(const Monitor& sending, const Monitor& receiving)
+      : encoder_(sending), decoder_(receiving) {
+    auto [first, second] = socket_pair();
+    encoder_.attach(std::move(first));
+    decoder_.attach(std::move(second));
+  }
+
+  /// Throws unless the decoder's checksum is the encoder's. `out` is used as a ring.
+  transport::Tally transfer(ByteSpan data, std::span<std::uint8_t> out,
+                            std::size_t piece_bytes = kPieceBytes) {
+    transport::Tally tally;
+    for (std::size_t at = 0; at < data.size(); at += piece_bytes) {
+      next_.data = data.subspan(at, std::min(piece_bytes, data.size() - at));
+      const std::span target = out.subspan(at % out.size(), next_.data.size());
+      const transport::EncodedPiece encoded = encoder_.encode(next_, buffer_);
+      const ByteSpan payload = ByteSpan(buffer_).first(encoded.payload_bytes);
+      if (payload.empty()) std::ranges::copy(next_.data, target.begin());
+      if (encoded.checksum !=
+          (payload.empty() ? decoder_.checksum(target) : decoder_.decode(payload, target)))
+        throw Error(ErrorKind::corrupt, "the checksums differ");
+      decoder_.set_complete_messages(++next_.message);
+      next_.position += target.size();
+      payload_bytes_ += payload.empty() ? target.size() : payload.size();
+      tally += encoded.tally;
+    }
+    return tally;
+  }
+
+  /// Returns the size of the payloads since the last call.
+  std::size_t take_payload_bytes() { return std::exchange(payload_bytes_, 0); }
+
+ private:
+  nccl::PieceEncoder encoder_;
+  nccl::PieceDecoder decoder_;
+  transport::OutgoingPiece next_;
+  Bytes buffer_ = Bytes(transport::kMaxPieceBytes + transport::kCodecSlackBytes);
+  std::size_t payload_bytes_ = 0;
+};
+
+/// The node has 64 GB free, whatever the machine has.
+inline nccl::history::Settings history_settings(std::optional<std::int64_t> budget = std::nullopt) {
+  return {
+      .budget_bytes = budget,
+      .read_free_memory = [] { return nccl::history::FreeMemory{.available = 64'000'000'000}; },
+      .check_interval = std::chrono::milliseconds(2),
+  };
+}
+
+inline HistoryPair::Monitor history_monitor(std::optional<std::int64_t> budget = std::nullopt) {
+  return std::make_shared<nccl::history::Monitor>(history_settings(budget));
+}
+
+}  // namespace gradwire::testing
