@@ -48,9 +48,11 @@ void write_version(const FrameFile& frame, const CheckoutFlags& flags,
     return update_model(frame, flags.from, output);
   }
   if (has_extension(output.output, ".safetensors") &&
-      (frame.kind() == SourceKind::none || needs_conversion(frame, output.output)) &&
-      is_checkpoint_file(frame, flags.from, output.output))
-    return update_model(frame, flags.from, output);
+      is_checkpoint_file(frame, flags.from, output.output)) {
+    if (frame.kind() == SourceKind::none || needs_conversion(frame, output.output))
+      return update_model(frame, flags.from, output);
+    if (output.force) warn_of_lost_tensors(frame, output.output);
+  }
   const Destination destination{output.output, output.force, true};
   if (needs_conversion(frame, output.output)) {
     write_converted(frame, destination, output.quiet);

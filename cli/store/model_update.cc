@@ -61,6 +61,15 @@ bool is_checkpoint_file(const FrameFile& frame, const std::string& from,
                              [&](const std::string& name) { return indices.contains(name); });
 }
 
+void warn_of_lost_tensors(const FrameFile& frame, const std::string& output) {
+  const auto indices = tensor_indices(frame);
+  for (const std::string& name : versioning::Checkpoint(output, {}, false).names()) {
+    if (indices.contains(name)) continue;
+    report(output, "warning: it is replaced by a file that lacks tensor " + in_quotes(name));
+    return;
+  }
+}
+
 void update_model(const FrameFile& frame, const std::string& from, const OutputFlags& flags) {
   const bool is_folder = names_folder(flags.output);
   frame.check_references();

@@ -12,6 +12,9 @@ namespace gradwire::cli {
 /// checkpoint of this model, and -f simply overwrites it.
 bool is_checkpoint_file(const FrameFile& frame, const std::string& from, const std::string& output);
 
+/// Warns if restoring the version over this file removes one of its tensors.
+void warn_of_lost_tensors(const FrameFile& frame, const std::string& output);
+
 /// Carries out the plan of versioning::Checkpoint. Replaces all files that differ, or none.
 void update_model(const FrameFile& frame, const std::string& from, const OutputFlags& flags);
 

@@ -91,7 +91,7 @@ Header make_header(std::vector<Entry> entries, Metadata metadata) {
                       joined(entry.shape, ","), begin, begin + entry.bytes);
     begin += entry.bytes;
   }
-  text += "}";
+  text += '}';
   while (text.size() % kLengthBytes != 0) text += ' ';
   Header header{.entries = std::move(entries), .metadata = std::move(metadata), .bytes = {}};
   for (unsigned i = 0; i < kLengthBytes; ++i)

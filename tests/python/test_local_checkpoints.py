@@ -301,6 +301,14 @@ def test_a_file_takes_new_tensors_and_shapes_with_a_warning(way, name):
     assert (bits_in(FILE), metadata_in(FILE)) == (bits_of(state), {"license": "ours"})
 
 
+def test_the_command_restores_a_published_file_and_warns_of_what_that_removes():
+    Path("part.safetensors").write_bytes(part := model({"bias": VERSIONS[1]["bias"]}))
+    run("delta", "--chain", "store", "part.safetensors")
+    save_one_shard(VERSIONS[0])
+    update_with_warning("command", FILE, "lacks tensor")
+    assert Path(FILE).read_bytes() == part
+
+
 def test_the_command_overwrites_a_file_of_another_model():
     publish_all("store", VERSIONS[:1])
     save_one_shard({"other": np.ones(3, "f4")})
