@@ -3,12 +3,19 @@
 
 #include <cstdlib>
 #include <string>
+#include <string_view>
 
 namespace gradwire {
 
-/// Returns the value of an environment variable, or "" if it is not set.
+/// Returns the value of an environment variable, or "" if it is not set. GRADWIRE_NCCL_X defaults
+/// to NCCL_GRADWIRE_X, because some launchers pass only NCCL's variables to remote ranks.
 inline std::string environment_variable(const char* name) {
-  const char* const value = std::getenv(name);  // NOLINT(concurrency-mt-unsafe)
+  constexpr std::string_view kPluginPrefix = "GRADWIRE_NCCL_";
+  const char* value = std::getenv(name);  // NOLINT(concurrency-mt-unsafe)
+  if (value == nullptr && std::string_view(name).starts_with(kPluginPrefix)) {
+    const std::string forwarded = std::string("NCCL_GRADWIRE_") + (name + kPluginPrefix.size());
+    value = std::getenv(forwarded.c_str());  // NOLINT(concurrency-mt-unsafe)
+  }
   return value == nullptr ? "" : value;
 }
 

@@ -70,6 +70,17 @@ std::vector<Interface> choose_interfaces(const std::vector<Interface>& all, int 
   return chosen;
 }
 
+std::uint32_t local_scope(const transport::Address& peer, const Interface& device,
+                          const std::vector<Interface>& all) {
+  std::uint32_t scope = peer.scope;
+  for (const Interface& each : all) {
+    if (!is_link_local(each.address)) continue;
+    if (each.address.scope == peer.scope) return peer.scope;
+    if (each.name == device.name) scope = each.address.scope;
+  }
+  return scope;
+}
+
 Device describe_device(const Interface& interface, const std::string& sysfs) {
   const std::filesystem::path folder = std::filesystem::path(sysfs) / interface.name;
   std::error_code is_virtual;

@@ -16,6 +16,11 @@ using transport::Interface;
 /// release of NCCL does. A version is a number such as 22803 for 2.28.3.
 std::vector<Interface> choose_interfaces(const std::vector<Interface>& all, int nccl_version);
 
+/// Returns the index of the interface through which to reach a peer's link-local address. Like
+/// NCCL, it takes the peer's own index. If no such link exists here, it takes that of `device`.
+std::uint32_t local_scope(const transport::Address& peer, const Interface& device,
+                          const std::vector<Interface>& all);
+
 struct Device {
   Interface interface;
   std::string pci_path;  ///< empty for a virtual interface

@@ -1,13 +1,16 @@
-// The table of functions that NCCL looks up. Each one converts its arguments, calls the Plugin, and
-// turns an exception into a message and a result code.
+// The tables of functions that NCCL looks up. Each one converts its arguments, calls the Plugin,
+// and turns an exception into a message and a result code.
 #include <dlfcn.h>
 #include <limits>
+#include <utility>
 
 #include "base/fail.h"
 #include "nccl/plugin.h"
 
 namespace gradwire::nccl {
 namespace {
+
+constexpr const char* kRefusal = "the NCCL plugin is not used: ";
 
 /// It is never destroyed, because NCCL's threads may still call the plugin while the process exits.
 Plugin& plugin() {
@@ -79,15 +82,19 @@ std::span<std::uint8_t, kHandleBytes> handle_at(void* pointer) {
   return std::span<std::uint8_t, kHandleBytes>(static_cast<std::uint8_t*>(pointer), kHandleBytes);
 }
 
-std::span<std::uint8_t> memory_at(void* data, int size) {
-  if (size < 0) fail(ErrorKind::invalid_argument, "a message cannot have {} bytes", size);
+std::span<std::uint8_t> memory_at(void* data, auto size) {
+  if (std::cmp_less(size, 0) || !std::in_range<int>(size))
+    fail(ErrorKind::invalid_argument, "a message cannot have {} bytes", size);
   return {static_cast<std::uint8_t*>(data), static_cast<std::size_t>(size)};
 }
 
 Result init(Logger function) {
   logger() = function;
-  return guarded([&] { plugin().initialize(nccl_version(function)); },
-                 "the NCCL plugin is not used: ");
+  const int version = nccl_version(function);
+  const Result result = guarded([&] { plugin().initialize(version); }, kRefusal);
+  // These releases crash if the first init fails. They also pass over a plugin without devices.
+  const bool would_crash = version >= 22800 && version < 22907 && plugin().device_count() == 0;
+  return would_crash ? Result::success : result;
 }
 
 Result count_devices(int* count) {
@@ -112,7 +119,8 @@ Result accept(void* listener, void** connection) {
   return guarded([&] { *connection = plugin().accept(link_at(listener)).release(); });
 }
 
-Result register_memory(void* /*connection*/, void* /*data*/, int /*size*/, int kind,
+template <typename Size>
+Result register_memory(void* /*connection*/, void* /*data*/, Size /*size*/, int kind,
                        void** region) {
   *region = nullptr;
   return kind == kHostMemory ? Result::success : Result::internal_error;
@@ -123,12 +131,14 @@ Result deregister_memory(void* connection, void* /*region*/) {
   return guarded([&] { Plugin::release_memory(link_at(connection)); });
 }
 
-Result send(void* connection, void* data, int size, int /*tag*/, void* /*region*/, void** request) {
+template <typename Size>
+Result send(void* connection, void* data, Size size, int /*tag*/, void* /*region*/,
+            void** request) {
   return guarded([&] { *request = Plugin::send(link_at(connection), memory_at(data, size)); });
 }
 
-// NOLINTNEXTLINE(readability-non-const-parameter): the interface fixes the types.
-Result receive(void* connection, int count, void** data, int* sizes, int* /*tags*/,
+template <typename Size>
+Result receive(void* connection, int count, void** data, Size* sizes, int* /*tags*/,
                void** /*regions*/, void** request) {
   if (count != 1) return Result::internal_error;
   return guarded(
@@ -165,6 +175,59 @@ Result close_listener(void* listener) {
   return Result::success;
 }
 
+Result init_v12(void** context, std::uint64_t /*id*/, void* /*config*/, Logger function,
+                void* /*profiler*/) {
+  logger() = function;
+  *context = nullptr;
+  return guarded([&] { plugin().add_communicator(nccl_version(function)); }, kRefusal);
+}
+
+Result finalize_v12(void* /*context*/) {
+  return guarded([] { plugin().remove_communicator(); });
+}
+
+Result get_properties_v12(int device, DevicePropertiesV12* properties) {
+  return guarded([&] {
+    const DeviceProperties found = plugin().properties(device);
+    *properties = {
+        .name = found.name,
+        .pci_path = found.pci_path,
+        .guid = found.guid,
+        .memory_kinds = found.memory_kinds,
+        .megabits_per_s = found.megabits_per_s,
+        .port = found.port,
+        .latency = found.latency,
+        .max_connections = found.max_connections,
+        .max_grouped_receives = found.max_grouped_receives,
+        .physical_devices = {device},
+    };
+  });
+}
+
+Result listen_v12(void* /*context*/, int device, void* handle, void** listener) {
+  return listen(device, handle, listener);
+}
+
+Result connect_v12(void* /*context*/, int device, void* handle, void** connection,
+                   void** /*offload*/) {
+  return connect(device, handle, connection);
+}
+
+Result accept_v12(void* listener, void** connection, void** /*offload*/) {
+  return accept(listener, connection);
+}
+
+Result send_v12(void* connection, void* data, std::size_t size, int tag, void* region,
+                void* /*event*/, void** request) {
+  return send(connection, data, size, tag, region, request);
+}
+
+Result receive_v12(void* connection, int count, void** data, std::size_t* sizes, int* tags,
+                   void** regions, void** /*events*/, void** request) {
+  *request = nullptr;  // NCCL may have left a hint here, which must not pass for a request.
+  return receive(connection, count, data, sizes, tags, regions, request);
+}
+
 }  // namespace
 
 // NOLINTNEXTLINE(readability-identifier-naming): NCCL looks for this name.
@@ -186,6 +249,32 @@ extern "C" const PluginV6 ncclNetPlugin_v6{
     .close_sender = close_connection,
     .close_receiver = close_connection,
     .close_listener = close_listener,
+};
+
+// NOLINTNEXTLINE(readability-identifier-naming): NCCL looks for this name.
+extern "C" const PluginV12 ncclNetPlugin_v12{
+    .name = "gradwire",
+    .init = init_v12,
+    .count_devices = count_devices,
+    .get_properties = get_properties_v12,
+    .listen = listen_v12,
+    .connect = connect_v12,
+    .accept = accept_v12,
+    .register_memory = register_memory,
+    .register_dma_buffer = nullptr,
+    .deregister_memory = deregister_memory,
+    .send = send_v12,
+    .receive = receive_v12,
+    .flush = flush,
+    .test = test,
+    .close_sender = close_connection,
+    .close_receiver = close_connection,
+    .close_listener = close_listener,
+    .get_device_region = nullptr,
+    .receive_consumed = nullptr,
+    .fuse_devices = nullptr,
+    .finalize = finalize_v12,
+    .set_attributes = nullptr,
 };
 
 }  // namespace gradwire::nccl

@@ -1,8 +1,9 @@
-// The binary interface between NCCL and a network plugin, in version 6. Every release from 2.18 on
-// loads that version, and later ones add nothing that a TCP transport could use. Only the order and
-// the types of the members matter.
+// The binary interface between NCCL and a network plugin. Version 6 is the oldest that NCCL still
+// loads, and version 12 is that of NCCL 2.30 and later. Only the order and the types of the members
+// matter.
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
 
@@ -60,6 +61,59 @@ struct PluginV6 {
   Result (*close_sender)(void* connection);
   Result (*close_receiver)(void* connection);
   Result (*close_listener)(void* listener);
+};
+
+/// The defaults are what NCCL assumes for a plugin of version 6.
+struct DevicePropertiesV12 {
+  const char* name = nullptr;
+  const char* pci_path = nullptr;
+  std::uint64_t guid = 0;
+  int memory_kinds = 0;
+  int is_registration_global = 0;
+  int forces_flush = 0;
+  int megabits_per_s = 0;
+  int port = 0;
+  float latency = 0;
+  int max_connections = 0;
+  int max_grouped_receives = 0;
+  int offload_kind = 0;
+  int offload_version = 0;
+  int physical_device_count = 1;
+  std::array<int, 8> physical_devices{};
+  std::size_t max_message_bytes = std::size_t{1} << 30U;
+  std::size_t max_collective_bytes = std::size_t{1} << 29U;
+  int max_grouped_requests = 1;
+  std::int16_t rail = -1;
+  std::int16_t plane = -1;
+};
+
+/// Each communicator calls `init` and `finalize`. The functions without a result stay null.
+struct PluginV12 {
+  const char* name;
+  Result (*init)(void** context, std::uint64_t id, void* config, Logger logger, void* profiler);
+  decltype(PluginV6::count_devices) count_devices;
+  Result (*get_properties)(int device, DevicePropertiesV12* properties);
+  Result (*listen)(void* context, int device, void* handle, void** listener);
+  Result (*connect)(void* context, int device, void* handle, void** connection, void** offload);
+  Result (*accept)(void* listener, void** connection, void** offload);
+  Result (*register_memory)(void* connection, void* data, std::size_t size, int kind,
+                            void** region);
+  void (*register_dma_buffer)();
+  decltype(PluginV6::deregister_memory) deregister_memory;
+  Result (*send)(void* connection, void* data, std::size_t size, int tag, void* region, void* event,
+                 void** request);
+  Result (*receive)(void* connection, int count, void** data, std::size_t* sizes, int* tags,
+                    void** regions, void** events, void** request);
+  decltype(PluginV6::flush) flush;
+  decltype(PluginV6::test) test;
+  Result (*close_sender)(void* connection);
+  Result (*close_receiver)(void* connection);
+  Result (*close_listener)(void* listener);
+  void (*get_device_region)();
+  void (*receive_consumed)();
+  void (*fuse_devices)();
+  Result (*finalize)(void* context);
+  void (*set_attributes)();
 };
 
 }  // namespace gradwire::nccl

@@ -18,12 +18,12 @@ transport::Connection& connection_of(const Link& link) {
   return *link.receiver;
 }
 
-void refuse_to_displace(const Settings& settings) {
+void refuse_to_displace(bool yields_to_rdma) {
   const std::string network = environment_variable("NCCL_NET");
   if (!network.empty() && ::strcasecmp(network.c_str(), "gradwire") != 0)
     fail(ErrorKind::unsupported, "NCCL_NET selects '{}'", network);
-  if (settings.is_forced) return;
-  if (const std::optional<std::string> device = find_rdma_device()) {
+  if (!yields_to_rdma) return;
+  if (const std::optional<std::string> device = find_rdma_device(); device && has_verbs_library()) {
     fail(ErrorKind::unsupported,
          "this node has InfiniBand or RoCE ({}), which is usually faster than compressed TCP. To "
          "use the plugin anyway, pass --force to 'gradwire nccl' or set GRADWIRE_NCCL_FORCE=1",
@@ -34,24 +34,39 @@ void refuse_to_displace(const Settings& settings) {
 }  // namespace
 
 void Plugin::initialize(int nccl_version) {
-  std::vector<Device> devices;
-  NcclSockets default_sockets;
-  for (const Interface& interface : choose_interfaces(transport::list_interfaces(), nccl_version)) {
-    devices.push_back(describe_device(interface));
-    if (default_sockets.threads == 0) default_sockets = devices.back().default_sockets;
+  const std::scoped_lock lock(mutex_);
+  // NCCL chooses its transport and interfaces once per process, whichever links come and go later.
+  const bool is_first = devices_.empty();
+  std::vector<Device> devices = devices_;
+  if (is_first) {
+    for (const Interface& each : choose_interfaces(transport::list_interfaces(), nccl_version))
+      devices.push_back(describe_device(each));
   }
+  NcclSockets default_sockets;
+  for (const Device& device : devices)
+    if (default_sockets.threads == 0) default_sockets = device.default_sockets;
   const Settings settings = read_settings(default_sockets, usable_cores(ranks_on_node()));
-  refuse_to_displace(settings);
+  refuse_to_displace(is_first && !settings.is_forced);
   if (devices.empty()) {
     fail(ErrorKind::io, "no network interface matches NCCL_SOCKET_IFNAME='{}'",
          environment_variable("NCCL_SOCKET_IFNAME"));
   }
   report_.set_quiet(settings.is_quiet);
-  const std::scoped_lock lock(mutex_);
   settings_ = settings;
   devices_ = std::move(devices);
   context_.reset();
   connecting_.clear();  // An aborted communicator leaves its attempts behind.
+}
+
+void Plugin::add_communicator(int nccl_version) {
+  const std::scoped_lock lock(communicators_mutex_);
+  if (communicators_ == 0) initialize(nccl_version);
+  ++communicators_;
+}
+
+void Plugin::remove_communicator() {
+  const std::scoped_lock lock(communicators_mutex_);
+  if (communicators_ > 0) --communicators_;
 }
 
 int Plugin::device_count() {
@@ -81,7 +96,8 @@ DeviceProperties Plugin::properties(int device) {
       .pci_path = found.pci_path.empty() ? nullptr : found.pci_path.c_str(),
       .guid = static_cast<std::uint64_t>(device),
       .memory_kinds = kHostMemory,
-      .megabits_per_s = found.megabits_per_s,
+      // NCCL's socket transport reads the speed anew for each communicator.
+      .megabits_per_s = describe_device(found.interface).megabits_per_s,
       .port = 0,
       .latency = 0,
       .max_connections = 65536,
@@ -117,7 +133,9 @@ std::unique_ptr<Link> Plugin::connect(int device,
   if (attempt) {
     link->sender = std::move(attempt.mapped());
   } else {
-    endpoint.address.scope = device_at(device).interface.address.scope;
+    const Interface& own = device_at(device).interface;
+    if (is_link_local(endpoint.address))
+      endpoint.address.scope = local_scope(endpoint.address, own, transport::list_interfaces());
     link->sender = std::make_unique<transport::Sender>(shared_context(), endpoint);
   }
   if (!link->sender->connect()) {

@@ -35,6 +35,9 @@ class Plugin {
   /// Reads the settings and finds the devices. Throws Error(unsupported) if the plugin leaves the
   /// job to another transport. NCCL calls it again after its last communicator is gone.
   void initialize(int nccl_version);
+  /// Initializes the plugin unless another communicator is using it.
+  void add_communicator(int nccl_version);
+  void remove_communicator();
 
   int device_count();
   DeviceProperties properties(int device);
@@ -60,6 +63,8 @@ class Plugin {
   const Device& device_at(int index) const;
   std::shared_ptr<transport::Context> shared_context();
 
+  std::mutex communicators_mutex_;  ///< locked before `mutex_`
+  std::size_t communicators_ = 0;
   std::mutex mutex_;
   Settings settings_;
   std::vector<Device> devices_;

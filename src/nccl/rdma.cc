@@ -1,6 +1,9 @@
 #include "nccl/rdma.h"
 
+#include <algorithm>
+#include <array>
 #include <cstdlib>
+#include <dlfcn.h>
 #include <fstream>
 #include <vector>
 
@@ -28,6 +31,10 @@ std::optional<std::string> find_rdma_device(const std::filesystem::path& root) {
     for (const auto& port : entries_of(device / "ports")) {
       int state = 0;
       std::ifstream(port / "state") >> state;
+      // NCCL drives no other kind of port, such as that of Amazon's EFA.
+      std::string layer = "InfiniBand";
+      std::ifstream(port / "link_layer") >> layer;
+      if (layer != "InfiniBand" && layer != "Ethernet") continue;
       const auto number = static_cast<int>(std::strtol(port.filename().c_str(), nullptr, 10));
       if (state == kActive &&
           transport::passes_filter(environment_variable("NCCL_IB_HCA"), name, number))
@@ -35,6 +42,18 @@ std::optional<std::string> find_rdma_device(const std::filesystem::path& root) {
     }
   }
   return std::nullopt;
+}
+
+bool has_verbs_library() {
+  const std::array<std::string, 3> files{
+      environment_variable("NCCL_IBVERBS_LIB"),
+      "libibverbs.so",
+      "libibverbs.so.1",
+  };
+  // The library stays loaded, since NCCL will then use it.
+  return std::ranges::any_of(files, [](const std::string& file) {
+    return !file.empty() && ::dlopen(file.c_str(), RTLD_NOW) != nullptr;
+  });
 }
 
 }  // namespace gradwire::nccl

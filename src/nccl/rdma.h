@@ -11,4 +11,7 @@ namespace gradwire::nccl {
 /// NCCL_IB_DISABLE or NCCL_IB_HCA rules it out. `root` stands in for "/" in tests.
 std::optional<std::string> find_rdma_device(const std::filesystem::path& root = "/");
 
+/// Whether libibverbs loads. Without it, as in many container images, NCCL uses no RDMA device.
+bool has_verbs_library();
+
 }  // namespace gradwire::nccl

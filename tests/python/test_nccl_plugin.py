@@ -3,6 +3,7 @@
 import io
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -65,9 +66,10 @@ def reference_sender(plugin):
     plugin.call("close_listener", listener)
 
 
-def test_the_library_exports_only_its_table_and_needs_neither_cuda_nor_nccl():
+def test_the_library_exports_only_its_tables_and_needs_neither_cuda_nor_nccl():
     symbols = subprocess.check_output(["nm", "-D", "--defined-only", PATH], text=True)
-    assert [line.split()[-1] for line in symbols.splitlines()] == ["ncclNetPlugin_v6"]
+    names = {line.split()[-1] for line in symbols.splitlines()}
+    assert names == {"ncclNetPlugin_v6", "ncclNetPlugin_v12"}
     needed = re.findall(r"NEEDED.*\[(.*)\]", subprocess.getoutput(f"readelf -d '{PATH}'"))
     assert needed
     assert all(re.match(r"ld-|lib(c|m|dl|pthread|gcc_s|stdc\+\+)\.so", name) for name in needed)
@@ -184,12 +186,27 @@ def test_the_handle_of_another_transport_is_an_error(plugin):
         ("NCCL_SOCKET_IFNAME", "nothing", 2),
     ],
 )
-def test_a_refusal_to_start_is_explained_without_nccls_log(environment, capfd, name, value, code):
+def test_a_refusal_to_start_is_explained_without_nccls_log(
+    environment, capfd, tmp_path, name, value, code
+):
     environment.setenv(name, value)
     with pytest.raises(PluginError, match=name) as caught:
-        Plugin(PATH)
+        Plugin(shutil.copy(PATH, tmp_path))  # A copy has not chosen its interfaces yet.
     assert caught.value.code == code
     assert re.fullmatch(f"gradwire: .* is not used: .*{name}.*\n", capfd.readouterr().err)
+
+
+def test_the_interfaces_are_chosen_once(plugin, environment):
+    environment.setenv("NCCL_SOCKET_IFNAME", "nothing")
+    assert [device.name for device in Plugin(PATH).devices()] == [b"lo"]
+
+
+def test_a_forwarded_setting_counts_unless_the_rank_has_its_own(environment):
+    environment.setenv("NCCL_GRADWIRE_SOCKETS", "many")
+    with pytest.raises(PluginError, match="SOCKETS is 'many'"):
+        Plugin(PATH)
+    environment.setenv("GRADWIRE_NCCL_SOCKETS", "2")
+    assert Plugin(PATH).devices()
 
 
 JOB = """
