@@ -3,6 +3,25 @@
 
 include(CMakePackageConfigHelpers)
 
+# A job may load an older libstdc++ than the compiler's, as Conda environments do. So these targets
+# carry a private copy.
+if(CMAKE_SYSTEM_NAME STREQUAL "Linux" AND NOT GRADWIRE_SANITIZE AND NOT BUILD_SHARED_LIBS)
+  include(CheckLinkerFlag)
+  check_linker_flag(CXX -static-libstdc++ GRADWIRE_HAS_STATIC_LIBSTDCXX)
+  foreach(target gradwire_cli gradwire_nccl_plugin _core)
+    if(TARGET ${target} AND GRADWIRE_HAS_STATIC_LIBSTDCXX)
+      target_link_options(${target} PRIVATE -static-libstdc++)
+      if(SKBUILD) # A wheel may be installed on an older system than the one that built it.
+        target_sources(${target} PRIVATE cmake/arc4random.c)
+      endif()
+    endif()
+  endforeach()
+  if(TARGET _core)
+    target_link_options(
+      _core PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOURCE_DIR}/python/bindings/exports.map)
+  endif()
+endif()
+
 if(TARGET gradwire_cli)
   if(SKBUILD)
     set(gradwire_bin_dir ${SKBUILD_SCRIPTS_DIR})

@@ -21,16 +21,6 @@ gradwire_warnings(gradwire_nccl_plugin)
 # open. With "nodelete" the code of their threads stays mapped.
 target_link_options(gradwire_nccl_plugin PRIVATE LINKER:--version-script=${gradwire_exports}
                     LINKER:-z,nodelete)
-
-# The job's process may already have loaded an older libstdc++, as Conda environments do.
-if(NOT GRADWIRE_SANITIZE AND NOT BUILD_SHARED_LIBS)
-  include(CheckLinkerFlag)
-  check_linker_flag(CXX -static-libstdc++ GRADWIRE_HAS_STATIC_LIBSTDCXX)
-  if(GRADWIRE_HAS_STATIC_LIBSTDCXX)
-    target_link_options(gradwire_nccl_plugin PRIVATE -static-libstdc++)
-    if(SKBUILD) # A wheel may be installed on an older system than the one that built it.
-      target_sources(gradwire_nccl_plugin PRIVATE cmake/arc4random.c)
-    endif()
-  endif()
-endif()
+# The SONAME lets NCCL find a loaded plugin by its name, whatever the library path is.
+target_link_options(gradwire_nccl_plugin PRIVATE LINKER:-soname,libnccl-net-gradwire.so)
 add_dependencies(gradwire_product gradwire_nccl_plugin)
