@@ -9,22 +9,12 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-#include "commands/nccl_probe.h"
+#include "commands/nccl_variables.h"
 #include "io/errors.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
 namespace {
-
-using Variables = std::vector<std::pair<std::string, std::string>>;
-
-/// Old releases of NCCL take only a name, which they look up in the library path. NCCL_NET turns
-/// NCCL's silent fallback to its own transport into an error.
-Variables plugin_variables(bool force) {
-  Variables variables{{"NCCL_NET_PLUGIN", "gradwire"}, {"NCCL_NET", "gradwire"}};
-  if (force) variables.emplace_back("GRADWIRE_NCCL_FORCE", "1");
-  return variables;
-}
 
 std::pair<std::string, std::string> library_path_with(const std::string& folder) {
   const std::string present = environment_value("LD_LIBRARY_PATH");
@@ -32,20 +22,22 @@ std::pair<std::string, std::string> library_path_with(const std::string& folder)
 }
 
 std::string shell_quoted(const std::string& text) {
+  if (is_plain_word(text)) return text;
   std::string quoted = "'";
   for (const char letter : text) quoted += letter == '\'' ? "'\\''" : std::string(1, letter);
   return quoted + "'";
 }
 
 void print_for_shell(const Variables& variables, const std::string& folder) {
-  for (const auto& [name, value] : variables) print(fmt::format("export {}={}\n", name, value));
+  for (const auto& [name, value] : variables)
+    print(fmt::format("export {}={}\n", name, shell_quoted(value)));
   print(fmt::format("export LD_LIBRARY_PATH={}\"${{LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}}\"\n",
                     shell_quoted(folder)));
 }
 
 /// A pod's `env` cannot extend a variable of the image, so the present library path is included.
 void print_for_kubernetes(Variables variables, const std::string& folder) {
-  variables.push_back(library_path_with(folder));
+  variables.insert(library_path_with(folder));
   print("env:\n");
   for (const auto& [name, value] : variables)
     print(fmt::format("  - name: {}\n    value: {}\n", name, nlohmann::json(value).dump()));
@@ -58,6 +50,9 @@ int replace_process(std::vector<std::string> command) {
   for (std::string& word : command) words.push_back(word.data());
   words.push_back(nullptr);
   ::execvp(words.front(), words.data());
+  // Open MPI also looks for a rank's program in the working directory.
+  if (errno == ENOENT && !environment_value("OMPI_COMM_WORLD_RANK").empty())
+    ::execv(words.front(), words.data());
   const int error = errno;
   report(command.front(), std::string("cannot run: ") + std::strerror(error));
   return error == ENOENT ? 127 : 126;
@@ -80,22 +75,25 @@ int run_nccl(const NcclFlags& flags) {
   if (flags.for_kubernetes && !flags.command.empty())
     fail(ErrorKind::invalid_argument, "--kubernetes prints variables, and takes no command");
   const std::filesystem::path plugin = find_nccl_plugin();
-  const NcclChoice choice = probe_nccl_plugin(plugin, flags.force);
-  if (choice == NcclChoice::keep_transport) {
+  const NcclLibrary library = guess_nccl_library(flags.command);
+  if (library.is_rccl) report("", "the NCCL plugin is not used: it does not support AMD's RCCL");
+  const NcclProbe probe = library.is_rccl ? NcclProbe{} : probe_nccl_plugin(plugin, flags.force);
+  if (probe.choice == NcclChoice::keep_transport) {
     // With this left over from an earlier call, NCCL would refuse the transport that is kept.
     if (environment_value("NCCL_NET") == "gradwire") ::unsetenv("NCCL_NET");
     return flags.command.empty() ? kExitOk : replace_process(flags.command);
   }
 
-  Variables variables = plugin_variables(choice == NcclChoice::force_plugin);
+  Variables variables = plugin_variables(plugin, probe, library);
   const std::string folder = plugin.parent_path();
   if (flags.command.empty()) {
     flags.for_kubernetes ? print_for_kubernetes(variables, folder)
                          : print_for_shell(variables, folder);
     return kExitOk;
   }
-  variables.push_back(library_path_with(folder));
+  variables.insert(library_path_with(folder));
   for (const auto& [name, value] : variables) ::setenv(name.c_str(), value.c_str(), 1);
+  prepare_launcher(flags.command, folder, library);
   return replace_process(flags.command);
 }
 

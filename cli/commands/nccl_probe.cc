@@ -48,6 +48,17 @@ void load_nccl_configuration() {
   }
 }
 
+/// A plugin that lacks a library here may still load in the job, so only its absence counts.
+bool is_plugin_installed(const std::string& file) {
+  return ::dlopen(file.c_str(), RTLD_LAZY | RTLD_LOCAL) != nullptr ||
+         !std::string_view(::dlerror()).starts_with(file + ": cannot open");
+}
+
+bool has_environment_plugin() {
+  const std::string named = environment_value("NCCL_ENV_PLUGIN");
+  return named.empty() ? is_plugin_installed("libnccl-env.so") : !named.ends_with(kNcclPluginFile);
+}
+
 /// Describes the transport, other than NCCL's sockets and InfiniBand, that the job would use.
 std::optional<std::string> other_nccl_transport() {
   const std::string network = environment_value("NCCL_NET");
@@ -58,18 +69,16 @@ std::optional<std::string> other_nccl_transport() {
       equals_ignoring_case(named, "none"))
     return std::nullopt;
   if (!named.empty()) return fmt::format("NCCL_NET_PLUGIN selects {}", in_quotes(named));
-  // A plugin that lacks a library here may still load in the job, so only its absence counts.
-  const bool is_absent = ::dlopen("libnccl-net.so", RTLD_LAZY | RTLD_LOCAL) == nullptr &&
-                         std::string_view(::dlerror()).starts_with("libnccl-net.so: cannot open");
-  if (is_absent) return std::nullopt;
+  if (!is_plugin_installed("libnccl-net.so")) return std::nullopt;
   return "another plugin, libnccl-net.so, is installed";
 }
 
 /// Runs in the child, whose environment and libraries the job never sees.
 std::uint8_t probe_in_child(const std::filesystem::path& plugin, bool force) {
   load_nccl_configuration();
-  force = force || environment_value("GRADWIRE_NCCL_FORCE") == "1" ||
-          equals_ignoring_case(environment_value("NCCL_NET"), "Socket");
+  std::string setting = environment_value("GRADWIRE_NCCL_FORCE");
+  if (setting.empty()) setting = environment_value("NCCL_GRADWIRE_FORCE");
+  force = force || setting == "1" || equals_ignoring_case(environment_value("NCCL_NET"), "Socket");
   if (const auto other = force ? std::nullopt : other_nccl_transport()) {
     report("", "the NCCL plugin is not used: " + *other + ". To replace it, pass --force");
     return static_cast<std::uint8_t>(NcclChoice::keep_transport);
@@ -99,10 +108,14 @@ std::string environment_value(const char* name) {
   return value == nullptr ? "" : value;
 }
 
+std::filesystem::path own_program() {
+  std::error_code error;
+  return std::filesystem::canonical("/proc/self/exe", error);
+}
+
 std::filesystem::path find_nccl_plugin() {
   std::error_code error;
-  const std::filesystem::path own =
-      std::filesystem::canonical("/proc/self/exe", error).parent_path();
+  const std::filesystem::path own = own_program().parent_path();
   const std::filesystem::path installed = own.parent_path() / "lib/gradwire";
   for (const std::filesystem::path& folder : {own, installed}) {
     if (own.empty() || !std::filesystem::exists(folder / kNcclPluginFile, error)) continue;
@@ -119,26 +132,31 @@ std::filesystem::path find_nccl_plugin() {
                    kNcclPluginFile, printable(installed.string())));
 }
 
-NcclChoice probe_nccl_plugin(const std::filesystem::path& plugin, bool force) {
+NcclProbe probe_nccl_plugin(const std::filesystem::path& plugin, bool force) {
   // The answer comes through a pipe, since an exit code is lost if the caller ignores SIGCHLD.
   std::array<int, 2> ends{};
   if (::pipe(ends.data()) != 0) fail_errno("cannot create a pipe", errno);
   const pid_t child = ::fork();
   if (child < 0) fail_errno("cannot start a process", errno);
-  std::uint8_t answer = kProbeCannotLoad;
+  std::array<std::uint8_t, 2> reply{};
+  auto& [answer, has_other_plugin] = reply;
   if (child == 0) {
     answer = probe_in_child(plugin, force);
-    ::_exit(::write(ends[1], &answer, 1) == 1 ? 0 : 1);
+    has_other_plugin = has_environment_plugin() ? 1 : 0;
+    ::_exit(::write(ends[1], reply.data(), 2) == 2 ? 0 : 1);
   }
   ::close(ends[1]);
-  const bool has_answered = ::read(ends[0], &answer, 1) == 1;
+  const bool has_answered = ::read(ends[0], reply.data(), 2) == 2;
   ::close(ends[0]);
   ::waitpid(child, nullptr, 0);
   if (!has_answered || answer == kProbeCannotLoad)
     fail(ErrorKind::unsupported, "cannot load " + printable(plugin.string()));
   if (answer == kProbeBadSettings)
     fail(ErrorKind::invalid_argument, "the NCCL plugin refuses its settings");
-  return static_cast<NcclChoice>(answer);
+  return {
+      .choice = static_cast<NcclChoice>(answer),
+      .has_environment_plugin = has_other_plugin != 0,
+  };
 }
 
 }  // namespace gradwire::cli

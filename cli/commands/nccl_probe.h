@@ -10,6 +10,9 @@ namespace gradwire::cli {
 /// Returns the value of an environment variable, or "" if it is not set.
 std::string environment_value(const char* name);
 
+/// Returns the path of this program, which is empty if the system does not tell it.
+std::filesystem::path own_program();
+
 /// Looks beside the program, as in a build folder, and in ../lib/gradwire. Throws Error if the
 /// plugin is in neither place.
 std::filesystem::path find_nccl_plugin();
@@ -20,8 +23,13 @@ enum class NcclChoice : std::uint8_t {
   keep_transport,  ///< InfiniBand or another plugin stays in charge; the reason has been printed
 };
 
+struct NcclProbe {
+  NcclChoice choice = NcclChoice::keep_transport;
+  bool has_environment_plugin = false;  ///< the job has its own use for NCCL_ENV_PLUGIN
+};
+
 /// Loads and initializes the plugin in a child process, as NCCL will. Throws Error if it cannot be
 /// loaded or refuses its settings.
-NcclChoice probe_nccl_plugin(const std::filesystem::path& plugin, bool force);
+NcclProbe probe_nccl_plugin(const std::filesystem::path& plugin, bool force);
 
 }  // namespace gradwire::cli

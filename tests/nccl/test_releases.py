@@ -1,10 +1,24 @@
-"""The oldest and the newest release of NCCL load the plugin and sum through it."""
+"""Releases of NCCL load the plugin, sum through it, start again, and survive its refusal.
+
+With GRADWIRE_TEST_RELEASES=all, the tests install and run every release in SHIPPED.
+"""
+
+import os
 
 import pytest
-from nccl.jobs import NEWEST, OLDEST, SOCKET, assert_same_bytes, gradwire, plan
+from nccl.jobs import CLI, NEWEST, OLDEST, SOCKET, assert_same_bytes, gradwire, plan
 
-from bench.nccl.ranks import ask_all, join
+from bench.nccl.ranks import FOLDER, RELEASE, RankError, ask_all, join
 
+#: The releases in the wheels of PyTorch 2.2 to 2.13.
+SHIPPED = ["2.19.3", "2.20.5", "2.21.5", "2.26.2", "2.27.3", "2.27.5", "2.28.9", "2.29.3", "2.29.7"]
+#: These look for a plugin only in LD_LIBRARY_PATH.
+NAME_ONLY = [OLDEST, "2.19.3", "2.20.5", "2.27.3"]
+RUNS_ALL = os.environ.get("GRADWIRE_TEST_RELEASES") == "all"
+RELEASES = [OLDEST, *([*SHIPPED, RELEASE] if RUNS_ALL else ["2.28.9"]), NEWEST]
+#: Connecting during the set-up shows the transport without a stand-in for the release's kernels.
+CONNECTED = {"NCCL_RUNTIME_CONNECT": "0"}
+COMMAND = [CLI, "nccl", "--"]
 #: NCCL sends the small ones under LL and the large one under Simple.
 COUNTS = [32, 3_000_001, 9001]
 
@@ -23,3 +37,46 @@ def test_a_release_behaves_as_with_its_own_sockets(start, release):
     assert plans[1] == plans[0]
     for expected, found in zip(*sums, strict=True):
         assert_same_bytes(found, expected)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_communicator_can_follow_the_last_one(start, release):
+    job = start([CONNECTED] * 2, [COMMAND] * 2, release=release)
+    for end in ["destroy", "abort", "destroy"]:
+        join(job.ranks, "world")
+        ask_all(job.ranks, f"{end} world")
+    job.finish("gradwire")
+    assert ("gradwire (v12)" in job.ranks[0].log()) == (release >= "2.30")
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_refusal_is_an_error_if_the_network_is_named(start, release):
+    (rank,) = start([gradwire(compress="yes") | {"NCCL_NET": "gradwire"}], release=release).ranks
+    for _ in range(2):
+        with pytest.raises(RankError, match="NCCL error"):
+            join([rank], "world")
+    assert "is not used: GRADWIRE_NCCL_COMPRESS" in rank.log()
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_refusal_otherwise_leaves_the_job_to_nccls_sockets(start, release):
+    job = start([gradwire(compress="yes") | CONNECTED] * 2, release=release)
+    for _ in range(2):
+        join(job.ranks, "world")
+        ask_all(job.ranks, "destroy world")
+    job.finish("Socket")
+
+
+@pytest.mark.parametrize("release", [each for each in RELEASES if each not in NAME_ONLY])
+def test_a_launcher_may_pass_on_only_nccls_variables(start, tmp_path, release):
+    # This is a Python environment with the release's wheel.
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "lib/python3.12").mkdir(parents=True)
+    (tmp_path / "lib/python3.12/site-packages").symlink_to(FOLDER / release)
+    variables = {"PATH": f"{tmp_path}/bin:{os.defpath}", "GRADWIRE_NCCL_THREADS": "11"}
+    launcher = [*COMMAND, "env", "-u", "LD_LIBRARY_PATH", "-u", "GRADWIRE_NCCL_THREADS"]
+    job = start([variables | CONNECTED] * 2, [launcher] * 2, release=release)
+    join(job.ranks, "world")
+    ask_all(job.ranks, "destroy world")
+    job.finish("gradwire")
+    assert "11 coding threads" in job.ranks[0].log()

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from cli_testing import TOOL
@@ -75,7 +76,7 @@ def test_the_variables_for_kubernetes_include_the_images_library_path():
     text = nccl("--kubernetes", "--force", LD_LIBRARY_PATH="/driver").stdout
     assert text.startswith("env:\n")
     found = {n: json.loads(v) for n, v in re.findall(r"  - name: (.*)\n    value: (.*)", text)}
-    assert found == SELECTED | FORCED | {"LD_LIBRARY_PATH": f"{FOLDER}:/driver"}
+    assert found.items() >= (SELECTED | FORCED | {"LD_LIBRARY_PATH": f"{FOLDER}:/driver"}).items()
 
 
 @pytest.mark.parametrize(
@@ -115,22 +116,108 @@ def test_a_job_that_has_chosen_tcp_gets_the_plugin():
     assert job_variables(nccl(*SHOW, NCCL_NET_PLUGIN="none")) == SELECTED
 
 
-# In a mount namespace of its own, this gives the node an InfiniBand port.
-WITH_INFINIBAND = """
-mount -t tmpfs none /sys/class && mount -t tmpfs none /dev || exit 99
-mkdir -p /sys/class/infiniband/mlx5_0/ports/1 /dev/infiniband/uverbs0
-echo "4: ACTIVE" > /sys/class/infiniband/mlx5_0/ports/1/state
-exec "$@"
-"""
-
-
-def test_infiniband_is_kept_unless_forced():
-    prefix = ["unshare", "--map-root-user", "--mount", "sh", "-c", WITH_INFINIBAND, "sh"]
+def in_namespaces(script):
+    """The prefix that runs a script and the command with mounts and a network of their own."""
+    shell = ["sh", "-ec", f'ip link set lo up\n{script}\nexec "$@"', "sh"]
+    prefix = ["unshare", "--map-root-user", "--mount", "--net", *shell]
     if subprocess.run([*prefix, "true"], capture_output=True).returncode:
-        pytest.skip("needs a mount namespace")
-    kept = nccl(*SHOW, prefix=prefix, NCCL_IB_DISABLE="0", NCCL_NET="gradwire")
+        pytest.skip("needs namespaces")
+    return prefix
+
+
+def with_rdma_port(link_layer):
+    """The arguments of nccl() for such a node. Any library passes for libibverbs."""
+    prefix = in_namespaces(f"""
+        mount -t tmpfs none /sys/class; mount -t tmpfs none /dev
+        port=/sys/class/infiniband/mlx5_0/ports/1
+        mkdir -p $port /dev/infiniband/uverbs0
+        echo "4: ACTIVE" > $port/state; echo {link_layer} > $port/link_layer""")
+    return {"prefix": prefix, "NCCL_IB_DISABLE": "0", "NCCL_IBVERBS_LIB": "libm.so.6"}
+
+
+@pytest.mark.parametrize("link_layer", ["InfiniBand", "Ethernet"])
+def test_infiniband_is_kept_unless_forced(link_layer):
+    node = with_rdma_port(link_layer)
+    kept = nccl(*SHOW, **node, NCCL_NET="gradwire")
     assert job_variables(kept) == {}
     assert re.search(r"is not used: .*InfiniBand or RoCE \(mlx5_0\).*--force", kept.stderr)
-    forced = nccl("--force", *SHOW, prefix=prefix, NCCL_IB_DISABLE="0")
-    assert job_variables(forced) == SELECTED | FORCED
-    assert job_variables(nccl(*SHOW, prefix=prefix)) == SELECTED
+    assert job_variables(nccl("--force", *SHOW, **node)) == SELECTED | FORCED
+    assert job_variables(nccl(*SHOW, prefix=node["prefix"])) == SELECTED
+
+
+def test_a_port_that_nccl_cannot_drive_does_not_count(tmp_path):
+    assert job_variables(nccl(*SHOW, **with_rdma_port("Unknown"))) == SELECTED
+    for name in ["libibverbs.so", "libibverbs.so.1"]:
+        (tmp_path / name).write_text("damaged")
+    node = with_rdma_port("InfiniBand") | {"NCCL_IBVERBS_LIB": "", "LD_LIBRARY_PATH": str(tmp_path)}
+    assert job_variables(nccl(*SHOW, **node))["NCCL_NET"] == "gradwire"
+
+
+def python_environment(prefix, entry):
+    """Creates one whose packages have this entry, and returns a PATH that begins with it."""
+    (prefix / "lib/python3.12/site-packages" / entry).mkdir(parents=True)
+    (prefix / "bin").mkdir()
+    for launcher in ["deepspeed", "ray"]:
+        (prefix / "bin" / launcher).symlink_to(shutil.which("env"))
+    return f"{prefix}/bin:{os.defpath}"
+
+
+def test_a_job_on_amd_gpus_stays_unchanged(tmp_path):
+    amd = "mount -t tmpfs none /dev; touch /dev/kfd"
+    path = python_environment(tmp_path, "torch/lib/libtorch_hip.so")
+    for node in [{"PATH": path}, {"prefix": in_namespaces(amd)}]:
+        kept = nccl("--force", *SHOW, **node)
+        assert job_variables(kept) == {}
+        assert re.search("is not used: .*RCCL", kept.stderr)
+    assert job_variables(nccl(*SHOW, prefix=in_namespaces(f"{amd} /dev/nvidiactl"))) == SELECTED
+
+
+@pytest.mark.parametrize("release", ["2.20.5", "2.27.3"])
+def test_only_a_release_that_takes_a_path_gets_one(tmp_path, release):
+    python_environment(tmp_path / "old", f"nvidia_nccl_cu12-{release}.dist-info")
+    path = python_environment(tmp_path / "new", "nvidia_nccl_cu12-2.21.5.dist-info")
+    new = nccl("deepspeed", *SHOW, PATH=path)
+    assert (job_variables(new)["NCCL_NET_PLUGIN"], new.stderr) == (str(PLUGIN), "")
+    assert job_variables(nccl(*SHOW, PATH=path, NCCL_NET_PLUGIN="gradwire")) == SELECTED
+    old = nccl(tmp_path / "old/bin/deepspeed", *SHOW, PATH=path)
+    assert job_variables(old) == SELECTED
+
+
+def test_a_submission_to_ray_is_told_what_the_workers_need(tmp_path):
+    path = python_environment(tmp_path, "ray")
+    assert "ray start" in nccl("ray", "true", "submit", PATH=path).stderr
+
+
+def test_the_jobs_own_environment_plugin_is_kept(tmp_path):
+    (tmp_path / ".nccl.conf").write_text("NCCL_ENV_PLUGIN=site\n")
+    shutil.copy(PLUGIN, tmp_path / "libnccl-env.so")
+    assert "NCCL_ENV_PLUGIN" in nccl().stdout
+    for name in ["NCCL_ENV_PLUGIN", "HOME", "LD_LIBRARY_PATH"]:
+        assert "NCCL_ENV_PLUGIN" not in nccl(**{name: str(tmp_path)}).stdout
+
+
+@pytest.mark.skipif(not shutil.which("ompi_info"), reason="needs Open MPI")
+def test_open_mpi_starts_remote_ranks_with_the_plugin_and_all_settings(tmp_path):
+    # Like a login, this stand-in for SSH starts from the other node's own environment.
+    login = tmp_path / "login"
+    own = 'PATH="$PATH" HOME="$HOME" LD_LIBRARY_PATH=/node'
+    login.write_text(f'#!/bin/sh\nshift\nexec env -i {own} sh -c "$*"')
+    login.chmod(0o755)
+    (tmp_path / "program").symlink_to(shutil.which("env"))
+    mpirun = ["mpirun", "--allow-run-as-root", "--host", "node1", "-x", "OWN=1", "--wdir", tmp_path]
+    mpirun += ["--mca", "plm_rsh_agent", login, "--mca", "oob_tcp_if_include", "lo"]
+    variables = {"HOME": str(tmp_path), "GRADWIRE_NCCL_ANY": "0"}
+    done = nccl("--force", *mpirun, "program", *SHOW, prefix=in_namespaces(""), **variables)
+    assert job_variables(done) | {"LD_LIBRARY_PATH": str(FOLDER)} == SELECTED | FORCED
+    found = json.loads(done.stdout)
+    assert (found["OWN"], found["NCCL_GRADWIRE_ANY"]) == ("1", "0")
+    assert {str(FOLDER), "/node"} <= set(found["LD_LIBRARY_PATH"].split(":"))
+
+
+def test_the_command_and_the_package_start_with_an_old_libstdcxx(tmp_path):
+    # The system's library passes for that of GCC 11 once GCC 12's version has another name.
+    found = subprocess.check_output(["c++", "-print-file-name=libstdc++.so.6"], text=True)
+    older = Path(found.strip()).read_bytes().replace(b"GLIBCXX_3.4.30", b"GLIBCXX_0.0.30")
+    (tmp_path / "libstdc++.so.6").write_bytes(older)
+    done = nccl(sys.executable, "-c", "import gradwire._core", LD_LIBRARY_PATH=str(tmp_path))
+    assert (done.returncode, done.stderr) == (0, "")

@@ -1,0 +1,51 @@
+#include "commands/nccl_library.h"
+
+#include <filesystem>
+#include <glob.h>
+#include <sstream>
+
+#include "commands/nccl_probe.h"
+
+namespace gradwire::cli {
+namespace {
+
+/// Returns the first path that matches a shell pattern, or "".
+std::string first_path_like(const std::string& pattern) {
+  glob_t found{};
+  std::string path = ::glob(pattern.c_str(), 0, nullptr, &found) == 0 ? *found.gl_pathv : "";
+  ::globfree(&found);
+  return path;
+}
+
+std::vector<std::string> program_folders(const std::vector<std::string>& command) {
+  std::vector<std::string> folders;
+  for (const std::string& word : command) {
+    const std::filesystem::path folder = std::filesystem::path(word).parent_path();
+    if (folder.filename() == "bin") folders.push_back(folder);
+  }
+  std::istringstream path(environment_value("PATH"));
+  for (std::string folder; std::getline(path, folder, ':');) folders.push_back(folder);
+  return folders;
+}
+
+}  // namespace
+
+NcclLibrary guess_nccl_library(const std::vector<std::string>& command) {
+  for (const std::string& folder : program_folders(command)) {
+    const std::string packages = folder + "/../lib/python3*/*-packages/";
+    if (!first_path_like(packages + "torch/lib/libtorch_hip.so").empty()) return {.is_rccl = true};
+    const std::string wheel = first_path_like(packages + "nvidia_nccl_cu*-2.*.dist-info");
+    if (!wheel.empty()) {
+      int minor = 0, patch = 0;
+      char dot = 0;
+      std::istringstream(wheel.substr(wheel.rfind("-2.") + 3)) >> minor >> dot >> patch;
+      return {.version = 20000 + 100 * minor + patch};
+    }
+    // This PyTorch has its own NCCL or uses the system's.
+    if (!first_path_like(packages + "torch/lib/libtorch_cuda.so").empty()) return {};
+  }
+  const bool has_amd_driver = !first_path_like("/dev/kfd").empty();
+  return {.is_rccl = has_amd_driver && first_path_like("/dev/nvidia*").empty()};
+}
+
+}  // namespace gradwire::cli

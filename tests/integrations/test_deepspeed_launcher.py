@@ -1,0 +1,44 @@
+"""`gradwire nccl -- deepspeed` reaches the other nodes with the plugin and its settings."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from cli_testing import ROOT, TOOL
+
+#: The launcher asks the accelerator which variables to pass on.
+DEEPSPEED = f"""#!{sys.executable}
+from deepspeed.accelerator.cuda_accelerator import CUDA_Accelerator
+from deepspeed.launcher import runner
+runner.get_accelerator().export_envs = lambda: CUDA_Accelerator.export_envs(None)
+runner.main()
+"""
+#: In place of logging in, this prints the environment that the remote command would have.
+PDSH = '#!/bin/sh\nfor word; do case $word in export*) env -i sh -c "$word env";; esac; done'
+
+
+def test_remote_ranks_get_the_plugin_and_keep_the_users_variables(tmp_path):
+    if not (ROOT / "build/deepspeed").is_dir():
+        pytest.skip("needs DeepSpeed")
+    for name, text in {"deepspeed": DEEPSPEED, "pdsh": PDSH}.items():
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "hosts").write_text("node0 slots=1\nnode1 slots=1\n")
+    (tmp_path / ".deepspeed_env").write_text("OWN=1\nLD_LIBRARY_PATH=/own")
+    variables = {
+        "PATH": f"{tmp_path}:{os.defpath}",
+        "PYTHONPATH": str(ROOT / "build/deepspeed"),
+        "HOME": str(tmp_path),
+        "GRADWIRE_NCCL_THREADS": "3",
+    }
+    launch = "deepspeed --hostfile hosts --no_ssh_check --master_addr 127.0.0.1 train.py"
+    command = [TOOL, "nccl", "--force", *launch.split()]
+    output = subprocess.check_output(command, cwd=tmp_path, env=variables, text=True, timeout=300)
+    assert set(output.splitlines()) >= {
+        "OWN=1",
+        f"LD_LIBRARY_PATH={TOOL.resolve().parent}:/own",
+        "NCCL_NET_PLUGIN=gradwire",
+        "NCCL_GRADWIRE_FORCE=1",
+        "NCCL_GRADWIRE_THREADS=3",
+    }
