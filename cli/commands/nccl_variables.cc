@@ -28,9 +28,10 @@ Variables forwarded_settings(bool force) {
   Variables settings;
   for (const std::string_view prefix : {kForwarded, kOwn}) {
     for (char* const* entry = environ; *entry != nullptr; ++entry) {
-      std::string_view text = *entry;
+      std::string text = *entry;
+      std::erase(text, ' ');  // A size may have spaces, which do not survive every launcher.
       if (!text.starts_with(prefix) || !is_plain_word(text)) continue;
-      text.remove_prefix(prefix.size());
+      text.erase(0, prefix.size());
       const std::size_t equals = text.find('=');
       settings[fmt::format("{}{}", kForwarded, text.substr(0, equals))] = text.substr(equals + 1);
     }

@@ -205,12 +205,13 @@ def test_open_mpi_starts_remote_ranks_with_the_plugin_and_all_settings(tmp_path)
     login.chmod(0o755)
     (tmp_path / "program").symlink_to(shutil.which("env"))
     mpirun = ["mpirun", "--allow-run-as-root", "--host", "node1", "-x", "OWN=1", "--wdir", tmp_path]
-    mpirun += ["--mca", "plm_rsh_agent", login, "--mca", "oob_tcp_if_include", "lo"]
-    variables = {"HOME": str(tmp_path), "GRADWIRE_NCCL_ANY": "0"}
-    done = nccl("--force", *mpirun, "program", *SHOW, prefix=in_namespaces(""), **variables)
+    mpirun += ["--mca", "plm_rsh_agent", login]
+    prefix = in_namespaces("ip link add eth0 up type bridge; ip addr add 10.77.0.1/24 dev eth0")
+    variables = {"HOME": str(tmp_path), "GRADWIRE_NCCL_HISTORY": "2 GB"}
+    done = nccl("--force", *mpirun, "program", *SHOW, prefix=prefix, **variables)
     assert job_variables(done) | {"LD_LIBRARY_PATH": str(FOLDER)} == SELECTED | FORCED
     found = json.loads(done.stdout)
-    assert (found["OWN"], found["NCCL_GRADWIRE_ANY"]) == ("1", "0")
+    assert (found["OWN"], found["NCCL_GRADWIRE_HISTORY"]) == ("1", "2GB")
     assert {str(FOLDER), "/node"} <= set(found["LD_LIBRARY_PATH"].split(":"))
 
 
