@@ -36,7 +36,8 @@ NcclLibrary guess_nccl_library(const std::vector<std::string>& command) {
     if (!first_path_like(packages + "torch/lib/libtorch_hip.so").empty()) return {.is_rccl = true};
     const std::string wheel = first_path_like(packages + "nvidia_nccl_cu*-2.*.dist-info");
     if (!wheel.empty()) {
-      int minor = 0, patch = 0;
+      int minor = 0;
+      int patch = 0;
       char dot = 0;
       std::istringstream(wheel.substr(wheel.rfind("-2.") + 3)) >> minor >> dot >> patch;
       return {.version = 20000 + 100 * minor + patch};

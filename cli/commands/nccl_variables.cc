@@ -24,7 +24,8 @@ bool takes_plugin_path(const NcclLibrary& library) {
 /// DeepSpeed passes on variables that begin with NCCL, so the plugin also reads each
 /// GRADWIRE_NCCL_X as NCCL_GRADWIRE_X.
 Variables forwarded_settings(bool force) {
-  constexpr std::string_view kOwn = "GRADWIRE_NCCL_", kForwarded = "NCCL_GRADWIRE_";
+  constexpr std::string_view kOwn = "GRADWIRE_NCCL_";
+  constexpr std::string_view kForwarded = "NCCL_GRADWIRE_";
   Variables settings;
   for (const std::string_view prefix : {kForwarded, kOwn}) {
     for (char* const* entry = environ; *entry != nullptr; ++entry) {
