@@ -10,6 +10,7 @@ import collections
 import itertools
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import time
@@ -18,8 +19,8 @@ from pathlib import Path
 from networks.comparison import compare
 from networks.scenario import draw
 
-#: These are short, and cover all three jobs.
-DEFAULT_SEEDS = [0, 1, 3]
+#: A restart without a carrier, a firewall, few descriptors, a link-local port, and both families.
+DEFAULT_SEEDS = [0, 77, 103, 136, 151]
 
 
 def main():
@@ -27,6 +28,9 @@ def main():
     parser.add_argument("seeds", nargs="*", type=int, default=DEFAULT_SEEDS)
     parser.add_argument("--minutes", type=float, help="count up from the first seed for this long")
     arguments = parser.parse_args()
+    if subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode:
+        print("skipped: this test needs root and network namespaces")
+        return 0
     seeds = arguments.seeds
     if arguments.minutes:
         end = time.monotonic() + 60 * arguments.minutes
