@@ -2,6 +2,8 @@
 
 #include <algorithm>
 #include <charconv>
+#include <climits>
+#include <cstdlib>
 #include <optional>
 
 #include "base/environment.h"
@@ -11,8 +13,11 @@ namespace gradwire::nccl {
 namespace {
 
 constexpr int kMaxDefaultThreads = 8, kMaxThreads = 64;
-constexpr unsigned kMaxNcclSockets = 64;       // NCCL's socket transport has the same limit.
-constexpr unsigned kMaxTimeoutSeconds = 3200;  // Linux's keep-alive reaches no further.
+constexpr unsigned kMaxNcclSockets = 64;  // NCCL's socket transport has the same limit.
+/// NCCL's sockets have no time-out but TCP's own, which is about half of this default.
+constexpr unsigned kDefaultTimeoutSeconds = 1800, kMaxTimeoutSeconds = 3200;
+/// Linux sends at most 127 probes, which must span the longest time-out.
+constexpr std::chrono::seconds kKeepAlive{26};
 
 /// Reads one of the plugin's own numbers strictly.
 std::optional<unsigned> own_number(const char* name, unsigned min, unsigned max) {
@@ -33,6 +38,34 @@ unsigned foreign_number(const char* name, unsigned otherwise) {
   auto value = static_cast<std::uint16_t>(otherwise);
   std::from_chars(text.data(), text.data() + text.size(), value);
   return value;
+}
+
+/// Reads a number as NCCL does, which also takes hexadecimal and octal ones.
+int nccl_number(const char* name, int otherwise) {
+  const std::string text = environment_variable(name);
+  if (text.empty()) return otherwise;
+  return static_cast<int>(
+      std::clamp<long long>(std::strtoll(text.c_str(), nullptr, 0), -1, INT_MAX));
+}
+
+/// A job does not get fewer sockets from the plugin than from NCCL's socket transport.
+unsigned sockets_of_nccl(NcclSockets defaults) {
+  const auto factor = [](const char* name, unsigned otherwise) {
+    const int value = nccl_number(name, -1);
+    return value < 0 ? otherwise : std::min(static_cast<unsigned>(value), kMaxNcclSockets);
+  };
+  return std::clamp(factor("NCCL_SOCKET_NTHREADS", defaults.threads) *
+                        factor("NCCL_NSOCKS_PERTHREAD", defaults.per_thread),
+                    1U, kMaxNcclSockets);
+}
+
+/// The defaults are NCCL's too. A negative count repeats without end, there and here.
+void follow_socket_variables(transport::Options& options) {
+  options.retries_if_refused = options.retries_if_unreachable =
+      static_cast<unsigned>(nccl_number("NCCL_SOCKET_RETRY_CNT", 34));
+  options.retry_step = std::chrono::milliseconds(nccl_number("NCCL_SOCKET_RETRY_SLEEP_MSEC", 100));
+  options.send_buffer_bytes = nccl_number("NCCL_SOCKET_SNDBUF", 0);
+  options.receive_buffer_bytes = nccl_number("NCCL_SOCKET_RCVBUF", 0);
 }
 
 transport::Compression read_compression() {
@@ -67,16 +100,15 @@ Settings read_settings(NcclSockets defaults, int cores) {
   // Each rank keeps one of its cores for the thread that runs the training script.
   options.threads = own_number("GRADWIRE_NCCL_THREADS", 1, kMaxThreads)
                         .value_or(std::clamp(cores - 1, 1, kMaxDefaultThreads));
-  if (const auto seconds = own_number("GRADWIRE_NCCL_TIMEOUT", 2, kMaxTimeoutSeconds))
-    options.timeout = std::chrono::seconds(*seconds);
+  options.timeout = std::chrono::seconds(
+      own_number("GRADWIRE_NCCL_TIMEOUT", 2, kMaxTimeoutSeconds).value_or(kDefaultTimeoutSeconds));
+  options.keep_alive = kKeepAlive;
+  follow_socket_variables(options);
 
   if (const auto sockets = own_number("GRADWIRE_NCCL_SOCKETS", 1, kMaxNcclSockets)) {
     options.min_sockets = options.max_sockets = *sockets;
   } else {
-    // A job does not get fewer sockets from the plugin than from NCCL's socket transport.
-    const unsigned sockets_of_nccl = foreign_number("NCCL_SOCKET_NTHREADS", defaults.threads) *
-                                     foreign_number("NCCL_NSOCKS_PERTHREAD", defaults.per_thread);
-    options.min_sockets = std::clamp(sockets_of_nccl, 1U, kMaxNcclSockets);
+    options.min_sockets = sockets_of_nccl(defaults);
     options.max_sockets = std::max(options.max_sockets, options.min_sockets);
   }
   settings.is_forced = own_number("GRADWIRE_NCCL_FORCE", 0, 1) == 1U;

@@ -10,10 +10,8 @@
 namespace gradwire::transport {
 namespace {
 
-/// A refusal or a hang-up means that the listener is gone, so it gets few further attempts. An
-/// unreachable host may be a passing fault of routing or ARP, and gets about a minute.
-constexpr unsigned kAttemptsIfRefused = 5, kAttemptsIfUnreachable = 35;
-constexpr std::chrono::milliseconds kRetryStep{100};
+/// A listener hangs up on a greeting that an outage has delayed, but also on a wrong secret.
+constexpr unsigned kRetriesIfHungUp = 4;
 
 /// Silent strangers can hold only this many descriptors, and only for this long. A dialer that is
 /// dropped along with them tries again.
@@ -98,21 +96,30 @@ int Dialer::exchange_greetings() {
 }
 
 void Dialer::retry(int error) {
-  const bool is_unreachable = error == EHOSTUNREACH || error == ENETUNREACH;
-  if (++failures_ >= (is_unreachable ? kAttemptsIfUnreachable : kAttemptsIfRefused)) {
+  unsigned retries = kRetriesIfHungUp;
+  unsigned* failures = &hang_ups_;
+  if (!greeting_) {
+    const bool is_refused = error == ECONNREFUSED;
+    retries = is_refused ? options_->retries_if_refused : options_->retries_if_unreachable;
+    failures = is_refused ? &refusals_ : &misses_;
+  }
+  if (++*failures > retries) {
     fail(ErrorKind::transport, "peer {}, port {}: {}", to_string(endpoint_.address),
          endpoint_.address.port, describe_failure(error));
   }
   socket_ = {};
   greeting_.reset();
   written_ = received_ = 0;
-  next_attempt_ = Clock::now() + failures_ * kRetryStep;
+  next_attempt_ = Clock::now() + (refusals_ + misses_ + hang_ups_) * options_->retry_step;
 }
 
 Listener::Listener(const Endpoint& local, const Options& options)
     : options_(&options),
       socket_(Socket::listen(local.address)),
-      endpoint_{.address = socket_.local_address(), .secret = local.secret} {}
+      endpoint_{.address = socket_.local_address(), .secret = local.secret} {
+  // The receive buffer determines the window scale, which is agreed before a socket is accepted.
+  socket_.configure(options);
+}
 
 void Listener::watch(Poller& poller) const {
   poller.watch(socket_, Socket::Direction::read);

@@ -33,7 +33,8 @@ class Dialer {
   Dialer(const Endpoint& endpoint, const Options& options)
       : endpoint_(endpoint), options_(&options) {}
 
-  /// Returns the socket once the listener has replied. Failed attempts are repeated a few times.
+  /// Returns the socket once the listener has replied. Failed attempts are repeated as the
+  /// options say.
   /// Throws an Error that names the peer if it is unreachable or runs another version.
   std::optional<GreetedSocket> poll();
   /// Adds what poll() waits for. Returns whether it can go on at once.
@@ -51,7 +52,7 @@ class Dialer {
   std::size_t written_ = 0;
   GreetingBytes reply_{};
   std::size_t received_ = 0;
-  unsigned failures_ = 0;
+  unsigned refusals_ = 0, misses_ = 0, hang_ups_ = 0;
   Clock::time_point next_attempt_;
 };
 

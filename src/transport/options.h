@@ -27,10 +27,19 @@ struct Options {
   /// The threads that code and move pieces, including the one that calls progress().
   unsigned threads = 1;
   Compression compression = Compression::automatic;
-  /// A connection fails once the peer's host has been silent for this long.
+  /// A connection fails once the peer's host has been silent for longer than this.
   std::chrono::seconds timeout{300};
   /// This is below the 30 s after which the most impatient NATs forget a connection.
   std::chrono::seconds keep_alive{25};
+  /// How often a request to connect is repeated if it was refused, or has not reached the host.
+  /// Each pause is one `retry_step` longer than the last. By default a refusal means that the peer
+  /// is gone, and an outage may last the quarter of an hour that an open connection survives.
+  unsigned retries_if_refused = 4;
+  unsigned retries_if_unreachable = 140;
+  std::chrono::milliseconds retry_step{100};
+  /// The kernel's buffers for each socket. With 0 it sizes them itself.
+  int send_buffer_bytes = 0;
+  int receive_buffer_bytes = 0;
   /// False leaves the detection of damaged payloads to the application.
   bool hashes_payloads = true;
   /// Tells a listener that serves many senders which one a socket belongs to.

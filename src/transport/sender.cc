@@ -139,10 +139,8 @@ void Sender::check_liveness() {
   if (Clock::now() < next_liveness_check_) return;
   next_liveness_check_ = Clock::now() + std::chrono::seconds(1);
   for (const auto& lane : lanes_) {
-    if (lane->socket.has_peer_closed())
-      throw Error(ErrorKind::transport, describe_failure(IoResult::kEndOfStream));
-    if (std::chrono::duration<double>(lane->socket.state().unanswered_s) > options().timeout)
-      throw Error(ErrorKind::transport, describe_failure(ETIMEDOUT));
+    if (const int error = lane->socket.check_peer(options().timeout); error != 0)
+      throw Error(ErrorKind::transport, describe_failure(error));
   }
 }
 

@@ -178,7 +178,7 @@ void Socket::secure(const Options& options, bool is_server) {
 }
 
 void Socket::configure(const Options& options) const {
-  const int seconds = static_cast<int>(options.timeout.count());
+  const int seconds = static_cast<int>((options.timeout + Outage::kMargin).count());
   const int interval = std::clamp(seconds / 4, 1, static_cast<int>(options.keep_alive.count()));
   set_option(IPPROTO_TCP, TCP_NODELAY, 1);
   set_option(SOL_SOCKET, SO_KEEPALIVE, 1);
@@ -188,7 +188,12 @@ void Socket::configure(const Options& options) const {
   set_option(IPPROTO_TCP, TCP_KEEPIDLE, interval);
 #endif
   set_option(IPPROTO_TCP, TCP_KEEPINTVL, interval);
-  set_option(IPPROTO_TCP, TCP_KEEPCNT, std::clamp(seconds / interval - 1, 1, kMaxKeepAliveProbes));
+  // The first and the last probe must be at least the time-out apart.
+  const int probes = (seconds + interval - 1) / interval + 1;
+  set_option(IPPROTO_TCP, TCP_KEEPCNT, std::min(probes, kMaxKeepAliveProbes));
+  if (options.send_buffer_bytes > 0) set_option(SOL_SOCKET, SO_SNDBUF, options.send_buffer_bytes);
+  if (options.receive_buffer_bytes > 0)
+    set_option(SOL_SOCKET, SO_RCVBUF, options.receive_buffer_bytes);
 }
 
 void Socket::limit_unsent(std::size_t bytes) const {
@@ -233,15 +238,14 @@ TcpState Socket::state() const {
   ::getsockopt(descriptor_, IPPROTO_TCP, TCP_INFO, &info, &length);
   int queued = 0;
   ::ioctl(descriptor_, SIOCOUTQ, &queued);  // NOLINT(cppcoreguidelines-pro-type-vararg): POSIX
-  // Probes of a full receive window can be minutes apart, so a single open one means nothing.
-  const bool is_unanswered = info.tcpi_retransmits > 0 || info.tcpi_probes > 1;
   return {
       .min_round_trip_s = info.tcpi_min_rtt == UINT32_MAX ? 0 : info.tcpi_min_rtt * 1e-6,
       .round_trip_s = info.tcpi_rtt * 1e-6,
       .bytes_per_s = static_cast<double>(info.tcpi_delivery_rate),
       .unsent_bytes = info.tcpi_notsent_bytes,
       .unacknowledged_bytes = static_cast<std::size_t>(queued),
-      .unanswered_s = is_unanswered ? info.tcpi_last_ack_recv * 1e-3 : 0,
+      .unanswered = unsigned{info.tcpi_retransmits} + info.tcpi_probes,
+      .silent_s = info.tcpi_last_ack_recv * 1e-3,
   };
 #endif
 }
@@ -260,6 +264,20 @@ bool Socket::has_buffered_input(Direction direction) const {
 bool Socket::has_peer_closed() const {
   pollfd watched{.fd = descriptor_, .events = POLLIN, .revents = 0};
   return ::poll(&watched, 1, 0) > 0;
+}
+
+int Socket::check_peer(std::chrono::seconds timeout) {
+  if (has_peer_closed()) {
+    int error = 0;
+    socklen_t length = sizeof error;
+    ::getsockopt(descriptor_, SOL_SOCKET, SO_ERROR, &error, &length);
+    return error != 0 ? error : IoResult::kEndOfStream;
+  }
+  const TcpState tcp = state();
+  const Clock::time_point now = Clock::now();
+  const auto silence =
+      std::chrono::ceil<Clock::duration>(std::chrono::duration<double>(tcp.silent_s));
+  return outage_.exceeds(timeout, now, now - silence, tcp.unanswered) ? ETIMEDOUT : 0;
 }
 
 Socket::Set Socket::ready(std::span<const Socket* const> sockets, Direction direction) {

@@ -13,6 +13,7 @@
 #include "base/bytes.h"
 #include "transport/address.h"
 #include "transport/options.h"
+#include "transport/outage.h"
 
 namespace gradwire::transport {
 
@@ -35,7 +36,8 @@ struct TcpState {
   double bytes_per_s = 0;   ///< the latest delivery rate
   std::size_t unsent_bytes = 0;
   std::size_t unacknowledged_bytes = 0;  ///< includes the unsent ones
-  double unanswered_s = 0;  ///< since the last acknowledgment, if TCP is waiting for one
+  unsigned unanswered = 0;               ///< retransmissions and probes that TCP has sent in vain
+  double silent_s = 0;                   ///< since the last acknowledgment
 };
 
 /// Also keeps the descriptor from programs that the process executes.
@@ -75,8 +77,8 @@ class Socket {
   /// Makes the peer's reads and writes fail. Other threads may be using the socket meanwhile.
   void shut_down() const noexcept;
 
-  /// Turns off Nagle's algorithm, and fails the socket once the peer's host has not answered
-  /// keep-alive probes for about the time-out. A peer that is merely busy still answers them.
+  /// Turns off Nagle's algorithm, sizes the buffers, and fails the socket once keep-alive probes
+  /// have gone unanswered for longer than the time-out. A peer that is merely busy answers them.
   void configure(const Options& options) const;
   /// Encrypts all further reads and writes, if the options ask for TLS.
   void secure(const Options& options, bool is_server);
@@ -102,6 +104,9 @@ class Socket {
 
   /// Whether the receiver has closed a socket that only sends.
   bool has_peer_closed() const;
+  /// Returns the IoResult::error that has ended a socket that only sends, or 0. It notices an
+  /// outage that exceeds the time-out if it is called every second or so.
+  int check_peer(std::chrono::seconds timeout);
 
   using Set = std::bitset<kMaxSockets>;
   /// Returns a bit for each socket that is ready or has failed. Null entries are skipped. It never
@@ -114,6 +119,7 @@ class Socket {
 
   int descriptor_ = -1;
   std::shared_ptr<TlsStream> tls_;
+  Outage outage_;
 };
 
 }  // namespace gradwire::transport
