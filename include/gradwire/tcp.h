@@ -30,6 +30,8 @@ struct InterfaceChoice {
 /// have chosen when they knew of no others. Throws invalid_argument if those cannot reach this one.
 InterfaceChoice choose_interface(const std::string& store_host,
                                  std::span<const std::string> remote_addresses);
+/// Returns where a Gloo group of PyTorch's would listen.
+InterfaceChoice gloo_interface();
 
 /// The paths of PEM files. One of the last two may be empty.
 struct TlsFiles {
@@ -52,6 +54,9 @@ class TcpGroup {
   std::uint16_t port() const noexcept;
   /// Tells where each rank listens. Connections open when they are first needed.
   void set_peers(std::span<const std::pair<std::string, std::uint16_t>> addresses);
+  /// Has rank `to` open the sockets on which rank `from`, which cannot connect to it, sends. Both
+  /// must call this after set_peers() and before they communicate.
+  void reverse(unsigned from, unsigned to);
   /// Sets the range of sockets to each rank on another node, before any is open. Within it, a
   /// sender uses as many as prove to be faster.
   void set_sockets(std::span<const std::uint32_t> nodes, unsigned min, unsigned max);

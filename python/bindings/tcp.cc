@@ -63,6 +63,7 @@ void bind_group(nb::module_& module) {
             group.set_sockets(nodes, min, max);
           },
           arg("nodes"), arg("min"), arg("max"))
+      .def("reverse", &TcpGroup::reverse, arg("sender"), arg("receiver"))
       .def("close", &TcpGroup::close, Released())
       .def("idle_s", &TcpGroup::idle_s)
       .def("send_probe", &TcpGroup::send_probe, arg("peer"), arg("bytes"), Released())
@@ -87,6 +88,7 @@ void bind_tcp(nb::module_& module) {
         return choose_interface(store_host, remote_addresses);
       },
       arg("store_host"), arg("remote_addresses"), Released());
+  module.def("gloo_interface", &gloo_interface, Released());
   bind_group(module);
   nb::class_<TcpProgress>(module, "TcpProgress")
       .def_ro("finished", &TcpProgress::finished)

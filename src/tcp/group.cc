@@ -41,6 +41,8 @@ InterfaceChoice choose_interface(const std::string& store_host,
   return transport::choose_interface(transport::list_interfaces(), store_host, remote_addresses);
 }
 
+InterfaceChoice gloo_interface() { return transport::gloo_interface(transport::list_interfaces()); }
+
 std::string describe_loss(unsigned peer, const Error& failure) {
   return formatted("the connection to rank {} failed: {}", peer, failure.what());
 }
@@ -79,6 +81,8 @@ void TcpGroup::set_peers(std::span<const std::pair<std::string, std::uint16_t>> 
   }
   state_->mesh.set_peers(state_->peers);
 }
+
+void TcpGroup::reverse(unsigned from, unsigned to) { state_->mesh.reverse(from, to); }
 
 void TcpGroup::set_sockets(std::span<const std::uint32_t> nodes, unsigned min, unsigned max) {
   if (nodes.size() != state_->peers.size() || nodes.empty())

@@ -1,6 +1,5 @@
 #include "transport/address.h"
 
-#include <algorithm>
 #include <cstring>
 #include <netdb.h>
 #include <unistd.h>
@@ -9,21 +8,6 @@
 #include <netinet/in.h>
 
 namespace gradwire::transport {
-namespace {
-
-std::vector<Address> look_up(const std::string& host) {
-  addrinfo hints{};
-  hints.ai_socktype = SOCK_STREAM;
-  addrinfo* found = nullptr;
-  if (host.empty() || ::getaddrinfo(host.c_str(), nullptr, &hints, &found) != 0) return {};
-  std::vector<Address> all;
-  for (const addrinfo* each = found; each != nullptr; each = each->ai_next)
-    if (const auto address = from_sockaddr(each->ai_addr)) all.push_back(*address);
-  ::freeaddrinfo(found);
-  return all;
-}
-
-}  // namespace
 
 std::optional<Address> from_sockaddr(const sockaddr* address) {
   if (address == nullptr) return std::nullopt;
@@ -72,13 +56,19 @@ bool is_link_local(const Address& address) {
 }
 
 std::optional<Address> resolve(const std::string& host) {
-  const std::vector<Address> all = look_up(host);
+  const std::vector<Address> all = resolve_all(host);
   return all.empty() ? std::nullopt : std::optional(all.front());
 }
 
 std::vector<Address> resolve_all(const std::string& host) {
-  std::vector<Address> all = look_up(host);
-  std::ranges::stable_sort(all, {}, &Address::is_ipv6);
+  addrinfo hints{};
+  hints.ai_socktype = SOCK_STREAM;
+  addrinfo* found = nullptr;
+  if (host.empty() || ::getaddrinfo(host.c_str(), nullptr, &hints, &found) != 0) return {};
+  std::vector<Address> all;
+  for (const addrinfo* each = found; each != nullptr; each = each->ai_next)
+    if (const auto address = from_sockaddr(each->ai_addr)) all.push_back(*address);
+  ::freeaddrinfo(found);
   return all;
 }
 

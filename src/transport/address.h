@@ -29,7 +29,7 @@ bool is_link_local(const Address& address);
 
 /// Looks up a host name or parses a numeric address. A lookup blocks.
 std::optional<Address> resolve(const std::string& host);
-/// Returns all addresses of a host, those of IPv4 first.
+/// Returns all addresses of a host, in the resolver's order.
 std::vector<Address> resolve_all(const std::string& host);
 
 /// Formats the address without its port, as in "10.0.0.1" or "fd00::1".

@@ -6,6 +6,7 @@
 #include <sys/random.h>
 
 #include "base/fail.h"
+#include "transport/reverse_dialing.h"
 
 namespace gradwire::transport {
 namespace {
@@ -30,6 +31,12 @@ std::string identify(const Greeting& greeting, const Address& address, const Opt
   return peer;
 }
 
+/// On a short path the count never grows, which lets the receiver close its listener.
+unsigned max_sockets_for(const Socket& socket, const Options& options) {
+  const bool is_long = socket.state().min_round_trip_s >= kLongRoundTripSeconds;
+  return is_long ? options.max_sockets : options.min_sockets;
+}
+
 }  // namespace
 
 Secret random_secret() {
@@ -40,6 +47,7 @@ Secret random_secret() {
 }
 
 std::optional<GreetedSocket> Dialer::poll() {
+  if (options_->reverse_sockets) return poll_reversed();
   if (!socket_.is_open()) {
     if (Clock::now() < next_attempt_) return std::nullopt;
     socket_ = Socket::create(endpoint_.address.is_ipv6);
@@ -60,7 +68,15 @@ std::optional<GreetedSocket> Dialer::poll() {
   };
 }
 
+std::optional<GreetedSocket> Dialer::poll_reversed() {
+  if (!std::exchange(has_requested_, true)) options_->reverse_sockets->request();
+  std::optional<GreetedSocket> greeted = options_->reverse_sockets->take();
+  if (greeted) greeted->max_sockets = max_sockets_for(greeted->socket, *options_);
+  return greeted;
+}
+
 bool Dialer::watch(Poller& poller) const {
+  if (options_->reverse_sockets) return !has_requested_ || options_->reverse_sockets->has_socket();
   if (!socket_.is_open()) {
     poller.wake_by(next_attempt_);
     return Clock::now() >= next_attempt_;
@@ -74,11 +90,9 @@ int Dialer::exchange_greetings() {
   if (!greeting_) {
     const int error = socket_.connect(endpoint_.address);
     if (error != 0) return error == EINPROGRESS ? 0 : error;
-    // On a short path the count never grows, which lets the receiver close its listener.
-    const bool is_long = socket_.state().min_round_trip_s >= kLongRoundTripSeconds;
     greeting_ = Greeting{
         .secret = endpoint_.secret,
-        .max_sockets = is_long ? options_->max_sockets : options_->min_sockets,
+        .max_sockets = max_sockets_for(socket_, *options_),
         .sender_id = options_->sender_id,
         .version = options_->version,
         .host = host_name(),

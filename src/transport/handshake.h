@@ -44,6 +44,7 @@ class Dialer {
   /// Advances the current attempt and returns the error that ended it, or 0.
   int exchange_greetings();
   void retry(int error);
+  std::optional<GreetedSocket> poll_reversed();
 
   Endpoint endpoint_;
   const Options* options_;
@@ -54,6 +55,7 @@ class Dialer {
   std::size_t received_ = 0;
   unsigned refusals_ = 0, misses_ = 0, hang_ups_ = 0;
   Clock::time_point next_attempt_;
+  bool has_requested_ = false;  ///< a socket from Options::reverse_sockets
 };
 
 class Listener {

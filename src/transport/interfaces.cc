@@ -1,9 +1,11 @@
 #include "transport/interfaces.h"
 
 #include <algorithm>
+#include <cerrno>
 #include <fstream>
 #include <ifaddrs.h>
 #include <sstream>
+#include <system_error>
 
 #include <net/if.h>
 
@@ -66,7 +68,9 @@ std::optional<InterfaceChoice> named_for_nccl(Interfaces all, const std::string&
 /// Returns the local address of packets to a host, unless only this host can use it. With
 /// `is_own`, the host must be this one.
 std::optional<Address> route_to(const std::string& host, bool is_own = false) {
-  for (const Address& remote : resolve_all(host)) {
+  std::vector<Address> addresses = resolve_all(host);
+  std::ranges::stable_sort(addresses, {}, &Address::is_ipv6);
+  for (const Address& remote : addresses) {
     const std::optional<Address> local = Socket::source_address(remote);
     if (local && !is_link_local(*local) && (!is_own || local->bytes == remote.bytes))
       return is_loopback(*local) ? std::nullopt : local;
@@ -110,7 +114,10 @@ InterfaceChoice reachable_from(Interfaces all, std::span<const std::string> remo
 
 std::vector<Interface> list_interfaces() {
   ifaddrs* first = nullptr;
-  if (::getifaddrs(&first) != 0) fail(ErrorKind::io, "cannot list the network interfaces");
+  if (::getifaddrs(&first) != 0) {
+    fail(ErrorKind::io, "cannot list the network interfaces: {}",
+         std::generic_category().message(errno));
+  }
   std::vector<Interface> all;
   for (const ifaddrs* each = first; each != nullptr; each = each->ifa_next) {
     const std::optional<Address> address = from_sockaddr(each->ifa_addr);
@@ -146,6 +153,17 @@ InterfaceChoice choose_interface(std::vector<Interface> all, const std::string& 
   if (choice->is_loopback && !remote_addresses.empty())
     return reachable_from(std::move(all), remote_addresses);
   return *choice;
+}
+
+InterfaceChoice gloo_interface(const std::vector<Interface>& all) {
+  // PyTorch ignores a value of one character.
+  if (const std::string names = environment_variable("GLOO_SOCKET_IFNAME"); names.size() > 1)
+    return named_for_gloo(all, names);
+  for (const Address& address : resolve_all(host_name())) {
+    InterfaceChoice choice = describe(all, address, "the host name");
+    if (choice.is_loopback || !choice.interface.empty()) return choice;
+  }
+  return describe(all, {.bytes = {127, 0, 0, 1}}, "the host name has no address");
 }
 
 }  // namespace gradwire::transport

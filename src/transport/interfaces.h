@@ -26,5 +26,7 @@ std::vector<Interface> list_interfaces();
 /// As gradwire::choose_interface, among the given interfaces.
 InterfaceChoice choose_interface(std::vector<Interface> all, const std::string& store_host,
                                  std::span<const std::string> remote_addresses);
+/// As gradwire::gloo_interface, among the given interfaces.
+InterfaceChoice gloo_interface(const std::vector<Interface>& all);
 
 }  // namespace gradwire::transport

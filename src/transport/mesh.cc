@@ -2,8 +2,6 @@
 
 #include <sched.h>
 
-#include <sys/resource.h>
-
 #include "base/fail.h"
 
 namespace gradwire::transport {
@@ -14,13 +12,12 @@ constexpr std::chrono::milliseconds kRoundInterval{500};
 /// The other connections wait meanwhile, so one gets at most this many steps in a row.
 constexpr int kMaxSteps = 16;
 
-/// The usual soft limit of 1,024 open files is too low for a few hundred peers.
-void allow_descriptors(std::size_t count) {
-  rlimit limit{};
-  if (::getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= 2 * count) return;
-  limit.rlim_cur = std::min<rlim_t>(limit.rlim_max, limit.rlim_cur + 2 * count);
-  ::setrlimit(RLIMIT_NOFILE, &limit);
-}
+/// Marks the `sender_id` of a socket that the receiver has dialed.
+constexpr std::uint32_t kReversed = 1U << 31U;
+
+/// Each peer takes a socket per channel and direction, one per channel for reverse dialing, and one
+/// in the Gloo group that accompanies a mesh. The rest is for listeners, pollers and probes.
+std::size_t descriptors_for(std::size_t world) { return (3 * Mesh::kChannels + 1) * world + 16; }
 
 /// On a busy core the thread then waits for its turn and finds many packets, instead of
 /// interrupting the coder or the training script for each.
@@ -42,11 +39,11 @@ Mesh::Mesh(unsigned rank, unsigned world, const Endpoint& local, Options options
            Receiver::Allocator allocate)
     : rank_(rank),
       world_(world),
+      descriptors_(descriptors_for(world)),
       context_(std::make_shared<Context>(std::move(options))),
       allocate_(std::move(allocate)),
       listener_(std::make_unique<Listener>(local, context_->options())),
       local_(listener_->endpoint()) {
-  allow_descriptors(std::size_t{2 * kChannels + 1} * world);
   thread_ = start_thread([this] { serve(); });
 }
 
@@ -55,6 +52,33 @@ void Mesh::set_peers(std::vector<Peer> peers) {
     fail(ErrorKind::invalid_argument, "{} addresses given for {} ranks", peers.size(), world_);
   const std::scoped_lock lock(mutex_);
   peers_ = std::move(peers);
+  std::size_t further_sockets = 0;
+  for (const Peer& peer : peers_) further_sockets += 2 * std::size_t{peer.max_sockets - 1};
+  descriptors_.resize(descriptors_for(world_) + further_sockets);
+}
+
+void Mesh::reverse(unsigned from, unsigned to) {
+  const std::scoped_lock lock(mutex_);
+  if (std::max(from, to) >= peers_.size())
+    fail(ErrorKind::invalid_argument, "there is no address of rank {}", std::max(from, to));
+  for (unsigned channel = 0; channel < kChannels && !failure_; ++channel) {
+    if (from == rank_) reverse_sockets(key(channel, to));
+    if (to != rank_) continue;
+    Options options = context_->options();
+    options.sender_id = kReversed | key(channel, rank_);
+    reverse_dialers_.try_emplace(key(channel, from), endpoint_of(from), std::move(options));
+  }
+  poller_.wake();
+}
+
+Endpoint Mesh::endpoint_of(unsigned peer) const {
+  Endpoint endpoint{.address = peers_[peer].address, .secret = local_.secret};
+  endpoint.address.scope = local_.address.scope;
+  return endpoint;
+}
+
+const std::shared_ptr<ReverseSockets>& Mesh::reverse_sockets(unsigned key) {
+  return reverse_sockets_.try_emplace(key, std::make_shared<ReverseSockets>()).first->second;
 }
 
 // --- on the caller's thread ----------------------------------------------------------------------
@@ -71,9 +95,10 @@ std::shared_ptr<Sender> Mesh::sender(unsigned channel, unsigned peer) {
   // A stated number of sockets opens at once, except on the channel for control messages.
   if (channel == 0 && options.min_sockets > 1) options.min_striped_bytes = 0;
   options.sender_id = key(channel, rank_);
-  Endpoint endpoint{.address = peers_[peer].address, .secret = local_.secret};
-  endpoint.address.scope = local_.address.scope;
-  auto made = std::make_shared<Sender>(std::make_shared<Context>(std::move(options)), endpoint);
+  if (reverse_sockets_.contains(key(channel, peer)))
+    options.reverse_sockets = reverse_sockets(key(channel, peer));
+  auto made =
+      std::make_shared<Sender>(std::make_shared<Context>(std::move(options)), endpoint_of(peer));
   if (failure_) {
     made->abort(*failure_);
     return made;
@@ -114,6 +139,12 @@ std::optional<Error> Mesh::receive_failure(unsigned channel, unsigned peer) {
   if (const std::shared_ptr<Receiver> from = receiver(channel, peer)) return from->failure();
   // A peer that has not connected yet is alive as long as it keeps this rank's connection open.
   std::optional<Error> failure = send_failure(channel, peer);
+  {
+    // A socket that this rank is dialing for the peer may hold its last messages.
+    const std::scoped_lock lock(mutex_);
+    const auto dialer = reverse_dialers_.find(key(channel, peer));
+    if (dialer != reverse_dialers_.end()) failure = dialer->second.failure();
+  }
   if (const std::shared_ptr<Receiver> from = receiver(channel, peer)) return from->failure();
   const std::scoped_lock lock(mutex_);
   return accept_failure_ ? accept_failure_ : failure;
@@ -173,6 +204,9 @@ void Mesh::serve() noexcept {
     for (const auto& [key, each] : receivers_) each->abort(cause);
     senders_.clear();
     receivers_.clear();
+    reverse_sockets_.clear();
+    reverse_dialers_.clear();
+    descriptors_.resize(0);
     new_connections_.clear();
   }
   for (unsigned channel = 0; channel < kChannels; ++channel) notify(channel);
@@ -184,8 +218,9 @@ bool Mesh::serve_once(std::vector<Served>& served) {
     if (failure_) return false;
     served.insert(served.end(), new_connections_.begin(), new_connections_.end());
     new_connections_.clear();
+    poller_.clear();
+    for (const auto& [key, dialer] : reverse_dialers_) dialer.watch(poller_);
   }
-  poller_.clear();
   poller_.wake_by(next_round_);
   const std::size_t listener_begin = poller_.position();
   if (can_accept_) listener_->watch(poller_);
@@ -202,6 +237,7 @@ bool Mesh::serve_once(std::vector<Served>& served) {
   const bool is_round = Clock::now() >= next_round_;
   if (is_round) next_round_ = Clock::now() + kRoundInterval;
   if (is_round || poller_.is_ready(listener_begin, listener_end)) accept();
+  dial_for_senders();
   std::array<bool, kChannels> has_event{};
   for (std::size_t i = 0; i < served.size(); ++i) {
     Served& each = served[i];
@@ -228,14 +264,36 @@ void Mesh::accept() {
     return;
   }
   if (!std::exchange(can_accept_, true)) set_failure(accept_failure_, std::nullopt);
-  if (!greeted || greeted->sender_id >= kChannels * world_) return;
+  if (!greeted) return;
+  const unsigned key = greeted->sender_id & ~kReversed;
+  if (key >= kChannels * world_) return;
   const std::scoped_lock lock(mutex_);
-  std::shared_ptr<Receiver>& from = receivers_[greeted->sender_id];
+  if (key == greeted->sender_id) {
+    add_to_receiver(key, std::move(*greeted));
+  } else {
+    reverse_sockets(key)->add(std::move(*greeted));
+  }
+}
+
+void Mesh::dial_for_senders() {
+  const std::scoped_lock lock(mutex_);
+  for (auto& [key, dialer] : reverse_dialers_) {
+    if (dialer.failure()) continue;
+    while (std::optional<GreetedSocket> greeted = dialer.poll())
+      add_to_receiver(key, std::move(*greeted));
+    if (!dialer.failure()) continue;
+    ++events_.at(key / world_);
+    has_event_.at(key / world_).notify_all();
+  }
+}
+
+void Mesh::add_to_receiver(unsigned key, GreetedSocket greeted) {
+  std::shared_ptr<Receiver>& from = receivers_[key];
   if (!from) {
     from = std::make_shared<Receiver>(context_, local_.secret, allocate_);
-    new_connections_.push_back({.connection = from, .channel = greeted->sender_id / world_});
+    new_connections_.push_back({.connection = from, .channel = key / world_});
   }
-  from->add_socket(std::move(*greeted));
+  from->add_socket(std::move(greeted));
 }
 
 }  // namespace gradwire::transport

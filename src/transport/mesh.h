@@ -10,8 +10,10 @@
 #include <map>
 #include <thread>
 
+#include "transport/descriptor_allowance.h"
 #include "transport/poller.h"
 #include "transport/receiver.h"
+#include "transport/reverse_dialing.h"
 #include "transport/sender.h"
 
 namespace gradwire::transport {
@@ -39,6 +41,9 @@ class Mesh {
   const Address& address() const noexcept { return local_.address; }
   /// Tells where each rank listens. It affects the connections that are not open yet.
   void set_peers(std::vector<Peer> peers);
+  /// Has rank `to` open the sockets on which rank `from` sends to it. Both must call this after
+  /// set_peers() and before they communicate. On other ranks it does nothing.
+  void reverse(unsigned from, unsigned to);
 
   /// Queues a message, which `owner` keeps alive. With `writes_now`, this thread writes what the
   /// kernel takes at once, instead of waking the mesh's thread for it.
@@ -76,13 +81,19 @@ class Mesh {
 
   unsigned key(unsigned channel, unsigned peer) const noexcept { return channel * world_ + peer; }
   std::shared_ptr<Receiver> receiver(unsigned channel, unsigned peer);
+  // These need the mutex.
+  Endpoint endpoint_of(unsigned peer) const;
+  const std::shared_ptr<ReverseSockets>& reverse_sockets(unsigned key);
+  void add_to_receiver(unsigned key, GreetedSocket greeted);
 
   void serve() noexcept;
   bool serve_once(std::vector<Served>& served);
   void accept();
+  void dial_for_senders();
   void set_failure(std::optional<Error>& field, std::optional<Error> error);
 
   unsigned rank_, world_;
+  DescriptorAllowance descriptors_;
   std::shared_ptr<Context> context_;
   Receiver::Allocator allocate_;
   std::unique_ptr<Listener> listener_;
@@ -95,6 +106,8 @@ class Mesh {
   std::vector<Peer> peers_;
   std::map<unsigned, std::shared_ptr<Sender>> senders_;
   std::map<unsigned, std::shared_ptr<Receiver>> receivers_;
+  std::map<unsigned, std::shared_ptr<ReverseSockets>> reverse_sockets_;
+  std::map<unsigned, ReverseDialer> reverse_dialers_;
   std::vector<Served> new_connections_;
   std::array<std::uint64_t, kChannels> events_{};
   std::array<std::condition_variable, kChannels> has_event_;

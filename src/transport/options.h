@@ -14,6 +14,7 @@ inline constexpr unsigned kMaxSockets = 128;
 /// TCP's window can only limit a path whose round trip takes at least this long.
 inline constexpr double kLongRoundTripSeconds = 1e-3;
 
+class ReverseSockets;
 class TlsContext;
 
 enum class Compression : std::uint8_t { automatic, always, never };
@@ -44,6 +45,8 @@ struct Options {
   bool hashes_payloads = true;
   /// Tells a listener that serves many senders which one a socket belongs to.
   std::uint32_t sender_id = 0;
+  /// If set, a sender gets its sockets from here instead of connecting.
+  std::shared_ptr<ReverseSockets> reverse_sockets = nullptr;
   std::shared_ptr<const TlsContext> tls = nullptr;  ///< null for plain text
   std::string version = GRADWIRE_VERSION;
 };

@@ -38,7 +38,14 @@ class TcpPair {
     return address;
   }
 
+  TcpRank& first() { return first_; }
   TcpRank& second() { return second_; }
+
+  /// Rank 1 opens all sockets. What rank 0 dials itself would still pass the relay.
+  TcpPair& reversed() {
+    for (TcpRank* const rank : {&second_, &first_}) rank->group().reverse(0, 1);
+    return *this;
+  }
 
   /// Returns each rank's first failure in a number of steps.
   std::array<std::string, 2> run(int steps) {
@@ -66,6 +73,26 @@ class TcpPair {
 
 TEST(Tcp, SumsAreRightOverAnyNumberOfSockets) {
   for (const unsigned sockets : {1, 3, 128}) EXPECT_THAT(TcpPair(sockets).run(5), Each(""));
+}
+
+TEST(Tcp, ARankThatCannotBeDialedOpensItsPeersSockets) {
+  for (const unsigned sockets : {1, 3, 128}) {
+    TcpPair pair(sockets, {.offset = 0, .kind = RelayFault::Kind::close});
+    EXPECT_THAT(pair.reversed().run(5), Each(""));
+    EXPECT_EQ(pair.first().group().sockets(1), sockets);
+  }
+}
+
+TEST(Tcp, EitherEndOfAReversedConnectionNoticesThatTheOtherHasGone) {
+  for (const unsigned gone : {0, 1}) {
+    TcpPair pair(1);
+    const std::array groups{&pair.reversed().first().group(), &pair.second().group()};
+    groups[0]->send_probe(1, 8);
+    EXPECT_NE(groups[1]->await_probe(0, 100), std::nullopt);
+    groups.at(gone)->close();
+    const auto wait = [&] { groups.at(1 - gone)->await_probe(gone, 100); };
+    EXPECT_THAT(testing::refusal(ErrorKind::transport, wait), HasSubstr("closed"));
+  }
 }
 
 TEST(Tcp, DamageOrABreakAnywhereIsAnErrorOnBothRanks) {
@@ -150,6 +177,7 @@ TEST_F(TcpTls, SumsAreRightAndDamageIsRefused) {
   const TcpOptions options = with_certificate("job");
   for (const unsigned sockets : {1, 4})
     EXPECT_THAT(TcpPair(sockets, {}, options, options).run(5), Each(""));
+  EXPECT_THAT(TcpPair(4, {.offset = 0}, options, options).reversed().run(5), Each(""));
   EXPECT_THAT(TcpPair(1, {.offset = 50000}, options, options).run(5)[1], HasSubstr("TLS"));
 }
 
