@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import os
 import socket
+import subprocess
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -13,9 +14,11 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
-from faults import set_timeout  # noqa: E402
+from faults import peers_of, set_timeout  # noqa: E402
+from gradwire import _core  # noqa: E402
 from gradwire.torch import DiLoCo, attach  # noqa: E402
 from gradwire.torch._comm import gloo, link, rendezvous  # noqa: E402
+from gradwire.torch._comm import network as search  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
 from gradwire.torch._frontends.backend.group import group_factory  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
@@ -65,7 +68,7 @@ def check_interfaces(rank, world, spaces):
         assert (peers.interface.address, peers.interface.interface) == (address(rank), INTERFACE)
         return peers.interface.reason
 
-    group, rendezvous._REACH_S = rendezvous.NewGroup(store, rank, world), 1
+    group, search._REACH_S = rendezvous.NewGroup(store, rank, world), 1
     reasons = [
         connect(group),
         connect(group, NCCL_SOCKET_IFNAME="link"),
@@ -94,7 +97,7 @@ def test_hosts_find_their_interface():
 
 def check_unreachable(rank, world, spaces):
     enter(spaces[rank])
-    rendezvous._REACH_S = 1
+    search._REACH_S, search._OUTAGE_S = 1, 0
     with pytest.raises(gradwire.TransportError) as caught:
         Peers(None, TIMEOUT)
     return str(caught.value)
@@ -107,6 +110,80 @@ def test_all_ranks_learn_which_two_cannot_reach_each_other():
         assert "cannot reach rank 1" in message or "cannot reach rank 2" in message
         assert address(1) in message
         assert address(2) in message
+
+
+def assert_trains_like_ddp(rank, **options):
+    plain, model = (DistributedDataParallel(torch.nn.Linear(512, 512)) for _ in range(2))
+    model.load_state_dict(plain.state_dict())
+    state, batch = attach(model, "lossless", **options), torch.randn(64, 512) + rank
+    for module in (plain, model):
+        module(batch).square().sum().backward()
+    assert torch.equal(model.module.weight.grad, plain.module.weight.grad)
+    return state
+
+
+def check_training(rank, world, spaces):
+    enter(spaces[rank])
+    search._REACH_S = search._OPTIONAL_REACH_S = 0.3
+    state = assert_trains_like_ddp(rank, connections=3)
+    dist.barrier()
+    state.close()
+
+
+def is_request_to_connect(packet):
+    return packet[9] == socket.IPPROTO_TCP and packet[33] & 0x12 == 0x02
+
+
+@pytest.mark.slow
+def test_hosts_that_connect_only_in_gloos_direction_train():
+    on_hosts(
+        check_training, 3, passes=lambda p: not is_request_to_connect(p) or p[12:16] > p[16:20]
+    )
+
+
+@pytest.mark.slow
+def test_attach_outlasts_an_outage():
+    requests = set()
+
+    def passes(packet):
+        if is_request_to_connect(packet):
+            requests.add(flow(packet))
+        return len(requests) > 6
+
+    on_hosts(check_training, 2, passes=passes)
+
+
+def check_gloos_addresses(rank, world, spaces, folder):
+    """Only the host names' addresses work, and each host has a side network of its own."""
+    enter(spaces[rank])
+    assert ctypes.CDLL(None).unshare(0x04020000) == 0  # its own host name and mounts
+    socket.sethostname("own")
+    (names := folder / f"hosts{rank}").write_text(f"{address(rank)} own\n")
+    for command in (
+        "mount --make-rprivate /",
+        f"mount --bind {names} /etc/hosts",
+        "ip link add side0 up type veth peer name side1",
+        "ip link set side1 up",
+        f"ip addr add 10.97.{rank}.1/24 dev side0",
+        f"ip addr add {'fd97::1/64 nodad' if rank else '10.96.0.1/24'} dev side1",
+    ):
+        subprocess.run(command.split(), check=True)
+    search._REACH_S = 1
+    for name in ("side0", "side1"):  # no route, and different address families
+        os.environ["NCCL_SOCKET_IFNAME"] = name
+        while _core.choose_interface("", []).interface != name:  # It is not running yet.
+            time.sleep(0.05)
+        state = assert_trains_like_ddp(rank)
+        assert peers_of(state).interface.reason == "the host name"
+        dist.barrier()
+    for value in ("x", f"{INTERFACE},"):  # PyTorch accepts both.
+        os.environ["GLOO_SOCKET_IFNAME"] = value
+        assert Peers(None, TIMEOUT).interface.address == address(rank)
+
+
+@pytest.mark.slow
+def test_hosts_fall_back_on_gloos_addresses(tmp_path):
+    on_hosts(check_gloos_addresses, 2, tmp_path)
 
 
 def check_quiet(rank, world, spaces):
@@ -160,10 +237,10 @@ def test_one_stalled_connection_of_several_is_an_error_on_all_ranks():
     carried, stalled = {}, []
 
     def passes(packet):
-        carried[flow(packet)] = carried.get(flow(packet), 0) + len(packet)
-        is_first = flow(packet) == next(iter(carried))  # the group's own, which carries no segments
-        if not (stalled or is_first) and carried[flow(packet)] > 200_000:
-            stalled.append(flow(packet))
+        if b"gradwire" in packet or flow(packet) in carried:  # Gloo's connections do not greet.
+            carried[flow(packet)] = carried.get(flow(packet), 0) + len(packet)
+            if not stalled and carried[flow(packet)] > 200_000:
+                stalled.append(flow(packet))
         return flow(packet) not in stalled
 
     on_hosts(check_stalled, 2, passes=passes)
@@ -175,13 +252,7 @@ def check_long_link(rank, world, spaces):
     # They must exceed a piece of 128 KiB, or one socket with whole pieces is as fast as four.
     Path("/proc/sys/net/ipv4/tcp_wmem").write_text("4096 262144 262144")
     joining.measure_link = link.measure_link
-    plain, model = (DistributedDataParallel(torch.nn.Linear(512, 512)) for _ in range(2))
-    model.load_state_dict(plain.state_dict())
-    state, batch = attach(model, "lossless"), torch.randn(64, 512) + rank
-    for module in (plain, model):
-        module(batch).square().sum().backward()
-    assert torch.equal(model.module.weight.grad, plain.module.weight.grad)
-    return state.options.link.connections
+    return assert_trains_like_ddp(rank).options.link.connections
 
 
 @pytest.mark.slow

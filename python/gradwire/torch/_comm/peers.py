@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import threading
 import time
@@ -71,6 +72,10 @@ class Peers:
             self.parent, self.timeout
         )
         self._stop_keep_alive = self._start_keep_alive(remote) if remote else lambda: None
+        # A store in a file needs a descriptor to publish that this rank has run out of them.
+        self._free_spare: Callable[[], object] = lambda: None
+        if _compat.store_host(self._store) is None:
+            self._free_spare = weakref.finalize(self, os.close, os.open(os.devnull, os.O_RDONLY))
         self.last_progress = time.monotonic()  #: outside the transport, which tracks its own
         self._wait_s = 0.0
         self._epoch = 0  # failures that all ranks have left behind
@@ -114,6 +119,7 @@ class Peers:
     def close(self) -> None:
         """Release the sockets and the threads."""
         self._stop_keep_alive()
+        self._free_spare()
         tcp, self._tcp = self._tcp, None
         if tcp is not None:
             tcp.close()
@@ -214,6 +220,7 @@ class Peers:
             store.add(f"{key}/count", 1)
             return ""
 
+        self._free_spare()
         self._ask_store(write)
 
     def causes(self) -> str:

@@ -11,11 +11,9 @@ import contextlib
 import hashlib
 import json
 import os
-import secrets
 import socket
 import threading
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from datetime import timedelta
 from functools import partial
@@ -27,12 +25,12 @@ import torch.distributed as dist
 from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError, TransportError
 from gradwire.torch import _compat
-from gradwire.torch._comm import gloo
+from gradwire.torch._comm.network import Member, NetworkSearch, preferred_interface
+from gradwire.torch._comm.store import await_all, peek, polls, post
 
 JOIN_S = 2.0  #: for a thread that has been told to end
 STORE_S = 3.0  #: a store ignores its own time-out while the rank that hosts it is stalled
-_REACH_S = 4.0  # TCP repeats a lost request to connect after 1 and 3 s
-_TLS_FILES = ("PKEY", "CERT", "CA_FILE", "CA_PATH")
+_LAST_ATTEMPTS_S = 12.0  # A search that runs into the time-out still gets to name the ranks.
 _FAILED = "connecting the ranks over Gloo failed"
 _ADVICE = (
     "Set GLOO_SOCKET_IFNAME to a network interface that all hosts can reach, and let their "
@@ -85,28 +83,15 @@ class Connected(NamedTuple):
 def connect(parent: Any, timeout: timedelta) -> Connected:
     """Connect the ranks of ``parent``, in their order. Raises TransportError or ArgumentError."""
 
-    def create() -> Connected:
-        _do_not_preempt()
-        store, members = _meet(parent, timeout.total_seconds())
-        return _connect_members(store, members, parent.rank(), timeout)
-
+    seconds = timeout.total_seconds()
     try:
-        return within(timeout.total_seconds() + STORE_S, create)
+        store, members = within(seconds + STORE_S, partial(_meet, parent, seconds))
+        create = partial(_connect_members, store, members, parent, timeout)
+        return within(seconds + _LAST_ATTEMPTS_S, create)
     except GradwireError:
         raise
     except (RuntimeError, TimeoutError) as error:
-        raise TransportError(f"{_FAILED}: {first_line(error)}. {_ADVICE}") from error
-
-
-def make_devices(choice: _core.InterfaceChoice) -> list[dist.ProcessGroupGloo.Device]:
-    """Create Gloo's devices, each with a thread for I/O and an address that it listens on."""
-    if not choice.is_named:
-        return [_compat.gloo_device(hostname=choice.address)]
-    return [_compat.gloo_device(interface=name) for name in choice.interface.split(",")]
-
-
-def describe_interface(choice: _core.InterfaceChoice) -> str:
-    return f"{choice.address or 'an address'} ({choice.interface or 'no name'}, {choice.reason})"
+        raise _failed(first_line(error)) from error
 
 
 def decline(parent: Any) -> None:
@@ -114,7 +99,7 @@ def decline(parent: Any) -> None:
 
     def announce() -> None:
         store = _shared_store(parent)
-        _post(store, _disabled_key(store, parent.rank()), str(job_ranks(parent)[parent.rank()]))
+        post(store, _disabled_key(store, parent.rank()), str(job_ranks(parent)[parent.rank()]))
 
     with contextlib.suppress(RuntimeError, TimeoutError, KeyError):
         within(STORE_S, announce)
@@ -158,13 +143,7 @@ def _do_not_preempt() -> None:
 # --- meeting in the store -------------------------------------------------------------------------
 
 
-class _Member(NamedTuple):
-    name: str  #: of the host; in a roster that has been read, with the rank in front
-    identity: str  #: equal for processes that can reach each other by loopback
-    address: str  #: on which it would listen if it knew of no other hosts
-
-
-def _meet(parent: Any, seconds: float) -> tuple[dist.Store, list[_Member]]:
+def _meet(parent: Any, seconds: float) -> tuple[dist.Store, list[Member]]:
     """Wait for all ranks. Returns a new part of the store and what each rank has said of itself.
 
     A launcher's store outlives restarts, so it may hold meetings that some rank never reached.
@@ -172,36 +151,39 @@ def _meet(parent: Any, seconds: float) -> tuple[dist.Store, list[_Member]]:
     """
     shared, rank, world = _shared_store(parent), parent.rank(), parent.size()
     disabled = _disabled_key(shared, rank)
-    own = json.dumps(_Member(socket.gethostname(), _host_identity(), _interface(shared).address))
+    address = ""
+    with contextlib.suppress(GradwireError):  # The search meets it again, and tells all ranks.
+        address = preferred_interface(shared).address
+    own = json.dumps(Member(socket.gethostname(), _host_identity(), address))
     if rank == 0:
         shared.add("meetings", 1)
     seen, store, entries = 0, None, list[str]()
-    for _ in _polls(seconds):
-        if store is not None and rank > 0 and (roster := _peek(store, "roster")):
+    for _ in polls(seconds):
+        if store is not None and rank > 0 and (roster := peek(store, "roster")):
             return store, _members(roster, parent)
         if (latest := shared.add("meetings", 0)) != seen:
             seen, store = latest, dist.PrefixStore(str(latest), shared)
-            if _peek(store, "roster") is None:
-                _post(store, f"rank/{rank}", own)
+            if peek(store, "roster") is None:
+                post(store, f"rank/{rank}", own)
             else:
                 store = None
-        while store is not None and rank == 0 and (entry := _peek(store, f"rank/{len(entries)}")):
+        while store is not None and rank == 0 and (entry := peek(store, f"rank/{len(entries)}")):
             entries.append(entry)
             if len(entries) == world:
-                _post(store, "roster", roster := f"[{','.join(entries)}]")
+                post(store, "roster", roster := f"[{','.join(entries)}]")
                 return store, _members(roster, parent)
-        if (other := _peek(shared, disabled)) is not None:
+        if (other := peek(shared, disabled)) is not None:
             raise ArgumentError(f"GRADWIRE_DISABLE is set on rank {other}; set it on all or none")
-    absent = (r for r in range(world) if store is None or _peek(store, f"rank/{r}") is None)
+    absent = (r for r in range(world) if store is None or peek(store, f"rank/{r}") is None)
     raise TransportError(
         f"rank {job_ranks(parent)[next(absent, 0)]} did not join within {seconds:g} s; every rank "
         "of the group must make the same gradwire call at the same point"
     )
 
 
-def _members(roster: str, parent: Any) -> list[_Member]:
+def _members(roster: str, parent: Any) -> list[Member]:
     entries = zip(json.loads(roster), job_ranks(parent), strict=True)
-    return [_Member(f"rank {r} on {n}", host, address) for (n, host, address), r in entries]
+    return [Member(f"rank {r} on {n}", host, address) for (n, host, address), r in entries]
 
 
 def _host_identity() -> str:
@@ -226,88 +208,43 @@ def _disabled_key(store: dist.Store, rank: int) -> str:
     return f"disabled/{store.add(f'calls/{rank}', 1)}"
 
 
-def _post(store: dist.Store, key: str, text: str) -> None:
-    store.set(key, text)
-    store.add(f"{key}/is_set", 1)
-
-
-def _peek(store: dist.Store, key: str) -> str | None:
-    return str(store.get(key).decode()) if store.add(f"{key}/is_set", 0) else None
-
-
-def _polls(seconds: float) -> Iterator[None]:
-    """Yield at growing intervals, until ``seconds`` have passed."""
-    began = time.monotonic()
-    while True:
-        elapsed = time.monotonic() - began
-        yield
-        if elapsed > seconds:
-            return
-        time.sleep(min(0.002 + elapsed / 10, 0.25))
-
-
 # --- connecting -----------------------------------------------------------------------------------
 
 
-def _interface(store: dist.Store, remote: Sequence[str] = ()) -> _core.InterfaceChoice:
-    host = _compat.store_host(store) or os.environ.get("MASTER_ADDR", "")
-    return _core.choose_interface(host, remote)
-
-
-def _listen(store: dist.Store, rank: int, world: int, address: str) -> _core.TcpGroup:
-    """Open the transport's port. It uses TLS if Gloo does, and with the same files."""
-    secret = bytes.fromhex(store.compare_set("secret", "", secrets.token_hex(16)).decode())
-    files = [os.environ.get(f"GLOO_DEVICE_TRANSPORT_TCP_TLS_{name}", "") for name in _TLS_FILES]
-    tls = files if os.environ.get("GLOO_DEVICE_TRANSPORT") == "TCP_TLS" else None
-    return _core.TcpGroup(rank, world, address, list(secret), gloo.KEEP_ALIVE_S, tls)
-
-
 def _connect_members(
-    store: dist.Store, members: list[_Member], rank: int, timeout: timedelta
+    store: dist.Store, members: list[Member], parent: Any, timeout: timedelta
 ) -> Connected:
     """All ranks succeed, or all raise the error of a rank that has failed."""
-    world = len(members)
-    remote = [r for r, member in enumerate(members) if member.identity != members[rank].identity]
+    _do_not_preempt()
+    rank, world = parent.rank(), len(members)
+    search = NetworkSearch(store, members, rank, timeout, isinstance(parent, NewGroup))
     try:
-        choice = _interface(store, [members[peer].address for peer in remote])
-        devices = make_devices(choice)
-        tcp = _listen(store, rank, world, choice.address)
-        store.set(f"listener/{rank}", json.dumps([choice.address, tcp.port, choice.is_loopback]))
-        # Gloo would wait for a rank without a device, and meanwhile block the store.
-        _await_all(store, "listening", world, timeout)
-        texts = store.multi_get([f"listener/{peer}" for peer in range(world)])
-        listeners = [json.loads(text) for text in texts]
-        tcp.set_peers([(host, port) for host, port, _ in listeners])
-        others = {members[peer].name: listeners[peer] for peer in remote}
+        choice, tcp, devices = search.run()
         backend = _await_backend(
             partial(_compat.gloo_backend, store, rank, world, timeout, devices, 2 * len(devices)),
-            lambda: _unreachable(others, choice) or _peek(store, "failure"),
+            store,
         )
-        _await_all(store, "connected", world, timeout)
+        await_all(store, "connected", world, timeout)
+    except TransportError as error:  # The search has given all ranks the same one.
+        raise _failed(str(error)) from None
     except (GradwireError, RuntimeError) as error:
         failure = f"{members[rank].name}: {first_line(error)}"
         with contextlib.suppress(RuntimeError):  # the store may have ended with its host
             failure = store.compare_set("failure", "", failure).decode()
             store.add("failure/is_set", 1)
-        raise TransportError(f"{_FAILED}: {failure}. {_ADVICE}") from error
-    return Connected(backend, tcp, store, choice, remote)
+        raise _failed(failure) from error
+    return Connected(backend, tcp, store, choice, search.remote)
 
 
-def _await_all(store: dist.Store, stage: str, world: int, timeout: timedelta) -> None:
-    if store.add(stage, 1) == world:
-        return
-    for _ in _polls(timeout.total_seconds()):
-        if store.add(stage, 0) == world:
-            return
-        if (failure := _peek(store, "failure")) is not None:
-            raise RuntimeError(failure)
-    raise RuntimeError(f"not all ranks were {stage} within {timeout.total_seconds():g} s")
+def _failed(cause: str) -> TransportError:
+    advice = "" if "Too many open files" in cause else f". {_ADVICE}"
+    return TransportError(f"{_FAILED}: {cause}{advice}")
 
 
 def _await_backend(
-    create: Callable[[], dist.ProcessGroupGloo], diagnose: Callable[[], str | None]
+    create: Callable[[], dist.ProcessGroupGloo], store: dist.Store
 ) -> dist.ProcessGroupGloo:
-    """Gloo waits for an unreachable rank until its time-out, and does not say which one it is."""
+    """Gloo would wait until its time-out for a rank that has failed."""
     future: Future[dist.ProcessGroupGloo] = Future()
 
     def run() -> None:
@@ -317,27 +254,7 @@ def _await_backend(
             future.set_exception(error)
 
     threading.Thread(target=run, name="gradwire-call", daemon=True).start()
-    while not wait([future], _REACH_S).done:
-        if (fault := diagnose()) and not future.done():
-            raise RuntimeError(fault)
-    if future.exception() is not None and (fault := diagnose()):
-        raise RuntimeError(fault)
+    while not wait([future], STORE_S).done:
+        if failure := peek(store, "failure"):
+            raise RuntimeError(failure)
     return future.result()
-
-
-def _unreachable(
-    listeners: dict[str, tuple[str, int, bool]], own: _core.InterfaceChoice
-) -> str | None:
-    """Describe the first other host that does not accept a connection from this rank."""
-    tried = set()
-    for name, (host, port, is_loopback) in listeners.items():
-        try:
-            if is_loopback:
-                raise OSError("that is a loopback address")
-            if host not in tried:
-                socket.create_connection((host, port), _REACH_S).close()
-        except OSError as error:
-            target = f"{name} at {host} port {port}"
-            return f"cannot reach {target} from {describe_interface(own)}: {error}"
-        tried.add(host)
-    return None

@@ -20,6 +20,7 @@ from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.failures import lost_peers
 from gradwire.torch._comm.link import allow_connections, measure_link, spare_threads
+from gradwire.torch._comm.network import describe_interface
 from gradwire.torch._comm.nodes import (
     Nodes,
     detect_nodes,
@@ -28,7 +29,7 @@ from gradwire.torch._comm.nodes import (
     stated_nodes,
 )
 from gradwire.torch._comm.peers import CollectiveError, Peers, seconds_to_timeout
-from gradwire.torch._comm.rendezvous import NewGroup, decline, describe_interface, user_group
+from gradwire.torch._comm.rendezvous import NewGroup, decline, user_group
 from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.rules import Parameters
 from gradwire.torch._session.gloo_order import adds_like_gloo, reduces_like_gloo

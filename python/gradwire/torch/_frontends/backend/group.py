@@ -14,7 +14,8 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.gloo import abort_gloo
-from gradwire.torch._comm.rendezvous import NewGroup, decline, make_devices
+from gradwire.torch._comm.network import make_devices
+from gradwire.torch._comm.rendezvous import NewGroup, decline
 from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.backend.messages import Messages, is_float, receive_plain

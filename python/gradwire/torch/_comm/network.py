@@ -1,0 +1,193 @@
+"""Finding addresses at which the ranks of a group reach each other.
+
+Of two ranks, Gloo has the one with the higher address connect. That direction must therefore be
+open. Where the other is not, the transport opens all its sockets in Gloo's direction too.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import os
+import secrets
+import socket
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+
+from gradwire import _core
+from gradwire.errors import ArgumentError, GradwireError, TransportError
+from gradwire.torch import _compat
+from gradwire.torch._comm import gloo
+from gradwire.torch._comm.descriptors import descriptor_shortage
+from gradwire.torch._comm.store import gather
+
+_REACH_S = 4.0  # TCP repeats a lost request to connect after 1 and 3 s.
+_OPTIONAL_REACH_S = 1.0  # A host that is slower than this only costs two more sockets.
+_OUTAGE_S = 930.0  # An open connection survives this long with Linux's default settings.
+_NO_ROUTE_S = 15.0  # Gloo makes four attempts, and ARP ends each after 3 s.
+_PROBES_AT_ONCE = 16
+_TLS_FILES = ("PKEY", "CERT", "CA_FILE", "CA_PATH")
+_logger = logging.getLogger("gradwire.torch")
+
+
+class Member(NamedTuple):
+    name: str  #: of the host; in a roster that has been read, with the rank in front
+    identity: str  #: equal for processes that can reach each other by loopback
+    address: str  #: on which it would listen if it knew of no other hosts
+
+
+class Network(NamedTuple):
+    interface: _core.InterfaceChoice
+    tcp: _core.TcpGroup
+    devices: list[dist.ProcessGroupGloo.Device]
+
+
+class _Fault(NamedTuple):
+    text: str
+    is_final: bool = True  #: Another attempt at the same addresses is pointless.
+
+
+def preferred_interface(store: dist.Store, remote: Sequence[str] = ()) -> _core.InterfaceChoice:
+    host = _compat.store_host(store) or os.environ.get("MASTER_ADDR", "")
+    return _core.choose_interface(host, remote)
+
+
+def make_devices(choice: _core.InterfaceChoice) -> list[dist.ProcessGroupGloo.Device]:
+    """Create Gloo's devices, each with a thread for I/O and an address that it listens on."""
+    if not choice.is_named:
+        return [_compat.gloo_device(hostname=choice.address)]
+    return [_compat.gloo_device(interface=name) for name in choice.interface.split(",") if name]
+
+
+def describe_interface(choice: _core.InterfaceChoice) -> str:
+    return f"{choice.address or 'an address'} ({choice.interface or 'no name'}, {choice.reason})"
+
+
+class NetworkSearch:
+    """All ranks try the preferred interfaces and Gloo's in turn, and reach the same verdict."""
+
+    def __init__(
+        self, store: dist.Store, members: list[Member], rank: int, timeout: timedelta, is_new: bool
+    ) -> None:
+        """is_new: the ranks have no process group yet, which would outlast a missing route."""
+        self._store, self._members, self._rank, self._timeout = store, members, rank, timeout
+        self._is_new, self._began, self._attempt = is_new, time.monotonic(), 0
+        self.remote = [r for r, m in enumerate(members) if m.identity != members[rank].identity]
+
+    def run(self) -> Network:
+        """Raises TransportError with the fault of the preferred interfaces, or RuntimeError."""
+        addresses = [self._members[peer].address for peer in self.remote]
+        rules: deque[Callable[[], _core.InterfaceChoice]] = deque(
+            [partial(preferred_interface, self._store, addresses), _core.gloo_interface]
+        )
+        first = ""
+        while rules:
+            result = self._try(rule := rules.popleft())
+            if isinstance(result, Network):
+                if first and self._rank == 0:
+                    _logger.warning("connected at %s", describe_interface(result.interface))
+                return result
+            if not first and self._rank == 0:
+                _logger.warning("%s; trying again, also at Gloo's addresses", result.text)
+            first = first or result.text
+            if not result.is_final:
+                rules.append(rule)
+                time.sleep(_REACH_S / 4)
+        raise TransportError(first)
+
+    def _try(self, rule: Callable[[], _core.InterfaceChoice]) -> Network | _Fault:
+        self._attempt += 1
+        own: str | tuple[str, int]
+        try:
+            network = self._listen(rule())
+            own = network.interface.address, network.tcp.port
+        except (GradwireError, RuntimeError) as error:
+            own = f"{self._members[self._rank].name}: {error}".splitlines()[0]
+        listeners = self._gather("listening", own)
+        if errors := [each for each in listeners if isinstance(each, str)]:
+            return _Fault(errors[0])
+        families = {
+            ":" in host: f"{m.name} at {host}"
+            for m, (host, _) in zip(self._members, listeners, strict=True)
+        }
+        if len(families) > 1:
+            return _Fault(f"{families[False]} uses IPv4, but {families[True]} uses IPv6")
+        network.tcp.set_peers([(host, port) for host, port in listeners])
+        if not self.remote:
+            return network
+        reports = self._gather("probing", self._probe(listeners, network.interface))
+        if faults := [_Fault(*fault) for fault, _ in reports if fault]:
+            return max(faults, key=lambda fault: fault.is_final)
+        for sender, (_, unreachable) in enumerate(reports):
+            for receiver in unreachable:
+                network.tcp.reverse(sender, receiver)
+        return network
+
+    def _gather(self, stage: str, value: object) -> list[Any]:
+        stage = f"{stage} in attempt {self._attempt}"
+        return gather(self._store, stage, self._rank, len(self._members), value, self._timeout)
+
+    def _listen(self, choice: _core.InterfaceChoice) -> Network:
+        """The transport uses TLS if Gloo does, and with the same files."""
+        if not choice.address:
+            raise ArgumentError(f"{choice.reason}: {choice.interface} has no address")
+        secret = bytes.fromhex(
+            self._store.compare_set("secret", "", secrets.token_hex(16)).decode()
+        )
+        files = [os.environ.get(f"GLOO_DEVICE_TRANSPORT_TCP_TLS_{name}", "") for name in _TLS_FILES]
+        tls = files if os.environ.get("GLOO_DEVICE_TRANSPORT") == "TCP_TLS" else None
+        world = len(self._members)
+        # The transport comes first, because it raises the limit on open files.
+        tcp = _core.TcpGroup(
+            self._rank, world, choice.address, list(secret), gloo.KEEP_ALIVE_S, tls
+        )
+        # Gloo aborts if it cannot accept a connection, and the backend adds a second Gloo group.
+        if shortage := descriptor_shortage(3 * world if self._is_new else world):
+            raise TransportError(shortage)
+        return Network(choice, tcp, make_devices(choice))
+
+    def _probe(
+        self, listeners: list[tuple[str, int]], own: _core.InterfaceChoice
+    ) -> tuple[_Fault | None, list[int]]:
+        """Return what would stop Gloo, and the ranks that must connect to this one instead."""
+        order = [(ipaddress.ip_address(host).packed, port) for host, port in listeners]
+        hosts: dict[tuple[str, bool], list[int]] = {}
+        for peer in self.remote:
+            hosts.setdefault((listeners[peer][0], order[peer] < order[self._rank]), []).append(peer)
+        with ThreadPoolExecutor(_PROBES_AT_ONCE, "gradwire-probe") as pool:
+            dials = [
+                pool.submit(_dial, *listeners[peers[0]], own.address, is_needed)
+                for (_, is_needed), peers in hosts.items()
+            ]
+        unreachable = []
+        for ((host, is_needed), peers), dial in zip(hosts.items(), dials, strict=True):
+            if (error := dial.exception()) is None:
+                continue
+            if is_needed:
+                name, other = self._members[self._rank].name, self._members[peers[0]].name
+                target = f"{other} at {host} port {listeners[peers[0]][1]}"
+                text = f"{name}: cannot reach {target} from {describe_interface(own)}: {error}"
+                return _Fault(text, time.monotonic() - self._began >= self._patience_s(error)), []
+            unreachable += peers
+        return None, unreachable
+
+    def _patience_s(self, error: BaseException) -> float:
+        if isinstance(error, ConnectionRefusedError):
+            return 0.0
+        seconds = _NO_ROUTE_S if self._is_new and not isinstance(error, TimeoutError) else _OUTAGE_S
+        return min(seconds, self._timeout.total_seconds())
+
+
+def _dial(host: str, port: int, own_address: str, is_needed: bool) -> None:
+    if ipaddress.ip_address(host).is_loopback:
+        raise ConnectionRefusedError("that is a loopback address")
+    if "%" in host:  # A link-local address needs the name of this host's interface.
+        host = f"{host.partition('%')[0]}%{own_address.partition('%')[2]}"
+    socket.create_connection((host, port), _REACH_S if is_needed else _OPTIONAL_REACH_S).close()
