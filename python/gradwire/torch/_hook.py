@@ -30,10 +30,29 @@ from gradwire.torch._loop.scaling import Scaler, check_scaler
 from gradwire.torch._session.joining import open_session
 from gradwire.torch._stats import Stats
 
-_states: weakref.WeakKeyDictionary[Any, HookState | ShardedState] = weakref.WeakKeyDictionary()
+_states: weakref.WeakKeyDictionary[Any, weakref.ref[_Owner]] = weakref.WeakKeyDictionary()
 _slots: weakref.WeakKeyDictionary[Any, _Slot] = weakref.WeakKeyDictionary()
 
 DdpHook = Callable[[HookState, Any], Any]
+
+
+class _Owner:
+    """The attribute by which a model keeps its state alive. In a copy or pickle it is ``()``.
+
+    A global reference would keep the state's sockets and threads beyond the model's collection, and
+    for ever if the state refers to the model, as through ``on_step``.
+    """
+
+    def __init__(self, state: HookState | ShardedState) -> None:
+        self.state = state
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, ()
+
+
+def _state_of(model: Any) -> HookState | ShardedState | None:
+    owner = _states[model]() if model in _states else None
+    return None if owner is None else owner.state
 
 
 class _Slot:
@@ -121,7 +140,8 @@ def hook(
     def check(options: Options) -> None:
         if parallel is not None and not options.is_disabled:
             check_supported(
-                parallel, has_own_hook=parallel in _states and _states[parallel]._is_closed
+                parallel,
+                has_own_hook=(earlier := _state_of(parallel)) is not None and earlier._is_closed,
             )
         optimizers_in(optimizer)
         check_scaler(scaler)
@@ -175,7 +195,7 @@ def attach(
             f"{type(plain).__name__} is not a distributed model; apply DistributedDataParallel, "
             "replicate, fully_shard or FullyShardedDataParallel and attach to the result"
         )
-    earlier = _states.get(plain)
+    earlier = _state_of(plain)
     if earlier is not None and not earlier._is_closed:
         raise ArgumentError("this model has a gradwire hook already; close its state first")
     state: HookState | ShardedState
@@ -194,7 +214,8 @@ def attach(
             _slots[plain] = slot
     else:
         state = attach_sharded(plain, spec, rules=rules, gather=gather, **options)
-    _states[plain] = state
+    owner = vars(plain)["_gradwire_state"] = _Owner(state)
+    _states[plain] = weakref.ref(owner)
     return state
 
 
@@ -205,10 +226,9 @@ def stats(model: Any) -> Stats:
     """
     if isinstance(model, CompressedGroup):
         return model.stats()
-    plain = _compat.uncompiled(model)
-    if plain not in _states:
+    if (state := _state_of(_compat.uncompiled(model))) is None:
         raise ArgumentError("this model has no hook from gradwire.torch.attach")
-    return _states[plain].stats()
+    return state.stats()
 
 
 def _parameters_of(model: Any) -> Parameters:

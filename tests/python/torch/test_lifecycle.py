@@ -72,6 +72,29 @@ def test_closing_or_dropping_a_hook_releases_threads_and_sockets():
     successes(run_ranks(check_release, 2))
 
 
+def check_dropped_fsdp2(rank, world):
+    from torch.distributed.fsdp import fully_shard
+
+    def train(spec):
+        fully_shard(model := torch.nn.Linear(40, 40))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        attach(model, spec, optimizer=optimizer).on_step(lambda _: model.training)
+        model(torch.ones(2, 40)).sum().backward()
+        optimizer.step()
+        dist.barrier()
+
+    before = resources()
+    for spec in ("lossless", "qsgd"):
+        train(spec)
+        assert_released(before, collect=True)
+
+
+@pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="counts threads through /proc")
+@pytest.mark.skipif(torch.__version__ < "2.9", reason="FSDP2 has no custom collectives")
+def test_dropping_a_sharded_model_releases_threads_and_sockets():
+    successes(run_ranks(check_dropped_fsdp2, 2))
+
+
 def check_missing_rank(rank, world):
     if rank == 0:
         with pytest.raises(gradwire.TransportError, match=r"rank 1 did not join within 0\.2 s"):

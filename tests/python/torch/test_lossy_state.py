@@ -57,9 +57,9 @@ def check_resumed(rank: int, world: int) -> Any:
 
 
 def stats_of(model: Any) -> Any:
-    from gradwire.torch._hook import _states
+    from gradwire.torch._hook import _state_of
 
-    return _states[model]
+    return _state_of(model)
 
 
 def refuse_other_states(states: dict[str, Any]) -> None:
