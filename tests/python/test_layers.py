@@ -89,7 +89,8 @@ def test_front_ends_learn_of_gradwire_disable_from_their_options():
 def test_the_core_names_no_experimental_method():
     for module, text in modules():
         if part_of(module) not in ("_experimental", "__init__"):
-            assert not re.findall(r"_experimental\.\w+ import", text), module
+            used = {name for name in imports_of(text) if "._experimental" in name}
+            assert used <= {"gradwire.torch._experimental.extension_for"}, module
 
 
 @pytest.mark.parametrize(

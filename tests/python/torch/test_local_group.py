@@ -136,14 +136,17 @@ def returns_early(rank, world, spec):
     """The first layer's backward waits for the last one's mean."""
     state = attach(model := wrapped(0.0001), spec, local_group="auto", nodes=[0, 0, 1, 1])
     train(model, rank, range(2), plain=True)
-    before = state.stats().buckets
+    before, returned = state.stats().buckets, []
 
     def wait(_):
-        while state.stats().buckets == before:
+        deadline = time.monotonic() + 60
+        while state.stats().buckets == before and time.monotonic() < deadline:
             time.sleep(0.01)
+        returned.append(state.stats().buckets > before)
 
     model.module[0].weight.register_hook(wait)
     train(model, rank, range(1), plain=True)
+    assert returned == [True]
 
 
 @pytest.mark.parametrize("spec", ["lossless", "topk"])
