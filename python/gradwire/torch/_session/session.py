@@ -27,7 +27,7 @@ from gradwire.torch._session.context import Context
 from gradwire.torch._session.routes.blockwise import BlockwiseRoute
 from gradwire.torch._session.routes.host import HostRoute
 from gradwire.torch._session.routes.node_shares import NodeSharesRoute
-from gradwire.torch._session.routes.user_group import UserGroupRoute
+from gradwire.torch._session.routes.plain import PlainRoute
 from gradwire.torch._session.supervisor import Result, Supervisor
 from gradwire.torch._session.transfer import (
     Average,
@@ -96,7 +96,7 @@ class Session:
             peers.close()  # The ranks needed them only to agree and to find their nodes.
         elif peers is not None:
             self._connected = _Connected(context, peers, recovers=recovers, uses_device=uses_device)
-        self._plain = UserGroupRoute(context, self._supervisor)
+        self._plain = PlainRoute(context, self._supervisor)
         if peers and uses_device and peers.nodes.count == 1 and not (spec := options.spec).is_lossy:
             if spec.method and not spec.is_auto:  # Inside a node, the device backend is faster.
                 spec = parse_spec(spec.text.partition("+")[0] if spec.cast else "none")

@@ -23,7 +23,7 @@ from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.routes import share_packing
 from gradwire.torch._session.routes.buckets import Buckets
-from gradwire.torch._session.routes.user_group import size_of
+from gradwire.torch._session.routes.plain import size_of
 from gradwire.torch._session.supervisor import Job, Supervisor
 from gradwire.torch._session.transfer import (
     Operands,

@@ -24,7 +24,7 @@ from gradwire.torch._session.user_group import as_bytes
 from gradwire.torch.reference import reference_mean
 
 
-class UserGroupRoute:
+class PlainRoute:
     def __init__(self, context: Context, supervisor: Supervisor | None) -> None:
         """Without a supervisor, errors and time-outs are those of the user's backend."""
         self._context, self._supervisor = context, supervisor
