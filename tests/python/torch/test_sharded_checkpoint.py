@@ -47,7 +47,7 @@ class Run:
         placement = (lambda p: Shard(1) if p.shape == (7, 12) else None) if columns else None
         fully_shard(model, mesh=mesh, shard_placement_fn=placement)
         self.state = attach(model, spec, **options)
-        (self.hop,) = self.state._hops.values()
+        (self.hop,) = self.state._collectives.hops.values()
         self.lossy = self.hop.lossy.means.state
 
     def backward(self, step):

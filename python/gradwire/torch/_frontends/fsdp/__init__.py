@@ -28,6 +28,7 @@ def attach_sharded(
     attach = fsdp1.attach if _compat.fsdp1_modules(model) else fsdp2.attach
     optimizers_in(optimizer)
     check_scaler(scaler)
-    state = attach(model, Arguments(spec, **options), replicate_group)
+    arguments = Arguments(spec, **options)
+    state = ShardedState(attach(model, arguments, replicate_group), arguments)
     state.bind(optimizer=optimizer, scaler=scaler)
     return state

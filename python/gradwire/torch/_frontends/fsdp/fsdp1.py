@@ -12,11 +12,11 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.roles import Described
-from gradwire.torch._frontends.fsdp.state import ShardedState
+from gradwire.torch._frontends.fsdp.collectives import Collectives
 from gradwire.torch._layout import REDUCE_SCATTER, BucketTensor, Layout, dtype_name
 
 
-def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedState:
+def attach(model: Any, arguments: Arguments, replicate_group: Any) -> Collectives:
     modules = _compat.fsdp1_modules(model)
     unhooked = [module for module in modules if not _compat.fsdp1_has_hook(module)]
 
@@ -31,10 +31,10 @@ def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedSta
             raise ArgumentError("register_comm_hook: this model already has a communication hook")
 
     groups = [g for m in modules for g in (m.process_group, _compat.fsdp1_replicate_group(m))]
-    state = ShardedState("FSDP1", arguments._replace(parameters=_flat_parameters), groups, check)
+    state = Collectives("FSDP1", arguments._replace(parameters=_flat_parameters), groups, check)
     for number, module in enumerate(unhooked):
         _compat.fsdp1_set_hook(module, partial(_reduce, module, number), state)
-        state._on_close(module, lambda held: _compat.fsdp1_set_hook(held, None, None))
+        state.on_close(module, lambda held: _compat.fsdp1_set_hook(held, None, None))
     return state
 
 
@@ -45,7 +45,7 @@ def _flat_parameters() -> Sequence[Described]:
     )
 
 
-def _reduce(module: Any, owner: int, state: ShardedState, gradient: Any, shard: Any = None) -> None:
+def _reduce(module: Any, owner: int, state: Collectives, gradient: Any, shard: Any = None) -> None:
     """Divide and reduce in the order that FSDP1 uses without a hook; NO_SHARD gives no shard."""
     before, after = _compat.fsdp1_divide_factors(module)
     group, add = module.process_group, dist.ReduceOp.SUM
@@ -54,9 +54,9 @@ def _reduce(module: Any, owner: int, state: ShardedState, gradient: Any, shard: 
     gradient.div_(before)
     if shard is not None:
         scattered = layout._replace(operation=REDUCE_SCATTER)
-        state._wait(state._reduce(scattered, shard, gradient, group, add, _compat.reduce_scatter))
+        state.wait(state.reduce(scattered, shard, gradient, group, add, _compat.reduce_scatter))
         group = _compat.fsdp1_replicate_group(module)
     if group is not None:
-        state._wait(state._reduce(layout, result, result, group, add, _compat.all_reduce))
-    state._end_reduction()
+        state.wait(state.reduce(layout, result, result, group, add, _compat.all_reduce))
+    state.end_reduction()
     result.div_(after)

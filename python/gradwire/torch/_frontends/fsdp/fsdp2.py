@@ -21,7 +21,7 @@ from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.roles import describe
 from gradwire.torch._config.spec import describe_spec
 from gradwire.torch._config.support import is_supported
-from gradwire.torch._frontends.fsdp.state import ShardedState, ranks_of
+from gradwire.torch._frontends.fsdp.collectives import Collectives, ranks_of
 from gradwire.torch._frontends.fsdp.unit import Unit, Wrapper, replicas_of
 
 _FIRST_VERSION = "2.9"  # with custom collectives
@@ -35,11 +35,11 @@ _SETTERS = (
 )
 
 
-def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedState:
+def attach(model: Any, arguments: Arguments, replicate_group: Any) -> Collectives:
     arguments = arguments._replace(parameters=partial(describe, model))
     is_too_old = not _compat.has_version(_FIRST_VERSION)
     if is_too_old and replicate_group is None and check_arguments(arguments).is_disabled:
-        return ShardedState("FSDP2", arguments, [], lambda _: None)
+        return Collectives("FSDP2", arguments, [], lambda _: None)
     _compat.require_version(_FIRST_VERSION, "attach with fully_shard (FSDP2)")
     modules = {m: _compat.fsdp2_parameter_groups(m) for m in _compat.fsdp2_modules(model)}
     # The modules of fully_shard([a, b]) share their parameter group.
@@ -59,11 +59,11 @@ def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedSta
 
     extra = [] if replicate_group is None else [user_group(replicate_group)]
     has_replicas = any(replicas_of(part, replicate_group) is not None for part in parts)
-    state = ShardedState("HSDP" if has_replicas else "FSDP2", arguments, [*groups, *extra], check)
+    state = Collectives("HSDP" if has_replicas else "FSDP2", arguments, [*groups, *extra], check)
     mesh_size = max(part.mesh_info.mesh.size() for part in parts) * (
         extra[0].size() if extra else 1
     )
-    for session in state._sessions.values():
+    for session in state.sessions.values():
         if mesh_size >= dist.get_world_size():
             session.assume_no_copies()
     spec = state.options.spec
@@ -77,13 +77,13 @@ def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedSta
     for ranks in filter(None, hops):
         own = [unit for unit in units.values() if unit.lossy_ranks == ranks]
         shards = {name: shard for unit in own for shard, name in unit.names.items()}
-        state._add_hop(ranks, shards, own[0].scatters)
+        state.add_hop(ranks, shards, own[0].scatters)
     if spec.is_lossy:
         _protect_copies(state, units)
-    for options in (state.options, *(session.options for session in state._sessions.values())):
+    for options in (state.options, *(session.options for session in state.sessions.values())):
         options.rules.release()
     for unit in units.values():
-        state._on_close(unit, Unit.detach)
+        state.on_close(unit, Unit.detach)
 
     for module, own in modules.items():
         calls = dict.fromkeys(_SETTERS, partial(_call_unwrapped, [units[part] for part in own]))
@@ -91,26 +91,26 @@ def attach(model: Any, arguments: Arguments, replicate_group: Any) -> ShardedSta
         for name, call in calls.items():
             if hasattr(module, name):
                 setattr(module, name, partial(call, getattr(module, name)))
-                state._on_close(module, operator.methodcaller("__delattr__", name))
+                state.on_close(module, operator.methodcaller("__delattr__", name))
         # After a backward pass has raised, older versions skip the all-gather that would fail.
         if not _compat.has_version("2.13"):
             hook = module.register_forward_pre_hook(partial(_raise_failure, state), prepend=True)
-            state._detachers.append(hook.remove)
+            state.detachers.append(hook.remove)
     return state
 
 
-def _raise_failure(state: ShardedState, *_: object) -> None:
+def _raise_failure(state: Collectives, *_: object) -> None:
     if state.error is not None:
         raise state.error
 
 
-def _end_interrupted_pass(state: ShardedState, reset_iter_state: Callable[[], None]) -> None:
+def _end_interrupted_pass(state: Collectives, reset_iter_state: Callable[[], None]) -> None:
     """End the step normally after a backward pass has raised, and commit what was reduced.
 
     Ranks whose pass did not raise are waiting for this rank at the end of their step.
     """
     reset_iter_state()
-    state._end_pass()
+    state.end_pass()
 
 
 def _without_lossy_hop(parts: Sequence[Any], replicate_group: Any, options: Options) -> list[Any]:
@@ -145,7 +145,7 @@ def _check_lossless(parts: Sequence[Any], options: Options, model: torch.nn.Modu
             )
 
 
-def _protect_copies(state: ShardedState, units: dict[Any, Unit]) -> None:
+def _protect_copies(state: Collectives, units: dict[Any, Unit]) -> None:
     """Ranks that tensor parallelism gives the same parameter must also compress it alike."""
     named = {
         name: (_compat.fsdp2_parameter(record), part)
@@ -156,7 +156,7 @@ def _protect_copies(state: ShardedState, units: dict[Any, Unit]) -> None:
     if not any(placements.values()):
         return
     copies = [name for name, own in placements.items() if all(p.is_replicate() for p in own)]
-    for lossy in state._lossy_states():
+    for lossy in state.lossy_states():
         lossy.unclipped = set(copies)
         for name in copies:
             spec = state.options.given[state.options.rules.group_of(named[name][0])]

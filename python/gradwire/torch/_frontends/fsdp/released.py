@@ -32,15 +32,15 @@ class Released:
         arguments = self._arguments._replace(parameters=parameters)
         for group in groups:
             ranks = tuple(dist.get_process_group_ranks(group))
-            if len(ranks) > 1 and ranks not in self._sessions:
-                self._open(group, arguments, lambda _: None).options.rules.release()
+            if len(ranks) > 1 and ranks not in self._collectives.sessions:
+                self._collectives.open(group, arguments, lambda _: None).options.rules.release()
 
     def exchanges(self: Any, group: Any, tensor: Any, name: str) -> GroupCollectives | None:
         """Return the collectives that compress a tensor in a group. name: is ignored.
 
         None means that the caller makes a plain collective, whose bytes this call counts.
         """
-        session = self._sessions.get(tuple(dist.get_process_group_ranks(group)))
+        session = self._collectives.sessions.get(tuple(dist.get_process_group_ranks(group)))
         if session is not None and session.codes(tensor):
             return GroupCollectives(session)
         self._counters.add_plain(tensor.nbytes, 0.0)
@@ -48,23 +48,23 @@ class Released:
 
     def run(self: Any, call: Callable[[], None]) -> None:
         """Make a call; a GradwireError in it ends the model's exchanges on all ranks."""
-        with self._failing_together():
+        with self._collectives.failing_together():
             call()
 
     def settle(self: Any) -> None:
         """Wait until all ranks have said how their last exchanges went; raise if one failed."""
-        with self._failing_together():
-            self._overlap.finish()
-            for session in self._sessions.values():
+        with self._collectives.failing_together():
+            self._collectives.overlap.finish()
+            for session in self._collectives.sessions.values():
                 session.settle()
 
     def settle_after_backward(self: Any) -> None:
         """End a step when the backward pass that is running has ended."""
-        self._end_reduction()
+        self._collectives.end_reduction()
 
     def end_pass(self: Any) -> None:
         """``settle``, and count a step if gradients have been reduced since the last one."""
-        self._end_pass()
+        self._collectives.end_pass()
         self.settle()
 
     def all_gather(
@@ -73,7 +73,7 @@ class Released:
         """Start an all-gather, and return its work. plain: the uncompressed collective."""
         layout = layout_of(ALL_GATHER, source, tensors, owner)
         layout = layout._replace(sends_deltas=self.options.gather == "delta")
-        return self._all_gather(layout, output, source, group, plain)
+        return self._collectives.all_gather(layout, output, source, group, plain)
 
     def reduce_scatter(
         self: Any,
@@ -87,13 +87,15 @@ class Released:
     ) -> None:
         """Reduce-scatter without loss. plain: the uncompressed collective."""
         layout = layout_of(REDUCE_SCATTER, source, tensors, owner)
-        self._wait(self._reduce(layout, output, source, group, op, plain))
-        self._end_reduction()
+        self._collectives.wait(self._collectives.reduce(layout, output, source, group, op, plain))
+        self._collectives.end_reduction()
 
     def all_reduce(
         self: Any, tensor: Any, group: Any, op: Any, tensors: Tensors, owner: int
     ) -> None:
         """All-reduce without loss."""
         layout = layout_of(ALL_REDUCE, tensor, tensors, owner)
-        self._wait(self._reduce(layout, tensor, tensor, group, op, _compat.all_reduce))
-        self._end_reduction()
+        self._collectives.wait(
+            self._collectives.reduce(layout, tensor, tensor, group, op, _compat.all_reduce)
+        )
+        self._collectives.end_reduction()

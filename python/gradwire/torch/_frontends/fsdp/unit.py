@@ -15,8 +15,8 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._config.names import Names
+from gradwire.torch._frontends.fsdp.collectives import Collectives, Group, ranks_of
 from gradwire.torch._frontends.fsdp.overlap import Reduction
-from gradwire.torch._frontends.fsdp.state import Group, ShardedState, ranks_of
 from gradwire.torch._layout import (
     ALL_GATHER,
     ALL_REDUCE,
@@ -39,7 +39,7 @@ def replicas_of(part: Any, replicate_group: Group | None) -> Group | None:
 class Unit:
     def __init__(
         self,
-        state: ShardedState,
+        state: Collectives,
         part: Any,
         number: int,
         replicate_group: Group | None,
@@ -101,12 +101,12 @@ class Unit:
         layout = self._layout(ALL_GATHER, input_tensor, self._part.fsdp_params)
         layout = layout._replace(sends_deltas=self._state.options.gather == "delta")
         plain = partial(self._plain.all_gather, async_op=async_op)
-        return self._state._all_gather(layout, output_tensor, input_tensor, group, plain)
+        return self._state.all_gather(layout, output_tensor, input_tensor, group, plain)
 
     def _post_backward(self, *unused: object) -> None:
         state, part = self._state, self._part
         self._reduced = reduced = _compat.fsdp2_reduced_parameters(part)
-        if not (reduced and state._sessions):
+        if not (reduced and state.sessions):
             self._plain_post_backward(*unused)
             return
         is_read = self._plain.all_reduce_hook is not None or _compat.fsdp2_reads_early(part)
@@ -115,7 +115,7 @@ class Unit:
         self._defers &= not state.options.spec.is_blockwise  # it overlaps on FSDP2's own stream
         reaches_hop = part.all_reduce_grads or self._mesh_replicas is None or self.scatters
         is_lossy = self.lossy_ranks and reaches_hop
-        state._begin_reduction(self.lossy_ranks, self._names_of(reduced) if is_lossy else ())
+        state.begin_reduction(self.lossy_ranks, self._names_of(reduced) if is_lossy else ())
         self._deferred = None
         self._plain_post_backward(*unused)
         if (deferred := self._deferred) is not None:
@@ -125,13 +125,13 @@ class Unit:
                 zip(gradients, itertools.accumulate(sizes, initial=0), strict=False)
             )
             deferred.divisor = _compat.fsdp2_divisor(part, deferred.result.dtype)
-            state._overlap.add(deferred)
+            state.overlap.add(deferred)
             self._deferred = None
-        state._end_reduction()
+        state.end_reduction()
 
     def _finalize(self) -> None:
         if _compat.backward_pass_id() is None:  # a pipeline schedule has reduced all gradients
-            self._state._end_pass()
+            self._state.end_pass()
         self._plain_finalize()
 
     def _reduce_scatter(
@@ -144,31 +144,31 @@ class Unit:
     ) -> None:
         state = self._state
         layout = self._layout(REDUCE_SCATTER, output_tensor, self._reduced, group)
-        session = state._session_for(group, layout, input_tensor)
+        session = state.session_for(group, layout, input_tensor)
         defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
         adds_later = self._mesh_replicas is not None and _compat.fsdp2_adds_partial_sums(self._part)
         defers = defers and self.scatters and not adds_later
         result = torch.empty_like(output_tensor) if defers else output_tensor
-        pending = state._reduce(layout, result, input_tensor, group, op, self._plain.reduce_scatter)
+        pending = state.reduce(layout, result, input_tensor, group, op, self._plain.reduce_scatter)
         if defers:
             self._deferred = Reduction(result, pending, is_reduce_scatter=True)
             self._deferred.replace(output_tensor)
         else:
-            state._wait(pending)
+            state.wait(pending)
 
     def _all_reduce(self, shard: torch.Tensor, group: Group, op: Operator) -> None:
         if self._deferred is not None:  # the reduce-scatter was the last hop: this rank is alone
             return
         state, layout = self._state, self._layout(ALL_REDUCE, shard, self._reduced, group)
-        session = state._session_for(group, layout, shard)
+        session = state.session_for(group, layout, shard)
         defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
         result = shard.clone() if defers else shard
-        pending = state._reduce(layout, result, result, group, op, _compat.all_reduce)
+        pending = state.reduce(layout, result, result, group, op, _compat.all_reduce)
         if defers and pending is not None and pending.transfer.gather is None:
             self._deferred = Reduction(result, pending, is_reduce_scatter=False)
             self._deferred.replace(shard)
         else:  # where a node gathers the result, all its ranks have to wait at the same point
-            state._wait(pending)
+            state.wait(pending)
             shard.copy_(result)
 
     def _average_replicas(self, shard: torch.Tensor) -> None:
@@ -204,7 +204,7 @@ class Unit:
         return tuple(self.names[p] for p in parameters)
 
     def _refuse(self, reason: str) -> None:
-        with self._state._failing_together():
+        with self._state.failing_together():
             raise ArgumentError(
                 f"spec {self._state.options.spec.text!r} cannot match a gradient to its "
                 f"parameter: {reason}"
