@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from gradwire import _core
-from gradwire.errors import ArgumentError, GradwireError, TransportError
+from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch._comm.peers import Peers, collective_errors
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
@@ -39,6 +39,7 @@ from gradwire.torch._session.transfer import (
     Transfer,
 )
 from gradwire.torch._session.tuner import Tuner
+from gradwire.torch._session.unsupervised import Unsupervised
 from gradwire.torch._session.user_group import UserGroup, as_bytes
 from gradwire.torch._stats import Counters, Stats
 
@@ -96,12 +97,14 @@ class Session:
             peers.close()  # The ranks needed them only to agree and to find their nodes.
         elif peers is not None:
             self._connected = _Connected(context, peers, recovers=recovers, uses_device=uses_device)
-        self._plain = PlainRoute(context, self._supervisor)
+        supervisor = None if self._connected is None else self._connected.supervisor
+        self._plain = PlainRoute(context, supervisor)
+        self._supervisor = supervisor or Unsupervised(self.group, self._plain)
         if peers and uses_device and peers.nodes.count == 1 and not (spec := options.spec).is_lossy:
             if spec.method and not spec.is_auto:  # Inside a node, the device backend is faster.
                 spec = parse_spec(spec.text.partition("+")[0] if spec.cast else "none")
             context.tuner = Tuner(replace(options, spec=spec), self.rank, 1)
-        self._is_private, self._is_closed = is_private, False
+        self._is_private = is_private
         self._may_regroup = False  # Error feedback may be kept by rank or by node.
         self._warnings: set[str] = set()
 
@@ -320,16 +323,13 @@ class Session:
         With node shares this also gathers the result, so all ranks of the node must call it. A
         failure on another rank may show only in ``settle`` or at the end of the step.
         """
-        if (supervisor := self._supervisor) is not None:
-            supervisor.wait(work)
-        elif work.ended.wait() and work.error is not None:
-            raise work.error
+        self._supervisor.wait(work)
         if not isinstance(work, Transfer):
             return
         work.order_stream()
-        if supervisor is not None and (gather := work.gather) is not None:
+        if (gather := work.gather) is not None:
             work.gather = None
-            work.written_by(supervisor.guarded(gather))
+            work.written_by(self._supervisor.guarded(gather))
             work.order_stream()
 
     def forget(self, layout: Layout) -> None:
@@ -343,14 +343,11 @@ class Session:
 
     def maximum(self, numbers: Sequence[int]) -> list[int]:
         """Return the elementwise maximum over all ranks. It implies ``settle``."""
-        return (self._supervisor or self.group).maximum(numbers)
+        return self._supervisor.maximum(numbers)
 
     def settle(self) -> None:
         """Raise unless all ranks have finished the transfers that this one has waited for."""
-        if self._supervisor is not None:
-            self._supervisor.settle()
-        elif self._is_closed:
-            raise TransportError("the exchange has been closed")
+        self._supervisor.settle()
 
     def call(self, where: str, function: Callable[[Peers | UserGroup], Result]) -> Result:
         """Settle, and call a function with a group for small collectives.
@@ -387,22 +384,17 @@ class Session:
     # --- failures and the end ---------------------------------------------------------------------
 
     @property
-    def _supervisor(self) -> Supervisor | None:
-        return None if self._connected is None else self._connected.supervisor
-
-    @property
     def error(self) -> GradwireError | None:
         """The failure because of which further transfers fail."""
-        return None if self._supervisor is None else self._supervisor.error
+        return self._supervisor.error
 
     def check_open(self) -> bool:
         """Fail the transfers that are overdue, and tell whether any is still being waited for."""
-        return self._plain.is_busy if self._supervisor is None else self._supervisor.check_open()
+        return self._supervisor.check_open()
 
     def abort(self, error: BaseException) -> None:
         """Publish a failure from elsewhere and disconnect, so that no peer waits for this rank."""
-        if self._supervisor is not None:
-            self._supervisor.abort(error)
+        self._supervisor.abort(error)
 
     def reset(self) -> None:
         """Go on after a step that has failed on all ranks. Raises TransportError if it cannot."""
@@ -416,8 +408,8 @@ class Session:
 
     def close(self) -> None:
         """Release threads, buffers and connections. Statistics and state remain."""
-        self._is_closed = True
         if (own := self._connected) is None:
+            self._supervisor.close()
             return
         if own.shares is not None:
             # NCCL's orderly shutdown waits for the node, but a rank that has raised may be alone.
