@@ -82,4 +82,6 @@ class Clipping:
 
 
 def _norm(values: torch.Tensor) -> torch.Tensor:
-    return torch.linalg.vector_norm(values, dtype=torch.promote_types(values.dtype, torch.float32))
+    dtype = torch.promote_types(values.dtype, torch.float32)
+    norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=dtype)
+    return norm

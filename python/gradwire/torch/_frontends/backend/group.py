@@ -108,7 +108,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         job_ranks: Sequence[int] = (),
     ) -> None:
         """same_shapes: all ranks all-reduce equal shapes, so the codec may use rows and columns."""
-        super().__init__(rank, size)
+        super().__init__(rank, size)  # type: ignore[call-arg, unused-ignore]
         self.compresses = size > 1 and not check_arguments(arguments).is_disabled
         self.counters, own = counters or Counters(), dist.PrefixStore("gloo", store)
         parent = NewGroup(store, rank, size, job_ranks)
@@ -279,7 +279,8 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def _message(self, code: Callable[..., Any], name: str, tensors: Any, *address: int) -> Any:
         def post(buffers: list[torch.Tensor]) -> dist.Work:
-            return self._plain(name, buffers, *address)
+            work: dist.Work = self._plain(name, buffers, *address)
+            return work
 
         if self.compresses and len(tensors) == 1:
             return code(self._messages, tensors[0], post)

@@ -49,7 +49,7 @@ class CollectiveWork(dist.Work):  # type: ignore[misc]
         # C++ callers see an exception that a callback raises, but crash on one that is set.
         done, outputs = self._done, self._outputs
         devices = list({output.device for output in outputs if _compat.has_streams(output)})
-        ready = torch.futures.Future(devices=devices)
+        ready: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
 
         def result(_: object) -> list[torch.Tensor]:
             _follow(done.result())

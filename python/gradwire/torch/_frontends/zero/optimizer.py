@@ -9,7 +9,7 @@ import copy
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -119,7 +119,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
                 loss = closure()
         with torch.no_grad():
             self._step(**scaling)
-        self.__dict__.update(scaling)
+        self.__dict__.update(scaling.items())
         self._counters.add_step()
         self._connected().name_step(self._shard.step_count)  # the backward pass sends gradients
         return loss
@@ -149,12 +149,12 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
     def join_device(self) -> torch.device:
         """For ``Join``."""
         device = parameters_of(self.param_groups)[0].device
-        return _compat.collective_device(self.join_process_group, device)
+        return torch.device(_compat.collective_device(self.join_process_group, device))
 
     @property
     def join_process_group(self) -> dist.ProcessGroup:
         """For ``Join``."""
-        return dist.group.WORLD if self._group is None else self._group
+        return cast("dist.ProcessGroup", dist.group.WORLD if self._group is None else self._group)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add parameters, on all ranks; rank 0's values are broadcast. Raises ArgumentError."""

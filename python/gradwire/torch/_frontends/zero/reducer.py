@@ -159,7 +159,7 @@ class Reducer:
                 message = data if rank == peers.rank else data.new_empty(int(size))
                 peers.broadcast(message, rank)
                 if keeps:
-                    states.append(torch.load(io.BytesIO(message.numpy()), weights_only=True))
+                    states.append(torch.load(io.BytesIO(message.numpy().data), weights_only=True))
             return states
 
         return [] if self.lossy is None else self._session.call(_SAVING, gather)
