@@ -1,6 +1,6 @@
 """The routes that a session's transfers can take. Each has ``start(transfer, operands)``.
 
-``user_group``: an uncompressed collective on the user's process group.
+``plain``: an uncompressed collective on the user's process group.
 ``blockwise``: the same, with values that are quantized on their device.
 ``host``: a compressed exchange on the communication thread, over gradwire's own connections.
 ``node_shares``: a sum inside the node on the device, and then ``host`` for this rank's share.
