@@ -52,6 +52,17 @@ def test_groups_with_the_same_keys_in_a_store_do_not_meet_each_other():
         assert [ranks for _, ranks in pool.map(join, range(4))] == list(groups.values())
 
 
+def check_shared_loopback(rank, world):
+    with mock.patch("gradwire.torch._comm.rendezvous._host_identity", lambda: str(rank)):
+        peers = Peers(None, None)
+    measure_link(peers, 1)
+    return peers.all_gather(torch.tensor(rank)).tolist()
+
+
+def test_containers_that_look_like_hosts_may_share_a_loopback():
+    assert successes(run_ranks(check_shared_loopback, 2)) == [[0, 1]] * 2
+
+
 def test_reading_the_causes_of_a_failure_takes_two_requests_for_any_number_of_ranks():
     peers = Peers(NewGroup(dist.HashStore(), 0, 1), timedelta(seconds=60))
     peers.world, peers.job_ranks = 300, list(range(1000, 1300))

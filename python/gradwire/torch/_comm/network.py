@@ -6,6 +6,7 @@ open. Where the other is not, the transport opens all its sockets in Gloo's dire
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import logging
 import os
@@ -187,6 +188,9 @@ class NetworkSearch:
 
 def _dial(host: str, port: int, own_address: str, is_needed: bool) -> None:
     if ipaddress.ip_address(host).is_loopback:
+        if is_needed:  # Containers can share a network although they look like different hosts.
+            with contextlib.suppress(OSError), socket.create_connection((host, port), _REACH_S):
+                return
         raise ConnectionRefusedError("that is a loopback address")
     if "%" in host:  # A link-local address needs the name of this host's interface.
         host = f"{host.partition('%')[0]}%{own_address.partition('%')[2]}"
