@@ -214,7 +214,7 @@ def attach(
             _slots[plain] = slot
     else:
         state = attach_sharded(plain, spec, rules=rules, gather=gather, **options)
-    owner = vars(plain)["_gradwire_state"] = _Owner(state)
+    owner = vars(plain)["_compression_state"] = _Owner(state)
     _states[plain] = weakref.ref(owner)
     return state
 
