@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import errno
+import os
 import resource
 from pathlib import Path
 
+SHORTAGE = os.strerror(errno.EMFILE)  #: occurs in every message about one
 _MARGIN = 8  # for a group's listeners and pollers, and for the file of a store
 
 
@@ -18,4 +20,4 @@ def descriptor_shortage(needed: int) -> str:
         used = limit if error.errno == errno.EMFILE else 0
     if limit == resource.RLIM_INFINITY or used + needed + _MARGIN <= limit:
         return ""
-    return f"Too many open files: {used} of {limit} are in use; raise the hard limit (ulimit -Hn)"
+    return f"{SHORTAGE}: {used} of {limit} are in use; raise the hard limit (ulimit -Hn)"

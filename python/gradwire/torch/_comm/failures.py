@@ -87,7 +87,7 @@ class Failures:
             if isinstance(error, GradwireError):
                 self.note(error, publish=not is_known_to_all)
             elif isinstance(error, CollectiveError):
-                causes = self._peers.causes()
+                causes = self._peers.causes_of_loss()
                 self.note(lost_peers(where, str(error), causes), publish=not causes)
             else:
                 self.note(TransportError(f"{where}: {type(error).__name__}: {error}"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 import threading
 import time
@@ -21,6 +20,7 @@ from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm import gloo
 from gradwire.torch._comm.agreement import Difference, DisagreementError, first_difference
+from gradwire.torch._comm.descriptors import SHORTAGE
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._comm.rendezvous import (
     JOIN_S,
@@ -31,6 +31,7 @@ from gradwire.torch._comm.rendezvous import (
     user_group,
     within,
 )
+from gradwire.torch._comm.store import polls
 from gradwire.torch._layout import Operator
 
 _MOST_CAUSES = 4  # in a message; the earliest are the likeliest to be the origin
@@ -72,10 +73,7 @@ class Peers:
             self.parent, self.timeout
         )
         self._stop_keep_alive = self._start_keep_alive(remote) if remote else lambda: None
-        # A store in a file needs a descriptor to publish that this rank has run out of them.
-        self._free_spare: Callable[[], object] = lambda: None
-        if _compat.store_host(self._store) is None:
-            self._free_spare = weakref.finalize(self, os.close, os.open(os.devnull, os.O_RDONLY))
+        self._has_file_store = _compat.store_host(self._store) is None
         self.last_progress = time.monotonic()  #: outside the transport, which tracks its own
         self._wait_s = 0.0
         self._epoch = 0  # failures that all ranks have left behind
@@ -119,7 +117,6 @@ class Peers:
     def close(self) -> None:
         """Release the sockets and the threads."""
         self._stop_keep_alive()
-        self._free_spare()
         tcp, self._tcp = self._tcp, None
         if tcp is not None:
             tcp.close()
@@ -220,7 +217,8 @@ class Peers:
             store.add(f"{key}/count", 1)
             return ""
 
-        self._free_spare()
+        if self._has_file_store and SHORTAGE in cause and (tcp := self._tcp) is not None:
+            tcp.close()  # The store needs a descriptor.
         self._ask_store(write)
 
     def causes(self) -> str:
@@ -235,6 +233,13 @@ class Peers:
         if (more := len(causes) - _MOST_CAUSES) > 0:
             causes[_MOST_CAUSES:] = [f"and {more} more ranks"]
         return "; ".join(causes)
+
+    def causes_of_loss(self) -> str:
+        """``causes``, after waiting for a rank that had to close its transport to publish one."""
+        for _ in polls(STORE_S) if self._has_file_store else ():
+            if self.causes() or not all(map(self.is_connected, self.others)):
+                break
+        return self.causes()
 
     def forget_failures(self) -> None:
         """Begin anew after a failed step; all ranks do it, each in its own time."""

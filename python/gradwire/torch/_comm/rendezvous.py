@@ -25,6 +25,7 @@ import torch.distributed as dist
 from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError, TransportError
 from gradwire.torch import _compat
+from gradwire.torch._comm.descriptors import SHORTAGE
 from gradwire.torch._comm.network import Member, NetworkSearch, preferred_interface
 from gradwire.torch._comm.store import await_all, peek, polls, post
 
@@ -237,7 +238,7 @@ def _connect_members(
 
 
 def _failed(cause: str) -> TransportError:
-    advice = "" if "Too many open files" in cause else f". {_ADVICE}"
+    advice = "" if SHORTAGE in cause else f". {_ADVICE}"
     return TransportError(f"{_FAILED}: {cause}{advice}")
 
 
