@@ -53,7 +53,7 @@ def test_groups_with_the_same_keys_in_a_store_do_not_meet_each_other():
 
 
 def check_shared_loopback(rank, world):
-    with mock.patch("gradwire.torch._comm.rendezvous._host_identity", lambda: str(rank)):
+    with mock.patch("gradwire.torch._comm.rendezvous._host_identity", return_value=str(rank)):
         peers = Peers(None, None)
     measure_link(peers, 1)
     return peers.all_gather(torch.tensor(rank)).tolist()
