@@ -6,14 +6,13 @@
 #include <sys/random.h>
 
 #include "base/fail.h"
+#include "transport/reverse_dialing.h"
 
 namespace gradwire::transport {
 namespace {
 
-/// A refusal or a hang-up means that the listener is gone, so it gets few further attempts. An
-/// unreachable host may be a passing fault of routing or ARP, and gets about a minute.
-constexpr unsigned kAttemptsIfRefused = 5, kAttemptsIfUnreachable = 35;
-constexpr std::chrono::milliseconds kRetryStep{100};
+/// A listener hangs up on a greeting that an outage has delayed, but also on a wrong secret.
+constexpr unsigned kRetriesIfHungUp = 4;
 
 /// Silent strangers can hold only this many descriptors, and only for this long. A dialer that is
 /// dropped along with them tries again.
@@ -32,6 +31,12 @@ std::string identify(const Greeting& greeting, const Address& address, const Opt
   return peer;
 }
 
+/// On a short path the count never grows, which lets the receiver close its listener.
+unsigned max_sockets_for(const Socket& socket, const Options& options) {
+  const bool is_long = socket.state().min_round_trip_s >= kLongRoundTripSeconds;
+  return is_long ? options.max_sockets : options.min_sockets;
+}
+
 }  // namespace
 
 Secret random_secret() {
@@ -42,6 +47,7 @@ Secret random_secret() {
 }
 
 std::optional<GreetedSocket> Dialer::poll() {
+  if (options_->reverse_sockets) return poll_reversed();
   if (!socket_.is_open()) {
     if (Clock::now() < next_attempt_) return std::nullopt;
     socket_ = Socket::create(endpoint_.address.is_ipv6);
@@ -62,7 +68,15 @@ std::optional<GreetedSocket> Dialer::poll() {
   };
 }
 
+std::optional<GreetedSocket> Dialer::poll_reversed() {
+  if (!std::exchange(has_requested_, true)) options_->reverse_sockets->request();
+  std::optional<GreetedSocket> greeted = options_->reverse_sockets->take();
+  if (greeted) greeted->max_sockets = max_sockets_for(greeted->socket, *options_);
+  return greeted;
+}
+
 bool Dialer::watch(Poller& poller) const {
+  if (options_->reverse_sockets) return !has_requested_ || options_->reverse_sockets->has_socket();
   if (!socket_.is_open()) {
     poller.wake_by(next_attempt_);
     return Clock::now() >= next_attempt_;
@@ -76,11 +90,9 @@ int Dialer::exchange_greetings() {
   if (!greeting_) {
     const int error = socket_.connect(endpoint_.address);
     if (error != 0) return error == EINPROGRESS ? 0 : error;
-    // On a short path the count never grows, which lets the receiver close its listener.
-    const bool is_long = socket_.state().min_round_trip_s >= kLongRoundTripSeconds;
     greeting_ = Greeting{
         .secret = endpoint_.secret,
-        .max_sockets = is_long ? options_->max_sockets : options_->min_sockets,
+        .max_sockets = max_sockets_for(socket_, *options_),
         .sender_id = options_->sender_id,
         .version = options_->version,
         .host = host_name(),
@@ -98,21 +110,30 @@ int Dialer::exchange_greetings() {
 }
 
 void Dialer::retry(int error) {
-  const bool is_unreachable = error == EHOSTUNREACH || error == ENETUNREACH;
-  if (++failures_ >= (is_unreachable ? kAttemptsIfUnreachable : kAttemptsIfRefused)) {
+  unsigned retries = kRetriesIfHungUp;
+  unsigned* failures = &hang_ups_;
+  if (!greeting_) {
+    const bool is_refused = error == ECONNREFUSED;
+    retries = is_refused ? options_->retries_if_refused : options_->retries_if_unreachable;
+    failures = is_refused ? &refusals_ : &misses_;
+  }
+  if (++*failures > retries) {
     fail(ErrorKind::transport, "peer {}, port {}: {}", to_string(endpoint_.address),
          endpoint_.address.port, describe_failure(error));
   }
   socket_ = {};
   greeting_.reset();
   written_ = received_ = 0;
-  next_attempt_ = Clock::now() + failures_ * kRetryStep;
+  next_attempt_ = Clock::now() + (refusals_ + misses_ + hang_ups_) * options_->retry_step;
 }
 
 Listener::Listener(const Endpoint& local, const Options& options)
     : options_(&options),
       socket_(Socket::listen(local.address)),
-      endpoint_{.address = socket_.local_address(), .secret = local.secret} {}
+      endpoint_{.address = socket_.local_address(), .secret = local.secret} {
+  // The receive buffer determines the window scale, which is agreed before a socket is accepted.
+  socket_.configure(options);
+}
 
 void Listener::watch(Poller& poller) const {
   poller.watch(socket_, Socket::Direction::read);

@@ -33,7 +33,8 @@ class Dialer {
   Dialer(const Endpoint& endpoint, const Options& options)
       : endpoint_(endpoint), options_(&options) {}
 
-  /// Returns the socket once the listener has replied. Failed attempts are repeated a few times.
+  /// Returns the socket once the listener has replied. Failed attempts are repeated as the
+  /// options say.
   /// Throws an Error that names the peer if it is unreachable or runs another version.
   std::optional<GreetedSocket> poll();
   /// Adds what poll() waits for. Returns whether it can go on at once.
@@ -43,6 +44,7 @@ class Dialer {
   /// Advances the current attempt and returns the error that ended it, or 0.
   int exchange_greetings();
   void retry(int error);
+  std::optional<GreetedSocket> poll_reversed();
 
   Endpoint endpoint_;
   const Options* options_;
@@ -51,8 +53,9 @@ class Dialer {
   std::size_t written_ = 0;
   GreetingBytes reply_{};
   std::size_t received_ = 0;
-  unsigned failures_ = 0;
+  unsigned refusals_ = 0, misses_ = 0, hang_ups_ = 0;
   Clock::time_point next_attempt_;
+  bool has_requested_ = false;  ///< a socket from Options::reverse_sockets
 };
 
 class Listener {

@@ -14,6 +14,7 @@ inline constexpr unsigned kMaxSockets = 128;
 /// TCP's window can only limit a path whose round trip takes at least this long.
 inline constexpr double kLongRoundTripSeconds = 1e-3;
 
+class ReverseSockets;
 class TlsContext;
 
 enum class Compression : std::uint8_t { automatic, always, never };
@@ -27,14 +28,25 @@ struct Options {
   /// The threads that code and move pieces, including the one that calls progress().
   unsigned threads = 1;
   Compression compression = Compression::automatic;
-  /// A connection fails once the peer's host has been silent for this long.
+  /// A connection fails once the peer's host has been silent for longer than this.
   std::chrono::seconds timeout{300};
   /// This is below the 30 s after which the most impatient NATs forget a connection.
   std::chrono::seconds keep_alive{25};
+  /// How often a request to connect is repeated if it was refused, or has not reached the host.
+  /// Each pause is one `retry_step` longer than the last. By default a refusal means that the peer
+  /// is gone, and an outage may last the quarter of an hour that an open connection survives.
+  unsigned retries_if_refused = 4;
+  unsigned retries_if_unreachable = 140;
+  std::chrono::milliseconds retry_step{100};
+  /// The kernel's buffers for each socket. With 0 it sizes them itself.
+  int send_buffer_bytes = 0;
+  int receive_buffer_bytes = 0;
   /// False leaves the detection of damaged payloads to the application.
   bool hashes_payloads = true;
   /// Tells a listener that serves many senders which one a socket belongs to.
   std::uint32_t sender_id = 0;
+  /// If set, a sender gets its sockets from here instead of connecting.
+  std::shared_ptr<ReverseSockets> reverse_sockets = nullptr;
   std::shared_ptr<const TlsContext> tls = nullptr;  ///< null for plain text
   std::string version = GRADWIRE_VERSION;
 };

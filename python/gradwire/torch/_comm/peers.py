@@ -20,6 +20,7 @@ from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm import gloo
 from gradwire.torch._comm.agreement import Difference, DisagreementError, first_difference
+from gradwire.torch._comm.descriptors import SHORTAGE
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._comm.rendezvous import (
     JOIN_S,
@@ -30,6 +31,7 @@ from gradwire.torch._comm.rendezvous import (
     user_group,
     within,
 )
+from gradwire.torch._comm.store import polls
 from gradwire.torch._layout import Operator
 
 _MOST_CAUSES = 4  # in a message; the earliest are the likeliest to be the origin
@@ -71,6 +73,7 @@ class Peers:
             self.parent, self.timeout
         )
         self._stop_keep_alive = self._start_keep_alive(remote) if remote else lambda: None
+        self._has_file_store = _compat.store_host(self._store) is None
         self.last_progress = time.monotonic()  #: outside the transport, which tracks its own
         self._wait_s = 0.0
         self._epoch = 0  # failures that all ranks have left behind
@@ -214,6 +217,8 @@ class Peers:
             store.add(f"{key}/count", 1)
             return ""
 
+        if self._has_file_store and SHORTAGE in cause and (tcp := self._tcp) is not None:
+            tcp.close()  # The store needs a descriptor.
         self._ask_store(write)
 
     def causes(self) -> str:
@@ -228,6 +233,13 @@ class Peers:
         if (more := len(causes) - _MOST_CAUSES) > 0:
             causes[_MOST_CAUSES:] = [f"and {more} more ranks"]
         return "; ".join(causes)
+
+    def causes_of_loss(self) -> str:
+        """``causes``, after waiting for a rank that had to close its transport to publish one."""
+        for _ in polls(STORE_S) if self._has_file_store else ():
+            if self.causes() or not all(map(self.is_connected, self.others)):
+                break
+        return self.causes()
 
     def forget_failures(self) -> None:
         """Begin anew after a failed step; all ranks do it, each in its own time."""

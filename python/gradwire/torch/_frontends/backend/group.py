@@ -14,7 +14,8 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.gloo import abort_gloo
-from gradwire.torch._comm.rendezvous import NewGroup, decline, make_devices
+from gradwire.torch._comm.network import make_devices
+from gradwire.torch._comm.rendezvous import NewGroup, decline
 from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.backend.messages import Messages, is_float, receive_plain
@@ -107,7 +108,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         job_ranks: Sequence[int] = (),
     ) -> None:
         """same_shapes: all ranks all-reduce equal shapes, so the codec may use rows and columns."""
-        super().__init__(rank, size)
+        super().__init__(rank, size)  # type: ignore[call-arg, unused-ignore]
         self.compresses = size > 1 and not check_arguments(arguments).is_disabled
         self.counters, own = counters or Counters(), dist.PrefixStore("gloo", store)
         parent = NewGroup(store, rank, size, job_ranks)
@@ -278,7 +279,8 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def _message(self, code: Callable[..., Any], name: str, tensors: Any, *address: int) -> Any:
         def post(buffers: list[torch.Tensor]) -> dist.Work:
-            return self._plain(name, buffers, *address)
+            work: dist.Work = self._plain(name, buffers, *address)
+            return work
 
         if self.compresses and len(tensors) == 1:
             return code(self._messages, tensors[0], post)
