@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # scripts/setup_nccl.sh [RELEASE...] installs releases of NCCL from NVIDIA's wheels into
-# build/nccl/RELEASE, and compiles build/nccl/rank, which runs them without a GPU.
+# build/nccl/RELEASE, and compiles build/nccl/rank and librank.so, which run them without a GPU.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 folder=build/nccl
@@ -29,7 +29,10 @@ if [ ! -x "$folder/rank" ] || [ "$(cat "$folder/rank.sources" 2>/dev/null)" != "
   # One translation unit parses the standard headers only once.
   printf '#include "%s"\n' tests/nccl/rank/*.cc |
     "${CXX:-c++}" -std=c++20 -O3 -fno-strict-aliasing -Wall -Wextra -Wconversion -Wshadow \
-      -I. -x c++ - -pthread -ldl -o "$folder/rank.partial"
+      -I. -x c++ - -pthread -fPIC -fno-semantic-interposition -c -o "$folder/rank.o"
+  "${CXX:-c++}" "$folder/rank.o" -pthread -ldl -shared -o "$folder/rank.partial"
+  mv "$folder/rank.partial" "$folder/librank.so"
+  "${CXX:-c++}" "$folder/rank.o" -pthread -ldl -o "$folder/rank.partial"
   mv "$folder/rank.partial" "$folder/rank"
   printf '%s' "$state" >"$folder/rank.sources"
 fi

@@ -15,17 +15,20 @@ PLUGIN = Path(
     os.environ.get("GRADWIRE_NCCL_PLUGIN") or ROOT / "build/release/libnccl-net-gradwire.so"
 ).absolute()
 
-#: What the stand-in for the GPU needs. Each rank is its own host, so all bytes pass the network.
+#: What the stand-in for the GPU needs. NCCL connects on first use only if cuMem is enabled.
 _SETTINGS = {
     "NCCL_TOPO_FILE": str(ROOT / "tests/nccl/rank/topology.xml"),
-    "NCCL_ALGO": "Ring",
+    "NCCL_PAT_ENABLE": "0",
+    "NCCL_P2P_DISABLE": "1",
     "NCCL_IB_DISABLE": "1",
     "NCCL_RAS_ENABLE": "0",
-    "NCCL_CUMEM_ENABLE": "0",
+    "NCCL_CUMEM_ENABLE": "1",
     "NCCL_CUMEM_HOST_ENABLE": "0",
     "NCCL_SOCKET_IFNAME": "lo",
     "NCCL_DEBUG": "INFO",
 }
+#: Rings that are connected at the start work with every release.
+_RINGS_ONLY = {"NCCL_ALGO": "Ring", "NCCL_CUMEM_ENABLE": "0"}
 
 
 class RankError(RuntimeError):
@@ -51,8 +54,27 @@ def plugin_variables(plugin: Path | None) -> dict[str, str]:
     return {"NCCL_NET_PLUGIN": str(plugin)}
 
 
+def library(release: str) -> Path:
+    return FOLDER / release / "nvidia/nccl/lib/libnccl.so.2"
+
+
+def environment(host: int, variables: Mapping[str, str]) -> dict[str, str]:
+    """Return a rank's environment, which inherits none of NCCL's or the plugin's variables."""
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("NCCL_", "GRADWIRE_NCCL_"))
+    }
+    return {**inherited, **_SETTINGS, "NCCL_HOSTID": f"host{host}", **variables}
+
+
+def networks(log: str) -> set[str]:
+    """Return the transports of the logged connections. NCCL falls back to Socket in silence."""
+    return set(re.findall(r"via NET/([^/]+)/", log))
+
+
 class Rank:
-    """One process. It inherits none of NCCL's or the plugin's variables."""
+    """One process, which is a host of its own unless the variables set NCCL_HOSTID."""
 
     def __init__(
         self,
@@ -62,21 +84,17 @@ class Rank:
         prefix: Sequence[str] = (),
         release: str = RELEASE,
         timeout: float = 120,
+        rings_only: bool = True,
     ) -> None:
         self.index, self._log, self._timeout = index, log, timeout
-        inherited = {
-            name: value
-            for name, value in os.environ.items()
-            if not name.startswith(("NCCL_", "GRADWIRE_NCCL_"))
-        }
         with log.open("w") as errors:
             self.process = subprocess.Popen(
-                [*prefix, FOLDER / "rank", FOLDER / release / "nvidia/nccl/lib/libnccl.so.2"],
+                [*prefix, FOLDER / "rank", library(release)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
                 bufsize=0,
-                env={**inherited, **_SETTINGS, "NCCL_HOSTID": f"host{index}", **variables},
+                env=environment(index, {**_RINGS_ONLY, **variables} if rings_only else variables),
             )
 
     def __enter__(self) -> "Rank":
@@ -118,8 +136,7 @@ class Rank:
         return self._log.read_text(errors="replace")
 
     def networks(self) -> set[str]:
-        """Return the transports of the connections so far. NCCL falls back to Socket in silence."""
-        return set(re.findall(r"via NET/([^/]+)/", self.log()))
+        return networks(self.log())
 
     def _describe(self, problem: str) -> str:
         return "\n".join([f"rank {self.index}: {problem}", *self.log().splitlines()[-15:]])

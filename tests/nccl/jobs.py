@@ -32,7 +32,7 @@ def gradwire(**settings):
 class Job(contextlib.ExitStack):
     """One process for each set of variables. Leaving the context kills those that are left."""
 
-    def __init__(self, folder, variables, prefixes=None, release=RELEASE):
+    def __init__(self, folder, variables, prefixes=None, release=RELEASE, **options):
         super().__init__()
         install_once(release)
         self._file = folder / "buffer"
@@ -40,7 +40,8 @@ class Job(contextlib.ExitStack):
         self.ranks = []
         for i, own in enumerate(variables):
             prefix = prefixes[i] if prefixes else ()
-            rank = Rank(i, folder / f"rank{i}.log", logged | own, prefix, release, TIMEOUT_S)
+            log = folder / f"rank{i}.log"
+            rank = Rank(i, log, logged | own, prefix, release, TIMEOUT_S, **options)
             self.ranks.append(self.enter_context(rank))
 
     def put(self, rank, buffer, values):

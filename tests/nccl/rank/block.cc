@@ -1,6 +1,7 @@
 #include "block.h"
 
 #include <algorithm>
+#include <span>
 
 namespace nccl_on_cpu {
 
@@ -8,37 +9,36 @@ bool Block::advance() {
   if (slices.empty()) return false;
   if (!has_begun) {
     has_begun = true;
-    if (in) in->begin_receiving();
-    if (out) out->begin_sending();
+    for (Connection& connection : in) connection.begin_receiving();
+    for (Connection& connection : out) connection.begin_sending();
   }
   const Slice slice = slices.front();
-  Connection* const receiver = slice.receives && in ? &*in : nullptr;
-  Connection* const sender = slice.sends && out ? &*out : nullptr;
-  std::byte* const own = slice.data.data();
-  const std::size_t size = slice.data.size();
+  const std::span receivers(in.data(), slice.receives ? in.size() : 0);
+  const std::span senders(out.data(), slice.sends ? out.size() : 0);
 
-  const std::byte* source = own;
-  if (receiver != nullptr) {
-    source = receiver->try_receive(size);
-    if (source == nullptr) return false;
+  std::vector<const std::byte*> sources;
+  if (slice.input != nullptr) sources.push_back(slice.input);
+  for (Connection& receiver : receivers) {
+    if (sources.emplace_back(receiver.try_receive(slice.size)) == nullptr) return false;
   }
-  std::byte* slot = nullptr;
-  if (sender != nullptr) {
-    slot = sender->try_reserve(size);
-    if (slot == nullptr) return false;
+  std::vector<std::byte*> targets;
+  if (slice.output != nullptr) targets.push_back(slice.output);
+  for (Connection& sender : senders) {
+    if (targets.emplace_back(sender.try_reserve(slice.size)) == nullptr) return false;
   }
 
-  std::byte* const result = slice.stores ? own : slot;
-  if (slice.adds) {
-    type->add(result, own, source, size);
-  } else {
-    std::copy_n(source, size, result);
+  if (slice.size > 0) {
+    const std::byte* result = sources.front();
+    for (const std::byte* source : std::span(sources).subspan(1)) {
+      reduction(targets.front(), result, source, slice.size);
+      result = targets.front();
+    }
+    for (std::byte* target : targets) {
+      if (target != result) std::copy_n(result, slice.size, target);
+    }
   }
-  if (sender != nullptr) {
-    if (slice.stores) std::copy_n(own, size, slot);
-    sender->send(size);
-  }
-  if (receiver != nullptr) receiver->release();
+  for (Connection& sender : senders) sender.send(slice.size);
+  for (Connection& receiver : receivers) receiver.release();
   slices.pop_front();
   return true;
 }

@@ -2,8 +2,6 @@
 
 #include <cstddef>
 #include <deque>
-#include <optional>
-#include <span>
 #include <vector>
 
 #include "connection.h"
@@ -11,20 +9,20 @@
 
 namespace nccl_on_cpu {
 
-/// A part of the user's buffer, and what happens to it.
+/// The input and whatever is received are reduced, and the result is stored and sent.
 struct Slice {
-  std::span<std::byte> data;
+  std::size_t size = 0;
+  const std::byte* input = nullptr;  // Either address may be null.
+  std::byte* output = nullptr;
   bool receives = false;
-  bool adds = false;    // The received elements are added to `data`'s.
-  bool stores = false;  // The result replaces `data`.
   bool sends = false;
 };
 
-/// The work of one group of GPU threads: slices that pass through two connections in order.
+/// The work of one group of GPU threads: slices that pass through its connections in order.
 struct Block {
-  std::optional<Connection> in;
-  std::optional<Connection> out;
-  const DataType* type = nullptr;
+  std::vector<Connection> in;
+  std::vector<Connection> out;
+  Reduction reduction = nullptr;
   std::deque<Slice> slices;
   bool has_begun = false;
 
@@ -32,7 +30,7 @@ struct Block {
   bool advance();
 };
 
-/// A kernel's blocks run concurrently.
+/// A kernel's blocks run concurrently, but those with the same connections run in order.
 using Kernel = std::vector<Block>;
 
 }  // namespace nccl_on_cpu

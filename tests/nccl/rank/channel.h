@@ -1,6 +1,8 @@
 #pragma once
 
 #include <cstddef>
+#include <span>
+#include <vector>
 
 #include "bytes.h"
 #include "connection.h"
@@ -13,6 +15,7 @@ class Channel {
  public:
   /// Collectives and point-to-point operations have separate connections.
   enum class Use { collective, point_to_point };
+  using Peers = std::vector<std::size_t>;
 
   Channel(const Layout& layout, Address communicator, std::size_t id)
       : layout_(&layout),
@@ -22,8 +25,14 @@ class Channel {
 
   std::size_t rank_count() const { return number(communicator_, layout_->communicator.rank_count); }
   std::size_t ring_index() const { return number(channel_, layout_->channel.ring_index); }
-  std::size_t ring_previous() const { return number(channel_, layout_->channel.ring_previous); }
-  std::size_t ring_next() const { return number(channel_, layout_->channel.ring_next); }
+  /// The rank that is this many hops further along the ring.
+  std::size_t ring_rank(std::size_t hops) const {
+    return field<unsigned*>(channel_, layout_->channel.ring_ranks)[hops % rank_count()];
+  }
+
+  /// The root has none.
+  Peers tree_parent() const { return peers(layout_->channel.tree_up, 1); }
+  Peers tree_children() const { return peers(layout_->channel.tree_up + sizeof(int), 3); }
 
   std::size_t buffer_bytes(Protocol protocol) const {
     const auto index = static_cast<std::size_t>(protocol);
@@ -41,6 +50,14 @@ class Channel {
  private:
   static std::size_t number(Address base, std::size_t offset) {
     return field<unsigned>(base, offset);
+  }
+
+  Peers peers(std::size_t offset, std::size_t capacity) const {
+    Peers found;
+    for (const int peer : std::span(&field<int>(channel_, offset), capacity)) {
+      if (peer >= 0) found.push_back(static_cast<std::size_t>(peer));
+    }
+    return found;
   }
 
   Connection connection(std::size_t peer, std::size_t index, const Connection::Shape& shape) const {

@@ -6,7 +6,7 @@
 #include <span>
 
 #include "block.h"
-#include "data_type.h"
+#include "collective.h"
 #include "library.h"
 
 namespace nccl_on_cpu {
@@ -21,12 +21,14 @@ class Communicator {
   struct Transfer {
     bool sends;
     int peer;
-    std::span<std::byte> data;
+    std::byte* data;
+    std::size_t size;
   };
 
   Communicator(const Library& nccl, const UniqueId& id, int rank, int rank_count);
 
-  void all_reduce(std::span<std::byte> data, const DataType& type);
+  /// Throws if the sizes of the buffers do not fit each other.
+  void queue(const Collective& call);
   void send_and_receive(std::span<const Transfer> group);
 
   /// Gives each block of the running kernel one turn, and returns how many slices they processed.
@@ -41,9 +43,10 @@ class Communicator {
   void abort();
 
  private:
-  void queue_launches(const DataType& type);
+  void queue_launches(const Collective& call);
 
   const Library* nccl_;
+  std::size_t rank_count_;
   void* handle_ = nullptr;
   std::deque<Kernel> stream_;
 };

@@ -47,9 +47,9 @@ void Connection::send(std::size_t size) {
     }
     size = lines * line_bytes();
   }
-  if (layout_->slot.has_offset) {
+  if (has_proxy() && layout_->slot.has_offset) {
     shared_field<std::size_t>(slot_description(), layout_->slot.message_size) = size;
-  } else {
+  } else if (has_proxy()) {
     shared_field<int>(slot_description(), layout_->slot.message_size) = static_cast<int>(size);
   }
   step() += shape_.steps_per_slice;
@@ -93,6 +93,10 @@ std::atomic_ref<std::uint64_t> Connection::tail() const {
   return shared_field<std::uint64_t>(field<Address>(info_, layout_->connection.tail));
 }
 
+bool Connection::has_proxy() const {
+  return field<Address>(info_, layout_->connection.slots) != nullptr;
+}
+
 Address Connection::slot_description() const {
   return field<Address>(info_, layout_->connection.slots) + step() % kSlots * layout_->slot.size;
 }
@@ -100,7 +104,7 @@ Address Connection::slot_description() const {
 Address Connection::slot() const {
   const auto index = static_cast<std::size_t>(shape_.protocol);
   Address buffer = field<Address>(info_, layout_->connection.buffers + index * sizeof(Address));
-  if (shape_.protocol == Protocol::simple && layout_->slot.has_offset &&
+  if (shape_.protocol == Protocol::simple && has_proxy() && layout_->slot.has_offset &&
       field<int>(slot_description(), kSlotMode) == kModeOffset) {
     return buffer + shared_field<int>(slot_description(), layout_->slot.offset).load();
   }

@@ -12,9 +12,10 @@ namespace nccl_on_cpu {
 /// In NCCL's order.
 enum class Protocol { ll, ll128, simple };
 
-/// The device's end of a connection: a circular buffer that NCCL's proxy thread drains or fills.
-/// Each slice becomes one message of the network. Under Simple, counters tell when a slice is
-/// complete. Under LL and LL128 it is cut into lines, each with flags that are polled in place.
+/// The device's end of a connection: a circular buffer that NCCL's proxy thread drains or fills, or
+/// that is shared with another GPU of the host. The proxy sends each slice as one message. Under
+/// Simple, counters tell when a slice is complete. Under LL and LL128 it is cut into lines, each
+/// with flags that are polled in place.
 class Connection {
  public:
   struct Shape {
@@ -29,6 +30,7 @@ class Connection {
   /// `info` is an ncclConnInfo.
   Connection(const Layout& layout, Address info, const Shape& shape);
 
+  bool operator==(const Connection& other) const { return info_ == other.info_; }
   Protocol protocol() const { return shape_.protocol; }
 
   /// Skips to the next whole chunk, as the proxy does before each operation.
@@ -47,6 +49,7 @@ class Connection {
   std::uint64_t& step() const;
   std::atomic_ref<std::uint64_t> head() const;
   std::atomic_ref<std::uint64_t> tail() const;
+  bool has_proxy() const;
   Address slot_description() const;
   Address slot() const;
   std::size_t line_count(std::size_t size) const;

@@ -12,19 +12,24 @@ namespace {
 struct Bfloat16 {
   std::uint16_t bits;
 
-  float widened() const { return std::bit_cast<float>(std::uint32_t{bits} << 16U); }
-  Bfloat16 operator+(Bfloat16 other) const {
-    const auto sum = std::bit_cast<std::uint32_t>(widened() + other.widened());
-    return {static_cast<std::uint16_t>((sum + 0x7fff + (sum >> 16U & 1U)) >> 16U)};
+  explicit Bfloat16(float value) {
+    const auto wide = std::bit_cast<std::uint32_t>(value);
+    bits = static_cast<std::uint16_t>((wide + 0x7fff + (wide >> 16U & 1U)) >> 16U);
   }
+  operator float() const { return std::bit_cast<float>(std::uint32_t{bits} << 16U); }
 };
 
-template <class T>
-[[gnu::always_inline]] inline void add(std::byte* sum, const std::byte* a, const std::byte* b,
-                                       std::size_t size) {
+template <class T, Operator kOperator>
+[[gnu::always_inline]] inline void reduce(std::byte* result, const std::byte* a, const std::byte* b,
+                                          std::size_t size) {
   for (std::size_t i = 0; i < size / sizeof(T); ++i) {
-    reinterpret_cast<T*>(sum)[i] =
-        static_cast<T>(reinterpret_cast<const T*>(a)[i] + reinterpret_cast<const T*>(b)[i]);
+    const T x = reinterpret_cast<const T*>(a)[i];
+    const T y = reinterpret_cast<const T*>(b)[i];
+    T& z = reinterpret_cast<T*>(result)[i];
+    if constexpr (kOperator == Operator::sum) z = static_cast<T>(x + y);
+    if constexpr (kOperator == Operator::product) z = static_cast<T>(x * y);
+    if constexpr (kOperator == Operator::max) z = x < y ? y : x;
+    if constexpr (kOperator == Operator::min) z = y < x ? y : x;
   }
 }
 
@@ -32,7 +37,7 @@ template <class T>
 template <class T>
 [[gnu::target("avx2")]] void add_avx2(std::byte* sum, const std::byte* a, const std::byte* b,
                                       std::size_t size) {
-  add<T>(sum, a, b, size);
+  reduce<T, Operator::sum>(sum, a, b, size);
 }
 
 template <class T>
@@ -41,7 +46,9 @@ DataType describe(std::string_view name, int nccl_id) {
       .name = name,
       .nccl_id = nccl_id,
       .width = sizeof(T),
-      .add = __builtin_cpu_supports("avx2") ? add_avx2<T> : add<T>,
+      .reductions = {__builtin_cpu_supports("avx2") ? add_avx2<T> : reduce<T, Operator::sum>,
+                     reduce<T, Operator::product>, reduce<T, Operator::max>,
+                     reduce<T, Operator::min>},
   };
 }
 
@@ -49,9 +56,9 @@ DataType describe(std::string_view name, int nccl_id) {
 
 const DataType& data_type(std::string_view name) {
   static const std::array types{
-      describe<std::uint8_t>("u8", 1),
-      describe<_Float16>("f16", 6),
-      describe<float>("f32", 7),
+      describe<std::uint8_t>("u8", 1),  describe<std::int32_t>("i32", 2),
+      describe<std::int64_t>("i64", 4), describe<_Float16>("f16", 6),
+      describe<float>("f32", 7),        describe<double>("f64", 8),
       describe<Bfloat16>("bf16", 9),
   };
   for (const DataType& type : types) {

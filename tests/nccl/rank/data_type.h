@@ -1,19 +1,26 @@
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <string_view>
 
 namespace nccl_on_cpu {
 
+/// In NCCL's order.
+enum class Operator { sum, product, max, min };
+
+/// Combines `size` bytes of elements, rounding to nearest even. `result` may be the same as `a`.
+using Reduction = void (*)(std::byte* result, const std::byte* a, const std::byte* b,
+                           std::size_t size);
+
 struct DataType {
   std::string_view name;
   int nccl_id;
   std::size_t width;
-  /// Adds `size` bytes of elements, rounding to nearest even. `sum` may be the same as `a`.
-  void (*add)(std::byte* sum, const std::byte* a, const std::byte* b, std::size_t size);
+  std::array<Reduction, 4> reductions;  // By operator.
 };
 
-/// One of u8, f16, bf16 and f32. Throws for other names.
+/// One of u8, i32, i64, f16, bf16, f32 and f64. Throws for other names.
 const DataType& data_type(std::string_view name);
 
 }  // namespace nccl_on_cpu

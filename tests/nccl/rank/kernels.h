@@ -2,16 +2,16 @@
 #pragma once
 
 #include "block.h"
-#include "data_type.h"
+#include "collective.h"
 #include "library.h"
 #include "stand_ins.h"
 
 namespace nccl_on_cpu {
 
-/// One ring all-reduce in place.
-Kernel kernel_of_2_18(KernelArguments& arguments, const DataType& type);
+/// One ring all-reduce.
+Kernel kernel_of_2_18(KernelArguments& arguments, const Collective& call);
 
-/// One ring all-reduce in place, or a group of sends and receives. It also serves 2.32.
-Kernel kernel_of_2_30(const Library& nccl, KernelArguments& arguments, const DataType& type);
+/// One collective, or a group of sends and receives, which ignores `call`. It also serves 2.32.
+Kernel kernel_of_2_30(const Library& nccl, KernelArguments& arguments, const Collective& call);
 
 }  // namespace nccl_on_cpu

@@ -21,8 +21,6 @@ constexpr std::size_t kSize = 512;
 constexpr std::size_t kFunction = 4;
 constexpr std::size_t kType = 7;
 constexpr std::size_t kWarps = 9;
-constexpr std::size_t kReceiveBuffer = 24;
-constexpr std::size_t kCount = 32;
 constexpr std::size_t kPart = 52;
 constexpr std::size_t kPartCount = 53;
 constexpr std::uint8_t kTypeCollective = 1;
@@ -37,14 +35,13 @@ Protocol protocol_of(Address work) {
       (field<std::uint16_t>(work, work_item::kFunction) - kFirstCollective) % 3);
 }
 
-Block all_reduce(const Channel& channel, Address work, const DataType& type) {
+Block all_reduce(const Channel& channel, Address work, const Collective& call) {
   const Protocol protocol = protocol_of(work);
   if (field<std::uint8_t>(work, work_item::kType) != work_item::kTypeCollective ||
-      protocol == Protocol::ll128) {
+      call.kind != Collective::Kind::all_reduce || protocol == Protocol::ll128) {
     throw std::runtime_error("NCCL 2.18 has a stand-in only for all-reduce under Simple and LL");
   }
-  const std::span data(field<Address>(work, work_item::kReceiveBuffer),
-                       field<std::size_t>(work, work_item::kCount) * type.width);
+  const std::size_t size = call.output.size();
   const std::size_t part = field<std::uint8_t>(work, work_item::kPart);
   const std::size_t parts = field<std::uint8_t>(work, work_item::kPartCount);
   const std::size_t warps = field<std::uint8_t>(work, work_item::kWarps);
@@ -57,29 +54,25 @@ Block all_reduce(const Channel& channel, Address work, const DataType& type) {
       channel.buffer_bytes(protocol) / (is_simple ? 1 : Connection::kSlots) / 2;
   const std::size_t unit = (is_simple ? warps - 1 : warps) * kWarpThreads * sizeof(std::uint64_t);
 
-  std::vector<Round> rounds;
-  for (std::size_t begin = 0; begin < data.size(); begin += chunks * largest) {
-    const std::size_t chunk =
-        std::min(largest, round_up(divide_up(data.size() - begin, chunks), unit));
-    rounds.push_back({
-        .data = data,
-        .begin = begin + part * chunk * (is_simple ? channel.rank_count() : 1),
-        .chunk_bytes = chunk,
-        .stride = chunk * (is_simple ? 1 : parts),
-    });
+  Ring ring(channel, protocol, call);
+  for (std::size_t begin = 0; begin < size; begin += chunks * largest) {
+    const std::size_t chunk = std::min(largest, round_up(divide_up(size - begin, chunks), unit));
+    const std::size_t first = begin + part * chunk * (is_simple ? channel.rank_count() : 1);
+    ring.add_all_reduce_round({.begin = first, .end = size, .chunk_bytes = chunk},
+                              chunk * (is_simple ? 1 : parts));
   }
-  return ring_all_reduce(channel, protocol, type, rounds);
+  return ring.block();
 }
 
 }  // namespace
 
-Kernel kernel_of_2_18(KernelArguments& arguments, const DataType& type) {
+Kernel kernel_of_2_18(KernelArguments& arguments, const Collective& call) {
   Address communicator = field<Address>(arguments.data(), parameter::kCommunicator);
   Address work = field<Address>(arguments.data(), parameter::kFirstWork);
   Kernel kernel;
   for (const std::size_t id :
        set_bits(field<std::uint64_t>(arguments.data(), parameter::kChannelMask))) {
-    kernel.push_back(all_reduce({kLayout218, communicator, id}, work, type));
+    kernel.push_back(all_reduce({kLayout218, communicator, id}, work, call));
     work += work_item::kSize;
   }
   return kernel;

@@ -4,6 +4,7 @@
 
 #include "kernels.h"
 #include "ring.h"
+#include "tree.h"
 
 namespace nccl_on_cpu {
 namespace {
@@ -38,10 +39,10 @@ constexpr std::size_t kLastChannel = 1;
 constexpr std::size_t kChunkGrainBits = 21;
 constexpr std::size_t kGrainBytes[] = {16, 1920, 512};  // By protocol.
 struct Offsets {
-  std::size_t buffer, counts, chunk_grains;
+  std::size_t counts, chunk_grains;
 };
-constexpr Offsets kOffsets230{.buffer = 24, .counts = 80, .chunk_grains = 104};
-constexpr Offsets kOffsets232{.buffer = 8, .counts = 56, .chunk_grains = 80};
+constexpr Offsets kOffsets230{.counts = 80, .chunk_grains = 104};
+constexpr Offsets kOffsets232{.counts = 56, .chunk_grains = 80};
 }  // namespace collective
 
 // ncclDevWorkP2p, which holds a send and a receive.
@@ -61,17 +62,27 @@ constexpr Side kSides[] = {
 };
 }  // namespace transfer
 
-/// NCCL's table of functions has one row for send and receive, and then three protocols each.
-Protocol protocol_of(const Library& nccl, int function) {
+struct Method {
+  Protocol protocol;
+  bool is_tree;
+};
+
+/// NCCL's table of functions has one row for send and receive, and then three protocols for each
+/// algorithm. Six algorithms precede those of all-reduce, which come in sixes with the tree first.
+Method method_of(const Library& nccl, int function, const Collective& call) {
   constexpr std::size_t kRows = 2000;
   const auto rows = std::span(&field<int>(nccl.symbol("ncclDevFuncRowToId")), kRows).subspan(1);
   const auto row = std::ranges::find(rows, function);
   if (row == rows.end()) throw std::runtime_error("NCCL has launched an unknown function");
-  return static_cast<Protocol>((row - rows.begin()) % 3);
+  const auto index = row - rows.begin();
+  return {
+      .protocol = static_cast<Protocol>(index % 3),
+      .is_tree = call.kind == Collective::Kind::all_reduce && index / 3 % 6 == 0,
+  };
 }
 
-Block all_reduce(const Channel& channel, std::size_t id, Address work,
-                 const collective::Offsets& offsets, Protocol protocol, const DataType& type) {
+Share share_of(std::size_t id, Address work, const collective::Offsets& offsets, Protocol protocol,
+               std::size_t width) {
   const std::size_t first = field<std::uint8_t>(work, collective::kFirstChannel);
   const std::size_t last = field<std::uint8_t>(work, collective::kLastChannel);
   const std::size_t* const counts = &field<std::size_t>(work, offsets.counts);
@@ -81,21 +92,14 @@ Block all_reduce(const Channel& channel, std::size_t id, Address work,
     part = id == last ? 2 : 1;
     skipped = counts[0] + (id - first - 1) * counts[1];
   }
-  const std::span data(field<Address>(work, offsets.buffer) + skipped * type.width,
-                       counts[part] * type.width);
   const std::size_t grains =
       (field<std::uint64_t>(work, offsets.chunk_grains) >> part * collective::kChunkGrainBits) %
       (1U << collective::kChunkGrainBits);
-  const std::size_t largest = grains * collective::kGrainBytes[static_cast<std::size_t>(protocol)];
-
-  std::vector<Round> rounds;
-  const std::size_t ranks = channel.rank_count();
-  for (std::size_t begin = 0; begin < data.size(); begin += ranks * largest) {
-    const std::size_t chunk =
-        std::min(largest, round_up(divide_up(data.size() - begin, ranks), 16));
-    rounds.push_back({.data = data, .begin = begin, .chunk_bytes = chunk, .stride = chunk});
-  }
-  return ring_all_reduce(channel, protocol, type, rounds);
+  return {
+      .begin = skipped * width,
+      .end = (skipped + counts[part]) * width,
+      .chunk_bytes = grains * collective::kGrainBytes[static_cast<std::size_t>(protocol)],
+  };
 }
 
 /// A chunk size is a floating-point number with five bits of exponent and three of mantissa.
@@ -121,9 +125,9 @@ Block send_or_receive(const Channel& channel, std::size_t id, Address work,
   };
   const std::size_t peer = field<unsigned>(work, side.peer);
   if (side.sends) {
-    block.out = channel.to(peer, Channel::Use::point_to_point, shape);
+    block.out = {channel.to(peer, Channel::Use::point_to_point, shape)};
   } else {
-    block.in = channel.from(peer, Channel::Use::point_to_point, shape);
+    block.in = {channel.from(peer, Channel::Use::point_to_point, shape)};
   }
 
   const std::span whole(field<Address>(work, side.buffer), field<std::size_t>(work, side.size));
@@ -132,42 +136,59 @@ Block send_or_receive(const Channel& channel, std::size_t id, Address work,
   const std::size_t chunk = chunk_bytes(field<std::uint8_t>(work, side.chunk));
   for (std::size_t begin = 0; begin == 0 || begin < data.size(); begin += chunk) {
     block.slices.push_back({
-        .data = clipped(data, begin, chunk),
+        .size = std::min(chunk, data.size() - begin),
+        .input = side.sends ? data.data() + begin : nullptr,
+        .output = side.sends ? nullptr : data.data() + begin,
         .receives = !side.sends,
-        .stores = !side.sends,
         .sends = side.sends,
     });
   }
   return block;
 }
 
+/// Adds the sends and receives of a batch, and of those that follow it on the same channel.
+void add_transfers(Kernel& kernel, const Channel& channel, std::size_t id, Address base,
+                   Address first_batch) {
+  Address works = base + field<std::uint32_t>(first_batch, batch::kWorkOffset);
+  for (const std::size_t index : set_bits(field<std::uint64_t>(first_batch, batch::kWorkMask))) {
+    for (const transfer::Side& side : transfer::kSides) {
+      kernel.push_back(send_or_receive(channel, id, works + index * transfer::kSize, side));
+    }
+  }
+  if (const std::size_t distance = field<batch::Flags>(first_batch).distance_to_next) {
+    add_transfers(kernel, channel, id, base, first_batch + distance * batch::kSize);
+  }
+}
+
 }  // namespace
 
-Kernel kernel_of_2_30(const Library& nccl, KernelArguments& arguments, const DataType& type) {
+Kernel kernel_of_2_30(const Library& nccl, KernelArguments& arguments, const Collective& call) {
   const bool is_2_32 = nccl.version() / 100 == 232;
   const Layout& layout = is_2_32 ? kLayout232 : kLayout230;
   const auto& offsets = is_2_32 ? collective::kOffsets232 : collective::kOffsets230;
   Address base = arguments.data();
+  if (field<std::uint8_t>(base, header::kStorage) != header::kStoredInArguments) {
+    throw std::runtime_error("the group has more operations than the stand-in kernel can run");
+  }
   Address next_batch = base + header::kSize;
   Kernel kernel;
   for (const std::size_t id : set_bits(field<std::uint64_t>(base, header::kChannelMask))) {
     const Channel channel(layout, field<Address>(base, header::kCommunicator), id);
     const auto flags = field<batch::Flags>(next_batch);
-    if (field<std::uint8_t>(base, header::kStorage) != header::kStoredInArguments ||
-        flags.distance_to_next != 0) {
-      throw std::runtime_error("the group has more operations than the stand-in kernel can run");
-    }
-    Address works = base + field<std::uint32_t>(next_batch, batch::kWorkOffset);
-    const auto indices = set_bits(field<std::uint64_t>(next_batch, batch::kWorkMask));
     if (flags.type == batch::kTypePointToPoint) {
-      for (const std::size_t index : indices) {
-        for (const transfer::Side& side : transfer::kSides) {
-          kernel.push_back(send_or_receive(channel, id, works + index * transfer::kSize, side));
-        }
-      }
+      add_transfers(kernel, channel, id, base, next_batch);
     } else {
-      const Protocol protocol = protocol_of(nccl, flags.function);
-      kernel.push_back(all_reduce(channel, id, works, offsets, protocol, type));
+      Address work = base + field<std::uint32_t>(next_batch, batch::kWorkOffset);
+      const auto [protocol, is_tree] = method_of(nccl, flags.function, call);
+      const Share share = share_of(id, work, offsets, protocol, call.width());
+      if (is_tree) {
+        for (const Block& block : tree_all_reduce(channel, protocol, call, share))
+          kernel.push_back(block);
+      } else {
+        Ring ring(channel, protocol, call);
+        ring.add(share);
+        kernel.push_back(ring.block());
+      }
     }
     next_batch += batch::kSize;
   }

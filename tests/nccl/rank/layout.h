@@ -14,7 +14,7 @@ struct Layout {
 
   /// ncclDevChannel.
   struct Channel {
-    std::size_t size, peers, ring_previous, ring_next, ring_index;
+    std::size_t size, peers, ring_ranks, ring_index, tree_up;
   } channel;
 
   /// ncclConnInfo. A peer has four: two for sending and then two for receiving.
@@ -31,14 +31,14 @@ struct Layout {
 
 inline constexpr Layout kLayout218{
     .communicator = {.rank_count = 4, .buffer_sizes = 8, .channels = 40},
-    .channel = {.size = 240, .peers = 0, .ring_previous = 8, .ring_next = 12, .ring_index = 24},
+    .channel = {.size = 240, .peers = 0, .ring_ranks = 16, .ring_index = 24, .tree_up = 36},
     .connection = {.size = 96, .buffers = 0, .tail = 24, .head = 32, .slots = 64, .step = 80},
     .slot = {.size = 4, .offset = 0, .message_size = 0, .has_offset = false},
 };
 
 inline constexpr Layout kLayout230{
     .communicator = {.rank_count = 4, .buffer_sizes = 16, .channels = 56},
-    .channel = {.size = 368, .peers = 0, .ring_previous = 8, .ring_next = 12, .ring_index = 32},
+    .channel = {.size = 368, .peers = 0, .ring_ranks = 16, .ring_index = 32, .tree_up = 44},
     .connection = {.size = 152, .buffers = 0, .tail = 48, .head = 56, .slots = 96, .step = 104},
     .slot = {.size = 24, .offset = 4, .message_size = 8, .has_offset = true},
 };

@@ -7,6 +7,7 @@
 // standard output by "ok [RESULT]" or "error MESSAGE". COMM and BUFFER are names that the caller
 // chooses.
 //
+//   gpu INDEX                      Choose one of the host's GPUs, before any other command.
 //   id                             Create a unique id, and return it in hexadecimal.
 //   init COMM ID RANK RANKS        Join a communicator.
 //   destroy COMM, abort COMM       Leave it.
@@ -14,29 +15,32 @@
 //   zeros BUFFER SIZE              Fill it with zero bytes.
 //   save BUFFER "PATH"             Write it to a file.
 //   all_reduce COMM BUFFER TYPE    Queue a sum in place.
+//   collective COMM KIND INPUT OUTPUT TYPE ROOT
+//                                  Queue an all_reduce, all_gather, reduce_scatter, broadcast or
+//                                  reduce. Only the last two use ROOT.
 //   group COMM {send|recv PEER BUFFER}...
 //                                  Queue sends and receives as one group.
 //   run [SLICES]                   Run all that is queued, or stop after that many slices.
 //   time COMM BUFFER RESULT TYPE BUCKET_BYTES STEPS
-//                                  Sum a copy of BUFFER into RESULT, bucket by bucket. For each
-//                                  step, return its seconds and the CPU seconds outside the
-//                                  stand-in.
-#include <chrono>
+//                                  Sum BUFFER into RESULT, bucket by bucket and rotated further
+//                                  in each step. For each step, return its seconds and the CPU
+//                                  seconds outside the stand-in.
+#include <algorithm>
 #include <cstdio>
 #include <ctime>
 #include <filesystem>
 #include <fstream>
 #include <iomanip>
 #include <iostream>
-#include <limits>
 #include <map>
 #include <sstream>
 #include <string>
-#include <thread>
 #include <unistd.h>
 #include <vector>
 
 #include "communicator.h"
+#include "scheduler.h"
+#include "stand_ins.h"
 
 namespace nccl_on_cpu {
 namespace {
@@ -61,13 +65,19 @@ double host_cpu_seconds() {
   return seconds(CLOCK_PROCESS_CPUTIME_ID) - seconds(CLOCK_THREAD_CPUTIME_ID);
 }
 
+Collective sum_in_place(std::span<std::byte> data, const DataType& type) {
+  return {.kind = Collective::Kind::all_reduce, .input = data, .output = data, .type = &type};
+}
+
 class Job {
  public:
   explicit Job(const std::string& library) : nccl_(library) {}
 
   void execute(std::istream& words, std::ostream& result) {
     const std::string command = next(words);
-    if (command == "id") {
+    if (command == "gpu") {
+      select_gpu(next<int>(words));
+    } else if (command == "id") {
       create_id(result);
     } else if (command == "init") {
       init(words);
@@ -85,7 +95,9 @@ class Job {
     } else if (command == "all_reduce") {
       Communicator& communicator = communicators_.at(next(words));
       auto& buffer = buffers_.at(next(words));
-      communicator.all_reduce(buffer, data_type(next(words)));
+      communicator.queue(sum_in_place(buffer, data_type(next(words))));
+    } else if (command == "collective") {
+      collective(words);
     } else if (command == "group") {
       group(words);
     } else if (command == "run") {
@@ -98,8 +110,6 @@ class Job {
   }
 
  private:
-  static constexpr std::size_t kAllSlices = std::numeric_limits<std::size_t>::max();
-
   void create_id(std::ostream& result) const {
     UniqueId id{};
     nccl_.call("ncclGetUniqueId", &id);
@@ -137,40 +147,37 @@ class Job {
     }
   }
 
+  void collective(std::istream& words) {
+    Communicator& communicator = communicators_.at(next(words));
+    communicator.queue({
+        .kind = Collective::kind_named(next(words)),
+        .input = buffers_.at(next(words)),
+        .output = buffers_.at(next(words)),
+        .type = &data_type(next(words)),
+        .root = next<std::size_t>(words),
+    });
+  }
+
   void group(std::istream& words) {
     Communicator& communicator = communicators_.at(next(words));
     std::vector<Communicator::Transfer> transfers;
     for (std::string direction; words >> direction;) {
+      const int peer = next<int>(words);
+      auto& buffer = buffers_.at(next(words));
       transfers.push_back({
           .sends = direction == "send",
-          .peer = next<int>(words),
-          .data = buffers_.at(next(words)),
+          .peer = peer,
+          .data = buffer.data(),
+          .size = buffer.size(),
       });
     }
     communicator.send_and_receive(transfers);
   }
 
-  /// The kernels of different communicators run concurrently.
   void run(std::size_t slice_limit = kAllSlices) {
-    for (std::size_t slices = 0; slices < slice_limit;) {
-      const std::size_t before = slices;
-      bool is_idle = true;
-      bool polls_flags = false;
-      for (auto& [name, communicator] : communicators_) {
-        slices += communicator.advance();
-        is_idle &= communicator.is_idle();
-        polls_flags |= communicator.polls_flags();
-      }
-      if (is_idle) return;
-      if (slices != before) continue;
-      for (const auto& [name, communicator] : communicators_) communicator.check();
-      // Flags are watched while the transport writes them. Otherwise it may as well have the core.
-      if (polls_flags) {
-        std::this_thread::yield();
-      } else {
-        std::this_thread::sleep_for(std::chrono::microseconds(50));
-      }
-    }
+    std::vector<Communicator*> all;
+    for (auto& [name, communicator] : communicators_) all.push_back(&communicator);
+    run_kernels(all, slice_limit);
   }
 
   void time(std::istream& words, std::ostream& result) {
@@ -180,14 +187,20 @@ class Job {
     const DataType& type = data_type(next(words));
     const auto bucket = next<std::size_t>(words);
     for (int steps = next<int>(words); steps > 0; --steps) {
-      sum = input;
+      // Real gradients never recur. A shift by a small prime keeps their statistics, but no message
+      // starts where an earlier one did, or a whole number of rows from there.
+      const std::size_t shift =
+          67 * timed_steps_++ * type.width % std::max(input.size(), type.width);
+      sum.resize(input.size());
+      std::ranges::rotate_copy(input, input.begin() + static_cast<std::ptrdiff_t>(shift),
+                               sum.begin());
       std::array<std::byte, 64> barrier{};
-      communicator.all_reduce(barrier, type);
+      communicator.queue(sum_in_place(barrier, type));
       run();
       const double cpu_before = host_cpu_seconds();
       const double began = seconds(CLOCK_MONOTONIC);
       for (std::size_t offset = 0; offset < sum.size(); offset += bucket) {
-        communicator.all_reduce(clipped(sum, offset, bucket), type);
+        communicator.queue(sum_in_place(clipped(sum, offset, bucket), type));
         run();
       }
       result << seconds(CLOCK_MONOTONIC) - began << ' ' << host_cpu_seconds() - cpu_before << ' ';
@@ -197,6 +210,7 @@ class Job {
   Library nccl_;
   std::map<std::string, Communicator> communicators_;
   std::map<std::string, std::vector<std::byte>> buffers_;
+  std::size_t timed_steps_ = 0;
 };
 
 void serve(const std::string& library) {

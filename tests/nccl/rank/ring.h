@@ -1,23 +1,32 @@
 #pragma once
 
 #include <cstddef>
-#include <span>
 
 #include "block.h"
 #include "channel.h"
+#include "collective.h"
 
 namespace nccl_on_cpu {
 
-/// One pass around the ring, with a chunk for each rank. Chunks are cut off at the end of `data`.
-struct Round {
-  std::span<std::byte> data;
-  std::size_t begin;
-  std::size_t chunk_bytes;
-  std::size_t stride;
-};
+/// Lists the slices of a collective on one channel's ring.
+class Ring {
+ public:
+  Ring(const Channel& channel, Protocol protocol, const Collective& call);
 
-/// A channel's share of an all-reduce in place: a reduce-scatter and an all-gather for each round.
-Block ring_all_reduce(const Channel& channel, Protocol protocol, const DataType& type,
-                      std::span<const Round> rounds);
+  void add(const Share& share);
+  /// One pass of an all-reduce, with a chunk for each rank. The chunks are `stride` bytes apart.
+  void add_all_reduce_round(const Share& round, std::size_t stride);
+
+  const Block& block() const { return block_; }
+
+ private:
+  void add_round(std::size_t offset, std::size_t size);
+  void add_chunk(Slice chunk);
+
+  Channel channel_;
+  Collective call_;
+  Connection::Shape shape_;
+  Block block_;
+};
 
 }  // namespace nccl_on_cpu

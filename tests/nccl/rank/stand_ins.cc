@@ -2,9 +2,11 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <cstdio>
 #include <cstring>
 #include <map>
 #include <mutex>
+#include <stdexcept>
 #include <unistd.h>
 #include <utility>
 
@@ -18,9 +20,11 @@ constexpr int kOutOfMemory = 2;
 constexpr int kNvmlNotSupported = 3;
 constexpr int kCudaVersion = 13000;
 constexpr int kComputeCapability = 8;
-constexpr char kBusId[] = "0000:7f:00.0";  // The same as in topology.xml.
+constexpr int kGpusPerHost = 8;
+constexpr int kFirstBus = 0x7f;  // The same as in topology.xml.
 
 struct Device {
+  int index = 0;
   std::mutex mutex;
   std::map<void*, std::size_t> allocations;
   std::vector<KernelArguments> launches;
@@ -72,6 +76,18 @@ int release(void* memory) {
   return kSuccess;
 }
 
+int allocation_range(void** base, std::size_t* size, void* memory) {
+  const std::scoped_lock lock(device().mutex);
+  if (base != nullptr) *base = memory;
+  *size = device().allocations.at(memory);
+  return kSuccess;
+}
+
+int granularity(std::size_t* out) {
+  *out = static_cast<std::size_t>(getpagesize());
+  return kSuccess;
+}
+
 int copy(void* to, const void* from, std::size_t size) {
   std::memcpy(to, from, size);
   return kSuccess;
@@ -87,7 +103,7 @@ int device_pointer(void** out, void* host) {
   return kSuccess;
 }
 
-/// Every optional feature, such as GPUDirect and virtual memory management, is absent.
+/// Every optional feature, such as GPUDirect, is absent.
 int attribute(int* out, int name) {
   constexpr int kComputeCapabilityMajor = 75;
   constexpr int kMaxSharedMemoryPerBlock = 97;
@@ -102,7 +118,15 @@ int properties(void* out) {
   return fill(out, 0, kBytesInEveryVersion);
 }
 
-int bus_id(char* out) { return copy(out, kBusId, sizeof kBusId); }
+int bus_id(char* out, unsigned capacity) {
+  std::snprintf(out, capacity, "0000:%02x:00.0", kFirstBus + device().index);
+  return kSuccess;
+}
+
+int gpu_index(void* /*device*/, int* out) {
+  *out = device().index;
+  return kSuccess;
+}
 
 int uuid(std::uint64_t* out) {
   out[0] = static_cast<std::uint64_t>(getpid());
@@ -194,10 +218,14 @@ void* stand_in(std::string_view name) {
       {"cuDeviceGet", entry(give<0>)},
       {"cuDeviceGetAttribute", entry(give<0>)},
       {"cuDeviceGetUuid", entry(uuid)},
+      {"cuMemAddressReserve", entry(allocate)},
+      {"cuMemAddressFree", entry(release)},
+      {"cuMemGetAddressRange", entry(allocation_range)},
+      {"cuMemGetAllocationGranularity", entry(granularity)},
       {"nvmlInit", entry(succeed)},
       {"nvmlErrorString", entry(error_string)},
-      {"nvmlDeviceGetCount", entry(give<1>)},
-      {"nvmlDeviceGetIndex", entry(give_second<0>)},
+      {"nvmlDeviceGetCount", entry(give<kGpusPerHost>)},
+      {"nvmlDeviceGetIndex", entry(gpu_index)},
       {"nvmlDeviceGetP2PStatus", entry(succeed)},
       {"nvmlDeviceGetHandleByIndex", entry(give_handle_second)},
       {"nvmlDeviceGetHandleByPciBusId", entry(give_handle_second)},
@@ -206,6 +234,11 @@ void* stand_in(std::string_view name) {
   const auto found = functions.find(name.substr(0, name.find('_')));  // Drops suffixes such as _v2.
   if (found != functions.end()) return found->second;
   return entry(name.starts_with("nvml") ? not_supported : succeed);
+}
+
+void select_gpu(int index) {
+  if (index < 0 || index >= kGpusPerHost) throw std::invalid_argument("a host has GPUs 0 to 7");
+  device().index = index;
 }
 
 std::vector<KernelArguments> take_launches() {

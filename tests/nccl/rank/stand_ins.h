@@ -12,6 +12,9 @@ namespace nccl_on_cpu {
 /// functions just succeed, and most NVML functions report that they are not supported.
 void* stand_in(std::string_view name);
 
+/// Chooses which of the eight GPUs in topology.xml the process sees. The default is 0.
+void select_gpu(int index);
+
 using KernelArguments = std::vector<std::byte>;
 
 /// The arguments of the kernels that NCCL has launched since the last call.

@@ -1,0 +1,76 @@
+// The C interface of librank.so, for tests/nccl/backend. Each function returns when its operation
+// is complete, with null or an error message.
+#include <cstddef>
+#include <optional>
+#include <string>
+
+#include "communicator.h"
+#include "scheduler.h"
+#include "stand_ins.h"
+
+namespace nccl_on_cpu {
+namespace {
+
+std::optional<Library> loaded_nccl;
+
+const char* error_of(const auto& action) try {
+  action();
+  return nullptr;
+} catch (const std::exception& error) {
+  thread_local std::string message;
+  message = error.what();
+  return message.c_str();
+}
+
+}  // namespace
+
+extern "C" {
+
+const char* rank_load(const char* path, int gpu) {
+  return error_of([&] {
+    select_gpu(gpu);
+    loaded_nccl.emplace(path);
+  });
+}
+
+const char* rank_create_id(UniqueId* id) {
+  return error_of([&] { loaded_nccl.value().call("ncclGetUniqueId", id); });
+}
+
+const char* rank_join(Communicator** out, const UniqueId* id, int rank, int rank_count) {
+  return error_of([&] { *out = new Communicator(loaded_nccl.value(), *id, rank, rank_count); });
+}
+
+const char* rank_destroy(Communicator* communicator) {
+  return error_of([&] {
+    communicator->destroy();
+    delete communicator;
+  });
+}
+
+const char* rank_collective(Communicator* communicator, const char* kind, std::byte* input,
+                            std::size_t input_size, std::byte* output, std::size_t output_size,
+                            const char* type, Operator op, unsigned root) {
+  return error_of([&] {
+    communicator->queue({
+        .kind = Collective::kind_named(kind),
+        .input = {input, input_size},
+        .output = {output, output_size},
+        .type = &data_type(type),
+        .op = op,
+        .root = root,
+    });
+    run_kernels({communicator});
+  });
+}
+
+const char* rank_transfer(Communicator* communicator, const Communicator::Transfer* group,
+                          unsigned count) {
+  return error_of([&] {
+    communicator->send_and_receive({group, count});
+    run_kernels({communicator});
+  });
+}
+
+}  // extern "C"
+}  // namespace nccl_on_cpu
