@@ -104,9 +104,10 @@ bench-training:  ## training steps on shaped links (needs root); TRAINING_ARGS=-
 	@scripts/build.sh release gradwire_product $(BUILD_ARGS)
 	$(PYTHON) -m bench.training.run $(TRAINING_ARGS)
 
-bench-nccl: build  ## NCCL's all-reduce with and without the plugin (needs root); NCCL_ARGS=--help
+bench-nccl: build  ## all-reduce and training jobs on NCCL (needs root); with NCCL_ARGS only the former
 	@scripts/setup.sh links
 	$(PYTHON) -m bench.nccl.run $(NCCL_ARGS)
+	$(if $(NCCL_ARGS),,$(PYTHON) -m bench.nccl.jobs --output bench/results/nccl/jobs.md)
 
 reproduce: build  ## the published results (about 6 CPU hours); PARTS="codec ...", NDZIP=PROGRAM
 	@scripts/setup.sh data links

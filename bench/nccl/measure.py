@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.nccl.inputs import DATA
-from bench.nccl.ranks import Rank, ask_all, join, plugin_variables
+from bench.nccl.ranks import Rank, ask_all, join, networks, plugin_variables
 from bench.training.links import INTERFACE, Link, network, on_host
 
 
@@ -29,6 +29,10 @@ class Contender:
         path = {"socket": None, "gradwire": plugin}.get(name, Path(name).absolute())
         variables = plugin_variables(path) | dict(setting.split("=", 1) for setting in settings)
         return cls(" ".join([Path(name).name, *settings]), path, variables)
+
+    def check_was_used(self, log: str) -> None:
+        if not networks(log) or ("Socket" in networks(log)) != (self.plugin is None):
+            raise RuntimeError(f"{self.label}: NCCL chose otherwise:\n{log}")
 
 
 @dataclass(frozen=True)
@@ -114,8 +118,7 @@ def _run(
             rank.ask(f'save sum "{folder}/sum"')
             digests.add(hashlib.sha256((folder / "sum").read_bytes()).digest())
             rank.finish()
-            if not rank.networks() or ("Socket" in rank.networks()) != (contender.plugin is None):
-                raise RuntimeError(f"{contender.label}: NCCL chose otherwise:\n{rank.log()}")
+            contender.check_was_used(rank.log())
         return Run(
             seconds=statistics.median(times[0::2]),
             cpu_seconds=statistics.median(times[1::2]),

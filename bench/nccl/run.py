@@ -5,16 +5,13 @@ Without --link or --dtype, this runs the whole suite and writes nccl.md.
 """
 
 import argparse
-import os
-import shutil
-import signal
-import sys
 from dataclasses import replace
 from pathlib import Path
 
 from bench.common import machine
 from bench.common.tables import markdown_table, table
 from bench.nccl import inputs, ranks, report
+from bench.nccl.command_line import add_contenders, positive, run_as_root
 from bench.nccl.inputs import MODEL
 from bench.nccl.measure import Case, Contender, Method, measure
 from bench.training.links import Link
@@ -40,24 +37,10 @@ SUITE = [
 ]
 
 
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise ValueError(text)
-    return int(text)
-
-
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
-    add("--plugin", type=Path, default=ranks.PLUGIN, help="what the contender `gradwire` loads")
-    add(
-        "--contenders",
-        nargs="+",
-        default=["gradwire"],
-        help="socket, gradwire or a plugin's path, each with optional variables, as in "
-        "gradwire,GRADWIRE_NCCL_THREADS=2; such variables are not inherited (default: gradwire)",
-    )
-    add("--baseline", help="the contender to compare with (default: socket)")
+    add_contenders(parser)
     add("--gradients", type=Path, help=f"a safetensors file (default: captured from {MODEL})")
     add("--elements", type=positive, default=24_000_000, help="(default: %(default)s)")
     add("--steps", type=positive, help="timed steps per run (default: 2 to 7, by case)")
@@ -107,7 +90,8 @@ def document(rows: list[list[str]], provenance: str, args: argparse.Namespace) -
     return (
         f"# All-reduce on NCCL {ranks.RELEASE}\n\n{provenance}\n"
         f"A step sums about {args.elements:,} elements of gradients from {source}, in buckets of "
-        f"{inputs.BUCKET_BYTES >> 20} MiB, on NCCL's ring. Autocast gradients come from "
+        f"{inputs.BUCKET_BYTES >> 20} MiB, on NCCL's ring. Each step shifts them, so that no "
+        "message recurs. Autocast gradients come from "
         f"passes under bf16 autocast. Each transport has {args.repeats} runs in new processes, "
         "or five times as many at 10 Gbit/s, and the transports take turns. "
         "For the 64-byte case each host has a core to itself. "
@@ -118,7 +102,8 @@ def document(rows: list[list[str]], provenance: str, args: argparse.Namespace) -
     )
 
 
-def run(cases: list[Case], args: argparse.Namespace) -> None:
+def run(args: argparse.Namespace) -> None:
+    cases = selected_cases(args)
     others = [Contender.parse(text, args.plugin.absolute()) for text in args.contenders]
     if is_whole_suite(args):
         args.output.mkdir(parents=True, exist_ok=True)
@@ -145,19 +130,7 @@ def run(cases: list[Case], args: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parser = make_parser()
-    args = parser.parse_args()
-    for number in (signal.SIGTERM, signal.SIGHUP):  # Unwinding removes the namespaces.
-        signal.signal(number, lambda received, _: sys.exit(128 + received))
-    try:
-        cases = selected_cases(args)
-        if os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")):
-            parser.error("shaping links needs root and the ip and tc commands of iproute2")
-        run(cases, args)
-    except ValueError as error:
-        parser.error(str(error))
-    except (RuntimeError, OSError) as error:
-        sys.exit(str(error))
+    run_as_root(make_parser(), run)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,140 @@
+"""Measure real fine-tuning jobs between emulated hosts, on NCCL's sockets and on the plugin.
+
+PyTorch trains on the CPU, and its collectives run on NVIDIA's own NCCL. Needs root and iproute2.
+"""
+
+import argparse
+import tempfile
+from pathlib import Path
+from statistics import median
+
+from bench.common import machine
+from bench.common.tables import markdown_table, table
+from bench.nccl import ranks
+from bench.nccl.command_line import add_contenders, positive, run_as_root
+from bench.nccl.measure import Contender
+from bench.nccl.torchrun import torchrun
+from bench.nccl.training import JOBS, SCRIPT, SMALL
+from bench.nccl.training.results import WARM_UP, Result, load, outcome
+from bench.training.links import INTERFACE, Link, network, on_host
+
+HEADING = [
+    "Job",
+    "Link",
+    "Transport",
+    "MB sent",
+    "Of NCCL's",
+    "Collectives ms",
+    "Speed-up",
+    "Extra MB",
+    "Equal",
+]
+LEGEND = (
+    "Bytes and times are per step, from the third step on, and are compared with the job's first "
+    "transport. *MB sent* is the mean that left host 0, with TCP's headers. *Collectives ms* is "
+    "the median of a step's collectives, each timed between two barriers, so it includes no "
+    "computation. *Extra MB* is the additional resident memory at the end, on the host that has "
+    "the most. *Equal* compares every rank's losses and final weights bit for bit.\n"
+)
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add_contenders(parser)
+    add, default = parser.add_argument, "(default: %(default)s)"
+    add(
+        "--jobs",
+        nargs="+",
+        choices=[*JOBS, "all"],
+        default=["ddp", "full", "lora", "broadcast"],
+        help=f"some need `scripts/setup.sh integrations` {default}",
+    )
+    add("--link", nargs="+", default=["1gbit"], help=f"such as 300mbit+40ms {default}")
+    add("--model", default="distilbert/distilgpt2", help=f"or a folder, or {SMALL} {default}")
+    add("--hosts", type=positive, default=2, help=default)
+    add("--per-host", type=int, choices=range(1, 9), default=1, help=f"ranks per host {default}")
+    add("--steps", type=positive, default=3, help=f"steps after the first {WARM_UP} {default}")
+    add("--interrupt", action="store_true", help="evaluate and gather a checkpoint after step 3")
+    add("--verbose", action="store_true", help="show each step's bytes and what the plugin prints")
+    add("--output", type=Path, help="also write the table to this Markdown file")
+    return parser
+
+
+def local_model(name: str) -> str:
+    """The hosts reach nothing but each other, so a model is downloaded first."""
+    if name == SMALL:
+        return name
+    if Path(name).is_dir():
+        return str(Path(name).absolute())
+    from huggingface_hub import snapshot_download
+
+    patterns = ["*.json", "*.txt", "*.safetensors"]
+    return str(snapshot_download(name, allow_patterns=patterns, ignore_patterns="*/*"))
+
+
+def measure(
+    job: str, model: str, link: Link, contender: Contender, args: argparse.Namespace
+) -> list[Result]:
+    with (
+        network(link, args.hosts, remote_bottleneck=True) as spaces,
+        tempfile.TemporaryDirectory() as folder,
+    ):
+        script = [SCRIPT, folder, job, f"--model={model}", f"--steps={WARM_UP + args.steps}"]
+        script += ["--interrupt"] if args.interrupt else []
+        prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
+        variables = {"NCCL_SOCKET_IFNAME": INTERFACE} | contender.variables
+        logs = torchrun(script, prefixes, args.per_host, variables, Path(folder))
+        results = load(Path(folder), job, args.hosts * args.per_host)
+    for log in logs:
+        contender.check_was_used(log)
+    if args.verbose:
+        print(f"[{contender.label}] MB:", *(f"{n / 1e6:.2f}" for n in results[0].sent_bytes))
+        for line in "".join(logs).splitlines():
+            if line.startswith("gradwire:"):
+                print(f"[{contender.label}] {line}")
+    return results
+
+
+def cells(own: list[Result], plain: list[Result], per_host: int) -> list[str]:
+    seconds, baseline = (median(results[0].seconds[WARM_UP:]) for results in (own, plain))
+    extra = [a.resident_bytes - b.resident_bytes for a, b in zip(own, plain, strict=True)]
+    return [
+        f"{own[0].bytes_per_step / 1e6:.2f}",
+        f"{own[0].bytes_per_step / plain[0].bytes_per_step:.4f}",
+        # A pipeline has no collectives.
+        *([f"{1e3 * seconds:.0f}", f"{baseline / seconds:.2f}"] if seconds else ["-", "-"]),
+        f"{max(sum(extra[i : i + per_host]) for i in range(0, len(own), per_host)) / 1e6:.0f}",
+        "yes" if outcome(own) == outcome(plain) else "NO",
+    ]
+
+
+def run(args: argparse.Namespace) -> None:
+    if args.hosts == 1:
+        raise ValueError("--hosts: a job needs at least 2")
+    links = [Link.parse(text) for text in args.link]
+    names = [args.baseline or "socket", *args.contenders]
+    contenders = [Contender.parse(name, args.plugin.absolute()) for name in names]
+    if args.output:
+        args.output.parent.mkdir(parents=True, exist_ok=True)
+    ranks.install(ranks.RELEASE)
+    model, provenance, rows = local_model(args.model), machine.markdown(machine.provenance()), []
+    for link in links:
+        for job in JOBS if "all" in args.jobs else args.jobs:
+            runs = [measure(job, model, link, contender, args) for contender in contenders]
+            for contender, own in zip(contenders, runs, strict=True):
+                case = [JOBS[job], str(link), contender.label]
+                rows.append(case + cells(own, runs[0], args.per_host))
+            print(table(HEADING, rows[-len(runs) :]), end="\n\n", flush=True)
+    if args.output:
+        args.output.write_text(
+            f"# Training jobs on NCCL {ranks.RELEASE}\n\n{provenance}\n"
+            f"The model `{Path(args.model).name}` trains in bf16 on {args.hosts} x {args.per_host} "
+            "ranks. No GPU takes part: its stand-in runs on the same cores as the transports.\n\n"
+            f"{markdown_table(HEADING, rows)}\n{LEGEND}"
+        )
+    if any(row[-1] != "yes" for row in rows):
+        raise RuntimeError("the results differ")
+
+
+if __name__ == "__main__":
+    run_as_root(make_parser(), run)

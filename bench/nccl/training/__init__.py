@@ -1,0 +1,21 @@
+"""Ordinary fine-tuning jobs, one for each kind of parallelism. main.py is the script of a rank."""
+
+from pathlib import Path
+
+SCRIPT = str(Path(__file__).with_name("main.py"))
+#: The name of a byte-level GPT with 3 million random weights.
+SMALL = "small"
+#: Each is a function in recipes.py.
+JOBS = {
+    "ddp": "DDP",
+    "full": "FSDP2",
+    "lora": "FSDP2, LoRA",
+    "broadcast": "Weight broadcast",
+    "fsdp1": "FSDP1",
+    "trainer": "Trainer, FSDP2, PEFT's LoRA",
+    "zero2": "ZeRO-2",
+    "zero3": "ZeRO-3",
+    "zero3_lora": "ZeRO-3, LoRA",
+    "tensor": "Tensor parallelism, small GPT",
+    "pipeline": "Pipeline, small GPT",
+}

@@ -1,0 +1,207 @@
+"""Each job trains in bf16 and returns this rank's part of the model. None knows of the plugin.
+
+A job imports its own framework, because that takes seconds and the others may be missing.
+"""
+
+import os
+import sys
+import tempfile
+from dataclasses import replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed import fsdp
+
+from bench.common.machine import ROOT
+from bench.nccl.training import SMALL
+from bench.nccl.training.task import (
+    INTERRUPTION,
+    LAYERS,
+    LEARNING_RATE,
+    LORA_RANK,
+    WIDTH,
+    Task,
+    adamw,
+    blocks,
+    next_token_loss,
+    updater,
+    with_lora,
+)
+
+CPU = torch.device("cpu")
+
+
+def ddp(task: Task) -> nn.Module:
+    task.train(model := nn.parallel.DistributedDataParallel(task.model().bfloat16()))
+    return model
+
+
+def full(task: Task) -> nn.Module:
+    return _fsdp2(task, task.model())
+
+
+def lora(task: Task) -> nn.Module:
+    return _fsdp2(task, with_lora(task.model()))
+
+
+def _fsdp2(task: Task, model: nn.Module) -> nn.Module:
+    for module in [*blocks(model), model]:
+        fsdp.fully_shard(module, mp_policy=fsdp.MixedPrecisionPolicy(torch.bfloat16))
+    task.train(model)
+    return model
+
+
+def broadcast(task: Task) -> nn.Module:
+    """Rank 0 trains alone and sends its weights to the others after each step, as in RL."""
+    model, is_trainer = task.model(), dist.get_rank() == 0
+    update = updater(model, lr=1e-6) if is_trainer else None
+    for _ in range(task.steps):
+        if update:
+            update(loss := task.loss(model))
+        for parameter in model.parameters():
+            dist.broadcast(weights := parameter.data.bfloat16(), 0)
+            if not is_trainer:
+                parameter.data = weights
+        task.record(loss.item() if is_trainer else None)
+    return model
+
+
+def fsdp1(task: Task) -> nn.Module:
+    model = task.model()
+    model = fsdp.FullyShardedDataParallel(
+        model,
+        auto_wrap_policy=fsdp.wrap.ModuleWrapPolicy({type(blocks(model)[0])}),
+        mixed_precision=fsdp.MixedPrecision(torch.bfloat16),
+        device_id=CPU,
+    )
+    task.train(model)
+    return model
+
+
+def trainer(task: Task) -> nn.Module:
+    sys.path.append(str(ROOT / "build/peft"))
+    import accelerate
+    import peft
+    import transformers
+
+    model = task.model()
+    if task.model_name == SMALL:
+        config = transformers.GPT2Config(vocab_size=256, n_embd=WIDTH, n_layer=LAYERS, n_head=4)
+        model = transformers.GPT2LMHeadModel(config)
+    adapters = peft.LoraConfig(task_type="CAUSAL_LM", r=LORA_RANK, target_modules="all-linear")
+
+    class Recorder(transformers.TrainerCallback):  # type: ignore[misc]
+        def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
+            if "loss" in logs:
+                task.record(logs["loss"])
+
+    rows = [{"input_ids": row, "labels": row} for row in task.batch(1000)]
+    with tempfile.TemporaryDirectory() as folder:
+        arguments = transformers.TrainingArguments(
+            folder,
+            use_cpu=True,
+            bf16=True,
+            fsdp=True,
+            fsdp_config={"version": 2},
+            learning_rate=LEARNING_RATE,
+            per_device_train_batch_size=1,
+            per_device_eval_batch_size=1,
+            max_steps=task.steps,
+            logging_steps=1,
+            eval_strategy="steps" if task.is_interrupted else "no",
+            eval_steps=INTERRUPTION,
+            save_strategy="no",
+            disable_tqdm=True,
+        )
+        # Accelerate ignores the request for FSDP unless it believes that it has GPUs.
+        accelerate.PartialState().distributed_type = accelerate.DistributedType.MULTI_GPU
+        job = transformers.Trainer(
+            peft.get_peft_model(model, adapters),
+            arguments,
+            train_dataset=rows,
+            eval_dataset=rows[: dist.get_world_size()],
+            callbacks=[Recorder()],
+        )
+        job.train()
+    if not isinstance(job.model, fsdp.FSDPModule):
+        raise RuntimeError("the Trainer has not used FSDP2")
+    return job.model
+
+
+def zero2(task: Task) -> nn.Module:
+    return _deepspeed(task, task.model(), 2)
+
+
+def zero3(task: Task) -> nn.Module:
+    return _deepspeed(task, task.model(), 3)
+
+
+def zero3_lora(task: Task) -> nn.Module:
+    return _deepspeed(task, with_lora(task.model()), 3)
+
+
+def _deepspeed(task: Task, model: nn.Module, stage: int) -> nn.Module:
+    sys.path.append(str(ROOT / "build/deepspeed"))
+    os.environ["DS_ACCELERATOR"] = "cpu"
+    import deepspeed
+
+    # Its all-reduce for CPUs would be compiled on first use, and bypass the process group.
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    # The default limits would hold these models whole, so they are scaled down with the model.
+    size = sum(p.numel() for p in model.parameters())
+    zero = {
+        "stage": stage,
+        "reduce_bucket_size": size // 4,
+        "stage3_prefetch_bucket_size": size // 8,
+        "stage3_max_reuse_distance": size // 8,
+        "stage3_param_persistence_threshold": 10_000,
+    }
+    config = {
+        "train_micro_batch_size_per_gpu": 1,
+        "bf16": {"enabled": True},
+        "zero_optimization": zero,
+    }
+    engine, *_ = deepspeed.initialize(model=model, optimizer=adamw(model), config=config)
+
+    def update(loss: Tensor) -> None:
+        engine.backward(loss)
+        engine.step()
+
+    task.train(engine, update, engine._zero3_consolidated_16bit_state_dict if stage == 3 else None)
+    return model
+
+
+def tensor(task: Task) -> nn.Module:
+    """The feed-forward layers are split over all ranks, which read the same text."""
+    from torch.distributed.tensor import parallel
+
+    task = replace(task, model_name=SMALL)
+    model, mesh = task.model().bfloat16(), dist.init_device_mesh("cpu", (dist.get_world_size(),))
+    plan = {"blocks.*.up": parallel.ColwiseParallel(), "blocks.*.down": parallel.RowwiseParallel()}
+    parallel.parallelize_module(model, mesh, plan, src_data_rank=None)
+    update = updater(model, fused=False)
+    for _ in range(task.steps):
+        update(loss := task.loss(model, rows=16))
+        task.record(loss.item())
+    return model
+
+
+def pipeline(task: Task) -> nn.Module:
+    from torch.distributed import pipelining
+
+    task = replace(task, model_name=SMALL)
+    model, rank, ranks = task.model().bfloat16(), dist.get_rank(), dist.get_world_size()
+    layers = [model.token, *model.blocks, model.norm, model.head]
+    part = nn.Sequential(*layers[rank * len(layers) // ranks : (rank + 1) * len(layers) // ranks])
+    stage, optimizer = pipelining.PipelineStage(part, rank, ranks, CPU), adamw(part)
+    schedule = pipelining.Schedule1F1B(stage, ranks, loss_fn=next_token_loss)
+    for _ in range(task.steps):
+        batch = task.batch(8 * ranks)
+        losses: list[Tensor] = []
+        schedule.step(*([batch] if stage.is_first else []), target=batch, losses=losses)
+        optimizer.step()
+        optimizer.zero_grad()
+        task.record(torch.stack(losses).mean().item() if losses else None)
+    return part
