@@ -47,7 +47,7 @@ def make_parser() -> argparse.ArgumentParser:
         nargs="+",
         choices=[*JOBS, "all"],
         default=["ddp", "full", "lora", "broadcast"],
-        help=f"some need `scripts/setup.sh integrations` {default}",
+        help=f"some need `scripts/setup.sh frameworks` {default}",
     )
     add("--link", nargs="+", default=["1gbit"], help=f"such as 300mbit+40ms {default}")
     add("--model", default="distilbert/distilgpt2", help=f"or a folder, or {SMALL} {default}")

@@ -169,7 +169,8 @@ def _deepspeed(task: Task, model: nn.Module, stage: int) -> nn.Module:
         engine.backward(loss)
         engine.step()
 
-    task.train(engine, update, engine._zero3_consolidated_16bit_state_dict if stage == 3 else None)
+    gather = type(engine)._zero3_consolidated_16bit_state_dict if stage == 3 else None
+    task.train(engine, update, gather)
     return model
 
 

@@ -1,6 +1,6 @@
 """The model, the text and the training loop that the jobs share."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 from pydoc_data.topics import topics
@@ -63,17 +63,18 @@ class Task:
         self,
         model: nn.Module,
         update: Callable[[Tensor], None] | None = None,
-        state: Callable[[], Any] | None = None,
+        gather: Callable[[nn.Module], Any] | None = None,
     ) -> None:
-        """Train on different text on each rank. `state` gathers the weights for a checkpoint."""
-        update = update or updater(model)
+        """Train on different text on each rank. `gather` collects the weights for a checkpoint."""
+        update, gather = update or updater(model), gather or full_weights
         torch.manual_seed(self.seed + 1 + dist.get_rank())
         for step in range(self.steps):
             if self.is_interrupted and step == INTERRUPTION:
+                model.eval()
                 with torch.no_grad():
-                    self.loss(model.eval())
+                    self.loss(model)
                 model.train()
-                state() if state else full_weights(model)
+                gather(model)
             loss = self.loss(model)
             update(loss)
             self.record(loss.item())
@@ -99,7 +100,7 @@ def updater(model: nn.Module, **options: Any) -> Callable[[Tensor], None]:
     return update
 
 
-def full_weights(model: nn.Module) -> Iterable[Tensor]:
+def full_weights(model: nn.Module) -> list[Tensor]:
     return [
         t.full_tensor() if hasattr(t, "full_tensor") else t for t in model.state_dict().values()
     ]

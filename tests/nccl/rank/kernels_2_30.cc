@@ -28,7 +28,7 @@ struct Flags {
   std::uint32_t distance_to_next : 14;
   std::uint32_t is_extended : 1;
   std::uint32_t type : 2;
-  std::uint32_t function : 13;  // 2.32 has another use for the two bits that are left.
+  std::uint32_t function : 11;  // 2.32 has another use for the four bits that are left.
 };
 }  // namespace batch
 
