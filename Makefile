@@ -21,8 +21,8 @@ BUILD_ARGS ?= -DGRADWIRE_WERROR=$(WERROR)
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup build demo test test-all test-integrations test-arm bench bench-full bench-methods \
-	test-federated test-gpu test-nccl test-tsan test-versions test-wheel bench-nccl bench-training \
-	reproduce docs lint tidy fuzz format clean
+	test-federated test-gpu test-nccl test-nccl-all test-tsan test-versions test-wheel bench-nccl \
+	bench-training reproduce docs lint tidy fuzz format clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 20
@@ -61,7 +61,12 @@ test-federated: build  ## tests against Flower's and torchft's servers (Python 3
 	build/venv-federated/bin/python -m pytest tests/compatibility/integrations -k federated
 
 test-nccl: build  ## the plugin under NVIDIA's own NCCL, without a GPU (x86-64; downloads NCCL)
+	@scripts/setup.sh deepspeed
 	@scripts/test_nccl.sh
+
+test-nccl-all: build  ## the same with more frameworks and larger nodes
+	@scripts/setup.sh frameworks
+	@scripts/test_nccl.sh --sweep
 
 test-tsan: build  ## the transport's C++ tests under ThreadSanitizer
 	@scripts/test_tsan.sh $(BUILD_ARGS)

@@ -47,7 +47,8 @@ import ctypes, os
 ctypes.CDLL("libnccl-net-" + os.environ["NCCL_NET_PLUGIN"] + ".so").ncclNetPlugin_v6
 assert os.getcwd() + "/env/lib/gradwire/libnccl-net" in open("/proc/self/maps").read()'
 if [ "$(uname -m)" = x86_64 ]; then
-  GRADWIRE_CLI=$PWD/env/bin/gradwire "$root/scripts/test_nccl.sh" -q -k the_command_selects
+  GRADWIRE_CLI=$PWD/env/bin/gradwire "$root/scripts/test_nccl.sh" -q \
+    -k "the_command_selects or sharded_fine_tuning"
 fi
 
 # Borrow PyTorch. The editable gradwire beside it stays inactive: nested .pth files are not read.

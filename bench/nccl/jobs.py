@@ -11,8 +11,8 @@ from statistics import median
 from bench.common import machine
 from bench.common.tables import markdown_table, table
 from bench.nccl import ranks
-from bench.nccl.command_line import add_contenders, positive, run_as_root
 from bench.nccl.measure import Contender
+from bench.nccl.run import add_contenders, positive, run_as_root
 from bench.nccl.torchrun import torchrun
 from bench.nccl.training import JOBS, SCRIPT, SMALL
 from bench.nccl.training.results import WARM_UP, Result, load, outcome

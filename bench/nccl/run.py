@@ -5,13 +5,17 @@ Without --link or --dtype, this runs the whole suite and writes nccl.md.
 """
 
 import argparse
+import os
+import shutil
+import signal
+import sys
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 from bench.common import machine
 from bench.common.tables import markdown_table, table
 from bench.nccl import inputs, ranks, report
-from bench.nccl.command_line import add_contenders, positive, run_as_root
 from bench.nccl.inputs import MODEL
 from bench.nccl.measure import Case, Contender, Method, measure
 from bench.training.links import Link
@@ -35,6 +39,25 @@ SUITE = [
     Case(Link(10_000, 0), 2, "random", 7, repeat_factor=5),
     Case(Link(10_000, 0), 2, "small", 7, repeat_factor=5, pin=True),
 ]
+
+
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise ValueError(text)
+    return int(text)
+
+
+def add_contenders(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--plugin", type=Path, default=ranks.PLUGIN, help="what the contender `gradwire` loads")
+    add(
+        "--contenders",
+        nargs="+",
+        default=["gradwire"],
+        help="socket, gradwire or a plugin's path, each with optional variables, as in "
+        "gradwire,GRADWIRE_NCCL_THREADS=2; such variables are not inherited (default: gradwire)",
+    )
+    add("--baseline", help="the contender to compare with (default: socket)")
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -127,6 +150,20 @@ def run(args: argparse.Namespace) -> None:
         (args.output / "nccl.md").write_text(document(rows, provenance, args))
     if not are_sums_equal:
         raise RuntimeError("the sums differ")
+
+
+def run_as_root(parser: argparse.ArgumentParser, run: Callable[[argparse.Namespace], None]) -> None:
+    args = parser.parse_args()
+    for number in (signal.SIGTERM, signal.SIGHUP):  # Unwinding removes the namespaces.
+        signal.signal(number, lambda received, _: sys.exit(128 + received))
+    try:
+        if os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")):
+            parser.error("shaping links needs root and the ip and tc commands of iproute2")
+        run(args)
+    except ValueError as error:
+        parser.error(str(error))
+    except (RuntimeError, OSError) as error:
+        sys.exit(str(error))
 
 
 def main() -> None:

@@ -8,6 +8,16 @@ from nccl.jobs import Job
 from bench.training import links
 
 
+def pytest_addoption(parser):
+    parser.addoption("--sweep", action="store_true", help="also run the tests that CI leaves out")
+
+
+@pytest.fixture
+def sweep(request):
+    if not request.config.getoption("--sweep"):
+        pytest.skip("is part of `make test-nccl-all`")
+
+
 @pytest.fixture
 def start(tmp_path_factory):
     """Starts a Job. Its logs stay in pytest's temporary folder."""

@@ -138,8 +138,12 @@ def protocols(rank):
 
 
 def reported_share(rank):
+    return share_in(rank.log())
+
+
+def share_in(log):
     """The bytes that the plugin last said it has sent, as a share of NCCL's."""
-    reports = re.findall(r"^gradwire: .* sent .* \(([\d.]+)%\)", rank.log(), re.MULTILINE)
+    reports = re.findall(r"^gradwire: .* sent .*? for NCCL's .*? \(([\d.]+)%\)", log, re.MULTILINE)
     return float(reports[-1]) / 100
 
 

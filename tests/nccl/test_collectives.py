@@ -4,7 +4,7 @@ import re
 
 import numpy as np
 import pytest
-from nccl.jobs import SOCKET, TYPES, assert_same_bytes, gradwire, plan, sample
+from nccl.jobs import NEWEST, SOCKET, TYPES, assert_same_bytes, gradwire, plan, sample
 
 from bench.nccl.ranks import RELEASE, RankError, ask_all, join
 
@@ -50,7 +50,7 @@ def choices(job):
     return set(re.findall(r"AllReduce: .* Algo (\w+) proto (\w+)", job.ranks[0].log()))
 
 
-@pytest.mark.parametrize("release", [RELEASE])
+@pytest.mark.parametrize("release", [RELEASE, NEWEST])
 def test_two_hosts_with_two_gpus(start, release):
     job = start_hosts(start, gradwire(), 2, 2, release)
     assert not any(rank.networks() for rank in job.ranks)  # NCCL connects on first use.
@@ -62,6 +62,7 @@ def test_two_hosts_with_two_gpus(start, release):
     assert {algorithm for algorithm, _ in choices(job)} == {"TREE", "RING"}
 
 
+@pytest.mark.usefixtures("sweep")
 def test_only_some_of_eight_gpus_use_the_network(start):
     job = start_hosts(start, gradwire(), 2, 8)
     check_collectives(job, 9001)

@@ -7,6 +7,7 @@ import os
 import sys
 import tempfile
 from dataclasses import replace
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -82,8 +83,7 @@ def fsdp1(task: Task) -> nn.Module:
 
 def trainer(task: Task) -> nn.Module:
     sys.path.append(str(ROOT / "build/peft"))
-    import accelerate
-    import peft
+    accelerate, peft = import_module("accelerate"), import_module("peft")
     import transformers
 
     model = task.model()
@@ -145,7 +145,7 @@ def zero3_lora(task: Task) -> nn.Module:
 def _deepspeed(task: Task, model: nn.Module, stage: int) -> nn.Module:
     sys.path.append(str(ROOT / "build/deepspeed"))
     os.environ["DS_ACCELERATOR"] = "cpu"
-    import deepspeed
+    deepspeed = import_module("deepspeed")
 
     # Its all-reduce for CPUs would be compiled on first use, and bypass the process group.
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False

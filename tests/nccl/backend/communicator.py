@@ -75,7 +75,7 @@ class Communicator:
         _call("rank_collective", self._handle, kind.encode(), *buffers, *reduction, root)
 
     def transfer(self, group: Sequence[Transfer]) -> None:
-        fields = [(sends, peer, *_memory(tensor)) for sends, peer, tensor in group]
+        fields = [_CTransfer(sends, peer, *_memory(tensor)) for sends, peer, tensor in group]
         _call("rank_transfer", self._handle, (_CTransfer * len(group))(*fields), len(group))
 
     def destroy(self) -> None:

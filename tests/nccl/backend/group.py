@@ -35,6 +35,7 @@ class Group(dist.ProcessGroup):  # type: ignore[misc]
     """Collectives are synchronous. Sends and receives run as one group when one is waited for.
 
     Operations that are missing here raise an error, since there is no backend to fall back on.
+    The time-out is left to whoever has launched the job.
     """
 
     #: Encloses each collective, given the group and the output. A benchmark may replace it.

@@ -16,6 +16,7 @@ struct Bfloat16 {
     const auto wide = std::bit_cast<std::uint32_t>(value);
     bits = static_cast<std::uint16_t>((wide + 0x7fff + (wide >> 16U & 1U)) >> 16U);
   }
+  // NOLINTNEXTLINE(cppcoreguidelines-explicit-constructor): It computes as a float.
   operator float() const { return std::bit_cast<float>(std::uint32_t{bits} << 16U); }
 };
 
@@ -46,9 +47,13 @@ DataType describe(std::string_view name, int nccl_id) {
       .name = name,
       .nccl_id = nccl_id,
       .width = sizeof(T),
-      .reductions = {__builtin_cpu_supports("avx2") ? add_avx2<T> : reduce<T, Operator::sum>,
-                     reduce<T, Operator::product>, reduce<T, Operator::max>,
-                     reduce<T, Operator::min>},
+      .reductions =
+          {
+              __builtin_cpu_supports("avx2") ? add_avx2<T> : reduce<T, Operator::sum>,
+              reduce<T, Operator::product>,
+              reduce<T, Operator::max>,
+              reduce<T, Operator::min>,
+          },
   };
 }
 

@@ -11,7 +11,10 @@
 namespace nccl_on_cpu {
 namespace {
 
-std::optional<Library> loaded_nccl;
+std::optional<Library>& loaded_nccl() {
+  static std::optional<Library> library;
+  return library;
+}
 
 const char* error_of(const auto& action) try {
   action();
@@ -29,16 +32,16 @@ extern "C" {
 const char* rank_load(const char* path, int gpu) {
   return error_of([&] {
     select_gpu(gpu);
-    loaded_nccl.emplace(path);
+    loaded_nccl().emplace(path);
   });
 }
 
 const char* rank_create_id(UniqueId* id) {
-  return error_of([&] { loaded_nccl.value().call("ncclGetUniqueId", id); });
+  return error_of([&] { loaded_nccl().value().call("ncclGetUniqueId", id); });
 }
 
 const char* rank_join(Communicator** out, const UniqueId* id, int rank, int rank_count) {
-  return error_of([&] { *out = new Communicator(loaded_nccl.value(), *id, rank, rank_count); });
+  return error_of([&] { *out = new Communicator(loaded_nccl().value(), *id, rank, rank_count); });
 }
 
 const char* rank_destroy(Communicator* communicator) {

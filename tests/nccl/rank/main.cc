@@ -176,6 +176,7 @@ class Job {
 
   void run(std::size_t slice_limit = kAllSlices) {
     std::vector<Communicator*> all;
+    all.reserve(communicators_.size());
     for (auto& [name, communicator] : communicators_) all.push_back(&communicator);
     run_kernels(all, slice_limit);
   }

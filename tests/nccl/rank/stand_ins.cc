@@ -1,8 +1,8 @@
 #include "stand_ins.h"
 
 #include <algorithm>
+#include <charconv>
 #include <cstdint>
-#include <cstdio>
 #include <cstring>
 #include <map>
 #include <mutex>
@@ -118,9 +118,10 @@ int properties(void* out) {
   return fill(out, 0, kBytesInEveryVersion);
 }
 
-int bus_id(char* out, unsigned capacity) {
-  std::snprintf(out, capacity, "0000:%02x:00.0", kFirstBus + device().index);
-  return kSuccess;
+int bus_id(char* out) {
+  char id[] = "0000:00:00.0";
+  std::to_chars(&id[5], &id[7], kFirstBus + device().index, 16);
+  return copy(out, id, sizeof id);
 }
 
 int gpu_index(void* /*device*/, int* out) {

@@ -6,8 +6,10 @@ namespace nccl_on_cpu {
 
 Kernel tree_all_reduce(const Channel& channel, Protocol protocol, const Collective& call,
                        const Share& share) {
-  const Connection::Shape shape{.protocol = protocol,
-                                .buffer_bytes = channel.buffer_bytes(protocol)};
+  const Connection::Shape shape{
+      .protocol = protocol,
+      .buffer_bytes = channel.buffer_bytes(protocol),
+  };
   const auto block = [&](const Channel::Peers& from, const Channel::Peers& to, bool reads,
                          bool stores) {
     Block result;
