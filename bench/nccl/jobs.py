@@ -55,6 +55,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--per-host", type=int, choices=range(1, 9), default=1, help=f"ranks per host {default}")
     add("--steps", type=positive, default=3, help=f"steps after the first {WARM_UP} {default}")
     add("--interrupt", action="store_true", help="evaluate and gather a checkpoint after step 3")
+    add("--untimed", action="store_true", help="omit the barriers, which add a few bytes each")
     add("--verbose", action="store_true", help="show each step's bytes and what the plugin prints")
     add("--output", type=Path, help="also write the table to this Markdown file")
     return parser
@@ -81,6 +82,7 @@ def measure(
     ):
         script = [SCRIPT, folder, job, f"--model={model}", f"--steps={WARM_UP + args.steps}"]
         script += ["--interrupt"] if args.interrupt else []
+        script += [] if args.untimed else ["--timed"]
         prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
         variables = {"NCCL_SOCKET_IFNAME": INTERFACE} | contender.variables
         logs = torchrun(script, prefixes, args.per_host, variables, Path(folder))
@@ -101,7 +103,6 @@ def cells(own: list[Result], plain: list[Result], per_host: int) -> list[str]:
     return [
         f"{own[0].bytes_per_step / 1e6:.2f}",
         f"{own[0].bytes_per_step / plain[0].bytes_per_step:.4f}",
-        # A pipeline has no collectives.
         *([f"{1e3 * seconds:.0f}", f"{baseline / seconds:.2f}"] if seconds else ["-", "-"]),
         f"{max(sum(extra[i : i + per_host]) for i in range(0, len(own), per_host)) / 1e6:.0f}",
         "yes" if outcome(own) == outcome(plain) else "NO",

@@ -45,13 +45,13 @@ def test_a_sharded_fine_tuning_sends_fewer_bytes(two_hosts, tmp_path):
 
 
 def test_ddp_fsdp2_and_zero_3_on_two_hosts_of_two_ranks(two_hosts, tmp_path):
-    compare(two_hosts(), 2, IN_CI, ["--steps=5", "--interrupt"], tmp_path)
+    compare(two_hosts(), 2, IN_CI, ["--steps=6", "--interrupt"], tmp_path)
 
 
 @pytest.mark.usefixtures("sweep")
 def test_the_other_jobs_on_two_hosts_of_two_ranks(two_hosts, tmp_path):
     jobs = [job for job in JOBS if job not in IN_CI]
-    compare(two_hosts(), 2, jobs, ["--steps=5", "--interrupt"], tmp_path)
+    compare(two_hosts(), 2, jobs, ["--steps=6", "--interrupt"], tmp_path)
 
 
 @pytest.mark.usefixtures("sweep")

@@ -36,13 +36,15 @@ def main() -> None:
     parser.add_argument("--model", default=SMALL)
     parser.add_argument("--steps", type=int, default=5)
     parser.add_argument("--interrupt", action="store_true")
+    parser.add_argument("--timed", action="store_true")
     args = parser.parse_args()
 
     _kernels = multiply_in_float32()
     dist.init_process_group("nccl")
     for index, job in enumerate(args.jobs):
         meter = Meter()
-        type(dist.group.WORLD).observer = meter.collective
+        if args.timed:
+            type(dist.group.WORLD).observer = meter.collective
         # With its own seed, a job repeats nothing of the one before.
         task = Task(args.model, args.steps, 1000 * index, args.interrupt, meter.end_step)
         meter.end_job(getattr(recipes, job)(task)).save(args.folder, job, dist.get_rank())

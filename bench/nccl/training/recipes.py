@@ -154,7 +154,8 @@ def _deepspeed(task: Task, model: nn.Module, stage: int) -> nn.Module:
     zero = {
         "stage": stage,
         "reduce_bucket_size": size // 4,
-        "stage3_prefetch_bucket_size": size // 8,
+        "stage3_prefetch_bucket_size": size // 16,
+        "stage3_max_live_parameters": size // 8,
         "stage3_max_reuse_distance": size // 8,
         "stage3_param_persistence_threshold": 10_000,
     }
