@@ -21,8 +21,8 @@ BUILD_ARGS ?= -DGRADWIRE_WERROR=$(WERROR)
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup build demo test test-all test-integrations test-arm bench bench-full bench-methods \
-	test-federated test-gpu test-nccl test-tsan test-versions test-wheel bench-nccl bench-training \
-	reproduce docs lint tidy fuzz format clean
+	test-federated test-gpu test-nccl test-nccl-all test-tsan test-versions test-wheel bench-nccl \
+	bench-training reproduce docs lint tidy fuzz format clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 20
@@ -61,7 +61,12 @@ test-federated: build  ## tests against Flower's and torchft's servers (Python 3
 	build/venv-federated/bin/python -m pytest tests/compatibility/integrations -k federated
 
 test-nccl: build  ## the plugin under NVIDIA's own NCCL, without a GPU (x86-64; downloads NCCL)
+	@scripts/setup.sh deepspeed
 	@scripts/test_nccl.sh
+
+test-nccl-all: build  ## the same with more frameworks and larger nodes
+	@scripts/setup.sh frameworks
+	@scripts/test_nccl.sh --sweep
 
 test-tsan: build  ## the transport's C++ tests under ThreadSanitizer
 	@scripts/test_tsan.sh $(BUILD_ARGS)
@@ -104,9 +109,10 @@ bench-training:  ## training steps on shaped links (needs root); TRAINING_ARGS=-
 	@scripts/build.sh release gradwire_product $(BUILD_ARGS)
 	$(PYTHON) -m bench.training.run $(TRAINING_ARGS)
 
-bench-nccl: build  ## NCCL's all-reduce with and without the plugin (needs root); NCCL_ARGS=--help
+bench-nccl: build  ## all-reduce and training jobs on NCCL (needs root); with NCCL_ARGS only the former
 	@scripts/setup.sh links
 	$(PYTHON) -m bench.nccl.run $(NCCL_ARGS)
+	$(if $(NCCL_ARGS),,$(PYTHON) -m bench.nccl.jobs --output bench/results/nccl/jobs.md)
 
 reproduce: build  ## the published results (about 6 CPU hours); PARTS="codec ...", NDZIP=PROGRAM
 	@scripts/setup.sh data links

@@ -9,6 +9,7 @@ import os
 import shutil
 import signal
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -46,8 +47,7 @@ def positive(text: str) -> int:
     return int(text)
 
 
-def make_parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(description=__doc__)
+def add_contenders(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--plugin", type=Path, default=ranks.PLUGIN, help="what the contender `gradwire` loads")
     add(
@@ -58,6 +58,12 @@ def make_parser() -> argparse.ArgumentParser:
         "gradwire,GRADWIRE_NCCL_THREADS=2; such variables are not inherited (default: gradwire)",
     )
     add("--baseline", help="the contender to compare with (default: socket)")
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add_contenders(parser)
     add("--gradients", type=Path, help=f"a safetensors file (default: captured from {MODEL})")
     add("--elements", type=positive, default=24_000_000, help="(default: %(default)s)")
     add("--steps", type=positive, help="timed steps per run (default: 2 to 7, by case)")
@@ -107,7 +113,8 @@ def document(rows: list[list[str]], provenance: str, args: argparse.Namespace) -
     return (
         f"# All-reduce on NCCL {ranks.RELEASE}\n\n{provenance}\n"
         f"A step sums about {args.elements:,} elements of gradients from {source}, in buckets of "
-        f"{inputs.BUCKET_BYTES >> 20} MiB, on NCCL's ring. Autocast gradients come from "
+        f"{inputs.BUCKET_BYTES >> 20} MiB, on NCCL's ring. Each step shifts them, so that no "
+        "message recurs. Autocast gradients come from "
         f"passes under bf16 autocast. Each transport has {args.repeats} runs in new processes, "
         "or five times as many at 10 Gbit/s, and the transports take turns. "
         "For the 64-byte case each host has a core to itself. "
@@ -118,7 +125,8 @@ def document(rows: list[list[str]], provenance: str, args: argparse.Namespace) -
     )
 
 
-def run(cases: list[Case], args: argparse.Namespace) -> None:
+def run(args: argparse.Namespace) -> None:
+    cases = selected_cases(args)
     others = [Contender.parse(text, args.plugin.absolute()) for text in args.contenders]
     if is_whole_suite(args):
         args.output.mkdir(parents=True, exist_ok=True)
@@ -144,20 +152,22 @@ def run(cases: list[Case], args: argparse.Namespace) -> None:
         raise RuntimeError("the sums differ")
 
 
-def main() -> None:
-    parser = make_parser()
+def run_as_root(parser: argparse.ArgumentParser, run: Callable[[argparse.Namespace], None]) -> None:
     args = parser.parse_args()
     for number in (signal.SIGTERM, signal.SIGHUP):  # Unwinding removes the namespaces.
         signal.signal(number, lambda received, _: sys.exit(128 + received))
     try:
-        cases = selected_cases(args)
         if os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")):
             parser.error("shaping links needs root and the ip and tc commands of iproute2")
-        run(cases, args)
+        run(args)
     except ValueError as error:
         parser.error(str(error))
     except (RuntimeError, OSError) as error:
         sys.exit(str(error))
+
+
+def main() -> None:
+    run_as_root(make_parser(), run)
 
 
 if __name__ == "__main__":
