@@ -1,12 +1,32 @@
 #include "transport/worker_pool.h"
 
+#include <algorithm>
 #include <csignal>
+#include <ctime>
 #include <pthread.h>
 #include <system_error>
+#include <utility>
 
 #include "base/fail.h"
 
 namespace gradwire::transport {
+namespace {
+
+/// This is the usual period of a quota, and ten ticks of the kernel's counters of idle time.
+constexpr std::chrono::milliseconds kLoadInterval{100};
+/// A core counts as spare if other threads use no more than this share of it.
+constexpr double kToleratedLoad = 0.25;
+
+double cpu_seconds([[maybe_unused]] std::thread& thread) {
+  timespec time{};
+#ifdef __linux__
+  clockid_t clock{};
+  if (::pthread_getcpuclockid(thread.native_handle(), &clock) == 0) ::clock_gettime(clock, &time);
+#endif
+  return static_cast<double>(time.tv_sec) + static_cast<double>(time.tv_nsec) / 1e9;
+}
+
+}  // namespace
 
 std::thread start_thread(std::function<void()> function) {
   sigset_t all{};
@@ -28,6 +48,14 @@ std::thread start_thread(std::function<void()> function) {
   return thread;
 }
 
+WorkerPool::WorkerPool(unsigned max_threads, bool needs_spare_cores, std::filesystem::path root)
+    : max_threads_(max_threads),
+      needs_spare_cores_(needs_spare_cores),
+      root_(std::move(root)),
+      spare_cores_(max_threads > 0 ? read_cpu_usage(0, root_) : CpuUsage{}),
+      max_working_(needs_spare_cores ? 0 : max_threads),
+      next_measurement_(std::chrono::steady_clock::now() + kLoadInterval) {}
+
 WorkerPool::~WorkerPool() {
   {
     const std::scoped_lock lock(mutex_);
@@ -40,12 +68,26 @@ WorkerPool::~WorkerPool() {
 void WorkerPool::request_help(Task& task) {
   if (max_threads_ == 0) return;
   const std::scoped_lock lock(mutex_);
-  if (!enqueue(task)) return;
-  if (sleeping_ > 0) {
-    has_task_.notify_one();
-  } else if (threads_.size() < max_threads_) {
-    add_thread();
+  wake_thread(enqueue(task));
+}
+
+void WorkerPool::set_pending(Task& task, bool is_pending) {
+  if (max_threads_ == 0) return;
+  const std::scoped_lock lock(mutex_);
+  if (task.is_pending_ == is_pending) return;
+  if (is_pending) pending_.push_back(&task);
+  if (!is_pending) std::erase(pending_, &task);
+  task.is_pending_ = is_pending;
+}
+
+void WorkerPool::request_help_with_others(const Task& task) {
+  if (max_threads_ == 0) return;
+  const std::scoped_lock lock(mutex_);
+  if (queue_.empty()) {
+    for (Task* const other : pending_)
+      if (other != &task && other->running_ == 0) enqueue(*other);
   }
+  wake_thread(true);
 }
 
 void WorkerPool::withdraw(Task& task) {
@@ -54,6 +96,8 @@ void WorkerPool::withdraw(Task& task) {
   std::erase(queue_, &task);
   task.is_queued_ = false;
   has_left_task_.wait(lock, [&] { return task.running_ == 0; });
+  std::erase(pending_, &task);
+  task.is_pending_ = false;
   --task.withdrawals_;
 }
 
@@ -62,6 +106,21 @@ bool WorkerPool::enqueue(Task& task) {
   queue_.push_back(&task);
   task.is_queued_ = true;
   return true;
+}
+
+void WorkerPool::wake_thread(bool has_new_work) {
+  // A worker measures the load, because reading the counters of many cores would delay the caller.
+  if (std::chrono::steady_clock::now() >= next_measurement_) {
+    next_measurement_ = std::chrono::steady_clock::time_point::max();
+    should_measure_ = true;
+  } else if (!has_new_work || !can_take_task()) {
+    return;
+  }
+  if (sleeping_ > 0) {
+    has_task_.notify_one();
+  } else if (threads_.size() < std::max(max_working_, 1U)) {
+    add_thread();
+  }
 }
 
 void WorkerPool::add_thread() {
@@ -74,22 +133,46 @@ void WorkerPool::add_thread() {
 }
 
 void WorkerPool::work() {
+  widen_cpu_mask();
   std::unique_lock lock(mutex_);
   while (true) {
     ++sleeping_;
-    has_task_.wait(lock, [&] { return is_stopping_ || !queue_.empty(); });
+    has_task_.wait(lock, [&] { return is_stopping_ || should_measure_ || can_take_task(); });
     --sleeping_;
     if (is_stopping_) return;
+    if (std::exchange(should_measure_, false)) {
+      measure(lock);
+      continue;
+    }
     Task& task = *queue_.front();
     queue_.pop_front();
     task.is_queued_ = false;
     ++task.running_;
+    ++working_;
     lock.unlock();
     const bool had_work = task.step();
     lock.lock();
+    --working_;
     if (had_work) enqueue(task);
     if (--task.running_ == 0) has_left_task_.notify_all();
   }
+}
+
+void WorkerPool::measure(Lock& lock) {
+  double own_s = 0;
+  for (std::thread& thread : threads_) own_s += cpu_seconds(thread);
+  lock.unlock();
+  double spare = 0;
+  try {
+    spare = spare_cores_.update(read_cpu_usage(own_s, root_));
+  } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch)
+    // No core counts as spare until the next measurement.
+  }
+  lock.lock();
+  if (needs_spare_cores_)
+    max_working_ = std::min(max_threads_, static_cast<unsigned>(spare + kToleratedLoad));
+  parallelism_ = 1 + std::min<double>(spare, max_working_);
+  next_measurement_ = std::chrono::steady_clock::now() + kLoadInterval;
 }
 
 }  // namespace gradwire::transport

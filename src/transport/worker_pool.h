@@ -1,6 +1,7 @@
 // Threads that help with the connections that currently have more work than one thread can do.
 #pragma once
 
+#include <atomic>
 #include <condition_variable>
 #include <deque>
 #include <functional>
@@ -8,12 +9,15 @@
 #include <thread>
 #include <vector>
 
+#include "base/threads/spare_cores.h"
+
 namespace gradwire::transport {
 
 /// Starts a thread on which the program's signal handlers never run. Throws Error(limit).
 std::thread start_thread(std::function<void()> function);
 
-/// Threads start when they are first needed, and sleep while no task has work.
+/// Threads start when they are first needed, and sleep while no task has work. They may run on
+/// all cores of the process, even if the thread that asks for help is confined to fewer.
 class WorkerPool {
  public:
   class Task {
@@ -33,11 +37,15 @@ class WorkerPool {
     friend WorkerPool;
     // The pool's mutex guards these.
     bool is_queued_ = false;
+    bool is_pending_ = false;
     unsigned running_ = 0;
     unsigned withdrawals_ = 0;
   };
 
-  explicit WorkerPool(unsigned max_threads) : max_threads_(max_threads) {}
+  /// With `needs_spare_cores`, only as many threads work as there are cores that nothing else uses.
+  /// `root` stands in for "/" in tests.
+  explicit WorkerPool(unsigned max_threads, bool needs_spare_cores = false,
+                      std::filesystem::path root = "/");
   /// All tasks must have been withdrawn.
   ~WorkerPool();
   WorkerPool(const WorkerPool&) = delete;
@@ -47,20 +55,41 @@ class WorkerPool {
 
   /// Lets one more thread call task.step() until that returns false.
   void request_help(Task& task);
-  /// Returns when no thread of the pool is in the task. None enters it before the next request.
+  /// A pending task may get work at any time without asking for help, as when bytes arrive.
+  void set_pending(Task& task, bool is_pending);
+  /// Lets one more thread try the other pending tasks, while the caller is busy with this one.
+  void request_help_with_others(const Task& task);
+  /// Returns when no thread of the pool is in the task, which is then no longer pending. None
+  /// enters it before the next request.
   void withdraw(Task& task);
 
+  /// How many threads, including the caller, can work at once, given the CPU mask, the quota and
+  /// the load. It starts at 1, and is kept current for as long as help is requested.
+  double parallelism() const noexcept { return parallelism_.load(std::memory_order_relaxed); }
+
  private:
+  using Lock = std::unique_lock<std::mutex>;
+
   bool enqueue(Task& task);
+  bool can_take_task() const { return !queue_.empty() && working_ < max_working_; }
+  void wake_thread(bool has_new_work);
   void add_thread();
   void work();
+  void measure(Lock& lock);
 
   unsigned max_threads_;
+  bool needs_spare_cores_;
+  std::filesystem::path root_;
+  SpareCores spare_cores_;
+  std::atomic<double> parallelism_ = 1;
   std::mutex mutex_;
   std::condition_variable has_task_, has_left_task_;
   std::deque<Task*> queue_;
+  std::vector<Task*> pending_;
   std::vector<std::thread> threads_;
-  unsigned sleeping_ = 0;
+  unsigned sleeping_ = 0, working_ = 0, max_working_;
+  std::chrono::steady_clock::time_point next_measurement_;
+  bool should_measure_ = false;
   bool is_stopping_ = false;
 };
 

@@ -3,10 +3,14 @@
 #include <algorithm>
 #include <array>
 #include <fstream>
+#include <map>
+#include <numeric>
 #include <sched.h>
+#include <sstream>
 #include <string>
 #include <thread>
 #include <unistd.h>
+#include <utility>
 
 #include "base/threads/cpu_limits.h"
 
@@ -26,20 +30,50 @@ std::optional<double> quota_of_cgroup(const std::filesystem::path& folder) {
   return quota / period;
 }
 
+#ifdef __linux__
+using CpuMask = std::array<cpu_set_t, 8>;  // A single cpu_set_t is too small beyond 1,024 cores.
+
+/// The mask is empty if the system does not tell.
+CpuMask mask_of_process() {
+  CpuMask own{};
+  CpuMask main{};
+  ::sched_getaffinity(0, sizeof own, own.data());
+  ::sched_getaffinity(::getpid(), sizeof main, main.data());
+  CPU_OR_S(sizeof own, own.data(), own.data(), main.data());
+  return own;
+}
+#endif
+
 /// A `process` of 0 is the calling thread.
 int cores_in_mask([[maybe_unused]] pid_t process) {
 #ifdef __linux__
-  std::array<cpu_set_t, 8> mask{};  // A single cpu_set_t is too small beyond 1,024 cores.
+  CpuMask mask{};
   if (::sched_getaffinity(process, sizeof mask, mask.data()) == 0)
     return CPU_COUNT_S(sizeof mask, mask.data());
 #endif
   return static_cast<int>(std::thread::hardware_concurrency());
 }
 
+std::map<int, int> parents_by_process(const std::filesystem::path& root) {
+  std::map<int, int> parents;
+  std::error_code error;
+  for (std::filesystem::directory_iterator entry(root / "proc", error), end; entry != end;
+       entry.increment(error)) {
+    int process = 0;
+    if (!(std::istringstream(entry->path().filename()) >> process)) continue;
+    // The line begins with "ID (NAME) STATE PARENT", and the name may contain parentheses.
+    std::string line;
+    std::getline(std::ifstream(entry->path() / "stat"), line);
+    char state = 0;
+    std::istringstream(line.substr(line.rfind(')') + 1)) >> state >> parents[process];
+  }
+  return parents;
+}
+
 }  // namespace
 
-std::optional<double> cpu_quota(const std::filesystem::path& root) {
-  std::optional<double> smallest;
+std::optional<CpuQuota> cpu_quota(const std::filesystem::path& root) {
+  std::optional<CpuQuota> smallest;
   std::ifstream memberships(root / "proc/self/cgroup");
   for (std::string line; std::getline(memberships, line);) {
     // A line is "ID:CONTROLLERS:PATH". Version 2 lists no controllers.
@@ -53,12 +87,58 @@ std::optional<double> cpu_quota(const std::filesystem::path& root) {
     const std::filesystem::path mount = root / "sys/fs/cgroup" / (controllers.empty() ? "" : "cpu");
     for (auto group = std::filesystem::path(line.substr(second + 1)).relative_path();;
          group = group.parent_path()) {
-      if (const std::optional<double> quota = quota_of_cgroup(mount / group))
-        smallest = std::min(*quota, smallest.value_or(*quota));
+      const std::optional<double> quota = quota_of_cgroup(mount / group);
+      if (quota && (!smallest || *quota <= smallest->cores))
+        smallest = {.cores = *quota, .cgroup = mount / group};
       if (group.empty()) break;
     }
   }
   return smallest;
+}
+
+std::vector<unsigned> cores_of_process() {
+  std::vector<unsigned> cores;
+#ifdef __linux__
+  const CpuMask mask = mask_of_process();
+  for (unsigned core = 0; core < 8 * sizeof mask; ++core)
+    if (CPU_ISSET_S(core, sizeof mask, mask.data())) cores.push_back(core);
+  if (!cores.empty()) return cores;
+#endif
+  cores.resize(std::thread::hardware_concurrency());
+  std::iota(cores.begin(), cores.end(), 0U);
+  return cores;
+}
+
+void widen_cpu_mask() noexcept {
+#ifdef __linux__
+  const CpuMask mask = mask_of_process();
+  ::sched_setaffinity(0, sizeof mask, mask.data());
+#endif
+}
+
+std::vector<int> ancestors_to_launcher(int process, int ranks, const std::filesystem::path& root) {
+  std::map<int, int> parents = parents_by_process(root);
+  std::map<int, int> children;
+  for (const auto& [child, parent] : parents) ++children[parent];
+  std::vector<int> ancestors;
+  // Each entry is used once, since the reuse of an ID during the scan could have made a cycle.
+  while ((process = std::exchange(parents[process], 0)) > 0) {
+    ancestors.push_back(process);
+    if (children[process] >= ranks) break;
+  }
+  return ancestors;
+}
+
+CpuLimits cpu_limits(int ranks) {
+  CpuLimits limits;
+  limits.own_mask = cores_in_mask(0);
+  limits.parent_mask = cores_in_mask(::getppid());
+  if (ranks > 1) {
+    for (const int ancestor : ancestors_to_launcher(::getpid(), ranks))
+      limits.parent_mask = std::max(limits.parent_mask, cores_in_mask(ancestor));
+  }
+  if (const std::optional<CpuQuota> quota = cpu_quota()) limits.quota = quota->cores;
+  return limits;
 }
 
 int share_of_cores(const CpuLimits& limits, int ranks) {
@@ -69,14 +149,6 @@ int share_of_cores(const CpuLimits& limits, int ranks) {
   return std::max(cores, 1);
 }
 
-int usable_cores(int ranks) {
-  return share_of_cores(
-      {
-          .own_mask = cores_in_mask(0),
-          .parent_mask = cores_in_mask(::getppid()),
-          .quota = cpu_quota(),
-      },
-      ranks);
-}
+int usable_cores(int ranks) { return share_of_cores(cpu_limits(ranks), ranks); }
 
 }  // namespace gradwire

@@ -1,0 +1,86 @@
+#include "transport/worker_pool.h"
+
+#include <sched.h>
+
+#include <gtest/gtest.h>
+
+#include "support/fake_root.h"
+#include "support/transport_testing.h"
+
+namespace gradwire::transport {
+namespace {
+
+class CountingTask : public WorkerPool::Task {
+ public:
+  bool step() noexcept override {
+    cores_ = cpu_limits(1).own_mask;
+    ++steps_;
+    return false;
+  }
+  int steps() const { return steps_; }
+  int cores() const { return cores_; }
+
+ private:
+  std::atomic<int> steps_ = 0, cores_ = 0;
+};
+
+TEST(WorkerPool, ThreadsDoNotKeepTheMaskOfAPinnedCaller) {
+  CountingTask task;
+  std::thread([&] {
+    cpu_set_t one{};
+    CPU_SET(::sched_getcpu(), &one);
+    ::sched_setaffinity(0, sizeof one, &one);
+    WorkerPool pool(1);
+    pool.request_help(task);
+    testing::poll_until([&] { return task.steps() > 0; });
+    pool.withdraw(task);
+  }).join();
+  EXPECT_EQ(task.cores(), cpu_limits(1).own_mask);
+}
+
+TEST(WorkerPool, HelpWithOthersReachesOnlyPendingTasks) {
+  std::array<CountingTask, 4> tasks;
+  auto& [busy, finished, withdrawn, waiting] = tasks;
+  WorkerPool pool(1);
+  for (CountingTask& task : tasks) pool.set_pending(task, true);
+  pool.set_pending(finished, false);
+  pool.withdraw(withdrawn);
+  pool.request_help_with_others(busy);
+  testing::poll_until([&] { return tasks.back().steps() > 0; });
+  for (CountingTask& task : tasks) pool.withdraw(task);
+  EXPECT_EQ(waiting.steps(), 1);
+  EXPECT_EQ(busy.steps() + finished.steps() + withdrawn.steps(), 0);
+}
+
+TEST(WorkerPool, ThreadsWorkOnlyWhileCoresAreSpare) {
+  if (cores_of_process().size() < 2) GTEST_SKIP() << "needs two cores";
+  const testing::FakeRoot root;  // Without counters, all cores count as idle.
+  root.write("proc/self/cgroup", "0::/\n");
+  CountingTask task;
+  WorkerPool pool(64, true, root.path());
+  const auto request_until = [&](const auto& condition) {
+    testing::poll_until([&] {
+      pool.request_help(task);
+      std::this_thread::sleep_for(std::chrono::milliseconds(1));
+      return condition();
+    });
+    pool.withdraw(task);
+  };
+  EXPECT_EQ(pool.parallelism(), 1);
+  request_until([&] { return task.steps() > 0; });
+  EXPECT_EQ(pool.parallelism(), std::min<std::size_t>(cores_of_process().size(), 65));
+
+  root.write("sys/fs/cgroup/cpu.max", "100000 100000\n");
+  request_until([&] { return pool.parallelism() == 1; });
+  const int steps = task.steps();
+  int requests = 0;
+  request_until([&] { return ++requests == 50; });
+  EXPECT_EQ(task.steps(), steps);
+
+  root.write("sys/fs/cgroup/cpu.max", "max 100000\n");
+  request_until([&] { return task.steps() > steps; });
+  EXPECT_GT(pool.parallelism(), 1);
+}
+
+}  // namespace
+}  // namespace gradwire::transport
