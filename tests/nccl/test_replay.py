@@ -38,6 +38,8 @@ def test_a_recorded_job_is_replayed_through_both_transports_and_checked(two_host
     megabytes = sum(2e-6 * p.numel() for p in Task("small", 0, 0, False, None).model().parameters())
     assert megabytes - 0.01 < plain < 1.2 * megabytes
     assert coded < 0.85 * plain
+    # One core cannot work for longer than the step takes. The margin is for rounding.
+    assert 0 < float(rows[0][7]) * megabytes < float(rows[0][5]) + 1
 
     # Host 0 now expects other bytes in its last message than host 1 sends.
     plan = tmp_path / "small-ddp-3/0.plan"

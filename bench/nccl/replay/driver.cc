@@ -76,7 +76,7 @@ class Driver {
   }
 
   struct Totals {
-    Clock::duration polling{};
+    Seconds polling{};
     std::size_t sent_bytes = 0;
   };
 
