@@ -27,9 +27,9 @@ using Clock = std::chrono::steady_clock;
 using Seconds = std::chrono::duration<double>;
 
 constexpr std::size_t kRingBytes = std::size_t{4} << 20U;
-/// A call that completes nothing and returns this soon has only polled. Moving or coding a segment
-/// of 64 KiB takes longer, and so does a poll during which the kernel delivers one.
-constexpr std::chrono::microseconds kLongestPoll{3};
+/// A call that completes nothing and returns this soon has only polled. On an AMD EPYC, polling one
+/// socket takes up to 2 microseconds and 16 sockets up to 5, while calls that work take 8 or more.
+constexpr std::chrono::microseconds kLongestPoll{6};
 
 std::span<char> map_memory(std::size_t bytes, int access, int file) {
   const int flags =
