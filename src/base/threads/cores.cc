@@ -12,6 +12,7 @@
 #include <unistd.h>
 #include <utility>
 
+#include "base/cgroups.h"
 #include "base/threads/cpu_limits.h"
 
 namespace gradwire {
@@ -74,24 +75,10 @@ std::map<int, int> parents_by_process(const std::filesystem::path& root) {
 
 std::optional<CpuQuota> cpu_quota(const std::filesystem::path& root) {
   std::optional<CpuQuota> smallest;
-  std::ifstream memberships(root / "proc/self/cgroup");
-  for (std::string line; std::getline(memberships, line);) {
-    // A line is "ID:CONTROLLERS:PATH". Version 2 lists no controllers.
-    const std::size_t first = line.find(':');
-    const std::size_t second = line.find(':', first + 1);
-    if (second == std::string::npos) continue;
-    const std::string controllers = line.substr(first + 1, second - first - 1);
-    if (!controllers.empty() && ("," + controllers + ",").find(",cpu,") == std::string::npos)
-      continue;
-    // A container may see its own cgroup at the mount point, so the walk goes all the way up.
-    const std::filesystem::path mount = root / "sys/fs/cgroup" / (controllers.empty() ? "" : "cpu");
-    for (auto group = std::filesystem::path(line.substr(second + 1)).relative_path();;
-         group = group.parent_path()) {
-      const std::optional<double> quota = quota_of_cgroup(mount / group);
-      if (quota && (!smallest || *quota <= smallest->cores))
-        smallest = {.cores = *quota, .cgroup = mount / group};
-      if (group.empty()) break;
-    }
+  for (const std::filesystem::path& folder : cgroup_folders("cpu", root)) {
+    const std::optional<double> quota = quota_of_cgroup(folder);
+    if (quota && (!smallest || *quota <= smallest->cores))
+      smallest = {.cores = *quota, .cgroup = folder};
   }
   return smallest;
 }
