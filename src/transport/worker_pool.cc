@@ -42,6 +42,7 @@ std::thread start_thread(std::function<void()> function) {
   }
   ::pthread_sigmask(SIG_SETMASK, &before, nullptr);
   if (failure) fail(ErrorKind::limit, "cannot start a thread: {}", failure.message());
+  widen_cpu_mask(thread);
 #ifdef __linux__
   ::pthread_setname_np(thread.native_handle(), "gradwire");
 #endif
@@ -133,7 +134,6 @@ void WorkerPool::add_thread() {
 }
 
 void WorkerPool::work() {
-  widen_cpu_mask();
   std::unique_lock lock(mutex_);
   while (true) {
     ++sleeping_;

@@ -13,11 +13,11 @@
 
 namespace gradwire::transport {
 
-/// Starts a thread on which the program's signal handlers never run. Throws Error(limit).
+/// Starts a thread on which the program's signal handlers never run. It may use all cores of the
+/// process, even if the caller is confined to fewer. Throws Error(limit).
 std::thread start_thread(std::function<void()> function);
 
-/// Threads start when they are first needed, and sleep while no task has work. They may run on
-/// all cores of the process, even if the thread that asks for help is confined to fewer.
+/// Threads start when they are first needed, and sleep while no task has work.
 class WorkerPool {
  public:
   class Task {

@@ -5,6 +5,7 @@
 #include <fstream>
 #include <map>
 #include <numeric>
+#include <pthread.h>
 #include <sched.h>
 #include <sstream>
 #include <string>
@@ -96,10 +97,10 @@ std::vector<unsigned> cores_of_process() {
   return cores;
 }
 
-void widen_cpu_mask() noexcept {
+void widen_cpu_mask([[maybe_unused]] std::thread& thread) noexcept {
 #ifdef __linux__
   const CpuMask mask = mask_of_process();
-  ::sched_setaffinity(0, sizeof mask, mask.data());
+  ::pthread_setaffinity_np(thread.native_handle(), sizeof mask, mask.data());
 #endif
 }
 

@@ -3,6 +3,7 @@
 
 #include <filesystem>
 #include <optional>
+#include <thread>
 #include <vector>
 
 namespace gradwire {
@@ -17,8 +18,8 @@ std::optional<CpuQuota> cpu_quota(const std::filesystem::path& root = "/");
 
 /// Returns the cores in the mask of the calling thread or of the main thread.
 std::vector<unsigned> cores_of_process();
-/// Lets the calling thread run on all of those.
-void widen_cpu_mask() noexcept;
+/// Lets a thread run on all of those.
+void widen_cpu_mask(std::thread& thread) noexcept;
 
 /// Returns the ancestors of `process` up to the launcher of `ranks` ranks, which is the first one
 /// with that many children. Those before it are wrappers, such as shell scripts.
