@@ -19,7 +19,7 @@ struct Script {
   bool is_peer_faulty = false;
 };
 
-void edit_header(fuzz::FuzzInput& input, transport::PieceHeader& header) {
+void edit_header(fuzz::FuzzInput& input, transport::TransportHeader& header) {
   const auto value = static_cast<std::uint32_t>(input.between(0, UINT32_MAX));
   const std::array fields{
       &header.message,
@@ -34,7 +34,7 @@ void edit_header(fuzz::FuzzInput& input, transport::PieceHeader& header) {
   if (field == fields.size() + 1) header.is_coded = !header.is_coded;
 }
 
-void append_piece(fuzz::FuzzInput& input, transport::PieceHeader header,
+void append_piece(fuzz::FuzzInput& input, transport::TransportHeader header,
                   const transport::Secret& secret, Script& script) {
   const ByteSpan piece =
       ByteSpan(script.messages.back()).subspan(piece_offset(header), piece_bytes(header));
@@ -64,7 +64,7 @@ void append_piece(fuzz::FuzzInput& input, transport::PieceHeader header,
 Script draw_script(fuzz::FuzzInput& input, const transport::Secret& secret) {
   Script script;
   for (std::uint64_t count = input.between(1, 3); script.messages.size() < count;) {
-    transport::PieceHeader header{
+    transport::TransportHeader header{
         .message = static_cast<std::uint32_t>(script.messages.size()),
         .message_bytes = static_cast<std::uint32_t>(input.between(0, 10000)),
         .piece_shift = transport::kMinPieceShift,

@@ -9,7 +9,4 @@ namespace gradwire::nccl {
 /// Without a monitor there is no history.
 transport::Codec piece_codec(const std::shared_ptr<history::Monitor>& monitor);
 
-/// Takes the history's settings from the environment.
-transport::Codec piece_codec();
-
 }  // namespace gradwire::nccl

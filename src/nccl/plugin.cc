@@ -4,11 +4,11 @@
 
 #include "base/environment.h"
 #include "base/fail.h"
-#include "gradwire/cores.h"
 #include "nccl/content.h"
 #include "nccl/handle.h"
 #include "nccl/piece_codec.h"
 #include "nccl/rdma.h"
+#include "nccl/thread_count.h"
 
 namespace gradwire::nccl {
 namespace {
@@ -45,7 +45,9 @@ void Plugin::initialize(int nccl_version) {
   NcclSockets default_sockets;
   for (const Device& device : devices)
     if (default_sockets.threads == 0) default_sockets = device.default_sockets;
-  const Settings settings = read_settings(default_sockets, usable_cores(ranks_on_node()));
+  const int ranks = ranks_on_node();
+  const Settings settings =
+      read_settings(default_sockets, default_thread_count(cpu_limits(ranks), ranks));
   refuse_to_displace(is_first && !settings.is_forced);
   if (devices.empty()) {
     fail(ErrorKind::io, "no network interface matches NCCL_SOCKET_IFNAME='{}'",
@@ -108,7 +110,10 @@ DeviceProperties Plugin::properties(int device) {
 std::shared_ptr<transport::Context> Plugin::shared_context() {
   std::shared_ptr<transport::Context> context = context_.lock();
   if (!context) {
-    context = std::make_shared<transport::Context>(settings_.transport, piece_codec());
+    const history::Settings& history = settings_.history;
+    const auto monitor =
+        history.budget_bytes == 0 ? nullptr : std::make_shared<history::Monitor>(history);
+    context = std::make_shared<transport::Context>(settings_.transport, piece_codec(monitor));
     context_ = context;
   }
   return context;

@@ -12,7 +12,7 @@
 namespace gradwire::nccl {
 namespace {
 
-constexpr int kMaxDefaultThreads = 8, kMaxThreads = 64;
+constexpr int kMaxThreads = 64;
 constexpr unsigned kMaxNcclSockets = 64;  // NCCL's socket transport has the same limit.
 /// NCCL's sockets have no time-out but TCP's own, which is about half of this default.
 constexpr unsigned kDefaultTimeoutSeconds = 1800, kMaxTimeoutSeconds = 3200;
@@ -93,13 +93,13 @@ int ranks_on_node() {
   return 1;
 }
 
-Settings read_settings(NcclSockets defaults, int cores) {
+Settings read_settings(NcclSockets defaults, unsigned default_threads) {
   Settings settings;
   transport::Options& options = settings.transport;
   options.compression = read_compression();
-  // Each rank keeps one of its cores for the thread that runs the training script.
-  options.threads = own_number("GRADWIRE_NCCL_THREADS", 1, kMaxThreads)
-                        .value_or(std::clamp(cores - 1, 1, kMaxDefaultThreads));
+  const std::optional<unsigned> threads = own_number("GRADWIRE_NCCL_THREADS", 1, kMaxThreads);
+  options.threads = threads.value_or(default_threads);
+  options.needs_spare_cores = !threads;
   options.timeout = std::chrono::seconds(
       own_number("GRADWIRE_NCCL_TIMEOUT", 2, kMaxTimeoutSeconds).value_or(kDefaultTimeoutSeconds));
   options.keep_alive = kKeepAlive;
@@ -111,6 +111,7 @@ Settings read_settings(NcclSockets defaults, int cores) {
     options.min_sockets = sockets_of_nccl(defaults);
     options.max_sockets = std::max(options.max_sockets, options.min_sockets);
   }
+  settings.history = history::read_settings(ranks_on_node());
   settings.is_forced = own_number("GRADWIRE_NCCL_FORCE", 0, 1) == 1U;
   settings.is_quiet = own_number("GRADWIRE_NCCL_QUIET", 0, 1) == 1U;
   return settings;

@@ -1,6 +1,7 @@
 // The plugin's environment variables: docs/reference/nccl.md.
 #pragma once
 
+#include "nccl/history/settings.h"
 #include "transport/options.h"
 
 namespace gradwire::nccl {
@@ -16,12 +17,13 @@ int ranks_on_node();
 
 struct Settings {
   transport::Options transport;
+  history::Settings history;
   bool is_forced = false;
   bool is_quiet = false;
 };
 
-/// `defaults` are NCCL's for these devices, and `cores` is this rank's share. Throws
-/// Error(invalid_argument), which names the variable, for a bad value.
-Settings read_settings(NcclSockets defaults, int cores);
+/// `defaults` are NCCL's for these devices. Throws Error(invalid_argument), which names the
+/// variable, for a bad value.
+Settings read_settings(NcclSockets defaults, unsigned default_threads);
 
 }  // namespace gradwire::nccl

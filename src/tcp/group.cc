@@ -28,8 +28,6 @@ transport::Options transport_options(const TcpOptions& given) {
   // An outage is for the caller's time-out to judge, which a script may raise at any time.
   options.timeout = std::chrono::hours(24 * 365);
   options.keep_alive = std::chrono::seconds(std::max(given.keep_alive_s, 1U));
-  // Exchanges verify every byte themselves, and can end a step in order after a damaged payload.
-  options.hashes_payloads = false;
   if (given.tls) options.tls = std::make_shared<transport::TlsContext>(*given.tls);
   return options;
 }

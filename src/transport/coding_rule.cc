@@ -39,7 +39,7 @@ void CodingRule::record_coding(std::size_t piece_bytes, std::size_t payload_byte
 }
 
 void CodingRule::record_link_rate(double bytes_per_s) {
-  if (bytes_per_s > 0) update_time(link_s_per_byte_, 1 / bytes_per_s);
+  if (bytes_per_s > 0) link_s_per_byte_ = 1 / bytes_per_s;
 }
 
 }  // namespace gradwire::transport

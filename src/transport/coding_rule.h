@@ -21,11 +21,11 @@ class CodingRule {
 
   /// Records that coding a piece took `seconds` and gave `payload_bytes`.
   void record_coding(std::size_t piece_bytes, std::size_t payload_bytes, double seconds);
-  /// Records a measurement of the link's rate. Zero means unknown and is ignored.
+  /// Sets the link's rate. Zero means unknown and is ignored.
   void record_link_rate(double bytes_per_s);
 
  private:
-  // These are moving averages. Until both times are known, every piece is coded.
+  // Until both times are known, every piece is coded.
   double coding_s_per_byte_ = 0;
   double link_s_per_byte_ = 0;
   double saved_fraction_ = 0;

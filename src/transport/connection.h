@@ -31,7 +31,7 @@ class Connection : private WorkerPool::Task {
   bool progress(const Completion& message);
 
   /// Returns when no thread of the pool uses the memory of any message. They do so again only after
-  /// the next progress(). An owner that abandons open messages calls this before it frees them.
+  /// the next message or progress(). An owner calls this before it frees abandoned messages.
   void pause_workers() { context_->workers().withdraw(*this); }
 
   /// Does a bounded amount of work and returns whether there was any.
@@ -73,7 +73,15 @@ class Connection : private WorkerPool::Task {
   Lock lock() { return Lock(mutex_); }
   Context& context() const noexcept { return *context_; }
   const Options& options() const noexcept { return context_->options(); }
-  void request_help() { context_->workers().request_help(*this); }
+  /// Precedes long work. The pool continues this connection if it has more, or else the others.
+  void request_help(bool has_more) {
+    if (has_more) {
+      context_->workers().request_help(*this);
+    } else {
+      context_->workers().request_help_with_others(*this);
+    }
+  }
+  void set_has_open_messages(bool has_any) { context_->workers().set_pending(*this, has_any); }
   void count_event() noexcept { ++events_; }
   void set_peer(std::string peer) { peer_ = std::move(peer); }
 

@@ -14,7 +14,9 @@ class Context {
  public:
   /// Without a codec, pieces are sent as they are, without checksums, and coded pieces are refused.
   explicit Context(Options options, Codec codec = {})
-      : options_(std::move(options)), codec_(std::move(codec)), workers_(options_.threads - 1) {}
+      : options_(std::move(options)),
+        codec_(std::move(codec)),
+        workers_(options_.threads - 1, options_.needs_spare_cores) {}
 
   const Options& options() const noexcept { return options_; }
   const Codec& codec() const noexcept { return codec_; }

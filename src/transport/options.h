@@ -1,5 +1,5 @@
-// The settings of a process's connections. Peers must agree on `version`, `hashes_payloads`
-// and on whether they use TLS.
+// The settings of a process's connections. Peers must agree on `version` and on whether
+// they use TLS.
 #pragma once
 
 #include <chrono>
@@ -27,6 +27,8 @@ struct Options {
   std::size_t min_striped_bytes = std::size_t{32} << 10U;
   /// The threads that code and move pieces, including the one that calls progress().
   unsigned threads = 1;
+  /// True lets the further threads work only on cores that nothing else uses.
+  bool needs_spare_cores = false;
   Compression compression = Compression::automatic;
   /// A connection fails once the peer's host has been silent for longer than this.
   std::chrono::seconds timeout{300};
@@ -41,8 +43,6 @@ struct Options {
   /// The kernel's buffers for each socket. With 0 it sizes them itself.
   int send_buffer_bytes = 0;
   int receive_buffer_bytes = 0;
-  /// False leaves the detection of damaged payloads to the application.
-  bool hashes_payloads = true;
   /// Tells a listener that serves many senders which one a socket belongs to.
   std::uint32_t sender_id = 0;
   /// If set, a sender gets its sockets from here instead of connecting.

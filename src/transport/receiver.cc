@@ -79,6 +79,7 @@ std::shared_ptr<const Completion> Receiver::receive(std::span<std::uint8_t> buff
   message->buffer = buffer;
   const Lock guard = lock();
   messages_.push_back(message);
+  if (messages_.size() == 1) set_has_open_messages(true);
   return {message, &message->completion};
 }
 
@@ -159,7 +160,7 @@ bool Receiver::advance(Lock& lock) {
 // Numbers wrap around. One that lies behind counts as posted here, so that match() rejects it.
 bool Receiver::must_wait(const Lane& lane) const {
   if (!lane.piece || lane.piece->message) return false;
-  const PieceHeader& header = lane.piece->header;
+  const TransportHeader& header = lane.piece->header;
   const auto ahead = static_cast<std::int32_t>(header.message - first_message_);
   if (header.distance > 0 && ahead >= header.distance) return true;
   return ahead >= 0 && static_cast<std::size_t>(ahead) >= messages_.size();
@@ -218,7 +219,7 @@ std::size_t Receiver::read_bytes(Lane& lane, std::span<std::uint8_t> out, Lock& 
 }
 
 // Over several sockets, a message can begin before earlier ones have.
-void Receiver::allocate_for(const PieceHeader& header) {
+void Receiver::allocate_for(const TransportHeader& header) {
   constexpr std::uint32_t kMaxOpenMessages = 1U << 20U;
   const std::uint32_t position = header.message - first_message_;
   if (position >= kMaxOpenMessages)
@@ -231,7 +232,7 @@ void Receiver::allocate_for(const PieceHeader& header) {
 }
 
 void Receiver::match(Piece& piece) {
-  const PieceHeader& header = piece.header;
+  const TransportHeader& header = piece.header;
   const std::size_t position = header.message - first_message_;
   if (position >= messages_.size())
     fail(ErrorKind::corrupt, "a piece belongs to message {}, which is complete", header.message);
@@ -264,7 +265,7 @@ void Receiver::match(Piece& piece) {
 }
 
 void Receiver::restore(const Piece& piece, std::span<std::uint8_t> target) {
-  const PieceHeader& header = piece.header;
+  const TransportHeader& header = piece.header;
   Buffer buffer = header.is_coded && header.is_polled ? context().buffers().take() : Buffer();
   std::span restored = piece.payload;
   std::uint64_t checksum = header.checksum;
@@ -283,11 +284,11 @@ void Receiver::restore(const Piece& piece, std::span<std::uint8_t> target) {
 }
 
 void Receiver::deliver(Piece piece, Lock& lock) {
-  const PieceHeader& header = piece.header;
+  const TransportHeader& header = piece.header;
   Message& message = *piece.message;
   const std::span target = message.buffer.subspan(piece_offset(header), piece_bytes(header));
   const bool expects_more = message.missing_pieces > 1 || messages_.size() > 1;
-  if (target.size() >= kMinSharedBytes && expects_more) request_help();
+  if (target.size() >= kMinSharedBytes) request_help(expects_more);
   ++pieces_in_delivery_;
   {
     const Unlocked unlocked(lock);
@@ -307,6 +308,7 @@ void Receiver::deliver(Piece piece, Lock& lock) {
     }
     count_event();
     messages_.pop_front();
+    if (messages_.empty()) set_has_open_messages(false);
     ++first_message_;
     if (decoder_) decoder_->set_complete_messages(++complete_messages_);
   }

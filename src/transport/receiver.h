@@ -62,7 +62,7 @@ class Receiver final : public Connection {
   };
 
   struct Piece {
-    PieceHeader header;
+    TransportHeader header;
     std::shared_ptr<Message> message;  ///< null while the message has no receive
     std::span<std::uint8_t> payload;   ///< lies in `buffer` or in the message
     Buffer buffer;
@@ -94,7 +94,7 @@ class Receiver final : public Connection {
   bool is_readable(const Lane& lane) const;
   bool read_from(Lane& lane, Lock& lock);
   std::size_t read_bytes(Lane& lane, std::span<std::uint8_t> out, Lock& lock);
-  void allocate_for(const PieceHeader& header);
+  void allocate_for(const TransportHeader& header);
   void match(Piece& piece);
   void restore(const Piece& piece, std::span<std::uint8_t> target);
   void deliver(Piece piece, Lock& lock);

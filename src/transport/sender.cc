@@ -38,6 +38,7 @@ Sender::Sender(std::shared_ptr<Context> context, const Endpoint& endpoint)
                             options().compression != Compression::never) {
   if (wants_control_socket_) first_options_.sender_id = kAnnouncesControlSocket;
   control_options_.sender_id = kIsControlSocket;
+  control_options_.retries_if_refused = 0;  // The receiver has stopped listening for good.
   dialers_.emplace_back(endpoint_, first_options_);
 }
 
@@ -89,6 +90,7 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
   has_large_messages_ |= data.size() >= context().options().min_striped_bytes;
   unwritten_bytes_ += data.size();
   messages_.push_back(message);
+  if (unfinished_messages_ == 1) set_has_open_messages(true);
   return {message, &message->completion};
 }
 
@@ -168,7 +170,7 @@ bool Sender::can_prepare() const {
 
 void Sender::prepare_piece(Lock& lock) {
   const std::shared_ptr<Message> message = messages_.front();
-  PieceHeader header = message->next;
+  TransportHeader header = message->next;
   const ByteSpan data = message->data.subspan(piece_offset(header), piece_bytes(header));
   if (++message->next.index == piece_count(header.message_bytes, header.piece_shift))
     messages_.pop_front();
@@ -189,14 +191,15 @@ void Sender::prepare_piece(Lock& lock) {
   piece.message = message;
   piece.message_bytes = data.size();
   piece.payload = data;
-  if (is_large && can_prepare()) request_help();
+  if (is_large) request_help(can_prepare());
   if (encoder_) encode(piece, outgoing, header, lock);
   header.payload_bytes = static_cast<std::uint32_t>(piece.payload.size());
   piece.header = write_header(header, endpoint_.secret);
   piece.is_prepared = true;
 }
 
-void Sender::encode(Piece& piece, const OutgoingPiece& outgoing, PieceHeader& header, Lock& lock) {
+void Sender::encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader& header,
+                    Lock& lock) {
   EncodedPiece encoded;
   {
     const Unlocked unlocked(lock);
@@ -221,7 +224,8 @@ Effort Sender::choose_effort(std::size_t piece_bytes) {
   if (options().compression == Compression::always) return Effort::full;
   std::size_t bytes_ahead = link_meter_.backlog_bytes(now_s(), written_bytes_);
   for (const auto& piece : queue_) bytes_ahead += piece->is_prepared ? piece->payload.size() : 0;
-  const bool codes = coding_rule_.should_code(piece_bytes, bytes_ahead, options().threads);
+  const bool codes =
+      coding_rule_.should_code(piece_bytes, bytes_ahead, context().workers().parallelism());
   return codes ? Effort::full : Effort::low;
 }
 
@@ -327,7 +331,10 @@ bool Sender::write_to(Lane& lane, Lock& lock) {
     unwritten_bytes_ -= piece.message_bytes;
     message.unwritten_pieces -= piece.count;
     if (message.unwritten_pieces == 0) {
-      if (--unfinished_messages_ == 0) is_backed_up_ = false;
+      if (--unfinished_messages_ == 0) {
+        is_backed_up_ = false;
+        set_has_open_messages(false);
+      }
       message.completion.is_done = true;
       count_event();
     }

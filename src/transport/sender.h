@@ -58,7 +58,7 @@ class Sender final : public Connection {
     ByteSpan data;
     SendOptions options;
     std::uint64_t number = 0;
-    PieceHeader next;  ///< the header of the first piece that is not in the queue yet
+    TransportHeader next;  ///< the header of the first piece that is not in the queue yet
     std::size_t unwritten_pieces = 0;
   };
 
@@ -88,7 +88,7 @@ class Sender final : public Connection {
 
   bool can_prepare() const;
   void prepare_piece(Lock& lock);
-  void encode(Piece& piece, const OutgoingPiece& outgoing, PieceHeader& header, Lock& lock);
+  void encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader& header, Lock& lock);
   Effort choose_effort(std::size_t piece_bytes);
   void measure_link();
   bool needs_small_pieces() const;
@@ -106,7 +106,7 @@ class Sender final : public Connection {
 
   Endpoint endpoint_;
   std::unique_ptr<Encoder> encoder_ = context().codec().make_encoder();  ///< may be null
-  /// These differ from the context's only in `sender_id`.
+  /// These mark the first socket and the control socket in their greetings.
   Options first_options_ = options(), control_options_ = options();
   std::vector<Dialer> dialers_;
   std::optional<Dialer> control_dialer_;

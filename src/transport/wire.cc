@@ -67,7 +67,7 @@ std::optional<Greeting> read_greeting(const GreetingBytes& bytes, const Secret& 
   };
 }
 
-HeaderBytes write_header(const PieceHeader& header, const Secret& secret) {
+HeaderBytes write_header(const TransportHeader& header, const Secret& secret) {
   HeaderBytes bytes{};
   store(bytes.data(), header.message);
   store(&bytes[4], header.message_bytes);
@@ -82,11 +82,11 @@ HeaderBytes write_header(const PieceHeader& header, const Secret& secret) {
   return bytes;
 }
 
-PieceHeader read_header(const HeaderBytes& bytes, const Secret& secret) {
+TransportHeader read_header(const HeaderBytes& bytes, const Secret& secret) {
   if (load<std::uint32_t>(&bytes[kCheckedHeaderBytes]) != header_checksum(bytes, secret))
     fail(ErrorKind::corrupt, "a piece's header does not match its checksum");
   const unsigned flags = bytes[25];
-  const PieceHeader header{
+  const TransportHeader header{
       .message = load<std::uint32_t>(bytes.data()),
       .message_bytes = load<std::uint32_t>(&bytes[4]),
       .index = load<std::uint32_t>(&bytes[8]),

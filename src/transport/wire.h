@@ -46,7 +46,7 @@ constexpr std::size_t piece_count(std::size_t message_bytes, unsigned piece_shif
 }
 
 /// A message is cut into pieces of 2^piece_shift bytes. Each travels behind such a header.
-struct PieceHeader {
+struct TransportHeader {
   static constexpr std::size_t kBytes = 32;
   std::uint32_t message = 0;  ///< counts the connection's messages, modulo 2^32
   std::uint32_t message_bytes = 0;
@@ -60,20 +60,20 @@ struct PieceHeader {
   std::uint64_t checksum = 0;
 };
 
-using HeaderBytes = std::array<std::uint8_t, PieceHeader::kBytes>;
+using HeaderBytes = std::array<std::uint8_t, TransportHeader::kBytes>;
 
-constexpr std::size_t piece_offset(const PieceHeader& header) {
+constexpr std::size_t piece_offset(const TransportHeader& header) {
   return std::size_t{header.index} << header.piece_shift;
 }
 
 /// The bytes of the message that a piece covers. Only the last piece can be short.
-constexpr std::size_t piece_bytes(const PieceHeader& header) {
+constexpr std::size_t piece_bytes(const TransportHeader& header) {
   return std::min(std::size_t{1} << header.piece_shift,
                   header.message_bytes - piece_offset(header));
 }
 
-HeaderBytes write_header(const PieceHeader& header, const Secret& secret);
+HeaderBytes write_header(const TransportHeader& header, const Secret& secret);
 /// Throws Error(corrupt) if the checksum is wrong or the fields contradict each other.
-PieceHeader read_header(const HeaderBytes& bytes, const Secret& secret);
+TransportHeader read_header(const HeaderBytes& bytes, const Secret& secret);
 
 }  // namespace gradwire::transport

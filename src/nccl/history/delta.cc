@@ -93,7 +93,7 @@ std::uint8_t* encode_plane(std::size_t plane, std::size_t words, DeltaMemory& me
     // The coder reuses a code for as long as its size stays the same, which it does if a code for
     // many changes meets few.
     cascade::Code& code = memory.dense_codes[plane];
-    if (code.mode == cascade::Mode::stored || code.bytes > 2 * count) code.uses_left = 0;
+    if (code.bytes > count + words / 8) code.uses_left = 0;
     return cascade::encode(differences, code, memory.workspace, out + 2);
   }
   if (count > 0) count = list_changes(differences, bitmap, out + 2, memory.values.data());

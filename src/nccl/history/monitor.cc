@@ -1,5 +1,7 @@
 #include "nccl/history/monitor.h"
 
+#include <pthread.h>
+
 #include "gradwire/error.h"
 #include "transport/worker_pool.h"
 
@@ -17,7 +19,10 @@ Monitor::~Monitor() {
 bool Monitor::watch(const void* owner, Check check) {
   const std::scoped_lock lock(mutex_);
   try {
-    if (!thread_.joinable()) thread_ = transport::start_thread([this] { run(); });
+    if (!thread_.joinable()) {
+      thread_ = transport::start_thread([this] { run(); });
+      ::pthread_setname_np(thread_.native_handle(), "gradwire-memory");
+    }
   } catch (const Error&) {
     return false;
   }

@@ -121,17 +121,17 @@ TEST_F(NcclEnvironment, AnRdmaDeviceCountsOnlyIfNcclCouldUseIt) {
   EXPECT_EQ(find_rdma_device(root.path()), std::nullopt);
 }
 
-TEST_F(NcclEnvironment, ARankLeavesOneOfItsCoresToTheScript) {
+TEST_F(NcclEnvironment, OnlyTheDefaultNumberOfThreadsFollowsTheLoad) {
   set("LOCAL_WORLD_SIZE", "");
   set("SLURM_STEP_TASKS_PER_NODE", "8(x2)");
   EXPECT_EQ(ranks_on_node(), 8);
   set("LOCAL_WORLD_SIZE", "4");
   EXPECT_EQ(ranks_on_node(), 4);
-  EXPECT_EQ(read_settings({}, 128).transport.threads, 8U);
-  EXPECT_EQ(read_settings({}, 4).transport.threads, 3U);
-  EXPECT_EQ(read_settings({}, 1).transport.threads, 1U);
+  EXPECT_EQ(read_settings({}, 3).transport.threads, 3U);
+  EXPECT_TRUE(read_settings({}, 3).transport.needs_spare_cores);
   set("GRADWIRE_NCCL_THREADS", "5");
   EXPECT_EQ(read_settings({}, 2).transport.threads, 5U);
+  EXPECT_FALSE(read_settings({}, 2).transport.needs_spare_cores);
 }
 
 TEST_F(NcclEnvironment, AJobGetsAtLeastTheSocketsThatNcclWouldUse) {

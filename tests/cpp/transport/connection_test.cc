@@ -152,9 +152,9 @@ TEST(Transport, OnlyLargeCompressibleMessagesAreCoded) {
   Bytes buffer(kMebibyte);
   const Bytes gradient = normal_bf16_bytes(kMebibyte);
   EXPECT_LT(connection.transfer(gradient, buffer)->wire_bytes, 0.7 * kMebibyte);
-  const std::size_t with_headers = kMebibyte + 8 * PieceHeader::kBytes;
+  const std::size_t with_headers = kMebibyte + 8 * TransportHeader::kBytes;
   EXPECT_EQ(connection.transfer(ByteSpan(gradient).first(4096), buffer)->wire_bytes,
-            4096 + PieceHeader::kBytes);
+            4096 + TransportHeader::kBytes);
   Bytes noise(kMebibyte);
   std::ranges::generate(noise, std::mt19937(3));  // NOLINT(bugprone-random-generator-seed)
   EXPECT_EQ(connection.transfer(noise, buffer)->wire_bytes, with_headers);

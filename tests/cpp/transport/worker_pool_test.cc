@@ -52,6 +52,19 @@ TEST(WorkerPool, HelpWithOthersReachesOnlyPendingTasks) {
   EXPECT_EQ(busy.steps() + finished.steps() + withdrawn.steps(), 0);
 }
 
+TEST(WorkerPool, ThreadsServeOneConnectionWhileTheOwnerIsBusyWithAnother) {
+  const Bytes message = testing::normal_bf16_bytes(std::size_t{32} << 10U);  // This is one piece.
+  Bytes first(message.size());
+  Bytes second(message.size());
+  const auto context = testing::transport_context({.threads = 2});
+  testing::LoopbackConnection polled(context);
+  testing::LoopbackConnection other(context);
+  other.sender().send(message, {});
+  const auto receive = other.receiver().receive(second);
+  testing::poll_until([&] { return polled.transfer(message, first) && receive->is_done; });
+  EXPECT_EQ(second, message);
+}
+
 TEST(WorkerPool, ThreadsWorkOnlyWhileCoresAreSpare) {
   if (cores_of_process().size() < 2) GTEST_SKIP() << "needs two cores";
   const testing::FakeRoot root;  // Without counters, all cores count as idle.
