@@ -2,11 +2,13 @@
 
 One process sends gradients to itself over loopback, so it does what a rank of a ring does: it
 encodes, sends, receives, verifies and decodes the same amount. The kernel's time is included.
+A second table shows the history alone, on synthetic weights and without sockets.
 """
 
 import argparse
 import os
 import statistics
+import subprocess
 import time
 from collections import deque
 from pathlib import Path
@@ -29,6 +31,19 @@ HEADING = [
     "GB/s, 2 threads",
     "Scaling",
     *(f"Cores for {gigabits} Gbit/s" for gigabits in LINK_GIGABITS),
+]
+#: The megabytes of weights, and the share of their words that changes in each step.
+HISTORY_CASES = [(200, 0), (200, 0.01), (200, 0.1), (200, 0.5)]
+HISTORY_CASES += [(megabytes, share) for megabytes in (1000, 2000) for share in (0, 0.1)]
+HISTORY_HEADING = [
+    "Weights, MB",
+    "Words changed",
+    "GB/s",
+    "Over uncoded",
+    "Size fraction",
+    "Sender's memory",
+    "Receiver's",
+    "Resident",
 ]
 
 
@@ -93,6 +108,14 @@ def row(label: str, path: Path, data: np.ndarray, compress: str, repeats: int) -
     return [label, *figures, *(f"{count:.1f}" for count in cores)]
 
 
+def history_row(megabytes: int, share: float, uncoded_gb_per_s: float) -> list[str]:
+    program = machine.ROOT / "build/release/gradwire_bench_history"
+    output = subprocess.check_output([str(program), str(megabytes), str(share)])
+    speed, fraction, *memory = map(float, output.split())
+    figures = [f"{speed:.2f}", f"{speed / uncoded_gb_per_s:.2f}", f"{fraction:.4f}"]
+    return [str(megabytes), f"{share:.0%}", *figures, *(f"{each:.2f}" for each in memory)]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--plugin", type=Path, default=ranks.PLUGIN)
@@ -101,11 +124,15 @@ def main() -> None:
     parser.add_argument("--repeats", type=run.positive, default=7)
     args = parser.parse_args()
     os.environ |= {"NCCL_SOCKET_IFNAME": "lo", "GRADWIRE_NCCL_FORCE": "1"}
+    os.environ["GRADWIRE_NCCL_HISTORY"] = "off"  # Each run sends the same gradients several times.
+    subprocess.check_call([machine.ROOT / "scripts/build.sh", "release", "gradwire_bench_history"])
     traffic = {name: ring_traffic(name, args.elements, args.gradients) for name in run.BOTH}
     rows = [row(name, args.plugin, data, "always", args.repeats) for name, data in traffic.items()]
     rows.append(row("bf16, not coded", args.plugin, traffic["bf16"], "never", args.repeats))
     print(machine.markdown(machine.provenance()))
     print(markdown_table(HEADING, rows))
+    uncoded = float(rows[-1][2])
+    print(markdown_table(HISTORY_HEADING, [history_row(*case, uncoded) for case in HISTORY_CASES]))
 
 
 if __name__ == "__main__":
