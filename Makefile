@@ -9,6 +9,7 @@ METHODS_ARGS ?=
 PEERS_ARGS ?=
 TRAINING_ARGS ?=
 NCCL_ARGS ?=
+NETWORKS_ARGS ?=
 PARTS ?=
 NDZIP ?=
 FUZZ_SECONDS ?= 60
@@ -64,9 +65,13 @@ test-nccl: build  ## the plugin under NVIDIA's own NCCL, without a GPU (x86-64; 
 	@scripts/setup.sh deepspeed
 	@scripts/test_nccl.sh
 
-test-nccl-all: build  ## the same with more frameworks and larger nodes
+test-nccl-all: build  ## the same with more frameworks, larger nodes and all releases
 	@scripts/setup.sh frameworks
-	@scripts/test_nccl.sh --sweep
+	@GRADWIRE_TEST_RELEASES=all scripts/test_nccl.sh --sweep
+
+.PHONY: test-networks
+test-networks: build  ## jobs on faulty networks, with and without gradwire (needs root); NETWORKS_ARGS=--help
+	PYTHONPATH=tests $(PYTHON) -m networks $(NETWORKS_ARGS)
 
 test-tsan: build  ## the transport's C++ tests under ThreadSanitizer
 	@scripts/test_tsan.sh $(BUILD_ARGS)
