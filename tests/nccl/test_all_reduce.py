@@ -77,8 +77,7 @@ def test_one_protocol(start, assert_equals_socket, ranks, protocol, settings):
     job = start([gradwire(**settings) | protocol_variables(protocol)] * ranks)
     assert_equals_socket(job, protocol)
     assert protocols(job.ranks[0]) == {protocol.upper()}
-    if protocol != "Simple":  # The lines travel as they are.
-        assert reported_share(job.ranks[0]) >= 1
+    assert reported_share(job.ranks[0]) < 0.8
 
 
 @pytest.mark.parametrize(

@@ -21,4 +21,17 @@ def test_the_benchmark_counts_the_bytes_that_the_plugin_saves(two_hosts, tmp_pat
     assert plain[-1] == coded[-1] == "yes"
     # Each of two ranks sends half of its 2 MB to be summed, and half of the sum. Headers add 5%.
     assert float(plain[-5]) == pytest.approx(2.1, abs=0.1)
-    assert float(coded[-5]) < 0.75 * float(plain[-5])
+    # If a step repeated an earlier one, the history would save much more.
+    assert 0.5 < float(coded[-5]) / float(plain[-5]) < 0.75
+
+
+@pytest.mark.usefixtures("sweep")
+def test_the_benchmark_of_jobs_leaves_out_the_first_steps(two_hosts, tmp_path):
+    if two_hosts().prefixes is None:
+        pytest.skip("needs root and network namespaces")
+    command = [sys.executable, "-m", "bench.nccl.jobs", "--model=small", "--jobs=lora"]
+    subprocess.run([*command, f"--output={tmp_path}/jobs.md"], cwd=ROOT, check=True)
+    lines = (tmp_path / "jobs.md").read_text().splitlines()
+    plain, coded = (line.strip("| ").split(" | ") for line in lines if line.startswith("| FSDP2"))
+    assert plain[-1] == coded[-1] == "yes"
+    assert float(coded[4]) < 0.1  # The first step alone would add 0.13 to a mean of five.

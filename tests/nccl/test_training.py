@@ -11,6 +11,15 @@ from bench.nccl.training import JOBS, SCRIPT
 from bench.nccl.training.results import load, outcome
 
 IN_CI = ["ddp", "full", "zero3"]
+#: Bounds on the last step's share of NCCL's bytes. Gradients and activations shrink to 0.67, and
+#: weights to little. Gradients are 1/3 of the traffic under full sharding, 2/3 under ZeRO-2, which
+#: all-reduces them, and 2% with LoRA on this small model.
+SHARES = {
+    **dict.fromkeys(["ddp", "tensor", "pipeline"], 0.75),
+    "zero2": 0.55,
+    **dict.fromkeys(["full", "fsdp1", "zero3"], 0.35),
+    **dict.fromkeys(["lora", "trainer", "zero3_lora", "broadcast"], 0.07),
+}
 
 
 def launch(hosts, per_host, network, script, folder):
@@ -25,7 +34,7 @@ def launch(hosts, per_host, network, script, folder):
 
 
 def compare(hosts, per_host, jobs, options, tmp_path):
-    """Check that the results are equal, and return the plugin's logs."""
+    """Check the results and the bytes, and return the plugin's logs."""
     folders = [tmp_path / "Socket", tmp_path / "gradwire"]
     for folder in folders:
         folder.mkdir()
@@ -35,13 +44,14 @@ def compare(hosts, per_host, jobs, options, tmp_path):
         assert outcome(coded) == outcome(plain), job
         assert any(len(set(result.losses)) > 1 for result in plain), job
         if hosts.prefixes:  # Loopback also counts the bytes of other programs.
-            assert coded[0].bytes_per_step < 0.8 * plain[0].bytes_per_step, job
+            assert coded[0].sent_bytes[-1] < SHARES[job] * plain[0].sent_bytes[-1], job
     return logs
 
 
 def test_a_sharded_fine_tuning_sends_fewer_bytes(two_hosts, tmp_path):
     logs = compare(two_hosts(), 1, ["full"], ["--steps=8"], tmp_path)
-    assert all(share_in(log) < 0.7 for log in logs)
+    # The history learns in the first two steps: (2 * 0.67 + 6 * 0.31) / 8.
+    assert all(share_in(log) < 0.4 for log in logs)
 
 
 def test_ddp_fsdp2_and_zero_3_on_two_hosts_of_two_ranks(two_hosts, tmp_path):
