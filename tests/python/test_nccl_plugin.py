@@ -90,7 +90,7 @@ def test_the_reference_decoder_reads_what_the_plugin_sends(plugin):
         (gradient(np.float32, 3000), [transport.CODED]),
         (gradient(np.float32, 17), [0]),
         (np.zeros(0, np.uint8), [0]),
-        (lines, [transport.POLLED]),
+        (lines, [transport.CODED | transport.POLLED]),
     ]
     with socket.create_server(("127.0.0.1", 0)) as server:
         handle = transport.write_handle(*server.getsockname(), SECRET)
@@ -238,4 +238,4 @@ def test_unloading_forking_and_exiting_with_open_connections_leave_one_report(en
     assert done.returncode == 0, done.stderr
     started, totals = (line.partition("] ")[2] for line in done.stderr.splitlines())
     assert started == f"NCCL plugin {gradwire.__version__} is in use on lo, with 3 coding threads"
-    assert re.fullmatch(r"sent 1\.3 MB for NCCL's 2\.0 MB \(6\d\.\d%\)", totals)
+    assert re.fullmatch(r"sent 1\.3 MB for NCCL's 2\.0 MB \(6\d\.\d%\): 100% compressed", totals)
