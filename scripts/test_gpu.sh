@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # scripts/test_gpu.sh [TYPE] runs the scenarios of the simulated accelerator on real devices of that
 # type (default: cuda, which is also ROCm's name) with their own backend, such as NCCL. On NVIDIA's
-# devices it also compares NCCL's results with and without the plugin.
+# devices the doctor also compares NCCL's results with and without the plugin.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export GRADWIRE_TEST_DEVICE=${1:-cuda} OMP_NUM_THREADS=1

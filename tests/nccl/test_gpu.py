@@ -1,17 +1,13 @@
-"""PyTorch on two real GPUs gets the same bits with and without the plugin."""
+"""On two real GPUs, the doctor finds the same bits with and without the plugin."""
 
+import json
 import os
-import re
 import subprocess
 import sys
 
 import pytest
 
 torch = pytest.importorskip("torch")
-
-from nccl.jobs import CLI  # noqa: E402
-
-from nccl import gpu_job  # noqa: E402
 
 pytestmark = pytest.mark.skipif(
     torch.cuda.device_count() < 2 or torch.version.cuda is None, reason="needs 2 NVIDIA GPUs"
@@ -23,42 +19,31 @@ THROUGH_THE_NETWORK = {
     "NCCL_SHM_DISABLE": "1",
     "NCCL_NVLS_ENABLE": "0",
     "NCCL_IB_DISABLE": "1",
+    "NCCL_NET": "Socket",
     "NCCL_SOCKET_IFNAME": "lo",
-    "NCCL_DEBUG": "INFO",
     "GRADWIRE_NCCL_COMPRESS": "always",
 }
 
 
-def run(folder, prefix, variables, network):
-    folder.mkdir()
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("NCCL_")}
+@pytest.mark.parametrize(
+    ("protocol", "dtype"),
+    [("Simple", "bf16"), ("Simple", "fp16"), ("Simple", "f32"), ("LL", "bf16"), ("LL128", "bf16")],
+)
+def test_the_plugin_changes_no_bit_on_a_real_device(protocol, dtype):
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    command += ["-m", "gradwire.doctor", "--nccl=fsdp", "--json"]
+    inherited = {name: value for name, value in os.environ.items() if "NCCL_" not in name}
     done = subprocess.run(
-        [*prefix, *torchrun, gpu_job.__file__, folder],
-        env=inherited | THROUGH_THE_NETWORK | variables,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
+        [*command, "--parameters=5M", f"--dtype={dtype}", "--step-ms=1"],
+        env=inherited | THROUGH_THE_NETWORK | {"NCCL_PROTO": protocol},
+        capture_output=True,
         text=True,
-        timeout=300,
+        timeout=600,
         check=False,
     )
-    assert done.returncode == 0, done.stdout
-    assert set(re.findall(r"via NET/([^/]+)/", done.stdout)) == {network}
-    return [torch.load(folder / f"rank{rank}.pt") for rank in range(2)]
-
-
-def have_same_bits(first, second):
-    pairs = zip(first, second, strict=True)
-    return all(torch.equal(a.view(torch.uint8), b.view(torch.uint8)) for a, b in pairs)
-
-
-@pytest.mark.parametrize("protocol", ["Simple", "LL"])
-def test_the_plugin_changes_no_bit_on_a_real_device(tmp_path, protocol):
-    variables = {"NCCL_PROTO": protocol}
-    plain = run(tmp_path / "plain", [], variables | {"NCCL_NET_PLUGIN": "none"}, "Socket")
-    coded = run(tmp_path / "coded", [CLI, "nccl", "--force", "--"], variables, "gradwire")
-    for rank in range(2):
-        assert len(coded[rank]) == len(gpu_job.DTYPES) * len(gpu_job.COUNTS)
-        for key, results in coded[rank].items():
-            assert have_same_bits(results, plain[rank][key]), key
-            assert have_same_bits(results, gpu_job.expected(rank, *key)), key
+    assert done.returncode == 0, done.stdout + done.stderr
+    found = json.loads(done.stdout)
+    assert found["prediction"], found["advice"]
+    # Large sends use the protocol Simple whatever NCCL_PROTO says.
+    forms = {"compressed", "references", "deltas"} if protocol == "Simple" else {"compressed"}
+    assert forms <= set(found["shares"][0]), found["nodes"]

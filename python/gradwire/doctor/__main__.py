@@ -1,9 +1,11 @@
-"""Predict what gradwire does to the step time of a DDP job, and check it on these machines.
+"""Predict what gradwire does to the step time of a job, and check it on these machines.
 
 Start it as you start the job, for example:
 
     torchrun --nnodes 2 --nproc-per-node 8 --rdzv-backend c10d --rdzv-endpoint HOST \\
         -m gradwire.doctor --parameters 1.3B --dtype bf16 --step-ms 900
+
+With --nccl it compares NCCL with and without the plugin. Otherwise it times attach() under DDP.
 """
 
 from __future__ import annotations
@@ -24,6 +26,9 @@ from gradwire._environment import is_disabled
 from gradwire.doctor import report
 from gradwire.doctor.examination import SPECS, examine
 from gradwire.doctor.job import DTYPES, Job
+from gradwire.doctor.nccl import runs
+from gradwire.doctor.nccl.check import check
+from gradwire.doctor.nccl.findings import KINDS
 from gradwire.doctor.trials import Contender
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch._comm.peers import CollectiveError, Peers
@@ -73,7 +78,8 @@ def _parser() -> argparse.ArgumentParser:
         "gradwire.doctor", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--parameters", type=_parameters, required=True, help="that are trained: 350M, 1.3B")
+    add("--nccl", choices=KINDS, help="check the NCCL plugin, for this kind of job")
+    add("--parameters", type=_parameters, required=True, help="trained, or all for lora: 1.3B")
     add("--dtype", choices=DTYPES, required=True, help="autocast: float32 weights, bf16 compute")
     add("--step-ms", type=_duration, required=True, help="on one device, without communication")
     add("--specs", type=_spec, nargs="+", default=SPECS, help=f"default: {' '.join(SPECS)}")
@@ -139,12 +145,21 @@ def main(arguments: list[str] | None = None) -> int:
     """Return 0, or 1 if the ranks cannot work together or a result is wrong."""
     parser = _parser()
     args = parser.parse_args(arguments)
+    if args.nccl and (args.specs != SPECS or args.backend not in (None, "nccl")):
+        parser.error("--specs and --backend are for attach(), and do not apply with --nccl")
+    if args.nccl not in (None, "ddp") and args.dtype == "autocast":
+        parser.error(f"--nccl {args.nccl} needs the --dtype in which weights travel, such as bf16")
     if not {"RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= set(os.environ):
         parser.error("start it with torchrun on all nodes of the job; see --help")
     if is_disabled():
         parser.error("GRADWIRE_DISABLE is set, so there is nothing to measure")
     job = Job(args.parameters, args.dtype, args.step_ms / 1e3)
+    if runs.is_child():
+        runs.be_child(job, lambda: _own_device(args.device), args.timeout)
+        return 0
     try:
+        if args.nccl:
+            return check(job, args.nccl, args.timeout, as_json=args.json)
         with _libraries_print_to_stderr():
             device = _own_device(args.device)
             _start_group(args, device)

@@ -58,7 +58,7 @@ def advice(findings: Findings) -> list[str]:
         lines = [
             "Start the unchanged job with the NCCL plugin, which keeps NCCL's bits:",
             f"    {_PLUGIN}",
-            "The plugin itself was not timed. If the last bits may change, steps should be "
+            "--nccl ddp times the plugin. If the last bits may change, steps should be "
             f"{lossless.speed_up:.1f} times as fast with this line after DDP:",
             f"    {_line(lossless)}",
         ]
@@ -95,7 +95,7 @@ def _nodes(findings: Findings) -> list[str]:
         address = f"{node.address} ({node.interface}, {node.interface_reason})"
         counts = map(str, (node.cores, node.coding_threads))
         rows.append([node.host, str(len(node.ranks)), node.device, *counts, address])
-    return _table(rows)
+    return table(rows)
 
 
 def _link(findings: Findings) -> list[str]:
@@ -117,13 +117,13 @@ def _predictions(findings: Findings) -> list[str]:
     for p in findings.predictions:
         verdict = "WRONG" if p.trial.fault else "lossy" if p.contender.is_lossy else "correct"
         rows.append([label(p.contender), f"{1e3 * p.step_s:,.0f} ms", f"{p.speed_up:.2f}", verdict])
-    return _table(rows)
+    return table(rows)
 
 
 def _megabits(bytes_per_s: float) -> str:
     return f"{8e-6 * bytes_per_s:,.0f} Mbit/s"
 
 
-def _table(rows: list[list[str]]) -> list[str]:
+def table(rows: list[list[str]]) -> list[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]

@@ -103,6 +103,8 @@ def test_under_nccl_the_plugin_is_the_first_advice(backend, step_s, is_advised):
         ("--step-ms nan", "at least 0"),
         ("--timeout 0", "--timeout: expected a positive"),
         ("--specs zip", "zip"),
+        ("--nccl ddp --specs qsgd", "do not apply with --nccl"),
+        ("--nccl fsdp --dtype autocast", "in which weights travel"),
         ("", "start it with torchrun"),
     ],
 )

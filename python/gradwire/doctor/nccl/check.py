@@ -1,0 +1,62 @@
+"""The order of the check, which the ranks keep through the launcher's store."""
+
+from __future__ import annotations
+
+import sys
+from datetime import timedelta
+from functools import partial
+
+import torch.distributed as dist
+
+from gradwire.doctor.job import Job
+from gradwire.doctor.nccl import report
+from gradwire.doctor.nccl.findings import compare
+from gradwire.doctor.nccl.runs import PLAIN, PLUGIN, Run, run_child
+from gradwire.errors import ArgumentError
+
+
+def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
+    """Print the report on rank 0, and return the same exit code on all ranks."""
+    store, rank, world = next(dist.rendezvous("env://", timeout=timedelta(seconds=timeout_s)))
+    if world == 1:
+        raise ArgumentError("there is only one rank; start the doctor on all nodes of the job")
+    store = dist.PrefixStore("doctor", store)
+    # A child that hangs ends after one time-out, and its parent must still be heard then.
+    store.set_timeout(timedelta(seconds=2 * timeout_s))
+
+    def keys(name: str) -> list[str]:
+        return [f"{name}/rank {each}" for each in range(world)]
+
+    store.set(keys("job")[rank], own := f"{kind} {job}")
+    for each, key in enumerate(keys("job")):
+        if (other := store.get(key).decode()) != own:
+            raise ArgumentError(f"arguments differ: {own} here, but {other} on rank {each}")
+
+    runs: dict[str, list[Run]] = {PLAIN: [], PLUGIN: []}
+    elements = None
+    for name, ranks in runs.items():
+        if rank == 0:
+            sys.stderr.write(f"Timing NCCL {name}\n")
+        count_failures = partial(store.add, f"{name}/failures", 0)
+        run = run_child(name, elements, count_failures)
+        if run.failure:
+            store.add(f"{name}/failures", 1)
+        store.set(keys(name)[rank], run.as_json())
+        store.wait(keys(name))
+        if rank == 0:
+            ranks.extend(Run.from_json(store.get(key)) for key in keys(name))
+        if count_failures():
+            break
+        elements = run.samples[-1].elements
+
+    # A launcher ends all ranks when one fails, and the store may end with rank 0.
+    if rank == 0:
+        findings = compare(job, kind, runs[PLAIN], runs[PLUGIN])
+        sys.stdout.write((report.as_json if as_json else report.as_text)(findings) + "\n")
+        sys.stdout.flush()
+        store.set("exit code", str(int(bool(findings.faults))))
+    code = int(store.get("exit code"))
+    store.set(keys("left")[rank], "")
+    if rank == 0:
+        store.wait(keys("left"))
+    return code

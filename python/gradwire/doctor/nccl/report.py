@@ -1,0 +1,66 @@
+"""The findings about the plugin as text and as JSON."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+
+from gradwire.doctor.job import DTYPES
+from gradwire.doctor.nccl.findings import Findings
+from gradwire.doctor.report import table
+
+_LIMITS = {
+    "link": "the link. The cores keep up with it.",
+    "cores": "the cores. The link is faster than they compress; give each rank more of them.",
+    "memory": "memory. Free some, or raise GRADWIRE_NCCL_HISTORY.",
+}
+
+
+def as_json(found: Findings) -> str:
+    fields = asdict(found)
+    for node in fields["nodes"]:
+        del node["samples"], node["failure"]
+    return json.dumps(fields, indent=2)
+
+
+def as_text(found: Findings) -> str:
+    parts = [_nodes(found), _timings(found), found.faults, _prediction(found), [found.advice]]
+    return "\n\n".join("\n".join(lines) for lines in parts if lines)
+
+
+def _nodes(found: Findings) -> list[str]:
+    lines = [f"NCCL with and without gradwire's plugin, on {found.ranks} ranks"]
+    settings = [[f"{k}={v}" for k, v in node.variables.items()] for node in found.nodes]
+    common = [each for each in settings[0] if all(each in own for own in settings)]
+    lines.append(f"Variables: {' '.join(common) or 'none'}")
+    for node, own in zip(found.nodes, settings, strict=True):
+        facts = [f"{node.cores} cores", *(f"{k} {v}" for k, v in node.system.items())]
+        facts += [each for each in own if each not in common]
+        lines += [f"{node.host}: {', '.join(facts)}", *(f"    {m}" for m in node.messages)]
+    return lines
+
+
+def _timings(found: Findings) -> list[str]:
+    rows = [["Collective", "Data", "Bytes", "NCCL ms", "Plugin ms", "Speed-up", "Bits"]]
+    for t in found.timings:
+        size = f"{t.elements * DTYPES[found.job.dtype]:,}"
+        figures = (f"{x:.2f}" for x in (1e3 * t.plain_s, 1e3 * t.plugin_s, t.plain_s / t.plugin_s))
+        rows.append([t.operation, t.data, size, *figures, "WRONG" if t.wrong_ranks else "equal"])
+    return table(rows) if found.timings else []
+
+
+def _prediction(found: Findings) -> list[str]:
+    job, p = found.job, found.prediction
+    if p is None:
+        return []
+    lines = [
+        f"Job: {found.kind}, {job.parameters:,} parameters, {job.dtype}, "
+        f"{1e3 * job.compute_s:,.0f} ms of computation.",
+        f"Predicted step: {1e3 * p.plain_s:,.0f} ms; with the plugin {1e3 * p.plugin_s:,.0f} ms.",
+    ]
+    if p.history_bytes:
+        lines.append(
+            f"The history needs {p.history_bytes / 1e6:,.0f} MB per node, "
+            f"and may take {p.history_budget / 1e6:,.0f} MB."
+        )
+    return [*lines, f"The plugin's limit is {_LIMITS[p.limit]}"]

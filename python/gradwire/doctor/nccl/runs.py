@@ -1,0 +1,139 @@
+"""A rank's two runs. NCCL chooses its transport once per process, so each is a child process.
+
+A child repeats its parent's command line. The parents use no GPU and talk only through the
+launcher's store, so they can still report when NCCL crashes or hangs.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, field
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+import gradwire
+from gradwire import _core
+from gradwire.doctor.job import Job
+from gradwire.doctor.nccl.collectives import Collectives, Sample
+from gradwire.doctor.nccl.memory import history_budget
+
+PLAIN, PLUGIN = "without the plugin", "with the plugin"
+_REQUEST = "GRADWIRE_DOCTOR_CHILD"
+#: The plugin's line may follow an unfinished one of another thread.
+_MESSAGE = re.compile(r"^gradwire: .*|gradwire: \[.*")
+_POLL_S, _LOG_LINES = 0.2, 25
+
+
+@dataclass
+class Run:
+    """One rank's part of a run."""
+
+    host: str
+    cores: int
+    variables: dict[str, str]
+    system: dict[str, str]
+    history_budget: int = 0
+    samples: list[Sample] = field(default_factory=list)
+    messages: list[str] = field(default_factory=list)  #: The plugin and its command printed these.
+    failure: str | None = None
+
+    @classmethod
+    def of_this_process(cls) -> Run:
+        prefixes = ("NCCL_", "GRADWIRE_NCCL_")
+        variables = {k: v for k, v in sorted(os.environ.items()) if k.startswith(prefixes)}
+        system = {"gradwire": gradwire.__version__, "PyTorch": str(torch.__version__)}
+        system[os.uname().sysname] = os.uname().release
+        return cls(socket.gethostname(), _core.usable_cores(), variables, system)
+
+    @classmethod
+    def from_json(cls, text: bytes) -> Run:
+        run = cls(**json.loads(text))
+        run.samples = [Sample(*sample) for sample in run.samples]
+        return run
+
+    def as_json(self) -> str:
+        return json.dumps(asdict(self))
+
+
+def is_child() -> bool:
+    return _REQUEST in os.environ
+
+
+def be_child(job: Job, own_device: Callable[[], torch.device], timeout_s: float) -> None:
+    def restart_watchdog() -> None:
+        """PyTorch's time-out does not cover NCCL's blocking calls, such as its start."""
+        faulthandler.dump_traceback_later(timeout_s, exit=True)
+
+    restart_watchdog()
+    name, elements, path = json.loads(os.environ[_REQUEST])
+    run, device, timeout = Run.of_this_process(), own_device(), timedelta(seconds=timeout_s)
+    address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    store = dist.PrefixStore(name, dist.TCPStore(address, port, is_master=False, timeout=timeout))
+    rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    dist.init_process_group("nccl", store=store, rank=rank, world_size=world, timeout=timeout)
+    run.history_budget, run.system["device"] = history_budget(), device.type
+    if device.type == "cuda":
+        run.system["device"] = torch.cuda.get_device_name(device)
+        run.system["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
+    collectives = Collectives(job, device, restart_watchdog)
+    run.samples = list(collectives.measure(elements or collectives.choose_size()))
+    Path(path).write_text(run.as_json())
+    # Older versions of PyTorch abort the communicator, which a slower rank may still need.
+    store.set(f"finished/{rank}", "")
+    store.wait([f"finished/{each}" for each in range(world)])
+    dist.destroy_process_group()
+
+
+def run_child(name: str, elements: int | None, should_stop: Callable[[], bool]) -> Run:
+    """Without a number of elements, the children choose one. A stopped run has no samples."""
+    run, command = Run.of_this_process(), [sys.executable, *sys.orig_argv[1:]]
+    if name == PLUGIN:
+        folders = [sysconfig.get_path("scripts"), *os.get_exec_path()]
+        if not (program := shutil.which("gradwire", path=os.pathsep.join(folders))):
+            run.failure = "the command 'gradwire' is neither beside this Python nor in PATH"
+            return run
+        command = [program, "nccl", "--", *command]
+    with tempfile.TemporaryDirectory() as folder:
+        result, log = Path(folder, "run.json"), Path(folder, "log")
+        variables = _environment(name) | {_REQUEST: json.dumps([name, elements, str(result)])}
+        with log.open("w") as output:
+            child = subprocess.Popen(command, env=variables, stdout=output, stderr=output)
+        try:
+            while (status := child.poll()) is None and not should_stop():
+                time.sleep(_POLL_S)
+        finally:
+            child.kill()
+            child.wait()
+        if status == 0:
+            run = Run.from_json(result.read_bytes())
+        lines = log.read_text(errors="replace").splitlines()
+    run.messages = [found[0] for line in lines if (found := _MESSAGE.search(line))]
+    if status:
+        timeouts = [line for line in lines if line.startswith("Timeout (")]
+        cause = "no progress within --timeout" if timeouts else f"exit status {status}"
+        tail = [line for line in lines if line.strip() and "NCCL INFO" not in line][-_LOG_LINES:]
+        run.failure = "\n    ".join([cause, *tail])
+    return run
+
+
+def _environment(name: str) -> dict[str, str]:
+    variables = {"NCCL_DEBUG": "WARN", **os.environ, "GRADWIRE_NCCL_QUIET": "0"}
+    if name == PLAIN:  # The launcher itself may run under `gradwire nccl`.
+        for key in ("NCCL_NET", "NCCL_NET_PLUGIN", "NCCL_ENV_PLUGIN"):
+            if variables.get(key, "").endswith(("gradwire", "libnccl-net-gradwire.so")):
+                del variables[key]
+    return variables
