@@ -35,11 +35,12 @@ build:  ## the library, the command line tool and the Python extension
 	@scripts/setup.sh test
 	@scripts/build.sh release gradwire_product $(BUILD_ARGS)
 
-demo:  ## train two ranks with and without gradwire
+demo:  ## train two ranks with and without gradwire, on Gloo and on NCCL
 	@scripts/setup.sh demo
-	@scripts/build.sh release gradwire_python $(BUILD_ARGS) \
+	@scripts/build.sh release gradwire_product $(BUILD_ARGS) \
 		-DGRADWIRE_CLI=OFF -DGRADWIRE_MPI=OFF -DGRADWIRE_TESTS=OFF
 	$(PYTHON) -m examples.demo
+	$(PYTHON) -m examples.demo_nccl
 
 test:  ## the C++ and Python tests, except the slow ones
 	@scripts/setup.sh test

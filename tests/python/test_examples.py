@@ -96,6 +96,7 @@ def test_every_example_is_tested() -> None:
     names = {path.name for path in EXAMPLES.iterdir() if not path.name.startswith((".", "_"))}
     assert names == {
         "demo.py",
+        "demo_nccl.py",
         "diloco.py",
         "finetune.py",
         "fsdp2.py",
