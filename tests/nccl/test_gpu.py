@@ -44,6 +44,6 @@ def test_the_plugin_changes_no_bit_on_a_real_device(protocol, dtype):
     assert done.returncode == 0, done.stdout + done.stderr
     found = json.loads(done.stdout)
     assert found["prediction"], found["advice"]
-    # Large sends use the protocol Simple whatever NCCL_PROTO says.
-    forms = {"compressed", "references", "deltas"} if protocol == "Simple" else {"compressed"}
+    # LL and LL128 put the number of the step into each line, so no block recurs exactly.
+    forms = {"compressed", "deltas"} | ({"references"} if protocol == "Simple" else set())
     assert forms <= set(found["shares"][0]), found["nodes"]
