@@ -16,7 +16,8 @@ KINDS = ("ddp", "fsdp", "lora", "broadcast")
 _IN_USE, _TOTALS = "is in use on", re.compile(r"for NCCL's ([\d.]+) ([kMGT])B .*?: (.*)")
 _SHARE = re.compile(r"(\d+)% (?:as )?(references|deltas|compressed|uncompressed)")
 #: If a node leaves more than this share uncompressed for lack of time, its cores are the limit.
-_TOLERATED_SHARE = 0.1
+#: Some goes uncompressed on any link, such as the first messages of a connection.
+_TOLERATED_SHARE = 0.2
 
 
 @dataclass(frozen=True)
