@@ -13,14 +13,16 @@ import gradwire
 import ml_dtypes
 import numpy as np
 import pytest
-import test_nccl_plugin
 from cli_testing import ROOT
+from plugin_testing import PATH, REMOTE_ERROR, SECRET, clean_environment, gradient, wait
 from reference import history, transport
-from test_nccl_plugin import PATH, REMOTE_ERROR, SECRET, gradient, wait
 
 from bench.nccl.plugin import Plugin, PluginError
 
-environment = test_nccl_plugin.environment
+
+@pytest.fixture
+def environment(monkeypatch):
+    return clean_environment(monkeypatch)
 
 
 def greeting(secret, is_reply, sender=0):

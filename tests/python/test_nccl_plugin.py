@@ -1,54 +1,40 @@
 """The plugin's interface, called as NCCL calls it. tests/nccl runs it under the real NCCL."""
 
 import io
-import os
 import re
 import shutil
 import socket
 import subprocess
 import sys
-import time
 
 import gradwire
 import ml_dtypes
 import numpy as np
 import pytest
-from cli_testing import ROOT, TOOL
+from cli_testing import ROOT
+from plugin_testing import (
+    INVALID_ARGUMENT,
+    INVALID_USAGE,
+    PATH,
+    REMOTE_ERROR,
+    SECRET,
+    clean_environment,
+    gradient,
+    wait,
+)
 from reference import transport
 
 from bench.nccl.plugin import Plugin, PluginError
 
-PATH = TOOL.with_name("libnccl-net-gradwire.so")
-INVALID_ARGUMENT, INVALID_USAGE, REMOTE_ERROR = 4, 5, 6
-SECRET = bytes(range(16))
-
 
 @pytest.fixture
 def environment(monkeypatch):
-    for name in list(os.environ):
-        if name.startswith(("NCCL_", "GRADWIRE_NCCL_")):
-            monkeypatch.delenv(name)
-    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "lo")
-    monkeypatch.setenv("NCCL_IB_DISABLE", "1")
-    monkeypatch.setenv("GRADWIRE_NCCL_COMPRESS", "always")
-    monkeypatch.setenv("GRADWIRE_NCCL_QUIET", "1")
-    return monkeypatch
+    return clean_environment(monkeypatch)
 
 
 @pytest.fixture
 def plugin(environment):
     return Plugin(PATH)
-
-
-def wait(step, *arguments):
-    deadline = time.monotonic() + 60
-    while (result := step(*arguments)) is None:
-        assert time.monotonic() < deadline
-    return result
-
-
-def gradient(dtype, count):
-    return (np.random.default_rng(count).standard_normal(count) / 100).astype(dtype)
 
 
 @pytest.fixture

@@ -1,0 +1,33 @@
+"""What the tests that call the NCCL plugin directly have in common."""
+
+import os
+import time
+
+import numpy as np
+from cli_testing import TOOL
+
+PATH = TOOL.with_name("libnccl-net-gradwire.so")
+INVALID_ARGUMENT, INVALID_USAGE, REMOTE_ERROR = 4, 5, 6
+SECRET = bytes(range(16))
+
+
+def clean_environment(monkeypatch):
+    for name in list(os.environ):
+        if name.startswith(("NCCL_", "GRADWIRE_NCCL_")):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("NCCL_IB_DISABLE", "1")
+    monkeypatch.setenv("GRADWIRE_NCCL_COMPRESS", "always")
+    monkeypatch.setenv("GRADWIRE_NCCL_QUIET", "1")
+    return monkeypatch
+
+
+def wait(step, *arguments):
+    deadline = time.monotonic() + 60
+    while (result := step(*arguments)) is None:
+        assert time.monotonic() < deadline
+    return result
+
+
+def gradient(dtype, count):
+    return (np.random.default_rng(count).standard_normal(count) / 100).astype(dtype)
