@@ -82,8 +82,10 @@ std::optional<DType> guess_dtype(ByteSpan piece) {
 
 transport::SendOptions send_options(ByteSpan message) {
   // NCCL sends such a message only when all its flags hold the number of the current step.
-  return {.is_polled = has_equal_flags<std::uint64_t, 128>(message) ||
-                       has_equal_flags<std::uint32_t, 8>(message)};
+  return {
+      .is_polled = has_equal_flags<std::uint64_t, 128>(message) ||
+                   has_equal_flags<std::uint32_t, 8>(message),
+  };
 }
 
 }  // namespace gradwire::nccl

@@ -128,7 +128,7 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
     const ByteSpan block = blocks_of(piece.data, i);
     hashes[i] = hash64(block);
     if (piece.effort != Effort::none && is_constant(block)) {
-      writer.add(BlockKind::constant, SentAs::coded, {}, block.first(kConstantBytes));
+      writer.add(BlockKind::constant, SentAs::coded, history::Slot(), block.first(kConstantBytes));
       continue;
     }
     now.position = piece.position + i * history::kBlockBytes;

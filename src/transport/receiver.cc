@@ -162,7 +162,7 @@ bool Receiver::must_wait(const Lane& lane) const {
   if (!lane.piece || lane.piece->message) return false;
   const TransportHeader& header = lane.piece->header;
   const auto ahead = static_cast<std::int32_t>(header.message - first_message_);
-  if (header.distance > 0 && ahead >= header.distance) return true;
+  if (header.distance > 0 && std::cmp_greater_equal(ahead, header.distance)) return true;
   return ahead >= 0 && static_cast<std::size_t>(ahead) >= messages_.size();
 }
 

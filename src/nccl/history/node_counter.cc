@@ -7,7 +7,7 @@ namespace gradwire::nccl::history {
 namespace {
 
 /// A process locks the first byte of its range, and one more for each unit that it contributes.
-constexpr std::int64_t kRangeBytes = std::int64_t{1} << 50U;
+constexpr std::int64_t kRangeBytes = std::uint64_t{1} << 50U;
 constexpr std::int64_t kEndOfRanges = 1024 * kRangeBytes;
 
 struct flock lock_range(short type, std::int64_t start, std::int64_t end) {

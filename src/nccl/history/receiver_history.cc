@@ -1,5 +1,7 @@
 #include "nccl/history/receiver_history.h"
 
+#include <cmath>
+
 #include "base/fail.h"
 
 namespace gradwire::nccl::history {
@@ -62,7 +64,8 @@ void ReceiverHistory::check(double excess_share) {
   const std::scoped_lock lock(mutex_);
   // The newest segments go first. Those that were dropped at the last check are among them, so a
   // sender that is slow to answer does not lose more.
-  double excess = excess_share * static_cast<double>(segments_.size());
+  auto excess =
+      static_cast<std::size_t>(std::ceil(excess_share * static_cast<double>(segments_.size())));
   for (auto each = segments_.rbegin(); excess > 0 && each != segments_.rend(); ++each, --excess) {
     if (!std::exchange(each->second.is_dropped, true))
       control_.send({.kind = Notice::Kind::drop, .segment = each->first});

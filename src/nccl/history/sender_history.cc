@@ -193,7 +193,10 @@ SenderHistory::Segments::iterator SenderHistory::release(Segments::iterator segm
     entry->stored.reset();
   }
   const Notice notice{
-      .kind = Notice::Kind::release, .segment = segment->first, .messages = last_use + 1};
+      .kind = Notice::Kind::release,
+      .segment = segment->first,
+      .messages = last_use + 1,
+  };
   const auto next = segments_.erase(segment);
   control_.send(notice);
   return next;

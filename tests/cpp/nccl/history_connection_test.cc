@@ -24,7 +24,7 @@ class RandomTraffic {
     LoopbackConnection connection(sending, draw_context());
     transport::Tally tally;
     for (int round = 0; round < 25; ++round) {
-      available_ = below(8) == 0 ? 0 : std::int64_t{1} << 40U;
+      available_ = below(8) == 0 ? 0 : INT32_MAX;
       tally += transfer_some(connection);
     }
     return tally;
@@ -131,7 +131,7 @@ TEST(NcclHistoryConnection, ABlockThatWasDamagedInMemoryIsAnErrorThatNamesThePee
 // The receiver answers the first store of a segment, which must not reset the data's socket.
 TEST(NcclHistoryConnection, ASenderMayCloseBeforeItsStoresAndReferencesAreRead) {
   const auto monitor = testing::history_monitor();
-  LoopbackConnection connection(testing::transport_context({}, monitor));
+  LoopbackConnection connection(testing::transport_context(transport::Options(), monitor));
   const Bytes weights = testing::normal_bf16_bytes(kSegmentBytes);
   const Bytes other = testing::normal_bf16_bytes(kBlockBytes, 2);
   Bytes buffer(weights.size());

@@ -108,7 +108,7 @@ class FaultyRelay {
 };
 
 inline std::shared_ptr<transport::Context> transport_context(
-    transport::Options options = {},
+    transport::Options options = transport::Options(),
     const std::shared_ptr<nccl::history::Monitor>& monitor = nullptr) {
   if (options.compression == transport::Compression::automatic)
     options.compression = transport::Compression::always;

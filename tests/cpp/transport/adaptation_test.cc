@@ -28,7 +28,7 @@ SimulatedTransfer simulate_coding(double link_rate) {
     rule.record_link_rate(link_rate);
     const double ahead = std::max(0.0, link_busy_until - now) * link_rate;
     std::size_t payload = kPiece;
-    if (rule.should_code(kPiece, static_cast<std::size_t>(ahead), 1)) {
+    if (rule.should_code(kPiece, static_cast<std::size_t>(ahead), 1.0)) {
       payload = 2 * kPiece / 3;
       now += kCodingSeconds;
       rule.record_coding(kPiece, payload, kCodingSeconds);

@@ -122,8 +122,10 @@ TEST_P(TransportShapes, MemoryOfAbandonedMessagesCanBeFreedBeforeTheConnection) 
 
 // This thread plays the GPU under LL128: a line's data must be there once its flag is.
 TEST_P(TransportShapes, APolledBufferNeverShowsAFlagBeforeItsData) {
-  std::array connections{LoopbackConnection(context()),
-                         LoopbackConnection(context(Compression::never))};
+  std::array connections{
+      LoopbackConnection(context()),
+      LoopbackConnection(context(Compression::never)),
+  };
   for (auto& connection : connections) connection.grow_to(GetParam().sockets);
   constexpr std::size_t kLineWords = 16;
   constexpr std::size_t kWords = 4096 * kLineWords;
