@@ -22,7 +22,7 @@ wheel, tag = audit["wheel"], audit["overall_tag"]
 assert not audit["external_libs"], f"the wheel needs {audit['external_libs']}"
 assert tag.startswith("manylinux") and tag in wheel, f"{wheel} is only fit for {tag}"
 if platform.libc_ver() == ("glibc", "2.36"):  # The manual promises this tag on Debian 12.
-    assert tag.startswith("manylinux_2_35_"), audit["versioned_symbols"]
+    assert tag.startswith("manylinux_2_34_"), audit["versioned_symbols"]
 assert any(name.endswith("/THIRD_PARTY_NOTICES") for name in zipfile.ZipFile(wheel).namelist())
 PY
 
