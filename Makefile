@@ -120,7 +120,8 @@ bench-training:  ## training steps on shaped links (needs root); TRAINING_ARGS=-
 bench-nccl: build  ## all-reduce and training jobs on NCCL (needs root); with NCCL_ARGS only the former
 	@scripts/setup.sh links
 	$(PYTHON) -m bench.nccl.run $(NCCL_ARGS)
-	$(if $(NCCL_ARGS),,$(PYTHON) -m bench.nccl.jobs --output bench/results/nccl/jobs.md)
+	$(if $(NCCL_ARGS),,$(PYTHON) -m bench.nccl.jobs --output bench/results/nccl/jobs.md \
+		--chart bench/results/nccl/jobs.png)
 
 reproduce: build  ## the published results (about 6 CPU hours); PARTS="codec ...", NDZIP=PROGRAM
 	@scripts/setup.sh data links

@@ -6,7 +6,7 @@ PyTorch trains on the CPU, and its collectives run on NVIDIA's own NCCL. Needs r
 import argparse
 import tempfile
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 
 from bench.common import machine
 from bench.common.tables import markdown_table, table
@@ -30,7 +30,7 @@ HEADING = [
     "Equal",
 ]
 LEGEND = (
-    "Bytes and times are per step, from the third step on, and are compared with the job's first "
+    "Bytes and times are per step, after {} steps of warm-up, and are compared with the first "
     "transport. *MB sent* is the mean that left host 0, with TCP's headers. *Collectives ms* is "
     "the median of a step's collectives, each timed between two barriers, so it includes no "
     "computation. *Extra MB* is the additional resident memory at the end, on the host that has "
@@ -53,11 +53,13 @@ def make_parser() -> argparse.ArgumentParser:
     add("--model", default="distilbert/distilgpt2", help=f"or a folder, or {SMALL} {default}")
     add("--hosts", type=positive, default=2, help=default)
     add("--per-host", type=int, choices=range(1, 9), default=1, help=f"ranks per host {default}")
-    add("--steps", type=positive, default=3, help=f"steps after the first {WARM_UP} {default}")
+    add("--warm-up", type=positive, default=WARM_UP, help=f"steps that do not count {default}")
+    add("--steps", type=positive, default=3, help=f"steps after those {default}")
     add("--interrupt", action="store_true", help="evaluate and gather a checkpoint after step 3")
     add("--untimed", action="store_true", help="omit the barriers, which add a few bytes each")
     add("--verbose", action="store_true", help="show each step's bytes and what the plugin prints")
     add("--output", type=Path, help="also write the table to this Markdown file")
+    add("--chart", type=Path, help="draw the first link and contender in this PNG file")
     return parser
 
 
@@ -80,7 +82,7 @@ def measure(
         network(link, args.hosts, remote_bottleneck=True) as spaces,
         tempfile.TemporaryDirectory() as folder,
     ):
-        script = [SCRIPT, folder, job, f"--model={model}", f"--steps={WARM_UP + args.steps}"]
+        script = [SCRIPT, folder, job, f"--model={model}", f"--steps={args.warm_up + args.steps}"]
         script += ["--interrupt"] if args.interrupt else []
         script += [] if args.untimed else ["--timed"]
         prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
@@ -97,12 +99,13 @@ def measure(
     return results
 
 
-def cells(own: list[Result], plain: list[Result], per_host: int) -> list[str]:
-    seconds, baseline = (median(results[0].seconds[WARM_UP:]) for results in (own, plain))
+def cells(own: list[Result], plain: list[Result], per_host: int, warm_up: int) -> list[str]:
+    seconds, baseline = (median(results[0].seconds[warm_up:]) for results in (own, plain))
+    sent, plain_sent = (mean(results[0].sent_bytes[warm_up:]) for results in (own, plain))
     extra = [a.resident_bytes - b.resident_bytes for a, b in zip(own, plain, strict=True)]
     return [
-        f"{own[0].bytes_per_step / 1e6:.2f}",
-        f"{own[0].bytes_per_step / plain[0].bytes_per_step:.4f}",
+        f"{sent / 1e6:.2f}",
+        f"{sent / plain_sent:.4f}",
         *([f"{1e3 * seconds:.0f}", f"{baseline / seconds:.2f}"] if seconds else ["-", "-"]),
         f"{max(sum(extra[i : i + per_host]) for i in range(0, len(own), per_host)) / 1e6:.0f}",
         "yes" if outcome(own) == outcome(plain) else "NO",
@@ -112,11 +115,15 @@ def cells(own: list[Result], plain: list[Result], per_host: int) -> list[str]:
 def run(args: argparse.Namespace) -> None:
     if args.hosts == 1:
         raise ValueError("--hosts: a job needs at least 2")
+    if args.chart and (args.untimed or args.baseline):
+        raise ValueError(
+            "--chart compares times with NCCL's sockets: omit --untimed and --baseline"
+        )
     links = [Link.parse(text) for text in args.link]
     names = [args.baseline or "socket", *args.contenders]
     contenders = [Contender.parse(name, args.plugin.absolute()) for name in names]
-    if args.output:
-        args.output.parent.mkdir(parents=True, exist_ok=True)
+    for path in filter(None, [args.output, args.chart]):
+        path.parent.mkdir(parents=True, exist_ok=True)
     ranks.install(ranks.RELEASE)
     model, provenance, rows = local_model(args.model), machine.markdown(machine.provenance()), []
     for link in links:
@@ -124,17 +131,26 @@ def run(args: argparse.Namespace) -> None:
             runs = [measure(job, model, link, contender, args) for contender in contenders]
             for contender, own in zip(contenders, runs, strict=True):
                 case = [JOBS[job], str(link), contender.label]
-                rows.append(case + cells(own, runs[0], args.per_host))
+                rows.append(case + cells(own, runs[0], args.per_host, args.warm_up))
             print(table(HEADING, rows[-len(runs) :]), end="\n\n", flush=True)
     if args.output:
         args.output.write_text(
             f"# Training jobs on NCCL {ranks.RELEASE}\n\n{provenance}\n"
             f"The model `{Path(args.model).name}` trains in bf16 on {args.hosts} x {args.per_host} "
             "ranks. No GPU takes part: its stand-in runs on the same cores as the transports.\n\n"
-            f"{markdown_table(HEADING, rows)}\n{LEGEND}"
+            f"{markdown_table(HEADING, rows)}\n{LEGEND.format(args.warm_up)}"
         )
     if any(row[-1] != "yes" for row in rows):
         raise RuntimeError("the results differ")
+    if args.chart:
+        from bench.nccl.chart import draw
+
+        title = (
+            f"Fine-tuning {Path(args.model).name} in bf16 on {args.hosts} hosts at {links[0]}, with "
+            f"bit-identical results\nNVIDIA's NCCL {ranks.RELEASE}, with a stand-in for the GPU"
+        )
+        shown = [row for row in rows if row[1:3] == [str(links[0]), contenders[1].label]]
+        draw(title, [dict(zip(HEADING, row, strict=True)) for row in shown], args.chart)
 
 
 if __name__ == "__main__":
