@@ -100,6 +100,12 @@ void Report::print_totals_locked() {
                describe_history());
     return;
   }
+  // A rank through which a ring only enters the node sends little but headers.
+  if (bytes_ < 100'000 && tally_[transport::SentAs::too_small] == bytes_) {
+    print_line(formatted("had only {} of small messages to send{}", readable_bytes(bytes_),
+                         describe_history()));
+    return;
+  }
   print_line(formatted("sent {} for NCCL's {} ({:.1f}%): {}{}", readable_bytes(wire_bytes_),
                        readable_bytes(bytes_), percent(wire_bytes_, bytes_),
                        describe_shares(tally_, bytes_), describe_history()));

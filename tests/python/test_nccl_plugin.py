@@ -225,3 +225,11 @@ def test_unloading_forking_and_exiting_with_open_connections_leave_one_report(en
     started, totals = (line.partition("] ")[2] for line in done.stderr.splitlines())
     assert started == f"NCCL plugin {gradwire.__version__} is in use on lo, with 3 coding threads"
     assert re.fullmatch(r"sent 1\.3 MB for NCCL's 2\.0 MB \(6\d\.\d%\): 100% compressed", totals)
+
+
+def test_a_rank_with_a_few_small_messages_reports_no_percentage(environment):
+    environment.delenv("GRADWIRE_NCCL_QUIET")
+    job = JOB.replace("np.zeros_like(data)", "np.zeros_like(data := data[:50])")
+    command = [sys.executable, "-W", "ignore", "-c", job, PATH]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120)
+    assert re.search(r"\] had only 0\.\d kB of small messages to send\n$", done.stderr)

@@ -113,7 +113,10 @@ double Budget::excess_share() {
 void Budget::add_demand(std::int64_t bytes, bool is_short) {
   const std::scoped_lock lock(mutex_);
   demand_.add(bytes);
-  if (is_short) raise_peak(peaks().sufficient_bytes, demand_.sum());
+  // During a shortage the histories may have forgotten a part of what they need.
+  peak_demand_ = std::max(peak_demand_, demand_.sum());
+  has_been_short_ |= is_short;
+  if (has_been_short_) raise_peak(peaks().sufficient_bytes, peak_demand_);
 }
 
 }  // namespace gradwire::nccl::history

@@ -58,6 +58,8 @@ class Budget {
   Settings settings_;
   std::mutex mutex_;
   NodeCounter held_, demand_;
+  std::int64_t peak_demand_ = 0;
+  bool has_been_short_ = false;
   std::int64_t limit_ = 0;      ///< up to which the node's histories grow
   std::int64_t threshold_ = 0;  ///< above which they shrink to the limit
   std::chrono::steady_clock::time_point next_measurement_;
