@@ -6,7 +6,7 @@
 
 #include "fuzz_input.h"
 #include "nccl/piece_codec.h"
-#include "transport/receiver.h"
+#include "transport/listening_receiver.h"
 
 namespace {
 
@@ -97,7 +97,7 @@ transport::Address next_loopback_address() {
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   static const auto context =
       std::make_shared<transport::Context>(transport::Options(), nccl::piece_codec(nullptr));
-  transport::Receiver receiver(context, next_loopback_address());
+  transport::ListeningReceiver receiver(context, next_loopback_address());
   const transport::Endpoint endpoint = receiver.endpoint();
   fuzz::FuzzInput input(data, size);
   const Script script = draw_script(input, endpoint.secret);

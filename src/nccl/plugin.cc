@@ -122,8 +122,8 @@ std::shared_ptr<transport::Context> Plugin::shared_context() {
 std::unique_ptr<Link> Plugin::listen(int device, std::span<std::uint8_t, kHandleBytes> handle) {
   const std::scoped_lock lock(mutex_);
   auto link = std::make_unique<Link>();
-  link->receiver =
-      std::make_unique<transport::Receiver>(shared_context(), device_at(device).interface.address);
+  link->receiver = std::make_unique<transport::ListeningReceiver>(
+      shared_context(), device_at(device).interface.address);
   write_handle(link->receiver->endpoint(), handle);
   return link;
 }

@@ -8,7 +8,7 @@
 #include "nccl/interface.h"
 #include "nccl/report.h"
 #include "nccl/settings.h"
-#include "transport/receiver.h"
+#include "transport/listening_receiver.h"
 #include "transport/sender.h"
 
 namespace gradwire::nccl {
@@ -24,7 +24,7 @@ struct Request {
 /// One of NCCL's connections. It has either a sender or a receiver.
 struct Link {
   std::unique_ptr<transport::Sender> sender;
-  std::unique_ptr<transport::Receiver> receiver;
+  std::unique_ptr<transport::ListeningReceiver> receiver;
   std::list<Request> requests;
   Result failure = Result::success;  ///< of the first test that failed
 };

@@ -36,7 +36,7 @@ void run_steps(Connection& connection) {
 }  // namespace
 
 Mesh::Mesh(unsigned rank, unsigned world, const Endpoint& local, Options options,
-           Receiver::Allocator allocate)
+           Allocator allocate)
     : rank_(rank),
       world_(world),
       descriptors_(descriptors_for(world)),
@@ -108,7 +108,7 @@ std::shared_ptr<Sender> Mesh::sender(unsigned channel, unsigned peer) {
   return senders_[key(channel, peer)] = made;
 }
 
-std::shared_ptr<Receiver> Mesh::receiver(unsigned channel, unsigned peer) {
+std::shared_ptr<AllocatingReceiver> Mesh::receiver(unsigned channel, unsigned peer) {
   const std::scoped_lock lock(mutex_);
   const auto found = receivers_.find(key(channel, peer));
   return found == receivers_.end() ? nullptr : found->second;
@@ -127,7 +127,7 @@ std::shared_ptr<const Completion> Mesh::send(unsigned channel, unsigned peer, By
 }
 
 std::optional<Arrival> Mesh::take(unsigned channel, unsigned peer) {
-  const std::shared_ptr<Receiver> from = receiver(channel, peer);
+  const std::shared_ptr<AllocatingReceiver> from = receiver(channel, peer);
   return from ? from->take() : std::nullopt;
 }
 
@@ -136,7 +136,8 @@ std::optional<Error> Mesh::send_failure(unsigned channel, unsigned peer) {
 }
 
 std::optional<Error> Mesh::receive_failure(unsigned channel, unsigned peer) {
-  if (const std::shared_ptr<Receiver> from = receiver(channel, peer)) return from->failure();
+  if (const std::shared_ptr<AllocatingReceiver> from = receiver(channel, peer))
+    return from->failure();
   // A peer that has not connected yet is alive as long as it keeps this rank's connection open.
   std::optional<Error> failure = send_failure(channel, peer);
   {
@@ -145,7 +146,8 @@ std::optional<Error> Mesh::receive_failure(unsigned channel, unsigned peer) {
     const auto dialer = reverse_dialers_.find(key(channel, peer));
     if (dialer != reverse_dialers_.end()) failure = dialer->second.failure();
   }
-  if (const std::shared_ptr<Receiver> from = receiver(channel, peer)) return from->failure();
+  if (const std::shared_ptr<AllocatingReceiver> from = receiver(channel, peer))
+    return from->failure();
   const std::scoped_lock lock(mutex_);
   return accept_failure_ ? accept_failure_ : failure;
 }
@@ -288,9 +290,9 @@ void Mesh::dial_for_senders() {
 }
 
 void Mesh::add_to_receiver(unsigned key, GreetedSocket greeted) {
-  std::shared_ptr<Receiver>& from = receivers_[key];
+  std::shared_ptr<AllocatingReceiver>& from = receivers_[key];
   if (!from) {
-    from = std::make_shared<Receiver>(context_, local_.secret, allocate_);
+    from = std::make_shared<AllocatingReceiver>(context_, local_.secret, allocate_);
     new_connections_.push_back({.connection = from, .channel = key / world_});
   }
   from->add_socket(std::move(greeted));

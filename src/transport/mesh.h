@@ -10,9 +10,9 @@
 #include <map>
 #include <thread>
 
+#include "transport/allocating_receiver.h"
 #include "transport/descriptor_allowance.h"
 #include "transport/poller.h"
-#include "transport/receiver.h"
 #include "transport/reverse_dialing.h"
 #include "transport/sender.h"
 
@@ -30,8 +30,7 @@ class Mesh {
   };
 
   /// Listens on a free port of `local`. Throws Error(io) if that is not possible.
-  Mesh(unsigned rank, unsigned world, const Endpoint& local, Options options,
-       Receiver::Allocator allocate);
+  Mesh(unsigned rank, unsigned world, const Endpoint& local, Options options, Allocator allocate);
   ~Mesh() { close(); }
   Mesh(const Mesh&) = delete;
   Mesh& operator=(const Mesh&) = delete;
@@ -80,7 +79,7 @@ class Mesh {
   };
 
   unsigned key(unsigned channel, unsigned peer) const noexcept { return channel * world_ + peer; }
-  std::shared_ptr<Receiver> receiver(unsigned channel, unsigned peer);
+  std::shared_ptr<AllocatingReceiver> receiver(unsigned channel, unsigned peer);
   // These need the mutex.
   Endpoint endpoint_of(unsigned peer) const;
   const std::shared_ptr<ReverseSockets>& reverse_sockets(unsigned key);
@@ -95,7 +94,7 @@ class Mesh {
   unsigned rank_, world_;
   DescriptorAllowance descriptors_;
   std::shared_ptr<Context> context_;
-  Receiver::Allocator allocate_;
+  Allocator allocate_;
   std::unique_ptr<Listener> listener_;
   Endpoint local_;
   Poller poller_;
@@ -105,7 +104,7 @@ class Mesh {
   std::mutex mutex_;  ///< guards the fields below
   std::vector<Peer> peers_;
   std::map<unsigned, std::shared_ptr<Sender>> senders_;
-  std::map<unsigned, std::shared_ptr<Receiver>> receivers_;
+  std::map<unsigned, std::shared_ptr<AllocatingReceiver>> receivers_;
   std::map<unsigned, std::shared_ptr<ReverseSockets>> reverse_sockets_;
   std::map<unsigned, ReverseDialer> reverse_dialers_;
   std::vector<Served> new_connections_;

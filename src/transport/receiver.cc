@@ -5,7 +5,6 @@
 namespace gradwire::transport {
 namespace {
 
-constexpr std::chrono::milliseconds kAcceptInterval{1};
 /// Waking a thread takes longer than verifying a smaller piece.
 constexpr std::size_t kMinSharedBytes = std::size_t{32} << 10U;
 
@@ -38,77 +37,13 @@ std::uint64_t decode_piece(Decoder* decoder, ByteSpan payload, std::span<std::ui
 
 }  // namespace
 
-Receiver::Receiver(std::shared_ptr<Context> context, const Address& local)
-    : Connection(std::move(context)),
-      listener_(std::in_place, Endpoint{.address = local, .secret = random_secret()}, options()),
-      endpoint_(listener_->endpoint()) {}
-
-Receiver::Receiver(std::shared_ptr<Context> context, const Secret& secret, Allocator allocate)
-    : Connection(std::move(context)),
-      endpoint_{.address = Address(), .secret = secret},
-      allocate_(std::move(allocate)) {}
-
-void Receiver::add_socket(GreetedSocket greeted) {
-  const Lock guard = lock();
-  set_peer(greeted.peer);
-  adopt(std::move(greeted));
-}
-
-std::optional<Arrival> Receiver::take() {
-  const Lock guard = lock();
-  if (arrivals_.empty()) return std::nullopt;
-  Arrival arrival = std::move(arrivals_.front());
-  arrivals_.pop_front();
-  return arrival;
-}
-
-bool Receiver::accept() {
-  const Lock guard = lock();
-  if (!lanes_.empty() || !listener_) return true;
-  std::optional<GreetedSocket> greeted = listener_->poll();
-  if (!greeted) return false;
-  set_peer(greeted->peer);
-  max_sockets_ = greeted->max_sockets;
-  expects_control_socket_ = decoder_ && greeted->sender_id == kAnnouncesControlSocket;
-  adopt(std::move(*greeted));
-  return true;
-}
-
-std::shared_ptr<const Completion> Receiver::receive(std::span<std::uint8_t> buffer) {
-  const auto message = std::make_shared<Message>();
-  message->buffer = buffer;
-  const Lock guard = lock();
-  messages_.push_back(message);
-  if (messages_.size() == 1) set_has_open_messages(true);
-  return {message, &message->completion};
-}
-
-void Receiver::adopt(GreetedSocket greeted) {
-  if (expects_control_socket_ && greeted.sender_id == kIsControlSocket) {
-    expects_control_socket_ = false;
-    decoder_->attach(std::move(greeted.socket));
-  } else if (lanes_.size() < kMaxSockets &&
-             (allocate_ || lanes_.empty() || greeted.sender_id != kIsControlSocket)) {
-    lanes_.push_back(std::make_unique<Lane>());
-    lanes_.back()->socket = std::move(greeted.socket);
-  }
-  const bool is_complete = lanes_.size() >= max_sockets_ && !expects_control_socket_;
-  if (is_complete || lanes_.back()->socket.are_descriptors_scarce()) listener_.reset();
-}
-
-void Receiver::accept_further_sockets() {
-  if (!listener_ || Clock::now() < next_accept_) return;
-  try {
-    std::optional<GreetedSocket> greeted = listener_->poll();
-    if (greeted) adopt(std::move(*greeted));
-    if (!greeted) next_accept_ = Clock::now() + kAcceptInterval;
-  } catch (const Error&) {
-    listener_.reset();  // The sender then continues with the sockets that it has.
-  }
+void Receiver::add_lane(Socket socket) {
+  if (lanes_.size() == kMaxSockets) return;
+  lanes_.push_back(std::make_unique<Lane>());
+  lanes_.back()->socket = std::move(socket);
 }
 
 void Receiver::shut_down_sockets() noexcept {
-  listener_.reset();
   for (const auto& lane : lanes_) lane->socket.shut_down();
 }
 
@@ -117,7 +52,6 @@ bool Receiver::is_readable(const Lane& lane) const {
 }
 
 bool Receiver::watch_sockets(Poller& poller) {
-  if (listener_) listener_->watch(poller);
   for (const auto& lane : lanes_) {
     if (!is_readable(*lane)) continue;
     if (!lane->unread.empty()) return true;
@@ -133,8 +67,6 @@ bool Receiver::watch_sockets(Poller& poller) {
 }
 
 bool Receiver::advance(Lock& lock) {
-  if (messages_.empty() && !allocate_) return false;
-  accept_further_sockets();
   const std::size_t count = lanes_.size();
   Socket::Set ready = 1;
   if (count > 1) {
@@ -161,7 +93,7 @@ bool Receiver::advance(Lock& lock) {
 bool Receiver::must_wait(const Lane& lane) const {
   if (!lane.piece || lane.piece->message) return false;
   const TransportHeader& header = lane.piece->header;
-  const auto ahead = static_cast<std::int32_t>(header.message - first_message_);
+  const auto ahead = static_cast<std::int32_t>(position_of(header));
   if (header.distance > 0 && std::cmp_greater_equal(ahead, header.distance)) return true;
   return ahead >= 0 && static_cast<std::size_t>(ahead) >= messages_.size();
 }
@@ -172,8 +104,8 @@ bool Receiver::read_from(Lane& lane, Lock& lock) {
     bytes = read_bytes(lane, std::span(lane.header).subspan(lane.header_bytes), lock);
     lane.header_bytes += bytes;
     if (lane.header_bytes < lane.header.size()) return bytes > 0;
-    lane.piece.emplace(Piece{}).header = read_header(lane.header, endpoint_.secret);
-    if (allocate_) allocate_for(lane.piece->header);
+    lane.piece.emplace(Piece{}).header = read_header(lane.header, secret_);
+    on_header(lane.piece->header);
   }
   if (must_wait(lane)) return true;
   Piece& piece = *lane.piece;
@@ -190,26 +122,21 @@ bool Receiver::read_from(Lane& lane, Lock& lock) {
 }
 
 std::size_t Receiver::read_bytes(Lane& lane, std::span<std::uint8_t> out, Lock& lock) {
-  const auto take_unread = [&] {
-    const std::size_t count = std::min(out.size(), lane.unread.size());
-    std::copy_n(lane.unread.begin(), count, out.begin());
-    lane.unread = lane.unread.subspan(count);
-    out = out.subspan(count);
-    return count;
-  };
-  const std::size_t taken = take_unread();
+  const std::size_t taken = std::min(out.size(), lane.unread.size());
+  std::copy_n(lane.unread.begin(), taken, out.begin());
+  lane.unread = lane.unread.subspan(taken);
+  out = out.subspan(taken);
   if (out.empty()) return taken;
-  const bool is_short = out.size() < lane.read_ahead.size();
   IoResult result;
   lane.is_busy = true;
   {
     const Unlocked unlocked(lock);
-    result = lane.socket.read(is_short ? lane.read_ahead : out);
+    result = lane.socket.read(out, lane.read_ahead);
   }
   lane.is_busy = false;
-  if (is_short) lane.unread = ByteSpan(lane.read_ahead).first(result.bytes);
-  if (result.error == 0 || result.bytes > 0)
-    return taken + (is_short ? take_unread() : result.bytes);
+  const std::size_t filled = std::min(result.bytes, out.size());
+  lane.unread = ByteSpan(lane.read_ahead).first(result.bytes - filled);
+  if (result.error == 0 || result.bytes > 0) return taken + filled;
   if (lane.header_bytes + taken > 0)
     throw Error(ErrorKind::transport, describe_failure(result.error));
   // A sender may close as soon as its kernel has everything, while other sockets still deliver.
@@ -218,22 +145,9 @@ std::size_t Receiver::read_bytes(Lane& lane, std::span<std::uint8_t> out, Lock& 
   return 0;
 }
 
-// Over several sockets, a message can begin before earlier ones have.
-void Receiver::allocate_for(const TransportHeader& header) {
-  constexpr std::uint32_t kMaxOpenMessages = 1U << 20U;
-  const std::uint32_t position = header.message - first_message_;
-  if (position >= kMaxOpenMessages)
-    fail(ErrorKind::corrupt, "a piece belongs to message {}, which is not open", header.message);
-  while (messages_.size() <= position) messages_.push_back(std::make_shared<Message>());
-  Message& message = *messages_[position];
-  if (message.allocated) return;
-  message.allocated = allocate_(header.message_bytes);
-  message.buffer = std::span(*message.allocated).first(header.message_bytes);
-}
-
 void Receiver::match(Piece& piece) {
   const TransportHeader& header = piece.header;
-  const std::size_t position = header.message - first_message_;
+  const std::size_t position = position_of(header);
   if (position >= messages_.size())
     fail(ErrorKind::corrupt, "a piece belongs to message {}, which is complete", header.message);
   Message& message = *messages_[position];
@@ -298,29 +212,22 @@ void Receiver::deliver(Piece piece, Lock& lock) {
   --pieces_in_delivery_;
   if (--message.missing_pieces == 0) message.completion.is_done = true;
   while (!messages_.empty() && messages_.front()->completion.is_done) {
-    Message& done = *messages_.front();
-    if (allocate_) {
-      arrivals_.push_back({
-          .buffer = std::move(done.allocated),
-          .bytes = done.buffer,
-          .time = Clock::now(),
-      });
-    }
+    on_complete(*messages_.front());
     count_event();
     messages_.pop_front();
     if (messages_.empty()) set_has_open_messages(false);
-    ++first_message_;
-    if (decoder_) decoder_->set_complete_messages(++complete_messages_);
+    ++complete_messages_;
+    if (decoder_) decoder_->set_complete_messages(complete_messages_);
   }
 }
 
 // Fails the connection if the oldest receive can no longer be completed.
 void Receiver::check_liveness() {
-  if ((messages_.empty() && !allocate_) || pieces_in_delivery_ > 0) return;
+  if (!expects_messages() || pieces_in_delivery_ > 0) return;
   bool is_stuck = std::ranges::all_of(
       lanes_, [&](const auto& lane) { return lane->has_ended || must_wait(*lane); });
   if (first_ending_ == 0) {
-    if (is_stuck) fail(ErrorKind::corrupt, "a part of message {} is missing", first_message_);
+    if (is_stuck) fail(ErrorKind::corrupt, "a part of message {} is missing", complete_messages_);
     return;
   }
   // The socket that has ended may have lost pieces, for which the others would wait for ever.

@@ -23,6 +23,11 @@ namespace gradwire::transport {
 namespace {
 
 constexpr int kMaxKeepAliveProbes = 127;  // Linux accepts no more.
+#ifdef MSG_MORE
+constexpr int kPartialSendFlags = MSG_NOSIGNAL | MSG_MORE;
+#else
+constexpr int kPartialSendFlags = MSG_NOSIGNAL;
+#endif
 
 std::string errno_text(int error) { return std::generic_category().message(error); }
 
@@ -32,21 +37,26 @@ IoResult io_result(ssize_t count) {
 }
 
 iovec to_iovec(ByteSpan bytes) {
-  // NOLINTNEXTLINE(cppcoreguidelines-pro-type-const-cast): sendmsg only reads the bytes.
+  // NOLINTNEXTLINE(cppcoreguidelines-pro-type-const-cast): iovec has no constant form.
   return {.iov_base = const_cast<std::uint8_t*>(bytes.data()), .iov_len = bytes.size()};
 }
 
-IoResult read_plain(int descriptor, std::span<std::uint8_t> out) {
-  const ssize_t count = ::recv(descriptor, out.data(), out.size(), 0);
+IoResult read_plain(int descriptor, std::span<std::uint8_t> out,
+                    std::span<std::uint8_t> beyond = {}) {
+  std::array parts{to_iovec(out), to_iovec(beyond)};
+  msghdr message{};
+  message.msg_iov = parts.data();
+  message.msg_iovlen = parts.size();
+  const ssize_t count = ::recvmsg(descriptor, &message, 0);
   return count == 0 ? IoResult{.error = IoResult::kEndOfStream} : io_result(count);
 }
 
-IoResult write_plain(int descriptor, ByteSpan head, ByteSpan body = {}) {
+IoResult write_plain(int descriptor, ByteSpan head, ByteSpan body = {}, bool has_more = false) {
   std::array parts{to_iovec(head), to_iovec(body)};
   msghdr message{};
   message.msg_iov = parts.data();
   message.msg_iovlen = parts.size();
-  return io_result(::sendmsg(descriptor, &message, MSG_NOSIGNAL));
+  return io_result(::sendmsg(descriptor, &message, has_more ? kPartialSendFlags : MSG_NOSIGNAL));
 }
 
 // Linux sets the flags in the same call, so that no other thread can execute a program in between.
@@ -148,13 +158,13 @@ std::optional<std::pair<Socket, Address>> Socket::accept() const {
   return std::nullopt;
 }
 
-IoResult Socket::read(std::span<std::uint8_t> out) const {
+IoResult Socket::read(std::span<std::uint8_t> out, std::span<std::uint8_t> beyond) const {
   if (out.empty()) return {};
-  return tls_ ? tls_->read(out) : read_plain(descriptor_, out);
+  return tls_ ? tls_->read(out) : read_plain(descriptor_, out, beyond);
 }
 
-IoResult Socket::write(ByteSpan head, ByteSpan body) const {
-  if (!tls_) return write_plain(descriptor_, head, body);
+IoResult Socket::write(ByteSpan head, ByteSpan body, bool has_more) const {
+  if (!tls_) return write_plain(descriptor_, head, body, has_more);
   const IoResult first = tls_->write(head);
   if (first.bytes < head.size()) return first;
   const IoResult second = tls_->write(body);

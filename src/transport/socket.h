@@ -71,9 +71,11 @@ class Socket {
   /// Returns a waiting connection and its origin. Throws Error(io) if resources are exhausted.
   std::optional<std::pair<Socket, Address>> accept() const;
 
-  IoResult read(std::span<std::uint8_t> out) const;
-  /// Writes `head` and `body` as one sequence.
-  IoResult write(ByteSpan head, ByteSpan body = {}) const;
+  /// Once `out` is full, it may go on into `beyond`.
+  IoResult read(std::span<std::uint8_t> out, std::span<std::uint8_t> beyond = {}) const;
+  /// Writes `head` and `body` as one sequence. With `has_more`, a partly filled packet waits for
+  /// the next write.
+  IoResult write(ByteSpan head, ByteSpan body = {}, bool has_more = false) const;
   /// Makes the peer's reads and writes fail. Other threads may be using the socket meanwhile.
   void shut_down() const noexcept;
 

@@ -7,7 +7,7 @@
 
 #include "base/numeric/half.h"
 #include "nccl/piece_codec.h"
-#include "transport/receiver.h"
+#include "transport/listening_receiver.h"
 #include "transport/sender.h"
 
 namespace gradwire::testing {
@@ -127,7 +127,7 @@ class LoopbackConnection {
                      const std::shared_ptr<transport::Context>& receiving,
                      std::optional<FaultyRelay::Fault> fault = std::nullopt,
                      const transport::Address& address = loopback_address())
-      : receiver_(std::make_unique<transport::Receiver>(receiving, address)) {
+      : receiver_(std::make_unique<transport::ListeningReceiver>(receiving, address)) {
     transport::Endpoint endpoint = receiver_->endpoint();
     if (fault) endpoint.address = relay_.emplace(endpoint.address, *fault).address();
     sender_ = std::make_unique<transport::Sender>(sending, endpoint);
@@ -139,7 +139,7 @@ class LoopbackConnection {
   }
 
   transport::Sender& sender() { return *sender_; }
-  transport::Receiver& receiver() { return *receiver_; }
+  transport::ListeningReceiver& receiver() { return *receiver_; }
   void close_sender() { sender_.reset(); }
   void close_receiver() { receiver_.reset(); }
 
@@ -178,7 +178,7 @@ class LoopbackConnection {
   }
 
  private:
-  std::unique_ptr<transport::Receiver> receiver_;
+  std::unique_ptr<transport::ListeningReceiver> receiver_;
   std::optional<FaultyRelay> relay_;
   std::unique_ptr<transport::Sender> sender_;
 };

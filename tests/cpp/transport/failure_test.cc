@@ -33,6 +33,22 @@ TEST(TransportFailure, AnyFlippedBitIsReported) {
   }
 }
 
+// The checksum covers the restored bytes, so damage to a field that they do not depend on may pass.
+TEST(TransportFailure, AFlippedBitInTheCodersHeadersIsReportedOrHarmless) {
+  const Bytes message = normal_bf16_bytes(140000);
+  const auto context = transport_context({.compression = Compression::always});
+  for (std::size_t offset = 80; offset < 160; ++offset) {
+    LoopbackConnection connection(context, Fault{.offset = offset});
+    Bytes buffer(message.size());
+    try {
+      connection.transfer(message, buffer);
+      EXPECT_EQ(buffer, message) << offset;
+    } catch (const Error& error) {
+      EXPECT_THAT(error.what(), names_peer_and("arrived damaged")) << offset;
+    }
+  }
+}
+
 TEST(TransportFailure, DamagedBytesNeverReachAPolledBuffer) {
   LoopbackConnection connection(transport_context({.compression = Compression::never}),
                                 Fault{.offset = 5000});
@@ -96,14 +112,14 @@ TEST(TransportFailure, ADeadSenderFailsEveryLaterReceive) {
 
 TEST(TransportFailure, ConnectingToADeadListenerNamesItsAddress) {
   const auto context = transport_context();
-  Sender sender(context, Receiver(context, testing::loopback_address()).endpoint());
+  Sender sender(context, ListeningReceiver(context, testing::loopback_address()).endpoint());
   const auto connect = [&] { poll_until([&] { return sender.connect(); }); };
   EXPECT_THAT(refusal(ErrorKind::transport, connect),
               AllOf(HasSubstr("peer 127.0.0.1"), HasSubstr("refused")));
 }
 
 TEST(TransportFailure, BothEndsNameBothVersionsIfTheyDiffer) {
-  Receiver receiver(transport_context({.version = "1.2.3"}), testing::loopback_address());
+  ListeningReceiver receiver(transport_context({.version = "1.2.3"}), testing::loopback_address());
   Sender sender(transport_context({.version = "1.2.4"}), receiver.endpoint());
   const auto accept = [&] { poll_until([&] { return sender.connect() || receiver.accept(); }); };
   EXPECT_THAT(refusal(ErrorKind::transport, accept),
@@ -114,7 +130,7 @@ TEST(TransportFailure, BothEndsNameBothVersionsIfTheyDiffer) {
 
 TEST(TransportFailure, StrangersAreDroppedWithoutAReplyAndDisturbNothing) {
   const auto context = transport_context({.min_sockets = 2, .max_sockets = 2});
-  Receiver receiver(context, testing::loopback_address());
+  ListeningReceiver receiver(context, testing::loopback_address());
   const auto stranger = [&](ByteSpan bytes) {
     Socket socket = Socket::create(false);
     poll_until([&] { return socket.connect(receiver.endpoint().address) == 0; });
