@@ -54,10 +54,10 @@ def open_session(
     if not is_disabled():
         options, peers = join(group, arguments, purpose, check, scatters)
         uses_device = options.has_device_backend and options.has_free_order
-        session = Session(options, peers, counters, recovers=recovers, uses_device=uses_device)
-        if uses_device:
-            session.connect_node(_only_device(arguments.parameters))
-        return session
+        device = _only_device(arguments.parameters) if uses_device else None
+        return Session(
+            options, peers, counters, recovers=recovers, uses_device=uses_device, device=device
+        )
     decline(parent := user_group(group))
     check(options := check_arguments(arguments))
     if momentum := max(spec.momentum for spec in options.given):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -20,10 +19,11 @@ from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import parse_spec
 from gradwire.torch._layout import Layout, is_exchanged
 from gradwire.torch._loop.reducer import LossyReducer, mark_overflow
-from gradwire.torch._lossy.means import CODED, LossyMeans, Shapes
+from gradwire.torch._lossy.means import CODED, Shapes
 from gradwire.torch._session.agreements import Agreements
-from gradwire.torch._session.checkpoint import load_lossy, node_size, save_lossy
+from gradwire.torch._session.checkpoint import save_lossy
 from gradwire.torch._session.context import Context
+from gradwire.torch._session.feedback import Feedback
 from gradwire.torch._session.routes.blockwise import BlockwiseRoute
 from gradwire.torch._session.routes.host import HostRoute
 from gradwire.torch._session.routes.node_shares import NodeSharesRoute
@@ -34,6 +34,7 @@ from gradwire.torch._session.transfer import (
     Operands,
     Outcome,
     Pending,
+    Route,
     Source,
     StepEnd,
     Transfer,
@@ -43,7 +44,6 @@ from gradwire.torch._session.unsupervised import Unsupervised
 from gradwire.torch._session.user_group import UserGroup, as_bytes
 from gradwire.torch._stats import Counters, Stats
 
-_logger = logging.getLogger("gradwire.torch")
 Done = Callable[[Pending], None]
 
 
@@ -61,12 +61,18 @@ class _Connected:
         if uses_device and peers.nodes.is_even and not peers.nodes.is_flat:
             self.shares = NodeSharesRoute(context, self.supervisor, self.host)
 
+    def connect_node(self, device: torch.device | None) -> None:
+        """Make the node's device group before activations fill the device, if that is known."""
+        if self.peers.all_true(device is not None) and device is not None and self.shares:
+            with collective_errors():
+                self.shares.node.connect(device)
+
 
 class Session:
     """All ranks make the same calls in the same order, and one thread at a time starts transfers.
 
-    ``start`` sends each transfer along one of the ``routes``. A step consists of any number of
-    transfers and ``end_step``, which commits error feedback only if all ranks have succeeded.
+    ``start`` sends each transfer along the first of the ``routes`` that takes it. A step consists
+    of transfers and ``end_step``, which commits error feedback only if all ranks have succeeded.
     """
 
     def __init__(
@@ -78,6 +84,7 @@ class Session:
         recovers: bool = False,
         is_private: bool = False,
         uses_device: bool = False,
+        device: torch.device | None = None,
     ) -> None:
         """Given only a process group, the session has its errors and time-outs, and no threads.
 
@@ -85,6 +92,7 @@ class Session:
         recovers: a damaged exchange fails its step only, after which ``reset`` continues.
         is_private: uncompressed transfers stay off the user's process group too.
         uses_device: the group is a device backend, which may sum inside the nodes.
+        device: the model's, if it is known and ``uses_device`` is set.
         """
         peers, parent = (group, group.parent) if isinstance(group, Peers) else (None, group)
         self._context = context = Context(options, parent, counters)
@@ -97,16 +105,24 @@ class Session:
             peers.close()  # The ranks needed them only to agree and to find their nodes.
         elif peers is not None:
             self._connected = _Connected(context, peers, recovers=recovers, uses_device=uses_device)
-        supervisor = None if self._connected is None else self._connected.supervisor
-        self._plain = PlainRoute(context, supervisor)
-        self._supervisor = supervisor or Unsupervised(self.group, self._plain)
+        self._supervisor: Supervisor | Unsupervised
+        routes: list[Route | None]
+        if (own := self._connected) is None:
+            self._plain = PlainRoute(context)
+            self._supervisor = Unsupervised(context, self._plain)
+            routes = [self._blockwise, self._plain]
+        else:
+            self._plain = PlainRoute(context, own.supervisor, own.agreements)
+            self._supervisor = own.supervisor
+            routes = [None if is_private else self._plain, own.shares, own.host]
+        self._routes = [route for route in routes if route is not None]
+        self.feedback = Feedback(context, own.supervisor if own else None)
         if peers and uses_device and peers.nodes.count == 1 and not (spec := options.spec).is_lossy:
             if spec.method and not spec.is_auto:  # Inside a node, the device backend is faster.
                 spec = parse_spec(spec.text.partition("+")[0] if spec.cast else "none")
             context.tuner = Tuner(replace(options, spec=spec), self.rank, 1)
-        self._is_private = is_private
-        self._may_regroup = False  # Error feedback may be kept by rank or by node.
-        self._warnings: set[str] = set()
+        if own is not None and own.shares is not None and options.spec.method:
+            self.call("connecting the node", lambda _: own.connect_node(device))
 
     # --- setting up -------------------------------------------------------------------------------
 
@@ -115,27 +131,8 @@ class Session:
         return self._context.options
 
     @property
-    def lossy(self) -> LossyReducer | None:
-        """The error-feedback state that ``track`` or ``use_lossy`` has set."""
-        return self._context.lossy
-
-    @property
     def spans_nodes(self) -> bool:
         return self._connected is not None and self._connected.peers.nodes.count > 1
-
-    def connect_node(self, device: torch.device | None) -> None:
-        """Make the node's device group before activations fill the device, if that is known."""
-        shares = None if self._connected is None else self._connected.shares
-
-        def connect(peers: Peers | UserGroup) -> None:
-            assert shares is not None
-            assert isinstance(peers, Peers)
-            if peers.all_true(device is not None) and device is not None:
-                with collective_errors():
-                    shares.node.connect(device)
-
-        if shares is not None and self.options.spec.method:
-            self.call("connecting the node", connect)
 
     def code_only_if_slow(self) -> None:
         """Send values uncoded unless the link is slow. Call it before the first transfer."""
@@ -146,10 +143,6 @@ class Session:
         """Promise that no rank outside the model's mesh holds the same parameters."""
         if self._blockwise is not None:
             self._blockwise.may_have_copies = False
-
-    @property
-    def error_hint(self) -> str:
-        return self._context.error_hint
 
     def set_error_hint(self, text: str) -> None:
         """Set the end of later error messages, which tells the user what an error has left."""
@@ -167,37 +160,8 @@ class Session:
         shapes: of what this rank exchanges of each, if that is not the whole tensor.
         scatters: they go by reduce-scatter, for which the method must keep no state per element.
         """
-        if (lossy := self.new_lossy(names, shapes, scatters)) is not None:
-            context, options = self._context, self.options
-            context.lossy = lossy
-            context.tuner = Tuner(options, self.rank, self.world, lossy.means.state)
-            is_stated = options.is_hierarchical or not options.has_free_order
-            self._may_regroup = not (is_stated or shapes or lossy.means.state.spans_model)
-            if self._connected is not None and self._connected.shares is not None:
-                self._keep_by_node(True)
-        return lossy
-
-    def new_lossy(
-        self, names: Names, shapes: Shapes | None = None, scatters: bool = False
-    ) -> LossyReducer | None:
-        """Make one of several error-feedback states, which take turns through ``use_lossy``."""
-        if (own := self._connected) is None or not self.options.spec.is_lossy:
-            return None
-        means = LossyMeans(self.options, own.peers, names, shapes, scatters, self._warnings)
-        return LossyReducer(means, names, own.supervisor.engine.maximum)
-
-    def use_lossy(self, lossy: LossyReducer | None) -> None:
-        self._context.lossy = lossy
-
-    def _keep_by_node(self, by_node: bool) -> None:
-        """Keep error feedback by node or by rank, unless the user has chosen."""
-        context, lossy = self._context, self.lossy
-        if lossy is not None and self._may_regroup and by_node != self.options.is_hierarchical:
-            context.options = replace(
-                self.options, is_hierarchical=by_node, shares_residuals=by_node
-            )
-            lossy.start_anew(self.options)
-            context.tuner = Tuner(self.options, self.rank, self.world, lossy.means.state)
+        has_shares = self._connected is not None and self._connected.shares is not None
+        return self.feedback.track(names, shapes, scatters, prefers_nodes=has_shares)
 
     # --- a step -----------------------------------------------------------------------------------
 
@@ -222,38 +186,21 @@ class Session:
         average: selects the sum, the mean or another scale; see ``Average``.
         done: called on any thread once the transfer has ended.
         """
-        operands, own = Operands(source, output, average), self._connected
-        transfer = Transfer(self._context.place(layout), self._lossless_if_needed(layout), done)
-        if own is None:
-            self._start_unconnected(transfer, operands)
-            return transfer
-        with own.supervisor.opening(transfer) as is_open:
-            if not is_open:
-                return transfer
-            if not (self._context.tuner.spec.method or self._is_private):
-                own.agreements.require(transfer.layout)
-                self._plain.start(transfer, operands)
-            elif own.shares is not None and own.shares.takes(transfer.layout, operands):
-                own.shares.start(transfer, operands)
-            else:
-                own.host.start(transfer, operands)
+        operands, layout = Operands(source, output, average), self._lossless_if_needed(layout)
+        transfer = Transfer(self._context.place(layout), layout, done)
+        with self._supervisor.opening(transfer) as is_open:
+            if is_open:
+                route = next(each for each in self._routes if each.takes(layout, operands))
+                route.start(transfer, operands)
         return transfer
 
     def _lossless_if_needed(self, layout: Layout) -> Layout:
         """Drop the names, which select the lossy method, where there is none for this dtype."""
-        if self._blockwise or not layout.names or (self.lossy and layout.dtype in CODED):
+        if self._blockwise or not layout.names or (self._context.lossy and layout.dtype in CODED):
             return layout
-        if self.lossy is not None:
-            self.warn_of_uncoded(layout.dtype)
+        if self._context.lossy is not None:
+            self.feedback.warn_of_uncoded(layout.dtype)
         return layout._replace(names=())
-
-    def _start_unconnected(self, transfer: Transfer, operands: Operands) -> None:
-        if self._blockwise is None:
-            self._plain.start(transfer, operands)
-            return
-        with self._blockwise.reporting(transfer):
-            self.settle()
-            (self._blockwise if transfer.layout.names else self._plain).start(transfer, operands)
 
     def gossip(
         self,
@@ -402,8 +349,8 @@ class Session:
             return
         own.supervisor.check_recoverable()
         own.host.buckets.reset()
-        if self.lossy is not None:
-            self.lossy.means.reset()
+        if self._context.lossy is not None:
+            self._context.lossy.means.reset()
         own.supervisor.reset()
 
     def close(self) -> None:
@@ -413,12 +360,13 @@ class Session:
             return
         if own.shares is not None:
             # NCCL's orderly shutdown waits for the node, but a rank that has raised may be alone.
+            # The exception is the script's, which calls ``close()`` without arguments.
             is_raising = sys.exc_info()[0] is not None
             own.shares.node.close(has_failed=own.supervisor.has_open_work or is_raising)
         own.supervisor.close()
         own.host.close()
-        if self.lossy is not None:
-            self.lossy.close()
+        if self._context.lossy is not None:
+            self._context.lossy.close()
 
     # --- statistics and checkpoints ---------------------------------------------------------------
 
@@ -443,28 +391,15 @@ class Session:
         """Return statistics, the choice of "auto" and this rank's error feedback, all locally."""
         stats = self.counters.state_dict()
         head = {"version": 1, "spec": self.options.spec.text, "order": self.options.order}
-        return head | self.save_choice() | {"stats": stats} | save_lossy(self.lossy, stats)
+        return head | self.save_choice() | {"stats": stats} | save_lossy(self._context.lossy, stats)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a state, or raise ArgumentError and change nothing."""
         if state.get("version") != 1:
             raise ArgumentError(f"state has version {state.get('version')!r}, known is 1")
-        # Regrouping replaces members of these objects, which come back if the state is refused.
-        owners = [self._context, *([] if self.lossy is None else [self.lossy, self.lossy.means])]
-        members = [vars(owner).copy() for owner in owners]
         try:
-            if state.get("lossy") is not None:
-                self._keep_by_node(node_size(state) is not None)
-            self.counters.load_state_dict(load_lossy(self.lossy, self.options, state))
-            self.resume_choice(state)
-        except BaseException:
-            for owner, own in zip(owners, members, strict=True):
-                vars(owner).update(own)
-            raise
-
-    def warn_of_uncoded(self, dtypes: str) -> None:
-        """Say once that the lossy spec does not apply to gradients of some dtypes."""
-        text = f"does not apply to {dtypes} gradients; they are sent without loss"
-        if self.rank == 0 and text not in self._warnings:
-            _logger.warning("%s %s", self.options.spec.text, text)
-        self._warnings.add(text)
+            Counters().load_state_dict(state["stats"])
+        except (AttributeError, KeyError, TypeError) as error:
+            raise ArgumentError(f"state: 'stats' is not what state_dict gave: {error}") from None
+        self.counters.load_state_dict(self.feedback.load(state))
+        self.resume_choice(state)

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 import torch
 
@@ -124,3 +124,9 @@ class Transfer(Pending):
         """Complete a future on the stream that wrote the result, for which its users then wait."""
         with _compat.on_stream(self._written[0] if self._written else None):
             future.set_result(result)
+
+
+class Route(Protocol):
+    def takes(self, layout: Layout, operands: Operands) -> bool: ...
+
+    def start(self, transfer: Transfer, operands: Operands) -> None: ...

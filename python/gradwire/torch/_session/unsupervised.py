@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 
 from gradwire.errors import TransportError
+from gradwire.torch._comm.peers import CollectiveError
+from gradwire.torch._session.context import Context
 from gradwire.torch._session.routes.plain import PlainRoute
 from gradwire.torch._session.supervisor import Result
 from gradwire.torch._session.transfer import Pending
-from gradwire.torch._session.user_group import UserGroup
+
+_CLOSED = "the exchange has been closed"
 
 
 class Unsupervised:
@@ -16,9 +20,26 @@ class Unsupervised:
 
     error = None
 
-    def __init__(self, group: UserGroup, route: PlainRoute) -> None:
-        self.maximum = group.maximum
-        self._route, self._is_closed = route, False
+    def __init__(self, context: Context, route: PlainRoute) -> None:
+        self.maximum = context.group.maximum
+        self._context, self._route, self._is_closed = context, route, False
+
+    @contextlib.contextmanager
+    def opening(self, work: Pending) -> Iterator[bool]:
+        """Yield whether the work may begin. A failure of the user's group becomes its error."""
+        if self._context.options.is_disabled:  # It refuses nothing and catches nothing.
+            yield True
+        elif self._is_closed:
+            self._fail(work, _CLOSED)
+            yield False
+        else:
+            try:
+                yield True
+            except CollectiveError as error:
+                self._fail(work, str(error))
+
+    def _fail(self, work: Pending, reason: str) -> None:
+        work.end(TransportError(f"{work.where}: {reason}; {self._context.error_hint}"))
 
     def wait(self, work: Pending) -> None:
         work.ended.wait()
@@ -27,7 +48,7 @@ class Unsupervised:
 
     def settle(self) -> None:
         if self._is_closed:
-            raise TransportError("the exchange has been closed")
+            raise TransportError(_CLOSED)
 
     def guarded(self, function: Callable[[], Result]) -> Result:
         return function()

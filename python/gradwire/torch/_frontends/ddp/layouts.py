@@ -59,7 +59,7 @@ class Layouts:
         elif options.spec.is_lossy or options.spec.is_blockwise:
             dtypes = {dtype_name(p.dtype) for p in self._names.parameters().values()}
             if dtypes.isdisjoint(CODED):
-                self._session.warn_of_uncoded(" and ".join(sorted(dtypes)))
+                self._session.feedback.warn_of_uncoded(" and ".join(sorted(dtypes)))
         if seen is not None and seen.layout != layout:
             self._session.forget(seen.layout)
         self._seen[index] = _Seen(facts, [weakref.ref(p) for p in parameters], layout)

@@ -152,7 +152,7 @@ class Sites:
                 _set_bytes(tensor, host)
 
     def error_feedback(self, names: Names) -> LossyReducer | None:
-        if self._leaders is None or (lossy := self._leaders.new_lossy(names)) is None:
+        if self._leaders is None or (lossy := self._leaders.feedback.new(names)) is None:
             return None
         lossy.turn_momentum_off()  # that is the outer optimizer's job
         return lossy
@@ -160,7 +160,7 @@ class Sites:
     def average(self, buckets: dict[Layout, Any], lossy: LossyReducer | None) -> None:
         """Returns only if every site has the means."""
         if (leaders := self._leaders) is not None:
-            leaders.use_lossy(lossy)
+            leaders.feedback.use(lossy)
             for layout, values in buckets.items():
                 leaders.start(layout, values, average=True)
             leaders.finish_step()

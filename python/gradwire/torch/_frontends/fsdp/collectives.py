@@ -23,6 +23,7 @@ from gradwire.torch._session.joining import open_session
 from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters
 
+ERROR_HINT = "parameters and gradients of this step are not valid"
 Ranks = tuple[int, ...]
 Group: TypeAlias = dist.ProcessGroup
 #: The uncompressed collective, which takes (output, source, group) and perhaps an operator.
@@ -199,7 +200,7 @@ class Collectives:
         session = self.sessions[ranks_of(group)] = open_session(
             group, arguments, f", for {self._kind}", check, counters=self.counters, scatters=True
         )
-        session.set_error_hint("parameters and gradients of this step are not valid")
+        session.set_error_hint(ERROR_HINT)
         return session
 
     def session_for(self, group: Group, layout: Layout, data: torch.Tensor) -> Session | None:

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import torch
 
 from gradwire.errors import GradwireError, TransportError
+from gradwire.torch._frontends.fsdp.collectives import ERROR_HINT
 from gradwire.torch._layout import (
     ALL_GATHER,
     ALL_REDUCE,
@@ -28,7 +29,7 @@ class GroupCollectives:
     def __init__(self, session: Session) -> None:
         self._session = session
         self.options, self.world = session.options, session.world
-        self.consequence = session.error_hint
+        self.consequence = ERROR_HINT
 
     @property
     def error(self) -> GradwireError | None:

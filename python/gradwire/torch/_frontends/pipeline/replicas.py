@@ -28,7 +28,7 @@ class Replicas:
         """tensors: this rank's part of each parameter."""
         self.session = open_session(group, Arguments(spec, connections=connections), recovers=True)
         self._tensors = {_saved_name(name): tensor for name, tensor in tensors.items()}
-        self.session.track(Names.from_mapping(self._tensors))
+        self.lossy = self.session.track(Names.from_mapping(self._tensors))
         self._buckets: list[list[str]] = []
         size, dtype = 0, None
         for name, tensor in sorted(tensors.items(), key=lambda item: str(item[1].dtype)):

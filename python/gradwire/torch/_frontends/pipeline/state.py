@@ -98,8 +98,8 @@ class PipelineState:
             raise ArgumentError(f"loss scale must be above 0 and finite, got {scale!r}")
         for links in self._links:
             links.loss_scale = float(scale)
-        if self._replicas is not None and self._replicas.lossy is not None:
-            self._replicas.lossy.scale.set(scale)
+        if (replicas := self._gradients.replicas) is not None and replicas.lossy is not None:
+            replicas.lossy.scale.set(scale)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, for ``torch.save`` or ``torch.distributed.checkpoint``."""

@@ -1,4 +1,4 @@
-"""The routes that a session's transfers can take. Each has ``start(transfer, operands)``.
+"""The routes that a session's transfers can take. Each is a ``transfer.Route``.
 
 ``plain``: an uncompressed collective on the user's process group.
 ``blockwise``: the same, with values that are quantized on their device.

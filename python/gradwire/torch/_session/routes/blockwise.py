@@ -10,11 +10,11 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from gradwire.errors import ArgumentError, TransportError
+from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._blockwise import Blockwise
 from gradwire.torch._comm.nodes import Nodes
-from gradwire.torch._comm.peers import CollectiveError, collective_errors
+from gradwire.torch._comm.peers import collective_errors
 from gradwire.torch._layout import ALL_REDUCE, Layout
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.transfer import Average, Operands, Transfer
@@ -30,13 +30,8 @@ class BlockwiseRoute:
         self._first_rank = dist.get_global_rank(group, 0)  # It tells a mesh's groups apart.
         self._streams: dict[torch.device, torch.Stream] = {}
 
-    @contextlib.contextmanager
-    def reporting(self, transfer: Transfer) -> Iterator[None]:
-        """Turn a failure of the user's group into the transfer's error."""
-        try:
-            yield
-        except (CollectiveError, TransportError) as error:
-            transfer.end(TransportError(f"{transfer.where}: {error}; {self._context.error_hint}"))
+    def takes(self, layout: Layout, operands: Operands) -> bool:
+        return bool(layout.names)
 
     def start(self, transfer: Transfer, operands: Operands) -> None:
         source = operands.source

@@ -56,6 +56,9 @@ class HostRoute:
 
     # --- on the caller's thread -------------------------------------------------------------------
 
+    def takes(self, layout: Layout, operands: Operands) -> bool:
+        return True
+
     def start(self, transfer: Transfer, operands: Operands) -> None:
         layout, lossy, supervisor = transfer.layout, self._context.lossy, self._supervisor
         self._has_exchanged = True

@@ -16,7 +16,8 @@ from gradwire.errors import TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.peers import CollectiveError, collective_errors
 from gradwire.torch._comm.rendezvous import first_line
-from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE
+from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, Layout
+from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.supervisor import Job, Supervisor
 from gradwire.torch._session.transfer import Average, Operands, Stage, Transfer
@@ -25,9 +26,14 @@ from gradwire.torch.reference import reference_mean
 
 
 class PlainRoute:
-    def __init__(self, context: Context, supervisor: Supervisor | None) -> None:
+    def __init__(
+        self,
+        context: Context,
+        supervisor: Supervisor | None = None,
+        agreements: Agreements | None = None,
+    ) -> None:
         """Without a supervisor, errors and time-outs are those of the user's backend."""
-        self._context, self._supervisor = context, supervisor
+        self._context, self._supervisor, self._agreements = context, supervisor, agreements
         self._finish: Callable[[Transfer], None] = supervisor.finish if supervisor else Transfer.end
         self._lock = threading.Lock()
         self._in_flight = 0
@@ -37,7 +43,12 @@ class PlainRoute:
     def is_busy(self) -> bool:
         return bool(self._in_flight)
 
+    def takes(self, layout: Layout, operands: Operands) -> bool:
+        return self._supervisor is None or not self._context.tuner.spec.method
+
     def start(self, transfer: Transfer, operands: Operands) -> None:
+        if self._agreements is not None:
+            self._agreements.require(transfer.layout)
         source = operands.source
         values = source() if callable(source) else source
         transfer.stage = Stage.EXCHANGING

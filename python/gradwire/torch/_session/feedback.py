@@ -1,0 +1,91 @@
+"""Creating, switching and restoring the error-feedback states of a session."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from gradwire.torch._config.names import Names
+from gradwire.torch._config.options import Options
+from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._lossy.means import LossyMeans, Shapes
+from gradwire.torch._session.checkpoint import load_lossy, node_size
+from gradwire.torch._session.context import Context
+from gradwire.torch._session.supervisor import Supervisor
+from gradwire.torch._session.tuner import Tuner
+
+_logger = logging.getLogger("gradwire.torch")
+
+
+class Feedback:
+    def __init__(self, context: Context, supervisor: Supervisor | None) -> None:
+        self._context, self._supervisor = context, supervisor
+        self._warnings: set[str] = set()
+        #: It is set if the user has left open whether the state is kept by rank or by node.
+        self._new_trial: Callable[[Options], LossyReducer | None] | None = None
+
+    def track(
+        self, names: Names, shapes: Shapes | None, scatters: bool, *, prefers_nodes: bool
+    ) -> LossyReducer | None:
+        """Make the session's only state. See ``Session.track``."""
+        context, options = self._context, self._context.options
+        new = partial(_new_state, self._supervisor, self._warnings, names, shapes, scatters)
+        if (lossy := new(options)) is None:
+            return None
+        context.lossy = lossy
+        context.tuner = Tuner(options, context.rank, context.world, lossy.means.state)
+        is_stated = options.is_hierarchical or not options.has_free_order
+        self._new_trial = None if is_stated or shapes or lossy.means.state.spans_model else new
+        if prefers_nodes:
+            self._regroup(by_node=True)
+        return lossy
+
+    def new(self, names: Names) -> LossyReducer | None:
+        """Make one of several states, which take turns through ``use``."""
+        options = self._context.options
+        return _new_state(self._supervisor, self._warnings, names, None, False, options)
+
+    def use(self, lossy: LossyReducer | None) -> None:
+        self._context.lossy = lossy
+
+    def load(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Restore a session's checkpoint, and return the statistics that belong to this rank."""
+        if state.get("lossy") is not None:
+            self._regroup(by_node=node_size(state) is not None, saved=state)
+        return load_lossy(self._context.lossy, self._context.options, state)
+
+    def warn_of_uncoded(self, dtypes: str) -> None:
+        """Say once that the lossy spec does not apply to gradients of some dtypes."""
+        text = f"does not apply to {dtypes} gradients; they are sent without loss"
+        if self._context.rank == 0 and text not in self._warnings:
+            _logger.warning("%s %s", self._context.options.spec.text, text)
+        self._warnings.add(text)
+
+    def _regroup(self, *, by_node: bool, saved: dict[str, Any] | None = None) -> None:
+        """Keep the state by node or by rank. A change empties it, so ``saved`` is tried first."""
+        context, lossy = self._context, self._context.lossy
+        if lossy is None or self._new_trial is None or by_node == context.options.is_hierarchical:
+            return
+        options = replace(context.options, is_hierarchical=by_node, shares_residuals=by_node)
+        if saved is not None:
+            load_lossy(self._new_trial(options), options, saved)
+        context.options = options
+        lossy.start_anew(options)
+        context.tuner = Tuner(options, context.rank, context.world, lossy.means.state)
+
+
+def _new_state(
+    supervisor: Supervisor | None,
+    warnings: set[str],
+    names: Names,
+    shapes: Shapes | None,
+    scatters: bool,
+    options: Options,
+) -> LossyReducer | None:
+    if supervisor is None or not options.spec.is_lossy:
+        return None
+    means = LossyMeans(options, supervisor.peers, names, shapes, scatters, warnings)
+    return LossyReducer(means, names, supervisor.engine.maximum)
