@@ -43,6 +43,9 @@ struct MultiplexerOptions {
   /// then crosses once per node, where one rank forwards it to the others.
   std::vector<std::uint32_t> nodes = {};  // NOLINT: designated initializers may then omit it
   CodingPolicy* coding_policy = nullptr;  ///< outlives the multiplexer; null codes everything
+  /// If the group is part of a job, the number there of each rank. Errors then name peers by it,
+  /// and leave the step to the caller, since the group counts only its own exchanges.
+  std::vector<std::uint32_t> job_ranks = {};  // NOLINT: designated initializers may then omit it
 };
 
 /// One send or receive of a transport.

@@ -23,7 +23,9 @@ NodeIdentity node_identity();
 /// The node of each rank, numbered in the order of their first ranks, from all ranks' identities.
 /// Labels decide if there are any. Otherwise a node is a machine or, if all ranks are on one
 /// machine, a host. Throws Error(invalid_argument) if only some ranks have a label.
-std::vector<std::uint32_t> find_nodes(std::span<const NodeIdentity> ranks);
+/// `job_ranks` are as in MultiplexerOptions.
+std::vector<std::uint32_t> find_nodes(std::span<const NodeIdentity> ranks,
+                                      std::span<const std::uint32_t> job_ranks = {});
 
 /// Runs an exchange whose ranks are the nodes on a Multiplexer of all ranks: each rank works with
 /// those at its own position in the other nodes. `inner` is that of this rank's node and outlives

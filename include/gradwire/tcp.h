@@ -43,6 +43,8 @@ struct TcpOptions {
   std::array<std::uint8_t, 16> secret{};  ///< the same on all ranks, and unknown to others
   unsigned keep_alive_s = 25;             ///< the silence after which TCP sends a probe
   std::optional<TlsFiles> tls = std::nullopt;
+  /// As in MultiplexerOptions, for the group and all its multiplexers.
+  std::vector<std::uint32_t> job_ranks = {};  // NOLINT: designated initializers may then omit it
 };
 
 /// A rank's port and connections, served by one thread. A forked child leaves them untouched.

@@ -76,8 +76,11 @@ void bind_multiplexer(nb::module_& module) {
       .def_ro("host", &NodeIdentity::host);
   module.def("node_identity", &node_identity);
   module.def(
-      "find_nodes", [](const std::vector<NodeIdentity>& ranks) { return find_nodes(ranks); },
-      arg("ranks"));
+      "find_nodes",
+      [](const std::vector<NodeIdentity>& ranks, const std::vector<std::uint32_t>& job_ranks) {
+        return find_nodes(ranks, job_ranks);
+      },
+      arg("ranks"), arg("job_ranks"));
   module.def(
       "among_nodes",
       [](Exchange& inner, const std::vector<std::uint32_t>& nodes, unsigned rank) {

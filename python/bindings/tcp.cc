@@ -12,10 +12,15 @@ namespace {
 using Released = nb::call_guard<nb::gil_scoped_release>;
 using Addresses = std::vector<std::pair<std::string, std::uint16_t>>;
 
-void make_group(TcpGroup* place, unsigned rank, unsigned world, const std::string& address,
-                const std::array<std::uint8_t, 16>& secret, unsigned keep_alive_s,
-                const std::optional<std::array<std::string, 4>>& tls) {
-  TcpOptions options{.address = address, .secret = secret, .keep_alive_s = keep_alive_s};
+void make_group(TcpGroup* place, unsigned rank, const std::vector<std::uint32_t>& job_ranks,
+                const std::string& address, const std::array<std::uint8_t, 16>& secret,
+                unsigned keep_alive_s, const std::optional<std::array<std::string, 4>>& tls) {
+  TcpOptions options{
+      .address = address,
+      .secret = secret,
+      .keep_alive_s = keep_alive_s,
+      .job_ranks = job_ranks,
+  };
   if (tls) {
     const auto& [key, certificate, file, folder] = *tls;
     options.tls = {
@@ -25,7 +30,7 @@ void make_group(TcpGroup* place, unsigned rank, unsigned world, const std::strin
         .authority_folder = folder,
     };
   }
-  new (place) TcpGroup(rank, world, options);
+  new (place) TcpGroup(rank, static_cast<unsigned>(job_ranks.size()), options);
 }
 
 void make_tcp_multiplexer(TcpMultiplexer* place, const TcpGroup& group, unsigned channel,
@@ -51,7 +56,7 @@ void set_inspector(TcpMultiplexer& multiplexer, std::function<void(unsigned, nb:
 void bind_group(nb::module_& module) {
   using nb::arg;
   nb::class_<TcpGroup>(module, "TcpGroup")
-      .def("__init__", &make_group, arg("rank"), arg("world"), arg("address"), arg("secret"),
+      .def("__init__", &make_group, arg("rank"), arg("job_ranks"), arg("address"), arg("secret"),
            arg("keep_alive_s"), arg("tls").none())
       .def_prop_ro("port", &TcpGroup::port)
       .def(

@@ -11,6 +11,7 @@
 #include "base/environment.h"
 #include "base/fail.h"
 #include "base/hash.h"
+#include "exchange/protocol/peer_error.h"
 
 namespace gradwire {
 namespace {
@@ -59,15 +60,19 @@ NodeIdentity node_identity() {
   };
 }
 
-std::vector<std::uint32_t> find_nodes(std::span<const NodeIdentity> ranks) {
+std::vector<std::uint32_t> find_nodes(std::span<const NodeIdentity> ranks,
+                                      std::span<const std::uint32_t> job_ranks) {
   const auto has_label = [](const NodeIdentity& rank) { return rank.label != 0; };
   const auto with = std::ranges::find_if(ranks, has_label);
   const auto without = std::ranges::find_if_not(ranks, has_label);
   if (without == ranks.end()) return number_by(ranks, &NodeIdentity::label);
   if (with != ranks.end()) {
+    const auto name = [&](auto at) {
+      return exchange::job_rank(job_ranks, static_cast<unsigned>(at - ranks.begin()));
+    };
     fail(ErrorKind::invalid_argument,
          "GRADWIRE_NODE is set on rank {} but not on rank {}; set it on all ranks or on none",
-         with - ranks.begin(), without - ranks.begin());
+         name(with), name(without));
   }
   // The containers of a machine share its network card. On a single machine there is no such
   // link, and hosts may stand for machines, as in a test cluster.

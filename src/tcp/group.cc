@@ -41,8 +41,9 @@ InterfaceChoice choose_interface(const std::string& store_host,
 
 InterfaceChoice gloo_interface() { return transport::gloo_interface(transport::list_interfaces()); }
 
-std::string describe_loss(unsigned peer, const Error& failure) {
-  return formatted("the connection to rank {} failed: {}", peer, failure.what());
+std::string describe_loss(exchange::JobRanks ranks, unsigned peer, const Error& failure) {
+  return formatted("the connection to rank {} failed: {}", exchange::job_rank(ranks, peer),
+                   failure.what());
 }
 
 TcpGroup::TcpGroup(unsigned rank, unsigned world, const TcpOptions& options) {
@@ -62,6 +63,7 @@ TcpGroup::TcpGroup(unsigned rank, unsigned world, const TcpOptions& options) {
   state_ = {new State{
                 .rank = rank,
                 .world = world,
+                .job_ranks = options.job_ranks,
                 .mesh = {rank, world, local, transport_options(options), std::move(allocate)},
             },
             destroy};
@@ -121,7 +123,8 @@ std::optional<double> TcpGroup::await_probe(unsigned peer, double timeout_s) {
     const std::optional<Error> failure = mesh.receive_failure(kProbeChannel, peer);
     if (const auto arrival = mesh.take(kProbeChannel, peer))
       return Seconds(Clock::now() - arrival->time).count();
-    if (failure) throw Error(ErrorKind::transport, describe_loss(peer, *failure));
+    if (failure)
+      throw Error(ErrorKind::transport, describe_loss(state_->job_ranks, peer, *failure));
     if (Clock::now() >= deadline) return std::nullopt;
     mesh.await_event(kProbeChannel, seen, deadline);
   }

@@ -4,6 +4,7 @@
 #include <atomic>
 #include <unistd.h>
 
+#include "exchange/protocol/peer_error.h"
 #include "gradwire/tcp.h"
 #include "transport/mesh.h"
 
@@ -11,6 +12,7 @@ namespace gradwire {
 
 struct TcpGroup::State {
   unsigned rank = 0, world = 1;
+  std::vector<std::uint32_t> job_ranks;
   transport::Mesh mesh;
   // NOLINTBEGIN(readability-redundant-member-init): designated initializers may omit these
   std::vector<transport::Mesh::Peer> peers = {};
@@ -21,6 +23,6 @@ struct TcpGroup::State {
 };
 
 /// Names the peer in the failure of a connection.
-std::string describe_loss(unsigned peer, const Error& failure);
+std::string describe_loss(exchange::JobRanks ranks, unsigned peer, const Error& failure);
 
 }  // namespace gradwire

@@ -21,7 +21,7 @@ class TcpMultiplexer::State {
         policy_(link_bytes_per_s > 0
                     ? std::make_unique<LinkPolicy>(link_bytes_per_s, options.threads)
                     : nullptr),
-        multiplexer_(group_->rank, group_->world, with_policy(std::move(options))) {}
+        multiplexer_(group_->rank, group_->world, completed(std::move(options))) {}
 
   bool is_in_forked_child() const noexcept { return ::getpid() != group_->process; }
   std::uint32_t start(Exchange& exchange) { return multiplexer_.start(exchange); }
@@ -65,8 +65,9 @@ class TcpMultiplexer::State {
 
   transport::Mesh& mesh() const noexcept { return group_->mesh; }
 
-  MultiplexerOptions with_policy(MultiplexerOptions options) const {
+  MultiplexerOptions completed(MultiplexerOptions options) const {
     options.coding_policy = policy_.get();
+    options.job_ranks = group_->job_ranks;
     return options;
   }
 
@@ -127,11 +128,11 @@ class TcpMultiplexer::State {
   }
 
   /// Damage and a lack of resources are this rank's to report. Otherwise the peer may know more.
-  static std::string loss_or_throw(unsigned peer, const Error& failure) {
-    if (failure.kind() == ErrorKind::transport) return describe_loss(peer, failure);
+  std::string loss_or_throw(unsigned peer, const Error& failure) const {
+    std::string text = describe_loss(group_->job_ranks, peer, failure);
+    if (failure.kind() == ErrorKind::transport) return text;
     const bool is_damage = failure.kind() == ErrorKind::corrupt;
-    throw Error(is_damage ? ErrorKind::corrupt : ErrorKind::transport,
-                describe_loss(peer, failure));
+    throw Error(is_damage ? ErrorKind::corrupt : ErrorKind::transport, text);
   }
 
   std::size_t backlog() {

@@ -30,8 +30,8 @@ class AdditiveTurns::Handler final : public TurnHandler {
     for (const Payload& payload : payloads) {
       const Span values = piece(incoming(payload.peer), k);
       if (payload.bytes.size() != values.size()) {
-        fail(ErrorKind::corrupt, "from rank {}: {} bytes received, {} expected", payload.peer,
-             payload.bytes.size(), values.size());
+        fail_from(payload.peer, ErrorKind::corrupt, "{} bytes received, {} expected",
+                  payload.bytes.size(), values.size());
       }
       if (phase_ == Phase::from_owners) {
         std::copy_n(payload.bytes.data(), payload.bytes.size(), values.begin());

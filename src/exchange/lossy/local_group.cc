@@ -45,7 +45,13 @@ class AmongNodes final : public TurnExchange {
       : inner_(&dynamic_cast<TurnExchange&>(inner)), topology_(std::move(topology)), rank_(rank) {}
 
   std::vector<OutgoingTurn> produce(const SendContext& context, int threads) override {
-    std::vector<OutgoingTurn> turns = inner_->produce(context, threads);
+    if (job_ranks_.empty() && !context.job_ranks.empty()) {
+      for (unsigned node = 0; node < topology_.count(); ++node)
+        job_ranks_.push_back(job_rank(context.job_ranks, rank_on(node)));
+    }
+    SendContext of_nodes = context;
+    of_nodes.job_ranks = job_ranks_;
+    std::vector<OutgoingTurn> turns = inner_->produce(of_nodes, threads);
     for (OutgoingTurn& turn : turns) {
       Turn messages(topology_.world());
       for (unsigned node = 0; node < topology_.count(); ++node)
@@ -83,6 +89,7 @@ class AmongNodes final : public TurnExchange {
   TurnExchange* inner_;
   Topology topology_;
   unsigned rank_;
+  std::vector<std::uint32_t> job_ranks_;  ///< by node
 };
 
 }  // namespace

@@ -83,8 +83,8 @@ Inbox::Inbox(unsigned peer, const MultiplexerOptions& options, BufferPool& pool)
 
 void Inbox::check_size(std::size_t bytes) const {
   if (bytes > segment_bytes_) {
-    fail(ErrorKind::transport, "from rank {}: a segment of {} bytes, at most {} allowed", peer_,
-         bytes, segment_bytes_);
+    fail_from(peer_, ErrorKind::transport, "a segment of {} bytes, at most {} allowed", bytes,
+              segment_bytes_);
   }
 }
 
@@ -115,8 +115,8 @@ std::vector<Record> Inbox::received() {
   const std::size_t size = posted.space.bytes.size();
   const std::size_t used = long_ ? continue_long(posted.space.bytes) : read_records(posted.space);
   if (long_ ? size != segment_bytes_ : posted.is_exact && used != size) {
-    fail(ErrorKind::transport, "from rank {}: a segment of {} bytes does not match its envelopes",
-         peer_, size);
+    fail_from(peer_, ErrorKind::transport, "a segment of {} bytes does not match its envelopes",
+              size);
   }
   return std::exchange(arrived_, {});
 }

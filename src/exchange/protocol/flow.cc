@@ -97,6 +97,7 @@ void Flow::for_turns(std::size_t count, int threads, const Work& work) {
 
 std::vector<OutgoingTurn> Flow::produce(std::size_t count, const SendContext& context,
                                         int threads) {
+  job_ranks_ = context.job_ranks;
   std::vector<OutgoingTurn> turns(handler_.is_concurrent() ? count : 1);
   for_turns(turns.size(), threads, [&](std::size_t i, Failure& failure) {
     turns[i] = write_turn(produced_ + i, context, failure);
@@ -153,15 +154,14 @@ std::vector<Payload> Flow::read_headers(std::size_t k, const Turn& turn) {
       if (names_epochs) epochs_[p] = header.epoch;
       check_header(p, header, turn[p].bytes.size());
     } catch (const Error& error) {
-      failure_.note(error.kind(), formatted("from rank {}: {}", p, error.what()));
+      failure_.note(error.kind(), describe(k, PeerError(p, error)));
       lost_ |= names_epochs;
       continue;
     }
     if (header.status != 0) {
       failure_.note(ErrorKind::transport,
-                    formatted("rank {} failed ({}) at bucket {}, step {}", p,
-                              error_kind_name(static_cast<ErrorKind>(header.status)),
-                              shape_.place.bucket, shape_.place.step));
+                    formatted("rank {} failed ({}) at {}", job_rank(job_ranks_, p),
+                              error_kind_name(static_cast<ErrorKind>(header.status)), where()));
     }
     if (k < handler_.pieces_from(p))
       payloads.push_back({p, turn[p].bytes.subspan(kPieceHeader), header.checksum, phases_[p]});
@@ -174,11 +174,9 @@ std::vector<Payload> Flow::read_headers(std::size_t k, const Turn& turn) {
 void Flow::check_header(unsigned peer, const PieceHeader& header, std::size_t bytes) const {
   const std::size_t k = header.place.message;
   if (header.epoch != epochs_[peer])
-    fail(ErrorKind::corrupt, "message {}: epoch {} found, {} expected", k, header.epoch,
-         epochs_[peer]);
+    fail(ErrorKind::corrupt, "epoch {} found, {} expected", header.epoch, epochs_[peer]);
   if (bytes != kPieceHeader + header.length || bytes > longest(peer, k))
-    fail(ErrorKind::corrupt,
-         "message {}: {} bytes received, its header says {}, at most {} allowed", k, bytes,
+    fail(ErrorKind::corrupt, "{} bytes received, its header says {}, at most {} allowed", bytes,
          kPieceHeader + header.length, longest(peer, k));
 }
 
@@ -186,13 +184,23 @@ void Flow::read_payloads(std::size_t k, std::span<const Payload> payloads) {
   try {
     for (const Payload& payload : payloads) {
       if (hash64(payload.bytes) != payload.checksum)
-        fail(ErrorKind::corrupt, "from rank {}: its checksum does not match", payload.peer);
+        fail_from(payload.peer, ErrorKind::corrupt, "its checksum does not match");
     }
     if (!payloads.empty()) handler_.read(k, payloads);
   } catch (const Error& error) {
-    fail(error.kind(), "message {} of bucket {}, step {}: {}", k, shape_.place.bucket,
-         shape_.place.step, error.what());
+    throw Error(error.kind(), describe(k, error));
   }
+}
+
+std::string Flow::where() const {
+  if (!job_ranks_.empty()) return formatted("bucket {}", shape_.place.bucket);
+  return formatted("bucket {}, step {}", shape_.place.bucket, shape_.place.step);
+}
+
+std::string Flow::describe(std::size_t k, const Error& error) const {
+  const auto* const of_peer = dynamic_cast<const PeerError*>(&error);
+  return formatted("message {} of {}: {}", k, where(),
+                   of_peer != nullptr ? of_peer->in_job(job_ranks_).what() : error.what());
 }
 
 }  // namespace gradwire::exchange

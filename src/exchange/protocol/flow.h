@@ -32,16 +32,6 @@ struct Payload {
   std::uint8_t phase;
 };
 
-/// Names the peer in what `work` throws.
-template <typename Work>
-void from_peer(unsigned peer, const Work& work) {
-  try {
-    work();
-  } catch (const Error& error) {
-    fail(error.kind(), "from rank {}: {}", peer, error.what());
-  }
-}
-
 /// Makes and takes payloads. Piece k is written before the peers' piece k is read.
 class TurnHandler {
  public:
@@ -152,8 +142,11 @@ class Flow {
   std::vector<Payload> read_headers(std::size_t k, const Turn& turn);
   void check_header(unsigned peer, const PieceHeader& header, std::size_t bytes) const;
   void read_payloads(std::size_t k, std::span<const Payload> payloads);
+  std::string where() const;
+  std::string describe(std::size_t k, const Error& error) const;
 
   FlowShape shape_;
+  JobRanks job_ranks_;
   TurnHandler& handler_;
   Failure& failure_;
   WayBytes &bytes_, &uncoded_bytes_;

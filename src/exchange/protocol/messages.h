@@ -3,6 +3,7 @@
 #pragma once
 
 #include "exchange/protocol/buffer_pool.h"
+#include "exchange/protocol/peer_error.h"
 #include "exchange/protocol/wire.h"
 #include "gradwire/multiplexer.h"
 
@@ -35,6 +36,8 @@ struct OutgoingTurn {
 struct SendContext {
   BufferPool* buffers = nullptr;
   CodingPolicy* policy = nullptr;  ///< null to code every piece
+  /// They stay valid for as long as the exchange runs.
+  JobRanks job_ranks = {};  // NOLINT: designated initializers may then omit it
 };
 
 class TurnExchange : public Exchange {

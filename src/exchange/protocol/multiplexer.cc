@@ -55,6 +55,7 @@ class Multiplexer::State {
   }
 
   exchange::Router& router() noexcept { return router_; }
+  exchange::JobRanks job_ranks() const noexcept { return options_.job_ranks; }
 
  private:
   struct Running {
@@ -77,7 +78,8 @@ class Multiplexer::State {
   bool produce(Running& running) {
     if (!may_produce(running)) return false;
     const auto turns = running.exchange->produce(
-        {.buffers = &pool_, .policy = options_.coding_policy}, options_.threads);
+        {.buffers = &pool_, .policy = options_.coding_policy, .job_ranks = job_ranks()},
+        options_.threads);
     for (const exchange::OutgoingTurn& turn : turns) {
       const auto& posted = running.turns.emplace_back(router_.post(running.ticket, turn));
       running.exchange->counters().between_nodes += posted.between_nodes;
@@ -126,6 +128,8 @@ Multiplexer::Multiplexer(unsigned rank, unsigned world, const MultiplexerOptions
   };
   check("window_bytes", options.window_bytes, 1);
   check("segment_bytes", options.segment_bytes, 256);
+  if (const std::size_t count = options.job_ranks.size(); count != 0 && count != world)
+    fail(ErrorKind::invalid_argument, "job_ranks: {} given for {} ranks", count, world);
   state_ = std::make_unique<State>(rank, world, options);
 }
 Multiplexer::~Multiplexer() = default;
@@ -147,8 +151,16 @@ void Multiplexer::sent(unsigned peer) { state_->router().sent(peer); }
 Segment Multiplexer::post_receive(unsigned peer, std::optional<std::size_t> bytes) {
   return state_->router().post_receive(peer, bytes);
 }
-void Multiplexer::received(unsigned peer) { state_->router().received(peer); }
-void Multiplexer::deliver(Segment segment) { state_->router().deliver(std::move(segment)); }
+void Multiplexer::received(unsigned peer) try {
+  state_->router().received(peer);
+} catch (const exchange::PeerError& error) {
+  throw error.in_job(state_->job_ranks());
+}
+void Multiplexer::deliver(Segment segment) try {
+  state_->router().deliver(std::move(segment));
+} catch (const exchange::PeerError& error) {
+  throw error.in_job(state_->job_ranks());
+}
 bool Multiplexer::expects(unsigned peer) const { return state_->router().expects(peer); }
 std::vector<unsigned> Multiplexer::expected() const { return state_->router().expected(); }
 

@@ -164,8 +164,8 @@ void Router::check_route(unsigned peer, const Envelope& envelope) const {
     is_valid = is_valid && other != peer && topology_.counterpart(other, node) == peer;
   }
   if (!is_valid) {
-    fail(ErrorKind::transport,
-         "from rank {}: a message took an unknown route; the ranks disagree on their nodes", peer);
+    fail_from(peer, ErrorKind::transport,
+              "a message took an unknown route; the ranks disagree on their nodes");
   }
 }
 

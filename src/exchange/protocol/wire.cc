@@ -2,6 +2,7 @@
 
 #include "base/fail.h"
 #include "base/hash.h"
+#include "exchange/protocol/peer_error.h"
 
 namespace gradwire::exchange {
 namespace {
@@ -23,12 +24,10 @@ std::uint32_t header_check(const std::uint8_t* header, const Place& place) {
   return static_cast<std::uint32_t>(hash64({header + 4, kPieceHeader - 4}, hash64(known)));
 }
 
-void expect(const char* field, std::uint64_t found, std::uint64_t wanted, const Place& place) {
+void expect(const char* field, std::uint64_t found, std::uint64_t wanted) {
   if (found == wanted) return;
-  fail(ErrorKind::transport,
-       "{}: {} found, {} expected in message {} of bucket {}, step {}: the ranks are not at the "
-       "same place",
-       field, found, wanted, place.message, place.bucket, place.step);
+  fail(ErrorKind::transport, "{}: {} found, {} expected: the ranks are not at the same place",
+       field, found, wanted);
 }
 
 }  // namespace
@@ -46,7 +45,7 @@ Envelope read_envelope(ByteSpan bytes, unsigned from) {
   if (bytes.size() < kEnvelope ||
       load<std::uint32_t>(bytes.data()) != envelope_check(bytes.data(), from) ||
       bytes[13] > static_cast<std::uint8_t>(Hop::forwarded))
-    fail(ErrorKind::corrupt, "from rank {}: a message's envelope is damaged", from);
+    fail_from(from, ErrorKind::corrupt, "a message's envelope is damaged");
   return {load<std::uint32_t>(&bytes[4]), load<std::uint32_t>(&bytes[8]), bytes[12] != 0,
           static_cast<Hop>(bytes[13]), load<std::uint16_t>(&bytes[14])};
 }
@@ -71,14 +70,12 @@ PieceHeader read_header(ByteSpan bytes, const Place& expected) {
   ByteReader in(bytes);
   if (bytes.size() < kPieceHeader || in.u32("check") != header_check(bytes.data(), expected)) {
     fail(ErrorKind::corrupt,
-         "message {} of bucket {}, step {}: its header is damaged, or not for this rank "
-         "under the same settings and version",
-         expected.message, expected.bucket, expected.step);
+         "its header is damaged, or not for this rank under the same settings and version");
   }
-  expect("bucket", in.u32("bucket"), expected.bucket, expected);
-  expect("step", in.u32("step"), expected.step, expected);
-  expect("message", in.u32("message"), expected.message, expected);
-  expect("phase", in.u8("phase"), expected.phase, expected);
+  expect("bucket", in.u32("bucket"), expected.bucket);
+  expect("step", in.u32("step"), expected.step);
+  expect("message", in.u32("message"), expected.message);
+  expect("phase", in.u8("phase"), expected.phase);
   PieceHeader header;
   header.place = expected;
   header.status = in.u8("status");

@@ -11,6 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from faults import PAYLOAD, on_segment
 from gradwire.torch import ShardedOptimizer, attach
 from lossy_training import Loopback, bits, loss_of, make_module, train, wrapped
 from old_pytorch import fully_shard
@@ -105,6 +106,28 @@ def auto_shares_the_work(rank, world):
 @pytest.mark.slow
 def test_auto_gives_the_results_of_one_rank_per_node_and_resumes():
     successes(run_ranks(auto_shares_the_work, 4))
+
+
+def damage_between_nodes(rank, world):
+    """Rank 2 is the second party of the exchange between the nodes."""
+    attach(model := wrapped(), "topk", local_group="auto", nodes=[0, 0, 1])
+    train(model, rank, range(2), plain=True)
+
+    def damage(peer, data):
+        if (rank, peer) == (0, 2) and len(data) > 2 * PAYLOAD and not damaged:
+            data[PAYLOAD] ^= 4
+            damaged.append(peer)
+
+    damaged = []
+    on_segment(pytest.MonkeyPatch(), damage)
+    with pytest.raises(RuntimeError, match="from rank 2: its checksum"):
+        train(model, rank, range(1), plain=True)
+    dist.barrier()
+
+
+@pytest.mark.slow
+def test_an_error_between_nodes_names_the_rank_and_not_its_node():
+    successes(run_ranks(damage_between_nodes, 3))
 
 
 def resumes_elsewhere(rank, world, folder):

@@ -1,13 +1,14 @@
 """Meshes of several dimensions, whose groups are only parts of the job."""
 
 import logging
+import os
 import re
 from logging.handlers import BufferingHandler
 
 import pytest
 import torch
 import torch.distributed as dist
-from faults import ENVELOPE, PAYLOAD, tamper
+from faults import ENVELOPE, HEADER, PAYLOAD, tamper
 from gradwire import ArgumentError, GradwireError
 from gradwire.torch import Rule, ShardedOptimizer, attach
 from ranks import run_ranks, successes
@@ -164,6 +165,7 @@ def check_errors(rank, world):
     messages = []
     for front_end, way, at in [
         ("DDP", "all_reduce", PAYLOAD),
+        ("DDP", "all_reduce", HEADER),
         ("FSDP2", "reduce_scatter", ENVELOPE),
         ("ShardedOptimizer", "all_gather", PAYLOAD),
     ]:
@@ -180,13 +182,16 @@ def check_errors(rank, world):
     model = DistributedDataParallel(nn.Linear(8, 8), process_group=mesh.get_group(0))
     with pytest.raises(ArgumentError, match=f"rank {rank % 2} has .*; rank {rank % 2 + 2} has"):
         attach(model, "lossless" if rank < 2 else "auto")
+    os.environ["GRADWIRE_NODE"] = "a" if rank < 2 else ""
+    with pytest.raises(ArgumentError, match=f"on rank {rank % 2} but not on rank {rank % 2 + 2}"):
+        attach(model, "lossless")
     return messages
 
 
 @pytest.mark.slow
 def test_errors_name_the_ranks_and_the_step_of_the_job():
     results = successes(run_ranks(check_errors, 4))
-    assert len(results[1]) == len(results[3]) == 3
+    assert len(results[1]) == len(results[3]) == 4
     for message in results[1] + results[3]:
         assert set(re.findall(r"rank (\d+)", message)) <= {"1", "3"}, message
         assert set(re.findall(r"step (\d+)", message)) == {"3"}, message

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from gradwire import _core
-from gradwire.errors import GradwireError
 from gradwire.torch._comm.failures import error_of
 from gradwire.torch._comm.link import Window
 from gradwire.torch._comm.peers import CollectiveError, Peers
@@ -78,7 +77,7 @@ class Engine:
         exchange = _core.maximum(values.view(np.uint8), self._peers.rank, self._peers.world)
         self.start(exchange, lambda _: None)
         self.drain()
-        if (error := error_of(exchange, self._peers)) is not None:
+        if (error := error_of(exchange)) is not None:
             raise error
         return [int(value) for value in values]
 
@@ -102,13 +101,10 @@ class Engine:
             if self._is_closed:
                 self._peers.leave()
                 raise CollectiveError("the exchange has been closed")
-            try:
-                progress = self._multiplexer.advance(has_job)
-            except GradwireError as error:
-                raise self._peers.renumbered(error) from None
+            progress = self._multiplexer.advance(has_job)
             self._wait_s += progress.waited_s
             if progress.lost:
-                raise CollectiveError(self._peers.in_job_ranks(progress.lost))
+                raise CollectiveError(progress.lost)
             for ticket in progress.finished:
                 self._running[ticket][1](None)
                 del self._running[ticket]

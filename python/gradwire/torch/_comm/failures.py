@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
 
 from gradwire import _core, errors
 from gradwire.errors import GradwireError, TransportError
@@ -36,13 +35,11 @@ def kind_of(error: GradwireError) -> int:
     return _KIND_OF.get(type(error), TRANSPORT)
 
 
-def error_of(
-    exchange: _core.Exchange, peers: Peers, ranks: Sequence[int] | None = None
-) -> GradwireError | None:
-    """Return an exchange's failure as an exception. ranks: as for ``Peers.in_job_ranks``."""
+def error_of(exchange: _core.Exchange) -> GradwireError | None:
+    """Return an exchange's failure as an exception."""
     if (error := exchange.error()) is None:
         return None
-    return KINDS[error[0]](peers.in_job_ranks(error[2], ranks))
+    return KINDS[error[0]](error[2])
 
 
 class Failures:
@@ -62,14 +59,12 @@ class Failures:
                 if publish:
                     self._peers.publish(f"{type(error).__name__}: {error}")
 
-    def check(
-        self, exchange: _core.Exchange, where: str, ranks: Sequence[int] | None, advice: str
-    ) -> None:
+    def check(self, exchange: _core.Exchange, where: str, advice: str) -> None:
         """Note the failure of a finished exchange; raise it if a peer cannot be followed.
 
         ``advice`` is added if the exchange has refused this rank's values.
         """
-        if (error := error_of(exchange, self._peers, ranks)) is None:
+        if (error := error_of(exchange)) is None:
             return
         is_refusal = isinstance(error, errors.ArgumentError)
         error = type(error)(f"{where}: {error}{advice if is_refusal else ''}")

@@ -195,7 +195,7 @@ def _await_probe(peers: Peers) -> float:
             if time.monotonic() - began > limit_s:
                 raise CollectiveError(f"no progress for {limit_s:.1f} s")
     except TransportError as error:
-        raise CollectiveError(peers.in_job_ranks(str(error))) from None
+        raise CollectiveError(str(error)) from None
     return time.monotonic() - age_s
 
 

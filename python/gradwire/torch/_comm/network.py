@@ -39,9 +39,10 @@ _logger = logging.getLogger("gradwire.torch")
 
 
 class Member(NamedTuple):
-    name: str  #: of the host; in a roster that has been read, with the rank in front
+    name: str  #: of the rank and its host
     identity: str  #: equal for processes that can reach each other by loopback
     address: str  #: on which it would listen if it knew of no other hosts
+    job_rank: int
 
 
 class Network(NamedTuple):
@@ -144,10 +145,10 @@ class NetworkSearch:
         )
         files = [os.environ.get(f"GLOO_DEVICE_TRANSPORT_TCP_TLS_{name}", "") for name in _TLS_FILES]
         tls = files if os.environ.get("GLOO_DEVICE_TRANSPORT") == "TCP_TLS" else None
-        world = len(self._members)
+        world, job_ranks = len(self._members), [member.job_rank for member in self._members]
         # The transport comes first, because it raises the limit on open files.
         tcp = _core.TcpGroup(
-            self._rank, world, choice.address, list(secret), gloo.KEEP_ALIVE_S, tls
+            self._rank, job_ranks, choice.address, list(secret), gloo.KEEP_ALIVE_S, tls
         )
         # Gloo aborts if it cannot accept a connection, and the backend adds a second Gloo group.
         if shortage := descriptor_shortage(3 * world if self._is_new else world):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import operator
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 
 import numpy as np
 import torch
@@ -81,23 +81,25 @@ def stated_members(local_group: object) -> frozenset[int] | None:
     )
 
 
-def detect_nodes(all_gather: AllGather, rank: int) -> Nodes:
+def detect_nodes(all_gather: AllGather, rank: int, job_ranks: Sequence[int] = ()) -> Nodes:
     """All ranks call it. Raises ArgumentError on all if only some have GRADWIRE_NODE."""
     own = _core.node_identity()
     hashes = np.array([own.label, own.machine, own.host], np.uint64)
     rows = all_gather(torch.from_numpy(hashes.view(np.int64))).numpy().view(np.uint64).tolist()
-    return Nodes(_core.find_nodes([_core.NodeIdentity(*row) for row in rows]), rank)
+    return Nodes(_core.find_nodes([_core.NodeIdentity(*row) for row in rows], job_ranks), rank)
 
 
-def join_members(all_gather: AllGather, rank: int, members: list[int]) -> Nodes:
+def join_members(
+    all_gather: AllGather, rank: int, job_ranks: list[int], members: list[int]
+) -> Nodes:
     """All ranks call it, each with its node's ranks. Raises ArgumentError on all if they differ."""
     labels = all_gather(torch.tensor(_digest(members), device="cpu").view(1)).view(-1).tolist()
     nodes = Nodes(labels, rank)
     for ranks in nodes.members:
         if _digest(ranks) != labels[ranks[0]]:
             raise ArgumentError(
-                f"local_group: that of rank {ranks[0]} has members that give another group; "
-                "every rank must belong to exactly one node"
+                f"local_group: that of rank {job_ranks[ranks[0]]} has members that give another "
+                "group; every rank must belong to exactly one node"
             )
     return nodes
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 import threading
 import time
 import weakref
@@ -189,20 +188,6 @@ class Peers:
         self._wait_s += self.last_progress - began
 
     # --- failures ---------------------------------------------------------------------------------
-
-    def in_job_ranks(self, text: str, ranks: Sequence[int] | None = None) -> str:
-        """Renumber the ranks in a message of the C++ library, which knows only its own group.
-
-        The step that it names is left out, since it counts only that group's exchanges.
-        ranks: those of this group among which the exchange ran, if not all.
-        """
-        numbers = self.job_ranks if ranks is None else [self.job_ranks[rank] for rank in ranks]
-        names = {f"rank {k}": f"rank {number}" for k, number in enumerate(numbers)}
-        text = re.sub(r"(bucket \d+), step \d+", r"\1", text)
-        return re.sub(r"\brank \d+", lambda found: names.get(found[0], found[0]), text)
-
-    def renumbered(self, error: GradwireError) -> GradwireError:
-        return type(error)(self.in_job_ranks(str(error)))
 
     def publish(self, cause: str) -> None:
         """Tell the other ranks, through the store, why this rank has failed.

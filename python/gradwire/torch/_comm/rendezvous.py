@@ -155,7 +155,7 @@ def _meet(parent: Any, seconds: float) -> tuple[dist.Store, list[Member]]:
     address = ""
     with contextlib.suppress(GradwireError):  # The search meets it again, and tells all ranks.
         address = preferred_interface(shared).address
-    own = json.dumps(Member(socket.gethostname(), _host_identity(), address))
+    own = json.dumps([socket.gethostname(), _host_identity(), address])
     if rank == 0:
         shared.add("meetings", 1)
     seen, store, entries = 0, None, list[str]()
@@ -184,7 +184,7 @@ def _meet(parent: Any, seconds: float) -> tuple[dist.Store, list[Member]]:
 
 def _members(roster: str, parent: Any) -> list[Member]:
     entries = zip(json.loads(roster), job_ranks(parent), strict=True)
-    return [Member(f"rank {r} on {n}", host, address) for (n, host, address), r in entries]
+    return [Member(f"rank {r} on {n}", host, address, r) for (n, host, address), r in entries]
 
 
 def _host_identity() -> str:

@@ -160,13 +160,10 @@ def _find_nodes(
     """stated, members: in ranks of the job."""
     if stated is not None:
         return Nodes([stated[rank] for rank in peers.job_ranks], peers.rank)
-    try:
-        if members is None:
-            return detect_nodes(peers.all_gather, peers.rank)
-        own = [k for k, rank in enumerate(peers.job_ranks) if rank in members]
-        return join_members(peers.all_gather, peers.rank, own)
-    except ArgumentError as error:
-        raise peers.renumbered(error) from None
+    if members is None:
+        return detect_nodes(peers.all_gather, peers.rank, peers.job_ranks)
+    own = [k for k, rank in enumerate(peers.job_ranks) if rank in members]
+    return join_members(peers.all_gather, peers.rank, peers.job_ranks, own)
 
 
 def _log_network(options: Options, peers: Peers) -> None:

@@ -106,8 +106,9 @@ class TableSumRounds::IndexGather final : public TurnHandler {
     const Timer timer(rounds_->work_.stats.decode_s);
     for (const Payload& payload : payloads)
       if (payload.bytes.size() != bytes(k))
-        fail(ErrorKind::corrupt, "from rank {}: {} bytes of table indices, {} expected",
-             payload.peer, payload.bytes.size(), bytes(k));
+        exchange::fail_from(payload.peer, ErrorKind::corrupt,
+                            "{} bytes of table indices, {} expected", payload.bytes.size(),
+                            bytes(k));
     std::size_t offset = 0;
     for (const Item& item : items(k)) {
       rounds_->decode_gathered(item, payloads, offset);

@@ -229,10 +229,9 @@ class HostRoute:
             self._context.counters.add_exchange(
                 exchange.stats(), ring_bytes, self._engine.take_wait_s(), labels, layout.operation
             )
-            ranks = [own[nodes.position] for own in nodes.members] if layout.is_split else None
             lossy = self._context.lossy
             advice = lossy.advice if lossy is not None and layout.names else ""
-            supervisor.failures.check(exchange, transfer.where, ranks, advice)
+            supervisor.failures.check(exchange, transfer.where, advice)
             if supervisor.error is not None and not supervisor.recovers:
                 supervisor.failures.await_cause(transfer.where)
                 raise supervisor.error
