@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
@@ -60,6 +61,12 @@ def store_host(store: dist.Store) -> str | None:
     while isinstance(store, dist.PrefixStore):
         store = store.underlying_store
     return str(store.host) if isinstance(store, dist.TCPStore) else None
+
+
+def gloo_connects_lazily() -> bool:
+    """Tell whether PyTorch's Gloo groups connect only the pairs of ranks that they use."""
+    value = os.environ.get("TORCH_GLOO_LAZY_INIT", "").lower()
+    return has_version("2.8") and value in ("1", "y", "yes", "t", "true")
 
 
 def gloo_device(**place: str) -> dist.ProcessGroupGloo.Device:

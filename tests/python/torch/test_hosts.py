@@ -2,11 +2,14 @@
 
 import contextlib
 import ctypes
+import logging
 import os
 import socket
 import subprocess
 import time
 from datetime import timedelta
+from functools import partial
+from logging.handlers import BufferingHandler
 from pathlib import Path
 
 import pytest
@@ -22,9 +25,11 @@ from gradwire.torch._comm import network as search  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
 from gradwire.torch._frontends.backend.group import group_factory  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
+from old_pytorch import fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+from training_loop import take_steps  # noqa: E402
 
 from bench.training.links import INTERFACE, Link, address, network  # noqa: E402
 
@@ -110,6 +115,41 @@ def test_all_ranks_learn_which_two_cannot_reach_each_other():
         assert "cannot reach rank 1" in message or "cannot reach rank 2" in message
         assert address(1) in message
         assert address(2) in message
+
+
+def check_partial_network(rank, world, spaces):
+    enter(spaces[rank])
+    os.environ.update(TORCH_GLOO_LAZY_INIT="1", GLOO_SOCKET_IFNAME=INTERFACE)
+    search._REACH_S = search._OPTIONAL_REACH_S = 0.1
+    search._NO_ROUTE_S = 0
+    logging.getLogger("gradwire.torch").addHandler(log := BufferingHandler(100))
+    group = dist.new_group(timeout=TIMEOUT)
+    store = dist.TCPStore(address(0), 5000, world, rank == 0, TIMEOUT)
+    backend = group_factory("test", "lossless", 1, None, None)(store, rank, world, TIMEOUT)
+    backend.allreduce([ones := torch.ones(100)], dist.AllreduceOptions()).wait()
+    assert ones.tolist() == [world] * 100
+
+    def losses(wrap, spec=None):
+        torch.manual_seed(0)
+        model, batch = wrap(torch.nn.Linear(40, 40)), torch.randn(4, 40) + rank
+        assert spec is None or attach(model, spec).options.is_disabled
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        return take_steps(optimizer, lambda _: model(batch).square().mean(), range(3))
+
+    ddp = partial(DistributedDataParallel, process_group=group)
+    fsdp = partial(fully_shard, mesh=dist.DeviceMesh.from_group(group, "cpu"))
+    assert losses(ddp) == losses(ddp, "powersgd")
+    assert losses(fsdp) == losses(fsdp, "lossless")
+    dist.barrier()
+    return sum("runs uncompressed" in record.getMessage() for record in log.buffer)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
+def test_a_job_runs_where_lazy_gloo_needs_no_connection_between_two_ranks():
+    blocked = {socket.inet_aton(address(host)) for host in (1, 4)}
+    warnings = on_hosts(check_partial_network, 5, passes=lambda p: {p[12:16], p[16:20]} != blocked)
+    assert warnings == [3, 0, 0, 0, 0]
 
 
 def assert_trains_like_ddp(rank, **options):

@@ -54,6 +54,11 @@ class Network(NamedTuple):
 class _Fault(NamedTuple):
     text: str
     is_final: bool = True  #: Another attempt at the same addresses is pointless.
+    is_tolerated: bool = False  #: The job can go on without these connections.
+
+
+class PartialNetworkError(TransportError):
+    """All ranks raise it if two cannot connect, and the connections were optional."""
 
 
 def preferred_interface(store: dist.Store, remote: Sequence[str] = ()) -> _core.InterfaceChoice:
@@ -76,9 +81,19 @@ class NetworkSearch:
     """All ranks try the preferred interfaces and Gloo's in turn, and reach the same verdict."""
 
     def __init__(
-        self, store: dist.Store, members: list[Member], rank: int, timeout: timedelta, is_new: bool
+        self,
+        store: dist.Store,
+        members: list[Member],
+        rank: int,
+        timeout: timedelta,
+        is_new: bool,
+        is_optional: bool,
     ) -> None:
-        """is_new: the ranks have no process group yet, which would outlast a missing route."""
+        """is_new: the ranks have no process group yet, which would outlast a missing route.
+
+        is_optional: the job can run without these connections, so it waits only briefly for them.
+        """
+        self._is_optional = is_optional
         self._store, self._members, self._rank, self._timeout = store, members, rank, timeout
         self._is_new, self._began, self._attempt = is_new, time.monotonic(), 0
         self.remote = [r for r, m in enumerate(members) if m.identity != members[rank].identity]
@@ -89,7 +104,7 @@ class NetworkSearch:
         rules: deque[Callable[[], _core.InterfaceChoice]] = deque(
             [partial(preferred_interface, self._store, addresses), _core.gloo_interface]
         )
-        first = ""
+        first, is_tolerated = "", False
         while rules:
             result = self._try(rule := rules.popleft())
             if isinstance(result, Network):
@@ -99,10 +114,11 @@ class NetworkSearch:
             if not first and self._rank == 0:
                 _logger.warning("%s; trying again, also at Gloo's addresses", result.text)
             first = first or result.text
+            is_tolerated |= result.is_tolerated
             if not result.is_final:
                 rules.append(rule)
                 time.sleep(_REACH_S / 4)
-        raise TransportError(first)
+        raise (PartialNetworkError if is_tolerated else TransportError)(first)
 
     def _try(self, rule: Callable[[], _core.InterfaceChoice]) -> Network | _Fault:
         self._attempt += 1
@@ -176,15 +192,16 @@ class NetworkSearch:
                 name, other = self._members[self._rank].name, self._members[peers[0]].name
                 target = f"{other} at {host} port {listeners[peers[0]][1]}"
                 text = f"{name}: cannot reach {target} from {describe_interface(own)}: {error}"
-                return _Fault(text, time.monotonic() - self._began >= self._patience_s(error)), []
+                is_final = time.monotonic() - self._began >= self._patience_s(error)
+                return _Fault(text, is_final, self._is_optional), []
             unreachable += peers
         return None, unreachable
 
     def _patience_s(self, error: BaseException) -> float:
         if isinstance(error, ConnectionRefusedError):
             return 0.0
-        seconds = _NO_ROUTE_S if self._is_new and not isinstance(error, TimeoutError) else _OUTAGE_S
-        return min(seconds, self._timeout.total_seconds())
+        is_brief = self._is_optional or (self._is_new and not isinstance(error, TimeoutError))
+        return min(_NO_ROUTE_S if is_brief else _OUTAGE_S, self._timeout.total_seconds())
 
 
 def _dial(host: str, port: int, own_address: str, is_needed: bool) -> None:

@@ -58,7 +58,8 @@ class Peers:
     Collectives take CPU tensors, block, and raise CollectiveError. One thread at a time calls them.
     """
 
-    def __init__(self, group: Any, timeout: timedelta | None) -> None:
+    def __init__(self, group: Any, timeout: timedelta | None, *, is_optional: bool = False) -> None:
+        """is_optional: raise PartialNetworkError soon if two ranks cannot connect."""
         self.parent = user_group(group)
         self._timeout = timeout
         self.rank: int = self.parent.rank()
@@ -69,7 +70,7 @@ class Peers:
         self._backend: dist.ProcessGroupGloo | None
         self._store: dist.Store | None
         self._backend, self._tcp, self._store, self.interface, remote = connect(
-            self.parent, self.timeout
+            self.parent, self.timeout, is_optional
         )
         self._stop_keep_alive = self._start_keep_alive(remote) if remote else lambda: None
         self._has_file_store = _compat.store_host(self._store) is None

@@ -26,7 +26,12 @@ from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.descriptors import SHORTAGE
-from gradwire.torch._comm.network import Member, NetworkSearch, preferred_interface
+from gradwire.torch._comm.network import (
+    Member,
+    NetworkSearch,
+    PartialNetworkError,
+    preferred_interface,
+)
 from gradwire.torch._comm.store import await_all, peek, polls, post
 
 JOIN_S = 2.0  #: for a thread that has been told to end
@@ -81,13 +86,13 @@ class Connected(NamedTuple):
     remote: list[int]  #: the ranks on other hosts
 
 
-def connect(parent: Any, timeout: timedelta) -> Connected:
+def connect(parent: Any, timeout: timedelta, is_optional: bool = False) -> Connected:
     """Connect the ranks of ``parent``, in their order. Raises TransportError or ArgumentError."""
 
     seconds = timeout.total_seconds()
     try:
         store, members = within(seconds + STORE_S, partial(_meet, parent, seconds))
-        create = partial(_connect_members, store, members, parent, timeout)
+        create = partial(_connect_members, store, members, parent, timeout, is_optional)
         return within(seconds + _LAST_ATTEMPTS_S, create)
     except GradwireError:
         raise
@@ -213,12 +218,12 @@ def _disabled_key(store: dist.Store, rank: int) -> str:
 
 
 def _connect_members(
-    store: dist.Store, members: list[Member], parent: Any, timeout: timedelta
+    store: dist.Store, members: list[Member], parent: Any, timeout: timedelta, is_optional: bool
 ) -> Connected:
     """All ranks succeed, or all raise the error of a rank that has failed."""
     _do_not_preempt()
     rank, world = parent.rank(), len(members)
-    search = NetworkSearch(store, members, rank, timeout, isinstance(parent, NewGroup))
+    search = NetworkSearch(store, members, rank, timeout, isinstance(parent, NewGroup), is_optional)
     try:
         choice, tcp, devices = search.run()
         backend = _await_backend(
@@ -226,6 +231,8 @@ def _connect_members(
             store,
         )
         await_all(store, "connected", world, timeout)
+    except PartialNetworkError:
+        raise
     except TransportError as error:  # The search has given all ranks the same one.
         raise _failed(str(error)) from None
     except (GradwireError, RuntimeError) as error:

@@ -36,7 +36,7 @@ class Options:
     threads: int = 0  #: that code, which may differ by rank; 0 until spare cores are counted
     link: Link = field(default_factory=Link)  #: measured, so that no rank states it
     is_hierarchical: bool = False  #: there is a ``local_group``
-    is_disabled: bool = False  #: by GRADWIRE_DISABLE, which has made the spec "none"
+    is_disabled: bool = False  #: by GRADWIRE_DISABLE or a partial network; the spec is "none"
     shares_residuals: bool = False  #: it is "auto"; else a node's first rank has them all
     connections: int | None = None  #: between ranks of different nodes; None: chosen from the link
     has_free_order: bool = False  #: the user has not asked for a particular summation order
@@ -110,8 +110,8 @@ class Arguments(NamedTuple):
     connections: object = None
 
 
-def check_arguments(arguments: Arguments) -> Options:
-    """Check them on this rank alone. GRADWIRE_DISABLE=1 makes every spec "none"."""
+def check_arguments(arguments: Arguments, *, disabled: bool = False) -> Options:
+    """Check them on this rank alone. GRADWIRE_DISABLE=1 or ``disabled`` makes every spec "none"."""
     spec, order, exchange = arguments.spec, arguments.order, arguments.exchange
     rules, local_group, threads = arguments.rules, arguments.local_group, arguments.threads
     parsed, checked = parse_spec(spec), make_rules(rules, arguments.parameters)
@@ -133,7 +133,7 @@ def check_arguments(arguments: Arguments) -> Options:
         order = order or "rank"
     if local_group is not None:
         parsed, order = _between_nodes(parsed, order), order or "rank"
-    if disabled := is_disabled():
+    if disabled := disabled or is_disabled():
         parsed, checked, gathered = parse_spec("none"), Rules(), "whole"
     if checked and parsed.method is None:
         stored = f"{parsed.text}+" if parsed.cast else ""

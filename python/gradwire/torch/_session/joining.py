@@ -20,7 +20,7 @@ from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.failures import lost_peers
 from gradwire.torch._comm.link import allow_connections, measure_link, spare_threads
-from gradwire.torch._comm.network import describe_interface
+from gradwire.torch._comm.network import PartialNetworkError, describe_interface
 from gradwire.torch._comm.nodes import (
     Nodes,
     detect_nodes,
@@ -49,24 +49,27 @@ def open_session(
     counters: Counters | None = None,
     recovers: bool = False,
     scatters: bool = False,
+    is_optional: bool = False,
 ) -> Session:
     """Connect the ranks, unless GRADWIRE_DISABLE is set. See ``join`` and ``Session``."""
-    if not is_disabled():
-        options, peers = join(group, arguments, purpose, check, scatters)
-        uses_device = options.has_device_backend and options.has_free_order
-        device = _only_device(arguments.parameters) if uses_device else None
-        return Session(
-            options, peers, counters, recovers=recovers, uses_device=uses_device, device=device
-        )
-    decline(parent := user_group(group))
-    check(options := check_arguments(arguments))
+    if is_disabled():
+        decline(user_group(group))
+    else:
+        with contextlib.suppress(PartialNetworkError):
+            options, peers = join(group, arguments, purpose, check, scatters, is_optional)
+            uses_device = options.has_device_backend and options.has_free_order
+            device = _only_device(arguments.parameters) if uses_device else None
+            return Session(
+                options, peers, counters, recovers=recovers, uses_device=uses_device, device=device
+            )
+    check(options := check_arguments(arguments, disabled=True))
     if momentum := max(spec.momentum for spec in options.given):
         _logger.warning(
             "GRADWIRE_DISABLE: the momentum of %.3g that dgc applies is gone; if the optimizer has "
             "no momentum of its own, give it that",
             momentum,
         )
-    return Session(options, parent, counters)
+    return Session(options, user_group(group), counters)
 
 
 def join(
@@ -75,12 +78,14 @@ def join(
     purpose: str = "",
     check: Callable[[Options], None] = lambda _: None,
     scatters: bool = False,
+    is_optional: bool = False,
 ) -> tuple[Options, Peers]:
     """Agree with the ranks of a group.
 
     group: the user's process group. purpose: what the exchanges are for, compared as well. check:
     raises ArgumentError for options that cannot be had. scatters: Gloo's order of summation is
-    checked for reduce-scatters too.
+    checked for reduce-scatters too. is_optional: the caller can leave the job to PyTorch's own
+    collectives, and does so after a PartialNetworkError.
     Raises ArgumentError, on every rank, for a bad option or when ranks differ.
     """
     adds_as_known = reduces_like_gloo if scatters else adds_like_gloo
@@ -91,6 +96,7 @@ def join(
         limit = seconds_to_timeout(arguments.timeout)
         options = check_arguments(arguments)
         check(options)
+        is_optional = is_optional and _may_fall_back(group, options)
         head = f"{options.facts()}{'' if arguments.order else ' by default'}{purpose}"
         stated = stated_nodes(arguments.nodes, arguments.local_group)
         members = stated_members(arguments.local_group)
@@ -98,10 +104,10 @@ def join(
         layout = layout if stated is None else f"nodes {list(stated)}"
         facts = [head, layout, *options.rules.lines()]
     except ArgumentError as error:  # the others are told before it is raised
-        refusal, facts = error, [f"an error: {error}"]
+        refusal, facts, is_optional = error, [f"an error: {error}"], False
     try:
         with contextlib.ExitStack() as on_error:
-            peers = Peers(group, limit)
+            peers = Peers(group, limit, is_optional=is_optional)
             on_error.callback(peers.close)
             peers.agree(facts)
             if refusal is not None:
@@ -123,10 +129,20 @@ def join(
     except CollectiveError as error:
         raise refusal or lost_peers("setting up the exchange", str(error), "") from None
     except GradwireError as error:
+        if isinstance(error, PartialNetworkError) and user_group(group).rank() == 0:
+            _logger.warning("%s; this group runs uncompressed, as under GRADWIRE_DISABLE", error)
         raise refusal or error from None
     peers.take_wait_s()
     _log_network(options, peers)
     return options, peers
+
+
+def _may_fall_back(group: dist.ProcessGroup | NewGroup | None, options: Options) -> bool:
+    """Each group decides alone, and copies of a parameter would drift if only some were lossy."""
+    spec = options.spec
+    is_exact = not (spec.is_lossy or spec.is_blockwise or spec.cast)
+    is_job = dist.is_initialized() and user_group(group).size() == dist.get_world_size()
+    return _compat.gloo_connects_lazily() and (is_exact or is_job)
 
 
 def _device_of(group: dist.ProcessGroup | NewGroup, parameters: Parameters) -> torch.device | None:

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.gloo import abort_gloo
-from gradwire.torch._comm.network import make_devices
+from gradwire.torch._comm.network import PartialNetworkError, make_devices
 from gradwire.torch._comm.rendezvous import NewGroup, decline
 from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.support import check_support
@@ -115,7 +115,15 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         if self.compresses:
             arguments = arguments._replace(timeout=timeout.total_seconds())
             purpose = f", as a backend with min_bytes {min_bytes}"
-            options, peers = join(parent, arguments, purpose, _check_spec, True)
+            try:
+                options, peers = join(
+                    parent, arguments, purpose, _check_spec, scatters=True, is_optional=True
+                )
+            except PartialNetworkError:
+                self.compresses = False
+        else:
+            decline(parent)
+        if self.compresses:
             self._session = Session(options, peers, self.counters)
             self._session.set_error_hint("the outputs of this operation are not valid")
             self._session.set_job_step(None)
@@ -125,7 +133,6 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
             devices = make_devices(peers.interface)
             self._gloo = _compat.gloo_backend(own, rank, size, timeout, devices, 2 * len(devices))
         else:
-            decline(parent)
             self._gloo = dist.ProcessGroupGloo(own, rank, size, timeout)
         self._plain_group = dist.ProcessGroup(store, rank, size)
         for group in (self, self._plain_group):  # device meshes need a backend in this one too

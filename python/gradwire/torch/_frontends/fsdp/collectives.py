@@ -198,7 +198,13 @@ class Collectives:
 
     def open(self, group: Group, arguments: Arguments, check: Callable[[Options], None]) -> Session:
         session = self.sessions[ranks_of(group)] = open_session(
-            group, arguments, f", for {self._kind}", check, counters=self.counters, scatters=True
+            group,
+            arguments,
+            f", for {self._kind}",
+            check,
+            counters=self.counters,
+            scatters=True,
+            is_optional=True,
         )
         session.set_error_hint(ERROR_HINT)
         return session
