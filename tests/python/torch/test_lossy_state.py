@@ -233,8 +233,11 @@ def check_refused_state(rank, world):
     results = []
     for refuses in (False, True):
         state = attach(model := wrapped(), "topk", nodes=[0] * world)
+        empty = state.state_dict()
         train(model, rank, range(2), plain=True)
         if refuses:
+            with pytest.raises(gradwire.ArgumentError, match="'stats' is not"):
+                state.load_state_dict({**empty, "stats": None})
             with pytest.raises(gradwire.ArgumentError, match="this run uses"):
                 state.load_state_dict(other.state_dict())
         train(model, rank, range(2, 4), plain=True)
