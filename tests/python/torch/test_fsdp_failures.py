@@ -23,6 +23,7 @@ from ranks import LIMIT_S, Failure, run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.fsdp import fully_shard  # noqa: E402
+from training_loop import take_steps  # noqa: E402
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -41,9 +42,7 @@ def sharded(width: int = 60) -> Any:
 
 def train_step(model: Any, optimizer: Any, rank: int, step: int) -> None:
     x = torch.randn(8, 60, generator=torch.Generator().manual_seed(step + rank))
-    optimizer.zero_grad()
-    model(x).pow(2).mean().backward()
-    optimizer.step()
+    take_steps(optimizer, lambda _: model(x).pow(2).mean(), [step])
 
 
 def failing_step(model: Any, rank: int, before: Callable[[int], None]) -> tuple[str, int]:

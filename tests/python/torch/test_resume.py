@@ -13,6 +13,7 @@ from gradwire.torch import attach  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+from training_loop import take_steps  # noqa: E402
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -44,17 +45,13 @@ class Job:
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
 
     def train(self, steps: range) -> list[float]:
-        losses = []
-        for step in steps:
+        def loss_at(step):
             random = torch.Generator().manual_seed(100 * step + self.rank)
             starts = torch.randint(0, len(self.text) - CONTEXT, (32,), generator=random)
             rows = torch.stack([self.text[i : i + CONTEXT + 1] for i in starts.tolist()])
-            loss = nn.functional.cross_entropy(self.model(rows[:, :-1]), rows[:, -1])
-            self.optimizer.zero_grad()
-            loss.backward()
-            self.optimizer.step()
-            losses.append(loss.item())
-        return losses
+            return nn.functional.cross_entropy(self.model(rows[:, :-1]), rows[:, -1])
+
+        return take_steps(self.optimizer, loss_at, steps, zero_after_forward=True)
 
     def save(self, path: pathlib.Path) -> None:
         assert self.state is not None
