@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 import threading
 import time
 import weakref
@@ -59,7 +58,8 @@ class Peers:
     Collectives take CPU tensors, block, and raise CollectiveError. One thread at a time calls them.
     """
 
-    def __init__(self, group: Any, timeout: timedelta | None) -> None:
+    def __init__(self, group: Any, timeout: timedelta | None, *, is_optional: bool = False) -> None:
+        """is_optional: raise PartialNetworkError soon if two ranks cannot connect."""
         self.parent = user_group(group)
         self._timeout = timeout
         self.rank: int = self.parent.rank()
@@ -70,7 +70,7 @@ class Peers:
         self._backend: dist.ProcessGroupGloo | None
         self._store: dist.Store | None
         self._backend, self._tcp, self._store, self.interface, remote = connect(
-            self.parent, self.timeout
+            self.parent, self.timeout, is_optional
         )
         self._stop_keep_alive = self._start_keep_alive(remote) if remote else lambda: None
         self._has_file_store = _compat.store_host(self._store) is None
@@ -189,20 +189,6 @@ class Peers:
         self._wait_s += self.last_progress - began
 
     # --- failures ---------------------------------------------------------------------------------
-
-    def in_job_ranks(self, text: str, ranks: Sequence[int] | None = None) -> str:
-        """Renumber the ranks in a message of the C++ library, which knows only its own group.
-
-        The step that it names is left out, since it counts only that group's exchanges.
-        ranks: those of this group among which the exchange ran, if not all.
-        """
-        numbers = self.job_ranks if ranks is None else [self.job_ranks[rank] for rank in ranks]
-        names = {f"rank {k}": f"rank {number}" for k, number in enumerate(numbers)}
-        text = re.sub(r"(bucket \d+), step \d+", r"\1", text)
-        return re.sub(r"\brank \d+", lambda found: names.get(found[0], found[0]), text)
-
-    def renumbered(self, error: GradwireError) -> GradwireError:
-        return type(error)(self.in_job_ranks(str(error)))
 
     def publish(self, cause: str) -> None:
         """Tell the other ranks, through the store, why this rank has failed.
