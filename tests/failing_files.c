@@ -54,7 +54,9 @@ ssize_t write(int descriptor, const void* data, size_t size) {
 
 int fsync(int descriptor) {  // never flushes, which saves the tests most of their time
   struct stat status;
-  return fstat(descriptor, &status) == 0 && S_ISREG(status.st_mode) && fails(kNeedsSpace) ? -1 : 0;
+  if (fstat(descriptor, &status) == 0 && S_ISREG(status.st_mode)) return -fails(kNeedsSpace);
+  errno = EINVAL;  // Some file systems cannot flush a folder.
+  return -1;
 }
 
 int mkdir(const char* path, mode_t mode) {

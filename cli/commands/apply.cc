@@ -12,8 +12,8 @@
 #include "formats/shards.h"
 #include "formats/tensor_files.h"
 #include "gradwire/hash.h"
+#include "gradwire/staging.h"
 #include "io/errors.h"
-#include "io/temporary_file.h"
 
 namespace gradwire::cli {
 namespace {
@@ -157,7 +157,7 @@ int run_apply(const ApplyFlags& flags) {
   if (former.exit_code != kExitOk) return former.exit_code;
   const InputSet deltas = find_inputs({flags.delta_path}, Select::archives, flags.output.output);
   check_flags(flags, former, deltas);
-  if (flags.in_place) remove_leftovers(flags.old_path);
+  if (flags.in_place) staging::remove_leftovers(flags.old_path);
   if (const int code = check_shards(deltas)) return code;
   Application application(flags, former);
   Outputs outputs(flags.output, deltas, Outputs::Kind::restored);

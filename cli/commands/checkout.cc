@@ -38,7 +38,7 @@ std::vector<std::size_t> needed_entries(const FrameFile& frame, const CheckoutFl
 }
 
 /// A version that was published in the output's format is restored byte for byte. Any other one
-/// supplies only the tensors of a checkpoint.
+/// supplies only the tensors of a checkpoint, but -f overwrites a file that it does not fill.
 void write_version(const FrameFile& frame, const CheckoutFlags& flags,
                    versioning::CheckpointLock& lock) {
   const OutputFlags& output = flags.output;
@@ -49,9 +49,12 @@ void write_version(const FrameFile& frame, const CheckoutFlags& flags,
   }
   if (has_extension(output.output, ".safetensors") &&
       is_checkpoint_file(frame, flags.from, output.output)) {
-    if (frame.kind() == SourceKind::none || needs_conversion(frame, output.output))
+    const std::optional<std::string> lost = lost_tensor(frame, output.output);
+    if (!lost && (frame.kind() == SourceKind::none || needs_conversion(frame, output.output)))
       return update_model(frame, flags.from, output);
-    if (output.force) warn_of_lost_tensors(frame, output.output);
+    if (lost && output.force)
+      report(output.output,
+             "warning: it is replaced by a file that lacks tensor " + in_quotes(*lost));
   }
   const Destination destination{output.output, output.force, true};
   if (needs_conversion(frame, output.output)) {

@@ -263,7 +263,7 @@ void write_restored_folder(const FrameFile& frame, const OutputFlags& flags,
   root.prepare(".");  // The lock would create the folder without the version's permissions.
   lock.acquire();
   check_no_stale_weights(paths);
-  OutputBatch batch;
+  OutputBatch batch(flags.output);
   SegmentWriter writer(frame);
   for (const LayoutFile& file : frame.layout().files) {
     if (file.is_folder || file.path.empty()) continue;

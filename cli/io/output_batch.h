@@ -1,44 +1,47 @@
-// Replaces several files so that old and new ones never stand side by side.
+// Replaces several files together, without being interrupted by a signal.
 #pragma once
 
 #include <string>
 #include <vector>
 
-#include "io/file_stamp.h"
+#include "gradwire/staging.h"
+#include "io/errors.h"
+#include "io/signals.h"
 
 namespace gradwire::cli {
 
 /// Holds finished outputs under their temporary names. Without commit() nothing of them remains.
 class OutputBatch {
  public:
-  OutputBatch() = default;
-  ~OutputBatch();
+  explicit OutputBatch(const std::string& locked_folder = "") : files_(locked_folder) {}
+  ~OutputBatch() { discard(); }
   OutputBatch(const OutputBatch&) = delete;
   OutputBatch& operator=(const OutputBatch&) = delete;
   OutputBatch(OutputBatch&&) = delete;
   OutputBatch& operator=(OutputBatch&&) = delete;
 
-  /// `descriptor` is that of the temporary file, whose lock the batch keeps.
-  void add(const std::string& temporary, const std::string& path, int descriptor);
-  /// Removes the old files, then names the new ones. A crash in between leaves files missing, which
-  /// a loader notices, and never a mixture, which it does not. A single file is replaced
-  /// atomically. Throws Error(io).
-  void commit();
+  void add(const std::string& temporary, const std::string& path, int descriptor) {
+    files_.add(temporaries_.emplace_back(temporary), path, descriptor);
+  }
+
+  /// Throws Error(io).
+  void commit() try {
+    const SignalPause pause;
+    files_.commit(false);
+    discard();
+  } catch (const std::filesystem::filesystem_error& error) {
+    fail_errno("cannot write " + error.path1().string(), error.code().value());
+  }
 
  private:
-  struct Entry {
-    std::string temporary;
-    std::string path;
-    std::optional<FileStamp> stamp;
-    int lock = -1;
+  void discard() {
+    const SignalPause pause;
+    files_.discard();
+    for (const std::string& path : std::exchange(temporaries_, {})) forget_temporary_file(path);
+  }
 
-    bool is_intact() const;
-  };
-
-  void flush_folders() const;
-  void release();
-
-  std::vector<Entry> entries_;
+  staging::StagedFiles files_;
+  std::vector<std::string> temporaries_;
 };
 
 }  // namespace gradwire::cli

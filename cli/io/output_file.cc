@@ -6,16 +6,17 @@
 #include <fcntl.h>
 #include <filesystem>
 #include <string_view>
+#include <tuple>
 #include <unistd.h>
 #include <utility>
 
 #include <fmt/format.h>
 #include <sys/stat.h>
 
+#include "gradwire/staging.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/signals.h"
-#include "io/temporary_file.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -48,13 +49,6 @@ mode_t new_file_mode() {
 std::string folder_of(const std::string& path) {
   const std::string folder = std::filesystem::path(path).parent_path().string();
   return folder.empty() ? "." : folder;
-}
-
-void flush_folder(const std::string& folder) {
-  const int descriptor = ::open(folder.c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-  if (descriptor < 0) return;
-  ::fsync(descriptor);
-  ::close(descriptor);
 }
 
 bool is_stream(const Destination& destination) {
@@ -110,14 +104,14 @@ OutputFile::~OutputFile() {
   forget_temporary_file(temporary_);
 }
 
-void OutputFile::open_temporary(std::optional<mode_t> mode) {
+void OutputFile::open_temporary(std::optional<mode_t> mode) try {
   const SignalPause pause;
-  TemporaryFile file = create_temporary_for(path_);
-  if (file.descriptor < 0) fail_write(errno);
-  descriptor_ = file.descriptor;
-  temporary_ = std::move(file.path);
+  std::tie(descriptor_, temporary_) =
+      staging::create_temporary_for(path_, 0600, "", is_temporary_file_noted);
   note_temporary_file(temporary_);
   ::fchmod(descriptor_, mode.value_or(new_file_mode()));
+} catch (const std::filesystem::filesystem_error& error) {
+  fail_write(error.code().value());
 }
 
 void OutputFile::write(std::span<const std::uint8_t> bytes) {
@@ -174,7 +168,7 @@ void OutputFile::commit_as(const std::string& path) {
   commit();
 }
 
-void OutputFile::commit() {
+void OutputFile::commit() try {
   if (!temporary_.empty() && ::fsync(descriptor_) != 0) fail_write(errno);
   check_inputs_();
   if (temporary_.empty()) {
@@ -183,13 +177,13 @@ void OutputFile::commit() {
     if (descriptor_ == STDOUT_FILENO) return;
   } else if (must_equal_existing_) {
     if (!equals_existing()) fail_write(EEXIST);
-    flush_folder(folder_of(path_));
+    staging::flush_folder(folder_of(path_));
   } else if (may_keep_existing_ && ::access(path_.c_str(), R_OK) == 0 && equals_existing()) {
     struct stat status = {};
     if (::fstat(descriptor_, &status) == 0) ::chmod(path_.c_str(), attributes_of(status).mode);
     if (attributes_) ::utimensat(AT_FDCWD, path_.c_str(), times_of(*attributes_).data(), 0);
   } else {
-    if (!is_open_at(descriptor_, temporary_)) {
+    if (!staging::is_open_at(descriptor_, temporary_)) {
       const SignalPause pause;
       forget_temporary_file(std::exchange(temporary_, {}));
       fail(ErrorKind::io, fmt::format("another program is writing {} too", printable(path_)));
@@ -199,10 +193,12 @@ void OutputFile::commit() {
       batch_->add(std::exchange(temporary_, {}), path_, descriptor_);
     } else {
       rename_temporary();  // still open, and so locked
-      flush_folder(folder_of(path_));
+      staging::flush_folder(folder_of(path_));
     }
   }
   if (::close(std::exchange(descriptor_, -1)) != 0) fail_write(errno);
+} catch (const std::filesystem::filesystem_error& error) {
+  fail_write(error.code().value());
 }
 
 void OutputFile::rename_temporary() {
@@ -213,8 +209,8 @@ void OutputFile::rename_temporary() {
     ::unlink(temporary_.c_str());
   } else if (!overwrite_ && (errno == EEXIST || ::access(path_.c_str(), F_OK) == 0)) {
     fail_write(EEXIST);
-  } else if (!move_into_place(temporary_, path_, is_atomic_)) {
-    fail_write(errno);
+  } else {
+    staging::move_into_place(temporary_, path_, is_atomic_);
   }
   forget_temporary_file(std::exchange(temporary_, {}));
 }

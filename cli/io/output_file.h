@@ -15,8 +15,6 @@ namespace gradwire::cli {
 
 /// "." for a bare name.
 std::string folder_of(const std::string& path);
-/// A name stays after a power cut only when its folder is flushed too; some file systems cannot.
-void flush_folder(const std::string& folder);
 
 struct Destination {
   std::string path;

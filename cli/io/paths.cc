@@ -8,11 +8,11 @@
 #include <fmt/format.h>
 
 #include "gradwire/model_folder.h"
+#include "gradwire/staging.h"
 #include "io/errors.h"
 #include "io/file_list.h"
 #include "io/input_bytes.h"
 #include "io/move_marker.h"
-#include "io/temporary_file.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -22,7 +22,7 @@ namespace fs = std::filesystem;
 
 /// What an unfinished command keeps in a folder.
 bool is_own_record(const fs::path& path) {
-  return is_temporary_name(path.filename().native()) || path.filename() == kMoveMarkerName;
+  return staging::is_temporary_name(path.filename().native()) || path.filename() == kMoveMarkerName;
 }
 
 /// macOS keeps the extended attributes of NAME in ._NAME on foreign file systems.

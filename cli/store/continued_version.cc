@@ -3,19 +3,6 @@
 #include "io/errors.h"
 
 namespace gradwire::cli {
-namespace {
-
-std::uint64_t bytes_from_anchor(VersionStore& store, std::uint64_t version) {
-  std::uint64_t bytes = 0;
-  try {
-    for (const VersionFile& file : store.index().route(version, {})) bytes += file.bytes;
-  } catch (const Error&) {
-    return UINT64_MAX;
-  }
-  return bytes;
-}
-
-}  // namespace
 
 ContinuedVersion::Step::Step(const VersionStore& store, const VersionFile& file, int threads)
     : stored(store, file, threads), own(stored.frame()) {
@@ -40,35 +27,18 @@ bool ContinuedVersion::Step::recover(const std::string& name, DType dtype,
   return true;
 }
 
-void ContinuedVersion::resolve(Step& step, LocalTensors& local, Wanted& wanted) {
-  const FrameFile& frame = step.stored.frame();
-  Wanted unresolved;
-  const SourceTensor* witness = nullptr;  // shows that its file has the previous version
-  for (std::size_t i = 0; i < frame.size(); ++i) {
-    const TensorInfo& info = frame.info(i);
-    const auto entry = wanted.find(info.name);
-    if (entry == wanted.end() || entry->second != info.original_bytes) continue;
-    wanted.erase(entry);
-    if (!frame.is_delta(i)) continue;
-    const SourceTensor* found = witness == nullptr
-                                    ? nullptr
-                                    : local.unread_beside(*witness, info.name, info.original_bytes);
-    if (found == nullptr && info.result_hash != info.reference_hash) {
-      found = local.find(info.name, info.original_bytes, info.reference_hash);
-      if (found != nullptr && step.fallback) witness = found;
-    }
-    if (found == nullptr) {
-      found = local.find(info.name, info.original_bytes, info.result_hash);
-      if (found != nullptr) step.results.insert(info.name);
-    }
-    if (found != nullptr) {
-      step.held.emplace(info.name, found);
-    } else {
-      unresolved.emplace(info.name, info.original_bytes);
-    }
+bool ContinuedVersion::Step::meet(LocalTensors& local, const versioning::DeltaEntry& entry,
+                                  std::uint64_t hash) {
+  const SourceTensor* found =
+      witness == nullptr ? nullptr : local.unread_beside(*witness, entry.name, entry.bytes);
+  if (found == nullptr) {
+    found = local.find(entry.name, entry.bytes, hash);
+    if (found == nullptr) return false;
+    if (hash == entry.result_hash) results.insert(entry.name);
+    if (hash != entry.result_hash && fallback) witness = found;
   }
-  if (!wanted.empty()) fail(ErrorKind::corrupt, "a delta needs a tensor that its base lacks");
-  wanted = std::move(unresolved);
+  held.emplace(entry.name, found);
+  return true;
 }
 
 std::unique_ptr<ContinuedVersion> ContinuedVersion::open(VersionStore& store, std::uint64_t version,
@@ -77,26 +47,34 @@ std::unique_ptr<ContinuedVersion> ContinuedVersion::open(VersionStore& store, st
                                                          const Fallback& fallback) {
   auto result = std::make_unique<ContinuedVersion>();
   std::vector<std::unique_ptr<Step>>& steps = result->steps_;
-  std::optional<std::uint64_t> most_bytes;  // finding it may read older pages of the manifest
-  Wanted wanted;
-  try {
-    for (auto file = store.index().delta_of(version); file;
-         file = store.index().delta_of(file->base.value_or(0))) {
-      result->bytes_ += file->bytes;
-      if (!steps.empty() && !most_bytes) most_bytes = bytes_from_anchor(store, version);
-      if (result->bytes_ > most_bytes.value_or(UINT64_MAX)) break;
-      Step& step = *steps.emplace_back(std::make_unique<Step>(store, *file, threads));
-      if (steps.size() > 1) {
-        steps[steps.size() - 2]->earlier = &step;
-      } else {
-        step.fallback = fallback;
-        const FrameFile& frame = step.stored.frame();
-        for (const std::size_t i : needed(frame))
-          wanted.emplace(frame.info(i).name, frame.info(i).original_bytes);
-      }
-      resolve(step, local, wanted);
-      if (wanted.empty()) return result;
+  const auto open_step = [&](const VersionFile& file) {
+    result->bytes_ += file.bytes;
+    Step& step = *steps.emplace_back(std::make_unique<Step>(store, file, threads));
+    const FrameFile& frame = step.stored.frame();
+    std::vector<bool> is_listed(frame.size(), steps.size() > 1);
+    if (steps.size() > 1) {
+      steps[steps.size() - 2]->earlier = &step;
+    } else {
+      step.fallback = fallback;
+      for (const std::size_t i : needed(frame)) is_listed.at(i) = true;
     }
+    std::vector<versioning::DeltaEntry> entries;
+    for (std::size_t i = 0; i < frame.size(); ++i) {
+      if (!is_listed[i]) continue;
+      const TensorInfo& info = frame.info(i);
+      entries.push_back({
+          .name = info.name,
+          .bytes = info.original_bytes,
+          .needs_reference = frame.is_delta(i),
+          .reference_hash = info.reference_hash,
+          .result_hash = info.result_hash,
+      });
+    }
+    return entries;
+  };
+  const auto meet = [&](auto& entry, auto hash) { return steps.back()->meet(local, entry, hash); };
+  try {
+    if (versioning::walk_back(store.index(), version, {}, open_step, meet)) return result;
   } catch (const Error&) {
     return nullptr;  // the route from an anchor goes around the file, or reports it
   }

@@ -6,6 +6,7 @@
 #include <memory>
 #include <vector>
 
+#include "gradwire/continuation.h"
 #include "store/local_tensors.h"
 #include "store/version_store.h"
 
@@ -18,9 +19,8 @@ class ContinuedVersion {
   /// Opens the same version without assumptions, when one of them has turned out wrong.
   using Fallback = std::function<const References&()>;
 
-  /// Walks back through the deltas until each needed entry meets a local tensor with the hash that
-  /// a delta starts from or leads to. Null if that would read more than starting from an anchor, or
-  /// needs a file that cannot be read. `local` must outlive the result.
+  /// Null if versioning::walk_back() fails, or needs a file that cannot be read. `local` must
+  /// outlive the result.
   ///
   /// With a fallback, a file in which one tensor is of the previous version is assumed to be so as
   /// a whole. It is then read once instead of twice; the delta still checks each tensor's hash.
@@ -44,7 +44,9 @@ class ContinuedVersion {
     void read(const std::string& name, DType dtype, std::span<std::uint8_t> out) const override;
     bool is_result(const std::string& name) const override { return results.contains(name); }
     bool recover(const std::string& name, DType dtype, std::span<std::uint8_t> out) const override;
+    bool meet(LocalTensors& local, const versioning::DeltaEntry& entry, std::uint64_t hash);
 
+    const SourceTensor* witness = nullptr;  ///< It shows that its file has the previous version.
     StoredFile stored;
     FrameReferences own;  ///< for the step after it
     const Step* earlier = nullptr;
@@ -52,12 +54,6 @@ class ContinuedVersion {
     std::set<std::string> results;  ///< those of `held` that the delta leads to
     Fallback fallback;              ///< only the newest step may have one
   };
-
-  /// Sizes by name.
-  using Wanted = std::map<std::string, std::uint64_t>;
-
-  /// Removes what the step can restore without an earlier one. Throws Error if it lacks a tensor.
-  static void resolve(Step& step, LocalTensors& local, Wanted& wanted);
 
   std::vector<std::unique_ptr<Step>> steps_;  ///< newest first
   std::uint64_t bytes_ = 0;

@@ -61,13 +61,12 @@ bool is_checkpoint_file(const FrameFile& frame, const std::string& from,
                              [&](const std::string& name) { return indices.contains(name); });
 }
 
-void warn_of_lost_tensors(const FrameFile& frame, const std::string& output) {
+std::optional<std::string> lost_tensor(const FrameFile& frame, const std::string& output) {
   const auto indices = tensor_indices(frame);
   for (const std::string& name : versioning::Checkpoint(output, {}, false).names()) {
-    if (indices.contains(name)) continue;
-    report(output, "warning: it is replaced by a file that lacks tensor " + in_quotes(name));
-    return;
+    if (!indices.contains(name)) return name;
   }
+  return std::nullopt;
 }
 
 void update_model(const FrameFile& frame, const std::string& from, const OutputFlags& flags) {
@@ -77,7 +76,7 @@ void update_model(const FrameFile& frame, const std::string& from, const OutputF
   const versioning::CheckpointPlan plan = plan_update(frame, {flags.output, from, is_folder});
   print_plan(plan, from, flags.quiet);
   OutputFolder root(flags.output, {}, flags.force);
-  OutputBatch batch;
+  OutputBatch batch(flags.output);
   for (const fs::path& file : plan.copied) {
     OutputFile output({.path = root.prepare(file), .batch = &batch});
     output.write(InputBytes(from / file).bytes());

@@ -1,6 +1,7 @@
 // Writes the weights of a version into a local checkpoint that has everything else.
 #pragma once
 
+#include <optional>
 #include <string>
 
 #include "formats/frame_file.h"
@@ -12,8 +13,8 @@ namespace gradwire::cli {
 /// checkpoint of this model, and -f simply overwrites it.
 bool is_checkpoint_file(const FrameFile& frame, const std::string& from, const std::string& output);
 
-/// Warns if restoring the version over this file removes one of its tensors.
-void warn_of_lost_tensors(const FrameFile& frame, const std::string& output);
+/// Returns a tensor of the output file that the version lacks.
+std::optional<std::string> lost_tensor(const FrameFile& frame, const std::string& output);
 
 /// Carries out the plan of versioning::Checkpoint. Replaces all files that differ, or none.
 void update_model(const FrameFile& frame, const std::string& from, const OutputFlags& flags);

@@ -28,7 +28,7 @@ class CheckpointLock {
   CheckpointLock& operator=(const CheckpointLock&) = delete;
   CheckpointLock& operator=(CheckpointLock&&) = delete;
 
-  /// Creates a missing output folder, and returns at once if this object has the lock already.
+  /// Creates a missing output folder, and cleans up after a killed writer. It may be called twice.
   /// `while_waiting` may throw to give up. Throws Error(io) after an hour.
   void acquire(const std::function<void()>& while_waiting = [] {});
   /// Also removes a folder that acquire() has created, if it is still empty.

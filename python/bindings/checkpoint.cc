@@ -2,9 +2,12 @@
 #include "gradwire/checkpoint.h"
 
 #include <nanobind/stl/filesystem.h>
+#include <nanobind/stl/function.h>
 #include <nanobind/stl/map.h>
 
 #include "bindings.h"
+#include "gradwire/continuation.h"
+#include "gradwire/staging.h"
 
 namespace gradwire::python {
 namespace {
@@ -29,6 +32,18 @@ void bind_safetensors(nb::module_& module) {
   module.def("read_safetensors_header", &safetensors::read_header);
 }
 
+void bind_staging(nb::module_& module) {
+  using staging::StagedFiles;
+  const nb::call_guard<nb::gil_scoped_release> released;
+  module.def("create_temporary_for", &staging::create_temporary_for, released);
+  nb::class_<StagedFiles>(module, "StagedFiles")
+      .def(nb::init<std::filesystem::path>())
+      .def("add", &StagedFiles::add)
+      .def("has_temporary", &StagedFiles::has_temporary)
+      .def("commit", &StagedFiles::commit, nb::arg("is_atomic"), released)
+      .def("discard", &StagedFiles::discard, released);
+}
+
 void acquire_interruptibly(versioning::CheckpointLock& lock) {
   const nb::gil_scoped_release released;
   lock.acquire([] {
@@ -42,8 +57,15 @@ void acquire_interruptibly(versioning::CheckpointLock& lock) {
 void bind_checkpoint(nb::module_& module) {
   using std::filesystem::path;
   using versioning::Checkpoint, versioning::CheckpointLock, versioning::CheckpointPlan,
-      versioning::LocalModel;
+      versioning::DeltaEntry, versioning::LocalModel;
   bind_safetensors(module);
+  bind_staging(module);
+  nb::class_<DeltaEntry>(module, "DeltaEntry")
+      .def(nb::init<std::string, std::uint64_t, bool, std::uint64_t, std::uint64_t>())
+      .def_ro("name", &DeltaEntry::name)
+      .def_ro("size", &DeltaEntry::bytes)
+      .def_ro("result_hash", &DeltaEntry::result_hash);
+  module.def("walk_back", &versioning::walk_back);
   nb::class_<LocalModel>(module, "LocalModel").def_ro("shards", &LocalModel::shards);
   module.def("find_local_model", &versioning::find_local_model);
   nb::class_<CheckpointLock>(module, "CheckpointLock")

@@ -1,5 +1,7 @@
 // gradwire::Error becomes the class of gradwire.errors that stands for its kind.
+#include <cerrno>
 #include <exception>
+#include <filesystem>
 
 #include "bindings.h"
 #include "gradwire/error.h"
@@ -34,6 +36,9 @@ void translate(const std::exception_ptr& exception, void* /*payload*/) {
     // Looked up here and not at import, so that the module also loads alone (for its stub).
     const nb::object type = nb::module_::import_("gradwire.errors").attr(class_name(error.kind()));
     PyErr_SetString(type.ptr(), error.what());
+  } catch (const std::filesystem::filesystem_error& error) {
+    errno = error.code().value();
+    PyErr_SetFromErrnoWithFilename(PyExc_OSError, error.path1().c_str());
   }
 }
 

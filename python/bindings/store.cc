@@ -87,7 +87,6 @@ void bind_store(nb::module_& module) {
       .def("exists", &Index::exists)
       .def("newest", &Index::newest)
       .def("find", &Index::find, "version"_a.none())
-      .def("delta_of", &Index::delta_of, "version"_a)
       .def("files", &Index::files)
       .def("route", &Index::route, "version"_a, "without"_a, "held"_a.none())
       .def("plan", &Index::plan, "version"_a, "anchor_every"_a, "rewind"_a)

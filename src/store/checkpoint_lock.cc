@@ -9,6 +9,7 @@
 
 #include "base/fail.h"
 #include "gradwire/checkpoint.h"
+#include "store/file_switch.h"
 
 namespace gradwire::versioning {
 
@@ -34,7 +35,7 @@ bool CheckpointLock::try_acquire() {
   return false;
 }
 
-void CheckpointLock::acquire(const std::function<void()>& while_waiting) {
+void CheckpointLock::acquire(const std::function<void()>& while_waiting) try {
   const auto deadline = std::chrono::steady_clock::now() + std::chrono::hours(1);
   while (descriptor_ < 0 && !try_acquire()) {
     if (std::chrono::steady_clock::now() >= deadline)
@@ -42,6 +43,9 @@ void CheckpointLock::acquire(const std::function<void()>& while_waiting) {
     while_waiting();
     std::this_thread::sleep_for(std::chrono::milliseconds(10));
   }
+  if (is_folder_) staging::finish_switch(output_);
+} catch (const std::filesystem::filesystem_error& error) {
+  fail(ErrorKind::io, "cannot finish an earlier update of {}: {}", output_.string(), error.what());
 }
 
 void CheckpointLock::release() noexcept {

@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import signal
+import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
@@ -13,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 from cli_testing import TOOL, model, run, snapshot
-from killing import is_stopped_at_operation
+from killing import is_stopped_at_operation, run_with_failures
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 from weight_versions import VERSIONS, publish_all
@@ -44,6 +45,10 @@ def save_one_shard(state):
     Path("own").mkdir(exist_ok=True)
     Path("plain").write_bytes(model(state))
     save_file(load_file("plain"), FILE, {"license": "ours"})
+
+
+def save_checkpoint(path, state):
+    save_one_shard(state) if path == FILE else save_model(path, state)
 
 
 def metadata_in(path):
@@ -84,36 +89,49 @@ def remove_from_store(*patterns):
 
 
 @both_ways
-def test_a_file_needs_only_the_deltas_since_its_version(way):
+@file_and_folder
+def test_a_checkpoint_needs_only_the_deltas_since_its_version(way, path):
     publish_all("store", VERSIONS[:8], anchor_every=3)
-    update(way, "w.safetensors", 1)
+    save_checkpoint(path, VERSIONS[1])
+    names = set(os.listdir("own"))
     remove_from_store("*.anchor.gw", "*1.delta.gw")
     for version in (2, 3, 3, 7):
-        update(way, "w.safetensors", version)
-        assert bits_in("w.safetensors") == bits_of(VERSIONS[version])
+        update(way, path, version)
+        assert bits_in(path) == bits_of(VERSIONS[version])
         remove_from_store(f"*{version - 1}.delta.gw")
+    assert set(os.listdir("own")) == names
+
+
+@both_ways
+def test_a_new_file_gets_the_whole_version(way):
+    publish_all("store", VERSIONS[:2])
+    update(way, "w.safetensors")
+    assert bits_in("w.safetensors") == bits_of(VERSIONS[1])
     assert sorted(os.listdir()) == ["store", "w.safetensors"]
 
 
 @both_ways
+@file_and_folder
 @pytest.mark.parametrize("held", ["later", "modified", "cut", "lost delta", "replaced"])
-def test_a_file_that_no_delta_continues_is_restored_from_an_anchor(way, held):
+def test_a_checkpoint_that_no_delta_continues_is_restored_from_an_anchor(way, path, held):
     publish_all("store", VERSIONS[:5], anchor_every=3)
-    update(way, path := Path("w.safetensors"), 4 if held == "later" else 1)
+    save_checkpoint(path, VERSIONS[4 if held == "later" else 1])
     if held in ("modified", "cut"):
-        path.write_bytes(path.read_bytes()[:-4] + b"\1\2\3\4" * (held == "modified"))
+        file = min(Path("own").glob("*.safetensors"))
+        file.write_bytes(file.read_bytes()[:-4] + b"\1\2\3\4" * (held == "modified"))
     if held == "lost delta":
         remove_from_store("*2.delta.gw")
     if held == "replaced":
         publish_all("store", [VERSIONS[9], VERSIONS[10], VERSIONS[3]], first=1, rewind=True)
-    update(way, str(path), 3)
+    update(way, path, 3)
     assert bits_in(path) == bits_of(VERSIONS[3])
 
 
 @both_ways
 @pytest.mark.parametrize("odd", range(3))
 @pytest.mark.parametrize("held", [0, 2, 3])
-def test_a_file_of_the_previous_version_may_have_a_tensor_of_another(way, odd, held):
+@file_and_folder
+def test_the_previous_version_may_have_a_tensor_of_another(way, path, odd, held):
     states = [{f"w{k}": np.arange(5000, dtype="f4") + k for k in range(3)} for _ in range(4)]
     for version, state in enumerate(states):
         for tensor in state.values():
@@ -121,9 +139,9 @@ def test_a_file_of_the_previous_version_may_have_a_tensor_of_another(way, odd, h
     publish_all("store", states[:3])
     if held < 3:  # The deltas reach these, but only the anchor replaces a tensor of no version.
         remove_from_store("*.anchor.gw")
-    Path("w.safetensors").write_bytes(model(states[1] | {f"w{odd}": states[held][f"w{odd}"]}))
-    update(way, "w.safetensors")
-    assert bits_in("w.safetensors") == bits_of(states[2])
+    save_checkpoint(path, states[1] | {f"w{odd}": states[held][f"w{odd}"]})
+    update(way, path)
+    assert bits_in(path) == bits_of(states[2])
 
 
 @both_ways
@@ -147,11 +165,12 @@ def test_the_servers_own_model_is_continued_without_an_anchor(way, is_copied):
 
 
 @both_ways
-def test_files_that_are_current_stay_in_place(way):
+@file_and_folder
+def test_files_that_are_current_stay_in_place(way, path):
     publish_all("store", VERSIONS[:2])
-    save_model("own", VERSIONS[1])
+    save_checkpoint(path, VERSIONS[1])
     inodes = {path: path.stat().st_ino for path in Path("own").iterdir()}
-    update(way, "own/")
+    update(way, path)
     assert {path: path.stat().st_ino for path in Path("own").iterdir()} == inodes
 
 
@@ -255,7 +274,9 @@ def test_a_whole_or_truncated_model_is_not_replaced_by_a_part_of_it(way, path, k
     publish_all("store", [{"bias": VERSIONS[1]["bias"]}])
     Path("own").mkdir()
     Path(FILE).write_bytes(before := model(VERSIONS[0])[:kept])
-    if way == "command":
+    if (way, path) == ("command", FILE):
+        run("checkout", "store", "-o", path, code=2, warns="overwrite it with -f")
+    elif way == "command":
         run("checkout", "-f", "store", "-o", path, code=1, warns="lacks tensor")
     else:
         with pytest.raises(gradwire.ArgumentError, match="lacks tensor"):
@@ -307,6 +328,13 @@ def test_the_command_restores_a_published_file_and_warns_of_what_that_removes():
     save_one_shard(VERSIONS[0])
     update_with_warning("command", FILE, "lacks tensor")
     assert Path(FILE).read_bytes() == part
+
+
+def test_the_command_overwrites_a_file_with_further_tensors_and_warns():
+    publish_all("store", VERSIONS[:2])
+    save_one_shard(VERSIONS[0] | {"dropped": np.ones(3, "f4")})
+    update_with_warning("command", FILE, "lacks tensor 'dropped'")
+    assert bits_in(FILE) == bits_of(VERSIONS[1])
 
 
 def test_the_command_overwrites_a_file_of_another_model():
@@ -440,37 +468,44 @@ def test_a_subscriber_of_a_url_fetches_only_what_is_new(tmp_path, method):
         assert bits_in("own") == bits_of(subscriber.checkout())
 
 
+def program_for(way, path):
+    if way == "command":
+        return [TOOL, "checkout", "-f", "store", "-o", path]
+    script = f"import gradwire; gradwire.WeightSubscriber('store').update_checkpoint('{path}')"
+    return [sys.executable, "-B", "-c", script]
+
+
 @pytest.mark.slow
-@both_ways
-def test_a_killed_update_leaves_no_mixture_and_the_next_one_finishes_it(way):
+@file_and_folder
+@pytest.mark.parametrize(
+    ("way", "failure"), [("command", "kill"), ("command", "full disk"), ("subscriber", "kill")]
+)
+def test_an_update_has_one_whole_version_at_every_point_and_can_be_repeated(way, path, failure):
     publish_all("store", VERSIONS[:2])
-    versions = [bits_of(state).items() for state in VERSIONS[:2]]
-    for count in range(1, 99):
+    versions = [bits_of(state) for state in VERSIONS[:2]]
+    # Python starts slowly, and replaces the files with the same code.
+    for count in range(1, 99, 1 if way == "command" else 7):
         shutil.rmtree("own", ignore_errors=True)
-        save_model("own", VERSIONS[0])
-        if not is_stopped_at_operation(
-            [TOOL, "checkout", "-f", "store", "-o", "own/"], count, "kill"
-        ):
+        save_checkpoint(path, VERSIONS[0])
+        if path != FILE:  # The Hugging Face cache has such links.
+            (shard := min(Path(path).glob("*.safetensors"))).rename("blob")
+            shard.symlink_to("../blob")
+        names = set(os.listdir("own"))
+        if not is_stopped_at_operation(program_for(way, path), count, failure):
             break
-        assert any(bits_in("own").items() <= version for version in versions)
-        update(way, "own/")
-        assert bits_in("own").items() == versions[1]
-    assert count > 8  # two shards are created, written, removed and renamed
+        assert bits_in(path) in versions
+        update(way, path)
+        assert (bits_in(path), set(os.listdir("own"))) == (versions[1], names)
+        assert not any(file.is_symlink() for file in Path("own").iterdir())
+    assert count > (3 if path == FILE else 20)
+    assert path == FILE or bits_in("blob").items() < versions[0].items()
 
 
-def test_a_subscriber_that_fails_between_two_shards_leaves_no_mixture(monkeypatch):
+@both_ways
+@file_and_folder
+def test_a_mount_without_links_and_renames_is_updated(way, path):
     publish_all("store", VERSIONS[:2])
-    save_model("own", VERSIONS[0])
-    replace = os.replace
-
-    def replace_once(*paths):
-        monkeypatch.setattr(os, "replace", lambda *_: os.close(-1))
-        replace(*paths)
-
-    monkeypatch.setattr(os, "replace", replace_once)
-    with pytest.raises(gradwire.FileError):
-        update("subscriber", "own")
-    assert bits_in("own").items() < bits_of(VERSIONS[1]).items()
-    monkeypatch.setattr(os, "replace", replace)
-    update("subscriber", "own")
-    assert bits_in("own") == bits_of(VERSIONS[1])
+    save_checkpoint(path, VERSIONS[0])
+    names = set(os.listdir("own"))
+    assert not run_with_failures(program_for(way, path), {"FAILURE": "no rename"}).stderr
+    assert (bits_in(path), set(os.listdir("own"))) == (bits_of(VERSIONS[1]), names)

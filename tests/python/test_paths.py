@@ -4,6 +4,7 @@ import errno
 import gzip
 import io
 import os
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import gradwire
 import numpy as np
 import pytest
 from cli_testing import model, run
+from killing import run_with_failures
 from safetensors.numpy import save as safetensors_bytes
 from weight_versions import VERSIONS, assert_same
 
@@ -109,14 +111,10 @@ def test_a_name_that_promises_something_else_is_not_taken_silently() -> None:
         gradwire.save(STATE, "folder/")
 
 
-def test_save_writes_directly_where_there_is_no_rename(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: Any) -> None:
-        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-
-    monkeypatch.setattr(os, "replace", refuse)
-    for state in VERSIONS[:2]:
-        gradwire.save(state, "x.gw")
-        assert_same(gradwire.load("x.gw"), state)
+def test_save_writes_directly_where_there_is_no_rename() -> None:
+    script = "import gradwire\nfor x in (1.0, 2.0): gradwire.save({'w': x}, 'x.gw')"
+    assert not run_with_failures([sys.executable, "-c", script], {"FAILURE": "no rename"}).stderr
+    assert gradwire.load("x.gw") == {"w": 2.0}
     assert os.listdir() == ["x.gw"]
 
 

@@ -1,12 +1,10 @@
 """Stores in operation: long histories, rewinds, concurrent writers and caching file systems."""
 
-import errno
 import itertools
 import json
-import os
 import pickle
 import random
-import stat
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -16,6 +14,7 @@ import pytest
 import xxhash
 from gradwire import WeightPublisher, WeightSubscriber
 from gradwire._weights import store as store_module
+from killing import run_with_failures
 from weight_versions import CountingStore, assert_one_winner, assert_same, publish_all, tiny, wins
 
 
@@ -238,13 +237,10 @@ def test_cached_listings_are_dropped():
         assert_same(subscriber.checkout(), tiny(version))
 
 
-def test_a_folder_that_cannot_be_synced_is_usable(tmp_path, monkeypatch):
-    def fsync(descriptor):
-        if stat.S_ISDIR(os.fstat(descriptor).st_mode):
-            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
-
-    monkeypatch.setattr(os, "fsync", fsync)
-    assert_one_winner(tmp_path, 0, [wins(tmp_path, 0, 0)])
+def test_a_folder_that_cannot_be_synced_is_usable(tmp_path):
+    script = "import gradwire, sys; gradwire.WeightPublisher(sys.argv[1]).publish(0, {'w': 1.0})"
+    assert not run_with_failures([sys.executable, "-c", script, tmp_path], {}).stderr
+    assert WeightSubscriber(tmp_path).checkout() == {"w": 1.0}
 
 
 def test_publishers_and_subscribers_can_be_pickled(tmp_path):

@@ -96,10 +96,11 @@ class Link:
             )
         return self._reader.needs_reference(self._index[name])
 
-    def hashes(self, name: str) -> tuple[int, int]:
-        """The hashes of what a delta starts from and of what it leads to."""
-        info = self._reader.info(self._index[name])
-        return info["reference_hash"], info["result_hash"]
+    def entry(self, name: str) -> _core.DeltaEntry:
+        """The size of a tensor and, for a delta, the hashes of its reference and its result."""
+        info, is_delta = self._reader.info(self._index[name]), self.is_delta(name)
+        hashes = (info["reference_hash"], info["result_hash"]) if is_delta else (0, 0)
+        return _core.DeltaEntry(name, info["original_bytes"], is_delta, *hashes)
 
     def read(self, name: str, former: Bytes | None) -> RawTensor:
         """Restore a tensor; ArgumentError if ``former`` is not what the delta starts from."""

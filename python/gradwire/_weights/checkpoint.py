@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gradwire import _core
-from gradwire._storage.files import StagedFile, sync_folder
+from gradwire._storage.files import replacing, staged
 from gradwire._storage.places import errors_name
 from gradwire._storage.safetensors import SafetensorsFile, StoredTensor, read_safetensors
 from gradwire._tensors.nested import STRUCTURE
@@ -77,16 +77,17 @@ class Checkpoint:
         return Plan(files, {own: published[own] for own in written})
 
     def write(self, version: Continuation, plan: Plan) -> None:
-        """Replace the files that differ. A crash leaves some missing, and never a mixture."""
+        """Replace the files that differ, all together. The caller holds the lock."""
         for path, text in plan.files.warnings:
             warnings.warn(f"{path}: {text}", stacklevel=2)
-        with errors_name(None), contextlib.ExitStack() as stack:
-            staged = []
+        with errors_name(None), replacing(self._path) as files:
             for relative in plan.files.copied:
                 (self._path / relative).parent.mkdir(parents=True, exist_ok=True)
-                staged.append(stack.enter_context(StagedFile(self._path / relative)))
-                with open(self._start / relative, "rb") as file:
-                    shutil.copyfileobj(file, staged[-1].file)
+                with (
+                    open(self._start / relative, "rb") as source,
+                    staged(files, self._path / relative) as file,
+                ):
+                    shutil.copyfileobj(source, file)
             for path, header in plan.files.shards.items():
                 old, names = self._files.get(path), [plan.sources[x.name] for x in header.entries]
                 if old and old.header == header.data:
@@ -94,27 +95,14 @@ class Checkpoint:
                     if all(version.is_same(name, x, self.local) for name, x in pairs):
                         continue
                 target = Path(os.path.realpath(path)) if path == self._path else path
-                staged.append(stack.enter_context(StagedFile(target)))
-                staged[-1].file.write(header.data)
-                for name in names:
-                    staged[-1].file.write(version.read(name).data)
-            _commit_together(staged)
+                with staged(files, target) as file:
+                    file.write(header.data)
+                    for name in names:
+                        file.write(version.read(name).data)
 
 
 def _is_folder(path: Path) -> bool:
     return path.is_dir() or path.suffix.lower() != ".safetensors"
-
-
-def _commit_together(staged: list[StagedFile]) -> None:
-    for file in staged:
-        file.flush()
-    if len(staged) > 1:
-        for file in staged:
-            file.path.unlink(missing_ok=True)
-        for folder in {file.path.parent for file in staged}:
-            sync_folder(folder)
-    for file in staged:
-        file.commit(may_overwrite=True)
 
 
 def _files_of(path: Path | None) -> list[Path]:

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Mapping
 
 from gradwire import _core
 from gradwire._core import VersionFile
 from gradwire._storage.safetensors import StoredTensor
-from gradwire._tensors.arrays import Bytes, element_count
+from gradwire._tensors.arrays import Bytes
 from gradwire._weights import chain as _chain
 from gradwire._weights.chain import BadFileError, Kinds, Link
 from gradwire._weights.index import Index
-from gradwire.dtypes import numpy_dtype
-from gradwire.errors import CorruptError, GradwireError
+from gradwire.errors import GradwireError
 
 
 class LocalTensors:
@@ -82,8 +80,23 @@ class Continuation:
         Starts from an anchor instead if that takes fewer bytes. Notes unreadable files in ``bad``.
         """
         version = cls()
+
+        def fetch(file: VersionFile) -> list[_core.DeltaEntry]:
+            version.chain.insert(0, link := _chain.fetch(index.store, file, threads))
+            names = needed(link) if len(version.chain) == 1 else link.names()
+            return [link.entry(name) for name in names]
+
+        def meet(entry: _core.DeltaEntry, hashed: int) -> bool:
+            if (data := local.find(entry.size, hashed)) is None:
+                return False
+            if len(version.chain) == 1 and hashed == entry.result_hash:
+                version._results[entry.name] = data
+            else:
+                version._starts[entry.name] = len(version.chain), data
+            return True
+
         try:
-            is_met = version._walk_back(index, wanted, local, needed, bad, threads)
+            is_met = _core.walk_back(index, wanted, list(bad), fetch, meet)
         except BadFileError as found:
             bad[found.file.name], is_met = found.error, False
         if not is_met:
@@ -92,49 +105,10 @@ class Continuation:
         version.kinds = version.chain[-1].kinds()
         return version
 
-    def _walk_back(
-        self,
-        index: Index,
-        wanted: int,
-        local: LocalTensors,
-        needed: Callable[[Link], Iterable[str]],
-        bad: dict[str, GradwireError],
-        threads: int,
-    ) -> bool:
-        file, spent, most = index.delta_of(wanted), 0, None
-        unresolved: list[str] = []
-        while file is not None and file.base is not None and file.name not in bad:
-            spent += file.bytes
-            if self.chain:  # not sooner, because it may read older pages of the manifest
-                most = most or _bytes_from_anchor(index, wanted, bad)
-                if spent > most:
-                    break
-            link = _chain.fetch(index.store, file, threads)
-            names = unresolved if self.chain else list(needed(link))
-            self.chain.insert(0, link)
-            kinds = link.kinds()
-            unresolved = [
-                x for x in names if link.is_delta(x) and not self._meet(link, x, kinds, local)
-            ]
-            if not unresolved:
-                return True
-            file = index.delta_of(file.base)
-        return False
-
-    def _meet(self, link: Link, name: str, kinds: Kinds, local: LocalTensors) -> bool:
-        dtype, shape = kinds[name]
-        size = element_count(shape) * numpy_dtype(dtype).itemsize
-        reference, result = link.hashes(name)
-        if len(self.chain) == 1 and (data := local.find(size, result)) is not None:
-            self._results[name] = data
-        elif (data := local.find(size, reference)) is not None:
-            self._starts[name] = len(self.chain), data
-        return data is not None
-
     def is_same(self, name: str, tensor: StoredTensor, local: LocalTensors) -> bool:
         """Whether a local tensor has the version's values."""
         if name not in self._results and self.chain[-1].is_delta(name):
-            return local.hash_of(tensor) == self.chain[-1].hashes(name)[1]
+            return local.hash_of(tensor) == self.chain[-1].entry(name).result_hash
         data = self.read(name)
         return data is tensor.data or local.hash_of(tensor) == _core.xxh3_64(data)
 
@@ -146,9 +120,3 @@ class Continuation:
             return _chain.restore(self.chain, name).data
         count, data = self._starts[name]
         return _chain.restore(self.chain[-count:], name, lambda _: data).data
-
-
-def _bytes_from_anchor(index: Index, wanted: int, bad: Iterable[str]) -> int:
-    with contextlib.suppress(CorruptError):
-        return sum(file.bytes for file in index.route(wanted, list(bad), None))
-    return 2**64

@@ -168,7 +168,7 @@ class WeightSubscriber:
 
         Local tensors are recognized by their hashes, so only the deltas since their version are
         fetched, also by a new process; an anchor is fetched if they match no version. Files that
-        differ are replaced after all have been written. A crash never leaves a mixture, and missing
+        differ are replaced together once all are written. A crash leaves no mixture, and missing
         or truncated shards are restored. Writers of one checkpoint take turns. ``subset`` and
         ``rename`` apply as in ``update``.
         Raises as ``update``, and ArgumentError if the version lacks a tensor of the checkpoint.
