@@ -4,6 +4,7 @@
 #include "base/hash.h"
 #include "lossless/tensor_decoder.h"
 #include "nccl/block_table.h"
+#include "nccl/history/block_copy.h"
 #include "nccl/history/delta.h"
 
 namespace gradwire::nccl {
@@ -51,8 +52,9 @@ std::uint64_t PieceDecoder::decode(ByteSpan payload, std::span<std::uint8_t> pie
         kind == BlockKind::delta || (kind == BlockKind::reference && body.empty());
     if (is_stored) {
       const history::Memory stored = history_.find(slot, block.size());
-      if (kind == BlockKind::delta) history::apply_delta(body, {stored.get(), block.size()});
-      std::memcpy(block.data(), stored.get(), block.size());
+      if (kind == BlockKind::delta) history::apply_delta(body, stored.get(), block);
+      if (kind == BlockKind::reference)
+        history::copy_block({stored.get(), block.size()}, block.data());
     } else if (kind == BlockKind::tensor) {
       tensor_end = i + 1;
       while (tensor_end < count && record_at(tensor_end).kind == BlockKind::continued) ++tensor_end;

@@ -29,9 +29,13 @@ bool is_in_use(const Block& block) { return block.stored || block.is_busy; }
 
 }  // namespace
 
+std::size_t BlockIndex::home_of(std::uint64_t key) const {
+  return (mixed(key) >> 32U) * keys_.size() >> 32U;
+}
+
 BlockIndex::Key& BlockIndex::place_of(std::uint64_t key) {
   const std::uint32_t tag = tag_of(key);
-  std::size_t at = (mixed(key) >> 32U) * keys_.size() >> 32U;
+  std::size_t at = home_of(key);
   while (keys_[at].tag != 0 && keys_[at].tag != tag)
     if (++at == keys_.size()) at = 0;
   return keys_[at];
@@ -86,6 +90,10 @@ Block* BlockIndex::find_similar(const Fingerprint& print, const Moment& now) {
 Block& BlockIndex::observe(const Fingerprint& print, const Moment& now) {
   ++tick_;
   if (4 * key_count_ >= 3 * keys_.size()) rebuild();
+  // The messages push the table out of the caches. This lets the misses of one block overlap.
+  for (const std::uint64_t key : {print.hash, now.position, now.position - last_gap_bytes_})
+    __builtin_prefetch(&keys_[home_of(key)]);
+  for (const std::uint64_t key : similarity_keys(print)) __builtin_prefetch(&keys_[home_of(key)]);
   Block* block = find(print.hash);
   if (block != nullptr && (block->print.hash != print.hash || block->print.bytes != print.bytes)) {
     // This content has returned after a similar one took its entry, as happens with a model and

@@ -74,6 +74,7 @@ class BlockIndex {
     std::uint32_t block = 0;
   };
 
+  std::size_t home_of(std::uint64_t key) const;
   Key& place_of(std::uint64_t key);
   Block* find(std::uint64_t key);
   void insert(std::uint64_t key, const Block& block);

@@ -5,6 +5,7 @@
 #include "base/fail.h"
 #include "base/simd/fetch.h"
 #include "base/simd/vector.h"
+#include "nccl/history/block_copy.h"
 #include "nccl/history/slot.h"
 #include "stages/cascade/cascade.h"
 
@@ -16,7 +17,6 @@ constexpr std::uint16_t kDensePlane = 0xFFFF;
 /// bitmap is about as small, and much faster.
 constexpr std::size_t kMinListedGap = 16;
 constexpr std::size_t kMaxStep = 255;
-constexpr std::size_t kFetchDistance = 1024;
 
 using Plane = std::array<std::uint8_t, kBlockBytes / 2 + cascade::kPadding>;
 
@@ -103,37 +103,45 @@ std::uint8_t* encode_plane(std::size_t plane, std::size_t words, DeltaMemory& me
                          memory.workspace, out + 2 + count);
 }
 
-/// Whole words vectorize better than every second byte.
-void add_plane(const std::uint8_t* __restrict differences, std::size_t plane, std::size_t words,
-               std::uint8_t* __restrict block) {
-  const unsigned mask = plane == 0 ? 0x00FF : 0xFF00;
-  for (std::size_t i = 0; i < words; ++i) {
-    const unsigned word = load<std::uint16_t>(block + 2 * i);
-    const unsigned sum = word + (differences[i] * 0x101U & mask);
-    store(block + 2 * i, static_cast<std::uint16_t>((sum & mask) | (word & ~mask)));
-  }
-}
-
-void apply_plane(ByteReader& in, std::size_t plane, std::span<std::uint8_t> block) {
-  DeltaMemory& memory = delta_memory();
-  const std::size_t words = block.size() / 2;
+/// Returns the plane's differences.
+const std::uint8_t* decode_plane(ByteReader& in, std::size_t words, DeltaMemory& memory,
+                                 Plane& plane) {
   const std::size_t count = in.u16("delta");
-  if (count == 0) return;
-  if (count == kDensePlane && words > 0) {
-    const auto* const values = cascade::decode(in, words, memory.workspace, memory.values.data());
-    simd::dispatch([&] { add_plane(values, plane, words, block.data()); });
-    return;
-  }
+  if (count == kDensePlane && words > 0)
+    return cascade::decode(in, words, memory.workspace, plane.data());
   if (count > words) fail(ErrorKind::corrupt, "a delta changes {} of {} words", count, words);
+  std::memset(plane.data(), 0, words);
   const ByteSpan steps = in.bytes("delta", count);
   const auto* const values = cascade::decode(in, count, memory.workspace, memory.values.data());
   std::size_t position = 0;
   for (std::size_t i = 0; i < count; ++i) {
     position += steps[i];
     if (position >= words) fail(ErrorKind::corrupt, "a delta reaches past its block");
-    block[2 * position + plane] += values[i];
+    plane[position] += values[i];
   }
+  return plane.data();
 }
+
+#ifdef GRADWIRE_VECTOR
+/// Returns how many words it has done.
+GRADWIRE_VECTOR std::size_t add_vectors(const std::uint8_t* low, const std::uint8_t* high,
+                                        std::size_t words, std::uint8_t* stored,
+                                        std::uint8_t* out) {
+  std::size_t i = 0;
+  for (; i + 32 <= words; i += 32, stored += 64, out += 64) {
+    fetch_ahead(stored, 64, kFetchDistance);
+    fetch_ahead(out, 64, kFetchDistance);
+    const vec::Pair before = vec::load_planes(stored);
+    const vec::Pair now{
+        .low = before.low + vec::load(low + i),
+        .high = before.high + vec::load(high + i),
+    };
+    vec::store_planes(stored, now);
+    vec::store_planes(out, now);
+  }
+  return i;
+}
+#endif
 
 }  // namespace
 
@@ -141,16 +149,31 @@ std::size_t encode_delta(ByteSpan block, std::uint8_t* copy, std::uint8_t* out) 
   DeltaMemory& memory = delta_memory();
   const std::size_t words = block.size() / 2;
   subtract(block.data(), copy, words, memory.planes);
+  // The next block and its copy most likely follow these.
+  memory.workspace.ahead =
+      Prefetcher(block.data(), block.size(), kBlockBytes, copy, block.size(), kBlockBytes);
   std::uint8_t* end = encode_plane(1, words, memory, encode_plane(0, words, memory, out));
   if (block.size() % 2 != 0) *end++ = copy[2 * words] = block.back();
   return end - out;
 }
 
-void apply_delta(ByteSpan delta, std::span<std::uint8_t> block) {
+void apply_delta(ByteSpan delta, std::uint8_t* stored, std::span<std::uint8_t> block) {
+  DeltaMemory& memory = delta_memory();
   ByteReader in(delta);
-  apply_plane(in, 0, block);
-  apply_plane(in, 1, block);
-  if (block.size() % 2 != 0) block.back() = in.u8("delta");
+  const std::size_t words = block.size() / 2;
+  memory.workspace.ahead = Prefetcher(stored, 0, block.size(), block.data(), 0, block.size());
+  const std::uint8_t* const low = decode_plane(in, words, memory, memory.planes[0]);
+  const std::uint8_t* const high = decode_plane(in, words, memory, memory.planes[1]);
+  std::size_t done = 0;
+#ifdef GRADWIRE_VECTOR
+  if (simd::target() != simd::Target::scalar)
+    done = add_vectors(low, high, words, stored, block.data());
+#endif
+  for (std::size_t i = done; i < words; ++i) {
+    block[2 * i] = stored[2 * i] += low[i];
+    block[2 * i + 1] = stored[2 * i + 1] += high[i];
+  }
+  if (block.size() % 2 != 0) block.back() = stored[2 * words] = in.u8("delta");
   in.expect_end("delta");
 }
 

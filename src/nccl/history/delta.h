@@ -16,7 +16,7 @@ inline constexpr std::size_t kDeltaSlackBytes = 1024;
 /// Writes the delta from `copy` to `block` and returns its size. Afterwards `copy` equals `block`.
 std::size_t encode_delta(ByteSpan block, std::uint8_t* copy, std::uint8_t* out);
 
-/// Updates `block` in place. Throws Error if the delta is malformed.
-void apply_delta(ByteSpan delta, std::span<std::uint8_t> block);
+/// Updates `stored`, and writes the result to `block` too. Throws Error if the delta is malformed.
+void apply_delta(ByteSpan delta, std::uint8_t* stored, std::span<std::uint8_t> block);
 
 }  // namespace gradwire::nccl::history

@@ -3,6 +3,7 @@
 #include <cmath>
 
 #include "base/fail.h"
+#include "nccl/history/block_copy.h"
 
 namespace gradwire::nccl::history {
 
@@ -35,7 +36,7 @@ void ReceiverHistory::store(Slot slot, ByteSpan block) {
   if (!memory) return;
   segment.sizes[slot.page] = static_cast<std::uint16_t>(block.size());
   lock.unlock();
-  std::memcpy(memory.get() + slot.page * kPageBytes, block.data(), block.size());
+  copy_block(block, memory.get() + slot.page * kPageBytes);
 }
 
 Memory ReceiverHistory::find(Slot slot, std::size_t bytes) {

@@ -4,6 +4,7 @@
 
 #include "base/hash.h"
 #include "nccl/content.h"
+#include "nccl/history/block_copy.h"
 #include "nccl/history/delta.h"
 #include "transport/handshake.h"
 
@@ -107,7 +108,7 @@ SenderHistory::Choice SenderHistory::write(Block& entry, ByteSpan block, const M
     choice.delta_bytes = encode_delta(block, copy.get(), out);
     if (is_delta_smaller(choice.delta_bytes, block)) choice.form = Choice::Form::delta;
   } else if (copy) {
-    std::memcpy(copy.get(), block.data(), block.size());
+    copy_block(block, copy.get());
   }
   lock.lock();
   entry.is_busy = false;

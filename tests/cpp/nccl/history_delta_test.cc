@@ -13,9 +13,11 @@ void check_block_delta(const Bytes& before, const Bytes& after) {
   const ByteSpan written = ByteSpan(delta).first(encode_delta(after, copy.data(), delta.data()));
   EXPECT_TRUE(copy == after);
   Bytes restored = before;
-  apply_delta(written, restored);
+  Bytes delivered(restored.size());
+  apply_delta(written, restored.data(), delivered);
+  EXPECT_EQ(delivered, restored);
   EXPECT_TRUE(restored == after);
-  EXPECT_THROW(apply_delta(written.first(written.size() - 1), restored), Error);
+  EXPECT_THROW(apply_delta(written.first(written.size() - 1), restored.data(), delivered), Error);
 }
 
 TEST(NcclHistoryDelta, RestoresEverySizeAndDensityOnEveryTarget) {
