@@ -10,8 +10,19 @@ constexpr double kMemoryBytes = 8e6, kMinMeasuredBytes = 5e5;
 /// This much may be unacknowledged on an idle link, because acknowledgments are delayed.
 constexpr std::size_t kIdleBacklogBytes = std::size_t{64} << 10U;
 constexpr double kFastestBytesPerSecond = 1e11;
+/// Linux withholds acknowledgments until the receiver reads, which a busy one does about so often.
+constexpr double kAcknowledgmentDelaySeconds = 1.5e-3;
 
 }  // namespace
+
+std::size_t backlog_of(const TcpState& state) {
+  const auto crossing = static_cast<std::size_t>(state.bytes_per_s * state.min_round_trip_s);
+  std::size_t bytes = state.unacknowledged_bytes - std::min(state.unacknowledged_bytes, crossing);
+  // Only a long round trip shows that the bytes which have left this host wait in a router.
+  if (state.round_trip_s < kAcknowledgmentDelaySeconds)
+    bytes = std::min(bytes, state.unsent_bytes + state.device_queue_bytes);
+  return std::max(state.unsent_bytes, bytes);
+}
 
 double LinkMeter::interval_s(std::size_t sockets) {
   return 5e-4 + 5e-5 * static_cast<double>(sockets);

@@ -9,7 +9,12 @@
 #include <cstddef>
 #include <cstdint>
 
+#include "transport/socket.h"
+
 namespace gradwire::transport {
+
+/// The bytes of a socket that wait for the link, which excludes those that are crossing it.
+std::size_t backlog_of(const TcpState& state);
 
 /// The sums over a connection's sockets at one time.
 struct LinkSample {

@@ -7,8 +7,8 @@
 namespace gradwire::transport {
 namespace {
 
-/// A piece of 128 KiB and its coded form fit into a core's L2 cache. On a long path, pieces of
-/// 32 KiB spread a message more evenly over the sockets. On a fast one they cost too much CPU time.
+/// The largest pieces cost the least CPU time, but a message needs several so that coding and
+/// sending overlap. On a slow, long path, pieces of 32 KiB spread it more evenly over the sockets.
 constexpr std::uint8_t kPieceShift = 17, kStripedPieceShift = 15;
 constexpr double kFastLinkBytesPerSecond = 200e6;
 /// A smaller piece is not worth a look at the link, or another thread.
@@ -19,13 +19,6 @@ constexpr std::size_t kMaxJoinedBytes = std::size_t{24} << 10U;
 /// socket on a short path. A slow socket therefore cannot collect pieces that others could send.
 constexpr std::size_t kUnsentBytes = std::size_t{512} << 10U;
 constexpr std::size_t kMinUnsentBytesPerSocket = std::size_t{32} << 10U;
-
-/// The bytes of a socket that wait for the link, which excludes those that are crossing it.
-std::size_t backlog(const TcpState& state) {
-  const auto crossing = static_cast<std::size_t>(state.bytes_per_s * state.min_round_trip_s);
-  const std::size_t queued = state.unacknowledged_bytes;
-  return std::max(state.unsent_bytes, queued - std::min(queued, crossing));
-}
 
 double now_s() { return std::chrono::duration<double>(Clock::now().time_since_epoch()).count(); }
 
@@ -82,7 +75,7 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
   message->next = {
       .message = static_cast<std::uint32_t>(message->number),
       .message_bytes = static_cast<std::uint32_t>(data.size()),
-      .piece_shift = needs_small_pieces() ? kStripedPieceShift : kPieceShift,
+      .piece_shift = choose_piece_shift(data.size()),
       .is_polled = message->options.is_polled,
   };
   message->unwritten_pieces = piece_count(data.size(), message->next.piece_shift);
@@ -94,8 +87,10 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
   return {message, &message->completion};
 }
 
-bool Sender::needs_small_pieces() const {
-  return is_long_path_ && lanes_in_use_ > 1 && link_meter_.bytes_per_s() < kFastLinkBytesPerSecond;
+std::uint8_t Sender::choose_piece_shift(std::size_t message_bytes) const {
+  if (!is_long_path_) return message_bytes >= 2 * kMaxPieceBytes ? kMaxPieceShift : kPieceShift;
+  const bool is_slow = link_meter_.bytes_per_s() < kFastLinkBytesPerSecond;
+  return lanes_in_use_ > 1 && is_slow ? kStripedPieceShift : kPieceShift;
 }
 
 unsigned Sender::sockets_in_use() {
@@ -116,10 +111,8 @@ double Sender::min_round_trip_s() {
 std::size_t Sender::backlog_bytes() {
   const Lock guard = lock();
   if (lanes_.empty()) return unwritten_bytes_;
-  measure_link();
-  std::size_t bytes = unwritten_bytes_;
-  for (const auto& lane : lanes_) bytes += backlog(lane->state);
-  return bytes;
+  if (lanes_.size() == 1 || link_meter_.is_due(now_s(), lanes_.size())) measure_link();
+  return unwritten_bytes_ + link_meter_.backlog_bytes(now_s(), written_bytes_);
 }
 
 bool Sender::is_idle() {
@@ -234,7 +227,7 @@ void Sender::measure_link() {
   for (const auto& lane : lanes_) {
     lane->state = lane->socket.state();
     sample.unacknowledged_bytes += lane->state.unacknowledged_bytes;
-    sample.backlog_bytes += backlog(lane->state);
+    sample.backlog_bytes += backlog_of(lane->state);
     sample.socket_bytes_per_s = std::max(sample.socket_bytes_per_s, lane->state.bytes_per_s);
   }
   link_meter_.record(sample, lanes_.size());

@@ -91,7 +91,7 @@ class Sender final : public Connection {
   void encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader& header, Lock& lock);
   Effort choose_effort(std::size_t piece_bytes);
   void measure_link();
-  bool needs_small_pieces() const;
+  std::uint8_t choose_piece_shift(std::size_t message_bytes) const;
 
   bool has_work_for(std::size_t lane) const;
   bool write_pieces(Lock& lock);

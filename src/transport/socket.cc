@@ -10,6 +10,7 @@
 #include <netinet/in.h>
 #include <sys/ioctl.h>
 #ifdef __linux__
+#include <linux/sock_diag.h>
 #include <linux/sockios.h>
 #include <linux/tcp.h>
 #else
@@ -23,11 +24,6 @@ namespace gradwire::transport {
 namespace {
 
 constexpr int kMaxKeepAliveProbes = 127;  // Linux accepts no more.
-#ifdef MSG_MORE
-constexpr int kPartialSendFlags = MSG_NOSIGNAL | MSG_MORE;
-#else
-constexpr int kPartialSendFlags = MSG_NOSIGNAL;
-#endif
 
 std::string errno_text(int error) { return std::generic_category().message(error); }
 
@@ -51,12 +47,12 @@ IoResult read_plain(int descriptor, std::span<std::uint8_t> out,
   return count == 0 ? IoResult{.error = IoResult::kEndOfStream} : io_result(count);
 }
 
-IoResult write_plain(int descriptor, ByteSpan head, ByteSpan body = {}, bool has_more = false) {
+IoResult write_plain(int descriptor, ByteSpan head, ByteSpan body = {}) {
   std::array parts{to_iovec(head), to_iovec(body)};
   msghdr message{};
   message.msg_iov = parts.data();
   message.msg_iovlen = parts.size();
-  return io_result(::sendmsg(descriptor, &message, has_more ? kPartialSendFlags : MSG_NOSIGNAL));
+  return io_result(::sendmsg(descriptor, &message, MSG_NOSIGNAL));
 }
 
 // Linux sets the flags in the same call, so that no other thread can execute a program in between.
@@ -163,8 +159,8 @@ IoResult Socket::read(std::span<std::uint8_t> out, std::span<std::uint8_t> beyon
   return tls_ ? tls_->read(out) : read_plain(descriptor_, out, beyond);
 }
 
-IoResult Socket::write(ByteSpan head, ByteSpan body, bool has_more) const {
-  if (!tls_) return write_plain(descriptor_, head, body, has_more);
+IoResult Socket::write(ByteSpan head, ByteSpan body) const {
+  if (!tls_) return write_plain(descriptor_, head, body);
   const IoResult first = tls_->write(head);
   if (first.bytes < head.size()) return first;
   const IoResult second = tls_->write(body);
@@ -248,12 +244,17 @@ TcpState Socket::state() const {
   ::getsockopt(descriptor_, IPPROTO_TCP, TCP_INFO, &info, &length);
   int queued = 0;
   ::ioctl(descriptor_, SIOCOUTQ, &queued);  // NOLINT(cppcoreguidelines-pro-type-vararg): POSIX
+  std::array<std::uint32_t, SK_MEMINFO_VARS> memory{};
+  memory[SK_MEMINFO_WMEM_ALLOC] = queued;  // This stays in a sandbox that lacks the option.
+  length = sizeof memory;
+  if (queued > 0) ::getsockopt(descriptor_, SOL_SOCKET, SO_MEMINFO, memory.data(), &length);
   return {
       .min_round_trip_s = info.tcpi_min_rtt == UINT32_MAX ? 0 : info.tcpi_min_rtt * 1e-6,
       .round_trip_s = info.tcpi_rtt * 1e-6,
       .bytes_per_s = static_cast<double>(info.tcpi_delivery_rate),
       .unsent_bytes = info.tcpi_notsent_bytes,
       .unacknowledged_bytes = static_cast<std::size_t>(queued),
+      .device_queue_bytes = memory[SK_MEMINFO_WMEM_ALLOC],
       .unanswered = unsigned{info.tcpi_retransmits} + info.tcpi_probes,
       .silent_s = info.tcpi_last_ack_recv * 1e-3,
   };

@@ -36,6 +36,7 @@ struct TcpState {
   double bytes_per_s = 0;   ///< the latest delivery rate
   std::size_t unsent_bytes = 0;
   std::size_t unacknowledged_bytes = 0;  ///< includes the unsent ones
+  std::size_t device_queue_bytes = 0;    ///< that TCP has sent, but that have not left this host
   unsigned unanswered = 0;               ///< retransmissions and probes that TCP has sent in vain
   double silent_s = 0;                   ///< since the last acknowledgment
 };
@@ -73,9 +74,8 @@ class Socket {
 
   /// Once `out` is full, it may go on into `beyond`.
   IoResult read(std::span<std::uint8_t> out, std::span<std::uint8_t> beyond = {}) const;
-  /// Writes `head` and `body` as one sequence. With `has_more`, a partly filled packet waits for
-  /// the next write.
-  IoResult write(ByteSpan head, ByteSpan body = {}, bool has_more = false) const;
+  /// Writes `head` and `body` as one sequence.
+  IoResult write(ByteSpan head, ByteSpan body = {}) const;
   /// Makes the peer's reads and writes fail. Other threads may be using the socket meanwhile.
   void shut_down() const noexcept;
 

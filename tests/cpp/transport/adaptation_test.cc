@@ -105,6 +105,16 @@ TEST(LinkMeter, IgnoresALateReceiverAndAnIdleSender) {
   }
 }
 
+TEST(LinkMeter, ABacklogIsInThisHostOrInARouterButNotAtABusyReceiver) {
+  TcpState state{.round_trip_s = 4e-4, .unacknowledged_bytes = 800'000};
+  EXPECT_EQ(backlog_of(state), 0U);
+  state.unsent_bytes = 100'000;
+  state.device_queue_bytes = 200'000;
+  EXPECT_EQ(backlog_of(state), 300'000U);
+  state.round_trip_s = 5e-3;
+  EXPECT_EQ(backlog_of(state), 800'000U);
+}
+
 struct SimulatedPath {
   double min_round_trip_s = 0.04;
   double socket_rate = 0;  ///< what TCP's window allows one socket
