@@ -9,6 +9,7 @@ namespace {
 constexpr double kMemoryBytes = 8e6, kMinMeasuredBytes = 5e5;
 /// This much may be unacknowledged on an idle link, because acknowledgments are delayed.
 constexpr std::size_t kIdleBacklogBytes = std::size_t{64} << 10U;
+constexpr double kMinFullBytes = 4e5, kFullSeconds = 5e-3;
 constexpr double kFastestBytesPerSecond = 1e11;
 /// Linux withholds acknowledgments until the receiver reads, which a busy one does about so often.
 constexpr double kAcknowledgmentDelaySeconds = 1.5e-3;
@@ -55,6 +56,13 @@ std::size_t LinkMeter::backlog_bytes(double time_s, std::uint64_t written_bytes)
   const auto queued =
       static_cast<double>(last_.backlog_bytes + written_bytes - last_.written_bytes);
   return static_cast<std::size_t>(std::max(queued - (time_s - last_.time_s) * bytes_per_s(), 0.0));
+}
+
+bool LinkMeter::may_be_full(std::uint64_t written_bytes) const {
+  const auto queued =
+      static_cast<double>(last_.device_queue_bytes + written_bytes - last_.written_bytes);
+  const double rate = acknowledged_bytes_ < kMinMeasuredBytes ? 0 : bytes_per_s();
+  return queued > std::max(kMinFullBytes, kFullSeconds * rate);
 }
 
 }  // namespace gradwire::transport

@@ -22,6 +22,7 @@ struct LinkSample {
   std::uint64_t written_bytes = 0;
   std::size_t unacknowledged_bytes = 0;
   std::size_t backlog_bytes = 0;  ///< those of them that are not crossing the link yet
+  std::size_t device_queue_bytes = 0;
   /// The fastest socket's delivery rate, which serves for traffic too sparse to be measured.
   double socket_bytes_per_s = 0;
 };
@@ -40,6 +41,9 @@ class LinkMeter {
   double bytes_per_s() const;
   /// Extrapolates the backlog from the last sample.
   std::size_t backlog_bytes(double time_s, std::uint64_t written_bytes) const;
+  /// Whether this host's queue may hold all that the link needs to stay busy until the next sample.
+  bool may_be_full(std::uint64_t written_bytes) const;
+  std::uint64_t sampled_bytes() const noexcept { return last_.written_bytes; }
 
  private:
   LinkSample last_;

@@ -125,6 +125,10 @@ bool Sender::watch_sockets(Poller& poller) {
   for (const Dialer& dialer : dialers_) has_work |= dialer.watch(poller);
   for (std::size_t i = 0; i < lanes_.size(); ++i)
     if (has_work_for(i)) poller.watch(lanes_[i]->socket, Socket::Direction::write);
+  if (is_holding_back()) {
+    has_work |= may_have_drained();
+    poller.wake_by(Clock::now() + std::chrono::milliseconds(1));
+  }
   return has_work;
 }
 
@@ -228,6 +232,7 @@ void Sender::measure_link() {
     lane->state = lane->socket.state();
     sample.unacknowledged_bytes += lane->state.unacknowledged_bytes;
     sample.backlog_bytes += backlog_of(lane->state);
+    sample.device_queue_bytes += lane->state.device_queue_bytes;
     sample.socket_bytes_per_s = std::max(sample.socket_bytes_per_s, lane->state.bytes_per_s);
   }
   link_meter_.record(sample, lanes_.size());
@@ -236,10 +241,22 @@ void Sender::measure_link() {
 
 // --- writing pieces ------------------------------------------------------------------------------
 
+// Linux limits each socket's share of the host's queue, so many sockets can overflow it. One that
+// loses all its packets there then stalls for 200 ms.
+bool Sender::is_holding_back() const {
+  return lanes_in_use_ > 1 && !is_long_path_ && !queue_.empty() &&
+         link_meter_.may_be_full(written_bytes_);
+}
+
+bool Sender::may_have_drained() const {
+  return written_bytes_ > link_meter_.sampled_bytes() || link_meter_.is_due(now_s(), lanes_.size());
+}
+
 bool Sender::has_work_for(std::size_t lane) const {
   if (lanes_[lane]->is_busy) return false;
   if (lanes_[lane]->piece) return true;
   if (lane >= lanes_in_use_ || queue_.empty() || !queue_.front()->is_prepared) return false;
+  if (is_holding_back()) return false;
   // A small payload waits for the next pieces of its message, so that one write takes them all.
   const Piece& next = *queue_.front();
   return next.payload.size() >= kMaxJoinedBytes || !can_prepare() ||
@@ -256,6 +273,7 @@ bool Sender::write_pieces(Lock& lock) {
     }
     return has_written;
   }
+  if (is_holding_back() && may_have_drained()) measure_link();
   std::array<const Socket*, kMaxSockets> sockets{};
   for (std::size_t i = 0; i < count; ++i)
     if (has_work_for(i)) sockets[i] = &lanes_[i]->socket;

@@ -93,6 +93,8 @@ class Sender final : public Connection {
   void measure_link();
   std::uint8_t choose_piece_shift(std::size_t message_bytes) const;
 
+  bool is_holding_back() const;
+  bool may_have_drained() const;
   bool has_work_for(std::size_t lane) const;
   bool write_pieces(Lock& lock);
   std::unique_ptr<Piece> take_pieces();

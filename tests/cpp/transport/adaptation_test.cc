@@ -115,6 +115,18 @@ TEST(LinkMeter, ABacklogIsInThisHostOrInARouterButNotAtABusyReceiver) {
   EXPECT_EQ(backlog_of(state), 800'000U);
 }
 
+TEST(LinkMeter, TheHostsQueueIsFullWithAFewMillisecondsOfTheLink) {
+  LinkMeter meter;
+  LinkSample sample;
+  EXPECT_TRUE(meter.may_be_full(1'000'000));
+  for (const double rate : {125e6, 1250e6}) {
+    sample.device_queue_bytes = static_cast<std::size_t>(3e-3 * rate);
+    simulate_link(meter, sample, rate, 16);
+    EXPECT_FALSE(meter.may_be_full(sample.written_bytes));
+    EXPECT_TRUE(meter.may_be_full(sample.written_bytes + sample.device_queue_bytes));
+  }
+}
+
 struct SimulatedPath {
   double min_round_trip_s = 0.04;
   double socket_rate = 0;  ///< what TCP's window allows one socket
