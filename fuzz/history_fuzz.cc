@@ -1,9 +1,9 @@
 // Feeds the decoder stores, references and deltas, with edits. Every
 // piece must be restored or refused with an Error, and an unedited one must be right.
 
+#include "delta/block_delta.h"
 #include "fuzz_input.h"
 #include "nccl/block_table.h"
-#include "nccl/history/delta.h"
 #include "support/history_testing.h"
 
 namespace {
@@ -33,9 +33,9 @@ Bytes write_payload(BlockKind kind, const Bytes& piece, Bytes& copy) {
   Bytes payload(count * sizeof(nccl::BlockRecord));
   for (std::size_t i = 0; i < count; ++i) {
     const ByteSpan block = nccl::blocks_of(ByteSpan(piece), i);
-    Bytes body(block.size() + nccl::history::kDeltaSlackBytes);
-    body.resize(nccl::history::encode_delta(block, nccl::blocks_of(std::span(copy), i).data(),
-                                            body.data()));
+    Bytes body(block.size() + delta::kBlockSlackBytes);
+    body.resize(
+        delta::encode_block(block, nccl::blocks_of(std::span(copy), i).data(), body.data()));
     if (kind == BlockKind::plain) body.assign(block.begin(), block.end());
     if (kind == BlockKind::reference) body.clear();
     const nccl::BlockRecord record{

@@ -35,7 +35,7 @@ ALLOWED["exchange/lossy"] = ALLOWED["exchange"] | {"exchange/protocol", "exchang
 ALLOWED["api"] = set(ORDER)  # implements the public headers and the C ABI
 ALLOWED["transport"] = {"base"}  # It moves bytes, and is handed its codec.
 ALLOWED["tcp"] = {"base", "exchange/protocol", "transport"}  # It implements gradwire/tcp.h.
-ALLOWED["nccl"] = {"base", STAGES, "frame", "lossless", "transport"}
+ALLOWED["nccl"] = {"base", STAGES, "frame", "lossless", "delta", "transport"}
 ALLOWED["mpi"] = set(ORDER)  # a library of its own: implements gradwire/mpi.h
 
 # Libraries that only some folders may include; others are free. A public header is a folder of its

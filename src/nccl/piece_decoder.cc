@@ -2,10 +2,10 @@
 
 #include "base/fail.h"
 #include "base/hash.h"
+#include "delta/block_delta.h"
 #include "lossless/tensor_decoder.h"
 #include "nccl/block_table.h"
 #include "nccl/history/block_copy.h"
-#include "nccl/history/delta.h"
 
 namespace gradwire::nccl {
 namespace {
@@ -52,7 +52,7 @@ std::uint64_t PieceDecoder::decode(ByteSpan payload, std::span<std::uint8_t> pie
         kind == BlockKind::delta || (kind == BlockKind::reference && body.empty());
     if (is_stored) {
       const history::Memory stored = history_.find(slot, block.size());
-      if (kind == BlockKind::delta) history::apply_delta(body, stored.get(), block);
+      if (kind == BlockKind::delta) delta::apply_block(body, stored.get(), block);
       if (kind == BlockKind::reference)
         history::copy_block({stored.get(), block.size()}, block.data());
     } else if (kind == BlockKind::tensor) {

@@ -1,11 +1,11 @@
 #include "nccl/piece_encoder.h"
 
 #include "base/hash.h"
+#include "delta/block_delta.h"
 #include "lossless/fast.h"
 #include "lossless/tensor_encoder.h"
 #include "nccl/block_table.h"
 #include "nccl/content.h"
-#include "nccl/history/delta.h"
 
 namespace gradwire::nccl {
 namespace {
@@ -118,7 +118,7 @@ class PayloadWriter {
 transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& piece,
                                              std::span<std::uint8_t> out) {
   using Choice = history::SenderHistory::Choice;
-  thread_local Buffer delta(history::kBlockBytes + history::kDeltaSlackBytes);
+  thread_local Buffer delta(history::kBlockBytes + delta::kBlockSlackBytes);
   history::Moment now{.message = piece.message, .time = transport::Clock::now()};
   PayloadWriter writer(piece, out);
   std::array<std::uint64_t, kMaxBlocks> hashes{};

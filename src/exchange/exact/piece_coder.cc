@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "base/fail.h"
+#include "delta/block_delta.h"
 #include "delta/body.h"
 #include "exchange/protocol/stats.h"
 #include "lossless/fast.h"
@@ -13,7 +14,7 @@ namespace gradwire::exchange {
 namespace {
 
 /// The first byte of a part. A body has its length, 32 bits, in front.
-enum PartForm : std::uint8_t { kUnchangedPart = 0, kRawPart = 1, kCodedPart = 2 };
+enum PartForm : std::uint8_t { kUnchangedPart = 0, kRawPart = 1, kCodedPart = 2, kBlockDeltas = 3 };
 constexpr std::size_t kPartHead = 5;
 
 /// Per thread and not per bucket, so that it stays in the cache and does not grow with the model.
@@ -56,10 +57,10 @@ struct ReadPart {
 
 ReadPart read_part(ByteReader& in, std::size_t raw_bytes, bool has_reference) {
   const std::uint8_t form = in.u8("part");
-  if (form > kCodedPart || (form == kUnchangedPart && !has_reference))
+  if (form > kBlockDeltas || ((form == kUnchangedPart || form == kBlockDeltas) && !has_reference))
     fail(ErrorKind::corrupt, "part at byte {}: form {} is not allowed", in.offset() - 1, form);
   std::size_t length = form == kRawPart ? raw_bytes : 0;
-  if (form == kCodedPart) length = in.u32("body length");
+  if (form >= kCodedPart) length = in.u32("body length");
   return {form, in.offset(), in.bytes("part", length)};
 }
 
@@ -73,6 +74,34 @@ frame::TensorBody open_part(const Part& part, DType dtype, const ReadPart& read)
       frame::read_tensor_body(read.bytes, 0, read.at, false, part.n * element_size(dtype));
   check_part(part, dtype, body.header, read.at);
   return body;
+}
+
+ByteSpan encode_block_deltas(ByteSpan values, ByteSpan reference) {
+  Workspace& memory = workspace();
+  memory.body.resize(2 * delta::kBlockBytes + delta::kBlockSlackBytes);
+  std::uint8_t* const copy = memory.body.data();
+  std::uint8_t* const coded = copy + delta::kBlockBytes;
+  memory.difference.clear();
+  ByteWriter out(memory.difference);
+  for (std::size_t at = 0; at < values.size(); at += delta::kBlockBytes) {
+    const ByteSpan block = values.subspan(at, std::min(delta::kBlockBytes, values.size() - at));
+    std::copy_n(&reference[at], block.size(), copy);
+    const std::size_t size = delta::encode_block(block, copy, coded);
+    out.u16(static_cast<std::uint16_t>(size));
+    out.bytes({coded, size});
+  }
+  return memory.difference;
+}
+
+void apply_block_deltas(const ReadPart& read, const std::uint8_t* reference,
+                        std::span<std::uint8_t> out) {
+  ByteReader in(read.bytes, read.at);
+  for (std::size_t at = 0; at < out.size(); at += delta::kBlockBytes) {
+    const std::span block = out.subspan(at, std::min(delta::kBlockBytes, out.size() - at));
+    std::memmove(block.data(), reference + at, block.size());
+    delta::apply_block(in.bytes("delta", in.u16("delta size")), block.data(), block);
+  }
+  in.expect_end("part");
 }
 
 }  // namespace
@@ -148,6 +177,17 @@ std::size_t PieceCoder::encode_difference(const Part& part, ByteSpan values, Byt
     out[0] = kUnchangedPart;
     return 1;
   }
+  if (options_[part.group].level == 0 && width_ <= 2) {
+    const ByteSpan deltas = encode_block_deltas(values, reference);
+    // Whole weights hardly ever shrink to less than half.
+    if (2 * (kPartHead + deltas.size()) > values.size()) {
+      const std::size_t whole = encode_whole(part, values, out);
+      if (whole < kPartHead + deltas.size()) return whole;
+    }
+    const std::size_t size = put_coded_part(deltas, out);
+    out[0] = kBlockDeltas;
+    return size;
+  }
   const delta::Versions versions{.dtype = dtype_,
                                  .dims = part.shape,
                                  .reference = reference,
@@ -180,7 +220,9 @@ void PieceCoder::decode(const Piece& piece, ByteSpan payload, const std::uint8_t
   for (const Part& part : piece.parts) {
     const std::span out(elements + done, static_cast<std::size_t>(part.n) * width_);
     const ReadPart read = read_part(in, out.size(), reference != nullptr);
-    if (read.form != kCodedPart) {
+    if (read.form == kBlockDeltas) {
+      apply_block_deltas(read, reference + done, out);
+    } else if (read.form != kCodedPart) {
       std::copy_n(read.form == kRawPart ? read.bytes.data() : reference + done, out.size(),
                   out.data());
     } else if (reference != nullptr &&

@@ -7,12 +7,10 @@
 
 namespace gradwire::nccl::history {
 
-/// The history is far larger than the caches, so its loops prefetch this many bytes ahead.
-inline constexpr std::size_t kFetchDistance = 1024;
-
 #ifdef GRADWIRE_VECTOR
 /// Returns how many bytes it has done.
 GRADWIRE_VECTOR inline std::size_t copy_vectors(ByteSpan from, std::uint8_t* to) {
+  constexpr std::size_t kFetchDistance = 1024;  // The history is far larger than the caches.
   std::size_t at = 0;
   for (; at + 64 <= from.size(); at += 64) {
     fetch_ahead(&from[at], 64, kFetchDistance);

@@ -3,9 +3,9 @@
 #include <algorithm>
 
 #include "base/hash.h"
+#include "delta/block_delta.h"
 #include "nccl/content.h"
 #include "nccl/history/block_copy.h"
-#include "nccl/history/delta.h"
 #include "transport/handshake.h"
 
 namespace gradwire::nccl::history {
@@ -105,7 +105,7 @@ SenderHistory::Choice SenderHistory::write(Block& entry, ByteSpan block, const M
   lock.unlock();
   const std::uint64_t second_hash = hash64(block, seed_);
   if (has_copy) {
-    choice.delta_bytes = encode_delta(block, copy.get(), out);
+    choice.delta_bytes = delta::encode_block(block, copy.get(), out);
     if (is_delta_smaller(choice.delta_bytes, block)) choice.form = Choice::Form::delta;
   } else if (copy) {
     copy_block(block, copy.get());

@@ -28,7 +28,7 @@ class SenderHistory {
   /// Nothing is stored before this call.
   void attach(transport::Socket control);
 
-  /// The block must be sent as chosen. A delta is written to `out`, as by encode_delta().
+  /// The block must be sent as chosen. A delta is written to `out`, as by delta::encode_block().
   Choice choose(ByteSpan block, std::uint64_t hash, const Moment& now, std::uint8_t* out);
 
  private:

@@ -4,9 +4,11 @@
 #include <cstddef>
 #include <cstdint>
 
+#include "delta/block_delta.h"
+
 namespace gradwire::nccl::history {
 
-inline constexpr std::size_t kBlockBytes = std::size_t{32} << 10U;
+inline constexpr std::size_t kBlockBytes = delta::kBlockBytes;
 inline constexpr std::size_t kPageBytes = std::size_t{4} << 10U;
 inline constexpr std::size_t kSegmentPages = 512;
 /// A segment is one huge page on x86-64.

@@ -1,22 +1,21 @@
-#include "nccl/history/delta.h"
+#include "delta/block_delta.h"
 
 #include <memory>
 
 #include "base/fail.h"
 #include "base/simd/fetch.h"
 #include "base/simd/vector.h"
-#include "nccl/history/block_copy.h"
-#include "nccl/history/slot.h"
 #include "stages/cascade/cascade.h"
 
-namespace gradwire::nccl::history {
+namespace gradwire::delta {
 namespace {
 
 constexpr std::uint16_t kDensePlane = 0xFFFF;
 /// A plane lists its changes if they are at least this far apart on average. With more of them a
 /// bitmap is about as small, and much faster.
 constexpr std::size_t kMinListedGap = 16;
-constexpr std::size_t kMaxStep = 255;
+constexpr std::size_t kMaxListStep = 255;
+constexpr std::size_t kFetchDistance = 1024;
 
 using Plane = std::array<std::uint8_t, kBlockBytes / 2 + cascade::kPadding>;
 
@@ -71,8 +70,8 @@ std::size_t list_changes(ByteSpan differences, const std::uint8_t* bitmap, std::
   for (std::size_t first = 0; first < differences.size(); first += 64) {
     for (auto bits = load<std::uint64_t>(bitmap + first / 8); bits != 0; bits &= bits - 1) {
       const std::size_t next = first + std::countr_zero(bits);
-      for (; next - position > kMaxStep; position += kMaxStep) {
-        steps[count] = kMaxStep;
+      for (; next - position > kMaxListStep; position += kMaxListStep) {
+        steps[count] = kMaxListStep;
         values[count++] = 0;
       }
       steps[count] = static_cast<std::uint8_t>(next - std::exchange(position, next));
@@ -145,7 +144,7 @@ GRADWIRE_VECTOR std::size_t add_vectors(const std::uint8_t* low, const std::uint
 
 }  // namespace
 
-std::size_t encode_delta(ByteSpan block, std::uint8_t* copy, std::uint8_t* out) {
+std::size_t encode_block(ByteSpan block, std::uint8_t* copy, std::uint8_t* out) {
   DeltaMemory& memory = delta_memory();
   const std::size_t words = block.size() / 2;
   subtract(block.data(), copy, words, memory.planes);
@@ -157,7 +156,7 @@ std::size_t encode_delta(ByteSpan block, std::uint8_t* copy, std::uint8_t* out) 
   return end - out;
 }
 
-void apply_delta(ByteSpan delta, std::uint8_t* stored, std::span<std::uint8_t> block) {
+void apply_block(ByteSpan delta, std::uint8_t* stored, std::span<std::uint8_t> block) {
   DeltaMemory& memory = delta_memory();
   ByteReader in(delta);
   const std::size_t words = block.size() / 2;
@@ -170,11 +169,12 @@ void apply_delta(ByteSpan delta, std::uint8_t* stored, std::span<std::uint8_t> b
     done = add_vectors(low, high, words, stored, block.data());
 #endif
   for (std::size_t i = done; i < words; ++i) {
-    block[2 * i] = stored[2 * i] += low[i];
-    block[2 * i + 1] = stored[2 * i + 1] += high[i];
+    stored[2 * i] += low[i];
+    stored[2 * i + 1] += high[i];
   }
-  if (block.size() % 2 != 0) block.back() = stored[2 * words] = in.u8("delta");
+  if (block.size() % 2 != 0) stored[2 * words] = in.u8("delta");
+  std::memmove(block.data() + 2 * done, stored + 2 * done, block.size() - 2 * done);
   in.expect_end("delta");
 }
 
-}  // namespace gradwire::nccl::history
+}  // namespace gradwire::delta

@@ -1,23 +1,24 @@
+#include "delta/block_delta.h"
+
 #include <gtest/gtest.h>
 
 #include "base/simd/simd.h"
-#include "nccl/history/delta.h"
 #include "support/history_testing.h"
 
-namespace gradwire::nccl::history {
+namespace gradwire::delta {
 namespace {
 
 void check_block_delta(const Bytes& before, const Bytes& after) {
   Bytes copy = before;
-  Bytes delta(after.size() + kDeltaSlackBytes);
-  const ByteSpan written = ByteSpan(delta).first(encode_delta(after, copy.data(), delta.data()));
+  Bytes delta(after.size() + kBlockSlackBytes);
+  const ByteSpan written = ByteSpan(delta).first(encode_block(after, copy.data(), delta.data()));
   EXPECT_TRUE(copy == after);
   Bytes restored = before;
   Bytes delivered(restored.size());
-  apply_delta(written, restored.data(), delivered);
+  apply_block(written, restored.data(), delivered);
   EXPECT_EQ(delivered, restored);
   EXPECT_TRUE(restored == after);
-  EXPECT_THROW(apply_delta(written.first(written.size() - 1), restored.data(), delivered), Error);
+  EXPECT_THROW(apply_block(written.first(written.size() - 1), restored.data(), delivered), Error);
 }
 
 TEST(NcclHistoryDelta, RestoresEverySizeAndDensityOnEveryTarget) {
@@ -41,4 +42,4 @@ TEST(NcclHistoryDelta, RestoresEverySizeAndDensityOnEveryTarget) {
 }
 
 }  // namespace
-}  // namespace gradwire::nccl::history
+}  // namespace gradwire::delta
