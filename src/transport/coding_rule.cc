@@ -25,14 +25,13 @@ bool CodingRule::should_code(std::size_t piece_bytes, std::size_t bytes_ahead, d
   const double coding_s = kCostFactor * bytes * coding_s_per_byte_ / threads;
   const double link_s =
       (static_cast<double>(bytes_ahead) + saved_fraction_ * bytes) * link_s_per_byte_;
-  if (link_s_per_byte_ > 0 && coding_s > link_s && ++skipped_in_a_row_ < kProbeInterval)
-    return false;
-  skipped_in_a_row_ = 0;
-  return true;
+  // A piece may turn out too small or a reference, so a probe stays due until one is recorded.
+  return link_s_per_byte_ == 0 || coding_s <= link_s || ++skipped_in_a_row_ >= kProbeInterval;
 }
 
 void CodingRule::record_coding(std::size_t piece_bytes, std::size_t payload_bytes, double seconds) {
   const auto bytes = static_cast<double>(piece_bytes);
+  skipped_in_a_row_ = 0;
   const double saved = 1 - static_cast<double>(payload_bytes) / bytes;
   saved_fraction_ += (coding_s_per_byte_ == 0 ? 1 : kSampleWeight) * (saved - saved_fraction_);
   update_time(coding_s_per_byte_, seconds / bytes);

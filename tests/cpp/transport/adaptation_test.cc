@@ -65,6 +65,17 @@ TEST(CodingRule, CodesWhileTheLinkRateIsUnknownAndIgnoresOneDelayedMeasurement) 
   EXPECT_TRUE(rule.should_code(1000, 0, 1));
 }
 
+TEST(CodingRule, AProbeStaysDueUntilAPieceIsCoded) {
+  CodingRule rule;
+  rule.record_coding(1000, 500, 1e-6);
+  rule.record_link_rate(1e11);
+  int allowed = 0;
+  for (int i = 0; i < 100; ++i) allowed += rule.should_code(1000, 0, 1) ? 1 : 0;
+  EXPECT_EQ(allowed, 37);
+  rule.record_coding(1000, 500, 1e-6);
+  EXPECT_FALSE(rule.should_code(1000, 0, 1));
+}
+
 /// A sender that can write 2 GB/s keeps up to 2 MB queued for a link. Its sockets see only bursts.
 void simulate_link(LinkMeter& meter, LinkSample& sample, double link_rate, std::size_t sockets) {
   const double interval = LinkMeter::interval_s(sockets);
