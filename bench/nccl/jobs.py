@@ -147,7 +147,7 @@ def run(args: argparse.Namespace) -> None:
 
         title = (
             f"Fine-tuning {Path(args.model).name} in bf16 on {args.hosts} hosts at {links[0]}, "
-            f"with bit-identical results\nNVIDIA's NCCL {ranks.RELEASE}, with a stand-in for the GPU"
+            f"with bit-identical results\nNVIDIA's NCCL {ranks.RELEASE} on a stand-in for the GPU"
         )
         shown = [row for row in rows if row[1:3] == [str(links[0]), contenders[1].label]]
         draw(title, [dict(zip(HEADING, row, strict=True)) for row in shown], args.chart)

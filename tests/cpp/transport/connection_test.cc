@@ -154,7 +154,7 @@ TEST(Transport, OnlyLargeCompressibleMessagesAreCoded) {
   Bytes buffer(kMebibyte);
   const Bytes gradient = normal_bf16_bytes(kMebibyte);
   EXPECT_LT(connection.transfer(gradient, buffer)->wire_bytes, 0.7 * kMebibyte);
-  const std::size_t with_headers = kMebibyte + 8 * TransportHeader::kBytes;
+  const std::size_t with_headers = kMebibyte + 4 * TransportHeader::kBytes;
   EXPECT_EQ(connection.transfer(ByteSpan(gradient).first(4096), buffer)->wire_bytes,
             4096 + TransportHeader::kBytes);
   Bytes noise(kMebibyte);
