@@ -12,6 +12,7 @@
 namespace {
 
 using namespace gradwire;
+using nccl::history::kPageBytes;
 
 double resident_bytes() {
   double pages = 0;
@@ -19,12 +20,20 @@ double resident_bytes() {
   return pages * static_cast<double>(::getpagesize());
 }
 
+/// NCCL's buffers start at a page. `memory` has one to spare.
+std::span<std::uint8_t> page_aligned(Bytes& memory) {
+  const std::size_t offset = -reinterpret_cast<std::uintptr_t>(memory.data()) % kPageBytes;
+  return std::span(memory).subspan(offset, memory.size() - kPageBytes);
+}
+
 void measure(std::size_t size, double share) {
   constexpr int kWarmUpSteps = 4;
   constexpr int kSteps = 5;
   std::mt19937_64 random(size);
-  Bytes weights = testing::random_weights(size, random);
-  Bytes ring(std::size_t{8} << 20U);  // NCCL receives into 4 MiB for each of two channels.
+  Bytes sent = testing::random_weights(size + kPageBytes, random);
+  Bytes received((std::size_t{8} << 20U) + kPageBytes);  // NCCL has 4 MiB for each of two channels.
+  const std::span weights = page_aligned(sent);
+  const std::span ring = page_aligned(received);
   const double before = resident_bytes();
   const auto sending = std::make_shared<nccl::history::Monitor>(nccl::history::Settings());
   const auto receiving = std::make_shared<nccl::history::Monitor>(nccl::history::Settings());
@@ -34,7 +43,7 @@ void measure(std::size_t size, double share) {
   for (int step = -kWarmUpSteps; step < kSteps; ++step) {
     testing::change_words(weights, share, random);
     const auto start = transport::Clock::now();
-    pair.transfer(weights, ring);
+    pair.transfer(weights, ring, transport::kMaxPieceBytes);
     const std::chrono::duration<double> time = transport::Clock::now() - start;
     if (step >= 0) seconds.push_back(time.count());
     payload_bytes = pair.take_payload_bytes();
