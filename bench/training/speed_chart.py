@@ -77,7 +77,7 @@ def draw_nodes(rows: list[Row], path: Path) -> None:
 
 
 def draw_summary(rows: list[Row], path: Path) -> None:
-    """Write the README's chart, unless no row belongs in it."""
+    """Write the summary chart, unless no row belongs in it."""
     accumulation = {1: "without accumulation", 16: "16 micro-batches per step"}
     panels: dict[str, Panel] = {}
     for row in rows:
