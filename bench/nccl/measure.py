@@ -108,9 +108,9 @@ def _run(
         join(ranks, "world")
         command = f"time world input sum {data.nccl_type} {data.bucket_bytes}"
         ask_all(ranks, f"{command} {warm_up}")
-        before = _sent_bytes(ranks[0])
+        before = ranks[0].sent_bytes(INTERFACE)
         times = [float(word) for word in ask_all(ranks, f"{command} {case.steps}")[0].split()]
-        sent, peak = _sent_bytes(ranks[0]) - before, _peak_memory_bytes(ranks[0])
+        sent, peak = ranks[0].sent_bytes(INTERFACE) - before, _peak_memory_bytes(ranks[0])
 
         ask_all(ranks, "destroy world")
         digests = set()
@@ -127,11 +127,6 @@ def _run(
             sum_digests=frozenset(digests),
             messages=[line for line in ranks[0].log().splitlines() if line.startswith("gradwire:")],
         )
-
-
-def _sent_bytes(rank: Rank) -> int:
-    devices = Path(f"/proc/{rank.process.pid}/net/dev").read_text()
-    return int(devices.partition(f"{INTERFACE}:")[2].split()[8])
 
 
 def _peak_memory_bytes(rank: Rank) -> int:

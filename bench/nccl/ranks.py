@@ -138,6 +138,11 @@ class Rank:
     def networks(self) -> set[str]:
         return networks(self.log())
 
+    def sent_bytes(self, interface: str) -> int:
+        """Return the counter of an interface in the process's network namespace."""
+        devices = Path(f"/proc/{self.process.pid}/net/dev").read_text()
+        return int(devices.partition(f"{interface}:")[2].split()[8])
+
     def _describe(self, problem: str) -> str:
         return "\n".join([f"rank {self.index}: {problem}", *self.log().splitlines()[-15:]])
 

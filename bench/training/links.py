@@ -4,7 +4,7 @@ import contextlib
 import re
 import subprocess
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from bench.training.delay_line import Filter, delay_line
@@ -74,12 +74,8 @@ def network(
     """
     has_delay_line = bool(link.round_trip_ms or link.loss_percent or passes)
     is_remote = remote_bottleneck and has_delay_line
-    prefix = f"gw{uuid.uuid4().hex[:8]}"
-    spaces, switch = [f"{prefix}-{host}" for host in range(hosts)], f"{prefix}-switch"
     with contextlib.ExitStack() as cleanup:
-        for space in [*spaces, switch]:
-            _run(f"ip netns add {space}")
-            cleanup.callback(_run, f"ip netns del {space}")
+        spaces, switch = _add_namespaces(hosts, cleanup)
         if has_delay_line:
             devices = {space: address(host) for host, space in enumerate(spaces)}
             seconds, loss = link.round_trip_ms / 2e3, link.loss_percent / 100
@@ -93,13 +89,63 @@ def network(
         else:
             _add_veth(spaces[0], spaces[1], INTERFACE)
         for host, space in enumerate(spaces):
-            _run(f"ip -n {space} addr add {address(host)}/24 dev {INTERFACE}")
-            _run(f"ip -n {space} link set {INTERFACE} up")
-            _run(f"ip -n {space} link set lo up")
+            _bring_up(space, host, congestion)
             if not is_remote:
-                _run(f"tc -n {space} qdisc add dev {INTERFACE} root {_token_bucket(link)}")
-            _use_stock_tcp(space, address(host), congestion)
+                _shape(space, INTERFACE, link)
         yield spaces
+
+
+@contextlib.contextmanager
+def adjustable_network(
+    routed: bool = False, congestion: str = "cubic"
+) -> Iterator[tuple[list[str], Callable[[Link], None]]]:
+    """Yield two hosts' namespaces, and a function that sets the bandwidth between them.
+
+    With `routed`, packets queue in a router, where the sender's kernel cannot see them. A bridge
+    would not do, because Linux charges a bridged packet to its socket until it is delivered.
+    """
+    with contextlib.ExitStack() as cleanup:
+        spaces, router = _add_namespaces(2, cleanup)
+        if routed:
+            _connect_to_router(spaces, router)
+        else:
+            _add_veth(spaces[0], spaces[1], INTERFACE)
+        for host, space in enumerate(spaces):
+            _bring_up(space, host, congestion)
+
+        def set_bandwidth(link: Link) -> None:
+            for host, space in enumerate(spaces):
+                _shape(*((router, f"port{host}") if routed else (space, INTERFACE)), link)
+
+        yield spaces, set_bandwidth
+
+
+def _add_namespaces(hosts: int, cleanup: contextlib.ExitStack) -> tuple[list[str], str]:
+    """Return the hosts' namespaces, and one for what connects them."""
+    prefix = f"gw{uuid.uuid4().hex[:8]}"
+    spaces, switch = [f"{prefix}-{host}" for host in range(hosts)], f"{prefix}-switch"
+    for space in [*spaces, switch]:
+        _run(f"ip netns add {space}")
+        cleanup.callback(_run, f"ip netns del {space}")
+    return spaces, switch
+
+
+def _bring_up(space: str, host: int, congestion: str) -> None:
+    _run(f"ip -n {space} addr add {address(host)}/24 dev {INTERFACE}")
+    _run(f"ip -n {space} link set {INTERFACE} up")
+    _run(f"ip -n {space} link set lo up")
+    _use_stock_tcp(space, address(host), congestion)
+
+
+def _connect_to_router(spaces: list[str], router: str) -> None:
+    """The router answers ARP requests for the hosts, which therefore stay in one subnet."""
+    _set_ipv4(router, "ip_forward", "1")
+    for host, space in enumerate(spaces):
+        _add_veth(space, router, port := f"port{host}")
+        _run(f"ip -n {router} link set {port} up")
+        _run(f"ip -n {router} addr add {_SUBNET}.254 peer {address(host)} dev {port}")
+        _set_ipv4(router, f"conf/{port}/proxy_arp", "1")
+        _set_ipv4(router, f"neigh/{port}/proxy_delay", "0")
 
 
 def _connect_to_switch(spaces: list[str], switch: str, link: Link) -> None:
@@ -108,20 +154,25 @@ def _connect_to_switch(spaces: list[str], switch: str, link: Link) -> None:
     for host, space in enumerate(spaces):
         _add_veth(space, switch, f"port{host}")
         _run(f"ip -n {switch} link set port{host} master bridge0 up")
-        _run(f"tc -n {switch} qdisc add dev port{host} root {_token_bucket(link)}")
+        _shape(switch, f"port{host}", link)
 
 
 def _add_veth(space: str, peer_space: str, peer: str) -> None:
     _run(f"ip -n {space} link add name {INTERFACE} type veth peer name {peer} netns {peer_space}")
 
 
-def _token_bucket(link: Link) -> str:
-    return f"tbf rate {link.megabits}mbit burst 256kb latency 15ms"
+def _shape(space: str, device: str, link: Link) -> None:
+    bucket = f"tbf rate {link.megabits}mbit burst 256kb latency 15ms"
+    _run(f"tc -n {space} qdisc replace dev {device} root {bucket}")
+
+
+def _set_ipv4(space: str, name: str, value: str) -> None:
+    _run(f"ip netns exec {space} tee /proc/sys/net/ipv4/{name}", value)
 
 
 def _use_stock_tcp(space: str, own_address: str, congestion: str) -> None:
     for name, value in STOCK_TCP.items():
-        _run(f"ip netns exec {space} tee /proc/sys/net/ipv4/{name}", value)
+        _set_ipv4(space, name, value)
     # A namespace's default must be on the machine's list of allowed algorithms; a route's need not.
     for route in (f"{_SUBNET}.0/24", f"local {own_address}"):
         _run(f"ip -n {space} route replace {route} dev {INTERFACE} congctl {congestion}")
