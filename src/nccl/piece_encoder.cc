@@ -23,14 +23,12 @@ bool is_constant(ByteSpan block) {
 }
 
 /// Returns the size of the tensor body in `out`, or that of `data` if it is not smaller.
-std::size_t encode_tensor(ByteSpan data, std::span<std::uint8_t> out) {
-  const std::optional<DType> dtype = guess_dtype(data);
-  if (!dtype) return data.size();
-  const std::array<std::uint64_t, 1> shape{data.size() / element_size(*dtype)};
-  if (lossless::encoded_bound(*dtype, shape[0]) + lossless::kFastSlack > out.size())
+std::size_t encode_tensor(ByteSpan data, DType dtype, std::span<std::uint8_t> out) {
+  const std::array<std::uint64_t, 1> shape{data.size() / element_size(dtype)};
+  if (lossless::encoded_bound(dtype, shape[0]) + lossless::kFastSlack > out.size())
     return data.size();
   thread_local lossless::FastMemory memory;
-  const TensorView tensor{.dtype = *dtype, .shape = shape, .data = data};
+  const TensorView tensor{.dtype = dtype, .shape = shape, .data = data};
   return std::min(lossless::encode_fast(tensor, memory, out.data()), data.size());
 }
 
@@ -90,12 +88,14 @@ class PayloadWriter {
     if (data.size() < kMinCodedBytes) return SentAs::too_small;
     if (piece_.effort == Effort::low) return SentAs::faster_uncoded;
     const auto start = transport::Clock::now();
-    const std::size_t bytes = encode_tensor(data, out_.subspan(size_));
-    if (bytes == data.size()) return SentAs::incompressible;
+    const std::optional<DType> dtype = guess_dtype(data);
+    if (!dtype) return SentAs::incompressible;
+    const std::size_t bytes = encode_tensor(data, *dtype, out_.subspan(size_));
     result_.coding.seconds +=
         std::chrono::duration<double>(transport::Clock::now() - start).count();
     result_.coding.input_bytes += data.size();
     result_.coding.output_bytes += bytes;
+    if (bytes == data.size()) return SentAs::incompressible;
     for (std::size_t i = first_waiting_; i < count_; ++i) table_[i].kind = BlockKind::continued;
     table_[first_waiting_].kind = BlockKind::tensor;
     table_[first_waiting_].body_bytes = static_cast<std::uint32_t>(bytes);

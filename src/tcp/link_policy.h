@@ -10,9 +10,8 @@ namespace gradwire {
 
 class LinkPolicy final : public CodingPolicy {
  public:
-  LinkPolicy(double link_bytes_per_s, int threads) : threads_(static_cast<unsigned>(threads)) {
-    rule_.record_link_rate(link_bytes_per_s);
-  }
+  LinkPolicy(double link_bytes_per_s, int threads)
+      : link_bytes_per_s_(link_bytes_per_s), threads_(static_cast<unsigned>(threads)) {}
 
   /// Sets how many bytes wait for the link. If the link slows down, they grow and coding resumes.
   void set_backlog(std::size_t bytes) {
@@ -22,7 +21,7 @@ class LinkPolicy final : public CodingPolicy {
 
   bool should_code(std::size_t bytes) override {
     const std::scoped_lock lock(mutex_);
-    return rule_.should_code(bytes, backlog_, threads_);
+    return rule_.pays_at_rate(link_bytes_per_s_, bytes, backlog_, threads_);
   }
 
   void record(std::size_t bytes, std::size_t coded_bytes, double seconds) override {
@@ -34,6 +33,7 @@ class LinkPolicy final : public CodingPolicy {
   std::mutex mutex_;
   transport::CodingRule rule_;
   std::size_t backlog_ = 0;
+  double link_bytes_per_s_;
   unsigned threads_;
 };
 

@@ -11,8 +11,11 @@ constexpr int kStepsPerCall = 8;
 }  // namespace
 
 bool Connection::progress(const Completion& message) {
-  for (int i = 0; i < kStepsPerCall && !message.is_done; ++i)
+  for (int i = 0; i < kStepsPerCall && !message.is_done; ++i) {
+    const Clock::time_point start = Clock::now();
     if (!step()) break;
+    context_->wait_meter().add_work(std::chrono::duration<double>(Clock::now() - start).count());
+  }
   if (message.is_done) return true;
   const Lock guard = lock();
   if (error_) throw Error(*error_);

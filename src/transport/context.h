@@ -6,6 +6,7 @@
 #include "transport/codec.h"
 #include "transport/options.h"
 #include "transport/piece_buffers.h"
+#include "transport/wait_meter.h"
 #include "transport/worker_pool.h"
 
 namespace gradwire::transport {
@@ -21,12 +22,14 @@ class Context {
   const Options& options() const noexcept { return options_; }
   const Codec& codec() const noexcept { return codec_; }
   PieceBuffers& buffers() noexcept { return buffers_; }
+  WaitMeter& wait_meter() noexcept { return wait_meter_; }
   WorkerPool& workers() noexcept { return workers_; }
 
  private:
   Options options_;
   Codec codec_;
   PieceBuffers buffers_;
+  WaitMeter wait_meter_;
   WorkerPool workers_;
 };
 

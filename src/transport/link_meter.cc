@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <limits>
 
 namespace gradwire::transport {
 namespace {
@@ -25,26 +26,42 @@ std::size_t backlog_of(const TcpState& state) {
   return std::max(state.unsent_bytes, bytes);
 }
 
+void add_socket(LinkSample& sample, const TcpState& state) {
+  sample.unacknowledged_bytes += state.unacknowledged_bytes;
+  sample.backlog_bytes += backlog_of(state);
+  sample.device_queue_bytes += state.device_queue_bytes;
+  sample.socket_bytes_per_s = std::max(sample.socket_bytes_per_s, state.bytes_per_s);
+  sample.max_bytes_per_s +=
+      state.is_application_limited ? std::numeric_limits<double>::infinity() : state.bytes_per_s;
+  // On a long path, fewer bytes also need fewer round trips.
+  const bool is_long = state.min_round_trip_s >= kLongRoundTripSeconds;
+  sample.delay_s =
+      std::max(sample.delay_s, state.round_trip_s - (is_long ? 0 : state.min_round_trip_s));
+}
+
+double acknowledged_bytes(const LinkSample& sample) {
+  return static_cast<double>(sample.written_bytes) -
+         static_cast<double>(sample.unacknowledged_bytes);
+}
+
+bool has_backlog(const LinkSample& sample) { return sample.backlog_bytes > kIdleBacklogBytes; }
+
 double LinkMeter::interval_s(std::size_t sockets) {
   return 5e-4 + 5e-5 * static_cast<double>(sockets);
 }
 
 void LinkMeter::record(const LinkSample& sample, std::size_t sockets) {
-  const auto acknowledged = [](const LinkSample& each) {
-    return static_cast<double>(each.written_bytes) - static_cast<double>(each.unacknowledged_bytes);
-  };
-  const double bytes = std::max(acknowledged(sample) - acknowledged(last_), 0.0);
+  const double bytes = std::max(acknowledged_bytes(sample) - acknowledged_bytes(last_), 0.0);
   const double seconds = sample.time_s - last_.time_s;
-  const bool has_backlog = sample.backlog_bytes > kIdleBacklogBytes;
   last_ = sample;
   const double weight = std::exp(-bytes / kMemoryBytes);
   acknowledged_bytes_ *= weight;
   backlog_s_ *= weight;
   // After a pause it is unknown when the backlog ended. One that has not moved was waiting for a
   // late receiver, and not for the link.
-  if (seconds > 2 * interval_s(sockets) && (!has_backlog || bytes == 0)) return;
+  if (seconds > 2 * interval_s(sockets) && (!has_backlog(sample) || bytes == 0)) return;
   acknowledged_bytes_ += bytes;
-  if (has_backlog) backlog_s_ += seconds;
+  if (has_backlog(sample)) backlog_s_ += seconds;
 }
 
 double LinkMeter::bytes_per_s() const {

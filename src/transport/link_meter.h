@@ -25,7 +25,15 @@ struct LinkSample {
   std::size_t device_queue_bytes = 0;
   /// The fastest socket's delivery rate, which serves for traffic too sparse to be measured.
   double socket_bytes_per_s = 0;
+  /// The sum of the delivery rates. It is infinite if a socket had too little data to measure one.
+  double max_bytes_per_s = 0;
+  /// The longest time that a socket's packets spend in queues, or on a long path in transit.
+  double delay_s = 0;
 };
+
+void add_socket(LinkSample& sample, const TcpState& state);
+double acknowledged_bytes(const LinkSample& sample);
+bool has_backlog(const LinkSample& sample);
 
 class LinkMeter {
  public:

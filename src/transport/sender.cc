@@ -180,7 +180,7 @@ void Sender::prepare_piece(Lock& lock) {
       .data = data,
       .message = message->number,
       .position = std::exchange(prepared_bytes_, prepared_bytes_ + data.size()),
-      .effort = choose_effort(data.size()),
+      .effort = choose_effort(data.size(), message->data.size()),
   };
 
   // The piece keeps its place in the queue while this thread works on it.
@@ -216,27 +216,25 @@ void Sender::encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader
     coding_rule_.record_coding(sample.input_bytes, sample.output_bytes, sample.seconds);
 }
 
-Effort Sender::choose_effort(std::size_t piece_bytes) {
+Effort Sender::choose_effort(std::size_t piece_bytes, std::size_t message_bytes) {
   if (!encoder_ || options().compression == Compression::never) return Effort::none;
   if (options().compression == Compression::always) return Effort::full;
-  std::size_t bytes_ahead = link_meter_.backlog_bytes(now_s(), written_bytes_);
-  for (const auto& piece : queue_) bytes_ahead += piece->is_prepared ? piece->payload.size() : 0;
-  const bool codes =
-      coding_rule_.should_code(piece_bytes, bytes_ahead, context().workers().parallelism());
-  return codes ? Effort::full : Effort::low;
+  // Each thread needs a piece of its own.
+  const std::size_t pieces =
+      piece_bytes == 0 ? 1 : std::max(message_bytes, unwritten_bytes_) / piece_bytes;
+  const double threads = std::min(context().workers().parallelism(), static_cast<double>(pieces));
+  const double wait_s_per_byte = context().wait_meter().seconds_per_byte();
+  return coding_rule_.pays_with_wait(wait_s_per_byte, threads) ? Effort::full : Effort::low;
 }
 
 void Sender::measure_link() {
   LinkSample sample{.time_s = now_s(), .written_bytes = written_bytes_};
   for (const auto& lane : lanes_) {
     lane->state = lane->socket.state();
-    sample.unacknowledged_bytes += lane->state.unacknowledged_bytes;
-    sample.backlog_bytes += backlog_of(lane->state);
-    sample.device_queue_bytes += lane->state.device_queue_bytes;
-    sample.socket_bytes_per_s = std::max(sample.socket_bytes_per_s, lane->state.bytes_per_s);
+    add_socket(sample, lane->state);
   }
   link_meter_.record(sample, lanes_.size());
-  coding_rule_.record_link_rate(link_meter_.bytes_per_s());
+  context().wait_meter().record(sample, lanes_.size(), wait_mark_);
 }
 
 // --- writing pieces ------------------------------------------------------------------------------

@@ -89,7 +89,7 @@ class Sender final : public Connection {
   bool can_prepare() const;
   void prepare_piece(Lock& lock);
   void encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader& header, Lock& lock);
-  Effort choose_effort(std::size_t piece_bytes);
+  Effort choose_effort(std::size_t piece_bytes, std::size_t message_bytes);
   void measure_link();
   std::uint8_t choose_piece_shift(std::size_t message_bytes) const;
 
@@ -128,6 +128,7 @@ class Sender final : public Connection {
   std::deque<std::unique_ptr<Piece>> queue_;
   Clock::time_point next_liveness_check_;
   LinkMeter link_meter_;
+  WaitMeter::Mark wait_mark_;
   CodingRule coding_rule_;
   SocketCount socket_count_{1, 1};
 };

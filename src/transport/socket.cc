@@ -252,6 +252,7 @@ TcpState Socket::state() const {
       .min_round_trip_s = info.tcpi_min_rtt == UINT32_MAX ? 0 : info.tcpi_min_rtt * 1e-6,
       .round_trip_s = info.tcpi_rtt * 1e-6,
       .bytes_per_s = static_cast<double>(info.tcpi_delivery_rate),
+      .is_application_limited = info.tcpi_delivery_rate_app_limited != 0,
       .unsent_bytes = info.tcpi_notsent_bytes,
       .unacknowledged_bytes = static_cast<std::size_t>(queued),
       .device_queue_bytes = memory[SK_MEMINFO_WMEM_ALLOC],

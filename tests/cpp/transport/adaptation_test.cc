@@ -25,10 +25,9 @@ SimulatedTransfer simulate_coding(double link_rate) {
   double link_busy_until = 0;
   int coded = 0;
   for (int i = 0; i < kPieces; ++i) {
-    rule.record_link_rate(link_rate);
     const double ahead = std::max(0.0, link_busy_until - now) * link_rate;
     std::size_t payload = kPiece;
-    if (rule.should_code(kPiece, static_cast<std::size_t>(ahead), 1.0)) {
+    if (rule.pays_at_rate(link_rate, kPiece, static_cast<std::size_t>(ahead), 1.0)) {
       payload = 2 * kPiece / 3;
       now += kCodingSeconds;
       rule.record_coding(kPiece, payload, kCodingSeconds);
@@ -55,25 +54,35 @@ TEST(CodingRule, FindsTheBestShareOnALinkFasterThanTheCore) {
   }
 }
 
-TEST(CodingRule, CodesWhileTheLinkRateIsUnknownAndIgnoresOneDelayedMeasurement) {
+TEST(CodingRule, CodesWhileTheCostIsUnknownAndIgnoresOneDelayedMeasurement) {
   CodingRule rule;
+  EXPECT_TRUE(rule.pays_with_wait(0, 1));
   rule.record_coding(1000, 500, 1e-6);
-  rule.record_link_rate(0);
-  EXPECT_TRUE(rule.should_code(1000, 0, 1));
-  rule.record_link_rate(1e7);
   rule.record_coding(1000, 500, 1.0);
-  EXPECT_TRUE(rule.should_code(1000, 0, 1));
+  EXPECT_TRUE(rule.pays_with_wait(1e-9, 1));
+  EXPECT_TRUE(rule.pays_at_rate(1e7, 1000, 0, 1));
+}
+
+TEST(CodingRule, NeedsLessOfAWaitWithMoreThreadsOrMoreSavings) {
+  const auto pays = [](std::size_t payload_bytes, double threads) {
+    CodingRule rule;
+    rule.record_coding(1000, payload_bytes, 1e-6);
+    return rule.pays_with_wait(0.5e-9, threads);
+  };
+  EXPECT_FALSE(pays(700, 1));
+  EXPECT_TRUE(pays(700, 2));
+  EXPECT_TRUE(pays(400, 1));
+  EXPECT_FALSE(pays(1000, 8));
 }
 
 TEST(CodingRule, AProbeStaysDueUntilAPieceIsCoded) {
   CodingRule rule;
   rule.record_coding(1000, 500, 1e-6);
-  rule.record_link_rate(1e11);
   int allowed = 0;
-  for (int i = 0; i < 100; ++i) allowed += rule.should_code(1000, 0, 1) ? 1 : 0;
+  for (int i = 0; i < 100; ++i) allowed += rule.pays_with_wait(0, 1) ? 1 : 0;
   EXPECT_EQ(allowed, 37);
   rule.record_coding(1000, 500, 1e-6);
-  EXPECT_FALSE(rule.should_code(1000, 0, 1));
+  EXPECT_FALSE(rule.pays_with_wait(0, 1));
 }
 
 /// A sender that can write 2 GB/s keeps up to 2 MB queued for a link. Its sockets see only bursts.

@@ -1,0 +1,42 @@
+#include "transport/wait_meter.h"
+
+#include <algorithm>
+#include <cmath>
+
+namespace gradwire::transport {
+namespace {
+
+constexpr double kRecentBytes = 12e6;
+/// A sample adds at most this many sampling intervals. On a slow link that is still several times
+/// the cost of coding, while one long wait for a late rank does not outweigh many fast transfers.
+constexpr double kMaxWaitIntervals = 4;
+
+}  // namespace
+
+void WaitMeter::record(const LinkSample& sample, std::size_t sockets, Mark& mark) {
+  const std::scoped_lock lock(mutex_);
+  const double work_s = work_s_.load(std::memory_order_relaxed);
+  const double bytes = std::max(acknowledged_bytes(sample) - mark.acknowledged_bytes, 0.0);
+  double own_s = sample.time_s - mark.time_s;
+  if (!has_backlog(sample)) {
+    const double sending_s = bytes / std::max(sample.max_bytes_per_s, 1.0);
+    own_s = std::min(own_s, std::max(sample.delay_s, sending_s)) - (work_s - mark.work_s);
+  }
+  const double counted_s = wait_s_ - mark.wait_s;
+  const double wait_s =
+      std::clamp(own_s - counted_s, 0.0, kMaxWaitIntervals * LinkMeter::interval_s(sockets));
+  wait_s_ += wait_s;
+  mark = {
+      .time_s = sample.time_s,
+      .acknowledged_bytes = mark.acknowledged_bytes + bytes,
+      .work_s = work_s,
+      .wait_s = wait_s_,
+  };
+
+  const double weight = std::exp(-bytes / kRecentBytes);
+  recent_bytes_ = weight * recent_bytes_ + bytes;
+  recent_wait_s_ = weight * recent_wait_s_ + wait_s;
+  s_per_byte_.store(recent_wait_s_ / recent_bytes_, std::memory_order_relaxed);
+}
+
+}  // namespace gradwire::transport

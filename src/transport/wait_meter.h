@@ -1,0 +1,41 @@
+// Measures how long the bytes of a process wait for the network, per acknowledged byte.
+//
+// No connection can measure that alone, because it shares the link and the threads with the others.
+// So all of them report here, and time in which several were waiting counts once.
+//
+// The time between two samples counts in full if it ends with a backlog. A short burst is gone by
+// the next sample, but TCP has timed it. That time includes the delay of a busy receiver, which
+// acknowledges only when it reads. Ranks are about equally busy, so the meter subtracts the time
+// that its own process has worked.
+#pragma once
+
+#include <atomic>
+#include <mutex>
+
+#include "transport/link_meter.h"
+
+namespace gradwire::transport {
+
+class WaitMeter {
+ public:
+  /// A connection's and the meter's totals at the connection's previous sample.
+  struct Mark {
+    double time_s = 0, acknowledged_bytes = 0, work_s = 0, wait_s = 0;
+  };
+
+  /// Adds time that a polling thread has spent on the pieces of any connection.
+  void add_work(double seconds) noexcept { work_s_.fetch_add(seconds, std::memory_order_relaxed); }
+  /// Adds what has happened on a connection since its `mark`, and advances that.
+  void record(const LinkSample& sample, std::size_t sockets, Mark& mark);
+  /// The network counts as slow until it has been measured.
+  double seconds_per_byte() const noexcept { return s_per_byte_.load(std::memory_order_relaxed); }
+
+ private:
+  std::atomic<double> work_s_ = 0, s_per_byte_ = 1;
+  std::mutex mutex_;
+  double wait_s_ = 0;
+  // These sums forget the past as more bytes are acknowledged.
+  double recent_bytes_ = 1, recent_wait_s_ = 1e-3;
+};
+
+}  // namespace gradwire::transport

@@ -1,0 +1,48 @@
+"""What `auto` compresses on real sockets while the link's bandwidth changes."""
+
+import contextlib
+
+import ml_dtypes
+import numpy as np
+import pytest
+from nccl.jobs import install_once
+
+from bench.nccl import rule
+from bench.nccl.measure import Contender
+from bench.nccl.ranks import PLUGIN, RELEASE
+from bench.training.links import Link, adjustable_network
+
+VALUES = 6_000_000
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    paths = [tmp_path_factory.mktemp("input") / "values" for _ in range(2)]
+    for seed, path in enumerate(paths):
+        values = np.random.default_rng(seed).standard_normal(VALUES, np.float32)
+        path.write_bytes(values.astype(ml_dtypes.bfloat16).tobytes())
+    return paths
+
+
+@pytest.mark.parametrize(
+    "name", ["default", "4-sockets", "16-sockets", "8-channels", "router-small"]
+)
+def test_compression_stops_on_a_fast_link_and_resumes_on_a_slow_one(name, files):
+    install_once(RELEASE)
+    scenario = rule.SCENARIOS[name]
+    with contextlib.ExitStack() as cleanup:
+        try:
+            spaces, set_bandwidth = cleanup.enter_context(adjustable_network(scenario.routed))
+        except (OSError, RuntimeError) as error:
+            pytest.skip(f"needs root and network namespaces: {error}")
+        contender = Contender.parse("gradwire", PLUGIN)
+        job = cleanup.enter_context(rule.start_job(scenario, contender, spaces, files))
+
+        def size_fractions(link, steps):
+            set_bandwidth(Link.parse(link))
+            return (rule.run_step(scenario, job).wire_bytes / (4 * VALUES) for _ in range(steps))
+
+        # These values compress to 0.68. The spare steps allow for a busy machine.
+        assert any(fraction < 0.72 for fraction in size_fractions("300mbit", 10))
+        assert any(fraction > 0.9 for fraction in size_fractions("100gbit", 200))
+        assert any(fraction < 0.72 for fraction in size_fractions("300mbit", 10))
