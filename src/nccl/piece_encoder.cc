@@ -28,6 +28,9 @@ std::size_t encode_tensor(ByteSpan data, DType dtype, std::span<std::uint8_t> ou
   if (lossless::encoded_bound(dtype, shape[0]) + lossless::kFastSlack > out.size())
     return data.size();
   thread_local lossless::FastMemory memory;
+  // Hashing has read this piece, and would otherwise wait for the memory of the next one.
+  memory.workers.resize(1);
+  memory.workers[0].prefetch_distance() = data.size();
   const TensorView tensor{.dtype = dtype, .shape = shape, .data = data};
   return std::min(lossless::encode_fast(tensor, memory, out.data()), data.size());
 }

@@ -60,6 +60,9 @@ class BlockMemory {
   std::uint8_t* zero_map() { return plane(6); }
 
   cascade::Workspace& work() noexcept { return work_; }
+  /// While the encoder codes a block, it prefetches the input this many bytes on. With 0 that is
+  /// the next block. A caller whose tensor is in the cache already can point it at the next tensor.
+  std::size_t& prefetch_distance() noexcept { return prefetch_distance_; }
 
  private:
   /// The extra 512 bytes also keep the arrays from sharing cache sets.
@@ -68,6 +71,7 @@ class BlockMemory {
 
   Buffer planes_;
   cascade::Workspace work_;
+  std::size_t prefetch_distance_ = 0;
 };
 
 }  // namespace gradwire::lossless::fast

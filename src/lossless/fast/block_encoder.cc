@@ -56,9 +56,11 @@ frame::ChunkEntry BlockEncoder::encode_chunk(std::uint64_t first, std::size_t n,
     const std::size_t count = std::min(kBlockElements, n - at);
     const std::uint8_t* const block = src + at * width_;
     std::uint8_t* const start = end;
+    const std::size_t distance =
+        std::max(memory_->prefetch_distance(), count * width_ + exponents::kPrefetchBytes);
     memory_->work().ahead =
-        Prefetcher(block, count * width_ + exponents::kPrefetchBytes,
-                   count == kBlockElements ? count * width_ : 0, end, last_bytes_, last_bytes_);
+        Prefetcher(block, distance, count == kBlockElements ? count * width_ : 0, end, last_bytes_,
+                   last_bytes_);
     if (is_zero(block, count * width_)) {
       *end++ = kAllZero;
     } else {
