@@ -8,7 +8,7 @@ namespace {
 /// The hash, the position and three keys for similarity.
 constexpr std::size_t kKeysPerBlock = 5;
 /// The entries and keys for one tick of the horizon, including those that await a rebuild.
-constexpr std::int64_t kBytesPerTick = 384;
+constexpr std::int64_t kBytesPerTick = 448;
 constexpr std::uint64_t kMinCycle = 256;
 constexpr std::uint64_t kCyclesPerPeriod = 8;
 
@@ -46,6 +46,12 @@ Block* BlockIndex::find(std::uint64_t key) {
   return place.tag == 0 ? nullptr : &blocks_[place.block];
 }
 
+// The messages push the table out of the caches. This lets the misses of one block overlap.
+void BlockIndex::prefetch(const Fingerprint& print, std::uint64_t position) const {
+  for (const std::uint64_t key : {print.hash, position}) __builtin_prefetch(&keys_[home_of(key)]);
+  for (const std::uint64_t key : print.similarity_keys) __builtin_prefetch(&keys_[home_of(key)]);
+}
+
 void BlockIndex::insert(std::uint64_t key, const Block& block) {
   Key& place = place_of(key);
   if (place.tag == 0) ++key_count_;
@@ -55,7 +61,7 @@ void BlockIndex::insert(std::uint64_t key, const Block& block) {
 void BlockIndex::update(Block& block, const Fingerprint& print) {
   block.print = print;
   insert(print.hash, block);
-  for (const std::uint64_t key : similarity_keys(print)) insert(key, block);
+  for (const std::uint64_t key : print.similarity_keys) insert(key, block);
 }
 
 Block& BlockIndex::add(const Fingerprint& print) {
@@ -72,11 +78,12 @@ Block& BlockIndex::add(const Fingerprint& print) {
 }
 
 Block* BlockIndex::find_similar(const Fingerprint& print, const Moment& now) {
-  const auto [signs, upper_bytes, values] = similarity_keys(print);
+  const auto [signs, upper_bytes, values] = print.similarity_keys;
   Block* best = nullptr;
   unsigned best_distance = UINT32_MAX;
   // Neighbors recur together, so the first guess lies as far back as the previous match did.
-  for (const std::uint64_t key : {now.position - last_gap_bytes_, signs, upper_bytes, values}) {
+  for (const std::uint64_t key :
+       std::array<std::uint64_t, 4>{now.position - last_gap_bytes_, signs, upper_bytes, values}) {
     Block* const block = find(key);
     if (block == nullptr || block == best || block->seen.message >= now.message) continue;
     const unsigned found = distance(print, block->print).value_or(UINT32_MAX);
@@ -90,10 +97,8 @@ Block* BlockIndex::find_similar(const Fingerprint& print, const Moment& now) {
 Block& BlockIndex::observe(const Fingerprint& print, const Moment& now) {
   ++tick_;
   if (4 * key_count_ >= 3 * keys_.size()) rebuild();
-  // The messages push the table out of the caches. This lets the misses of one block overlap.
-  for (const std::uint64_t key : {print.hash, now.position, now.position - last_gap_bytes_})
-    __builtin_prefetch(&keys_[home_of(key)]);
-  for (const std::uint64_t key : similarity_keys(print)) __builtin_prefetch(&keys_[home_of(key)]);
+  __builtin_prefetch(&keys_[home_of(now.position - last_gap_bytes_)]);
+  prefetch(print, now.position);
   Block* block = find(print.hash);
   if (block != nullptr && (block->print.hash != print.hash || block->print.bytes != print.bytes)) {
     // This content has returned after a similar one took its entry, as happens with a model and
@@ -148,10 +153,11 @@ void BlockIndex::rebuild() {
     unused_.push_back(block.number);
     block = {};
   }
-  keys_ = std::vector<Key>(2 * kKeysPerBlock * (blocks_.size() - unused_.size() + 64));
+  keys_ = std::vector<Key>(3 * kKeysPerBlock * (blocks_.size() - unused_.size() + 64));
   key_count_ = 0;
   for (Block& block : blocks_) {
     if (block.sightings == 0) continue;
+    prefetch(block.print, block.seen.position);
     update(block, block.print);
     insert(block.seen.position, block);
   }

@@ -77,6 +77,7 @@ class BlockIndex {
   std::size_t home_of(std::uint64_t key) const;
   Key& place_of(std::uint64_t key);
   Block* find(std::uint64_t key);
+  void prefetch(const Fingerprint& print, std::uint64_t position) const;
   void insert(std::uint64_t key, const Block& block);
   Block* find_similar(const Fingerprint& print, const Moment& now);
   Block& add(const Fingerprint& print);
@@ -84,7 +85,7 @@ class BlockIndex {
   void adjust_horizon();
   void rebuild();
 
-  /// This covers 200 MB, and takes about 2 MB that the budget does not count.
+  /// This covers 200 MB, and takes about 3 MB that the budget does not count.
   static constexpr std::uint64_t kMinHorizon = 6144;
 
   Budget* budget_;

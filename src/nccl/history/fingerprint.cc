@@ -11,6 +11,21 @@ namespace {
 constexpr unsigned kCloseUnits = 8;
 constexpr unsigned kMinCloseSamples = 6;
 
+// Signs survive nearly every optimizer step. Data without signs needs the other two keys.
+std::array<std::uint32_t, 3> similarity_keys_of(const Fingerprint& print) {
+  std::uint64_t signs = print.bytes;
+  std::uint64_t upper_bytes = print.bytes;
+  std::uint64_t values = print.bytes;
+  for (const unsigned sample : print.samples) signs = signs << 1U | sample >> 15U;
+  for (std::size_t i = 0; i < print.samples.size(); i += 3)
+    upper_bytes = upper_bytes * 263 + (unsigned{print.samples[i]} >> 8U);
+  for (const std::size_t i : {4, 16, 28}) values = values << 16U | print.samples[i];
+  const auto folded = [](std::uint64_t key) {
+    return static_cast<std::uint32_t>(key * 0x9E3779B97F4A7C15 >> 32U);
+  };
+  return {folded(signs), folded(upper_bytes), folded(values)};
+}
+
 }  // namespace
 
 Fingerprint fingerprint_of(ByteSpan block, std::uint64_t hash) {
@@ -20,19 +35,8 @@ Fingerprint fingerprint_of(ByteSpan block, std::uint64_t hash) {
   const std::size_t stride = 8 * ((block.size() / print.samples.size() / 8 - 1) | 1U);
   for (std::size_t i = 0; i < print.samples.size(); ++i)
     print.samples[i] = load<std::uint16_t>(&block[i * stride + 2]);
+  print.similarity_keys = similarity_keys_of(print);
   return print;
-}
-
-// Signs survive nearly every optimizer step. Data without signs needs the other two keys.
-std::array<std::uint64_t, 3> similarity_keys(const Fingerprint& print) {
-  std::uint64_t signs = print.bytes;
-  std::uint64_t upper_bytes = print.bytes;
-  std::uint64_t values = print.bytes;
-  for (const unsigned sample : print.samples) signs = signs << 1U | sample >> 15U;
-  for (std::size_t i = 0; i < print.samples.size(); i += 3)
-    upper_bytes = upper_bytes * 263 + (unsigned{print.samples[i]} >> 8U);
-  for (const std::size_t i : {4, 16, 28}) values = values << 16U | print.samples[i];
-  return {signs, upper_bytes, values};
 }
 
 std::optional<unsigned> distance(const Fingerprint& a, const Fingerprint& b) {

@@ -17,13 +17,12 @@ struct Fingerprint {
   /// These are upper halves of 32-bit words, so each starts with a value's sign in f32, in the
   /// 16-bit types and in packed ones.
   std::array<std::uint16_t, 32> samples{};
+  /// A slightly changed block is likely to keep at least one of these.
+  std::array<std::uint32_t, 3> similarity_keys{};
 };
 
 /// The block has at least kMinBlockBytes.
 Fingerprint fingerprint_of(ByteSpan block, std::uint64_t hash);
-
-/// Returns keys of which a slightly changed block is likely to keep at least one.
-std::array<std::uint64_t, 3> similarity_keys(const Fingerprint& print);
 
 /// Returns how much the samples differ, or nothing if the blocks seem unrelated.
 std::optional<unsigned> distance(const Fingerprint& a, const Fingerprint& b);
