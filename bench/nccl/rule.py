@@ -55,8 +55,8 @@ LEGEND = (
     "The link changes from row to row, and one step after each change is left out. *Compressed* is "
     "the share of the bytes saved by `always` that the transport saves too. The other columns are "
     "speed-ups: the median over rounds in which each transport does one step. The default scenario "
-    "has 2 channels of one socket, collectives of 25 MiB, Cubic, and its bottleneck at the sender's "
-    "interface. Small collectives have 512 KiB.\n"
+    "has 2 channels of one socket, collectives of 25 MiB, Cubic, and its bottleneck at the "
+    "sender's interface. Small collectives have 512 KiB.\n"
 )
 
 

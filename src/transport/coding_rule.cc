@@ -9,7 +9,7 @@ namespace {
 /// measured time of encoding.
 constexpr double kCostFactor = 2;
 /// Coding overlaps with the transfer of earlier pieces and saves work in the kernel, so only this
-/// share of its cost delays the transfer. bench/nccl/rule.py shows the effect of other values.
+/// share of its cost delays the transfer. The value is tuned with bench/nccl/rule.py.
 constexpr double kExposedShare = 1.0 / 8;
 /// One piece in this many is coded in any case, which keeps the measurements current.
 constexpr unsigned kProbeInterval = 64;

@@ -1,4 +1,4 @@
-// What the connections of a process share: options, codec, threads and buffers.
+// What the connections of a process share: options, codec, threads, buffers and the wait meter.
 #pragma once
 
 #include <memory>

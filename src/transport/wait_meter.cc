@@ -15,7 +15,7 @@ constexpr double kMaxWaitIntervals = 4;
 
 void WaitMeter::record(const LinkSample& sample, std::size_t sockets, Mark& mark) {
   const std::scoped_lock lock(mutex_);
-  const double work_s = work_s_.load(std::memory_order_relaxed);
+  const double work_s = 1e-9 * static_cast<double>(work_ns_.load(std::memory_order_relaxed));
   const double bytes = std::max(acknowledged_bytes(sample) - mark.acknowledged_bytes, 0.0);
   double own_s = sample.time_s - mark.time_s;
   if (!has_backlog(sample)) {

@@ -24,14 +24,17 @@ class WaitMeter {
   };
 
   /// Adds time that a polling thread has spent on the pieces of any connection.
-  void add_work(double seconds) noexcept { work_s_.fetch_add(seconds, std::memory_order_relaxed); }
+  void add_work(std::chrono::nanoseconds time) noexcept {
+    work_ns_.fetch_add(time.count(), std::memory_order_relaxed);
+  }
   /// Adds what has happened on a connection since its `mark`, and advances that.
   void record(const LinkSample& sample, std::size_t sockets, Mark& mark);
   /// The network counts as slow until it has been measured.
   double seconds_per_byte() const noexcept { return s_per_byte_.load(std::memory_order_relaxed); }
 
  private:
-  std::atomic<double> work_s_ = 0, s_per_byte_ = 1;
+  std::atomic<std::int64_t> work_ns_ = 0;
+  std::atomic<double> s_per_byte_ = 1;
   std::mutex mutex_;
   double wait_s_ = 0;
   // These sums forget the past as more bytes are acknowledged.

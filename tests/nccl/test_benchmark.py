@@ -5,6 +5,7 @@ import pytest
 from nccl.jobs import sample
 
 from bench.common.machine import ROOT
+from bench.nccl import rule
 
 
 def test_the_benchmark_counts_the_bytes_that_the_plugin_saves(two_hosts, tmp_path):
@@ -23,6 +24,14 @@ def test_the_benchmark_counts_the_bytes_that_the_plugin_saves(two_hosts, tmp_pat
     assert float(plain[-5]) == pytest.approx(2.1, abs=0.1)
     # If a step repeated an earlier one, the history would save much more.
     assert 0.5 < float(coded[-5]) / float(plain[-5]) < 0.75
+
+
+def test_the_benchmark_of_the_rule_compares_steps_of_the_same_round():
+    def steps(wire_bytes, *seconds):
+        return [rule.Step(each, wire_bytes) for each in seconds]
+
+    always, never, nccl = steps(60, 1, 4, 1), steps(100, 3, 6, 9), steps(100, 4, 8, 8)
+    assert rule.cells(steps(70, 1, 4, 2), always, never, nccl) == ["75%", "1.00", "3.00", "4.00"]
 
 
 @pytest.mark.usefixtures("sweep")

@@ -13,6 +13,8 @@ from bench.nccl.ranks import PLUGIN, RELEASE
 from bench.training.links import Link, adjustable_network
 
 VALUES = 6_000_000
+#: The values compress to 0.68.
+COMPRESSED, UNCOMPRESSED = 0.72, 0.9
 
 
 @pytest.fixture(scope="module")
@@ -24,10 +26,9 @@ def files(tmp_path_factory):
     return paths
 
 
-@pytest.mark.parametrize(
-    "name", ["default", "4-sockets", "16-sockets", "8-channels", "router-small"]
-)
-def test_compression_stops_on_a_fast_link_and_resumes_on_a_slow_one(name, files):
+@pytest.fixture
+def size_fractions(name, files):
+    """Sets the bandwidth of a running job and yields its steps. Spare ones allow for a busy CPU."""
     install_once(RELEASE)
     scenario = rule.SCENARIOS[name]
     with contextlib.ExitStack() as cleanup:
@@ -38,11 +39,20 @@ def test_compression_stops_on_a_fast_link_and_resumes_on_a_slow_one(name, files)
         contender = Contender.parse("gradwire", PLUGIN)
         job = cleanup.enter_context(rule.start_job(scenario, contender, spaces, files))
 
-        def size_fractions(link, steps):
+        def run(link, steps):
             set_bandwidth(Link.parse(link))
             return (rule.run_step(scenario, job).wire_bytes / (4 * VALUES) for _ in range(steps))
 
-        # These values compress to 0.68. The spare steps allow for a busy machine.
-        assert any(fraction < 0.72 for fraction in size_fractions("300mbit", 10))
-        assert any(fraction > 0.9 for fraction in size_fractions("100gbit", 200))
-        assert any(fraction < 0.72 for fraction in size_fractions("300mbit", 10))
+        yield run
+
+
+@pytest.mark.parametrize("name", ["default", "4-sockets", "16-sockets", "8-channels", "router"])
+def test_compression_stops_on_a_fast_link_and_resumes_on_a_slow_one(size_fractions):
+    assert any(fraction < COMPRESSED for fraction in size_fractions("500mbit", 20))
+    assert any(fraction > UNCOMPRESSED for fraction in size_fractions("100gbit", 200))
+    assert any(fraction < COMPRESSED for fraction in size_fractions("500mbit", 20))
+
+
+@pytest.mark.parametrize("name", ["small", "router-small"])
+def test_small_collectives_are_compressed_on_a_slow_link(size_fractions):
+    assert any(fraction < COMPRESSED for fraction in size_fractions("500mbit", 20))

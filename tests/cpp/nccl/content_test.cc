@@ -4,6 +4,7 @@
 
 #include <gtest/gtest.h>
 
+#include "nccl/piece_encoder.h"
 #include "support/error_testing.h"
 #include "support/transport_testing.h"
 
@@ -42,6 +43,20 @@ TEST(NcclContent, RandomBytesAndOddSizesHaveNoType) {
   }
   EXPECT_EQ(guess_dtype(testing::normal_bf16_bytes(8193)), std::nullopt);
   EXPECT_EQ(guess_dtype(testing::normal_bf16_bytes(8194)), DType::bf16);
+}
+
+// The coding rule learns from this sample that further attempts are wasted.
+TEST(NcclContent, NoiseThatPassesForFloatsIsSentAsItIsAndTheAttemptIsReported) {
+  std::mt19937 random(5);  // NOLINT(bugprone-random-generator-seed)
+  Bytes data = testing::normal_bf16_bytes(transport::kMaxPieceBytes);
+  for (std::size_t at = 0; at < data.size(); ++at)
+    if (at % (data.size() / 16) >= 128) data[at] = static_cast<std::uint8_t>(random());
+  ASSERT_EQ(guess_dtype(data), DType::bf16);
+  Bytes out(data.size() + transport::kCodecSlackBytes);
+  const transport::EncodedPiece encoded = PieceEncoder(nullptr).encode({.data = data}, out);
+  EXPECT_EQ(encoded.payload_bytes, 0U);
+  EXPECT_EQ(encoded.coding.input_bytes, data.size());
+  EXPECT_EQ(encoded.coding.output_bytes, data.size());
 }
 
 TEST(NcclContent, LinesOfBothLlProtocolsArePolledAndNotCoded) {

@@ -106,6 +106,17 @@ TEST_F(NcclHistoryBudget, FreeMemoryIsTheLeastOfTheNodeAndItsCgroups) {
   EXPECT_EQ(free_memory(folder()).available, 2040);
 }
 
+TEST_F(NcclHistoryBudget, AShortageReportsTheLargestDemandEvenIfItHasFallenSince) {
+  peaks().sufficient_bytes = 0;
+  Budget budget({});
+  budget.add_demand(900, false);
+  EXPECT_EQ(peaks().sufficient_bytes, 0);
+  budget.add_demand(-600, true);
+  EXPECT_EQ(peaks().sufficient_bytes, 900);
+  budget.add_demand(700, false);
+  EXPECT_EQ(peaks().sufficient_bytes.exchange(0), 1000);
+}
+
 TEST_F(NcclHistoryBudget, TheVariableTakesSizesWithUnits) {
   const auto read = [](const char* text) {
     ::setenv("GRADWIRE_NCCL_HISTORY", text, 1);

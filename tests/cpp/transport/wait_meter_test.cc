@@ -1,5 +1,6 @@
 #include "transport/wait_meter.h"
 
+#include <cmath>
 #include <vector>
 
 #include <gtest/gtest.h>
@@ -26,7 +27,7 @@ class SimulatedProcess {
       acknowledged_bytes_ += round.bytes / marks_.size();
       for (WaitMeter::Mark& mark : marks_) {
         time_s_ += round.seconds / count;
-        meter_.add_work(round.work_s / count);
+        meter_.add_work(std::chrono::nanoseconds(std::llround(1e9 * round.work_s / count)));
         LinkSample sample{.time_s = time_s_};
         add_socket(sample, round.socket);
         sample.written_bytes = acknowledged_bytes_ + sample.unacknowledged_bytes;
