@@ -141,7 +141,8 @@ def run(args: argparse.Namespace) -> None:
     if args.output:
         args.output.parent.mkdir(parents=True, exist_ok=True)
     ranks.install(ranks.RELEASE)
-    files, rows = inputs.prepare("bf16", 2, args.elements, None), []
+    files = inputs.prepare("bf16", 2, args.elements, None)
+    rows: list[list[str]] = []
     for name in args.scenarios:
         first = len(rows)
         results = measure(SCENARIOS[name], contenders, links, files, args.rounds)
