@@ -85,9 +85,9 @@ const std::uint8_t* BlockDecoder::read_mapped_plane(std::size_t n, const std::ui
   if (nonzero < n && std::memcmp(others, others + 1, n - nonzero - 1) == 0) {
     std::memset(plane, others[0], n);
   } else {
-    cascade::kernels().expand(others, n, map, false, plane);
+    cascade::kernels().expand(others, n, map, false, plane, memory_->work().ahead);
   }
-  cascade::kernels().expand(mapped, n, map, true, plane);
+  cascade::kernels().expand(mapped, n, map, true, plane, memory_->work().ahead);
   return plane;
 }
 
@@ -103,7 +103,8 @@ const std::uint8_t* BlockDecoder::read_exponents(std::size_t n, const std::uint8
     // Unmapped elements get the residual that makes their exponent zero.
     std::memset(predicted ? plane : residuals, 0, n);
     if (predicted) exponents::kernels().subtract(plane, block, rows, residuals);
-    cascade::kernels().expand(read_stream(nonzero, memory_->compacted()), n, map, true, residuals);
+    cascade::kernels().expand(read_stream(nonzero, memory_->compacted()), n, map, true, residuals,
+                              memory_->work().ahead);
   } else if (const std::uint8_t* const stored = read_stream(n, residuals); stored != residuals) {
     std::memcpy(residuals, stored, n);  // for the padding
   }

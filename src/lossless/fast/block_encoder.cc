@@ -132,14 +132,14 @@ std::uint8_t* BlockEncoder::encode_mapped(const exponents::Planes& planes, std::
   for (std::size_t k = 1; k < count; ++k) {
     if (k == 1 && nonzero > 0) {
       *dst++ = static_cast<std::uint8_t>(cascade::Mode::stored);
-      kernels.compact(planes[k], n, map, true, dst);
+      kernels.compact(planes[k], n, map, true, dst, work.ahead);
       dst += nonzero;
     } else {
-      kernels.compact(planes[k], n, map, true, part);
+      kernels.compact(planes[k], n, map, true, part, work.ahead);
       dst = cascade::encode({part, nonzero}, codes_[k], work, dst);
     }
     if (has_unmapped_bits(planes[k], planes[0], n)) {  // negative zeros or subnormals
-      kernels.compact(planes[k], n, map, false, part);
+      kernels.compact(planes[k], n, map, false, part, work.ahead);
       dst = cascade::encode({part, n - nonzero}, codes_[4 + k], work, dst);
     } else {
       *dst++ = static_cast<std::uint8_t>(cascade::Mode::constant);
@@ -162,7 +162,8 @@ std::uint8_t* BlockEncoder::encode_exponents(std::uint64_t first, std::size_t n,
     dst += segment_count(block);
   }
   if (nonzero < n) {
-    cascade::kernels().compact(symbols, n, memory_->zero_map(), true, memory_->compacted());
+    cascade::kernels().compact(symbols, n, memory_->zero_map(), true, memory_->compacted(),
+                               memory_->work().ahead);
     symbols = memory_->compacted();
   }
   return cascade::encode({symbols, nonzero}, codes_[0], memory_->work(), dst);

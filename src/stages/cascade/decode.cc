@@ -74,7 +74,7 @@ class StreamReader {
     const std::size_t m = count_bits(bitmap, n, *in_);
     read(m, depth + 1, others + padded(m), others);
     std::memset(dst, common, n);
-    kernels().expand(others, n, bitmap, true, dst);
+    kernels().expand(others, n, bitmap, true, dst, *ahead_);
   }
 
   void read_packed(std::size_t n, std::uint8_t* dst) {

@@ -152,7 +152,7 @@ std::uint8_t* put_sparse(ByteSpan src, const Code& code, unsigned nesting, std::
   *dst++ = code.values[0];
   const bool nests = nesting > 0 && 8 * m < n && bitmap.size() >= kMinCoded;
   dst = nests ? put_sparse(bitmap, Code(), nesting - 1, stack, ahead, dst) : put_plain(bitmap, dst);
-  kernels().compact(src.data(), n, bitmap.data(), true, stack);
+  kernels().compact(src.data(), n, bitmap.data(), true, stack, ahead);
   return put_tiers({stack, m}, &code.values[1], code.tiers, stack + m, ahead, dst);
 }
 

@@ -35,11 +35,11 @@ struct Kernels {
                       std::uint8_t* bitmap);
   /// Copies the symbols whose bit equals `bit`.
   void (*compact)(const std::uint8_t* src, std::size_t n, const std::uint8_t* bitmap, bool bit,
-                  std::uint8_t* dst);
+                  std::uint8_t* dst, Prefetcher& ahead);
   /// The inverse of compact: the other bytes of dst keep their values. `src` needs only 16 bytes
   /// of padding, and `bitmap` 3.
   void (*expand)(const std::uint8_t* src, std::size_t n, const std::uint8_t* bitmap, bool bit,
-                 std::uint8_t* dst);
+                 std::uint8_t* dst, Prefetcher& ahead);
   /// dst[i] |= mask where bit i is set. `bitmap` needs only 3 bytes of padding.
   void (*deposit)(const std::uint8_t* bitmap, std::size_t n, std::uint8_t mask, std::uint8_t* dst);
 };

@@ -66,7 +66,7 @@ std::size_t mark(const std::uint8_t* src, std::size_t n, std::uint8_t mask, std:
 }
 
 void compact(const std::uint8_t* src, std::size_t n, const std::uint8_t* bitmap, bool bit,
-             std::uint8_t* dst) {
+             std::uint8_t* dst, Prefetcher& /*ahead*/) {
   for (std::size_t i = 0; i < n; ++i) {
     *dst = src[i];
     dst += bit_at(bitmap, i) == bit ? 1 : 0;
@@ -74,7 +74,7 @@ void compact(const std::uint8_t* src, std::size_t n, const std::uint8_t* bitmap,
 }
 
 void expand(const std::uint8_t* src, std::size_t n, const std::uint8_t* bitmap, bool bit,
-            std::uint8_t* dst) {
+            std::uint8_t* dst, Prefetcher& /*ahead*/) {
   for (std::size_t i = 0; i < n; ++i) {
     if (bit_at(bitmap, i) == bit) dst[i] = *src++;
   }

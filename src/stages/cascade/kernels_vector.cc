@@ -171,10 +171,12 @@ GRADWIRE_VECTOR inline void copy_group(const std::uint8_t* src, std::uint8_t* ds
 
 GRADWIRE_VECTOR [[gnu::flatten]] void compact(const std::uint8_t* src, std::size_t n,
                                               const std::uint8_t* bitmap, bool bit,
-                                              std::uint8_t* dst) {
+                                              std::uint8_t* dst, Prefetcher& ahead) {
   const std::uint64_t flip = bit ? 0 : ~std::uint64_t{0};
   std::array next{load<std::uint64_t>(bitmap), load<std::uint64_t>(bitmap + 8)};
+  Prefetcher local = ahead;
   for (std::size_t i = 0; i < n; i += kGroup) {
+    local.step();
     const std::uint64_t a = next[0] ^ flip;
     const std::uint64_t b = next[1] ^ flip;
     next = {load<std::uint64_t>(bitmap + i / 8 + 16), load<std::uint64_t>(bitmap + i / 8 + 24)};
@@ -192,6 +194,7 @@ GRADWIRE_VECTOR [[gnu::flatten]] void compact(const std::uint8_t* src, std::size
       dst += kGroup;
     }
   }
+  ahead = local;
 }
 
 GRADWIRE_VECTOR inline void spread(const std::uint8_t*& src, std::uint32_t bits,
@@ -203,10 +206,12 @@ GRADWIRE_VECTOR inline void spread(const std::uint8_t*& src, std::uint32_t bits,
 }
 
 GRADWIRE_VECTOR void expand(const std::uint8_t* src, std::size_t n, const std::uint8_t* bitmap,
-                            bool bit, std::uint8_t* dst) {
+                            bool bit, std::uint8_t* dst, Prefetcher& ahead) {
   const std::uint32_t flip = bit ? 0 : ~0U;
   std::size_t i = 0;
+  Prefetcher local = ahead;
   for (; i + kGroup <= n; i += kGroup) {
+    local.step();
     const std::uint8_t* const bits = bitmap + i / 8;
     if (!is_run(load<std::uint64_t>(bits), load<std::uint64_t>(bits + 8))) {
       GRADWIRE_UNROLL
@@ -217,6 +222,7 @@ GRADWIRE_VECTOR void expand(const std::uint8_t* src, std::size_t n, const std::u
       src += kGroup;
     }
   }
+  ahead = local;
   for (; i < n; i += 32)
     spread(src, (load<std::uint32_t>(bitmap + i / 8) ^ flip) & first_bits(n - i), dst + i);
 }
