@@ -35,6 +35,8 @@ HEADING = [
 #: The megabytes of weights, and the share of their words that changes in each step.
 HISTORY_CASES = [(200, 0), (200, 0.01), (200, 0.1), (200, 0.5)]
 HISTORY_CASES += [(megabytes, share) for megabytes in (1000, 2000) for share in (0, 0.1)]
+#: From this size on a case takes long, and runs only once.
+LARGE_MEGABYTES = 1000
 HISTORY_HEADING = [
     "Weights, MB",
     "Words changed",
@@ -108,11 +110,17 @@ def row(label: str, path: Path, data: np.ndarray, compress: str, repeats: int) -
     return [label, *figures, *(f"{count:.1f}" for count in cores)]
 
 
-def history_row(megabytes: int, share: float, uncoded_gb_per_s: float) -> list[str]:
-    program = machine.ROOT / "build/release/gradwire_bench_history"
-    output = subprocess.check_output([str(program), str(megabytes), str(share)])
-    speed, fraction, *memory = map(float, output.split())
-    figures = [f"{speed:.2f}", f"{speed / uncoded_gb_per_s:.2f}", f"{fraction:.4f}"]
+def history_row(
+    megabytes: int, share: float, path: Path, data: np.ndarray, repeats: int
+) -> list[str]:
+    """The machine's speed drifts, so each run is compared with an uncoded one right after it."""
+    program, runs = machine.ROOT / "build/release/gradwire_bench_history", []
+    for _ in range(repeats if megabytes < LARGE_MEGABYTES else 1):
+        output = subprocess.check_output([str(program), str(megabytes), str(share)])
+        speed, *sizes = map(float, output.split())
+        runs.append([speed, speed / measure(path, data, 1, "never")[0], *sizes])
+    speed, ratio, fraction, *memory = np.median(runs, axis=0)
+    figures = [f"{speed:.2f}", f"{ratio:.2f}", f"{fraction:.4f}"]
     return [str(megabytes), f"{share:.0%}", *figures, *(f"{each:.2f}" for each in memory)]
 
 
@@ -131,8 +139,8 @@ def main() -> None:
     rows.append(row("bf16, not coded", args.plugin, traffic["bf16"], "never", args.repeats))
     print(machine.markdown(machine.provenance()))
     print(markdown_table(HEADING, rows))
-    uncoded = float(rows[-1][2])
-    print(markdown_table(HISTORY_HEADING, [history_row(*case, uncoded) for case in HISTORY_CASES]))
+    rows = [history_row(*c, args.plugin, traffic["bf16"], args.repeats) for c in HISTORY_CASES]
+    print(markdown_table(HISTORY_HEADING, rows))
 
 
 if __name__ == "__main__":
