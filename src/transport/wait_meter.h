@@ -37,7 +37,8 @@ class WaitMeter {
   std::atomic<double> s_per_byte_ = 1;
   std::mutex mutex_;
   double wait_s_ = 0;
-  // These sums forget the past as more bytes are acknowledged.
+  // These sums forget the past as more bytes are acknowledged. The initial wait keeps about the
+  // first megabytes coded, which a token bucket lets through at once.
   double recent_bytes_ = 1, recent_wait_s_ = 1e-3;
 };
 
