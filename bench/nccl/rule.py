@@ -5,7 +5,6 @@ Each contender keeps its connections while the link's bandwidth changes. Needs r
 
 import argparse
 import contextlib
-import os
 import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -17,7 +16,7 @@ from bench.common.tables import markdown_table, table
 from bench.nccl import inputs, ranks
 from bench.nccl.measure import Contender
 from bench.nccl.run import add_contenders, positive, run_as_root
-from bench.training.links import INTERFACE, Link, adjustable_network, on_host
+from bench.training.links import INTERFACE, Link, adjustable_network, on_one_core_each
 
 
 @dataclass(frozen=True)
@@ -83,11 +82,10 @@ def start_job(
     scenario: Scenario, contender: Contender, spaces: Sequence[str], files: Sequence[Path]
 ) -> Iterator[list[ranks.Rank]]:
     """Start a rank on each host, with one core each."""
-    cores, variables = sorted(os.sched_getaffinity(0)), scenario.variables | contender.variables
+    variables = scenario.variables | contender.variables
     with contextlib.ExitStack() as cleanup:
         folder, job = Path(cleanup.enter_context(tempfile.TemporaryDirectory())), []
-        for host, space in enumerate(spaces):
-            prefix = [*on_host(space, host), "taskset", "-c", str(cores[host * len(cores) // 2])]
+        for host, prefix in enumerate(on_one_core_each(spaces)):
             rank = cleanup.enter_context(ranks.Rank(host, folder / str(host), variables, prefix))
             rank.ask(f'load input "{files[host]}"')
             job.append(rank)

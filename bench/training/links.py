@@ -1,10 +1,11 @@
 """Shaped links between emulated hosts on one machine, each host in its own network namespace."""
 
 import contextlib
+import os
 import re
 import subprocess
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from bench.training.delay_line import Filter, delay_line
@@ -56,6 +57,15 @@ def on_host(space: str, host: int) -> list[str]:
     """Return the prefix that runs a command in a host's namespace, under the host's own name."""
     rename = ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', f"host{host}"]
     return ["ip", "netns", "exec", space, *rename]
+
+
+def on_one_core_each(spaces: Sequence[str]) -> list[list[str]]:
+    """Return each host's prefix, which also confines it to a core far from the other hosts'."""
+    cores = sorted(os.sched_getaffinity(0))
+    return [
+        [*on_host(space, host), "taskset", "-c", str(cores[host * len(cores) // len(spaces)])]
+        for host, space in enumerate(spaces)
+    ]
 
 
 @contextlib.contextmanager

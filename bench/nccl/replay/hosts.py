@@ -1,7 +1,6 @@
 """Replay a recording between two emulated hosts that have one core each."""
 
 import contextlib
-import os
 import socket
 import subprocess
 from collections.abc import Iterator, Sequence
@@ -14,7 +13,7 @@ from bench.nccl import ranks
 from bench.nccl.measure import Contender
 from bench.nccl.replay.programs import DRIVER
 from bench.nccl.training.results import WARM_UP
-from bench.training.links import INTERFACE, Link, network, on_host
+from bench.training.links import INTERFACE, Link, network, on_one_core_each
 
 TIMEOUT_SECONDS = 900
 
@@ -32,14 +31,10 @@ class Run:
 @contextlib.contextmanager
 def two_hosts(link: Link | None) -> Iterator[list[list[str]]]:
     """Yield the prefix of each host's commands. Without a link, nothing limits the bandwidth."""
-    cores = sorted(os.sched_getaffinity(0))
     with network(link or Link(1000, 0), 2) as spaces:
         for space in [] if link else spaces:
             subprocess.check_call(["tc", "-n", space, "qdisc", "del", "dev", INTERFACE, "root"])
-        yield [
-            [*on_host(space, host), "taskset", "-c", str(cores[host * len(cores) // 2])]
-            for host, space in enumerate(spaces)
-        ]
+        yield on_one_core_each(spaces)
 
 
 def replay(
