@@ -38,7 +38,7 @@ build:  ## the library, the command line tool and the Python extension
 demo:  ## train two ranks with and without gradwire, on Gloo and on NCCL
 	@scripts/setup.sh demo
 	@# NCCL is installed during the build. The demo waits for that, and reports a failure.
-	@$(PYTHON) -c 'from bench.nccl import ranks; ranks.install(ranks.RELEASE)' &>/dev/null &
+	@$(PYTHON) -c 'from testbed.nccl import ranks; ranks.install(ranks.RELEASE)' &>/dev/null &
 	@scripts/build.sh release gradwire_product $(BUILD_ARGS) \
 		-DGRADWIRE_CLI=OFF -DGRADWIRE_MPI=OFF -DGRADWIRE_TESTS=OFF
 	$(PYTHON) -m examples.demo

@@ -17,6 +17,6 @@ foreach(source IN LISTS gradwire_bench_sources)
   set_target_properties(${name} PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/bench)
   target_link_libraries(${name} PRIVATE gradwire::gradwire gradwire_internal benchmark::benchmark
                                         benchmark::benchmark_main)
-  target_include_directories(${name} PRIVATE tests/cpp)
+  target_include_directories(${name} PRIVATE testbed/cpp)
   gradwire_warnings(${name})
 endforeach()

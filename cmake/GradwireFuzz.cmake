@@ -67,7 +67,7 @@ endif()
 
 foreach(target IN LISTS gradwire_fuzz_targets)
   set_target_properties(${target} PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/fuzz)
-  target_include_directories(${target} PRIVATE fuzz tests/cpp)
+  target_include_directories(${target} PRIVATE fuzz tests/cpp testbed/cpp)
   target_link_libraries(${target} PRIVATE gradwire::gradwire gradwire_internal)
   target_link_libraries(${target} PRIVATE $<TARGET_NAME_IF_EXISTS:gradwire_cli_parts>
                                           $<TARGET_NAME_IF_EXISTS:gradwire_network>)

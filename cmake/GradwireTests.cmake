@@ -30,7 +30,7 @@ gradwire_warnings(gradwire_tensor_maker)
 
 add_executable(gradwire_tests ${gradwire_test_sources} tests/cpp/support/allocations.cc)
 set_target_properties(gradwire_tests PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/tests)
-target_include_directories(gradwire_tests PRIVATE tests/cpp)
+target_include_directories(gradwire_tests PRIVATE tests/cpp testbed/cpp)
 target_compile_definitions(
   gradwire_tests PRIVATE GRADWIRE_TESTS_DIR="tests"
                          GRADWIRE_VERSION="${PROJECT_VERSION}")
@@ -96,7 +96,7 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
                  ${gradwire_network_sources} ${gradwire_network_tests})
   set_target_properties(gradwire_tsan_tests PROPERTIES RUNTIME_OUTPUT_DIRECTORY
                                                        ${CMAKE_BINARY_DIR}/tests)
-  target_include_directories(gradwire_tsan_tests PRIVATE tests/cpp)
+  target_include_directories(gradwire_tsan_tests PRIVATE tests/cpp testbed/cpp)
   target_compile_definitions(
     gradwire_tsan_tests PRIVATE GRADWIRE_TESTS_DIR="tests"
                                 GRADWIRE_VERSION="${PROJECT_VERSION}")
@@ -106,10 +106,10 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
                                                     GTest::gtest_main)
 endif()
 
-# bench/nccl/cores.py builds and runs this. It takes its synthetic weights from the tests.
+# bench/nccl/cores.py builds and runs this.
 if(GRADWIRE_NCCL)
   add_executable(gradwire_bench_history EXCLUDE_FROM_ALL bench/nccl/history.cc)
-  target_include_directories(gradwire_bench_history PRIVATE tests/cpp)
+  target_include_directories(gradwire_bench_history PRIVATE testbed/cpp)
   target_link_libraries(gradwire_bench_history PRIVATE gradwire_network)
   gradwire_warnings(gradwire_bench_history)
 endif()

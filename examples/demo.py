@@ -21,8 +21,7 @@ import gradwire.torch
 import torch
 import torch.distributed as dist
 
-from bench.common import models
-from bench.training import launch, links
+from testbed import launch, links, models
 
 RANKS, STEPS = 2, 30
 TOKENS = 8  # per rank and step: many CPUs have no fast bfloat16 matrix products

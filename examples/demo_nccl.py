@@ -11,11 +11,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench.nccl import ranks
-from bench.nccl.torchrun import torchrun
-from bench.nccl.training import SCRIPT
-from bench.nccl.training.results import WARM_UP, Result, load, outcome
-from bench.training import links
+from testbed import links
+from testbed.nccl import ranks
+from testbed.nccl.torchrun import torchrun
+from testbed.training import SCRIPT
+from testbed.training.results import WARM_UP, Result, load, outcome
 
 HOSTS, STEPS, JOB, LINK = 2, 5, "full", "300mbit"
 

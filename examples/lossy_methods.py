@@ -11,7 +11,7 @@ import gradwire.torch
 import torch
 import torch.distributed as dist
 
-from bench.common.tasks import FashionCnn
+from testbed.tasks import FashionCnn
 
 SPECS = ["lossless", "qsgd", "powersgd", "topk", "dgc(defaults=tuned)"]
 TASK = FashionCnn()

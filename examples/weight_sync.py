@@ -9,7 +9,7 @@ import tempfile
 import gradwire
 import torch
 
-from bench.common import models
+from testbed import models
 
 
 def main(store: str, versions: int = 10) -> None:

@@ -8,7 +8,7 @@ bin=.venv/bin
 
 cxx_files() {
   local folder
-  for folder in src include cli python/bindings tests fuzz bench examples hardware; do
+  for folder in src include cli python/bindings tests testbed fuzz bench examples hardware; do
     if [ -d "$folder" ]; then
       find "$folder" -type f \( -name '*.h' -o -name '*.cc' -o -name '*.c' \) -print0
     fi

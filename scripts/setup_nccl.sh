@@ -23,11 +23,11 @@ for release in "$@"; do
   mv "$folder/partial" "$folder/$release"
 done
 
-state=$(cksum scripts/setup_nccl.sh tests/nccl/rank/*.{h,cc})
+state=$(cksum scripts/setup_nccl.sh testbed/nccl/rank/*.{h,cc})
 if [ ! -x "$folder/rank" ] || [ "$(cat "$folder/rank.sources" 2>/dev/null)" != "$state" ]; then
   echo "setup: compiling $folder/rank"
   # One translation unit parses the standard headers only once.
-  printf '#include "%s"\n' tests/nccl/rank/*.cc |
+  printf '#include "%s"\n' testbed/nccl/rank/*.cc |
     "${CXX:-c++}" -std=c++20 -O3 -fno-strict-aliasing -Wall -Wextra -Wconversion -Wshadow \
       -I. -x c++ - -pthread -fPIC -fno-semantic-interposition -c -o "$folder/rank.o"
   "${CXX:-c++}" "$folder/rank.o" -pthread -ldl -shared -o "$folder/rank.partial"

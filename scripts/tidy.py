@@ -23,7 +23,7 @@ from pathlib import Path
 import nanobind
 
 ROOT = Path(__file__).resolve().parents[1]
-FOLDERS = ("tests", "src", "include", "cli", "python/bindings", "fuzz", "bench", "examples")
+FOLDERS = ("tests", "testbed", "src", "include", "cli", "python", "fuzz", "bench", "examples")
 OTHER_CPU = "_avx2.h" if platform.machine() == "aarch64" else "_neon.h"  # does not compile here
 PASSES = Path(os.environ.get("GRADWIRE_CI_CACHE", ROOT / "build"), "tidy")
 
@@ -36,7 +36,7 @@ def checked_files() -> list[Path]:
 
 def compiler_flags() -> list[str]:
     system = [sysconfig.get_path("include"), nanobind.include_dir()]
-    if (torch := find_spec("torch")) and torch.origin:  # for tests/accelerator
+    if (torch := find_spec("torch")) and torch.origin:  # for testbed/accelerator
         system.append(str(Path(torch.origin).with_name("include")))
     if shutil.which("mpicxx"):
         system += re.findall(r"-I(\S+)", subprocess.getoutput("mpicxx -show"))
@@ -46,7 +46,7 @@ def compiler_flags() -> list[str]:
         "-DZLIB_CONST",
         '-DGRADWIRE_VERSION="0"',
         '-DGRADWIRE_TESTS_DIR="tests"',
-        *(f"-I{ROOT / folder}" for folder in ("include", "src", "cli", "tests/cpp")),
+        *(f"-I{ROOT / folder}" for folder in ("include", "src", "cli", "tests/cpp", "testbed/cpp")),
         *(f"-isystem{folder}" for folder in system),
     ]
 

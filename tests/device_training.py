@@ -4,10 +4,11 @@ import os
 
 import torch
 import torch.distributed as dist
-from accelerator import simulation
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
+
+from testbed.accelerator import simulation
 
 STEPS = 6
 STEADY = 3  #: the first step after DDP has rebuilt its buckets and they have been agreed on

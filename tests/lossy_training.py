@@ -16,7 +16,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from training_loop import take_steps
 
-from bench.common.loopback import run_together
+from testbed.loopback import run_together
 
 STATEFUL = ["dgc", "onebit", "acpsgd"]  #: momentum, errors of means, a method's own state
 #: and whether plain SGD follows, as momentum is the method's own

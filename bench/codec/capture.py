@@ -19,12 +19,12 @@ from torch import nn
 from torch.nn import functional
 
 from bench.codec.paper import CAPTURES
-from bench.common.models import Batch
-from bench.common.tasks import FashionCnn, Task
 from bench.methods.finetuning import SUBJECTS, SubjectBert
 from bench.training.capture import save
 from bench.training.replay import load_sample
 from bench.training.suites import MODELS
+from testbed.models import Batch
+from testbed.tasks import FashionCnn, Task
 
 EARLY_STEP = 3
 _SAMPLE_ELEMENTS = 2_000_000

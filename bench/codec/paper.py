@@ -20,8 +20,9 @@ import numpy as np
 from bench.common import machine, samples
 from bench.common.command import RoundTripError
 from bench.common.tables import markdown_table
+from testbed import ROOT
 
-CAPTURES = machine.ROOT / "build/gradients/papers"
+CAPTURES = ROOT / "build/gradients/papers"
 _HUFFMAN = "lossless(level=1,coder=huffman,zeros=runs,pairs=false,tables={})"
 _METHODS = {
     **{f"{tables} tables": _HUFFMAN.format(tables) for tables in ("dynamic", "static", "hybrid")},
@@ -128,7 +129,7 @@ def main() -> None:
     add = parser.add_argument
     add("folder", type=Path, nargs="?", default=CAPTURES)
     add("--ndzip", type=Path, metavar="PROGRAM", help="ndzip's `compress`, built by yourself")
-    add("--output", type=Path, default=machine.ROOT / "bench/results/codec")
+    add("--output", type=Path, default=ROOT / "bench/results/codec")
     args = parser.parse_args()
     if args.ndzip and not (args.ndzip.is_file() and os.access(args.ndzip, os.X_OK)):
         parser.error(f"--ndzip: {args.ndzip} is not a program")

@@ -1,1 +1,1 @@
-"""Models, data and reporting helpers that the benchmarks share."""
+"""Sample data and reporting helpers that the benchmarks share."""

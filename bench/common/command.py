@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench.common.machine import ROOT
+from testbed import ROOT
 
 GRADWIRE = ROOT / "build" / "release" / "gradwire"
 

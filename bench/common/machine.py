@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[2]
+from testbed import ROOT
 
 
 def provenance() -> dict[str, Any]:

@@ -20,8 +20,9 @@ import ml_dtypes
 import numpy as np
 import torch
 
-from bench.common import machine, models, records
+from bench.common import machine, records
 from bench.common.tables import markdown_table
+from testbed import models
 
 HERE = Path(__file__).resolve().parent
 State = dict[str, Any]  #: arrays by name

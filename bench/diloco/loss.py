@@ -9,8 +9,8 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from bench.common.tasks import DictionaryGpt
 from bench.diloco.settings import make_diloco
+from testbed.tasks import DictionaryGpt
 
 DDP = "ddp"
 ROWS = [DDP, "none lr=1", "sparseloco(keep=0.04,decay=0.8,dense_vectors=false) lr=2.5"]

@@ -9,9 +9,9 @@ import torch
 import torch.distributed as dist
 from huggingface_hub import snapshot_download
 
-from bench.common.datasets import english_text
 from bench.diloco.settings import make_diloco
-from bench.training.launch import run_ranks
+from testbed.datasets import english_text
+from testbed.launch import run_ranks
 
 SITES = 2
 

@@ -16,8 +16,8 @@ from flwr.serverapp.strategy import FedAvg
 from gradwire.integrations.flower import GradwireStrategy, gradwire_mod
 
 from bench.common.tables import markdown_table
-from bench.federated.local_grid import LocalGrid
 from bench.systems.perceptron import accuracy, data, perceptron
+from testbed.local_grid import LocalGrid
 
 SPECS = ["lossless", "topk(keep=0.02,values=int8,feedback=true,decay=1,dense_vectors=true)"]
 CLIENTS, CONCENTRATION = 10, 0.5

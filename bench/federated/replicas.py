@@ -18,10 +18,10 @@ from torchft.checkpointing.pg_transport import PGTransport
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
 
-from bench.common.models import Text
 from bench.common.tables import markdown_table
-from bench.training.launch import run_ranks
-from bench.training.links import INTERFACE, address
+from testbed.launch import run_ranks
+from testbed.links import INTERFACE, address
+from testbed.models import Text
 
 CASES = [("DDP", torch.bfloat16), ("DDP", torch.float32), ("DiLoCo", torch.float32)]
 WARM_UP, ROUNDS, LOCAL_STEPS = 2, 5, 4

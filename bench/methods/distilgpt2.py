@@ -8,9 +8,9 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from bench.common import datasets
-from bench.common.models import Batch
-from bench.common.tasks import Split, Task, random_splits
+from testbed import datasets
+from testbed.models import Batch
+from testbed.tasks import Split, Task, random_splits
 
 MODEL = "distilbert/distilgpt2"
 _TOKENS = 32

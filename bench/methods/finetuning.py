@@ -8,9 +8,9 @@ from functools import cached_property
 import torch
 from torch import nn
 
-from bench.common import datasets
-from bench.common.models import Batch
-from bench.common.tasks import Split, Task, random_splits
+from testbed import datasets
+from testbed.models import Batch
+from testbed.tasks import Split, Task, random_splits
 
 MODEL = "google/bert_uncased_L-2_H-128_A-2"
 SUBJECTS = ["Zool.", "Bot.", "Chem.", "Anat.", "Med.", "Law", "Naut.", "Min.", "Mus.", "Arch."]

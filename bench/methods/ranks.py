@@ -7,7 +7,7 @@ import torch
 from gradwire import _core
 from gradwire.torch._experimental.lgc.trainer import trainer_for
 
-from bench.common.loopback import run_together
+from testbed.loopback import run_together
 
 Shapes = dict[str, tuple[int, ...]]
 

@@ -10,7 +10,7 @@ from bench.methods import charts
 from bench.methods.results import Results, Row
 from bench.methods.targets import Race, race
 from bench.methods.train import TASKS
-from bench.training.links import Link
+from testbed.links import Link
 
 _LEGEND = (
     "Change is the mean paired difference from dense, with its standard error. Bytes are per rank "

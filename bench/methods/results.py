@@ -11,8 +11,9 @@ from typing import Any
 
 from bench.common import machine
 from bench.methods.train import Job, Result
+from testbed import ROOT
 
-FOLDER = machine.ROOT / "bench/results/methods"
+FOLDER = ROOT / "bench/results/methods"
 
 
 class Results:

@@ -10,11 +10,11 @@ import torch
 
 from bench.common import machine
 from bench.common.tables import markdown_table
-from bench.common.tasks import FashionCnn
 from bench.methods import plan
 from bench.methods.ranks import Gradwire
 from bench.methods.results import FOLDER
 from bench.methods.train import Job, Training
+from testbed.tasks import FashionCnn
 
 WORLD_SIZES = (2, 8, 64)
 _PAST_WARM_UP = {"dgc": "dgc(warmup=0)", "sidco": "sidco(warmup=0)", "lgc": "lgc(warmup=0,learn=1)"}

@@ -22,9 +22,9 @@ from torch.distributed.fsdp import fully_shard
 
 from bench.common import machine
 from bench.common.tables import markdown_table
-from bench.common.tasks import WideGpt
 from bench.methods import train as study
 from bench.methods.plan import SEEDS
+from testbed.tasks import WideGpt
 
 NODES = [0, 0, 1, 1]
 MESHES = {"fsdp2": {"shard": 4}, "hsdp": {"replicate": 2, "shard": 2}}

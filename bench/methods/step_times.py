@@ -15,11 +15,11 @@ import torch
 import torch.distributed as dist
 
 from bench.common import machine, records
-from bench.common.tasks import Task
 from bench.methods import baselines, plan
 from bench.methods.results import FOLDER
 from bench.methods.train import TASKS
-from bench.training.launch import run_ranks
+from testbed.launch import run_ranks
+from testbed.tasks import Task
 
 RANKS = 4
 TIMED_STEPS = {"100mbit+40ms": 11, "1gbit": 41}

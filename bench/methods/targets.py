@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from bench.methods.results import Row
 from bench.methods.train import TASKS
-from bench.training.links import Link
+from testbed.links import Link
 
 _ACCURACY_MARGIN, _LOSS_FACTOR = 1.0, 1.05  # on the final validation score of dense training
 

@@ -12,12 +12,12 @@ import torch
 from gradwire.torch._loop.delay import restore_groups, split_groups
 from torch.overrides import TorchFunctionMode
 
-from bench.common.tasks import ConstantRateCnn, DictionaryGpt, FashionCnn, Task, WideGpt
 from bench.methods.baselines import TorchFp16, TorchPowerSgd
 from bench.methods.blockwise import LAYOUTS, Sharded
 from bench.methods.finetuning import SubjectBert
 from bench.methods.papers import PaperDgc, PaperLgc
 from bench.methods.ranks import Dense, DenseShortMomentum, Gradwire, Shapes
+from testbed.tasks import ConstantRateCnn, DictionaryGpt, FashionCnn, Task, WideGpt
 
 
 class MuonGpt(DictionaryGpt):

@@ -18,8 +18,10 @@ import numpy as np
 
 from bench.common import machine
 from bench.common.tables import markdown_table
-from bench.nccl import inputs, ranks, run
-from bench.nccl.plugin import Plugin
+from bench.nccl import inputs, run
+from testbed import ROOT
+from testbed.nccl import ranks
+from testbed.nccl.plugin import Plugin
 
 #: NCCL's default: two connections, each with four messages of 1 MiB under way.
 CONNECTIONS, OPEN_MESSAGES, MESSAGE_BYTES = 2, 4, 2**20
@@ -114,7 +116,7 @@ def history_row(
     megabytes: int, share: float, path: Path, data: np.ndarray, repeats: int
 ) -> list[str]:
     """The machine's speed drifts, so each run is compared with an uncoded one right after it."""
-    program, runs = machine.ROOT / "build/release/gradwire_bench_history", []
+    program, runs = ROOT / "build/release/gradwire_bench_history", []
     for _ in range(repeats if megabytes < LARGE_MEGABYTES else 1):
         output = subprocess.check_output([str(program), str(megabytes), str(share)])
         speed, *sizes = map(float, output.split())
@@ -133,7 +135,7 @@ def main() -> None:
     args = parser.parse_args()
     os.environ |= {"NCCL_SOCKET_IFNAME": "lo", "GRADWIRE_NCCL_FORCE": "1"}
     os.environ["GRADWIRE_NCCL_HISTORY"] = "off"  # Each run sends the same gradients several times.
-    subprocess.check_call([machine.ROOT / "scripts/build.sh", "release", "gradwire_bench_history"])
+    subprocess.check_call([ROOT / "scripts/build.sh", "release", "gradwire_bench_history"])
     traffic = {name: ring_traffic(name, args.elements, args.gradients) for name in run.BOTH}
     rows = [row(name, args.plugin, data, "always", args.repeats) for name, data in traffic.items()]
     rows.append(row("bf16, not coded", args.plugin, traffic["bf16"], "never", args.repeats))

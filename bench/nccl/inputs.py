@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.common.machine import ROOT
-from bench.nccl.ranks import FOLDER
-from bench.training.launch import autocast_capture, capture_missing, capture_missing_autocast
+from bench.training.captured import autocast_capture, capture_missing, capture_missing_autocast
+from testbed import ROOT
+from testbed.nccl.ranks import FOLDER
 
 MODEL, CAPTURES = "gpt2", ROOT / "build/gradients"
 BUCKET_BYTES = 25 * 2**20  # DDP's default

@@ -10,13 +10,13 @@ from statistics import mean, median
 
 from bench.common import machine
 from bench.common.tables import markdown_table, table
-from bench.nccl import ranks
-from bench.nccl.measure import Contender
 from bench.nccl.run import add_contenders, positive, run_as_root
-from bench.nccl.torchrun import torchrun
-from bench.nccl.training import JOBS, SCRIPT, SMALL
-from bench.nccl.training.results import WARM_UP, Result, load, outcome
-from bench.training.links import INTERFACE, Link, network, on_host
+from testbed.links import INTERFACE, Link, network, on_host
+from testbed.nccl import ranks
+from testbed.nccl.contender import Contender
+from testbed.nccl.torchrun import torchrun
+from testbed.training import JOBS, SCRIPT, SMALL
+from testbed.training.results import WARM_UP, Result, load, outcome
 
 HEADING = [
     "Job",

@@ -10,29 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.nccl.inputs import DATA
-from bench.nccl.ranks import Rank, ask_all, join, networks, plugin_variables
-from bench.training.links import INTERFACE, Link, network, on_host
-
-
-@dataclass(frozen=True)
-class Contender:
-    label: str
-    plugin: Path | None
-    variables: dict[str, str]
-
-    @classmethod
-    def parse(cls, text: str, plugin: Path) -> "Contender":
-        """`text` is socket, gradwire or a plugin's path, and then any number of ,NAME=VALUE."""
-        name, *settings = text.split(",")
-        if not all("=" in setting for setting in settings):
-            raise ValueError(f"contender {text!r}: expected a form such as socket,NAME=VALUE")
-        path = {"socket": None, "gradwire": plugin}.get(name, Path(name).absolute())
-        variables = plugin_variables(path) | dict(setting.split("=", 1) for setting in settings)
-        return cls(" ".join([Path(name).name, *settings]), path, variables)
-
-    def check_was_used(self, log: str) -> None:
-        if not networks(log) or ("Socket" in networks(log)) != (self.plugin is None):
-            raise RuntimeError(f"{self.label}: NCCL chose otherwise:\n{log}")
+from testbed.links import INTERFACE, Link, network, on_host
+from testbed.nccl.contender import Contender
+from testbed.nccl.ranks import Rank, ask_all, join
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from statistics import median
 
 from bench.nccl.inputs import DATA
-from bench.nccl.measure import Case, Contender, Run
+from bench.nccl.measure import Case, Run
+from testbed.nccl.contender import Contender
 
 HEADING = [
     "Hosts, link",

@@ -5,48 +5,19 @@ Each contender keeps its connections while the link's bandwidth changes. Needs r
 
 import argparse
 import contextlib
-import tempfile
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, median
 
 from bench.common import machine
 from bench.common.tables import markdown_table, table
-from bench.nccl import inputs, ranks
-from bench.nccl.measure import Contender
+from bench.nccl import inputs
 from bench.nccl.run import add_contenders, positive, run_as_root
-from bench.training.links import INTERFACE, Link, adjustable_network, on_one_core_each
+from testbed.links import Link, adjustable_network
+from testbed.nccl import ranks
+from testbed.nccl.contender import Contender
+from testbed.nccl.scenarios import SCENARIOS, Scenario, Step, run_step, start_job
 
-
-@dataclass(frozen=True)
-class Scenario:
-    channels: int = 2
-    sockets: int = 1
-    collective_bytes: int = inputs.BUCKET_BYTES
-    routed: bool = False
-    congestion: str = "cubic"
-
-    @property
-    def variables(self) -> dict[str, str]:
-        variables = {"NCCL_SOCKET_IFNAME": INTERFACE, "NCCL_MIN_NCHANNELS": str(self.channels)}
-        if self.sockets > 1:
-            variables |= {"NCCL_SOCKET_NTHREADS": "1", "NCCL_NSOCKS_PERTHREAD": str(self.sockets)}
-        return variables
-
-
-SCENARIOS = {
-    "default": Scenario(),
-    "4-sockets": Scenario(sockets=4),
-    "16-sockets": Scenario(sockets=16),
-    "8-channels": Scenario(channels=8),
-    "small": Scenario(collective_bytes=512 << 10),
-    "router": Scenario(routed=True),
-    "router-16-sockets": Scenario(sockets=16, routed=True),
-    "router-8-channels": Scenario(channels=8, routed=True),
-    "router-small": Scenario(collective_bytes=512 << 10, routed=True),
-    "router-bbr": Scenario(routed=True, congestion="bbr"),
-}
 LINKS = ["1gbit", "100gbit", "2.5gbit", "10gbit"]
 FIXED = ["gradwire,GRADWIRE_NCCL_COMPRESS=always", "gradwire,GRADWIRE_NCCL_COMPRESS=never"]
 HEADING = ["Scenario", "Link", "Transport", "Compressed", "Over always", "Over never", "Over NCCL"]
@@ -59,12 +30,6 @@ LEGEND = (
 )
 
 
-@dataclass(frozen=True)
-class Step:
-    seconds: float
-    wire_bytes: int
-
-
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
     add_contenders(parser)
@@ -75,29 +40,6 @@ def make_parser() -> argparse.ArgumentParser:
     add("--rounds", type=positive, default=3, help=f"five times as many from 10gbit on {default}")
     add("--output", type=Path, help="also write the table to this Markdown file")
     return parser
-
-
-@contextlib.contextmanager
-def start_job(
-    scenario: Scenario, contender: Contender, spaces: Sequence[str], files: Sequence[Path]
-) -> Iterator[list[ranks.Rank]]:
-    """Start a rank on each host, with one core each."""
-    variables = scenario.variables | contender.variables
-    with contextlib.ExitStack() as cleanup:
-        folder, job = Path(cleanup.enter_context(tempfile.TemporaryDirectory())), []
-        for host, prefix in enumerate(on_one_core_each(spaces)):
-            rank = cleanup.enter_context(ranks.Rank(host, folder / str(host), variables, prefix))
-            rank.ask(f'load input "{files[host]}"')
-            job.append(rank)
-        ranks.join(job, "world")
-        contender.check_was_used(job[0].log())
-        yield job
-
-
-def run_step(scenario: Scenario, job: Sequence[ranks.Rank]) -> Step:
-    before = sum(rank.sent_bytes(INTERFACE) for rank in job)
-    answer = ranks.ask_all(job, f"time world input sum bf16 {scenario.collective_bytes} 1")[0]
-    return Step(float(answer.split()[0]), sum(rank.sent_bytes(INTERFACE) for rank in job) - before)
 
 
 def measure(

@@ -15,10 +15,13 @@ from pathlib import Path
 
 from bench.common import machine
 from bench.common.tables import markdown_table, table
-from bench.nccl import inputs, ranks, report
+from bench.nccl import inputs, report
 from bench.nccl.inputs import MODEL
-from bench.nccl.measure import Case, Contender, Method, measure
-from bench.training.links import Link
+from bench.nccl.measure import Case, Method, measure
+from testbed import ROOT
+from testbed.links import Link
+from testbed.nccl import ranks
+from testbed.nccl.contender import Contender
 
 SIXTEEN_SOCKETS = "socket,NCCL_SOCKET_NTHREADS=2,NCCL_NSOCKS_PERTHREAD=8"
 BOTTLENECKS = {
@@ -78,7 +81,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     add("--pin", action="store_true", help="confine each host to one core")
     add("--verbose", action="store_true", help="show what the plugin prints")
-    add("--output", type=Path, default=machine.ROOT / "bench/results/nccl")
+    add("--output", type=Path, default=ROOT / "bench/results/nccl")
     add = parser.add_argument_group("measure other cases, and only print them").add_argument
     add("--link", nargs="+", help="bandwidth, round-trip time, loss: 2.5gbit, 300mbit+40ms+0.05%%")
     add("--dtype", nargs="+", choices=inputs.DATA, help="(default: bf16)")

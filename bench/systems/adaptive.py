@@ -8,8 +8,8 @@ import subprocess
 import sys
 import time
 
-from bench.training.launch import run_ranks
-from bench.training.links import INTERFACE, address
+from testbed.launch import run_ranks
+from testbed.links import INTERFACE, address
 
 MEGABITS = [100, 10, 100]
 STEPS = 40  # at each bandwidth
@@ -21,8 +21,8 @@ def train(rank: int, spec: str) -> None:
     import gradwire.torch
     import torch
 
-    from bench.common.datasets import english_text
-    from bench.common.models import LENGTH, Gpt
+    from testbed.datasets import english_text
+    from testbed.models import LENGTH, Gpt
 
     torch.distributed.init_process_group(
         "gloo", f"tcp://{address(0)}:29500", rank=rank, world_size=2

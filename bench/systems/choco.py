@@ -11,8 +11,8 @@ import torch.distributed as dist
 from gradwire import _core
 from gradwire.torch import GossipOptimizer
 
-from bench.common.loopback import run_together
 from bench.systems.perceptron import accuracy, data, perceptron, sgd, train
+from testbed.loopback import run_together
 
 ALL_REDUCE = "all-reduce"
 

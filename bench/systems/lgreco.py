@@ -9,7 +9,7 @@ import numpy as np
 from gradwire import _core
 from safetensors.numpy import load_file
 
-from bench.common.loopback import run_together
+from testbed.loopback import run_together
 
 # Without error feedback, every step compresses the same values.
 METHODS = [

@@ -13,8 +13,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
-from bench.common.datasets import english_text
-from bench.common.models import Gpt
+from testbed.datasets import english_text
+from testbed.models import Gpt
 
 WIDTH, LENGTH, MICRO_BATCHES, SEQUENCES = 64, 32, 4, 16
 TEST_BYTES, TEST_BATCHES = 2**18, 32

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from bench.common.datasets import fashion_mnist
+from testbed.datasets import fashion_mnist
 
 BATCH = 512  # of all ranks together
 

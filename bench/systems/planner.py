@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench.training.launch import run_ranks
-from bench.training.links import address
+from testbed.launch import run_ranks
+from testbed.links import address
 
 FIXED = ["none", "lossless(level=0)", "lossless(level=2)"]
 DEFAULT_EVERY = 2000

@@ -11,9 +11,9 @@ import torch
 import torch.distributed as dist
 from torch.nn.functional import cross_entropy
 
-from bench.common.datasets import english_text
-from bench.common.models import Gpt
 from bench.systems import perceptron
+from testbed.datasets import english_text
+from testbed.models import Gpt
 
 SPECS = [
     "none",

@@ -22,7 +22,7 @@ from safetensors.torch import save_file
 from sklearn.datasets import load_sample_images
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from bench.training.launch import autocast_capture
+from bench.training.captured import autocast_capture
 from bench.training.suites import MODELS
 
 BATCH, TOKENS, PIXELS = 8, 128, 224

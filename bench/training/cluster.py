@@ -19,6 +19,7 @@ from bench.common import machine
 from bench.common.tables import markdown_table
 from bench.training.replay import load_sample
 from bench.training.suites import parse_layout
+from testbed import ROOT
 
 #: Label, summation order, and whether the routes know the nodes.
 ROUTES = [
@@ -84,7 +85,7 @@ def measure(
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--captures", type=Path, default=machine.ROOT / "build/gradients")
+    parser.add_argument("--captures", type=Path, default=ROOT / "build/gradients")
     parser.add_argument("--layouts", nargs="+", default=["8x8", "32x8"], help="nodes x ranks")
     parser.add_argument("--elements", type=int, default=5_000_000)
     args = parser.parse_args()

@@ -7,10 +7,10 @@ import tempfile
 from dataclasses import asdict
 from pathlib import Path
 
-from bench.training.launch import run_ranks
-from bench.training.links import address
 from bench.training.report import Row
 from bench.training.suites import MODELS, Case
+from testbed.launch import run_ranks
+from testbed.links import address
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "finetune.py"
 

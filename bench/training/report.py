@@ -5,8 +5,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from bench.training.links import Link
 from bench.training.suites import REAL_AUTOCAST
+from testbed.links import Link
 
 Row = dict[str, Any]
 

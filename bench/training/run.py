@@ -19,9 +19,11 @@ from typing import Any
 
 from bench.common import machine
 from bench.training import finetuning, report, speed_chart
-from bench.training.launch import capture_missing, capture_missing_autocast, run_ranks
-from bench.training.links import Link
+from bench.training.captured import capture_missing, capture_missing_autocast
 from bench.training.suites import DTYPES, MODELS, REAL_AUTOCAST, SUITES, TRAINERS, Case, select
+from testbed import ROOT
+from testbed.launch import run_ranks
+from testbed.links import Link
 
 Cases = dict[Case, list[str]]
 
@@ -57,8 +59,8 @@ def make_parser() -> argparse.ArgumentParser:
         f"{NODE_ELEMENTS} on any link if hosts have several ranks; some suites have their own",
     )
     add("--whole-models", action="store_true", help="replay every gradient instead of a sample")
-    add("--captures", type=Path, default=machine.ROOT / "build/gradients", help="from capture.py")
-    add("--output", type=Path, default=machine.ROOT / "bench/results/training")
+    add("--captures", type=Path, default=ROOT / "build/gradients", help="from capture.py")
+    add("--output", type=Path, default=ROOT / "bench/results/training")
     add("--report-only", action="store_true", help="only regenerate the tables and the charts")
     add = parser.add_argument_group("replace the values of the selected suites").add_argument
     add("--links", nargs="+", help="bandwidth, round-trip time, loss: 1gbit, 300mbit+40ms+0.05%%")

@@ -5,9 +5,9 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-from bench.training.links import Link
 from bench.training.report import Row, has_plain_baseline, layout, speed_up
 from bench.training.suites import REAL_AUTOCAST, SUMMARY_COMPUTE_MS
+from testbed.links import Link
 
 PANELS = {"bf16": "bf16 gradients", "autocast": "bf16 autocast (f32 gradients)"}
 SERIES = {

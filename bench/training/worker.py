@@ -19,12 +19,12 @@ import torch.distributed as dist
 from gradwire.doctor.examination import examine
 from gradwire.doctor.job import Job
 
-from bench.training.launch import autocast_capture
-from bench.training.links import INTERFACE
+from bench.training.captured import autocast_capture
 from bench.training.replay import load_sample, with_random_signs
 from bench.training.report import Row, summary
 from bench.training.suites import LOCAL, REAL_AUTOCAST, TORCH_SPECS, Case
 from bench.training.trainers import BY_KIND, Trainer
+from testbed.links import INTERFACE
 
 MAX_TUNING_STEPS = 60
 KINDS_WITH_OPTIMIZER = ("fsdp2", "optimizer", "diloco")

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from bench.nccl.plugin import Plugin
+from testbed.nccl.plugin import Plugin
 
 BYTES_RECEIVED = struct.Struct("128xQ")  # in Linux's tcp_info
 

@@ -12,7 +12,7 @@ from flwr.common.serde import context_from_proto, context_to_proto
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
 from gradwire.integrations.flower import GradwireStrategy, _state, gradwire_mod
 
-from bench.federated.local_grid import LocalGrid
+from testbed.local_grid import LocalGrid
 
 rng = np.random.default_rng(0)
 MODEL = {

@@ -9,8 +9,8 @@ import pytest
 from federated.flower_app import losing_app
 from flwr.serverapp.strategy import FedAvg
 
-from bench.federated.local_grid import LocalGrid
 from examples.flower import run as example
+from testbed.local_grid import LocalGrid
 
 pytestmark = pytest.mark.timeout(400)
 

@@ -12,13 +12,13 @@ import accelerator
 import pytest
 import torch
 import torchft
-from accelerator import simulation
 from gradwire import ArgumentError
 from gradwire.integrations.torchft import ProcessGroupGradwire
 from torch.distributed import ReduceOp
 from torchft.local_sgd import DiLoCo, LocalSGD
 
 from examples import torchft_replicas as example
+from testbed.accelerator import simulation
 
 pytestmark = pytest.mark.timeout(400)
 LARGE, SMALL = 50_000, 10  # elements that are compressed, and that go through Gloo

@@ -6,8 +6,9 @@ import accelerator
 import pytest
 import torch
 import torch.distributed as dist
-from accelerator import simulation
 from lossy_training import Net, batch
+
+from testbed.accelerator import simulation
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -6,11 +6,11 @@ import pytest
 import torch
 import transformers
 
-from bench.common.tasks import Task, random_splits
 from bench.methods import pretrained, rates
 from bench.methods.distilgpt2 import DistilGpt2
 from bench.methods.results import Results
 from bench.methods.train import Job, Result
+from testbed.tasks import Task, random_splits
 
 
 @pytest.fixture(autouse=True)

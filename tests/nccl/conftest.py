@@ -5,7 +5,7 @@ from typing import NamedTuple
 import pytest
 from nccl.jobs import Job
 
-from bench.training import links
+from testbed import links
 
 
 def pytest_addoption(parser):

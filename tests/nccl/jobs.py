@@ -9,8 +9,8 @@ from pathlib import Path
 import ml_dtypes
 import numpy as np
 
-from bench.common.machine import ROOT
-from bench.nccl.ranks import PLUGIN, RELEASE, Rank, ask_all, install, plugin_variables
+from testbed import ROOT
+from testbed.nccl.ranks import PLUGIN, RELEASE, Rank, ask_all, install, plugin_variables
 
 CLI = Path(os.environ.get("GRADWIRE_CLI") or ROOT / "build/release/gradwire")
 OLDEST, NEWEST = "2.18.3", "2.32.7"

@@ -5,8 +5,8 @@ import subprocess
 import pytest
 from nccl.jobs import CLI, SOCKET, Job, assert_same_bytes, gradwire, plan, protocols, reported_share
 
-from bench.nccl.ranks import ask_all, join
-from bench.training.links import INTERFACE
+from testbed.links import INTERFACE
+from testbed.nccl.ranks import ask_all, join
 
 # The counts give empty slices, odd tails, and more slices than a connection has slots. Small sums
 # come between large ones, so that a connection changes protocol where NCCL may choose.

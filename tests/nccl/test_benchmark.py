@@ -4,8 +4,8 @@ import sys
 import pytest
 from nccl.jobs import sample
 
-from bench.common.machine import ROOT
 from bench.nccl import rule
+from testbed import ROOT
 
 
 def test_the_benchmark_counts_the_bytes_that_the_plugin_saves(two_hosts, tmp_path):

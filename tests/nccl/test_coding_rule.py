@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from nccl.jobs import install_once
 
-from bench.nccl import rule
-from bench.nccl.measure import Contender
-from bench.nccl.ranks import PLUGIN, RELEASE
-from bench.training.links import Link, adjustable_network
+from testbed.links import Link, adjustable_network
+from testbed.nccl import scenarios
+from testbed.nccl.contender import Contender
+from testbed.nccl.ranks import PLUGIN, RELEASE
 
 VALUES = 6_000_000
 #: The values compress to 0.68.
@@ -30,18 +30,20 @@ def files(tmp_path_factory):
 def size_fractions(name, files):
     """Sets the bandwidth of a running job and yields its steps. Spare ones allow for a busy CPU."""
     install_once(RELEASE)
-    scenario = rule.SCENARIOS[name]
+    scenario = scenarios.SCENARIOS[name]
     with contextlib.ExitStack() as cleanup:
         try:
             spaces, set_bandwidth = cleanup.enter_context(adjustable_network(scenario.routed))
         except (OSError, RuntimeError) as error:
             pytest.skip(f"needs root and network namespaces: {error}")
         contender = Contender.parse("gradwire", PLUGIN)
-        job = cleanup.enter_context(rule.start_job(scenario, contender, spaces, files))
+        job = cleanup.enter_context(scenarios.start_job(scenario, contender, spaces, files))
 
         def run(link, steps):
             set_bandwidth(Link.parse(link))
-            return (rule.run_step(scenario, job).wire_bytes / (4 * VALUES) for _ in range(steps))
+            return (
+                scenarios.run_step(scenario, job).wire_bytes / (4 * VALUES) for _ in range(steps)
+            )
 
         yield run
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from nccl.jobs import NEWEST, SOCKET, TYPES, assert_same_bytes, gradwire, plan, sample
 
-from bench.nccl.ranks import RELEASE, RankError, ask_all, join
+from testbed.nccl.ranks import RELEASE, RankError, ask_all, join
 
 COUNTS = [1, 9001, 600_001]
 

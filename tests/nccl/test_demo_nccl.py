@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from bench.nccl.training.results import Result
 from examples import demo_nccl
+from testbed.training.results import Result
 
 
 def result(loss=1.0, weights="abc"):

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from nccl.jobs import CLI, install_once
 
-from bench.nccl.ranks import RELEASE
-from bench.nccl.torchrun import torchrun
+from testbed.nccl.ranks import RELEASE
+from testbed.nccl.torchrun import torchrun
 
 SCRIPT = [Path(__file__).with_name("doctor_job.py"), "--nccl=fsdp", "--device=cpu"]
 SCRIPT += ["--parameters=1M", "--dtype=bf16", "--step-ms=1"]

@@ -8,7 +8,7 @@ import time
 import pytest
 from nccl.jobs import gradwire, sample, warnings
 
-from bench.nccl.ranks import RankError, ask_all, join, start_joining
+from testbed.nccl.ranks import RankError, ask_all, join, start_joining
 
 
 def assert_warns(rank, hosts, cause):

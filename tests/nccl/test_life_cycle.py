@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from nccl.jobs import SOCKET, assert_same_bytes, gradwire
 
-from bench.nccl.ranks import ask_all, join
+from testbed.nccl.ranks import ask_all, join
 
 COUNT = 1_500_001
 

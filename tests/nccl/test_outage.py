@@ -5,7 +5,7 @@ import time
 
 from nccl.jobs import gradwire
 
-from bench.nccl.ranks import ask_all, join
+from testbed.nccl.ranks import ask_all, join
 
 
 def test_an_outage_whose_next_retransmission_comes_after_the_timeout(start, two_hosts):

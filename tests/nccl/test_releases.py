@@ -8,7 +8,7 @@ import os
 import pytest
 from nccl.jobs import CLI, NEWEST, OLDEST, SOCKET, assert_same_bytes, gradwire, plan
 
-from bench.nccl.ranks import FOLDER, RELEASE, RankError, ask_all, join
+from testbed.nccl.ranks import FOLDER, RELEASE, RankError, ask_all, join
 
 #: The releases in the wheels of PyTorch 2.2 to 2.13.
 SHIPPED = ["2.19.3", "2.20.5", "2.21.5", "2.26.2", "2.27.3", "2.27.5", "2.28.9", "2.29.3", "2.29.7"]

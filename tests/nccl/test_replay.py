@@ -3,8 +3,8 @@ import sys
 
 import pytest
 
-from bench.common.machine import ROOT
 from bench.nccl.replay.recording import SIMPLE_RING_BYTES, Transfer
+from testbed import ROOT
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,7 @@ def test_a_recorded_job_is_replayed_through_both_transports_and_checked(two_host
     if two_hosts().prefixes is None:
         pytest.skip("needs root and network namespaces")
     pytest.importorskip("torch")
-    from bench.nccl.training.task import Task
+    from testbed.training.task import Task
 
     command = [sys.executable, "-m", "bench.nccl.replay", "--jobs=ddp", "--model=small"]
     command += ["--steps=1", "--repeats=1", "--link=unshaped", f"--recordings={tmp_path}"]

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from nccl.jobs import NEWEST, SOCKET, assert_same_bytes, gradwire, sample
 
-from bench.nccl.ranks import RELEASE, ask_all, join
+from testbed.nccl.ranks import RELEASE, ask_all, join
 
 SIZES = [0, 1, 7, 4096, 16_385, 131_072, 131_073, 1_000_002, 9 * 2**20 + 1]
 

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 from nccl.jobs import CLI, SOCKET, install_once, share_in
 
-from bench.nccl.ranks import RELEASE, networks
-from bench.nccl.torchrun import torchrun
-from bench.nccl.training import JOBS, SCRIPT
-from bench.nccl.training.results import load, outcome
+from testbed.nccl.ranks import RELEASE, networks
+from testbed.nccl.torchrun import torchrun
+from testbed.training import JOBS, SCRIPT
+from testbed.training.results import load, outcome
 
 IN_CI = ["ddp", "full", "zero3"]
 #: Bounds on the last step's share of NCCL's bytes. Gradients and activations shrink to 0.67, and

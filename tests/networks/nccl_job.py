@@ -5,8 +5,8 @@ import hashlib
 from nccl.jobs import CLI, install_once, sample
 from networks.scenario import TIMEOUT_S
 
-from bench.nccl.ranks import RELEASE, Rank, start_joining
-from bench.training.links import on_host
+from testbed.links import on_host
+from testbed.nccl.ranks import RELEASE, Rank, start_joining
 
 
 class NcclJob:

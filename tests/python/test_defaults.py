@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from gradwire import _core
 
-from bench.common.loopback import run_together
+from testbed.loopback import run_together
 
 SHAPE, N = (64, 80), 5120
 TENSORS = [("w", SHAPE, False)]

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from gradwire import _core
 
-from bench.common.loopback import run_together
+from testbed.loopback import run_together
 
 SHAPES = [("w", (16, 25))]
 

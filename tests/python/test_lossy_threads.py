@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from gradwire import _core
 
-from bench.common.loopback import run_together
+from testbed.loopback import run_together
 
 # Passes are shared from 2^18 elements on, and among four threads from 2^19.
 SHAPES = {"first": (70, 33), "bias": (70,), "large": (517, 515), "last": (301, 230)}

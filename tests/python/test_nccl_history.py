@@ -17,7 +17,7 @@ from cli_testing import ROOT
 from plugin_testing import PATH, REMOTE_ERROR, SECRET, clean_environment, gradient, wait
 from reference import history, transport
 
-from bench.nccl.plugin import Plugin, PluginError
+from testbed.nccl.plugin import Plugin, PluginError
 
 
 @pytest.fixture
@@ -119,7 +119,7 @@ def test_a_bad_block_is_an_error_that_names_the_peer(environment, slot, kind, bo
 
 JOB = """
 import sys, numpy as np
-from bench.nccl.plugin import Plugin
+from testbed.nccl.plugin import Plugin
 
 plugin = Plugin(sys.argv[1])
 plugin.devices()

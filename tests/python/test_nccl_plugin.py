@@ -24,7 +24,7 @@ from plugin_testing import (
 )
 from reference import transport
 
-from bench.nccl.plugin import Plugin, PluginError
+from testbed.nccl.plugin import Plugin, PluginError
 
 
 @pytest.fixture
@@ -197,7 +197,7 @@ def test_a_forwarded_setting_counts_unless_the_rank_has_its_own(environment):
 
 JOB = """
 import _ctypes, os, sys, ml_dtypes, numpy as np
-from bench.nccl.plugin import Plugin
+from testbed.nccl.plugin import Plugin
 
 data = (np.random.default_rng(0).standard_normal(500_000) / 100).astype(ml_dtypes.bfloat16)
 for _ in range(2):

@@ -10,7 +10,7 @@ import pytest
 from gradwire import _core
 from numpy.testing import assert_allclose, assert_array_equal
 
-from bench.common.loopback import run_together
+from testbed.loopback import run_together
 
 SHAPES = dict(
     zip("abcdef", [(40, 64), (64, 64), (32, 48), (96, 32), (48, 64), (64, 80)], strict=True)

@@ -3,10 +3,10 @@
 import pytest
 import torch
 
-from bench.common.tasks import FashionCnn, Task, random_splits
 from bench.methods import plan, report, study, targets, train
 from bench.methods.results import Results
-from bench.training.links import Link
+from testbed.links import Link
+from testbed.tasks import FashionCnn, Task, random_splits
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from testbed import launch, links
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -82,11 +84,11 @@ def test_suites_that_share_a_case_measure_each_spec_once():
 @pytest.mark.parametrize("text", ["fast", "0mbit", "1gbit+40", "1gbit ", "1gbit+100%", "2.5mbit"])
 def test_a_malformed_link_is_rejected(text):
     with pytest.raises(ValueError, match="expected a form such as"):
-        load("links").Link.parse(text)
+        links.Link.parse(text)
 
 
 def test_gigabits_may_have_a_fraction():
-    link = load("links").Link
+    link = links.Link
     assert link.parse("2.5gbit+4ms") == link(2500, 4)
 
 
@@ -137,7 +139,6 @@ def test_the_summary_chart_needs_its_suite(tmp_path):
 
 
 def skip_unless_emulated(link):
-    links = load("links")
     try:
         with links.network(links.Link.parse(link), 2):
             pass
@@ -176,9 +177,9 @@ sys.stdout.write(json.dumps(found) + "\\n")
 def test_hosts_have_their_own_names_and_stock_tcp(link, tmp_path):
     skip_unless_emulated(link)
     buffers = Path("/proc/sys/net/ipv4/tcp_rmem")
-    before, command = buffers.read_text(), [sys.executable, "-c", PROBE, load("links").address(0)]
+    before, command = buffers.read_text(), [sys.executable, "-c", PROBE, links.address(0)]
     with (tmp_path / "output").open("a") as output:
-        load("launch").run_ranks(link, [command] * 2, output)
+        launch.run_ranks(link, [command] * 2, output)
     receiver, sender = sorted(map(json.loads, (tmp_path / "output").read_text().splitlines()))
     assert receiver[:3] == ["host0", "cubic", 6 * 2**20]
     assert sender[:3] == ["host1", "cubic", 6 * 2**20]

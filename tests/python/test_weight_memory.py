@@ -11,7 +11,7 @@ from gradwire import WeightPublisher, WeightSubscriber
 from gradwire._weights import chain, encoder
 from weight_versions import State, assert_same, blank
 
-from bench.deltas import memory
+from testbed import weight_memory
 
 
 def large(version: int) -> State:
@@ -74,5 +74,5 @@ def test_a_base_that_does_not_decode_leads_to_an_anchor(tmp_path: Path, monkeypa
 def test_peak_memory_is_bounded(tmp_path: Path) -> None:
     # The model, 0.68 of it compressed, and a few tensors or pieces of up to 32 MiB. Another copy,
     # compressed or not, would exceed the bound.
-    for peak in memory.peaks(tmp_path, memory.Size(400, 0.05, "bf16")):
+    for peak in weight_memory.peaks(tmp_path, weight_memory.Size(400, 0.05, "bf16")):
         assert peak.multiple <= 2.2, peak

@@ -137,8 +137,10 @@ def follow_a_group(rank: int, world: int) -> list[Any]:
 
 def follow_on_a_device(rank, world, device):
     import torch
-    from accelerator import REAL, simulation
+    from accelerator import REAL
     from gradwire._weights import group_store
+
+    from testbed.accelerator import simulation
 
     group_store._PIECE_BYTES = 1000
     with torch.inference_mode():

@@ -11,16 +11,16 @@ from statistics import median
 
 from bench.common import machine
 from bench.common.tables import markdown_table, table
-from bench.nccl import ranks
 from bench.nccl.jobs import local_model
-from bench.nccl.measure import Contender
 from bench.nccl.replay import programs
 from bench.nccl.replay.hosts import Run, replay, two_hosts
 from bench.nccl.replay.recording import record
 from bench.nccl.run import add_contenders, positive, run_as_root
-from bench.nccl.training import JOBS
-from bench.nccl.training.results import WARM_UP
-from bench.training.links import Link
+from testbed.links import Link
+from testbed.nccl import ranks
+from testbed.nccl.contender import Contender
+from testbed.training import JOBS
+from testbed.training.results import WARM_UP
 
 RECORDED_JOBS, UNSHAPED = ["ddp", "full", "lora"], "unshaped"
 BUDGET_SECONDS = 8

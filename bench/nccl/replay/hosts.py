@@ -9,11 +9,11 @@ from pathlib import Path
 
 import numpy as np
 
-from bench.nccl import ranks
-from bench.nccl.measure import Contender
 from bench.nccl.replay.programs import DRIVER
-from bench.nccl.training.results import WARM_UP
-from bench.training.links import INTERFACE, Link, network, on_one_core_each
+from testbed.links import INTERFACE, Link, network, on_one_core_each
+from testbed.nccl import ranks
+from testbed.nccl.contender import Contender
+from testbed.training.results import WARM_UP
 
 TIMEOUT_SECONDS = 900
 

@@ -8,7 +8,7 @@
 #include <stdexcept>
 #include <string>
 
-#include "../../../tests/nccl/rank/library.h"
+#include "../../../testbed/nccl/rank/library.h"
 #include "nccl/interface.h"
 
 namespace replay {

@@ -4,8 +4,8 @@ import os
 import subprocess
 from pathlib import Path
 
-from bench.common.machine import ROOT
-from bench.nccl import ranks
+from testbed import ROOT
+from testbed.nccl import ranks
 
 RECORDER = ranks.FOLDER / "libnccl-net-recorder.so"
 DRIVER = ranks.FOLDER / "replay-driver"

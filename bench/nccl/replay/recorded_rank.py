@@ -7,15 +7,15 @@ from typing import Any
 
 import torch.distributed as dist
 
-from bench.nccl.training import recipes
-from bench.nccl.training.main import multiply_in_float32
-from bench.nccl.training.task import Task
+from testbed.training import recipes
+from testbed.training.main import multiply_in_float32
+from testbed.training.task import Task
 
 
 def main(folder: str, job: str, model: str, steps: str) -> None:
     stem = Path(folder) / os.environ["RANK"]
     os.environ |= {"REPLAY_DATA": f"{stem}.data", "REPLAY_EVENTS": f"{stem}.events"}
-    communicator = sys.modules["tests.nccl.backend.communicator"].Communicator
+    communicator = sys.modules["testbed.nccl.backend.communicator"].Communicator
     collective = communicator.collective
     with stem.with_suffix(".events").open("a", buffering=1) as events:
 

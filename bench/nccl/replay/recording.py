@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from bench.nccl.ranks import plugin_variables
 from bench.nccl.replay.programs import RECORDER
-from bench.nccl.torchrun import torchrun
+from testbed.nccl.ranks import plugin_variables
+from testbed.nccl.torchrun import torchrun
 
 #: Each of NCCL's rings of buffers has eight slots. Only that of the Simple protocol has this size.
 SLOTS, SIMPLE_RING_BYTES = 8, 4 << 20

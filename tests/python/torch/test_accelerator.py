@@ -7,11 +7,12 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import accelerator  # noqa: E402
-from accelerator import simulation  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.device_mesh import init_device_mesh  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+
+from testbed.accelerator import simulation  # noqa: E402
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow, accelerator.simulated_only]
 

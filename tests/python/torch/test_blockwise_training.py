@@ -6,7 +6,6 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import accelerator  # noqa: E402
 import torch.distributed.checkpoint as dcp  # noqa: E402
-from accelerator import simulation  # noqa: E402
 from gradwire import ArgumentError, TransportError  # noqa: E402
 from gradwire.torch import Rule, attach, hook  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
@@ -14,6 +13,8 @@ from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+
+from testbed.accelerator import simulation  # noqa: E402
 
 pytestmark = pytest.mark.skipif(
     torch.__version__ < "2.9", reason="needs FSDP2's custom collectives"

@@ -17,7 +17,6 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import accelerator  # noqa: E402
 import gradwire  # noqa: E402
-from accelerator import simulation  # noqa: E402
 from device_training import (  # noqa: E402
     CPU,
     STEADY,
@@ -35,6 +34,8 @@ from gradwire.torch._session import joining  # noqa: E402
 from gradwire.torch._session.routes import staging  # noqa: E402
 from gradwire.torch._session.routes.node_group import NodeGroup  # noqa: E402
 from torch import distributed as dist  # noqa: E402
+
+from testbed.accelerator import simulation  # noqa: E402
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 

@@ -17,7 +17,6 @@ torch = pytest.importorskip("torch", minversion="2.9")
 
 import accelerator  # noqa: E402
 import gradwire  # noqa: E402
-from accelerator import simulation  # noqa: E402
 from faults import PAYLOAD, tamper  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
 from gradwire.torch._compat import fsdp2_modules, fsdp2_parameter_groups, has_version  # noqa: E402
@@ -28,6 +27,8 @@ from torch import nn  # noqa: E402
 from torch.distributed import fsdp  # noqa: E402
 from torch.distributed.tensor import Shard, distribute_module  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
+
+from testbed.accelerator import simulation  # noqa: E402
 
 WIDTH = 12
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "fsdp2.py"

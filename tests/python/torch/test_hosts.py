@@ -31,7 +31,7 @@ from torch import distributed as dist  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 from training_loop import take_steps  # noqa: E402
 
-from bench.training.links import INTERFACE, Link, address, network  # noqa: E402
+from testbed.links import INTERFACE, Link, address, network  # noqa: E402
 
 TIMEOUT = timedelta(seconds=100)
 FORGET_S = 2.5

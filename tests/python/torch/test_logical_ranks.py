@@ -8,8 +8,8 @@ import pytest
 import torch
 from ranks import run_ranks, successes
 
-from bench.common.tasks import FashionCnn, Task, random_splits
 from bench.methods import baselines, plan, train
+from testbed.tasks import FashionCnn, Task, random_splits
 
 SPECS = ["dense", "torch_fp16", "torch_powersgd", "dgc", "qsgd", "onebit", "powersgd"]
 SPECS += ["lgc(learn=2)", "lgc(learn=2,mode=server)", "sgc(threshold=-1,resync=4)"]

@@ -12,7 +12,6 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import accelerator  # noqa: E402
 import gradwire  # noqa: E402
-from accelerator import simulation  # noqa: E402
 from faults import set_timeout  # noqa: E402
 from gradwire.torch import ShardedOptimizer, merge_optimizer_states  # noqa: E402
 from gradwire.torch._compat import has_version  # noqa: E402
@@ -21,6 +20,8 @@ from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.algorithms.join import Join  # noqa: E402
 from torch.optim import SGD, AdamW  # noqa: E402
+
+from testbed.accelerator import simulation  # noqa: E402
 
 
 def layers(dtype=torch.float32):

@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
-from bench.training.delay_line import Filter, delay_line
+from testbed.delay_line import Filter, delay_line
 
 INTERFACE = "link0"
 #: Debian 12's values, which a namespace would otherwise inherit from the machine.

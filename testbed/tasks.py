@@ -16,8 +16,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from bench.common import datasets
-from bench.common.models import Batch, Gpt
+from testbed import datasets
+from testbed.models import Batch, Gpt
 
 Split = Literal["train", "validation", "test"]
 

@@ -15,9 +15,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import fsdp
 
-from bench.common.machine import ROOT
-from bench.nccl.training import SMALL
-from bench.nccl.training.task import (
+from testbed import ROOT
+from testbed.training import SMALL
+from testbed.training.task import (
     INTERRUPTION,
     LAYERS,
     LEARNING_RATE,

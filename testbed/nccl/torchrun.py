@@ -8,9 +8,9 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from bench.common.machine import ROOT
-from bench.nccl.ranks import environment
-from bench.training.links import INTERFACE, address
+from testbed import ROOT
+from testbed.links import INTERFACE, address
+from testbed.nccl.ranks import environment
 
 
 def torchrun(
@@ -43,7 +43,7 @@ def torchrun(
         processes = []
         for host, prefix in enumerate(prefixes):
             process = subprocess.Popen(
-                [*prefix, *launcher, f"--node-rank={host}", "-m", "tests.nccl.backend", *script],
+                [*prefix, *launcher, f"--node-rank={host}", "-m", "testbed.nccl.backend", *script],
                 cwd=ROOT,
                 env=environment(host, settings),
                 stdout=cleanup.enter_context(logs[host].open("w")),

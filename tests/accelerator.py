@@ -16,7 +16,7 @@ import ranks
 import torch
 import torch.distributed as dist
 
-from accelerator import build, simulation
+from testbed.accelerator import build, simulation
 
 #: The type of the real devices to use, such as "cuda"; empty for the simulation.
 REAL = os.environ.get("GRADWIRE_TEST_DEVICE", "")

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
-from accelerator import build
+from testbed.accelerator import build
 
 NAME = "sim"
 BACKEND = "simccl"

@@ -1,8 +1,8 @@
 """Run an unmodified PyTorch job on NVIDIA's NCCL, with its tensors on the CPU.
 
-Usage: torchrun ... -m tests.nccl.backend SCRIPT [ARGUMENT...]
+Usage: torchrun ... -m testbed.nccl.backend SCRIPT [ARGUMENT...]
 
-The job gets NCCL whichever backend it names. bench/nccl/torchrun.py sets the environment.
+The job gets NCCL whichever backend it names. testbed/nccl/torchrun.py sets the environment.
 """
 
 import runpy

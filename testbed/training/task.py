@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from bench.common.models import Gpt
-from bench.nccl.training import SMALL
+from testbed.models import Gpt
+from testbed.training import SMALL
 
 TOKENS, WIDTH, LAYERS = 32, 256, 4
 LEARNING_RATE, LORA_RANK = 2e-5, 8

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from bench.nccl.training.results import Result
+from testbed.training.results import Result
 
 
 class Meter:

@@ -1,4 +1,4 @@
-"""Processes that run NVIDIA's NCCL without a GPU. tests/nccl/rank/main.cc lists their commands."""
+"""Processes that run NVIDIA's NCCL without a GPU. rank/main.cc lists their commands."""
 
 import os
 import re
@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from bench.common.machine import ROOT
+from testbed import ROOT
 
 RELEASE = "2.30.7"
 FOLDER = ROOT / "build/nccl"
@@ -17,7 +17,7 @@ PLUGIN = Path(
 
 #: What the stand-in for the GPU needs. NCCL connects on first use only if cuMem is enabled.
 _SETTINGS = {
-    "NCCL_TOPO_FILE": str(ROOT / "tests/nccl/rank/topology.xml"),
+    "NCCL_TOPO_FILE": str(ROOT / "testbed/nccl/rank/topology.xml"),
     "NCCL_PAT_ENABLE": "0",
     "NCCL_P2P_DISABLE": "1",
     "NCCL_IB_DISABLE": "1",

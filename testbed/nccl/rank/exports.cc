@@ -1,4 +1,4 @@
-// The C interface of librank.so, for tests/nccl/backend. Each function returns when its operation
+// The C interface of librank.so, for testbed/nccl/backend. Each function returns when its operation
 // is complete, with null or an error message.
 #include <cstddef>
 #include <optional>

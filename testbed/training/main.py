@@ -7,9 +7,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from bench.nccl.training import JOBS, SMALL, recipes
-from bench.nccl.training.meter import Meter
-from bench.nccl.training.task import Task
+from testbed.training import JOBS, SMALL, recipes
+from testbed.training.meter import Meter
+from testbed.training.task import Task
 
 
 def multiply_in_float32() -> torch.library.Library:

@@ -1,4 +1,4 @@
-"""NCCL's operations on contiguous CPU tensors, through tests/nccl/rank/exports.cc."""
+"""NCCL's operations on contiguous CPU tensors, through testbed/nccl/rank/exports.cc."""
 
 import ctypes
 import functools
@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from bench.nccl.ranks import FOLDER, RELEASE, library
+from testbed.nccl.ranks import FOLDER, RELEASE, library
 
 _TYPES = {
     torch.uint8: b"u8",
