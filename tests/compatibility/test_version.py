@@ -26,4 +26,4 @@ def test_every_earlier_release_is_recorded_and_tested():
 def test_a_release_does_not_change_under_its_version():
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
     unreleased = changelog.partition("## Unreleased\n")[2].split("\n## ")[0]
-    assert not (unreleased.strip() and f"\n## {gradwire.__version__}\n" in changelog)
+    assert not (unreleased.strip() and f"\n## {gradwire.__version__} " in changelog)
