@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # scripts/setup_nccl.sh [RELEASE...] installs releases of NCCL from NVIDIA's wheels into
-# build/nccl/RELEASE, and compiles build/nccl/rank and librank.so, which run them without a GPU.
+# build/nccl/RELEASE, and compiles the CUDA stand-in libcuda.so.1 and the program `rank` there.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 folder=build/nccl
@@ -23,16 +23,27 @@ for release in "$@"; do
   mv "$folder/partial" "$folder/$release"
 done
 
-state=$(cksum scripts/setup_nccl.sh testbed/nccl/rank/*.{h,cc})
+# It compiles a folder of testbed as one translation unit, which parses the headers only once.
+compile() {
+  local unit=$folder/${1##*/}
+  (cd testbed && printf '#include "%s"\n' "$1"/*.cc) >"$unit.cc"
+  $(command -v ccache) "${CXX:-c++}" -std=c++20 "$2" -fno-strict-aliasing -Wall -Wextra \
+    -Wconversion -Wshadow -Itestbed -pthread -fPIC -fno-semantic-interposition \
+    -c "$unit.cc" -o "$unit.o"
+}
+
+link_as() {
+  "${CXX:-c++}" "$folder"/{kernels,runtime,rank}.o -pthread -ldl "${@:2}" -o "$folder/linked"
+  mv "$folder/linked" "$folder/$1"
+}
+
+state=$(cksum scripts/setup_nccl.sh testbed/{cuda/kernels,cuda/runtime,nccl/rank}/*.{h,cc})
 if [ ! -x "$folder/rank" ] || [ "$(cat "$folder/rank.sources" 2>/dev/null)" != "$state" ]; then
-  echo "setup: compiling $folder/rank"
-  # One translation unit parses the standard headers only once.
-  printf '#include "%s"\n' testbed/nccl/rank/*.cc |
-    "${CXX:-c++}" -std=c++20 -O3 -fno-strict-aliasing -Wall -Wextra -Wconversion -Wshadow \
-      -I. -x c++ - -pthread -fPIC -fno-semantic-interposition -c -o "$folder/rank.o"
-  "${CXX:-c++}" "$folder/rank.o" -pthread -ldl -shared -o "$folder/rank.partial"
-  mv "$folder/rank.partial" "$folder/librank.so"
-  "${CXX:-c++}" "$folder/rank.o" -pthread -ldl -o "$folder/rank.partial"
-  mv "$folder/rank.partial" "$folder/rank"
+  echo "setup: compiling the CUDA stand-in"
+  compile cuda/kernels -O3
+  compile cuda/runtime -Og
+  compile nccl/rank -Og
+  link_as libcuda.so.1 -shared -Wl,-soname,libcuda.so.1
+  link_as rank
   printf '%s' "$state" >"$folder/rank.sources"
 fi

@@ -8,22 +8,18 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from testbed import ROOT
+from testbed.cuda import NCCL_SETTINGS
 
 RELEASE = "2.30.7"
 FOLDER = ROOT / "build/nccl"
+STAND_IN = FOLDER / "libcuda.so.1"
 PLUGIN = Path(
     os.environ.get("GRADWIRE_NCCL_PLUGIN") or ROOT / "build/release/libnccl-net-gradwire.so"
 ).absolute()
 
-#: What the stand-in for the GPU needs. NCCL connects on first use only if cuMem is enabled.
 _SETTINGS = {
-    "NCCL_TOPO_FILE": str(ROOT / "testbed/nccl/rank/topology.xml"),
-    "NCCL_PAT_ENABLE": "0",
-    "NCCL_P2P_DISABLE": "1",
-    "NCCL_IB_DISABLE": "1",
+    **NCCL_SETTINGS,
     "NCCL_RAS_ENABLE": "0",
-    "NCCL_CUMEM_ENABLE": "1",
-    "NCCL_CUMEM_HOST_ENABLE": "0",
     "NCCL_SOCKET_IFNAME": "lo",
     "NCCL_DEBUG": "INFO",
 }

@@ -8,7 +8,7 @@
 #include <stdexcept>
 #include <string>
 
-#include "../../../testbed/nccl/rank/library.h"
+#include "cuda/runtime/library.h"
 #include "nccl/interface.h"
 
 namespace replay {
@@ -28,7 +28,7 @@ class Network {
     if (is_plugin_) {
       check(table_->init(ignore_log));
     } else {
-      table_ = reinterpret_cast<const Table*>(nccl_on_cpu::Library(path).symbol("ncclNetSocket"));
+      table_ = reinterpret_cast<const Table*>(cuda_on_cpu::Library(path).symbol("ncclNetSocket"));
       check(call(table_->init, &context_, std::uint64_t{0}, nullptr, nullptr, nullptr));
     }
   }

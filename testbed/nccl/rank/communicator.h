@@ -5,11 +5,11 @@
 #include <deque>
 #include <span>
 
-#include "block.h"
-#include "collective.h"
-#include "library.h"
+#include "cuda/kernels/kernel.h"
+#include "cuda/kernels/collective.h"
+#include "cuda/runtime/library.h"
 
-namespace nccl_on_cpu {
+namespace cuda_on_cpu {
 
 struct UniqueId {
   std::array<unsigned char, 128> bytes;
@@ -43,12 +43,10 @@ class Communicator {
   void abort();
 
  private:
-  void queue_launches(const Collective& call);
-
   const Library* nccl_;
   std::size_t rank_count_;
   void* handle_ = nullptr;
   std::deque<Kernel> stream_;
 };
 
-}  // namespace nccl_on_cpu
+}  // namespace cuda_on_cpu

@@ -1,4 +1,4 @@
-// The C interface of librank.so, for testbed/nccl/backend. Each function returns when its operation
+// The C interface for testbed/nccl/backend. Each function returns when its operation
 // is complete, with null or an error message.
 #include <cstddef>
 #include <optional>
@@ -6,9 +6,9 @@
 
 #include "communicator.h"
 #include "scheduler.h"
-#include "stand_ins.h"
+#include "cuda/runtime/launch.h"
 
-namespace nccl_on_cpu {
+namespace cuda_on_cpu {
 namespace {
 
 std::optional<Library>& loaded_nccl() {
@@ -29,10 +29,9 @@ const char* error_of(const auto& action) try {
 
 extern "C" {
 
-const char* rank_load(const char* path, int gpu) {
+const char* rank_load(const char* path) {
   return error_of([&] {
-    select_gpu(gpu);
-    loaded_nccl().emplace(path);
+    loaded_nccl().emplace(load_nccl(path));
   });
 }
 
@@ -53,27 +52,17 @@ const char* rank_destroy(Communicator* communicator) {
 
 const char* rank_collective(Communicator* communicator, const char* kind, std::byte* input,
                             std::size_t input_size, std::byte* output, std::size_t output_size,
-                            const char* type, Operator op, unsigned root) {
+                            const char* type) {
   return error_of([&] {
     communicator->queue({
         .kind = Collective::kind_named(kind),
         .input = {input, input_size},
         .output = {output, output_size},
         .type = &data_type(type),
-        .op = op,
-        .root = root,
     });
     run_kernels({communicator});
   });
 }
 
-const char* rank_transfer(Communicator* communicator, const Communicator::Transfer* group,
-                          unsigned count) {
-  return error_of([&] {
-    communicator->send_and_receive({group, count});
-    run_kernels({communicator});
-  });
-}
-
 }  // extern "C"
-}  // namespace nccl_on_cpu
+}  // namespace cuda_on_cpu

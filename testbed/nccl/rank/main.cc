@@ -1,6 +1,6 @@
 // One rank of a job on NVIDIA's own build of NCCL, on an x86-64 machine without a GPU.
 //
-// CUDA and NVML are replaced by stand-ins on host memory, and NCCL's kernels by code for the CPU.
+// testbed/cuda replaces CUDA, NVML and NCCL's kernels, which this program runs on its main thread.
 // The rest is NCCL's: bootstrap, topology, tuning, plugin loader, proxy thread and transports.
 //
 // Usage: rank LIBNCCL. Each line of the standard input is a command, and is answered on the
@@ -40,9 +40,10 @@
 
 #include "communicator.h"
 #include "scheduler.h"
-#include "stand_ins.h"
+#include "cuda/runtime/device.h"
+#include "cuda/runtime/launch.h"
 
-namespace nccl_on_cpu {
+namespace cuda_on_cpu {
 namespace {
 
 template <class T = std::string>
@@ -71,12 +72,12 @@ Collective sum_in_place(std::span<std::byte> data, const DataType& type) {
 
 class Job {
  public:
-  explicit Job(const std::string& library) : nccl_(library) {}
+  explicit Job(const std::string& library) : nccl_(load_nccl(library)) {}
 
   void execute(std::istream& words, std::ostream& result) {
     const std::string command = next(words);
     if (command == "gpu") {
-      select_gpu(next<int>(words));
+      if (set_device(next<int>(words)) != 0) throw std::invalid_argument("a host has GPUs 0 to 7");
     } else if (command == "id") {
       create_id(result);
     } else if (command == "init") {
@@ -237,11 +238,11 @@ void serve(const std::string& library) {
 }
 
 }  // namespace
-}  // namespace nccl_on_cpu
+}  // namespace cuda_on_cpu
 
 int main(int argc, char** argv) try {
   if (argc != 2) throw std::invalid_argument("usage: rank LIBNCCL");
-  nccl_on_cpu::serve(argv[1]);
+  cuda_on_cpu::serve(argv[1]);
   return 0;
 } catch (const std::exception& error) {
   std::cerr << error.what() << '\n';

@@ -2,13 +2,11 @@
 
 #include <algorithm>
 #include <chrono>
-#include <thread>
 
-namespace nccl_on_cpu {
+namespace cuda_on_cpu {
 
 void run_kernels(const std::vector<Communicator*>& communicators, std::size_t slice_limit) {
   using Clock = std::chrono::steady_clock;
-  using namespace std::chrono_literals;
   Clock::time_point last_progress = Clock::now();
   for (std::size_t slices = 0; slices < slice_limit;) {
     const std::size_t before = slices;
@@ -19,15 +17,8 @@ void run_kernels(const std::vector<Communicator*>& communicators, std::size_t sl
       continue;
     }
     for (const Communicator* communicator : communicators) communicator->check();
-    // Flags are watched while the transport is likely to write them. Otherwise it may as well have
-    // the core, and the pauses grow with the wait, which they prolong by about 1%.
-    const Clock::duration waited = Clock::now() - last_progress;
-    if (waited < 2ms && std::ranges::any_of(communicators, &Communicator::polls_flags)) {
-      std::this_thread::yield();
-    } else {
-      std::this_thread::sleep_for(std::clamp<Clock::duration>(waited / 64, 50us, 5ms));
-    }
+    pause(Clock::now() - last_progress, std::ranges::any_of(communicators, &Communicator::polls_flags));
   }
 }
 
-}  // namespace nccl_on_cpu
+}  // namespace cuda_on_cpu

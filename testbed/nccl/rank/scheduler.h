@@ -6,7 +6,7 @@
 
 #include "communicator.h"
 
-namespace nccl_on_cpu {
+namespace cuda_on_cpu {
 
 inline constexpr std::size_t kAllSlices = std::numeric_limits<std::size_t>::max();
 
@@ -14,4 +14,4 @@ inline constexpr std::size_t kAllSlices = std::numeric_limits<std::size_t>::max(
 void run_kernels(const std::vector<Communicator*>& communicators,
                  std::size_t slice_limit = kAllSlices);
 
-}  // namespace nccl_on_cpu
+}  // namespace cuda_on_cpu

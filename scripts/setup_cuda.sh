@@ -1,0 +1,29 @@
+#!/usr/bin/env bash
+# Makes build/venv-cuda, which has the CUDA build of PyTorch (5.5 GB) and the frameworks that run on
+# it. With GRADWIRE_CI_CACHE the environment is kept there, and serves every clone on the machine.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+venv=${GRADWIRE_CI_CACHE:-$PWD/build}/venv-cuda
+packages=(torch==2.14.1 'transformers>=5' 'accelerate>=1.1' 'lightning>=2.2' ml_dtypes
+  pytest pytest-timeout pytest-xdist hypothesis xxhash msgpack pydantic ninja)
+# These stay beside the others, because Accelerate would import them at every start.
+optional=(peft==0.22.0 deepspeed==0.20.3 einops hjson py-cpuinfo)
+
+mkdir -p build "$(dirname "$venv")"
+exec 9>"$venv.lock"
+flock 9
+state="${packages[*]} ${optional[*]} $(.venv/bin/python --version)"
+is_current() { [ "$(cat "$1/.setup" 2>/dev/null)" = "$state $(realpath -m "$1")" ]; }
+! is_current build/venv-cuda || exit 0
+
+rm -rf build/venv-cuda
+if ! is_current "$venv"; then
+  echo "setup: installing the CUDA build of PyTorch into $venv"
+  .venv/bin/python -m venv --clear --without-pip "$venv"
+  install=(.venv/bin/python -m pip --disable-pip-version-check --quiet
+    --python "$venv/bin/python" install --no-compile)
+  "${install[@]}" "${packages[@]}"
+  DS_BUILD_OPS=0 "${install[@]}" --no-deps --target "$venv/optional" "${optional[@]}"
+  printf '%s' "$state $(realpath "$venv")" >"$venv/.setup"
+fi
+[ -e build/venv-cuda ] || ln -s "$venv" build/venv-cuda

@@ -1,0 +1,15 @@
+"""A stand-in for CUDA, on which NVIDIA's NCCL and the CUDA build of PyTorch run without a GPU.
+
+`runtime` has CUDA's functions, `kernels` has NCCL's kernels, and `operators` has PyTorch's.
+"""
+
+from pathlib import Path
+
+#: These describe the imaginary hardware. NCCL connects on first use only if cuMem is enabled.
+NCCL_SETTINGS = {
+    "NCCL_TOPO_FILE": str(Path(__file__).with_name("topology.xml")),
+    "NCCL_P2P_DISABLE": "1",
+    "NCCL_IB_DISABLE": "1",
+    "NCCL_CUMEM_ENABLE": "1",
+    "NCCL_CUMEM_HOST_ENABLE": "0",
+}

@@ -1,0 +1,100 @@
+#include "stream.h"
+
+#include <cmath>
+#include <pthread.h>
+#include <random>
+#include <thread>
+#include <utility>
+
+#include "functions.h"
+
+namespace cuda_on_cpu {
+namespace {
+
+struct Delays {
+  std::atomic<double> longest_s;
+  std::atomic<std::uint64_t> seed;
+};
+
+Delays& delays() {
+  static Delays instance;
+  return instance;
+}
+
+double uniform(std::initializer_list<std::uint64_t> key) {
+  std::array<std::uint32_t, 1> bits{};
+  std::seed_seq(key).generate(bits.begin(), bits.end());
+  return std::ldexp(bits[0], -32);
+}
+
+/// Some streams are slower than others throughout, and each has rare long stalls.
+Seconds delay_of(std::uint64_t stream, std::uint64_t position) {
+  const Seconds longest(delays().longest_s.load());
+  const std::uint64_t seed = delays().seed;
+  if (seed == 0) return longest;
+  return longest * uniform({seed, stream}) * std::pow(uniform({seed, stream, position}), 8);
+}
+
+}  // namespace
+
+void set_delays(Seconds longest, std::uint64_t seed) {
+  delays().longest_s = longest.count();
+  delays().seed = seed;
+}
+
+void Stream::launch(Task task) {
+  queue([task = std::move(task), delay = delay_of(id_, launches_++)] {
+    std::this_thread::sleep_for(delay);
+    try {
+      task();
+    } catch (const std::exception& error) {
+      fail(error.what());
+    }
+  });
+}
+
+void Stream::launch_or_run(Task task) { keeps_up() ? task() : launch(std::move(task)); }
+
+bool Stream::keeps_up() { return delays().longest_s == 0 && is_idle(); }
+
+std::shared_ptr<Mark> Stream::mark() {
+  auto point = std::make_shared<Mark>();
+  const auto reach = [point] {
+    point->time = Clock::now();
+    point->is_reached = true;
+    point->is_reached.notify_all();
+  };
+  is_idle() ? reach() : queue(reach);
+  return point;
+}
+
+void Stream::wait_for(const std::shared_ptr<Mark>& point) {
+  if (!point->is_reached) queue([point] { point->is_reached.wait(false); });
+}
+
+bool Stream::is_idle() {
+  const std::scoped_lock lock(mutex_);
+  return tasks_.empty();
+}
+
+void Stream::queue(Task task) {
+  const std::scoped_lock lock(mutex_);
+  tasks_.push_back(std::move(task));
+  if (!std::exchange(has_thread_, true)) std::thread(&Stream::serve, this).detach();
+  has_tasks_.notify_one();
+}
+
+void Stream::serve() {
+  pthread_setname_np(pthread_self(), "cuda stream");
+  std::unique_lock lock(mutex_);
+  while (has_tasks_.wait_for(lock, std::chrono::seconds(1), [&] { return !tasks_.empty(); })) {
+    const Task task = std::move(tasks_.front());
+    lock.unlock();
+    task();
+    lock.lock();
+    tasks_.pop_front();
+  }
+  has_thread_ = false;
+}
+
+}  // namespace cuda_on_cpu

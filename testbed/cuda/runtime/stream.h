@@ -1,0 +1,66 @@
+#pragma once
+
+#include <atomic>
+#include <chrono>
+#include <condition_variable>
+#include <cstdint>
+#include <deque>
+#include <functional>
+#include <memory>
+#include <mutex>
+
+namespace cuda_on_cpu {
+
+using Clock = std::chrono::steady_clock;
+using Seconds = std::chrono::duration<double>;
+
+/// A point in a stream. Its time is valid once it has been reached.
+struct Mark {
+  std::atomic<bool> is_reached;
+  Clock::time_point time;
+};
+
+/// From now on, every copy and kernel starts late. With the seed 0 the delay is always `longest`.
+/// Otherwise it is drawn from the seed, the stream and the position in it, and is mostly short.
+void set_delays(Seconds longest, std::uint64_t seed);
+
+/// Runs tasks in order, on a thread that exists while there is work. It is never destroyed.
+class Stream {
+ public:
+  using Task = std::function<void()>;
+
+  explicit Stream(std::uint64_t id) : id_(id) {}
+
+  /// The handles 0 and 1 name the default stream of the calling thread's device.
+  static Stream& of(void* handle);
+
+  std::uint64_t id() const { return id_; }
+
+  /// Queues a copy or a kernel. An exception in it ends the process.
+  void launch(Task task);
+  /// The same for a task that never blocks. It runs at once if the stream keeps up.
+  void launch_or_run(Task task);
+  /// Tells whether the stream is idle and has no delays.
+  bool keeps_up();
+
+  std::shared_ptr<Mark> mark();
+  void wait_for(const std::shared_ptr<Mark>& point);
+  void synchronize() { mark()->is_reached.wait(false); }
+
+ private:
+  bool is_idle();
+  void queue(Task task);
+  void serve();
+
+  std::uint64_t id_;
+  std::atomic<std::uint64_t> launches_ = 0;
+  std::mutex mutex_;
+  std::condition_variable has_tasks_;
+  std::deque<Task> tasks_;  // A task stays at the front until it has ended.
+  bool has_thread_ = false;
+};
+
+/// Waits for all streams of the calling thread's device.
+int synchronize_device();
+
+}  // namespace cuda_on_cpu

@@ -1,0 +1,141 @@
+// CUDA's functions for streams and events.
+#include <array>
+
+#include "device.h"
+#include "functions.h"
+#include "stream.h"
+
+namespace cuda_on_cpu {
+namespace {
+
+/// The streams of one device. The first is its default stream.
+struct Streams {
+  Streams() { all.emplace_back(0); }
+
+  std::mutex mutex;
+  std::deque<Stream> all;
+};
+
+/// They are never destroyed, because threads use them while the process ends.
+Streams& device_streams() {
+  // NOLINTNEXTLINE(cppcoreguidelines-avoid-non-const-global-variables)
+  static auto& devices = *new std::array<Streams, kDeviceCount>;
+  return devices.at(static_cast<std::size_t>(use_device()));
+}
+
+int create_stream(Stream** out, unsigned is_non_blocking) {
+  if (is_non_blocking == 0) fail("streams that block the default stream are not implemented");
+  Streams& streams = device_streams();
+  const std::scoped_lock lock(streams.mutex);
+  return give(out, &streams.all.emplace_back(streams.all.size()));
+}
+
+int synchronize_stream(void* stream) {
+  Stream::of(stream).synchronize();
+  return kSuccess;
+}
+
+int priority_range(int* lowest, int* highest) {
+  give(lowest, 0);
+  return give(highest, -5);
+}
+
+int give_zero(void* /*stream*/, int* out) { return give(out, 0); }
+
+/// An event names the mark that was last recorded in it.
+class Event {
+ public:
+  std::shared_ptr<Mark> mark() {
+    const std::scoped_lock lock(mutex_);
+    return mark_;
+  }
+
+  int record(void* stream) {
+    const std::scoped_lock lock(mutex_);
+    return give(&mark_, Stream::of(stream).mark());
+  }
+
+ private:
+  std::mutex mutex_;
+  std::shared_ptr<Mark> mark_ = std::make_shared<Mark>(true);
+};
+
+int status_of(const std::shared_ptr<Mark>& mark) { return mark->is_reached ? kSuccess : kNotReady; }
+
+int create_event(Event** out) {
+  use_device();
+  return give(out, new Event);
+}
+
+int destroy_event(Event* event) {
+  delete event;
+  return kSuccess;
+}
+
+int record_event(Event* event, void* stream) { return event->record(stream); }
+
+int synchronize_event(Event* event) {
+  event->mark()->is_reached.wait(false);
+  return kSuccess;
+}
+
+int wait_for_event(void* stream, Event* event) {
+  Stream::of(stream).wait_for(event->mark());
+  return kSuccess;
+}
+
+int elapsed_time(float* milliseconds, Event* first, Event* last) {
+  if (!first->mark()->is_reached || !last->mark()->is_reached) return kNotReady;
+  using Milliseconds = std::chrono::duration<float, std::milli>;
+  return give(milliseconds, Milliseconds(last->mark()->time - first->mark()->time).count());
+}
+
+}  // namespace
+
+Stream& Stream::of(void* handle) {
+  constexpr std::uintptr_t kPerThread = 2;
+  const auto number = reinterpret_cast<std::uintptr_t>(handle);
+  if (number == kPerThread) fail("cudaStreamPerThread is not implemented");
+  if (number > kPerThread) return *static_cast<Stream*>(handle);
+  Streams& streams = device_streams();
+  const std::scoped_lock lock(streams.mutex);
+  return streams.all.front();
+}
+
+int synchronize_device() {
+  Streams& streams = device_streams();
+  std::deque<std::shared_ptr<Mark>> ends;
+  std::unique_lock lock(streams.mutex);
+  for (Stream& stream : streams.all) ends.push_back(stream.mark());
+  lock.unlock();
+  for (const auto& end : ends) end->is_reached.wait(false);
+  return kSuccess;
+}
+
+Functions stream_functions() {
+  return {
+      {"cudaDeviceSynchronize", synchronize_device},
+      {"cudaDeviceGetStreamPriorityRange", priority_range},
+      {"cudaStreamCreateWithFlags", create_stream},
+      {"cudaStreamCreateWithPriority", create_stream},
+      {"cudaStreamDestroy", succeed},
+      {"cudaStreamGetId", [](void* s, std::uint64_t* id) { return give(id, Stream::of(s).id()); }},
+      {"cudaStreamGetPriority", give_zero},
+      {"cudaStreamQuery", [](void* stream) { return status_of(Stream::of(stream).mark()); }},
+      {"cudaStreamSynchronize", synchronize_stream},
+      {"cudaStreamWaitEvent", wait_for_event},
+      {"cudaStreamIsCapturing", give_zero},
+      {"cudaStreamGetCaptureInfo", give_zero},
+      {"cudaThreadExchangeStreamCaptureMode", succeed},
+      {"cudaEventCreate", create_event},
+      {"cudaEventCreateWithFlags", create_event},
+      {"cudaEventDestroy", destroy_event},
+      {"cudaEventRecord", record_event},
+      {"cudaEventRecordWithFlags", record_event},
+      {"cudaEventQuery", [](Event* event) { return status_of(event->mark()); }},
+      {"cudaEventSynchronize", synchronize_event},
+      {"cudaEventElapsedTime", elapsed_time},
+  };
+}
+
+}  // namespace cuda_on_cpu
