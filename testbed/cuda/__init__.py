@@ -5,6 +5,13 @@
 
 from pathlib import Path
 
+from testbed import ROOT
+
+RUNTIME = ROOT / "build/nccl/libcuda.so.1"
+OPERATORS = ROOT / "build/nccl/operators.so"
+#: This prefix runs a command with the CUDA build of PyTorch on the stand-in.
+ON_CUDA = str(Path(__file__).with_name("run.sh"))
+
 #: These describe the imaginary hardware. NCCL connects on first use only if cuMem is enabled.
 NCCL_SETTINGS = {
     "NCCL_TOPO_FILE": str(Path(__file__).with_name("topology.xml")),

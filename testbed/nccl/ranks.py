@@ -12,7 +12,6 @@ from testbed.cuda import NCCL_SETTINGS
 
 RELEASE = "2.30.7"
 FOLDER = ROOT / "build/nccl"
-STAND_IN = FOLDER / "libcuda.so.1"
 PLUGIN = Path(
     os.environ.get("GRADWIRE_NCCL_PLUGIN") or ROOT / "build/release/libnccl-net-gradwire.so"
 ).absolute()

@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 
 from testbed import ROOT
+from testbed.cuda import RUNTIME
 from testbed.nccl import ranks
 
 RECORDER = ranks.FOLDER / "libnccl-net-recorder.so"
@@ -15,11 +16,11 @@ _SOURCES = Path(__file__).parent
 def build() -> None:
     ranks.install(ranks.RELEASE)
     _compile(RECORDER, "recorder.cc", "-shared", "-fPIC", "-Wl,-z,nodelete")
-    _compile(DRIVER, "driver.cc", "-O2", str(ranks.STAND_IN), "-Wl,-rpath,$ORIGIN")
+    _compile(DRIVER, "driver.cc", "-O2", str(RUNTIME), "-Wl,-rpath,$ORIGIN")
 
 
 def _compile(target: Path, source: str, *flags: str) -> None:
-    inputs = [_SOURCES / source, *_SOURCES.glob("*.h"), ranks.STAND_IN]
+    inputs = [_SOURCES / source, *_SOURCES.glob("*.h"), RUNTIME]
     if target.exists() and all(path.stat().st_mtime < target.stat().st_mtime for path in inputs):
         return
     partial = target.with_suffix(f".{os.getpid()}")

@@ -4,8 +4,8 @@
 #include <span>
 #include <vector>
 
-#include "cuda/runtime/bytes.h"
 #include "connection.h"
+#include "cuda/runtime/bytes.h"
 #include "layout.h"
 
 namespace cuda_on_cpu {
@@ -30,7 +30,8 @@ class Channel {
   std::size_t ring_index() const { return number(channel_, layout_->channel.ring_index); }
   /// The rank that is this many hops further along the ring.
   std::size_t ring_rank(std::size_t hops) const {
-    return number(pointer_field(channel_, layout_->channel.ring_ranks), hops % rank_count() * sizeof(int));
+    return number(pointer_field(channel_, layout_->channel.ring_ranks),
+                  hops % rank_count() * sizeof(int));
   }
 
   /// The root has none.
@@ -64,7 +65,8 @@ class Channel {
   }
 
   Connection connection(std::size_t peer, std::size_t index, const Connection::Shape& shape) const {
-    Address connections = pointer_field(pointer_field(channel_, layout_->channel.peers), peer * sizeof(Address));
+    Address connections =
+        pointer_field(pointer_field(channel_, layout_->channel.peers), peer * sizeof(Address));
     return {*layout_, connections + index * layout_->connection.size, shape};
   }
 

@@ -96,7 +96,8 @@ DeviceFunction DeviceFunction::find(Address table, int id) {
           .protocol = static_cast<Protocol>(i % kProtocols),
       };
       if (name == "PAT") function.algorithm = Algorithm::pat;
-      if (name == "CollNet" || name == "NVLS") throw std::runtime_error(name + " is not implemented");
+      if (name == "CollNet" || name == "NVLS")
+        throw std::runtime_error(name + " is not implemented");
       if (function.arithmetic > Arithmetic::scaled_sum) {
         throw std::runtime_error("ncclAvg of integers is not implemented");
       }
@@ -106,8 +107,8 @@ DeviceFunction DeviceFunction::find(Address table, int id) {
   throw std::runtime_error("NCCL's device function " + std::to_string(id) + " is unknown");
 }
 
-void add_collective(Stages& stages, const Channel& channel, const Layout::Work& layout, Address work,
-                    const DeviceFunction& function) {
+void add_collective(Stages& stages, const Channel& channel, const Layout::Work& layout,
+                    Address work, const DeviceFunction& function) {
   using enum Collective::Kind;
   Collective call = operation_of(function, work, field<std::uint64_t>(work, layout.scalar));
   const std::size_t last = field<std::uint8_t>(work, collective::kLastChannel);

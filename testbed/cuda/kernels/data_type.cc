@@ -3,9 +3,9 @@
 #include <array>
 #include <bit>
 #include <cstdint>
+#include <cstring>
 #include <stdexcept>
 #include <string>
-#include <cstring>
 
 #include "cuda/runtime/pointer.h"
 
@@ -71,11 +71,11 @@ DataType describe(std::string_view name, int nccl_id) {
 
 const auto& all_types() {
   static const std::array types{
-      describe<std::int8_t>("i8", 0), describe<std::uint8_t>("u8", 1),
+      describe<std::int8_t>("i8", 0),   describe<std::uint8_t>("u8", 1),
       describe<std::int32_t>("i32", 2), describe<std::uint32_t>("u32", 3),
       describe<std::int64_t>("i64", 4), describe<std::uint64_t>("u64", 5),
-      describe<_Float16>("f16", 6), describe<float>("f32", 7), describe<double>("f64", 8),
-      describe<Bfloat16>("bf16", 9),
+      describe<_Float16>("f16", 6),     describe<float>("f32", 7),
+      describe<double>("f64", 8),       describe<Bfloat16>("bf16", 9),
   };
   return types;
 }

@@ -15,7 +15,8 @@ using Reduction = void (*)(std::byte* result, const std::byte* a, const std::byt
                            std::size_t size);
 
 /// Multiplies `size` bytes of elements by the element in the low bits of `factor`.
-using Scale = void (*)(std::byte* result, const std::byte* a, std::uint64_t factor, std::size_t size);
+using Scale = void (*)(std::byte* result, const std::byte* a, std::uint64_t factor,
+                       std::size_t size);
 
 struct DataType {
   std::string_view name;

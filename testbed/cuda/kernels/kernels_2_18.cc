@@ -76,8 +76,7 @@ Kernel kernel_of_2_18(Address arguments) {
   Address work = pointer_field(arguments, parameter::kFirstWork);
   Kernel kernel;
   kernel.abort_flag = pointer_field(communicator, kLayout218.communicator.abort_flag);
-  for (const std::size_t id :
-       set_bits(field<std::uint64_t>(arguments, parameter::kChannelMask))) {
+  for (const std::size_t id : set_bits(field<std::uint64_t>(arguments, parameter::kChannelMask))) {
     kernel.channels.emplace_back().push_back({all_reduce({kLayout218, communicator, id}, work)});
     work += work_item::kSize;
   }

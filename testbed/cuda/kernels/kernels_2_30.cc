@@ -37,7 +37,8 @@ struct Flags {
 
 /// Appends a batch's descriptors, which are among the arguments or in a circular queue.
 void read_works(std::vector<std::byte>& works, Address arguments, Address at, std::size_t size) {
-  const bool is_queued = field<std::uint8_t>(arguments, header::kStorage) != header::kStoredInArguments;
+  const bool is_queued =
+      field<std::uint8_t>(arguments, header::kStorage) != header::kStoredInArguments;
   Address base = is_queued ? pointer_field(arguments, header::kQueue) : arguments;
   const std::size_t mask = is_queued ? field<std::uint32_t>(arguments, header::kQueueMask) : ~0U;
   for (const std::size_t index : set_bits(field<std::uint64_t>(at, batch::kWorkMask))) {

@@ -47,7 +47,15 @@ inline constexpr Layout kLayout230{
     .channel = {.size = 368, .peers = 0, .ring_ranks = 16, .ring_index = 32, .tree_up = 44},
     .connection = {.size = 152, .buffers = 0, .tail = 48, .head = 56, .slots = 96, .step = 104},
     .slot = {.size = 24, .offset = 4, .message_size = 8, .has_offset = true},
-    .work = {.size = 128, .output = 24, .input = 32, .counts = 80, .chunk_grains = 104, .scalar = 112,},
+    .work =
+        {
+            .size = 128,
+            .output = 24,
+            .input = 32,
+            .counts = 80,
+            .chunk_grains = 104,
+            .scalar = 112,
+        },
 };
 
 /// This release has no debug information. A dump of its structures shows these differences.
@@ -55,7 +63,14 @@ inline constexpr Layout kLayout232 = [] {
   Layout layout = kLayout230;
   layout.channel.size = 400;
   layout.slot = {.size = 32, .offset = 8, .message_size = 16, .has_offset = true};
-  layout.work = {.size = 96, .output = 8, .input = 16, .counts = 56, .chunk_grains = 80, .scalar = 88,};
+  layout.work = {
+      .size = 96,
+      .output = 8,
+      .input = 16,
+      .counts = 56,
+      .chunk_grains = 80,
+      .scalar = 88,
+  };
   return layout;
 }();
 

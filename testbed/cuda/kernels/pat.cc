@@ -17,10 +17,11 @@ class Pat {
         ranks_(channel.rank_count()),
         reduces_(call.kind == Collective::Kind::reduce_scatter),
         chunk_bytes_(std::min(share.chunk_bytes, share.end - share.begin)),
-        per_message_(std::min(std::bit_floor(share.chunk_bytes / chunk_bytes_),
-                              std::bit_ceil(ranks_ / 2))),
+        per_message_(
+            std::min(std::bit_floor(share.chunk_bytes / chunk_bytes_), std::bit_ceil(ranks_ / 2))),
         trees_(std::min(per_message_ * Connection::kSlots, std::bit_ceil(ranks_ / 2))),
-        scratch_(std::make_shared<std::vector<std::byte>>((ranks_ + per_message_) * chunk_bytes_)) {}
+        scratch_(std::make_shared<std::vector<std::byte>>((ranks_ + per_message_) * chunk_bytes_)) {
+  }
 
   /// Appends the stages for `size` bytes at `offset` of each rank's part.
   void add_round(Stages& stages, std::size_t offset, std::size_t size) const {
@@ -62,7 +63,8 @@ class Pat {
     std::map<std::pair<std::size_t, std::size_t>, Positions> found;
     for (std::size_t position = distance; position < ranks_; position += 2 * distance) {
       const std::size_t tree = position / spacing;
-      found[{position % spacing, reduces_ ? tree % groups : tree / per_message_}].push_back(position);
+      found[{position % spacing, reduces_ ? tree % groups : tree / per_message_}].push_back(
+          position);
     }
     return found;
   }

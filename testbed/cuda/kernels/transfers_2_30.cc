@@ -39,8 +39,7 @@ std::size_t chunk_bytes(std::uint8_t code) {
 }
 
 /// This channel's share of a send or a receive, which has no slices if it takes no part.
-Block send_or_receive(const Channel& channel, Address work,
-                      const transfer::Side& side) {
+Block send_or_receive(const Channel& channel, Address work, const transfer::Side& side) {
   const std::size_t parts = field<std::uint8_t>(work, side.channels);
   const std::size_t part = (channel.id() - field<std::uint8_t>(work, transfer::kFirstChannel)) %
                            field<std::uint8_t>(work, transfer::kAllChannels);

@@ -5,7 +5,7 @@
 namespace cuda_on_cpu {
 
 Stage tree_all_reduce(const Channel& channel, Protocol protocol, const Collective& call,
-                       const Share& share) {
+                      const Share& share) {
   const Connection::Shape shape{
       .protocol = protocol,
       .buffer_bytes = channel.buffer_bytes(protocol),

@@ -27,8 +27,8 @@ inline constexpr std::size_t kTransferBytes = 48;
 inline constexpr std::size_t kBroadcastBytes = 48;
 
 /// `work` is an ncclDevWorkColl.
-void add_collective(Stages& stages, const Channel& channel, const Layout::Work& layout, Address work,
-                    const DeviceFunction& function);
+void add_collective(Stages& stages, const Channel& channel, const Layout::Work& layout,
+                    Address work, const DeviceFunction& function);
 
 /// `work` is an ncclDevWorkP2p, which holds a send and a receive.
 void add_transfer(Stage& stage, const Channel& channel, Address work);

@@ -17,10 +17,6 @@ void stand_in_load(const char* runtime, const char* nccl) try {
 
 void stand_in_set_delays(double longest_s, unsigned seed) { set_delays(Seconds(longest_s), seed); }
 
-void stand_in_occupy(void* stream, double seconds) {
-  Stream::of(stream).launch([=] { std::this_thread::sleep_for(Seconds(seconds)); });
-}
-
 /// The stream stands still until the host sets the flag.
 void stand_in_hold(void* stream, bool* is_released) {
   Stream::of(stream).launch([flag = std::atomic_ref(*is_released)] {

@@ -90,7 +90,9 @@ extern "C" int cuDevicePrimaryCtxGetState(int device, unsigned* flags, int* is_a
   return give(is_active, has_context(device) ? 1 : 0);
 }
 
-extern "C" int cuCtxGetCurrent(void** out) { return give(out, &has_context(thread_state().device)); }
+extern "C" int cuCtxGetCurrent(void** out) {
+  return give(out, &has_context(thread_state().device));
+}
 // NOLINTEND(readability-identifier-naming)
 
 int set_device(int index) {
@@ -124,6 +126,9 @@ Functions device_functions() {
       {"cudaGetErrorString", error_string},
       {"cudaGetErrorName", error_string},
       {"cuInit", succeed},
+      {"cuLogsRegisterCallback", succeed},
+      {"cuLogsUnregisterCallback", succeed},
+      {"cuDeviceGetCliqueCount", [](int* out) { return give(out, 0); }},
       {"cuDriverGetVersion", cuda_version},
       {"cuDeviceGet", [](int* out, int index) { return give(out, index); }},
       {"cuDeviceGetAttribute", attribute},

@@ -37,8 +37,14 @@ void* replacement_for(std::string_view name) {
   static std::map<std::string, void*> addresses;
   const std::scoped_lock lock(mutex);
   if (addresses.empty()) {
-    for (const auto list : {lookup_functions, device_functions, launch_functions, memory_functions,
-                            nvml_functions, stream_functions,}) {
+    for (const auto list : {
+             lookup_functions,
+             device_functions,
+             launch_functions,
+             memory_functions,
+             nvml_functions,
+             stream_functions,
+         }) {
       for (const Function& function : list()) addresses.emplace(function.name, function.address);
     }
   }

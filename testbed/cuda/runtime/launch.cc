@@ -48,7 +48,8 @@ int launch_with_buffer(Address config, void* /*kernel*/, void** /*arguments*/, A
 
 /// Earlier releases pass three arguments of 8 bytes.
 int launch_with_list(Address config, void* kernel, std::uint64_t** arguments) {
-  if (launcher().nccl->name_of(kernel).empty()) fail("cudaLaunchKernelExC runs only NCCL's kernels");
+  if (launcher().nccl->name_of(kernel).empty())
+    fail("cudaLaunchKernelExC runs only NCCL's kernels");
   const std::uint64_t values[] = {*arguments[0], *arguments[1], *arguments[2]};
   return launch(config, std::as_bytes(std::span(values)));
 }
@@ -59,7 +60,11 @@ using Dimensions = std::array<unsigned, 3>;
 int launch_for_one_rank(void* kernel, Dimensions /*grid*/, Dimensions /*block*/, Address* arguments,
                         std::size_t /*shared_bytes*/, void* stream) {
   constexpr std::pair<const char*, const char*> kMangledTypes[] = {
-      {"6__half", "f16"}, {"13__nv_bfloat16", "bf16"}, {"f", "f32"}, {"d", "f64"},};
+      {"6__half", "f16"},
+      {"13__nv_bfloat16", "bf16"},
+      {"f", "f32"},
+      {"d", "f64"},
+  };
   const std::string name = launcher().nccl->name_of(kernel);
   for (const auto& [mangled, short_name] : kMangledTypes) {
     if (name.find(std::string("FuncPreMulSumI") + mangled) == std::string::npos) continue;

@@ -48,7 +48,8 @@ class ElfFile {
 /// A kernel launch in CUDA C++ begins with __cudaPushCallConfiguration.
 bool is_cuda_runtime(const Elf64_Sym& symbol, std::string_view name) {
   return ELF64_ST_TYPE(symbol.st_info) == STT_FUNC && symbol.st_size >= sizeof(Jump) &&
-         ((name.starts_with("cuda") && name.size() > 4 && std::isupper(name[4]) != 0) || name == "__cudaPushCallConfiguration");
+         ((name.starts_with("cuda") && name.size() > 4 && std::isupper(name[4]) != 0) ||
+          name == "__cudaPushCallConfiguration");
 }
 
 bool is_kernel(const Elf64_Sym& symbol, std::string_view name) {
@@ -109,10 +110,10 @@ Library::Library(const std::string& path) {
     for (const Elf64_Sym& symbol : file.entries<Elf64_Sym>(section)) {
       const std::string_view name = &names.at(symbol.st_name);
       if (name.starts_with("nccl") || is_kernel(symbol, name)) {
-symbols_.emplace(name, base + symbol.st_value);
-}
+        symbols_.emplace(name, base + symbol.st_value);
+      }
       if (is_cuda_runtime(symbol, name)) {
-overwrite(base + symbol.st_value, Jump{.target = replacement_for(name)});
+        overwrite(base + symbol.st_value, Jump{.target = replacement_for(name)});
       }
     }
   }

@@ -41,7 +41,8 @@ inline void* bind_argument(void (*function)(const char*), const char* argument) 
   static std::array<std::array<std::byte, sizeof(Call)>, 4096> calls;
   static std::size_t used = 0;
   Address place = calls.at(used++).data();
-  overwrite(place, Call{.argument = argument, .jump = {.target = reinterpret_cast<void*>(function)}});
+  overwrite(place,
+            Call{.argument = argument, .jump = {.target = reinterpret_cast<void*>(function)}});
   return place;
 }
 

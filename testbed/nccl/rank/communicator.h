@@ -5,8 +5,8 @@
 #include <deque>
 #include <span>
 
-#include "cuda/kernels/kernel.h"
 #include "cuda/kernels/collective.h"
+#include "cuda/kernels/kernel.h"
 #include "cuda/runtime/library.h"
 
 namespace cuda_on_cpu {

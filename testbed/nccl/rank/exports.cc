@@ -5,8 +5,8 @@
 #include <string>
 
 #include "communicator.h"
-#include "scheduler.h"
 #include "cuda/runtime/launch.h"
+#include "scheduler.h"
 
 namespace cuda_on_cpu {
 namespace {
@@ -30,9 +30,7 @@ const char* error_of(const auto& action) try {
 extern "C" {
 
 const char* rank_load(const char* path) {
-  return error_of([&] {
-    loaded_nccl().emplace(load_nccl(path));
-  });
+  return error_of([&] { loaded_nccl().emplace(load_nccl(path)); });
 }
 
 const char* rank_create_id(UniqueId* id) {

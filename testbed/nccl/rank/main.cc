@@ -39,9 +39,9 @@
 #include <vector>
 
 #include "communicator.h"
-#include "scheduler.h"
 #include "cuda/runtime/device.h"
 #include "cuda/runtime/launch.h"
+#include "scheduler.h"
 
 namespace cuda_on_cpu {
 namespace {

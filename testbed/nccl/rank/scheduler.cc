@@ -17,7 +17,8 @@ void run_kernels(const std::vector<Communicator*>& communicators, std::size_t sl
       continue;
     }
     for (const Communicator* communicator : communicators) communicator->check();
-    pause(Clock::now() - last_progress, std::ranges::any_of(communicators, &Communicator::polls_flags));
+    pause(Clock::now() - last_progress,
+          std::ranges::any_of(communicators, &Communicator::polls_flags));
   }
 }
 
