@@ -65,12 +65,17 @@ test-federated: build  ## tests against Flower's and torchft's servers (Python 3
 	build/venv-federated/bin/python -m pytest tests/compatibility/integrations -k federated
 
 test-nccl: build  ## the plugin under NVIDIA's own NCCL, without a GPU (x86-64; downloads NCCL)
-	@scripts/setup.sh deepspeed
 	@scripts/test_nccl.sh
 
-test-nccl-all: build  ## the same with more frameworks, larger nodes and all releases
-	@scripts/setup.sh frameworks
+test-nccl-all: build  ## the same with larger nodes and all releases
 	@GRADWIRE_TEST_RELEASES=all scripts/test_nccl.sh --sweep
+
+.PHONY: test-cuda test-cuda-all
+test-cuda: build  ## the CUDA build of PyTorch, without a GPU (x86-64; installs 5.5 GB)
+	@scripts/test_cuda.sh
+
+test-cuda-all: build  ## the same with eight GPUs per node, a pretrained model and all of test-gpu
+	@scripts/test_cuda.sh --sweep
 
 .PHONY: test-networks
 test-networks: build  ## jobs on faulty networks, with and without gradwire (needs root); NETWORKS_ARGS=--help

@@ -29,8 +29,8 @@ def train(plugin: Path | None, spaces: list[str]) -> list[Result]:
         variables["GRADWIRE_NCCL_COMPRESS"] = "always"
     variables["NCCL_NET"] = "gradwire" if plugin else "Socket"
     with tempfile.TemporaryDirectory() as folder:
-        script = [SCRIPT, folder, JOB, f"--steps={STEPS}", "--timed"]
-        torchrun(script, prefixes, 1, variables, Path(folder), timeout=600)
+        script = [SCRIPT, folder, JOB, f"--steps={STEPS}", "--timed", "--device=cpu"]
+        torchrun(script, prefixes, 1, variables, Path(folder), timeout=600, python=[sys.executable])
         return load(Path(folder), JOB, HOSTS)
 
 

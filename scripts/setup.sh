@@ -5,7 +5,6 @@
 #   test, lint     what `make test` and `make lint` need (the default is both)
 #   wheel          auditwheel and a static libzip, for `make wheel`
 #   integrations   the third-party packages of tests/integrations
-#   frameworks     DeepSpeed, the Trainer and PEFT, for jobs on NCCL; `deepspeed` is the first alone
 #   bench, peers   the benchmarks' packages; also the codecs that they compare with
 #   links          iproute2 and pretrained-model packages, for the training benchmark
 #   data           Fashion-MNIST and English text, for the accuracy benchmarks
@@ -39,8 +38,6 @@ for group in "$@"; do
     lint) extras+=(test lint) packages+=(libbenchmark-dev) ;;
     wheel) extras+=(wheel) libzip=1 ;;
     integrations) extras+=(test integrations) deepspeed=1 ;;
-    frameworks) extras+=(transformers) deepspeed=1 peft=1 ;;
-    deepspeed) deepspeed=1 ;;
     bench) extras+=(bench) packages+=(libbenchmark-dev) ;;
     peers) extras+=(bench) packages+=(libbenchmark-dev libhtscodecs2) peers=1 ;;
     links) extras+=(bench pretrained) packages+=(iproute2) ;;
@@ -166,10 +163,7 @@ if [ "${#wanted[@]}" -gt 0 ]; then
   done
 fi
 
-# Beside .venv, where Accelerate and the Trainer would import them at every start.
-if [ -n "${peft:-}" ] && [ ! -d build/peft/peft-0.22.0.dist-info ]; then
-  "${install[@]}" --no-deps --upgrade --target build/peft peft==0.22.0
-fi
+# Beside .venv, where Accelerate and the Trainer would import it at every start.
 if [ -n "${deepspeed:-}" ] && ! compgen -G 'build/deepspeed/deepspeed-0.20.3*-info' >/dev/null; then
   "${install[@]}" msgpack psutil pydantic tqdm
   DS_BUILD_OPS=0 DS_ACCELERATOR=cpu "${install[@]}" --no-deps --upgrade --target build/deepspeed \

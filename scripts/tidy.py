@@ -46,7 +46,10 @@ def compiler_flags() -> list[str]:
         "-DZLIB_CONST",
         '-DGRADWIRE_VERSION="0"',
         '-DGRADWIRE_TESTS_DIR="tests"',
-        *(f"-I{ROOT / folder}" for folder in ("include", "src", "cli", "tests/cpp", "testbed/cpp", "testbed")),
+        *(
+            f"-I{ROOT / folder}"
+            for folder in ("include", "src", "cli", "tests/cpp", "testbed/cpp", "testbed")
+        ),
         *(f"-isystem{folder}" for folder in system),
     ]
 

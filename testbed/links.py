@@ -7,6 +7,7 @@ import subprocess
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from testbed.delay_line import Filter, delay_line
 
@@ -57,6 +58,22 @@ def on_host(space: str, host: int) -> list[str]:
     """Return the prefix that runs a command in a host's namespace, under the host's own name."""
     rename = ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', f"host{host}"]
     return ["ip", "netns", "exec", space, *rename]
+
+
+def as_named_nodes(spaces: Sequence[str], folder: Path) -> list[list[str]]:
+    """Return prefixes for hosts that resolve each other's names, which are node0, node1 and so on.
+
+    The table is written to `folder`. `ip netns exec` keeps its mount from other processes.
+    """
+    names = [f"node{host}" for host in range(len(spaces))]
+    lines = [f"{address(host)} {name}\n" for host, name in enumerate(names)]
+    (folder / "hosts").write_text("".join(["127.0.0.1 localhost\n", *lines]))
+    script = 'hostname "$0" && mount --bind "$1" /etc/hosts && shift && exec "$@"'
+    enter = ["unshare", "--uts", "sh", "-c", script]
+    return [
+        ["ip", "netns", "exec", space, *enter, name, str(folder / "hosts")]
+        for space, name in zip(spaces, names, strict=True)
+    ]
 
 
 def on_one_core_each(spaces: Sequence[str]) -> list[list[str]]:

@@ -1,6 +1,6 @@
 """Measure real fine-tuning jobs between emulated hosts, on NCCL's sockets and on the plugin.
 
-PyTorch trains on the CPU, and its collectives run on NVIDIA's own NCCL. Needs root and iproute2.
+They run on the CUDA build of PyTorch, with a stand-in for the GPU. Needs root and iproute2.
 """
 
 import argparse
@@ -11,11 +11,12 @@ from statistics import mean, median
 from bench.common import machine
 from bench.common.tables import markdown_table, table
 from bench.nccl.run import add_contenders, positive, run_as_root
+from testbed import cuda
 from testbed.links import INTERFACE, Link, network, on_host
 from testbed.nccl import ranks
 from testbed.nccl.contender import Contender
 from testbed.nccl.torchrun import torchrun
-from testbed.training import JOBS, SCRIPT, SMALL
+from testbed.training import JOBS, SCRIPT, SMALL, local_model
 from testbed.training.results import WARM_UP, Result, load, outcome
 
 HEADING = [
@@ -47,7 +48,7 @@ def make_parser() -> argparse.ArgumentParser:
         nargs="+",
         choices=[*JOBS, "all"],
         default=["ddp", "full", "lora", "broadcast"],
-        help=f"some need `scripts/setup.sh frameworks` {default}",
+        help=default,
     )
     add("--link", nargs="+", default=["1gbit"], help=f"such as 300mbit+40ms {default}")
     add("--model", default="distilbert/distilgpt2", help=f"or a folder, or {SMALL} {default}")
@@ -61,18 +62,6 @@ def make_parser() -> argparse.ArgumentParser:
     add("--output", type=Path, help="also write the table to this Markdown file")
     add("--chart", type=Path, help="draw the first link and contender in this PNG file")
     return parser
-
-
-def local_model(name: str) -> str:
-    """The hosts reach nothing but each other, so a model is downloaded first."""
-    if name == SMALL:
-        return name
-    if Path(name).is_dir():
-        return str(Path(name).absolute())
-    from huggingface_hub import snapshot_download
-
-    patterns = ["*.json", "*.txt", "*.safetensors"]
-    return str(snapshot_download(name, allow_patterns=patterns, ignore_patterns="*/*"))
 
 
 def measure(
@@ -124,7 +113,7 @@ def run(args: argparse.Namespace) -> None:
     contenders = [Contender.parse(name, args.plugin.absolute()) for name in names]
     for path in filter(None, [args.output, args.chart]):
         path.parent.mkdir(parents=True, exist_ok=True)
-    ranks.install(ranks.RELEASE)
+    cuda.install()
     model, provenance, rows = local_model(args.model), machine.markdown(machine.provenance()), []
     for link in links:
         for job in JOBS if "all" in args.jobs else args.jobs:

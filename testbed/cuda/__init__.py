@@ -3,12 +3,15 @@
 `runtime` has CUDA's functions, `kernels` has NCCL's kernels, and `operators` has PyTorch's.
 """
 
+import subprocess
 from pathlib import Path
 
 from testbed import ROOT
 
 RUNTIME = ROOT / "build/nccl/libcuda.so.1"
 OPERATORS = ROOT / "build/nccl/operators.so"
+#: DeepSpeed and PEFT are here.
+OPTIONAL_PACKAGES = str(ROOT / "build/venv-cuda/optional")
 #: This prefix runs a command with the CUDA build of PyTorch on the stand-in.
 ON_CUDA = str(Path(__file__).with_name("run.sh"))
 
@@ -20,3 +23,9 @@ NCCL_SETTINGS = {
     "NCCL_CUMEM_ENABLE": "1",
     "NCCL_CUMEM_HOST_ENABLE": "0",
 }
+
+
+def install() -> None:
+    """Install the CUDA build of PyTorch and compile the stand-in, unless that has been done."""
+    if subprocess.run([ROOT / "scripts/setup_cuda.sh"], check=False).returncode:
+        raise RuntimeError("scripts/setup_cuda.sh failed")

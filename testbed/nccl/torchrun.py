@@ -3,12 +3,12 @@
 import contextlib
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from testbed import ROOT
+from testbed.cuda import ON_CUDA
 from testbed.links import INTERFACE, address
 from testbed.nccl.ranks import environment
 
@@ -20,6 +20,7 @@ def torchrun(
     variables: Mapping[str, str],
     folder: Path,
     timeout: float = 1800,
+    python: Sequence[str] = (ON_CUDA, "python"),
 ) -> list[str]:
     """Run torchrun behind each host's prefix, and return the logs, which also stay in `folder`.
 
@@ -28,23 +29,32 @@ def torchrun(
     interface = variables.get("NCCL_SOCKET_IFNAME", "lo")
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
-    launcher = [sys.executable, "-m", "torch.distributed.run", f"--master-port={port}"]
+    launcher = [*python, "-m", "torch.distributed.run", f"--master-port={port}"]
     launcher += [f"--master-addr={address(0) if interface == INTERFACE else '127.0.0.1'}"]
     launcher += [f"--nnodes={len(prefixes)}", f"--nproc-per-node={per_host}"]
+    commands = [[*own, *launcher, f"--node-rank={i}", *script] for i, own in enumerate(prefixes)]
+    return run_on_hosts(commands, variables, folder, timeout)
+
+
+def run_on_hosts(
+    commands: Sequence[Sequence[str]], variables: Mapping[str, str], folder: Path, timeout: float
+) -> list[str]:
+    """Run each host's command in `folder`, and return the logs. If one fails, all are stopped."""
     settings = {
-        "GLOO_SOCKET_IFNAME": interface,
+        "PYTHONPATH": str(ROOT),
+        "GLOO_SOCKET_IFNAME": variables.get("NCCL_SOCKET_IFNAME", "lo"),
         "OMP_NUM_THREADS": "1",
         "TORCH_CPP_LOG_LEVEL": "ERROR",  # c10d warns that there is no DNS.
         "HF_HUB_OFFLINE": "1",
         **variables,
     }
-    logs = [folder / f"host{host}.log" for host in range(len(prefixes))]
+    logs = [folder / f"host{host}.log" for host in range(len(commands))]
     with contextlib.ExitStack() as cleanup:
         processes = []
-        for host, prefix in enumerate(prefixes):
+        for host, command in enumerate(commands):
             process = subprocess.Popen(
-                [*prefix, *launcher, f"--node-rank={host}", "-m", "testbed.nccl.backend", *script],
-                cwd=ROOT,
+                command,
+                cwd=folder,
                 env=environment(host, settings),
                 stdout=cleanup.enter_context(logs[host].open("w")),
                 stderr=subprocess.STDOUT,

@@ -19,3 +19,15 @@ JOBS = {
     "tensor": "Tensor parallelism, small GPT",
     "pipeline": "Pipeline, small GPT",
 }
+
+
+def local_model(name: str) -> str:
+    """The hosts reach nothing but each other, so a model is downloaded first."""
+    if name == SMALL:
+        return name
+    if Path(name).is_dir():
+        return str(Path(name).absolute())
+    from huggingface_hub import snapshot_download
+
+    patterns = ["*.json", "*.txt", "*.safetensors"]
+    return str(snapshot_download(name, allow_patterns=patterns, ignore_patterns="*/*"))

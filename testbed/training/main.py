@@ -1,14 +1,19 @@
 """One rank, which runs jobs one after another and saves their results."""
 
 import argparse
+import contextlib
+import gc
+import os
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from testbed.nccl import cpu_backend
 from testbed.training import JOBS, SMALL, recipes
 from testbed.training.meter import Meter
+from testbed.training.observing import observing
 from testbed.training.task import Task
 
 
@@ -29,7 +34,7 @@ def multiply_in_float32() -> torch.library.Library:
     return kernels
 
 
-def main() -> None:
+def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path)
     parser.add_argument("jobs", nargs="+", choices=JOBS)
@@ -37,17 +42,24 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=5)
     parser.add_argument("--interrupt", action="store_true")
     parser.add_argument("--timed", action="store_true")
-    args = parser.parse_args()
+    parser.add_argument("--device", choices=["cuda", "cpu"], default="cuda")
+    args = parser.parse_args(arguments)
 
-    _kernels = multiply_in_float32()
-    dist.init_process_group("nccl")
+    if args.device == "cpu":
+        _kernels = multiply_in_float32()
+        cpu_backend.init_process_group()
+    else:
+        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+        dist.init_process_group("nccl")
     for index, job in enumerate(args.jobs):
+        gc.freeze()  # DeepSpeed collects garbage often, and would visit every module each time.
         meter = Meter()
-        if args.timed:
-            type(dist.group.WORLD).observer = meter.collective
         # With its own seed, a job repeats nothing of the one before.
-        task = Task(args.model, args.steps, 1000 * index, args.interrupt, meter.end_step)
-        meter.end_job(getattr(recipes, job)(task)).save(args.folder, job, dist.get_rank())
+        seed = 1000 * index
+        task = Task(args.model, args.steps, seed, args.interrupt, meter.end_step, args.device)
+        with observing(meter.collective) if args.timed else contextlib.nullcontext():
+            model = getattr(recipes, job)(task)
+        meter.end_job(model).save(args.folder, job, dist.get_rank())
     dist.destroy_process_group()
 
 

@@ -24,11 +24,7 @@ class Meter:
         self._seconds, self._sent = 0.0, _sent_bytes()
 
     @contextlib.contextmanager
-    def collective(self, group: dist.ProcessGroup, output: torch.Tensor) -> Iterator[None]:
-        if group.size() < self._gloo.size():
-            yield
-            return
-        _bytes_of(output)[::4096] += 0  # A GPU has no page faults to wait for.
+    def collective(self, _kind: str) -> Iterator[None]:
         self._gloo.barrier().wait()
         began = time.perf_counter()
         yield
@@ -36,6 +32,8 @@ class Meter:
         self._seconds += time.perf_counter() - began
 
     def end_step(self, loss: float | None) -> None:
+        if torch.cuda.is_initialized():
+            torch.cuda.synchronize()
         self._gloo.barrier().wait()
         sent = _sent_bytes()
         self.result.losses.append(loss)
@@ -51,6 +49,7 @@ class Meter:
             digest.update(_bytes_of(shard).numpy())
         self.result.weights_digest = digest.hexdigest()
         gc.collect()
+        torch.cuda.empty_cache()  # The stand-in's device memory is the host's.
         ctypes.CDLL(None).malloc_trim(0)
         status = Path("/proc/self/status").read_text()
         self.result.resident_bytes = 1024 * int(status.partition("VmRSS:")[2].split()[0])
@@ -58,7 +57,7 @@ class Meter:
 
 
 def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.data.reshape(-1).view(torch.uint8)
+    return tensor.data.cpu().reshape(-1).view(torch.uint8)
 
 
 def _sent_bytes() -> int:

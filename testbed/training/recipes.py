@@ -3,7 +3,6 @@
 A job imports its own framework, because that takes seconds and the others may be missing.
 """
 
-import os
 import sys
 import tempfile
 from dataclasses import replace
@@ -15,7 +14,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import fsdp
 
-from testbed import ROOT
+from testbed.cuda import OPTIONAL_PACKAGES
 from testbed.training import SMALL
 from testbed.training.task import (
     INTERRUPTION,
@@ -30,8 +29,6 @@ from testbed.training.task import (
     updater,
     with_lora,
 )
-
-CPU = torch.device("cpu")
 
 
 def ddp(task: Task) -> nn.Module:
@@ -48,8 +45,9 @@ def lora(task: Task) -> nn.Module:
 
 
 def _fsdp2(task: Task, model: nn.Module) -> nn.Module:
+    mesh = dist.init_device_mesh(task.device, (dist.get_world_size(),))
     for module in [*blocks(model), model]:
-        fsdp.fully_shard(module, mp_policy=fsdp.MixedPrecisionPolicy(torch.bfloat16))
+        fsdp.fully_shard(module, mesh=mesh, mp_policy=fsdp.MixedPrecisionPolicy(torch.bfloat16))
     task.train(model)
     return model
 
@@ -75,15 +73,15 @@ def fsdp1(task: Task) -> nn.Module:
         model,
         auto_wrap_policy=fsdp.wrap.ModuleWrapPolicy({type(blocks(model)[0])}),
         mixed_precision=fsdp.MixedPrecision(torch.bfloat16),
-        device_id=CPU,
+        device_id=torch.cuda.current_device(),
     )
     task.train(model)
     return model
 
 
 def trainer(task: Task) -> nn.Module:
-    sys.path.append(str(ROOT / "build/peft"))
-    accelerate, peft = import_module("accelerate"), import_module("peft")
+    sys.path.append(OPTIONAL_PACKAGES)
+    peft = import_module("peft")
     import transformers
 
     model = task.model()
@@ -97,11 +95,10 @@ def trainer(task: Task) -> nn.Module:
             if "loss" in logs:
                 task.record(logs["loss"])
 
-    rows = [{"input_ids": row, "labels": row} for row in task.batch(1000)]
+    rows = [{"input_ids": row, "labels": row} for row in task.batch(1000).cpu()]
     with tempfile.TemporaryDirectory() as folder:
         arguments = transformers.TrainingArguments(
             folder,
-            use_cpu=True,
             bf16=True,
             fsdp=True,
             fsdp_config={"version": 2},
@@ -115,8 +112,6 @@ def trainer(task: Task) -> nn.Module:
             save_strategy="no",
             disable_tqdm=True,
         )
-        # Accelerate ignores the request for FSDP unless it believes that it has GPUs.
-        accelerate.PartialState().distributed_type = accelerate.DistributedType.MULTI_GPU
         job = transformers.Trainer(
             peft.get_peft_model(model, adapters),
             arguments,
@@ -143,12 +138,9 @@ def zero3_lora(task: Task) -> nn.Module:
 
 
 def _deepspeed(task: Task, model: nn.Module, stage: int) -> nn.Module:
-    sys.path.append(str(ROOT / "build/deepspeed"))
-    os.environ["DS_ACCELERATOR"] = "cpu"
+    sys.path.append(OPTIONAL_PACKAGES)
     deepspeed = import_module("deepspeed")
 
-    # Its all-reduce for CPUs would be compiled on first use, and bypass the process group.
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
     # The default limits would hold these models whole, so they are scaled down with the model.
     size = sum(p.numel() for p in model.parameters())
     zero = {
@@ -180,7 +172,7 @@ def tensor(task: Task) -> nn.Module:
     from torch.distributed.tensor import parallel
 
     task = replace(task, model_name=SMALL)
-    model, mesh = task.model().bfloat16(), dist.init_device_mesh("cpu", (dist.get_world_size(),))
+    model, mesh = task.model().bfloat16(), dist.init_device_mesh("cuda", (dist.get_world_size(),))
     plan = {"blocks.*.up": parallel.ColwiseParallel(), "blocks.*.down": parallel.RowwiseParallel()}
     parallel.parallelize_module(model, mesh, plan, src_data_rank=None)
     update = updater(model, fused=False)
@@ -197,7 +189,8 @@ def pipeline(task: Task) -> nn.Module:
     model, rank, ranks = task.model().bfloat16(), dist.get_rank(), dist.get_world_size()
     layers = [model.token, *model.blocks, model.norm, model.head]
     part = nn.Sequential(*layers[rank * len(layers) // ranks : (rank + 1) * len(layers) // ranks])
-    stage, optimizer = pipelining.PipelineStage(part, rank, ranks, CPU), adamw(part)
+    device = torch.device(torch.cuda.current_device())
+    stage, optimizer = pipelining.PipelineStage(part, rank, ranks, device), adamw(part)
     schedule = pipelining.Schedule1F1B(stage, ranks, loss_fn=next_token_loss)
     for _ in range(task.steps):
         batch = task.batch(8 * ranks)

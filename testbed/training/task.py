@@ -27,19 +27,20 @@ class Task:
     is_interrupted: bool
     #: Is called after each step, with its loss if this rank has one.
     record: Callable[[float | None], None]
+    device: str = "cuda"
 
     def model(self) -> nn.Module:
         """Return the model in float32, with the same weights on every rank."""
         torch.manual_seed(self.seed)
         if self.model_name == SMALL:
-            return Gpt(WIDTH, LAYERS, tied=False)
+            return Gpt(WIDTH, LAYERS, tied=False).to(self.device)
         from transformers import AutoModelForCausalLM
 
         model = AutoModelForCausalLM.from_pretrained(self.model_name, dtype=torch.float32)
         model.config.use_cache = False
         for p in model.parameters():  # After some training, master weights are off bf16's grid.
             p.data.mul_(1 + (torch.rand_like(p) - 0.5) / 128)
-        return model.train()
+        return model.train().to(self.device)
 
     @cached_property
     def tokens(self) -> Tensor:
@@ -53,7 +54,7 @@ class Task:
 
     def batch(self, rows: int = 1) -> Tensor:
         starts = torch.randint(len(self.tokens) - TOKENS, (rows, 1))
-        return self.tokens[starts + torch.arange(TOKENS)]
+        return self.tokens[starts + torch.arange(TOKENS)].to(self.device, non_blocking=True)
 
     def loss(self, model: nn.Module, rows: int = 1) -> Tensor:
         batch = self.batch(rows)
@@ -117,7 +118,9 @@ def with_lora(model: nn.Module) -> nn.Module:
         if hasattr(layer, "weight") and layer.weight.ndim == 2:
             shape = layer.weight.shape
             outputs, inputs = shape if isinstance(layer, nn.Linear) else shape[::-1]
-            layer.down = nn.Parameter(torch.randn(inputs, LORA_RANK) * inputs**-0.5)
-            layer.up = nn.Parameter(torch.zeros(LORA_RANK, outputs))
+            layer.down = nn.Parameter(
+                torch.randn(inputs, LORA_RANK).to(layer.weight) * inputs**-0.5
+            )
+            layer.up = nn.Parameter(layer.weight.new_zeros(LORA_RANK, outputs))
             layer.register_forward_hook(lambda own, x, y: y + x[0] @ own.down @ own.up)
     return model

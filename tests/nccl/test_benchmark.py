@@ -32,15 +32,3 @@ def test_the_benchmark_of_the_rule_compares_steps_of_the_same_round():
 
     always, never, nccl = steps(60, 1, 4, 1), steps(100, 3, 6, 9), steps(100, 4, 8, 8)
     assert rule.cells(steps(70, 1, 4, 2), always, never, nccl) == ["75%", "1.00", "3.00", "4.00"]
-
-
-@pytest.mark.usefixtures("sweep")
-def test_the_benchmark_of_jobs_leaves_out_the_first_steps(two_hosts, tmp_path):
-    if two_hosts().prefixes is None:
-        pytest.skip("needs root and network namespaces")
-    command = [sys.executable, "-m", "bench.nccl.jobs", "--model=small", "--jobs=lora"]
-    subprocess.run([*command, f"--output={tmp_path}/jobs.md"], cwd=ROOT, check=True)
-    lines = (tmp_path / "jobs.md").read_text().splitlines()
-    plain, coded = (line.strip("| ").split(" | ") for line in lines if line.startswith("| FSDP2"))
-    assert plain[-1] == coded[-1] == "yes"
-    assert float(coded[4]) < 0.1  # The first step alone would add 0.13 to a mean of five.

@@ -24,7 +24,6 @@ def test_other_machines_are_told_what_was_skipped(monkeypatch, capsys):
     assert "Skipped the fine-tuning on NCCL" in capsys.readouterr().out
 
 
-@pytest.mark.usefixtures("sweep")
 def test_the_demo_also_runs_without_an_emulated_link(monkeypatch, capsys):
     def refuse(*_, **__):
         raise RuntimeError("needs root")

@@ -11,7 +11,6 @@ from statistics import median
 
 from bench.common import machine
 from bench.common.tables import markdown_table, table
-from bench.nccl.jobs import local_model
 from bench.nccl.replay import programs
 from bench.nccl.replay.hosts import Run, replay, two_hosts
 from bench.nccl.replay.recording import record
@@ -19,7 +18,7 @@ from bench.nccl.run import add_contenders, positive, run_as_root
 from testbed.links import Link
 from testbed.nccl import ranks
 from testbed.nccl.contender import Contender
-from testbed.training import JOBS
+from testbed.training import JOBS, local_model
 from testbed.training.results import WARM_UP
 
 RECORDED_JOBS, UNSHAPED = ["ddp", "full", "lora"], "unshaped"

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from bench.nccl.replay.programs import RECORDER
+from testbed import cuda
 from testbed.nccl.ranks import plugin_variables
 from testbed.nccl.torchrun import torchrun
 
@@ -49,8 +50,9 @@ def record(job: str, model: str, steps: int, plugin: Path, target: Path) -> None
     variables = plugin_variables(plugin) | plugin_variables(RECORDER)
     variables |= {"REPLAY_PLUGIN": str(plugin), "NCCL_NET": "gradwire", "NCCL_ALGO": "Ring"}
     variables |= {"GRADWIRE_NCCL_COMPRESS": "never"}
+    cuda.install()
     target.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
+    with tempfile.TemporaryDirectory(dir=target.parent.absolute()) as scratch:
         (folder := Path(scratch) / "recording").mkdir()
         script = str(Path(__file__).with_name("recorded_rank.py"))
         torchrun([script, str(folder), job, model, str(steps)], [[], []], 1, variables, folder)

@@ -1,4 +1,4 @@
-// The C interface for testbed/nccl/backend. Each function returns when its operation
+// The C interface for cpu_backend.py. Each function returns when its operation
 // is complete, with null or an error message.
 #include <cstddef>
 #include <optional>

@@ -4,18 +4,16 @@ import json
 from pathlib import Path
 
 import pytest
-from nccl.jobs import CLI, install_once
+from nccl.jobs import CLI
 
-from testbed.nccl.ranks import RELEASE
 from testbed.nccl.torchrun import torchrun
 
-SCRIPT = [Path(__file__).with_name("doctor_job.py"), "--nccl=fsdp", "--device=cpu"]
+SCRIPT = [Path(__file__).with_name("doctor_job.py"), "--nccl=fsdp"]
 SCRIPT += ["--parameters=1M", "--dtype=bf16", "--step-ms=1"]
 ALWAYS = {"GRADWIRE_NCCL_COMPRESS": "always", "GRADWIRE_NCCL_FORCE": "1"}
 
 
 def doctor(hosts, folder, variables, options=(), command=(), per_host=1):
-    install_once(RELEASE)
     prefixes = [[*prefix, *command] for prefix in hosts.prefixes or [[], []]]
     variables = ALWAYS | hosts.variables | variables
     return torchrun([*SCRIPT, *options], prefixes, per_host, variables, folder, timeout=600)[0]

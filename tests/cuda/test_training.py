@@ -1,16 +1,13 @@
 """Unmodified jobs under `gradwire nccl -- torchrun` have the results of NCCL's own sockets."""
 
-from pathlib import Path
-
 import pytest
-from nccl.jobs import CLI, SOCKET, install_once, share_in
+from nccl.jobs import CLI, SOCKET
 
-from testbed.nccl.ranks import RELEASE, networks
+from testbed.nccl.ranks import networks
 from testbed.nccl.torchrun import torchrun
 from testbed.training import JOBS, SCRIPT
 from testbed.training.results import load, outcome
 
-IN_CI = ["ddp", "full", "zero3"]
 #: Bounds on the last step's share of NCCL's bytes. Gradients and activations shrink to 0.67, and
 #: weights to little. Gradients are 1/3 of the traffic under full sharding, 2/3 under ZeRO-2, which
 #: all-reduces them, and 2% with LoRA on this small model.
@@ -23,7 +20,6 @@ SHARES = {
 
 
 def launch(hosts, per_host, network, script, folder):
-    install_once(RELEASE)
     command, variables = [], SOCKET
     if network == "gradwire":  # The link is so fast that the plugin must be told to code.
         command, variables = [CLI, "nccl", "--force", "--"], {"GRADWIRE_NCCL_COMPRESS": "always"}
@@ -48,24 +44,8 @@ def compare(hosts, per_host, jobs, options, tmp_path):
     return logs
 
 
-def test_a_sharded_fine_tuning_sends_fewer_bytes(two_hosts, tmp_path):
-    logs = compare(two_hosts(), 1, ["full"], ["--steps=8"], tmp_path)
-    # The history learns in the first two steps: (2 * 0.67 + 6 * 0.31) / 8.
-    assert all(share_in(log) < 0.4 for log in logs)
-
-
-def test_ddp_fsdp2_and_zero_3_on_two_hosts_of_two_ranks(two_hosts, tmp_path):
-    compare(two_hosts(), 2, IN_CI, ["--steps=6", "--interrupt"], tmp_path)
-
-
-@pytest.mark.usefixtures("sweep")
-def test_the_other_jobs_on_two_hosts_of_two_ranks(two_hosts, tmp_path):
-    jobs = [job for job in JOBS if job not in IN_CI]
-    compare(two_hosts(), 2, jobs, ["--steps=6", "--interrupt"], tmp_path)
-
-
-@pytest.mark.usefixtures("sweep")
-def test_the_backends_operations_have_the_results_of_gloo(two_hosts, tmp_path):
-    script = Path(__file__).with_name("operations_job.py")
-    logs = launch(two_hosts(), 2, "gradwire", [script], tmp_path)
-    assert "".join(logs).count("all results are equal") == 4
+@pytest.mark.parametrize("per_host", [1, 2])
+def test_every_job_on_two_hosts(two_hosts, tmp_path, per_host, request):
+    if per_host > 1:
+        request.getfixturevalue("sweep")
+    compare(two_hosts(), per_host, JOBS, ["--steps=6", "--interrupt"], tmp_path)
