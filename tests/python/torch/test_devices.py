@@ -6,6 +6,7 @@ of all threads but the one whose job that is.
 
 import copy
 import os
+import threading
 import time
 from datetime import timedelta
 from functools import partial
@@ -530,11 +531,13 @@ def node_group(rank, world, device):
     assert shares._backend.options._timeout == timedelta(seconds=150)
     dist.barrier()
     shares._backend = backend = mock.Mock()
+    backend.shutdown.side_effect = threading.Event().wait  # It waits for the node's other rank.
     try:
         raise KeyboardInterrupt
     except KeyboardInterrupt:
-        state.close()
-    assert (backend.abort.call_count, backend.shutdown.call_count) == (1, 0)
+        with mock.patch(f"{NodeGroup.__module__}._SHUTDOWN_S", 0.1):
+            state.close()
+    assert (shares._backend, backend.abort.call_count) == (None, 0)
 
 
 @accelerator.simulated_only

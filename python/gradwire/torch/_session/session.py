@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
@@ -358,12 +357,10 @@ class Session:
         if (own := self._connected) is None:
             self._supervisor.close()
             return
+        is_cut_short = own.supervisor.has_open_work
+        own.supervisor.close()  # This comes first, so that no share of an aborted sum is sent.
         if own.shares is not None:
-            # NCCL's orderly shutdown waits for the node, but a rank that has raised may be alone.
-            # The exception is the script's, which calls ``close()`` without arguments.
-            is_raising = sys.exc_info()[0] is not None
-            own.shares.node.close(has_failed=own.supervisor.has_open_work or is_raising)
-        own.supervisor.close()
+            own.shares.node.close(has_failed=is_cut_short)
         own.host.close()
         if self._context.lossy is not None:
             self._context.lossy.close()

@@ -8,7 +8,12 @@ other device collectives; NCCL could deadlock otherwise.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -17,11 +22,16 @@ import torch.distributed as dist
 from gradwire.torch import _compat
 from gradwire.torch._comm.gloo import abort_gloo
 from gradwire.torch._comm.peers import CollectiveError, Peers
+from gradwire.torch._comm.rendezvous import within
 from gradwire.torch._layout import ALL_GATHER, REDUCE_SCATTER, Layout, slices
 
 #: A rank's share, and what completes the operation once the share holds the exchange's result.
 Share = tuple[torch.Tensor, Callable[[], None] | None]
 _CLOSED = "the node's group has been closed"
+#: A gather follows a copy from the device, so the device is then only a few kernels behind.
+_PATIENCE_AFTER_FAILURE_S = 20.0
+_SHUTDOWN_S, _POLL_S = 5.0, 0.001
+_logger = logging.getLogger("gradwire.torch")
 
 
 class NodeGroup:
@@ -33,7 +43,10 @@ class NodeGroup:
         # PyTorch's types of a process group and a backend lack the methods that are used here.
         self._group: Any = None
         self._backend: Any = None
-        self._is_closed = False
+        self._is_closed, self._closing, self._process = False, threading.RLock(), os.getpid()
+        #: The device reaches these after the last gather, and after any last collective.
+        self._gathered: torch.Event | None = None
+        self._idle: torch.Event | None = None
 
     def connect(self, device: torch.device) -> None:
         peers, nodes, self._timeout = self._peers, self._nodes, self._peers.timeout
@@ -45,8 +58,20 @@ class NodeGroup:
             self.close(has_failed=True)
             raise CollectiveError(_CLOSED)
         # NCCL allocates its buffers in the first collective, and outside PyTorch's allocator.
-        share = self._scatter(torch.zeros(self._size, device=device))
-        self._group._allgather_base(share.new_empty(self._size), share).wait()
+        with self.queuing(torch.accelerator.current_stream(device), gathers=True):
+            share = self._scatter(torch.zeros(self._size, device=device))
+            self._group._allgather_base(share.new_empty(self._size), share).wait()
+
+    @contextlib.contextmanager
+    def queuing(self, stream: torch.Stream, *, gathers: bool) -> Iterator[None]:
+        """Enclose collectives on this stream, so that ``close`` knows what is still queued."""
+        self._idle = None
+        yield
+        self._idle = stream.record_event()
+        if gathers:
+            self._gathered = self._idle
+        if self._is_closed:  # Another thread may have aborted them without seeing the event.
+            raise CollectiveError(_CLOSED)
 
     def take(
         self, layout: Layout, source: torch.Tensor, coders: Mapping[str, int], divisor: int
@@ -82,19 +107,50 @@ class NodeGroup:
 
         return share, gather
 
-    def close(self, *, has_failed: bool) -> None:
-        """After a failure, other ranks may be in a collective that this one will not join."""
-        self._is_closed = True
-        backend, self._backend, self._group = self._backend, None, None
-        if backend is None:
+    def close(self, *, has_failed: bool = False) -> None:
+        """End the group once the device has gathered all results that the script was given.
+
+        A step returns while its gathers are queued, and an abort would end them without an error.
+        A rank that has failed or raised may be alone, so it waits only briefly.
+        """
+        if os.getpid() != self._process:  # A forked child must not touch the device.
             return
-        with contextlib.suppress(RuntimeError):
-            if not has_failed:
-                backend.shutdown()
-            elif backend.name() == "gloo":
-                abort_gloo(backend)
-            else:
-                backend.abort()
+        is_exiting = not threading.main_thread().is_alive()
+        has_failed |= sys.exc_info()[0] is not None or (is_exiting and hasattr(sys, "last_value"))
+        patience_s = self._timeout.total_seconds()
+        if has_failed:
+            patience_s = min(patience_s, _PATIENCE_AFTER_FAILURE_S)
+        self._is_closed = True
+        with self._closing, contextlib.suppress(RuntimeError):
+            backend, self._backend, self._group = self._backend, None, None
+            if backend is None:
+                return
+            try:
+                self._await_gathers(patience_s)
+                if self._idle is not None and self._idle.query():
+                    # Unlike an abort, this lets NCCL send what the other ranks still need. It may
+                    # also wait for them, although they collect their garbage at other times.
+                    with contextlib.suppress(TimeoutError):
+                        within(_SHUTDOWN_S, backend.shutdown)
+                    backend = None
+            finally:
+                if backend is not None and backend.name() == "gloo":
+                    abort_gloo(backend)
+                elif backend is not None:
+                    backend.abort()
+
+    def _await_gathers(self, seconds: float) -> None:
+        deadline = time.monotonic() + seconds
+        while self._gathered is not None and not self._gathered.query():
+            if time.monotonic() > deadline:
+                _logger.error(
+                    "rank %d: the other ranks of its node have not completed the last exchange "
+                    "within %g s, so its results and weights updated from them are not valid",
+                    self._peers.job_ranks[self._rank],
+                    seconds,
+                )
+                return
+            time.sleep(_POLL_S)
 
     def _scatter(self, whole: torch.Tensor) -> torch.Tensor:
         share = whole.new_empty(len(whole) // self._size)

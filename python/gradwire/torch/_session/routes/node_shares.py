@@ -6,6 +6,7 @@ Such a backend is fast inside a node, and has no bits to reproduce unless the us
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Iterator
 from functools import partial
 
@@ -17,7 +18,6 @@ from gradwire.torch._layout import ALL_REDUCE, Layout, is_exchanged
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.routes.host import HostRoute
 from gradwire.torch._session.routes.node_group import NodeGroup
-from gradwire.torch._session.routes.staging import Staging
 from gradwire.torch._session.supervisor import Job, Supervisor
 from gradwire.torch._session.transfer import Operands, Scale, Transfer
 
@@ -29,6 +29,7 @@ class NodeSharesRoute:
         self._context, self._supervisor, self._host = context, supervisor, host
         self.node = NodeGroup(supervisor.peers)
         supervisor.on_abort = partial(self.node.close, has_failed=True)
+        weakref.finalize(self, self.node.close)  # PyTorch's destructor would abort the group.
 
     def takes(self, layout: Layout, operands: Operands) -> bool:
         source, lossy = operands.source, self._context.lossy
@@ -39,7 +40,7 @@ class NodeSharesRoute:
         return not layout.names or self._context.options.is_hierarchical
 
     def start(self, transfer: Transfer, operands: Operands) -> None:
-        context, staging, source = self._context, self._supervisor.staging, operands.source
+        context, source = self._context, operands.source
         assert not callable(source)
         transfer.layout = layout = transfer.layout._replace(is_split=True)
         if context.tuner.wants_gradients:  # All ranks must show the policy the same tensors.
@@ -50,22 +51,25 @@ class NodeSharesRoute:
         divisor = context.world if operands.average else 1
         divisor = len(self._supervisor.peers.nodes.local) if layout.names else divisor
         local = context.lossy.means.local_group if context.lossy else None
-        with _behind(staging, source):
+        with self._behind(source, gathers=False):
             share, gather = self.node.take(layout, source, local.coders if local else {}, divisor)
         if gather is not None:
-            transfer.gather = partial(_gather, staging, source, gather)
+            transfer.gather = partial(self._gather, source, gather)
         scale = Scale(context.world)
         average = (lambda _: scale) if operands.average is True else operands.average
         self._host.start(transfer, Operands(share, operands.output, average))
 
+    def _gather(self, source: torch.Tensor, gather: Job) -> torch.Stream:
+        with self._behind(source, gathers=True) as stream:
+            gather()
+        return stream
 
-def _gather(staging: Staging, source: torch.Tensor, gather: Job) -> torch.Stream:
-    with _behind(staging, source) as stream:
-        gather()
-    return stream
-
-
-@contextlib.contextmanager
-def _behind(staging: Staging, values: torch.Tensor) -> Iterator[torch.Stream]:
-    with collective_errors(), torch.inference_mode(), staging.behind(values) as stream:
-        yield stream
+    @contextlib.contextmanager
+    def _behind(self, values: torch.Tensor, *, gathers: bool) -> Iterator[torch.Stream]:
+        with (
+            collective_errors(),
+            torch.inference_mode(),
+            self._supervisor.staging.behind(values) as stream,
+            self.node.queuing(stream, gathers=gathers),
+        ):
+            yield stream
