@@ -5,6 +5,8 @@ from pathlib import Path
 SCRIPT = str(Path(__file__).with_name("main.py"))
 #: The name of a byte-level GPT with 3 million random weights.
 SMALL = "small"
+#: These are the width and the layers of such GPTs. The deep one has 21 million weights.
+GPT_SHAPES = {SMALL: (256, 4), "deep": (384, 12)}
 #: Each is a function in recipes.py.
 JOBS = {
     "ddp": "DDP",
@@ -23,7 +25,7 @@ JOBS = {
 
 def local_model(name: str) -> str:
     """The hosts reach nothing but each other, so a model is downloaded first."""
-    if name == SMALL:
+    if name in GPT_SHAPES:
         return name
     if Path(name).is_dir():
         return str(Path(name).absolute())

@@ -21,7 +21,7 @@ class Meter:
     def __init__(self) -> None:
         self.result = Result()
         self._gloo = dist.new_group(backend="gloo")
-        self._seconds, self._sent = 0.0, _sent_bytes()
+        self._seconds, self._sent = 0.0, sent_bytes()
 
     @contextlib.contextmanager
     def collective(self, _kind: str) -> Iterator[None]:
@@ -35,7 +35,7 @@ class Meter:
         if torch.cuda.is_initialized():
             torch.cuda.synchronize()
         self._gloo.barrier().wait()
-        sent = _sent_bytes()
+        sent = sent_bytes()
         self.result.losses.append(loss)
         self.result.seconds.append(self._seconds)
         self.result.sent_bytes.append(sent - self._sent)
@@ -60,6 +60,6 @@ def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.data.cpu().reshape(-1).view(torch.uint8)
 
 
-def _sent_bytes() -> int:
+def sent_bytes() -> int:
     devices = Path("/proc/self/net/dev").read_text()
     return int(devices.partition(os.environ["NCCL_SOCKET_IFNAME"] + ":")[2].split()[8])

@@ -15,13 +15,11 @@ from torch import Tensor, nn
 from torch.distributed import fsdp
 
 from testbed.cuda import OPTIONAL_PACKAGES
-from testbed.training import SMALL
+from testbed.training import GPT_SHAPES, SMALL
 from testbed.training.task import (
     INTERRUPTION,
-    LAYERS,
     LEARNING_RATE,
     LORA_RANK,
-    WIDTH,
     Task,
     adamw,
     blocks,
@@ -85,8 +83,9 @@ def trainer(task: Task) -> nn.Module:
     import transformers
 
     model = task.model()
-    if task.model_name == SMALL:
-        config = transformers.GPT2Config(vocab_size=256, n_embd=WIDTH, n_layer=LAYERS, n_head=4)
+    if task.model_name in GPT_SHAPES:
+        width, layers = GPT_SHAPES[task.model_name]
+        config = transformers.GPT2Config(vocab_size=256, n_embd=width, n_layer=layers, n_head=4)
         model = transformers.GPT2LMHeadModel(config)
     adapters = peft.LoraConfig(task_type="CAUSAL_LM", r=LORA_RANK, target_modules="all-linear")
 

@@ -11,9 +11,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from testbed.models import Gpt
-from testbed.training import SMALL
+from testbed.training import GPT_SHAPES
 
-TOKENS, WIDTH, LAYERS = 32, 256, 4
+TOKENS = 32
 LEARNING_RATE, LORA_RANK = 2e-5, 8
 #: An evaluation and a checkpoint may cut in after this many steps.
 INTERRUPTION = 3
@@ -32,8 +32,8 @@ class Task:
     def model(self) -> nn.Module:
         """Return the model in float32, with the same weights on every rank."""
         torch.manual_seed(self.seed)
-        if self.model_name == SMALL:
-            return Gpt(WIDTH, LAYERS, tied=False).to(self.device)
+        if self.model_name in GPT_SHAPES:
+            return Gpt(*GPT_SHAPES[self.model_name], tied=False).to(self.device)
         from transformers import AutoModelForCausalLM
 
         model = AutoModelForCausalLM.from_pretrained(self.model_name, dtype=torch.float32)
@@ -45,7 +45,7 @@ class Task:
     @cached_property
     def tokens(self) -> Tensor:
         text = " ".join(" ".join(topics.values()).split())[:100_000]
-        if self.model_name == SMALL:
+        if self.model_name in GPT_SHAPES:
             return torch.tensor(list(text.encode()))
         from transformers import AutoTokenizer
 

@@ -16,3 +16,15 @@ def test_the_benchmark_of_jobs_leaves_out_the_first_steps(two_hosts, tmp_path):
     plain, coded = (line.strip("| ").split(" | ") for line in lines if line.startswith("| FSDP2"))
     assert plain[-1] == coded[-1] == "yes"
     assert float(coded[4]) < 0.1  # The first step alone would add 0.13 to a mean of five.
+
+
+@pytest.mark.usefixtures("sweep")
+def test_the_benchmark_of_whole_steps_includes_the_link_and_the_computation(two_hosts):
+    if two_hosts().prefixes is None:
+        pytest.skip("needs root and network namespaces")
+    command = [sys.executable, "-m", "bench.nccl.steps", "--model=small", "--jobs=lora"]
+    command += ["--link=50mbit", "--balanced=200mbit"]
+    row = subprocess.check_output(command, cwd=ROOT, text=True).strip().splitlines()[-1].split()
+    # A rank sends 6.4 MB, which take 1024 ms on the link, and 256 ms on the balanced one.
+    assert float(row[-6]) > 900
+    assert float(row[-4]) > 230

@@ -67,7 +67,8 @@ class Collectives:
         for index, (elements, (operation, data)) in enumerate(itertools.product(sizes, CASES)):
             count = elements // self._world if operation == "all-gather" else elements
             sources = self._sources(data, count, seed=index * self._world + dist.get_rank())
-            steps = [self._step(operation, source) for source in sources]
+            # A pause between steps would let a rate-limited link save up for a burst.
+            steps = [self._step(operation, source) for source in list(sources)]
             digest = hashlib.sha256()
             for result, _ in steps:
                 digest.update(result.cpu().view(torch.uint8).numpy())

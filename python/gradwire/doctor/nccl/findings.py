@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import statistics
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from gradwire.doctor.examination import WORTHWHILE
 from gradwire.doctor.job import DTYPES, Cost, Job
@@ -28,6 +28,9 @@ class Timing:
     plain_s: float
     plugin_s: float
     wrong_ranks: list[int]
+    #: The times above are medians. These are the repetitions that favor the plugin least.
+    fastest_plain_s: float
+    slowest_plugin_s: float
 
 
 @dataclass(frozen=True)
@@ -78,11 +81,12 @@ def compare(job: Job, kind: str, plain: list[Run], plugin: list[Run]) -> Finding
             _timing([run.samples[i] for run in plain], [run.samples[i] for run in plugin])
             for i in range(len(plain[0].samples))
         ]
-        _judge(found)
+        judge(found)
     return found
 
 
-def _judge(found: Findings) -> None:
+def judge(found: Findings) -> None:
+    """Add the faults, the prediction and the advice that follow from the timings."""
     found.faults = [
         f"Bits differ on ranks {t.wrong_ranks}: {t.operation} of {t.elements:,} {t.data}."
         for t in found.timings
@@ -95,9 +99,14 @@ def _judge(found: Findings) -> None:
     else:
         found.prediction = _predict(found)
         speed_up = found.prediction.plain_s / found.prediction.plugin_s
+        extremes = [
+            replace(t, plain_s=t.fastest_plain_s, plugin_s=t.slowest_plugin_s)
+            for t in found.timings
+        ]
+        worst = _predict(replace(found, timings=extremes))
         found.advice = (
             f"Start the job with 'gradwire nccl --': steps should be {speed_up:.1f} times as fast."
-            if speed_up >= WORTHWHILE
+            if speed_up >= WORTHWHILE and worst.plugin_s < worst.plain_s
             else "Do not use the plugin: it would not make this job's steps clearly faster."
         )
 
@@ -116,12 +125,12 @@ def _traffic(run: Run) -> tuple[float, dict[str, float]]:
 
 
 def _timing(plain: list[Sample], plugin: list[Sample]) -> Timing:
-    def seconds(ranks: list[Sample]) -> float:
-        steps = zip(*(rank.seconds for rank in ranks), strict=True)
-        return float(statistics.median(map(max, steps)))
+    def seconds(ranks: list[Sample]) -> list[float]:
+        return [max(step) for step in zip(*(rank.seconds for rank in ranks), strict=True)]
 
     wrong = [rank for rank, own in enumerate(plugin) if own.digest != plain[rank].digest]
-    return Timing(*plain[0][:3], seconds(plain), seconds(plugin), wrong)
+    medians = statistics.median(seconds(plain)), statistics.median(seconds(plugin))
+    return Timing(*plain[0][:3], *medians, wrong, min(seconds(plain)), max(seconds(plugin)))
 
 
 def _predict(found: Findings) -> Prediction:

@@ -1,0 +1,1 @@
+"""Whole training steps, in which communication overlaps with computation."""
