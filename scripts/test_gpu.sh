@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
 # scripts/test_gpu.sh [TYPE] runs the scenarios of the simulated accelerator on real devices of that
 # type (default: cuda, which is also ROCm's name) with their own backend, such as NCCL. On NVIDIA's
-# devices the doctor also compares NCCL's results with and without the plugin.
+# devices the doctor also compares NCCL's results with and without the plugin. GPU_PYTHON names
+# another interpreter than that of .venv.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export GRADWIRE_TEST_DEVICE=${1:-cuda} OMP_NUM_THREADS=1
+python=${GPU_PYTHON:-.venv/bin/python}
 
-.venv/bin/python - <<'PYTHON'
+"$python" - <<'PYTHON'
 import os
 import sys
 
@@ -21,6 +23,7 @@ if count < 2:
         f"finds {count}. If this machine has them, install a build of PyTorch for them into .venv."
     )
 PYTHON
-mapfile -t files < <(grep -rlE 'import accelerator|from accelerator' tests/python tests/integrations \
-  --include='test_*.py')
-exec .venv/bin/python -m pytest -k device tests/nccl/test_gpu.py "${files[@]}"
+mapfile -t files < <(grep -rlE 'import accelerator|from accelerator|torch\.cuda\.' \
+  tests/{python,integrations,nccl} --include='test_*.py')
+# tests/accelerator.py makes sure that each test on a device has one of these words in its name.
+exec "$python" -m pytest -k 'device or accelerator or gpu' "${files[@]}"

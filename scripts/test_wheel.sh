@@ -2,6 +2,7 @@
 # scripts/test_wheel.sh [cmake arguments]: build the portable wheel, audit it, install it outside the
 # checkout and use it. It needs `scripts/setup.sh wheel`.
 # With the arguments of the release build, ccache already has nearly all of its objects.
+# With WHEEL_MODEL=pretrained, the README's first command fine-tunes DistilGPT2 on 2 x 2 ranks.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
@@ -47,8 +48,9 @@ import ctypes, os
 ctypes.CDLL("libnccl-net-" + os.environ["NCCL_NET_PLUGIN"] + ".so").ncclNetPlugin_v6
 assert os.getcwd() + "/env/lib/gradwire/libnccl-net" in open("/proc/self/maps").read()'
 if [ "$(uname -m)" = x86_64 ]; then
-  GRADWIRE_CLI=$PWD/env/bin/gradwire "$root/scripts/test_nccl.sh" -q \
-    -k "the_command_selects or sharded_fine_tuning"
+  GRADWIRE_CLI=$PWD/env/bin/gradwire "$root/scripts/test_nccl.sh" -q -k the_command_selects
+  GRADWIRE_PREFIX=$PWD/env "$root/scripts/test_cuda.sh" -q -s --sweep \
+    -k "first_command and ${WHEEL_MODEL:-small}"
 fi
 
 # Borrow PyTorch. The editable gradwire beside it stays inactive: nested .pth files are not read.

@@ -9,6 +9,7 @@ The simulation has no sparse tensors, no graph capture and no memory statistics 
 
 import faulthandler
 import os
+import re
 from datetime import timedelta
 
 import pytest
@@ -29,6 +30,8 @@ simulated_only = pytest.mark.skipif(bool(REAL), reason="reads what the simulatio
 
 def run(scenario, world, *arguments, backend=None):
     """Return each rank's result, or fail. ``backend`` may contain {device} and {backend}."""
+    name = os.environ["PYTEST_CURRENT_TEST"]
+    assert re.search("device|accelerator|gpu", name), "`make test-gpu` selects tests by these words"
     if REAL:
         _require_devices(world)
     elif torch.__version__ < "2.13" or torch.accelerator.current_accelerator():

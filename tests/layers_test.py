@@ -260,3 +260,18 @@ def test_a_link_to_a_missing_file_is_a_breach(tmp_path: Path) -> None:
     assert link_breaches(tmp_path)
     write(tmp_path, "README.md", "[format](docs/format.md)\n```\n[not](a-link.md)\n```\n")
     assert not link_breaches(tmp_path)
+
+
+#: These test a benchmark itself.
+BENCHMARK_TESTS = {
+    *("test_benchmark", "test_logical_ranks", "test_paper_bench", "test_peers"),
+    *("test_pretrained_study", "test_replay", "test_study"),
+}
+
+
+@pytest.mark.parametrize("folder", ["bench", "examples", "testbed", "tests"])
+def test_shared_code_comes_from_the_testbed(folder: str) -> None:
+    others = "|".join({"bench", "tests"} - {folder})
+    uses_others = re.compile(rf'^ *(from |import |#include "[./]*)({others})\b', re.MULTILINE)
+    sources = [path for path in (ROOT / folder).rglob("*") if path.suffix in (".py", ".h", ".cc")]
+    assert {p.stem for p in sources if uses_others.search(p.read_text("utf-8"))} <= BENCHMARK_TESTS

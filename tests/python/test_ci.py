@@ -16,7 +16,7 @@ PROGRAMS = [
     *("bin/make", "bin/ctest", "bin/dpkg-query", ".venv/bin/python", "hardware/test.sh"),
     *(f"scripts/{name}.sh" for name in ("setup", "build", "test", "lint")),
 ]
-SKIPPABLE = {"clang", "hardware", "wheel", "integrations", "federated", "bench", "demo"}
+SKIPPABLE = {"clang", "cuda", "hardware", "wheel", "integrations", "federated", "bench", "demo"}
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
 
 
@@ -55,7 +55,7 @@ def test_only_stages_that_have_passed_with_the_same_inputs_are_skipped(checkout)
     assert ci(checkout)["skipped"] == SKIPPABLE
     for text in ("new", "changed"):
         write(checkout / "src/nccl/plugin.cc", text)
-        assert ci(checkout)["skipped"] == SKIPPABLE - {"clang", "wheel"}
+        assert ci(checkout)["skipped"] == SKIPPABLE - {"clang", "cuda", "wheel"}
     assert ci(checkout, "--all", fails="hardware/*", code=1).keys() == {"passed", "FAILED"}
     assert ci(checkout)["skipped"] == SKIPPABLE - {"hardware"}
     write(checkout / ".venv/lib/python/site-packages/torch-9.dist-info", "")

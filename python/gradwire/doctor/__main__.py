@@ -119,7 +119,9 @@ def _start_group(args: argparse.Namespace, device: torch.device) -> None:
     # PyTorch's Gloo would listen at the host name's address, which may be a loopback address.
     given = os.environ.get("GLOO_SOCKET_IFNAME", "")
     os.environ["GLOO_SOCKET_IFNAME"] = peers.interface.interface
-    dist.init_process_group(backend, store=store, rank=rank, world_size=world, timeout=timeout)
+    can_bind = device.type != "cpu" and backend != "gloo" and torch.__version__ >= "2.7"
+    options = {"timeout": timeout, **({"device_id": device} if can_bind else {})}
+    dist.init_process_group(backend, store=store, rank=rank, world_size=world, **options)
     os.environ["GLOO_SOCKET_IFNAME"] = given
 
 
