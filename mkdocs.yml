@@ -91,6 +91,7 @@ nav:
           - reference/networks.md
           - reference/nccl.md
           - reference/devices.md
+      - reference/testing.md
           - reference/integrations.md
           - reference/backend.md
           - reference/decentralized.md
