@@ -142,6 +142,7 @@ class Stats:
     level: int | None = None  #: of the lossless codec, as in use now; not saved
     policy_ms: float = 0.0  #: that a policy has spent on estimates and decisions; not saved
     between_nodes: BetweenNodes = field(default_factory=BetweenNodes)
+    uses_plugin: bool = False  #: ``plain_bytes`` are left to NCCL for the plugin to code; not saved
 
     @property
     def exchanged(self) -> Way:
@@ -258,7 +259,7 @@ class Counters:
 
     def state_dict(self) -> dict[str, Any]:
         totals = asdict(self.read())
-        del totals["choice"], totals["level"], totals["policy_ms"]
+        del totals["choice"], totals["level"], totals["policy_ms"], totals["uses_plugin"]
         # A distributed checkpoint must hold every key of the fresh state that it is loaded into.
         if not totals["between_nodes"]["ring_bytes"]:
             del totals["between_nodes"]

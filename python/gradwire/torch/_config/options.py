@@ -42,6 +42,7 @@ class Options:
     has_free_order: bool = False  #: the user has not asked for a particular summation order
     has_device_backend: bool = False  #: the model is on a device that the group serves, as NCCL
     given: tuple[Spec, ...] = ()  #: the model's spec and the rules', also under GRADWIRE_DISABLE
+    uses_plugin: bool = False  #: What travels losslessly stays with NCCL, whose plugin codes it.
 
     def collective(self, layout: Layout, parties: int) -> str:
         """The exchange for a bucket. Beyond two parties, gathering would send more than a ring."""
@@ -88,6 +89,15 @@ class Options:
             f"connections {self.connections}, "
             f"{'a local_group, ' if self.is_hierarchical else ''}gradwire {gradwire.__version__}"
         )
+
+    @property
+    def states_lossless_exchange(self) -> bool:
+        """Tell whether an option asks for gradwire's own exchange of what travels losslessly."""
+        if not self.has_free_order or self.gather == "delta":
+            return True
+        stated = self.spec.options, self.rules, self.piece_elements, self.connections
+        is_tuned = any(stated) or self.is_hierarchical or self.exchange != "auto"
+        return is_tuned and not self.spec.is_lossy
 
     def with_order(self, order: str) -> Options:
         return replace(self, order=order)

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from gradwire._environment import is_disabled
+from gradwire._environment import is_disabled, selects_plugin
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.failures import lost_peers
@@ -85,13 +85,13 @@ def join(
     group: the user's process group. purpose: what the exchanges are for, compared as well. check:
     raises ArgumentError for options that cannot be had. scatters: Gloo's order of summation is
     checked for reduce-scatters too. is_optional: the caller can leave the job to PyTorch's own
-    collectives, and does so after a PartialNetworkError.
+    collectives, and does so after a PartialNetworkError, or with lossless traffic under the plugin.
     Raises ArgumentError, on every rank, for a bad option or when ranks differ.
     """
     adds_as_known = reduces_like_gloo if scatters else adds_like_gloo
     purpose += " with GRADWIRE_DISABLE" if is_disabled() else ""
     refusal: ArgumentError | None = None
-    limit = None
+    limit, defers = None, is_optional
     try:
         limit = seconds_to_timeout(arguments.timeout)
         options = check_arguments(arguments)
@@ -122,7 +122,10 @@ def join(
                 threads=options.threads or spare,
                 has_device_backend=peers.all_true(is_served),
             )
-            if options.spec.method:
+            if defers and options.has_device_backend and not options.states_lossless_exchange:
+                has_plugin = peers.all_true(selects_plugin()) and peers.nodes.count > 1
+                options = replace(options, uses_plugin=has_plugin)
+            if options.spec.is_lossy or (options.spec.method and not options.uses_plugin):
                 options = replace(options, link=measure_link(peers, options.threads))
             options = _settle_order(options, arguments.order is not None, peers, adds_as_known)
             on_error.pop_all()

@@ -116,11 +116,13 @@ class Session:
             routes = [None if is_private else self._plain, own.shares, own.host]
         self._routes = [route for route in routes if route is not None]
         self.feedback = Feedback(context, own.supervisor if own else None)
-        if peers and uses_device and peers.nodes.count == 1 and not (spec := options.spec).is_lossy:
-            if spec.method and not spec.is_auto:  # Inside a node, the device backend is faster.
+        # Inside a node the device backend is faster, and between nodes the plugin sends less.
+        stays = peers and uses_device and (peers.nodes.count == 1 or options.uses_plugin)
+        if stays and not (spec := options.spec).is_lossy:
+            if spec.method and not spec.is_auto:
                 spec = parse_spec(spec.text.partition("+")[0] if spec.cast else "none")
             context.tuner = Tuner(replace(options, spec=spec), self.rank, 1)
-        if own is not None and own.shares is not None and options.spec.method:
+        elif own is not None and own.shares is not None and options.spec.method:
             self.call("connecting the node", lambda _: own.connect_node(device))
 
     # --- setting up -------------------------------------------------------------------------------
@@ -165,7 +167,9 @@ class Session:
     # --- a step -----------------------------------------------------------------------------------
 
     def codes(self, tensor: torch.Tensor) -> bool:
-        """Tell whether ``start`` would now compress a tensor."""
+        """Tell whether ``start`` would now compress a tensor, unless its layout is lossy."""
+        if self.options.uses_plugin:
+            return False
         has_method = self._connected is not None and self._context.tuner.spec.method is not None
         return has_method and is_exchanged(tensor) and tensor.numel() > 0
 
@@ -225,6 +229,7 @@ class Session:
         if (
             own is not None
             and self.options.spec.is_auto
+            and not self.options.uses_plugin
             and is_exchanged(tensor)
             and tensor.numel()
         ):
@@ -369,7 +374,8 @@ class Session:
 
     def stats(self) -> Stats:
         """Return the totals of this rank so far."""
-        return self._context.tuner.describe(self.counters.read())
+        totals = replace(self.counters.read(), uses_plugin=self.options.uses_plugin)
+        return self._context.tuner.describe(totals)
 
     def specs_of(self, layout: Layout) -> list[str]:
         """Return the lossless spec that each tensor of a layout now gets."""

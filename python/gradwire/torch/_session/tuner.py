@@ -70,7 +70,8 @@ class Tuner:
                 status.spec, status.reason, 1e3 * status.predicted_step_s, 1e3 * median_s
             )
         elif self._options.spec.is_auto:
-            choice = Choice(self.spec.text, "not measured yet", 0.0, 0.0)
+            reason = "left to the NCCL plugin" if self._options.uses_plugin else "not measured yet"
+            choice = Choice(self.spec.text, reason, 0.0, 0.0)
         level = self.spec.level(self._options.link.level)
         policy_ms = 1e3 * status.policy_s if status else 0.0
         return replace(totals, choice=choice, level=level, policy_ms=policy_ms)

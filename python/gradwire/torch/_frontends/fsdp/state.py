@@ -38,7 +38,10 @@ class ShardedState(Reporting, LossyControls, Released):
     def stats(self) -> Stats:
         """Return the totals of this rank; a step is a backward pass that reduced gradients."""
         first = self._collectives.first
-        return self._counters.read() if first is None else first.stats()
+        totals = self._counters.read() if first is None else first.stats()
+        sessions = self._collectives.sessions.values()
+        totals.uses_plugin |= any(session.options.uses_plugin for session in sessions)
+        return totals
 
     def state_dict(self) -> dict[str, Any]:
         """Return statistics, the plans of "auto" and a lossy method's state; no communication.
