@@ -46,7 +46,7 @@ template <class T>
 
 template <class T>
 void multiply(std::byte* result, const std::byte* a, std::uint64_t factor, std::size_t size) {
-  const T x = std::bit_cast<std::array<T, sizeof factor / sizeof(T)>>(factor).front();
+  const T x = std::bit_cast<std::array<T, 8 / sizeof(T)>>(factor).front();
   for (std::size_t i = 0; i < size / sizeof(T); ++i) {
     reinterpret_cast<T*>(result)[i] = static_cast<T>(x * reinterpret_cast<const T*>(a)[i]);
   }

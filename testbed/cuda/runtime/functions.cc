@@ -26,7 +26,8 @@ Functions lookup_functions() {
   return {
       {"cudaGetDriverEntryPoint", find_entry_point},
       {"cudaGetDriverEntryPointByVersion", find_entry_point_by_version},
-      {"cuGetProcAddress", [](char* name, void** out) { return give(out, replacement_for(name)); }},
+      {"cuGetProcAddress",
+       [](const char* name, void** out) { return give(out, replacement_for(name)); }},
   };
 }
 

@@ -38,7 +38,7 @@ inline int succeed() { return kSuccess; }
 
 /// Stores a result unless the caller has passed null for it.
 template <class T>
-int give(T* out, std::type_identity_t<T> value) {
+int give(T* out, const std::type_identity_t<T>& value) {
   if (out != nullptr) *out = value;
   return kSuccess;
 }
