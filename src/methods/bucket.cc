@@ -89,13 +89,14 @@ constexpr std::uint32_t kBucketMagic = 0x314c5747;   // "GWL1"
 constexpr std::uint32_t kScatterMagic = 0x53525747;  // "GWRS"
 
 /// A number that stands for tensors: the lists themselves may be long.
-std::uint64_t hash_of(const std::vector<LossyTensor>& tensors) {
+/// In a local group, a rank may call the tensors of other coders exact, to keep no state for them.
+std::uint64_t hash_of(const std::vector<LossyTensor>& tensors, bool has_group) {
   Bytes bytes;
   ByteWriter out(bytes);
   for (const LossyTensor& tensor : tensors) {
     out.varint(tensor.name.size());
     out.bytes(bytes_of(tensor.name));
-    out.u8(tensor.exact);
+    out.u8(tensor.exact && !has_group);
     out.varint(tensor.shape.size());
     for (const std::uint64_t dim : tensor.shape) out.u64(dim);
   }
@@ -103,10 +104,10 @@ std::uint64_t hash_of(const std::vector<LossyTensor>& tensors) {
 }
 
 std::string agreement_of(const LossyParameters& shared, DType dtype,
-                         const std::vector<LossyTensor>& tensors) {
+                         const std::vector<LossyTensor>& tensors, bool has_group) {
   return formatted("method {}\n", shared.spec) + formatted("ranks {}\n", shared.world) +
          formatted("dtype {}\n", dtype_name(dtype)) +
-         formatted("tensors {}, hash {:016x}\n", tensors.size(), hash_of(tensors));
+         formatted("tensors {}, hash {:016x}\n", tensors.size(), hash_of(tensors, has_group));
 }
 
 std::uint64_t seed_of(const std::string& agreement) {
@@ -174,7 +175,7 @@ LossyBucket::LossyBucket(LossyState& state, std::uint32_t index, DType dtype,
   lossy::check_lossy_dtype(dtype);
   LossyParameters& shared = *state.state_;
   const std::uint64_t elements = count_elements(tensors);
-  std::string agreement = agreement_of(shared, dtype, tensors);
+  std::string agreement = agreement_of(shared, dtype, tensors, !group.nodes.empty());
   if (!group.nodes.empty()) {
     agreement += formatted("local group {:016x}\n",
                            hash64(bytes_of(group.coders), hash64(bytes_of(group.nodes))));

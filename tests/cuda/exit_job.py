@@ -13,7 +13,7 @@ os.environ["GRADWIRE_NODE"] = os.environ["GROUP_RANK"]
 dist.init_process_group("nccl")
 layer = torch.nn.Linear(512, 512, bias=False, device="cuda")
 model = torch.nn.parallel.DistributedDataParallel(layer)
-gradwire.torch.attach(model, "lossless")
+gradwire.torch.attach(model, "lossless(level=0)")
 for step in range(4):
     model.zero_grad()
     loss = model(torch.full((1, 512), step + float(dist.get_rank()), device="cuda")).sum()

@@ -70,6 +70,7 @@ FRONT_ENDS = {
     "fsdp1": fsdp1,
     "fsdp2": partial(fsdp2, "lossless", gather="delta"),
     "fsdp2-qsgd": partial(fsdp2, "qsgd"),
+    "fsdp2-topk": partial(fsdp2, TOPK),
     "hsdp": partial(hsdp, "powersgd(matrix_rank=2)"),
     "zero": partial(wrapped, partial(zero, "lossless")),
     "zero-topk": partial(wrapped, partial(zero, TOPK)),

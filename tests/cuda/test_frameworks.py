@@ -68,9 +68,11 @@ def train(rank, world, framework, version, network, folder):
 
     plain = weights(None, network)
     if network == "gradwire":
-        assert weights("lossless", "lossless") == plain  # Two terms have one sum in any order.
+        assert (
+            weights("lossless(level=0)", "lossless") == plain
+        )  # Two terms have one sum in any order.
     if network == "gradwire" and version == 2:
-        assert weights("qsgd", "lossy") == weights("qsgd", "resumed", "lossy") != plain
+        assert weights("topk", "lossy") == weights("topk", "resumed", "lossy") != plain
     return plain
 
 

@@ -360,7 +360,8 @@ _FSDP2_GROUP_MEMBERS = (
     "fsdp_params mesh_info post_forward_mesh_info reduce_grads all_reduce_grads"
 )
 _FSDP2_PARAMETER_MEMBERS = (
-    "sharded_param sharded_state padded_sharded_param_size unsharded_accumulated_grad _module_info"
+    "sharded_param sharded_state padded_sharded_param_size unsharded_accumulated_grad _module_info "
+    "_orig_size fsdp_placement mesh_info"
 )
 
 
@@ -442,6 +443,21 @@ def fsdp2_process_groups(part: Any) -> tuple[Any, Any, Any]:
 def fsdp2_model_placements(part: Any, parameter: Any) -> Sequence[Any]:
     """A parameter's placements in the dimensions of tensor or expert parallelism."""
     return tuple(parameter.placements[part.mesh_info.mesh.ndim :])
+
+
+def fsdp2_unsharded_shape(record: Any) -> tuple[int, ...]:
+    """The shape of a parameter as FSDP2 gathers it. Tensor parallelism may have split it before."""
+    return tuple(record._orig_size)
+
+
+def fsdp2_unsharded_offsets(record: Any) -> tuple[int, ...]:
+    """Where that part begins in the whole parameter."""
+    from torch.distributed.tensor import Replicate, _utils
+
+    parameter, count = record.sharded_param, record.mesh_info.mesh.ndim
+    placements = [*[Replicate()] * count, *parameter.placements[count:]]
+    arguments = parameter.shape, parameter.device_mesh, placements
+    return tuple(_utils.compute_local_shape_and_global_offset(*arguments)[1])
 
 
 def fsdp2_reduced_parameters(part: Any) -> list[Any]:

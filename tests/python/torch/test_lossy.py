@@ -176,7 +176,7 @@ def check_refusals(rank: int, _world: int) -> str:
     sharded = make_module()
     fully_shard(sharded)
     with pytest.raises(gradwire.ArgumentError, match="cannot be used with FSDP2"):
-        attach(sharded, "topk(keep=0.01)")
+        attach(sharded, "sgc")
     module = make_module()
     model = DistributedDataParallel(module)
     state, ddp_hook = hook("topk(keep=0.02)", model=module)

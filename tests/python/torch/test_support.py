@@ -2,7 +2,6 @@
 
 import contextlib
 import warnings
-from dataclasses import replace
 
 import gradwire
 import pytest
@@ -178,10 +177,7 @@ def test_the_declared_state_follows_the_parameters(spec, state, size):
     assert (info.state, info.state_bytes) == (state, size)
 
 
-def test_a_limit_on_state_refuses_residuals_and_names_the_alternatives(monkeypatch):
-    needs = replace(FRONT_ENDS["DDP"], operation="reduce-scatter", max_state="shard")
-    monkeypatch.setitem(FRONT_ENDS, "FSDP2", needs)
-    check_support("qsgd", "FSDP2")
-    for spec, rules in [("qsgd(feedback=true)", []), ("lossless", ["qsgd", "topk"])]:
-        with pytest.raises(ArgumentError, match=r"4 bytes per element.*takes .*qsgd.*with DDP"):
+def test_a_refusal_also_of_a_rule_names_the_alternatives():
+    for spec, rules in [("sgc", []), ("lossless", ["qsgd", "sgc"])]:
+        with pytest.raises(ArgumentError, match=r"drift apart.*takes .*qsgd.*with DDP"):
             check_support(spec, "FSDP2", rules)

@@ -13,7 +13,6 @@ _EXACT = ("none", "lossless", "auto")
 _UNCAST = (*_EXACT, "lossy")
 _SHARDED = (*_UNCAST, "blockwise")
 _ALL = (*_UNCAST, "cast")
-_STATES = ("none", "shard", "tensor")
 _KIND_NAMES = {"cast": "casts", "lossy": "lossy methods"}
 
 
@@ -23,7 +22,6 @@ class FrontEnd:
 
     operation: str  #: one of ``SpecInfo.operations``
     kinds: tuple[str, ...]  #: the values of ``SpecInfo.kind`` that it takes, and "cast"
-    max_state: str = "tensor"  #: the largest ``SpecInfo.state`` that it has memory for
     needs_equal_results: bool = True
     advice: str = ""  #: ends every refusal
 
@@ -33,7 +31,7 @@ _MIXED_PRECISION = "To send a narrower dtype, set reduce_dtype in the MixedPreci
 FRONT_ENDS = {
     "DDP": FrontEnd("all-reduce", (*_ALL, "blockwise"), needs_equal_results=False),
     "FSDP1": FrontEnd("reduce-scatter", _EXACT, advice=_MIXED_PRECISION),
-    "FSDP2": FrontEnd("reduce-scatter", _SHARDED, max_state="shard", advice=_MIXED_PRECISION),
+    "FSDP2": FrontEnd("all-reduce", _SHARDED, advice=_MIXED_PRECISION),
     # FSDP2 with replicas. The hop between them reduces a shard, so that is the whole tensor here.
     "HSDP": FrontEnd("all-reduce", _SHARDED, needs_equal_results=False, advice=_MIXED_PRECISION),
     "ShardedOptimizer": FrontEnd("reduce-scatter", ("none", "lossless", "lossy")),
@@ -72,6 +70,12 @@ def is_supported(spec: str, front_end: str) -> bool:
     return not _obstacle(describe_spec(spec), FRONT_ENDS[front_end])
 
 
+def can_scatter(specs: Iterable[Spec]) -> bool:
+    """Tell whether all specs have a reduce-scatter that keeps no state of whole tensors."""
+    infos = [describe_spec(spec.text) for spec in specs]
+    return all("reduce-scatter" in info.operations and info.state != "tensor" for info in infos)
+
+
 def _obstacle(info: _core.SpecInfo, needs: FrontEnd) -> str:
     """Why a spec does not meet the needs, or nothing."""
     if needs.operation not in info.operations:
@@ -81,11 +85,6 @@ def _obstacle(info: _core.SpecInfo, needs: FrontEnd) -> str:
             return f"there is no support for {_KIND_NAMES.get(kind, repr(kind))}"
     if needs.needs_equal_results and not info.has_equal_results:
         return "it gives each rank a different mean, so the weights would drift apart"
-    if _STATES.index(info.state) > _STATES.index(needs.max_state):
-        return (
-            f"it keeps {info.state_bytes} bytes per element of the whole model on every rank for "
-            "error feedback, which sharding is meant to avoid"
-        )
     return ""
 
 

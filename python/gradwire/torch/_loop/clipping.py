@@ -30,11 +30,16 @@ class Clipping:
         # By an optimizer's first parameter. They stay on the device until there is a spike.
         self._ratios: dict[str, deque[torch.Tensor | float]] = {}
         self._factors: dict[str, float] = {}
+        self._shard_norms: dict[str, torch.Tensor] = {}
 
     def note_means(self, means: Mapping[str, torch.Tensor], accumulating: Container[str]) -> None:
         for name, mean in means.items():
             earlier = self._delivered.get(name, 0.0) if name in accumulating else 0.0
             self._delivered[name] = earlier + float(_norm(mean))
+
+    def note_shards(self, gradients: Mapping[str, torch.Tensor], loss_scale: float) -> None:
+        """Where a rank applies only a shard of the means, its norm is the one to compare with."""
+        self._shard_norms |= {n: _norm(values_of(g)) / loss_scale for n, g in gradients.items()}
 
     def sees_spike(self) -> bool:
         return bool(self._norms) and self._total() > _SPIKE * statistics.median(self._norms)
@@ -47,12 +52,17 @@ class Clipping:
         """gradients: as an optimizer has just applied them."""
         names = [name for name in gradients if name in self._delivered]
         delivered = math.hypot(*(self._delivered.pop(name) for name in names))
-        if not 0 < delivered < math.inf:
+        before: torch.Tensor | float = delivered
+        if sharded := [name for name in gradients if name in self._shard_norms]:
+            names, before = sharded, _combined([self._shard_norms.pop(name) for name in sharded])
+        elif not 0 < delivered < math.inf:
             return
-        norms = [_norm(values_of(gradients[name])) for name in names]
-        ratio = _norm(torch.stack([norm.to(norms[0].device) for norm in norms])) / delivered
+        ratio = _combined([_norm(values_of(gradients[name])) for name in names]) / before
         ratios = self._ratios.setdefault(names[0], deque(maxlen=_STEPS))
-        if self.is_spike and ratios and (usual := statistics.median(map(float, ratios))) > 0:
+        # A shard of zeros has no ratio, and leaves the decision to the other ranks.
+        is_judged = self.is_spike and not (sharded and ratio.isnan())
+        known = [r for r in map(float, ratios) if not math.isnan(r)] if is_judged else []
+        if known and (usual := statistics.median(known)) > 0:
             factor = float(ratio) / usual
             self._factors |= dict.fromkeys(names, factor if factor < 1 / _SPIKE else 1.0)
         ratios.append(ratio)
@@ -79,6 +89,10 @@ class Clipping:
 
     def _total(self) -> float:
         return math.hypot(*self._delivered.values())
+
+
+def _combined(norms: list[torch.Tensor]) -> torch.Tensor:
+    return _norm(torch.stack([norm.to(norms[0].device) for norm in norms]))
 
 
 def _norm(values: torch.Tensor) -> torch.Tensor:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -45,6 +45,24 @@ class GradientWatch:
         for name in self.reduced & parameters.keys():
             if extremes := self._look_at(name, parameters[name].grad):
                 self.carried[name] = Carried(None, extremes)
+
+    def combine_shards(self, names: list[str], maximum: Callable[[list[int]], list[int]]) -> None:
+        """Agree on what ``capture`` has found, where each rank has seen only its shard.
+
+        A sparse mean may leave one shard zero, and an overflow may be in one shard only.
+        """
+        unseen, absent, zero, finite, overflowed = range(5)
+        own = {name: absent if is_none else zero for name, is_none in self._empty.items()}
+        own |= {name: finite if c.is_finite else overflowed for name, c in self.carried.items()}
+        found = dict(zip(names, maximum([own.get(name, unseen) for name in names]), strict=True))
+        self._empty = {
+            name: kind == absent for name, kind in found.items() if kind in (absent, zero)
+        }
+        self.carried = {
+            name: Carried(None, (0.0, 1.0 if kind == finite else math.inf))
+            for name, kind in found.items()
+            if kind >= finite
+        }
 
     def take_cleared(self) -> set[str]:
         """The means that were cleared before an optimizer had consumed them.

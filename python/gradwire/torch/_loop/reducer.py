@@ -78,6 +78,7 @@ class LossyReducer:
         self.has_overflowed = False  #: in the last pass
         #: Parameters whose state must not follow this rank's norms, as other ranks have copies.
         self.unclipped: set[str] = set()
+        self.holds_shards = False  #: Each rank's gradients are another part of the means.
 
     def follow_ddp(self, model: Any) -> None:
         """model: the DDP or replicate model, if known."""
@@ -100,6 +101,12 @@ class LossyReducer:
     def note_accumulation(self) -> None:
         """Call it before a pass whose means are added to ``.grad`` by the front end."""
         self._watch.capture(self.names.parameters())
+
+    def note_shards(self, names: Iterable[str]) -> None:
+        """Call it once a pass has added its means to ``.grad``, if ``holds_shards`` is set."""
+        parameters = self.names.parameters()
+        gradients = {n: g for n in names if (g := parameters[n].grad) is not None}
+        self._clipping.note_shards(gradients, self.scale.divisor or 1.0)
 
     @property
     def overflows(self) -> bool:
@@ -242,6 +249,8 @@ class LossyReducer:
         """Returns the error with which the pass is to fail."""
         self.scale.begin_pass()
         self._bucketing.begin_pass(self._maximum)
+        if self.holds_shards:
+            self._watch.combine_shards(sorted(self.names.parameters()), self._maximum)
         is_scaled = self.scale.divisor is not None
         if not is_scaled:  # NaN and infinity are then the method's business
             self._watch.carried = {n: c for n, c in self._watch.carried.items() if c.is_finite}

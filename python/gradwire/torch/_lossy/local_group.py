@@ -62,8 +62,8 @@ class LocalGroup:
         return [f"plan {int(digests[self._peers.nodes.local[0]]):x} (from the same checkpoint?)"]
 
     def delay_numbers(self, delays: Sequence[_core.LossyDelay]) -> list[int]:
-        """Numbers whose maxima are the leaders' delays, which all ranks' optimizers must follow."""
-        leads = self._peers.rank == self._peers.nodes.local[0]
+        """Numbers whose maxima are the coders' delays, which all ranks' optimizers must follow."""
+        leads = not self.first_rank_decides or self._peers.rank == self._peers.nodes.local[0]
         known = {d.name: [_bits(d.steps), int(d.compensate)] for d in delays if leads}
         return [number for name in self._names for number in known.get(name, _NO_DELAY)]
 

@@ -132,6 +132,7 @@ class LossyMeans:
             self.local_group = LocalGroup(
                 peers, sizes, self._state.spans_model, options.shares_residuals
             )
+        self._omits_foreign = options.omits_foreign_state
         self._led_delays: list[_core.LossyDelay] | None = None
         self.delays: dict[str, _core.LossyDelay] = {}  #: of the last step, by parameter
         self.may_drift = self._state.resync_interval > 0  #: ranks may get different gradients
@@ -159,10 +160,20 @@ class LossyMeans:
     def _exempts(self, group: int) -> bool:
         return group > 0 and self._rules_exempt
 
+    def _is_omitted(self, name: str) -> bool:
+        """The state takes such a tensor for an exact one, which has no arrays."""
+        group = self.local_group if self._omits_foreign else None
+        return group is not None and group.coders.get(name, 0) != self._nodes.position
+
+    def _delay_group(self) -> LocalGroup | None:
+        """Return the group in which a rank knows the delays of some parameters only."""
+        group = self.local_group
+        return group if group and (group.first_rank_decides or self._omits_foreign) else None
+
     def lines(self, layout: Layout) -> list[str]:
         """What ranks compare of a new bucket, because its rounds depend on the loaded state."""
         lines = self.bucket(layout).agreement().splitlines() if layout.names else []
-        plan = self.plan()
+        plan = {} if self._omits_foreign and not self._state.spans_model else self.plan()
         lines += [f"{name} as {plan[name]}" for name in layout.names if name in plan]
         lines = [f"{line} (from the same checkpoint?)" for line in lines]
         return lines if self.local_group is None else self.local_group.leader_lines(lines)
@@ -171,7 +182,7 @@ class LossyMeans:
         return {
             name.removesuffix(self._parts[0]): spec
             for name, spec in self._state.plan()
-            if name.endswith(self._parts[0])
+            if name.endswith(self._parts[0]) and not self._is_omitted(name)
         }
 
     # --- between steps ----------------------------------------------------------------------------
@@ -264,7 +275,7 @@ class LossyMeans:
         known = self._buckets.get(layout.bucket)
         if known is None or known[0] != layout:
             named = [
-                (name + part, tensor.shape, self._exempts(tensor.group))
+                (name + part, tensor.shape, self._exempts(tensor.group) or self._is_omitted(name))
                 for part in self._parts
                 for name, tensor in zip(layout.names, layout.tensors, strict=True)
             ]
@@ -323,14 +334,14 @@ class LossyMeans:
     def numbers(self) -> list[int]:
         """What ranks join by maximum to see whether their facts are the same."""
         numbers = fingerprint(self._said())
-        if self.local_group is not None and self.local_group.first_rank_decides:
-            numbers += self.local_group.delay_numbers(self._state.delays(self._facts.keep))
+        if group := self._delay_group():
+            numbers += group.delay_numbers(self._state.delays(self._facts.keep))
         return numbers
 
     def take_numbers(self, joined: list[int]) -> ArgumentError | None:
         """Returns an error where ranks had other facts; alike on all of them."""
-        if self.local_group is not None and self.local_group.first_rank_decides:
-            self._led_delays = self.local_group.delays(joined[2:])
+        if group := self._delay_group():
+            self._led_delays = group.delays(joined[2:])
         if joined[0] == -joined[1]:
             return None
         return ArgumentError(

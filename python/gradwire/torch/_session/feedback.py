@@ -43,6 +43,18 @@ class Feedback:
             self._regroup(by_node=True)
         return lossy
 
+    def keep_by_node(self) -> None:
+        """Let each node's ranks divide one state among them. Call it before ``track``."""
+        context, supervisor = self._context, self._supervisor
+        if supervisor is not None and supervisor.peers.nodes.count < context.world:
+            shares = context.options.shares_residuals or not context.options.is_hierarchical
+            context.options = replace(
+                context.options,
+                is_hierarchical=True,
+                shares_residuals=shares,
+                omits_foreign_state=True,
+            )
+
     def new(self, names: Names) -> LossyReducer | None:
         """Make one of several states, which take turns through ``use``."""
         options = self._context.options

@@ -20,9 +20,10 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.roles import describe
 from gradwire.torch._config.spec import describe_spec
-from gradwire.torch._config.support import is_supported
+from gradwire.torch._config.support import can_scatter
 from gradwire.torch._frontends.fsdp.collectives import Collectives, ranks_of
 from gradwire.torch._frontends.fsdp.unit import Unit, Wrapper, replicas_of
+from gradwire.torch._frontends.fsdp.unsharded import check_memory
 
 _FIRST_VERSION = "2.9"  # with custom collectives
 # The methods of FSDPModule that would discard the wrappers, or reject them.
@@ -56,6 +57,9 @@ def attach(model: Any, arguments: Arguments, replicate_group: Any) -> Collective
         if replicate_group is not None:
             _check_replicas(replicate_group, parts)
         _check_lossless(_without_lossy_hop(parts, replicate_group, options), options, model)
+        is_shared = any(group is not None and group.size() > 1 for group in groups)
+        if is_shared and options.spec.is_lossy and not (has_replicas or can_scatter(options.given)):
+            check_memory((p for part in parts for p in part.fsdp_params), options)
 
     extra = [] if replicate_group is None else [user_group(replicate_group)]
     has_replicas = any(replicas_of(part, replicate_group) is not None for part in parts)
@@ -122,7 +126,7 @@ def _without_lossy_hop(parts: Sequence[Any], replicate_group: Any, options: Opti
     taken = {ranks_of(group) for group in replicas.values() if group is not None}
     if not (taken and options.spec.is_lossy):
         return []
-    fits = all(is_supported(text, "FSDP2") for text in (options.spec.text, *options.rules.specs()))
+    fits = can_scatter(options.given)
     return [
         part
         for part in parts

@@ -1,4 +1,4 @@
-"""A lossy method on the last hop of FSDP2's gradients: between replicas, or else to the owners."""
+"""A lossy method on the last hop of FSDP2's gradients: between replicas, or else between shards."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from gradwire.torch import _compat
 from gradwire.torch._config.names import Names
+from gradwire.torch._config.support import can_scatter
+from gradwire.torch._layout import Shape
 from gradwire.torch._loop import discovery
 from gradwire.torch._session.session import Session
 
@@ -18,16 +20,31 @@ if TYPE_CHECKING:
 class LossyHop:
     def __init__(self, session: Session, shards: Mapping[str, Any], scatters: bool) -> None:
         """shards: FSDP2's record of each parameter, by name. scatters: there are no replicas."""
-        self.session, self.scatters = session, scatters
+        #: The hop all-reduces whole parameters, as ``unsharded.py`` describes.
+        self.is_unsharded = scatters and not can_scatter(session.options.given)
+        self.session, self.scatters = session, scatters and not self.is_unsharded
         self._shards = weakref.WeakValueDictionary(shards)  # they refer to the model
         self.parameters = self._current()
-        #: Of this rank's shards, with their padding.
+        #: Of what this rank exchanges: its shards with their padding, or whole parameters.
         self.shapes = {name: tuple(s.padded_sharded_param_size) for name, s in shards.items()}
+        self._offsets: dict[str, Shape] = {}
+        if self.is_unsharded:
+            self.shapes = {name: _compat.fsdp2_unsharded_shape(s) for name, s in shards.items()}
+            self._offsets = {n: _compat.fsdp2_unsharded_offsets(s) for n, s in shards.items()}
         self.names: set[str] = set()  #: that have been sent in this pass
         trained = {n: shape for n, shape in self.shapes.items() if self.parameters[n].requires_grad}
-        self.lossy = session.track(Names.from_mapping(self.parameters), trained, scatters)
+        if self.is_unsharded:
+            session.feedback.keep_by_node()
+        self.lossy = session.track(Names.from_mapping(self.parameters), trained, self.scatters)
         if self.lossy is not None:
+            self.lossy.holds_shards = self.is_unsharded
             discovery.subscribe(self.lossy)
+
+    def offsets_and_sizes(self, name: str) -> tuple[Shape, Shape]:
+        """Locate what this rank exchanges of a parameter."""
+        if self.is_unsharded:
+            return self._offsets[name], self.shapes[name]
+        return _compat.local_offsets_and_sizes(self.parameters[name])
 
     def refresh(self) -> None:
         """``load_state_dict`` and ``to_empty`` replace a model's parameters."""
@@ -54,5 +71,7 @@ class LossyHop:
                 self.lossy.overflows = bool(other.maximum([self.lossy.overflows])[0])
         shards = (self._shards[name] for name in names)
         self.session.finish_step(shard.sharded_param.grad for shard in shards)
+        if self.lossy is not None and self.is_unsharded:
+            self.lossy.note_shards(names)
         for other in others:  # and a failure in any shard fails it
             other.maximum([0])

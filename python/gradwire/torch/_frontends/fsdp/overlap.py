@@ -42,6 +42,8 @@ class Reduction:
     divisor: float | None = None  #: that FSDP2 applies to a result
     #: Each gradient, and the offset of its shard in the result.
     targets: list[tuple[torch.Tensor, int]] = field(default_factory=list)
+    #: Takes this rank's shards out of a result that has more than those.
+    select: Callable[[torch.Tensor], torch.Tensor] = field(default=lambda result: result)
 
     def replace(self, output: torch.Tensor) -> None:
         output.fill_(-0.0)
@@ -113,7 +115,7 @@ class Overlap:
         first = self._queue[0]
         with first.on_stream(), torch.no_grad():
             self._wait(first.pending)
-            result = self._release().result
+            result = first.select(self._release().result)
             if first.divisor not in (None, 1):
                 result.div_(first.divisor)
             for gradient, offset in first.targets:

@@ -70,7 +70,7 @@ def placement_of(hop: LossyHop) -> dict[str, Any]:
             name: (
                 tuple(parameter.shape),
                 hop.shapes[name],
-                *_compat.local_offsets_and_sizes(parameter),
+                *hop.offsets_and_sizes(name),
             )
             for name, parameter in parameters.items()
         },

@@ -80,7 +80,10 @@ class ShardedState(Reporting, LossyControls, Released):
             raise
 
     def plan(self) -> dict[str, str]:
-        """Return, by parameter name, the spec that a lossy method, rule or policy now gives it."""
+        """Return, by parameter name, the spec that a lossy method, rule or policy now gives it.
+
+        Where the ranks of a node divide its residuals, each lists the parameters that it codes.
+        """
         return {k: v for lossy in self._lossy_states() for k, v in lossy.means.plan().items()}
 
     def _lossy_states(self) -> list[LossyReducer]:

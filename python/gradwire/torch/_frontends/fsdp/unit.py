@@ -17,10 +17,12 @@ from gradwire.torch import _compat
 from gradwire.torch._config.names import Names
 from gradwire.torch._frontends.fsdp.collectives import Collectives, Group, ranks_of
 from gradwire.torch._frontends.fsdp.overlap import Reduction
+from gradwire.torch._frontends.fsdp.unsharded import join_shards, own_shards
 from gradwire.torch._layout import (
     ALL_GATHER,
     ALL_REDUCE,
     REDUCE_SCATTER,
+    BucketTensor,
     Layout,
     Operator,
     dtype_name,
@@ -28,6 +30,10 @@ from gradwire.torch._layout import (
 )
 
 _logger = logging.getLogger("gradwire.torch")
+_NO_PARTIAL_SUMS = (
+    "error feedback cannot follow set_requires_all_reduce(False) on a mesh with one replica; omit "
+    "that call, which saves nothing there, or use set_requires_gradient_sync(False)"
+)
 
 
 def replicas_of(part: Any, replicate_group: Group | None) -> Group | None:
@@ -148,6 +154,12 @@ class Unit:
         defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
         adds_later = self._mesh_replicas is not None and _compat.fsdp2_adds_partial_sums(self._part)
         defers = defers and self.scatters and not adds_later
+        if layout.names and (hop := state.hops.get(self.lossy_ranks)) and hop.is_unsharded:
+            if adds_later:
+                with state.failing_together():
+                    raise ArgumentError(_NO_PARTIAL_SUMS)
+            self._reduce_unsharded(layout, output_tensor, input_tensor, group, op, defers)
+            return
         result = torch.empty_like(output_tensor) if defers else output_tensor
         pending = state.reduce(layout, result, input_tensor, group, op, self._plain.reduce_scatter)
         if defers:
@@ -155,6 +167,28 @@ class Unit:
             self._deferred.replace(output_tensor)
         else:
             state.wait(pending)
+
+    def _reduce_unsharded(
+        self,
+        layout: Layout,
+        output: torch.Tensor,
+        source: torch.Tensor,
+        group: Group,
+        op: Operator,
+        defers: bool,
+    ) -> None:
+        reduced = self._reduced
+        tensors = [BucketTensor(_compat.fsdp2_unsharded_shape(p), self._rules[p]) for p in reduced]
+        layout = layout._replace(operation=ALL_REDUCE, tensors=tuple(tensors))
+        whole = join_shards(reduced, source, group.size())
+        select = partial(own_shards, reduced, group.rank())
+        pending = self._state.reduce(layout, whole, whole, group, op, _compat.all_reduce)
+        if defers and pending is not None and pending.transfer.gather is None:
+            self._deferred = Reduction(whole, pending, is_reduce_scatter=True, select=select)
+            self._deferred.replace(output)
+        else:
+            self._state.wait(pending)
+            output.copy_(select(whole))
 
     def _all_reduce(self, shard: torch.Tensor, group: Group, op: Operator) -> None:
         if self._deferred is not None:  # the reduce-scatter was the last hop: this rank is alone

@@ -1,0 +1,64 @@
+"""Error feedback without replicas: FSDP2's reduce-scatter becomes an all-reduce between nodes.
+
+The method then sees whole parameters and one gradient per node, as under DDP with
+``local_group="auto"``. A node's ranks divide its residuals, and each keeps its shard of the mean.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+
+from gradwire import _core
+from gradwire.errors import ArgumentError
+from gradwire.torch import _compat
+from gradwire.torch._config.options import Options
+from gradwire.torch._config.spec import describe_spec
+
+
+def join_shards(parameters: Sequence[Any], source: torch.Tensor, world: int) -> torch.Tensor:
+    """Rearrange a reduce-scatter's input, which goes by rank, into whole unpadded gradients."""
+    wholes = []
+    for p, shards in zip(
+        parameters, source.view(world, -1).split(_padded(parameters), 1), strict=True
+    ):
+        shape, dim = _compat.fsdp2_unsharded_shape(p), p.fsdp_placement.dim
+        stacked = shards.view(world, *p.padded_sharded_param_size).movedim(0, dim)
+        wholes.append(stacked.flatten(dim, dim + 1).narrow(dim, 0, shape[dim]).flatten())
+    return torch.cat(wholes)
+
+
+def own_shards(parameters: Sequence[Any], rank: int, means: torch.Tensor) -> torch.Tensor:
+    """Return what a reduce-scatter would give this rank of whole gradients."""
+    shapes = [_compat.fsdp2_unsharded_shape(p) for p in parameters]
+    output = means.new_zeros(sum(_padded(parameters)))
+    parts = means.split([math.prod(shape) for shape in shapes]), output.split(_padded(parameters))
+    for p, shape, whole, shard in zip(parameters, shapes, *parts, strict=True):
+        dim = p.fsdp_placement.dim
+        length = p.padded_sharded_param_size[dim]
+        own = whole.view(shape).movedim(dim, 0)[rank * length : (rank + 1) * length]
+        shard.view(p.padded_sharded_param_size).movedim(dim, 0)[: len(own)] = own
+    return output
+
+
+def check_memory(parameters: Iterable[Any], options: Options) -> None:
+    """Raise ArgumentError if a node's residuals would not fit into its free memory."""
+    state_bytes = [describe_spec(spec.text).state_bytes for spec in options.given]
+    needed = sum(
+        state_bytes[options.rules.group_of(tensor)] * math.prod(_compat.fsdp2_unsharded_shape(p))
+        for p in parameters
+        if (tensor := _compat.fsdp2_parameter(p)).requires_grad
+    )
+    if needed > (available := _core.available_memory()):
+        raise ArgumentError(
+            f"spec {options.spec.text!r} needs {needed / 1e6:,.1f} MB of host memory on each node "
+            f"for error feedback, but {available / 1e6:,.1f} MB are available. Use 'qsgd' or "
+            "'blockwise', which need none, or exempt parameters with rules="
+        )
+
+
+def _padded(parameters: Sequence[Any]) -> list[int]:
+    return [p.padded_sharded_param_size.numel() for p in parameters]

@@ -1,0 +1,150 @@
+"""Error feedback under FSDP2 without replicas trains as DDP does with one residual per node."""
+
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from gradwire import ArgumentError, _core
+from gradwire.torch import Rule, attach
+from gradwire.torch._config.support import is_supported
+from ranks import run_ranks, successes
+from sharded_training import (
+    ADAM,
+    SGD,
+    Model,
+    check_overflow,
+    data_parallel,
+    loss_of,
+    mesh_of,
+    prepared,
+    shard,
+    train,
+    weights,
+)
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Shard
+
+pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
+NODES = [0, 0, 1, 1]
+TOPK = "topk(values=f32)"
+
+
+def both(spec, kind, nodes=NODES):
+    """Return DDP's set-up and FSDP2's."""
+    local_group = "auto" if len(set(nodes)) < len(nodes) else None
+    return (
+        prepared(data_parallel(), spec, kind, nodes=nodes, local_group=local_group),
+        prepared(shard(Model(), mesh_of(len(nodes))), spec, kind, nodes=nodes),
+    )
+
+
+def check_like_ddp(rank, world, nodes):
+    for spec, kind in [("topk", ADAM), ("dgc(warmup=2)", SGD), ("powersgd", ADAM)]:
+        expected, found = (train(*run[:2], range(5)) for run in both(spec, kind, nodes))
+        assert torch.equal(found, expected), spec
+
+
+@pytest.mark.parametrize(
+    "nodes",
+    [[0, 1], *(pytest.param(n, marks=pytest.mark.slow) for n in ([0, 0], [0, 1, 0], NODES))],
+)
+def test_the_weights_are_those_of_ddp(nodes):
+    successes(run_ranks(check_like_ddp, len(nodes), nodes))
+
+
+def check_every_method(rank, world):
+    with_state = [name for name, _ in _core.specs() if _core.describe_spec(name).state == "tensor"]
+    for spec in (s for s in with_state if is_supported(s, "FSDP2")):
+        model, optimizer, state = prepared(shard(Model(), mesh_of(world)), spec, SGD, nodes=NODES)
+        before = weights(model)
+        moved = train(model, optimizer, range(2)) - before
+        assert 0 < moved.norm() < before.norm(), spec
+        state.close()
+
+
+@pytest.mark.slow
+def test_every_method_with_residuals_trains_on_nodes_of_two_ranks():
+    successes(run_ranks(check_every_method, 4))
+
+
+def check_columns(rank, world):
+    model = Model(128)
+    fully_shard(model, mesh=mesh_of(world), shard_placement_fn=lambda p: Shard(p.ndim - 1))
+    ddp = torch.nn.parallel.DistributedDataParallel(Model(128), find_unused_parameters=True)
+    found, expected = (
+        train(*prepared(m, "powersgd", nodes=[0, 1])[:2], range(3)) for m in (model, ddp)
+    )
+    assert torch.equal(found, expected)
+
+
+@pytest.mark.slow
+def test_parameters_may_be_sharded_by_column():
+    successes(run_ranks(check_columns, 2))
+
+
+def with_a_clipped_spike(model, optimizer, _state):
+    for step in range(8):
+        optimizer.zero_grad()
+        (loss_of(model, step) * (1e4 if step == 4 else 1)).backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 2.0)
+        optimizer.step()
+    return weights(model)
+
+
+def check_loops(rank, world):
+    # DDP subtracts the earlier mean from its bucket, and sums a norm in another order. Both round.
+    for spec in ("dgc(keep=0.5)", "dgc(keep=0.0001)"):  # The second leaves most shards zero.
+        expected, found = (train(*run[:2], range(2), 2) for run in both(spec, SGD))
+        torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)
+    expected, found = (with_a_clipped_spike(*run) for run in both(TOPK, SGD))
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
+    ddp, sharded = both(TOPK, ADAM)
+    assert torch.equal(check_overflow(*sharded), train(*ddp[:2], range(4)))
+
+
+@pytest.mark.slow
+def test_accumulation_clipping_and_an_overflow_leave_the_residuals_right():
+    successes(run_ranks(check_loops, 4))
+
+
+def check_checkpoints(rank, world, folder):
+    def start(mesh, source=None):
+        run = prepared(shard(Model(), mesh), TOPK, (torch.optim.SGD, {"lr": 0.05}), nodes=NODES)
+        if source:
+            dcp.load({"model": run[0], "gradwire": run[2]}, checkpoint_id=folder / source)
+        return run
+
+    model, optimizer, state = start(mesh_of(world))
+    train(model, optimizer, range(2))
+    dcp.save({"model": model, "gradwire": state}, checkpoint_id=folder / "flat")
+    expected = train(model, optimizer, range(2, 4))
+    assert torch.equal(train(*start(mesh_of(world), "flat")[:2], range(2, 4)), expected)
+
+    hybrid, _, hybrid_state = start(mesh_of(2, 2), "flat")
+    dcp.save({"model": hybrid, "gradwire": hybrid_state}, checkpoint_id=folder / "hybrid")
+    assert torch.equal(train(*start(mesh_of(world), "hybrid")[:2], range(2, 4)), expected)
+
+    (lossy,) = state._lossy_states()
+    return lossy.means.state.saved_size / len(expected)
+
+
+@pytest.mark.slow
+def test_a_node_has_one_residual_which_resumes_also_through_another_mesh(tmp_path):
+    bytes_per_parameter = successes(run_ranks(check_checkpoints, 4, tmp_path))
+    assert sum(bytes_per_parameter[:2]) == pytest.approx(4, abs=0.2)
+    assert max(bytes_per_parameter) < 2.5
+
+
+def check_memory(rank, world):
+    model = shard(Model(1000), mesh_of(world))
+    with mock.patch.object(_core, "available_memory", return_value=10**6 if rank else 10**12):
+        with pytest.raises(ArgumentError, match=r"needs 8\.8 MB of host memory.*1\.0 MB are"):
+            attach(model, "dgc")
+        attach(model, "dgc", rules=[Rule("second.*", spec="qsgd")])
+    dist.barrier()
+
+
+def test_residuals_that_do_not_fit_are_refused_on_all_ranks():
+    successes(run_ranks(check_memory, 2))
