@@ -43,6 +43,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--interrupt", action="store_true")
     parser.add_argument("--timed", action="store_true")
     parser.add_argument("--device", choices=["cuda", "cpu"], default="cuda")
+    parser.add_argument("--spec", default="", help="for `attach` under DDP and FSDP")
     args = parser.parse_args(arguments)
 
     if args.device == "cpu":
@@ -56,7 +57,9 @@ def main(arguments: list[str] | None = None) -> None:
         meter = Meter()
         # With its own seed, a job repeats nothing of the one before.
         seed = 1000 * index
-        task = Task(args.model, args.steps, seed, args.interrupt, meter.end_step, args.device)
+        task = Task(
+            args.model, args.steps, seed, args.interrupt, meter.end_step, args.device, args.spec
+        )
         with observing(meter.collective) if args.timed else contextlib.nullcontext():
             model = getattr(recipes, job)(task)
         meter.end_job(model).save(args.folder, job, dist.get_rank())

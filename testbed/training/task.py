@@ -28,6 +28,7 @@ class Task:
     #: Is called after each step, with its loss if this rank has one.
     record: Callable[[float | None], None]
     device: str = "cuda"
+    spec: str = ""  #: If it is given, `train` passes it to `attach`.
 
     def model(self) -> nn.Module:
         """Return the model in float32, with the same weights on every rank."""
@@ -67,7 +68,7 @@ class Task:
         gather: Callable[[nn.Module], Any] | None = None,
     ) -> None:
         """Train on different text on each rank. `gather` collects the weights for a checkpoint."""
-        update, gather = update or updater(model), gather or full_weights
+        update, gather = update or updater(model, self.spec), gather or full_weights
         torch.manual_seed(self.seed + 1 + dist.get_rank())
         for step in range(self.steps):
             if self.is_interrupted and step == INTERRUPTION:
@@ -90,8 +91,12 @@ def adamw(model: nn.Module, lr: float = LEARNING_RATE, fused: bool = True) -> An
     return torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr, fused=fused)
 
 
-def updater(model: nn.Module, **options: Any) -> Callable[[Tensor], None]:
+def updater(model: nn.Module, spec: str = "", **options: Any) -> Callable[[Tensor], None]:
     optimizer = adamw(model, **options)
+    if spec:
+        from gradwire.torch import attach
+
+        attach(model, spec, optimizer=optimizer)
 
     def update(loss: Tensor) -> None:
         loss.backward()
