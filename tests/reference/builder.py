@@ -266,10 +266,10 @@ class ScaledFields:
     origin: int = 0
     taps_inner: tuple[int, int] | None = None
 
-    def tensor(self) -> bytes:
+    def tensor(self, pipeline: int = 1) -> bytes:
         return (
             tensor_head(self.dtype, self.shape)
-            + b"\1"
+            + bytes([pipeline])
             + varint(self.chunk_elements)
             + bytes([self.streams_log2, self.kept, self.step_log2, self.window, self.modes])
             + (bytes([self.low_count]) if self.modes & 8 else b"")

@@ -19,6 +19,7 @@ from .check import Outline
 from .chunk import FLOATS, Tensor
 from .delta import decode_delta
 from .entropy import read_tables
+from .factor import read_factor
 from .lossy import decode_lossy
 from .sections import (
     ARCHIVE,
@@ -72,7 +73,7 @@ DTYPES = {
     21: ("f4x2", 1),
 }
 PIPELINES = ("planes", "scaled", "kernels")
-DELTA_PIPELINE, LOSSY_PIPELINE, GRID_PIPELINE, CASCADE_PIPELINE = 4, 5, 6, 7
+DELTA_PIPELINE, LOSSY_PIPELINE, GRID_PIPELINE, CASCADE_PIPELINE, FACTOR_PIPELINE = 4, 5, 6, 7, 8
 
 Array = tuple[str, tuple[int, ...], bytes]
 
@@ -203,6 +204,11 @@ def decode_tensor(
     refuse_unknown(sections, EXACT, "tensor")
     if pipeline == CASCADE_PIPELINE:
         return dtype, shape, decode_cascade(reader, outline, sections)
+    has_factor = pipeline == FACTOR_PIPELINE
+    if has_factor:
+        if dtype != "f32":
+            raise corrupt(f"tensor: pipeline {pipeline} with dtype {dtype}")
+        pipeline = 1
     if pipeline >= len(PIPELINES):
         raise unsupported(f"tensor: pipeline {pipeline}")
     if pipeline and dtype not in FLOATS:
@@ -219,6 +225,8 @@ def decode_tensor(
         planes = chunk.read_plane_parameters(reader, item_bytes, tables)
     elif pipeline == 1:
         parameters = scaled.read_parameters(reader, dtype)
+        if has_factor:
+            parameters.factor = read_factor(reader, tables)
         has_second = parameters.counted and not parameters.joint
     else:
         kernel_parameters = kernels.read_parameters(reader, dtype, n, chunk_elements)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from .chunk import FLOATS, Entry, FloatLayout, Tensor, read_parts, table_at
 from .entropy import decode_sequence, read_flags, read_integers
+from .factor import Factor
 from .wire import (
     BitReader,
     Reader,
@@ -43,6 +44,7 @@ class Parameters:
     origin: int
     taps: int = 1
     inner: int = 1
+    factor: Factor | None = None
 
     @property
     def signs_in_symbol(self) -> int:
@@ -195,6 +197,8 @@ class Scaled:
         tables = [table_at(self.tensor.tables, entry.table, name)]
         if parameters.counted and not parameters.joint:
             tables.append(table_at(self.tensor.tables, entry.second or 0, name))
+        if parameters.factor:
+            tables.append(parameters.factor.table)
         parts = read_parts(reader, tables, self.tensor.streams, self._escape_bytes(), name)
 
         zero = parameters.signs_in_symbol * parameters.window
@@ -237,6 +241,10 @@ class Scaled:
                 sign = flip ^ self._guess(i, previous_sign)
                 tap_state[i] = sign ^ raw_sign, x - prediction
             elements[i - start] = self._assemble(sign ^ raw_sign, x, g, low)
+        if parameters.factor:
+            corrections = decode_sequence(tables[-1], 256, len(recorded), parts.payloads[-1], name)
+            for (i, _), symbol in zip(recorded, corrections, strict=True):
+                elements[i - start] = parameters.factor.restore(elements[i - start], symbol)
         return elements, side_bytes
 
     def _guess(self, i: int, previous_sign: int) -> int:
