@@ -76,8 +76,10 @@ std::string describe_fractions(const frame::TensorHeader& header) {
   const bool kernels = header.pipeline == Pipeline::kernels;
   const unsigned kept = kernels ? header.kernels.kept : header.scaled.kept;
   const bool counted = kernels ? header.kernels.counted : header.scaled.counted;
-  return formatted("{} of {} bits{}", kept, float_format(header.dtype).fraction_bits,
-                   counted ? ", counted" : "");
+  const std::string factor =
+      header.factor == 0 ? "" : formatted(", factor {:.6g}", header.factor * 0x1p-32);
+  return formatted("{} of {} bits{}{}", kept, float_format(header.dtype).fraction_bits,
+                   counted ? ", counted" : "", factor);
 }
 
 std::string describe_selection(const lossy::Body& body) {

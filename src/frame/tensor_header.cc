@@ -11,6 +11,7 @@ namespace {
 constexpr std::uint64_t kMaxBytes = std::uint64_t{1} << 62;
 constexpr std::uint64_t kMaxColumns = std::uint64_t{1} << 31;
 constexpr unsigned kMaxWindow = 62;
+constexpr std::uint8_t kScaledWithFactor = 8;
 
 std::uint64_t ranged(ByteReader& in, const char* field, std::uint64_t least, std::uint64_t most) {
   const std::size_t at = in.offset();
@@ -80,6 +81,18 @@ void write_scaled(const ScaledParameters& p, ByteWriter& out) {
     out.varint(p.taps);
     out.varint(p.inner);
   }
+}
+
+void read_factor(ByteReader& in, TensorHeader& header) {
+  const std::size_t at = in.offset();
+  if (header.dtype != DType::f32)
+    fail(ErrorKind::corrupt, "factor at byte {}: requires f32, got {}", at,
+         dtype_name(header.dtype));
+  header.factor = in.u32("factor");
+  if (header.factor <= 1U << 31U)
+    fail(ErrorKind::corrupt, "factor at byte {}: got {}, expected more than 2^31", at,
+         header.factor);
+  header.correction_table = in.u8("correction_table");
 }
 
 void read_planes(ByteReader& in, TensorHeader& header) {
@@ -175,12 +188,13 @@ TensorHeader read_tensor_header(ByteReader& in) {
   }
   const std::size_t at = in.offset();
   const unsigned pipeline = in.u8("pipeline");
-  header.pipeline = static_cast<Pipeline>(pipeline);
+  const bool has_factor = pipeline == kScaledWithFactor;
+  header.pipeline = has_factor ? Pipeline::scaled : static_cast<Pipeline>(pipeline);
   if (header.pipeline == Pipeline::cascade) {
     read_cascade(in, header);
     return header;
   }
-  if (pipeline > 2 && !has_own_body(header.pipeline))
+  if (pipeline > 2 && !has_factor && !has_own_body(header.pipeline))
     fail(ErrorKind::unsupported, "pipeline at byte {}: unknown id {}", at, pipeline);
   const bool takes_all =
       header.pipeline == Pipeline::planes || header.pipeline == Pipeline::reference;
@@ -194,6 +208,7 @@ TensorHeader read_tensor_header(ByteReader& in) {
   header.streams_log2 = small(in, "streams_log2", 0, kMaxStreamsLog2);
   if (header.pipeline == Pipeline::planes) read_planes(in, header);
   if (header.pipeline == Pipeline::scaled) read_scaled(in, header);
+  if (has_factor) read_factor(in, header);
   if (header.pipeline == Pipeline::kernels) read_kernels(in, header);
   in.expect_end("tensor");
   return header;
@@ -204,13 +219,17 @@ void write_tensor_header(const TensorHeader& header, ByteWriter& out) {
   out.u8(static_cast<std::uint8_t>(header.dims.size()));
   for (const std::uint64_t dim : header.dims) out.varint(dim);
   if (header.elements == 0) return;
-  out.u8(static_cast<std::uint8_t>(header.pipeline));
+  out.u8(header.factor != 0 ? kScaledWithFactor : static_cast<std::uint8_t>(header.pipeline));
   if (has_own_body(header.pipeline)) return;
   out.varint(header.chunk_elements);
   if (header.pipeline == Pipeline::cascade) return out.varint(header.fast_columns);
   out.u8(static_cast<std::uint8_t>(header.streams_log2));
   if (header.pipeline == Pipeline::planes) write_planes(header, out);
   if (header.pipeline == Pipeline::scaled) write_scaled(header.scaled, out);
+  if (header.factor != 0) {
+    out.u32(header.factor);
+    out.u8(header.correction_table);
+  }
   if (header.pipeline == Pipeline::kernels) write_kernels(header.kernels, out);
 }
 

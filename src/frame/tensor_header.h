@@ -46,6 +46,10 @@ struct TensorHeader {
   std::array<PlaneParameters, 8> planes{};
   KernelParameters kernels;
   std::uint32_t fast_columns = 0;  ///< row length of pipeline cascade; 0: no prediction
+  /// The common factor of pipeline `scaled` times 2^32, or 0. With one, the stored pipeline id
+  /// is 8.
+  std::uint32_t factor = 0;
+  std::uint8_t correction_table = 0;
 
   std::size_t element_bytes() const noexcept { return element_size(dtype); }
   std::uint64_t bytes() const noexcept { return elements * element_bytes(); }

@@ -11,6 +11,7 @@
 #include "base/simd/count_bytes.h"
 #include "base/simd/simd.h"
 #include "lossless/chunk_parts.h"
+#include "lossless/factor.h"
 #include "lossless/sequence_cursor.h"
 #include "lossless/side_info.h"
 #include "lossless/tensor_decoder.h"
@@ -152,6 +153,18 @@ void TensorDecoder::unpack_counted(std::uint64_t c, std::size_t coded, std::size
   }
 }
 
+const std::uint8_t* TensorDecoder::decode_corrections(std::uint64_t c, std::size_t count,
+                                                      SequenceCursor& cursor,
+                                                      Scratch& scratch) const {
+  const std::uint32_t n = body_->header.chunk_size(c);
+  std::uint8_t* coded = Scratch::sized(scratch.corrections, count + kCompactRoom);
+  decode_sequence(third_, body_->header.correction_table, count, cursor, coded, c);
+  if (count == n) return coded;
+  std::uint8_t* all = Scratch::sized(scratch.symbols, n);
+  spread(coded, scratch.mask.data(), n, std::uint8_t{0}, all);
+  return all;
+}
+
 template <typename Word, typename Record>
 void TensorDecoder::decode_scaled(std::uint64_t c, std::span<std::uint8_t> out,
                                   Scratch& scratch) const {
@@ -164,8 +177,9 @@ void TensorDecoder::decode_scaled(std::uint64_t c, std::span<std::uint8_t> out,
   const std::size_t coded = coded_mask(c, in, scratch);
   scratch.side_bytes = in.offset() - body_->chunk_offset(c);
 
-  const std::size_t streams =
-      streams_of(entry.table) + (p.counted && !p.joint ? streams_of(entry.second) : 0);
+  const std::size_t streams = streams_of(entry.table) +
+                              (p.counted && !p.joint ? streams_of(entry.second) : 0) +
+                              (header.factor != 0 ? streams_of(header.correction_table) : 0);
   const FloatFormat format = float_format(header.dtype);
   const ChunkParts parts = split_chunk(in, streams, predict::escape_bytes(format, p), scratch, c);
   SequenceCursor cursor{parts.streams.data(), scratch.sizes, {parts.raw, scratch.ahead}};
@@ -206,6 +220,10 @@ void TensorDecoder::decode_scaled(std::uint64_t c, std::span<std::uint8_t> out,
       format, &p, &grid_, tables_[entry.table].base, c * header.chunk_elements, n};
   if (!restore<Word, Record>(run, symbols, records, parts.escapes.data(), words))
     refuse(c, "has an escape record with bits beyond its fields");
+  if constexpr (sizeof(Word) == 4) {
+    if (header.factor != 0)
+      restore_factor({words, n}, header.factor, decode_corrections(c, count, cursor, scratch));
+  }
   if (!aligned) std::memcpy(out.data(), words, out.size());
 }
 

@@ -10,6 +10,7 @@
 #include "base/simd/simd.h"
 #include "lossless/chunk_encoder.h"
 #include "lossless/chunk_parts.h"
+#include "lossless/factor.h"
 #include "lossless/side_info.h"
 #include "stages/entropy/integer_array.h"
 #include "stages/split/records.h"
@@ -44,13 +45,17 @@ class ScaledEncoder final : public ChunkEncoder {
       : ChunkEncoder(tensor, plan),
         kept_(keeps_chunks() ? static_cast<std::size_t>(plan.header.chunk_count()) : 0) {}
 
-  std::size_t sequences() const noexcept override { return has_second() ? 2 : 1; }
+  /// Corrections are the last sequence.
+  std::size_t sequences() const noexcept override {
+    return (has_second() ? 2 : 1) + (has_factor() ? 1 : 0);
+  }
   /// Pair codes need the pairs that occur; single ones can spare a code for each of their symbols.
   bool counts_by_sample() const noexcept override { return alphabet() > 16; }
   void floor_counts(Histograms& histograms) const noexcept override {
     histograms.floor(0, alphabet());
     if (alphabet() <= 16) histograms.floor_pairs(alphabet());
     if (has_second()) histograms.floor(1, kCountAlphabet);
+    if (has_factor()) histograms.floor(sequences() - 1, kUsedCorrections);
   }
 
   void count(std::uint64_t c, std::size_t part, Scratch& scratch,
@@ -67,6 +72,8 @@ class ScaledEncoder final : public ChunkEncoder {
       histograms.add(0, {chunk.symbols, chunk.coded}, share);
     }
     if (has_second()) histograms.add(1, {scratch.second.data(), chunk.record_count}, share);
+    if (has_factor())
+      histograms.add(sequences() - 1, {scratch.corrections.data(), chunk.record_count}, share);
   }
 
   void choose_tables(const Histograms& histograms, const CompressOptions& options) override {
@@ -87,6 +94,12 @@ class ScaledEncoder final : public ChunkEncoder {
       const entropy::Counts second{std::span(v).first(kCountAlphabet), {}};
       plan_->tables.push_back(choose_for_options(second, options, raw_bits, parts).table);
       plan_->second = 1;
+    }
+    if (has_factor()) {
+      const auto corrections = narrow(histograms.single.back(), shift);
+      plan_->header.correction_table = static_cast<std::uint8_t>(plan_->tables.size());
+      plan_->tables.push_back(
+          choose_for_options({corrections, {}}, options, raw_bits, parts).table);
     }
   }
 
@@ -113,6 +126,10 @@ class ScaledEncoder final : public ChunkEncoder {
         return false;
       }
     }
+    if (has_factor() && !append_sequence(*coders_.back(), plan_->tables.back(), streams_log2,
+                                         scratch.corrections.data(), chunk.record_count, scratch)) {
+      return false;
+    }
     result.entry.kind = chunk.mapped ? frame::ChunkKind::mapped : frame::ChunkKind::coded;
     result.entry.table = plan_->primary;
     result.entry.second = plan_->second;
@@ -126,6 +143,7 @@ class ScaledEncoder final : public ChunkEncoder {
 
   const ScaledParameters& parameters() const noexcept { return plan_->header.scaled; }
   bool has_second() const noexcept { return frame::has_second_sequence(plan_->header); }
+  bool has_factor() const noexcept { return sizeof(Word) == 4 && plan_->header.factor != 0; }
   /// Of the primary sequence.
   unsigned alphabet() const noexcept {
     return parameters().joint ? kCountAlphabet : parameters().alphabet();
@@ -171,10 +189,23 @@ class ScaledEncoder final : public ChunkEncoder {
     chunk.coded *= 2;
   }
 
+  /// Returns n elements, or with a factor their quotients; it then fills scratch.corrections.
+  const Word* words_to_code(std::uint64_t first, std::size_t n, Scratch& scratch) const {
+    if constexpr (sizeof(Word) == 4) {
+      if (has_factor()) {
+        Word* quotients = Scratch::sized<Word>(scratch.words, n);
+        remove_factor(tensor_->data.subspan(first * sizeof(Word), n * sizeof(Word)),
+                      plan_->header.factor, quotients, Scratch::sized(scratch.corrections, n));
+        return quotients;
+      }
+    }
+    return load_words(*tensor_, first, n, std::get<std::vector<Word>>(scratch.words));
+  }
+
   /// Symbols and records of the chunk's first n elements.
   Symbolised<Record> predict_symbols(std::uint64_t c, std::size_t n, Scratch& scratch) const {
     const std::uint64_t first = c * plan_->header.chunk_elements;
-    const Word* words = load_words(*tensor_, first, n, std::get<std::vector<Word>>(scratch.words));
+    const Word* words = words_to_code(first, n, scratch);
     std::uint8_t* symbols = Scratch::sized(scratch.symbols, n);
     Record* records = Scratch::sized<Record>(scratch.records, split::record_room(n, 8 * kPlanes));
     scratch.escapes.clear();
@@ -200,6 +231,7 @@ class ScaledEncoder final : public ChunkEncoder {
     if (plan_->map_zeros || !all_live)
       chunk.coded = compact(symbols, plan_->map_zeros ? some : live, n, symbols);
     chunk.record_count = compact(records, some, n, records);
+    if (has_factor()) compact(scratch.corrections.data(), some, n, scratch.corrections.data());
     const std::size_t planes = kInPlanes ? predict::record_planes(parameters()) : 1;
     for (std::size_t k = 1; k < planes; ++k)
       compact(records + k * n, some, n, records + k * chunk.record_count);

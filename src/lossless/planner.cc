@@ -6,6 +6,8 @@
 #include "lossless/chunk_encoder.h"
 #include "lossless/estimate.h"
 #include "lossless/estimate_kernels.h"
+#include "lossless/factor.h"
+#include "lossless/factor_search.h"
 #include "lossless/fractions.h"
 #include "lossless/side_info.h"
 #include "lossless/survey.h"
@@ -16,6 +18,7 @@ namespace gradwire::lossless {
 namespace {
 
 constexpr std::uint64_t kMinScaledElements = 64;
+constexpr std::uint64_t kFlatRowLength = 256;
 constexpr std::uint64_t kSureShare = 16;  ///< kernels that seem to save less are tried against it
 
 /// Where fewer than one element of these is a zero in no dead line, they are coded as symbols.
@@ -41,6 +44,33 @@ class Planner {
         estimate_(tensor.dtype, sample_, options) {}
 
   Plans choose() {
+    if constexpr (sizeof(Word) == 4) {
+      // Division by an odd number fills the fraction.
+      if (survey_.fraction_bits == float_format(DType::f32).fraction_bits)
+        factor_ = find_factor(sample_.words, tensor_.data.size() / sizeof(Word), survey_.zeros);
+      if (factor_ != 0) return choose_for_quotients();
+    }
+    return choose_for_sample();
+  }
+
+ private:
+  /// Only the sample is divided. The tensor's zeros and signs are those of its quotients, and its
+  /// scales differ from theirs by a constant, which the table's base absorbs.
+  Plans choose_for_quotients() {
+    const std::vector<Word> values = sample_.words;
+    Bytes corrections(values.size());
+    remove_factor(bytes_of(values), factor_, sample_.words.data(), corrections.data());
+    survey_.fraction_bits -= kDroppedQuotientBits;
+    // A piece of a bucket has no shape, but its scale varies. Level 0 also cuts it into rows.
+    const bool is_flat = columns_ == tensor_.data.size() / sizeof(Word);
+    if (is_flat && columns_ % kFlatRowLength == 0) columns_ = kFlatRowLength;
+    Plans plans = choose_for_sample();
+    // Pipeline `kernels` has no factor, but may save more.
+    if (may_have_kernels()) plans.rival = Planner(tensor_, options_).choose_for_sample().best;
+    return plans;
+  }
+
+  Plans choose_for_sample() {
     best_ = base_plan();
     counts_may_pay_ = has_counts() && fractions_.counts_may_pay(best_.header.scaled.kept);
     if (has_one_plan()) {
@@ -59,12 +89,11 @@ class Planner {
     if (options_.level >= 2 && taps_ > 1) try_taps(plain.step_log2);
     reconsider_zeros();
     if constexpr (sizeof(Word) < 8) {
-      if (options_.level >= 3 && taps_ > 1) try_kernels(plain);
+      if (may_have_kernels() && factor_ == 0) try_kernels(plain);
     }
     return {std::move(best_), std::move(rival_)};
   }
 
- private:
   /// As many as have enough to do to pay for being started.
   static int threads_for(std::size_t bytes, int threads) {
     constexpr std::size_t kLeastBytes = std::size_t{1} << 19;
@@ -92,10 +121,13 @@ class Planner {
            rows + columns_ <= side_limit(n);
   }
 
+  bool may_have_kernels() const { return options_.level >= 3 && taps_ > 1; }
+
   Plan base_plan() const {
     Plan plan;
     plan.header = plain_header(tensor_);
     plan.header.pipeline = frame::Pipeline::scaled;
+    plan.header.factor = factor_;
     ScaledParameters& p = plan.header.scaled;
     p.kept = survey_.fraction_bits;
     p.columns = columns_;
@@ -293,6 +325,7 @@ class Planner {
   Sample<Word> sample_;
   Fractions<Word> fractions_;
   Estimator<Word> estimate_;
+  std::uint32_t factor_ = 0;
   bool counts_may_pay_ = false;
   predict::Grid signs_;
   std::optional<bool> signs_pay_;  ///< once they have been fitted

@@ -15,7 +15,7 @@
 namespace gradwire::lossless {
 
 struct Scratch {
-  std::vector<std::uint8_t> symbols, compact, second, joint, mask;
+  std::vector<std::uint8_t> symbols, compact, second, joint, mask, corrections;
   std::vector<std::uint16_t> sizes;
   Bytes side, escapes;
   Buffer raw, streams;

@@ -6,6 +6,7 @@
 
 #include "base/counted.h"
 #include "base/fail.h"
+#include "lossless/factor.h"
 #include "lossless/fast/block_decoder.h"
 #include "lossless/fast/matrix.h"
 #include "lossless/sequence_cursor.h"
@@ -56,6 +57,10 @@ void TensorDecoder::prepare_coders() {
       if (wrong) refuse(c, "has a kind or table that pipeline planes does not allow");
     }
     return;
+  }
+  if (header.factor != 0) {
+    third_.add(tables_, header.correction_table, kCorrectionAlphabet, header.elements,
+               "correction_table");
   }
   const bool kernels = header.pipeline == frame::Pipeline::kernels;
   const unsigned alphabet =

@@ -58,6 +58,10 @@ class TensorDecoder {
   void unpack_counted(std::uint64_t c, std::size_t coded, std::size_t zeros,
                       const struct ChunkParts& parts, struct SequenceCursor& cursor,
                       Scratch& scratch, Record* records) const;
+  /// Returns a correction symbol for each element of chunk c. Only `count` of them are coded; if
+  /// that is not all, scratch.mask flags them.
+  const std::uint8_t* decode_corrections(std::uint64_t c, std::size_t count,
+                                         struct SequenceCursor& cursor, Scratch& scratch) const;
   template <typename Word>
   void decode_kernels(std::uint64_t c, std::span<std::uint8_t> out, Scratch& scratch) const;
   /// Reads the next sequence of `scratch.sizes` and moves both cursors on.

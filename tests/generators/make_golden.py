@@ -261,6 +261,21 @@ def fraction_frames() -> Iterator[Golden]:
     yield Golden("kept-f64", one.astype(np.float64))
 
 
+def factor_frames() -> Iterator[Golden]:
+    """Autocast gradients that were divided by a number of ranks."""
+    noise = np.random.default_rng(24).normal(1, 0.4, (3, 30, 30))
+    own = rounded_to_bf16(signed_outer(30, 30, 24) * noise)
+    mean = sum(own * np.float32(1 / 3))
+    for level, coder in ((1, "huffman"), (2, "ans"), (3, "huffman")):
+        yield Golden(f"factor-mean-level{level}-{coder}", mean, {"level": level, "coder": coder})
+    yield Golden("factor-divided-by-7", own[0] / np.float32(7), {"checksum": False})
+    yield Golden("factor-taps", rounded_to_bf16(kernels((6, 10, 3, 3), 0.1, 25)) / np.float32(5))
+    sparse = with_zeros(with_zeros(mean, 0.2, 30, 26), 0.2, 1, 27)
+    for zeros in ("auto", "none", "in-band", "bitmap"):
+        yield Golden(f"factor-zeros-{zeros}", sparse, {"method": f"lossless(zeros={zeros})"})
+    yield Golden("factor-special-bits", np.append(mean, special_bits(FLOATS["f32"])[:99:3]))
+
+
 def pair_frames() -> Iterator[Golden]:
     """Neighbours with like exponents: joint codes pay once the tensor is large enough."""
     random = np.random.default_rng(16)
@@ -279,6 +294,7 @@ def single_frames() -> Iterator[Golden]:
     yield from zero_frames()
     yield from prediction_frames()
     yield from fraction_frames()
+    yield from factor_frames()
     yield from pair_frames()
 
 

@@ -26,6 +26,7 @@ from malformed import (  # noqa: E402
     delta,
     delta_chunks,
     delta_grid,
+    factor,
     frames,
     kernels,
     lossy,
@@ -73,6 +74,7 @@ GROUPS = (
     cascade.stream_cases,
     cascade.block_cases,
     cascade.section_cases,
+    factor.factor_cases,
 )
 REFERENCES = delta.REFERENCES | delta_chunks.REFERENCES
 

@@ -155,3 +155,19 @@ def test_wrong_calls_are_refused() -> None:
     exchange = make_bucket(0, 2).two_shot(values(0).view(np.uint8), 0)
     with pytest.raises(gradwire.ArgumentError, match="step"):
         exchange.complete(5, np.zeros(8, np.uint8))
+
+
+def test_gradients_that_were_divided_before_the_exchange_are_summed_exactly() -> None:
+    n, options = 30000, compress_options("lossless", 2, "auto", "hybrid", 1, True)
+    buckets = [
+        _core.ExchangeBucket(
+            0, "f32", [((n,), 0)], rank, 3, options, _core.SumOrder.rank, False, 1 << 16
+        )
+        for rank in range(3)
+    ]
+    for step in range(3):
+        own = np.random.default_rng(step).normal(size=(3, n)).astype(np.float16)
+        buffers = own.astype(np.float32) / np.float32(3)
+        total = buffers[0] + buffers[1] + buffers[2]
+        run([b.two_shot(x.view(np.uint8), step) for b, x in zip(buckets, buffers, strict=True)])
+        assert buffers.tobytes() == total.tobytes() * 3

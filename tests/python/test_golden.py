@@ -28,7 +28,7 @@ FEATURES = {
     *(f"dtype/{name}" for name in DTYPES),
     *(f"rank/{rank}" for rank in range(6)),  # 5 stands for 5 and more
     *("checksums/on", "checksums/off", "chunks/several"),
-    *("pipeline/planes", "pipeline/scaled", "pipeline/kernels"),
+    *("pipeline/planes", "pipeline/scaled", "pipeline/kernels", "factor"),
     *("chunk/none", "chunk/coded", "chunk/zero map", "chunk/constant", "chunk/stored"),
     *("constant/zero", "constant/element"),
     *("plane/raw", "plane/constant", "plane/coded"),

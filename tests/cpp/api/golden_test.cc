@@ -73,6 +73,7 @@ std::map<std::string, std::vector<Tensor>> pinned_inputs() {
   auto all = restore_all();
   for (const char* name : {"archive-none-aliases.gw", "archive-none-opaque-dtypes.gw"})
     all.erase(name);
+  std::erase_if(all, [](const auto& entry) { return entry.first.starts_with("factor-"); });
   return all;
 }
 
