@@ -62,8 +62,8 @@ def run(args: argparse.Namespace) -> None:
         print(table(HEADING, rows[-1:]), flush=True)
     if args.output:
         args.output.write_text(
-            f"# Lossy gradients beside the plugin\n\n{provenance}\n`{Path(args.model).name}` trains "
-            f"for {args.steps} steps with FSDP2 in bf16 on {HOSTS} x {args.per_host} ranks.\n\n"
+            f"# Lossy gradients beside the plugin\n\n{provenance}\n`{Path(args.model).name}` "
+            f"trains for {args.steps} steps in bf16 on {HOSTS} x {args.per_host} ranks.\n\n"
             f"{markdown_table(HEADING, rows)}\n{LEGEND}"
         )
 
