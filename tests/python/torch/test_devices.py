@@ -330,6 +330,28 @@ def test_fsdp2_shards_over_nodes():
     accelerator.run(sharded_over_nodes, 4)
 
 
+def replicas_within_a_node(rank, world, device):
+    expected, _ = train(replicated(CPU, begin(TWO_BY_TWO)))
+    mesh = dist.init_device_mesh(device.type, (world, 1), mesh_dim_names=("replicate", "shard"))
+    attach(model := sharded(device, mesh), "lossless")
+    assert train(model)[0] == expected
+
+
+def test_hsdp_sums_the_replicas_of_a_node_on_its_devices():
+    accelerator.run(replicas_within_a_node, 4)
+
+
+def feedback_by_node(rank, world, device):
+    begin(TWO_BY_TWO)
+    optimizer = sgd(model := sharded(device, dist.init_device_mesh(device.type, (world,))))
+    attach(model, TOPK, optimizer=optimizer)
+    assert train(model, optimizer) == (run_ddp(device, TOPK)[0], [])
+
+
+def test_error_feedback_under_fsdp2_gives_the_bits_of_ddp_without_a_wait():
+    accelerator.run(feedback_by_node, 4)
+
+
 def optimizers(rank, world, device):
     gloo = begin(range(world))
 

@@ -57,7 +57,8 @@ class NodeSharesRoute:
             transfer.gather = partial(self._gather, source, gather)
         scale = Scale(context.world)
         average = (lambda _: scale) if operands.average is True else operands.average
-        self._host.start(transfer, Operands(share, operands.output, average))
+        output = operands.output if gather is None else None  # A gather starts from the share.
+        self._host.start(transfer, Operands(share, output, average))
 
     def _gather(self, source: torch.Tensor, gather: Job) -> torch.Stream:
         with self._behind(source, gathers=True) as stream:
