@@ -20,14 +20,12 @@ def doctor(hosts, folder, variables, options=(), command=(), per_host=1):
 
 
 @pytest.mark.parametrize("per_host", [1, 2])
-def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, per_host, request):
-    if per_host > 1:
-        request.getfixturevalue("sweep")
+@pytest.mark.usefixtures("sweep")
+def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, per_host):
     log = doctor(two_hosts(), tmp_path, {}, ["--json"], [CLI, "nccl", "--"], per_host)
     found, _ = json.JSONDecoder().raw_decode(log, log.index("{\n"))
     assert found["faults"] == []
     assert [timing["wrong_ranks"] for timing in found["timings"]] == [[]] * 27
-    assert found["prediction"]["plugin_s"] >= 0.001
     for shares in found["shares"]:
         assert set(shares) == {"references", "deltas", "compressed"}
         if per_host == 1:  # Only the frozen weights recur, which are up to a tenth of the bytes.

@@ -117,6 +117,7 @@ def test_the_script_of_the_guide_to_deepspeed(tmp_path):
     "README backend blockwise ddp diloco frameworks fsdp gossip lossy nodes pipeline policies "  # noqa: SIM905
     "sharded-optimizer tensor-parallel".split(),
 )
+@pytest.mark.usefixtures("sweep")
 def test_a_script_for_cpus_also_runs_on_a_machine_with_gpus(name, tmp_path):
     assert all(
         text.endswith("done\n") for text in run_guide(name, tmp_path, after="print('done')\n")
