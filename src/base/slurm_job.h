@@ -1,0 +1,22 @@
+// The Slurm job to which this process belongs, as far as it runs on this node.
+#pragma once
+
+#include <cstdint>
+#include <filesystem>
+#include <vector>
+
+namespace gradwire {
+
+/// Returns what --mem, --mem-per-cpu or --mem-per-gpu allow on this node, or 0 for no limit.
+std::int64_t slurm_memory_bytes();
+
+struct SlurmProcesses {
+  std::vector<int> ids;
+  /// If Slurm's daemons are hidden, the ids are only those of this process and its descendants.
+  bool is_whole_job = false;
+};
+
+/// `root` stands in for "/" in tests.
+SlurmProcesses slurm_processes(const std::filesystem::path& root);
+
+}  // namespace gradwire
