@@ -15,10 +15,6 @@ constexpr std::size_t kRegionSegments = 64;
 constexpr std::size_t kRegionBytes = (kRegionSegments + 1) * kSegmentBytes;
 constexpr auto kSegmentCharge = static_cast<std::int64_t>(kSegmentBytes);
 
-std::string counter_path(const Settings& settings, const char* suffix) {
-  return settings.shared_path.empty() ? "" : settings.shared_path + suffix;
-}
-
 void raise_peak(std::atomic<std::int64_t>& peak, std::int64_t value) {
   if (value > peak) peak = value;
 }
@@ -30,34 +26,21 @@ Peaks& peaks() {
   return values;
 }
 
-Budget::Budget(Settings settings)
-    : settings_(std::move(settings)),
-      held_(counter_path(settings_, ".held"), settings_.ranks_on_node),
-      demand_(counter_path(settings_, ".demand"), settings_.ranks_on_node) {}
+Budget::Budget(Settings settings) : settings_(std::move(settings)), limits_(settings_) {}
 
 Budget::~Budget() {
   for (void* const region : regions_) ::munmap(region, kRegionBytes);
 }
 
 void Budget::measure() {
-  const FreeMemory memory = settings_.read_free_memory();
-  const std::int64_t without_histories = memory.available + held_.sum();
-  // Whatever the budget, this much stays free for the job to grow into until the next check.
-  const std::int64_t margin = memory.total / 8;
-  limit_ =
-      std::min(settings_.budget_bytes.value_or(without_histories / 4), without_histories - margin);
-  threshold_ = without_histories - margin * 3 / 4;
-  if (!settings_.budget_bytes) threshold_ = std::min(threshold_, without_histories / 3);
+  limits_.measure();
   next_measurement_ = std::chrono::steady_clock::now() + settings_.check_interval;
 }
 
-// The bytes are added before the sum is checked, so two processes cannot both take the last ones.
 bool Budget::reserve_locked(std::int64_t bytes) {
   if (bytes > 0 && std::chrono::steady_clock::now() >= next_measurement_) measure();
-  held_.add(bytes);
-  const bool fits = bytes <= 0 || held_.sum() <= limit_;
-  if (!fits) held_.add(-bytes);
-  raise_peak(peaks().held_bytes, held_.own());
+  const bool fits = limits_.reserve(bytes);
+  raise_peak(peaks().held_bytes, limits_.held_bytes());
   return fits;
 }
 
@@ -68,7 +51,13 @@ bool Budget::reserve(std::int64_t bytes) {
 
 std::int64_t Budget::held_bytes() {
   const std::scoped_lock lock(mutex_);
-  return held_.own();
+  return limits_.held_bytes();
+}
+
+BudgetState Budget::state() {
+  const std::scoped_lock lock(mutex_);
+  measure();
+  return limits_.state();
 }
 
 bool Budget::map_region() {
@@ -98,23 +87,20 @@ void Budget::free_segment(std::uint8_t* segment) {
   ::madvise(segment, kSegmentBytes, MADV_DONTNEED);
   const std::scoped_lock lock(mutex_);
   unused_.push_back(segment);
-  held_.add(-kSegmentCharge);
+  limits_.reserve(-kSegmentCharge);
 }
 
 double Budget::excess_share() {
   const std::scoped_lock lock(mutex_);
-  if (held_.own() == 0) return 0;
+  if (limits_.held_bytes() == 0) return 0;
   measure();
-  const std::int64_t held = held_.sum();
-  if (held <= threshold_) return 0;
-  return std::min(1 - static_cast<double>(limit_) / static_cast<double>(held), 1.0);
+  return limits_.excess_share();
 }
 
 void Budget::add_demand(std::int64_t bytes, bool is_short) {
   const std::scoped_lock lock(mutex_);
-  demand_.add(bytes);
   // During a shortage the histories may have forgotten a part of what they need.
-  peak_demand_ = std::max(peak_demand_, demand_.sum());
+  peak_demand_ = std::max(peak_demand_, limits_.set_demand(demand_ += bytes));
   has_been_short_ |= is_short;
   if (has_been_short_) raise_peak(peaks().sufficient_bytes, peak_demand_);
 }

@@ -6,8 +6,7 @@
 #include <mutex>
 #include <vector>
 
-#include "nccl/history/node_counter.h"
-#include "nccl/history/settings.h"
+#include "nccl/history/shared_limits.h"
 
 namespace gradwire::nccl::history {
 
@@ -40,6 +39,7 @@ class Budget {
   /// it.
   bool reserve(std::int64_t bytes);
   std::int64_t held_bytes();
+  BudgetState state();
 
   /// Returns the share of its memory that every history has to give back: 0 unless the node is
   /// short.
@@ -57,11 +57,9 @@ class Budget {
 
   Settings settings_;
   std::mutex mutex_;
-  NodeCounter held_, demand_;
-  std::int64_t peak_demand_ = 0;
+  SharedLimits limits_;
+  std::int64_t demand_ = 0, peak_demand_ = 0;
   bool has_been_short_ = false;
-  std::int64_t limit_ = 0;      ///< up to which the node's histories grow
-  std::int64_t threshold_ = 0;  ///< above which they shrink to the limit
   std::chrono::steady_clock::time_point next_measurement_;
   std::vector<void*> regions_;
   std::vector<std::uint8_t*> unused_;  ///< segments of the regions; they have no pages

@@ -1,33 +1,43 @@
-// A sum to which each process of a node contributes one number.
+// A sum to which processes of a node contribute one number of bytes each.
 //
-// The number is the length of a lock on an empty file. The kernel drops the locks of a process that
-// dies, so nothing has to be cleaned up, and no process ever waits for another.
+// The number is the length of an advisory read lock on a folder that exists anyway, at an offset
+// that follows from the counter's name. The kernel drops the locks of a process that dies, and a
+// forked child does not inherit them. So nothing stays behind, and no process waits for another.
 #pragma once
 
 #include <cstdint>
+#include <filesystem>
 #include <string>
 
 namespace gradwire::nccl::history {
 
 class NodeCounter {
  public:
-  /// If the file cannot be used, each of the node's `ranks` is assumed to contribute the same.
-  NodeCounter(const std::string& path, int ranks);
+  struct Sum {
+    std::int64_t bytes = 0;  ///< The parts of other processes are rounded up to 4 KiB.
+    int processes = 0;
+  };
+
+  /// If the folder cannot be locked, each of `ranks` processes is assumed to contribute the same.
+  NodeCounter(const std::filesystem::path& folder, const std::string& name, int ranks);
   ~NodeCounter();
   NodeCounter(const NodeCounter&) = delete;
   NodeCounter& operator=(const NodeCounter&) = delete;
   NodeCounter(NodeCounter&&) = delete;
   NodeCounter& operator=(NodeCounter&&) = delete;
 
-  void add(std::int64_t amount);
-  std::int64_t own() const noexcept { return own_; }
-  std::int64_t sum() const;
+  /// A process loses its locks when it closes any descriptor of the folder, so call this regularly.
+  void set(std::int64_t bytes);
+  Sum sum() const;
 
  private:
+  void claim_range();
+
   int descriptor_;
   int ranks_;
-  std::int64_t start_ = -1;  ///< of this process's range in the file, if it has one
-  std::int64_t own_ = 0;
+  std::int64_t first_range_;
+  std::int64_t own_range_ = -1;  ///< negative if this process has none
+  std::int64_t own_bytes_ = 0;
 };
 
 }  // namespace gradwire::nccl::history

@@ -2,11 +2,9 @@
 
 #include <charconv>
 #include <cmath>
-#include <unistd.h>
 
 #include "base/environment.h"
 #include "base/fail.h"
-#include "base/hash.h"
 
 namespace gradwire::nccl::history {
 namespace {
@@ -35,12 +33,13 @@ std::optional<std::int64_t> parse_budget(const std::string& given) {
 }  // namespace
 
 Settings read_settings(int ranks_on_node) {
-  // NCCL takes processes with different values of NCCL_HOSTID for different nodes.
-  const std::uint64_t node = hash64(bytes_of(environment_variable("NCCL_HOSTID")));
   return {
       .budget_bytes = parse_budget(environment_variable("GRADWIRE_NCCL_HISTORY")),
-      .shared_path = formatted("/dev/shm/gradwire-history-{}-{:x}", ::getuid(), node),
+      // NCCL takes processes with different values of NCCL_HOSTID for different nodes.
+      .node = environment_variable("NCCL_HOSTID"),
       .ranks_on_node = ranks_on_node,
+      .read_limits = [reader =
+                          MemoryLimitReader(ranks_on_node)]() mutable { return reader.read(); },
   };
 }
 

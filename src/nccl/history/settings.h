@@ -6,18 +6,19 @@
 #include <optional>
 #include <string>
 
-#include "nccl/history/free_memory.h"
+#include "base/memory_limits.h"
 
 namespace gradwire::nccl::history {
 
 struct Settings {
-  /// For all ranks of the node. 0 turns the history off; the default follows the free memory.
+  /// For the job's ranks on the node. 0 turns the history off; the default follows free memory.
   std::optional<std::int64_t> budget_bytes = std::nullopt;
-  /// Processes share a budget through files whose paths start like this. If it is empty, or they
-  /// cannot be created, the budget is divided by `ranks_on_node`.
-  std::string shared_path = {};  // NOLINT(*-redundant-member-init): for designated initializers
+  /// Processes that name the same node share its limits. Without a name, or if they cannot find
+  /// each other, each budget is divided by `ranks_on_node`.
+  std::optional<std::string> node = std::nullopt;
   int ranks_on_node = 1;
-  std::function<FreeMemory()> read_free_memory = [] { return free_memory(); };
+  /// Returns at least one limit.
+  std::function<std::vector<MemoryLimit>()> read_limits = [] { return MemoryLimitReader().read(); };
   /// The free memory and the peers' notices are read at least this often.
   std::chrono::milliseconds check_interval{100};
   /// Blocks that are not sent any more stay for at least this long, unless memory is short.

@@ -94,7 +94,7 @@ class HistoryPair {
 inline nccl::history::Settings history_settings(std::optional<std::int64_t> budget = std::nullopt) {
   return {
       .budget_bytes = budget,
-      .read_free_memory = [] { return nccl::history::FreeMemory{.available = 64'000'000'000}; },
+      .read_limits = [] { return std::vector<MemoryLimit>{{.available = 64'000'000'000}}; },
       .check_interval = std::chrono::milliseconds(2),
   };
 }

@@ -38,8 +38,8 @@ class RandomTraffic {
 
   std::shared_ptr<transport::Context> draw_context() {
     Settings settings = testing::history_settings(below(6) * kSegmentBytes);
-    settings.read_free_memory = [this] {
-      return FreeMemory{.available = available_, .total = 1U << 30U};
+    settings.read_limits = [this] {
+      return std::vector<MemoryLimit>{{.total = 1U << 30U, .available = available_}};
     };
     const unsigned sockets = 1 + below(5);
     const transport::Options options{

@@ -195,8 +195,8 @@ TEST(NcclHistory, EitherEndGivesMemoryBackWhileIdleIfItsNodeRunsShort) {
   for (const bool is_sender_short : {true, false}) {
     std::atomic<std::int64_t> available = 1000 * kSegment;
     Settings settings = testing::history_settings(100 * kSegment);
-    settings.read_free_memory = [&] {
-      return FreeMemory{.available = available, .total = 1000 * kSegment};
+    settings.read_limits = [&] {
+      return std::vector<MemoryLimit>{{.total = 1000 * kSegment, .available = available}};
     };
     const auto tight = std::make_shared<Monitor>(settings);
     {

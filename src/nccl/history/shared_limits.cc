@@ -1,0 +1,139 @@
+#include "nccl/history/shared_limits.h"
+
+#include <algorithm>
+#include <unistd.h>
+
+#include "base/formatted.h"
+
+namespace gradwire::nccl::history {
+namespace {
+
+/// Returns the limit that sets this job apart from others on the node. Of equal cgroups, such as
+/// Slurm's for a job, its step and each task, that is the outermost.
+const MemoryLimit& limit_of_job(const std::vector<MemoryLimit>& limits) {
+  using enum MemoryLimit::Kind;
+  const MemoryLimit* found = &limits.front();
+  for (const MemoryLimit& limit : limits)
+    if ((limit.kind == cgroup || limit.kind == slurm) && limit.total <= found->total)
+      found = &limit;
+  return *found;
+}
+
+}  // namespace
+
+SharedLimits::SharedLimits(Settings settings) : settings_(std::move(settings)) { measure(); }
+
+NodeCounter& SharedLimits::counter(const MemoryLimit& limit, const std::string& quantity) {
+  // A cgroup's folder is the same file in every container that can see it.
+  std::filesystem::path folder = limit.folder.empty() ? "/dev/shm" : limit.folder;
+  const std::string node = limit.folder.empty() ? settings_.node.value_or("") : "";
+  const std::string name = formatted("gradwire {} {} {}", node, limit.scope, quantity);
+  const std::string key = folder.string() + name;
+  const bool is_private = limit.kind == MemoryLimit::Kind::address_space;
+  if (is_private || !settings_.node) folder.clear();
+  const int ranks = is_private ? 1 : settings_.ranks_on_node;
+  return counters_.try_emplace(key, folder, name, ranks).first->second;
+}
+
+// Slurm's polling and the address space count reclaimable memory as used.
+std::int64_t SharedLimits::used_under(const MemoryLimit& limit) const {
+  using enum MemoryLimit::Kind;
+  if (limit.kind == slurm || limit.kind == address_space) return held_;
+  return std::max<std::int64_t>(held_ - reclaimable_, 0);
+}
+
+SharedLimits::Allowance SharedLimits::measure_allowance(const MemoryLimit& limit) {
+  NodeCounter& used = counter(limit, "used");
+  used.set(used_under(limit));
+  return {
+      .limit = limit,
+      .held = &counter(limit, "held"),
+      .used = &used,
+      .free = limit.available + used.sum().bytes,
+  };
+}
+
+void SharedLimits::measure() {
+  const std::vector<MemoryLimit> limits = settings_.read_limits();
+  std::vector<Allowance> measured;
+  measured.reserve(limits.size() + 1);
+  for (const MemoryLimit& limit : limits) measured.push_back(measure_allowance(limit));
+  // Whatever the budget, this much stays free for the job to grow into until the next check.
+  const std::int64_t margin = std::ranges::min(limits, {}, &MemoryLimit::total).total / 8;
+  const std::int64_t least_free = std::ranges::min(measured, {}, &Allowance::free).free;
+  for (Allowance& each : measured) {
+    each.budget = each.free - margin;
+    each.threshold = each.free - margin * 3 / 4;
+    if (settings_.budget_bytes) continue;
+    const std::int64_t share = each.free / (each.free == least_free ? 4 : 2);
+    each.budget = std::min(each.budget, share);
+    each.threshold = std::min(each.threshold, share + share / 3);
+  }
+  const MemoryLimit& job = limit_of_job(limits);
+  const std::string owner = formatted("{} {} {}", settings_.node.value_or(""), ::getuid(),
+                                      settings_.budget_bytes.value_or(-1));
+  if (settings_.budget_bytes) {
+    measured.push_back({
+        .limit = job,
+        .held = &counter(job, "held by " + owner),
+        .budget = *settings_.budget_bytes,
+        .threshold = INT64_MAX,
+    });
+  }
+  job_demand_ = &counter(job, "demand of " + owner);
+  job_demand_->set(demand_);
+  // The process may have moved to another cgroup.
+  for (const Allowance& old : allowances_) {
+    if (std::ranges::count(measured, old.held, &Allowance::held) > 0) continue;
+    old.held->set(0);
+    if (old.used != nullptr) old.used->set(0);
+  }
+  allowances_ = std::move(measured);
+  publish();
+}
+
+void SharedLimits::publish() {
+  for (const Allowance& each : allowances_) {
+    each.held->set(held_);
+    if (each.used != nullptr) each.used->set(used_under(each.limit));
+  }
+}
+
+// The bytes are added before the sums are checked, so two processes cannot both take the last ones.
+bool SharedLimits::reserve(std::int64_t bytes) {
+  held_ += bytes;
+  publish();
+  const auto fits = [](const Allowance& each) { return each.held->sum().bytes <= each.budget; };
+  if (bytes <= 0 || std::ranges::all_of(allowances_, fits)) return true;
+  held_ -= bytes;
+  publish();
+  return false;
+}
+
+double SharedLimits::excess_share() const {
+  double share = 0;
+  for (const Allowance& each : allowances_) {
+    const std::int64_t held = each.held->sum().bytes;
+    if (held > 0 && held > each.threshold)
+      share = std::max(share, 1 - static_cast<double>(each.budget) / static_cast<double>(held));
+  }
+  return std::min(share, 1.0);
+}
+
+std::int64_t SharedLimits::set_demand(std::int64_t bytes) {
+  job_demand_->set(demand_ = bytes);
+  return job_demand_->sum().bytes;
+}
+
+BudgetState SharedLimits::state() const {
+  const auto unused = [](const Allowance& each) { return each.budget - each.held->sum().bytes; };
+  const Allowance& tightest = *std::ranges::min_element(allowances_, {}, unused);
+  return {
+      .limit = tightest.limit,
+      .is_stated = tightest.used == nullptr,
+      .budget_bytes = std::max<std::int64_t>(tightest.budget, 0),
+      .held = tightest.held->sum(),
+  };
+}
+
+}  // namespace gradwire::nccl::history
