@@ -5,23 +5,23 @@
 
 #include "gradwire/multiplexer.h"
 #include "transport/coding_rule.h"
+#include "transport/wait_meter.h"
 
 namespace gradwire {
 
 class LinkPolicy final : public CodingPolicy {
  public:
+  /// The link's rate serves until the meter has seen enough traffic.
   LinkPolicy(double link_bytes_per_s, int threads)
-      : link_bytes_per_s_(link_bytes_per_s), threads_(static_cast<unsigned>(threads)) {}
+      : link_bytes_per_s_(link_bytes_per_s), threads_(threads) {}
 
-  /// Sets how many bytes wait for the link. If the link slows down, they grow and coding resumes.
-  void set_backlog(std::size_t bytes) {
-    const std::scoped_lock lock(mutex_);
-    backlog_ = bytes;
-  }
+  /// The senders to other nodes report to it.
+  const std::shared_ptr<transport::WaitMeter>& meter() const noexcept { return meter_; }
 
-  bool should_code(std::size_t bytes) override {
+  bool should_code(std::size_t /*bytes*/) override {
+    const double wait = meter_->is_settled() ? meter_->seconds_per_byte() : 1 / link_bytes_per_s_;
     const std::scoped_lock lock(mutex_);
-    return rule_.pays_at_rate(link_bytes_per_s_, bytes, backlog_, threads_);
+    return rule_.decide(wait, threads_).codes;
   }
 
   void record(std::size_t bytes, std::size_t coded_bytes, double seconds) override {
@@ -30,11 +30,11 @@ class LinkPolicy final : public CodingPolicy {
   }
 
  private:
+  std::shared_ptr<transport::WaitMeter> meter_ = std::make_shared<transport::WaitMeter>();
   std::mutex mutex_;
   transport::CodingRule rule_;
-  std::size_t backlog_ = 0;
   double link_bytes_per_s_;
-  unsigned threads_;
+  double threads_;
 };
 
 }  // namespace gradwire

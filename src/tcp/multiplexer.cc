@@ -31,12 +31,13 @@ class TcpMultiplexer::State {
     while (true) {
       // An event after this line ends the wait below, so none is missed.
       const std::uint64_t seen = mesh().events(channel_);
+      const Clock::time_point start = Clock::now();
       bool has_moved = collect_sends();
       has_moved |= collect_arrivals();
-      if (policy_) policy_->set_backlog(backlog());
       has_moved |= multiplexer_.progress();
       has_moved |= send_segments();
       if (has_moved) group_->last_progress = Clock::now();
+      if (has_moved && policy_) policy_->meter()->add_work(Clock::now() - start);
       while (const auto ticket = multiplexer_.next_finished()) result.finished.push_back(*ticket);
       if (!result.finished.empty() || is_interrupted_.exchange(false)) return result;
       if (has_moved) continue;
@@ -76,6 +77,8 @@ class TcpMultiplexer::State {
     bool has_sent = false;
     while (std::optional<Segment> segment = multiplexer_.next_send()) {
       const bool writes_now = !has_spare_cores_ || segment->bytes.size() < kMinHandedOverBytes;
+      if (policy_ && !sends_.contains(segment->peer) && is_on_another_node(segment->peer))
+        mesh().sender(channel_, segment->peer)->report_waits_to(policy_->meter());
       sends_[segment->peer].push_back(mesh().send(channel_, segment->peer, segment->bytes,
                                                   std::move(segment->owner), writes_now));
       has_sent = true;
@@ -135,13 +138,8 @@ class TcpMultiplexer::State {
     throw Error(is_damage ? ErrorKind::corrupt : ErrorKind::transport, text);
   }
 
-  std::size_t backlog() {
-    std::size_t bytes = 0;
-    for (const auto& [peer, open] : sends_) {
-      if (nodes_.empty() || nodes_[peer] != nodes_[group_->rank])
-        bytes += mesh().sender(channel_, peer)->backlog_bytes();
-    }
-    return bytes;
+  bool is_on_another_node(unsigned peer) const {
+    return nodes_.empty() || nodes_[peer] != nodes_[group_->rank];
   }
 
   std::shared_ptr<TcpGroup::State> group_;

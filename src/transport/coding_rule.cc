@@ -13,6 +13,8 @@ constexpr double kCostFactor = 2;
 constexpr double kExposedShare = 1.0 / 8;
 /// One piece in this many is coded in any case, which keeps the measurements current.
 constexpr unsigned kProbeInterval = 64;
+/// Below this saving, the data is the reason for not coding, and not the link.
+constexpr double kNegligibleSaving = 0.02;
 constexpr double kSampleWeight = 1.0 / 8;
 
 /// A thread that was descheduled reports a time that is far too long, so samples are capped.
@@ -23,22 +25,19 @@ void update_time(double& average, double sample) {
 
 }  // namespace
 
-bool CodingRule::pays_with_wait(double wait_s_per_byte, double threads) {
+CodingDecision CodingRule::decide(double wait_s_per_byte, double threads) {
+  using enum CodingReason;
+  if (setting_ != Compression::automatic)
+    return {.codes = setting_ == Compression::always, .reason = setting};
+  if (coding_s_per_byte_ == 0) return {.codes = true, .reason = unmeasured};
   const double delay_s_per_byte = kExposedShare * kCostFactor * coding_s_per_byte_ / threads;
-  return delay_s_per_byte <= saved_fraction_ * wait_s_per_byte || is_probe_due();
+  if (delay_s_per_byte <= saved_fraction_ * wait_s_per_byte)
+    return {.codes = true, .reason = slow_link};
+  // A piece may turn out too small or a reference, so a probe stays due until one is recorded.
+  if (++skipped_in_a_row_ >= kProbeInterval) return {.codes = true, .reason = probe};
+  return {.codes = false,
+          .reason = saved_fraction_ < kNegligibleSaving ? incompressible : fast_link};
 }
-
-bool CodingRule::pays_at_rate(double link_bytes_per_s, std::size_t piece_bytes,
-                              std::size_t bytes_ahead, double threads) {
-  const auto bytes = static_cast<double>(piece_bytes);
-  const double coding_s = kCostFactor * bytes * coding_s_per_byte_ / threads;
-  const double link_s =
-      (static_cast<double>(bytes_ahead) + saved_fraction_ * bytes) / link_bytes_per_s;
-  return coding_s <= link_s || is_probe_due();
-}
-
-// A piece may turn out too small or a reference, so a probe stays due until one is recorded.
-bool CodingRule::is_probe_due() { return ++skipped_in_a_row_ >= kProbeInterval; }
 
 void CodingRule::record_coding(std::size_t piece_bytes, std::size_t payload_bytes, double seconds) {
   const auto bytes = static_cast<double>(piece_bytes);

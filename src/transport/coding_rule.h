@@ -6,27 +6,39 @@
 
 #include <cstddef>
 
+#include "transport/options.h"
+
 namespace gradwire::transport {
+
+enum class CodingReason : std::uint8_t {
+  unmeasured,  ///< The cost of coding is not known yet.
+  setting,
+  slow_link,
+  fast_link,
+  incompressible,
+  probe,  ///< An occasional piece is coded to keep the measurements current.
+};
+
+struct CodingDecision {
+  bool codes = true;
+  CodingReason reason = CodingReason::unmeasured;
+};
 
 class CodingRule {
  public:
-  /// For a link of unknown rate, for which a WaitMeter has measured the wait. `threads` is how many
-  /// can code at the same time.
-  bool pays_with_wait(double wait_s_per_byte, double threads);
-  /// For a link of known rate. Coding is free while the link is busy with the `bytes_ahead`, and it
-  /// pays even on an idle link if it takes less time than the saved bytes would.
-  bool pays_at_rate(double link_bytes_per_s, std::size_t piece_bytes, std::size_t bytes_ahead,
-                    double threads);
+  explicit CodingRule(Compression setting = Compression::automatic) : setting_(setting) {}
+
+  /// Takes the wait that a WaitMeter has measured, and how many threads can code at the same time.
+  CodingDecision decide(double wait_s_per_byte, double threads);
 
   /// Records that coding a piece took `seconds` and gave `payload_bytes`.
   void record_coding(std::size_t piece_bytes, std::size_t payload_bytes, double seconds);
 
  private:
-  bool is_probe_due();
-
+  Compression setting_;
   double coding_s_per_byte_ = 0;  ///< Every piece is coded until this is known.
   double saved_fraction_ = 0;
-  unsigned skipped_in_a_row_ = 0;
+  std::uint64_t skipped_in_a_row_ = 0;
 };
 
 }  // namespace gradwire::transport

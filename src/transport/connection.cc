@@ -14,7 +14,7 @@ bool Connection::progress(const Completion& message) {
   for (int i = 0; i < kStepsPerCall && !message.is_done; ++i) {
     const Clock::time_point start = Clock::now();
     if (!step()) break;
-    context_->wait_meter().add_work(Clock::now() - start);
+    context_->wait_meter()->add_work(Clock::now() - start);
   }
   if (message.is_done) return true;
   const Lock guard = lock();

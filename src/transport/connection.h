@@ -11,8 +11,10 @@
 #include <optional>
 
 #include "gradwire/error.h"
+#include "transport/coding_rule.h"
 #include "transport/context.h"
 #include "transport/poller.h"
+#include "transport/socket_count.h"
 
 namespace gradwire::transport {
 
@@ -22,6 +24,9 @@ struct Completion {
   std::size_t bytes = 0;       ///< of the message
   std::size_t wire_bytes = 0;  ///< of a send: what was written, headers included
   Tally tally;                 ///< of a send with an encoder
+  /// These applied to the last piece of a send.
+  CodingDecision coding;
+  SocketDecision sockets;
 };
 
 class Connection : private WorkerPool::Task {

@@ -22,14 +22,14 @@ class Context {
   const Options& options() const noexcept { return options_; }
   const Codec& codec() const noexcept { return codec_; }
   PieceBuffers& buffers() noexcept { return buffers_; }
-  WaitMeter& wait_meter() noexcept { return wait_meter_; }
+  const std::shared_ptr<WaitMeter>& wait_meter() const noexcept { return wait_meter_; }
   WorkerPool& workers() noexcept { return workers_; }
 
  private:
   Options options_;
   Codec codec_;
   PieceBuffers buffers_;
-  WaitMeter wait_meter_;
+  std::shared_ptr<WaitMeter> wait_meter_ = std::make_shared<WaitMeter>();
   WorkerPool workers_;
 };
 

@@ -4,6 +4,8 @@
 #include <cmath>
 #include <limits>
 
+#include "transport/options.h"
+
 namespace gradwire::transport {
 namespace {
 
@@ -67,12 +69,6 @@ void LinkMeter::record(const LinkSample& sample, std::size_t sockets) {
 double LinkMeter::bytes_per_s() const {
   if (acknowledged_bytes_ < kMinMeasuredBytes) return last_.socket_bytes_per_s;
   return acknowledged_bytes_ / std::max(backlog_s_, acknowledged_bytes_ / kFastestBytesPerSecond);
-}
-
-std::size_t LinkMeter::backlog_bytes(double time_s, std::uint64_t written_bytes) const {
-  const auto queued =
-      static_cast<double>(last_.backlog_bytes + written_bytes - last_.written_bytes);
-  return static_cast<std::size_t>(std::max(queued - (time_s - last_.time_s) * bytes_per_s(), 0.0));
 }
 
 bool LinkMeter::may_be_full(std::uint64_t written_bytes) const {

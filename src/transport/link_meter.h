@@ -9,7 +9,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "transport/socket.h"
+#include "transport/tcp_state.h"
 
 namespace gradwire::transport {
 
@@ -47,8 +47,6 @@ class LinkMeter {
 
   /// Returns 0 if nothing is known.
   double bytes_per_s() const;
-  /// Extrapolates the backlog from the last sample.
-  std::size_t backlog_bytes(double time_s, std::uint64_t written_bytes) const;
   /// Whether this host's queue may hold all that the link needs to stay busy until the next sample.
   bool may_be_full(std::uint64_t written_bytes) const;
   std::uint64_t sampled_bytes() const noexcept { return last_.written_bytes; }

@@ -20,6 +20,7 @@ bool ListeningReceiver::accept() {
   set_peer(greeted->peer);
   max_sockets_ = greeted->max_sockets;
   expects_control_socket_ = decoder() != nullptr && greeted->sender_id == kAnnouncesControlSocket;
+  if (expects_control_socket_) descriptors_.resize(2);
   adopt(std::move(*greeted));
   return true;
 }
@@ -50,8 +51,10 @@ void ListeningReceiver::shut_down_sockets() noexcept {
 }
 
 void ListeningReceiver::adopt(GreetedSocket greeted) {
-  const bool is_scarce = greeted.socket.are_descriptors_scarce();
-  if (lane_count() == 0 || greeted.sender_id != kIsControlSocket) {
+  const bool is_data = lane_count() == 0 || greeted.sender_id != kIsControlSocket;
+  const bool is_scarce = greeted.socket.are_descriptors_scarce(
+      is_data && expects_control_socket_ ? Socket::Purpose::control : Socket::Purpose::data);
+  if (is_data) {
     add_lane(std::move(greeted.socket));
   } else if (std::exchange(expects_control_socket_, false)) {
     decoder()->attach(std::move(greeted.socket));

@@ -1,6 +1,7 @@
 // A receiver that listens for its sender, and puts messages into the buffers of posted receives.
 #pragma once
 
+#include "transport/descriptor_allowance.h"
 #include "transport/handshake.h"
 #include "transport/receiver.h"
 
@@ -39,6 +40,7 @@ class ListeningReceiver final : public Receiver {
   Endpoint endpoint_;
   std::size_t max_sockets_ = 0;
   bool expects_control_socket_ = false;
+  DescriptorAllowance descriptors_{0};  ///< for the control socket, and the listener that awaits it
   Clock::time_point next_accept_;
 };
 

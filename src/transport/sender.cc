@@ -19,6 +19,8 @@ constexpr std::size_t kMaxJoinedBytes = std::size_t{24} << 10U;
 /// socket on a short path. A slow socket therefore cannot collect pieces that others could send.
 constexpr std::size_t kUnsentBytes = std::size_t{512} << 10U;
 constexpr std::size_t kMinUnsentBytesPerSocket = std::size_t{32} << 10U;
+/// Without a descriptor for the control socket, the sender looks again after this many bytes.
+constexpr std::size_t kControlRetryBytes = std::size_t{1} << 20U;
 
 double now_s() { return std::chrono::duration<double>(Clock::now().time_since_epoch()).count(); }
 
@@ -33,6 +35,8 @@ Sender::Sender(std::shared_ptr<Context> context, const Endpoint& endpoint)
   control_options_.sender_id = kIsControlSocket;
   control_options_.retries_if_refused = 0;  // The receiver has stopped listening for good.
   dialers_.emplace_back(endpoint_, first_options_);
+  if (encoder_ && options().compression == Compression::automatic)
+    wait_meter_ = this->context().wait_meter();
 }
 
 bool Sender::connect() {
@@ -79,9 +83,10 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
       .is_polled = message->options.is_polled,
   };
   message->unwritten_pieces = piece_count(data.size(), message->next.piece_shift);
-  if (unfinished_messages_++ == 0 && is_long_path_) socket_count_.resume(Clock::now());
+  if (unfinished_messages_++ == 0 && is_long_path_) socket_count_.resume(now_s());
   has_large_messages_ |= data.size() >= context().options().min_striped_bytes;
   unwritten_bytes_ += data.size();
+  queued_bytes_ += data.size();
   messages_.push_back(message);
   if (unfinished_messages_ == 1) set_has_open_messages(true);
   return {message, &message->completion};
@@ -100,7 +105,7 @@ unsigned Sender::sockets_in_use() {
 
 unsigned Sender::sockets_wanted() {
   const Lock guard = lock();
-  return socket_count_.wanted();
+  return socket_count_.decision().count;
 }
 
 double Sender::min_round_trip_s() {
@@ -108,11 +113,10 @@ double Sender::min_round_trip_s() {
   return lanes_.empty() ? 0 : lanes_.front()->socket.state().min_round_trip_s;
 }
 
-std::size_t Sender::backlog_bytes() {
+void Sender::report_waits_to(const std::shared_ptr<WaitMeter>& meter) {
   const Lock guard = lock();
-  if (lanes_.empty()) return unwritten_bytes_;
-  if (lanes_.size() == 1 || link_meter_.is_due(now_s(), lanes_.size())) measure_link();
-  return unwritten_bytes_ + link_meter_.backlog_bytes(now_s(), written_bytes_);
+  wait_meter_ = meter;
+  wait_mark_ = {.time_s = now_s(), .acknowledged_bytes = static_cast<double>(written_bytes_)};
 }
 
 bool Sender::is_idle() {
@@ -134,8 +138,9 @@ bool Sender::watch_sockets(Poller& poller) {
 
 bool Sender::advance(Lock& lock) {
   if (lanes_.empty()) return connect_first_socket();
-  if (has_large_messages_) adjust_sockets();
-  if (wants_control_socket_ && prepared_bytes_ >= options().min_striped_bytes) add_control_socket();
+  if (wants_control_socket_ && queued_bytes_ >= control_socket_position_) add_control_socket();
+  // The control socket comes first, since a receiver with few descriptors accepts only one more.
+  if (has_large_messages_ && !control_dialer_) adjust_sockets();
   const bool prepares = can_prepare();
   if (prepares) prepare_piece(lock);
   if (write_pieces(lock) || prepares) return true;
@@ -173,14 +178,13 @@ void Sender::prepare_piece(Lock& lock) {
     messages_.pop_front();
 
   const bool is_large = data.size() >= kMinLargeBytes;
-  const bool adapts =
-      is_long_path_ || (encoder_ && options().compression == Compression::automatic);
+  const bool adapts = is_long_path_ || wait_meter_;
   if (is_large && adapts && link_meter_.is_due(now_s(), lanes_.size())) measure_link();
   const OutgoingPiece outgoing{
       .data = data,
       .message = message->number,
       .position = std::exchange(prepared_bytes_, prepared_bytes_ + data.size()),
-      .effort = choose_effort(data.size(), message->data.size()),
+      .effort = choose_effort(data.size(), *message),
   };
 
   // The piece keeps its place in the queue while this thread works on it.
@@ -216,15 +220,17 @@ void Sender::encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader
     coding_rule_.record_coding(sample.input_bytes, sample.output_bytes, sample.seconds);
 }
 
-Effort Sender::choose_effort(std::size_t piece_bytes, std::size_t message_bytes) {
-  if (!encoder_ || options().compression == Compression::never) return Effort::none;
-  if (options().compression == Compression::always) return Effort::full;
+Effort Sender::choose_effort(std::size_t piece_bytes, Message& message) {
+  if (!encoder_) return Effort::none;
   // Each thread needs a piece of its own.
   const std::size_t pieces =
-      piece_bytes == 0 ? 1 : std::max(message_bytes, unwritten_bytes_) / piece_bytes;
+      piece_bytes == 0 ? 1 : std::max(message.data.size(), unwritten_bytes_) / piece_bytes;
   const double threads = std::min(context().workers().parallelism(), static_cast<double>(pieces));
-  const double wait_s_per_byte = context().wait_meter().seconds_per_byte();
-  return coding_rule_.pays_with_wait(wait_s_per_byte, threads) ? Effort::full : Effort::low;
+  const CodingDecision decision =
+      coding_rule_.decide(context().wait_meter()->seconds_per_byte(), threads);
+  message.completion.coding = decision;
+  if (decision.codes) return Effort::full;
+  return decision.reason == CodingReason::setting ? Effort::none : Effort::low;
 }
 
 void Sender::measure_link() {
@@ -234,7 +240,7 @@ void Sender::measure_link() {
     add_socket(sample, lane->state);
   }
   link_meter_.record(sample, lanes_.size());
-  context().wait_meter().record(sample, lanes_.size(), wait_mark_);
+  if (wait_meter_) wait_meter_->record(sample, lanes_.size(), wait_mark_);
 }
 
 // --- writing pieces ------------------------------------------------------------------------------
@@ -332,7 +338,7 @@ bool Sender::write_to(Lane& lane, Lock& lock) {
     // A send buffer that limits the path holds only bytes in flight, and the others wait here.
     TcpState state = lane.state;
     if (is_backed_up_) state.unsent_bytes += unwritten_bytes_;
-    socket_count_.record(Clock::now(), result.bytes, state);
+    socket_count_.record(now_s(), result.bytes, state);
   }
   if (is_written) {
     Message& message = *piece.message;
@@ -344,6 +350,7 @@ bool Sender::write_to(Lane& lane, Lock& lock) {
         is_backed_up_ = false;
         set_has_open_messages(false);
       }
+      message.completion.sockets = socket_count_.decision();
       message.completion.is_done = true;
       count_event();
     }
@@ -356,8 +363,8 @@ bool Sender::write_to(Lane& lane, Lock& lock) {
 // --- the number of sockets -----------------------------------------------------------------------
 
 void Sender::adjust_sockets() {
-  if (lanes_.size() < socket_count_.wanted() || !dialers_.empty()) add_sockets();
-  const std::size_t in_use = std::min<std::size_t>(lanes_.size(), socket_count_.wanted());
+  if (lanes_.size() < socket_count_.decision().count || !dialers_.empty()) add_sockets();
+  const std::size_t in_use = std::min<std::size_t>(lanes_.size(), socket_count_.decision().count);
   if (in_use == lanes_in_use_) return;
   lanes_in_use_ = in_use;
   const std::size_t unsent =
@@ -366,9 +373,9 @@ void Sender::adjust_sockets() {
 }
 
 void Sender::add_sockets() {
-  if (dialers_.empty() && lanes_.front()->socket.are_descriptors_scarce())
-    socket_count_.limit_to(static_cast<unsigned>(lanes_.size()));
-  while (lanes_.size() + dialers_.size() < socket_count_.wanted())
+  if (dialers_.empty() && lanes_.front()->socket.are_descriptors_scarce(Socket::Purpose::data))
+    socket_count_.limit_to(static_cast<unsigned>(lanes_.size()), SocketReason::few_descriptors);
+  while (lanes_.size() + dialers_.size() < socket_count_.decision().count)
     dialers_.emplace_back(endpoint_, options());
   // No attempt is abandoned: the receiver may have accepted it, and would take its end for a fault.
   for (auto dialer = dialers_.begin(); dialer != dialers_.end();) {
@@ -379,15 +386,18 @@ void Sender::add_sockets() {
     } catch (const Error&) {
       // Further sockets are optional. If the peer is gone, the existing ones will report that.
       dialer = dialers_.erase(dialer);
-      socket_count_.limit_to(static_cast<unsigned>(lanes_.size() + dialers_.size()));
+      socket_count_.limit_to(static_cast<unsigned>(lanes_.size() + dialers_.size()),
+                             SocketReason::refused);
     }
   }
 }
 
 void Sender::add_control_socket() {
   if (!control_dialer_) {
-    wants_control_socket_ = !lanes_.front()->socket.are_descriptors_scarce();
-    if (!wants_control_socket_) return;
+    if (lanes_.front()->socket.are_descriptors_scarce(Socket::Purpose::control)) {
+      control_socket_position_ = queued_bytes_ + kControlRetryBytes;
+      return;
+    }
     control_dialer_.emplace(endpoint_, control_options_);
   }
   try {

@@ -9,6 +9,7 @@
 
 #include "transport/coding_rule.h"
 #include "transport/connection.h"
+#include "transport/descriptor_allowance.h"
 #include "transport/handshake.h"
 #include "transport/link_meter.h"
 #include "transport/socket_count.h"
@@ -47,8 +48,8 @@ class Sender final : public Connection {
   unsigned sockets_wanted();
   /// The shortest round trip that TCP has seen, or 0.
   double min_round_trip_s();
-  /// The bytes that wait for the link, here and in the kernel.
-  std::size_t backlog_bytes();
+  /// For an owner that codes its messages itself: the meter gets samples of the link from now on.
+  void report_waits_to(const std::shared_ptr<WaitMeter>& meter);
   /// Whether steps have nothing to do until the next send.
   bool is_idle();
 
@@ -89,7 +90,7 @@ class Sender final : public Connection {
   bool can_prepare() const;
   void prepare_piece(Lock& lock);
   void encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader& header, Lock& lock);
-  Effort choose_effort(std::size_t piece_bytes, std::size_t message_bytes);
+  Effort choose_effort(std::size_t piece_bytes, Message& message);
   void measure_link();
   std::uint8_t choose_piece_shift(std::size_t message_bytes) const;
 
@@ -113,6 +114,9 @@ class Sender final : public Connection {
   std::vector<Dialer> dialers_;
   std::optional<Dialer> control_dialer_;
   bool wants_control_socket_;
+  DescriptorAllowance control_descriptor_{wants_control_socket_ ? 1U : 0U};
+  /// The control socket is dialed once this many bytes have been queued.
+  std::uint64_t control_socket_position_ = options().min_striped_bytes;
   std::vector<std::unique_ptr<Lane>> lanes_;
   std::size_t lanes_in_use_ = 1;  ///< new pieces go to this many of the first lanes
   std::size_t next_lane_ = 0;
@@ -122,14 +126,15 @@ class Sender final : public Connection {
   std::size_t unfinished_messages_ = 0;
   std::size_t unwritten_bytes_ = 0;  ///< of the messages, before coding
   std::uint64_t next_message_ = 0;
-  std::uint64_t prepared_bytes_ = 0;  ///< of all messages so far, before coding
+  std::uint64_t queued_bytes_ = 0, prepared_bytes_ = 0;  ///< of all messages so far, before coding
   std::uint64_t written_bytes_ = 0;
   std::deque<std::shared_ptr<Message>> messages_;  ///< those with pieces that are not queued yet
   std::deque<std::unique_ptr<Piece>> queue_;
   Clock::time_point next_liveness_check_;
   LinkMeter link_meter_;
+  std::shared_ptr<WaitMeter> wait_meter_;  ///< null if no decision depends on it
   WaitMeter::Mark wait_mark_;
-  CodingRule coding_rule_;
+  CodingRule coding_rule_{options().compression};
   SocketCount socket_count_{1, 1};
 };
 

@@ -219,12 +219,13 @@ void Socket::enable_pacing() const {
 }
 
 // A new descriptor gets the lowest free number, which therefore bounds how many are in use.
-bool Socket::are_descriptors_scarce() const {
+bool Socket::are_descriptors_scarce(Purpose purpose) const {
   // NOLINTNEXTLINE(cppcoreguidelines-pro-type-vararg): POSIX
   const int lowest_free = ::fcntl(descriptor_, F_DUPFD_CLOEXEC, 0);
   if (lowest_free < 0) return true;
   ::close(lowest_free);
-  return lowest_free > ::sysconf(_SC_OPEN_MAX) / 2;
+  const auto limit = ::sysconf(_SC_OPEN_MAX);
+  return lowest_free > limit - limit / (purpose == Purpose::data ? 2 : 16);
 }
 
 Address Socket::local_address() const {

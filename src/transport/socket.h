@@ -14,6 +14,7 @@
 #include "transport/address.h"
 #include "transport/options.h"
 #include "transport/outage.h"
+#include "transport/tcp_state.h"
 
 namespace gradwire::transport {
 
@@ -28,19 +29,6 @@ struct IoResult {
 
 /// Describes IoResult::error in words that can follow the name of the peer.
 std::string describe_failure(int error);
-
-/// What the kernel has measured on the sending side of a socket. Unknown values are zero.
-struct TcpState {
-  double min_round_trip_s = 0;
-  double round_trip_s = 0;              ///< smoothed; includes the time spent in queues
-  double bytes_per_s = 0;               ///< the latest delivery rate
-  bool is_application_limited = false;  ///< that rate would have been higher with more data
-  std::size_t unsent_bytes = 0;
-  std::size_t unacknowledged_bytes = 0;  ///< includes the unsent ones
-  std::size_t device_queue_bytes = 0;    ///< that TCP has sent, but that have not left this host
-  unsigned unanswered = 0;               ///< retransmissions and probes that TCP has sent in vain
-  double silent_s = 0;                   ///< since the last acknowledgment
-};
 
 /// Also keeps the descriptor from programs that the process executes.
 void make_non_blocking(int descriptor);
@@ -92,9 +80,10 @@ class Socket {
   /// Makes TCP spread each window over the round trip, instead of sending it in one burst.
   void enable_pacing() const;
 
-  /// Whether the process has used half of the descriptors that it may open. Optional sockets must
-  /// leave the rest to the job.
-  bool are_descriptors_scarce() const;
+  /// Optional sockets leave descriptors to the job: further data sockets half of its limit, and
+  /// control sockets, which gain far more, a sixteenth.
+  enum class Purpose : std::uint8_t { data, control };
+  bool are_descriptors_scarce(Purpose purpose) const;
 
   Address local_address() const;
   TcpState state() const;

@@ -1,6 +1,7 @@
 #include "transport/socket_count.h"
 
 #include <algorithm>
+#include <utility>
 
 #include "transport/options.h"
 
@@ -26,17 +27,18 @@ constexpr unsigned kMaxPause = 256;
 
 }  // namespace
 
-void SocketCount::limit_to(unsigned max) {
+void SocketCount::limit_to(unsigned max, SocketReason reason) {
+  reason_ = reason;
   max_ = max;
   settled_ = std::min(settled_, max);
   wanted_ = std::min(wanted_, max);
 }
 
-void SocketCount::record(Clock::time_point now, std::size_t bytes, const TcpState& state) {
+void SocketCount::record(double time_s, std::size_t bytes, const TcpState& state) {
   const double round_trip = state.min_round_trip_s;
   if (settled_ == max_ || round_trip < kLongRoundTripSeconds) return;
-  const std::chrono::duration<double> gap = now - std::exchange(last_record_, now);
-  period_.seconds += std::min(gap.count(), kMaxGapRoundTrips * round_trip);
+  const double gap_s = time_s - std::exchange(last_record_s_, time_s);
+  period_.seconds += std::min(gap_s, kMaxGapRoundTrips * round_trip);
   period_.bytes += static_cast<double>(bytes);
   period_.samples += 1;
   period_.samples_with_waiting_data += state.unsent_bytes > 0 ? 1 : 0;
@@ -56,6 +58,7 @@ void SocketCount::judge(const Period& period) {
       full_link_bytes_per_s_ = settled_bytes_per_s();
       periods_since_failure_ = 0;
       pause_ = std::min(2 * pause_, kMaxPause);
+      reason_ = SocketReason::no_gain;
       change_to(settled_);
       return;
     }
@@ -69,11 +72,17 @@ void SocketCount::judge(const Period& period) {
   const bool is_rising = wanted_ == before && bytes_per_s > kRisingRate * settled_bytes_per_s();
   recent_bytes_per_s_.at(periods_++ % recent_bytes_per_s_.size()) = bytes_per_s;
   ++periods_since_failure_;
-  if (!is_rising && may_try_again() &&
-      period.samples_with_waiting_data >= kMinWaitingShare * period.samples &&
-      period.relative_round_trips < kFullLinkRoundTrip * period.samples) {
-    change_to(std::min(kGrowth * settled_, max_));
-  }
+  reason_ = reason_after(period, is_rising);
+  if (reason_ == SocketReason::trial) change_to(std::min(kGrowth * settled_, max_));
+}
+
+SocketReason SocketCount::reason_after(const Period& period, bool is_rising) const {
+  using enum SocketReason;
+  if (settled_ == max_) return maximum;
+  if (is_rising) return speeding_up;
+  if (!may_try_again()) return no_gain;
+  if (period.samples_with_waiting_data < kMinWaitingShare * period.samples) return little_data;
+  return period.relative_round_trips < kFullLinkRoundTrip * period.samples ? trial : full_link;
 }
 
 // One period can be slow by chance, as when BBR drains its queue. A trial must beat the best.

@@ -6,23 +6,43 @@
 // tries again only if the link gets clearly slower, or after a long time.
 #pragma once
 
-#include "transport/socket.h"
+#include <array>
+#include <cstdint>
+
+#include "transport/tcp_state.h"
 
 namespace gradwire::transport {
+
+enum class SocketReason : std::uint8_t {
+  minimum,  ///< The path is short, or has not been measured yet.
+  maximum,
+  speeding_up,  ///< TCP is still getting faster by itself.
+  little_data,
+  full_link,
+  trial,
+  no_gain,  ///< The last trial has failed.
+  few_descriptors,
+  refused,  ///< A further socket could not connect.
+};
+
+struct SocketDecision {
+  unsigned count = 1;
+  SocketReason reason = SocketReason::minimum;
+};
 
 class SocketCount {
  public:
   SocketCount(unsigned min, unsigned max) : max_(max), settled_(min), wanted_(min) {}
 
-  unsigned wanted() const noexcept { return wanted_; }
+  SocketDecision decision() const noexcept { return {.count = wanted_, .reason = reason_}; }
   /// Lowers the limit, because no further socket could be opened.
-  void limit_to(unsigned max);
+  void limit_to(unsigned max, SocketReason reason);
 
   /// The sender has data again. Its idle time is left out of the throughput, because that depends
   /// on the job's other connections and not on the number of this one's sockets.
-  void resume(Clock::time_point now) { last_record_ = now; }
+  void resume(double time_s) { last_record_s_ = time_s; }
   /// Records that the sockets have accepted `bytes` more, and the state of one of them.
-  void record(Clock::time_point now, std::size_t bytes, const TcpState& state);
+  void record(double time_s, std::size_t bytes, const TcpState& state);
 
  private:
   /// Sums over one measurement.
@@ -35,6 +55,7 @@ class SocketCount {
   };
 
   void judge(const Period& period);
+  SocketReason reason_after(const Period& period, bool is_rising) const;
   double settled_bytes_per_s() const;
   bool may_try_again() const;
   void change_to(unsigned count);
@@ -42,6 +63,7 @@ class SocketCount {
   unsigned max_;
   unsigned settled_;  ///< differs from `wanted_` during a trial
   unsigned wanted_;
+  SocketReason reason_ = SocketReason::minimum;
   std::array<double, 3> recent_bytes_per_s_{};  ///< of the latest periods outside failed trials
   std::size_t periods_ = 0;                     ///< that have been entered there
   double full_link_bytes_per_s_ = 0;            ///< which the last trial could not beat, or 0
@@ -50,7 +72,7 @@ class SocketCount {
   unsigned trial_periods_ = 0;
   unsigned periods_since_failure_ = 0;
   Period period_;
-  Clock::time_point last_record_;
+  double last_record_s_ = 0;
 };
 
 }  // namespace gradwire::transport

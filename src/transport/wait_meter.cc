@@ -36,6 +36,7 @@ void WaitMeter::record(const LinkSample& sample, std::size_t sockets, Mark& mark
   const double weight = std::exp(-bytes / kRecentBytes);
   recent_bytes_ = weight * recent_bytes_ + bytes;
   recent_wait_s_ = weight * recent_wait_s_ + wait_s;
+  if (recent_bytes_ > kRecentBytes / 2) is_settled_.store(true, std::memory_order_relaxed);
   s_per_byte_.store(recent_wait_s_ / recent_bytes_, std::memory_order_relaxed);
 }
 

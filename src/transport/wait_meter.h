@@ -10,6 +10,7 @@
 #pragma once
 
 #include <atomic>
+#include <chrono>
 #include <mutex>
 
 #include "transport/link_meter.h"
@@ -31,8 +32,11 @@ class WaitMeter {
   void record(const LinkSample& sample, std::size_t sockets, Mark& mark);
   /// The network counts as slow until it has been measured.
   double seconds_per_byte() const noexcept { return s_per_byte_.load(std::memory_order_relaxed); }
+  /// Whether enough bytes have passed for that value to be reliable.
+  bool is_settled() const noexcept { return is_settled_.load(std::memory_order_relaxed); }
 
  private:
+  std::atomic<bool> is_settled_ = false;
   std::atomic<std::int64_t> work_ns_ = 0;
   std::atomic<double> s_per_byte_ = 1;
   std::mutex mutex_;

@@ -1,6 +1,7 @@
 """What `auto` compresses on real sockets while the link's bandwidth changes."""
 
 import contextlib
+from collections import deque
 
 import ml_dtypes
 import numpy as np
@@ -48,13 +49,23 @@ def size_fractions(name, files):
         yield run
 
 
+def settles(outcomes):
+    """Ten of eleven steps in a row must be right. A coin achieves that in 5% of runs of 30."""
+    recent = deque(maxlen=11)
+    for outcome in outcomes:
+        recent.append(outcome)
+        if sum(recent) == 10:
+            return True
+    return False
+
+
 @pytest.mark.parametrize("name", ["default", "4-sockets", "16-sockets", "8-channels", "router"])
 def test_compression_stops_on_a_fast_link_and_resumes_on_a_slow_one(size_fractions):
-    assert any(fraction < COMPRESSED for fraction in size_fractions("500mbit", 20))
-    assert any(fraction > UNCOMPRESSED for fraction in size_fractions("100gbit", 200))
-    assert any(fraction < COMPRESSED for fraction in size_fractions("500mbit", 20))
+    assert settles(fraction < COMPRESSED for fraction in size_fractions("500mbit", 30))
+    assert settles(fraction > UNCOMPRESSED for fraction in size_fractions("100gbit", 200))
+    assert settles(fraction < COMPRESSED for fraction in size_fractions("500mbit", 30))
 
 
 @pytest.mark.parametrize("name", ["small", "router-small"])
 def test_small_collectives_are_compressed_on_a_slow_link(size_fractions):
-    assert any(fraction < COMPRESSED for fraction in size_fractions("500mbit", 20))
+    assert settles(fraction < COMPRESSED for fraction in size_fractions("500mbit", 30))

@@ -59,7 +59,7 @@ TEST(NcclContent, NoiseThatPassesForFloatsIsSentAsItIsAndTheAttemptIsReported) {
   EXPECT_EQ(encoded.coding.output_bytes, data.size());
 }
 
-TEST(NcclContent, LinesOfBothLlProtocolsArePolledAndNotCoded) {
+TEST(NcclContent, LinesOfBothLlProtocolsArePolled) {
   for (const std::size_t size : {128, 4096, 300032}) {
     Bytes ll = testing::normal_bf16_bytes(size);
     Bytes ll128 = ll;

@@ -6,83 +6,92 @@
 #include "transport/coding_rule.h"
 #include "transport/link_meter.h"
 #include "transport/socket_count.h"
+#include "transport/wait_meter.h"
 
 namespace gradwire::transport {
 namespace {
 
-struct SimulatedTransfer {
-  double seconds = 0;
-  double coded_share = 0;
+/// One core writes 5 GB/s, or first codes 4 GB/s down to two thirds. Its socket holds 2 MB.
+class SimulatedSender {
+ public:
+  /// Sends 128 MB, and returns the share of the pieces for which the rule gave this reason.
+  double share_of(CodingReason reason, double link_rate) {
+    constexpr std::size_t kPiece = 125'000;
+    int count = 0;
+    for (int i = 0; i < 1024; ++i) {
+      const CodingDecision decision = rule_.decide(meter_.seconds_per_byte(), 1);
+      count += decision.reason == reason ? 1 : 0;
+      const std::size_t payload = decision.codes ? 2 * kPiece / 3 : kPiece;
+      if (decision.codes) rule_.record_coding(kPiece, payload, kPiece / 4e9);
+      const double work_s =
+          (decision.codes ? kPiece / 4e9 : 0) + static_cast<double>(payload) / 5e9;
+      const auto queued = static_cast<double>(sample_.backlog_bytes + payload);
+      const double seconds = std::max(work_s, (queued - 2e6) / link_rate);
+      sample_.time_s += seconds;
+      sample_.written_bytes += payload;
+      sample_.max_bytes_per_s = link_rate;
+      sample_.unacknowledged_bytes = sample_.backlog_bytes =
+          static_cast<std::size_t>(std::max(queued - seconds * link_rate, 0.0));
+      meter_.add_work(std::chrono::nanoseconds(static_cast<std::int64_t>(1e9 * work_s)));
+      if (sample_.time_s - mark_.time_s >= LinkMeter::interval_s(1))
+        meter_.record(sample_, 1, mark_);
+    }
+    return count / 1024.0;
+  }
+
+  void pause(double seconds) { sample_.time_s += seconds; }
+
+ private:
+  CodingRule rule_;
+  WaitMeter meter_;
+  WaitMeter::Mark mark_;
+  LinkSample sample_;
 };
 
-/// One core codes 4 GB/s down to two thirds, and feeds a link that drains its queue at `link_rate`.
-SimulatedTransfer simulate_coding(double link_rate) {
-  constexpr std::size_t kPiece = 131072;
-  constexpr int kPieces = 2000;
-  constexpr double kCodingSeconds = kPiece / 4e9;
-  CodingRule rule;
-  double now = 0;
-  double link_busy_until = 0;
-  int coded = 0;
-  for (int i = 0; i < kPieces; ++i) {
-    const double ahead = std::max(0.0, link_busy_until - now) * link_rate;
-    std::size_t payload = kPiece;
-    if (rule.pays_at_rate(link_rate, kPiece, static_cast<std::size_t>(ahead), 1.0)) {
-      payload = 2 * kPiece / 3;
-      now += kCodingSeconds;
-      rule.record_coding(kPiece, payload, kCodingSeconds);
-      ++coded;
-    }
-    link_busy_until = std::max(link_busy_until, now) + static_cast<double>(payload) / link_rate;
-  }
-  return {.seconds = link_busy_until / (kPieces * kPiece), .coded_share = 1.0 * coded / kPieces};
-}
-
-TEST(CodingRule, CodesEverythingOnASlowLink) {
-  EXPECT_EQ(simulate_coding(1e9 / 8).coded_share, 1.0);
-  EXPECT_GT(simulate_coding(10e9 / 8).coded_share, 0.99);
-}
-
-// With a share p coded, the core needs p / 4e9 per byte and the link (1 - p / 3) / rate. The
-// shortest transfer is the one in which the two are equal.
-TEST(CodingRule, FindsTheBestShareOnALinkFasterThanTheCore) {
-  for (const double rate : {5e9, 12.5e9, 50e9}) {
-    const double best_share = 1 / (rate / 4e9 + 1.0 / 3);
-    const SimulatedTransfer transfer = simulate_coding(rate);
-    EXPECT_NEAR(transfer.coded_share, best_share, 0.02) << rate;
-    EXPECT_LT(transfer.seconds, 1.02 * best_share / 4e9) << rate;
+TEST(CodingRule, FollowsALinkThatChangesEveryHourForAWeek) {
+  using enum CodingReason;
+  SimulatedSender sender;
+  for (int hour = 0; hour < 7 * 24; ++hour, sender.pause(3600)) {
+    const double rate = std::array{125e6, 12.5e9, 1250e6, 50e9}.at(hour % 4);
+    const CodingReason expected = rate < 5e9 ? slow_link : fast_link;
+    ASSERT_GT(sender.share_of(expected, rate), rate < 5e9 ? 0.9 : 0.3) << hour;
+    ASSERT_EQ(sender.share_of(expected, rate), rate < 5e9 ? 1 : 63.0 / 64) << hour;
   }
 }
 
 TEST(CodingRule, CodesWhileTheCostIsUnknownAndIgnoresOneDelayedMeasurement) {
   CodingRule rule;
-  EXPECT_TRUE(rule.pays_with_wait(0, 1));
+  EXPECT_TRUE(rule.decide(0, 1).codes);
+  EXPECT_EQ(rule.decide(0, 1).reason, CodingReason::unmeasured);
   rule.record_coding(1000, 500, 1e-6);
   rule.record_coding(1000, 500, 1.0);
-  EXPECT_TRUE(rule.pays_with_wait(1e-9, 1));
-  EXPECT_TRUE(rule.pays_at_rate(1e7, 1000, 0, 1));
+  EXPECT_TRUE(rule.decide(1e-9, 1).codes);
 }
 
 TEST(CodingRule, NeedsLessOfAWaitWithMoreThreadsOrMoreSavings) {
-  const auto pays = [](std::size_t payload_bytes, double threads) {
-    CodingRule rule;
+  const auto decide = [](std::size_t payload_bytes, double threads, Compression setting = {}) {
+    CodingRule rule(setting);
     rule.record_coding(1000, payload_bytes, 1e-6);
-    return rule.pays_with_wait(0.5e-9, threads);
+    const CodingDecision decision = rule.decide(0.5e-9, threads);
+    return std::pair(decision.codes, decision.reason);
   };
-  EXPECT_FALSE(pays(700, 1));
-  EXPECT_TRUE(pays(700, 2));
-  EXPECT_TRUE(pays(400, 1));
-  EXPECT_FALSE(pays(1000, 8));
+  EXPECT_EQ(decide(700, 1), std::pair(false, CodingReason::fast_link));
+  EXPECT_EQ(decide(700, 2), std::pair(true, CodingReason::slow_link));
+  EXPECT_EQ(decide(400, 1), std::pair(true, CodingReason::slow_link));
+  EXPECT_EQ(decide(1000, 8), std::pair(false, CodingReason::incompressible));
+  EXPECT_EQ(decide(700, 1, Compression::always), std::pair(true, CodingReason::setting));
+  EXPECT_EQ(decide(400, 1, Compression::never), std::pair(false, CodingReason::setting));
 }
 
 TEST(CodingRule, AProbeStaysDueUntilAPieceIsCoded) {
   CodingRule rule;
   rule.record_coding(1000, 500, 1e-6);
   int allowed = 0;
-  for (int i = 0; i < 100; ++i) allowed += rule.pays_with_wait(0, 1) ? 1 : 0;
+  for (int i = 0; i < 100; ++i) allowed += rule.decide(0, 1).codes ? 1 : 0;
   EXPECT_EQ(allowed, 37);
+  EXPECT_EQ(rule.decide(0, 1).reason, CodingReason::probe);
   rule.record_coding(1000, 500, 1e-6);
-  EXPECT_FALSE(rule.pays_with_wait(0, 1));
+  EXPECT_FALSE(rule.decide(0, 1).codes);
 }
 
 /// A sender that can write 2 GB/s keeps up to 2 MB queued for a link. Its sockets see only bursts.
@@ -155,14 +164,15 @@ struct SimulatedPath {
 };
 
 /// Returns the number of sockets at each millisecond of a sender that always has data.
-std::vector<unsigned> simulate_sockets(const SimulatedPath& path, int seconds) {
+std::vector<unsigned> simulate_sockets(const SimulatedPath& path, int seconds,
+                                       SocketReason last_reason) {
   SocketCount count(1, 16);
   std::vector<unsigned> history;
-  Clock::time_point now;
+  double now = 0;
   count.resume(now);
   for (int i = 0; i < 1000 * seconds; ++i) {
-    now += std::chrono::milliseconds(1);
-    const double offered = count.wanted() * path.socket_rate;
+    now += 1e-3;
+    const double offered = count.decision().count * path.socket_rate;
     const bool is_queueing = path.has_queue && offered >= path.link_rate;
     count.record(now, static_cast<std::size_t>(std::min(offered, path.link_rate) / 1000),
                  {
@@ -170,49 +180,57 @@ std::vector<unsigned> simulate_sockets(const SimulatedPath& path, int seconds) {
                      .round_trip_s = path.min_round_trip_s * (is_queueing ? 1.8 : 1.05),
                      .unsent_bytes = 1000,
                  });
-    history.push_back(count.wanted());
+    history.push_back(count.decision().count);
   }
+  EXPECT_EQ(count.decision().reason, last_reason);
   return history;
 }
 
 TEST(SocketCount, GrowsUntilTheLinkIsFull) {
-  EXPECT_EQ(simulate_sockets({.socket_rate = 2e6, .link_rate = 40e6}, 3).back(), 16U);
-  EXPECT_EQ(simulate_sockets({.socket_rate = 12e6, .link_rate = 40e6}, 30).back(), 4U);
+  EXPECT_EQ(
+      simulate_sockets({.socket_rate = 2e6, .link_rate = 40e6}, 3, SocketReason::maximum).back(),
+      16U);
+  EXPECT_EQ(simulate_sockets({.socket_rate = 12e6, .link_rate = 40e6}, 30, SocketReason::full_link)
+                .back(),
+            4U);
 }
 
 TEST(SocketCount, StaysAtOneOnAFullLinkAndOnAShortPath) {
-  EXPECT_EQ(std::ranges::max(simulate_sockets({.socket_rate = 50e6, .link_rate = 40e6}, 30)), 1U);
+  EXPECT_EQ(std::ranges::max(simulate_sockets({.socket_rate = 50e6, .link_rate = 40e6}, 30,
+                                              SocketReason::full_link)),
+            1U);
   const SimulatedPath lan{.min_round_trip_s = 1e-4, .socket_rate = 2e6, .link_rate = 40e6};
-  EXPECT_EQ(std::ranges::max(simulate_sockets(lan, 30)), 1U);
+  EXPECT_EQ(std::ranges::max(simulate_sockets(lan, 30, SocketReason::minimum)), 1U);
 }
 
 TEST(SocketCount, DoesNotKeepSocketsForAGainThatPasses) {
   SocketCount count(1, 16);
-  Clock::time_point now;
+  double now = 0;
   count.resume(now);
   const TcpState full{.min_round_trip_s = 0.04, .round_trip_s = 0.042, .unsent_bytes = 1000};
   for (int ms = 0, trial_ms = 0; ms < 10000; ++ms) {
-    trial_ms += count.wanted() > 1 ? 1 : 0;
-    const bool fills_queues = count.wanted() > 1 && trial_ms < 700;
-    count.record(now += std::chrono::milliseconds(1), fills_queues ? 50000 : 40000, full);
+    trial_ms += count.decision().count > 1 ? 1 : 0;
+    const bool fills_queues = count.decision().count > 1 && trial_ms < 700;
+    count.record(now += 1e-3, fills_queues ? 50000 : 40000, full);
   }
-  EXPECT_EQ(count.wanted(), 1U);
+  EXPECT_EQ(count.decision().count, 1U);
 }
 
 TEST(SocketCount, TriesNothingWhileOneSocketSpeedsUp) {
   SocketCount count(1, 16);
-  Clock::time_point now;
+  double now = 0;
   count.resume(now);
   const TcpState waiting{.min_round_trip_s = 0.04, .round_trip_s = 0.042, .unsent_bytes = 1000};
   for (std::size_t ms = 0; ms < 2000; ++ms) {
-    count.record(now += std::chrono::milliseconds(1), ms * ms, waiting);
-    ASSERT_EQ(count.wanted(), 1U);
+    count.record(now += 1e-3, ms * ms, waiting);
+    ASSERT_EQ(count.decision().count, 1U);
   }
+  EXPECT_EQ(count.decision().reason, SocketReason::speeding_up);
 }
 
 TEST(SocketCount, TakesBackSocketsThatDoNotHelpAndTriesThemRarely) {
-  const std::vector<unsigned> history =
-      simulate_sockets({.socket_rate = 50e6, .link_rate = 40e6, .has_queue = false}, 200);
+  const std::vector<unsigned> history = simulate_sockets(
+      {.socket_rate = 50e6, .link_rate = 40e6, .has_queue = false}, 200, SocketReason::no_gain);
   EXPECT_EQ(std::ranges::max(history), 4U);
   EXPECT_LT(std::ranges::count(history, 4U), std::ssize(history) / 20);
 }
