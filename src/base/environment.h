@@ -13,7 +13,7 @@ inline std::string environment_variable(const char* name) {
   constexpr std::string_view kPluginPrefix = "GRADWIRE_NCCL_";
   const char* value = std::getenv(name);  // NOLINT(concurrency-mt-unsafe)
   if (value == nullptr && std::string_view(name).starts_with(kPluginPrefix)) {
-    const std::string forwarded = std::string("NCCL_GRADWIRE_") + (name + kPluginPrefix.size());
+    const std::string forwarded = "NCCL_GRADWIRE_" + std::string(name).substr(kPluginPrefix.size());
     value = std::getenv(forwarded.c_str());  // NOLINT(concurrency-mt-unsafe)
   }
   return value == nullptr ? "" : value;

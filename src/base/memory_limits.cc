@@ -13,9 +13,7 @@
 #include <sys/syscall.h>
 
 #include "base/cgroups.h"
-#include "base/environment.h"
 #include "base/formatted.h"
-#include "base/slurm_job.h"
 
 namespace gradwire {
 namespace {
@@ -170,13 +168,13 @@ std::vector<MemoryLimit> MemoryLimitReader::read() {
   };
   for (const std::filesystem::path& group : cgroups_) add(cgroup_limit(group, limits[0].total));
   // A visible cgroup that enforces Slurm's limit also measures the usage better.
-  const std::int64_t of_slurm = slurm_memory_bytes();
+  const std::int64_t of_slurm = job_.memory_bytes;
   if (of_slurm > 0 && of_slurm < std::ranges::min(limits, {}, &MemoryLimit::total).total) {
     add(MemoryLimit{
         .kind = MemoryLimit::Kind::slurm,
         .total = of_slurm,
         .available = of_slurm - slurm_usage(),
-        .scope = "slurm " + environment_variable("SLURM_JOB_ID"),
+        .scope = "slurm " + job_.id,
     });
   }
   add(numa_limit(root_));
@@ -188,7 +186,7 @@ std::vector<MemoryLimit> MemoryLimitReader::read() {
 // Where Slurm polls, it adds up the resident memory of the job's processes.
 std::int64_t MemoryLimitReader::slurm_usage() {
   if (job_processes_.empty()) {
-    SlurmProcesses found = slurm_processes(root_);
+    SlurmProcesses found = slurm_processes(job_, root_);
     job_processes_ = std::move(found.ids);
     sees_whole_job_ = found.is_whole_job;
   }

@@ -7,6 +7,8 @@
 #include <string>
 #include <vector>
 
+#include "base/slurm_job.h"
+
 namespace gradwire {
 
 struct MemoryLimit {
@@ -38,6 +40,8 @@ class MemoryLimitReader {
 
   int ranks_on_node_;
   std::filesystem::path root_;
+  /// read() may run in the background, where it is not safe to look at the environment.
+  SlurmJob job_ = slurm_job();
   // These take long to find and rarely change, so they are kept for a few seconds.
   std::vector<std::filesystem::path> cgroups_;
   std::vector<int> job_processes_;

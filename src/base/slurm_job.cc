@@ -32,19 +32,22 @@ std::vector<int> with_descendants(std::vector<int> ids, std::multimap<int, int> 
 
 }  // namespace
 
-std::int64_t slurm_memory_bytes() {
+SlurmJob slurm_job() {
   const auto number = [](const char* name) -> std::int64_t {
     return leading_count(environment_variable(name));
   };
   std::int64_t mebibytes = number("SLURM_MEM_PER_NODE");
   if (mebibytes == 0) mebibytes = number("SLURM_MEM_PER_CPU") * number("SLURM_CPUS_ON_NODE");
   if (mebibytes == 0) mebibytes = number("SLURM_MEM_PER_GPU") * number("SLURM_GPUS_ON_NODE");
-  return std::min<std::int64_t>(mebibytes, INT32_MAX) * 1024 * 1024;
+  return {
+      .id = environment_variable("SLURM_JOB_ID"),
+      .memory_bytes = std::min<std::int64_t>(mebibytes, INT32_MAX) * 1024 * 1024,
+  };
 }
 
 // Each step of the job has a daemon with a title such as "slurmstepd: [1234.batch]".
-SlurmProcesses slurm_processes(const std::filesystem::path& root) {
-  const std::string title = "slurmstepd: [" + environment_variable("SLURM_JOB_ID") + ".";
+SlurmProcesses slurm_processes(const SlurmJob& job, const std::filesystem::path& root) {
+  const std::string title = "slurmstepd: [" + job.id + ".";
   std::vector<int> daemons;
   std::multimap<int, int> children;
   std::error_code error;

@@ -3,12 +3,19 @@
 
 #include <cstdint>
 #include <filesystem>
+#include <string>
 #include <vector>
 
 namespace gradwire {
 
-/// Returns what --mem, --mem-per-cpu or --mem-per-gpu allow on this node, or 0 for no limit.
-std::int64_t slurm_memory_bytes();
+struct SlurmJob {
+  std::string id;
+  /// What --mem, --mem-per-cpu or --mem-per-gpu allow on this node, or 0 for no limit.
+  std::int64_t memory_bytes = 0;
+};
+
+/// Reads the environment.
+SlurmJob slurm_job();
 
 struct SlurmProcesses {
   std::vector<int> ids;
@@ -17,6 +24,6 @@ struct SlurmProcesses {
 };
 
 /// `root` stands in for "/" in tests.
-SlurmProcesses slurm_processes(const std::filesystem::path& root);
+SlurmProcesses slurm_processes(const SlurmJob& job, const std::filesystem::path& root);
 
 }  // namespace gradwire
