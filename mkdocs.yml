@@ -90,6 +90,7 @@ nav:
           - reference/lossy.md
           - reference/networks.md
           - reference/nccl.md
+          - reference/nccl-status.md
           - reference/devices.md
       - reference/testing.md
           - reference/integrations.md

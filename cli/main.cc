@@ -325,6 +325,15 @@ void add_methods(CLI::App& app, int& exit_code) {
   when_chosen(*command, exit_code, [name] { return run_methods(*name); });
 }
 
+void add_status(CLI::App& app, int& exit_code) {
+  CLI::App* const command =
+      app.add_subcommand("status", "Show what the NCCL plugin gains in your ranks on this node");
+  const auto flags = std::make_shared<StatusFlags>();
+  command->add_option("PID", flags->processes, "Show only these processes")->type_name("");
+  command->add_flag("--json", flags->as_json, "Print an array of the ranks' records");
+  when_chosen(*command, exit_code, [flags] { return run_status(*flags); });
+}
+
 void add_nccl(CLI::App& app, int& exit_code, std::vector<std::string> job) {
   CLI::App* const command =
       app.add_subcommand("nccl", "Run a job with lossless compression under NCCL");
@@ -395,6 +404,7 @@ int run(int argc, char** argv) {
   add_bench(app, exit_code);
   add_train_tables(app, exit_code);
   add_methods(app, exit_code);
+  add_status(app, exit_code);
   app.footer(std::string(kShorthandHelp) + kFooter);
   for (CLI::App* const command : app.get_subcommands({})) command->footer(kFooter);
   add_nccl(app, exit_code, job);

@@ -9,6 +9,10 @@ target_compile_definitions(gradwire_network PUBLIC GRADWIRE_VERSION="${PROJECT_V
 target_link_libraries(gradwire_network PUBLIC gradwire_tcp gradwire_internal ${CMAKE_DL_LIBS})
 gradwire_warnings(gradwire_network)
 gradwire_group_by_folder(gradwire_network)
+# nlohmann-json is slow to optimize, and only writes one record per second.
+set_source_files_properties(
+  src/nccl/record_json.cc PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON COMPILE_OPTIONS
+                                     $<$<CONFIG:Release>:-O1>)
 
 add_library(gradwire_nccl_plugin MODULE src/nccl/entry_points.cc)
 set(gradwire_exports ${CMAKE_CURRENT_SOURCE_DIR}/src/nccl/exports.map)

@@ -43,7 +43,7 @@ ALLOWED["mpi"] = set(ORDER)  # a library of its own: implements gradwire/mpi.h
 LIBRARIES = {
     "xxhash.h": {"base"},
     "mpi.h": {"mpi", "gradwire/mpi.h", "examples"},
-    "nlohmann/": {"cli", "store"},
+    "nlohmann/": {"cli", "store", "nccl"},
     "CLI/": {"cli"},
     "nanobind/": {"python/bindings"},
     "fmt/": {*ORDER, "api", "mpi", "cli", "python/bindings"},

@@ -118,4 +118,10 @@ int run_train_tables(const TrainFlags& flags);
 /// An empty name lists all methods.
 int run_methods(const std::string& name);
 
+struct StatusFlags {
+  std::vector<int> processes;  ///< empty for all
+  bool as_json = false;
+};
+int run_status(const StatusFlags& flags);
+
 }  // namespace gradwire::cli

@@ -1,6 +1,7 @@
 #include "nccl/plugin.h"
 
 #include <strings.h>
+#include <unistd.h>
 
 #include "base/environment.h"
 #include "base/fail.h"
@@ -53,7 +54,6 @@ void Plugin::initialize(int nccl_version) {
     fail(ErrorKind::io, "no network interface matches NCCL_SOCKET_IFNAME='{}'",
          environment_variable("NCCL_SOCKET_IFNAME"));
   }
-  report_.set_quiet(settings.is_quiet);
   settings_ = settings;
   devices_ = std::move(devices);
   context_.reset();
@@ -89,10 +89,7 @@ DeviceProperties Plugin::properties(int device) {
   std::vector<std::string> names;
   names.reserve(devices_.size());
   for (const Device& each : devices_) names.push_back(each.interface.name);
-  const unsigned threads = settings_.transport.threads;
-  report_.announce(formatted("NCCL plugin {} is in use on {}, with {} coding thread{}",
-                             settings_.transport.version, joined(names, ", "), threads,
-                             threads == 1 ? "" : "s"));
+  report_.announce(settings_, std::move(names), shared_monitor());
   return {
       .name = found.interface.name.c_str(),
       .pci_path = found.pci_path.empty() ? nullptr : found.pci_path.c_str(),
@@ -107,13 +104,22 @@ DeviceProperties Plugin::properties(int device) {
   };
 }
 
+const std::shared_ptr<history::Monitor>& Plugin::shared_monitor() {
+  // A forked process lacks the monitor's thread, so it can neither use nor destroy the monitor.
+  if (std::exchange(monitor_process_, ::getpid()) != ::getpid() && monitor_)
+    std::ignore = new auto(std::exchange(monitor_, nullptr));
+  const history::Settings& wanted = settings_.history;
+  if (monitor_ && monitor_->budget().settings().budget_bytes != wanted.budget_bytes)
+    monitor_.reset();
+  if (!monitor_ && wanted.budget_bytes != 0) monitor_ = std::make_shared<history::Monitor>(wanted);
+  return monitor_;
+}
+
 std::shared_ptr<transport::Context> Plugin::shared_context() {
   std::shared_ptr<transport::Context> context = context_.lock();
   if (!context) {
-    const history::Settings& history = settings_.history;
-    const auto monitor =
-        history.budget_bytes == 0 ? nullptr : std::make_shared<history::Monitor>(history);
-    context = std::make_shared<transport::Context>(settings_.transport, piece_codec(monitor));
+    context =
+        std::make_shared<transport::Context>(settings_.transport, piece_codec(shared_monitor()));
     context_ = context;
   }
   return context;
@@ -181,8 +187,12 @@ Request* Plugin::receive(Link& link, std::span<std::uint8_t> buffer) {
 std::optional<std::size_t> Plugin::test(Request& request) {
   Link& link = *request.link;
   if (!connection_of(link).progress(*request.completion)) return std::nullopt;
-  if (link.sender) report_.add(*request.completion);
   const std::size_t bytes = request.completion->bytes;
+  if (link.sender) {
+    report_.add_send(*request.completion);
+  } else {
+    report_.add_receive(bytes);
+  }
   link.requests.remove_if([&](const Request& each) { return &each == &request; });
   return bytes;
 }

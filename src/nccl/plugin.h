@@ -62,6 +62,7 @@ class Plugin {
  private:
   const Device& device_at(int index) const;
   std::shared_ptr<transport::Context> shared_context();
+  const std::shared_ptr<history::Monitor>& shared_monitor();
 
   std::mutex communicators_mutex_;  ///< locked before `mutex_`
   std::size_t communicators_ = 0;
@@ -70,6 +71,9 @@ class Plugin {
   std::vector<Device> devices_;
   /// The links own it, so the threads and buffers go away with the last of them.
   std::weak_ptr<transport::Context> context_;
+  /// It outlives the links, so that a communicator can continue the history of an earlier one.
+  std::shared_ptr<history::Monitor> monitor_;
+  int monitor_process_ = 0;
   /// NCCL repeats connect() with the same handle, whose secret finds the attempt again.
   std::map<transport::Secret, std::unique_ptr<transport::Sender>> connecting_;
   std::size_t open_links_ = 0;

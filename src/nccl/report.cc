@@ -1,57 +1,29 @@
 #include "nccl/report.h"
 
 #include <cstdio>
+#include <pthread.h>
 #include <unistd.h>
 
 #include "base/formatted.h"
-#include "nccl/history/budget.h"
 
 namespace gradwire::nccl {
 namespace {
 
-std::string readable_bytes(std::uint64_t count) {
-  auto value = static_cast<double>(count);
-  for (const char* const unit : {"kB", "MB", "GB"}) {
-    value /= 1000;
-    if (value < 1000) return formatted("{:.1f} {}", value, unit);
-  }
-  return formatted("{:.1f} TB", value / 1000);
-}
+/// The decisions for a smaller message, such as a barrier, say little about the job.
+constexpr std::size_t kMinRepresentativeBytes = std::size_t{32} << 10U;
 
-double percent(std::uint64_t part, std::uint64_t whole) {
-  return 100 * static_cast<double>(part) / static_cast<double>(whole);
-}
-
-std::string describe_shares(const transport::Tally& tally, std::uint64_t bytes) {
-  using transport::SentAs;
-  std::vector<std::string> parts;
-  for (const auto& [form, words] : {
-           std::pair(SentAs::reference, "as references"),
-           std::pair(SentAs::delta, "as deltas"),
-           std::pair(SentAs::coded, "compressed"),
-           std::pair(SentAs::faster_uncoded,
-                     "uncompressed because the link was faster than the cores"),
-           std::pair(SentAs::incompressible, "incompressible"),
-           std::pair(SentAs::too_small, "too small to compress"),
-           std::pair(SentAs::turned_off, "with compression turned off"),
-       }) {
-    if (const double share = percent(tally[form], bytes); share > 0.5)
-      parts.push_back(formatted("{:.0f}% {}", share, words));
-  }
-  return joined(parts, ", ");
-}
-
-std::string describe_history() {
-  std::string text;
-  if (const std::int64_t held = history::peaks().held_bytes; held > 0)
-    text = formatted("; the history took up to {}", readable_bytes(held));
-  if (const std::int64_t sufficient = history::peaks().sufficient_bytes; sufficient > 0) {
-    text += formatted(
-        "; this node or a peer lacked memory for the history: GRADWIRE_NCCL_HISTORY={}MB on every "
-        "node would do, if that much is free",
-        sufficient * 21 / 20 / 1'000'000 + 1);
-  }
-  return text;
+HistoryRecord history_record(history::Budget& budget) {
+  const std::int64_t sufficient = history::peaks().sufficient_bytes;
+  HistoryRecord record{
+      .budget = budget.state(),
+      .held_bytes = budget.held_bytes(),
+      .peak_bytes = history::peaks().held_bytes,
+      .suggested_bytes = (sufficient * 21 / 20 + 999'999) / 1'000'000 * 1'000'000,
+      .given_back_bytes = history::statistics().given_back,
+      .resent_bytes = history::statistics().resent,
+  };
+  std::ranges::copy(history::statistics().missed, record.missed_bytes.begin());
+  return record;
 }
 
 }  // namespace
@@ -62,53 +34,92 @@ void print_line(const std::string& text) {
   std::fputs(line.c_str(), stderr);
 }
 
-void Report::set_quiet(bool is_quiet) {
+void Report::announce(const Settings& settings, std::vector<std::string> interfaces,
+                      std::shared_ptr<history::Monitor> monitor) {
   const std::scoped_lock lock(mutex_);
-  is_quiet_ = is_quiet;
-}
-
-void Report::announce(const std::string& text) {
-  const std::scoped_lock lock(mutex_);
+  form_ = settings.report;
+  monitor_ = std::move(monitor);
+  identity_ = {
+      .version = settings.transport.version,
+      .host = transport::host_name(),
+      .process = ::getpid(),
+      .rank = settings.rank,
+      .interfaces = std::move(interfaces),
+      .threads = settings.transport.threads,
+  };
   if (process_.exchange(::getpid()) == ::getpid()) return;
-  next_report_ = transport::Clock::now() + interval_;
-  if (!is_quiet_) print_line(text);
+  file_ = {};  // A forked process may have reused its parent's descriptor.
+  const Record record = publish();
+  print(record, describe_start(record));
+  try {
+    std::thread thread = transport::start_thread([this] { run(); });
+    ::pthread_setname_np(thread.native_handle(), "gradwire-status");
+    thread.detach();
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
+    // The job runs without the thread, and reports only at its end.
+  }
 }
 
-void Report::add(const transport::Completion& send) {
-  const std::scoped_lock lock(mutex_);
-  bytes_ += send.bytes;
-  wire_bytes_ += send.wire_bytes;
-  tally_ += send.tally;
-  const transport::Clock::time_point now = transport::Clock::now();
-  if (process_ == 0 || now < next_report_) return;
-  interval_ *= 2;
-  next_report_ = now + interval_;
-  print_totals_locked();
+void Report::add_send(const transport::Completion& send) {
+  const std::scoped_lock lock(traffic_mutex_);
+  traffic_.sent_bytes += send.bytes;
+  traffic_.wire_bytes += send.wire_bytes;
+  traffic_.tally += send.tally;
+  if (send.bytes < kMinRepresentativeBytes) return;
+  traffic_.coding = send.coding;
+  traffic_.sockets = send.sockets;
 }
 
-void Report::print_totals() {
+void Report::add_receive(std::size_t bytes) {
+  const std::scoped_lock lock(traffic_mutex_);
+  traffic_.received_bytes += bytes;
+}
+
+void Report::run() {
+  for (std::uint64_t interval_s = 60;; interval_s *= 2) {
+    for (std::uint64_t second = 1; second <= interval_s; ++second) {
+      std::this_thread::sleep_for(std::chrono::seconds(1));
+      std::unique_lock lock(traffic_mutex_);
+      // The first interval starts with the traffic, since a job may load its model for long.
+      if (traffic_.sent_bytes + traffic_.received_bytes == 0) second = 0;
+      lock.unlock();
+      update(second == interval_s);
+    }
+  }
+}
+
+void Report::update(bool prints) noexcept {
   // This test comes first because a fork may have copied the mutex while it was locked.
   if (process_ != ::getpid()) return;
-  const std::scoped_lock lock(mutex_);
-  print_totals_locked();
+  try {
+    const std::scoped_lock lock(mutex_);
+    const Record record = publish();
+    const std::uint64_t bytes = record.traffic.sent_bytes + record.traffic.received_bytes;
+    if (prints && std::exchange(printed_bytes_, bytes) != bytes)
+      print(record, describe_totals(record));
+  } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch)
+    // A lack of memory for the report must not end the job.
+  }
 }
 
-void Report::print_totals_locked() {
-  if (std::exchange(printed_bytes_, bytes_) == bytes_ || is_quiet_) return;
-  if (bytes_ == 0) {
-    print_line("had nothing to send: NCCL uses no network for this rank's messages" +
-               describe_history());
-    return;
+Record Report::publish() {
+  Record record;
+  record.identity = identity_;
+  record.time_s =
+      std::chrono::duration<double>(std::chrono::system_clock::now().time_since_epoch()).count();
+  if (monitor_) record.history = history_record(monitor_->budget());
+  {
+    const std::scoped_lock lock(traffic_mutex_);
+    record.traffic = traffic_;
   }
-  // A rank through which a ring only enters the node sends little but headers.
-  if (bytes_ < 100'000 && tally_[transport::SentAs::too_small] == bytes_) {
-    print_line(formatted("had only {} of small messages to send{}", readable_bytes(bytes_),
-                         describe_history()));
-    return;
-  }
-  print_line(formatted("sent {} for NCCL's {} ({:.1f}%): {}{}", readable_bytes(wire_bytes_),
-                       readable_bytes(bytes_), percent(wire_bytes_, bytes_),
-                       describe_shares(tally_, bytes_), describe_history()));
+  record.traffic.wire_bytes += history::statistics().resent;
+  file_.replace(as_json(record) + "\n");
+  return record;
+}
+
+void Report::print(const Record& record, const std::string& sentence) const {
+  if (form_ == ReportForm::text) print_line(sentence);
+  if (form_ == ReportForm::json) std::fputs((as_json(record) + "\n").c_str(), stderr);
 }
 
 }  // namespace gradwire::nccl

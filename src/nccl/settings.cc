@@ -77,6 +77,21 @@ transport::Compression read_compression() {
        "GRADWIRE_NCCL_COMPRESS is '{}', but must be auto, always or never", text);
 }
 
+ReportForm read_report_form() {
+  const std::string text = environment_variable("GRADWIRE_NCCL_REPORT");
+  if (!text.empty() && text != "text" && text != "json")
+    fail(ErrorKind::invalid_argument, "GRADWIRE_NCCL_REPORT is '{}', but must be text or json",
+         text);
+  if (own_number("GRADWIRE_NCCL_QUIET", 0, 1) == 1U) return ReportForm::none;
+  return text == "json" ? ReportForm::json : ReportForm::text;
+}
+
+std::optional<unsigned> rank_in_job() {
+  for (const char* const name : {"RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"})
+    if (const unsigned rank = foreign_number(name, UINT16_MAX); rank != UINT16_MAX) return rank;
+  return std::nullopt;
+}
+
 }  // namespace
 
 // torchrun, DeepSpeed, Open MPI, MPICH and Slurm each have their own variable for this.
@@ -113,7 +128,8 @@ Settings read_settings(NcclSockets defaults, unsigned default_threads) {
   }
   settings.history = history::read_settings(ranks_on_node());
   settings.is_forced = own_number("GRADWIRE_NCCL_FORCE", 0, 1) == 1U;
-  settings.is_quiet = own_number("GRADWIRE_NCCL_QUIET", 0, 1) == 1U;
+  settings.report = read_report_form();
+  settings.rank = rank_in_job();
   return settings;
 }
 

@@ -15,11 +15,14 @@ struct NcclSockets {
 /// Returns how many ranks the launcher has started on this node, or 1 if it does not say.
 int ranks_on_node();
 
+enum class ReportForm : std::uint8_t { none, text, json };
+
 struct Settings {
   transport::Options transport;
   history::Settings history;
   bool is_forced = false;
-  bool is_quiet = false;
+  ReportForm report = ReportForm::text;
+  std::optional<unsigned> rank;  ///< in the job, if the launcher states it
 };
 
 /// `defaults` are NCCL's for these devices. Throws Error(invalid_argument), which names the

@@ -22,6 +22,7 @@ PLUGIN_VARIABLES = {  # Each has all of its words, or the ends of its range.
     "GRADWIRE_NCCL_FORCE": ["0", "1"],
     "GRADWIRE_NCCL_HISTORY": ["auto", "off", "0", "500MB", "1.5g", "32 GiB", "1Ti"],
     "GRADWIRE_NCCL_QUIET": ["0", "1"],
+    "GRADWIRE_NCCL_REPORT": ["text", "json"],
     "GRADWIRE_NCCL_SOCKETS": ["1", "64"],
     "GRADWIRE_NCCL_THREADS": ["1", "64"],
     "GRADWIRE_NCCL_TIMEOUT": ["2", "3200"],

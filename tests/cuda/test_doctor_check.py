@@ -20,14 +20,21 @@ def doctor(hosts, folder, variables, options=(), command=(), per_host=1):
 
 
 @pytest.mark.parametrize("per_host", [1, 2])
-@pytest.mark.usefixtures("sweep")
-def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, per_host):
-    log = doctor(two_hosts(), tmp_path, {}, ["--json"], [CLI, "nccl", "--"], per_host)
+def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, per_host, request):
+    if per_host > 1:
+        request.getfixturevalue("sweep")
+    budget = {"GRADWIRE_NCCL_HISTORY": "200MB"}
+    log = doctor(two_hosts(), tmp_path, budget, ["--json"], [CLI, "nccl", "--"], per_host)
     found, _ = json.JSONDecoder().raw_decode(log, log.index("{\n"))
     assert found["faults"] == []
     assert [timing["wrong_ranks"] for timing in found["timings"]] == [[]] * 27
+    assert found["prediction"]["history_budget"] == 200_000_000
+    for node in found["nodes"]:
+        # New bf16 values shrink to two thirds, and recurring ones further.
+        assert node["record"]["wire_bytes"] < 0.68 * node["record"]["sent_bytes"]
     for shares in found["shares"]:
-        assert set(shares) == {"references", "deltas", "compressed"}
+        forms = {form for form, share in shares.items() if share > 0.01}
+        assert forms == {"references", "deltas", "compressed"}
         if per_host == 1:  # Only the frozen weights recur, which are up to a tenth of the bytes.
             assert shares["references"] <= 0.1
 

@@ -1,23 +1,20 @@
 """The plugin's history against the reference implementation, and its report."""
 
 import io
-import re
 import select
 import socket
 import struct
-import subprocess
-import sys
 from contextlib import ExitStack
 
 import gradwire
 import ml_dtypes
 import numpy as np
 import pytest
-from cli_testing import ROOT
 from plugin_testing import PATH, REMOTE_ERROR, SECRET, clean_environment, gradient, wait
 from reference import history, transport
 
 from testbed.nccl.plugin import Plugin, PluginError
+from testbed.nccl.weights_rank import WeightsRank
 
 
 @pytest.fixture
@@ -117,37 +114,17 @@ def test_a_bad_block_is_an_error_that_names_the_peer(environment, slot, kind, bo
     plugin.call("close_listener", listener)
 
 
-JOB = """
-import sys, numpy as np
-from testbed.nccl.plugin import Plugin
+def test_a_shortage_is_reported_with_a_budget_that_suffices():
+    def record_with(budget):
+        with WeightsRank({"GRADWIRE_NCCL_HISTORY": budget}, library=PATH) as rank:
+            rank.call("train", 2**24, 10, 0.25)
+            return rank.record()
 
-plugin = Plugin(sys.argv[1])
-plugin.devices()
-sender, receiver = plugin.connect_to_itself()
-weights = np.random.default_rng(0).integers(256, size=(16, 2**20), dtype=np.uint8)
-buffer = np.zeros_like(weights[0])
-for _ in range(10):
-    weights[:4, ::1000] += 1
-    for data in weights:
-        requests = [plugin.send(sender, data), plugin.receive(receiver, buffer)]
-        while requests:
-            requests = [request for request in requests if plugin.test(request) is None]
-        assert (buffer == data).all()
-"""
-
-
-def test_the_report_has_the_shares_and_names_a_budget_that_suffices(environment):
-    def report(budget):
-        environment.setenv("GRADWIRE_NCCL_HISTORY", budget)
-        command = [sys.executable, "-c", JOB, PATH]
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120)
-        assert done.returncode == 0, done.stderr
-        return done.stderr.splitlines()[-1].partition("%): ")[2]
-
-    environment.delenv("GRADWIRE_NCCL_QUIET")
-    environment.setenv("NCCL_HOSTID", "report")  # Other tests must not share this budget.
-    assert report("off") == "100% incompressible"
-    advice = re.search(r"up to 10\.5 MB; .* GRADWIRE_NCCL_HISTORY=(2\dMB) ", report("10MiB"))
-    assert report(advice[1]) == (
-        "60% as references, 20% as deltas, 20% incompressible; the history took up to 21.0 MB"
-    )
+    short = record_with("10MiB")
+    assert short["history"]["peak_bytes"] <= 10 * 2**20
+    suggested = short["history"]["budget"]["suggested_bytes"]
+    assert f"GRADWIRE_NCCL_HISTORY={suggested // 10**6}MB" in short["summary"]
+    enough = record_with(f"{suggested // 10**6}MB")
+    assert enough["history"]["budget"]["suggested_bytes"] is None
+    assert suggested <= 1.3 * enough["history"]["peak_bytes"]
+    assert enough["forms"]["compressed"] <= 2 * 2**24

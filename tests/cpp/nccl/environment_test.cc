@@ -155,6 +155,7 @@ TEST_F(NcclEnvironment, ABadValueIsAnErrorThatNamesTheVariable) {
            "GRADWIRE_NCCL_TIMEOUT",
            "GRADWIRE_NCCL_FORCE",
            "GRADWIRE_NCCL_QUIET",
+           "GRADWIRE_NCCL_REPORT",
        }) {
     for (const char* const value : {"-1", "2x", "99999", "yes"}) {
       set(name, value);

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import statistics
 from dataclasses import dataclass, field, replace
 
@@ -12,9 +11,6 @@ from gradwire.doctor.nccl.collectives import FROZEN, NEW, UPDATED, Sample
 from gradwire.doctor.nccl.runs import PLAIN, PLUGIN, Run
 
 KINDS = ("ddp", "fsdp", "lora", "broadcast")
-#: These follow the lines of src/nccl/report.cc.
-_IN_USE, _TOTALS = "is in use on", re.compile(r"for NCCL's ([\d.]+) ([kMGT])B .*?: (.*)")
-_SHARE = re.compile(r"(\d+)% (?:as )?(references|deltas|compressed|uncompressed)")
 #: If a node leaves more than this share uncompressed for lack of time, its cores are the limit.
 #: Some goes uncompressed on any link, such as the first messages of a connection.
 _TOLERATED_SHARE = 0.2
@@ -112,16 +108,15 @@ def judge(found: Findings) -> None:
 
 
 def _uses_plugin(runs: list[Run]) -> bool:
-    return any(_IN_USE in message for run in runs for message in run.messages)
+    return any(run.record for run in runs)
 
 
 def _traffic(run: Run) -> tuple[float, dict[str, float]]:
-    """Return NCCL's bytes and their shares, from the plugin's last totals."""
-    if not (totals := _TOTALS.findall("\n".join(run.messages))):
+    """Return the bytes that NCCL has sent through the plugin, and the share of each form."""
+    if not run.record:
         return 0, {}
-    number, unit, shares = totals[-1]
-    size = float(number) * 1000 ** (1 + "kMGT".index(unit))
-    return size, {form: int(percent) / 100 for percent, form in _SHARE.findall(shares)}
+    total = run.record["sent_bytes"]
+    return total, {form: size / total for form, size in run.record["forms"].items() if size}
 
 
 def _timing(plain: list[Sample], plugin: list[Sample]) -> Timing:

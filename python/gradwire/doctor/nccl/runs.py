@@ -29,7 +29,7 @@ import gradwire
 from gradwire import _core
 from gradwire.doctor.job import Job
 from gradwire.doctor.nccl.collectives import Collectives, Sample
-from gradwire.doctor.nccl.memory import history_budget
+from gradwire.doctor.nccl.records import RECORD, Record, last_record
 
 PLAIN, PLUGIN = "without the plugin", "with the plugin"
 _REQUEST = "GRADWIRE_DOCTOR_CHILD"
@@ -50,6 +50,7 @@ class Run:
     samples: list[Sample] = field(default_factory=list)
     messages: list[str] = field(default_factory=list)  #: The plugin and its command printed these.
     failure: str | None = None
+    record: Record | None = None  #: This is the plugin's last one, if the rank has used it.
 
     @classmethod
     def of_this_process(cls) -> Run:
@@ -64,6 +65,14 @@ class Run:
         run = cls(**json.loads(text))
         run.samples = [Sample(*sample) for sample in run.samples]
         return run
+
+    def add_record(self, record: Record) -> None:
+        self.record = record
+        self.history_budget = record["history"]["budget"]["bytes"] if record["history"] else 0
+        interfaces, threads = ", ".join(record["interfaces"]), record["threads"]
+        self.messages.append(
+            f"On {interfaces} with {threads} thread(s), the plugin {record['summary']}"
+        )
 
     def as_json(self) -> str:
         return json.dumps(asdict(self))
@@ -85,7 +94,7 @@ def be_child(job: Job, own_device: Callable[[], torch.device], timeout_s: float)
     store = dist.PrefixStore(name, dist.TCPStore(address, port, is_master=False, timeout=timeout))
     rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     dist.init_process_group("nccl", store=store, rank=rank, world_size=world, timeout=timeout)
-    run.history_budget, run.system["device"] = history_budget(), device.type
+    run.system["device"] = device.type
     if device.type == "cuda":
         run.system["device"] = torch.cuda.get_device_name(device)
         run.system["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
@@ -120,8 +129,11 @@ def run_child(name: str, elements: int | None, should_stop: Callable[[], bool]) 
             child.wait()
         if status == 0:
             run = Run.from_json(result.read_bytes())
-        lines = log.read_text(errors="replace").splitlines()
+        text = log.read_text(errors="replace")
+    lines = RECORD.sub("", text).splitlines()
     run.messages = [found[0] for line in lines if (found := _MESSAGE.search(line))]
+    if status == 0 and (record := last_record(text)):
+        run.add_record(record)
     if status:
         timeouts = [line for line in lines if line.startswith("Timeout (")]
         cause = "no progress within --timeout" if timeouts else f"exit status {status}"
@@ -131,7 +143,8 @@ def run_child(name: str, elements: int | None, should_stop: Callable[[], bool]) 
 
 
 def _environment(name: str) -> dict[str, str]:
-    variables = {"NCCL_DEBUG": "WARN", **os.environ, "GRADWIRE_NCCL_QUIET": "0"}
+    variables = {"NCCL_DEBUG": "WARN", **os.environ}
+    variables |= {"GRADWIRE_NCCL_QUIET": "0", "GRADWIRE_NCCL_REPORT": "json"}
     if name == PLAIN:  # The launcher itself may run under `gradwire nccl`.
         for key in ("NCCL_NET", "NCCL_NET_PLUGIN", "NCCL_ENV_PLUGIN"):
             if variables.get(key, "").endswith(("gradwire", "libnccl-net-gradwire.so")):

@@ -1,0 +1,56 @@
+// What a rank knows about its traffic and memory at one moment: docs/reference/nccl-status.md.
+#pragma once
+
+#include "nccl/history/shared_limits.h"
+#include "nccl/history/statistics.h"
+#include "transport/connection.h"
+
+namespace gradwire::nccl {
+
+struct RankIdentity {
+  std::string version, host;
+  int process = 0;
+  std::optional<unsigned> rank;
+  std::vector<std::string> interfaces;
+  unsigned threads = 1;
+};
+
+struct Traffic {
+  std::uint64_t sent_bytes = 0, wire_bytes = 0, received_bytes = 0;
+  transport::Tally tally;
+  /// These applied to the latest large message.
+  transport::CodingDecision coding;
+  transport::SocketDecision sockets;
+};
+
+struct HistoryRecord {
+  history::BudgetState budget;
+  std::int64_t held_bytes = 0, peak_bytes = 0;
+  std::int64_t suggested_bytes = 0;  ///< 0 unless the budget has been too small
+  std::uint64_t given_back_bytes = 0, resent_bytes = 0;
+  std::array<std::uint64_t, history::kReasonNames.size()> missed_bytes{};
+};
+
+struct Record {
+  RankIdentity identity;
+  double time_s = 0;  ///< since 1970
+  Traffic traffic;
+  std::optional<HistoryRecord> history;  ///< absent if it is turned off
+};
+
+/// Bytes that could have been sent in a smaller form, but for this reason.
+struct Loss {
+  std::string reason;
+  std::uint64_t bytes = 0;
+  std::string explanation;
+};
+
+/// Returns the largest first. A byte can miss both the history and compression.
+std::vector<Loss> losses_of(const Record& record);
+
+/// These return one line.
+std::string describe_start(const Record& record);
+std::string describe_totals(const Record& record);
+std::string as_json(const Record& record);
+
+}  // namespace gradwire::nccl

@@ -1,0 +1,80 @@
+// A rank's record as JSON. Other programs read it, so fields may be added but not changed.
+#include <nlohmann/json.hpp>
+
+#include "nccl/record.h"
+
+namespace gradwire::nccl {
+namespace {
+
+using Json = nlohmann::ordered_json;
+
+// These follow the order of their enumerations.
+constexpr std::array kFormNames{
+    "references",     "deltas",    "compressed", "uncompressed",
+    "incompressible", "too_small", "turned_off",
+};
+constexpr std::array kCodingReasonNames{
+    "unmeasured", "setting", "slow_link", "fast_link", "incompressible", "probe",
+};
+constexpr std::array kSocketReasonNames{
+    "minimum", "maximum", "speeding_up",     "little_data", "full_link",
+    "trial",   "no_gain", "few_descriptors", "refused",
+};
+constexpr std::array kLimitNames{"node", "cgroup", "slurm", "numa", "address_space"};
+
+const char* name_in(const auto& names, auto value) {
+  return names.at(static_cast<std::size_t>(value));
+}
+
+Json history_json(const HistoryRecord& history) {
+  const history::BudgetState& budget = history.budget;
+  Json json;
+  json["held_bytes"] = history.held_bytes;
+  json["peak_bytes"] = history.peak_bytes;
+  json["given_back_bytes"] = history.given_back_bytes;
+  json["resent_bytes"] = history.resent_bytes;
+  json["budget"]["bytes"] = budget.budget_bytes;
+  json["budget"]["used_bytes"] = budget.held.bytes;
+  json["budget"]["ranks"] = budget.held.processes;
+  json["budget"]["is_stated"] = budget.is_stated;
+  json["budget"]["suggested_bytes"] =
+      history.suggested_bytes > 0 ? Json(history.suggested_bytes) : Json();
+  json["limit"]["kind"] = name_in(kLimitNames, budget.limit.kind);
+  json["limit"]["bytes"] = budget.limit.total;
+  json["limit"]["available_bytes"] = budget.limit.available;
+  return json;
+}
+
+}  // namespace
+
+std::string as_json(const Record& record) {
+  const RankIdentity& own = record.identity;
+  const Traffic& traffic = record.traffic;
+  Json json;
+  json["gradwire"] = own.version;
+  json["host"] = own.host;
+  json["pid"] = own.process;
+  json["rank"] = own.rank ? Json(*own.rank) : Json();
+  json["time"] = record.time_s;
+  json["interfaces"] = own.interfaces;
+  json["threads"] = own.threads;
+  json["sent_bytes"] = traffic.sent_bytes;
+  json["wire_bytes"] = traffic.wire_bytes;
+  json["received_bytes"] = traffic.received_bytes;
+  for (std::size_t i = 0; i < kFormNames.size(); ++i)
+    json["forms"][kFormNames.at(i)] = traffic.tally[static_cast<transport::SentAs>(i)];
+  json["coding"]["is_on"] = traffic.coding.codes;
+  json["coding"]["reason"] = name_in(kCodingReasonNames, traffic.coding.reason);
+  json["sockets"]["count"] = traffic.sockets.count;
+  json["sockets"]["reason"] = name_in(kSocketReasonNames, traffic.sockets.reason);
+  json["history"] = record.history ? history_json(*record.history) : Json();
+  json["losses"] = Json::object();
+  for (const Loss& loss : losses_of(record)) {
+    json["losses"][loss.reason]["bytes"] = loss.bytes;
+    json["losses"][loss.reason]["explanation"] = loss.explanation;
+  }
+  json["summary"] = describe_totals(record);
+  return json.dump(-1, ' ', true, Json::error_handler_t::replace);
+}
+
+}  // namespace gradwire::nccl

@@ -1,0 +1,21 @@
+// The file in which `gradwire status` finds a rank's record.
+//
+// It is an anonymous memory file. Only its owner can reach it, through /proc/PID/fd, and it goes
+// away with the process however that ends.
+#pragma once
+
+#include <string>
+
+namespace gradwire::nccl {
+
+/// It is never closed.
+class StatusFile {
+ public:
+  /// A reader gets all of the old text or all of the new. After a failure the old one stays.
+  void replace(const std::string& text);
+
+ private:
+  int descriptor_ = -1;
+};
+
+}  // namespace gradwire::nccl
