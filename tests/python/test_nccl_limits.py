@@ -1,0 +1,123 @@
+"""The history under real limits on memory and file descriptors."""
+
+import contextlib
+import resource
+
+import pytest
+from plugin_testing import PATH
+
+from testbed.cgroups import memory_limit
+from testbed.nccl.weights_rank import WeightsRank
+
+pytestmark = pytest.mark.slow
+MIB = 2**20
+
+
+@pytest.fixture
+def cleanup():
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def start(cleanup):
+    def start(prefix=(), **variables):
+        return cleanup.enter_context(WeightsRank(variables, prefix, PATH))
+
+    return start
+
+
+@pytest.fixture
+def cgroup(cleanup):
+    """The prefix for a limit of 200 MiB."""
+    try:
+        return cleanup.enter_context(memory_limit(200 * MIB))
+    except OSError as error:
+        pytest.skip(f"needs root and a memory cgroup: {error}")
+
+
+def share_of_references(rank, size, steps=4):
+    """Return it for the step that follows those."""
+    rank.call("train", size, steps)
+    before = rank.record()["forms"]["references"]
+    rank.call("train", size, 1)
+    return (rank.record()["forms"]["references"] - before) / size
+
+
+@pytest.mark.parametrize("has_peer_left", [False, True])
+def test_a_job_may_take_its_memory_at_once(start, cgroup, has_peer_left):
+    rank = start(cgroup)
+    rank.call("train", 44 * MIB, 3)
+    assert rank.record()["history"]["held_bytes"] > 32 * MIB
+    if has_peer_left:
+        rank.call("close", "sender")
+    rank.call("allocate", 168 * MIB)
+    if not has_peer_left:
+        rank.call("train", 44 * MIB, 1)
+        assert rank.record()["history"]["given_back_bytes"] > 16 * MIB
+        rank.call("free")
+        rank.record()
+        assert share_of_references(rank, 44 * MIB) > 0.5
+
+
+def test_a_cgroups_budget_is_shared_by_its_live_ranks_and_no_others(start, cgroup):
+    start().call("train", 64 * MIB, 3)
+    first, second = start(cgroup), start(cgroup)
+    second.call("connect")
+    assert share_of_references(first, 24 * MIB) == 1
+    history = second.record()["history"]
+    assert (history["limit"]["kind"], history["limit"]["bytes"]) == ("cgroup", 200 * MIB)
+    assert history["budget"]["ranks"] == 2
+    assert history["budget"]["used_bytes"] >= 24 * MIB
+    first.close()
+    assert second.record()["history"]["budget"]["ranks"] == 1
+    assert share_of_references(second, 24 * MIB) == 1
+
+
+def test_a_job_stays_within_a_limit_that_slurm_only_polls(start):
+    rank = start(SLURM_JOB_ID="1", SLURM_MEM_PER_NODE="110")
+    rank.call("train", 80 * MIB, 4)
+    assert rank.memory_bytes()[1] < 110 * MIB
+    record = rank.record()
+    assert record["forms"]["references"] > 0
+    assert "Slurm's limit of 115.3 MB" in record["losses"]["no_memory"]["explanation"]
+    assert 1 <= record["history"]["budget"]["suggested_bytes"] / (80 * MIB) <= 1.3
+
+
+def test_the_history_leaves_the_job_its_address_space(start):
+    rank = start()
+    rank.call("train", MIB, 3)
+    limit = rank.memory_bytes()[0] + 300 * MIB
+    resource.prlimit(rank.process.pid, resource.RLIMIT_AS, (limit, limit))
+    rank.call("train", 140 * MIB, 3)
+    assert rank.record()["history"]["limit"]["kind"] == "address_space"
+    rank.call("allocate", 140 * MIB)
+
+
+@pytest.mark.parametrize("sockets", ["1", "16"])
+def test_the_history_works_with_more_than_half_of_the_descriptors_in_use(start, sockets):
+    rank = start(["prlimit", "--nofile=1024"], GRADWIRE_NCCL_SOCKETS=sockets)
+    rank.call("keep_files_open", 520)
+    assert share_of_references(rank, 2 * MIB) == 1
+    if sockets == "16":
+        assert rank.record()["sockets"] == {"count": 1, "reason": "few_descriptors"}
+
+
+def test_the_last_descriptors_stay_with_the_job_until_it_closes_files(start):
+    rank = start(["prlimit", "--nofile=1024"])
+    rank.call("connect")
+    rank.call("keep_files_open", 970)
+    rank.call("train", 2 * MIB, 5)
+    record = rank.record()
+    assert record["losses"]["no_control_socket"]["bytes"] == 10 * MIB
+    assert "file descriptors" in record["summary"]
+    rank.call("keep_files_open", 0)
+    assert share_of_references(rank, 2 * MIB) == 1
+
+
+def test_a_rebuilt_connection_continues_the_history(start):
+    rank = start()
+    for _ in range(20):
+        rank.call("train", 2 * MIB, 1, 1)
+        rank.call("close", "sender", "receiver")
+    assert rank.record()["forms"]["deltas"] >= 17 * 2 * MIB
