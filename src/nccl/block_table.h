@@ -20,7 +20,12 @@ inline constexpr std::size_t kMaxBlocks = transport::kMaxPieceBytes / history::k
 inline constexpr std::size_t kConstantBytes = 8;
 
 using BlockTable = std::array<BlockRecord, kMaxBlocks>;
-static_assert(sizeof(BlockRecord) == 12 && sizeof(BlockTable) <= transport::kMaxPayloadOverhead);
+static_assert(sizeof(BlockRecord) == 12 &&
+              sizeof(BlockTable) + sizeof(history::Trailer) <= transport::kMaxPayloadOverhead);
+
+inline bool uses_slots(const BlockTable& table) {
+  return std::ranges::any_of(table, [](const BlockRecord& record) { return record.segment != 0; });
+}
 
 constexpr std::size_t block_count(std::size_t piece_bytes) {
   return (piece_bytes + history::kBlockBytes - 1) / history::kBlockBytes;

@@ -24,7 +24,10 @@ std::atomic<Logger>& logger() {
 }
 
 /// Many jobs exit without closing their communicators.
-[[gnu::destructor]] void report_at_exit() { plugin().report().print_totals(); }
+[[gnu::destructor]] void report_at_exit() {
+  plugin().settle();
+  plugin().report().print_totals();
+}
 
 void log(int level, const std::string& text) {
   const Logger function = logger();

@@ -1,6 +1,7 @@
 // Restores the pieces of one connection: docs/spec/history.md, section 1.
 #pragma once
 
+#include "nccl/block_table.h"
 #include "nccl/history/receiver_history.h"
 #include "transport/codec.h"
 
@@ -16,11 +17,15 @@ class PieceDecoder final : public transport::Decoder {
     history_.set_complete_messages(count);
   }
   std::uint64_t checksum(ByteSpan piece) const override;
-  std::uint64_t decode(ByteSpan payload, std::span<std::uint8_t> piece) override;
+  Outcome decode(ByteSpan payload, std::uint64_t checksum, std::span<std::uint8_t> piece) override;
+  bool can_resume(ByteSpan payload) override;
 
   history::ReceiverHistory& stored_blocks() noexcept { return history_; }
 
  private:
+  /// Returns false if the slot's segment has no memory.
+  bool restore(const BlockRecord& record, ByteSpan body, std::span<std::uint8_t> block);
+
   history::ReceiverHistory history_;
 };
 

@@ -55,13 +55,19 @@ class PayloadWriter {
     first_waiting_ = ++count_;
   }
 
-  transport::EncodedPiece finish(std::span<const std::uint64_t> hashes) {
+  transport::EncodedPiece finish(std::span<const std::uint64_t> hashes,
+                                 const history::Trailer& trailer) {
     write_whole_blocks();
     if (needs_table_) {
       const ByteSpan table = bytes_of(std::span(table_).first(count_));
       std::ranges::copy(table, out_.begin());
-      result_.payload_bytes = size_;
       result_.checksum = hash64(table);
+      if (uses_slots(table_)) {
+        store(&out_[size_], trailer);
+        result_.checksum = extend_checksum(result_.checksum, trailer.history ^ trailer.ticket);
+        size_ += sizeof trailer;
+      }
+      result_.payload_bytes = size_;
     }
     for (const std::uint64_t hash : hashes)
       result_.checksum = extend_checksum(result_.checksum, hash);
@@ -120,9 +126,11 @@ class PayloadWriter {
 
 transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& piece,
                                              std::span<std::uint8_t> out) {
-  using Choice = history::SenderHistory::Choice;
+  using history::Choice;
   thread_local Buffer delta(history::kBlockBytes + delta::kBlockSlackBytes);
-  history::Moment now{.message = piece.message, .time = transport::Clock::now()};
+  history::SenderHistory::Piece state;
+  state.message = piece.message;
+  state.data = piece.data;
   PayloadWriter writer(piece, out);
   std::array<std::uint64_t, kMaxBlocks> hashes{};
   std::uint64_t needed_messages = 0;
@@ -134,9 +142,8 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
       writer.add(BlockKind::constant, SentAs::coded, history::Slot(), block.first(kConstantBytes));
       continue;
     }
-    now.position = piece.position + i * history::kBlockBytes;
     const Choice choice = history_ && piece.effort != Effort::none
-                              ? history_->choose(block, hashes[i], now, delta.data())
+                              ? history_->choose(state, block, hashes[i], delta.data())
                               : Choice{};
     needed_messages = std::max(needed_messages, choice.needed_messages);
     if (choice.form == Choice::Form::reference) {
@@ -147,7 +154,8 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
       writer.add_whole(choice.slot);
     }
   }
-  transport::EncodedPiece result = writer.finish(std::span(hashes).first(count));
+  const history::Trailer trailer = history_ ? history_->finish(state) : history::Trailer();
+  transport::EncodedPiece result = writer.finish(std::span(hashes).first(count), trailer);
   result.needed_messages = needed_messages;
   return result;
 }

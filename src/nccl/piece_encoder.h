@@ -14,6 +14,7 @@ class PieceEncoder final : public transport::Encoder {
 
   bool uses_control_socket() const override { return history_ != nullptr; }
   void attach(transport::Socket control) override { history_->attach(std::move(control)); }
+  bool is_ready() override { return !history_ || history_->is_ready(); }
   transport::EncodedPiece encode(const transport::OutgoingPiece& piece,
                                  std::span<std::uint8_t> out) override;
 

@@ -106,7 +106,7 @@ DeviceProperties Plugin::properties(int device) {
 
 const std::shared_ptr<history::Monitor>& Plugin::shared_monitor() {
   // A forked process lacks the monitor's thread, so it can neither use nor destroy the monitor.
-  if (std::exchange(monitor_process_, ::getpid()) != ::getpid() && monitor_)
+  if (monitor_process_.exchange(::getpid()) != ::getpid() && monitor_)
     std::ignore = new auto(std::exchange(monitor_, nullptr));
   const history::Settings& wanted = settings_.history;
   if (monitor_ && monitor_->budget().settings().budget_bytes != wanted.budget_bytes)
@@ -195,6 +195,13 @@ std::optional<std::size_t> Plugin::test(Request& request) {
   }
   link.requests.remove_if([&](const Request& each) { return &each == &request; });
   return bytes;
+}
+
+void Plugin::settle() {
+  // This test comes first because a fork may have copied the mutex while it was locked.
+  if (monitor_process_ != ::getpid()) return;
+  const std::scoped_lock lock(mutex_);
+  if (monitor_) monitor_->settle();
 }
 
 void Plugin::release_memory(Link& link) { connection_of(link).pause_workers(); }

@@ -58,6 +58,8 @@ class Plugin {
   static void release_memory(Link& link);
 
   Report& report() noexcept { return report_; }
+  /// Waits briefly for receivers that may still ask for lost blocks. It precedes the exit.
+  void settle();
 
  private:
   const Device& device_at(int index) const;
@@ -73,7 +75,7 @@ class Plugin {
   std::weak_ptr<transport::Context> context_;
   /// It outlives the links, so that a communicator can continue the history of an earlier one.
   std::shared_ptr<history::Monitor> monitor_;
-  int monitor_process_ = 0;
+  std::atomic<int> monitor_process_ = 0;
   /// NCCL repeats connect() with the same handle, whose secret finds the attempt again.
   std::map<transport::Secret, std::unique_ptr<transport::Sender>> connecting_;
   std::size_t open_links_ = 0;

@@ -38,8 +38,7 @@ enum class Effort : std::uint8_t { none, low, full };
 
 struct OutgoingPiece {
   ByteSpan data;
-  std::uint64_t message = 0;   ///< counts the connection's messages
-  std::uint64_t position = 0;  ///< counts their bytes
+  std::uint64_t message = 0;  ///< counts the connection's messages
   Effort effort = Effort::full;
 };
 
@@ -65,6 +64,8 @@ class Encoder {  // NOLINT(cppcoreguidelines-special-member-functions): an inter
   /// Whether it wants a socket to its decoder. That comes later, and may never come.
   virtual bool uses_control_socket() const = 0;
   virtual void attach(Socket control) = 0;
+  /// Returns false, for a bounded time, while the next piece would gain by waiting for the decoder.
+  virtual bool is_ready() { return true; }
   /// `out` is kCodecSlackBytes larger than the piece.
   virtual EncodedPiece encode(const OutgoingPiece& piece, std::span<std::uint8_t> out) = 0;
 };
@@ -72,13 +73,18 @@ class Encoder {  // NOLINT(cppcoreguidelines-special-member-functions): an inter
 /// Each receiver has its own. Several threads use it at once.
 class Decoder {  // NOLINT(cppcoreguidelines-special-member-functions): an interface
  public:
+  enum class Outcome : std::uint8_t { restored, damaged, postponed };
+
   virtual ~Decoder() = default;
   virtual void attach(Socket control) = 0;
   virtual void set_complete_messages(std::uint64_t count) = 0;
   /// Returns the checksum of a piece that came as it is.
   virtual std::uint64_t checksum(ByteSpan piece) const = 0;
-  /// Fills all of `piece` and returns its checksum, or throws Error.
-  virtual std::uint64_t decode(ByteSpan payload, std::span<std::uint8_t> piece) = 0;
+  /// Fills all of `piece` and verifies it. Throws Error if the payload is malformed.
+  virtual Outcome decode(ByteSpan payload, std::uint64_t checksum,
+                         std::span<std::uint8_t> piece) = 0;
+  /// Whether a postponed piece, for which the decoder has asked its encoder, can be decoded again.
+  virtual bool can_resume(ByteSpan payload) = 0;
 };
 
 struct Codec {

@@ -45,6 +45,8 @@ struct Options {
   int receive_buffer_bytes = 0;
   /// Tells a listener that serves many senders which one a socket belongs to.
   std::uint32_t sender_id = 0;
+  /// The number on the wire of the first message, at both ends. Tests start just before it wraps.
+  std::uint32_t first_message = 0;
   /// If set, a sender gets its sockets from here instead of connecting.
   std::shared_ptr<ReverseSockets> reverse_sockets = nullptr;
   std::shared_ptr<const TlsContext> tls = nullptr;  ///< null for plain text

@@ -26,11 +26,13 @@ void copy_in_order(ByteSpan from, std::span<std::uint8_t> to) {
   while (at < to.size()) copy_byte();
 }
 
-std::uint64_t decode_piece(Decoder* decoder, ByteSpan payload, std::span<std::uint8_t> out) {
+Decoder::Outcome decode_piece(Decoder* decoder, ByteSpan payload, std::uint64_t checksum,
+                              std::span<std::uint8_t> out) {
   if (decoder == nullptr) fail(ErrorKind::corrupt, "a piece is coded, but none may be");
   try {
-    return decoder->decode(payload, out);
+    return decoder->decode(payload, checksum, out);
   } catch (const Error& error) {
+    if (error.kind() == ErrorKind::transport) throw;
     fail(ErrorKind::corrupt, "a piece cannot be decoded: {}", error.what());
   }
 }
@@ -52,6 +54,7 @@ bool Receiver::is_readable(const Lane& lane) const {
 }
 
 bool Receiver::watch_sockets(Poller& poller) {
+  if (!postponed_.empty()) poller.wake_by(Clock::now() + std::chrono::milliseconds(1));
   for (const auto& lane : lanes_) {
     if (!is_readable(*lane)) continue;
     if (!lane->unread.empty()) return true;
@@ -76,7 +79,7 @@ bool Receiver::advance(Lock& lock) {
     const Unlocked unlocked(lock);
     ready = Socket::ready(std::span(sockets).first(count), Socket::Direction::read);
   }
-  bool has_advanced = false;
+  bool has_advanced = resume_piece(lock);
   for (std::size_t i = 0; i < count; ++i) {
     Lane& lane = *lanes_[i];
     // A piece that has waited for its receive may be empty, and then no byte announces it.
@@ -178,23 +181,33 @@ void Receiver::match(Piece& piece) {
   piece.message = messages_[position];
 }
 
-void Receiver::restore(const Piece& piece, std::span<std::uint8_t> target) {
+bool Receiver::restore(const Piece& piece, std::span<std::uint8_t> target) {
   const TransportHeader& header = piece.header;
   Buffer buffer = header.is_coded && header.is_polled ? context().buffers().take() : Buffer();
   std::span restored = piece.payload;
-  std::uint64_t checksum = header.checksum;
+  using Outcome = Decoder::Outcome;
+  Outcome outcome = Outcome::restored;
   if (header.is_coded) {
     restored = header.is_polled ? std::span(buffer).first(target.size()) : target;
-    checksum = decode_piece(decoder_.get(), piece.payload, restored);
-  } else if (decoder_) {
-    checksum = decoder_->checksum(restored);
+    outcome = decode_piece(decoder_.get(), piece.payload, header.checksum, restored);
+  } else if (decoder_ && decoder_->checksum(restored) != header.checksum) {
+    outcome = Outcome::damaged;
   }
-  if (checksum != header.checksum) {
+  if (outcome == Outcome::damaged) {
     fail(ErrorKind::corrupt, "piece {} of message {} does not match its checksum", header.index,
          header.message);
   }
-  if (header.is_polled) copy_in_order(restored, target);
+  if (header.is_polled && outcome == Outcome::restored) copy_in_order(restored, target);
   context().buffers().give_back(std::move(buffer));
+  return outcome == Outcome::restored;
+}
+
+bool Receiver::resume_piece(Lock& lock) {
+  if (postponed_.empty() || !decoder_->can_resume(postponed_.front().payload)) return false;
+  Piece piece = std::move(postponed_.front());
+  postponed_.pop_front();
+  deliver(std::move(piece), lock);
+  return true;
 }
 
 void Receiver::deliver(Piece piece, Lock& lock) {
@@ -204,12 +217,17 @@ void Receiver::deliver(Piece piece, Lock& lock) {
   const bool expects_more = message.missing_pieces > 1 || messages_.size() > 1;
   if (target.size() >= kMinSharedBytes) request_help(expects_more);
   ++pieces_in_delivery_;
+  bool is_restored = false;
   {
     const Unlocked unlocked(lock);
-    restore(piece, target);
-    context().buffers().give_back(std::move(piece.buffer));
+    is_restored = restore(piece, target);
+    if (is_restored) context().buffers().give_back(std::move(piece.buffer));
   }
   --pieces_in_delivery_;
+  if (!is_restored) {
+    postponed_.push_back(std::move(piece));
+    return;
+  }
   if (--message.missing_pieces == 0) message.completion.is_done = true;
   while (!messages_.empty() && messages_.front()->completion.is_done) {
     on_complete(*messages_.front());
@@ -223,7 +241,7 @@ void Receiver::deliver(Piece piece, Lock& lock) {
 
 // Fails the connection if the oldest receive can no longer be completed.
 void Receiver::check_liveness() {
-  if (!expects_messages() || pieces_in_delivery_ > 0) return;
+  if (!expects_messages() || pieces_in_delivery_ > 0 || !postponed_.empty()) return;
   bool is_stuck = std::ranges::all_of(
       lanes_, [&](const auto& lane) { return lane->has_ended || must_wait(*lane); });
   if (first_ending_ == 0) {

@@ -46,7 +46,8 @@ class Receiver : public Connection {
   std::deque<std::shared_ptr<Message>>& messages() noexcept { return messages_; }
   /// The index in messages(), modulo 2^32.
   std::uint32_t position_of(const TransportHeader& header) const noexcept {
-    return header.message - static_cast<std::uint32_t>(complete_messages_);
+    return header.message - options().first_message -
+           static_cast<std::uint32_t>(complete_messages_);
   }
 
  private:
@@ -77,14 +78,17 @@ class Receiver : public Connection {
   bool read_from(Lane& lane, Lock& lock);
   std::size_t read_bytes(Lane& lane, std::span<std::uint8_t> out, Lock& lock);
   void match(Piece& piece);
-  void restore(const Piece& piece, std::span<std::uint8_t> target);
+  /// Returns false if the decoder has postponed the piece.
+  bool restore(const Piece& piece, std::span<std::uint8_t> target);
   void deliver(Piece piece, Lock& lock);
+  bool resume_piece(Lock& lock);
   void check_liveness();
 
   Secret secret_;
   std::unique_ptr<Decoder> decoder_ = context().codec().make_decoder();  ///< may be null
   std::vector<std::unique_ptr<Lane>> lanes_;
   std::deque<std::shared_ptr<Message>> messages_;
+  std::deque<Piece> postponed_;
   std::uint64_t complete_messages_ = 0;
   unsigned pieces_in_delivery_ = 0;
   int first_ending_ = 0;  ///< the IoResult::error of the first lane that has ended

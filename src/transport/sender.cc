@@ -77,7 +77,7 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
   const Lock guard = lock();
   message->number = next_message_++;
   message->next = {
-      .message = static_cast<std::uint32_t>(message->number),
+      .message = static_cast<std::uint32_t>(message->number) + context().options().first_message,
       .message_bytes = static_cast<std::uint32_t>(data.size()),
       .piece_shift = choose_piece_shift(data.size()),
       .is_polled = message->options.is_polled,
@@ -129,6 +129,7 @@ bool Sender::watch_sockets(Poller& poller) {
   for (const Dialer& dialer : dialers_) has_work |= dialer.watch(poller);
   for (std::size_t i = 0; i < lanes_.size(); ++i)
     if (has_work_for(i)) poller.watch(lanes_[i]->socket, Socket::Direction::write);
+  if (waits_for_encoder_) poller.wake_by(Clock::now() + std::chrono::milliseconds(1));
   if (is_holding_back()) {
     has_work |= may_have_drained();
     poller.wake_by(Clock::now() + std::chrono::milliseconds(1));
@@ -141,6 +142,8 @@ bool Sender::advance(Lock& lock) {
   if (wants_control_socket_ && queued_bytes_ >= control_socket_position_) add_control_socket();
   // The control socket comes first, since a receiver with few descriptors accepts only one more.
   if (has_large_messages_ && !control_dialer_) adjust_sockets();
+  const bool may_use_history = encoder_ && (control_dialer_ || has_control_socket_);
+  waits_for_encoder_ = may_use_history && !messages_.empty() && !encoder_->is_ready();
   const bool prepares = can_prepare();
   if (prepares) prepare_piece(lock);
   if (write_pieces(lock) || prepares) return true;
@@ -167,7 +170,8 @@ void Sender::shut_down_sockets() noexcept {
 // --- preparing pieces ----------------------------------------------------------------------------
 
 bool Sender::can_prepare() const {
-  return !messages_.empty() && queue_.size() < 2 * std::size_t{options().threads} + 2;
+  return !messages_.empty() && !waits_for_encoder_ &&
+         queue_.size() < 2 * std::size_t{options().threads} + 2;
 }
 
 void Sender::prepare_piece(Lock& lock) {
@@ -183,7 +187,6 @@ void Sender::prepare_piece(Lock& lock) {
   const OutgoingPiece outgoing{
       .data = data,
       .message = message->number,
-      .position = std::exchange(prepared_bytes_, prepared_bytes_ + data.size()),
       .effort = choose_effort(data.size(), *message),
   };
 
@@ -404,6 +407,7 @@ void Sender::add_control_socket() {
     std::optional<GreetedSocket> greeted = control_dialer_->poll();
     if (!greeted) return;
     encoder_->attach(std::move(greeted->socket));
+    has_control_socket_ = true;
   } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
     // The encoder works without this socket.
   }

@@ -113,7 +113,7 @@ class Sender final : public Connection {
   Options first_options_ = options(), control_options_ = options();
   std::vector<Dialer> dialers_;
   std::optional<Dialer> control_dialer_;
-  bool wants_control_socket_;
+  bool wants_control_socket_, has_control_socket_ = false;
   DescriptorAllowance control_descriptor_{wants_control_socket_ ? 1U : 0U};
   /// The control socket is dialed once this many bytes have been queued.
   std::uint64_t control_socket_position_ = options().min_striped_bytes;
@@ -121,12 +121,13 @@ class Sender final : public Connection {
   std::size_t lanes_in_use_ = 1;  ///< new pieces go to this many of the first lanes
   std::size_t next_lane_ = 0;
   bool is_long_path_ = false;
+  bool waits_for_encoder_ = false;
   bool has_large_messages_ = false;
   bool is_backed_up_ = false;  ///< a socket has been full since the sender last ran out of data
   std::size_t unfinished_messages_ = 0;
   std::size_t unwritten_bytes_ = 0;  ///< of the messages, before coding
   std::uint64_t next_message_ = 0;
-  std::uint64_t queued_bytes_ = 0, prepared_bytes_ = 0;  ///< of all messages so far, before coding
+  std::uint64_t queued_bytes_ = 0;  ///< of all messages so far, before coding
   std::uint64_t written_bytes_ = 0;
   std::deque<std::shared_ptr<Message>> messages_;  ///< those with pieces that are not queued yet
   std::deque<std::unique_ptr<Piece>> queue_;

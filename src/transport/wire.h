@@ -38,7 +38,7 @@ inline constexpr unsigned kMinPieceShift = 12;
 inline constexpr unsigned kMaxPieceShift = 18;
 inline constexpr std::size_t kMaxPieceBytes = std::size_t{1} << kMaxPieceShift;
 /// A coded payload may be this much larger than its piece.
-inline constexpr std::size_t kMaxPayloadOverhead = 96;
+inline constexpr std::size_t kMaxPayloadOverhead = 112;
 
 /// An empty message has one piece.
 constexpr std::size_t piece_count(std::size_t message_bytes, unsigned piece_shift) {

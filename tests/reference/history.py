@@ -11,16 +11,28 @@ from reference.wire import Reader, corrupt
 BLOCK, PAGE, SEGMENT = 2**15, 2**12, 2**21
 RECORD = struct.Struct("<IHHI")
 PLAIN, TENSOR, CONTINUED, CONSTANT, REFERENCE, DELTA = range(6)
-KEEP, DROP, RELEASE = 1, 2, 3
+TRAILER = struct.Struct("<QQ")
+KEEP, DROP, RELEASE, LOST, HELLO, ACKNOWLEDGE, REQUEST, RESEND, FORECAST = range(1, 10)
 
 
-def write_notice(kind, segment, messages=0):
-    fields = struct.pack("<IIQ", kind, segment, messages)
+def write_notice(kind, number=0, value=0):
+    fields = struct.pack("<IIQ", kind, number, value)
     return fields + struct.pack("<Q", xxhash.xxh3_64_intdigest(fields))
 
 
-def checksum(data, table=None):
+def read_notice(stream):
+    """Return its kind, number, value and body."""
+    kind, number, value = struct.unpack_from("<IIQ", notice := stream.read(24))
+    if notice != write_notice(kind, number, value):
+        raise corrupt("notice")
+    return kind, number, value, stream.read(number if kind == RESEND else 0)
+
+
+def checksum(data, table=None, trailer=b""):
     value = 0 if table is None else xxhash.xxh3_64_intdigest(table)
+    if trailer:
+        history, ticket = TRAILER.unpack(trailer)
+        value = value * 0x9E3779B97F4A7C15 + (history ^ ticket)
     for at in range(0, len(data), BLOCK):
         value = value * 0x9E3779B97F4A7C15 + xxhash.xxh3_64_intdigest(data[at : at + BLOCK])
     return value % 2**64
@@ -49,11 +61,14 @@ class History:
 
     def __init__(self):
         self.slots, self.kinds_seen = {}, set()
+        #: The blocks that came as references or deltas, by ticket.
+        self.replaced = {}
 
     def decode(self, payload, size):
         """Return the piece and its checksum."""
         reader, piece, tensor = Reader(payload, "piece"), b"", b""
         table = bytes(reader.take(RECORD.size * -(-size // BLOCK), "table"))
+        replaced, uses_slots = b"", False
         for segment, page, kind, length in RECORD.iter_unpack(table):
             body, wanted = bytes(reader.take(length, "body")), min(BLOCK, size - len(piece))
             if bool(tensor) != (kind == CONTINUED) or (body and kind in (CONTINUED, REFERENCE)):
@@ -69,15 +84,19 @@ class History:
             elif kind in (REFERENCE, DELTA) and (segment, page) in self.slots:
                 block = self.slots[segment, page]
                 block = apply_delta(body, block) if kind == DELTA else block
+                replaced += block
             else:
                 raise corrupt("kind or slot")
             if len(block) != wanted or (segment and page * PAGE + wanted > SEGMENT):
                 raise corrupt("size of a block")
             if segment:
-                self.slots[segment, page] = block
+                self.slots[segment, page], uses_slots = block, True
             self.kinds_seen.add(kind)
             piece += block
+        trailer = bytes(reader.take(TRAILER.size * uses_slots, "trailer"))
+        if replaced:
+            self.replaced[TRAILER.unpack(trailer)[1]] = replaced
         reader.finish()
         if tensor:
             raise corrupt("size of a tensor")
-        return piece, checksum(piece, table)
+        return piece, checksum(piece, table, trailer)

@@ -29,12 +29,17 @@ std::array<std::uint32_t, 3> similarity_keys_of(const Fingerprint& print) {
 }  // namespace
 
 Fingerprint fingerprint_of(ByteSpan block, std::uint64_t hash) {
-  Fingerprint print{.hash = hash, .bytes = static_cast<std::uint32_t>(block.size())};
+  Samples samples{};
   // An odd stride does not stay in one column of a matrix. The samples avoid the second half of
   // each 8 bytes, where NCCL's protocol LL has its flags.
-  const std::size_t stride = 8 * ((block.size() / print.samples.size() / 8 - 1) | 1U);
-  for (std::size_t i = 0; i < print.samples.size(); ++i)
-    print.samples[i] = load<std::uint16_t>(&block[i * stride + 2]);
+  const std::size_t stride = 8 * ((block.size() / samples.size() / 8 - 1) | 1U);
+  for (std::size_t i = 0; i < samples.size(); ++i)
+    samples[i] = load<std::uint16_t>(&block[i * stride + 2]);
+  return fingerprint_of(samples, block.size(), hash);
+}
+
+Fingerprint fingerprint_of(const Samples& samples, std::size_t bytes, std::uint64_t hash) {
+  Fingerprint print{.hash = hash, .bytes = static_cast<std::uint32_t>(bytes), .samples = samples};
   print.similarity_keys = similarity_keys_of(print);
   return print;
 }
@@ -54,6 +59,22 @@ std::optional<unsigned> distance(const Fingerprint& a, const Fingerprint& b) {
   if (a.bytes != b.bytes || close < kMinCloseSamples || 8 * close < 3 * compared)
     return std::nullopt;
   return sum;
+}
+
+bool is_roughly_similar(const Fingerprint& a, const Fingerprint& b) {
+  constexpr int kRoughUnits = 255;
+  unsigned positive = 0;
+  unsigned negative = 0;
+  unsigned close = 0;
+  for (std::size_t i = 0; i < a.samples.size(); ++i) {
+    const auto [low, high] = std::minmax(a.samples[i], b.samples[i]);
+    positive += low > 0 && high < 0x8000 ? 1 : 0;
+    negative += low > 0x8000 ? 1 : 0;
+    close += high - low <= kRoughUnits ? 1 : 0;
+  }
+  // Independent blocks agree in 27 signs once in 18,000 times, provided that both signs occur.
+  return a.bytes == b.bytes && positive + negative >= 27 && std::min(positive, negative) >= 4 &&
+         close >= 18;
 }
 
 }  // namespace gradwire::nccl::history

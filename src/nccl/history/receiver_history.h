@@ -1,18 +1,17 @@
-// The blocks that the receiving end of a connection keeps. The sender decides what goes where.
+// Ties a history to the receiving end of a connection: it handles the control socket, acknowledges
+// restored pieces, and asks for lost blocks.
 #pragma once
 
-#include "nccl/history/control_socket.h"
 #include "nccl/history/monitor.h"
-#include "nccl/history/slot.h"
 
 namespace gradwire::nccl::history {
 
-/// Thread-safe. The order of the pieces keeps threads from using the same slot at once.
-class ReceiverHistory {
+/// Thread-safe.
+class ReceiverHistory final : private Monitor::Client {
  public:
   /// Without a monitor it keeps nothing.
   explicit ReceiverHistory(std::shared_ptr<Monitor> monitor) : monitor_(std::move(monitor)) {}
-  ~ReceiverHistory();
+  ~ReceiverHistory() override;
   ReceiverHistory(const ReceiverHistory&) = delete;
   ReceiverHistory& operator=(const ReceiverHistory&) = delete;
   ReceiverHistory(ReceiverHistory&&) = delete;
@@ -21,28 +20,50 @@ class ReceiverHistory {
   void attach(transport::Socket control);
   void set_complete_messages(std::uint64_t count) noexcept { complete_messages_ = count; }
 
-  /// Keeps the block if its segment has memory. Throws Error(corrupt) if it does not fit there.
+  /// Precedes the other calls for a piece. It returns the blocks that were requested for it, if
+  /// any. Throws Error if the trailer is invalid, or if those blocks can no longer come.
+  std::optional<Bytes> begin_piece(const Trailer& trailer);
+  /// Keeps the block if its segment has memory.
   void store(Slot slot, ByteSpan block);
-  /// Throws Error(corrupt) unless the slot holds a block of this size.
-  Memory find(Slot slot, std::size_t bytes);
+  /// Returns null unless the segment has memory.
+  Memory find(std::uint32_t segment) { return blocks_ ? blocks_->find(segment) : nullptr; }
+  void record_write(const Memory& memory) { monitor_->pool().record_write(memory); }
+
+  void acknowledge(std::uint64_t ticket, std::size_t piece_bytes);
+  /// Asks for the blocks that could not be restored from these segments, and frees the segments.
+  void request(std::uint64_t ticket, std::span<const std::uint32_t> segments);
+  /// Whether the requested blocks have come, or never will.
+  bool is_answered(std::uint64_t ticket);
 
  private:
-  struct Segment {
-    Memory memory;                                     ///< null if there was none to spare
-    std::array<std::uint16_t, kSegmentPages> sizes{};  ///< of the blocks, by their first page
-    bool is_dropped = false;                           ///< the sender has been told to release it
-  };
+  void check(const Pressure& /*pressure*/) override {}
+  bool serve() override;
+  bool try_settle() override;
 
-  void open_segment(std::uint32_t number);
-  void free_released_segments();
-  void check(double excess_share);
+  bool exchange_notices();
+  void keep_resent(std::uint64_t ticket, Bytes blocks);
+  std::optional<Bytes> take_resent(std::uint64_t ticket);
+  /// Returns false if the ticket was secured before.
+  bool secure(std::uint64_t ticket);
+  void send_acknowledgment();
 
   std::shared_ptr<Monitor> monitor_;
   std::mutex mutex_;
   ControlSocket control_;
-  std::map<std::uint32_t, Segment> segments_;
-  std::vector<Notice> releases_;  ///< of segments that open messages may still use
+  bool is_attached_ = false;
+  std::uint64_t history_ = 0;
+  std::shared_ptr<StoredBlocks> blocks_;  ///< set once, by the first piece that uses a slot
+  std::optional<Notice> forecast_;
+  std::deque<Notice> releases_;  ///< of segments that open messages may still use
   std::atomic<std::uint64_t> complete_messages_ = 0;
+
+  /// A ticket is secured once its piece is restored or its blocks are here. That holds for all up
+  /// to `secured_`, and for those in the set.
+  std::uint64_t secured_ = 0, acknowledged_ = 0;
+  std::set<std::uint64_t> secured_later_, requested_;
+  std::size_t unacknowledged_bytes_ = 0;
+  std::map<std::uint64_t, Bytes> resent_;
+  std::size_t resent_bytes_ = 0;
 };
 
 }  // namespace gradwire::nccl::history

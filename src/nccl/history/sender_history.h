@@ -1,25 +1,30 @@
-// Decides what the receiver keeps, and replaces blocks by references and deltas to it. The rules
-// are in docs/spec/history.md, section 4.
+// Ties a history to the sending end of a connection: it handles the control socket, sends lost
+// blocks again, and takes over the history of an earlier connection.
 #pragma once
 
-#include "nccl/history/block_index.h"
-#include "nccl/history/control_socket.h"
 #include "nccl/history/monitor.h"
+#include "nccl/history/resend_window.h"
 
 namespace gradwire::nccl::history {
 
-/// Thread-safe, and blocks need not come in order. Bytes are only touched outside the lock.
-class SenderHistory {
+/// Thread-safe, and pieces need not come in order.
+class SenderHistory final : private Monitor::Client {
  public:
-  struct Choice {
-    enum class Form : std::uint8_t { whole, reference, delta } form = Form::whole;
-    Slot slot;  ///< of a whole block, where to store it, if anywhere
-    std::size_t delta_bytes = 0;
-    std::uint64_t needed_messages = 0;  ///< that must be complete before the slot is used
+  /// The state of a piece that one thread is encoding.
+  struct Piece {
+    std::uint64_t message = 0;
+    ByteSpan data;
+    std::shared_ptr<SentBlocks> blocks;
+    std::optional<Reason> refusal;  ///< why the remaining blocks are not examined
+    PieceCursor cursor;
+    Buffer replaced;  ///< the blocks that go as references or deltas
+    std::array<std::uint32_t, kReasonNames.size()> missed{};
+    bool has_repeats = false;
   };
 
   explicit SenderHistory(std::shared_ptr<Monitor> monitor);
-  ~SenderHistory();
+  /// Waits until the receiver needs no more blocks from here, unless it has stopped answering.
+  ~SenderHistory() override;
   SenderHistory(const SenderHistory&) = delete;
   SenderHistory& operator=(const SenderHistory&) = delete;
   SenderHistory(SenderHistory&&) = delete;
@@ -27,53 +32,42 @@ class SenderHistory {
 
   /// Nothing is stored before this call.
   void attach(transport::Socket control);
+  /// Whether the next piece should be encoded now. It is false only for a bounded time.
+  bool is_ready();
 
-  /// The block must be sent as chosen. A delta is written to `out`, as by delta::encode_block().
-  Choice choose(ByteSpan block, std::uint64_t hash, const Moment& now, std::uint8_t* out);
+  /// Takes the piece's blocks in order, and is otherwise like SentBlocks::choose().
+  Choice choose(Piece& piece, ByteSpan block, std::uint64_t hash, std::uint8_t* out);
+  Trailer finish(Piece& piece);
 
  private:
   using Lock = std::unique_lock<std::mutex>;
+  using Clock = transport::Clock;
 
-  struct Segment {
-    std::vector<Block*> blocks;
-    std::size_t pages = 0;
-    bool is_kept = false;  ///< the receiver has confirmed that
-    std::chrono::steady_clock::time_point last_used;
-  };
-  using Segments = std::map<std::uint32_t, Segment>;
+  void check(const Pressure& pressure) override;
+  bool serve() override;
+  bool try_settle() override;
 
-  Choice refer(Block& entry, ByteSpan block, const Moment& now, Lock& lock);
-  Choice write(Block& entry, ByteSpan block, const Moment& now, std::uint8_t* out, Lock& lock);
-  bool is_usable(const Block& entry);
-  bool assign_slot(Block& entry);
-  Memory allocate_copy(std::size_t bytes);
-  void record_gain(StoredBlock& stored);
-  void record_shortage(std::uint64_t& retry_tick);
-
-  void read_notices();
-  Segments::iterator release(Segments::iterator segment);
-  void release_stale_segments();
-  void report_demand();
-  void check(double excess_share);
+  void begin(Piece& piece, ByteSpan block, std::uint64_t hash);
+  void search_parked(const Fingerprint& print);
+  bool exchange_notices();
 
   std::shared_ptr<Monitor> monitor_;
-  std::uint64_t seed_;
   std::mutex mutex_;
+  std::shared_ptr<SentBlocks> blocks_;
   ControlSocket control_;
-  BlockIndex index_;
-  Segments segments_;
-  std::uint32_t last_segment_ = 0;
-  std::weak_ptr<std::uint8_t> copies_;  ///< the memory that the next copy goes to
-  std::size_t copied_pages_ = 0;        ///< that are taken there
+  bool is_attached_ = false;
+  bool expects_notices_ = false;
+  std::optional<std::uint64_t> peer_;  ///< from its `hello`
+  std::optional<Clock::time_point> hello_deadline_;
+  unsigned searches_ = 0;  ///< for a parked history
 
-  // These are ticks of the index.
-  std::uint64_t next_segment_tick_ = 0, next_copy_tick_ = 0;  ///< after memory was refused
-  std::uint64_t short_until_tick_ = 0;
-  std::uint64_t next_sweep_tick_ = 0;
-
-  /// The stored blocks that have gained, and those that went stale without any gain.
-  std::uint64_t useful_blocks_ = 0, wasted_blocks_ = 0;
-  std::int64_t demand_bytes_ = 0;
+  ResendWindow window_;
+  std::size_t window_limit_ = kMinWindowBytes;
+  bool has_used_window_ = false;     ///< since the last check
+  Clock::time_point last_progress_;  ///< of the receiver, or when it began to owe an answer
+  Clock::time_point last_request_;
+  std::optional<Clock::time_point> settling_since_;
+  bool has_offered_all_ = false;
 };
 
 }  // namespace gradwire::nccl::history

@@ -21,4 +21,10 @@ struct Slot {
   std::uint16_t page = 0;
 };
 
+/// Ends a payload that uses any slot. The layout in memory is that on the wire.
+struct Trailer {
+  std::uint64_t history = 0;
+  std::uint64_t ticket = 0;  ///< 0 unless the piece has references or deltas
+};
+
 }  // namespace gradwire::nccl::history

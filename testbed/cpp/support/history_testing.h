@@ -65,14 +65,13 @@ class HistoryPair {
     for (std::size_t at = 0; at < data.size(); at += piece_bytes) {
       next_.data = data.subspan(at, std::min(piece_bytes, data.size() - at));
       const std::span target = out.subspan(at % out.size(), next_.data.size());
+      while (!encoder_.is_ready()) std::this_thread::yield();
       const transport::EncodedPiece encoded = encoder_.encode(next_, buffer_);
       const ByteSpan payload = ByteSpan(buffer_).first(encoded.payload_bytes);
       if (payload.empty()) std::ranges::copy(next_.data, target.begin());
-      if (encoded.checksum !=
-          (payload.empty() ? decoder_.checksum(target) : decoder_.decode(payload, target)))
+      if (!restore(payload, encoded.checksum, target))
         throw Error(ErrorKind::corrupt, "the checksums differ");
       decoder_.set_complete_messages(++next_.message);
-      next_.position += target.size();
       payload_bytes_ += payload.empty() ? target.size() : payload.size();
       tally += encoded.tally;
     }
@@ -83,6 +82,15 @@ class HistoryPair {
   std::size_t take_payload_bytes() { return std::exchange(payload_bytes_, 0); }
 
  private:
+  bool restore(ByteSpan payload, std::uint64_t checksum, std::span<std::uint8_t> target) {
+    using Outcome = transport::Decoder::Outcome;
+    if (payload.empty()) return decoder_.checksum(target) == checksum;
+    const Outcome outcome = decoder_.decode(payload, checksum, target);
+    if (outcome != Outcome::postponed) return outcome == Outcome::restored;
+    poll_until([&] { return decoder_.can_resume(payload); });
+    return decoder_.decode(payload, checksum, target) == Outcome::restored;
+  }
+
   nccl::PieceEncoder encoder_;
   nccl::PieceDecoder decoder_;
   transport::OutgoingPiece next_;

@@ -105,16 +105,19 @@ TEST(NcclContent, ThePieceCodecRestoresEveryBitAndRefusesAnotherSize) {
        }) {
     piece.resize(transport::kMaxPieceBytes - 4);
     Bytes payload(piece.size() + transport::kCodecSlackBytes);
-    const std::size_t size = codec.make_encoder()->encode({.data = piece}, payload).payload_bytes;
+    const transport::EncodedPiece encoded = codec.make_encoder()->encode({.data = piece}, payload);
+    const std::size_t size = encoded.payload_bytes;
     ASSERT_GT(size, 0U);
     EXPECT_LT(size, 0.9 * static_cast<double>(piece.size()));
     Bytes restored(piece.size(), 0xFF);
-    codec.make_decoder()->decode(ByteSpan(payload).first(size), restored);
+    EXPECT_EQ(
+        codec.make_decoder()->decode(ByteSpan(payload).first(size), encoded.checksum, restored),
+        transport::Decoder::Outcome::restored);
     EXPECT_TRUE(restored == piece);
     if (size < 200) continue;  // Constant blocks have any size.
     restored.resize(piece.size() + 4);
     testing::refusal(ErrorKind::corrupt, [&] {
-      codec.make_decoder()->decode(ByteSpan(payload).first(size), restored);
+      codec.make_decoder()->decode(ByteSpan(payload).first(size), 0, restored);
     });
   }
 }

@@ -14,15 +14,24 @@ class NcclHistoryBudget : public ::testing::Test {
 
 TEST_F(NcclHistoryBudget, FreedPagesGoBackToTheSystem) {
   Budget budget(testing::history_settings());
-  Memory memory = budget.allocate();
-  const auto is_resident = [address = memory.get()] {
+  SegmentPool pool(budget);
+  const Memory neighbor = pool.allocate();
+  Memory memory = pool.allocate();
+  const auto is_resident = [address = memory->bytes] {
     unsigned char state = 0;
     return ::mincore(address, 1, &state) == 0 && state % 2 == 1;
   };
-  *memory = 1;
   EXPECT_TRUE(is_resident());
   memory.reset();
   EXPECT_FALSE(is_resident());
+}
+
+TEST_F(NcclHistoryBudget, FreedAddressSpaceGoesBackToTheSystem) {
+  Budget budget(testing::history_settings());
+  SegmentPool pool(budget);
+  std::uint8_t* const address = pool.allocate()->bytes;
+  unsigned char state = 0;
+  EXPECT_NE(::mincore(address, 1, &state), 0);
 }
 
 TEST_F(NcclHistoryBudget, AShortageReportsTheLargestDemandEvenIfItHasFallenSince) {

@@ -1,8 +1,8 @@
 // The history on real connections.
 #include <gmock/gmock.h>
+#include <sys/mman.h>
 
 #include "base/environment.h"
-#include "support/error_testing.h"
 #include "support/history_testing.h"
 
 namespace gradwire::nccl::history {
@@ -21,11 +21,14 @@ class RandomTraffic {
 
   transport::Tally run() {
     const auto sending = draw_context();
-    LoopbackConnection connection(sending, draw_context());
+    const auto receiving = draw_context();
+    std::unique_ptr<LoopbackConnection> connection;
     transport::Tally tally;
     for (int round = 0; round < 25; ++round) {
       available_ = below(8) == 0 ? 0 : INT32_MAX;
-      tally += transfer_some(connection);
+      if (below(10) == 0) connection.reset();
+      if (!connection) connection = std::make_unique<LoopbackConnection>(sending, receiving);
+      tally += transfer_some(*connection);
     }
     return tally;
   }
@@ -48,6 +51,7 @@ class RandomTraffic {
         .threads = 1 + below(4),
         .compression =
             below(2) == 0 ? transport::Compression::always : transport::Compression::automatic,
+        .first_message = UINT32_MAX - 20,
     };
     const auto monitor = below(12) == 0 ? nullptr : std::make_shared<Monitor>(settings);
     return std::make_shared<transport::Context>(options, piece_codec(monitor));
@@ -106,26 +110,139 @@ TEST(NcclHistoryConnection, RandomTrafficBudgetsSocketsAndThreadsGiveEveryByte) 
   EXPECT_GT(tally[SentAs::delta], 1'000'000U);
 }
 
-TEST(NcclHistoryConnection, ABlockThatWasDamagedInMemoryIsAnErrorThatNamesThePeer) {
-  for (const int change : {0, 1}) {
-    const auto monitor = testing::history_monitor();
-    auto decoder = std::make_unique<PieceDecoder>(monitor);
-    ReceiverHistory& stored = decoder->stored_blocks();
-    transport::Codec codec = piece_codec(monitor);
-    codec.make_decoder = [&] { return std::move(decoder); };
-    LoopbackConnection connection(
-        std::make_shared<transport::Context>(transport::Options(), codec));
-    Bytes weights = testing::normal_bf16_bytes(kBlockBytes);
-    Bytes buffer(weights.size());
+/// Two processes, of which the first sends weights to the second.
+class Peers {
+ public:
+  explicit Peers(Settings receiving = testing::history_settings())
+      : receiving_(std::make_shared<Monitor>(std::move(receiving))) {}
+
+  LoopbackConnection connect() {
+    transport::Codec codec;
+    codec.make_decoder = [this] {
+      auto decoder = std::make_unique<PieceDecoder>(receiving_);
+      stored_ = &decoder->stored_blocks();
+      return decoder;
+    };
+    return {
+        testing::transport_context(transport::Options(), sending_),
+        std::make_shared<transport::Context>(transport::Options(), codec),
+    };
+  }
+  std::uint8_t* first_segment() { return stored_->find(1)->bytes; }
+  std::int64_t at_receiver() { return receiving_->budget().held_bytes(); }
+
+ private:
+  std::shared_ptr<Monitor> sending_ = testing::history_monitor(), receiving_;
+  ReceiverHistory* stored_ = nullptr;
+};
+
+/// Transfers the weights, and returns whether none of their blocks went whole.
+bool gains_in_full(LoopbackConnection& connection, const Bytes& weights, bool is_polled = false) {
+  Bytes buffer(weights.size());
+  const auto tally = connection.transfer(weights, buffer, {.is_polled = is_polled})->tally;
+  EXPECT_TRUE(buffer == weights);
+  return tally[SentAs::reference] + tally[SentAs::delta] == weights.size();
+}
+
+void send_unread(LoopbackConnection& connection, Bytes message) {
+  const auto send = connection.sender().send(message);
+  poll_until([&] { return connection.sender().progress(*send); });
+}
+
+Bytes receive_alone(LoopbackConnection& connection, std::size_t size) {
+  Bytes buffer(size);
+  const auto receive = connection.receiver().receive(buffer);
+  poll_until([&] { return connection.receiver().progress(*receive); });
+  return buffer;
+}
+
+TEST(NcclHistoryConnection, ABlockThatWasDamagedOrReclaimedIsSentAgain) {
+  for (unsigned variant = 0; variant < 8; ++variant) {
+    Peers peers;
+    LoopbackConnection connection = peers.connect();
+    Bytes weights = testing::normal_bf16_bytes(5 * kBlockBytes);
     const auto send = [&] {
-      store(&weights[8], load<int>(&weights[8]) + change);
-      return connection.transfer(weights, buffer)->wire_bytes < 100;
+      store(&weights[8], load<unsigned>(&weights[8]) + variant % 2);
+      return gains_in_full(connection, weights, variant / 2 % 2 == 0);
     };
     poll_until(send);
-    stored.find({.segment = 1}, kBlockBytes).get()[777] ^= 4U;
-    EXPECT_THAT(testing::refusal(ErrorKind::corrupt, send),
-                ::testing::ContainsRegex(R"(^peer .* \(127.0.0.1\): .*checksum)"));
+    if (variant < 4) peers.first_segment()[777] ^= 4U;
+    if (variant >= 4) ::madvise(peers.first_segment() + 65536, 65536, MADV_DONTNEED);
+    const std::uint64_t before = statistics().resent;
+    send();
+    EXPECT_GT(statistics().resent, before);
+    poll_until(send);
   }
+}
+
+TEST(NcclHistoryConnection, AReceiverFreesBlocksThatUnreadMessagesReferTo) {
+  for (const bool has_sender_left : {false, true}) {
+    std::atomic<std::int64_t> available = INT32_MAX;
+    Settings settings = testing::history_settings();
+    settings.read_limits = [&] {
+      return std::vector<MemoryLimit>{{.total = INT32_MAX, .available = available}};
+    };
+    Peers peers(settings);
+    LoopbackConnection connection = peers.connect();
+    const Bytes weights = testing::normal_bf16_bytes(20 * kBlockBytes);
+    poll_until([&] { return gains_in_full(connection, weights); });
+    send_unread(connection, weights);
+    if (has_sender_left) connection.close_sender();
+    available = 0;
+    poll_until([&] { return peers.at_receiver() == 0; });
+    EXPECT_TRUE(receive_alone(connection, weights.size()) == weights);
+  }
+}
+
+TEST(NcclHistoryConnection, AReceiverFreesItsMemoryAlthoughTheSenderIsSilent) {
+  for (const bool is_short : {false, true}) {
+    std::atomic<std::int64_t> available = INT32_MAX;
+    Settings settings = testing::history_settings();
+    settings.read_limits = [&] {
+      return std::vector<MemoryLimit>{{.total = INT32_MAX, .available = available}};
+    };
+    if (!is_short) settings.lifetime = {};
+    const auto monitor = std::make_shared<Monitor>(settings);
+    auto [silent, control] = testing::socket_pair();
+    ReceiverHistory receiver(monitor);
+    receiver.attach(std::move(control));
+    receiver.begin_piece({.history = 1});
+    peaks().held_bytes = 0;
+    receiver.store({.segment = 1}, Bytes(kBlockBytes));
+    EXPECT_EQ(peaks().held_bytes, kSegmentBytes);
+    if (is_short) available = 0;
+    poll_until([&] { return monitor->budget().held_bytes() == 0; });
+  }
+}
+
+TEST(NcclHistoryConnection, AMessageMayBeLargerThanTheResendWindow) {
+  Peers peers;
+  LoopbackConnection connection = peers.connect();
+  std::mt19937_64 random(1);  // NOLINT(bugprone-random-generator-seed)
+  const Bytes weights = testing::random_weights(2 * kMinWindowBytes, random);
+  poll_until([&] { return gains_in_full(connection, weights); });
+}
+
+TEST(NcclHistoryConnection, RebuiltConnectionsFindTheirHistoriesInAnyOrder) {
+  const auto sending = testing::history_monitor();
+  const auto receiving = testing::history_monitor();
+  std::mt19937_64 random(1);  // NOLINT(bugprone-random-generator-seed)
+  std::array<Bytes, 3> channels;
+  for (Bytes& weights : channels) weights = testing::random_weights(12 * kBlockBytes, random);
+  const auto sync = [&](const std::shared_ptr<Monitor>& peer, Bytes& weights) {
+    testing::change_words(weights, 0.01, random);
+    Bytes buffer(weights.size());
+    const auto tally = testing::HistoryPair(sending, peer).transfer(weights, buffer);
+    EXPECT_TRUE(buffer == weights);
+    return tally[SentAs::delta];
+  };
+  for (int step = 0; step < 6; ++step) {
+    std::ranges::shuffle(channels, random);
+    for (Bytes& weights : channels)
+      EXPECT_EQ(sync(receiving, weights), step < 2 ? 0 : weights.size());
+  }
+  EXPECT_EQ(receiving->budget().held_bytes(), 3 * kSegmentBytes);
+  EXPECT_EQ(sync(testing::history_monitor(), channels[0]), 0U);
 }
 
 // The receiver answers the first store of a segment, which must not reset the data's socket.
@@ -137,19 +254,10 @@ TEST(NcclHistoryConnection, ASenderMayCloseBeforeItsStoresAndReferencesAreRead) 
   Bytes buffer(weights.size());
   poll_until([&] { return connection.transfer(weights, buffer)->wire_bytes < 5000; });
   const std::array messages{&other, &other, &weights};
-  for (const Bytes* const message : messages) {
-    const auto send = connection.sender().send(*message);
-    poll_until([&] { return connection.sender().progress(*send); });
-  }
+  for (const Bytes* const message : messages) send_unread(connection, *message);
   connection.close_sender();
-  for (const Bytes* const message : messages) {
-    buffer.assign(message->size(), 0);
-    const auto receive = connection.receiver().receive(buffer);
-    poll_until([&] { return connection.receiver().progress(*receive); });
-    EXPECT_TRUE(buffer == *message);
-  }
-  connection.close_receiver();
-  EXPECT_EQ(monitor->budget().held_bytes(), 0);
+  for (const Bytes* const message : messages)
+    EXPECT_TRUE(receive_alone(connection, message->size()) == *message);
 }
 
 }  // namespace

@@ -58,7 +58,7 @@ TEST(NcclHistory, FrozenWeightsBecomeReferencesAndOnlyTheReceiverKeepsThem) {
     EXPECT_EQ(job.send(weights, SentAs::reference, kBlockBytes << unsigned(step)),
               step < 2 ? 0 : 1);
   }
-  EXPECT_LT(job.size_fraction(), 0.0004);
+  EXPECT_LT(job.size_fraction(), 0.00045);
   EXPECT_EQ(job.at_sender(), 0);
   EXPECT_EQ(job.at_receiver(), 2 * kSegment);
 }
@@ -105,7 +105,7 @@ TEST(NcclHistory, DenseSparseAndZeroGradientsTakeNoMemory) {
 
 TEST(NcclHistory, ActivationsThatAreRecomputedOnceStopBeingStored) {
   HistoryJob job;
-  for (int step = 0; step < 40; ++step) {
+  for (int step = 0; step < 60; ++step) {
     const Bytes activations = job.draw(64 * kPageBytes);
     for (int pass = 0; pass < 2; ++pass) job.send(activations, SentAs::reference, kPageBytes);
   }
@@ -126,6 +126,35 @@ TEST(NcclHistory, AModelAndItsFrozenReferenceGetSlotsOfTheirOwn) {
   EXPECT_EQ(job.send(frozen), 1);
 }
 
+TEST(NcclHistory, AModelAndItsReferenceAreToldApartEvenIfTheirSamplesAreEqual) {
+  HistoryJob job;
+  const Bytes frozen = job.draw(kSegment);
+  Bytes trained = frozen;
+  for (int step = 0; step < 8; ++step) {
+    double gains = job.change_and_send(trained, step == 0 ? 0 : 0.0005);
+    gains += job.send(frozen);
+    gains += job.send(trained);
+    EXPECT_TRUE(step < 2 || gains == 3) << step;
+  }
+  EXPECT_EQ(job.at_sender(), kSegment);
+  EXPECT_EQ(job.at_receiver(), 2 * kSegment);
+}
+
+TEST(NcclHistory, TheBackwardGatherOfQuicklyChangingF16WeightsIsAReference) {
+  HistoryJob job;
+  std::mt19937 random(2);  // NOLINT(bugprone-random-generator-seed)
+  std::normal_distribution<float> normal(0, 0.02F);
+  std::vector<float> master(64 * kPageBytes / 2);
+  for (float& value : master) value = normal(random);
+  Bytes weights(2 * master.size());
+  for (int step = 0; step < 6; ++step) {
+    for (std::size_t i = 0; i < master.size(); ++i)
+      store(&weights[2 * i], to_f16(master[i] += random() % 2 == 0 ? 1e-3F : -1e-3F));
+    job.send(weights, SentAs::reference, kPageBytes);
+    EXPECT_GE(job.send(weights, SentAs::reference, kPageBytes), step == 0 ? 0 : 0.95);
+  }
+}
+
 TEST(NcclHistory, AFalseMatchIsSentWhole) {
   HistoryJob job;
   Bytes weights = job.draw(kBlockBytes);
@@ -138,26 +167,25 @@ TEST(NcclHistory, AFalseMatchIsSentWhole) {
 }
 
 TEST(NcclHistory, ACollisionOfTheChecksumGivesNoReference) {
-  SenderHistory sender(history_monitor());
-  auto [first, second] = testing::socket_pair();
-  sender.attach(std::move(first));
-  ControlSocket receiver(std::move(second));
+  const auto monitor = history_monitor();
+  SentBlocks sender(monitor->pool());
+  sender.start_storing();
   Bytes block = testing::normal_bf16_bytes(kPageBytes);
-  Moment now{.time = transport::Clock::now()};
+  std::uint64_t message = 0;
   const auto is_reference = [&] {
-    ++now.message;
-    receiver.send({.kind = Notice::Kind::keep, .segment = 1});
-    return sender.choose(block, 42, now, nullptr).form == SenderHistory::Choice::Form::reference;
+    PieceCursor cursor = sender.begin_piece(++message);
+    sender.on_notice({.kind = Notice::Kind::keep, .number = 1});
+    return sender.choose(block, 42, cursor, nullptr).form == Choice::Form::reference;
   };
   poll_until(is_reference);
   ++block.back();
   EXPECT_FALSE(is_reference());
 }
 
-TEST(NcclHistory, ACycleBeyondTheFirstHorizonIsFoundAStepLater) {
+TEST(NcclHistory, ACycleBeyondTheRecentBlocksGainsFromItsThirdPass) {
   HistoryJob job;
   const Bytes weights = job.draw(16000 * kMinBlockBytes);
-  for (int step = 0; step < 3; ++step) job.send(weights, SentAs::reference, kMinBlockBytes);
+  for (int step = 0; step < 2; ++step) job.send(weights, SentAs::reference, kMinBlockBytes);
   EXPECT_GT(job.send(weights, SentAs::reference, kMinBlockBytes), 0.99);
 }
 
@@ -169,7 +197,8 @@ TEST(NcclHistory, HalfTheBudgetAtEitherEndGivesHalfTheGainAndSaysWhatWouldDo) {
     for (int step = 0; step < 8; ++step)
       EXPECT_EQ(job.change_and_send(weights), step < 2 ? 0 : 0.5);
     EXPECT_EQ(job.at_receiver(), 2 * kSegment);
-    EXPECT_EQ(peaks().sufficient_bytes, 10 * kSegment);
+    poll_until([] { return peaks().sufficient_bytes >= 4 * kSegment; });
+    EXPECT_EQ(peaks().sufficient_bytes, 4 * kSegment);
   }
 }
 
@@ -210,7 +239,8 @@ TEST(NcclHistory, EitherEndGivesMemoryBackWhileIdleIfItsNodeRunsShort) {
       available = 1000 * kSegment;
       poll_until([&] { return job.change_and_send(weights) == 1; });
     }
-    EXPECT_EQ(tight->budget().held_bytes(), 0);
+    available = 10 * kSegment;
+    poll_until([&] { return tight->budget().held_bytes() == 0; });
   }
 }
 
