@@ -56,6 +56,7 @@ set(gradwire_slow_cases
     GuardPages.TensorsAndFrames
     Hostile.EveryFlippedBitIs*
     Hostile.Random*
+    Kinds/NcclLongJob.*
     LossyState.FeedbackOnBothSidesKeepsWhatIsMissingSmall
     LowRankFeedback.AnErrorAgainstTheMeanOutputGrowsAndAgainstTheOwnItDoesNot
     Memory.IsInputAndOutputAndSixteenMebibytes
@@ -112,4 +113,19 @@ if(GRADWIRE_NCCL)
   target_include_directories(gradwire_bench_history PRIVATE testbed/cpp)
   target_link_libraries(gradwire_bench_history PRIVATE gradwire_network)
   gradwire_warnings(gradwire_bench_history)
+endif()
+
+# The simulated jobs are a library, because the tests themselves are barely optimized.
+if(GRADWIRE_NCCL)
+  file(GLOB gradwire_trace_sources CONFIGURE_DEPENDS testbed/cpp/traces/*.cc)
+  add_library(gradwire_traces STATIC ${gradwire_trace_sources})
+  target_include_directories(gradwire_traces PUBLIC testbed/cpp)
+  target_link_libraries(gradwire_traces PUBLIC gradwire_network)
+  target_compile_options(gradwire_traces PRIVATE -O3 -ffp-contract=off -fno-sanitize=all)
+  gradwire_warnings(gradwire_traces)
+  target_link_libraries(gradwire_tests PRIVATE gradwire_traces)
+
+  add_executable(gradwire_bench_traces EXCLUDE_FROM_ALL bench/nccl/traces.cc)
+  target_link_libraries(gradwire_bench_traces PRIVATE gradwire_traces)
+  gradwire_warnings(gradwire_bench_traces)
 endif()
