@@ -2,12 +2,14 @@
 #include "bindings.h"
 #include "gradwire/cores.h"
 #include "gradwire/gradwire.h"
+#include "gradwire/memory.h"
 
 NB_MODULE(_core, module) {
   using namespace gradwire::python;
   module.doc() = "Bindings of the C++ library; use the package gradwire instead.";
   module.def("version", &gradwire_version);
   module.def("usable_cores", &gradwire::usable_cores, nanobind::arg("ranks") = 1);
+  module.def("available_memory", &gradwire::available_memory);
   nanobind::set_leak_warnings(false);  // the library never prints
   bind_errors();
   bind_functions(module);

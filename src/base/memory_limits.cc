@@ -14,6 +14,7 @@
 
 #include "base/cgroups.h"
 #include "base/formatted.h"
+#include "gradwire/memory.h"
 
 namespace gradwire {
 namespace {
@@ -194,6 +195,16 @@ std::int64_t MemoryLimitReader::slurm_usage() {
   for (const int process : job_processes_)
     bytes += process_bytes(root_ / "proc" / std::to_string(process), StatmColumn::resident);
   return sees_whole_job_ ? bytes : bytes * ranks_on_node_;
+}
+
+std::uint64_t available_memory() {
+  const std::vector<MemoryLimit> limits = MemoryLimitReader().read();
+  std::int64_t bytes = limits[0].available > 0 ? limits[0].available : limits[0].total;
+  for (const MemoryLimit& limit : limits) {
+    if (limit.kind == MemoryLimit::Kind::cgroup || limit.kind == MemoryLimit::Kind::slurm)
+      bytes = std::min(bytes, limit.available);
+  }
+  return static_cast<std::uint64_t>(bytes);
 }
 
 }  // namespace gradwire

@@ -9,6 +9,7 @@
 #include <sys/syscall.h>
 
 #include "base/formatted.h"
+#include "gradwire/memory.h"
 
 namespace gradwire {
 namespace {
@@ -118,6 +119,12 @@ TEST_F(MemoryLimits, SlurmCountsAllStepsOfTheJobAndNoOtherJob) {
   put_process(own + 5, 0, 0, "slurmstepd: [77.0]");
   put_process(own + 6, own + 5, 40, "python");
   EXPECT_EQ(read(Kind::slurm, 4), (Found{{100 * kMiB, 69 * kMiB}}));
+}
+
+TEST_F(MemoryLimits, NothingIsAvailableToAJobThatExceedsOneOfThem) {
+  EXPECT_GT(available_memory(), 0U);
+  ::setenv("SLURM_MEM_PER_NODE", "1", 1);
+  EXPECT_EQ(available_memory(), 0U);
 }
 
 TEST_F(MemoryLimits, ACpusetOrAMemoryPolicyBindsToNumaNodes) {
