@@ -16,12 +16,9 @@ constexpr unsigned kProbeInterval = 64;
 /// Below this saving, the data is the reason for not coding, and not the link.
 constexpr double kNegligibleSaving = 0.02;
 constexpr double kSampleWeight = 1.0 / 8;
-
-/// A thread that was descheduled reports a time that is far too long, so samples are capped.
-void update_time(double& average, double sample) {
-  average =
-      average == 0 ? sample : average + kSampleWeight * (std::min(sample, 4 * average) - average);
-}
+/// The first piece takes several times too long, because its buffers and caches are cold. The cost
+/// therefore starts as the lowest of this many samples.
+constexpr unsigned kFirstSamples = 3;
 
 }  // namespace
 
@@ -29,7 +26,7 @@ CodingDecision CodingRule::decide(double wait_s_per_byte, double threads) {
   using enum CodingReason;
   if (setting_ != Compression::automatic)
     return {.codes = setting_ == Compression::always, .reason = setting};
-  if (coding_s_per_byte_ == 0) return {.codes = true, .reason = unmeasured};
+  if (samples_ < kFirstSamples) return {.codes = true, .reason = unmeasured};
   const double delay_s_per_byte = kExposedShare * kCostFactor * coding_s_per_byte_ / threads;
   if (delay_s_per_byte <= saved_fraction_ * wait_s_per_byte)
     return {.codes = true, .reason = slow_link};
@@ -43,8 +40,17 @@ void CodingRule::record_coding(std::size_t piece_bytes, std::size_t payload_byte
   const auto bytes = static_cast<double>(piece_bytes);
   skipped_in_a_row_ = 0;
   const double saved = 1 - static_cast<double>(payload_bytes) / bytes;
-  saved_fraction_ += (coding_s_per_byte_ == 0 ? 1 : kSampleWeight) * (saved - saved_fraction_);
-  update_time(coding_s_per_byte_, seconds / bytes);
+  const double cost = std::max(seconds, 1e-9) / bytes;  // A coarse clock may measure no time.
+  if (samples_++ == 0) coding_s_per_byte_ = cost;
+  if (samples_ <= kFirstSamples) {
+    saved_fraction_ += (saved - saved_fraction_) / static_cast<double>(samples_);
+    coding_s_per_byte_ = std::min(coding_s_per_byte_, cost);
+    return;
+  }
+  saved_fraction_ += kSampleWeight * (saved - saved_fraction_);
+  // A thread that was descheduled reports a time that is far too long, so samples are capped.
+  coding_s_per_byte_ +=
+      kSampleWeight * (std::min(cost, 4 * coding_s_per_byte_) - coding_s_per_byte_);
 }
 
 }  // namespace gradwire::transport

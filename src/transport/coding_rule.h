@@ -36,9 +36,9 @@ class CodingRule {
 
  private:
   Compression setting_;
-  double coding_s_per_byte_ = 0;  ///< Every piece is coded until this is known.
+  double coding_s_per_byte_ = 0;
   double saved_fraction_ = 0;
-  std::uint64_t skipped_in_a_row_ = 0;
+  std::uint64_t samples_ = 0, skipped_in_a_row_ = 0;
 };
 
 }  // namespace gradwire::transport

@@ -3,6 +3,7 @@
 
 #include <gtest/gtest.h>
 
+#include "tcp/link_policy.h"
 #include "transport/coding_rule.h"
 #include "transport/link_meter.h"
 #include "transport/socket_count.h"
@@ -59,19 +60,19 @@ TEST(CodingRule, FollowsALinkThatChangesEveryHourForAWeek) {
   }
 }
 
-TEST(CodingRule, CodesWhileTheCostIsUnknownAndIgnoresOneDelayedMeasurement) {
+TEST(CodingRule, CodesWhileTheCostIsUnknownAndIgnoresAColdOrDelayedMeasurement) {
   CodingRule rule;
+  rule.record_coding(1000, 500, 1e-4);
   EXPECT_TRUE(rule.decide(0, 1).codes);
   EXPECT_EQ(rule.decide(0, 1).reason, CodingReason::unmeasured);
-  rule.record_coding(1000, 500, 1e-6);
-  rule.record_coding(1000, 500, 1.0);
+  for (const double seconds : {1e-6, 1e-6, 1.0}) rule.record_coding(1000, 500, seconds);
   EXPECT_TRUE(rule.decide(1e-9, 1).codes);
 }
 
 TEST(CodingRule, NeedsLessOfAWaitWithMoreThreadsOrMoreSavings) {
   const auto decide = [](std::size_t payload_bytes, double threads, Compression setting = {}) {
     CodingRule rule(setting);
-    rule.record_coding(1000, payload_bytes, 1e-6);
+    for (int i = 0; i < 3; ++i) rule.record_coding(1000, payload_bytes, 1e-6);
     const CodingDecision decision = rule.decide(0.5e-9, threads);
     return std::pair(decision.codes, decision.reason);
   };
@@ -85,13 +86,30 @@ TEST(CodingRule, NeedsLessOfAWaitWithMoreThreadsOrMoreSavings) {
 
 TEST(CodingRule, AProbeStaysDueUntilAPieceIsCoded) {
   CodingRule rule;
-  rule.record_coding(1000, 500, 1e-6);
+  for (int i = 0; i < 3; ++i) rule.record_coding(1000, 500, 1e-6);
   int allowed = 0;
   for (int i = 0; i < 100; ++i) allowed += rule.decide(0, 1).codes ? 1 : 0;
   EXPECT_EQ(allowed, 37);
   EXPECT_EQ(rule.decide(0, 1).reason, CodingReason::probe);
   rule.record_coding(1000, 500, 1e-6);
   EXPECT_FALSE(rule.decide(0, 1).codes);
+}
+
+TEST(CodingRule, AnExchangeTrustsTheRateFromItsStartOnlyUntilTheLinkIsMeasured) {
+  LinkPolicy policy(1e11, 1);
+  for (int i = 0; i < 3; ++i) policy.record(1000, 670, 0.25e-6);
+  EXPECT_FALSE(policy.should_code(1000));
+  LinkSample sample{.max_bytes_per_s = 1e11};
+  WaitMeter::Mark mark;
+  for (const bool is_slow : {true, false, true}) {
+    sample.backlog_bytes = is_slow ? 1'000'000 : 0;
+    for (int i = 0; i < 200; ++i) {
+      sample.time_s += 1e-3;
+      sample.written_bytes += 500'000;
+      policy.meter()->record(sample, 1, mark);
+    }
+    EXPECT_EQ(policy.should_code(1000), is_slow);
+  }
 }
 
 /// A sender that can write 2 GB/s keeps up to 2 MB queued for a link. Its sockets see only bursts.

@@ -169,9 +169,12 @@ def check_fast_link(rank, world):
     for spec, nodes in [("lossless", [0, 1]), ("lossless(level=0)", [0, 1]), ("lossless", [0, 0])]:
         plain, model = replicated(), replicated()
         state = attach(model, spec, nodes=nodes)
+        totals = []
         for _ in range(10):
             assert torch.equal(gradient(model, rank), gradient(plain, rank))
-        sent[spec, nodes[1]] = state.stats().sent_bytes / (10 * 4 * 400 * 401)
+            totals.append(state.stats().sent_bytes)
+        # The first three pieces are coded to measure the cost.
+        sent[spec, nodes[1]] = (totals[-1] - totals[2]) / (7 * 4 * 400 * 401)
     assert sent["lossless", 1] > 0.97
     assert max(sent["lossless(level=0)", 1], sent["lossless", 0]) < 0.9
 
