@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import json
 import os
 import re
 from pathlib import Path
@@ -85,7 +86,9 @@ class Job(contextlib.ExitStack):
         for rank in self.ranks:
             rank.finish()
             assert rank.networks() == {network}
-            announces = re.search(r"^gradwire: .* is in use", rank.log(), re.MULTILINE)
+            announces = re.search(
+                r'^gradwire: .* is in use|^\{"gradwire":', rank.log(), re.MULTILINE
+            )
             assert bool(announces) == (network == "gradwire")
 
 
@@ -138,13 +141,9 @@ def protocols(rank):
 
 
 def reported_share(rank):
-    return share_in(rank.log())
-
-
-def share_in(log):
-    """The bytes that the plugin last said it has sent, as a share of NCCL's."""
-    reports = re.findall(r"^gradwire: .* sent .*? for NCCL's .*? \(([\d.]+)%\)", log, re.MULTILINE)
-    return float(reports[-1]) / 100
+    """The bytes on the wire as a share of NCCL's. The rank must report in JSON."""
+    record = json.loads(re.findall(r'\{"gradwire":.*', rank.log())[-1])
+    return record["wire_bytes"] / record["sent_bytes"]
 
 
 def warnings(rank):

@@ -56,7 +56,7 @@ def assert_equals_socket(tmp_path_factory):
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_the_protocols_that_nccl_chooses(start, assert_equals_socket, ranks):
-    job = start([gradwire()] * ranks)
+    job = start([gradwire(report="json")] * ranks)
     assert_equals_socket(job)
     assert protocols(job.ranks[0]) == {"LL", "SIMPLE"}
     # Most of the bytes are bf16, which compresses to less than 0.7.
@@ -74,7 +74,7 @@ def test_the_protocols_that_nccl_chooses(start, assert_equals_socket, ranks):
     ids=str,
 )
 def test_one_protocol(start, assert_equals_socket, ranks, protocol, settings):
-    job = start([gradwire(**settings) | protocol_variables(protocol)] * ranks)
+    job = start([gradwire(report="json", **settings) | protocol_variables(protocol)] * ranks)
     assert_equals_socket(job, protocol)
     assert protocols(job.ranks[0]) == {protocol.upper()}
     assert reported_share(job.ranks[0]) < 0.8

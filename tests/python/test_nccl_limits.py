@@ -80,18 +80,19 @@ def test_a_job_stays_within_a_limit_that_slurm_only_polls(start):
     assert rank.memory_bytes()[1] < 110 * MIB
     record = rank.record()
     assert record["forms"]["references"] > 0
-    assert "Slurm's limit of 115.3 MB" in record["losses"]["no_memory"]["explanation"]
+    assert "Slurm's limit of 115.3 MB" in record["summary"]
     assert 1 <= record["history"]["budget"]["suggested_bytes"] / (80 * MIB) <= 1.3
 
 
 def test_the_history_leaves_the_job_its_address_space(start):
     rank = start()
     rank.call("train", MIB, 3)
+    rank.record()  # By then the background threads have mapped their heaps.
     limit = rank.memory_bytes()[0] + 300 * MIB
     resource.prlimit(rank.process.pid, resource.RLIMIT_AS, (limit, limit))
     rank.call("train", 140 * MIB, 3)
     assert rank.record()["history"]["limit"]["kind"] == "address_space"
-    rank.call("allocate", 140 * MIB)
+    rank.call("allocate", 180 * MIB)
 
 
 @pytest.mark.parametrize("sockets", ["1", "16"])
@@ -109,7 +110,7 @@ def test_the_last_descriptors_stay_with_the_job_until_it_closes_files(start):
     rank.call("keep_files_open", 970)
     rank.call("train", 2 * MIB, 5)
     record = rank.record()
-    assert record["losses"]["no_control_socket"]["bytes"] == 10 * MIB
+    assert record["losses"]["no_control_socket"]["bytes"] == 8 * MIB  # The first step is new.
     assert "file descriptors" in record["summary"]
     rank.call("keep_files_open", 0)
     assert share_of_references(rank, 2 * MIB) == 1

@@ -38,7 +38,8 @@ def test_the_record_accounts_for_every_byte(rank, record):
     assert record["sent_bytes"] == record["received_bytes"] == sum(forms.values()) == 10 * WEIGHTS
     assert forms["references"] > 2 * forms["deltas"] > 3 * WEIGHTS
     assert sum(loss["bytes"] for loss in record["losses"].values()) == forms["compressed"]
-    assert 0.7 < record["wire_bytes"] / forms["compressed"] < 0.8
+    # Ten bits of each word are random, and the deltas add little.
+    assert 10 / 16 < record["wire_bytes"] / forms["compressed"] < 0.75
     assert WEIGHTS <= history["held_bytes"] == history["budget"]["used_bytes"]
     assert (history["budget"]["bytes"], history["budget"]["suggested_bytes"]) == (50_000_000, None)
     assert record["coding"] == {"is_on": True, "reason": "setting"}
