@@ -129,8 +129,7 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
   using history::Choice;
   thread_local Buffer delta(history::kBlockBytes + delta::kBlockSlackBytes);
   history::SenderHistory::Piece state;
-  state.message = piece.message;
-  state.data = piece.data;
+  state.outgoing = piece;
   PayloadWriter writer(piece, out);
   std::array<std::uint64_t, kMaxBlocks> hashes{};
   std::uint64_t needed_messages = 0;

@@ -39,6 +39,7 @@ enum class Effort : std::uint8_t { none, low, full };
 struct OutgoingPiece {
   ByteSpan data;
   std::uint64_t message = 0;  ///< counts the connection's messages
+  std::size_t offset = 0;     ///< in its message
   Effort effort = Effort::full;
 };
 

@@ -187,6 +187,7 @@ void Sender::prepare_piece(Lock& lock) {
   const OutgoingPiece outgoing{
       .data = data,
       .message = message->number,
+      .offset = piece_offset(header),
       .effort = choose_effort(data.size(), *message),
   };
 

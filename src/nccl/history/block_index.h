@@ -27,7 +27,7 @@ struct Block {
   std::uint32_t sibling = kNoEntry;
   std::array<std::uint32_t, 4> earlier_hashes{};  ///< of overwritten versions, the latest first
 
-  bool starts_piece = false;
+  bool is_anchor = false;
   bool has_changed = false, has_gained = false;
   bool has_returned = false;  ///< this version came back after a similar one had overwritten it
   bool is_shared = false;     ///< by two tensors, because there was no memory for a sibling

@@ -9,6 +9,10 @@ constexpr std::uint32_t kBlocksPerSweep = 64;
 /// The index is reserved in steps of this size. The first one is free.
 constexpr std::size_t kIndexStepBytes = 1024 * BlockIndex::kBytesPerBlock;
 
+bool is_at_anchor(const PieceCursor& cursor) {
+  return cursor.is_first && cursor.offset % (std::size_t{1} << 20U) == 0;
+}
+
 }  // namespace
 
 Planner::Planner(Host& host, std::uint64_t origin)
@@ -24,6 +28,10 @@ Planner::Planner(Host& host, std::uint64_t origin)
 Plan Planner::plan(const Fingerprint& print, PieceCursor& cursor) {
   messages_ = std::max(messages_, cursor.message + 1);
   if (++blocks_since_sweep_ == kBlocksPerSweep) sweep();
+  if (is_quiet() && !is_at_anchor(cursor)) {
+    skip_rest(print.bytes + cursor.remaining_bytes, cursor);
+    return {.reason = Reason::not_repeated};
+  }
   if (presumed_blocks_ > 0) --presumed_blocks_;
   if (blocks_without_repeat_ > 0) sightings_.prefetch(print);
   const BlockIndex::Match match = index_.find(print, cursor.previous, cursor.message);
@@ -37,9 +45,17 @@ Plan Planner::plan(const Fingerprint& print, PieceCursor& cursor) {
   }
   is_memory_wanted_ |=
       result.reason == Reason::no_memory || result.reason == Reason::no_memory_at_peer;
-  now_.bytes += print.bytes + (cursor.skips_rest ? cursor.remaining_bytes : 0);
+  now_.bytes += print.bytes;
+  if (is_quiet()) skip_rest(cursor.remaining_bytes, cursor);
   cursor.is_first = false;
   return result;
+}
+
+void Planner::skip_rest(std::size_t bytes, PieceCursor& cursor) {
+  cursor.skips_rest = true;
+  sightings_.skip(bytes);
+  record_new_bytes(bytes);
+  now_.bytes += bytes;
 }
 
 Plan Planner::plan_unknown(const Fingerprint& print, PieceCursor& cursor) {
@@ -47,16 +63,13 @@ Plan Planner::plan_unknown(const Fingerprint& print, PieceCursor& cursor) {
       .print = print,
       .time = now_,
       .message = cursor.message,
-      .starts_piece = cursor.is_first,
+      .is_anchor = is_at_anchor(cursor),
   };
   const std::optional<Sightings::Match> match = sightings_.take(print, cursor.message);
   if (!match && presumed_blocks_ == 0) {
-    // Where nothing has recurred for long, the first block stands for its piece, to save CPU time.
-    cursor.skips_rest = ++blocks_without_repeat_ > Sightings::kRecentBlocks && cursor.is_first;
-    const std::size_t skipped = cursor.skips_rest ? cursor.remaining_bytes : 0;
-    sighting.skipped_blocks = static_cast<std::uint8_t>((skipped + kBlockBytes - 1) / kBlockBytes);
+    ++blocks_without_repeat_;
     sightings_.add(sighting);
-    record_new_bytes(print.bytes + skipped);
+    record_new_bytes(print.bytes);
     return {.reason = Reason::not_repeated};
   }
 
@@ -214,7 +227,7 @@ bool Planner::knows(const Fingerprint& print) {
 void Planner::record_sighting(Block& block, std::uint64_t gap, PieceCursor& cursor) {
   block.gap.record(gap, now_.bytes);
   block.seen = now_;
-  block.starts_piece = cursor.is_first;
+  block.is_anchor = is_at_anchor(cursor);
   index_.link(std::exchange(cursor.previous, block.number), block);
   blocks_without_repeat_ = 0;
   sightings_.start_run();
@@ -339,7 +352,7 @@ void Planner::evict(Block& block, Eviction reason) {
       .time = block.seen,
       .has_recurred = true,
       .has_changed = block.has_changed,
-      .starts_piece = block.starts_piece,
+      .is_anchor = block.is_anchor,
   });
   remove_slot(block);
   index_.remove(block);

@@ -14,6 +14,7 @@ namespace gradwire::nccl::history {
 /// Accompanies the blocks of one piece. Those of several pieces may be interleaved.
 struct PieceCursor {
   std::uint64_t message = 0;
+  std::size_t offset = 0;           ///< of the piece in its message
   std::size_t remaining_bytes = 0;  ///< of the piece, after the current block
   bool is_first = true;
   bool skips_rest = false;  ///< the planner need not see the remaining blocks
@@ -84,6 +85,10 @@ class Planner {
     Traffic gap;
     bool has_recurred_before = false, has_changed = false, is_shared = false, is_presumed = false;
   };
+
+  /// Where nothing has recurred for long, only anchors are examined, which saves CPU time.
+  bool is_quiet() const { return blocks_without_repeat_ > Sightings::kRecentBlocks; }
+  void skip_rest(std::size_t bytes, PieceCursor& cursor);
 
   Plan plan_unknown(const Fingerprint& print, PieceCursor& cursor);
   Plan plan_known(Block& block, const Fingerprint& print, PieceCursor& cursor);

@@ -13,13 +13,16 @@ void Registry::park(std::uint64_t peer, std::shared_ptr<SentBlocks> blocks) {
   blocks->disconnect();
   const std::scoped_lock lock(mutex_);
   parked_.push_front({.peer = peer, .blocks = std::move(blocks)});
-  // Connections that carried only gradients leave histories too, which must not pile up.
-  constexpr std::size_t kMaxParked = 64;
-  if (parked_.size() <= kMaxParked) return;
-  const auto unused =
-      std::find_if(parked_.rbegin(), parked_.rend() - kMaxParked / 2,
-                   [](const Parked& each) { return each.blocks->stop_if_unused(); });
-  parked_.erase(unused == parked_.rend() - kMaxParked / 2 ? parked_.end() - 1 : unused.base() - 1);
+  // Connections that carried only gradients leave histories too, which no budget counts.
+  constexpr std::size_t kMaxParked = 128;
+  constexpr std::size_t kMaxUnusedBytes = std::size_t{24} << 20U;
+  std::size_t unused_bytes = 0;
+  for (auto each = parked_.begin(); each != parked_.end();) {
+    const std::size_t bytes = each->blocks->unused_bytes();
+    unused_bytes += bytes;
+    each = bytes > 0 && unused_bytes > kMaxUnusedBytes ? parked_.erase(each) : each + 1;
+  }
+  if (parked_.size() > kMaxParked) parked_.pop_back();
 }
 
 bool Registry::has_parked(std::optional<std::uint64_t> peer) {

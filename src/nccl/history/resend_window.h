@@ -15,14 +15,39 @@ namespace gradwire::nccl::history {
 inline constexpr std::size_t kMinWindowBytes = std::size_t{8} << 20U;
 inline constexpr std::size_t kMaxWindowBytes = std::size_t{128} << 20U;
 
+/// It starts at a cache line, because stores that straddle two lines slow a copy down.
+class AlignedBytes {
+ public:
+  AlignedBytes() = default;
+  explicit AlignedBytes(std::size_t capacity) : memory_(capacity + kLineBytes) {}
+
+  /// The block has to fit.
+  void append(ByteSpan block);
+  void clear() noexcept { size_ = 0; }
+  ByteSpan bytes() const { return ByteSpan(memory_).subspan(start(), size_); }
+  std::size_t capacity() const noexcept {
+    return memory_.empty() ? 0 : memory_.size() - kLineBytes;
+  }
+
+ private:
+  static constexpr std::size_t kLineBytes = 64;
+
+  std::size_t start() const {
+    return -reinterpret_cast<std::uintptr_t>(memory_.data()) % kLineBytes;
+  }
+
+  Buffer memory_;
+  std::size_t size_ = 0;
+};
+
 class ResendWindow {
  public:
   /// Returns an empty buffer with at least this capacity.
-  Buffer take_buffer(std::size_t bytes);
+  AlignedBytes take_buffer(std::size_t bytes);
   void free_spare_buffers() { spare_.clear(); }
 
   /// Takes the blocks of one piece, and returns its ticket.
-  std::uint64_t add(Buffer blocks);
+  std::uint64_t add(AlignedBytes blocks);
   /// Frees the pieces up to this ticket.
   void acknowledge(std::uint64_t ticket);
   /// Returns false if the window has no such piece.
@@ -34,11 +59,11 @@ class ResendWindow {
   std::size_t bytes() const noexcept { return bytes_; }
 
  private:
-  std::deque<Buffer> pieces_;
+  std::deque<AlignedBytes> pieces_;
   std::uint64_t first_ticket_ = 1;
   std::size_t bytes_ = 0;
   std::set<std::uint64_t> requested_;
-  std::vector<Buffer> spare_;
+  std::vector<AlignedBytes> spare_;
 };
 
 }  // namespace gradwire::nccl::history

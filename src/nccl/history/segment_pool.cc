@@ -10,7 +10,13 @@ namespace {
 constexpr std::size_t kRegionBytes = 8 * kSegmentBytes;
 constexpr auto kSegmentCharge = static_cast<std::int64_t>(kSegmentBytes);
 constexpr std::size_t kMaxDirtySegments = 4;
-constexpr std::size_t kSegmentsPerSearch = 128;
+constexpr std::size_t kSegmentsPerSearch = 256;
+
+/// Only a real load makes the kernel count a page as used. Another thread may be writing the byte,
+/// whose value is ignored.
+[[gnu::noinline, gnu::no_sanitize("thread")]] void touch(const volatile std::uint8_t* byte) {
+  [[maybe_unused]] const std::uint8_t value = *byte;
+}
 
 /// Returns a region that is aligned for huge pages, or null.
 std::uint8_t* map_region() {
@@ -104,7 +110,11 @@ std::vector<std::uint32_t> find_reclaimed(const SegmentTable& segments, std::uin
     if (each == segments.end()) each = segments.begin();
     position = each->first;
     unsigned char state = 1;
-    if (::mincore(each->second->bytes, 1, &state) == 0 && state % 2 == 0) found.push_back(position);
+    if (::mincore(each->second->bytes, 1, &state) == 0 && state % 2 == 0) {
+      found.push_back(position);
+    } else {
+      touch(each->second->bytes);
+    }
   }
   return found;
 }

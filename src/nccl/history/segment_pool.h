@@ -58,6 +58,7 @@ class SegmentPool {
 using SegmentTable = std::map<std::uint32_t, Memory>;
 
 /// Looks at some of the segments after `position`, and returns those that the kernel has reclaimed.
+/// It marks the others as recently used, so that files which the job reads do not displace them.
 std::vector<std::uint32_t> find_reclaimed(const SegmentTable& segments, std::uint32_t& position);
 
 }  // namespace gradwire::nccl::history

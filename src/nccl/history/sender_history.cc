@@ -2,8 +2,6 @@
 
 #include <algorithm>
 
-#include "nccl/history/block_copy.h"
-
 namespace gradwire::nccl::history {
 namespace {
 
@@ -59,7 +57,8 @@ void SenderHistory::begin(Piece& piece, ByteSpan block, std::uint64_t hash) {
   if (std::exchange(expects_notices_, false) || !peer_) exchange_notices();
   if (searches_ < kMaxSearches) search_parked(fingerprint_of(block, hash));
   piece.blocks = blocks_;
-  piece.cursor = blocks_->begin_piece(piece.message);
+  piece.cursor = blocks_->begin_piece(piece.outgoing.message);
+  piece.cursor.offset = piece.outgoing.offset;
   if (is_attached_ && !control_.is_open()) piece.refusal = Reason::no_control_socket;
   // Several threads may have found the window open at the same time.
   if (window_.bytes() >= window_limit_ + kMinWindowBytes / 2)
@@ -78,8 +77,8 @@ void SenderHistory::search_parked(const Fingerprint& print) {
 Choice SenderHistory::choose(Piece& piece, ByteSpan block, std::uint64_t hash, std::uint8_t* out) {
   if (block.size() < kMinBlockBytes) return {};
   if (!piece.blocks) begin(piece, block, hash);
-  piece.cursor.remaining_bytes =
-      piece.data.size() - (block.data() - piece.data.data()) - block.size();
+  const ByteSpan data = piece.outgoing.data;
+  piece.cursor.remaining_bytes = data.size() - (block.data() - data.data()) - block.size();
   const Choice choice = piece.refusal ? Choice{.reason = *piece.refusal}
                                       : piece.blocks->choose(block, hash, piece.cursor, out);
   if (piece.cursor.skips_rest) piece.refusal = Reason::not_repeated;
@@ -89,14 +88,11 @@ Choice SenderHistory::choose(Piece& piece, ByteSpan block, std::uint64_t hash, s
         static_cast<std::uint32_t>(block.size());
     return choice;
   }
-  if (piece.replaced.empty()) {
+  if (piece.replaced.bytes().empty()) {
     const Lock lock(mutex_);
-    piece.replaced = window_.take_buffer(piece.data.size());
+    piece.replaced = window_.take_buffer(data.size());
   }
-  const std::size_t end = piece.replaced.size();
-  piece.replaced.resize(end + block.size());
-  // This block is in the cache, so the copy has time to prefetch the next one.
-  copy_block(block, &piece.replaced[end], kBlockBytes);
+  piece.replaced.append(block);
   return choice;
 }
 
@@ -106,7 +102,7 @@ Trailer SenderHistory::finish(Piece& piece) {
   if (!piece.has_repeats) return {};
   const Lock lock(mutex_);
   expects_notices_ = true;
-  if (piece.replaced.empty()) return {.history = piece.blocks->id()};
+  if (piece.replaced.bytes().empty()) return {.history = piece.blocks->id()};
   if (window_.bytes() == 0) last_progress_ = Clock::now();
   has_used_window_ = true;
   return {.history = piece.blocks->id(), .ticket = window_.add(std::move(piece.replaced))};

@@ -4,6 +4,7 @@
 
 #include "nccl/history/monitor.h"
 #include "nccl/history/resend_window.h"
+#include "transport/codec.h"
 
 namespace gradwire::nccl::history {
 
@@ -12,12 +13,11 @@ class SenderHistory final : private Monitor::Client {
  public:
   /// The state of a piece that one thread is encoding.
   struct Piece {
-    std::uint64_t message = 0;
-    ByteSpan data;
+    transport::OutgoingPiece outgoing;
     std::shared_ptr<SentBlocks> blocks;
     std::optional<Reason> refusal;  ///< why the remaining blocks are not examined
     PieceCursor cursor;
-    Buffer replaced;  ///< the blocks that go as references or deltas
+    AlignedBytes replaced;  ///< the blocks that go as references or deltas
     std::array<std::uint32_t, kReasonNames.size()> missed{};
     bool has_repeats = false;
   };

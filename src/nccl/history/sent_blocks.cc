@@ -71,6 +71,12 @@ bool SentBlocks::knows(const Fingerprint& print) {
   return planner_.knows(print);
 }
 
+std::size_t SentBlocks::unused_bytes() {
+  const Lock lock(mutex_);
+  const std::size_t bytes = planner_.segments() == 0 ? planner_.index_bytes() : 0;
+  return bytes - std::min(bytes, planner_.reserved_bytes());
+}
+
 // --- the connection ------------------------------------------------------------------------------
 
 void SentBlocks::start_storing() {

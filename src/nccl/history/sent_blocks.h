@@ -33,6 +33,8 @@ class SentBlocks final : private Planner::Host {
   /// The block must be sent as chosen. A delta is written to `out`, as by delta::encode_block().
   Choice choose(ByteSpan block, std::uint64_t hash, PieceCursor& cursor, std::uint8_t* out);
   bool knows(const Fingerprint& print);
+  /// Returns the memory outside the budget if no block is stored, and otherwise 0.
+  std::size_t unused_bytes();
 
   void start_storing();
   /// Stops storing and returns true, unless a block has been stored already.

@@ -2,17 +2,19 @@
 
 #include <algorithm>
 
+#include "nccl/history/slot.h"
+
 namespace gradwire::nccl::history {
 namespace {
 
-constexpr std::array<std::size_t, 4> kSampleStrides{0, 8, 128, 1024};
-constexpr std::array<std::size_t, 4> kRingSizes{Sightings::kRecentBlocks, 4096, 4096, 8192};
+constexpr std::array<std::size_t, 4> kSampleStrides{0, 32, 128, 1024};
+constexpr std::array<std::size_t, 4> kRingSizes{Sightings::kRecentBlocks, 1024, 4096, 8192};
 
 }  // namespace
 
 void Sightings::add(const Sighting& sighting, std::size_t min_level) {
   std::size_t at = min_level;
-  if (sighting.starts_piece) {
+  if (sighting.is_anchor) {
     const std::size_t haste = std::exchange(is_run_start_, false) ? 8 : 1;
     for (std::size_t i = at + 1; i < kLevels; ++i)
       if (haste * (serial_ - levels_[i].last_serial) >= kSampleStrides[i]) at = i;
@@ -26,8 +28,15 @@ void Sightings::add(const Sighting& sighting, std::size_t min_level) {
   level.forgotten_serial = level.ring[level.next].serial;
   level.ring[level.next] = {.sighting = sighting, .serial = serial_};
   for (const std::uint64_t key : keys_of(sighting.print)) keys_.insert(key, number);
+  last_ = &level.ring[level.next];
   level.next = (level.next + 1) % kRingSizes[at];
-  serial_ += 1U + sighting.skipped_blocks;
+  ++serial_;
+}
+
+void Sightings::skip(std::size_t bytes) {
+  const std::size_t blocks = (bytes + kBlockBytes - 1) / kBlockBytes;
+  if (last_ != nullptr) last_->skipped_blocks += blocks;
+  serial_ += blocks;
 }
 
 void Sightings::erase(std::uint32_t number) {
@@ -65,7 +74,7 @@ std::optional<Sightings::Match> Sightings::take(const Fingerprint& print, std::u
   Match match{
       .sighting = entry.sighting,
       .level = at,
-      .forgotten_blocks = entry.sighting.skipped_blocks,
+      .forgotten_blocks = entry.skipped_blocks,
   };
   // Twice the stride bridges a sample that has changed beyond recognition.
   for (std::size_t i = 0; i < at; ++i)

@@ -1,4 +1,4 @@
-// Remembers blocks that were sent but not stored, in at most 5 MB, to notice when they recur.
+// Remembers blocks that were sent but not stored, in at most 4 MB, to notice when they recur.
 //
 // Level 0 has every block of the last 200 MB. Three further levels have ever thinner samples, the
 // last of 270 GB. Neighbors recur together, so a sample stands for the blocks that followed it.
@@ -19,9 +19,9 @@ struct Sighting {
   std::uint32_t earlier_hash = 0;  ///< of the version before this one
   bool has_recurred = false, has_changed = false;
   bool is_shared = false;  ///< by two nearly equal tensors, since an earlier version has returned
-  /// Only such blocks become samples, since the others are not always looked up.
-  bool starts_piece = false;
-  std::uint8_t skipped_blocks = 0;  ///< that followed it, and were not examined
+  /// It starts a mebibyte of its message. Only such blocks are always looked up, and so can be
+  /// samples.
+  bool is_anchor = false;
 };
 
 class Sightings {
@@ -36,6 +36,8 @@ class Sightings {
 
   /// A block that replaces a match passes that one's level, and so remains a sample.
   void add(const Sighting& sighting, std::size_t min_level = 0);
+  /// Lets the last sighting stand for further bytes, which are not examined.
+  void skip(std::size_t bytes);
   /// Makes the next samples come early, so that even a short run of unknown blocks has one.
   void start_run() noexcept { is_run_start_ = true; }
   /// Removes and returns an equal or similar block of an earlier message.
@@ -48,8 +50,9 @@ class Sightings {
   static constexpr std::uint32_t kLevels = 4;
 
   struct Entry {
-    Sighting sighting;         ///< of size 0 once it is taken
-    std::uint64_t serial = 0;  ///< counts the blocks before it
+    Sighting sighting;               ///< of size 0 once it is taken
+    std::uint64_t serial = 0;        ///< counts the blocks before it
+    std::size_t skipped_blocks = 0;  ///< after it
   };
   struct Level {
     std::deque<Entry> ring;
@@ -65,6 +68,7 @@ class Sightings {
   std::array<Level, kLevels> levels_;
   KeyTable keys_{8};  ///< A number is kLevels times the index in a ring, plus the level.
   std::uint64_t serial_ = UINT32_MAX;  ///< This start makes the first block a sample.
+  Entry* last_ = nullptr;
   bool is_run_start_ = false;
 };
 

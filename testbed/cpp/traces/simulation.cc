@@ -85,7 +85,8 @@ class SimulatedConnection final : private Planner::Host {
     }
     PieceCursor cursor;
     for (std::uint32_t block = first; block < end; ++block) {
-      if (block % kPieceBlocks == 0) cursor = {.message = message_};
+      if (block % kPieceBlocks == 0)
+        cursor = {.message = message_, .offset = (block - first) * kBlockBytes};
       cursor.remaining_bytes =
           (std::min(block | (kPieceBlocks - 1), end - 1) - block) * kBlockBytes;
       step_.bytes += kBlockBytes;
