@@ -34,6 +34,7 @@ HEADING = [
     "Scaling",
     *(f"Cores for {gigabits} Gbit/s" for gigabits in LINK_GIGABITS),
 ]
+HISTORY_PROGRAM = str(ranks.PLUGIN.with_name("gradwire_bench_history"))
 #: The megabytes of weights, and the share of their words that changes in each step.
 HISTORY_CASES = [(200, 0), (200, 0.01), (200, 0.1), (200, 0.5)]
 HISTORY_CASES += [(megabytes, share) for megabytes in (1000, 2000) for share in (0, 0.1)]
@@ -116,9 +117,9 @@ def history_row(
     megabytes: int, share: float, path: Path, data: np.ndarray, repeats: int
 ) -> list[str]:
     """The machine's speed drifts, so each run is compared with an uncoded one right after it."""
-    program, runs = ROOT / "build/release/gradwire_bench_history", []
+    runs = []
     for _ in range(repeats if megabytes < LARGE_MEGABYTES else 1):
-        output = subprocess.check_output([str(program), str(megabytes), str(share)])
+        output = subprocess.check_output([HISTORY_PROGRAM, str(megabytes), str(share)])
         speed, *sizes = map(float, output.split())
         runs.append([speed, speed / measure(path, data, 1, "never")[0], *sizes])
     speed, ratio, fraction, *memory = np.median(runs, axis=0)
@@ -143,6 +144,8 @@ def main() -> None:
     print(markdown_table(HEADING, rows))
     rows = [history_row(*c, args.plugin, traffic["bf16"], args.repeats) for c in HISTORY_CASES]
     print(markdown_table(HISTORY_HEADING, rows))
+    ratio = float(subprocess.check_output([HISTORY_PROGRAM]))
+    print(f"Without repeats, the history adds {ratio - 1:.1%} to the transport's CPU time.")
 
 
 if __name__ == "__main__":

@@ -3,6 +3,10 @@
 // Usage: gradwire_bench_history MEGABYTES SHARE_OF_WORDS_CHANGED. It prints the median step's GB/s,
 // the size fraction, and the memory of the sender, the receiver and the whole process over the
 // size of the weights. bench/nccl/cores.py makes a table of that.
+//
+// Without arguments it prints the CPU time of a loopback connection that carries no repeats, over
+// that of one without a history. Its bytes are incompressible, which is the worst case.
+#include <ctime>
 #include <fstream>
 #include <iostream>
 #include <unistd.h>
@@ -13,6 +17,8 @@ namespace {
 
 using namespace gradwire;
 using nccl::history::kPageBytes;
+
+double cpu_seconds() { return static_cast<double>(std::clock()) / CLOCKS_PER_SEC; }
 
 double resident_bytes() {
   double pages = 0;
@@ -42,10 +48,9 @@ void measure(std::size_t size, double share) {
   std::size_t payload_bytes = 0;
   for (int step = -kWarmUpSteps; step < kSteps; ++step) {
     testing::change_words(weights, share, random);
-    const auto start = transport::Clock::now();
+    const double start = cpu_seconds();
     pair.transfer(weights, ring, transport::kMaxPieceBytes);
-    const std::chrono::duration<double> time = transport::Clock::now() - start;
-    if (step >= 0) seconds.push_back(time.count());
+    if (step >= 0) seconds.push_back(cpu_seconds() - start);
     payload_bytes = pair.take_payload_bytes();
   }
   std::ranges::sort(seconds);
@@ -58,9 +63,42 @@ void measure(std::size_t size, double share) {
             << relative(resident_bytes() - before) << '\n';
 }
 
+void measure_without_repeats() {
+  constexpr std::size_t kMessageBytes = std::size_t{1} << 20U;
+  constexpr std::size_t kMessages = 8;
+  std::mt19937_64 random(1);  // NOLINT(bugprone-random-generator-seed)
+  std::vector<std::uint64_t> words(kMessages * kMessageBytes / 8);
+  std::ranges::generate(words, std::ref(random));
+  const auto monitor = std::make_shared<nccl::history::Monitor>(nccl::history::Settings());
+  testing::LoopbackConnection with(testing::transport_context(transport::Options(), monitor));
+  testing::LoopbackConnection without(testing::transport_context());
+  Bytes buffer(kMessageBytes);
+  const auto time = [&](testing::LoopbackConnection& connection) {
+    for (std::uint64_t& word : words) word = (word ^ word >> 29U) * 0x9E3779B97F4A7C15;
+    const double start = cpu_seconds();
+    for (std::size_t i = 0; i < kMessages; ++i)
+      connection.transfer(bytes_of(std::span(words)).subspan(i * kMessageBytes, kMessageBytes),
+                          buffer);
+    return cpu_seconds() - start;
+  };
+  // Each ratio covers 130 MB, and so includes work that is done only now and then.
+  std::vector<double> ratios(25);
+  for (double& ratio : ratios) {
+    std::array<double, 2> seconds{};
+    for (std::size_t i = 0; i < 32; ++i) seconds[i % 2] += time(i % 2 == 0 ? with : without);
+    ratio = seconds[0] / seconds[1];
+  }
+  std::ranges::sort(ratios);
+  std::cout << ratios[ratios.size() / 2] << '\n';
+}
+
 }  // namespace
 
 int main(int count, char** arguments) try {
+  if (count == 1) {
+    measure_without_repeats();
+    return 0;
+  }
   if (count != 3) throw std::invalid_argument("expected MEGABYTES SHARE_OF_WORDS_CHANGED");
   measure(std::stoul(arguments[1]) * 1'000'000, std::stod(arguments[2]));
 } catch (const std::exception& error) {
