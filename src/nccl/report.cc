@@ -48,7 +48,6 @@ void Report::announce(const Settings& settings, std::vector<std::string> interfa
       .threads = settings.transport.threads,
   };
   if (process_.exchange(::getpid()) == ::getpid()) return;
-  file_ = {};  // A forked process may have reused its parent's descriptor.
   const Record record = publish();
   print(record, describe_start(record));
   try {

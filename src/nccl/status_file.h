@@ -4,7 +4,9 @@
 // away with the process however that ends.
 #pragma once
 
+#include <cstdint>
 #include <string>
+#include <utility>
 
 namespace gradwire::nccl {
 
@@ -16,6 +18,7 @@ class StatusFile {
 
  private:
   int descriptor_ = -1;
+  std::pair<std::uint64_t, std::uint64_t> file_id_;  ///< the device and the inode
 };
 
 }  // namespace gradwire::nccl

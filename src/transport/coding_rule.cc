@@ -32,8 +32,10 @@ CodingDecision CodingRule::decide(double wait_s_per_byte, double threads) {
     return {.codes = true, .reason = slow_link};
   // A piece may turn out too small or a reference, so a probe stays due until one is recorded.
   if (++skipped_in_a_row_ >= kProbeInterval) return {.codes = true, .reason = probe};
-  return {.codes = false,
-          .reason = saved_fraction_ < kNegligibleSaving ? incompressible : fast_link};
+  return {
+      .codes = false,
+      .reason = saved_fraction_ < kNegligibleSaving ? incompressible : fast_link,
+  };
 }
 
 void CodingRule::record_coding(std::size_t piece_bytes, std::size_t payload_bytes, double seconds) {

@@ -79,6 +79,9 @@ class Job:
             os.close(self._files.pop())
         self._files += [os.open(os.devnull, os.O_RDONLY) for _ in range(count - len(self._files))]
 
+    def open_as(self, path: str, descriptor: int) -> None:
+        os.dup2(os.open(path, os.O_RDONLY), descriptor)
+
     def fork_loader(self) -> int:
         """The child ends with this process."""
         reading, writing = os.pipe()

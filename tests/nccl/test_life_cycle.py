@@ -1,5 +1,6 @@
 """Communicators come and go, and NCCL unloads the plugin with the last of them."""
 
+import time
 from pathlib import Path
 
 import pytest
@@ -36,7 +37,12 @@ def test_communicators_work_at_once_and_outlive_each_other(start):
 
 
 def threads_and_files(rank):
-    return [len(list(Path(f"/proc/{rank.process.pid}", name).iterdir())) for name in ("task", "fd")]
+    """The background threads open files for a moment, so the lowest count is the lasting one."""
+    counts, process = [], Path(f"/proc/{rank.process.pid}")
+    for _ in range(10):
+        counts.append([len(list((process / name).iterdir())) for name in ("task", "fd")])
+        time.sleep(0.03)
+    return min(counts)
 
 
 def test_the_plugin_is_unloaded_and_loaded_again_without_a_leak(start):

@@ -5,10 +5,12 @@ import os
 import re
 import subprocess
 import sys
+import time
+from pathlib import Path
 
 import pytest
 from cli_testing import ROOT, TOOL
-from plugin_testing import PATH
+from plugin_testing import PATH, wait
 
 from testbed.nccl.weights_rank import WeightsRank
 
@@ -106,6 +108,15 @@ def test_all_ranks_of_a_node_are_listed_and_a_killed_one_leaves_nothing():
     assert re.findall(r"Process \d+, rank (\d)", text) == ["0", "1"]
     assert text.endswith("None of your processes on this node runs the NCCL plugin.\n[]\n")
     assert status("--json", prefix=node).stdout == "[]\n"
+
+
+def test_a_descriptor_that_the_job_has_reused_stays_the_jobs(rank):
+    rank.record()  # The next renewal is now a second away.
+    links = Path(f"/proc/{rank.process.pid}/fd").iterdir()
+    link = next(each for each in links if "gradwire-status" in os.path.realpath(each))
+    rank.call("open_as", os.devnull, int(link.name))
+    wait(lambda: time.sleep(0.2) or status(rank.process.pid).stdout or None)
+    assert link.readlink() == Path(os.devnull)
 
 
 def test_a_record_that_cannot_be_read_is_an_error():
