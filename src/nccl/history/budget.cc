@@ -19,7 +19,9 @@ Peaks& peaks() {
 Budget::Budget(Settings settings) : settings_(std::move(settings)), limits_(settings_) {}
 
 void Budget::measure() {
+  limits_.set_reclaimable(wants_reclaimable_ ? reclaimable_ : 0);
   limits_.measure();
+  if (limits_.is_near_limit()) wants_reclaimable_ = true;
   next_measurement_ = std::chrono::steady_clock::now() + settings_.check_interval;
 }
 
@@ -49,7 +51,8 @@ BudgetState Budget::state() {
 bool Budget::reserve_reclaimable(std::int64_t bytes) {
   const std::scoped_lock lock(mutex_);
   if (!reserve_locked(bytes)) return false;
-  limits_.set_reclaimable(reclaimable_ += bytes);
+  reclaimable_ += bytes;
+  if (wants_reclaimable_) limits_.set_reclaimable(reclaimable_);
   return true;
 }
 

@@ -30,6 +30,9 @@ class Budget {
   bool reserve_reclaimable(std::int64_t bytes);
   std::int64_t held_bytes();
   BudgetState state();
+  /// Whether the segments must be reclaimable, which they are once memory has been nearly used up.
+  /// Before that, a kernel that trims its page cache in advance would take them for no reason.
+  bool wants_reclaimable() const noexcept { return wants_reclaimable_; }
 
   /// Returns the share of its memory that every history has to give back: 0 unless the node is
   /// short.
@@ -46,6 +49,7 @@ class Budget {
   Settings settings_;
   std::mutex mutex_;
   SharedLimits limits_;
+  std::atomic<bool> wants_reclaimable_ = limits_.is_near_limit();
   std::int64_t demand_ = 0, peak_demand_ = 0;
   bool has_been_short_ = false;
   std::chrono::steady_clock::time_point next_measurement_;

@@ -19,6 +19,11 @@ const MemoryLimit& limit_of_job(const std::vector<MemoryLimit>& limits) {
   return *found;
 }
 
+/// Slurm's polling and the address space count reclaimable memory as used.
+bool causes_reclaim(const MemoryLimit& limit) {
+  return limit.kind != MemoryLimit::Kind::slurm && limit.kind != MemoryLimit::Kind::address_space;
+}
+
 }  // namespace
 
 SharedLimits::SharedLimits(Settings settings) : settings_(std::move(settings)) { measure(); }
@@ -35,10 +40,8 @@ NodeCounter& SharedLimits::counter(const MemoryLimit& limit, const std::string& 
   return counters_.try_emplace(key, folder, name, ranks).first->second;
 }
 
-// Slurm's polling and the address space count reclaimable memory as used.
 std::int64_t SharedLimits::used_under(const MemoryLimit& limit) const {
-  using enum MemoryLimit::Kind;
-  if (limit.kind == slurm || limit.kind == address_space) return held_;
+  if (!causes_reclaim(limit)) return held_;
   return std::max<std::int64_t>(held_ - reclaimable_, 0);
 }
 
@@ -118,6 +121,15 @@ double SharedLimits::excess_share() const {
       share = std::max(share, 1 - static_cast<double>(each.budget) / static_cast<double>(held));
   }
   return std::min(share, 1.0);
+}
+
+// At ten readings per second, a job would have to fill 40 GB/s to cross this distance unseen.
+bool SharedLimits::is_near_limit() const {
+  constexpr std::int64_t kMinDistanceBytes = 4'000'000'000;
+  return std::ranges::any_of(allowances_, [&](const Allowance& each) {
+    return causes_reclaim(each.limit) &&
+           each.limit.available < std::max(kMinDistanceBytes, each.limit.total / 16);
+  });
 }
 
 std::int64_t SharedLimits::set_demand(std::int64_t bytes) {

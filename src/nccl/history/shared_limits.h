@@ -34,6 +34,8 @@ class SharedLimits {
   void set_reclaimable(std::int64_t bytes) noexcept { reclaimable_ = bytes; }
   /// Returns the share of its memory that every history has to give back, which is usually 0.
   double excess_share() const;
+  /// Whether the job could reach a limit that the kernel enforces before the next few readings.
+  bool is_near_limit() const;
 
   /// Sets what this process needs, and returns the sum over the job's ranks on this node.
   std::int64_t set_demand(std::int64_t bytes);

@@ -144,6 +144,17 @@ TEST_F(NcclSharedLimits, ReclaimableMemoryIsNotCountedAsFreeTwice) {
   }
 }
 
+TEST_F(NcclSharedLimits, OnlyALimitThatMakesTheKernelReclaimCountsAsNear) {
+  const auto is_near = [](Kind kind, std::int64_t total_gb, std::int64_t available_gb) {
+    return SharedLimits(under({limit(kind, total_gb * 250'000, available_gb * 250'000)}))
+        .is_near_limit();
+  };
+  EXPECT_FALSE(is_near(Kind::cgroup, 8, 6));
+  EXPECT_TRUE(is_near(Kind::cgroup, 8, 3));
+  EXPECT_TRUE(is_near(Kind::node, 1000, 50));
+  EXPECT_FALSE(is_near(Kind::slurm, 8, 3));
+}
+
 TEST_F(NcclSharedLimits, AStatedBudgetStillLeavesAnEighthFree) {
   EXPECT_EQ(pages_for(under({limit(Kind::node, 800, 500)}, 9999 * kPage)), 400);
 }
