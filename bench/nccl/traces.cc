@@ -24,9 +24,11 @@ void print(const traces::Result& result) {
                   step.as_deltas / step.bytes, step.peak.receiver));
   }
   std::cout << formatted(R"({{"over_oracle": {:.3f}, "memory": {:.3f}, "peak_memory": {:.3f}, )"
-                         R"("demand": {:.3f}, "index_bytes": {}, "longest_ms": {:.2f}, "steps": [)",
+                         R"("demand": {:.3f}, "index_bytes": {}, "recurring_bytes": {}, )"
+                         R"("longest_ms": {:.2f}, "steps": [)",
                          result.over_oracle, result.memory, result.peak_memory, result.demand,
-                         result.index_bytes, 1000 * result.longest_message_s)
+                         result.index_bytes, result.recurring_bytes,
+                         1000 * result.longest_message_s)
             << '\n'
             << joined(steps, ",\n") << "]}\n";
 }

@@ -43,14 +43,14 @@ def simulate(kind: str, billions: int, steps: int) -> list[str]:
     layers = 32 if billions < 30 else 80
     events = {"evaluation": 9, "checkpoint": 6}
     result = run(kind, megabytes=1000 * billions, layers=layers, steps=steps, **events)
-    gigabytes = billions * (2 if kind == "dpo" else 1)
+    gigabytes = result["recurring_bytes"] / 1e9
     ratios = [f"{result[key]:.2f}" for key in ("over_oracle", "memory", "peak_memory", "demand")]
     index = f"{result['index_bytes'] / gigabytes / 1e9:.2%}"
-    return [KINDS[kind], str(gigabytes), *ratios, index, f"{result['longest_ms']:.1f}"]
+    return [KINDS[kind], f"{gigabytes:.0f}", *ratios, index, f"{result['longest_ms']:.1f}"]
 
 
 def compare(kind: str, model: str) -> tuple[list[list[str]], float]:
-    """Return rows for the recording and the trace, and their largest difference in the last step."""
+    """Return rows for the recording and the trace, and their largest final difference."""
     name = f"{model.rpartition('/')[2]}-{RECIPES[kind]}-{RECORDED_STEPS}"
     if not (folder := ranks.FOLDER / "recordings" / name).exists():
         programs.build()

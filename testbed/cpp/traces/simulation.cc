@@ -158,7 +158,8 @@ Result simulate(const Job& job, Footprint budget, bool measures_time) {
   SimulatedConnection connection(budget, measures_time);
   for (const Step& step : trace) connection.run(step, result);
 
-  const auto weights = static_cast<double>(recurring_bytes(job));
+  result.recurring_bytes = recurring_bytes(job);
+  const auto weights = static_cast<double>(result.recurring_bytes);
   const auto raise = [&](double& ratio, const Footprint& bytes) {
     ratio = std::max(ratio, static_cast<double>(std::max(bytes.sender, bytes.receiver)) / weights);
   };

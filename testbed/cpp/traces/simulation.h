@@ -26,7 +26,7 @@ struct Result {
   /// time to go (in a short trace, that of the last step), and its peak at any time.
   double memory = 0, peak_memory = 0;
   double demand = 0;  ///< the largest estimate for either end, over the recurring weights
-  std::size_t index_bytes = 0;
+  std::size_t index_bytes = 0, recurring_bytes = 0;
   double longest_message_s = 0;  ///< the planner's CPU time for 32 blocks, if it was measured
 };
 

@@ -13,7 +13,15 @@ namespace {
 using nccl::history::kBlockBytes;
 using Type = Transfer::Type;
 
-enum class Role : std::uint8_t { weights, reference, adapter, regrouped, master, variance };
+enum class Role : std::uint8_t {
+  weights,
+  reference,
+  adapter,
+  first_step,
+  backward,
+  master,
+  variance
+};
 
 std::uint64_t mix(std::uint64_t a, std::uint64_t b) {
   std::uint64_t x = a + (b + 1) * 0x9E3779B97F4A7C15;
@@ -26,6 +34,9 @@ std::uint32_t layer_blocks(const Job& job) {
   return static_cast<std::uint32_t>(job.weight_bytes / job.layers / kBlockBytes);
 }
 std::uint32_t adapter_blocks(const Job& job) { return 1 + layer_blocks(job) / 100; }
+/// In recordings, ZeRO-3's backward pass packs so many of the weights into other messages than its
+/// forward pass. They are cut at other places, and so recur as two sets of blocks.
+unsigned regrouped_layers(const Job& job) { return job.kind == "zero3" ? job.layers * 5 / 8 : 0; }
 
 class StepWriter {
  public:
@@ -76,10 +87,10 @@ class StepWriter {
     transfer.tensor = transfer.origin = mix(mix(~job_.seed, number_), step_.transfers.size());
   }
 
-  void gather(unsigned layer) {
+  void gather(unsigned layer, Role grouping = Role::weights) {
     if (is("ddp")) return;
     // ZeRO-3 groups the weights differently once it has recorded their order.
-    const Role role = is("zero3") && step_.model_age == 0 ? Role::regrouped : Role::weights;
+    const Role role = is("zero3") && step_.model_age == 0 ? Role::first_step : grouping;
     add(role, layer, is("lora") ? 0 : drift(), layer_blocks(job_));
     if (is("lora")) add(Role::adapter, layer, drift(), adapter_blocks(job_));
   }
@@ -92,8 +103,7 @@ class StepWriter {
 
   void backward() {
     for (unsigned layer = job_.layers; layer-- > 0;) {
-      // ZeRO-3 keeps the last layers from the forward pass.
-      if (!is("zero3") || layer < job_.layers * 7 / 8) gather(layer);
+      gather(layer, layer < regrouped_layers(job_) ? Role::backward : Role::weights);
       add_new(is("lora") ? adapter_blocks(job_) : layer_blocks(job_));
     }
   }
@@ -127,7 +137,7 @@ std::uint64_t recurring_bytes(const Job& job) {
   std::uint64_t blocks = layer_blocks(job);
   if (job.kind == "dpo") blocks *= 2;
   if (job.kind == "lora") blocks += adapter_blocks(job);
-  return blocks * job.layers * kBlockBytes;
+  return blocks * (job.layers + regrouped_layers(job)) * kBlockBytes;
 }
 
 // Each weight moves at its own speed of up to about the learning rate, and is reflected at the ends

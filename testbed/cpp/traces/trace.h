@@ -8,8 +8,9 @@
 
 namespace gradwire::traces {
 
-inline constexpr std::array<std::string_view, 7> kJobs{"fsdp", "zero3", "lora", "dpo",
-                                                       "rl",   "f16",   "ddp"};
+inline constexpr std::array<std::string_view, 7> kJobs{
+    "fsdp", "zero3", "lora", "dpo", "rl", "f16", "ddp",
+};
 
 /// An interval of 0 turns an event off.
 struct Job {
@@ -40,7 +41,7 @@ struct Step {
 
 /// Throws std::invalid_argument for an unknown kind.
 std::vector<Step> make_trace(const Job& job);
-/// Returns the bytes of the weights that recur in each step.
+/// Returns the bytes of the distinct blocks that recur in each step.
 std::uint64_t recurring_bytes(const Job& job);
 
 nccl::history::Fingerprint fingerprint(const Transfer& transfer, std::uint32_t block);
