@@ -106,7 +106,7 @@ Block& BlockIndex::add(const Fingerprint& print, Block* sibling) {
 void BlockIndex::update(Block& block, const Fingerprint& print) {
   const auto before = keys_of(std::exchange(block.print, print));
   const auto after = keys_of(print);
-  std::shift_right(block.earlier_hashes.begin(), block.earlier_hashes.end(), 1);
+  std::ranges::rotate(block.earlier_hashes, block.earlier_hashes.end() - 1);
   block.earlier_hashes[0] = static_cast<std::uint32_t>(before[0]);
   for (std::size_t i = 0; i < after.size(); ++i) {
     if (before[i] != after[i]) keys_.erase(before[i], block.number);

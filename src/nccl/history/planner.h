@@ -24,7 +24,7 @@ struct PieceCursor {
 struct Plan {
   enum class Action : std::uint8_t { send, store, refer, send_delta } action = Action::send;
   Reason reason = Reason::warming_up;  ///< for sending or storing the whole block
-  Slot slot = {}, copy = {};  // NOLINT(*-redundant-member-init): for designated initializers
+  Slot slot = Slot(), copy = Slot();
   std::uint64_t needed_messages = 0;  ///< that must be complete before the slot is used
   std::uint64_t second_hash = 0;      ///< of the stored version
   std::uint32_t block = kNoEntry;

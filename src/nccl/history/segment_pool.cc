@@ -14,7 +14,7 @@ constexpr std::size_t kSegmentsPerSearch = 256;
 
 /// Only a real load makes the kernel count a page as used. Another thread may be writing the byte,
 /// whose value is ignored.
-[[gnu::noinline, gnu::no_sanitize("thread")]] void touch(const volatile std::uint8_t* byte) {
+[[gnu::noinline, gnu::no_sanitize_thread]] void touch(const volatile std::uint8_t* byte) {
   [[maybe_unused]] const std::uint8_t value = *byte;
 }
 
