@@ -60,7 +60,10 @@ double Budget::excess_share() {
   const std::scoped_lock lock(mutex_);
   if (limits_.held_bytes() == 0) return 0;
   measure();
-  return limits_.excess_share();
+  const double share = limits_.excess_share();
+  // Giving memory back can stall the monitor: munmap waits while the job fills a large mapping.
+  if (share > 0) wants_reclaimable_ = true;
+  return share;
 }
 
 void Budget::add_demand(std::int64_t bytes, bool is_short) {

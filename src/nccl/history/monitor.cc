@@ -55,12 +55,12 @@ void Monitor::settle() {
 }
 
 void Monitor::check(transport::Clock::duration elapsed) {
-  pool_.mark_reclaimable();
   const Pressure pressure{
       .elapsed = elapsed,
       .excess_share = budget_.excess_share(),
       .is_memory_wanted = pool_.take_refusal(),
   };
+  pool_.mark_reclaimable();
   registry_.check(pressure);
   for (Client* const client : clients_) client->check(pressure);
 }

@@ -81,7 +81,7 @@ void SegmentPool::free(std::uint8_t* segment) {
 }
 
 void SegmentPool::record_write(const Memory& memory) {
-  if (memory->is_dirty.exchange(true)) return;
+  if (!budget_->wants_reclaimable() || memory->is_dirty.exchange(true)) return;
   {
     const std::scoped_lock lock(mutex_);
     dirty_.push_back(memory);
@@ -90,6 +90,10 @@ void SegmentPool::record_write(const Memory& memory) {
 }
 
 void SegmentPool::mark_reclaimable(std::size_t except_last) {
+  if (except_last == 0 && budget_->wants_reclaimable() && !has_marked_all_.exchange(true)) {
+    const std::scoped_lock lock(mutex_);
+    for (const auto& [region, used] : regions_) ::madvise(region, kRegionBytes, MADV_FREE);
+  }
   // The count is bounded because other threads may keep writing.
   for (std::size_t i = 0; i < kMaxDirtySegments; ++i) {
     std::unique_lock lock(mutex_);

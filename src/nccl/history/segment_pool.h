@@ -1,8 +1,8 @@
 // The memory for stored blocks, which the kernel may take back at any moment.
 //
-// A job can allocate faster than any thread could react. So segments are marked with MADV_FREE:
-// before the kernel kills a process, it replaces their pages by zeros. A piece's checksum then
-// fails, and its blocks are sent again.
+// Near a limit, a job can allocate faster than any thread could react. So segments are then marked
+// with MADV_FREE: before the kernel kills a process, it replaces their pages by zeros. A piece's
+// checksum then fails, and its blocks are sent again.
 #pragma once
 
 #include <deque>
@@ -47,7 +47,7 @@ class SegmentPool {
   void free(std::uint8_t* segment);
 
   Budget* budget_;
-  std::atomic<bool> has_refused_ = false;
+  std::atomic<bool> has_refused_ = false, has_marked_all_ = false;
   std::mutex mutex_;
   std::map<std::uint8_t*, std::size_t> regions_;  ///< with the number of segments in use
   std::set<std::uint8_t*> unused_;                ///< segments of the regions; they have no pages
