@@ -30,7 +30,7 @@ class Budget {
   bool reserve_reclaimable(std::int64_t bytes);
   std::int64_t held_bytes();
   BudgetState state();
-  /// Whether the segments must be reclaimable, which they are once memory has been nearly used up.
+  /// Whether the segments must be reclaimable, which they are once a limit has been near.
   /// Before that, a kernel that trims its page cache in advance would take them for no reason.
   bool wants_reclaimable() const noexcept { return wants_reclaimable_; }
 

@@ -124,11 +124,14 @@ double SharedLimits::excess_share() const {
 }
 
 // At ten readings per second, a job would have to fill 40 GB/s to cross this distance unseen.
+// However, the monitor can stall while the job fills one large mapping. A job's own limit is chosen
+// to fit the job, so one such mapping may always reach it.
 bool SharedLimits::is_near_limit() const {
   constexpr std::int64_t kMinDistanceBytes = 4'000'000'000;
   return std::ranges::any_of(allowances_, [&](const Allowance& each) {
-    return causes_reclaim(each.limit) &&
-           each.limit.available < std::max(kMinDistanceBytes, each.limit.total / 16);
+    const MemoryLimit& limit = each.limit;
+    if (limit.kind != MemoryLimit::Kind::node) return causes_reclaim(limit);
+    return limit.available < std::max(kMinDistanceBytes, limit.total / 16);
   });
 }
 

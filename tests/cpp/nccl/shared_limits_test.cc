@@ -149,8 +149,9 @@ TEST_F(NcclSharedLimits, OnlyALimitThatMakesTheKernelReclaimCountsAsNear) {
     return SharedLimits(under({limit(kind, total_gb * 250'000, available_gb * 250'000)}))
         .is_near_limit();
   };
-  EXPECT_FALSE(is_near(Kind::cgroup, 8, 6));
-  EXPECT_TRUE(is_near(Kind::cgroup, 8, 3));
+  EXPECT_TRUE(is_near(Kind::cgroup, 8, 6));
+  EXPECT_FALSE(is_near(Kind::node, 8, 6));
+  EXPECT_TRUE(is_near(Kind::node, 8, 3));
   EXPECT_TRUE(is_near(Kind::node, 1000, 50));
   EXPECT_FALSE(is_near(Kind::slurm, 8, 3));
 }
