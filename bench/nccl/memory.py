@@ -70,7 +70,7 @@ def main() -> None:
     command = commands.add_parser("weights")
     command.add_argument("--megabytes", type=int, default=6500)
     command.add_argument("--steps", type=int, default=6)
-    command.add_argument("--trained", type=float, default=0.5, help="the share that changes")
+    command.add_argument("--trained", type=float, default=0.25, help="the share that changes")
     given = parser.parse_args()
     if given.command == "allocation":
         print(allocations(given.plugin, given.limits, given.rates))
