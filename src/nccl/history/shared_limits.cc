@@ -68,7 +68,9 @@ void SharedLimits::measure() {
     each.budget = each.free - margin;
     each.threshold = each.free - margin * 3 / 4;
     if (settings_.budget_bytes) continue;
-    const std::int64_t share = each.free / (each.free == least_free ? 4 : 2);
+    std::int64_t share = each.free / (each.free == least_free ? 4 : 2);
+    // A mapping that does not fit fails at once, before anything could be given back.
+    if (each.limit.kind == MemoryLimit::Kind::address_space) share = each.free / 8;
     each.budget = std::min(each.budget, share);
     each.threshold = std::min(each.threshold, share + share / 3);
   }

@@ -92,7 +92,7 @@ TEST_F(NcclSharedLimits, AJobWithItsOwnLimitIsNotStarvedByALargerOne) {
 }
 
 TEST_F(NcclSharedLimits, EachLimitIsSharedOnlyByTheRanksUnderIt) {
-  const MemoryLimit addresses = limit(Kind::address_space, 400, 400, "own");
+  const MemoryLimit addresses = limit(Kind::address_space, 800, 800, "own");
   start_rank(under({cgroup("a", 400, 400), limit(Kind::numa, 400, 400, "0"), addresses}), 60);
   EXPECT_EQ(pages_for(under({cgroup("a", 400, 340)})), 40);
   EXPECT_EQ(pages_for(under({cgroup("b", 400, 400)})), 100);
