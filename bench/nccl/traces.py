@@ -41,7 +41,7 @@ def run(*arguments: str, **options: int) -> dict[str, Any]:
 def simulate(kind: str, billions: int, steps: int) -> list[str]:
     """Each of NCCL's two channels carries half of the bf16 weights: one byte per parameter."""
     layers = 32 if billions < 30 else 80
-    events = {"evaluation": 9, "checkpoint": 6}
+    events = {"evaluation": 9, "checkpoint": 30}
     result = run(kind, megabytes=1000 * billions, layers=layers, steps=steps, **events)
     gigabytes = result["recurring_bytes"] / 1e9
     ratios = [f"{result[key]:.2f}" for key in ("over_oracle", "memory", "peak_memory", "demand")]
@@ -69,7 +69,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=list(KINDS))
     parser.add_argument("--billions", nargs="+", type=int, default=[8, 70], help="of parameters")
-    parser.add_argument("--steps", type=int, default=14)
+    parser.add_argument("--steps", type=int, default=65)
     parser.add_argument("--recordings", action="store_true")
     parser.add_argument("--model", default=SMALL, help="for the recordings")
     args = parser.parse_args()
