@@ -99,15 +99,31 @@ add_custom_target(gradwire_product DEPENDS gradwire_library)
 # --- command line tool ---------------------------------------------------------
 
 file(GLOB_RECURSE gradwire_cli_sources CONFIGURE_DEPENDS cli/*.cc)
+if(GRADWIRE_CLI OR GRADWIRE_PYTHON)
+  # The Python extension restores a published folder with the command's code. That code needs zstd
+  # and zlib, which the library must not depend on.
+  set(gradwire_folder_pattern
+      "/(layout|deflate|strides|errors|mapping|output_folder|progress|text|weight_names)\\.cc$")
+  set(gradwire_folder_sources ${gradwire_cli_sources})
+  list(FILTER gradwire_folder_sources INCLUDE REGEX ${gradwire_folder_pattern})
+  list(FILTER gradwire_cli_sources EXCLUDE REGEX ${gradwire_folder_pattern})
+  add_library(gradwire_folders STATIC ${gradwire_folder_sources})
+  set_target_properties(gradwire_folders PROPERTIES POSITION_INDEPENDENT_CODE ON)
+  target_include_directories(gradwire_folders PUBLIC cli)
+  target_link_libraries(gradwire_folders PUBLIC gradwire::gradwire gradwire_deps::fmt
+                        PRIVATE gradwire_deps::zstd gradwire_deps::zlib)
+  target_compile_definitions(gradwire_folders PRIVATE ZLIB_CONST)
+  target_compile_options(gradwire_folders PRIVATE $<$<CONFIG:Release>:-Og>)
+  gradwire_warnings(gradwire_folders)
+endif()
 if(GRADWIRE_CLI)
   # All but main.cc is a library, which the fuzz targets link too.
   list(FILTER gradwire_cli_sources EXCLUDE REGEX "/main\\.cc$")
   add_library(gradwire_cli_parts STATIC ${gradwire_cli_sources})
-  target_include_directories(gradwire_cli_parts PUBLIC cli)
   target_compile_definitions(gradwire_cli_parts PUBLIC GRADWIRE_VERSION="${PROJECT_VERSION}")
   target_link_libraries(
     gradwire_cli_parts
-    PUBLIC gradwire::gradwire gradwire_deps::fmt
+    PUBLIC gradwire_folders
     PRIVATE gradwire_deps::nlohmann_json gradwire_deps::zstd gradwire_deps::libzip
             gradwire_deps::zlib ${CMAKE_DL_LIBS})
   target_compile_definitions(gradwire_cli_parts PRIVATE ZLIB_CONST)

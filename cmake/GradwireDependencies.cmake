@@ -26,6 +26,8 @@ if(GRADWIRE_CLI)
     URL https://github.com/CLIUtils/CLI11/archive/refs/tags/v2.1.2.tar.gz
     SHA256 26291377e892ba0e5b4972cdfd4a2ab3bf53af8dac1f4ea8fe0d1376b625c8cb
     INCLUDE include)
+endif()
+if(GRADWIRE_CLI OR GRADWIRE_PYTHON)
   gradwire_dependency(
     zstd HEADER zstd.h LIBRARY zstd DEBIAN libzstd-dev BREW zstd
     URL https://github.com/facebook/zstd/releases/download/v1.5.7/zstd-1.5.7.tar.gz
@@ -37,6 +39,8 @@ if(GRADWIRE_CLI)
     URL https://github.com/madler/zlib/releases/download/v1.3.1/zlib-1.3.1.tar.gz
     SHA256 9a93b2b7dfdac77ceba5a558a580e74667dd6fede4585b91eefb60f03b72df23
     INCLUDE . SOURCES adler32.c crc32.c deflate.c inf*.c trees.c zutil.c)
+endif()
+if(GRADWIRE_CLI)
   # libzip only finds the members of zip files, so it needs no codec or cipher. It insists on zlib,
   # and gets the one from above.
   get_target_property(zlib_include gradwire_deps::zlib INTERFACE_INCLUDE_DIRECTORIES)

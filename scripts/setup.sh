@@ -18,9 +18,9 @@ mkdir -p build
 exec 9>build/.setup.lock
 if command -v flock >/dev/null; then flock 9; fi
 
-packages=(build-essential cmake ninja-build make ccache libxxhash-dev libfmt-dev nlohmann-json3-dev)
-build_packages=(libcli11-dev libzstd-dev libzip-dev zlib1g-dev libgtest-dev libgmock-dev
-  libopenmpi-dev openmpi-bin)
+packages=(build-essential cmake ninja-build make ccache libxxhash-dev libfmt-dev nlohmann-json3-dev
+  libzstd-dev zlib1g-dev)
+build_packages=(libcli11-dev libzip-dev libgtest-dev libgmock-dev libopenmpi-dev openmpi-bin)
 python_packages=(python3 python3-venv python3-dev)
 extras=(torch)
 

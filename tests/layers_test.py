@@ -50,6 +50,8 @@ LIBRARIES = {
 }
 
 CLIENTS = ["cli", "python/bindings", "examples"]
+# The bindings share these headers of the command, so that both restore a published folder alike.
+SHARED_WITH_BINDINGS = {"formats/layout.h", "io/output_folder.h", "io/weight_names.h"}
 CXX = {".h", ".cc", ".c"}
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]*(["<])([^">]+)[">]', re.MULTILINE)
 LINK = re.compile(r"\[[^\]]*\]\(\s*<?([^)\s>]+)>?[^)]*\)")
@@ -123,6 +125,8 @@ def source_breach(root: Path, path: Path, layer: str, quoted: bool, name: str) -
 def client_breach(root: Path, path: Path, folder: str, quoted: bool, name: str) -> str | None:
     """The same for what may see include/gradwire only: clients, and the public headers."""
     if name.startswith("gradwire/"):
+        return None
+    if folder == "python/bindings" and name in SHARED_WITH_BINDINGS:
         return None
     if quoted and ((path.parent / name).is_file() or (root / folder / name).is_file()):
         target = path.parent / name if (path.parent / name).is_file() else root / folder / name

@@ -39,24 +39,22 @@ std::vector<std::size_t> needed_entries(const FrameFile& frame, const CheckoutFl
 
 /// A version that was published in the output's format is restored byte for byte. Any other one
 /// supplies only the tensors of a checkpoint, but -f overwrites a file that it does not fill.
-void write_version(const FrameFile& frame, const CheckoutFlags& flags,
-                   versioning::CheckpointLock& lock) {
+void write_version(const FrameFile& frame, const CheckoutFlags& flags, OutputLock& lock) {
   const OutputFlags& output = flags.output;
-  if (names_folder(output.output)) {
-    if (holds_folder(frame)) return write_restored_folder(frame, output, lock);
-    lock.acquire();
-    return update_model(frame, flags.from, output);
-  }
+  if (names_folder(output.output)) return update_folder(frame, flags.from, output, lock);
   if (has_extension(output.output, ".safetensors") &&
       is_checkpoint_file(frame, flags.from, output.output)) {
     const std::optional<std::string> lost = lost_tensor(frame, output.output);
     if (!lost && (frame.kind() == SourceKind::none || needs_conversion(frame, output.output)))
-      return update_model(frame, flags.from, output);
+      return update_file(frame, flags.from, output);
     if (lost && output.force)
       report(output.output,
              "warning: it is replaced by a file that lacks tensor " + in_quotes(*lost));
   }
-  const Destination destination{output.output, output.force, true};
+  const Destination destination{
+      .path = output.output, .overwrite = output.force, .follows_link = true, .keeps_same = true};
+  if (frame.kind() == SourceKind::none && has_extension(output.output, ".safetensors"))
+    return write_converted(frame, destination, output.quiet);
   if (needs_conversion(frame, output.output)) {
     write_converted(frame, destination, output.quiet);
     if (!output.quiet) print("wrote the weights only, converted to a .safetensors file\n");
@@ -114,7 +112,7 @@ void checkout(const CheckoutFlags& flags) {
   if (!flags.from.empty() && !std::filesystem::exists(flags.from))
     fail_errno("cannot open " + flags.from, ENOENT);
   // The newest version and the local tensors are looked up only after another writer has finished.
-  versioning::CheckpointLock lock(output.output, names_folder(output.output));
+  OutputLock lock(output.output, names_folder(output.output), true);
   if (std::filesystem::is_directory(output.output) || has_extension(output.output, ".safetensors"))
     lock.acquire();
   VersionStore store(flags.folder);

@@ -49,6 +49,14 @@ LayoutFile read_file_header(Cursor& in) {
 
 }  // namespace
 
+Folders folders_in(const std::vector<LayoutFile>& files) {
+  Folders folders;
+  for (const LayoutFile& file : files) {
+    if (file.is_folder) folders.emplace(file.path, file.attributes);
+  }
+  return folders;
+}
+
 Bytes write_layout(const Layout& layout) {
   Bytes out;
   const auto varint = [&](std::uint64_t value) {

@@ -10,6 +10,7 @@
 #include "gradwire/frame.h"
 #include "io/attributes.h"
 #include "io/mapping.h"
+#include "io/output_folder.h"
 
 namespace gradwire::cli {
 
@@ -28,6 +29,8 @@ struct LayoutEntry {
   /// If set, the file has the axes in this order, outermost first.
   std::optional<Dimensions> axes = std::nullopt;
 
+  /// Whether the file has the decoded bytes as they are.
+  bool is_verbatim() const { return !axes && !is_deflated() && transform != Transform::byte_swap; }
   bool is_deflated() const { return transform >= Transform::deflate; }
 };
 
@@ -48,6 +51,8 @@ struct Layout {
   std::vector<LayoutEntry> entries;
   std::vector<LayoutFile> files;
 };
+
+Folders folders_in(const std::vector<LayoutFile>& files);
 
 Bytes write_layout(const Layout& layout);
 

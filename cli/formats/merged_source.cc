@@ -8,8 +8,9 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-#include "formats/safetensors_header.h"
+#include "formats/safetensors_write.h"
 #include "formats/unread.h"
+#include "gradwire/safetensors.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -21,7 +22,7 @@ constexpr const char* kMetadata = "__metadata__";
 
 /// Adds the entries of a header that read_source has checked; their data stand `shift` bytes later.
 void add_entries(std::span<const std::uint8_t> header, std::uint64_t shift, Json& merged) {
-  const std::span<const std::uint8_t> text = header.subspan(kSafetensorsLengthBytes);
+  const std::span<const std::uint8_t> text = header.subspan(safetensors::kLengthBytes);
   Json entries = Json::parse(std::string(as_text(text)));
   for (auto& [name, entry] : entries.items()) {
     if (name == kMetadata) {

@@ -15,6 +15,7 @@
 #include "formats/source.h"
 #include "formats/zip.h"
 #include "gradwire/hash.h"
+#include "gradwire/safetensors.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/progress.h"
@@ -226,17 +227,19 @@ void write_converted(const FrameFile& frame, const Destination& destination, boo
   frame.check_budget();
   std::set<std::string> prefixes;
   for (const LayoutFile& file : frame.layout().files) prefixes.insert(file.path + ":");
-  std::vector<TensorInfo> tensors;
+  std::vector<safetensors::Entry> tensors;
   for (std::size_t i = 0; i < frame.tensor_count(); ++i) {
-    const std::string& name = tensors.emplace_back(frame.info(i)).name;
+    const std::string& name = frame.info(i).name;
+    tensors.push_back(safetensors::entry_for(name, frame.info(i).dtype, frame.info(i).shape));
     if (prefixes.contains(name.substr(0, name.find(':') + 1))) refuse_to_merge();
   }
   OutputFile output(destination);
-  output.write(safetensors_header(tensors));
+  const safetensors::Header header = safetensors::make_aligned_header(tensors, {{"format", "pt"}});
+  output.write(header.bytes);
   Progress progress(destination.path, frame.data_bytes());
   Bytes data;
-  for (std::size_t i = 0; i < tensors.size(); ++i) {
-    frame.read(i, data);
+  for (const safetensors::Entry& entry : header.entries) {
+    frame.read(frame.find(entry.name), data);
     output.write(data);
     progress.advance(data.size());
   }
@@ -248,30 +251,15 @@ bool holds_folder(const FrameFile& frame) {
   return std::ranges::any_of(frame.layout().files, &LayoutFile::is_folder);
 }
 
-void write_restored_folder(const FrameFile& frame, const OutputFlags& flags,
-                           versioning::CheckpointLock& lock) {
-  frame.check_references();
-  frame.check_budget();
-  Folders folders;
-  std::vector<std::filesystem::path> paths;
-  for (const LayoutFile& file : frame.layout().files) {
-    if (file.is_folder) folders.emplace(file.path, file.attributes);
-    if (!file.is_folder && !file.path.empty())
-      paths.push_back(std::filesystem::path(flags.output) / file.path);
-  }
-  OutputFolder root(flags.output, std::move(folders), flags.force);
-  root.prepare(".");  // The lock would create the folder without the version's permissions.
-  lock.acquire();
-  check_no_stale_weights(paths);
-  OutputBatch batch(flags.output);
+void write_folder_files(const FrameFile& frame,
+                        const std::function<Destination(const std::string&)>& locate,
+                        bool is_quiet) {
   SegmentWriter writer(frame);
   for (const LayoutFile& file : frame.layout().files) {
     if (file.is_folder || file.path.empty()) continue;
-    OutputFile output({.path = root.prepare(file.path),
-                       .overwrite = flags.force,
-                       .attributes = file.attributes,
-                       .keeps_same = true,
-                       .batch = &batch});
+    Destination destination = locate(file.path);
+    destination.attributes = file.attributes;
+    OutputFile output(destination);
     {
       std::uint64_t total = 0;
       for (const Segment& segment : file.segments) total += segment.bytes;
@@ -279,10 +267,8 @@ void write_restored_folder(const FrameFile& frame, const OutputFlags& flags,
       writer.write(file, output, progress);
     }
     output.commit();
-    print_written(output, flags.quiet);
+    print_written(output, is_quiet);
   }
-  batch.commit();
-  root.finish();
 }
 
 }  // namespace gradwire::cli

@@ -7,7 +7,6 @@
 
 #include "formats/frame_file.h"
 #include "formats/source.h"
-#include "gradwire/checkpoint.h"
 #include "io/outputs.h"
 
 namespace gradwire::cli {
@@ -37,8 +36,9 @@ bool needs_conversion(const FrameFile& frame, const std::string& path);
 void write_converted(const FrameFile& frame, const Destination& destination, bool is_quiet);
 
 bool holds_folder(const FrameFile& frame);
-/// Writes every file of the archive of a folder into the folder that -o names, or none.
-void write_restored_folder(const FrameFile& frame, const OutputFlags& flags,
-                           versioning::CheckpointLock& lock);
+/// Writes every file of the archive of a folder. `locate` gets its path within the folder.
+void write_folder_files(const FrameFile& frame,
+                        const std::function<Destination(const std::string&)>& locate,
+                        bool is_quiet);
 
 }  // namespace gradwire::cli

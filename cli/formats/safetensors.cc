@@ -1,5 +1,7 @@
 // Takes .safetensors files apart: u64 header length, JSON, data. Published with the format are the
 // rules that the data of the tensors neither overlap nor leave holes.
+#include "gradwire/safetensors.h"
+
 #include <algorithm>
 #include <array>
 #include <string_view>
@@ -7,9 +9,9 @@
 
 #include <fmt/format.h>
 
-#include "formats/safetensors_header.h"
 #include "formats/source.h"
 #include "io/errors.h"
+#include "io/text.h"
 
 namespace gradwire::cli {
 namespace {
@@ -34,36 +36,36 @@ const KnownType* find_type(std::string_view name) {
   return found == kKnownTypes.end() ? nullptr : found;
 }
 
-[[noreturn]] void refuse(const SafetensorsEntry& entry, const std::string& what) {
+[[noreturn]] void refuse(const safetensors::ListedTensor& entry, const std::string& what) {
   fail(ErrorKind::corrupt, fmt::format("tensor {} (safetensors header, byte {}): {}",
                                        in_quotes(entry.name), entry.place, what));
 }
 
 /// The JSON text; checks the length in front of it.
 std::span<const std::uint8_t> header_text(std::span<const std::uint8_t> bytes) {
-  if (bytes.size() < kSafetensorsLengthBytes) {
+  if (bytes.size() < safetensors::kLengthBytes) {
     fail(ErrorKind::truncated,
          fmt::format("not a safetensors file: {} bytes, the header's length alone takes {}",
-                     bytes.size(), kSafetensorsLengthBytes));
+                     bytes.size(), safetensors::kLengthBytes));
   }
   std::uint64_t length = 0;
-  for (unsigned i = 0; i < kSafetensorsLengthBytes; ++i)
+  for (unsigned i = 0; i < safetensors::kLengthBytes; ++i)
     length |= std::uint64_t{bytes[i]} << (8 * i);
-  if (length > kMostSafetensorsHeaderBytes) {
+  if (length > safetensors::kMaxTextBytes) {
     fail(
         ErrorKind::corrupt,
         fmt::format("not a safetensors file: header length at byte 0 is {}, at most {} are allowed",
-                    length, kMostSafetensorsHeaderBytes));
+                    length, safetensors::kMaxTextBytes));
   }
-  if (length > bytes.size() - kSafetensorsLengthBytes) {
+  if (length > bytes.size() - safetensors::kLengthBytes) {
     fail(ErrorKind::truncated,
          fmt::format("safetensors header length at byte 0 is {}, but only {} bytes follow", length,
-                     bytes.size() - kSafetensorsLengthBytes));
+                     bytes.size() - safetensors::kLengthBytes));
   }
-  return bytes.subspan(kSafetensorsLengthBytes, length);
+  return bytes.subspan(safetensors::kLengthBytes, length);
 }
 
-void check_length(const SafetensorsEntry& entry, unsigned bits, std::uint64_t length) {
+void check_length(const safetensors::ListedTensor& entry, unsigned bits, std::uint64_t length) {
   const std::optional<std::uint64_t> wanted = checked_product(entry.shape, bits);
   const std::string what =
       fmt::format("{} of shape {}", printable(entry.dtype), shape_text(entry.shape));
@@ -84,7 +86,7 @@ std::optional<DType> own_dtype(const KnownType& type) {
   }
 }
 
-SourceTensor tensor_of(SafetensorsEntry entry, std::span<const std::uint8_t> data) {
+SourceTensor tensor_of(safetensors::ListedTensor entry, std::span<const std::uint8_t> data) {
   const std::uint64_t length = entry.offsets[1] - entry.offsets[0];
   const KnownType* const type = find_type(entry.dtype);
   if (type != nullptr) check_length(entry, type->bits, length);
@@ -103,10 +105,10 @@ SourceTensor tensor_of(SafetensorsEntry entry, std::span<const std::uint8_t> dat
 }
 
 /// Offsets lie in the data, each tensor begins where the one before ends.
-void check_places(const std::vector<SafetensorsEntry>& entries, std::uint64_t start,
+void check_places(const std::vector<safetensors::ListedTensor>& entries, std::uint64_t start,
                   std::uint64_t size) {
   std::uint64_t end = 0;
-  for (const SafetensorsEntry& entry : entries) {
+  for (const safetensors::ListedTensor& entry : entries) {
     const std::string offsets =
         fmt::format("data_offsets [{}, {}]", entry.offsets[0], entry.offsets[1]);
     if (entry.offsets[1] < entry.offsets[0]) refuse(entry, offsets + " end before they begin");
@@ -135,24 +137,20 @@ void check_places(const std::vector<SafetensorsEntry>& entries, std::uint64_t st
 }  // namespace
 
 bool looks_like_safetensors(std::span<const std::uint8_t> bytes) {
-  if (bytes.size() <= kSafetensorsLengthBytes || bytes[kSafetensorsLengthBytes] != '{')
+  if (bytes.size() <= safetensors::kLengthBytes || bytes[safetensors::kLengthBytes] != '{')
     return false;
   return std::all_of(bytes.begin() + 4, bytes.begin() + 8, [](std::uint8_t b) { return b == 0; });
 }
 
 Source read_safetensors(std::span<const std::uint8_t> bytes) {
   const std::span<const std::uint8_t> text = header_text(bytes);
-  std::vector<SafetensorsEntry> entries = parse_safetensors_header(text, kSafetensorsLengthBytes);
-  // An empty tensor shares its begin with its neighbour; sorted by end too, it comes first.
-  std::stable_sort(
-      entries.begin(), entries.end(),
-      [](const SafetensorsEntry& a, const SafetensorsEntry& b) { return a.offsets < b.offsets; });
-  const std::uint64_t start = kSafetensorsLengthBytes + text.size();
+  std::vector<safetensors::ListedTensor> entries = safetensors::parse_header(as_text(text)).tensors;
+  const std::uint64_t start = safetensors::kLengthBytes + text.size();
   const std::span<const std::uint8_t> data = bytes.subspan(start);
   check_places(entries, start, data.size());
   Source source{SourceKind::safetensors, bytes.first(start), {}};
   source.tensors.reserve(entries.size());
-  for (SafetensorsEntry& entry : entries) {
+  for (safetensors::ListedTensor& entry : entries) {
     source.tensors.push_back(tensor_of(std::move(entry), data));
   }
   return source;

@@ -1,9 +1,10 @@
+#include "formats/safetensors_write.h"
+
 #include <utility>
 
 #include <nlohmann/json.hpp>
 
 #include "formats/frame_file.h"
-#include "formats/safetensors_header.h"
 #include "gradwire/safetensors.h"
 
 namespace gradwire::cli {

@@ -11,7 +11,7 @@
 
 #include "formats/coverage.h"
 #include "formats/deflate.h"
-#include "formats/safetensors_header.h"
+#include "formats/safetensors_write.h"
 #include "formats/torch.h"
 #include "gradwire/compress.h"
 #include "io/errors.h"

@@ -73,7 +73,8 @@ int guarded(const std::string& file, const std::function<void()>& work) {
     report(file, error.what());
     return exit_code(error.kind());
   } catch (const std::filesystem::filesystem_error& error) {
-    report(file, error.code().message());
+    const bool names_other = !error.path1().empty() && error.path1() != file;
+    report(file, (names_other ? error.path1().string() + ": " : "") + error.code().message());
     return kExitIo;
   } catch (const std::bad_alloc&) {
     report(file, "out of memory");

@@ -1,15 +1,10 @@
 #include "io/file_stamp.h"
 
-#include <algorithm>
-#include <array>
 #include <cerrno>
 #include <fcntl.h>
 #include <unistd.h>
 
-#ifdef __linux__
-#include <sys/vfs.h>
-#endif
-
+#include "gradwire/staging.h"
 #include "io/attributes.h"
 #include "io/input_bytes.h"
 
@@ -38,14 +33,7 @@ std::optional<FileStamp> stamp_of(const std::string& path) {
 // other reasons too.
 bool has_writer([[maybe_unused]] const std::string& path) {
 #ifdef __linux__
-  // ext2 to ext4, XFS, Btrfs, tmpfs, overlayfs, F2FS, ZFS
-  constexpr std::array<std::uint32_t, 7> kLocal = {
-      0xef53, 0x58465342, 0x9123683e, 0x01021994, 0x794c7630, 0xf2f52010, 0x2fc12fc1,
-  };
-  struct statfs system = {};
-  if (is_standard_stream(path) || ::statfs(path.c_str(), &system) != 0 ||
-      std::ranges::count(kLocal, static_cast<std::uint32_t>(system.f_type)) == 0)
-    return false;
+  if (is_standard_stream(path) || !staging::is_on_local_disk(path)) return false;
   // NOLINTBEGIN(cppcoreguidelines-pro-type-vararg): POSIX
   const int descriptor = ::open(path.c_str(), O_RDONLY | O_NONBLOCK | O_CLOEXEC);
   if (descriptor < 0) return false;

@@ -13,7 +13,7 @@ namespace gradwire::cli {
 /// Holds finished outputs under their temporary names. Without commit() nothing of them remains.
 class OutputBatch {
  public:
-  explicit OutputBatch(const std::string& locked_folder = "") : files_(locked_folder) {}
+  explicit OutputBatch(const std::string& locked_folder) : files_(locked_folder) {}
   ~OutputBatch() { discard(); }
   OutputBatch(const OutputBatch&) = delete;
   OutputBatch& operator=(const OutputBatch&) = delete;
@@ -23,6 +23,8 @@ class OutputBatch {
   void add(const std::string& temporary, const std::string& path, int descriptor) {
     files_.add(temporaries_.emplace_back(temporary), path, descriptor);
   }
+
+  staging::StagedFiles& files() { return files_; }
 
   /// Throws Error(io).
   void commit() try {

@@ -25,8 +25,7 @@ namespace {
 /// Where a link leads, even to a file that does not exist yet, so that the link itself stays.
 std::string without_link(std::filesystem::path path) {
   constexpr int kMostLinks = 40;
-  std::error_code error;
-  for (int links = 0; std::filesystem::is_symlink(path, error); ++links) {
+  for (int links = 0; std::filesystem::is_symlink(path); ++links) {
     if (links == kMostLinks) fail_errno("cannot write " + path.string(), ELOOP);
     path = path.parent_path() / std::filesystem::read_symlink(path);
   }
@@ -80,47 +79,74 @@ OutputFile::OutputFile(const Destination& destination)
   if (destination.follows_link) path_ = without_link(path_);
   std::optional<mode_t> mode;
   if (attributes_) mode = attributes_->mode;
+  like_ = destination.access_like.value_or("");
   struct stat status = {};
   if (::stat(path_.c_str(), &status) == 0) {
     if (S_ISDIR(status.st_mode)) fail_write(EISDIR);
     const bool may_be_same =
         destination.accepts_same || !attributes_ || has_time_of(status, *attributes_);
     if (!overwrite_ && !(may_be_same && S_ISREG(status.st_mode))) fail_write(EEXIST);
-    may_keep_existing_ = destination.keeps_same && S_ISREG(status.st_mode) &&
-                         status.st_nlink == 1 && !std::filesystem::is_symlink(path_);
+    if (destination.keeps_same && S_ISREG(status.st_mode) && ::access(path_.c_str(), R_OK) == 0)
+      matching_.emplace(path_);
+    is_shared_ = status.st_nlink > 1 || std::filesystem::is_symlink(path_);
     must_equal_existing_ = !overwrite_;
     // Others may read or write the new file only if both its source and the old file let them.
     const mode_t old = attributes_of(status).mode;
     mode = static_cast<mode_t>(mode.value_or(old) & (old | 0711U));
+    like_ = path_;
+  } else if (errno != ENOENT && errno != ELOOP && errno != ENOTDIR && errno != EACCES) {
+    fail_write(errno);
   }
-  open_temporary(mode);
+  if (!destination.access_like || like_.empty()) mode_ = mode;
+  if (!matching_) open_temporary();
 }
 
-OutputFile::~OutputFile() {
-  if (descriptor_ >= 0 && descriptor_ != STDOUT_FILENO) ::close(descriptor_);
+OutputFile::~OutputFile() { discard(); }
+
+void OutputFile::discard() noexcept {
+  if (descriptor_ >= 0 && descriptor_ != STDOUT_FILENO) ::close(std::exchange(descriptor_, -1));
   if (temporary_.empty()) return;
   const SignalPause pause;
   ::unlink(temporary_.c_str());
-  forget_temporary_file(temporary_);
+  forget_temporary_file(std::exchange(temporary_, {}));
 }
 
-void OutputFile::open_temporary(std::optional<mode_t> mode) try {
+void OutputFile::open_temporary() try {
   const SignalPause pause;
   std::tie(descriptor_, temporary_) =
       staging::create_temporary_for(path_, 0600, "", is_temporary_file_noted);
   note_temporary_file(temporary_);
-  ::fchmod(descriptor_, mode.value_or(new_file_mode()));
+  if (!like_.empty()) {
+    keeps_readers_ = staging::copy_access(like_, descriptor_, mode_);
+  } else if (::fchmod(descriptor_, mode_.value_or(new_file_mode())) != 0 && errno == EIO) {
+    throw std::filesystem::filesystem_error("", {errno, std::generic_category()});
+  }
 } catch (const std::filesystem::filesystem_error& error) {
+  discard();
   fail_write(error.code().value());
 }
 
+void OutputFile::stop_matching() {
+  if (!matching_) return;
+  open_temporary();
+  if (!write_all(descriptor_, matching_->bytes().first(size_))) fail_write(errno);
+  matching_.reset();
+}
+
 void OutputFile::write(std::span<const std::uint8_t> bytes) {
+  if (matching_ && as_text(matching_->bytes().subspan(size_)).starts_with(as_text(bytes))) {
+    release_pages(matching_->bytes().subspan(size_, bytes.size()));
+    size_ += bytes.size();
+    return;
+  }
+  stop_matching();
   size_ += bytes.size();
   if (temporary_.empty()) return stream_.append(bytes);
   if (!write_all(descriptor_, bytes)) fail_write(errno);
 }
 
 ByteSpan OutputFile::content() {
+  stop_matching();
   if (temporary_.empty()) return stream_.finish();
   return size_ == 0 ? ByteSpan() : mapping_.emplace(descriptor_, size_).bytes();
 }
@@ -150,6 +176,7 @@ void OutputFile::overwrite(std::uint64_t offset, ByteSpan bytes) {
 // Moving the content within the file needs no second copy of it on disk.
 void OutputFile::prepend(ByteSpan bytes) {
   constexpr std::uint64_t kStep = std::uint64_t{1} << 20U;
+  stop_matching();
   std::uint64_t left = std::exchange(size_, size_ + bytes.size());
   if (temporary_.empty()) return stream_front_.assign(bytes.begin(), bytes.end());
   for (Bytes buffer; left > 0;) {
@@ -169,8 +196,14 @@ void OutputFile::commit_as(const std::string& path) {
 }
 
 void OutputFile::commit() try {
+  if (matching_ && matching_->bytes().size() != size_) stop_matching();
   if (!temporary_.empty() && ::fsync(descriptor_) != 0) fail_write(errno);
   check_inputs_();
+  if (matching_) {
+    if (attributes_ && overwrite_ && !is_shared_)
+      ::utimensat(AT_FDCWD, path_.c_str(), times_of(*attributes_).data(), 0);
+    return;
+  }
   if (temporary_.empty()) {
     if (!write_all(descriptor_, stream_front_) || !write_all(descriptor_, stream_.finish()))
       fail_write(errno);
@@ -178,16 +211,14 @@ void OutputFile::commit() try {
   } else if (must_equal_existing_) {
     if (!equals_existing()) fail_write(EEXIST);
     staging::flush_folder(folder_of(path_));
-  } else if (may_keep_existing_ && ::access(path_.c_str(), R_OK) == 0 && equals_existing()) {
-    struct stat status = {};
-    if (::fstat(descriptor_, &status) == 0) ::chmod(path_.c_str(), attributes_of(status).mode);
-    if (attributes_) ::utimensat(AT_FDCWD, path_.c_str(), times_of(*attributes_).data(), 0);
   } else {
     if (!staging::is_open_at(descriptor_, temporary_)) {
       const SignalPause pause;
       forget_temporary_file(std::exchange(temporary_, {}));
       fail(ErrorKind::io, fmt::format("another program is writing {} too", printable(path_)));
     }
+    if (!keeps_readers_)
+      report(path_, "warning: its owner or group cannot be kept, so they may be unable to read it");
     if (attributes_) ::futimens(descriptor_, times_of(*attributes_).data());
     if (batch_ != nullptr) {
       batch_->add(std::exchange(temporary_, {}), path_, descriptor_);
@@ -206,7 +237,7 @@ void OutputFile::rename_temporary() {
   // Unlike rename(), link() spares a file that appeared since the first look. Not every file
   // system has hard links.
   if (!overwrite_ && ::link(temporary_.c_str(), path_.c_str()) == 0) {
-    ::unlink(temporary_.c_str());
+    if (::unlink(temporary_.c_str()) != 0) fail_write(errno);
   } else if (!overwrite_ && (errno == EEXIST || ::access(path_.c_str(), F_OK) == 0)) {
     fail_write(EEXIST);
   } else {

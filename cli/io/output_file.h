@@ -8,6 +8,7 @@
 #include <string>
 
 #include "io/attributes.h"
+#include "io/input_bytes.h"
 #include "io/output_batch.h"
 #include "io/spool.h"
 
@@ -27,7 +28,7 @@ struct Destination {
   /// be repeated. To fail early, one with another time than `attributes` is refused unless this is
   /// set.
   bool accepts_same = false;
-  /// With `overwrite`, an existing file with the same content stays in place.
+  /// With `overwrite`, an existing file with the same content stays in place, and needs no space.
   bool keeps_same = false;
   /// On a mount that cannot rename, fail rather than write over an existing file.
   bool is_atomic = false;
@@ -35,6 +36,9 @@ struct Destination {
   std::function<void()> check_inputs = [] {};
   /// If set, this gives the file its name.
   OutputBatch* batch = nullptr;
+  /// If set, a replaced file keeps its mode whatever `attributes` says, and a new one gets the
+  /// access rights of the file named here, if any.
+  std::optional<std::string> access_like = std::nullopt;
 };
 
 /// Whether the destination is stdout, a pipe or a device.
@@ -68,8 +72,10 @@ class OutputFile {
   const std::string& path() const { return path_; }
 
  private:
+  void stop_matching();
   bool equals_existing();
-  void open_temporary(std::optional<mode_t> mode);
+  void open_temporary();
+  void discard() noexcept;
   void rename_temporary();
   [[noreturn]] void fail_write(int error) const;
 
@@ -79,7 +85,12 @@ class OutputFile {
   bool overwrite_;
   bool is_atomic_;
   bool must_equal_existing_ = false;
-  bool may_keep_existing_ = false;
+  /// It is set while all bytes have matched the existing file, so that none were written.
+  std::optional<InputBytes> matching_;
+  bool is_shared_ = false;  ///< The existing file has other names too.
+  std::optional<mode_t> mode_;
+  std::string like_;  ///< The output gets the access rights of this file.
+  bool keeps_readers_ = true;
   std::optional<Mapping> mapping_;
   std::optional<Attributes> attributes_;
   std::function<void()> check_inputs_;

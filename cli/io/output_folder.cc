@@ -4,12 +4,13 @@
 
 #include <fmt/format.h>
 
+#include "gradwire/staging.h"
 #include "io/errors.h"
 
 namespace gradwire::cli {
 
-OutputFolder::~OutputFolder() {
-  for (const auto& [path, mode] : unlocked_) ::chmod(path.c_str(), mode);
+void OutputFolder::restore_modes() noexcept {
+  for (const auto& [path, mode] : std::exchange(unlocked_, {})) ::chmod(path.c_str(), mode);
 }
 
 std::string OutputFolder::prepare(const std::filesystem::path& relative) {
@@ -27,30 +28,45 @@ void OutputFolder::create(const std::filesystem::path& relative) {
   const bool is_root = relative == ".";
   const std::string path = is_root ? root_ : root_ / relative;
   std::error_code error;
-  if (!is_root && std::filesystem::is_symlink(path, error)) {
+  if (!is_root && std::filesystem::is_symlink(path)) {
     fail(ErrorKind::io,
          fmt::format("{} is a symbolic link; not writing outside the output folder", path));
   }
   const auto known = folders_.find(relative);
   const mode_t mode = known == folders_.end() ? 0777U : known->second.mode;
   struct stat status = {};
-  if (::stat(path.c_str(), &status) == 0 && S_ISDIR(status.st_mode)) {
+  const bool exists = ::stat(path.c_str(), &status) == 0;
+  if (!exists && errno != ENOENT) fail_errno(fmt::format("cannot create folder {}", path), errno);
+  if (exists && S_ISDIR(status.st_mode)) {
     const mode_t own = status.st_mode & 07777U;
     const bool may_unlock = (own & S_IWUSR) == 0 && (overwrite_ || (mode & S_IWUSR) == 0);
     if (may_unlock && ::chmod(path.c_str(), own | S_IWUSR) == 0) unlocked_.emplace_back(path, own);
+    return;
+  }
+  if (inherits_access_ && !exists) {
+    staging::create_folder_like(path, root_);
     return;
   }
   // A private folder is private from the start, in case the command is killed.
   if (::mkdir(path.c_str(), mode | 0700U) != 0) std::filesystem::create_directories(path, error);
   if (error && !std::filesystem::is_directory(path))
     fail_errno(fmt::format("cannot create folder {}", path), error.value());
+  adopt(relative, path);
+}
+
+void OutputFolder::adopt(const std::filesystem::path& relative, const std::string& path) {
+  const auto known = folders_.find(relative);
   if (known == folders_.end()) return;
   ::chmod(path.c_str(), known->second.mode | 0700U);
   created_.emplace_back(path, known->second);
 }
 
-void OutputFolder::finish() {
+void OutputFolder::create_empty() {
   for (const auto& [relative, attributes] : folders_) create_all(relative);
+}
+
+void OutputFolder::finish() {
+  create_empty();
   // Failures are ignored: some file systems have neither modes nor settable times.
   for (; !created_.empty(); created_.pop_back()) {
     const auto& [path, attributes] = created_.back();

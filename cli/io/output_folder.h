@@ -21,7 +21,7 @@ class OutputFolder {
   /// folder that it copies is read-only too.
   OutputFolder(const std::string& root, Folders folders, bool overwrite)
       : root_(root), folders_(std::move(folders)), overwrite_(overwrite) {}
-  ~OutputFolder();
+  ~OutputFolder() { restore_modes(); }
   OutputFolder(const OutputFolder&) = delete;
   OutputFolder& operator=(const OutputFolder&) = delete;
   OutputFolder(OutputFolder&&) = delete;
@@ -30,16 +30,26 @@ class OutputFolder {
   /// Creates the folders that lead to a file and returns its path. Follows no symbolic link below
   /// the root.
   std::string prepare(const std::filesystem::path& relative);
-  /// Creates the empty folders, then sets modes and times. Call it after the last file is written.
+  /// Treats the root, which the caller has just created, as if prepare() had done that.
+  void adopt_root() { adopt(".", root_); }
+  /// Makes new subfolders take the access rights of the root. The caller holds its lock.
+  void inherit_access() { inherits_access_ = true; }
+  /// Makes the folders read-only again that were so before.
+  void restore_modes() noexcept;
+  /// Creates the folders that hold no file.
+  void create_empty();
+  /// Creates those too, then sets modes and times. Call it after the last file is written.
   void finish();
 
  private:
+  void adopt(const std::filesystem::path& relative, const std::string& path);
   void create_all(const std::filesystem::path& relative);
   void create(const std::filesystem::path& relative);
 
   std::filesystem::path root_;
   Folders folders_;
   bool overwrite_;
+  bool inherits_access_ = false;
   std::vector<std::pair<std::string, mode_t>> unlocked_;
   std::vector<std::pair<std::string, Attributes>> created_;  ///< parents first
 };

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cerrno>
 #include <filesystem>
+#include <ranges>
 #include <unistd.h>
 #include <utility>
 
@@ -11,6 +12,7 @@
 #include "io/errors.h"
 #include "io/file_list.h"
 #include "io/move_marker.h"
+#include "io/output_lock.h"
 #include "io/text.h"
 #include "io/weight_names.h"
 
@@ -121,6 +123,12 @@ Outputs::Outputs(OutputFlags flags, const InputSet& inputs, Kind kind)
 }
 
 void Outputs::plan_replacement() {
+  std::vector<std::string> roots;
+  if (flags_.output.empty()) roots = inputs_->roots;
+  if (folder_) roots = {flags_.output};
+  for (const std::string& root : roots) {
+    if (staging::has_unfinished_update(root)) OutputLock(root, true, false).acquire();
+  }
   std::vector<fs::path> paths;
   paths.reserve(inputs_->files.size());
   for (const InputFile& input : inputs_->files)
@@ -129,8 +137,30 @@ void Outputs::plan_replacement() {
   if (is_separate && !inputs_->is_resumed) check_no_stale_weights(paths);
   const bool has_folder = !inputs_->folders.empty();
   const bool belong_together = flags_.force ? folder_ || has_folder : is_separate && has_folder;
-  const auto exists = [](const fs::path& path) { return ::access(path.c_str(), F_OK) == 0; };
-  if (belong_together && paths.size() > 1 && std::ranges::any_of(paths, exists)) batch_.emplace();
+  const auto exists = [](const fs::path& path) { return fs::exists(fs::symlink_status(path)); };
+  if (!belong_together || paths.size() < 2 || std::ranges::none_of(paths, exists)) return;
+  batches_.try_emplace("", "");
+  for (const std::string& root : roots) {
+    // Only the subfolders may be writable, and then their files are renamed one by one.
+    if (folder_) folder_->prepare(".");
+    if (::access(root.c_str(), W_OK) == 0 || (errno != EACCES && errno != EROFS))
+      batches_.try_emplace(root, root);
+  }
+}
+
+OutputBatch* Outputs::batch_for(const std::string& path) {
+  for (auto& [root, batch] : std::views::reverse(batches_)) {
+    if (path.starts_with((fs::path(root) / "").native())) return &batch;
+  }
+  return nullptr;
+}
+
+void Outputs::commit_batches() {
+  for (auto& [root, batch] : batches_) {
+    OutputLock lock(root, true, false);
+    if (!root.empty()) lock.acquire();
+    batch.commit();
+  }
 }
 
 void Outputs::protect(const InputSet& inputs) {
@@ -161,12 +191,13 @@ Destination Outputs::next(const InputFile& input, const InputBytes& content,
   destination.overwrite = flags_.force;
   destination.attributes = content.attributes();
   destination.check_inputs = [&content] { content.check_unchanged(); };
-  destination.batch = batch();
+  destination.batch = batch_for(destination.path);
   if (flags_.remove && (is_stream(destination) || !content.attributes())) {
     fail(ErrorKind::invalid_argument, "--rm needs regular files as input and output");
   }
   if (flags_.remove) check_no_writer(input);
   if (is_stream(destination)) return destination;
+  if (flags_.remove && !fs::exists(destination.path)) destination.access_like = input.path;
   const std::string entry = canonical_entry(destination.path, destination.follows_link);
   if (input_paths_.contains(entry)) {
     fail(ErrorKind::invalid_argument,
@@ -223,10 +254,12 @@ int Outputs::finish_move(int code) const {
 
 int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
   // The list comes first and goes first, so that it is right after an interruption too.
-  if (folder_ && !file_list_.empty()) write_file_list(file_list_, *folder_, batch());
-  if (!batch_) remove_file_lists();
+  if (folder_ && !file_list_.empty())
+    write_file_list(file_list_, *folder_, batch_for(flags_.output + "/"));
+  const bool is_batch = !batches_.empty();
+  if (!is_batch) remove_file_lists();
   // A link may lead to another input, which then has to stay until the link has been read.
-  const bool removes_at_once = flags_.remove && !batch_ && !defers_removal_ &&
+  const bool removes_at_once = flags_.remove && !is_batch && !defers_removal_ &&
                                std::ranges::none_of(inputs_->files, [](const InputFile& file) {
                                  std::error_code error;
                                  return fs::is_symlink(file.path, error);
@@ -257,12 +290,12 @@ int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
   if (late_code == kExitOk && !has_changed)
     late_code = guarded("", [&] { check_listings(*inputs_, flags_.output); });
   if (code == kExitOk) code = late_code;
-  if (batch_ && code != kExitOk) {
+  if (is_batch && code != kExitOk) {
     report("", "no file was written or replaced, so that old and new ones do not mix");
     return code;
   }
-  if (batch_) {
-    batch_->commit();
+  if (is_batch) {
+    commit_batches();
     remove_file_lists();
   }
   if (folder_ && code == kExitOk) folder_->finish();

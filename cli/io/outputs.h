@@ -62,7 +62,8 @@ class Outputs {
   void plan_replacement();
   void remove(const InputFile& input);
   int finish_move(int code) const;
-  OutputBatch* batch() { return batch_ ? &*batch_ : nullptr; }
+  OutputBatch* batch_for(const std::string& path);
+  void commit_batches();
   void remove_file_lists() const;
   Destination locate(const InputFile& input, const std::string& name);
 
@@ -72,7 +73,8 @@ class Outputs {
   bool defers_removal_ = false;
   bool has_removed_ = false;
   std::optional<OutputFolder> folder_;
-  std::optional<OutputBatch> batch_;
+  /// The key is the folder whose files are replaced together, or empty for any other files.
+  std::map<std::string, OutputBatch> batches_;
   std::string file_list_;
   std::set<std::string> input_paths_, output_paths_;  ///< canonical
 };

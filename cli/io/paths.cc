@@ -13,6 +13,7 @@
 #include "io/file_list.h"
 #include "io/input_bytes.h"
 #include "io/move_marker.h"
+#include "io/output_lock.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -37,6 +38,8 @@ class FolderSearch {
       : select_(select), output_(output), set_(set) {}
 
   void search(const std::string& folder) {
+    if (staging::has_mixed_files(folder) && !OutputLock(folder, true, false).acquire())
+      fail(ErrorKind::io, "an interrupted command has left old and new files in it; repeat that");
     is_in_place_ = output_.empty() || is_same_file(folder, output_);
     set_.is_in_place |= is_in_place_;
     const bool is_limited = select_ == Select::sources && is_in_place_;
@@ -76,6 +79,8 @@ class FolderSearch {
     struct stat status = {};
     const int error = ::stat(file.path.c_str(), &status) == 0 ? 0 : errno;
     if (error == 0 && S_ISDIR(status.st_mode)) return visit_folder(file, attributes_of(status));
+    if (error != 0 && error != ENOENT && error != ELOOP && error != ENOTDIR && error != EACCES)
+      fail_errno("cannot open", error);  // It may be a folder.
     if (!is_selected(file.path)) {
       (select_ == Select::archives && is_file_list(file) && S_ISREG(status.st_mode)
            ? set_.file_lists

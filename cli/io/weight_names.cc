@@ -8,7 +8,6 @@
 #include <fmt/format.h>
 
 #include "io/errors.h"
-#include "io/output_file.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -85,7 +84,7 @@ std::optional<WeightName> parse_weight_name(const fs::path& path) {
   return name;
 }
 
-void check_no_stale_weights(const std::vector<fs::path>& outputs) {
+std::optional<fs::path> find_stale_weights(const std::vector<fs::path>& outputs) {
   struct Written {
     std::set<std::string> files;
     std::map<std::string, std::vector<WeightName>> models;
@@ -94,13 +93,17 @@ void check_no_stale_weights(const std::vector<fs::path>& outputs) {
   for (const fs::path& path : outputs) {
     const std::optional<WeightName> name = parse_weight_name(path);
     if (!name) continue;
-    Written& written = folders[folder_of(path)];
+    Written& written = folders[path.has_parent_path() ? path.parent_path() : "."];
     written.files.insert(path.filename());
     written.models[model_key(*name)].push_back(*name);
   }
   for (const auto& [folder, written] : folders) {
-    std::error_code error;  // the folder may not exist yet
-    for (const fs::path& path : fs::directory_iterator(folder, error)) {
+    std::error_code error;
+    const fs::directory_iterator listing(folder, error);
+    // The folder may not exist yet, or be one that can only be written.
+    if (error && error.value() != ENOENT && error.value() != ENOTDIR && error.value() != EACCES)
+      throw fs::filesystem_error("cannot list", folder, error);
+    for (const fs::path& path : listing) {
       const std::optional<WeightName> old = parse_weight_name(path);
       if (!old || written.files.contains(path.filename())) continue;
       const auto model = written.models.find(model_key(*old));
@@ -110,11 +113,18 @@ void check_no_stale_weights(const std::vector<fs::path>& outputs) {
       if (model == written.models.end() ? std::ranges::none_of(written.models, is_combined)
                                         : !is_shadowed_by(model->second, *old))
         continue;
-      fail(ErrorKind::io, fmt::format("{} belongs to another version, and would be loaded with or "
-                                      "instead of the new weights; remove it, or choose another -o",
-                                      path.string()));
+      return path;
     }
   }
+  return std::nullopt;
+}
+
+void check_no_stale_weights(const std::vector<fs::path>& outputs) {
+  const std::optional<fs::path> path = find_stale_weights(outputs);
+  if (!path) return;
+  fail(ErrorKind::io, fmt::format("{} belongs to another version, and would be loaded with or "
+                                  "instead of the new weights; remove it, or choose another -o",
+                                  path->string()));
 }
 
 }  // namespace gradwire::cli

@@ -28,8 +28,11 @@ bool is_random_state(const std::filesystem::path& path);
 
 std::filesystem::path without_gw(std::filesystem::path path);
 
-/// Throws Error(io) if, once `outputs` are written, their folders would still hold other weights
-/// that a loader takes instead of them or together with them.
+/// Returns a file that the folders of `outputs` would still hold once those are written, and that a
+/// loader takes instead of them or together with them.
+std::optional<std::filesystem::path> find_stale_weights(
+    const std::vector<std::filesystem::path>& outputs);
+/// Throws Error(io) if there is such a file.
 void check_no_stale_weights(const std::vector<std::filesystem::path>& outputs);
 
 }  // namespace gradwire::cli

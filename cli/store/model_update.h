@@ -1,10 +1,11 @@
-// Writes the weights of a version into a local checkpoint that has everything else.
+// Writes a version into a local checkpoint.
 #pragma once
 
 #include <optional>
 #include <string>
 
 #include "formats/frame_file.h"
+#include "io/output_lock.h"
 #include "io/outputs.h"
 
 namespace gradwire::cli {
@@ -13,10 +14,15 @@ namespace gradwire::cli {
 /// checkpoint of this model, and -f simply overwrites it.
 bool is_checkpoint_file(const FrameFile& frame, const std::string& from, const std::string& output);
 
-/// Returns a tensor of the output file that the version lacks.
+/// Returns a tensor of the output file that the version lacks, and that a loader would miss.
 std::optional<std::string> lost_tensor(const FrameFile& frame, const std::string& output);
 
-/// Carries out the plan of versioning::Checkpoint. Replaces all files that differ, or none.
-void update_model(const FrameFile& frame, const std::string& from, const OutputFlags& flags);
+/// Writes the version's tensors into a .safetensors file, which keeps its metadata.
+void update_file(const FrameFile& frame, const std::string& from, const OutputFlags& flags);
+
+/// Writes the version's folder, or else its tensors into the shards of the output or of `from`.
+/// Replaces all files that differ, or none. Takes the lock if it is not held, and releases it.
+void update_folder(const FrameFile& frame, const std::string& from, const OutputFlags& flags,
+                   OutputLock& lock);
 
 }  // namespace gradwire::cli

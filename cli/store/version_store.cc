@@ -6,8 +6,8 @@
 
 #include <fmt/format.h>
 
-#include "formats/safetensors_header.h"
 #include "gradwire/hash.h"
+#include "gradwire/safetensors.h"
 #include "io/errors.h"
 #include "io/output_file.h"
 #include "io/text.h"
@@ -27,7 +27,7 @@ bool has_versions(const std::vector<std::string>& names) {
 DecompressOptions options_for(const VersionFile& file, int threads) {
   DecompressOptions options;
   options.max_output =
-      file.dense_bytes + kMostSafetensorsHeaderBytes + default_file_limit(file.bytes);
+      file.dense_bytes + safetensors::kMaxTextBytes + default_file_limit(file.bytes);
   options.threads = threads;
   return options;
 }

@@ -36,20 +36,27 @@ void bind_staging(nb::module_& module) {
   using staging::StagedFiles;
   const nb::call_guard<nb::gil_scoped_release> released;
   module.def("create_temporary_for", &staging::create_temporary_for, released);
+  module.def("copy_access", [](const std::filesystem::path& from, int descriptor) {
+    return staging::copy_access(from, descriptor);
+  });
   nb::class_<StagedFiles>(module, "StagedFiles")
       .def(nb::init<std::filesystem::path>())
       .def("add", &StagedFiles::add)
       .def("has_temporary", &StagedFiles::has_temporary)
+      .def("add_obsolete", &StagedFiles::add_obsolete)
+      .def("spare_mounted", &StagedFiles::spare_mounted)
       .def("commit", &StagedFiles::commit, nb::arg("is_atomic"), released)
       .def("discard", &StagedFiles::discard, released);
 }
 
-void acquire_interruptibly(versioning::CheckpointLock& lock) {
+void acquire_interruptibly(versioning::CheckpointLock& lock,
+                           const std::function<void(const std::string&)>& announce) {
   const nb::gil_scoped_release released;
-  lock.acquire([] {
+  const auto check_signals = [] {
     const nb::gil_scoped_acquire acquired;
     if (PyErr_CheckSignals() != 0) throw nb::python_error();
-  });
+  };
+  lock.acquire(check_signals, announce);
 }
 
 }  // namespace
@@ -66,7 +73,15 @@ void bind_checkpoint(nb::module_& module) {
       .def_ro("size", &DeltaEntry::bytes)
       .def_ro("result_hash", &DeltaEntry::result_hash);
   module.def("walk_back", &versioning::walk_back);
-  nb::class_<LocalModel>(module, "LocalModel").def_ro("shards", &LocalModel::shards);
+  nb::class_<LocalModel>(module, "LocalModel")
+      .def_ro("shards", &LocalModel::shards)
+      .def_ro("index", &LocalModel::index);
+  module.def("has_tensor_extension",
+             [](const path& file) { return versioning::has_tensor_extension(file.native()); });
+  module.def("is_shard_index", &versioning::is_shard_index);
+  module.def("is_named_like_model", &versioning::is_named_like_model);
+  module.def("match_names", &versioning::match_names);
+  module.def("plan_folder", &versioning::plan_folder);
   module.def("find_local_model", &versioning::find_local_model);
   nb::class_<CheckpointLock>(module, "CheckpointLock")
       .def(nb::init<path, bool>())
@@ -79,6 +94,13 @@ void bind_checkpoint(nb::module_& module) {
       .def_ro("copied", &CheckpointPlan::copied)
       .def_ro("not_copied", &CheckpointPlan::not_copied)
       .def_ro("unplaced", &CheckpointPlan::unplaced)
+      .def_ro("kept", &CheckpointPlan::kept)
+      .def_ro("obsolete", &CheckpointPlan::obsolete)
+      .def_prop_ro("access_like",
+                   [](const CheckpointPlan& plan) {
+                     return plan.access_like.empty() ? std::nullopt
+                                                     : std::optional(plan.access_like);
+                   })
       .def_ro("warnings", &CheckpointPlan::warnings);
   nb::class_<Checkpoint>(module, "Checkpoint")
       .def(nb::init<path, path, bool>())

@@ -75,6 +75,7 @@ void bind_store(nb::module_& module) {
   using versioning::FolderLock, versioning::Index, versioning::Plan;
   bind_version_file(module);
   bind_checkpoint(module);
+  bind_folders(module);
   nb::class_<Plan>(module, "StorePlan")
       .def_ro("version", &Plan::version)
       .def_ro("base", &Plan::base)
@@ -87,6 +88,7 @@ void bind_store(nb::module_& module) {
       .def("exists", &Index::exists)
       .def("newest", &Index::newest)
       .def("find", &Index::find, "version"_a.none())
+      .def("delta_of", &Index::delta_of, "version"_a)
       .def("files", &Index::files)
       .def("route", &Index::route, "version"_a, "without"_a, "held"_a.none())
       .def("plan", &Index::plan, "version"_a, "anchor_every"_a, "rewind"_a)

@@ -5,52 +5,93 @@
 #include <unistd.h>
 
 #include <sys/file.h>
-#include <sys/stat.h>
 
 #include "base/fail.h"
 #include "gradwire/checkpoint.h"
+#include "gradwire/hash.h"
+#include "gradwire/staging.h"
 #include "store/file_switch.h"
+#include "store/lock_file.h"
+#include "store/temporary_file.h"
 
 namespace gradwire::versioning {
 
-// Unlike a store's lock file, this adds nothing to the user's folder, and readers can share it.
-bool CheckpointLock::try_acquire() {
-  namespace fs = std::filesystem;
-  std::error_code error;  // The writer reports a folder that it cannot use.
-  if (is_folder_ && fs::create_directories(output_, error)) has_created_ = true;
-  // A new file needs no lock, because it appears atomically.
-  const fs::path folder = is_folder_ ? output_ : fs::canonical(output_, error).parent_path();
-  if (error) return true;
-  // NOLINTNEXTLINE(cppcoreguidelines-pro-type-vararg): POSIX declares it so.
-  descriptor_ = ::open(folder.c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-  if (descriptor_ < 0) return errno != ENOENT;
-  const bool is_busy = ::flock(descriptor_, LOCK_EX | LOCK_NB) != 0 && errno == EWOULDBLOCK;
+namespace fs = std::filesystem;
+
+CheckpointLock::CheckpointLock(fs::path output, bool is_folder, bool waits_for_readers)
+    : output_(std::move(output)), is_folder_(is_folder), waits_for_readers_(waits_for_readers) {}
+
+CheckpointLock::~CheckpointLock() { release(); }
+
+bool CheckpointLock::try_exclude_readers(const fs::path& folder) {
+  // A new file has no readers, and appears atomically.
+  if (descriptor_ >= 0 || !waits_for_readers_ || !staging::status_of(output_)) return true;
+  staging::OpenFile opened(staging::open_without_link(folder / ".", O_RDONLY | O_DIRECTORY));
+  if (!opened) return errno != ENOENT;
+  if (::flock(opened.get(), LOCK_EX | LOCK_NB) != 0 && errno == EWOULDBLOCK) return false;
   // The previous holder may have removed the folder.
-  struct stat held = {};
-  struct stat named = {};
-  if (!is_busy && ::fstat(descriptor_, &held) == 0 && ::stat(folder.c_str(), &named) == 0 &&
-      held.st_ino == named.st_ino)
-    return true;
-  ::close(std::exchange(descriptor_, -1));
-  return false;
+  if (!staging::status_of(folder) || !staging::is_open_at(opened.get(), folder)) return false;
+  descriptor_ = opened.release();
+  return true;
 }
 
-void CheckpointLock::acquire(const std::function<void()>& while_waiting) try {
-  const auto deadline = std::chrono::steady_clock::now() + std::chrono::hours(1);
-  while (descriptor_ < 0 && !try_acquire()) {
-    if (std::chrono::steady_clock::now() >= deadline)
-      fail(ErrorKind::io, "another program has kept {} locked for an hour", output_.string());
-    while_waiting();
-    std::this_thread::sleep_for(std::chrono::milliseconds(10));
+bool CheckpointLock::try_acquire() {
+  if (is_folder_ && fs::create_directories(output_)) has_created_ = true;
+  const fs::path file = is_folder_ ? "" : fs::weakly_canonical(fs::absolute(output_));
+  const fs::path folder = is_folder_ ? output_ : file.parent_path();
+  if (!try_exclude_readers(folder)) return false;
+  if (!file_) {
+    const std::string name = file.filename();
+    const std::uint64_t hash = xxh3_64(std::vector<std::uint8_t>(name.begin(), name.end()));
+    const std::string suffix = is_folder_ ? "" : formatted("-{:016x}", hash);
+    file_ = std::make_unique<staging::LockFile>(folder / (staging::kLockFileName + suffix));
   }
-  if (is_folder_) staging::finish_switch(output_);
-} catch (const std::filesystem::filesystem_error& error) {
-  fail(ErrorKind::io, "cannot finish an earlier update of {}: {}", output_.string(), error.what());
+  try {
+    if (!file_->try_acquire()) return false;
+  } catch (const fs::filesystem_error& error) {
+    const int code = error.code().value();
+    if (code == ENOENT && is_folder_) return false;
+    if ((code == ENOSPC || code == EDQUOT) && staging::sweep_folder(folder, false)) return false;
+    // Nobody needs a lock to leave a folder as it is, and a writer reports that it cannot write.
+    if ((code == EACCES || code == EROFS || code == ENOENT) &&
+        ::faccessat(AT_FDCWD, folder.c_str(), W_OK, AT_EACCESS) != 0)
+      return true;
+    throw;
+  }
+  if (waits_for_readers_) staging::sweep_folder(folder, is_folder_);
+  if (is_folder_) staging::finish_switch(folder);
+  return true;
+}
+
+void CheckpointLock::acquire(const std::function<void()>& while_waiting,
+                             const std::function<void(const std::string&)>& announce) try {
+  const auto start = std::chrono::steady_clock::now();
+  bool is_announced = !announce;
+  while (lock_file().empty() && !try_acquire()) {
+    const auto waited = std::chrono::steady_clock::now() - start;
+    if (waited >= std::chrono::hours(1))
+      fail(ErrorKind::io, "another program has kept {} locked for an hour", output_.string());
+    if (waited >= std::chrono::seconds(3) && !std::exchange(is_announced, true)) {
+      announce(file_ ? "waiting for the writer that holds " + file_->path().string()
+                     : "waiting for a reader or writer that has locked the folder with flock");
+    }
+    while_waiting();
+    std::this_thread::sleep_for(staging::LockFile::kPollInterval);
+  }
+} catch (const fs::filesystem_error& error) {
+  release();
+  fail(ErrorKind::io, "cannot write {}: {}",
+       (error.path1().empty() ? output_ : error.path1()).string(), error.code().message());
+}
+
+fs::path CheckpointLock::lock_file() const {
+  return file_ && file_->is_held() ? file_->path() : "";
 }
 
 void CheckpointLock::release() noexcept {
-  if (descriptor_ < 0) return;
+  file_.reset();
   if (std::exchange(has_created_, false)) ::rmdir(output_.c_str());
+  if (descriptor_ < 0) return;
   ::flock(descriptor_, LOCK_UN);  // A forked child may have a copy of the descriptor.
   ::close(std::exchange(descriptor_, -1));
 }

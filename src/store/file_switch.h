@@ -1,6 +1,5 @@
-// Replaces several files of a folder in one step. Each first becomes a symbolic link to its old
-// content through .gradwire-switch/current. One rename points that at the new contents, and the
-// links become files again. Exchanging the folder itself would break bind mounts of it.
+// Replaces several files of a folder in one step; docs/spec/store-format.md describes how.
+// Exchanging the folder itself would break bind mounts of it. Both functions need its lock.
 #pragma once
 
 #include <filesystem>
@@ -12,10 +11,11 @@ namespace gradwire::staging {
 /// Each pair has a temporary file and the path that it gets.
 using Replacements = std::vector<std::pair<std::filesystem::path, std::filesystem::path>>;
 
-/// Needs the folder's lock. Returns false, and changes nothing, if the files cannot be linked.
-bool switch_files(const std::filesystem::path& folder, const Replacements& files);
+/// `obsolete` is removed once the new files are in place.
+void switch_files(const std::filesystem::path& folder, const Replacements& files,
+                  const std::vector<std::filesystem::path>& obsolete);
 
-/// Turns the links that an interrupted switch has left into files. Needs the folder's lock.
+/// Completes an interrupted switch if it was committed, and otherwise undoes it.
 void finish_switch(const std::filesystem::path& folder);
 
 }  // namespace gradwire::staging

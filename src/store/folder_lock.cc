@@ -11,6 +11,7 @@
 
 #include "base/fail.h"
 #include "gradwire/store.h"
+#include "store/system_calls.h"
 
 namespace gradwire::versioning {
 namespace {
@@ -19,8 +20,22 @@ namespace {
 bool is_still_at(int descriptor, const std::string& path) {
   struct stat held = {};
   struct stat named = {};
-  return ::fstat(descriptor, &held) == 0 && ::stat(path.c_str(), &named) == 0 &&
-         held.st_ino == named.st_ino;
+  if (::fstat(descriptor, &held) == 0 && ::stat(path.c_str(), &named) == 0)
+    return held.st_ino == named.st_ino;
+  const int error = errno;
+  if (error == ENOENT || error == ESTALE) return false;
+  ::close(descriptor);
+  fail(ErrorKind::io, "cannot lock {}: {}", path, std::generic_category().message(error));
+}
+
+/// The file of a killed writer must not keep other users out, whatever its umask was.
+int open_store_lock(const std::string& path) {
+  int descriptor = staging::open_without_link(path, O_RDWR | O_CREAT, 0666);
+  if (descriptor >= 0) ::fchmod(descriptor, 0666);
+  if (descriptor >= 0 || errno != EACCES) return descriptor;
+  descriptor = staging::open_without_link(path, O_RDONLY);
+  errno = EACCES;
+  return descriptor;
 }
 
 }  // namespace
@@ -31,8 +46,7 @@ FolderLock::FolderLock(const std::string& folder, double timeout_seconds)
   using Clock = std::chrono::steady_clock;
   const auto deadline = Clock::now() + std::chrono::duration<double>(timeout_seconds);
   while (true) {
-    // NOLINTNEXTLINE(cppcoreguidelines-pro-type-vararg): POSIX declares it so
-    const int descriptor = ::open(path_.c_str(), O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0666);
+    const int descriptor = open_store_lock(path_);
     if (descriptor < 0)
       fail(ErrorKind::io, "cannot create {}: {}", path_, std::generic_category().message(errno));
     const int error = ::flock(descriptor, LOCK_EX | LOCK_NB) == 0 ? 0 : errno;
@@ -42,6 +56,8 @@ FolderLock::FolderLock(const std::string& folder, double timeout_seconds)
     }
     ::close(descriptor);
     if (error == ENOLCK || error == ENOSYS || error == EOPNOTSUPP || error == EINVAL) return;
+    if (error != 0 && error != EWOULDBLOCK && error != EINTR)
+      fail(ErrorKind::io, "cannot lock {}: {}", path_, std::generic_category().message(error));
     if (Clock::now() >= deadline) {
       fail(ErrorKind::io, "another writer has held {} for {} s; a store takes one writer at a time",
            path_, timeout_seconds);

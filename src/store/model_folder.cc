@@ -2,14 +2,13 @@
 
 #include <algorithm>
 #include <cctype>
-#include <cerrno>
-#include <fstream>
 #include <system_error>
 
 #include <nlohmann/json.hpp>
 
 #include "base/fail.h"
 #include "gradwire/safetensors.h"
+#include "store/system_calls.h"
 
 namespace gradwire::versioning {
 namespace {
@@ -25,24 +24,18 @@ bool ends_with_any(std::string_view path, std::initializer_list<std::string_view
   });
 }
 
-bool is_file(const fs::path& path) {
-  std::error_code error;
-  return fs::is_regular_file(path, error);
+bool is_file(const fs::path& path) try {
+  const std::optional<struct stat> status = staging::status_of(path);
+  return status && S_ISREG(status->st_mode);
+} catch (const fs::filesystem_error& error) {
+  fail(ErrorKind::io, "cannot read {}: {}", path.string(), error.code().message());
 }
 
-/// Null if it is invalid.
-nlohmann::json json_in(const fs::path& path) {
-  std::ifstream file(path, std::ios::binary);
-  if (!file)
-    fail(ErrorKind::io, "cannot open {}: {}", path.string(),
-         std::generic_category().message(errno));
-  nlohmann::json value;
-  try {
-    file >> value;
-  } catch (const nlohmann::json::exception&) {
-    return nullptr;
-  }
-  return value;
+/// It is no object if it is invalid.
+nlohmann::json json_in(const fs::path& path) try {
+  return nlohmann::json::parse(staging::read_text(path), nullptr, false);
+} catch (const fs::filesystem_error& error) {
+  fail(ErrorKind::io, "cannot read {}: {}", path.string(), error.code().message());
 }
 
 void check_is_beside(const fs::path& listing, const std::string& name, std::string_view ending) {
@@ -119,8 +112,8 @@ std::optional<fs::path> LocalModel::adapter_in(const fs::path& output) const {
 
 std::vector<fs::path> LocalModel::other_safetensors_in(const fs::path& output) const {
   std::vector<fs::path> found;
-  std::error_code error;  // the folder may not exist yet
-  for (const fs::path& path : fs::directory_iterator(output, error)) {
+  if (!fs::is_directory(output)) return found;
+  for (const fs::path& path : fs::directory_iterator(output)) {
     const std::string name = path.filename();
     if (ends_with_any(name, {".safetensors"}) && !name.starts_with('.') && !shards.contains(name))
       found.push_back(path);

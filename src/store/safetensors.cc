@@ -11,12 +11,10 @@
 #include <nlohmann/json.hpp>
 
 #include "base/fail.h"
+#include "store/system_calls.h"
 
 namespace gradwire::safetensors {
 namespace {
-
-constexpr unsigned kLengthBytes = 8;
-constexpr std::uint64_t kMaxTextBytes = 100'000'000;  // This is the format's own limit.
 
 std::string json_text(const nlohmann::json& value) {
   return value.dump(-1, ' ', false, nlohmann::json::error_handler_t::replace);
@@ -26,46 +24,39 @@ std::uint64_t elements_of(const std::vector<std::uint64_t>& shape) {
   return std::accumulate(shape.begin(), shape.end(), std::uint64_t{1}, std::multiplies<>());
 }
 
-/// Returns whether the data have neither gaps nor overlaps. Throws nlohmann's errors.
-bool add_entries(const nlohmann::json& text, Header& header) {
-  using Offsets = std::pair<std::uint64_t, std::uint64_t>;
-  std::multimap<Offsets, Entry> by_offsets;
-  for (const auto& [name, value] : text.get_ref<const nlohmann::json::object_t&>()) {
-    if (name == "__metadata__") {
-      for (const auto& item : value.items()) {
-        if (item.value().is_string()) item.value().get_to(header.metadata[item.key()]);
-      }
-      continue;
-    }
-    const auto offsets = value.at("data_offsets").get<Offsets>();
-    Entry entry{.name = name, .dtype = {}, .shape = {}, .bytes = offsets.second - offsets.first};
-    value.at("dtype").get_to(entry.dtype);
-    value.at("shape").get_to(entry.shape);
-    by_offsets.emplace(offsets, std::move(entry));
-  }
-  bool is_contiguous = true;
-  std::uint64_t end = 0;
-  for (auto& [offsets, entry] : by_offsets) {
-    is_contiguous = is_contiguous && offsets.first == end && offsets.second >= end;
-    end = offsets.second;
-    header.entries.push_back(std::move(entry));
-  }
-  return is_contiguous;
+/// Returns fewer bytes if the file ends before.
+std::string start_of_file(const std::filesystem::path& path, std::uint64_t size) {
+  std::ifstream file(path, std::ios::binary);
+  std::string bytes(size, ' ');
+  bytes.resize(file.read(bytes.data(), std::ssize(bytes)).gcount());
+  if (file.bad() || !file.is_open())
+    throw std::filesystem::filesystem_error("", path, {errno, std::generic_category()});
+  return bytes;
 }
 
-/// Returns nothing unless the stated length covers exactly one JSON value and its padding.
-std::vector<std::uint8_t> header_bytes(std::ifstream& file) {
-  std::uint64_t length = 0;
-  file.seekg(0);
-  for (unsigned i = 0; i < kLengthBytes; ++i)
-    length |= static_cast<std::uint64_t>(file.get()) << (8 * i);
-  if (length > kMaxTextBytes) return {};
-  std::string bytes(kLengthBytes + length, ' ');
-  if (!file.seekg(0).read(bytes.data(), std::ssize(bytes)) ||
-      bytes.find('\0', kLengthBytes) != std::string::npos ||
-      !nlohmann::json::accept(bytes.substr(kLengthBytes)))
-    return {};
-  return {bytes.begin(), bytes.end()};
+/// `length` is what the file states, and `start` has the first bytes of the file.
+std::optional<Header> header_in(std::string_view start, std::uint64_t length) try {
+  const std::string_view text = start.substr(std::min(kLengthBytes, start.size()));
+  Listing listing = parse_header(text, true);
+  bool is_valid = listing.json_bytes <= length && length <= text.size() &&
+                  text.find_first_not_of(" \t\r\n", listing.json_bytes) >= length;
+  Header header;
+  header.metadata = std::move(listing.metadata);
+  std::uint64_t end = 0;
+  for (ListedTensor& tensor : listing.tensors) {
+    is_valid = is_valid && tensor.offsets[0] == end && tensor.offsets[1] >= end;
+    end = tensor.offsets[1];
+    header.entries.push_back({
+        .name = std::move(tensor.name),
+        .dtype = std::move(tensor.dtype),
+        .shape = std::move(tensor.shape),
+        .bytes = end - tensor.offsets[0],
+    });
+  }
+  if (is_valid) header.bytes.assign(start.begin(), start.begin() + kLengthBytes + length);
+  return header;
+} catch (const Error&) {
+  return std::nullopt;
 }
 
 }  // namespace
@@ -111,23 +102,22 @@ Header make_aligned_header(std::vector<Entry> entries, Metadata metadata) {
   return make_header(std::move(entries), std::move(metadata));
 }
 
-std::optional<Header> read_header(const std::filesystem::path& path) {
-  std::error_code error;
-  if (!std::filesystem::is_regular_file(path, error)) return std::nullopt;
-  std::ifstream file(path, std::ios::binary);
-  if (!file) {
-    fail(ErrorKind::io, "cannot open {}: {}", path.string(),
-         std::generic_category().message(errno));
+std::optional<Header> read_header(const std::filesystem::path& path) try {
+  const std::optional<struct stat> status = staging::status_of(path);
+  if (!status || !S_ISREG(status->st_mode)) return std::nullopt;
+  const std::string first = start_of_file(path, kLengthBytes + 1);
+  if (first.find_first_of("{ \t\r\n", kLengthBytes) == std::string::npos) return std::nullopt;
+  std::uint64_t length = 0;
+  for (unsigned i = 0; i < kLengthBytes; ++i)
+    length |= std::uint64_t{static_cast<std::uint8_t>(first[i])} << (8 * i);
+  const auto limit = std::min<std::uint64_t>(status->st_size, kMaxTextBytes);
+  if (length <= limit) {
+    if (auto header = header_in(start_of_file(path, kLengthBytes + length), length)) return header;
   }
-  Header header;
-  try {
-    nlohmann::json text;
-    file.seekg(kLengthBytes) >> text;
-    if (add_entries(text, header)) header.bytes = header_bytes(file);
-  } catch (const nlohmann::json::exception&) {
-    return std::nullopt;
-  }
-  return header;
+  // If only the length is damaged, the text still tells which tensors the file should have.
+  return header_in(start_of_file(path, kLengthBytes + limit), length);
+} catch (const std::filesystem::filesystem_error& error) {
+  fail(ErrorKind::io, "cannot read {}: {}", path.string(), error.code().message());
 }
 
 }  // namespace gradwire::safetensors

@@ -4,6 +4,7 @@
 #include <set>
 
 #include "base/fail.h"
+#include "store/system_calls.h"
 
 namespace gradwire::versioning {
 namespace {
@@ -20,11 +21,7 @@ bool starts_with_any(const fs::path& path, std::initializer_list<std::string_vie
 /// Tells another form of the model, or its training state, from a table or a module that it needs.
 bool is_old_model(const fs::path& folder, const fs::path& relative,
                   const std::set<std::string>& tensors) {
-  if (!has_tensor_extension(relative.native()) ||
-      starts_with_any(relative, {"model.", "model-", "pytorch_model", "diffusion_pytorch_model"}) ||
-      starts_with_any(relative, {"adapter_model", "checkpoint-", "global_step"}) ||
-      starts_with_any(relative.filename(), {"consolidated", "optimizer", "scheduler", "rng_state"}))
-    return true;
+  if (!has_tensor_extension(relative.native()) || is_named_like_model(relative)) return true;
   const std::optional<safetensors::Header> header = safetensors::read_header(folder / relative);
   return header && std::ranges::any_of(header->entries, [&](const safetensors::Entry& entry) {
            return tensors.contains(entry.name);
@@ -40,7 +37,7 @@ std::set<fs::path> visible_files(const fs::path& folder, const fs::path& output)
        at != fs::recursive_directory_iterator(); ++at) {
     bool is_entered = false;
     const bool is_hidden = starts_with_any(at->path().filename(), {"."});
-    if (!is_hidden && !at->is_directory(error)) {
+    if (!is_hidden && !(staging::status_of(*at) && fs::is_directory(at->path()))) {
       files.insert(at->path().lexically_relative(folder));
     } else if (!is_hidden && !fs::equivalent(*at, output, error)) {
       const std::string real = fs::canonical(*at) / "";
@@ -53,35 +50,27 @@ std::set<fs::path> visible_files(const fs::path& folder, const fs::path& output)
   return files;
 }
 
-}  // namespace
-
-void plan_side_files(const LocalModel& model, const fs::path& output, const fs::path& start,
-                     CheckpointPlan& plan) try {
-  if (const auto adapter = model.adapter_in(output)) {
-    throw StaleWeightsError(adapter->string() +
-                            " belongs to another version, and would be loaded with the new "
-                            "weights; remove it, or write a new folder with --from or start=");
+/// `written` has the files that the version supplies, and `tensors` the names of its weights.
+void plan_copies(const LocalModel& model, const std::set<fs::path>& written,
+                 const std::set<std::string>& tensors, const fs::path& output,
+                 const fs::path& start, CheckpointPlan& plan) {
+  if (!fs::is_directory(start) || (fs::exists(output) && fs::equivalent(start, output))) return;
+  std::set<fs::path> modules;  // The version has its own weights in these subfolders.
+  for (const fs::path& file : written) {
+    if (file.has_parent_path() && has_tensor_extension(file.native()))
+      modules.insert(file.parent_path());
   }
-  std::set<std::string> tensors;
-  for (const auto& [path, header] : plan.shards) {
-    for (const safetensors::Entry& entry : header.entries) tensors.insert(entry.name);
-  }
-  std::error_code error;
-  for (const fs::path& path : model.other_safetensors_in(output)) {
-    if (fs::file_size(path, error) > kMaxSideFileBytes ||
-        is_old_model(output, path.filename(), tensors))
-      plan.warnings.emplace_back(path, "it is no shard of the model, so it keeps its old values");
-  }
-  if (!fs::is_directory(start, error) || fs::equivalent(start, output, error)) return;
   for (const fs::path& file : visible_files(start, output)) {
-    if (model.shards.contains(file) || fs::exists(output / file, error)) continue;
+    if (written.contains(file) || staging::status_of(output / file)) continue;
     const bool has_weights = model.is_other_weights(file);
-    if (has_weights && is_old_model(start, file, tensors)) {
+    const std::optional<struct stat> status = staging::status_of(start / file);
+    if (has_weights &&
+        (modules.contains(file.parent_path()) || is_old_model(start, file, tensors))) {
       plan.not_copied.push_back(file);
-    } else if (!fs::is_regular_file(start / file, error)) {
+    } else if (!status || !S_ISREG(status->st_mode)) {
       plan.not_copied.push_back(file);
       plan.warnings.emplace_back(start / file, "it is no regular file, so it is not copied");
-    } else if (has_weights && fs::file_size(start / file) > kMaxSideFileBytes) {
+    } else if (has_weights && std::cmp_greater(status->st_size, kMaxSideFileBytes)) {
       plan.not_copied.push_back(file);
       plan.warnings.emplace_back(start / file,
                                  "it may hold old weights; copy it yourself if the model needs it");
@@ -89,8 +78,81 @@ void plan_side_files(const LocalModel& model, const fs::path& output, const fs::
       plan.copied.push_back(file);
     }
   }
+}
+
+void warn_of_old_weights(const std::set<fs::path>& replaced, const std::set<std::string>& tensors,
+                         const fs::path& output, CheckpointPlan& plan) {
+  std::error_code error;
+  for (const fs::path& path : LocalModel().other_safetensors_in(output)) {
+    if (!replaced.contains(path.filename()) && (fs::file_size(path, error) > kMaxSideFileBytes ||
+                                                is_old_model(output, path.filename(), tensors)))
+      plan.warnings.emplace_back(path, "it is no shard of the model, so it keeps its old values");
+  }
+}
+
+/// Returns the first file of weights that the output has, or else an index.
+fs::path first_present(const std::set<fs::path>& files, const fs::path& output) {
+  for (const fs::path& file : files) {
+    if (has_tensor_extension(file.native()) && staging::status_of(output / file))
+      return output / file;
+  }
+  const auto found = std::ranges::find_if(files, [&](const fs::path& file) {
+    return is_shard_index(file) && fs::exists(output / file);
+  });
+  return found == files.end() ? fs::path() : output / *found;
+}
+
+}  // namespace
+
+bool is_named_like_model(const fs::path& relative) {
+  return starts_with_any(relative,
+                         {"model.", "model-", "pytorch_model", "diffusion_pytorch_model"}) ||
+         starts_with_any(relative, {"adapter_model", "checkpoint-", "global_step"}) ||
+         starts_with_any(relative.filename(),
+                         {"consolidated", "optimizer", "scheduler", "rng_state"});
+}
+
+void plan_side_files(const LocalModel& model, const fs::path& output, const fs::path& start,
+                     CheckpointPlan& plan) {
+  if (const auto adapter = model.adapter_in(output)) {
+    throw StaleWeightsError(adapter->string() +
+                            " belongs to another version, and would be loaded with the new "
+                            "weights; remove it, or write a new folder with --from or start=");
+  }
+  std::set<fs::path> written;
+  std::set<std::string> tensors;
+  for (const auto& [path, header] : plan.shards) {
+    written.insert(path.filename());
+    for (const safetensors::Entry& entry : header.entries) tensors.insert(entry.name);
+  }
+  warn_of_old_weights(written, tensors, output, plan);
+  plan_copies(model, written, tensors, output, start, plan);
+  written.insert(model.index);
+  plan.access_like = first_present(written, output);
+}
+
+CheckpointPlan plan_folder(const std::vector<fs::path>& files,
+                           const std::vector<std::string>& tensors, const fs::path& output,
+                           const fs::path& start) try {
+  CheckpointPlan plan;
+  std::set<fs::path> replaced(files.begin(), files.end());
+  const std::set<std::string> names(tensors.begin(), tensors.end());
+  plan_copies(LocalModel(), replaced, names, output, start, plan);
+  try {
+    const std::optional<LocalModel> old = find_local_model(output);
+    if (old && replaced.contains(old->index)) {
+      for (const auto& [shard, listed] : old->shards) {
+        if (replaced.insert(shard).second) plan.obsolete.push_back(output / shard);
+      }
+    }
+  } catch (const Error& error) {
+    if (error.kind() == ErrorKind::io) throw;  // The version replaces a damaged index.
+  }
+  warn_of_old_weights(replaced, names, output, plan);
+  plan.access_like = first_present(replaced, output);
+  return plan;
 } catch (const fs::filesystem_error& error) {
-  fail(ErrorKind::io, "cannot copy {}: {}", start.string(), error.what());
+  fail(ErrorKind::io, "cannot update {}: {}", output.string(), error.what());
 }
 
 }  // namespace gradwire::versioning

@@ -5,7 +5,7 @@
 
 namespace gradwire::versioning {
 
-/// Completes a plan that has its shards. Throws StaleWeightsError or Error(io).
+/// Completes a plan that has its shards. Throws StaleWeightsError or filesystem_error.
 void plan_side_files(const LocalModel& model, const std::filesystem::path& output,
                      const std::filesystem::path& start, CheckpointPlan& plan);
 

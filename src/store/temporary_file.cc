@@ -1,5 +1,8 @@
+#include "store/temporary_file.h"
+
 #include <cerrno>
 #include <cstdio>
+#include <ctime>
 #include <fcntl.h>
 #include <filesystem>
 #include <unistd.h>
@@ -10,6 +13,7 @@
 #include "base/formatted.h"
 #include "gradwire/hash.h"
 #include "gradwire/staging.h"
+#include "store/system_calls.h"
 
 namespace gradwire::staging {
 namespace {
@@ -19,23 +23,29 @@ namespace fs = std::filesystem;
 constexpr std::string_view kTemporaryPrefix = ".gradwire-";
 constexpr std::size_t kTemporaryDigits = 6;
 
-[[noreturn]] void fail_to_write(const fs::path& path, int error) {
-  throw fs::filesystem_error("cannot write", path, {error, std::generic_category()});
+fs::path temporary_path(const fs::path& path, const std::string& owner, unsigned attempt) {
+  const std::string key = formatted("{}{}/{}", owner, path.filename().string(), attempt);
+  const std::uint64_t hash = xxh3_64(std::vector<std::uint8_t>(key.begin(), key.end()));
+  return path.parent_path() / formatted("{}{:06x}", kTemporaryPrefix, hash & 0xffffffU);
 }
 
-int open_without_link(const std::string& path, int flags, mode_t mode = 0600) {
-  // NOLINTNEXTLINE(cppcoreguidelines-pro-type-vararg,bugprone-signed-bitwise): POSIX declares it so
-  return ::open(path.c_str(), flags | O_NOFOLLOW | O_CLOEXEC, mode);
-}
+/// What to do with a file whose lock cannot be tested.
+enum class InDoubt { keep, remove_private, remove };
 
-void remove_unless_locked(const std::string& path) {
+bool remove_unless_locked(const std::string& path, InDoubt in_doubt) {
   // NFS locks only files that are open for writing, but a leftover may be read-only.
-  int descriptor = open_without_link(path, O_RDWR);
-  if (descriptor < 0 && errno == EACCES) descriptor = open_without_link(path, O_RDONLY);
-  if (descriptor < 0) return;
-  if (::flock(descriptor, LOCK_EX | LOCK_NB) == 0 && is_open_at(descriptor, path))
-    ::unlink(path.c_str());
-  ::close(descriptor);
+  OpenFile file(open_without_link(path, O_RDWR));
+  if (!file && errno == EACCES) file = OpenFile(open_without_link(path, O_RDONLY));
+  if (!file) return errno == EACCES && in_doubt != InDoubt::keep && ::unlink(path.c_str()) == 0;
+  const bool is_free = ::flock(file.get(), LOCK_EX | LOCK_NB) == 0 ||
+                       (errno != EWOULDBLOCK && in_doubt == InDoubt::remove);
+  return is_free && is_open_at(file.get(), path) && ::unlink(path.c_str()) == 0;
+}
+
+bool is_temporary_file(const fs::path& path) {
+  const std::string name = path.filename();
+  return name.starts_with(kTemporaryPrefix) &&
+         name.size() == kTemporaryPrefix.size() + kTemporaryDigits;
 }
 
 /// False if another program has removed the new file first.
@@ -45,34 +55,10 @@ bool lock_new_file(int descriptor) {
   return ::fstat(descriptor, &status) != 0 || status.st_nlink > 0;
 }
 
-/// Returns an error number, or 0.
-int copy_content(int source, int target) {
-  std::vector<char> buffer(std::size_t{1} << 20U);
-  for (off_t at = 0;;) {
-    ssize_t count = ::pread(source, buffer.data(), buffer.size(), at);
-    if (count == 0) break;
-    if (count > 0) count = ::write(target, buffer.data(), static_cast<std::size_t>(count));
-    if (count < 0 && errno != EINTR) return errno;
-    if (count > 0) at += count;
-  }
-  return ::fsync(target) == 0 ? 0 : errno;
-}
-
-void copy_directly(const std::string& from, const std::string& to) {
-  const int source = open_without_link(from, O_RDONLY);
-  if (source < 0) fail_to_write(to, errno);
-  const int target = open_without_link(to, O_WRONLY | O_CREAT | O_TRUNC);
-  int error = target < 0 ? errno : copy_content(source, target);
-  ::close(source);
-  if (std::error_code ignored; error == 0) {
-    fs::permissions(to, fs::status(from, ignored).permissions(), ignored);
-    fs::last_write_time(to, fs::last_write_time(from, ignored), ignored);
-  }
-  if (target >= 0) {
-    if (::close(target) != 0 && error == 0) error = errno;
-    ::unlink(error == 0 ? from.c_str() : to.c_str());
-  }
-  if (error != 0) fail_to_write(to, error);
+/// A mounted file can only be overwritten, so a full disk has to show before that.
+void check_space_to_overwrite(const fs::path& temporary, const fs::path& path) {
+  if (fs::file_size(temporary) > fs::file_size(path) + fs::space(path).available)
+    fail_to_write(path, ENOSPC);
 }
 
 }  // namespace
@@ -80,13 +66,14 @@ void copy_directly(const std::string& from, const std::string& to) {
 std::pair<int, fs::path> create_temporary_for(const fs::path& path, mode_t mode,
                                               const std::string& owner,
                                               const std::function<bool(const fs::path&)>& is_own) {
+  // A restarted container has another host name. Release 0.5.0 used it on local disks too.
+  const bool ignores_owner = !owner.empty() && is_on_local_disk(path.parent_path() / ".");
+  if (ignores_owner && !is_own(temporary_path(path, owner, 0)))
+    remove_unless_locked(temporary_path(path, owner, 0), InDoubt::keep);
   for (unsigned attempt = 0;; ++attempt) {
-    const std::string key = formatted("{}{}/{}", owner, path.filename().string(), attempt);
-    const std::uint64_t hash = xxh3_64(std::vector<std::uint8_t>(key.begin(), key.end()));
-    const fs::path temporary =
-        path.parent_path() / formatted("{}{:06x}", kTemporaryPrefix, hash & 0xffffffU);
+    const fs::path temporary = temporary_path(path, ignores_owner ? "" : owner, attempt);
     if (is_own(temporary)) continue;
-    remove_unless_locked(temporary);
+    remove_unless_locked(temporary, InDoubt::remove_private);
     const int descriptor = open_without_link(temporary, O_RDWR | O_CREAT | O_EXCL, mode);
     if (descriptor < 0 && errno != EEXIST) fail_to_write(path, errno);
     if (descriptor < 0) continue;
@@ -96,15 +83,36 @@ std::pair<int, fs::path> create_temporary_for(const fs::path& path, mode_t mode,
 }
 
 bool is_temporary_name(std::string_view name) {
-  return name.starts_with(kTemporaryPrefix) &&
-         name.size() == kTemporaryPrefix.size() + kTemporaryDigits;
+  return is_temporary_file(name) || name.starts_with(kLockFileName);
 }
 
 void remove_leftovers(const std::string& path) {
   std::error_code error;
   for (const auto& entry : fs::directory_iterator(fs::path(path).parent_path() / ".", error)) {
-    if (is_temporary_name(entry.path().filename().native())) remove_unless_locked(entry.path());
+    if (is_temporary_file(entry)) remove_unless_locked(entry.path(), InDoubt::keep);
   }
+}
+
+bool sweep_folder(const fs::path& folder, bool is_exclusive) {
+  // Where locks may be local to each host, only its age shows that a file is abandoned.
+  const auto is_old = [](const fs::path& path) {
+    const std::optional<struct stat> status = status_of(path);
+    return status && std::time(nullptr) - status->st_ctime > 24 * 60 * 60;
+  };
+  bool has_removed = false;
+  std::error_code error;
+  for (const auto& entry : fs::directory_iterator(folder, error)) {
+    if (!is_temporary_file(entry)) {
+      if (is_exclusive && !entry.is_symlink(error) && entry.is_directory(error))
+        has_removed |= sweep_folder(entry, false);
+    } else if (is_exclusive || is_old(entry)) {
+      has_removed |= remove_unless_locked(entry.path(), InDoubt::remove);
+      if (is_exclusive) ::rmdir(entry.path().c_str());
+    } else if (is_on_local_disk(folder)) {
+      has_removed |= remove_unless_locked(entry.path(), InDoubt::keep);
+    }
+  }
+  return has_removed;
 }
 
 bool is_open_at(int descriptor, const std::string& path) {
@@ -121,7 +129,12 @@ void move_into_place(const std::string& temporary, const std::string& path, bool
       error == ENOSYS || error == EOPNOTSUPP || error == EXDEV || error == EBUSY;
   if (!cannot_rename || (is_atomic && ::access(path.c_str(), F_OK) == 0))
     fail_to_write(path, error);
-  copy_directly(temporary, path);
+  if (error == EBUSY) {
+    if (!is_mount_point(path)) fail_to_write(path, error);
+    check_space_to_overwrite(temporary, path);
+  }
+  copy_file_to(temporary, path);
+  fs::remove(temporary);
 }
 
 void flush_folder(const fs::path& folder) {

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import mmap
 import os
 import re
 import secrets
 import urllib.parse
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
@@ -80,14 +82,33 @@ def replacing(
 
 
 @contextlib.contextmanager
-def staged(files: _core.StagedFiles, path: Path) -> Iterator[IO[bytes]]:
-    """Open a temporary file that will become ``path``."""
+def staged(
+    files: _core.StagedFiles,
+    path: Path,
+    *,
+    like: Path | None = None,
+    mode: int | None = None,
+    is_locked: bool = False,
+) -> Iterator[IO[bytes]]:
+    """Open a temporary file that will become ``path``, with the access rights of that file.
+
+    A new file gets those of ``like``, or else ``mode``. is_locked: other writers are kept out.
+    """
     # Locks may be local to each machine, so machines that save the same file use different names.
-    owner = ascii(os.uname().nodename)
-    descriptor, temporary = _core.create_temporary_for(path, 0o666, owner, files.has_temporary)
+    owner = "" if is_locked else ascii(os.uname().nodename)
+    like = path if path.exists() else like
+    initial = 0o666 if like is None and mode is None else 0o600
+    descriptor, temporary = _core.create_temporary_for(path, initial, owner, files.has_temporary)
     try:
-        with contextlib.suppress(OSError):  # a new file, or a file system without modes
-            os.fchmod(descriptor, path.stat().st_mode & 0o777)
+        if like is not None and not _core.copy_access(like, descriptor):
+            problem = "its owner or group cannot be kept, so they may be unable to read it"
+            warnings.warn(f"{path}: {problem}", stacklevel=2)
+        if like is None and mode is not None:
+            try:
+                os.fchmod(descriptor, mode)
+            except OSError as error:
+                if error.errno == errno.EIO:  # Other errors come from file systems without modes.
+                    raise
         with open(descriptor, "wb", closefd=False) as file:
             yield file
         os.fsync(descriptor)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import mmap
+import os
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,13 +27,20 @@ class SafetensorsFile(NamedTuple):
     tensors: dict[str, StoredTensor]  #: in the order of their data
 
 
+def map_file(path: Path) -> Bytes:
+    """Raises FileError."""
+    with errors_name(path), open(path, "rb") as file:
+        if os.fstat(file.fileno()).st_size == 0:
+            return np.empty(0, np.uint8)
+        return np.frombuffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ), np.uint8)
+
+
 def read_safetensors(path: Path) -> SafetensorsFile | None:
     """Return None for a file that is missing, damaged or truncated. Raises FileError."""
     header = _core.read_safetensors_header(path)
     if header is None or not header.data:
         return None
-    with errors_name(path), open(path, "rb") as file:
-        data = np.frombuffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ), np.uint8)
+    data = map_file(path)
     tensors, at = {}, len(header.data)
     for x in header.entries:
         tensors[x.name] = StoredTensor(x.dtype, tuple(x.shape), data[at : at + x.size])

@@ -40,6 +40,10 @@ class FolderStore(Store):
             count = file.readinto(pages)
             return pages if count == size else pages[:count]
 
+    def _read_start(self, name: str, size: int) -> bytes:
+        with open(self._path / name, "rb") as file:
+            return file.read(size)
+
     def write(self, name: str, data: bytes | Pages) -> None:
         with file_errors(self._path):
             self._path.mkdir(parents=True, exist_ok=True)
@@ -87,6 +91,12 @@ class FsspecStore(Store):
             self._fs.invalidate_cache(self._path or None)
             self._fs.invalidate_cache(self._place(name))
             return bytes(self._fs.cat_file(self._place(name)))
+
+    def _read_start(self, name: str, size: int) -> bytes:
+        try:
+            return bytes(self._fs.cat_file(self._place(name), start=0, end=size))
+        except Exception:  # The back end has no ranges, or a stale listing.
+            return super()._read_start(name, size)
 
     def write(self, name: str, data: bytes) -> None:
         with file_errors(self._place(name)):

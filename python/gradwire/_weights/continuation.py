@@ -17,20 +17,22 @@ from gradwire.errors import GradwireError
 class LocalTensors:
     """The tensors of local files, found by their content."""
 
-    def __init__(self, files: Iterable[Mapping[str, StoredTensor]]) -> None:
-        self._files = list(files)  # keeps the ids of the tensors unique
-        self._unhashed: dict[int, list[StoredTensor]] = {}  # by size
+    def __init__(self) -> None:
+        self._unhashed: dict[int, list[Bytes]] = {}  # by size
         self._hashed: dict[int, Bytes] = {}
-        self._hashes: dict[int, int] = {}  # by the id of a tensor
-        for tensors in self._files:
-            for tensor in tensors.values():
-                self._unhashed.setdefault(tensor.data.size, []).append(tensor)
+        self._hashes: dict[
+            int, tuple[int, Bytes]
+        ] = {}  # by id, which holding the data keeps unique
 
-    def hash_of(self, tensor: StoredTensor) -> int:
-        if id(tensor) not in self._hashes:
-            self._hashes[id(tensor)] = found = _core.xxh3_64(tensor.data)
-            self._hashed[found] = tensor.data
-        return self._hashes[id(tensor)]
+    def add(self, tensors: Iterable[Bytes]) -> None:
+        for data in tensors:
+            self._unhashed.setdefault(data.size, []).append(data)
+
+    def hash_of(self, data: Bytes) -> int:
+        if id(data) not in self._hashes:
+            self._hashes[id(data)] = (found := _core.xxh3_64(data)), data
+            self._hashed[found] = data
+        return self._hashes[id(data)][0]
 
     def find(self, size: int, wanted: int) -> Bytes | None:
         candidates = self._unhashed.get(size, [])
@@ -60,7 +62,7 @@ class Continuation:
         version.kinds = {name: (x.dtype.lower(), x.shape) for name, x in tensors.items()}
         version._results = {name: x.data for name, x in tensors.items()}
         hashed = [
-            _core.HashedTensor(name, *version.kinds[name], local.hash_of(x))
+            _core.HashedTensor(name, *version.kinds[name], local.hash_of(x.data))
             for name, x in tensors.items()
         ]
         return version if _core.state_hash(hashed) == wanted.state else None
@@ -83,7 +85,7 @@ class Continuation:
 
         def fetch(file: VersionFile) -> list[_core.DeltaEntry]:
             version.chain.insert(0, link := _chain.fetch(index.store, file, threads))
-            names = needed(link) if len(version.chain) == 1 else link.names()
+            names = needed(link) if len(version.chain) == 1 else link.entry_names()
             return [link.entry(name) for name in names]
 
         def meet(entry: _core.DeltaEntry, hashed: int) -> bool:
@@ -105,12 +107,12 @@ class Continuation:
         version.kinds = version.chain[-1].kinds()
         return version
 
-    def is_same(self, name: str, tensor: StoredTensor, local: LocalTensors) -> bool:
+    def is_same(self, name: str, tensor: Bytes, local: LocalTensors) -> bool:
         """Whether a local tensor has the version's values."""
         if name not in self._results and self.chain[-1].is_delta(name):
             return local.hash_of(tensor) == self.chain[-1].entry(name).result_hash
         data = self.read(name)
-        return data is tensor.data or local.hash_of(tensor) == _core.xxh3_64(data)
+        return data is tensor or local.hash_of(tensor) == _core.xxh3_64(data)
 
     def read(self, name: str) -> Bytes:
         """Raises BadFileError, or NotHeldError if a local file was written to meanwhile."""

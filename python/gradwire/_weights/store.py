@@ -31,6 +31,9 @@ class Store:
         """Return the content of a file; raise FileNotFoundError, or FileError with ENOENT."""
         raise NotImplementedError
 
+    def _read_start(self, name: str, size: int) -> bytes:
+        return bytes(self.read(name)[:size])
+
     def write(self, name: str, data: bytes) -> None:
         """Create or replace a file."""
         raise NotImplementedError

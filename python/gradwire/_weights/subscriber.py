@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -28,7 +28,8 @@ from gradwire._tensors.nested import STRUCTURE, unflatten
 from gradwire._weights import chain as _chain
 from gradwire._weights.backends import open_store
 from gradwire._weights.chain import BadFileError, Kinds, Link, NotHeldError
-from gradwire._weights.checkpoint import Checkpoint, locked
+from gradwire._weights.checkpoint import Checkpoint
+from gradwire._weights.checkpoint_writer import CheckpointWriter
 from gradwire._weights.continuation import Continuation
 from gradwire._weights.index import Index
 from gradwire._weights.selection import Part, Placement, Rename, Selection, Slices
@@ -162,9 +163,10 @@ class WeightSubscriber:
     ) -> UpdateReport:
         """Update a local checkpoint to a version, for a server that reloads it from disk.
 
-        path: a .safetensors file, or a model folder, which keeps its shards and its other files.
-        version: the newest by default. start: another file or folder to continue from, which is
-        only read. If ``path`` is a new folder, it gets the shards and other files of this one.
+        path: a .safetensors file or a model folder. It gets all files of a published folder; any
+        other version goes into the shards that it has. version: the newest by default.
+        start: another file or folder to continue from, which is only read. It supplies the files
+        that neither ``path`` nor the version has.
 
         Local tensors are recognized by their hashes, so only the deltas since their version are
         fetched, also by a new process; an anchor is fetched if they match no version. Files that
@@ -179,9 +181,11 @@ class WeightSubscriber:
             raise ArgumentError("path and start must be local; only the store may be a URL")
         self._store.receive()
         places = local_path(path), None if start is None else local_path(start)
-        with locked(places[0]):
+        with errors_name(None), CheckpointWriter(places[0]) as writer:
             checkpoint = Checkpoint(*places, self._selection)
-            return self._retrying(lambda: self._update_files(checkpoint, self._find(version)))
+            return self._retrying(
+                lambda: self._update_files(checkpoint, writer, self._find(version))
+            )
 
     def checkout(
         self, version: int | None = None, *, framework: Framework = "numpy"
@@ -276,27 +280,30 @@ class WeightSubscriber:
                     ) from None
                 held = None
 
-    def _update_files(self, checkpoint: Checkpoint, wanted: VersionFile) -> UpdateReport:
-        def needed(link: Link) -> Iterable[str]:
-            return checkpoint.plan(link.kinds(), link).sources.values()
-
+    def _update_files(
+        self, checkpoint: Checkpoint, writer: CheckpointWriter, wanted: VersionFile
+    ) -> UpdateReport:
+        held = Continuation.held(wanted, checkpoint.held(), checkpoint.local)
+        # The weights may be current while a head or the configuration is not.
+        if held and not _chain.has_only_tensors(
+            self._index, wanted, ignores_header=checkpoint.is_folder
+        ):
+            held = None
         bad: dict[str, GradwireError] = {}
         while True:
-            found = Continuation.held(
-                wanted, checkpoint.held(), checkpoint.local
-            ) or Continuation.open(
-                self._index, wanted.version, checkpoint.local, needed, bad, self._threads
+            found = held or Continuation.open(
+                self._index, wanted.version, checkpoint.local, checkpoint.needed, bad, self._threads
             )
-            plan = checkpoint.plan(found.kinds, found.chain[-1] if found.chain else None)
             try:
-                checkpoint.write(found, plan)
+                plan = checkpoint.plan(found.kinds, found.chain[-1] if found.chain else None)
+                writer.write(checkpoint, found, plan)
                 break
             except BadFileError as error:
                 bad[error.file.name] = error.error
             except NotHeldError as error:
                 raise ArgumentError(f"the checkpoint changed during the update: {error}") from None
         self._last = wanted.version, wanted.state
-        taken = {*plan.sources.values(), STRUCTURE}
+        taken = {*plan.sources(), STRUCTURE}
         return UpdateReport(
             from_version=found.chain[0].file.base if found.chain else wanted.version,
             to_version=wanted.version,

@@ -1,18 +1,24 @@
-#include "formats/safetensors_header.h"
-
+// Reads the JSON header of a .safetensors file without trusting it.
+#include <algorithm>
 #include <iterator>
 #include <unordered_set>
 #include <utility>
 
-#include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-#include "io/errors.h"
+#include "base/fail.h"
+#include "gradwire/safetensors.h"
 
-namespace gradwire::cli {
+namespace gradwire::safetensors {
 namespace {
 
 using Json = nlohmann::json;
+
+std::string in_quotes(std::string_view name) {
+  constexpr std::size_t kMostBytes = 120;
+  if (name.size() <= kMostBytes) return formatted("'{}'", name);
+  return formatted("'{}...' ({} bytes)", name.substr(0, kMostBytes), name.size());
+}
 
 /// A character pointer that tells how far it has been moved, because the parser gives no positions.
 struct CountingIterator {
@@ -41,15 +47,24 @@ enum class Place { top, entry, dtype, shape, offsets, metadata, metadata_value, 
 /// containers around it.
 class HeaderReader : public nlohmann::json_sax<Json> {
  public:
-  HeaderReader(const char* const* furthest, const char* text, std::uint64_t start)
-      : furthest_(furthest), text_(text), start_(start) {}
+  HeaderReader(const char* const* furthest, const char* text, bool is_lenient)
+      : furthest_(furthest), text_(text), is_lenient_(is_lenient) {}
 
-  std::vector<SafetensorsEntry> take() { return std::move(entries_); }
+  Listing take() {
+    // An empty tensor shares its begin with its neighbor; sorted by end too, it comes first.
+    std::ranges::sort(entries_, {},
+                      [](auto& entry) { return std::tie(entry.offsets, entry.place); });
+    return {
+        .tensors = std::move(entries_),
+        .metadata = std::move(metadata_),
+        .json_bytes = position() - kLengthBytes,
+    };
+  }
 
   bool null() override { return expected_ == Place::metadata || other_value("null"); }
   bool boolean(bool /*value*/) override { return other_value("a boolean"); }
   bool number_integer(number_integer_t value) override {
-    return other_value(fmt::format("{}", value));
+    return other_value(formatted("{}", value));
   }
   bool number_float(number_float_t /*value*/, const string_t& text) override {
     return other_value(text);
@@ -62,7 +77,7 @@ class HeaderReader : public nlohmann::json_sax<Json> {
     } else if (is_inside(Place::offsets)) {
       entries_.back().offsets.push_back(value);
     } else {
-      return other_value(fmt::format("{}", value));
+      return other_value(formatted("{}", value));
     }
     return true;
   }
@@ -70,13 +85,16 @@ class HeaderReader : public nlohmann::json_sax<Json> {
   bool string(string_t& value) override {
     if (expected_ == Place::dtype) {
       entries_.back().dtype = value;
-    } else if (expected_ != Place::metadata_value) {
+    } else if (expected_ == Place::metadata_value) {
+      metadata_[metadata_key_] = value;
+    } else {
       return other_value("a string");
     }
     return true;
   }
 
   bool start_object(std::size_t /*count*/) override {
+    if (is_skipped()) expected_ = Place::ignored;
     if (expected_ != Place::top && expected_ != Place::entry && expected_ != Place::metadata &&
         expected_ != Place::ignored) {
       return other_value("an object");
@@ -86,6 +104,7 @@ class HeaderReader : public nlohmann::json_sax<Json> {
   }
 
   bool start_array(std::size_t /*count*/) override {
+    if (is_skipped()) expected_ = Place::ignored;
     const bool is_list = expected_ == Place::shape || expected_ == Place::offsets;
     const bool is_wanted = expected_ == Place::ignored || (is_list && !is_inside(expected_));
     if (!is_wanted) return other_value("an array");
@@ -102,8 +121,8 @@ class HeaderReader : public nlohmann::json_sax<Json> {
         begin_field(name);
         break;
       case Place::metadata:
-        if (!names_in_metadata_.insert(name).second)
-          refuse("key " + in_quotes(name) + " appears twice");
+        metadata_key_ = name;
+        if (metadata_.contains(name)) refuse("key " + in_quotes(name) + " appears twice");
         expected_ = Place::metadata_value;
         break;
       default:
@@ -128,32 +147,36 @@ class HeaderReader : public nlohmann::json_sax<Json> {
     // The exception's text begins with its own position, which counts from the JSON's start.
     const std::string text = error.what();
     const std::size_t reason = text.find("syntax error");
-    fail(ErrorKind::corrupt,
-         fmt::format("safetensors header is not JSON, at byte {}: {}",
-                     start_ + (position == 0 ? 0 : position - 1),
-                     printable(reason == std::string::npos ? text : text.substr(reason))));
+    fail(ErrorKind::corrupt, "safetensors header is not JSON, at byte {}: {}",
+         kLengthBytes + (position == 0 ? 0 : position - 1),
+         reason == std::string::npos ? text : text.substr(reason));
   }
 
  private:
   static constexpr const char* kFields[] = {"dtype", "shape", "data_offsets"};
 
+  bool is_skipped() const { return is_lenient_ && expected_ == Place::metadata_value; }
   bool is_inside(Place place) const { return !open_.empty() && open_.back() == place; }
 
-  std::uint64_t position() const { return start_ + static_cast<std::uint64_t>(*furthest_ - text_); }
+  std::uint64_t position() const {
+    return kLengthBytes + static_cast<std::uint64_t>(*furthest_ - text_);
+  }
 
   [[noreturn]] void refuse(const std::string& what) const {
     const bool is_in_entry =
         expected_ == Place::entry || (open_.size() > 1 && open_[1] == Place::entry);
     const std::string tensor =
-        is_in_entry ? fmt::format("tensor {}: ", in_quotes(entries_.back().name)) : "";
-    fail(ErrorKind::corrupt,
-         fmt::format("safetensors header, before byte {}: {}{}", position(), tensor, what));
+        is_in_entry ? formatted("tensor {}: ", in_quotes(entries_.back().name)) : "";
+    fail(ErrorKind::corrupt, "safetensors header, before byte {}: {}{}", position(), tensor, what);
   }
 
   void begin_entry(const std::string& name) {
     if (!names_.insert(name).second) refuse("tensor " + in_quotes(name) + " appears twice");
     expected_ = name == "__metadata__" ? Place::metadata : Place::entry;
-    if (expected_ == Place::entry) entries_.push_back({name, {}, {}, {}, position()});
+    if (expected_ == Place::entry) {
+      entries_.emplace_back().name = name;
+      entries_.back().place = position();
+    }
     seen_ = 0;
   }
 
@@ -162,7 +185,7 @@ class HeaderReader : public nlohmann::json_sax<Json> {
     expected_ = Place::ignored;
     for (unsigned i = 0; i < 3; ++i) {
       if (name != kFields[i]) continue;
-      if ((seen_ >> i & 1U) != 0) refuse(fmt::format("{} appears twice", kFields[i]));
+      if ((seen_ >> i & 1U) != 0) refuse(formatted("{} appears twice", kFields[i]));
       seen_ |= 1U << i;
       expected_ = kPlaces[i];
     }
@@ -170,16 +193,16 @@ class HeaderReader : public nlohmann::json_sax<Json> {
 
   void check_entry() const {
     for (unsigned i = 0; i < 3; ++i) {
-      if ((seen_ >> i & 1U) == 0) refuse(fmt::format("{} is missing", kFields[i]));
+      if ((seen_ >> i & 1U) == 0) refuse(formatted("{} is missing", kFields[i]));
     }
     if (entries_.back().offsets.size() != 2) {
-      refuse(
-          fmt::format("data_offsets has {} numbers instead of 2", entries_.back().offsets.size()));
+      refuse(formatted("data_offsets has {} numbers instead of 2", entries_.back().offsets.size()));
     }
   }
 
   /// A value of a type that its place does not take, unless nobody reads that place.
   bool other_value(const std::string& found) const {
+    if (is_skipped()) return true;
     switch (expected_) {
       case Place::ignored:
         return true;
@@ -202,24 +225,26 @@ class HeaderReader : public nlohmann::json_sax<Json> {
 
   const char* const* furthest_;
   const char* text_;
-  std::uint64_t start_;
+  bool is_lenient_;
   Place expected_ = Place::top;
   std::vector<Place> open_;
-  std::vector<SafetensorsEntry> entries_;
-  std::unordered_set<std::string> names_, names_in_metadata_;
+  std::vector<ListedTensor> entries_;
+  std::unordered_set<std::string> names_;
+  Metadata metadata_;
+  std::string metadata_key_;
   unsigned seen_ = 0;  ///< bit i: field i of the current entry
 };
 
 }  // namespace
 
-std::vector<SafetensorsEntry> parse_safetensors_header(std::span<const std::uint8_t> text,
-                                                       std::uint64_t start) {
-  const char* const first = reinterpret_cast<const char*>(text.data());
+Listing parse_header(std::string_view text, bool is_lenient) {
+  const char* const first = std::to_address(text.begin());
   const char* furthest = first;
-  HeaderReader reader(&furthest, first, start);
-  Json::sax_parse(CountingIterator{first, &furthest},
-                  CountingIterator{first + text.size(), &furthest}, &reader);
+  HeaderReader reader(&furthest, first, is_lenient);
+  Json::sax_parse(CountingIterator{.at = first, .furthest = &furthest},
+                  CountingIterator{.at = first + text.size(), .furthest = &furthest}, &reader,
+                  Json::input_format_t::json, !is_lenient);
   return reader.take();
 }
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::safetensors
