@@ -2,6 +2,7 @@
 //   kill       the program is killed before its change number FAIL_AT
 //   full disk  from that change on, whatever needs space fails with ENOSPC
 //   no rename  rename() and link() fail with ENOSYS, as on a mounted object store
+//   local locks  flock() grants every lock, as if each program ran on a host of its own
 #define _GNU_SOURCE  // NOLINT(bugprone-reserved-identifier): asks for RTLD_NEXT
 #include <dlfcn.h>
 #include <errno.h>
@@ -13,6 +14,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include <sys/file.h>
 #include <sys/stat.h>
 
 #define NEXT(name) ((__typeof__(&(name)))dlsym(RTLD_NEXT, #name))
@@ -57,6 +59,12 @@ int fsync(int descriptor) {  // never flushes, which saves the tests most of the
   if (fstat(descriptor, &status) == 0 && S_ISREG(status.st_mode)) return -fails(kNeedsSpace);
   errno = EINVAL;  // Some file systems cannot flush a folder.
   return -1;
+}
+
+int flock(int descriptor, int operation) {
+  const char* const failure = getenv("FAILURE");
+  if (failure != NULL && strcmp(failure, "local locks") == 0) return 0;
+  return NEXT(flock)(descriptor, operation);
 }
 
 int mkdir(const char* path, mode_t mode) {

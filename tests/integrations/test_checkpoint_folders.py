@@ -132,3 +132,13 @@ def test_a_distributed_checkpoint_is_coded_as_tensors_and_needs_its_shards(tmp_p
     assert {t["dtype"]: t["shape"] for t in tensors} == {"f32": [30, 20], "bf16": [9]}
     (new / "__0_0.distcp").unlink()
     assert b"'__0_0.distcp' is missing" in run("compress", new, code=3).stderr
+
+
+def test_transformers_loads_the_interim_index_of_an_interrupted_update(tmp_path):
+    model, waiting = tiny_model(0), ".gradwire-switch/shards"
+    model.save_pretrained(tmp_path / waiting, max_shard_size="8KB")
+    tiny_model(1).save_pretrained(tmp_path, max_shard_size="8KB")
+    index = tmp_path / "model.safetensors.index.json"
+    index.write_text(index.read_text().replace('"model-0', f'"{waiting}/model-0'))
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path)
+    torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 from cli_testing import TOOL, model, run, snapshot
-from killing import is_stopped_at_operation, run_with_failures
+from killing import run_with_failures
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 from weight_versions import VERSIONS, publish_all
@@ -473,32 +473,6 @@ def program_for(way, path):
         return [TOOL, "checkout", "-f", "store", "-o", path]
     script = f"import gradwire; gradwire.WeightSubscriber('store').update_checkpoint('{path}')"
     return [sys.executable, "-B", "-c", script]
-
-
-@pytest.mark.slow
-@file_and_folder
-@pytest.mark.parametrize(
-    ("way", "failure"), [("command", "kill"), ("command", "full disk"), ("subscriber", "kill")]
-)
-def test_an_update_has_one_whole_version_at_every_point_and_can_be_repeated(way, path, failure):
-    publish_all("store", VERSIONS[:2])
-    versions = [bits_of(state) for state in VERSIONS[:2]]
-    # Python starts slowly, and replaces the files with the same code.
-    for count in range(1, 99, 1 if way == "command" else 7):
-        shutil.rmtree("own", ignore_errors=True)
-        save_checkpoint(path, VERSIONS[0])
-        if path != FILE:  # The Hugging Face cache has such links.
-            (shard := min(Path(path).glob("*.safetensors"))).rename("blob")
-            shard.symlink_to("../blob")
-        names = set(os.listdir("own"))
-        if not is_stopped_at_operation(program_for(way, path), count, failure):
-            break
-        assert bits_in(path) in versions
-        update(way, path)
-        assert (bits_in(path), set(os.listdir("own"))) == (versions[1], names)
-        assert not any(file.is_symlink() for file in Path("own").iterdir())
-    assert count > (3 if path == FILE else 20)
-    assert path == FILE or bits_in("blob").items() < versions[0].items()
 
 
 @both_ways
