@@ -182,9 +182,11 @@ class WeightSubscriber:
         self._store.receive()
         places = local_path(path), None if start is None else local_path(start)
         with errors_name(None), CheckpointWriter(places[0]) as writer:
-            checkpoint = Checkpoint(*places, self._selection)
+            # Each attempt reads the checkpoint anew, because a failed one may have replaced it.
             return self._retrying(
-                lambda: self._update_files(checkpoint, writer, self._find(version))
+                lambda: self._update_files(
+                    Checkpoint(*places, self._selection), writer, self._find(version)
+                )
             )
 
     def checkout(
