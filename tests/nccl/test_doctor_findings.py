@@ -1,10 +1,12 @@
 """The predictions and the advice of the doctor's --nccl, for given measurements."""
 
+from dataclasses import replace
+
 import pytest
 from gradwire.doctor.job import Job
 from gradwire.doctor.nccl import report
 from gradwire.doctor.nccl.collectives import CASES, FROZEN, NEW, UPDATED, Sample
-from gradwire.doctor.nccl.findings import compare
+from gradwire.doctor.nccl.findings import compare, judge
 from gradwire.doctor.nccl.runs import Run
 
 IDLE = {"sent_bytes": 0, "forms": {"compressed": 0}}
@@ -55,3 +57,11 @@ def test_the_step_and_its_limit_follow_from_the_kind_of_job(options, steps, limi
 )
 def test_the_last_line_is_the_advice(options, advice):
     assert advice in report.as_text(findings(**options)).splitlines()[-1]
+
+
+def test_a_gain_within_the_spread_of_the_repetitions_is_not_advised():
+    found = findings("ddp")
+    assert found.advice.startswith("Start the job")
+    found.timings = [replace(t, fastest_plain_s=0.8, slowest_plugin_s=0.9) for t in found.timings]
+    judge(found)
+    assert found.advice.startswith("Do not use")
