@@ -39,6 +39,8 @@ def test_released_c_and_cxx_calls_still_compile(release, tmp_path):
         "#define USE(...) static_assert(sizeof(std::type_identity<__VA_ARGS__>));",
         "template <typename T> T arg();",
         "namespace gradwire::mpi {",
+        # The recording spells these two without their namespace.
+        "using versioning::Index, versioning::VersionFile;" * ("continuation.h" in headers),
         *(line for lines in headers.values() for line in lines),
         "}",
     ]
