@@ -52,6 +52,7 @@ class FuzzedConnection {
   bool transfer(const Bytes& piece, fuzz::FuzzInput& input) {
     Bytes buffer(piece.size() + 2 * transport::kCodecSlackBytes);
     const auto encoded = encoder_.encode({.data = piece, .message = messages_}, buffer);
+    encoder_.try_release(messages_, std::chrono::hours(1));
     decoder_.set_complete_messages(messages_++);
     const std::span payload = std::span(buffer).first(encoded.payload_bytes);
     if (payload.empty()) return true;

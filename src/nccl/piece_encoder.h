@@ -15,6 +15,9 @@ class PieceEncoder final : public transport::Encoder {
   bool uses_control_socket() const override { return history_ != nullptr; }
   void attach(transport::Socket control) override { history_->attach(std::move(control)); }
   bool is_ready() override { return !history_ || history_->is_ready(); }
+  bool try_release(std::uint64_t message, transport::Clock::duration waited) override {
+    return !history_ || history_->try_release(message, waited);
+  }
   transport::EncodedPiece encode(const transport::OutgoingPiece& piece,
                                  std::span<std::uint8_t> out) override;
 

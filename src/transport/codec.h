@@ -69,6 +69,9 @@ class Encoder {  // NOLINT(cppcoreguidelines-special-member-functions): an inter
   virtual bool is_ready() { return true; }
   /// `out` is kCodecSlackBytes larger than the piece.
   virtual EncodedPiece encode(const OutgoingPiece& piece, std::span<std::uint8_t> out) = 0;
+  /// The encoder may read a message in any of these calls, until this one has returned true for it.
+  /// `waited` is the time since its last piece was written, and does not grow beyond milliseconds.
+  virtual bool try_release(std::uint64_t /*message*/, Clock::duration /*waited*/) { return true; }
 };
 
 /// Each receiver has its own. Several threads use it at once.

@@ -147,8 +147,20 @@ bool Sender::advance(Lock& lock) {
   const bool prepares = can_prepare();
   if (prepares) prepare_piece(lock);
   if (write_pieces(lock) || prepares) return true;
+  if (!written_.empty()) return complete_messages();
   check_liveness();
   return false;
+}
+
+bool Sender::complete_messages() {
+  const auto open = std::ranges::find_if(written_, [&](const auto& message) {
+    return encoder_ && !encoder_->try_release(message->number, Clock::now() - message->written_at);
+  });
+  if (open == written_.begin()) return false;
+  for (const auto& message : std::span(written_.begin(), open)) message->completion.is_done = true;
+  written_.erase(written_.begin(), open);
+  count_event();
+  return true;
 }
 
 // TCP sends no keep-alive probes while data is unacknowledged, and retransmits for 15 minutes.
@@ -355,8 +367,9 @@ bool Sender::write_to(Lane& lane, Lock& lock) {
         set_has_open_messages(false);
       }
       message.completion.sockets = socket_count_.decision();
-      message.completion.is_done = true;
-      count_event();
+      message.written_at = Clock::now();
+      written_.push_back(piece.message);
+      complete_messages();
     }
     context().buffers().give_back(std::move(piece.buffer));
     lane.piece.reset();

@@ -61,6 +61,7 @@ class Sender final : public Connection {
     std::uint64_t number = 0;
     TransportHeader next;  ///< the header of the first piece that is not in the queue yet
     std::size_t unwritten_pieces = 0;
+    Clock::time_point written_at;
   };
 
   struct Piece {
@@ -91,6 +92,7 @@ class Sender final : public Connection {
   void prepare_piece(Lock& lock);
   void encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader& header, Lock& lock);
   Effort choose_effort(std::size_t piece_bytes, Message& message);
+  bool complete_messages();
   void measure_link();
   std::uint8_t choose_piece_shift(std::size_t message_bytes) const;
 
@@ -111,6 +113,7 @@ class Sender final : public Connection {
   std::unique_ptr<Encoder> encoder_ = context().codec().make_encoder();  ///< may be null
   /// These mark the first socket and the control socket in their greetings.
   Options first_options_ = options(), control_options_ = options();
+  std::vector<std::shared_ptr<Message>> written_;  ///< The encoder still refers to these.
   std::vector<Dialer> dialers_;
   std::optional<Dialer> control_dialer_;
   bool wants_control_socket_, has_control_socket_ = false;

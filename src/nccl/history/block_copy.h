@@ -7,16 +7,13 @@
 
 namespace gradwire::nccl::history {
 
-/// The history is far larger than the caches.
-inline constexpr std::size_t kFetchDistance = 1024;
-
 #ifdef GRADWIRE_VECTOR
 /// Returns how many bytes it has done.
-GRADWIRE_VECTOR inline std::size_t copy_vectors(ByteSpan from, std::uint8_t* to,
-                                                std::size_t distance) {
+GRADWIRE_VECTOR inline std::size_t copy_vectors(ByteSpan from, std::uint8_t* to) {
+  constexpr std::size_t kFetchDistance = 1024;  // The history is far larger than the caches.
   std::size_t at = 0;
   for (; at + 64 <= from.size(); at += 64) {
-    fetch_ahead(&from[at], 64, distance);
+    fetch_ahead(&from[at], 64, kFetchDistance);
     fetch_ahead(to + at, 64, kFetchDistance);
     const vec::Vec first = vec::load(&from[at]);
     const vec::Vec second = vec::load(&from[at + 32]);
@@ -28,12 +25,11 @@ GRADWIRE_VECTOR inline std::size_t copy_vectors(ByteSpan from, std::uint8_t* to,
 #endif
 
 /// At this size glibc's memcpy uses `rep movsb`, which some alignments slow severalfold on AMD
-/// CPUs. The source is prefetched `distance` bytes ahead.
-inline void copy_block(ByteSpan from, std::uint8_t* to,
-                       [[maybe_unused]] std::size_t distance = kFetchDistance) {
+/// CPUs.
+inline void copy_block(ByteSpan from, std::uint8_t* to) {
   std::size_t done = 0;
 #ifdef GRADWIRE_VECTOR
-  if (simd::target() != simd::Target::scalar) done = copy_vectors(from, to, distance);
+  if (simd::target() != simd::Target::scalar) done = copy_vectors(from, to);
 #endif
   std::memcpy(to + done, from.data() + done, from.size() - done);
 }

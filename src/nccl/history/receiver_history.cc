@@ -29,6 +29,13 @@ void ReceiverHistory::attach(transport::Socket control) {
   control_.flush();
 }
 
+// The sender keeps a message open until its acknowledgment, to avoid a copy.
+void ReceiverHistory::set_complete_messages(std::uint64_t count) {
+  complete_messages_ = count;
+  const std::scoped_lock lock(mutex_);
+  if (unacknowledged_bytes_ >= kBlockBytes) send_acknowledgment();
+}
+
 // --- one piece -----------------------------------------------------------------------------------
 
 std::optional<Bytes> ReceiverHistory::begin_piece(const Trailer& trailer) {

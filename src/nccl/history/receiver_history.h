@@ -18,7 +18,7 @@ class ReceiverHistory final : private Monitor::Client {
   ReceiverHistory& operator=(ReceiverHistory&&) = delete;
 
   void attach(transport::Socket control);
-  void set_complete_messages(std::uint64_t count) noexcept { complete_messages_ = count; }
+  void set_complete_messages(std::uint64_t count);
 
   /// Precedes the other calls for a piece. It returns the blocks that were requested for it, if
   /// any. Throws Error if the trailer is invalid, or if those blocks can no longer come.

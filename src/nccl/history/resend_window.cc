@@ -1,35 +1,54 @@
 #include "nccl/history/resend_window.h"
 
+#include <algorithm>
+#include <utility>
+
 #include "nccl/history/block_copy.h"
 #include "nccl/history/statistics.h"
 
 namespace gradwire::nccl::history {
 
-// The block is in the cache, so the copy has time to prefetch the next one.
-void AlignedBytes::append(ByteSpan block) {
-  copy_block(block, &memory_[start() + size_], block.size());
-  size_ += block.size();
+std::uint64_t ResendWindow::add(std::uint64_t message, std::vector<ByteSpan> blocks) {
+  const std::uint64_t ticket = first_ticket_ + pieces_.size();
+  std::size_t bytes = 0;
+  for (const ByteSpan block : blocks) bytes += block.size();
+  pieces_.push_back({.message = message, .blocks = std::move(blocks), .bytes = bytes, .copy = {}});
+  borrowed_.emplace(message, ticket);
+  bytes_ += bytes;
+  return ticket;
 }
 
-// The buffer that was returned last is the most likely to be in the cache.
-AlignedBytes ResendWindow::take_buffer(std::size_t bytes) {
-  if (spare_.empty()) return AlignedBytes(bytes);
-  AlignedBytes buffer = std::move(spare_.back());
-  spare_.pop_back();
-  if (buffer.capacity() < bytes || buffer.capacity() > 2 * bytes) return AlignedBytes(bytes);
-  buffer.clear();
-  return buffer;
+void ResendWindow::copy(std::uint64_t message) {
+  for (auto each = borrowed_.lower_bound(message);
+       each != borrowed_.end() && each->first == message; each = borrowed_.erase(each)) {
+    Piece& piece = pieces_[each->second - first_ticket_];
+    // The buffer that was returned last is the most likely to be in the cache.
+    if (!spare_.empty()) {
+      if (spare_.back().size() == piece.bytes) piece.copy = std::move(spare_.back());
+      spare_.pop_back();
+    }
+    piece.copy.resize(piece.bytes);
+    std::uint8_t* to = piece.copy.data();
+    for (const ByteSpan block : std::exchange(piece.blocks, {})) {
+      copy_block(block, to);
+      to += block.size();
+    }
+  }
 }
 
-std::uint64_t ResendWindow::add(AlignedBytes blocks) {
-  bytes_ += pieces_.emplace_back(std::move(blocks)).capacity();
-  return first_ticket_ + pieces_.size() - 1;
+void ResendWindow::copy_all() {
+  while (!borrowed_.empty()) copy(borrowed_.begin()->first);
 }
 
 void ResendWindow::acknowledge(std::uint64_t ticket) {
   for (; !pieces_.empty() && first_ticket_ <= ticket; pieces_.pop_front()) {
-    bytes_ -= pieces_.front().capacity();
-    spare_.push_back(std::move(pieces_.front()));
+    Piece& piece = pieces_.front();
+    if (piece.blocks.empty()) {
+      spare_.push_back(std::move(piece.copy));
+    } else if (refers_to(piece.message)) {
+      borrowed_.erase(borrowed_.lower_bound(piece.message));
+    }
+    bytes_ -= piece.bytes;
     requested_.erase(first_ticket_++);
   }
 }
@@ -47,8 +66,13 @@ void ResendWindow::request_all() {
 bool ResendWindow::resend(ControlSocket& control) {
   while (control.flush()) {
     if (requested_.empty()) return true;
-    const std::uint64_t ticket = requested_.extract(requested_.begin()).value();
-    const ByteSpan blocks = pieces_[ticket - first_ticket_].bytes();
+    const auto is_copied = [&](std::uint64_t t) {
+      return pieces_[t - first_ticket_].blocks.empty();
+    };
+    const auto next = std::ranges::find_if(requested_, is_copied);
+    if (next == requested_.end()) return false;
+    const std::uint64_t ticket = requested_.extract(next).value();
+    const ByteSpan blocks = pieces_[ticket - first_ticket_].copy;
     const auto size = static_cast<std::uint32_t>(blocks.size());
     control.send({.kind = Notice::Kind::resend, .number = size, .value = ticket}, blocks);
     statistics().resent += size;

@@ -17,6 +17,9 @@ constexpr double kWindowBytesPerSecond = 4e9;
 /// A closing sender resends what is not acknowledged after the first of these times, and gives up
 /// on a receiver that is silent for the second.
 constexpr std::chrono::milliseconds kWaitBeforeOffer{300}, kMaxWaitToSettle{2000};
+/// A send stays open this long for its acknowledgment, on a path with at most that round trip.
+constexpr std::chrono::milliseconds kMaxWaitBeforeCopy{5};
+constexpr double kNearRoundTripSeconds = 500e-6;
 constexpr int kNoticesPerCall = 64;
 
 }  // namespace
@@ -34,6 +37,7 @@ void SenderHistory::attach(transport::Socket control) {
   const Lock lock(mutex_);
   is_attached_ = true;
   if (is_watched) control_ = ControlSocket(std::move(control));
+  is_near_ = control_.is_open() && control_.round_trip_s() < kNearRoundTripSeconds;
 }
 
 bool SenderHistory::is_ready() {
@@ -47,6 +51,7 @@ bool SenderHistory::is_ready() {
   }
   if (window_.bytes() < window_limit_) return true;
   exchange_notices();
+  if (window_.has_requests()) window_.copy_all();  // A message may be larger than the window.
   return window_.bytes() < window_limit_ || Clock::now() - last_progress_ > kMaxWaitForWindow;
 }
 
@@ -88,11 +93,7 @@ Choice SenderHistory::choose(Piece& piece, ByteSpan block, std::uint64_t hash, s
         static_cast<std::uint32_t>(block.size());
     return choice;
   }
-  if (piece.replaced.bytes().empty()) {
-    const Lock lock(mutex_);
-    piece.replaced = window_.take_buffer(data.size());
-  }
-  piece.replaced.append(block);
+  piece.replaced.push_back(block);
   return choice;
 }
 
@@ -102,10 +103,23 @@ Trailer SenderHistory::finish(Piece& piece) {
   if (!piece.has_repeats) return {};
   const Lock lock(mutex_);
   expects_notices_ = true;
-  if (piece.replaced.bytes().empty()) return {.history = piece.blocks->id()};
+  if (piece.replaced.empty()) return {.history = piece.blocks->id()};
   if (window_.bytes() == 0) last_progress_ = Clock::now();
   has_used_window_ = true;
-  return {.history = piece.blocks->id(), .ticket = window_.add(std::move(piece.replaced))};
+  const transport::OutgoingPiece& outgoing = piece.outgoing;
+  const std::uint64_t ticket = window_.add(outgoing.message, std::move(piece.replaced));
+  // The receiver does not acknowledge a small message at once.
+  const bool is_small = outgoing.offset + outgoing.data.size() < kBlockBytes;
+  if (is_small || !is_near_) window_.copy(outgoing.message);
+  return {.history = piece.blocks->id(), .ticket = ticket};
+}
+
+bool SenderHistory::try_release(std::uint64_t message, Clock::duration waited) {
+  const Lock lock(mutex_);
+  if (!window_.refers_to(message)) return true;
+  exchange_notices();
+  if (waited > kMaxWaitBeforeCopy || window_.has_requests()) window_.copy(message);
+  return !window_.refers_to(message);
 }
 
 // --- the control socket --------------------------------------------------------------------------
@@ -146,6 +160,7 @@ void SenderHistory::check(const Pressure& pressure) {
   } else if (control_.is_open()) {
     const auto in_flight =
         static_cast<std::size_t>(control_.round_trip_s() * kWindowBytesPerSecond);
+    is_near_ = control_.round_trip_s() < kNearRoundTripSeconds;
     window_limit_ = std::clamp(in_flight, kMinWindowBytes, kMaxWindowBytes);
   }
   const std::shared_ptr<SentBlocks> blocks = blocks_;

@@ -17,7 +17,7 @@ class SenderHistory final : private Monitor::Client {
     std::shared_ptr<SentBlocks> blocks;
     std::optional<Reason> refusal;  ///< why the remaining blocks are not examined
     PieceCursor cursor;
-    AlignedBytes replaced;  ///< the blocks that go as references or deltas
+    std::vector<ByteSpan> replaced;  ///< the blocks that go as references or deltas
     std::array<std::uint32_t, kReasonNames.size()> missed{};
     bool has_repeats = false;
   };
@@ -38,6 +38,8 @@ class SenderHistory final : private Monitor::Client {
   /// Takes the piece's blocks in order, and is otherwise like SentBlocks::choose().
   Choice choose(Piece& piece, ByteSpan block, std::uint64_t hash, std::uint8_t* out);
   Trailer finish(Piece& piece);
+  /// See Encoder::try_release().
+  bool try_release(std::uint64_t message, transport::Clock::duration waited);
 
  private:
   using Lock = std::unique_lock<std::mutex>;
@@ -56,6 +58,7 @@ class SenderHistory final : private Monitor::Client {
   std::shared_ptr<SentBlocks> blocks_;
   ControlSocket control_;
   bool is_attached_ = false;
+  bool is_near_ = false;  ///< An acknowledgment comes soon enough to wait for it.
   bool expects_notices_ = false;
   std::optional<std::uint64_t> peer_;  ///< from its `hello`
   std::optional<Clock::time_point> hello_deadline_;

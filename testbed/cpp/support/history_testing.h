@@ -71,7 +71,8 @@ class HistoryPair {
       if (payload.empty()) std::ranges::copy(next_.data, target.begin());
       if (!restore(payload, encoded.checksum, target))
         throw Error(ErrorKind::corrupt, "the checksums differ");
-      decoder_.set_complete_messages(++next_.message);
+      decoder_.set_complete_messages(next_.message + 1);
+      encoder_.try_release(next_.message++, std::chrono::hours(1));
       payload_bytes_ += payload.empty() ? target.size() : payload.size();
       tally += encoded.tally;
     }
@@ -87,6 +88,7 @@ class HistoryPair {
     if (payload.empty()) return decoder_.checksum(target) == checksum;
     const Outcome outcome = decoder_.decode(payload, checksum, target);
     if (outcome != Outcome::postponed) return outcome == Outcome::restored;
+    encoder_.try_release(next_.message, std::chrono::hours(1));
     poll_until([&] { return decoder_.can_resume(payload); });
     return decoder_.decode(payload, checksum, target) == Outcome::restored;
   }

@@ -147,6 +147,7 @@ bool gains_in_full(LoopbackConnection& connection, const Bytes& weights, bool is
 void send_unread(LoopbackConnection& connection, Bytes message) {
   const auto send = connection.sender().send(message);
   poll_until([&] { return connection.sender().progress(*send); });
+  std::ranges::fill(message, 0);  // NCCL reuses the buffer at once.
 }
 
 Bytes receive_alone(LoopbackConnection& connection, std::size_t size) {
@@ -173,6 +174,19 @@ TEST(NcclHistoryConnection, ABlockThatWasDamagedOrReclaimedIsSentAgain) {
     EXPECT_GT(statistics().resent, before);
     poll_until(send);
   }
+}
+
+TEST(NcclHistoryConnection, ABlockOfAMessageLargerThanTheWindowIsSentAgain) {
+  Peers peers;
+  LoopbackConnection connection = peers.connect();
+  const Bytes weights = testing::normal_bf16_bytes(2 * kMinWindowBytes);
+  poll_until([&] { return gains_in_full(connection, weights); });
+  const std::uint64_t before = statistics().resent;
+  peers.first_segment()[777] ^= 4U;
+  Bytes buffer(weights.size());
+  connection.transfer(weights, buffer);
+  EXPECT_TRUE(buffer == weights);
+  EXPECT_GT(statistics().resent, before);
 }
 
 TEST(NcclHistoryConnection, AReceiverFreesBlocksThatUnreadMessagesReferTo) {
