@@ -92,12 +92,12 @@ nav:
           - reference/nccl.md
           - reference/nccl-status.md
           - reference/devices.md
-      - reference/testing.md
           - reference/integrations.md
           - reference/backend.md
           - reference/decentralized.md
           - reference/mpi.md
           - reference/tensors.md
+          - reference/testing.md
       - Specifications:
           - spec/format.md
           - spec/store-format.md
