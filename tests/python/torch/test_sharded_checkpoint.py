@@ -146,8 +146,7 @@ def check_delivery(folder, square, tall):
 
 
 def check_no_replicas(folder, square, wide):
-    with pytest.raises(ArgumentError, match="whole model"):
-        Run(wide, TOPK)
+    assert all(gradient.isfinite().all() for gradient in Run(wide, TOPK).backward(0).values())
     spec, rules = "qsgd(dense_below=0)", [Rule("last.*", spec="natural")]
     Run(square, spec, rules=rules).save(folder)
     run = Run(wide, spec, rules=rules).load(folder)
