@@ -20,7 +20,7 @@ enum class Role : std::uint8_t {
   first_step,
   backward,
   master,
-  variance
+  variance,
 };
 
 std::uint64_t mix(std::uint64_t a, std::uint64_t b) {

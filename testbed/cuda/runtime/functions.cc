@@ -26,8 +26,10 @@ Functions lookup_functions() {
   return {
       {"cudaGetDriverEntryPoint", find_entry_point},
       {"cudaGetDriverEntryPointByVersion", find_entry_point_by_version},
-      {"cuGetProcAddress",
-       [](const char* name, void** out) { return give(out, replacement_for(name)); }},
+      {
+          "cuGetProcAddress",
+          [](const char* name, void** out) { return give(out, replacement_for(name)); },
+      },
   };
 }
 
