@@ -1,6 +1,7 @@
 #include "stream.h"
 
 #include <cmath>
+#include <dlfcn.h>
 #include <pthread.h>
 #include <random>
 #include <thread>
@@ -33,6 +34,12 @@ Seconds delay_of(std::uint64_t stream, std::uint64_t position) {
   const std::uint64_t seed = delays().seed;
   if (seed == 0) return longest;
   return longest * uniform({seed, stream}) * std::pow(uniform({seed, stream, position}), 8);
+}
+
+/// Returns null in a process without Python.
+template <typename Function>
+Function* python_function(const char* name) {
+  return reinterpret_cast<Function*>(dlsym(RTLD_DEFAULT, name));
 }
 
 }  // namespace
@@ -72,6 +79,18 @@ void Stream::wait_for(const std::shared_ptr<Mark>& point) {
   if (!point->is_reached) queue([point] { point->is_reached.wait(false); });
 }
 
+// A task that drops a tensor may need Python's lock, which DTensor holds during its operators.
+void Stream::synchronize() {
+  const std::shared_ptr<Mark> point = mark();
+  if (point->is_reached) return;
+  auto* const is_running = python_function<int()>("Py_IsInitialized");
+  const bool has_lock = is_running != nullptr && is_running() != 0 &&
+                        python_function<int()>("PyGILState_Check")() != 0;
+  void* const thread = has_lock ? python_function<void*()>("PyEval_SaveThread")() : nullptr;
+  point->is_reached.wait(false);
+  if (has_lock) python_function<void(void*)>("PyEval_RestoreThread")(thread);
+}
+
 bool Stream::is_idle() {
   const std::scoped_lock lock(mutex_);
   return tasks_.empty();
@@ -88,9 +107,10 @@ void Stream::serve() {
   pthread_setname_np(pthread_self(), "cuda stream");
   std::unique_lock lock(mutex_);
   while (has_tasks_.wait_for(lock, std::chrono::seconds(1), [&] { return !tasks_.empty(); })) {
-    const Task task = std::move(tasks_.front());
+    Task task = std::move(tasks_.front());
     lock.unlock();
     task();
+    task = nullptr;  // Its destructor may wait for a thread that uses this stream.
     lock.lock();
     tasks_.pop_front();
   }

@@ -45,7 +45,7 @@ class Stream {
 
   std::shared_ptr<Mark> mark();
   void wait_for(const std::shared_ptr<Mark>& point);
-  void synchronize() { mark()->is_reached.wait(false); }
+  void synchronize();
 
  private:
   bool is_idle();
