@@ -6,7 +6,15 @@
 
 namespace gradwire::nccl {
 
-enum class BlockKind : std::uint16_t { plain, tensor, continued, constant, reference, delta };
+enum class BlockKind : std::uint16_t {
+  plain,
+  tensor,
+  continued,
+  constant,
+  reference,
+  delta,
+  strong_delta,
+};
 
 /// The layout in memory is that on the wire.
 struct BlockRecord {

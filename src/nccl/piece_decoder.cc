@@ -5,15 +5,15 @@
 #include "delta/block_delta.h"
 #include "lossless/tensor_decoder.h"
 #include "nccl/history/block_copy.h"
+#include "nccl/strong_coders.h"
 
 namespace gradwire::nccl {
 namespace {
 
 void decode_tensor(ByteSpan bytes, std::span<std::uint8_t> out) {
   const frame::TensorBody body = frame::read_tensor_body(bytes, 0, 0, false, out.size());
-  const frame::TensorHeader& header = body.header;
-  if (header.dims.size() != 1 || header.dims[0] * header.element_bytes() != out.size())
-    fail(ErrorKind::corrupt, "its tensor is not a vector of {} bytes", out.size());
+  if (body.header.bytes() != out.size())
+    fail(ErrorKind::corrupt, "its tensor does not have {} bytes", out.size());
   thread_local lossless::Scratch scratch;
   lossless::TensorDecoder(body, false).decode_all(out, scratch);
 }
@@ -58,12 +58,15 @@ bool PieceDecoder::restore(const BlockRecord& record, ByteSpan body,
   const history::Memory memory = history_.find(record.segment);
   if (!memory) return false;
   std::uint8_t* const stored = address_of(memory, {.page = record.page});
-  if (record.kind == BlockKind::reference) {
-    history::copy_block({stored, block.size()}, block.data());
-  } else {
+  if (record.kind == BlockKind::delta) {
     delta::apply_block(body, stored, block);
-    history_.record_write(memory);
+  } else {
+    history::copy_block({stored, block.size()}, block.data());
+    if (record.kind == BlockKind::reference) return true;
+    if (!apply_strong_delta(body, block)) return false;
+    history::copy_block(block, stored);
   }
+  history_.record_write(memory);
   return true;
 }
 
@@ -98,9 +101,9 @@ PieceDecoder::Outcome PieceDecoder::decode(ByteSpan payload, std::uint64_t check
     const auto [segment, page, kind, body_bytes] = table[i];
     const ByteSpan body = bodies[i];
     const std::span block = blocks_of(piece, i);
-    const bool is_stored =
-        segment != 0 && trailer.ticket != 0 &&
-        (kind == BlockKind::delta || (kind == BlockKind::reference && body.empty()));
+    const bool is_stored = segment != 0 && trailer.ticket != 0 &&
+                           (kind == BlockKind::delta || kind == BlockKind::strong_delta ||
+                            (kind == BlockKind::reference && body.empty()));
     if (is_stored && resent) {
       std::ranges::copy(resent->bytes("resent block", block.size()), block.begin());
     } else if (is_stored) {

@@ -1,11 +1,11 @@
 #include "nccl/piece_encoder.h"
 
 #include "base/hash.h"
-#include "delta/block_delta.h"
 #include "lossless/fast.h"
 #include "lossless/tensor_encoder.h"
 #include "nccl/block_table.h"
 #include "nccl/content.h"
+#include "nccl/strong_coders.h"
 
 namespace gradwire::nccl {
 namespace {
@@ -99,11 +99,9 @@ class PayloadWriter {
     const auto start = transport::Clock::now();
     const std::optional<DType> dtype = guess_dtype(data);
     if (!dtype) return SentAs::incompressible;
-    const std::size_t bytes = encode_tensor(data, *dtype, out_.subspan(size_));
-    result_.coding.seconds +=
-        std::chrono::duration<double>(transport::Clock::now() - start).count();
-    result_.coding.input_bytes += data.size();
-    result_.coding.output_bytes += bytes;
+    std::size_t bytes = encode_tensor(data, *dtype, out_.subspan(size_));
+    add_coding(result_.coding, data.size(), bytes, start);
+    if (piece_.tries_strong.tensor) bytes = try_strong(data, *dtype, bytes);
     if (bytes == data.size()) return SentAs::incompressible;
     for (std::size_t i = first_waiting_; i < count_; ++i) table_[i].kind = BlockKind::continued;
     table_[first_waiting_].kind = BlockKind::tensor;
@@ -111,6 +109,15 @@ class PayloadWriter {
     size_ += bytes;
     needs_table_ = true;
     return SentAs::coded;
+  }
+
+  /// Replaces the tensor of `bytes` that was just written, if level 2 is smaller. Returns its size.
+  std::size_t try_strong(ByteSpan data, DType dtype, std::size_t bytes) {
+    const auto start = transport::Clock::now();
+    const ByteSpan body = encode_strong_tensor(data, dtype);
+    if (body.size() < bytes) std::ranges::copy(body, &out_[size_]);
+    add_coding(result_.strong_coding.tensor, bytes, std::min(bytes, body.size()), start);
+    return std::min(bytes, body.size());
   }
 
   transport::OutgoingPiece piece_;
@@ -127,7 +134,6 @@ class PayloadWriter {
 transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& piece,
                                              std::span<std::uint8_t> out) {
   using history::Choice;
-  thread_local Buffer delta(history::kBlockBytes + delta::kBlockSlackBytes);
   history::SenderHistory::Piece state;
   state.outgoing = piece;
   PayloadWriter writer(piece, out);
@@ -142,13 +148,14 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
       continue;
     }
     const Choice choice = history_ && piece.effort != Effort::none
-                              ? history_->choose(state, block, hashes[i], delta.data())
+                              ? history_->choose(state, block, hashes[i])
                               : Choice{};
     needed_messages = std::max(needed_messages, choice.needed_messages);
     if (choice.form == Choice::Form::reference) {
       writer.add(BlockKind::reference, SentAs::reference, choice.slot, {});
     } else if (choice.form == Choice::Form::delta) {
-      writer.add(BlockKind::delta, SentAs::delta, choice.slot, {delta.data(), choice.delta_bytes});
+      const BlockKind kind = choice.delta.is_strong ? BlockKind::strong_delta : BlockKind::delta;
+      writer.add(kind, SentAs::delta, choice.slot, choice.delta.body);
     } else {
       writer.add_whole(choice.slot);
     }
@@ -156,6 +163,7 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
   const history::Trailer trailer = history_ ? history_->finish(state) : history::Trailer();
   transport::EncodedPiece result = writer.finish(std::span(hashes).first(count), trailer);
   result.needed_messages = needed_messages;
+  result.strong_coding.delta = state.strong_deltas;
   return result;
 }
 

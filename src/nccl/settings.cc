@@ -72,6 +72,7 @@ transport::Compression read_compression() {
   const std::string text = environment_variable("GRADWIRE_NCCL_COMPRESS");
   if (text.empty() || text == "auto") return transport::Compression::automatic;
   if (text == "always") return transport::Compression::always;
+  if (text == "max") return transport::Compression::max;
   if (text == "never") return transport::Compression::never;
   fail(ErrorKind::invalid_argument,
        "GRADWIRE_NCCL_COMPRESS is '{}', but must be auto, always or never", text);

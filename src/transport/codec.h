@@ -36,11 +36,19 @@ class Tally {
 /// `low` allows only what takes less CPU time than sending the bytes that it saves.
 enum class Effort : std::uint8_t { none, low, full };
 
+/// A codec has strong coders, which are slower than its usual ones and give fewer bytes. This holds
+/// one value for that of new data, and one for that of deltas.
+template <typename Value>
+struct PerStrongCoder {
+  Value tensor{}, delta{};
+};
+
 struct OutgoingPiece {
   ByteSpan data;
   std::uint64_t message = 0;  ///< counts the connection's messages
   std::size_t offset = 0;     ///< in its message
   Effort effort = Effort::full;
+  PerStrongCoder<bool> tries_strong{};
 };
 
 /// Coding `input_bytes` took `seconds` and gave `output_bytes`.
@@ -49,6 +57,14 @@ struct CodingSample {
   double seconds = 0;
 };
 
+/// Adds work that began at `start` and has just ended.
+inline void add_coding(CodingSample& sample, std::size_t input_bytes, std::size_t output_bytes,
+                       Clock::time_point start) {
+  sample.input_bytes += input_bytes;
+  sample.output_bytes += output_bytes;
+  sample.seconds += std::chrono::duration<double>(Clock::now() - start).count();
+}
+
 struct EncodedPiece {
   std::size_t payload_bytes = 0;  ///< 0 if the piece is sent as it is
   std::uint64_t checksum = 0;
@@ -56,6 +72,8 @@ struct EncodedPiece {
   std::uint64_t needed_messages = 0;
   Tally tally;
   CodingSample coding;  ///< of the work that needed full effort
+  /// The input of these samples is what the usual coder would have sent.
+  PerStrongCoder<CodingSample> strong_coding;
 };
 
 /// Each sender has its own. Several threads use it at once, so pieces come in any order.

@@ -1,6 +1,8 @@
 #include "transport/coding_rule.h"
 
 #include <algorithm>
+#include <cmath>
+#include <utility>
 
 namespace gradwire::transport {
 namespace {
@@ -19,13 +21,20 @@ constexpr double kSampleWeight = 1.0 / 8;
 /// The first piece takes several times too long, because its buffers and caches are cold. The cost
 /// therefore starts as the lowest of this many samples.
 constexpr unsigned kFirstSamples = 3;
+/// On a faster link, of about 3 Gbit/s per thread, strong coders are not even probed.
+constexpr double kMinStrongWaitSecondsPerByte = 2.5e-9;
+/// Strong coders decode at least twice as fast as they encode.
+constexpr double kStrongCostFactor = 1.5;
+/// This share of the time on the link is taken to be idle CPU time.
+constexpr double kIdleShare = 0.5;
+constexpr double kStrongSampleWeight = 1.0 / 16;
 
 }  // namespace
 
 CodingDecision CodingRule::decide(double wait_s_per_byte, double threads) {
   using enum CodingReason;
   if (setting_ != Compression::automatic)
-    return {.codes = setting_ == Compression::always, .reason = setting};
+    return {.codes = setting_ != Compression::never, .reason = setting};
   if (samples_ < kFirstSamples) return {.codes = true, .reason = unmeasured};
   const double delay_s_per_byte = kExposedShare * kCostFactor * coding_s_per_byte_ / threads;
   if (delay_s_per_byte <= saved_fraction_ * wait_s_per_byte)
@@ -53,6 +62,24 @@ void CodingRule::record_coding(std::size_t piece_bytes, std::size_t payload_byte
   // A thread that was descheduled reports a time that is far too long, so samples are capped.
   coding_s_per_byte_ +=
       kSampleWeight * (std::min(cost, 4 * coding_s_per_byte_) - coding_s_per_byte_);
+}
+
+bool StrongCodingRule::decide(double wait_s_per_byte, double threads) {
+  if (wait_s_per_byte * threads < kMinStrongWaitSecondsPerByte) return false;
+  const double work_s = kStrongCostFactor * seconds_ / threads;
+  const double idle_s = kIdleShare * output_bytes_ * wait_s_per_byte;
+  const double delay_s = std::max(kExposedShare * work_s, work_s - idle_s);
+  return delay_s <= saved_bytes_ * wait_s_per_byte || ++skipped_in_a_row_ >= kProbeInterval;
+}
+
+void StrongCodingRule::record(const CodingSample& sample) {
+  // The first sample is left out, because its buffers and caches were cold.
+  if (sample.input_bytes == 0 || samples_++ == 0) return;
+  const double weight = std::pow(1 - kStrongSampleWeight, 1 + std::exchange(skipped_in_a_row_, 0));
+  seconds_ = weight * seconds_ + sample.seconds;
+  output_bytes_ = weight * output_bytes_ + static_cast<double>(sample.output_bytes);
+  saved_bytes_ =
+      weight * saved_bytes_ + static_cast<double>(sample.input_bytes - sample.output_bytes);
 }
 
 }  // namespace gradwire::transport

@@ -6,6 +6,7 @@
 
 #include <cstddef>
 
+#include "transport/codec.h"
 #include "transport/options.h"
 
 namespace gradwire::transport {
@@ -38,6 +39,19 @@ class CodingRule {
   Compression setting_;
   double coding_s_per_byte_ = 0;
   double saved_fraction_ = 0;
+  std::uint64_t samples_ = 0, skipped_in_a_row_ = 0;
+};
+
+/// Decides whether a strong coder, run in addition to the usual one, makes the transfer shorter.
+class StrongCodingRule {
+ public:
+  /// The arguments are those of CodingRule::decide().
+  bool decide(double wait_s_per_byte, double threads);
+  void record(const CodingSample& sample);
+
+ private:
+  // These sums forget the past with every piece, whether or not the coder was tried on it.
+  double seconds_ = 0, saved_bytes_ = 0, output_bytes_ = 0;
   std::uint64_t samples_ = 0, skipped_in_a_row_ = 0;
 };
 

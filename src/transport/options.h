@@ -17,7 +17,7 @@ inline constexpr double kLongRoundTripSeconds = 1e-3;
 class ReverseSockets;
 class TlsContext;
 
-enum class Compression : std::uint8_t { automatic, always, never };
+enum class Compression : std::uint8_t { automatic, always, never, max };
 
 struct Options {
   /// A connection that carries large messages uses between `min_sockets` and `max_sockets`.

@@ -121,7 +121,7 @@ void Sender::report_waits_to(const std::shared_ptr<WaitMeter>& meter) {
 
 bool Sender::is_idle() {
   const Lock guard = lock();
-  return unfinished_messages_ == 0 && dialers_.empty();
+  return unfinished_messages_ == 0 && written_.empty() && dialers_.empty();
 }
 
 bool Sender::watch_sockets(Poller& poller) {
@@ -129,7 +129,8 @@ bool Sender::watch_sockets(Poller& poller) {
   for (const Dialer& dialer : dialers_) has_work |= dialer.watch(poller);
   for (std::size_t i = 0; i < lanes_.size(); ++i)
     if (has_work_for(i)) poller.watch(lanes_[i]->socket, Socket::Direction::write);
-  if (waits_for_encoder_) poller.wake_by(Clock::now() + std::chrono::milliseconds(1));
+  if (waits_for_encoder_ || !written_.empty())
+    poller.wake_by(Clock::now() + std::chrono::milliseconds(1));
   if (is_holding_back()) {
     has_work |= may_have_drained();
     poller.wake_by(Clock::now() + std::chrono::milliseconds(1));
@@ -196,12 +197,8 @@ void Sender::prepare_piece(Lock& lock) {
   const bool is_large = data.size() >= kMinLargeBytes;
   const bool adapts = is_long_path_ || wait_meter_;
   if (is_large && adapts && link_meter_.is_due(now_s(), lanes_.size())) measure_link();
-  const OutgoingPiece outgoing{
-      .data = data,
-      .message = message->number,
-      .offset = piece_offset(header),
-      .effort = choose_effort(data.size(), *message),
-  };
+  OutgoingPiece outgoing{.data = data, .message = message->number, .offset = piece_offset(header)};
+  if (encoder_) choose_effort(outgoing, *message);
 
   // The piece keeps its place in the queue while this thread works on it.
   Piece& piece = *queue_.emplace_back(std::make_unique<Piece>());
@@ -234,19 +231,29 @@ void Sender::encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader
   piece.message->completion.tally += encoded.tally;
   if (const CodingSample& sample = encoded.coding; sample.input_bytes > 0)
     coding_rule_.record_coding(sample.input_bytes, sample.output_bytes, sample.seconds);
+  strong_rules_.tensor.record(encoded.strong_coding.tensor);
+  strong_rules_.delta.record(encoded.strong_coding.delta);
 }
 
-Effort Sender::choose_effort(std::size_t piece_bytes, Message& message) {
-  if (!encoder_) return Effort::none;
+void Sender::choose_effort(OutgoingPiece& piece, Message& message) {
+  const std::size_t piece_bytes = piece.data.size();
   // Each thread needs a piece of its own.
   const std::size_t pieces =
       piece_bytes == 0 ? 1 : std::max(message.data.size(), unwritten_bytes_) / piece_bytes;
   const double threads = std::min(context().workers().parallelism(), static_cast<double>(pieces));
-  const CodingDecision decision =
-      coding_rule_.decide(context().wait_meter()->seconds_per_byte(), threads);
+  const double wait = context().wait_meter()->seconds_per_byte();
+  const CodingDecision decision = coding_rule_.decide(wait, threads);
   message.completion.coding = decision;
-  if (decision.codes) return Effort::full;
-  return decision.reason == CodingReason::setting ? Effort::none : Effort::low;
+  if (!decision.codes)
+    piece.effort = decision.reason == CodingReason::setting ? Effort::none : Effort::low;
+  if (options().compression == Compression::max) {
+    piece.tries_strong = {.tensor = true, .delta = true};
+  } else if (wait_meter_ && wait_meter_->is_settled()) {
+    piece.tries_strong = {
+        .tensor = strong_rules_.tensor.decide(wait, threads),
+        .delta = strong_rules_.delta.decide(wait, threads),
+    };
+  }
 }
 
 void Sender::measure_link() {

@@ -91,7 +91,7 @@ class Sender final : public Connection {
   bool can_prepare() const;
   void prepare_piece(Lock& lock);
   void encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader& header, Lock& lock);
-  Effort choose_effort(std::size_t piece_bytes, Message& message);
+  void choose_effort(OutgoingPiece& piece, Message& message);
   bool complete_messages();
   void measure_link();
   std::uint8_t choose_piece_shift(std::size_t message_bytes) const;
@@ -139,6 +139,7 @@ class Sender final : public Connection {
   std::shared_ptr<WaitMeter> wait_meter_;  ///< null if no decision depends on it
   WaitMeter::Mark wait_mark_;
   CodingRule coding_rule_{options().compression};
+  PerStrongCoder<StrongCodingRule> strong_rules_;
   SocketCount socket_count_{1, 1};
 };
 

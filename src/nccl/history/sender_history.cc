@@ -79,13 +79,14 @@ void SenderHistory::search_parked(const Fingerprint& print) {
   if (searches_ >= kSearchesBeforeStoring) blocks_->start_storing();
 }
 
-Choice SenderHistory::choose(Piece& piece, ByteSpan block, std::uint64_t hash, std::uint8_t* out) {
+Choice SenderHistory::choose(Piece& piece, ByteSpan block, std::uint64_t hash) {
   if (block.size() < kMinBlockBytes) return {};
   if (!piece.blocks) begin(piece, block, hash);
   const ByteSpan data = piece.outgoing.data;
   piece.cursor.remaining_bytes = data.size() - (block.data() - data.data()) - block.size();
+  auto* const strong = piece.outgoing.tries_strong.delta ? &piece.strong_deltas : nullptr;
   const Choice choice = piece.refusal ? Choice{.reason = *piece.refusal}
-                                      : piece.blocks->choose(block, hash, piece.cursor, out);
+                                      : piece.blocks->choose(block, hash, piece.cursor, strong);
   if (piece.cursor.skips_rest) piece.refusal = Reason::not_repeated;
   piece.has_repeats |= choice.reason != Reason::not_repeated;
   if (choice.form == Choice::Form::whole) {

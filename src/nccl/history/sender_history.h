@@ -19,6 +19,7 @@ class SenderHistory final : private Monitor::Client {
     PieceCursor cursor;
     std::vector<ByteSpan> replaced;  ///< the blocks that go as references or deltas
     std::array<std::uint32_t, kReasonNames.size()> missed{};
+    transport::CodingSample strong_deltas;
     bool has_repeats = false;
   };
 
@@ -36,7 +37,7 @@ class SenderHistory final : private Monitor::Client {
   bool is_ready();
 
   /// Takes the piece's blocks in order, and is otherwise like SentBlocks::choose().
-  Choice choose(Piece& piece, ByteSpan block, std::uint64_t hash, std::uint8_t* out);
+  Choice choose(Piece& piece, ByteSpan block, std::uint64_t hash);
   Trailer finish(Piece& piece);
   /// See Encoder::try_release().
   bool try_release(std::uint64_t message, transport::Clock::duration waited);

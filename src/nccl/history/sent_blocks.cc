@@ -5,6 +5,7 @@
 #include "base/hash.h"
 #include "nccl/content.h"
 #include "nccl/history/block_copy.h"
+#include "nccl/strong_coders.h"
 #include "transport/handshake.h"
 
 namespace gradwire::nccl::history {
@@ -12,11 +13,27 @@ namespace {
 
 /// The index outlives the blocks, so that a job with longer pauses is recognized when it returns.
 constexpr int kLifetimesOfIndex = 24;
+/// The header of a strong delta takes about what it would save on a smaller one.
+constexpr std::size_t kMinStrongDeltaBytes = 128;
 
 /// Level 0 takes about as long as a delta, and leaves 2/3 of bf16 and at least 5/6 of most else.
 bool is_delta_smaller(std::size_t delta_bytes, ByteSpan block) {
   return 3 * delta_bytes < 2 * block.size() ||
          (6 * delta_bytes < 5 * block.size() && guess_dtype(block) != DType::bf16);
+}
+
+/// Afterwards `copy` equals `block`.
+Delta make_delta(ByteSpan block, std::uint8_t* copy, transport::CodingSample* strong) {
+  thread_local Buffer out(kBlockBytes + delta::kBlockSlackBytes);
+  thread_local Bytes before;
+  const bool tries_strong = strong != nullptr && block.size() % 2 == 0;
+  if (tries_strong) before.assign(copy, copy + block.size());
+  const ByteSpan fast(out.data(), delta::encode_block(block, copy, out.data()));
+  if (!tries_strong || fast.size() < kMinStrongDeltaBytes) return {.body = fast};
+  const auto start = transport::Clock::now();
+  const ByteSpan body = encode_strong_delta(before, block);
+  add_coding(*strong, fast.size(), std::min(fast.size(), body.size()), start);
+  return body.size() < fast.size() ? Delta{.body = body, .is_strong = true} : Delta{.body = fast};
 }
 
 }  // namespace
@@ -33,7 +50,7 @@ SentBlocks::~SentBlocks() {
 }
 
 Choice SentBlocks::choose(ByteSpan block, std::uint64_t hash, PieceCursor& cursor,
-                          std::uint8_t* out) {
+                          transport::CodingSample* strong) {
   const Fingerprint print = fingerprint_of(block, hash);
   Lock lock(mutex_);
   const Plan plan = planner_.plan(print, cursor);
@@ -54,9 +71,9 @@ Choice SentBlocks::choose(ByteSpan block, std::uint64_t hash, PieceCursor& curso
     return second_hash == plan.second_hash ? choice : Choice{};
   }
   if (plan.action == Plan::Action::send_delta) {
-    choice.delta_bytes = delta::encode_block(block, address_of(copy, plan.copy), out);
+    choice.delta = make_delta(block, address_of(copy, plan.copy), strong);
     choice.reason = Reason::changed_too_much;
-    if (is_delta_smaller(choice.delta_bytes, block)) choice.form = Choice::Form::delta;
+    if (is_delta_smaller(choice.delta.body.size(), block)) choice.form = Choice::Form::delta;
   } else if (copy) {
     copy_block(block, address_of(copy, plan.copy));
   }

@@ -6,14 +6,20 @@
 #include "nccl/history/planner.h"
 #include "nccl/history/pressure.h"
 #include "nccl/history/segment_pool.h"
+#include "transport/codec.h"
 
 namespace gradwire::nccl::history {
+
+struct Delta {
+  ByteSpan body;  ///< It stays valid until this thread makes the next delta.
+  bool is_strong = false;
+};
 
 struct Choice {
   enum class Form : std::uint8_t { whole, reference, delta } form = Form::whole;
   Reason reason = Reason::not_repeated;  ///< for a whole block
-  Slot slot = {};  // NOLINT(*-redundant-member-init): for designated initializers
-  std::size_t delta_bytes = 0;
+  Slot slot = {};    // NOLINT(*-redundant-member-init): for designated initializers
+  Delta delta = {};  // NOLINT(*-redundant-member-init)
   std::uint64_t needed_messages = 0;  ///< that must be complete before the slot is used
 };
 
@@ -30,8 +36,10 @@ class SentBlocks final : private Planner::Host {
   std::uint64_t id() const noexcept { return id_; }
   /// Takes the number of a message on the current connection.
   PieceCursor begin_piece(std::uint64_t message) const { return {.message = base_ + message}; }
-  /// The block must be sent as chosen. A delta is written to `out`, as by delta::encode_block().
-  Choice choose(ByteSpan block, std::uint64_t hash, PieceCursor& cursor, std::uint8_t* out);
+  /// The block must be sent as chosen. Unless `strong` is null, the strong delta is tried too,
+  /// and measured there.
+  Choice choose(ByteSpan block, std::uint64_t hash, PieceCursor& cursor,
+                transport::CodingSample* strong);
   bool knows(const Fingerprint& print);
   /// Returns the memory outside the budget if no block is stored, and otherwise 0.
   std::size_t unused_bytes();

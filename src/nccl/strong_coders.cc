@@ -1,0 +1,58 @@
+#include "nccl/strong_coders.h"
+
+#include "base/fail.h"
+#include "delta/body.h"
+#include "lossless/tensor_encoder.h"
+#include "nccl/content.h"
+
+namespace gradwire::nccl {
+namespace {
+
+/// A piece has no shape, but its scale varies, and level 2 fits scales only to a matrix.
+constexpr std::uint64_t kRowElements = 256;
+
+}  // namespace
+
+ByteSpan encode_strong_tensor(ByteSpan data, DType dtype) {
+  thread_local lossless::EncoderMemory memory;
+  thread_local Bytes body;
+  const std::uint64_t elements = data.size() / element_size(dtype);
+  const std::uint64_t columns = elements % kRowElements == 0 ? kRowElements : elements;
+  const std::array shape{elements / columns, columns};
+  CompressOptions options;
+  options.level = 2;
+  options.checksum = false;
+  options.threads = 1;
+  body.clear();
+  lossless::encode_tensor({.dtype = dtype, .shape = shape, .data = data}, options, true, memory,
+                          body);
+  return body;
+}
+
+ByteSpan encode_strong_delta(ByteSpan before, ByteSpan block) {
+  thread_local delta::EncodeMemory memory;
+  thread_local Bytes body;
+  const DType dtype = guess_dtype(block).value_or(DType::bf16);
+  const std::array<std::uint64_t, 1> shape{block.size() / element_size(dtype)};
+  body.clear();
+  delta::write_body(
+      {.dtype = dtype, .dims = shape, .reference = before, .result = block, .hashes = false}, 1,
+      frame::BodyEnd::none, 0, memory, body);
+  return body;
+}
+
+bool apply_strong_delta(ByteSpan delta, std::span<std::uint8_t> block) {
+  thread_local delta::DecodeMemory memory;
+  const delta::Body body =
+      delta::read_body(delta, {.end = frame::BodyEnd::none}, block.size(), false);
+  if (body.header.bytes() != block.size())
+    fail(ErrorKind::corrupt, "its delta is not for a block of {} bytes", block.size());
+  try {
+    delta::apply_body(body, block, false, 1, memory);
+    return true;
+  } catch (const Error&) {
+    return false;
+  }
+}
+
+}  // namespace gradwire::nccl
