@@ -19,6 +19,7 @@ from testbed.training import SCRIPT, local_model
 from testbed.training.results import Result, load
 
 HOSTS, LAST_STEPS = 2, 3
+SPECS = ["", "qsgd", "powersgd", "topk", "dgc(warmup=0,defaults=tuned)"]
 HEADING = ["Beside the plugin", "MB sent", "Of NCCL's", "Extra MB"]
 LEGEND = (
     f"*MB sent* left host 0 in each of the last {LAST_STEPS} steps, with compression forced on. "
@@ -29,11 +30,11 @@ LEGEND = (
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
     add, default = parser.add_argument, "(default: %(default)s)"
-    add("--specs", nargs="+", default=["", "qsgd", "powersgd", "topk"], help=default)
+    add("--specs", nargs="+", default=SPECS, help=default)
     add("--model", default="distilbert/distilgpt2", help=f"or a folder, or small {default}")
     add("--per-host", type=int, choices=range(1, 9), default=1, help=f"ranks per host {default}")
     add("--steps", type=positive, default=100, help=f"early ones flatter sparse methods {default}")
-    add("--link", default="2gbit", help=default)
+    add("--link", default="100gbit", help=default)
     add("--output", type=Path, help="also write the table to this Markdown file")
     return parser
 
@@ -43,7 +44,7 @@ def train(args: argparse.Namespace, variables: dict[str, str], *options: str) ->
     with network(Link.parse(args.link), HOSTS) as spaces, tempfile.TemporaryDirectory() as folder:
         script = [SCRIPT, folder, "full", f"--model={local_model(args.model)}", *options]
         prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
-        variables = variables | {"NCCL_SOCKET_IFNAME": INTERFACE}
+        variables = variables | cuda.REUSE_MEMORY | {"NCCL_SOCKET_IFNAME": INTERFACE}
         torchrun(script, prefixes, args.per_host, variables, Path(folder), 600 + 60 * args.steps)
         return load(Path(folder), "full", args.per_host)
 

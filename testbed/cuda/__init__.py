@@ -24,6 +24,14 @@ NCCL_SETTINGS = {
     "NCCL_CUMEM_HOST_ENABLE": "0",
 }
 
+#: With these variables glibc keeps freed memory. Otherwise a large model spends a third of its time
+#: on page faults in the temporary results of the stand-in's operators.
+REUSE_MEMORY = {
+    "MALLOC_ARENA_MAX": "1",
+    "MALLOC_MMAP_MAX_": "0",
+    "MALLOC_TRIM_THRESHOLD_": str(2**40),
+}
+
 
 def install() -> None:
     """Install the CUDA build of PyTorch and compile the stand-in, unless that has been done."""

@@ -1,0 +1,1 @@
+"""Held-out loss against time for a sharded fine-tuning on a slow link."""
