@@ -65,15 +65,15 @@ unsigned fit_rest(std::uint64_t count, std::uint64_t sum) {
   return std::min(best, kMaxRestBits);
 }
 
-Law law_of_depth(const LawCounts& counts, unsigned depth, bool is_sample) {
-  Law law;
-  law.changes = true;
-  law.depth = std::min(depth, kMaxDepth);
-  for (unsigned j = 0; j <= law.depth; ++j)
-    law.codes[j] = fit_run(asked(counts, j), counts.above[j], is_sample);
-  if (is_sample || counts.most > depth + 1)
-    law.rest_bits = fit_rest(counts.above[depth], rest_sum(counts, depth));
-  return law;
+using QuestionCosts = std::array<double, kMaxDepth + 1>;
+
+double total_cost(const Law& law, const LawCounts& counts, const QuestionCosts& questions) {
+  double bits = law_bits(law.depth);
+  for (unsigned j = 0; j <= law.depth; ++j) bits += questions[j];
+  bits += static_cast<double>(counts.above[0]);
+  if (law.rest_bits != kNoRest)
+    bits += rest_cost(counts.above[law.depth], rest_sum(counts, law.depth), law.rest_bits);
+  return bits;
 }
 
 }  // namespace
@@ -97,22 +97,28 @@ LawCounts SizeCounts::law_counts(std::uint64_t elements) const noexcept {
 
 double cost(const Law& law, const LawCounts& counts) {
   if (!law.changes) return 1;
-  double bits = law_bits(law.depth);
+  QuestionCosts questions{};
   for (unsigned j = 0; j <= law.depth; ++j)
-    bits += run_cost(law.codes[j], asked(counts, j), counts.above[j]);
-  bits += static_cast<double>(counts.above[0]);
-  if (law.rest_bits != kNoRest)
-    bits += rest_cost(counts.above[law.depth], rest_sum(counts, law.depth), law.rest_bits);
-  return bits;
+    questions[j] = run_cost(law.codes[j], asked(counts, j), counts.above[j]);
+  return total_cost(law, counts, questions);
 }
 
+// Each depth adds one question to those of the depth before, whose codes stay the same.
 Law fit_law(const LawCounts& counts, bool is_sample) {
   if (counts.above[0] == 0 && !is_sample) return {};
-  Law best = law_of_depth(counts, 0, is_sample);
-  double least = cost(best, counts);
-  for (unsigned depth = 1; depth <= kMaxDepth && counts.above[depth] > 0; ++depth) {
-    const Law law = law_of_depth(counts, depth, is_sample);
-    if (const double bits = cost(law, counts); bits < least) {
+  Law law;
+  law.changes = true;
+  Law best;
+  QuestionCosts questions{};
+  double least = 0;
+  for (unsigned depth = 0; depth == 0 || (depth <= kMaxDepth && counts.above[depth] > 0); ++depth) {
+    if (depth > 0 && law_bits(depth) >= least) break;
+    law.depth = depth;
+    law.codes[depth] = fit_run(asked(counts, depth), counts.above[depth], is_sample);
+    questions[depth] = run_cost(law.codes[depth], asked(counts, depth), counts.above[depth]);
+    const bool has_rest = is_sample || counts.most > depth + 1;
+    law.rest_bits = has_rest ? fit_rest(counts.above[depth], rest_sum(counts, depth)) : kNoRest;
+    if (const double bits = total_cost(law, counts, questions); depth == 0 || bits < least) {
       least = bits;
       best = law;
     }
