@@ -337,9 +337,7 @@ void add_status(CLI::App& app, int& exit_code) {
 void add_nccl(CLI::App& app, int& exit_code, std::vector<std::string> job) {
   CLI::App* const command =
       app.add_subcommand("nccl", "Run a job with lossless compression under NCCL");
-  command->footer(
-      "gradwire nccl [--force] -- COMMAND... becomes that command, whose exit code it then has.\n"
-      "Without a command, it prints the environment variables that select the plugin.");
+  command->footer(kNcclHelp);
   const auto flags = std::make_shared<NcclFlags>();
   flags->command = std::move(job);
   command->add_flag("--force", flags->force, "Also in place of InfiniBand or another plugin");

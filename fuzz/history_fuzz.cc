@@ -51,7 +51,14 @@ class FuzzedConnection {
   /// Returns false if the connection has failed.
   bool transfer(const Bytes& piece, fuzz::FuzzInput& input) {
     Bytes buffer(piece.size() + 2 * transport::kCodecSlackBytes);
-    const auto encoded = encoder_.encode({.data = piece, .message = messages_}, buffer);
+    const bool is_strong = (piece.size() / 2 + messages_) % 2 == 0;
+    const auto encoded = encoder_.encode(
+        {
+            .data = piece,
+            .message = messages_,
+            .tries_strong = {.tensor = is_strong, .delta = is_strong},
+        },
+        buffer);
     encoder_.try_release(messages_, std::chrono::hours(1));
     decoder_.set_complete_messages(messages_++);
     const std::span payload = std::span(buffer).first(encoded.payload_bytes);

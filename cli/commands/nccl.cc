@@ -10,6 +10,7 @@
 #include <nlohmann/json.hpp>
 
 #include "commands/nccl_variables.h"
+#include "gradwire/environment.h"
 #include "io/errors.h"
 #include "io/text.h"
 
@@ -50,12 +51,40 @@ int replace_process(std::vector<std::string> command) {
   for (std::string& word : command) words.push_back(word.data());
   words.push_back(nullptr);
   ::execvp(words.front(), words.data());
-  // Open MPI also looks for a rank's program in the working directory.
-  if (errno == ENOENT && !environment_value("OMPI_COMM_WORLD_RANK").empty())
+  // srun and mpirun also look for a rank's program in the working directory.
+  const auto is_set = [](const char* name) { return std::getenv(name) != nullptr; };
+  if (errno == ENOENT &&
+      std::ranges::any_of(std::array{"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"}, is_set))
     ::execv(words.front(), words.data());
   const int error = errno;
   report(command.front(), std::string("cannot run: ") + std::strerror(error));
   return error == ENOENT ? 127 : 126;
+}
+
+/// Sets the variables that a shell would take from the start of the command, and returns the rest.
+std::vector<std::string> apply_assignments(std::vector<std::string> command) {
+  for (; command.size() > 1; command.erase(command.begin())) {
+    const std::string& word = command.front();
+    const auto end = std::ranges::find_if(
+        word, [](unsigned char letter) { return std::isalnum(letter) == 0 && letter != '_'; });
+    if (end == word.begin() || end == word.end() || *end != '=') break;
+    ::setenv(std::string(word.begin(), end).c_str(), std::string(end + 1, word.end()).c_str(), 1);
+  }
+  return command;
+}
+
+void set_variables(const Variables& variables) {
+  for (const auto& [name, value] : variables) ::setenv(name.c_str(), value.c_str(), 1);
+}
+
+int run_without_plugin(const std::vector<std::string>& command, const std::string& reason,
+                       const Variables& variables = {}) {
+  report("", "the NCCL plugin is not used: " + reason);
+  if (command.empty()) return kExitOk;
+  unset_plugin_variables();
+  set_variables(variables);
+  if (!variables.empty()) isolate_deepspeed_file(command, "");
+  return replace_process(command);
 }
 
 }  // namespace
@@ -74,15 +103,16 @@ std::vector<std::string> take_nccl_command(std::vector<std::string>& arguments) 
 int run_nccl(const NcclFlags& flags) {
   if (flags.for_kubernetes && !flags.command.empty())
     fail(ErrorKind::invalid_argument, "--kubernetes prints variables, and takes no command");
+  const std::vector<std::string> command = apply_assignments(flags.command);
+  for (const std::string& warning : environment_warnings()) report("", warning);
+  if (is_disabled()) return run_without_plugin(command, "GRADWIRE_DISABLE is set");
   const std::filesystem::path plugin = find_nccl_plugin();
-  const NcclLibrary library = guess_nccl_library(flags.command);
-  if (library.is_rccl) report("", "the NCCL plugin is not used: it does not support AMD's RCCL");
-  const NcclProbe probe = library.is_rccl ? NcclProbe{} : probe_nccl_plugin(plugin, flags.force);
-  if (probe.choice == NcclChoice::keep_transport) {
-    // With this left over from an earlier call, NCCL would refuse the transport that is kept.
-    if (environment_value("NCCL_NET") == "gradwire") ::unsetenv("NCCL_NET");
-    return flags.command.empty() ? kExitOk : replace_process(flags.command);
-  }
+  const NcclLibrary library = guess_nccl_library(command);
+  if (library.is_rccl) return run_without_plugin(command, "it does not support AMD's RCCL");
+  const NcclProbe probe = probe_nccl_plugin(plugin, flags.force);
+  if (probe.choice == NcclChoice::keep_transport) return run_without_plugin(command, probe.reason);
+  if (probe.choice == NcclChoice::leave_to_ranks)
+    return run_without_plugin(command, probe.reason, rank_variables(plugin, probe));
 
   Variables variables = plugin_variables(plugin, probe, library);
   const std::string folder = plugin.parent_path();
@@ -92,9 +122,14 @@ int run_nccl(const NcclFlags& flags) {
     return kExitOk;
   }
   variables.insert(library_path_with(folder));
-  for (const auto& [name, value] : variables) ::setenv(name.c_str(), value.c_str(), 1);
-  prepare_launcher(flags.command, folder, library);
-  return replace_process(flags.command);
+  set_variables(variables);
+  if (environment_value("NCCL_NET") != "gradwire") {
+    report("",
+           "this job's NCCL lets a script turn the plugin off by setting NCCL_NET_PLUGIN; "
+           "each rank that uses the plugin says so");
+  }
+  prepare_launcher(command, folder, library);
+  return replace_process(command);
 }
 
 }  // namespace gradwire::cli

@@ -6,6 +6,21 @@
 
 namespace gradwire::cli {
 
+inline constexpr const char* kNcclHelp =
+    R"(gradwire nccl [--force] -- COMMAND... becomes that command, whose exit code it then has.
+Without a command, it prints the environment variables that select the plugin.
+
+Settings are environment variables. The first value is the default, and case does not matter:
+  GRADWIRE_NCCL_HISTORY   auto, off, 32GB, 50%      Memory for repeated weights on each node
+  GRADWIRE_NCCL_COMPRESS  auto, always, max, never  When and how hard to compress
+  GRADWIRE_NCCL_THREADS   auto, 1 to 64             Coding threads per rank
+  GRADWIRE_NCCL_SOCKETS   auto, 1 to 64             Sockets per connection
+  GRADWIRE_NCCL_TIMEOUT   1800, 2 to 3200           Seconds of outage that a connection survives
+  GRADWIRE_NCCL_REPORT    text, json, off           The form of the report on stderr
+  GRADWIRE_NCCL_QUIET     off, on                   Print no report
+  GRADWIRE_NCCL_FORCE     off, on                   The same as --force
+  GRADWIRE_DISABLE        off, on                   Run the job without gradwire)";
+
 struct NcclFlags {
   std::vector<std::string> command;
   bool force = false;

@@ -17,6 +17,15 @@ std::string first_path_like(const std::string& pattern) {
   return path;
 }
 
+int parse_nccl_version(const std::string& text) {
+  int major = 0;
+  int minor = 0;
+  int patch = 0;
+  char dot = 0;
+  std::istringstream(text) >> major >> dot >> minor >> dot >> patch;
+  return major == 2 ? 20000 + 100 * (minor % 100) + patch % 100 : 0;
+}
+
 std::vector<std::string> program_folders(const std::vector<std::string>& command) {
   std::vector<std::string> folders;
   for (const std::string& word : command) {
@@ -35,15 +44,11 @@ NcclLibrary guess_nccl_library(const std::vector<std::string>& command) {
     const std::string packages = folder + "/../lib/python3*/*-packages/";
     if (!first_path_like(packages + "torch/lib/libtorch_hip.so").empty()) return {.is_rccl = true};
     const std::string wheel = first_path_like(packages + "nvidia_nccl_cu*-2.*.dist-info");
-    if (!wheel.empty()) {
-      int minor = 0;
-      int patch = 0;
-      char dot = 0;
-      std::istringstream(wheel.substr(wheel.rfind("-2.") + 3)) >> minor >> dot >> patch;
-      return {.version = 20000 + 100 * minor + patch};
-    }
-    // This PyTorch has its own NCCL or uses the system's.
-    if (!first_path_like(packages + "torch/lib/libtorch_cuda.so").empty()) return {};
+    if (!wheel.empty())
+      return {.version = parse_nccl_version(wheel.substr(wheel.rfind("-2.") + 1))};
+    // This PyTorch has its own NCCL or uses the system's, whose version NVIDIA's images state.
+    if (!first_path_like(packages + "torch/lib/libtorch_cuda.so").empty())
+      return {.version = parse_nccl_version(environment_value("NCCL_VERSION"))};
   }
   const bool has_amd_driver = !first_path_like("/dev/kfd").empty();
   return {.is_rccl = has_amd_driver && first_path_like("/dev/nvidia*").empty()};

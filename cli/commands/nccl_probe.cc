@@ -2,11 +2,11 @@
 
 #include <array>
 #include <cerrno>
+#include <climits>
 #include <cstdlib>
 #include <dlfcn.h>
 #include <fstream>
-#include <optional>
-#include <strings.h>
+#include <sstream>
 #include <unistd.h>
 
 #include <fmt/format.h>
@@ -16,22 +16,6 @@
 
 namespace gradwire::cli {
 namespace {
-
-constexpr const char* kNcclPluginFile = "libnccl-net-gradwire.so";
-
-/// The first members of NCCL's table of plugin functions, and two of its result codes.
-struct NcclPluginHead {
-  const char* name;
-  int (*init)(void* logger);
-};
-constexpr int kNcclInvalidArgument = 4, kNcclInvalidUsage = 5;
-
-/// The child's answers besides the values of NcclChoice.
-constexpr std::uint8_t kProbeCannotLoad = 10, kProbeBadSettings = 11;
-
-bool equals_ignoring_case(const std::string& text, const char* word) {
-  return ::strcasecmp(text.c_str(), word) == 0;
-}
 
 /// NCCL takes variables that the environment lacks from the user's file, and then the system's.
 void load_nccl_configuration() {
@@ -59,46 +43,37 @@ bool has_environment_plugin() {
   return named.empty() ? is_plugin_installed("libnccl-env.so") : !named.ends_with(kNcclPluginFile);
 }
 
-/// Describes the transport, other than NCCL's sockets and InfiniBand, that the job would use.
-std::optional<std::string> other_nccl_transport() {
-  const std::string network = environment_value("NCCL_NET");
-  if (!network.empty() && !equals_ignoring_case(network, "gradwire"))
-    return fmt::format("NCCL_NET selects {}", in_quotes(network));
-  const std::string named = environment_value("NCCL_NET_PLUGIN");
-  if (named == "gradwire" || named.ends_with(kNcclPluginFile) ||
-      equals_ignoring_case(named, "none"))
-    return std::nullopt;
-  if (!named.empty()) return fmt::format("NCCL_NET_PLUGIN selects {}", in_quotes(named));
-  if (!is_plugin_installed("libnccl-net.so")) return std::nullopt;
-  return "another plugin, libnccl-net.so, is installed";
-}
-
-/// Runs in the child, whose environment and libraries the job never sees.
-std::uint8_t probe_in_child(const std::filesystem::path& plugin, bool force) {
+/// Runs in the child, whose environment and libraries the job never sees. The first line says
+/// whether the job has its own environment plugin, and the others are the plugin's answer.
+std::string probe_in_child(const std::filesystem::path& plugin, bool force) {
   load_nccl_configuration();
-  std::string setting = environment_value("GRADWIRE_NCCL_FORCE");
-  if (setting.empty()) setting = environment_value("NCCL_GRADWIRE_FORCE");
-  force = force || setting == "1" || equals_ignoring_case(environment_value("NCCL_NET"), "Socket");
-  if (const auto other = force ? std::nullopt : other_nccl_transport()) {
-    report("", "the NCCL plugin is not used: " + *other + ". To replace it, pass --force");
-    return static_cast<std::uint8_t>(NcclChoice::keep_transport);
-  }
-  // The job gets its own NCCL_NET, and may run on nodes with other interfaces than this one.
-  for (const char* const name :
-       {"NCCL_NET", "NCCL_SOCKET_IFNAME", "NCCL_SOCKET_FAMILY", "NCCL_COMM_ID"})
-    ::unsetenv(name);
   if (force) ::setenv("GRADWIRE_NCCL_FORCE", "1", 1);
   void* const library = ::dlopen(plugin.c_str(), RTLD_NOW | RTLD_LOCAL);
-  const void* const table = library == nullptr ? nullptr : ::dlsym(library, "ncclNetPlugin_v6");
-  if (table == nullptr) {
+  void* const select = library == nullptr ? nullptr : ::dlsym(library, "gradwire_nccl_select");
+  if (select == nullptr) {
     report("", ::dlerror());
-    return kProbeCannotLoad;
+    return "";
   }
-  // The plugin prints its own reasons.
-  const int result = static_cast<const NcclPluginHead*>(table)->init(nullptr);
-  if (result == kNcclInvalidArgument) return kProbeBadSettings;
-  if (result == kNcclInvalidUsage) return static_cast<std::uint8_t>(NcclChoice::keep_transport);
-  return static_cast<std::uint8_t>(force ? NcclChoice::force_plugin : NcclChoice::use_plugin);
+  const std::string answer = reinterpret_cast<const char* (*)()>(select)();
+  return fmt::format("{}\n{}", has_environment_plugin(), answer);
+}
+
+/// The answer comes through a pipe, since an exit code is lost if the caller ignores SIGCHLD.
+std::string ask_child(const std::filesystem::path& plugin, bool force) {
+  std::array<int, 2> ends{};
+  if (::pipe(ends.data()) != 0) fail_errno("cannot create a pipe", errno);
+  const pid_t child = ::fork();
+  if (child < 0) fail_errno("cannot start a process", errno);
+  if (child == 0) {
+    const std::string reply = probe_in_child(plugin, force).substr(0, PIPE_BUF);
+    ::_exit(::write(ends[1], reply.data(), reply.size()) < 0 ? 1 : 0);
+  }
+  ::close(ends[1]);
+  std::string reply(PIPE_BUF, '\0');
+  reply.resize(std::max<ssize_t>(::read(ends[0], reply.data(), reply.size()), 0));
+  ::close(ends[0]);
+  ::waitpid(child, nullptr, 0);
+  return reply;
 }
 
 }  // namespace
@@ -133,30 +108,21 @@ std::filesystem::path find_nccl_plugin() {
 }
 
 NcclProbe probe_nccl_plugin(const std::filesystem::path& plugin, bool force) {
-  // The answer comes through a pipe, since an exit code is lost if the caller ignores SIGCHLD.
-  std::array<int, 2> ends{};
-  if (::pipe(ends.data()) != 0) fail_errno("cannot create a pipe", errno);
-  const pid_t child = ::fork();
-  if (child < 0) fail_errno("cannot start a process", errno);
-  std::array<std::uint8_t, 2> reply{};
-  auto& [answer, has_other_plugin] = reply;
-  if (child == 0) {
-    answer = probe_in_child(plugin, force);
-    has_other_plugin = has_environment_plugin() ? 1 : 0;
-    ::_exit(::write(ends[1], reply.data(), 2) == 2 ? 0 : 1);
-  }
-  ::close(ends[1]);
-  const bool has_answered = ::read(ends[0], reply.data(), 2) == 2;
-  ::close(ends[0]);
-  ::waitpid(child, nullptr, 0);
-  if (!has_answered || answer == kProbeCannotLoad)
-    fail(ErrorKind::unsupported, "cannot load " + printable(plugin.string()));
-  if (answer == kProbeBadSettings)
-    fail(ErrorKind::invalid_argument, "the NCCL plugin refuses its settings");
-  return {
-      .choice = static_cast<NcclChoice>(answer),
-      .has_environment_plugin = has_other_plugin != 0,
+  std::istringstream reply(ask_child(plugin, force));
+  std::array<std::string, 4> lines;
+  for (std::string& line : lines) std::getline(reply, line);
+  const auto& [has_own_plugin, verdict, replaced, reason] = lines;
+  if (verdict.empty()) fail(ErrorKind::unsupported, "cannot load " + printable(plugin.string()));
+  if (verdict == "error") fail(ErrorKind::invalid_argument, reason);
+  NcclProbe probe{
+      .has_environment_plugin = has_own_plugin == "true",
+      .replaced_plugins = replaced,
+      .reason = reason,
   };
+  if (verdict == "use") probe.choice = NcclChoice::use_plugin;
+  if (verdict == "force") probe.choice = NcclChoice::force_plugin;
+  if (verdict == "yield") probe.choice = NcclChoice::leave_to_ranks;
+  return probe;
 }
 
 }  // namespace gradwire::cli

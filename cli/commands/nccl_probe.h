@@ -7,6 +7,8 @@
 
 namespace gradwire::cli {
 
+inline constexpr const char* kNcclPluginFile = "libnccl-net-gradwire.so";
+
 /// Returns the value of an environment variable, or "" if it is not set.
 std::string environment_value(const char* name);
 
@@ -20,15 +22,18 @@ std::filesystem::path find_nccl_plugin();
 enum class NcclChoice : std::uint8_t {
   use_plugin,
   force_plugin,    ///< the user has chosen TCP over whatever else the node has
-  keep_transport,  ///< InfiniBand or another plugin stays in charge; the reason has been printed
+  leave_to_ranks,  ///< the node has something better, unless the script turns that off
+  keep_transport,
 };
 
 struct NcclProbe {
   NcclChoice choice = NcclChoice::keep_transport;
   bool has_environment_plugin = false;  ///< the job has its own use for NCCL_ENV_PLUGIN
+  std::string replaced_plugins;         ///< NCCL_NET_PLUGIN as it would be without the command
+  std::string reason;                   ///< why the plugin is not used
 };
 
-/// Loads and initializes the plugin in a child process, as NCCL will. Throws Error if it cannot be
+/// Loads the plugin in a child process, and asks it. Throws Error if it cannot be
 /// loaded or refuses its settings.
 NcclProbe probe_nccl_plugin(const std::filesystem::path& plugin, bool force);
 

@@ -16,6 +16,9 @@ namespace {
 
 constexpr int kFirstNcclWithEnvironmentPlugins = 22807;
 constexpr std::size_t kMaxNcclPathBytes = 254;
+constexpr const char* kReplacedPlugin = "NCCL_GRADWIRE_REPLACED_PLUGIN";
+constexpr std::array kOpenMpiWrappers{"OMPI_MCA_orte_fork_agent", "PRTE_MCA_odls_base_exec_agent"};
+constexpr std::string_view kWrapperEnd = " nccl --";
 
 bool takes_plugin_path(const NcclLibrary& library) {
   return library.version >= 22100 && (library.version < 22700 || library.version >= 22705);
@@ -30,7 +33,8 @@ Variables forwarded_settings(bool force) {
   for (const std::string_view prefix : {kForwarded, kOwn}) {
     for (char* const* entry = environ; *entry != nullptr; ++entry) {
       std::string text = *entry;
-      std::erase(text, ' ');  // A size may have spaces, which do not survive every launcher.
+      // A size may have spaces, which do not survive every launcher.
+      std::erase_if(text, [](unsigned char letter) { return std::isspace(letter) != 0; });
       if (!text.starts_with(prefix) || !is_plain_word(text)) continue;
       text.erase(0, prefix.size());
       const std::size_t equals = text.find('=');
@@ -41,36 +45,109 @@ Variables forwarded_settings(bool force) {
   return settings;
 }
 
+/// Returns the value of such a variable without what an earlier call has put in front.
+std::string users_wrapper(const char* name) {
+  std::string present = environment_value(name);
+  if (const std::size_t end = present.find(kWrapperEnd); end != std::string::npos)
+    present.erase(0, end + kWrapperEnd.size() + 1);
+  return present;
+}
+
 /// Open MPI passes on only its own variables, and the one that lists others conflicts with a user's
 /// -x. So it is told to start each rank through this command, in front of the user's own wrapper.
 Variables open_mpi_wrappers(const Variables& settings) {
-  constexpr std::string_view kEnd = " nccl --";
   const std::string program = own_program();
   if (!is_plain_word(program)) return {};
   std::string wrapper = "env ";
   for (const auto& [name, value] : settings) wrapper += fmt::format("{}={} ", name, value);
-  wrapper.append(program).append(kEnd);
+  wrapper.append(program).append(kWrapperEnd);
   Variables variables;
-  for (const char* const name : {"OMPI_MCA_orte_fork_agent", "PRTE_MCA_odls_base_exec_agent"}) {
-    std::string present = environment_value(name);
-    if (const std::size_t end = present.find(kEnd); end != std::string::npos)
-      present.erase(0, end + kEnd.size() + 1);
+  for (const char* const name : kOpenMpiWrappers) {
+    const std::string present = users_wrapper(name);
     variables[name] = present.empty() ? wrapper : fmt::format("{} {}", wrapper, present);
   }
   return variables;
 }
 
-/// DeepSpeed also passes on the lines of its environment files. It gets a nameless copy of them in
-/// which LD_LIBRARY_PATH has the plugin's folder.
-void pass_library_path_to_deepspeed(const std::string& folder) {
+/// Whether the command starts DeepSpeed's or Accelerate's launcher on this node.
+bool starts_deepspeed(const std::vector<std::string>& command) {
+  const auto name_of = [](const std::string& word) { return word.substr(word.rfind('/') + 1); };
+  const auto is_launcher = [&](const std::string& word) {
+    const std::string name = name_of(word);
+    return name == "deepspeed" || name == "ds" || name == "accelerate" ||
+           name == "accelerate-launch" || name.starts_with("accelerate.commands.");
+  };
+  const auto is_wrapper = [&](const char* name) { return name_of(command[0]).starts_with(name); };
+  constexpr std::array kWrappers{"python", "env", "nohup", "time", "uv", "poetry", "pixi", "conda"};
+  return is_launcher(command[0]) ||
+         (std::ranges::any_of(kWrappers, is_wrapper) && std::ranges::any_of(command, is_launcher));
+}
+
+bool is_usable_path(const std::string& path) {
+  return path.size() <= kMaxNcclPathBytes && path.find(',') == std::string::npos;
+}
+
+}  // namespace
+
+Variables rank_variables(const std::filesystem::path& plugin, const NcclProbe& probe) {
+  Variables variables = forwarded_settings(probe.choice == NcclChoice::force_plugin);
+  if (!probe.has_environment_plugin && is_usable_path(plugin))
+    variables["NCCL_ENV_PLUGIN"] = plugin;
+  return variables;
+}
+
+Variables plugin_variables(const std::filesystem::path& plugin, const NcclProbe& probe,
+                           const NcclLibrary& library) {
+  const bool force = probe.choice == NcclChoice::force_plugin;
+  Variables variables = rank_variables(plugin, probe);
+  variables.merge(open_mpi_wrappers(forwarded_settings(force)));
+  if (force) variables["GRADWIRE_NCCL_FORCE"] = "1";
+  if (!probe.replaced_plugins.empty()) variables[kReplacedPlugin] = probe.replaced_plugins;
+  const bool do_ranks_decide =
+      variables.contains("NCCL_ENV_PLUGIN") &&
+      (library.version == 0 || library.version >= kFirstNcclWithEnvironmentPlugins);
+  // With this name, a rank that cannot load the plugin fails instead of silently using NCCL's
+  // sockets. Unless the ranks decide, it would also end a job whose script sets NCCL_NET_PLUGIN.
+  if (do_ranks_decide) {
+    variables["NCCL_NET"] = "gradwire";
+  } else if (force) {
+    // The plugin also answers to the first name if NCCL_ENV_PLUGIN names it.
+    variables["NCCL_NET"] = variables.contains("NCCL_ENV_PLUGIN") ? "Socket" : "gradwire";
+  }
+  // NCCL 2.28 and 2.29 cannot load a plugin again after unloading it with the last communicator.
+  variables["NCCL_NET_PLUGIN_REF_COUNT"] = "1";
+  // Every release takes a name, but looks it up in LD_LIBRARY_PATH, which a launcher may drop. A
+  // path would end a job on some releases, so it is used only where the release needs it.
+  const bool needs_path = !do_ranks_decide && takes_plugin_path(library) &&
+                          is_usable_path(plugin) &&
+                          environment_value("NCCL_NET_PLUGIN") != "gradwire";
+  variables["NCCL_NET_PLUGIN"] = needs_path ? plugin.string() : "gradwire";
+  return variables;
+}
+
+void unset_plugin_variables() {
+  for (const char* const name : {"NCCL_NET", "NCCL_NET_PLUGIN", "NCCL_ENV_PLUGIN"}) {
+    const std::string value = environment_value(name);
+    if (value == "gradwire" || value.ends_with(kNcclPluginFile)) ::unsetenv(name);
+  }
+  for (const char* const name : kOpenMpiWrappers) {
+    const std::string own = users_wrapper(name);
+    own.empty() ? ::unsetenv(name) : ::setenv(name, own.c_str(), 1);
+  }
+  if (const std::string replaced = environment_value(kReplacedPlugin); !replaced.empty())
+    ::setenv("NCCL_NET_PLUGIN", replaced.c_str(), 0);
+}
+
+void isolate_deepspeed_file(const std::vector<std::string>& command, const std::string& folder) {
+  if (!starts_deepspeed(command)) return;
   const std::string start = "LD_LIBRARY_PATH=";
-  std::string text = start + environment_value("LD_LIBRARY_PATH") + "\n";
+  std::string text = folder.empty() ? "" : start + environment_value("LD_LIBRARY_PATH") + "\n";
   std::string name = environment_value("DS_ENV_FILE");
   if (name.empty()) name = ".deepspeed_env";
   for (const std::string& place : {environment_value("HOME"), std::string(".")}) {
     std::ifstream file(std::filesystem::path(place) / name);
     for (std::string line; std::getline(file, line);) {
-      if (line.starts_with(start)) line.insert(start.size(), folder + ":");
+      if (!folder.empty() && line.starts_with(start)) line.insert(start.size(), folder + ":");
       text += line + "\n";
     }
   }
@@ -80,38 +157,10 @@ void pass_library_path_to_deepspeed(const std::string& folder) {
   ::setenv("DS_ENV_FILE", fmt::format("/proc/{}/fd/{}", ::getpid(), ::fileno(copy)).c_str(), 1);
 }
 
-}  // namespace
-
-Variables plugin_variables(const std::filesystem::path& plugin, const NcclProbe& probe,
-                           const NcclLibrary& library) {
-  const bool force = probe.choice == NcclChoice::force_plugin;
-  Variables variables = forwarded_settings(force);
-  variables.merge(open_mpi_wrappers(variables));
-  if (force) variables["GRADWIRE_NCCL_FORCE"] = "1";
-  // This turns NCCL's silent fallback to its own transport into an error.
-  variables["NCCL_NET"] = "gradwire";
-  // NCCL 2.28 and 2.29 cannot load a plugin again after unloading it with the last communicator.
-  variables["NCCL_NET_PLUGIN_REF_COUNT"] = "1";
-
-  // Every release takes a name, but looks it up in LD_LIBRARY_PATH, which a launcher may drop. A
-  // path would end a job on some releases, so it is used only where the release needs it.
-  variables["NCCL_NET_PLUGIN"] = "gradwire";
-  const std::string path = plugin;
-  if (path.size() > kMaxNcclPathBytes || path.find(',') != std::string::npos) return variables;
-  if (takes_plugin_path(library) && environment_value("NCCL_NET_PLUGIN") != "gradwire" &&
-      (library.version < kFirstNcclWithEnvironmentPlugins || probe.has_environment_plugin))
-    variables["NCCL_NET_PLUGIN"] = path;
-  // New releases open this file first and find no environment plugin in it. It stays loaded, so the
-  // name then matches its SONAME.
-  if (!probe.has_environment_plugin) variables["NCCL_ENV_PLUGIN"] = path;
-  return variables;
-}
-
 void prepare_launcher(const std::vector<std::string>& command, const std::string& plugin_folder,
                       const NcclLibrary& library) {
+  isolate_deepspeed_file(command, takes_plugin_path(library) ? "" : plugin_folder);
   const std::filesystem::path program = std::filesystem::path(command.front()).filename();
-  if ((program == "deepspeed" || program == "ds") && !takes_plugin_path(library))
-    pass_library_path_to_deepspeed(plugin_folder);
   if (program == "ray" && std::ranges::find(command, "submit") != command.end())
     report("", "Ray's workers use the plugin only if each node ran 'gradwire nccl -- ray start'");
 }

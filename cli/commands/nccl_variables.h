@@ -10,9 +10,20 @@ namespace gradwire::cli {
 
 using Variables = std::map<std::string, std::string>;
 
+/// Returns the variables with which each rank of NCCL 2.28.7 or later decides for itself.
+Variables rank_variables(const std::filesystem::path& plugin, const NcclProbe& probe);
+
 /// Returns all variables except LD_LIBRARY_PATH, which must also contain the plugin's folder.
 Variables plugin_variables(const std::filesystem::path& plugin, const NcclProbe& probe,
                            const NcclLibrary& library);
+
+/// Undoes the selection of an earlier call, which this process may have inherited.
+void unset_plugin_variables();
+
+/// DeepSpeed passes on the lines of its environment files, to which Accelerate appends its whole
+/// environment for good. If the command is either, it gets a nameless copy of those files, in which
+/// LD_LIBRARY_PATH has `folder` unless that is empty.
+void isolate_deepspeed_file(const std::vector<std::string>& command, const std::string& folder);
 
 /// Does or says what else is needed if the command is a launcher that these variables do not suit.
 /// They must be set by then.

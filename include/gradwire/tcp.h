@@ -32,6 +32,8 @@ InterfaceChoice choose_interface(const std::string& store_host,
                                  std::span<const std::string> remote_addresses);
 /// Returns where a Gloo group of PyTorch's would listen.
 InterfaceChoice gloo_interface();
+/// Returns the interface and the text of each of the host's addresses, in the kernel's order.
+std::vector<std::pair<std::string, std::string>> interface_addresses();
 
 /// The paths of PEM files. One of the last two may be empty.
 struct TlsFiles {

@@ -1,6 +1,7 @@
 // The extension module gradwire._core: conversions and calls, no logic.
 #include "bindings.h"
 #include "gradwire/cores.h"
+#include "gradwire/environment.h"
 #include "gradwire/gradwire.h"
 #include "gradwire/memory.h"
 
@@ -10,6 +11,8 @@ NB_MODULE(_core, module) {
   module.def("version", &gradwire_version);
   module.def("usable_cores", &gradwire::usable_cores, nanobind::arg("ranks") = 1);
   module.def("available_memory", &gradwire::available_memory);
+  module.def("is_disabled", &gradwire::is_disabled);
+  module.def("environment_warnings", &gradwire::environment_warnings);
   nanobind::set_leak_warnings(false);  // the library never prints
   bind_errors();
   bind_functions(module);

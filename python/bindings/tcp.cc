@@ -93,6 +93,7 @@ void bind_tcp(nb::module_& module) {
         return choose_interface(store_host, remote_addresses);
       },
       arg("store_host"), arg("remote_addresses"), Released());
+  module.def("interface_addresses", &interface_addresses);
   module.def("gloo_interface", &gloo_interface, Released());
   bind_group(module);
   nb::class_<TcpProgress>(module, "TcpProgress")

@@ -1,14 +1,34 @@
 """Reads the environment variables that say what compresses."""
 
+import functools
+import logging
 import os
+
+from gradwire import _core
 
 
 def is_disabled() -> bool:
-    """Tell whether GRADWIRE_DISABLE is set, and not to 0."""
-    return os.environ.get("GRADWIRE_DISABLE", "0") not in ("", "0")
+    """Tell whether GRADWIRE_DISABLE is on. Variables that may be misspelled are logged once."""
+    for warning in _core.environment_warnings():
+        _warn_once(warning)
+    return _core.is_disabled()
 
 
 def selects_plugin() -> bool:
-    """Tell whether NCCL must use the plugin, as under ``gradwire nccl``, and it may compress."""
-    setting = os.environ.get("GRADWIRE_NCCL_COMPRESS") or os.environ.get("NCCL_GRADWIRE_COMPRESS")
-    return os.environ.get("NCCL_NET", "").lower() == "gradwire" and setting != "never"
+    """Tell whether NCCL is set to use the plugin, as under ``gradwire nccl``, and it may compress."""
+    compress = _setting("GRADWIRE_NCCL_COMPRESS") or _setting("NCCL_GRADWIRE_COMPRESS")
+    if compress in ("never", "0", "false", "off", "no"):
+        return False
+    # Under the command, the plugin also serves a script that asks for NCCL's sockets.
+    deciding = {"": "NCCL_NET_PLUGIN", "socket": "NCCL_ENV_PLUGIN"}
+    value = _setting(deciding.get(_setting("NCCL_NET"), "NCCL_NET"))
+    return value == "gradwire" or value.endswith("libnccl-net-gradwire.so")
+
+
+def _setting(name: str) -> str:
+    return os.environ.get(name, "").strip().lower()
+
+
+@functools.cache
+def _warn_once(warning: str) -> None:
+    logging.getLogger("gradwire").warning("%s", warning)

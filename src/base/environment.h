@@ -1,7 +1,7 @@
 // Reading environment variables.
 #pragma once
 
-#include <cstdlib>
+#include <optional>
 #include <string>
 #include <string_view>
 
@@ -9,14 +9,12 @@ namespace gradwire {
 
 /// Returns the value of an environment variable, or "" if it is not set. GRADWIRE_NCCL_X defaults
 /// to NCCL_GRADWIRE_X, because some launchers pass only NCCL's variables to remote ranks.
-inline std::string environment_variable(const char* name) {
-  constexpr std::string_view kPluginPrefix = "GRADWIRE_NCCL_";
-  const char* value = std::getenv(name);  // NOLINT(concurrency-mt-unsafe)
-  if (value == nullptr && std::string_view(name).starts_with(kPluginPrefix)) {
-    const std::string forwarded = "NCCL_GRADWIRE_" + std::string(name).substr(kPluginPrefix.size());
-    value = std::getenv(forwarded.c_str());  // NOLINT(concurrency-mt-unsafe)
-  }
-  return value == nullptr ? "" : value;
-}
+std::string environment_variable(const char* name);
+
+/// Returns that value in lower case and without spaces, and "" in place of "auto".
+std::string setting_value(const char* name);
+
+/// Reads such a value as 1, true, on or yes, or as their opposites.
+std::optional<bool> parse_switch(std::string_view value);
 
 }  // namespace gradwire

@@ -6,9 +6,7 @@
 #include <vector>
 
 namespace gradwire {
-namespace {
 
-/// Insertions, deletions and replacements that turn one word into the other (Levenshtein).
 std::size_t edit_distance(std::string_view a, std::string_view b) {
   std::vector<std::size_t> row(b.size() + 1);
   for (std::size_t j = 0; j < row.size(); ++j) row[j] = j;
@@ -22,8 +20,6 @@ std::size_t edit_distance(std::string_view a, std::string_view b) {
   }
   return row[b.size()];
 }
-
-}  // namespace
 
 std::string near_names(std::string_view word, std::span<const std::string_view> known) {
   constexpr std::size_t kMaxWordLength = 256;  // longer ones are no misspelt names

@@ -10,6 +10,9 @@
 
 namespace gradwire {
 
+/// Insertions, deletions and replacements that turn one word into the other (Levenshtein).
+std::size_t edit_distance(std::string_view a, std::string_view b);
+
 /// At most three names within a third of the word's length in edits, nearest first.
 std::string near_names(std::string_view word, std::span<const std::string_view> known);
 

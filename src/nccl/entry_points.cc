@@ -5,12 +5,12 @@
 #include <utility>
 
 #include "base/fail.h"
+#include "nccl/environment_plugin.h"
 #include "nccl/plugin.h"
+#include "nccl/selection.h"
 
 namespace gradwire::nccl {
 namespace {
-
-constexpr const char* kRefusal = "the NCCL plugin is not used: ";
 
 /// It is never destroyed, because NCCL's threads may still call the plugin while the process exits.
 Plugin& plugin() {
@@ -25,6 +25,9 @@ std::atomic<Logger>& logger() {
 
 /// Many jobs exit without closing their communicators.
 [[gnu::destructor]] void report_at_exit() {
+  if (is_expected_to_start() && logger() == nullptr)
+    print_line(
+        "the NCCL plugin was not used: NCCL chose another network, which NCCL_DEBUG=INFO names");
   plugin().settle();
   plugin().report().print_totals();
 }
@@ -235,7 +238,7 @@ Result receive_v12(void* connection, int count, void** data, std::size_t* sizes,
 
 // NOLINTNEXTLINE(readability-identifier-naming): NCCL looks for this name.
 extern "C" const PluginV6 ncclNetPlugin_v6{
-    .name = "gradwire",
+    .name = network_name(),
     .init = init,
     .count_devices = count_devices,
     .get_properties = get_properties,
@@ -279,5 +282,28 @@ extern "C" const PluginV12 ncclNetPlugin_v12{
     .finalize = finalize_v12,
     .set_attributes = nullptr,
 };
+
+// NOLINTNEXTLINE(readability-identifier-naming): NCCL looks for this name.
+extern "C" const EnvironmentPluginV1 ncclEnvPlugin_v1{
+    .name = "gradwire",
+    .init = [](std::uint8_t, std::uint8_t, std::uint8_t, const char*) { return Result::success; },
+    .finalize = [] { return Result::success; },
+    .value_of = value_for_nccl,
+};
+
+/// The command calls this. It returns three lines: the verdict or "error", the plugins that this
+/// one replaces, and the reason if it is not used.
+extern "C" const char* gradwire_nccl_select() {
+  static std::string lines;
+  try {
+    constexpr std::array kVerdicts{"use", "force", "yield", "off"};
+    const Selection selection = select_before_job(read_settings({}, 1).is_forced);
+    lines = formatted("{}\n{}\n{}", kVerdicts.at(static_cast<std::size_t>(selection.verdict)),
+                      replaced_plugins(), selection.message);
+  } catch (const std::exception& error) {
+    lines = formatted("error\n\n{}", error.what());
+  }
+  return lines.c_str();
+}
 
 }  // namespace gradwire::nccl

@@ -116,4 +116,11 @@ struct PluginV12 {
   void (*set_attributes)();
 };
 
+struct EnvironmentPluginV1 {
+  const char* name;
+  Result (*init)(std::uint8_t major, std::uint8_t minor, std::uint8_t patch, const char* suffix);
+  Result (*finalize)();
+  const char* (*value_of)(const char* variable);
+};
+
 }  // namespace gradwire::nccl

@@ -1,14 +1,15 @@
 #include "nccl/plugin.h"
 
-#include <strings.h>
+#include <fstream>
 #include <unistd.h>
 
 #include "base/environment.h"
 #include "base/fail.h"
+#include "gradwire/environment.h"
 #include "nccl/content.h"
 #include "nccl/handle.h"
 #include "nccl/piece_codec.h"
-#include "nccl/rdma.h"
+#include "nccl/selection.h"
 #include "nccl/thread_count.h"
 
 namespace gradwire::nccl {
@@ -19,16 +20,22 @@ transport::Connection& connection_of(const Link& link) {
   return *link.receiver;
 }
 
-void refuse_to_displace(bool yields_to_rdma) {
-  const std::string network = environment_variable("NCCL_NET");
-  if (!network.empty() && ::strcasecmp(network.c_str(), "gradwire") != 0)
-    fail(ErrorKind::unsupported, "NCCL_NET selects '{}'", network);
-  if (!yields_to_rdma) return;
-  if (const std::optional<std::string> device = find_rdma_device(); device && has_verbs_library()) {
-    fail(ErrorKind::unsupported,
-         "this node has InfiniBand or RoCE ({}), which is usually faster than compressed TCP. To "
-         "use the plugin anyway, pass --force to 'gradwire nccl' or set GRADWIRE_NCCL_FORCE=1",
-         *device);
+/// Accelerate appends its environment to this file, and DeepSpeed exports it in every later job.
+bool is_in_deepspeed_file() {
+  std::ifstream file(".deepspeed_env");
+  for (std::string line; std::getline(file, line);)
+    if (line == "NCCL_NET_PLUGIN=gradwire" || names_this_plugin(line)) return true;
+  return false;
+}
+
+void print_warnings(const Selection& selection, const Settings& settings) {
+  for (const std::string& warning : environment_warnings()) print_line(warning);
+  if (settings.report == ReportForm::none) return;
+  if (!selection.message.empty()) print_line(selection.message);
+  if (is_in_deepspeed_file()) {
+    print_line(
+        ".deepspeed_env selects the plugin, so later DeepSpeed jobs in this folder use it "
+        "without 'gradwire nccl'. To end that, remove the lines that name gradwire");
   }
 }
 
@@ -49,11 +56,13 @@ void Plugin::initialize(int nccl_version) {
   const int ranks = ranks_on_node();
   const Settings settings =
       read_settings(default_sockets, default_thread_count(cpu_limits(ranks), ranks));
-  refuse_to_displace(is_first && !settings.is_forced);
+  const Selection selection = select_in_rank(settings.is_forced || !is_first);
+  if (!uses_plugin(selection.verdict)) throw Error(ErrorKind::unsupported, selection.message);
   if (devices.empty()) {
     fail(ErrorKind::io, "no network interface matches NCCL_SOCKET_IFNAME='{}'",
          environment_variable("NCCL_SOCKET_IFNAME"));
   }
+  if (is_first) print_warnings(selection, settings);
   settings_ = settings;
   devices_ = std::move(devices);
   context_.reset();

@@ -1,4 +1,4 @@
-// Finds out whether NCCL would use InfiniBand or RoCE if no plugin took precedence.
+// Finds the node's RDMA hardware, and whether NCCL's own transport for it would work.
 #pragma once
 
 #include <filesystem>
@@ -7,11 +7,14 @@
 
 namespace gradwire::nccl {
 
-/// Returns the name of an RDMA device with an active port that this process may open, unless
-/// NCCL_IB_DISABLE or NCCL_IB_HCA rules it out. `root` stands in for "/" in tests.
-std::optional<std::string> find_rdma_device(const std::filesystem::path& root = "/");
+struct RdmaPort {
+  std::string device;
+  /// NCCL reaches such a port, as that of Amazon's EFA, only through the vendor's plugin.
+  bool needs_plugin = false;
+  std::string obstacle;  ///< It says why NCCL cannot use the port, and is empty if it can.
+};
 
-/// Whether libibverbs loads. Without it, as in many container images, NCCL uses no RDMA device.
-bool has_verbs_library();
+/// Returns the port that comes closest to being usable. `root` stands in for "/" in tests.
+std::optional<RdmaPort> find_rdma_port(const std::filesystem::path& root = "/");
 
 }  // namespace gradwire::nccl

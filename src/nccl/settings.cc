@@ -21,15 +21,23 @@ constexpr std::chrono::seconds kKeepAlive{26};
 
 /// Reads one of the plugin's own numbers strictly.
 std::optional<unsigned> own_number(const char* name, unsigned min, unsigned max) {
-  const std::string text = environment_variable(name);
+  const std::string text = setting_value(name);
   if (text.empty()) return std::nullopt;
   unsigned value = 0;
   const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), value);
   if (error != std::errc() || *end != '\0' || value < min || value > max) {
-    fail(ErrorKind::invalid_argument, "{} is '{}', but must be a whole number from {} to {}", name,
-         text, min, max);
+    fail(ErrorKind::invalid_argument,
+         "{} is '{}', but must be auto or a whole number from {} to {}", name,
+         environment_variable(name), min, max);
   }
   return value;
+}
+
+bool own_switch(const char* name) {
+  const std::string text = setting_value(name);
+  if (const std::optional<bool> is_on = parse_switch(text.empty() ? "off" : text)) return *is_on;
+  fail(ErrorKind::invalid_argument, "{} is '{}', but must be on or off", name,
+       environment_variable(name));
 }
 
 /// Reads the number at the start of another program's variable, if there is one.
@@ -69,21 +77,24 @@ void follow_socket_variables(transport::Options& options) {
 }
 
 transport::Compression read_compression() {
-  const std::string text = environment_variable("GRADWIRE_NCCL_COMPRESS");
-  if (text.empty() || text == "auto") return transport::Compression::automatic;
-  if (text == "always") return transport::Compression::always;
+  constexpr const char* kName = "GRADWIRE_NCCL_COMPRESS";
+  const std::string text = setting_value(kName);
+  if (text.empty()) return transport::Compression::automatic;
   if (text == "max") return transport::Compression::max;
-  if (text == "never") return transport::Compression::never;
-  fail(ErrorKind::invalid_argument,
-       "GRADWIRE_NCCL_COMPRESS is '{}', but must be auto, always or never", text);
+  if (text == "always" || parse_switch(text) == true) return transport::Compression::always;
+  if (text == "never" || parse_switch(text) == false) return transport::Compression::never;
+  fail(ErrorKind::invalid_argument, "{} is '{}', but must be auto, always, max or never", kName,
+       environment_variable(kName));
 }
 
 ReportForm read_report_form() {
-  const std::string text = environment_variable("GRADWIRE_NCCL_REPORT");
-  if (!text.empty() && text != "text" && text != "json")
-    fail(ErrorKind::invalid_argument, "GRADWIRE_NCCL_REPORT is '{}', but must be text or json",
-         text);
-  if (own_number("GRADWIRE_NCCL_QUIET", 0, 1) == 1U) return ReportForm::none;
+  constexpr const char* kName = "GRADWIRE_NCCL_REPORT";
+  const std::string text = setting_value(kName);
+  if (!text.empty() && text != "text" && text != "json" && !parse_switch(text).has_value()) {
+    fail(ErrorKind::invalid_argument, "{} is '{}', but must be text, json or off", kName,
+         environment_variable(kName));
+  }
+  if (own_switch("GRADWIRE_NCCL_QUIET") || parse_switch(text) == false) return ReportForm::none;
   return text == "json" ? ReportForm::json : ReportForm::text;
 }
 
@@ -128,7 +139,7 @@ Settings read_settings(NcclSockets defaults, unsigned default_threads) {
     options.max_sockets = std::max(options.max_sockets, options.min_sockets);
   }
   settings.history = history::read_settings(ranks_on_node());
-  settings.is_forced = own_number("GRADWIRE_NCCL_FORCE", 0, 1) == 1U;
+  settings.is_forced = own_switch("GRADWIRE_NCCL_FORCE");
   settings.report = read_report_form();
   settings.rank = rank_in_job();
   return settings;

@@ -41,6 +41,13 @@ InterfaceChoice choose_interface(const std::string& store_host,
 
 InterfaceChoice gloo_interface() { return transport::gloo_interface(transport::list_interfaces()); }
 
+std::vector<std::pair<std::string, std::string>> interface_addresses() {
+  std::vector<std::pair<std::string, std::string>> found;
+  for (const transport::Interface& each : transport::list_interfaces())
+    found.emplace_back(each.name, to_string(each.address));
+  return found;
+}
+
 std::string describe_loss(exchange::JobRanks ranks, unsigned peer, const Error& failure) {
   return formatted("the connection to rank {} failed: {}", exchange::job_rank(ranks, peer),
                    failure.what());

@@ -18,10 +18,11 @@ runner.main()
 PDSH = '#!/bin/sh\nfor word; do case $word in export*) env -i sh -c "$word env";; esac; done'
 
 
-def test_remote_ranks_get_the_plugin_and_keep_the_users_variables(tmp_path):
+@pytest.fixture
+def launch(tmp_path):
     if not (ROOT / "build/deepspeed").is_dir():
         pytest.skip("needs DeepSpeed")
-    for name, text in {"deepspeed": DEEPSPEED, "pdsh": PDSH}.items():
+    for name, text in {"deepspeed": DEEPSPEED, "pdsh": PDSH, "ssh": "#!/bin/sh\n"}.items():
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
     (tmp_path / "hosts").write_text("node0 slots=1\nnode1 slots=1\n")
@@ -32,13 +33,29 @@ def test_remote_ranks_get_the_plugin_and_keep_the_users_variables(tmp_path):
         "HOME": str(tmp_path),
         "GRADWIRE_NCCL_THREADS": "3",
     }
-    launch = "deepspeed --hostfile hosts --no_ssh_check --master_addr 127.0.0.1 train.py"
-    command = [TOOL, "nccl", "--force", *launch.split()]
-    output = subprocess.check_output(command, cwd=tmp_path, env=variables, text=True, timeout=300)
-    assert set(output.splitlines()) >= {
+
+    def launch(words):
+        command = [TOOL, "nccl", "--force", *words.split()]
+        text = subprocess.check_output(command, cwd=tmp_path, env=variables, text=True, timeout=300)
+        return set(text.splitlines())
+
+    return launch
+
+
+def test_remote_ranks_get_the_plugin_and_keep_the_users_variables(launch):
+    assert launch("deepspeed --hostfile hosts --master_addr 127.0.0.1 train.py") >= {
         "OWN=1",
         f"LD_LIBRARY_PATH={TOOL.resolve().parent}:/own",
         "NCCL_NET_PLUGIN=gradwire",
         "NCCL_GRADWIRE_FORCE=1",
         "NCCL_GRADWIRE_THREADS=3",
     }
+
+
+def test_accelerate_passes_the_plugin_on_and_leaves_the_users_file_unchanged(tmp_path, launch):
+    options = """--use_deepspeed --num_machines 2 --num_processes 2 --deepspeed_hostfile hosts
+        --deepspeed_multinode_launcher pdsh --main_process_ip 127.0.0.1 --main_process_port 29500"""
+    before = (tmp_path / ".deepspeed_env").read_text()
+    remote = launch(f"{sys.executable} -m accelerate.commands.launch {options} train.py")
+    assert remote >= {"OWN=1", "NCCL_NET_PLUGIN=gradwire", "NCCL_GRADWIRE_THREADS=3"}
+    assert (tmp_path / ".deepspeed_env").read_text() == before

@@ -15,7 +15,7 @@ def pytest_addoption(parser):
 @pytest.fixture
 def sweep(request):
     if not request.config.getoption("--sweep"):
-        pytest.skip("is part of `make test-nccl-all`")
+        pytest.skip(f"is part of `make test-{request.path.parent.name}-all`")
 
 
 @pytest.fixture

@@ -51,7 +51,7 @@ def test_a_communicator_can_follow_the_last_one(start, release):
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_refusal_is_an_error_if_the_network_is_named(start, release):
-    (rank,) = start([gradwire(compress="yes") | {"NCCL_NET": "gradwire"}], release=release).ranks
+    (rank,) = start([gradwire(compress="much") | {"NCCL_NET": "gradwire"}], release=release).ranks
     for _ in range(2):
         with pytest.raises(RankError, match="NCCL error"):
             join([rank], "world")
@@ -60,7 +60,7 @@ def test_a_refusal_is_an_error_if_the_network_is_named(start, release):
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_refusal_otherwise_leaves_the_job_to_nccls_sockets(start, release):
-    job = start([gradwire(compress="yes") | CONNECTED] * 2, release=release)
+    job = start([gradwire(compress="much") | CONNECTED] * 2, release=release)
     for _ in range(2):
         join(job.ranks, "world")
         ask_all(job.ranks, "destroy world")

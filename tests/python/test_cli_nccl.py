@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 from cli_testing import TOOL
+from gradwire._environment import is_disabled
+from nccl.other_plugins import build_plugin, rdma_node
 
 FOLDER = TOOL.resolve().parent
 PLUGIN = FOLDER / "libnccl-net-gradwire.so"
@@ -95,12 +97,12 @@ def test_a_bad_setting_stops_the_job_before_it_starts():
 
 @pytest.mark.parametrize("source", ["network", "plugin", "file", "library"])
 def test_another_transport_is_kept_unless_forced(tmp_path, source):
-    (tmp_path / ".nccl.conf").write_text("# NCCL_NET=IB\nNCCL_NET_PLUGIN=ofi\n")
-    shutil.copy(PLUGIN, tmp_path / "libnccl-net.so")
+    build_plugin(other := tmp_path / "libnccl-net.so", devices=1)
+    (tmp_path / ".nccl.conf").write_text(f"# NCCL_NET=IB\nNCCL_NET_PLUGIN={other}\n")
     variables, cause = {
         "network": ({"NCCL_NET": "IB"}, "NCCL_NET selects 'IB'"),
-        "plugin": ({"NCCL_NET_PLUGIN": "ofi"}, "NCCL_NET_PLUGIN selects 'ofi'"),
-        "file": ({"HOME": str(tmp_path)}, "NCCL_NET_PLUGIN selects 'ofi'"),
+        "plugin": ({"NCCL_NET_PLUGIN": f"missing,{other}"}, "finds a device"),
+        "file": ({"HOME": str(tmp_path)}, "finds a device"),
         "library": ({"LD_LIBRARY_PATH": str(tmp_path)}, "libnccl-net.so"),
     }[source]
     kept = nccl(*SHOW, **variables)
@@ -109,6 +111,65 @@ def test_another_transport_is_kept_unless_forced(tmp_path, source):
     assert nccl(**variables).stdout == ""
     forced = job_variables(nccl("--force", *SHOW, **variables))
     assert forced | {"LD_LIBRARY_PATH": str(FOLDER)} == SELECTED | FORCED
+
+
+@pytest.mark.parametrize("version", [6, 10, 11])
+def test_another_plugin_counts_unless_it_is_seen_to_be_idle(tmp_path, version):
+    for devices, chosen, said in [
+        (0, "gradwire", ""),
+        (1, "spcx", "finds"),
+        (-1, "spcx", "cannot"),
+    ]:
+        image = build_plugin(tmp_path / "libnccl-net-spcx.so", devices, version)
+        done = nccl(*SHOW, **image, NCCL_NET_PLUGIN="spcx")
+        assert (job_variables(done)["NCCL_NET_PLUGIN"], said in done.stderr) == (chosen, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "nearest"),
+    [
+        ("GRADWIRE_NCCL_HISTROY", "NCCL_HISTORY"),
+        ("GRADWIRE_COMPRESSION", "NCCL_COMPRESS"),
+        ("GRADWIRE_NCCL_DISABLE", "DISABLE"),
+        ("gradwire_nccl_quiet", "NCCL_QUIET"),
+    ],
+)
+def test_an_unknown_variable_gets_a_warning_with_the_nearest_one(name, nearest):
+    done = nccl(*SHOW, **{name: "1"})
+    assert job_variables(done) == SELECTED
+    assert re.fullmatch(rf"gradwire: {name} .* did you mean GRADWIRE_{nearest}\?\n", done.stderr)
+
+
+def test_the_help_lists_the_settings_and_each_takes_auto():
+    names = set(re.findall(r"GRADWIRE_\w+", nccl("--help").stdout))
+    manual = (Path(__file__).parents[2] / "docs/reference/nccl.md").read_text()
+    assert names == set(re.findall(r"^\| `(GRADWIRE_\w+)`", manual, re.MULTILINE))
+    done = nccl(*SHOW, **dict.fromkeys(names, "Auto"))
+    assert (job_variables(done)["NCCL_NET"], done.stderr) == ("gradwire", "")
+
+
+@pytest.mark.parametrize("value", ["1", "TRUE", "on", "anything", "", "0", "False", "OFF", "no"])
+def test_the_command_and_the_package_are_disabled_by_the_same_values(value, monkeypatch):
+    monkeypatch.setenv("GRADWIRE_DISABLE", value)
+    assert is_disabled() == (value in ("1", "TRUE", "on", "anything"))
+    assert job_variables(nccl(*SHOW, GRADWIRE_DISABLE=value)) == ({} if is_disabled() else SELECTED)
+
+
+def test_the_package_warns_once_of_an_unknown_variable(monkeypatch, caplog):
+    monkeypatch.setenv("GRADWIRE_DISABLED", "1")
+    assert [is_disabled(), is_disabled()] == [False, False]
+    assert caplog.text.count("did you mean GRADWIRE_DISABLE?") == 1
+
+
+def test_disabling_undoes_an_inherited_selection():
+    inner = [TOOL, "nccl", "GRADWIRE_DISABLE=1", *SHOW]
+    found = json.loads(nccl(*inner, NCCL_NET_PLUGIN="spcx", OMPI_MCA_orte_fork_agent="own").stdout)
+    assert (found["NCCL_NET_PLUGIN"], found["OMPI_MCA_orte_fork_agent"]) == ("spcx", "own")
+    assert not {"NCCL_NET", "NCCL_ENV_PLUGIN", "PRTE_MCA_odls_base_exec_agent"} & found.keys()
+
+
+def test_the_command_may_begin_with_assignments():
+    assert nccl("A=1=2", "B_2=", "printenv", "A", "B_2").stdout == "1=2\n\n"
 
 
 def test_a_job_that_has_chosen_tcp_gets_the_plugin():
@@ -127,11 +188,7 @@ def in_namespaces(script):
 
 def with_rdma_port(link_layer):
     """The arguments of nccl() for such a node. Any library passes for libibverbs."""
-    prefix = in_namespaces(f"""
-        mount -t tmpfs none /sys/class; mount -t tmpfs none /dev
-        port=/sys/class/infiniband/mlx5_0/ports/1
-        mkdir -p $port /dev/infiniband/uverbs0
-        echo "4: ACTIVE" > $port/state; echo {link_layer} > $port/link_layer""")
+    prefix = in_namespaces(rdma_node(link_layer))
     return {"prefix": prefix, "NCCL_IB_DISABLE": "0", "NCCL_IBVERBS_LIB": "libm.so.6"}
 
 
@@ -146,7 +203,9 @@ def test_infiniband_is_kept_unless_forced(link_layer):
 
 
 def test_a_port_that_nccl_cannot_drive_does_not_count(tmp_path):
-    assert job_variables(nccl(*SHOW, **with_rdma_port("Unknown"))) == SELECTED
+    efa = with_rdma_port("Unknown")
+    assert job_variables(nccl(*SHOW, **efa)) == {}
+    assert job_variables(nccl(*SHOW, **efa, NCCL_NET_PLUGIN="none")) == SELECTED
     for name in ["libibverbs.so", "libibverbs.so.1"]:
         (tmp_path / name).write_text("damaged")
     node = with_rdma_port("InfiniBand") | {"NCCL_IBVERBS_LIB": "", "LD_LIBRARY_PATH": str(tmp_path)}
@@ -177,10 +236,11 @@ def test_only_a_release_that_takes_a_path_gets_one(tmp_path, release):
     python_environment(tmp_path / "old", f"nvidia_nccl_cu12-{release}.dist-info")
     path = python_environment(tmp_path / "new", "nvidia_nccl_cu12-2.21.5.dist-info")
     new = nccl("deepspeed", *SHOW, PATH=path)
-    assert (job_variables(new)["NCCL_NET_PLUGIN"], new.stderr) == (str(PLUGIN), "")
-    assert job_variables(nccl(*SHOW, PATH=path, NCCL_NET_PLUGIN="gradwire")) == SELECTED
+    assert job_variables(new)["NCCL_NET_PLUGIN"] == str(PLUGIN)
+    by_name = {name: value for name, value in SELECTED.items() if name != "NCCL_NET"}
+    assert job_variables(nccl(*SHOW, PATH=path, NCCL_NET_PLUGIN="gradwire")) == by_name
     old = nccl(tmp_path / "old/bin/deepspeed", *SHOW, PATH=path)
-    assert job_variables(old) == SELECTED
+    assert job_variables(old) == by_name
 
 
 def test_a_submission_to_ray_is_told_what_the_workers_need(tmp_path):

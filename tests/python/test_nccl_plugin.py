@@ -55,7 +55,12 @@ def reference_sender(plugin):
 def test_the_library_exports_only_its_tables_and_needs_neither_cuda_nor_nccl():
     symbols = subprocess.check_output(["nm", "-D", "--defined-only", PATH], text=True)
     names = {line.split()[-1] for line in symbols.splitlines()}
-    assert names == {"ncclNetPlugin_v6", "ncclNetPlugin_v12"}
+    assert names == {
+        "ncclNetPlugin_v6",
+        "ncclNetPlugin_v12",
+        "ncclEnvPlugin_v1",
+        "gradwire_nccl_select",
+    }
     needed = re.findall(r"NEEDED.*\[(.*)\]", subprocess.getoutput(f"readelf -d '{PATH}'"))
     assert needed
     assert all(re.match(r"ld-|lib(c|m|dl|pthread|gcc_s|stdc\+\+)\.so", name) for name in needed)

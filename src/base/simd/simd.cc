@@ -4,6 +4,7 @@
 #include <cstdlib>
 #include <string>
 
+#include "base/environment.h"
 #include "base/fail.h"
 
 namespace gradwire::simd {
@@ -41,8 +42,7 @@ Target best_target() noexcept {
 
 /// The target that GRADWIRE_CPU names, or the best one.
 Target first_choice() noexcept {
-  const char* const wanted = std::getenv(kVariable);
-  if (wanted != nullptr && name(Target::scalar) == wanted) return Target::scalar;
+  if (name(Target::scalar) == setting_value(kVariable)) return Target::scalar;
   return best_target();
 }
 
@@ -53,8 +53,8 @@ std::string names() {
   return list;
 }
 
-bool is_known(const char* wanted) {
-  if (wanted == nullptr || *wanted == '\0') return true;
+bool is_known(const std::string& wanted) {
+  if (wanted.empty()) return true;
   const std::vector<Target> all = targets();
   return std::any_of(all.begin(), all.end(), [&](Target target) { return name(target) == wanted; });
 }
@@ -85,7 +85,7 @@ void use(Target target) {
 }
 
 void check_environment() {
-  static const bool known = is_known(std::getenv(kVariable));
+  static const bool known = is_known(setting_value(kVariable));
   if (!known)
     fail(ErrorKind::invalid_argument, "{}=\"{}\" is not available; this CPU supports {}", kVariable,
          std::getenv(kVariable), names());

@@ -9,32 +9,44 @@
 namespace gradwire::nccl::history {
 namespace {
 
-std::optional<std::int64_t> parse_budget(const std::string& given) {
-  std::string text;
-  for (const unsigned char letter : given)
-    if (letter != ' ') text += static_cast<char>(std::tolower(letter));
-  if (text.empty() || text == "auto") return std::nullopt;
-  if (text == "0" || text == "off") return 0;
+constexpr double kMaxBudgetBytes = 1e18;
+
+/// Returns the memory of the job's ranks on this node, which excludes the limits of a single rank.
+double memory_of_job(int ranks_on_node) {
+  using enum MemoryLimit::Kind;
+  std::int64_t bytes = INT64_MAX;
+  for (const MemoryLimit& limit : MemoryLimitReader(ranks_on_node).read())
+    if (limit.kind != address_space && limit.kind != numa) bytes = std::min(bytes, limit.total);
+  return std::min(static_cast<double>(bytes), kMaxBudgetBytes);
+}
+
+std::optional<std::int64_t> read_budget(int ranks_on_node) {
+  constexpr const char* kName = "GRADWIRE_NCCL_HISTORY";
+  const std::string text = setting_value(kName);
+  if (text.empty() || parse_switch(text) == true) return std::nullopt;
+  if (parse_switch(text) == false) return 0;
   double value = -1;
   const std::string_view unit = std::from_chars(text.data(), text.data() + text.size(), value).ptr;
+  if (unit == "%" && value >= 0 && value <= 100)
+    return static_cast<std::int64_t>(value / 100 * memory_of_job(ranks_on_node));
   const std::size_t power = std::string_view("mgt").find(unit.empty() ? '?' : unit.front());
   if (power != std::string_view::npos) {
     const std::string_view rest = unit.substr(1);
     const bool is_binary = rest == "i" || rest == "ib";
     value *= std::pow(is_binary ? 1024 : 1000, power + 2);
-    if ((is_binary || rest.empty() || rest == "b") && value >= 0 && value < 1e18)
+    if ((is_binary || rest.empty() || rest == "b") && value >= 0 && value < kMaxBudgetBytes)
       return static_cast<std::int64_t>(value);
   }
   fail(ErrorKind::invalid_argument,
-       "GRADWIRE_NCCL_HISTORY is '{}', but must be auto, off or a size such as 500MB or 32GiB",
-       given);
+       "{} is '{}', but must be auto, off or a size such as 500MB, 32GiB or 50%", kName,
+       environment_variable(kName));
 }
 
 }  // namespace
 
 Settings read_settings(int ranks_on_node) {
   return {
-      .budget_bytes = parse_budget(environment_variable("GRADWIRE_NCCL_HISTORY")),
+      .budget_bytes = read_budget(ranks_on_node),
       // NCCL takes processes with different values of NCCL_HOSTID for different nodes.
       .node = environment_variable("NCCL_HOSTID"),
       .ranks_on_node = ranks_on_node,

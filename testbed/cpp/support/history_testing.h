@@ -79,6 +79,9 @@ class HistoryPair {
     return tally;
   }
 
+  void try_strong_coders() { next_.tries_strong = {.tensor = true, .delta = true}; }
+  nccl::PieceDecoder& decoder() { return decoder_; }
+
   /// Returns the size of the payloads since the last call.
   std::size_t take_payload_bytes() { return std::exchange(payload_bytes_, 0); }
 

@@ -104,21 +104,58 @@ TEST_F(NcclEnvironment, ADeviceHasTheSpeedAndPciPathOfSysfs) {
   EXPECT_EQ(loopback.default_sockets.threads, 0U);
 }
 
-TEST_F(NcclEnvironment, AnRdmaDeviceCountsOnlyIfNcclCouldUseIt) {
+TEST_F(NcclEnvironment, TheObstacleToAnRdmaDeviceIsNamed) {
   const testing::FakeRoot root;
+  const auto port = [&] {
+    const RdmaPort found = find_rdma_port(root.path()).value_or(RdmaPort());
+    return found.device + ": " + found.obstacle;
+  };
+  set("NCCL_IBVERBS_LIB", "libm.so.6");
+  EXPECT_FALSE(find_rdma_port(root.path()));
   root.write("sys/class/infiniband/mlx5_0/ports/1/state", "1: DOWN\n");
+  EXPECT_EQ(port(), "mlx5_0: its port is not active");
   root.write("sys/class/infiniband/mlx5_1/ports/1/state", "4: ACTIVE\n");
-  EXPECT_EQ(find_rdma_device(root.path()), std::nullopt);
+  EXPECT_EQ(port(), "mlx5_1: /dev/infiniband has no devices");
   root.write("dev/infiniband/uverbs0", "");
-  EXPECT_EQ(find_rdma_device(root.path()), "mlx5_1");
+  EXPECT_EQ(port(), "mlx5_1: ");
   for (const char* const excluding : {"^mlx5", "=mlx5_0", "mlx5_1:2"}) {
     set("NCCL_IB_HCA", excluding);
-    EXPECT_EQ(find_rdma_device(root.path()), std::nullopt) << excluding;
+    EXPECT_EQ(port(), "mlx5_1: NCCL_IB_HCA excludes it") << excluding;
   }
   set("NCCL_IB_HCA", "mlx5_1:1");
-  EXPECT_EQ(find_rdma_device(root.path()), "mlx5_1");
+  EXPECT_EQ(port(), "mlx5_1: ");
   set("NCCL_IB_DISABLE", "1");
-  EXPECT_EQ(find_rdma_device(root.path()), std::nullopt);
+  EXPECT_EQ(port(), "mlx5_1: NCCL_IB_DISABLE is set");
+}
+
+TEST_F(NcclEnvironment, SettingsAreReadAsPeopleTypeThem) {
+  using transport::Compression;
+  for (const std::string text : {"1", "True", "ON", "yes\r", "0", "FALSE", " Off", "no"}) {
+    for (const char* const name : {
+             "GRADWIRE_NCCL_COMPRESS",
+             "GRADWIRE_NCCL_FORCE",
+             "GRADWIRE_NCCL_HISTORY",
+             "GRADWIRE_NCCL_QUIET",
+         })
+      set(name, text.c_str());
+    const bool is_on = text.find_first_of("1TNy") != std::string::npos;
+    const Settings settings = read_settings({}, 2);
+    EXPECT_EQ(settings.transport.compression, is_on ? Compression::always : Compression::never);
+    EXPECT_EQ(settings.is_forced, is_on) << text;
+    EXPECT_EQ(settings.history.budget_bytes != 0, is_on) << text;
+    EXPECT_EQ(settings.report == ReportForm::none, is_on) << text;
+  }
+  set("GRADWIRE_NCCL_COMPRESS", "MAX");
+  EXPECT_EQ(read_settings({}, 2).transport.compression, Compression::max);
+}
+
+TEST_F(NcclEnvironment, ABudgetInPercentIsAShareOfTheJobsLimit) {
+  set("SLURM_JOB_ID", "1");
+  set("SLURM_MEM_PER_NODE", "200");
+  set("GRADWIRE_NCCL_HISTORY", "12.5 %");
+  EXPECT_EQ(read_settings({}, 2).history.budget_bytes, 25 * 1024 * 1024);
+  set("GRADWIRE_NCCL_HISTORY", "101%");
+  testing::refusal(ErrorKind::invalid_argument, [] { read_settings({}, 2); });
 }
 
 TEST_F(NcclEnvironment, OnlyTheDefaultNumberOfThreadsFollowsTheLoad) {
@@ -157,7 +194,7 @@ TEST_F(NcclEnvironment, ABadValueIsAnErrorThatNamesTheVariable) {
            "GRADWIRE_NCCL_QUIET",
            "GRADWIRE_NCCL_REPORT",
        }) {
-    for (const char* const value : {"-1", "2x", "99999", "yes"}) {
+    for (const char* const value : {"-1", "2x", "99999", "maybe"}) {
       set(name, value);
       EXPECT_THAT(testing::refusal(ErrorKind::invalid_argument, [] { read_settings({}, 2); }),
                   ::testing::HasSubstr(name));

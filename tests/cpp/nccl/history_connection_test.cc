@@ -50,7 +50,12 @@ class RandomTraffic {
         .max_sockets = sockets,
         .threads = 1 + below(4),
         .compression =
-            below(2) == 0 ? transport::Compression::always : transport::Compression::automatic,
+            std::array{
+                transport::Compression::always,
+                transport::Compression::automatic,
+                transport::Compression::max,
+            }
+                .at(below(3)),
         .first_message = UINT32_MAX - 20,
     };
     const auto monitor = below(12) == 0 ? nullptr : std::make_shared<Monitor>(settings);

@@ -95,6 +95,27 @@ TEST(CodingRule, AProbeStaysDueUntilAPieceIsCoded) {
   EXPECT_FALSE(rule.decide(0, 1).codes);
 }
 
+// The coder takes 0.2 ms to reduce 20 kB to 10 kB, so it pays below about 400 Mbit/s.
+TEST(CodingRule, AStrongCoderRunsOnlyWhileItShortensTheTransfer) {
+  StrongCodingRule rule;
+  const auto tried_pieces = [&](double megabits, double threads = 1, double seconds = 2e-4) {
+    int count = 0;
+    for (int i = -128; i < 640; ++i) {
+      if (!rule.decide(8e-6 / megabits, threads)) continue;
+      rule.record({.input_bytes = 20'000, .output_bytes = 10'000, .seconds = seconds});
+      count += i >= 0 ? 1 : 0;
+    }
+    return count;
+  };
+  for (int round = 0; round < 100; ++round) {
+    ASSERT_EQ(tried_pieces(10'000), 0);
+    ASSERT_EQ(tried_pieces(300), 640);
+    ASSERT_EQ(tried_pieces(1000), 10);  // These are probes.
+    ASSERT_EQ(tried_pieces(1000, 4), 640);
+    ASSERT_EQ(tried_pieces(300, 1, 1e-3), 10);  // The job has taken the core.
+  }
+}
+
 TEST(CodingRule, AnExchangeTrustsTheRateFromItsStartOnlyUntilTheLinkIsMeasured) {
   LinkPolicy policy(1e11, 1);
   for (int i = 0; i < 3; ++i) policy.record(1000, 670, 0.25e-6);
