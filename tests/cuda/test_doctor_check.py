@@ -1,21 +1,25 @@
 """The doctor's --nccl under torchrun, on the real NCCL."""
 
 import json
+import re
+import subprocess
 from pathlib import Path
 
 import pytest
 from nccl.jobs import CLI
+from nccl.other_plugins import build_plugin
 
+from testbed.nccl.ranks import join
 from testbed.nccl.torchrun import torchrun
 
 SCRIPT = [Path(__file__).with_name("doctor_job.py"), "--nccl=fsdp"]
 SCRIPT += ["--parameters=1M", "--dtype=bf16", "--step-ms=1"]
-ALWAYS = {"GRADWIRE_NCCL_COMPRESS": "always", "GRADWIRE_NCCL_FORCE": "1"}
+NEVER = {"GRADWIRE_NCCL_COMPRESS": "never", "GRADWIRE_NCCL_FORCE": "1"}
 
 
 def doctor(hosts, folder, variables, options=(), command=(), per_host=1):
     prefixes = [[*prefix, *command] for prefix in hosts.prefixes or [[], []]]
-    variables = ALWAYS | hosts.variables | variables
+    variables = NEVER | hosts.variables | variables
     return torchrun([*SCRIPT, *options], prefixes, per_host, variables, folder, timeout=600)[0]
 
 
@@ -23,22 +27,22 @@ def doctor(hosts, folder, variables, options=(), command=(), per_host=1):
 def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, per_host, request):
     if per_host > 1:
         request.getfixturevalue("sweep")
-    budget = {"GRADWIRE_NCCL_HISTORY": "200MB"}
+    budget = {"GRADWIRE_NCCL_HISTORY": "200MB", "GRADWIRE_NCCL_FORCE": "0"}
+    budget |= build_plugin(tmp_path / "libnccl-net.so", devices=0)
     log = doctor(two_hosts(), tmp_path, budget, ["--json"], [CLI, "nccl", "--"], per_host)
     found, _ = json.JSONDecoder().raw_decode(log, log.index("{\n"))
     assert found["faults"] == []
     assert [timing["wrong_ranks"] for timing in found["timings"]] == [[]] * 27
     assert found["prediction"]["history_budget"] == 200_000_000
-    for node in found["nodes"]:
-        # New bf16 values shrink to two thirds, and recurring ones further.
-        assert node["record"]["wire_bytes"] < 0.68 * node["record"]["sent_bytes"]
-    for shares in found["shares"]:
+    assert len(found["checked_shares"]) == len(found["nodes"])
+    for shares in found["checked_shares"]:
         forms = {form for form, share in shares.items() if share > 0.01}
         assert forms == {"references", "deltas", "compressed"}
         if per_host == 1:  # Only the frozen weights recur, which are up to a tenth of the bytes.
             assert shares["references"] <= 0.1
 
 
+@pytest.mark.usefixtures("sweep")
 def test_one_wrong_bit_fails_the_check(two_hosts, tmp_path):
     with pytest.raises(RuntimeError, match="the job failed"):
         doctor(two_hosts(), tmp_path, {"FAULT": "bit"})
@@ -65,8 +69,21 @@ def test_a_failed_run_is_reported(two_hosts, tmp_path, variables, message):
     assert message in (tmp_path / "host0.log").read_text()
 
 
-@pytest.mark.usefixtures("sweep")
-def test_a_plugin_that_stands_back_is_not_advised(two_hosts, tmp_path):
-    log = doctor(two_hosts(), tmp_path, {"NCCL_NET_PLUGIN": "cloud", "GRADWIRE_NCCL_FORCE": "0"})
-    assert "NCCL_NET_PLUGIN selects 'cloud'" in log
-    assert "these nodes keep their own transport" in log
+def test_a_start_that_hangs_on_the_wrong_interface_gets_a_setting_that_works(
+    two_hosts, start, tmp_path
+):
+    if (hosts := two_hosts()).prefixes is None:
+        pytest.skip("needs root and network namespaces")
+    # NCCL prefers this name. Nothing answers on the link, as behind a firewall.
+    for host, prefix in enumerate(hosts.prefixes):
+        script = f"""ip link add ib0 up arp off type veth peer name end0; ip link set end0 up
+            ip addr add 10.99.0.{host + 1}/24 dev ib0"""
+        subprocess.check_call([*prefix, "sh", "-ec", script])
+    with pytest.raises(RuntimeError, match="the job failed"):
+        doctor(hosts, tmp_path, {}, ["--timeout=1000"], ["env", "-u", "NCCL_SOCKET_IFNAME"])
+    log = (tmp_path / "host0.log").read_text()
+    assert "On host0, NCCL uses ib0 (10.99.0.1), which other nodes cannot reach." in log
+    value = re.search(r"Set NCCL_SOCKET_IFNAME=(\S+) on all nodes", log)[1]
+    job = start([{"NCCL_SOCKET_IFNAME": value}] * 2, hosts.prefixes)
+    join(job.ranks, "world")
+    job.all_reduce("world", "bf16", 1000)

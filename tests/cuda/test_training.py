@@ -24,7 +24,7 @@ def launch(hosts, per_host, network, script, folder):
     if network == "gradwire":  # The link is so fast that the plugin must be told to code.
         command, variables = [CLI, "nccl", "--force", "--"], {"GRADWIRE_NCCL_COMPRESS": "always"}
     prefixes = [[*prefix, *command] for prefix in hosts.prefixes or [[], []]]
-    logs = torchrun(script, prefixes, per_host, variables | hosts.variables, folder, timeout=1800)
+    logs = torchrun(script, prefixes, per_host, variables | hosts.variables, folder, timeout=600)
     assert all(networks(log) == {network} for log in logs)
     return logs
 

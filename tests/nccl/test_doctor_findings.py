@@ -7,14 +7,23 @@ from gradwire.doctor.job import Job
 from gradwire.doctor.nccl import report
 from gradwire.doctor.nccl.collectives import CASES, FROZEN, NEW, UPDATED, Sample
 from gradwire.doctor.nccl.findings import compare, judge
-from gradwire.doctor.nccl.runs import Run
+from gradwire.doctor.nccl.interfaces import Interfaces, advise
+from gradwire.doctor.nccl.runs import FORCED, PLAIN, PLUGIN, THREADED, Run
 
 IDLE = {"sent_bytes": 0, "forms": {"compressed": 0}}
 SENT = {"sent_bytes": 100, "forms": {"references": 9, "compressed": 91}}
 BEHIND = {"sent_bytes": 100, "forms": {"compressed": 60, "uncompressed": 40}}
 
 
-def findings(kind="fsdp", compute_s=0, budget=10**9, record=SENT, plain_record=None):
+def findings(
+    kind="fsdp",
+    compute_s=0,
+    budget=10**9,
+    record=SENT,
+    plain_record=None,
+    threaded_s=1,
+    differing=None,
+):
     """A collective of the whole model takes NCCL 10 s, and the plugin 7, 3 or 1 s."""
 
     def runs(seconds, record):
@@ -23,7 +32,12 @@ def findings(kind="fsdp", compute_s=0, budget=10**9, record=SENT, plain_record=N
 
     plain = runs({NEW: 1, UPDATED: 1, FROZEN: 1}, plain_record)
     plugin = runs({NEW: 0.7, UPDATED: 0.3, FROZEN: 0.1}, record)
-    return compare(Job(1000, "bf16", compute_s), kind, plain, plugin)
+    tuned = dict.fromkeys([NEW, UPDATED, FROZEN], threaded_s)
+    every = {PLAIN: plain, PLUGIN: plugin, THREADED: runs(tuned, None), FORCED: runs(tuned, record)}
+    if differing:
+        run = every[differing][1]
+        run.samples = [sample._replace(digest="other") for sample in run.samples]
+    return compare(Job(1000, "bf16", compute_s), kind, every, "")
 
 
 @pytest.mark.parametrize(
@@ -50,6 +64,11 @@ def test_the_step_and_its_limit_follow_from_the_kind_of_job(options, steps, limi
     [
         ({}, "2.7 times as fast"),
         ({"compute_s": 29}, "would not make this job's steps clearly faster"),
+        ({"threaded_s": 0.7}, "Start the job"),
+        ({"threaded_s": 0.7, "kind": "ddp"}, "as much as the plugin: with NCCL_SOCKET_NTHREADS=4"),
+        ({"differing": PLAIN}, "Start the job"),
+        ({"differing": PLUGIN}, "results differ"),
+        ({"differing": FORCED}, "results differ"),
         ({"record": IDLE}, "NCCL uses no network"),
         ({"record": None}, "keep their own transport"),
         ({"plain_record": IDLE}, "Remove the plugin from NCCL's configuration"),
@@ -65,3 +84,23 @@ def test_a_gain_within_the_spread_of_the_repetitions_is_not_advised():
     found.timings = [replace(t, fastest_plain_s=0.8, slowest_plugin_s=0.9) for t in found.timings]
     judge(found)
     assert found.advice.startswith("Do not use")
+
+
+@pytest.mark.parametrize(
+    ("names", "unreachable", "advice"),
+    [
+        (["eth0", "eth1"], ["eth0"], "NCCL_SOCKET_IFNAME==eth1 on all nodes"),
+        (["ens5"], [], "NCCL_SOCKET_IFNAME==ens5,eth1 on all nodes"),
+        (["eth0"], [], "NCCL_SOCKET_IFNAME==eth1 on a, NCCL_SOCKET_IFNAME==eth0 on b"),
+        (["eth0"], ["eth0"], "No interface of b accepts connections"),
+    ],
+)
+def test_the_advised_interfaces_are_reachable_on_every_node(names, unreachable, advice):
+    first = Interfaces("a", {"eth0": "", "eth1": ""}, ["eth0"])
+    assert advice in advise([first, Interfaces("b", dict.fromkeys(names, ""), unreachable)])
+
+
+def test_only_an_unreachable_interface_that_nccl_uses_is_blamed():
+    node = Interfaces("a", {"eth0": "10.0.0.1", "br0": "10.9.0.1"}, ["br0"])
+    assert node.blame("NET/Socket : Using [0]eth0:10.0.0.1<0>") is None
+    assert "br0" in node.blame("NET/Socket : Using [0]eth0:10.0.0.1<0> [1]br0:10.9.0.1<0>")

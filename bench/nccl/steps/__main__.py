@@ -98,7 +98,7 @@ def cells(link: Link, plain: list[Result], coded: list[Result], doctor: Findings
         f"{1e3 * step_s(coded):.0f}",
         f"{doctor.prediction.plugin_s / step_s(coded) - 1:+.0%}",
         f"{step_s(plain) / step_s(coded):.2f}",
-        "no" if doctor.advice.startswith("Do not") else "yes",
+        "yes" if doctor.advice.startswith("Start") else "no",
     ]
 
 

@@ -9,9 +9,9 @@ from functools import partial
 import torch.distributed as dist
 
 from gradwire.doctor.job import Job
-from gradwire.doctor.nccl import report
+from gradwire.doctor.nccl import interfaces, report
 from gradwire.doctor.nccl.findings import compare
-from gradwire.doctor.nccl.runs import PLAIN, PLUGIN, Run, run_child
+from gradwire.doctor.nccl.runs import PLUGIN, RUNS, Run, run_child
 from gradwire.errors import ArgumentError
 
 
@@ -27,31 +27,35 @@ def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
     def keys(name: str) -> list[str]:
         return [f"{name}/rank {each}" for each in range(world)]
 
-    store.set(keys("job")[rank], own := f"{kind} {job}")
-    for each, key in enumerate(keys("job")):
-        if (other := store.get(key).decode()) != own:
-            raise ArgumentError(f"arguments differ: {own} here, but {other} on rank {each}")
+    def gather(name: str, own: str) -> list[str]:
+        store.set(keys(name)[rank], own)
+        return [store.get(key).decode() for key in keys(name)]
 
-    runs: dict[str, list[Run]] = {PLAIN: [], PLUGIN: []}
+    for each, other in enumerate(gather("job", own := f"{kind} {job}")):
+        if other != own:
+            raise ArgumentError(f"arguments differ: {own} here, but {other} on rank {each}")
+    nodes = interfaces.survey(rank, gather)
+
+    runs: dict[str, list[Run]] = {}
     elements = None
-    for name, ranks in runs.items():
+    for name in RUNS:
         if rank == 0:
-            sys.stderr.write(f"Timing NCCL {name}\n")
+            sys.stderr.write(f"Running NCCL {name}\n")
         count_failures = partial(store.add, f"{name}/failures", 0)
-        run = run_child(name, elements, count_failures)
-        if run.failure:
-            store.add(f"{name}/failures", 1)
+        run = run_child(name, elements, count_failures, nodes[rank])
+        store.add(f"{name}/failures", int(bool(run.failure)))
+        store.add(f"{name}/records", int(bool(run.record)))
         store.set(keys(name)[rank], run.as_json())
         store.wait(keys(name))
         if rank == 0:
-            ranks.extend(Run.from_json(store.get(key)) for key in keys(name))
-        if count_failures():
+            runs[name] = [Run.from_json(store.get(key)) for key in keys(name)]
+        if count_failures() or (name == PLUGIN and not store.add(f"{name}/records", 0)):
             break
         elements = run.samples[-1].elements
 
     # A launcher ends all ranks when one fails, and the store may end with rank 0.
     if rank == 0:
-        findings = compare(job, kind, runs[PLAIN], runs[PLUGIN])
+        findings = compare(job, kind, runs, interfaces.advise(nodes))
         sys.stdout.write((report.as_json if as_json else report.as_text)(findings) + "\n")
         sys.stdout.flush()
         store.set("exit code", str(int(bool(findings.faults))))

@@ -1,14 +1,14 @@
-"""What follows from the two runs: faults, a predicted step, its limit and the advice."""
+"""What follows from the runs: faults, a predicted step, its limit and the advice."""
 
 from __future__ import annotations
 
-import statistics
 from dataclasses import dataclass, field, replace
+from statistics import median
 
 from gradwire.doctor.examination import WORTHWHILE
 from gradwire.doctor.job import DTYPES, Cost, Job
-from gradwire.doctor.nccl.collectives import FROZEN, NEW, UPDATED, Sample
-from gradwire.doctor.nccl.runs import PLAIN, PLUGIN, Run
+from gradwire.doctor.nccl.collectives import FROZEN, NEW, UPDATED
+from gradwire.doctor.nccl.runs import FORCED, PLAIN, PLUGIN, SOCKET_THREADS, THREADED, Run
 
 KINDS = ("ddp", "fsdp", "lora", "broadcast")
 #: If a node leaves more than this share uncompressed for lack of time, its cores are the limit.
@@ -27,6 +27,7 @@ class Timing:
     #: The times above are medians. These are the repetitions that favor the plugin least.
     fastest_plain_s: float
     slowest_plugin_s: float
+    threaded_s: float  #: This is the median on NCCL's sockets with threads.
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,7 @@ class Prediction:
     limit: str  #: This is "link", "cores" or "memory".
     history_bytes: int  #: A node needs this much for the job's weights.
     history_budget: int  #: The node with the least memory allows this much.
+    threaded_s: float
 
 
 @dataclass
@@ -50,33 +52,36 @@ class Findings:
     faults: list[str] = field(default_factory=list)
     prediction: Prediction | None = None
     advice: str = ""
+    #: These are the shares in the run that forces compression and the history on.
+    checked_shares: list[dict[str, float]] = field(default_factory=list)
 
 
-def compare(job: Job, kind: str, plain: list[Run], plugin: list[Run]) -> Findings:
-    """Take the runs of all ranks. There are none with the plugin if NCCL failed without it."""
-    runs = plugin or plain
-    busiest = {run.host: run for run in sorted(runs, key=lambda run: _traffic(run)[0])}
-    found = Findings(job, kind, [busiest[host] for host in sorted(busiest)], len(runs))
+def compare(job: Job, kind: str, runs: dict[str, list[Run]], interface_advice: str) -> Findings:
+    """Take the runs of all ranks. They end with one that fails, or that lacks the plugin."""
+    found = Findings(job, kind, _busiest(runs.get(PLUGIN, runs[PLAIN])), len(runs[PLAIN]))
     found.shares = [_traffic(node)[1] for node in found.nodes]
+    name, last = list(runs.items())[-1]
     found.faults = [
-        f"Rank {rank} on {run.host} failed {PLUGIN if plugin else PLAIN}: {run.failure}"
-        for rank, run in enumerate(runs)
+        f"Rank {rank} on {run.host} failed {name}: {run.failure}"
+        for rank, run in enumerate(last)
         if run.failure
     ]
-    if not plugin:
+    suspects = {f"On {run.host}, {run.bad_interface}." for run in last if run.bad_interface}
+    if name == PLAIN and suspects:
+        found.faults += sorted(suspects)
+        found.advice = interface_advice
+    elif name in (PLAIN, THREADED):
         found.advice = "Fix the error above first: NCCL fails even without the plugin."
     elif found.faults:
         found.advice = "Do not use the plugin until the error above is fixed."
-    elif _uses_plugin(plain):
+    elif _uses_plugin(runs[PLAIN]):
         found.faults = ["NCCL loaded the plugin in both runs."]
         found.advice = "Remove the plugin from NCCL's configuration files, and check again."
-    elif not _uses_plugin(plugin):
+    elif not _uses_plugin(runs[PLUGIN]):
         found.advice = "Do not use the plugin: these nodes keep their own transport, as said above."
     else:
-        found.timings = [
-            _timing([run.samples[i] for run in plain], [run.samples[i] for run in plugin])
-            for i in range(len(plain[0].samples))
-        ]
+        found.checked_shares = [_traffic(node)[1] for node in _busiest(runs[FORCED])]
+        found.timings = [_timing(runs, case) for case in range(len(last[0].samples))]
         judge(found)
     return found
 
@@ -94,17 +99,29 @@ def judge(found: Findings) -> None:
         found.advice = "Do not use the plugin: NCCL uses no network between these ranks."
     else:
         found.prediction = _predict(found)
-        speed_up = found.prediction.plain_s / found.prediction.plugin_s
-        extremes = [
-            replace(t, plain_s=t.fastest_plain_s, plugin_s=t.slowest_plugin_s)
-            for t in found.timings
-        ]
-        worst = _predict(replace(found, timings=extremes))
-        found.advice = (
-            f"Start the job with 'gradwire nccl --': steps should be {speed_up:.1f} times as fast."
-            if speed_up >= WORTHWHILE and worst.plugin_s < worst.plain_s
-            else "Do not use the plugin: it would not make this job's steps clearly faster."
+        found.advice = _advise(found, found.prediction)
+
+
+def _advise(found: Findings, step: Prediction) -> str:
+    speed_up, tuned = step.plain_s / step.plugin_s, step.plain_s / step.threaded_s
+    if tuned >= WORTHWHILE and speed_up < WORTHWHILE * tuned:
+        settings = " ".join(f"{name}={value}" for name, value in SOCKET_THREADS.items())
+        return (
+            f"Tuning NCCL gains about as much as the plugin: with {settings}, steps should be "
+            f"{tuned:.1f} times as fast. Set those, and check again."
         )
+    extremes = [
+        replace(t, plain_s=t.fastest_plain_s, plugin_s=t.slowest_plugin_s) for t in found.timings
+    ]
+    worst = _predict(replace(found, timings=extremes))
+    if speed_up < WORTHWHILE or worst.plugin_s >= worst.plain_s:
+        return "Do not use the plugin: it would not make this job's steps clearly faster."
+    return f"Start the job with 'gradwire nccl --': steps should be {speed_up:.1f} times as fast."
+
+
+def _busiest(ranks: list[Run]) -> list[Run]:
+    by_host = {run.host: run for run in sorted(ranks, key=lambda run: _traffic(run)[0])}
+    return [by_host[host] for host in sorted(by_host)]
 
 
 def _uses_plugin(runs: list[Run]) -> bool:
@@ -119,13 +136,20 @@ def _traffic(run: Run) -> tuple[float, dict[str, float]]:
     return total, {form: size / total for form, size in run.record["forms"].items() if size}
 
 
-def _timing(plain: list[Sample], plugin: list[Sample]) -> Timing:
-    def seconds(ranks: list[Sample]) -> list[float]:
-        return [max(step) for step in zip(*(rank.seconds for rank in ranks), strict=True)]
-
-    wrong = [rank for rank, own in enumerate(plugin) if own.digest != plain[rank].digest]
-    medians = statistics.median(seconds(plain)), statistics.median(seconds(plugin))
-    return Timing(*plain[0][:3], *medians, wrong, min(seconds(plain)), max(seconds(plugin)))
+def _timing(runs: dict[str, list[Run]], case: int) -> Timing:
+    samples = {name: [run.samples[case] for run in ranks] for name, ranks in runs.items()}
+    plain, plugin, threaded = (
+        [max(step) for step in zip(*(rank.seconds for rank in samples[name]), strict=True)]
+        for name in (PLAIN, PLUGIN, THREADED)
+    )
+    # NCCL may sum in another order on another transport, so the plain run is no reference.
+    wrong = [
+        rank
+        for rank, reference in enumerate(samples[THREADED])
+        if any(samples[name][rank].digest != reference.digest for name in (PLUGIN, FORCED))
+    ]
+    times = median(plain), median(plugin), wrong, min(plain), max(plugin), median(threaded)
+    return Timing(*samples[PLAIN][0][:3], *times)
 
 
 def _predict(found: Findings) -> Prediction:
@@ -149,7 +173,8 @@ def _predict(found: Findings) -> Prediction:
     )
     limit = "memory" if kept < 1 else "cores" if lacks_cores else "link"
     plain_s, plugin_s = (_step_s(job, found.kind, each) for each in (plain, within_budget))
-    return Prediction(plain_s, plugin_s, limit, needed, budget)
+    threaded = {case: t.threaded_s * job.parameters / large for case, t in timings.items()}
+    return Prediction(plain_s, plugin_s, limit, needed, budget, _step_s(job, found.kind, threaded))
 
 
 def _step_s(job: Job, kind: str, seconds: dict[tuple[str, str], float]) -> float:

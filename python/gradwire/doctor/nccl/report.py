@@ -41,10 +41,11 @@ def _nodes(found: Findings) -> list[str]:
 
 
 def _timings(found: Findings) -> list[str]:
-    rows = [["Collective", "Data", "Bytes", "NCCL ms", "Plugin ms", "Speed-up", "Bits"]]
+    rows = [["Collective", "Data", "Bytes", "NCCL ms", "Threaded", "Plugin ms", "Speed-up", "Bits"]]
     for t in found.timings:
         size = f"{t.elements * DTYPES[found.job.dtype]:,}"
-        figures = (f"{x:.2f}" for x in (1e3 * t.plain_s, 1e3 * t.plugin_s, t.plain_s / t.plugin_s))
+        figures = [f"{1e3 * seconds:.2f}" for seconds in (t.plain_s, t.threaded_s, t.plugin_s)]
+        figures.append(f"{t.plain_s / t.plugin_s:.2f}")
         rows.append([t.operation, t.data, size, *figures, "WRONG" if t.wrong_ranks else "equal"])
     return table(rows) if found.timings else []
 
@@ -56,7 +57,8 @@ def _prediction(found: Findings) -> list[str]:
     lines = [
         f"Job: {found.kind}, {job.parameters:,} parameters, {job.dtype}, "
         f"{1e3 * job.compute_s:,.0f} ms of computation.",
-        f"Predicted step: {1e3 * p.plain_s:,.0f} ms; with the plugin {1e3 * p.plugin_s:,.0f} ms.",
+        f"Predicted step: {1e3 * p.plain_s:,.0f} ms; with the plugin {1e3 * p.plugin_s:,.0f} ms; "
+        f"with NCCL's socket threads {1e3 * p.threaded_s:,.0f} ms.",
     ]
     if p.history_bytes:
         lines.append(

@@ -1,4 +1,4 @@
-"""A rank's two runs. NCCL chooses its transport once per process, so each is a child process.
+"""A rank's runs. NCCL chooses its transport once per process, so each is a child process.
 
 A child repeats its parent's command line. The parents use no GPU and talk only through the
 launcher's store, so they can still report when NCCL crashes or hangs.
@@ -29,9 +29,16 @@ import gradwire
 from gradwire import _core
 from gradwire.doctor.job import Job
 from gradwire.doctor.nccl.collectives import Collectives, Sample
+from gradwire.doctor.nccl.interfaces import Interfaces
 from gradwire.doctor.nccl.records import RECORD, Record, last_record
 
 PLAIN, PLUGIN = "without the plugin", "with the plugin"
+#: The first of these gives the reference bits, and the second exercises every coder.
+THREADED, FORCED = "on its sockets with threads", "with compression and the history forced on"
+RUNS = (PLAIN, PLUGIN, THREADED, FORCED)
+SOCKET_THREADS = {"NCCL_SOCKET_NTHREADS": "4", "NCCL_NSOCKS_PERTHREAD": "4"}
+#: A run that uses an unreachable interface is given up after this long without progress.
+_STALL_S = 20
 _REQUEST = "GRADWIRE_DOCTOR_CHILD"
 #: The plugin's line may follow an unfinished one of another thread.
 _MESSAGE = re.compile(r"^gradwire: .*|gradwire: \[.*")
@@ -51,6 +58,7 @@ class Run:
     messages: list[str] = field(default_factory=list)  #: The plugin and its command printed these.
     failure: str | None = None
     record: Record | None = None  #: This is the plugin's last one, if the rank has used it.
+    bad_interface: str | None = None  #: It describes one that would explain a failed run.
 
     @classmethod
     def of_this_process(cls) -> Run:
@@ -98,19 +106,30 @@ def be_child(job: Job, own_device: Callable[[], torch.device], timeout_s: float)
     if device.type == "cuda":
         run.system["device"] = torch.cuda.get_device_name(device)
         run.system["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
-    collectives = Collectives(job, device, restart_watchdog)
+
+    def meet(point: str) -> None:
+        store.set(f"{point}/{rank}", "")
+        store.wait([f"{point}/{each}" for each in range(world)])
+
+    def show_progress() -> None:
+        restart_watchdog()
+        Path(path).touch()
+
+    meet("started")
+    collectives = Collectives(job, device, show_progress)
     run.samples = list(collectives.measure(elements or collectives.choose_size()))
     Path(path).write_text(run.as_json())
     # Older versions of PyTorch abort the communicator, which a slower rank may still need.
-    store.set(f"finished/{rank}", "")
-    store.wait([f"finished/{each}" for each in range(world)])
+    meet("finished")
     dist.destroy_process_group()
 
 
-def run_child(name: str, elements: int | None, should_stop: Callable[[], bool]) -> Run:
+def run_child(
+    name: str, elements: int | None, should_stop: Callable[[], bool], node: Interfaces
+) -> Run:
     """Without a number of elements, the children choose one. A stopped run has no samples."""
     run, command = Run.of_this_process(), [sys.executable, *sys.orig_argv[1:]]
-    if name == PLUGIN:
+    if name in (PLUGIN, FORCED):
         folders = [sysconfig.get_path("scripts"), *os.get_exec_path()]
         if not (program := shutil.which("gradwire", path=os.pathsep.join(folders))):
             run.failure = "the command 'gradwire' is neither beside this Python nor in PATH"
@@ -124,6 +143,10 @@ def run_child(name: str, elements: int | None, should_stop: Callable[[], bool]) 
         try:
             while (status := child.poll()) is None and not should_stop():
                 time.sleep(_POLL_S)
+                is_stalled = result.exists() and time.time() - result.stat().st_mtime > _STALL_S
+                if name == PLAIN and is_stalled and node.blame(log.read_text(errors="replace")):
+                    run.failure = f"no progress for {_STALL_S} s"
+                    break
         finally:
             child.kill()
             child.wait()
@@ -134,6 +157,8 @@ def run_child(name: str, elements: int | None, should_stop: Callable[[], bool]) 
     run.messages = [found[0] for line in lines if (found := _MESSAGE.search(line))]
     if status == 0 and (record := last_record(text)):
         run.add_record(record)
+    if status != 0:
+        run.bad_interface = node.blame(text)
     if status:
         timeouts = [line for line in lines if line.startswith("Timeout (")]
         cause = "no progress within --timeout" if timeouts else f"exit status {status}"
@@ -145,8 +170,19 @@ def run_child(name: str, elements: int | None, should_stop: Callable[[], bool]) 
 def _environment(name: str) -> dict[str, str]:
     variables = {"NCCL_DEBUG": "WARN", **os.environ}
     variables |= {"GRADWIRE_NCCL_QUIET": "0", "GRADWIRE_NCCL_REPORT": "json"}
-    if name == PLAIN:  # The launcher itself may run under `gradwire nccl`.
+    if name in (PLAIN, THREADED):  # The launcher itself may run under `gradwire nccl`.
         for key in ("NCCL_NET", "NCCL_NET_PLUGIN", "NCCL_ENV_PLUGIN"):
             if variables.get(key, "").endswith(("gradwire", "libnccl-net-gradwire.so")):
                 del variables[key]
+        if replaced := variables.get("NCCL_GRADWIRE_REPLACED_PLUGIN"):
+            variables.setdefault("NCCL_NET_PLUGIN", replaced)
+    if name == PLAIN:  # This part of the log names the interfaces, and says nothing during steps.
+        variables |= {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT,BOOTSTRAP"}
+        variables.pop("NCCL_DEBUG_FILE", None)
+    if name == THREADED:
+        variables |= SOCKET_THREADS | {"NCCL_NET": "Socket", "NCCL_NET_PLUGIN": "none"}
+    if name == FORCED:
+        node = int(variables.get("GROUP_RANK") or variables["RANK"])
+        variables["GRADWIRE_NCCL_COMPRESS"] = "max" if node % 2 else "always"
+        variables["GRADWIRE_NCCL_HISTORY"] = "auto"
     return variables
