@@ -119,6 +119,8 @@ nav:
   - Development:
       - repository/CONTRIBUTING.md
       - internals/architecture.md
+      - repository/src/README.md
       - internals/algorithms.md
       - internals/extending.md
+      - repository/SECURITY.md
   - Changelog: repository/CHANGELOG.md

@@ -1,4 +1,4 @@
-"""The front end that CONTRIBUTING.md builds."""
+"""The front end that src/README.md builds."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,7 @@ from ranks import run_ranks, successes
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-GUIDE = Path(__file__).parents[3] / "CONTRIBUTING.md"
+GUIDE = Path(__file__).parents[3] / "src/README.md"
 
 
 def source():
