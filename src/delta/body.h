@@ -23,6 +23,9 @@ struct Versions {
   /// That steps are counted on, as grid_within has it; elements that differ are points of it.
   unsigned grid = kAllNumbers;
   bool hashes = true;  ///< are told, of both; ranks know by other means that they have the same
+  /// If set, these rules serve unless they are empty. Then they are fitted so that they also serve
+  /// later tensors of this dtype, which saves most of the time on small ones.
+  Rules* shared_rules = nullptr;
 };
 
 /// Working memory of one thread; keeps its capacity.

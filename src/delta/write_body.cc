@@ -119,6 +119,11 @@ class TensorEncoder {
 
 template <typename Word>
 void TensorEncoder<Word>::fit() {
+  Rules* const shared = versions_->shared_rules;
+  if (shared != nullptr && !shared->laws.empty()) {
+    rules_ = *shared;
+    return;
+  }
   std::vector<std::size_t> sample;
   const std::size_t stride = std::max<std::size_t>(differing_.size() / kSampledChunks, 1);
   for (std::size_t i = 0; i < differing_.size(); i += stride) sample.push_back(differing_[i]);
@@ -129,10 +134,11 @@ void TensorEncoder<Word>::fit() {
     compare(c, encoder);
     encoder.count(counts);
   }
-  LawFit fit = fit_laws(counts, sample.size() < differing_.size());
+  LawFit fit = fit_laws(counts, shared != nullptr || sample.size() < differing_.size());
   rules_.classes.step = fit.step;
   rules_.classes.classes = static_cast<unsigned>(fit.laws.size());
   rules_.laws = std::move(fit.laws);
+  if (shared != nullptr) *shared = rules_;
 }
 
 template <typename Word>

@@ -10,6 +10,15 @@ namespace {
 
 /// A piece has no shape, but its scale varies, and level 2 fits scales only to a matrix.
 constexpr std::uint64_t kRowElements = 256;
+constexpr unsigned kUsesPerFit = 16;
+
+/// Fitting takes longer than coding, so a fit serves the next blocks that change about as much.
+struct DeltaFit {
+  delta::Rules rules;
+  DType dtype = DType::bf16;
+  std::size_t block_bytes = 0, fast_bytes = 0;
+  unsigned uses = 0;
+};
 
 }  // namespace
 
@@ -29,15 +38,31 @@ ByteSpan encode_strong_tensor(ByteSpan data, DType dtype) {
   return body;
 }
 
-ByteSpan encode_strong_delta(ByteSpan before, ByteSpan block) {
+ByteSpan encode_strong_delta(ByteSpan before, ByteSpan block, std::size_t fast_bytes) {
   thread_local delta::EncodeMemory memory;
   thread_local Bytes body;
-  const DType dtype = guess_dtype(block).value_or(DType::bf16);
-  const std::array<std::uint64_t, 1> shape{block.size() / element_size(dtype)};
+  thread_local DeltaFit fit;
+  const bool is_similar = block.size() == fit.block_bytes && 3 * fast_bytes < 4 * fit.fast_bytes &&
+                          3 * fit.fast_bytes < 4 * fast_bytes;
+  if (!is_similar || ++fit.uses == kUsesPerFit) {
+    fit = {
+        .rules = {},
+        .dtype = guess_dtype(block).value_or(DType::bf16),
+        .block_bytes = block.size(),
+        .fast_bytes = fast_bytes,
+    };
+  }
+  const std::array<std::uint64_t, 1> shape{block.size() / element_size(fit.dtype)};
+  const delta::Versions versions{
+      .dtype = fit.dtype,
+      .dims = shape,
+      .reference = before,
+      .result = block,
+      .hashes = false,
+      .shared_rules = &fit.rules,
+  };
   body.clear();
-  delta::write_body(
-      {.dtype = dtype, .dims = shape, .reference = before, .result = block, .hashes = false}, 1,
-      frame::BodyEnd::none, 0, memory, body);
+  delta::write_body(versions, 1, frame::BodyEnd::none, 0, memory, body);
   return body;
 }
 

@@ -21,8 +21,6 @@ constexpr double kSampleWeight = 1.0 / 8;
 /// The first piece takes several times too long, because its buffers and caches are cold. The cost
 /// therefore starts as the lowest of this many samples.
 constexpr unsigned kFirstSamples = 3;
-/// On a faster link, of about 3 Gbit/s per thread, strong coders are not even probed.
-constexpr double kMinStrongWaitSecondsPerByte = 2.5e-9;
 /// Strong coders decode at least twice as fast as they encode.
 constexpr double kStrongCostFactor = 1.5;
 /// This share of the time on the link is taken to be idle CPU time.
@@ -65,7 +63,7 @@ void CodingRule::record_coding(std::size_t piece_bytes, std::size_t payload_byte
 }
 
 bool StrongCodingRule::decide(double wait_s_per_byte, double threads) {
-  if (wait_s_per_byte * threads < kMinStrongWaitSecondsPerByte) return false;
+  if (wait_s_per_byte == 0) return false;
   const double work_s = kStrongCostFactor * seconds_ / threads;
   const double idle_s = kIdleShare * output_bytes_ * wait_s_per_byte;
   const double delay_s = std::max(kExposedShare * work_s, work_s - idle_s);

@@ -45,7 +45,7 @@ class CodingRule {
 /// Decides whether a strong coder, run in addition to the usual one, makes the transfer shorter.
 class StrongCodingRule {
  public:
-  /// The arguments are those of CodingRule::decide().
+  /// Takes a WaitMeter's value for slow links. While that is 0, the coder is not even probed.
   bool decide(double wait_s_per_byte, double threads);
   void record(const CodingSample& sample);
 

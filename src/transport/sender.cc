@@ -248,10 +248,11 @@ void Sender::choose_effort(OutgoingPiece& piece, Message& message) {
     piece.effort = decision.reason == CodingReason::setting ? Effort::none : Effort::low;
   if (options().compression == Compression::max) {
     piece.tries_strong = {.tensor = true, .delta = true};
-  } else if (wait_meter_ && wait_meter_->is_settled()) {
+  } else if (wait_meter_) {
+    const double slow_wait = wait_meter_->slow_link_seconds_per_byte();
     piece.tries_strong = {
-        .tensor = strong_rules_.tensor.decide(wait, threads),
-        .delta = strong_rules_.delta.decide(wait, threads),
+        .tensor = strong_rules_.tensor.decide(slow_wait, threads),
+        .delta = strong_rules_.delta.decide(slow_wait, threads),
     };
   }
 }

@@ -21,7 +21,7 @@ class WaitMeter {
  public:
   /// A connection's and the meter's totals at the connection's previous sample.
   struct Mark {
-    double time_s = 0, acknowledged_bytes = 0, work_s = 0, wait_s = 0;
+    double time_s = 0, acknowledged_bytes = 0, work_s = 0, wait_s = 0, long_wait_s = 0;
   };
 
   /// Adds time that a polling thread has spent on the pieces of any connection.
@@ -32,18 +32,23 @@ class WaitMeter {
   void record(const LinkSample& sample, std::size_t sockets, Mark& mark);
   /// The network counts as slow until it has been measured.
   double seconds_per_byte() const noexcept { return s_per_byte_.load(std::memory_order_relaxed); }
-  /// Whether enough bytes have passed for that value to be reliable.
+  /// That value levels off below about 1 Gbit/s, because it discounts long waits. This one counts
+  /// those that TCP's delivery rate explains. It is 0 until the link is known to be slow.
+  double slow_link_seconds_per_byte() const noexcept {
+    return slow_s_per_byte_.load(std::memory_order_relaxed);
+  }
+  /// Whether enough bytes have passed for seconds_per_byte() to be reliable.
   bool is_settled() const noexcept { return is_settled_.load(std::memory_order_relaxed); }
 
  private:
   std::atomic<bool> is_settled_ = false;
   std::atomic<std::int64_t> work_ns_ = 0;
-  std::atomic<double> s_per_byte_ = 1;
+  std::atomic<double> s_per_byte_ = 1, slow_s_per_byte_ = 0;
   std::mutex mutex_;
-  double wait_s_ = 0;
+  double wait_s_ = 0, long_wait_s_ = 0;
   // These sums forget the past as more bytes are acknowledged. The initial wait keeps about the
   // first megabytes coded, which a token bucket lets through at once.
-  double recent_bytes_ = 1, recent_wait_s_ = 1e-3;
+  double recent_bytes_ = 1, recent_wait_s_ = 1e-3, recent_long_wait_s_ = 0;
 };
 
 }  // namespace gradwire::transport

@@ -1,6 +1,8 @@
 """What `auto` compresses on real sockets while the link's bandwidth changes."""
 
 import contextlib
+import subprocess
+import sys
 from collections import deque
 
 import ml_dtypes
@@ -8,6 +10,7 @@ import numpy as np
 import pytest
 from nccl.jobs import install_once
 
+from testbed import ROOT
 from testbed.links import Link, adjustable_network
 from testbed.nccl import scenarios
 from testbed.nccl.contender import Contender
@@ -70,3 +73,11 @@ def test_compression_stops_on_a_fast_link_and_resumes_on_a_slow_one(size_fractio
 @pytest.mark.parametrize("name", ["small", "router-small"])
 def test_small_collectives_are_compressed_on_a_slow_link(size_fractions):
     assert settles(fraction < COMPRESSED for fraction in size_fractions("500mbit", 30))
+
+
+def test_max_sends_a_tenth_of_changed_weights_in_a_twenty_fifth_of_the_bytes(two_hosts):
+    if two_hosts().prefixes is None:
+        pytest.skip("needs root and network namespaces")
+    command = [sys.executable, "-m", "bench.nccl.deltas", "--link=10gbit", "--compress=max"]
+    row = subprocess.check_output(command, cwd=ROOT, text=True).strip().splitlines()[-1].split("|")
+    assert float(row[4]) < 0.04

@@ -31,7 +31,7 @@ Delta make_delta(ByteSpan block, std::uint8_t* copy, transport::CodingSample* st
   const ByteSpan fast(out.data(), delta::encode_block(block, copy, out.data()));
   if (!tries_strong || fast.size() < kMinStrongDeltaBytes) return {.body = fast};
   const auto start = transport::Clock::now();
-  const ByteSpan body = encode_strong_delta(before, block);
+  const ByteSpan body = encode_strong_delta(before, block, fast.size());
   add_coding(*strong, fast.size(), std::min(fast.size(), body.size()), start);
   return body.size() < fast.size() ? Delta{.body = body, .is_strong = true} : Delta{.body = fast};
 }

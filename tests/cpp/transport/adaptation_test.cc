@@ -108,7 +108,7 @@ TEST(CodingRule, AStrongCoderRunsOnlyWhileItShortensTheTransfer) {
     return count;
   };
   for (int round = 0; round < 100; ++round) {
-    ASSERT_EQ(tried_pieces(10'000), 0);
+    ASSERT_FALSE(rule.decide(0, 8));
     ASSERT_EQ(tried_pieces(300), 640);
     ASSERT_EQ(tried_pieces(1000), 10);  // These are probes.
     ASSERT_EQ(tried_pieces(1000, 4), 640);

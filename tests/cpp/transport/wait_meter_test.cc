@@ -37,6 +37,8 @@ class SimulatedProcess {
     return 1e9 * meter_.seconds_per_byte();
   }
 
+  double slow_link_wait() const { return 1e9 * meter_.slow_link_seconds_per_byte(); }
+
  private:
   WaitMeter meter_;
   std::vector<WaitMeter::Mark> marks_;
@@ -81,6 +83,22 @@ TEST(WaitMeter, IsNotMisledByComputationOrALateRank) {
   process.run({});
   EXPECT_LT(process.run({.seconds = 10}, 1), 0.01);
   EXPECT_LT(process.run({.seconds = 10, .socket = kBackedUp}, 1), 0.2);
+}
+
+// At 100 Mbit/s a round takes 32 ms, which amounts to 80 s/GB.
+TEST(WaitMeter, CountsLongWaitsOnlyIfTheDeliveryRateExplainsThem) {
+  for (const std::size_t connections : {1, 4}) {
+    SimulatedProcess process(connections);
+    TcpState socket = kBackedUp;
+    socket.bytes_per_s = 12.5e6 / static_cast<double>(connections);
+    process.run({.seconds = 0.032, .socket = socket});
+    EXPECT_NEAR(process.slow_link_wait(), 80, 1);
+    process.run({.seconds = 10, .socket = socket}, 1);
+    EXPECT_LT(process.slow_link_wait(), 90);
+    process.run({});
+    process.run({.seconds = 10, .socket = socket}, 1);
+    EXPECT_EQ(process.slow_link_wait(), 0);
+  }
 }
 
 TEST(WaitMeter, CountsAllTimeWithoutWorkIfTheKernelReportsNothing) {
