@@ -8,3 +8,17 @@ target_link_libraries(gradwire_tcp PUBLIC gradwire::gradwire PRIVATE gradwire_in
                                                                      ${CMAKE_DL_LIBS})
 gradwire_warnings(gradwire_tcp)
 gradwire_group_by_folder(gradwire_tcp)
+
+# Ranks compare this hash. Unlike Git's revision, it also exists in a source archive.
+file(GLOB_RECURSE gradwire_protocol_sources src/*.cc src/*.h)
+list(FILTER gradwire_protocol_sources INCLUDE REGEX "/src/(exchange|nccl|tcp|transport)/")
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${gradwire_protocol_sources})
+set(gradwire_revision "")
+foreach(source IN LISTS gradwire_protocol_sources)
+  file(READ ${source} text)
+  string(SHA1 gradwire_revision "${gradwire_revision}${text}")
+endforeach()
+string(SUBSTRING ${gradwire_revision} 0 6 gradwire_revision)
+set_source_files_properties(
+  src/transport/build_version.cc PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON COMPILE_DEFINITIONS
+                                            GRADWIRE_REVISION="${gradwire_revision}")

@@ -40,7 +40,7 @@ void Report::announce(const Settings& settings, std::vector<std::string> interfa
   form_ = settings.report;
   monitor_ = std::move(monitor);
   identity_ = {
-      .version = settings.transport.version,
+      .version = GRADWIRE_VERSION,
       .host = transport::host_name(),
       .process = ::getpid(),
       .rank = settings.rank,

@@ -19,6 +19,9 @@ class TlsContext;
 
 enum class Compression : std::uint8_t { automatic, always, never, max };
 
+/// Returns the release and a hash of the protocols' source, which tells development builds apart.
+std::string build_version();
+
 struct Options {
   /// A connection that carries large messages uses between `min_sockets` and `max_sockets`.
   unsigned min_sockets = 1;
@@ -50,7 +53,7 @@ struct Options {
   /// If set, a sender gets its sockets from here instead of connecting.
   std::shared_ptr<ReverseSockets> reverse_sockets = nullptr;
   std::shared_ptr<const TlsContext> tls = nullptr;  ///< null for plain text
-  std::string version = GRADWIRE_VERSION;
+  std::string version = build_version();
 };
 
 }  // namespace gradwire::transport
