@@ -67,7 +67,8 @@ test-federated: build  ## tests against Flower's and torchft's servers (Python 3
 test-nccl: build  ## the plugin under NVIDIA's own NCCL, without a GPU (x86-64; downloads NCCL)
 	@scripts/test_nccl.sh
 
-test-nccl-all: build  ## the same with larger nodes and all releases
+test-nccl-all: build  ## the same with larger nodes, all releases and Slurm
+	@scripts/setup.sh slurm
 	@GRADWIRE_TEST_RELEASES=all scripts/test_nccl.sh --sweep
 
 .PHONY: test-cuda test-cuda-all

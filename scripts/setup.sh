@@ -9,6 +9,7 @@
 #   links          iproute2 and pretrained-model packages, for the training benchmark
 #   data           Fashion-MNIST and English text, for the accuracy benchmarks
 #   docs           MkDocs, for the manual as a site
+#   slurm          Slurm's daemons, for `make test-nccl-all`
 #   fuzz, arm      clang with libFuzzer; a cross compiler and qemu for 64-bit ARM
 #   hardware       Verilator and Yosys, for hardware/; `verilator` is the first alone
 # PYTHON=/path/to/python chooses the interpreter. A leading --debian-only leaves .venv alone.
@@ -42,6 +43,7 @@ for group in "$@"; do
     peers) extras+=(bench) packages+=(libbenchmark-dev libhtscodecs2) peers=1 ;;
     links) extras+=(bench pretrained) packages+=(iproute2) ;;
     data) packages+=(dataset-fashion-mnist dict-gcide) ;;
+    slurm) packages+=(slurmctld slurmd slurm-client) ;;
     docs) extras+=(docs) ;;
     fuzz) packages+=(clang-16 libclang-rt-16-dev) ;;
     arm) packages+=(g++-aarch64-linux-gnu qemu-user-static) ;;

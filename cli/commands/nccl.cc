@@ -4,6 +4,7 @@
 #include <cerrno>
 #include <cstdlib>
 #include <cstring>
+#include <sstream>
 #include <unistd.h>
 
 #include <fmt/format.h>
@@ -50,6 +51,10 @@ int replace_process(std::vector<std::string> command) {
   words.reserve(command.size() + 1);
   for (std::string& word : command) words.push_back(word.data());
   words.push_back(nullptr);
+  // `mpirun --path` names folders that come before PATH.
+  std::istringstream folders(environment_value("OMPI_exec_path"));
+  for (std::string folder; std::getline(folders, folder, ':');)
+    ::execv((std::filesystem::path(folder) / command.front()).c_str(), words.data());
   ::execvp(words.front(), words.data());
   // srun and mpirun also look for a rank's program in the working directory.
   const auto is_set = [](const char* name) { return std::getenv(name) != nullptr; };

@@ -6,6 +6,8 @@
 #include <map>
 #include <unistd.h>
 
+#include <sys/resource.h>
+
 #include "base/environment.h"
 
 namespace gradwire {
@@ -39,6 +41,11 @@ SlurmJob slurm_job() {
   std::int64_t mebibytes = number("SLURM_MEM_PER_NODE");
   if (mebibytes == 0) mebibytes = number("SLURM_MEM_PER_CPU") * number("SLURM_CPUS_ON_NODE");
   if (mebibytes == 0) mebibytes = number("SLURM_MEM_PER_GPU") * number("SLURM_GPUS_ON_NODE");
+  // A plain `srun --mem` sets none of these. It sets this limit, which Linux itself ignores.
+  rlimit resident{};
+  if (mebibytes == 0 && number("SLURM_JOB_ID") > 0 && ::getrlimit(RLIMIT_RSS, &resident) == 0 &&
+      resident.rlim_cur != RLIM_INFINITY)
+    mebibytes = static_cast<std::int64_t>(resident.rlim_cur >> 20U);
   return {
       .id = environment_variable("SLURM_JOB_ID"),
       .memory_bytes = std::min<std::int64_t>(mebibytes, INT32_MAX) * 1024 * 1024,

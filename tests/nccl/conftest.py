@@ -12,7 +12,7 @@ def pytest_addoption(parser):
     parser.addoption("--sweep", action="store_true", help="also run the tests that CI leaves out")
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def sweep(request):
     if not request.config.getoption("--sweep"):
         pytest.skip(f"is part of `make test-{request.path.parent.name}-all`")
