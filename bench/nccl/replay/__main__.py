@@ -37,8 +37,8 @@ HEADING = [
 LEGEND = (
     "Figures are per step and host, from the third step on. The transports take turns, and each "
     "ratio is the median and range over pairs of runs with the job's first transport. *CPU s/GB* "
-    "is for sending and receiving one GB of messages, with the kernel's time and without polls "
-    "that find nothing. It includes the emulated link's work, so compare it only on one link.\n"
+    "is the gross time for sending and receiving one GB of messages. It includes polling, so it "
+    "measures work only on the unshaped link, where the core is saturated.\n"
 )
 
 

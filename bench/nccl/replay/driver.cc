@@ -27,9 +27,6 @@ using Clock = std::chrono::steady_clock;
 using Seconds = std::chrono::duration<double>;
 
 constexpr std::size_t kRingBytes = std::size_t{4} << 20U;
-/// A call that completes nothing and returns this soon has only polled. On an AMD EPYC, polling one
-/// socket takes up to 2 microseconds and 16 sockets up to 5, while calls that work take 8 or more.
-constexpr std::chrono::microseconds kLongestPoll{6};
 
 std::span<char> map_memory(std::size_t bytes, int access, int file) {
   const int flags =
@@ -75,16 +72,11 @@ class Driver {
     }
   }
 
-  struct Totals {
-    Seconds polling{};
-    std::size_t sent_bytes = 0;
-  };
-
-  Totals run(const Step& step) {
-    totals_ = {};
-    lap_start_ = Clock::now();
+  /// Returns the bytes of the messages that were sent.
+  std::size_t run(const Step& step) {
+    sent_bytes_ = 0;
     for (const Collective& collective : step) run(collective);
-    return totals_;
+    return sent_bytes_;
   }
 
   void close() {
@@ -107,25 +99,17 @@ class Driver {
       bool has_advanced = false;
       for (const auto& [index, transfer] : collective) {
         Channel& channel = channels_.at(index);
-        has_advanced |= end_lap(advance_receives(channel, transfer));
-        has_advanced |= end_lap(advance_sends(channel, transfer));
+        has_advanced |= advance_receives(channel, transfer);
+        has_advanced |= advance_sends(channel, transfer);
         is_open |=
             channel.sent < transfer.sends.size() || channel.received < transfer.receives.size();
       }
       if (!has_advanced) std::this_thread::yield();
-      end_lap(has_advanced);
     }
     for (Channel& channel : channels_) {
       channel.first_slot += channel.received;
       channel.sent = channel.received = 0;
     }
-  }
-
-  bool end_lap(bool has_advanced) {
-    const Clock::time_point now = Clock::now();
-    if (!has_advanced && now - lap_start_ < kLongestPoll) totals_.polling += now - lap_start_;
-    lap_start_ = now;
-    return has_advanced;
   }
 
   // Like NCCL, each turn either posts one request or tests the oldest.
@@ -140,7 +124,7 @@ class Driver {
     }
     if (channel.sends.empty() || !network_.test(channel.sends.front())) return false;
     channel.sends.pop_front();
-    totals_.sent_bytes += transfer.sends[channel.sent++].bytes;
+    sent_bytes_ += transfer.sends[channel.sent++].bytes;
     return true;
   }
 
@@ -173,8 +157,7 @@ class Driver {
   Network network_;
   std::vector<Channel> channels_;
   std::span<char> data_, expected_;
-  Totals totals_;
-  Clock::time_point lap_start_;
+  std::size_t sent_bytes_ = 0;
 };
 
 std::size_t received_bytes(const std::string& interface) {
@@ -195,11 +178,11 @@ void replay(const std::vector<std::string>& arguments) {
     swap_with_peer();
     const std::clock_t cpu_start = std::clock();
     const Clock::time_point start = Clock::now();
-    const Driver::Totals totals = driver.run(step);
+    const std::size_t sent_bytes = driver.run(step);
     const Seconds time = Clock::now() - start;
     const Seconds cpu(static_cast<double>(std::clock() - cpu_start) / CLOCKS_PER_SEC);
-    std::cout << "step " << time.count() << ' ' << (cpu - totals.polling).count() << ' '
-              << totals.sent_bytes << ' ' << received_bytes(arguments[1]) - wire_start << '\n';
+    std::cout << "step " << time.count() << ' ' << cpu.count() << ' ' << sent_bytes << ' '
+              << received_bytes(arguments[1]) - wire_start << '\n';
   }
   std::cout.flush();
   swap_with_peer();
