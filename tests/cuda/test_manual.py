@@ -51,9 +51,8 @@ def on_nodes(tmp_path):
     [(SMALL, 1, 0.35), (SMALL, 8, 0.7), ("distilbert/distilgpt2", 2, 0.31)],
     ids=["small", "eight_gpus", "pretrained"],
 )
-def test_the_first_command_of_the_readme(on_nodes, tmp_path, request, model, gpus, most):
-    if gpus > 1:
-        request.getfixturevalue("sweep")
+@pytest.mark.usefixtures("sweep")  # `make test-wheel` runs the small one.
+def test_the_first_command_of_the_readme(on_nodes, tmp_path, model, gpus, most):
     arguments = [".", "full", f"--model={local_model(model)}"]
     (tmp_path / "train.py").write_text(f"from testbed.training.main import main\nmain({arguments})")
     command, runs = command_in("README", PREFIX), []
@@ -77,9 +76,8 @@ def test_a_batch_script_selects_the_plugin_and_its_job_exits_without_clean_up(on
 
 
 @pytest.mark.parametrize("page", ["gpu", "network"])
-def test_the_doctor_for_the_plugin(on_nodes, page, request):
-    if page == "network":
-        request.getfixturevalue("sweep")
+@pytest.mark.usefixtures("sweep")
+def test_the_doctor_for_the_plugin(on_nodes, page):
     command = command_in(page, "torchrun --nnodes").replace("HOST", "node0")
     report = "".join(on_nodes(command, 1 if page == "gpu" else 2, NCCL_DEBUG="WARN"))
     assert len(re.findall(r" equal$", report, re.MULTILINE)) == 27
@@ -144,14 +142,12 @@ print(*dcp.FileSystemReader(folder).read_metadata().state_dict_metadata)
     assert all("gradwire." in keys for keys in run_guide("gpu", tmp_path, after=after))
 
 
-def test_make_test_gpu(request):
-    options = "--numprocesses=2"
-    if not request.config.getoption("--sweep"):  # Each of those tests is a run of the doctor.
-        options += " --deselect=tests/nccl/test_gpu.py"
+@pytest.mark.usefixtures("sweep")
+def test_make_test_gpu():
     done = subprocess.run(
         ["make", "--assume-old=build", "test-gpu", "GPU_PYTHON=python"],
         cwd=ROOT,
-        env=os.environ | {"PYTEST_ADDOPTS": options},
+        env=os.environ | {"PYTEST_ADDOPTS": "--numprocesses=2"},
         stdout=subprocess.PIPE,
         text=True,
         check=False,

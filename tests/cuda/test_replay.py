@@ -21,6 +21,7 @@ def test_a_send_waits_for_the_receives_that_the_kernel_needs(kind, ring_bytes, r
     assert [transfer.prior_receives(send) for send in range(8)] == expected
 
 
+@pytest.mark.usefixtures("sweep")
 def test_a_recorded_job_is_replayed_through_both_transports_and_checked(two_hosts, tmp_path):
     if two_hosts().prefixes is None:
         pytest.skip("needs root and network namespaces")
