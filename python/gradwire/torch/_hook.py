@@ -174,8 +174,8 @@ def attach(
 
     model: the result of DistributedDataParallel, ``replicate``, ``fully_shard`` (FSDP2) or
     FullyShardedDataParallel (FSDP1), also inside ``torch.compile``, before its first pass.
-    spec, options: as for ``hook``. Sharded models take no ``group`` and no cast; FSDP2 takes
-    any lossy method between replicas, and otherwise those without error feedback.
+    spec, options: as for ``hook``. Sharded models take no ``group`` and no cast. FSDP2 takes
+    lossy methods on a one-dimensional mesh, and between the replicas of HSDP.
     rules: ``Rule`` objects that choose the coding by parameter name, role or size. The first match
     applies; the spec covers the rest. The spec and each rule may be lossless or
     lossy. A rule that matches no parameter is an error. FSDP1, and specs that make plain
