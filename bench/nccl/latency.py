@@ -21,7 +21,7 @@ from testbed.nccl.ranks import RELEASE, Rank, ask_all, install, join
 
 HEADING = ["Link", "KiB", "Transport", "Baseline µs", "µs", "Speed-up", "Quartiles"]
 LEGEND = (
-    "A round is a series of all-reduces of new bf16 values, each of which waits for the one before. "
+    "A round is a series of all-reduces of new bf16 values, each waiting for the one before. "
     "*Speed-up* is the median over pairs of rounds.\n"
 )
 

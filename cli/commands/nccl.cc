@@ -128,10 +128,11 @@ int run_nccl(const NcclFlags& flags) {
   }
   variables.insert(library_path_with(folder));
   set_variables(variables);
-  if (environment_value("NCCL_NET") != "gradwire") {
-    report("",
-           "this job's NCCL lets a script turn the plugin off by setting NCCL_NET_PLUGIN; "
-           "each rank that uses the plugin says so");
+  if (!can_ranks_decide(plugin, probe, library)) {
+    report(
+        "",
+        "this job's NCCL may let a script turn the plugin off through NCCL_NET_PLUGIN or NCCL_NET; "
+        "each rank that uses the plugin says so");
   }
   prepare_launcher(command, folder, library);
   return replace_process(command);

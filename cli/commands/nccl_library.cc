@@ -26,6 +26,13 @@ int parse_nccl_version(const std::string& text) {
   return major == 2 ? 20000 + 100 * (minor % 100) + patch % 100 : 0;
 }
 
+/// The variables for the oldest supported release also work with all later ones.
+NcclLibrary uncertain_library(const std::string& likely_version) {
+  constexpr int kOldest = 21800;
+  const bool is_recent = parse_nccl_version(likely_version) >= kFirstNcclWithEnvironmentPlugins;
+  return {.version = is_recent ? 0 : kOldest};
+}
+
 std::vector<std::string> program_folders(const std::vector<std::string>& command) {
   std::vector<std::string> folders;
   for (const std::string& word : command) {
@@ -48,10 +55,16 @@ NcclLibrary guess_nccl_library(const std::vector<std::string>& command) {
       return {.version = parse_nccl_version(wheel.substr(wheel.rfind("-2.") + 1))};
     // This PyTorch has its own NCCL or uses the system's, whose version NVIDIA's images state.
     if (!first_path_like(packages + "torch/lib/libtorch_cuda.so").empty())
-      return {.version = parse_nccl_version(environment_value("NCCL_VERSION"))};
+      return uncertain_library(environment_value("NCCL_VERSION"));
   }
-  const bool has_amd_driver = !first_path_like("/dev/kfd").empty();
-  return {.is_rccl = has_amd_driver && first_path_like("/dev/nvidia*").empty()};
+  if (!first_path_like("/dev/kfd").empty() && first_path_like("/dev/nvidia*").empty())
+    return {.is_rccl = true};
+  std::istringstream folders(environment_value("LD_LIBRARY_PATH") + ":/usr/lib/*-gnu:/usr/lib64");
+  for (std::string folder; std::getline(folders, folder, ':');) {
+    const std::string file = first_path_like(folder + "/libnccl.so.2.*");
+    if (!file.empty()) return uncertain_library(file.substr(file.rfind(".so.") + 4));
+  }
+  return {};
 }
 
 }  // namespace gradwire::cli

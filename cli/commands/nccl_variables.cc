@@ -5,6 +5,7 @@
 #include <cerrno>
 #include <cstdio>
 #include <fstream>
+#include <strings.h>
 #include <unistd.h>
 
 #include <fmt/format.h>
@@ -14,7 +15,6 @@
 namespace gradwire::cli {
 namespace {
 
-constexpr int kFirstNcclWithEnvironmentPlugins = 22807;
 constexpr std::size_t kMaxNcclPathBytes = 254;
 constexpr const char* kReplacedPlugin = "NCCL_GRADWIRE_REPLACED_PLUGIN";
 constexpr std::array kOpenMpiWrappers{"OMPI_MCA_orte_fork_agent", "PRTE_MCA_odls_base_exec_agent"};
@@ -59,7 +59,8 @@ Variables open_mpi_wrappers(const Variables& settings) {
   const std::string program = own_program();
   if (!is_plain_word(program)) return {};
   std::string wrapper = "env ";
-  for (const auto& [name, value] : settings) wrapper += fmt::format("{}={} ", name, value);
+  for (const auto& [name, value] : settings)
+    if (is_plain_word(value)) wrapper += fmt::format("{}={} ", name, value);
   wrapper.append(program).append(kWrapperEnd);
   Variables variables;
   for (const char* const name : kOpenMpiWrappers) {
@@ -89,8 +90,16 @@ bool is_usable_path(const std::string& path) {
 
 }  // namespace
 
+bool can_ranks_decide(const std::filesystem::path& plugin, const NcclProbe& probe,
+                      const NcclLibrary& library) {
+  return !probe.has_environment_plugin && is_usable_path(plugin) &&
+         (library.version == 0 || library.version >= kFirstNcclWithEnvironmentPlugins);
+}
+
 Variables rank_variables(const std::filesystem::path& plugin, const NcclProbe& probe) {
   Variables variables = forwarded_settings(probe.choice == NcclChoice::force_plugin);
+  if (!probe.replaced_plugins.empty()) variables[kReplacedPlugin] = probe.replaced_plugins;
+  variables.merge(open_mpi_wrappers(variables));
   if (!probe.has_environment_plugin && is_usable_path(plugin))
     variables["NCCL_ENV_PLUGIN"] = plugin;
   return variables;
@@ -99,21 +108,17 @@ Variables rank_variables(const std::filesystem::path& plugin, const NcclProbe& p
 Variables plugin_variables(const std::filesystem::path& plugin, const NcclProbe& probe,
                            const NcclLibrary& library) {
   const bool force = probe.choice == NcclChoice::force_plugin;
+  const bool do_ranks_decide = can_ranks_decide(plugin, probe, library);
   Variables variables = rank_variables(plugin, probe);
-  variables.merge(open_mpi_wrappers(forwarded_settings(force)));
   if (force) variables["GRADWIRE_NCCL_FORCE"] = "1";
-  if (!probe.replaced_plugins.empty()) variables[kReplacedPlugin] = probe.replaced_plugins;
-  const bool do_ranks_decide =
-      variables.contains("NCCL_ENV_PLUGIN") &&
-      (library.version == 0 || library.version >= kFirstNcclWithEnvironmentPlugins);
-  // With this name, a rank that cannot load the plugin fails instead of silently using NCCL's
-  // sockets. Unless the ranks decide, it would also end a job whose script sets NCCL_NET_PLUGIN.
-  if (do_ranks_decide) {
-    variables["NCCL_NET"] = "gradwire";
-  } else if (force) {
-    // The plugin also answers to the first name if NCCL_ENV_PLUGIN names it.
-    variables["NCCL_NET"] = variables.contains("NCCL_ENV_PLUGIN") ? "Socket" : "gradwire";
-  }
+  // With the name "gradwire", a rank that cannot load the plugin fails instead of silently using
+  // NCCL's sockets. Unless the ranks decide, that would also end a job whose script turns it off.
+  if (do_ranks_decide || force) variables["NCCL_NET"] = "gradwire";
+  // The plugin also answers to "Socket", which keeps the job on TCP if its script turns it off.
+  const bool has_chosen_sockets =
+      ::strcasecmp(environment_value("NCCL_NET").c_str(), "Socket") == 0;
+  if (force && variables.contains("NCCL_ENV_PLUGIN") && (has_chosen_sockets || !do_ranks_decide))
+    variables["NCCL_NET"] = "Socket";
   // NCCL 2.28 and 2.29 cannot load a plugin again after unloading it with the last communicator.
   variables["NCCL_NET_PLUGIN_REF_COUNT"] = "1";
   // Every release takes a name, but looks it up in LD_LIBRARY_PATH, which a launcher may drop. A

@@ -10,7 +10,11 @@ namespace gradwire::cli {
 
 using Variables = std::map<std::string, std::string>;
 
-/// Returns the variables with which each rank of NCCL 2.28.7 or later decides for itself.
+/// Whether NCCL will read its variables through the plugin, which then decides again in each rank.
+bool can_ranks_decide(const std::filesystem::path& plugin, const NcclProbe& probe,
+                      const NcclLibrary& library);
+
+/// Returns the variables that leave the decision to such ranks.
 Variables rank_variables(const std::filesystem::path& plugin, const NcclProbe& probe);
 
 /// Returns all variables except LD_LIBRARY_PATH, which must also contain the plugin's folder.

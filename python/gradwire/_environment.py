@@ -15,7 +15,7 @@ def is_disabled() -> bool:
 
 
 def selects_plugin() -> bool:
-    """Tell whether NCCL is set to use the plugin, as under ``gradwire nccl``, and it may compress."""
+    """Tell whether NCCL is set to use the plugin, as by ``gradwire nccl``, and it may compress."""
     compress = _setting("GRADWIRE_NCCL_COMPRESS") or _setting("NCCL_GRADWIRE_COMPRESS")
     if compress in ("never", "0", "false", "off", "no"):
         return False

@@ -297,7 +297,7 @@ extern "C" const char* gradwire_nccl_select() {
   static std::string lines;
   try {
     constexpr std::array kVerdicts{"use", "force", "yield", "off"};
-    const Selection selection = select_before_job(read_settings({}, 1).is_forced);
+    const Selection selection = select_before_job(read_settings(NcclSockets(), 1).is_forced);
     lines = formatted("{}\n{}\n{}", kVerdicts.at(static_cast<std::size_t>(selection.verdict)),
                       replaced_plugins(), selection.message);
   } catch (const std::exception& error) {

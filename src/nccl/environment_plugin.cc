@@ -23,7 +23,7 @@ std::atomic<bool>& expects_start() {
 Answers decide_answers() {
   Selection selection;
   try {
-    selection = select_in_rank(read_settings({}, 1).is_forced);
+    selection = select_in_rank(read_settings(NcclSockets(), 1).is_forced);
   } catch (const Error& error) {
     selection = {.verdict = Verdict::off, .message = error.what()};
   }
@@ -38,8 +38,10 @@ Answers decide_answers() {
   // NCCL takes the first plugin of a list that has a device. This library is loaded already, so its
   // name is found whatever the library path is.
   const std::string others = selection.verdict == Verdict::force ? "" : other_plugins();
-  return {.verdict = selection.verdict,
-          .plugins = others + (others.empty() ? "gradwire" : ",gradwire")};
+  return {
+      .verdict = selection.verdict,
+      .plugins = others + (others.empty() ? "gradwire" : ",gradwire"),
+  };
 }
 
 }  // namespace

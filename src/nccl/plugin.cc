@@ -30,8 +30,8 @@ bool is_in_deepspeed_file() {
 
 void print_warnings(const Selection& selection, const Settings& settings) {
   for (const std::string& warning : environment_warnings()) print_line(warning);
-  if (settings.report == ReportForm::none) return;
-  if (!selection.message.empty()) print_line(selection.message);
+  if (settings.report != ReportForm::none && !selection.message.empty())
+    print_line(selection.message);
   if (is_in_deepspeed_file()) {
     print_line(
         ".deepspeed_env selects the plugin, so later DeepSpeed jobs in this folder use it "

@@ -28,9 +28,12 @@ bool needs_only_a_plugin(const std::optional<RdmaPort>& port) {
 Selection select_in_rank(bool is_forced) {
   if (is_disabled()) return {.verdict = Verdict::off, .message = "GRADWIRE_DISABLE is set"};
   const std::string network = setting_value("NCCL_NET");
-  if (!network.empty() && network != "gradwire" && network != "socket")
-    return decline(Verdict::off,
-                   formatted("NCCL_NET selects '{}'", environment_variable("NCCL_NET")));
+  if (!network.empty() && network != "gradwire" && network != "socket") {
+    return {
+        .verdict = Verdict::off,
+        .message = formatted("NCCL_NET selects '{}'", environment_variable("NCCL_NET")),
+    };
+  }
   if (is_forced || network == "socket") return {.verdict = Verdict::force, .message = ""};
   const std::optional<RdmaPort> port = find_rdma_port();
   if (!port) return {};
@@ -55,6 +58,7 @@ Selection select_before_job(bool is_forced) {
   // The command replaces NCCL_NET, which a rank has to obey.
   if (is_forced) return {.verdict = Verdict::force, .message = ""};
   Selection selection = select_in_rank(false);
+  if (selection.verdict == Verdict::off) return decline(Verdict::off, selection.message);
   if (selection.verdict != Verdict::use || other_plugins().empty()) return selection;
   // The script often adds the folder of this device's plugin to the library path.
   if (const std::optional<RdmaPort> port = find_rdma_port(); port && needs_only_a_plugin(port)) {

@@ -46,7 +46,7 @@ ByteSpan encode_strong_delta(ByteSpan before, ByteSpan block, std::size_t fast_b
                           3 * fit.fast_bytes < 4 * fast_bytes;
   if (!is_similar || ++fit.uses == kUsesPerFit) {
     fit = {
-        .rules = {},
+        .rules = delta::Rules(),
         .dtype = guess_dtype(block).value_or(DType::bf16),
         .block_bytes = block.size(),
         .fast_bytes = fast_bytes,

@@ -7,6 +7,6 @@
 
 namespace gradwire::transport {
 
-std::string build_version() { return GRADWIRE_VERSION "+" GRADWIRE_REVISION; }
+std::string build_version() { return std::string(GRADWIRE_VERSION) + "+" + GRADWIRE_REVISION; }
 
 }  // namespace gradwire::transport

@@ -173,7 +173,9 @@ def test_the_command_may_begin_with_assignments():
 
 
 def test_a_job_that_has_chosen_tcp_gets_the_plugin():
-    assert job_variables(nccl(*SHOW, NCCL_NET="Socket")) == SELECTED | FORCED
+    assert job_variables(nccl(*SHOW, NCCL_NET="Socket")) == SELECTED | FORCED | {
+        "NCCL_NET": "Socket"
+    }
     assert job_variables(nccl(*SHOW, NCCL_NET_PLUGIN="none")) == SELECTED
 
 
@@ -241,6 +243,20 @@ def test_only_a_release_that_takes_a_path_gets_one(tmp_path, release):
     assert job_variables(nccl(*SHOW, PATH=path, NCCL_NET_PLUGIN="gradwire")) == by_name
     old = nccl(tmp_path / "old/bin/deepspeed", *SHOW, PATH=path)
     assert job_variables(old) == by_name
+
+
+def test_the_network_is_not_named_for_a_release_that_may_be_old(tmp_path):
+    (tmp_path / "libnccl.so.2.21.5").touch()
+    assert "NCCL_NET" not in job_variables(nccl(*SHOW, LD_LIBRARY_PATH=str(tmp_path)))
+    path = python_environment(tmp_path, "torch/lib/libtorch_cuda.so")
+    assert "NCCL_NET" not in job_variables(nccl(*SHOW, PATH=path))
+    assert job_variables(nccl(*SHOW, PATH=path, NCCL_VERSION="2.29.2-1")) == SELECTED
+
+
+def test_remote_mpi_ranks_decide_from_the_same_variables_as_local_ones():
+    for node in [{}, with_rdma_port("InfiniBand")]:
+        found = json.loads(nccl(*SHOW, **node, NCCL_NET_PLUGIN="none").stdout)
+        assert "NCCL_GRADWIRE_REPLACED_PLUGIN=none" in found["OMPI_MCA_orte_fork_agent"]
 
 
 def test_a_submission_to_ray_is_told_what_the_workers_need(tmp_path):

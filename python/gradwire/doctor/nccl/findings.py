@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field, replace
 from statistics import median
 
@@ -14,6 +15,9 @@ KINDS = ("ddp", "fsdp", "lora", "broadcast")
 #: If a node leaves more than this share uncompressed for lack of time, its cores are the limit.
 #: Some goes uncompressed on any link, such as the first messages of a connection.
 _TOLERATED_SHARE = 0.2
+_NETWORK_FAULT = re.compile(
+    "no progress|socket|connect|ncclSystemError|ncclRemoteError", re.IGNORECASE
+)
 
 
 @dataclass(frozen=True)
@@ -67,10 +71,12 @@ def compare(job: Job, kind: str, runs: dict[str, list[Run]], interface_advice: s
         if run.failure
     ]
     suspects = {f"On {run.host}, {run.bad_interface}." for run in last if run.bad_interface}
-    if name == PLAIN and suspects:
+    if name == PLAIN and suspects and _NETWORK_FAULT.search("".join(found.faults)):
         found.faults += sorted(suspects)
         found.advice = interface_advice
-    elif name in (PLAIN, THREADED):
+    elif name == THREADED:
+        found.advice = "The bits are not checked: NCCL's sockets fail with threads, as shown above."
+    elif name == PLAIN:
         found.advice = "Fix the error above first: NCCL fails even without the plugin."
     elif found.faults:
         found.advice = "Do not use the plugin until the error above is fixed."
@@ -149,7 +155,8 @@ def _timing(runs: dict[str, list[Run]], case: int) -> Timing:
         if any(samples[name][rank].digest != reference.digest for name in (PLUGIN, FORCED))
     ]
     times = median(plain), median(plugin), wrong, min(plain), max(plugin), median(threaded)
-    return Timing(*samples[PLAIN][0][:3], *times)
+    first = samples[PLAIN][0]
+    return Timing(first.operation, first.data, first.elements, *times)
 
 
 def _predict(found: Findings) -> Prediction:

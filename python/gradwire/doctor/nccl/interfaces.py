@@ -57,10 +57,8 @@ def survey(rank: int, gather: Gather) -> list[Interfaces]:
             targets = [(peer, name) for peer in beside - {rank} for name in ranks[peer].addresses]
 
         def fails(target: tuple[int, str]) -> bool:
-            address = ranks[target[0]].addresses[target[1]]
-            return address in own.addresses.values() or not _answers(
-                address, *offers[target[0]][1:]
-            )
+            peer, name = target
+            return not _answers(ranks[peer].addresses[name], *offers[peer][1:])
 
         with ThreadPoolExecutor(64) as pool:
             failed = [t for t, bad in zip(targets, pool.map(fails, targets), strict=True) if bad]
