@@ -6,11 +6,18 @@ import socket
 import struct
 from contextlib import ExitStack
 
-import gradwire
 import ml_dtypes
 import numpy as np
 import pytest
-from plugin_testing import PATH, REMOTE_ERROR, SECRET, clean_environment, gradient, wait
+from plugin_testing import (
+    PATH,
+    REMOTE_ERROR,
+    SECRET,
+    build_version,
+    clean_environment,
+    gradient,
+    wait,
+)
 from reference import history, transport
 
 from testbed.nccl.plugin import Plugin, PluginError
@@ -22,8 +29,8 @@ def environment(monkeypatch):
     return clean_environment(monkeypatch)
 
 
-def greeting(secret, is_reply, sender=0):
-    plain = transport.write_greeting(secret, gradwire.__version__, "node7", is_reply)
+def greeting(plugin, secret, is_reply, sender=0):
+    plain = transport.write_greeting(secret, build_version(plugin), "node7", is_reply)
     return plain[:-4] + struct.pack("<I", sender)
 
 
@@ -33,7 +40,9 @@ def next_notice(stream, kind):
     return notice[1:]
 
 
-def test_the_reference_decoder_reads_every_kind_of_block(environment):
+@pytest.mark.parametrize(("setting", "kinds"), [("always", 6), ("max", 7)])
+def test_the_reference_decoder_reads_every_kind_of_block(environment, setting, kinds):
+    environment.setenv("GRADWIRE_NCCL_COMPRESS", setting)
     plugin, stored, random = Plugin(PATH), history.History(), np.random.default_rng(0)
     words = gradient(ml_dtypes.bfloat16, 3 * 16384 + 600).view(np.uint16)
     words[2 * 16384 : 3 * 16384] = 77
@@ -44,7 +53,7 @@ def test_the_reference_decoder_reads_every_kind_of_block(environment):
             if select.select([server], [], [], 0)[0]:
                 peers.append(cleanup.enter_context(server.accept()[0]))
                 hello = history.write_notice(history.HELLO, value=7) if peers[1:] else b""
-                peers[-1].sendall(greeting(SECRET, True) + hello)
+                peers[-1].sendall(greeting(plugin, SECRET, True) + hello)
 
         def transfer():
             wait(plugin.test, plugin.send(sender, message))
@@ -65,7 +74,7 @@ def test_the_reference_decoder_reads_every_kind_of_block(environment):
         for share in (0, 0.1, 0.001, 0.02, 0.4, 0):
             words += random.random(len(words)) < share
             transfer()
-        assert stored.kinds_seen == set(range(6))
+        assert stored.kinds_seen == set(range(kinds))
         peers[1].settimeout(60)
         notices = cleanup.enter_context(peers[1].makefile("rb"))
         peers[1].sendall(history.write_notice(history.REQUEST, value=3))
@@ -89,10 +98,10 @@ class ReferenceSender:
             cleanup.enter_context(socket.create_connection(address, 60)) for _ in range(2)
         )
         self.notices = cleanup.enter_context(self.control.makefile("rb"))
-        self.peer.sendall(greeting(self.secret, False, 1))
+        self.peer.sendall(greeting(self.plugin, self.secret, False, 1))
         self.receiver = wait(self.plugin.accept, listener)
         cleanup.callback(self.plugin.call, "close_receiver", self.receiver)
-        self.control.sendall(greeting(self.secret, False, 2))
+        self.control.sendall(greeting(self.plugin, self.secret, False, 2))
         self.request = self.plugin.receive(self.receiver, self.buffer)
         self.wait_for_notice()
         self.notices.read(112)
@@ -148,7 +157,8 @@ def sender(environment):
         ((1, 0), history.DELTA, bytes(3), "cannot be decoded"),
         ((0, 0), history.CONTINUED, b"", "cannot have kind 2"),
         ((0, 0), history.REFERENCE, b"", "cannot have kind 4"),
-        ((0, 0), 6, b"", "cannot have kind 6"),
+        ((1, 0), history.STRONG_DELTA, bytes(3), "cannot be decoded"),
+        ((0, 0), 7, b"", "cannot have kind 7"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

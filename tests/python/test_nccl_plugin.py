@@ -18,6 +18,7 @@ from plugin_testing import (
     PATH,
     REMOTE_ERROR,
     SECRET,
+    build_version,
     clean_environment,
     gradient,
     wait,
@@ -40,11 +41,12 @@ def plugin(environment):
 @pytest.fixture
 def reference_sender(plugin):
     """Greets the plugin as the reference implementation, with the given version."""
+    own = build_version(plugin)
     listener, handle = plugin.listen()
     host, port, secret = transport.read_handle(handle)
     with socket.create_connection((host, port), timeout=60) as peer:
 
-        def greet(version=gradwire.__version__):
+        def greet(version=own):
             peer.sendall(transport.write_greeting(secret, version, "node7", False))
             return peer, secret, wait(plugin.accept, listener)
 
@@ -73,6 +75,8 @@ def test_devices_have_the_properties_of_nccls_socket_transport(plugin):
 
 
 def test_the_reference_decoder_reads_what_the_plugin_sends(plugin):
+    version = build_version(plugin)
+    assert re.fullmatch(rf"{gradwire.__version__}\+[0-9a-f]{{6}}", version)
     lines = gradient(np.float32, 4096).view(np.uint32)
     lines[1::2] = 9
     messages = [
@@ -89,7 +93,7 @@ def test_the_reference_decoder_reads_what_the_plugin_sends(plugin):
             assert plugin.connect(handle) is None
         peer, stream = server.accept()[0], io.BytesIO()
     with peer:
-        peer.sendall(transport.write_greeting(SECRET, gradwire.__version__, "node7", True))
+        peer.sendall(transport.write_greeting(SECRET, version, "node7", True))
         sender = wait(plugin.connect, handle)
         for values, _ in messages:
             assert wait(plugin.test, plugin.send(sender, values)) == values.nbytes
@@ -98,7 +102,7 @@ def test_the_reference_decoder_reads_what_the_plugin_sends(plugin):
             stream.write(data)
     stream.seek(0)
     greeting = transport.read_greeting(stream.read(transport.GREETING.size), SECRET, False)
-    assert greeting == (gradwire.__version__, socket.gethostname())
+    assert greeting == (version, socket.gethostname())
     for number, (values, flags) in enumerate(messages):
         pieces = [transport.read_piece(stream, SECRET) for _ in flags]
         assert [(piece.message, piece.flags) for piece in pieces] == [(number, f) for f in flags]

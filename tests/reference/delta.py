@@ -102,10 +102,12 @@ def check_reference(outline: Outline, expected_hash: int, reference: bytes | Non
 # 12.1 `tensor` and 12.3 Law
 
 
-def read_fields(reader: Reader, outline: Outline, has_grid: bool) -> Fields:
-    fields = Fields(reader.unsigned(8, "reference_hash"), reader.varint("changed", 0, outline.n))
+def read_fields(reader: Reader, outline: Outline, has_grid: bool, hash_bytes: int = 8) -> Fields:
+    fields = Fields(
+        reader.unsigned(hash_bytes, "reference_hash"), reader.varint("changed", 0, outline.n)
+    )
     if fields.changed:
-        fields.result_hash = reader.unsigned(8, "result_hash")
+        fields.result_hash = reader.unsigned(hash_bytes, "result_hash")
         if has_grid:
             fields.grid = read_grid(reader, FLOATS[outline.dtype])
         fields.chunk_elements = reader.varint("chunk_elements", 1, 65536)

@@ -2,15 +2,18 @@
 
 import struct
 
+import numpy as np
 import xxhash
 
+from reference import delta, sections
 from reference.cascade import read_stream
-from reference.decoder import Budget, decode_tensor
+from reference.check import Outline
+from reference.decoder import DELTA_PIPELINE, Budget, decode_tensor, read_dtype
 from reference.wire import Reader, corrupt
 
 BLOCK, PAGE, SEGMENT = 2**15, 2**12, 2**21
 RECORD = struct.Struct("<IHHI")
-PLAIN, TENSOR, CONTINUED, CONSTANT, REFERENCE, DELTA = range(6)
+PLAIN, TENSOR, CONTINUED, CONSTANT, REFERENCE, DELTA, STRONG_DELTA = range(7)
 TRAILER = struct.Struct("<QQ")
 KEEP, DROP, RELEASE, LOST, HELLO, ACKNOWLEDGE, REQUEST, RESEND, FORECAST = range(1, 10)
 
@@ -56,6 +59,19 @@ def apply_delta(body, old):
     return bytes(block)
 
 
+def apply_strong_delta(body, old):
+    parts = sections.read_sections(body, 0, sections.DELTA, "delta")
+    reader = Reader(parts[sections.TENSOR].payload, "delta")
+    dtype, item_bytes = read_dtype(reader)
+    dims = tuple(reader.varint("dims") for _ in range(reader.u8("ndim", 0, 32)))
+    outline = Outline(dtype, item_bytes, dims, body, checksums=False, in_archive=True)
+    if reader.u8("pipeline") != DELTA_PIPELINE or outline.n * item_bytes != len(old):
+        raise corrupt("delta: pipeline or size")
+    fields = delta.read_fields(reader, outline, has_grid=False, hash_bytes=0)
+    words = np.frombuffer(old, f"<u{item_bytes}")
+    return delta.decode_chunks(outline, fields, parts, words) if fields.changed else old
+
+
 class History:
     """The receiving end of one connection, with memory for everything."""
 
@@ -74,16 +90,17 @@ class History:
             if bool(tensor) != (kind == CONTINUED) or (body and kind in (CONTINUED, REFERENCE)):
                 raise corrupt("record")
             if kind == TENSOR:
-                _, (_,), tensor = decode_tensor(body, 0, 0, Budget(size))
+                _, _, tensor = decode_tensor(body, 0, 0, Budget(size))
             if kind in (TENSOR, CONTINUED):
                 block, tensor = tensor[:BLOCK], tensor[BLOCK:]
             elif kind == PLAIN:
                 block = body
             elif kind == CONSTANT and length == 8:
                 block = (body * (BLOCK // 8))[:wanted]
-            elif kind in (REFERENCE, DELTA) and (segment, page) in self.slots:
+            elif kind in (REFERENCE, DELTA, STRONG_DELTA) and (segment, page) in self.slots:
                 block = self.slots[segment, page]
                 block = apply_delta(body, block) if kind == DELTA else block
+                block = apply_strong_delta(body, block) if kind == STRONG_DELTA else block
                 replaced += block
             else:
                 raise corrupt("kind or slot")

@@ -56,7 +56,7 @@ TEST_F(NcclHistoryBudget, TheVariableTakesSizesWithUnits) {
   EXPECT_EQ(read("1.5 GB"), 1'500'000'000);
   EXPECT_EQ(read("3m"), 3'000'000);
   EXPECT_EQ(read("2Gi"), 2LL * 1024 * 1024 * 1024);
-  for (const char* const bad : {"1", "GB", "-1GB", "nanGB", "1e30GB", "4Gbit"}) {
+  for (const char* const bad : {"2", "GB", "-1GB", "nanGB", "1e30GB", "4Gbit"}) {
     EXPECT_THAT(testing::refusal(ErrorKind::invalid_argument, [&] { read(bad); }),
                 ::testing::HasSubstr("GRADWIRE_NCCL_HISTORY"));
   }
