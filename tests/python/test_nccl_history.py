@@ -52,7 +52,7 @@ def test_the_reference_decoder_reads_every_kind_of_block(environment, setting, k
         def accept():
             if select.select([server], [], [], 0)[0]:
                 peers.append(cleanup.enter_context(server.accept()[0]))
-                hello = history.write_notice(history.HELLO, value=7) if peers[1:] else b""
+                hello = history.write_notice(history.HELLO, value=kinds) if peers[1:] else b""
                 peers[-1].sendall(greeting(plugin, SECRET, True) + hello)
 
         def transfer():
