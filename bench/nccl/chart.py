@@ -1,4 +1,4 @@
-"""The README's chart of what real jobs gain."""
+"""The manual's chart of what real jobs gain."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path

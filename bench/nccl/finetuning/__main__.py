@@ -31,9 +31,10 @@ SLOW_LINK, FAST_LINK = "300mbit", "100gbit"
 TIMED_STEPS = slice(5, 10)
 HEADING = ["Spec", "Rate", "Test loss", "Kept", "Bytes, of NCCL's", "Step s", "Wait s"]
 LEGEND = (
-    "*Kept* is the share of the dense run's fall in test loss. *Bytes* cover the whole run, with "
-    f"compression forced on. *Step* is the median of steps 6 to 10 at {Link.parse(SLOW_LINK)} "
-    "with default settings. *Wait* is what it takes beyond plain NCCL's step on an unshaped link.\n"
+    "*Kept* is the share of the dense run's fall in test loss. *Bytes* cover the whole run, on an "
+    "unshaped link with the plugin's compression forced on. *Step* is the median of steps 6 to 10 "
+    f"at {Link.parse(SLOW_LINK)} with default settings. *Wait* is what it takes beyond "
+    "plain NCCL's step on an unshaped link.\n"
 )
 Runs = dict[str, Any]
 
@@ -43,7 +44,7 @@ def make_parser() -> argparse.ArgumentParser:
     add, default = parser.add_argument, "(default: %(default)s)"
     add("--output", type=Path, default=ROOT / "bench/results/nccl", help="resumes the runs there")
     add("--untimed", action="store_true", help="only the runs that need no quiet machine")
-    add("--charted", choices=RATES, default="powersgd", help=default)
+    add("--charted", choices=RATES, default="qsgd", help=default)
     return parser
 
 
