@@ -54,7 +54,8 @@ def test_remote_ranks_get_the_plugin_and_keep_the_users_variables(launch):
 
 def test_accelerate_passes_the_plugin_on_and_leaves_the_users_file_unchanged(tmp_path, launch):
     options = """--use_deepspeed --num_machines 2 --num_processes 2 --deepspeed_hostfile hosts
-        --deepspeed_multinode_launcher pdsh --main_process_ip 127.0.0.1 --main_process_port 29500"""
+        --deepspeed_multinode_launcher pdsh --main_process_ip 127.0.0.1 --main_process_port 29500
+        --machine_rank 0 --zero_stage 3"""
     before = (tmp_path / ".deepspeed_env").read_text()
     remote = launch(f"{sys.executable} -m accelerate.commands.launch {options} train.py")
     assert remote >= {"OWN=1", "NCCL_NET_PLUGIN=gradwire", "NCCL_GRADWIRE_THREADS=3"}

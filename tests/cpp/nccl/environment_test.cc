@@ -139,7 +139,7 @@ TEST_F(NcclEnvironment, SettingsAreReadAsPeopleTypeThem) {
          })
       set(name, text.c_str());
     const bool is_on = text.find_first_of("1TNy") != std::string::npos;
-    const Settings settings = read_settings({}, 2);
+    const Settings settings = read_settings(NcclSockets(), 2);
     EXPECT_EQ(settings.transport.compression, is_on ? Compression::always : Compression::never);
     EXPECT_EQ(settings.is_forced, is_on) << text;
     EXPECT_EQ(settings.history.budget_bytes != 0, is_on) << text;
@@ -155,7 +155,7 @@ TEST_F(NcclEnvironment, ABudgetInPercentIsAShareOfTheJobsLimit) {
   set("GRADWIRE_NCCL_HISTORY", "12.5 %");
   EXPECT_EQ(read_settings({}, 2).history.budget_bytes, 25 * 1024 * 1024);
   set("GRADWIRE_NCCL_HISTORY", "101%");
-  testing::refusal(ErrorKind::invalid_argument, [] { read_settings({}, 2); });
+  testing::refusal(ErrorKind::invalid_argument, [] { read_settings(NcclSockets(), 2); });
 }
 
 TEST_F(NcclEnvironment, OnlyTheDefaultNumberOfThreadsFollowsTheLoad) {
