@@ -54,6 +54,10 @@ def address(host: int) -> str:
     return f"{_SUBNET}.{host + 1}"
 
 
+def loopback_bytes() -> int:
+    return int(Path("/proc/net/dev").read_text().partition(" lo:")[2].split()[0])
+
+
 def on_host(space: str, host: int) -> list[str]:
     """Return the prefix that runs a command in a host's namespace, under the host's own name."""
     rename = ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', f"host{host}"]

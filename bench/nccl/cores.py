@@ -20,6 +20,7 @@ from bench.common import machine
 from bench.common.tables import markdown_table
 from bench.nccl import inputs, run
 from testbed import ROOT
+from testbed.links import loopback_bytes
 from testbed.nccl import ranks
 from testbed.nccl.plugin import Plugin
 
@@ -77,10 +78,6 @@ def transfer(
                 requests.append(post(connection, parts.popleft()))
             if requests and plugin.test(requests[0]) is not None:
                 requests.popleft()
-
-
-def loopback_bytes() -> int:
-    return int(Path("/proc/net/dev").read_text().partition(" lo:")[2].split()[0])
 
 
 def measure(path: Path, data: np.ndarray, threads: int, compress: str) -> tuple[float, float]:

@@ -15,6 +15,7 @@ import ml_dtypes
 import numpy as np
 
 from bench.common.tables import markdown_table
+from testbed.links import loopback_bytes
 from testbed.nccl.plugin import Plugin
 from testbed.nccl.ranks import PLUGIN
 
@@ -36,10 +37,6 @@ def transfer(plugin: Plugin, ends: tuple[int, int], messages: np.ndarray) -> Non
                 requests.popleft()
     if not np.array_equal(messages, received):
         sys.exit("other bytes have arrived")
-
-
-def loopback_bytes() -> int:
-    return int(Path("/proc/net/dev").read_text().partition(" lo:")[2].split()[0])
 
 
 def measure(plugin: Plugin, seed: int) -> list[str]:
