@@ -21,7 +21,7 @@ constexpr double kSampleWeight = 1.0 / 8;
 /// The first piece takes several times too long, because its buffers and caches are cold. The cost
 /// therefore starts as the lowest of this many samples.
 constexpr unsigned kFirstSamples = 3;
-/// Strong coders decode at least twice as fast as they encode.
+/// Only encoding is timed. Decoding is assumed to add half of that time.
 constexpr double kStrongCostFactor = 1.5;
 /// This share of the time on the link is taken to be idle CPU time.
 constexpr double kIdleShare = 0.5;

@@ -11,13 +11,9 @@ namespace {
 
 constexpr double kMaxBudgetBytes = 1e18;
 
-/// Returns the memory of the job's ranks on this node, which excludes the limits of a single rank.
 double memory_of_job(int ranks_on_node) {
-  using enum MemoryLimit::Kind;
-  std::int64_t bytes = INT64_MAX;
-  for (const MemoryLimit& limit : MemoryLimitReader(ranks_on_node).read())
-    if (limit.kind != address_space && limit.kind != numa) bytes = std::min(bytes, limit.total);
-  return std::min(static_cast<double>(bytes), kMaxBudgetBytes);
+  const std::vector<MemoryLimit> limits = MemoryLimitReader(ranks_on_node).read();
+  return std::min(static_cast<double>(limit_of_job(limits).total), kMaxBudgetBytes);
 }
 
 std::optional<std::int64_t> read_budget(int ranks_on_node) {
@@ -43,6 +39,15 @@ std::optional<std::int64_t> read_budget(int ranks_on_node) {
 }
 
 }  // namespace
+
+const MemoryLimit& limit_of_job(const std::vector<MemoryLimit>& limits) {
+  using enum MemoryLimit::Kind;
+  const MemoryLimit* found = &limits.front();
+  for (const MemoryLimit& limit : limits)
+    if ((limit.kind == cgroup || limit.kind == slurm) && limit.total <= found->total)
+      found = &limit;
+  return *found;
+}
 
 Settings read_settings(int ranks_on_node) {
   return {

@@ -28,4 +28,8 @@ struct Settings {
 /// Reads GRADWIRE_NCCL_HISTORY. Throws Error(invalid_argument) for a bad value.
 Settings read_settings(int ranks_on_node);
 
+/// Returns the limit that sets this job apart from others on the node. Of equal cgroups, such as
+/// Slurm's for a job, its step and each task, that is the outermost.
+const MemoryLimit& limit_of_job(const std::vector<MemoryLimit>& limits);
+
 }  // namespace gradwire::nccl::history

@@ -8,17 +8,6 @@
 namespace gradwire::nccl::history {
 namespace {
 
-/// Returns the limit that sets this job apart from others on the node. Of equal cgroups, such as
-/// Slurm's for a job, its step and each task, that is the outermost.
-const MemoryLimit& limit_of_job(const std::vector<MemoryLimit>& limits) {
-  using enum MemoryLimit::Kind;
-  const MemoryLimit* found = &limits.front();
-  for (const MemoryLimit& limit : limits)
-    if ((limit.kind == cgroup || limit.kind == slurm) && limit.total <= found->total)
-      found = &limit;
-  return *found;
-}
-
 /// Slurm's polling and the address space count reclaimable memory as used.
 bool causes_reclaim(const MemoryLimit& limit) {
   return limit.kind != MemoryLimit::Kind::slurm && limit.kind != MemoryLimit::Kind::address_space;
