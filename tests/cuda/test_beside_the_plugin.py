@@ -47,6 +47,9 @@ def routes(rank, world):
         _, stats = train(sharded(device, mesh), spec, **options)
         assert stats.all_gather.sent_bytes
         assert not stats.uses_plugin
+    # On a node with unusable RDMA hardware, the ranks select the plugin without these variables.
+    del os.environ["NCCL_NET"], os.environ["NCCL_NET_PLUGIN"]
+    assert train(replicated(device), "lossless")[1].uses_plugin
     if rank == 1:
         os.environ["GRADWIRE_NCCL_COMPRESS"] = "never"
     assert not train(replicated(device), "lossless")[1].uses_plugin
