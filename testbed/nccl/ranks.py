@@ -97,7 +97,13 @@ class Rank:
 
     def __exit__(self, *_: object) -> None:
         with self.process:
+            maps = ""
+            if self.process.poll() is None:
+                maps = Path(f"/proc/{self.process.pid}/maps").read_text()
             self.process.kill()
+        # NCCL removes its shared memory only when a communicator ends in order.
+        for path in re.findall(r"/dev/shm/nccl-\w+$", maps, re.MULTILINE):
+            Path(path).unlink(missing_ok=True)
 
     def tell(self, command: str) -> None:
         """Start a command. Its answer must be read later."""

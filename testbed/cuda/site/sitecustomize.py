@@ -1,5 +1,6 @@
 """Gives imaginary GPUs to every process that has this folder in PYTHONPATH and imports torch."""
 
+import gc
 import sys
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
@@ -18,7 +19,11 @@ class TorchLoader(SourceFileLoader):
         from testbed.cuda import controls
 
         controls.replace_runtime(Path(self.path).parents[1])
+        # Collections during the import, and later over its objects, only slow a short job down.
+        gc.disable()
         super().exec_module(module)
+        gc.freeze()
+        gc.enable()
         controls.replace_kernels()
 
 
