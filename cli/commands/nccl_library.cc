@@ -1,6 +1,9 @@
 #include "commands/nccl_library.h"
 
+#include <algorithm>
+#include <cstring>
 #include <filesystem>
+#include <fstream>
 #include <glob.h>
 #include <sstream>
 
@@ -8,6 +11,9 @@
 
 namespace gradwire::cli {
 namespace {
+
+/// The variables for this release also work with all later ones.
+constexpr int kOldestNccl = 21800;
 
 /// Returns the first path that matches a shell pattern, or "".
 std::string first_path_like(const std::string& pattern) {
@@ -26,11 +32,24 @@ int parse_nccl_version(const std::string& text) {
   return major == 2 ? 20000 + 100 * (minor % 100) + patch % 100 : 0;
 }
 
-/// The variables for the oldest supported release also work with all later ones.
+/// Whether a word of the command, or a script that it names, seems to set NCCL_NET_PLUGIN=none.
+bool turns_plugins_off(const std::string& word) {
+  constexpr std::uintmax_t kMaxScriptBytes = 1 << 20;
+  std::stringstream text;
+  text << word << '\n';
+  // Only a regular file has a size, so no pipe or device is opened.
+  if (std::error_code error; std::filesystem::file_size(word, error) <= kMaxScriptBytes)
+    text << std::ifstream(word).rdbuf();
+  for (std::string line; std::getline(text, line);) {
+    const char* const name = std::strstr(line.c_str(), "NCCL_NET_PLUGIN");
+    if (name != nullptr && ::strcasestr(name, "none") != nullptr) return true;
+  }
+  return false;
+}
+
 NcclLibrary uncertain_library(const std::string& likely_version) {
-  constexpr int kOldest = 21800;
   const bool is_recent = parse_nccl_version(likely_version) >= kFirstNcclWithEnvironmentPlugins;
-  return {.version = is_recent ? 0 : kOldest};
+  return {.version = is_recent ? 0 : kOldestNccl};
 }
 
 std::vector<std::string> program_folders(const std::vector<std::string>& command) {
@@ -44,9 +63,7 @@ std::vector<std::string> program_folders(const std::vector<std::string>& command
   return folders;
 }
 
-}  // namespace
-
-NcclLibrary guess_nccl_library(const std::vector<std::string>& command) {
+NcclLibrary installed_library(const std::vector<std::string>& command) {
   for (const std::string& folder : program_folders(command)) {
     const std::string packages = folder + "/../lib/python3*/*-packages/";
     if (!first_path_like(packages + "torch/lib/libtorch_hip.so").empty()) return {.is_rccl = true};
@@ -65,6 +82,16 @@ NcclLibrary guess_nccl_library(const std::vector<std::string>& command) {
     if (!file.empty()) return uncertain_library(file.substr(file.rfind(".so.") + 4));
   }
   return {};
+}
+
+}  // namespace
+
+NcclLibrary guess_nccl_library(const std::vector<std::string>& command) {
+  NcclLibrary library = installed_library(command);
+  // Such a job would fail on an old release if it had the variables for a recent one.
+  if (library.version == 0 && std::ranges::any_of(command, turns_plugins_off))
+    library.version = kOldestNccl;
+  return library;
 }
 
 }  // namespace gradwire::cli

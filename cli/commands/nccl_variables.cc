@@ -100,6 +100,9 @@ Variables rank_variables(const std::filesystem::path& plugin, const NcclProbe& p
   Variables variables = forwarded_settings(probe.choice == NcclChoice::force_plugin);
   if (!probe.replaced_plugins.empty()) variables[kReplacedPlugin] = probe.replaced_plugins;
   variables.merge(open_mpi_wrappers(variables));
+  // Accelerate saves only the first of these for later jobs, by which the ranks recognize its copy.
+  variables["NCCL_GRADWIRE_BY_COMMAND"] = "1";
+  variables["NCCL_GRADWIRE_THIS_JOB"] = "";
   if (!probe.has_environment_plugin && is_usable_path(plugin))
     variables["NCCL_ENV_PLUGIN"] = plugin;
   return variables;

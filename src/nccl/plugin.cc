@@ -34,8 +34,8 @@ void print_warnings(const Selection& selection, const Settings& settings) {
     print_line(selection.message);
   if (is_in_deepspeed_file()) {
     print_line(
-        ".deepspeed_env selects the plugin, so later DeepSpeed jobs in this folder use it "
-        "without 'gradwire nccl'. To end that, remove the lines that name gradwire");
+        ".deepspeed_env holds the plugin's variables, which DeepSpeed also passes on in later "
+        "jobs. Unless you have put them there, remove the lines that name gradwire");
   }
 }
 

@@ -1,5 +1,6 @@
 #include "nccl/selection.h"
 
+#include <cstdlib>
 #include <sstream>
 #include <strings.h>
 
@@ -23,9 +24,15 @@ bool needs_only_a_plugin(const std::optional<RdmaPort>& port) {
   return port && port->needs_plugin && port->obstacle.empty();
 }
 
-}  // namespace
+/// Accelerate saves its environment in a file that DeepSpeed exports in every later job. The
+/// command sets both of these markers, but Accelerate does not save the second one, which is empty.
+bool are_variables_left_over() {
+  return setting_value("ACCELERATE_USE_DEEPSPEED") == "true" &&
+         !environment_variable("NCCL_GRADWIRE_BY_COMMAND").empty() &&
+         std::getenv("NCCL_GRADWIRE_THIS_JOB") == nullptr;  // NOLINT(concurrency-mt-unsafe)
+}
 
-Selection select_in_rank(bool is_forced) {
+Selection select_by_settings_and_hardware(bool is_forced) {
   if (is_disabled()) return {.verdict = Verdict::off, .message = "GRADWIRE_DISABLE is set"};
   const std::string network = setting_value("NCCL_NET");
   if (!network.empty() && network != "gradwire" && network != "socket") {
@@ -54,10 +61,22 @@ Selection select_in_rank(bool is_forced) {
   };
 }
 
+}  // namespace
+
+Selection select_in_rank(bool is_forced) {
+  if (!are_variables_left_over()) return select_by_settings_and_hardware(is_forced);
+  return {
+      .verdict = Verdict::off,
+      .message =
+          "its variables are from an earlier job, in which Accelerate saved them in "
+          ".deepspeed_env. Remove the lines that name gradwire there",
+  };
+}
+
 Selection select_before_job(bool is_forced) {
   // The command replaces NCCL_NET, which a rank has to obey.
   if (is_forced) return {.verdict = Verdict::force, .message = ""};
-  Selection selection = select_in_rank(false);
+  Selection selection = select_by_settings_and_hardware(false);
   if (selection.verdict == Verdict::off) return decline(Verdict::off, selection.message);
   if (selection.verdict != Verdict::use || other_plugins().empty()) return selection;
   // The script often adds the folder of this device's plugin to the library path.

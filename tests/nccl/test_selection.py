@@ -58,6 +58,14 @@ def test_on_an_old_release_such_a_script_runs_with_a_message(run, image):
 
 
 @pytest.mark.parametrize("release", [OLDEST, RELEASE])
+def test_such_a_script_also_runs_if_the_command_cannot_find_its_nccl(run, tmp_path, release):
+    (tmp_path / "train.sh").write_text('export NCCL_NET_PLUGIN="None"\nexec "$@"')
+    network, said = run(["sh", tmp_path / "train.sh"], {"PATH": os.defpath}, release)
+    assert network == ("Socket" if release == OLDEST else "gradwire")
+    assert "NCCL_NET_PLUGIN" in said
+
+
+@pytest.mark.parametrize("release", [OLDEST, RELEASE])
 @pytest.mark.parametrize("setting", ["GRADWIRE_DISABLE=True", "GRADWIRE_NCCL_THREADS=many"])
 def test_a_script_that_rules_the_plugin_out_runs_and_is_told(run, release, setting):
     network, said = run([setting], release=release)
@@ -95,8 +103,15 @@ def test_rdma_that_the_job_cannot_use_is_named_and_the_plugin_serves(
     assert re.search(f"cannot use this node's RDMA device mlx5_0, because [^.]*{cause}", said)
 
 
-def test_a_rank_names_misspelled_variables_and_a_file_that_keeps_the_plugin_on(run, tmp_path):
+def test_a_rank_names_misspelled_variables_and_a_file_that_holds_ours(run, tmp_path):
     (tmp_path / ".deepspeed_env").write_text("NCCL_NET_PLUGIN=gradwire\n")
     _, said = run([f"--chdir={tmp_path}", "GRADWIRE_HISTORY=off"])
     assert "did you mean GRADWIRE_NCCL_HISTORY?" in said
-    assert ".deepspeed_env selects the plugin" in said
+    assert ".deepspeed_env holds the plugin's variables" in said
+
+
+@pytest.mark.parametrize("release", [OLDEST, RELEASE])
+@pytest.mark.parametrize(("is_saved", "network"), [(True, "Socket"), (False, "gradwire")])
+def test_only_variables_that_accelerate_has_saved_are_ignored(run, release, is_saved, network):
+    script = ["--unset=NCCL_GRADWIRE_THIS_JOB", f"ACCELERATE_USE_DEEPSPEED={is_saved}"]
+    assert run(script, release=release)[0] == network
