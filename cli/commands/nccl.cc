@@ -66,10 +66,16 @@ int replace_process(std::vector<std::string> command) {
   return error == ENOENT ? 127 : 126;
 }
 
+bool is_setting(const std::string& word) {
+  return (word.starts_with("GRADWIRE_") || word.starts_with("NCCL_")) &&
+         word.find('=') != std::string::npos;
+}
+
 /// Sets the variables that a shell would take from the start of the command, and returns the rest.
 std::vector<std::string> apply_assignments(std::vector<std::string> command) {
-  for (; command.size() > 1; command.erase(command.begin())) {
+  for (; !command.empty(); command.erase(command.begin())) {
     const std::string& word = command.front();
+    if (command.size() == 1 && !is_setting(word)) break;
     const auto end = std::ranges::find_if(
         word, [](unsigned char letter) { return std::isalnum(letter) == 0 && letter != '_'; });
     if (end == word.begin() || end == word.end() || *end != '=') break;
@@ -97,20 +103,26 @@ int run_without_plugin(const std::vector<std::string>& command, const std::strin
 std::vector<std::string> take_nccl_command(std::vector<std::string>& arguments) {
   if (arguments.empty() || arguments.front() != "nccl") return {};
   const auto end = std::find_if(arguments.begin() + 1, arguments.end(), [](const auto& word) {
-    return word == "--" || !word.starts_with('-');
+    return word == "--" || (!word.starts_with('-') && !is_setting(word));
   });
-  std::vector<std::string> command(end != arguments.end() && *end == "--" ? end + 1 : end,
-                                   arguments.end());
+  std::vector<std::string> command;
+  std::copy_if(arguments.begin(), end, std::back_inserter(command), is_setting);
+  command.insert(command.end(), end != arguments.end() && *end == "--" ? end + 1 : end,
+                 arguments.end());
   arguments.erase(end, arguments.end());
+  std::erase_if(arguments, is_setting);
   return command;
 }
 
 int run_nccl(const NcclFlags& flags) {
-  if (flags.for_kubernetes && !flags.command.empty())
-    fail(ErrorKind::invalid_argument, "--kubernetes prints variables, and takes no command");
   const std::vector<std::string> command = apply_assignments(flags.command);
+  if (flags.for_kubernetes && !command.empty())
+    fail(ErrorKind::invalid_argument, "--kubernetes prints variables, and takes no command");
   for (const std::string& warning : environment_warnings()) report("", warning);
-  if (is_disabled()) return run_without_plugin(command, "GRADWIRE_DISABLE is set");
+  if (is_disabled()) {
+    return run_without_plugin(
+        command, "GRADWIRE_DISABLE is set to " + in_quotes(environment_value("GRADWIRE_DISABLE")));
+  }
   const std::filesystem::path plugin = find_nccl_plugin();
   const NcclLibrary library = guess_nccl_library(command);
   if (library.is_rccl) return run_without_plugin(command, "it does not support AMD's RCCL");
@@ -121,7 +133,7 @@ int run_nccl(const NcclFlags& flags) {
 
   Variables variables = plugin_variables(plugin, probe, library);
   const std::string folder = plugin.parent_path();
-  if (flags.command.empty()) {
+  if (command.empty()) {
     flags.for_kubernetes ? print_for_kubernetes(variables, folder)
                          : print_for_shell(variables, folder);
     return kExitOk;
@@ -129,10 +141,9 @@ int run_nccl(const NcclFlags& flags) {
   variables.insert(library_path_with(folder));
   set_variables(variables);
   if (!can_ranks_decide(plugin, probe, library)) {
-    report(
-        "",
-        "this job's NCCL may let a script turn the plugin off through NCCL_NET_PLUGIN or NCCL_NET; "
-        "each rank that uses the plugin says so");
+    report("",
+           "if your script sets NCCL_NET_PLUGIN or NCCL_NET, remove that: with this job's NCCL it "
+           "may turn the plugin off. Each rank that uses the plugin says so");
   }
   prepare_launcher(command, folder, library);
   return replace_process(command);

@@ -7,7 +7,7 @@
 namespace gradwire::cli {
 
 inline constexpr const char* kNcclHelp =
-    R"(gradwire nccl [--force] -- COMMAND... becomes that command, whose exit code it then has.
+    R"(gradwire nccl [--force] [SETTING=VALUE...] -- COMMAND... runs the command, and has its exit code.
 Without a command, it prints the environment variables that select the plugin.
 
 Settings are environment variables. The first value is the default, and case does not matter:
@@ -15,9 +15,9 @@ Settings are environment variables. The first value is the default, and case doe
   GRADWIRE_NCCL_COMPRESS  auto, always, max, never  When and how hard to compress
   GRADWIRE_NCCL_THREADS   auto, 1 to 64             Coding threads per rank
   GRADWIRE_NCCL_SOCKETS   auto, 1 to 64             Sockets per connection
-  GRADWIRE_NCCL_TIMEOUT   1800, 2 to 3200           Seconds of outage that a connection survives
+  GRADWIRE_NCCL_TIMEOUT   1800 (2 to 3200)          Seconds of outage that a connection survives
   GRADWIRE_NCCL_REPORT    text, json, off           The form of the report on stderr
-  GRADWIRE_NCCL_QUIET     off, on                   Print no report
+  GRADWIRE_NCCL_QUIET     off, on                   The same as GRADWIRE_NCCL_REPORT=off
   GRADWIRE_NCCL_FORCE     off, on                   The same as --force
   GRADWIRE_DISABLE        off, on                   Run the job without gradwire)";
 
@@ -28,7 +28,8 @@ struct NcclFlags {
 };
 
 /// If the arguments are those of `gradwire nccl`, removes and returns the command to run. It begins
-/// after "--" or at the first word that is no option, and must reach the program unchanged.
+/// after "--" or at the first word that is neither an option nor a setting, and must reach the
+/// program unchanged. Settings from among the options are put in front of it.
 std::vector<std::string> take_nccl_command(std::vector<std::string>& arguments);
 
 /// With a command, this process becomes that command, and the call returns only if that fails.

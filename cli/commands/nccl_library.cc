@@ -41,6 +41,7 @@ bool turns_plugins_off(const std::string& word) {
   if (std::error_code error; std::filesystem::file_size(word, error) <= kMaxScriptBytes)
     text << std::ifstream(word).rdbuf();
   for (std::string line; std::getline(text, line);) {
+    line.resize(std::min(line.size(), line.find('#')));
     const char* const name = std::strstr(line.c_str(), "NCCL_NET_PLUGIN");
     if (name != nullptr && ::strcasestr(name, "none") != nullptr) return true;
   }

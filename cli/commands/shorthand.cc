@@ -31,6 +31,10 @@ std::size_t edit_distance(std::string_view a, std::string_view b) {
 }
 
 [[noreturn]] void refuse_command(const std::string& word, const Vocabulary& vocabulary) {
+  if (word == "doctor") {
+    fail(ErrorKind::invalid_argument,
+         "the doctor runs on every node, like a job: torchrun ... -m gradwire.doctor");
+  }
   const auto distance = [&](const std::string& command) {
     return word.size() > 2 && command.starts_with(word) ? 0 : edit_distance(word, command);
   };

@@ -20,15 +20,16 @@ constexpr unsigned kDefaultTimeoutSeconds = 1800, kMaxTimeoutSeconds = 3200;
 constexpr std::chrono::seconds kKeepAlive{26};
 
 /// Reads one of the plugin's own numbers strictly.
-std::optional<unsigned> own_number(const char* name, unsigned min, unsigned max) {
+std::optional<unsigned> own_number(const char* name, unsigned min, unsigned max,
+                                   const char* unit = "") {
   const std::string text = setting_value(name);
   if (text.empty()) return std::nullopt;
   unsigned value = 0;
   const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), value);
   if (error != std::errc() || *end != '\0' || value < min || value > max) {
     fail(ErrorKind::invalid_argument,
-         "{} is '{}', but must be auto or a whole number from {} to {}", name,
-         environment_variable(name), min, max);
+         "{} is '{}', but must be auto or a whole number{} from {} to {}", name,
+         environment_variable(name), unit, min, max);
   }
   return value;
 }
@@ -127,8 +128,9 @@ Settings read_settings(NcclSockets defaults, unsigned default_threads) {
   const std::optional<unsigned> threads = own_number("GRADWIRE_NCCL_THREADS", 1, kMaxThreads);
   options.threads = threads.value_or(default_threads);
   options.needs_spare_cores = !threads;
-  options.timeout = std::chrono::seconds(
-      own_number("GRADWIRE_NCCL_TIMEOUT", 2, kMaxTimeoutSeconds).value_or(kDefaultTimeoutSeconds));
+  options.timeout =
+      std::chrono::seconds(own_number("GRADWIRE_NCCL_TIMEOUT", 2, kMaxTimeoutSeconds, " of seconds")
+                               .value_or(kDefaultTimeoutSeconds));
   options.keep_alive = kKeepAlive;
   follow_socket_variables(options);
 

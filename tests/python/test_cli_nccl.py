@@ -95,6 +95,26 @@ def test_a_bad_setting_stops_the_job_before_it_starts():
     assert "GRADWIRE_NCCL_SOCKETS is 'many'" in done.stderr
 
 
+def test_settings_may_stand_among_the_options():
+    found = json.loads(nccl("GRADWIRE_NCCL_HISTORY=32GB", "--force", "--", "A=1", *SHOW).stdout)
+    assert found.items() >= (FORCED | {"GRADWIRE_NCCL_HISTORY": "32GB", "A": "1"}).items()
+    assert "export NCCL_GRADWIRE_HISTORY=32GB" in nccl("GRADWIRE_NCCL_HISTORY=32GB").stdout
+    assert 'value: "32GB"' in nccl("--kubernetes", "GRADWIRE_NCCL_HISTORY=32GB").stdout
+
+
+def test_messages_say_what_to_correct():
+    assert "number of seconds" in nccl("true", GRADWIRE_NCCL_TIMEOUT="30m").stderr
+    assert "'flase'" in nccl("true", GRADWIRE_DISABLE="flase").stderr
+    done = subprocess.run([TOOL, "doctor"], capture_output=True, text=True)
+    assert (done.returncode, "-m gradwire.doctor" in done.stderr) == (1, True)
+
+
+def test_a_comment_in_the_script_changes_nothing(tmp_path):
+    (tmp_path / "train.sh").write_text('# export NCCL_NET_PLUGIN=none\nexec "$@"')
+    done = nccl("sh", tmp_path / "train.sh", *SHOW)
+    assert (job_variables(done), done.stderr) == (SELECTED, "")
+
+
 @pytest.mark.parametrize("source", ["network", "plugin", "file", "library"])
 def test_another_transport_is_kept_unless_forced(tmp_path, source):
     build_plugin(other := tmp_path / "libnccl-net.so", devices=1)
