@@ -75,12 +75,29 @@ set(gradwire_slow_cases
     TransportFailure.AnyFlippedBitIsReported)
 list(JOIN gradwire_slow_cases ":" gradwire_slow_filter)
 
+# These repeat the same code many times to check a figure, so sanitizers leave them out.
+set(gradwire_repetitive_cases
+    Addition.OfAllHalfPatternsIsTheReferences
+    Kinds/NcclLongJob.*/0
+    Kinds/NcclLongJob.*/2
+    Kinds/NcclLongJob.*/3
+    LossyState.FeedbackOnBothSidesKeepsWhatIsMissingSmall
+    LowRankFeedback.AnErrorAgainstTheMeanOutputGrowsAndAgainstTheOwnItDoesNot
+    NodeRoutes.NeverSendMoreBetweenNodesThanARing
+    NodeRoutes.PayLatencyPerStepAndUseFewPeers
+    Sketch.IsExactForAThousandRandomUnions)
+set(gradwire_left_out "")
+if(GRADWIRE_SANITIZE)
+  list(JOIN gradwire_repetitive_cases ":" gradwire_left_out)
+endif()
+
 # A few shards: a process per case would spend longer on starting than on testing.
 foreach(shard RANGE 3)
   add_test(NAME gradwire_tests_${shard}
            COMMAND gradwire_tests --gtest_brief=1 --gtest_filter=-${gradwire_slow_filter})
   add_test(NAME gradwire_slow_tests_${shard}
-           COMMAND gradwire_tests --gtest_brief=1 --gtest_filter=${gradwire_slow_filter})
+           COMMAND gradwire_tests --gtest_brief=1
+                   --gtest_filter=${gradwire_slow_filter}-${gradwire_left_out})
   set_tests_properties(gradwire_slow_tests_${shard} PROPERTIES LABELS slow)
   set_tests_properties(
     gradwire_tests_${shard} gradwire_slow_tests_${shard}
