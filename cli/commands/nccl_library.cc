@@ -34,7 +34,7 @@ int parse_nccl_version(const std::string& text) {
 
 /// Whether a word of the command, or a script that it names, seems to set NCCL_NET_PLUGIN=none.
 bool turns_plugins_off(const std::string& word) {
-  constexpr std::uintmax_t kMaxScriptBytes = 1 << 20;
+  constexpr std::uintmax_t kMaxScriptBytes = 1'000'000;
   std::stringstream text;
   text << word << '\n';
   // Only a regular file has a size, so no pipe or device is opened.
