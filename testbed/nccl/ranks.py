@@ -1,5 +1,6 @@
 """Processes that run NVIDIA's NCCL without a GPU. rank/main.cc lists their commands."""
 
+import contextlib
 import os
 import re
 import select
@@ -99,7 +100,8 @@ class Rank:
         with self.process:
             maps = ""
             if self.process.poll() is None:
-                maps = Path(f"/proc/{self.process.pid}/maps").read_text()
+                with contextlib.suppress(OSError):  # The process may be exiting.
+                    maps = Path(f"/proc/{self.process.pid}/maps").read_text()
             self.process.kill()
         # NCCL removes its shared memory only when a communicator ends in order.
         for path in re.findall(r"/dev/shm/nccl-\w+$", maps, re.MULTILINE):
