@@ -203,10 +203,8 @@ bool Receiver::restore(const Piece& piece, std::span<std::uint8_t> target) {
 }
 
 bool Receiver::resume_piece(Lock& lock) {
-  if (postponed_.empty() || !decoder_->can_resume(postponed_.front().payload)) return false;
-  Piece piece = std::move(postponed_.front());
-  postponed_.pop_front();
-  deliver(std::move(piece), lock);
+  if (postponed_.empty() || !decoder_->can_resume(postponed_.begin()->second.payload)) return false;
+  deliver(std::move(postponed_.extract(postponed_.begin()).mapped()), lock);
   return true;
 }
 
@@ -225,7 +223,8 @@ void Receiver::deliver(Piece piece, Lock& lock) {
   }
   --pieces_in_delivery_;
   if (!is_restored) {
-    postponed_.push_back(std::move(piece));
+    const std::uint64_t number = complete_messages_ + position_of(header);
+    postponed_.emplace(number, std::move(piece));
     return;
   }
   if (--message.missing_pieces == 0) message.completion.is_done = true;

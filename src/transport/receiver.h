@@ -8,6 +8,7 @@
 #pragma once
 
 #include <deque>
+#include <map>
 
 #include "transport/connection.h"
 
@@ -88,7 +89,10 @@ class Receiver : public Connection {
   std::unique_ptr<Decoder> decoder_ = context().codec().make_decoder();  ///< may be null
   std::vector<std::unique_ptr<Lane>> lanes_;
   std::deque<std::shared_ptr<Message>> messages_;
-  std::deque<Piece> postponed_;
+  /// These pieces wait for the sender, by the number of their message. The oldest must resume
+  /// first, because the sender may be unable to answer for a later message until that one is
+  /// complete.
+  std::multimap<std::uint64_t, Piece> postponed_;
   std::uint64_t complete_messages_ = 0;
   unsigned pieces_in_delivery_ = 0;
   int first_ending_ = 0;  ///< the IoResult::error of the first lane that has ended

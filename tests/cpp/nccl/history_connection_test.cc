@@ -115,6 +115,29 @@ TEST(NcclHistoryConnection, RandomTrafficBudgetsSocketsAndThreadsGiveEveryByte) 
   EXPECT_GT(tally[SentAs::delta], 1'000'000U);
 }
 
+/// Calls `interruption` once before it decodes a piece, as if its thread had been preempted there.
+class InterruptedDecoder final : public transport::Decoder {
+ public:
+  InterruptedDecoder(std::shared_ptr<Monitor> monitor, std::function<void()>& interruption)
+      : decoder_(std::move(monitor)), interruption_(&interruption) {}
+
+  void attach(transport::Socket control) override { decoder_.attach(std::move(control)); }
+  void set_complete_messages(std::uint64_t count) override {
+    decoder_.set_complete_messages(count);
+  }
+  std::uint64_t checksum(ByteSpan piece) const override { return decoder_.checksum(piece); }
+  Outcome decode(ByteSpan payload, std::uint64_t checksum, std::span<std::uint8_t> piece) override {
+    if (*interruption_) std::exchange(*interruption_, nullptr)();
+    return decoder_.decode(payload, checksum, piece);
+  }
+  bool can_resume(ByteSpan payload) override { return decoder_.can_resume(payload); }
+  ReceiverHistory& stored_blocks() { return decoder_.stored_blocks(); }
+
+ private:
+  PieceDecoder decoder_;
+  std::function<void()>* interruption_;
+};
+
 /// Two processes, of which the first sends weights to the second.
 class Peers {
  public:
@@ -124,7 +147,7 @@ class Peers {
   LoopbackConnection connect() {
     transport::Codec codec;
     codec.make_decoder = [this] {
-      auto decoder = std::make_unique<PieceDecoder>(receiving_);
+      auto decoder = std::make_unique<InterruptedDecoder>(receiving_, interruption_);
       stored_ = &decoder->stored_blocks();
       return decoder;
     };
@@ -135,10 +158,12 @@ class Peers {
   }
   std::uint8_t* first_segment() { return stored_->find(1)->bytes; }
   std::int64_t at_receiver() { return receiving_->budget().held_bytes(); }
+  void interrupt_next_piece(std::function<void()> action) { interruption_ = std::move(action); }
 
  private:
   std::shared_ptr<Monitor> sending_ = testing::history_monitor(), receiving_;
   ReceiverHistory* stored_ = nullptr;
+  std::function<void()> interruption_;
 };
 
 /// Transfers the weights, and returns whether none of their blocks went whole.
@@ -192,6 +217,40 @@ TEST(NcclHistoryConnection, ABlockOfAMessageLargerThanTheWindowIsSentAgain) {
   connection.transfer(weights, buffer);
   EXPECT_TRUE(buffer == weights);
   EXPECT_GT(statistics().resent, before);
+}
+
+// The sender resends blocks of the second message only when it has written all of it. It cannot do
+// that before the first is complete, because the second refers to it and overfills the socket.
+TEST(NcclHistoryConnection, AMessageWithLostBlocksDoesNotWaitForALaterOne) {
+  Peers peers;
+  LoopbackConnection connection = peers.connect();
+  std::mt19937_64 random(1);  // NOLINT(bugprone-random-generator-seed)
+  Bytes first = testing::random_weights(kBlockBytes, random);
+  Bytes second = testing::random_weights(transport::kMaxPieceBytes, random);
+  poll_until([&] {
+    testing::change_words(first, 0.001, random);
+    return gains_in_full(connection, first);
+  });
+  poll_until([&] { return gains_in_full(connection, second); });
+  testing::change_words(first, 0.001, random);
+  for (const Bytes& part : {first, testing::random_weights(32'000'000, random)})
+    second.insert(second.end(), part.begin(), part.end());
+  std::fill_n(peers.first_segment(), kSegmentBytes, 0);
+  const std::uint64_t before = statistics().resent;
+
+  const std::array sends{connection.sender().send(first), connection.sender().send(second)};
+  poll_until([&] { return !connection.sender().step(); });
+  std::array buffers{Bytes(first.size()), Bytes(second.size())};
+  transport::ListeningReceiver& receiver = connection.receiver();
+  const std::array receives{receiver.receive(buffers[0]), receiver.receive(buffers[1])};
+  // Another thread overtakes this one, and finds the loss in the second message first.
+  peers.interrupt_next_piece([&] { poll_until([&] { return !receiver.step(); }); });
+  connection.finish(*sends[1], *receives[1]);
+  connection.finish(*sends[0], *receives[0]);
+  EXPECT_TRUE(buffers[0] == first);
+  EXPECT_TRUE(buffers[1] == second);
+  EXPECT_EQ(sends[0]->tally[SentAs::delta], kBlockBytes);
+  EXPECT_GE(statistics().resent - before, 2 * kBlockBytes + transport::kMaxPieceBytes);
 }
 
 TEST(NcclHistoryConnection, AReceiverFreesBlocksThatUnreadMessagesReferTo) {
