@@ -45,6 +45,7 @@ class RandomTraffic {
       return std::vector<MemoryLimit>{{.total = 1U << 30U, .available = available_}};
     };
     const unsigned sockets = 1 + below(5);
+    const int buffer_bytes = below(2) == 0 ? 0 : 100'000;  // Most messages overfill the latter.
     const transport::Options options{
         .min_sockets = sockets,
         .max_sockets = sockets,
@@ -56,6 +57,8 @@ class RandomTraffic {
                 transport::Compression::max,
             }
                 .at(below(3)),
+        .send_buffer_bytes = buffer_bytes,
+        .receive_buffer_bytes = buffer_bytes,
         .first_message = UINT32_MAX - 20,
     };
     const auto monitor = below(12) == 0 ? nullptr : std::make_shared<Monitor>(settings);
@@ -85,10 +88,12 @@ class RandomTraffic {
       buffers[i].resize(messages[i].size());
       sends.push_back(connection.sender().send(messages[i], {.is_polled = below(8) == 0}));
       if (below(3) == 0) connection.sender().progress(*sends.back());
-      receives.push_back(connection.receiver().receive(buffers[i]));
     }
+    const std::size_t open_receives = 1 + below(8);
     transport::Tally tally;
     for (std::size_t i = 0; i < messages.size(); ++i) {
+      while (receives.size() < std::min(i + open_receives, messages.size()))
+        receives.push_back(connection.receiver().receive(buffers[receives.size()]));
       connection.finish(*sends[i], *receives[i]);
       EXPECT_TRUE(buffers[i] == messages[i]);
       tally += sends[i]->tally;
