@@ -78,9 +78,9 @@ list(JOIN gradwire_slow_cases ":" gradwire_slow_filter)
 # These repeat the same code many times to check a figure, so sanitizers leave them out.
 set(gradwire_repetitive_cases
     Addition.OfAllHalfPatternsIsTheReferences
-    Kinds/NcclLongJob.*/0
-    Kinds/NcclLongJob.*/2
-    Kinds/NcclLongJob.*/3
+    Kinds/NcclLongJob.*/fsdp
+    Kinds/NcclLongJob.*/lora
+    Kinds/NcclLongJob.*/dpo
     LossyState.FeedbackOnBothSidesKeepsWhatIsMissingSmall
     LowRankFeedback.AnErrorAgainstTheMeanOutputGrowsAndAgainstTheOwnItDoesNot
     NodeRoutes.NeverSendMoreBetweenNodesThanARing

@@ -11,7 +11,8 @@ constexpr std::uint64_t kSmallModelBytes = std::uint64_t{32} << 20U;
 class NcclLongJob : public ::testing::TestWithParam<const char*> {};
 
 INSTANTIATE_TEST_SUITE_P(Kinds, NcclLongJob,
-                         ::testing::Values("fsdp", "zero3", "lora", "dpo", "rl"));
+                         ::testing::Values("fsdp", "zero3", "lora", "dpo", "rl"),
+                         [](const auto& kind) { return std::string(kind.param); });
 
 TEST_P(NcclLongJob, StaysCloseToTheOracleInFlatMemory) {
   const std::string_view kind = GetParam();
