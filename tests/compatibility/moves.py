@@ -42,3 +42,16 @@ def results(rank, world, files):
     optimizer.load_state_dict(saved["whole"])
     finish("optimizer", optimizer, lambda steps: advance(steps)["weight"])
     return found
+
+
+def fsdp_results(rank, world, files):
+    """The same for plain FSDP2, which was saved on two nodes of two ranks."""
+    import torch.distributed.checkpoint as dcp
+
+    found = {}
+    for per_node in range(1, world // 2 + 1):
+        state, advance = scenarios.fsdp_sgd(SPEC, rank, per_node=per_node)
+        dcp.load({"hook": state}, checkpoint_id=files / "fsdp_sgd_by_node-dcp")
+        found[f"{per_node} per node"] = advance(scenarios.AFTER)
+        state.close()
+    return found

@@ -28,11 +28,18 @@ NODES = [
 ]
 DILOCO = ["lossless", "bf16", "sparseloco", "powersgd(matrix_rank=2)"]
 FEEDBACK = ["topk(keep=0.1)", "dgc(keep=0.1,defaults=plain)", "powersgd(matrix_rank=2)"]
+FSDP_ADAMW = [
+    *("dgc", "dgc(keep=0.1,min_count=0,warmup=0,defaults=tuned)"),
+    *("dgc(keep=0.1,exact=true,defaults=plain)", "powersgd(matrix_rank=2)"),
+]
+FSDP_SGD = [*FSDP_ADAMW, "dgc(keep=0.1,defaults=plain)", "topk(keep=0.1)"]
 RUNS = {  # by the number of ranks and the function of scenarios.py
     2: {
         "hooks": HOOKS,
         "bound": ["topk(keep=0.1)", "dgc(keep=0.1,momentum=optimizer)"],
         "fsdp": ["lossless", "qsgd", "blockwise(bits=4)"],
+        "fsdp_sgd": FSDP_SGD,
+        "fsdp_adamw": FSDP_ADAMW,
         "diloco": DILOCO,
         "overlapped_diloco": DILOCO[::2],
     },
@@ -40,6 +47,8 @@ RUNS = {  # by the number of ranks and the function of scenarios.py
         "nodes": NODES,
         "shared_nodes": ["lossless", *FEEDBACK, "blockwise(bits=4)"],
         "hsdp": ["lossless", *FEEDBACK, "qsgd", "blockwise(bits=4)"],
+        "fsdp_sgd_by_node": FSDP_SGD,
+        "fsdp_adamw_by_node": FSDP_ADAMW,
         "gossip": ["choco", "choco+lossless", "choco+powersgd(matrix_rank=2)"],
         "bf16_gossip": ["choco"],
         "pipeline": ["optimus(matrix_rank=2,replica_rank=2)"],
@@ -103,7 +112,7 @@ def write_lossy_optimizers(rank, world):
 
 
 def write_distributed(rank, world):
-    for name in ("shared_nodes", "hsdp"):
+    for name in ("shared_nodes", "hsdp", "fsdp_sgd_by_node"):
         state, advance = getattr(scenarios, name)(moves.SPEC, rank)
         advance(scenarios.BEFORE)
         dcp.save({"hook": state}, checkpoint_id=f"{name}-dcp")
@@ -112,6 +121,7 @@ def write_distributed(rank, world):
 
 def write_moved(rank, world):
     torch.save(moves.results(rank, world, Path()), f"moved-to-{world}-{rank}.pt")
+    torch.save(moves.fsdp_results(rank, world, Path()), f"fsdp-moved-to-{world}-{rank}.pt")
 
 
 def write_folders(rank, world):

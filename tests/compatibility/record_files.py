@@ -20,6 +20,7 @@ def write_files():
     write_manifests()
     write_reordered()
     write_shared_storages()
+    write_factors()
 
 
 def write_versions():
@@ -116,3 +117,16 @@ def write_shared_storages():
             run("delta", f"--chain={name}-store", f"--version={version}", f"{name}{version}.pt")
         run("delta", f"{name}1.pt", f"{name}2.pt", "-o", f"{name}-delta.gw")
         run("compress", f"{name}1.pt")
+
+
+def write_factors():
+    """Write frames and an archive with pipeline 8."""
+    for name, x in states.divided().items():
+        for level in (1, 2, 3):
+            frame = gradwire.compress(x, level=level)
+            assert "factor" in gradwire.info(frame).fractions
+            Path(f"factor-{name}-level{level}.gw").write_bytes(frame)
+    Path("factors.safetensors").write_bytes(cli_testing.model(states.divided()))
+    run("compress", "factors.safetensors")
+    infos = gradwire.info_batch(Path("factors.safetensors.gw").read_bytes())
+    assert all("factor" in infos[name].fractions for name in states.divided())

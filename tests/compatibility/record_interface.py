@@ -17,15 +17,19 @@ COMPOUND_SPECS = [
     *("fp16+auto", "lossless(level=0)", "choco+lossless", "choco(gamma=0.1)+qsgd(levels=3)"),
     *("dgc(momentum=optimizer)", "dgc(keep=0.002,defaults=tuned)"),
 ]
+SWITCH = ["0", "1", "off", "on", "false", "true", "no", "yes", "auto", "ON"]
 PLUGIN_VARIABLES = {  # Each has all of its words, or the ends of its range.
-    "GRADWIRE_NCCL_COMPRESS": ["auto", "always", "never"],
-    "GRADWIRE_NCCL_FORCE": ["0", "1"],
-    "GRADWIRE_NCCL_HISTORY": ["auto", "off", "0", "500MB", "1.5g", "32 GiB", "1Ti"],
-    "GRADWIRE_NCCL_QUIET": ["0", "1"],
-    "GRADWIRE_NCCL_REPORT": ["text", "json"],
-    "GRADWIRE_NCCL_SOCKETS": ["1", "64"],
-    "GRADWIRE_NCCL_THREADS": ["1", "64"],
-    "GRADWIRE_NCCL_TIMEOUT": ["2", "3200"],
+    "GRADWIRE_DISABLE": ["0", "off", "false", "no", "auto", "OFF"],  # those that leave it on
+    "GRADWIRE_NCCL_COMPRESS": ["always", "max", "never", "MAX", *SWITCH],
+    "GRADWIRE_NCCL_FORCE": SWITCH,
+    "GRADWIRE_NCCL_HISTORY": [
+        *("auto", "off", "on", "false", "true", "0", "500MB", "1.5g", "32 GiB", "1Ti", "50%"),
+    ],
+    "GRADWIRE_NCCL_QUIET": SWITCH,
+    "GRADWIRE_NCCL_REPORT": ["text", "json", "JSON", *SWITCH],
+    "GRADWIRE_NCCL_SOCKETS": ["auto", "1", "64"],
+    "GRADWIRE_NCCL_THREADS": ["auto", "1", "64"],
+    "GRADWIRE_NCCL_TIMEOUT": ["auto", "2", "3200"],
 }
 # Only gradwire can call these constructors, because their arguments are private objects.
 NOT_CONSTRUCTED = [f"gradwire.torch.{name}State" for name in ("Hook", "Sharded", "Pipeline")]

@@ -35,6 +35,19 @@ class Probe(torch.nn.Module):
         return sum((p * noise(p.shape, 10 * step + rank)).sum() for p in self.parameters())
 
 
+class Layers(torch.nn.Module):
+    """Two units for FSDP2, with enough matrices for every rank of a node, and padded shards."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.second = Probe(), Probe()
+        self.first.wide = torch.nn.Parameter(noise((9, 64), 102))
+        self.second.tall = torch.nn.Parameter(noise((41, 12), 103))
+
+    def forward(self, rank, step):
+        return self.first(rank, step) + self.second(rank + 4, step)
+
+
 class Stage(torch.nn.Module):
     def __init__(self, index):
         super().__init__()
@@ -135,6 +148,38 @@ def fsdp(spec, rank):
         return torch.cat([p.grad.to_local().flatten() for p in model.parameters()])
 
     return gradwire.torch.attach(model, spec), advance
+
+
+def fsdp_sgd(spec, rank, optimizer=torch.optim.SGD, per_node=None):
+    """Error feedback without replicas, by default on two nodes. The hook follows an optimizer."""
+    from torch.distributed.fsdp import fully_shard
+
+    world, model = dist.get_world_size(), Layers()
+    mesh = dist.init_device_mesh("cpu", (world,))
+    for module in (model.first, model.second, model):
+        fully_shard(module, mesh=mesh)
+    options = {"momentum": 0.5} if optimizer is torch.optim.SGD else {}
+    optimizer = optimizer(model.parameters(), lr=0.5, **options)
+
+    def advance(steps):
+        found = []
+        for step in steps:
+            model.zero_grad()
+            model(rank, step).backward()
+            found += [p.grad.to_local().flatten().clone() for p in model.parameters()]
+            optimizer.step()
+        return torch.cat(found)
+
+    nodes = [r // (per_node or world // 2) for r in range(world)]
+    return gradwire.torch.attach(model, spec, nodes=nodes, optimizer=optimizer), advance
+
+
+def fsdp_adamw(spec, rank):
+    """AdamW turns the method's momentum off."""
+    return fsdp_sgd(spec, rank, torch.optim.AdamW)
+
+
+fsdp_sgd_by_node, fsdp_adamw_by_node = fsdp_sgd, fsdp_adamw  # their names on four ranks
 
 
 def hsdp(spec, rank, replicas=2):

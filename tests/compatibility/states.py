@@ -79,3 +79,11 @@ def overlapping(version):
         "repeated": series[5:69].expand(32, 64),
         "zeros": torch.zeros(2**14),  # Without it, a store warns that it is larger than the file.
     }
+
+
+def divided():
+    """Autocast gradients that were divided by a number of ranks, by that number."""
+    x = noise((64, 128), 14).bfloat16().float().numpy()
+    sparse = x.copy()
+    sparse[::4] = 0
+    return {"3": x / np.float32(3), "5": sparse / np.float32(5), "24": x * np.float32(1 / 24)}

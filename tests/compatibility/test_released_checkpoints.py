@@ -38,7 +38,7 @@ def resume(rank, world, files, name):
         state, advance = getattr(scenarios, name)(spec, rank)
         state.load_state_dict(checkpoint)
         found = advance(scenarios.AFTER)
-        if name in ("hooks", "bound", "nodes", "shared_nodes", "fsdp", "hsdp"):
+        if name.startswith(("hooks", "bound", "nodes", "shared_nodes", "fsdp", "hsdp")):
             assert state.stats().steps == scenarios.AFTER.stop, spec
         if not same_results(found, expected, name, spec):
             different.append((spec, (found - expected).abs().max().item()))
@@ -84,8 +84,19 @@ def test_checkpoints_new_in_0_3_resume_with_the_results_of_the_release(files, na
     assert successes(run_ranks(resume, world, files, name)) == [[]] * world
 
 
-def resume_moved(rank, world, files):
-    found, expected = moves.results(rank, world, files), load(files, f"moved-to-{world}", rank)
+@pytest.mark.slow
+@since("0.6.0")
+@needs_torch("2.9")
+@pytest.mark.parametrize(
+    ("name", "world"),
+    [("fsdp_sgd", 2), ("fsdp_adamw", 2), ("fsdp_sgd_by_node", 4), ("fsdp_adamw_by_node", 4)],
+)
+def test_error_feedback_without_replicas_resumes_as_in_the_release(files, name, world):
+    assert successes(run_ranks(resume, world, files, name)) == [[]] * world
+
+
+def resume_moved(rank, world, files, results=moves.results, recording="moved"):
+    found, expected = results(rank, world, files), load(files, f"{recording}-to-{world}", rank)
     assert expected
     return [name for name in expected if not same_bits(found[name], expected[name])]
 
@@ -96,6 +107,15 @@ def resume_moved(rank, world, files):
 @pytest.mark.parametrize("world", [2, 4])
 def test_residuals_move_to_other_nodes_and_meshes_as_in_the_release(files, world):
     assert successes(run_ranks(resume_moved, world, files)) == [[]] * world
+
+
+@pytest.mark.slow
+@since("0.6.0")
+@needs_torch("2.9")
+@pytest.mark.parametrize("world", [2, 4])
+def test_residuals_without_replicas_move_to_other_nodes_as_in_the_release(files, world):
+    different = run_ranks(resume_moved, world, files, moves.fsdp_results, "fsdp-moved")
+    assert successes(different) == [[]] * world
 
 
 def merge_into_one(rank, world, files, name, old_ranks):

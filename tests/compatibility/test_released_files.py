@@ -180,3 +180,14 @@ def test_tensors_that_share_a_storage_decompress_load_and_continue(files, state)
     assert run("decompress", archive, "-c").stdout == archive.with_suffix("").read_bytes()
     assert bits(gradwire.load(archive)) == bits(views(1, state))
     check_delta_and_store(files, state)
+
+
+@since("0.6.0")
+def test_values_with_a_common_factor_decompress_and_load(files):
+    expected, archive = states.divided(), files / "factors.safetensors.gw"
+    for level in (1, 2, 3):
+        frames = {name: files / f"factor-{name}-level{level}.gw" for name in expected}
+        found = {name: gradwire.decompress(path.read_bytes()) for name, path in frames.items()}
+        assert bits(found) == bits(expected)
+    assert bits(gradwire.load(archive)) == bits(expected)
+    assert run("decompress", archive, "-c").stdout == archive.with_suffix("").read_bytes()
