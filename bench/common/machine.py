@@ -33,7 +33,7 @@ def command_line() -> str:
         for word in sys.argv
     ]
     if spec := sys.modules["__main__"].__spec__:
-        words[:1] = ["python", "-m", spec.name]
+        words[:1] = ["python", "-m", spec.name.removesuffix(".__main__")]
     return shlex.join(Path(word).name if word.startswith("/") else word for word in words)
 
 
