@@ -19,7 +19,6 @@ from typing import Any
 import torch
 import transformers
 from safetensors.torch import save_file
-from sklearn.datasets import load_sample_images
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from bench.training.captured import autocast_capture
@@ -48,6 +47,8 @@ def text_batch(repository: str) -> torch.Tensor:
 
 
 def image_batch() -> torch.Tensor:
+    from sklearn.datasets import load_sample_images  # Language models do without it.
+
     photos = [torch.tensor(p).permute(2, 0, 1) / 127.5 - 1 for p in load_sample_images().images]
     corners = enumerate(torch.randint(200, (BATCH, 2)))
     return torch.stack([photos[i % 2][:, y : y + PIXELS, x : x + PIXELS] for i, (y, x) in corners])

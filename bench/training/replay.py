@@ -96,7 +96,7 @@ class Replay(torch.nn.Module):
         )
 
     def forward(self, gradients: list[torch.Tensor]) -> torch.Tensor:
-        x = torch.zeros((), requires_grad=True)
+        x = torch.zeros((), device=gradients[0].device, requires_grad=True)
         for block, members in zip(self.blocks, self._members, strict=True):
             x = block(x, [gradients[i] for i in members])
         return x
