@@ -30,21 +30,29 @@ enum Mode : std::uint8_t {
 constexpr std::uint32_t kDirectSymbols = 32;
 constexpr unsigned kClassSymbols = 86;
 
+// These have no branches, because the gaps of a selection lie on both sides of kDirectSymbols.
+
 constexpr unsigned class_symbol(std::uint32_t t) {
-  if (t < kDirectSymbols) return t;
-  const unsigned top = static_cast<unsigned>(std::bit_width(t)) - 1;
-  return kDirectSymbols + 2 * (top - 5) + (t >> (top - 1) & 1);
+  const unsigned top = static_cast<unsigned>(std::bit_width(t | kDirectSymbols)) - 1;
+  return std::min(t, kDirectSymbols + 2 * (top - 5) + (t >> (top - 1) & 1));
 }
 
-constexpr unsigned extra_bits(unsigned symbol) {
-  return symbol < kDirectSymbols ? 0 : 4 + (symbol - kDirectSymbols) / 2;
-}
+struct SymbolClass {
+  std::uint32_t begin;  ///< its smallest t
+  unsigned extra_bits;
+};
 
-/// The smallest t of a class.
-constexpr std::uint32_t class_begin(unsigned symbol) {
-  if (symbol < kDirectSymbols) return symbol;
-  return (2 + (symbol & 1)) << extra_bits(symbol);
-}
+constexpr auto kSymbolClasses = [] {
+  std::array<SymbolClass, kClassSymbols> classes{};
+  for (unsigned symbol = 0; symbol < kClassSymbols; ++symbol) {
+    const unsigned bits = symbol < kDirectSymbols ? 0 : 4 + (symbol - kDirectSymbols) / 2;
+    classes[symbol] = {symbol < kDirectSymbols ? symbol : (2 + (symbol & 1)) << bits, bits};
+  }
+  return classes;
+}();
+
+constexpr unsigned extra_bits(unsigned symbol) { return kSymbolClasses[symbol].extra_bits; }
+constexpr std::uint32_t class_begin(unsigned symbol) { return kSymbolClasses[symbol].begin; }
 
 // --- modes 1 and 2 -------------------------------------------------------------------
 
@@ -155,23 +163,29 @@ void read_terms(ByteReader& in, Mode mode, std::span<std::int32_t> values, std::
   read_stream(in, kClassSymbols, symbols, field);
   std::size_t extra = 0;
   for (const std::uint8_t s : symbols) extra += extra_bits(s);
-  BitReader bits(in.bytes(field, (extra + 7) / 8));
-  const auto restore = [&](const auto& above) {
+  const ByteSpan extras = in.bytes(field, (extra + 7) / 8);
+  // The loop has no call that could throw, which lets the compiler keep the reader in registers.
+  const auto restore = [=, &symbols](auto has_extra, BitReader& bits) {
+    const std::uint8_t* const symbol = symbols.data();
+    BitReader own = bits;
     std::int64_t previous = 0;
     for (std::size_t i = 0; i < values.size(); ++i) {
-      const std::int64_t value = previous + least + static_cast<std::int64_t>(above(symbols[i]));
-      if (value < low || value > high) {
-        fail(ErrorKind::corrupt, "{} at byte {}: value {} is {}, {} to {} allowed", field, start, i,
-             value, low, high);
-      }
+      const auto [begin, width] = kSymbolClasses[symbol[i]];
+      const std::uint64_t above = has_extra ? begin + own.get(width) : symbol[i];
+      const std::int64_t value = previous + least + static_cast<std::int64_t>(above);
+      if (value < low || value > high) return std::pair(i, value);
       values[i] = static_cast<std::int32_t>(value);
-      if (mode == kDeltas) previous = value;
+      previous = mode == kDeltas ? value : 0;
     }
+    bits = own;
+    return std::pair(values.size(), std::int64_t{0});
   };
-  if (extra == 0) {
-    restore([](unsigned symbol) { return symbol; });
-  } else {
-    restore([&](unsigned symbol) { return class_begin(symbol) + bits.get(extra_bits(symbol)); });
+  BitReader bits(extras);
+  const auto [i, value] =
+      extra == 0 ? restore(std::false_type(), bits) : restore(std::true_type(), bits);
+  if (i < values.size()) {
+    fail(ErrorKind::corrupt, "{} at byte {}: value {} is {}, {} to {} allowed", field, start, i,
+         value, low, high);
   }
   if (!bits.at_exact_end()) {
     fail(ErrorKind::corrupt, "{} at byte {}: unused bits are not zero", field, start);
