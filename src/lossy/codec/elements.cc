@@ -6,7 +6,9 @@
 
 #include "base/fail.h"
 #include "base/numeric/half.h"
+#include "base/simd/fetch.h"
 #include "base/simd/simd.h"
+#include "base/simd/unroll.h"
 #include "base/threads/split.h"
 
 namespace gradwire::lossy {
@@ -28,8 +30,31 @@ float from_half(std::uint16_t half, DType dtype) noexcept {
 
 template <DType kType>
 void widen_halves(const std::uint8_t* elements, std::span<float> values) noexcept {
-  for (std::size_t i = 0; i < values.size(); ++i)
-    values[i] = from_half(load<std::uint16_t>(elements + 2 * i), kType);
+  constexpr std::size_t kRun = 128;
+  const auto widen = [&](std::size_t first, auto n) {
+    const std::size_t count = n;
+    GRADWIRE_INDEPENDENT
+    for (std::size_t i = 0; i < count; ++i)
+      values[first + i] = from_half(load<std::uint16_t>(elements + 2 * (first + i)), kType);
+  };
+  const std::size_t whole = values.size() - values.size() % kRun;
+  for (std::size_t at = 0; at < whole; at += kRun) {
+    fetch_ahead(elements + 2 * at, 2 * kRun, 4096);
+    widen(at, std::integral_constant<std::size_t, kRun>());
+  }
+  widen(whole, values.size() - whole);
+}
+
+/// Right only for values that round to a finite bf16, which the result tells.
+bool round_to_finite_bf16(std::span<const float> values, std::uint8_t* elements) noexcept {
+  std::int32_t largest = 0;
+  GRADWIRE_INDEPENDENT
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    const auto bits = std::bit_cast<std::uint32_t>(values[i]);
+    largest = std::max(largest, static_cast<std::int32_t>(bits & 0x7fffffff));
+    store(elements + 2 * i, static_cast<std::uint16_t>((bits + 0x7fff + (bits >> 16 & 1)) >> 16));
+  }
+  return largest <= std::bit_cast<std::int32_t>(kLargestBf16);
 }
 
 template <DType kType>
@@ -82,10 +107,10 @@ void from_floats(std::span<const float> values, DType dtype, std::span<std::uint
     return;
   }
   simd::dispatch([&] {
-    if (dtype == DType::bf16)
-      round_to_halves<DType::bf16>(values, elements.data());
-    else
+    if (dtype == DType::f16)
       round_to_halves<DType::f16>(values, elements.data());
+    else if (!round_to_finite_bf16(values, elements.data()))
+      round_to_halves<DType::bf16>(values, elements.data());
   });
 }
 
