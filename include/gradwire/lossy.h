@@ -82,6 +82,9 @@ struct LossyAdjustment {
   bool accumulates = false;
   std::optional<float> momentum = {};  ///< replaces the method's; at least 0 and below 1
   bool nesterov = false;               ///< turns Nesterov momentum on
+  /// LossyState::undo may follow. That takes a copy of the tensor's state until the step ends,
+  /// unless the gradient is zero and there is neither momentum nor decay.
+  bool may_be_undone = false;
 };
 
 /// How long a tensor's gradients wait in the error-feedback state. Momentum delays them further,
@@ -156,10 +159,18 @@ class LossyState {
   /// Holds until `end_step`. Ignores a name that is in no bucket, or has no elements. Throws
   /// Error(invalid_argument) for a momentum out of range.
   void adjust(std::string_view name, const LossyAdjustment& adjustment);
+  /// Before `end_step`, takes this step back for one tensor, such as one that no rank has used. It
+  /// must have been adjusted with `may_be_undone`. Ignores names as `adjust` does.
+  void undo(std::string_view name);
   /// Copies one tensor's state, to back it up or roll it back, while that tensor is between steps.
   /// Ignores names as `adjust` does. Throws Error(invalid_argument) for another spec or shape.
   void copy_tensor(const LossyState& from, std::string_view name);
 
+  /// Whether a LocalGroup may cut this tensor into so many slices. It may if the method selects the
+  /// same elements then, or selects none.
+  bool can_slice(const LossyTensor& tensor, unsigned slices) const;
+  /// Drops the state of all tensors. No bucket of this state may be used afterwards.
+  void forget_tensors();
   /// Creates a tensor's state, as the first bucket that names it does, and throws as that does.
   void add_tensor(const LossyTensor& tensor);
   /// A view of a tensor's array between steps, valid until the next step, `load` or `copy_tensor`.
@@ -217,6 +228,7 @@ struct LossyStep {
   std::optional<double> gradient_norm = {};  ///< of the whole model, for clipping
   /// Measured bandwidth of this rank's link, or 0 if unknown (smallest messages). On a fast link a
   /// cheaper coding is used. It never changes decoded values, and ranks need not agree on it.
+  /// The choice assumes one core of a 2 GHz Xeon; divide the bandwidth by how much faster you code.
   double link_bytes_per_s = 0;
 };
 
@@ -228,6 +240,23 @@ struct LocalGroup {
   /// the size of the smallest node. A tensor must keep its number from step to step. A method with
   /// state for the whole model (LossyState::spans_model) needs 0 for all.
   std::vector<std::uint32_t> coders;
+
+  /// In `coders`: the tensor's R rows are cut into `slices`, and the node's rank i codes those from
+  /// R * i / slices on. Its state has the slice under the tensor's name. See LossyState::can_slice.
+  static constexpr std::uint32_t kSliced = UINT32_MAX;
+  unsigned slices = 1;
+  /// The caller averages inside the node, as a device can. An all-reduce then takes and gives only
+  /// the tensors and slices that this rank codes, one behind the other.
+  bool is_summed = false;
+};
+
+/// What LossyBucket::take_mean has written to its buffer.
+struct MeanPiece {
+  /// The buffer starts with `count` ascending indices of type int64, and has their values from byte
+  /// `values_at` on. Otherwise it has the `count` elements from `first` on.
+  bool is_sparse = false;
+  std::uint64_t first = 0;
+  std::size_t count = 0, values_at = 0;
 };
 
 /// Lossy means of a bucket's tensors over all ranks. Tensors lie densely one behind the other.
@@ -272,6 +301,28 @@ class LossyBucket {
   /// whose means differ by rank (sgc).
   std::unique_ptr<Exchange> reduce_scatter(std::span<std::uint8_t> data, std::uint32_t step,
                                            const LossyStep& facts = {});
+  /// After an all-reduce, the norm of each tensor's mean. With LocalGroup::is_summed it is that of
+  /// what this rank codes, and so 0 for the others' tensors. It is valid until the next step, or
+  /// until `take_mean` has given all.
+  std::vector<double> mean_norms();
+
+  // An all-reduce of a bucket that is not in host memory: `add` until all elements have come, then
+  // `reduce_added`, then `take_mean` until it gives nothing. With error feedback the gradient goes
+  // straight into the residuals, and a sparse mean stays sparse. A local group must be `is_summed`.
+
+  /// Takes the next elements, which need not outlive the call. With `loss_scale` they are divided
+  /// by it, and if some are then not finite, zeros take their place and the result is false. Throws
+  /// Error(invalid_argument) for too many elements. A gradient that the method refuses fails the
+  /// exchange instead, so that all ranks learn of it.
+  bool add(DType dtype, std::span<const std::uint8_t> elements, const LossyStep& facts = {},
+           std::optional<float> loss_scale = {});
+  /// With `shards`, which has a number s for each tensor, rank r gets the tensor's s elements from
+  /// r * s on, whichever rank codes them. The shards lie one behind the other, each padded to s. An
+  /// s of 0 stands for the whole tensor.
+  std::unique_ptr<Exchange> reduce_added(std::uint32_t step, const LossyStep& facts = {},
+                                         std::span<const std::uint64_t> shards = {});
+  /// Writes the next piece of the mean, in the bucket's dtype. Elements in no piece are zero.
+  std::optional<MeanPiece> take_mean(std::span<std::uint8_t> buffer);
 
  private:
   struct State;

@@ -47,9 +47,28 @@ std::vector<LossyTensor> lossy_tensors(const std::vector<NamedShape>& shapes) {
 void make_lossy_bucket(LossyBucket* place, LossyState& state, std::uint32_t index,
                        std::string_view dtype, const std::vector<NamedShape>& shapes, unsigned rank,
                        const std::vector<std::uint32_t>& nodes,
-                       const std::vector<std::uint32_t>& coders) {
-  new (place)
-      LossyBucket(state, index, parse_dtype(dtype), lossy_tensors(shapes), {rank, nodes, coders});
+                       const std::vector<std::uint32_t>& coders, unsigned slices, bool is_summed) {
+  new (place) LossyBucket(state, index, parse_dtype(dtype), lossy_tensors(shapes),
+                          {rank, nodes, coders, slices, is_summed});
+}
+
+bool add_to_bucket(LossyBucket& bucket, std::string_view dtype, const InputBytes& data,
+                   std::optional<double> keep, float learning_rate_ratio,
+                   std::optional<float> loss_scale) {
+  const nb::gil_scoped_release released;
+  return bucket.add(parse_dtype(dtype), span_of(data), {keep, learning_rate_ratio}, loss_scale);
+}
+
+std::unique_ptr<Exchange> start_added(LossyBucket& bucket, const Shape& shards, std::uint32_t step,
+                                      std::optional<double> keep, float learning_rate_ratio,
+                                      double link_bytes_per_s) {
+  const nb::gil_scoped_release released;
+  return bucket.reduce_added(step, {keep, learning_rate_ratio, {}, link_bytes_per_s}, shards);
+}
+
+std::optional<MeanPiece> take_mean(LossyBucket& bucket, const OutputBytes& buffer) {
+  const nb::gil_scoped_release released;
+  return bucket.take_mean(span_of(buffer));
 }
 
 template <auto kCollective>
@@ -138,7 +157,14 @@ void bind_lossy(nb::module_& module) {
            "threads"_a = 1)
       .def_prop_ro("spec", &LossyState::spec)
       .def_prop_ro("step", &LossyState::step)
-      .def("end_step", &LossyState::end_step, "applied"_a)
+      .def("end_step", &LossyState::end_step, "applied"_a, nb::call_guard<nb::gil_scoped_release>())
+      .def("forget_tensors", &LossyState::forget_tensors)
+      .def(
+          "can_slice",
+          [](const LossyState& state, const NamedShape& tensor, unsigned slices) {
+            return state.can_slice(lossy_tensors({tensor}).front(), slices);
+          },
+          "tensor"_a, "slices"_a)
       .def("save", [](const LossyState& state) { return to_bytes(state.save()); })
       .def(
           "load", [](LossyState& state, const nb::bytes& bytes) { state.load(bytes_of(bytes)); },
@@ -172,9 +198,12 @@ void bind_lossy(nb::module_& module) {
       .def(
           "adjust",
           [](LossyState& state, std::string_view name, bool accumulates,
-             std::optional<float> momentum,
-             bool nesterov) { state.adjust(name, {accumulates, momentum, nesterov}); },
-          "name"_a, "accumulates"_a, "momentum"_a = nb::none(), "nesterov"_a = false)
+             std::optional<float> momentum, bool nesterov, bool may_be_undone) {
+            state.adjust(name, {accumulates, momentum, nesterov, may_be_undone});
+          },
+          "name"_a, "accumulates"_a, "momentum"_a = nb::none(), "nesterov"_a = false,
+          "may_be_undone"_a = false)
+      .def("undo", &LossyState::undo, "name"_a)
       .def("copy_tensor", &LossyState::copy_tensor, "source"_a, "name"_a,
            nb::call_guard<nb::gil_scoped_release>())
       .def(
@@ -215,10 +244,23 @@ void bind_lossy(nb::module_& module) {
           "saved"_a.noconvert(), "rank"_a, "world"_a)
       .def_static("inherit", &merge_states<LossyState::inherit>, "states"_a, "rank"_a, "world"_a)
       .def_static("merge", &merge_states<LossyState::merge>, "states"_a, "rank"_a, "world"_a);
+  module.attr("SLICED") = LocalGroup::kSliced;
+  nb::class_<MeanPiece>(module, "MeanPiece")
+      .def_ro("is_sparse", &MeanPiece::is_sparse)
+      .def_ro("first", &MeanPiece::first)
+      .def_ro("count", &MeanPiece::count)
+      .def_ro("values_at", &MeanPiece::values_at);
   nb::class_<LossyBucket>(module, "LossyBucket")
       .def("__init__", &make_lossy_bucket, "state"_a, "index"_a, "dtype"_a, "tensors"_a,
            "rank"_a = 0, "nodes"_a = std::vector<std::uint32_t>(),
-           "coders"_a = std::vector<std::uint32_t>(), nb::keep_alive<1, 2>())
+           "coders"_a = std::vector<std::uint32_t>(), "slices"_a = 1, "is_summed"_a = false,
+           nb::keep_alive<1, 2>())
+      .def("add", &add_to_bucket, "dtype"_a, "data"_a.noconvert(), "keep"_a.none(),
+           "learning_rate_ratio"_a, "loss_scale"_a.none())
+      .def("start_added", &start_added, "shards"_a, "step"_a, "keep"_a.none(),
+           "learning_rate_ratio"_a, "link_bytes_per_s"_a, nb::keep_alive<0, 1>())
+      .def("take_mean", &take_mean, "buffer"_a.noconvert())
+      .def("mean_norms", &LossyBucket::mean_norms, nb::call_guard<nb::gil_scoped_release>())
       .def("bytes", &LossyBucket::bytes)
       .def("agreement", [](const LossyBucket& bucket) { return bucket.agreement({}); })
       .def("reset", &LossyBucket::reset)

@@ -12,6 +12,7 @@
 #include "base/threads/parallel.h"
 #include "lossless/tensor_encoder.h"
 #include "lossy/codec/elements.h"
+#include "lossy/quantise/scales.h"
 
 namespace gradwire {
 namespace {
@@ -76,7 +77,7 @@ double quantisation_error(std::span<const float> values, const lossy::Coded& cod
 }
 
 double squared_norm_of(std::span<const float> values) {
-  return feedback::sum_of_squares(values.data(), values.size());
+  return lossy::sum_of_squares(values.data(), values.size());
 }
 
 /// A tensor's relative error may be this many times that of the whole.
@@ -129,9 +130,10 @@ void BudgetPlanner::add(const TensorView& tensor, Spared spared) {
       lossy::TensorCoder coder = method->make_coder(
           {.name = {}, .shape = {tensor.shape.begin(), tensor.shape.end()}}, 0, 1);
       memory.encoded.clear();
-      coder.encode(values, tensor.dtype, lossy::CoderStep(),
-                   frame::body_end(true, options_.checksum), memory, memory.encoded);
-      const std::span<const float> kept = coder.chosen_values(values, memory);
+      encode_tensor(coder, {.dtype = tensor.dtype, .bytes = tensor.data}, lossy::CoderStep(),
+                    frame::body_end(true, options_.checksum), memory, memory.encoded);
+      const std::span<const float> kept =
+          method->pipeline().select ? memory.selected.values : values;
       const double pruned = kept.size() < n ? std::max(squares - squared_norm_of(kept), 0.0) : 0;
       const double error = pruned + quantisation_error(kept, memory.coded, tensor.dtype);
       if (!std::isfinite(error)) return;  // a shorter float overflows

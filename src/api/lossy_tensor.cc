@@ -57,15 +57,17 @@ bool encode_lossy(const TensorView& tensor, const lossy::LossyMethod& method, st
       {name.empty() ? "tensor" : std::string(name), {tensor.shape.begin(), tensor.shape.end()}}, 0,
       1);
   if (coder.is_dense(0)) return false;
-  const std::span<const float> values = lossy::as_floats(tensor.data, tensor.dtype, memory.values);
   const std::size_t before = out.size();
-  const lossy::BodyBytes bytes = coder.encode(values, tensor.dtype, {}, end, memory.coder, out);
+  const lossy::BodyBytes bytes =
+      encode_tensor(coder, {tensor.dtype, tensor.data}, {}, end, memory.coder, out);
   const std::size_t size = out.size() - before;
   if (!lossy::is_lossy_body(ByteSpan(out).subspan(before))) {  // not finite, and passed on
     out.resize(before);
     return false;
   }
   if (report == nullptr) return true;
+  const std::span<const float> values =
+      lossy::as_floats(tensor.data, tensor.dtype, memory.coder.widened);
   out.resize(before + size + kReadable);
   *report =
       report_of(ByteSpan(out).subspan(before, size), tensor.dtype, values, bytes, end, memory);

@@ -17,7 +17,6 @@ bool can_be_lossy(const TensorView& tensor) noexcept;
 
 /// Memory that keeps its capacity.
 struct LossyMemory {
-  std::vector<float> values;
   lossy::CoderMemory coder;
   Bytes decoded;
 };

@@ -18,10 +18,10 @@ CompressedUpdate compress_update(const TensorView& update, std::string_view spec
 
   CompressedUpdate result;
   if (!coder.is_dense(step)) {
-    api::LossyMemory memory;
+    lossy::CoderMemory memory;
     Bytes body;
-    coder.encode(lossy::as_floats(update.data, update.dtype, memory.values), update.dtype,
-                 {.step = step}, frame::BodyEnd::none, memory.coder, body);
+    encode_tensor(coder, {.dtype = update.dtype, .bytes = update.data}, {.step = step},
+                  frame::BodyEnd::none, memory, body);
     coder.commit();
     if (lossy::is_lossy_body(body)) frame::append_frame(body, frame::kLossy, true, result.frame);
   }

@@ -1,157 +1,117 @@
-// What a parameter keeps between steps of what was not sent.
-// In: the gradient of a step, then what was sent of it.
-// Out: the values to send from; the state, saved, loaded, or merged for another number of ranks.
-// Assumes: f32; the caller keeps one Feedback a parameter (or shard) and keys it by a name that
-// lasts. Only `after_range` and `stage` may run on several threads at once, for different ranges.
-// No random numbers, no communication.
-// The values to send from lie in the state itself: a step that fails between `before` and `after`
-// has sent nothing and keeps all. So memory is one buffer (error feedback) or two (DGC, `stage`).
+// Error feedback for one tensor. The residual holds what has not been sent yet: each step adds its
+// gradient, a method compresses the sum, and what receivers decode is subtracted again. DGC also
+// keeps a momentum, which it applies before the residual (Lin et al. 2018). An array takes memory
+// only from its first use on, and the momentum only while its factor is above zero.
 #pragma once
 
-#include <algorithm>
-#include <cstddef>
-#include <cstdint>
 #include <optional>
-#include <span>
 #include <string>
-#include <string_view>
 #include <vector>
 
-#include "base/bytes.h"
 #include "base/sink.h"
-#include "feedback/loops.h"
+#include "feedback/state_array.h"
+#include "feedback/update.h"
 
 namespace gradwire::feedback {
 
-constexpr std::size_t kMaxDimensions = 64;
-
-enum class FeedbackKind : std::uint8_t {
-  none = 0,   ///< x = g
-  error = 1,  ///< x = g + ratio * decay * e; e = x - decoded
-  dgc =
-      2,  ///< u = m u + g; v = ratio * decay * v + u; x = v (Lin et al. 2018, momentum correction)
-};
+enum class FeedbackKind : std::uint8_t { none = 0, error = 1, dgc = 2 };
 
 struct FeedbackOptions {
   FeedbackKind kind = FeedbackKind::error;
-  float decay = 1;        ///< error, dgc: what of the error is kept a step, 0 to 1
-  float momentum = 0.9F;  ///< dgc: m, 0 or more and below 1
-  bool nesterov = false;  ///< dgc: u = m (u + g); v = v + u + g
-  bool mask = true;       ///< dgc: momentum factor masking, u = 0 where something was sent
-  float clip_norm = 0;    ///< dgc: gradients are scaled to at most clip_norm / sqrt(world); 0: none
-  unsigned world = 1;     ///< dgc: ranks, for the clipping
+  float decay = 1;  ///< the factor of the residual in each step, 0 to 1
+  // The others apply to dgc alone.
+  float momentum = 0.9F;  ///< at least 0 and below 1
+  /// The momentum is 0 only until an Adjustment brings the optimizer's, so its array is needed.
+  bool takes_momentum = false;
+  bool nesterov = false;
+  float clip_norm = 0;  ///< gradients are scaled to a norm of at most clip_norm / sqrt(world)
+  unsigned world = 1;
 };
 
-/// What a step knows beside the gradient.
-struct StepFacts {
-  /// Learning rate of the last step / of this one, for errors in units of the update: use 1 when
-  /// the rate is applied after the exchange and errors are to keep the unit of gradients.
-  float learning_rate_ratio = 1;
-  /// Norm that clipping compares, of all parameters together say; by default this gradient's.
-  std::optional<double> gradient_norm{};
-  /// dgc: steps to take off the momentum's horizon 1 / (1 - m). A gradient keeps its total weight.
+/// Throws invalid_argument and names the option.
+void check_options(const FeedbackOptions& options);
+
+// NOLINTBEGIN(readability-redundant-member-init): designated initializers may then omit them
+struct StepOptions {
+  float learning_rate_ratio = 1;             ///< the last step's rate over this one's
+  std::optional<double> gradient_norm = {};  ///< for clipping; by default the tensor's own
+  /// Steps to take off the momentum's horizon 1 / (1 - m). A gradient keeps its total weight.
   float delay = 0;
 };
 
 /// See LossyAdjustment in gradwire/lossy.h.
 struct Adjustment {
   bool accumulates = false;
-  std::optional<float> momentum{};
+  std::optional<float> momentum = {};
   bool nesterov = false;
 };
-
-/// Throws invalid_argument and names the option.
-void check_options(const FeedbackOptions& options);
+// NOLINTEND(readability-redundant-member-init)
 
 class Feedback {
  public:
-  /// Zero state for a parameter of this shape (empty: a scalar). `name` is for messages. Throws
-  /// invalid_argument for options out of range and limit for too many dimensions or elements.
+  /// `name` is for messages. Throws invalid_argument for options out of range, and limit for too
+  /// many dimensions or elements.
   Feedback(const FeedbackOptions& options, std::string name, std::vector<std::uint64_t> shape);
 
-  /// The values of this step to send from, one an element; valid until the next call, except that
-  /// with kind none they are `gradient` itself. Nothing if the gradient or a result is NaN or
-  /// infinite: then the state is as it was. Throws invalid_argument if the number of elements is
-  /// another or a fact is not finite or negative.
-  [[nodiscard]] std::optional<std::span<const float>> before(std::span<const float> gradient,
-                                                             const StepFacts& facts = {});
+  /// Adds the gradient of the elements from `first` on; clipping needs all of them at once. Each
+  /// block of kBlockValues is checked before it is added. One with a NaN, an infinity or a sum that
+  /// overflows is left out, and the result is then false. `maxima`, if not empty, has `lines()`
+  /// floats and receives the largest magnitude of each line. Throws invalid_argument for a range
+  /// beyond the tensor and for step options that are negative or not finite.
+  [[nodiscard]] bool add(const Gradient& gradient, std::size_t first,
+                         const StepOptions& step = StepOptions(), std::span<float> maxima = {});
+  /// Whether `add` would leave no block of a whole gradient out. It changes no value.
+  bool can_add(const Gradient& gradient, const StepOptions& step = {});
+  static constexpr std::size_t kBlockValues = 16384;
 
-  /// `before` in parts, so that each can be used while it is in a cache: `begin` looks at the whole
-  /// gradient and says whether all will be finite; then `add` gives the values of each part, once.
-  [[nodiscard]] bool begin(std::span<const float> gradient, const StepFacts& facts = {});
-  /// `gradient` is the part's own, which begins at element `first`.
-  std::span<const float> add(std::size_t first, std::span<const float> gradient);
-
-  /// What receivers decode of what was sent, one value an element; zero is nothing sent. Each of
-  /// the three subtracts it from what is kept and throws invalid_argument, changing nothing, if
-  /// the elements do not fit.
-  void after(std::span<const float> decoded);
-  /// Of the elements at `indices`, each at most once, the values `decoded` were sent.
-  void after(std::span<const std::uint32_t> indices, std::span<const float> decoded);
-  /// The elements at `indices` were sent exactly.
-  void after(std::span<const std::uint32_t> indices);
-
-  /// `after` for the elements from `first` on.
-  void after_range(std::size_t first, std::span<const float> decoded);
-
-  /// A deferred `after` for kind error: writes the new errors of a range to a second buffer while
-  /// the range is in cache. Each element once after `begin`. The first call allocates, so it must
-  /// not overlap with another.
-  void stage(std::size_t first, std::span<const float> decoded);
-  /// Swaps that buffer in. Does nothing unless all elements were staged.
-  void commit_staged() noexcept;
+  /// Subtracts what receivers have decoded. Threads may subtract different ranges at once.
+  void subtract(std::size_t first, std::span<const float> decoded);
+  /// The same for single elements. `masks` also clears their momentum.
+  void subtract(std::span<const std::uint32_t> indices, std::span<const float> decoded, bool masks);
 
   /// Holds until the next call.
   void adjust(const Adjustment& adjustment) noexcept { adjustment_ = adjustment; }
   /// The factors of a step, before clipping.
-  MomentumStep factors(const StepFacts& facts = {}) const noexcept;
-  /// Takes the buffers of a state of the same kind and shape, without allocating.
-  void copy_state(const Feedback& from);
+  Factors factors(const StepOptions& step = {}) const noexcept;
 
-  /// The state as bytes: version, kind, shape, buffers.
-  Bytes save() const;
+  // An array that is not in use is empty, and stands for zeros.
+  std::span<const float> residual() const noexcept { return view(residual_); }
+  std::span<const float> momentum() const noexcept { return view(momentum_); }
+  /// The arrays of this kind, created if necessary, to write finite values to between steps.
+  std::span<float> writable_residual();
+  std::span<float> writable_momentum();
+  /// Replaces the arrays by the sums of those of other states of the same tensor.
+  void assign_sum(std::span<const Feedback* const> states);
+
   void save(const ByteSink& sink) const;
-  /// Replaces the state by a saved one. Throws, changing nothing: invalid_argument if it is of
-  /// another kind or shape, unsupported for another version, truncated, corrupt.
+  /// Throws invalid_argument for another kind or shape, unsupported for another version, truncated
+  /// or corrupt. Nothing has changed then.
   void load(ByteSpan bytes);
 
-  /// What is kept, not sent yet; empty with kind none. For norms, tests and merging.
-  std::span<const float> error() const noexcept { return error_; }
-  /// DGC's u; empty otherwise.
-  std::span<const float> momentum() const noexcept { return momentum_; }
-  /// The same to write finite values to, until the next `begin`.
-  std::span<float> writable_error() noexcept;
-  std::span<float> writable_momentum() noexcept;
   const FeedbackOptions& options() const noexcept { return options_; }
   std::size_t elements() const noexcept { return elements_; }
-
-  /// The state of rank `rank` of a new world, from those of all ranks of the old one in order: the
-  /// sum of ranks rank, rank + new_world, ... of the old. With more ranks than before the new ones
-  /// start from zero. So errors (and momenta) of the new ranks have the sum of the old ones', up
-  /// to one rounding a sum. Throws invalid_argument if states differ in kind or shape, there is
-  /// none, or rank is not below new_world.
-  static Feedback merge(std::span<const Feedback* const> old, unsigned new_world, unsigned rank);
+  std::size_t lines() const noexcept { return padded() / kLineValues; }
 
  private:
-  void check_elements(std::size_t n, const char* what) const;
-  void check_indices(std::span<const std::uint32_t> indices) const;
-  float clip_factor(std::span<const float> gradient, const StepFacts& facts) const;
-  bool momentum_is_finite(std::span<const float> gradient) const;
-  bool sums_are_finite(std::span<const float> gradient) const;
-  void note_magnitude(std::uint32_t bits) noexcept;
+  std::size_t padded() const noexcept {
+    return (elements_ + kGroupValues - 1) / kGroupValues * kGroupValues;
+  }
+  std::span<const float> view(const StateArray& array) const noexcept {
+    return {array.data(), array.empty() ? 0 : elements_};
+  }
+  /// Checks the arguments, and creates or frees the arrays that the step needs.
+  Factors prepare(const Gradient& gradient, std::size_t first, const StepOptions& step);
+  Arrays arrays(std::span<float> maxima) noexcept;
+  bool is_safe(const Gradient& block, std::size_t first, const Factors& factors, float largest);
 
   FeedbackOptions options_;
   Adjustment adjustment_;
   std::string name_;
   std::vector<std::uint64_t> shape_;
   std::size_t elements_;
-  std::vector<float> error_;     ///< after `before`: x; after `after`: what is kept
-  std::vector<float> momentum_;  ///< DGC's u
-  MomentumStep step_{};          ///< from `begin` on
-  std::uint32_t most_ = 0;       ///< bits of a bound on the magnitudes in `error_` and `momentum_`
-  bool is_edited_ = false;       ///< `most_` may be too low
-  std::vector<float> staged_;
-  std::size_t staged_count_ = 0;
+  StateArray residual_, momentum_;
+  float largest_ = 0;       ///< a bound on the magnitudes in both arrays
+  bool is_edited_ = false;  ///< `largest_` may be too low
 };
 
 }  // namespace gradwire::feedback

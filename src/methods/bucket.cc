@@ -1,10 +1,14 @@
 // LossyBucket of gradwire/lossy.h.
 
 #include <algorithm>
+#include <cmath>
+#include <deque>
 #include <set>
 
 #include "base/fail.h"
 #include "base/hash.h"
+#include "base/numeric/magnitude.h"
+#include "base/simd/simd.h"
 #include "exchange/exact/pieces.h"
 #include "exchange/exact/settings.h"
 #include "exchange/lossy/local_group.h"
@@ -12,6 +16,7 @@
 
 namespace gradwire {
 
+using exchange::BucketMember;
 using exchange::LossyParameters;
 using exchange::LossyPart;
 
@@ -34,7 +39,8 @@ bool has_equal_nodes(const exchange::Topology& topology) {
 
 struct LossyBucket::State {
   LossyParameters& shared;
-  exchange::LossyLayout layout;
+  DType dtype;
+  std::vector<std::uint64_t> sizes;  ///< by tensor
   std::uint64_t elements = 0;
   std::string agreement;  ///< but for the facts of a step
   exchange::Place place;  ///< of no step yet
@@ -43,13 +49,19 @@ struct LossyBucket::State {
   std::uint64_t generation = shared.generation;  ///< of the methods that planned the routes
   std::optional<exchange::Topology> topology{};  ///< of a local group
   unsigned group_rank = 0;
+  bool is_summed = false;
+  std::deque<exchange::TensorBuffer> buffers{};
+  std::vector<BucketMember> members{};
   BucketRoute all{};
   std::optional<BucketRoute> scatter{};  ///< planned at its first use
+  std::optional<std::uint64_t> added{};  ///< elements that `add` has taken in this step
+  std::vector<exchange::MeanRange> mean_ranges{};
+  std::optional<exchange::MeanReader> reader{};
 
   void plan() {
     if (!all.local || !all.tensors.empty())
-      all.start = shared.methods.plan(
-          {.tensors = all.tensors, .dtype = layout.dtype, .world = layout.world});
+      all.start =
+          shared.methods.plan({.tensors = all.tensors, .dtype = dtype, .world = shared.world});
     scatter.reset();
     rounds.clear();
     generation = shared.generation;
@@ -60,6 +72,7 @@ struct LossyBucket::State {
   bool can_scatter() const {
     const lossy::LossyMethod& method = shared.methods.base();
     if (shared.methods.has_rules() || !method.scatters()) return false;
+    if (std::ranges::any_of(members, &BucketMember::is_slice)) return false;
     // A residual belongs to the tensor's coder, and a scatter would spread it over the node.
     return !topology || topology->count() == topology->world() ||
            (has_equal_nodes(*topology) && !method.pipeline().has_feedback());
@@ -70,17 +83,39 @@ struct LossyBucket::State {
     std::vector<std::uint64_t> firsts;
     for (unsigned party = 0; party < shared.world; ++party)
       firsts.push_back(shard * (topology ? topology->counterpart(group_rank, party) : party));
-    BucketRoute route{.tensors = layout.tensors};
-    route.start = exchange::plan_scatter(layout, firsts, shard);
+    BucketRoute route;
+    for (const BucketMember& member : members) route.tensors.push_back(member.part);
+    route.start = exchange::plan_scatter({route.tensors, dtype, shared.world}, firsts, shard);
     if (topology) {
       route.local =
-          std::make_unique<exchange::LocalGroupBucket>(shard, layout.dtype, *topology, group_rank);
+          std::make_unique<exchange::LocalGroupBucket>(shard, dtype, *topology, group_rank);
     }
     return route;
   }
 
-  std::unique_ptr<Exchange> start(bool scatters, std::span<std::uint8_t> data, std::uint32_t step,
-                                  const LossyStep& facts);
+  bool codes(const BucketMember& member) const {
+    return member.lane == (topology ? topology->local_rank(group_rank) : 0);
+  }
+  std::uint64_t own_elements() const noexcept {
+    return all.tensors.empty() ? 0 : all.tensors.back().first + all.tensors.back().n;
+  }
+  lossy::CoderStep coder_step(const LossyStep& facts) const {
+    exchange::check_keep(facts.keep);
+    return {shared.step,
+            facts.keep,
+            {facts.learning_rate_ratio, facts.gradient_norm},
+            facts.link_bytes_per_s};
+  }
+
+  void add_members(const std::vector<LossyTensor>& tensors, const LocalGroup& group);
+  /// Points the buffers at the caller's memory, if there is any, and ends the step before.
+  void begin_step(std::uint8_t* data, bool is_own_only);
+  bool add(const LossyPart& range, lossy::Gradient gradient, const lossy::CoderStep& step,
+           std::optional<float> loss_scale, lossy::CoderMemory& memory) const;
+  std::unique_ptr<Exchange> start_in_place(bool scatters, std::span<std::uint8_t> data,
+                                           std::uint32_t step, const LossyStep& facts);
+  std::unique_ptr<Exchange> start(bool scatters, exchange::LocalGroupBucket::Step local,
+                                  std::uint32_t step, const LossyStep& facts);
 };
 
 namespace {
@@ -124,24 +159,8 @@ std::uint64_t count_elements(const std::vector<LossyTensor>& tensors) {
   return exchange::count_elements(plain);
 }
 
-std::vector<LossyPart> parts_of(LossyParameters& shared, const std::vector<LossyTensor>& tensors) {
-  std::vector<LossyPart> parts;
-  std::set<std::string_view> names;
-  std::uint64_t first = 0;
-  for (const LossyTensor& tensor : tensors) {
-    if (!names.insert(tensor.name).second)
-      fail(ErrorKind::invalid_argument, "tensors: the name '{}' is given twice", tensor.name);
-    const std::uint64_t n = exchange::element_count({tensor.shape});
-    if (n > 0) parts.push_back({&shared.coder(tensor), first, n});
-    first += n;
-  }
-  return parts;
-}
-
-/// The coders of the tensors that have elements.
-std::vector<std::uint32_t> checked_coders(const LossyParameters& shared, const LocalGroup& group,
-                                          const exchange::Topology& topology,
-                                          const std::vector<LossyTensor>& tensors) {
+void check_group(const LossyParameters& shared, const LocalGroup& group,
+                 const exchange::Topology& topology, const std::vector<LossyTensor>& tensors) {
   exchange::check_rank(group.rank, topology.world());
   if (shared.rank != topology.node_of(group.rank) || shared.world != topology.count()) {
     fail(ErrorKind::invalid_argument, "state: of node {} of {}, but this is node {} of {}",
@@ -153,18 +172,55 @@ std::vector<std::uint32_t> checked_coders(const LossyParameters& shared, const L
   std::size_t allowed = shared.methods.base().spans_model() ? 1 : topology.world();
   for (unsigned node = 0; node < topology.count(); ++node)
     allowed = std::min(allowed, topology.members(node).size());
-  std::vector<std::uint32_t> coders;
   for (std::size_t i = 0; i < tensors.size(); ++i) {
-    if (group.coders[i] >= allowed) {
+    if (group.coders[i] != LocalGroup::kSliced && group.coders[i] >= allowed) {
       fail(ErrorKind::invalid_argument, "coders: {} given for '{}', 0 to {} allowed",
            group.coders[i], tensors[i].name, allowed - 1);
     }
-    if (exchange::element_count({tensors[i].shape}) > 0) coders.push_back(group.coders[i]);
+    if (group.coders[i] == LocalGroup::kSliced &&
+        (group.slices > allowed || !shared.can_slice(tensors[i], group.slices))) {
+      fail(ErrorKind::invalid_argument, "coders: '{}' cannot be cut into {} slices under {}",
+           tensors[i].name, group.slices, shared.spec);
+    }
   }
-  return coders;
 }
 
 }  // namespace
+
+void LossyBucket::State::add_members(const std::vector<LossyTensor>& tensors,
+                                     const LocalGroup& group) {
+  std::set<std::string_view> names;
+  std::uint64_t first = 0;
+  for (std::size_t t = 0; t < tensors.size(); ++t) {
+    LossyTensor tensor = tensors[t];
+    if (!names.insert(tensors[t].name).second)
+      fail(ErrorKind::invalid_argument, "tensors: the name '{}' is given twice", tensor.name);
+    const std::uint64_t total = sizes.emplace_back(exchange::element_count({tensor.shape}));
+    const std::uint32_t lane = topology ? group.coders[t] : 0;
+    const bool is_sliced = lane == LocalGroup::kSliced;
+    const std::uint64_t rows = is_sliced ? tensor.shape.front() : 1;
+    const unsigned slices = is_sliced ? group.slices : 1;
+    for (unsigned i = 0; i < slices && total > 0; ++i) {
+      const std::uint64_t own_rows = rows * (i + 1) / slices - rows * i / slices;
+      const std::uint64_t n = own_rows * (total / rows);
+      BucketMember& member = members.emplace_back(BucketMember{
+          .part = {.buffer = &buffers.emplace_back(dtype, n), .first = first, .n = n},
+          .tensor = t,
+          .offset = rows * i / slices * (total / rows),
+          .lane = is_sliced ? i : lane,
+          .is_slice = is_sliced,
+      });
+      first += n;
+      if (is_sliced && !codes(member)) continue;
+      if (is_sliced) tensor.shape.front() = own_rows;
+      member.part.coder = &shared.coder(tensor);
+      member.part.coder->set_slice({.first = member.offset, .total = total});
+      if (codes(member)) append_part(all.tensors, member.part);
+    }
+    // A rank without a slice still knows the tensor, as it does those of other coders.
+    if (is_sliced && topology->local_rank(group_rank) >= slices) shared.coder(tensor);
+  }
+}
 
 LossyBucket::LossyBucket(LossyState& state, std::uint32_t index, DType dtype,
                          std::vector<LossyTensor> tensors)
@@ -177,32 +233,36 @@ LossyBucket::LossyBucket(LossyState& state, std::uint32_t index, DType dtype,
   const std::uint64_t elements = count_elements(tensors);
   std::string agreement = agreement_of(shared, dtype, tensors, !group.nodes.empty());
   if (!group.nodes.empty()) {
-    agreement += formatted("local group {:016x}\n",
-                           hash64(bytes_of(group.coders), hash64(bytes_of(group.nodes))));
+    const std::uint64_t seed = hash64(bytes_of(group.nodes), group.slices);
+    agreement += formatted("local group {:016x}\n", hash64(bytes_of(group.coders), seed));
   }
   state_.reset(new State{shared,
-                         {parts_of(shared, tensors), dtype, shared.world},
+                         dtype,
+                         {},
                          elements,
                          agreement,
                          {.bucket = index, .agreement = seed_of(agreement)},
                          exchange::Roles({}, shared.world)});
+  State& s = *state_;
   if (!group.nodes.empty()) {
-    const exchange::Topology& topology =
-        state_->topology.emplace(group.nodes, static_cast<unsigned>(group.nodes.size()));
-    state_->group_rank = group.rank;
-    state_->all.local = std::make_unique<exchange::LocalGroupBucket>(
-        state_->layout.tensors, checked_coders(shared, group, topology, tensors), dtype, topology,
-        group.rank);
+    s.topology.emplace(group.nodes, static_cast<unsigned>(group.nodes.size()));
+    s.group_rank = group.rank;
+    s.is_summed = group.is_summed;
+    check_group(shared, group, *s.topology, tensors);
   }
-  state_->all.tensors = state_->all.local ? state_->all.local->packed() : state_->layout.tensors;
-  state_->plan();
+  s.add_members(tensors, group);
+  if (s.topology) {
+    s.all.local =
+        std::make_unique<exchange::LocalGroupBucket>(s.members, dtype, *s.topology, group.rank);
+  }
+  s.plan();
 }
 LossyBucket::~LossyBucket() = default;
 LossyBucket::LossyBucket(LossyBucket&&) noexcept = default;
 LossyBucket& LossyBucket::operator=(LossyBucket&&) noexcept = default;
 
 std::uint64_t LossyBucket::bytes() const noexcept {
-  return state_->elements * element_size(state_->layout.dtype);
+  return state_->elements * element_size(state_->dtype);
 }
 
 unsigned LossyBucket::rank() const noexcept { return state_->shared.rank; }
@@ -216,11 +276,14 @@ std::string LossyBucket::agreement(const LossyStep& facts) const {
          state_->shared.methods.base().agreement();
 }
 
-void LossyBucket::reset() { state_->rounds.clear(); }
+void LossyBucket::reset() {
+  state_->rounds.clear();
+  state_->added.reset();
+}
 
 std::unique_ptr<Exchange> LossyBucket::reduce(std::span<std::uint8_t> data, std::uint32_t step,
                                               const LossyStep& facts) {
-  return state_->start(false, data, step, facts);
+  return state_->start_in_place(false, data, step, facts);
 }
 
 std::unique_ptr<Exchange> LossyBucket::reduce_scatter(std::span<std::uint8_t> data,
@@ -233,15 +296,50 @@ std::unique_ptr<Exchange> LossyBucket::reduce_scatter(std::span<std::uint8_t> da
     fail(ErrorKind::invalid_argument,
          "reduce_scatter: {} elements are not {} equal shards; pad the bucket with a tensor",
          s.elements, s.ranks());
-  return s.start(true, data, step, facts);
+  if (s.is_summed)
+    fail(ErrorKind::invalid_argument, "reduce_scatter: the local group must not be is_summed");
+  return s.start_in_place(true, data, step, facts);
 }
 
-std::unique_ptr<Exchange> LossyBucket::State::start(bool scatters, std::span<std::uint8_t> data,
-                                                    std::uint32_t step, const LossyStep& facts) {
-  if (const std::uint64_t bytes = elements * element_size(layout.dtype); data.size() != bytes)
+std::vector<double> LossyBucket::mean_norms() {
+  std::vector<double> norms(state_->sizes.size());
+  for (const BucketMember& member : state_->members)
+    if (!state_->is_summed || state_->codes(member))
+      norms[member.tensor] += member.part.buffer->squared_norm();
+  for (double& norm : norms) norm = std::sqrt(norm);
+  return norms;
+}
+
+void LossyBucket::State::begin_step(std::uint8_t* data, bool is_own_only) {
+  const std::size_t width = element_size(dtype);
+  added.reset();
+  reader.reset();
+  mean_ranges.clear();
+  for (const BucketMember& member : members) {
+    const bool is_there = data != nullptr && !is_own_only;
+    member.part.buffer->reset(is_there ? data + member.part.first * width : nullptr);
+    if (member.part.coder != nullptr) member.part.coder->commit();
+  }
+  if (data == nullptr || !is_own_only) return;
+  for (const LossyPart& part : all.tensors) part.buffer->reset(data + part.first * width);
+}
+
+std::unique_ptr<Exchange> LossyBucket::State::start_in_place(bool scatters,
+                                                             std::span<std::uint8_t> data,
+                                                             std::uint32_t step,
+                                                             const LossyStep& facts) {
+  const std::uint64_t bytes = (is_summed ? own_elements() : elements) * element_size(dtype);
+  if (data.size() != bytes)
     fail(ErrorKind::invalid_argument, "data: {} bytes given, the bucket has {}", data.size(),
          bytes);
   exchange::check_keep(facts.keep);
+  begin_step(data.data(), is_summed);
+  return start(scatters, {.data = data.first(is_summed ? 0 : bytes), .shards = {}}, step, facts);
+}
+
+std::unique_ptr<Exchange> LossyBucket::State::start(bool scatters,
+                                                    exchange::LocalGroupBucket::Step local,
+                                                    std::uint32_t step, const LossyStep& facts) {
   if (elements == 0) return std::make_unique<exchange::Flows>();
   if (generation != shared.generation) plan();
   scatters = scatters && can_scatter();
@@ -254,15 +352,122 @@ std::unique_ptr<Exchange> LossyBucket::State::start(bool scatters, std::span<std
   if (shared.methods.defaults() == lossy::Defaults::plain) now.agreement = ~now.agreement;
   if (scatters) now.agreement ^= kScatterMagic;
   now.step = step;
-  const lossy::CoderStep coder_step{shared.step,
-                                    facts.keep,
-                                    {facts.learning_rate_ratio, facts.gradient_norm},
-                                    facts.link_bytes_per_s};
-  const auto start_inner = [this, &route, coder_step, now](std::uint8_t* values) {
-    return route.start({route.tensors, shared.memory, layout.dtype, values, coder_step, now,
-                        shared.rank, shared.world, roles, rounds});
-  };
-  return route.local ? route.local->start(data, now, start_inner) : start_inner(data.data());
+  const exchange::LossyCall call{
+      route.tensors, shared.team, shared.team.memory(), dtype, coder_step(facts),
+      now,           shared.rank, shared.world,         roles, rounds};
+  for (const LossyPart& part : route.tensors)
+    if (!part.coder->is_exact())
+      shared.values_in_step += call.is_exact(part) ? part.n : part.coder->asked(call.step);
+  return route.local ? route.local->start(std::move(local), call, route.start) : route.start(call);
+}
+
+bool LossyBucket::State::add(const LossyPart& range, lossy::Gradient gradient,
+                             const lossy::CoderStep& step, std::optional<float> loss_scale,
+                             lossy::CoderMemory& memory) const {
+  const std::size_t first = range.begin.value_or(0);
+  std::atomic<bool> is_finite = true;
+  if (loss_scale || gradient.dtype != dtype) {
+    const std::size_t width = element_size(dtype);
+    memory.encoded.resize(range.n * width);
+    lossy::for_each_block(0, range.n, [&](std::size_t at, std::span<float> block) {
+      lossy::to_floats(range_of(gradient, at, block.size()).bytes, gradient.dtype, block);
+      simd::dispatch([block, divisor = loss_scale.value_or(1)] {
+        for (float& value : block) value /= divisor;
+      });
+      if (loss_scale && !all_finite(block)) {
+        is_finite = false;
+        std::ranges::fill(block, 0.0F);
+      }
+      lossy::from_floats(block, dtype,
+                         std::span(memory.encoded).subspan(at * width, block.size() * width));
+    });
+    gradient = {.dtype = dtype, .bytes = memory.encoded};
+  }
+  // A policy looks at the gradient itself before it chooses a tensor's method.
+  if (range.coder->is_dense(step.step) || !range.coder->pipeline().adds_in_pieces() ||
+      shared.methods.base().spans_model()) {
+    std::copy_n(gradient.bytes.data(), gradient.bytes.size(),
+                range.buffer->elements(first, range.n).data());
+    return is_finite;
+  }
+  range.buffer->set_input(exchange::TensorBuffer::Input::added);
+  try {
+    range.coder->add(gradient, first, step);
+  } catch (const Error&) {
+    range.buffer->set_error(std::current_exception());
+  }
+  return is_finite;
+}
+
+bool LossyBucket::add(DType dtype, std::span<const std::uint8_t> elements, const LossyStep& facts,
+                      std::optional<float> loss_scale) {
+  State& s = *state_;
+  lossy::check_lossy_dtype(dtype);
+  const lossy::CoderStep step = s.coder_step(facts);
+  const lossy::Gradient gradient{.dtype = dtype, .bytes = elements};
+  const std::uint64_t first = s.added.value_or(0), last = first + size_of(gradient);
+  if (s.topology && !s.is_summed)
+    fail(ErrorKind::invalid_argument, "add: the local group must be is_summed");
+  if (last > s.own_elements() || elements.size() % element_size(dtype) != 0)
+    fail(ErrorKind::invalid_argument, "add: {} bytes of {} after {} elements, the bucket has {}",
+         elements.size(), dtype_name(dtype), first, s.own_elements());
+  if (loss_scale && !(*loss_scale > 0 && std::isfinite(*loss_scale)))
+    fail(ErrorKind::invalid_argument, "add: cannot divide by a loss scale of {}", *loss_scale);
+  if (!s.added) s.begin_step(nullptr, false);
+  s.added = last;
+  std::vector<LossyPart> ranges;
+  std::vector<std::uint64_t> sizes;
+  for (const LossyPart& tensor : s.all.tensors) {
+    const std::uint64_t begin = std::max(first, tensor.first);
+    const std::uint64_t end = std::min(last, tensor.first + tensor.n);
+    if (begin >= end) continue;
+    ranges.push_back(range_of(tensor, begin - tensor.first, sizes.emplace_back(end - begin)));
+  }
+  std::atomic<bool> is_finite = true;
+  s.shared.team.run(sizes, [&](std::size_t i, std::size_t /*worker*/, lossy::CoderMemory& memory) {
+    const lossy::Gradient own = range_of(gradient, ranges[i].first - first, ranges[i].n);
+    if (!s.add(ranges[i], own, step, loss_scale, memory)) is_finite = false;
+  });
+  return is_finite;
+}
+
+std::unique_ptr<Exchange> LossyBucket::reduce_added(std::uint32_t step, const LossyStep& facts,
+                                                    std::span<const std::uint64_t> shards) {
+  State& s = *state_;
+  add(s.dtype, {}, facts);  // A rank that codes nothing of this bucket begins its step here.
+  if (s.added != s.own_elements())
+    fail(ErrorKind::invalid_argument, "reduce_added: {} of {} elements have been added",
+         s.added.value_or(0), s.own_elements());
+  if (!shards.empty() && shards.size() != s.sizes.size())
+    fail(ErrorKind::invalid_argument, "shards: {} given for {} tensors", shards.size(),
+         s.sizes.size());
+  s.added.reset();
+  if (shards.empty()) {
+    for (const LossyPart& part : s.all.tensors)
+      s.mean_ranges.push_back({.buffer = part.buffer, .last = part.n, .offset = part.first});
+  } else {
+    std::vector<std::uint64_t> offsets{0};
+    for (std::size_t t = 0; t < shards.size(); ++t)
+      offsets.push_back(offsets.back() + (shards[t] == 0 ? s.sizes[t] : shards[t]));
+    for (const BucketMember& member : s.members) {
+      const unsigned rank = s.topology ? s.group_rank : s.shared.rank;
+      s.mean_ranges.push_back(shard_range(member, shards[member.tensor], rank));
+      s.mean_ranges.back().offset += offsets[member.tensor];
+    }
+  }
+  return s.start(false, {.data = {}, .shards = {shards.begin(), shards.end()}}, step, facts);
+}
+
+std::optional<MeanPiece> LossyBucket::take_mean(std::span<std::uint8_t> buffer) {
+  State& s = *state_;
+  if (!s.reader) s.reader.emplace(s.dtype, std::exchange(s.mean_ranges, {}));
+  std::optional<MeanPiece> piece;
+  s.shared.team.run(std::array<std::uint64_t, 1>{buffer.size()},
+                    [&](std::size_t /*index*/, std::size_t /*worker*/,
+                        lossy::CoderMemory& /*memory*/) { piece = s.reader->next(buffer); });
+  if (!piece)
+    for (exchange::TensorBuffer& done : s.buffers) done.reset(nullptr);
+  return piece;
 }
 
 }  // namespace gradwire

@@ -25,6 +25,12 @@ class PipelineMethod final : public LossyMethod {
     return LossyMethod::supports(use) || (use == Use::files && pipeline().rotation == 0);
   }
   bool scatters() const override { return !pipeline().select; }
+  bool works_on_slices() const override {
+    const auto* const builtin = pipeline().select.target<BuiltinSelector>();
+    if (builtin == nullptr) return pipeline().codes_in_ranges();
+    const Selector kind = builtin->options.selector;
+    return pipeline().adds_in_pieces() && kind != Selector::sidco && kind != Selector::random_k;
+  }
   bool gathers(unsigned world) const override {
     return aggregation_ == Aggregation::gather ||
            (aggregation_ == Aggregation::smaller && world <= most_ranks_to_gather(pipeline()));
@@ -129,13 +135,6 @@ MethodPtr with_exchange(Pipeline pipeline, exchange::ExchangeFactory start) {
   return std::make_unique<ExchangeMethod>(std::move(pipeline), std::move(start));
 }
 
-SelectFunction selector(const SelectOptions& options) {
-  return [options](const SelectRequest& request, Indices& indices) {
-    SelectOptions step = options;
-    step.count = request.count;
-    step.seed = request.seed;
-    select(request.values, step, *request.sidco, *request.scratch, indices);
-  };
-}
+SelectFunction selector(const SelectOptions& options) { return BuiltinSelector{options}; }
 
 }  // namespace gradwire::lossy

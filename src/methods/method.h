@@ -63,6 +63,8 @@ class LossyMethod {
 
   /// Whether exchange::plan_scatter can serve it. A reduce-scatter is otherwise an all-reduce.
   virtual bool scatters() const { return false; }
+  /// Whether the ranks of a node may each code a slice of a tensor's rows; see LocalGroup.
+  virtual bool works_on_slices() const { return false; }
   /// Whether every rank receives every message, so that traffic grows with the world size.
   virtual bool gathers(unsigned /*world*/) const { return false; }
 

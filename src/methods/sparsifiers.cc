@@ -85,12 +85,12 @@ MethodPtr make_dgc(Spec& spec) {
   const Spec::Text momentum =
       spec.text("momentum", "0.9", "0 to 0.999999, or optimizer",
                 "local momentum; optimizer, which defaults=tuned chooses: only SGD's");
-  pipeline.takes_momentum = momentum == "optimizer";
-  options.momentum = pipeline.takes_momentum
+  options.takes_momentum = momentum == "optimizer";
+  options.momentum = options.takes_momentum
                          ? 0
                          : static_cast<float>(parse_number("momentum", momentum, 0, 0.999999));
   options.nesterov = spec.flag("nesterov", false, "use Nesterov momentum");
-  options.mask = spec.flag("mask", true, "clear the momentum of the elements sent");
+  pipeline.masks_momentum = spec.flag("mask", true, "clear the momentum of the elements sent");
   options.clip_norm =
       spec.number<float>("clip", "0", 0, 1e30, "global gradient norm limit; 0: none");
   options.decay = read_decay(spec);

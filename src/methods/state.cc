@@ -194,9 +194,9 @@ void commit_in_parallel(exchange::LossyParameters& state) {
     coders.push_back(&coder);
     sizes.push_back(coder.elements());
   }
-  state.memory.team->run(sizes, state.memory,
-                         [&](std::size_t i, std::size_t /*worker*/,
-                             lossy::CoderMemory& /*memory*/) { coders[i]->commit(); });
+  state.team.run(sizes, [&](std::size_t i, std::size_t /*worker*/, lossy::CoderMemory& /*memory*/) {
+    coders[i]->commit();
+  });
 }
 
 /// Null for a name that is neither in a bucket nor in the loaded state.
@@ -229,6 +229,14 @@ void exchange::check_keep(std::optional<double> keep) {
     fail(ErrorKind::invalid_argument, "keep: {} given, above 0 up to 1 needed", *keep);
 }
 
+bool exchange::LossyParameters::can_slice(const LossyTensor& tensor, unsigned slices) const {
+  if (slices < 2 || tensor.shape.size() < 2 || tensor.shape.front() < slices) return false;
+  const lossy::LossyMethod& method = methods.of(tensor.name);
+  std::vector<std::uint64_t> smallest = tensor.shape;
+  smallest.front() /= slices;
+  return !methods.base().spans_model() && method.works_on_slices() && !method.is_exempt(smallest);
+}
+
 lossy::TensorCoder& exchange::LossyParameters::coder(const LossyTensor& tensor) {
   const bool is_exact = tensor.exact || methods.of(tensor.name).is_exempt(tensor.shape);
   if (const auto known = coders.find(tensor.name); known != coders.end()) {
@@ -248,12 +256,11 @@ lossy::TensorCoder& exchange::LossyParameters::coder(const LossyTensor& tensor) 
 }
 
 LossyState::LossyState(std::string_view spec, unsigned rank, unsigned world, int threads)
-    : state_(std::make_unique<exchange::LossyParameters>(spec)) {
+    : state_(std::make_unique<exchange::LossyParameters>(spec, threads)) {
   exchange::check_rank(rank, world);
   state_->methods.prepare(world);
   state_->rank = rank;
   state_->world = world;
-  if (threads != 1) state_->memory.team = &state_->team.emplace(threads);
 }
 LossyState::~LossyState() = default;
 LossyState::LossyState(LossyState&&) noexcept = default;
@@ -263,11 +270,18 @@ const std::string& LossyState::spec() const noexcept { return state_->spec; }
 std::uint64_t LossyState::step() const noexcept { return state_->step; }
 
 void LossyState::end_step(bool applied) {
-  if (applied && state_->team) commit_in_parallel(*state_);
+  if (applied && state_->team.size() > 1) commit_in_parallel(*state_);
   for (auto& [name, coder] : state_->coders) {
     applied ? coder.commit() : coder.discard();
     coder.adjust({});
   }
+  // Scratch memory has the size of its largest use, which after a warm-up is far too much.
+  const std::uint64_t values = std::exchange(state_->values_in_step, 0);
+  if (values > 0 && 4 * values < 3 * state_->most_values) {
+    state_->team.release_memory();
+    state_->most_values = 0;
+  }
+  state_->most_values = std::max(state_->most_values, values);
   state_->methods.base().end_step(state_->step, applied);
   if (applied) ++state_->step;
 }
@@ -303,8 +317,8 @@ std::uint64_t LossyState::resync_interval() const {
 
 bool LossyState::has_momentum(std::string_view name) const {
   const feedback::FeedbackOptions& options = state_->methods.of(name).pipeline().feedback;
-  if (state_->methods.of(name).pipeline().takes_momentum) return true;
-  return options.kind == feedback::FeedbackKind::dgc && options.momentum > 0;
+  return options.kind == feedback::FeedbackKind::dgc &&
+         (options.takes_momentum || options.momentum > 0);
 }
 
 std::vector<LossyDelay> LossyState::delays(std::optional<double> keep) const {
@@ -323,7 +337,12 @@ std::vector<LossyDelay> LossyState::delays(std::optional<double> keep) const {
 void LossyState::adjust(std::string_view name, const LossyAdjustment& adjustment) {
   feedback::check_options({.momentum = adjustment.momentum.value_or(0)});
   if (const auto found = state_->coders.find(name); found != state_->coders.end())
-    found->second.adjust({adjustment.accumulates, adjustment.momentum, adjustment.nesterov});
+    found->second.adjust(adjustment);
+}
+
+void LossyState::undo(std::string_view name) {
+  if (const auto found = state_->coders.find(name); found != state_->coders.end())
+    found->second.undo();
 }
 
 void LossyState::copy_tensor(const LossyState& from, std::string_view name) {
@@ -342,11 +361,23 @@ void LossyState::copy_tensor(const LossyState& from, std::string_view name) {
       .copy_state(source);
 }
 
+bool LossyState::can_slice(const LossyTensor& tensor, unsigned slices) const {
+  return state_->can_slice(tensor, slices);
+}
+
+void LossyState::forget_tensors() {
+  state_->coders.clear();
+  state_->loaded.clear();
+  state_->always_exact.clear();
+}
+
 void LossyState::add_tensor(const LossyTensor& tensor) { state_->coder(tensor); }
 
 std::span<const float> LossyState::array(std::string_view name, LossyArray kind) {
-  const lossy::TensorCoder* const coder = find_coder(*state_, name);
-  return coder != nullptr ? coder->array(kind) : std::span<const float>();
+  lossy::TensorCoder* const coder = find_coder(*state_, name);
+  if (coder == nullptr) return {};
+  const bool is_unused = kind == LossyArray::residual && coder->array(kind).empty();
+  return is_unused ? coder->writable_array(kind) : coder->array(kind);
 }
 
 std::span<float> LossyState::writable_array(std::string_view name, LossyArray kind) {
@@ -442,6 +473,7 @@ void LossyState::load(std::span<const std::uint8_t> bytes) {
       fresh.load(found->second.state);
       saved.tensors.erase(found);
     }
+    fresh.set_slice(coder.slice());
     read.emplace_back(&coder, std::move(fresh));
   }
   methods.base().load_shared_state(saved.shared);

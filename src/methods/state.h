@@ -18,8 +18,8 @@ namespace gradwire::exchange {
 void check_keep(std::optional<double> keep);
 
 struct LossyParameters {
-  explicit LossyParameters(std::string_view text)
-      : methods(text, lossy::Defaults::tuned), spec(methods.canonical()) {}
+  LossyParameters(std::string_view text, int threads)
+      : methods(text, lossy::Defaults::tuned), spec(methods.canonical()), team(threads) {}
 
   lossy::MethodRules methods;
   std::string spec;              ///< as requested; `methods` follows the defaults of a loaded state
@@ -35,8 +35,11 @@ struct LossyParameters {
     Bytes state;
   };
   std::map<std::string, Loaded, std::less<>> loaded;
-  lossy::CoderMemory memory;
-  std::optional<lossy::CoderTeam> team;  ///< with more than one thread
+  lossy::CoderTeam team;
+  /// The values that this step has sent, and the most of any step since the scratch was freed.
+  std::uint64_t values_in_step = 0, most_values = 0;
+
+  bool can_slice(const LossyTensor& tensor, unsigned slices) const;
 
   /// The coder of a tensor, made when it is first named. Throws invalid_argument where the name
   /// stands for another shape, or was exact and is not now or the other way round.

@@ -2,7 +2,6 @@
 
 #include "exchange/protocol/stats.h"
 #include "frame/tensor_body.h"
-#include "lossy/coder/team.h"
 
 namespace gradwire::exchange {
 namespace {
@@ -12,7 +11,7 @@ namespace {
 std::uint64_t batch_elements(const LossyWork& work) {
   constexpr std::uint64_t kDenseShare = std::uint64_t{1} << 18U;
   constexpr std::uint64_t kSparseShare = std::uint64_t{1} << 22U;
-  const std::size_t threads = lossy::team_size(work.memory);
+  const std::size_t threads = work.team.size();
   if (threads == 1) return 0;
   const bool selects = std::ranges::any_of(work.tensors, [](const LossyPart& tensor) {
     return static_cast<bool>(tensor.coder->pipeline().select);

@@ -1,5 +1,5 @@
-// Consecutive turns of a flow that a rank's threads code together. Batches are the rank's own
-// affair: the messages do not depend on them.
+// Groups consecutive turns of a flow into batches, which a rank's threads code together. The
+// messages do not depend on the batches, so ranks may have different numbers of threads.
 #pragma once
 
 #include "exchange/lossy/work.h"

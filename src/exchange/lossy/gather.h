@@ -1,4 +1,5 @@
-// A lossy mean by gathering: every rank's bodies go to all, who decode and add them.
+// A lossy mean by an all-gather: every rank sends its bodies to all others, and each decodes and
+// adds all of them. That takes one phase, but the traffic grows with the number of ranks.
 #pragma once
 
 #include "exchange/lossy/batches.h"

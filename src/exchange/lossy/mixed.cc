@@ -10,8 +10,7 @@ namespace {
 
 struct TensorGroup {
   std::size_t index = 0;
-  std::vector<LossyPart> in_bucket, packed;
-  Bytes copy;  ///< empty if the tensors are adjacent in the bucket
+  std::vector<LossyPart> tensors;
   ExchangeFactory start;
 };
 
@@ -25,30 +24,16 @@ class MixedRounds final : public Rounds {
 
  private:
   void prepare(std::size_t round) override {
-    if (round > 0) end_group(groups_[round - 1]);
-    if (round == groups_.size() || groups_[round].copy.empty()) return;
-    auto to = groups_[round].copy.begin();
-    for (const LossyPart& part : groups_[round].in_bucket)
-      to = std::ranges::copy(call_.elements(part), to).out;
+    if (round > 0 && !stats().groups.empty()) count_group(groups_[round - 1]);
   }
 
   std::unique_ptr<Exchange> make(std::size_t round) override {
     if (round == groups_.size()) return nullptr;
-    TensorGroup& group = groups_[round];
-    Place place = call_.place;
-    place.agreement = splitmix(place.agreement + group.index);
-    return group.start({
-        .tensors = group.packed,
-        .memory = call_.memory,
-        .dtype = call_.dtype,
-        .data = group.copy.empty() ? call_.elements(group.in_bucket[0]).data() : group.copy.data(),
-        .step = call_.step,
-        .place = place,
-        .rank = call_.rank,
-        .world = call_.world,
-        .roles = call_.roles,
-        .buckets = call_.buckets,
-    });
+    const TensorGroup& group = groups_[round];
+    LossyCall call = call_;
+    call.tensors = group.tensors;
+    call.place.agreement = splitmix(call.place.agreement + group.index);
+    return group.start(call);
   }
 
   void finish() override {}
@@ -59,16 +44,6 @@ class MixedRounds final : public Rounds {
     bytes.payload = stats().to_owners.payload + stats().from_owners.payload - counted_.payload;
     counted_.original += bytes.original;
     counted_.payload += bytes.payload;
-  }
-
-  void end_group(const TensorGroup& group) {
-    if (!stats().groups.empty()) count_group(group);
-    if (group.copy.empty()) return;
-    const std::uint8_t* from = group.copy.data();
-    for (const LossyPart& part : group.in_bucket) {
-      std::copy_n(from, call_.bytes(part), call_.elements(part).data());
-      from += call_.bytes(part);
-    }
   }
 
   LossyCall call_;
@@ -86,21 +61,34 @@ class LosslessRound final : public LossyRounds {
  private:
   void prepare(std::size_t round) override {
     if (round > 0) return;
-    lossy::CoderStep undelayed = work_.step;
-    undelayed.keep = 1;
+    LossyCall undelayed = static_cast<const LossyCall&>(work_);
+    undelayed.step.keep = 1;
     for (const LossyPart& part : work_.tensors) {
-      part.coder->commit();
-      const feedback::Feedback& state = part.coder->state();
-      if (state.options().kind != feedback::FeedbackKind::dgc &&
-          largest_magnitude_bits(state.error()) == 0)
-        continue;
-      const std::span<const float> gradient = gradient_of(part);
-      if (part.coder->pipeline().non_finite == lossy::NonFinite::pass && !all_finite(gradient))
-        continue;
-      const std::span<const float> values = part.coder->take(gradient, undelayed);
-      work_.put(values, part);
-      part.coder->note_sent(0, values);
+      lossy::TensorCoder& coder = *part.coder;
+      const bool has_momentum = coder.feedback().options().kind == feedback::FeedbackKind::dgc;
+      const bool owes = has_momentum || largest_magnitude_bits(coder.residual()) != 0;
+      if (!owes || !undelayed.add_gradient(part)) continue;
+      lossy::from_floats(coder.residual(), work_.dtype, elements_of(part));
+      coder.note_sent(0, coder.residual());
     }
+    std::uint8_t* to = data().data();
+    if (!packed_.empty())
+      for (const LossyPart& part : work_.tensors)
+        to = std::copy_n(elements_of(part).data(), work_.bytes(part), to);
+  }
+
+  /// The tensors one behind the other: where they are, or else in a copy.
+  std::span<std::uint8_t> data() {
+    const LossyPart& last = work_.tensors.back();
+    const std::size_t width = element_size(work_.dtype);
+    std::uint8_t* const first = elements_of(work_.tensors.front()).data();
+    const auto is_in_place = [&](const LossyPart& part) {
+      return static_cast<std::size_t>(elements_of(part).data() - first) == part.first * width;
+    };
+    const std::size_t bytes = (last.first + last.n) * width;
+    if (std::ranges::all_of(work_.tensors, is_in_place)) return {first, bytes};
+    packed_.resize(bytes);
+    return packed_;
   }
 
   std::unique_ptr<Exchange> make(std::size_t round) override {
@@ -114,13 +102,17 @@ class LosslessRound final : public LossyRounds {
             .try_emplace(key, index_of(round), work_.dtype, std::move(tensors_), work_.rank,
                          work_.world, options_)
             .first->second;
-    const std::span data(work_.data, bucket.bytes());
-    return work_.world == 2 ? bucket.gather_merge(data, work_.place.step)
-                            : bucket.two_shot(data, work_.place.step);
+    return work_.world == 2 ? bucket.gather_merge(data(), work_.place.step)
+                            : bucket.two_shot(data(), work_.place.step);
   }
 
-  void finish() override {}
+  void finish() override {
+    for (const LossyPart& part : packed_.empty() ? work_.tensors.first(0) : work_.tensors)
+      std::copy_n(&packed_[part.first * element_size(work_.dtype)], work_.bytes(part),
+                  elements_of(part).data());
+  }
 
+  Bytes packed_;
   ExchangeOptions options_;
   std::vector<BucketTensor> tensors_;
 };
@@ -131,19 +123,12 @@ ExchangeFactory plan_mixed(const LossyLayout& layout, std::span<const std::size_
                            const GroupPlanner& plan, bool reports_groups) {
   std::map<std::size_t, TensorGroup> members;
   for (std::size_t i = 0; i < groups.size(); ++i)
-    members[groups[i]].in_bucket.push_back(layout.tensors[i]);
+    append_part(members[groups[i]].tensors, layout.tensors[i]);
   auto planned = std::make_shared<std::vector<TensorGroup>>();
   for (auto& [index, group] : members) {
     group.index = index;
-    std::uint64_t n = 0;
-    for (const LossyPart& part : group.in_bucket) {
-      group.packed.push_back({.coder = part.coder, .first = n, .n = part.n});
-      n += part.n;
-    }
-    if (group.in_bucket.back().first - group.in_bucket.front().first != group.packed.back().first)
-      group.copy.resize(n * element_size(layout.dtype));
     group.start =
-        plan(index, {.tensors = group.packed, .dtype = layout.dtype, .world = layout.world});
+        plan(index, {.tensors = group.tensors, .dtype = layout.dtype, .world = layout.world});
     planned->push_back(std::move(group));
   }
   return [planned, reports_groups](const LossyCall& call) {

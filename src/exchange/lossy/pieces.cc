@@ -1,38 +1,20 @@
 #include "exchange/lossy/pieces.h"
 
-#include <algorithm>
-
-#include "exchange/protocol/wire.h"
-
 namespace gradwire::exchange {
 namespace {
 
-/// Runs begin at multiples of this where a quantiser's buckets say nothing else.
-constexpr std::uint64_t kAlignment = 256;
-
 std::uint64_t alignment_of(const LossyPart& part) {
+  constexpr std::uint64_t kWithoutBuckets = 256;
   const std::uint64_t bucket = lossy::bucket_of(part.coder->pipeline().values);
-  return bucket == 0 || bucket > kLossyPieceElements ? kAlignment : bucket;
+  return bucket == 0 || bucket > lossy::kRangeElements ? kWithoutBuckets : bucket;
 }
 
-/// The end of a run of `tensor` that starts at its element `begin`: at most a piece long, and near
-/// the end of the shard, which is element `end` of the bucket.
-std::uint64_t run_end(const LossyPart& tensor, std::uint64_t begin, std::uint64_t end,
-                      std::uint64_t alignment) {
-  const std::uint64_t piece =
-      std::max(kLossyPieceElements / alignment, std::uint64_t{1}) * alignment;
-  std::uint64_t last = std::min(tensor.n, begin + piece);
-  if (end < tensor.first + last) {
-    const std::uint64_t wanted = end - std::min(end, tensor.first);
-    const std::uint64_t rounded = (wanted + alignment - 1) / alignment * alignment;
-    last = std::min(last, std::max(rounded, begin + alignment));
-  }
-  return last;
+std::uint64_t longest_range(const LossyPart& tensor) {
+  return lossy::kRangeElements / alignment_of(tensor) * alignment_of(tensor);
 }
 
 }  // namespace
 
-/// Either kind of body: a step or a gradient that is not finite may ask for the exact one.
 std::size_t lossy_part_bound(std::uint64_t n, std::uint64_t bucket, DType dtype) {
   constexpr std::size_t kLengthField = 9;
   return kLengthField + std::max(lossy::body_bound(n, bucket), lossless::encoded_bound(dtype, n));
@@ -51,38 +33,34 @@ std::vector<LossyPiece> cut_lossy(const std::vector<LossyPart>& parts, DType dty
   return pieces;
 }
 
+std::vector<LossyPart> cut_ranges(std::span<const LossyPart> tensors, std::uint64_t first,
+                                  std::uint64_t last) {
+  std::vector<LossyPart> ranges;
+  for (const LossyPart& tensor : tensors) {
+    const std::uint64_t longest = longest_range(tensor);
+    const std::uint64_t end = std::min(last, tensor.first + tensor.n);
+    for (std::uint64_t at = std::max(first, tensor.first); at < end; at += longest)
+      ranges.push_back(range_of(tensor, at - tensor.first, std::min(longest, end - at)));
+  }
+  return ranges;
+}
+
 std::vector<std::vector<LossyPiece>> cut_lossy_shards(const std::vector<LossyPart>& tensors,
                                                       DType dtype, unsigned world) {
   const std::uint64_t total = tensors.empty() ? 0 : tensors.back().first + tensors.back().n;
-  std::vector<std::vector<LossyPart>> runs(world);
-  unsigned owner = 0;
-  const auto shard_end = [&] {
-    return total / world * (owner + 1) + total % world * (owner + 1) / world;
-  };
-  for (const LossyPart& tensor : tensors) {
-    for (std::uint64_t begin = 0; begin < tensor.n;) {
-      while (owner + 1 < world && tensor.first + begin >= shard_end()) ++owner;
-      const std::uint64_t limit = owner + 1 < world ? shard_end() : total;
-      const std::uint64_t end = run_end(tensor, begin, limit, alignment_of(tensor));
-      runs[owner].push_back({tensor.coder, tensor.first + begin, end - begin, begin});
-      begin = end;
-    }
-  }
   std::vector<std::vector<LossyPiece>> shards;
-  for (const auto& shard : runs) shards.push_back(cut_lossy(shard, dtype));
-  return shards;
-}
-
-std::vector<LossyPiece> cut_lossy_range(const std::vector<LossyPart>& tensors, DType dtype,
-                                        std::uint64_t first, std::uint64_t last) {
-  std::vector<LossyPart> runs;
-  for (const LossyPart& tensor : tensors) {
-    const std::uint64_t longest = kLossyPieceElements / alignment_of(tensor) * alignment_of(tensor);
-    const std::uint64_t end = std::min(last, tensor.first + tensor.n);
-    for (std::uint64_t at = std::max(first, tensor.first); at < end; at += longest)
-      runs.push_back({tensor.coder, at, std::min(longest, end - at), at - tensor.first});
+  auto tensor = tensors.begin();
+  for (std::uint64_t owner = 1, first = 0; owner <= world; ++owner) {
+    std::uint64_t last = std::max(first, total / world * owner + total % world * owner / world);
+    while (tensor != tensors.end() && tensor->first + tensor->n <= last) ++tensor;
+    if (tensor != tensors.end()) {
+      const std::uint64_t alignment = alignment_of(*tensor);
+      const std::uint64_t aligned = (last - tensor->first + alignment - 1) / alignment * alignment;
+      last = tensor->first + std::min(aligned, tensor->n);
+    }
+    shards.push_back(cut_lossy(cut_ranges(tensors, std::exchange(first, last), last), dtype));
   }
-  return cut_lossy(runs, dtype);
+  return shards;
 }
 
 }  // namespace gradwire::exchange

@@ -1,48 +1,60 @@
-// How a bucket of a lossy method is cut: pieces of whole tensors, or of runs of a tensor.
-// In: tensors with their coders.
-// Out: pieces, and the most bytes that one may take.
-// Assumes: the same on all ranks.
+// How a lossy bucket is cut into messages. A part is a whole tensor or a range of one, and a piece
+// is the parts that travel together. All ranks cut alike.
 #pragma once
 
-#include "lossy/coder/coder.h"
+#include "exchange/lossy/buffer.h"
 
 namespace gradwire::exchange {
 
-/// A tensor of a bucket, or a run of its elements.
 struct LossyPart {
   lossy::TensorCoder* coder = nullptr;
-  std::uint64_t first = 0;  ///< element in the bucket
+  TensorBuffer* buffer = nullptr;
+  std::uint64_t first = 0;  ///< among the elements of the tensors that are exchanged together
   std::uint64_t n = 0;
-  std::uint64_t begin = 0;  ///< element in the tensor
-
-  lossy::TensorCoder::Range range() const noexcept {
-    return {static_cast<std::size_t>(begin), static_cast<std::size_t>(n)};
-  }
+  std::optional<std::size_t> begin = std::nullopt;  ///< of a range, in its tensor
 };
 
-/// What is sent at a time.
+/// The shape of a part's body. A range has one dimension.
+inline std::span<const std::uint64_t> shape_of(const LossyPart& part) noexcept {
+  return part.begin ? std::span(&part.n, 1) : part.coder->shape();
+}
+
+inline LossyPart range_of(const LossyPart& tensor, std::uint64_t begin, std::uint64_t n) noexcept {
+  return {
+      .coder = tensor.coder,
+      .buffer = tensor.buffer,
+      .first = tensor.first + begin,
+      .n = n,
+      .begin = begin,
+  };
+}
+
+/// Appends a tensor to those that are exchanged together.
+inline void append_part(std::vector<LossyPart>& tensors, LossyPart tensor) {
+  tensor.first = tensors.empty() ? 0 : tensors.back().first + tensors.back().n;
+  tensors.push_back(tensor);
+}
+
 struct LossyPiece {
   std::vector<LossyPart> parts;
-  std::size_t bound = 0;
+  std::size_t bound = 0;  ///< the most bytes of its payload
   std::uint64_t elements = 0;
 };
 
-inline constexpr std::uint64_t kLossyPieceElements = 65536;
-
-/// Most bytes of a body of either kind in a payload. `bucket`: as for lossy::body_bound.
+/// Most bytes of a lossy or lossless body in a payload. `bucket`: as for lossy::body_bound.
 std::size_t lossy_part_bound(std::uint64_t n, std::uint64_t bucket, DType dtype);
 
-/// Packs whole tensors, or runs, in order: large ones alone, small ones together.
+/// Packs parts in order: large ones alone, and small ones together.
 std::vector<LossyPiece> cut_lossy(const std::vector<LossyPart>& parts, DType dtype,
-                                  std::uint64_t piece_elements = kLossyPieceElements);
+                                  std::uint64_t piece_elements = lossy::kRangeElements);
 
-/// A shard of nearly equal size for each rank, in the order of the bucket, in pieces. Runs begin at
-/// a quantiser's bucket.
+/// Cuts the elements from `first` to `last` into ranges that fit the cache. From a tensor's start
+/// on, they begin at the quantizer's buckets.
+std::vector<LossyPart> cut_ranges(std::span<const LossyPart> tensors, std::uint64_t first,
+                                  std::uint64_t last);
+
+/// A shard of nearly equal size for each rank, in pieces. Shards begin at a quantizer's bucket.
 std::vector<std::vector<LossyPiece>> cut_lossy_shards(const std::vector<LossyPart>& tensors,
                                                       DType dtype, unsigned world);
-
-/// The bucket's elements from `first` to `last` in pieces, whatever the quantiser's buckets.
-std::vector<LossyPiece> cut_lossy_range(const std::vector<LossyPart>& tensors, DType dtype,
-                                        std::uint64_t first, std::uint64_t last);
 
 }  // namespace gradwire::exchange

@@ -49,11 +49,10 @@ std::unique_ptr<Exchange> LossyRounds::start_gather(std::unique_ptr<TurnHandler>
 
 std::unique_ptr<Exchange> LossyRounds::start_exact_tensors(std::size_t round) {
   RoundLayout layout;
-  std::vector<float> room;
   exact_values_.clear();
   for (const LossyPart& part : exact_parts_) {
     layout.emplace_back(part.n, false);
-    const std::span<const float> gradient = work_.gradient(part, room);
+    const std::span<const float> gradient = work_.gradient(part);
     exact_values_.insert(exact_values_.end(), gradient.begin(), gradient.end());
   }
   return start_exact(layout, exact_values_, round);
@@ -63,8 +62,7 @@ void LossyRounds::place_exact_tensors() {
   float* from = exact_values_.data();
   for (const LossyPart& part : exact_parts_) {
     const auto n = static_cast<std::size_t>(part.n);
-    part.coder->finish_dense({from, n});
-    work_.put({from, n}, part);
+    work_.put_exact({from, n}, part);
     from += n;
   }
 }

@@ -1,7 +1,5 @@
-// What lossy means in rounds have in common.
-// In: a bucket's memory, its tensors' coders, the exact exchanges that last from step to step.
-// Out: rounds for the methods' own classes to fill.
-// Assumes: what is given by reference outlives it.
+// The base of methods that make several collectives in a step, one after the other, such as
+// PowerSGD's two means of factors. A subclass fills and reads the rounds that this class starts.
 #pragma once
 
 #include <vector>
@@ -14,9 +12,6 @@ namespace gradwire::exchange {
 class LossyRounds : public Rounds {
  protected:
   explicit LossyRounds(const LossyCall& call);
-
-  /// Valid until the next call.
-  std::span<const float> gradient_of(const LossyPart& part) { return work_.gradient(part, room_); }
 
   /// A round that averages floats losslessly, in rank order.
   std::unique_ptr<Exchange> start_exact(const RoundLayout& layout, std::vector<float>& values,
@@ -50,7 +45,7 @@ class LossyRounds : public Rounds {
 
  private:
   std::vector<LossyPart> exact_parts_;
-  std::vector<float> exact_values_, room_;
+  std::vector<float> exact_values_;
 };
 
 }  // namespace gradwire::exchange

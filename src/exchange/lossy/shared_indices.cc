@@ -13,6 +13,7 @@ class SharedIndexRound final : public LossyRounds {
     for (const LossyPart& part : call.tensors)
       total += layout_.emplace_back(count(part), !call.is_exact(part)).first;
     values_.resize(total);
+    indices_.resize(call.tensors.size());
     start();
   }
 
@@ -26,17 +27,18 @@ class SharedIndexRound final : public LossyRounds {
     std::vector<std::size_t> firsts{0};
     for (const auto& tensor : layout_) firsts.push_back(firsts.back() + tensor.first);
     work_.for_each_tensor([&](std::size_t i, const LossyWork& work) {
-      use(work.tensors[i], std::span(values_).subspan(firsts[i], layout_[i].first), work);
+      use(i, std::span(values_).subspan(firsts[i], layout_[i].first), work);
     });
   }
 
   void prepare(std::size_t round) override {
     if (round > 0) return;
     const Timer timer(work_.stats.encode_s);
-    for_each_part([](const LossyPart& part, std::span<float> sent, const LossyWork& work) {
+    for_each_part([this](std::size_t i, std::span<float> sent, const LossyWork& work) {
+      const LossyPart& part = work.tensors[i];
       const bool is_exact = work.is_exact(part);
-      const std::span<const float> gradient = work.gradient(part);
-      std::ranges::copy(is_exact ? gradient : work.select(part, gradient), sent.begin());
+      std::ranges::copy(is_exact ? work.gradient(part) : work.select(part), sent.begin());
+      if (!is_exact) indices_[i] = work.memory.selected.indices;
       (is_exact ? work.stats.lossy.exact : work.stats.lossy.values) += sent.size_bytes();
     });
   }
@@ -47,21 +49,23 @@ class SharedIndexRound final : public LossyRounds {
 
   void finish() override {
     const Timer timer(work_.stats.decode_s);
-    for_each_part([](const LossyPart& part, std::span<float> means, const LossyWork& work) {
+    for_each_part([this](std::size_t i, std::span<float> means, const LossyWork& work) {
+      const LossyPart& part = work.tensors[i];
       if (work.is_exact(part)) {
-        work.put(means, part);
+        store_mean(means, part);
         return;
       }
-      std::vector<float>& dense = work.memory.gathered;
-      dense.assign(part.n, 0.0F);
-      const std::span<const std::uint32_t> indices = part.coder->chosen();
-      for (std::size_t i = 0; i < means.size(); ++i) dense[indices[i]] = means[i];
-      work.put(dense, part);
+      part.buffer->put({
+          .all = false,
+          .indices = std::move(indices_[i]),
+          .values = {means.begin(), means.end()},
+      });
     });
   }
 
   RoundLayout layout_;
   std::vector<float> values_;
+  std::vector<lossy::Indices> indices_;  ///< by tensor
 };
 
 }  // namespace

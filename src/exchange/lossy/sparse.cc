@@ -101,7 +101,7 @@ class SparseFlows final : public Flows {
 };
 
 ExchangeFactory plan_sparse(const LossyLayout& layout, std::shared_ptr<SparseChoice> choice) {
-  return [pieces = cut_lossy(layout.tensors, layout.dtype, kLossyPieceElements * layout.world),
+  return [pieces = cut_lossy(layout.tensors, layout.dtype, lossy::kRangeElements * layout.world),
           choice = std::move(choice)](const LossyCall& call) {
     return std::make_unique<SparseFlows>(call, pieces, choice.get());
   };

@@ -2,7 +2,6 @@
 
 #include "exchange/protocol/stats.h"
 #include "frame/tensor_body.h"
-#include "lossy/select/gather.h"
 
 namespace gradwire::exchange {
 namespace {
@@ -53,20 +52,6 @@ class Interleaving {
   std::uint64_t first_, elements_, world_;
 };
 
-/// Calls `read(rank, in)` for the payloads of all ranks, in rank order.
-template <typename Read>
-void for_each_rank(unsigned own_rank, const Bytes& own, std::span<const Payload> others,
-                   const Read& read) {
-  for (unsigned rank = 0; rank <= others.size(); ++rank) {
-    ByteReader in(rank == own_rank ? without_slack(own)
-                                   : others[rank < own_rank ? rank : rank - 1].bytes);
-    from_peer(rank, [&] {
-      read(rank, in);
-      in.expect_end("piece");
-    });
-  }
-}
-
 /// Exempt tensors share the bodies of the others, so their bytes are prorated.
 void add_prorated(LossyBytes bodies, std::uint64_t exact_count, std::uint64_t count,
                   LossyBytes& total) {
@@ -97,12 +82,11 @@ void SparseOwners::select(std::size_t k, const LossyWork& work) {
   std::uint64_t exact_count = 0;
   for (const LossyPart& part : (*pieces_)[k].parts) {
     if (work.is_exact(part)) {
-      part.coder->commit();
       layout.deal(part, {}, work.gradient(part), shares);
       exact_count += part.n;
     } else {
-      const std::span<const float> values = work.select(part, work.gradient(part));
-      layout.deal(part, part.coder->chosen(), values, shares);
+      const std::span<const float> values = work.select(part);
+      layout.deal(part, work.memory.selected.indices, values, shares);
       count += values.size();
     }
   }
@@ -129,9 +113,7 @@ Bytes SparseOwners::own_share_of(std::size_t k, ByteSpan gathered, const LossyWo
   std::vector<lossy::Selected> shares(work.world);
   ByteReader in(gathered);
   for (const LossyPart& part : (*pieces_)[k].parts) {
-    LossySum reader(false, work.memory);
-    reader.begin(work.dtype, part.coder->shape(), part.n, false);
-    const lossy::Selected& sent = reader.decode_next(in);
+    const lossy::Selected& sent = LossySum(work, part).decode_next(in);
     layout.deal(part, std::span(sent.indices).first(sent.all ? 0 : sent.indices.size()),
                 sent.values, shares);
   }
@@ -154,16 +136,12 @@ void SparseOwners::add_shares(std::size_t k, std::span<const Payload> payloads,
     share.bytes = without_slack(converted[share.peer]);
   }
   const std::uint64_t slots = Interleaving((*pieces_)[k], work.world).slots();
-  LossySum sum(false, work.memory);
-  sum.begin(DType::f32, {&slots, 1}, slots, false);
-  for_each_rank(work.rank, selections_.at(k)[work.rank], shares,
-                [&](unsigned /*rank*/, ByteReader& in) { sum.add_next(in); });
-  const std::span<const float> mean = sum.mean();
+  LossySum sum(DType::f32, {&slots, 1}, work.memory);
+  std::vector<ByteReader> readers = readers_of(shares, work.rank, selections_.at(k)[work.rank]);
+  sum.add_next_of_all(readers);
+  for (const ByteReader& in : readers) in.expect_end("piece");
+  const lossy::Selected nonzero = sum.nonzero_mean();
   selections_[k].clear();
-  lossy::Selected& nonzero = work.memory.decoded;
-  lossy::gather(mean, 1, nonzero.indices);
-  nonzero.values.clear();
-  for (const std::uint32_t slot : nonzero.indices) nonzero.values.push_back(mean[slot]);
   Bytes head;
   ByteWriter(head).varint(sum.counts().values);
   LossyBytes uncounted;
@@ -180,22 +158,43 @@ void SparseOwners::write_means(std::size_t k, std::span<const Payload> payloads,
                                const LossyWork& work) {
   const Interleaving layout((*pieces_)[k], work.world);
   const std::uint64_t slots = layout.slots();
-  std::vector<float>& dense = work.memory.gathered;
-  dense.assign(slots * work.world, 0.0F);
-  LossySum reader(false, work.memory);
-  reader.begin(DType::f32, {&slots, 1}, slots, false);
-  for_each_rank(work.rank, means_.at(k), payloads, [&](unsigned owner, ByteReader& in) {
-    counts_[k].values += in.count("values", dense.size());
-    const lossy::Selected& mean = reader.decode_next(in);
-    counts_[k].elements += mean.values.size();
-    for (std::uint32_t i = 0; i < mean.values.size(); ++i)
-      dense[layout.element(owner, mean.all ? i : mean.indices[i])] = mean.values[i];
-  });
+  std::vector<ByteReader> readers = readers_of(payloads, work.rank, means_.at(k));
+  std::vector<lossy::Selected> owned(work.world);
+  std::vector<const lossy::Selected*> terms;
+  for (unsigned owner = 0; owner < work.world; ++owner) {
+    lossy::Selected& own = owned[owner];
+    from_peer(owner, [&] {
+      counts_[k].values += readers[owner].count("values", slots * work.world);
+      own = LossySum(DType::f32, {&slots, 1}, work.memory).decode_next(readers[owner]);
+      readers[owner].expect_end("piece");
+    });
+    counts_[k].elements += own.values.size();
+    own.indices.resize(own.values.size());
+    for (std::uint32_t i = 0; i < own.indices.size(); ++i)
+      own.indices[i] =
+          static_cast<std::uint32_t>(layout.element(owner, own.all ? i : own.indices[i]));
+    terms.push_back(&own);
+  }
   means_[k] = Bytes();
+  lossy::Selected& all = work.memory.decoded;
+  merge_sparse(terms, slots * work.world, work.memory, all);
+  std::size_t at = 0;
   for (const LossyPart& part : (*pieces_)[k].parts) {
-    const std::span<float> mean = std::span(dense).subspan(layout.offset(part), part.n);
-    if (work.is_exact(part)) part.coder->finish_dense(mean);
-    work.put(mean, part);
+    const auto offset = static_cast<std::uint32_t>(layout.offset(part));
+    const std::size_t end =
+        std::ranges::lower_bound(all.indices, offset + part.n) - all.indices.begin();
+    lossy::Selected mean{.all = false, .indices = lossy::Indices(end - at), .values = {}};
+    for (std::uint32_t& index : mean.indices) {
+      index = all.indices[at] - offset;
+      mean.values.push_back(all.values[at++]);
+    }
+    if (!work.is_exact(part)) {
+      part.buffer->put(std::move(mean));
+      continue;
+    }
+    std::vector<float> dense(part.n);
+    for (std::size_t i = 0; i < mean.values.size(); ++i) dense[mean.indices[i]] = mean.values[i];
+    work.put_exact(dense, part);
   }
 }
 
@@ -213,11 +212,10 @@ Bytes SparseOwners::encode(const LossyWork& work, const lossy::Selected& share, 
     };
     bytes = write_body(outline, memory.coded, frame::BodyEnd::none, 0, memory.body, memory.encoded);
   } else {  // an exempt tensor or a sum is not finite, which only a lossless body can carry
-    memory.gathered.assign(slots, 0.0F);
-    for (std::size_t i = 0; i < share.values.size(); ++i)
-      memory.gathered[share.indices[i]] = share.values[i];
-    bytes = lossy::encode_exact(memory.gathered, {&slots, 1}, DType::f32, frame::BodyEnd::none,
-                                memory, memory.encoded);
+    std::vector<float> dense(slots);
+    for (std::size_t i = 0; i < share.values.size(); ++i) dense[share.indices[i]] = share.values[i];
+    bytes = encode_exact(feedback::gradient_of(dense), {&slots, 1}, frame::BodyEnd::none, memory,
+                         memory.encoded);
   }
   bytes.elements = bytes.selected = 0;  // LossyWork::select counts them by tensor
   append_body(memory.encoded, bytes, 0, stats, payload);

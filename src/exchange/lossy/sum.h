@@ -1,86 +1,75 @@
-// What all ranks have sent of one tensor, decoded and added in the order of ranks.
-// In: bodies, lossy or exact.
-// Out: the mean, which has the same bits on all ranks.
-// Assumes: 16 bytes behind a body can be read; nothing else of it.
+// The mean of what all ranks have sent of one tensor. Bodies are added in the order of the ranks,
+// so the mean has the same bits on all of them. Sparse bodies are merged and stay sparse. The
+// others are dequantized, added and scaled block by block in the L1 cache.
 #pragma once
 
-#include <algorithm>
-#include <optional>
-#include <span>
-#include <vector>
-
-#include "lossy/coder/coder.h"
+#include "exchange/lossy/work.h"
 
 namespace gradwire::exchange {
 
-/// How much the ranks' selections overlap.
+/// How much the ranks' selections overlap. Zeros in sparse bodies do not count.
 struct SumCounts {
   std::uint64_t values = 0;    ///< of all ranks
-  std::uint64_t elements = 0;  ///< that received a value
-
-  SumCounts& operator+=(const SumCounts& other) noexcept {
-    values += other.values;
-    elements += other.elements;
-    return *this;
-  }
+  std::uint64_t elements = 0;  ///< that have received a value
 };
 
-inline SumCounts total_of(std::span<const SumCounts> counts) noexcept {
-  SumCounts total;
-  for (const SumCounts& one : counts) total += one;
-  return total;
-}
+SumCounts total_of(std::span<const SumCounts> counts) noexcept;
 
-/// Bodies are dequantised, added and scaled block by block in the L1 cache. Partial sums go to
-/// memory only if there are more ranks than CoderMemory::terms, which bounds the scratch.
+/// Adds lists of ascending indices below n and their values, in the order given.
+void merge_sparse(std::span<const lossy::Selected* const> terms, std::size_t n,
+                  lossy::CoderMemory& memory, lossy::Selected& sum);
+
 class LossySum {
  public:
-  /// `majority`: the sum counts signs, and the mean of magnitudes gives the size.
-  LossySum(bool majority, lossy::CoderMemory& memory) : majority_(majority), memory_(memory) {}
+  /// For bodies of this dtype and shape, which must outlive it.
+  LossySum(DType dtype, std::span<const std::uint64_t> shape, lossy::CoderMemory& memory);
+  /// For the bodies of a part. They may be rotated, and are votes if the pipeline says so and they
+  /// are not `means` already.
+  LossySum(const LossyCall& call, const LossyPart& part, bool means = false);
 
-  /// `is_exact`: the tensor goes exactly on all ranks in this step. `rotation`: of what lossy
-  /// bodies hold.
-  void begin(DType dtype, std::span<const std::uint64_t> shape, std::size_t n, bool is_exact,
-             std::optional<lossy::Rotation> rotation = {});
-  /// Adds the next body of what a rank has sent. Throws corrupt where it is not of this dtype and
-  /// shape. Its bytes must stay valid until the mean is taken.
+  /// Adds the next body of a payload, whose bytes and slack must stay valid until the mean is
+  /// taken. Throws corrupt if the body has another dtype or shape.
   void add_next(ByteReader& in);
-  /// Decodes such a body without adding it. Valid until the next call.
+  /// The same for the payloads of all ranks. An error names the rank.
+  void add_next_of_all(std::span<ByteReader> ranks);
+  /// Decodes a body without adding it. It is valid until the next call.
   const lossy::Selected& decode_next(ByteReader& in);
-  /// The mean of what was added. Valid until the next begin.
-  std::span<float> mean();
-  /// In place of `mean`: writes it to the tensor, rounded to its dtype.
-  void write_mean(std::span<std::uint8_t> elements);
-  /// Valid once the mean has been taken. Zeros in sparse bodies do not count.
-  SumCounts counts() const noexcept {
-    return {.values = counts_.values, .elements = std::min<std::uint64_t>(counts_.elements, n_)};
-  }
+
+  // The mean is taken once, by one of these.
+  void put_mean(const LossyPart& part);
+  std::span<float> dense_mean();
+  lossy::Selected nonzero_mean();
+  /// Valid once the mean has been taken.
+  SumCounts counts() const noexcept { return counts_; }
 
  private:
   /// Returns whether the body is lossy.
   bool read_next(ByteReader& in, lossy::SumTerm& term, bool decodes);
-  void read_lossy(ByteSpan bytes, std::size_t origin, lossy::SumTerm& term, bool decodes);
-  void read_exact(ByteSpan bytes, std::size_t origin, lossy::SumTerm& term);
-  void check(const frame::TensorHeader& header, std::span<const std::uint64_t> shape,
-             std::size_t origin) const;
-  void turn_back(std::size_t origin, lossy::Selected& decoded);
+
+  /// Replaces the terms by their sum if that is sparse, and returns whether it is.
+  bool merge_terms();
+  lossy::Selected scaled_merged_term();
+  void store_partial_sums();
   /// Calls `use(first, sum, magnitudes)` for each block of the sum of all bodies so far.
   template <typename Use>
-  void for_each_block(const Use& use);
+  void for_each_sum(const Use& use);
   template <typename Use>
-  SumCounts for_blocks(std::size_t begin, std::size_t end, const Use& use) const;
-  void store_partial_sums();
-  void write_as(DType dtype, std::span<std::uint8_t> elements);
+  void for_each_mean(const Use& use);
 
-  bool majority_;
-  lossy::CoderMemory& memory_;
-  DType dtype_ = DType::f32;
+  DType dtype_;
   std::span<const std::uint64_t> shape_;
+  std::size_t n_;
+  lossy::CoderMemory* memory_;
   std::optional<lossy::Rotation> rotation_;
-  std::size_t n_ = 0, ranks_ = 0;
-  std::size_t terms_ = 0;  ///< bodies that are not in the partial sums
   bool counts_votes_ = false;
+  std::size_t ranks_ = 0;
+  /// Bodies that wait in CoderMemory::terms. Partial sums go to memory only if there are more.
+  std::size_t terms_ = 0;
+  bool has_partial_sums_ = false, has_dense_body_ = false;
   SumCounts counts_;
 };
+
+/// Readers of all ranks' payloads in rank order, from the peers' and this rank's with its slack.
+std::vector<ByteReader> readers_of(std::span<const Payload> peers, unsigned rank, const Bytes& own);
 
 }  // namespace gradwire::exchange

@@ -1,14 +1,11 @@
-// A lossy mean in two shots: parts go to their owners, who add them and send the mean, coded anew.
-// A reduce-scatter is the first shot alone.
-// In: a bucket's memory, its shards, the facts of the step.
-// Out: handlers for the flows; in the end the means lie in the bucket.
-// Assumes: what is given by reference outlives it; both flows belong to one `Flows`.
-#include <map>
+// A lossy mean in two shots, for methods that send every element. Each rank owns a shard of the
+// bucket. In the first phase it receives and adds all ranks' ranges of that shard, and in the
+// second it sends their mean, quantized again. A reduce-scatter is the first phase alone.
 #include <memory>
 
+#include "base/numeric/magnitude.h"
 #include "exchange/lossy/batches.h"
 #include "exchange/lossy/sum.h"
-#include "exchange/protocol/stats.h"
 
 namespace gradwire::exchange {
 namespace {
@@ -46,7 +43,7 @@ class LossyOwners {
         terms_(turns, std::vector<Bytes>(shards.size())),
         means_(shards[work.rank].size()) {}
 
-  /// Lets the coders take the gradients over. Throws for one that is not finite.
+  /// Adds the gradients to the residuals. Throws for one that is not finite.
   void begin();
   /// This rank's piece k for an owner, once.
   Bytes take_term(unsigned owner, std::size_t k);
@@ -113,41 +110,77 @@ class LossyFromOwners final : public TurnHandler {
 
 Bytes encode_term(const LossyPiece& piece, const LossyWork& work) {
   Bytes payload;
-  for (const LossyPart& part : piece.parts) {
-    Bytes& body = work.memory.encoded;
-    body.clear();
-    const lossy::BodyBytes bytes = part.coder->encode_part(
-        part.range(), work.gradient(part), work.dtype, work.step, work.memory, body);
-    append_body(body, bytes, part.n, work.stats.lossy, payload);
-  }
+  for (const LossyPart& part : piece.parts) work.encode(part, payload);
   return payload;
 }
 
 void place_means(const LossyPiece& piece, ByteSpan payload, const LossyWork& work) {
   ByteReader in(payload);
   for (const LossyPart& part : piece.parts) {
-    LossySum sum(false, work.memory);
-    sum.begin(work.dtype, {&part.n, 1}, static_cast<std::size_t>(part.n), true,
-              part.coder->rotation_of(part.range(), work.step));
+    LossySum sum(work, part, /*means=*/true);
     sum.add_next(in);
-    sum.write_mean(work.elements(part));
+    sum.put_mean(part);
   }
   in.expect_end("piece");
 }
 
+float residual_factor(const LossyPart& part, const LossyWork& work) {
+  return part.coder->feedback().factors(work.step.feedback).residual;
+}
+
+/// Appends the body of a mean. With `server_feedback`, its error joins the next step's mean.
+void encode_mean(const LossyPart& part, std::span<const float> mean, const LossyWork& work,
+                 Bytes& payload) {
+  lossy::TensorCoder& coder = *part.coder;
+  const std::size_t first = part.begin.value_or(0);
+  Bytes& body = work.memory.encoded;
+  body.clear();
+  if (work.is_exact(part)) {
+    lossy::from_floats(mean, work.dtype, elements_of(part));
+    encode_exact({.dtype = work.dtype, .bytes = elements_of(part)}, shape_of(part),
+                 frame::BodyEnd::none, work.memory, body);
+    append_body(body, payload);
+    return;
+  }
+  std::vector<float> error;
+  if (coder.pipeline().server_feedback) error.assign(mean.begin(), mean.end());
+  if (const auto last = coder.array(LossyArray::mean_residual); !last.empty()) {
+    const float factor = residual_factor(part, work);
+    for (std::size_t i = 0; i < error.size(); ++i) error[i] += factor * last[first + i];
+  }
+  const bool keeps_error = !error.empty() && all_finite(error);
+  const lossy::ValueRange values{
+      .values = keeps_error ? error : mean, .first = first, .is_mean = true};
+  encode_lossy(coder, values, work.dtype, work.step, frame::BodyEnd::none, work.memory, body);
+  append_body(body, payload);
+  if (!keeps_error) return;
+  const std::span<const float> sent = decode_compressed(coder, values, work.step, work.memory);
+  for (std::size_t i = 0; i < error.size(); ++i) error[i] -= sent[i];
+  coder.note_next(LossyArray::mean_residual, first, std::move(error));
+}
+
+/// Owners change when buckets are rebuilt. The error of a mean that this rank no longer owns joins
+/// its own residual, times the number of ranks because that is averaged.
+void pass_on_mean_residual(const LossyPart& part, const LossyWork& work) {
+  if (part.coder->array(LossyArray::mean_residual).empty() || work.is_exact(part) ||
+      part.buffer->input() != TensorBuffer::Input::added)
+    return;
+  const std::size_t first = part.begin.value_or(0);
+  const auto error = part.coder->writable_array(LossyArray::mean_residual).subspan(first, part.n);
+  if (largest_magnitude_bits(error) == 0) return;
+  const float factor = static_cast<float>(work.world) * residual_factor(part, work);
+  for (float& value : error) value *= -factor;
+  part.coder->feedback().subtract(first, error);
+  std::ranges::fill(error, 0.0F);
+}
+
 void LossyOwners::begin() {
-  const Timer timer(work_.stats.encode_s);
-  std::map<const lossy::TensorCoder*, std::vector<lossy::TensorCoder::Range>> owned;
-  for (const LossyPart& tensor : work_.tensors) owned.try_emplace(tensor.coder);
-  for (const LossyPiece& piece : own())
-    for (const LossyPart& part : piece.parts) owned[part.coder].push_back(part.range());
-  work_.for_each_tensor([&](std::size_t i, const LossyWork& work) {
-    const LossyPart& tensor = work.tensors[i];
-    // Without feedback nothing reads the whole gradient, so it need not be widened to f32.
-    const auto gradient =
-        tensor.coder->has_feedback() ? work.gradient(tensor) : std::span<const float>();
-    tensor.coder->begin_parts(gradient, work.step, owned.at(tensor.coder), work.memory);
-  });
+  work_.add_gradients();
+  for (unsigned owner = 0; owner < shards_.size(); ++owner) {
+    if (owner == work_.rank) continue;
+    for (const LossyPiece& piece : shard(owner))
+      for (const LossyPart& part : piece.parts) pass_on_mean_residual(part, work_);
+  }
 }
 
 Bytes LossyOwners::take_term(unsigned owner, std::size_t k) {
@@ -173,23 +206,16 @@ void LossyOwners::add_piece(std::size_t k, std::span<const Payload> payloads,
                             const LossyWork& work) {
   const LossyPiece& piece = own()[k];
   const Bytes term = std::exchange(terms_[k][work.rank], {});
-  std::vector<ByteReader> readers;
-  for (const Payload& payload : payloads) readers.emplace_back(payload.bytes);
-  readers.emplace(readers.begin() + work.rank, without_slack(term));
+  std::vector<ByteReader> readers = readers_of(payloads, work.rank, term);
   Bytes& means = means_[k];
   for (const LossyPart& part : piece.parts) {
-    LossySum sum(part.coder->pipeline().majority, work.memory);
-    sum.begin(work.dtype, {&part.n, 1}, static_cast<std::size_t>(part.n), work.is_exact(part),
-              part.coder->rotation_of(part.range(), work.step));
-    for (unsigned r = 0; r < work.world; ++r) from_peer(r, [&] { sum.add_next(readers[r]); });
+    LossySum sum(work, part);
+    sum.add_next_of_all(readers);
     if (scatters_) {
-      sum.write_mean(work.elements(part));
+      sum.put_mean(part);
       continue;
     }
-    Bytes& body = work.memory.encoded;
-    body.clear();
-    part.coder->encode_mean(part.range(), sum.mean(), work.dtype, work.step, work.memory, body);
-    append_body(body, means);
+    encode_mean(part, sum.dense_mean(), work, means);
     work.stats.from_owners.original += (shards_.size() - 1) * work.bytes(part);
   }
   for (const ByteReader& in : readers) in.expect_end("piece");
@@ -238,7 +264,7 @@ ExchangeFactory plan_scatter(const LossyLayout& layout, std::span<const std::uin
                              std::uint64_t elements) {
   LossyShards shards;
   for (const std::uint64_t first : firsts)
-    shards.push_back(cut_lossy_range(layout.tensors, layout.dtype, first, first + elements));
+    shards.push_back(cut_lossy(cut_ranges(layout.tensors, first, first + elements), layout.dtype));
   return plan_owners(std::move(shards), true);
 }
 

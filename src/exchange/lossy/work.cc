@@ -1,29 +1,107 @@
 #include "exchange/lossy/work.h"
 
+#include <cmath>
+
+#include "base/numeric/magnitude.h"
 #include "exchange/protocol/stats.h"
 #include "frame/tensor_body.h"
-#include "lossy/coder/team.h"
 
 namespace gradwire::exchange {
 
-std::span<const float> LossyWork::select(const LossyPart& part,
-                                         std::span<const float> gradient) const {
-  const std::span<const float> values = part.coder->select_rounded(gradient, step, memory);
-  stats.lossy.elements += part.n;
-  stats.lossy.asked += part.coder->asked(step);
-  stats.lossy.selected += values.size();
-  return values;
+FlowShape LossyCall::flow(LossyPhase phase, std::size_t turns) const {
+  FlowShape shape{
+      .place = place,
+      .rank = rank,
+      .world = world,
+      .turns = std::max<std::size_t>(turns, 1),
+      .roles = roles,
+  };
+  shape.place.phase = phase;
+  return shape;
+}
+
+bool LossyCall::add_gradient(const LossyPart& part) const {
+  using enum TensorBuffer::Input;
+  TensorBuffer& buffer = *part.buffer;
+  if (buffer.input() == raw && part.coder->has_feedback()) {
+    const lossy::Gradient whole{.dtype = dtype, .bytes = buffer.elements(0, buffer.size())};
+    buffer.set_input(part.coder->add(whole, 0, step) ? added : lossless);
+  }
+  return buffer.input() != lossless;
+}
+
+std::span<const float> LossyCall::values(const LossyPart& part) const {
+  if (!part.coder->has_feedback()) return gradient(part);
+  return part.coder->residual().subspan(part.begin.value_or(0), part.n);
+}
+
+std::span<const float> LossyCall::take(const LossyPart& tensor) const {
+  const bool is_added = add_gradient(tensor);
+  const std::span<const float> taken = values(tensor);
+  if (!is_added || (!tensor.coder->has_feedback() && !all_finite(taken)))
+    tensor.coder->refuse({.dtype = dtype, .bytes = elements_of(tensor)}, 0);
+  return taken;
+}
+
+void LossyCall::put_exact(std::span<float> mean, const LossyPart& tensor) const {
+  const feedback::Factors factors = tensor.coder->mean_factors();
+  if (const float m = factors.momentum; m > 0) {
+    const std::span<const float> last = tensor.coder->array(LossyArray::mean_momentum);
+    std::vector<float> next(mean.size());
+    for (std::size_t i = 0; i < mean.size(); ++i) {
+      const float before = last.empty() ? 0 : last[i];
+      const float u = (factors.accumulates ? 1 : m) * before + mean[i];
+      next[i] = std::isfinite(u) ? u : before;
+      const float unsent = factors.accumulates ? mean[i] : u;
+      mean[i] = factors.nesterov ? m * unsent + mean[i] : unsent;
+    }
+    tensor.coder->note_next(LossyArray::mean_momentum, 0, std::move(next));
+  }
+  store_mean(mean, tensor);
+}
+
+void LossyWork::encode(const LossyPart& part, Bytes& payload) const {
+  constexpr frame::BodyEnd kEnd = frame::BodyEnd::none;
+  Bytes& body = memory.encoded;
+  body.clear();
+  const lossy::BodyBytes sizes =
+      is_exact(part) || !add_gradient(part)
+          ? encode_exact({.dtype = dtype, .bytes = elements_of(part)}, shape_of(part), kEnd, memory,
+                         body)
+          : encode_lossy(*part.coder, {.values = values(part), .first = part.begin}, dtype, step,
+                         kEnd, memory, body);
+  append_body(body, sizes, part.begin ? part.n : part.coder->asked(step), stats.lossy, payload);
+}
+
+std::span<const float> LossyWork::select(const LossyPart& tensor) const {
+  if (!compress_values(*tensor.coder, {.values = take(tensor)}, step, memory))
+    tensor.coder->refuse(feedback::gradient_of(memory.selected.values), 0);
+  stats.lossy.elements += tensor.n;
+  stats.lossy.asked += tensor.coder->asked(step);
+  stats.lossy.selected += memory.rounded.size();
+  return memory.rounded;
 }
 
 void LossyWork::for_each(std::span<const std::uint64_t> sizes, const Task& task) const {
-  if (memory.team == nullptr) {
+  if (team.size() == 1) {
     for (std::size_t i = 0; i < sizes.size(); ++i) task(i, *this);
     return;
   }
-  std::vector<ExchangeStats> counted(memory.team->size());
-  memory.team->run(sizes, memory, [&](std::size_t i, std::size_t worker, lossy::CoderMemory& own) {
-    task(i,
-         {{tensors, own, dtype, data, step, place, rank, world, roles, buckets}, counted[worker]});
+  std::vector<ExchangeStats> counted(team.size());
+  team.run(sizes, [&](std::size_t i, std::size_t worker, lossy::CoderMemory& own) {
+    const LossyCall call{
+        .tensors = tensors,
+        .team = team,
+        .memory = own,
+        .dtype = dtype,
+        .step = step,
+        .place = place,
+        .rank = rank,
+        .world = world,
+        .roles = roles,
+        .buckets = buckets,
+    };
+    task(i, {call, counted[worker]});
   });
   for (const ExchangeStats& one : counted) {
     add(stats.to_owners, one.to_owners);
@@ -33,10 +111,16 @@ void LossyWork::for_each(std::span<const std::uint64_t> sizes, const Task& task)
 }
 
 void LossyWork::for_each_tensor(const Task& task) const {
-  std::vector<std::uint64_t> sizes;
-  sizes.reserve(tensors.size());
-  for (const LossyPart& tensor : tensors) sizes.push_back(tensor.n);
+  std::vector<std::uint64_t> sizes(tensors.size());
+  std::ranges::transform(tensors, sizes.begin(), &LossyPart::n);
   for_each(sizes, task);
+}
+
+void LossyWork::add_gradients() const {
+  const Timer timer(stats.encode_s);
+  for_each_tensor([](std::size_t i, const LossyWork& own) {
+    if (!own.is_exact(own.tensors[i])) own.add_gradient(own.tensors[i]);
+  });
 }
 
 void append_body(ByteSpan body, Bytes& payload) {

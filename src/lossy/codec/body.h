@@ -8,6 +8,7 @@
 #include <span>
 #include <vector>
 
+#include "base/threads/split.h"
 #include "frame/body_check.h"
 #include "frame/tensor_header.h"
 #include "lossless/scratch.h"
@@ -53,6 +54,18 @@ void restore_values(const ValueRule& rule, ByteSpan symbols, std::span<const flo
 
 /// Floats per block of loops whose intermediate results should stay in the L1 cache.
 inline constexpr std::size_t kCacheBlock = 2048;
+
+/// Calls `use(first, block)` with uninitialized blocks that cover the elements from `begin` to
+/// `end`, on the threads that the current task may use.
+template <typename Use>
+void for_each_block(std::size_t begin, std::size_t end, const Use& use) {
+  split_range(end - begin, kCacheBlock, threads_for(end - begin),
+              [&](std::size_t from, std::size_t to, std::size_t /*part*/) {
+                alignas(64) float block[kCacheBlock];
+                for (std::size_t at = from; at < to; at += kCacheBlock)
+                  use(begin + at, std::span<float>(block, std::min(kCacheBlock, to - at)));
+              });
+}
 
 /// Throws corrupt unless these are valid scales for n values.
 void check_scales(const ValueRule& rule, std::span<const float> scales, std::size_t n);

@@ -179,6 +179,7 @@ void with_bits(unsigned bits, const Use& use) {
 
 bool entropy_coding_pays(DType dtype, ByteSpan elements, double link_bytes_per_s) {
   if (!(link_bytes_per_s > 0)) return true;
+  if (std::isinf(link_bytes_per_s)) return false;
   const std::size_t n = elements.size() / element_size(dtype);
   const std::size_t size = index_bytes(elements.size(), uncoded_bits(dtype, elements));
   const double seconds = kSecondsPerArray + kSecondsPerElement * static_cast<double>(n);

@@ -1,4 +1,5 @@
-// The stages that lossy methods share: error feedback, then selection, then value coding.
+// The stages that lossy methods share: error feedback, then selection, then value coding. A method
+// describes itself by filling in a Pipeline, and a TensorCoder runs it for one tensor.
 #pragma once
 
 #include <algorithm>
@@ -20,10 +21,27 @@ struct SelectRequest {
   /// Starts empty. May be filled with one value per index, to be sent in place of the element.
   std::vector<float>* rescaled = nullptr;
   std::span<const std::uint64_t> shape;  ///< of the tensor, in memory order
+  std::span<const float> line_maxima;    ///< see SelectOptions
 };
 
 /// Replaces `indices` with those of the elements to send, in strictly ascending order.
 using SelectFunction = std::function<void(const SelectRequest&, Indices& indices)>;
+
+/// One of the selectors of lossy/select, as a SelectFunction.
+struct BuiltinSelector {
+  SelectOptions options;  // NOLINT(*-non-private-member-variables-in-classes)
+
+  SelectOptions options_for(const SelectRequest& request) const {
+    SelectOptions step = options;
+    step.count = request.count;
+    step.seed = request.seed;
+    step.line_maxima = request.line_maxima;
+    return step;
+  }
+  void operator()(const SelectRequest& request, Indices& indices) const {
+    select(request.values, options_for(request), *request.sidco, *request.scratch, indices);
+  }
+};
 
 /// What happens to a gradient with a NaN or an infinity.
 enum class NonFinite : std::uint8_t {
@@ -34,11 +52,13 @@ enum class NonFinite : std::uint8_t {
 /// What to do about the delay that error feedback adds to that of momentum.
 enum class OnDelay : std::uint8_t { compensate, warn, ignore };
 
+/// The most elements of a range that is coded on its own, which then stays in the L2 cache.
+inline constexpr std::uint64_t kRangeElements = 65536;
+
 /// Every TensorCoder has its own copy, so the tensors of a bucket may differ.
 struct Pipeline {
   feedback::FeedbackOptions feedback{.kind = feedback::FeedbackKind::none};
-  bool takes_momentum =
-      false;  ///< kind dgc with momentum 0, until a caller hands over the optimizer's
+  bool masks_momentum = true;    ///< the momentum of the elements that are sent is cleared
   bool states_momentum = false;  ///< see SpecInfo
   OnDelay on_delay = OnDelay::ignore;
   double delay = 0;  ///< in steps, of a method without `keep`
@@ -68,6 +88,19 @@ struct Pipeline {
   std::string_view caveat;  ///< a literal: what the method needs of the optimizer
 
   bool has_feedback() const noexcept { return feedback.kind != feedback::FeedbackKind::none; }
+  /// Whether a gradient can be added to the residual piece by piece, and is not needed afterwards.
+  bool adds_in_pieces() const noexcept {
+    return has_feedback() && non_finite == NonFinite::refuse && feedback.clip_norm == 0;
+  }
+  /// Whether ranges of a tensor that begin at the quantizer's buckets are coded as the whole is.
+  bool codes_in_ranges() const noexcept {
+    const auto* options = std::get_if<QuantiseOptions>(&values);
+    if (select || random_ties || options == nullptr || non_finite == NonFinite::pass) return false;
+    const bool has_no_scale =
+        options->kind == QuantiserKind::bf16 || options->kind == QuantiserKind::natural;
+    return has_no_scale || (options->kind != QuantiserKind::f16 && options->bucket_values > 0 &&
+                            options->bucket_values <= kRangeElements);
+  }
   double keep_at(std::uint64_t step) const noexcept {
     const std::uint64_t after = step - std::min(step, start);
     if (after >= warmup || schedule.empty()) return keep.value_or(1);

@@ -6,10 +6,11 @@
 
 namespace gradwire::lossy {
 
-void CoderTeam::run(std::span<const std::uint64_t> sizes, CoderMemory& memory, const Task& task) {
+void CoderTeam::run(std::span<const std::uint64_t> sizes, const Task& task) {
   std::vector<std::size_t> order(sizes.size());
   std::iota(order.begin(), order.end(), std::size_t{0});
-  std::ranges::stable_sort(order, std::greater(), [sizes](std::size_t i) { return sizes[i]; });
+  if (size() > 1)
+    std::ranges::stable_sort(order, std::greater(), [sizes](std::size_t i) { return sizes[i]; });
   // Below this, waking a thread takes longer than it saves.
   constexpr std::uint64_t kLeastElements = 32768;
   const bool is_small = std::reduce(sizes.begin(), sizes.end()) < kLeastElements;
@@ -20,7 +21,7 @@ void CoderTeam::run(std::span<const std::uint64_t> sizes, CoderMemory& memory, c
     const LentThreads lent_to_worker(pool_);
     const SplitThreads split(threads);
     try {
-      task(order[k], worker, worker == 0 ? memory : memories_[worker - 1]);
+      task(order[k], worker, memories_[worker]);
     } catch (...) {
       errors[order[k]] = std::current_exception();
     }

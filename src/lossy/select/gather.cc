@@ -127,7 +127,67 @@ void gather_range(const float* values, std::size_t first, std::size_t last, std:
   indices.resize(size);
 }
 
+#ifdef GRADWIRE_HAS_AVX2
+/// Most lines have few selected values, so four are written without a branch.
+GRADWIRE_AVX2 std::uint32_t* gather_line_avx2(const float* values, std::size_t begin,
+                                              std::uint32_t low, std::uint32_t* dst) {
+  const __m256i below = _mm256_set1_epi32(static_cast<std::int32_t>(low) - 1);
+  const __m256i mask = _mm256_set1_epi32(kMagnitudeMask);
+  unsigned found = 0;
+  for (unsigned j = 0; j < kLine; j += 8) {
+    const __m256i bits = _mm256_castps_si256(_mm256_loadu_ps(values + begin + j));
+    const __m256i passes = _mm256_cmpgt_epi32(_mm256_and_si256(bits, mask), below);
+    found |= static_cast<unsigned>(_mm256_movemask_ps(_mm256_castsi256_ps(passes))) << j;
+  }
+  std::uint32_t* const end = dst + std::popcount(found);
+  for (bool more = true; more; more = found != 0)
+    for (int k = 0; k < 4; ++k, found &= found - 1)
+      *dst++ = static_cast<std::uint32_t>(begin + _tzcnt_u32(found));
+  return end;
+}
+#endif
+
+void gather_lines(std::span<const float> values, std::span<const std::uint32_t> lines,
+                  std::uint32_t low, Indices& indices) {
+  constexpr std::size_t kLinesAhead = 16;
+  constexpr std::size_t kBatch = kBlock / kLine;
+  indices.clear();
+  for (std::size_t batch = 0; batch < lines.size(); batch += kBatch) {
+    const std::size_t size = indices.size();
+    indices.resize(size + kBlock + kLine);
+    std::uint32_t* dst = indices.data() + size;
+    for (std::size_t k = batch; k < std::min(batch + kBatch, lines.size()); ++k) {
+      __builtin_prefetch(&values[lines[std::min(k + kLinesAhead, lines.size() - 1)] * kLine]);
+      const std::size_t begin = lines[k] * kLine;
+      const std::size_t end = std::min(begin + kLine, values.size());
+#ifdef GRADWIRE_HAS_AVX2
+      if (end - begin == kLine && simd::target() == simd::Target::avx2) {
+        dst = gather_line_avx2(values.data(), begin, low, dst);
+        continue;
+      }
+#endif
+      dst = write_each(values.data(), begin, end, low, dst);
+    }
+    indices.resize(static_cast<std::size_t>(dst - indices.data()));
+  }
+}
+
 }  // namespace
+
+void gather(std::span<const float> values, std::span<const float> line_maxima, std::uint32_t low,
+            SelectScratch& scratch, Indices& indices) {
+  if (line_maxima.empty()) return gather(values, low, indices);
+  const Words& lines = scratch.lines;
+  gather(line_maxima.first((values.size() + kLine - 1) / kLine), low, scratch.lines);
+  if (2 * lines.size() > line_maxima.size()) return gather(values, low, indices);
+  const int parts = threads_for(lines.size() * kLine);
+  std::vector<Indices> later(static_cast<std::size_t>(parts) - 1);
+  split_range(lines.size(), 1, parts, [&](std::size_t first, std::size_t last, std::size_t part) {
+    gather_lines(values, std::span(lines).subspan(first, last - first), low,
+                 part == 0 ? indices : later[part - 1]);
+  });
+  for (const Indices& found : later) indices.insert(indices.end(), found.begin(), found.end());
+}
 
 void gather(std::span<const float> values, std::uint32_t low, Indices& indices) {
   const int parts = threads_for(values.size());
@@ -142,23 +202,29 @@ void gather(std::span<const float> values, std::uint32_t low, Indices& indices) 
 void keep_largest(std::span<const float> values, std::size_t count, SelectScratch& scratch,
                   Indices& indices) {
   if (indices.size() <= count) return;
-  if (count == 0) return indices.clear();
   Words& words = scratch.magnitudes;
   words.resize(indices.size());
   split_accesses(indices.size(), [&](std::size_t first, std::size_t n) {
     for (std::size_t i = first; i < first + n; ++i) words[i] = magnitude(values[indices[i]]);
   });
+  keep_largest(words, count, scratch, indices);
+}
+
+void keep_largest(const Words& words, std::size_t count, SelectScratch& scratch, Indices& indices) {
+  if (indices.size() <= count) return;
+  if (count == 0) return indices.clear();
   scratch.ranked = words;
   const std::uint32_t last = largest_at(scratch.ranked, count);
-  std::size_t equal = count - static_cast<std::size_t>(std::ranges::count_if(
-                                  words, [last](std::uint32_t word) { return word > last; }));
+  std::size_t equal = count - simd::dispatch([&words, last] {
+                        std::uint32_t above = 0;
+                        for (const std::uint32_t word : words) above += word > last;
+                        return above;
+                      });
   std::size_t kept = 0;
   for (std::size_t i = 0; i < indices.size(); ++i) {
-    const std::uint32_t size = words[i];
-    const bool tie = size == last && equal > 0;
     indices[kept] = indices[i];
-    kept += size > last || tie;
-    equal -= tie;
+    kept += words[i] > last;
+    if (words[i] == last && equal > 0) --equal, ++kept;
   }
   indices.resize(kept);
 }

@@ -12,11 +12,16 @@ namespace gradwire::lossy {
 
 /// Replaces `indices` by those of the values whose magnitude is `low` or more.
 void gather(std::span<const float> values, std::uint32_t low, Indices& indices);
+/// The same, but with `line_maxima` (see SelectOptions) it reads only the lines that reach `low`.
+void gather(std::span<const float> values, std::span<const float> line_maxima, std::uint32_t low,
+            SelectScratch& scratch, Indices& indices);
 
 /// Keeps of `indices` (ascending) the `count` whose values are the largest, lower indices first
 /// among equals; no change where there are no more than that.
 void keep_largest(std::span<const float> values, std::size_t count, SelectScratch& scratch,
                   Indices& indices);
+/// The same, given the magnitude at each of `indices`.
+void keep_largest(const Words& words, std::size_t count, SelectScratch& scratch, Indices& indices);
 
 /// The band of the selectors that estimate a threshold: 0.8 to 1.3 times the asked count.
 bool is_scarce(std::size_t found, std::size_t count);

@@ -4,6 +4,8 @@
 // Assumes: the caller is `select`.
 #pragma once
 
+#include <optional>
+
 #include "lossy/select/select.h"
 
 namespace gradwire::lossy {
@@ -20,6 +22,20 @@ void select_top_k(std::span<const float> values, const SelectOptions& options,
 /// the authors keep the first `count` in index order where 1.0 to 1.3 count pass, we keep all.
 void select_sampled_top_k(std::span<const float> values, const SelectOptions& options,
                           SelectScratch& scratch, Indices& indices);
+
+/// The sample of select_sampled_top_k: every stride-th value from `start` on. The stride is a
+/// multiple of 32 plus 1, or odd where that is too long.
+struct StridedSample {
+  std::size_t start = 0, stride = 1;
+  std::size_t rank = 1;  ///< in the sample, of the magnitude that becomes the threshold
+};
+/// Nothing if it would have all n values.
+std::optional<StridedSample> strided_sample(std::size_t n, const SelectOptions& options);
+void take_sample(std::span<const float> values, std::size_t start, std::size_t stride,
+                 Words& sample);
+/// Four fifths of a magnitude, or of the largest finite one.
+std::uint32_t lowered(std::uint32_t low);
+inline constexpr int kMostLowerings = 10;
 
 /// Robert Floyd's sampling on a bitmap: `count` draws, or as many as there are others.
 /// Source: Bentley, Floyd 1987, A sample of brilliance.

@@ -66,7 +66,7 @@ void select(std::span<const float> values, const SelectOptions& options, SidcoSt
   const std::size_t n = values.size();
   check(n, options);
   if (options.selector == Selector::threshold) {
-    return gather(values, magnitude_from(options.threshold), indices);
+    return gather(values, options.line_maxima, magnitude_from(options.threshold), scratch, indices);
   }
   if (options.selector == Selector::all || options.count >= n) return select_all(n, indices);
   if (options.count == 0) return indices.clear();

@@ -55,6 +55,8 @@ struct SelectOptions {
   bool bounded = true;  ///< sidco also learns how much more or less to ask for, and where under 0.8
                         ///< or over 1.3 times `count` pass takes the exact `count`; false: the
                         ///< number of stages adapts and nothing else, as published
+  /// If known, the largest magnitude of each 16 values. It affects only the speed.
+  std::span<const float> line_maxima = {};
 };
 
 /// What sidco learns about one parameter. Plain numbers, to be saved with the feedback's state.
@@ -67,7 +69,7 @@ struct SidcoState {
 
 /// Memory of one thread for any number of parameters; keeps its capacity.
 struct SelectScratch {
-  Words magnitudes, ranked;
+  Words magnitudes, ranked, lines;
   std::vector<std::uint64_t> marks;
 };
 

@@ -55,7 +55,7 @@ void select_sidco(std::span<const float> values, const SelectOptions& options, S
   if (state.stages == 0) state.stages = options.stages;
   const auto low = threshold(values, options, state, scratch.magnitudes);
   if (!low) return select_top_k(values, options, scratch, indices);
-  gather(values, *low, indices);
+  gather(values, options.line_maxima, *low, scratch, indices);
   adapt(state, indices.size(), options.count, values.size(), options.bounded);
   if (!options.bounded) return;
   if (is_surplus(indices.size(), options.count)) {

@@ -87,8 +87,8 @@ std::span<const float> DifferenceCoder::encode(std::span<const float> difference
     for (auto* count : {&counted.elements, &counted.asked, &counted.selected}) *count += elements();
   } else {
     memory.encoded.clear();
-    const lossy::BodyBytes bytes =
-        coder_.encode(difference, DType::f32, step, frame::BodyEnd::none, memory, memory.encoded);
+    const lossy::BodyBytes bytes = encode_tensor(coder_, feedback::gradient_of(difference), step,
+                                                 frame::BodyEnd::none, memory, memory.encoded);
     exchange::append_body(memory.encoded, bytes, coder_.asked(step), counted, out);
   }
   const std::size_t end = out.size();
@@ -116,10 +116,9 @@ std::span<float> DifferenceCoder::read_unscaled(ByteReader& in, std::uint64_t st
     lossy::expand(left.data(), right.data(), view_, matrix_rank_, memory.sum.data());
     return memory.sum;
   }
-  exchange::LossySum sum(false, memory);
-  sum.begin(DType::f32, coder_.shape(), elements(), coder_.is_dense(step));
+  exchange::LossySum sum(DType::f32, coder_.shape(), memory);
   sum.add_next(in);
-  return sum.mean();
+  return sum.dense_mean();
 }
 
 double DifferenceCoder::suggest_gamma(lossy::CoderMemory& memory) {

@@ -1,7 +1,7 @@
 #pragma once
 
+#include "lossy/transform/products.h"
 #include "methods/choco/method.h"
-#include "methods/powersgd/products.h"
 
 namespace gradwire::choco {
 

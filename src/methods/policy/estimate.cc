@@ -6,6 +6,7 @@
 #include <numbers>
 
 #include "base/numeric/portable_math.h"
+#include "lossy/quantise/scales.h"
 #include "methods/powersgd/method.h"
 #include "methods/powersgd/orthogonalise.h"
 
@@ -13,7 +14,7 @@ namespace gradwire::lossy {
 namespace {
 
 double energy_of(std::span<const float> values) {
-  return feedback::sum_of_squares(values.data(), values.size());
+  return sum_of_squares(values.data(), values.size());
 }
 
 /// Of a matrix with few rows, in descending order, by orthogonal iteration on its Gram matrix.
@@ -132,10 +133,10 @@ class Estimator {
 
   std::span<float> restore(std::span<const float> values, const ValueCoding& coding) {
     Coded& coded = memory_->coded;
-    memory_->gathered.assign(values.size(), 0.0F);
+    memory_->rounded.assign(values.size(), 0.0F);
     if (code_values(values, coding, Draws(), memory_->codes, coded))
-      restore_values(coded.rule, coded.symbols, coded.scales, memory_->gathered);
-    return memory_->gathered;
+      restore_values(coded.rule, coded.symbols, coded.scales, memory_->rounded);
+    return memory_->rounded;
   }
 
   /// PowerSGD's warm start converges to the leading singular vectors, so one randomized SVD at the

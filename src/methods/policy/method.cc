@@ -193,7 +193,11 @@ ExchangeFactory PolicyMethod::plan_assignments(const LossyCall& call,
       .piece_elements = static_cast<std::uint32_t>(PlannerOptions().piece_bytes) /
                         static_cast<std::uint32_t>(element_size(call.dtype)),
   };
-  const LossyLayout layout{.tensors = call.tensors, .dtype = call.dtype, .world = call.world};
+  const LossyLayout layout{
+      .tensors = {call.tensors.begin(), call.tensors.end()},
+      .dtype = call.dtype,
+      .world = call.world,
+  };
   return plan_mixed(layout, groups, [&](std::size_t group, const LossyLayout& members) {
     return group == 0 ? initial_->plan(members) : exchange::plan_lossless(options, lossless);
   });
@@ -206,7 +210,7 @@ std::vector<Estimate> PolicyMethod::costs(const LossyPart& part, const LossyCall
       const TensorView tensor{
           .dtype = call.dtype,
           .shape = part.coder->shape(),
-          .data = call.elements(part),
+          .data = elements_of(part),
       };
       estimates.push_back(time_lossless(Planner::codings()[coding_of(candidate)], tensor,
                                         Route::two_shot, call.world));

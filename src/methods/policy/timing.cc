@@ -69,8 +69,9 @@ std::optional<Estimate> time_lossy(LossyMethod& method, const exchange::LossyPar
   const auto shape = part.coder->shape();
   TensorCoder coder =
       method.make_coder({.name = part.coder->name(), .shape = {shape.begin(), shape.end()}}, 0, 1);
+  exchange::TensorBuffer buffer(call.dtype, part.n);
   const exchange::LossyLayout layout{
-      .tensors = {{.coder = &coder, .n = part.n}},
+      .tensors = {{.coder = &coder, .buffer = &buffer, .n = part.n}},
       .dtype = call.dtype,
       .world = 1,
   };
@@ -82,14 +83,15 @@ std::optional<Estimate> time_lossy(LossyMethod& method, const exchange::LossyPar
       traffic_of(method.gathers(call.world) ? Route::gather_merge : Route::two_shot, call.world);
   Estimate estimate{.codec_s = 1e100, .timed_bytes = static_cast<double>(copy.size())};
   for (int run = 0; run < kTimedRuns; ++run) {
-    std::ranges::copy(call.elements(part), copy.begin());
+    std::ranges::copy(elements_of(part), copy.begin());
+    buffer.reset(copy.data());
     double seconds = 0;
     std::optional<exchange::Timer> timer(seconds);
     const auto done = reduce({
         .tensors = layout.tensors,
+        .team = call.team,
         .memory = call.memory,
         .dtype = call.dtype,
-        .data = copy.data(),
         .step = call.step,
         .place = call.place,
         .rank = 0,

@@ -7,6 +7,7 @@
 
 #include "base/fail.h"
 #include "base/simd/simd.h"
+#include "lossy/quantise/scales.h"
 #include "methods/powersgd/orthogonalise.h"
 
 namespace gradwire::lossy {
@@ -169,10 +170,15 @@ void LowRank::expand_with(const std::vector<float>& factor, std::span<float> out
   expand(left.data(), right.data(), view_, matrix_rank_, out.data());
 }
 
-void LowRank::expand_with(const std::vector<float>& factor, const BlockSink& sink) const {
+LowRankMatrix LowRank::matrix_with(const std::vector<float>& factor) const {
   check_stage(stage_ == Stage::finished, "decode");
-  expand_blocks((basis_is_right_ ? factor : basis_).data(),
-                (basis_is_right_ ? basis_ : factor).data(), view_, matrix_rank_, sink);
+  return {.view = view_,
+          .left = basis_is_right_ ? factor : basis_,
+          .right = basis_is_right_ ? basis_ : factor};
+}
+
+double LowRank::mean_squared_norm() const noexcept {
+  return sum_of_squares(warm_.data(), warm_.size());
 }
 
 void LowRank::decode_own(std::span<float> out) const {

@@ -16,7 +16,7 @@
 #include <vector>
 
 #include "base/bytes.h"
-#include "methods/powersgd/products.h"
+#include "lossy/transform/products.h"
 
 namespace gradwire::lossy {
 
@@ -85,9 +85,11 @@ class LowRank {
   /// state that was neither loaded nor given another matrix_rank since.
   void decode(std::span<float> out) const;
 
-  /// `decode` and `decode_own` in blocks of rows; both from `finish` until `begin`.
-  void decode_blocks(const BlockSink& sink) const { expand_with(warm_, sink); }
-  void decode_own_blocks(const BlockSink& sink) const { expand_with(own_, sink); }
+  /// The factors of `decode` and of `decode_own`; both from `finish` until `begin`.
+  LowRankMatrix mean_matrix() const { return matrix_with(warm_); }
+  LowRankMatrix own_matrix() const { return matrix_with(own_); }
+  /// The squared norm of `decode`, which is that of the factor beside the orthonormal basis.
+  double mean_squared_norm() const noexcept;
 
   /// Another number of columns from the next step on, clipped to the shorter side: the last ones
   /// are dropped (the first have the largest singular values) or drawn ones added. On all ranks at
@@ -115,7 +117,7 @@ class LowRank {
   std::size_t side(bool right) const noexcept { return right ? view_.columns : view_.rows; }
   std::optional<std::span<const float>> project(std::span<const float> values);
   void expand_with(const std::vector<float>& factor, std::span<float> out) const;
-  void expand_with(const std::vector<float>& factor, const BlockSink& sink) const;
+  LowRankMatrix matrix_with(const std::vector<float>& factor) const;
   void check_stage(bool fits, const char* call) const;
   void check_count(std::size_t n, std::size_t expected, const char* what) const;
 

@@ -26,41 +26,35 @@ class Factors final : public TensorState {
   std::size_t round_values(unsigned round) const noexcept { return now_.round_values(round); }
   void set_matrix_rank(unsigned rank) { now_.set_matrix_rank(rank); }
   /// The first factor of the step.
-  std::span<const float> begin(TensorCoder& coder, std::span<const float> gradient,
-                               const CoderStep& step) {
-    const std::span<const float> values = coder.take(gradient, step);
+  std::span<const float> begin(const TensorCoder& coder, std::span<const float> values) {
     before_ = now_;
     const auto factor = now_.begin(values);
-    if (!factor) coder.refuse(values, 0);
+    if (!factor) coder.refuse(feedback::gradient_of(values), 0);
     return *factor;
   }
   /// The second factor, from the mean of the first.
-  std::span<const float> proceed(const TensorCoder& coder, std::span<const float> gradient,
+  std::span<const float> proceed(const TensorCoder& coder, std::span<const float> values,
                                  std::span<const float> mean) {
-    const auto factor = now_.proceed(coder.values(gradient), mean);
+    const auto factor = now_.proceed(values, mean);
     if (!factor) refuse_mean(coder);
     return *factor;
   }
-  /// Writes the mean gradient, from the mean of the last factor.
-  void finish(const TensorCoder& coder, std::span<const float> mean, const BlockSink& out) {
-    if (!now_.finish(mean)) refuse_mean(coder);
-    owes_feedback_ = coder.has_feedback();
-    now_.decode_blocks(out);
+  /// Puts the mean gradient, from the mean of the last factor.
+  void finish(const LossyPart& part, std::span<const float> mean) {
+    if (!now_.finish(mean)) refuse_mean(*part.coder);
+    part.coder->note_sent(0, part.n,
+                          [own = now_.own_matrix()](std::size_t first, std::span<float> block) {
+                            expand_range(own, first, block);
+                          });
+    part.buffer->put(now_.mean_matrix(), now_.mean_squared_norm());
   }
 
   std::unique_ptr<TensorState> clone() const override { return std::make_unique<Factors>(*this); }
   bool is_pending() const noexcept override { return before_.has_value(); }
-  void commit(feedback::Feedback& feedback) override {
-    if (std::exchange(owes_feedback_, false))
-      now_.decode_own_blocks([&](std::size_t first, std::span<const float> sent) {
-        feedback.after_range(first, sent);
-      });
-    before_.reset();
-  }
+  void commit() override { before_.reset(); }
   void discard() noexcept override {
     if (before_) now_ = std::move(*before_);
     before_.reset();
-    owes_feedback_ = false;
   }
   Bytes save() const override { return now_.save(); }
   std::uint64_t saved_bound() const override {
@@ -77,7 +71,6 @@ class Factors final : public TensorState {
 
   LowRank now_;
   std::optional<LowRank> before_;
-  bool owes_feedback_ = false;
 };
 
 Factors& factors_of(const LossyPart& part) {
@@ -139,22 +132,19 @@ void LowRankRounds::fill(std::size_t round) {
     const LossyPart& part = work.tensors[i];
     float* const to = buffer_.data() + firsts_[i];
     if (round == 0) {
-      const std::span<const float> gradient = work.gradient(part);
-      std::ranges::copy(
-          work.is_exact(part) ? gradient : factors_of(part).begin(*part.coder, gradient, work.step),
-          to);
+      std::ranges::copy(work.is_exact(part) ? work.gradient(part)
+                                            : factors_of(part).begin(*part.coder, work.take(part)),
+                        to);
       return;
     }
     const float* const from = before_.data() + firsts_before_[i];
     if (work.is_exact(part)) {  // its mean has come already
-      work.put({from, static_cast<std::size_t>(part.n)}, part);
+      store_mean({from, static_cast<std::size_t>(part.n)}, part);
       return;
     }
-    // With error feedback the second round reads the coder's buffer instead.
-    const auto gradient =
-        part.coder->has_feedback() ? std::span<const float>() : work.gradient(part);
     Factors& factors = factors_of(part);
-    std::ranges::copy(factors.proceed(*part.coder, gradient, {from, factors.round_values(0)}), to);
+    std::ranges::copy(
+        factors.proceed(*part.coder, work.values(part), {from, factors.round_values(0)}), to);
   });
 }
 
@@ -170,16 +160,13 @@ void LowRankRounds::finish() {
     const LossyPart& part = work.tensors[i];
     const float* const from = buffer_.data() + firsts_[i];
     if (work.is_exact(part)) {
-      if (rounds_ == 1) work.put({from, static_cast<std::size_t>(part.n)}, part);
+      if (rounds_ == 1) store_mean({from, static_cast<std::size_t>(part.n)}, part);
       return;
     }
     for (unsigned round = 0; round < rounds_; ++round)
       work.stats.lossy.values += factors_of(part).round_values(round) * sizeof(float);
     const std::size_t values = factors_of(part).round_values(rounds_ - 1);
-    factors_of(part).finish(*part.coder, {from, values},
-                            [&](std::size_t first, std::span<const float> mean) {
-                              work.put(mean, {part.coder, part.first + first, mean.size(), first});
-                            });
+    factors_of(part).finish(part, {from, values});
     work.stats.lossy.elements += part.n;
     work.stats.lossy.asked += part.n;
     work.stats.lossy.selected += part.n;
@@ -194,6 +181,7 @@ class LowRankMethod final : public LossyMethod {
   bool is_exempt(std::span<const std::uint64_t> shape) const override {
     return is_dense(shape, options_) || LossyMethod::is_exempt(shape);
   }
+  bool works_on_slices() const override { return true; }
   ExchangeFactory plan(const LossyLayout& /*layout*/) override {
     return [this](const LossyCall& call) {
       return std::make_unique<LowRankRounds>(call, options_.kind);

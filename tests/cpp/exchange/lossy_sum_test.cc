@@ -21,7 +21,9 @@ struct Payload {
     lossy::TensorCoder coder(lossy::parse_method(spec, lossy::Use::training).method->pipeline(),
                              "tensor", shape, 0, 1);
     Bytes body;
-    coder.encode(values, dtype, {}, frame::BodyEnd::none, memory, body);
+    Bytes elements(values.size() * element_size(dtype));
+    lossy::from_floats(values, dtype, elements);
+    encode_tensor(coder, {dtype, elements}, {}, frame::BodyEnd::none, memory, body);
     exchange::append_body(body, bytes);
     size = bytes.size();
     bytes.resize(size + 16);
@@ -33,19 +35,18 @@ struct Payload {
 };
 
 struct Sum {
-  Floats mean(const std::vector<Payload>& payloads, const Shape& shape, std::size_t n) {
-    sum.begin(DType::f32, shape, n, false);
+  Floats mean(const std::vector<Payload>& payloads, const Shape& shape) {
+    LossySum sum(DType::f32, shape, memory);
     for (const Payload& payload : payloads) {
       ByteReader in = payload.reader();
       sum.add_next(in);
       in.expect_end("payload");
     }
-    const std::span<const float> mean = sum.mean();
+    const std::span<const float> mean = sum.dense_mean();
     return {mean.begin(), mean.end()};
   }
 
   lossy::CoderMemory memory;
-  LossySum sum{false, memory};
 };
 
 const char* const kSpecs[] = {"topk(keep=1,values=f32)", "topk(dense_below=1000)"};
@@ -61,9 +62,35 @@ TEST(LossySum, AddsInTheOrderOfRanks) {
       for (std::size_t i = 0; i < values.size(); ++i) wanted[i] += values[i];
     }
     for (float& value : wanted) value *= 1.0F / 5;
-    EXPECT_EQ(Sum().mean(payloads, shape, 120), wanted) << spec;
+    EXPECT_EQ(Sum().mean(payloads, shape), wanted) << spec;
     std::swap(payloads[0], payloads[4]);
-    EXPECT_NE(Sum().mean(payloads, shape, 120), wanted) << spec;
+    EXPECT_NE(Sum().mean(payloads, shape), wanted) << spec;
+  }
+}
+
+TEST(LossySum, SparseMeansHaveTheBitsOfDenseOnes) {
+  const Shape shape{7, 1001};
+  for (const char* spec : {"topk(keep=0.004)", "topk(keep=0.02)", "topk(keep=0.3)"}) {
+    std::vector<Payload> payloads;
+    for (unsigned rank = 0; rank < 11; ++rank) {
+      payloads.emplace_back(spec, gradient(7007, rank % 9), shape);
+      Floats expected(7007);
+      for (const Payload& payload : payloads)
+        std::ranges::transform(Sum().mean({payload}, shape), expected, expected.begin(),
+                               std::plus());
+      for (float& value : expected) value *= 1.0F / static_cast<float>(payloads.size());
+      lossy::CoderMemory memory;
+      LossySum sum(DType::f32, shape, memory);
+      for (const Payload& payload : payloads) {
+        ByteReader in = payload.reader();
+        sum.add_next(in);
+      }
+      const lossy::Selected mean = sum.nonzero_mean();
+      Floats placed(7007);
+      for (std::size_t i = 0; i < mean.values.size(); ++i) placed[mean.indices[i]] = mean.values[i];
+      EXPECT_EQ(placed, expected) << spec << " on " << payloads.size();
+      EXPECT_EQ(sum.counts().elements, mean.values.size());
+    }
   }
 }
 
@@ -73,13 +100,12 @@ TEST(LossySum, RefusesBodiesOfOtherTensors) {
     for (const Shape& other : {Shape{40, 3}, Shape{1, 3, 40}, Shape{3, 39}})
       expect_error(ErrorKind::corrupt, "dtype or shape differs", [&] {
         const Payload payload(spec, gradient(testing::count({{"", other}}), 1), other);
-        Sum().mean({payload}, shape, 120);
+        Sum().mean({payload}, shape);
       });
-    expect_error(ErrorKind::corrupt, "dtype or shape differs", [&] {
-      Sum().mean({Payload(spec, gradient(120, 1), shape, DType::bf16)}, shape, 120);
-    });
+    expect_error(ErrorKind::corrupt, "dtype or shape differs",
+                 [&] { Sum().mean({Payload(spec, gradient(120, 1), shape, DType::bf16)}, shape); });
     const Payload larger(spec, gradient(240, 1), {6, 40});
-    EXPECT_THROW(Sum().mean({larger}, shape, 120), Error) << spec;
+    EXPECT_THROW(Sum().mean({larger}, shape), Error) << spec;
   }
 }
 
@@ -87,7 +113,7 @@ TEST(LossySum, RefusesWhatIsCutOff) {
   for (const char* spec : kSpecs) {
     Payload payload(spec, gradient(120, 1), {3, 40});
     for (payload.size = 0; payload.size < payload.bytes.size() - 16; ++payload.size)
-      EXPECT_THROW(Sum().mean({payload}, {3, 40}, 120), Error) << payload.size;
+      EXPECT_THROW(Sum().mean({payload}, {3, 40}), Error) << payload.size;
   }
 }
 

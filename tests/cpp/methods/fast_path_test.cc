@@ -5,6 +5,7 @@
 #include "exchange/lossy/work.h"
 #include "methods/experimental/thc/thc.h"
 #include "methods/registry.h"
+#include "support/feedback_testing.h"
 #include "support/lossy_testing.h"
 #include "support/targets_testing.h"
 
@@ -63,6 +64,18 @@ TEST(LossyLink, EntropyCodesOnlyWhereItSavesTime) {
   EXPECT_LT(payload_sent(ranks), ranks.n * 5 / 8);
 }
 
+TEST(LossyLink, QuantizersEntropyCodeOnlyWhereTheLinkIsSlowerThanTheCpu) {
+  World ranks("qsgd", 2, {{.name = "embedding", .shape = {300, 512}}});
+  const auto sent_at = [&](double link_bytes_per_s) {
+    for (Floats& values : ranks.data) (values = gradient(2048, 1)).resize(ranks.n);
+    ranks.exchange_all({.link_bytes_per_s = link_bytes_per_s});
+    return payload_sent(ranks);
+  };
+  EXPECT_GT(sent_at(kGigabit), ranks.n * 3 / 8);  // Ranges of zeros take 3 bits per element.
+  EXPECT_LT(sent_at(kGigabit * 0.7), ranks.n / 20);
+  EXPECT_EQ(sent_at(kGigabit * 0.3), sent_at(0));
+}
+
 TEST(LossyLink, BitPackedSymbolsAreValidated) {
   const auto decode = [](const Bytes& bytes, bool is_message = true, DType dtype = DType::u8) {
     const std::uint64_t n = 3;
@@ -107,9 +120,9 @@ TEST(LossyBlocks, SumOfManyRanksEqualsThatOfWholeTensors) {
     Floats votes(n);
     for (unsigned r = 0; r < kRanks; ++r) {
       Bytes body;
-      lossy::TensorCoder(pipeline, "w", shape, r, kRanks)
-          .encode(gradient(n, r), DType::f32, lossy::CoderStep(), frame::BodyEnd::none, memory,
-                  body);
+      lossy::TensorCoder coder(pipeline, "w", shape, r, kRanks);
+      encode_tensor(coder, feedback::gradient_of(gradient(n, r)), lossy::CoderStep(),
+                    frame::BodyEnd::none, memory, body);
       exchange::append_body(body, payload);
       body.resize(body.size() + 16);
       lossy::Selected sent;
@@ -125,11 +138,29 @@ TEST(LossyBlocks, SumOfManyRanksEqualsThatOfWholeTensors) {
     for (std::size_t i = 0; i < n; ++i) expected[i] *= std::copysign(1.0F / kRanks, votes[i]);
     payload.resize(payload.size() + 16);
     ByteReader in(payload);
-    exchange::LossySum sum(pipeline.majority, memory);
-    sum.begin(DType::f32, shape, n, false);
-    for (unsigned r = 0; r < kRanks; ++r) sum.add_next(in);
     Bytes mean(4 * n);
-    sum.write_mean(mean);
+    lossy::TensorCoder coder(pipeline, "w", shape, 0, kRanks);
+    exchange::TensorBuffer buffer(DType::f32, n);
+    buffer.reset(mean.data());
+    const exchange::LossyPart part{.coder = &coder, .buffer = &buffer, .n = n};
+    lossy::CoderTeam team(1);
+    const exchange::Roles roles({}, kRanks);
+    exchange::RoundBuckets buckets;
+    const exchange::LossyCall call{
+        .tensors = {},
+        .team = team,
+        .memory = memory,
+        .dtype = DType::f32,
+        .step = {},
+        .place = {},
+        .rank = 0,
+        .world = kRanks,
+        .roles = roles,
+        .buckets = buckets,
+    };
+    exchange::LossySum sum(call, part);
+    for (unsigned r = 0; r < kRanks; ++r) sum.add_next(in);
+    sum.put_mean(part);
     EXPECT_TRUE(std::ranges::equal(mean, bytes_of(expected))) << spec;
   }
 }
@@ -220,13 +251,13 @@ TEST(LossySelect, TopKOfMostlyZerosTakesTheFirstZeros) {
 }
 
 TEST(LossyFeedback, MomentumThatWouldOverflowIsRefusedAfterALoad) {
-  feedback::Feedback saved({.kind = feedback::FeedbackKind::dgc, .mask = false}, "w", {1});
-  feedback::Feedback loaded = saved;
-  ASSERT_TRUE(saved.before(Floats{3.3e38F}));
-  saved.after(Floats{3.3e38F});
-  loaded.load(saved.save());
-  EXPECT_FALSE(saved.before(Floats{6e37F}));
-  EXPECT_FALSE(loaded.before(Floats{6e37F}));
+  feedback::Feedback first({.kind = feedback::FeedbackKind::dgc}, "w", {1});
+  feedback::Feedback loaded = first;
+  ASSERT_TRUE(add_to(first, Floats{3.3e38F}));
+  first.subtract(0, Floats{3.3e38F});
+  loaded.load(saved(first));
+  EXPECT_FALSE(add_to(first, Floats{6e37F}));
+  EXPECT_FALSE(add_to(loaded, Floats{6e37F}));
 }
 
 }  // namespace

@@ -8,10 +8,10 @@
 #include <gtest/gtest.h>
 
 #include "base/numeric/counter_random.h"
-#include "feedback/feedback.h"
 #include "methods/powersgd/low_rank.h"
 #include "methods/powersgd/orthogonalise.h"
 #include "support/error_testing.h"
+#include "support/feedback_testing.h"
 
 namespace gradwire::lossy::low_rank_testing {
 
@@ -92,7 +92,7 @@ struct World {
     std::vector<std::span<const float>> values;
     std::vector<Values> factors;
     for (std::size_t k = 0; k < ranks.size(); ++k) {
-      values.push_back(*feedback[k].before(gradients[k]));
+      values.push_back(*testing::add_to(feedback[k], gradients[k]));
       const auto factor = *ranks[k].begin(values[k]);
       EXPECT_EQ(factor.size(), ranks[k].round_values(0));
       factors.emplace_back(factor.begin(), factor.end());
@@ -114,10 +114,10 @@ struct World {
     Values decoded(out.size());
     for (std::size_t k = 0; k < ranks.size(); ++k) {
       ranks[k].decode_own(decoded);
-      if (against == Against::own) feedback[k].after(decoded);
+      if (against == Against::own) feedback[k].subtract(0, decoded);
       EXPECT_TRUE(ranks[k].finish(mean));
       ranks[k].decode(decoded);
-      if (against == Against::mean) feedback[k].after(decoded);
+      if (against == Against::mean) feedback[k].subtract(0, decoded);
       if (k == 0) out = decoded;
       EXPECT_EQ(decoded, out) << "rank " << k;
     }

@@ -94,10 +94,10 @@ MethodPtr make_lgc(Spec& spec) {
   const bool corrects = spec.choice("momentum", "0", {"optimizer", "0"},
                                     "take over SGD's momentum and apply it as dgc does") == 0;
   if (corrects && pipeline.has_feedback()) {
-    pipeline.takes_momentum = true;
+    pipeline.feedback.takes_momentum = true;
     pipeline.feedback.kind = feedback::FeedbackKind::dgc;
     pipeline.feedback.momentum = 0;
-    pipeline.feedback.mask = pipeline.on_delay != OnDelay::compensate;
+    pipeline.masks_momentum = pipeline.on_delay != OnDelay::compensate;
   }
   pipeline.caveat = kMeantForSgd;
   read_exemptions(spec, pipeline, {.dense_below = "1024"});

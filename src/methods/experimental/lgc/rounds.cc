@@ -266,7 +266,7 @@ std::vector<std::size_t> LearnedRounds::place_bounds() const {
 
 void LearnedRounds::take_values() {
   for (const Item& item : items_) {
-    item.part.coder->take(gradient_of(item.part), work_.step);
+    work_.take(item.part);
     work_.stats.lossy.elements += item.part.n;
     work_.stats.lossy.asked += item.places;
   }
@@ -275,9 +275,8 @@ void LearnedRounds::take_values() {
 void LearnedRounds::choose_places() {
   places_.resize(place_count_);
   for (const Item& item : items_) {
-    TensorCoder& coder = *item.part.coder;
-    const auto chosen =
-        coder.choose(coder.values(gradient_of(item.part)), work_.step, work_.memory);
+    item.part.coder->select(work_.values(item.part), work_.step, work_.memory);
+    const Indices& chosen = work_.memory.selected.indices;
     std::ranges::transform(
         chosen, part_of(places_, item.place, item.places).begin(),
         [&](std::uint32_t i) { return i + static_cast<std::uint32_t>(item.first); });
@@ -291,9 +290,15 @@ void LearnedRounds::choose_places() {
 /// The largest of what this rank would choose as places.
 void LearnedRounds::choose_innovations() {
   for (const Item& item : items_) {
-    TensorCoder& coder = *item.part.coder;
-    const std::span<const float> values = coder.values(gradient_of(item.part));
-    const auto chosen = leads() ? coder.chosen() : coder.choose(values, work_.step, work_.memory);
+    const std::span<const float> values = work_.values(item.part);
+    Indices& chosen = work_.memory.selected.indices;
+    if (leads()) {
+      chosen.clear();
+      for (const std::uint32_t i : part_of(places_, item.place, item.places))
+        chosen.push_back(i - static_cast<std::uint32_t>(item.first));
+    } else {
+      item.part.coder->select(values, work_.step, work_.memory);
+    }
     for (const std::uint32_t i : largest_of(values, chosen, item.innovations)) {
       innovations_.indices.push_back(i + static_cast<std::uint32_t>(item.first));
       innovations_.values.push_back(values[i]);
@@ -353,7 +358,7 @@ void LearnedRounds::append_values(std::span<float> values, const Indices* indice
 void LearnedRounds::gather_own() {
   own_.clear();
   for (const Item& item : items_) {
-    const std::span<const float> values = item.part.coder->values(gradient_of(item.part));
+    const std::span<const float> values = work_.values(item.part);
     for (const std::uint32_t i : part_of(places_, item.place, item.places))
       own_.push_back(values[i - item.first]);
   }
@@ -443,8 +448,8 @@ void LearnedRounds::finish() {
       break;
   }
   for (const Item& item : items_)
-    work_.put(std::span(mean_).subspan(item.first, static_cast<std::size_t>(item.part.n)),
-              item.part);
+    store_mean(std::span(mean_).subspan(item.first, static_cast<std::size_t>(item.part.n)),
+               item.part);
 }
 
 /// The values of all ranks, of which a sample is kept.
@@ -567,8 +572,7 @@ void LearnedRounds::note_sent(const Indices& indices, std::span<const float> val
     own.clear();
     for (; k < indices.size() && indices[k] < item.first + item.part.n; ++k)
       own.push_back(indices[k] - static_cast<std::uint32_t>(item.first));
-    item.part.coder->set_chosen(own);
-    item.part.coder->note_chosen_sent(values.subspan(from, k - from));
+    item.part.coder->note_sent(own, values.subspan(from, k - from));
   }
 }
 

@@ -29,6 +29,7 @@ class SketchSumRounds final : public LossyRounds {
     LossyPart part;
     std::size_t first = 0;
     IntegerGrid grid;
+    Selected selected{};
   };
   enum class Round : std::uint8_t { exact, magnitudes, index, payload, end };
 
@@ -118,10 +119,10 @@ std::unique_ptr<Exchange> SketchSumRounds::make(std::size_t round) {
 
 /// The values that this rank sends of a tensor, before they are on a grid.
 void SketchSumRounds::measure(std::size_t i) {
-  TensorCoder& coder = *items_[i].part.coder;
-  const std::span<const float> values = coder.take(gradient_of(items_[i].part), work_.step);
-  coder.choose(values, work_.step, work_.memory);
-  magnitudes_[i] = measure_magnitude(coder.chosen_values(values, work_.memory));
+  Item& item = items_[i];
+  item.part.coder->select(work_.take(item.part), work_.step, work_.memory);
+  item.selected = work_.memory.selected;
+  magnitudes_[i] = measure_magnitude(item.selected.values);
 }
 
 void SketchSumRounds::put_on_grid(std::size_t i) {
@@ -129,18 +130,17 @@ void SketchSumRounds::put_on_grid(std::size_t i) {
   TensorCoder& coder = *item.part.coder;
   const std::uint32_t limit = std::min(value_limit(options_, work_.world), kMostOnGrid);
   const std::uint32_t most = std::min(limit, (1u << (grid_bits_ - 1)) - 1);
-  const std::span<const float> values = coder.values(gradient_of(item.part));
+  const Gradient values = feedback::gradient_of(item.selected.values);
   const auto grid = grid_for(magnitudes_[i], most);
   if (!grid) coder.refuse(values, 0);
   item.grid = *grid;
-  const std::span<const std::uint32_t> chosen = coder.chosen();
+  const std::span<const std::uint32_t> chosen = item.selected.indices;
   values_.resize(chosen.size());
   chosen_.resize(chosen.size());
-  if (!to_grid(coder.chosen_values(values, work_.memory), item.grid, chosen_))
-    coder.refuse(values, 0);
+  if (!to_grid(item.selected.values, item.grid, chosen_)) coder.refuse(values, 0);
   for (std::size_t k = 0; k < chosen.size(); ++k) integers_[item.first + chosen[k]] = chosen_[k];
   if (!from_grid(chosen_, item.grid, 1, values_)) coder.refuse(values, 0);
-  coder.note_chosen_sent(values_);
+  coder.note_sent(chosen, values_);
   work_.stats.lossy.elements += item.part.n;
   work_.stats.lossy.asked += coder.asked(work_.step);
   work_.stats.lossy.selected += chosen.size();
@@ -172,7 +172,7 @@ void SketchSumRounds::decode(const Item& item) {
   // A mean is not larger than the largest value, which was a float.
   static_cast<void>(
       from_grid(std::span(integers_).subspan(item.first, n), item.grid, work_.world, values_));
-  work_.put(values_, item.part);
+  store_mean(values_, item.part);
 }
 
 void SketchSumRounds::finish() {

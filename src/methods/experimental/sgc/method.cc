@@ -8,6 +8,7 @@
 #include "base/fail.h"
 #include "exchange/lossy/rounds.h"
 #include "exchange/protocol/stats.h"
+#include "lossy/quantise/scales.h"
 
 namespace gradwire::lossy {
 namespace {
@@ -43,7 +44,7 @@ class BlockSchedule final : public TensorState {
     return std::make_unique<BlockSchedule>(*this);
   }
   bool is_pending() const noexcept override { return !next_.empty(); }
-  void commit(feedback::Feedback& /*feedback*/) override {
+  void commit() override {
     if (next_.size() == now_.size()) now_.swap(next_);
     discard();
   }
@@ -68,7 +69,6 @@ class SgcRound final : public exchange::LossyRounds {
         // which they are creates none. Otherwise drift would be corrected twice.
         sends_all_((call.step.step + 2) % options.resync < 2) {
     for (const Part& part : call.tensors) {
-      part.coder->commit();
       if (work_.is_exact(part)) values_ += part.n;
       for_each_block(part, [&](std::size_t, std::size_t n, bool is_due) {
         values_ += is_due ? n : 0;
@@ -104,24 +104,25 @@ class SgcRound final : public exchange::LossyRounds {
     float* energy = to + values_;
     for (const Part& part : work_.tensors) {
       if (work_.is_exact(part)) {
-        to = std::ranges::copy(gradient_of(part), to).out;
+        to = std::ranges::copy(work_.gradient(part), to).out;
         continue;
       }
       // Not `take`: the gradient of a step that fails is never applied, so it must not be summed.
-      const std::span<const float> gradient = gradient_of(part);
-      part.coder->begin_taking(gradient, work_.step);
-      const std::span<const float> local = part.coder->state().error();
+      const std::span<const float> gradient = work_.gradient(part);
+      const Gradient whole = feedback::gradient_of(gradient);
+      if (!part.coder->feedback().can_add(whole, work_.step.feedback)) part.coder->refuse(whole, 0);
+      const std::span<const float> local = part.coder->residual();
       for_each_block(part, [&](std::size_t first, std::size_t n, bool is_due) {
         if (!is_due) return;
         for (std::size_t i = 0; i < n; ++i)
           to[i] = ratio() * local[first + i] + gradient[first + i];
-        *energy++ = static_cast<float>(feedback::sum_of_squares(to, n));
+        *energy++ = static_cast<float>(sum_of_squares(to, n));
         to += n;
       });
     }
   }
 
-  float ratio() const { return work_.step.facts.learning_rate_ratio; }
+  float ratio() const { return work_.step.feedback.learning_rate_ratio; }
   exchange::RoundLayout layout() const { return {{buffer_.size(), false}}; }
 
   std::unique_ptr<Exchange> make(std::size_t round) override {
@@ -131,7 +132,7 @@ class SgcRound final : public exchange::LossyRounds {
   /// Compares the mean inner product of two ranks' sums with their mean squared norm.
   bool is_similar(std::span<const float> mean, double energy) const {
     const double world = work_.world;
-    const double products = world * feedback::sum_of_squares(mean.data(), mean.size()) - energy;
+    const double products = world * sum_of_squares(mean.data(), mean.size()) - energy;
     return work_.world > 1 && mean.size() >= kLeastBlock && energy > 0 && options_.threshold < 1 &&
            products > options_.threshold * (world - 1) * energy;
   }
@@ -145,12 +146,12 @@ class SgcRound final : public exchange::LossyRounds {
     const float* energy = from + values_;
     for (const Part& part : work_.tensors) {
       if (work_.is_exact(part)) {
-        work_.put({from, part.n}, part);
+        store_mean({from, part.n}, part);
         from += part.n;
         continue;
       }
-      const std::span<const float> gradient = gradient_of(part);
-      const std::span<const float> local = part.coder->state().error();
+      const std::span<const float> gradient = work_.gradient(part);
+      const std::span<const float> local = part.coder->residual();
       BlockSchedule& schedule = schedule_of(part);
       for_each_block(part, [&](std::size_t first, std::size_t n, bool is_due) {
         if (!is_due) {
@@ -167,7 +168,7 @@ class SgcRound final : public exchange::LossyRounds {
         schedule.restart(is_similar(mean, *energy++) ? std::min(longer, options_.max_interval) : 1);
         for (std::size_t i = 0; i < n; ++i)
           mean[i] -= (ratio() * local[first + i] + gradient[first + i]) - gradient[first + i];
-        work_.put(mean, {.first = part.first + first, .n = n});
+        store_mean(mean, range_of(part, first, n));
         counted.selected += n;
       });
       counted.elements += part.n;

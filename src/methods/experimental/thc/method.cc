@@ -36,6 +36,7 @@ class TableSumRounds final : public LossyRounds {
   /// and whole words. Where their norms and words begin.
   struct Item {
     LossyPart part;
+    std::size_t first = 0;  ///< element of the tensor
     PowerBlocks blocks;
     std::size_t first_norm = 0, first_word = 0;
   };
@@ -50,7 +51,6 @@ class TableSumRounds final : public LossyRounds {
   /// Cuts a tensor into items, whose norms and words stand behind so many others.
   void add_items(const LossyPart& tensor, std::size_t& norms, std::size_t& words);
   void measure();
-  std::span<const float> values_of(const Item& item);
   /// An item's packed indices, which take the place of its words when they are gathered.
   std::span<std::uint8_t> indices_of(const Item& item);
   void quantise(const Item& item);
@@ -155,9 +155,9 @@ void TableSumRounds::add_items(const LossyPart& tensor, std::size_t& norms, std:
   const std::size_t most = 3 * std::max(options_.rotation, kLeastBlocks);
   for (std::uint64_t at = 0; at < tensor.n; at += most) {
     const std::uint64_t n = std::min<std::uint64_t>(most, tensor.n - at);
-    const LossyPart part{tensor.coder, tensor.first + at, n, tensor.begin + at};
+    const LossyPart part = range_of(tensor, at, n);
     const PowerBlocks blocks(static_cast<std::size_t>(n), options_.rotation);
-    items_.push_back({part, blocks, norms, words});
+    items_.push_back({part, at, blocks, norms, words});
     norms += blocks.count();
     words += gathers_ ? (index_bytes(blocks.padded(), options_.table.bits) + 3) / 4
                       : word_count(lanes_, blocks.padded());
@@ -173,7 +173,7 @@ void TableSumRounds::prepare(std::size_t round) {
   const Timer timer(work_.stats.encode_s);
   if (round_of(round) == Round::norms) {
     for (const LossyPart& tensor : work_.tensors)
-      if (!work_.is_exact(tensor)) tensor.coder->begin_taking(work_.gradient(tensor), work_.step);
+      if (!work_.is_exact(tensor)) work_.take(tensor);
     measure();
   }
   if (round_of(round) == Round::words && !gathers_)
@@ -201,21 +201,14 @@ std::span<std::uint8_t> TableSumRounds::indices_of(const Item& item) {
 }
 
 void TableSumRounds::measure() {
-  const Item* refused = nullptr;
   for (const Item& item : items_) {
-    const std::span<const float> values =
-        item.part.coder->take(item.part.range(), work_.gradient(item.part));
-    if (!measure_norms(values, item.blocks, item_norms_) && refused == nullptr) refused = &item;
+    const std::span<const float> values = work_.values(item.part);
+    if (!measure_norms(values, item.blocks, item_norms_))
+      item.part.coder->refuse(feedback::gradient_of(values), item.first);
     std::ranges::transform(
         item_norms_, norms_.begin() + static_cast<std::ptrdiff_t>(item.first_norm),
         [](float norm) { return std::int64_t{std::bit_cast<std::uint32_t>(norm)}; });
   }
-  // Only now, so that what is kept has the whole gradient.
-  if (refused != nullptr) refused->part.coder->refuse(values_of(*refused), refused->part.begin);
-}
-
-std::span<const float> TableSumRounds::values_of(const Item& item) {
-  return item.part.coder->values(item.part.range(), work_.gradient(item.part));
 }
 
 std::span<const float> TableSumRounds::norms_of(const Item& item) {
@@ -230,9 +223,9 @@ void TableSumRounds::quantise(const Item& item) {
   const std::span<const float> norms = norms_of(item);
   const std::uint64_t step = work_.step.step, rotation = coder.seed_of(step, true);
   rotated_.resize(item.blocks.padded());
-  rotate_to(values_of(item), item.blocks, rotation, rotated_, item.part.begin);
+  rotate_to(work_.values(item.part), item.blocks, rotation, rotated_, item.first);
   entries_.assign(item.blocks.padded(), 0);
-  const Draws draws{coder.seed_of(step, false), item.part.begin};
+  const Draws draws{coder.seed_of(step, false), item.first};
   if (gathers_) {
     indices_.resize(entries_.size());
     quantiser_.quantise(rotated_, item.blocks, norms, draws, indices_);
@@ -248,8 +241,8 @@ void TableSumRounds::quantise(const Item& item) {
   }
   if (coder.has_feedback()) {
     quantiser_.decode(entries_, item.blocks, norms, rotated_);
-    rotate_back_to(rotated_, item.blocks, rotation, rotated_, item.part.begin);
-    coder.note_sent(item.part.begin, std::span(rotated_).first(item.blocks.values()));
+    rotate_back_to(rotated_, item.blocks, rotation, rotated_, item.first);
+    coder.note_sent(item.first, std::span(rotated_).first(item.blocks.values()));
   }
   work_.stats.lossy.elements += item.part.n;
   work_.stats.lossy.asked += item.part.n;
@@ -285,8 +278,8 @@ void TableSumRounds::decode_gathered(const Item& item, std::span<const Payload> 
 
 void TableSumRounds::place_rotated(const Item& item) {
   rotate_back_to(rotated_, item.blocks, item.part.coder->seed_of(work_.step.step, true), rotated_,
-                 item.part.begin);
-  work_.put(std::span(rotated_).first(item.blocks.values()), item.part);
+                 item.first);
+  store_mean(std::span(rotated_).first(item.blocks.values()), item.part);
 }
 
 void TableSumRounds::finish() {

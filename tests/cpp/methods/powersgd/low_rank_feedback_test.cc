@@ -103,8 +103,8 @@ struct BothErrors {
       const Values b = mean.step(gradients);
       if (steps < 3) differ = std::max(differ, relative_error(a, b));
     }
-    return {norm(own.feedback[0].error()) / norm(matrix),
-            norm(mean.feedback[0].error()) / norm(matrix)};
+    return {norm(own.feedback[0].residual()) / norm(matrix),
+            norm(mean.feedback[0].residual()) / norm(matrix)};
   }
 };
 
@@ -149,7 +149,7 @@ TEST(LowRankFeedback, WhatIsDecodedAndWhatIsKeptAreAllGradients) {
       }
       for (const feedback::Feedback& each : world.feedback)
         for (std::size_t i = 0; i < left.size(); ++i)
-          left[i] -= double{each.error()[i]} / static_cast<double>(ranks);
+          left[i] -= double{each.residual()[i]} / static_cast<double>(ranks);
       double squares = 0;
       for (const double value : left) squares += value * value;
       EXPECT_LT(std::sqrt(squares), 20 * 3 * 20 * kUnit * norm(matrix)) << ranks << " ranks";

@@ -31,7 +31,7 @@ TEST(LowRankState, ResumedStepsAreThoseOfAnUninterruptedRun) {
       World resumed({.kind = kind, .seed = 9}, kShape, 2, FeedbackKind::error);
       for (std::size_t k = 0; k < 2; ++k) {
         resumed.ranks[k].load(kept.ranks[k].save());
-        resumed.feedback[k].load(kept.feedback[k].save());
+        resumed.feedback[k].load(testing::saved(kept.feedback[k]));
       }
       EXPECT_EQ(resumed.ranks[0].steps(), steps);
       for (std::uint64_t step = steps; step < steps + 3; ++step)

@@ -150,7 +150,7 @@ std::uint64_t hash_of_steps(LowRankKind kind) {
           world.step({some_values(37 * 1103, 2 * step), some_values(37 * 1103, 2 * step + 1)});
       out.bytes({reinterpret_cast<const std::uint8_t*>(decoded.data()), decoded.size() * 4});
       out.bytes(world.ranks[1].save());
-      out.bytes(world.feedback[1].save());
+      out.bytes(testing::saved(world.feedback[1]));
     }
   }
   return hash64(bytes);

@@ -8,8 +8,8 @@
 #pragma once
 
 #include <cstddef>
-#include <functional>
 #include <span>
+#include <vector>
 
 namespace gradwire::lossy {
 
@@ -32,12 +32,13 @@ void multiply_transposed(const float* matrix, MatrixView view, std::size_t matri
 void expand(const float* left, const float* right, MatrixView view, std::size_t matrix_rank,
             float* out) noexcept;
 
-/// Takes consecutive elements of a matrix, from element `first` on. Under SplitThreads, several
-/// threads call it at once.
-using BlockSink = std::function<void(std::size_t first, std::span<const float> values)>;
+/// A matrix as the product of two factors.
+struct LowRankMatrix {
+  MatrixView view{};
+  std::vector<float> left, right;
+};
 
-/// `expand` a few rows at a time, without storing the matrix.
-void expand_blocks(const float* left, const float* right, MatrixView view, std::size_t matrix_rank,
-                   const BlockSink& sink);
+/// The elements of the product from `first` on, with the bits of `expand`.
+void expand_range(const LowRankMatrix& matrix, std::size_t first, std::span<float> out) noexcept;
 
 }  // namespace gradwire::lossy

@@ -1,4 +1,4 @@
-#include "methods/powersgd/products.h"
+#include "lossy/transform/products.h"
 
 #include <algorithm>
 #include <cstring>
@@ -12,18 +12,18 @@
 namespace gradwire::lossy {
 namespace {
 
-constexpr std::size_t kLanes = 8;
+constexpr std::size_t kFloatLanes = 8;
 /// Columns of the matrix at a time: with four columns of a factor they fit the first cache.
 constexpr std::size_t kPieceColumns = 1024;
 /// Columns of a factor at a time, with two rows of the matrix where every row has sums of its own,
 /// four where rows are added up: what is summed fits the registers.
-constexpr std::size_t kGroup = 4;
+constexpr std::size_t kFactorGroup = 4;
 constexpr std::size_t kPair = 2;
 constexpr std::size_t kRows = 4;
 
-using Lanes [[gnu::vector_size(kLanes * sizeof(float))]] = float;
+using Lanes [[gnu::vector_size(kFloatLanes * sizeof(float))]] = float;
 
-/// sums[i][c] += kLanes products of row i and column c.
+/// sums[i][c] += kFloatLanes products of row i and column c.
 template <std::size_t kCount, std::size_t kGroupRows>
 inline void add_products(const Lanes (&row)[kGroupRows], const Lanes (&factor)[kCount],
                          Lanes (&sums)[kGroupRows][kCount]) noexcept {
@@ -34,12 +34,12 @@ inline void add_products(const Lanes (&row)[kGroupRows], const Lanes (&factor)[k
   }
 }
 
-/// Up to kLanes values of each of kCount runs, the rest zero.
+/// Up to kFloatLanes values of each of kCount runs, the rest zero.
 template <std::size_t kCount>
 inline void load_end(const float* values, std::size_t stride, std::size_t n,
                      Lanes (&out)[kCount]) noexcept {
   for (std::size_t k = 0; k < kCount; ++k) {
-    float padded[kLanes] = {};
+    float padded[kFloatLanes] = {};
     for (std::size_t lane = 0; lane < n; ++lane) padded[lane] = values[k * stride + lane];
     std::memcpy(&out[k], padded, sizeof(Lanes));
   }
@@ -58,8 +58,8 @@ inline void add_dots(const float* matrix, MatrixView view, std::size_t n, const 
   Lanes sums[kGroupRows][kCount] = {};
   Lanes row[kGroupRows];
   Lanes factor[kCount];
-  const std::size_t whole = n - n % kLanes;
-  for (std::size_t j = 0; j < whole; j += kLanes) {
+  const std::size_t whole = n - n % kFloatLanes;
+  for (std::size_t j = 0; j < whole; j += kFloatLanes) {
     for (std::size_t i = 0; i < kGroupRows; ++i)
       fetch_ahead(matrix + i * view.columns + j, 1, kGroupRows * view.columns * sizeof(float));
     load_lanes(matrix + j, view.columns, row);
@@ -85,8 +85,8 @@ inline void add_dots(const float* matrix, MatrixView view, std::size_t n, const 
 template <std::size_t kCount>
 inline void add_rows(const float* const (&rows)[kRows], MatrixView view, std::size_t n,
                      const float (&weights)[kCount][kRows], float* right) noexcept {
-  const std::size_t whole = n - n % kLanes;
-  for (std::size_t j = 0; j < whole; j += kLanes) {
+  const std::size_t whole = n - n % kFloatLanes;
+  for (std::size_t j = 0; j < whole; j += kFloatLanes) {
     for (const float* from : rows) fetch_ahead(from + j, 1, kRows * view.columns * sizeof(float));
     Lanes row[kRows];
     GRADWIRE_UNROLL
@@ -123,11 +123,12 @@ inline void add_weighted(const float* matrix, MatrixView view, std::size_t i, st
   add_rows<kCount>(rows, view, n, weights, right);
 }
 
-/// Calls each<count>(first) for the columns of a factor, up to kGroup at a time.
+/// Calls each<count>(first) for the columns of a factor, up to kFactorGroup at a time.
 template <typename Each>
 inline void in_groups(std::size_t matrix_rank, const Each& each) noexcept {
   std::size_t first = 0;
-  for (; first + kGroup <= matrix_rank; first += kGroup) each.template operator()<kGroup>(first);
+  for (; first + kFactorGroup <= matrix_rank; first += kFactorGroup)
+    each.template operator()<kFactorGroup>(first);
   switch (matrix_rank - first) {
     case 3:
       return each.template operator()<3>(first);
@@ -156,7 +157,7 @@ void dots(const float* matrix, MatrixView view, std::size_t matrix_rank, const f
   }
 }
 
-/// For the columns from `first`, a multiple of kLanes, to `last`.
+/// For the columns from `first`, a multiple of kFloatLanes, to `last`.
 void weighted_rows(const float* matrix, MatrixView view, std::size_t matrix_rank, const float* left,
                    std::size_t first, std::size_t last, float* right) noexcept {
   for (std::size_t at = first; at < last; at += kPieceColumns) {
@@ -169,57 +170,36 @@ void weighted_rows(const float* matrix, MatrixView view, std::size_t matrix_rank
   }
 }
 
-/// out[i][j] += the sum over kCount columns of left[c][i] right[c][j], for kGroupRows rows and n
-/// columns. With kFirst it sets instead.
-template <std::size_t kCount, std::size_t kGroupRows, bool kFirst>
+/// out[j] += the sum over kCount columns of left[c] right[c][j], for n columns of one row. With
+/// kFirst it sets instead.
+template <std::size_t kCount, bool kFirst>
 inline void add_outer(const float* left, const float* right, MatrixView view, std::size_t n,
                       float* out) noexcept {
-  float weights[kGroupRows][kCount];
-  for (std::size_t i = 0; i < kGroupRows; ++i)
-    for (std::size_t c = 0; c < kCount; ++c) weights[i][c] = left[c * view.rows + i];
-  const std::size_t whole = n - n % kLanes;
-  for (std::size_t j = 0; j < whole; j += kLanes) {
-    Lanes factor[kCount];
-    load_lanes(right + j, view.columns, factor);
+  float weights[kCount];
+  for (std::size_t c = 0; c < kCount; ++c) weights[c] = left[c * view.rows];
+  GRADWIRE_INDEPENDENT
+  for (std::size_t j = 0; j < n; ++j) {
+    float sum = kFirst ? 0 : out[j];
     GRADWIRE_UNROLL
-    for (std::size_t i = 0; i < kGroupRows; ++i) {
-      float* place = out + i * view.columns + j;
-      Lanes sum = {};
-      if constexpr (!kFirst) std::memcpy(&sum, place, sizeof(Lanes));
-      GRADWIRE_UNROLL
-      for (std::size_t c = 0; c < kCount; ++c) sum += factor[c] * weights[i][c];
-      std::memcpy(place, &sum, sizeof(Lanes));
-    }
+    for (std::size_t c = 0; c < kCount; ++c) sum += right[c * view.columns + j] * weights[c];
+    out[j] = sum;
   }
-  for (std::size_t i = 0; i < kGroupRows; ++i)
-    for (std::size_t j = whole; j < n; ++j) {
-      float& place = out[i * view.columns + j];
-      float sum = kFirst ? 0 : place;
-      for (std::size_t c = 0; c < kCount; ++c) sum += right[c * view.columns + j] * weights[i][c];
-      place = sum;
-    }
 }
 
-/// `count` rows, from the one that `left` points at.
-void expand_rows(const float* left, const float* right, MatrixView view, std::size_t matrix_rank,
-                 std::size_t count, float* out) noexcept {
-  for (std::size_t at = 0; at < view.columns; at += kPieceColumns) {
-    const std::size_t n = std::min(kPieceColumns, view.columns - at);
-    for (std::size_t i = 0; i < count; i += kPair) {
-      const bool is_last = i + kPair > count;
-      float* rows = out + i * view.columns + at;
+void expand_elements(const float* left, const float* right, MatrixView view,
+                     std::size_t matrix_rank, std::size_t first, std::span<float> out) noexcept {
+  simd::dispatch([&] {
+    for (std::size_t at = 0, n = 0; at < out.size(); at += n) {
+      const std::size_t row = (first + at) / view.columns, column = (first + at) % view.columns;
+      n = std::min({kPieceColumns, view.columns - column, out.size() - at});
       in_groups(matrix_rank, [&]<std::size_t kCount>(std::size_t c) {
-        const float* weights = left + c * view.rows + i;
-        const float* factor = right + c * view.columns + at;
-        if (is_last)
-          c == 0 ? add_outer<kCount, 1, true>(weights, factor, view, n, rows)
-                 : add_outer<kCount, 1, false>(weights, factor, view, n, rows);
-        else
-          c == 0 ? add_outer<kCount, kPair, true>(weights, factor, view, n, rows)
-                 : add_outer<kCount, kPair, false>(weights, factor, view, n, rows);
+        const float* weights = left + c * view.rows + row;
+        const float* factor = right + c * view.columns + column;
+        c == 0 ? add_outer<kCount, true>(weights, factor, view, n, &out[at])
+               : add_outer<kCount, false>(weights, factor, view, n, &out[at]);
       });
     }
-  }
+  });
 }
 
 }  // namespace
@@ -227,7 +207,7 @@ void expand_rows(const float* left, const float* right, MatrixView view, std::si
 void multiply(const float* matrix, MatrixView view, std::size_t matrix_rank, const float* right,
               float* left) noexcept {
   std::fill_n(left, matrix_rank * view.rows, 0.0F);
-  split_range(view.rows, 2 * kLanes, threads_for(view.size()),
+  split_range(view.rows, 2 * kFloatLanes, threads_for(view.size()),
               [&](std::size_t first, std::size_t last, std::size_t /*part*/) {
                 simd::dispatch([&] { dots(matrix, view, matrix_rank, right, first, last, left); });
               });
@@ -238,7 +218,7 @@ void multiply_transposed(const float* matrix, MatrixView view, std::size_t matri
   std::fill_n(right, matrix_rank * view.columns, 0.0F);
   // By columns, because the order of the rows in a sum must not depend on the threads.
   split_range(
-      view.columns, 8 * kLanes, threads_for(view.size()),
+      view.columns, 8 * kFloatLanes, threads_for(view.size()),
       [&](std::size_t first, std::size_t last, std::size_t /*part*/) {
         simd::dispatch([&] { weighted_rows(matrix, view, matrix_rank, left, first, last, right); });
       });
@@ -246,23 +226,12 @@ void multiply_transposed(const float* matrix, MatrixView view, std::size_t matri
 
 void expand(const float* left, const float* right, MatrixView view, std::size_t matrix_rank,
             float* out) noexcept {
-  simd::dispatch([&] { expand_rows(left, right, view, matrix_rank, view.rows, out); });
+  expand_elements(left, right, view, matrix_rank, 0, {out, view.size()});
 }
 
-void expand_blocks(const float* left, const float* right, MatrixView view, std::size_t matrix_rank,
-                   const BlockSink& sink) {
-  const std::size_t rows = kPair * std::max<std::size_t>(kPieceColumns / view.columns, 1);
-  split_range(view.rows, rows, threads_for(view.size()),
-              [&](std::size_t first, std::size_t last, std::size_t /*part*/) {
-                std::vector<float> block(rows * view.columns);
-                for (std::size_t i = first; i < last; i += rows) {
-                  const std::size_t count = std::min(rows, last - i);
-                  simd::dispatch([&] {
-                    expand_rows(left + i, right, view, matrix_rank, count, block.data());
-                  });
-                  sink(i * view.columns, std::span(block).first(count * view.columns));
-                }
-              });
+void expand_range(const LowRankMatrix& matrix, std::size_t first, std::span<float> out) noexcept {
+  expand_elements(matrix.left.data(), matrix.right.data(), matrix.view,
+                  matrix.left.size() / matrix.view.rows, first, out);
 }
 
 }  // namespace gradwire::lossy
