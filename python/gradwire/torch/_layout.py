@@ -52,6 +52,11 @@ class Layout(NamedTuple):
         return tuple(tensor.shape for tensor in self.tensors)
 
     @property
+    def is_by_parameter(self) -> bool:
+        """Tell whether a rank's share is the parameters that it codes, and not an equal run."""
+        return self.is_split and bool(self.names) and self.operation == ALL_REDUCE
+
+    @property
     def label(self) -> str:
         """How errors name it."""
         return f"{self.operation if self.is_last is None else 'bucket'} {self.bucket}"

@@ -66,12 +66,13 @@ def run_ddp(device, spec, group=None, **options):
 def ddp_with_one_rank_per_node(rank, world, device):
     gloo = begin(range(world))
     staging._LEAST_BLOCK = 512
+    size = sum(p.nbytes for p in Model(CPU).parameters())
     for spec in ("lossless", "none", "bf16", "bf16+lossless", *LOSSY):
         weights, stats = run_ddp(device, spec)
         assert weights == run_ddp(CPU, spec, gloo)[0], spec
         assert (stats.sent_bytes == 0) == (spec in ("none", "bf16"))
-    if not accelerator.REAL:  # the power of two above the gradients, for one session after another
-        assert simulation.pinned_bytes() == 2**16 > sum(p.nbytes for p in Model(CPU).parameters())
+        if not accelerator.REAL and spec not in LOSSY:  # for one session after another
+            assert simulation.pinned_bytes() == 2**16 > size
 
     state, hook = gradwire.torch.hook("lossless")
     with pytest.raises(gradwire.ArgumentError, match=r"bucket 0 is torch\.strided on meta"):

@@ -1,5 +1,6 @@
 """Error feedback under FSDP2 without replicas trains as DDP does with one residual per node."""
 
+import copy
 from unittest import mock
 
 import pytest
@@ -9,6 +10,7 @@ import torch.distributed.checkpoint as dcp
 from gradwire import ArgumentError, _core
 from gradwire.torch import Rule, attach
 from gradwire.torch._config.support import is_supported
+from gradwire.torch._lossy import local_group
 from ranks import run_ranks, successes
 from sharded_training import (
     ADAM,
@@ -33,9 +35,9 @@ TOPK = "topk(values=f32)"
 
 def both(spec, kind, nodes=NODES):
     """Return DDP's set-up and FSDP2's."""
-    local_group = "auto" if len(set(nodes)) < len(nodes) else None
+    by_node = "auto" if len(set(nodes)) < len(nodes) else None
     return (
-        prepared(data_parallel(), spec, kind, nodes=nodes, local_group=local_group),
+        prepared(data_parallel(), spec, kind, nodes=nodes, local_group=by_node),
         prepared(shard(Model(), mesh_of(len(nodes))), spec, kind, nodes=nodes),
     )
 
@@ -135,6 +137,58 @@ def test_a_node_has_one_residual_which_resumes_also_through_another_mesh(tmp_pat
     bytes_per_parameter = successes(run_ranks(check_checkpoints, 4, tmp_path))
     assert sum(bytes_per_parameter[:2]) == pytest.approx(4, abs=0.2)
     assert max(bytes_per_parameter) < 2.5
+
+
+def check_slices(rank, world, folder):
+    def start(least, source=None):
+        with mock.patch.object(local_group, "_LEAST_SLICED", least):
+            model = shard(Model(), mesh_of(world))
+            run = prepared(model, "dgc(keep=0.01,values=f32,mask=false)", SGD, nodes=NODES)
+        if source and source != "hybrid":
+            train(*run[:2], range(1))  # The state then has tensors of other shapes.
+        if source:
+            dcp.load({"model": run[0], "gradwire": run[2]}, checkpoint_id=folder / source)
+            run[1].load_state_dict(copy.deepcopy(momentum))
+        return run
+
+    def saved_bytes(state):
+        return state._lossy_states()[0].means.state.saved_size
+
+    found, sizes = [], []
+    for least in (2**20, 1000):
+        model, optimizer, state = start(least)
+        train(model, optimizer, range(2))
+        dcp.save({"model": model, "gradwire": state}, checkpoint_id=folder / str(least))
+        momentum = copy.deepcopy(optimizer.state_dict())
+        found.append(train(model, optimizer, range(2, 4)))
+        sizes.append(saved_bytes(state))
+    for least, source in [(1000, "1000"), (1000, str(2**20)), (2**20, "1000")]:
+        found.append(train(*start(least, source)[:2], range(2, 4)))
+    hybrid = prepared(shard(Model(), mesh_of(2, 2)), state.options.spec.text, SGD, nodes=NODES)
+    dcp.load({"model": hybrid[0], "gradwire": hybrid[2]}, checkpoint_id=folder / "1000")
+    dcp.save({"model": hybrid[0], "gradwire": hybrid[2]}, checkpoint_id=folder / "hybrid")
+    found.append(train(*start(1000, "hybrid")[:2], range(2, 4)))
+    differences = [float((one - found[0]).abs().max()) for one in found]
+    assert not any(differences), differences
+    return sizes
+
+
+@pytest.mark.slow
+def test_large_parameters_are_sliced_with_the_same_weights_and_checkpoints_resume(tmp_path):
+    whole, sliced = zip(*successes(run_ranks(check_slices, 4, tmp_path))[:2], strict=True)
+    assert max(whole) > 1.3 * min(whole)
+    assert max(sliced) < 1.05 * min(sliced)
+
+
+def check_adam(rank, world):
+    model, optimizer, state = prepared(data_parallel(), "dgc(keep=0.01)", ADAM)
+    train(model, optimizer, range(1))
+    arrays = state._lossy_states()[0].means.state
+    return [len(arrays.array("first.weight", kind)) for kind in _core.LossyArray]
+
+
+def test_dgc_keeps_no_momentum_under_adam():
+    assert successes(run_ranks(check_adam, 2)) == [[96 * 131, 0, 0, 0]] * 2
 
 
 def check_memory(rank, world):

@@ -22,6 +22,7 @@ MIB = 2**20
 MOST_CONNECTIONS = 128
 _PINGS = 8
 _MOST_THREADS = 8
+_XEON_LEVEL_2_S = 1.9e-9  # on one core at 2 GHz, for which C++ knows the times of its lossy coders
 LONG_S = 0.002  #: a round trip above which one connection may not fill a link
 _MOST_PROBE_BYTES = 128 * MIB
 _RETRANSMISSION_S = 0.25  # TCP's shortest time-out, for which one connection may hold up the stream
@@ -59,6 +60,12 @@ class Link:
     def is_slow(self) -> bool:
         """Tell whether level 0 takes clearly less time than the third of the bytes it saves."""
         return self.level_0_s < 0.25 / self.bytes_per_s
+
+    def lossy_bytes_per_s(self, ranks_per_node: int) -> float:
+        """Return a rank's bandwidth relative to its speed of coding, as ``LossyStep`` takes it."""
+        if not math.isfinite(self.bytes_per_s):
+            return 0.0
+        return self.bytes_per_s / ranks_per_node * (self.level_2_s / _XEON_LEVEL_2_S or 1.0)
 
     def window(self) -> Window:
         """Twice the bandwidth-delay product, with 10 ms more delay for a thread that is busy."""

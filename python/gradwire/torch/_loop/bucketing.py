@@ -7,23 +7,28 @@ then a resumed run regroups its gradients as the saved run had them.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
 
-from gradwire.torch._layout import Layout, dtype_name, slices
+from gradwire.torch._layout import Layout, dtype_name
 from gradwire.torch._lossy.means import fingerprint
 
 Plan = list[tuple[int, list[str]]]  #: index and parameter names of each bucket
 #: Starts the exchange of a ``PendingMean``.
 Start = Callable[[Layout, torch.Tensor, Callable[[], None]], None]
+#: Returns the view of each tensor in a buffer.
+Parts = Callable[[Layout, torch.Tensor], dict[str, torch.Tensor]]
 
 
 class PendingMean(NamedTuple):
     layout: Layout
     buffer: torch.Tensor
     done: Callable[[], None]  #: to be called when the buffer holds the mean
+    #: The context in which the buffer may be written to, such as the stream of a device.
+    writing: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
 
 
 class Bucketing:
@@ -31,7 +36,12 @@ class Bucketing:
         self.plan: Plan = []  #: of the last pass
         self._saved: Plan = []
         self._provisional_passes = provisional_passes
+        self._has_provisional = provisional_passes > 0
         self._waiting: list[tuple[PendingMean, Start]] = []
+
+    @property
+    def may_regroup(self) -> bool:
+        return self._has_provisional and bool(self._saved)
 
     def resume(self, plan: Plan) -> None:
         self.plan = self._saved = plan
@@ -51,19 +61,22 @@ class Bucketing:
         else:
             self._start(bucket, start)
 
-    def flush(self) -> None:
+    def flush(self, parts_of: Parts) -> None:
         waiting, self._waiting = self._waiting, []
-        for bucket in _regroup([bucket for bucket, _ in waiting], self._saved):
+        for bucket in _regroup([bucket for bucket, _ in waiting], self._saved, parts_of):
             self._start(bucket, waiting[-1][1])
 
+    def note(self, layout: Layout) -> None:
+        self.plan.append((layout.bucket, list(layout.names)))
+
     def _start(self, bucket: PendingMean, start: Start) -> None:
-        self.plan.append((bucket.layout.bucket, list(bucket.layout.names)))
-        start(*bucket)
+        self.note(bucket.layout)
+        start(bucket.layout, bucket.buffer, bucket.done)
 
 
-def _regroup(buckets: list[PendingMean], plan: Plan) -> list[PendingMean]:
+def _regroup(buckets: list[PendingMean], plan: Plan, parts_of: Parts) -> list[PendingMean]:
     """Return copies that follow the plan, or the buckets themselves if the model has changed."""
-    parts = {name: part for b in buckets for name, part in slices(b.layout, b.buffer).items()}
+    parts = {name: part for b in buckets for name, part in parts_of(b.layout, b.buffer).items()}
     if sorted(parts) != sorted(name for _, names in plan for name in names):
         return buckets
     if any(len({parts[name].dtype for name in names}) != 1 for _, names in plan):
@@ -83,7 +96,7 @@ def _regroup(buckets: list[PendingMean], plan: Plan) -> list[PendingMean]:
         if remaining:
             return
         for copy in copies:
-            for name, mean in slices(*copy).items():
+            for name, mean in parts_of(*copy).items():
                 parts[name].copy_(mean)
         for bucket in buckets:
             bucket.done()

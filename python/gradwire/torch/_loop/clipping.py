@@ -32,10 +32,10 @@ class Clipping:
         self._factors: dict[str, float] = {}
         self._shard_norms: dict[str, torch.Tensor] = {}
 
-    def note_means(self, means: Mapping[str, torch.Tensor], accumulating: Container[str]) -> None:
-        for name, mean in means.items():
+    def note_means(self, norms: Mapping[str, float], accumulating: Container[str]) -> None:
+        for name, norm in norms.items():
             earlier = self._delivered.get(name, 0.0) if name in accumulating else 0.0
-            self._delivered[name] = earlier + float(_norm(mean))
+            self._delivered[name] = earlier + norm
 
     def note_shards(self, gradients: Mapping[str, torch.Tensor], loss_scale: float) -> None:
         """Where a rank applies only a shard of the means, its norm is the one to compare with."""
@@ -96,6 +96,8 @@ def _combined(norms: list[torch.Tensor]) -> torch.Tensor:
 
 
 def _norm(values: torch.Tensor) -> torch.Tensor:
+    """bfloat16 has the range of float32 and is summed in it; asking for that would copy it."""
     dtype = torch.promote_types(values.dtype, torch.float32)
-    norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=dtype)
+    asked = None if values.dtype == torch.bfloat16 else dtype
+    norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=asked).to(dtype)
     return norm

@@ -31,6 +31,13 @@ class Momentum:
         self._has_optimizer = False
         self._foreign_steps = 0
 
+    def bind(self, optimizer: Any) -> None:
+        """Under Adam the method's momentum is off from the start, and so never takes memory."""
+        for name, _, group in held_by(optimizer, self.names):
+            if "betas" in group and momentum_of(group):
+                self.overrides[name] = _OFF
+                self._warn_of_lost_correction(optimizer)
+
     def before_step(self, optimizer: Any) -> None:
         """Gradients may not exist yet: a closure computes them inside ``step``."""
         for name, parameter, group in held_by(optimizer, self.names):

@@ -24,7 +24,7 @@ from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
-from gradwire.torch._layout import ALL_REDUCE, Layout, slices
+from gradwire.torch._layout import ALL_REDUCE, Layout
 from gradwire.torch._loop import discovery, events
 from gradwire.torch._loop.bucketing import Bucketing, PendingMean, Start
 from gradwire.torch._loop.clipping import Clipping
@@ -65,9 +65,8 @@ class LossyReducer:
         self._watch = GradientWatch({})
         self._watch_momentum()
         self._bucketing = Bucketing()
-        # The first backup undoes all passes since the last optimizer step, after an overflow or a
-        # discard. The second undoes one pass for a parameter that no rank has used.
-        self._before_step, self._before_pass = means.new_backup(), means.new_backup()
+        # It undoes all passes since the last optimizer step, after an overflow or a discard.
+        self._before_step = means.new_backup()
         self._pass = _Pass()
         self._is_ddp = False
         self._clipping = Clipping()
@@ -90,7 +89,7 @@ class LossyReducer:
 
     def start_anew(self, options: Options) -> None:
         self.means.start_anew(options)
-        self._before_step, self._before_pass = self.means.new_backup(), self.means.new_backup()
+        self._before_step = self.means.new_backup()
 
     def follow_parameters(self, parameters: Mapping[str, torch.Tensor]) -> None:
         """Take the tensors that optimizers now step under these names."""
@@ -130,6 +129,7 @@ class LossyReducer:
             discovery.unsubscribe(self)
             for optimizer in optimizers:
                 events.bind(self, optimizer)
+                self._momentum.bind(optimizer)
         elif optimizers:
             self.means.warn(
                 "optimizer= holds none of this model's parameters and is ignored; pass the "
@@ -143,7 +143,7 @@ class LossyReducer:
         events.unbind(self)
         self._watch.close()
         self.means.close()
-        self._before_step, self._before_pass = self.means.new_backup(), self.means.new_backup()
+        self._before_step = self.means.new_backup()
         self._backed_up = set()
         self._pass = _Pass()
 
@@ -157,11 +157,7 @@ class LossyReducer:
         loop: dict[str, object] = {"unit": self.scale.unit, "momentum": momentum, "buckets": plan}
         if self._stepped:
             loop |= {"clipping": self._clipping.save(), "discards": self._discards}
-        if (local := self.means.local_group) is not None:
-            loop["node_size"] = local.size
-        return json.dumps(
-            loop | ({"coders": local.coders} if local and any(local.coders.values()) else {})
-        )
+        return json.dumps(loop | (local.save() if (local := self.means.local_group) else {}))
 
     def load(self, parts: dict[str, np.ndarray], loop: str) -> None:
         """parts: for ``LossyMeans.load``. loop: from ``save_loop``."""
@@ -170,11 +166,11 @@ class LossyReducer:
             momentum = {n: (float(m), bool(k)) for n, (m, k) in saved.get("momentum", {}).items()}
             plan = [(int(index), list(names)) for index, names in saved.get("buckets", [])]
             coders = {name: int(coder) for name, coder in saved.get("coders", {}).items()}
-            clipping = Clipping()
+            slices, clipping = int(saved.get("slices", 1)), Clipping()
             clipping.load(saved.get("clipping", clipping.save()))
         except (AttributeError, TypeError, ValueError) as error:
             raise ArgumentError(f"state: 'loop' is not what state_dict gave: {error}") from None
-        self.means.load(parts, coders)
+        self.means.load(parts, coders, slices)
         self._watch_momentum()  # the state may have brought the defaults of an earlier release
         self.scale.unit = saved.get("unit")
         self._momentum.overrides = momentum
@@ -287,68 +283,94 @@ class LossyReducer:
                 overrides[name] = (fixed / _FIXED_POINT, bool(is_nesterov))
 
     def reduce(self, bucket: PendingMean, start: Start) -> None:
-        """Replace a bucket's values by their lossy mean, and then call its ``done``."""
-        now, (layout, buffer, _) = self._pass, bucket
-        now.names += layout.names
-        now.idle.update(filter(self._watch.is_idle, layout.names))
-        if self._is_ddp and self._watch.carried:
-            for name, part in slices(layout, buffer).items():
-                if now.accumulating.get(name):
-                    part.zero_()
-                elif name in self._watch.carried:
-                    part.sub_(self._watch.carried[name].values)
-        if now.may_overflow:
-            if buffer.dtype == torch.float16:  # in which unscaled gradients would underflow
-                layout, buffer = layout._replace(dtype="float32"), buffer.float()
-            if not _is_finite(buffer.div_(self.scale.divisor or 1.0)):
-                now.overflows = True
-                buffer.zero_()
-        self._prepare_state(layout)
+        """Replace a bucket's values on the host by their lossy mean, and then call its ``done``."""
+        now, layout = self._pass, self._begin_bucket(bucket.layout)
+        for name, part, carried in self._carried(layout, bucket.buffer):
+            part.zero_() if now.accumulating.get(name) else part.sub_(carried)
+        buffer = bucket.buffer.to(getattr(torch, layout.dtype))
+        if now.may_overflow and not _is_finite(buffer.div_(self.scale.divisor or 1.0)):
+            now.overflows = True
+            buffer.zero_()
         self._bucketing.add(
             PendingMean(layout, buffer, partial(self._reduced, bucket, buffer)), start
         )
 
     def flush(self) -> None:
         """Call after the last bucket of a pass."""
-        self._bucketing.flush()
+        self._bucketing.flush(self.means.parts)
 
-    def _prepare_state(self, layout: Layout) -> None:
+    @property
+    def needs_whole_buckets(self) -> bool:
+        """Tell, on any thread, whether this pass must use ``reduce`` and not ``begin_stream``."""
+        return self._is_ddp and (bool(self._watch.carried) or self._bucketing.may_regroup)
+
+    def begin_stream(self, layout: Layout) -> Layout:
+        """Begin a bucket that comes in chunks. Returns the layout for ``add`` and the exchange."""
+        self._bucketing.note(layout)
+        return self._begin_bucket(layout)
+
+    def add(self, layout: Layout, chunk: torch.Tensor) -> None:
+        loss_scale = (self.scale.divisor or 1.0) if self._pass.may_overflow else None
+        self._pass.overflows |= not self.means.add(layout, chunk, loss_scale)
+
+    def rescale(self, means: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        """Return means times the loss scale, in the gradients' dtype and in the same memory."""
+        if self._pass.may_overflow:
+            means.mul_(self.scale.divisor or 1.0)
+        if means.dtype != dtype:
+            means = means.view(dtype)[: len(means)].copy_(means.to(dtype))
+            self._pass.overflows |= not _is_finite(means)
+        return means
+
+    def end_bucket(self, bucket: PendingMean) -> None:
+        """Call it when the buffer holds the mean."""
+        now, names = self._pass, bucket.layout.names
+        norms = self.means.take_norms(names)
+        if self._stepped:
+            self._clipping.note_means(norms, now.accumulating)
+        if self._is_ddp and (now.may_overflow or not now.idle.isdisjoint(names)):
+            now.held.append(bucket)
+        else:
+            bucket.done()
+
+    def _begin_bucket(self, layout: Layout) -> Layout:
         now = self._pass
+        if now.may_overflow and layout.dtype == "float16":  # Unscaled gradients would underflow.
+            layout = layout._replace(dtype="float32")
+        now.names += layout.names
+        now.idle.update(filter(self._watch.is_idle, layout.names))
         self.means.bucket(layout)  # creates the state of its tensors
         for name in layout.names:
-            accumulates = name in now.accumulating
+            accumulates, is_idle = name in now.accumulating, name in now.idle
             if not (now.may_overflow or self._discards):
                 self._backed_up.discard(name)
             elif not (accumulates and name in self._before_step):
                 self._before_step.save(name)
                 self._backed_up.add(name)
-            if name in now.idle:
-                self._before_pass.save(name)
-            if accumulates or name in self._momentum.overrides:
-                self.means.adjust(name, accumulates, *self._momentum.overrides.get(name, ()))
+            if accumulates or is_idle or name in self._momentum.overrides:
+                momentum, nesterov = self._momentum.overrides.get(name, (None, False))
+                self.means.adjust(name, accumulates, momentum, nesterov, is_idle)
+        return layout
+
+    def _carried(self, layout: Layout, buffer: Any) -> Iterator[tuple[str, Any, Any]]:
+        """Yield each tensor of a bucket that holds earlier micro-batches' means, and those."""
+        if self._is_ddp and (carried := self._watch.carried):
+            own = self.means.own_elements(layout)
+            for name, part in self.means.parts(layout, buffer).items():
+                if name in carried:
+                    yield name, part, carried[name].values[own[name]]
 
     def _reduced(self, bucket: PendingMean, mean: Any) -> None:
-        now, (layout, buffer, done) = self._pass, bucket
-        if self._stepped and layout.operation == ALL_REDUCE:
-            means = self.means.own_parts(layout, mean) if layout.is_split else slices(layout, mean)
-            self._clipping.note_means(means, now.accumulating)
-        if now.may_overflow:
-            mean.mul_(self.scale.divisor or 1.0)
-            if mean is not buffer:
-                buffer.copy_(mean)
-                is_whole = layout.operation == ALL_REDUCE  # else only this rank's shard has means
-                among_ranks = self.means.rank, self.means.world
-                index, count = self.means.place if layout.is_split else among_ranks
-                own = buffer if is_whole else buffer.view(count, -1)[index]
-                now.overflows |= not _is_finite(own)
-        if self._is_ddp and self._watch.carried:
-            for name, part in slices(layout, buffer).items():
-                if name in self._watch.carried:
-                    part.add_(self._watch.carried[name].values)
-        if self._is_ddp and (now.may_overflow or not now.idle.isdisjoint(layout.names)):
-            now.held.append(bucket)
-        else:
-            done()
+        layout, buffer = bucket.layout, bucket.buffer
+        if layout.operation != ALL_REDUCE:  # Only this rank's shard has means.
+            among_ranks = self.means.rank, self.means.world
+            index, count = self.means.place if layout.is_split else among_ranks
+            mean, buffer = mean.view(count, -1)[index], buffer.view(count, -1)[index]
+        if (scaled := self.rescale(mean, buffer.dtype)).data_ptr() != buffer.data_ptr():
+            buffer.copy_(scaled)
+        for _, part, carried in self._carried(layout, buffer):
+            part.add_(carried)
+        self.end_bucket(bucket)
 
     # --- at its end -------------------------------------------------------------------------------
 
@@ -397,6 +419,9 @@ class LossyReducer:
     def _commit_or_roll_back(self, *, has_failed: bool) -> None:
         now, self._pass = self._pass, _Pass()
         self.has_overflowed = now.overflows
+        unused = set() if has_failed else self._unused_everywhere(now)
+        for name in unused:
+            self.means.state.undo(name)
         self.means.end_step(applied=not (has_failed or now.overflows))
         if has_failed:
             self._watch.reduced.clear()
@@ -404,18 +429,16 @@ class LossyReducer:
             return
         if not now.overflows:
             self._clipping.end_pass()
-        unused = self._unused_everywhere(now)
         earlier = [n for n in now.accumulating if now.overflows and n in self._before_step]
         for name in {*now.names, *earlier}:
             if now.overflows or now.accumulating.get(name):
                 self._before_step.restore(name)
-            elif name in unused:
-                self._before_pass.restore(name)
-        for layout, buffer, done in now.held:
-            if now.overflows:
-                mark_overflow([buffer])
-            elif unused:
-                self._leave_unchanged(unused, layout, buffer)
+        for layout, buffer, done, writing in now.held:
+            with writing():
+                if now.overflows:
+                    mark_overflow([buffer])
+                elif unused:
+                    self._leave_unchanged(unused, layout, buffer)
             done()
         self._watch.end_pass(now.names)
         self._dropped = unused
@@ -428,11 +451,12 @@ class LossyReducer:
 
     def _leave_unchanged(self, unused: set[str], layout: Layout, buffer: Any) -> None:
         """With ``gradient_as_bucket_view`` the loop sees even the means that DDP drops."""
-        for name, part in slices(layout, buffer).items():
-            if name in unused and name in self._watch.carried:
-                part.copy_(self._watch.carried[name].values)
-            elif name in unused:
+        for name, part in self.means.parts(layout, buffer).items():
+            if name in unused:
                 part.zero_()
+        for name, part, carried in self._carried(layout, buffer):
+            if name in unused:
+                part.copy_(carried)
 
 
 def mark_overflow(gradients: Iterable[torch.Tensor | None]) -> None:

@@ -1,31 +1,43 @@
 """How the ranks of a node share a lossy method under ``local_group``.
 
 Each parameter has one coder on every node: the rank that gets the node's sum, compresses it and
-keeps its residual.
+keeps its residual. A parameter that would leave one rank with too much of the work, such as a
+language model's embedding, is cut into slices of rows, one for each rank.
 """
 
 from __future__ import annotations
 
+import math
 import struct
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import torch
 
 from gradwire import _core
 from gradwire.errors import ArgumentError
 from gradwire.torch._comm.peers import Peers
+from gradwire.torch._layout import Shape
 
 _NO_DELAY = [0, 0]
+#: A parameter is sliced if it has this many elements, and a quarter of a rank's fair share.
+_LEAST_SLICED = 2**20
 
 
 class LocalGroup:
     def __init__(
-        self, peers: Peers, sizes: Mapping[str, int], spans_model: bool, shares: bool
+        self,
+        peers: Peers,
+        sizes: Mapping[str, int],
+        spans_model: bool,
+        shares: bool,
+        can_slice: Callable[[str, int], bool],
     ) -> None:
         """sizes: elements by parameter, in the model's order. spans_model: of the method.
 
         shares: all ranks of a node code, and not only its first.
+        can_slice: whether the method works on so many slices of a parameter.
         """
         self._peers, self._names = peers, sorted(sizes)
         self.nodes = peers.nodes.numbers
@@ -33,20 +45,55 @@ class LocalGroup:
         self._count = 1 if spans_model else min(map(len, peers.nodes.members))
         #: Only the first rank of each node follows the method's decisions.
         self.first_rank_decides = spans_model and peers.nodes.count < peers.world
-        self.coders: dict[str, int] = {}  #: local rank by parameter; 0 for those not named
+        #: The local rank or ``SLICED`` by parameter; 0 for those not named.
+        self.coders: dict[str, int] = {}
+        self.slices = self._count if shares else 1
+        least = max(_LEAST_SLICED, sum(sizes.values()) // (4 * self.slices))
         # DDP fills its buckets from the last parameter on, so this also balances each bucket.
-        loads = [0] * (self._count if shares else 1)
+        loads = [0] * self.slices
         for name in reversed(list(sizes)):
-            self.coders[name] = loads.index(min(loads))
-            loads[self.coders[name]] += sizes[name]
+            if sizes[name] >= least and can_slice(name, self.slices):
+                self.coders[name] = _core.SLICED
+            else:
+                self.coders[name] = loads.index(min(loads))
+                loads[self.coders[name]] += sizes[name]
 
-    def resume(self, coders: Mapping[str, int]) -> None:
+    def rows(self, name: str, shape: Shape, position: int) -> range:
+        """Return the rows of a parameter that a rank of the node codes. A scalar has one."""
+        rows, coder = shape[0] if shape else 1, self.coders.get(name, 0)
+        if coder != _core.SLICED or position >= self.slices:
+            return range(rows if coder == position else 0)
+        return range(rows * position // self.slices, rows * (position + 1) // self.slices)
+
+    def elements(self, name: str, shape: Shape, position: int) -> slice:
+        rows, width = self.rows(name, shape, position), math.prod(shape[1:])
+        return slice(rows.start * width, rows.stop * width)
+
+    def codes(self, name: str, position: int) -> bool:
+        coder = self.coders.get(name, 0)
+        return position < self.slices if coder == _core.SLICED else coder == position
+
+    def save(self) -> dict[str, Any]:
+        saved: dict[str, Any] = {"node_size": self.size}
+        if any(self.coders.values()):
+            saved["coders"] = self.coders
+        return saved | ({"slices": self.slices} if _core.SLICED in self.coders.values() else {})
+
+    def moves(self, coders: Mapping[str, int], slices: int) -> bool:
+        """Tell whether ``resume`` would give a parameter to other ranks."""
+        names = {*coders, *self.coders}
+        if any(coders.get(name, 0) != self.coders.get(name, 0) for name in names):
+            return True
+        return _core.SLICED in coders.values() and slices != self.slices
+
+    def resume(self, coders: Mapping[str, int], slices: int) -> None:
         """Leave the residuals where a checkpoint has them; without ``coders``, on first ranks."""
-        self.coders = dict(coders)
+        self.coders, self.slices = dict(coders), slices
 
-    def check(self, coders: Mapping[str, int]) -> None:
+    def check(self, coders: Mapping[str, int], slices: int) -> None:
         """Raise ArgumentError unless ``resume`` can take them."""
-        if (needed := max(coders.values(), default=0) + 1) > self._count:
+        ranks = (slices if coder == _core.SLICED else coder + 1 for coder in coders.values())
+        if (needed := max(ranks, default=1)) > self._count:
             raise ArgumentError(
                 f"state: its residuals lie on {needed} ranks of each node, but the smallest node "
                 f"has {self._count}; resume with the same nodes"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
@@ -91,8 +91,8 @@ class LossyMeans:
     def start_anew(self, options: Options) -> None:
         """Make an empty state, for ranks or for nodes as the options say."""
         peers, names, shapes, scatters = self._arguments
-        bandwidth = options.link.bytes_per_s
-        self._bandwidth = bandwidth if math.isfinite(bandwidth) else 0.0
+        sharing = len(peers.nodes.local) if peers.nodes.count > 1 else 1
+        self._bandwidth = options.link.lossy_bytes_per_s(sharing)
         self.rank, self.world = peers.rank, peers.world
         self.spec = options.spec.text
         self._rules_exempt = options.rules.only_exempt()
@@ -113,7 +113,8 @@ class LossyMeans:
         self.adjust = self._state.adjust
         self.extension = extension_for(self._state, peers)
         self._buckets: dict[int, tuple[Layout, _core.LossyBucket]] = {}
-        self._shares: dict[int, _core.LossyBucket] = {}  # this rank's tensors of split buckets
+        self._shares: dict[int, _core.LossyBucket] = {}  # this rank's part of split reduce-scatters
+        self._norms: dict[str, float] = {}
         group_of = options.rules.group_of
         if shapes is None:
             shapes = {
@@ -130,7 +131,13 @@ class LossyMeans:
         if options.is_hierarchical:
             sizes = {name: math.prod(shape) for name, (shape, _) in self._tensors.items()}
             self.local_group = LocalGroup(
-                peers, sizes, self._state.spans_model, options.shares_residuals
+                peers,
+                sizes,
+                self._state.spans_model,
+                options.shares_residuals,
+                lambda name, count: (
+                    not scatters and self._state.can_slice((name, *self._tensors[name]), count)
+                ),
             )
         self._omits_foreign = options.omits_foreign_state
         self._led_delays: list[_core.LossyDelay] | None = None
@@ -163,7 +170,7 @@ class LossyMeans:
     def _is_omitted(self, name: str) -> bool:
         """The state takes such a tensor for an exact one, which has no arrays."""
         group = self.local_group if self._omits_foreign else None
-        return group is not None and group.coders.get(name, 0) != self._nodes.position
+        return group is not None and not group.codes(name, self._nodes.position)
 
     def _delay_group(self) -> LocalGroup | None:
         """Return the group in which a rank knows the delays of some parameters only."""
@@ -223,10 +230,20 @@ class LossyMeans:
         return self._state.saved_bound(tensors) + self.extension.saved_bound()
 
     def codes(self, name: str) -> bool:
-        """Tell whether this rank keeps the state of a whole tensor of this name."""
+        """Tell whether this rank keeps the state of this tensor, or of a slice of it."""
         group = self.local_group
-        is_own = group is None or self._nodes.local[group.coders.get(name, 0)] == self.rank
-        return is_own and name in self._tensors
+        return (group is None or group.codes(name, self._nodes.position)) and name in self._tensors
+
+    def sliced_rows(self) -> dict[str, tuple[int, int]]:
+        """Return the first row and the number of rows of each slice that this rank codes."""
+        if (group := self.local_group) is None:
+            return {}
+        rows = {
+            name: group.rows(name, shape, self._nodes.position)
+            for name, (shape, _) in self._tensors.items()
+            if group.coders.get(name) == _core.SLICED
+        }
+        return {name: (own.start, len(own)) for name, own in rows.items() if own}
 
     def codes_like(self, rank: int) -> bool:
         """Tell whether another rank keeps the state of the same tensors as this one."""
@@ -236,7 +253,10 @@ class LossyMeans:
 
     def writable_array(self, name: str, kind: _core.LossyArray) -> np.ndarray:
         """A flat view, valid until the next step; empty if the tensor has no such array."""
-        self._state.add_tensor((name, *self._tensors[name]))
+        shape, is_exact = self._tensors[name]
+        if (rows := self.sliced_rows().get(name)) is not None:
+            shape = (rows[1], *shape[1:])
+        self._state.add_tensor((name, shape, is_exact))
         return self._state.writable_array(name, kind)
 
     def shrink(self, name: str, factor: float) -> None:
@@ -248,17 +268,23 @@ class LossyMeans:
     def new_backup(self) -> Backup:
         return Backup(self._state)
 
-    def load(self, parts: dict[str, np.ndarray], coders: dict[str, int] | None = None) -> None:
+    def load(
+        self, parts: dict[str, np.ndarray], coders: dict[str, int] | None = None, slices: int = 1
+    ) -> None:
         """Raises ArgumentError for a state of another method, rank, world or shape.
 
-        coders: of the ``local_group`` that saved it.
+        coders, slices: of the ``local_group`` that saved it.
         """
-        if self.local_group is not None:
-            self.local_group.check(coders or {})
+        group, coders = self.local_group, coders or {}
+        if group is not None:
+            group.check(coders, slices)
+        if group is not None and group.moves(coders, slices):
+            # The tensors may get other shapes. A trial comes first, so that an error loses nothing.
+            _core.LossyState(self._state.spec, *self.place).load(parts["lossy"])
+            self.close()
+            self._state.forget_tensors()
+            group.resume(coders, slices)
         self._state.load(parts["lossy"])
-        if self.local_group is not None:
-            self.local_group.resume(coders or {})
-            self._buckets.clear()
         self.extension.load(bytes(parts.get("training", b"")))
 
     # --- in a step --------------------------------------------------------------------------------
@@ -284,33 +310,56 @@ class LossyMeans:
                 bucket = make(named)
             else:
                 coders = [self.local_group.coders.get(name, 0) for name, _, _ in named]
-                bucket = make(named, self.rank, self._nodes.numbers, coders)
+                count = self.local_group.slices
+                numbers, is_summed = self._nodes.numbers, layout.is_by_parameter
+                bucket = make(named, self.rank, numbers, coders, count, is_summed)
                 if layout.is_split and layout.operation != ALL_REDUCE:
                     count, position = len(layout.names), self._nodes.position
                     firsts = [count * ranks[position] for ranks in self._nodes.members]
                     self._shares[layout.bucket] = make(
                         [t for k in firsts for t in named[k : k + count]]
                     )
-                elif layout.is_split:
-                    own = zip(named, coders, strict=True)
-                    self._shares[layout.bucket] = make(
-                        [tensor for tensor, coder in own if coder == self._nodes.position]
-                    )
             known = self._buckets[layout.bucket] = layout, bucket
         return known[1]
 
-    def own_parts(self, layout: Layout, buffer: torch.Tensor) -> dict[str, torch.Tensor]:
-        """Views of the tensors in a bucket that this rank codes for its node."""
-        assert self.local_group is not None
-        coders, position = self.local_group.coders, self._nodes.position
-        parts = slices(layout, buffer).items()
-        return {name: part for name, part in parts if coders.get(name, 0) == position}
+    def own_elements(self, layout: Layout) -> dict[str, slice]:
+        """Return what this rank's buffer for a layout holds of each tensor."""
+        tensors = zip(layout.names, layout.shapes, strict=True)
+        if self.local_group is None or not layout.is_by_parameter:
+            return {name: slice(0, math.prod(shape)) for name, shape in tensors}
+        return {
+            n: self.local_group.elements(n, shape, self._nodes.position) for n, shape in tensors
+        }
+
+    def parts(self, layout: Layout, buffer: torch.Tensor) -> dict[str, torch.Tensor]:
+        """Return the views of ``own_elements`` in that buffer."""
+        sizes = [own.stop - own.start for own in self.own_elements(layout).values()]
+        return dict(zip(layout.names, buffer.split(sizes), strict=True))
+
+    def parts_by_coder(
+        self, layout: Layout, bucket: torch.Tensor
+    ) -> list[list[torch.Tensor]] | None:
+        """Return the views of a whole bucket that each rank of the node codes, if they share it."""
+        if (group := self.local_group) is None or not layout.is_by_parameter:
+            return None
+        tensors = list(zip(slices(layout, bucket).items(), layout.shapes, strict=True))
+        return [
+            [
+                part[group.elements(name, shape, position)]
+                for (name, part), shape in tensors
+                if group.codes(name, position)
+            ]
+            for position in range(len(self._nodes.local))
+        ]
 
     def exchange(self, layout: Layout, data: Any, step: int) -> _core.Exchange:
         """Start the exchange of a bucket; data: its bytes, which it reads and overwrites."""
         facts, bucket = self._facts, self.bucket(layout)
-        bucket = self._shares[layout.bucket] if layout.is_split else bucket
-        start = bucket.start if layout.operation == ALL_REDUCE else bucket.start_reduce_scatter
+        start = bucket.start
+        if layout.operation != ALL_REDUCE:
+            start = (
+                self._shares[layout.bucket] if layout.is_split else bucket
+            ).start_reduce_scatter
         return start(
             data,
             step % 2**32,
@@ -318,6 +367,29 @@ class LossyMeans:
             facts.learning_rate_ratio,
             link_bytes_per_s=self._bandwidth,
         )
+
+    def add(self, layout: Layout, chunk: torch.Tensor, loss_scale: float | None) -> bool:
+        """Take the next elements of a bucket. Returns False if they overflow under a loss scale."""
+        facts, data = self._facts, chunk.view(torch.uint8).numpy()
+        return self.bucket(layout).add(
+            parse_dtype(chunk.dtype), data, facts.keep, facts.learning_rate_ratio, loss_scale
+        )
+
+    def exchange_added(self, layout: Layout, shards: Shape, step: int) -> _core.Exchange:
+        facts = self._facts
+        return self.bucket(layout).start_added(
+            shards, step % 2**32, facts.keep, facts.learning_rate_ratio, self._bandwidth
+        )
+
+    def note_norms(self, layout: Layout, factor: float) -> None:
+        """Call it after an all-reduce, whose means are then multiplied by the factor."""
+        for name, norm in zip(layout.names, self.bucket(layout).mean_norms(), strict=True):
+            if not layout.is_split or self.codes(name):
+                self._norms[name] = factor * norm
+
+    def take_norms(self, names: Iterable[str]) -> dict[str, float]:
+        """Return the norms of the last means, as far as this rank has had them."""
+        return {name: self._norms.pop(name) for name in names if name in self._norms}
 
     def close(self) -> None:
         """Free the buckets; what is kept of their tensors stays, to be saved."""

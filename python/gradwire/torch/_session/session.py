@@ -34,6 +34,7 @@ from gradwire.torch._session.transfer import (
     Outcome,
     Pending,
     Route,
+    Shards,
     Source,
     StepEnd,
     Transfer,
@@ -166,9 +167,16 @@ class Session:
 
     # --- a step -----------------------------------------------------------------------------------
 
-    def codes(self, tensor: torch.Tensor) -> bool:
+    def codes(self, tensor: torch.Tensor, is_gather: bool = False) -> bool:
         """Tell whether ``start`` would now compress a tensor, unless its layout is lossy."""
-        if self.options.uses_plugin:
+        options = self.options
+        if options.uses_plugin:
+            return False
+        is_free = options.has_device_backend and not options.states_lossless_exchange
+        # Beside a lossy method, the device backend keeps what lossless coding would only delay.
+        # The measured link decides only about gathers, as the bits of a sum depend on its route.
+        is_faster = not self.spans_nodes or (is_gather and not options.link.is_slow)
+        if is_free and is_faster and options.spec.is_lossy and not options.spec.is_auto:
             return False
         has_method = self._connected is not None and self._context.tuner.spec.method is not None
         return has_method and is_exchanged(tensor) and tensor.numel() > 0
@@ -181,6 +189,7 @@ class Session:
         *,
         average: Average = False,
         done: Done | None = None,
+        shards: Shards | None = None,
     ) -> Transfer:
         """Begin the layout's operation, whose failure ``wait`` raises.
 
@@ -189,7 +198,8 @@ class Session:
         average: selects the sum, the mean or another scale; see ``Average``.
         done: called on any thread once the transfer has ended.
         """
-        operands, layout = Operands(source, output, average), self._lossless_if_needed(layout)
+        operands = Operands(source, output, average, shards)
+        layout = self._lossless_if_needed(layout)
         transfer = Transfer(self._context.place(layout), layout, done)
         with self._supervisor.opening(transfer) as is_open:
             if is_open:

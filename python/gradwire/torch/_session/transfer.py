@@ -88,6 +88,13 @@ class StepEnd(Pending):
     outcome = Outcome.ABANDONED  #: This holds unless all ranks reach the end of the step.
 
 
+class Shards(NamedTuple):
+    """Asks a lossy all-reduce for this rank's shards alone; see ``Transfer.is_scattered``."""
+
+    sizes: tuple[int, ...]  #: of each tensor's shards with their padding; 0 for the whole tensor
+    output: torch.Tensor
+
+
 @dataclass
 class Operands:
     """What a transfer reads and writes. Only its route holds them, so that they are freed early."""
@@ -95,6 +102,7 @@ class Operands:
     source: Source  #: all ranks' shards, except in an all-reduce
     output: torch.Tensor | None  #: of a reduce-scatter; other results replace the source
     average: Average
+    shards: Shards | None = None
 
 
 class Transfer(Pending):
@@ -106,6 +114,7 @@ class Transfer(Pending):
         super().__init__(where, done)
         self.layout = layout
         self.is_timed_on_device = False
+        self.is_scattered = False  #: The result is in ``Shards.output`` and not in the source.
         #: Gathers the node's shares of the result. ``Session.wait`` calls it on its own thread.
         self.gather: Callable[[], torch.Stream] | None = None
         self._written: tuple[torch.Stream, torch.Event] | None = None

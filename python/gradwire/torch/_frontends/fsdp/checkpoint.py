@@ -48,6 +48,7 @@ def _save(hop: LossyHop, lossy: LossyReducer) -> dict[str, Any]:
         "spec": lossy.means.state.spec,
         "stats": hop.session.counters.state_dict(),
         "placement": placement_of(hop),
+        "rows": lossy.means.sliced_rows(),
     }
 
 

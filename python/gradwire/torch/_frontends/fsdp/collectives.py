@@ -17,10 +17,11 @@ from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.fsdp.lossy import LossyHop
 from gradwire.torch._frontends.fsdp.overlap import InFlight, Overlap
-from gradwire.torch._layout import Layout, Operator
+from gradwire.torch._layout import ALL_GATHER, Layout, Operator
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.joining import open_session
 from gradwire.torch._session.session import Session
+from gradwire.torch._session.transfer import Shards
 from gradwire.torch._stats import Counters
 
 ERROR_HINT = "parameters and gradients of this step are not valid"
@@ -100,6 +101,7 @@ class Collectives:
         group: Group,
         op: Operator,
         plain: Plain,
+        shards: Shards | None = None,
     ) -> InFlight | None:
         """Start a reduction in the session, or run ``plain`` uncompressed and return None."""
         session = self.session_for(group, layout, source)
@@ -110,7 +112,8 @@ class Collectives:
             source.mul_(_compat.premultiplier(op))
             op = dist.ReduceOp.SUM
         if session is not None:
-            return InFlight(session, session.start(layout, source, output, average=_is_average(op)))
+            transfer = session.start(layout, source, output, average=_is_average(op), shards=shards)
+            return InFlight(session, transfer)
         with self._bypassing(group, layout, source):
             plain(output, source, group, op)
         return None
@@ -214,7 +217,9 @@ class Collectives:
         if self.error is not None:
             raise self.error
         session, self.has_begun = self.sessions.get(ranks_of(group)), True
-        return session if session is not None and (layout.names or session.codes(data)) else None
+        if session is None or layout.names:
+            return session
+        return session if session.codes(data, layout.operation == ALL_GATHER) else None
 
     @contextlib.contextmanager
     def _bypassing(self, group: Group, layout: Layout, data: torch.Tensor) -> Iterator[None]:

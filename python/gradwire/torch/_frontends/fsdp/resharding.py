@@ -25,7 +25,7 @@ from gradwire.torch._lossy.means import LossyMeans
 
 _Result = TypeVar("_Result")
 _Box = tuple[range, ...]  #: indices of the whole parameter, by dimension
-_OF_THE_MESH = ("buckets", "coders", "node_size")  #: keys of ``LossyReducer.save``
+_OF_THE_MESH = ("buckets", "coders", "slices", "node_size")  #: keys of ``LossyReducer.save``
 
 
 class _Shard(NamedTuple):
@@ -124,13 +124,13 @@ def _take_stock(
         if "training" in entry:
             outline["training"] = entry["training"].cpu()
         inventory.outlines.append((set(placement["shards"]), outline))
-        for name, shard in _shards(placement).items():
+        for name, shard in _shards(placement, entry.get("rows", {})).items():
             for kind in LossyArray:
                 if (array := state.array(name, kind)).any():
                     arrays[name, kind, shard] = array
     inventory.sources = list(arrays)
     for hop in hops:
-        shards = _shards(placement_of(hop))
+        shards = _shards(placement_of(hop), _means_of(hop).sliced_rows())
         inventory.targets |= {n: shard for n, shard in shards.items() if _means_of(hop).codes(n)}
     return inventory
 
@@ -222,12 +222,18 @@ def _inherited(source: _Shard, target: _Shard, kind: LossyArray) -> _Box | None:
     return box if inherits and all(box) else None
 
 
-def _shards(placement: dict[str, Any]) -> dict[str, _Shard]:
+def _shards(placement: dict[str, Any], rows: dict[str, tuple[int, int]]) -> dict[str, _Shard]:
+    """rows: the first and the number of those that a rank has of a sliced parameter."""
     rank, (replica, replicas) = dist.get_rank(), placement["replica"]
     shards = {}
     for name, (whole, padded, offsets, sizes) in placement["shards"].items():
         box = tuple(range(first, first + n) for first, n in zip(offsets, sizes, strict=True))
-        shards[name] = _Shard(rank, replica, replicas, whole, padded, box)
+        shard = _Shard(rank, replica, replicas, whole, padded, box)
+        if name in rows:
+            first, count = rows[name]
+            own = box[0][first : first + count]
+            shard = shard._replace(padded=(count, *padded[1:]), box=(own, *box[1:]))
+        shards[name] = shard
     return shards
 
 

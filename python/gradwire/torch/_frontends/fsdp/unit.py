@@ -17,7 +17,7 @@ from gradwire.torch import _compat
 from gradwire.torch._config.names import Names
 from gradwire.torch._frontends.fsdp.collectives import Collectives, Group, ranks_of
 from gradwire.torch._frontends.fsdp.overlap import Reduction
-from gradwire.torch._frontends.fsdp.unsharded import join_shards, own_shards
+from gradwire.torch._frontends.fsdp.unsharded import join_shards, own_shards, wanted_shards
 from gradwire.torch._layout import (
     ALL_GATHER,
     ALL_REDUCE,
@@ -181,14 +181,18 @@ class Unit:
         tensors = [BucketTensor(_compat.fsdp2_unsharded_shape(p), self._rules[p]) for p in reduced]
         layout = layout._replace(operation=ALL_REDUCE, tensors=tuple(tensors))
         whole = join_shards(reduced, source, group.size())
-        select = partial(own_shards, reduced, group.rank())
-        pending = self._state.reduce(layout, whole, whole, group, op, _compat.all_reduce)
+        shards = wanted_shards(reduced, whole)
+        pending = self._state.reduce(layout, whole, whole, group, op, _compat.all_reduce, shards)
+        is_scattered = pending is not None and pending.transfer.is_scattered
+        reduction = Reduction(shards.output if is_scattered else whole, pending, True)
+        if not (is_scattered and any(shards.sizes)):
+            reduction.select = partial(own_shards, reduced, group.rank())
         if defers and pending is not None and pending.transfer.gather is None:
-            self._deferred = Reduction(whole, pending, is_reduce_scatter=True, select=select)
-            self._deferred.replace(output)
+            self._deferred = reduction
+            reduction.replace(output)
         else:
             self._state.wait(pending)
-            output.copy_(select(whole))
+            output.copy_(reduction.select(reduction.result))
 
     def _all_reduce(self, shard: torch.Tensor, group: Group, op: Operator) -> None:
         if self._deferred is not None:  # the reduce-scatter was the last hop: this rank is alone

@@ -1,7 +1,7 @@
 """Error feedback without replicas: FSDP2's reduce-scatter becomes an all-reduce between nodes.
 
 The method then sees whole parameters and one gradient per node, as under DDP with
-``local_group="auto"``. A node's ranks divide its residuals, and each keeps its shard of the mean.
+``local_group="auto"``. A node's ranks divide its residuals, and each gets its shard of the mean.
 """
 
 from __future__ import annotations
@@ -17,18 +17,29 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import describe_spec
+from gradwire.torch._session.transfer import Shards
 
 
 def join_shards(parameters: Sequence[Any], source: torch.Tensor, world: int) -> torch.Tensor:
     """Rearrange a reduce-scatter's input, which goes by rank, into whole unpadded gradients."""
-    wholes = []
-    for p, shards in zip(
-        parameters, source.view(world, -1).split(_padded(parameters), 1), strict=True
-    ):
-        shape, dim = _compat.fsdp2_unsharded_shape(p), p.fsdp_placement.dim
+    shapes = [_compat.fsdp2_unsharded_shape(p) for p in parameters]
+    output = source.new_empty(sum(sizes := [math.prod(shape) for shape in shapes]))
+    parts = source.view(world, -1).split(_padded(parameters), 1), output.split(sizes)
+    for p, shape, shards, whole in zip(parameters, shapes, *parts, strict=True):
+        dim = p.fsdp_placement.dim
         stacked = shards.view(world, *p.padded_sharded_param_size).movedim(0, dim)
-        wholes.append(stacked.flatten(dim, dim + 1).narrow(dim, 0, shape[dim]).flatten())
-    return torch.cat(wholes)
+        if stacked.numel() == whole.numel():
+            whole.view(stacked.shape).copy_(stacked)
+        else:
+            whole.view(shape).copy_(stacked.flatten(dim, dim + 1).narrow(dim, 0, shape[dim]))
+    return output
+
+
+def wanted_shards(parameters: Sequence[Any], whole: torch.Tensor) -> Shards:
+    """Ask for this rank's shards, or for whole means if a shard is not one run of elements."""
+    if any(p.fsdp_placement.dim for p in parameters):
+        return Shards((0,) * len(parameters), torch.empty_like(whole))
+    return Shards(tuple(_padded(parameters)), whole.new_empty(sum(_padded(parameters))))
 
 
 def own_shards(parameters: Sequence[Any], rank: int, means: torch.Tensor) -> torch.Tensor:

@@ -1,7 +1,8 @@
 """Compressed exchanges on the communication thread, over gradwire's own connections.
 
 ``start`` runs on the caller's thread. The transfer then passes ``_prepare``, ``_exchange``,
-``_send`` and ``_deliver`` on the communication thread, and ``_end_step`` sets the outcome.
+``_send`` and ``_deliver`` on the communication thread, and ``_end_step`` sets the outcome. A lossy
+all-reduce on a device shares only ``_send``; ``streaming.py`` has the rest of its path.
 """
 
 from __future__ import annotations
@@ -16,16 +17,18 @@ import torch
 
 from gradwire import _core
 from gradwire.errors import GradwireError
+from gradwire.torch import _compat
 from gradwire.torch._comm.failures import kind_of
 from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
 from gradwire.torch._loop.bucketing import PendingMean
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
-from gradwire.torch._session.routes import share_packing
 from gradwire.torch._session.routes.buckets import Buckets
 from gradwire.torch._session.routes.plain import size_of
+from gradwire.torch._session.routes.streaming import StreamedMean
 from gradwire.torch._session.supervisor import Job, Supervisor
 from gradwire.torch._session.transfer import (
+    Average,
     Operands,
     Outcome,
     Scale,
@@ -59,6 +62,15 @@ class HostRoute:
     def takes(self, layout: Layout, operands: Operands) -> bool:
         return True
 
+    def _streams(self, layout: Layout, source: torch.Tensor) -> bool:
+        lossy = self._context.lossy
+        if lossy is None or not layout.names or layout.operation != ALL_REDUCE:
+            return False
+        if lossy.needs_whole_buckets:
+            return False
+        # A node that has not summed on its devices does so on the host, in place.
+        return layout.is_split or (_compat.has_streams(source) and not lossy.means.local_group)
+
     def start(self, transfer: Transfer, operands: Operands) -> None:
         layout, lossy, supervisor = transfer.layout, self._context.lossy, self._supervisor
         self._has_exchanged = True
@@ -67,6 +79,14 @@ class HostRoute:
             supervisor.submit(transfer, self._begin_lossy_pass, lossy.scale.read_scaler())
         self._agreements.queue(layout)
         copied, source = None, operands.source
+        if not callable(source) and self._streams(layout, source):
+            transfer.is_scattered = operands.shards is not None
+            StreamedMean(self._context, supervisor, transfer, operands).start(
+                source,
+                partial(self._begin_stream, transfer, operands.average),
+                partial(self._send_bucket, transfer, layout, source.nbytes),
+            )
+            return
         if not callable(source):
             operands.output = source if operands.output is None else operands.output
             if not source.is_cpu:
@@ -125,23 +145,32 @@ class HostRoute:
         if (error := self._context.lossy.begin_pass()) is not None:
             self._supervisor.failures.note(error)
 
-    def _prepare(self, transfer: Transfer, operands: Operands) -> None:
-        """Bring the values into the form that travels, and choose what sums them."""
-        context, layout = self._context, transfer.layout
+    def _begin(self, transfer: Transfer, average: Average) -> Scale | None:
         self._peers.last_progress = time.monotonic()
         if transfer.stage is Stage.STAGING:
             transfer.began = self._peers.last_progress
         transfer.stage = Stage.EXCHANGING
+        if callable(average):
+            return average(self._engine.maximum)
+        # Lossy exchanges give means.
+        return Scale(self._context.world if average else 1) if transfer.layout.names else None
+
+    def _begin_stream(self, transfer: Transfer, average: Average) -> float:
+        """Return the factor that the mean is to be multiplied by."""
+        scale = self._begin(transfer, average)
+        assert scale is not None
+        if transfer.layout in self._running:
+            self._engine.drain()
+        return float(self._context.world / scale.divisor)
+
+    def _prepare(self, transfer: Transfer, operands: Operands) -> None:
+        """Bring the values into the form that travels, and choose what sums them."""
+        context, layout = self._context, transfer.layout
         source, average = operands.source, operands.average
-        scale = average(self._engine.maximum) if callable(average) else None
+        scale = self._begin(transfer, average)
         host = source() if callable(source) else source
         host = host.detach() if host.requires_grad else host  # A sparse tensor must stay itself.
-        if share_packing.is_by_parameter(layout):
-            wire = share_packing.spread(context.lossy, layout, host)
-        else:
-            wire = context.convert(layout, host)
-        if layout.names and scale is None:  # Lossy exchanges give means.
-            scale = Scale(context.world if average else 1)
+        wire = context.convert(layout, host)
         assert operands.output is not None
         buffers = _Buffers(host, wire, operands.output, scale, scale is None and bool(average))
         deliver = partial(self._deliver, transfer, buffers)
@@ -163,29 +192,40 @@ class HostRoute:
         self, transfer: Transfer, buffers: _Buffers, layout: Layout, bucket: torch.Tensor, done: Job
     ) -> None:
         """Sum a bucket in place. Error feedback may have regrouped or converted the transfer's."""
-        context, nodes = self._context, self._peers.nodes
+        context, lossy = self._context, self._context.lossy if layout.names else None
         if layout in self._running:  # A bucket carries one exchange at a time.
             self._engine.drain()
-        values = share_packing.pack(context.lossy, layout, bucket)
-        averages, factor = self._scale(buffers.scale, layout, values)
-        data, step = values.view(torch.uint8).numpy(), context.step % 2**32
-        if layout.names and context.lossy is not None:
-            exchange = context.lossy.means.exchange(layout, data, step)
+        averages, factor = self._scale(buffers.scale, layout, bucket)
+        data, step = bucket.view(torch.uint8).numpy(), context.step % 2**32
+        if lossy is not None:
+            exchange = lossy.means.exchange(layout, data, step)
         else:
             exchange = self.buckets.exchange(layout, data, step, context.tuner.spec, averages)
-        size = values.numel() * buffers.host.element_size()
+
+        def finish() -> None:
+            if lossy is not None and layout.operation == ALL_REDUCE:
+                lossy.means.note_norms(layout, factor)
+            if factor != 1.0:
+                bucket.mul_(factor)
+            done()
+
+        size = bucket.numel() * buffers.host.element_size()
+        self._send_bucket(transfer, layout, size, exchange, finish)
+
+    def _send_bucket(
+        self, transfer: Transfer, layout: Layout, size: int, exchange: _core.Exchange, then: Job
+    ) -> None:
+        context, nodes = self._context, self._peers.nodes
         if layout.is_split:
-            exchange = _core.among_nodes(exchange, nodes.numbers, context.rank)
             size *= len(nodes.local)  # A ring would carry the whole bucket.
+        if layout.is_split and not layout.is_by_parameter:  # Otherwise the bucket knows the nodes.
+            exchange = _core.among_nodes(exchange, nodes.numbers, context.rank)
         if (error := self._supervisor.error) is not None:
             exchange.cancel(kind_of(error), str(error))
 
         def finish() -> None:
             self._running.discard(layout)
-            if factor != 1.0:
-                values.mul_(factor)
-            share_packing.unpack(context.lossy, layout, values, bucket)
-            done()
+            then()
 
         self._running.add(layout)
         self._send(transfer, exchange, size, context.options.labels(), finish)
@@ -243,9 +283,8 @@ class HostRoute:
         """Move the result to where the front end expects it, and end the transfer."""
         layout, host, output = transfer.layout, buffers.host, buffers.output
         with torch.inference_mode():  # It may write to tensors of either mode.
-            result = share_packing.pack(self._context.lossy, layout, buffers.wire)
-            if result is not host:
-                host.copy_(result)
+            if buffers.wire is not host:
+                host.copy_(buffers.wire)
             scatters = layout.operation == REDUCE_SCATTER
             part = self._shard(layout, host) if scatters else slice(None)
             if scatters and output.is_cpu:

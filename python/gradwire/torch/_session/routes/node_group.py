@@ -13,7 +13,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -23,7 +23,7 @@ from gradwire.torch import _compat
 from gradwire.torch._comm.gloo import abort_gloo
 from gradwire.torch._comm.peers import CollectiveError, Peers
 from gradwire.torch._comm.rendezvous import within
-from gradwire.torch._layout import ALL_GATHER, REDUCE_SCATTER, Layout, slices
+from gradwire.torch._layout import ALL_GATHER, REDUCE_SCATTER, Layout
 
 #: A rank's share, and what completes the operation once the share holds the exchange's result.
 Share = tuple[torch.Tensor, Callable[[], None] | None]
@@ -74,11 +74,15 @@ class NodeGroup:
             raise CollectiveError(_CLOSED)
 
     def take(
-        self, layout: Layout, source: torch.Tensor, coders: Mapping[str, int], divisor: int
+        self,
+        layout: Layout,
+        source: torch.Tensor,
+        parts: list[list[torch.Tensor]] | None,
+        divisor: int,
     ) -> Share:
         """Sum over the node, after dividing by ``divisor``, and return this rank's share.
 
-        coders: for a lossy method, the position in the node of the rank that codes each parameter.
+        parts: of a lossy all-reduce, the views of ``source`` that each rank of the node codes.
         """
         if self._backend is None:
             if self._is_closed:  # No other rank would join a new group.
@@ -91,8 +95,8 @@ class NodeGroup:
             return self._of_gather(source)
         if divisor != 1:
             source.mul_(1.0 / divisor)
-        if layout.names and layout.operation != REDUCE_SCATTER:
-            return self._of_parameters(slices(layout, source), coders)
+        if parts is not None:
+            return self._of_parameters(source[:0], parts)
         if layout.operation == REDUCE_SCATTER:
             rows = source.view(len(self._order), -1)
             return self._scatter(torch.cat([rows[rank] for rank in self._order])), None
@@ -169,13 +173,8 @@ class NodeGroup:
 
         return share, gather
 
-    def _of_parameters(self, parts: dict[str, torch.Tensor], coders: Mapping[str, int]) -> Share:
-        """Shares consist of whole parameters, so they differ in length and may be empty."""
-        empty = next(iter(parts.values()))[:0]
-        members = [
-            [part for name, part in parts.items() if coders.get(name, 0) == position]
-            for position in range(self._size)
-        ]
+    def _of_parameters(self, empty: torch.Tensor, members: list[list[torch.Tensor]]) -> Share:
+        """Shares consist of parameters, so they differ in length and may be empty."""
         shares = [torch.cat([empty, *own]) for own in members]
         for position, share in enumerate(shares):
             if len(share):

@@ -50,15 +50,15 @@ class NodeSharesRoute:
         # A lossy method averages over the nodes, whereas an exact exchange adds them.
         divisor = context.world if operands.average else 1
         divisor = len(self._supervisor.peers.nodes.local) if layout.names else divisor
-        local = context.lossy.means.local_group if context.lossy else None
+        parts = context.lossy.means.parts_by_coder(layout, source) if context.lossy else None
         with self._behind(source, gathers=False):
-            share, gather = self.node.take(layout, source, local.coders if local else {}, divisor)
-        if gather is not None:
-            transfer.gather = partial(self._gather, source, gather)
+            share, gather = self.node.take(layout, source, parts, divisor)
         scale = Scale(context.world)
         average = (lambda _: scale) if operands.average is True else operands.average
         output = operands.output if gather is None else None  # A gather starts from the share.
-        self._host.start(transfer, Operands(share, output, average))
+        self._host.start(transfer, Operands(share, output, average, operands.shards))
+        if gather is not None and not transfer.is_scattered:
+            transfer.gather = partial(self._gather, source, gather)
 
     def _gather(self, source: torch.Tensor, gather: Job) -> torch.Stream:
         with self._behind(source, gathers=True) as stream:

@@ -6,6 +6,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import torch
 
@@ -13,6 +14,14 @@ from gradwire.torch import _compat
 
 _LEAST_BLOCK = 2**24
 _ALIGNMENT = 512
+CHUNK_BYTES = 2**22
+_CHUNKS_IN_FLIGHT = 2  # One is copied while the other is read.
+_POLL_S = 0.2
+
+
+def pinned(size: int) -> torch.Tensor:
+    with torch.inference_mode(False):
+        return torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
 
 
 class Staging:
@@ -26,6 +35,8 @@ class Staging:
         #: Pinned blocks, each with the ranges that are in use.
         self._arenas: dict[torch.device, list[tuple[torch.Tensor, dict[int, int]]]] = {}
         self._lock = threading.Lock()
+        self._chunk_streams: dict[torch.device, torch.Stream] = {}
+        self._free_chunks = threading.Semaphore(_CHUNKS_IN_FLIGHT)
 
     def fetch(self, tensor: torch.Tensor, part: slice) -> tuple[torch.Tensor, torch.Event | None]:
         """Return a tensor like this on the host, which has ``part`` of it after the event."""
@@ -64,6 +75,45 @@ class Staging:
 
         self._waiter.submit(wait)
 
+    def chunk_stream(self, tensor: torch.Tensor) -> torch.Stream:
+        """Return a stream for a tensor's chunks, which never waits for the backward pass."""
+        if tensor.device not in self._chunk_streams:
+            self._chunk_streams[tensor.device] = torch.Stream(tensor.device)
+        tensor.record_stream(stream := self._chunk_streams[tensor.device])
+        return stream
+
+    def submit_chunks(
+        self,
+        tensor: torch.Tensor,
+        ready: torch.Event,
+        job: Callable[[torch.Tensor | Exception], None],
+    ) -> None:
+        """Pass on a job for each chunk of a flat tensor, or for the error of copying it.
+
+        Call it after ``submit`` with the same event. A chunk is valid during its job.
+        """
+        stream, waiter = self.chunk_stream(tensor), self._waiter
+        assert waiter is not None
+
+        def run(hosts: list[torch.Tensor]) -> None:
+            try:
+                job(hosts.pop())
+            finally:
+                self._free_chunks.release()
+
+        def copy() -> None:
+            try:
+                stream.wait_event(ready)
+                for chunk in tensor.split(CHUNK_BYTES // tensor.element_size()):
+                    while not self._free_chunks.acquire(timeout=_POLL_S):
+                        waiter.submit(int)  # This raises after ``close``, and when Python exits.
+                    self._submit(partial(run, [_fetch_now(chunk, stream)]))
+            except Exception as error:
+                self._submit(partial(job, error))
+
+        if len(tensor):
+            waiter.submit(copy)
+
     def give_back(
         self, host: torch.Tensor, part: slice, output: torch.Tensor
     ) -> torch.Stream | None:
@@ -82,7 +132,7 @@ class Staging:
 
     def join(self) -> None:
         """Let the current streams wait for the copies, which a failed transfer does not."""
-        for device, stream in self._streams.items():
+        for device, stream in [*self._streams.items(), *self._chunk_streams.items()]:
             torch.accelerator.current_stream(device).wait_stream(stream)
 
     def release(self) -> None:
@@ -109,7 +159,13 @@ class Staging:
                         return block[free : free + size]
                     free = end
             length = max(1 << (needed - 1).bit_length(), _LEAST_BLOCK)
-            with torch.inference_mode(False):
-                block = torch.empty(length, dtype=torch.uint8, device="cpu", pin_memory=True)
-            arena.append((block, {0: needed}))
+            arena.append((block := pinned(length), {0: needed}))
             return block[:size]
+
+
+def _fetch_now(tensor: torch.Tensor, stream: torch.Stream) -> torch.Tensor:
+    host = pinned(tensor.nbytes).view(tensor.dtype)
+    with _compat.on_stream(stream):
+        host.copy_(tensor, non_blocking=True)
+    stream.record_event().synchronize()
+    return host
