@@ -324,7 +324,7 @@ def _with_groups(
 
 
 def _values(counted: Way | Lossy) -> list[int]:
-    return [getattr(counted, part.name) for part in fields(counted)]
+    return [getattr(counted, name) for name in counted.__dataclass_fields__]
 
 
 def _known(kind: type[Any], state: dict[str, Any]) -> dict[str, Any]:

@@ -60,9 +60,7 @@ class Staging:
 
     def submit(self, job: Callable[[], None], copied: torch.Event | None = None) -> None:
         """Pass jobs on in order. The communication thread must not be the one that waits."""
-        if copied is not None and self._waiter is None:
-            self._waiter = ThreadPoolExecutor(1, "gradwire-staging")
-        if self._waiter is None:
+        if copied is None and self._waiter is None:
             self._submit(job)
             return
 
@@ -73,7 +71,12 @@ class Staging:
                     copied.synchronize()
             self._submit(job)
 
-        self._waiter.submit(wait)
+        self._started_waiter().submit(wait)
+
+    def _started_waiter(self) -> ThreadPoolExecutor:
+        if self._waiter is None:
+            self._waiter = ThreadPoolExecutor(1, "gradwire-staging")
+        return self._waiter
 
     def chunk_stream(self, tensor: torch.Tensor) -> torch.Stream:
         """Return a stream for a tensor's chunks, which never waits for the backward pass."""
@@ -85,34 +88,44 @@ class Staging:
     def submit_chunks(
         self,
         tensor: torch.Tensor,
-        ready: torch.Event,
-        job: Callable[[torch.Tensor | Exception], None],
+        first: Callable[[], None],
+        each: Callable[[torch.Tensor | Exception], None],
+        last: Callable[[], None],
     ) -> None:
         """Pass on a job for each chunk of a flat tensor, or for the error of copying it.
 
-        Call it after ``submit`` with the same event. A chunk is valid during its job.
+        They come between two other jobs. A chunk is valid during its job.
         """
-        stream, waiter = self.chunk_stream(tensor), self._waiter
-        assert waiter is not None
+        stream, waiter = self.chunk_stream(tensor), self._started_waiter()
+        with self.behind(tensor) as copies:
+            ready = copies.record_event()
 
         def run(hosts: list[torch.Tensor]) -> None:
             try:
-                job(hosts.pop())
+                each(hosts.pop())
             finally:
                 self._free_chunks.release()
 
-        def copy() -> None:
-            try:
-                stream.wait_event(ready)
-                for chunk in tensor.split(CHUNK_BYTES // tensor.element_size()):
-                    while not self._free_chunks.acquire(timeout=_POLL_S):
-                        waiter.submit(int)  # This raises after ``close``, and when Python exits.
-                    self._submit(partial(run, [_fetch_now(chunk, stream)]))
-            except Exception as error:
-                self._submit(partial(job, error))
+        def copy_chunks() -> None:
+            length = CHUNK_BYTES // tensor.element_size()
+            for at in range(0, len(tensor), length):
+                while not self._free_chunks.acquire(timeout=_POLL_S):
+                    waiter.submit(int)  # This raises after ``close``, and when Python exits.
+                self._submit(partial(run, [_fetch_now(tensor[at : at + length], stream)]))
 
-        if len(tensor):
-            waiter.submit(copy)
+        def pass_on() -> None:
+            with contextlib.suppress(RuntimeError):  # The copies meet a device's error again.
+                torch.accelerator.set_device_index(stream.device_index)
+                ready.synchronize()
+            self._submit(first)
+            try:
+                with _compat.on_stream(stream):
+                    copy_chunks()
+            except Exception as error:
+                self._submit(partial(each, error))
+            self._submit(last)
+
+        waiter.submit(pass_on)
 
     def give_back(
         self, host: torch.Tensor, part: slice, output: torch.Tensor
@@ -163,9 +176,7 @@ class Staging:
             return block[:size]
 
 
-def _fetch_now(tensor: torch.Tensor, stream: torch.Stream) -> torch.Tensor:
-    host = pinned(tensor.nbytes).view(tensor.dtype)
-    with _compat.on_stream(stream):
-        host.copy_(tensor, non_blocking=True)
-    stream.record_event().synchronize()
+def _fetch_now(tensor: torch.Tensor, current: torch.Stream) -> torch.Tensor:
+    host = pinned(tensor.nbytes).view(tensor.dtype).copy_(tensor, non_blocking=True)
+    current.record_event().synchronize()
     return host

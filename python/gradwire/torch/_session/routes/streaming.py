@@ -19,7 +19,7 @@ from gradwire.torch._loop.bucketing import PendingMean
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.routes import staging
 from gradwire.torch._session.supervisor import Job, Supervisor
-from gradwire.torch._session.transfer import Operands, Shards, Transfer
+from gradwire.torch._session.transfer import Operands, Shards, Stage, Transfer
 
 _INDEX_BYTES = 8
 
@@ -45,16 +45,14 @@ class StreamedMean:
         send: Callable[[_core.Exchange, Job], None],
     ) -> None:
         """begin: returns the factor for the mean. send: runs an exchange, and then a job."""
-        supervisor, transfer = self._supervisor, self._transfer
-        with supervisor.staging.behind(source) as stream:
-            ready = stream.record_event()
-        supervisor.submit(transfer, partial(self._begin, begin), ready)
-        supervisor.staging.submit_chunks(
+        attempt = partial(self._supervisor.attempt, self._transfer)
+        self._transfer.stage = Stage.STAGING
+        self._supervisor.staging.submit_chunks(
             source.detach(),
-            ready,
-            lambda chunk: supervisor.attempt(transfer, partial(self._add, chunk)),
+            partial(attempt, partial(self._begin, begin)),
+            lambda chunk: attempt(partial(self._add, chunk)),
+            partial(attempt, partial(self._exchange, send)),
         )
-        supervisor.submit(transfer, partial(self._exchange, send), ready)
 
     def _begin(self, begin: Callable[[], float]) -> None:
         self._factor = begin()
@@ -82,11 +80,8 @@ class StreamedMean:
         dtype = getattr(torch, self._layout.dtype)
         size = min(staging.CHUNK_BYTES, (len(output) + 1) * (_INDEX_BYTES + dtype.itemsize))
         output.zero_()
-        while True:
-            # PyTorch reuses pinned memory only once the copies from it have run.
-            pinned = staging.pinned(size)
-            if (piece := bucket.take_mean(pinned.numpy())) is None:
-                return
+        # PyTorch reuses pinned memory only once the copies from it have run.
+        while piece := bucket.take_mean((pinned := staging.pinned(size)).numpy()):
             values = pinned[piece.values_at :][: piece.count * dtype.itemsize].view(dtype)
             if self._factor != 1.0:
                 values.mul_(self._factor)
