@@ -11,6 +11,8 @@ from testbed.nccl.torchrun import torchrun
 NODES = 2
 #: Jobs with and without `attach` make different connections, so NCCL's buffers are kept small.
 VARIABLES = {"NCCL_NET_PLUGIN": "none", "NCCL_MAX_NCHANNELS": "1", "NCCL_BUFFSIZE": str(2**19)}
+# Without a delay, the stand-in does an idle device's work in the thread that has queued it.
+VARIABLES["CUDA_ON_CPU_LAG_US"] = "1"
 
 
 class Job(NamedTuple):
