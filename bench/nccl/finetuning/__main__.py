@@ -26,6 +26,8 @@ from testbed.nccl.torchrun import torchrun
 from testbed.training import local_model
 
 RATES = FIRST_RATES | {"topk": 8e-4}
+CHARTED = ["qsgd", "dgc(warmup=0,defaults=tuned)"]
+COLORS = ["#009e73", "#cc79a7", "#d55e00", "#56b4e9", "#000000"]
 SLOW_LINK, FAST_LINK = "300mbit", "100gbit"
 #: The timed steps follow the warm-up, so they have the highest rate and the largest deltas.
 TIMED_STEPS = slice(5, 10)
@@ -44,7 +46,7 @@ def make_parser() -> argparse.ArgumentParser:
     add, default = parser.add_argument, "(default: %(default)s)"
     add("--output", type=Path, default=ROOT / "bench/results/nccl", help="resumes the runs there")
     add("--untimed", action="store_true", help="only the runs that need no quiet machine")
-    add("--charted", choices=RATES, default="qsgd", help=default)
+    add("--charted", choices=RATES, nargs="+", default=CHARTED, help=default)
     return parser
 
 
@@ -78,12 +80,12 @@ def report(runs: Runs) -> str:
     )
 
 
-def draw(runs: Runs, spec: str, path: Path) -> None:
+def draw(runs: Runs, specs: list[str], path: Path) -> None:
     axes = (figure := Figure(figsize=(8, 3.6), layout="constrained")).subplots()
     for label, trained, timed, color in [
         ("NCCL's sockets", "dense", "sockets", "#e69f00"),
         ("The plugin", "dense", "dense", "#08519c"),
-        (f'The plugin and attach(model, "{spec}")', spec, spec, "#009e73"),
+        *((f"The plugin and {s}", s, s, c) for s, c in zip(specs, COLORS, strict=False)),
     ]:
         steps, losses = zip(*runs[trained]["curve"], strict=True)
         minutes = [step * step_s(runs, timed) / 60 for step in steps]
