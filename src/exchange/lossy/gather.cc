@@ -38,7 +38,7 @@ void LossyGather::add_piece(std::size_t k, std::span<const Payload> payloads,
   for (const LossyPart& part : (*pieces_)[k].parts) {
     LossySum sum(work, part);
     sum.add_next_of_all(readers);
-    work.is_exact(part) ? work.put_exact(sum.dense_mean(), part) : sum.put_mean(part);
+    work.is_exact(part) ? store_exact_mean(sum.dense_mean(), part) : sum.put_mean(part);
     counts_[k] = total_of(std::array{counts_[k], sum.counts()});
   }
   for (const ByteReader& in : readers) in.expect_end("piece");

@@ -62,7 +62,7 @@ void LossyRounds::place_exact_tensors() {
   float* from = exact_values_.data();
   for (const LossyPart& part : exact_parts_) {
     const auto n = static_cast<std::size_t>(part.n);
-    work_.put_exact({from, n}, part);
+    store_exact_mean({from, n}, part);
     from += n;
   }
 }

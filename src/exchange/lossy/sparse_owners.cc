@@ -194,7 +194,7 @@ void SparseOwners::write_means(std::size_t k, std::span<const Payload> payloads,
     }
     std::vector<float> dense(part.n);
     for (std::size_t i = 0; i < mean.values.size(); ++i) dense[mean.indices[i]] = mean.values[i];
-    work.put_exact(dense, part);
+    store_exact_mean(dense, part);
   }
 }
 

@@ -43,7 +43,7 @@ std::span<const float> LossyCall::take(const LossyPart& tensor) const {
   return taken;
 }
 
-void LossyCall::put_exact(std::span<float> mean, const LossyPart& tensor) const {
+void store_exact_mean(std::span<float> mean, const LossyPart& tensor) {
   const feedback::Factors factors = tensor.coder->mean_factors();
   if (const float m = factors.momentum; m > 0) {
     const std::span<const float> last = tensor.coder->array(LossyArray::mean_momentum);

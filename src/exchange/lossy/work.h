@@ -29,6 +29,8 @@ inline std::span<std::uint8_t> elements_of(const LossyPart& part) {
 inline void store_mean(std::span<const float> mean, const LossyPart& part) {
   part.buffer->put(part.begin.value_or(0), mean);
 }
+/// `store_mean` for a tensor that was sent losslessly. It first applies DGC's momentum, in place.
+void store_exact_mean(std::span<float> mean, const LossyPart& tensor);
 
 // These are views, which are copied freely. What they refer to outlives the exchange.
 // NOLINTBEGIN(*-avoid-const-or-ref-data-members, *-member-init)
@@ -60,9 +62,6 @@ struct LossyCall {
   std::span<const float> values(const LossyPart& part) const;
   /// Both, for a method that refuses values that are not finite.
   std::span<const float> take(const LossyPart& tensor) const;
-
-  /// `store_mean` for a tensor that was sent losslessly. It first applies DGC's momentum, in place.
-  void put_exact(std::span<float> mean, const LossyPart& tensor) const;
 };
 
 /// A call, with the counters of the exchange that serves it.
