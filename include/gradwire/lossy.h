@@ -132,7 +132,7 @@ class LossyState {
   /// 0.1.0 brings that release's defaults with it.
   void load(std::span<const std::uint8_t> bytes);
   /// The state of a rank of a new number of ranks from those of all ranks of the old one, in order:
-  /// the sum over ranks of what is kept stays what it was.
+  /// the mean over ranks of what is kept, which is the pending update, stays what it was.
   static std::vector<std::uint8_t> merge(std::span<const std::vector<std::uint8_t>> old,
                                          unsigned rank, unsigned world);
 
@@ -169,6 +169,11 @@ class LossyState {
   /// Whether a LocalGroup may cut this tensor into so many slices. It may if the method selects the
   /// same elements then, or selects none.
   bool can_slice(const LossyTensor& tensor, unsigned slices) const;
+  /// Whether the next step sends this tensor losslessly, whatever its values are.
+  bool is_lossless(const LossyTensor& tensor) const;
+  /// The values that a step after `start` sends without compressing them: all elements of an exempt
+  /// tensor, the factors of a low-rank method, and otherwise none.
+  std::uint64_t uncompressed_values(const LossyTensor& tensor) const;
   /// Drops the state of all tensors. No bucket of this state may be used afterwards.
   void forget_tensors();
   /// Creates a tensor's state, as the first bucket that names it does, and throws as that does.

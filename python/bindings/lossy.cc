@@ -44,6 +44,11 @@ std::vector<LossyTensor> lossy_tensors(const std::vector<NamedShape>& shapes) {
   return tensors;
 }
 
+template <auto kQuery>
+auto of_tensor(const LossyState& state, const NamedShape& tensor) {
+  return (state.*kQuery)(lossy_tensors({tensor}).front());
+}
+
 void make_lossy_bucket(LossyBucket* place, LossyState& state, std::uint32_t index,
                        std::string_view dtype, const std::vector<NamedShape>& shapes, unsigned rank,
                        const std::vector<std::uint32_t>& nodes,
@@ -165,6 +170,8 @@ void bind_lossy(nb::module_& module) {
             return state.can_slice(lossy_tensors({tensor}).front(), slices);
           },
           "tensor"_a, "slices"_a)
+      .def("is_lossless", &of_tensor<&LossyState::is_lossless>, "tensor"_a)
+      .def("uncompressed_values", &of_tensor<&LossyState::uncompressed_values>, "tensor"_a)
       .def("save", [](const LossyState& state) { return to_bytes(state.save()); })
       .def(
           "load", [](LossyState& state, const nb::bytes& bytes) { state.load(bytes_of(bytes)); },

@@ -1,6 +1,7 @@
 #include "methods/method.h"
 
 #include "base/fail.h"
+#include "exchange/lossy/mixed.h"
 #include "exchange/lossy/shared_indices.h"
 #include "exchange/lossy/sparse.h"
 
@@ -104,6 +105,32 @@ std::uint64_t LossyMethod::saved_bound(const LossyTensor& tensor) const {
     if (is_kept) bytes += buffer;
   const auto state = make_state(tensor);
   return bytes + (state ? state->saved_bound() : 0);
+}
+
+exchange::ExchangeFactory plan_with_exempt(LossyMethod& method,
+                                           const exchange::LossyLayout& layout) {
+  // Beyond two ranks, a gather repeats each tensor, and most other schemes return sums in f32.
+  const bool sends_more =
+      method.gathers(layout.world) || (!method.scatters() && layout.dtype != DType::f32);
+  if (layout.world <= 2 || !sends_more || method.spans_model() || method.resync_interval() > 0)
+    return method.plan(layout);
+  std::vector<std::size_t> groups;
+  std::uint64_t exempt = 0, total = 0;
+  for (const exchange::LossyPart& part : layout.tensors) {
+    exempt += groups.emplace_back(part.coder->is_exact() ? 1 : 0) * part.n;
+    total += part.n;
+  }
+  const exchange::ExchangeFactory lossless = exchange::plan_lossless({.compress = {.level = 0}});
+  const auto plan_group = [&](std::size_t group, const exchange::LossyLayout& members) {
+    return group == 0 ? method.plan(members) : lossless;
+  };
+  // A few biases are not worth the latency of another round.
+  const bool is_worth = exempt >= 4096 && 16 * exempt > total;
+  return [lossless, start = method.pipeline().start,
+          lossy = is_worth ? plan_mixed(layout, groups, plan_group, /*reports_groups=*/false)
+                           : method.plan(layout)](const exchange::LossyCall& call) {
+    return call.step.step < start ? lossless(call) : lossy(call);
+  };
 }
 
 Aggregation read_aggregation(Spec& spec, Spec::Text fallback) {

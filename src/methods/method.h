@@ -50,6 +50,8 @@ class LossyMethod {
   virtual bool is_exempt(std::span<const std::uint64_t> shape) const {
     return pipeline_.is_dense(shape);
   }
+  /// The floats that a step sends uncoded in place of a tensor that is not exempt.
+  virtual std::uint64_t factor_values(std::span<const std::uint64_t> /*shape*/) const { return 0; }
   /// The pipeline of a tensor that is not exempt.
   virtual Pipeline pipeline_for(std::span<const std::uint64_t> /*shape*/) const {
     return pipeline_;
@@ -97,6 +99,11 @@ class LossyMethod {
 };
 
 using MethodPtr = std::unique_ptr<LossyMethod>;
+
+/// The method's `plan`. Where that would send more than a lossless all-reduce does for the tensors
+/// that it leaves uncompressed, those take such an all-reduce of their own.
+exchange::ExchangeFactory plan_with_exempt(LossyMethod& method,
+                                           const exchange::LossyLayout& layout);
 
 enum class Aggregation : std::uint8_t {
   gather,    ///< every rank receives, decodes and adds all messages

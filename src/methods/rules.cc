@@ -74,12 +74,12 @@ void MethodRules::prepare(unsigned world) {
 }
 
 exchange::ExchangeFactory MethodRules::plan(const exchange::LossyLayout& layout) {
-  if (methods_.size() == 1) return base().plan(layout);
+  if (methods_.size() == 1) return plan_with_exempt(base(), layout);
   std::vector<std::size_t> groups;
   groups.reserve(layout.tensors.size());
   for (const auto& part : layout.tensors) groups.push_back(rule_of(part.coder->name()));
   return plan_mixed(layout, groups, [this](std::size_t rule, const exchange::LossyLayout& group) {
-    return methods_[rule].method->plan(group);
+    return plan_with_exempt(*methods_[rule].method, group);
   });
 }
 

@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "base/fail.h"
+#include "exchange/exact/pieces.h"
 #include "methods/learned.h"
 #include "methods/policy/method.h"
 
@@ -131,6 +132,14 @@ void check_exact(std::string_view name, bool known, bool given) {
        given ? "lossless" : "lossy", known ? "lossless" : "lossy");
 }
 
+/// Up to release 0.6, low-rank methods sent short stacks of matrices losslessly, without state.
+bool was_exempt_stack(const lossy::MethodRules& methods, std::string_view name,
+                      const Loaded& saved) {
+  const lossy::LossyMethod& method = methods.of(name);
+  return saved.is_exact && saved.shape.size() == 3 && !method.is_exempt(saved.shape) &&
+         method.factor_values(saved.shape) > 0;
+}
+
 /// Parses the states of the ranks first, first + stride, ... of one run, after the same step.
 std::vector<Saved> parse_ranks(std::span<const Bytes> states, unsigned first, unsigned stride) {
   if (states.empty()) fail(ErrorKind::invalid_argument, "merge: no state given");
@@ -166,6 +175,7 @@ Bytes merged_state(const Saved& base, const std::vector<Saved>& ranks, unsigned 
   const lossy::MethodRules methods(base.spec, base.defaults);
   Saved merged{base.spec, rank, world, base.step, base.shared, {}, base.defaults};
   for (const auto& [name, first] : base.tensors) {
+    if (was_exempt_stack(methods, name, first)) continue;
     const LossyTensor tensor{name, first.shape, first.is_exact};
     std::vector<lossy::TensorCoder> inherited;
     for (const Saved& one : ranks) {
@@ -180,7 +190,7 @@ Bytes merged_state(const Saved& base, const std::vector<Saved>& ranks, unsigned 
     }
     lossy::TensorCoder coder = methods.of(tensor.name).make_coder(tensor, rank, world);
     coder.load(first.state);
-    coder.inherit(inherited);
+    coder.inherit(inherited, base.world);
     merged.tensors.emplace(name, Loaded{first.shape, first.is_exact, coder.save()});
   }
   return serialise(merged);
@@ -365,6 +375,18 @@ bool LossyState::can_slice(const LossyTensor& tensor, unsigned slices) const {
   return state_->can_slice(tensor, slices);
 }
 
+bool LossyState::is_lossless(const LossyTensor& tensor) const {
+  const lossy::LossyMethod& method = state_->methods.of(tensor.name);
+  return tensor.exact || method.is_exempt(tensor.shape) ||
+         (!method.spans_model() && method.pipeline().is_dense_step(step()));
+}
+
+std::uint64_t LossyState::uncompressed_values(const LossyTensor& tensor) const {
+  const lossy::LossyMethod& method = state_->methods.of(tensor.name);
+  return tensor.exact || method.is_exempt(tensor.shape) ? exchange::element_count({tensor.shape})
+                                                        : method.factor_values(tensor.shape);
+}
+
 void LossyState::forget_tensors() {
   state_->coders.clear();
   state_->loaded.clear();
@@ -460,6 +482,9 @@ void LossyState::load(std::span<const std::uint8_t> bytes) {
          "state was saved by rank {} of {}, this is rank {} of {}; merge() makes states for "
          "another number of ranks (Python: gradwire.torch.merge_states)",
          saved.rank, saved.world, state_->rank, state_->world);
+  std::erase_if(saved.tensors, [&methods](const auto& tensor) {
+    return was_exempt_stack(methods, tensor.first, tensor.second);
+  });
   // All of it is read before anything is replaced. Tensors that buckets refer to stay where they
   // are, so that the references hold.
   std::vector<std::pair<lossy::TensorCoder*, lossy::TensorCoder>> read;

@@ -13,9 +13,9 @@ import torch
 import torch.distributed as dist
 
 from gradwire.errors import FileError
-from gradwire.torch import HookState, ShardedState, Stats, attach, merge_states
+from gradwire.torch import HookState, ShardedState, Stats, attach
 from gradwire.torch._config.spec import parse_spec
-from gradwire.torch._session.checkpoint import stand_in_state
+from gradwire.torch._session.checkpoint import for_other_world, stand_in_state
 
 _logger = logging.getLogger("gradwire.torch")
 #: The states of models whose training has ended, and which another framework object may take over.
@@ -97,15 +97,22 @@ class Attachment:
                 _logger.warning("the checkpoint has %s; %r starts afresh", found, own.text)
             return
         ranks = dist.get_world_size()
-        if not own.is_lossy or world == ranks:
+        if world == ranks or not self._takes_residuals(read(rank % world)):
             saved = read(rank % world)
         elif isinstance(self.state, HookState):
-            saved = merge_states([read(r) for r in range(world)], rank, ranks)
+            saved = for_other_world(read, world, rank, ranks)
         else:  # it reshards by itself, once every saved state has reached one rank
             slots = {str(r): read(r)["lossy"][str(r)] for r in range(rank, world, ranks)}
             saved = read(rank % world) | {"lossy": slots or {str(rank): None}}
         self.state.load_state_dict(saved)
         self._reported = self.state.stats()
+
+    def _takes_residuals(self, saved: dict[str, Any]) -> bool:
+        """Tell whether the ranks' states differ, and are of this kind of model."""
+        assert self.state is not None
+        kind = torch.Tensor if isinstance(self.state, HookState) else dict
+        has_state = any(lossy.means.has_state for lossy in self.state._lossy_states())
+        return has_state and isinstance(saved.get("lossy"), kind)
 
     def save(self, folder: str | Path) -> None:
         """Write this rank's file, without communicating."""
@@ -142,7 +149,7 @@ class Attachment:
     def _load(self, files: _StateFiles) -> None:
         assert self.state is not None
         rank, spec = dist.get_rank(), files.first.get("spec")
-        if "lossy" not in files.first or spec != self.state.options.spec.text:
+        if spec != self.state.options.spec.text or not self._takes_residuals(files.first):
             self.restore(spec, files.world, lambda _: files.first)  # any rank's serves all
             return
         needed = [rank] if files.world == dist.get_world_size() else range(files.world)

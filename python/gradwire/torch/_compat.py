@@ -244,6 +244,13 @@ def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
     return tensor._local_tensor
 
 
+def values_of(tensor: Any) -> Any:
+    """A real-valued view of this rank's elements, outside autograd."""
+    values = tensor.detach()
+    values = values.to_local() if hasattr(values, "to_local") else values
+    return torch.view_as_real(values) if values.is_complex() else values
+
+
 def is_view(tensor: Any) -> bool:
     return bool(tensor._is_view())
 
@@ -357,7 +364,7 @@ def fsdp1_divide_factors(module: Any) -> tuple[float, float]:
 _FSDP2 = "attach with fully_shard (FSDP2)"
 _FSDP2_GROUP_MEMBERS = (
     "_all_gather_comm _reduce_scatter_comm _all_reduce_hook post_backward finalize_backward "
-    "fsdp_params mesh_info post_forward_mesh_info reduce_grads all_reduce_grads"
+    "fsdp_params mesh_info post_forward_mesh_info reduce_grads all_reduce_grads device"
 )
 _FSDP2_PARAMETER_MEMBERS = (
     "sharded_param sharded_state padded_sharded_param_size unsharded_accumulated_grad _module_info "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import threading
 from collections.abc import Callable, Sequence
@@ -271,6 +272,7 @@ class Counters:
         for way in ("to_owners", "from_owners", "reduce_scatter", "all_gather"):
             totals[way] = Way(**_known(Way, totals.get(way, {})))
         groups = totals.get("groups", {})
+        groups = json.loads(groups) if isinstance(groups, str) else groups
         totals["groups"] = {name: Group(**_known(Group, group)) for name, group in groups.items()}
         totals["lossy"] = Lossy(**_known(Lossy, totals.get("lossy", {})))
         totals["between_nodes"] = BetweenNodes(

@@ -134,8 +134,9 @@ void TensorBuffer::write_range(std::size_t first, std::size_t last, Bytes& out) 
     writer.bytes(bytes_of(std::span(mean->indices).subspan(from, to - from)));
     writer.bytes(bytes_of(std::span(mean->values).subspan(from, to - from)));
   } else if (const auto* matrix = std::get_if<lossy::LowRankMatrix>(&mean_)) {
+    writer.varint(matrix->count);
     writer.varint(matrix->view.rows);
-    writer.varint(matrix->left.size() / matrix->view.rows);
+    writer.varint(matrix->left.size() / matrix->count / matrix->view.rows);
     writer.bytes(bytes_of(matrix->left));
     writer.bytes(bytes_of(matrix->right));
   } else {
@@ -158,19 +159,22 @@ void TensorBuffer::read_range(std::size_t first, std::size_t last, ByteReader& i
     if (!ascends || (count > 0 && (mean.indices.front() < first || mean.indices.back() >= last)))
       fail(ErrorKind::corrupt, "mean: its indices do not ascend from {} to {}", first, last);
   } else {
-    const std::size_t rows = in.count("rows of a mean", size_);
-    if (rows == 0 || size_ % rows != 0)
-      fail(ErrorKind::corrupt, "mean: {} rows found for {} elements", rows, size_);
-    const std::size_t rank = in.count("rank of a mean", std::min(rows, size_ / rows));
+    const std::size_t count = in.count("matrices of a mean", size_);
+    const std::size_t rows = in.count("rows of a mean", size_ / std::max<std::size_t>(count, 1));
+    if (count * rows == 0 || size_ % (count * rows) != 0)
+      fail(ErrorKind::corrupt, "mean: {} x {} rows found for {} elements", count, rows, size_);
+    const std::size_t columns = size_ / (count * rows);
+    const std::size_t rank = in.count("rank of a mean", std::min(rows, columns));
     if (rank == 0) fail(ErrorKind::corrupt, "mean: factors without a column");
     lossy::LowRankMatrix& matrix = mean_.emplace<lossy::LowRankMatrix>();
-    matrix.view = {.rows = rows, .columns = size_ / rows};
-    read_words(in, rank * matrix.view.rows, matrix.left);
-    read_words(in, rank * matrix.view.columns, matrix.right);
+    matrix.view = {.rows = rows, .columns = columns};
+    matrix.count = count;
+    read_words(in, count * rank * rows, matrix.left);
+    read_words(in, count * rank * columns, matrix.right);
   }
 }
 
 /// Two factors of full rank are the longest form.
-std::size_t TensorBuffer::range_bound() const noexcept { return 32 + 2 * sizeof(float) * size_; }
+std::size_t TensorBuffer::range_bound() const noexcept { return 48 + 2 * sizeof(float) * size_; }
 
 }  // namespace gradwire::exchange

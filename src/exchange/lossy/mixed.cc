@@ -67,7 +67,7 @@ class LosslessRound final : public LossyRounds {
       lossy::TensorCoder& coder = *part.coder;
       const bool has_momentum = coder.feedback().options().kind == feedback::FeedbackKind::dgc;
       const bool owes = has_momentum || largest_magnitude_bits(coder.residual()) != 0;
-      if (!owes || !undelayed.add_gradient(part)) continue;
+      if (!owes || work_.is_exact(part) || !undelayed.add_gradient(part)) continue;
       lossy::from_floats(coder.residual(), work_.dtype, elements_of(part));
       coder.note_sent(0, coder.residual());
     }
@@ -110,6 +110,12 @@ class LosslessRound final : public LossyRounds {
     for (const LossyPart& part : packed_.empty() ? work_.tensors.first(0) : work_.tensors)
       std::copy_n(&packed_[part.first * element_size(work_.dtype)], work_.bytes(part),
                   elements_of(part).data());
+    for (const LossyPart& part : work_.tensors) {
+      if (!work_.is_exact(part) || part.coder->mean_factors().momentum == 0) continue;
+      const std::span<const float> mean = work_.gradient(part);
+      std::vector<float> values(mean.begin(), mean.end());
+      store_exact_mean(values, part);
+    }
   }
 
   Bytes packed_;

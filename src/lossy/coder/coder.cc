@@ -311,7 +311,7 @@ void TensorCoder::copy_state(const TensorCoder& from) {
   if (from.method_state_) method_state_ = from.method_state_->clone();
 }
 
-void TensorCoder::inherit(std::span<const TensorCoder> old) {
+void TensorCoder::inherit(std::span<const TensorCoder> old, unsigned old_world) {
   std::vector<const feedback::Feedback*> states;
   mean_residual_.clear();
   for (const TensorCoder& coder : old) {
@@ -321,6 +321,10 @@ void TensorCoder::inherit(std::span<const TensorCoder> old) {
     for (std::size_t i = 0; i < elements(); ++i) mean_residual_[i] += coder.mean_residual_[i];
   }
   feedback_.assign_sum(states);
+  const float factor = static_cast<float>(world_) / static_cast<float>(old_world);
+  for (const LossyArray kind : {LossyArray::residual, LossyArray::momentum})
+    if (!array(kind).empty())
+      for (float& value : writable_array(kind)) value *= factor;
 }
 
 std::span<const float> TensorCoder::array(LossyArray kind) const noexcept {

@@ -117,8 +117,9 @@ class TensorCoder {
   /// Throws as Feedback::load does, changing nothing.
   void load(ByteSpan bytes);
   void copy_state(const TensorCoder& from);
-  /// Replaces the residuals by the sums of those of `old`, which may be empty.
-  void inherit(std::span<const TensorCoder> old);
+  /// Replaces the residuals by the sums of those of `old`, which may be empty. They are scaled to
+  /// add as much to the mean over these ranks as they did to that over `old_world`.
+  void inherit(std::span<const TensorCoder> old, unsigned old_world);
   /// See LossyState.
   std::span<const float> array(LossyArray kind) const noexcept;
   std::span<float> writable_array(LossyArray kind);

@@ -230,8 +230,15 @@ void expand(const float* left, const float* right, MatrixView view, std::size_t 
 }
 
 void expand_range(const LowRankMatrix& matrix, std::size_t first, std::span<float> out) noexcept {
-  expand_elements(matrix.left.data(), matrix.right.data(), matrix.view,
-                  matrix.left.size() / matrix.view.rows, first, out);
+  const MatrixView view = matrix.view;
+  const std::size_t rank = matrix.left.size() / matrix.count / view.rows;
+  for (std::size_t at = 0, n = 0; at < out.size(); at += n) {
+    const std::size_t index = (first + at) / view.size(), offset = (first + at) % view.size();
+    n = std::min(view.size() - offset, out.size() - at);
+    expand_elements(&matrix.left[index * rank * view.rows],
+                    &matrix.right[index * rank * view.columns], view, rank, offset,
+                    out.subspan(at, n));
+  }
 }
 
 }  // namespace gradwire::lossy

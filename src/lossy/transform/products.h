@@ -32,9 +32,10 @@ void multiply_transposed(const float* matrix, MatrixView view, std::size_t matri
 void expand(const float* left, const float* right, MatrixView view, std::size_t matrix_rank,
             float* out) noexcept;
 
-/// A matrix as the product of two factors.
+/// A matrix as the product of two factors, or several such matrices one behind the other.
 struct LowRankMatrix {
   MatrixView view{};
+  std::size_t count = 1;
   std::vector<float> left, right;
 };
 

@@ -9,6 +9,7 @@
 #include "lossy/quantise/scales.h"
 #include "methods/powersgd/method.h"
 #include "methods/powersgd/orthogonalise.h"
+#include "methods/powersgd/stack.h"
 
 namespace gradwire::lossy {
 namespace {
@@ -78,13 +79,16 @@ class Estimator {
     return {.squared_error = error, .bytes = scale * static_cast<double>(bytes.whole)};
   }
 
-  Estimate low_rank(std::span<const std::uint64_t> shape, const LowRankOptions& options) {
-    if (remaining_.empty()) iterate_subspace(shape, options.max_matrix_rank);
-    const MatrixView view = matrix_of(shape);
+  Estimate low_rank(const LowRankStack& stack, const LowRankOptions& options) {
+    const MatrixView view = stack.view();
+    if (remaining_.empty())
+      for (std::size_t i = 0; i < stack.size(); ++i)
+        iterate_subspace(values_.subspan(i * view.size(), view.size()), view,
+                         options.max_matrix_rank);
     const std::size_t rank = std::min<std::size_t>(options.matrix_rank, remaining_.size() - 1);
     return {
         .squared_error = remaining_[rank],
-        .bytes = static_cast<double>(sizeof(float) * rank * (view.rows + view.columns)),
+        .bytes = static_cast<double>(sizeof(float) * stack.size() * rank * (view.rows + view.columns)),
     };
   }
 
@@ -141,22 +145,26 @@ class Estimator {
 
   /// PowerSGD's warm start converges to the leading singular vectors, so one randomized SVD at the
   /// largest rank gives the error of every rank.
-  void iterate_subspace(std::span<const std::uint64_t> shape, unsigned max_rank) {
-    const MatrixView view = matrix_of(shape);
+  void iterate_subspace(std::span<const float> matrix, MatrixView view, unsigned max_rank) {
     const auto rank = std::min<std::size_t>({max_rank, view.rows, view.columns});
+    remaining_.resize(rank + 1);
+    const double energy = energy_of(matrix);
+    if (energy == 0) return;
     std::vector<float> left(rank * view.rows);
     std::vector<float> right(rank * view.columns);
     draw_columns(0, 0, view.columns, right);
     for (int iteration = 0; iteration < 2; ++iteration) {
       orthogonalise(right, view.columns, 1, 0);
-      multiply(values_.data(), view, rank, right.data(), left.data());
+      multiply(matrix.data(), view, rank, right.data(), left.data());
       orthogonalise(left, view.rows, 2, 0);
-      multiply_transposed(values_.data(), view, rank, left.data(), right.data());
+      multiply_transposed(matrix.data(), view, rank, left.data(), right.data());
     }
-    remaining_.push_back(energy_);
-    for (float& x : right) x = static_cast<float>(static_cast<double>(x) / std::sqrt(energy_));
-    for (const double share : squared_singular_values(right, rank))
-      remaining_.push_back(std::fmax(remaining_.back() - share * energy_, 0.0));
+    for (float& x : right) x = static_cast<float>(static_cast<double>(x) / std::sqrt(energy));
+    const std::vector<double> shares = squared_singular_values(right, rank);
+    double error = energy;
+    remaining_[0] += error;
+    for (std::size_t i = 0; i < rank; ++i)
+      remaining_[i + 1] += error = std::fmax(error - shares[i] * energy, 0.0);
   }
 
   std::span<const float> values_;
@@ -184,7 +192,8 @@ std::vector<Estimate> estimate_candidates(std::span<const ParsedMethod> candidat
     if (!method) {
       estimates.push_back({.bytes = reduced * static_cast<double>(call.bytes(part))});
     } else if (const LowRankOptions* options = low_rank_options(*method)) {
-      estimates.emplace_back(estimator.low_rank(part.coder->shape(), *options)).bytes *= reduced;
+      const auto& stack = dynamic_cast<const LowRankStack&>(*part.coder->method_state());
+      estimates.emplace_back(estimator.low_rank(stack, *options)).bytes *= reduced;
     } else if (method->pipeline().select) {
       estimates.emplace_back(estimator.top_k(method->pipeline())).bytes *= peers;
     } else {

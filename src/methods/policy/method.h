@@ -21,6 +21,9 @@ class PolicyMethod final : public LossyMethod {
   bool is_exempt(std::span<const std::uint64_t> shape) const override {
     return initial_->is_exempt(shape);
   }
+  std::uint64_t factor_values(std::span<const std::uint64_t> shape) const override {
+    return initial_->factor_values(shape);
+  }
   std::unique_ptr<TensorState> make_state(const LossyTensor& tensor) const override {
     return initial_->make_state(tensor);
   }

@@ -12,69 +12,20 @@
 #include "base/hash.h"
 #include "exchange/lossy/rounds.h"
 #include "exchange/protocol/stats.h"
+#include "methods/powersgd/stack.h"
 
 namespace gradwire::lossy {
 namespace {
 
 using namespace exchange;
 
-/// A matrix's factors, with the copy from the start of the step that `discard` returns to.
-class Factors final : public TensorState {
- public:
-  explicit Factors(LowRank factors) : now_(std::move(factors)) {}
+LowRankStack& factors_of(const LossyPart& part) {
+  return dynamic_cast<LowRankStack&>(*part.coder->method_state());
+}
 
-  std::size_t round_values(unsigned round) const noexcept { return now_.round_values(round); }
-  void set_matrix_rank(unsigned rank) { now_.set_matrix_rank(rank); }
-  /// The first factor of the step.
-  std::span<const float> begin(const TensorCoder& coder, std::span<const float> values) {
-    before_ = now_;
-    const auto factor = now_.begin(values);
-    if (!factor) coder.refuse(feedback::gradient_of(values), 0);
-    return *factor;
-  }
-  /// The second factor, from the mean of the first.
-  std::span<const float> proceed(const TensorCoder& coder, std::span<const float> values,
-                                 std::span<const float> mean) {
-    const auto factor = now_.proceed(values, mean);
-    if (!factor) refuse_mean(coder);
-    return *factor;
-  }
-  /// Puts the mean gradient, from the mean of the last factor.
-  void finish(const LossyPart& part, std::span<const float> mean) {
-    if (!now_.finish(mean)) refuse_mean(*part.coder);
-    part.coder->note_sent(0, part.n,
-                          [own = now_.own_matrix()](std::size_t first, std::span<float> block) {
-                            expand_range(own, first, block);
-                          });
-    part.buffer->put(now_.mean_matrix(), now_.mean_squared_norm());
-  }
-
-  std::unique_ptr<TensorState> clone() const override { return std::make_unique<Factors>(*this); }
-  bool is_pending() const noexcept override { return before_.has_value(); }
-  void commit() override { before_.reset(); }
-  void discard() noexcept override {
-    if (before_) now_ = std::move(*before_);
-    before_.reset();
-  }
-  Bytes save() const override { return now_.save(); }
-  std::uint64_t saved_bound() const override {
-    constexpr std::size_t kFields = 32;
-    const std::size_t rank = std::max(now_.matrix_rank(), now_.options().max_matrix_rank);
-    return kFields + sizeof(float) * rank * std::max(now_.view().rows, now_.view().columns);
-  }
-  void load(ByteSpan bytes) override { now_.load(bytes); }
-
- private:
-  [[noreturn]] static void refuse_mean(const TensorCoder& coder) {
-    fail(ErrorKind::invalid_argument, "{}: the mean of the factors is not finite", coder.name());
-  }
-
-  LowRank now_;
-  std::optional<LowRank> before_;
-};
-
-Factors& factors_of(const LossyPart& part) {
-  return dynamic_cast<Factors&>(*part.coder->method_state());
+[[noreturn]] void refuse_mean(const LossyPart& part) {
+  fail(ErrorKind::invalid_argument, "{}: the mean of the factors is not finite",
+       part.coder->name());
 }
 
 class LowRankRounds final : public LossyRounds {
@@ -132,9 +83,11 @@ void LowRankRounds::fill(std::size_t round) {
     const LossyPart& part = work.tensors[i];
     float* const to = buffer_.data() + firsts_[i];
     if (round == 0) {
-      std::ranges::copy(work.is_exact(part) ? work.gradient(part)
-                                            : factors_of(part).begin(*part.coder, work.take(part)),
-                        to);
+      if (work.is_exact(part)) {
+        std::ranges::copy(work.gradient(part), to);
+      } else if (const auto values = work.take(part); !factors_of(part).begin(values, to)) {
+        part.coder->refuse(feedback::gradient_of(values), 0);
+      }
       return;
     }
     const float* const from = before_.data() + firsts_before_[i];
@@ -142,9 +95,7 @@ void LowRankRounds::fill(std::size_t round) {
       store_mean({from, static_cast<std::size_t>(part.n)}, part);
       return;
     }
-    Factors& factors = factors_of(part);
-    std::ranges::copy(
-        factors.proceed(*part.coder, work.values(part), {from, factors.round_values(0)}), to);
+    if (!factors_of(part).proceed(work.values(part), from, to)) refuse_mean(part);
   });
 }
 
@@ -163,10 +114,15 @@ void LowRankRounds::finish() {
       if (rounds_ == 1) store_mean({from, static_cast<std::size_t>(part.n)}, part);
       return;
     }
+    LowRankStack& factors = factors_of(part);
     for (unsigned round = 0; round < rounds_; ++round)
-      work.stats.lossy.values += factors_of(part).round_values(round) * sizeof(float);
-    const std::size_t values = factors_of(part).round_values(rounds_ - 1);
-    factors_of(part).finish(part, {from, values});
+      work.stats.lossy.values += factors.round_values(round) * sizeof(float);
+    if (!factors.finish(from)) refuse_mean(part);
+    part.coder->note_sent(0, part.n,
+                          [own = factors.own()](std::size_t first, std::span<float> block) {
+                            expand_range(own, first, block);
+                          });
+    part.buffer->put(factors.mean(), factors.mean_squared_norm());
     work.stats.lossy.elements += part.n;
     work.stats.lossy.asked += part.n;
     work.stats.lossy.selected += part.n;
@@ -179,7 +135,15 @@ class LowRankMethod final : public LossyMethod {
       : LossyMethod(std::move(pipeline)), options_(options) {}
 
   bool is_exempt(std::span<const std::uint64_t> shape) const override {
-    return is_dense(shape, options_) || LossyMethod::is_exempt(shape);
+    return (is_dense(shape, options_) && !is_stack(shape, options_)) ||
+           LossyMethod::is_exempt(shape);
+  }
+  std::uint64_t factor_values(std::span<const std::uint64_t> shape) const override {
+    const bool has_several = is_stack(shape, options_);
+    const MatrixView view = matrix_of(shape.subspan(has_several ? 1 : 0));
+    const auto rank = std::min<std::size_t>({options_.matrix_rank, view.rows, view.columns});
+    const std::uint64_t both = (has_several ? shape[0] : 1) * rank * (view.rows + view.columns);
+    return options_.kind == LowRankKind::powersgd ? both : both / 2;
   }
   bool works_on_slices() const override { return true; }
   ExchangeFactory plan(const LossyLayout& /*layout*/) override {
@@ -194,7 +158,7 @@ class LowRankMethod final : public LossyMethod {
   std::unique_ptr<TensorState> make_state(const LossyTensor& tensor) const override {
     LowRankOptions options = options_;
     options.seed = hash64(bytes_of(tensor.name));  // differs by parameter, not by rank
-    return std::make_unique<Factors>(LowRank(options, tensor.name, tensor.shape));
+    return std::make_unique<LowRankStack>(options, tensor.name, tensor.shape);
   }
   LowRankOptions& options() noexcept { return options_; }
 

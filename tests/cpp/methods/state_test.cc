@@ -32,7 +32,7 @@ TEST(LossyState, WhatIsNotSentIsSentLater) {
   }
 }
 
-TEST(LossyState, StatesOfAnotherNumberOfRanksKeepTheSumOfErrors) {
+TEST(LossyState, StatesOfAnotherNumberOfRanksKeepThePendingUpdate) {
   const std::string spec = "topk(keep=0.01)";
   World old(spec, 4);
   for (std::uint64_t step = 0; step < 5; ++step) old.step(step);
@@ -42,9 +42,7 @@ TEST(LossyState, StatesOfAnotherNumberOfRanksKeepTheSumOfErrors) {
   const auto drain = [](World& ranks) {
     ranks.data.assign(ranks.states.size(), Floats(ranks.n, 0.0F));
     ranks.exchange_all({.keep = 1.0});
-    Floats sum = ranks.data[0];
-    for (float& value : sum) value *= static_cast<float>(ranks.states.size());
-    return sum;
+    return ranks.data[0];
   };
   const Floats errors = drain(old);
   for (const unsigned world : {1u, 2u, 3u, 6u}) {
@@ -102,7 +100,6 @@ TEST(LossyState, FeedbackOnBothSidesKeepsWhatIsMissingSmall) {
   // Nor is it lost where there are fewer ranks, and with them other owners.
   World fewer("onebit(dense_below=0)", 2);
   for (unsigned r = 0; r < 2; ++r) fewer.states[r]->load(LossyState::merge(saved, r, 2));
-  for (float& value : again) value *= 1.5F;  // errors are of sums: a mean of 2 has half as much
   EXPECT_LT(drift(fewer, 40, 120, again), 3 * early);
 }
 

@@ -6,7 +6,7 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import torch.distributed.checkpoint as dcp  # noqa: E402
 from gradwire.torch import attach, merge_states  # noqa: E402
-from gradwire.torch._session import checkpoint  # noqa: E402
+from gradwire.torch._session import state_dict  # noqa: E402
 from lossy_training import STATEFUL, bits, train, wrapped  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 
@@ -42,7 +42,7 @@ def check_resume(rank, spec, folder, key="hook", is_async=False, **options):
 
 def check_same_ranks(rank, world, folder, specs):
     check_resume(rank, "topk", folder / "own-keys", key=f"hook-{rank}")
-    checkpoint._SLOTS = 4  # for speed
+    state_dict.SLOTS = 4  # for speed
     check_resume(rank, "topk", folder / "async", is_async=True)
     check_resume(rank, "qgz", folder / "static", static_graph=True)
     for spec in specs:
@@ -55,7 +55,7 @@ def test_a_run_resumes_bit_for_bit(tmp_path):
 
 
 def check_resharded(rank, world, folder, old_world):
-    checkpoint._SLOTS = 4
+    state_dict.SLOTS = 4
     sizes = {}
     for spec in SAVED_BYTES:
         model, state, parts = make(spec)

@@ -11,7 +11,7 @@ import torch.distributed.checkpoint as dcp
 from gradwire import ArgumentError
 from gradwire._core import LossyArray
 from gradwire.torch import Rule, attach
-from gradwire.torch._session import checkpoint
+from gradwire.torch._session import state_dict
 from ranks import run_ranks, successes
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -88,7 +88,7 @@ class Run:
 
 
 def meshes(*shapes):
-    checkpoint._SLOTS = 8  # for speed
+    state_dict.SLOTS = 8  # for speed
     names = ("replicas", "shards")
     return [dist.init_device_mesh("cpu", shape, mesh_dim_names=names) for shape in shapes]
 

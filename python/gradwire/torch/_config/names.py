@@ -30,6 +30,9 @@ class Names:
         names._names = {tensor: name for name, tensor in tensors.items()}
         return names
 
+    def __len__(self) -> int:
+        return len(self._names)
+
     def parameters(self) -> dict[str, Any]:
         return {name: parameter for parameter, name in self._names.items()}
 

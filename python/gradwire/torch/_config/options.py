@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, cast
 
+import torch
+
 import gradwire
 from gradwire import _core
 from gradwire._coding.options import thread_count
@@ -119,6 +121,8 @@ class Arguments(NamedTuple):
     local_group: object = None
     nodes: object = None
     connections: object = None
+    #: A sharded model computes and communicates there, wherever its parameters are kept.
+    device: torch.device | None = None
 
 
 def check_arguments(arguments: Arguments, *, disabled: bool = False) -> Options:

@@ -13,9 +13,7 @@ from collections import deque
 from collections.abc import Callable, Container, Mapping
 from typing import Any
 
-import torch
-
-from gradwire.torch._loop.masters import values_of
+from gradwire.torch._loop.readback import Readback
 
 _STEPS = 8  # of which the median is the usual value
 _SPIKE = 3.0  # times the usual norm; far above the noise between batches
@@ -27,19 +25,15 @@ class Clipping:
         self.is_spike = False  #: in the last pass; the same on all ranks
         self._delivered: dict[str, float] = {}  # since the parameter's last optimizer step
         self._norms: deque[float] = deque(maxlen=_STEPS)
-        # By an optimizer's first parameter. They stay on the device until there is a spike.
-        self._ratios: dict[str, deque[torch.Tensor | float]] = {}
+        self._ratios: dict[str, deque[float]] = {}  # by an optimizer's first parameter
         self._factors: dict[str, float] = {}
-        self._shard_norms: dict[str, torch.Tensor] = {}
+        #: Where a rank applies only shards of the means, their norms are those to compare with.
+        self.shards: Readback[str] | None = None
 
     def note_means(self, norms: Mapping[str, float], accumulating: Container[str]) -> None:
         for name, norm in norms.items():
             earlier = self._delivered.get(name, 0.0) if name in accumulating else 0.0
             self._delivered[name] = earlier + norm
-
-    def note_shards(self, gradients: Mapping[str, torch.Tensor], loss_scale: float) -> None:
-        """Where a rank applies only a shard of the means, its norm is the one to compare with."""
-        self._shard_norms |= {n: _norm(values_of(g)) / loss_scale for n, g in gradients.items()}
 
     def sees_spike(self) -> bool:
         return bool(self._norms) and self._total() > _SPIKE * statistics.median(self._norms)
@@ -48,22 +42,20 @@ class Clipping:
         if 0 < (total := self._total()) < math.inf:
             self._norms.append(total)
 
-    def note_step(self, gradients: Mapping[str, torch.Tensor]) -> None:
-        """gradients: as an optimizer has just applied them."""
-        names = [name for name in gradients if name in self._delivered]
-        delivered = math.hypot(*(self._delivered.pop(name) for name in names))
-        before: torch.Tensor | float = delivered
-        if sharded := [name for name in gradients if name in self._shard_norms]:
-            names, before = sharded, _combined([self._shard_norms.pop(name) for name in sharded])
-        elif not 0 < delivered < math.inf:
-            return
-        ratio = _combined([_norm(values_of(gradients[name])) for name in names]) / before
-        ratios = self._ratios.setdefault(names[0], deque(maxlen=_STEPS))
+    def note_step(self, applied: Mapping[str, float]) -> None:
+        """applied: the norms of the gradients that an optimizer was given."""
+        delivered = {n: self._delivered.pop(n) for n in applied if n in self._delivered}
+        if self.shards is not None:
+            delivered = {name: norm for name, norm in self.shards.read().items() if name in applied}
+        names = [name for name in applied if name in delivered]
         # A shard of zeros has no ratio, and leaves the decision to the other ranks.
-        is_judged = self.is_spike and not (sharded and ratio.isnan())
-        known = [r for r in map(float, ratios) if not math.isnan(r)] if is_judged else []
+        if not 0 < (before := math.hypot(*delivered.values())) < math.inf:
+            return
+        ratio = math.hypot(*(applied[name] for name in names)) / before
+        ratios = self._ratios.setdefault(names[0], deque(maxlen=_STEPS))
+        known = [r for r in ratios if not math.isnan(r)] if self.is_spike else []
         if known and (usual := statistics.median(known)) > 0:
-            factor = float(ratio) / usual
+            factor = ratio / usual
             self._factors |= dict.fromkeys(names, factor if factor < 1 / _SPIKE else 1.0)
         ratios.append(ratio)
 
@@ -79,7 +71,7 @@ class Clipping:
         return {name: fixed / _FIXED_POINT for name, fixed in pairs if 0 <= fixed < _FIXED_POINT}
 
     def save(self) -> list[Any]:
-        ratios = {name: list(map(float, ratios)) for name, ratios in self._ratios.items()}
+        ratios = {name: list(ratios) for name, ratios in self._ratios.items()}
         return [self.is_spike, list(self._norms), ratios, self._factors]
 
     def load(self, saved: list[Any]) -> None:
@@ -89,15 +81,3 @@ class Clipping:
 
     def _total(self) -> float:
         return math.hypot(*self._delivered.values())
-
-
-def _combined(norms: list[torch.Tensor]) -> torch.Tensor:
-    return _norm(torch.stack([norm.to(norms[0].device) for norm in norms]))
-
-
-def _norm(values: torch.Tensor) -> torch.Tensor:
-    """bfloat16 has the range of float32 and is summed in it; asking for that would copy it."""
-    dtype = torch.promote_types(values.dtype, torch.float32)
-    asked = None if values.dtype == torch.bfloat16 else dtype
-    norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=asked).to(dtype)
-    return norm

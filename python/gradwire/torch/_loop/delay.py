@@ -17,6 +17,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from gradwire.torch import _compat
+from gradwire.torch._loop.readback import Readback
 
 Group = dict[str, Any]
 Options = tuple[tuple[str, Any], ...]
@@ -27,10 +28,8 @@ _SUPPORTED = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 #: The user's groups while an optimizer is split, and None between its steps.
 _originals: weakref.WeakKeyDictionary[Any, list[Group] | None] = weakref.WeakKeyDictionary()
 _handles: weakref.WeakKeyDictionary[Any, list[RemovableHandle]] = weakref.WeakKeyDictionary()
-#: An optimizer's step counters on a device, their copy on the host, and when that is there.
-_prefetched: weakref.WeakKeyDictionary[
-    torch.optim.Optimizer, tuple[list[torch.Tensor], torch.Tensor, torch.Event]
-] = weakref.WeakKeyDictionary()
+#: The values of an optimizer's step counters, if those are on a device.
+_prefetched: weakref.WeakKeyDictionary[Any, Readback[torch.Tensor]] = weakref.WeakKeyDictionary()
 
 
 def can_compensate(optimizer: Any) -> bool:
@@ -61,12 +60,12 @@ def split_groups(optimizer: Any, delays: Mapping[Any, float]) -> None:
     """Compensate the delays, in steps by parameter, until ``restore_groups``."""
     if not delays:
         return
-    groups, steps = [], _read_steps(optimizer)
+    groups, steps = [], _prefetched[optimizer].read() if optimizer in _prefetched else {}
     for group in optimizer.param_groups:
         members: dict[Options, list[Any]] = defaultdict(list)
         for parameter in group["params"]:
             step = optimizer.state.get(parameter, {}).get("step", 0)
-            step = int(steps.get(id(step), step))
+            step = int(steps.get(step, step))
             members[_options(group, step, delays.get(parameter, 0))].append(parameter)
         groups += [{**group, **dict(options), "params": own} for options, own in members.items()]
     if optimizer not in _handles:
@@ -89,26 +88,11 @@ def prefetch_steps(optimizer: torch.optim.Optimizer) -> None:
 
     Counting on the host would go wrong when a GradScaler makes the device skip a step.
     """
-    if optimizer in _handles and (counters := _device_counters(optimizer)):
-        host = torch.stack(counters).to("cpu", non_blocking=True)
-        copied = torch.accelerator.current_stream(counters[0].device).record_event()
-        _prefetched[optimizer] = counters, host, copied
-
-
-def _read_steps(optimizer: torch.optim.Optimizer) -> dict[int, float]:
-    """By the id of the counter. A lossy exchange has passed since, so the copy has arrived."""
-    if optimizer not in _prefetched:
-        return {}
-    counters, host, copied = _prefetched[optimizer]
-    if not copied.query():
-        copied.synchronize()
-    return dict(zip(map(id, counters), host.tolist(), strict=True))
-
-
-def _device_counters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    steps = [state.get("step") for state in optimizer.state.values()]
-    found = [step for step in steps if isinstance(step, torch.Tensor) and _compat.has_streams(step)]
-    return [step for step in found if step.device == found[0].device]
+    steps = (
+        [state.get("step") for state in optimizer.state.values()] if optimizer in _handles else []
+    )
+    if counters := {s: s for s in steps if isinstance(s, torch.Tensor) and _compat.has_streams(s)}:
+        _prefetched[optimizer] = Readback(counters)
 
 
 def release(keep: Container[Any]) -> None:

@@ -18,6 +18,7 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 class Observer(Protocol):
     def before_optimizer_step(self, optimizer: Optimizer) -> None: ...
+    def note_gradients(self, optimizer: Optimizer) -> None: ...
     def delays_to_compensate(self, optimizer: Optimizer) -> dict[torch.Tensor, float]: ...
     def after_optimizer_step(self, optimizer: Optimizer) -> None: ...
     def note_loss_scale(self, scale: float | torch.Tensor) -> None: ...
@@ -77,28 +78,30 @@ def before_step(
     observers = _observers_of(optimizer)
     for observer in observers:
         observer.before_optimizer_step(optimizer)
-    if not observers or not delay.can_compensate(optimizer):
-        return None
+    can_compensate = bool(observers) and delay.can_compensate(optimizer)
 
-    def compensate() -> None:
+    def look() -> None:
         delays: dict[torch.Tensor, float] = {}
         for observer in observers:
-            delays |= observer.delays_to_compensate(optimizer)
+            observer.note_gradients(optimizer)
+            delays |= observer.delays_to_compensate(optimizer) if can_compensate else {}
         delay.split_groups(optimizer, delays)
 
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     other_hooks = len(_compat.optimizer_hooks(optimizer, "step_pre")) - (optimizer in _bindings)
-    if closure is None and not other_hooks:
-        compensate()
+    if not (observers and (callable(closure) or (can_compensate and other_hooks))):
+        look()
         return None
 
-    def closure_then_compensate() -> Any:
+    def closure_then_look(*own: Any, **options: Any) -> Any:
         """It runs after all pre-hooks, which so see the user's own groups."""
-        loss = None if closure is None else closure()
-        compensate()
+        loss = None if closure is None else closure(*own, **options)
+        look()
         return loss
 
-    return args[:1], {**kwargs, "closure": closure_then_compensate}
+    if len(args) > 1:
+        return (args[0], closure_then_look, *args[2:]), kwargs
+    return args, {**kwargs, "closure": closure_then_look}
 
 
 def after_step(optimizer: Optimizer, *_: object) -> None:
@@ -110,7 +113,7 @@ def after_step(optimizer: Optimizer, *_: object) -> None:
 
 def _observers_of(optimizer: Optimizer) -> list[Observer]:
     binding = _bindings.get(optimizer)
-    return [*unbound, *(binding.observers if binding else ())]
+    return list(dict.fromkeys([*unbound, *(binding.observers if binding else ())]))
 
 
 def _unless_discovered(hook: Callable[..., Any]) -> Any:

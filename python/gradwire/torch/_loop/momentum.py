@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import torch
 
 from gradwire.torch._config.names import Names
-from gradwire.torch._config.spec import Spec
+from gradwire.torch._lossy.means import LossyMeans
 
 _OFF = (0.0, False)
 _PATIENCE = 10  # steps of other optimizers, after which this model's should have been seen
@@ -21,10 +21,11 @@ class Momentum:
     authors. Other optimizers keep their momentum, and the method's is turned off.
     """
 
-    def __init__(self, names: Names, warn: Callable[[str], None], specs: Sequence[Spec]) -> None:
-        """specs: as the user gave them."""
+    def __init__(self, names: Names, means: LossyMeans) -> None:
         self.overrides: dict[str, tuple[float, bool]] = {}  #: (momentum, nesterov) by parameter
-        self.names, self._warn = names, warn
+        self._applies, self._warn, specs = means.has_momentum, means.warn, means.given
+        self.names = names.where(self._applies)
+        self._bound: dict[str, bool] = {}  # to an optimizer with momentum, and if that is Adam
         self._has_own = any(spec.momentum for spec in specs)  # else only what SGD hands over
         self._implied = max((s.momentum for s in specs if not s.states_momentum), default=0.0)
         self._next_buffers: dict[str, Any] = {}
@@ -37,6 +38,18 @@ class Momentum:
             if "betas" in group and momentum_of(group):
                 self.overrides[name] = _OFF
                 self._warn_of_lost_correction(optimizer)
+            if momentum_of(group):
+                self._bound[name] = "betas" in group
+
+    def resume(self, overrides: dict[str, tuple[float, bool]]) -> None:
+        """What a bound Adam has turned off stays off, unless the checkpoint says otherwise."""
+        self.overrides = {n: _OFF for n, is_adam in self._bound.items() if is_adam} | overrides
+
+    def needs_method(self, name: str, *, has_saved_momentum: bool) -> bool:
+        """Tell whether a tensor would lose its momentum if it went past the method."""
+        if self.overrides.get(name) == _OFF or not self._applies(name):
+            return False
+        return has_saved_momentum or not (name in self._bound or name in self.overrides)
 
     def before_step(self, optimizer: Any) -> None:
         """Gradients may not exist yet: a closure computes them inside ``step``."""
@@ -48,6 +61,8 @@ class Momentum:
             if not momentum_of(group):
                 if name not in self.overrides:
                     self._warn_of_added_momentum(optimizer)
+                else:  # The momentum was that of an optimizer that has been replaced.
+                    self.overrides[name] = _OFF
             elif type(optimizer) is torch.optim.SGD and group["momentum"] < 1:
                 self.overrides[name] = (float(group["momentum"]), bool(group["nesterov"]))
                 buffer = optimizer.state.get(parameter, {}).get("momentum_buffer")

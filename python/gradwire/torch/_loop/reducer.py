@@ -3,11 +3,13 @@
 Error feedback assumes that each gradient is compressed once and each mean is applied. Loops break
 both. Without ``no_sync`` a bucket still contains the means of earlier micro-batches: they are
 subtracted before the exchange and added after it. A GradScaler skips steps, DDP drops the
-means of parameters that no rank used, and loops discard passes: there the state is rolled back.
+means of parameters that no rank used, and loops discard passes (see ``passes.py``): there the state
+is rolled back.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import weakref
@@ -30,10 +32,12 @@ from gradwire.torch._loop.bucketing import Bucketing, PendingMean, Start
 from gradwire.torch._loop.clipping import Clipping
 from gradwire.torch._loop.delay import delay_warning
 from gradwire.torch._loop.gradients import GradientWatch
-from gradwire.torch._loop.masters import values_of
 from gradwire.torch._loop.momentum import Momentum, held_by, momentum_of
+from gradwire.torch._loop.passes import Extremes, Passes
+from gradwire.torch._loop.readback import Readback, norms_of
 from gradwire.torch._loop.scaling import LossScale, Scaler
-from gradwire.torch._lossy.means import LossyMeans, fingerprint
+from gradwire.torch._lossy.backup import Backup
+from gradwire.torch._lossy.means import Details, LossyMeans, fingerprint
 
 _FIXED_POINT = 2**60  # of momentum in a collective on integers
 
@@ -49,6 +53,7 @@ class _Pass:
     agreement: str = ""
     names: list[str] = field(default_factory=list)
     idle: set[str] = field(default_factory=set)  #: on this rank
+    nonzero: set[str] = field(default_factory=set)  #: means, as far as this rank has had them
     held: list[PendingMean] = field(default_factory=list)  #: until all ranks' findings are known
 
 
@@ -63,17 +68,13 @@ class LossyReducer:
         self.scale = LossScale()
         self._model: weakref.ref[Any] | None = None
         self._watch = GradientWatch({})
-        self._watch_momentum()
+        self._momentum = Momentum(names, means)
         self._bucketing = Bucketing()
-        # It undoes all passes since the last optimizer step, after an overflow or a discard.
-        self._before_step = means.new_backup()
+        self._passes = Passes(means)
         self._pass = _Pass()
-        self._is_ddp = False
-        self._clipping = Clipping()
-        self._stepped: set[str] = set()  # by an optimizer, ever; else it is unknown what is applied
-        self._backed_up: set[str] = set()  # since their last optimizer step
-        self._dropped: set[str] = set()  # by DDP in the last pass, as unused
-        self._discards = False  # the loop has done so, and state is backed up from then on
+        self._is_ddp = self._is_bound = False
+        self._is_watched = False  # The front end shows what the loop does between passes.
+        self._has_saved_momentum = False  # of the tensors that are sent losslessly
         self.has_overflowed = False  #: in the last pass
         #: Parameters whose state must not follow this rank's norms, as other ranks have copies.
         self.unclipped: set[str] = set()
@@ -82,14 +83,20 @@ class LossyReducer:
     def follow_ddp(self, model: Any) -> None:
         """model: the DDP or replicate model, if known."""
         self._is_ddp, self._model = True, None if model is None else weakref.ref(model)
-        self._watch = GradientWatch(self.names.parameters())
+        self._is_watched, look = True, weakref.WeakMethod(self.look_before_pass)
+        self._watch = GradientWatch(self.names.parameters(), lambda: (look() or dict)())
         self._bucketing = Bucketing(2 if _compat.ddp_option(model, "static_graph") else 1)
         discovery.subscribe(self)
         weakref.finalize(self, self._watch.close)
 
     def start_anew(self, options: Options) -> None:
         self.means.start_anew(options)
-        self._before_step = self.means.new_backup()
+        self._forget_passes()
+
+    def _forget_passes(self) -> None:
+        held, self._passes = self._passes.held, Passes(self.means)
+        self._passes.held = held
+        self._watch.end_pass(())
 
     def follow_parameters(self, parameters: Mapping[str, torch.Tensor]) -> None:
         """Take the tensors that optimizers now step under these names."""
@@ -97,15 +104,29 @@ class LossyReducer:
             self.names = Names.from_mapping(parameters)
             self._momentum.names = self.names.where(self.means.has_momentum)
 
-    def note_accumulation(self) -> None:
-        """Call it before a pass whose means are added to ``.grad`` by the front end."""
-        self._watch.capture(self.names.parameters())
+    def look_before_pass(self) -> dict[str, Extremes]:
+        """Call it on the loop's thread before a pass changes ``.grad``; see ``Passes``."""
+        self._is_watched = True
+        carried = self._passes.look_before_pass(self.names.parameters())
+        if self._passes.has_unseen_optimizer:
+            discovery.subscribe(self)
+        return carried
 
-    def note_shards(self, names: Iterable[str]) -> None:
-        """Call it once a pass has added its means to ``.grad``, if ``holds_shards`` is set."""
-        parameters = self.names.parameters()
-        gradients = {n: g for n in names if (g := parameters[n].grad) is not None}
-        self._clipping.note_shards(gradients, self.scale.divisor or 1.0)
+    def look_after_pass(self) -> None:
+        """Call it on the loop's thread once the means are in ``.grad``."""
+        parameters = self.names.parameters
+        if self._passes.has_cleared:
+            self._passes.look_after_pass(parameters())
+        if self.holds_shards:
+            given = {n: p.grad for n, p in parameters().items() if p.grad is not None}
+            norms = norms_of(given, self.scale.divisor)
+            self._passes.clipping.shards = Readback(norms) if norms else None
+
+    def leaves_uncompressed(self, name: str) -> bool:
+        """Tell whether the next pass needs nothing of the method for this tensor."""
+        return self.means.is_lossless(name) and not self._momentum.needs_method(
+            name, has_saved_momentum=self._has_saved_momentum
+        )
 
     @property
     def overflows(self) -> bool:
@@ -119,16 +140,13 @@ class LossyReducer:
     def turn_momentum_off(self) -> None:
         self._momentum.overrides = dict.fromkeys(self._momentum.names.parameters(), (0.0, False))
 
-    def _watch_momentum(self) -> None:
-        corrected = self.names.where(self.means.has_momentum)
-        self._has_momentum = bool(corrected.parameters())
-        self._momentum = Momentum(corrected, self.means.warn, self.means.given)
-
     def bind(self, optimizers: list[torch.optim.Optimizer], scaler: Scaler | None) -> None:
         if any(next(held_by(optimizer, self.names), None) for optimizer in optimizers):
             discovery.unsubscribe(self)
+            self._is_bound = True
             for optimizer in optimizers:
                 events.bind(self, optimizer)
+                self._passes.held.update(name for name, _, _ in held_by(optimizer, self.names))
                 self._momentum.bind(optimizer)
         elif optimizers:
             self.means.warn(
@@ -143,21 +161,24 @@ class LossyReducer:
         events.unbind(self)
         self._watch.close()
         self.means.close()
-        self._before_step = self.means.new_backup()
-        self._backed_up = set()
+        self._passes.backup = Backup(self.means)
         self._pass = _Pass()
 
-    def save(self, output: np.ndarray | None = None) -> dict[str, Any]:
+    def save(self, output: np.ndarray) -> dict[str, Any]:
         """Return the entries of a checkpoint. output: as for ``LossyMeans.save``."""
-        return {**self.means.save(output), "loop": self.save_loop()}
+        passes, parameters = self._passes, self.names.parameters()
+        discarded = passes.discarded(parameters, self.holds_shards) if self._is_watched else []
+        with passes.backup.without(discarded):
+            return {"lossy": self.means.save(output)["lossy"], "loop": self.save_loop()}
 
     def save_loop(self) -> str:
         """What has been learned about the loop; only its record of norms differs by rank."""
+        (passes := self._passes).read_steps()
         momentum, plan = self._momentum.overrides, self._bucketing.plan
         loop: dict[str, object] = {"unit": self.scale.unit, "momentum": momentum, "buckets": plan}
-        if self._stepped:
-            loop |= {"clipping": self._clipping.save(), "discards": self._discards}
-        return json.dumps(loop | (local.save() if (local := self.means.local_group) else {}))
+        loop |= {"sums": passes.sums_elsewhere, "saved_momentum": self._has_saved_momentum}
+        loop |= {"clipping": passes.clipping.save(), "discards": passes.backup.is_needed}
+        return json.dumps(loop | self.means.save_details())
 
     def load(self, parts: dict[str, np.ndarray], loop: str) -> None:
         """parts: for ``LossyMeans.load``. loop: from ``save_loop``."""
@@ -165,26 +186,25 @@ class LossyReducer:
             saved = json.loads(loop)
             momentum = {n: (float(m), bool(k)) for n, (m, k) in saved.get("momentum", {}).items()}
             plan = [(int(index), list(names)) for index, names in saved.get("buckets", [])]
-            coders = {name: int(coder) for name, coder in saved.get("coders", {}).items()}
-            slices, clipping = int(saved.get("slices", 1)), Clipping()
-            clipping.load(saved.get("clipping", clipping.save()))
+            (clipping := Clipping()).load(saved.get("clipping", clipping.save()))
+            details = Details.of(saved)
         except (AttributeError, TypeError, ValueError) as error:
             raise ArgumentError(f"state: 'loop' is not what state_dict gave: {error}") from None
-        self.means.load(parts, coders, slices)
-        self._watch_momentum()  # the state may have brought the defaults of an earlier release
+        self.means.load(parts, details)
+        self._momentum.names = self.names.where(self.means.has_momentum)  # Defaults may differ.
         self.scale.unit = saved.get("unit")
-        self._momentum.overrides = momentum
+        self._momentum.resume(momentum)
+        self._has_saved_momentum = saved.get("saved_momentum", True)
         self._bucketing.resume(plan)
-        self._clipping, self._discards = clipping, bool(saved.get("discards"))
-        self._stepped = set(self.names.parameters()) if "clipping" in saved else set()
-        self._backed_up = set()
-        self._watch.consume(list(self._watch.reduced))
-        self._before_step = self.means.new_backup()
+        self._forget_passes()
+        self._passes.clipping, self._passes.sums_elsewhere = clipping, bool(saved.get("sums"))
+        self._passes.backup.is_needed = bool(saved.get("discards"))
 
     # --- events of the loop -----------------------------------------------------------------------
 
     def note_loss_scale(self, scale: float | torch.Tensor) -> None:
-        self.scale.observed = scale
+        if not self._is_bound:
+            self.scale.observed = scale
 
     def before_optimizer_step(self, optimizer: Any) -> None:
         if isinstance(optimizer, torch.optim.LBFGS) and any(held_by(optimizer, self.names)):
@@ -197,8 +217,12 @@ class LossyReducer:
                 "lossy methods cost more accuracy under Muon than under AdamW, and powersgd the "
                 "least; compare with a lossless run"
             )
-        if self._has_momentum:
+        if self._momentum.names:
             self._momentum.before_step(optimizer)
+
+    def note_gradients(self, optimizer: Any) -> None:
+        held = {name: parameter for name, parameter, _ in held_by(optimizer, self.names)}
+        self._passes.look_before_step(held, getattr(optimizer, "grad_scale", None))
 
     def delays_to_compensate(self, optimizer: Any) -> dict[Any, float]:
         return {p: delay.steps for p, _, delay in self._delayed(optimizer) if delay.compensate}
@@ -206,7 +230,7 @@ class LossyReducer:
     def _delayed(self, optimizer: Any) -> Iterator[tuple[Any, dict[str, Any], LossyDelay]]:
         for name, parameter, group in held_by(optimizer, self.names):
             delay = self.means.delays.get(name)
-            if delay and name in self._watch.reduced and not self._momentum.is_taken_over(name):
+            if delay and name in self._passes.pending and not self._momentum.is_taken_over(name):
                 yield parameter, group, delay
 
     def _check_delays(self, optimizer: Any) -> None:
@@ -221,23 +245,17 @@ class LossyReducer:
 
     def after_optimizer_step(self, optimizer: Any) -> None:
         self._check_delays(optimizer)
-        if self._has_momentum:
-            self._momentum.after_step(optimizer, self._watch.reduced)
-        held = {name: parameter.grad for name, parameter, _ in held_by(optimizer, self.names)}
-        if held and any("betas" in group for group in optimizer.param_groups):
+        if self._momentum.names:
+            self._momentum.after_step(optimizer, self._passes.pending)
+        is_adam = any("betas" in group for group in optimizer.param_groups)
+        if is_adam and next(held_by(optimizer, self.names), None):
             self.means.warn_of_method(with_adam=True)
-        self._clipping.note_step({name: grad for name, grad in held.items() if grad is not None})
-        self._watch.consume(held)
-        self._stepped.update(held)
+        self._passes.look_after_step()
 
     def discard(self, names: Iterable[str]) -> None:
         """Take back the passes since these parameters' last optimizer step; between passes."""
         for name in names:
-            if name in self._backed_up:
-                self._before_step.restore(name)
-            else:  # There is no backup yet, so the state is zeroed, older residuals included.
-                self.means.shrink(name, 0.0)
-            self._discards = True
+            self._passes.backup.take_back(name)
 
     # --- a backward pass --------------------------------------------------------------------------
 
@@ -245,23 +263,22 @@ class LossyReducer:
         """Returns the error with which the pass is to fail."""
         self.scale.begin_pass()
         self._bucketing.begin_pass(self._maximum)
-        if self.holds_shards:
-            self._watch.combine_shards(sorted(self.names.parameters()), self._maximum)
-        is_scaled = self.scale.divisor is not None
-        if not is_scaled:  # NaN and infinity are then the method's business
-            self._watch.carried = {n: c for n, c in self._watch.carried.items() if c.is_finite}
-        carried = sorted(self._watch.carried.items())
-        self._pass = _Pass(is_scaled, accumulating={n: not c.is_finite for n, c in carried})
-        cleared = sorted((self._watch.take_cleared() & self._stepped) - self._dropped)
-        if _compat.may_have_joined_ranks(self._model and self._model()):
+        passes, watch, parameters = self._passes, self._watch, self.names.parameters()
+        has_joined = _compat.may_have_joined_ranks(self._model and self._model())
+        maximum = self._maximum if self._is_watched and not has_joined else None
+        accumulating = passes.begin_pass(parameters, maximum, self.holds_shards)
+        if not (is_scaled := self.scale.divisor is not None):  # The method must then see NaN.
+            watch.carried = {n: c for n, c in watch.carried.items() if not accumulating.get(n)}
+            accumulating = {n: False for n, overflowed in accumulating.items() if not overflowed}
+        self._pass = _Pass(is_scaled, accumulating=accumulating)
+        if has_joined:
             self._follow_active_ranks()
         else:
-            seen = [n if self.means.may_drift else (n, c.extremes) for n, c in carried]
-            self._pass.agreement = repr((is_scaled, seen, cleared))
-            self.discard(() if self.has_overflowed else cleared)
-        if self._clipping.is_spike:
-            names = sorted(self.names.parameters())
-            for name, factor in self._clipping.take_factors(names, self._maximum).items():
+            seen = {} if self.means.may_drift else {n: c.extremes for n, c in watch.carried.items()}
+            self._pass.agreement = repr((is_scaled, sorted(accumulating), sorted(seen.items())))
+        if passes.clipping.is_spike:
+            factors = passes.clipping.take_factors(sorted(parameters), self._maximum)
+            for name, factor in factors.items():
                 self.means.shrink(name, 1.0 if name in self.unclipped else factor)
         return self.means.begin_step(self.scale.growth)
 
@@ -326,8 +343,9 @@ class LossyReducer:
         """Call it when the buffer holds the mean."""
         now, names = self._pass, bucket.layout.names
         norms = self.means.take_norms(names)
-        if self._stepped:
-            self._clipping.note_means(norms, now.accumulating)
+        now.nonzero.update(name for name, norm in norms.items() if norm)
+        if self._is_watched or self._passes.held:
+            self._passes.clipping.note_means(norms, now.accumulating)
         if self._is_ddp and (now.may_overflow or not now.idle.isdisjoint(names)):
             now.held.append(bucket)
         else:
@@ -340,13 +358,10 @@ class LossyReducer:
         now.names += layout.names
         now.idle.update(filter(self._watch.is_idle, layout.names))
         self.means.bucket(layout)  # creates the state of its tensors
+        (passes := self._passes).pending.update(layout.names)
         for name in layout.names:
             accumulates, is_idle = name in now.accumulating, name in now.idle
-            if not (now.may_overflow or self._discards):
-                self._backed_up.discard(name)
-            elif not (accumulates and name in self._before_step):
-                self._before_step.save(name)
-                self._backed_up.add(name)
+            passes.backup.begin(name, accumulates, now.may_overflow, name in passes.held)
             if accumulates or is_idle or name in self._momentum.overrides:
                 momentum, nesterov = self._momentum.overrides.get(name, (None, False))
                 self.means.adjust(name, accumulates, momentum, nesterov, is_idle)
@@ -377,13 +392,16 @@ class LossyReducer:
     def numbers(self) -> list[int]:
         """What ranks combine by maximum, for ``take_numbers``."""
         now = self._pass
-        flags = [now.overflows, not now.idle, self._clipping.sees_spike()]
-        return [*flags, *fingerprint(now.agreement), *self.means.numbers()]
+        flags = [now.overflows, not now.idle, self._passes.clipping.sees_spike()]
+        nonzero = [name in now.nonzero for name in self.means.names_with_state]
+        return [*flags, *fingerprint(now.agreement), *nonzero, *self.means.numbers()]
 
     def take_numbers(self, joined: list[int]) -> ArgumentError | None:
         """Returns an error, on all ranks, if they did not run the same loop."""
         overflows, some_rank_used_all, is_spike, high, low, *facts = joined
-        self._clipping.is_spike = bool(is_spike)
+        names = self.means.names_with_state
+        self._pass.nonzero, facts = set(itertools.compress(names, facts)), facts[len(names) :]
+        self._passes.clipping.is_spike = bool(is_spike)
         self._pass.overflows = bool(overflows)
         if some_rank_used_all:
             self._pass.idle.clear()
@@ -423,16 +441,21 @@ class LossyReducer:
         for name in unused:
             self.means.state.undo(name)
         self.means.end_step(applied=not (has_failed or now.overflows))
+        passes = self._passes
         if has_failed:
-            self._watch.reduced.clear()
+            passes.pending.clear()
             self._watch.end_pass(())
             return
         if not now.overflows:
-            self._clipping.end_pass()
-        earlier = [n for n in now.accumulating if now.overflows and n in self._before_step]
-        for name in {*now.names, *earlier}:
-            if now.overflows or now.accumulating.get(name):
-                self._before_step.restore(name)
+            passes.clipping.end_pass()
+        names = {*now.names, *(now.accumulating if now.overflows else ())}
+        overflowed = {name for name in names if now.overflows or now.accumulating.get(name)}
+        for name in overflowed:
+            passes.backup.restore(name)
+        fresh = names - now.accumulating.keys()
+        passes.void = passes.void - (names - unused) | overflowed | (unused & fresh)
+        if self._is_watched:
+            passes.nonzero = passes.nonzero - fresh | now.nonzero
         for layout, buffer, done, writing in now.held:
             with writing():
                 if now.overflows:
@@ -441,7 +464,6 @@ class LossyReducer:
                     self._leave_unchanged(unused, layout, buffer)
             done()
         self._watch.end_pass(now.names)
-        self._dropped = unused
 
     def _unused_everywhere(self, now: _Pass) -> set[str]:
         if not now.idle or now.overflows:
@@ -463,7 +485,7 @@ def mark_overflow(gradients: Iterable[torch.Tensor | None]) -> None:
     """Make gradients NaN, so that the loop skips the step although the overflow was elsewhere."""
     for gradient in gradients:
         if gradient is not None:
-            values_of(gradient).fill_(math.nan)
+            _compat.values_of(gradient).fill_(math.nan)
 
 
 def _is_finite(buffer: Any) -> bool:

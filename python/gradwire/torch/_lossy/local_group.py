@@ -29,17 +29,18 @@ class LocalGroup:
     def __init__(
         self,
         peers: Peers,
-        sizes: Mapping[str, int],
+        sets: Sequence[Mapping[str, int]],
         spans_model: bool,
         shares: bool,
         can_slice: Callable[[str, int], bool],
     ) -> None:
-        """sizes: elements by parameter, in the model's order. spans_model: of the method.
+        """sets: elements by parameter, in the model's order. Each set is balanced by itself.
 
+        spans_model: of the method.
         shares: all ranks of a node code, and not only its first.
         can_slice: whether the method works on so many slices of a parameter.
         """
-        self._peers, self._names = peers, sorted(sizes)
+        self._peers, self._names = peers, sorted(name for sizes in sets for name in sizes)
         self.nodes = peers.nodes.numbers
         self.size = len(peers.nodes.local) if peers.nodes.is_even else 0  #: of all nodes, if one
         self._count = 1 if spans_model else min(map(len, peers.nodes.members))
@@ -48,6 +49,10 @@ class LocalGroup:
         #: The local rank or ``SLICED`` by parameter; 0 for those not named.
         self.coders: dict[str, int] = {}
         self.slices = self._count if shares else 1
+        for sizes in sets:
+            self._assign(sizes, can_slice)
+
+    def _assign(self, sizes: Mapping[str, int], can_slice: Callable[[str, int], bool]) -> None:
         least = max(_LEAST_SLICED, sum(sizes.values()) // (4 * self.slices))
         # DDP fills its buckets from the last parameter on, so this also balances each bucket.
         loads = [0] * self.slices
@@ -59,11 +64,7 @@ class LocalGroup:
                 loads[self.coders[name]] += sizes[name]
 
     def rows(self, name: str, shape: Shape, position: int) -> range:
-        """Return the rows of a parameter that a rank of the node codes. A scalar has one."""
-        rows, coder = shape[0] if shape else 1, self.coders.get(name, 0)
-        if coder != _core.SLICED or position >= self.slices:
-            return range(rows if coder == position else 0)
-        return range(rows * position // self.slices, rows * (position + 1) // self.slices)
+        return coded_rows(shape, self.coders.get(name, 0), self.slices, position)
 
     def elements(self, name: str, shape: Shape, position: int) -> slice:
         rows, width = self.rows(name, shape, position), math.prod(shape[1:])
@@ -74,7 +75,7 @@ class LocalGroup:
         return position < self.slices if coder == _core.SLICED else coder == position
 
     def save(self) -> dict[str, Any]:
-        saved: dict[str, Any] = {"node_size": self.size}
+        saved: dict[str, Any] = {"node_size": self.size, "nodes": list(self.nodes)}
         if any(self.coders.values()):
             saved["coders"] = self.coders
         return saved | ({"slices": self.slices} if _core.SLICED in self.coders.values() else {})
@@ -120,6 +121,14 @@ class LocalGroup:
             for name, bits, compensate in zip(self._names, joined[::2], joined[1::2], strict=True)
             if bits
         ]
+
+
+def coded_rows(shape: Shape, coder: int, slices: int, position: int) -> range:
+    """Return the rows of a parameter that a rank of the node codes. A scalar has one."""
+    rows = shape[0] if shape else 1
+    if coder != _core.SLICED or position >= slices:
+        return range(rows if coder == position else 0)
+    return range(rows * position // slices, rows * (position + 1) // slices)
 
 
 def _bits(steps: float) -> int:

@@ -7,13 +7,15 @@ at its end, alike on all ranks.
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import logging
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
-from typing import Any
+from functools import partial
+from types import MappingProxyType
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -24,6 +26,7 @@ from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
+from gradwire.torch._config.spec import describe_spec
 from gradwire.torch._experimental import extension_for
 from gradwire.torch._layout import ALL_REDUCE, Layout, Shape, dtype_name, memory_shape, slices
 from gradwire.torch._lossy.local_group import LocalGroup
@@ -31,6 +34,7 @@ from gradwire.torch._lossy.local_group import LocalGroup
 _logger = logging.getLogger("gradwire.torch")
 CODED = {"float32", "bfloat16", "float16"}  #: dtypes of a layout that lossy methods take
 Shapes = Mapping[str, Shape]
+_FEW = 4096  # elements of a model, whose bytes do not matter
 
 
 @dataclass(frozen=True)
@@ -47,26 +51,17 @@ def fingerprint(text: str) -> list[int]:
     return [number, -number]
 
 
-class Backup:
-    """Copies of some parameters' state, to which they can be rolled back."""
+class Details(NamedTuple):
+    """What a checkpoint holds beside the method's own bytes; see ``LossyMeans.save_details``."""
 
-    def __init__(self, state: _core.LossyState) -> None:
-        self._state = state
-        self._names: set[str] = set()
+    coders: Mapping[str, int] = MappingProxyType({})
+    slices: int = 1
+    training: bytes = b""
 
-    @cached_property
-    def _copies(self) -> _core.LossyState:
-        return _core.LossyState(self._state.spec, 0, 1)
-
-    def __contains__(self, name: str) -> bool:
-        return name in self._names
-
-    def save(self, name: str) -> None:
-        self._copies.copy_tensor(self._state, name)
-        self._names.add(name)
-
-    def restore(self, name: str) -> None:
-        self._state.copy_tensor(self._copies, name)
+    @classmethod
+    def of(cls, saved: Mapping[str, Any]) -> Details:
+        coders = {name: int(coder) for name, coder in saved.get("coders", {}).items()}
+        return cls(coders, int(saved.get("slices", 1)), base64.b64decode(saved.get("training", "")))
 
 
 class LossyMeans:
@@ -120,19 +115,24 @@ class LossyMeans:
             shapes = {
                 name: memory_shape(tuple(p.shape), p.stride())
                 for name, p in parameters.items()
-                if p.requires_grad and dtype_name(p.dtype) in CODED
+                if dtype_name(p.dtype) in CODED
             }
         self._tensors = {
             name + part: (shape, self._exempts(group_of(parameters[name])))
             for part in self._parts
             for name, shape in shapes.items()
         }
+        self._frozen = {name for name, p in parts.items() if not p.requires_grad}
+        self.has_state = any(describe_spec(spec.text).state != "none" for spec in options.given)
+        self.names_with_state = sorted(shapes) if self.has_state else []
+        sizes = {name: math.prod(shape) for name, (shape, _) in self._tensors.items()}
+        trained = {name: sizes[name] for name in self._trained()}
+        self.trained_elements = sum(trained.values())
         self.local_group: LocalGroup | None = None
         if options.is_hierarchical:
-            sizes = {name: math.prod(shape) for name, (shape, _) in self._tensors.items()}
             self.local_group = LocalGroup(
                 peers,
-                sizes,
+                [trained, {name: size for name, size in sizes.items() if name not in trained}],
                 self._state.spans_model,
                 options.shares_residuals,
                 lambda name, count: (
@@ -163,6 +163,36 @@ class LossyMeans:
     @property
     def state(self) -> _core.LossyState:
         return self._state
+
+    def _trained(self) -> list[str]:
+        """Tensors that stand in for parameters have no ``requires_grad``, and are all trained."""
+        return [name for name in self._tensors if name not in self._frozen] or list(self._tensors)
+
+    def is_lossless(self, name: str) -> bool:
+        """Tell whether the next step sends a tensor without compressing it."""
+        return self._state.is_lossless((name, *self._tensors[name]))
+
+    def warn_if_ineffective(self) -> None:
+        """Warn of a spec that cannot save three quarters, if another one can."""
+        tensors = [(n, *self._tensors[n]) for n in self._trained() if not self._tensors[n][1]]
+        total = sum(math.prod(shape) for _, shape, _ in tensors)
+        sent = [self._state.uncompressed_values(tensor) for tensor in tensors]
+        if (
+            (len(self.given) > 1 and not self._rules_exempt)
+            or total < _FEW
+            or 4 * sum(sent) <= total
+        ):
+            return
+        name, shape, _ = tensors[sent.index(max(sent))]
+        for other in ("qsgd", "qsgd(dense_vectors=false)"):
+            if 4 * sum(map(_core.LossyState(other, 0, 1).uncompressed_values, tensors)) <= total:
+                self.warn(
+                    f"it saves little on this model, because its tensors are small or thin, such "
+                    f"as {name.partition('@')[0]} of shape {shape}. A step sends "
+                    f"{sum(sent) / total:.0%} as many values as without it. Use {other!r}, which "
+                    "compresses them"
+                )
+                return
 
     def _exempts(self, group: int) -> bool:
         return group > 0 and self._rules_exempt
@@ -224,10 +254,38 @@ class LossyMeans:
             parts["training"] = torch.frombuffer(bytearray(training), dtype=torch.uint8)
         return parts
 
-    def saved_bound(self) -> int:
-        """The largest size of the part "lossy", in any step and on any rank."""
-        tensors = [(name, *tensor) for name, tensor in self._tensors.items()]
+    def save_details(self) -> dict[str, Any]:
+        """Return plain values, for ``Details``. "method" tells other specs and rules apart."""
+        training = base64.b64encode(self.extension.save()).decode()
+        details = {"method": self.identity(), "training": training}
+        return details | (self.local_group.save() if self.local_group else {})
+
+    def identity(self) -> int:
+        exempt = sorted(name for name, (_, is_exempt) in self._tensors.items() if is_exempt)
+        return fingerprint(repr((self._state.spec, exempt)))[0]
+
+    def is_same_spec(self, saved: bytes) -> bool:
+        """Tell it from the bytes of any rank's state."""
+        outline = self._state.without_tensors(saved)
+        try:
+            _core.LossyState(self._state.spec, *self.place).load(outline)
+        except ArgumentError:
+            return False
+        return True
+
+    def saved_bound(self, parameters: Mapping[str, torch.Tensor]) -> int:
+        """The largest size of the part "lossy" in any step, until further layers are trained."""
+        self._frozen -= {name for name, p in parameters.items() if p.requires_grad}
+        rows, tensors = self.sliced_rows() if self._omits_foreign else {}, []
+        for name in self._trained():
+            shape, is_exact = self._tensors[name]
+            if self._is_omitted(name):  # Only its name and shape are saved.
+                shape = (0,) * len(shape)
+            tensors.append((name, (rows[name][1], *shape[1:]) if name in rows else shape, is_exact))
         return self._state.saved_bound(tensors) + self.extension.saved_bound()
+
+    def shapes(self) -> dict[str, Shape]:
+        return {name: shape for name, (shape, _) in self._tensors.items()}
 
     def codes(self, name: str) -> bool:
         """Tell whether this rank keeps the state of this tensor, or of a slice of it."""
@@ -265,17 +323,9 @@ class LossyMeans:
             if self._state.array(name, kind).size:
                 self._state.writable_array(name, kind)[:] *= factor
 
-    def new_backup(self) -> Backup:
-        return Backup(self._state)
-
-    def load(
-        self, parts: dict[str, np.ndarray], coders: dict[str, int] | None = None, slices: int = 1
-    ) -> None:
-        """Raises ArgumentError for a state of another method, rank, world or shape.
-
-        coders, slices: of the ``local_group`` that saved it.
-        """
-        group, coders = self.local_group, coders or {}
+    def load(self, parts: dict[str, np.ndarray], details: Details | None = None) -> None:
+        """Raises ArgumentError for a state of another method, rank, world or shape."""
+        group, (coders, slices, training) = self.local_group, details or Details()
         if group is not None:
             group.check(coders, slices)
         if group is not None and group.moves(coders, slices):
@@ -285,7 +335,7 @@ class LossyMeans:
             self._state.forget_tensors()
             group.resume(coders, slices)
         self._state.load(parts["lossy"])
-        self.extension.load(bytes(parts.get("training", b"")))
+        self.extension.load(training or bytes(parts.get("training", b"")))
 
     # --- in a step --------------------------------------------------------------------------------
 

@@ -1,14 +1,10 @@
 """The error-feedback state in a hook's checkpoint.
 
-"lossy" holds this rank's state. torch.distributed.checkpoint (DCP) takes every plain value for
-replicated, keeps one rank's, and loads only the keys and tensor sizes that a fresh ``state_dict``
-has. So "lossy" is padded to a size that depends on the model and the spec alone, and it appears
-again, without a copy, in one of the numbered slots under "ranks". Rank r of W lists the slots r,
-r + W, ... and fills slot r. For any W the ranks together list all slots, so on loading each rank
-receives exactly the old states that it inherits. ``state_dict`` needs no communication.
-
-The padding matters only for loading checkpoints in which DCP has stored "lossy" as a tensor, as it
-does for those of release 0.2.0. See ``_AnySize``.
+"lossy" holds this rank's state, padded to a size that does not depend on the step.
+torch.distributed.checkpoint (DCP) takes every plain value for replicated and keeps one rank's. So
+the state appears again, without a copy, in one of the numbered slots under "ranks". Rank r of W
+lists the slots r, r + W, ... and fills slot r. On loading, each rank therefore receives exactly the
+old states that it inherits. ``state_dict`` needs no communication.
 """
 
 from __future__ import annotations
@@ -17,7 +13,7 @@ import contextlib
 import json
 import logging
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -28,86 +24,121 @@ from gradwire.errors import ArgumentError
 from gradwire.torch._config.options import Options
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy.means import LossyMeans
+from gradwire.torch._session import state_dict
+from gradwire.torch._session.state_dict import slot_names
 
 _logger = logging.getLogger("gradwire.torch")
-_SLOTS = 256  # the most ranks from or to which DCP reshards
+#: The keys of ``LossyReducer.save_loop`` that hold only for one layout of the ranks.
+_OF_THE_LAYOUT = ("buckets", "coders", "slices", "node_size", "nodes")
+_NEW_LOOP: dict[str, Any] = {"unit": 1.0, "saved_momentum": False}
 _FOOTER = struct.Struct("<QII8s")  # length without padding, rank, world, magic
 _MAGIC = b"GWPADDED"
 _STANDS_IN = "stands_in"  # a key that is never saved: the states of other ranks
 
 
-class _AnySize(torch.Tensor):  # type: ignore[misc]
-    """A tensor that DCP stores as an object. It is pickled as a plain tensor.
-
-    So it loads into a model whose state has another size, as after unfreezing a layer.
-    """
-
-    def __create_write_items__(self, key: str, _: object) -> list[Any]:
-        from torch.distributed.checkpoint.metadata import MetadataIndex
-        from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
-
-        return [WriteItem(MetadataIndex(key), WriteItemType.BYTE_IO)]
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        return self.clone()
-
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        return self.as_subclass(torch.Tensor).__reduce_ex__(protocol)
+def saved_entry(lossy: LossyReducer) -> dict[str, Any]:
+    """Return this rank's "lossy" and "loop"."""
+    means, size = lossy.means, lossy.means.state.saved_size
+    # Zeros take no memory until they are written to.
+    bound = means.saved_bound(lossy.names.parameters())
+    padded = np.zeros(max(size, bound) + _FOOTER.size, np.uint8)
+    state = lossy.save(padded)
+    _FOOTER.pack_into(padded.data, -_FOOTER.size, size, means.rank, means.world, _MAGIC)
+    return state
 
 
 def save_lossy(lossy: LossyReducer | None, stats: dict[str, Any]) -> dict[str, Any]:
     if lossy is None:
         return {}
-    means, size = lossy.means, lossy.means.state.saved_size
-    # Zeros take no memory until they are written to.
-    padded = np.zeros(max(size, means.saved_bound()) + _FOOTER.size, np.uint8)
-    _FOOTER.pack_into(padded.data, -_FOOTER.size, size, means.rank, means.world, _MAGIC)
-    state = lossy.save(padded)
-    state["lossy"] = state["lossy"].as_subclass(_AnySize)
+    state, means = saved_entry(lossy), lossy.means
     slots = rank_slots({**state, "stats": stats}, means.rank, means.world)
     slots["world"] = torch.tensor(means.world, device="cpu")
     return {**state, "ranks": slots}
 
 
-def load_lossy(
-    lossy: LossyReducer | None, options: Options, state: dict[str, Any]
+def filled_slots(slots: Mapping[str, Any]) -> dict[int, dict[str, Any]]:
+    """Return the states in a rank's slots, by the rank that saved them."""
+    return {int(name): slot[0] for name, slot in slots.items() if name != "world" and slot}
+
+
+def from_slots(
+    state: dict[str, Any], world: int, broadcast: Callable[[list[torch.Tensor]], None]
 ) -> dict[str, Any]:
+    """Add what DCP has left unread. A rank that the saved job did not have gets rank 0's."""
+    slots = state.get("ranks", {})
+    if "lossy" in state or slots.get("world") is None:
+        return state
+    entry = next(iter(filled_slots(slots).values()), {})
+    if int(slots["world"]) < world:
+        own = [entry["lossy"], _to_tensor(entry.get("loop", "{}").encode())] if entry else []
+        sizes = torch.tensor([len(part) for part in own] or [0, 0], device="cpu")
+        broadcast([sizes])
+        first = [torch.empty(int(size), dtype=torch.uint8, device="cpu") for size in sizes]
+        broadcast(first := own if "0" in slots else first)
+        entry = entry or {"lossy": first[0], "loop": bytes(first[1].numpy()).decode()}
+    return state | {key: entry[key] for key in ("lossy", "loop") if key in entry}
+
+
+def is_of_method(state: dict[str, Any], means: LossyMeans) -> bool:
+    """Tell whether a checkpoint has the error-feedback state of this spec, with its rules."""
+    if state.get("lossy") is None or isinstance(state["lossy"], dict):  # The latter is FSDP2's.
+        return False
+    if (saved := loop_of(state).get("method")) is not None:
+        return bool(saved == means.identity())
+    return means.is_same_spec(to_bytes(state["lossy"]))
+
+
+def load_lossy(lossy: LossyReducer, state: dict[str, Any]) -> dict[str, Any]:
     """Returns the statistics that belong to this rank."""
-    is_saved = state.get("lossy") is not None
-    if lossy is not None and is_saved:
-        own = _stand_in if _STANDS_IN in state else _own_entries
-        state = {**state, **own(state, lossy.means)}
-        _check_owner(state, lossy.means)
-        parts = {name: _unpadded(state[name]) for name in ["lossy", "training"] if name in state}
-        lossy.load(parts, state.get("loop", "{}"))
-    elif lossy is not None or is_saved:
-        refuse_other_spec(options, state)
+    own = _stand_in if _STANDS_IN in state else _own_entries
+    state = {**state, **own(state, lossy.means)}
+    _check_owner(state, lossy.means)
+    parts = {name: _unpadded(state[name]) for name in ["lossy", "training"] if name in state}
+    lossy.load(parts, state.get("loop", "{}"))
     stats: dict[str, Any] = state["stats"]
     return stats
 
 
-def refuse_other_spec(options: Options, state: dict[str, Any], condition: str = "") -> None:
-    """Handle a state that has error feedback where this run has none, or the reverse.
+def restart(lossy: LossyReducer, saved: Sequence[dict[str, Any]] = ()) -> None:
+    """Load the step, the schedules and what is known of the loop, with zero residuals.
 
-    Raises ArgumentError, except under GRADWIRE_DISABLE. ``condition`` extends its advice.
+    saved: the states of any ranks of any layout. Without one, the method starts from its beginning.
     """
-    if not options.is_disabled:
-        raise ArgumentError(
-            f"state: it is of {state.get('spec')!r}, this run's spec is {options.spec.text!r}; "
-            f"resume with the saved spec and rules{condition}, or skip load_state_dict to start "
-            "without residuals"
+    means, loops = lossy.means, [loop_of(one) for one in saved] or [_NEW_LOOP]
+    data = to_bytes(saved[0]["lossy"]) if saved else _core.LossyState(means.state.spec, 0, 1).save()
+    loop = {key: value for key, value in loops[0].items() if key not in _OF_THE_LAYOUT}
+    loop |= {k: v for k, v in json.loads(lossy.save_loop()).items() if k in _OF_THE_LAYOUT}
+    loop["momentum"] = {name: m for one in loops for name, m in one.get("momentum", {}).items()}
+    parts = {"lossy": np.frombuffer(means.state.without_tensors(data), np.uint8)}
+    if saved and "training" in saved[0]:  # Releases up to 0.6 kept it beside "loop".
+        parts["training"] = _unpadded(saved[0]["training"])
+    lossy.load(parts, json.dumps(loop))
+
+
+def report_change(options: Options, state: dict[str, Any]) -> None:
+    """Say what it means that a checkpoint has no error-feedback state that this run can use."""
+    saved, own = state.get("spec"), options.spec.text
+    was_lossy = state.get("lossy") is not None or _core.is_lossy_method(str(saved))
+    if options.is_disabled and was_lossy:
+        _logger.warning("GRADWIRE_DISABLE: the residuals of %s are dropped", saved)
+    elif saved == own and (was_lossy or options.spec.is_lossy):
+        _logger.warning(
+            "the checkpoint is from other rules, from the other of DDP and FSDP2, or from a job "
+            "that compressed nothing; %r starts afresh, without residuals",
+            own,
         )
-    _logger.warning("GRADWIRE_DISABLE: the residuals of %s are dropped", state.get("spec"))
+    elif was_lossy or options.spec.is_lossy:
+        _logger.warning("the checkpoint is of %r; %r starts afresh, without residuals", saved, own)
 
 
 def node_size(state: dict[str, Any]) -> int | None:
     """The ranks per node of a state that is kept by node; 0 for nodes of several sizes."""
     with contextlib.suppress(KeyError, TypeError, ValueError):
-        return int(_loop_of(state)["node_size"])
+        return int(loop_of(state)["node_size"])
     return None
 
 
-def _loop_of(state: dict[str, Any]) -> dict[str, Any]:
+def loop_of(state: dict[str, Any]) -> dict[str, Any]:
     """A damaged entry reads as empty here, and ``LossyReducer.load`` reports it."""
     with contextlib.suppress(KeyError, TypeError, ValueError):
         return dict(json.loads(state["loop"]))
@@ -117,9 +148,9 @@ def _loop_of(state: dict[str, Any]) -> dict[str, Any]:
 def merge_states(states: Sequence[dict[str, Any]], rank: int, world: int) -> dict[str, Any]:
     """Return the state that rank ``rank`` of ``world`` loads after the number of ranks has changed.
 
-    states: the ``state_dict`` of a lossy spec from the old ranks 0, 1, ... The sum of the residuals
-    over all ranks is preserved; statistics are those of one old rank. Raises ArgumentError if the
-    states are from different steps or specs, out of order, or not lossy.
+    states: the ``state_dict`` of a lossy spec from the old ranks 0, 1, ... The residuals keep their
+    mean over the ranks, which is the pending update; statistics are those of one old rank. Raises
+    ArgumentError if the states are from different steps or specs, out of order, or not lossy.
     ``torch.distributed.checkpoint`` does this by itself.
     """
     if not states or any("lossy" not in state for state in states):
@@ -131,8 +162,19 @@ def merge_states(states: Sequence[dict[str, Any]], rank: int, world: int) -> dic
                 f"the states are kept by nodes of {size} ranks, which {world} ranks do not fill"
             )
         states, rank, world = states[rank % size :: size], rank // size, world // size
-    merged = _core.LossyState.merge([_to_bytes(state["lossy"]) for state in states], rank, world)
+    merged = _core.LossyState.merge([to_bytes(state["lossy"]) for state in states], rank, world)
     return {**states[rank % len(states)], "lossy": _to_tensor(merged), "ranks": {}}
+
+
+def for_other_world(
+    read: Callable[[int], dict[str, Any]], saved_world: int, rank: int, world: int
+) -> dict[str, Any]:
+    """Return what a rank loads, given a function that returns an old rank's ``state_dict``."""
+    own = read(rank % saved_world)
+    if "ranks" not in own or saved_world > state_dict.SLOTS:
+        return merge_states([read(old) for old in range(saved_world)], rank, world)
+    slots = dict.fromkeys(slot_names(rank, world)) | {"world": saved_world}
+    return own | {"ranks": slots | {str(r): (read(r),) for r in range(rank, saved_world, world)}}
 
 
 def stand_in_state(states: Mapping[int, dict[str, Any]]) -> dict[str, Any]:
@@ -145,17 +187,13 @@ def stand_in_state(states: Mapping[int, dict[str, Any]]) -> dict[str, Any]:
 
 def rank_slots(own: dict[str, Any], rank: int, world: int) -> dict[str, Any]:
     """Return the slots that a rank lists. Its state is in a tuple, which DCP does not look into."""
-    return {**dict.fromkeys(_slot_names(rank, world)), str(rank): (own,)}
-
-
-def _slot_names(rank: int, world: int) -> list[str]:
-    return [str(slot) for slot in range(rank, max(world, _SLOTS), world)]
+    return {**dict.fromkeys(slot_names(rank, world)), str(rank): (own,)}
 
 
 def _check_owner(state: dict[str, Any], means: LossyMeans) -> None:
     """The states of a node's ranks look alike to the method, but hold different parameters."""
     _, rank, world = _read_footer(state["lossy"])
-    if world == means.world and rank != means.rank and "coders" in _loop_of(state):
+    if world == means.world and rank != means.rank and "coders" in loop_of(state):
         raise ArgumentError(f"state: it belongs to rank {rank}, and this is rank {means.rank}")
 
 
@@ -164,27 +202,28 @@ def _stand_in(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:
         if means.codes_like(rank):
             own = _core.LossyState.without_residuals(_unpadded(other["lossy"]), *means.place)
             return {"lossy": torch.from_numpy(own), "loop": other.get("loop", "{}")}
-    return {"lossy": _to_tensor(means.state.without_tensors(_to_bytes(state["lossy"])))}
+    return {"lossy": _to_tensor(means.state.without_tensors(to_bytes(state["lossy"])))}
 
 
 def _own_entries(state: dict[str, Any], means: LossyMeans) -> dict[str, Any]:
     """The entries of this rank that DCP may have replaced by another rank's."""
     rank, world = means.rank, means.world
-    slots, names = state.get("ranks", {}), _slot_names(rank, world)
+    slots, names = state.get("ranks", {}), slot_names(rank, world)
     _, saved_rank, saved_world = _read_footer(state["lossy"])
-    if set(slots) != {*names, "world"} or saved_world != int(slots["world"]):
+    if set(slots) != {*names, "world"} or saved_world != slots["world"]:
         return {}
     entries: list[dict[str, Any]] = [slots[name][0] for name in names if slots[name] is not None]
     if saved_world == world:
         return {**entries[0], "lossy": state["lossy"]} if saved_rank == rank else entries[0]
-    if saved_world > _SLOTS:
+    if saved_world > state_dict.SLOTS:
         raise ArgumentError(
             f"state was saved by {saved_world} ranks, and torch.distributed.checkpoint reshards at "
-            f"most {_SLOTS}; save each rank's state_dict with torch.save and use merge_states"
+            f"most {state_dict.SLOTS}; save each rank's state_dict with torch.save and use "
+            "merge_states"
         )
     entries = entries or [state]
     try:
-        merged = _core.LossyState.inherit([_to_bytes(e["lossy"]) for e in entries], *means.place)
+        merged = _core.LossyState.inherit([to_bytes(e["lossy"]) for e in entries], *means.place)
     except ArgumentError as error:
         if means.local_group is None:
             raise
@@ -215,5 +254,5 @@ def _unpadded(tensor: Any) -> np.ndarray:
     return np.ascontiguousarray(tensor[:length].cpu().numpy())
 
 
-def _to_bytes(tensor: Any) -> bytes:
+def to_bytes(tensor: Any) -> bytes:
     return _unpadded(tensor).tobytes()

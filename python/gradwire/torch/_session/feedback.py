@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from gradwire.errors import ArgumentError
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy.means import LossyMeans, Shapes
-from gradwire.torch._session.checkpoint import load_lossy, node_size
+from gradwire.torch._session.checkpoint import (
+    is_of_method,
+    load_lossy,
+    node_size,
+    report_change,
+    restart,
+)
 from gradwire.torch._session.context import Context
+from gradwire.torch._session.other_nodes import load_resharded, needs_resharding
 from gradwire.torch._session.supervisor import Supervisor
 from gradwire.torch._session.tuner import Tuner
 
@@ -41,6 +50,7 @@ class Feedback:
         self._new_trial = None if is_stated or shapes or lossy.means.state.spans_model else new
         if prefers_nodes:
             self._regroup(by_node=True)
+        lossy.means.warn_if_ineffective()
         return lossy
 
     def keep_by_node(self) -> None:
@@ -65,9 +75,27 @@ class Feedback:
 
     def load(self, state: dict[str, Any]) -> dict[str, Any]:
         """Restore a session's checkpoint, and return the statistics that belong to this rank."""
-        if state.get("lossy") is not None:
-            self._regroup(by_node=node_size(state) is not None, saved=state)
-        return load_lossy(self._context.lossy, self._context.options, state)
+        context, stats = self._context, dict(state["stats"])
+        if (lossy := context.lossy) is None or not is_of_method(state, lossy.means):
+            if lossy is not None:
+                restart(lossy)
+            report_change(context.options, state)
+            return stats
+        assert self._supervisor is not None
+        nodes, by_node = self._supervisor.peers.nodes, context.options.is_hierarchical
+        if not lossy.means.has_state:  # Then the checkpoint of any rank serves.
+            with contextlib.suppress(ArgumentError):
+                return self._load_own(lossy, state)
+            restart(lossy, [state])
+        elif needs_resharding(state, context.rank, nodes, None if self._new_trial else by_node):
+            load_resharded(lossy, state, nodes, context.group.parent)
+        else:
+            return self._load_own(lossy, state)
+        return stats
+
+    def _load_own(self, lossy: LossyReducer, state: dict[str, Any]) -> dict[str, Any]:
+        self._regroup(by_node=node_size(state) is not None, saved=state)
+        return load_lossy(lossy, state)
 
     def warn_of_uncoded(self, dtypes: str) -> None:
         """Say once that the lossy spec does not apply to gradients of some dtypes."""
@@ -82,8 +110,8 @@ class Feedback:
         if lossy is None or self._new_trial is None or by_node == context.options.is_hierarchical:
             return
         options = replace(context.options, is_hierarchical=by_node, shares_residuals=by_node)
-        if saved is not None:
-            load_lossy(self._new_trial(options), options, saved)
+        if saved is not None and (trial := self._new_trial(options)) is not None:
+            load_lossy(trial, saved)
         context.options = options
         lossy.start_anew(options)
         context.tuner = Tuner(options, context.rank, context.world, lossy.means.state)

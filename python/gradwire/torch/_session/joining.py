@@ -31,7 +31,6 @@ from gradwire.torch._comm.nodes import (
 from gradwire.torch._comm.peers import CollectiveError, Peers, seconds_to_timeout
 from gradwire.torch._comm.rendezvous import NewGroup, decline, user_group
 from gradwire.torch._config.options import Arguments, Options, check_arguments
-from gradwire.torch._config.rules import Parameters
 from gradwire.torch._session.gloo_order import adds_like_gloo, reduces_like_gloo
 from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters
@@ -58,7 +57,7 @@ def open_session(
         with contextlib.suppress(PartialNetworkError):
             options, peers = join(group, arguments, purpose, check, scatters, is_optional)
             uses_device = options.has_device_backend and options.has_free_order
-            device = _only_device(arguments.parameters) if uses_device else None
+            device = _only_device(arguments) if uses_device else None
             return Session(
                 options, peers, counters, recovers=recovers, uses_device=uses_device, device=device
             )
@@ -114,7 +113,7 @@ def join(
                 raise refusal
             peers.nodes = _find_nodes(peers, stated, members)
             allow_connections(peers, options.connections)
-            device = _device_of(peers.parent, arguments.parameters)
+            device = _device_of(peers.parent, arguments)
             spare = spare_threads(peers, device is not None)
             is_served = device is not None and _compat.has_device_backend(peers.parent, device)
             options = replace(
@@ -148,29 +147,28 @@ def _may_fall_back(group: dist.ProcessGroup | NewGroup | None, options: Options)
     return _compat.gloo_connects_lazily() and (is_exact or is_job)
 
 
-def _device_of(group: dist.ProcessGroup | NewGroup, parameters: Parameters) -> torch.device | None:
+def _device_of(group: dist.ProcessGroup | NewGroup, arguments: Arguments) -> torch.device | None:
     """The type of accelerator that the model is on, as far as that can be told."""
     if isinstance(group, NewGroup) or (device := _compat.accelerator()) is None:
         return None
     if _compat.collective_device(group, torch.device("cpu")).type != "cpu":
         return device
-    try:
-        kinds = {described.tensor.device.type for described in parameters()}
-    except ArgumentError:
-        return None
-    return device if kinds - {"meta"} == {device.type} else None
+    return device if {d.type for d in _devices(arguments)} - {"meta"} == {device.type} else None
 
 
-def _only_device(parameters: Parameters) -> torch.device | None:
+def _only_device(arguments: Arguments) -> torch.device | None:
+    devices = _devices(arguments)
+    is_known = len(devices) == 1 and not {d.type for d in devices} & {"cpu", "meta"}
+    return devices.pop() if is_known else None
+
+
+def _devices(arguments: Arguments) -> set[torch.device]:
+    if arguments.device is not None:
+        return {arguments.device}
     try:
-        devices = {described.tensor.device for described in parameters()}
+        return {described.tensor.device for described in arguments.parameters()}
     except ArgumentError:
-        return None
-    return (
-        devices.pop()
-        if len(devices) == 1 and not {d.type for d in devices} & {"cpu", "meta"}
-        else None
-    )
+        return set()
 
 
 def _find_nodes(

@@ -19,8 +19,8 @@ class LossyControls:
         """Name the optimizers and the ``GradScaler`` that a lossy method has to follow.
 
         optimizer: one or a list, added to those that are bound; wrappers such as Accelerate's are
-        accepted. They get step hooks, which ``close`` removes. Once one is bound, no other
-        optimizer or scaler is watched, so bind all that train this model.
+        accepted. They get step hooks, which ``close`` removes. Once one is bound, other
+        optimizers are watched only after one of them has changed the weights, and no other scaler.
         Other specs ignore both. Raises ArgumentError for objects of another kind.
         """
         optimizers = optimizers_in(optimizer)

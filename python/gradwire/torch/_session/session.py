@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -20,13 +21,14 @@ from gradwire.torch._layout import Layout, is_exchanged
 from gradwire.torch._loop.reducer import LossyReducer, mark_overflow
 from gradwire.torch._lossy.means import CODED, Shapes
 from gradwire.torch._session.agreements import Agreements
-from gradwire.torch._session.checkpoint import save_lossy
+from gradwire.torch._session.checkpoint import from_slots, save_lossy
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.feedback import Feedback
 from gradwire.torch._session.routes.blockwise import BlockwiseRoute
 from gradwire.torch._session.routes.host import HostRoute
 from gradwire.torch._session.routes.node_shares import NodeSharesRoute
 from gradwire.torch._session.routes.plain import PlainRoute
+from gradwire.torch._session.state_dict import saved_stats
 from gradwire.torch._session.supervisor import Result, Supervisor
 from gradwire.torch._session.transfer import (
     Average,
@@ -402,7 +404,7 @@ class Session:
 
     def state_dict(self) -> dict[str, Any]:
         """Return statistics, the choice of "auto" and this rank's error feedback, all locally."""
-        stats = self.counters.state_dict()
+        stats = saved_stats(self.counters)
         head = {"version": 1, "spec": self.options.spec.text, "order": self.options.order}
         return head | self.save_choice() | {"stats": stats} | save_lossy(self._context.lossy, stats)
 
@@ -412,7 +414,9 @@ class Session:
             raise ArgumentError(f"state has version {state.get('version')!r}, known is 1")
         try:
             Counters().load_state_dict(state["stats"])
-        except (AttributeError, KeyError, TypeError) as error:
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise ArgumentError(f"state: 'stats' is not what state_dict gave: {error}") from None
+        if self._context.lossy is not None:
+            state = from_slots(state, self.world, partial(self.broadcast, "loading the state"))
         self.counters.load_state_dict(self.feedback.load(state))
         self.resume_choice(state)

@@ -20,6 +20,7 @@ from gradwire.torch._frontends.ddp.layouts import Layouts
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.lossy_controls import LossyControls
 from gradwire.torch._session.session import Session
+from gradwire.torch._session.state_dict import place_in_job, with_all_keys
 from gradwire.torch._session.transfer import Pending, StepEnd, Transfer
 from gradwire.torch._stats import Reporting, Stats
 
@@ -43,6 +44,7 @@ class HookState(Reporting, LossyControls):
         self._end: StepEnd | None = None  # of the last step
         self._split: list[tuple[Transfer, Callable[[Transfer, Pending], None]]] = []
         self._handles: list[torch.utils.hooks.RemovableHandle] = []
+        self._place = place_in_job()
         self._observed_bytes = 0
         self._is_closed = False
 
@@ -85,13 +87,15 @@ class HookState(Reporting, LossyControls):
         and one rank's serves all. A lossy spec adds this rank's error-feedback state, so each rank
         saves its own, or all pass the state to ``torch.distributed.checkpoint``.
         """
-        return self._session.state_dict()
+        session = self._session
+        return with_all_keys(session.state_dict(), (session.rank, session.world), self._place)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore statistics, the choice of "auto" and the error-feedback state.
 
         Every rank loads its own, before the first backward pass; for another number of ranks see
-        ``merge_states``. Raises ArgumentError for an unknown version or a different lossy spec.
+        ``merge_states``. After a change of spec, it warns and starts without residuals. Raises
+        ArgumentError for an unknown version, or for another rank's residuals.
         """
         self._session.load_state_dict(state)
 
@@ -197,6 +201,11 @@ class HookState(Reporting, LossyControls):
     def _end_step(self, done: Callable[[Pending], None] | None = None) -> StepEnd:
         self._next_index = 0
         self._averaging.end_step()
+        if self._lossy is not None and _compat.backward_pass_id() is not None:
+            # DDP writes the means to .grad in a callback that it has yet to queue.
+            _compat.after_outermost_backward(
+                partial(_compat.after_backward, self._lossy.look_after_pass)
+            )
         self._end = end = self._session.end_step(done)
         # A node's ranks gather the means on this thread, and only once none of them has failed.
         split, self._split = self._split, []

@@ -13,9 +13,10 @@ from typing import Any
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError, UnknownNameError
+from gradwire.torch._compat import values_of
 from gradwire.torch._frontends.diloco.fragment import Fragment
 from gradwire.torch._frontends.diloco.rounds import Rounds
-from gradwire.torch._loop.masters import assign, values_of
+from gradwire.torch._frontends.masters.copies import assign
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._stats import Counters
 

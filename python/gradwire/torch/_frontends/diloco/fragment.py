@@ -7,10 +7,11 @@ from typing import Any
 import torch
 
 from gradwire.errors import ArgumentError
+from gradwire.torch._compat import values_of
 from gradwire.torch._config.names import Names
 from gradwire.torch._frontends.diloco.sites import Sites
+from gradwire.torch._frontends.masters.copies import Copies, assign
 from gradwire.torch._layout import BucketTensor, Layout, dtype_name
-from gradwire.torch._loop.masters import Copies, assign, values_of
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._packing import views
 

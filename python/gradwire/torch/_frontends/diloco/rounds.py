@@ -13,8 +13,8 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._frontends.diloco.fragment import Fragment, partition
 from gradwire.torch._frontends.diloco.replica import Replica, lines_of
 from gradwire.torch._frontends.diloco.sites import Sites
-from gradwire.torch._loop.masters import Copies, assign, copies_of
-from gradwire.torch._loop.undo import UndoDetector
+from gradwire.torch._frontends.masters.copies import Copies, assign, copies_of
+from gradwire.torch._frontends.masters.undo import UndoDetector
 
 
 class Schedule(NamedTuple):

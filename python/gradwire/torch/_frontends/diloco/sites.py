@@ -25,11 +25,11 @@ from gradwire.torch._comm.link import allow_connections
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import NewGroup
+from gradwire.torch._compat import values_of
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._frontends.diloco.replica import Replica, lines_of
 from gradwire.torch._layout import Layout
-from gradwire.torch._loop.masters import values_of
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy.means import fingerprint
 from gradwire.torch._packing import pack, unpack

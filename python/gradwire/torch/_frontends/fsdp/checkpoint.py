@@ -7,7 +7,6 @@ no communication. On another mesh the ranks reshard what they have received.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -16,54 +15,90 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError
 from gradwire.torch._config.options import Options
 from gradwire.torch._frontends.fsdp.lossy import LossyHop
-from gradwire.torch._frontends.fsdp.resharding import placement_of, reshard
 from gradwire.torch._loop.reducer import LossyReducer
-from gradwire.torch._session.checkpoint import rank_slots, refuse_other_spec
+from gradwire.torch._session.checkpoint import (
+    filled_slots,
+    rank_slots,
+    report_change,
+    restart,
+    saved_entry,
+    to_bytes,
+)
+from gradwire.torch._session.resharding import Holder, reshard
+from gradwire.torch._session.state_dict import Place, saved_stats, slot_names
 
-_logger = logging.getLogger("gradwire.torch")
+_Hops = list[tuple[LossyHop, LossyReducer]]
 
 
-def save_hops(hops: Sequence[LossyHop]) -> dict[str, Any]:
+def save_hops(hops: Sequence[LossyHop], place: Place) -> dict[str, Any]:
     entries = [_save(hop, hop.lossy) for hop in hops if hop.lossy is not None]
-    if not entries:
-        return {}
-    rank, world = dist.get_rank(), dist.get_world_size()
-    return {"lossy": rank_slots({"world": world, "hops": entries}, rank, world)}
+    return {"lossy": rank_slots({"world": place[1], "hops": entries}, *place)} if entries else {}
 
 
 def load_hops(hops: Sequence[LossyHop], options: Options, state: dict[str, Any]) -> None:
-    slots, hops = state.get("lossy"), [hop for hop in hops if hop.lossy is not None]
-    if hops and not slots and state.get("spec") == options.spec.text and options.given[0].is_lossy:
-        _logger.warning("the saved run had compressed nothing; %s starts afresh", state["spec"])
-    elif bool(slots) != bool(hops) or not isinstance(slots or {}, dict):
-        refuse_other_spec(options, state, " and more than one rank")
-    elif slots:
-        _load(hops, {int(rank): slot[0] for rank, slot in slots.items() if slot is not None})
+    slots, own = state.get("lossy"), [(hop, hop.lossy) for hop in hops if hop.lossy is not None]
+    if not (own and slots and isinstance(slots, dict) and _load(own, slots)):
+        for _, lossy in own:
+            restart(lossy)
+        if own or state.get("spec") != options.spec.text or slots is not None:
+            report_change(options, state)
+    for hop, _ in own:
+        hop.session.resume_choice({})
 
 
 def _save(hop: LossyHop, lossy: LossyReducer) -> dict[str, Any]:
     """What the session's ``load_state_dict`` takes, and where it belongs."""
-    return lossy.save() | {
+    hop.refresh()
+    return saved_entry(lossy) | {
         "version": 1,
         "spec": lossy.means.state.spec,
-        "stats": hop.session.counters.state_dict(),
-        "placement": placement_of(hop),
+        "stats": saved_stats(hop.session.counters),
+        "placement": _placement_of(hop, lossy),
         "rows": lossy.means.sliced_rows(),
     }
 
 
-def _load(hops: Sequence[LossyHop], saved: dict[int, dict[str, Any]]) -> None:
-    """saved: by the rank that saved it."""
-    rank, world = dist.get_rank(), dist.get_world_size()
-    if any(one["world"] == world for one in saved.values()):
+def _load(hops: _Hops, slots: dict[str, Any]) -> bool:
+    """Returns False if the checkpoint has no state of this spec."""
+    rank, world, saved = dist.get_rank(), dist.get_world_size(), filled_slots(slots)
+    placements = [_placement_of(*hop) for hop in hops]
+    is_same_world = any(one["world"] == world for one in saved.values())
+    entries = saved[rank]["hops"] if is_same_world and rank in saved else []
+    if [entry["placement"] for entry in entries] == placements:
+        for (hop, _), entry in zip(hops, entries, strict=True):
+            hop.session.load_state_dict(entry)
+        return True
+    # Under torch.distributed.checkpoint, a larger job has ranks that have received nothing.
+    is_everywhere = saved and (is_same_world or list(slots) != slot_names(rank, world))
+    means = hops[0][1].means
+    if is_everywhere and (is_same_world or not means.has_state):
+        entries = saved[min(saved)]["hops"]
+        if not means.is_same_spec(to_bytes(entries[0]["lossy"])):
+            return False
+        if not means.has_state:
+            for _, lossy in hops:
+                restart(lossy, entries)
+            return True
         if rank not in saved:
             raise ArgumentError(
                 f"state: it belongs to rank {min(saved)}, and this is rank {rank}; save each "
                 "rank's state_dict, or use torch.distributed.checkpoint"
             )
-        entries = saved[rank]["hops"]
-        if [entry["placement"] for entry in entries] == [placement_of(hop) for hop in hops]:
-            for hop, entry in zip(hops, entries, strict=True):
-                hop.session.load_state_dict(entry)
-            return
-    reshard(hops, saved)
+    pairs = zip(hops, placements, strict=True)
+    return reshard([Holder(lossy, own["shards"]) for (_, lossy), own in pairs], saved, None)
+
+
+def _placement_of(hop: LossyHop, lossy: LossyReducer) -> dict[str, Any]:
+    """Where a rank's state belongs, in plain values."""
+    means, parameters = lossy.means, hop.parameters
+    meshes = {parameter.device_mesh for parameter in parameters.values()}
+    return {
+        "meshes": sorted(str(mesh.mesh.tolist()) for mesh in meshes),
+        "ranks": dist.get_process_group_ranks(hop.session.group.parent),
+        "replica": means.place,
+        "nodes": means.local_group and means.local_group.nodes,
+        "shards": {
+            name: (tuple(parameter.shape), hop.shapes[name], *hop.offsets_and_sizes(name))
+            for name, parameter in parameters.items()
+        },
+    }

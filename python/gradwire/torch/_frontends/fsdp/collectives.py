@@ -123,14 +123,15 @@ class Collectives:
             with self.failing_together():
                 pending.session.wait(pending.transfer)
 
-    def begin_reduction(self, lossy_ranks: Ranks, names: Sequence[str]) -> None:
-        """names: that are about to take the lossy hop, if there is one."""
+    def begin_reduction(self, lossy_ranks: Ranks, names: Sequence[str]) -> Sequence[str]:
+        """Return those of the names that are to take the lossy hop, if there is one."""
         with self.failing_together():
             self.overlap.advance()
             if names and (hop := self.hops.get(lossy_ranks)) is not None:
                 if not hop.names.isdisjoint(names):  # a module that has run twice
                     self._commit()
-                hop.begin(names)
+                hop.begin(names := hop.coded(names))
+        return names
 
     def end_reduction(self) -> None:
         self._has_reduced = True
@@ -159,7 +160,7 @@ class Collectives:
     def _commit(self) -> None:
         self.overlap.finish()
         for hop in self.hops.values():
-            if hop.names and self.sessions:
+            if hop.has_begun and self.sessions:
                 hop.commit([s for s in self._active_sessions().values() if s is not hop.session])
 
     def _active_sessions(self) -> dict[Ranks, Session]:

@@ -31,7 +31,8 @@ def attach(model: Any, arguments: Arguments, replicate_group: Any) -> Collective
             raise ArgumentError("register_comm_hook: this model already has a communication hook")
 
     groups = [g for m in modules for g in (m.process_group, _compat.fsdp1_replicate_group(m))]
-    state = Collectives("FSDP1", arguments._replace(parameters=_flat_parameters), groups, check)
+    arguments = arguments._replace(parameters=_flat_parameters, device=modules[0].compute_device)
+    state = Collectives("FSDP1", arguments, groups, check)
     for number, module in enumerate(unhooked):
         _compat.fsdp1_set_hook(module, partial(_reduce, module, number), state)
         state.on_close(module, lambda held: _compat.fsdp1_set_hook(held, None, None))

@@ -47,6 +47,7 @@ def attach(model: Any, arguments: Arguments, replicate_group: Any) -> Collective
     parts = list(dict.fromkeys(part for own in modules.values() for part in own))
     if not parts:
         raise ArgumentError("fully_shard manages no parameter of this model")
+    arguments = arguments._replace(device=parts[0].device)
     if any(isinstance(_compat.fsdp2_comms(part).all_gather, Wrapper) for part in parts):
         raise ArgumentError("a part of this model has a gradwire hook already; attach only once")
     for module in modules:  # after a forward pass, a module may hold unsharded parameters

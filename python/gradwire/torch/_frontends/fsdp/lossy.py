@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from gradwire.torch import _compat
@@ -15,6 +16,8 @@ from gradwire.torch._session.session import Session
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
+
+_LEAST_APART = 1024  # elements
 
 
 class LossyHop:
@@ -32,10 +35,10 @@ class LossyHop:
             self.shapes = {name: _compat.fsdp2_unsharded_shape(s) for name, s in shards.items()}
             self._offsets = {n: _compat.fsdp2_unsharded_offsets(s) for n, s in shards.items()}
         self.names: set[str] = set()  #: that have been sent in this pass
-        trained = {n: shape for n, shape in self.shapes.items() if self.parameters[n].requires_grad}
+        self.has_begun = False  #: a pass, though perhaps one that sends no name
         if self.is_unsharded:
             session.feedback.keep_by_node()
-        self.lossy = session.track(Names.from_mapping(self.parameters), trained, self.scatters)
+        self.lossy = session.track(Names.from_mapping(self.parameters), self.shapes, self.scatters)
         if self.lossy is not None:
             self.lossy.holds_shards = self.is_unsharded
             discovery.subscribe(self.lossy)
@@ -56,22 +59,36 @@ class LossyHop:
         shards = self._shards.items()
         return {name: cast("DTensor", _compat.fsdp2_parameter(shard)) for name, shard in shards}
 
+    def coded(self, names: Sequence[str]) -> Sequence[str]:
+        """Return those of a module's gradients that take this hop.
+
+        An all-reduce sends twice as much as FSDP2's reduce-scatter. So what the method leaves
+        uncompressed stays with that, unless it is too little to be worth a collective.
+        """
+        if not self.is_unsharded or self.lossy is None:
+            return names
+        sizes = {name: math.prod(self.shapes[name]) for name in names}
+        coded = [name for name in names if not self.lossy.leaves_uncompressed(name)]
+        rest = sum(sizes.values()) - sum(sizes[name] for name in coded)
+        return coded if rest >= _LEAST_APART and 64 * rest > sum(sizes.values()) else names
+
     def begin(self, names: Iterable[str]) -> None:
         """Call it before FSDP2 touches the gradients of these names."""
-        if not self.names and self.lossy is not None and not self.scatters:
+        if not self.has_begun and self.lossy is not None and not self.scatters:
             self.refresh()
-            self.lossy.note_accumulation()
+            self.lossy.look_before_pass()
+        self.has_begun = True
         self.names.update(names)
 
     def commit(self, others: Iterable[Session]) -> None:
         """End the pass once its transfers have ended. others: the model's other sessions."""
-        names, self.names = self.names, set()
+        names, self.names, self.has_begun = self.names, set(), False
         if self.lossy is not None:
             for other in others:  # an overflow in any shard skips the step
                 self.lossy.overflows = bool(other.maximum([self.lossy.overflows])[0])
         shards = (self._shards[name] for name in names)
         self.session.finish_step(shard.sharded_param.grad for shard in shards)
-        if self.lossy is not None and self.is_unsharded:
-            self.lossy.note_shards(names)
+        if self.lossy is not None and names:
+            self.lossy.look_after_pass()
         for other in others:  # and a failure in any shard fails it
             other.maximum([0])

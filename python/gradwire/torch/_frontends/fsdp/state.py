@@ -13,6 +13,7 @@ from gradwire.torch._frontends.fsdp.collectives import Collectives
 from gradwire.torch._frontends.fsdp.released import Released
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.lossy_controls import LossyControls
+from gradwire.torch._session.state_dict import place_in_job, saved_stats, with_all_keys
 from gradwire.torch._stats import Reporting, Stats
 
 
@@ -24,6 +25,7 @@ class ShardedState(Reporting, LossyControls, Released):
         self.options, self._counters = collectives.options, collectives.counters
         # Keeping the function that lists the parameters would keep the model alive.
         self._arguments = arguments._replace(parameters=unknown_parameters)
+        self._place = place_in_job()
         self._is_closed = False
 
     @property
@@ -52,23 +54,25 @@ class ShardedState(Reporting, LossyControls, Released):
             "version": 1,
             "spec": self.options.spec.text,
             "order": self.options.order,
-            "stats": self._counters.state_dict(),
+            "stats": saved_stats(self._counters),
         }
         if self.options.spec.is_auto:
             state["plans"] = json.dumps(
                 [s.save_choice() for s in self._collectives.sessions.values()]
             )
-        return state | save_hops(list(self._collectives.hops.values()))
+        state |= save_hops(list(self._collectives.hops.values()), self._place)
+        return with_all_keys(state, self._place, self._place)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore it on all ranks. Raises ArgumentError for another version or lossy spec.
+        """Restore it on all ranks. Raises ArgumentError for another version.
 
         A lossy state from another mesh is resharded, by collectives on the default process group.
+        After a change of spec, it warns and starts without residuals.
         """
         if state.get("version") != 1:
             raise ArgumentError(f"state has version {state.get('version')!r}, expected 1")
         if not self._collectives.has_begun:  # later, a pass may be under way
-            plans = json.loads(state.get("plans", "[]"))
+            plans = json.loads(state.get("plans") or "[]")
             for session, plan in zip(self._collectives.sessions.values(), plans, strict=False):
                 session.resume_choice(plan)
         before = self._counters.state_dict()

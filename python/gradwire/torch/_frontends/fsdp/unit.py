@@ -17,7 +17,12 @@ from gradwire.torch import _compat
 from gradwire.torch._config.names import Names
 from gradwire.torch._frontends.fsdp.collectives import Collectives, Group, ranks_of
 from gradwire.torch._frontends.fsdp.overlap import Reduction
-from gradwire.torch._frontends.fsdp.unsharded import join_shards, own_shards, wanted_shards
+from gradwire.torch._frontends.fsdp.unsharded import (
+    join_shards,
+    own_shards,
+    split_shards,
+    wanted_shards,
+)
 from gradwire.torch._layout import (
     ALL_GATHER,
     ALL_REDUCE,
@@ -65,6 +70,7 @@ class Unit:
         self.lossy_ranks = ranks_of(last) if is_lossy else ()  #: of the hop that is lossy
         # Of the reduction that FSDP2 is making:
         self._reduced: list[Any] = []
+        self._coded: set[str] = set()
         self._defers = False
         self._deferred: Reduction | None = None
         self._plain_post_backward, part.post_backward = part.post_backward, self._post_backward
@@ -121,7 +127,8 @@ class Unit:
         self._defers &= not state.options.spec.is_blockwise  # it overlaps on FSDP2's own stream
         reaches_hop = part.all_reduce_grads or self._mesh_replicas is None or self.scatters
         is_lossy = self.lossy_ranks and reaches_hop
-        state.begin_reduction(self.lossy_ranks, self._names_of(reduced) if is_lossy else ())
+        names = self._names_of(reduced) if is_lossy else ()
+        self._coded = set(state.begin_reduction(self.lossy_ranks, names))
         self._deferred = None
         self._plain_post_backward(*unused)
         if (deferred := self._deferred) is not None:
@@ -150,6 +157,8 @@ class Unit:
     ) -> None:
         state = self._state
         layout = self._layout(REDUCE_SCATTER, output_tensor, self._reduced, group)
+        if not self._coded and self.lossy_ranks in state.hops:
+            layout = layout._replace(names=())
         session = state.session_for(group, layout, input_tensor)
         defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
         adds_later = self._mesh_replicas is not None and _compat.fsdp2_adds_partial_sums(self._part)
@@ -177,16 +186,33 @@ class Unit:
         op: Operator,
         defers: bool,
     ) -> None:
-        reduced = self._reduced
-        tensors = [BucketTensor(_compat.fsdp2_unsharded_shape(p), self._rules[p]) for p in reduced]
-        layout = layout._replace(operation=ALL_REDUCE, tensors=tuple(tensors))
-        whole = join_shards(reduced, source, group.size())
-        shards = wanted_shards(reduced, whole)
-        pending = self._state.reduce(layout, whole, whole, group, op, _compat.all_reduce, shards)
+        state, reduced = self._state, self._reduced
+        coded = [p for p in reduced if self.names[p] in self._coded]
+        gradients = split_shards(reduced, source.view(group.size(), -1))
+        tensors = [BucketTensor(_compat.fsdp2_unsharded_shape(p), self._rules[p]) for p in coded]
+        layout = layout._replace(
+            operation=ALL_REDUCE, tensors=tuple(tensors), names=self._names_of(coded)
+        )
+        whole = join_shards(coded, [gradients[p] for p in coded])
+        shards = wanted_shards(coded, whole)
+        pending = state.reduce(layout, whole, whole, group, op, _compat.all_reduce, shards)
         is_scattered = pending is not None and pending.transfer.is_scattered
         reduction = Reduction(shards.output if is_scattered else whole, pending, True)
         if not (is_scattered and any(shards.sizes)):
-            reduction.select = partial(own_shards, reduced, group.rank())
+            reduction.select = partial(own_shards, coded, group.rank())
+        if apart := [p for p in reduced if self.names[p] not in self._coded]:
+            rest = torch.cat([gradients[p] for p in apart], 1)
+            means, plain = rest.new_empty(rest.size(1)), self._plain.reduce_scatter
+            lossless = self._layout(REDUCE_SCATTER, means, apart)
+            sent = state.reduce(lossless, means, rest.view(-1), group, op, plain)
+            select = reduction.select
+
+            def merged(result: torch.Tensor) -> torch.Tensor:
+                state.wait(sent)
+                parts = split_shards(coded, select(result)) | split_shards(apart, means)
+                return torch.cat([parts[p] for p in reduced])
+
+            reduction.select = merged
         if defers and pending is not None and pending.transfer.gather is None:
             self._deferred = reduction
             reduction.replace(output)

@@ -20,12 +20,18 @@ from gradwire.torch._config.spec import describe_spec
 from gradwire.torch._session.transfer import Shards
 
 
-def join_shards(parameters: Sequence[Any], source: torch.Tensor, world: int) -> torch.Tensor:
-    """Rearrange a reduce-scatter's input, which goes by rank, into whole unpadded gradients."""
-    shapes = [_compat.fsdp2_unsharded_shape(p) for p in parameters]
-    output = source.new_empty(sum(sizes := [math.prod(shape) for shape in shapes]))
-    parts = source.view(world, -1).split(_padded(parameters), 1), output.split(sizes)
-    for p, shape, shards, whole in zip(parameters, shapes, *parts, strict=True):
+def split_shards(parameters: Sequence[Any], shards: torch.Tensor) -> dict[Any, torch.Tensor]:
+    """Return each parameter's part of the last dimension, which has one rank's padded shards."""
+    return dict(zip(parameters, shards.split(_padded(parameters), -1), strict=True))
+
+
+def join_shards(parameters: Sequence[Any], by_rank: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Rearrange the parts of a reduce-scatter's input into whole unpadded gradients."""
+    shapes, world = [_compat.fsdp2_unsharded_shape(p) for p in parameters], len(by_rank[0])
+    output = by_rank[0].new_empty(sum(sizes := [math.prod(shape) for shape in shapes]))
+    for p, shape, shards, whole in zip(
+        parameters, shapes, by_rank, output.split(sizes), strict=True
+    ):
         dim = p.fsdp_placement.dim
         stacked = shards.view(world, *p.padded_sharded_param_size).movedim(0, dim)
         if stacked.numel() == whole.numel():

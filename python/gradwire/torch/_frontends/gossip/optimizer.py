@@ -14,8 +14,8 @@ from gradwire.torch._comm.rendezvous import user_group
 from gradwire.torch._config.options import Arguments
 from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.gossip.replica import GossipReplica
-from gradwire.torch._loop.masters import Copies, assign, copies_of
-from gradwire.torch._loop.undo import UndoDetector
+from gradwire.torch._frontends.masters.copies import Copies, assign, copies_of
+from gradwire.torch._frontends.masters.undo import UndoDetector
 from gradwire.torch._packing import pack, views
 from gradwire.torch._session.joining import open_session
 from gradwire.torch._session.user_group import UserGroup

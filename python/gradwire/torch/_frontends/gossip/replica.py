@@ -10,7 +10,7 @@ import torch
 from gradwire import _core
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._loop.masters import Copies, assign
+from gradwire.torch._frontends.masters.copies import Copies, assign
 from gradwire.torch._packing import pack, views
 from gradwire.torch._session.session import Session
 

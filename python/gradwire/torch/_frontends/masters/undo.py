@@ -14,7 +14,8 @@ from typing import Any
 import torch
 
 from gradwire.errors import ArgumentError
-from gradwire.torch._loop.masters import copies_of, follows_parameters, values_of
+from gradwire.torch._compat import values_of
+from gradwire.torch._frontends.masters.copies import copies_of, follows_parameters
 
 _SAMPLE = 1024  # about as many elements of the largest parameter are watched
 _RETURN = 1 / 8  # a step has undone a change if it leaves less than this share of it

@@ -1,12 +1,11 @@
-"""Moves saved residuals and momenta to the ranks that hold their elements on another mesh.
+"""Moves saved residuals and momenta to the ranks that hold their elements in another layout.
 
-Replica j of R inherits the sum of the old replicas j, j + R, ..., as a rank does under DDP. All
-ranks of the job take part, on the default process group, one array of one parameter at a time.
+Replica j of R inherits the sum of the old replicas j, j + R, ..., scaled so that the mean over the
+replicas stays the same. All ranks of a group take part, one array of one parameter at a time.
 """
 
 from __future__ import annotations
 
-import json
 import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -20,12 +19,20 @@ import torch.distributed as dist
 from gradwire._core import LossyArray, LossyState
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
-from gradwire.torch._frontends.fsdp.lossy import LossyHop
-from gradwire.torch._lossy.means import LossyMeans
+from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._session.checkpoint import restart, to_bytes
 
 _Result = TypeVar("_Result")
 _Box = tuple[range, ...]  #: indices of the whole parameter, by dimension
-_OF_THE_MESH = ("buckets", "coders", "slices", "node_size")  #: keys of ``LossyReducer.save``
+#: By parameter: its shape, that of the padded shard, and the shard's offsets and sizes.
+Shards = dict[str, tuple[tuple[int, ...], ...]]
+
+
+class Holder(NamedTuple):
+    """An error-feedback state, and the parts of the parameters that it is for."""
+
+    lossy: LossyReducer
+    shards: Shards
 
 
 class _Shard(NamedTuple):
@@ -56,45 +63,33 @@ class _Inventory:
     targets: dict[str, _Shard] = field(default_factory=dict)
 
 
-def placement_of(hop: LossyHop) -> dict[str, Any]:
-    """Where a rank's state belongs, in plain values."""
-    means = _means_of(hop)
-    parameters = hop.parameters
-    meshes = {parameter.device_mesh for parameter in parameters.values()}
-    return {
-        "meshes": sorted(str(mesh.mesh.tolist()) for mesh in meshes),
-        "ranks": dist.get_process_group_ranks(hop.session.group.parent),
-        "replica": means.place,
-        "nodes": means.local_group and means.local_group.nodes,
-        "shards": {
-            name: (
-                tuple(parameter.shape),
-                hop.shapes[name],
-                *hop.offsets_and_sizes(name),
-            )
-            for name, parameter in parameters.items()
-        },
-    }
+def reshard(
+    holders: Sequence[Holder], saved: dict[int, dict[str, Any]], group: dist.ProcessGroup | None
+) -> bool:
+    """Load the states that the ranks have received. saved: this rank's, by the rank that saved.
 
-
-def reshard(hops: Sequence[LossyHop], saved: dict[int, dict[str, Any]]) -> None:
-    """saved: the states that this rank has received, by the rank that saved them."""
+    Returns False, and changes nothing, if there are none or they are of another spec.
+    """
     arrays: dict[tuple[str, LossyArray, _Shard], np.ndarray] = {}
-    inventories = _on_all_ranks(lambda: _take_stock(hops, saved, arrays))
+    rank, first = dist.get_rank(group), holders[0].lossy.means
+    inventories = _on_all_ranks(lambda: _take_stock(holders, saved, arrays, rank), group)
+    outlines = [outline for one in inventories for outline in one.outlines]
+    if not outlines or not first.is_same_spec(to_bytes(outlines[0][1]["lossy"])):
+        return False
     _check(inventories)
-    _on_all_ranks(lambda: _restart(hops, inventories))
+    _on_all_ranks(lambda: _restart(holders, outlines), group)
 
     # Tensor parallelism may replicate a shard. One of the copies is enough.
     sources: dict[tuple[str, LossyArray], dict[tuple[int, _Box], _Shard]] = defaultdict(dict)
     for inventory in inventories:
         for name, kind, shard in inventory.sources:
             sources[name, kind].setdefault((shard.replica, shard.box), shard)
-    owners = {name: _means_of(hop) for hop in hops for name in hop.shapes}
+    owners = {name: holder.lossy.means for holder in holders for name in holder.shards}
     dropped: set[str] = set()
     for (name, kind), shards in sources.items():
         targets = [inventory.targets.get(name) for inventory in inventories]
         held = {shard: arrays.get((name, kind, shard)) for shard in shards.values()}
-        received = _exchange(held, targets, kind)
+        received = _exchange(held, targets, kind, group)
         if received is not None and received.any():
             if (array := owners[name].writable_array(name, kind)).size:
                 array[:] = received
@@ -103,35 +98,39 @@ def reshard(hops: Sequence[LossyHop], saved: dict[int, dict[str, Any]]) -> None:
         elif not any(targets):
             dropped.add(name)
     if dropped:
-        _means_of(hops[0]).warn(
+        first.warn(
             f"the saved residuals of {', '.join(sorted(dropped))} are dropped, because on this "
             "mesh their shards are sent losslessly or not at all"
         )
+    return True
 
 
 def _take_stock(
-    hops: Sequence[LossyHop],
+    holders: Sequence[Holder],
     saved: dict[int, dict[str, Any]],
     arrays: dict[tuple[str, LossyArray, _Shard], np.ndarray],
+    rank: int,
 ) -> _Inventory:
     """Also fills ``arrays`` with views of the sources."""
-    inventory = _Inventory({rank: one["world"] for rank, one in saved.items()})
+    inventory = _Inventory({old: one["world"] for old, one in saved.items()})
     for entry in (entry for one in saved.values() for entry in one["hops"]):
-        placement, data = entry["placement"], entry["lossy"].cpu().numpy().tobytes()
+        placement, data = entry["placement"], to_bytes(entry["lossy"])
         state = LossyState(entry["spec"], *placement["replica"])
         state.load(data)
-        outline = {"lossy": state.without_tensors(data), "loop": entry["loop"]}
+        rest = torch.frombuffer(bytearray(state.without_tensors(data)), dtype=torch.uint8)
+        outline = {"lossy": rest, "loop": entry["loop"]}
         if "training" in entry:
             outline["training"] = entry["training"].cpu()
         inventory.outlines.append((set(placement["shards"]), outline))
-        for name, shard in _shards(placement, entry.get("rows", {})).items():
+        rows = entry.get("rows", {})
+        for name, shard in _shards(rank, placement["replica"], placement["shards"], rows).items():
             for kind in LossyArray:
                 if (array := state.array(name, kind)).any():
                     arrays[name, kind, shard] = array
     inventory.sources = list(arrays)
-    for hop in hops:
-        shards = _shards(placement_of(hop), _means_of(hop).sliced_rows())
-        inventory.targets |= {n: shard for n, shard in shards.items() if _means_of(hop).codes(n)}
+    for lossy, parts in holders:
+        shards = _shards(rank, lossy.means.place, parts, lossy.means.sliced_rows())
+        inventory.targets |= {n: shard for n, shard in shards.items() if lossy.means.codes(n)}
     return inventory
 
 
@@ -152,36 +151,21 @@ def _check(inventories: Sequence[_Inventory]) -> None:
             )
 
 
-def _restart(hops: Sequence[LossyHop], inventories: Sequence[_Inventory]) -> None:
-    for hop in hops:
-        _restart_hop(hop, inventories)
-
-
-def _restart_hop(hop: LossyHop, inventories: Sequence[_Inventory]) -> None:
-    """Load the step, the schedules and what is known of the loop, with zero residuals."""
-    lossy = hop.lossy
-    assert lossy is not None
-    own = set(hop.shapes)
-    outlines = [outline for one in inventories for names, outline in one.outlines if names & own]
-    if not outlines:
-        raise ArgumentError(f"state: it is of another model, without {next(iter(hop.shapes))}")
-    loops = [json.loads(outline["loop"]) for outline in outlines]
-    loop = {key: value for key, value in loops[0].items() if key not in _OF_THE_MESH}
-    loop |= {
-        key: value for key, value in json.loads(lossy.save_loop()).items() if key in _OF_THE_MESH
-    }
-    loop["momentum"] = {n: m for one in loops for n, m in one["momentum"].items() if n in own}
-    data = bytearray(lossy.means.state.without_tensors(outlines[0]["lossy"]))
-    entry = {"lossy": torch.frombuffer(data, dtype=torch.uint8), "loop": json.dumps(loop)}
-    stats = hop.session.counters.state_dict()
-    hop.session.load_state_dict(outlines[0] | entry | {"version": 1, "stats": stats})
+def _restart(holders: Sequence[Holder], outlines: list[tuple[set[str], dict[str, Any]]]) -> None:
+    for lossy, shards in holders:
+        if not (own := [outline for names, outline in outlines if names & shards.keys()]):
+            raise ArgumentError(f"state: it is of another model, without {next(iter(shards))}")
+        restart(lossy, own)
 
 
 def _exchange(
-    sources: dict[_Shard, np.ndarray | None], targets: Sequence[_Shard | None], kind: LossyArray
+    sources: dict[_Shard, np.ndarray | None],
+    targets: Sequence[_Shard | None],
+    kind: LossyArray,
+    group: dist.ProcessGroup | None,
 ) -> np.ndarray | None:
     """Return this rank's new array. sources: with an array if it is here. targets: by rank."""
-    own = targets[dist.get_rank()]
+    own = targets[dist.get_rank(group)]
     sent = [np.empty(0, np.float32)]
     sent_sizes, received_sizes = [0] * len(targets), [0] * len(targets)
     here = {source: array for source, array in sources.items() if array is not None}
@@ -198,10 +182,10 @@ def _exchange(
     for rank, box in parts:
         received_sizes[rank] += math.prod(map(len, box))
 
-    device = _compat.collective_device(dist.group.WORLD, torch.device("cpu"))
+    device = _compat.collective_device(group or dist.group.WORLD, torch.device("cpu"))
     received = torch.empty(sum(received_sizes), dtype=torch.float32, device=device)
     outgoing = torch.from_numpy(np.concatenate(sent)).to(device)
-    dist.all_to_all_single(received, outgoing, received_sizes, sent_sizes)
+    dist.all_to_all_single(received, outgoing, received_sizes, sent_sizes, group)
     if own is None:
         return None
     total, values = np.zeros(math.prod(own.padded), np.float32), received.cpu().numpy()
@@ -209,6 +193,8 @@ def _exchange(
         view = own.view(total, box)
         view += values[: view.size].reshape(view.shape)
         values = values[view.size :]
+    if kind in (LossyArray.residual, LossyArray.momentum):  # The others belong to the mean.
+        total *= own.replicas / next(iter(sources)).replicas
     return total
 
 
@@ -222,13 +208,14 @@ def _inherited(source: _Shard, target: _Shard, kind: LossyArray) -> _Box | None:
     return box if inherits and all(box) else None
 
 
-def _shards(placement: dict[str, Any], rows: dict[str, tuple[int, int]]) -> dict[str, _Shard]:
+def _shards(
+    rank: int, place: tuple[int, int], parts: Shards, rows: dict[str, tuple[int, int]]
+) -> dict[str, _Shard]:
     """rows: the first and the number of those that a rank has of a sliced parameter."""
-    rank, (replica, replicas) = dist.get_rank(), placement["replica"]
     shards = {}
-    for name, (whole, padded, offsets, sizes) in placement["shards"].items():
+    for name, (whole, padded, offsets, sizes) in parts.items():
         box = tuple(range(first, first + n) for first, n in zip(offsets, sizes, strict=True))
-        shard = _Shard(rank, replica, replicas, whole, padded, box)
+        shard = _Shard(rank, *place, whole, padded, box)
         if name in rows:
             first, count = rows[name]
             own = box[0][first : first + count]
@@ -237,7 +224,7 @@ def _shards(placement: dict[str, Any], rows: dict[str, tuple[int, int]]) -> dict
     return shards
 
 
-def _on_all_ranks(work: Callable[[], _Result]) -> list[_Result]:
+def _on_all_ranks(work: Callable[[], _Result], group: dist.ProcessGroup | None) -> list[_Result]:
     """Return every rank's result. If one of them fails, all raise."""
     result: _Result | None = None
     failure = None
@@ -245,14 +232,9 @@ def _on_all_ranks(work: Callable[[], _Result]) -> list[_Result]:
         result = work()
     except (GradwireError, LookupError, TypeError, ValueError) as error:
         failure = f"{error} (rank {dist.get_rank()}, while resharding the state)"
-    outcomes: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(outcomes, (result, failure))
+    outcomes: list[Any] = [None] * dist.get_world_size(group)
+    dist.all_gather_object(outcomes, (result, failure), group)
     for _, failure in outcomes:
         if failure is not None:
             raise ArgumentError(failure)
     return [result for result, _ in outcomes]
-
-
-def _means_of(hop: LossyHop) -> LossyMeans:
-    assert hop.lossy is not None
-    return hop.lossy.means

@@ -12,16 +12,11 @@ from typing import Any, TypeVar
 
 import torch
 
+from gradwire.torch._compat import values_of
+
 Key = TypeVar("Key")
 #: The tensors that hold a parameter's values: the most precise one first, the parameter last.
 Copies = list[Any]
-
-
-def values_of(tensor: Any) -> Any:
-    """A real-valued view of this rank's elements, outside autograd."""
-    values = tensor.detach()
-    values = values.to_local() if hasattr(values, "to_local") else values
-    return torch.view_as_real(values) if values.is_complex() else values
 
 
 def follows_parameters(optimizer: Any) -> bool:

@@ -1,0 +1,39 @@
+"""Reading numbers from a device without making the training loop wait for it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Generic, TypeVar
+
+import torch
+
+from gradwire.torch import _compat
+
+Key = TypeVar("Key")
+
+
+class Readback(Generic[Key]):
+    """The copy begins at once, and has arrived long before the next step reads it."""
+
+    def __init__(self, scalars: Mapping[Key, torch.Tensor]) -> None:
+        self._keys, device = list(scalars), next(iter(scalars.values())).device
+        values = torch.stack([scalar.to(device, torch.float32) for scalar in scalars.values()])
+        self._host, self._copied = values.to("cpu", non_blocking=True), None
+        if _compat.has_streams(values):
+            self._copied = torch.accelerator.current_stream(device).record_event()
+
+    def read(self) -> dict[Key, float]:
+        if self._copied is not None and not self._copied.query():
+            self._copied.synchronize()
+        return dict(zip(self._keys, self._host.tolist(), strict=True))
+
+
+def norms_of(gradients: Mapping[str, torch.Tensor], divisor: Any) -> dict[str, torch.Tensor]:
+    """divisor: a number, a tensor or None."""
+    norms = {}
+    for name, gradient in gradients.items():
+        # bfloat16 has the range of float32 and is summed in it; asking for that would copy it.
+        dtype = torch.float32 if gradient.dtype == torch.float16 else None
+        norm = torch.linalg.vector_norm(_compat.values_of(gradient), dtype=dtype)
+        norms[name] = norm if divisor is None else norm / divisor
+    return norms

@@ -1,0 +1,68 @@
+"""Resumes a DDP model whose ranks divide their error-feedback state otherwise than when saving."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch.distributed as dist
+
+from gradwire import _core
+from gradwire.torch._comm.nodes import Nodes
+from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._lossy.local_group import coded_rows
+from gradwire.torch._session import state_dict
+from gradwire.torch._session.checkpoint import filled_slots, loop_of, node_size
+from gradwire.torch._session.resharding import Holder, reshard
+
+
+def needs_resharding(state: dict[str, Any], rank: int, nodes: Nodes, by_node: bool | None) -> bool:
+    """Tell, alike on all ranks, whether residuals must move to ranks that have not received them.
+
+    by_node: how this run keeps its state, or None if it can follow the checkpoint.
+    """
+    slots, own = state.get("ranks", {}), list(nodes.numbers)
+    expected = {*state_dict.slot_names(rank, len(own)), "world"}
+    if set(slots) != expected or (world := int(slots["world"])) > state_dict.SLOTS:
+        return False
+    if (size := node_size(state)) is None:
+        return bool(by_node) and nodes.count < len(own)
+    if by_node is False:
+        return size != 1
+    saved = _saved_nodes(state, world, own)
+    if world == len(own) or not size:
+        return saved != own
+    return saved != _in_turn(world, size) or own != _in_turn(len(own), size) or len(own) % size > 0
+
+
+def load_resharded(
+    lossy: LossyReducer, state: dict[str, Any], nodes: Nodes, group: dist.ProcessGroup
+) -> None:
+    """This is a collective."""
+    world, loop, shapes = int(state["ranks"]["world"]), loop_of(state), lossy.means.shapes()
+    saved_nodes = _saved_nodes(state, world, nodes.numbers)
+    shards = {name: (shape, shape, (0,) * len(shape), shape) for name, shape in shapes.items()}
+    sliced = [n for n, coder in loop.get("coders", {}).items() if coder == _core.SLICED]
+    saved = {}
+    for rank, entry in filled_slots(state["ranks"]).items():
+        node = saved_nodes[rank]
+        position = saved_nodes[:rank].count(node)
+        rows = {n: coded_rows(shapes[n], _core.SLICED, loop["slices"], position) for n in sliced}
+        placement = {"replica": (node, max(saved_nodes) + 1), "shards": shards}
+        located = entry | {"spec": lossy.means.state.spec, "placement": placement}
+        located["rows"] = {name: (own.start, len(own)) for name, own in rows.items() if own}
+        saved[rank] = {"world": world, "hops": [located]}
+    reshard([Holder(lossy, shards)], saved, group)
+
+
+def _saved_nodes(state: dict[str, Any], world: int, own: Sequence[int]) -> list[int]:
+    """Releases up to 0.6 saved only the size of the nodes, or 0 if they differed."""
+    if (saved := loop_of(state).get("nodes")) is not None:
+        return list(saved)
+    size = node_size(state)
+    is_same = world == len(own) and (size == 0 or all(own.count(n) == size for n in own))
+    return list(own) if is_same else _in_turn(world, size or 1)
+
+
+def _in_turn(world: int, size: int) -> list[int]:
+    return [rank // size for rank in range(world)]
