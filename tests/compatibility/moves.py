@@ -10,13 +10,17 @@ from compatibility import scenarios
 SPEC = "dgc(keep=0.1,defaults=plain)"  # It keeps both residuals and momenta.
 
 
-def results(rank, world, files):
-    """Return the results of the next steps on 2 or 4 ranks, by the name of the move."""
+def results(rank, world, files, adjust=lambda _: None):
+    """Return the results of the next steps on 2 or 4 ranks, by the name of the move.
+
+    adjust: called with each state or optimizer once it is loaded.
+    """
     import torch.distributed.checkpoint as dcp
 
     found = {}
 
     def finish(name, state, advance):
+        adjust(state)
         found[name] = advance(scenarios.AFTER)
         state.close()
 
@@ -44,7 +48,7 @@ def results(rank, world, files):
     return found
 
 
-def fsdp_results(rank, world, files):
+def fsdp_results(rank, world, files, adjust=lambda _: None):
     """The same for plain FSDP2, which was saved on two nodes of two ranks."""
     import torch.distributed.checkpoint as dcp
 
@@ -52,6 +56,7 @@ def fsdp_results(rank, world, files):
     for per_node in range(1, world // 2 + 1):
         state, advance = scenarios.fsdp_sgd(SPEC, rank, per_node=per_node)
         dcp.load({"hook": state}, checkpoint_id=files / "fsdp_sgd_by_node-dcp")
+        adjust(state)
         found[f"{per_node} per node"] = advance(scenarios.AFTER)
         state.close()
     return found

@@ -1,11 +1,13 @@
 """The checkpoints of every release still resume, with the results that the release got."""
 
 import copy
+import itertools
 
 import pytest
 import torch
 from compatibility import moves, scenarios
 from compatibility.releases import since
+from gradwire._core import LossyArray
 from gradwire.torch import ShardedOptimizer, merge_optimizer_states, merge_states
 from gradwire.torch._compat import has_version
 from ranks import run_ranks, successes
@@ -95,8 +97,19 @@ def test_error_feedback_without_replicas_resumes_as_in_the_release(files, name, 
     assert successes(run_ranks(resume, world, files, name)) == [[]] * world
 
 
+def keep_sums(state):
+    """Releases up to 0.6 kept the sum of the two saved residuals, where their mean is right."""
+    is_optimizer = isinstance(state, ShardedOptimizer)
+    for lossy in [state._reducer.lossy.lossy] if is_optimizer else state._lossy_states():
+        means = lossy.means
+        for name, kind in itertools.product(means.shapes(), ["residual", "momentum"]):
+            if means.state.array(name, LossyArray[kind]).size:
+                means.state.writable_array(name, LossyArray[kind])[:] *= 2 / means.place[1]
+
+
 def resume_moved(rank, world, files, results=moves.results, recording="moved"):
-    found, expected = results(rank, world, files), load(files, f"{recording}-to-{world}", rank)
+    found = results(rank, world, files, keep_sums)
+    expected = load(files, f"{recording}-to-{world}", rank)
     assert expected
     return [name for name in expected if not same_bits(found[name], expected[name])]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 from typing import Any
 
 import pytest
@@ -23,6 +24,10 @@ SMALL = Widths((8, 16), 2, (8, 8))
 FAILED = "rank 0 could not train the network of a learned method"
 
 
+def has_training(state: Any) -> bool:
+    return bool(json.loads(state.state_dict()["loop"])["training"])
+
+
 def check_learned(rank: int, world: int, spec: str, bucket_mb: float) -> Any:
     model = wrapped(bucket_mb)
     state = attach(model, spec)
@@ -30,13 +35,13 @@ def check_learned(rank: int, world: int, spec: str, bucket_mb: float) -> Any:
     random = torch.get_rng_state()
     losses = train(model, rank, range(4), plain=False, optimizer=optimizer)
     assert state.network == b""
-    assert ("training" in state.state_dict()) == (rank == 0)
+    assert has_training(state) == (rank == 0)
     losses += train(model, rank, range(4, 5), plain=False, optimizer=optimizer)
     network = state.network
     assert Autoencoder.from_bytes(network).widths == (
         Widths() if "nonlinear" in spec else LINEAR_WIDTHS
     )
-    assert "training" not in state.state_dict()
+    assert not has_training(state)
     losses += train(model, rank, range(5, 10), plain=False, optimizer=optimizer)
     assert state.network == network
     assert torch.equal(torch.get_rng_state(), random)
@@ -98,7 +103,7 @@ def check_given(rank: int, world: int) -> Any:
     state.set_network(data)
     train(model, rank, range(2, 8), plain=False)
     assert state.network == data
-    assert "training" not in state.state_dict()
+    assert not has_training(state)
     for spec in ("topk(keep=0.01)", "lossless"):
         other = attach(wrapped(), spec)
         assert other.network == b""

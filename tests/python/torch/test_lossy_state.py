@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import io
 import logging
+import unittest
 import weakref
 from typing import Any
 from unittest import mock
@@ -52,7 +53,7 @@ def check_resumed(rank: int, world: int) -> Any:
         assert resumed.stats().lossy == stats(whole).lossy
         assert bytes(resumed.state_dict()["lossy"]) == bytes(stats_of(whole).state_dict()["lossy"])
         states[spec] = kept
-    refuse_other_states(states)
+    load_other_states(states)
     return states["topk(keep=0.05,values=int8)"]
 
 
@@ -62,17 +63,16 @@ def stats_of(model: Any) -> Any:
     return _state_of(model)
 
 
-def refuse_other_states(states: dict[str, Any]) -> None:
+def load_other_states(states: dict[str, Any]) -> None:
     state = attach(wrapped(), "topk(keep=0.05)")
     exact = attach(wrapped(), "lossless")
-    with pytest.raises(gradwire.ArgumentError, match=r"this run uses 'topk\(keep=0.05\)'"):
-        state.load_state_dict(states["qsgd(way=gather)"])
-    with pytest.raises(gradwire.ArgumentError, match="this run's spec is 'lossless'"):
-        exact.load_state_dict(states["qsgd(way=gather)"])
-    with pytest.raises(gradwire.ArgumentError, match="it is of 'lossless'"):
-        state.load_state_dict(exact.state_dict())
+    quantized = states["qsgd(way=gather)"]
+    for loading, saved in [(state, quantized), (exact, quantized), (state, exact.state_dict())]:
+        with unittest.TestCase().assertLogs("gradwire", "WARNING") as logs:
+            loading.load_state_dict(saved)
+        assert "starts afresh, without residuals" in logs.output[0]
     with pytest.raises(gradwire.ArgumentError, match="tensor of bytes"):
-        state.load_state_dict({**states["qsgd(way=gather)"], "lossy": "x"})
+        state.load_state_dict({**state.state_dict(), "lossy": "x"})
 
 
 def check_more_ranks(rank: int, world: int, states: list[Any]) -> list[bytes]:
@@ -228,7 +228,7 @@ def test_sign_says_that_it_needs_its_own_optimizer_settings() -> None:
 
 
 def check_refused_state(rank, world):
-    other = attach(model := wrapped(), "dgc", local_group="auto")
+    other = attach(model := wrapped(), "topk", local_group="auto")
     train(model, rank, range(2), plain=True)
     results = []
     for refuses in (False, True):
@@ -238,8 +238,10 @@ def check_refused_state(rank, world):
         if refuses:
             with pytest.raises(gradwire.ArgumentError, match="'stats' is not"):
                 state.load_state_dict({**empty, "stats": None})
-            with pytest.raises(gradwire.ArgumentError, match="this run uses"):
-                state.load_state_dict(other.state_dict())
+            damaged = other.state_dict()
+            damaged["lossy"][0] ^= 1
+            with pytest.raises(gradwire.GradwireError, match="bad magic number"):
+                state.load_state_dict(damaged)
         train(model, rank, range(2, 4), plain=True)
         results.append((bits(model), state.stats().steps))
     assert results[0] == results[1]

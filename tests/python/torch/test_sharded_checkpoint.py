@@ -103,6 +103,8 @@ def assert_inherited(new, old):
             expected = (
                 saved[0] if kind == LossyArray.mean_momentum else saved[replica::count].sum(0)
             )
+            if kind in (LossyArray.residual, LossyArray.momentum):  # They keep their mean.
+                expected = expected * (count / len(saved))
             assert torch.equal(found[replica], expected), (kind, replica)
 
 
@@ -137,7 +139,7 @@ def check_delivery(folder, square, tall):
         one.state.set_keep(1.0)
     plain, found = (torch.cat([g.flatten() for g in r.backward(5).values()]) for r in (fresh, run))
     # A few roundings of values below 8.
-    torch.testing.assert_close(found, plain + residual / 4, rtol=0, atol=2e-6)
+    torch.testing.assert_close(found, plain + residual / 2, rtol=0, atol=2e-6)
 
     nodes = Run(tall, TOPK, local_group="auto", nodes=[0, 0, 1, 1]).load(folder)
     assert torch.equal(nodes.arrays(LossyArray.residual).sum(0), residual)
@@ -179,8 +181,9 @@ def check_policy(folder, square, tall):
 
 def check_errors(folder, square, tall):
     run = Run(square, TOPK).save(folder)
-    with pytest.raises(ArgumentError, match=r"saved with 'topk.*this run uses 'dgc"):
-        Run(tall, DGC).load(folder)
+    other = Run(tall, DGC).load(folder)
+    assert other.lossy.step == 0
+    assert not other.arrays(LossyArray.residual).any()
     with pytest.raises(ArgumentError, match=r"first.weight was saved with shape \(7, 12\)"):
         Run(tall, TOPK, width=10).load(folder)
 

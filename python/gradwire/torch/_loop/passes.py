@@ -158,7 +158,8 @@ class Passes:
     def discarded(self, parameters: Mapping[str, Any], holds_shards: bool) -> list[str]:
         """Return what the next pass will take back, as far as this rank can tell alone."""
         self.read_steps()
-        uses = self._uses | {n: self._look_at(n, parameters[n])[0] for n in self.pending}
+        uses = {name: use for name, use in self._uses.items() if name in parameters}
+        uses |= {n: self._look_at(n, parameters[n])[0] for n in self.pending & parameters.keys()}
         return [
             name
             for name, use in uses.items()

@@ -57,11 +57,13 @@ class Details(NamedTuple):
     coders: Mapping[str, int] = MappingProxyType({})
     slices: int = 1
     training: bytes = b""
+    trained: frozenset[str] = frozenset()  #: These have state, also if they are frozen now.
 
     @classmethod
     def of(cls, saved: Mapping[str, Any]) -> Details:
         coders = {name: int(coder) for name, coder in saved.get("coders", {}).items()}
-        return cls(coders, int(saved.get("slices", 1)), base64.b64decode(saved.get("training", "")))
+        training, trained = base64.b64decode(saved.get("training", "")), saved.get("trained", ())
+        return cls(coders, int(saved.get("slices", 1)), training, frozenset(trained))
 
 
 class LossyMeans:
@@ -173,26 +175,26 @@ class LossyMeans:
         return self._state.is_lossless((name, *self._tensors[name]))
 
     def warn_if_ineffective(self) -> None:
-        """Warn of a spec that cannot save three quarters, if another one can."""
+        """Warn of a spec that cannot halve the bytes, if another one can."""
         tensors = [(n, *self._tensors[n]) for n in self._trained() if not self._tensors[n][1]]
-        total = sum(math.prod(shape) for _, shape, _ in tensors)
-        sent = [self._state.uncompressed_values(tensor) for tensor in tensors]
-        if (
-            (len(self.given) > 1 and not self._rules_exempt)
-            or total < _FEW
-            or 4 * sum(sent) <= total
-        ):
+        sizes = [math.prod(shape) for _, shape, _ in tensors]
+
+        def costs(state: _core.LossyState) -> list[int]:
+            """Factors travel as float32, and so count twice against 16-bit gradients."""
+            values = map(state.uncompressed_values, tensors)
+            return [min(2 * count, size) for count, size in zip(values, sizes, strict=True)]
+
+        own, half = costs(self._state), sum(sizes) / 2
+        if sum(own) <= half or sum(sizes) < _FEW or not self._rules_exempt:
             return
-        name, shape, _ = tensors[sent.index(max(sent))]
-        for other in ("qsgd", "qsgd(dense_vectors=false)"):
-            if 4 * sum(map(_core.LossyState(other, 0, 1).uncompressed_values, tensors)) <= total:
-                self.warn(
-                    f"it saves little on this model, because its tensors are small or thin, such "
-                    f"as {name.partition('@')[0]} of shape {shape}. A step sends "
-                    f"{sum(sent) / total:.0%} as many values as without it. Use {other!r}, which "
-                    "compresses them"
-                )
-                return
+        name, shape, _ = tensors[own.index(max(own))]
+        others = ("qsgd", "qsgd(dense_vectors=false)")
+        if better := [spec for spec in others if sum(costs(_core.LossyState(spec, 0, 1))) <= half]:
+            self.warn(
+                "it compresses little of this model, whose tensors are too small or too thin for "
+                f"it, such as {name.partition('@')[0]} of shape {shape}. Use {better[0]!r}, which "
+                "compresses them"
+            )
 
     def _exempts(self, group: int) -> bool:
         return group > 0 and self._rules_exempt
@@ -257,7 +259,8 @@ class LossyMeans:
     def save_details(self) -> dict[str, Any]:
         """Return plain values, for ``Details``. "method" tells other specs and rules apart."""
         training = base64.b64encode(self.extension.save()).decode()
-        details = {"method": self.identity(), "training": training}
+        details: dict[str, Any] = {"method": self.identity(), "training": training}
+        details["trained"] = self._trained() if self.has_state else []
         return details | (self.local_group.save() if self.local_group else {})
 
     def identity(self) -> int:
@@ -325,7 +328,7 @@ class LossyMeans:
 
     def load(self, parts: dict[str, np.ndarray], details: Details | None = None) -> None:
         """Raises ArgumentError for a state of another method, rank, world or shape."""
-        group, (coders, slices, training) = self.local_group, details or Details()
+        group, (coders, slices, training, trained) = self.local_group, details or Details()
         if group is not None:
             group.check(coders, slices)
         if group is not None and group.moves(coders, slices):
@@ -335,6 +338,7 @@ class LossyMeans:
             self._state.forget_tensors()
             group.resume(coders, slices)
         self._state.load(parts["lossy"])
+        self._frozen -= trained
         self.extension.load(training or bytes(parts.get("training", b"")))
 
     # --- in a step --------------------------------------------------------------------------------

@@ -25,8 +25,8 @@ def needs_resharding(state: dict[str, Any], rank: int, nodes: Nodes, by_node: bo
     expected = {*state_dict.slot_names(rank, len(own)), "world"}
     if set(slots) != expected or (world := int(slots["world"])) > state_dict.SLOTS:
         return False
-    if (size := node_size(state)) is None:
-        return bool(by_node) and nodes.count < len(own)
+    if (size := node_size(state)) is None:  # Release 0.2 did not say that it saved by node.
+        return bool(by_node) and nodes.count < len(own) and "method" in loop_of(state)
     if by_node is False:
         return size != 1
     saved = _saved_nodes(state, world, own)

@@ -71,19 +71,17 @@ def _load(hops: _Hops, slots: dict[str, Any]) -> bool:
     # Under torch.distributed.checkpoint, a larger job has ranks that have received nothing.
     is_everywhere = saved and (is_same_world or list(slots) != slot_names(rank, world))
     means = hops[0][1].means
-    if is_everywhere and (is_same_world or not means.has_state):
+    if is_everywhere and not means.has_state:  # Then the checkpoint of any rank serves.
         entries = saved[min(saved)]["hops"]
-        if not means.is_same_spec(to_bytes(entries[0]["lossy"])):
-            return False
-        if not means.has_state:
-            for _, lossy in hops:
-                restart(lossy, entries)
-            return True
-        if rank not in saved:
-            raise ArgumentError(
-                f"state: it belongs to rank {min(saved)}, and this is rank {rank}; save each "
-                "rank's state_dict, or use torch.distributed.checkpoint"
-            )
+        is_same_spec = means.is_same_spec(to_bytes(entries[0]["lossy"]))
+        for _, lossy in hops if is_same_spec else ():
+            restart(lossy, entries)
+        return is_same_spec
+    if is_same_world and rank not in saved:
+        raise ArgumentError(
+            f"state: it belongs to rank {min(saved)}, and this is rank {rank}; save each "
+            "rank's state_dict, or use torch.distributed.checkpoint"
+        )
     pairs = zip(hops, placements, strict=True)
     return reshard([Holder(lossy, own["shards"]) for (_, lossy), own in pairs], saved, None)
 
