@@ -26,6 +26,7 @@ import gradwire.torch
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from gradwire.torch._session import state_dict
 from ranks import Failure, run_ranks
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -131,8 +132,8 @@ class Loop:
         if self.stepper == "copies":
             stepped = self.copies = [p.detach().clone() for p in self.parameters]
         groups = [[p] for p in stepped] if self.steps_in_backward else [stepped]
-        foreach = self.maybe(0.5)
-        self.optimizers = [torch.optim.SGD(group, RATE, foreach=foreach) for group in groups]
+        kind = self.draw.choice(["foreach", "foreach" if self.is_sharded else "fused", None])
+        self.optimizers = [torch.optim.SGD(g, RATE, **{kind: True} if kind else {}) for g in groups]
         if self.steps_in_backward:
             for parameter, optimizer in zip(self.parameters, self.optimizers, strict=True):
                 is_trained, parameter.requires_grad = parameter.requires_grad, True
@@ -191,7 +192,7 @@ class Loop:
         for _ in range(self.draw.randint(3, 6)):
             resumes = self.maybe(0.2)
             # In a checkpoint, the shards of plain FSDP2 cannot tell zeros from a sparse mean.
-            self.step(to_none=self.maybe(0.5) or (resumes and self.layout == "FSDP2"))
+            has_stepped = self.step(self.maybe(0.5) or (resumes and self.layout == "FSDP2"))
             if self.maybe(0.15, "evaluates"):
                 with torch.no_grad():
                     self.model(*self.batch(1.0, range(len(ROWS))))
@@ -200,7 +201,9 @@ class Loop:
             if self.maybe(0.15, "freezes"):
                 self.freeze(self.draw.choice([None, 0, 1, 2]))
                 self.outline = self.state and _outline(self.state.state_dict())
-            if self.stepper in ("optimizer", "closure") and self.maybe(0.15, "new optimizer"):
+            # Nothing tells whether an unknown optimizer gets the sum of earlier, cleared passes.
+            may_replace = has_stepped and self.stepper in ("optimizer", "closure")
+            if may_replace and self.maybe(0.15, "new optimizer"):
                 self.new_optimizer()
                 self.is_followed = False
             self.check_checkpoint()
@@ -216,7 +219,8 @@ class Loop:
     # --- a step -----------------------------------------------------------------------------------
 
     def step(self, to_none):
-        """A loop can drop gradients unnoticed while its optimizer has not been seen yet."""
+        """Tell whether it has updated the weights."""
+        # Gradients that are dropped before the optimizer has been seen stay in the residual.
         may_cancel = self.stepper == "optimizer" and self.is_followed
         may_drop = may_cancel and not self.sums_elsewhere
         scale = 2.0 ** self.draw.randint(0, 12) if self.scales else 1.0
@@ -224,7 +228,7 @@ class Loop:
             self.accumulate(self.draw.choice([1.0, 1000.0]) * scale, scale)
             self.clear(to_none)
         overflows = self.scales and may_drop and self.maybe(0.2, "overflows")
-        if overflows or (may_drop and self.maybe(0.15, "skips")):
+        if skips := overflows or (may_drop and self.maybe(0.15, "skips")):
             self.accumulate(scale, scale, overflows)
         else:
             cancelled = self.draw.randrange(len(ROWS))
@@ -241,6 +245,7 @@ class Loop:
             # A new optimizer is found once the next pass has seen that the weights have changed.
             self.is_followed = True
         self.clear(to_none)
+        return not skips
 
     def update(self, compute, scale, edit=lambda: None):
         if self.stepper == "closure":
@@ -375,6 +380,7 @@ def faults_on(cluster, seeds):
 
 
 def _on_gloo(rank, world, folder, seeds):
+    state_dict.SLOTS = WORLD  # for speed
     return faults_on(Cluster(folder), seeds)
 
 

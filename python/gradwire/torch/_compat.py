@@ -246,8 +246,11 @@ def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
 
 def values_of(tensor: Any) -> Any:
     """A real-valued view of this rank's elements, outside autograd."""
-    values = tensor.detach()
-    values = values.to_local() if hasattr(values, "to_local") else values
+    values = tensor
+    if hasattr(tensor, "to_local"):  # Its operators are slow, and it may be waiting for values.
+        with torch.no_grad():
+            values = tensor.to_local()
+    values = values.detach()
     return torch.view_as_real(values) if values.is_complex() else values
 
 
@@ -284,6 +287,12 @@ def ddp_option(model: Any, name: str) -> Any:
     if (ddp := ddp_of(model)) is not None:
         return getattr(ddp, name, None)
     return getattr(_replicate_state(model), "_init_kwargs", {}).get(name)
+
+
+def ddp_tensor_count(model: Any) -> int:
+    """The number of parameters that DDP reduces, or 0 if that is not known."""
+    ddp = ddp_of(model)
+    return 0 if ddp is None else int(ddp._get_ddp_logging_data().get("num_parameter_tensors", 0))
 
 
 def register_comm_hook(model: Any, state: object, hook: Callable[..., Any]) -> None:

@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any
 
 _logger = logging.getLogger("gradwire.torch")
+_BATCH = 64  # exchanges
 
 
 @dataclass
@@ -177,6 +178,7 @@ class Counters:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._stats = Stats()
+        self._exchanges: list[tuple[dict[str, Any], int, float, Sequence[str], str]] = []
         self._listeners: list[Callable[[], None]] = []
 
     def add_exchange(
@@ -192,8 +194,16 @@ class Counters:
         ring_bytes: as in ``BetweenNodes``. labels: the names of its groups. kind: all_reduce,
         reduce_scatter, all_gather.
         """
-        there, back = _way(counted["to_owners"]), _way(counted["from_owners"])
         with self._lock:
+            self._exchanges.append((counted, ring_bytes, wait_s, labels, kind))
+            if len(self._exchanges) >= _BATCH:
+                self._take_exchanges()
+
+    def _take_exchanges(self) -> None:
+        """Add them to the totals. One at a time, with cold caches, that takes far longer."""
+        exchanges, self._exchanges = self._exchanges, []
+        for counted, ring_bytes, wait_s, labels, kind in exchanges:
+            there, back = _way(counted["to_owners"]), _way(counted["from_owners"])
             stats = self._stats
             stats.buckets += 1
             if kind == "reduce_scatter":
@@ -254,8 +264,13 @@ class Counters:
         with self._lock:
             self._listeners.append(listener)
 
+    @property
+    def steps(self) -> int:
+        return self._stats.steps
+
     def read(self) -> Stats:
         with self._lock:
+            self._take_exchanges()
             return replace(self._stats)  # ways and groups are not changed in place, but made anew
 
     def state_dict(self) -> dict[str, Any]:
@@ -279,7 +294,7 @@ class Counters:
             **_known(BetweenNodes, totals.get("between_nodes", {}))
         )
         with self._lock:
-            self._stats = Stats(**totals)
+            self._stats, self._exchanges = Stats(**totals), []
 
 
 class Reporting:

@@ -14,7 +14,7 @@ from gradwire.torch import attach  # noqa: E402
 from gradwire.torch._comm.link import Link  # noqa: E402
 from gradwire.torch._lossy import local_group  # noqa: E402
 from gradwire.torch._lossy.means import LossyMeans  # noqa: E402
-from gradwire.torch._session.routes import staging  # noqa: E402
+from gradwire.torch._session.routes import chunks  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.distributed.tensor import Shard  # noqa: E402
@@ -31,7 +31,7 @@ TWO_BY_TWO = [0, 0, 1, 1]
 def begin(labels):
     """Cut the small model's buckets into many chunks. Returns a group for the CPU."""
     form_nodes(labels)
-    staging.CHUNK_BYTES = 1000
+    chunks.CHUNK_BYTES = 1000
     return dist.new_group(backend="gloo")
 
 

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Container, Mapping
 from typing import Any
 
-from gradwire.torch._loop.readback import Readback
+from gradwire.torch._lossy.readback import Readback
 
 _STEPS = 8  # of which the median is the usual value
 _SPIKE = 3.0  # times the usual norm; far above the noise between batches
@@ -46,7 +46,9 @@ class Clipping:
         """applied: the norms of the gradients that an optimizer was given."""
         delivered = {n: self._delivered.pop(n) for n in applied if n in self._delivered}
         if self.shards is not None:
-            delivered = {name: norm for name, norm in self.shards.read().items() if name in applied}
+            delivered = {
+                name: norm for name, norm in self.shards.numbers().items() if name in applied
+            }
         names = [name for name in applied if name in delivered]
         # A shard of zeros has no ratio, and leaves the decision to the other ranks.
         if not 0 < (before := math.hypot(*delivered.values())) < math.inf:

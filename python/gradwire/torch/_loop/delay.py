@@ -17,7 +17,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from gradwire.torch import _compat
-from gradwire.torch._loop.readback import Readback
+from gradwire.torch._lossy.readback import Readback
 
 Group = dict[str, Any]
 Options = tuple[tuple[str, Any], ...]
@@ -60,7 +60,7 @@ def split_groups(optimizer: Any, delays: Mapping[Any, float]) -> None:
     """Compensate the delays, in steps by parameter, until ``restore_groups``."""
     if not delays:
         return
-    groups, steps = [], _prefetched[optimizer].read() if optimizer in _prefetched else {}
+    groups, steps = [], _prefetched[optimizer].numbers() if optimizer in _prefetched else {}
     for group in optimizer.param_groups:
         members: dict[Options, list[Any]] = defaultdict(list)
         for parameter in group["params"]:

@@ -18,13 +18,14 @@ import torch
 
 from gradwire.torch import _compat
 from gradwire.torch._loop.clipping import Clipping
-from gradwire.torch._loop.readback import Readback, norms_of
 from gradwire.torch._lossy.backup import Backup
 from gradwire.torch._lossy.means import LossyMeans
+from gradwire.torch._lossy.readback import Readback, norms_of
 
 Maximum = Callable[[list[int]], list[int]]
 Extremes = tuple[float, float]
 _SAMPLE = 2**16  # elements of a gradient that are compared
+_WEIGHTS = 1024  # elements of a parameter that are compared
 _ADDED = ""  # No parameter has this name.
 _PATIENCE = 10  # passes that are taken back before a warning
 
@@ -52,7 +53,7 @@ class Passes:
         self.nonzero: set[str] = set()  #: Their pending means are not all zero.
         self.sums_elsewhere = False
         self._uses: dict[str, Use] = {}
-        self._versions: dict[str, int] = {}  # of the weights, when the last pass began
+        self._weights: Readback[str] | None = None  # samples from the time of the last pass
         self._passed_over: set[str] = set()  # by an optimizer, for lack of a gradient
         self._stepping: set[str] = set()
         #: Parameters that were cleared before their step, with a sample of the last pass's result.
@@ -63,29 +64,40 @@ class Passes:
 
     def look_before_pass(self, parameters: Mapping[str, Any]) -> dict[str, Extremes]:
         """Return the gradients that the pass accumulates onto."""
-        found = {n: self._look_at(n, parameters[n]) for n in self.pending & parameters.keys()}
-        self._uses |= {name: use for name, (use, _) in found.items()}
-        return {name: extremes for name, (_, extremes) in found.items() if extremes}
+        uses, carried = self._look(parameters)
+        self._uses |= uses
+        return carried
 
-    def _look_at(self, name: str, parameter: Any) -> tuple[Use, Extremes | None]:
-        if parameter.grad is not None:
-            values = _compat.values_of(parameter.grad)
-            low, high = map(float, torch.aminmax(values)) if values.numel() else (0.0, 0.0)
+    def look_at_weights(self, parameters: Mapping[str, Any]) -> None:
+        """PyTorch's version counters miss fused and sharded steps, so values are compared."""
+        if self._means.has_state:
+            self._weights = _weights_of({n: p for n, p in parameters.items() if p.requires_grad})
+
+    def _look(self, parameters: Mapping[str, Any]) -> tuple[dict[str, Use], dict[str, Extremes]]:
+        uses, carried, gone = {}, {}, {}
+        for name in self.pending & parameters.keys():
+            low = high = 0.0
+            if (gradient := parameters[name].grad) is not None:
+                values = _compat.values_of(gradient)
+                low, high = map(float, torch.aminmax(values)) if values.numel() else (0.0, 0.0)
             if low or high:
-                return Use.CARRIED if math.isfinite(high - low) else Use.OVERFLOWED, (low, high)
-            if name not in self.nonzero and name not in self.void:  # Clearing would not show.
-                return Use.CARRIED, None
-        if _compat.version_counter(parameter) != self._versions.get(name):
-            return Use.MOVED, None
-        return Use.CANCELLED if name in self._passed_over else Use.CLEARED, None
+                carried[name] = low, high
+                uses[name] = Use.CARRIED if math.isfinite(high - low) else Use.OVERFLOWED
+            elif gradient is not None and name not in self.nonzero and name not in self.void:
+                uses[name] = Use.CARRIED  # The mean was zero, so clearing it would not show.
+            else:
+                gone[name] = parameters[name]
+                uses[name] = Use.CANCELLED if name in self._passed_over else Use.CLEARED
+        if gone and self._weights is not None:
+            before, now = self._weights.tensors(), _weights_of(gone).tensors()
+            moved = {n for n in gone if n in before and (before[n] != now[n]).any()}
+            # A sparse step may miss most samples, so one speaks for all.
+            uses |= dict.fromkeys(gone if moved & self.held else moved, Use.MOVED)
+        return uses, carried
 
     @property
     def has_unseen_optimizer(self) -> bool:
         return self._means.has_state and Use.MOVED in list(self._uses.values())
-
-    @property
-    def has_cleared(self) -> bool:
-        return bool(self._cleared)
 
     def look_after_pass(self, parameters: Mapping[str, Any]) -> None:
         for name in self._cleared.keys() & parameters.keys():
@@ -114,7 +126,7 @@ class Passes:
 
     def read_steps(self) -> None:
         steps, self._steps = self._steps, []
-        for norms in map(Readback.read, steps):
+        for norms in map(Readback.numbers, steps):
             self._has_added |= bool(norms.pop(_ADDED, False))
             self.clipping.note_step(norms)
             for name, norm in norms.items():
@@ -135,14 +147,14 @@ class Passes:
         if maximum is not None and (holds_shards or is_open):
             names = sorted(parameters)
             added, *joined = maximum([has_added, *(uses.get(n, Use.UNKNOWN) for n in names)])
-            uses, has_added = (
-                {n: Use(u) for n, u in zip(names, joined, strict=True) if u},
-                added > 0,
-            )
+            uses = {name: Use(use) for name, use in zip(names, joined, strict=True) if use}
+            has_added = added > 0
         if any(uses.get(name) is Use.APPLIED for name in self._cleared):
             self.sums_elsewhere = has_added
-        accumulating = {}
+        accumulating, unusual = {}, self.pending.union(self._cleared, self._streaks)
         for name, use in uses.items():
+            if use is Use.APPLIED and name not in unusual:
+                continue
             if self._takes_back(name, use):
                 self._take_back(name, use)
             if use is Use.CLEARED:
@@ -152,14 +164,13 @@ class Passes:
             elif use is not Use.CLEARED:
                 self._close(name, use, use is Use.MOVED or (use is Use.APPLIED and has_added))
         self._uses, self._passed_over, self._stepping, self._has_added = {}, set(), set(), False
-        self._versions = {name: _compat.version_counter(p) for name, p in parameters.items()}
         return accumulating
 
     def discarded(self, parameters: Mapping[str, Any], holds_shards: bool) -> list[str]:
         """Return what the next pass will take back, as far as this rank can tell alone."""
         self.read_steps()
         uses = {name: use for name, use in self._uses.items() if name in parameters}
-        uses |= {n: self._look_at(n, parameters[n])[0] for n in self.pending & parameters.keys()}
+        uses |= self._look(parameters)[0]
         return [
             name
             for name, use in uses.items()
@@ -194,6 +205,11 @@ class Passes:
         self.backup.close(name, puts_back=counts_cleared)
         self._cleared.pop(name, None)
         self.pending.discard(name)
+
+
+def _weights_of(parameters: Mapping[str, Any]) -> Readback[str]:
+    values = {name: _compat.values_of(parameter) for name, parameter in parameters.items()}
+    return Readback({n: v.as_strided([min(v.numel(), _WEIGHTS)], [1]) for n, v in values.items()})
 
 
 def _sample(gradient: torch.Tensor) -> torch.Tensor:

@@ -28,16 +28,16 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._layout import ALL_REDUCE, Layout
 from gradwire.torch._loop import discovery, events
-from gradwire.torch._loop.bucketing import Bucketing, PendingMean, Start
 from gradwire.torch._loop.clipping import Clipping
 from gradwire.torch._loop.delay import delay_warning
 from gradwire.torch._loop.gradients import GradientWatch
 from gradwire.torch._loop.momentum import Momentum, held_by, momentum_of
 from gradwire.torch._loop.passes import Extremes, Passes
-from gradwire.torch._loop.readback import Readback, norms_of
 from gradwire.torch._loop.scaling import LossScale, Scaler
 from gradwire.torch._lossy.backup import Backup
+from gradwire.torch._lossy.bucketing import Bucketing, PendingMean, Start
 from gradwire.torch._lossy.means import Details, LossyMeans, fingerprint
+from gradwire.torch._lossy.readback import Readback, norms_of
 
 _FIXED_POINT = 2**60  # of momentum in a collective on integers
 
@@ -85,6 +85,7 @@ class LossyReducer:
         self._is_ddp, self._model = True, None if model is None else weakref.ref(model)
         self._is_watched, look = True, weakref.WeakMethod(self.look_before_pass)
         self._watch = GradientWatch(self.names.parameters(), lambda: (look() or dict)())
+        self.means.note_reduced(_compat.ddp_tensor_count(model))
         self._bucketing = Bucketing(2 if _compat.ddp_option(model, "static_graph") else 1)
         discovery.subscribe(self)
         weakref.finalize(self, self._watch.close)
@@ -107,18 +108,20 @@ class LossyReducer:
     def look_before_pass(self) -> dict[str, Extremes]:
         """Call it on the loop's thread before a pass changes ``.grad``; see ``Passes``."""
         self._is_watched = True
-        carried = self._passes.look_before_pass(self.names.parameters())
+        carried = self._passes.look_before_pass(parameters := self.names.parameters())
+        if not self._is_ddp:  # Optimizers may step inside FSDP2's pass.
+            self._passes.look_at_weights(parameters)
         if self._passes.has_unseen_optimizer:
             discovery.subscribe(self)
         return carried
 
     def look_after_pass(self) -> None:
         """Call it on the loop's thread once the means are in ``.grad``."""
-        parameters = self.names.parameters
-        if self._passes.has_cleared:
-            self._passes.look_after_pass(parameters())
+        self._passes.look_after_pass(parameters := self.names.parameters())
+        if self._is_ddp:
+            self._passes.look_at_weights(parameters)
         if self.holds_shards:
-            given = {n: p.grad for n, p in parameters().items() if p.grad is not None}
+            given = {n: p.grad for n, p in parameters.items() if p.grad is not None}
             norms = norms_of(given, self.scale.divisor)
             self._passes.clipping.shards = Readback(norms) if norms else None
 
@@ -326,9 +329,9 @@ class LossyReducer:
         self._bucketing.note(layout)
         return self._begin_bucket(layout)
 
-    def add(self, layout: Layout, chunk: torch.Tensor) -> None:
+    def add(self, layout: Layout, dtype: torch.dtype, chunk: np.ndarray) -> None:
         loss_scale = (self.scale.divisor or 1.0) if self._pass.may_overflow else None
-        self._pass.overflows |= not self.means.add(layout, chunk, loss_scale)
+        self._pass.overflows |= not self.means.add(layout, dtype, chunk, loss_scale)
 
     def rescale(self, means: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
         """Return means times the loss scale, in the gradients' dtype and in the same memory."""

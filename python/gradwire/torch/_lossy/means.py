@@ -170,6 +170,11 @@ class LossyMeans:
         """Tensors that stand in for parameters have no ``requires_grad``, and are all trained."""
         return [name for name in self._tensors if name not in self._frozen] or list(self._tensors)
 
+    def note_reduced(self, count: int) -> None:
+        """DDP goes on reducing the parameters that were frozen after it had wrapped the model."""
+        if count > len(self._arguments[1]) - len(self._frozen):
+            self._frozen.clear()
+
     def is_lossless(self, name: str) -> bool:
         """Tell whether the next step sends a tensor without compressing it."""
         return self._state.is_lossless((name, *self._tensors[name]))
@@ -422,11 +427,13 @@ class LossyMeans:
             link_bytes_per_s=self._bandwidth,
         )
 
-    def add(self, layout: Layout, chunk: torch.Tensor, loss_scale: float | None) -> bool:
+    def add(
+        self, layout: Layout, dtype: torch.dtype, data: np.ndarray, loss_scale: float | None
+    ) -> bool:
         """Take the next elements of a bucket. Returns False if they overflow under a loss scale."""
-        facts, data = self._facts, chunk.view(torch.uint8).numpy()
+        facts = self._facts
         return self.bucket(layout).add(
-            parse_dtype(chunk.dtype), data, facts.keep, facts.learning_rate_ratio, loss_scale
+            parse_dtype(dtype), data, facts.keep, facts.learning_rate_ratio, loss_scale
         )
 
     def exchange_added(self, layout: Layout, shards: Shape, step: int) -> _core.Exchange:

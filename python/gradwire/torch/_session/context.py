@@ -65,4 +65,4 @@ class Context:
 
 
 def _steps_of(counters: Counters) -> int:
-    return counters.read().steps
+    return counters.steps

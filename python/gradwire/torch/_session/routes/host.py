@@ -20,7 +20,7 @@ from gradwire.errors import GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.failures import kind_of
 from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
-from gradwire.torch._loop.bucketing import PendingMean
+from gradwire.torch._lossy.bucketing import PendingMean
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.routes.buckets import Buckets

@@ -8,20 +8,16 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
+import numpy as np
 import torch
 
 from gradwire.torch import _compat
+from gradwire.torch._session.routes.chunks import Chunk, Chunks, pinned
 
 _LEAST_BLOCK = 2**24
 _ALIGNMENT = 512
-CHUNK_BYTES = 2**22
 _CHUNKS_IN_FLIGHT = 2  # One is copied while the other is read.
 _POLL_S = 0.2
-
-
-def pinned(size: int) -> torch.Tensor:
-    with torch.inference_mode(False):
-        return torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
 
 
 class Staging:
@@ -36,6 +32,7 @@ class Staging:
         self._arenas: dict[torch.device, list[tuple[torch.Tensor, dict[int, int]]]] = {}
         self._lock = threading.Lock()
         self._chunk_streams: dict[torch.device, torch.Stream] = {}
+        self.chunks = Chunks()
         self._free_chunks = threading.Semaphore(_CHUNKS_IN_FLIGHT)
 
     def fetch(self, tensor: torch.Tensor, part: slice) -> tuple[torch.Tensor, torch.Event | None]:
@@ -64,14 +61,14 @@ class Staging:
             self._submit(job)
             return
 
-        def wait() -> None:
-            with contextlib.suppress(RuntimeError):  # the job meets a device's error again
-                if copied is not None:
-                    torch.accelerator.set_device_index(copied.device.index)
-                    copied.synchronize()
-            self._submit(job)
+        self._started_waiter().submit(self._pass_on, job, copied)
 
-        self._started_waiter().submit(wait)
+    def _pass_on(self, job: Callable[[], None], copied: torch.Event | None) -> None:
+        with contextlib.suppress(RuntimeError):  # the job meets a device's error again
+            if copied is not None:
+                torch.accelerator.set_device_index(copied.device.index)
+                copied.synchronize()
+        self._submit(job)
 
     def _started_waiter(self) -> ThreadPoolExecutor:
         if self._waiter is None:
@@ -89,43 +86,52 @@ class Staging:
         self,
         tensor: torch.Tensor,
         first: Callable[[], None],
-        each: Callable[[torch.Tensor | Exception], None],
+        each: Callable[[np.ndarray | Exception], None],
         last: Callable[[], None],
     ) -> None:
-        """Pass on a job for each chunk of a flat tensor, or for the error of copying it.
+        """Pass on the bytes of each chunk of a flat tensor, or the error of copying it.
 
-        They come between two other jobs. A chunk is valid during its job.
+        They come between two other functions, and are valid during their call.
         """
         stream, waiter = self.chunk_stream(tensor), self._started_waiter()
         with self.behind(tensor) as copies:
             ready = copies.record_event()
+        dtype, width, total = tensor.dtype, tensor.element_size(), tensor.numel()
 
-        def run(hosts: list[torch.Tensor]) -> None:
+        def run(chunk: Chunk, begin: int, end: int) -> None:
+            """Each change of thread costs time, so the first and last chunk bring the others."""
             try:
-                each(hosts.pop())
+                if begin == 0:
+                    first()
+                each(chunk.array[: (end - begin) * width])
             finally:
+                self.chunks.give_back(chunk)
                 self._free_chunks.release()
+            if end == total:
+                last()
 
         def copy_chunks() -> None:
-            length = CHUNK_BYTES // tensor.element_size()
-            for at in range(0, len(tensor), length):
-                while not self._free_chunks.acquire(timeout=_POLL_S):
-                    waiter.submit(int)  # This raises after ``close``, and when Python exits.
-                self._submit(partial(run, [_fetch_now(tensor[at : at + length], stream)]))
-
-        def pass_on() -> None:
-            with contextlib.suppress(RuntimeError):  # The copies meet a device's error again.
-                torch.accelerator.set_device_index(stream.device_index)
-                ready.synchronize()
-            self._submit(first)
+            begin = 0
             try:
-                with _compat.on_stream(stream):
-                    copy_chunks()
+                torch.accelerator.set_device_index(stream.device_index)
+                torch.accelerator.set_stream(stream)  # This thread uses no other.
+                ready.synchronize()
+                while begin < total:
+                    while not self._free_chunks.acquire(timeout=_POLL_S):
+                        waiter.submit(int)  # This raises after ``close``, and when Python exits.
+                    chunk = self.chunks.take((total - begin) * width)
+                    end = min(begin + len(chunk.array) // width, total)
+                    chunk.view(dtype)[: end - begin].copy_(tensor[begin:end], non_blocking=True)
+                    stream.record_event().synchronize()
+                    self._submit(partial(run, chunk, begin, end))
+                    begin = end
+                rest = [] if total else [first, last]
             except Exception as error:
-                self._submit(partial(each, error))
-            self._submit(last)
+                rest = [*[first] * (begin == 0), partial(each, error), last]
+            for job in rest:
+                self._submit(job)
 
-        waiter.submit(pass_on)
+        waiter.submit(copy_chunks)
 
     def give_back(
         self, host: torch.Tensor, part: slice, output: torch.Tensor
@@ -151,7 +157,7 @@ class Staging:
     def release(self) -> None:
         """Free the pinned memory. The allocator keeps it until the copies in flight have run."""
         with self._lock:
-            self._arenas = {}
+            self._arenas, self.chunks = {}, Chunks()
 
     def close(self) -> None:
         self.release()
@@ -174,9 +180,3 @@ class Staging:
             length = max(1 << (needed - 1).bit_length(), _LEAST_BLOCK)
             arena.append((block := pinned(length), {0: needed}))
             return block[:size]
-
-
-def _fetch_now(tensor: torch.Tensor, current: torch.Stream) -> torch.Tensor:
-    host = pinned(tensor.nbytes).view(tensor.dtype).copy_(tensor, non_blocking=True)
-    current.record_event().synchronize()
-    return host

@@ -11,13 +11,13 @@ import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
 
+import numpy as np
 import torch
 
 from gradwire import _core
 from gradwire.torch import _compat
-from gradwire.torch._loop.bucketing import PendingMean
+from gradwire.torch._lossy.bucketing import PendingMean
 from gradwire.torch._session.context import Context
-from gradwire.torch._session.routes import staging
 from gradwire.torch._session.supervisor import Job, Supervisor
 from gradwire.torch._session.transfer import Operands, Shards, Stage, Transfer
 
@@ -36,7 +36,7 @@ class StreamedMean:
         self._transfer, self._layout = transfer, transfer.layout
         self._shards, self._output = operands.shards or Shards((), operands.source.detach())
         self._stream = supervisor.staging.chunk_stream(self._output)
-        self._factor = 1.0
+        self._dtype, self._factor = operands.source.dtype, 1.0
 
     def start(
         self,
@@ -58,10 +58,10 @@ class StreamedMean:
         self._factor = begin()
         self._layout = self._lossy.begin_stream(self._layout)
 
-    def _add(self, chunk: torch.Tensor | Exception) -> None:
+    def _add(self, chunk: np.ndarray | Exception) -> None:
         if isinstance(chunk, Exception):
             raise chunk
-        self._lossy.add(self._layout, chunk)
+        self._lossy.add(self._layout, self._dtype, chunk)
 
     def _exchange(self, send: Callable[[_core.Exchange, Job], None]) -> None:
         step = self._context.step
@@ -77,21 +77,23 @@ class StreamedMean:
 
     def _write_mean(self) -> None:
         bucket, output = self._lossy.means.bucket(self._layout), self._output
-        dtype = getattr(torch, self._layout.dtype)
-        size = min(staging.CHUNK_BYTES, (len(output) + 1) * (_INDEX_BYTES + dtype.itemsize))
+        dtype, chunks = getattr(torch, self._layout.dtype), self._supervisor.staging.chunks
+        size = (output.numel() + 1) * (_INDEX_BYTES + dtype.itemsize)
         output.zero_()
-        # PyTorch reuses pinned memory only once the copies from it have run.
-        while piece := bucket.take_mean((pinned := staging.pinned(size)).numpy()):
-            values = pinned[piece.values_at :][: piece.count * dtype.itemsize].view(dtype)
+        while piece := bucket.take_mean((chunk := chunks.take(size)).array):
+            count, first = piece.count, piece.values_at // dtype.itemsize
+            values = chunk.view(dtype)[first : first + count]
             if self._factor != 1.0:
                 values.mul_(self._factor)
             values = self._lossy.rescale(values, output.dtype)
             if not piece.is_sparse:
-                output[piece.first : piece.first + piece.count].copy_(values, non_blocking=True)
-            elif piece.count:
-                indices = pinned[: piece.count * _INDEX_BYTES].view(torch.int64)
-                sent = (host.to(output.device, non_blocking=True) for host in (indices, values))
-                output.index_copy_(0, *sent)
+                output[piece.first : piece.first + count].copy_(values, non_blocking=True)
+            elif count:
+                indices = chunk.view(torch.int64)[:count].to(output.device, non_blocking=True)
+                output.index_copy_(0, indices, values.to(output.device, non_blocking=True))
+            chunk.read = self._stream.record_event()
+            chunks.give_back(chunk)
+        chunks.give_back(chunk)
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:

@@ -15,17 +15,25 @@ Key = TypeVar("Key")
 class Readback(Generic[Key]):
     """The copy begins at once, and has arrived long before the next step reads it."""
 
-    def __init__(self, scalars: Mapping[Key, torch.Tensor]) -> None:
-        self._keys, device = list(scalars), next(iter(scalars.values())).device
-        values = torch.stack([scalar.to(device, torch.float32) for scalar in scalars.values()])
+    def __init__(self, tensors: Mapping[Key, torch.Tensor]) -> None:
+        self._sizes = {key: tensor.numel() for key, tensor in tensors.items()}
+        device = next((tensor.device for tensor in tensors.values()), torch.device("cpu"))
+        parts = [tensor.to(device).view(-1) for tensor in tensors.values()]
+        values = torch.cat([torch.empty(0, dtype=torch.float32, device=device), *parts])
         self._host, self._copied = values.to("cpu", non_blocking=True), None
         if _compat.has_streams(values):
             self._copied = torch.accelerator.current_stream(device).record_event()
 
-    def read(self) -> dict[Key, float]:
+    def numbers(self) -> dict[Key, float]:
+        return dict(zip(self._sizes, self._arrived().tolist(), strict=True))
+
+    def tensors(self) -> dict[Key, torch.Tensor]:
+        return dict(zip(self._sizes, self._arrived().split([*self._sizes.values()]), strict=False))
+
+    def _arrived(self) -> torch.Tensor:
         if self._copied is not None and not self._copied.query():
             self._copied.synchronize()
-        return dict(zip(self._keys, self._host.tolist(), strict=True))
+        return self._host
 
 
 def norms_of(gradients: Mapping[str, torch.Tensor], divisor: Any) -> dict[str, torch.Tensor]:
