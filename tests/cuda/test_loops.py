@@ -20,7 +20,7 @@ def test_random_loops_reach_the_weights_of_plain_pytorch(tmp_path):
 
 
 def weights_elsewhere(rank, world):
-    device = join(1, "gradwire")
+    device, found = join(1, "gradwire"), []
     group = dist.new_group(backend="cuda:nccl,cpu:gloo")
     mesh = dist.DeviceMesh.from_group(group, "cuda")
     for place, options in [("cpu", {"offload_policy": CPUOffloadPolicy()}), ("meta", {})]:
@@ -30,14 +30,16 @@ def weights_elsewhere(rank, world):
         state = attach(model, "topk", rules=[Rule("0.*", spec="lossless")])
         if place == "meta":
             model.to_empty(device=device)
-            for layer in model:
-                layer.reset_parameters()
+            for parameter in model.parameters():
+                nn.init.ones_(parameter)
         model(torch.ones(96, device=device)).sum().backward()
         stats = state.stats()
-        assert (stats.uses_plugin, stats.all_gather.sent_bytes) == (True, 0)
-        assert 0 < stats.sent_bytes < 4 * 96 * 96 / 4  # The exempt layer stays with NCCL too.
+        found.append((stats.uses_plugin, stats.all_gather.sent_bytes, stats.sent_bytes))
         state.close()
+    return found
 
 
 def test_weights_stay_with_nccl_wherever_they_are_at_attach():
-    run(weights_elsewhere, 2)
+    for uses_plugin, weights, sent in run(weights_elsewhere, 2)[0]:
+        assert (uses_plugin, weights) == (True, 0)
+        assert 0 < sent < 96 * 96  # The exempt layer stays with NCCL too.

@@ -30,10 +30,12 @@ class Clipping:
         #: Where a rank applies only shards of the means, their norms are those to compare with.
         self.shards: Readback[str] | None = None
 
-    def note_means(self, norms: Mapping[str, float], accumulating: Container[str]) -> None:
+    def begin_pass(self, accumulating: Container[str]) -> None:
+        self._delivered = {n: norm for n, norm in self._delivered.items() if n in accumulating}
+
+    def note_means(self, norms: Mapping[str, float]) -> None:
         for name, norm in norms.items():
-            earlier = self._delivered.get(name, 0.0) if name in accumulating else 0.0
-            self._delivered[name] = earlier + norm
+            self._delivered[name] = self._delivered.get(name, 0.0) + norm
 
     def sees_spike(self) -> bool:
         return bool(self._norms) and self._total() > _SPIKE * statistics.median(self._norms)

@@ -25,7 +25,7 @@ from gradwire.torch._lossy.readback import Readback, norms_of
 Maximum = Callable[[list[int]], list[int]]
 Extremes = tuple[float, float]
 _SAMPLE = 2**16  # elements of a gradient that are compared
-_WEIGHTS = 1024  # elements of a parameter that are compared
+_WEIGHTS = 2**18  # elements of a model that are compared
 _ADDED = ""  # No parameter has this name.
 _PATIENCE = 10  # passes that are taken back before a warning
 
@@ -54,6 +54,7 @@ class Passes:
         self.sums_elsewhere = False
         self._uses: dict[str, Use] = {}
         self._weights: Readback[str] | None = None  # samples from the time of the last pass
+        self._length = 0  # of each of those
         self._passed_over: set[str] = set()  # by an optimizer, for lack of a gradient
         self._stepping: set[str] = set()
         #: Parameters that were cleared before their step, with a sample of the last pass's result.
@@ -71,7 +72,9 @@ class Passes:
     def look_at_weights(self, parameters: Mapping[str, Any]) -> None:
         """PyTorch's version counters miss fused and sharded steps, so values are compared."""
         if self._means.has_state:
-            self._weights = _weights_of({n: p for n, p in parameters.items() if p.requires_grad})
+            trained = {name: p for name, p in parameters.items() if p.requires_grad}
+            self._length = max(_WEIGHTS // max(len(trained), 1), 1024)
+            self._weights = _weights_of(trained, self._length)
 
     def _look(self, parameters: Mapping[str, Any]) -> tuple[dict[str, Use], dict[str, Extremes]]:
         uses, carried, gone = {}, {}, {}
@@ -89,7 +92,7 @@ class Passes:
                 gone[name] = parameters[name]
                 uses[name] = Use.CANCELLED if name in self._passed_over else Use.CLEARED
         if gone and self._weights is not None:
-            before, now = self._weights.tensors(), _weights_of(gone).tensors()
+            before, now = self._weights.tensors(), _weights_of(gone, self._length).tensors()
             moved = {n for n in gone if n in before and (before[n] != now[n]).any()}
             # A sparse step may miss most samples, so one speaks for all.
             uses |= dict.fromkeys(gone if moved & self.held else moved, Use.MOVED)
@@ -207,9 +210,9 @@ class Passes:
         self.pending.discard(name)
 
 
-def _weights_of(parameters: Mapping[str, Any]) -> Readback[str]:
+def _weights_of(parameters: Mapping[str, Any], length: int) -> Readback[str]:
     values = {name: _compat.values_of(parameter) for name, parameter in parameters.items()}
-    return Readback({n: v.as_strided([min(v.numel(), _WEIGHTS)], [1]) for n, v in values.items()})
+    return Readback({n: v.as_strided([min(v.numel(), length)], [1]) for n, v in values.items()})
 
 
 def _sample(gradient: torch.Tensor) -> torch.Tensor:

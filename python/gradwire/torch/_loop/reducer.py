@@ -279,6 +279,7 @@ class LossyReducer:
         else:
             seen = {} if self.means.may_drift else {n: c.extremes for n, c in watch.carried.items()}
             self._pass.agreement = repr((is_scaled, sorted(accumulating), sorted(seen.items())))
+        passes.clipping.begin_pass(self._pass.accumulating)
         if passes.clipping.is_spike:
             factors = passes.clipping.take_factors(sorted(parameters), self._maximum)
             for name, factor in factors.items():
@@ -348,7 +349,7 @@ class LossyReducer:
         norms = self.means.take_norms(names)
         now.nonzero.update(name for name, norm in norms.items() if norm)
         if self._is_watched or self._passes.held:
-            self._passes.clipping.note_means(norms, now.accumulating)
+            self._passes.clipping.note_means(norms)
         if self._is_ddp and (now.may_overflow or not now.idle.isdisjoint(names)):
             now.held.append(bucket)
         else:

@@ -13,7 +13,7 @@ from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy.local_group import coded_rows
 from gradwire.torch._session import state_dict
 from gradwire.torch._session.checkpoint import filled_slots, loop_of, node_size
-from gradwire.torch._session.resharding import Holder, reshard
+from gradwire.torch._session.resharding import Holder, Shards, reshard
 
 
 def needs_resharding(state: dict[str, Any], rank: int, nodes: Nodes, by_node: bool | None) -> bool:
@@ -41,7 +41,9 @@ def load_resharded(
     """This is a collective."""
     world, loop, shapes = int(state["ranks"]["world"]), loop_of(state), lossy.means.shapes()
     saved_nodes = _saved_nodes(state, world, nodes.numbers)
-    shards = {name: (shape, shape, (0,) * len(shape), shape) for name, shape in shapes.items()}
+    shards: Shards = {
+        name: (shape, shape, (0,) * len(shape), shape) for name, shape in shapes.items()
+    }
     sliced = [n for n, coder in loop.get("coders", {}).items() if coder == _core.SLICED]
     saved = {}
     for rank, entry in filled_slots(state["ranks"]).items():

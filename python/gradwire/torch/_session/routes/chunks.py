@@ -6,12 +6,12 @@ tens of microseconds. So the buffers are reused, together with their views.
 
 from __future__ import annotations
 
-import functools
 from collections import deque
 
 import torch
 
 CHUNK_BYTES = 2**22
+_DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.int64)
 
 
 def pinned(size: int) -> torch.Tensor:
@@ -22,8 +22,9 @@ def pinned(size: int) -> torch.Tensor:
 class Chunk:
     def __init__(self, size: int) -> None:
         memory = pinned(size)
+        with torch.inference_mode(False):  # Any thread may write to them, in either mode.
+            self.views = {dtype: memory.view(dtype) for dtype in _DTYPES}
         self.array = memory.numpy()
-        self.view = functools.cache(memory.view)  #: Returns all of it in a dtype.
         self.read: torch.Event | None = None  #: The device has read it after this event.
 
 

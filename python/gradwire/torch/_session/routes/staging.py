@@ -121,7 +121,7 @@ class Staging:
                         waiter.submit(int)  # This raises after ``close``, and when Python exits.
                     chunk = self.chunks.take((total - begin) * width)
                     end = min(begin + len(chunk.array) // width, total)
-                    chunk.view(dtype)[: end - begin].copy_(tensor[begin:end], non_blocking=True)
+                    chunk.views[dtype][: end - begin].copy_(tensor[begin:end], non_blocking=True)
                     stream.record_event().synchronize()
                     self._submit(partial(run, chunk, begin, end))
                     begin = end

@@ -82,14 +82,14 @@ class StreamedMean:
         output.zero_()
         while piece := bucket.take_mean((chunk := chunks.take(size)).array):
             count, first = piece.count, piece.values_at // dtype.itemsize
-            values = chunk.view(dtype)[first : first + count]
+            values = chunk.views[dtype][first : first + count]
             if self._factor != 1.0:
                 values.mul_(self._factor)
             values = self._lossy.rescale(values, output.dtype)
             if not piece.is_sparse:
                 output[piece.first : piece.first + count].copy_(values, non_blocking=True)
             elif count:
-                indices = chunk.view(torch.int64)[:count].to(output.device, non_blocking=True)
+                indices = chunk.views[torch.int64][:count].to(output.device, non_blocking=True)
                 output.index_copy_(0, indices, values.to(output.device, non_blocking=True))
             chunk.read = self._stream.record_event()
             chunks.give_back(chunk)
