@@ -26,7 +26,6 @@ import gradwire.torch
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from gradwire.torch._session import state_dict
 from ranks import Failure, run_ranks
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -380,7 +379,8 @@ def faults_on(cluster, seeds):
 
 
 def _on_gloo(rank, world, folder, seeds):
-    state_dict.SLOTS = WORLD  # for speed
+    with contextlib.suppress(AttributeError):  # The test can also run on release 0.6.
+        gradwire.torch._session.state_dict.SLOTS = WORLD  # for speed
     return faults_on(Cluster(folder), seeds)
 
 
