@@ -88,7 +88,8 @@ class Estimator {
     const std::size_t rank = std::min<std::size_t>(options.matrix_rank, remaining_.size() - 1);
     return {
         .squared_error = remaining_[rank],
-        .bytes = static_cast<double>(sizeof(float) * stack.size() * rank * (view.rows + view.columns)),
+        .bytes =
+            static_cast<double>(sizeof(float) * stack.size() * rank * (view.rows + view.columns)),
     };
   }
 

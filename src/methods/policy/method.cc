@@ -199,7 +199,8 @@ ExchangeFactory PolicyMethod::plan_assignments(const LossyCall& call,
       .world = call.world,
   };
   return plan_mixed(layout, groups, [&](std::size_t group, const LossyLayout& members) {
-    return group == 0 ? plan_with_exempt(*initial_, members) : exchange::plan_lossless(options, lossless);
+    return group == 0 ? plan_with_exempt(*initial_, members)
+                      : exchange::plan_lossless(options, lossless);
   });
 }
 

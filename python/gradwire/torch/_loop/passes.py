@@ -25,7 +25,7 @@ from gradwire.torch._lossy.readback import Readback, norms_of
 Maximum = Callable[[list[int]], list[int]]
 Extremes = tuple[float, float]
 _SAMPLE = 2**16  # elements of a gradient that are compared
-_WEIGHTS = 2**18  # elements of a model that are compared
+_WEIGHTS, _LEAST_WEIGHTS = 2**18, 1024  # elements that are compared of a model, and of a parameter
 _ADDED = ""  # No parameter has this name.
 _PATIENCE = 10  # passes that are taken back before a warning
 
@@ -73,7 +73,7 @@ class Passes:
         """PyTorch's version counters miss fused and sharded steps, so values are compared."""
         if self._means.has_state:
             trained = {name: p for name, p in parameters.items() if p.requires_grad}
-            self._length = max(_WEIGHTS // max(len(trained), 1), 1024)
+            self._length = max(_WEIGHTS // max(len(trained), 1), _LEAST_WEIGHTS)
             self._weights = _weights_of(trained, self._length)
 
     def _look(self, parameters: Mapping[str, Any]) -> tuple[dict[str, Use], dict[str, Extremes]]:
