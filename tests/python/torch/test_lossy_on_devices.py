@@ -12,7 +12,7 @@ import accelerator  # noqa: E402
 from device_training import CPU, Model, form_nodes, replicated, sgd, sharded, train  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
 from gradwire.torch._comm.link import Link  # noqa: E402
-from gradwire.torch._loop import passes
+from gradwire.torch._loop import passes  # noqa: E402
 from gradwire.torch._lossy import local_group  # noqa: E402
 from gradwire.torch._lossy.means import LossyMeans  # noqa: E402
 from gradwire.torch._session.routes import chunks  # noqa: E402
