@@ -51,7 +51,7 @@ target_link_libraries(gradwire_internal INTERFACE gradwire_deps::fmt gradwire_de
                                                   gradwire_deps::nlohmann_json)
 
 file(GLOB_RECURSE gradwire_sources CONFIGURE_DEPENDS src/*.cc)
-list(FILTER gradwire_sources EXCLUDE REGEX "/src/(mpi|transport|tcp|nccl)/") # libraries of their own
+list(FILTER gradwire_sources EXCLUDE REGEX "/src/(files|mpi|transport|tcp|nccl)/") # libraries of their own
 file(GLOB gradwire_headers CONFIGURE_DEPENDS include/gradwire/*.h)
 list(FILTER gradwire_headers EXCLUDE REGEX "/(mpi|tcp)\\.h$")
 
@@ -98,35 +98,32 @@ add_custom_target(gradwire_product DEPENDS gradwire_library)
 
 # --- command line tool ---------------------------------------------------------
 
-file(GLOB_RECURSE gradwire_cli_sources CONFIGURE_DEPENDS cli/*.cc)
 if(GRADWIRE_CLI OR GRADWIRE_PYTHON)
-  # The Python extension restores a published folder with the command's code. That code needs zstd
-  # and zlib, which the library must not depend on.
-  set(gradwire_folder_pattern
-      "/(layout|deflate|strides|errors|mapping|output_folder|progress|text|weight_names)\\.cc$")
-  set(gradwire_folder_sources ${gradwire_cli_sources})
-  list(FILTER gradwire_folder_sources INCLUDE REGEX ${gradwire_folder_pattern})
-  list(FILTER gradwire_cli_sources EXCLUDE REGEX ${gradwire_folder_pattern})
-  add_library(gradwire_folders STATIC ${gradwire_folder_sources})
-  set_target_properties(gradwire_folders PROPERTIES POSITION_INDEPENDENT_CODE ON)
-  target_include_directories(gradwire_folders PUBLIC cli)
-  target_link_libraries(gradwire_folders PUBLIC gradwire::gradwire gradwire_deps::fmt
+  # The command and the Python extension share this library, which is not installed. It needs zstd
+  # and zlib, which the core library must not depend on.
+  file(GLOB_RECURSE gradwire_files_sources CONFIGURE_DEPENDS src/files/*.cc)
+  add_library(gradwire_files STATIC ${gradwire_files_sources})
+  set_target_properties(gradwire_files PROPERTIES POSITION_INDEPENDENT_CODE ON)
+  target_include_directories(gradwire_files PUBLIC src)
+  target_link_libraries(gradwire_files PUBLIC gradwire::gradwire gradwire_deps::fmt
                         PRIVATE gradwire_deps::zstd gradwire_deps::zlib)
-  target_compile_definitions(gradwire_folders PRIVATE ZLIB_CONST)
-  target_compile_options(gradwire_folders PRIVATE $<$<CONFIG:Release>:-Og>)
-  gradwire_warnings(gradwire_folders)
+  target_compile_definitions(gradwire_files PRIVATE ZLIB_CONST)
+  target_compile_options(gradwire_files PRIVATE $<$<CONFIG:Release>:-Og>)
+  gradwire_warnings(gradwire_files)
 endif()
 if(GRADWIRE_CLI)
   # All but main.cc is a library, which the fuzz targets link too.
-  list(FILTER gradwire_cli_sources EXCLUDE REGEX "/main\\.cc$")
+  file(GLOB_RECURSE gradwire_cli_sources CONFIGURE_DEPENDS cli/*.cc)
+  list(REMOVE_ITEM gradwire_cli_sources ${CMAKE_CURRENT_SOURCE_DIR}/cli/main.cc)
   add_library(gradwire_cli_parts STATIC ${gradwire_cli_sources})
   target_compile_definitions(gradwire_cli_parts PUBLIC GRADWIRE_VERSION="${PROJECT_VERSION}")
   target_link_libraries(
     gradwire_cli_parts
-    PUBLIC gradwire_folders
+    PUBLIC gradwire_files
     PRIVATE gradwire_deps::nlohmann_json gradwire_deps::zstd gradwire_deps::libzip
             gradwire_deps::zlib ${CMAKE_DL_LIBS})
   target_compile_definitions(gradwire_cli_parts PRIVATE ZLIB_CONST)
+  target_include_directories(gradwire_cli_parts PUBLIC cli)
   add_executable(gradwire_cli cli/main.cc)
   set_target_properties(
     gradwire_cli PROPERTIES OUTPUT_NAME gradwire

@@ -15,7 +15,7 @@ if(GRADWIRE_FUZZ)
   if(NOT CMAKE_CXX_COMPILER_ID MATCHES "Clang")
     message(FATAL_ERROR "GRADWIRE_FUZZ needs clang: use the preset `fuzz`")
   endif()
-  foreach(library gradwire_library gradwire_folders gradwire_cli_parts gradwire_tcp
+  foreach(library gradwire_library gradwire_files gradwire_cli_parts gradwire_tcp
                   gradwire_network)
     if(TARGET ${library})
       target_compile_options(${library} PRIVATE -fsanitize=fuzzer-no-link)

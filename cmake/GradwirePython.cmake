@@ -22,7 +22,7 @@ set_target_properties(_core PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${gradwire_pytho
 target_include_directories(_core PRIVATE python/bindings)
 target_include_directories(_core SYSTEM PRIVATE ${NB_DIR}/include) # spares us its warnings
 target_compile_definitions(_core PRIVATE GRADWIRE_VERSION="${PROJECT_VERSION}")
-target_link_libraries(_core PRIVATE gradwire_tcp gradwire_folders gradwire_deps::fmt)
+target_link_libraries(_core PRIVATE gradwire_tcp gradwire_files gradwire_deps::fmt)
 gradwire_warnings(_core)
 
 # Imported from its own folder, where no module of ours can hide one of the standard library.

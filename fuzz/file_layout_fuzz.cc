@@ -2,7 +2,7 @@
 #include <algorithm>
 #include <filesystem>
 
-#include "formats/layout.h"
+#include "files/formats/layout.h"
 #include "fuzz_input.h"
 
 // NOLINTNEXTLINE(readability-identifier-naming): libFuzzer's entry point
@@ -14,7 +14,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   entry.original_bytes = 100;
   const gradwire::ByteSpan bytes(data, size);
   try {
-    const auto layout = gradwire::cli::read_layout(bytes, std::vector(3, entry), 2);
+    const auto layout = gradwire::files::read_layout(bytes, std::vector(3, entry), 2);
     expect(std::ranges::equal(write_layout(layout), bytes), "it is written as it was read");
     for (const auto& file : layout.files) {
       const std::filesystem::path root = "/output/";

@@ -4,6 +4,7 @@
 
 #include "formats/torch.h"
 #include "fuzz_input.h"
+#include "io/errors.h"
 
 namespace {
 
@@ -42,7 +43,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   check_rebuilds(
       cli::read_source(input, file, raw, cli::Inflate::never, cli::Parser::legacy_without_zip64),
       file);
-  cli::OutputFile discarded({.path = "-", .overwrite = true});
+  cli::OutputFile discarded({.path = "-", .overwrite = true}, cli::terminal());
   discarded.write(file);
   try {  // as a bare pickle too, whose length a mutation may change without breaking a zip file
     const cli::ZipMember all{.name = {}, .data = file, .coding = cli::ZipMember::Coding::stored};

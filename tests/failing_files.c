@@ -2,6 +2,7 @@
 //   kill       the program is killed before its change number FAIL_AT
 //   full disk  from that change on, whatever needs space fails with ENOSPC
 //   no rename  rename() and link() fail with ENOSYS, as on a mounted object store
+//   no hard links  link() fails with error 524, as on some NFS servers
 //   local locks  flock() grants every lock, as if each program ran on a host of its own
 #define _GNU_SOURCE  // NOLINT(bugprone-reserved-identifier): asks for RTLD_NEXT
 #include <dlfcn.h>
@@ -73,7 +74,14 @@ int mkdir(const char* path, mode_t mode) {
 int rename(const char* from, const char* to) {
   return fails(kRenames) ? -1 : NEXT(rename)(from, to);
 }
-int link(const char* from, const char* to) { return fails(kRenames) ? -1 : NEXT(link)(from, to); }
+int link(const char* from, const char* to) {
+  const char* const failure = getenv("FAILURE");
+  if (failure != NULL && strcmp(failure, "no hard links") == 0) {
+    errno = 524;
+    return -1;
+  }
+  return fails(kRenames) ? -1 : NEXT(link)(from, to);
+}
 int unlink(const char* path) { return fails(kFrees) ? -1 : NEXT(unlink)(path); }
 int remove(const char* path) { return fails(kFrees) ? -1 : NEXT(remove)(path); }
 // NOLINTEND(readability-inconsistent-declaration-parameter-name)

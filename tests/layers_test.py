@@ -25,6 +25,7 @@ ALLOWED: dict[str, set[str]] = {layer: set(ORDER[:i]) for i, layer in enumerate(
 ALLOWED["frame"] = {"base"}
 ALLOWED["feedback"] = {"base"}
 ALLOWED["store"] = {"base"}
+ALLOWED["files"] = {"store"}  # The command and the bindings share it. It is not installed.
 # Know values, indices and symbols, no bytes.
 for part in ("select", "quantise", "transform"):
     ALLOWED[f"lossy/{part}"] = {"base"}
@@ -46,12 +47,13 @@ LIBRARIES = {
     "nlohmann/": {"cli", "store", "nccl"},
     "CLI/": {"cli"},
     "nanobind/": {"python/bindings"},
-    "fmt/": {*ORDER, "api", "mpi", "cli", "python/bindings"},
+    "fmt/": {*ORDER, "api", "mpi", "files", "cli", "python/bindings"},
+    "zstd.h": {"files"},
+    "zlib.h": {"files", "cli"},
+    "zip.h": {"cli"},
 }
 
 CLIENTS = ["cli", "python/bindings", "examples"]
-# The bindings share these headers of the command, so that both restore a published folder alike.
-SHARED_WITH_BINDINGS = {"formats/layout.h", "io/output_folder.h", "io/weight_names.h"}
 CXX = {".h", ".cc", ".c"}
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]*(["<])([^">]+)[">]', re.MULTILINE)
 LINK = re.compile(r"\[[^\]]*\]\(\s*<?([^)\s>]+)>?[^)]*\)")
@@ -126,7 +128,7 @@ def client_breach(root: Path, path: Path, folder: str, quoted: bool, name: str) 
     """The same for what may see include/gradwire only: clients, and the public headers."""
     if name.startswith("gradwire/"):
         return None
-    if folder == "python/bindings" and name in SHARED_WITH_BINDINGS:
+    if folder in ("cli", "python/bindings") and name.startswith("files/"):
         return None
     if quoted and ((path.parent / name).is_file() or (root / folder / name).is_file()):
         target = path.parent / name if (path.parent / name).is_file() else root / folder / name
@@ -240,6 +242,10 @@ def write(root: Path, name: str, text: str = "") -> None:
         ("cli/a.cc", '"../src/base/b.h"', True),
         ("python/bindings/a.cc", "<nanobind/nanobind.h>", False),
         ("python/bindings/a.cc", '"frame/b.h"', True),
+        ("python/bindings/a.cc", '"files/b.h"', False),
+        ("python/bindings/a.cc", '"b.h"', True),
+        ("src/store/a.cc", "<zstd.h>", True),
+        ("examples/a.cc", '"files/b.h"', True),
         ("examples/a.cc", '"base/b.h"', True),
         ("include/gradwire/a.h", "<vector>", False),
         ("include/gradwire/a.h", "<fmt/format.h>", True),

@@ -1,56 +1,41 @@
 // gradwire checkout: a version of a store as a file or a folder.
 #include <filesystem>
-#include <numeric>
+#include <memory>
 
 #include <fmt/format.h>
 
 #include "commands/commands.h"
+#include "files/update/model_update.h"
 #include "formats/restored_file.h"
+#include "gradwire/checkpoint.h"
 #include "io/errors.h"
-#include "store/continued_version.h"
-#include "store/model_update.h"
+#include "io/progress.h"
 #include "store/version_store.h"
 
 namespace gradwire::cli {
 namespace {
 
-/// The entries that the output is made of. Adds the local files that may hold earlier versions.
-std::vector<std::size_t> needed_entries(const FrameFile& frame, const CheckoutFlags& flags,
-                                        LocalTensors& local) {
-  const std::string& output = flags.output.output;
-  const bool is_whole_folder = names_folder(output) && holds_folder(frame);
-  const bool has_layout = frame.kind() == SourceKind::files;
-  // Tied tensors are no part of a file, but of a conversion.
-  std::vector<std::size_t> entries(is_whole_folder ? 0 : frame.tensor_count());
-  std::iota(entries.begin(), entries.end(), 0);
-  for (const std::string& place : {output, flags.from}) {
-    if (!place.empty()) local.add_model(place);
+/// Lets a checkout continue from every format that the command can compress.
+std::vector<LocalTensor> parse_local_file(const std::string& path, ByteSpan bytes) {
+  const InputFile file{.path = path, .below = "", .is_named = false};
+  const auto source =
+      std::make_shared<Source>(read_source(file, bytes, RawLayout(), Inflate::always));
+  // In the version of a folder, the header of such a file is an entry too.
+  if (source->kind != SourceKind::files) *source = interleaved(bytes, {.tensors = source->tensors});
+  std::vector<LocalTensor> tensors;
+  for (std::size_t i = 0; i < source->entries(); ++i) {
+    const SourceTensor& entry = source->entry(i);
+    if (entry.tie != 0) continue;
+    tensors.push_back({.name = entry.name, .bytes = entry.bytes(), .data = entry.data});
+    if (!entry.is_plain())
+      tensors.back().gather = [source, i](auto out) { source->entry(i).copy_to(out); };
   }
-  if (!has_layout || (names_folder(output) && !is_whole_folder)) return entries;
-  for (const LayoutFile& file : frame.layout().files) {
-    if (file.path.empty() == is_whole_folder) continue;
-    for (const Segment& segment : file.segments) entries.push_back(segment.entry);
-    if (!is_whole_folder) continue;
-    local.add_file(std::filesystem::path(output) / file.path);
-    if (!flags.from.empty()) local.add_file(std::filesystem::path(flags.from) / file.path);
-  }
-  return entries;
+  return tensors;
 }
 
-/// A version that was published in the output's format is restored byte for byte. Any other one
-/// supplies only the tensors of a checkpoint, but -f overwrites a file that it does not fill.
-void write_version(const FrameFile& frame, const CheckoutFlags& flags, OutputLock& lock) {
+/// Writes a file as `decompress` would, except that a .safetensors file may be a conversion.
+void write_other_file(const FrameFile& frame, const CheckoutFlags& flags) {
   const OutputFlags& output = flags.output;
-  if (names_folder(output.output)) return update_folder(frame, flags.from, output, lock);
-  if (has_extension(output.output, ".safetensors") &&
-      is_checkpoint_file(frame, flags.from, output.output)) {
-    const std::optional<std::string> lost = lost_tensor(frame, output.output);
-    if (!lost && (frame.kind() == SourceKind::none || needs_conversion(frame, output.output)))
-      return update_file(frame, flags.from, output);
-    if (lost && output.force)
-      report(output.output,
-             "warning: it is replaced by a file that lacks tensor " + in_quotes(*lost));
-  }
   const Destination destination{
       .path = output.output, .overwrite = output.force, .follows_link = true, .keeps_same = true};
   if (frame.kind() == SourceKind::none && has_extension(output.output, ".safetensors"))
@@ -66,71 +51,52 @@ void write_version(const FrameFile& frame, const CheckoutFlags& flags, OutputLoc
   }
 }
 
-/// A version that is continued from local tensors if possible, and else restored from an anchor.
-class OpenedVersion {
- public:
-  /// `local` is null if there is nothing to continue from.
-  OpenedVersion(VersionStore& store, std::optional<std::uint64_t> wanted,
-                const CheckoutFlags& flags, LocalTensors* local,
-                const ContinuedVersion::Fallback& fallback) {
-    const int threads = thread_count(flags.threads);
-    const auto needed = [&](const FrameFile& file) { return needed_entries(file, flags, *local); };
-    // Open files stay readable when a writer removes them, so only opening is retried.
-    for (int attempt = 1; continued_ == nullptr && anchored_ == nullptr; ++attempt) {
-      try {
-        number_ = store.index().find(wanted).version;
-        if (local != nullptr)
-          continued_ = ContinuedVersion::open(store, number_, threads, *local, needed, fallback);
-        if (continued_ == nullptr)
-          anchored_ = std::make_unique<StoredVersion>(store, number_, threads);
-      } catch (const Error&) {
-        if (attempt == kReadAttempts || !store.index().refresh()) throw;
-      }
-    }
-  }
+void print_result(const UpdateResult& result, const std::filesystem::path& from) {
+  for (const std::filesystem::path& file : result.not_copied)
+    print(fmt::format("{}: not copied\n", printable((from / file).native())));
+  std::uint64_t bytes = 0;
+  for (const VersionFile& file : result.used) bytes += file.bytes;
+  const bool has_anchor = !result.used.empty() && !result.used.front().base;
+  print(fmt::format(
+      "version {}, restored from {}\n", result.version.version,
+      has_anchor ? "an anchor"
+                 : fmt::format("local files and {} bytes of deltas", with_separators(bytes))));
+}
 
-  std::uint64_t number() const { return number_; }
-  const FrameFile& frame() const { return anchored_ ? anchored_->frame() : continued_->frame(); }
-  std::string origin() const {
-    if (anchored_) return "an anchor";
-    return fmt::format("local files and {} bytes of deltas", with_separators(continued_->bytes()));
-  }
-
- private:
-  std::uint64_t number_ = 0;
-  std::unique_ptr<ContinuedVersion> continued_;
-  std::unique_ptr<StoredVersion> anchored_;
-};
-
-void checkout(const CheckoutFlags& flags) {
+void checkout(const CheckoutFlags& flags) try {
   const OutputFlags& output = flags.output;
   if (output.output.empty()) {
     fail(ErrorKind::invalid_argument, "checkout needs -o: a file, a folder, or - for stdout");
   }
   if (is_same_file(output.output, flags.folder))
     fail(ErrorKind::invalid_argument, "-o names the store itself");
-  if (!flags.from.empty() && !std::filesystem::exists(flags.from))
-    fail_errno("cannot open " + flags.from, ENOENT);
-  // The newest version and the local tensors are looked up only after another writer has finished.
-  OutputLock lock(output.output, names_folder(output.output), true);
-  if (std::filesystem::is_directory(output.output) || has_extension(output.output, ".safetensors"))
-    lock.acquire();
   VersionStore store(flags.folder);
   store.open();
-  const bool may_continue = !flags.from.empty() || std::filesystem::exists(output.output);
-  LocalTensors local;
-  std::optional<OpenedVersion> version, reopened;
-  std::optional<FrameReferences> results;
-  const auto fallback = [&]() -> const References& {
-    if (results) return *results;
-    reopened.emplace(store, version->number(), flags, &local, nullptr);
-    return results.emplace(reopened->frame());
+  std::optional<Progress> progress;
+  UpdateRequest request;
+  request.output = output.output;
+  request.is_folder = names_folder(output.output);
+  request.start = flags.from;
+  request.version = flags.version;
+  request.threads = thread_count(flags.threads);
+  request.may_replace = output.force;
+  request.parse_local = parse_local_file;
+  request.write_other_file = [&](const FrameFile& frame) { write_other_file(frame, flags); };
+  request.listener = terminal();
+  request.listener.start = [&](std::uint64_t bytes) { progress.emplace(output.output, bytes); };
+  request.listener.advance = [&](std::uint64_t bytes) {
+    if (progress) progress->advance(bytes);
   };
-  version.emplace(store, flags.version, flags, may_continue ? &local : nullptr, fallback);
-  write_version(version->frame(), flags, lock);
-  if (output.quiet || is_standard_stream(output.output) || !may_continue) return;
-  print(fmt::format("version {}, restored from {}\n", version->number(),
-                    reopened ? reopened->origin() : version->origin()));
+  request.listener.finish_file = [&](const std::string& path, std::uint64_t bytes) {
+    print_written(path, bytes, output.quiet);
+  };
+  const bool may_continue = !flags.from.empty() || std::filesystem::exists(output.output);
+  const UpdateResult result =
+      update_checkpoint({&store.index(), store.fetcher(), store.fetcher()}, request);
+  if (may_continue && !output.quiet && !is_standard_stream(output.output))
+    print_result(result, flags.from);
+} catch (const versioning::StaleWeightsError& error) {
+  fail(ErrorKind::io, error.what());  // Every command has this exit code for a file in the way.
 }
 
 }  // namespace

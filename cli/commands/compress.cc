@@ -55,7 +55,7 @@ class Compression {
     methods.reserve(verdicts.size());
     for (const Spared spared : verdicts)
       methods.push_back(spared == Spared::no ? flags_.method : "");
-    OutputFile output(outputs.next(file, input, compressed_name(file)));
+    OutputFile output(outputs.next(file, input, compressed_name(file)), terminal());
     const EncodingReport result =
         write_archive(source, {options_, nullptr, methods}, shown_input(file.path), output);
     output.commit();

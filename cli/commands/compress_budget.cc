@@ -37,7 +37,7 @@ class BudgetedInputs {
     check_removable(input.source, *flags_);
     warn_of_unread(input.source, file.path);
     input.destination = outputs.next(file, *input.content, compressed_name(file));
-    if (!is_stream(input.destination)) const OutputFile probe(input.destination);
+    if (!is_stream(input.destination)) const OutputFile probe(input.destination, terminal());
     quiet_ = quiet_ || is_standard_stream(input.destination.path);
     inputs_.emplace(&file, std::move(input));
   }
@@ -73,7 +73,8 @@ class BudgetedInputs {
   std::uint64_t size_of(const BudgetPlan& plan) const {
     std::uint64_t total = 0;
     for (const auto& [file, input] : inputs_) {
-      OutputFile discarded({.path = "-", .overwrite = true});  // gets nothing without commit()
+      OutputFile discarded({.path = "-", .overwrite = true},
+                           terminal());  // gets nothing without commit()
       encode(input, plan, discarded);
       total += discarded.size();
     }
@@ -82,7 +83,7 @@ class BudgetedInputs {
 
   void write(const InputFile& file, const BudgetPlan& plan) {
     const Input& input = inputs_.at(&file);
-    OutputFile output(input.destination);
+    OutputFile output(input.destination, terminal());
     const EncodingReport result = encode(input, plan, output);
     output.commit();
     if (result.loss.largest_error > 0) changed_.push_back(file.path);

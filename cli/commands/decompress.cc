@@ -6,7 +6,7 @@
 
 #include "commands/commands.h"
 #include "commands/options.h"
-#include "formats/frame_file.h"
+#include "files/formats/frame_file.h"
 #include "formats/restored_file.h"
 #include "formats/shards.h"
 #include "io/errors.h"
@@ -57,7 +57,7 @@ class Decompression {
                            const std::vector<ByteSpan>& frames, Outputs& outputs) {
     if (flags_.selects())
       fail(ErrorKind::invalid_argument, "--tensor and --range do not take concatenated files");
-    OutputFile output(outputs.next_restored(file, input, SourceKind::files));
+    OutputFile output(outputs.next_restored(file, input, SourceKind::files), terminal());
     for (const ByteSpan bytes : frames) {
       DecompressOptions options = options_;
       if (options.max_output > 0)  // it is a limit on all frames together
@@ -70,7 +70,7 @@ class Decompression {
       note_loss(frame, file);
     }
     output.commit();
-    print_written(output, flags_.output.quiet);
+    print_written(output.path(), output.size(), flags_.output.quiet);
   }
 
   /// Says once that a file does not come back as it was.
@@ -92,7 +92,7 @@ class Decompression {
   void write_selection(const FrameFile& frame, const Destination& destination) const {
     const std::size_t index = frame.find(flags_.tensor);
     TensorInfo info = frame.info(index);
-    OutputFile output(destination);
+    OutputFile output(destination, terminal());
     std::vector<std::uint8_t> data;
     if (flags_.range.empty()) {
       frame.read(index, data);
@@ -105,7 +105,7 @@ class Decompression {
     output.write(header_for(destination.path, info));
     output.write(data);
     output.commit();
-    print_written(output, flags_.output.quiet);
+    print_written(output.path(), output.size(), flags_.output.quiet);
   }
 
   const DecompressFlags& flags_;

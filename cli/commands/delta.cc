@@ -21,7 +21,7 @@ void write_delta(const InputFile& file, const RawLayout& raw, const TensorFiles&
     opened.input().check_unchanged();
     references.check_unchanged();
   };
-  OutputFile output(destination);
+  OutputFile output(destination, terminal());
   // An index stays readable by itself, so that missing shards are noticed before anything is
   // applied.
   if (!versioning::is_shard_index(file.path)) encoding.references = &references;

@@ -7,7 +7,7 @@
 #include <string>
 #include <vector>
 
-#include "formats/frame_file.h"
+#include "files/formats/frame_file.h"
 #include "formats/source.h"
 
 namespace gradwire::cli {

@@ -6,12 +6,12 @@
 
 #include "commands/commands.h"
 #include "commands/options.h"
+#include "files/io/output_file.h"
 #include "formats/unread.h"
 #include "gradwire/hash.h"
 #include "gradwire/tables.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
-#include "io/output_file.h"
 #include "io/paths.h"
 #include "io/progress.h"
 #include "io/text.h"
@@ -63,7 +63,7 @@ int run_train_tables(const TrainFlags& flags) {
     print(family);
     return kExitOk;
   }
-  OutputFile output({target, flags.output.force, true});
+  OutputFile output({target, flags.output.force, true}, terminal());
   output.write(as_bytes(family));
   output.commit();
   return kExitOk;

@@ -5,7 +5,7 @@
 
 #include "commands/commands.h"
 #include "commands/options.h"
-#include "formats/frame_file.h"
+#include "files/formats/frame_file.h"
 #include "formats/shards.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"

@@ -6,7 +6,8 @@
 #include <map>
 #include <span>
 
-#include "io/mapping.h"
+#include "files/io/mapping.h"
+#include "library.h"
 
 namespace gradwire::cli {
 

@@ -5,8 +5,8 @@
 
 #include <fmt/format.h>
 
+#include "files/formats/frame_file.h"
 #include "formats/file_format.h"
-#include "formats/frame_file.h"
 #include "gradwire/delta.h"
 #include "gradwire/hash.h"
 #include "io/errors.h"

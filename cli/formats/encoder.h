@@ -3,10 +3,10 @@
 
 #include <string>
 
-#include "formats/references.h"
+#include "files/formats/references.h"
+#include "files/io/output_file.h"
 #include "formats/source.h"
 #include "gradwire/lossy.h"
-#include "io/output_file.h"
 
 namespace gradwire::cli {
 

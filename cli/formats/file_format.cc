@@ -4,7 +4,7 @@
 #include <array>
 #include <filesystem>
 
-#include "formats/cursor.h"
+#include "files/formats/cursor.h"
 #include "formats/source.h"
 #include "formats/torch.h"
 #include "gradwire/model_folder.h"

@@ -4,7 +4,8 @@
 #include <string>
 #include <string_view>
 
-#include "io/mapping.h"
+#include "files/io/mapping.h"
+#include "library.h"
 
 namespace gradwire::cli {
 

@@ -10,30 +10,18 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "files/io/weight_names.h"
 #include "formats/shards.h"
 #include "gradwire/budget.h"
 #include "gradwire/model_folder.h"
 #include "io/errors.h"
 #include "io/text.h"
-#include "io/weight_names.h"
 
 namespace gradwire::cli {
 namespace {
 
 namespace fs = std::filesystem;
 using FileSet = std::set<const TensorFile*>;
-
-/// In the order in which `from_pretrained` of Transformers, then of Diffusers, looks for them.
-constexpr std::array kLoaderNames = {
-    "model.safetensors",
-    "model.safetensors.index.json",
-    "pytorch_model.bin",
-    "pytorch_model.bin.index.json",
-    "diffusion_pytorch_model.safetensors.index.json",
-    "diffusion_pytorch_model.safetensors",
-    "diffusion_pytorch_model.bin.index.json",
-    "diffusion_pytorch_model.bin",
-};
 
 bool may_have_tensors(const TensorFile& file) {
   const Source& source = file.source();
@@ -147,8 +135,9 @@ class ModelSearch {
 
   FileSet model_in(const fs::path& folder) const {
     std::vector<std::string> names(kLoaderNames.begin(), kLoaderNames.end());
-    const std::string named = text_field(json_at(folder / "config.json"), "transformers_weights");
-    if (!named.empty()) names.insert(names.begin(), named);
+    if (const TensorFile* const config = at(folder / "config.json"))
+      names.insert(names.begin(),
+                   configured_weights(as_text(config->input().bytes()), config->path()));
     return first_of(folder, names);
   }
 

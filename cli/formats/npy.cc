@@ -9,7 +9,7 @@
 
 #include <fmt/format.h>
 
-#include "formats/deflate.h"
+#include "files/formats/deflate.h"
 #include "formats/source.h"
 #include "io/errors.h"
 #include "io/text.h"

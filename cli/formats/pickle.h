@@ -6,8 +6,9 @@
 #include <string_view>
 #include <vector>
 
-#include "formats/cursor.h"
+#include "files/formats/cursor.h"
 #include "formats/parser.h"
+#include "library.h"
 
 namespace gradwire::cli {
 

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <filesystem>
-#include <map>
 #include <set>
 #include <span>
 #include <utility>
@@ -10,6 +9,8 @@
 
 #include <fmt/format.h>
 
+#include "files/formats/segments.h"
+#include "files/io/weight_names.h"
 #include "formats/file_format.h"
 #include "formats/npy.h"
 #include "formats/source.h"
@@ -20,7 +21,6 @@
 #include "io/input_bytes.h"
 #include "io/progress.h"
 #include "io/text.h"
-#include "io/weight_names.h"
 
 namespace gradwire::cli {
 namespace {
@@ -53,48 +53,6 @@ void stream(const FrameFile& frame, OutputFile& output, Progress& progress) {
     output.write(data);
     progress.advance(data.size());
   }
-}
-
-/// Writes files by their segments. An entry stays in memory until its last byte is written.
-class SegmentWriter {
- public:
-  explicit SegmentWriter(const FrameFile& frame) : frame_(frame) {}
-
-  void write(const LayoutFile& file, OutputFile& output, Progress& progress) {
-    for (const auto& [index, bytes] : file.segments) {
-      if (bytes == 0) continue;
-      auto& [data, written] = open_[index];
-      if (written == 0) decode(index, data);
-      output.write(ByteSpan(data).subspan(written, bytes));
-      progress.advance(bytes);
-      written += bytes;
-      if (written < data.size()) continue;
-      open_bytes_ -= data.size();
-      if (data.capacity() > spare_.capacity()) data.swap(spare_);
-      open_.erase(index);
-    }
-  }
-
- private:
-  void decode(std::size_t index, Bytes& data) {
-    // Beyond one tensor and one block, these are views that share a storage.
-    if (open_.size() > 2) frame_.check_interleaved(open_bytes_ + frame_.info(index).original_bytes);
-    if (frame_.info(index).original_bytes > kBlockBytes) data.swap(spare_);
-    frame_.read(index, data);
-    to_file_bytes(frame_.layout().entries[index], frame_.info(index).dtype,
-                  frame_.info(index).shape, data);
-    open_bytes_ += data.size();
-  }
-
-  const FrameFile& frame_;
-  std::map<std::size_t, std::pair<Bytes, std::uint64_t>> open_;
-  std::uint64_t open_bytes_ = 0;
-  Bytes spare_;
-};
-
-const LayoutFile* find_main_file(const FrameFile& frame) {
-  const auto found = std::ranges::find(frame.layout().files, "", &LayoutFile::path);
-  return found == frame.layout().files.end() ? nullptr : &*found;
 }
 
 [[noreturn]] void refuse_to_merge() {
@@ -145,7 +103,10 @@ void write_content(const FrameFile& frame, ByteSpan header, OutputFile& output,
                    const std::string& label) {
   Progress progress(label, frame.data_bytes());
   if (frame.kind() == SourceKind::files) {
-    SegmentWriter(frame).write(main_file(frame), output, progress);
+    read_segments(frame, main_file(frame), [&](ByteSpan bytes) {
+      output.write(bytes);
+      progress.advance(bytes.size());
+    });
     if (frame.is_lossy()) update_zip_checksums(output);
   } else {
     output.write(header);
@@ -155,9 +116,9 @@ void write_content(const FrameFile& frame, ByteSpan header, OutputFile& output,
 
 }  // namespace
 
-void print_written(const OutputFile& output, bool is_quiet) {
-  if (is_quiet || is_standard_stream(output.path())) return;
-  print(fmt::format("{}: {} bytes\n", printable(output.path()), with_separators(output.size())));
+void print_written(const std::string& path, std::uint64_t bytes, bool is_quiet) {
+  if (is_quiet || is_standard_stream(path)) return;
+  print(fmt::format("{}: {} bytes\n", printable(path), with_separators(bytes)));
 }
 
 Bytes header_for(const std::string& path, TensorInfo tensor) {
@@ -182,16 +143,16 @@ void write_restored(const FrameFile& frame, const Destination& destination,
       !are_named_alike(destination.path, without_gw(label)))
     check_format(frame, destination.path);
   const Bytes header = is_bare ? header_for(destination.path, frame.info(0)) : frame.header();
-  OutputFile output(destination);
+  OutputFile output(destination, terminal());
   write_content(frame, header, output, label);
   output.commit();
-  print_written(output, is_quiet);
+  print_written(output.path(), output.size(), is_quiet);
 }
 
 void append_restored(const FrameFile& frame, OutputFile& output, const std::string& label) {
   frame.check_references();
   frame.check_budget();
-  OutputFile part({.path = "-", .overwrite = true});  // only a buffer, without commit()
+  OutputFile part({.path = "-", .overwrite = true}, terminal());  // only a buffer, without commit()
   write_content(frame, frame.header(), part, label);
   output.write(part.content());
 }
@@ -233,7 +194,7 @@ void write_converted(const FrameFile& frame, const Destination& destination, boo
     tensors.push_back(safetensors::entry_for(name, frame.info(i).dtype, frame.info(i).shape));
     if (prefixes.contains(name.substr(0, name.find(':') + 1))) refuse_to_merge();
   }
-  OutputFile output(destination);
+  OutputFile output(destination, terminal());
   const safetensors::Header header = safetensors::make_aligned_header(tensors, {{"format", "pt"}});
   output.write(header.bytes);
   Progress progress(destination.path, frame.data_bytes());
@@ -244,31 +205,7 @@ void write_converted(const FrameFile& frame, const Destination& destination, boo
     progress.advance(data.size());
   }
   output.commit();
-  print_written(output, is_quiet);
-}
-
-bool holds_folder(const FrameFile& frame) {
-  return std::ranges::any_of(frame.layout().files, &LayoutFile::is_folder);
-}
-
-void write_folder_files(const FrameFile& frame,
-                        const std::function<Destination(const std::string&)>& locate,
-                        bool is_quiet) {
-  SegmentWriter writer(frame);
-  for (const LayoutFile& file : frame.layout().files) {
-    if (file.is_folder || file.path.empty()) continue;
-    Destination destination = locate(file.path);
-    destination.attributes = file.attributes;
-    OutputFile output(destination);
-    {
-      std::uint64_t total = 0;
-      for (const Segment& segment : file.segments) total += segment.bytes;
-      Progress progress(file.path, total);
-      writer.write(file, output, progress);
-    }
-    output.commit();
-    print_written(output, is_quiet);
-  }
+  print_written(output.path(), output.size(), is_quiet);
 }
 
 }  // namespace gradwire::cli

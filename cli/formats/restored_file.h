@@ -5,14 +5,14 @@
 #include <optional>
 #include <string>
 
-#include "formats/frame_file.h"
+#include "files/formats/frame_file.h"
 #include "formats/source.h"
 #include "io/outputs.h"
 
 namespace gradwire::cli {
 
 /// "FILE: 1,234 bytes", unless quiet or stdout.
-void print_written(const OutputFile& output, bool is_quiet);
+void print_written(const std::string& path, std::uint64_t bytes, bool is_quiet);
 
 /// The header that makes a .npy or .safetensors file of one tensor, if the path has that extension.
 /// Throws Error(invalid_argument) if the extension is that of another format.
@@ -34,11 +34,5 @@ bool restores_to(const FrameFile& frame, const Source& source);
 bool needs_conversion(const FrameFile& frame, const std::string& path);
 /// Writes the tensors, and nothing else of their files, as a .safetensors file.
 void write_converted(const FrameFile& frame, const Destination& destination, bool is_quiet);
-
-bool holds_folder(const FrameFile& frame);
-/// Writes every file of the archive of a folder. `locate` gets its path within the folder.
-void write_folder_files(const FrameFile& frame,
-                        const std::function<Destination(const std::string&)>& locate,
-                        bool is_quiet);
 
 }  // namespace gradwire::cli

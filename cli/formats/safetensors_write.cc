@@ -1,11 +1,6 @@
 #include "formats/safetensors_write.h"
 
-#include <utility>
-
 #include <nlohmann/json.hpp>
-
-#include "formats/frame_file.h"
-#include "gradwire/safetensors.h"
 
 namespace gradwire::cli {
 
@@ -24,14 +19,6 @@ std::vector<std::uint8_t> with_length(std::string text) {
   }
   header.insert(header.end(), text.begin(), text.end());
   return header;
-}
-
-std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors) {
-  std::vector<safetensors::Entry> entries;
-  entries.reserve(tensors.size());
-  for (const TensorInfo& tensor : tensors)
-    entries.push_back(safetensors::entry_for(tensor.name, tensor.dtype, tensor.shape));
-  return safetensors::make_header(std::move(entries)).bytes;
 }
 
 }  // namespace gradwire::cli

@@ -6,13 +6,13 @@
 
 #include <nlohmann/json.hpp>
 
-#include "formats/frame_file.h"
+#include "files/formats/frame_file.h"
+#include "files/io/output_file.h"
+#include "files/io/weight_names.h"
 #include "formats/pickle.h"
 #include "gradwire/model_folder.h"
 #include "io/file_list.h"
 #include "io/input_bytes.h"
-#include "io/output_file.h"
-#include "io/weight_names.h"
 
 namespace gradwire::cli {
 namespace {

@@ -7,17 +7,16 @@
 #include <unordered_set>
 
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 
+#include "files/formats/deflate.h"
+#include "files/io/weight_names.h"
 #include "formats/coverage.h"
-#include "formats/deflate.h"
 #include "formats/safetensors_write.h"
 #include "formats/torch.h"
 #include "gradwire/compress.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/text.h"
-#include "io/weight_names.h"
 
 namespace gradwire::cli {
 
@@ -33,21 +32,6 @@ std::optional<std::uint64_t> checked_product(std::span<const std::uint64_t> shap
     product *= dimension;
   }
   return product;
-}
-
-std::string shape_text(std::span<const std::uint64_t> shape) {
-  if (shape.empty()) return "scalar";
-  return fmt::format("{}", fmt::join(shape, " x "));
-}
-
-bool looks_like_frame(std::span<const std::uint8_t> bytes) {
-  return as_text(bytes).starts_with("GRDW");
-}
-
-void refuse_lfs_pointer(ByteSpan bytes) {
-  constexpr std::size_t kMostBytes = 1024;  // by the specification of Git LFS
-  if (bytes.size() < kMostBytes && as_text(bytes).starts_with("version https://git-lfs."))
-    fail(ErrorKind::truncated, "is a Git LFS pointer, not the file itself; run git lfs pull");
 }
 
 Source read_raw(std::span<const std::uint8_t> bytes, DType dtype,
@@ -81,18 +65,6 @@ std::vector<NamedTensor> named(std::span<const SourceTensor> tensors) {
 }
 
 namespace {
-
-void concatenate(std::span<const ByteSpan> pieces, std::span<std::uint8_t> out) {
-  auto next = out.begin();
-  for (ByteSpan piece : pieces) {
-    while (!piece.empty()) {
-      const ByteSpan part = piece.first(std::min(piece.size(), kBlockBytes));
-      next = std::copy(part.begin(), part.end(), next);
-      release_pages(part);
-      piece = piece.subspan(part.size());
-    }
-  }
-}
 
 void inflate_elements(const SourceTensor& tensor, std::span<std::uint8_t> out) {
   Bytes skipped(tensor.inflated->offset);

@@ -7,19 +7,18 @@
 #include <string>
 #include <vector>
 
-#include "formats/layout.h"
+#include "files/formats/frame_file.h"
+#include "files/io/text.h"
 #include "formats/parser.h"
 #include "gradwire/error.h"
 #include "gradwire/frame.h"
 #include "io/paths.h"
+#include "library.h"
 
 namespace gradwire::cli {
 
 /// The format allows no more; a tensor with more is stored with one dimension.
 inline constexpr std::size_t kMostDimensions = 32;
-
-/// The name of a tensor that has none in its file.
-inline constexpr std::string_view kSingleName = "data";
 
 /// Longer names from pickles and zip files are cut.
 inline constexpr std::size_t kMaxKeyBytes = 512;
@@ -155,15 +154,9 @@ Source read_raw(std::span<const std::uint8_t> bytes, DType dtype,
 /// Looks at the first bytes only.
 bool looks_like_safetensors(std::span<const std::uint8_t> bytes);
 bool looks_like_npy(std::span<const std::uint8_t> bytes);
-bool looks_like_frame(std::span<const std::uint8_t> bytes);
-/// Throws Error(truncated) for what Git leaves in place of a file that it has not downloaded.
-void refuse_lfs_pointer(ByteSpan bytes);
 
 /// The product of the dimensions times `factor`, or nothing when it does not fit 62 bits.
 std::optional<std::uint64_t> checked_product(std::span<const std::uint64_t> shape,
                                              std::uint64_t factor);
-
-/// "10 x 20"; "scalar" without dimensions.
-std::string shape_text(std::span<const std::uint64_t> shape);
 
 }  // namespace gradwire::cli

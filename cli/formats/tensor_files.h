@@ -10,7 +10,7 @@
 #include <unordered_map>
 #include <vector>
 
-#include "formats/references.h"
+#include "files/formats/references.h"
 #include "formats/source.h"
 #include "io/input_bytes.h"
 #include "io/paths.h"

@@ -4,7 +4,7 @@
 #include <array>
 #include <utility>
 
-#include "formats/deflate.h"
+#include "files/formats/deflate.h"
 #include "formats/pickle_paths.h"
 #include "formats/torch_storage.h"
 

@@ -3,8 +3,8 @@
 #include <algorithm>
 #include <utility>
 
-#include "formats/cursor.h"
-#include "formats/deflate.h"
+#include "files/formats/cursor.h"
+#include "files/formats/deflate.h"
 #include "formats/torch.h"
 #include "formats/zip_members.h"
 

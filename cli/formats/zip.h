@@ -6,9 +6,9 @@
 #include <string>
 #include <vector>
 
+#include "files/io/output_file.h"
 #include "formats/source.h"
 #include "formats/zip_members.h"
-#include "io/output_file.h"
 
 namespace gradwire::cli {
 

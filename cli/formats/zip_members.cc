@@ -5,7 +5,7 @@
 #include <new>
 #include <zip.h>  // libzip
 
-#include "formats/cursor.h"
+#include "files/formats/cursor.h"
 
 namespace gradwire::cli {
 namespace {

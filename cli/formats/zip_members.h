@@ -5,7 +5,8 @@
 #include <string>
 #include <vector>
 
-#include "io/mapping.h"
+#include "files/io/mapping.h"
+#include "library.h"
 
 namespace gradwire::cli {
 

@@ -1,8 +1,6 @@
 #include "io/errors.h"
 
-#include <cerrno>
 #include <cstdio>
-#include <cstring>
 #include <exception>
 #include <filesystem>
 #include <new>
@@ -32,37 +30,18 @@ int exit_code(ErrorKind kind) noexcept {
   return kExitInternal;
 }
 
-void fail(ErrorKind kind, const std::string& message) { throw Error(kind, message); }
-
-void fail_errno(const std::string& what, int error) {
-  const std::string message = fmt::format("{}: {}", what, std::strerror(error));
-  if (error == ENOSPC || error == EDQUOT) throw DiskFull(message);
-  fail(ErrorKind::io, message);
-}
-
-std::string printable(std::string_view text) {
-  std::string out;
-  for (const char character : text) {
-    const auto byte = static_cast<unsigned char>(character);
-    if (byte < 0x20 || byte == 0x7f) {
-      out += fmt::format("\\x{:02x}", byte);
-    } else {
-      out += character;
-    }
-  }
-  return out;
-}
-
-std::string in_quotes(std::string_view name) {
-  constexpr std::size_t kMostBytes = 120;
-  if (name.size() <= kMostBytes) return fmt::format("'{}'", printable(name));
-  return fmt::format("'{}...' ({} bytes)", printable(name.substr(0, kMostBytes)), name.size());
-}
-
 void report(const std::string& file, const std::string& message) {
   const std::string where = file.empty() ? "" : printable(file) + ": ";
   const std::string line = fmt::format("gradwire: {}{}\n", where, printable(message));
   write_lines(stderr, line);
+}
+
+const Listener& terminal() {
+  static const Listener listener{
+      .warn = [](auto& path, auto& text) { report(path, "warning: " + text); },
+      .announce_wait = report,
+  };
+  return listener;
 }
 
 int guarded(const std::string& file, const std::function<void()>& work) {

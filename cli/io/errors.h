@@ -3,9 +3,10 @@
 
 #include <functional>
 #include <string>
-#include <string_view>
 
-#include "gradwire/error.h"
+#include "files/io/errors.h"
+#include "files/io/listener.h"
+#include "library.h"
 
 namespace gradwire::cli {
 
@@ -23,25 +24,11 @@ enum ExitCode : int {
 /// The exit code of an error of this kind.
 int exit_code(ErrorKind kind) noexcept;
 
-/// Throws Error.
-[[noreturn]] void fail(ErrorKind kind, const std::string& message);
-
-class DiskFull : public Error {
- public:
-  explicit DiskFull(const std::string& message) : Error(ErrorKind::io, message) {}
-};
-
-/// Throws Error(io), or DiskFull: "WHAT: No such file or directory".
-[[noreturn]] void fail_errno(const std::string& what, int error);
-
-/// The text with control characters escaped, so that a hostile name cannot drive the terminal.
-std::string printable(std::string_view text);
-
-/// A tensor's name as messages show it: quoted, printable, cut when very long.
-std::string in_quotes(std::string_view name);
-
 /// Prints "gradwire: FILE: message" on stderr; without FILE when that is empty.
 void report(const std::string& file, const std::string& message);
+
+/// Reports warnings and waiting on stderr.
+const Listener& terminal();
 
 /// Runs the work; reports what it throws. Returns the exit code.
 int guarded(const std::string& file, const std::function<void()>& work);

@@ -60,7 +60,8 @@ std::string file_list(const InputSet& inputs, const fs::path& folder) {
 }
 
 void write_file_list(const std::string& list, OutputFolder& folder, OutputBatch* batch) {
-  OutputFile output({.path = folder.prepare(kFileListName), .overwrite = true, .batch = batch});
+  OutputFile output({.path = folder.prepare(kFileListName), .overwrite = true, .batch = batch},
+                    terminal());
   output.write(as_bytes(list));
   output.commit();
 }

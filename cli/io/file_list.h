@@ -4,8 +4,9 @@
 #include <filesystem>
 #include <string>
 
-#include "io/output_batch.h"
+#include "files/io/output_batch.h"
 #include "io/paths.h"
+#include "library.h"
 
 namespace gradwire::cli {
 

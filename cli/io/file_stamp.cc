@@ -4,8 +4,8 @@
 #include <fcntl.h>
 #include <unistd.h>
 
+#include "files/io/attributes.h"
 #include "gradwire/staging.h"
-#include "io/attributes.h"
 #include "io/input_bytes.h"
 
 namespace gradwire::cli {

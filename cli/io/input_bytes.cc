@@ -35,8 +35,6 @@ class Descriptor {
 
 }  // namespace
 
-bool is_standard_stream(const std::string& path) { return path == "-"; }
-
 std::string shown_input(const std::string& path) {
   return is_standard_stream(path) ? "stdin" : path;
 }

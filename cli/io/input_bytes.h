@@ -7,14 +7,13 @@
 #include <span>
 #include <string>
 
-#include "io/attributes.h"
+#include "files/io/attributes.h"
+#include "files/io/spool.h"
+#include "files/io/text.h"
 #include "io/file_stamp.h"
-#include "io/spool.h"
+#include "library.h"
 
 namespace gradwire::cli {
-
-/// True for "-", which stands for stdin and stdout.
-bool is_standard_stream(const std::string& path);
 
 /// How messages call the path: "stdin" for "-".
 std::string shown_input(const std::string& path);

@@ -5,8 +5,9 @@
 
 #include <fmt/format.h>
 
+#include "files/io/output_file.h"
+#include "io/errors.h"
 #include "io/input_bytes.h"
-#include "io/output_file.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -35,7 +36,7 @@ bool Move::has_begun() const {
 
 void Move::begin() const {
   if (has_begun() || ::access(folder.c_str(), W_OK) != 0) return;
-  OutputFile marker({.path = marker_path(*this), .overwrite = true});
+  OutputFile marker({.path = marker_path(*this), .overwrite = true}, terminal());
   marker.write(as_bytes(marker_text(*this)));
   marker.commit();
 }

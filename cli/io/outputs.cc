@@ -9,12 +9,12 @@
 
 #include <fmt/format.h>
 
+#include "files/io/output_lock.h"
+#include "files/io/weight_names.h"
 #include "io/errors.h"
 #include "io/file_list.h"
 #include "io/move_marker.h"
-#include "io/output_lock.h"
 #include "io/text.h"
-#include "io/weight_names.h"
 
 namespace gradwire::cli {
 namespace {
@@ -127,14 +127,17 @@ void Outputs::plan_replacement() {
   if (flags_.output.empty()) roots = inputs_->roots;
   if (folder_) roots = {flags_.output};
   for (const std::string& root : roots) {
-    if (staging::has_unfinished_update(root)) OutputLock(root, true, false).acquire();
+    if (staging::has_unfinished_update(root)) OutputLock(root, true, false, terminal()).acquire();
   }
   std::vector<fs::path> paths;
   paths.reserve(inputs_->files.size());
   for (const InputFile& input : inputs_->files)
     paths.push_back(expected_path(input, folder_ ? flags_.output : "", kind_));
   const bool is_separate = folder_ && !inputs_->is_in_place;
-  if (is_separate && !inputs_->is_resumed) check_no_stale_weights(paths);
+  if (is_separate && !inputs_->is_resumed) {
+    const std::vector<StaleFile> stale = find_stale_weights(paths);
+    if (!stale.empty()) fail(ErrorKind::io, stale_weights_text(stale.front().path));
+  }
   const bool has_folder = !inputs_->folders.empty();
   const bool belong_together = flags_.force ? folder_ || has_folder : is_separate && has_folder;
   const auto exists = [](const fs::path& path) { return fs::exists(fs::symlink_status(path)); };
@@ -157,7 +160,7 @@ OutputBatch* Outputs::batch_for(const std::string& path) {
 
 void Outputs::commit_batches() {
   for (auto& [root, batch] : batches_) {
-    OutputLock lock(root, true, false);
+    OutputLock lock(root, true, false, terminal());
     if (!root.empty()) lock.acquire();
     batch.commit();
   }

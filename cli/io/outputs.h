@@ -6,9 +6,9 @@
 #include <set>
 #include <string>
 
+#include "files/io/output_file.h"
 #include "gradwire/frame.h"
 #include "io/input_bytes.h"
-#include "io/output_file.h"
 #include "io/paths.h"
 
 namespace gradwire::cli {

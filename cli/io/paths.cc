@@ -4,16 +4,17 @@
 #include <array>
 #include <cerrno>
 #include <filesystem>
+#include <unistd.h>
 
 #include <fmt/format.h>
 
+#include "files/io/output_lock.h"
 #include "gradwire/model_folder.h"
 #include "gradwire/staging.h"
 #include "io/errors.h"
 #include "io/file_list.h"
 #include "io/input_bytes.h"
 #include "io/move_marker.h"
-#include "io/output_lock.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -38,7 +39,7 @@ class FolderSearch {
       : select_(select), output_(output), set_(set) {}
 
   void search(const std::string& folder) {
-    if (staging::has_mixed_files(folder) && !OutputLock(folder, true, false).acquire())
+    if (staging::has_mixed_files(folder) && !OutputLock(folder, true, false, terminal()).acquire())
       fail(ErrorKind::io, "an interrupted command has left old and new files in it; repeat that");
     is_in_place_ = output_.empty() || is_same_file(folder, output_);
     set_.is_in_place |= is_in_place_;
@@ -100,6 +101,10 @@ class FolderSearch {
   void visit_folder(const InputFile& folder, const Attributes& attributes) {
     const bool is_root = folder.below.empty();
     if (!is_root && is_same_file(folder.path, output_)) return;
+    // The root of a volume has this folder, which is for the administrator alone.
+    if (fs::path(folder.below).filename() == "lost+found" &&
+        ::access(folder.path.c_str(), R_OK) != 0 && errno == EACCES)
+      return pass_over(folder, ErrorKind::io, "cannot be read");
     if (!is_root && is_in_place_ && select_ != Select::all && fs::is_symlink(folder.path)) return;
     if (!is_root && fs::is_symlink(folder.path)) {
       const std::string target = fs::canonical(folder.path) / "";

@@ -8,8 +8,9 @@
 #include <string>
 #include <vector>
 
+#include "files/io/output_folder.h"
 #include "io/file_stamp.h"
-#include "io/output_folder.h"
+#include "library.h"
 
 namespace gradwire::cli {
 

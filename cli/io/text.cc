@@ -1,7 +1,6 @@
 #include "io/text.h"
 
 #include <algorithm>
-#include <cctype>
 #include <cstdio>
 
 #include <fmt/format.h>
@@ -21,18 +20,6 @@ std::size_t width_of(const std::string& text) {
 }  // namespace
 
 void print(const std::string& text) { write_lines(stdout, text); }
-
-bool has_extension(std::string_view path, std::string_view extension) {
-  return path.size() >= extension.size() &&
-         std::equal(extension.rbegin(), extension.rend(), path.rbegin(),
-                    [](char lower, unsigned char c) { return lower == std::tolower(c); });
-}
-
-std::string with_separators(std::uint64_t number) {
-  std::string digits = std::to_string(number);
-  for (std::size_t end = digits.size(); end > 3; end -= 3) digits.insert(end - 3, ",");
-  return digits;
-}
 
 std::string fraction_text(double part, double whole) {
   return whole > 0 ? fmt::format("{:.4f}", part / whole) : "-";

@@ -2,29 +2,16 @@
 #pragma once
 
 #include <cstdint>
-#include <span>
 #include <string>
-#include <string_view>
 #include <vector>
+
+#include "files/io/text.h"
+#include "library.h"
 
 namespace gradwire::cli {
 
 /// Prints to stdout; main() looks for errors at the end.
 void print(const std::string& text);
-
-/// Ignores case; `extension` is in lower case.
-bool has_extension(std::string_view path, std::string_view extension);
-
-inline std::string_view as_text(std::span<const std::uint8_t> bytes) {
-  return {reinterpret_cast<const char*>(bytes.data()), bytes.size()};
-}
-
-inline std::span<const std::uint8_t> as_bytes(std::string_view text) {
-  return {reinterpret_cast<const std::uint8_t*>(text.data()), text.size()};
-}
-
-/// 1234567 -> "1,234,567".
-std::string with_separators(std::uint64_t number);
 
 /// A share such as 0.6604; "-" when `whole` is 0.
 std::string fraction_text(double part, double whole);

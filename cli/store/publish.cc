@@ -1,12 +1,12 @@
 #include "store/publish.h"
 
 #include <algorithm>
-#include <memory>
 #include <utility>
 #include <vector>
 
 #include <fmt/format.h>
 
+#include "files/update/stored_version.h"
 #include "formats/encoder.h"
 #include "formats/merged_source.h"
 #include "formats/model_files.h"
@@ -36,12 +36,10 @@ std::uint64_t data_bytes(const Source& source) {
   return sum;
 }
 
-/// Nothing where there is none, or where it is lost: an anchor then serves all readers.
-std::unique_ptr<StoredVersion> open_base(VersionStore& store, const versioning::Plan& plan,
-                                         int threads) {
-  if (!plan.base) return nullptr;
+/// Null where it is lost: an anchor then serves all readers.
+const StoredFile* open_base(StoredVersion& base) {
   try {
-    return std::make_unique<StoredVersion>(store, *plan.base, threads);
+    return &base.open();
   } catch (const Error& error) {
     const bool is_lost = error.kind() == ErrorKind::corrupt || error.kind() == ErrorKind::io ||
                          error.kind() == ErrorKind::truncated;
@@ -57,7 +55,7 @@ bool is_published(VersionStore& store, const Source& source, const VersionFile& 
   const std::optional<VersionFile> newest = store.index().newest();
   if (flags.rewind || !newest || newest->version != flags.version || newest->state != wanted.state)
     return false;
-  StoredFile stored(store, *newest, 1);
+  StoredFile stored(store.fetcher(), *newest, 1);
   const FrameFile& frame = stored.frame();
   return std::ranges::equal(frame.layout().files, source.files, {}, &LayoutFile::path,
                             &LayoutFile::path) &&
@@ -84,7 +82,8 @@ void add_version(VersionStore& store, const Source& source, VersionFile file, bo
   EncodingReport result;
   const auto add_file = [&](const References* references) {
     OutputFile output(
-        {.path = store.path(file.name()), .overwrite = true, .check_inputs = check_inputs});
+        {.path = store.path(file.name()), .overwrite = true, .check_inputs = check_inputs},
+        terminal());
     result = write_archive(source, {options, references}, fmt::format("version {}", file.version),
                            output);
     if (!result.has_deltas && !added.empty()) return;  // it would be a second anchor
@@ -94,12 +93,10 @@ void add_version(VersionStore& store, const Source& source, VersionFile file, bo
     file.hash = file_hash(InputBytes(output.path()).bytes());
     added.push_back(file);
   };
-  const auto base = open_base(store, plan, options.threads);
+  StoredVersion former(store.index(), store.fetcher(), plan.base.value_or(0), options.threads);
+  const StoredFile* const base = plan.base ? open_base(former) : nullptr;
   if (plan.needs_anchor || base == nullptr) add_file(nullptr);
-  if (base != nullptr) {
-    const FrameReferences references(base->frame());
-    add_file(&references);
-  }
+  if (base != nullptr) add_file(base);
   if (!store.index().commit(added)) {
     fail(ErrorKind::io,
          fmt::format("version {} was not published: another writer changed the store",

@@ -66,7 +66,7 @@ class StoreCheck {
       fail(ErrorKind::limit, fmt::format("version {} has {} bytes, more than --max-output",
                                          file.version, with_separators(file.dense_bytes)));
     }
-    auto stored = std::make_unique<StoredFile>(store_, file, options_.threads);
+    auto stored = std::make_unique<StoredFile>(store_.fetcher(), file, options_.threads);
     stored->frame().set_references(current_);
     if (!file.base) check_chain();
     if (file.base && (chain_.empty() || chain_.back().file.version != *file.base)) return;
@@ -110,9 +110,7 @@ class StoreCheck {
   }
 
   void cut_chain(std::size_t k, const Error& error) {
-    const VersionFile& file = chain_[k].file;
-    errors_.emplace_back(
-        error.kind(), fmt::format("version {}: {}: {}", file.version, file.name(), error.what()));
+    errors_.emplace_back(error.kind(), in_file(chain_[k].file, error.what()));
     chain_.resize(k);
   }
 

@@ -7,7 +7,6 @@
 #include <utility>
 
 #include "bindings.h"
-#include "formats/layout.h"
 #include "torch_tensors.h"
 
 namespace gradwire::python {
@@ -190,22 +189,6 @@ class HeldArchive {
   std::size_t find(std::string_view name) const { return reader_.find(name); }
 
   std::size_t attachments() const { return reader_.attachments(); }
-
-  std::string name(std::size_t index) const { return reader_.name(index); }
-
-  /// It is empty unless the source is a .safetensors file.
-  nb::bytes safetensors_header() const {
-    if (reader_.source_kind() != SourceKind::safetensors) return nb::bytes("");
-    return to_bytes(reader_.source_header());
-  }
-
-  /// It is empty unless the source is of the kind `files`.
-  cli::Layout layout() const {
-    if (reader_.source_kind() != SourceKind::files) return {};
-    std::vector<TensorInfo> entries(reader_.size() + reader_.attachments());
-    for (std::size_t i = 0; i < entries.size(); ++i) entries[i] = reader_.info(i);
-    return cli::read_layout(reader_.source_header(), entries, reader_.size());
-  }
 
   std::size_t original(std::size_t index) const { return reader_.original(index); }
 
@@ -438,9 +421,6 @@ void bind_archives(nb::module_& module) {
       .def("info", &HeldArchive::info, "index"_a)
       .def("tensor", &HeldArchive::tensor, "index"_a)
       .def("attachments", &HeldArchive::attachments)
-      .def("name", &HeldArchive::name, "index"_a)
-      .def("safetensors_header", &HeldArchive::safetensors_header)
-      .def("layout", &HeldArchive::layout)
       .def("original", &HeldArchive::original, "index"_a)
       .def("body", &HeldArchive::body, "index"_a)
       .def("header", &HeldArchive::header, "index"_a)

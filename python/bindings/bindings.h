@@ -79,7 +79,6 @@ void bind_block_mask(nb::module_& module);
 void bind_optimus(nb::module_& module);
 void bind_deltas(nb::module_& module);
 void bind_store(nb::module_& module);
-void bind_folders(nb::module_& module);
 void bind_checkpoint(nb::module_& module);
 
 }  // namespace gradwire::python

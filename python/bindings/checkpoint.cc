@@ -1,12 +1,11 @@
 // Local checkpoints and the headers of their files.
-#include "gradwire/checkpoint.h"
-
 #include <nanobind/stl/filesystem.h>
 #include <nanobind/stl/function.h>
 #include <nanobind/stl/map.h>
 
 #include "bindings.h"
-#include "gradwire/continuation.h"
+#include "files/io/errors.h"
+#include "files/update/model_update.h"
 #include "gradwire/staging.h"
 
 namespace gradwire::python {
@@ -19,17 +18,13 @@ void bind_safetensors(nb::module_& module) {
            [](Entry* self, const std::string& name, std::string_view dtype, const Shape& shape) {
              new (self) Entry(safetensors::entry_for(name, parse_dtype(dtype), shape));
            })
-      .def_ro("name", &Entry::name)
-      .def_ro("dtype", &Entry::dtype)
-      .def_ro("shape", &Entry::shape)
-      .def_ro("size", &Entry::bytes);
+      .def_ro("name", &Entry::name);
   nb::class_<Header>(module, "SafetensorsHeader")
       .def_ro("entries", &Header::entries)
       .def_prop_ro("data", [](const Header& header) {
         return nb::bytes(header.bytes.data(), header.bytes.size());
       });
   module.def("make_safetensors_header", &safetensors::make_aligned_header);
-  module.def("read_safetensors_header", &safetensors::read_header);
 }
 
 void bind_staging(nb::module_& module) {
@@ -43,69 +38,73 @@ void bind_staging(nb::module_& module) {
       .def(nb::init<std::filesystem::path>())
       .def("add", &StagedFiles::add)
       .def("has_temporary", &StagedFiles::has_temporary)
-      .def("add_obsolete", &StagedFiles::add_obsolete)
-      .def("spare_mounted", &StagedFiles::spare_mounted)
       .def("commit", &StagedFiles::commit, nb::arg("is_atomic"), released)
       .def("discard", &StagedFiles::discard, released);
 }
 
-void acquire_interruptibly(versioning::CheckpointLock& lock,
-                           const std::function<void(const std::string&)>& announce) {
-  const nb::gil_scoped_release released;
-  const auto check_signals = [] {
+using Path = std::filesystem::path;
+using Read = std::function<InputBytes(const std::string&)>;
+using Notify = std::function<void(const Path&, const std::string&)>;
+
+/// A FileError of the store becomes the library's error, so that the update goes around the file.
+files::Fetch fetch_by(const Read& read) {
+  return [read](const std::string& name) {
+    const nb::gil_scoped_acquire acquired;
+    try {
+      const auto data = std::make_shared<const InputBytes>(read(name));
+      return files::SharedBytes{.bytes = span_of(*data), .owner = data};
+    } catch (const nb::python_error& error) {
+      if (!error.matches(nb::module_::import_("gradwire.errors").attr("FileError"))) throw;
+      int number = EIO;
+      Path path = name;
+      std::string text = nb::str(error.value()).c_str();
+      nb::try_cast(error.value().attr("strerror"), text);
+      nb::try_cast(error.value().attr("errno"), number);
+      nb::try_cast(error.value().attr("filename"), path);
+      throw files::SystemError(text, number, path);
+    }
+  };
+}
+
+files::UpdateResult update_checkpoint(versioning::Index& index, const Read& read,
+                                      const Read& read_start, files::UpdateRequest request,
+                                      const Notify& warn, const Notify& announce_wait) {
+  request.listener.warn = warn;
+  request.listener.announce_wait = announce_wait;
+  request.listener.advance = [](std::uint64_t /*bytes*/) {
     const nb::gil_scoped_acquire acquired;
     if (PyErr_CheckSignals() != 0) throw nb::python_error();
   };
-  lock.acquire(check_signals, announce);
+  const files::StoreAccess store{.index = &index,
+                                 .fetch = fetch_by(read),
+                                 .fetch_start = fetch_by(read_start),
+                                 .is_remote = true};
+  const nb::gil_scoped_release released;
+  return files::update_checkpoint(store, request);
 }
 
 }  // namespace
 
 void bind_checkpoint(nb::module_& module) {
-  using std::filesystem::path;
-  using versioning::Checkpoint, versioning::CheckpointLock, versioning::CheckpointPlan,
-      versioning::DeltaEntry, versioning::LocalModel;
+  using files::UpdateRequest, files::UpdateResult;
   bind_safetensors(module);
   bind_staging(module);
-  nb::class_<DeltaEntry>(module, "DeltaEntry")
-      .def(nb::init<std::string, std::uint64_t, bool, std::uint64_t, std::uint64_t>())
-      .def_ro("name", &DeltaEntry::name)
-      .def_ro("size", &DeltaEntry::bytes)
-      .def_ro("result_hash", &DeltaEntry::result_hash);
-  module.def("walk_back", &versioning::walk_back);
-  nb::class_<LocalModel>(module, "LocalModel")
-      .def_ro("shards", &LocalModel::shards)
-      .def_ro("index", &LocalModel::index);
-  module.def("has_tensor_extension",
-             [](const path& file) { return versioning::has_tensor_extension(file.native()); });
-  module.def("is_shard_index", &versioning::is_shard_index);
-  module.def("is_named_like_model", &versioning::is_named_like_model);
-  module.def("match_names", &versioning::match_names);
-  module.def("plan_folder", &versioning::plan_folder);
-  module.def("find_local_model", &versioning::find_local_model);
-  nb::class_<CheckpointLock>(module, "CheckpointLock")
-      .def(nb::init<path, bool>())
-      .def("acquire", &acquire_interruptibly)
-      .def("release", &CheckpointLock::release);
-  nb::class_<versioning::OfferedTensor>(module, "OfferedTensor")
-      .def(nb::init<safetensors::Entry, std::size_t>());
-  nb::class_<CheckpointPlan>(module, "CheckpointPlan")
-      .def_ro("shards", &CheckpointPlan::shards)
-      .def_ro("copied", &CheckpointPlan::copied)
-      .def_ro("not_copied", &CheckpointPlan::not_copied)
-      .def_ro("unplaced", &CheckpointPlan::unplaced)
-      .def_ro("kept", &CheckpointPlan::kept)
-      .def_ro("obsolete", &CheckpointPlan::obsolete)
-      .def_prop_ro("access_like",
-                   [](const CheckpointPlan& plan) {
-                     return plan.access_like.empty() ? std::nullopt
-                                                     : std::optional(plan.access_like);
-                   })
-      .def_ro("warnings", &CheckpointPlan::warnings);
-  nb::class_<Checkpoint>(module, "Checkpoint")
-      .def(nb::init<path, path, bool>())
-      .def("names", &Checkpoint::names)
-      .def("plan", &Checkpoint::plan);
+  nb::class_<UpdateRequest>(module, "UpdateRequest")
+      .def(nb::init<>())
+      .def_rw("output", &UpdateRequest::output)
+      .def_rw("is_folder", &UpdateRequest::is_folder)
+      .def_rw("start", &UpdateRequest::start)
+      .def_rw("version", &UpdateRequest::version, nb::arg("version").none())
+      .def_rw("threads", &UpdateRequest::threads)
+      .def_rw("is_subset", &UpdateRequest::is_subset)
+      .def_rw("rename", &UpdateRequest::rename);
+  nb::class_<UpdateResult>(module, "UpdateResult")
+      .def_ro("version", &UpdateResult::version)
+      .def_ro("used", &UpdateResult::used)
+      .def_ro("skipped", &UpdateResult::skipped)
+      .def_ro("unreadable", &UpdateResult::unreadable)
+      .def_ro("not_copied", &UpdateResult::not_copied);
+  module.def("update_checkpoint", &update_checkpoint);
 }
 
 }  // namespace gradwire::python

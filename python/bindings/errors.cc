@@ -1,4 +1,6 @@
 // gradwire::Error becomes the class of gradwire.errors that stands for its kind.
+#include "files/io/errors.h"
+
 #include <cerrno>
 #include <exception>
 #include <filesystem>
@@ -32,6 +34,13 @@ const char* class_name(ErrorKind kind) noexcept {
 void translate(const std::exception_ptr& exception, void* /*payload*/) {
   try {
     std::rethrow_exception(exception);
+  } catch (const files::SystemError& error) {
+    const nb::object type = nb::module_::import_("gradwire.errors").attr("FileError");
+    const auto decoded = [](const std::string& text) {
+      return nb::steal(PyUnicode_DecodeFSDefault(text.c_str()));
+    };
+    PyErr_SetObject(type.ptr(),
+                    type(error.number, decoded(error.what()), decoded(error.path)).ptr());
   } catch (const Error& error) {
     // Looked up here and not at import, so that the module also loads alone (for its stub).
     const nb::object type = nb::module_::import_("gradwire.errors").attr(class_name(error.kind()));

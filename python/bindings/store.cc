@@ -16,6 +16,7 @@ class PythonStorage : public versioning::Storage {
   explicit PythonStorage(nb::object backend) : backend_(std::move(backend)) {}
 
   std::optional<std::string> read(const std::string& name) override {
+    const nb::gil_scoped_acquire acquired;  // An update of a checkpoint reads without the GIL.
     const nb::object found = backend_.attr("read")(name);
     if (found.is_none()) return std::nullopt;
     const nb::bytes content(found);
@@ -26,6 +27,7 @@ class PythonStorage : public versioning::Storage {
   }
   void remove(const std::string& name) override { backend_.attr("remove")(name); }
   std::vector<std::string> names() override {
+    const nb::gil_scoped_acquire acquired;
     return nb::cast<std::vector<std::string>>(backend_.attr("names")());
   }
   bool is_full() override { return nb::cast<bool>(backend_.attr("is_full")); }
@@ -75,7 +77,6 @@ void bind_store(nb::module_& module) {
   using versioning::FolderLock, versioning::Index, versioning::Plan;
   bind_version_file(module);
   bind_checkpoint(module);
-  bind_folders(module);
   nb::class_<Plan>(module, "StorePlan")
       .def_ro("version", &Plan::version)
       .def_ro("base", &Plan::base)
@@ -88,7 +89,6 @@ void bind_store(nb::module_& module) {
       .def("exists", &Index::exists)
       .def("newest", &Index::newest)
       .def("find", &Index::find, "version"_a.none())
-      .def("delta_of", &Index::delta_of, "version"_a)
       .def("files", &Index::files)
       .def("route", &Index::route, "version"_a, "without"_a, "held"_a.none())
       .def("plan", &Index::plan, "version"_a, "anchor_every"_a, "rewind"_a)

@@ -108,8 +108,10 @@ class FileSwitch {
     if (!current.empty()) resolve_links(current);
     if (is_by_renames) {
       const std::vector<fs::path> files = files_below(work_ / "new");
-      for (const fs::path& file : files)
-        move_into_place(work_ / "new" / file, folder_ / file, false);
+      for (const fs::path& file : files) {
+        if (!fs::is_symlink(work_ / "new" / file))  // A link stands for a removal.
+          move_into_place(work_ / "new" / file, folder_ / file, false);
+      }
       flush_parents(folder_, files);
     }
     if (is_by_renames || current == "new") {
@@ -201,10 +203,23 @@ class FileSwitch {
     return bytes > fs::space(folder_).available / 2;
   }
 
+  /// A loader may prefer an obsolete file to the new ones, so the switch must hide it: its new
+  /// content is a link that leads nowhere. A new index hides numbered shards by itself.
+  bool try_add_removals() const {
+    const bool has_index = std::ranges::any_of(files_below(work_ / "new"), [&](const auto& file) {
+      return versioning::is_shard_index(file) && status_of(work_ / "new" / file);
+    });
+    return std::ranges::all_of(files_below(work_ / "obsolete"), [&](const fs::path& file) {
+      return (has_index && file.filename().native().find("-of-") != std::string::npos) ||
+             try_symlink(".gradwire-removed", prepare("new", file));
+    });
+  }
+
   /// Returns false, with the folder unchanged, if the old files cannot be linked.
   bool commit_by_links() const {
-    const std::vector<fs::path> files = files_below(work_ / "new");
     const fs::path current = work_ / "current";
+    if (!try_add_removals()) return false;
+    const std::vector<fs::path> files = files_below(work_ / "new");
     if (would_fill_disk(files) || !try_point(current, "old")) return false;
     flush_work();
     if (!std::ranges::all_of(files, [&](const fs::path& file) { return try_preserve(file); })) {

@@ -8,6 +8,7 @@
 
 #include "base/fail.h"
 #include "gradwire/safetensors.h"
+#include "store/model_config.h"
 #include "store/system_calls.h"
 
 namespace gradwire::versioning {
@@ -31,9 +32,8 @@ bool is_file(const fs::path& path) try {
   fail(ErrorKind::io, "cannot read {}: {}", path.string(), error.code().message());
 }
 
-/// It is no object if it is invalid.
-nlohmann::json json_in(const fs::path& path) try {
-  return nlohmann::json::parse(staging::read_text(path), nullptr, false);
+std::string text_in(const fs::path& path) try {
+  return staging::read_text(path);
 } catch (const fs::filesystem_error& error) {
   fail(ErrorKind::io, "cannot read {}: {}", path.string(), error.code().message());
 }
@@ -46,7 +46,7 @@ void check_is_beside(const fs::path& listing, const std::string& name, std::stri
 
 LocalModel sharded_model(const fs::path& folder, const std::string& name) {
   LocalModel model{.folder = folder, .index = name, .shards = {}};
-  const nlohmann::json index = json_in(folder / name);
+  const nlohmann::json index = nlohmann::json::parse(text_in(folder / name), nullptr, false);
   if (!index.contains("weight_map") || !index["weight_map"].is_object())
     fail(ErrorKind::corrupt, "{} is not a shard index", (folder / name).string());
   for (const auto& [tensor, shard] : index["weight_map"].items()) {
@@ -64,14 +64,6 @@ LocalModel single_file_model(const fs::path& folder, const std::string& name) {
     for (const safetensors::Entry& entry : header->entries) tensors.push_back(entry.name);
   }
   return model;
-}
-
-/// The file that config.json tells Transformers to load, or an empty string.
-std::string configured_weights(const fs::path& folder) {
-  if (!is_file(folder / "config.json")) return "";
-  const nlohmann::json config = json_in(folder / "config.json");
-  const auto name = config.find("transformers_weights");
-  return name != config.end() && name->is_string() ? name->get<std::string>() : "";
 }
 
 bool is_adapter(const LocalModel& model) {
@@ -124,11 +116,11 @@ std::vector<fs::path> LocalModel::other_safetensors_in(const fs::path& output) c
 
 std::optional<LocalModel> find_local_model(const fs::path& folder) {
   if (folder.empty()) return std::nullopt;
-  if (const std::string name = configured_weights(folder);
+  const fs::path config = folder / "config.json";
+  if (const std::string name = configured_weights(is_file(config) ? text_in(config) : "", config);
       is_file(folder / name) && !name.empty()) {
     const bool is_index = is_shard_index(name);
-    check_is_beside(folder / "config.json", name,
-                    is_index ? ".safetensors.index.json" : ".safetensors");
+    check_is_beside(config, name, is_index ? ".safetensors.index.json" : ".safetensors");
     return is_index ? sharded_model(folder, name) : single_file_model(folder, name);
   }
   for (const std::string stem : {"model", "diffusion_pytorch_model", "adapter_model"}) {

@@ -28,7 +28,8 @@ bool is_old_model(const fs::path& folder, const fs::path& relative,
          });
 }
 
-/// Lists all but folders and hidden files. It follows links, except into `output` or in a circle.
+/// Lists all but folders, hidden files and the lost+found of a volume. It follows links, except
+/// into `output` or in a circle.
 std::set<fs::path> visible_files(const fs::path& folder, const fs::path& output) {
   std::set<fs::path> files;
   std::vector<std::string> parents = {fs::canonical(folder) / ""};
@@ -36,7 +37,8 @@ std::set<fs::path> visible_files(const fs::path& folder, const fs::path& output)
   for (fs::recursive_directory_iterator at(folder, fs::directory_options::follow_directory_symlink);
        at != fs::recursive_directory_iterator(); ++at) {
     bool is_entered = false;
-    const bool is_hidden = starts_with_any(at->path().filename(), {"."});
+    const fs::path name = at->path().filename();
+    const bool is_hidden = starts_with_any(name, {"."}) || name == "lost+found";
     if (!is_hidden && !(staging::status_of(*at) && fs::is_directory(at->path()))) {
       files.insert(at->path().lexically_relative(folder));
     } else if (!is_hidden && !fs::equivalent(*at, output, error)) {

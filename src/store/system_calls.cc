@@ -62,9 +62,14 @@ void fail_to_write(const fs::path& path, int error) {
   throw fs::filesystem_error("cannot write", path, {error, std::generic_category()});
 }
 
+bool is_unsupported(int error) {
+  constexpr int kNfsNotSupported = 524;  // NFS clients pass on the kernel's internal ENOTSUPP.
+  return error == ENOSYS || error == EOPNOTSUPP || error == kNfsNotSupported;
+}
+
 bool is_unavailable(int error) {
-  return error == EPERM || error == EACCES || error == ENOSYS || error == EOPNOTSUPP ||
-         error == EINVAL || error == EXDEV || error == EMLINK;
+  return is_unsupported(error) || error == EPERM || error == EACCES || error == EINVAL ||
+         error == EXDEV || error == EMLINK;
 }
 
 int open_without_link(const fs::path& path, int flags, mode_t mode) {

@@ -13,6 +13,8 @@ namespace gradwire::staging {
 
 [[noreturn]] void fail_to_write(const std::filesystem::path& path, int error);
 
+/// Whether the error says that the file system lacks the operation.
+bool is_unsupported(int error);
 /// Whether the error says that this user or file system cannot do the operation at all.
 bool is_unavailable(int error);
 

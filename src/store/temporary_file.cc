@@ -125,8 +125,7 @@ bool is_open_at(int descriptor, const std::string& path) {
 void move_into_place(const std::string& temporary, const std::string& path, bool is_atomic) {
   if (::rename(temporary.c_str(), path.c_str()) == 0) return;
   const int error = errno;
-  const bool cannot_rename =
-      error == ENOSYS || error == EOPNOTSUPP || error == EXDEV || error == EBUSY;
+  const bool cannot_rename = is_unsupported(error) || error == EXDEV || error == EBUSY;
   if (!cannot_rename || (is_atomic && ::access(path.c_str(), F_OK) == 0))
     fail_to_write(path, error);
   if (error == EBUSY) {

@@ -61,6 +61,11 @@ def write_inputs():
     Path("three-shards/blobs").mkdir()  # The Hugging Face cache has such links.
     Path("three-shards", INDEX).rename("three-shards/blobs/index")
     Path("three-shards", INDEX).symlink_to("blobs/index")
+    shutil.copytree("old", "with-tokens")
+    Path("with-tokens/special_tokens_map.json").write_text("old")
+    shutil.copytree("new-file", "tokenized")
+    Path("tokenized/tokenizer.json").write_text("new")
+    run("delta", "--chain", "single", "tokenized")
     run("delta", "old", "new", "-o", "deltas")
     run("delta", "old-file/model.safetensors", "new-file/model.safetensors", "-o", "delta.gw")
     Path("empty").mkdir()
@@ -84,6 +89,10 @@ SCENARIOS = {
     **_updates("folder", "folders", "out/", "old", "full-overlay"),
     **_updates("resharded", "folders", "out/", "three-shards", "other-user"),
     **_updates("new", "tensors", "out/", "empty", "plain", base="in/old"),
+    "command-split-other-user": Scenario(
+        "checkout -f in/folders -o out/", "old-file", "other-user"
+    ),
+    "command-merged": Scenario("checkout -f in/single -o out/", "with-tokens"),
     "command-shards-no-links": Scenario("checkout -f in/tensors -o out/", "old", "no-links"),
     "compress": Scenario("compress -f in/new -o out", "old-packed"),
     "compress-rm": Scenario("compress --rm out", "old"),

@@ -22,7 +22,7 @@ def served():
             return {name: x.tobytes() for name, x in subscriber.checkout().items()}
         paths = [*OUT.glob("[!.]*"), *OUT.glob("[!.]*/[!.]*")]
         files = {str(path.relative_to(OUT)): path for path in paths if path.is_file()}
-        if INDEX in files:
+        if INDEX in files and "model.safetensors" not in files:
             shards = json.loads(files.pop(INDEX).read_text())["weight_map"].values()
             files = {name: x for name, x in files.items() if x.suffix != ".safetensors"}
             files |= {Path(x).name: OUT / x for x in shards if (OUT / x).exists()}

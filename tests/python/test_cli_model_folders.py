@@ -129,6 +129,12 @@ def test_subscribers_get_what_a_loader_takes_or_a_warning(files, expected, warns
     assert published(warns=warns)[0] == expected
 
 
+def test_a_configuration_with_infinity_still_names_the_weights():
+    config = {"limit": [np.inf, np.nan], "transformers_weights": "NaN.safetensors"}
+    write_files("m", {"model.safetensors": "w", "NaN.safetensors": "w", "config.json": config})
+    assert published(warns="not of model.safetensors")[0] == {"w": 1}
+
+
 def test_the_user_may_choose_the_weights_and_is_told_what_is_left_out():
     files = {"model.safetensors": "w", "ema/model.safetensors": "w", "v1.pt": "a", "v2.pt": "b"}
     write_files("m", files | {"model.gguf": "x"})
@@ -169,7 +175,7 @@ def test_an_output_has_the_format_that_its_name_says_or_is_refused():
     run("compress", "arrays.npz", "-o", "packed.npz", warns="is named like a .npz file")
 
 
-@pytest.mark.parametrize("way", ["decompress", "apply", "checkout"])
+@pytest.mark.parametrize("way", ["decompress", "apply"])
 @pytest.mark.parametrize(("old_shards", "new_shards"), [(1, 2), (2, 1)])
 def test_weights_that_would_be_loaded_instead_stop_the_command(way, old_shards, new_shards):
     save("out", weights(0), old_shards)

@@ -201,7 +201,8 @@ def test_the_weights_that_the_configuration_names_are_updated(way, name):
     save_model("own", VERSIONS[0])
     for file in ("model.safetensors", "tuned.safetensors"):
         Path("own", file).write_bytes(model(VERSIONS[0]))
-    Path("own/config.json").write_text(json.dumps({"transformers_weights": name}))
+    config = {'"NaN\\': [np.nan, np.inf, -np.inf], "transformers_weights": name}
+    Path("own/config.json").write_text(json.dumps(config))
     update(way, "copy/", start="own")
     assert bits_in("copy") == bits_of(VERSIONS[1])
     assert Path("copy", name).exists()
@@ -424,9 +425,10 @@ def test_a_tensor_without_a_place_is_reported():
     save_model("own", VERSIONS[0])
     with pytest.raises(gradwire.ArgumentError, match="subset=True"):
         update("subscriber", "own")
+    run("checkout", "-f", "store", "-o", "own/", code=1, warns="'value_head', but neither own/")
+    assert bits_in("own") == bits_of(VERSIONS[0])
     report = gradwire.WeightSubscriber("store", subset=True).update_checkpoint("own")
     assert report.skipped == ("value_head",)
-    run("checkout", "-f", "store", "-o", "own/", warns="such as 'value_head'")
     assert bits_in("own") == bits_of(VERSIONS[1])
 
 

@@ -7,7 +7,9 @@ import shutil
 import struct
 import subprocess
 import sys
+import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import gradwire
@@ -15,8 +17,9 @@ import numpy as np
 import pytest
 from cli_testing import TOOL, model, run, snapshot
 from file_faults.scenarios import INDEX, save_model, weights
-from killing import _failing_files
+from killing import _failing_files, run_with_failures
 from safetensors.numpy import load_file
+from weight_versions import CountingStore
 
 both_callers = pytest.mark.parametrize("caller", ["command", "python"])
 needs_root = pytest.mark.skipif(os.getuid() != 0, reason="needs root")
@@ -51,6 +54,22 @@ def program(caller):
 
 def contents(folder):
     return {name: content for name, (content, *_) in snapshot(Path(folder)).items()}
+
+
+def write(folder, files):
+    for name, content in files.items():
+        Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
+        Path(folder, name).write_bytes(content)
+
+
+def refuse(caller, words, code=1):
+    before = contents("out")
+    if caller == "command":
+        run("checkout", "-f", "store", "-o", "out/", code=code, warns=words)
+    else:
+        with pytest.raises(gradwire.GradwireError, match=words):
+            update(caller)
+    assert contents("out") == before
 
 
 @both_callers
@@ -97,18 +116,127 @@ def test_a_head_in_the_published_tensors_replaces_that_of_the_base_model(caller)
         assert load_file(Path(path, HEAD))["v"].all()
 
 
-@pytest.mark.parametrize("subset", [False, True])
-def test_a_model_that_keeps_its_own_shards_gets_the_published_head(subset):
-    Path("single").mkdir()
-    Path("single/model.safetensors").write_bytes(model(weights(0)))
+def test_a_subset_keeps_its_shards_and_tokenizer_and_gets_the_published_head():
+    own = {"config.json": b"own", "tokenizer.json": b"own"}
+    write("single", own | {"model.safetensors": model(weights(0))})
+    write("new", dict.fromkeys([*own, "special_tokens_map.json"], b"new"))
     for version, folder in enumerate(["single", "new"]):
-        Path(folder, HEAD).write_bytes(model({"v": weights(version)["a"]}))
-        Path(folder, "config.json").write_text(folder)
+        write(folder, {HEAD: model({"v": weights(version)["a"]})})
     publish("new")
-    update("python", "single", subset=subset)
-    assert contents("single")["model.safetensors"] == model(weights(1))
-    assert contents("single")[HEAD] == contents("new")[HEAD]
-    assert contents("single")["config.json"] == (b"single" if subset else b"new")
+    update("python", "single", subset=True)
+    new = {name: contents("new")[name] for name in (".", "head", "head/config.json", HEAD)}
+    assert contents("single") == own | new | {"model.safetensors": model(weights(1))}
+
+
+@both_callers
+@pytest.mark.parametrize("name", ["weights.safetensors", "model.safetensors"])
+def test_weights_that_no_loader_would_take_go_into_the_old_shards(caller, name):
+    prefix = "_orig_mod." * (name == "model.safetensors")
+    state = {prefix + key: x for key, x in weights(1).items()}
+    write("odd", {name: model(state), "config.json": b"{}", "head/config.json": b"1"})
+    publish("odd")
+    update(caller)
+    assert contents("out") == contents("new") | {"config.json": b"{}"}
+
+
+@both_callers
+@pytest.mark.parametrize("folder", [".", "unet"])
+def test_shards_and_a_single_file_replace_each_other(caller, folder):
+    write(Path("single", folder), {"model.safetensors": model(weights(2))})
+    shutil.copytree("new", Path("sharded", folder), ignore=shutil.ignore_patterns("head"))
+    for name, removed in [("sharded", ""), ("single", INDEX), ("sharded", "model.safetensors")]:
+        publish(name)
+        if removed:
+            run("checkout", "store", "-o", "served/", code=2, warns="let -f remove it")
+        update(caller, "served/", warns=removed)
+        assert contents("served") == contents(name)
+
+
+@both_callers
+def test_a_later_version_gets_no_part_of_the_base_models_tokenizer(caller):
+    write("out", {"tokenizer.json": b"old", "special_tokens_map.json": b"old"})
+    write("new", {"vocab.txt": b"new", "tokenizer_config.json": b"new"})
+    publish("new")
+    update(caller, "served/", start="out")
+    gradwire.WeightPublisher("store").publish(1, weights(2))
+    update(caller, "served/", start="out")
+    assert contents("served").keys() == contents("new").keys()
+
+
+@both_callers
+def test_tokenizer_settings_without_a_vocabulary_keep_the_old_one(caller):
+    write("out", {"tokenizer.json": b"old", "chat_template.jinja": b"old"})
+    write("new", {"tokenizer_config.json": b"new"})
+    publish("new")
+    update(caller, warns="chat_template.jinja")
+    assert contents("out") == contents("new") | {"tokenizer.json": b"old"}
+
+
+@both_callers
+def test_no_file_is_removed_through_a_linked_folder(caller):
+    write("elsewhere", {"tools.jinja": b"old"})
+    Path("out/additional_chat_templates").symlink_to("../elsewhere")
+    write("new", {"tokenizer.json": b"new"})
+    publish("new")
+    refuse(caller, "additional_chat_templates is a symbolic link", code=2)
+
+
+@both_callers
+@pytest.mark.parametrize(
+    ("config", "words"),
+    [
+        (b"{}", "config.json describes a model whose tensor 'c'"),
+        (b'{"transformers_weights": "lost.safetensors"}', "lacks"),
+    ],
+)
+def test_a_version_without_a_configuration_must_suit_the_local_one(caller, config, words):
+    write("out", {"config.json": config})
+    if words == "lacks":
+        Path("out", INDEX).unlink()
+    write("wider", {"model.safetensors": model(weights(1) | {"c": np.ones(3, "f4")})})
+    publish("wider")
+    refuse(caller, words)
+
+
+@both_callers
+def test_an_unreadable_configuration_is_not_passed_over(caller):
+    write("out", {"config.json": b'{"transformers_weights": "tuned.safet'})
+    gradwire.WeightPublisher("store").publish(1, weights(1))
+    refuse(caller, "config.json is no valid JSON", code=3)
+
+
+@both_callers
+def test_a_missing_anchor_is_named_although_the_weights_are_current(caller):
+    publish("out")
+    Path("store/00000000.anchor.gw").unlink()
+    update(caller, warns="the store lacks 00000000.anchor.gw")
+
+
+@both_callers
+@pytest.mark.parametrize("failure", ["no rename", "no hard links"])
+@pytest.mark.parametrize("source", ["new", "single"])
+def test_mounts_without_links_are_updated(caller, failure, source):
+    write("single", {"model.safetensors": model(weights(1)), "head/config.json": b"1"})
+    publish(source)
+    done = run_with_failures(program(caller), {"FAILURE": failure})
+    assert (done.returncode, contents("out")) == (0, contents(source))
+
+
+@needs_root
+def test_the_root_of_a_volume_can_be_continued_updated_and_published():
+    def run_as_user(*words):
+        return subprocess.run(["./tool", *words], user=1001, capture_output=True, check=True).stderr
+
+    shutil.copy(TOOL, "tool")
+    expected = contents("new")
+    subprocess.run(["chown", "-R", "1001", "."], check=True)
+    for folder in ("out", "new"):
+        os.mkdir(f"{folder}/lost+found", 0o700)
+    assert b"lost+found" in run_as_user("delta", "--chain", "store", "new")
+    assert not run_as_user("checkout", "store", "--from", "out", "-o", "copy/")
+    assert not run_as_user("checkout", "-f", "store", "-o", "out/")
+    assert contents("copy") == expected
+    assert contents("out") == contents("new")
 
 
 @pytest.mark.parametrize("source", ["tensors", "new", "new.safetensors", "new.npz"])
@@ -168,16 +296,19 @@ def test_new_shards_replace_the_old_ones_and_get_their_access_rights(caller):
 
 
 @both_callers
-@pytest.mark.parametrize("name", ["head/config.json", SHARD])
-def test_a_mounted_file_stays_and_a_mounted_shard_stops_the_update(caller, name):
+@pytest.mark.parametrize("name", ["head/config.json", "config.json", SHARD])
+def test_a_mounted_file_stays_and_stops_the_update_if_a_loader_reads_it(caller, name):
     if subprocess.call(["unshare", "-rm", "true"]) != 0:
         pytest.skip("cannot create a mount namespace")
+    for folder in ("out", "new"):
+        Path(folder, "config.json").write_text(folder)
     publish("new")
     before, script = contents("out"), f'mount --bind out/{name} out/{name} && exec "$@"'
     command = ["unshare", "-rm", "sh", "-c", script, "-", *program(caller)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode != 0, f"out/{name}" in done.stderr) == (name == SHARD, True)
-    assert contents("out") == (before if name == SHARD else contents("new") | {name: b"0"})
+    is_refused = "/" not in name
+    assert (done.returncode != 0, f"out/{name}" in done.stderr) == (is_refused, True)
+    assert contents("out") == (before if is_refused else contents("new") | {name: b"0"})
 
 
 @both_callers
@@ -205,11 +336,14 @@ def test_writers_wait_and_say_so(holder):
     """The waiting writers' flock() does not reach the other host, nor each other."""
     publish("new")
     environment, folder = dict(os.environ), os.open("out", os.O_RDONLY)
-    lock = gradwire._core.CheckpointLock("out", True)
+    store, is_locked, may_end = CountingStore(), threading.Event(), threading.Event()
+    store.before = lambda: (is_locked.set(), may_end.wait())
     if holder == "reader":
         fcntl.flock(folder, fcntl.LOCK_SH)
     else:
-        lock.acquire(print)
+        # This writer has the lock while it reads its store, which turns out to be empty.
+        ThreadPoolExecutor().submit(gradwire.WeightSubscriber(store).update_checkpoint, "out")
+        is_locked.wait()
         environment |= {"FAILURE": "local locks", "LD_PRELOAD": _failing_files()}
     options = {"env": environment, "stderr": subprocess.PIPE}
     with (
@@ -219,7 +353,7 @@ def test_writers_wait_and_say_so(holder):
         said = [first.stderr.readline(), second.stderr.readline()]
         meanwhile = Path("out/head/config.json").read_text()
         os.close(folder)
-        lock.release()
+        may_end.set()
     assert all(b"waiting for" in line for line in said)
     assert (meanwhile, first.returncode, second.returncode) == ("0", 0, 0)
     assert contents("out") == contents("new")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 from collections.abc import Callable
@@ -81,7 +82,10 @@ def test_another_way_is_taken_round_a_lost_file(tmp_path: Path, how: str) -> Non
     assert_same(held, VERSIONS[2])
 
 
-def test_a_publisher_that_prunes_meanwhile_is_no_error(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_on_disk", [False, True])
+def test_a_publisher_that_prunes_meanwhile_is_no_error(
+    tmp_path: Path, tmp_path_factory: Any, is_on_disk: bool
+) -> None:
     publish_all(tmp_path, VERSIONS[:5], anchor_every=4)
 
     class Racing(FolderStore):
@@ -90,8 +94,11 @@ def test_a_publisher_that_prunes_meanwhile_is_no_error(tmp_path: Path) -> None:
                 publish_all(tmp_path, VERSIONS[5:9], first=5, anchor_every=4, keep=1)
             return super().read(name)
 
-    held = blank(VERSIONS[0])
-    assert gradwire.WeightSubscriber(Racing(tmp_path)).update(held).to_version == 8
+    held, subscriber = blank(VERSIONS[0]), gradwire.WeightSubscriber(Racing(tmp_path))
+    if is_on_disk:
+        path = tmp_path_factory.mktemp("served") / "w.safetensors"
+        assert subscriber.update_checkpoint(path).to_version == 8
+    assert subscriber.update(held).to_version == 8
     assert_same(held, VERSIONS[8])
 
 
@@ -171,19 +178,48 @@ def test_a_lost_manifest_is_no_empty_store(tmp_path: Path) -> None:
             call()
 
 
-def test_a_file_of_another_version_is_refused_whoever_wrote_the_manifest(tmp_path: Path) -> None:
-    publish_all(tmp_path, VERSIONS[:3])
-    wrong = tmp_path / "00000002.delta.gw"
+def replace_delta_2(store: Path) -> None:
+    """Put a delta from other tensors in its place, and make the manifest agree."""
     frame = gradwire.compress_batch(step(VERSIONS[3], 9), reference=VERSIONS[3])
-    wrong.write_bytes(frame)
+    (store / "00000002.delta.gw").write_bytes(frame)
 
     def agree(document: dict) -> None:
-        document["files"][2].update(bytes=len(frame), hash=xxhash.xxh3_64_hexdigest(frame))
+        (file,) = (x for x in document["files"] if x.get("base") == 1)
+        file.update(bytes=len(frame), hash=xxhash.xxh3_64_hexdigest(frame))
 
-    edit(tmp_path / "manifest.json", agree)
+    edit(store / "manifest.json", agree)
+
+
+def test_a_file_of_another_version_is_refused_whoever_wrote_the_manifest(tmp_path: Path) -> None:
+    publish_all(tmp_path, VERSIONS[:3])
+    replace_delta_2(tmp_path)
     subscriber, held = gradwire.WeightSubscriber(tmp_path), blank(VERSIONS[0])
     subscriber.update(held, 1)
     with pytest.raises(gradwire.CorruptError, match=r"version 2: 00000002\.delta\.gw: tensor 'emb"):
         subscriber.update(held)
     assert_same(held, VERSIONS[1])
     assert "version 2: " in subscriber.verify()[0]
+
+
+def test_a_checkpoint_names_a_delta_that_does_not_decode_and_stays(tmp_path: Path) -> None:
+    publish_all(store := tmp_path / "store", VERSIONS[:4])
+    replace_delta_2(store)
+    subscriber, path = gradwire.WeightSubscriber(store), tmp_path / "w.safetensors"
+    subscriber.update_checkpoint(path, 1)
+    before = path.read_bytes()
+    with pytest.raises(gradwire.CorruptError, match=r"version 2: 00000002\.delta\.gw: tensor"):
+        subscriber.update_checkpoint(path)
+    assert path.read_bytes() == before
+
+
+@pytest.mark.parametrize("how", DAMAGES)
+def test_a_checkpoint_goes_around_a_lost_file_or_names_it(tmp_path: Path, how: str) -> None:
+    publish_all(store := tmp_path / "store", VERSIONS[:4], anchor_every=3)
+    subscriber, path = gradwire.WeightSubscriber(store), tmp_path / "w.safetensors"
+    subscriber.update_checkpoint(path, 1)
+    damage(store / "00000002.delta.gw", how)
+    with pytest.raises(DAMAGES[how], match=r"version 2: ") as caught:
+        subscriber.update_checkpoint(path, 2)
+    assert how != "missing" or caught.value.errno == errno.ENOENT
+    report = subscriber.update_checkpoint(path)
+    assert (report.from_version, report.unreadable) == (None, ("00000002.delta.gw",))

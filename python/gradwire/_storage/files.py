@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import mmap
 import os
 import re
 import secrets
 import urllib.parse
 import warnings
-from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 from gradwire import _core
 from gradwire._storage.places import errors_name
@@ -60,57 +57,27 @@ def write_atomically(
     path: Path, data: bytes | memoryview | mmap.mmap, *, may_overwrite: bool = False
 ) -> None:
     """may_overwrite: on a mount without rename, write over an existing file rather than fail."""
-    with (
-        errors_name(path),
-        replacing(is_atomic=not may_overwrite) as files,
-        staged(files, path) as file,
-    ):
-        file.write(data)
+    files = _core.StagedFiles("")
+    with errors_name(path):
+        try:
+            _stage(files, path, data)
+            files.commit(not may_overwrite)
+        finally:
+            files.discard()
 
 
-@contextlib.contextmanager
-def replacing(
-    locked_folder: Path | str = "", *, is_atomic: bool = False
-) -> Iterator[_core.StagedFiles]:
-    """Give the files that the block stages their names, unless it raises."""
-    files = _core.StagedFiles(locked_folder)
-    try:
-        yield files
-        files.commit(is_atomic)
-    finally:
-        files.discard()
-
-
-@contextlib.contextmanager
-def staged(
-    files: _core.StagedFiles,
-    path: Path,
-    *,
-    like: Path | None = None,
-    mode: int | None = None,
-    is_locked: bool = False,
-) -> Iterator[IO[bytes]]:
-    """Open a temporary file that will become ``path``, with the access rights of that file.
-
-    A new file gets those of ``like``, or else ``mode``. is_locked: other writers are kept out.
-    """
+def _stage(files: _core.StagedFiles, path: Path, data: bytes | memoryview | mmap.mmap) -> None:
+    """Write a temporary file that will become ``path``, with the access rights of that file."""
     # Locks may be local to each machine, so machines that save the same file use different names.
-    owner = "" if is_locked else ascii(os.uname().nodename)
-    like = path if path.exists() else like
-    initial = 0o666 if like is None and mode is None else 0o600
-    descriptor, temporary = _core.create_temporary_for(path, initial, owner, files.has_temporary)
+    owner, exists = ascii(os.uname().nodename), path.exists()
+    mode = 0o600 if exists else 0o666
+    descriptor, temporary = _core.create_temporary_for(path, mode, owner, files.has_temporary)
     try:
-        if like is not None and not _core.copy_access(like, descriptor):
+        if exists and not _core.copy_access(path, descriptor):
             problem = "its owner or group cannot be kept, so they may be unable to read it"
             warnings.warn(f"{path}: {problem}", stacklevel=2)
-        if like is None and mode is not None:
-            try:
-                os.fchmod(descriptor, mode)
-            except OSError as error:
-                if error.errno == errno.EIO:  # Other errors come from file systems without modes.
-                    raise
         with open(descriptor, "wb", closefd=False) as file:
-            yield file
+            file.write(data)
         os.fsync(descriptor)
     finally:
         files.add(temporary, path, descriptor)

@@ -7,10 +7,7 @@ result.
 
 from __future__ import annotations
 
-import errno
-import re
 from collections.abc import Callable, Iterable, Sequence
-from functools import cached_property
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -32,10 +29,6 @@ Held: TypeAlias = Callable[[str], Bytes]
 
 #: Bytes that a source file may have before its tensors; the command line tool keeps them.
 _MOST_HEADER = 100_000_000
-
-#: The start of an archive up to the kind of its source (format.md 1 and 8).
-_SOURCE_KIND = re.compile(rb"GRDW.{4}[\x80-\xff]*[\0-\x7f]\x20[\x80-\xff]*[\0-\x7f](.)", re.DOTALL)
-_FILES = b"\5"
 
 
 class BadFileError(Exception):
@@ -69,9 +62,6 @@ class Link:
         budget = output_budget(min(file.dense_bytes + attached, 2**63 - 1))
         self._reader = _core.ArchiveReader(data, budget, threads)
         self._index = {name: i for i, name in enumerate(self._reader.names())}
-        self._entries = dict(self._index)
-        for i in range(len(self._index), len(self._index) + self._reader.attachments()):
-            self._entries[self._reader.name(i)] = i
         total = sum(self._reader.sizes())
         if total != file.dense_bytes:
             raise CorruptError(f"its tensors take {total} bytes, the manifest names another size")
@@ -82,37 +72,6 @@ class Link:
     def names(self) -> list[str]:
         """The tensors of the version, in order."""
         return list(self._index)
-
-    def entry_names(self) -> list[str]:
-        """The tensors, and then the attachments, which hold the rest of the published files."""
-        return list(self._entries)
-
-    @cached_property
-    def layout(self) -> _core.Layout:
-        """How the entries make up the published files; only before any tensor is released."""
-        try:
-            return self._reader.layout()
-        except GradwireError as error:
-            raise BadFileError(self.file, error) from None
-
-    @cached_property
-    def _transforms(self) -> dict[str, _core.LayoutEntry]:
-        return dict(zip(self._entries, self.layout.entries, strict=False))
-
-    def _zstd_block(self, name: str) -> _core.LayoutEntry | None:
-        entry = None if name in self._index else self._transforms.get(name)
-        return entry if entry and entry.is_zstd else None
-
-    def file_bytes(self, name: str, elements: Bytes) -> Bytes:
-        """Turn a restored entry into the bytes that its file has."""
-        entry = self._transforms[name]
-        if entry.is_verbatim:
-            return elements
-        return entry.to_file_bytes(elements, *self._reader.header(self._entries[name]))
-
-    def safetensors_header(self) -> bytes:
-        """The header of the published file, if that was a .safetensors file."""
-        return self._reader.safetensors_header()
 
     def kinds(self) -> Kinds:
         """The dtype and shape of each tensor; only before any is released."""
@@ -132,28 +91,19 @@ class Link:
 
     def is_delta(self, name: str) -> bool:
         """Whether a tensor needs that of the version before."""
-        if name not in self._entries:
+        if name not in self._index:
             raise BadFileError(
                 self.file, CorruptError(f"tensor {name!r} is missing, which a later delta needs")
             )
-        return self._reader.needs_reference(self._entries[name])
-
-    def entry(self, name: str) -> _core.DeltaEntry:
-        """The size of a tensor and, for a delta, the hashes of its reference and its result."""
-        info, is_delta = self._reader.info(self._entries[name]), self.is_delta(name)
-        hashes = (info["reference_hash"], info["result_hash"]) if is_delta else (0, 0)
-        size = block.size if (block := self._zstd_block(name)) else info["original_bytes"]
-        return _core.DeltaEntry(name, size, is_delta, *hashes)
+        return self._reader.needs_reference(self._index[name])
 
     def read(self, name: str, former: Bytes | None) -> RawTensor:
         """Restore a tensor; ArgumentError if ``former`` is not what the delta starts from."""
-        index = self._entries[name]
+        index = self._index[name]
         if former is None:
             data, dtype, shape = self._reader.tensor(index)
         else:
             data, dtype, shape = self._reader.tensor_from(index, former)
-        if block := self._zstd_block(name):
-            return RawTensor(block.decompress(data), dtype, (block.size,))
         return RawTensor(data, dtype, tuple(shape))
 
 
@@ -168,38 +118,24 @@ def fetch(store: Store, file: VersionFile, threads: int) -> Link:
         raise BadFileError(file, error) from None
 
 
-def has_only_tensors(index: Index, wanted: VersionFile, *, ignores_header: bool) -> bool:
-    """Whether a version has nothing besides its tensors; reads only the first bytes of a file."""
-    name = (index.delta_of(wanted.version) or wanted).name
-    try:
-        with file_errors(name):
-            source = _SOURCE_KIND.match(index.store._read_start(name, 32))
-    except FileError as error:
-        return error.errno == errno.ENOENT  # A store may be copied without its anchor.
-    return source is None or (ignores_header and source[1] != _FILES)
-
-
 def open_route(
     index: Index,
     wanted: int,
     held: VersionFile | None,
     bad: dict[str, GradwireError],
     threads: int,
-    fetched: Sequence[Link] = (),
 ) -> list[Link]:
     """Open the files of the shortest route; goes round those that cannot be read, and notes them.
 
-    fetched: files that need not be read again. Raises the first error of a file where there is no
-    way round.
+    Raises the first error of a file where there is no way round.
     """
-    known = {link.file.name: link for link in fetched}
     while True:
         try:
             route = index.route(wanted, list(bad), held)
         except CorruptError as gap:
             raise next(iter(bad.values()), gap) from None
         try:
-            return [known.get(file.name) or fetch(index.store, file, threads) for file in route]
+            return [fetch(index.store, file, threads) for file in route]
         except BadFileError as found:
             bad[found.file.name] = found.error
 

@@ -12,7 +12,7 @@ from gradwire._coding.options import _whole_number, optional_function, thread_co
 from gradwire._coding.packed import Packed
 from gradwire._coding.spared import Exact, Sparing
 from gradwire._core import VersionFile
-from gradwire._storage.files import local_path, url_of
+from gradwire._storage.files import url_of
 from gradwire._storage.places import errors_name
 from gradwire._tensors.arrays import (
     Bytes,
@@ -28,9 +28,7 @@ from gradwire._tensors.nested import STRUCTURE, unflatten
 from gradwire._weights import chain as _chain
 from gradwire._weights.backends import open_store
 from gradwire._weights.chain import BadFileError, Kinds, Link, NotHeldError
-from gradwire._weights.checkpoint import Checkpoint
-from gradwire._weights.checkpoint_writer import CheckpointWriter
-from gradwire._weights.continuation import Continuation
+from gradwire._weights.checkpoint import update_files
 from gradwire._weights.index import Index
 from gradwire._weights.selection import Part, Placement, Rename, Selection, Slices
 from gradwire.errors import ArgumentError, CorruptError, FileError, GradwireError, TruncatedError
@@ -163,8 +161,9 @@ class WeightSubscriber:
     ) -> UpdateReport:
         """Update a local checkpoint to a version, for a server that reloads it from disk.
 
-        path: a .safetensors file or a model folder. It gets all files of a published folder; any
-        other version goes into the shards that it has. version: the newest by default.
+        path: a .safetensors file or a model folder. It gets all files of a published folder, and
+        loses, with a warning, those that would override them. Any other version goes into the
+        shards that it has. version: the newest by default.
         start: another file or folder to continue from, which is only read. It supplies the files
         that neither ``path`` nor the version has.
 
@@ -173,21 +172,26 @@ class WeightSubscriber:
         differ are replaced together once all are written. A crash leaves no mixture, and missing
         or truncated shards are restored. Writers of one checkpoint take turns. ``subset`` and
         ``rename`` apply as in ``update``.
-        Raises as ``update``, and ArgumentError if the version lacks a tensor of the checkpoint.
+        Raises as ``update``, and ArgumentError if the version does not fit the checkpoint.
         """
         if self._selection.cast or self._selection.slices:
             raise ArgumentError("update_checkpoint writes whole tensors; leave out cast and slices")
         if any(x is not None and url_of(x) for x in (path, start)):
             raise ArgumentError("path and start must be local; only the store may be a URL")
         self._store.receive()
-        places = local_path(path), None if start is None else local_path(start)
-        with errors_name(None), CheckpointWriter(places[0]) as writer:
-            # Each attempt reads the checkpoint anew, because a failed one may have replaced it.
-            return self._retrying(
-                lambda: self._update_files(
-                    Checkpoint(*places, self._selection), writer, self._find(version)
-                )
-            )
+        if version is not None:
+            version = _whole_number("version", version, 0, 2**63 - 1)
+        result = update_files(self._index, path, start, version, self._selection, self._threads)
+        wanted, used = result.version, result.used
+        self._last = wanted.version, wanted.state
+        return UpdateReport(
+            from_version=used[0].base if used else wanted.version,
+            to_version=wanted.version,
+            bytes=sum(file.bytes for file in used),
+            skipped=tuple(result.skipped),
+            unreadable=tuple(result.unreadable),
+            not_copied=tuple(map(str, result.not_copied)),
+        )
 
     def checkout(
         self, version: int | None = None, *, framework: Framework = "numpy"
@@ -281,39 +285,6 @@ class WeightSubscriber:
                         f"the tensors are not those of version {self._version} any more: {error}"
                     ) from None
                 held = None
-
-    def _update_files(
-        self, checkpoint: Checkpoint, writer: CheckpointWriter, wanted: VersionFile
-    ) -> UpdateReport:
-        held = Continuation.held(wanted, checkpoint.held(), checkpoint.local)
-        # The weights may be current while a head or the configuration is not.
-        if held and not _chain.has_only_tensors(
-            self._index, wanted, ignores_header=checkpoint.is_folder
-        ):
-            held = None
-        bad: dict[str, GradwireError] = {}
-        while True:
-            found = held or Continuation.open(
-                self._index, wanted.version, checkpoint.local, checkpoint.needed, bad, self._threads
-            )
-            try:
-                plan = checkpoint.plan(found.kinds, found.chain[-1] if found.chain else None)
-                writer.write(checkpoint, found, plan)
-                break
-            except BadFileError as error:
-                bad[error.file.name] = error.error
-            except NotHeldError as error:
-                raise ArgumentError(f"the checkpoint changed during the update: {error}") from None
-        self._last = wanted.version, wanted.state
-        taken = {*plan.sources(), STRUCTURE}
-        return UpdateReport(
-            from_version=found.chain[0].file.base if found.chain else wanted.version,
-            to_version=wanted.version,
-            bytes=sum(link.file.bytes for link in found.chain),
-            skipped=tuple(name for name in found.kinds if name not in taken),
-            unreadable=tuple(bad),
-            not_copied=tuple(map(str, plan.files.not_copied)),
-        )
 
     def _check_held(self, name: str, part: Part) -> None:
         if _core.xxh3_64(part.target.read()) != self._hashes.get(name):

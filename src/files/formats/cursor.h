@@ -6,11 +6,11 @@
 
 #include <fmt/format.h>
 
-#include "io/errors.h"
-#include "io/mapping.h"
-#include "io/text.h"
+#include "files/io/errors.h"
+#include "files/io/mapping.h"
+#include "files/io/text.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 /// Members throw Error(corrupt), naming the format and the position.
 class Cursor {
@@ -63,4 +63,4 @@ class Cursor {
   std::size_t position_ = 0;
 };
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

@@ -1,13 +1,13 @@
-#include "formats/deflate.h"
+#include "files/formats/deflate.h"
 
 #include <algorithm>
 #include <memory>
 #include <new>
 #include <zlib.h>
 
-#include "io/errors.h"
+#include "files/io/errors.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 namespace {
 
 constexpr int kRawWindowBits = -15;
@@ -86,4 +86,4 @@ std::uint32_t crc32_of(ByteSpan bytes) {
   return static_cast<std::uint32_t>(crc);
 }
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

@@ -1,9 +1,9 @@
 // Deflate streams that can be recreated byte for byte (docs/spec/format.md 8.2).
 #pragma once
 
-#include "io/mapping.h"
+#include "files/io/mapping.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 /// Deflate cannot compress by more.
 inline constexpr std::uint64_t kMaxDeflateRatio = 1032;
@@ -17,4 +17,4 @@ Bytes deflated(ByteSpan header, ByteSpan body);
 
 std::uint32_t crc32_of(ByteSpan bytes);
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

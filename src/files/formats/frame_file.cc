@@ -1,4 +1,4 @@
-#include "formats/frame_file.h"
+#include "files/formats/frame_file.h"
 
 #include <algorithm>
 #include <limits>
@@ -6,13 +6,14 @@
 
 #include <fmt/format.h>
 
-#include "formats/source.h"
+#include "files/formats/cursor.h"
+#include "files/io/errors.h"
+#include "files/io/text.h"
 #include "gradwire/delta.h"
 #include "gradwire/hash.h"
-#include "io/errors.h"
-#include "io/text.h"
+#include "gradwire/safetensors.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 namespace {
 
 void check_magic(std::span<const std::uint8_t> bytes) {
@@ -27,19 +28,19 @@ void check_magic(std::span<const std::uint8_t> bytes) {
        fmt::format("not a gradwire file: it starts with{} instead of GRDW", found));
 }
 
-/// Runs the work; errors name the tensor.
+}  // namespace
+
 template <typename Work>
-auto with_name(const std::string& name, Work work) {
+auto FrameFile::with_name(const std::string& name, Work work) const {
   try {
     return work();
   } catch (const Error& error) {
+    has_failed_ = true;
     const std::string message = error.what();
     if (name.empty() || message.find(in_quotes(name)) != std::string::npos) throw;
     throw Error(error.kind(), fmt::format("tensor {}: {}", in_quotes(name), message));
   }
 }
-
-}  // namespace
 
 FrameFile::FrameFile(std::span<const std::uint8_t> bytes, const DecompressOptions& options)
     : bytes_(bytes), options_(options) {
@@ -137,9 +138,6 @@ void FrameFile::read_delta(std::size_t index, std::span<std::uint8_t> out) const
     }
   } catch (const Error& error) {
     if (error.kind() != ErrorKind::invalid_argument) throw;
-    if (references_->recover(reference_name(index), info(index).dtype, out) &&
-        xxh3_64(out) == info(index).result_hash)
-      return;
     throw ReferenceError(
         fmt::format("tensor {}: {}", in_quotes(reference_name(index)), std::string(error.what())));
   }
@@ -232,6 +230,43 @@ void FrameFile::check_interleaved(std::uint64_t bytes) const {
   check_budget(bytes - std::min(bytes, delta_bytes_));
 }
 
+bool looks_like_frame(std::span<const std::uint8_t> bytes) {
+  return as_text(bytes).starts_with("GRDW");
+}
+
+void refuse_lfs_pointer(ByteSpan bytes) {
+  constexpr std::size_t kMostBytes = 1024;  // by the specification of Git LFS
+  if (bytes.size() < kMostBytes && as_text(bytes).starts_with("version https://git-lfs."))
+    fail(ErrorKind::truncated, "is a Git LFS pointer, not the file itself; run git lfs pull");
+}
+
+SourceKind peek_source_kind(ByteSpan start) {
+  constexpr std::uint64_t kSourceSection = 32;
+  Cursor in(start, "archive");
+  in.take(8);  // These are the magic, the version and the flags, which the body's length follows.
+  in.varint();
+  if (in.integer(1) != kSourceSection) return SourceKind::none;
+  in.varint();
+  return static_cast<SourceKind>(in.integer(1));
+}
+
+bool holds_folder(const FrameFile& frame) {
+  return std::ranges::any_of(frame.layout().files, &LayoutFile::is_folder);
+}
+
+const LayoutFile* find_main_file(const FrameFile& frame) {
+  const auto found = std::ranges::find(frame.layout().files, "", &LayoutFile::path);
+  return found == frame.layout().files.end() ? nullptr : &*found;
+}
+
+std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors) {
+  std::vector<safetensors::Entry> entries;
+  entries.reserve(tensors.size());
+  for (const TensorInfo& tensor : tensors)
+    entries.push_back(safetensors::entry_for(tensor.name, tensor.dtype, tensor.shape));
+  return safetensors::make_header(std::move(entries)).bytes;
+}
+
 std::vector<ByteSpan> split_frames(ByteSpan bytes) {
   std::vector<ByteSpan> frames;
   while (looks_like_frame(bytes)) {
@@ -272,4 +307,4 @@ std::string_view source_kind_name(SourceKind kind) {
   return "unknown";
 }
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

@@ -8,11 +8,14 @@
 #include <string>
 #include <vector>
 
-#include "formats/layout.h"
-#include "formats/references.h"
+#include "files/formats/layout.h"
+#include "files/formats/references.h"
 #include "gradwire/frame.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
+
+/// The name of a tensor that has none in its file.
+inline constexpr std::string_view kSingleName = "data";
 
 /// Reads from bytes that the caller keeps. Errors name the tensor.
 class FrameFile {
@@ -70,8 +73,13 @@ class FrameFile {
   void check_interleaved(std::uint64_t bytes) const;
   /// Throws ReferenceError for a delta that has no reference of its size, as read() does.
   void check_references() const;
+  /// Whether reading an entry has thrown, which tells such errors from those of the output.
+  bool has_failed() const { return has_failed_; }
 
  private:
+  /// Runs the work; errors name the tensor.
+  template <typename Work>
+  auto with_name(const std::string& name, Work work) const;
   void list_tensors();
   bool is_zstd(std::size_t index) const { return infos_[index].pipeline == "zstd"; }
   void release(std::size_t index) const { release_pages(reader_ ? reader_->body(index) : bytes_); }
@@ -89,9 +97,21 @@ class FrameFile {
   const References* references_ = nullptr;
   std::vector<TensorInfo> infos_;
   Layout layout_;
+  mutable bool has_failed_ = false;
   std::uint64_t data_bytes_ = 0;
   std::uint64_t delta_bytes_ = 0;  ///< as large as their references, so no limit counts them
 };
+
+bool looks_like_frame(std::span<const std::uint8_t> bytes);
+/// Throws Error(truncated) for what Git leaves in place of a file that it has not downloaded.
+void refuse_lfs_pointer(ByteSpan bytes);
+
+/// The kind of the archive that begins with these bytes, of which 32 suffice.
+SourceKind peek_source_kind(ByteSpan start);
+
+bool holds_folder(const FrameFile& frame);
+/// Returns the only file of a layout, or the merged shards of a folder. It may be null.
+const LayoutFile* find_main_file(const FrameFile& frame);
 
 /// The frames of a file that is several concatenated ones, or else the whole file.
 std::vector<ByteSpan> split_frames(ByteSpan bytes);
@@ -106,4 +126,4 @@ std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors
 /// "safetensors", "npy", "raw", "files", "none".
 std::string_view source_kind_name(SourceKind kind);
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

@@ -1,4 +1,4 @@
-#include "formats/layout.h"
+#include "files/formats/layout.h"
 
 #include <algorithm>
 #include <array>
@@ -6,10 +6,10 @@
 #include <set>
 #include <zstd.h>
 
-#include "formats/cursor.h"
-#include "formats/deflate.h"
+#include "files/formats/cursor.h"
+#include "files/formats/deflate.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 namespace {
 
 constexpr unsigned kFolderBit = 512;
@@ -126,7 +126,11 @@ Layout read_layout(ByteSpan bytes, std::span<const TensorInfo> entries, std::siz
     for (std::uint64_t count = in.varint(file.is_folder ? 0 : INT64_MAX); count > 0; --count) {
       const std::size_t entry = in.varint();
       in.require(entry < unread.size(), "no such entry");
-      file.segments.push_back({.entry = entry, .bytes = in.varint(unread[entry].bytes)});
+      file.segments.push_back({
+          .entry = entry,
+          .bytes = in.varint(unread[entry].bytes),
+          .offset = layout.entries[entry].bytes - unread[entry].bytes,
+      });
       unread[entry].bytes -= file.segments.back().bytes;
     }
   }
@@ -176,4 +180,4 @@ void zstd_decompress(ByteSpan frame, std::span<std::uint8_t> block) {
                    ZSTD_isError(size) != 0 ? ZSTD_getErrorName(size) : "wrong size"));
 }
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

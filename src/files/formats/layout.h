@@ -6,13 +6,13 @@
 #include <string>
 #include <vector>
 
-#include "formats/strides.h"
+#include "files/formats/strides.h"
+#include "files/io/attributes.h"
+#include "files/io/mapping.h"
+#include "files/io/output_folder.h"
 #include "gradwire/frame.h"
-#include "io/attributes.h"
-#include "io/mapping.h"
-#include "io/output_folder.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 /// Bytes outside tensors are compressed in blocks of at most this size.
 inline constexpr std::size_t kBlockBytes = std::size_t{4} << 20U;
@@ -38,6 +38,7 @@ struct LayoutEntry {
 struct Segment {
   std::size_t entry = 0;
   std::uint64_t bytes = 0;
+  std::uint64_t offset = 0;  ///< within the entry; read_layout() sets it
 };
 
 struct LayoutFile {
@@ -69,4 +70,4 @@ Bytes zstd_compress(ByteSpan block, int level);
 /// Throws Error(corrupt) unless the frame fills `block` exactly.
 void zstd_decompress(ByteSpan frame, std::span<std::uint8_t> block);
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

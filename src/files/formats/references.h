@@ -8,7 +8,7 @@
 #include "gradwire/dtype.h"
 #include "gradwire/error.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 class References {
  public:
@@ -25,12 +25,6 @@ class References {
   virtual void read(const std::string& name, DType dtype, std::span<std::uint8_t> out) const = 0;
   /// Whether read() gives what the delta leads to, so that it must not be applied.
   virtual bool is_result(const std::string& /*name*/) const { return false; }
-  /// Called if read() gave other values than the delta was made from. Returns whether it could put
-  /// what the delta leads to into `out` by other means.
-  virtual bool recover(const std::string& /*name*/, DType /*dtype*/,
-                       std::span<std::uint8_t> /*out*/) const {
-    return false;
-  }
 };
 
 /// A delta was not made from what it is applied to.
@@ -40,4 +34,4 @@ class ReferenceError : public Error {
       : Error(ErrorKind::invalid_argument, message) {}
 };
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

@@ -1,4 +1,4 @@
-#include "formats/strides.h"
+#include "files/formats/strides.h"
 
 #include <algorithm>
 #include <cstring>
@@ -6,7 +6,7 @@
 #include <numeric>
 #include <ranges>
 
-namespace gradwire::cli {
+namespace gradwire::files {
 namespace {
 
 struct Axis {
@@ -111,4 +111,4 @@ void gather(ByteSpan data, const Dimensions& shape, const Dimensions& strides, s
   }
 }
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

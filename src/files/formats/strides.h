@@ -5,9 +5,9 @@
 #include <span>
 #include <vector>
 
-#include "io/mapping.h"
+#include "files/io/mapping.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 using Dimensions = std::vector<std::uint64_t>;
 
@@ -29,4 +29,4 @@ std::vector<ByteSpan> runs_of(ByteSpan data, const Dimensions& shape, const Dime
 void gather(ByteSpan data, const Dimensions& shape, const Dimensions& strides, std::size_t width,
             std::span<std::uint8_t> out);
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

@@ -6,7 +6,7 @@
 
 #include <sys/stat.h>
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 struct Attributes {
   mode_t mode = 0;  ///< the nine permission bits
@@ -27,4 +27,4 @@ inline std::array<timespec, 2> times_of(const Attributes& attributes) {
   return {attributes.modified, attributes.modified};
 }
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

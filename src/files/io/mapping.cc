@@ -1,43 +1,65 @@
-#include "io/mapping.h"
+#include "files/io/mapping.h"
 
 #include <algorithm>
 #include <cerrno>
+#include <fcntl.h>
 #include <functional>
 #include <iterator>
 #include <map>
+#include <mutex>
 
 #include <sys/mman.h>
 
-#include "io/errors.h"
+#include "files/io/errors.h"
+#include "store/system_calls.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 namespace {
 
-auto& live_mappings() {
-  static std::map<std::uint8_t*, std::size_t, std::less<>> sizes;
-  return sizes;
+struct LiveMappings {
+  std::mutex mutex;
+  std::map<std::uint8_t*, std::size_t, std::less<>> sizes;
+};
+
+LiveMappings& live_mappings() {
+  static LiveMappings instance;
+  return instance;
 }
 
 }  // namespace
 
-Mapping::Mapping(int descriptor, std::size_t size)
-    : data_(
-          static_cast<std::uint8_t*>(::mmap(nullptr, size, PROT_READ, MAP_PRIVATE, descriptor, 0))),
-      size_(size) {
-  if (data_ == MAP_FAILED) fail_errno("cannot map", errno);
-  live_mappings().emplace(data_, size_);
+Mapping::Mapping(const std::string& path) {
+  // NOLINTNEXTLINE(cppcoreguidelines-pro-type-vararg): POSIX declares it so.
+  const staging::OpenFile file(::open(path.c_str(), O_RDONLY | O_CLOEXEC));
+  struct stat status = {};
+  if (!file || ::fstat(file.get(), &status) != 0) fail_errno("cannot read " + path, errno, path);
+  map(file.get(), status.st_size, path);
+}
+
+void Mapping::map(int descriptor, std::size_t size, const std::string& path) {
+  if (size == 0) return;
+  void* const data = ::mmap(nullptr, size, PROT_READ, MAP_PRIVATE, descriptor, 0);
+  if (data == MAP_FAILED)
+    fail_errno(path.empty() ? "cannot map" : "cannot map " + path, errno, path);
+  data_ = static_cast<std::uint8_t*>(data);
+  size_ = size;
+  const std::scoped_lock lock(live_mappings().mutex);
+  live_mappings().sizes.emplace(data_, size_);
 }
 
 Mapping::~Mapping() {
-  live_mappings().erase(data_);
+  if (size_ == 0) return;
+  const std::scoped_lock lock(live_mappings().mutex);
+  live_mappings().sizes.erase(data_);
   ::munmap(data_, size_);
 }
 
 void release_pages(ByteSpan part) {
   // A page fault also maps neighbouring pages, up to a huge page.
   constexpr std::size_t kGranule = std::size_t{2} << 20U;
-  const auto next = live_mappings().upper_bound(part.data());
-  if (next == live_mappings().begin()) return;
+  const std::scoped_lock lock(live_mappings().mutex);
+  const auto next = live_mappings().sizes.upper_bound(part.data());
+  if (next == live_mappings().sizes.begin()) return;
   const auto [start, size] = *std::prev(next);
   if (!std::less<>()(part.data(), start + size)) return;
   const auto offset = static_cast<std::size_t>(part.data() - start);
@@ -46,4 +68,17 @@ void release_pages(ByteSpan part) {
   ::madvise(start + begin, end - begin, MADV_DONTNEED);
 }
 
-}  // namespace gradwire::cli
+void concatenate(std::span<const ByteSpan> pieces, std::span<std::uint8_t> out) {
+  constexpr std::size_t kStep = std::size_t{4} << 20U;
+  auto next = out.begin();
+  for (ByteSpan piece : pieces) {
+    while (!piece.empty()) {
+      const ByteSpan part = piece.first(std::min(piece.size(), kStep));
+      next = std::copy_n(part.data(), part.size(), next);
+      release_pages(part);
+      piece = piece.subspan(part.size());
+    }
+  }
+}
+
+}  // namespace gradwire::files

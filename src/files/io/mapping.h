@@ -3,18 +3,20 @@
 
 #include <cstdint>
 #include <span>
+#include <string>
 #include <vector>
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 using Bytes = std::vector<std::uint8_t>;
 using ByteSpan = std::span<const std::uint8_t>;
 
-/// A read-only mapping. For the main thread only.
+/// A read-only mapping.
 class Mapping {
  public:
-  /// `size` must not be 0. Throws Error(io).
-  Mapping(int descriptor, std::size_t size);
+  /// Both throw Error(io).
+  Mapping(int descriptor, std::size_t size) { map(descriptor, size, ""); }
+  explicit Mapping(const std::string& path);
   ~Mapping();
   Mapping(const Mapping&) = delete;
   Mapping& operator=(const Mapping&) = delete;
@@ -24,12 +26,17 @@ class Mapping {
   ByteSpan bytes() const { return {data_, size_}; }
 
  private:
-  std::uint8_t* data_;
-  std::size_t size_;
+  void map(int descriptor, std::size_t size, const std::string& path);
+
+  std::uint8_t* data_ = nullptr;
+  std::size_t size_ = 0;
 };
 
 /// Drops the pages around `part` from resident memory; they stay readable. Does nothing for memory
 /// outside a Mapping.
 void release_pages(ByteSpan part);
 
-}  // namespace gradwire::cli
+/// Copies the pieces to `out`, and releases their pages meanwhile.
+void concatenate(std::span<const ByteSpan> pieces, std::span<std::uint8_t> out);
+
+}  // namespace gradwire::files

@@ -4,11 +4,11 @@
 #include <string>
 #include <vector>
 
+#include "files/io/errors.h"
+#include "files/io/temporary_files.h"
 #include "gradwire/staging.h"
-#include "io/errors.h"
-#include "io/signals.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 /// Holds finished outputs under their temporary names. Without commit() nothing of them remains.
 class OutputBatch {
@@ -32,7 +32,7 @@ class OutputBatch {
     files_.commit(false);
     discard();
   } catch (const std::filesystem::filesystem_error& error) {
-    fail_errno("cannot write " + error.path1().string(), error.code().value());
+    fail_errno("cannot write " + error.path1().string(), error.code().value(), error.path1());
   }
 
  private:
@@ -46,4 +46,4 @@ class OutputBatch {
   std::vector<std::string> temporaries_;
 };
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

@@ -1,4 +1,4 @@
-#include "io/output_file.h"
+#include "files/io/output_file.h"
 
 #include <algorithm>
 #include <cerrno>
@@ -13,13 +13,12 @@
 #include <fmt/format.h>
 #include <sys/stat.h>
 
+#include "files/io/errors.h"
+#include "files/io/temporary_files.h"
+#include "files/io/text.h"
 #include "gradwire/staging.h"
-#include "io/errors.h"
-#include "io/input_bytes.h"
-#include "io/signals.h"
-#include "io/text.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 namespace {
 
 /// Where a link leads, even to a file that does not exist yet, so that the link itself stays.
@@ -37,12 +36,6 @@ bool has_time_of(const struct stat& status, const Attributes& attributes) {
   return std::abs(attributes_of(status).modified.tv_sec - attributes.modified.tv_sec) <= 2;
 }
 
-mode_t new_file_mode() {
-  const mode_t mask = ::umask(0);
-  ::umask(mask);
-  return 0666U & ~mask;
-}
-
 }  // namespace
 
 std::string folder_of(const std::string& path) {
@@ -56,8 +49,9 @@ bool is_stream(const Destination& destination) {
          (destination.follows_link && std::filesystem::is_other(destination.path, error));
 }
 
-OutputFile::OutputFile(const Destination& destination)
-    : path_(destination.path),
+OutputFile::OutputFile(const Destination& destination, const Listener& listener)
+    : listener_(&listener),
+      path_(destination.path),
       overwrite_(destination.overwrite),
       is_atomic_(destination.is_atomic),
       attributes_(destination.attributes),
@@ -113,12 +107,12 @@ void OutputFile::discard() noexcept {
 
 void OutputFile::open_temporary() try {
   const SignalPause pause;
-  std::tie(descriptor_, temporary_) =
-      staging::create_temporary_for(path_, 0600, "", is_temporary_file_noted);
+  std::tie(descriptor_, temporary_) = staging::create_temporary_for(
+      path_, mode_ || !like_.empty() ? 0600 : 0666, "", is_temporary_file_noted);
   note_temporary_file(temporary_);
   if (!like_.empty()) {
     keeps_readers_ = staging::copy_access(like_, descriptor_, mode_);
-  } else if (::fchmod(descriptor_, mode_.value_or(new_file_mode())) != 0 && errno == EIO) {
+  } else if (mode_ && ::fchmod(descriptor_, *mode_) != 0 && errno == EIO) {
     throw std::filesystem::filesystem_error("", {errno, std::generic_category()});
   }
 } catch (const std::filesystem::filesystem_error& error) {
@@ -148,12 +142,12 @@ void OutputFile::write(std::span<const std::uint8_t> bytes) {
 ByteSpan OutputFile::content() {
   stop_matching();
   if (temporary_.empty()) return stream_.finish();
-  return size_ == 0 ? ByteSpan() : mapping_.emplace(descriptor_, size_).bytes();
+  return mapping_.emplace(descriptor_, size_).bytes();
 }
 
 bool OutputFile::equals_existing() {
   constexpr std::size_t kStep = std::size_t{1} << 20U;
-  const InputBytes existing(path_);
+  const Mapping existing(path_);
   if (existing.bytes().size() != size_) return false;
   const ByteSpan written = content();
   for (std::size_t at = 0; at < size_; at += kStep) {
@@ -218,7 +212,7 @@ void OutputFile::commit() try {
       fail(ErrorKind::io, fmt::format("another program is writing {} too", printable(path_)));
     }
     if (!keeps_readers_)
-      report(path_, "warning: its owner or group cannot be kept, so they may be unable to read it");
+      listener_->warn(path_, "its owner or group cannot be kept, so they may be unable to read it");
     if (attributes_) ::futimens(descriptor_, times_of(*attributes_).data());
     if (batch_ != nullptr) {
       batch_->add(std::exchange(temporary_, {}), path_, descriptor_);
@@ -251,7 +245,7 @@ void OutputFile::fail_write(int error) const {
   if (error == EEXIST) {
     fail(ErrorKind::io, fmt::format("{} exists; overwrite it with -f", name));
   }
-  fail_errno(fmt::format("cannot write {}", name), error);
+  fail_errno(fmt::format("cannot write {}", name), error, path_);
 }
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

@@ -7,12 +7,12 @@
 #include <span>
 #include <string>
 
-#include "io/attributes.h"
-#include "io/input_bytes.h"
-#include "io/output_batch.h"
-#include "io/spool.h"
+#include "files/io/attributes.h"
+#include "files/io/listener.h"
+#include "files/io/output_batch.h"
+#include "files/io/spool.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 /// "." for a bare name.
 std::string folder_of(const std::string& path);
@@ -50,7 +50,7 @@ bool is_stream(const Destination& destination);
 class OutputFile {
  public:
   /// Throws Error(io) when the path exists (unless `overwrite`) or cannot be written.
-  explicit OutputFile(const Destination& destination);
+  OutputFile(const Destination& destination, const Listener& listener);
   ~OutputFile();
   OutputFile(const OutputFile&) = delete;
   OutputFile& operator=(const OutputFile&) = delete;
@@ -79,6 +79,7 @@ class OutputFile {
   void rename_temporary();
   [[noreturn]] void fail_write(int error) const;
 
+  const Listener* listener_;
   std::string path_;
   std::string temporary_;  ///< empty for a stream, or after commit()
   int descriptor_ = -1;
@@ -86,7 +87,7 @@ class OutputFile {
   bool is_atomic_;
   bool must_equal_existing_ = false;
   /// It is set while all bytes have matched the existing file, so that none were written.
-  std::optional<InputBytes> matching_;
+  std::optional<Mapping> matching_;
   bool is_shared_ = false;  ///< The existing file has other names too.
   std::optional<mode_t> mode_;
   std::string like_;  ///< The output gets the access rights of this file.
@@ -100,4 +101,4 @@ class OutputFile {
   Spool stream_;
 };
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

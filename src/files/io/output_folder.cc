@@ -1,16 +1,16 @@
-#include "io/output_folder.h"
+#include "files/io/output_folder.h"
 
 #include <fcntl.h>
 
 #include <fmt/format.h>
 
+#include "files/io/errors.h"
 #include "gradwire/staging.h"
-#include "io/errors.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
-void OutputFolder::restore_modes() noexcept {
-  for (const auto& [path, mode] : std::exchange(unlocked_, {})) ::chmod(path.c_str(), mode);
+OutputFolder::~OutputFolder() {
+  for (const auto& [path, mode] : unlocked_) ::chmod(path.c_str(), mode);
 }
 
 std::string OutputFolder::prepare(const std::filesystem::path& relative) {
@@ -36,7 +36,8 @@ void OutputFolder::create(const std::filesystem::path& relative) {
   const mode_t mode = known == folders_.end() ? 0777U : known->second.mode;
   struct stat status = {};
   const bool exists = ::stat(path.c_str(), &status) == 0;
-  if (!exists && errno != ENOENT) fail_errno(fmt::format("cannot create folder {}", path), errno);
+  if (!exists && errno != ENOENT)
+    fail_errno(fmt::format("cannot create folder {}", path), errno, path);
   if (exists && S_ISDIR(status.st_mode)) {
     const mode_t own = status.st_mode & 07777U;
     const bool may_unlock = (own & S_IWUSR) == 0 && (overwrite_ || (mode & S_IWUSR) == 0);
@@ -50,7 +51,7 @@ void OutputFolder::create(const std::filesystem::path& relative) {
   // A private folder is private from the start, in case the command is killed.
   if (::mkdir(path.c_str(), mode | 0700U) != 0) std::filesystem::create_directories(path, error);
   if (error && !std::filesystem::is_directory(path))
-    fail_errno(fmt::format("cannot create folder {}", path), error.value());
+    fail_errno(fmt::format("cannot create folder {}", path), error.value(), path);
   adopt(relative, path);
 }
 
@@ -75,4 +76,4 @@ void OutputFolder::finish() {
   }
 }
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

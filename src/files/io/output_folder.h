@@ -7,9 +7,9 @@
 #include <utility>
 #include <vector>
 
-#include "io/attributes.h"
+#include "files/io/attributes.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 /// By path relative to the root, which is ".".
 using Folders = std::map<std::string, Attributes>;
@@ -21,7 +21,7 @@ class OutputFolder {
   /// folder that it copies is read-only too.
   OutputFolder(const std::string& root, Folders folders, bool overwrite)
       : root_(root), folders_(std::move(folders)), overwrite_(overwrite) {}
-  ~OutputFolder() { restore_modes(); }
+  ~OutputFolder();
   OutputFolder(const OutputFolder&) = delete;
   OutputFolder& operator=(const OutputFolder&) = delete;
   OutputFolder(OutputFolder&&) = delete;
@@ -34,8 +34,6 @@ class OutputFolder {
   void adopt_root() { adopt(".", root_); }
   /// Makes new subfolders take the access rights of the root. The caller holds its lock.
   void inherit_access() { inherits_access_ = true; }
-  /// Makes the folders read-only again that were so before.
-  void restore_modes() noexcept;
   /// Creates the folders that hold no file.
   void create_empty();
   /// Creates those too, then sets modes and times. Call it after the last file is written.
@@ -54,4 +52,4 @@ class OutputFolder {
   std::vector<std::pair<std::string, Attributes>> created_;  ///< parents first
 };
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

@@ -1,19 +1,20 @@
-// The lock of an output, as the command takes it.
+// The lock of an output.
 #pragma once
 
 #include <string>
 
+#include "files/io/listener.h"
+#include "files/io/temporary_files.h"
 #include "gradwire/checkpoint.h"
-#include "io/errors.h"
-#include "io/signals.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 /// It says when it waits, and a signal removes its lock file.
 class OutputLock {
  public:
-  OutputLock(const std::string& output, bool is_folder, bool waits_for_readers)
-      : output_(output), lock_(output, is_folder, waits_for_readers) {}
+  OutputLock(const std::string& output, bool is_folder, bool waits_for_readers,
+             const Listener& listener)
+      : listener_(&listener), output_(output), lock_(output, is_folder, waits_for_readers) {}
   ~OutputLock() { release(); }
   OutputLock(const OutputLock&) = delete;
   OutputLock& operator=(const OutputLock&) = delete;
@@ -22,7 +23,8 @@ class OutputLock {
 
   /// Returns false for a folder that cannot be written.
   bool acquire() {
-    lock_.acquire([] {}, [&](const std::string& message) { report(output_, message); });
+    lock_.acquire([&] { listener_->advance(0); },
+                  [&](const std::string& message) { listener_->announce_wait(output_, message); });
     if (lock_.lock_file().empty()) return false;
     const SignalPause pause;
     note_temporary_file(lock_.lock_file());
@@ -36,8 +38,9 @@ class OutputLock {
   }
 
  private:
+  const Listener* listener_;
   std::string output_;
   versioning::CheckpointLock lock_;
 };
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

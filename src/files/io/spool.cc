@@ -1,4 +1,4 @@
-#include "io/spool.h"
+#include "files/io/spool.h"
 
 #include <algorithm>
 #include <cerrno>
@@ -7,10 +7,10 @@
 #include <unistd.h>
 #include <utility>
 
-#include "io/errors.h"
-#include "io/signals.h"
+#include "files/io/errors.h"
+#include "files/io/temporary_files.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 namespace {
 
 int open_unlinked_file() {
@@ -72,4 +72,4 @@ ByteSpan Spool::finish() {
   return descriptor_ < 0 ? ByteSpan(memory_) : mapping_.emplace(descriptor_, size_).bytes();
 }
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

@@ -3,9 +3,9 @@
 
 #include <optional>
 
-#include "io/mapping.h"
+#include "files/io/mapping.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
 /// Writes everything. Returns false, with errno set, on failure.
 bool write_all(int descriptor, ByteSpan bytes);
@@ -37,4 +37,4 @@ class Spool {
   std::optional<Mapping> mapping_;
 };
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

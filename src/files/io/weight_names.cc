@@ -1,16 +1,13 @@
-#include "io/weight_names.h"
+#include "files/io/weight_names.h"
 
 #include <algorithm>
 #include <map>
 #include <set>
 #include <string_view>
 
-#include <fmt/format.h>
+#include "files/io/text.h"
 
-#include "io/errors.h"
-#include "io/text.h"
-
-namespace gradwire::cli {
+namespace gradwire::files {
 namespace {
 
 namespace fs = std::filesystem;
@@ -84,7 +81,7 @@ std::optional<WeightName> parse_weight_name(const fs::path& path) {
   return name;
 }
 
-std::optional<fs::path> find_stale_weights(const std::vector<fs::path>& outputs) {
+std::vector<StaleFile> find_stale_weights(const std::vector<fs::path>& outputs) {
   struct Written {
     std::set<std::string> files;
     std::map<std::string, std::vector<WeightName>> models;
@@ -97,6 +94,7 @@ std::optional<fs::path> find_stale_weights(const std::vector<fs::path>& outputs)
     written.files.insert(path.filename());
     written.models[model_key(*name)].push_back(*name);
   }
+  std::vector<StaleFile> stale;
   for (const auto& [folder, written] : folders) {
     std::error_code error;
     const fs::directory_iterator listing(folder, error);
@@ -113,18 +111,20 @@ std::optional<fs::path> find_stale_weights(const std::vector<fs::path>& outputs)
       if (model == written.models.end() ? std::ranges::none_of(written.models, is_combined)
                                         : !is_shadowed_by(model->second, *old))
         continue;
-      return path;
+      const std::string key = model_key(*old);
+      const bool is_model =
+          key == "model" || key == "diffusion_pytorch_model" || key == "adapter_model";
+      stale.push_back({.path = path, .is_other_layout = is_model && model != written.models.end()});
     }
   }
-  return std::nullopt;
+  std::ranges::sort(stale, {}, &StaleFile::path);
+  return stale;
 }
 
-void check_no_stale_weights(const std::vector<fs::path>& outputs) {
-  const std::optional<fs::path> path = find_stale_weights(outputs);
-  if (!path) return;
-  fail(ErrorKind::io, fmt::format("{} belongs to another version, and would be loaded with or "
-                                  "instead of the new weights; remove it, or choose another -o",
-                                  path->string()));
+std::string stale_weights_text(const fs::path& path) {
+  return path.string() +
+         " belongs to another version, and would be loaded with or instead of the new weights; "
+         "remove it, or choose another output";
 }
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

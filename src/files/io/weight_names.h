@@ -1,12 +1,29 @@
 // What the names of a model's files mean to the programs that load it.
 #pragma once
 
+#include <array>
 #include <filesystem>
 #include <optional>
 #include <string>
 #include <vector>
 
-namespace gradwire::cli {
+#include "store/model_config.h"
+
+namespace gradwire::files {
+
+using versioning::configured_weights;
+
+/// In the order in which `from_pretrained` of Transformers, then of Diffusers, looks for them.
+inline constexpr std::array kLoaderNames = {
+    "model.safetensors",
+    "model.safetensors.index.json",
+    "pytorch_model.bin",
+    "pytorch_model.bin.index.json",
+    "diffusion_pytorch_model.safetensors.index.json",
+    "diffusion_pytorch_model.safetensors",
+    "diffusion_pytorch_model.bin.index.json",
+    "diffusion_pytorch_model.bin",
+};
 
 /// model.safetensors, model-00001-of-00004.safetensors or model.safetensors.index.json; also with
 /// .bin in place of .safetensors, and with .gw at the end.
@@ -28,11 +45,16 @@ bool is_random_state(const std::filesystem::path& path);
 
 std::filesystem::path without_gw(std::filesystem::path path);
 
-/// Returns a file that the folders of `outputs` would still hold once those are written, and that a
-/// loader takes instead of them or together with them.
-std::optional<std::filesystem::path> find_stale_weights(
-    const std::vector<std::filesystem::path>& outputs);
-/// Throws Error(io) if there is such a file.
-void check_no_stale_weights(const std::vector<std::filesystem::path>& outputs);
+struct StaleFile {
+  std::filesystem::path path;
+  /// It belongs to another layout of a model that is written, as shards do to a single file.
+  bool is_other_layout = false;
+};
 
-}  // namespace gradwire::cli
+/// Returns the files that the folders of `outputs` would still hold once those are written, and
+/// that a loader takes instead of them or together with them.
+std::vector<StaleFile> find_stale_weights(const std::vector<std::filesystem::path>& outputs);
+/// The message that refuses such a file.
+std::string stale_weights_text(const std::filesystem::path& path);
+
+}  // namespace gradwire::files

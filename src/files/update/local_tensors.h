@@ -1,41 +1,76 @@
-// The tensors of local files, found by their content, for a checkout to continue from.
+// The tensors of local files, found by their content, for an update to continue from.
 #pragma once
 
 #include <cstdint>
 #include <deque>
+#include <filesystem>
+#include <functional>
 #include <map>
-#include <set>
+#include <optional>
 #include <string>
 
-#include "formats/source.h"
-#include "io/input_bytes.h"
+#include "files/formats/frame_file.h"
+#include "gradwire/safetensors.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
-class LocalTensors {
- public:
-  /// Does nothing for a file that is absent or cannot be read: the store has everything too.
-  void add_file(const std::string& path);
-  /// Adds a file, or the files of a folder that are named like weights.
-  void add_model(const std::string& path);
-  /// An entry with this size and XXH3-64 hash, or null. The name only tells where to look first.
-  const SourceTensor* find(const std::string& name, std::uint64_t bytes, std::uint64_t hash);
-  /// The tensor with this name and size in the file that has `neighbor`, without reading it. Null
-  /// if there is none, or if find() has hashed it already.
-  const SourceTensor* unread_beside(const SourceTensor& neighbor, const std::string& name,
-                                    std::uint64_t bytes) const;
+/// A tensor, or any other part of a file that a delta may start from.
+struct LocalTensor {
+  std::string name;
+  std::uint64_t bytes = 0;
+  ByteSpan data;
+  /// If set, this collects the elements, and `data` is not used. It may throw Error.
+  std::function<void(std::span<std::uint8_t>)> gather = nullptr;
+  const void* file = nullptr;
+  std::optional<std::uint64_t> known_hash = std::nullopt;
 
- private:
-  void add_source(Source source);
-
-  std::set<std::string> paths_;
-  std::deque<InputBytes> files_;
-  std::deque<Source> sources_;
-  std::map<const SourceTensor*, const Source*> owners_;
-  std::multimap<std::pair<std::uint64_t, std::string>, const SourceTensor*>
-      unhashed_;  ///< by size and name
-  std::map<std::pair<std::uint64_t, std::uint64_t>, const SourceTensor*>
-      hashed_;  ///< by size and hash
+  void copy_to(std::span<std::uint8_t> out) const;
+  std::uint64_t hash();
 };
 
-}  // namespace gradwire::cli
+/// Returns the tensors of a file in another format than safetensors. It may throw Error.
+using LocalParser = std::function<std::vector<LocalTensor>(const std::string& path, ByteSpan)>;
+
+/// Files that are absent or cannot be read add nothing, because the store has everything too.
+class LocalTensors {
+ public:
+  struct File {
+    explicit File(const std::string& path) : mapping(path) {}
+
+    Mapping mapping;
+    /// It is set for a complete .safetensors file, and describes the first of `tensors`.
+    std::optional<safetensors::Header> header;
+    std::deque<LocalTensor> tensors;
+    bool is_parsed = false;
+  };
+
+  /// `parse` may be null.
+  explicit LocalTensors(LocalParser parse) : parse_(std::move(parse)) {}
+
+  /// Returns null if it cannot be read.
+  File* add_file(const std::filesystem::path& path);
+  /// Adds a file, or the files of a folder that are named like weights.
+  void add_model(const std::filesystem::path& path);
+  /// Adds an earlier version of a published file. If its format is unknown, it is cut where the
+  /// published one has deltas.
+  void add_earlier(const std::filesystem::path& path, const FrameFile& frame,
+                   const LayoutFile& published);
+  /// An entry with this size and XXH3-64 hash, or null. The name only tells where to look first.
+  const LocalTensor* find(const std::string& name, std::uint64_t bytes, std::uint64_t hash);
+  /// The tensor with this name and size in the file that has `neighbor`, without reading it. Null
+  /// if there is none, or if it has been hashed already.
+  const LocalTensor* unread_beside(const LocalTensor& neighbor, const std::string& name,
+                                   std::uint64_t bytes) const;
+
+ private:
+  void add(File& file, LocalTensor tensor);
+
+  LocalParser parse_;
+  std::map<std::filesystem::path, File> files_;
+  /// The key is the size and the name.
+  std::multimap<std::pair<std::uint64_t, std::string>, LocalTensor*> unhashed_;
+  /// The key is the size and the hash.
+  std::map<std::pair<std::uint64_t, std::uint64_t>, const LocalTensor*> hashed_;
+};
+
+}  // namespace gradwire::files

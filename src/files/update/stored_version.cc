@@ -1,66 +1,91 @@
-#include "store/continued_version.h"
+#include "files/update/stored_version.h"
 
-#include "io/errors.h"
+#include <algorithm>
+#include <ranges>
 
-namespace gradwire::cli {
+#include "files/io/errors.h"
 
-ContinuedVersion::Step::Step(const VersionStore& store, const VersionFile& file, int threads)
-    : stored(store, file, threads), own(stored.frame()) {
+namespace gradwire::files {
+
+StoredVersion::Step::Step(const Fetch& fetch, const VersionFile& listed, int threads)
+    : file(listed), stored(fetch, listed, threads) {
   stored.frame().set_references(*this);
 }
 
-void ContinuedVersion::Step::read(const std::string& name, DType dtype,
-                                  std::span<std::uint8_t> out) const {
+bool StoredVersion::Step::has(const std::string& name, DType dtype, std::uint64_t bytes) const {
+  // A continued version has no references for the entries that it does not need.
+  return is_continued || (earlier != nullptr && earlier->has(name, dtype, bytes));
+}
+
+void StoredVersion::Step::read(const std::string& name, DType dtype,
+                               std::span<std::uint8_t> out) const {
   if (const auto found = held.find(name); found != held.end()) {
     found->second->copy_to(out);
-  } else if (earlier != nullptr && earlier->own.has(name, dtype, out.size())) {
-    earlier->own.read(name, dtype, out);
+  } else if (earlier != nullptr && earlier->has(name, dtype, out.size())) {
+    earlier->read(name, dtype, out);
   } else {
     fail(ErrorKind::corrupt, "the version before it has no such tensor");
   }
 }
 
-bool ContinuedVersion::Step::recover(const std::string& name, DType dtype,
-                                     std::span<std::uint8_t> out) const {
-  if (!fallback || !fallback().has(name, dtype, out.size())) return false;
-  fallback().read(name, dtype, out);
-  return true;
-}
-
-bool ContinuedVersion::Step::meet(LocalTensors& local, const versioning::DeltaEntry& entry,
-                                  std::uint64_t hash) {
-  const SourceTensor* found =
+bool StoredVersion::Step::meet(LocalTensors& local, const versioning::DeltaEntry& entry,
+                               std::uint64_t hash, bool may_assume) {
+  const LocalTensor* found =
       witness == nullptr ? nullptr : local.unread_beside(*witness, entry.name, entry.bytes);
   if (found == nullptr) {
     found = local.find(entry.name, entry.bytes, hash);
     if (found == nullptr) return false;
     if (hash == entry.result_hash) results.insert(entry.name);
-    if (hash != entry.result_hash && fallback) witness = found;
+    if (hash != entry.result_hash && may_assume) witness = found;
   }
   held.emplace(entry.name, found);
   return true;
 }
 
-std::unique_ptr<ContinuedVersion> ContinuedVersion::open(VersionStore& store, std::uint64_t version,
-                                                         int threads, LocalTensors& local,
-                                                         const Needed& needed,
-                                                         const Fallback& fallback) {
-  auto result = std::make_unique<ContinuedVersion>();
-  std::vector<std::unique_ptr<Step>>& steps = result->steps_;
-  const auto open_step = [&](const VersionFile& file) {
-    result->bytes_ += file.bytes;
-    Step& step = *steps.emplace_back(std::make_unique<Step>(store, file, threads));
-    const FrameFile& frame = step.stored.frame();
-    std::vector<bool> is_listed(frame.size(), steps.size() > 1);
-    if (steps.size() > 1) {
-      steps[steps.size() - 2]->earlier = &step;
-    } else {
-      step.fallback = fallback;
-      for (const std::size_t i : needed(frame)) is_listed.at(i) = true;
+StoredVersion::Step& StoredVersion::prepend(const VersionFile& file) try {
+  const Fetch fetch_once = [&](const std::string& name) {
+    if (!fetched_.contains(name)) fetched_.emplace(name, fetch_(name));
+    return fetched_.at(name);
+  };
+  Step& step = steps_.emplace_front(fetch_once, file, threads_);
+  if (steps_.size() > 1) steps_[1].earlier = &step.stored;
+  return step;
+} catch (const Error&) {
+  note_unreadable(file, std::current_exception());
+  throw;
+}
+
+void StoredVersion::note_unreadable(const VersionFile& file, const std::exception_ptr& error) {
+  if (!first_error_) first_error_ = error;
+  unreadable_.push_back(file.name());
+  fetched_.erase(file.name());
+}
+
+const StoredFile& StoredVersion::open() {
+  while (true) {
+    steps_.clear();
+    std::vector<VersionFile> route;
+    try {
+      route = index_->route(version_, unreadable_);
+      for (const VersionFile& file : std::views::reverse(route)) prepend(file);
+      return steps_.back().stored;
+    } catch (const Error&) {
+      if (route.empty())
+        std::rethrow_exception(first_error_ ? first_error_ : std::current_exception());
     }
+  }
+}
+
+const StoredFile& StoredVersion::open(LocalTensors& local, const Needed& needed) {
+  const auto open_step = [&](const VersionFile& file) {
+    Step& step = prepend(file);
+    step.is_continued = true;
+    const FrameFile& frame = step.stored.frame();
+    const bool is_newest = steps_.size() == 1;
+    const std::set<std::size_t> wanted = is_newest ? needed(frame) : std::set<std::size_t>();
     std::vector<versioning::DeltaEntry> entries;
     for (std::size_t i = 0; i < frame.size(); ++i) {
-      if (!is_listed[i]) continue;
+      if (is_newest && !wanted.contains(i)) continue;
       const TensorInfo& info = frame.info(i);
       entries.push_back({
           .name = info.name,
@@ -72,13 +97,42 @@ std::unique_ptr<ContinuedVersion> ContinuedVersion::open(VersionStore& store, st
     }
     return entries;
   };
-  const auto meet = [&](auto& entry, auto hash) { return steps.back()->meet(local, entry, hash); };
+  const auto meet = [&](const versioning::DeltaEntry& entry, std::uint64_t hash) {
+    return steps_.front().meet(local, entry, hash, may_assume_ && steps_.size() == 1);
+  };
+  steps_.clear();
+  const std::vector<std::string> avoided = unreadable_;
   try {
-    if (versioning::walk_back(store.index(), version, {}, open_step, meet)) return result;
+    if (versioning::walk_back(*index_, version_, avoided, open_step, meet))
+      return steps_.back().stored;
   } catch (const Error&) {
-    return nullptr;  // the route from an anchor goes around the file, or reports it
+    if (unreadable_ == avoided) throw;
   }
-  return nullptr;
+  return open();
 }
 
-}  // namespace gradwire::cli
+bool StoredVersion::avoid_cause_of(const Error& error) {
+  // A failure passes through all later deltas, so the oldest file that has seen it is its cause.
+  const auto cause = std::ranges::find_if(
+      steps_, [](const Step& step) { return step.stored.frame().has_failed(); });
+  if (cause == steps_.end()) return false;
+  if (steps_.back().witness != nullptr) {
+    may_assume_ = false;
+    return true;
+  }
+  // Unless a local file has changed meanwhile, a wrong reference is the store's fault.
+  const bool is_corrupt = error.kind() == ErrorKind::invalid_argument && cause->held.empty();
+  const Error named(is_corrupt ? ErrorKind::corrupt : error.kind(),
+                    in_file(cause->file, error.what()));
+  note_unreadable(cause->file, std::make_exception_ptr(named));
+  return true;
+}
+
+std::vector<VersionFile> StoredVersion::files() const {
+  std::vector<VersionFile> listed;
+  listed.reserve(steps_.size());
+  for (const Step& step : steps_) listed.push_back(step.file);
+  return listed;
+}
+
+}  // namespace gradwire::files

@@ -1,62 +1,77 @@
-// A version of a store that is restored from local tensors and deltas, without an anchor.
+// A version of a store, restored from local tensors and deltas, or else from an anchor.
 #pragma once
 
+#include <deque>
+#include <exception>
 #include <functional>
 #include <map>
-#include <memory>
+#include <set>
 #include <vector>
 
+#include "files/update/local_tensors.h"
+#include "files/update/stored_file.h"
 #include "gradwire/continuation.h"
-#include "store/local_tensors.h"
-#include "store/version_store.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 
-class ContinuedVersion {
+/// It fetches no file twice, and avoids those that have turned out unreadable.
+class StoredVersion {
  public:
   /// Given the version's frame, the entries that will be read. It may add local files.
-  using Needed = std::function<std::vector<std::size_t>(const FrameFile&)>;
-  /// Opens the same version without assumptions, when one of them has turned out wrong.
-  using Fallback = std::function<const References&()>;
+  using Needed = std::function<std::set<std::size_t>(const FrameFile&)>;
 
-  /// Null if versioning::walk_back() fails, or needs a file that cannot be read. `local` must
-  /// outlive the result.
+  StoredVersion(versioning::Index& index, Fetch fetch, std::uint64_t version, int threads)
+      : index_(&index), fetch_(std::move(fetch)), version_(version), threads_(threads) {}
+
+  /// Starts from the nearest anchor. Throws the first error of a file if no route is left.
+  const StoredFile& open();
+  /// Continues from `local`, which must outlive the reading, if versioning::walk_back() succeeds.
+  /// Only the needed entries can be read then.
   ///
-  /// With a fallback, a file in which one tensor is of the previous version is assumed to be so as
-  /// a whole. It is then read once instead of twice; the delta still checks each tensor's hash.
-  static std::unique_ptr<ContinuedVersion> open(VersionStore& store, std::uint64_t version,
-                                                int threads, LocalTensors& local,
-                                                const Needed& needed, const Fallback& fallback);
+  /// A local file in which one tensor is of the previous version is at first assumed to be so as a
+  /// whole. It is then read once instead of twice; the delta still checks each tensor's hash.
+  const StoredFile& open(LocalTensors& local, const Needed& needed);
+  /// Returns false if the error did not come from decoding. Otherwise the next open() does without
+  /// the assumption or the file that has caused it.
+  bool avoid_cause_of(const Error& error);
 
-  /// Only the needed entries can be read.
-  const FrameFile& frame() const { return steps_.front()->stored.frame(); }
-  /// Of the store's files that are used.
-  std::uint64_t bytes() const { return bytes_; }
+  /// The files that are open, oldest first.
+  std::vector<VersionFile> files() const;
+  const std::vector<std::string>& unreadable() const { return unreadable_; }
 
  private:
-  /// One delta, and where its references come from.
+  /// One file, and where its references come from.
   struct Step : References {
-    Step(const VersionStore& store, const VersionFile& file, int threads);
+    Step(const Fetch& fetch, const VersionFile& listed, int threads);
 
-    bool has(const std::string& /*name*/, DType /*dtype*/, std::uint64_t /*bytes*/) const override {
-      return true;
-    }
+    bool has(const std::string& name, DType dtype, std::uint64_t bytes) const override;
     void read(const std::string& name, DType dtype, std::span<std::uint8_t> out) const override;
     bool is_result(const std::string& name) const override { return results.contains(name); }
-    bool recover(const std::string& name, DType dtype, std::span<std::uint8_t> out) const override;
-    bool meet(LocalTensors& local, const versioning::DeltaEntry& entry, std::uint64_t hash);
+    bool meet(LocalTensors& local, const versioning::DeltaEntry& entry, std::uint64_t hash,
+              bool may_assume);
 
-    const SourceTensor* witness = nullptr;  ///< It shows that its file has the previous version.
+    VersionFile file;
     StoredFile stored;
-    FrameReferences own;  ///< for the step after it
-    const Step* earlier = nullptr;
-    std::map<std::string, const SourceTensor*> held;
+    const StoredFile* earlier = nullptr;
+    bool is_continued = false;
+    const LocalTensor* witness = nullptr;  ///< It shows that its file has the previous version.
+    std::map<std::string, const LocalTensor*> held;
     std::set<std::string> results;  ///< those of `held` that the delta leads to
-    Fallback fallback;              ///< only the newest step may have one
   };
 
-  std::vector<std::unique_ptr<Step>> steps_;  ///< newest first
-  std::uint64_t bytes_ = 0;
+  /// Opens the file that precedes the open ones.
+  Step& prepend(const VersionFile& file);
+  void note_unreadable(const VersionFile& file, const std::exception_ptr& error);
+
+  versioning::Index* index_;
+  Fetch fetch_;
+  std::uint64_t version_;
+  int threads_;
+  bool may_assume_ = true;
+  std::map<std::string, SharedBytes> fetched_;
+  std::vector<std::string> unreadable_;
+  std::exception_ptr first_error_;
+  std::deque<Step> steps_;  ///< oldest first
 };
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

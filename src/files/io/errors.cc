@@ -1,0 +1,34 @@
+#include "files/io/errors.h"
+
+#include <cstring>
+
+#include <fmt/format.h>
+
+namespace gradwire::files {
+
+void fail(ErrorKind kind, const std::string& message) { throw Error(kind, message); }
+
+void fail_errno(const std::string& what, int error, const std::string& path) {
+  throw SystemError(fmt::format("{}: {}", what, std::strerror(error)), error, path);
+}
+
+std::string printable(std::string_view text) {
+  std::string out;
+  for (const char character : text) {
+    const auto byte = static_cast<unsigned char>(character);
+    if (byte < 0x20 || byte == 0x7f) {
+      out += fmt::format("\\x{:02x}", byte);
+    } else {
+      out += character;
+    }
+  }
+  return out;
+}
+
+std::string in_quotes(std::string_view name) {
+  constexpr std::size_t kMostBytes = 120;
+  if (name.size() <= kMostBytes) return fmt::format("'{}'", printable(name));
+  return fmt::format("'{}...' ({} bytes)", printable(name.substr(0, kMostBytes)), name.size());
+}
+
+}  // namespace gradwire::files
