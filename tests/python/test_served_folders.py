@@ -223,18 +223,20 @@ def test_mounts_without_links_are_updated(caller, failure, source):
 
 
 @needs_root
-def test_the_root_of_a_volume_can_be_continued_updated_and_published():
-    def run_as_user(*words):
-        return subprocess.run(["./tool", *words], user=1001, capture_output=True, check=True).stderr
+def test_the_root_of_a_volume_can_be_published_continued_and_updated():
+    """Without its capabilities, root is held to the modes like any other user."""
 
-    shutil.copy(TOOL, "tool")
+    def errors_of(*words):
+        command = ["setpriv", "--bounding-set=-all", "--inh-caps=-all", TOOL, *words]
+        return subprocess.run(command, capture_output=True, check=True).stderr
+
     expected = contents("new")
-    subprocess.run(["chown", "-R", "1001", "."], check=True)
     for folder in ("out", "new"):
         os.mkdir(f"{folder}/lost+found", 0o700)
-    assert b"lost+found" in run_as_user("delta", "--chain", "store", "new")
-    assert not run_as_user("checkout", "store", "--from", "out", "-o", "copy/")
-    assert not run_as_user("checkout", "-f", "store", "-o", "out/")
+        os.chown(f"{folder}/lost+found", 1001, 1001)
+    assert b"lost+found" in errors_of("delta", "--chain", "store", "new")
+    assert not errors_of("checkout", "store", "--from", "out", "-o", "copy/")
+    assert not errors_of("checkout", "-f", "store", "-o", "out/")
     assert contents("copy") == expected
     assert contents("out") == contents("new")
 
