@@ -23,7 +23,7 @@ void check_rebuilds(const gradwire::cli::Source& source, gradwire::ByteSpan file
   }
   std::vector<gradwire::ByteSpan> unread(entries.begin(), entries.end());
   for (const auto& layout : source.files) {
-    for (const auto& [entry, bytes] : layout.segments) {
+    for (const auto& [entry, bytes, offset] : layout.segments) {
       rebuilt.insert(rebuilt.end(), unread.at(entry).data(), unread.at(entry).data() + bytes);
       unread[entry] = unread[entry].subspan(bytes);
     }

@@ -33,24 +33,6 @@ std::vector<LocalTensor> parse_local_file(const std::string& path, ByteSpan byte
   return tensors;
 }
 
-/// Writes a file as `decompress` would, except that a .safetensors file may be a conversion.
-void write_other_file(const FrameFile& frame, const CheckoutFlags& flags) {
-  const OutputFlags& output = flags.output;
-  const Destination destination{
-      .path = output.output, .overwrite = output.force, .follows_link = true, .keeps_same = true};
-  if (frame.kind() == SourceKind::none && has_extension(output.output, ".safetensors"))
-    return write_converted(frame, destination, output.quiet);
-  if (needs_conversion(frame, output.output)) {
-    write_converted(frame, destination, output.quiet);
-    if (!output.quiet) print("wrote the weights only, converted to a .safetensors file\n");
-    return;
-  }
-  write_restored(frame, destination, flags.folder, output.quiet);
-  if (holds_folder(frame) && !output.quiet && !is_standard_stream(output.output)) {
-    print("wrote the weights only; -o FOLDER/ restores every file of this version\n");
-  }
-}
-
 void print_result(const UpdateResult& result, const std::filesystem::path& from) {
   for (const std::filesystem::path& file : result.not_copied)
     print(fmt::format("{}: not copied\n", printable((from / file).native())));
@@ -80,8 +62,14 @@ void checkout(const CheckoutFlags& flags) try {
   request.version = flags.version;
   request.threads = thread_count(flags.threads);
   request.may_replace = output.force;
+  request.fetch = store.fetcher();
   request.parse_local = parse_local_file;
-  request.write_other_file = [&](const FrameFile& frame) { write_other_file(frame, flags); };
+  request.may_drop_tensors = true;
+  request.write_other_file = [&](const FrameFile& frame) {
+    const Destination to{
+        .path = output.output, .overwrite = output.force, .follows_link = true, .keeps_same = true};
+    write_restored(frame, to, flags.folder, output.quiet);
+  };
   request.listener = terminal();
   request.listener.start = [&](std::uint64_t bytes) { progress.emplace(output.output, bytes); };
   request.listener.advance = [&](std::uint64_t bytes) {
@@ -91,10 +79,11 @@ void checkout(const CheckoutFlags& flags) try {
     print_written(path, bytes, output.quiet);
   };
   const bool may_continue = !flags.from.empty() || std::filesystem::exists(output.output);
-  const UpdateResult result =
-      update_checkpoint({&store.index(), store.fetcher(), store.fetcher()}, request);
-  if (may_continue && !output.quiet && !is_standard_stream(output.output))
-    print_result(result, flags.from);
+  const UpdateResult result = update_checkpoint(store.index(), request);
+  if (output.quiet || is_standard_stream(output.output)) return;
+  if (result.is_part_of_folder)
+    print("wrote the weights only; -o FOLDER/ restores every file of this version\n");
+  if (may_continue) print_result(result, flags.from);
 } catch (const versioning::StaleWeightsError& error) {
   fail(ErrorKind::io, error.what());  // Every command has this exit code for a file in the way.
 }

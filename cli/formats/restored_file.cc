@@ -2,21 +2,18 @@
 
 #include <algorithm>
 #include <filesystem>
-#include <set>
 #include <span>
 #include <utility>
 #include <vector>
 
 #include <fmt/format.h>
 
-#include "files/formats/segments.h"
 #include "files/io/weight_names.h"
 #include "formats/file_format.h"
 #include "formats/npy.h"
 #include "formats/source.h"
 #include "formats/zip.h"
 #include "gradwire/hash.h"
-#include "gradwire/safetensors.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/progress.h"
@@ -55,15 +52,10 @@ void stream(const FrameFile& frame, OutputFile& output, Progress& progress) {
   }
 }
 
-[[noreturn]] void refuse_to_merge() {
+const LayoutFile& main_file(const FrameFile& frame) {
+  if (const LayoutFile* const file = find_main_file(frame)) return *file;
   fail(ErrorKind::invalid_argument,
        "holds a folder that cannot be merged into one file; use gradwire checkout with -o FOLDER/");
-}
-
-const LayoutFile& main_file(const FrameFile& frame) {
-  const LayoutFile* const file = find_main_file(frame);
-  if (file == nullptr) refuse_to_merge();
-  return *file;
 }
 
 FileFormat restored_format(const FrameFile& frame) {
@@ -103,7 +95,7 @@ void write_content(const FrameFile& frame, ByteSpan header, OutputFile& output,
                    const std::string& label) {
   Progress progress(label, frame.data_bytes());
   if (frame.kind() == SourceKind::files) {
-    read_segments(frame, main_file(frame), [&](ByteSpan bytes) {
+    frame.read_file(main_file(frame), [&](ByteSpan bytes) {
       output.write(bytes);
       progress.advance(bytes.size());
     });
@@ -174,38 +166,6 @@ bool restores_to(const FrameFile& frame, const Source& source) {
     release_pages(found);
   }
   return true;
-}
-
-bool needs_conversion(const FrameFile& frame, const std::string& path) {
-  if (format_by_name(path) != FileFormat::safetensors || frame.kind() == SourceKind::raw)
-    return false;
-  return (frame.kind() == SourceKind::files && find_main_file(frame) == nullptr) ||
-         restored_format(frame) != FileFormat::safetensors;
-}
-
-void write_converted(const FrameFile& frame, const Destination& destination, bool is_quiet) {
-  frame.check_references();
-  frame.check_budget();
-  std::set<std::string> prefixes;
-  for (const LayoutFile& file : frame.layout().files) prefixes.insert(file.path + ":");
-  std::vector<safetensors::Entry> tensors;
-  for (std::size_t i = 0; i < frame.tensor_count(); ++i) {
-    const std::string& name = frame.info(i).name;
-    tensors.push_back(safetensors::entry_for(name, frame.info(i).dtype, frame.info(i).shape));
-    if (prefixes.contains(name.substr(0, name.find(':') + 1))) refuse_to_merge();
-  }
-  OutputFile output(destination, terminal());
-  const safetensors::Header header = safetensors::make_aligned_header(tensors, {{"format", "pt"}});
-  output.write(header.bytes);
-  Progress progress(destination.path, frame.data_bytes());
-  Bytes data;
-  for (const safetensors::Entry& entry : header.entries) {
-    frame.read(frame.find(entry.name), data);
-    output.write(data);
-    progress.advance(data.size());
-  }
-  output.commit();
-  print_written(output.path(), output.size(), is_quiet);
 }
 
 }  // namespace gradwire::cli

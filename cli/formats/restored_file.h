@@ -30,9 +30,4 @@ void append_restored(const FrameFile& frame, OutputFile& output, const std::stri
 /// Whether the frame holds the same entries as this source. A delta needs no reference for that.
 bool restores_to(const FrameFile& frame, const Source& source);
 
-/// Whether `path` asks for a .safetensors file, which the archive can only give by conversion.
-bool needs_conversion(const FrameFile& frame, const std::string& path);
-/// Writes the tensors, and nothing else of their files, as a .safetensors file.
-void write_converted(const FrameFile& frame, const Destination& destination, bool is_quiet);
-
 }  // namespace gradwire::cli

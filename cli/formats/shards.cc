@@ -11,6 +11,7 @@
 #include "files/io/weight_names.h"
 #include "formats/pickle.h"
 #include "gradwire/model_folder.h"
+#include "io/errors.h"
 #include "io/file_list.h"
 #include "io/input_bytes.h"
 

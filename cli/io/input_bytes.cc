@@ -10,50 +10,27 @@
 #include "io/errors.h"
 
 namespace gradwire::cli {
-namespace {
-
-/// A descriptor that is closed at the end, except for stdin.
-class Descriptor {
- public:
-  explicit Descriptor(const std::string& path)
-      : number_(is_standard_stream(path) ? STDIN_FILENO
-                                         : ::open(path.c_str(), O_RDONLY | O_CLOEXEC)) {
-    if (number_ < 0) fail_errno("cannot open", errno);
-  }
-  ~Descriptor() {
-    if (number_ != STDIN_FILENO) ::close(number_);
-  }
-  Descriptor(const Descriptor&) = delete;
-  Descriptor& operator=(const Descriptor&) = delete;
-  Descriptor(Descriptor&&) = delete;
-  Descriptor& operator=(Descriptor&&) = delete;
-  int number() const { return number_; }
-
- private:
-  int number_;
-};
-
-}  // namespace
 
 std::string shown_input(const std::string& path) {
   return is_standard_stream(path) ? "stdin" : path;
 }
 
 InputBytes::InputBytes(const std::string& path) : path_(path) {
-  const Descriptor descriptor(path);
+  const OpenFile descriptor(is_standard_stream(path) ? ::dup(STDIN_FILENO)
+                                                     : ::open(path.c_str(), O_RDONLY | O_CLOEXEC));
+  if (!descriptor) fail_errno("cannot open", errno);
   struct stat status = {};
-  if (::fstat(descriptor.number(), &status) != 0) fail_errno("cannot read", errno);
+  if (::fstat(descriptor.get(), &status) != 0) fail_errno("cannot read", errno);
   if (S_ISDIR(status.st_mode)) fail_errno("cannot read", EISDIR);
   const bool is_regular = S_ISREG(status.st_mode);
   if (is_regular && !is_standard_stream(path)) attributes_ = attributes_of(status);
   stamp_ = stamp_of(status);
   // Files of /proc say that they have 0 bytes; a redirected stdin may not be at its start.
-  if (is_regular && status.st_size > 0 && ::lseek(descriptor.number(), 0, SEEK_CUR) == 0) {
-    bytes_ =
-        mapping_.emplace(descriptor.number(), static_cast<std::size_t>(status.st_size)).bytes();
+  if (is_regular && status.st_size > 0 && ::lseek(descriptor.get(), 0, SEEK_CUR) == 0) {
+    bytes_ = mapping_.emplace(descriptor.get(), static_cast<std::size_t>(status.st_size)).bytes();
     if (has_writer(path)) hash_ = xxh3_64_in_parts(bytes_, release_pages);
   } else {
-    read_all(descriptor.number());
+    read_all(descriptor.get());
   }
 }
 

@@ -10,14 +10,20 @@
 namespace gradwire::cli {
 namespace {
 
+// Read by the handlers, which may only call functions that are safe in a signal.
+const std::set<std::string>& temporary_paths = temporary_files().paths;
 const pthread_t main_thread = ::pthread_self();
+
+void remove_temporary() {
+  for (const std::string& path : temporary_paths) ::unlink(path.c_str());
+}
 
 void end_by_signal(int signal) {
   if (::pthread_equal(::pthread_self(), main_thread) == 0) {  // a SignalPause holds only there
     ::pthread_kill(main_thread, signal);
     return;
   }
-  remove_noted_files();
+  remove_temporary();
   std::signal(signal, SIG_DFL);
   std::raise(signal);
 }
@@ -25,7 +31,7 @@ void end_by_signal(int signal) {
 void end_by_lost_input(int /*signal*/) {
   constexpr char kMessage[] =
       "gradwire: an input file became shorter, or unreadable, while in use\n";
-  remove_noted_files();
+  remove_temporary();
   if (::write(STDERR_FILENO, kMessage, sizeof(kMessage) - 1) < 0) ::_exit(kExitIo);
   ::_exit(kExitIo);
 }

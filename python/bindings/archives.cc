@@ -276,11 +276,6 @@ class HeldArchive {
 
   bool needs_reference(std::size_t index) const { return reader_.needs_reference(index); }
 
-  void check_reference(std::size_t index, const InputBytes& elements) const {
-    const nb::gil_scoped_release released;
-    reader_.check_reference(index, span_of(elements));
-  }
-
   void apply(std::size_t index, const OutputBytes& elements) const {
     const nb::gil_scoped_release released;
     reader_.apply(index, span_of(elements));
@@ -429,7 +424,6 @@ void bind_archives(nb::module_& module) {
       .def("arrays", &HeldArchive::arrays, "numpy_dtype"_a)
       .def("tensor_into", &HeldArchive::tensor_into, "index"_a, "out"_a.noconvert())
       .def("needs_reference", &HeldArchive::needs_reference, "index"_a)
-      .def("check_reference", &HeldArchive::check_reference, "index"_a, "elements"_a.noconvert())
       .def("apply", &HeldArchive::apply, "index"_a, "elements"_a.noconvert())
       .def("tensor_from", &HeldArchive::tensor_from, "index"_a, "reference"_a.noconvert())
       .def("range", &HeldArchive::range, "index"_a, "first"_a, "last"_a);

@@ -43,15 +43,14 @@ void bind_staging(nb::module_& module) {
 }
 
 using Path = std::filesystem::path;
-using Read = std::function<InputBytes(const std::string&)>;
-using Notify = std::function<void(const Path&, const std::string&)>;
 
 /// A FileError of the store becomes the library's error, so that the update goes around the file.
-files::Fetch fetch_by(const Read& read) {
-  return [read](const std::string& name) {
+files::Fetch fetch_by(nb::handle backend, const char* method) {
+  return [backend, method](const std::string& name) {
     const nb::gil_scoped_acquire acquired;
     try {
-      const auto data = std::make_shared<const InputBytes>(read(name));
+      const auto data =
+          std::make_shared<InputBytes>(nb::cast<InputBytes>(backend.attr(method)(name)));
       return files::SharedBytes{.bytes = span_of(*data), .owner = data};
     } catch (const nb::python_error& error) {
       if (!error.matches(nb::module_::import_("gradwire.errors").attr("FileError"))) throw;
@@ -66,21 +65,22 @@ files::Fetch fetch_by(const Read& read) {
   };
 }
 
-files::UpdateResult update_checkpoint(versioning::Index& index, const Read& read,
-                                      const Read& read_start, files::UpdateRequest request,
-                                      const Notify& warn, const Notify& announce_wait) {
-  request.listener.warn = warn;
-  request.listener.announce_wait = announce_wait;
+/// `backend` is a gradwire._weights.checkpoint.UpdateCallbacks.
+files::UpdateResult update_checkpoint(versioning::Index& index, nb::handle backend,
+                                      files::UpdateRequest request) {
+  const auto notify_by = [backend](const char* method) {
+    return nb::cast<decltype(files::Listener::warn)>(backend.attr(method));
+  };
+  request.fetch = fetch_by(backend, "fetch");
+  request.fetch_start = fetch_by(backend, "fetch_start");
+  request.listener.warn = notify_by("warn");
+  request.listener.announce_wait = notify_by("announce_wait");
   request.listener.advance = [](std::uint64_t /*bytes*/) {
     const nb::gil_scoped_acquire acquired;
     if (PyErr_CheckSignals() != 0) throw nb::python_error();
   };
-  const files::StoreAccess store{.index = &index,
-                                 .fetch = fetch_by(read),
-                                 .fetch_start = fetch_by(read_start),
-                                 .is_remote = true};
   const nb::gil_scoped_release released;
-  return files::update_checkpoint(store, request);
+  return files::update_checkpoint(index, request);
 }
 
 }  // namespace
@@ -90,12 +90,8 @@ void bind_checkpoint(nb::module_& module) {
   bind_safetensors(module);
   bind_staging(module);
   nb::class_<UpdateRequest>(module, "UpdateRequest")
-      .def(nb::init<>())
-      .def_rw("output", &UpdateRequest::output)
-      .def_rw("is_folder", &UpdateRequest::is_folder)
-      .def_rw("start", &UpdateRequest::start)
-      .def_rw("version", &UpdateRequest::version, nb::arg("version").none())
-      .def_rw("threads", &UpdateRequest::threads)
+      .def(nb::init<Path, bool, Path, std::optional<std::uint64_t>, int>(), nb::arg("output"),
+           nb::arg("is_folder"), nb::arg("start"), nb::arg("version").none(), nb::arg("threads"))
       .def_rw("is_subset", &UpdateRequest::is_subset)
       .def_rw("rename", &UpdateRequest::rename);
   nb::class_<UpdateResult>(module, "UpdateResult")

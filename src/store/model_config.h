@@ -1,4 +1,4 @@
-// Reads the JSON files of a model folder, which Python has written.
+// Reads the configuration of a model.
 #pragma once
 
 #include <filesystem>

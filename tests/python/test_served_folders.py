@@ -62,13 +62,13 @@ def write(folder, files):
         Path(folder, name).write_bytes(content)
 
 
-def refuse(caller, words, code=1):
+def refuse(caller, words, code=1, path="out/"):
     before = contents("out")
     if caller == "command":
-        run("checkout", "-f", "store", "-o", "out/", code=code, warns=words)
+        run("checkout", "-f", "store", "-o", path, code=code, warns=words)
     else:
         with pytest.raises(gradwire.GradwireError, match=words):
-            update(caller)
+            update(caller, path)
     assert contents("out") == before
 
 
@@ -185,7 +185,7 @@ def test_no_file_is_removed_through_a_linked_folder(caller):
 @pytest.mark.parametrize(
     ("config", "words"),
     [
-        (b"{}", "config.json describes a model whose tensor 'c'"),
+        (b"{}", "config.json is for another shape of 'c'"),
         (b'{"transformers_weights": "lost.safetensors"}', "lacks"),
     ],
 )
@@ -203,6 +203,13 @@ def test_an_unreadable_configuration_is_not_passed_over(caller):
     write("out", {"config.json": b'{"transformers_weights": "tuned.safet'})
     gradwire.WeightPublisher("store").publish(1, weights(1))
     refuse(caller, "config.json is no valid JSON", code=3)
+
+
+@both_callers
+def test_files_that_share_tensor_names_are_not_merged(caller):
+    write("twins", dict.fromkeys(["a.safetensors", "b.safetensors"], model(weights(1))))
+    publish("twins")
+    refuse(caller, "must be a folder", path="out/w.safetensors")
 
 
 @both_callers
@@ -241,14 +248,15 @@ def test_the_root_of_a_volume_can_be_published_continued_and_updated():
     assert contents("out") == contents("new")
 
 
-@pytest.mark.parametrize("source", ["tensors", "new", "new.safetensors", "new.npz"])
+@pytest.mark.parametrize("source", ["tensors", "nested", "new", "new.safetensors", "new.npz"])
 @pytest.mark.parametrize("start", [None, "old.safetensors"])
 def test_both_callers_write_the_same_file(source, start):
     Path("old.safetensors").write_bytes(model(dict(reversed(weights(0).items()))))
     Path("new.safetensors").write_bytes(model(weights(1)))
     np.savez("new.npz", **weights(1))
-    if source == "tensors":
-        gradwire.WeightPublisher("store").publish(1, weights(1))
+    if source in ("tensors", "nested"):
+        state = weights(1) | ({"schedule": [1, 2]} if source == "nested" else {})
+        gradwire.WeightPublisher("store").publish(1, state)
     else:
         publish(source)
     for caller in ("command", "python"):

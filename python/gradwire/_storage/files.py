@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import os
 import re
@@ -58,27 +59,21 @@ def write_atomically(
 ) -> None:
     """may_overwrite: on a mount without rename, write over an existing file rather than fail."""
     files = _core.StagedFiles("")
-    with errors_name(path):
+    with errors_name(path), contextlib.ExitStack() as stack:
+        stack.callback(files.discard)
+        # Locks may be local to each machine, so machines that save one file use different names.
+        owner, exists = ascii(os.uname().nodename), path.exists()
+        descriptor, temporary = _core.create_temporary_for(
+            path, 0o600 if exists else 0o666, owner, files.has_temporary
+        )
         try:
-            _stage(files, path, data)
-            files.commit(not may_overwrite)
+            if exists and not _core.copy_access(path, descriptor):
+                problem = "its owner or group cannot be kept, so they may be unable to read it"
+                warnings.warn(f"{path}: {problem}", stacklevel=2)
+            with open(descriptor, "wb", closefd=False) as file:
+                file.write(data)
+            os.fsync(descriptor)
         finally:
-            files.discard()
-
-
-def _stage(files: _core.StagedFiles, path: Path, data: bytes | memoryview | mmap.mmap) -> None:
-    """Write a temporary file that will become ``path``, with the access rights of that file."""
-    # Locks may be local to each machine, so machines that save the same file use different names.
-    owner, exists = ascii(os.uname().nodename), path.exists()
-    mode = 0o600 if exists else 0o666
-    descriptor, temporary = _core.create_temporary_for(path, mode, owner, files.has_temporary)
-    try:
-        if exists and not _core.copy_access(path, descriptor):
-            problem = "its owner or group cannot be kept, so they may be unable to read it"
-            warnings.warn(f"{path}: {problem}", stacklevel=2)
-        with open(descriptor, "wb", closefd=False) as file:
-            file.write(data)
-        os.fsync(descriptor)
-    finally:
-        files.add(temporary, path, descriptor)
-        os.close(descriptor)
+            files.add(temporary, path, descriptor)
+            os.close(descriptor)
+        files.commit(not may_overwrite)

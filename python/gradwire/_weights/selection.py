@@ -127,18 +127,13 @@ class Selection:
         published = self.renamed(names)
         found = adapt.match(published, tensors)
         for new, name in published.items():
-            if new not in found:
-                self.check_may_skip(name, new)
+            if new not in found and not self.subset:
+                called = "of this name" if new == name else f"named {new!r}"
+                raise ArgumentError(
+                    f"tensor {name!r}: the version has it, but the target has no tensor {called}; "
+                    "pass subset=True to WeightSubscriber to skip it, or rename= to map names"
+                )
         return {name: found[new] for new, name in published.items() if new in found}
-
-    def check_may_skip(self, name: str, new: str) -> None:
-        """name: a tensor of the version that the target lacks. new: what it is renamed to."""
-        if not self.subset:
-            called = "of this name" if new == name else f"named {new!r}"
-            raise ArgumentError(
-                f"tensor {name!r}: the version has it, but the target has no tensor {called}; "
-                "pass subset=True to WeightSubscriber to skip it, or rename= to map names"
-            )
 
     def _target(
         self, name: str, tensor: Any, dtype: str, shape: tuple[int, ...]

@@ -12,7 +12,7 @@ from gradwire._coding.options import _whole_number, optional_function, thread_co
 from gradwire._coding.packed import Packed
 from gradwire._coding.spared import Exact, Sparing
 from gradwire._core import VersionFile
-from gradwire._storage.files import url_of
+from gradwire._storage.files import local_path, url_of
 from gradwire._storage.places import errors_name
 from gradwire._tensors.arrays import (
     Bytes,
@@ -28,7 +28,7 @@ from gradwire._tensors.nested import STRUCTURE, unflatten
 from gradwire._weights import chain as _chain
 from gradwire._weights.backends import open_store
 from gradwire._weights.chain import BadFileError, Kinds, Link, NotHeldError
-from gradwire._weights.checkpoint import update_files
+from gradwire._weights.checkpoint import UpdateCallbacks
 from gradwire._weights.index import Index
 from gradwire._weights.selection import Part, Placement, Rename, Selection, Slices
 from gradwire.errors import ArgumentError, CorruptError, FileError, GradwireError, TruncatedError
@@ -170,8 +170,8 @@ class WeightSubscriber:
         Local tensors are recognized by their hashes, so only the deltas since their version are
         fetched, also by a new process; an anchor is fetched if they match no version. Files that
         differ are replaced together once all are written. A crash leaves no mixture, and missing
-        or truncated shards are restored. Writers of one checkpoint take turns. ``subset`` and
-        ``rename`` apply as in ``update``.
+        or truncated shards are restored. Writers of one checkpoint take turns, except on
+        mounted object stores. ``subset`` and ``rename`` apply as in ``update``.
         Raises as ``update``, and ArgumentError if the version does not fit the checkpoint.
         """
         if self._selection.cast or self._selection.slices:
@@ -181,7 +181,14 @@ class WeightSubscriber:
         self._store.receive()
         if version is not None:
             version = _whole_number("version", version, 0, 2**63 - 1)
-        result = update_files(self._index, path, start, version, self._selection, self._threads)
+        output, base = local_path(path), "" if start is None else local_path(start)
+        with errors_name(None):
+            is_folder = output.is_dir() or output.suffix.lower() != ".safetensors"
+            request = _core.UpdateRequest(output, is_folder, base, version, self._threads)
+            request.is_subset = self._selection.subset
+            if self._selection.rename is not None:
+                request.rename = self._selection.renamed
+            result = _core.update_checkpoint(self._index, UpdateCallbacks(self._store), request)
         wanted, used = result.version, result.used
         self._last = wanted.version, wanted.state
         return UpdateReport(

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <limits>
+#include <map>
 #include <utility>
 
 #include <fmt/format.h>
@@ -198,6 +199,31 @@ void FrameFile::read(std::size_t index, std::vector<std::uint8_t>& data) const {
   read(index, std::span(data));
 }
 
+void FrameFile::read_file(const LayoutFile& file,
+                          const std::function<void(ByteSpan)>& write) const {
+  std::map<std::size_t, Bytes> open;
+  std::uint64_t open_bytes = 0;
+  Bytes spare;
+  for (const auto& [index, bytes, offset] : file.segments) {
+    if (bytes == 0) continue;
+    Bytes& data = open[index];
+    if (data.empty()) {
+      const TensorInfo& entry = info(index);
+      // Beyond one tensor and one block, these are views that share a storage.
+      open_bytes += entry.original_bytes;
+      if (open.size() > 2) check_budget(open_bytes - std::min(open_bytes, delta_bytes_));
+      if (entry.original_bytes > kBlockBytes) data.swap(spare);
+      read(index, data);
+      to_file_bytes(layout_.entries[index], entry.dtype, entry.shape, data);
+    }
+    write(ByteSpan(data).subspan(offset, bytes));
+    if (offset + bytes < data.size()) continue;
+    open_bytes -= info(index).original_bytes;
+    if (data.capacity() > spare.capacity()) data.swap(spare);
+    open.erase(index);
+  }
+}
+
 std::vector<std::uint8_t> FrameFile::range(std::size_t index, std::uint64_t first,
                                            std::uint64_t last) const {
   return with_name(info(index).name, [&] {
@@ -224,10 +250,6 @@ void FrameFile::check_budget() const {
 
 void FrameFile::check_budget(std::uint64_t bytes) const {
   check_limit(bytes, default_max_output(bytes_.size()));
-}
-
-void FrameFile::check_interleaved(std::uint64_t bytes) const {
-  check_budget(bytes - std::min(bytes, delta_bytes_));
 }
 
 bool looks_like_frame(std::span<const std::uint8_t> bytes) {

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
@@ -58,6 +59,8 @@ class FrameFile {
   }
   /// The same into a vector, which gets the tensor's size if the budget allows it.
   void read(std::size_t index, std::vector<std::uint8_t>& data) const;
+  /// Passes on the bytes of a file of the layout. An entry stays in memory until its last byte.
+  void read_file(const LayoutFile& file, const std::function<void(ByteSpan)>& write) const;
   /// Compares the checksum of a delta, which needs no reference.
   void check_delta(std::size_t index) const;
   std::vector<std::uint8_t> range(std::size_t index, std::uint64_t first, std::uint64_t last) const;
@@ -69,8 +72,6 @@ class FrameFile {
   /// Throws Error(limit) when header and tensors are more bytes than the caller of the program
   /// allows. Deltas do not count: they restore to as much as their references have.
   void check_budget() const;
-  /// Throws Error(limit) unless entries of so many bytes may be in memory together.
-  void check_interleaved(std::uint64_t bytes) const;
   /// Throws ReferenceError for a delta that has no reference of its size, as read() does.
   void check_references() const;
   /// Whether reading an entry has thrown, which tells such errors from those of the output.

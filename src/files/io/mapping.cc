@@ -11,7 +11,6 @@
 #include <sys/mman.h>
 
 #include "files/io/errors.h"
-#include "store/system_calls.h"
 
 namespace gradwire::files {
 namespace {
@@ -30,7 +29,7 @@ LiveMappings& live_mappings() {
 
 Mapping::Mapping(const std::string& path) {
   // NOLINTNEXTLINE(cppcoreguidelines-pro-type-vararg): POSIX declares it so.
-  const staging::OpenFile file(::open(path.c_str(), O_RDONLY | O_CLOEXEC));
+  const OpenFile file(::open(path.c_str(), O_RDONLY | O_CLOEXEC));
   struct stat status = {};
   if (!file || ::fstat(file.get(), &status) != 0) fail_errno("cannot read " + path, errno, path);
   map(file.get(), status.st_size, path);

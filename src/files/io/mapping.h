@@ -6,8 +6,11 @@
 #include <string>
 #include <vector>
 
+#include "store/system_calls.h"
+
 namespace gradwire::files {
 
+using staging::OpenFile;
 using Bytes = std::vector<std::uint8_t>;
 using ByteSpan = std::span<const std::uint8_t>;
 

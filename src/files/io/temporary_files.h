@@ -3,6 +3,8 @@
 
 #include <array>
 #include <csignal>
+#include <mutex>
+#include <set>
 #include <string>
 
 namespace gradwire::files {
@@ -12,8 +14,13 @@ inline constexpr std::array kEndingSignals = {SIGINT, SIGTERM, SIGHUP};
 /// Holds kEndingSignals back while it lives, so that a file and its note appear together.
 class SignalPause {
  public:
-  SignalPause();
-  ~SignalPause();
+  SignalPause() {
+    sigset_t set;
+    sigemptyset(&set);
+    for (const int signal : kEndingSignals) sigaddset(&set, signal);
+    ::pthread_sigmask(SIG_BLOCK, &set, &before_);
+  }
+  ~SignalPause() { ::pthread_sigmask(SIG_SETMASK, &before_, nullptr); }
   SignalPause(const SignalPause&) = delete;
   SignalPause& operator=(const SignalPause&) = delete;
   SignalPause(SignalPause&&) = delete;
@@ -23,12 +30,30 @@ class SignalPause {
   sigset_t before_ = {};
 };
 
-/// Call both under a SignalPause.
-void note_temporary_file(const std::string& path);
-void forget_temporary_file(const std::string& path);
-bool is_temporary_file_noted(const std::string& path);
+struct TemporaryFiles {
+  std::mutex mutex;
+  std::set<std::string> paths;  ///< It changes only under a SignalPause.
+};
 
-/// This is safe in a signal handler, if only the handler's thread notes files.
-void remove_noted_files();
+/// It is never destroyed, because a signal may arrive during exit().
+inline TemporaryFiles& temporary_files() {
+  static auto* const instance = new TemporaryFiles;  // NOLINT(*-non-const-global-variables)
+  return *instance;
+}
+
+inline void note_temporary_file(const std::string& path) {
+  const std::scoped_lock lock(temporary_files().mutex);
+  temporary_files().paths.insert(path);
+}
+
+inline void forget_temporary_file(const std::string& path) {
+  const std::scoped_lock lock(temporary_files().mutex);
+  temporary_files().paths.erase(path);
+}
+
+inline bool is_temporary_file_noted(const std::string& path) {
+  const std::scoped_lock lock(temporary_files().mutex);
+  return temporary_files().paths.contains(path);
+}
 
 }  // namespace gradwire::files

@@ -6,6 +6,7 @@
 #include <string_view>
 
 #include "files/io/text.h"
+#include "store/system_calls.h"
 
 namespace gradwire::files {
 namespace {
@@ -13,6 +14,19 @@ namespace {
 namespace fs = std::filesystem;
 
 constexpr std::string_view kShardPattern = "-00000-of-00000";
+
+/// The last is a folder, in which each .jinja file is a chat template.
+constexpr std::array kTokenizerSettings = {
+    "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json",
+    "chat_template.jinja",   "chat_template.json",      "additional_chat_templates",
+};
+
+/// Tokenizer classes choose among these by which of them exist.
+constexpr std::array kVocabularies = {
+    "tokenizer.json", "tokenizer.model", "tekken.json",         "tiktoken.model",
+    "vocab.json",     "vocab.txt",       "merges.txt",          "bpe.codes",
+    "spiece.model",   "spm.model",       "sentencepiece.model", "sentencepiece.bpe.model",
+};
 
 bool ends_like_shard(std::string_view stem) {
   const auto matches = [](char wanted, char c) {
@@ -125,6 +139,41 @@ std::string stale_weights_text(const fs::path& path) {
   return path.string() +
          " belongs to another version, and would be loaded with or instead of the new weights; "
          "remove it, or choose another output";
+}
+
+PathSet companions_of(const PathSet& files) {
+  PathSet companions;
+  for (const fs::path& file : files) {
+    const std::string name = file.filename();
+    const auto add = [&](const char* other) { companions.insert(file.parent_path() / other); };
+    // Without a file of their own, the defaults for generation follow from config.json.
+    if (name == "config.json")
+      std::ranges::for_each(std::array{"config.json", "generation_config.json"}, add);
+    const bool is_vocabulary = std::ranges::count(kVocabularies, name) > 0;
+    if (is_vocabulary) std::ranges::for_each(kVocabularies, add);
+    // Settings that come without a vocabulary still need the one that is there.
+    if (is_vocabulary || name == "tokenizer_config.json")
+      std::ranges::for_each(kTokenizerSettings, add);
+  }
+  return companions;
+}
+
+bool is_among(const fs::path& file, const PathSet& companions) {
+  return companions.contains(file) ||
+         (file.extension() == ".jinja" && companions.contains(file.parent_path()));
+}
+
+PathSet present_in(const fs::path& folder, const PathSet& companions) {
+  PathSet found;
+  for (const fs::path& name : companions) {
+    const std::optional<struct stat> status = staging::status_of(folder / name);
+    if (status && !S_ISDIR(status->st_mode)) found.insert(name);
+    if (!status || !S_ISDIR(status->st_mode)) continue;
+    for (const fs::path& path : fs::directory_iterator(folder / name)) {
+      if (is_among(name / path.filename(), companions)) found.insert(name / path.filename());
+    }
+  }
+  return found;
 }
 
 }  // namespace gradwire::files

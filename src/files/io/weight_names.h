@@ -4,6 +4,7 @@
 #include <array>
 #include <filesystem>
 #include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -56,5 +57,18 @@ struct StaleFile {
 std::vector<StaleFile> find_stale_weights(const std::vector<std::filesystem::path>& outputs);
 /// The message that refuses such a file.
 std::string stale_weights_text(const std::filesystem::path& path);
+
+/// The paths are relative to a model folder.
+using PathSet = std::set<std::filesystem::path>;
+
+/// Returns the names of all files that are loaded together with one of `files`, as parts of the
+/// same configuration or tokenizer. One of another origin would override or extend that.
+PathSet companions_of(const PathSet& files);
+
+/// Whether a name from companions_of() stands for the file.
+bool is_among(const std::filesystem::path& file, const PathSet& companions);
+
+/// Returns the files of the folder that those names stand for. Throws filesystem_error.
+PathSet present_in(const std::filesystem::path& folder, const PathSet& companions);
 
 }  // namespace gradwire::files

@@ -54,13 +54,13 @@ LocalTensors::File* LocalTensors::add_file(const fs::path& path) try {
     }
     // In the version of a folder, the header is an entry too.
     add(file, joined_tensor("", {bytes.first(header->bytes.size())}));
-    file.header = std::move(header);
+    file.is_safetensors = true;
+    file.entries = std::move(header->entries);
   }
   add(file, joined_tensor(std::string(kSingleName), {bytes}));
-  if (!file.header && parse_) {
+  if (!file.is_safetensors && parse_) {
     for (LocalTensor& tensor : parse_(path, bytes)) add(file, std::move(tensor));
   }
-  file.is_parsed = file.header || parse_;
   return &file;
 } catch (const Error&) {
   return nullptr;
@@ -77,7 +77,7 @@ void LocalTensors::add_model(const fs::path& path) {
 void LocalTensors::add_earlier(const fs::path& path, const FrameFile& frame,
                                const LayoutFile& published) {
   File* const file = add_file(path);
-  if (file == nullptr || file->is_parsed) return;
+  if (file == nullptr || file->is_safetensors || parse_) return;
   const ByteSpan bytes = file->mapping.bytes();
   std::uint64_t size = 0;
   for (const Segment& segment : published.segments) size += segment.bytes;

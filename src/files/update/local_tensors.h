@@ -38,10 +38,9 @@ class LocalTensors {
     explicit File(const std::string& path) : mapping(path) {}
 
     Mapping mapping;
-    /// It is set for a complete .safetensors file, and describes the first of `tensors`.
-    std::optional<safetensors::Header> header;
     std::deque<LocalTensor> tensors;
-    bool is_parsed = false;
+    bool is_safetensors = false;              ///< It is a complete one.
+    std::vector<safetensors::Entry> entries;  ///< They describe the first of `tensors` then.
   };
 
   /// `parse` may be null.

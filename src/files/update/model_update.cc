@@ -1,138 +1,143 @@
 #include "files/update/model_update.h"
 
-#include <algorithm>
-#include <cctype>
-
-#include "files/formats/segments.h"
 #include "files/io/errors.h"
 #include "files/io/output_file.h"
 #include "files/io/output_lock.h"
-#include "files/io/text.h"
-#include "files/update/loader_files.h"
+#include "files/io/weight_names.h"
 #include "files/update/stored_version.h"
 #include "files/update/update_plan.h"
-#include "store/system_calls.h"
 
 namespace gradwire::files {
 namespace {
 
 namespace fs = std::filesystem;
+using Sink = std::function<void(ByteSpan)>;
 
 /// An update starts over at most so often because a writer has changed the store.
 constexpr int kUpdateAttempts = 16;
 
-/// One attempt at an update, with the output's lock.
+VersionContent content_of(const FrameFile& frame, bool is_readable) {
+  VersionContent version{.tensors = {}, .frame = &frame, .local = {}, .is_readable = is_readable};
+  for (std::size_t i = 0; i < frame.tensor_count(); ++i) {
+    const TensorInfo& info = frame.info(i);
+    const auto entry = safetensors::entry_for(info.name, info.dtype, info.shape);
+    version.tensors.push_back({.entry = entry, .original = frame.original(i)});
+  }
+  return version;
+}
+
+void read_shard(const VersionContent& version, const UpdatePlan& plan,
+                const safetensors::Header& header, const Sink& sink) {
+  sink(header.bytes);
+  Bytes data;
+  for (const safetensors::Entry& entry : header.entries) {
+    if (plan.kept.contains(entry.name)) {
+      const auto& [file, offset] = plan.kept.at(entry.name);
+      const Mapping old(file);
+      if (old.bytes().size() < offset + entry.bytes) fail(ErrorKind::io, file.string() + " shrank");
+      sink(old.bytes().subspan(offset, entry.bytes));
+    } else if (version.frame == nullptr) {
+      sink(version.local[plan.indices.at(entry.name)]->data);
+    } else {
+      version.frame->read(plan.indices.at(entry.name), data);
+      sink(data);
+    }
+  }
+}
+
 class Update {
  public:
-  Update(const StoreAccess& store, const UpdateRequest& request, bool is_new)
-      : store_(&store),
+  Update(versioning::Index& index, const UpdateRequest& request)
+      : index_(&index),
         request_(&request),
-        is_new_(is_new),
-        lock_(request.output, request.is_folder, true, request.listener) {}
+        output_(request.output),
+        is_new_(!staging::status_of(output_)),
+        lock_(output_, request.is_folder, true, request.listener) {}
 
   UpdateResult run() {
-    const UpdateRequest& request = *request_;
-    if (request.is_folder || has_extension(request.output.native(), ".safetensors"))
-      is_locked_ = lock_.acquire();
-    // The newest version and the local tensors are looked up only after other writers have
-    // finished.
-    store_->index->refresh();
-    result_.version = store_->index->find(request.version);
-    LocalTensors local(request.parse_local);
-    if (const std::optional<VersionContent> held = held_version(local)) {
-      write(*held);
-    } else {
-      restore(local);
+    is_locked_ = is_checkpoint(*request_) && lock_.acquire();
+    index_->refresh();  // The newest version is the one after the wait for other writers.
+    for (int attempt = 1; !is_version_open_; ++attempt) {
+      try {
+        result_.version = index_->find(request_->version);
+        LocalTensors local(request_->parse_local);
+        const std::optional<VersionContent> held = held_version(local);
+        held ? write(*held) : restore(local);
+      } catch (const Error&) {
+        // A writer may have removed the files that the manifest listed. Open ones stay readable.
+        if (is_version_open_ || attempt == kUpdateAttempts || !index_->refresh()) throw;
+      }
     }
     lock_.release();  // The lock file must be gone before the folder becomes read-only.
     if (root_) root_->finish();
     return result_;
   }
 
-  bool is_version_open() const { return is_version_open_; }
-
  private:
-  void warn(const std::vector<std::pair<fs::path, std::string>>& warnings) {
-    for (const auto& warning : warnings) {
-      if (warned_.insert(warning).second) request_->listener.warn(warning.first, warning.second);
-    }
+  void warn(const fs::path& path, const std::string& text) {
+    if (warned_.emplace(path, text).second) request_->listener.warn(path, text);
   }
 
   /// The .safetensors files of the output, or else those of `start`.
   std::vector<fs::path> local_shards() const {
     std::vector<fs::path> shards;
-    for (const fs::path& place : {request_->output, request_->start}) {
-      if (const auto model = intact_model_in(place)) {
-        for (const auto& [name, tensors] : model->shards) shards.push_back(place / name);
-        break;
-      }
+    for (const fs::path& place : {output_, request_->start}) {
       if (fs::exists(place) && !fs::is_directory(place)) return {place};
+      const auto model = intact_model_in(place).value_or(versioning::LocalModel());
+      for (const auto& [name, tensors] : model.shards) shards.push_back(place / name);
+      if (!shards.empty()) break;
     }
     return shards;
   }
 
   /// Whether the version has nothing besides its tensors that the output takes.
-  bool has_only_tensors(const VersionFile& file) try {
-    const SourceKind kind = peek_source_kind(store_->fetch_start(file.name()).bytes);
+  bool has_only_tensors(const std::string& name) try {
+    const Fetch& fetch = request_->fetch_start ? request_->fetch_start : request_->fetch;
+    const SourceKind kind = peek_source_kind(fetch(name).bytes);
     return kind == SourceKind::none || (request_->is_folder && kind != SourceKind::files);
-  } catch (const SystemError& error) {
-    if (error.number != ENOENT) return false;
-    // A store may be copied without the anchor that its subscribers started from.
-    warn({{request_->output,
-           "it has the version's weights, but any other files of the version stay unchecked, "
-           "because the store lacks " +
-               file.name()}});
+  } catch (const Error& error) {
+    // A store may be copied without the anchor that its subscribers have started from.
+    const auto* const system = dynamic_cast<const SystemError*>(&error);
+    if (system == nullptr || system->number != ENOENT) return false;
+    warn(output_, "only its weights are known to be current, because the store lacks " + name);
     return true;
-  } catch (const Error&) {
-    return false;  // Opening the file goes around the damage, or reports it.
   }
 
   /// Returns the version without any file of the store, if it is exactly the local tensors.
   std::optional<VersionContent> held_version(LocalTensors& local) {
     const VersionFile& wanted = result_.version;
-    const std::optional<VersionFile> delta = store_->index->delta_of(wanted.version);
-    const bool is_checkpoint =
-        request_->is_folder || has_extension(request_->output.native(), ".safetensors");
-    if (!is_checkpoint || (delta && !store_->is_remote)) return std::nullopt;
+    const std::optional<VersionFile> delta = index_->delta_of(wanted.version);
+    if (!is_checkpoint(*request_) || (delta && !request_->fetch_start)) return std::nullopt;
     VersionContent held;
-    std::vector<LocalTensor*> tensors;
     std::uint64_t bytes = 0;
     for (const fs::path& path : local_shards()) {
       LocalTensors::File* const file = local.add_file(path);
-      if (file == nullptr || !file->header) return std::nullopt;
-      for (std::size_t i = 0; i < file->header->entries.size(); ++i) {
-        held.tensors.push_back({.entry = file->header->entries[i], .original = tensors.size()});
-        held.local_data.push_back(tensors.emplace_back(&file->tensors[i])->data);
-        bytes += tensors.back()->bytes;
+      if (file == nullptr || !file->is_safetensors) return std::nullopt;
+      for (std::size_t i = 0; i < file->entries.size(); ++i) {
+        held.tensors.push_back({.entry = file->entries[i], .original = held.local.size()});
+        bytes += held.local.emplace_back(&file->tensors[i])->bytes;
       }
     }
-    if (tensors.empty() || bytes != wanted.dense_bytes) return std::nullopt;
+    if (held.local.empty() || bytes != wanted.dense_bytes) return std::nullopt;
     std::vector<versioning::HashedTensor> hashed;
-    for (const auto& [entry, index] : held.tensors) {
-      std::string dtype = entry.dtype;
-      for (char& letter : dtype) letter = static_cast<char>(std::tolower(letter));
-      hashed.push_back({.name = entry.name,
-                        .dtype = dtype,
-                        .shape = entry.shape,
-                        .hash = tensors[index]->hash()});
+    for (auto [entry, index] : held.tensors) {
+      for (char& letter : entry.dtype) letter = static_cast<char>(std::tolower(letter));
+      // NOLINTNEXTLINE(modernize-use-designated-initializers): The fields have the same names.
+      hashed.push_back({entry.name, entry.dtype, entry.shape, held.local[index]->hash()});
       request_->listener.advance(0);
     }
-    if (versioning::state_hash(hashed) != wanted.state || !has_only_tensors(delta.value_or(wanted)))
-      return std::nullopt;
-    return held;
+    if (versioning::state_hash(hashed) != wanted.state) return std::nullopt;
+    return has_only_tensors(delta.value_or(wanted).name()) ? std::optional(held) : std::nullopt;
   }
 
   /// Returns the entries that the update reads, and adds the local files that may have them.
   std::set<std::size_t> needed_entries(const FrameFile& frame, LocalTensors& local) const {
-    VersionContent version(frame);
-    version.is_readable = false;
-    const UpdatePlan plan = plan_update(version, *request_);
-    for (const fs::path& place : {request_->output, request_->start}) {
+    const UpdatePlan plan = plan_update(content_of(frame, false), *request_);
+    for (const fs::path& place : {output_, request_->start}) {
       if (place.empty()) continue;
       local.add_model(place);
-      for (const LayoutFile* const file : plan.published) {
-        if (!file->path.empty()) local.add_earlier(place / file->path, frame, *file);
-      }
+      for (const LayoutFile* file : plan.published)
+        local.add_earlier(place / file->path, frame, *file);
     }
     std::set<std::size_t> entries = plan.entries();
     for (std::size_t i = 0; plan.is_other_file && i < frame.tensor_count(); ++i) entries.insert(i);
@@ -140,14 +145,13 @@ class Update {
   }
 
   void restore(LocalTensors& local) {
-    StoredVersion stored(*store_->index, store_->fetch, result_.version.version, request_->threads);
+    StoredVersion stored(*index_, request_->fetch, result_.version.version, request_->threads);
     const auto needed = [&](const FrameFile& frame) { return needed_entries(frame, local); };
-    const bool may_continue = !request_->start.empty() || fs::exists(request_->output);
-    for (bool is_written = false; !is_written;) {
+    const bool may_continue = !request_->start.empty() || fs::exists(output_);
+    while (!is_version_open_) {
       const StoredFile& file = may_continue ? stored.open(local, needed) : stored.open();
       try {
-        write(VersionContent(file.frame()));
-        is_written = true;
+        write(content_of(file.frame(), true));
       } catch (const Error& error) {
         if (!stored.avoid_cause_of(error)) throw;
         is_version_open_ = false;
@@ -157,123 +161,86 @@ class Update {
     result_.unreadable = stored.unreadable();
   }
 
-  /// Makes the output folder writable. Returns true if only that has let it be locked.
-  bool open_folder(const UpdatePlan& plan) {
-    OutputFolder& root = root_.emplace(request_->output, plan.folders, request_->may_replace);
-    if (!plan.files.access_like.empty()) {
-      root.inherit_access();
-    } else if (is_new_) {
-      root.adopt_root();
-    }
-    root.prepare(".");
-    return !is_locked_ && lock_.acquire();
-  }
-
   void write(const VersionContent& version) {
     is_version_open_ = true;
     UpdatePlan plan = plan_update(version, *request_);
-    if (request_->is_folder && !root_ && open_folder(plan)) plan = plan_update(version, *request_);
-    OutputBatch batch(request_->output);
-    // Preparing the path refuses a linked subfolder, whose files are not the output's to remove.
-    for (const fs::path& path : plan.files.obsolete) {
-      if (root_)
-        batch.files().add_obsolete(root_->prepare(path.lexically_relative(request_->output)));
+    if (request_->is_folder && !root_) {
+      root_.emplace(output_, plan.folders, request_->may_replace);
+      if (!plan.access_like.empty()) root_->inherit_access();
+      if (plan.access_like.empty() && is_new_) root_->adopt_root();
+      root_->prepare(".");
+      // A read-only folder could not be locked until now.
+      if (!is_locked_ && lock_.acquire()) plan = plan_update(version, *request_);
     }
-    warn(plan.files.warnings);
-    if (plan.is_other_file) return request_->write_other_file(*version.frame);
-    if (version.frame != nullptr) version.frame->check_budget();
-    write_files(version, plan, batch);
-    if (root_) commit_folder(*root_, batch);
+    OutputBatch batch(output_);
+    // Preparing the path refuses a linked subfolder, whose files are not the output's to remove.
+    for (const fs::path& path : plan.obsolete) {
+      if (root_) batch.files().add_obsolete(root_->prepare(path.lexically_relative(output_)));
+    }
+    for (const auto& [path, text] : plan.warnings) warn(path, text);
+    plan.is_other_file ? request_->write_other_file(*version.frame) : stage(version, plan, batch);
+    if (root_) root_->create_empty();
+    const PathSet loaded = companions_of({"config.json", "tokenizer.json"});
+    for (const auto& [path, text] : batch.files().spare_mounted()) {
+      if (is_among(path.lexically_relative(output_), loaded))
+        fail(ErrorKind::io,
+             "cannot replace " + path.string() + ", which is mounted into its folder");
+      warn(path, text);
+    }
+    batch.commit();
     const std::set<std::size_t> written = plan.entries();
     for (std::size_t i = 0; i < version.tensors.size(); ++i) {
       const std::string& name = version.tensors[i].entry.name;
       if (!written.contains(i) && name != kStructureTensor) result_.skipped.push_back(name);
     }
-    result_.not_copied = plan.files.not_copied;
+    result_.not_copied = plan.not_copied;
+    result_.is_part_of_folder = !root_ && version.frame != nullptr && holds_folder(*version.frame);
   }
 
-  void write_files(const VersionContent& version, const UpdatePlan& plan, OutputBatch& batch) {
-    using Sink = std::function<void(ByteSpan)>;
+  /// A folder's files wait in the batch. A single file replaces the old one at once.
+  void stage(const VersionContent& version, const UpdatePlan& plan, OutputBatch& batch) {
     const Listener& listener = request_->listener;
-    const auto write_file = [&](const fs::path& name, std::optional<Attributes> attributes,
-                                const auto& produce) {
-      Destination destination{.path = request_->output,
-                              .overwrite = request_->may_replace,
-                              .follows_link = !root_,
-                              .keeps_same = true};
+    std::optional<OutputFile> output;
+    const auto open = [&](const fs::path& name, std::optional<Attributes> attributes = {}) -> Sink {
+      Destination to{.path = output_, .overwrite = request_->may_replace, .follows_link = !root_};
+      to.keeps_same = true;
       if (root_) {
-        destination.path = root_->prepare(name);
-        destination.attributes = attributes;
-        destination.batch = &batch;
-        destination.access_like = plan.files.access_like;
+        to.path = root_->prepare(name);
+        to.attributes = attributes;
+        to.batch = &batch;
+        to.access_like = plan.access_like;
       }
-      OutputFile output(destination, listener);
-      produce(Sink([&](ByteSpan bytes) {
-        output.write(bytes);
+      return [&listener, &file = output.emplace(to, listener)](ByteSpan bytes) {
+        file.write(bytes);
+        release_pages(bytes);
         listener.advance(bytes.size());
-      }));
-      output.commit();
-      listener.finish_file(output.path(), output.size());
+      };
     };
+    const auto close = [&] {
+      output->commit();
+      listener.finish_file(output->path(), output->size());
+    };
+    if (version.frame != nullptr) version.frame->check_budget();
     listener.start(version.frame != nullptr ? version.frame->data_bytes()
                                             : result_.version.dense_bytes);
-    for (const fs::path& name : plan.files.copied) {
-      write_file(name, std::nullopt,
-                 [&](const Sink& sink) { sink(Mapping(request_->start / name).bytes()); });
+    for (const fs::path& name : plan.copied) {
+      open(name)(Mapping(request_->start / name).bytes());
+      close();
     }
-    for (const auto& shard : plan.files.shards) {
-      write_file(shard.first.filename(), std::nullopt,
-                 [&](const Sink& sink) { read_shard(version, plan, shard.second, sink); });
+    for (const auto& [path, header] : plan.shards) {
+      read_shard(version, plan, header, open(path.filename()));
+      close();
     }
     for (const LayoutFile* const file : plan.published) {
-      write_file(file->path, file->attributes,
-                 [&](const Sink& sink) { read_segments(*version.frame, *file, sink); });
+      version.frame->read_file(*file, open(file->path, file->attributes));
+      close();
     }
   }
 
-  static void read_shard(const VersionContent& version, const UpdatePlan& plan,
-                         const safetensors::Header& header,
-                         const std::function<void(ByteSpan)>& sink) {
-    sink(header.bytes);
-    Bytes data;
-    for (const safetensors::Entry& entry : header.entries) {
-      if (plan.files.kept.contains(entry.name)) {
-        const auto& [file, offset] = plan.files.kept.at(entry.name);
-        const Mapping old(file);
-        if (old.bytes().size() < offset + entry.bytes)
-          fail(ErrorKind::io, file.string() + " changed during the update");
-        sink(old.bytes().subspan(offset, entry.bytes));
-      } else if (version.frame == nullptr) {
-        const ByteSpan held = version.local_data[plan.indices.at(entry.name)];
-        sink(held);
-        release_pages(held);
-      } else {
-        version.frame->read(plan.indices.at(entry.name), data);
-        sink(data);
-      }
-    }
-  }
-
-  void commit_folder(OutputFolder& root, OutputBatch& batch) {
-    const fs::path& output = request_->output;
-    root.create_empty();
-    const auto spared = batch.files().spare_mounted();
-    for (const auto& [path, text] : spared) {
-      if (!is_among(path.lexically_relative(output),
-                    companions_of({"config.json", "tokenizer.json"})))
-        continue;
-      fail(ErrorKind::io, "cannot replace " + path.string() +
-                              ", which is mounted into its folder and differs from the version's");
-    }
-    warn(spared);
-    batch.commit();
-  }
-
-  const StoreAccess* store_;
+  versioning::Index* index_;
   const UpdateRequest* request_;
-  bool is_new_;
-  bool is_locked_ = false;
-  bool is_version_open_ = false;
+  fs::path output_;
+  bool is_new_, is_locked_ = false, is_version_open_ = false;
   std::optional<OutputFolder> root_;  ///< It keeps the folder writable until the lock is gone.
   OutputLock lock_;
   std::set<std::pair<fs::path, std::string>> warned_;
@@ -282,19 +249,10 @@ class Update {
 
 }  // namespace
 
-UpdateResult update_checkpoint(const StoreAccess& store, const UpdateRequest& request) {
+UpdateResult update_checkpoint(versioning::Index& index, const UpdateRequest& request) {
   if (!request.start.empty() && !staging::status_of(request.start))
     fail_errno("cannot open " + request.start.string(), ENOENT, request.start);
-  const bool is_new = !staging::status_of(request.output);
-  for (int attempt = 1;; ++attempt) {
-    Update update(store, request, is_new);
-    try {
-      return update.run();
-    } catch (const Error&) {
-      // A writer may have removed the files that the manifest listed. Open ones stay readable.
-      if (update.is_version_open() || attempt == kUpdateAttempts || !store.index->refresh()) throw;
-    }
-  }
+  return Update(index, request).run();
 }
 
 }  // namespace gradwire::files

@@ -3,6 +3,7 @@
 
 #include <set>
 
+#include "files/io/text.h"
 #include "files/update/model_update.h"
 #include "gradwire/checkpoint.h"
 
@@ -11,23 +12,22 @@ namespace gradwire::files {
 /// This tensor describes nested state, and is not renamed or reported as skipped.
 inline constexpr std::string_view kStructureTensor = "gradwire:structure";
 
+inline bool is_checkpoint(const UpdateRequest& request) {
+  const std::string& path = request.output.native();
+  return request.is_folder || has_extension(path, ".safetensors") || has_extension(path, ".sft");
+}
+
 /// The tensors of a version, which are in a file of the store or else in local files.
 struct VersionContent {
-  VersionContent() = default;
-  explicit VersionContent(const FrameFile& stored);
-
   std::vector<versioning::OfferedTensor> tensors;
   const FrameFile* frame = nullptr;
-  std::vector<ByteSpan> local_data;
-  /// It is false while the frame's deltas still lack their references.
-  bool is_readable = true;
+  std::vector<LocalTensor*> local;
+  bool is_readable = true;  ///< It is false while the frame's deltas lack their references.
 };
 
-struct UpdatePlan {
-  versioning::CheckpointPlan files;
-  /// For each tensor of the shards that is not kept, its index in the version.
-  std::map<std::string, std::size_t> indices;
-  std::vector<const LayoutFile*> published;  ///< They are restored byte for byte.
+struct UpdatePlan : versioning::CheckpointPlan {
+  std::map<std::string, std::size_t> indices;  ///< of the shards' tensors in the version
+  std::vector<const LayoutFile*> published;    ///< They are restored byte for byte.
   Folders folders;
   bool is_other_file = false;  ///< UpdateRequest::write_other_file writes the output.
 
