@@ -7,7 +7,6 @@
 #include <utility>
 
 #include "bindings.h"
-#include "formats/layout.h"
 #include "torch_tensors.h"
 
 namespace gradwire::python {
@@ -191,22 +190,6 @@ class HeldArchive {
 
   std::size_t attachments() const { return reader_.attachments(); }
 
-  std::string name(std::size_t index) const { return reader_.name(index); }
-
-  /// It is empty unless the source is a .safetensors file.
-  nb::bytes safetensors_header() const {
-    if (reader_.source_kind() != SourceKind::safetensors) return nb::bytes("");
-    return to_bytes(reader_.source_header());
-  }
-
-  /// It is empty unless the source is of the kind `files`.
-  cli::Layout layout() const {
-    if (reader_.source_kind() != SourceKind::files) return {};
-    std::vector<TensorInfo> entries(reader_.size() + reader_.attachments());
-    for (std::size_t i = 0; i < entries.size(); ++i) entries[i] = reader_.info(i);
-    return cli::read_layout(reader_.source_header(), entries, reader_.size());
-  }
-
   std::size_t original(std::size_t index) const { return reader_.original(index); }
 
   /// The offset and the size of a tensor's compressed bytes within the frame.
@@ -292,11 +275,6 @@ class HeldArchive {
   }
 
   bool needs_reference(std::size_t index) const { return reader_.needs_reference(index); }
-
-  void check_reference(std::size_t index, const InputBytes& elements) const {
-    const nb::gil_scoped_release released;
-    reader_.check_reference(index, span_of(elements));
-  }
 
   void apply(std::size_t index, const OutputBytes& elements) const {
     const nb::gil_scoped_release released;
@@ -438,9 +416,6 @@ void bind_archives(nb::module_& module) {
       .def("info", &HeldArchive::info, "index"_a)
       .def("tensor", &HeldArchive::tensor, "index"_a)
       .def("attachments", &HeldArchive::attachments)
-      .def("name", &HeldArchive::name, "index"_a)
-      .def("safetensors_header", &HeldArchive::safetensors_header)
-      .def("layout", &HeldArchive::layout)
       .def("original", &HeldArchive::original, "index"_a)
       .def("body", &HeldArchive::body, "index"_a)
       .def("header", &HeldArchive::header, "index"_a)
@@ -449,7 +424,6 @@ void bind_archives(nb::module_& module) {
       .def("arrays", &HeldArchive::arrays, "numpy_dtype"_a)
       .def("tensor_into", &HeldArchive::tensor_into, "index"_a, "out"_a.noconvert())
       .def("needs_reference", &HeldArchive::needs_reference, "index"_a)
-      .def("check_reference", &HeldArchive::check_reference, "index"_a, "elements"_a.noconvert())
       .def("apply", &HeldArchive::apply, "index"_a, "elements"_a.noconvert())
       .def("tensor_from", &HeldArchive::tensor_from, "index"_a, "reference"_a.noconvert())
       .def("range", &HeldArchive::range, "index"_a, "first"_a, "last"_a);

@@ -8,6 +8,7 @@
 
 #include "base/fail.h"
 #include "gradwire/safetensors.h"
+#include "store/model_config.h"
 #include "store/system_calls.h"
 
 namespace gradwire::versioning {
@@ -31,9 +32,8 @@ bool is_file(const fs::path& path) try {
   fail(ErrorKind::io, "cannot read {}: {}", path.string(), error.code().message());
 }
 
-/// It is no object if it is invalid.
-nlohmann::json json_in(const fs::path& path) try {
-  return nlohmann::json::parse(staging::read_text(path), nullptr, false);
+std::string text_in(const fs::path& path) try {
+  return staging::read_text(path);
 } catch (const fs::filesystem_error& error) {
   fail(ErrorKind::io, "cannot read {}: {}", path.string(), error.code().message());
 }
@@ -46,7 +46,7 @@ void check_is_beside(const fs::path& listing, const std::string& name, std::stri
 
 LocalModel sharded_model(const fs::path& folder, const std::string& name) {
   LocalModel model{.folder = folder, .index = name, .shards = {}};
-  const nlohmann::json index = json_in(folder / name);
+  const nlohmann::json index = nlohmann::json::parse(text_in(folder / name), nullptr, false);
   if (!index.contains("weight_map") || !index["weight_map"].is_object())
     fail(ErrorKind::corrupt, "{} is not a shard index", (folder / name).string());
   for (const auto& [tensor, shard] : index["weight_map"].items()) {
@@ -66,12 +66,22 @@ LocalModel single_file_model(const fs::path& folder, const std::string& name) {
   return model;
 }
 
-/// The file that config.json tells Transformers to load, or an empty string.
-std::string configured_weights(const fs::path& folder) {
-  if (!is_file(folder / "config.json")) return "";
-  const nlohmann::json config = json_in(folder / "config.json");
-  const auto name = config.find("transformers_weights");
-  return name != config.end() && name->is_string() ? name->get<std::string>() : "";
+/// Python writes NaN and Infinity, which JSON lacks. Outside of strings they become 0.
+std::string with_finite_numbers(std::string_view text) {
+  std::string result;
+  bool is_in_string = false;
+  for (std::size_t at = 0; at < text.size(); ++at) {
+    const std::string_view rest = text.substr(at);
+    if (!is_in_string && (rest.starts_with("NaN") || rest.starts_with("Infinity"))) {
+      result += '0';
+      at += rest.front() == 'N' ? 2 : 7;
+      continue;
+    }
+    if (rest.front() == '"') is_in_string = !is_in_string;
+    result += rest.substr(0, rest.front() == '\\' ? 2 : 1);
+    if (rest.front() == '\\') ++at;
+  }
+  return result;
 }
 
 bool is_adapter(const LocalModel& model) {
@@ -122,13 +132,23 @@ std::vector<fs::path> LocalModel::other_safetensors_in(const fs::path& output) c
   return found;
 }
 
+std::string configured_weights(std::string_view config, const fs::path& path) {
+  constexpr const char* kKey = "transformers_weights";
+  if (config.find(kKey) == std::string_view::npos) return "";
+  const auto parsed = nlohmann::json::parse(with_finite_numbers(config), nullptr, false);
+  if (parsed.is_discarded())
+    fail(ErrorKind::corrupt, "{} is no valid JSON, so its {} cannot be read", path.string(), kKey);
+  const auto name = parsed.find(kKey);
+  return name != parsed.end() && name->is_string() ? name->get<std::string>() : "";
+}
+
 std::optional<LocalModel> find_local_model(const fs::path& folder) {
   if (folder.empty()) return std::nullopt;
-  if (const std::string name = configured_weights(folder);
+  const fs::path config = folder / "config.json";
+  if (const std::string name = configured_weights(is_file(config) ? text_in(config) : "", config);
       is_file(folder / name) && !name.empty()) {
     const bool is_index = is_shard_index(name);
-    check_is_beside(folder / "config.json", name,
-                    is_index ? ".safetensors.index.json" : ".safetensors");
+    check_is_beside(config, name, is_index ? ".safetensors.index.json" : ".safetensors");
     return is_index ? sharded_model(folder, name) : single_file_model(folder, name);
   }
   for (const std::string stem : {"model", "diffusion_pytorch_model", "adapter_model"}) {
