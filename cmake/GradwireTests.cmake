@@ -146,3 +146,16 @@ if(GRADWIRE_NCCL)
   target_link_libraries(gradwire_bench_traces PRIVATE gradwire_traces)
   gradwire_warnings(gradwire_bench_traces)
 endif()
+
+# The simulator replaces parts of the C library, as the sanitizers do, so they exclude each other.
+if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
+  file(GLOB gradwire_simulator_sources CONFIGURE_DEPENDS tests/simulator/*.cc)
+  add_executable(gradwire_simulator ${gradwire_simulator_sources})
+  set_target_properties(gradwire_simulator PROPERTIES RUNTIME_OUTPUT_DIRECTORY
+                                                      ${CMAKE_BINARY_DIR}/tests)
+  set_source_files_properties(tests/simulator/system_calls.cc PROPERTIES SKIP_UNITY_BUILD_INCLUSION
+                                                                         ON)
+  target_compile_options(gradwire_simulator PRIVATE -O2)
+  target_link_libraries(gradwire_simulator PRIVATE gradwire_network)
+  gradwire_warnings(gradwire_simulator)
+endif()

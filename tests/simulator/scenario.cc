@@ -1,0 +1,190 @@
+#include "scenario.h"
+
+#include <algorithm>
+
+#include "transport/wire.h"
+
+namespace gradwire::simulator {
+namespace {
+
+using namespace std::chrono_literals;
+
+/// This covers the headers and tables of a message's pieces.
+constexpr std::size_t kOverheadBytes = 2000;
+
+/// Returns a part of a fixed series of bf16 values, or of incompressible bytes.
+Bytes draw_tensor(Seed& seed, std::size_t size, bool is_compressible) {
+  constexpr std::size_t kHalfBytes = std::size_t{4} << 20U;
+  static const Bytes series = [] {
+    Seed source(0);
+    Bytes bytes(2 * kHalfBytes);
+    for (std::size_t at = 0; at < bytes.size(); at += 8) {
+      const std::uint64_t bits = source.bits();
+      store(&bytes[at], at < kHalfBytes ? bits : (bits & 0x81FF81FF81FF81FF) | 0x3C003C003C003C00);
+    }
+    return bytes;
+  }();
+  const std::size_t start =
+      (is_compressible ? kHalfBytes : 0) + seed.below(kHalfBytes - size) / 2 * 2;
+  return {&series[start], &series[start + size]};
+}
+
+/// The weights that the connections in one direction carry.
+class Weights {
+ public:
+  Weights(Seed& seed, double max_bytes)
+      : seed_(&seed),
+        max_bytes_(max_bytes),
+        is_compressible_(seed.one_in(3)),
+        change_interval_(seed.among({0, 5, 2})),
+        new_interval_(seed.among({0, 10, 3})),
+        tensors_(1 + seed.below(3)) {}
+
+  Message next() {
+    if (seed_->one_in(new_interval_)) return {.bytes = draw(seed_->between(1, max_bytes_) - 1)};
+    std::shared_ptr<const Bytes>& tensor = tensors_[seed_->below(tensors_.size())];
+    if (!tensor) return {.bytes = tensor = draw(seed_->between(max_bytes_ / 8, max_bytes_))};
+    if (seed_->one_in(change_interval_)) tensor = changed(*tensor);
+    return {.bytes = seed_->one_in(8) ? extended(*tensor) : tensor, .is_repeat = true};
+  }
+
+  Message next_incompressible(std::size_t size) {
+    return {.bytes = std::make_shared<Bytes>(draw_tensor(*seed_, size, false))};
+  }
+
+ private:
+  std::shared_ptr<const Bytes> draw(std::size_t size) {
+    return std::make_shared<Bytes>(draw_tensor(*seed_, size, is_compressible_));
+  }
+
+  std::shared_ptr<const Bytes> changed(Bytes bytes) {
+    const std::size_t gap = 2 * seed_->between(8, 4000);
+    for (std::size_t at = seed_->below(gap) / 2 * 2; at < bytes.size(); at += gap) ++bytes[at];
+    return std::make_shared<Bytes>(std::move(bytes));
+  }
+
+  /// Returns a message that has both known and new blocks.
+  std::shared_ptr<const Bytes> extended(Bytes bytes) {
+    const Bytes more = *draw(seed_->between(max_bytes_ / 8, max_bytes_));
+    bytes.insert(bytes.end(), more.begin(), more.end());
+    return std::make_shared<Bytes>(std::move(bytes));
+  }
+
+  Seed* seed_;
+  double max_bytes_;
+  bool is_compressible_;
+  std::size_t change_interval_, new_interval_;
+  std::vector<std::shared_ptr<const Bytes>> tensors_;
+};
+
+ProcessSettings draw_settings(Seed& seed) {
+  using enum transport::Compression;
+  ProcessSettings settings;
+  transport::Options& options = settings.options;
+  options.min_sockets = seed.among({1, 1, 2, 3, 5});
+  options.max_sockets = options.min_sockets + seed.among({0, 0, 4});
+  options.min_striped_bytes = seed.among({0, 4096, 32768});
+  options.threads = seed.among({1, 2, 3});
+  options.compression = seed.one_in(100) ? max : seed.among({always, always, always, automatic});
+  options.timeout = 20s;
+  options.first_message = UINT32_MAX - 5;
+  settings.budget_segments = seed.one_in(20) ? 0 : seed.among({1, 2, 8, 8});
+  settings.lifetime = seed.among({1s, 300s, 300s});
+  return settings;
+}
+
+/// Returns how many messages from `begin` on NCCL's sockets would hold.
+std::size_t count_buffered(const Flow& flow, std::size_t begin, const transport::Options& options,
+                           std::size_t socket_bytes) {
+  std::size_t total = 0;
+  std::size_t largest = 0;
+  std::size_t repeats = 0;
+  for (std::size_t end = begin; end < flow.messages.size(); ++end) {
+    const std::size_t size = flow.messages[end].bytes->size();
+    total += size + kOverheadBytes;
+    largest = std::max(largest, size);
+    if (flow.messages[end].is_repeat) repeats += size + kOverheadBytes;
+    // A piece stays on its socket, and the open sends may travel once as deltas and once whole.
+    const std::size_t sockets = largest >= options.min_striped_bytes ? options.min_sockets : 1;
+    const std::size_t stranded = (sockets - 1) * std::min(largest, transport::kMaxPieceBytes);
+    const std::size_t doubled = std::min(repeats, flow.open_sends * (largest + kOverheadBytes));
+    if (total + stranded + doubled > sockets * socket_bytes) return end - begin;
+  }
+  return flow.messages.size() - begin;
+}
+
+Flow draw_flow(Seed& seed, int sender, Weights& weights, std::size_t count) {
+  Flow flow;
+  flow.sender = sender;
+  flow.open_sends = seed.among({1, 2, 4, 8});
+  flow.open_receives = seed.one_in(2) ? flow.open_sends : seed.among({1, 2, 4, 8});
+  const std::size_t delay_interval = seed.among({0, 20, 5});
+  while (flow.messages.size() < count) {
+    Message& message = flow.messages.emplace_back(weights.next());
+    message.is_polled = seed.one_in(10);
+    if (seed.one_in(delay_interval)) message.send_delay = seed.between(100us, 2s);
+    if (seed.one_in(delay_interval)) message.receive_delay = seed.between(1ms, 5s);
+  }
+  return flow;
+}
+
+void add_buffered_sends(Seed& seed, Flow& flow, Weights& weights, const transport::Options& options,
+                        std::size_t socket_bytes) {
+  flow.buffered_begin = seed.below(flow.messages.size());
+  // Only megabytes reach the sender's own limit on unsent bytes.
+  if (socket_bytes > 800'000 && seed.one_in(8)) {
+    flow.buffered_begin = flow.messages.size();
+    while (flow.messages.size() < flow.buffered_begin + 3 * options.min_sockets + 2)
+      flow.messages.push_back(weights.next_incompressible(200'000));
+  }
+  flow.buffered_end =
+      flow.buffered_begin + count_buffered(flow, flow.buffered_begin, options, socket_bytes);
+}
+
+std::vector<Fault> draw_faults(Seed& seed, std::size_t completions, Time round_trip) {
+  using enum Fault::Kind;
+  std::vector<Fault> faults(seed.among({0, 1, 2, 4, 8}));
+  for (Fault& fault : faults)
+    fault.kind =
+        seed.among({lost_pages, lost_pages, lost_pages, memory_shortage, freeze, control_reset});
+  if (seed.one_in(4))
+    faults.push_back({.kind = seed.among({data_reset, death, death, abort_with_frozen_peer})});
+  for (Fault& fault : faults) {
+    fault.process = seed.among({0, 1, 1});
+    // The history needs a few messages before it has anything to lose.
+    fault.completions = std::max(seed.below(completions), seed.below(completions));
+    fault.delay = seed.one_in(2) ? 0ns : seed.between(1us, 2 * round_trip);
+    fault.duration = seed.between(10ms, 4s);
+  }
+  std::ranges::stable_sort(faults, {}, &Fault::completions);
+  return faults;
+}
+
+}  // namespace
+
+Scenario draw_scenario(Seed& seed, const Network& network) {
+  Scenario scenario{.processes = {draw_settings(seed), draw_settings(seed)}, .rounds = {}};
+  // Most messages are small, which keeps a seed cheap. Some have several blocks or pieces.
+  const double max_bytes = seed.one_in(12) ? 400e3 : seed.among({20e3, 20e3, 40e3, 80e3});
+  PerProcess<Weights> weights{Weights(seed, max_bytes), Weights(seed, max_bytes)};
+  scenario.rounds.resize(seed.among({1, 1, 1, 2}));
+  const std::size_t flows = seed.among({1, 1, 1, 2, 3});
+  for (Round& round : scenario.rounds) {
+    std::size_t completions = 0;
+    while (round.flows.size() < flows) {
+      const int sender = round.flows.size() == 1 && seed.one_in(2) ? 1 : 0;
+      Flow& flow = round.flows.emplace_back(
+          draw_flow(seed, sender, weights.at(sender), 6 + seed.below(16 / flows)));
+      if (seed.one_in(3)) {
+        add_buffered_sends(seed, flow, weights.at(sender), scenario.processes.at(sender).options,
+                           network.capacity());
+      }
+      completions += 2 * flow.messages.size();
+    }
+    round.faults = draw_faults(seed, completions, network.round_trip());
+  }
+  if (seed.one_in(3)) scenario.rounds.back().exiting_process = seed.among({0, 0, 1});
+  return scenario;
+}
+
+}  // namespace gradwire::simulator

@@ -1,0 +1,67 @@
+// What the two processes of a run do, and what happens to them. The seed draws all of it.
+#pragma once
+
+#include <memory>
+#include <optional>
+
+#include "machine.h"
+#include "transport/options.h"
+
+namespace gradwire::simulator {
+
+struct Message {
+  std::shared_ptr<const Bytes> bytes;
+  bool is_repeat = false;  ///< The connection may have carried it, or something like it, before.
+  bool is_polled = false;
+  Time send_delay{}, receive_delay{};
+};
+
+/// One connection. Like NCCL, each end keeps a few requests open and tests the oldest.
+struct Flow {
+  int sender = 0;
+  std::vector<Message> messages;
+  std::size_t open_sends = 1, open_receives = 1;
+  /// NCCL's sockets could hold these messages. Their receives wait until all their sends are done.
+  std::size_t buffered_begin = 0, buffered_end = 0;
+};
+
+struct Fault {
+  enum class Kind : std::uint8_t {
+    lost_pages,
+    memory_shortage,
+    freeze,
+    control_reset,
+    // The following ones may fail connections.
+    data_reset,
+    death,
+    abort_with_frozen_peer,
+  };
+  Kind kind = Kind::lost_pages;
+  int process = 0;
+  /// It strikes `delay` after this many sends and receives are done.
+  std::size_t completions = 0;
+  Time delay{}, duration{};
+};
+
+/// The life of one communicator. The next one may continue its histories.
+struct Round {
+  std::vector<Flow> flows;
+  std::vector<Fault> faults;
+  /// This process exits, without closing anything, as soon as its last request is done.
+  std::optional<int> exiting_process;
+};
+
+struct ProcessSettings {
+  transport::Options options;
+  std::size_t budget_segments = 0;  ///< 0 turns the history off
+  std::chrono::seconds lifetime{};
+};
+
+struct Scenario {
+  PerProcess<ProcessSettings> processes;
+  std::vector<Round> rounds;
+};
+
+Scenario draw_scenario(Seed& seed, const Network& network);
+
+}  // namespace gradwire::simulator
