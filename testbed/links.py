@@ -19,6 +19,7 @@ STOCK_TCP = {
     "tcp_slow_start_after_idle": "1",
 }
 _SUBNET = "10.98.0"
+_BURST_KIB = 256
 
 
 @dataclass(frozen=True, order=True)
@@ -128,12 +129,13 @@ def network(
 
 @contextlib.contextmanager
 def adjustable_network(
-    routed: bool = False, congestion: str = "cubic"
+    routed: bool = False, congestion: str = "cubic", burst_kib: int = _BURST_KIB
 ) -> Iterator[tuple[list[str], Callable[[Link], None]]]:
     """Yield two hosts' namespaces, and a function that sets the bandwidth between them.
 
     With `routed`, packets queue in a router, where the sender's kernel cannot see them. A bridge
     would not do, because Linux charges a bridged packet to its socket until it is delivered.
+    After a pause, `burst_kib` pass at once, whatever the bandwidth is.
     """
     with contextlib.ExitStack() as cleanup:
         spaces, router = _add_namespaces(2, cleanup)
@@ -146,7 +148,8 @@ def adjustable_network(
 
         def set_bandwidth(link: Link) -> None:
             for host, space in enumerate(spaces):
-                _shape(*((router, f"port{host}") if routed else (space, INTERFACE)), link)
+                owner, device = (router, f"port{host}") if routed else (space, INTERFACE)
+                _shape(owner, device, link, burst_kib)
 
         yield spaces, set_bandwidth
 
@@ -192,8 +195,8 @@ def _add_veth(space: str, peer_space: str, peer: str) -> None:
     _run(f"ip -n {space} link add name {INTERFACE} type veth peer name {peer} netns {peer_space}")
 
 
-def _shape(space: str, device: str, link: Link) -> None:
-    bucket = f"tbf rate {link.megabits}mbit burst 256kb latency 15ms"
+def _shape(space: str, device: str, link: Link, burst_kib: int = _BURST_KIB) -> None:
+    bucket = f"tbf rate {link.megabits}mbit burst {burst_kib}kb latency 15ms"
     _run(f"tc -n {space} qdisc replace dev {device} root {bucket}")
 
 

@@ -35,9 +35,13 @@ def size_fractions(name, files):
     """Sets the bandwidth of a running job and yields its steps. Spare ones allow for a busy CPU."""
     install_once(RELEASE)
     scenario = scenarios.SCENARIOS[name]
+    # The default burst holds all that a rank sends in a small collective. Ranks that wait for a
+    # core let it refill each time, and then the link delays nothing. This one holds one packet.
+    burst = {"burst_kib": 70} if scenario.collective_bytes < 2**20 else {}
     with contextlib.ExitStack() as cleanup:
         try:
-            spaces, set_bandwidth = cleanup.enter_context(adjustable_network(scenario.routed))
+            network = adjustable_network(scenario.routed, **burst)
+            spaces, set_bandwidth = cleanup.enter_context(network)
         except (OSError, RuntimeError) as error:
             pytest.skip(f"needs root and network namespaces: {error}")
         contender = Contender.parse("gradwire", PLUGIN)
