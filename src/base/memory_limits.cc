@@ -61,19 +61,20 @@ MemoryLimit node_limit(const std::filesystem::path& root) {
 // In each pair of names, the first is that of cgroup version 2 and the second that of version 1.
 std::optional<MemoryLimit> cgroup_limit(const std::filesystem::path& group,
                                         std::int64_t node_total) {
-  std::int64_t total = read_cgroup_number(group / "memory.high", node_total);
+  std::int64_t total = read_cgroup_number(group / "memory.high", INT64_MAX);
   for (const char* const name : {"memory.max", "memory.limit_in_bytes"})
-    total = std::min(total, read_cgroup_number(group / name, node_total));
+    total = std::min(total, read_cgroup_number(group / name, INT64_MAX));
   // Version 1 states the limits of the ancestors that a container hides above its mount point.
   // Only the real root, which has none, has a release agent.
   const bool may_inherit = !group.has_filename() &&
                            ::access((group / "memory.limit_in_bytes").c_str(), F_OK) == 0 &&
                            ::access((group / "release_agent").c_str(), F_OK) != 0;
-  if (total >= node_total && !may_inherit) return std::nullopt;
+  // LXCFS shows a container's limit as the memory of its node, so an equal limit counts.
+  if (total > node_total && !may_inherit) return std::nullopt;
   auto statistics = read_statistics(group / "memory.stat");
   if (may_inherit && statistics.contains("hierarchical_memory_limit"))
     total = std::min(total, statistics["hierarchical_memory_limit"]);
-  if (total >= node_total) return std::nullopt;
+  if (total > node_total) return std::nullopt;
   const std::int64_t used = read_cgroup_number(group / "memory.current", 0) +
                             read_cgroup_number(group / "memory.usage_in_bytes", 0);
   const std::int64_t cache =
@@ -176,6 +177,7 @@ std::vector<MemoryLimit> MemoryLimitReader::read() {
         .total = of_slurm,
         .available = of_slurm - slurm_usage(),
         .scope = "slurm " + job_.id,
+        .is_enforced = is_slurm_enforced_,
     });
   }
   add(numa_limit(root_));
@@ -201,7 +203,8 @@ std::uint64_t available_memory() {
   const std::vector<MemoryLimit> limits = MemoryLimitReader().read();
   std::int64_t bytes = limits[0].available > 0 ? limits[0].available : limits[0].total;
   for (const MemoryLimit& limit : limits) {
-    if (limit.kind == MemoryLimit::Kind::cgroup || limit.kind == MemoryLimit::Kind::slurm)
+    if (limit.kind == MemoryLimit::Kind::cgroup ||
+        (limit.kind == MemoryLimit::Kind::slurm && limit.is_enforced != false))
       bytes = std::min(bytes, limit.available);
   }
   return static_cast<std::uint64_t>(bytes);

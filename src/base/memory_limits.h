@@ -4,6 +4,7 @@
 #include <chrono>
 #include <cstdint>
 #include <filesystem>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -23,6 +24,8 @@ struct MemoryLimit {
   std::string scope = {};
   std::filesystem::path folder = {};
   // NOLINTEND(*-redundant-member-init)
+  /// Slurm states a limit even if nothing enforces it. This is empty where that is unknown.
+  std::optional<bool> is_enforced = true;
 };
 
 class MemoryLimitReader {
@@ -42,6 +45,8 @@ class MemoryLimitReader {
   std::filesystem::path root_;
   /// read() may run in the background, where it is not safe to look at the environment.
   SlurmJob job_ = slurm_job();
+  std::optional<bool> is_slurm_enforced_ =
+      job_.memory_bytes > 0 ? enforces_memory(job_, root_) : std::nullopt;
   // These take long to find and rarely change, so they are kept for a few seconds.
   std::vector<std::filesystem::path> cgroups_;
   std::vector<int> job_processes_;

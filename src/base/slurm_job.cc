@@ -1,6 +1,7 @@
 #include "base/slurm_job.h"
 
 #include <algorithm>
+#include <cctype>
 #include <charconv>
 #include <fstream>
 #include <map>
@@ -26,6 +27,19 @@ std::string first_line_of(const std::filesystem::path& path) {
   return line;
 }
 
+/// Returns the settings in lower case and without spaces, each line after a line break.
+std::optional<std::string> read_configuration(const std::filesystem::path& path) {
+  std::ifstream file(path);
+  if (!file) return std::nullopt;
+  std::string settings;
+  for (std::string line; std::getline(file, line);) {
+    settings += '\n';
+    for (const unsigned char letter : line.substr(0, line.find('#')))
+      if (std::isspace(letter) == 0) settings += static_cast<char>(std::tolower(letter));
+  }
+  return settings;
+}
+
 std::vector<int> with_descendants(std::vector<int> ids, std::multimap<int, int> children) {
   for (std::size_t i = 0; i < ids.size(); ++i)
     while (const auto child = children.extract(ids[i])) ids.push_back(child.mapped());
@@ -49,7 +63,26 @@ SlurmJob slurm_job() {
   return {
       .id = environment_variable("SLURM_JOB_ID"),
       .memory_bytes = std::min<std::int64_t>(mebibytes, INT32_MAX) * 1024 * 1024,
+      .configuration = environment_variable("SLURM_CONF"),
   };
+}
+
+std::optional<bool> enforces_memory(const SlurmJob& job, const std::filesystem::path& root) {
+  // A cluster without configuration files on its nodes keeps a copy in /run.
+  std::vector<std::filesystem::path> paths{"/etc/slurm/slurm.conf", "/run/slurm/conf/slurm.conf"};
+  if (!job.configuration.empty()) paths = {job.configuration};
+  for (std::filesystem::path path : paths) {
+    path = root / path.relative_path();
+    std::optional<std::string> settings = read_configuration(path);
+    if (!settings) continue;
+    // A container may hide the cgroup that enforces the limit.
+    *settings += read_configuration(path.replace_filename("cgroup.conf")).value_or("");
+    const auto has = [&](const char* text) { return settings->find(text) != std::string::npos; };
+    if (has("overmemorykill") || has("memlimitenforce=yes") || has("constrainramspace=yes"))
+      return true;
+    return has("\ninclude") ? std::nullopt : std::optional(false);
+  }
+  return std::nullopt;
 }
 
 // Each step of the job has a daemon with a title such as "slurmstepd: [1234.batch]".

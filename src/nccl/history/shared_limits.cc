@@ -46,7 +46,12 @@ SharedLimits::Allowance SharedLimits::measure_allowance(const MemoryLimit& limit
 }
 
 void SharedLimits::measure() {
-  const std::vector<MemoryLimit> limits = settings_.read_limits();
+  std::vector<MemoryLimit> limits = settings_.read_limits();
+  const MemoryLimit job = limit_of_job(limits);
+  // A limit that may not be enforced yields to a stated budget.
+  std::erase_if(limits, [&](const MemoryLimit& limit) {
+    return !limit.is_enforced.value_or(!settings_.budget_bytes);
+  });
   std::vector<Allowance> measured;
   measured.reserve(limits.size() + 1);
   for (const MemoryLimit& limit : limits) measured.push_back(measure_allowance(limit));
@@ -63,7 +68,6 @@ void SharedLimits::measure() {
     each.budget = std::min(each.budget, share);
     each.threshold = std::min(each.threshold, share + share / 3);
   }
-  const MemoryLimit& job = limit_of_job(limits);
   const std::string owner = formatted("{} {} {}", settings_.node.value_or(""), ::getuid(),
                                       settings_.budget_bytes.value_or(-1));
   if (settings_.budget_bytes) {

@@ -41,7 +41,7 @@ class MemoryLimits : public ::testing::Test {
     return found;
   }
   static void leave_slurm() {
-    for (const std::string name : {"JOB_ID", "MEM_PER_NODE", "MEM_PER_CPU", "MEM_PER_GPU"})
+    for (const std::string name : {"JOB_ID", "MEM_PER_NODE", "MEM_PER_CPU", "MEM_PER_GPU", "CONF"})
       ::unsetenv(("SLURM_" + name).c_str());
   }
 
@@ -104,6 +104,27 @@ TEST_F(MemoryLimits, SlurmStatesItsLimitPerNodeCpuOrGpuUnlessACgroupEnforcesIt) 
   put("proc/self/cgroup", "0::/\n");
   put("sys/fs/cgroup/memory.max", std::to_string(10 * kMiB));
   EXPECT_EQ(read(Kind::slurm), Found{});
+}
+
+TEST_F(MemoryLimits, ALimitThatEqualsTheNodesMemoryCountsAsUnderLxcfs) {
+  put("proc/self/cgroup", "0::/job\n");
+  put("sys/fs/cgroup/job/memory.max", std::to_string(1000 * kMiB));
+  EXPECT_EQ(read(Kind::cgroup), (Found{{1000 * kMiB, 1000 * kMiB}}));
+}
+
+TEST_F(MemoryLimits, SlurmsConfigurationTellsWhetherItsLimitIsEnforced) {
+  ::setenv("SLURM_MEM_PER_NODE", "100", 1);
+  const auto is_enforced = [] { return MemoryLimitReader(1, root()).read().at(1).is_enforced; };
+  EXPECT_EQ(is_enforced(), std::nullopt);
+  put("etc/slurm/slurm.conf", "ClusterName=a\n# JobAcctGatherParams=OverMemoryKill\n");
+  EXPECT_EQ(is_enforced(), false);
+  put("etc/slurm/cgroup.conf", "ConstrainRAMSpace = yes\n");
+  EXPECT_EQ(is_enforced(), true);
+  ::setenv("SLURM_CONF", "/other/slurm.conf", 1);
+  put("other/slurm.conf", "Include /other/more.conf\n");
+  EXPECT_EQ(is_enforced(), std::nullopt);
+  put("other/slurm.conf", "JobAcctGatherParams=UsePss,OverMemoryKill\n");
+  EXPECT_EQ(is_enforced(), true);
 }
 
 TEST_F(MemoryLimits, SlurmCountsAllStepsOfTheJobAndNoOtherJob) {

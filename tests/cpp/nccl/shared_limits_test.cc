@@ -65,6 +65,18 @@ class NcclSharedLimits : public ::testing::Test {
   std::vector<pid_t> ranks_;
 };
 
+TEST_F(NcclSharedLimits, AStatedBudgetYieldsOnlyToALimitThatIsKnownToBeEnforced) {
+  const auto pages = [](std::optional<bool> is_enforced, std::optional<std::int64_t> budget) {
+    MemoryLimit slurm = limit(Kind::slurm, 800, 0);
+    slurm.is_enforced = is_enforced;
+    return pages_for(under({limit(Kind::node, 4000, 4000), slurm}, budget));
+  };
+  EXPECT_EQ(pages(true, 50 * kPage), 0);
+  EXPECT_EQ(pages(std::nullopt, 50 * kPage), 50);
+  EXPECT_EQ(pages(std::nullopt, std::nullopt), 0);
+  EXPECT_EQ(pages(false, std::nullopt), 1000);
+}
+
 TEST_F(NcclSharedLimits, RanksShareAStatedBudgetAndAKilledOneLeavesNothing) {
   const Settings settings = under({cgroup("job", 8000, 8000)}, 100 * kPage);
   start_rank(settings, 30);
