@@ -259,7 +259,7 @@ extern "C" const PluginV6 ncclNetPlugin_v6{
 
 // NOLINTNEXTLINE(readability-identifier-naming): NCCL looks for this name.
 extern "C" const PluginV12 ncclNetPlugin_v12{
-    .name = "gradwire",
+    .name = network_name(),
     .init = init_v12,
     .count_devices = count_devices,
     .get_properties = get_properties_v12,

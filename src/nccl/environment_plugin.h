@@ -10,7 +10,8 @@ const char* value_for_nccl(const char* name) noexcept;
 /// Whether NCCL was told to try the network plugin, after the command had selected it too.
 bool is_expected_to_start() noexcept;
 
-/// Returns the name of the network, which is needed when the library is loaded.
+/// Returns the name of the network, which is needed when the library is loaded. Its text may change
+/// until NCCL has asked for its plugins.
 const char* network_name() noexcept;
 
 }  // namespace gradwire::nccl

@@ -2,6 +2,7 @@
 
 #include <csignal>
 #include <dlfcn.h>
+#include <optional>
 #include <poll.h>
 #include <unistd.h>
 
@@ -50,17 +51,26 @@ PluginState start_library(void* library) {
   return PluginState::unknown;
 }
 
-PluginState start_plugin(const std::string& name) {
+/// Returns nothing if there is no such library, and null if it cannot be loaded.
+std::optional<void*> load_plugin(const std::string& name) {
   for (const std::string& file : {name, formatted("libnccl-net-{}.so", name)}) {
-    if (void* const library = ::dlopen(file.c_str(), RTLD_NOW)) return start_library(library);
+    void* const library = ::dlopen(file.c_str(), RTLD_NOW);
     // NOLINTNEXTLINE(concurrency-mt-unsafe)
-    if (!std::string_view(::dlerror()).starts_with(file + ": cannot open"))
-      return PluginState::unknown;
+    if (library != nullptr || !std::string_view(::dlerror()).starts_with(file + ": cannot open"))
+      return library;
   }
-  return PluginState::idle;
+  return std::nullopt;
+}
+
+PluginState start_plugin(const std::string& name) {
+  const std::optional<void*> library = load_plugin(name);
+  if (!library) return PluginState::idle;
+  return *library == nullptr ? PluginState::unknown : start_library(*library);
 }
 
 }  // namespace
+
+bool is_installed(const std::string& name) { return load_plugin(name).has_value(); }
 
 PluginState try_plugin(const std::string& name) {
   PluginState state = PluginState::unknown;

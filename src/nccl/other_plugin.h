@@ -15,5 +15,7 @@ enum class PluginState : std::uint8_t {
 
 /// Takes an entry of NCCL_NET_PLUGIN, and starts that plugin in a child process.
 PluginState try_plugin(const std::string& name);
+/// Whether NCCL would find a library for that entry. It is loaded here, but not started.
+bool is_installed(const std::string& name);
 
 }  // namespace gradwire::nccl

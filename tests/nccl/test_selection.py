@@ -76,7 +76,10 @@ def test_a_script_that_rules_the_plugin_out_runs_and_is_told(run, release, setti
 @pytest.mark.parametrize("release", [OLDEST, *RECENT])
 def test_an_images_idle_plugin_is_passed_over(run, tmp_path, release):
     image = build_plugin(tmp_path / "libnccl-net.so", devices=0)
-    assert run(image=image, release=release)[0] == "gradwire"
+    network, said = run(image=image, release=release)
+    # Under that name the plugin also serves a communicator that asks for NCCL's sockets.
+    assert network == ("gradwire" if release == OLDEST else "socket")
+    assert re.search(IN_USE, said)
 
 
 @pytest.mark.parametrize("link_layer", [None, "Unknown"])
