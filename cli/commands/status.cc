@@ -20,6 +20,8 @@ using RankRecord = nlohmann::ordered_json;
 
 /// The name comes from src/nccl/status_file.cc.
 constexpr std::string_view kStatusLink = "/memfd:gradwire-status (deleted)";
+/// This name comes from src/transport/mesh.cc.
+constexpr std::string_view kAttachThread = "gradwire-attach";
 constexpr std::size_t kMaxRecordBytes = 16384;
 /// A rank renews its record every second.
 constexpr double kStaleRecordSeconds = 5;
@@ -69,18 +71,29 @@ std::optional<RankRecord> record_of_process(int process) {
   return std::nullopt;
 }
 
+bool has_attach_traffic(int process) {
+  return std::ranges::any_of(
+      numbered_entries(fmt::format("/proc/{}/task", process)), [&](int thread) {
+        std::string name;
+        std::ifstream(fmt::format("/proc/{}/task/{}/comm", process, thread)) >> name;
+        return name == kAttachThread;
+      });
+}
+
+std::string rounded_size(double bytes) {
+  return bytes < 1e9 ? fmt::format("{:.1f} MB", bytes / 1e6)
+                     : fmt::format("{:.1f} GB", bytes / 1e9);
+}
+
 std::string describe_rank_memory(const RankRecord& history) {
   if (history.is_null()) return "off";
-  const auto size = [](double bytes) {
-    return bytes < 1e9 ? fmt::format("{:.1f} MB", bytes / 1e6)
-                       : fmt::format("{:.1f} GB", bytes / 1e9);
-  };
   const RankRecord& budget = history.at("budget");
   const int ranks = budget.at("ranks");
-  return fmt::format("{}; {} {} {} of a budget of {} ({} limit {})", size(history.at("held_bytes")),
-                     ranks, ranks == 1 ? "rank uses" : "ranks use", size(budget.at("used_bytes")),
-                     size(budget.at("bytes")), history.at("limit").at("kind").get<std::string>(),
-                     size(history.at("limit").at("bytes")));
+  return fmt::format(
+      "{}; {} {} {} of a budget of {} ({} limit {})", rounded_size(history.at("held_bytes")), ranks,
+      ranks == 1 ? "rank uses" : "ranks use", rounded_size(budget.at("used_bytes")),
+      rounded_size(budget.at("bytes")), history.at("limit").at("kind").get<std::string>(),
+      rounded_size(history.at("limit").at("bytes")));
 }
 
 std::string describe_rank(int process, const RankRecord& record) {
@@ -93,6 +106,11 @@ std::string describe_rank(int process, const RankRecord& record) {
   };
   const std::string summary = record.at("summary");
   add("Traffic", summary);
+  add("Received", rounded_size(record.at("received_bytes")));
+  if (record.at("has_attach_traffic"))
+    add("Attach",
+        "has sent tensors over its own connections, which these figures leave out; see "
+        "stats(model)");
   const RankRecord& coding = record.at("coding");
   const RankRecord& sockets = record.at("sockets");
   add("Link", fmt::format("compression {} ({}); sockets: {} ({})",
@@ -118,9 +136,10 @@ int run_status(const StatusFlags& flags) {
   RankRecord records = RankRecord::array();
   const auto show = [&](int process) {
     try {
-      const std::optional<RankRecord> record = record_of_process(process);
+      std::optional<RankRecord> record = record_of_process(process);
       if (!record && lists_all) return;
       if (!record) fail(ErrorKind::io, "it is not a process of yours that runs the NCCL plugin");
+      (*record)["has_attach_traffic"] = has_attach_traffic(process);
       const std::string text = describe_rank(process, *record);
       if (!flags.as_json) print((records.empty() ? "" : "\n") + text);
       records.push_back(*record);

@@ -79,6 +79,7 @@ class TcpMultiplexer::State {
       const bool writes_now = !has_spare_cores_ || segment->bytes.size() < kMinHandedOverBytes;
       if (policy_ && !sends_.contains(segment->peer) && is_on_another_node(segment->peer))
         mesh().sender(channel_, segment->peer)->report_waits_to(policy_->meter());
+      if (channel_ == 0) mesh().announce_traffic();
       sends_[segment->peer].push_back(mesh().send(channel_, segment->peer, segment->bytes,
                                                   std::move(segment->owner), writes_now));
       has_sent = true;

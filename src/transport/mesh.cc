@@ -1,5 +1,6 @@
 #include "transport/mesh.h"
 
+#include <pthread.h>
 #include <sched.h>
 
 #include "base/fail.h"
@@ -124,6 +125,14 @@ std::shared_ptr<const Completion> Mesh::send(unsigned channel, unsigned peer, By
   }
   if (!to->is_idle()) poller_.wake();
   return completion;
+}
+
+void Mesh::announce_traffic() {
+#ifdef __linux__
+  if (has_traffic_.exchange(true)) return;
+  const std::scoped_lock lock(mutex_);
+  if (!failure_) ::pthread_setname_np(thread_.native_handle(), "gradwire-attach");
+#endif
 }
 
 std::optional<Arrival> Mesh::take(unsigned channel, unsigned peer) {

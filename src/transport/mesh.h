@@ -32,10 +32,6 @@ class Mesh {
   /// Listens on a free port of `local`. Throws Error(io) if that is not possible.
   Mesh(unsigned rank, unsigned world, const Endpoint& local, Options options, Allocator allocate);
   ~Mesh() { close(); }
-  Mesh(const Mesh&) = delete;
-  Mesh& operator=(const Mesh&) = delete;
-  Mesh(Mesh&&) = delete;
-  Mesh& operator=(Mesh&&) = delete;
 
   const Address& address() const noexcept { return local_.address; }
   /// Tells where each rank listens. It affects the connections that are not open yet.
@@ -48,6 +44,8 @@ class Mesh {
   /// kernel takes at once, instead of waking the mesh's thread for it.
   std::shared_ptr<const Completion> send(unsigned channel, unsigned peer, ByteSpan message,
                                          std::shared_ptr<void> owner, bool writes_now);
+  /// Lets `gradwire status` see that tensors travel here, and not only through NCCL.
+  void announce_traffic();
   /// Returns the next complete message from a peer.
   std::optional<Arrival> take(unsigned channel, unsigned peer);
 
@@ -113,6 +111,7 @@ class Mesh {
   std::optional<Error> accept_failure_;  ///< lasts until a socket can be accepted again
   std::optional<Error> failure_;         ///< of the whole mesh
 
+  std::atomic<bool> has_traffic_ = false;
   std::once_flag closing_;
   std::thread thread_;
 };

@@ -1,6 +1,7 @@
 """Under the plugin, `attach` takes only the lossy gradients away from NCCL."""
 
 import os
+import subprocess
 
 import pytest
 import torch
@@ -8,6 +9,8 @@ import torch.distributed as dist
 from cuda_ranks import bits, join, run
 from device_training import replicated, sgd, sharded
 from gradwire.torch import attach
+
+from testbed.nccl.ranks import PLUGIN
 
 TOPK = "topk(keep=0.1,dense_below=0)"
 
@@ -24,6 +27,11 @@ def train(model, spec=None, **options):
     return bits(whole), state and state.stats()
 
 
+def status_names_attach():
+    command = [PLUGIN.with_name("gradwire"), "status", str(os.getpid())]
+    return "over its own connections" in subprocess.check_output(command, text=True)
+
+
 def routes(rank, world):
     device = join(network="gradwire")
     mesh = dist.init_device_mesh("cuda", (world,))
@@ -33,10 +41,12 @@ def routes(rank, world):
             weights, stats = train(make(), spec)
             assert (weights, stats.uses_plugin, stats.sent_bytes) == (expected, True, 0)
             assert stats.plain_bytes
+    assert not status_names_attach()
     for spec in ("qsgd", TOPK):
         weights, stats = train(sharded(device, mesh), spec)
         assert (stats.uses_plugin, stats.all_gather.sent_bytes) == (True, 0)
         assert stats.sent_bytes
+        assert status_names_attach()
     assert weights == train(replicated(device), TOPK)[0]
 
     for spec, options in [

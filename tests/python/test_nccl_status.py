@@ -62,6 +62,8 @@ def test_the_text_has_the_traffic_the_memory_and_the_losses(rank, record):
     assert text.startswith(f"Process {rank.process.pid}, rank 3")
     assert record["summary"] in text
     assert "of a budget of 50.0 MB" in text
+    assert f"Received {10 * WEIGHTS / 1e6:.1f} MB" in text
+    assert "Attach" not in text
     assert re.search(r"Lost +\d+% (warming_up|not_repeated): ", text)
 
 
