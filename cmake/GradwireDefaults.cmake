@@ -50,6 +50,7 @@ function(gradwire_warnings target)
             -Wno-sign-conversion # byte and bit arithmetic; clang adds it to -Wconversion, GCC not
             $<$<COMPILE_LANGUAGE:CXX>:-Wnon-virtual-dtor>
             $<$<COMPILE_LANGUAGE:CXX>:-Woverloaded-virtual>
+            $<$<COMPILE_LANG_AND_ID:CXX,Clang>:-Wthread-safety>
             $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-restrict> # false on std::string + in GCC 12
             # False in GCC 12 on copies of std::variant at -O3, and on the sanitizers' branches.
             $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-maybe-uninitialized>

@@ -1,5 +1,5 @@
 // Runs both ends of a history through the events that the input names: changed and copied weights,
-// lost memory, forged notices, new connections and edited payloads. A piece that the decoder
+// lost memory, forged losses, new connections and edited payloads. A piece that the decoder
 // accepts must be right, and it must accept every piece that nothing has tampered with.
 
 #include "fuzz_input.h"
@@ -11,86 +11,66 @@ using namespace gradwire;
 using namespace nccl::history;
 using Outcome = transport::Decoder::Outcome;
 
-/// The notices pass through here, so that the input can delay them and add others.
 class FuzzedConnection {
  public:
   explicit FuzzedConnection(const std::shared_ptr<Monitor>& monitor)
       : encoder_(monitor), decoder_(monitor) {
-    auto [sending, first] = testing::socket_pair();
-    auto [receiving, second] = testing::socket_pair();
-    relay_ = {ControlSocket(std::move(first)), ControlSocket(std::move(second))};
-    encoder_.attach(std::move(sending));
-    decoder_.attach(std::move(receiving));
+    encoder_.set_peer(decoder_.history_owner());
   }
 
-  void forward_notices() {
-    for (const std::size_t from : {0, 1}) {
-      while (const std::optional<Notice> notice = relay_[from].receive())
-        relay_[1 - from].send(*notice, relay_[from].take_body());
-      relay_[1 - from].flush();
-      if (!relay_[from].is_open()) relay_[1 - from].close();
-    }
+  void forward_losses() {
+    for (const transport::LostSegment& loss : decoder_.take_losses()) encoder_.on_loss(loss);
   }
 
-  void forge_notice(fuzz::FuzzInput& input) {
-    const Notice notice{
-        .kind = static_cast<Notice::Kind>(input.between(0, 10)),
-        .number = static_cast<std::uint32_t>(input.signed_between(-2, 5)),
-        .value = static_cast<std::uint64_t>(input.signed_between(-2, 20)),
-    };
-    const bool has_body = notice.kind == Notice::Kind::resend && notice.number <= 5;
-    relay_[input.between(0, 1)].send(notice, Bytes(has_body ? notice.number : 0));
-    is_tampered_ = true;
+  void forge_loss(fuzz::FuzzInput& input) {
+    const auto segment = static_cast<std::uint32_t>(input.signed_between(-2, 5));
+    encoder_.on_loss({.segment = segment, .is_memory_short = input.flag()});
   }
 
   void erase_page(std::uint32_t segment, std::uint16_t page) {
-    if (const Memory memory = decoder_.stored_blocks().find(segment))
+    const std::shared_ptr<StoredBlocks> blocks = decoder_.stored_blocks();
+    if (const Memory memory = blocks ? blocks->find(segment) : nullptr)
       std::memset(address_of(memory, {.page = page}), 0, kPageBytes);
   }
 
   /// Returns false if the connection has failed.
   bool transfer(const Bytes& piece, fuzz::FuzzInput& input) {
+    Outcome outcome = send(piece, false, input);
+    if (outcome == Outcome::lost) outcome = send(piece, true, input);
+    fuzz::expect(outcome == Outcome::restored || is_tampered_, "an unedited piece is accepted");
+    decoder_.set_complete_messages(++messages_);
+    return outcome == Outcome::restored;
+  }
+
+ private:
+  Outcome send(const Bytes& piece, bool is_repeat, fuzz::FuzzInput& input) try {
     Bytes buffer(piece.size() + 2 * transport::kCodecSlackBytes);
     const bool is_strong = (piece.size() / 2 + messages_) % 2 == 0;
     const auto encoded = encoder_.encode(
         {
             .data = piece,
             .message = messages_,
+            .is_repeat = is_repeat,
             .tries_strong = {.tensor = is_strong, .delta = is_strong},
         },
         buffer);
-    encoder_.try_release(messages_, std::chrono::hours(1));
-    decoder_.set_complete_messages(messages_++);
     const std::span payload = std::span(buffer).first(encoded.payload_bytes);
-    if (payload.empty()) return true;
+    if (payload.empty()) return Outcome::restored;
     for (std::uint8_t edit = input.u8(); edit >= 240; edit = input.u8()) {
       is_tampered_ = true;
       const std::size_t at = input.between(0, edit % 2 == 0 ? 40 : 50000) % payload.size();
       payload[edit % 4 == 0 ? payload.size() - 1 - at : at] = input.u8();
     }
     Bytes restored(piece.size());
-    const bool is_accepted = decode(payload, encoded.checksum, restored);
-    fuzz::expect(!is_accepted || restored == piece, "an accepted piece is right");
-    fuzz::expect(is_accepted || is_tampered_, "an unedited piece is accepted");
-    return is_accepted;
-  }
-
- private:
-  bool decode(ByteSpan payload, std::uint64_t checksum, Bytes& restored) try {
-    const Outcome outcome = decoder_.decode(payload, checksum, restored);
-    if (outcome != Outcome::postponed) return outcome == Outcome::restored;
-    testing::poll_until([&] {
-      forward_notices();
-      return decoder_.can_resume(payload);
-    });
-    return decoder_.decode(payload, checksum, restored) == Outcome::restored;
+    const Outcome outcome = decoder_.decode(payload, encoded.checksum, messages_, restored);
+    fuzz::expect(outcome != Outcome::restored || restored == piece, "an accepted piece is right");
+    return outcome;
   } catch (const Error&) {
-    return false;
+    return Outcome::damaged;
   }
 
   nccl::PieceEncoder encoder_;
   nccl::PieceDecoder decoder_;
-  std::array<ControlSocket, 2> relay_;
   std::uint64_t messages_ = 0;
   bool is_tampered_ = false;
 };
@@ -109,9 +89,9 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     if (!connection) connection = std::make_unique<FuzzedConnection>(monitor);
     Bytes& tensor = tensors[input.between(0, 2)];
     const auto event = input.between(0, 31);
-    if (event != 1) connection->forward_notices();
+    if (event != 1) connection->forward_losses();
     if (event == 2) tensor = Bytes(tensors[0]);
-    if (event == 3) connection->forge_notice(input);
+    if (event == 3) connection->forge_loss(input);
     if (event == 4) connection->erase_page(1 + input.u8() % 3U, input.u8() % 24);
     if (event == 5) monitor->registry().check({.excess_share = input.u8() / 255.0});
     if (event >= 20) testing::change_words(tensor, std::pow(input.u8() / 255.0, 2), random);

@@ -27,11 +27,13 @@ void edit_header(fuzz::FuzzInput& input, transport::TransportHeader& header) {
       &header.index,
       &header.payload_bytes,
   };
-  const std::size_t field = input.between(0, fields.size() + 2);
+  const std::size_t field = input.between(0, fields.size() + 4);
   if (field < fields.size()) *fields.at(field) = value;
   if (field == fields.size()) header.piece_shift = static_cast<std::uint8_t>(value);
   if (field == fields.size() + 2) header.distance = static_cast<std::uint16_t>(value);
   if (field == fields.size() + 1) header.is_coded = !header.is_coded;
+  if (field == fields.size() + 3) header.is_dependent = true;
+  if (field == fields.size() + 4) header.is_repeat = true;
 }
 
 void append_piece(fuzz::FuzzInput& input, transport::TransportHeader header,
@@ -57,6 +59,10 @@ void append_piece(fuzz::FuzzInput& input, transport::TransportHeader header,
     }
   }
   ByteWriter out(script.stream);
+  out.bytes(write_header(header, secret));
+  out.bytes(payload);
+  if (input.u8() < 224) return;
+  header.is_repeat = true;
   out.bytes(write_header(header, secret));
   out.bytes(payload);
 }

@@ -1,6 +1,7 @@
 // The table at the start of a coded piece, and the piece's checksum: docs/spec/history.md.
 #pragma once
 
+#include "base/hash.h"
 #include "nccl/history/slot.h"
 #include "transport/wire.h"
 
@@ -47,6 +48,10 @@ std::span<Byte> blocks_of(std::span<Byte> piece, std::size_t first, std::size_t 
 
 constexpr std::uint64_t extend_checksum(std::uint64_t checksum, std::uint64_t block_hash) {
   return checksum * 0x9E3779B97F4A7C15 + block_hash;
+}
+
+inline std::uint64_t extend_checksum(std::uint64_t checksum, const history::Trailer& trailer) {
+  return extend_checksum(checksum, hash64(bytes_of(std::span(&trailer, 1))));
 }
 
 }  // namespace gradwire::nccl

@@ -6,9 +6,10 @@
 namespace gradwire::nccl {
 
 transport::Codec piece_codec(const std::shared_ptr<history::Monitor>& monitor) {
+  const auto usable = [monitor] { return monitor && monitor->start() ? monitor : nullptr; };
   return {
-      .make_encoder = [monitor] { return std::make_unique<PieceEncoder>(monitor); },
-      .make_decoder = [monitor] { return std::make_unique<PieceDecoder>(monitor); },
+      .make_encoder = [usable] { return std::make_unique<PieceEncoder>(usable()); },
+      .make_decoder = [usable] { return std::make_unique<PieceDecoder>(usable()); },
   };
 }
 

@@ -24,12 +24,7 @@ void fill_with(std::uint64_t word, std::span<std::uint8_t> block) {
   std::memcpy(block.data() + at, &word, block.size() - at);
 }
 
-history::Trailer trailer_of(ByteSpan payload) {
-  if (payload.size() < sizeof(history::Trailer)) fail(ErrorKind::corrupt, "it has no trailer");
-  return load<history::Trailer>(payload.last(sizeof(history::Trailer)).data());
-}
-
-/// Returns the records' bodies. The rest of the payload has to be the trailer, if there is one.
+/// Returns the records' bodies.
 std::array<ByteSpan, kMaxBlocks> read_bodies(ByteReader& in, const BlockTable& table,
                                              ByteSpan piece) {
   std::array<ByteSpan, kMaxBlocks> bodies;
@@ -39,23 +34,13 @@ std::array<ByteSpan, kMaxBlocks> read_bodies(ByteReader& in, const BlockTable& t
     if (record.page + history::pages_for(blocks_of(piece, i).size()) > history::kSegmentPages)
       fail(ErrorKind::corrupt, "a block does not fit into slot {}:{}", record.segment, record.page);
   }
-  if (uses_slots(table)) in.bytes("trailer", sizeof(history::Trailer));
-  in.expect_end("piece");
   return bodies;
 }
 
-}  // namespace
-
-std::uint64_t PieceDecoder::checksum(ByteSpan piece) const {
-  std::uint64_t value = 0;
-  for (std::size_t i = 0; i < block_count(piece.size()); ++i)
-    value = extend_checksum(value, hash64(blocks_of(piece, i)));
-  return value;
-}
-
-bool PieceDecoder::restore(const BlockRecord& record, ByteSpan body,
-                           std::span<std::uint8_t> block) {
-  const history::Memory memory = history_.find(record.segment);
+/// Returns false if the slot's segment has no memory.
+bool restore_block(history::StoredBlocks& blocks, const BlockRecord& record, ByteSpan body,
+                   std::span<std::uint8_t> block) {
+  const history::Memory memory = blocks.find(record.segment);
   if (!memory) return false;
   std::uint8_t* const stored = address_of(memory, {.page = record.page});
   if (record.kind == BlockKind::delta) {
@@ -66,16 +51,60 @@ bool PieceDecoder::restore(const BlockRecord& record, ByteSpan body,
     if (!apply_strong_delta(body, block)) return false;
     history::copy_block(block, stored);
   }
-  history_.record_write(memory);
+  blocks.record_write(memory);
   return true;
 }
 
-bool PieceDecoder::can_resume(ByteSpan payload) {
-  return history_.is_answered(trailer_of(payload).ticket);
+}  // namespace
+
+PieceDecoder::~PieceDecoder() {
+  for (const auto& [message, segment] : releases_) blocks_->release(segment);
+  if (blocks_) blocks_->disconnect();
+}
+
+history::StoredBlocks& PieceDecoder::follow(const history::Trailer& trailer,
+                                            std::uint64_t message) {
+  using history::Note;
+  const Lock lock(mutex_);
+  if (monitor_ && !blocks_) {
+    history_ = trailer.history;
+    blocks_ = monitor_->registry().connect(history_);
+  }
+  if (!blocks_ || trailer.history != history_)
+    fail(ErrorKind::corrupt, "it uses a history that this connection does not have");
+  if (trailer.note > Note::lifetime)
+    fail(ErrorKind::corrupt, "its note has the kind {}", static_cast<unsigned>(trailer.note));
+  if (trailer.note == Note::release) releases_.emplace(message, trailer.number);
+  if (trailer.note == Note::demand) blocks_->set_demand(trailer.number);
+  if (trailer.note == Note::lifetime) blocks_->set_lifetime(std::chrono::seconds(trailer.number));
+  return *blocks_;
+}
+
+void PieceDecoder::set_complete_messages(std::uint64_t count) {
+  const Lock lock(mutex_);
+  for (; !releases_.empty() && releases_.begin()->first < count; releases_.erase(releases_.begin()))
+    blocks_->release(releases_.begin()->second);
+}
+
+std::shared_ptr<history::StoredBlocks> PieceDecoder::stored_blocks() {
+  const Lock lock(mutex_);
+  return blocks_;
+}
+
+std::uint64_t PieceDecoder::checksum(ByteSpan piece) const {
+  std::uint64_t value = 0;
+  for (std::size_t i = 0; i < block_count(piece.size()); ++i)
+    value = extend_checksum(value, hash64(blocks_of(piece, i)));
+  return value;
+}
+
+std::vector<transport::LostSegment> PieceDecoder::take_losses() {
+  const std::shared_ptr<history::StoredBlocks> blocks = stored_blocks();
+  return blocks ? blocks->take_losses() : std::vector<transport::LostSegment>();
 }
 
 PieceDecoder::Outcome PieceDecoder::decode(ByteSpan payload, std::uint64_t checksum,
-                                           std::span<std::uint8_t> piece) {
+                                           std::uint64_t message, std::span<std::uint8_t> piece) {
   ByteReader in(payload);
   const std::size_t count = block_count(piece.size());
   const ByteSpan records = in.bytes("table", count * sizeof(BlockRecord));
@@ -83,14 +112,13 @@ PieceDecoder::Outcome PieceDecoder::decode(ByteSpan payload, std::uint64_t check
   std::ranges::copy(records, reinterpret_cast<std::uint8_t*>(table.data()));
   const auto bodies = read_bodies(in, table, piece);
   std::uint64_t value = hash64(records);
-  history::Trailer trailer;
-  std::optional<ByteReader> resent;
-  std::optional<Bytes> resent_bytes;
-  if (uses_slots(table)) {
-    trailer = trailer_of(payload);
-    value = extend_checksum(value, trailer.history ^ trailer.ticket);
-    resent_bytes = history_.begin_piece(trailer);
-    if (resent_bytes) resent.emplace(*resent_bytes);
+  history::StoredBlocks* blocks = nullptr;
+  if (uses_slots(table) || in.left() > 0) {
+    const auto trailer =
+        load<history::Trailer>(in.bytes("trailer", sizeof(history::Trailer)).data());
+    in.expect_end("piece");
+    value = extend_checksum(value, trailer);
+    blocks = &follow(trailer, message);
   }
 
   std::array<std::uint32_t, kMaxBlocks> sources{};
@@ -101,14 +129,12 @@ PieceDecoder::Outcome PieceDecoder::decode(ByteSpan payload, std::uint64_t check
     const auto [segment, page, kind, body_bytes] = table[i];
     const ByteSpan body = bodies[i];
     const std::span block = blocks_of(piece, i);
-    const bool is_stored = segment != 0 && trailer.ticket != 0 &&
-                           (kind == BlockKind::delta || kind == BlockKind::strong_delta ||
-                            (kind == BlockKind::reference && body.empty()));
-    if (is_stored && resent) {
-      std::ranges::copy(resent->bytes("resent block", block.size()), block.begin());
-    } else if (is_stored) {
+    const bool is_stored =
+        segment != 0 && (kind == BlockKind::delta || kind == BlockKind::strong_delta ||
+                         (kind == BlockKind::reference && body.empty()));
+    if (is_stored) {
       sources[source_count++] = segment;
-      is_complete &= restore(table[i], body, block);
+      is_complete &= restore_block(*blocks, table[i], body, block);
     } else if (kind == BlockKind::tensor) {
       tensor_end = i + 1;
       while (tensor_end < count && table[tensor_end].kind == BlockKind::continued) ++tensor_end;
@@ -122,15 +148,11 @@ PieceDecoder::Outcome PieceDecoder::decode(ByteSpan payload, std::uint64_t check
            static_cast<unsigned>(kind), body.size());
     }
     value = extend_checksum(value, hash64(block));
-    if (!is_stored && segment != 0) history_.store({.segment = segment, .page = page}, block);
+    if (!is_stored && segment != 0) blocks->store({.segment = segment, .page = page}, block);
   }
-  if (is_complete && value == checksum) {
-    if (trailer.ticket != 0) history_.acknowledge(trailer.ticket, piece.size());
-    return Outcome::restored;
-  }
-  if (source_count == 0) return Outcome::damaged;
-  history_.request(trailer.ticket, std::span(sources).first(source_count));
-  return Outcome::postponed;
+  if (is_complete && value == checksum) return Outcome::restored;
+  for (const std::uint32_t segment : std::span(sources).first(source_count)) blocks->lose(segment);
+  return source_count == 0 ? Outcome::damaged : Outcome::lost;
 }
 
 }  // namespace gradwire::nccl

@@ -2,7 +2,7 @@
 #pragma once
 
 #include "nccl/block_table.h"
-#include "nccl/history/receiver_history.h"
+#include "nccl/history/monitor.h"
 #include "transport/codec.h"
 
 namespace gradwire::nccl {
@@ -10,23 +10,29 @@ namespace gradwire::nccl {
 class PieceDecoder final : public transport::Decoder {
  public:
   /// Without a monitor there is no history.
-  explicit PieceDecoder(std::shared_ptr<history::Monitor> monitor) : history_(std::move(monitor)) {}
+  explicit PieceDecoder(std::shared_ptr<history::Monitor> monitor) : monitor_(std::move(monitor)) {}
+  ~PieceDecoder() override;
 
-  void attach(transport::Socket control) override { history_.attach(std::move(control)); }
-  void set_complete_messages(std::uint64_t count) override {
-    history_.set_complete_messages(count);
-  }
+  std::uint32_t history_owner() const override { return monitor_ ? monitor_->registry().id() : 0; }
+  void set_complete_messages(std::uint64_t count) override;
   std::uint64_t checksum(ByteSpan piece) const override;
-  Outcome decode(ByteSpan payload, std::uint64_t checksum, std::span<std::uint8_t> piece) override;
-  bool can_resume(ByteSpan payload) override;
+  Outcome decode(ByteSpan payload, std::uint64_t checksum, std::uint64_t message,
+                 std::span<std::uint8_t> piece) override;
+  std::vector<transport::LostSegment> take_losses() override;
 
-  history::ReceiverHistory& stored_blocks() noexcept { return history_; }
+  /// Returns null until a piece has used the history.
+  std::shared_ptr<history::StoredBlocks> stored_blocks();
 
  private:
-  /// Returns false if the slot's segment has no memory.
-  bool restore(const BlockRecord& record, ByteSpan body, std::span<std::uint8_t> block);
+  /// Takes a trailer of this message, and returns the blocks that it names.
+  history::StoredBlocks& follow(const history::Trailer& trailer, std::uint64_t message);
 
-  history::ReceiverHistory history_;
+  std::shared_ptr<history::Monitor> monitor_;
+  Mutex mutex_;
+  std::uint64_t history_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+  std::shared_ptr<history::StoredBlocks> blocks_ GRADWIRE_GUARDED_BY(mutex_);
+  /// These segments are released once the message that is their key is complete.
+  std::multimap<std::uint64_t, std::uint32_t> releases_ GRADWIRE_GUARDED_BY(mutex_);
 };
 
 }  // namespace gradwire::nccl

@@ -57,14 +57,16 @@ class PayloadWriter {
 
   transport::EncodedPiece finish(std::span<const std::uint64_t> hashes,
                                  const history::Trailer& trailer) {
+    const bool has_trailer = uses_slots(table_) || trailer.note != history::Note::none;
+    needs_table_ |= has_trailer;
     write_whole_blocks();
     if (needs_table_) {
       const ByteSpan table = bytes_of(std::span(table_).first(count_));
       std::ranges::copy(table, out_.begin());
       result_.checksum = hash64(table);
-      if (uses_slots(table_)) {
+      if (has_trailer) {
         store(&out_[size_], trailer);
-        result_.checksum = extend_checksum(result_.checksum, trailer.history ^ trailer.ticket);
+        result_.checksum = extend_checksum(result_.checksum, trailer);
         size_ += sizeof trailer;
       }
       result_.payload_bytes = size_;
@@ -147,7 +149,7 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
       writer.add(BlockKind::constant, SentAs::coded, history::Slot(), block.first(kConstantBytes));
       continue;
     }
-    const Choice choice = history_ && piece.effort != Effort::none
+    const Choice choice = history_ && piece.effort != Effort::none && !piece.is_repeat
                               ? history_->choose(state, block, hashes[i])
                               : Choice{};
     needed_messages = std::max(needed_messages, choice.needed_messages);
@@ -160,7 +162,7 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
       writer.add_whole(choice.slot);
     }
   }
-  const history::Trailer trailer = history_ ? history_->finish(state) : history::Trailer();
+  const history::Trailer trailer = history::SenderHistory::finish(state);
   transport::EncodedPiece result = writer.finish(std::span(hashes).first(count), trailer);
   result.needed_messages = needed_messages;
   result.strong_coding.delta = state.strong_deltas;

@@ -12,12 +12,9 @@ class PieceEncoder final : public transport::Encoder {
   explicit PieceEncoder(const std::shared_ptr<history::Monitor>& monitor)
       : history_(monitor ? std::make_unique<history::SenderHistory>(monitor) : nullptr) {}
 
-  bool uses_control_socket() const override { return history_ != nullptr; }
-  void attach(transport::Socket control) override { history_->attach(std::move(control)); }
-  bool is_ready() override { return !history_ || history_->is_ready(); }
-  bool try_release(std::uint64_t message, transport::Clock::duration waited) override {
-    return !history_ || history_->try_release(message, waited);
-  }
+  bool has_history() const override { return history_ != nullptr; }
+  void set_peer(std::uint32_t owner) override { history_->set_peer(owner); }
+  void on_loss(const transport::LostSegment& loss) override { history_->on_loss(loss); }
   transport::EncodedPiece encode(const transport::OutgoingPiece& piece,
                                  std::span<std::uint8_t> out) override;
 

@@ -1,6 +1,7 @@
 #include "nccl/plugin.h"
 
 #include <fstream>
+#include <pthread.h>
 #include <unistd.h>
 
 #include "base/environment.h"
@@ -42,7 +43,7 @@ void print_warnings(const Selection& selection, const Settings& settings) {
 }  // namespace
 
 void Plugin::initialize(int nccl_version) {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   // NCCL chooses its transport and interfaces once per process, whichever links come and go later.
   const bool is_first = devices_.empty();
   std::vector<Device> devices = devices_;
@@ -70,18 +71,18 @@ void Plugin::initialize(int nccl_version) {
 }
 
 void Plugin::add_communicator(int nccl_version) {
-  const std::scoped_lock lock(communicators_mutex_);
+  const Lock lock(communicators_mutex_);
   if (communicators_ == 0) initialize(nccl_version);
   ++communicators_;
 }
 
 void Plugin::remove_communicator() {
-  const std::scoped_lock lock(communicators_mutex_);
+  const Lock lock(communicators_mutex_);
   if (communicators_ > 0) --communicators_;
 }
 
 int Plugin::device_count() {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   return static_cast<int>(devices_.size());
 }
 
@@ -92,13 +93,13 @@ const Device& Plugin::device_at(int index) const {
 }
 
 DeviceProperties Plugin::properties(int device) {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   const Device& found = device_at(device);
   // NCCL may initialize several transports, but asks for properties only of the one that it uses.
   std::vector<std::string> names;
   names.reserve(devices_.size());
   for (const Device& each : devices_) names.push_back(each.interface.name);
-  report_.announce(settings_, std::move(names), shared_monitor());
+  if (report_.announce(settings_, std::move(names), shared_monitor())) start_background_thread();
   return {
       .name = found.interface.name.c_str(),
       .pci_path = found.pci_path.empty() ? nullptr : found.pci_path.c_str(),
@@ -113,9 +114,31 @@ DeviceProperties Plugin::properties(int device) {
   };
 }
 
+// NCCL calls the plugin only while a request is open.
+void Plugin::start_background_thread() {
+  try {
+    std::thread thread = transport::start_thread([this] {
+      while (true) {
+        std::this_thread::sleep_for(std::chrono::seconds(1));
+        serve_idle_receivers();
+        report_.tick();
+      }
+    });
+    ::pthread_setname_np(thread.native_handle(), "gradwire-status");
+    thread.detach();
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
+    // The job runs without the thread, and reports only at its end.
+  }
+}
+
+void Plugin::serve_idle_receivers() {
+  const Lock lock(receivers_mutex_);
+  for (transport::ListeningReceiver* const receiver : receivers_) receiver->serve_idle();
+}
+
 const std::shared_ptr<history::Monitor>& Plugin::shared_monitor() {
   // A forked process lacks the monitor's thread, so it can neither use nor destroy the monitor.
-  if (monitor_process_.exchange(::getpid()) != ::getpid() && monitor_)
+  if (std::exchange(monitor_process_, ::getpid()) != ::getpid() && monitor_)
     std::ignore = new auto(std::exchange(monitor_, nullptr));
   const history::Settings& wanted = settings_.history;
   if (monitor_ && monitor_->budget().settings().budget_bytes != wanted.budget_bytes)
@@ -135,7 +158,7 @@ std::shared_ptr<transport::Context> Plugin::shared_context() {
 }
 
 std::unique_ptr<Link> Plugin::listen(int device, std::span<std::uint8_t, kHandleBytes> handle) {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   auto link = std::make_unique<Link>();
   link->receiver = std::make_unique<transport::ListeningReceiver>(
       shared_context(), device_at(device).interface.address);
@@ -146,7 +169,7 @@ std::unique_ptr<Link> Plugin::listen(int device, std::span<std::uint8_t, kHandle
 std::unique_ptr<Link> Plugin::connect(int device,
                                       std::span<const std::uint8_t, kHandleBytes> handle) {
   transport::Endpoint endpoint = read_handle(handle);
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   // The attempt is out of the map while it runs, so that a failure discards it.
   auto attempt = connecting_.extract(endpoint.secret);
   auto link = std::make_unique<Link>();
@@ -171,15 +194,23 @@ std::unique_ptr<Link> Plugin::accept(Link& listener) {
   if (!listener.receiver->accept()) return nullptr;
   auto link = std::make_unique<Link>();
   link->receiver = std::move(listener.receiver);
-  const std::scoped_lock lock(mutex_);
+  {
+    const Lock lock(receivers_mutex_);
+    receivers_.insert(link->receiver.get());
+  }
+  const Lock lock(mutex_);
   ++open_links_;
   return link;
 }
 
 void Plugin::close(std::unique_ptr<Link> link) {
   if (!link) return;
+  {
+    const Lock lock(receivers_mutex_);
+    receivers_.erase(link->receiver.get());
+  }
   link.reset();
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   if (--open_links_ == 0) report_.print_totals();
 }
 
@@ -204,13 +235,6 @@ std::optional<std::size_t> Plugin::test(Request& request) {
   }
   link.requests.remove_if([&](const Request& each) { return &each == &request; });
   return bytes;
-}
-
-void Plugin::settle() {
-  // This test comes first because a fork may have copied the mutex while it was locked.
-  if (monitor_process_ != ::getpid()) return;
-  const std::scoped_lock lock(mutex_);
-  if (monitor_) monitor_->settle();
 }
 
 void Plugin::release_memory(Link& link) { connection_of(link).pause_workers(); }

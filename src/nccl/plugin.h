@@ -3,6 +3,7 @@
 
 #include <list>
 #include <map>
+#include <set>
 
 #include "nccl/devices.h"
 #include "nccl/interface.h"
@@ -29,7 +30,8 @@ struct Link {
   Result failure = Result::success;  ///< of the first test that failed
 };
 
-/// Different links may be used by different threads at once. All functions throw Error.
+/// Different links may be used by different threads at once. All functions throw Error. It must
+/// never be destroyed, because its thread does not end.
 class Plugin {
  public:
   /// Reads the settings and finds the devices. Throws Error(unsupported) if the plugin leaves the
@@ -58,27 +60,30 @@ class Plugin {
   static void release_memory(Link& link);
 
   Report& report() noexcept { return report_; }
-  /// Waits briefly for receivers that may still ask for lost blocks. It precedes the exit.
-  void settle();
 
  private:
-  const Device& device_at(int index) const;
-  std::shared_ptr<transport::Context> shared_context();
-  const std::shared_ptr<history::Monitor>& shared_monitor();
+  const Device& device_at(int index) const GRADWIRE_REQUIRES(mutex_);
+  std::shared_ptr<transport::Context> shared_context() GRADWIRE_REQUIRES(mutex_);
+  const std::shared_ptr<history::Monitor>& shared_monitor() GRADWIRE_REQUIRES(mutex_);
+  void start_background_thread();
+  void serve_idle_receivers();
 
-  std::mutex communicators_mutex_;  ///< locked before `mutex_`
-  std::size_t communicators_ = 0;
-  std::mutex mutex_;
-  Settings settings_;
-  std::vector<Device> devices_;
+  Mutex communicators_mutex_;  ///< locked before `mutex_`
+  std::size_t communicators_ GRADWIRE_GUARDED_BY(communicators_mutex_) = 0;
+  Mutex mutex_;
+  Settings settings_ GRADWIRE_GUARDED_BY(mutex_);
+  std::vector<Device> devices_ GRADWIRE_GUARDED_BY(mutex_);
   /// The links own it, so the threads and buffers go away with the last of them.
-  std::weak_ptr<transport::Context> context_;
+  std::weak_ptr<transport::Context> context_ GRADWIRE_GUARDED_BY(mutex_);
   /// It outlives the links, so that a communicator can continue the history of an earlier one.
-  std::shared_ptr<history::Monitor> monitor_;
-  std::atomic<int> monitor_process_ = 0;
+  std::shared_ptr<history::Monitor> monitor_ GRADWIRE_GUARDED_BY(mutex_);
+  int monitor_process_ GRADWIRE_GUARDED_BY(mutex_) = 0;
   /// NCCL repeats connect() with the same handle, whose secret finds the attempt again.
-  std::map<transport::Secret, std::unique_ptr<transport::Sender>> connecting_;
-  std::size_t open_links_ = 0;
+  std::map<transport::Secret, std::unique_ptr<transport::Sender>> connecting_
+      GRADWIRE_GUARDED_BY(mutex_);
+  std::size_t open_links_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+  Mutex receivers_mutex_;
+  std::set<transport::ListeningReceiver*> receivers_ GRADWIRE_GUARDED_BY(receivers_mutex_);
   Report report_;
 };
 

@@ -17,6 +17,7 @@ struct RankIdentity {
 
 struct Traffic {
   std::uint64_t sent_bytes = 0, wire_bytes = 0, received_bytes = 0;
+  std::uint64_t resent_bytes = 0;  ///< a part of `wire_bytes`
   transport::Tally tally;
   /// These applied to the latest large message.
   transport::CodingDecision coding;
@@ -27,7 +28,7 @@ struct HistoryRecord {
   history::BudgetState budget;
   std::int64_t held_bytes = 0, peak_bytes = 0;
   std::int64_t suggested_bytes = 0;  ///< 0 unless the budget has been too small
-  std::uint64_t given_back_bytes = 0, resent_bytes = 0;
+  std::uint64_t given_back_bytes = 0;
   std::array<std::uint64_t, history::kReasonNames.size()> missed_bytes{};
 };
 

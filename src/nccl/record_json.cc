@@ -26,13 +26,13 @@ const char* name_in(const auto& names, auto value) {
   return names.at(static_cast<std::size_t>(value));
 }
 
-Json history_json(const HistoryRecord& history) {
+Json history_json(const HistoryRecord& history, const Traffic& traffic) {
   const history::BudgetState& budget = history.budget;
   Json json;
   json["held_bytes"] = history.held_bytes;
   json["peak_bytes"] = history.peak_bytes;
   json["given_back_bytes"] = history.given_back_bytes;
-  json["resent_bytes"] = history.resent_bytes;
+  json["resent_bytes"] = traffic.resent_bytes;
   json["budget"]["bytes"] = budget.budget_bytes;
   json["budget"]["used_bytes"] = budget.held.bytes;
   json["budget"]["ranks"] = budget.held.processes;
@@ -67,7 +67,7 @@ std::string as_json(const Record& record) {
   json["coding"]["reason"] = name_in(kCodingReasonNames, traffic.coding.reason);
   json["sockets"]["count"] = traffic.sockets.count;
   json["sockets"]["reason"] = name_in(kSocketReasonNames, traffic.sockets.reason);
-  json["history"] = record.history ? history_json(*record.history) : Json();
+  json["history"] = record.history ? history_json(*record.history, traffic) : Json();
   json["losses"] = Json::object();
   for (const Loss& loss : losses_of(record)) {
     json["losses"][loss.reason]["bytes"] = loss.bytes;

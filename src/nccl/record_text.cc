@@ -28,7 +28,7 @@ std::string describe_shares(const transport::Tally& tally, std::uint64_t bytes) 
            std::pair(SentAs::delta, "as deltas"),
            std::pair(SentAs::coded, "compressed"),
            std::pair(SentAs::faster_uncoded,
-                     "uncompressed because the link was faster than the cores"),
+                     "uncompressed because the link caused hardly any wait"),
            std::pair(SentAs::incompressible, "incompressible"),
            std::pair(SentAs::too_small, "too small to compress"),
            std::pair(SentAs::turned_off, "with compression turned off"),
@@ -86,10 +86,17 @@ std::string explain_miss(history::Reason reason, const HistoryRecord& history) {
     case no_memory_at_peer:
       return "a peer lacked memory for the history; see that node's report";
     case no_control_socket:
-      return "the history had no socket to the peer: one end lacks file descriptors (ulimit -n), "
-             "or the peer has turned its history off";
+      return "this rank had too few file descriptors (ulimit -n) for the history's socket";
+    case control_socket_failed:
+      return "the history's socket had been closed, or could not be opened";
+    case no_history_at_peer:
+      return "a peer has no history; see that node's report";
     case peer_is_behind:
-      return "the peer had not acknowledged earlier data yet";
+      return "a peer was late, so the sends did not wait for it";
+    case resent_too_often:
+      return "sending pieces again had cost more than the history had saved";
+    case long_round_trip:
+      return "the messages took less time to send than their acknowledgments would have";
   }
   return "";
 }
@@ -102,8 +109,9 @@ std::string describe_history(const Record& record) {
   if (own.suggested_bytes > 0) text += "; " + describe_shortage(own);
   // The user can remove these causes. A few megabytes at the start are not worth a mention.
   const auto notable = std::max<std::uint64_t>(record.traffic.sent_bytes / 20, 8'000'000);
-  for (const auto reason :
-       {history::Reason::no_memory_at_peer, history::Reason::no_control_socket}) {
+  using enum history::Reason;
+  for (const auto reason : {no_memory_at_peer, no_control_socket, control_socket_failed,
+                            no_history_at_peer, resent_too_often}) {
     if (own.missed_bytes.at(static_cast<std::size_t>(reason)) > notable)
       text += "; " + explain_miss(reason, own);
   }
@@ -119,7 +127,8 @@ std::vector<Loss> losses_of(const Record& record) {
     if (bytes > 0) losses.push_back({.reason = reason, .bytes = bytes, .explanation = explanation});
   };
   const transport::Tally& tally = record.traffic.tally;
-  add("fast_link", tally[faster_uncoded], "the link was faster than the cores could compress");
+  add("fast_link", tally[faster_uncoded],
+      "the measured wait for the link was less than compressing takes");
   add("incompressible", tally[incompressible], "the data did not compress");
   add("too_small", tally[too_small], "the messages were too small to compress");
   add("compression_off", tally[turned_off], "GRADWIRE_NCCL_COMPRESS is never");
@@ -145,11 +154,14 @@ std::string describe_totals(const Record& record) {
   const Traffic& traffic = record.traffic;
   const std::uint64_t bytes = traffic.sent_bytes;
   const std::string history = describe_history(record);
-  if (bytes == 0)
-    return "had nothing to send: NCCL uses no network for this rank's messages" + history;
+  const std::string received = "received " + readable_bytes(traffic.received_bytes);
+  if (bytes == 0 && traffic.received_bytes == 0)
+    return "has completed no send and no receive" + history;
+  if (bytes == 0) return received + ", and had nothing to send" + history;
   // A rank through which a ring only enters the node sends little but headers.
   if (bytes < 100'000 && traffic.tally[transport::SentAs::too_small] == bytes)
-    return formatted("had only {} of small messages to send{}", readable_bytes(bytes), history);
+    return formatted("{}, and had only {} of small messages to send{}", received,
+                     readable_bytes(bytes), history);
   return formatted("sent {} for NCCL's {} ({:.1f}%): {}{}", readable_bytes(traffic.wire_bytes),
                    readable_bytes(bytes), percent(traffic.wire_bytes, bytes),
                    describe_shares(traffic.tally, bytes), history);

@@ -1,7 +1,6 @@
 #include "nccl/report.h"
 
 #include <cstdio>
-#include <pthread.h>
 #include <unistd.h>
 
 #include "base/formatted.h"
@@ -20,7 +19,6 @@ HistoryRecord history_record(history::Budget& budget) {
       .peak_bytes = history::peaks().held_bytes,
       .suggested_bytes = (sufficient * 21 / 20 + 999'999) / 1'000'000 * 1'000'000,
       .given_back_bytes = history::statistics().given_back,
-      .resent_bytes = history::statistics().resent,
   };
   std::ranges::copy(history::statistics().missed, record.missed_bytes.begin());
   return record;
@@ -34,9 +32,9 @@ void print_line(const std::string& text) {
   std::fputs(line.c_str(), stderr);
 }
 
-void Report::announce(const Settings& settings, std::vector<std::string> interfaces,
+bool Report::announce(const Settings& settings, std::vector<std::string> interfaces,
                       std::shared_ptr<history::Monitor> monitor) {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   form_ = settings.report;
   monitor_ = std::move(monitor);
   identity_ = {
@@ -47,22 +45,17 @@ void Report::announce(const Settings& settings, std::vector<std::string> interfa
       .interfaces = std::move(interfaces),
       .threads = settings.transport.threads,
   };
-  if (process_.exchange(::getpid()) == ::getpid()) return;
+  if (process_.exchange(::getpid()) == ::getpid()) return false;
   const Record record = publish();
   print(record, describe_start(record));
-  try {
-    std::thread thread = transport::start_thread([this] { run(); });
-    ::pthread_setname_np(thread.native_handle(), "gradwire-status");
-    thread.detach();
-  } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
-    // The job runs without the thread, and reports only at its end.
-  }
+  return true;
 }
 
 void Report::add_send(const transport::Completion& send) {
-  const std::scoped_lock lock(traffic_mutex_);
+  const Lock lock(traffic_mutex_);
   traffic_.sent_bytes += send.bytes;
   traffic_.wire_bytes += send.wire_bytes;
+  traffic_.resent_bytes += send.repeated_bytes;
   traffic_.tally += send.tally;
   if (send.bytes < kMinRepresentativeBytes) return;
   traffic_.coding = send.coding;
@@ -70,28 +63,25 @@ void Report::add_send(const transport::Completion& send) {
 }
 
 void Report::add_receive(std::size_t bytes) {
-  const std::scoped_lock lock(traffic_mutex_);
+  const Lock lock(traffic_mutex_);
   traffic_.received_bytes += bytes;
 }
 
-void Report::run() {
-  for (std::uint64_t interval_s = 60;; interval_s *= 2) {
-    for (std::uint64_t second = 1; second <= interval_s; ++second) {
-      std::this_thread::sleep_for(std::chrono::seconds(1));
-      std::unique_lock lock(traffic_mutex_);
-      // The first interval starts with the traffic, since a job may load its model for long.
-      if (traffic_.sent_bytes + traffic_.received_bytes == 0) second = 0;
-      lock.unlock();
-      update(second == interval_s);
-    }
+void Report::tick() {
+  {
+    // The first interval starts with the traffic, since a job may load its model for long.
+    const Lock lock(traffic_mutex_);
+    if (traffic_.sent_bytes + traffic_.received_bytes > 0) ++elapsed_s_;
   }
+  update(elapsed_s_ == interval_s_);
+  if (elapsed_s_ == interval_s_) interval_s_ += std::exchange(elapsed_s_, 0);
 }
 
 void Report::update(bool prints) noexcept {
   // This test comes first because a fork may have copied the mutex while it was locked.
   if (process_ != ::getpid()) return;
   try {
-    const std::scoped_lock lock(mutex_);
+    const Lock lock(mutex_);
     const Record record = publish();
     const std::uint64_t bytes = record.traffic.sent_bytes + record.traffic.received_bytes;
     if (prints && std::exchange(printed_bytes_, bytes) != bytes)
@@ -108,10 +98,9 @@ Record Report::publish() {
       std::chrono::duration<double>(std::chrono::system_clock::now().time_since_epoch()).count();
   if (monitor_) record.history = history_record(monitor_->budget());
   {
-    const std::scoped_lock lock(traffic_mutex_);
+    const Lock lock(traffic_mutex_);
     record.traffic = traffic_;
   }
-  record.traffic.wire_bytes += history::statistics().resent;
   file_.replace(as_json(record) + "\n");
   return record;
 }

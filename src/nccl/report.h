@@ -2,9 +2,9 @@
 // unless NCCL_DEBUG is set.
 #pragma once
 
-#include <mutex>
 #include <string>
 
+#include "base/threads/mutex.h"
 #include "nccl/history/monitor.h"
 #include "nccl/record.h"
 #include "nccl/settings.h"
@@ -15,35 +15,38 @@ namespace gradwire::nccl {
 /// Prints one line that names the host and the process.
 void print_line(const std::string& text);
 
-/// Keeps this process's record. A thread publishes it every second and prints it at intervals that
-/// double, so a job that is killed has reported too. Thread-safe, and must never be destroyed.
+/// Keeps this process's record. It is published every second and printed at intervals that double,
+/// so a job that is killed has reported too. Thread-safe.
 class Report {
  public:
-  /// Says once that the plugin is in use. `monitor` is null without a history.
-  void announce(const Settings& settings, std::vector<std::string> interfaces,
+  /// Says once that the plugin is in use. `monitor` is null without a history. Returns true
+  /// the first time in a process.
+  bool announce(const Settings& settings, std::vector<std::string> interfaces,
                 std::shared_ptr<history::Monitor> monitor);
   void add_send(const transport::Completion& send);
   void add_receive(std::size_t bytes);
+  /// One thread calls this every second.
+  void tick();
   /// Prints the totals unless they are the same as last time. A forked process prints nothing.
   void print_totals() noexcept { update(true); }
 
  private:
-  void run();
   void update(bool prints) noexcept;
-  Record publish();
-  void print(const Record& record, const std::string& sentence) const;
+  Record publish() GRADWIRE_REQUIRES(mutex_);
+  void print(const Record& record, const std::string& sentence) const GRADWIRE_REQUIRES(mutex_);
 
-  std::atomic<int> process_ = 0;  ///< the one that has announced the plugin
+  std::atomic<int> process_ = 0;                   ///< the one that has announced the plugin
+  std::uint64_t interval_s_ = 60, elapsed_s_ = 0;  ///< Only tick() uses these.
 
-  std::mutex traffic_mutex_;  ///< locked last, and never for long
-  Traffic traffic_;
+  Mutex traffic_mutex_;  ///< locked last, and never for long
+  Traffic traffic_ GRADWIRE_GUARDED_BY(traffic_mutex_);
 
-  std::mutex mutex_;  ///< guards the fields below
-  ReportForm form_ = ReportForm::text;
-  RankIdentity identity_;
-  std::shared_ptr<history::Monitor> monitor_;
-  StatusFile file_;
-  std::optional<std::uint64_t> printed_bytes_;
+  Mutex mutex_;
+  ReportForm form_ GRADWIRE_GUARDED_BY(mutex_) = ReportForm::text;
+  RankIdentity identity_ GRADWIRE_GUARDED_BY(mutex_);
+  std::shared_ptr<history::Monitor> monitor_ GRADWIRE_GUARDED_BY(mutex_);
+  StatusFile file_ GRADWIRE_GUARDED_BY(mutex_);
+  std::optional<std::uint64_t> printed_bytes_ GRADWIRE_GUARDED_BY(mutex_);
 };
 
 }  // namespace gradwire::nccl

@@ -5,13 +5,13 @@
 namespace gradwire::transport {
 
 void AllocatingReceiver::add_socket(GreetedSocket greeted) {
-  const Lock guard = lock();
+  const Lock lock(mutex_);
   set_peer(std::move(greeted.peer));
   add_lane(std::move(greeted.socket));
 }
 
 std::optional<Arrival> AllocatingReceiver::take() {
-  const Lock guard = lock();
+  const Lock lock(mutex_);
   if (arrivals_.empty()) return std::nullopt;
   Arrival arrival = std::move(arrivals_.front());
   arrivals_.pop_front();

@@ -23,22 +23,18 @@ class AllocatingReceiver final : public Receiver {
   AllocatingReceiver(std::shared_ptr<Context> context, const Secret& secret, Allocator allocate)
       : Receiver(std::move(context), secret), allocate_(std::move(allocate)) {}
   ~AllocatingReceiver() override { pause_workers(); }
-  AllocatingReceiver(const AllocatingReceiver&) = delete;
-  AllocatingReceiver& operator=(const AllocatingReceiver&) = delete;
-  AllocatingReceiver(AllocatingReceiver&&) = delete;
-  AllocatingReceiver& operator=(AllocatingReceiver&&) = delete;
 
   void add_socket(GreetedSocket greeted);
   /// Returns the next message once it is complete, also after the connection has failed.
   std::optional<Arrival> take();
 
  private:
-  bool expects_messages() override { return true; }
-  void on_header(const TransportHeader& header) override;
-  void on_complete(Message& message) override;
+  bool expects_messages() override GRADWIRE_REQUIRES(mutex_) { return true; }
+  void on_header(const TransportHeader& header) override GRADWIRE_REQUIRES(mutex_);
+  void on_complete(Message& message) override GRADWIRE_REQUIRES(mutex_);
 
   Allocator allocate_;
-  std::deque<Arrival> arrivals_;
+  std::deque<Arrival> arrivals_ GRADWIRE_GUARDED_BY(mutex_);
 };
 
 }  // namespace gradwire::transport

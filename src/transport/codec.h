@@ -4,6 +4,7 @@
 #include <array>
 #include <functional>
 #include <memory>
+#include <vector>
 
 #include "transport/socket.h"
 
@@ -43,10 +44,30 @@ struct PerStrongCoder {
   Value tensor{}, delta{};
 };
 
+/// Why the connection does not let a piece use the receiver's history.
+enum class Obstacle : std::uint8_t {
+  none,
+  little_traffic,  ///< The control socket is not worth opening yet.
+  few_descriptors,
+  control_socket_failed,
+  peer_has_no_history,
+  peer_is_behind,
+  frequent_repeats,
+  long_round_trip,
+};
+
+/// A part of the receiver's history that it has refused or lost.
+struct LostSegment {
+  std::uint32_t segment = 0;
+  bool is_memory_short = false;
+};
+
 struct OutgoingPiece {
   ByteSpan data;
   std::uint64_t message = 0;  ///< counts the connection's messages
   std::size_t offset = 0;     ///< in its message
+  bool is_repeat = false;     ///< The history has seen it already, and must stay out of it.
+  Obstacle obstacle = Obstacle::none;
   Effort effort = Effort::full;
   PerStrongCoder<bool> tries_strong{};
 };
@@ -80,33 +101,31 @@ struct EncodedPiece {
 class Encoder {  // NOLINT(cppcoreguidelines-special-member-functions): an interface
  public:
   virtual ~Encoder() = default;
-  /// Whether it wants a socket to its decoder. That comes later, and may never come.
-  virtual bool uses_control_socket() const = 0;
-  virtual void attach(Socket control) = 0;
-  /// Returns false, for a bounded time, while the next piece would gain by waiting for the decoder.
-  virtual bool is_ready() { return true; }
+  virtual bool has_history() const = 0;
+  /// Takes the decoder's history_owner(), before the first piece.
+  virtual void set_peer(std::uint32_t owner) = 0;
+  virtual void on_loss(const LostSegment& loss) = 0;
   /// `out` is kCodecSlackBytes larger than the piece.
   virtual EncodedPiece encode(const OutgoingPiece& piece, std::span<std::uint8_t> out) = 0;
-  /// The encoder may read a message in any of these calls, until this one has returned true for it.
-  /// `waited` is the time since its last piece was written, and does not grow beyond milliseconds.
-  virtual bool try_release(std::uint64_t /*message*/, Clock::duration /*waited*/) { return true; }
 };
 
 /// Each receiver has its own. Several threads use it at once.
 class Decoder {  // NOLINT(cppcoreguidelines-special-member-functions): an interface
  public:
-  enum class Outcome : std::uint8_t { restored, damaged, postponed };
+  /// A piece is `lost` if the history lacks what it depends on.
+  enum class Outcome : std::uint8_t { restored, damaged, lost };
 
   virtual ~Decoder() = default;
-  virtual void attach(Socket control) = 0;
+  /// Returns a random name of the process, or 0 if it keeps no history.
+  virtual std::uint32_t history_owner() const = 0;
   virtual void set_complete_messages(std::uint64_t count) = 0;
   /// Returns the checksum of a piece that came as it is.
   virtual std::uint64_t checksum(ByteSpan piece) const = 0;
   /// Fills all of `piece` and verifies it. Throws Error if the payload is malformed.
-  virtual Outcome decode(ByteSpan payload, std::uint64_t checksum,
+  virtual Outcome decode(ByteSpan payload, std::uint64_t checksum, std::uint64_t message,
                          std::span<std::uint8_t> piece) = 0;
-  /// Whether a postponed piece, for which the decoder has asked its encoder, can be decoded again.
-  virtual bool can_resume(ByteSpan payload) = 0;
+  /// Returns what the encoder should learn.
+  virtual std::vector<LostSegment> take_losses() = 0;
 };
 
 struct Codec {

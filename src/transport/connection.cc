@@ -17,36 +17,28 @@ bool Connection::progress(const Completion& message) {
     context_->wait_meter()->add_work(Clock::now() - start);
   }
   if (message.is_done) return true;
-  const Lock guard = lock();
-  if (error_) throw Error(*error_);
-  return false;
+  const Lock lock(mutex_);
+  if (error_ && !message.is_done) throw Error(*error_);
+  return message.is_done;
 }
 
 bool Connection::step() noexcept {
-  Lock guard = lock();
-  if (error_) return false;
-  try {
-    return advance(guard);
-  } catch (const Error& error) {
-    record_failure(error.kind(), error.what());
-  } catch (const std::exception& error) {
-    record_failure(ErrorKind::io, error.what());
-  }
-  return false;
+  const Lock lock(mutex_);
+  return !error_ && guarded([&]() GRADWIRE_REQUIRES(mutex_) { return advance(); });
 }
 
 bool Connection::watch(Poller& poller) {
-  const Lock guard = lock();
+  const Lock lock(mutex_);
   return !error_ && watch_sockets(poller);
 }
 
 std::optional<Error> Connection::failure() {
-  const Lock guard = lock();
+  const Lock lock(mutex_);
   return error_;
 }
 
 void Connection::abort(const Error& error) {
-  const Lock guard = lock();
+  const Lock lock(mutex_);
   peer_.clear();
   record_failure(error.kind(), error.what());
 }

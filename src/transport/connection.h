@@ -10,6 +10,7 @@
 #include <atomic>
 #include <optional>
 
+#include "base/threads/mutex.h"
 #include "gradwire/error.h"
 #include "transport/coding_rule.h"
 #include "transport/context.h"
@@ -21,9 +22,10 @@ namespace gradwire::transport {
 /// The state of one send or receive. The sizes are valid once `is_done` is set.
 struct Completion {
   std::atomic<bool> is_done = false;
-  std::size_t bytes = 0;       ///< of the message
-  std::size_t wire_bytes = 0;  ///< of a send: what was written, headers included
-  Tally tally;                 ///< of a send with an encoder
+  std::size_t bytes = 0;           ///< of the message
+  std::size_t wire_bytes = 0;      ///< of a send: what was written, headers included
+  std::size_t repeated_bytes = 0;  ///< the part of that for pieces that were sent again
+  Tally tally;                     ///< of a send with an encoder
   /// These applied to the last piece of a send.
   CodingDecision coding;
   SocketDecision sockets;
@@ -50,32 +52,28 @@ class Connection : private WorkerPool::Task {
   void abort(const Error& error);
 
  protected:
-  using Lock = std::unique_lock<std::mutex>;
-
-  /// Releases a lock for as long as it lives.
-  class Unlocked {
-   public:
-    explicit Unlocked(Lock& lock) : lock_(&lock) { lock.unlock(); }
-    ~Unlocked() { lock_->lock(); }
-    Unlocked(const Unlocked&) = delete;
-    Unlocked& operator=(const Unlocked&) = delete;
-    Unlocked(Unlocked&&) = delete;
-    Unlocked& operator=(Unlocked&&) = delete;
-
-   private:
-    Lock* lock_;
-  };
-
   explicit Connection(std::shared_ptr<Context> context) : context_(std::move(context)) {}
 
   /// Does a bounded amount of work and returns whether there was any. An exception fails the
   /// connection.
-  virtual bool advance(Lock& lock) = 0;
-  virtual bool watch_sockets(Poller& poller) = 0;
+  virtual bool advance() GRADWIRE_REQUIRES(mutex_) = 0;
+  virtual bool watch_sockets(Poller& poller) GRADWIRE_REQUIRES(mutex_) = 0;
   /// Lets the peer notice that this side has failed.
-  virtual void shut_down_sockets() noexcept = 0;
+  virtual void shut_down_sockets() noexcept GRADWIRE_REQUIRES(mutex_) = 0;
 
-  Lock lock() { return Lock(mutex_); }
+  /// Returns the result of `work`, or false if it throws. That fails the connection.
+  template <typename Work>
+  bool guarded(const Work& work) noexcept GRADWIRE_REQUIRES(mutex_) {
+    try {
+      return work();
+    } catch (const Error& error) {
+      record_failure(error.kind(), error.what());
+    } catch (const std::exception& error) {
+      record_failure(ErrorKind::io, error.what());
+    }
+    return false;
+  }
+
   Context& context() const noexcept { return *context_; }
   const Options& options() const noexcept { return context_->options(); }
   /// Precedes long work. The pool continues this connection if it has more, or else the others.
@@ -88,15 +86,18 @@ class Connection : private WorkerPool::Task {
   }
   void set_has_open_messages(bool has_any) { context_->workers().set_pending(*this, has_any); }
   void count_event() noexcept { ++events_; }
-  void set_peer(std::string peer) { peer_ = std::move(peer); }
+  void set_peer(std::string peer) GRADWIRE_REQUIRES(mutex_) { peer_ = std::move(peer); }
+  bool has_failed() const GRADWIRE_REQUIRES(mutex_) { return error_.has_value(); }
+
+  Mutex mutex_;  // NOLINT(*-non-private-member-variables-in-classes,*-identifier-naming):
+                 // annotations name it.
 
  private:
-  void record_failure(ErrorKind kind, const char* cause);
+  void record_failure(ErrorKind kind, const char* cause) GRADWIRE_REQUIRES(mutex_);
 
   std::shared_ptr<Context> context_;
-  std::mutex mutex_;
-  std::string peer_;
-  std::optional<Error> error_;
+  std::string peer_ GRADWIRE_GUARDED_BY(mutex_);
+  std::optional<Error> error_ GRADWIRE_GUARDED_BY(mutex_);
   std::atomic<std::uint64_t> events_ = 0;
 };
 

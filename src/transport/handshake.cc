@@ -65,6 +65,7 @@ std::optional<GreetedSocket> Dialer::poll() {
       .socket = std::move(socket_),
       .peer = identify(*reply, endpoint_.address, *options_),
       .max_sockets = greeting_->max_sockets,
+      .sender_id = reply->sender_id,
   };
 }
 
@@ -127,8 +128,9 @@ void Dialer::retry(int error) {
   next_attempt_ = Clock::now() + (refusals_ + misses_ + hang_ups_) * options_->retry_step;
 }
 
-Listener::Listener(const Endpoint& local, const Options& options)
+Listener::Listener(const Endpoint& local, const Options& options, std::uint32_t reply_id)
     : options_(&options),
+      reply_id_(reply_id),
       socket_(Socket::listen(local.address)),
       endpoint_{.address = socket_.local_address(), .secret = local.secret} {
   // The receive buffer determines the window scale, which is agreed before a socket is accepted.
@@ -175,6 +177,7 @@ std::optional<GreetedSocket> Listener::examine(Candidate& candidate) {
   const GreetingBytes reply = write_greeting({
       .secret = endpoint_.secret,
       .is_reply = true,
+      .sender_id = reply_id_,
       .version = options_->version,
       .host = host_name(),
   });

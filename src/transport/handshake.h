@@ -60,8 +60,9 @@ class Dialer {
 
 class Listener {
  public:
-  /// Listens on a free port of the address. `options` must outlive the listener.
-  Listener(const Endpoint& local, const Options& options);
+  /// Listens on a free port of the address. `options` must outlive the listener. `reply_id` is
+  /// the `sender_id` of its replies.
+  Listener(const Endpoint& local, const Options& options, std::uint32_t reply_id = 0);
 
   const Endpoint& endpoint() const noexcept { return endpoint_; }
 
@@ -84,6 +85,7 @@ class Listener {
   std::optional<GreetedSocket> examine(Candidate& candidate);
 
   const Options* options_;
+  std::uint32_t reply_id_;
   Socket socket_;
   Endpoint endpoint_;
   std::deque<Candidate> candidates_;

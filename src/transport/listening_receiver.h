@@ -13,10 +13,6 @@ class ListeningReceiver final : public Receiver {
   ListeningReceiver(std::shared_ptr<Context> context, const Address& local);
   /// Abandons open receives.
   ~ListeningReceiver() override { pause_workers(); }
-  ListeningReceiver(const ListeningReceiver&) = delete;
-  ListeningReceiver& operator=(const ListeningReceiver&) = delete;
-  ListeningReceiver(ListeningReceiver&&) = delete;
-  ListeningReceiver& operator=(ListeningReceiver&&) = delete;
 
   const Endpoint& endpoint() const noexcept { return endpoint_; }
 
@@ -27,21 +23,25 @@ class ListeningReceiver final : public Receiver {
   /// whose remainder is not touched. The content is verified and complete when the receive is done.
   std::shared_ptr<const Completion> receive(std::span<std::uint8_t> buffer);
 
+  /// Does what the sender needs while no receive is open: it accepts sockets, skips superfluous
+  /// repeats and reports losses. Any thread may call it, since it touches no receive's buffer.
+  void serve_idle();
+
  private:
-  bool advance(Lock& lock) override;
-  bool watch_sockets(Poller& poller) override;
-  void shut_down_sockets() noexcept override;
-  bool expects_messages() override { return !messages().empty(); }
+  bool advance() override GRADWIRE_REQUIRES(mutex_);
+  void shut_down_sockets() noexcept override GRADWIRE_REQUIRES(mutex_);
+  bool expects_messages() override GRADWIRE_REQUIRES(mutex_) { return !messages().empty(); }
 
-  void adopt(GreetedSocket greeted);
-  void accept_further_sockets();
+  void adopt(GreetedSocket greeted) GRADWIRE_REQUIRES(mutex_);
+  void accept_further_sockets() GRADWIRE_REQUIRES(mutex_);
 
-  std::optional<Listener> listener_;  ///< closed once the sender can add no socket
+  /// It closes once the sender can add no socket. A control socket can be replaced at any time.
+  std::optional<Listener> listener_ GRADWIRE_GUARDED_BY(mutex_);
   Endpoint endpoint_;
-  std::size_t max_sockets_ = 0;
-  bool expects_control_socket_ = false;
+  std::size_t max_sockets_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+  bool has_history_ GRADWIRE_GUARDED_BY(mutex_) = false;
   DescriptorAllowance descriptors_{0};  ///< for the control socket, and the listener that awaits it
-  Clock::time_point next_accept_;
+  Clock::time_point next_accept_ GRADWIRE_GUARDED_BY(mutex_);
 };
 
 }  // namespace gradwire::transport

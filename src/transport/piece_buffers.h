@@ -2,10 +2,10 @@
 #pragma once
 
 #include <memory>
-#include <mutex>
 #include <vector>
 
 #include "base/buffer.h"
+#include "base/threads/mutex.h"
 #include "transport/wire.h"
 
 namespace gradwire::transport {
@@ -17,7 +17,7 @@ class PieceBuffers {
  public:
   /// Returns a buffer of kMaxPieceBytes + kCodecSlackBytes with unspecified content.
   Buffer take() {
-    const std::scoped_lock lock(mutex_);
+    const Lock lock(mutex_);
     if (spare_.empty()) return Buffer(kMaxPieceBytes + kCodecSlackBytes);
     // The buffer that was returned last is the most likely to be in the cache.
     Buffer buffer = std::move(spare_.back());
@@ -25,17 +25,17 @@ class PieceBuffers {
     return buffer;
   }
 
-  /// Keeps a buffer for reuse, or frees it. An empty one is ignored.
+  /// Keeps a buffer for reuse, or frees it. It may have any size.
   void give_back(Buffer buffer) {
-    if (buffer.empty()) return;
-    const std::scoped_lock lock(mutex_);
+    if (buffer.size() != kMaxPieceBytes + kCodecSlackBytes) return;
+    const Lock lock(mutex_);
     if (spare_.size() < kMaxSpare) spare_.push_back(std::move(buffer));
   }
 
  private:
   static constexpr std::size_t kMaxSpare = 48;
-  std::mutex mutex_;
-  std::vector<Buffer> spare_;
+  Mutex mutex_;
+  std::vector<Buffer> spare_ GRADWIRE_GUARDED_BY(mutex_);
 };
 
 }  // namespace gradwire::transport

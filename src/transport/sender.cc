@@ -19,8 +19,18 @@ constexpr std::size_t kMaxJoinedBytes = std::size_t{24} << 10U;
 /// socket on a short path. A slow socket therefore cannot collect pieces that others could send.
 constexpr std::size_t kUnsentBytes = std::size_t{512} << 10U;
 constexpr std::size_t kMinUnsentBytesPerSocket = std::size_t{32} << 10U;
-/// Without a descriptor for the control socket, the sender looks again after this many bytes.
-constexpr std::size_t kControlRetryBytes = std::size_t{1} << 20U;
+/// A receiver has stalled if it takes nothing for the first time and two round trips. After the
+/// second, its sends no longer wait for it. That outlasts the usual skew between ranks.
+constexpr std::chrono::milliseconds kStallTime{4}, kPatience{250};
+/// NCCL keeps at most this many sends open on a connection.
+constexpr double kMaxOpenSends = 8;
+/// Without any gain, the payloads that had to be repeated may be one part in this many of the
+/// traffic. Earlier gains excuse a limited amount more.
+constexpr std::int64_t kWasteDivisor = 512, kMaxCreditBytes = std::int64_t{16} << 20U;
+
+bool wants_history(const Encoder* encoder, const Options& options) {
+  return encoder != nullptr && encoder->has_history() && options.compression != Compression::never;
+}
 
 double now_s() { return std::chrono::duration<double>(Clock::now().time_since_epoch()).count(); }
 
@@ -29,29 +39,26 @@ double now_s() { return std::chrono::duration<double>(Clock::now().time_since_ep
 Sender::Sender(std::shared_ptr<Context> context, const Endpoint& endpoint)
     : Connection(std::move(context)),
       endpoint_(endpoint),
-      wants_control_socket_(encoder_ && encoder_->uses_control_socket() &&
-                            options().compression != Compression::never) {
-  if (wants_control_socket_) first_options_.sender_id = kAnnouncesControlSocket;
-  control_options_.sender_id = kIsControlSocket;
-  control_options_.retries_if_refused = 0;  // The receiver has stopped listening for good.
-  dialers_.emplace_back(endpoint_, first_options_);
+      dialer_(endpoint, options(), wants_history(encoder_.get(), options())) {
   if (encoder_ && options().compression == Compression::automatic)
     wait_meter_ = this->context().wait_meter();
 }
 
 bool Sender::connect() {
-  const Lock guard = lock();
+  const Lock lock(mutex_);
   return !lanes_.empty() || connect_first_socket();
 }
 
 bool Sender::connect_first_socket() {
-  std::optional<GreetedSocket> greeted = dialers_.front().poll();
+  std::optional<GreetedSocket> greeted = dialer_.poll_first();
   if (!greeted) return false;
-  dialers_.clear();
+  if (greeted->sender_id != 0 && wants_history(encoder_.get(), options())) {
+    control_.emplace(endpoint_, options());
+    encoder_->set_peer(greeted->sender_id);
+  }
   set_peer(std::move(greeted->peer));
   socket_count_ = SocketCount(options().min_sockets, greeted->max_sockets);
   is_long_path_ = greeted->socket.state().min_round_trip_s >= kLongRoundTripSeconds;
-  if (is_long_path_) greeted->socket.limit_unsent(kUnsentBytes);
   add_lane(std::move(greeted->socket));
   return true;
 }
@@ -74,7 +81,7 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
   message->data = data;
   message->options = std::move(options);
 
-  const Lock guard = lock();
+  const Lock lock(mutex_);
   message->number = next_message_++;
   message->next = {
       .message = static_cast<std::uint32_t>(message->number) + context().options().first_message,
@@ -83,12 +90,16 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
       .is_polled = message->options.is_polled,
   };
   message->unwritten_pieces = piece_count(data.size(), message->next.piece_shift);
-  if (unfinished_messages_++ == 0 && is_long_path_) socket_count_.resume(now_s());
+  if (unwritten_bytes_ == 0 && is_long_path_) socket_count_.resume(now_s());
   has_large_messages_ |= data.size() >= context().options().min_striped_bytes;
   unwritten_bytes_ += data.size();
   queued_bytes_ += data.size();
-  messages_.push_back(message);
-  if (unfinished_messages_ == 1) set_has_open_messages(true);
+  unqueued_.push_back(message);
+  open_.push_back(message);
+  if (open_.size() == 1) {
+    set_has_open_messages(true);
+    receiver_.last_progress = Clock::now();
+  }
   return {message, &message->completion};
 }
 
@@ -99,38 +110,36 @@ std::uint8_t Sender::choose_piece_shift(std::size_t message_bytes) const {
 }
 
 unsigned Sender::sockets_in_use() {
-  const Lock guard = lock();
+  const Lock lock(mutex_);
   return static_cast<unsigned>(lanes_in_use_);
 }
 
 unsigned Sender::sockets_wanted() {
-  const Lock guard = lock();
+  const Lock lock(mutex_);
   return socket_count_.decision().count;
 }
 
 double Sender::min_round_trip_s() {
-  const Lock guard = lock();
+  const Lock lock(mutex_);
   return lanes_.empty() ? 0 : lanes_.front()->socket.state().min_round_trip_s;
 }
 
 void Sender::report_waits_to(const std::shared_ptr<WaitMeter>& meter) {
-  const Lock guard = lock();
+  const Lock lock(mutex_);
   wait_meter_ = meter;
   wait_mark_ = {.time_s = now_s(), .acknowledged_bytes = static_cast<double>(written_bytes_)};
 }
 
 bool Sender::is_idle() {
-  const Lock guard = lock();
-  return unfinished_messages_ == 0 && written_.empty() && dialers_.empty();
+  const Lock lock(mutex_);
+  return open_.empty() && !dialer_.is_dialing();
 }
 
 bool Sender::watch_sockets(Poller& poller) {
-  bool has_work = !lanes_.empty() && can_prepare();
-  for (const Dialer& dialer : dialers_) has_work |= dialer.watch(poller);
+  bool has_work =
+      dialer_.watch(poller) || receiver_.failure != 0 || (!lanes_.empty() && can_prepare());
   for (std::size_t i = 0; i < lanes_.size(); ++i)
     if (has_work_for(i)) poller.watch(lanes_[i]->socket, Socket::Direction::write);
-  if (waits_for_encoder_ || !written_.empty())
-    poller.wake_by(Clock::now() + std::chrono::milliseconds(1));
   if (is_holding_back()) {
     has_work |= may_have_drained();
     poller.wake_by(Clock::now() + std::chrono::milliseconds(1));
@@ -138,110 +147,126 @@ bool Sender::watch_sockets(Poller& poller) {
   return has_work;
 }
 
-bool Sender::advance(Lock& lock) {
+bool Sender::advance() {
   if (lanes_.empty()) return connect_first_socket();
-  if (wants_control_socket_ && queued_bytes_ >= control_socket_position_) add_control_socket();
+  if (receiver_.failure != 0) return finish_after_failure();
+  if (control_) control_->advance(queued_bytes_, lanes_.front()->socket);
   // The control socket comes first, since a receiver with few descriptors accepts only one more.
-  if (has_large_messages_ && !control_dialer_) adjust_sockets();
-  const bool may_use_history = encoder_ && (control_dialer_ || has_control_socket_);
-  waits_for_encoder_ = may_use_history && !messages_.empty() && !encoder_->is_ready();
+  if (has_large_messages_ && !(control_ && control_->is_dialing())) adjust_sockets();
+  limit_unsent();
+  // Before each large message, the sender learns what the receiver has lost or completed.
+  if (can_prepare() && !unqueued_.empty() && unqueued_.front()->next.index == 0 &&
+      (unqueued_.front()->data.size() >= kMinLargeBytes || receiver_.is_late))
+    read_replies();
   const bool prepares = can_prepare();
-  if (prepares) prepare_piece(lock);
-  if (write_pieces(lock) || prepares) return true;
-  if (!written_.empty()) return complete_messages();
-  check_liveness();
-  return false;
-}
-
-bool Sender::complete_messages() {
-  const auto open = std::ranges::find_if(written_, [&](const auto& message) {
-    return encoder_ && !encoder_->try_release(message->number, Clock::now() - message->written_at);
-  });
-  if (open == written_.begin()) return false;
-  for (const auto& message : std::span(written_.begin(), open)) message->completion.is_done = true;
-  written_.erase(written_.begin(), open);
-  count_event();
-  return true;
-}
-
-// TCP sends no keep-alive probes while data is unacknowledged, and retransmits for 15 minutes.
-void Sender::check_liveness() {
-  if (Clock::now() < next_liveness_check_) return;
-  next_liveness_check_ = Clock::now() + std::chrono::seconds(1);
-  for (const auto& lane : lanes_) {
-    if (const int error = lane->socket.check_peer(options().timeout); error != 0)
-      throw Error(ErrorKind::transport, describe_failure(error));
-  }
+  if (prepares) prepare_piece();
+  return write_pieces() || prepares || complete_messages() || await_receiver() || check_liveness();
 }
 
 void Sender::shut_down_sockets() noexcept {
-  dialers_.clear();
-  control_dialer_.reset();
+  dialer_.stop();
+  control_.reset();
   for (const auto& lane : lanes_) lane->socket.shut_down();
 }
 
 // --- preparing pieces ----------------------------------------------------------------------------
 
 bool Sender::can_prepare() const {
-  return !messages_.empty() && !waits_for_encoder_ &&
+  return (!unqueued_.empty() || !unqueued_repeats_.empty()) &&
          queue_.size() < 2 * std::size_t{options().threads} + 2;
 }
 
-void Sender::prepare_piece(Lock& lock) {
-  const std::shared_ptr<Message> message = messages_.front();
-  TransportHeader header = message->next;
-  const ByteSpan data = message->data.subspan(piece_offset(header), piece_bytes(header));
-  if (++message->next.index == piece_count(header.message_bytes, header.piece_shift))
-    messages_.pop_front();
-
-  const bool is_large = data.size() >= kMinLargeBytes;
-  const bool adapts = is_long_path_ || wait_meter_;
-  if (is_large && adapts && link_meter_.is_due(now_s(), lanes_.size())) measure_link();
-  OutgoingPiece outgoing{.data = data, .message = message->number, .offset = piece_offset(header)};
-  if (encoder_) choose_effort(outgoing, *message);
-
+void Sender::prepare_piece() {
   // The piece keeps its place in the queue while this thread works on it.
   Piece& piece = *queue_.emplace_back(std::make_unique<Piece>());
-  piece.message = message;
-  piece.message_bytes = data.size();
-  piece.payload = data;
+  piece.is_repeat = !unqueued_repeats_.empty();
+  piece.message = piece.is_repeat ? unqueued_repeats_.front().first : unqueued_.front();
+  TransportHeader header = piece.message->next;
+  header.is_repeat = piece.is_repeat;
+  if (piece.is_repeat) {
+    header.index = unqueued_repeats_.front().second;
+    unqueued_repeats_.pop_front();
+  } else if (++piece.message->next.index == piece_count(header.message_bytes, header.piece_shift)) {
+    unqueued_.pop_front();
+  }
+  piece.payload = piece.message->data.subspan(piece_offset(header), piece_bytes(header));
+  piece.message_bytes = piece.payload.size();
+
+  const bool is_large = piece.message_bytes >= kMinLargeBytes;
+  const bool adapts = is_long_path_ || wait_meter_;
+  if (is_large && adapts && link_meter_.is_due(now_s(), lanes_.size())) measure_link();
   if (is_large) request_help(can_prepare());
-  if (encoder_) encode(piece, outgoing, header, lock);
+  if (encoder_) encode(piece, header);
   header.payload_bytes = static_cast<std::uint32_t>(piece.payload.size());
   piece.header = write_header(header, endpoint_.secret);
   piece.is_prepared = true;
 }
 
-void Sender::encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader& header,
-                    Lock& lock) {
+void Sender::encode(Piece& piece, TransportHeader& header) {
+  Message& message = *piece.message;
+  OutgoingPiece outgoing{
+      .data = piece.payload,
+      .message = message.number,
+      .offset = piece_offset(header),
+      .is_repeat = piece.is_repeat,
+      .obstacle = obstacle_for(message),
+  };
+  choose_effort(outgoing, message);
   EncodedPiece encoded;
   {
-    const Unlocked unlocked(lock);
+    const Unlocked unlocked(mutex_);
     piece.buffer = context().buffers().take();
     encoded = encoder_->encode(outgoing, piece.buffer);
     header.is_coded = encoded.payload_bytes > 0;
-    if (header.is_coded) piece.payload = ByteSpan(piece.buffer).first(encoded.payload_bytes);
-    if (!header.is_coded) context().buffers().give_back(std::move(piece.buffer));
+    if (header.is_coded) {
+      piece.payload = ByteSpan(piece.buffer).first(encoded.payload_bytes);
+    } else if (piece.is_repeat) {
+      // An acknowledgment can end the send while a socket has taken only a part of the repeat.
+      std::ranges::copy(piece.payload, piece.buffer.begin());
+      piece.payload = ByteSpan(piece.buffer).first(piece.payload.size());
+    } else {
+      context().buffers().give_back(std::move(piece.buffer));
+    }
   }
   header.checksum = encoded.checksum;
   if (encoded.needed_messages > 0) {
     header.distance = static_cast<std::uint16_t>(
         std::min<std::uint64_t>(outgoing.message + 1 - encoded.needed_messages, UINT16_MAX));
   }
-  piece.message->completion.tally += encoded.tally;
+  header.is_dependent = encoded.tally[SentAs::reference] + encoded.tally[SentAs::delta] > 0;
+  if (header.is_dependent) message.dependent[header.index] = piece.payload.size();
+  if (!piece.is_repeat) message.completion.tally += encoded.tally;
   if (const CodingSample& sample = encoded.coding; sample.input_bytes > 0)
     coding_rule_.record_coding(sample.input_bytes, sample.output_bytes, sample.seconds);
   strong_rules_.tensor.record(encoded.strong_coding.tensor);
   strong_rules_.delta.record(encoded.strong_coding.delta);
 }
 
+Obstacle Sender::obstacle_for(const Message& message) const {
+  if (!control_) return Obstacle::peer_has_no_history;
+  if (control_->obstacle() != Obstacle::none) return control_->obstacle();
+  if (receiver_.is_late) return Obstacle::peer_is_behind;
+  if (credit_bytes_ < 0) return Obstacle::frequent_repeats;
+  if (!is_long_path_ && has_large_messages_) return Obstacle::none;
+  // Waiting for acknowledgments limits a connection to its open sends per round trip. That must
+  // exceed what TCP carries in the same time, and it never does for small messages alone.
+  double tcp_bytes = 0;
+  for (const auto& lane : std::span(lanes_).first(is_long_path_ ? lanes_in_use_ : 0))
+    tcp_bytes += lane->state.bytes_per_s * lane->state.min_round_trip_s;
+  const auto min_bytes =
+      std::max(static_cast<std::size_t>(tcp_bytes / kMaxOpenSends), kMinLargeBytes);
+  return message.data.size() < min_bytes ? Obstacle::long_round_trip : Obstacle::none;
+}
+
 void Sender::choose_effort(OutgoingPiece& piece, Message& message) {
   const std::size_t piece_bytes = piece.data.size();
   // Each thread needs a piece of its own.
   const std::size_t pieces =
-      piece_bytes == 0 ? 1 : std::max(message.data.size(), unwritten_bytes_) / piece_bytes;
+      piece_bytes == 0 ? 1
+                       : std::max<std::size_t>(message.data.size(), unwritten_bytes_) / piece_bytes;
   const double threads = std::min(context().workers().parallelism(), static_cast<double>(pieces));
-  const double wait = context().wait_meter()->seconds_per_byte();
+  const double wait =
+      std::max(context().wait_meter()->seconds_per_byte(), receiver_.arrival_s_per_byte);
   const CodingDecision decision = coding_rule_.decide(wait, threads);
   message.completion.coding = decision;
   if (!decision.codes)
@@ -272,7 +297,7 @@ void Sender::measure_link() {
 // Linux limits each socket's share of the host's queue, so many sockets can overflow it. One that
 // loses all its packets there then stalls for 200 ms.
 bool Sender::is_holding_back() const {
-  return lanes_in_use_ > 1 && !is_long_path_ && !queue_.empty() &&
+  return lanes_in_use_ > 1 && !is_long_path_ && !receiver_.is_stalled && !queue_.empty() &&
          link_meter_.may_be_full(written_bytes_);
 }
 
@@ -281,21 +306,21 @@ bool Sender::may_have_drained() const {
 }
 
 bool Sender::has_work_for(std::size_t lane) const {
-  if (lanes_[lane]->is_busy) return false;
+  if (lanes_[lane]->is_busy || receiver_.failure != 0) return false;
   if (lanes_[lane]->piece) return true;
   if (lane >= lanes_in_use_ || queue_.empty() || !queue_.front()->is_prepared) return false;
   if (is_holding_back()) return false;
   // A small payload waits for the next pieces of its message, so that one write takes them all.
   const Piece& next = *queue_.front();
-  return next.payload.size() >= kMaxJoinedBytes || !can_prepare() ||
-         messages_.front() != next.message;
+  return next.payload.size() >= kMaxJoinedBytes || !can_prepare() || unqueued_.empty() ||
+         unqueued_.front() != next.message;
 }
 
-bool Sender::write_pieces(Lock& lock) {
+bool Sender::write_pieces() {
   const std::size_t count = lanes_.size();
-  if (count == 1) {
+  if (count == 1 && !lacks_sockets()) {
     bool has_written = false;
-    while (has_work_for(0) && write_to(*lanes_[0], lock)) {
+    while (has_work_for(0) && write_to(*lanes_[0])) {
       has_written = true;
       if (lanes_[0]->piece) break;  // The socket is full.
     }
@@ -307,8 +332,15 @@ bool Sender::write_pieces(Lock& lock) {
     if (has_work_for(i)) sockets[i] = &lanes_[i]->socket;
   Socket::Set ready;
   {
-    const Unlocked unlocked(lock);
+    const Unlocked unlocked(mutex_);
     ready = Socket::ready(std::span(sockets).first(count), Socket::Direction::write);
+  }
+  // A socket counts as full when a third of its buffer is still free. NCCL would fill that too.
+  if (receiver_.is_stalled && !lacks_sockets()) {
+    const auto held = [](const auto& lane) { return lane->state.unacknowledged_bytes; };
+    const std::span used = std::span(lanes_).first(std::min(lanes_in_use_, count));
+    ready.set(std::ranges::min_element(used, {}, held) - used.begin());
+    for (std::size_t i = 0; i < count; ++i) ready[i] = ready[i] || lanes_[i]->piece;
   }
   // The lanes take turns, so that all of them keep a large congestion window.
   bool has_written = false;
@@ -316,7 +348,7 @@ bool Sender::write_pieces(Lock& lock) {
     const std::size_t lane = (first + i) % count;
     if (!ready[lane] || !has_work_for(lane)) continue;
     if (!lanes_[lane]->piece) next_lane_ = lane + 1;
-    has_written |= write_to(*lanes_[lane], lock);
+    has_written |= write_to(*lanes_[lane]);
   }
   return has_written;
 }
@@ -324,11 +356,15 @@ bool Sender::write_pieces(Lock& lock) {
 std::unique_ptr<Sender::Piece> Sender::take_pieces() {
   std::unique_ptr<Piece> first = std::move(queue_.front());
   queue_.pop_front();
+  if (first->is_repeat) {
+    first->message->completion.repeated_bytes += first->header.size() + first->payload.size();
+    return first;
+  }
   // Joining stops at the size of an uncoded piece, which keeps the sockets evenly loaded.
   const std::size_t limit = first->buffer.empty() ? 0 : first->message_bytes;
   for (; !queue_.empty(); queue_.pop_front()) {
     Piece& next = *queue_.front();
-    if (!next.is_prepared || next.message != first->message) break;
+    if (!next.is_prepared || next.is_repeat || next.message != first->message) break;
     const std::size_t bytes = first->payload.size() + next.header.size() + next.payload.size();
     if (next.payload.size() >= kMaxJoinedBytes || bytes > limit) break;
     std::uint8_t* const end = &first->buffer[first->payload.size()];
@@ -341,100 +377,187 @@ std::unique_ptr<Sender::Piece> Sender::take_pieces() {
   return first;
 }
 
-bool Sender::write_to(Lane& lane, Lock& lock) {
+bool Sender::write_to(Lane& lane) {
   if (!lane.piece) lane.piece = take_pieces();
   Piece& piece = *lane.piece;
   const std::size_t in_header = std::min(piece.written, piece.header.size());
   IoResult result;
   lane.is_busy = true;
   {
-    const Unlocked unlocked(lock);
+    const Unlocked unlocked(mutex_);
     result = lane.socket.write(ByteSpan(piece.header).subspan(in_header),
                                piece.payload.subspan(piece.written - in_header));
   }
   lane.is_busy = false;
-  if (result.error != 0) throw Error(ErrorKind::transport, describe_failure(result.error));
+  if (receiver_.failure == 0) receiver_.failure = result.error;
   piece.written += result.bytes;
   written_bytes_ += result.bytes;
+  lane.state.unacknowledged_bytes += result.bytes;
   const bool is_written = piece.written == piece.header.size() + piece.payload.size();
   is_backed_up_ |= !is_written;
-  if (is_long_path_ && dialers_.empty() && result.bytes > 0) {
+  if (is_long_path_ && !dialer_.is_dialing() && result.bytes > 0) {
     // A send buffer that limits the path holds only bytes in flight, and the others wait here.
     TcpState state = lane.state;
     if (is_backed_up_) state.unsent_bytes += unwritten_bytes_;
     socket_count_.record(now_s(), result.bytes, state);
   }
-  if (is_written) {
-    Message& message = *piece.message;
+  if (!is_written) return result.bytes > 0 || result.error != 0;
+  Message& message = *piece.message;
+  if (piece.is_repeat) {
+    --message.unwritten_repeats;
+  } else {
     message.completion.wire_bytes += piece.written;
-    unwritten_bytes_ -= piece.message_bytes;
     message.unwritten_pieces -= piece.count;
-    if (message.unwritten_pieces == 0) {
-      if (--unfinished_messages_ == 0) {
-        is_backed_up_ = false;
-        set_has_open_messages(false);
-      }
-      message.completion.sockets = socket_count_.decision();
-      message.written_at = Clock::now();
-      written_.push_back(piece.message);
-      complete_messages();
-    }
-    context().buffers().give_back(std::move(piece.buffer));
-    lane.piece.reset();
+    unwritten_bytes_ -= piece.message_bytes;
+    if (unwritten_bytes_ == 0) is_backed_up_ = false;
   }
-  return result.bytes > 0;
+  context().buffers().give_back(std::move(piece.buffer));
+  lane.piece.reset();
+  complete_messages();
+  return true;
 }
 
-// --- the number of sockets -----------------------------------------------------------------------
+// --- completing sends ----------------------------------------------------------------------------
+
+bool Sender::complete_messages() {
+  const std::size_t before = open_.size();
+  for (; !open_.empty() && open_.front()->unwritten_pieces == 0; open_.pop_front()) {
+    Message& message = *open_.front();
+    // A receiver that is gone asks for nothing, and NCCL's sockets would have finished this send.
+    const bool is_settled = message.number < receiver_.complete_messages || receiver_.failure != 0;
+    if (!is_settled && (!message.dependent.empty() || message.unwritten_repeats > 0)) break;
+    if (message.unwritten_repeats > 0) {
+      std::erase_if(unqueued_repeats_,
+                    [&](const auto& each) { return each.first.get() == &message; });
+      const auto is_own = [&](const auto& piece) { return piece->message.get() == &message; };
+      std::erase_if(queue_, [&](const auto& piece) { return is_own(piece) && piece->is_prepared; });
+      if (std::ranges::any_of(queue_, is_own)) break;  // A thread is still reading the message.
+    }
+    // These are low estimates of what references and deltas save over compressed blocks.
+    const Tally& tally = message.completion.tally;
+    const std::size_t saved = message.unwritten_repeats + message.completion.repeated_bytes == 0
+                                  ? tally[SentAs::reference] / 2 + tally[SentAs::delta] / 16
+                                  : 0;
+    credit_bytes_ += static_cast<std::int64_t>(saved + message.data.size() / kWasteDivisor);
+    credit_bytes_ = std::min(credit_bytes_, kMaxCreditBytes);
+    message.completion.wire_bytes += message.completion.repeated_bytes;
+    message.completion.sockets = socket_count_.decision();
+    message.completion.is_done = true;
+    count_event();
+  }
+  if (open_.size() == before) return false;
+  if (open_.empty()) set_has_open_messages(false);
+  return true;
+}
+
+bool Sender::read_replies() {
+  bool has_read = false;
+  while (const std::optional<Reply> reply = control_ ? control_->receive() : std::nullopt) {
+    has_read = true;
+    if (reply->kind == Reply::Kind::lost) {
+      encoder_->on_loss({.segment = reply->number, .is_memory_short = reply->value != 0});
+    } else if (reply->kind == Reply::Kind::again) {
+      const auto message = std::ranges::find(open_, reply->value, &Message::number);
+      if (message != open_.end()) repeat(*message, reply->number);
+    } else if (reply->kind == Reply::Kind::done) {
+      receiver_.arrival_s_per_byte = 1e-12 * reply->number;
+      if (reply->value <= receiver_.complete_messages || reply->value > next_message_) continue;
+      receiver_.complete_messages = reply->value;
+      receiver_.last_progress = Clock::now();
+      receiver_.is_late = false;
+    }
+  }
+  if (has_read) complete_messages();
+  return has_read;
+}
+
+void Sender::repeat(const std::shared_ptr<Message>& message, std::uint32_t index) {
+  const auto piece = message->dependent.extract(index);
+  if (!piece) return;  // It is being repeated already.
+  credit_bytes_ -= static_cast<std::int64_t>(piece.mapped());
+  ++message->unwritten_repeats;
+  unqueued_repeats_.emplace_back(message, index);
+}
+
+bool Sender::is_awaiting_reply() const {
+  return std::ranges::any_of(open_, [&](const auto& message) GRADWIRE_REQUIRES(mutex_) {
+    return message->number >= receiver_.complete_messages &&
+           (!message->dependent.empty() || message->unwritten_repeats > 0);
+  });
+}
+
+bool Sender::await_receiver() {
+  // The receivers of a group, which has no encoder, always read.
+  if (!encoder_ || open_.empty()) return false;
+  if (is_awaiting_reply() && read_replies()) return true;
+  detect_stall();
+  if (!receiver_.is_late && control_ && control_->obstacle() == Obstacle::none) return false;
+  const std::size_t before = unqueued_repeats_.size();
+  for (const std::shared_ptr<Message>& message : open_)
+    while (!message->dependent.empty()) repeat(message, message->dependent.begin()->first);
+  return unqueued_repeats_.size() > before;
+}
+
+void Sender::detect_stall() {
+  const Clock::time_point now = Clock::now();
+  if (now < receiver_.next_stall_check || now < receiver_.last_progress + kStallTime) return;
+  receiver_.next_stall_check = now + kStallTime;
+  std::uint64_t acknowledged = written_bytes_;
+  std::chrono::duration<double> round_trip{};
+  for (const auto& lane : lanes_) {
+    const TcpState& state = lane->state = lane->socket.state();
+    acknowledged -= state.unacknowledged_bytes;
+    round_trip = std::max(round_trip, std::chrono::duration<double>(state.round_trip_s));
+  }
+  const bool has_moved = std::exchange(receiver_.acknowledged_bytes, acknowledged) != acknowledged;
+  if (has_moved) receiver_.last_progress = now;
+  const auto silence = now - receiver_.last_progress - 2 * round_trip;
+  receiver_.is_stalled = !has_moved && (receiver_.is_stalled || silence >= kStallTime);
+  // Only a receiver that owes an acknowledgment will show by one that it is back.
+  receiver_.is_late |= silence >= kPatience && is_awaiting_reply();
+}
+
+// TCP sends no keep-alive probes while data is unacknowledged, and retransmits for 15 minutes.
+bool Sender::check_liveness() {
+  if (Clock::now() < receiver_.next_liveness_check) return false;
+  receiver_.next_liveness_check = Clock::now() + std::chrono::seconds(1);
+  for (const auto& lane : lanes_)
+    if (receiver_.failure == 0) receiver_.failure = lane->socket.check_peer(options().timeout);
+  return receiver_.failure != 0;
+}
+
+// A receiver may close as soon as it has its last message, and that can overtake its reply.
+bool Sender::finish_after_failure() {
+  if (std::ranges::any_of(lanes_, &Lane::is_busy) ||
+      !std::ranges::all_of(queue_, &Piece::is_prepared))
+    return false;
+  complete_messages();
+  throw Error(ErrorKind::transport, describe_failure(receiver_.failure));
+}
+
+// --- the sockets ---------------------------------------------------------------------------------
 
 void Sender::adjust_sockets() {
-  if (lanes_.size() < socket_count_.decision().count || !dialers_.empty()) add_sockets();
-  const std::size_t in_use = std::min<std::size_t>(lanes_.size(), socket_count_.decision().count);
-  if (in_use == lanes_in_use_) return;
-  lanes_in_use_ = in_use;
-  const std::size_t unsent =
-      is_long_path_ ? std::max(kUnsentBytes / in_use, kMinUnsentBytesPerSocket) : kUnsentBytes / 2;
-  for (const auto& lane : lanes_) lane->socket.limit_unsent(unsent);
+  for (Socket& socket : dialer_.poll_further(socket_count_, lanes_.size(), lanes_.front()->socket))
+    add_lane(std::move(socket));
+  lanes_in_use_ = std::min<std::size_t>(lanes_.size(), socket_count_.decision().count);
 }
 
-void Sender::add_sockets() {
-  if (dialers_.empty() && lanes_.front()->socket.are_descriptors_scarce(Socket::Purpose::data))
-    socket_count_.limit_to(static_cast<unsigned>(lanes_.size()), SocketReason::few_descriptors);
-  while (lanes_.size() + dialers_.size() < socket_count_.decision().count)
-    dialers_.emplace_back(endpoint_, options());
-  // No attempt is abandoned: the receiver may have accepted it, and would take its end for a fault.
-  for (auto dialer = dialers_.begin(); dialer != dialers_.end();) {
-    try {
-      std::optional<GreetedSocket> greeted = dialer->poll();
-      if (greeted) add_lane(std::move(greeted->socket));
-      dialer = greeted ? dialers_.erase(dialer) : dialer + 1;
-    } catch (const Error&) {
-      // Further sockets are optional. If the peer is gone, the existing ones will report that.
-      dialer = dialers_.erase(dialer);
-      socket_count_.limit_to(static_cast<unsigned>(lanes_.size() + dialers_.size()),
-                             SocketReason::refused);
-    }
-  }
+// A piece cannot change its socket. One that fills the first socket before NCCL's number of them is
+// open would block the connection, although the others are empty.
+bool Sender::lacks_sockets() const {
+  return encoder_ && has_large_messages_ &&
+         lanes_.size() < std::min(options().min_sockets, socket_count_.decision().count);
 }
 
-void Sender::add_control_socket() {
-  if (!control_dialer_) {
-    if (lanes_.front()->socket.are_descriptors_scarce(Socket::Purpose::control)) {
-      control_socket_position_ = queued_bytes_ + kControlRetryBytes;
-      return;
-    }
-    control_dialer_.emplace(endpoint_, control_options_);
-  }
-  try {
-    std::optional<GreetedSocket> greeted = control_dialer_->poll();
-    if (!greeted) return;
-    encoder_->attach(std::move(greeted->socket));
-    has_control_socket_ = true;
-  } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
-    // The encoder works without this socket.
-  }
-  control_dialer_.reset();
-  wants_control_socket_ = false;
+void Sender::limit_unsent() {
+  std::size_t limit = lanes_.size() == 1 ? 0 : kUnsentBytes / 2;
+  if (is_long_path_) limit = std::max(kUnsentBytes / lanes_in_use_, kMinUnsentBytesPerSocket);
+  // While the receiver has stalled, the kernel must buffer as much as it does for NCCL's sockets.
+  if (receiver_.is_stalled) limit = 0;
+  if (lacks_sockets()) limit = kMinUnsentBytesPerSocket;
+  for (const auto& lane : lanes_)
+    if (std::exchange(lane->unsent_limit, limit) != limit) lane->socket.limit_unsent(limit);
 }
 
 }  // namespace gradwire::transport

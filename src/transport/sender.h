@@ -3,16 +3,19 @@
 // A message is cut into pieces. Each piece is prepared (coded if that pays, and hashed), waits in a
 // short queue, and goes to the next socket that has space. Pieces leave the queue in order, so on
 // each socket a message's pieces precede those of later messages.
+//
+// A piece that depends on the receiver's history keeps its send open until the receiver has
+// acknowledged the message, or until the piece has been repeated without the history. A send that
+// is done therefore needs nothing more from this process: docs/spec/history.md, section 4.
 #pragma once
 
 #include <deque>
+#include <map>
 
-#include "transport/coding_rule.h"
 #include "transport/connection.h"
-#include "transport/descriptor_allowance.h"
-#include "transport/handshake.h"
+#include "transport/control_dialer.h"
+#include "transport/data_dialer.h"
 #include "transport/link_meter.h"
-#include "transport/socket_count.h"
 
 namespace gradwire::transport {
 
@@ -29,17 +32,13 @@ class Sender final : public Connection {
   Sender(std::shared_ptr<Context> context, const Endpoint& endpoint);
   /// Abandons open messages. The kernel still delivers those that are done.
   ~Sender() override { pause_workers(); }
-  Sender(const Sender&) = delete;
-  Sender& operator=(const Sender&) = delete;
-  Sender(Sender&&) = delete;
-  Sender& operator=(Sender&&) = delete;
 
   /// Advances the set-up and returns whether it is complete. Throws Error if it has failed. Steps
   /// advance it too.
   bool connect();
 
   /// Queues a message. `data` must stay unchanged until the send is done, which it is when the
-  /// kernel has all of it. Throws Error(limit) from 2 GiB on.
+  /// kernel or the receiver has all of it. Throws Error(limit) from 2 GiB on.
   std::shared_ptr<const Completion> send(ByteSpan data, SendOptions options = {});
 
   /// The number of sockets that currently get pieces.
@@ -60,17 +59,19 @@ class Sender final : public Connection {
     SendOptions options;
     std::uint64_t number = 0;
     TransportHeader next;  ///< the header of the first piece that is not in the queue yet
-    std::size_t unwritten_pieces = 0;
-    Clock::time_point written_at;
+    std::size_t unwritten_pieces = 0, unwritten_repeats = 0;
+    /// The pieces that depend on the history and are not being repeated, with their payloads'
+    /// sizes.
+    std::map<std::uint32_t, std::size_t> dependent;
   };
 
   struct Piece {
     std::shared_ptr<Message> message;
     std::size_t message_bytes = 0;  ///< that it covers
     std::size_t count = 1;          ///< includes the pieces that were appended to its payload
-    bool is_prepared = false;
+    bool is_prepared = false, is_repeat = false;
     HeaderBytes header{};
-    ByteSpan payload;  ///< lies in `buffer` if coded, and otherwise in the message
+    ByteSpan payload;  ///< lies in `buffer` if coded or repeated, and otherwise in the message
     Buffer buffer;
     std::size_t written = 0;
   };
@@ -80,67 +81,92 @@ class Sender final : public Connection {
     Socket socket;
     std::unique_ptr<Piece> piece;
     TcpState state;
+    std::size_t unsent_limit = 0;
     bool is_busy = false;  ///< a thread is writing to it
   };
 
-  bool advance(Lock& lock) override;
-  bool watch_sockets(Poller& poller) override;
-  void shut_down_sockets() noexcept override;
-  void check_liveness();
+  bool advance() override GRADWIRE_REQUIRES(mutex_);
+  bool watch_sockets(Poller& poller) override GRADWIRE_REQUIRES(mutex_);
+  void shut_down_sockets() noexcept override GRADWIRE_REQUIRES(mutex_);
 
-  bool can_prepare() const;
-  void prepare_piece(Lock& lock);
-  void encode(Piece& piece, const OutgoingPiece& outgoing, TransportHeader& header, Lock& lock);
-  void choose_effort(OutgoingPiece& piece, Message& message);
-  bool complete_messages();
-  void measure_link();
-  std::uint8_t choose_piece_shift(std::size_t message_bytes) const;
+  bool can_prepare() const GRADWIRE_REQUIRES(mutex_);
+  void prepare_piece() GRADWIRE_REQUIRES(mutex_);
+  void encode(Piece& piece, TransportHeader& header) GRADWIRE_REQUIRES(mutex_);
+  void choose_effort(OutgoingPiece& piece, Message& message) GRADWIRE_REQUIRES(mutex_);
+  Obstacle obstacle_for(const Message& message) const GRADWIRE_REQUIRES(mutex_);
+  void measure_link() GRADWIRE_REQUIRES(mutex_);
+  std::uint8_t choose_piece_shift(std::size_t message_bytes) const GRADWIRE_REQUIRES(mutex_);
 
-  bool is_holding_back() const;
-  bool may_have_drained() const;
-  bool has_work_for(std::size_t lane) const;
-  bool write_pieces(Lock& lock);
-  std::unique_ptr<Piece> take_pieces();
-  bool write_to(Lane& lane, Lock& lock);
+  bool is_holding_back() const GRADWIRE_REQUIRES(mutex_);
+  bool may_have_drained() const GRADWIRE_REQUIRES(mutex_);
+  bool has_work_for(std::size_t lane) const GRADWIRE_REQUIRES(mutex_);
+  bool write_pieces() GRADWIRE_REQUIRES(mutex_);
+  std::unique_ptr<Piece> take_pieces() GRADWIRE_REQUIRES(mutex_);
+  bool write_to(Lane& lane) GRADWIRE_REQUIRES(mutex_);
 
-  bool connect_first_socket();
-  void add_lane(Socket socket);
-  void adjust_sockets();
-  void add_sockets();
-  void add_control_socket();
+  bool complete_messages() GRADWIRE_REQUIRES(mutex_);
+  bool read_replies() GRADWIRE_REQUIRES(mutex_);
+  void repeat(const std::shared_ptr<Message>& message, std::uint32_t index)
+      GRADWIRE_REQUIRES(mutex_);
+  bool is_awaiting_reply() const GRADWIRE_REQUIRES(mutex_);
+  bool await_receiver() GRADWIRE_REQUIRES(mutex_);
+  void detect_stall() GRADWIRE_REQUIRES(mutex_);
+  bool check_liveness() GRADWIRE_REQUIRES(mutex_);
+  bool finish_after_failure() GRADWIRE_REQUIRES(mutex_);
+
+  bool connect_first_socket() GRADWIRE_REQUIRES(mutex_);
+  void add_lane(Socket socket) GRADWIRE_REQUIRES(mutex_);
+  void adjust_sockets() GRADWIRE_REQUIRES(mutex_);
+  bool lacks_sockets() const GRADWIRE_REQUIRES(mutex_);
+  void limit_unsent() GRADWIRE_REQUIRES(mutex_);
 
   Endpoint endpoint_;
   std::unique_ptr<Encoder> encoder_ = context().codec().make_encoder();  ///< may be null
-  /// These mark the first socket and the control socket in their greetings.
-  Options first_options_ = options(), control_options_ = options();
-  std::vector<std::shared_ptr<Message>> written_;  ///< The encoder still refers to these.
-  std::vector<Dialer> dialers_;
-  std::optional<Dialer> control_dialer_;
-  bool wants_control_socket_, has_control_socket_ = false;
-  DescriptorAllowance control_descriptor_{wants_control_socket_ ? 1U : 0U};
-  /// The control socket is dialed once this many bytes have been queued.
-  std::uint64_t control_socket_position_ = options().min_striped_bytes;
-  std::vector<std::unique_ptr<Lane>> lanes_;
-  std::size_t lanes_in_use_ = 1;  ///< new pieces go to this many of the first lanes
-  std::size_t next_lane_ = 0;
-  bool is_long_path_ = false;
-  bool waits_for_encoder_ = false;
-  bool has_large_messages_ = false;
-  bool is_backed_up_ = false;  ///< a socket has been full since the sender last ran out of data
-  std::size_t unfinished_messages_ = 0;
-  std::size_t unwritten_bytes_ = 0;  ///< of the messages, before coding
-  std::uint64_t next_message_ = 0;
-  std::uint64_t queued_bytes_ = 0;  ///< of all messages so far, before coding
-  std::uint64_t written_bytes_ = 0;
-  std::deque<std::shared_ptr<Message>> messages_;  ///< those with pieces that are not queued yet
-  std::deque<std::unique_ptr<Piece>> queue_;
-  Clock::time_point next_liveness_check_;
-  LinkMeter link_meter_;
-  std::shared_ptr<WaitMeter> wait_meter_;  ///< null if no decision depends on it
-  WaitMeter::Mark wait_mark_;
-  CodingRule coding_rule_{options().compression};
-  PerStrongCoder<StrongCodingRule> strong_rules_;
-  SocketCount socket_count_{1, 1};
+  /// It is absent unless both ends have a history.
+  std::optional<ControlDialer> control_ GRADWIRE_GUARDED_BY(mutex_);
+  DataDialer dialer_ GRADWIRE_GUARDED_BY(mutex_);
+  std::vector<std::unique_ptr<Lane>> lanes_ GRADWIRE_GUARDED_BY(mutex_);
+  /// New pieces go to this many of the first lanes.
+  std::size_t lanes_in_use_ GRADWIRE_GUARDED_BY(mutex_) = 1;
+  std::size_t next_lane_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+  bool is_long_path_ GRADWIRE_GUARDED_BY(mutex_) = false;
+  bool has_large_messages_ GRADWIRE_GUARDED_BY(mutex_) = false;
+  /// A socket has been full since the sender last ran out of data.
+  bool is_backed_up_ GRADWIRE_GUARDED_BY(mutex_) = false;
+
+  /// These are the sends that are not done, and those of them with pieces that are not queued yet.
+  std::deque<std::shared_ptr<Message>> open_ GRADWIRE_GUARDED_BY(mutex_), unqueued_
+      GRADWIRE_GUARDED_BY(mutex_);
+  std::deque<std::pair<std::shared_ptr<Message>, std::uint32_t>> unqueued_repeats_
+      GRADWIRE_GUARDED_BY(mutex_);
+  std::deque<std::unique_ptr<Piece>> queue_ GRADWIRE_GUARDED_BY(mutex_);
+  std::uint64_t next_message_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+  /// These two count bytes of messages, before coding.
+  std::uint64_t queued_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0, unwritten_bytes_
+                                                               GRADWIRE_GUARDED_BY(mutex_) = 0;
+  std::uint64_t written_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+
+  /// What the sender knows about its receiver.
+  struct ReceiverState {
+    std::uint64_t complete_messages = 0;
+    std::uint64_t acknowledged_bytes = 0;  ///< by TCP
+    Clock::time_point last_progress, next_stall_check, next_liveness_check;
+    bool is_stalled = false;  ///< Its kernel takes no more bytes.
+    bool is_late = false;     ///< It owes an acknowledgment, and has been silent for long.
+    double arrival_s_per_byte = 0;
+    int failure = 0;  ///< the first IoResult::error of a data socket
+  } receiver_ GRADWIRE_GUARDED_BY(mutex_);
+  /// The bytes that the history has recently saved, less those that it has wasted. It starts
+  /// with the size of NCCL's buffer, which one late receiver can waste.
+  std::int64_t credit_bytes_ GRADWIRE_GUARDED_BY(mutex_) = std::int64_t{4} << 20U;
+
+  LinkMeter link_meter_ GRADWIRE_GUARDED_BY(mutex_);
+  /// It is null if no decision depends on it.
+  std::shared_ptr<WaitMeter> wait_meter_ GRADWIRE_GUARDED_BY(mutex_);
+  WaitMeter::Mark wait_mark_ GRADWIRE_GUARDED_BY(mutex_);
+  CodingRule coding_rule_ GRADWIRE_GUARDED_BY(mutex_){options().compression};
+  PerStrongCoder<StrongCodingRule> strong_rules_ GRADWIRE_GUARDED_BY(mutex_);
+  SocketCount socket_count_ GRADWIRE_GUARDED_BY(mutex_){1, 1};
 };
 
 }  // namespace gradwire::transport

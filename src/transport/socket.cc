@@ -87,8 +87,9 @@ void make_non_blocking(int descriptor) {
 }
 
 std::string describe_failure(int error) {
-  if (error == IoResult::kEndOfStream || error == ECONNRESET || error == EPIPE)
-    return "the connection was closed; the peer's process has probably failed or exited";
+  if (error == IoResult::kEndOfStream) return "the connection was closed from its side";
+  if (error == ECONNRESET || error == EPIPE)
+    return "the connection was closed by a reset, from its host or from the network in between";
   if (error == ETIMEDOUT) return "its host has stopped answering; the host or the link is down";
   if (error == IoResult::kTlsFailure) return "TLS has refused a certificate or damaged bytes";
   return "the connection failed: " + errno_text(error);

@@ -73,7 +73,8 @@ class Socket {
   void configure(const Options& options) const;
   /// Encrypts all further reads and writes, if the options ask for TLS.
   void secure(const Options& options, bool is_server);
-  /// Makes the socket count as full while this many bytes have not been transmitted.
+  /// Makes the socket count as full while this many bytes have not been transmitted. With 0
+  /// the system's setting applies.
   void limit_unsent(std::size_t bytes) const;
   /// Makes the socket count as readable only once this many bytes have arrived, or it has ended.
   void set_read_threshold(std::size_t bytes) const;

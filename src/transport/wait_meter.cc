@@ -16,7 +16,7 @@ constexpr double kSlowSecondsPerByte = 2e-9;
 }  // namespace
 
 void WaitMeter::record(const LinkSample& sample, std::size_t sockets, Mark& mark) {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   const double work_s = 1e-9 * static_cast<double>(work_ns_.load(std::memory_order_relaxed));
   const double bytes = std::max(acknowledged_bytes(sample) - mark.acknowledged_bytes, 0.0);
   double own_s = sample.time_s - mark.time_s;

@@ -11,8 +11,8 @@
 
 #include <atomic>
 #include <chrono>
-#include <mutex>
 
+#include "base/threads/mutex.h"
 #include "transport/link_meter.h"
 
 namespace gradwire::transport {
@@ -44,11 +44,13 @@ class WaitMeter {
   std::atomic<bool> is_settled_ = false;
   std::atomic<std::int64_t> work_ns_ = 0;
   std::atomic<double> s_per_byte_ = 1, slow_s_per_byte_ = 0;
-  std::mutex mutex_;
-  double wait_s_ = 0, long_wait_s_ = 0;
+  Mutex mutex_;
+  double wait_s_ GRADWIRE_GUARDED_BY(mutex_) = 0, long_wait_s_ GRADWIRE_GUARDED_BY(mutex_) = 0;
   // These sums forget the past as more bytes are acknowledged. The initial wait keeps about the
   // first megabytes coded, which a token bucket lets through at once.
-  double recent_bytes_ = 1, recent_wait_s_ = 1e-3, recent_long_wait_s_ = 0;
+  double recent_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 1,
+                       recent_wait_s_ GRADWIRE_GUARDED_BY(mutex_) = 1e-3,
+                       recent_long_wait_s_ GRADWIRE_GUARDED_BY(mutex_) = 0;
 };
 
 }  // namespace gradwire::transport

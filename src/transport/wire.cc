@@ -12,7 +12,7 @@ constexpr std::string_view kGreetingMagic = "gradwire";
 constexpr std::size_t kSecretAt = 8, kVersionAt = 24, kHostAt = 40, kRoleAt = 104, kSocketsAt = 105;
 constexpr std::size_t kSenderAt = 108;
 constexpr std::size_t kCheckedHeaderBytes = 28;
-constexpr unsigned kCodedFlag = 1, kPolledFlag = 2;
+constexpr unsigned kCodedFlag = 1, kPolledFlag = 2, kDependentFlag = 4, kRepeatFlag = 8;
 
 void write_text(std::string_view text, std::span<std::uint8_t> field) {
   std::copy_n(text.begin(), std::min(text.size(), field.size()), field.begin());
@@ -75,8 +75,9 @@ HeaderBytes write_header(const TransportHeader& header, const Secret& secret) {
   store(&bytes[12], header.payload_bytes);
   store(&bytes[16], header.checksum);
   bytes[24] = header.piece_shift;
-  bytes[25] = static_cast<std::uint8_t>((header.is_coded ? kCodedFlag : 0U) |
-                                        (header.is_polled ? kPolledFlag : 0U));
+  bytes[25] = static_cast<std::uint8_t>(
+      (header.is_coded ? kCodedFlag : 0U) | (header.is_polled ? kPolledFlag : 0U) |
+      (header.is_dependent ? kDependentFlag : 0U) | (header.is_repeat ? kRepeatFlag : 0U));
   store(&bytes[26], header.distance);
   store(&bytes[kCheckedHeaderBytes], header_checksum(bytes, secret));
   return bytes;
@@ -94,10 +95,12 @@ TransportHeader read_header(const HeaderBytes& bytes, const Secret& secret) {
       .piece_shift = bytes[24],
       .is_coded = (flags & kCodedFlag) != 0,
       .is_polled = (flags & kPolledFlag) != 0,
+      .is_dependent = (flags & kDependentFlag) != 0,
+      .is_repeat = (flags & kRepeatFlag) != 0,
       .distance = load<std::uint16_t>(&bytes[26]),
       .checksum = load<std::uint64_t>(&bytes[16]),
   };
-  if (flags > (kCodedFlag | kPolledFlag))
+  if (flags > (kCodedFlag | kPolledFlag | kRepeatFlag))
     fail(ErrorKind::corrupt, "a piece's header has unknown flags");
   if (header.piece_shift < kMinPieceShift || header.piece_shift > kMaxPieceShift ||
       header.message_bytes > kMaxMessageBytes ||

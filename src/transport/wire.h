@@ -17,8 +17,8 @@ struct Greeting {
   static constexpr std::size_t kBytes = 112;
   Secret secret{};
   bool is_reply = false;
-  unsigned max_sockets = 1;  ///< that the sender may open for this connection
-  std::uint32_t sender_id = 0;
+  unsigned max_sockets = 1;     ///< that the sender may open for this connection
+  std::uint32_t sender_id = 0;  ///< In a reply it is Decoder::history_owner().
   std::string version;
   std::string host;
 };
@@ -55,6 +55,8 @@ struct TransportHeader {
   std::uint8_t piece_shift = 0;
   bool is_coded = false;
   bool is_polled = false;
+  bool is_dependent = false;  ///< It needs the receiver's history, so the sender awaits a reply.
+  bool is_repeat = false;     ///< It replaces a dependent piece, in case that was lost.
   /// Unless this is 0, the messages that lie at least so far back must be complete first.
   std::uint16_t distance = 0;
   std::uint64_t checksum = 0;

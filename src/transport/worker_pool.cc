@@ -59,7 +59,7 @@ WorkerPool::WorkerPool(unsigned max_threads, bool needs_spare_cores, std::filesy
 
 WorkerPool::~WorkerPool() {
   {
-    const std::scoped_lock lock(mutex_);
+    const Lock lock(mutex_);
     is_stopping_ = true;
   }
   has_task_.notify_all();
@@ -68,13 +68,13 @@ WorkerPool::~WorkerPool() {
 
 void WorkerPool::request_help(Task& task) {
   if (max_threads_ == 0) return;
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   wake_thread(enqueue(task));
 }
 
 void WorkerPool::set_pending(Task& task, bool is_pending) {
   if (max_threads_ == 0) return;
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   if (task.is_pending_ == is_pending) return;
   if (is_pending) pending_.push_back(&task);
   if (!is_pending) std::erase(pending_, &task);
@@ -83,7 +83,7 @@ void WorkerPool::set_pending(Task& task, bool is_pending) {
 
 void WorkerPool::request_help_with_others(const Task& task) {
   if (max_threads_ == 0) return;
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   if (queue_.empty()) {
     for (Task* const other : pending_)
       if (other != &task && other->running_ == 0) enqueue(*other);
@@ -92,11 +92,11 @@ void WorkerPool::request_help_with_others(const Task& task) {
 }
 
 void WorkerPool::withdraw(Task& task) {
-  std::unique_lock lock(mutex_);
+  const Lock lock(mutex_);
   ++task.withdrawals_;
   std::erase(queue_, &task);
   task.is_queued_ = false;
-  has_left_task_.wait(lock, [&] { return task.running_ == 0; });
+  while (task.running_ > 0) has_left_task_.wait(mutex_);
   std::erase(pending_, &task);
   task.is_pending_ = false;
   --task.withdrawals_;
@@ -134,14 +134,14 @@ void WorkerPool::add_thread() {
 }
 
 void WorkerPool::work() {
-  std::unique_lock lock(mutex_);
+  const Lock lock(mutex_);
   while (true) {
     ++sleeping_;
-    has_task_.wait(lock, [&] { return is_stopping_ || should_measure_ || can_take_task(); });
+    while (!is_stopping_ && !should_measure_ && !can_take_task()) has_task_.wait(mutex_);
     --sleeping_;
     if (is_stopping_) return;
     if (std::exchange(should_measure_, false)) {
-      measure(lock);
+      measure();
       continue;
     }
     Task& task = *queue_.front();
@@ -149,26 +149,27 @@ void WorkerPool::work() {
     task.is_queued_ = false;
     ++task.running_;
     ++working_;
-    lock.unlock();
-    const bool had_work = task.step();
-    lock.lock();
+    bool had_work = false;
+    {
+      const Unlocked unlocked(mutex_);
+      had_work = task.step();
+    }
     --working_;
     if (had_work) enqueue(task);
     if (--task.running_ == 0) has_left_task_.notify_all();
   }
 }
 
-void WorkerPool::measure(Lock& lock) {
+void WorkerPool::measure() {
   double own_s = 0;
   for (std::thread& thread : threads_) own_s += cpu_seconds(thread);
-  lock.unlock();
   double spare = 0;
   try {
+    const Unlocked unlocked(mutex_);
     spare = spare_cores_.update(read_cpu_usage(own_s, root_));
   } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch)
     // No core counts as spare until the next measurement.
   }
-  lock.lock();
   if (needs_spare_cores_)
     max_working_ = std::min(max_threads_, static_cast<unsigned>(spare + kToleratedLoad));
   parallelism_ = 1 + std::min<double>(spare, max_working_);

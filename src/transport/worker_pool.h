@@ -2,13 +2,12 @@
 #pragma once
 
 #include <atomic>
-#include <condition_variable>
 #include <deque>
 #include <functional>
-#include <mutex>
 #include <thread>
 #include <vector>
 
+#include "base/threads/mutex.h"
 #include "base/threads/spare_cores.h"
 
 namespace gradwire::transport {
@@ -48,10 +47,6 @@ class WorkerPool {
                       std::filesystem::path root = "/");
   /// All tasks must have been withdrawn.
   ~WorkerPool();
-  WorkerPool(const WorkerPool&) = delete;
-  WorkerPool& operator=(const WorkerPool&) = delete;
-  WorkerPool(WorkerPool&&) = delete;
-  WorkerPool& operator=(WorkerPool&&) = delete;
 
   /// Lets one more thread call task.step() until that returns false.
   void request_help(Task& task);
@@ -68,29 +63,30 @@ class WorkerPool {
   double parallelism() const noexcept { return parallelism_.load(std::memory_order_relaxed); }
 
  private:
-  using Lock = std::unique_lock<std::mutex>;
-
-  bool enqueue(Task& task);
-  bool can_take_task() const { return !queue_.empty() && working_ < max_working_; }
-  void wake_thread(bool has_new_work);
-  void add_thread();
+  bool enqueue(Task& task) GRADWIRE_REQUIRES(mutex_);
+  bool can_take_task() const GRADWIRE_REQUIRES(mutex_) {
+    return !queue_.empty() && working_ < max_working_;
+  }
+  void wake_thread(bool has_new_work) GRADWIRE_REQUIRES(mutex_);
+  void add_thread() GRADWIRE_REQUIRES(mutex_);
   void work();
-  void measure(Lock& lock);
+  void measure() GRADWIRE_REQUIRES(mutex_);
 
   unsigned max_threads_;
   bool needs_spare_cores_;
   std::filesystem::path root_;
   SpareCores spare_cores_;
   std::atomic<double> parallelism_ = 1;
-  std::mutex mutex_;
-  std::condition_variable has_task_, has_left_task_;
-  std::deque<Task*> queue_;
-  std::vector<Task*> pending_;
+  Mutex mutex_;
+  Condition has_task_, has_left_task_;
+  std::deque<Task*> queue_ GRADWIRE_GUARDED_BY(mutex_);
+  std::vector<Task*> pending_ GRADWIRE_GUARDED_BY(mutex_);
   std::vector<std::thread> threads_;
-  unsigned sleeping_ = 0, working_ = 0, max_working_;
-  std::chrono::steady_clock::time_point next_measurement_;
-  bool should_measure_ = false;
-  bool is_stopping_ = false;
+  unsigned sleeping_ GRADWIRE_GUARDED_BY(mutex_) = 0, working_ GRADWIRE_GUARDED_BY(mutex_) = 0,
+                     max_working_ GRADWIRE_GUARDED_BY(mutex_);
+  std::chrono::steady_clock::time_point next_measurement_ GRADWIRE_GUARDED_BY(mutex_);
+  bool should_measure_ GRADWIRE_GUARDED_BY(mutex_) = false;
+  bool is_stopping_ GRADWIRE_GUARDED_BY(mutex_) = false;
 };
 
 }  // namespace gradwire::transport

@@ -34,10 +34,10 @@ def greeting(plugin, secret, is_reply, sender=0):
     return plain[:-4] + struct.pack("<I", sender)
 
 
-def next_notice(stream, kind):
-    while (notice := history.read_notice(stream))[0] != kind:
+def next_reply(stream, kind):
+    while (reply := history.read_reply(stream))[0] != kind:
         pass
-    return notice[1:]
+    return reply[1:]
 
 
 @pytest.mark.parametrize(("setting", "kinds"), [("always", 6), ("max", 7)])
@@ -52,42 +52,69 @@ def test_the_reference_decoder_reads_every_kind_of_block(environment, setting, k
         def accept():
             if select.select([server], [], [], 0)[0]:
                 peers.append(cleanup.enter_context(server.accept()[0]))
-                hello = history.write_notice(history.HELLO, value=kinds) if peers[1:] else b""
-                peers[-1].sendall(greeting(plugin, SECRET, True) + hello)
+                peers[-1].sendall(greeting(plugin, SECRET, True, kinds))
 
-        def transfer():
-            wait(plugin.test, plugin.send(sender, message))
-            header = peers[0].recv(32, socket.MSG_WAITALL)
-            payload = peers[0].recv(transport.HEADER.unpack_from(header)[3], socket.MSG_WAITALL)
-            piece = transport.read_piece(io.BytesIO(header + payload), SECRET, stored)
+        def read_piece(request):
+            """Return the next piece, and whether the send is done."""
+            is_done, data = False, b""
+            while len(data) < 32 or len(data) < 32 + transport.HEADER.unpack_from(data)[3]:
+                is_done = is_done or plugin.test(request) is not None
+                wanted = 32 + (transport.HEADER.unpack_from(data)[3] if len(data) >= 32 else 0)
+                if select.select([peers[0]], [], [], 0.001)[0]:
+                    data += peers[0].recv(wanted - len(data))
+            piece = transport.read_piece(io.BytesIO(data), SECRET, stored)
             assert piece.data == message.tobytes()
+            return piece, is_done
+
+        def transfer(reply=history.DONE):
+            """Return the flags of the first version, and of its repeat if there is one."""
+            request = plugin.send(sender, message)
+            piece, is_done = read_piece(request)
+            flags = [piece.flags]
+            if piece.flags & transport.DEPENDENT and reply:
+                value = piece.message + (reply == history.DONE)
+                peers[1].sendall(history.write_reply(reply, value=value))
+            if not is_done:
+                wait(plugin.test, request)
+            if select.select([peers[0]], [], [], 0)[0] or reply != history.DONE:
+                header = peers[0].recv(32, socket.MSG_WAITALL)
+                payload = peers[0].recv(transport.HEADER.unpack_from(header)[3], socket.MSG_WAITALL)
+                repeat = transport.read_piece(io.BytesIO(header + payload), SECRET)
+                assert (repeat.message, repeat.data) == (piece.message, piece.data)
+                flags.append(repeat.flags)
+            return flags
+
+        def gains():
+            accept()
+            return transfer()[0] & transport.DEPENDENT or None
 
         handle = transport.write_handle(*server.getsockname(), SECRET)
         sender = wait(lambda: accept() or plugin.connect(handle))
         cleanup.callback(plugin.call, "close_sender", sender)
         assert peers[0].recv(112, socket.MSG_WAITALL)[108] == 1
-        wait(lambda: accept() or transfer() or stored.slots or None)
-        assert peers[1].recv(112, socket.MSG_WAITALL)[108] == 2
         transfer()
-        assert history.REFERENCE not in stored.kinds_seen
-        peers[1].sendall(history.write_notice(history.KEEP, 1))
+        wait(lambda: accept() or peers[1:] or None)
+        wait(gains)
+        assert peers[1].recv(112, socket.MSG_WAITALL)[108] == 2
         for share in (0, 0.1, 0.001, 0.02, 0.4, 0):
             words += random.random(len(words)) < share
             transfer()
         assert stored.kinds_seen == set(range(kinds))
-        peers[1].settimeout(60)
-        notices = cleanup.enter_context(peers[1].makefile("rb"))
-        peers[1].sendall(history.write_notice(history.REQUEST, value=3))
-        assert next_notice(notices, history.RESEND)[1:] == (3, stored.replaced[3])
-        peers[1].sendall(history.write_notice(history.DROP, 1))
-        assert next_notice(notices, history.RELEASE)[0] == 1
+        # A piece of an odd size is not compressed.
+        both = [transport.CODED | transport.DEPENDENT, transport.REPEAT]
+        assert transfer(history.AGAIN) == both
+        peers[1].sendall(history.write_reply(history.LOST, 1))
+        wait(lambda: (transfer() and (history.RELEASE, 1) in stored.notes) or None)
+        assert {(history.DEMAND, 1), (history.LIFETIME, 300)} <= set(stored.notes)
+        wait(gains)
+        assert transfer(reply=None) == both
 
 
 BLOCK = bytes(range(256)) * 8
 
 
 class ReferenceSender:
-    """It has stored BLOCK in the plugin's slot 1:0, and has referred to it with ticket 1."""
+    """It has stored BLOCK in the plugin's slot 1:0, and has referred to it once."""
 
     def __init__(self, cleanup):
         self.plugin, self.buffer, self.sent = Plugin(PATH), np.zeros(len(BLOCK), np.uint8), 0
@@ -97,37 +124,43 @@ class ReferenceSender:
         self.peer, self.control = (
             cleanup.enter_context(socket.create_connection(address, 60)) for _ in range(2)
         )
-        self.notices = cleanup.enter_context(self.control.makefile("rb"))
+        self.replies = cleanup.enter_context(self.control.makefile("rb"))
         self.peer.sendall(greeting(self.plugin, self.secret, False, 1))
         self.receiver = wait(self.plugin.accept, listener)
         cleanup.callback(self.plugin.call, "close_receiver", self.receiver)
         self.control.sendall(greeting(self.plugin, self.secret, False, 2))
         self.request = self.plugin.receive(self.receiver, self.buffer)
-        self.wait_for_notice()
-        self.notices.read(112)
-        next_notice(self.notices, history.HELLO)
-        self.send((1, 0), history.PLAIN, BLOCK, (self.id, 0))
+        self.wait_for_reply()
+        assert self.replies.read(112)[108:] != bytes(4)  # It names the receiver's process.
+        assert next_reply(self.replies, history.DONE) == (0, 0)
+        self.send((1, 0), history.PLAIN, BLOCK)
         assert self.received() == BLOCK
-        assert next_notice(self.notices, history.KEEP)[0] == 1
-        self.send((1, 0), history.REFERENCE, b"", (self.id, 1))
+        self.send((1, 0), history.REFERENCE, b"")
         assert self.received() == BLOCK
-        assert next_notice(self.notices, history.ACKNOWLEDGE)[1] == 1
+        assert next_reply(self.replies, history.DONE) == (0, 2)
 
     @property
     def id(self):
         return int.from_bytes(self.secret[:7], "little")
 
-    def wait_for_notice(self):
+    def wait_for_reply(self):
         while not select.select([self.control], [], [], 0.001)[0]:
             assert self.plugin.test(self.request) is None
 
     def send(self, slot, kind, body, trailer=None):
         table = history.RECORD.pack(*slot, kind, len(body))
-        trailer = history.TRAILER.pack(*trailer or (self.id, 2)) if slot[0] else b""
+        trailer = (
+            history.TRAILER.pack(*trailer or (self.id, history.NO_NOTE, 0)) if slot[0] else b""
+        )
         check = history.checksum(BLOCK, table, trailer)
-        fields = (len(BLOCK), 0, table + body + trailer, 12, transport.CODED, check)
+        flags = transport.CODED | transport.DEPENDENT * (kind >= history.REFERENCE)
+        fields = (len(BLOCK), 0, table + body + trailer, 12, flags, check)
         self.peer.sendall(transport.write_piece(self.secret, self.sent, *fields))
         self.sent += 1
+
+    def repeat(self, message, data=BLOCK):
+        fields = (len(BLOCK), 0, data, 12, transport.REPEAT, history.checksum(BLOCK))
+        self.peer.sendall(transport.write_piece(self.secret, message, *fields))
 
     def received(self):
         wait(self.plugin.test, self.request)
@@ -168,12 +201,21 @@ def test_a_bad_block_is_an_error_that_names_the_peer(sender, slot, kind, body, c
 
 
 @pytest.mark.parametrize(
-    ("other_id", "ticket", "cause"),
-    [(1, 2, "does not have"), (0, 1, "used before"), (0, 2**40, "too far ahead")],
+    ("other_id", "note", "cause"), [(1, 0, "does not have"), (0, 4, "note has the kind 4")]
 )
-def test_a_bad_trailer_is_an_error(sender, other_id, ticket, cause):
-    sender.send((2, 0), history.REFERENCE, b"", (sender.id + other_id, ticket))
+def test_a_bad_trailer_is_an_error(sender, other_id, note, cause):
+    sender.send((2, 0), history.REFERENCE, b"", (sender.id + other_id, note, 0))
     sender.expect_error(cause)
+
+
+def test_a_released_segment_serves_its_last_message_and_no_later_one(sender):
+    sender.send((1, 0), history.REFERENCE, b"", (sender.id, history.RELEASE, 1))
+    sender.repeat(2, BLOCK[::-1])  # The receiver does not need it, so it must not even check it.
+    assert sender.received() == BLOCK
+    assert next_reply(sender.replies, history.DONE) == (0, 3)
+    sender.send((1, 0), history.REFERENCE, b"")
+    sender.wait_for_reply()
+    assert next_reply(sender.replies, history.AGAIN) == (0, 3)
 
 
 @pytest.mark.parametrize("answer", ["right", "wrong", "none"])
@@ -183,14 +225,15 @@ def test_a_bad_trailer_is_an_error(sender, other_id, ticket, cause):
 )
 def test_a_block_that_cannot_be_restored_is_requested_and_verified_again(sender, block, answer):
     sender.send(*block)
-    sender.wait_for_notice()
-    assert next_notice(sender.notices, history.REQUEST)[1] == 2
+    sender.wait_for_reply()
+    assert history.read_reply(sender.replies) == (history.LOST, block[0][0], 0)
+    assert history.read_reply(sender.replies) == (history.AGAIN, 0, 2)
+    sender.send((0, 0), history.PLAIN, BLOCK)  # It has no receive yet, and precedes the repeat.
     if answer != "none":
-        notice = history.write_notice(history.RESEND, len(BLOCK), 2)
-        sender.control.sendall(notice + (BLOCK if answer == "right" else BLOCK[::-1]))
-    sender.control.shutdown(socket.SHUT_WR)
+        sender.repeat(2, BLOCK if answer == "right" else BLOCK[::-1])
+    sender.peer.shutdown(socket.SHUT_WR)
     if answer == "right":
-        assert sender.received() == BLOCK
+        assert sender.received() == sender.received() == BLOCK
     else:
         sender.expect_error("checksum" if answer == "wrong" else "the connection was closed")
 

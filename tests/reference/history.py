@@ -1,4 +1,4 @@
-"""Coded pieces and notices, written from docs/spec/history.md alone."""
+"""Coded pieces and replies, written from docs/spec/history.md alone."""
 
 import struct
 
@@ -14,28 +14,28 @@ from reference.wire import Reader, corrupt
 BLOCK, PAGE, SEGMENT = 2**15, 2**12, 2**21
 RECORD = struct.Struct("<IHHI")
 PLAIN, TENSOR, CONTINUED, CONSTANT, REFERENCE, DELTA, STRONG_DELTA = range(7)
-TRAILER = struct.Struct("<QQ")
-KEEP, DROP, RELEASE, LOST, HELLO, ACKNOWLEDGE, REQUEST, RESEND, FORECAST = range(1, 10)
+TRAILER = struct.Struct("<QII")
+NO_NOTE, RELEASE, DEMAND, LIFETIME = range(4)
+DONE, AGAIN, LOST = range(1, 4)
 
 
-def write_notice(kind, number=0, value=0):
+def write_reply(kind, number=0, value=0):
     fields = struct.pack("<IIQ", kind, number, value)
     return fields + struct.pack("<Q", xxhash.xxh3_64_intdigest(fields))
 
 
-def read_notice(stream):
-    """Return its kind, number, value and body."""
-    kind, number, value = struct.unpack_from("<IIQ", notice := stream.read(24))
-    if notice != write_notice(kind, number, value):
-        raise corrupt("notice")
-    return kind, number, value, stream.read(number if kind == RESEND else 0)
+def read_reply(stream):
+    """Return its kind, number and value."""
+    fields = struct.unpack_from("<IIQ", reply := stream.read(24))
+    if reply != write_reply(*fields):
+        raise corrupt("reply")
+    return fields
 
 
 def checksum(data, table=None, trailer=b""):
     value = 0 if table is None else xxhash.xxh3_64_intdigest(table)
     if trailer:
-        history, ticket = TRAILER.unpack(trailer)
-        value = value * 0x9E3779B97F4A7C15 + (history ^ ticket)
+        value = value * 0x9E3779B97F4A7C15 + xxhash.xxh3_64_intdigest(trailer)
     for at in range(0, len(data), BLOCK):
         value = value * 0x9E3779B97F4A7C15 + xxhash.xxh3_64_intdigest(data[at : at + BLOCK])
     return value % 2**64
@@ -77,14 +77,14 @@ class History:
 
     def __init__(self):
         self.slots, self.kinds_seen = {}, set()
-        #: The blocks that came as references or deltas, by ticket.
-        self.replaced = {}
+        #: Each trailer's note and number.
+        self.notes = []
 
     def decode(self, payload, size):
         """Return the piece and its checksum."""
         reader, piece, tensor = Reader(payload, "piece"), b"", b""
         table = bytes(reader.take(RECORD.size * -(-size // BLOCK), "table"))
-        replaced, uses_slots = b"", False
+        uses_slots = False
         for segment, page, kind, length in RECORD.iter_unpack(table):
             body, wanted = bytes(reader.take(length, "body")), min(BLOCK, size - len(piece))
             if bool(tensor) != (kind == CONTINUED) or (body and kind in (CONTINUED, REFERENCE)):
@@ -101,7 +101,6 @@ class History:
                 block = self.slots[segment, page]
                 block = apply_delta(body, block) if kind == DELTA else block
                 block = apply_strong_delta(body, block) if kind == STRONG_DELTA else block
-                replaced += block
             else:
                 raise corrupt("kind or slot")
             if len(block) != wanted or (segment and page * PAGE + wanted > SEGMENT):
@@ -110,9 +109,10 @@ class History:
                 self.slots[segment, page], uses_slots = block, True
             self.kinds_seen.add(kind)
             piece += block
-        trailer = bytes(reader.take(TRAILER.size * uses_slots, "trailer"))
-        if replaced:
-            self.replaced[TRAILER.unpack(trailer)[1]] = replaced
+        used = len(table) + sum(record[3] for record in RECORD.iter_unpack(table))
+        trailer = bytes(reader.take(TRAILER.size * (uses_slots or used < len(payload)), "trailer"))
+        if trailer:
+            self.notes.append(TRAILER.unpack(trailer)[1:])
         reader.finish()
         if tensor:
             raise corrupt("size of a tensor")

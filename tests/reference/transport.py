@@ -12,7 +12,7 @@ from reference.wire import corrupt
 HANDLE = struct.Struct("<8s84xBxH16s16s")
 GREETING = struct.Struct("<8s16s16s64sBB6x")
 HEADER = struct.Struct("<IIIIQBBH")
-CODED, POLLED = 1, 2
+CODED, POLLED, DEPENDENT, REPEAT = 1, 2, 4, 8
 
 
 class Piece(NamedTuple):
@@ -64,7 +64,7 @@ def read_piece(stream, secret, history=None):
         raise corrupt("header_hash")
     message, total, index, length, stated, shift, flags, _ = HEADER.unpack(fields)
     offset = index << shift
-    if flags > 3 or not 12 <= shift <= 18 or offset >= max(total, 1):
+    if flags >= DEPENDENT + REPEAT or not 12 <= shift <= 18 or offset >= max(total, 1):
         raise corrupt("header")
     size, data = min(1 << shift, total - offset), stream.read(length)
     found = checksum(data)

@@ -111,7 +111,7 @@ class Communicator {
       const std::scoped_lock lock(process(id).receivers_mutex);
       for (Link& link : links_) {
         if (link.flow->sender == id || !link.receiving.is_connected) continue;
-        // SERVE
+        dynamic_cast<transport::ListeningReceiver&>(*link.receiving.connection).serve_idle();
       }
     }
   }
@@ -157,6 +157,7 @@ class Communicator {
     if (end.requests.empty() || !sender.progress(*end.requests.front().completion)) return;
     const transport::Tally& tally = end.requests.front().completion->tally;
     if (tally[transport::SentAs::reference] > 0) seed().reach("reference sent");
+    if (end.requests.front().completion->repeated_bytes > 0) seed().reach("piece repeated");
     if (tally[transport::SentAs::delta] > 0) seed().reach("delta sent");
     if (tally[transport::SentAs::reference] + tally[transport::SentAs::delta] > 0) {
       if (link.receiving.done + link.receiving.requests.size() <= end.done)
@@ -347,7 +348,7 @@ void start_process(Process& process, const ProcessSettings& settings, const Sche
 /// Returns the plugin's own counters of rare events.
 Events read_statistics() {
   const nccl::history::Statistics& counters = nccl::history::statistics();
-  Events events{{"piece sent again", counters.resent}, {"memory given back", counters.given_back}};
+  Events events{{"memory given back", counters.given_back}};
   for (std::size_t i = 0; i < counters.missed.size(); ++i)
     events[nccl::history::kReasonNames.at(i)] = counters.missed.at(i);
   return events;

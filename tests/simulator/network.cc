@@ -72,11 +72,14 @@ std::size_t Network::arrived(const Socket& socket, Time time) {
   return later == socket.packets.begin() ? 0 : std::prev(later)->end;
 }
 
+std::size_t Network::unacknowledged(const Socket& socket) const {
+  return socket.bytes.size() - arrived(socket, scheduler_->now() - delay_);
+}
+
 std::size_t Network::free_space(const Socket& socket) const {
-  const std::size_t held = socket.bytes.size() - arrived(socket, scheduler_->now() - delay_);
   const std::size_t unsent = socket.bytes.size() - socket.transmitted;
   const std::size_t limit = socket.unsent_limit == 0 ? SIZE_MAX : socket.unsent_limit;
-  return std::min(send_buffer_ - held, limit - std::min(limit, unsent));
+  return std::min(send_buffer_ - unacknowledged(socket), limit - std::min(limit, unsent));
 }
 
 std::ptrdiff_t Network::write(int descriptor, std::span<const ByteSpan> parts) {
@@ -172,9 +175,11 @@ bool Network::is_readable(int descriptor) {
          arrived(*socket.peer, now) > socket.peer->consumed;
 }
 
+// Linux reports a socket as writable only while a third of its buffer is free.
 bool Network::is_writable(int descriptor) {
   const Socket& socket = at(descriptor);
-  return socket.is_closed || is_reset(socket) || free_space(socket) > 0;
+  return socket.is_closed || is_reset(socket) ||
+         (free_space(socket) > 0 && 3 * unacknowledged(socket) <= 2 * send_buffer_);
 }
 
 int Network::error(int descriptor) { return is_reset(at(descriptor)) ? ECONNRESET : 0; }
@@ -192,7 +197,7 @@ transport::TcpState Network::state(int descriptor) {
       .round_trip_s = round_trip_s,
       .bytes_per_s = std::min(bytes_per_s_, static_cast<double>(receive_buffer_) / round_trip_s),
       .unsent_bytes = socket.bytes.size() - socket.transmitted,
-      .unacknowledged_bytes = socket.bytes.size() - arrived(socket, scheduler_->now() - delay_),
+      .unacknowledged_bytes = unacknowledged(socket),
   };
 }
 

@@ -33,6 +33,7 @@ class Network {
 
   /// What the two kernels hold for one socket whose receiver does not read.
   std::size_t capacity() const { return send_buffer_ + receive_buffer_; }
+  std::size_t send_buffer() const { return send_buffer_; }
   Time round_trip() const { return 2 * delay_; }
 
   /// Closes all sockets of a process, and lets it open no further ones.
@@ -69,6 +70,7 @@ class Network {
   bool is_reset(const Socket& socket) const { return socket.reset_time <= scheduler_->now(); }
   /// Returns how many of the socket's bytes had reached its peer by then.
   static std::size_t arrived(const Socket& socket, Time time);
+  std::size_t unacknowledged(const Socket& socket) const;
   std::size_t free_space(const Socket& socket) const;
   void transmit(Socket& socket);
   void close(Socket& socket);

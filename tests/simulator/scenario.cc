@@ -95,20 +95,28 @@ ProcessSettings draw_settings(Seed& seed) {
 
 /// Returns how many messages from `begin` on NCCL's sockets would hold.
 std::size_t count_buffered(const Flow& flow, std::size_t begin, const transport::Options& options,
-                           std::size_t socket_bytes) {
+                           const Network& network) {
   std::size_t total = 0;
   std::size_t largest = 0;
-  std::size_t repeats = 0;
+  // The sends that are open together may travel twice, first with the history and then without.
+  std::size_t doubled = 0;
+  const auto add_doubled = [&](const Message& message) {
+    if (message.is_repeat) doubled += message.bytes->size() + kOverheadBytes;
+  };
+  for (std::size_t i = begin - std::min(begin, flow.open_sends - 1); i < begin; ++i)
+    add_doubled(flow.messages[i]);
   for (std::size_t end = begin; end < flow.messages.size(); ++end) {
     const std::size_t size = flow.messages[end].bytes->size();
     total += size + kOverheadBytes;
     largest = std::max(largest, size);
-    if (flow.messages[end].is_repeat) repeats += size + kOverheadBytes;
-    // A piece stays on its socket, and the open sends may travel once as deltas and once whole.
-    const std::size_t sockets = largest >= options.min_striped_bytes ? options.min_sockets : 1;
-    const std::size_t stranded = (sockets - 1) * std::min(largest, transport::kMaxPieceBytes);
-    const std::size_t doubled = std::min(repeats, flow.open_sends * (largest + kOverheadBytes));
-    if (total + stranded + doubled > sockets * socket_bytes) return end - begin;
+    add_doubled(flow.messages[end]);
+    // A piece stays on its socket, so further sockets count only if their buffers take several.
+    const std::size_t piece = std::min(largest, transport::kMaxPieceBytes) + kOverheadBytes;
+    const bool is_striped =
+        largest >= options.min_striped_bytes && network.send_buffer() >= 3 * piece;
+    const std::size_t further = is_striped ? options.min_sockets - 1 : 0;
+    if (total + doubled > network.capacity() + further * (network.capacity() - piece))
+      return end - begin;
   }
   return flow.messages.size() - begin;
 }
@@ -129,16 +137,16 @@ Flow draw_flow(Seed& seed, int sender, Weights& weights, std::size_t count) {
 }
 
 void add_buffered_sends(Seed& seed, Flow& flow, Weights& weights, const transport::Options& options,
-                        std::size_t socket_bytes) {
+                        const Network& network) {
   flow.buffered_begin = seed.below(flow.messages.size());
   // Only megabytes reach the sender's own limit on unsent bytes.
-  if (socket_bytes > 800'000 && seed.one_in(8)) {
+  if (network.send_buffer() > 800'000 && seed.one_in(8)) {
     flow.buffered_begin = flow.messages.size();
     while (flow.messages.size() < flow.buffered_begin + 3 * options.min_sockets + 2)
       flow.messages.push_back(weights.next_incompressible(200'000));
   }
   flow.buffered_end =
-      flow.buffered_begin + count_buffered(flow, flow.buffered_begin, options, socket_bytes);
+      flow.buffered_begin + count_buffered(flow, flow.buffered_begin, options, network);
 }
 
 std::vector<Fault> draw_faults(Seed& seed, std::size_t completions, Time round_trip) {
@@ -177,7 +185,7 @@ Scenario draw_scenario(Seed& seed, const Network& network) {
           draw_flow(seed, sender, weights.at(sender), 6 + seed.below(16 / flows)));
       if (seed.one_in(3)) {
         add_buffered_sends(seed, flow, weights.at(sender), scenario.processes.at(sender).options,
-                           network.capacity());
+                           network);
       }
       completions += 2 * flow.messages.size();
     }

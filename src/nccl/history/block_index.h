@@ -33,7 +33,6 @@ struct Block {
   bool is_shared = false;     ///< by two tensors, because there was no memory for a sibling
   bool is_presumed = false;   ///< it was admitted because a block before it had recurred
   bool is_busy = false;       ///< a thread is encoding a new version
-  bool is_confirmed = false;  ///< the receiver is known to have memory for its slot
 };
 
 class BlockIndex {

@@ -33,23 +33,23 @@ bool Budget::reserve_locked(std::int64_t bytes) {
 }
 
 bool Budget::reserve(std::int64_t bytes) {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   return reserve_locked(bytes);
 }
 
 std::int64_t Budget::held_bytes() {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   return limits_.held_bytes();
 }
 
 BudgetState Budget::state() {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   measure();
   return limits_.state();
 }
 
 bool Budget::reserve_reclaimable(std::int64_t bytes) {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   if (!reserve_locked(bytes)) return false;
   reclaimable_ += bytes;
   if (wants_reclaimable_) limits_.set_reclaimable(reclaimable_);
@@ -57,7 +57,7 @@ bool Budget::reserve_reclaimable(std::int64_t bytes) {
 }
 
 double Budget::excess_share() {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   if (limits_.held_bytes() == 0) return 0;
   measure();
   const double share = limits_.excess_share();
@@ -67,7 +67,7 @@ double Budget::excess_share() {
 }
 
 void Budget::add_demand(std::int64_t bytes, bool is_short) {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   // During a shortage the histories may have forgotten a part of what they need.
   peak_demand_ = std::max(peak_demand_, limits_.set_demand(demand_ += bytes));
   has_been_short_ |= is_short;

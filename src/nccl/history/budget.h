@@ -3,8 +3,8 @@
 
 #include <atomic>
 #include <memory>
-#include <mutex>
 
+#include "base/threads/mutex.h"
 #include "nccl/history/shared_limits.h"
 
 namespace gradwire::nccl::history {
@@ -43,17 +43,18 @@ class Budget {
   void add_demand(std::int64_t bytes, bool is_short);
 
  private:
-  bool reserve_locked(std::int64_t bytes);
-  void measure();
+  bool reserve_locked(std::int64_t bytes) GRADWIRE_REQUIRES(mutex_);
+  void measure() GRADWIRE_REQUIRES(mutex_);
 
   Settings settings_;
-  std::mutex mutex_;
-  SharedLimits limits_;
+  Mutex mutex_;
+  SharedLimits limits_ GRADWIRE_GUARDED_BY(mutex_);
   std::atomic<bool> wants_reclaimable_ = limits_.is_near_limit();
-  std::int64_t demand_ = 0, peak_demand_ = 0;
-  bool has_been_short_ = false;
-  std::chrono::steady_clock::time_point next_measurement_;
-  std::int64_t reclaimable_ = 0;
+  std::int64_t demand_ GRADWIRE_GUARDED_BY(mutex_) = 0, peak_demand_
+                                                        GRADWIRE_GUARDED_BY(mutex_) = 0;
+  bool has_been_short_ GRADWIRE_GUARDED_BY(mutex_) = false;
+  std::chrono::steady_clock::time_point next_measurement_ GRADWIRE_GUARDED_BY(mutex_);
+  std::int64_t reclaimable_ GRADWIRE_GUARDED_BY(mutex_) = 0;
 };
 
 }  // namespace gradwire::nccl::history

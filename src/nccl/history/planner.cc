@@ -119,6 +119,7 @@ Plan Planner::plan_unknown(const Fingerprint& print, PieceCursor& cursor) {
 // Two tensors share an entry, such as a model's and its frozen reference's. They get one each.
 Plan Planner::plan_earlier_version(Block& overwritten, const Fingerprint& print,
                                    PieceCursor& cursor) {
+  if (cursor.refusal) return {.reason = *cursor.refusal};
   const auto is_spare = [&](const Block& block) {
     const std::uint64_t age = now_.bytes - block.seen.bytes;
     return age > now_.bytes - overwritten.last_change &&
@@ -142,6 +143,7 @@ Plan Planner::plan_earlier_version(Block& overwritten, const Fingerprint& print,
 
 Plan Planner::admit(const Fingerprint& print, const Recurrence& recurrence, Block* sibling,
                     PieceCursor& cursor) {
+  if (cursor.refusal) return {.reason = *cursor.refusal};
   if (!make_space_in_index()) return {.reason = Reason::no_memory};
   if (const auto refusal = make_space(print.bytes, recurrence.has_changed))
     return {.reason = *refusal};
@@ -161,7 +163,7 @@ Plan Planner::plan_known(Block& block, const Fingerprint& print, PieceCursor& cu
   record_sighting(block, gap, cursor);
   // The receiver can only wait for earlier messages.
   if (block.is_busy || (is_equal ? block.last_write : block.last_use) >= cursor.message) return {};
-  if (!has_receiver_) return {.reason = Reason::no_control_socket};
+  if (cursor.refusal) return {.reason = *cursor.refusal};
   if (block.slot.segment == 0) {
     if (const auto refusal = make_space(print.bytes, block.has_changed)) {
       evict(block, Eviction::no_longer_sent);
@@ -170,8 +172,6 @@ Plan Planner::plan_known(Block& block, const Fingerprint& print, PieceCursor& cu
     block.last_gain = now_.bytes;
     return write(block, print, cursor.message);
   }
-  if (!block.is_confirmed) block.is_confirmed = slots_.find(block.slot.segment)->is_confirmed;
-  if (!block.is_confirmed) return {};
   if (!is_equal) return write(block, print, cursor.message);
   block.last_use = std::max(block.last_use, cursor.message);
   record_gain(block);
@@ -188,7 +188,6 @@ Plan Planner::write(Block& block, const Fingerprint& print, std::uint64_t messag
   if (block.slot.segment == 0) {
     if (!slots_.has_space(print.bytes)) slots_.open();
     block.slot = slots_.add(block.number, print.bytes);
-    block.is_confirmed = false;
   } else {
     result.needed_messages = block.last_use + 1;
   }
@@ -255,7 +254,6 @@ void Planner::record_gain(Block& block) {
 // --- taking memory -------------------------------------------------------------------------------
 
 std::optional<Reason> Planner::make_space(std::size_t bytes, bool needs_copy) {
-  if (!has_receiver_) return Reason::no_control_socket;
   if (!slots_.has_space(bytes) && is_before(receiver_retry_)) return Reason::no_memory_at_peer;
   if (needs_copy && !make_space_for_copy(bytes)) return Reason::no_memory;
   return std::nullopt;
@@ -281,15 +279,6 @@ bool Planner::make_space_in_index() {
   }
   reserved_bytes_ += kIndexStepBytes;
   return true;
-}
-
-// An unknown segment is released again, in case that notice was lost with an earlier connection.
-void Planner::on_kept(std::uint32_t segment) {
-  if (SegmentMap::Segment* const found = slots_.find(segment)) {
-    found->is_confirmed = true;
-  } else {
-    host_->release(segment, messages_);
-  }
 }
 
 std::size_t Planner::index_bytes() const noexcept {
@@ -385,8 +374,9 @@ void Planner::release(std::uint32_t segment) {
   host_->release(segment, messages_);
 }
 
+// An unknown segment is released again, in case that note was lost with an earlier connection.
 void Planner::on_dropped(std::uint32_t segment, bool is_memory_short) {
-  if (slots_.find(segment) == nullptr) {
+  if (!slots_.contains(segment)) {
     host_->release(segment, messages_);
     return;
   }
@@ -395,7 +385,7 @@ void Planner::on_dropped(std::uint32_t segment, bool is_memory_short) {
 }
 
 void Planner::drop_copies(std::uint32_t segment) {
-  if (copies_.find(segment) == nullptr) return;
+  if (!copies_.contains(segment)) return;
   for (const std::uint32_t number : copies_.close(segment)) {
     Block& block = index_[number];
     if (block.copy.segment != segment) continue;

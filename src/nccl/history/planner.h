@@ -19,6 +19,8 @@ struct PieceCursor {
   bool is_first = true;
   bool skips_rest = false;  ///< the planner need not see the remaining blocks
   std::uint32_t previous = kNoEntry;
+  /// If this is set, blocks are recognized, but the receiver's history is neither read nor written.
+  std::optional<Reason> refusal = std::nullopt;
 };
 
 struct Plan {
@@ -57,10 +59,6 @@ class Planner {
   void finish(const Plan& plan, std::uint64_t second_hash, bool has_gained);
   bool knows(const Fingerprint& print);
 
-  /// Nothing is stored while there is no receiver.
-  void set_has_receiver(bool has_one) noexcept { has_receiver_ = has_one; }
-  void on_kept(std::uint32_t segment);
-  void assume_all_kept() { slots_.confirm_all(); }
   void on_dropped(std::uint32_t segment, bool is_memory_short);
   /// Gives up a segment of copies, and the receiver's memory for the same blocks.
   void drop_copies(std::uint32_t segment);
@@ -127,7 +125,6 @@ class Planner {
   std::uint64_t useful_bytes_ = 0;
   std::size_t reserved_bytes_ = 0;
   std::size_t busy_blocks_ = 0;
-  bool has_receiver_ = false;
 
   Recurrence presumed_;
   std::size_t presumed_blocks_ = 0;  ///< so many further blocks are taken to recur like that

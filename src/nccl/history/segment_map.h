@@ -14,7 +14,6 @@ class SegmentMap {
   struct Segment {
     std::vector<std::uint32_t> blocks;  ///< including those that have left
     std::size_t live_pages = 0;
-    bool is_confirmed = false;  ///< the receiver has memory for it
   };
 
   explicit SegmentMap(std::uint32_t last_number) : newest_(last_number) {}
@@ -60,13 +59,7 @@ class SegmentMap {
            segments_.at(number).live_pages < kSegmentPages * 7 / 8;
   }
 
-  void confirm_all() {
-    for (auto& [number, segment] : segments_) segment.is_confirmed = true;
-  }
-  Segment* find(std::uint32_t number) {
-    const auto found = segments_.find(number);
-    return found == segments_.end() ? nullptr : &found->second;
-  }
+  bool contains(std::uint32_t number) const { return segments_.contains(number); }
   std::uint32_t highest_number() const { return segments_.rbegin()->first; }
   std::size_t size() const noexcept { return segments_.size(); }
   std::size_t live_bytes() const noexcept { return live_pages_ * kPageBytes; }

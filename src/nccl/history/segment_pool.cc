@@ -1,5 +1,8 @@
 #include "nccl/history/segment_pool.h"
 
+#include <algorithm>
+#include <unistd.h>
+
 #include <sys/mman.h>
 
 namespace gradwire::nccl::history {
@@ -10,12 +13,31 @@ namespace {
 constexpr std::size_t kRegionBytes = 8 * kSegmentBytes;
 constexpr auto kSegmentCharge = static_cast<std::int64_t>(kSegmentBytes);
 constexpr std::size_t kMaxDirtySegments = 4;
-constexpr std::size_t kSegmentsPerSearch = 256;
+/// A search of segments with small pages takes longer, so it covers fewer of them.
+constexpr std::size_t kSegmentsPerSearch = 256, kMinSplitSegments = 8, kMaxSplitSegments = 64;
 
 /// Only a real load makes the kernel count a page as used. Another thread may be writing the byte,
 /// whose value is ignored.
 [[gnu::noinline, gnu::no_sanitize_thread]] void touch(const volatile std::uint8_t* byte) {
   [[maybe_unused]] const std::uint8_t value = *byte;
+}
+
+/// Returns whether all pages in this many bytes are in memory, as far as the kernel tells.
+bool is_resident(std::uint8_t* start, std::size_t bytes) {
+  std::array<unsigned char, kSegmentPages> states{};
+  states.fill(1);
+  ::mincore(start, bytes, states.data());
+  return std::ranges::all_of(states, [](unsigned char state) { return state % 2 == 1; });
+}
+
+/// Gives a new segment all its pages, so that a missing one is a loss. Returns whether one huge
+/// page has done that.
+bool populate(std::uint8_t* segment) {
+  *segment = 1;
+  if (is_resident(segment, kSegmentBytes)) return true;
+  const auto page_bytes = static_cast<std::size_t>(::getpagesize());
+  for (std::size_t at = page_bytes; at < kSegmentBytes; at += page_bytes) segment[at] = 0;
+  return false;
 }
 
 /// Returns a region that is aligned for huge pages, or null.
@@ -37,7 +59,7 @@ std::uint8_t* map_region() {
 }  // namespace
 
 std::uint8_t* SegmentPool::take_address() {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   if (unused_.empty()) {
     std::uint8_t* const region = map_region();
     if (region == nullptr) return nullptr;
@@ -57,18 +79,17 @@ Memory SegmentPool::allocate() {
     has_refused_ = true;
     return nullptr;
   }
-  *segment = 1;  // find_reclaimed() looks for this page.
   const auto deleter = [this](SegmentMemory* memory) {
     free(memory->bytes);
     delete memory;
   };
-  return {new SegmentMemory{.bytes = segment}, deleter};
+  return {new SegmentMemory{.bytes = segment, .is_one_page = populate(segment)}, deleter};
 }
 
 void SegmentPool::free(std::uint8_t* segment) {
   ::madvise(segment, kSegmentBytes, MADV_DONTNEED);
   budget_->reserve_reclaimable(-kSegmentCharge);
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   const auto region = std::prev(regions_.upper_bound(segment));
   if (--region->second > 0) {
     unused_.insert(segment);
@@ -83,7 +104,7 @@ void SegmentPool::free(std::uint8_t* segment) {
 void SegmentPool::record_write(const Memory& memory) {
   if (!budget_->wants_reclaimable() || memory->is_dirty.exchange(true)) return;
   {
-    const std::scoped_lock lock(mutex_);
+    const Lock lock(mutex_);
     dirty_.push_back(memory);
   }
   mark_reclaimable(kMaxDirtySegments);
@@ -91,34 +112,44 @@ void SegmentPool::record_write(const Memory& memory) {
 
 void SegmentPool::mark_reclaimable(std::size_t except_last) {
   if (except_last == 0 && budget_->wants_reclaimable() && !has_marked_all_.exchange(true)) {
-    const std::scoped_lock lock(mutex_);
+    const Lock lock(mutex_);
     for (const auto& [region, used] : regions_) ::madvise(region, kRegionBytes, MADV_FREE);
   }
   // The count is bounded because other threads may keep writing.
   for (std::size_t i = 0; i < kMaxDirtySegments; ++i) {
-    std::unique_lock lock(mutex_);
-    if (dirty_.size() <= except_last) return;
-    const Memory memory = dirty_.front().lock();
-    dirty_.pop_front();
-    lock.unlock();
+    Memory memory;
+    {
+      const Lock lock(mutex_);
+      if (dirty_.size() <= except_last) return;
+      memory = dirty_.front().lock();
+      dirty_.pop_front();
+    }
     if (!memory) continue;
     memory->is_dirty = false;
     ::madvise(memory->bytes, kSegmentBytes, MADV_FREE);
   }
 }
 
-std::vector<std::uint32_t> find_reclaimed(const SegmentTable& segments, std::uint32_t& position) {
+std::vector<std::uint32_t> SegmentPool::find_reclaimed(const SegmentTable& segments,
+                                                       std::uint32_t& position) const {
   std::vector<std::uint32_t> found;
+  if (!budget_->wants_reclaimable()) return found;
+  const auto page_bytes = static_cast<std::size_t>(::getpagesize());
+  std::size_t split = std::clamp(segments.size() / 4, kMinSplitSegments, kMaxSplitSegments);
   auto each = segments.upper_bound(position);
-  for (std::size_t i = 0; i < std::min(segments.size(), kSegmentsPerSearch); ++i, ++each) {
+  for (std::size_t i = 0; i < std::min(segments.size(), kSegmentsPerSearch) && split > 0;
+       ++i, ++each) {
     if (each == segments.end()) each = segments.begin();
     position = each->first;
-    unsigned char state = 1;
-    if (::mincore(each->second->bytes, 1, &state) == 0 && state % 2 == 0) {
+    const SegmentMemory& memory = *each->second;
+    const std::size_t bytes = memory.is_one_page ? 1 : kSegmentBytes;
+    if (!memory.is_one_page) --split;
+    // The probe comes first, because a load would map a lost page again.
+    if (!is_resident(memory.bytes, bytes)) {
       found.push_back(position);
-    } else {
-      touch(each->second->bytes);
+      continue;
     }
+    for (std::size_t at = 0; at < bytes; at += page_bytes) touch(memory.bytes + at);
   }
   return found;
 }

@@ -16,6 +16,7 @@ namespace gradwire::nccl::history {
 
 struct SegmentMemory {
   std::uint8_t* bytes = nullptr;  ///< kSegmentBytes of them
+  bool is_one_page = false;  ///< It is a huge page, which the kernel keeps or takes as a whole.
   std::atomic<bool> is_dirty = false;
 };
 /// The memory is freed with the last pointer.
@@ -24,6 +25,9 @@ using Memory = std::shared_ptr<SegmentMemory>;
 inline std::uint8_t* address_of(const Memory& memory, Slot slot) {
   return memory->bytes + slot.page * kPageBytes;
 }
+
+/// Segments by their numbers.
+using SegmentTable = std::map<std::uint32_t, Memory>;
 
 /// Thread-safe. It must outlive the memory that it hands out.
 class SegmentPool {
@@ -41,6 +45,10 @@ class SegmentPool {
   /// segments stay unmarked until mark_reclaimable() is called.
   void record_write(const Memory& memory);
   void mark_reclaimable(std::size_t except_last = 0);
+  /// Looks at some of the segments after `position`, and returns those that have lost a page. It
+  /// marks the others as recently used, so that files which the job reads do not displace them.
+  std::vector<std::uint32_t> find_reclaimed(const SegmentTable& segments,
+                                            std::uint32_t& position) const;
 
  private:
   std::uint8_t* take_address();
@@ -48,17 +56,12 @@ class SegmentPool {
 
   Budget* budget_;
   std::atomic<bool> has_refused_ = false, has_marked_all_ = false;
-  std::mutex mutex_;
-  std::map<std::uint8_t*, std::size_t> regions_;  ///< with the number of segments in use
-  std::set<std::uint8_t*> unused_;                ///< segments of the regions; they have no pages
-  std::deque<std::weak_ptr<SegmentMemory>> dirty_;
+  Mutex mutex_;
+  std::map<std::uint8_t*, std::size_t> regions_
+      GRADWIRE_GUARDED_BY(mutex_);  ///< with the number of segments in use
+  std::set<std::uint8_t*> unused_
+      GRADWIRE_GUARDED_BY(mutex_);  ///< segments of the regions; they have no pages
+  std::deque<std::weak_ptr<SegmentMemory>> dirty_ GRADWIRE_GUARDED_BY(mutex_);
 };
-
-/// Segments by their numbers.
-using SegmentTable = std::map<std::uint32_t, Memory>;
-
-/// Looks at some of the segments after `position`, and returns those that the kernel has reclaimed.
-/// It marks the others as recently used, so that files which the job reads do not displace them.
-std::vector<std::uint32_t> find_reclaimed(const SegmentTable& segments, std::uint32_t& position);
 
 }  // namespace gradwire::nccl::history

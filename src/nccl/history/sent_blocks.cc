@@ -15,6 +15,8 @@ namespace {
 constexpr int kLifetimesOfIndex = 24;
 /// The header of a strong delta takes about what it would save on a smaller one.
 constexpr std::size_t kMinStrongDeltaBytes = 128;
+/// This exceeds the pieces that a connection can have under way.
+constexpr std::size_t kMaxSentReleases = 1024;
 
 /// Level 0 takes about as long as a delta, and leaves 2/3 of bf16 and at least 5/6 of most else.
 bool is_delta_smaller(std::size_t delta_bytes, ByteSpan block) {
@@ -52,12 +54,16 @@ SentBlocks::~SentBlocks() {
 Choice SentBlocks::choose(ByteSpan block, std::uint64_t hash, PieceCursor& cursor,
                           transport::CodingSample* strong) {
   const Fingerprint print = fingerprint_of(block, hash);
-  Lock lock(mutex_);
-  const Plan plan = planner_.plan(print, cursor);
-  if (plan.action == Plan::Action::send) return {.reason = plan.reason};
-  has_stored_ = true;
-  const Memory copy = plan.copy.segment == 0 ? nullptr : copies_.at(plan.copy.segment);
-  lock.unlock();
+  Plan plan;
+  Memory copy;
+  {
+    const Lock lock(mutex_);
+    if (is_retired_) cursor.refusal = Reason::warming_up;
+    plan = planner_.plan(print, cursor);
+    if (plan.action == Plan::Action::send) return {.reason = plan.reason};
+    has_stored_ = true;
+    if (plan.copy.segment != 0) copy = copies_.at(plan.copy.segment);
+  }
 
   Choice choice{
       .reason = plan.reason,
@@ -78,7 +84,7 @@ Choice SentBlocks::choose(ByteSpan block, std::uint64_t hash, PieceCursor& curso
     copy_block(block, address_of(copy, plan.copy));
   }
   if (copy) pool_->record_write(copy);
-  lock.lock();
+  const Lock lock(mutex_);
   planner_.finish(plan, second_hash, choice.form == Choice::Form::delta);
   return choice;
 }
@@ -96,51 +102,48 @@ std::size_t SentBlocks::unused_bytes() {
 
 // --- the connection ------------------------------------------------------------------------------
 
-void SentBlocks::start_storing() {
+Trailer SentBlocks::take_trailer(const PieceCursor& cursor) {
   const Lock lock(mutex_);
-  is_connected_ = true;
-  planner_.set_has_receiver(true);
+  publish_demand();
+  // A history that has stored nothing may still be replaced, so it must not name itself.
+  if (!has_stored_) return {};
+  const auto note = [&](Note kind, std::uint32_t number) {
+    return Trailer{.history = id_, .note = kind, .number = number};
+  };
+  const auto segments = static_cast<std::uint32_t>(planner_.demand().receiver / kSegmentBytes);
+  const auto seconds = static_cast<std::uint32_t>(idle_.lifetime() / std::chrono::seconds(1));
+  const auto due = std::ranges::find_if(
+      releases_, [&](const auto& release) { return release.second <= cursor.message + 1; });
+  if (due != releases_.end()) {
+    if (sent_releases_.size() == kMaxSentReleases) sent_releases_.pop_front();
+    return note(Note::release, sent_releases_.emplace_back(releases_.extract(due).key()));
+  }
+  if (std::exchange(noted_segments_, segments) != segments) return note(Note::demand, segments);
+  if (std::exchange(noted_seconds_, seconds) != seconds) return note(Note::lifetime, seconds);
+  return note(Note::none, 0);
 }
 
-bool SentBlocks::stop_if_unused() {
+void SentBlocks::on_loss(const transport::LostSegment& loss) {
   const Lock lock(mutex_);
-  if (!has_stored_) planner_.set_has_receiver(false);
-  return !has_stored_;
+  planner_.on_dropped(loss.segment, loss.is_memory_short);
+}
+
+bool SentBlocks::retire_if_unused() {
+  const Lock lock(mutex_);
+  return is_retired_ = !has_stored_;
 }
 
 void SentBlocks::disconnect() {
   const Lock lock(mutex_);
   is_connected_ = false;
   base_ = planner_.messages();
-  // The answers may have been lost. The receiver repeats them once a piece uses the history again.
-  planner_.assume_all_kept();
-  outbox_.clear();
-  forecast_ = {};
+  for (const std::uint32_t segment : std::exchange(sent_releases_, {})) releases_[segment] = 0;
+  noted_segments_ = noted_seconds_ = 0;
 }
 
-void SentBlocks::on_notice(const Notice& notice) {
-  using enum Notice::Kind;
+void SentBlocks::connect() {
   const Lock lock(mutex_);
-  if (notice.kind == keep) planner_.on_kept(notice.number);
-  if (notice.kind == drop || notice.kind == lost)
-    planner_.on_dropped(notice.number, notice.kind == drop);
-}
-
-void SentBlocks::send_notices(ControlSocket& control) {
-  const Lock lock(mutex_);
-  for (const Notice& notice : std::exchange(outbox_, {})) control.send(notice);
-  const Footprint demand = planner_.demand();
-  const Notice forecast{
-      .kind = Notice::Kind::forecast,
-      .number = static_cast<std::uint32_t>(idle_.lifetime() / std::chrono::seconds(1)),
-      .value = demand.receiver,
-  };
-  if (has_stored_ && (forecast.number != forecast_.number || forecast.value != forecast_.value))
-    control.send(forecast_ = forecast);
-  const std::int64_t change = static_cast<std::int64_t>(demand.sender) - demand_bytes_;
-  if (change == 0 && !was_refused_) return;
-  demand_bytes_ += change;
-  pool_->budget().add_demand(change, std::exchange(was_refused_, false));
+  is_connected_ = true;
 }
 
 // --- memory --------------------------------------------------------------------------------------
@@ -159,8 +162,19 @@ bool SentBlocks::allocate_copies(std::uint32_t segment) {
 }
 
 void SentBlocks::release(std::uint32_t segment, std::uint64_t messages) {
-  outbox_.push_back(
-      {.kind = Notice::Kind::release, .number = segment, .value = on_connection(messages)});
+  releases_[segment] = messages;
+}
+
+void SentBlocks::publish_demand() {
+  const std::int64_t change = static_cast<std::int64_t>(planner_.demand().sender) - demand_bytes_;
+  if (change == 0 && !was_refused_) return;
+  demand_bytes_ += change;
+  pool_->budget().add_demand(change, std::exchange(was_refused_, false));
+}
+
+void SentBlocks::let_pieces_pass() {
+  const Unlocked unlocked(mutex_);
+  std::this_thread::yield();
 }
 
 void SentBlocks::give_back(std::uint32_t segment) {
@@ -170,13 +184,9 @@ void SentBlocks::give_back(std::uint32_t segment) {
 
 bool SentBlocks::check(const Pressure& pressure) {
   BlockIndex forgotten;  // It is freed after the lock is released.
-  Lock lock(mutex_);
-  const auto let_pieces_pass = [&] {
-    lock.unlock();
-    std::this_thread::yield();
-    lock.lock();
-  };
-  for (const std::uint32_t segment : find_reclaimed(copies_, search_position_)) give_back(segment);
+  const Lock lock(mutex_);
+  for (const std::uint32_t segment : pool_->find_reclaimed(copies_, search_position_))
+    give_back(segment);
   for (std::size_t left = excess_of(copies_.size(), pressure); left > 0 && !copies_.empty();
        --left) {
     give_back(copies_.rbegin()->first);

@@ -2,7 +2,6 @@
 // outlive its connection, and serve a later one to the same process.
 #pragma once
 
-#include "nccl/history/control_socket.h"
 #include "nccl/history/planner.h"
 #include "nccl/history/pressure.h"
 #include "nccl/history/segment_pool.h"
@@ -28,12 +27,7 @@ class SentBlocks final : private Planner::Host {
  public:
   explicit SentBlocks(SegmentPool& pool);
   ~SentBlocks() override;
-  SentBlocks(const SentBlocks&) = delete;
-  SentBlocks& operator=(const SentBlocks&) = delete;
-  SentBlocks(SentBlocks&&) = delete;
-  SentBlocks& operator=(SentBlocks&&) = delete;
 
-  std::uint64_t id() const noexcept { return id_; }
   /// Takes the number of a message on the current connection.
   PieceCursor begin_piece(std::uint64_t message) const { return {.message = base_ + message}; }
   /// The block must be sent as chosen. Unless `strong` is null, the strong delta is tried too,
@@ -44,43 +38,54 @@ class SentBlocks final : private Planner::Host {
   /// Returns the memory outside the budget if no block is stored, and otherwise 0.
   std::size_t unused_bytes();
 
-  void start_storing();
-  /// Stops storing and returns true, unless a block has been stored already.
-  bool stop_if_unused();
+  /// Returns the piece's trailer with the next note, and tells the budget what the history needs.
+  Trailer take_trailer(const PieceCursor& cursor);
+  void on_loss(const transport::LostSegment& loss);
+
+  /// Stops storing for good and returns true, unless a block has been stored already.
+  bool retire_if_unused();
   /// Ends the current connection, and prepares for the next.
   void disconnect();
+  void connect();
 
-  void on_notice(const Notice& notice);
-  /// Also tells the budget what the history needs.
-  void send_notices(ControlSocket& control);
   /// Gives back memory. Returns whether the history is still worth keeping without a connection.
   bool check(const Pressure& pressure);
 
  private:
-  using Lock = std::unique_lock<std::mutex>;
-
-  bool reserve(std::int64_t bytes) override;
-  bool allocate_copies(std::uint32_t segment) override;
-  void free_copies(std::uint32_t segment) override { copies_.erase(segment); }
-  void release(std::uint32_t segment, std::uint64_t messages) override;
+  // The planner calls these.
+  bool reserve(std::int64_t bytes) override GRADWIRE_REQUIRES(mutex_);
+  bool allocate_copies(std::uint32_t segment) override GRADWIRE_REQUIRES(mutex_);
+  void free_copies(std::uint32_t segment) override GRADWIRE_REQUIRES(mutex_) {
+    copies_.erase(segment);
+  }
+  void release(std::uint32_t segment, std::uint64_t messages) override GRADWIRE_REQUIRES(mutex_);
 
   std::uint64_t on_connection(std::uint64_t messages) const {
     return std::max(messages, base_) - base_;
   }
-  void give_back(std::uint32_t segment);
+  void give_back(std::uint32_t segment) GRADWIRE_REQUIRES(mutex_);
+  void publish_demand() GRADWIRE_REQUIRES(mutex_);
+  void let_pieces_pass() GRADWIRE_REQUIRES(mutex_);
 
   SegmentPool* pool_;
   std::uint64_t id_, seed_;
   std::uint64_t base_ = 0;  ///< counts the messages of earlier connections
-  std::mutex mutex_;
-  Planner planner_{*this};
-  IdlePolicy idle_;
-  SegmentTable copies_;
-  std::uint32_t search_position_ = 0;
-  std::vector<Notice> outbox_;
-  Notice forecast_;  ///< the last one that was sent
-  std::int64_t demand_bytes_ = 0;
-  bool is_connected_ = true, has_stored_ = false, was_refused_ = false;
+  Mutex mutex_;
+  Planner planner_ GRADWIRE_GUARDED_BY(mutex_){*this};
+  IdlePolicy idle_ GRADWIRE_GUARDED_BY(mutex_);
+  SegmentTable copies_ GRADWIRE_GUARDED_BY(mutex_);
+  std::uint32_t search_position_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+  /// The receiver may free each of these segments once so many messages are complete.
+  std::map<std::uint32_t, std::uint64_t> releases_ GRADWIRE_GUARDED_BY(mutex_);
+  /// An abort may have kept the latest releases from the receiver, so the next connection has them.
+  std::deque<std::uint32_t> sent_releases_ GRADWIRE_GUARDED_BY(mutex_);
+  std::uint32_t noted_segments_ GRADWIRE_GUARDED_BY(mutex_) = 0, noted_seconds_
+                                                                 GRADWIRE_GUARDED_BY(mutex_) = 0;
+  std::int64_t demand_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+  bool is_connected_ GRADWIRE_GUARDED_BY(mutex_) = true, is_retired_
+                                                         GRADWIRE_GUARDED_BY(mutex_) = false;
+  bool has_stored_ GRADWIRE_GUARDED_BY(mutex_) = false, was_refused_
+                                                        GRADWIRE_GUARDED_BY(mutex_) = false;
 };
 
 }  // namespace gradwire::nccl::history

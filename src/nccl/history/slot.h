@@ -21,10 +21,13 @@ struct Slot {
   std::uint16_t page = 0;
 };
 
-/// Ends a payload that uses any slot. The layout in memory is that on the wire.
+enum class Note : std::uint32_t { none, release, demand, lifetime };
+
+/// Ends a payload that uses any slot or has a note. The layout in memory is that on the wire.
 struct Trailer {
   std::uint64_t history = 0;
-  std::uint64_t ticket = 0;  ///< 0 unless the piece has references or deltas
+  Note note = Note::none;
+  std::uint32_t number = 0;
 };
 
 }  // namespace gradwire::nccl::history

@@ -15,19 +15,22 @@ enum class Reason : std::uint8_t {
   changed_too_much,   ///< Its delta was no smaller than the compressed block.
   no_memory,          ///< This rank's budget is used up.
   no_memory_at_peer,  ///< The receiver's budget is used up.
-  no_control_socket,  ///< The socket is not open yet or has failed, or the peer has no history.
-  peer_is_behind,     ///< The receiver has not acknowledged earlier blocks.
+  no_control_socket,  ///< This process has too few descriptors for it.
+  control_socket_failed,
+  no_history_at_peer,
+  peer_is_behind,    ///< The receiver has not acknowledged earlier blocks.
+  resent_too_often,  ///< Repeated pieces have cost more than the history has saved.
+  long_round_trip,   ///< The message is sent sooner than it would be acknowledged.
 };
 inline constexpr std::array kReasonNames{
-    "not_repeated", "warming_up",        "repeats_rarely",    "changed_too_much",
-    "no_memory",    "no_memory_at_peer", "no_control_socket", "peer_is_behind",
+    "not_repeated",       "warming_up",        "repeats_rarely",    "changed_too_much",
+    "no_memory",          "no_memory_at_peer", "no_control_socket", "control_socket_failed",
+    "no_history_at_peer", "peer_is_behind",    "resent_too_often",  "long_round_trip",
 };
 
 /// All values are bytes.
 struct Statistics {
   std::array<std::atomic<std::uint64_t>, kReasonNames.size()> missed{};  ///< by Reason
-  /// These were sent again on the control socket, and are part of no send's `wire_bytes`.
-  std::atomic<std::uint64_t> resent = 0;
   /// These were given back because memory was short, or were reclaimed by the kernel.
   std::atomic<std::uint64_t> given_back = 0;
 };

@@ -2,9 +2,9 @@
 // without asking. It can outlive its connection, and serve a later one from the same process.
 #pragma once
 
-#include "nccl/history/control_socket.h"
 #include "nccl/history/pressure.h"
 #include "nccl/history/segment_pool.h"
+#include "transport/codec.h"
 
 namespace gradwire::nccl::history {
 
@@ -13,41 +13,42 @@ class StoredBlocks {
  public:
   explicit StoredBlocks(SegmentPool& pool) : pool_(&pool) {}
   ~StoredBlocks() { pool_->budget().add_demand(-demand_bytes_, false); }
-  StoredBlocks(const StoredBlocks&) = delete;
-  StoredBlocks& operator=(const StoredBlocks&) = delete;
-  StoredBlocks(StoredBlocks&&) = delete;
-  StoredBlocks& operator=(StoredBlocks&&) = delete;
 
+  /// Keeps the block, unless its segment was refused or lost.
+  void store(Slot slot, ByteSpan block);
   /// Returns null unless the segment has memory.
   Memory find(std::uint32_t segment);
-  /// The same, but it tries to allocate a segment that is new.
-  Memory open(std::uint32_t segment);
+  void record_write(const Memory& memory) { pool_->record_write(memory); }
   /// Frees a segment whose content has turned out wrong.
   void lose(std::uint32_t segment);
-  void release(std::uint32_t segment);
-  void on_forecast(const Notice& forecast);
+  /// Returns the new losses, and earlier ones of which the sender seems unaware.
+  std::vector<transport::LostSegment> take_losses();
 
-  /// From now on the notices go to this socket, beginning with the state of every segment.
-  void connect(const ControlSocket& control);
-  void disconnect(const ControlSocket& control);
-  void send_notices(ControlSocket& control);
+  void release(std::uint32_t segment);
+  void set_demand(std::uint32_t segments);
+  void set_lifetime(std::chrono::seconds lifetime);
+
+  void connect() noexcept { ++connections_; }
+  void disconnect() noexcept { --connections_; }
   /// Gives back memory. Returns whether the history is still worth keeping.
   bool check(const Pressure& pressure);
 
  private:
+  Memory open(std::uint32_t segment);
   /// The caller can free the result without the lock.
-  Memory remove(std::uint32_t segment, Notice::Kind kind);
+  Memory remove(std::uint32_t segment, bool is_memory_short) GRADWIRE_REQUIRES(mutex_);
 
   SegmentPool* pool_;
-  std::mutex mutex_;
-  SegmentTable segments_;
-  std::set<std::uint32_t> dropped_;  ///< that the sender has not released yet
-  std::uint32_t search_position_ = 0;
-  const ControlSocket* control_ = nullptr;  ///< identifies the current connection
-  std::vector<Notice> outbox_;
-  std::int64_t demand_bytes_ = 0;
-  std::chrono::seconds senders_lifetime_{};
-  std::chrono::steady_clock::duration idle_time_{};
+  std::atomic<int> connections_ = 0;
+  Mutex mutex_;
+  SegmentTable segments_ GRADWIRE_GUARDED_BY(mutex_);
+  /// The sender has not released these segments yet. The value says whether memory was short.
+  std::map<std::uint32_t, bool> lost_ GRADWIRE_GUARDED_BY(mutex_);
+  std::map<std::uint32_t, bool> unreported_ GRADWIRE_GUARDED_BY(mutex_);
+  std::uint32_t search_position_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+  std::int64_t demand_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+  std::chrono::seconds senders_lifetime_ GRADWIRE_GUARDED_BY(mutex_){};
+  std::chrono::steady_clock::duration idle_time_ GRADWIRE_GUARDED_BY(mutex_){};
 };
 
 }  // namespace gradwire::nccl::history

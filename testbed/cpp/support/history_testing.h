@@ -31,20 +31,6 @@ inline void change_words(std::span<std::uint8_t> bytes, double share, std::mt199
   }
 }
 
-/// Returns two connected sockets.
-inline std::pair<transport::Socket, transport::Socket> socket_pair() {
-  const transport::Socket listener = transport::Socket::listen(loopback_address());
-  transport::Socket dialing = transport::Socket::create(false);
-  poll_until([&] { return dialing.connect(listener.local_address()) == 0; });
-  while (true) {
-    auto accepted = listener.accept();
-    if (!accepted) continue;
-    dialing.configure({});
-    accepted->first.configure({});
-    return {std::move(dialing), std::move(accepted->first)};
-  }
-}
-
 /// Each piece is a message of its own.
 class HistoryPair {
  public:
@@ -53,9 +39,10 @@ class HistoryPair {
 
   HistoryPair(const Monitor& sending, const Monitor& receiving)
       : encoder_(sending), decoder_(receiving) {
-    auto [first, second] = socket_pair();
-    encoder_.attach(std::move(first));
-    decoder_.attach(std::move(second));
+    for (const Monitor& monitor : {sending, receiving})
+      if (monitor) monitor->start();
+    encoder_.set_peer(decoder_.history_owner());
+    if (!receiving) next_.obstacle = transport::Obstacle::peer_has_no_history;
   }
 
   /// Throws unless the decoder's checksum is the encoder's. `out` is used as a ring.
@@ -65,16 +52,13 @@ class HistoryPair {
     for (std::size_t at = 0; at < data.size(); at += piece_bytes) {
       next_.data = data.subspan(at, std::min(piece_bytes, data.size() - at));
       const std::span target = out.subspan(at % out.size(), next_.data.size());
-      while (!encoder_.is_ready()) std::this_thread::yield();
-      const transport::EncodedPiece encoded = encoder_.encode(next_, buffer_);
-      const ByteSpan payload = ByteSpan(buffer_).first(encoded.payload_bytes);
-      if (payload.empty()) std::ranges::copy(next_.data, target.begin());
-      if (!restore(payload, encoded.checksum, target))
-        throw Error(ErrorKind::corrupt, "the checksums differ");
-      decoder_.set_complete_messages(next_.message + 1);
-      encoder_.try_release(next_.message++, std::chrono::hours(1));
-      payload_bytes_ += payload.empty() ? target.size() : payload.size();
-      tally += encoded.tally;
+      transport::Tally sent;
+      Outcome outcome = transfer_piece(next_, target, sent);
+      if (outcome == Outcome::lost)
+        outcome = transfer_piece({.data = next_.data, .is_repeat = true}, target, sent);
+      if (outcome != Outcome::restored) throw Error(ErrorKind::corrupt, "the checksums differ");
+      decoder_.set_complete_messages(++next_.message);
+      tally += sent;
     }
     return tally;
   }
@@ -86,14 +70,21 @@ class HistoryPair {
   std::size_t take_payload_bytes() { return std::exchange(payload_bytes_, 0); }
 
  private:
-  bool restore(ByteSpan payload, std::uint64_t checksum, std::span<std::uint8_t> target) {
-    using Outcome = transport::Decoder::Outcome;
-    if (payload.empty()) return decoder_.checksum(target) == checksum;
-    const Outcome outcome = decoder_.decode(payload, checksum, target);
-    if (outcome != Outcome::postponed) return outcome == Outcome::restored;
-    encoder_.try_release(next_.message, std::chrono::hours(1));
-    poll_until([&] { return decoder_.can_resume(payload); });
-    return decoder_.decode(payload, checksum, target) == Outcome::restored;
+  using Outcome = transport::Decoder::Outcome;
+
+  Outcome transfer_piece(const transport::OutgoingPiece& piece, std::span<std::uint8_t> target,
+                         transport::Tally& tally) {
+    const transport::EncodedPiece encoded = encoder_.encode(piece, buffer_);
+    const ByteSpan payload = ByteSpan(buffer_).first(encoded.payload_bytes);
+    payload_bytes_ += payload.empty() ? target.size() : payload.size();
+    tally = encoded.tally;
+    if (payload.empty()) {
+      std::ranges::copy(piece.data, target.begin());
+      return decoder_.checksum(target) == encoded.checksum ? Outcome::restored : Outcome::damaged;
+    }
+    const Outcome outcome = decoder_.decode(payload, encoded.checksum, piece.message, target);
+    for (const transport::LostSegment& loss : decoder_.take_losses()) encoder_.on_loss(loss);
+    return outcome;
   }
 
   nccl::PieceEncoder encoder_;

@@ -26,9 +26,7 @@ double cpu_seconds() {
 class SimulatedConnection final : private Planner::Host {
  public:
   SimulatedConnection(Footprint budget, bool measures_time)
-      : budget_(budget), measures_time_(measures_time) {
-    planner_.set_has_receiver(true);
-  }
+      : budget_(budget), measures_time_(measures_time) {}
 
   void run(const Step& step, Result& result) {
     step_ = {};
@@ -53,7 +51,6 @@ class SimulatedConnection final : private Planner::Host {
   struct Answer {
     std::uint64_t due;
     std::uint32_t segment;
-    bool is_kept;
   };
 
   bool reserve(std::int64_t bytes) override {
@@ -78,11 +75,8 @@ class SimulatedConnection final : private Planner::Host {
   }
 
   void send_message(const Transfer& transfer, std::uint32_t first, std::uint32_t end) {
-    for (; !answers_.empty() && answers_.front().due <= message_; answers_.pop_front()) {
-      const Answer& answer = answers_.front();
-      if (answer.is_kept) planner_.on_kept(answer.segment);
-      if (!answer.is_kept) planner_.on_dropped(answer.segment, true);
-    }
+    for (; !answers_.empty() && answers_.front().due <= message_; answers_.pop_front())
+      planner_.on_dropped(answers_.front().segment, true);
     PieceCursor cursor;
     for (std::uint32_t block = first; block < end; ++block) {
       if (block % kPieceBlocks == 0)
@@ -109,6 +103,11 @@ class SimulatedConnection final : private Planner::Host {
     if (plan.action == Plan::Action::send) return whole;
     if (plan.needed_messages > message_) throw std::logic_error("a message waits for itself");
     const Content before = exchange(plan.slot, {.transfer = &transfer, .block = block});
+    // The sender has not learned yet that the segment was refused, so it has to repeat the block.
+    if (plan.action != Plan::Action::store && segments_.at(plan.slot.segment).empty()) {
+      if (plan.action == Plan::Action::send_delta) planner_.finish(plan, 0, true);
+      return whole;
+    }
     double fraction = whole;
     if (plan.action != Plan::Action::store) {
       if (before.transfer == nullptr) throw std::logic_error("an empty slot is read");
@@ -132,8 +131,7 @@ class SimulatedConnection final : private Planner::Host {
       const bool fits = held_.receiver + kSegmentBytes <= budget_.receiver;
       if (fits) contents.resize(kSegmentBytes / kBlockBytes);
       if (fits) held_.receiver += kSegmentBytes;
-      answers_.push_back(
-          {.due = message_ + kAnswerDelay, .segment = slot.segment, .is_kept = fits});
+      if (!fits) answers_.push_back({.due = message_ + kAnswerDelay, .segment = slot.segment});
     }
     if (contents.empty()) return {};
     return std::exchange(contents.at(slot.page / pages_for(kBlockBytes)), content);

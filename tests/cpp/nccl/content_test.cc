@@ -111,13 +111,13 @@ TEST(NcclContent, ThePieceCodecRestoresEveryBitAndRefusesAnotherSize) {
     EXPECT_LT(size, 0.9 * static_cast<double>(piece.size()));
     Bytes restored(piece.size(), 0xFF);
     EXPECT_EQ(
-        codec.make_decoder()->decode(ByteSpan(payload).first(size), encoded.checksum, restored),
+        codec.make_decoder()->decode(ByteSpan(payload).first(size), encoded.checksum, 0, restored),
         transport::Decoder::Outcome::restored);
     EXPECT_TRUE(restored == piece);
     if (size < 200) continue;  // Constant blocks have any size.
     restored.resize(piece.size() + 4);
     testing::refusal(ErrorKind::corrupt, [&] {
-      codec.make_decoder()->decode(ByteSpan(payload).first(size), 0, restored);
+      codec.make_decoder()->decode(ByteSpan(payload).first(size), 0, 0, restored);
     });
   }
 }

@@ -1,6 +1,5 @@
-// The history on real connections.
+// The history on real sockets and threads. tests/simulator covers its faults and timing.
 #include <gmock/gmock.h>
-#include <sys/mman.h>
 
 #include "base/environment.h"
 #include "support/history_testing.h"
@@ -120,161 +119,79 @@ TEST(NcclHistoryConnection, RandomTrafficBudgetsSocketsAndThreadsGiveEveryByte) 
   EXPECT_GT(tally[SentAs::delta], 1'000'000U);
 }
 
-/// Calls `interruption` once before it decodes a piece, as if its thread had been preempted there.
-class InterruptedDecoder final : public transport::Decoder {
- public:
-  InterruptedDecoder(std::shared_ptr<Monitor> monitor, std::function<void()>& interruption)
-      : decoder_(std::move(monitor)), interruption_(&interruption) {}
-
-  void attach(transport::Socket control) override { decoder_.attach(std::move(control)); }
-  void set_complete_messages(std::uint64_t count) override {
-    decoder_.set_complete_messages(count);
-  }
-  std::uint64_t checksum(ByteSpan piece) const override { return decoder_.checksum(piece); }
-  Outcome decode(ByteSpan payload, std::uint64_t checksum, std::span<std::uint8_t> piece) override {
-    if (*interruption_) std::exchange(*interruption_, nullptr)();
-    return decoder_.decode(payload, checksum, piece);
-  }
-  bool can_resume(ByteSpan payload) override { return decoder_.can_resume(payload); }
-  ReceiverHistory& stored_blocks() { return decoder_.stored_blocks(); }
-
- private:
-  PieceDecoder decoder_;
-  std::function<void()>* interruption_;
-};
-
 /// Two processes, of which the first sends weights to the second.
 class Peers {
  public:
-  explicit Peers(Settings receiving = testing::history_settings())
-      : receiving_(std::make_shared<Monitor>(std::move(receiving))) {}
-
-  LoopbackConnection connect() {
-    transport::Codec codec;
-    codec.make_decoder = [this] {
-      auto decoder = std::make_unique<InterruptedDecoder>(receiving_, interruption_);
-      stored_ = &decoder->stored_blocks();
-      return decoder;
-    };
-    return {
-        testing::transport_context(transport::Options(), sending_),
-        std::make_shared<transport::Context>(transport::Options(), codec),
-    };
+  Peers() {
+    poll_until([&] { return references(*transfer(weights_)) == weights_.size(); });
   }
-  std::uint8_t* first_segment() { return stored_->find(1)->bytes; }
-  std::int64_t at_receiver() { return receiving_->budget().held_bytes(); }
-  void interrupt_next_piece(std::function<void()> action) { interruption_ = std::move(action); }
+
+  static std::uint64_t references(const transport::Completion& send) {
+    return send.tally[SentAs::reference];
+  }
+  const Bytes& weights() const { return weights_; }
+  LoopbackConnection& connection() { return connection_; }
+  void lose_blocks() { std::fill_n(decoder_->stored_blocks()->find(1)->bytes, kSegmentBytes, 0); }
+  void lose_all_segments() { receiving_->registry().check({.elapsed = std::chrono::hours(1)}); }
+
+  std::shared_ptr<const transport::Completion> transfer(const Bytes& message) {
+    Bytes buffer(message.size());
+    auto send = connection_.transfer(message, buffer);
+    EXPECT_TRUE(buffer == message);
+    return send;
+  }
 
  private:
-  std::shared_ptr<Monitor> sending_ = testing::history_monitor(), receiving_;
-  ReceiverHistory* stored_ = nullptr;
-  std::function<void()> interruption_;
+  transport::Codec receiving_codec() {
+    transport::Codec codec;
+    codec.make_decoder = [this] {
+      auto decoder = std::make_unique<PieceDecoder>(receiving_);
+      decoder_ = decoder.get();
+      return decoder;
+    };
+    return codec;
+  }
+
+  Bytes weights_ = testing::normal_bf16_bytes(40 * kBlockBytes);
+  std::shared_ptr<Monitor> receiving_ = testing::history_monitor();
+  PieceDecoder* decoder_ = nullptr;
+  LoopbackConnection connection_{
+      testing::transport_context(transport::Options(), testing::history_monitor()),
+      std::make_shared<transport::Context>(transport::Options(), receiving_codec()),
+  };
 };
 
-/// Transfers the weights, and returns whether none of their blocks went whole.
-bool gains_in_full(LoopbackConnection& connection, const Bytes& weights, bool is_polled = false) {
-  Bytes buffer(weights.size());
-  const auto tally = connection.transfer(weights, buffer, {.is_polled = is_polled})->tally;
-  EXPECT_TRUE(buffer == weights);
-  return tally[SentAs::reference] + tally[SentAs::delta] == weights.size();
-}
-
-void send_unread(LoopbackConnection& connection, Bytes message) {
-  const auto send = connection.sender().send(message);
-  poll_until([&] { return connection.sender().progress(*send); });
-  std::ranges::fill(message, 0);  // NCCL reuses the buffer at once.
-}
-
-Bytes receive_alone(LoopbackConnection& connection, std::size_t size) {
-  Bytes buffer(size);
-  const auto receive = connection.receiver().receive(buffer);
-  poll_until([&] { return connection.receiver().progress(*receive); });
-  return buffer;
-}
-
-TEST(NcclHistoryConnection, ABlockThatWasDamagedOrReclaimedIsSentAgain) {
-  for (unsigned variant = 0; variant < 8; ++variant) {
-    Peers peers;
-    LoopbackConnection connection = peers.connect();
-    Bytes weights = testing::normal_bf16_bytes(5 * kBlockBytes);
-    const auto send = [&] {
-      store(&weights[8], load<unsigned>(&weights[8]) + variant % 2);
-      return gains_in_full(connection, weights, variant / 2 % 2 == 0);
-    };
-    poll_until(send);
-    if (variant < 4) peers.first_segment()[777] ^= 4U;
-    if (variant >= 4) ::madvise(peers.first_segment() + 65536, 65536, MADV_DONTNEED);
-    const std::uint64_t before = statistics().resent;
-    send();
-    EXPECT_GT(statistics().resent, before);
-    poll_until(send);
-  }
-}
-
-TEST(NcclHistoryConnection, ABlockOfAMessageLargerThanTheWindowIsSentAgain) {
+TEST(NcclHistoryConnection, ASendThatIsDoneNeedsNeitherItsSenderNorTheHistory) {
   Peers peers;
-  LoopbackConnection connection = peers.connect();
-  const Bytes weights = testing::normal_bf16_bytes(2 * kMinWindowBytes);
-  poll_until([&] { return gains_in_full(connection, weights); });
-  const std::uint64_t before = statistics().resent;
-  peers.first_segment()[777] ^= 4U;
-  Bytes buffer(weights.size());
-  connection.transfer(weights, buffer);
-  EXPECT_TRUE(buffer == weights);
-  EXPECT_GT(statistics().resent, before);
+  const Bytes message(peers.weights().begin(), peers.weights().begin() + kBlockBytes);
+  transport::Sender& sender = peers.connection().sender();
+  const auto send = sender.send(message);
+  poll_until([&] { return sender.progress(*send); });
+  peers.connection().close_sender();
+  peers.lose_blocks();
+  Bytes buffer(message.size());
+  const auto receive = peers.connection().receiver().receive(buffer);
+  poll_until([&] { return peers.connection().receiver().progress(*receive); });
+  EXPECT_TRUE(buffer == message);
 }
 
-// The sender resends blocks of the second message only when it has written all of it. It cannot do
-// that before the first is complete, because the second refers to it and overfills the socket.
-TEST(NcclHistoryConnection, AMessageWithLostBlocksDoesNotWaitForALaterOne) {
+// Each segment is lost between its store and its first use, so deltas are always wasted.
+TEST(NcclHistoryConnection, RecurringLossesCostLittleMoreThanNoHistory) {
   Peers peers;
-  LoopbackConnection connection = peers.connect();
+  LoopbackConnection plain(testing::transport_context());
   std::mt19937_64 random(1);  // NOLINT(bugprone-random-generator-seed)
-  Bytes first = testing::random_weights(kBlockBytes, random);
-  Bytes second = testing::random_weights(transport::kMaxPieceBytes, random);
-  poll_until([&] {
-    testing::change_words(first, 0.001, random);
-    return gains_in_full(connection, first);
-  });
-  poll_until([&] { return gains_in_full(connection, second); });
-  testing::change_words(first, 0.001, random);
-  for (const Bytes& part : {first, testing::random_weights(32'000'000, random)})
-    second.insert(second.end(), part.begin(), part.end());
-  std::fill_n(peers.first_segment(), kSegmentBytes, 0);
-  const std::uint64_t before = statistics().resent;
-
-  const std::array sends{connection.sender().send(first), connection.sender().send(second)};
-  poll_until([&] { return !connection.sender().step(); });
-  std::array buffers{Bytes(first.size()), Bytes(second.size())};
-  transport::ListeningReceiver& receiver = connection.receiver();
-  const std::array receives{receiver.receive(buffers[0]), receiver.receive(buffers[1])};
-  // Another thread overtakes this one, and finds the loss in the second message first.
-  peers.interrupt_next_piece([&] { poll_until([&] { return !receiver.step(); }); });
-  connection.finish(*sends[1], *receives[1]);
-  connection.finish(*sends[0], *receives[0]);
-  EXPECT_TRUE(buffers[0] == first);
-  EXPECT_TRUE(buffers[1] == second);
-  EXPECT_EQ(sends[0]->tally[SentAs::delta], kBlockBytes);
-  EXPECT_GE(statistics().resent - before, 2 * kBlockBytes + transport::kMaxPieceBytes);
-}
-
-TEST(NcclHistoryConnection, AReceiverFreesBlocksThatUnreadMessagesReferTo) {
-  for (const bool has_sender_left : {false, true}) {
-    std::atomic<std::int64_t> available = INT32_MAX;
-    Settings settings = testing::history_settings();
-    settings.read_limits = [&] {
-      return std::vector<MemoryLimit>{{.total = INT32_MAX, .available = available}};
-    };
-    Peers peers(settings);
-    LoopbackConnection connection = peers.connect();
-    const Bytes weights = testing::normal_bf16_bytes(20 * kBlockBytes);
-    poll_until([&] { return gains_in_full(connection, weights); });
-    send_unread(connection, weights);
-    if (has_sender_left) connection.close_sender();
-    available = 0;
-    poll_until([&] { return peers.at_receiver() == 0; });
-    EXPECT_TRUE(receive_alone(connection, weights.size()) == weights);
+  Bytes weights = peers.weights();
+  Bytes buffer(weights.size());
+  std::array<double, 2> wire_bytes{};
+  for (int step = 0; step < 160; ++step) {
+    testing::change_words(weights, 0.5, random);
+    peers.lose_all_segments();
+    const std::size_t with = peers.transfer(weights)->wire_bytes;
+    if (step < 100) continue;  // Until then the sender spends its initial allowance.
+    wire_bytes[0] += static_cast<double>(with);
+    wire_bytes[1] += static_cast<double>(plain.transfer(weights, buffer)->wire_bytes);
   }
+  EXPECT_LT(wire_bytes[0], 1.01 * wire_bytes[1]);
 }
 
 TEST(NcclHistoryConnection, AReceiverFreesItsMemoryAlthoughTheSenderIsSilent) {
@@ -286,24 +203,12 @@ TEST(NcclHistoryConnection, AReceiverFreesItsMemoryAlthoughTheSenderIsSilent) {
     };
     if (!is_short) settings.lifetime = {};
     const auto monitor = std::make_shared<Monitor>(settings);
-    auto [silent, control] = testing::socket_pair();
-    ReceiverHistory receiver(monitor);
-    receiver.attach(std::move(control));
-    receiver.begin_piece({.history = 1});
-    peaks().held_bytes = 0;
-    receiver.store({.segment = 1}, Bytes(kBlockBytes));
-    EXPECT_EQ(peaks().held_bytes, kSegmentBytes);
+    monitor->registry().connect(1)->store({.segment = 1}, Bytes(kBlockBytes));
+    EXPECT_EQ(monitor->budget().held_bytes(), kSegmentBytes);
+    monitor->start();
     if (is_short) available = 0;
     poll_until([&] { return monitor->budget().held_bytes() == 0; });
   }
-}
-
-TEST(NcclHistoryConnection, AMessageMayBeLargerThanTheResendWindow) {
-  Peers peers;
-  LoopbackConnection connection = peers.connect();
-  std::mt19937_64 random(1);  // NOLINT(bugprone-random-generator-seed)
-  const Bytes weights = testing::random_weights(2 * kMinWindowBytes, random);
-  poll_until([&] { return gains_in_full(connection, weights); });
 }
 
 TEST(NcclHistoryConnection, RebuiltConnectionsFindTheirHistoriesInAnyOrder) {
@@ -326,21 +231,6 @@ TEST(NcclHistoryConnection, RebuiltConnectionsFindTheirHistoriesInAnyOrder) {
   }
   EXPECT_EQ(receiving->budget().held_bytes(), 3 * kSegmentBytes);
   EXPECT_EQ(sync(testing::history_monitor(), channels[0]), 0U);
-}
-
-// The receiver answers the first store of a segment, which must not reset the data's socket.
-TEST(NcclHistoryConnection, ASenderMayCloseBeforeItsStoresAndReferencesAreRead) {
-  const auto monitor = testing::history_monitor();
-  LoopbackConnection connection(testing::transport_context(transport::Options(), monitor));
-  const Bytes weights = testing::normal_bf16_bytes(kSegmentBytes);
-  const Bytes other = testing::normal_bf16_bytes(kBlockBytes, 2);
-  Bytes buffer(weights.size());
-  poll_until([&] { return connection.transfer(weights, buffer)->wire_bytes < 5000; });
-  const std::array messages{&other, &other, &weights};
-  for (const Bytes* const message : messages) send_unread(connection, *message);
-  connection.close_sender();
-  for (const Bytes* const message : messages)
-    EXPECT_TRUE(receive_alone(connection, message->size()) == *message);
 }
 
 }  // namespace

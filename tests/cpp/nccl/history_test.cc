@@ -169,12 +169,10 @@ TEST(NcclHistory, AFalseMatchIsSentWhole) {
 TEST(NcclHistory, ACollisionOfTheChecksumGivesNoReference) {
   const auto monitor = history_monitor();
   SentBlocks sender(monitor->pool());
-  sender.start_storing();
   Bytes block = testing::normal_bf16_bytes(kPageBytes);
   std::uint64_t message = 0;
   const auto is_reference = [&] {
     PieceCursor cursor = sender.begin_piece(++message);
-    sender.on_notice({.kind = Notice::Kind::keep, .number = 1});
     return sender.choose(block, 42, cursor, nullptr).form == Choice::Form::reference;
   };
   poll_until(is_reference);
@@ -214,7 +212,7 @@ TEST(NcclHistory, WeightsThatAreNoLongerSentMakeWayForNewOnes) {
 TEST(NcclHistory, AnIdleConnectionGivesItsMemoryBackAfterItsLifetime) {
   Settings settings = testing::history_settings();
   settings.lifetime = std::chrono::seconds(0);
-  HistoryJob job(std::make_shared<Monitor>(settings));
+  HistoryJob job(std::make_shared<Monitor>(settings), std::make_shared<Monitor>(settings));
   Bytes weights = job.draw(kSegment);
   poll_until([&] { return job.change_and_send(weights) > 0; });
   poll_until([&] { return job.at_sender() + job.at_receiver() == 0; });
@@ -234,8 +232,13 @@ TEST(NcclHistory, EitherEndGivesMemoryBackWhileIdleIfItsNodeRunsShort) {
       Bytes weights = job.draw(2 * kSegment);
       poll_until([&] { return job.change_and_send(weights) == 1; });
       available = 10 * kSegment;
-      poll_until([&] { return job.at_sender() + job.at_receiver() == 0; });
+      poll_until([&] { return tight->budget().held_bytes() == 0; });
       EXPECT_EQ(job.change_and_send(weights), 0);
+      // The other end has learned of it from that traffic.
+      poll_until([&] {
+        job.send(job.draw(kSegment));
+        return job.at_sender() + job.at_receiver() == 0;
+      });
       available = 1000 * kSegment;
       poll_until([&] { return job.change_and_send(weights) == 1; });
     }

@@ -58,11 +58,11 @@ TEST_F(StrongCoders, ShrinkTheDeltasOfWeightsAndSurviveALostPage) {
     return ratio;
   };
   EXPECT_LT(train(6), 0.62);
-  const std::uint64_t resent = history::statistics().resent;
-  std::memset(history::address_of(decoder().stored_blocks().find(1), history::Slot()), 0,
+  const std::uint64_t lost = history::statistics().given_back;
+  std::memset(history::address_of(decoder().stored_blocks()->find(1), history::Slot()), 0,
               history::kPageBytes);
   EXPECT_LT(train(8), 0.62);
-  EXPECT_GT(history::statistics().resent, resent);
+  EXPECT_GT(history::statistics().given_back, lost);
 }
 
 TEST_F(StrongCoders, NeverSendMoreWhateverTheSize) {

@@ -1,0 +1,34 @@
+// Keeps a sender's control socket open. It dials when the traffic is worth a socket, and again
+// whenever that has failed.
+#pragma once
+
+#include "transport/codec.h"
+#include "transport/control_socket.h"
+#include "transport/descriptor_allowance.h"
+#include "transport/handshake.h"
+
+namespace gradwire::transport {
+
+class ControlDialer {
+ public:
+  ControlDialer(const Endpoint& endpoint, Options options);
+
+  /// `sent_bytes` counts the connection's messages, and `other` is any of its sockets.
+  void advance(std::uint64_t sent_bytes, const Socket& other);
+  bool is_dialing() const noexcept { return dialer_.has_value(); }
+  /// Returns why no reply can be expected. The first attempt is expected to succeed.
+  Obstacle obstacle() const noexcept { return obstacle_; }
+  std::optional<Reply> receive();
+
+ private:
+  Endpoint endpoint_;
+  Options options_;
+  DescriptorAllowance descriptor_{1};
+  std::optional<Dialer> dialer_;
+  ControlSocket socket_;
+  Obstacle obstacle_ = Obstacle::little_traffic;
+  /// Attempts are spaced by bytes of traffic.
+  std::uint64_t next_attempt_ = options_.min_striped_bytes, retry_interval_;
+};
+
+}  // namespace gradwire::transport
