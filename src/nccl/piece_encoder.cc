@@ -10,12 +10,25 @@
 namespace gradwire::nccl {
 namespace {
 
+using history::Reason;
 using transport::Effort;
 using transport::SentAs;
 
 /// Coding fewer bytes costs more latency than it saves.
 constexpr std::size_t kMinCodedBytes = std::size_t{8} << 10U;
 constexpr std::size_t kMinConstantBytes = 64;
+/// So many pieces are looked up in the parked histories. During the first few nothing is stored,
+/// because that would end the search.
+constexpr unsigned kMaxSearches = 4096, kSearchesBeforeStoring = 8;
+/// These follow the order of transport::Obstacle.
+constexpr std::array<std::optional<Reason>, 8> kRefusals{std::nullopt,
+                                                         Reason::warming_up,
+                                                         Reason::no_control_socket,
+                                                         Reason::control_socket_failed,
+                                                         Reason::no_history_at_peer,
+                                                         Reason::peer_is_behind,
+                                                         Reason::resent_too_often,
+                                                         Reason::long_round_trip};
 
 bool is_constant(ByteSpan block) {
   return block.size() >= kMinConstantBytes &&
@@ -133,11 +146,41 @@ class PayloadWriter {
 
 }  // namespace
 
+PieceEncoder::PieceEncoder(std::shared_ptr<history::Monitor> monitor)
+    : monitor_(std::move(monitor)), blocks_(monitor_ ? monitor_->registry().create() : nullptr) {}
+
+PieceEncoder::~PieceEncoder() {
+  if (monitor_) monitor_->registry().park(peer_, std::move(blocks_));
+}
+
+void PieceEncoder::on_loss(const transport::LostSegment& loss) {
+  const Lock lock(mutex_);
+  blocks_->on_loss(loss);
+}
+
+std::pair<std::shared_ptr<history::SentBlocks>, history::PieceCursor> PieceEncoder::begin(
+    const transport::OutgoingPiece& piece, ByteSpan block, std::uint64_t hash) {
+  const Lock lock(mutex_);
+  if (searches_ < kMaxSearches) {
+    history::Registry& registry = monitor_->registry();
+    const auto parked = registry.adopt(peer_, history::fingerprint_of(block, hash), blocks_);
+    if (parked) blocks_ = parked;
+    searches_ = parked || !registry.has_parked(peer_) ? kMaxSearches : searches_ + 1;
+  }
+  history::PieceCursor cursor = blocks_->begin_piece(piece.message);
+  cursor.offset = piece.offset;
+  cursor.refusal = kRefusals.at(static_cast<std::size_t>(piece.obstacle));
+  if (searches_ < kSearchesBeforeStoring && !cursor.refusal) cursor.refusal = Reason::warming_up;
+  return {blocks_, cursor};
+}
+
 transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& piece,
                                              std::span<std::uint8_t> out) {
   using history::Choice;
-  history::SenderHistory::Piece state;
-  state.outgoing = piece;
+  std::shared_ptr<history::SentBlocks> blocks;
+  history::PieceCursor cursor;
+  transport::CodingSample strong_deltas;
+  const bool uses_history = monitor_ && piece.effort != Effort::none && !piece.is_repeat;
   PayloadWriter writer(piece, out);
   std::array<std::uint64_t, kMaxBlocks> hashes{};
   std::uint64_t needed_messages = 0;
@@ -149,9 +192,15 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
       writer.add(BlockKind::constant, SentAs::coded, history::Slot(), block.first(kConstantBytes));
       continue;
     }
-    const Choice choice = history_ && piece.effort != Effort::none && !piece.is_repeat
-                              ? history_->choose(state, block, hashes[i])
-                              : Choice{};
+    Choice choice;
+    if (uses_history && block.size() >= history::kMinBlockBytes) {
+      if (!blocks) std::tie(blocks, cursor) = begin(piece, block, hashes[i]);
+      cursor.remaining_bytes = piece.data.size() - i * history::kBlockBytes - block.size();
+      auto* const strong = piece.tries_strong.delta ? &strong_deltas : nullptr;
+      if (!cursor.skips_rest) choice = blocks->choose(block, hashes[i], cursor, strong);
+      if (choice.form == Choice::Form::whole)
+        history::statistics().missed[static_cast<std::size_t>(choice.reason)] += block.size();
+    }
     needed_messages = std::max(needed_messages, choice.needed_messages);
     if (choice.form == Choice::Form::reference) {
       writer.add(BlockKind::reference, SentAs::reference, choice.slot, {});
@@ -162,10 +211,10 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
       writer.add_whole(choice.slot);
     }
   }
-  const history::Trailer trailer = history::SenderHistory::finish(state);
+  const history::Trailer trailer = blocks ? blocks->take_trailer(cursor) : history::Trailer();
   transport::EncodedPiece result = writer.finish(std::span(hashes).first(count), trailer);
   result.needed_messages = needed_messages;
-  result.strong_coding.delta = state.strong_deltas;
+  result.strong_coding.delta = strong_deltas;
   return result;
 }
 

@@ -116,6 +116,8 @@ DeviceProperties Plugin::properties(int device) {
 
 // NCCL calls the plugin only while a request is open.
 void Plugin::start_background_thread() {
+  const Lock lock(receivers_mutex_);
+  receivers_.clear();  // A forked process must not read from its parent's sockets.
   try {
     std::thread thread = transport::start_thread([this] {
       while (true) {

@@ -12,11 +12,11 @@ namespace {
 constexpr std::size_t kMinRepresentativeBytes = std::size_t{32} << 10U;
 
 HistoryRecord history_record(history::Budget& budget) {
-  const std::int64_t sufficient = history::peaks().sufficient_bytes;
+  const std::int64_t sufficient = history::statistics().sufficient;
   HistoryRecord record{
       .budget = budget.state(),
       .held_bytes = budget.held_bytes(),
-      .peak_bytes = history::peaks().held_bytes,
+      .peak_bytes = history::statistics().peak_held,
       .suggested_bytes = (sufficient * 21 / 20 + 999'999) / 1'000'000 * 1'000'000,
       .given_back_bytes = history::statistics().given_back,
   };

@@ -259,11 +259,9 @@ Obstacle Sender::obstacle_for(const Message& message) const {
 }
 
 void Sender::choose_effort(OutgoingPiece& piece, Message& message) {
-  const std::size_t piece_bytes = piece.data.size();
   // Each thread needs a piece of its own.
-  const std::size_t pieces =
-      piece_bytes == 0 ? 1
-                       : std::max<std::size_t>(message.data.size(), unwritten_bytes_) / piece_bytes;
+  const std::size_t waiting = std::max<std::size_t>(message.data.size(), unwritten_bytes_);
+  const std::size_t pieces = piece.data.empty() ? 1 : waiting / piece.data.size();
   const double threads = std::min(context().workers().parallelism(), static_cast<double>(pieces));
   const double wait =
       std::max(context().wait_meter()->seconds_per_byte(), receiver_.arrival_s_per_byte);
@@ -471,12 +469,12 @@ bool Sender::read_replies() {
   return has_read;
 }
 
-void Sender::repeat(const std::shared_ptr<Message>& message, std::uint32_t index) {
+void Sender::repeat(std::shared_ptr<Message> message, std::uint32_t index) {
   const auto piece = message->dependent.extract(index);
   if (!piece) return;  // It is being repeated already.
   credit_bytes_ -= static_cast<std::int64_t>(piece.mapped());
   ++message->unwritten_repeats;
-  unqueued_repeats_.emplace_back(message, index);
+  unqueued_repeats_.emplace_back(std::move(message), index);
 }
 
 bool Sender::is_awaiting_reply() const {

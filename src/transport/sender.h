@@ -106,8 +106,7 @@ class Sender final : public Connection {
 
   bool complete_messages() GRADWIRE_REQUIRES(mutex_);
   bool read_replies() GRADWIRE_REQUIRES(mutex_);
-  void repeat(const std::shared_ptr<Message>& message, std::uint32_t index)
-      GRADWIRE_REQUIRES(mutex_);
+  void repeat(std::shared_ptr<Message> message, std::uint32_t index) GRADWIRE_REQUIRES(mutex_);
   bool is_awaiting_reply() const GRADWIRE_REQUIRES(mutex_);
   bool await_receiver() GRADWIRE_REQUIRES(mutex_);
   void detect_stall() GRADWIRE_REQUIRES(mutex_);
@@ -134,16 +133,15 @@ class Sender final : public Connection {
   /// A socket has been full since the sender last ran out of data.
   bool is_backed_up_ GRADWIRE_GUARDED_BY(mutex_) = false;
 
-  /// These are the sends that are not done, and those of them with pieces that are not queued yet.
-  std::deque<std::shared_ptr<Message>> open_ GRADWIRE_GUARDED_BY(mutex_), unqueued_
-      GRADWIRE_GUARDED_BY(mutex_);
+  std::deque<std::shared_ptr<Message>> open_ GRADWIRE_GUARDED_BY(mutex_);
+  /// These open sends have pieces that are not in the queue yet.
+  std::deque<std::shared_ptr<Message>> unqueued_ GRADWIRE_GUARDED_BY(mutex_);
   std::deque<std::pair<std::shared_ptr<Message>, std::uint32_t>> unqueued_repeats_
       GRADWIRE_GUARDED_BY(mutex_);
   std::deque<std::unique_ptr<Piece>> queue_ GRADWIRE_GUARDED_BY(mutex_);
   std::uint64_t next_message_ GRADWIRE_GUARDED_BY(mutex_) = 0;
-  /// These two count bytes of messages, before coding.
-  std::uint64_t queued_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0, unwritten_bytes_
-                                                               GRADWIRE_GUARDED_BY(mutex_) = 0;
+  std::uint64_t queued_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0;  ///< of all messages, before coding
+  std::uint64_t unwritten_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0;  ///< a part of those
   std::uint64_t written_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0;
 
   /// What the sender knows about its receiver.

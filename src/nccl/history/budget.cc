@@ -11,11 +11,6 @@ void raise_peak(std::atomic<std::int64_t>& peak, std::int64_t value) {
 
 }  // namespace
 
-Peaks& peaks() {
-  static Peaks values;
-  return values;
-}
-
 Budget::Budget(Settings settings) : settings_(std::move(settings)), limits_(settings_) {}
 
 void Budget::measure() {
@@ -28,7 +23,7 @@ void Budget::measure() {
 bool Budget::reserve_locked(std::int64_t bytes) {
   if (bytes > 0 && std::chrono::steady_clock::now() >= next_measurement_) measure();
   const bool fits = limits_.reserve(bytes);
-  raise_peak(peaks().held_bytes, limits_.held_bytes());
+  raise_peak(statistics().peak_held, limits_.held_bytes());
   return fits;
 }
 
@@ -71,7 +66,7 @@ void Budget::add_demand(std::int64_t bytes, bool is_short) {
   // During a shortage the histories may have forgotten a part of what they need.
   peak_demand_ = std::max(peak_demand_, limits_.set_demand(demand_ += bytes));
   has_been_short_ |= is_short;
-  if (has_been_short_) raise_peak(peaks().sufficient_bytes, peak_demand_);
+  if (has_been_short_) raise_peak(statistics().sufficient, peak_demand_);
 }
 
 }  // namespace gradwire::nccl::history

@@ -1,21 +1,11 @@
 // The memory that the histories of a node may use, and this process's part of it.
 #pragma once
 
-#include <atomic>
-#include <memory>
-
 #include "base/threads/mutex.h"
 #include "nccl/history/shared_limits.h"
+#include "nccl/history/statistics.h"
 
 namespace gradwire::nccl::history {
-
-/// The largest values since the process started, for the report.
-struct Peaks {
-  std::atomic<std::int64_t> held_bytes = 0;  ///< by this process
-  /// The budget that would have sufficed on this node, or 0 if none has been too small.
-  std::atomic<std::int64_t> sufficient_bytes = 0;
-};
-Peaks& peaks();
 
 /// Thread-safe.
 class Budget {
@@ -50,8 +40,8 @@ class Budget {
   Mutex mutex_;
   SharedLimits limits_ GRADWIRE_GUARDED_BY(mutex_);
   std::atomic<bool> wants_reclaimable_ = limits_.is_near_limit();
-  std::int64_t demand_ GRADWIRE_GUARDED_BY(mutex_) = 0, peak_demand_
-                                                        GRADWIRE_GUARDED_BY(mutex_) = 0;
+  std::int64_t demand_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+  std::int64_t peak_demand_ GRADWIRE_GUARDED_BY(mutex_) = 0;
   bool has_been_short_ GRADWIRE_GUARDED_BY(mutex_) = false;
   std::chrono::steady_clock::time_point next_measurement_ GRADWIRE_GUARDED_BY(mutex_);
   std::int64_t reclaimable_ GRADWIRE_GUARDED_BY(mutex_) = 0;

@@ -46,7 +46,6 @@ std::shared_ptr<SentBlocks> Registry::adopt(std::uint32_t peer, const Fingerprin
   std::shared_ptr<SentBlocks> blocks = std::move(found->blocks);
   parked_.erase(found);
   std::ranges::replace(connected_, replaced, blocks);
-  blocks->connect();
   return blocks;
 }
 
@@ -67,7 +66,7 @@ void Registry::check(const Pressure& pressure) {
     const Lock lock(mutex_);
     std::tie(connected, parked, stored) = std::tie(connected_, parked_, stored_);
   }
-  for (const auto& blocks : connected) blocks->check(pressure);
+  for (const auto& blocks : connected) blocks->check(pressure, true);
   for (const auto& [history, blocks] : stored) {
     if (blocks->check(pressure)) continue;
     const Lock guard(mutex_);
@@ -75,7 +74,7 @@ void Registry::check(const Pressure& pressure) {
     if (!blocks->check({})) stored_.erase(history);
   }
   for (const Parked& each : parked) {
-    if (each.blocks->check(pressure)) continue;
+    if (each.blocks->check(pressure, false)) continue;
     const Lock guard(mutex_);
     std::erase_if(parked_, [&](const Parked& other) { return other.blocks == each.blocks; });
   }

@@ -6,7 +6,7 @@
 #pragma once
 
 #include <deque>
-#include <map>
+#include <memory>
 #include <set>
 
 #include "nccl/history/budget.h"
@@ -57,10 +57,9 @@ class SegmentPool {
   Budget* budget_;
   std::atomic<bool> has_refused_ = false, has_marked_all_ = false;
   Mutex mutex_;
-  std::map<std::uint8_t*, std::size_t> regions_
-      GRADWIRE_GUARDED_BY(mutex_);  ///< with the number of segments in use
-  std::set<std::uint8_t*> unused_
-      GRADWIRE_GUARDED_BY(mutex_);  ///< segments of the regions; they have no pages
+  /// Each region has the number of its segments in use. The unused ones have no pages.
+  std::map<std::uint8_t*, std::size_t> regions_ GRADWIRE_GUARDED_BY(mutex_);
+  std::set<std::uint8_t*> unused_ GRADWIRE_GUARDED_BY(mutex_);
   std::deque<std::weak_ptr<SegmentMemory>> dirty_ GRADWIRE_GUARDED_BY(mutex_);
 };
 

@@ -135,15 +135,9 @@ bool SentBlocks::retire_if_unused() {
 
 void SentBlocks::disconnect() {
   const Lock lock(mutex_);
-  is_connected_ = false;
   base_ = planner_.messages();
   for (const std::uint32_t segment : std::exchange(sent_releases_, {})) releases_[segment] = 0;
   noted_segments_ = noted_seconds_ = 0;
-}
-
-void SentBlocks::connect() {
-  const Lock lock(mutex_);
-  is_connected_ = true;
 }
 
 // --- memory --------------------------------------------------------------------------------------
@@ -182,7 +176,7 @@ void SentBlocks::give_back(std::uint32_t segment) {
   statistics().given_back += kSegmentBytes;
 }
 
-bool SentBlocks::check(const Pressure& pressure) {
+bool SentBlocks::check(const Pressure& pressure, bool is_connected) {
   BlockIndex forgotten;  // It is freed after the lock is released.
   const Lock lock(mutex_);
   for (const std::uint32_t segment : pool_->find_reclaimed(copies_, search_position_))
@@ -197,7 +191,7 @@ bool SentBlocks::check(const Pressure& pressure) {
       .traffic_bytes = planner_.traffic_bytes(),
       .stored_bytes = planner_.stored_bytes(),
   });
-  const bool yields = !is_connected_ && pressure.is_memory_wanted &&
+  const bool yields = !is_connected && pressure.is_memory_wanted &&
                       idle_.idle_time() > idle_.lifetime() / kYieldDivisor;
   // Blocks without a copy take only their entries here, so they stay unless everything has to go.
   if (has_expired || yields || pressure.excess_share == 1) {
@@ -205,7 +199,7 @@ bool SentBlocks::check(const Pressure& pressure) {
       planner_.release_one();
       if (left % 16 == 0) let_pieces_pass();
     }
-    if (!is_connected_ && demand_bytes_ > 0)
+    if (!is_connected && demand_bytes_ > 0)
       pool_->budget().add_demand(-std::exchange(demand_bytes_, 0), false);
   }
   if (pressure.excess_share == 1) forgotten = planner_.take_index();

@@ -46,10 +46,9 @@ class SentBlocks final : private Planner::Host {
   bool retire_if_unused();
   /// Ends the current connection, and prepares for the next.
   void disconnect();
-  void connect();
 
   /// Gives back memory. Returns whether the history is still worth keeping without a connection.
-  bool check(const Pressure& pressure);
+  bool check(const Pressure& pressure, bool is_connected);
 
  private:
   // The planner calls these.
@@ -79,13 +78,12 @@ class SentBlocks final : private Planner::Host {
   std::map<std::uint32_t, std::uint64_t> releases_ GRADWIRE_GUARDED_BY(mutex_);
   /// An abort may have kept the latest releases from the receiver, so the next connection has them.
   std::deque<std::uint32_t> sent_releases_ GRADWIRE_GUARDED_BY(mutex_);
-  std::uint32_t noted_segments_ GRADWIRE_GUARDED_BY(mutex_) = 0, noted_seconds_
-                                                                 GRADWIRE_GUARDED_BY(mutex_) = 0;
+  std::uint32_t noted_segments_ GRADWIRE_GUARDED_BY(mutex_) = 0;
+  std::uint32_t noted_seconds_ GRADWIRE_GUARDED_BY(mutex_) = 0;
   std::int64_t demand_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0;
-  bool is_connected_ GRADWIRE_GUARDED_BY(mutex_) = true, is_retired_
-                                                         GRADWIRE_GUARDED_BY(mutex_) = false;
-  bool has_stored_ GRADWIRE_GUARDED_BY(mutex_) = false, was_refused_
-                                                        GRADWIRE_GUARDED_BY(mutex_) = false;
+  bool is_retired_ GRADWIRE_GUARDED_BY(mutex_) = false;
+  bool has_stored_ GRADWIRE_GUARDED_BY(mutex_) = false;
+  bool was_refused_ GRADWIRE_GUARDED_BY(mutex_) = false;
 };
 
 }  // namespace gradwire::nccl::history

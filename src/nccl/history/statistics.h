@@ -33,6 +33,9 @@ struct Statistics {
   std::array<std::atomic<std::uint64_t>, kReasonNames.size()> missed{};  ///< by Reason
   /// These were given back because memory was short, or were reclaimed by the kernel.
   std::atomic<std::uint64_t> given_back = 0;
+  std::atomic<std::int64_t> peak_held = 0;
+  /// The largest budget that would have sufficed on this node, or 0 if none has been too small.
+  std::atomic<std::int64_t> sufficient = 0;
 };
 
 inline Statistics& statistics() {

@@ -1,7 +1,6 @@
 #include "nccl/history/stored_blocks.h"
 
 #include "nccl/history/block_copy.h"
-#include "nccl/history/statistics.h"
 
 namespace gradwire::nccl::history {
 

@@ -35,14 +35,14 @@ TEST_F(NcclHistoryBudget, FreedAddressSpaceGoesBackToTheSystem) {
 }
 
 TEST_F(NcclHistoryBudget, AShortageReportsTheLargestDemandEvenIfItHasFallenSince) {
-  peaks().sufficient_bytes = 0;
+  statistics().sufficient = 0;
   Budget budget({});
   budget.add_demand(900, false);
-  EXPECT_EQ(peaks().sufficient_bytes, 0);
+  EXPECT_EQ(statistics().sufficient, 0);
   budget.add_demand(-600, true);
-  EXPECT_EQ(peaks().sufficient_bytes, 900);
+  EXPECT_EQ(statistics().sufficient, 900);
   budget.add_demand(700, false);
-  EXPECT_EQ(peaks().sufficient_bytes.exchange(0), 1000);
+  EXPECT_EQ(statistics().sufficient.exchange(0), 1000);
 }
 
 TEST_F(NcclHistoryBudget, TheVariableTakesSizesWithUnits) {

@@ -189,14 +189,14 @@ TEST(NcclHistory, ACycleBeyondTheRecentBlocksGainsFromItsThirdPass) {
 
 TEST(NcclHistory, HalfTheBudgetAtEitherEndGivesHalfTheGainAndSaysWhatWouldDo) {
   for (const auto& [sending, receiving] : {std::pair(2, 9), std::pair(9, 2)}) {
-    peaks().sufficient_bytes = 0;
+    statistics().sufficient = 0;
     HistoryJob job(history_monitor(sending * kSegment), history_monitor(receiving * kSegment));
     Bytes weights = job.draw(4 * kSegment);
     for (int step = 0; step < 8; ++step)
       EXPECT_EQ(job.change_and_send(weights), step < 2 ? 0 : 0.5);
     EXPECT_EQ(job.at_receiver(), 2 * kSegment);
-    poll_until([] { return peaks().sufficient_bytes >= 4 * kSegment; });
-    EXPECT_EQ(peaks().sufficient_bytes, 4 * kSegment);
+    poll_until([] { return statistics().sufficient >= 4 * kSegment; });
+    EXPECT_EQ(statistics().sufficient, 4 * kSegment);
   }
 }
 
