@@ -247,7 +247,7 @@ Obstacle Sender::obstacle_for(const Message& message) const {
   if (control_->obstacle() != Obstacle::none) return control_->obstacle();
   if (receiver_.is_late) return Obstacle::peer_is_behind;
   if (credit_bytes_ < 0) return Obstacle::frequent_repeats;
-  if (!is_long_path_ && has_large_messages_) return Obstacle::none;
+  if ((!is_long_path_ && has_large_messages_) || is_awaiting_reply()) return Obstacle::none;
   // Waiting for acknowledgments limits a connection to its open sends per round trip. That must
   // exceed what TCP carries in the same time, and it never does for small messages alone.
   double tcp_bytes = 0;

@@ -82,6 +82,17 @@ def test_an_images_idle_plugin_is_passed_over(run, tmp_path, release):
     assert re.search(IN_USE, said)
 
 
+@pytest.mark.parametrize("release", ["2.28.9", RELEASE])
+@pytest.mark.parametrize("has_idle_plugin", [False, True])
+def test_a_communicator_that_asks_for_sockets_gets_the_plugin(
+    start, tmp_path, release, has_idle_plugin
+):
+    image = build_plugin(tmp_path / "libnccl-net.so", devices=0) if has_idle_plugin else {}
+    (rank,) = start([image], [[CLI, "nccl", "--"]], release=release).ranks
+    rank.ask(f"init world {rank.ask('id')} 0 1 Socket")
+    assert re.search(IN_USE, rank.log())
+
+
 @pytest.mark.parametrize("link_layer", [None, "Unknown"])
 @pytest.mark.parametrize("name", [None, "ofi"])
 def test_a_working_plugin_that_only_the_script_finds_is_kept(run, tmp_path, link_layer, name):

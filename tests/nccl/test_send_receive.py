@@ -81,3 +81,14 @@ def test_sends_use_several_sockets_and_threads_although_nccl_cuts_them_small(sta
         counts.append((len(list((process / "fd").iterdir())), names.count("gradwire")))
     assert counts[1][0] >= counts[0][0] + 3
     assert [threads for _, threads in counts] == [0, 1]
+
+
+def test_a_rank_that_only_receives_reports_that(start):
+    job = start([gradwire()] * 2)
+    sender, receiver = job.ranks
+    join(job.ranks, "world")
+    job.queue_send(sender, receiver, message(3_000_000, 0))
+    ask_all(job.ranks, "run")
+    ask_all(job.ranks, "destroy world")
+    job.finish("gradwire")
+    assert "received 3.0 MB, and had nothing to send" in receiver.log()

@@ -4,6 +4,7 @@ import io
 import select
 import socket
 import struct
+import time
 from contextlib import ExitStack
 
 import ml_dtypes
@@ -46,7 +47,7 @@ def test_the_reference_decoder_reads_every_kind_of_block(environment, setting, k
     plugin, stored, random = Plugin(PATH), history.History(), np.random.default_rng(0)
     words = gradient(ml_dtypes.bfloat16, 3 * 16384 + 600).view(np.uint16)
     words[2 * 16384 : 3 * 16384] = 77
-    message, peers = words.view(np.uint8)[:-1], []
+    message, peers, last_message = words.view(np.uint8)[:-1], [], 0
     with socket.create_server(("127.0.0.1", 0)) as server, ExitStack() as cleanup:
 
         def accept():
@@ -68,12 +69,13 @@ def test_the_reference_decoder_reads_every_kind_of_block(environment, setting, k
 
         def transfer(reply=history.DONE):
             """Return the flags of the first version, and of its repeat if there is one."""
+            nonlocal last_message
             request = plugin.send(sender, message)
             piece, is_done = read_piece(request)
-            flags = [piece.flags]
+            flags, last_message = [piece.flags], piece.message
             if piece.flags & transport.DEPENDENT and reply:
                 value = piece.message + (reply == history.DONE)
-                peers[1].sendall(history.write_reply(reply, value=value))
+                peers[-1].sendall(history.write_reply(reply, value=value))
             if not is_done:
                 wait(plugin.test, request)
             if select.select([peers[0]], [], [], 0)[0] or reply != history.DONE:
@@ -108,6 +110,12 @@ def test_the_reference_decoder_reads_every_kind_of_block(environment, setting, k
         assert {(history.DEMAND, 1), (history.LIFETIME, 300)} <= set(stored.notes)
         wait(gains)
         assert transfer(reply=None) == both
+
+        # The gain returns on another control socket.
+        peers[1].close()
+        wait(lambda: gains() or peers[2:] or None)
+        peers[2].sendall(history.write_reply(history.DONE, value=last_message + 1))
+        wait(gains)
 
 
 BLOCK = bytes(range(256)) * 8
@@ -236,6 +244,25 @@ def test_a_block_that_cannot_be_restored_is_requested_and_verified_again(sender,
         assert sender.received() == sender.received() == BLOCK
     else:
         sender.expect_error("checksum" if answer == "wrong" else "the connection was closed")
+
+
+def test_a_receiver_reports_pieces_that_arrive_slowly(sender):
+    """Behind a proxy on its host, the sender has no other sign of a slow link."""
+    data, pause_s = bytes(2**17), 0.004
+    buffer = np.ones(len(data), np.uint8)
+    sender.send((0, 0), history.PLAIN, BLOCK)
+    wait(sender.plugin.test, sender.request)
+    for number in range(3, 12):
+        request = sender.plugin.receive(sender.receiver, buffer)
+        piece = transport.write_piece(sender.secret, number, len(data), 0, data, 17)
+        for at in range(0, len(piece), 2**15):
+            sender.peer.sendall(piece[at : at + 2**15])
+            time.sleep(pause_s)
+            is_done = sender.plugin.test(request) is not None
+        if not is_done:
+            wait(sender.plugin.test, request)
+    picoseconds_per_byte, _ = next_reply(sender.replies, history.DONE)
+    assert picoseconds_per_byte >= 1e12 * pause_s / len(data)
 
 
 def test_a_shortage_is_reported_with_a_budget_that_suffices():

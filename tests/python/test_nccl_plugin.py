@@ -135,7 +135,8 @@ PAGE = bytes(4096)
         ([(0, 2**31, 0, PAGE)], REMOTE_ERROR, "no piece 0"),
         ([(0, 4096, 0, PAGE, 40)], REMOTE_ERROR, r"2\^40"),
         ([(0, 100, 0, PAGE)], REMOTE_ERROR, "cannot have a payload"),
-        ([(0, 4096, 0, PAGE, 12, 4)], REMOTE_ERROR, "unknown flags"),
+        ([(0, 4096, 0, PAGE, 12, 12)], REMOTE_ERROR, "unknown flags"),
+        ([(0, 4096, 0, PAGE, 12, 16)], REMOTE_ERROR, "unknown flags"),
         ([(0, 4096, 0, PAGE[:99], 12, transport.CODED)], REMOTE_ERROR, "cannot be decoded"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -241,4 +242,4 @@ def test_a_rank_with_a_few_small_messages_reports_no_percentage(environment):
     job = JOB.replace("np.zeros_like(data)", "np.zeros_like(data := data[:50])")
     command = [sys.executable, "-W", "ignore", "-c", job, PATH]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120)
-    assert re.search(r"\] had only 0\.\d kB of small messages to send\n$", done.stderr)
+    assert re.search(r", and had only 0\.\d kB of small messages to send\n$", done.stderr)

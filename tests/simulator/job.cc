@@ -157,13 +157,14 @@ class Communicator {
     if (end.requests.empty() || !sender.progress(*end.requests.front().completion)) return;
     const transport::Tally& tally = end.requests.front().completion->tally;
     if (tally[transport::SentAs::reference] > 0) seed().reach("reference sent");
-    if (end.requests.front().completion->repeated_bytes > 0) seed().reach("piece repeated");
-    if (tally[transport::SentAs::delta] > 0) seed().reach("delta sent");
-    if (tally[transport::SentAs::reference] + tally[transport::SentAs::delta] > 0) {
-      if (link.receiving.done + link.receiving.requests.size() <= end.done)
-        seed().reach("send with references done before its receive was posted");
-      if (end.done == 0) seed().reach("history of an earlier connection continued");
+    if (end.requests.front().completion->repeated_bytes > 0) {
+      const bool is_posted = link.receiving.done + link.receiving.requests.size() > end.done;
+      seed().reach(is_posted ? "piece repeated for a waiting receiver"
+                             : "piece repeated for a late receiver");
     }
+    if (tally[transport::SentAs::delta] > 0) seed().reach("delta sent");
+    if (end.done == 0 && tally[transport::SentAs::reference] + tally[transport::SentAs::delta] > 0)
+      seed().reach("history of an earlier connection continued");
     if (end.done + 1 == flow.buffered_end) seed().reach("sends done before their receives");
     complete(end, flow.sender);
   }

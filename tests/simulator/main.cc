@@ -14,6 +14,23 @@ using namespace gradwire::simulator;
 /// One seed in this many runs twice, to show that nothing but the seed decides its course.
 constexpr std::uint64_t kRepeatInterval = 50;
 
+/// A run of this many seeds must reach these events. Otherwise the scenarios no longer test enough.
+constexpr std::uint64_t kMinSeedsForAll = 2000;
+constexpr std::array kRequiredEvents{
+    "abort with a frozen peer",
+    "control socket reset",
+    "delta sent",
+    "history of an earlier connection continued",
+    "limit on unsent bytes lifted",
+    "long_round_trip",
+    "lost page found by a probe",
+    "message received after its sender's death",
+    "no_memory_at_peer",
+    "peer_is_behind",
+    "piece repeated for a waiting receiver",
+    "sends done before their receives",
+};
+
 Seed run_seed(std::uint64_t number) {
   Machine world{.seed = Seed(number)};
   machine() = &world;
@@ -39,6 +56,10 @@ int main(int count, char** arguments) try {
     for (const auto& [event, reached] : seed.events()) events[event] += reached;
   }
   for (const auto& [event, seeds] : events) std::cout << seeds << '\t' << event << '\n';
+  for (const std::string event : kRequiredEvents) {
+    if (end - first >= kMinSeedsForAll && !events.contains(event))
+      throw std::runtime_error("no seed has reached: " + event);
+  }
 } catch (const std::exception& error) {
   std::cerr << error.what() << '\n';
   return 2;

@@ -38,6 +38,7 @@ class Weights {
         is_compressible_(seed.one_in(3)),
         change_interval_(seed.among({0, 5, 2})),
         new_interval_(seed.among({0, 10, 3})),
+        extension_interval_(seed.among({8, 2})),
         tensors_(1 + seed.below(3)) {}
 
   Message next() {
@@ -45,7 +46,8 @@ class Weights {
     std::shared_ptr<const Bytes>& tensor = tensors_[seed_->below(tensors_.size())];
     if (!tensor) return {.bytes = tensor = draw(seed_->between(max_bytes_ / 8, max_bytes_))};
     if (seed_->one_in(change_interval_)) tensor = changed(*tensor);
-    return {.bytes = seed_->one_in(8) ? extended(*tensor) : tensor, .is_repeat = true};
+    return {.bytes = seed_->one_in(extension_interval_) ? extended(*tensor) : tensor,
+            .is_repeat = true};
   }
 
   Message next_incompressible(std::size_t size) {
@@ -59,7 +61,9 @@ class Weights {
 
   std::shared_ptr<const Bytes> changed(Bytes bytes) {
     const std::size_t gap = 2 * seed_->between(8, 4000);
-    for (std::size_t at = seed_->below(gap) / 2 * 2; at < bytes.size(); at += gap) ++bytes[at];
+    // If only the end changes, the pieces of a message wait for different earlier ones.
+    const std::size_t start = seed_->below(seed_->one_in(2) ? gap : bytes.size());
+    for (std::size_t at = start / 2 * 2; at < bytes.size(); at += gap) ++bytes[at];
     return std::make_shared<Bytes>(std::move(bytes));
   }
 
@@ -73,7 +77,7 @@ class Weights {
   Seed* seed_;
   double max_bytes_;
   bool is_compressible_;
-  std::size_t change_interval_, new_interval_;
+  std::size_t change_interval_, new_interval_, extension_interval_;
   std::vector<std::shared_ptr<const Bytes>> tensors_;
 };
 
@@ -155,6 +159,7 @@ std::vector<Fault> draw_faults(Seed& seed, std::size_t completions, Time round_t
   for (Fault& fault : faults)
     fault.kind =
         seed.among({lost_pages, lost_pages, lost_pages, memory_shortage, freeze, control_reset});
+  if (seed.one_in(4)) faults.resize(faults.size() + completions / 4, {.kind = lost_pages});
   if (seed.one_in(4))
     faults.push_back({.kind = seed.among({data_reset, death, death, abort_with_frozen_peer})});
   for (Fault& fault : faults) {

@@ -1,6 +1,8 @@
 #include "communicator.h"
 
 #include <algorithm>
+#include <array>
+#include <climits>
 #include <stdexcept>
 #include <string>
 
@@ -11,11 +13,25 @@ namespace {
 
 constexpr std::nullptr_t kDefaultStream = nullptr;
 
+/// This is ncclConfig_t as of NCCL 2.17, which later releases accept too.
+struct Configuration {
+  std::size_t size = sizeof(Configuration);
+  unsigned magic = 0xcafebeef, version = 21700;
+  std::array<int, 4> undefined{INT_MIN, INT_MIN, INT_MIN, INT_MIN};
+  const char* network = nullptr;
+};
+
 }  // namespace
 
-Communicator::Communicator(const Library& nccl, const UniqueId& id, int rank, int rank_count)
+Communicator::Communicator(const Library& nccl, const UniqueId& id, int rank, int rank_count,
+                           const std::string& network)
     : nccl_(&nccl), rank_count_(static_cast<std::size_t>(rank_count)) {
-  nccl.call("ncclCommInitRank", &handle_, rank_count, id, rank);
+  if (network.empty()) {
+    nccl.call("ncclCommInitRank", &handle_, rank_count, id, rank);
+  } else {
+    const Configuration configuration{.network = network.c_str()};
+    nccl.call("ncclCommInitRankConfig", &handle_, rank_count, id, rank, &configuration);
+  }
 }
 
 void Communicator::queue(const Collective& call) {

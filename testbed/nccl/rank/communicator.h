@@ -25,7 +25,9 @@ class Communicator {
     std::size_t size;
   };
 
-  Communicator(const Library& nccl, const UniqueId& id, int rank, int rank_count);
+  /// Unless `network` is empty, the communicator asks for it by name.
+  Communicator(const Library& nccl, const UniqueId& id, int rank, int rank_count,
+               const std::string& network = "");
 
   /// Throws if the sizes of the buffers do not fit each other.
   void queue(const Collective& call);

@@ -9,7 +9,7 @@
 //
 //   gpu INDEX                      Choose one of the host's GPUs, before any other command.
 //   id                             Create a unique id, and return it in hexadecimal.
-//   init COMM ID RANK RANKS        Join a communicator.
+//   init COMM ID RANK RANKS [NET]  Join a communicator, which may ask for a network by name.
 //   destroy COMM, abort COMM       Leave it.
 //   load BUFFER "PATH"             Fill a buffer from a file.
 //   zeros BUFFER SIZE              Fill it with zero bytes.
@@ -126,7 +126,9 @@ class Job {
       id.bytes[i] = static_cast<unsigned char>(std::stoi(digits.substr(2 * i, 2), nullptr, 16));
     }
     const int rank = next<int>(words);
-    communicators_.try_emplace(name, nccl_, id, rank, next<int>(words));
+    const int ranks = next<int>(words);
+    const std::string network = (words >> std::ws).eof() ? "" : next(words);
+    communicators_.try_emplace(name, nccl_, id, rank, ranks, network);
   }
 
   void load(std::istream& words) {

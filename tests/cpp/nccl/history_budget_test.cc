@@ -1,5 +1,6 @@
 #include <gmock/gmock.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 
 #include "support/error_testing.h"
 #include "support/history_testing.h"
@@ -24,6 +25,22 @@ TEST_F(NcclHistoryBudget, FreedPagesGoBackToTheSystem) {
   EXPECT_TRUE(is_resident());
   memory.reset();
   EXPECT_FALSE(is_resident());
+}
+
+TEST_F(NcclHistoryBudget, WithoutHugePagesTheLossOfAnyPageIsFound) {
+  Settings settings;
+  settings.read_limits = [] {
+    return std::vector<MemoryLimit>{{.kind = MemoryLimit::Kind::cgroup, .available = INT32_MAX}};
+  };
+  Budget budget(settings);
+  SegmentPool pool(budget);
+  ::prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0);  // NOLINT(*-vararg): Linux
+  const SegmentTable segments{{1, pool.allocate()}, {2, pool.allocate()}};
+  std::uint32_t position = 0;
+  EXPECT_THAT(pool.find_reclaimed(segments, position), ::testing::IsEmpty());
+  ::madvise(segments.at(2)->bytes + kSegmentBytes / 2, ::getpagesize(), MADV_DONTNEED);
+  EXPECT_THAT(pool.find_reclaimed(segments, position), ::testing::ElementsAre(2));
+  ::prctl(PR_SET_THP_DISABLE, 0, 0, 0, 0);  // NOLINT(*-vararg): Linux
 }
 
 TEST_F(NcclHistoryBudget, FreedAddressSpaceGoesBackToTheSystem) {
