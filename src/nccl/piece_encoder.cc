@@ -21,14 +21,16 @@ constexpr std::size_t kMinConstantBytes = 64;
 /// because that would end the search.
 constexpr unsigned kMaxSearches = 4096, kSearchesBeforeStoring = 8;
 /// These follow the order of transport::Obstacle.
-constexpr std::array<std::optional<Reason>, 8> kRefusals{std::nullopt,
-                                                         Reason::warming_up,
-                                                         Reason::no_control_socket,
-                                                         Reason::control_socket_failed,
-                                                         Reason::no_history_at_peer,
-                                                         Reason::peer_is_behind,
-                                                         Reason::resent_too_often,
-                                                         Reason::long_round_trip};
+constexpr std::array<std::optional<Reason>, 8> kRefusals{
+    std::nullopt,
+    Reason::warming_up,
+    Reason::no_control_socket,
+    Reason::control_socket_failed,
+    Reason::no_history_at_peer,
+    Reason::peer_is_behind,
+    Reason::resent_too_often,
+    Reason::long_round_trip,
+};
 
 bool is_constant(ByteSpan block) {
   return block.size() >= kMinConstantBytes &&

@@ -110,8 +110,8 @@ std::string describe_history(const Record& record) {
   // The user can remove these causes. A few megabytes at the start are not worth a mention.
   const auto notable = std::max<std::uint64_t>(record.traffic.sent_bytes / 20, 8'000'000);
   using enum history::Reason;
-  for (const auto reason : {no_memory_at_peer, no_control_socket, control_socket_failed,
-                            no_history_at_peer, resent_too_often}) {
+  for (auto reason :
+       {no_memory_at_peer, no_control_socket, control_socket_failed, no_history_at_peer}) {
     if (own.missed_bytes.at(static_cast<std::size_t>(reason)) > notable)
       text += "; " + explain_miss(reason, own);
   }

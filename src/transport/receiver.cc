@@ -87,7 +87,7 @@ bool Receiver::advance() {
     Lane& lane = *lanes_[i];
     // A piece that has waited for its receive may be empty, and then no byte announces it.
     const bool has_waited = lane.piece && !lane.piece->is_placed;
-    if (!(ready[i] || has_waited || !lane.unread.empty()) || !is_readable(lane)) continue;
+    if ((!ready[i] && !has_waited && lane.unread.empty()) || !is_readable(lane)) continue;
     if (!lane.piece) has_advanced |= read_header_from(lane);
     if (lane.piece && !is_blocked(lane)) has_advanced |= read_payload_from(lane);
   }

@@ -26,7 +26,7 @@ constexpr std::chrono::milliseconds kStallTime{4}, kPatience{250};
 constexpr double kMaxOpenSends = 8;
 /// Without any gain, the payloads that had to be repeated may be one part in this many of the
 /// traffic. Earlier gains excuse a limited amount more.
-constexpr std::int64_t kWasteDivisor = 512, kMaxCreditBytes = std::int64_t{16} << 20U;
+constexpr std::int64_t kWasteDivisor = 512, kMaxCreditBytes = 16 * 1024 * 1024;
 
 bool wants_history(const Encoder* encoder, const Options& options) {
   return encoder != nullptr && encoder->has_history() && options.compression != Compression::never;

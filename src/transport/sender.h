@@ -156,7 +156,7 @@ class Sender final : public Connection {
   } receiver_ GRADWIRE_GUARDED_BY(mutex_);
   /// The bytes that the history has recently saved, less those that it has wasted. It starts
   /// with the size of NCCL's buffer, which one late receiver can waste.
-  std::int64_t credit_bytes_ GRADWIRE_GUARDED_BY(mutex_) = std::int64_t{4} << 20U;
+  std::int64_t credit_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 4 * 1024 * 1024;
 
   LinkMeter link_meter_ GRADWIRE_GUARDED_BY(mutex_);
   /// It is null if no decision depends on it.

@@ -18,7 +18,7 @@ using nccl::history::kSegmentBytes;
 constexpr Time kMaxIdleTime = 60s;
 /// It allows for threads that lose their core, but not for any wait for the peer.
 constexpr Time kMaxClosingTime = 200ms;
-constexpr std::int64_t kNodeBytes = std::int64_t{1} << 30U;
+constexpr std::int64_t kNodeBytes = 1024 * 1024 * 1024;
 
 struct Request {
   std::shared_ptr<const transport::Completion> completion;
@@ -118,13 +118,17 @@ class Communicator {
 
   void advance(Link& link, int id) {
     End& end = end_of(link, id);
-    if (process(id).is_dead || process(id).must_abort) return leave(end, id);
+    if (process(id).is_dead || process(id).must_abort) {
+      leave(end, id);
+      return;
+    }
     try {
       if (&end == &link.sending) advance_sender(link);
       if (&end == &link.receiving) advance_receiver(link);
     } catch (const Error& error) {
       check_failure(link, end, error);
-      return leave(end, id);
+      leave(end, id);
+      return;
     }
     end.is_finished |= end.done == link.flow->messages.size();
     if (end.is_finished && round_->exiting_process != id) close(end, id);
@@ -270,8 +274,8 @@ class Communicator {
     };
     if (!std::ranges::all_of(end.requests, is_untouched)) seed().fail("a freed buffer was written");
     if (process(id).is_dead || scheduler().frozen_until(id) != frozen) return;
-    if ((process(id).closing_time += scheduler().now() - start) > kMaxClosingTime)
-      seed().fail("closing waits for the peer");
+    process(id).closing_time += scheduler().now() - start;
+    if (process(id).closing_time > kMaxClosingTime) seed().fail("closing waits for the peer");
   }
 
   /// The kernel closes the sockets. The threads then only free their memory.

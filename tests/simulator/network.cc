@@ -112,7 +112,8 @@ void Network::transmit(Socket& socket) {
   while (socket.transmitted < end) {
     const std::size_t bytes = std::min(end - socket.transmitted, kMaxPacketBytes);
     Time& departure = link_busy_until_.at(socket.process);
-    departure = std::max(departure, now) + Time(std::llround(1e9 * double(bytes) / bytes_per_s_));
+    departure = std::max(departure, now) +
+                Time(std::llround(1e9 * static_cast<double>(bytes) / bytes_per_s_));
     // A lost packet holds up its own socket, so the others overtake it.
     const Time recovery = seed_->one_in(loss_interval_) ? seed_->between(100us, 400ms) : 0ns;
     arrival = std::max(arrival, departure + delay_ + recovery);

@@ -20,7 +20,8 @@ Bytes draw_tensor(Seed& seed, std::size_t size, bool is_compressible) {
     Bytes bytes(2 * kHalfBytes);
     for (std::size_t at = 0; at < bytes.size(); at += 8) {
       const std::uint64_t bits = source.bits();
-      store(&bytes[at], at < kHalfBytes ? bits : (bits & 0x81FF81FF81FF81FF) | 0x3C003C003C003C00);
+      store(&bytes[at],
+            at < kHalfBytes ? bits : (bits & 0x81FF81FF81FF81FFU) | 0x3C003C003C003C00U);
     }
     return bytes;
   }();
@@ -46,8 +47,8 @@ class Weights {
     std::shared_ptr<const Bytes>& tensor = tensors_[seed_->below(tensors_.size())];
     if (!tensor) return {.bytes = tensor = draw(seed_->between(max_bytes_ / 8, max_bytes_))};
     if (seed_->one_in(change_interval_)) tensor = changed(*tensor);
-    return {.bytes = seed_->one_in(extension_interval_) ? extended(*tensor) : tensor,
-            .is_repeat = true};
+    const bool is_extended = seed_->one_in(extension_interval_);
+    return {.bytes = is_extended ? extended(*tensor) : tensor, .is_repeat = true};
   }
 
   Message next_incompressible(std::size_t size) {

@@ -55,8 +55,8 @@ template <typename Span>
 std::array<Span, 2> parts_of(const msghdr* message) {
   std::array<Span, 2> parts;
   for (std::size_t i = 0; i < message->msg_iovlen; ++i)
-    parts.at(i) = {static_cast<std::uint8_t*>(message->msg_iov[i].iov_base),
-                   message->msg_iov[i].iov_len};
+    parts.at(i) =
+        Span(static_cast<std::uint8_t*>(message->msg_iov[i].iov_base), message->msg_iov[i].iov_len);
   return parts;
 }
 
