@@ -28,7 +28,6 @@ std::atomic<Logger>& logger() {
   if (is_expected_to_start() && logger() == nullptr)
     print_line(
         "the NCCL plugin was not used: NCCL chose another network, which NCCL_DEBUG=INFO names");
-  plugin().settle();
   plugin().report().print_totals();
 }
 
@@ -259,7 +258,7 @@ extern "C" const PluginV6 ncclNetPlugin_v6{
 
 // NOLINTNEXTLINE(readability-identifier-naming): NCCL looks for this name.
 extern "C" const PluginV12 ncclNetPlugin_v12{
-    .name = "gradwire",
+    .name = network_name(),
     .init = init_v12,
     .count_devices = count_devices,
     .get_properties = get_properties_v12,

@@ -11,11 +11,6 @@ void raise_peak(std::atomic<std::int64_t>& peak, std::int64_t value) {
 
 }  // namespace
 
-Peaks& peaks() {
-  static Peaks values;
-  return values;
-}
-
 Budget::Budget(Settings settings) : settings_(std::move(settings)), limits_(settings_) {}
 
 void Budget::measure() {
@@ -28,28 +23,28 @@ void Budget::measure() {
 bool Budget::reserve_locked(std::int64_t bytes) {
   if (bytes > 0 && std::chrono::steady_clock::now() >= next_measurement_) measure();
   const bool fits = limits_.reserve(bytes);
-  raise_peak(peaks().held_bytes, limits_.held_bytes());
+  raise_peak(statistics().peak_held, limits_.held_bytes());
   return fits;
 }
 
 bool Budget::reserve(std::int64_t bytes) {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   return reserve_locked(bytes);
 }
 
 std::int64_t Budget::held_bytes() {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   return limits_.held_bytes();
 }
 
 BudgetState Budget::state() {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   measure();
   return limits_.state();
 }
 
 bool Budget::reserve_reclaimable(std::int64_t bytes) {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   if (!reserve_locked(bytes)) return false;
   reclaimable_ += bytes;
   if (wants_reclaimable_) limits_.set_reclaimable(reclaimable_);
@@ -57,7 +52,7 @@ bool Budget::reserve_reclaimable(std::int64_t bytes) {
 }
 
 double Budget::excess_share() {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   if (limits_.held_bytes() == 0) return 0;
   measure();
   const double share = limits_.excess_share();
@@ -67,11 +62,11 @@ double Budget::excess_share() {
 }
 
 void Budget::add_demand(std::int64_t bytes, bool is_short) {
-  const std::scoped_lock lock(mutex_);
+  const Lock lock(mutex_);
   // During a shortage the histories may have forgotten a part of what they need.
   peak_demand_ = std::max(peak_demand_, limits_.set_demand(demand_ += bytes));
   has_been_short_ |= is_short;
-  if (has_been_short_) raise_peak(peaks().sufficient_bytes, peak_demand_);
+  if (has_been_short_) raise_peak(statistics().sufficient, peak_demand_);
 }
 
 }  // namespace gradwire::nccl::history

@@ -1,5 +1,6 @@
 #include <gmock/gmock.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 
 #include "support/error_testing.h"
 #include "support/history_testing.h"
@@ -26,6 +27,22 @@ TEST_F(NcclHistoryBudget, FreedPagesGoBackToTheSystem) {
   EXPECT_FALSE(is_resident());
 }
 
+TEST_F(NcclHistoryBudget, WithoutHugePagesTheLossOfAnyPageIsFound) {
+  Settings settings;
+  settings.read_limits = [] {
+    return std::vector<MemoryLimit>{{.kind = MemoryLimit::Kind::cgroup, .available = INT32_MAX}};
+  };
+  Budget budget(settings);
+  SegmentPool pool(budget);
+  ::prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0);  // NOLINT(*-vararg): Linux
+  const SegmentTable segments{{1, pool.allocate()}, {2, pool.allocate()}};
+  std::uint32_t position = 0;
+  EXPECT_THAT(pool.find_reclaimed(segments, position), ::testing::IsEmpty());
+  ::madvise(segments.at(2)->bytes + kSegmentBytes / 2, ::getpagesize(), MADV_DONTNEED);
+  EXPECT_THAT(pool.find_reclaimed(segments, position), ::testing::ElementsAre(2));
+  ::prctl(PR_SET_THP_DISABLE, 0, 0, 0, 0);  // NOLINT(*-vararg): Linux
+}
+
 TEST_F(NcclHistoryBudget, FreedAddressSpaceGoesBackToTheSystem) {
   Budget budget(testing::history_settings());
   SegmentPool pool(budget);
@@ -35,14 +52,14 @@ TEST_F(NcclHistoryBudget, FreedAddressSpaceGoesBackToTheSystem) {
 }
 
 TEST_F(NcclHistoryBudget, AShortageReportsTheLargestDemandEvenIfItHasFallenSince) {
-  peaks().sufficient_bytes = 0;
+  statistics().sufficient = 0;
   Budget budget({});
   budget.add_demand(900, false);
-  EXPECT_EQ(peaks().sufficient_bytes, 0);
+  EXPECT_EQ(statistics().sufficient, 0);
   budget.add_demand(-600, true);
-  EXPECT_EQ(peaks().sufficient_bytes, 900);
+  EXPECT_EQ(statistics().sufficient, 900);
   budget.add_demand(700, false);
-  EXPECT_EQ(peaks().sufficient_bytes.exchange(0), 1000);
+  EXPECT_EQ(statistics().sufficient.exchange(0), 1000);
 }
 
 TEST_F(NcclHistoryBudget, TheVariableTakesSizesWithUnits) {
