@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from gradwire.doctor.interfaces import Interfaces, advise
 from gradwire.doctor.job import Job
 from gradwire.doctor.nccl import report
 from gradwire.doctor.nccl.collectives import CASES, FROZEN, NEW, UPDATED, Sample
 from gradwire.doctor.nccl.findings import compare, judge
-from gradwire.doctor.nccl.interfaces import Interfaces, advise
 from gradwire.doctor.nccl.runs import FORCED, PLAIN, PLUGIN, THREADED, Run
 
 IDLE = {"sent_bytes": 0, "forms": {"compressed": 0}}

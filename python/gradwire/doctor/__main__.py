@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 
 from gradwire._environment import is_disabled
-from gradwire.doctor import report
+from gradwire.doctor import interfaces, report
 from gradwire.doctor.examination import SPECS, examine
 from gradwire.doctor.job import DTYPES, Job
 from gradwire.doctor.nccl import runs
@@ -110,6 +110,7 @@ def _start_group(args: argparse.Namespace, device: torch.device) -> None:
     store, rank, world = next(dist.rendezvous("env://", timeout=timeout))
     if world == 1:
         raise ArgumentError("there is only one rank; start the doctor on all nodes of the job")
+    interfaces.survey(dist.PrefixStore("doctor/interfaces", store), rank, world)
     peers = Peers(NewGroup(dist.PrefixStore("doctor", store), rank, world), timeout)
     try:
         peers.agree([f"{name}={value}" for name, value in vars(args).items()], "arguments differ")

@@ -8,8 +8,9 @@ from functools import partial
 
 import torch.distributed as dist
 
+from gradwire.doctor import interfaces
 from gradwire.doctor.job import Job
-from gradwire.doctor.nccl import interfaces, report
+from gradwire.doctor.nccl import report
 from gradwire.doctor.nccl.findings import compare
 from gradwire.doctor.nccl.runs import PLUGIN, RUNS, Run, run_child
 from gradwire.errors import ArgumentError
@@ -17,6 +18,8 @@ from gradwire.errors import ArgumentError
 
 def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
     """Print the report on rank 0, and return the same exit code on all ranks."""
+    if not dist.is_nccl_available():
+        raise ArgumentError("--nccl needs the CUDA build of PyTorch, and this build has no NCCL")
     store, rank, world = next(dist.rendezvous("env://", timeout=timedelta(seconds=timeout_s)))
     if world == 1:
         raise ArgumentError("there is only one rank; start the doctor on all nodes of the job")
@@ -27,14 +30,11 @@ def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
     def keys(name: str) -> list[str]:
         return [f"{name}/rank {each}" for each in range(world)]
 
-    def gather(name: str, own: str) -> list[str]:
-        store.set(keys(name)[rank], own)
-        return [store.get(key).decode() for key in keys(name)]
-
-    for each, other in enumerate(gather("job", own := f"{kind} {job}")):
+    own = f"{kind} {job}"
+    for each, other in enumerate(interfaces.gather(store, rank, world, "job", own)):
         if other != own:
             raise ArgumentError(f"arguments differ: {own} here, but {other} on rank {each}")
-    nodes = interfaces.survey(rank, gather)
+    nodes = interfaces.survey(store, rank, world)
 
     runs: dict[str, list[Run]] = {}
     elements = None
@@ -60,7 +60,5 @@ def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
         sys.stdout.flush()
         store.set("exit code", str(int(bool(findings.faults))))
     code = int(store.get("exit code"))
-    store.set(keys("left")[rank], "")
-    if rank == 0:
-        store.wait(keys("left"))
+    interfaces.leave(store, rank, world)
     return code

@@ -10,11 +10,9 @@ import faulthandler
 import json
 import os
 import re
-import shutil
 import socket
 import subprocess
 import sys
-import sysconfig
 import tempfile
 import time
 from collections.abc import Callable
@@ -27,9 +25,10 @@ import torch.distributed as dist
 
 import gradwire
 from gradwire import _core
+from gradwire._command import NOT_FOUND, find_command
+from gradwire.doctor.interfaces import Interfaces
 from gradwire.doctor.job import Job
 from gradwire.doctor.nccl.collectives import Collectives, Sample
-from gradwire.doctor.nccl.interfaces import Interfaces
 from gradwire.doctor.nccl.records import RECORD, Record, last_record
 
 PLAIN, PLUGIN = "without the plugin", "with the plugin"
@@ -130,9 +129,8 @@ def run_child(
     """Without a number of elements, the children choose one. A stopped run has no samples."""
     run, command = Run.of_this_process(), [sys.executable, *sys.orig_argv[1:]]
     if name in (PLUGIN, FORCED):
-        folders = [sysconfig.get_path("scripts"), *os.get_exec_path()]
-        if not (program := shutil.which("gradwire", path=os.pathsep.join(folders))):
-            run.failure = "the command 'gradwire' is neither beside this Python nor in PATH"
+        if not (program := find_command()):
+            run.failure = NOT_FOUND
             return run
         command = [program, "nccl", "--", *command]
     with tempfile.TemporaryDirectory() as folder:
