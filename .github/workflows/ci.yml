@@ -1,0 +1,45 @@
+# The steps only call make, so that each can be repeated in a clone.
+name: CI
+
+on:
+  push:
+    branches: [main]
+    tags: ["v*"]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    container: debian:12
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test, lint]
+    steps:
+      - run: apt-get update && apt-get install --yes ca-certificates git make
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make ${{ matrix.target }}
+
+  wheel:
+    if: github.ref_type == 'tag'
+    needs: check
+    runs-on: ${{ matrix.runner }}
+    container: debian:12
+    timeout-minutes: 90
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    steps:
+      - run: apt-get update && apt-get install --yes ca-certificates git make
+      - uses: actions/checkout@v4
+      - run: make wheel
+      - uses: actions/upload-artifact@v4
+        with:
+          name: wheel-${{ runner.arch }}
+          path: dist/*.whl
+          if-no-files-found: error
