@@ -120,8 +120,8 @@ if(GRADWIRE_CLI)
   target_link_libraries(
     gradwire_cli_parts
     PUBLIC gradwire_files
-    PRIVATE gradwire_deps::nlohmann_json gradwire_deps::zstd gradwire_deps::libzip
-            gradwire_deps::zlib ${CMAKE_DL_LIBS})
+    PRIVATE gradwire_deps::nlohmann_json gradwire_deps::zstd gradwire_deps::zlib ${CMAKE_DL_LIBS})
+  gradwire_use_libzip(gradwire_cli_parts)
   target_compile_definitions(gradwire_cli_parts PRIVATE ZLIB_CONST)
   target_include_directories(gradwire_cli_parts PUBLIC cli)
   add_executable(gradwire_cli cli/main.cc)

@@ -59,4 +59,19 @@ if(GRADWIRE_CLI)
              ENABLE_GNUTLS=OFF ENABLE_MBEDTLS=OFF ENABLE_OPENSSL=OFF ENABLE_WINDOWS_CRYPTO=OFF)
 endif()
 
+# Few systems have libzip, so the command loads a shared one only when it meets a zip file.
+function(gradwire_use_libzip target)
+  get_target_property(library gradwire_deps::libzip INTERFACE_LINK_LIBRARIES)
+  if(library MATCHES "\\.so$")
+    file(REAL_PATH ${library} library)
+  endif()
+  if(library MATCHES "^(.*)/(libzip\\.so\\.[0-9]+)[.0-9]*$")
+    target_include_directories(${target} SYSTEM PRIVATE ${GRADWIRE_LIBZIP_INCLUDE_DIR})
+    target_compile_definitions(${target} PRIVATE GRADWIRE_LIBZIP_FOLDER="${CMAKE_MATCH_1}"
+                                                 GRADWIRE_LIBZIP_FILE="${CMAKE_MATCH_2}")
+  else()
+    target_link_libraries(${target} PRIVATE gradwire_deps::libzip gradwire_deps::zlib)
+  endif()
+endfunction()
+
 gradwire_require_dependencies()

@@ -34,11 +34,13 @@ endif()
 # The plugin has a folder of its own, because that folder goes into LD_LIBRARY_PATH. The command
 # line tool looks for it at ../lib/gradwire, so the name of the folder is "lib" on every system.
 if(TARGET gradwire_nccl_plugin)
-  set(gradwire_plugin_dir lib/gradwire)
-  if(SKBUILD)
-    set(gradwire_plugin_dir ${SKBUILD_DATA_DIR}/${gradwire_plugin_dir})
+  set(gradwire_plugin_dirs lib/gradwire)
+  if(SKBUILD) # `pip install --target` discards a wheel's lib, so libexec has a second copy.
+    set(gradwire_plugin_dirs ${SKBUILD_DATA_DIR}/lib/gradwire ${SKBUILD_DATA_DIR}/libexec/gradwire)
   endif()
-  install(TARGETS gradwire_nccl_plugin LIBRARY DESTINATION ${gradwire_plugin_dir} COMPONENT nccl)
+  foreach(folder IN LISTS gradwire_plugin_dirs)
+    install(TARGETS gradwire_nccl_plugin LIBRARY DESTINATION ${folder} COMPONENT nccl)
+  endforeach()
 endif()
 
 set(gradwire_package_dir ${CMAKE_INSTALL_LIBDIR}/cmake/gradwire)

@@ -47,6 +47,9 @@ env/bin/gradwire nccl --force -- env/bin/python -c '
 import ctypes, os
 ctypes.CDLL("libnccl-net-" + os.environ["NCCL_NET_PLUGIN"] + ".so").ncclNetPlugin_v6
 assert os.getcwd() + "/env/lib/gradwire/libnccl-net" in open("/proc/self/maps").read()'
+"${pip[@]}" install --no-compile --no-deps --target "a target" gradwire-*.whl
+PYTHONPATH="$PWD/a target" env/bin/python -m gradwire nccl --force -- \
+  sh -c 'test "$NCCL_ENV_PLUGIN" = "$PWD/a target/libexec/gradwire/libnccl-net-gradwire.so"'
 if [ "$(uname -m)" = x86_64 ]; then
   GRADWIRE_CLI=$PWD/env/bin/gradwire "$root/scripts/test_nccl.sh" -q -k the_command_selects
   GRADWIRE_PREFIX=$PWD/env "$root/scripts/test_cuda.sh" -q -s --sweep \

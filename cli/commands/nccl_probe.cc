@@ -92,7 +92,11 @@ std::filesystem::path find_nccl_plugin() {
   std::error_code error;
   const std::filesystem::path own = own_program().parent_path();
   const std::filesystem::path installed = own.parent_path() / "lib/gradwire";
-  for (const std::filesystem::path& folder : {own, installed}) {
+  // `pip install --target` keeps only the copy in libexec. uv may link the command to an unpacked
+  // wheel in its cache.
+  for (const std::filesystem::path& folder :
+       {own, installed, own.parent_path() / "libexec/gradwire",
+        own.parent_path() / "data/lib/gradwire"}) {
     if (own.empty() || !std::filesystem::exists(folder / kNcclPluginFile, error)) continue;
     if (folder.string().find_first_of(":;") != std::string::npos) {
       fail(ErrorKind::unsupported,

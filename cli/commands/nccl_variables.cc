@@ -3,12 +3,12 @@
 #include <algorithm>
 #include <cctype>
 #include <cerrno>
-#include <cstdio>
 #include <fstream>
 #include <strings.h>
 #include <unistd.h>
 
 #include <fmt/format.h>
+#include <sys/mman.h>
 
 #include "io/errors.h"
 
@@ -159,10 +159,14 @@ void isolate_deepspeed_file(const std::vector<std::string>& command, const std::
       text += line + "\n";
     }
   }
-  std::FILE* const copy = std::tmpfile();  // It stays open for the launcher.
-  if (copy == nullptr || std::fputs(text.c_str(), copy) < 0 || std::fflush(copy) != 0)
+  // The copy needs no writable folder, and stays open for the launcher.
+  int copy = -1;
+#ifdef __linux__
+  copy = ::memfd_create("deepspeed_env", 0);
+#endif
+  if (copy < 0 || ::write(copy, text.data(), text.size()) != std::ssize(text))
     fail_errno("cannot write DeepSpeed's environment file", errno);
-  ::setenv("DS_ENV_FILE", fmt::format("/proc/{}/fd/{}", ::getpid(), ::fileno(copy)).c_str(), 1);
+  ::setenv("DS_ENV_FILE", fmt::format("/proc/{}/fd/{}", ::getpid(), copy).c_str(), 1);
 }
 
 void prepare_launcher(const std::vector<std::string>& command, const std::string& plugin_folder,
@@ -171,6 +175,13 @@ void prepare_launcher(const std::vector<std::string>& command, const std::string
   const std::filesystem::path program = std::filesystem::path(command.front()).filename();
   if (program == "ray" && std::ranges::find(command, "submit") != command.end())
     report("", "Ray's workers use the plugin only if each node ran 'gradwire nccl -- ray start'");
+  const bool is_mpirun =
+      program.string().starts_with("mpirun") || program.string().starts_with("mpiexec");
+  if (is_mpirun && !is_plain_word(own_program().string())) {
+    report("",
+           "Open MPI's ranks on other nodes will not get the plugin, because gradwire's path has "
+           "a space or another special character. Write 'mpirun ... gradwire nccl -- PROGRAM'");
+  }
 }
 
 bool is_plain_word(std::string_view text) {

@@ -1,14 +1,38 @@
 #include "formats/zip_members.h"
 
 #include <algorithm>
+#include <dlfcn.h>
 #include <memory>
 #include <new>
 #include <zip.h>  // libzip
 
 #include "files/formats/cursor.h"
+#include "io/errors.h"
 
 namespace gradwire::cli {
 namespace {
+
+// A shared libzip is loaded at its first use, so that nodes without it can still start jobs.
+#ifdef GRADWIRE_LIBZIP_FILE
+void* libzip_function(const char* name) {
+  static void* const library = [] {
+    void* const where_built = ::dlopen(GRADWIRE_LIBZIP_FOLDER "/" GRADWIRE_LIBZIP_FILE, RTLD_NOW);
+    return where_built != nullptr ? where_built : ::dlopen(GRADWIRE_LIBZIP_FILE, RTLD_NOW);
+  }();
+  void* const function = library == nullptr ? nullptr : ::dlsym(library, name);
+  if (function != nullptr) return function;
+  throw MissingLibrary("zip files such as .npz and .pt need " GRADWIRE_LIBZIP_FILE
+                       "; install libzip, or gradwire's wheel");
+}
+
+#define GRADWIRE_LIBZIP(name)                                                                  \
+  [] {                                                                                         \
+    static auto* const function = reinterpret_cast<decltype(&(name))>(libzip_function(#name)); \
+    return function;                                                                           \
+  }()
+#else
+#define GRADWIRE_LIBZIP(name) name
+#endif
 
 /// libzip does not tell where the data of a member are, but shows it by reading them from this.
 struct WatchedBytes {
@@ -31,7 +55,8 @@ struct WatchedBytes {
         position += size;
         return static_cast<zip_int64_t>(size);
       case ZIP_SOURCE_SEEK: {
-        const auto to = zip_source_seek_compute_offset(position, bytes.size(), data, size, &error);
+        const auto to = GRADWIRE_LIBZIP(zip_source_seek_compute_offset)(position, bytes.size(),
+                                                                        data, size, &error);
         if (to < 0) return -1;
         position = to;
         return 0;
@@ -43,7 +68,7 @@ struct WatchedBytes {
         static_cast<zip_stat_t*>(data)->valid |= ZIP_STAT_SIZE;
         return sizeof(zip_stat_t);
       case ZIP_SOURCE_ERROR:
-        return zip_error_to_data(&error, data, size);
+        return GRADWIRE_LIBZIP(zip_error_to_data)(&error, data, size);
       default:  // close and free
         return 0;
     }
@@ -57,13 +82,14 @@ ZipOwner open_zip(WatchedBytes& file) {
     return static_cast<WatchedBytes*>(self)->serve(data, size, command);
   };
   zip_error_t error = {};
-  zip_source_t* const source = zip_source_function_create(serve, &file, &error);
+  zip_source_t* const source = GRADWIRE_LIBZIP(zip_source_function_create)(serve, &file, &error);
   if (source == nullptr) throw std::bad_alloc();
-  ZipOwner zip(zip_open_from_source(source, ZIP_RDONLY, &error), zip_discard);
+  ZipOwner zip(GRADWIRE_LIBZIP(zip_open_from_source)(source, ZIP_RDONLY, &error),
+               GRADWIRE_LIBZIP(zip_discard));
   if (zip != nullptr) return zip;
-  zip_source_free(source);
-  const std::string reason = zip_error_strerror(&error);
-  zip_error_fini(&error);
+  GRADWIRE_LIBZIP(zip_source_free)(source);
+  const std::string reason = GRADWIRE_LIBZIP(zip_error_strerror)(&error);
+  GRADWIRE_LIBZIP(zip_error_fini)(&error);
   fail(ErrorKind::corrupt, fmt::format("the zip file is incomplete or damaged ({})", reason));
 }
 
@@ -76,9 +102,10 @@ ZipMember::Coding coding_of(const zip_stat_t& status) {
 
 bool read_first_byte(zip_t* zip, zip_uint64_t index) {
   const std::unique_ptr<zip_file_t, int (*)(zip_file_t*)> member(
-      zip_fopen_index(zip, index, ZIP_FL_COMPRESSED | ZIP_FL_ENCRYPTED), zip_fclose);
+      GRADWIRE_LIBZIP(zip_fopen_index)(zip, index, ZIP_FL_COMPRESSED | ZIP_FL_ENCRYPTED),
+      GRADWIRE_LIBZIP(zip_fclose));
   std::uint8_t byte = 0;
-  return member != nullptr && zip_fread(member.get(), &byte, 1) == 1;
+  return member != nullptr && GRADWIRE_LIBZIP(zip_fread)(member.get(), &byte, 1) == 1;
 }
 
 }  // namespace
@@ -86,11 +113,12 @@ bool read_first_byte(zip_t* zip, zip_uint64_t index) {
 std::vector<ZipMember> list_members(ByteSpan zip) {
   WatchedBytes file{.bytes = zip};
   const ZipOwner archive = open_zip(file);
-  std::vector<ZipMember> members(zip_get_num_entries(archive.get(), 0));
+  std::vector<ZipMember> members(GRADWIRE_LIBZIP(zip_get_num_entries)(archive.get(), 0));
   for (std::size_t i = 0; i < members.size(); ++i) {
     zip_stat_t status = {};
-    if (zip_stat_index(archive.get(), i, ZIP_FL_ENC_RAW, &status) != 0)
-      fail(ErrorKind::corrupt, fmt::format("zip member {}: {}", i, zip_strerror(archive.get())));
+    if (GRADWIRE_LIBZIP(zip_stat_index)(archive.get(), i, ZIP_FL_ENC_RAW, &status) != 0)
+      fail(ErrorKind::corrupt,
+           fmt::format("zip member {}: {}", i, GRADWIRE_LIBZIP(zip_strerror)(archive.get())));
     members[i] = {
         .name = status.name,
         .data = {},

@@ -55,6 +55,9 @@ int guarded(const std::string& file, const std::function<void()>& work) {
     const bool names_other = !error.path1().empty() && error.path1() != file;
     report(file, (names_other ? error.path1().string() + ": " : "") + error.code().message());
     return kExitIo;
+  } catch (const MissingLibrary& error) {
+    report(file, error.what());
+    return kExitUnsupported;
   } catch (const std::bad_alloc&) {
     report(file, "out of memory");
     return kExitInternal;

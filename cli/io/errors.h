@@ -2,6 +2,7 @@
 #pragma once
 
 #include <functional>
+#include <stdexcept>
 #include <string>
 
 #include "files/io/errors.h"
@@ -19,6 +20,11 @@ enum ExitCode : int {
   kExitUnsupported = 4,
   kExitLimit = 5,
   kExitInternal = 6,
+};
+
+/// This is not an Error, because callers take those for a fault of the file and go on.
+struct MissingLibrary : std::runtime_error {
+  using std::runtime_error::runtime_error;
 };
 
 /// The exit code of an error of this kind.

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 from cli_testing import TOOL
 from gradwire._environment import is_disabled
@@ -58,10 +59,7 @@ def test_the_command_replaces_the_process():
 
 def test_the_printed_variables_work_in_a_shell_from_any_prefix(tmp_path):
     prefix = tmp_path / "it's a $prefix"
-    for source, folder in [(TOOL, "bin"), (PLUGIN, "lib/gradwire")]:
-        (prefix / folder).mkdir(parents=True)
-        shutil.copy(source, prefix / folder)
-    script = nccl(tool=prefix / "bin/gradwire").stdout + 'exec "$@"'
+    script = nccl(tool=install(prefix)).stdout + 'exec "$@"'
     for before, rest in [({}, ""), ({"LD_LIBRARY_PATH": "/driver"}, ":/driver")]:
         command = ["/bin/sh", "-uc", script, "sh", *SHOW]
         found = job_variables(subprocess.run(command, env=before, capture_output=True, text=True))
@@ -238,7 +236,7 @@ def python_environment(prefix, entry):
     """Creates one whose packages have this entry, and returns a PATH that begins with it."""
     (prefix / "lib/python3.12/site-packages" / entry).mkdir(parents=True)
     (prefix / "bin").mkdir()
-    for launcher in ["deepspeed", "ray"]:
+    for launcher in ["deepspeed", "ray", "mpirun"]:
         (prefix / "bin" / launcher).symlink_to(shutil.which("env"))
     return f"{prefix}/bin:{os.defpath}"
 
@@ -309,6 +307,58 @@ def test_open_mpi_starts_remote_ranks_with_the_plugin_and_all_settings(tmp_path)
     found = json.loads(done.stdout)
     assert (found["OWN"], found["NCCL_GRADWIRE_HISTORY"]) == ("1", "2GB")
     assert {str(FOLDER), "/node"} <= set(found["LD_LIBRARY_PATH"].split(":"))
+
+
+def install(prefix, command="bin", plugin="lib/gradwire"):
+    for source, folder in [(TOOL, command), (PLUGIN, plugin)]:
+        (prefix / folder).mkdir(parents=True)
+        shutil.copy(source, prefix / folder)
+    return prefix / command / TOOL.name
+
+
+@pytest.mark.parametrize(
+    ("command", "plugin"),
+    [("bin", "libexec/gradwire"), ("gradwire.data/scripts", "gradwire.data/data/lib/gradwire")],
+    ids=["pip --target", "uv's links"],
+)
+def test_the_plugin_is_found_in_each_installers_layout(tmp_path, command, plugin):
+    (link := tmp_path / "link").symlink_to(install(tmp_path / "a b", command, plugin))
+    found = job_variables(nccl(*SHOW, tool=link))
+    assert found == SELECTED | {"LD_LIBRARY_PATH": str(tmp_path / "a b" / plugin)}
+
+
+def test_mpirun_is_told_if_remote_ranks_cannot_get_the_plugin(tmp_path):
+    path = python_environment(tmp_path, "mpirun")
+    assert nccl("mpirun", "true", PATH=path).stderr == ""
+    done = nccl("mpirun", "true", PATH=path, tool=install(tmp_path / "a b"))
+    assert "ranks on other nodes will not get the plugin" in done.stderr
+
+
+def test_a_launcher_gets_deepspeeds_file_without_a_writable_folder(tmp_path):
+    (tmp_path / ".deepspeed_env").write_text("OWN=1\n")
+    (launcher := tmp_path / "accelerate").write_text('#!/bin/sh\ncat "$DS_ENV_FILE"')
+    launcher.chmod(0o755)
+    prefix = in_namespaces("mount --rbind /tmp /tmp; mount -o remount,bind,ro /tmp")
+    done = nccl(launcher, prefix=prefix, HOME=str(tmp_path))
+    assert (done.returncode, done.stdout.splitlines()[-1:]) == (0, ["OWN=1"]), done.stderr
+
+
+def test_a_node_without_libzip_starts_jobs_and_refuses_zip_files(tmp_path):
+    found = subprocess.check_output(["c++", "-print-file-name=libzip.so"], text=True).strip()
+    if not Path(found).exists():
+        pytest.skip("needs a shared libzip")
+    prefix = in_namespaces(f"mount --bind /dev/null {Path(found).resolve()}")
+    assert job_variables(nccl(*SHOW, prefix=prefix)) == SELECTED
+    np.savez(arrays := tmp_path / "arrays.npz", weight=np.ones(4096, "f4"))
+    done = subprocess.run([*prefix, TOOL, "compress", arrays], capture_output=True, text=True)
+    assert (done.returncode, "install libzip" in done.stderr) == (4, True)
+    assert list(tmp_path.iterdir()) == [arrays]
+
+
+def test_python_runs_the_command_with_the_signals_of_a_shell():
+    ignored = ["grep", "SigIgn", "/proc/self/status"]
+    done = nccl(*ignored, prefix=[sys.executable, "-m"], tool="gradwire", PATH="/usr/bin:/bin")
+    assert done.stdout == subprocess.check_output(ignored, text=True)
 
 
 def test_the_command_and_the_package_start_with_an_old_libstdcxx(tmp_path):
