@@ -90,8 +90,11 @@ def gloo_backend(
 
 
 def set_backend_timeout(backend: Any, timeout: timedelta) -> None:
-    with contextlib.suppress(AttributeError):  # versions that cannot change a group's either
-        backend._set_default_timeout(timeout)
+    # Versions that have neither method cannot change a group's time-out either.
+    for name in ("_set_default_timeout", "set_timeout"):
+        if hasattr(backend, name):
+            getattr(backend, name)(timeout)
+            return
 
 
 def backend_reduce_scatter(backend: Any, output: Any, source: Any, op: Any) -> Any:
@@ -165,8 +168,13 @@ def group_like(
     kind = type(getattr(own, "wrapped_pg", own))  # under TORCH_DISTRIBUTED_DEBUG=DETAIL
     try:
         backend = kind(store, rank, size, timeout)
-    except TypeError:  # XCCL takes no time-out
-        backend = kind(store, rank, size)
+    except TypeError:  # XCCL and the newer backends for NCCL take no time-out.
+        if "NCCL" in kind.__name__:
+            options = dist.ProcessGroupNCCL.Options()
+            options._timeout = timeout
+            backend = kind(store, rank, size, options)
+        else:
+            backend = kind(store, rank, size)
     group = dist.ProcessGroup(store, rank, size)
     group._set_default_backend(dist.ProcessGroup.BackendType.CUSTOM)
     group._register_backend(device, dist.ProcessGroup.BackendType.CUSTOM, backend)
