@@ -12,6 +12,13 @@ if(PROJECT_IS_TOP_LEVEL)
     set(CMAKE_CXX_COMPILER_LAUNCHER ${GRADWIRE_CCACHE})
   endif()
 endif()
+set(gradwire_oldest_GNU 11)
+set(gradwire_oldest_Clang 16)
+if(CMAKE_CXX_COMPILER_VERSION VERSION_LESS "${gradwire_oldest_${CMAKE_CXX_COMPILER_ID}}")
+  message(FATAL_ERROR
+    "gradwire needs GCC 11, Clang 16 or a later release, but ${CMAKE_CXX_COMPILER} is "
+    "${CMAKE_CXX_COMPILER_VERSION}. Name a newer one in CC and CXX, or install the wheel.")
+endif()
 set(CMAKE_CXX_STANDARD 20)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_EXTENSIONS OFF)

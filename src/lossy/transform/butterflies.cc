@@ -2,23 +2,17 @@
 
 #include <bit>
 #include <cstring>
+#include <utility>
 
 #include "base/numeric/counter_random.h"
 #include "base/simd/simd.h"
 #include "base/simd/unroll.h"
-
-#ifdef __has_builtin
-#if __has_builtin(__builtin_shufflevector)
-#define GRADWIRE_HAS_SHUFFLES 1
-#endif
-#endif
 
 namespace gradwire::lossy {
 namespace {
 
 constexpr std::size_t kLanes = 8;
 
-#ifdef GRADWIRE_HAS_SHUFFLES
 using Lanes [[gnu::vector_size(kLanes * sizeof(float))]] = float;
 
 inline void load(Lanes& lanes, const float* from) noexcept {
@@ -32,40 +26,24 @@ inline void butterfly(Lanes& a, Lanes& b) noexcept {
   a = low;
 }
 
-/// Distances 1, 2, 4: the neighbour plus or minus the value; a factor of -1 is exact.
-inline void near_butterflies(Lanes& a) noexcept {
-  a = __builtin_shufflevector(a, a, 1, 0, 3, 2, 5, 4, 7, 6) + a * Lanes{1, -1, 1, -1, 1, -1, 1, -1};
-  a = __builtin_shufflevector(a, a, 2, 3, 0, 1, 6, 7, 4, 5) + a * Lanes{1, 1, -1, -1, 1, 1, -1, -1};
-  a = __builtin_shufflevector(a, a, 4, 5, 6, 7, 0, 1, 2, 3) + a * Lanes{1, 1, 1, 1, -1, -1, -1, -1};
-}
-#else
-struct Lanes {
-  float at[kLanes];
-};
-
-inline void load(Lanes& lanes, const float* from) noexcept {
-  std::memcpy(lanes.at, from, sizeof lanes.at);
-}
-inline void store(const Lanes& lanes, float* to) noexcept {
-  std::memcpy(to, lanes.at, sizeof lanes.at);
-}
-
-inline void butterfly(Lanes& a, Lanes& b) noexcept {
-  for (std::size_t i = 0; i < kLanes; ++i) {
-    const float low = a.at[i] + b.at[i];
-    b.at[i] = a.at[i] - b.at[i];
-    a.at[i] = low;
-  }
-}
-
-inline void near_butterflies(Lanes& a) noexcept {
-  for (std::size_t h = 1; h < kLanes; h *= 2) {
-    const Lanes old = a;
-    for (std::size_t i = 0; i < kLanes; ++i)
-      a.at[i] = (i & h) == 0 ? old.at[i] + old.at[i ^ h] : old.at[i ^ h] - old.at[i];
-  }
-}
+/// Each lane becomes its neighbor at this distance, plus or minus itself. A factor of -1 is exact.
+template <int kDistance, int... kLane>
+inline void near_butterfly(Lanes& a, std::integer_sequence<int, kLane...> /*lanes*/) noexcept {
+#ifdef __clang__
+  const Lanes neighbors = __builtin_shufflevector(a, a, (kLane ^ kDistance)...);
+#else  // GCC 11 has only this form.
+  using Indices [[gnu::vector_size(sizeof(Lanes))]] = int;
+  const Lanes neighbors = __builtin_shuffle(a, Indices{(kLane ^ kDistance)...});
 #endif
+  a = neighbors + a * Lanes{((kLane & kDistance) == 0 ? 1.0F : -1.0F)...};
+}
+
+inline void near_butterflies(Lanes& a) noexcept {
+  constexpr std::make_integer_sequence<int, kLanes> kAll;
+  near_butterfly<1>(a, kAll);
+  near_butterfly<2>(a, kAll);
+  near_butterfly<4>(a, kAll);
+}
 
 /// Lanes of kRows rows that are `stride` apart: distances stride, 2 stride, ... in registers. With
 /// kNear those inside of each row's lanes before.

@@ -126,11 +126,16 @@ GRADWIRE_AVX2 inline Words add(Words a, Words b) noexcept {
   return reinterpret_cast<Words>(reinterpret_cast<Numbers>(a) + reinterpret_cast<Numbers>(b));
 }
 
+/// Moves each word up by one place, and a zero into the first.
+GRADWIRE_AVX2 inline Words shift_up(Words words) noexcept {
+  const __m256i moved = _mm256_permute4x64_epi64(reinterpret_cast<__m256i>(words), 0b10'01'00'00);
+  return reinterpret_cast<Words>(_mm256_blend_epi32(moved, _mm256_setzero_si256(), 0b11));
+}
+
 /// The sum of the words before each one.
 GRADWIRE_AVX2 inline Words sum_before(Words words) noexcept {
-  const Words none{}, one_before = __builtin_shufflevector(none, words, 0, 4, 5, 6);
-  return one_before + __builtin_shufflevector(none, one_before, 0, 4, 5, 6) +
-         __builtin_shufflevector(none, one_before, 0, 1, 4, 5);
+  const Words one_before = shift_up(words), two_before = shift_up(one_before);
+  return one_before + two_before + shift_up(two_before);
 }
 
 /// The c-th number of each word in the place of all four.

@@ -111,8 +111,9 @@ def bad_input_fails_on_all_ranks(rank, world):
         with pytest.raises(gradwire.ArgumentError, match=words):
             attach(wrapped(), spec, [Rule("0.*", spec=rule)])
     _, state = trained(rank, "lgreco", steps=1)
-    with pytest.raises(gradwire.ArgumentError, match="saved with 'lgreco'"):
+    with unittest.TestCase().assertLogs("gradwire.torch", "WARNING") as logs:
         attach(wrapped(), "lgreco", [Rule("0.*", spec="qsgd")]).load_state_dict(state.state_dict())
+    assert any("from other rules" in line for line in logs.output)
 
 
 def plans_from_different_runs_fail_on_all_ranks(rank, world):
