@@ -210,12 +210,15 @@ TEST(NcclHistory, WeightsThatAreNoLongerSentMakeWayForNewOnes) {
 }
 
 TEST(NcclHistory, AnIdleConnectionGivesItsMemoryBackAfterItsLifetime) {
-  Settings settings = testing::history_settings();
-  settings.lifetime = std::chrono::seconds(0);
-  HistoryJob job(std::make_shared<Monitor>(settings), std::make_shared<Monitor>(settings));
+  const std::array monitors{history_monitor(), history_monitor()};
+  HistoryJob job(monitors[0], monitors[1]);
   Bytes weights = job.draw(kSegment);
   poll_until([&] { return job.change_and_send(weights) > 0; });
-  poll_until([&] { return job.at_sender() + job.at_receiver() == 0; });
+  poll_until([&] {
+    for (const auto& monitor : monitors)
+      monitor->registry().check({.elapsed = Settings().lifetime});
+    return job.at_sender() + job.at_receiver() == 0;
+  });
 }
 
 TEST(NcclHistory, EitherEndGivesMemoryBackWhileIdleIfItsNodeRunsShort) {
