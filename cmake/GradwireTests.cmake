@@ -60,6 +60,7 @@ set(gradwire_slow_cases
     LossyState.FeedbackOnBothSidesKeepsWhatIsMissingSmall
     LowRankFeedback.AnErrorAgainstTheMeanOutputGrowsAndAgainstTheOwnItDoesNot
     Memory.IsInputAndOutputAndSixteenMebibytes
+    NcclHistoryConnection.RecurringLossesCostLittleMoreThanNoHistory
     NodeRoutes.GiveTheReferenceBitsWhateverTheLayoutWindowAndTiming
     NodeRoutes.NeverSendMoreBetweenNodesThanARing
     NodeRoutes.PayLatencyPerStepAndUseFewPeers
@@ -83,6 +84,7 @@ set(gradwire_repetitive_cases
     Kinds/NcclLongJob.*/dpo
     LossyState.FeedbackOnBothSidesKeepsWhatIsMissingSmall
     LowRankFeedback.AnErrorAgainstTheMeanOutputGrowsAndAgainstTheOwnItDoesNot
+    NcclHistoryConnection.RecurringLossesCostLittleMoreThanNoHistory
     NodeRoutes.NeverSendMoreBetweenNodesThanARing
     NodeRoutes.PayLatencyPerStepAndUseFewPeers
     Sketch.IsExactForAThousandRandomUnions)
