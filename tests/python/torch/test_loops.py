@@ -24,7 +24,7 @@ TOPK = "topk(keep=0.02,values=f32,defaults=tuned)"
 
 @pytest.mark.slow
 def test_random_loops_reach_the_weights_of_plain_pytorch():
-    assert faults_of(range(16)) == []
+    assert faults_of([*range(16), 117]) == []  # The last saves while a pass is set aside.
 
 
 class Given(nn.Module):

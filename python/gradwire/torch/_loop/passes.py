@@ -24,6 +24,7 @@ from gradwire.torch._lossy.readback import Readback, norms_of
 
 Maximum = Callable[[list[int]], list[int]]
 Extremes = tuple[float, float]
+Names = list[str]
 _SAMPLE = 2**16  # elements of a gradient that are compared
 _WEIGHTS, _LEAST_WEIGHTS = 2**18, 1024  # elements that are compared of a model, and of a parameter
 _ADDED = ""  # No parameter has this name.
@@ -40,6 +41,10 @@ class Use(IntEnum):
     APPLIED = 4
     CARRIED = 5  # The next pass accumulates onto it.
     OVERFLOWED = 6  # The same, and it is not finite.
+
+    def counts_cleared(self, has_added: bool) -> bool:
+        """Tell whether the step may have included passes that were set aside."""
+        return self is Use.MOVED or (self is Use.APPLIED and has_added)
 
 
 class Passes:
@@ -165,21 +170,23 @@ class Passes:
             if use >= Use.CARRIED or (use is Use.CLEARED and name not in self.void):
                 accumulating[name] = use is Use.OVERFLOWED
             elif use is not Use.CLEARED:
-                self._close(name, use, use is Use.MOVED or (use is Use.APPLIED and has_added))
+                self._close(name, use, use.counts_cleared(has_added))
         self._uses, self._passed_over, self._stepping, self._has_added = {}, set(), set(), False
         return accumulating
 
-    def discarded(self, parameters: Mapping[str, Any], holds_shards: bool) -> list[str]:
-        """Return what the next pass will take back, as far as this rank can tell alone."""
+    def settled(self, parameters: Mapping[str, Any], holds_shards: bool) -> tuple[Names, Names]:
+        """Return what the next pass will take back and put back, as far as this rank can tell."""
         self.read_steps()
         uses = {name: use for name, use in self._uses.items() if name in parameters}
         uses |= self._look(parameters)[0]
-        return [
+        uses = {name: self._judged(name, use, may_take_back=True) for name, use in uses.items()}
+        discarded = [
             name
             for name, use in uses.items()
-            if self._takes_back(name, self._judged(name, use, may_take_back=True))
+            if self._takes_back(name, use)
             and ((parameters[name].grad is None and name in self.pending) or not holds_shards)
         ]
+        return discarded, [n for n, use in uses.items() if use.counts_cleared(self._has_added)]
 
     def _judged(self, name: str, use: Use, may_take_back: bool) -> Use:
         is_known = may_take_back and self._means.has_state and name in self.held

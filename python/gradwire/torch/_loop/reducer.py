@@ -170,8 +170,8 @@ class LossyReducer:
     def save(self, output: np.ndarray) -> dict[str, Any]:
         """Return the entries of a checkpoint. output: as for ``LossyMeans.save``."""
         passes, parameters = self._passes, self.names.parameters()
-        discarded = passes.discarded(parameters, self.holds_shards) if self._is_watched else []
-        with passes.backup.without(discarded):
+        changes = passes.settled(parameters, self.holds_shards) if self._is_watched else ([], [])
+        with passes.backup.settled(*changes):
             return {"lossy": self.means.save(output)["lossy"], "loop": self.save_loop()}
 
     def save_loop(self) -> str:

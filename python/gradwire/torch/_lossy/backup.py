@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 import numpy as np
 
@@ -53,22 +53,32 @@ class Backup:
 
     def close(self, name: str, *, puts_back: bool) -> None:
         """Drop the passes that were set aside, or let them count after all."""
-        for kind, change in self._aside.pop(name, {}).items():
-            if puts_back and (array := self._state.writable_array(name, kind)).size:
-                array += change
+        if puts_back:
+            self._put_back(name)
+        self._aside.pop(name, None)
 
     @contextlib.contextmanager
-    def without(self, names: Iterable[str]) -> Iterator[None]:
-        """Take passes back for the time of saving, which one rank may do alone."""
-        now = _core.LossyState(self._state.spec, 0, 1) if (names := list(names)) else self._state
+    def settled(self, discarded: list[str], counted: list[str]) -> Iterator[None]:
+        """Take passes back, and put others back, while saving. One rank may do that alone."""
+        counted = [name for name in counted if name in self._aside]
+        names = [*discarded, *counted]
+        now = _core.LossyState(self._state.spec, 0, 1) if names else self._state
         for name in names:
             now.copy_tensor(self._state, name)
-            self._undo(name)
         try:
+            for name in discarded:
+                self._undo(name)
+            for name in counted:
+                self._put_back(name)
             yield
         finally:
             for name in names:
                 self._state.copy_tensor(now, name)
+
+    def _put_back(self, name: str) -> None:
+        for kind, change in self._aside.get(name, {}).items():
+            if (array := self._state.writable_array(name, kind)).size:
+                array += change
 
     def _undo(self, name: str) -> None:
         """Without a copy, the older residual goes too: it cannot be told from the pass."""
