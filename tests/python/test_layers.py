@@ -19,6 +19,7 @@ LAYERS = [
     {"_lossy"},
     {"_loop"},
     {"_session"},
+    {"_frontends.masters"},
     {"_frontends", *FRONT_ENDS},
     {"_hook"},
     {"__init__"},
