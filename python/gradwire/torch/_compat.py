@@ -25,6 +25,10 @@ def has_version(needed: str) -> bool:
     return release(torch.__version__) >= release(needed)
 
 
+def is_newer_than_tested() -> bool:
+    return has_version("2.15")
+
+
 def require_version(needed: str, feature: str) -> None:
     if not has_version(needed):
         raise ArgumentError(f"{feature} needs PyTorch {needed} or later, found {torch.__version__}")
@@ -502,7 +506,7 @@ def fsdp2_reduced_parameters(part: Any) -> list[Any]:
 def fsdp2_reads_early(part: Any) -> bool:
     """Tell whether FSDP2 hands a result to a hook or copies it before the backward pass ends."""
     # Overlap repeats what FSDP2 does with a result, so it is limited to the tested versions.
-    is_known = has_version("2.13") and not has_version("2.15")
+    is_known = has_version("2.13") and not is_newer_than_tested()
     return not is_known or any(
         p.offload_to_cpu or p.sharded_param._post_accumulate_grad_hooks for p in part.fsdp_params
     )

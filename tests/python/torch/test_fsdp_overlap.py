@@ -1,6 +1,7 @@
 """FSDP2's reductions run beside the backward pass, and give the bits of PyTorch's."""
 
 import copy
+import unittest
 from datetime import timedelta
 
 import pytest
@@ -59,6 +60,24 @@ def check_overlap(rank, world):
 @pytest.mark.skipif(not has_overlap, reason="only PyTorch 2.13 and 2.14 overlap")
 def test_the_backward_pass_does_not_wait_for_its_reductions():
     successes(run_ranks(check_overlap, 2))
+
+
+def on_a_future_release(rank, world):
+    plain, model = sharded(mesh_of(2)), sharded(mesh_of(2))
+    torch.__version__ = type(torch.__version__)("2.99.0")
+    attach(model, "lossless")
+    case = unittest.TestCase()
+    with (case.assertNoLogs if rank else case.assertLogs)("gradwire.torch", "WARNING") as logs:
+        for step in range(2):
+            for each in (plain, model):
+                each(batch(step)).square().sum().backward()
+    assert gradients(model) == gradients(plain)
+    return logs and logs.output
+
+
+def test_a_future_release_runs_and_says_once_that_overlap_is_off():
+    ((line,), _) = successes(run_ranks(on_a_future_release, 2))
+    assert "PyTorch 2.99.0 is newer" in line
 
 
 def accumulate(model, reads):

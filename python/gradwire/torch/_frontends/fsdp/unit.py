@@ -6,7 +6,7 @@ import itertools
 import logging
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -39,6 +39,16 @@ _NO_PARTIAL_SUMS = (
     "error feedback cannot follow set_requires_all_reduce(False) on a mesh with one replica; omit "
     "that call, which saves nothing there, or use set_requires_gradient_sync(False)"
 )
+
+
+@cache
+def _announce_missing_overlap() -> None:
+    if _compat.is_newer_than_tested() and dist.get_rank() == 0:
+        _logger.warning(
+            "PyTorch %s is newer than this gradwire, so FSDP2's reductions do not overlap with "
+            "the backward pass. Results are unaffected, but steps may take longer",
+            torch.__version__,
+        )
 
 
 def replicas_of(part: Any, replicate_group: Group | None) -> Group | None:
@@ -121,6 +131,7 @@ class Unit:
         if not (reduced and state.sessions):
             self._plain_post_backward(*unused)
             return
+        _announce_missing_overlap()
         is_read = self._plain.all_reduce_hook is not None or _compat.fsdp2_reads_early(part)
         has_two_hops = self._mesh_replicas is not None and self._replicate_group is not None
         self._defers = not (is_read or has_two_hops) and _compat.backward_pass_id() is not None
