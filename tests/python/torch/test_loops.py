@@ -24,7 +24,8 @@ TOPK = "topk(keep=0.02,values=f32,defaults=tuned)"
 
 @pytest.mark.slow
 def test_random_loops_reach_the_weights_of_plain_pytorch():
-    assert faults_of([*range(16), 117]) == []  # The last saves while a pass is set aside.
+    # Seed 117 saves while a pass is set aside, and 387 zeroes one layer's gradient in a spike.
+    assert faults_of([*range(16), 117, 387]) == []
 
 
 class Given(nn.Module):

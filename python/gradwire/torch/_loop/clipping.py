@@ -52,8 +52,9 @@ class Clipping:
                 name: norm for name, norm in self.shards.numbers().items() if name in applied
             }
         names = [name for name in applied if name in delivered]
-        # A shard of zeros has no ratio, and leaves the decision to the other ranks.
-        if not 0 < (before := math.hypot(*delivered.values())) < math.inf:
+        # A gradient that was zeroed says nothing about clipping. A shard of zeros has no ratio, and
+        # leaves the decision to the other ranks.
+        if not 0 < (before := math.hypot(*(delivered[n] for n in names if applied[n]))) < math.inf:
             return
         ratio = math.hypot(*(applied[name] for name in names)) / before
         ratios = self._ratios.setdefault(names[0], deque(maxlen=_STEPS))
