@@ -94,9 +94,13 @@ std::filesystem::path find_nccl_plugin() {
   const std::filesystem::path installed = own.parent_path() / "lib/gradwire";
   // `pip install --target` keeps only the copy in libexec. uv may link the command to an unpacked
   // wheel in its cache.
-  for (const std::filesystem::path& folder :
-       {own, installed, own.parent_path() / "libexec/gradwire",
-        own.parent_path() / "data/lib/gradwire"}) {
+  const std::array folders{
+      own,
+      installed,
+      own.parent_path() / "libexec/gradwire",
+      own.parent_path() / "data/lib/gradwire",
+  };
+  for (const std::filesystem::path& folder : folders) {
     if (own.empty() || !std::filesystem::exists(folder / kNcclPluginFile, error)) continue;
     if (folder.string().find_first_of(":;") != std::string::npos) {
       fail(ErrorKind::unsupported,

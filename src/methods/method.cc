@@ -115,7 +115,8 @@ exchange::ExchangeFactory plan_with_exempt(LossyMethod& method,
   if (layout.world <= 2 || !sends_more || method.spans_model() || method.resync_interval() > 0)
     return method.plan(layout);
   std::vector<std::size_t> groups;
-  std::uint64_t exempt = 0, total = 0;
+  std::uint64_t exempt = 0;
+  std::uint64_t total = 0;
   for (const exchange::LossyPart& part : layout.tensors) {
     exempt += groups.emplace_back(part.coder->is_exact() ? 1 : 0) * part.n;
     total += part.n;

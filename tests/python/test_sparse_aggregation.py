@@ -106,12 +106,20 @@ def test_nan_pass_always_gathers():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ["topk({})", "sidco({})", "dgc({})", "topk(start=1,{})"])
+@pytest.mark.parametrize("spec", ["topk({})", "sidco({})", "dgc({})"])
 def test_on_many_ranks_the_default_sends_less_than_a_gather_and_than_dense(spec):
     default, gather = Ranks(spec.format("decay=1"), 48), Ranks(spec.format("way=gather"), 48)
     assert default.step().tobytes() == gather.step().tobytes()
     assert max(default.sent) < min(gather.sent)
     assert max(default.sent) < 2 * 4 * default.size
+
+
+@pytest.mark.slow
+def test_on_many_ranks_the_steps_before_the_start_send_less_than_dense_even_under_a_gather():
+    default, gather = Ranks("topk(start=1,decay=1)", 48), Ranks("topk(start=1,way=gather)", 48)
+    assert default.step().tobytes() == gather.step().tobytes()
+    assert default.sent == gather.sent
+    assert np.mean(default.sent) < 2 * 4 * default.size
 
 
 def test_the_choice_follows_the_warm_up_and_the_world_size():

@@ -98,7 +98,10 @@ std::uint64_t LowRankStack::saved_bound() const {
 }
 
 void LowRankStack::load(ByteSpan bytes) {
-  if (!is_stack_) return now_.front().load(bytes);
+  if (!is_stack_) {
+    now_.front().load(bytes);
+    return;
+  }
   ByteReader in(bytes);
   const std::uint8_t version = in.u8("low_rank state, version");
   // Releases up to 0.6 factored the stack as one matrix, whose warm start fits none of these.
