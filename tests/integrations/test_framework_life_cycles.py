@@ -62,7 +62,8 @@ def check_main_process_save(rank, world, folder, specs, options):
             saving.save(folder)
         dist.barrier()
         loading.attach(model := wrapped())
-        with (case.assertLogs if rank else case.assertNoLogs)("gradwire", "WARNING"):
+        loses_residuals = rank > 0 and spec != "qsgd"
+        with (case.assertLogs if loses_residuals else case.assertNoLogs)("gradwire", "WARNING"):
             loading.load(folder)
         train(model, rank, range(4, 7), plain=True)
         assert loading.state.stats().steps == 7
