@@ -29,6 +29,7 @@ class Task(ABC):
     learning_rate: float
     metric: Literal["accuracy", "loss"] = "accuracy"
     max_norm: float | None = None  #: to which the mean gradient is clipped
+    curve_every, curve_examples = 50, 2500  #: Steps between validation scores, and their sample.
 
     @abstractmethod
     def _build(self) -> nn.Module: ...

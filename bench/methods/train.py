@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import statistics
 import time
@@ -15,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 from bench.methods.baselines import TorchFp16, TorchPowerSgd
 from bench.methods.blockwise import LAYOUTS, Sharded
 from bench.methods.finetuning import SubjectBert
+from bench.methods.long.tasks import ConvergedCnn, PretrainingGpt, WordLstm
 from bench.methods.papers import PaperDgc, PaperLgc
 from bench.methods.ranks import Dense, DenseShortMomentum, Gradwire, Shapes
 from testbed.tasks import ConstantRateCnn, DictionaryGpt, FashionCnn, Task, WideGpt
@@ -45,6 +47,9 @@ TASKS: dict[str, Task] = {
     "gpt_muon": MuonGpt(),
     "gpt_wide": WideGpt(),
     "bert": SubjectBert(),
+    "cnn_long": ConvergedCnn(),
+    "lstm_long": WordLstm(),
+    "gpt_long": PretrainingGpt(),
 }
 _BASELINES: dict[str, type[Dense]] = {
     "dense": Dense,
@@ -54,7 +59,6 @@ _BASELINES: dict[str, type[Dense]] = {
     "paper_dgc": PaperDgc,
     "paper_lgc": PaperLgc,
 }
-_CURVE_EVERY, _CURVE_EXAMPLES = 50, 2500
 _DIVERGED_NORM = 1e12
 
 
@@ -67,6 +71,7 @@ class Job:
     ranks: int = 4
     has_curve: bool = False
     tunes: bool = False  #: score on the validation split, not the test split
+    rate: float | None = None  #: It replaces the task's learning rate, and both splits are scored.
 
 
 @dataclass
@@ -158,6 +163,10 @@ class Training:
 def run(job: Job) -> Result:
     task = TASKS[job.task]
     _ = task.data  # loaded outside the timed steps
+    task = copy.copy(task)
+    task.learning_rate = job.rate or task.learning_rate
+    if "clip=" in job.spec:  # DGC clips each rank's gradient in place of the mean.
+        task.max_norm = None
     training = Training(task, job)
     model, sent = training.replicas[0].model, training.sent
     scores, cpu_s, curve = {"loss": math.nan}, 0.0, []
@@ -166,11 +175,13 @@ def run(job: Job) -> Result:
         if not training.step():
             break
         cpu_s += time.process_time() - start
-        if job.has_curve and step % _CURVE_EVERY == 0:
-            so_far = task.score(model, "validation", _CURVE_EXAMPLES)
+        if job.has_curve and step % task.curve_every == 0:
+            so_far = task.score(model, "validation", task.curve_examples)
             curve.append((step, round(so_far, 4), sum(sent)))
     else:
         scores = task.evaluate(model, "validation" if job.tunes else "test")
+        if job.rate:
+            scores |= {f"validation_{k}": v for k, v in task.evaluate(model, "validation").items()}
     return Result(
         scores={k: round(v, 4) for k, v in scores.items() if math.isfinite(scores["loss"])},
         dense_bytes=training.reducer.dense_bytes,

@@ -1,0 +1,1 @@
+"""Long training runs: DGC until convergence, and pre-training under AdamW."""
