@@ -13,7 +13,6 @@ from bench.common.tables import markdown_table, table
 from bench.nccl.run import add_contenders, positive, run_as_root
 from testbed import cuda
 from testbed.links import INTERFACE, Link, network, on_host
-from testbed.nccl import ranks
 from testbed.nccl.contender import Contender
 from testbed.nccl.torchrun import torchrun
 from testbed.training import JOBS, SCRIPT, SMALL, local_model
@@ -47,7 +46,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--jobs",
         nargs="+",
         choices=[*JOBS, "all"],
-        default=["ddp", "full", "lora", "broadcast"],
+        default=["ddp", "full", "full_bf16", "lora", "broadcast"],
         help=default,
     )
     add("--link", nargs="+", default=["1gbit"], help=f"such as 300mbit+40ms {default}")
@@ -124,7 +123,7 @@ def run(args: argparse.Namespace) -> None:
             print(table(HEADING, rows[-len(runs) :]), end="\n\n", flush=True)
     if args.output:
         args.output.write_text(
-            f"# Training jobs on NCCL {ranks.RELEASE}\n\n{provenance}\n"
+            f"# Training jobs on {cuda.releases()}\n\n{provenance}\n"
             f"The model `{Path(args.model).name}` trains in bf16 on {args.hosts} x {args.per_host} "
             "ranks. No GPU takes part: its stand-in runs on the same cores as the transports.\n\n"
             f"{markdown_table(HEADING, rows)}\n{LEGEND.format(args.warm_up)}"
@@ -136,7 +135,7 @@ def run(args: argparse.Namespace) -> None:
 
         title = (
             f"Fine-tuning {Path(args.model).name} in bf16 on {args.hosts} hosts at {links[0]}, "
-            f"with bit-identical results\nNVIDIA's NCCL {ranks.RELEASE} on a stand-in for the GPU"
+            f"with bit-identical results\n{cuda.releases()} on a stand-in for the GPU"
         )
         shown = [row for row in rows if row[1:3] == [str(links[0]), contenders[1].label]]
         draw(title, [dict(zip(HEADING, row, strict=True)) for row in shown], args.chart)

@@ -5,9 +5,8 @@
 #include <new>
 
 namespace gradwire::python {
-namespace {
 
-/// The layout of DLManagedTensorVersioned.
+/// The layout of DLManagedTensorVersioned. In an unnamed namespace, it crashes GCC 14.3.
 struct ManagedTensor {
   std::uint32_t major = 1, minor = 1;
   void* context = nullptr;
@@ -15,6 +14,8 @@ struct ManagedTensor {
   std::uint64_t flags = 0;
   nb::dlpack::dltensor tensor;
 };
+
+namespace {
 
 std::size_t width_of(nb::dlpack::dtype dtype) { return std::size_t{dtype.bits} * dtype.lanes / 8; }
 

@@ -3,15 +3,19 @@
 `runtime` has CUDA's functions, `kernels` has NCCL's kernels, and `operators` has PyTorch's.
 """
 
+import os
 import subprocess
+from importlib import metadata
 from pathlib import Path
 
 from testbed import ROOT
 
+_SUFFIX = f"-{release}" if (release := os.environ.get("CUDA_TORCH")) else ""
 RUNTIME = ROOT / "build/nccl/libcuda.so.1"
-OPERATORS = ROOT / "build/nccl/operators.so"
+OPERATORS = ROOT / f"build/nccl/operators{_SUFFIX}.so"
+_VENV = ROOT / f"build/venv-cuda{_SUFFIX}"
 #: DeepSpeed and PEFT are here.
-OPTIONAL_PACKAGES = str(ROOT / "build/venv-cuda/optional")
+OPTIONAL_PACKAGES = str(_VENV / "optional")
 #: This prefix runs a command with the CUDA build of PyTorch on the stand-in.
 ON_CUDA = str(Path(__file__).with_name("run.sh"))
 
@@ -37,3 +41,10 @@ def install() -> None:
     """Install the CUDA build of PyTorch and compile the stand-in, unless that has been done."""
     if subprocess.run([ROOT / "scripts/setup_cuda.sh"], check=False).returncode:
         raise RuntimeError("scripts/setup_cuda.sh failed")
+
+
+def releases() -> str:
+    """Name the installed PyTorch and its NCCL, for a report."""
+    folders = list(map(str, _VENV.glob("lib/*/site-packages")))
+    found = {package.name: package.version for package in metadata.distributions(path=folders)}
+    return f"PyTorch {found['torch']} with NCCL {found['nvidia-nccl-cu13']}"

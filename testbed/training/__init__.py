@@ -11,6 +11,7 @@ GPT_SHAPES = {SMALL: (256, 4), "deep": (384, 12)}
 JOBS = {
     "ddp": "DDP",
     "full": "FSDP2",
+    "full_bf16": "FSDP2, bf16 gradients",
     "lora": "FSDP2, LoRA",
     "broadcast": "Weight broadcast",
     "fsdp1": "FSDP1",

@@ -38,14 +38,20 @@ def full(task: Task) -> nn.Module:
     return _fsdp2(task, task.model())
 
 
+def full_bf16(task: Task) -> nn.Module:
+    """Without `reduce_dtype`, PyTorch 2.15 and later reduce the gradients in f32."""
+    return _fsdp2(task, task.model(), torch.bfloat16)
+
+
 def lora(task: Task) -> nn.Module:
     return _fsdp2(task, with_lora(task.model()))
 
 
-def _fsdp2(task: Task, model: nn.Module) -> nn.Module:
+def _fsdp2(task: Task, model: nn.Module, reduce_dtype: torch.dtype | None = None) -> nn.Module:
+    policy = fsdp.MixedPrecisionPolicy(torch.bfloat16, reduce_dtype)
     mesh = dist.init_device_mesh(task.device, (dist.get_world_size(),))
     for module in [*blocks(model), model]:
-        fsdp.fully_shard(module, mesh=mesh, mp_policy=fsdp.MixedPrecisionPolicy(torch.bfloat16))
+        fsdp.fully_shard(module, mesh=mesh, mp_policy=policy)
     task.train(model)
     return model
 

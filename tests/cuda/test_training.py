@@ -10,11 +10,12 @@ from testbed.training.results import load, outcome
 
 #: Bounds on the last step's share of NCCL's bytes. Gradients and activations shrink to 0.67, and
 #: weights to little. Gradients are 1/3 of the traffic under full sharding, 2/3 under ZeRO-2, which
-#: all-reduces them, and 2% with LoRA on this small model.
+#: all-reduces them, and 2% with LoRA on this small model. Widened to f32, they are half of the
+#: traffic and shrink to 0.4.
 SHARES = {
     **dict.fromkeys(["ddp", "tensor", "pipeline"], 0.75),
     "zero2": 0.55,
-    **dict.fromkeys(["full", "fsdp1", "zero3"], 0.35),
+    **dict.fromkeys(["full", "full_bf16", "fsdp1", "zero3"], 0.35),
     **dict.fromkeys(["lora", "trainer", "zero3_lora", "broadcast"], 0.07),
 }
 

@@ -10,8 +10,9 @@ from nccl.jobs import CLI, NEWEST, OLDEST, SOCKET, assert_same_bytes, gradwire, 
 
 from testbed.nccl.ranks import FOLDER, RELEASE, RankError, ask_all, join
 
-#: The releases in the wheels of PyTorch 2.2 to 2.13.
+#: The releases in the wheels of PyTorch 2.2 to 2.16, besides RELEASE.
 SHIPPED = ["2.19.3", "2.20.5", "2.21.5", "2.26.2", "2.27.3", "2.27.5", "2.28.9", "2.29.3", "2.29.7"]
+SHIPPED += ["2.32.3"]
 #: These look for a plugin only in LD_LIBRARY_PATH.
 NAME_ONLY = [OLDEST, "2.19.3", "2.20.5", "2.27.3"]
 RUNS_ALL = os.environ.get("GRADWIRE_TEST_RELEASES") == "all"

@@ -124,7 +124,7 @@ def run(args: argparse.Namespace) -> None:
         print(table(HEADING, rows[-len(args.jobs) :]), end="\n\n", flush=True)
     if args.output:
         args.output.write_text(
-            f"# Whole steps on NCCL {ranks.RELEASE}\n\n{provenance}\nA GPT of {parameters:,} "
+            f"# Whole steps on {cuda.releases()}\n\n{provenance}\nA GPT of {parameters:,} "
             f"parameters trains in bf16 on {HOSTS} x {args.per_host} ranks, on a stand-in for the "
             f"GPU.\n\n{markdown_table(HEADING, sorted(rows, key=lambda row: row[0]))}\n{LEGEND}"
         )

@@ -26,7 +26,7 @@ def has_version(needed: str) -> bool:
 
 
 def is_newer_than_tested() -> bool:
-    return has_version("2.15")
+    return has_version("2.17")
 
 
 def require_version(needed: str, feature: str) -> None:
@@ -176,7 +176,9 @@ def group_like(
         if "NCCL" in kind.__name__:
             options = dist.ProcessGroupNCCL.Options()
             options._timeout = timeout
-            backend = kind(store, rank, size, options)
+            # Since PyTorch 2.15 they connect at once, by default on the device of their rank.
+            place = [device] if has_version("2.15") else []
+            backend = kind(store, rank, size, options, *place)
         else:
             backend = kind(store, rank, size)
     group = dist.ProcessGroup(store, rank, size)
@@ -405,8 +407,8 @@ class Fsdp2Comms(NamedTuple):
 class GroupProxy:
     """A process group whose all-reduce is ``function(tensor, group, op)``.
 
-    FSDP2 calls ``dist.all_reduce`` between replicas, with no way to customise it. The proxy equals
-    its group, so that look-ups in the tables of ``torch.distributed`` succeed.
+    FSDP2 calls ``dist.all_reduce`` between replicas, which older releases let nobody replace. The
+    proxy equals its group, so that look-ups in the tables of ``torch.distributed`` succeed.
     """
 
     def __init__(self, group: Any, function: Callable[[Any, Any, Any], None]) -> None:
@@ -491,13 +493,18 @@ def fsdp2_unsharded_offsets(record: Any) -> tuple[int, ...]:
 def fsdp2_reduced_parameters(part: Any) -> list[Any]:
     """Those whose gradients the next ``post_backward`` reduces, in their order."""
     zeros = getattr(part, "reduce_scatter_unused_params", False)
+    # Since PyTorch 2.15, they are sorted by the dtype of their gradients, and include those that
+    # only have a partial sum from an earlier pass.
+    order = getattr(part, "_reduce_scatter_param_indices", range(len(part.fsdp_params)))
+    partial_sum = getattr(part, "_get_partial_reduce_grad", lambda _: None)
     return [
         p
-        for p in (part.fsdp_params if part.reduce_grads else ())
+        for p in (part.fsdp_params[index] for index in order if part.reduce_grads)
         if hasattr(p, "_unsharded_param")
         and (
             p.unsharded_accumulated_grad is not None
             or p.unsharded_param.grad is not None
+            or partial_sum(p) is not None
             or (zeros and p.unsharded_param.requires_grad)
         )
     ]
@@ -532,6 +539,11 @@ def fsdp2_comms(part: Any) -> Fsdp2Comms:
     return Fsdp2Comms(
         part._all_gather_comm, part._reduce_scatter_comm, replicas, part._all_reduce_hook
     )
+
+
+def fsdp2_all_reduce(part: Any) -> Any:
+    """The collective between replicas, which the user can replace in PyTorch 2.16."""
+    return getattr(part, "_all_reduce_comm", None)
 
 
 def fsdp2_set_comms(part: Any, comms: Fsdp2Comms) -> None:

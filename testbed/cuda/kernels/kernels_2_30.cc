@@ -83,8 +83,8 @@ Stages stages_of(const Channel& channel, const Layout& layout, Address functions
 
 }  // namespace
 
-Kernel kernel_of_2_30(const Library& nccl, int release, Address arguments) {
-  const Layout& layout = release == 232 ? kLayout232 : kLayout230;
+Kernel kernel_of_2_30(const Library& nccl, int version, Address arguments) {
+  const Layout& layout = layout_of(version);
   Address communicator = pointer_field(arguments, header::kCommunicator);
   Address functions = nccl.symbol("ncclDevFuncRowToId");
   Address first_batch = arguments + header::kSize;

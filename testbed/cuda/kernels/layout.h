@@ -58,10 +58,8 @@ inline constexpr Layout kLayout230{
         },
 };
 
-/// This release has no debug information. A dump of its structures shows these differences.
 inline constexpr Layout kLayout232 = [] {
   Layout layout = kLayout230;
-  layout.channel.size = 400;
   layout.slot = {.size = 32, .offset = 8, .message_size = 16, .has_offset = true};
   layout.work = {
       .size = 96,
@@ -73,5 +71,18 @@ inline constexpr Layout kLayout232 = [] {
   };
   return layout;
 }();
+
+/// 2.32.7 has no debug information. A dump of its structures shows this difference from 2.32.3.
+inline constexpr Layout kLayout2327 = [] {
+  Layout layout = kLayout232;
+  layout.channel.size = 400;
+  return layout;
+}();
+
+/// `version` is, for example, 23007 for 2.30.7.
+constexpr const Layout& layout_of(int version) {
+  if (version < 23200) return kLayout230;
+  return version < 23207 ? kLayout232 : kLayout2327;
+}
 
 }  // namespace cuda_on_cpu

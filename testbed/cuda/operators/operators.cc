@@ -57,7 +57,8 @@ void stand_in_replace_kernels() {
   const c10::WarningUtils::WarningHandlerGuard quiet(&ignore);
   for (const c10::OperatorName& name : c10::Dispatcher::singleton().getAllOpNames()) {
     const auto op = c10::Dispatcher::singleton().findSchema(name);
-    if (!op || !name.name.starts_with("aten::") || launches_nothing(op->schema())) continue;
+    const bool is_covered = name.name.starts_with("aten::") || name.name.starts_with("fsdp::");
+    if (!op || !is_covered || launches_nothing(op->schema())) continue;
     if (!op->hasKernelForDispatchKey(Key::CUDA)) continue;
     op->hasKernelForDispatchKey(Key::CPU) ? replace<compute>(name) : replace<decompose>(name);
   }

@@ -9,7 +9,7 @@ namespace {
 
 struct Launcher {
   const Library* nccl = nullptr;
-  int release = 0;
+  int version = 0;
   std::deque<Kernel>* queue = nullptr;
 };
 
@@ -19,10 +19,10 @@ Launcher& launcher() {
 }
 
 Kernel decode(std::vector<std::byte> arguments) {
-  const int release = launcher().release;
+  const int release = launcher().version / 100;
   if (release == 218) return kernel_of_2_18(arguments.data());
   if (release == 230 || release == 232) {
-    return kernel_of_2_30(*launcher().nccl, release, arguments.data());
+    return kernel_of_2_30(*launcher().nccl, launcher().version, arguments.data());
   }
   fail("only the kernels of NCCL 2.18, 2.30 and 2.32 are implemented");
 }
@@ -88,7 +88,7 @@ int launch_host_function(void* stream, void (*function)(void*), void* argument) 
 
 const Library& load_nccl(const std::string& path) {
   launcher().nccl = new Library(path);
-  launcher().release = launcher().nccl->version() / 100;
+  launcher().version = launcher().nccl->version();
   return *launcher().nccl;
 }
 

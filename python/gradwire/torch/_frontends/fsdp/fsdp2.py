@@ -31,6 +31,7 @@ _SETTERS = (
     "set_all_reduce_hook",
     "set_allocate_memory_from_process_group_for_comm",
     "set_custom_all_gather",
+    "set_custom_all_reduce",
     "set_custom_reduce_scatter",
     "set_symm_mem_for_comm",
 )

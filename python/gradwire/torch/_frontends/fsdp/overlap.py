@@ -40,8 +40,8 @@ class Reduction:
     is_reduce_scatter: bool  #: It then keeps the unsharded gradients in memory.
     stream: torch.Stream | None = None  #: on which FSDP2 has written the gradients
     divisor: float | None = None  #: that FSDP2 applies to a result
-    #: Each gradient, and the offset of its shard in the result.
-    targets: list[tuple[torch.Tensor, int]] = field(default_factory=list)
+    #: Each gradient, and the shape of its padded shard in the result.
+    targets: list[tuple[torch.Tensor, torch.Size]] = field(default_factory=list)
     #: Takes this rank's shards out of a result that has more than those.
     select: Callable[[torch.Tensor], torch.Tensor] = field(default=lambda result: result)
 
@@ -118,9 +118,10 @@ class Overlap:
             result = first.select(self._release().result)
             if first.divisor not in (None, 1):
                 result.div_(first.divisor)
-            for gradient, offset in first.targets:
-                local = _compat.local_tensor(gradient)
-                local.add_(result[offset : offset + local.numel()].view_as(local).to(local.dtype))
+            shards = result.split([shape.numel() for _, shape in first.targets])
+            for (gradient, shape), padded in zip(first.targets, shards, strict=True):
+                if (local := _compat.local_tensor(gradient)).numel():
+                    local.add_(padded.view(shape)[tuple(map(slice, local.shape))].to(local.dtype))
         if first.stream is not None:
             self._streams.add(first.stream)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import logging
 import math
 from collections.abc import Callable, Sequence
@@ -51,6 +50,10 @@ def _announce_missing_overlap() -> None:
         )
 
 
+def _is_pytorchs(collective: object) -> bool:
+    return collective is None or type(collective).__module__.startswith("torch.")
+
+
 def replicas_of(part: Any, replicate_group: Group | None) -> Group | None:
     """The group of a parameter group's last all-reduce, if it has several ranks."""
     groups = (replicate_group, _compat.fsdp2_process_groups(part)[2])
@@ -89,10 +92,13 @@ class Unit:
 
     def wrap(self) -> None:
         self._plain = gather, scatter, replicas, hook = _compat.fsdp2_comms(self._part)
+        all_reduce = _compat.fsdp2_all_reduce(self._part)
+        if replicas is not None and self._may_replace(all_reduce, "set_custom_all_reduce"):
+            replicas = _compat.GroupProxy(replicas, self._all_reduce)
         wrapped = _compat.Fsdp2Comms(
             self._wrapped(gather, self._all_gather, "set_custom_all_gather"),
             self._wrapped(scatter, self._reduce_scatter, "set_custom_reduce_scatter"),
-            None if replicas is None else _compat.GroupProxy(replicas, self._all_reduce),
+            replicas,
             hook if self._replicate_group is None else self._average_replicas,
         )
         _compat.fsdp2_set_comms(self._part, wrapped)
@@ -106,12 +112,15 @@ class Unit:
         self._part.finalize_backward = self._plain_finalize
 
     def _wrapped(self, plain: Any, call: Callable[..., Any], setter: str) -> Wrapper:
-        if type(plain).__module__.startswith("torch."):
-            return Wrapper(plain, call)
+        return Wrapper(plain, call if self._may_replace(plain, setter) else plain)
+
+    def _may_replace(self, plain: Any, setter: str) -> bool:
+        if _is_pytorchs(plain):
+            return True
         # The user's collective may compute anything, so it cannot be replaced.
         if self._state.options.spec.method or self.names:
             _logger.warning("%s: %s stays in use, uncompressed", setter, type(plain).__name__)
-        return Wrapper(plain, plain)
+        return False
 
     def _all_gather(
         self,
@@ -133,6 +142,7 @@ class Unit:
             return
         _announce_missing_overlap()
         is_read = self._plain.all_reduce_hook is not None or _compat.fsdp2_reads_early(part)
+        is_read |= not _is_pytorchs(_compat.fsdp2_all_reduce(part))
         has_two_hops = self._mesh_replicas is not None and self._replicate_group is not None
         self._defers = not (is_read or has_two_hops) and _compat.backward_pass_id() is not None
         self._defers &= not state.options.spec.is_blockwise  # it overlaps on FSDP2's own stream
@@ -143,11 +153,9 @@ class Unit:
         self._deferred = None
         self._plain_post_backward(*unused)
         if (deferred := self._deferred) is not None:
-            sizes = (p.padded_sharded_param_size.numel() for p in reduced)
-            gradients = [p.sharded_param.grad for p in reduced]
-            deferred.targets = list(
-                zip(gradients, itertools.accumulate(sizes, initial=0), strict=False)
-            )
+            deferred.targets = [
+                (p.sharded_param.grad, p.padded_sharded_param_size) for p in reduced
+            ]
             deferred.divisor = _compat.fsdp2_divisor(part, deferred.result.dtype)
             state.overlap.add(deferred)
             self._deferred = None
