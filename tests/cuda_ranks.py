@@ -20,12 +20,12 @@ def run(scenario, world, *arguments):
     return results
 
 
-def join(per_host=2, network="Socket", start="eager"):
-    """Replace the default group by NCCL's, and return the device, which is never device 0."""
+def join(per_host=2, network="Socket", start="eager", first_device=1):
+    """Replace the default group by NCCL's, and return the device, by default never device 0."""
     faulthandler.enable()
     rank, world = dist.get_rank(), dist.get_world_size()
     act_as_launcher(rank, world)
-    host, device = str(rank // per_host), torch.device("cuda", 1 + rank % per_host)
+    host, device = str(rank // per_host), torch.device("cuda", first_device + rank % per_host)
     os.environ.update(NCCL_HOSTID=host, GRADWIRE_NODE=host, NCCL_NET=network)
     os.environ.update(LOCAL_RANK=str(device.index), LOCAL_WORLD_SIZE=str(per_host))
     if network == "gradwire":

@@ -13,7 +13,7 @@ from testbed.nccl.ranks import join
 from testbed.nccl.torchrun import torchrun
 
 SCRIPT = [Path(__file__).with_name("doctor_job.py"), "--nccl=fsdp"]
-SCRIPT += ["--parameters=1M", "--dtype=bf16", "--step-ms=1"]
+SCRIPT += ["--parameters=1M", "--dtype=autocast", "--step-ms=1"]
 NEVER = {"GRADWIRE_NCCL_COMPRESS": "never", "GRADWIRE_NCCL_FORCE": "1"}
 
 
@@ -34,6 +34,8 @@ def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, p
     assert found["faults"] == []
     assert [timing["wrong_ranks"] for timing in found["timings"]] == [[]] * 27
     assert found["prediction"]["history_budget"] == 200_000_000
+    # The weights are in bf16, although the gradients are in f32.
+    assert found["prediction"]["history_bytes"] == 2 * (1 - 0.5 / per_host) * 2_000_000
     assert len(found["checked_shares"]) == len(found["nodes"])
     for shares in found["checked_shares"]:
         forms = {form for form, share in shares.items() if share > 0.01}

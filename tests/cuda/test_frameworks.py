@@ -57,9 +57,8 @@ def with_accelerate(version, spec, folder, earlier):
 
 
 def train(rank, world, framework, version, network, folder):
-    join(per_host=1, network=network, start="lazy")
-    os.environ["LOCAL_RANK"] = "0"  # The frameworks expect that each host has this rank.
-    torch.cuda.set_device(0)
+    # The frameworks expect that each host has the local rank 0.
+    join(per_host=1, network=network, start="lazy", first_device=0)
 
     def weights(spec, name, earlier=None):
         model = globals()[framework](version, spec, folder / name, earlier and folder / earlier)

@@ -28,15 +28,19 @@ from testbed.training.results import Result, load, outcome
 from testbed.training.task import TOKENS, Task
 
 HOSTS, WARM_UP = 2, 3
-#: For each job: the doctor's name for it, the operations per parameter and token, and the bytes per
-#: parameter that one of two ranks sends in a step.
-KINDS = {"ddp": ("ddp", 6, 2), "full": ("fsdp", 6, 3), "lora": ("lora", 4, 2)}
+#: For each job: the doctor's name and dtype for it, the operations per parameter and token, and the
+#: bytes per parameter that one of two ranks sends in a step. LoRA's few gradients do not matter.
+KINDS = {
+    "ddp": ("ddp", "bf16", 6, 2),
+    "full": ("fsdp", "autocast", 6, 4),
+    "lora": ("lora", "bf16", 4, 2),
+}
 HEADING = ["Job", "Link", "Computation", "NCCL ms", "Predicted", "Plugin ms", "Predicted"]
 HEADING += ["Speed-up", "Advised"]
 LEGEND = (
     "*Computation* is the step on a single device, over the time that NCCL's bytes take on the "
     f"link. Times are medians after {WARM_UP} steps of warm-up. *Predicted* is the error of the "
-    "doctor, which runs once on each link and is given that single-device step. *Advised* says "
+    "doctor, which runs on each link and is given that single-device step. *Advised* says "
     "whether it recommends the plugin. All losses and weights were bit-identical.\n"
 )
 
@@ -62,17 +66,17 @@ def train(
     script = [str(Path(__file__).with_name("rank.py")), args.model, str(WARM_UP + args.steps)]
     bytes_per_s = Link.parse(args.balanced).megabits * 1e6 / 8
     for job in args.jobs:
-        _, operations, sent = KINDS[job]
+        *_, operations, sent = KINDS[job]
         script.append(f"{job}={operations * TOKENS * bytes_per_s / sent}")
     with tempfile.TemporaryDirectory() as folder:
         torchrun(script, prefixes, per_host, variables, Path(folder))
         return {job: load(Path(folder), job, len(prefixes) * per_host) for job in args.jobs}
 
 
-def run_doctor(parameters: int, prefixes: list[list[str]], per_host: int) -> Findings:
+def run_doctor(parameters: int, dtype: str, prefixes: list[list[str]], per_host: int) -> Findings:
     """What the doctor measures depends neither on the kind of job nor on its computation."""
-    script = ["-m", "gradwire.doctor", "--nccl=fsdp", f"--parameters={parameters}", "--dtype=bf16"]
-    script += ["--step-ms=0", "--json"]
+    script = ["-m", "gradwire.doctor", "--nccl=fsdp", f"--parameters={parameters}"]
+    script += [f"--dtype={dtype}", "--step-ms=0", "--json"]
     with tempfile.TemporaryDirectory() as folder:
         log, _ = torchrun(
             script, prefixes, per_host, {"NCCL_SOCKET_IFNAME": INTERFACE}, Path(folder)
@@ -115,11 +119,14 @@ def run(args: argparse.Namespace) -> None:
     for link in links:
         with network(link, HOSTS) as spaces:
             prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
-            found = run_doctor(parameters, prefixes, args.per_host)
+            dtypes = {KINDS[job][1] for job in args.jobs}
+            found = {each: run_doctor(parameters, each, prefixes, args.per_host) for each in dtypes}
             plain, coded = (train(args, prefixes, args.per_host, each) for each in transports)
         for job in args.jobs:
-            described = Job(parameters, "bf16", step_s(alone[job]))
-            doctor = replace(found, job=described, kind=KINDS[job][0])
+            kind, dtype, *_ = KINDS[job]
+            doctor = replace(
+                found[dtype], job=Job(parameters, dtype, step_s(alone[job])), kind=kind
+            )
             rows.append([JOBS[job], str(link), *cells(link, plain[job], coded[job], doctor)])
         print(table(HEADING, rows[-len(args.jobs) :]), end="\n\n", flush=True)
     if args.output:

@@ -80,7 +80,13 @@ def _parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--nccl", choices=KINDS, help="check the NCCL plugin, for this kind of job")
     add("--parameters", type=_parameters, required=True, help="trained, or all for lora: 1.3B")
-    add("--dtype", choices=DTYPES, required=True, help="autocast: float32 weights, bf16 compute")
+    add(
+        "--dtype",
+        choices=DTYPES,
+        required=True,
+        help="autocast: bf16 computation and float32 gradients, as under FSDP2's bf16 policy since "
+        "PyTorch 2.15; sharded weights then travel in bf16",
+    )
     add("--step-ms", type=_duration, required=True, help="on one device, without communication")
     add("--specs", type=_spec, nargs="+", default=SPECS, help=f"default: {' '.join(SPECS)}")
     add("--device", help="a device type; default: the accelerator, if there is one")
@@ -150,8 +156,6 @@ def main(arguments: list[str] | None = None) -> int:
     args = parser.parse_args(arguments)
     if args.nccl and (args.specs != SPECS or args.backend not in (None, "nccl")):
         parser.error("--specs and --backend are for attach(), and do not apply with --nccl")
-    if args.nccl not in (None, "ddp") and args.dtype == "autocast":
-        parser.error(f"--nccl {args.nccl} needs the --dtype in which weights travel, such as bf16")
     if not {"RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= set(os.environ):
         parser.error("start it with torchrun on all nodes of the job; see --help")
     if is_disabled():

@@ -104,7 +104,6 @@ def test_under_nccl_the_plugin_is_the_first_advice(backend, step_s, is_advised):
         ("--timeout 0", "--timeout: expected a positive"),
         ("--specs zip", "zip"),
         ("--nccl ddp --specs qsgd", "do not apply with --nccl"),
-        ("--nccl fsdp --dtype autocast", "in which weights travel"),
         ("", "start it with torchrun"),
     ],
 )

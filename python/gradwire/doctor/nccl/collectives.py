@@ -33,6 +33,12 @@ _SCALE, _UPDATE = 0.02, 1e-5
 _TORCH_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 
+def dtype_of(job: Job, operation: str) -> str:
+    """With autocast only the gradients are in float32, and weights and activations in bf16."""
+    is_reduction = operation in ("all-reduce", "reduce-scatter")
+    return "bf16" if job.dtype == "autocast" and not is_reduction else job.dtype
+
+
 class Sample(NamedTuple):
     """What one rank found for one case and size."""
 
@@ -66,7 +72,8 @@ class Collectives:
         sizes = (_SMALL * self._world, _MEDIUM * self._world, large)
         for index, (elements, (operation, data)) in enumerate(itertools.product(sizes, CASES)):
             count = elements // self._world if operation == "all-gather" else elements
-            sources = self._sources(data, count, seed=index * self._world + dist.get_rank())
+            seed = index * self._world + dist.get_rank()
+            sources = self._sources(data, dtype_of(self._job, operation), count, seed)
             # A pause between steps would let a rate-limited link save up for a burst.
             steps = [self._step(operation, source) for source in list(sources)]
             digest = hashlib.sha256()
@@ -76,7 +83,7 @@ class Collectives:
             del steps
             yield Sample(operation, data, elements, seconds, digest.hexdigest())
 
-    def _sources(self, data: str, count: int, seed: int) -> Iterator[Tensor]:
+    def _sources(self, data: str, dtype: str, count: int, seed: int) -> Iterator[Tensor]:
         """Only weights recur, since the plugin would send any other repetition as a reference."""
         generator = torch.Generator(self._device).manual_seed(seed)
 
@@ -88,9 +95,9 @@ class Collectives:
                 values = normal(_SCALE)
             elif data == UPDATED:
                 values += normal(_UPDATE)
-            if data == NEW and self._job.dtype == "autocast":
+            if dtype == "autocast":
                 values = values.bfloat16()
-            yield values.to(self._dtype, copy=True)
+            yield values.to(_TORCH_DTYPES.get(dtype, torch.float32), copy=True)
 
     def _step(self, operation: str, source: Tensor) -> tuple[Tensor, float]:
         self._on_progress()

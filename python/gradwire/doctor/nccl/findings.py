@@ -8,7 +8,7 @@ from statistics import median
 
 from gradwire.doctor.examination import WORTHWHILE
 from gradwire.doctor.job import DTYPES, Cost, Job
-from gradwire.doctor.nccl.collectives import FROZEN, NEW, UPDATED
+from gradwire.doctor.nccl.collectives import FROZEN, NEW, UPDATED, dtype_of
 from gradwire.doctor.nccl.runs import FORCED, PLAIN, PLUGIN, SOCKET_THREADS, THREADED, Run
 
 KINDS = ("ddp", "fsdp", "lora", "broadcast")
@@ -168,7 +168,7 @@ def _predict(found: Findings) -> Prediction:
     # A node keeps the weights that it receives, and those that it sends if they change.
     passing, relays = 1 - 1 / found.ranks, len(found.nodes) > 2
     copies = {"ddp": 0, "fsdp": 2 * passing, "lora": passing, "broadcast": 2 if relays else 1}
-    needed = int(copies[found.kind] * job.parameters * DTYPES[job.dtype])
+    needed = int(copies[found.kind] * job.parameters * DTYPES[dtype_of(job, "all-gather")])
     budget = min(node.history_budget for node in found.nodes)
     kept = min(budget / needed, 1) if needed else 1
     within_budget = {

@@ -6,6 +6,7 @@ import json
 from dataclasses import asdict
 
 from gradwire.doctor.job import DTYPES
+from gradwire.doctor.nccl.collectives import dtype_of
 from gradwire.doctor.nccl.findings import Findings
 from gradwire.doctor.report import table
 
@@ -43,7 +44,7 @@ def _nodes(found: Findings) -> list[str]:
 def _timings(found: Findings) -> list[str]:
     rows = [["Collective", "Data", "Bytes", "NCCL ms", "Threaded", "Plugin ms", "Speed-up", "Bits"]]
     for t in found.timings:
-        size = f"{t.elements * DTYPES[found.job.dtype]:,}"
+        size = f"{t.elements * DTYPES[dtype_of(found.job, t.operation)]:,}"
         figures = [f"{1e3 * seconds:.2f}" for seconds in (t.plain_s, t.threaded_s, t.plugin_s)]
         figures.append(f"{t.plain_s / t.plugin_s:.2f}")
         rows.append([t.operation, t.data, size, *figures, "WRONG" if t.wrong_ranks else "equal"])

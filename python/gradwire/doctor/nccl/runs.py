@@ -100,7 +100,6 @@ def be_child(job: Job, own_device: Callable[[], torch.device], timeout_s: float)
     address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     store = dist.PrefixStore(name, dist.TCPStore(address, port, is_master=False, timeout=timeout))
     rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    dist.init_process_group("nccl", store=store, rank=rank, world_size=world, timeout=timeout)
     run.system["device"] = device.type
     if device.type == "cuda":
         run.system["device"] = torch.cuda.get_device_name(device)
@@ -115,6 +114,12 @@ def be_child(job: Job, own_device: Callable[[], torch.device], timeout_s: float)
         Path(path).touch()
 
     meet("started")
+    show_progress()
+    # Since PyTorch 2.15 this connects at once, so it needs the device and may hang.
+    bound = {"device_id": device} if device.type != "cpu" and torch.__version__ >= "2.15" else {}
+    dist.init_process_group(
+        "nccl", store=store, rank=rank, world_size=world, timeout=timeout, **bound
+    )
     collectives = Collectives(job, device, show_progress)
     run.samples = list(collectives.measure(elements or collectives.choose_size()))
     Path(path).write_text(run.as_json())
