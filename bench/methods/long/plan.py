@@ -27,18 +27,19 @@ def error(task: str, result: Result) -> float:
     return result.scores["validation_loss"]
 
 
+def job(task: str, spec: str, rate: float | None, seed: int) -> Job:
+    return Job(task, spec, seed, TASKS[task].steps, has_curve=True, rate=rate)
+
+
 def run_spec(results: Results, task: str, spec: str, first_rate: float) -> float:
     """Search the best rate with the first seed, run the other seeds at it, and return it."""
 
-    def job(rate: float, seed: int) -> Job:
-        return Job(task, spec, seed, TASKS[task].steps, has_curve=True, rate=rate)
-
     def error_at(rate: float) -> float:
-        study.run_missing([first := job(rate, SEEDS[task][0])], results)
+        study.run_missing([first := job(task, spec, rate, SEEDS[task][0])], results)
         return error(task, results.runs[first])
 
     best = rates.search(first_rate, error_at)
-    study.run_missing([job(best, seed) for seed in SEEDS[task]], results)
+    study.run_missing([job(task, spec, best, seed) for seed in SEEDS[task]], results)
     return best
 
 
