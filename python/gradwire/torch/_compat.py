@@ -40,7 +40,7 @@ def require_members(owner: object, names: str, feature: str) -> None:
         if not hasattr(owner, name):
             raise ArgumentError(
                 f"{feature} does not work with PyTorch {torch.__version__}, whose "
-                f"{type(owner).__name__} has no {name}; upgrade gradwire, or use PyTorch 2.13"
+                f"{type(owner).__name__} has no {name}; upgrade gradwire, or use PyTorch 2.16"
             )
 
 

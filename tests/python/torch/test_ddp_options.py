@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 KNOWN = set(inspect.signature(DistributedDataParallel).parameters)
 VIEW, UNUSED = {"gradient_as_bucket_view": True}, {"find_unused_parameters": True}
 SKIP = {**UNUSED, "skip_all_reduce_unused_params": True}
+LAZY = {"lazy_bucket_allocation": True}
 ACTIVE = {"divide_by_initial_world_size": False}
 # Options of DDP, and of the training loop.
 CASES = [
@@ -35,6 +36,11 @@ CASES = [
     ({"static_graph": True, **VIEW}, {"set_to_none": False}),
     ({"batched_grad_copy": True}, {}),
     ({"batched_grad_copy": True, **VIEW}, {"set_to_none": False}),
+    (LAZY, {"accumulate": True}),
+    (LAZY | VIEW, {}),
+    (LAZY | VIEW, {"accumulate": True}),
+    (LAZY | VIEW, {"set_to_none": False}),
+    (LAZY | VIEW | UNUSED, {"used": lambda rank, step: [(rank + step) % 4, step % 4]}),
     (VIEW, {}),
     (VIEW, {"accumulate": True}),
     (VIEW, {"set_to_none": False}),

@@ -205,9 +205,14 @@ def check_loops(rank, world):
         backward(model.run, x)
 
     def pipelined(model, x):  # as torch.distributed.pipelining reduces
+        if is_manual := hasattr(model, "finalize_backward"):
+            model.set_manual_backward_finalization(True)
         model.set_requires_gradient_sync(False)
         backward(model, x)
         model.set_requires_gradient_sync(True)
+        if is_manual:
+            model.finalize_backward()
+            return
         for module in fsdp2_modules(model):
             fsdp2_parameter_groups(module)[0].post_backward()
         model._get_fsdp_state()._root_post_backward_final_callback()

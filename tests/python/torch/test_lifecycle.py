@@ -83,6 +83,7 @@ def check_dropped_fsdp2(rank, world):
         optimizer.step()
         dist.barrier()
 
+    gradient(make_model(), rank)  # A CUDA build starts autograd's threads in the first pass.
     before = resources()
     for spec in ("lossless", "qsgd"):
         train(spec)

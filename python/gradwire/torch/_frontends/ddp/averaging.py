@@ -45,6 +45,10 @@ class Averaging:
         self._model = None if model is None else weakref.ref(model)
         self._rank, self._world, self._matches_ddp = rank, world, matches_ddp and world > 2
         self._was_in_bucket: dict[int, bool] = {}
+        #: With lazy buckets, the order in which the latest backward pass has finished gradients.
+        self._order: dict[int, int] = {}
+        self._pass: int | None = None
+        self._is_lazy = _compat.ddp_option(model, "lazy_bucket_allocation")
         self._handles = []
         if self._matches_ddp and _compat.ddp_option(model, "gradient_as_bucket_view"):
             trained = [p for p in model.parameters() if p.requires_grad]
@@ -60,21 +64,24 @@ class Averaging:
         divided = self._divided(ddp) if counts or _rounds(self._world) else None
         if divided is None and not counts:
             return lambda *_: Scale(self._world)
+        is_lazy = self._is_lazy and bool(self._handles)
+        adopted = partial(_adopted, self._order, self._was_in_bucket)
         active = [0] * self._world
         active[self._rank] = int(not counts or _compat.backward_pass_id() is not None)
         joined: list[int] = []
 
         def scale(parameters: Sequence[Any], maximum: Maximum) -> Scale:
-            joined[:] = joined or maximum([int(bool(divided)), *active])
+            joined[:] = joined or maximum([int(bool(divided) or is_lazy), *active])
             any_divides, divisor = joined[0], sum(joined[1:])
             if any_divides and _rounds(divisor):
-                return Scale(divisor, partial(_scale, divisor, divided or frozenset(), parameters))
+                own = (divided or frozenset()) | (adopted(parameters) if is_lazy else set())
+                return Scale(divisor, partial(_scale, divisor, own, parameters))
             return Scale(divisor)
 
         return scale
 
     def end_step(self) -> None:
-        self._was_in_bucket.clear()
+        self._was_in_bucket = {}  # The step's buckets may still read the old one.
 
     def close(self) -> None:
         for handle in self._handles:
@@ -91,6 +98,23 @@ class Averaging:
     def _note(self, parameter: Any) -> None:
         """Runs just before DDP, which points every gradient at its bucket."""
         self._was_in_bucket[id(parameter)] = _is_in_bucket(parameter)
+        if self._is_lazy:
+            if self._pass != (current := _compat.backward_pass_id()):
+                self._pass, self._order = current, {}
+            self._order[id(parameter)] = len(self._order)
+
+
+def _adopted(
+    order: dict[int, int], was_in_bucket: dict[int, bool], parameters: Sequence[Any]
+) -> set[int]:
+    """A lazy bucket takes in the gradients that exist when its first parameter is ready.
+
+    Unused parameters are ready as soon as the pass has its first gradient.
+    """
+    used = {order[id(p)]: id(p) for p in parameters if id(p) in order}
+    first = min(used) if len(used) == len(parameters) else 0
+    earlier = {id(p) for p in parameters if was_in_bucket.get(id(p), True)}
+    return earlier | {used[first]} if first in used else earlier
 
 
 def _is_in_bucket(parameter: Any) -> bool:
