@@ -1,7 +1,8 @@
-"""The manual's chart of what real jobs gain."""
+"""The charts of what real jobs gain."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import mean
 
 from matplotlib.figure import Figure
 
@@ -24,3 +25,27 @@ def draw(title: str, rows: Sequence[Mapping[str, str]], path: Path) -> None:
         axes.margins(x=0.12)
         axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(path, dpi=130)
+
+
+def draw_steps(title: str, rows: Sequence[Mapping[str, str]], path: Path) -> None:
+    """Take the rows of the table of whole steps, by their headings. Each link is a group."""
+    figure = Figure(figsize=(8, 3.8), layout="constrained")
+    axes = figure.add_subplot()
+    links, jobs = (list(dict.fromkeys(row[key] for row in rows)) for key in ("Link", "Job"))
+    width, colors = 0.8 / len(jobs), ["#9ecae1", "#4292c6", "#08306b"]
+    for index, job in enumerate(jobs):
+        own = [row for row in rows if row["Job"] == job]
+        places = [links.index(row["Link"]) + (index + 0.5) * width - 0.4 for row in own]
+        gains = [float(row["Speed-up"]) for row in own]
+        bars = axes.bar(places, gains, 0.95 * width, label=job, color=colors[index])
+        axes.bar_label(bars, fmt="{:.2f}", padding=2)
+    ratios = [mean(float(r["Communication"]) for r in rows if r["Link"] == link) for link in links]
+    axes.set_xticks(range(len(links)), [f"{ratio:.2g} times as long" for ratio in ratios])
+    axes.axhline(1, color="#e69f00", label="plain NCCL", zorder=0)
+    axes.set_xlabel("How long communication takes on plain NCCL, compared with computation")
+    axes.set_ylabel("Speed-up of a whole step")
+    axes.set_title(title, loc="left", fontsize=10)
+    axes.margins(y=0.1)
+    axes.legend(frameon=False)
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.savefig(path, dpi=120)

@@ -42,11 +42,11 @@ def make_parser() -> argparse.ArgumentParser:
 def train(args: argparse.Namespace, variables: dict[str, str], *options: str) -> list[Result]:
     """Return the results of host 0's ranks."""
     with network(Link.parse(args.link), HOSTS) as spaces, tempfile.TemporaryDirectory() as folder:
-        script = [SCRIPT, folder, "full", f"--model={local_model(args.model)}", *options]
+        script = [SCRIPT, folder, "full_bf16", f"--model={local_model(args.model)}", *options]
         prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
         variables = variables | cuda.REUSE_MEMORY | {"NCCL_SOCKET_IFNAME": INTERFACE}
         torchrun(script, prefixes, args.per_host, variables, Path(folder), 600 + 60 * args.steps)
-        return load(Path(folder), "full", args.per_host)
+        return load(Path(folder), "full_bf16", args.per_host)
 
 
 def run(args: argparse.Namespace) -> None:

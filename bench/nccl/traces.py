@@ -16,7 +16,7 @@ from testbed.nccl import ranks
 from testbed.training import SMALL, local_model
 
 KINDS = {"fsdp": "FSDP", "zero3": "ZeRO-3", "lora": "LoRA", "dpo": "DPO", "rl": "RL broadcast"}
-RECIPES = {"fsdp": "full", "zero3": "zero3", "lora": "lora", "rl": "broadcast"}
+RECIPES = {"fsdp": "full_bf16", "zero3": "zero3", "lora": "lora", "rl": "broadcast"}
 RECORDED_STEPS = 5
 #: A trace has no embedding that is gathered only once, and no small tensors.
 TOLERANCE = 0.1

@@ -22,8 +22,9 @@ EVALUATED_STEPS = (10, 25, 50)
 def sharded_model() -> nn.Module:
     model = GPT2LMHeadModel.from_pretrained(MODEL, use_cache=False).eval().cuda()
     mesh = dist.init_device_mesh("cuda", (dist.get_world_size(),))
+    policy = fsdp.MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.bfloat16)
     for module in [*model.transformer.h, model]:
-        fsdp.fully_shard(module, mesh=mesh, mp_policy=fsdp.MixedPrecisionPolicy(torch.bfloat16))
+        fsdp.fully_shard(module, mesh=mesh, mp_policy=policy)
     return model
 
 

@@ -21,7 +21,7 @@ from testbed.nccl.contender import Contender
 from testbed.training import JOBS, local_model
 from testbed.training.results import WARM_UP
 
-RECORDED_JOBS, UNSHAPED = ["ddp", "full", "lora"], "unshaped"
+RECORDED_JOBS, UNSHAPED = ["ddp", "full_bf16", "lora"], "unshaped"
 BUDGET_SECONDS = 8
 HEADING = [
     "Job",

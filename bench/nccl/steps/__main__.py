@@ -35,11 +35,11 @@ KINDS = {
     "full": ("fsdp", "autocast", 6, 4),
     "lora": ("lora", "bf16", 4, 2),
 }
-HEADING = ["Job", "Link", "Computation", "NCCL ms", "Predicted", "Plugin ms", "Predicted"]
+HEADING = ["Job", "Link", "Communication", "NCCL ms", "Predicted", "Plugin ms", "Predicted"]
 HEADING += ["Speed-up", "Advised"]
 LEGEND = (
-    "*Computation* is the step on a single device, over the time that NCCL's bytes take on the "
-    f"link. Times are medians after {WARM_UP} steps of warm-up. *Predicted* is the error of the "
+    "*Communication* is the time that NCCL's bytes take on the link, over the step on a single "
+    f"device. Times are medians after {WARM_UP} steps of warm-up. *Predicted* is the error of the "
     "doctor, which runs on each link and is given that single-device step. *Advised* says "
     "whether it recommends the plugin. All losses and weights were bit-identical.\n"
 )
@@ -57,6 +57,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--per-host", type=int, choices=range(1, 9), default=1, help=f"ranks per host {default}")
     add("--steps", type=positive, default=3, help=f"steps after the warm-up {default}")
     add("--output", type=Path, help="also write the table to this Markdown file")
+    add("--chart", type=Path, help="draw the speed-ups in this PNG file")
     return parser
 
 
@@ -96,7 +97,7 @@ def cells(link: Link, plain: list[Result], coded: list[Result], doctor: Findings
         raise RuntimeError(f"the results differ, or the doctor has failed. {doctor.advice}")
     link_s = mean(plain[0].sent_bytes[WARM_UP:]) * 8 / (link.megabits * 1e6)
     return [
-        f"{doctor.job.compute_s / link_s:.2f}",
+        f"{link_s / doctor.job.compute_s:.2f}",
         f"{1e3 * step_s(plain):.0f}",
         f"{doctor.prediction.plain_s / step_s(plain) - 1:+.0%}",
         f"{1e3 * step_s(coded):.0f}",
@@ -135,6 +136,12 @@ def run(args: argparse.Namespace) -> None:
             f"parameters trains in bf16 on {HOSTS} x {args.per_host} ranks, on a stand-in for the "
             f"GPU.\n\n{markdown_table(HEADING, sorted(rows, key=lambda row: row[0]))}\n{LEGEND}"
         )
+    if args.chart:
+        from bench.nccl.chart import draw_steps
+
+        title = f"gradwire nccl on emulated links, with bit-identical results\n{cuda.releases()}"
+        shown = [dict(zip(HEADING, row, strict=True)) for row in rows]
+        draw_steps(f"{title}, on a stand-in for the GPU", shown, args.chart)
 
 
 if __name__ == "__main__":
