@@ -72,10 +72,13 @@ test-nccl-all: build  ## the same with larger nodes, all releases and Slurm
 	@GRADWIRE_TEST_RELEASES=all scripts/test_nccl.sh --sweep
 
 .PHONY: test-cuda test-cuda-all
-test-cuda: build  ## the CUDA build of PyTorch, without a GPU (x86-64; installs 5.5 GB)
+test-cuda: build  ## the CUDA build of PyTorch, without a GPU (x86-64; installs 11 GB)
 	@scripts/test_cuda.sh
+	@# This is the last release whose backend is the old ProcessGroupNCCL.
+	@CUDA_TORCH=2.14.1 scripts/test_cuda.sh \
+		-k 'test_node_group or watchdog or fsdp2-topk or leaves_the_step or (kind_of_start and lazy)'
 
-test-cuda-all: build  ## the same with eight GPUs per node, a pretrained model and all of test-gpu
+test-cuda-all: build  ## the newest with eight GPUs per node, a pretrained model and all of test-gpu
 	@scripts/test_cuda.sh --sweep
 
 .PHONY: test-networks
@@ -92,13 +95,14 @@ test-gpu: build  ## the NCCL plugin and the accelerator scenarios on real device
 	@scripts/test_gpu.sh $(DEVICE)
 
 .PHONY: wheel
-wheel:  ## a portable wheel, in dist/
-	@scripts/setup.sh wheel
+wheel:  ## a wheel for glibc 2.28, in dist/ (needs micromamba); WHEEL_PYTHON=3.11, WHEEL_ARCH=aarch64
+	@# A wheel for another architecture takes its type stub from the native build.
+	@[ "$${WHEEL_ARCH:-$$(uname -m)}" = "$$(uname -m)" ] || $(MAKE) build
 	@scripts/build_wheel.sh dist $(BUILD_ARGS)
 
-test-wheel: build  ## audit the portable wheel, install it outside the checkout and use it
+test-wheel: build  ## build that wheel, and use it on glibc 2.28 and outside the checkout
 	@scripts/setup.sh wheel
-	@scripts/test_wheel.sh -DGRADWIRE_COMPACT_FALLBACK=ON $(BUILD_ARGS)
+	@scripts/test_wheel.sh
 
 test-arm:  ## tests of what differs by CPU, built for 64-bit ARM, under qemu (slow)
 	@scripts/setup.sh arm
@@ -129,7 +133,7 @@ bench-nccl: build  ## all-reduce and training jobs on NCCL (needs root); with NC
 	$(if $(NCCL_ARGS),,$(PYTHON) -m bench.nccl.jobs --output bench/results/nccl/jobs.md \
 		--chart bench/results/nccl/jobs.png)
 
-reproduce: build  ## the published results (about 6 CPU hours); PARTS="codec ...", NDZIP=PROGRAM
+reproduce: build  ## the published results (about 9 CPU hours); PARTS="codec ...", NDZIP=PROGRAM
 	@scripts/setup.sh data links
 	@NDZIP="$(NDZIP)" scripts/reproduce.sh $(PARTS)
 

@@ -11,9 +11,6 @@ if(CMAKE_SYSTEM_NAME STREQUAL "Linux" AND NOT GRADWIRE_SANITIZE AND NOT BUILD_SH
   foreach(target gradwire_cli gradwire_nccl_plugin _core)
     if(TARGET ${target} AND GRADWIRE_HAS_STATIC_LIBSTDCXX)
       target_link_options(${target} PRIVATE -static-libstdc++)
-      if(SKBUILD) # A wheel may be installed on an older system than the one that built it.
-        target_sources(${target} PRIVATE cmake/arc4random.c)
-      endif()
     endif()
   endforeach()
   if(TARGET _core)

@@ -25,14 +25,20 @@ target_compile_definitions(_core PRIVATE GRADWIRE_VERSION="${PROJECT_VERSION}")
 target_link_libraries(_core PRIVATE gradwire_tcp gradwire_files gradwire_deps::fmt)
 gradwire_warnings(_core)
 
-# Imported from its own folder, where no module of ours can hide one of the standard library.
-nanobind_add_stub(
-  _core_stub
-  MODULE _core
-  OUTPUT ${gradwire_python_dir}/_core.pyi
-  PYTHON_PATH ${gradwire_python_dir}
-  DEPENDS _core)
-add_custom_target(gradwire_python ALL DEPENDS _core_stub)
+add_custom_target(gradwire_python ALL)
+add_dependencies(gradwire_python _core)
+if(CMAKE_CROSSCOMPILING) # The extension cannot be imported, so the stub of a native build serves.
+  configure_file(python/gradwire/_core.pyi ${gradwire_python_dir}/_core.pyi COPYONLY)
+else()
+  # Imported from its own folder, where no module of ours can hide one of the standard library.
+  nanobind_add_stub(
+    _core_stub
+    MODULE _core
+    OUTPUT ${gradwire_python_dir}/_core.pyi
+    PYTHON_PATH ${gradwire_python_dir}
+    DEPENDS _core)
+  add_dependencies(gradwire_python _core_stub)
+endif()
 add_dependencies(gradwire_product gradwire_python)
 
 if(GRADWIRE_PYTHON_INPLACE)

@@ -1,55 +1,67 @@
 #!/usr/bin/env bash
-# scripts/test_wheel.sh [cmake arguments]: build the portable wheel, audit it, install it outside the
-# checkout and use it. It needs `scripts/setup.sh wheel`.
-# With the arguments of the release build, ccache already has nearly all of its objects.
+# scripts/test_wheel.sh builds the wheel of `make wheel`, and uses it in a root that has nothing but
+# glibc 2.28 and a later Python. With WHEEL_ARCH=aarch64 that runs under emulation. It then trains
+# with a wheel for the Python of .venv, which has PyTorch. It needs `scripts/setup.sh wheel`.
 # With WHEEL_MODEL=pretrained, the README's first command fine-tunes DistilGPT2 on 2 x 2 ranks.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-root=$PWD
+root=$PWD architecture=${WHEEL_ARCH:-$(uname -m)} later_python=3.14
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 pip=("$root/.venv/bin/python" -m pip --disable-pip-version-check --quiet)
 
-scripts/build_wheel.sh "$work" "$@"
-cp tests/wheel_training.py "$work"
+WHEEL_PYTHON=3.12 scripts/build_wheel.sh "$work"
+scripts/setup_wheel.sh "$architecture" 3.12 $later_python
+tools=$(realpath build/wheel-tools)
+runtime=$tools/run-$architecture-$later_python
+cp tests/wheel_{plugin,training}.py "$work"
+cp tests/data/gpt-bf16-mid-r0.safetensors "$work/sample.safetensors"
 cd "$work"
 
-# This machine has libraries that a user's may lack, so running the wheel cannot reveal them.
-"$root/.venv/bin/python" -m auditwheel show --json gradwire-*.whl >audit.json
-"$root/.venv/bin/python" - <<'PY'
-import json, platform, zipfile
-audit = json.load(open("audit.json"))
-wheel, tag = audit["wheel"], audit["overall_tag"]
-assert not audit["external_libs"], f"the wheel needs {audit['external_libs']}"
-assert tag.startswith("manylinux") and tag in wheel, f"{wheel} is only fit for {tag}"
-if platform.libc_ver() == ("glibc", "2.36"):  # The manual promises this tag on Debian 12.
-    assert tag.startswith("manylinux_2_34_"), audit["versioned_symbols"]
-assert any(name.endswith("/THIRD_PARTY_NOTICES") for name in zipfile.ZipFile(wheel).namelist())
-PY
+"${pip[@]}" install --no-compile --target "a target" --python-version $later_python \
+  --only-binary :all: --platform "manylinux_2_28_$architecture" \
+  gradwire-*-cp312-abi3-manylinux_2_28_"$architecture".whl
+test -f "a target"/gradwire-*.dist-info/licenses/THIRD_PARTY_NOTICES
+if readelf --dynamic "a target"/{bin/gradwire,gradwire/*.so,libexec/*/*.so} | grep PATH; then
+  echo "test-wheel: the wheel searches folders of the machine that built it" >&2
+  exit 1
+fi
 
-"$root/.venv/bin/python" -m venv --without-pip env
-"${pip[@]}" --python env/bin/python install --no-compile gradwire-*.whl
+# The root has a network of its own, and takes libgcc from that Python's folder.
+emulator=()
+[ "$architecture" = "$(uname -m)" ] || emulator=("$(command -v "qemu-$architecture-static")")
+glibc=$(echo "$tools/$architecture"/*/sysroot/lib64)
+on_old_glibc() {
+  bwrap --unshare-net --clearenv --proc /proc --dev /dev --ro-bind /sys /sys --bind "$work" "$work" \
+    --ro-bind "$glibc" /lib64 --symlink lib64 /lib --ro-bind "$runtime" "$runtime" \
+    --ro-bind "$root/testbed" /project/testbed ${emulator:+--ro-bind "$emulator" "$emulator"} \
+    --setenv LD_LIBRARY_PATH "$runtime/lib" --setenv PYTHONPATH "$work/a target:/project" \
+    --setenv NCCL_SOCKET_IFNAME lo --setenv GRADWIRE_NCCL_COMPRESS always "${emulator[@]}" "$@"
+}
+command="$work/a target/bin/gradwire"
 
-sample=$root/tests/data/gpt-bf16-mid-r0.safetensors
-env/bin/gradwire compress "$sample" -o sample.gw
-env/bin/gradwire decompress sample.gw -o sample.safetensors
-cmp "$sample" sample.safetensors
-env/bin/python -c 'import gradwire; gradwire.load("sample.gw")' # still without PyTorch
+on_old_glibc "$command" compress sample.safetensors -o sample.gw
+on_old_glibc "$command" decompress sample.gw -o - | cmp sample.safetensors -
+"$root/build/release/gradwire" compress sample.safetensors -o - | cmp sample.gw -
 
 # The wheel has its own build of libzip, which must find the members of a zip file.
-env/bin/python -c 'import numpy; numpy.savez("arrays.npz", weight=numpy.ones(4096, "f4"))'
-env/bin/gradwire compress arrays.npz -o arrays.gw
-env/bin/gradwire decompress arrays.gw -o - | cmp arrays.npz -
-env/bin/python -c 'import gradwire; assert gradwire.load("arrays.gw")["weight"].sum() == 4096'
+"$root/.venv/bin/python" -c 'import numpy; numpy.savez("arrays.npz", weight=numpy.ones(4096, "f4"))'
+on_old_glibc "$command" compress arrays.npz -o arrays.gw
+on_old_glibc "$command" decompress arrays.gw -o - | cmp arrays.npz -
+on_old_glibc "$command" nccl --force -- "${emulator[@]}" "$runtime/bin/python" wheel_plugin.py
+[ -z "${emulator:-}" ] || exit 0
+on_old_glibc "$runtime/bin/python" -m gradwire --version
+
+version=$("$root/.venv/bin/python" -c 'import sys; print(f"3.{min(sys.version_info.minor, 12)}")')
+WHEEL_PYTHON=$version "$root/scripts/build_wheel.sh" "$work/native"
+"$root/.venv/bin/python" -m venv --without-pip env
+"${pip[@]}" --python env/bin/python install --no-compile native/gradwire-*.whl
 
 # The wheel's command finds the wheel's plugin, and the loader accepts it under NCCL's name for it.
 env/bin/gradwire nccl --force -- env/bin/python -c '
 import ctypes, os
 ctypes.CDLL("libnccl-net-" + os.environ["NCCL_NET_PLUGIN"] + ".so").ncclNetPlugin_v6
 assert os.getcwd() + "/env/lib/gradwire/libnccl-net" in open("/proc/self/maps").read()'
-"${pip[@]}" install --no-compile --no-deps --target "a target" gradwire-*.whl
-PYTHONPATH="$PWD/a target" env/bin/python -m gradwire nccl --force -- \
-  sh -c 'test "$NCCL_ENV_PLUGIN" = "$PWD/a target/libexec/gradwire/libnccl-net-gradwire.so"'
 if [ "$(uname -m)" = x86_64 ]; then
   GRADWIRE_CLI=$PWD/env/bin/gradwire "$root/scripts/test_nccl.sh" -q -k the_command_selects
   GRADWIRE_PREFIX=$PWD/env "$root/scripts/test_cuda.sh" -q -s --sweep \

@@ -29,14 +29,13 @@ jobs:
     if: github.ref_type == 'tag'
     needs: check
     runs-on: ${{ matrix.runner }}
-    container: debian:12
     timeout-minutes: 90
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     steps:
-      - run: apt-get update && apt-get install --yes ca-certificates git make
       - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
       - run: make wheel
       - uses: actions/upload-artifact@v4
         with:

@@ -1,0 +1,84 @@
+#!/usr/bin/env bash
+# scripts/setup_wheel.sh ARCHITECTURE PYTHON [LATER_PYTHON] installs what builds a wheel into
+# build/wheel-tools, and needs micromamba but no root. With GRADWIRE_CI_CACHE the tools are kept
+# there, and serve every clone on the machine.
+#   ARCHITECTURE/     GCC and glibc 2.28 for x86_64 or aarch64, from conda-forge
+#   python-PYTHON/    that Python, with the packages that build and audit a wheel
+#   sources/          the C and C++ libraries, on Debian; elsewhere CMake downloads them
+#   run-*/            the later Python for that architecture, on which the wheel is tested
+set -euo pipefail
+architecture=$1 python=$2 later_python=${3:-}
+cd "$(dirname "$0")/.."
+case $architecture in
+  x86_64) platform=linux-64 ;;
+  aarch64) platform=linux-aarch64 ;;
+  *) echo "wheel: the architecture must be x86_64 or aarch64, not '$architecture'" >&2 && exit 2 ;;
+esac
+if ! command -v micromamba >/dev/null; then
+  echo "wheel: needs micromamba (https://mamba.readthedocs.io) to install a compiler for glibc" \
+    "2.28. Without it, \`pip wheel --no-deps .\` builds a wheel for systems like this one." >&2
+  exit 1
+fi
+
+tools=${GRADWIRE_CI_CACHE:-$PWD/build}/wheel-tools
+mkdir -p build "$tools"
+[ "$tools" -ef build/wheel-tools ] || { rm -rf build/wheel-tools && ln -s "$tools" build; }
+state=$(cksum <scripts/setup_wheel.sh)
+cd "$tools"
+exec 9>lock
+flock 9
+
+# once FOLDER COMMAND... fills the folder, unless this version of the script has done so.
+once() {
+  [ "$(cat "$1/.setup" 2>/dev/null)" != "$state" ] || return 0
+  echo "setup: installing $tools/$1"
+  rm -rf "$1"
+  "${@:2}" "$tools/$1"
+  printf '%s' "$state" >"$1/.setup"
+}
+
+create() { micromamba create --yes --quiet --override-channels -c conda-forge -p "$@" >/dev/null; }
+
+install_compiler() {
+  create "$1" "gxx_impl_$platform=14.3" "sysroot_$platform=2.28"
+  # The compiler would make every binary search this folder for libraries.
+  find "$1/lib/gcc" -name specs -exec sed -i 's/%{!static:-rpath [^}]*}//' {} +
+}
+
+install_python() {
+  create "$1" "python=$python" pip
+  "$1/bin/python" -m pip --disable-pip-version-check --quiet install --root-user-action=ignore \
+    'auditwheel>=6.8' 'scikit-build-core>=0.11' 'nanobind>=2.4' cmake ninja
+}
+
+install_later_python() { create "$1" --platform $platform --no-pyc "python=$later_python"; }
+
+# A private copy of apt's settings asks the same mirrors for source packages, and needs no root.
+install_sources() (
+  mkdir -p "$1"/work/{sources,lists/partial}
+  cd "$1/work"
+  for file in /etc/apt/sources.list /etc/apt/sources.list.d/*.{list,sources}; do
+    [ -r "$file" ] || continue
+    sed -E 's/^deb\s/deb-src /; s/^Types:.*/Types: deb-src/' "$file" >"sources/${file##*/}"
+  done
+  apt=(-o Dir::Etc::SourceList=/dev/null -o Dir::Etc::SourceParts="$PWD/sources"
+    -o Dir::State::Lists="$PWD/lists" -o Dir::Cache="$PWD" -o APT::Sandbox::User="$(id -un)")
+  apt-get -qq "${apt[@]}" update || true # Repositories of third parties often have no sources.
+  for pair in FMT:fmtlib XXHASH:xxhash NLOHMANN_JSON:nlohmann-json3 CLI11:cli11 ZSTD:libzstd \
+    ZLIB:zlib LIBZIP:libzip; do
+    package=${pair#*:}
+    for version in $(apt-cache "${apt[@]}" madison "$package" | cut -d'|' -f2 | sort -urV); do
+      apt-get -qq "${apt[@]}" --only-source source "$package=$version" &>log && break
+      echo "setup: warning: the mirror has no source of $package $version; trying an older one" >&2
+    done
+    mv "$package"-*/ "../${pair%:*}" || { cat log >&2 && exit 1; }
+  done
+  rm -rf "$1/work"
+)
+
+once "$architecture" install_compiler
+once "python-$python" install_python
+if grep -qsE '^1[2-9]\.' /etc/debian_version && command -v dpkg-source >/dev/null; then
+  once sources install_sources
+fi
+[ -z "$later_python" ] || once "run-$architecture-$later_python" install_later_python
