@@ -51,7 +51,9 @@ install_python() {
     'auditwheel>=6.8' 'scikit-build-core>=0.11' 'nanobind>=2.4' cmake ninja
 }
 
-install_later_python() { create "$1" --platform $platform --no-pyc "python=$later_python"; }
+install_later_python() { # NumPy needs libstdc++.
+  create "$1" --platform $platform --no-pyc "python=$later_python" libstdcxx
+}
 
 # A private copy of apt's settings asks the same mirrors for source packages, and needs no root.
 install_sources() (

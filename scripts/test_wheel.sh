@@ -27,7 +27,7 @@ if readelf --dynamic "a target"/{bin/gradwire,gradwire/*.so,libexec/*/*.so} | gr
   exit 1
 fi
 
-# The root has a network of its own, and takes libgcc from that Python's folder.
+# The root has a network of its own, and takes libgcc and NumPy's libstdc++ from that Python's folder.
 emulator=()
 [ "$architecture" = "$(uname -m)" ] || emulator=("$(command -v "qemu-$architecture-static")")
 glibc=$(echo "$tools/$architecture"/*/sysroot/lib64)

@@ -9,7 +9,6 @@ torch = pytest.importorskip("torch")
 from bench.methods import train  # noqa: E402
 from bench.methods.long import plan, report  # noqa: E402
 from bench.methods.results import Results  # noqa: E402
-
 from testbed import datasets  # noqa: E402
 
 TASK = "lstm_long"
