@@ -1,6 +1,5 @@
 """The Trainer and Accelerate with FSDP, configured as their manuals say, with and without us."""
 
-
 import pytest
 import torch
 import torch.distributed as dist
