@@ -48,7 +48,7 @@ class Averaging:
         #: With lazy buckets, the order in which the latest backward pass has finished gradients.
         self._order: dict[int, int] = {}
         self._pass: int | None = None
-        self._is_lazy = _compat.ddp_option(model, "lazy_bucket_allocation")
+        self._is_lazy = bool(_compat.ddp_option(model, "lazy_bucket_allocation"))
         self._handles = []
         if self._matches_ddp and _compat.ddp_option(model, "gradient_as_bucket_view"):
             trained = [p for p in model.parameters() if p.requires_grad]
