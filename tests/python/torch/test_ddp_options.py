@@ -153,12 +153,13 @@ def check_divisor(rank, world):
                 model.zero_grad()
                 model(torch.ones(1, 4)).sum().backward()
                 assert model.module.weight.grad.eq(1).all(), spec
-    if SKIP.keys() <= KNOWN:
+    # The fault that this looks for depends on the order of two threads.
+    for _ in range(30 * (SKIP.keys() <= KNOWN)):
         plain, model = (
             DistributedDataParallel(Experts(), bucket_cap_mb=0.002, **SKIP) for _ in "ab"
         )
-        attach(model, "topk(keep=1)")
-        assert train(model, rank, **CASES[-1][1]) == train(plain, rank, **CASES[-1][1])
+        with contextlib.closing(attach(model, "topk(keep=1)")):
+            assert train(model, rank, **CASES[-1][1]) == train(plain, rank, **CASES[-1][1])
 
 
 def test_other_specs_follow_join_and_skipped_buckets():

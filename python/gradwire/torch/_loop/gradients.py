@@ -29,6 +29,7 @@ class GradientWatch:
         """look: called as a backward pass begins; it returns the means that are still there."""
         self.used: set[str] = set()  #: on this rank, since the last exchange
         self.carried: dict[str, Carried] = {}
+        self.skippable: set[str] = set()  #: DDP reduces these, but not in every pass.
         self._look, self._triggers, self._is_first = look, set[str](), True
         floats = {n: p for n, p in parameters.items() if p.is_floating_point() or p.requires_grad}
         self._parameters = {n: weakref.ref(p) for n, p in floats.items() if not p.is_inference()}
@@ -44,7 +45,9 @@ class GradientWatch:
 
     def end_pass(self, reduced: Iterable[str]) -> None:
         # Parameters that DDP ignores may yet get their gradients from the pass that is ending.
-        self.used, self.carried, self._triggers, self._is_first = set(), {}, set(reduced), True
+        triggers = set(reduced)
+        triggers |= self.skippable if triggers else set()
+        self.used, self.carried, self._triggers, self._is_first = set(), {}, triggers, True
 
     def close(self) -> None:
         for handle in self._handles:

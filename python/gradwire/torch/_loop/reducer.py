@@ -25,6 +25,7 @@ from gradwire._core import LossyDelay
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._config.names import Names
+from gradwire.torch._config.ddp import skips_buckets
 from gradwire.torch._config.options import Options
 from gradwire.torch._layout import ALL_REDUCE, Layout
 from gradwire.torch._loop import discovery, events
@@ -85,6 +86,9 @@ class LossyReducer:
         self._is_ddp, self._model = True, None if model is None else weakref.ref(model)
         self._is_watched, look = True, weakref.WeakMethod(self.look_before_pass)
         self._watch = GradientWatch(self.names.parameters(), lambda: (look() or dict)())
+        if skips_buckets(model):
+            ignored = _compat.ddp_option(model, "parameters_to_ignore") or ()
+            self._watch.skippable = self.names.parameters().keys() - ignored
         self.means.note_reduced(_compat.ddp_tensor_count(model))
         self._bucketing = Bucketing(2 if _compat.ddp_option(model, "static_graph") else 1)
         discovery.subscribe(self)
