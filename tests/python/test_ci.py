@@ -16,7 +16,17 @@ PROGRAMS = [
     *("bin/make", "bin/ctest", "bin/dpkg-query", ".venv/bin/python", "hardware/test.sh"),
     *(f"scripts/{name}.sh" for name in ("setup", "build", "test", "lint")),
 ]
-SKIPPABLE = {"clang", "cuda", "hardware", "wheel", "integrations", "federated", "bench", "demo"}
+SKIPPABLE = {
+    "clang",
+    "gcc11",
+    "cuda",
+    "hardware",
+    "wheel",
+    "integrations",
+    "federated",
+    "bench",
+    "demo",
+}
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
 
 
@@ -55,7 +65,7 @@ def test_only_stages_that_have_passed_with_the_same_inputs_are_skipped(checkout)
     assert ci(checkout)["skipped"] == SKIPPABLE
     for text in ("new", "changed"):
         write(checkout / "src/nccl/plugin.cc", text)
-        assert ci(checkout)["skipped"] == SKIPPABLE - {"clang", "cuda", "wheel"}
+        assert ci(checkout)["skipped"] == SKIPPABLE - {"clang", "gcc11", "cuda", "wheel"}
     assert ci(checkout, "--all", fails="hardware/*", code=1).keys() == {"passed", "FAILED"}
     assert ci(checkout)["skipped"] == SKIPPABLE - {"hardware"}
     write(checkout / ".venv/lib/python/site-packages/torch-9.dist-info", "")
@@ -75,7 +85,7 @@ def test_a_failure_hides_no_other_stage(checkout, stage, fails):
 
 def test_a_failed_build_stops_only_the_stages_that_need_it(checkout):
     found = ci(checkout, fails="* gradwire_product *", code=1)
-    assert found["passed"] == {"packages", "setup", "extras", "asan", "clang"}
+    assert found["passed"] == {"packages", "setup", "extras", "asan", "clang", "gcc11"}
 
 
 def test_a_named_stage_always_runs_with_only_what_it_needs(checkout):

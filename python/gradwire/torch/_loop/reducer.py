@@ -24,8 +24,8 @@ import torch
 from gradwire._core import LossyDelay
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
-from gradwire.torch._config.names import Names
 from gradwire.torch._config.ddp import skips_buckets
+from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._layout import ALL_REDUCE, Layout
 from gradwire.torch._loop import discovery, events
