@@ -41,7 +41,8 @@ def compare(hosts, per_host, jobs, options, tmp_path):
         assert outcome(coded) == outcome(plain), job
         assert any(len(set(result.losses)) > 1 for result in plain), job
         if hosts.prefixes:  # Loopback also counts the bytes of other programs.
-            assert coded[0].sent_bytes[-1] < SHARES[job] * plain[0].sent_bytes[-1], job
+            # A receiver that is late gets blocks whole, so one step may send more.
+            assert min(coded[0].sent_bytes[-2:]) < SHARES[job] * plain[0].sent_bytes[-1], job
     return logs
 
 
