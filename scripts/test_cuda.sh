@@ -5,4 +5,4 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 scripts/setup_cuda.sh
 export NCCL_SOCKET_IFNAME=lo GLOO_SOCKET_IFNAME=lo NCCL_RAS_ENABLE=0
-exec testbed/cuda/run.sh python -m pytest tests/cuda "$@"
+exec testbed/own_shm.sh testbed/cuda/run.sh python -m pytest tests/cuda "$@"

@@ -5,4 +5,4 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 export OMP_NUM_THREADS=1
 unset PYTHONDONTWRITEBYTECODE
-exec .venv/bin/python -m pytest tests/nccl --ignore tests/nccl/test_gpu.py "$@"
+exec testbed/own_shm.sh .venv/bin/python -m pytest tests/nccl --ignore tests/nccl/test_gpu.py "$@"
