@@ -16,7 +16,6 @@ from pathlib import Path
 import ml_dtypes
 import numpy as np
 
-from bench.common import machine
 from bench.common.tables import markdown_table
 from bench.nccl import inputs, run
 from testbed import ROOT
@@ -137,7 +136,6 @@ def main() -> None:
     traffic = {name: ring_traffic(name, args.elements, args.gradients) for name in run.BOTH}
     rows = [row(name, args.plugin, data, "always", args.repeats) for name, data in traffic.items()]
     rows.append(row("bf16, not coded", args.plugin, traffic["bf16"], "never", args.repeats))
-    print(machine.markdown(machine.provenance()))
     print(markdown_table(HEADING, rows))
     rows = [history_row(*c, args.plugin, traffic["bf16"], args.repeats) for c in HISTORY_CASES]
     print(markdown_table(HISTORY_HEADING, rows))
