@@ -1,9 +1,9 @@
 """Deltas that may be off: bytes, errors and loss of ten versions in a row.
 
-    python -m bench.deltas.errors [--output DIR]
+    python -m bench.deltas.errors
 
 In: the byte GPT of 0.83 million parameters of the study of methods, which it trains. Out:
-DIR/errors.json, errors.md: sizes as shares of the dense bytes. Each version is a delta of what was
+a table of sizes as shares of the dense bytes. Each version is a delta of what was
 restored of the one before. Errors are those of restored weights against the exact ones of the same
 version, the largest of all ten; the loss is that of the last version, on texts held out.
 Assumes: PyTorch.
@@ -11,8 +11,6 @@ Assumes: PyTorch.
 
 from __future__ import annotations
 
-import argparse
-from pathlib import Path
 from typing import Any
 
 import gradwire
@@ -20,11 +18,9 @@ import ml_dtypes
 import numpy as np
 import torch
 
-from bench.common import machine, records
 from bench.common.tables import markdown_table
 from testbed import models
 
-HERE = Path(__file__).resolve().parent
 State = dict[str, Any]  #: arrays by name
 EPOCHS = 2  #: before the first version, of 40 steps each
 FIRST_RATE, RATE = 1e-3, 1e-4
@@ -103,19 +99,11 @@ def measure() -> list[dict[str, Any]]:
             row = {"dtype": name, "error": error, "largest_error": worst}
             row |= {"first": sizes[0] / dense, "mean": sum(sizes) / len(sizes) / dense}
             rows.append(row | {"loss": loss_with(task, held)})
-            print(*cells(rows[-1]), sep="  ", flush=True)
     return rows
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--output", type=Path, default=HERE.parent / "results" / "deltas")
-    output = parser.parse_args().output
-    about = machine.provenance()
-    rows = measure()
-    output.mkdir(parents=True, exist_ok=True)
-    records.write(output / "errors.json", {**about, "rows": rows})
-    (output / "errors.md").write_text(markdown_table(HEADING, list(map(cells, rows))))
+    print(markdown_table(HEADING, list(map(cells, measure()))), end="")
 
 
 if __name__ == "__main__":

@@ -15,7 +15,6 @@ from gradwire.torch._comm.link import Link
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.spec import parse_spec
 
-from bench.common import machine
 from bench.common.tables import markdown_table
 from bench.training.replay import load_sample
 from bench.training.suites import parse_layout
@@ -99,7 +98,7 @@ def main() -> None:
         for label, order, knows_nodes in ROUTES
     ]
     heading = ["Nodes x ranks", "Route", "Ring", "Mean", "Busiest node", "Coding ms", "Peers"]
-    print(f"{machine.markdown(machine.provenance())}\n{markdown_table(heading, rows)}")
+    print(markdown_table(heading, rows))
 
 
 if __name__ == "__main__":
