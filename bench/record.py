@@ -11,7 +11,8 @@ from bench.common import machine
 
 def as_markdown(printed: str) -> str:
     """Keep Markdown tables as they are, and other output with its own alignment."""
-    return printed if "\n| " in f"\n{printed}" else f"```text\n{printed.rstrip()}\n```\n"
+    text = printed.rstrip()
+    return f"{text}\n" if "\n|" in f"\n{text}" else f"```text\n{text}\n```\n"
 
 
 def main() -> None:

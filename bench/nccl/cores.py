@@ -9,6 +9,7 @@ import argparse
 import os
 import statistics
 import subprocess
+import sys
 import time
 from collections import deque
 from pathlib import Path
@@ -50,6 +51,11 @@ HISTORY_HEADING = [
     "Receiver's",
     "Resident",
 ]
+HISTORY_LEGEND = (
+    "The history alone sends, receives and verifies synthetic weights on one core. *Over uncoded* "
+    "is relative to uncoded bf16 on one thread, and memory to the weights. Single runs vary by a "
+    "quarter. Every piece is a message here, so acknowledgments weigh more than under NCCL.\n"
+)
 
 
 def ring_traffic(name: str, elements: int, gradients: Path | None) -> np.ndarray:
@@ -132,13 +138,14 @@ def main() -> None:
     args = parser.parse_args()
     os.environ |= {"NCCL_SOCKET_IFNAME": "lo", "GRADWIRE_NCCL_FORCE": "1"}
     os.environ["GRADWIRE_NCCL_HISTORY"] = "off"  # Each run sends the same gradients several times.
-    subprocess.check_call([ROOT / "scripts/build.sh", "release", "gradwire_bench_history"])
+    build = [str(ROOT / "scripts/build.sh"), "release", "gradwire_bench_history"]
+    subprocess.check_call(build, stdout=sys.stderr)
     traffic = {name: ring_traffic(name, args.elements, args.gradients) for name in run.BOTH}
     rows = [row(name, args.plugin, data, "always", args.repeats) for name, data in traffic.items()]
     rows.append(row("bf16, not coded", args.plugin, traffic["bf16"], "never", args.repeats))
     print(markdown_table(HEADING, rows))
     rows = [history_row(*c, args.plugin, traffic["bf16"], args.repeats) for c in HISTORY_CASES]
-    print(markdown_table(HISTORY_HEADING, rows))
+    print(markdown_table(HISTORY_HEADING, rows), HISTORY_LEGEND, sep="\n")
     ratio = float(subprocess.check_output([HISTORY_PROGRAM]))
     print(f"Without repeats, the history adds {ratio - 1:.1%} to the transport's CPU time.")
 

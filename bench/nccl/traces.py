@@ -6,6 +6,7 @@ With --recordings it instead compares the traces with recordings of real jobs, s
 import argparse
 import json
 import subprocess
+import sys
 from typing import Any
 
 from bench.common.tables import markdown_table
@@ -30,6 +31,12 @@ HEADING = [
     "Index",
     "Longest MB, ms",
 ]
+LEGEND = (
+    "A trace is one connection's, with an evaluation every 9 steps and a checkpoint every 30. "
+    "Bytes count from the fourth step, and the oracle has the same memory and knows the future. "
+    "The other ratios are over the recurring blocks, at the fuller end. ZeRO-3's peak includes "
+    "the blocks of its first step."
+)
 
 
 def run(*arguments: str, **options: int) -> dict[str, Any]:
@@ -73,10 +80,11 @@ def main() -> None:
     parser.add_argument("--recordings", action="store_true")
     parser.add_argument("--model", default=SMALL, help="for the recordings")
     args = parser.parse_args()
-    subprocess.check_call([ROOT / "scripts/build.sh", "release", "gradwire_bench_traces"])
+    build = [str(ROOT / "scripts/build.sh"), "release", "gradwire_bench_traces"]
+    subprocess.check_call(build, stdout=sys.stderr)
     if not args.recordings:
         rows = [simulate(kind, size, args.steps) for size in args.billions for kind in args.kinds]
-        print(markdown_table(HEADING, rows))
+        print(markdown_table(HEADING, rows), LEGEND, sep="\n")
         return
     results = [compare(kind, args.model) for kind in args.kinds if kind in RECIPES]
     heading = ["Job", "Size fraction by step", "References", "Deltas"]
