@@ -3,6 +3,8 @@
 import contextlib
 import os
 import re
+import socket
+import struct
 import subprocess
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -57,6 +59,19 @@ def address(host: int) -> str:
 
 def loopback_bytes() -> int:
     return int(Path("/proc/net/dev").read_text().partition(" lo:")[2].split()[0])
+
+
+def open_socket_bytes() -> int:
+    """Return the payload that this process's open TCP sockets have sent, each byte once."""
+    total = 0
+    for path in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):  # The descriptor has been closed, or is not TCP's.
+            if path.is_socket():
+                with socket.socket(fileno=os.dup(int(path.name))) as copy:
+                    info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 216)
+                sent, sent_again = struct.unpack_from("QQ", info, 200)
+                total += sent - sent_again
+    return total
 
 
 def on_host(space: str, host: int) -> list[str]:

@@ -4,22 +4,17 @@ import argparse
 import os
 import statistics
 import tempfile
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
 
 from bench.diloco.settings import make_diloco
+from testbed.links import open_socket_bytes
 from testbed.tasks import DictionaryGpt
 
 DDP = "ddp"
 ROWS = [DDP, "none lr=1", "sparseloco(keep=0.04,decay=0.8,dense_vectors=false) lr=2.5"]
 TASK = DictionaryGpt()
-
-
-def written_bytes() -> int:
-    """All that this process has written to sockets, including control messages and headers."""
-    return int(Path("/proc/self/io").read_text().split("wchar:")[1].split()[0])
 
 
 def train(row: str, seed: int, args: argparse.Namespace) -> tuple[float, float, float]:
@@ -28,7 +23,7 @@ def train(row: str, seed: int, args: argparse.Namespace) -> tuple[float, float, 
     optimizer = TASK.optimizer(model.parameters())
     if row != DDP:
         optimizer = make_diloco(row, model, optimizer)
-    batches, before = TASK.batches(seed, 1 if row == DDP else args.sites), written_bytes()
+    batches, before = TASK.batches(seed, 1 if row == DDP else args.sites), open_socket_bytes()
     for step in range(args.steps):
         optimizer.param_groups[0]["lr"] = TASK.rate_at(step, args.steps)
         optimizer.zero_grad()
@@ -38,8 +33,8 @@ def train(row: str, seed: int, args: argparse.Namespace) -> tuple[float, float, 
         ring = 2 * (1 - 1 / args.sites) * sum(p.nbytes for p in model.parameters())
         return TASK.score(model, args.split), ring, 0
     optimizer.sync()
+    sent, lossy = open_socket_bytes() - before, optimizer.stats().lossy
     optimizer.close()
-    sent, lossy = written_bytes() - before, optimizer.stats().lossy
     bits = 8 * (lossy.index_bytes + lossy.value_bytes + lossy.frame_bytes) / max(lossy.selected, 1)
     return 0 if dist.get_rank() else TASK.score(model, args.split), sent / args.steps, bits
 
