@@ -38,7 +38,10 @@ part_study() {
   record muon bench.methods.muon --output "$output" --processes "$processes"
 }
 
-part_long() { record long bench.methods.long --output "$output"; }
+part_long() {
+  record long bench.methods.long --output "$output"
+  record powersgd-long bench.methods.long.causes
+}
 
 part_pretrained() {
   record rates bench.methods.rates --output "$output"
@@ -54,7 +57,7 @@ part_systems() {
   record choco bench.systems.choco --epochs 3
   record mpd bench.systems.mpd
   record budget bench.systems.budget
-  record delta-dnn bench.deltas.errors --output "$output"
+  record delta-dnn bench.deltas.errors
   record diloco bench.diloco.loss ddp "none lr=1" \
     "sparseloco(keep=0.04,decay=0.8,dense_vectors=false) lr=2.5" "sparseloco(keep=0.015625)"
   record blockwise bench.methods.sharded --logical --specs "blockwise(bits=4)"
