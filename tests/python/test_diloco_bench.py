@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from testbed import ROOT, datasets  # noqa: E402
+from testbed import ROOT, datasets
 
 WEIGHT_BYTES, STEPS = 4 * 134_912, 30
 
