@@ -32,7 +32,7 @@ HEADING = [
     "Longest MB, ms",
 ]
 LEGEND = (
-    "A trace is one connection's, with an evaluation every 9 steps and a checkpoint every 30. "
+    "A trace is one connection's, with an evaluation every 9 steps and a checkpoint every {}. "
     "Bytes count from the fourth step, and the oracle has the same memory and knows the future. "
     "The other ratios are over the recurring blocks, at the fuller end. ZeRO-3's peak includes "
     "the blocks of its first step."
@@ -45,10 +45,10 @@ def run(*arguments: str, **options: int) -> dict[str, Any]:
     return dict(json.loads(subprocess.check_output(command)))
 
 
-def simulate(kind: str, billions: int, steps: int) -> list[str]:
+def simulate(kind: str, billions: int, steps: int, checkpoint: int) -> list[str]:
     """Each of NCCL's two channels carries half of the bf16 weights: one byte per parameter."""
     layers = 32 if billions < 30 else 80
-    events = {"evaluation": 9, "checkpoint": 30}
+    events = {"evaluation": 9, "checkpoint": checkpoint}
     result = run(kind, megabytes=1000 * billions, layers=layers, steps=steps, **events)
     gigabytes = result["recurring_bytes"] / 1e9
     ratios = [f"{result[key]:.2f}" for key in ("over_oracle", "memory", "peak_memory", "demand")]
@@ -77,14 +77,19 @@ def main() -> None:
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=list(KINDS))
     parser.add_argument("--billions", nargs="+", type=int, default=[8, 70], help="of parameters")
     parser.add_argument("--steps", type=int, default=65)
+    parser.add_argument("--checkpoint", type=int, default=30, help="steps between two")
     parser.add_argument("--recordings", action="store_true")
     parser.add_argument("--model", default=SMALL, help="for the recordings")
     args = parser.parse_args()
     build = [str(ROOT / "scripts/build.sh"), "release", "gradwire_bench_traces"]
     subprocess.check_call(build, stdout=sys.stderr)
     if not args.recordings:
-        rows = [simulate(kind, size, args.steps) for size in args.billions for kind in args.kinds]
-        print(markdown_table(HEADING, rows), LEGEND, sep="\n")
+        rows = [
+            simulate(kind, size, args.steps, args.checkpoint)
+            for size in args.billions
+            for kind in args.kinds
+        ]
+        print(markdown_table(HEADING, rows), LEGEND.format(args.checkpoint), sep="\n")
         return
     results = [compare(kind, args.model) for kind in args.kinds if kind in RECIPES]
     heading = ["Job", "Size fraction by step", "References", "Deltas"]
