@@ -30,6 +30,7 @@ capture_gpt2() {
 part_codec() {
   .venv/bin/python -m bench.codec.capture
   record codec bench.codec.paper --output "$output" ${NDZIP:+--ndzip "$NDZIP"}
+  record size-curve bench.codec.size_curve --corpus build/gradients/papers/samples --output "$output"
 }
 
 part_study() {
@@ -67,6 +68,7 @@ part_links() {
   capture_gpt2
   record links bench.training.run --suites lossy sharded --steps 3 --output "$output"
   record auto bench.systems.planner 2500mbit f32:topk --steps 41
+  record adaptive bench.systems.adaptive
   record diloco-overhead bench.diloco.overhead
   record step-times bench.methods.step_times --output "$output"
   if [ -f "$output/methods.json" ]; then # the study's steps and these times give times to a target

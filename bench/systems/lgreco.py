@@ -44,6 +44,7 @@ def main() -> None:
     tensors = [(name, x.shape, False) for name, x in matrices.items()]
     gradient = np.concatenate([matrices.pop(name).ravel() for name, _, _ in tensors])
     print("| Method | Uniform MB | lgreco MB | Ratio | Uniform error | lgreco error |")
+    print("|---|--:|--:|--:|--:|--:|")
     for method in METHODS:
         size, error = measure(method, tensors, gradient)
         own_size, own_error = measure(f"lgreco(method={method})", tensors, gradient)
