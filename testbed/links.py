@@ -22,6 +22,7 @@ STOCK_TCP = {
 }
 _SUBNET = "10.98.0"
 _BURST_KIB = 256
+_SENT_BYTES = struct.Struct("200xQQ")  # These are tcpi_bytes_sent and tcpi_bytes_retrans.
 
 
 @dataclass(frozen=True, order=True)
@@ -61,17 +62,21 @@ def loopback_bytes() -> int:
     return int(Path("/proc/net/dev").read_text().partition(" lo:")[2].split()[0])
 
 
-def open_socket_bytes() -> int:
-    """Return the payload that this process's open TCP sockets have sent, each byte once."""
-    total = 0
+def tcp_counters(fields: struct.Struct) -> dict[int, tuple[int, ...]]:
+    """Return these fields of tcp_info for each of this process's TCP sockets, by descriptor."""
+    counters = {}
     for path in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(OSError):  # The descriptor has been closed, or is not TCP's.
             if path.is_socket():
                 with socket.socket(fileno=os.dup(int(path.name))) as copy:
-                    info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 216)
-                sent, sent_again = struct.unpack_from("QQ", info, 200)
-                total += sent - sent_again
-    return total
+                    info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, fields.size)
+                counters[int(path.name)] = fields.unpack(info)
+    return counters
+
+
+def open_socket_bytes() -> int:
+    """Return the payload that this process's open TCP sockets have sent, each byte once."""
+    return sum(sent - sent_again for sent, sent_again in tcp_counters(_SENT_BYTES).values())
 
 
 def on_host(space: str, host: int) -> list[str]:

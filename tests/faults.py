@@ -3,14 +3,14 @@
 ``owner`` is what a front end has returned, such as a hook's state or an optimizer.
 """
 
-import contextlib
 import os
 import socket
 import struct
 from datetime import timedelta
-from pathlib import Path
 
 from gradwire.torch._comm.engine import Engine
+
+from testbed.links import tcp_counters
 
 ENVELOPE, HEADER, PAYLOAD = 4, 20, 48  #: a byte of each, in a message
 _AGREEMENT = 32 + 16  # This is a header and the fingerprint of a new layout, not a gradient.
@@ -88,14 +88,7 @@ def break_connection(direction, work):
 
 def byte_counts():
     """The bytes that each of this process's TCP sockets has sent and received, by descriptor."""
-    counts = {}
-    for path in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(OSError):
-            if path.is_socket():
-                with socket.socket(fileno=os.dup(int(path.name))) as own:
-                    info = own.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTE_COUNTS.size)
-                counts[int(path.name)] = _BYTE_COUNTS.unpack(info)
-    return counts
+    return tcp_counters(_BYTE_COUNTS)
 
 
 def _session(owner):
