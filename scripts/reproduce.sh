@@ -20,7 +20,7 @@ record() {
   local name=$1
   shift
   echo "reproduce: python -m $*"
-  .venv/bin/python -m "$@" | tee "$output/$name.txt"
+  .venv/bin/python -m bench.record "$output/$name.txt" "$@"
 }
 
 capture_gpt2() {
