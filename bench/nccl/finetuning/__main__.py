@@ -1,14 +1,15 @@
 """Fine-tune DistilGPT2 under FSDP2 on NCCL, on the plugin, and with lossy gradients beside it.
 
 Whole runs give the losses and the bytes, and short runs on a slow link give the time of a step. It
-needs root, takes about half an hour, and resumes.
+needs root, takes about 45 minutes, and resumes.
 """
 
 import argparse
 import json
+import math
 import tempfile
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean, median, stdev
 from typing import Any
 
 from matplotlib.figure import Figure
@@ -18,7 +19,7 @@ from bench.common.reports import OUTPUT, write_report
 from bench.common.tables import markdown_table
 from bench.methods.distilgpt2 import MODEL
 from bench.methods.rates import FIRST_RATES, STEPS
-from bench.nccl.run import run_as_root
+from bench.nccl.run import positive, run_as_root
 from testbed import cuda
 from testbed.links import INTERFACE, Link, network, on_host
 from testbed.nccl.contender import Contender
@@ -35,9 +36,10 @@ TIMED_STEPS = slice(5, 10)
 HEADING = ["Spec", "Rate", "Test loss", "Kept", "Bytes, of NCCL's", "Step s", "Wait s"]
 LEGEND = (
     "*Kept* is the share of the dense run's fall in test loss. *Bytes* cover the whole run, on an "
-    "unshaped link with the plugin's compression forced on. *Step* is the median of steps 6 to 10 "
-    f"at {Link.parse(SLOW_LINK)} with default settings. *Wait* is what it takes beyond "
-    "plain NCCL's step on an unshaped link.\n"
+    "unshaped link with the plugin's compression forced on. A timed run has default "
+    f"settings at {Link.parse(SLOW_LINK)}, and gives the median of steps 6 to 10. The runs take "
+    "turns. *Step* is their mean, with its standard error. *Wait* is what a step takes beyond "
+    "plain NCCL's on an unshaped link.\n"
 )
 Runs = dict[str, Any]
 
@@ -47,6 +49,7 @@ def make_parser() -> argparse.ArgumentParser:
     add, default = parser.add_argument, "(default: %(default)s)"
     add("--output", type=Path, default=OUTPUT / "nccl", help="resumes the runs there")
     add("--untimed", action="store_true", help="only the runs that need no quiet machine")
+    add("--repeats", type=positive, default=4, help=f"timed runs of each kind {default}")
     add("--charted", choices=RATES, nargs="+", default=CHARTED, help=default)
     return parser
 
@@ -60,24 +63,33 @@ def train(spec: str, transport: str, link: str, stop: int) -> Any:
         return json.loads(Path(folder, "run.json").read_text())
 
 
+def timed_steps_s(runs: Runs, name: str) -> list[float]:
+    """Return the step time of each repeat."""
+    repeats = [run for key, run in runs.items() if key.rpartition(" ")[0] == f"timed {name}"]
+    return [median(run["seconds"][TIMED_STEPS]) for run in repeats]
+
+
 def step_s(runs: Runs, name: str) -> float:
-    return float(median(runs[f"timed {name}"]["seconds"][TIMED_STEPS]))
+    return mean(timed_steps_s(runs, name))
 
 
 def report(runs: Runs) -> str:
     def times(name: str) -> list[str]:
-        return [f"{step_s(runs, name) - base:.2f}" for base in (0, step_s(runs, "unshaped"))]
+        steps = timed_steps_s(runs, name)
+        error = f" ± {stdev(steps) / math.sqrt(len(steps)):.2f}" if len(steps) > 1 else ""
+        return [f"{mean(steps):.2f}{error}", f"{mean(steps) - step_s(runs, 'unshaped'):.2f}"]
 
     (_, first), *_, (_, dense) = runs["dense"]["curve"]
     rows = [["dense, on NCCL's sockets", "", "", "", "1", *times("sockets")]]
     for spec, rate in RATES.items():
         loss = runs[spec]["curve"][-1][1]
-        share = mean(runs[spec]["sent"]) / runs["timed unshaped"]["sent"][-1]
+        share = mean(runs[spec]["sent"]) / runs["timed unshaped 0"]["sent"][-1]
         scores = [f"{loss:.3f}", f"{(first - loss) / (first - dense):.1%}", f"{share:.3f}"]
         rows.append([f"`{spec}`", f"{rate:.1e}", *scores, *times(spec)])
     return (
         f"DistilGPT2 trains for {STEPS} steps from a "
-        f"loss of {first:.3f}, on 2 hosts.\n\n{markdown_table(HEADING, rows)}\n{LEGEND}"
+        f"loss of {first:.3f}, on 2 hosts. Each row is timed in "
+        f"{len(timed_steps_s(runs, 'unshaped'))} runs.\n\n{markdown_table(HEADING, rows)}\n{LEGEND}"
     )
 
 
@@ -105,10 +117,12 @@ def run(args: argparse.Namespace) -> None:
     path, plugin = args.output / "finetuning.json", "gradwire,NCCL_NET=gradwire"
     runs: Runs = json.loads(path.read_text()) if path.exists() else {}
     jobs = {s: (s, f"{plugin},GRADWIRE_NCCL_COMPRESS=always", FAST_LINK, STEPS) for s in RATES}
-    if not args.untimed:
-        jobs |= {f"timed {s}": (s, plugin, SLOW_LINK, TIMED_STEPS.stop) for s in RATES}
-        jobs["timed sockets"] = ("dense", "socket", SLOW_LINK, TIMED_STEPS.stop)
-        jobs["timed unshaped"] = ("dense", "socket", FAST_LINK, TIMED_STEPS.stop)
+    timed = [(s, (s, plugin, SLOW_LINK, TIMED_STEPS.stop)) for s in RATES]
+    timed.append(("sockets", ("dense", "socket", SLOW_LINK, TIMED_STEPS.stop)))
+    timed.append(("unshaped", ("dense", "socket", FAST_LINK, TIMED_STEPS.stop)))
+    for repeat in range(0 if args.untimed else args.repeats):
+        jobs |= {f"timed {name} {repeat}": job for name, job in timed}
+        timed.reverse()  # A machine that slowly changes its speed then favors no method.
     for name, job in jobs.items():
         if name not in runs:
             print("running", name, flush=True)
