@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 from bench.common import machine
+from bench.common.reports import report_text
 from bench.common.tables import markdown_table
 from bench.methods import train as study
 from bench.methods.plan import SEEDS
@@ -81,7 +82,7 @@ def compare(run: Callable[[str, str, int, int], float], args: argparse.Namespace
             rows.append([layout, f"`{spec}`", f"{mean:.4f}", excess])
     if prints:
         table = markdown_table(["Layout", "Spec", "Loss", "Over dense"], rows)
-        print(f"{machine.markdown(machine.provenance())}\n{table}")
+        print(report_text("Accuracy of sharded training", machine.provenance(), table))
 
 
 def run_rank(rank: int, store: Path, args: argparse.Namespace) -> None:

@@ -39,17 +39,20 @@ REUSE_MEMORY = {
 }
 
 
+def _run_setup(script: str) -> None:
+    if subprocess.run([ROOT / script], check=False).returncode:
+        raise RuntimeError(f"{script} failed")
+
+
 def install() -> None:
     """Install the CUDA build of PyTorch and compile the stand-in, unless that has been done."""
-    if subprocess.run([ROOT / "scripts/setup_cuda.sh"], check=False).returncode:
-        raise RuntimeError("scripts/setup_cuda.sh failed")
+    _run_setup("scripts/setup_cuda.sh")
 
 
 def install_trainers() -> None:
     """Install Megatron-Core and torchtitan too."""
     install()
-    if subprocess.run([ROOT / "scripts/setup_trainers.sh"], check=False).returncode:
-        raise RuntimeError("scripts/setup_trainers.sh failed")
+    _run_setup("scripts/setup_trainers.sh")
 
 
 def releases() -> str:
