@@ -113,8 +113,10 @@ void WaitingRule::on_sample(const LinkSample& sample) {
 
 void WaitingRule::on_send(const Situation& now, std::size_t bytes) {
   const RecentWaits waits = std::exchange(waits_, {.end_s = waits_.end_s});
-  const double pause_s = now.time_s - waits.end_s;
-  if (pause_s < std::max(waits.lost_s, kReactionSeconds)) {
+  // NCCL posts a send that was held back at once. After a longer pause, this one was not ready.
+  const double longest_pause_s =
+      std::clamp(waits.lost_s, kReactionSeconds, kReactionSeconds + kSchedulingSeconds);
+  if (now.time_s - waits.end_s < longest_pause_s) {
     burst_.held_s += waits.held_s;
     if (waits.lost_s > 0) {
       trial_cost_s_ += waits.lost_s;

@@ -94,6 +94,13 @@ TEST(WaitingRule, SmallOperationsUseItIfNothingFollowsThem) {
   EXPECT_LT(series.slowdown(), 1.03);
 }
 
+// On a busy host, replies come late but the job is not waiting for them.
+TEST(WaitingRule, ALateReplyCostsTimeOnlyIfASendFollowsItAtOnce) {
+  for (const double pause_s : {0.002, 0.005})
+    EXPECT_EQ(RuleDriver(0.010).count_served(100, kSmallOperation, 0, pause_s), 100);
+  EXPECT_LT(RuleDriver(0.010).count_served(100, kSmallOperation, 0, 0.001), 10);
+}
+
 TEST(WaitingRule, AReceiverThatIsAlwaysLateCostsAFewPercent) {
   RuleDriver driver(1e-4);
   EXPECT_EQ(driver.count_served(1000, kLargeOperation, 1), 0);
