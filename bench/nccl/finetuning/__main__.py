@@ -1,7 +1,7 @@
 """Fine-tune DistilGPT2 under FSDP2 on NCCL, on the plugin, and with lossy gradients beside it.
 
 Whole runs give the losses and the bytes, and short runs on a slow link give the time of a step. It
-needs root, takes about 45 minutes, and resumes.
+needs root, takes about an hour, and resumes.
 """
 
 import argparse
@@ -49,7 +49,7 @@ def make_parser() -> argparse.ArgumentParser:
     add, default = parser.add_argument, "(default: %(default)s)"
     add("--output", type=Path, default=OUTPUT / "nccl", help="resumes the runs there")
     add("--untimed", action="store_true", help="only the runs that need no quiet machine")
-    add("--repeats", type=positive, default=4, help=f"timed runs of each kind {default}")
+    add("--repeats", type=positive, default=3, help=f"timed runs of each kind {default}")
     add("--charted", choices=RATES, nargs="+", default=CHARTED, help=default)
     return parser
 
