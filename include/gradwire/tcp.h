@@ -79,6 +79,8 @@ class TcpGroup {
   double min_round_trip_s(unsigned peer);
   /// The number of sockets to a peer that are in use or are being opened.
   unsigned sockets(unsigned peer);
+  /// Whether more traffic is needed to decide on that number.
+  bool is_choosing_sockets(unsigned peer);
 
  private:
   friend class TcpMultiplexer;

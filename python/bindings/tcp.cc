@@ -74,7 +74,8 @@ void bind_group(nb::module_& module) {
       .def("send_probe", &TcpGroup::send_probe, arg("peer"), arg("bytes"), Released())
       .def("await_probe", &TcpGroup::await_probe, arg("peer"), arg("timeout_s"), Released())
       .def("min_round_trip_s", &TcpGroup::min_round_trip_s, arg("peer"))
-      .def("sockets", &TcpGroup::sockets, arg("peer"));
+      .def("sockets", &TcpGroup::sockets, arg("peer"))
+      .def("is_choosing_sockets", &TcpGroup::is_choosing_sockets, arg("peer"));
 }
 
 }  // namespace

@@ -145,4 +145,8 @@ unsigned TcpGroup::sockets(unsigned peer) {
   return state_->mesh.sender(kProbeChannel, peer)->sockets_wanted();
 }
 
+bool TcpGroup::is_choosing_sockets(unsigned peer) {
+  return state_->mesh.sender(kProbeChannel, peer)->is_choosing_sockets();
+}
+
 }  // namespace gradwire

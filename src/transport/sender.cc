@@ -144,6 +144,11 @@ unsigned Sender::sockets_wanted() {
   return socket_count_.decision().count;
 }
 
+bool Sender::is_choosing_sockets() {
+  const Lock lock(mutex_);
+  return is_long_path_ && socket_count_.is_undecided();
+}
+
 double Sender::min_round_trip_s() {
   const Lock lock(mutex_);
   return lanes_.empty() ? 0 : lanes_.front()->socket.state().min_round_trip_s;

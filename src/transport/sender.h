@@ -48,6 +48,8 @@ class Sender final : public Connection {
   unsigned sockets_in_use();
   /// The same, including those that are being opened.
   unsigned sockets_wanted();
+  /// Whether the sender needs more traffic to decide on that number.
+  bool is_choosing_sockets();
   /// The shortest round trip that TCP has seen, or 0.
   double min_round_trip_s();
   /// For an owner that codes its messages itself: the meter gets samples of the link from now on.

@@ -25,6 +25,11 @@ constexpr unsigned kMaxPause = 256;
 
 }  // namespace
 
+bool SocketCount::is_undecided() const noexcept {
+  using enum SocketReason;
+  return settled_ != max_ && (reason_ == minimum || reason_ == speeding_up || reason_ == trial);
+}
+
 void SocketCount::limit_to(unsigned max, SocketReason reason) {
   reason_ = reason;
   max_ = max;

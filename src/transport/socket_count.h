@@ -35,6 +35,8 @@ class SocketCount {
   SocketCount(unsigned min, unsigned max) : max_(max), settled_(min), wanted_(min) {}
 
   SocketDecision decision() const noexcept { return {.count = wanted_, .reason = reason_}; }
+  /// Whether the count still awaits a measurement. On a short path, none is ever made.
+  bool is_undecided() const noexcept;
   /// Lowers the limit, because no further socket could be opened.
   void limit_to(unsigned max, SocketReason reason);
 

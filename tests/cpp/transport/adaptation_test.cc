@@ -242,6 +242,20 @@ TEST(SocketCount, StaysAtOneOnAFullLinkAndOnAShortPath) {
   EXPECT_EQ(std::ranges::max(simulate_sockets(lan, 30, SocketReason::minimum)), 1U);
 }
 
+TEST(SocketCount, IsUndecidedUntilItsLastTrialHasEnded) {
+  EXPECT_FALSE(SocketCount(3, 3).is_undecided());
+  const TcpState waiting{.min_round_trip_s = 0.04, .round_trip_s = 0.042, .unsent_bytes = 1000};
+  for (const unsigned useful : {1U, 4U, 16U}) {
+    SocketCount count(1, 16);
+    int ms = 0;
+    for (; count.is_undecided() && ms < 10000; ++ms)
+      count.record(1e-3 * ms, std::size_t{2000} * std::min(count.decision().count, useful),
+                   waiting);
+    EXPECT_LT(ms, 2500);
+    EXPECT_EQ(count.decision().count, useful);
+  }
+}
+
 TEST(SocketCount, DoesNotKeepSocketsForAGainThatPasses) {
   SocketCount count(1, 16);
   double now = 0;

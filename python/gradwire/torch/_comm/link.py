@@ -84,6 +84,16 @@ class Link:
         return f"{megabits:,.0f} Mbit/s{several}, round trip {1e3 * self.round_trip_s:.1f} ms"
 
 
+@dataclass(frozen=True)
+class _Transfer:
+    """The result of one timed transfer: the worst of all ranks."""
+
+    seconds: float
+    byte_s: float  #: CPU time to send and receive a byte
+    connections: int
+    is_undecided: bool  #: a sender needs more traffic to choose its number of connections
+
+
 def spare_threads(peers: Peers, on_device: bool) -> int:
     """This rank's share of the machine's cores, less those that it trains on; a collective."""
     machine = _core.node_identity().machine >> 1
@@ -163,24 +173,24 @@ def _bandwidth(peers: Peers, round_trip_s: float, is_long: bool) -> tuple[float,
     """Return the bytes per second, the CPU time per byte, and the number of connections."""
     # Transfers grow until one takes two round trips, which it would not during TCP's slow start.
     for size in (MIB // 4, MIB, 4 * MIB, 16 * MIB):
-        seconds, byte_s, count = _transfer(peers, size)
-        if seconds > 2 * round_trip_s and (seconds > 0.05 or size >= 4 * MIB):
+        last = _transfer(peers, size)
+        if last.seconds > 2 * round_trip_s and (last.seconds > 0.05 or size >= 4 * MIB):
             break
-    best = rate = size / seconds
-    # A sender needs about 25 round trips of traffic to decide on more connections.
+    best = rate = size / last.seconds
+    # A sender needs at least 25 round trips of traffic to decide on more connections.
     for _ in range(5 if is_long and peers.nodes.count > 1 else 0):
         size = int(min(max(rate * max(15 * round_trip_s, 0.15), MIB / 16), _MOST_PROBE_BYTES))
-        before, (seconds, byte_s, count) = count, _transfer(peers, size)
-        is_rising = (rate := size / seconds) > 1.2 * best
+        before, last = last, _transfer(peers, size)
+        is_rising = (rate := size / last.seconds) > 1.2 * best
         best = max(best, rate)
-        if count <= before and not is_rising:
+        if last.connections <= before.connections and not is_rising and not last.is_undecided:
             break
-    return best, byte_s, count
+    return best, last.byte_s, last.connections
 
 
-def _transfer(peers: Peers, size: int) -> tuple[float, float, int]:
+def _transfer(peers: Peers, size: int) -> _Transfer:
     """Send ``size`` bytes twice, and time the second half, without latency or burst allowances."""
-    own, cpu_began = [0.0, 0.0, 0], time.process_time()
+    own, cpu_began = [0.0] * 4, time.process_time()
     if _measures(peers):
         count, began = -(-size // MIB), time.monotonic()
         for _ in range(2 * count):
@@ -189,9 +199,11 @@ def _transfer(peers: Peers, size: int) -> tuple[float, float, int]:
         # A rank that was not scheduled in between sees both halves arrive at once.
         seconds = max(times[-1] - times[count - 1], (times[-1] - began) / 8)
         byte_s = (time.process_time() - cpu_began) / (2 * size)
-        own = [seconds, byte_s, peers.tcp.sockets(_neighbor(peers, 1))]
-    seconds, byte_s, connections = _worst(peers, own)
-    return seconds, byte_s, int(connections)
+        receiver = _neighbor(peers, 1)
+        is_undecided = peers.tcp.is_choosing_sockets(receiver)
+        own = [seconds, byte_s, peers.tcp.sockets(receiver), is_undecided]
+    seconds, byte_s, connections, undecided = _worst(peers, own)
+    return _Transfer(seconds, byte_s, int(connections), undecided > 0)
 
 
 def _await_probe(peers: Peers) -> float:
