@@ -6,12 +6,12 @@
 #include <unistd.h>
 
 #include <sys/mman.h>
-#include <sys/resource.h>
 #include <sys/stat.h>
 
 #include "base/environment.h"
 #include "base/formatted.h"
 #include "base/hash.h"
+#include "nccl/file_size_limit.h"
 
 namespace gradwire::nccl {
 
@@ -68,10 +68,7 @@ bool is_sealed(int descriptor) {
 
 /// Returns -1 after a failure.
 int create_counters_file(const std::string& name) {
-  // Growing a file beyond `ulimit -f` would raise a signal that ends the job.
-  if (rlimit limit{};
-      ::getrlimit(RLIMIT_FSIZE, &limit) != 0 || limit.rlim_cur < sizeof(RankCounters))
-    return -1;
+  if (!is_within_file_size_limit(sizeof(RankCounters))) return -1;
   const int descriptor = ::memfd_create(name.c_str(), MFD_CLOEXEC | MFD_ALLOW_SEALING);
   if (descriptor < 0) return -1;
   if (::fchmod(descriptor, S_IRUSR) == 0 && ::ftruncate(descriptor, sizeof(RankCounters)) == 0 &&

@@ -4,8 +4,9 @@
 #include <unistd.h>
 
 #include <sys/mman.h>
-#include <sys/resource.h>
 #include <sys/stat.h>
+
+#include "nccl/file_size_limit.h"
 
 namespace gradwire::nccl {
 namespace {
@@ -19,9 +20,7 @@ std::pair<std::uint64_t, std::uint64_t> file_id_of(int descriptor) {
 }  // namespace
 
 void StatusFile::replace(const std::string& text) {
-  // Writing beyond `ulimit -f` would raise a signal that ends the job.
-  if (rlimit limit{}; ::getrlimit(RLIMIT_FSIZE, &limit) != 0 || limit.rlim_cur < text.size())
-    return;
+  if (!is_within_file_size_limit(text.size())) return;
   const int next = ::memfd_create("gradwire-status", MFD_CLOEXEC);
   if (next < 0) return;
   if (::write(next, text.data(), text.size()) == std::ssize(text) && ::fchmod(next, S_IRUSR) == 0) {

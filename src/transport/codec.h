@@ -21,33 +21,26 @@ enum class SentAs : std::uint8_t {
   turned_off,
 };
 
+/// One count of bytes for each of `Size` values of `Key`.
+template <typename Key, std::size_t Size>
+class ByteCounts {
+ public:
+  static constexpr std::size_t kSize = Size;
+
+  std::uint64_t& operator[](Key key) { return bytes_[static_cast<std::size_t>(key)]; }
+  std::uint64_t operator[](Key key) const { return bytes_[static_cast<std::size_t>(key)]; }
+  void operator+=(const ByteCounts& other) {
+    for (std::size_t i = 0; i < Size; ++i) bytes_[i] += other.bytes_[i];
+  }
+
+ private:
+  std::array<std::uint64_t, Size> bytes_{};
+};
+
 /// Counts bytes of messages by how they were sent.
-class Tally {
- public:
-  std::uint64_t& operator[](SentAs form) { return bytes_[static_cast<std::size_t>(form)]; }
-  std::uint64_t operator[](SentAs form) const { return bytes_[static_cast<std::size_t>(form)]; }
-  void operator+=(const Tally& other) {
-    for (std::size_t i = 0; i < bytes_.size(); ++i) bytes_[i] += other.bytes_[i];
-  }
-
- private:
-  std::array<std::uint64_t, static_cast<std::size_t>(SentAs::turned_off) + 1> bytes_{};
-};
-
+using Tally = ByteCounts<SentAs, static_cast<std::size_t>(SentAs::turned_off) + 1>;
 /// Counts bytes of payloads by why they were needed. The codec defines the indices.
-class PayloadTally {
- public:
-  static constexpr std::size_t kSize = 24;
-
-  std::uint64_t& operator[](std::size_t cause) { return bytes_[cause]; }
-  std::uint64_t operator[](std::size_t cause) const { return bytes_[cause]; }
-  void operator+=(const PayloadTally& other) {
-    for (std::size_t i = 0; i < kSize; ++i) bytes_[i] += other.bytes_[i];
-  }
-
- private:
-  std::array<std::uint64_t, kSize> bytes_{};
-};
+using PayloadTally = ByteCounts<std::size_t, 24>;
 
 /// `low` allows only what takes less CPU time than sending the bytes that it saves.
 enum class Effort : std::uint8_t { none, low, full };
