@@ -140,9 +140,9 @@ void Report::print(const Record& record) {
   if (form_ == ReportForm::json && std::exchange(printed_bytes_, bytes) != bytes)
     print_json(record);
   if (form_ != ReportForm::text || !node_->claim_report(record.node.total)) return;
-  print_line(describe_node(record));
   for (const std::string& cause : describe_causes(record, kMinPrintedPercent))
     print_line("of the bytes sent recently, " + cause);
+  print_line(describe_node(record));  // Scripts look for the totals in the last line.
 }
 
 }  // namespace gradwire::nccl

@@ -52,7 +52,7 @@ def test_the_first_rank_reports_for_all_although_the_sender_has_ended(capfd, sta
     for rank in (sender, idle, first):
         rank.process.stdin.close()
         assert rank.process.wait() == 0
-    (process, totals), *causes = reports(capfd)
+    *causes, (process, totals) = reports(capfd)
     assert {process} | {each for each, _ in causes} == {first.process.pid}
     sent, received = re.fullmatch(
         r"this node's 3 ranks sent ([\d.]+) MB for NCCL's 41\.9 MB .* "
