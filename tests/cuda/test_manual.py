@@ -51,8 +51,9 @@ def on_nodes(tmp_path):
     [(SMALL, 1, 0.35), (SMALL, 8, 0.7), ("distilbert/distilgpt2", 2, 0.31)],
     ids=["small", "eight_gpus", "pretrained"],
 )
-@pytest.mark.usefixtures("sweep")  # `make test-wheel` runs the small one.
-def test_the_first_command_of_the_readme(on_nodes, tmp_path, model, gpus, most):
+def test_the_first_command_of_the_readme(on_nodes, tmp_path, request, model, gpus, most):
+    if gpus > 1:
+        request.getfixturevalue("sweep")
     arguments = [".", "full", f"--model={local_model(model)}"]
     (tmp_path / "train.py").write_text(f"from testbed.training.main import main\nmain({arguments})")
     command, runs = command_in("README", PREFIX), []
