@@ -65,10 +65,11 @@ test-nccl-all: build  ## the same with larger nodes, all releases and Slurm
 	@scripts/setup.sh slurm
 	@GRADWIRE_TEST_RELEASES=all scripts/test_nccl.sh --sweep
 
-.PHONY: test-cuda test-cuda-all
-test-cuda: build  ## the CUDA build of PyTorch, without a GPU (x86-64; installs 11 GB)
+.PHONY: test-cuda test-cuda-old test-cuda-all
+test-cuda: build  ## the CUDA build of PyTorch, without a GPU (x86-64; installs 5.5 GB)
 	@scripts/test_cuda.sh
-	@# This is the last release whose backend is the old ProcessGroupNCCL.
+
+test-cuda-old: build  ## a few of those tests on 2.14, the last PyTorch with the old ProcessGroupNCCL
 	@CUDA_TORCH=2.14.1 scripts/test_cuda.sh \
 		-k 'test_node_group or watchdog or fsdp2-topk or leaves_the_step or (kind_of_start and lazy)'
 

@@ -2,7 +2,7 @@
 
 logs=build/ci
 names=()
-declare -A needs commands pathspecs chosen running
+declare -A needs commands pathspecs ignores_python own_pathspecs chosen running
 
 # stage NAME NEEDED COMMAND defines a stage, which runs only if the stage NEEDED has passed.
 stage() {
@@ -11,21 +11,72 @@ stage() {
 }
 
 # inputs NAME PATHSPEC... lets a stage be skipped while these files and the installed packages are
-# those with which it has last passed.
-inputs() { pathspecs[$1]=${*:2}; }
+# those with which it has last passed. A further call adds files, even if an earlier one excludes them.
+inputs() { pathspecs[$1]+=${*:2}$'\n'; }
+
+# cpp_inputs does the same for a stage that needs no Python package, and may run while .venv changes.
+cpp_inputs() {
+  inputs "$@"
+  ignores_python[$1]=1
+}
+
+# own_files NAME PATHSPEC... leaves a stage out of an ordinary run, unless these files differ from
+# the last release's and it has not passed with them. Markdown files do not count.
+own_files() { own_pathspecs[$1]="${*:2} :^*.md"; }
+
+# It lists the files that match any line of pathspecs, including those that Git does not track yet.
+list_files() {
+  local specs
+  while read -ra specs; do
+    [ "${#specs[@]}" = 0 ] || git ls-files -z --cached --others --exclude-standard -- "${specs[@]}"
+  done <<<"$1" | LC_ALL=C sort -zu
+}
 
 # It fails for a stage without inputs, outside a Git checkout, and on systems other than Debian.
 hash_of_inputs() {
-  local specs files
-  read -ra specs <<<"${pathspecs[$1]:-}"
-  [ "${#specs[@]}" -gt 0 ] || return
-  mapfile -d '' files < <(git ls-files -z --cached --others --exclude-standard -- "${specs[@]}")
+  local files
+  mapfile -d '' files < <(list_files "${pathspecs[$1]:-}")
   [ "${#files[@]}" -gt 0 ] || return
   {
-    echo "${CC:-} ${CXX:-} ${CXXFLAGS:-} $UID" .venv/lib/*/site-packages/*.dist-info
+    echo "${CC:-} ${CXX:-} ${CXXFLAGS:-} $UID"
+    [ -n "${ignores_python[$1]:-}" ] || echo .venv/lib/*/site-packages/*.dist-info
     sha256sum -- "${files[@]}" && stat --format=%a -- "${files[@]}" && dpkg-query --show
   } | sha256sum
 } 2>/dev/null
+
+without_version() { sed '/^version = "[^"]*"$/d'; }
+
+# It describes each own file that differs from the last release's, and fails if Git cannot tell.
+own_changes() {
+  local specs release file sum
+  read -ra specs <<<"${own_pathspecs[$1]}"
+  release=$(git rev-parse --verify "$(cat .ci/last-release)^{commit}") || return
+  {
+    git diff -z --name-only --no-renames "$release" -- "${specs[@]}" &&
+      git ls-files -z --others --exclude-standard -- "${specs[@]}"
+  } | LC_ALL=C sort -zu | while IFS= read -rd '' file; do
+    if [ ! -e "$file" ]; then
+      echo "$release $file deleted"
+    elif [ "$file" = pyproject.toml ]; then
+      sum=$(without_version <"$file" | sha256sum)
+      [ "$sum" = "$(git show "$release:$file" | without_version | sha256sum)" ] ||
+        echo "$release $file $sum"
+    else
+      echo "$release $(stat --format=%a -- "$file") $(sha256sum -- "$file")"
+    fi
+  done
+} 2>/dev/null
+
+# It prints the hash under which a pass is recorded, or "released" if no own file has changed.
+hash_of() {
+  local changes
+  if [ -z "${own_pathspecs[$1]:-}" ]; then
+    hash_of_inputs "$1"
+  else
+    changes=$(own_changes "$1") || return
+    if [ -z "$changes" ]; then echo released; else sha256sum <<<"$changes"; fi
+  fi
+}
 
 # It takes the arguments of .ci/run.
 choose() {
@@ -48,17 +99,24 @@ choose() {
 
 run_stage() {
   local name=$1 began=$SECONDS record=$GRADWIRE_CI_CACHE/passed/$1 hash result=FAILED
-  hash=$(hash_of_inputs "$name") || hash=
+  hash=$(hash_of "$name") || hash=
   if [ -n "${needs[$name]}" ] && ! grep -qs 'passed$' "$logs/${needs[$name]}.result"; then
     result="NOT RUN: it needs ${needs[$name]}"
+  elif ((may_skip)) && [ "$hash" = released ]; then
+    result='skipped: its own files are as in the last release; --all runs it'
   elif ((may_skip)) && [ -n "$hash" ] && grep -qsxF "$hash" "$record"; then
     result='skipped: it has passed with the same inputs'
+    [ -z "${own_pathspecs[$name]:-}" ] ||
+      result='skipped: its own files are as in its last pass; --all runs it'
   else
     flock "$logs" echo "=== $name: ${commands[$name]}"
+    if ((may_skip)) && [[ -n ${own_pathspecs[$name]:-} && -z $hash ]]; then
+      flock "$logs" echo "=== $name runs because Git cannot compare with .ci/last-release"
+    fi
     rm -f "$record"
     if bash -c "${commands[$name]}" </dev/null >"$logs/$name.log" 2>&1; then
       result=passed
-      if [[ -n $hash && $hash = "$(hash_of_inputs "$name")" ]]; then echo "$hash" >"$record"; fi
+      if [[ -n $hash && $hash = "$(hash_of "$name")" ]]; then echo "$hash" >"$record"; fi
     fi
   fi
   echo "$began $((SECONDS - began)) $result" >"$logs/$name.result"

@@ -16,17 +16,18 @@ PROGRAMS = [
     *("bin/make", "bin/ctest", "bin/dpkg-query", ".venv/bin/python", "hardware/test.sh"),
     *(f"scripts/{name}.sh" for name in ("setup", "build", "test", "lint")),
 ]
-SKIPPABLE = {
-    "clang",
-    "gcc11",
-    "cuda",
-    "hardware",
-    "wheel",
-    "integrations",
-    "federated",
-    "bench",
-    "demo",
+ALWAYS = {"packages", "setup", "build", "extras", "test", "lint", "docs"}
+CPP = {"asan", "tsan", "test-slow-cpp"}
+WITH_INPUTS = CPP | {"test-slow", "clang", "gcc11", "nccl", "cuda", "networks", "integrations"}
+OWN_FILES = {
+    "wheel": "scripts/build_wheel.sh",
+    "federated": "tests/federated/test_flower.py",
+    "bench": "bench/codec/run.py",
+    "demo": "examples/demo.py",
+    "hardware": "hardware/tables.h",
+    "cuda-old": "tests/cuda/test_node_group.py",
 }
+FOR_RELEASES = set(OWN_FILES)
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
 
 
@@ -36,13 +37,23 @@ def write(path, text):
     path.chmod(0o755)
 
 
+def commit(root):
+    git = ["git", "-C", root, "-c", "user.name=Test", "-c", "user.email=test@example.org"]
+    env = {"PATH": os.environ["PATH"], "HOME": root.parent}
+    for command in (["init"], ["add", "."], ["commit", "--message=Change"]):
+        subprocess.run([*git, *command], env=env, check=True, capture_output=True)
+    return subprocess.check_output([*git, "rev-parse", "HEAD"], env=env, text=True)
+
+
 @pytest.fixture
 def checkout(tmp_path):
     shutil.copytree(ROOT / ".ci", (root := tmp_path / "checkout") / ".ci")
     shutil.copy(ROOT / ".gitignore", root)
     for name in PROGRAMS:
         write(root / name, STUB)
-    subprocess.run(["git", "init", "--quiet", root], check=True)
+    write(root / "pyproject.toml", 'version = "1.0.0"\n')
+    write(root / OWN_FILES["demo"], "released")
+    write(root / ".ci/last-release", commit(root))
     return root
 
 
@@ -59,27 +70,87 @@ def ci(root, *arguments, fails="", code=0):
     return found
 
 
-def test_only_stages_that_have_passed_with_the_same_inputs_are_skipped(checkout):
-    assert ci(checkout).keys() == {"passed"}
+def after_editing(root, *names, text="changed"):
+    """Return the stages that an ordinary run could have skipped, but did not."""
+    for name in names:
+        write(root / name, text)
+    return ci(root)["passed"] - ALWAYS
+
+
+@pytest.mark.slow
+def test_stages_that_have_passed_with_the_same_inputs_are_skipped(checkout):
+    assert ci(checkout) == {"passed": ALWAYS | WITH_INPUTS, "skipped": FOR_RELEASES}
     checkout = checkout.rename(checkout.with_name("another clone"))
-    assert ci(checkout)["skipped"] == SKIPPABLE
+    assert ci(checkout)["passed"] == ALWAYS
     for text in ("new", "changed"):
-        write(checkout / "src/nccl/plugin.cc", text)
-        assert ci(checkout)["skipped"] == SKIPPABLE - {"clang", "gcc11", "cuda", "wheel"}
-    assert ci(checkout, "--all", fails="hardware/*", code=1).keys() == {"passed", "FAILED"}
-    assert ci(checkout)["skipped"] == SKIPPABLE - {"hardware"}
-    write(checkout / ".venv/lib/python/site-packages/torch-9.dist-info", "")
-    assert ci(checkout).keys() == {"passed"}
+        found = after_editing(checkout, "src/nccl/plugin.cc", text=text)
+        assert found == WITH_INPUTS - {"integrations"}
+    assert ci(checkout, "--all", fails="* test-nccl", code=1).keys() == {"passed", "FAILED"}
+    assert ci(checkout)["passed"] == ALWAYS | {"nccl"}
+    package = ".venv/lib/python/site-packages/torch-9.dist-info"
+    assert after_editing(checkout, package) == WITH_INPUTS - CPP
 
 
-def test_nothing_is_skipped_if_the_inputs_are_unknown(checkout):
+@pytest.mark.slow
+def test_pages_and_results_rerun_only_the_stages_that_read_them(checkout):
+    ci(checkout)
+    unread = ["CHANGELOG.md", "docs/benchmarks/nccl.md", "bench/results/codec/sizes.json"]
+    unread += [f"{folder}/README.md" for folder in ("bench", "hardware", "tests/data")]
+    assert after_editing(checkout, *unread) == set()
+    for name, readers in {
+        "README.md": {"test-slow", "cuda"},
+        "src/README.md": {"test-slow"},
+        "docs/guide/frameworks.md": {"test-slow", "integrations"},
+        "bench/results/nccl/shares.md": {"nccl"},
+    }.items():
+        assert after_editing(checkout, name) == readers, name
+
+
+def test_a_new_version_and_work_on_the_plugin_start_no_stage_for_releases(checkout):
+    write(checkout / "pyproject.toml", 'version = "1.1.0"\n')
+    names = ["CMakeLists.txt", "README.md", "bench/nccl/a.py", "src/transport/a.h", "src/nccl/a.h"]
+    assert after_editing(checkout, *names) == WITH_INPUTS
+    assert "as in the last release" in (checkout / "build/ci/wheel.result").read_text()
+
+
+@pytest.mark.slow
+def test_stages_for_releases_run_until_they_pass_with_their_changed_files(checkout):
+    for name in OWN_FILES.values():
+        assert (ROOT / name).exists()
+        write(checkout / name, "changed")
+    assert ci(checkout, fails="hardware/*", code=1).keys() == {"passed", "FAILED"}
+    commit(checkout)
+    assert after_editing(checkout, "src/nccl/a.h") & FOR_RELEASES == {"hardware"}
+    assert "as in its last pass" in (checkout / "build/ci/wheel.result").read_text()
+    (checkout / OWN_FILES["demo"]).unlink()
+    for version, expected in [("1.0.0", {"wheel", "demo"}), ("1.1.0", set())]:
+        text = f'version = "{version}"\ndependencies = []\n'
+        assert after_editing(checkout, "pyproject.toml", text=text) & FOR_RELEASES == expected
+
+
+@pytest.mark.slow
+def test_nothing_is_skipped_if_the_inputs_and_the_release_are_unknown(checkout):
+    write(checkout / ".ci/last-release", "1" * 40)
     for _ in range(2):
         assert ci(checkout, fails="*/dpkg-query *").keys() == {"passed"}
 
 
+@pytest.mark.slow
+def test_nothing_is_skipped_outside_a_git_checkout(checkout):
+    shutil.rmtree(checkout / ".git")
+    for _ in range(2):
+        assert ci(checkout).keys() == {"passed"}
+
+
+@pytest.mark.slow
+def test_other_compilers_build_fully_only_with_all(checkout):
+    for arguments, fails in [([], "*/check_syntax.py *"), (["--all"], "*/build.sh [cg]* all*")]:
+        assert ci(checkout, *arguments, fails=fails, code=1)["FAILED"] == {"clang", "gcc11"}
+
+
 @pytest.mark.parametrize(("stage", "fails"), [("test", "*/make test"), ("asan", "* asan all *")])
 def test_a_failure_hides_no_other_stage(checkout, stage, fails):
-    found = ci(checkout, fails=fails, code=1)
+    found = ci(checkout, "--all", fails=fails, code=1)
     assert (found.keys(), found["FAILED"]) == ({"passed", "FAILED"}, {stage})
 
 
