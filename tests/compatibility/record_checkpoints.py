@@ -6,11 +6,12 @@ from pathlib import Path
 import gradwire.torch
 import torch
 import torch.distributed.checkpoint as dcp
-from compatibility import moves, scenarios
+from compatibility import lightning_run, moves, scenarios
 from gradwire.torch._experimental.lgc.autoencoder import LINEAR_WIDTHS, Autoencoder
 from ranks import run_ranks, successes
 
 TRAINED_LGC = "lgc(keep=0.1,dense_below=64)"
+TUNED_DGC = "dgc(keep=0.1,min_count=0,warmup=0,defaults=tuned)"
 HOOKS = [
     *("lossless", "auto", "bf16+lossless", "topk(keep=0.1)", "randomk(keep=0.1)", "sign"),
     *("threshold(bound=0.3)", "sidco(keep=0.1)", "dgc(keep=0.1,warmup=8)", "efsign", "onebit"),
@@ -29,7 +30,7 @@ NODES = [
 DILOCO = ["lossless", "bf16", "sparseloco", "powersgd(matrix_rank=2)"]
 FEEDBACK = ["topk(keep=0.1)", "dgc(keep=0.1,defaults=plain)", "powersgd(matrix_rank=2)"]
 FSDP_ADAMW = [
-    *("dgc", "dgc(keep=0.1,min_count=0,warmup=0,defaults=tuned)"),
+    *("dgc", TUNED_DGC),
     *("dgc(keep=0.1,exact=true,defaults=plain)", "powersgd(matrix_rank=2)"),
 ]
 FSDP_SGD = [*FSDP_ADAMW, "dgc(keep=0.1,defaults=plain)", "topk(keep=0.1)"]
@@ -37,6 +38,7 @@ RUNS = {  # by the number of ranks and the function of scenarios.py
     2: {
         "hooks": HOOKS,
         "bound": ["topk(keep=0.1)", "dgc(keep=0.1,momentum=optimizer)"],
+        "bound_adamw": ["dgc", TUNED_DGC],
         "fsdp": ["lossless", "qsgd", "blockwise(bits=4)"],
         "fsdp_sgd": FSDP_SGD,
         "fsdp_adamw": FSDP_ADAMW,
@@ -68,6 +70,8 @@ def write_checkpoints():
         successes(run_ranks(write_lossy_optimizers, world))
     successes(run_ranks(write_optimizers, 2))
     successes(run_ranks(write_folders, 2))
+    successes(run_ranks(write_without_momentum, 2))
+    successes(run_ranks(write_lightning, 2))
     successes(run_ranks(write_distributed, 4))
     for world in (2, 4):
         successes(run_ranks(write_moved, world))
@@ -119,6 +123,22 @@ def write_distributed(rank, world):
         advance(scenarios.BEFORE)
         dcp.save({"hook": state}, checkpoint_id=f"{name}-dcp")
         state.close()
+
+
+def write_without_momentum(rank, world):
+    for name in ("bound_adamw", "fsdp_adamw"):
+        state, advance = getattr(scenarios, name)(TUNED_DGC, rank)
+        advance(scenarios.BEFORE)
+        dcp.save({"hook": state}, checkpoint_id=f"{name}-dcp")
+        state.close()
+
+
+def write_lightning(rank, world):
+    """The expected weights come from a second run, which is not interrupted."""
+    trainer, _, _ = lightning_run.fit(rank, world, scenarios.BEFORE)
+    trainer.save_checkpoint("hook-lightning")
+    _, _, weights = lightning_run.fit(rank, world, scenarios.AFTER)
+    torch.save(weights, f"lightning-{rank}.pt")
 
 
 def write_moved(rank, world):

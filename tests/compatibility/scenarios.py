@@ -117,10 +117,11 @@ def shared_nodes(spec, rank):
     return hooks(spec, rank, local_group="auto", nodes=pairs())
 
 
-def bound(spec, rank):
+def bound(spec, rank, optimizer=torch.optim.SGD):
     """The hook follows an optimizer, so its checkpoint also describes the training loop."""
     model = DistributedDataParallel(Probe())
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5)
+    options = {"momentum": 0.5} if optimizer is torch.optim.SGD else {}
+    optimizer = optimizer(model.parameters(), lr=0.5, **options)
 
     def advance(steps):
         found = []
@@ -130,6 +131,11 @@ def bound(spec, rank):
         return torch.cat(found)
 
     return gradwire.torch.attach(model, spec, optimizer=optimizer), advance
+
+
+def bound_adamw(spec, rank):
+    """AdamW turns the method's momentum off, so the error-feedback state has version 2."""
+    return bound(spec, rank, torch.optim.AdamW)
 
 
 def accelerated(spec, rank):

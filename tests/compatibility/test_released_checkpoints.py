@@ -106,6 +106,32 @@ def test_stacks_and_slices_resume_as_in_the_release(files, name, world):
     assert successes(run_ranks(resume, world, files, name)) == [[]] * world
 
 
+def resume_slots(rank, world, files, name):
+    import torch.distributed.checkpoint as dcp
+
+    spec = "dgc(keep=0.1,min_count=0,warmup=0,defaults=tuned)"
+    _, expected = load(files, name, rank)[spec]
+    state, advance = getattr(scenarios, name)(spec, rank)
+    dcp.load({"hook": state}, checkpoint_id=files / f"{name}-dcp")
+    assert same_bits(advance(scenarios.AFTER), expected)
+
+
+@pytest.mark.slow
+@since("0.8.0")
+def test_states_without_momentum_resume_as_in_the_release(files):
+    assert successes(run_ranks(resume, 2, files, "bound_adamw")) == [[], []]
+
+
+@pytest.mark.slow
+@since("0.8.0")
+@needs_torch("2.9")
+@pytest.mark.parametrize("name", ["bound_adamw", "fsdp_adamw"])
+def test_slots_of_bytes_resume_from_distributed_checkpoints(files, name):
+    parts = (files / f"{name}-dcp").glob("*.distcp")
+    assert sum(part.read_bytes().count(b"GWSLOT01") for part in parts) == 2
+    successes(run_ranks(resume_slots, 2, files, name))
+
+
 def keep_sums(state):
     """Releases up to 0.6 kept the sum of the two saved residuals, where their mean is right."""
     is_optimizer = isinstance(state, ShardedOptimizer)

@@ -1,11 +1,13 @@
-"""The released interface of gradwire.integrations is still there.
+"""The released interface of gradwire.integrations is still there, and its checkpoints resume.
 
 It needs the frameworks, so `make test-integrations` and `make test-federated` each run their part.
 """
 
 import pytest
-from compatibility import signatures
+import torch
+from compatibility import lightning_run, scenarios, signatures
 from compatibility.releases import interface, since
+from ranks import run_ranks, successes
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the frameworks' imports
 
@@ -20,3 +22,16 @@ def test_calls_for_trainers_still_bind(release, module):
 @pytest.mark.parametrize("module", ["flower", "torchft"])
 def test_federated_calls_still_bind(release, module):
     signatures.check_calls_bind(interface(release)["integrations"][module])
+
+
+def resume_lightning(rank, world, files):
+    assert (files / f"hook-lightning/gradwire_state_{rank}.pt").is_file()
+    _, state, found = lightning_run.fit(rank, world, scenarios.AFTER, files / "hook-lightning")
+    expected = torch.load(files / f"lightning-{rank}.pt", weights_only=True)
+    assert state.stats().steps == scenarios.AFTER.stop
+    assert torch.equal(found.view(torch.int32), expected.view(torch.int32))
+
+
+@since("0.8.0")
+def test_lightning_trainers_resume_from_a_file_for_each_rank(files):
+    successes(run_ranks(resume_lightning, 2, files))
