@@ -2,7 +2,7 @@ cmake_minimum_required(VERSION 3.24)
 
 project(
   gradwire
-  VERSION 0.8.0
+  VERSION 0.9.0
   DESCRIPTION "Gradient and weight compression for distributed training"
   LANGUAGES C CXX)
 
