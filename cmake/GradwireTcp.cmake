@@ -1,6 +1,6 @@
 # The TCP transport, which the NCCL plugin and the Python extension share. It is not installed.
 
-file(GLOB gradwire_transport_sources CONFIGURE_DEPENDS src/transport/*.cc)
+file(GLOB_RECURSE gradwire_transport_sources CONFIGURE_DEPENDS src/transport/*.cc)
 add_library(gradwire_transport OBJECT ${gradwire_transport_sources})
 gradwire_library_part(gradwire_transport)
 

@@ -6,7 +6,7 @@
 
 #include "fuzz_input.h"
 #include "nccl/piece_codec.h"
-#include "transport/listening_receiver.h"
+#include "transport/connection/listening_receiver.h"
 
 namespace {
 

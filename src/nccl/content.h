@@ -5,7 +5,7 @@
 #include <optional>
 
 #include "gradwire/dtype.h"
-#include "transport/sender.h"
+#include "transport/connection/sender.h"
 
 namespace gradwire::nccl {
 

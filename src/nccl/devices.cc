@@ -6,7 +6,7 @@
 
 #include "base/environment.h"
 #include "base/fail.h"
-#include "transport/name_filter.h"
+#include "transport/sockets/name_filter.h"
 
 namespace gradwire::nccl {
 namespace {

@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "nccl/settings.h"
-#include "transport/interfaces.h"
+#include "transport/sockets/interfaces.h"
 
 namespace gradwire::nccl {
 

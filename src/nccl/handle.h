@@ -2,7 +2,7 @@
 #pragma once
 
 #include "nccl/interface.h"
-#include "transport/handshake.h"
+#include "transport/setup/handshake.h"
 
 namespace gradwire::nccl {
 

@@ -11,8 +11,8 @@
 #include <string>
 
 #include "nccl/totals.h"
-#include "transport/connection.h"
-#include "transport/descriptor_allowance.h"
+#include "transport/connection/connection.h"
+#include "transport/sockets/descriptor_allowance.h"
 
 namespace gradwire::nccl {
 

@@ -8,8 +8,8 @@
 #include "nccl/interface.h"
 #include "nccl/report.h"
 #include "nccl/settings.h"
-#include "transport/listening_receiver.h"
-#include "transport/sender.h"
+#include "transport/connection/listening_receiver.h"
+#include "transport/connection/sender.h"
 
 namespace gradwire::nccl {
 

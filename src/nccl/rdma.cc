@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "base/environment.h"
-#include "transport/name_filter.h"
+#include "transport/sockets/name_filter.h"
 
 namespace gradwire::nccl {
 namespace {

@@ -4,7 +4,7 @@
 #include "nccl/history/shared_limits.h"
 #include "nccl/history/statistics.h"
 #include "nccl/node_ranks.h"
-#include "transport/connection.h"
+#include "transport/connection/connection.h"
 
 namespace gradwire::nccl {
 

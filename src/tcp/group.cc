@@ -3,8 +3,8 @@
 #include "base/fail.h"
 #include "exchange/protocol/buffer_pool.h"
 #include "exchange/protocol/roles.h"
-#include "transport/interfaces.h"
-#include "transport/tls.h"
+#include "transport/sockets/interfaces.h"
+#include "transport/sockets/tls.h"
 
 namespace gradwire {
 namespace {

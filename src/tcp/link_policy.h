@@ -4,8 +4,8 @@
 #include <mutex>
 
 #include "gradwire/multiplexer.h"
-#include "transport/coding_rule.h"
-#include "transport/wait_meter.h"
+#include "transport/link/wait_meter.h"
+#include "transport/policy/coding_rule.h"
 
 namespace gradwire {
 

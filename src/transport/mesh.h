@@ -10,11 +10,11 @@
 #include <map>
 #include <thread>
 
-#include "transport/allocating_receiver.h"
-#include "transport/descriptor_allowance.h"
-#include "transport/poller.h"
-#include "transport/reverse_dialing.h"
-#include "transport/sender.h"
+#include "transport/connection/allocating_receiver.h"
+#include "transport/connection/sender.h"
+#include "transport/setup/reverse_dialing.h"
+#include "transport/sockets/descriptor_allowance.h"
+#include "transport/sockets/poller.h"
 
 namespace gradwire::transport {
 

@@ -6,7 +6,7 @@
 #pragma once
 
 #include "seed.h"
-#include "transport/tcp_state.h"
+#include "transport/sockets/tcp_state.h"
 
 namespace gradwire::simulator {
 

@@ -4,8 +4,8 @@
 
 #include "base/formatted.h"
 #include "polled_buffers.h"
-#include "transport/listening_receiver.h"
-#include "transport/sender.h"
+#include "transport/connection/listening_receiver.h"
+#include "transport/connection/sender.h"
 
 namespace gradwire::simulator {
 namespace {

@@ -7,7 +7,7 @@
 #include "base/bytes.h"
 #include "congestion.h"
 #include "scheduler.h"
-#include "transport/tcp_state.h"
+#include "transport/sockets/tcp_state.h"
 
 namespace gradwire::simulator {
 

@@ -1,7 +1,7 @@
 // A channel on the plugin's real sender and receiver.
 #include "channel.h"
-#include "transport/listening_receiver.h"
-#include "transport/sender.h"
+#include "transport/connection/listening_receiver.h"
+#include "transport/connection/sender.h"
 
 namespace gradwire::simulator {
 namespace {

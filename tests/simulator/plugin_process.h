@@ -2,7 +2,7 @@
 #pragma once
 
 #include "machine.h"
-#include "transport/context.h"
+#include "transport/connection/context.h"
 
 namespace gradwire::simulator {
 

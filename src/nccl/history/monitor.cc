@@ -3,7 +3,7 @@
 #include <pthread.h>
 
 #include "gradwire/error.h"
-#include "transport/worker_pool.h"
+#include "transport/connection/worker_pool.h"
 
 namespace gradwire::nccl::history {
 

@@ -2,7 +2,7 @@
 
 #include <algorithm>
 
-#include "transport/handshake.h"
+#include "transport/setup/handshake.h"
 
 namespace gradwire::nccl::history {
 

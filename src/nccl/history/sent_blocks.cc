@@ -6,7 +6,7 @@
 #include "nccl/content.h"
 #include "nccl/history/block_copy.h"
 #include "nccl/strong_coders.h"
-#include "transport/handshake.h"
+#include "transport/setup/handshake.h"
 
 namespace gradwire::nccl::history {
 namespace {

@@ -7,8 +7,8 @@
 
 #include "base/numeric/half.h"
 #include "nccl/piece_codec.h"
-#include "transport/listening_receiver.h"
-#include "transport/sender.h"
+#include "transport/connection/listening_receiver.h"
+#include "transport/connection/sender.h"
 
 namespace gradwire::testing {
 

@@ -4,10 +4,10 @@
 #include <gtest/gtest.h>
 
 #include "tcp/link_policy.h"
-#include "transport/coding_rule.h"
-#include "transport/link_meter.h"
-#include "transport/socket_count.h"
-#include "transport/wait_meter.h"
+#include "transport/link/link_meter.h"
+#include "transport/link/wait_meter.h"
+#include "transport/policy/coding_rule.h"
+#include "transport/policy/socket_count.h"
 
 namespace gradwire::transport {
 namespace {

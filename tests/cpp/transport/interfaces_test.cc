@@ -1,4 +1,4 @@
-#include "transport/interfaces.h"
+#include "transport/sockets/interfaces.h"
 
 #include <cstdlib>
 

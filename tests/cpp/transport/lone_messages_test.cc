@@ -1,4 +1,4 @@
-#include "transport/lone_messages.h"
+#include "transport/policy/lone_messages.h"
 
 #include <gtest/gtest.h>
 

@@ -1,4 +1,4 @@
-#include "transport/wait_meter.h"
+#include "transport/link/wait_meter.h"
 
 #include <cmath>
 #include <vector>

@@ -1,5 +1,5 @@
 // The rule's single decisions. tests/simulator checks what they do to whole programs.
-#include "transport/waiting_rule.h"
+#include "transport/policy/waiting_rule.h"
 
 #include <gtest/gtest.h>
 

@@ -1,4 +1,4 @@
-#include "transport/worker_pool.h"
+#include "transport/connection/worker_pool.h"
 
 #include <sched.h>
 

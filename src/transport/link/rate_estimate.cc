@@ -1,0 +1,63 @@
+#include "transport/link/rate_estimate.h"
+
+#include <algorithm>
+#include <cmath>
+#include <functional>
+#include <utility>
+
+namespace gradwire::transport {
+namespace {
+
+/// The kernel repeats its last rate for as long as too little is sent to measure a new one.
+constexpr double kBytesPerSample = 64e3;
+/// The estimate doubles after this much waiting.
+constexpr double kDoublingSeconds = 5;
+/// Over a shorter time or by a smaller factor, acknowledgments may just have come in a batch.
+constexpr double kMinDeliverySeconds = 2e-3;
+constexpr double kRefutingFactor = 1.5;
+/// This is several times what a token bucket usually holds.
+constexpr double kWindowBytes = 2e6;
+
+}  // namespace
+
+void RateEstimate::record(const LinkSample& sample) {
+  const double delivered_bytes = acknowledged_bytes(sample) - acknowledged_bytes_;
+  if (delivered_bytes < kBytesPerSample) return;
+  acknowledged_bytes_ = acknowledged_bytes(sample);
+  const double elapsed_s = sample.time_s - std::exchange(time_s_, sample.time_s);
+  check_throughput(sample.time_s, delivered_bytes);
+  if (!sample.is_link_full) return;
+  // The kernel's rate includes the time in which a receiver has stopped reading. If the first
+  // samples are of that kind, the bytes that have been delivered since show that they are too low.
+  const bool is_refuted = is_measured() && samples_ < recent_.size() &&
+                          elapsed_s >= kMinDeliverySeconds &&
+                          delivered_bytes > kRefutingFactor * bytes_per_s_ * elapsed_s;
+  const double rate = is_refuted ? delivered_bytes / elapsed_s : sample.max_bytes_per_s;
+  if (!std::isfinite(rate)) return;
+  if (has_backlog(sample)) {
+    ++backlog_samples_;
+  } else if (backlog_samples_ >= recent_.size() && rate > bytes_per_s_) {
+    return;
+  }
+  recent_.at(samples_++ % recent_.size()) = rate;
+  // The highest sample may be a burst that a token bucket has let through.
+  auto sorted = recent_;
+  std::ranges::sort(sorted, std::greater());
+  bytes_per_s_ = sorted[1];
+  age_s_ = 0;
+}
+
+void RateEstimate::check_throughput(double time_s, double delivered_bytes) {
+  window_bytes_ += delivered_bytes;
+  if (window_bytes_ < kWindowBytes) return;
+  const double elapsed_s = time_s - std::exchange(window_start_s_, time_s);
+  if (std::exchange(window_bytes_, 0) > kRefutingFactor * bytes_per_s_ * elapsed_s)
+    backlog_samples_ = 0;
+}
+
+double RateEstimate::seconds_per_byte() const {
+  if (!is_measured()) return kMinSecondsPerByte;
+  return std::max(std::exp2(-age_s_ / kDoublingSeconds) / bytes_per_s_, kMinSecondsPerByte);
+}
+
+}  // namespace gradwire::transport
