@@ -126,14 +126,6 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
                                                     GTest::gtest_main)
 endif()
 
-# bench/nccl/cores.py builds and runs this.
-if(GRADWIRE_NCCL)
-  add_executable(gradwire_bench_history EXCLUDE_FROM_ALL bench/nccl/history.cc)
-  target_include_directories(gradwire_bench_history PRIVATE testbed/cpp)
-  target_link_libraries(gradwire_bench_history PRIVATE gradwire_network)
-  gradwire_warnings(gradwire_bench_history)
-endif()
-
 # The simulated jobs are a library, because the tests themselves are barely optimized.
 if(GRADWIRE_NCCL)
   file(GLOB gradwire_trace_sources CONFIGURE_DEPENDS testbed/cpp/traces/*.cc)

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # scripts/setup_nccl.sh [RELEASE...] installs releases of NCCL from NVIDIA's wheels into
-# build/nccl/RELEASE, and compiles the CUDA stand-in libcuda.so.1 and the program `rank` there.
+# build/nccl/RELEASE, and compiles the CUDA stand-in libcuda.so.1, the program `rank` and the
+# emulation of many cores there.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 folder=build/nccl
@@ -46,4 +47,12 @@ if [ ! -x "$folder/rank" ] || [ "$(cat "$folder/rank.sources" 2>/dev/null)" != "
   link_as libcuda.so.1 -shared -Wl,-soname,libcuda.so.1
   link_as rank
   printf '%s' "$state" >"$folder/rank.sources"
+fi
+
+state=$(cksum scripts/setup_nccl.sh testbed/nccl/spin.cc testbed/nccl/slow_motion/*.{h,cc})
+if [ "$(cat "$folder/slow_motion.sources" 2>/dev/null)" != "$state" ]; then
+  compile nccl/slow_motion -O2
+  "${CXX:-c++}" "$folder/slow_motion.o" -shared -pthread -ldl -o "$folder/slow_motion.so"
+  "${CXX:-c++}" -O2 testbed/nccl/spin.cc -o "$folder/spin"
+  printf '%s' "$state" >"$folder/slow_motion.sources"
 fi

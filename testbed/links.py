@@ -22,6 +22,9 @@ STOCK_TCP = {
 }
 _SUBNET = "10.98.0"
 _BURST_KIB = 256
+_QUEUE_MS = 15
+_RTO_MS = 200
+_SEGMENTS_PER_PACKET = 44
 _SENT_BYTES = struct.Struct("200xQQ")  # These are tcpi_bytes_sent and tcpi_bytes_retrans.
 
 
@@ -149,6 +152,24 @@ def network(
 
 
 @contextlib.contextmanager
+def slowed_network(link: Link, factor: int) -> Iterator[list[str]]:
+    """Yield the namespaces of two hosts, between which `link` runs `factor` times more slowly.
+
+    The kernel's clock keeps its speed, so the settings that are times are scaled or turned off.
+    """
+    slowed = Link(round(link.megabits / factor), link.round_trip_ms * factor)
+    with network(slowed, 2) as spaces:
+        for space in spaces if factor > 1 else ():
+            _shape(space, INTERFACE, slowed, queue_ms=_QUEUE_MS * factor)
+            # Linux packs a millisecond's bytes together, which on a fast link is the maximum.
+            _set_ipv4(space, "tcp_min_tso_segs", str(_SEGMENTS_PER_PACKET))
+            _set_ipv4(space, "tcp_slow_start_after_idle", "0")
+            route = f"{_SUBNET}.0/24 dev {INTERFACE} congctl cubic rto_min {_RTO_MS * factor}ms"
+            _run(f"ip -n {space} route replace {route}")
+        yield spaces
+
+
+@contextlib.contextmanager
 def adjustable_network(
     routed: bool = False, congestion: str = "cubic", burst_kib: int = _BURST_KIB
 ) -> Iterator[tuple[list[str], Callable[[Link], None]]]:
@@ -216,8 +237,10 @@ def _add_veth(space: str, peer_space: str, peer: str) -> None:
     _run(f"ip -n {space} link add name {INTERFACE} type veth peer name {peer} netns {peer_space}")
 
 
-def _shape(space: str, device: str, link: Link, burst_kib: int = _BURST_KIB) -> None:
-    bucket = f"tbf rate {link.megabits}mbit burst {burst_kib}kb latency 15ms"
+def _shape(
+    space: str, device: str, link: Link, burst_kib: int = _BURST_KIB, queue_ms: int = _QUEUE_MS
+) -> None:
+    bucket = f"tbf rate {link.megabits}mbit burst {burst_kib}kb latency {queue_ms}ms"
     _run(f"tc -n {space} qdisc replace dev {device} root {bucket}")
 
 

@@ -1,0 +1,1 @@
+"""The plugin against tuned NCCL on nodes with many cores."""
