@@ -22,6 +22,9 @@ SHARES = {
     **dict.fromkeys(["full", "full_bf16", "fsdp1", "zero3", *TRAINERS], 0.35),
     **dict.fromkeys(["lora", "trainer", "zero3_lora", "broadcast"], 0.07),
 }
+#: A job's best step may exceed its share by this much, whatever the plugin reports about late
+#: receivers. A busy machine would have to spoil every step to fail that.
+BEST_STEP_MARGIN = 0.2
 
 
 def launch(hosts, per_host, network, script, folder):
@@ -59,6 +62,9 @@ def compare(hosts, per_host, jobs, options, tmp_path):
         if hosts.prefixes:  # Loopback also counts the bytes of other programs.
             bound = SHARES[job] * plain[0].sent_bytes[-1]
             excess[job] = sum(max(sent - bound, 0) for sent in coded[0].sent_bytes[-2:])
+            steps = list(zip(coded[0].sent_bytes[1:], plain[0].sent_bytes[1:], strict=True))
+            max_share = SHARES[job] + BEST_STEP_MARGIN
+            assert any(sent < max_share * whole for sent, whole in steps), (job, steps)
     assert sum(excess.values()) <= bytes_for_late_receivers(logs[0]), excess
     return logs
 

@@ -55,6 +55,8 @@ def assert_gains_in_full(rank, size):
         missing = steps * size - (record["forms"]["references"] - before)
         late = record["losses"].get("peer_is_behind", {"bytes": 0})["bytes"]
         assert missing <= record["history"]["given_back_bytes"] + late
+    # This floor holds whatever the plugin reports. A busy machine may cost one and a half steps.
+    assert record["forms"]["references"] - before >= size / 2, record
 
 
 @pytest.mark.parametrize("has_peer_left", [False, True])
