@@ -1,193 +1,207 @@
-// The rule's single decisions. tests/simulator checks what they do to whole programs.
-#include "transport/policy/waiting_rule.h"
-
+// When a piece may depend on the history. The driver describes the link behind these numbers.
 #include <gtest/gtest.h>
+
+#include "waiting_rule_driver.h"
 
 namespace gradwire::transport {
 namespace {
 
-constexpr double kLinkRate = 125e6;
-constexpr std::size_t kLargeOperation = 4'000'000;
-constexpr std::size_t kSmallOperation = 100'000;
-
-LinkSample full_link_sample(std::uint64_t acknowledged_bytes, double bytes_per_s = kLinkRate) {
-  return {
-      .written_bytes = acknowledged_bytes,
-      .max_bytes_per_s = bytes_per_s,
-      .is_link_full = true,
-  };
+TEST(WaitingRule, AWaitPaysIfTheCompressedBytesWouldTakeLongerThanAReply) {
+  EXPECT_FALSE(RuleDriver().would_pay(14'900));
+  EXPECT_TRUE(RuleDriver().would_pay(15'100));
 }
 
-/// One connection, on which each operation is one message that the history could replace.
-class RuleDriver {
- public:
-  explicit RuleDriver(double round_trip_s, double free_wait_s = 0)
-      : rule_(round_trip_s, free_wait_s), round_trip_s_(round_trip_s) {
-    for (std::uint64_t i = 1; i <= 3; ++i) rule_.on_sample(full_link_sample(i * kLargeOperation));
-  }
-
-  /// The receiver comes `late_s` after the message. Returns whether the history has served it.
-  bool send(std::size_t bytes, double late_s = 0) {
-    rule_.on_send(now(0, 0), bytes);
-    const double whole_s = static_cast<double>(bytes) / kLinkRate;
-    plain_s_ += whole_s;
-    if (rule_.obstacle(now(bytes, 0)) == Obstacle::none) {
-      rule_.on_dependent_piece(now(bytes, 0), bytes, 0);
-      rule_.on_write(time_s_, 0);
-      const double reply_s = time_s_ + round_trip_s_ + late_s;
-      while (time_s_ < reply_s && !rule_.has_run_out(now(bytes, bytes))) time_s_ += 1e-5;
-      if (time_s_ >= reply_s) {
-        rule_.on_reply(now(bytes, 0));
-        return true;
-      }
-      rule_.on_silence(now(bytes, bytes));
-    }
-    time_s_ += whole_s;
-    return false;
-  }
-
-  int count_served(int count, std::size_t bytes, double late_s = 0, double pause_s = 0) {
-    int served = 0;
-    for (int i = 0; i < count; ++i) {
-      served += send(bytes, late_s) ? 1 : 0;
-      time_s_ += pause_s;
-      plain_s_ += pause_s;
-    }
-    return served;
-  }
-
-  /// The time so far, over that of sending everything whole.
-  double slowdown() const { return (time_s_ - kStart) / plain_s_; }
-  void receive_meanwhile() { is_receiving_ = true; }
-
- private:
-  static constexpr double kStart = 1000;
-
-  WaitingRule::Situation now(std::size_t open_bytes, std::size_t awaited_bytes) const {
-    return {
-        .time_s = time_s_,
-        .open_bytes = open_bytes,
-        .awaited_bytes = awaited_bytes,
-        .is_receiving = is_receiving_,
-    };
-  }
-
-  WaitingRule rule_;
-  double round_trip_s_;
-  double time_s_ = kStart;
-  double plain_s_ = 0;
-  bool is_receiving_ = false;
-};
-
-// Compressed, a large operation takes 21 ms on the link.
-TEST(WaitingRule, ASeriesUsesTheHistoryOnlyIfItsRepliesComeSoonerThanItsBytes) {
-  EXPECT_EQ(RuleDriver(0.015).count_served(100, kLargeOperation), 100);
-  RuleDriver far(0.040);
-  EXPECT_LT(far.count_served(1000, kLargeOperation), 50);
-  EXPECT_LT(far.slowdown(), 1.02);
+TEST(WaitingRule, AFreeWaitPaysIfItCoversAReply) {
+  EXPECT_FALSE(RuleDriver({.free_wait_ms = 9}).would_pay(1));
+  EXPECT_TRUE(RuleDriver({.free_wait_ms = 11}).would_pay(1));
 }
 
-TEST(WaitingRule, SmallOperationsUseItIfNothingFollowsThem) {
-  EXPECT_EQ(RuleDriver(0.010).count_served(100, kSmallOperation, 0, 0.050), 100);
-  RuleDriver series(0.010);
-  series.count_served(10'000, kSmallOperation);
-  EXPECT_LT(series.slowdown(), 1.03);
+TEST(WaitingRule, FreeWaitsValueAFastLinkAsASlowOne) {
+  const RuleDriver rule({.free_wait_ms = 1, .bytes_per_s = 1e9});
+  EXPECT_FALSE(rule.would_pay(1'490'000));
+  EXPECT_TRUE(rule.would_pay(1'510'000));
+  EXPECT_FALSE(RuleDriver({.bytes_per_s = 1e9}).would_pay(1'510'000));
 }
 
-// On a busy host, replies come late but the job is not waiting for them.
-TEST(WaitingRule, ALateReplyCostsTimeOnlyIfASendFollowsItAtOnce) {
-  for (const double pause_s : {0.002, 0.005})
-    EXPECT_EQ(RuleDriver(0.010).count_served(100, kSmallOperation, 0, pause_s), 100);
-  EXPECT_LT(RuleDriver(0.010).count_served(100, kSmallOperation, 0, 0.001), 10);
+TEST(WaitingRule, TheHistoryRestsOnceWasteHasUsedUpTheCredit) {
+  EXPECT_TRUE(RuleDriver().waste(6600).allows());
+  EXPECT_EQ(RuleDriver().waste(6700).obstacle(), Obstacle::frequent_repeats);
 }
 
-TEST(WaitingRule, AReceiverThatIsAlwaysLateCostsAFewPercent) {
-  RuleDriver driver(1e-4);
-  EXPECT_EQ(driver.count_served(1000, kLargeOperation, 1), 0);
-  EXPECT_LT(driver.slowdown(), 1.03);
+TEST(WaitingRule, AQuarterOfTheExpectedGainMakesUpForSlowReplies) {
+  RuleDriver rule;
+  rule.answered(0, 30).send();
+  EXPECT_EQ(rule.obstacle(74'000), Obstacle::long_round_trip);
+  EXPECT_EQ(rule.receiving().obstacle(74'000), Obstacle::long_round_trip);
+  EXPECT_TRUE(rule.allows(77'000));
 }
 
-TEST(WaitingRule, TheGainReturnsAfterALateReceiverAndOutlastsSmallDelays) {
-  RuleDriver driver(1e-4);
-  driver.count_served(20, kLargeOperation);
-  EXPECT_FALSE(driver.send(kLargeOperation, 1));
-  EXPECT_EQ(driver.count_served(100, kLargeOperation, 0.010), 100);
+TEST(WaitingRule, NoExpectedGainMakesUpForASilentReceiver) {
+  EXPECT_TRUE(RuleDriver().unanswered(0, 19).allows());
+  EXPECT_EQ(RuleDriver().unanswered(0, 21).obstacle(), Obstacle::peer_is_behind);
 }
 
-// A root may exit once its kernel has ended, and an open send would then be lost.
-TEST(WaitingRule, EarlierGainsDoNotProlongTheWaitForASmallOperation) {
-  RuleDriver driver(1e-4);
-  driver.count_served(50, kLargeOperation);
-  EXPECT_FALSE(driver.send(kSmallOperation, 0.005));
+TEST(WaitingRule, ASmallGainDoesNotCountAgainstTheCredit) {
+  EXPECT_TRUE(RuleDriver({.free_wait_ms = 1}).answered(0, 20).send().allows_trial());
+  EXPECT_FALSE(RuleDriver({.free_wait_ms = 1}).answered(0, 22).send().allows_trial());
 }
 
-TEST(WaitingRule, ARankThatAlsoWaitsForItsPeerNeedsNoCreditToBePatient) {
-  EXPECT_FALSE(RuleDriver(1e-4).send(kLargeOperation, 0.015));
-  RuleDriver collective(1e-4);
-  collective.receive_meanwhile();
-  EXPECT_TRUE(collective.send(kLargeOperation, 0.015));
-  EXPECT_FALSE(collective.send(kLargeOperation, 0.030));
-  EXPECT_TRUE(collective.send(kLargeOperation, 0.015));
+TEST(WaitingRule, OnlyAReplyThatLosesTimeChangesTheReportedCause) {
+  EXPECT_EQ(RuleDriver().waste(20'000).answered(3000, 1).send().obstacle(),
+            Obstacle::frequent_repeats);
+  EXPECT_EQ(RuleDriver().waste(20'000).answered(3000, 3).send().obstacle(),
+            Obstacle::long_round_trip);
 }
 
-TEST(WaitingRule, AFreeWaitAppliesToOperationsOfAnySize) {
-  RuleDriver driver(1e-4, 0.25);
-  EXPECT_EQ(driver.count_served(10, 4096, 0.2), 10);
-  EXPECT_FALSE(driver.send(4096, 0.3));
+TEST(WaitingRule, FourMebibytesMayBeWastedAtFirst) {
+  EXPECT_TRUE(RuleDriver::unmeasured().waste(4'194'304).allows());
+  EXPECT_EQ(RuleDriver::unmeasured().waste(4'194'305).obstacle(), Obstacle::frequent_repeats);
 }
 
-TEST(WaitingRule, PatienceDoesNotRunOutBeforeThePieceIsWritten) {
-  WaitingRule rule(1e-4);
-  rule.on_write(1000, 1);
-  rule.on_dependent_piece({.time_s = 2000, .open_bytes = kLargeOperation}, kLargeOperation, 0);
-  EXPECT_FALSE(rule.has_run_out({.time_s = 2000.001, .awaited_bytes = kLargeOperation}));
+TEST(WaitingRule, AShareOfAllTrafficMayBeWasted) {
+  EXPECT_TRUE(RuleDriver::unmeasured().waste(4'194'304).send(512'000).waste(1000).allows());
+  EXPECT_FALSE(RuleDriver::unmeasured().waste(4'194'304).send(512'000).waste(1001).allows());
 }
 
-TEST(RateEstimate, IgnoresSlowStartIdleLinksStaleRatesAndOneBurst) {
-  RateEstimate rate;
-  std::uint64_t bytes = 0;
-  for (int i = 0; i < 10; ++i) {
-    rate.record({.written_bytes = bytes += kLargeOperation, .max_bytes_per_s = 1e6});
-    rate.record(
-        full_link_sample(bytes += kLargeOperation, std::numeric_limits<double>::infinity()));
-    rate.record(full_link_sample(bytes += 1000, 1e6));
-  }
-  EXPECT_EQ(rate.seconds_per_byte(), RateEstimate::kMinSecondsPerByte);
-  for (const double sample : {1e9, kLinkRate / 4, kLinkRate, kLinkRate / 2})
-    rate.record(full_link_sample(bytes += kLargeOperation, sample));
-  EXPECT_EQ(rate.seconds_per_byte(), 1 / kLinkRate);
+TEST(WaitingRule, TrafficExcusesAtMostSixteenMegabytesOfWaste) {
+  EXPECT_TRUE(RuleDriver::unmeasured().send(20'000'000'000).waste(16'000'000).allows());
+  EXPECT_FALSE(RuleDriver::unmeasured().send(20'000'000'000).waste(16'000'001).allows());
 }
 
-/// Delivers pieces of 128 kB, for which the kernel reports `bytes_per_s`.
-void deliver(RateEstimate& rate, LinkSample& sample, int pieces, double bytes_per_s,
-             double interval_s, std::size_t backlog_bytes) {
-  sample.is_link_full = true;
-  sample.max_bytes_per_s = bytes_per_s;
-  sample.backlog_bytes = backlog_bytes;
-  for (int i = 0; i < pieces; ++i) {
-    sample.time_s += interval_s;
-    sample.written_bytes += 128'000;
-    rate.record(sample);
-  }
+TEST(WaitingRule, AShareOfTheSavingsMayBeWastedIfThePayloadIsBelowAnEighth) {
+  EXPECT_TRUE(RuleDriver::unmeasured().waste(4'194'304).replace(24'000, 2999).waste(812).allows());
+  EXPECT_FALSE(RuleDriver::unmeasured().waste(4'194'304).replace(24'000, 2999).waste(813).allows());
+  EXPECT_FALSE(RuleDriver::unmeasured().waste(4'194'304).replace(24'000, 3000).waste(1).allows());
 }
 
-TEST(RateEstimate, BurstsRaiseARateThatWasMeasuredBehindABacklogOnlyIfTheyAreSustained) {
-  RateEstimate rate;
-  LinkSample sample;
-  deliver(rate, sample, 100, kLinkRate, 128e3 / kLinkRate, 1'000'000);
-  deliver(rate, sample, 100, 10 * kLinkRate, 0.1, 0);
-  EXPECT_EQ(rate.seconds_per_byte(), 1 / kLinkRate);
-  deliver(rate, sample, 100, 10 * kLinkRate, 128e3 / (10 * kLinkRate), 0);
-  EXPECT_EQ(rate.seconds_per_byte(), 1 / (10 * kLinkRate));
+TEST(WaitingRule, ABacklogMayHoldUpASenderAsFarAsItsCreditGoes) {
+  EXPECT_TRUE(RuleDriver().backlog(19'000).allows());
+  EXPECT_EQ(RuleDriver().backlog(21'000).obstacle(), Obstacle::long_round_trip);
 }
 
-TEST(RateEstimate, RisesWhileItIsReliedOnWithoutANewSample) {
-  RateEstimate rate;
-  for (std::uint64_t i = 1; i <= 2; ++i) rate.record(full_link_sample(i * kLargeOperation));
-  rate.age(10);
-  EXPECT_EQ(rate.seconds_per_byte(), 0.25 / kLinkRate);
-  rate.record(full_link_sample(3 * kLargeOperation));
-  EXPECT_EQ(rate.seconds_per_byte(), 1 / kLinkRate);
+TEST(WaitingRule, ABacklogIsNoObstacleWhileReceivingOrWithFreeWaits) {
+  EXPECT_TRUE(RuleDriver().receiving().backlog(1'000'000).allows());
+  EXPECT_TRUE(RuleDriver({.free_wait_ms = 1}).backlog(1'000'000).allows());
+}
+
+TEST(WaitingRule, EarlierHoldsOfABurstAddToTheBacklog) {
+  EXPECT_TRUE(RuleDriver().hold().backlog(9000).allows());
+  EXPECT_FALSE(RuleDriver().hold().backlog(11'000).allows());
+}
+
+// The send raises the credit to 22 ms, and what exceeds the buffer would have blocked for 40 ms.
+TEST(WaitingRule, ABurstMayHoldUpItsSenderAsLongAsAFullSocketWould) {
+  EXPECT_TRUE(RuleDriver().buffer(40'000).send(100'000).backlog(61'000).allows());
+  EXPECT_FALSE(RuleDriver().buffer(40'000).send(100'000).backlog(63'000).allows());
+}
+
+// The send raises the credit to 40 ms.
+TEST(WaitingRule, ASenderWithSpaceInItsSocketAcceptsABacklogUpToItsCreditAndGain) {
+  RuleDriver rule;
+  rule.buffer(400'000).send(1'000'000);
+  EXPECT_TRUE(rule.backlog(139'000).allows());
+  EXPECT_EQ(rule.backlog(141'000).obstacle(), Obstacle::long_round_trip);
+  EXPECT_TRUE(rule.receiving().allows());
+}
+
+TEST(WaitingRule, ASenderWithAHalfFullSocketAcceptsALongerBacklog) {
+  EXPECT_FALSE(RuleDriver().buffer(400'000).send(1'000'000).backlog(199'999).allows());
+  EXPECT_TRUE(RuleDriver().buffer(400'000).send(1'000'000).backlog(200'000).allows());
+}
+
+TEST(WaitingRule, ASenderMakesNoTrialBehindABacklogOfUnknownDuration) {
+  EXPECT_EQ(RuleDriver::unmeasured().backlog(1).obstacle(1), Obstacle::long_round_trip);
+  EXPECT_TRUE(RuleDriver::unmeasured().backlog(0).allows_trial());
+  EXPECT_TRUE(RuleDriver::unmeasured().backlog(1).receiving().allows_trial());
+  EXPECT_TRUE(RuleDriver().backlog(1).allows_trial());
+}
+
+TEST(WaitingRule, ATrialNeedsCreditForItsExpectedLoss) {
+  EXPECT_FALSE(RuleDriver().waste(5000).allows(7400));
+  EXPECT_TRUE(RuleDriver().waste(5000).allows(7600));
+}
+
+TEST(WaitingRule, OnlyWaitsThatPayFollowAFailedTrial) {
+  EXPECT_FALSE(RuleDriver().answered(0, 2).send().allows(14'900));
+  EXPECT_TRUE(RuleDriver().answered(0, 2).send().allows(15'100));
+}
+
+TEST(WaitingRule, ATrialThatHeldUpASendIsRepeatedAfterFiftyTimesAsMuchNewTraffic) {
+  EXPECT_FALSE(RuleDriver().send(1'000'000).answered(0, 2).send(99'000).allows_trial());
+  EXPECT_TRUE(RuleDriver().send(1'000'000).answered(0, 2).send(101'000).allows_trial());
+}
+
+TEST(WaitingRule, NewGainsBringTheNextTrialCloser) {
+  RuleDriver rule;
+  rule.answered(150'000, 0).receiving().silence();
+  EXPECT_FALSE(rule.answered(57'000, 0).allows_trial());
+  EXPECT_TRUE(rule.answered(3000, 0).allows_trial());
+}
+
+TEST(WaitingRule, APauseBringsTheNextTrialCloserByAtMostARoundTrip) {
+  RuleDriver rule;
+  rule.send().receiving().silence();
+  for (int i = 0; i < 49; ++i) rule.pass(1000).send();
+  EXPECT_FALSE(rule.allows_trial());
+  EXPECT_TRUE(rule.pass(1000).send(1000).allows_trial());
+}
+
+TEST(WaitingRule, SilenceInACollectivePostponesTrialsOnlyIfItEndsOne) {
+  EXPECT_FALSE(RuleDriver().receiving().open(14'900).silence().allows_trial());
+  EXPECT_TRUE(RuleDriver().receiving().open(15'100).silence().allows_trial());
+}
+
+TEST(WaitingRule, ASenderSavesUpIfItsCreditCoveredLessThanHalfOfTheWait) {
+  EXPECT_TRUE(RuleDriver().unanswered(59'000, 10).allows());
+  EXPECT_EQ(RuleDriver().unanswered(61'000, 10).obstacle(), Obstacle::peer_is_behind);
+  EXPECT_TRUE(RuleDriver({.free_wait_ms = 1}).unanswered(61'000, 10).allows());
+}
+
+TEST(WaitingRule, ASenderSavesUpForTwiceTheFailedWait) {
+  EXPECT_FALSE(RuleDriver().unanswered(75'000, 10).send(490'000).allows());
+  EXPECT_TRUE(RuleDriver().unanswered(75'000, 10).send(510'000).allows());
+}
+
+TEST(WaitingRule, ASenderSavesUpForNoMoreThanTheBytesWouldTake) {
+  EXPECT_FALSE(RuleDriver().unanswered(75'000, 30).send(2'990'000).allows());
+  EXPECT_TRUE(RuleDriver().unanswered(75'000, 30).send(3'010'000).allows());
+}
+
+TEST(WaitingRule, ASenderSavesUpForNoMoreThanTheCreditCanHold) {
+  EXPECT_FALSE(RuleDriver::unmeasured().unanswered(300'000'000, 30).send(4'900'000'000).allows());
+  EXPECT_TRUE(RuleDriver::unmeasured().unanswered(300'000'000, 30).send(5'100'000'000).allows());
+}
+
+TEST(WaitingRule, AReplyEndsTheSavingUp) {
+  EXPECT_FALSE(RuleDriver().unanswered(75'000, 15).allows());
+  EXPECT_TRUE(RuleDriver().unanswered(75'000, 15).reply().allows());
+}
+
+TEST(WaitingRule, WaitingLowersTheValueOfBytes) {
+  EXPECT_FALSE(RuleDriver().answered(0, 5000).would_pay(29'000));
+  EXPECT_TRUE(RuleDriver().answered(0, 5000).would_pay(31'000));
+}
+
+TEST(WaitingRule, ASampleIsDueAfterSixtyFourKibibytes) {
+  RuleDriver rule;
+  EXPECT_FALSE(rule.write(65'535).needs_sample());
+  EXPECT_TRUE(rule.write(1).needs_sample());
+  EXPECT_FALSE(rule.sample({}).needs_sample());
+}
+
+TEST(WaitingRule, ALaterConnectionInheritsTheRateAndGoesOnMeasuring) {
+  const RuleDriver earlier;
+  EXPECT_TRUE(RuleDriver::unmeasured().continue_from(earlier).would_pay(15'100));
+  EXPECT_FALSE(RuleDriver::unmeasured().continue_from(earlier).measure(2e6).would_pay(15'100));
+}
+
+TEST(WaitingRule, ALaterConnectionInheritsTheSizeOfTheSendBuffer) {
+  RuleDriver earlier;
+  earlier.buffer(40'000);
+  EXPECT_TRUE(
+      RuleDriver::unmeasured().continue_from(earlier).send(100'000).backlog(61'000).allows());
+  EXPECT_FALSE(
+      RuleDriver::unmeasured().continue_from(earlier).send(100'000).backlog(63'000).allows());
 }
 
 }  // namespace

@@ -1,0 +1,62 @@
+// How long a sender waits. On the driver's link, that is at least 20.8 ms after its last byte.
+#include <gtest/gtest.h>
+
+#include "waiting_rule_driver.h"
+
+namespace gradwire::transport {
+namespace {
+
+TEST(WaitingRule, PatienceLastsAsLongAsTheBytesWouldTakeAsFarAsTheCreditGoes) {
+  EXPECT_NEAR(RuleDriver().write(0).awaited(28'500).deadline_ms(), 20.8 + 19, 0.05);
+  EXPECT_NEAR(RuleDriver().write(0).awaited(31'500).deadline_ms(), 20.8 + 20, 0.05);
+  EXPECT_NEAR(RuleDriver().write(0).awaited(31'500).receiving().deadline_ms(), 20.8 + 21, 0.05);
+}
+
+TEST(WaitingRule, DebtShortensNeitherTheUsualNorTheFreeWait) {
+  EXPECT_NEAR(RuleDriver().write(0).waste(10'000).awaited(30'000).deadline_ms(), 20.8, 0.05);
+  EXPECT_NEAR(RuleDriver({.free_wait_ms = 5}).write(0).waste(10'000).awaited(30'000).deadline_ms(),
+              20.8 + 5, 0.05);
+}
+
+TEST(WaitingRule, ASampledRoundTripCanOnlyProlongTheWait) {
+  EXPECT_NEAR(RuleDriver().write(0).sample({.round_trip_ms = 8.8}).deadline_ms(), 20.8, 0.05);
+  EXPECT_NEAR(RuleDriver().write(0).sample({.round_trip_ms = 10.8}).deadline_ms(), 20.8 + 1, 0.05);
+}
+
+TEST(WaitingRule, AReplyRestartsTheWaitARoundTripBeforeItCame) {
+  EXPECT_NEAR(RuleDriver().answered(0, 8.8).deadline_ms(), 20.8, 0.05);
+  EXPECT_NEAR(RuleDriver().answered(0, 10.8).deadline_ms(), 20.8 + 1, 0.05);
+}
+
+TEST(WaitingRule, TheWaitStartsWhenAllWrittenBytesHaveLeft) {
+  EXPECT_NEAR(RuleDriver().write(5000).pass(4).write(5000).deadline_ms(), 20.8 + 10, 0.05);
+  EXPECT_NEAR(RuleDriver().write(5000).pass(6).write(5000).deadline_ms(), 20.8 + 11, 0.05);
+}
+
+TEST(WaitingRule, PatienceDoesNotRunOutBeforeThePieceIsWritten) {
+  EXPECT_NEAR(RuleDriver().write(5000).pass(4).replace(1500).deadline_ms(), 20.8 + 5, 0.05);
+  EXPECT_NEAR(RuleDriver().write(5000).pass(1000).replace(1500).deadline_ms(), 20.8 + 1000, 0.05);
+}
+
+TEST(WaitingRule, UnacknowledgedBytesProlongTheWaitOnlyWhileTheLinkDelivers) {
+  RuleDriver rule;
+  rule.write(5000).pass(19.8);
+  EXPECT_NEAR(rule.sample({.unacknowledged_bytes = 5000}).deadline_ms(), 20.8 + 5, 0.05);
+  EXPECT_NEAR(rule.sample({.delivered_bytes = 1000, .unacknowledged_bytes = 4000}).deadline_ms(),
+              20.8 + 14, 0.05);
+}
+
+TEST(WaitingRule, TheLastAcknowledgmentCanOnlyShortenTheWait) {
+  EXPECT_NEAR(RuleDriver().write(5000).pass(13.8).sample({.delivered_bytes = 5000}).deadline_ms(),
+              20.8 + 4, 0.05);
+  EXPECT_NEAR(RuleDriver().write(5000).pass(15.8).sample({.delivered_bytes = 5000}).deadline_ms(),
+              20.8 + 5, 0.05);
+}
+
+TEST(WaitingRule, TheWaitNeverStartsBeforeTheLastWrite) {
+  EXPECT_NEAR(RuleDriver().write(5000).pass(1).sample({.delivered_bytes = 5000}).deadline_ms(),
+              20.8, 0.05);
+}
+
+}  // namespace
+}  // namespace gradwire::transport
