@@ -25,6 +25,42 @@ struct RankCounters {
   Counter sent_bytes, received_bytes, received_wire_bytes;
   std::array<Counter, kCauseCount> wire_bytes_by_cause;
   std::atomic<std::int64_t> peak_history_bytes, suggested_history_bytes;
+  /// Other ranks read this for every piece, so it has a cache line to itself.
+  alignas(64) std::atomic<int> waiting_receivers;
+};
+
+class NodeReceivers final : public transport::WaitingReceivers {
+ public:
+  explicit NodeReceivers(std::shared_ptr<RankCounters> own) : own_(std::move(own)) {}
+
+  void add(int change) noexcept override { own_->waiting_receivers += change; }
+  int count() const noexcept override {
+    int sum = own_->waiting_receivers;
+    for (const Other& other : std::span(others_).first(size_))
+      if (other.is_alive) sum += other.counters->waiting_receivers;
+    return sum;
+  }
+
+  // One thread at a time may call the following functions, while others count.
+  void include(std::shared_ptr<const RankCounters> rank) {
+    if (size_ == others_.size()) return;
+    others_.at(size_).counters = std::move(rank);
+    ++size_;
+  }
+  /// A rank that was killed leaves its count behind.
+  void check_ranks(const auto& is_alive) {
+    for (Other& other : std::span(others_).first(size_)) other.is_alive = is_alive(*other.counters);
+  }
+
+ private:
+  struct Other {
+    std::shared_ptr<const RankCounters> counters;
+    std::atomic<bool> is_alive = true;
+  };
+
+  std::shared_ptr<RankCounters> own_;
+  std::array<Other, 128> others_;
+  std::atomic<std::size_t> size_ = 0;
 };
 
 namespace {
@@ -34,6 +70,11 @@ constexpr std::uint64_t kAliveSeconds = 10;
 
 std::uint64_t steady_seconds() {
   return 1 + transport::Clock::now().time_since_epoch() / std::chrono::seconds(1);
+}
+
+bool is_alive(const RankCounters& rank) {
+  const std::uint64_t alive_at = rank.alive_at;
+  return alive_at != 0 && alive_at + kAliveSeconds >= steady_seconds();
 }
 
 /// Without a launcher's variables, a job consists of the children of one process.
@@ -105,6 +146,11 @@ NodeRanks::NodeRanks(std::optional<unsigned> rank) : job_(name_of_job()) {
   own_->order = std::uint64_t{rank.value_or(0)} << 32U | static_cast<unsigned>(::getpid());
   own_->alive_at = steady_seconds();
   ranks_[status.st_ino] = own_;
+  receivers_ = std::make_shared<NodeReceivers>(own_);
+}
+
+std::shared_ptr<transport::WaitingReceivers> NodeRanks::waiting_receivers() const {
+  return receivers_;
 }
 
 void NodeRanks::add_send(const transport::Completion& send) noexcept {
@@ -148,8 +194,10 @@ void NodeRanks::map_counters_of(const std::string& process) {
     if (is_wanted(formatted("/proc/self/fd/{}", descriptor)) && is_sealed(descriptor) &&
         ::fstat(descriptor, &status) == 0 && status.st_size == sizeof(RankCounters) &&
         !ranks_.contains(status.st_ino)) {
-      if (auto counters = map_counters(descriptor, PROT_READ))
-        ranks_[status.st_ino] = std::move(counters);
+      if (auto counters = map_counters(descriptor, PROT_READ)) {
+        ranks_[status.st_ino] = counters;
+        receivers_->include(std::move(counters));
+      }
     }
     ::close(descriptor);
   });
@@ -160,6 +208,7 @@ NodeRecord NodeRanks::record(std::int64_t peak_history_bytes,
   if (own_->alive_at != 0) own_->alive_at = steady_seconds();
   own_->peak_history_bytes = peak_history_bytes;
   own_->suggested_history_bytes = suggested_history_bytes;
+  receivers_->check_ranks(is_alive);
   NodeRecord node;
   node.job = job_;
   node.ranks = static_cast<int>(ranks_.size());
@@ -179,9 +228,7 @@ NodeRecord NodeRanks::record(std::int64_t peak_history_bytes,
 
 bool NodeRanks::claim_report(const Totals& total) noexcept {
   for (const auto& [inode, rank] : ranks_) {
-    const std::uint64_t alive_at = rank->alive_at;
-    const bool is_alive = alive_at != 0 && alive_at + kAliveSeconds >= steady_seconds();
-    if (is_alive && rank->order < own_->order) return false;
+    if (is_alive(*rank) && rank->order < own_->order) return false;
     if (rank->printed_bytes >= message_bytes(total)) return false;
   }
   own_->printed_bytes = message_bytes(total);

@@ -1,9 +1,9 @@
-// The ranks that one job has on this node, and the sum of their traffic.
+// The ranks that one job has on this node, the sum of their traffic, and their open receives.
 //
 // NCCL's ring enters a node through one rank and leaves it through another, so no rank alone knows
-// what the node gains. Each keeps its counters in an anonymous memory file that is named after the
-// job. The others find it in /proc and map it, which keeps it readable after its rank has ended.
-// Nothing stays behind, and no process waits for another.
+// what the node gains, or whether it waits. Each keeps its counters in an anonymous memory file
+// that is named after the job. The others find it in /proc and map it, which keeps it readable
+// after its rank has ended. Nothing stays behind, and no process waits for another.
 #pragma once
 
 #include <map>
@@ -25,6 +25,7 @@ struct NodeRecord {
 };
 
 struct RankCounters;
+class NodeReceivers;
 
 /// One thread may add traffic while another one calls the other functions.
 class NodeRanks {
@@ -34,6 +35,8 @@ class NodeRanks {
 
   void add_send(const transport::Completion& send) noexcept;
   void add_receive(const transport::Completion& receive) noexcept;
+  /// Counts the waiting receivers of all ranks that search() has found.
+  std::shared_ptr<transport::WaitingReceivers> waiting_receivers() const;
 
   /// Looks for further ranks, which takes a system call for each descriptor that the user has open.
   void search();
@@ -52,6 +55,7 @@ class NodeRanks {
   transport::DescriptorAllowance descriptor_;  ///< so that the file is not at the job's expense
   std::shared_ptr<RankCounters> own_;
   std::map<std::uint64_t, std::shared_ptr<const RankCounters>> ranks_;  ///< by their file's inode
+  std::shared_ptr<NodeReceivers> receivers_;
   RecentTraffic recent_;
 };
 

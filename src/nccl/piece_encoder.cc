@@ -38,6 +38,12 @@ bool is_constant(ByteSpan block) {
          std::memcmp(block.data(), &block[kConstantBytes], block.size() - kConstantBytes) == 0;
 }
 
+/// Takes a result of guess_dtype().
+std::size_t data_kind_of(DType dtype) {
+  constexpr transport::PerDataKind<DType> kKinds{DType::bf16, DType::f16, DType::f32};
+  return static_cast<std::size_t>(std::ranges::find(kKinds, dtype) - kKinds.begin());
+}
+
 /// Returns the size of the tensor body in `out`, or that of `data` if it is not smaller.
 std::size_t encode_tensor(ByteSpan data, DType dtype, std::span<std::uint8_t> out) {
   const std::array<std::uint64_t, 1> shape{data.size() / element_size(dtype)};
@@ -132,8 +138,11 @@ class PayloadWriter {
     const auto start = transport::Clock::now();
     const std::optional<DType> dtype = guess_dtype(data);
     if (!dtype) return SentAs::incompressible;
+    const std::size_t kind = data_kind_of(*dtype);
+    if (result_.coding.input_bytes == 0) result_.data_kind = kind;
+    if (const std::optional<SentAs> reason = piece_.uncoded_kinds.at(kind)) return *reason;
     std::size_t bytes = encode_tensor(data, *dtype, out_.subspan(size_));
-    add_coding(result_.coding, data.size(), bytes, start);
+    if (result_.data_kind == kind) add_coding(result_.coding, data.size(), bytes, start);
     if (piece_.tries_strong.tensor) bytes = try_strong(data, *dtype, bytes);
     if (bytes == data.size()) return SentAs::incompressible;
     for (std::size_t i = first_waiting_; i < count_; ++i) table_[i].kind = BlockKind::continued;
@@ -191,6 +200,7 @@ std::pair<std::shared_ptr<history::SentBlocks>, history::PieceCursor> PieceEncod
   history::PieceCursor cursor = blocks_->begin_piece(piece.message);
   cursor.offset = piece.offset;
   cursor.is_cpu_short = piece.effort == Effort::low;
+  cursor.makes_deltas = piece.makes_deltas;
   cursor.refusal = kRefusals.at(static_cast<std::size_t>(piece.obstacle));
   if (searches_ < kSearchesBeforeStoring && !cursor.refusal) cursor.refusal = Reason::warming_up;
   cursor.may_store = piece.may_store && searches_ >= kSearchesBeforeStoring;
@@ -202,6 +212,7 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
   using history::Choice;
   std::shared_ptr<history::SentBlocks> blocks;
   history::PieceCursor cursor;
+  transport::CodingSample deltas;
   transport::CodingSample strong_deltas;
   const bool uses_history = monitor_ && piece.effort != Effort::none && !piece.is_repeat;
   PayloadWriter writer(piece, out);
@@ -227,6 +238,7 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
       if (choice.form == Choice::Form::whole)
         history::statistics().missed[static_cast<std::size_t>(choice.reason)] += block.size();
     }
+    deltas += choice.delta.fast_coding;
     needed_messages = std::max(needed_messages, choice.needed_messages);
     if (choice.form == Choice::Form::reference) {
       writer.add(BlockKind::reference, SentAs::reference, choice.slot, {});
@@ -240,6 +252,7 @@ transport::EncodedPiece PieceEncoder::encode(const transport::OutgoingPiece& pie
   const history::Trailer trailer = blocks ? blocks->take_trailer(cursor) : history::Trailer();
   transport::EncodedPiece result = writer.finish(std::span(hashes).first(count), trailer);
   result.needed_messages = needed_messages;
+  result.delta_coding = deltas;
   result.strong_coding.delta = strong_deltas;
   return result;
 }

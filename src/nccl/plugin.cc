@@ -180,8 +180,8 @@ const std::shared_ptr<history::Monitor>& Plugin::shared_monitor() {
 std::shared_ptr<transport::Context> Plugin::shared_context() {
   std::shared_ptr<transport::Context> context = context_.lock();
   if (!context) {
-    context = std::make_shared<transport::Context>(settings_.transport,
-                                                   piece_codec(shared_monitor()), peers_);
+    context = std::make_shared<transport::Context>(
+        settings_.transport, piece_codec(shared_monitor()), peers_, report_.waiting_receivers());
     context_ = context;
   }
   return context;

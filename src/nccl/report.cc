@@ -63,6 +63,13 @@ bool Report::announce(const Settings& settings, std::vector<std::string> interfa
   return true;
 }
 
+std::shared_ptr<transport::WaitingReceivers> Report::waiting_receivers() {
+  if (process_ != ::getpid()) return std::make_shared<transport::WaitingReceivers>();
+  const Lock lock(mutex_);
+  if (!std::exchange(has_connected_, true)) node_->search();
+  return node_->waiting_receivers();
+}
+
 void Report::add_send(const transport::Completion& send) {
   const Lock lock(traffic_mutex_);
   traffic_.sent_bytes += send.bytes;

@@ -24,6 +24,9 @@ class Report {
   /// the first time in a process.
   bool announce(const Settings& settings, std::vector<std::string> interfaces,
                 std::shared_ptr<history::Monitor> monitor);
+  /// Returns the count for the whole node. The first call looks for the node's other ranks, which
+  /// have all announced themselves by the time that NCCL connects.
+  std::shared_ptr<transport::WaitingReceivers> waiting_receivers();
   void add_send(const transport::Completion& send);
   void add_receive(const transport::Completion& receive);
   /// One thread calls this every second.
@@ -56,6 +59,7 @@ class Report {
   std::optional<std::uint64_t> printed_bytes_ GRADWIRE_GUARDED_BY(mutex_);
   std::uint64_t updates_ GRADWIRE_GUARDED_BY(mutex_) = 0;
   std::size_t expected_ranks_ GRADWIRE_GUARDED_BY(mutex_) = 1;
+  bool has_connected_ GRADWIRE_GUARDED_BY(mutex_) = false;
   bool has_searched_ GRADWIRE_GUARDED_BY(mutex_) = false;
 };
 

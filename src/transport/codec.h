@@ -4,6 +4,7 @@
 #include <array>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <vector>
 
 #include "transport/sockets/socket.h"
@@ -52,6 +53,11 @@ struct PerStrongCoder {
   Value tensor{}, delta{};
 };
 
+/// A codec sorts data into kinds that compress differently, such as the types of numbers.
+inline constexpr std::size_t kDataKinds = 3;
+template <typename Value>
+using PerDataKind = std::array<Value, kDataKinds>;
+
 /// Why the connection does not let a piece use the receiver's history.
 enum class Obstacle : std::uint8_t {
   none,
@@ -79,6 +85,9 @@ struct OutgoingPiece {
   bool may_store = false;  ///< The obstacle is likely to pass, so new blocks are stored despite it.
   bool skips_history = false;  ///< It is sent so soon that even looking it up would delay it.
   Effort effort = Effort::full;
+  /// These kinds of data stay uncoded even at full effort, for the given reason.
+  PerDataKind<std::optional<SentAs>> uncoded_kinds{};
+  bool makes_deltas = true;  ///< Otherwise the history leaves blocks that have changed alone.
   PerStrongCoder<bool> tries_strong{};
 };
 
@@ -88,12 +97,17 @@ struct CodingSample {
   double seconds = 0;
 };
 
+inline void operator+=(CodingSample& sum, const CodingSample& sample) {
+  sum.input_bytes += sample.input_bytes;
+  sum.output_bytes += sample.output_bytes;
+  sum.seconds += sample.seconds;
+}
+
 /// Adds work that began at `start` and has just ended.
 inline void add_coding(CodingSample& sample, std::size_t input_bytes, std::size_t output_bytes,
                        Clock::time_point start) {
-  sample.input_bytes += input_bytes;
-  sample.output_bytes += output_bytes;
-  sample.seconds += std::chrono::duration<double>(Clock::now() - start).count();
+  const double seconds = std::chrono::duration<double>(Clock::now() - start).count();
+  sample += {.input_bytes = input_bytes, .output_bytes = output_bytes, .seconds = seconds};
 }
 
 struct EncodedPiece {
@@ -104,9 +118,17 @@ struct EncodedPiece {
   Tally tally;
   PayloadTally payloads;
   CodingSample coding;  ///< of the work that needed full effort
+  /// It is known only at full effort, and only if the piece has data for the usual coder.
+  std::optional<std::size_t> data_kind;
+  CodingSample delta_coding;
   /// The input of these samples is what the usual coder would have sent.
   PerStrongCoder<CodingSample> strong_coding;
 };
+
+/// The bytes of a piece that the receiver takes from its history.
+inline std::size_t replaced_bytes(const EncodedPiece& piece) {
+  return piece.tally[SentAs::reference] + piece.tally[SentAs::delta];
+}
 
 /// Each sender has its own. Several threads use it at once, so pieces come in any order.
 class Encoder {  // NOLINT(cppcoreguidelines-special-member-functions): an interface

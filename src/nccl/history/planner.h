@@ -22,7 +22,8 @@ struct PieceCursor {
   std::uint32_t previous = kNoEntry;
   /// If this is set, blocks are recognized, but the receiver's history is neither read nor written.
   std::optional<Reason> refusal = std::nullopt;
-  bool may_store = false;  ///< New blocks are admitted despite a refusal.
+  bool may_store = false;    ///< New blocks are admitted despite a refusal.
+  bool makes_deltas = true;  ///< Otherwise blocks that change are neither admitted nor updated.
 };
 
 struct Plan {

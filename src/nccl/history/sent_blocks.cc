@@ -30,12 +30,18 @@ Delta make_delta(ByteSpan block, std::uint8_t* copy, transport::CodingSample* st
   thread_local Bytes before;
   const bool tries_strong = strong != nullptr && block.size() % 2 == 0;
   if (tries_strong) before.assign(copy, copy + block.size());
-  const ByteSpan fast(out.data(), delta::encode_block(block, copy, out.data()));
-  if (!tries_strong || fast.size() < kMinStrongDeltaBytes) return {.body = fast};
-  const auto start = transport::Clock::now();
-  const ByteSpan body = encode_strong_delta(before, block, fast.size());
-  add_coding(*strong, fast.size(), std::min(fast.size(), body.size()), start);
-  return body.size() < fast.size() ? Delta{.body = body, .is_strong = true} : Delta{.body = fast};
+  auto start = transport::Clock::now();
+  Delta result;
+  const std::size_t fast_bytes = delta::encode_block(block, copy, out.data());
+  result.body = {out.data(), fast_bytes};
+  add_coding(result.fast_coding, block.size(), std::min(block.size(), fast_bytes), start);
+  if (!tries_strong || fast_bytes < kMinStrongDeltaBytes) return result;
+  start = transport::Clock::now();
+  const ByteSpan body = encode_strong_delta(before, block, fast_bytes);
+  add_coding(*strong, fast_bytes, std::min(fast_bytes, body.size()), start);
+  result.is_strong = body.size() < fast_bytes;
+  if (result.is_strong) result.body = body;
+  return result;
 }
 
 }  // namespace

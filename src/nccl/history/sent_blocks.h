@@ -12,6 +12,7 @@ namespace gradwire::nccl::history {
 struct Delta {
   ByteSpan body;  ///< It stays valid until this thread makes the next delta.
   bool is_strong = false;
+  transport::CodingSample fast_coding;
 };
 
 struct Choice {

@@ -1,7 +1,6 @@
 // What the connections of a process share: options, codec, threads, buffers and measurements.
 #pragma once
 
-#include <atomic>
 #include <memory>
 
 #include "transport/codec.h"
@@ -10,6 +9,7 @@
 #include "transport/link/wait_meter.h"
 #include "transport/options.h"
 #include "transport/policy/known_peers.h"
+#include "transport/policy/waiting_receivers.h"
 
 namespace gradwire::transport {
 
@@ -17,10 +17,12 @@ class Context {
  public:
   /// Without a codec, pieces are sent as they are, without checksums, and coded pieces are refused.
   explicit Context(Options options, Codec codec = Codec(),
-                   std::shared_ptr<KnownPeers> peers = std::make_shared<KnownPeers>())
+                   std::shared_ptr<KnownPeers> peers = std::make_shared<KnownPeers>(),
+                   std::shared_ptr<WaitingReceivers> waiting = std::make_shared<WaitingReceivers>())
       : options_(std::move(options)),
         codec_(std::move(codec)),
         peers_(std::move(peers)),
+        waiting_receivers_(std::move(waiting)),
         workers_(options_.threads - 1, options_.needs_spare_cores) {}
 
   const Options& options() const noexcept { return options_; }
@@ -29,14 +31,13 @@ class Context {
   const std::shared_ptr<WaitMeter>& wait_meter() const noexcept { return wait_meter_; }
   WorkerPool& workers() noexcept { return workers_; }
   KnownPeers& peers() noexcept { return *peers_; }
-  /// Counts the connections that have an open receive.
-  std::atomic<int>& waiting_receivers() noexcept { return waiting_receivers_; }
+  WaitingReceivers& waiting_receivers() noexcept { return *waiting_receivers_; }
 
  private:
   Options options_;
   Codec codec_;
   std::shared_ptr<KnownPeers> peers_;
-  std::atomic<int> waiting_receivers_ = 0;
+  std::shared_ptr<WaitingReceivers> waiting_receivers_;
   PieceBuffers buffers_;
   std::shared_ptr<WaitMeter> wait_meter_ = std::make_shared<WaitMeter>();
   WorkerPool workers_;

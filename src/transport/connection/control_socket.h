@@ -9,6 +9,9 @@ namespace gradwire::transport {
 
 struct Reply {
   enum class Kind : std::uint32_t { done = 1, again = 2, lost = 3 };
+  /// As the number of `done`, this says that pieces arrive faster than the receiver restores them.
+  static constexpr std::uint32_t kOverloaded = 1;
+
   Kind kind = Kind::done;
   std::uint32_t number = 0;
   std::uint64_t value = 0;

@@ -16,7 +16,7 @@ ListeningReceiver::ListeningReceiver(std::shared_ptr<Context> context, const Add
 ListeningReceiver::~ListeningReceiver() {
   pause_workers();
   const Lock lock(mutex_);
-  if (expects_messages()) --context().waiting_receivers();
+  if (expects_messages()) context().waiting_receivers().add(-1);
 }
 
 bool ListeningReceiver::accept() {
@@ -38,7 +38,7 @@ std::shared_ptr<const Completion> ListeningReceiver::receive(std::span<std::uint
   messages().push_back(message);
   if (messages().size() == 1) {
     set_has_open_messages(true);
-    ++context().waiting_receivers();
+    context().waiting_receivers().add(1);
   }
   return {message, &message->completion};
 }
@@ -70,7 +70,7 @@ void ListeningReceiver::on_header(const TransportHeader& header) {
 }
 
 void ListeningReceiver::on_complete(Message& /*message*/) {
-  if (messages().size() == 1) --context().waiting_receivers();
+  if (messages().size() == 1) context().waiting_receivers().add(-1);
 }
 
 bool ListeningReceiver::advance() {

@@ -158,15 +158,13 @@ bool Receiver::read_payload_from(Lane& lane) {
   if (!piece.is_placed) place(piece);
   const std::size_t bytes = read_bytes(lane, piece.payload.subspan(piece.received));
   piece.received += bytes;
-  const bool is_measured = control_.is_open() && piece.payload.size() >= ArrivalMeter::kMinBytes;
+  const bool is_measured = control_.is_open() && piece_bytes(piece.header) >= kMinSharedBytes;
   if (piece.received < piece.payload.size()) {
     if (is_measured) piece.last_wait = Clock::now();
     if (piece.first_wait == Clock::time_point()) piece.first_wait = piece.last_wait;
     return bytes > 0;
   }
-  if (is_measured &&
-      arrival_meter_.record(piece.last_wait - piece.first_wait, piece.received, lanes_.size()))
-    report_progress();
+  if (is_measured) measure(piece);
 
   Piece complete = std::move(piece);
   lane.piece.reset();
@@ -177,6 +175,15 @@ bool Receiver::read_payload_from(Lane& lane) {
     parked_.push_back(std::move(complete));
   }
   return true;
+}
+
+void Receiver::measure(const Piece& piece) {
+  const bool was_awaited = piece.first_wait != Clock::time_point();
+  bool has_news = load_meter_.record(now_s(), context().wait_meter()->work_s(), was_awaited);
+  if (piece.received >= ArrivalMeter::kMinBytes)
+    has_news |=
+        arrival_meter_.record(piece.last_wait - piece.first_wait, piece.received, lanes_.size());
+  if (has_news) report_progress();
 }
 
 std::size_t Receiver::read_bytes(Lane& lane, std::span<std::uint8_t> out) {
@@ -322,9 +329,10 @@ void Receiver::deliver(Piece piece) {
 }
 
 void Receiver::report_progress() {
+  const std::uint32_t arrival = arrival_meter_.picoseconds_per_byte();
   control_.send({
       .kind = Reply::Kind::done,
-      .number = arrival_meter_.picoseconds_per_byte(),
+      .number = arrival == 0 && load_meter_.is_overloaded() ? Reply::kOverloaded : arrival,
       .value = complete_messages_,
   });
 }

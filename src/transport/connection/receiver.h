@@ -17,6 +17,7 @@
 #include "transport/connection/connection.h"
 #include "transport/connection/control_socket.h"
 #include "transport/link/arrival_meter.h"
+#include "transport/link/load_meter.h"
 
 namespace gradwire::transport {
 
@@ -104,6 +105,7 @@ class Receiver : public Connection {
   bool read_header_from(Lane& lane) GRADWIRE_REQUIRES(mutex_);
   bool read_payload_from(Lane& lane) GRADWIRE_REQUIRES(mutex_);
   std::size_t read_bytes(Lane& lane, std::span<std::uint8_t> out) GRADWIRE_REQUIRES(mutex_);
+  void measure(const Piece& piece) GRADWIRE_REQUIRES(mutex_);
   void place(Piece& piece) GRADWIRE_REQUIRES(mutex_);
   void match(Piece& piece) GRADWIRE_REQUIRES(mutex_);
   /// Returns false if the piece is lost.
@@ -119,6 +121,7 @@ class Receiver : public Connection {
   std::vector<std::unique_ptr<Lane>> lanes_ GRADWIRE_GUARDED_BY(mutex_);
   ControlSocket control_ GRADWIRE_GUARDED_BY(mutex_);
   ArrivalMeter arrival_meter_ GRADWIRE_GUARDED_BY(mutex_);
+  LoadMeter load_meter_ GRADWIRE_GUARDED_BY(mutex_);
   std::deque<std::shared_ptr<Message>> messages_ GRADWIRE_GUARDED_BY(mutex_);
   /// These pieces were read although they must wait, because another one was lost.
   std::list<Piece> parked_ GRADWIRE_GUARDED_BY(mutex_);

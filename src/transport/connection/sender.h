@@ -7,16 +7,15 @@
 // A piece that depends on the receiver's history keeps its send open until the receiver has
 // acknowledged the message, or until the piece has been repeated without the history. A send that
 // is done therefore needs nothing more from this process: docs/spec/history.md, section 4.
-// WaitingRule decides where that wait pays.
+//
+// This class keeps the protocol. Every choice that only affects the speed is left to SendPolicy.
 #pragma once
 
 #include <deque>
 #include <map>
 
 #include "transport/connection/connection.h"
-#include "transport/link/link_meter.h"
-#include "transport/policy/lone_messages.h"
-#include "transport/policy/waiting_rule.h"
+#include "transport/policy/send_policy.h"
 #include "transport/setup/control_dialer.h"
 #include "transport/setup/data_dialer.h"
 
@@ -92,7 +91,8 @@ class Sender final : public Connection {
   struct Lane {
     Socket socket;
     std::unique_ptr<Piece> piece;
-    TcpState state;
+    TcpState state;  ///< from the last sample, but with the current unacknowledged bytes
+    std::uint64_t written_bytes = 0;
     std::size_t unsent_limit = 0;
     bool is_busy = false;  ///< a thread is writing to it
   };
@@ -103,15 +103,9 @@ class Sender final : public Connection {
 
   bool can_prepare() const GRADWIRE_REQUIRES(mutex_);
   void prepare_piece() GRADWIRE_REQUIRES(mutex_);
-  void encode(Piece& piece, TransportHeader& header) GRADWIRE_REQUIRES(mutex_);
-  void choose_effort(OutgoingPiece& piece, Message& message) GRADWIRE_REQUIRES(mutex_);
-  void choose_history_use(OutgoingPiece& piece) GRADWIRE_REQUIRES(mutex_);
-  LinkSample sample_link() GRADWIRE_REQUIRES(mutex_);
-  void measure_link() GRADWIRE_REQUIRES(mutex_);
-  std::uint8_t choose_piece_shift(std::size_t message_bytes) const GRADWIRE_REQUIRES(mutex_);
+  void encode(Piece& piece, OutgoingPiece& outgoing, TransportHeader& header)
+      GRADWIRE_REQUIRES(mutex_);
 
-  bool is_holding_back() const GRADWIRE_REQUIRES(mutex_);
-  bool may_have_drained() const GRADWIRE_REQUIRES(mutex_);
   bool has_work_for(std::size_t lane) const GRADWIRE_REQUIRES(mutex_);
   bool write_pieces() GRADWIRE_REQUIRES(mutex_);
   std::unique_ptr<Piece> take_pieces() GRADWIRE_REQUIRES(mutex_);
@@ -119,20 +113,23 @@ class Sender final : public Connection {
 
   bool complete_messages() GRADWIRE_REQUIRES(mutex_);
   bool read_replies() GRADWIRE_REQUIRES(mutex_);
+  void on_done(const Reply& reply) GRADWIRE_REQUIRES(mutex_);
   void repeat(std::shared_ptr<Message> message, std::uint32_t index) GRADWIRE_REQUIRES(mutex_);
   bool is_awaiting_reply() const GRADWIRE_REQUIRES(mutex_);
-  WaitingRule::Situation situation() const GRADWIRE_REQUIRES(mutex_);
   bool await_receiver() GRADWIRE_REQUIRES(mutex_);
-  void watch_receiver(Clock::time_point now) GRADWIRE_REQUIRES(mutex_);
   bool check_liveness() GRADWIRE_REQUIRES(mutex_);
   bool finish_after_failure() GRADWIRE_REQUIRES(mutex_);
 
   bool connect_first_socket() GRADWIRE_REQUIRES(mutex_);
-  void start_history(std::uint32_t owner, double round_trip_s) GRADWIRE_REQUIRES(mutex_);
+  void start_history(std::uint32_t owner) GRADWIRE_REQUIRES(mutex_);
   void add_lane(Socket socket) GRADWIRE_REQUIRES(mutex_);
   void adjust_sockets() GRADWIRE_REQUIRES(mutex_);
-  bool lacks_sockets() const GRADWIRE_REQUIRES(mutex_);
   void limit_unsent() GRADWIRE_REQUIRES(mutex_);
+
+  SendPolicy::Situation situation() const GRADWIRE_REQUIRES(mutex_);
+  void sample_link(SendPolicy::Sampling reason) GRADWIRE_REQUIRES(mutex_);
+  /// Only the plugin has an encoder. A group codes its messages itself.
+  bool replaces_nccl() const noexcept { return encoder_ != nullptr; }
 
   Endpoint endpoint_;
   std::unique_ptr<Encoder> encoder_ = context().codec().make_encoder();  ///< may be null
@@ -141,13 +138,8 @@ class Sender final : public Connection {
   DataDialer dialer_ GRADWIRE_GUARDED_BY(mutex_);
   std::vector<std::unique_ptr<Lane>> lanes_ GRADWIRE_GUARDED_BY(mutex_);
   DescriptorAllowance extra_lanes_ GRADWIRE_GUARDED_BY(mutex_);  ///< beyond NCCL's number
-  /// New pieces go to this many of the first lanes.
-  std::size_t lanes_in_use_ GRADWIRE_GUARDED_BY(mutex_) = 1;
   std::size_t next_lane_ GRADWIRE_GUARDED_BY(mutex_) = 0;
-  bool is_long_path_ GRADWIRE_GUARDED_BY(mutex_) = false;
-  bool has_large_messages_ GRADWIRE_GUARDED_BY(mutex_) = false;
-  /// A socket has been full since the sender last ran out of data.
-  bool is_backed_up_ GRADWIRE_GUARDED_BY(mutex_) = false;
+  bool is_sampling_ GRADWIRE_GUARDED_BY(mutex_) = false;
 
   std::deque<std::shared_ptr<Message>> open_ GRADWIRE_GUARDED_BY(mutex_);
   /// These open sends have pieces that are not in the queue yet.
@@ -157,30 +149,16 @@ class Sender final : public Connection {
   std::deque<std::unique_ptr<Piece>> queue_ GRADWIRE_GUARDED_BY(mutex_);
   std::uint64_t next_message_ GRADWIRE_GUARDED_BY(mutex_) = 0;
   std::uint64_t queued_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0;  ///< of all messages, before coding
-  std::uint64_t unwritten_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0;  ///< a part of those
   std::uint64_t written_bytes_ GRADWIRE_GUARDED_BY(mutex_) = 0;
 
   /// What the sender knows about its receiver.
   struct ReceiverState {
     std::uint32_t history_owner = 0;
     std::uint64_t complete_messages = 0;
-    std::uint64_t acknowledged_bytes = 0;  ///< by TCP
-    Clock::time_point last_progress, next_check, next_liveness_check;
-    bool is_stalled = false;  ///< Its kernel takes no more bytes.
-    bool is_late = false;     ///< It owes an acknowledgment, and the sender has stopped waiting.
-    double arrival_s_per_byte = 0;
+    Clock::time_point next_liveness_check;
     int failure = 0;  ///< the first IoResult::error of a data socket
   } receiver_ GRADWIRE_GUARDED_BY(mutex_);
-  WaitingRule waiting_rule_ GRADWIRE_GUARDED_BY(mutex_);
-
-  LinkMeter link_meter_ GRADWIRE_GUARDED_BY(mutex_);
-  /// It is null if no decision depends on it.
-  std::shared_ptr<WaitMeter> wait_meter_ GRADWIRE_GUARDED_BY(mutex_);
-  WaitMeter::Mark wait_mark_ GRADWIRE_GUARDED_BY(mutex_);
-  LoneMessages lone_messages_ GRADWIRE_GUARDED_BY(mutex_);
-  CodingRule coding_rule_ GRADWIRE_GUARDED_BY(mutex_){options().compression};
-  PerStrongCoder<StrongCodingRule> strong_rules_ GRADWIRE_GUARDED_BY(mutex_);
-  SocketCount socket_count_ GRADWIRE_GUARDED_BY(mutex_){1, 1};
+  SendPolicy policy_ GRADWIRE_GUARDED_BY(mutex_){options(), replaces_nccl()};
 };
 
 }  // namespace gradwire::transport

@@ -15,9 +15,9 @@ constexpr double kSlowSecondsPerByte = 2e-9;
 
 }  // namespace
 
-void WaitMeter::record(const LinkSample& sample, std::size_t sockets, Mark& mark) {
+void WaitMeter::record(const LinkSample& sample, Mark& mark) {
   const Lock lock(mutex_);
-  const double work_s = 1e-9 * static_cast<double>(work_ns_.load(std::memory_order_relaxed));
+  const double work_s = this->work_s();
   const double bytes = std::max(acknowledged_bytes(sample) - mark.acknowledged_bytes, 0.0);
   double own_s = sample.time_s - mark.time_s;
   if (!has_backlog(sample)) {
@@ -26,7 +26,7 @@ void WaitMeter::record(const LinkSample& sample, std::size_t sockets, Mark& mark
   }
   const double counted_s = wait_s_ - mark.wait_s;
   const double wait_s =
-      std::clamp(own_s - counted_s, 0.0, kMaxWaitIntervals * LinkMeter::interval_s(sockets));
+      std::clamp(own_s - counted_s, 0.0, kMaxWaitIntervals * sampling_interval_s(sample.sockets));
   wait_s_ += wait_s;
   const double explained_s = sample.socket_bytes_per_s > 0 ? bytes / sample.socket_bytes_per_s : 0;
   const double long_wait_s =

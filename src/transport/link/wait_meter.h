@@ -13,7 +13,7 @@
 #include <chrono>
 
 #include "base/threads/mutex.h"
-#include "transport/link/link_meter.h"
+#include "transport/link/link_sample.h"
 
 namespace gradwire::transport {
 
@@ -28,8 +28,11 @@ class WaitMeter {
   void add_work(std::chrono::nanoseconds time) noexcept {
     work_ns_.fetch_add(time.count(), std::memory_order_relaxed);
   }
+  double work_s() const noexcept {
+    return 1e-9 * static_cast<double>(work_ns_.load(std::memory_order_relaxed));
+  }
   /// Adds what has happened on a connection since its `mark`, and advances that.
-  void record(const LinkSample& sample, std::size_t sockets, Mark& mark);
+  void record(const LinkSample& sample, Mark& mark);
   /// The network counts as slow until it has been measured.
   double seconds_per_byte() const noexcept { return s_per_byte_.load(std::memory_order_relaxed); }
   /// That value levels off below about 1 Gbit/s, because it discounts long waits. This one counts

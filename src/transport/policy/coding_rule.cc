@@ -10,13 +10,10 @@ namespace {
 /// A core that encodes also decodes its peer's pieces, so coding counts as this many times the
 /// measured time of encoding.
 constexpr double kCostFactor = 2;
-/// Coding overlaps with the transfer of earlier pieces and saves work in the kernel, so only this
-/// share of its cost delays the transfer. The value is tuned with bench/nccl/rule.py.
-constexpr double kExposedShare = 1.0 / 8;
 /// One piece in this many is coded in any case, which keeps the measurements current.
 constexpr unsigned kProbeInterval = 64;
-/// Below this saving, the data is the reason for not coding, and not the link.
-constexpr double kNegligibleSaving = 0.02;
+/// Below this saving, the data is the reason for not coding, and not the link. fp8 saves about 5%.
+constexpr double kNegligibleSaving = 0.08;
 constexpr double kSampleWeight = 1.0 / 8;
 /// The first piece takes several times too long, because its buffers and caches are cold. The cost
 /// therefore starts as the lowest of this many samples.
@@ -66,7 +63,7 @@ bool StrongCodingRule::decide(double wait_s_per_byte, double threads) {
   if (wait_s_per_byte == 0) return false;
   const double work_s = kStrongCostFactor * seconds_ / threads;
   const double idle_s = kIdleShare * output_bytes_ * wait_s_per_byte;
-  const double delay_s = std::max(kExposedShare * work_s, work_s - idle_s);
+  const double delay_s = std::max(CodingRule::kExposedShare * work_s, work_s - idle_s);
   return delay_s <= saved_bytes_ * wait_s_per_byte || ++skipped_in_a_row_ >= kProbeInterval;
 }
 

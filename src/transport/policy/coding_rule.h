@@ -27,7 +27,12 @@ struct CodingDecision {
 
 class CodingRule {
  public:
-  explicit CodingRule(Compression setting = Compression::automatic) : setting_(setting) {}
+  /// Coding overlaps with the transfer of earlier pieces and saves work in the kernel, so only this
+  /// share of its cost delays the transfer. The value is tuned with bench/nccl/rule.py.
+  static constexpr double kExposedShare = 1.0 / 8;
+
+  CodingRule() = default;
+  explicit CodingRule(Compression setting) : setting_(setting) {}
 
   /// Takes the wait that a WaitMeter has measured, and how many threads can code at the same time.
   CodingDecision decide(double wait_s_per_byte, double threads);
@@ -36,7 +41,7 @@ class CodingRule {
   void record_coding(std::size_t piece_bytes, std::size_t payload_bytes, double seconds);
 
  private:
-  Compression setting_;
+  Compression setting_ = Compression::automatic;
   double coding_s_per_byte_ = 0;
   double saved_fraction_ = 0;
   std::uint64_t samples_ = 0, skipped_in_a_row_ = 0;

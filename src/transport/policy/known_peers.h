@@ -3,33 +3,40 @@
 #pragma once
 
 #include <map>
+#include <optional>
 
 #include "base/threads/mutex.h"
-#include "transport/policy/waiting_rule.h"
+#include "transport/link/link_estimate.h"
 
 namespace gradwire::transport {
 
 /// Thread-safe. A peer is named by its Decoder::history_owner().
 class KnownPeers {
  public:
-  void remember(std::uint32_t peer, const WaitingRule& rule) {
-    if (!rule.knows_the_link()) return;
+  struct Peer {
+    LinkEstimate link;
+    double credit_s = 0;  ///< of the WaitingRule
+  };
+
+  void remember(std::uint32_t name, Peer peer) {
+    if (!peer.link.is_measured()) return;
+    peer.link.restart();
     const Lock lock(mutex_);
-    if (rules_.size() == kMaxPeers && !rules_.contains(peer)) rules_.erase(rules_.begin());
-    rules_.insert_or_assign(peer, rule);
+    if (peers_.size() == kMaxPeers && !peers_.contains(name)) peers_.erase(peers_.begin());
+    peers_.insert_or_assign(name, peer);
   }
 
-  void recall(std::uint32_t peer, WaitingRule& rule) {
+  std::optional<Peer> recall(std::uint32_t name) {
     const Lock lock(mutex_);
-    if (const auto found = rules_.find(peer); found != rules_.end())
-      rule.continue_from(found->second);
+    const auto found = peers_.find(name);
+    return found == peers_.end() ? std::nullopt : std::optional(found->second);
   }
 
  private:
   static constexpr std::size_t kMaxPeers = 1024;
 
   Mutex mutex_;
-  std::map<std::uint32_t, WaitingRule> rules_ GRADWIRE_GUARDED_BY(mutex_);
+  std::map<std::uint32_t, Peer> peers_ GRADWIRE_GUARDED_BY(mutex_);
 };
 
 }  // namespace gradwire::transport

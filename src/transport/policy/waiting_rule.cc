@@ -19,7 +19,6 @@ constexpr double kCompressedShare = 2.0 / 3;
 constexpr double kReactionSeconds = 2e-4;
 /// A receiver's thread may be without its core for this long.
 constexpr double kSchedulingSeconds = 1e-3;
-constexpr std::size_t kMaxUnsampledBytes = std::size_t{64} << 10U;
 /// The time of wasted bytes counts several times, since their repeats have cost round trips too.
 constexpr double kWasteFactor = 3;
 /// This share of all traffic may be wasted, and the second of what the history has nearly replaced.
@@ -30,21 +29,17 @@ constexpr double kSlowLinkSecondsPerByte = 1e-8;
 
 }  // namespace
 
-WaitingRule::WaitingRule(double round_trip_s, double free_wait_s)
-    : round_trip_s_(round_trip_s),
+WaitingRule::WaitingRule(LinkEstimate& link, double round_trip_s, double free_wait_s)
+    : link_(&link),
+      round_trip_s_(round_trip_s),
       free_wait_s_(free_wait_s),
-      loaded_round_trip_s_(round_trip_s),
       credit_s_(2 * std::max(reply_time_s(), free_wait_s)) {}
 
-void WaitingRule::continue_from(const WaitingRule& earlier) {
-  rate_ = earlier.rate_;
-  rate_.restart();
-  send_buffer_bytes_ = earlier.send_buffer_bytes_;
-  credit_s_ = std::max(credit_s_, earlier.credit_s_);
-}
+void WaitingRule::inherit_credit(double credit_s) { credit_s_ = std::max(credit_s_, credit_s); }
 
 double WaitingRule::link_time_s(double bytes) const {
-  return bytes * std::max(rate_.seconds_per_byte(), free_wait_s_ > 0 ? kSlowLinkSecondsPerByte : 0);
+  return bytes *
+         std::max(link_->seconds_per_byte(), free_wait_s_ > 0 ? kSlowLinkSecondsPerByte : 0);
 }
 
 double WaitingRule::gain_s(std::size_t bytes) const {
@@ -54,7 +49,8 @@ double WaitingRule::gain_s(std::size_t bytes) const {
 double WaitingRule::reply_time_s() const { return round_trip_s_ + kReactionSeconds; }
 
 double WaitingRule::excess_hold_s() const {
-  const double unbuffered_bytes = std::max(burst_.bytes - send_buffer_bytes_, 0.0);
+  const double unbuffered_bytes =
+      std::max(burst_.bytes - static_cast<double>(link_->send_buffer_bytes()), 0.0);
   return burst_.held_s - link_time_s(kCompressedShare * unbuffered_bytes);
 }
 
@@ -68,15 +64,16 @@ Obstacle WaitingRule::obstacle(const Situation& now) const {
   if (spare_bytes_ < 0) return Obstacle::frequent_repeats;
   if (free_wait_s_ > 0) return Obstacle::none;
   // The reply comes only after the bytes that the kernel still holds.
-  const double hold_s = excess_hold_s() + link_time_s(backlog_bytes_);
+  const auto backlog_bytes = static_cast<double>(link_->latest().backlog_bytes);
+  const double hold_s = excess_hold_s() + link_time_s(backlog_bytes);
   if (!now.is_receiving && hold_s > credit_s_) return Obstacle::long_round_trip;
   // With a socket so far from full, the job sets the pace, and nothing else would hold it up.
-  const bool has_space = 2 * backlog_bytes_ < send_buffer_bytes_;
+  const bool has_space = 2 * backlog_bytes < static_cast<double>(link_->send_buffer_bytes());
   const double affordable_s = credit_s_ + gain_s(now.open_bytes);
-  if (!now.is_receiving && has_space && link_time_s(backlog_bytes_) > affordable_s)
+  if (!now.is_receiving && has_space && link_time_s(backlog_bytes) > affordable_s)
     return Obstacle::long_round_trip;
   // More sends of this operation may follow, or none may be waiting. Only a trial shows that.
-  const bool is_hold_unknown = !now.is_receiving && backlog_bytes_ > 0 && !rate_.is_measured();
+  const bool is_hold_unknown = !now.is_receiving && backlog_bytes > 0 && !link_->is_measured();
   const bool may_try = trial_cost_s_ <= 0 && shortfall_s <= credit_s_ && !is_hold_unknown;
   return shortfall_s <= 0 || may_try ? Obstacle::none : Obstacle::long_round_trip;
 }
@@ -88,21 +85,14 @@ bool WaitingRule::would_pay(const Situation& now) const {
 bool WaitingRule::has_run_out(const Situation& now) const {
   double patience_s = gain_s(now.awaited_bytes);
   if (!now.is_receiving) patience_s = std::min(patience_s, std::max(credit_s_, free_wait_s_));
-  const double usual_s = reply_time_s() + loaded_round_trip_s_ + kSchedulingSeconds;
+  const double loaded_round_trip_s = std::max(link_->latest().round_trip_s, round_trip_s_);
+  const double usual_s = reply_time_s() + loaded_round_trip_s + kSchedulingSeconds;
   return now.time_s > std::max(drained_s_, waits_.end_s - round_trip_s_) + usual_s + patience_s;
 }
 
 // --- events --------------------------------------------------------------------------------------
 
-bool WaitingRule::needs_sample() const { return unsampled_bytes_ >= kMaxUnsampledBytes; }
-
 void WaitingRule::on_sample(const LinkSample& sample) {
-  unsampled_bytes_ = 0;
-  rate_.record(sample);
-  loaded_round_trip_s_ = std::max(sample.round_trip_s, round_trip_s_);
-  backlog_bytes_ = static_cast<double>(sample.backlog_bytes);
-  if (sample.send_buffer_bytes > 0)
-    send_buffer_bytes_ = static_cast<double>(sample.send_buffer_bytes);
   const double acknowledged = acknowledged_bytes(sample);
   if (std::exchange(acknowledged_bytes_, acknowledged) == acknowledged) return;
   // The last byte is acknowledged a round trip after it has left.
@@ -152,7 +142,6 @@ void WaitingRule::on_dependent_piece(const Situation& now, std::size_t bytes,
 
 void WaitingRule::on_write(double time_s, std::size_t bytes) {
   last_write_s_ = time_s;
-  unsampled_bytes_ += bytes;
   drained_s_ = std::max(drained_s_, time_s) + link_time_s(static_cast<double>(bytes));
 }
 
@@ -162,8 +151,8 @@ void WaitingRule::on_reply(const Situation& now) {
   const double lost_s = std::max(now.time_s - free_until_s, 0.0);
   waits_.end_s = now.time_s;
   waits_.lost_s += lost_s;
-  if (!now.is_receiving && free_wait_s_ == 0) waits_.held_s += std::max(waited_s - lost_s, 0.0);
-  rate_.age(waited_s);
+  if (!now.is_receiving && free_wait_s_ == 0) waits_.held_s += waited_s - lost_s;
+  link_->age(waited_s);
   needed_credit_s_ = 0;
   // Time that the open sends no longer need is gained, unless the sender has been held up for it.
   const double spare_s = free_until_s_ - std::max(now.time_s, drained_s_) -

@@ -16,7 +16,7 @@
 #pragma once
 
 #include "transport/codec.h"
-#include "transport/link/rate_estimate.h"
+#include "transport/link/link_estimate.h"
 
 namespace gradwire::transport {
 
@@ -27,15 +27,15 @@ class WaitingRule {
     double time_s = 0;
     std::size_t open_bytes = 0;     ///< of all open sends
     std::size_t awaited_bytes = 0;  ///< those of them that the history has replaced
-    /// The process also waits for a message. In a collective, a late peer delays it in any case.
+    /// The node also waits for a message. In a collective, a late peer delays it in any case.
     bool is_receiving = false;
   };
 
-  /// Waits of up to `free_wait_s` count as free, whatever they save.
-  explicit WaitingRule(double round_trip_s = 0, double free_wait_s = 0);
-  /// Takes over the rate and the credit of an earlier connection to the same peer.
-  void continue_from(const WaitingRule& earlier);
-  bool knows_the_link() const noexcept { return rate_.is_measured(); }
+  /// Waits of up to `free_wait_s` count as free, whatever they save. Waits age the estimate.
+  explicit WaitingRule(LinkEstimate& link, double round_trip_s = 0, double free_wait_s = 0);
+  /// Takes over the credit of an earlier connection to the same peer.
+  void inherit_credit(double credit_s);
+  double credit_s() const noexcept { return credit_s_; }
 
   /// Returns why the next piece must not depend on the history.
   Obstacle obstacle(const Situation& now) const;
@@ -44,8 +44,7 @@ class WaitingRule {
   /// Whether the dependent pieces should be repeated instead of waiting longer.
   bool has_run_out(const Situation& now) const;
 
-  /// Whether so much has been written since the last sample that the backlog is unknown.
-  bool needs_sample() const;
+  /// The estimate has recorded this sample already.
   void on_sample(const LinkSample& sample);
   /// `now` does not include the new send.
   void on_send(const Situation& now, std::size_t bytes);
@@ -81,13 +80,9 @@ class WaitingRule {
   void earn(double seconds);
   void pay(double seconds, Obstacle cause);
 
-  RateEstimate rate_;
+  LinkEstimate* link_;
   double round_trip_s_;
   double free_wait_s_;
-  double loaded_round_trip_s_;
-  double send_buffer_bytes_ = 0;
-  double backlog_bytes_ = 0;
-  std::size_t unsampled_bytes_ = 0;
   double acknowledged_bytes_ = 0;  ///< by TCP
 
   /// Idle time does not excuse bytes that are sent in vain, so they have an allowance too. It

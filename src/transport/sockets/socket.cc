@@ -261,6 +261,7 @@ TcpState Socket::state() const {
       .device_queue_bytes = memory[SK_MEMINFO_WMEM_ALLOC],
       .unanswered = unsigned{info.tcpi_retransmits} + info.tcpi_probes,
       .silent_s = info.tcpi_last_ack_recv * 1e-3,
+      .busy_s = static_cast<double>(info.tcpi_busy_time - info.tcpi_rwnd_limited) * 1e-6,
   };
 #endif
 }

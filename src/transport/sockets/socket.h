@@ -20,6 +20,10 @@ namespace gradwire::transport {
 
 using Clock = std::chrono::steady_clock;
 
+inline double now_s() {
+  return std::chrono::duration<double>(Clock::now().time_since_epoch()).count();
+}
+
 /// The outcome of a read or write that may have moved only part of the bytes, or none.
 struct IoResult {
   static constexpr int kEndOfStream = -1, kTlsFailure = -2;

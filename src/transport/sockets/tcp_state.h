@@ -21,6 +21,9 @@ struct TcpState {
   std::size_t device_queue_bytes = 0;    ///< that TCP has sent, but that have not left this host
   unsigned unanswered = 0;               ///< retransmissions and probes that TCP has sent in vain
   double silent_s = 0;                   ///< since the last acknowledgment
+  /// The total time for which the socket has held bytes, except behind the receiver's closed
+  /// window. It grows in ticks of up to 10 ms.
+  double busy_s = 0;
 };
 
 }  // namespace gradwire::transport

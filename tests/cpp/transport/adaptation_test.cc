@@ -4,7 +4,6 @@
 #include <gtest/gtest.h>
 
 #include "tcp/link_policy.h"
-#include "transport/link/link_meter.h"
 #include "transport/link/wait_meter.h"
 #include "transport/policy/coding_rule.h"
 #include "transport/policy/socket_count.h"
@@ -34,8 +33,7 @@ class SimulatedSender {
       sample_.unacknowledged_bytes = sample_.backlog_bytes =
           static_cast<std::size_t>(std::max(queued - seconds * link_rate, 0.0));
       meter_.add_work(std::chrono::nanoseconds(static_cast<std::int64_t>(1e9 * work_s)));
-      if (sample_.time_s - mark_.time_s >= LinkMeter::interval_s(1))
-        meter_.record(sample_, 1, mark_);
+      if (sample_.time_s - mark_.time_s >= sampling_interval_s(1)) meter_.record(sample_, mark_);
     }
     return count / 1024.0;
   }
@@ -46,7 +44,7 @@ class SimulatedSender {
   CodingRule rule_;
   WaitMeter meter_;
   WaitMeter::Mark mark_;
-  LinkSample sample_;
+  LinkSample sample_{.sockets = 1};
 };
 
 TEST(CodingRule, FollowsALinkThatChangesEveryHourForAWeek) {
@@ -127,71 +125,9 @@ TEST(CodingRule, AnExchangeTrustsTheRateFromItsStartOnlyUntilTheLinkIsMeasured) 
     for (int i = 0; i < 200; ++i) {
       sample.time_s += 1e-3;
       sample.written_bytes += 500'000;
-      policy.meter()->record(sample, 1, mark);
+      policy.meter()->record(sample, mark);
     }
     EXPECT_EQ(policy.should_code(1000), is_slow);
-  }
-}
-
-/// A sender that can write 2 GB/s keeps up to 2 MB queued for a link. Its sockets see only bursts.
-void simulate_link(LinkMeter& meter, LinkSample& sample, double link_rate, std::size_t sockets) {
-  const double interval = LinkMeter::interval_s(sockets);
-  for (const std::uint64_t end = sample.written_bytes + 80'000'000; sample.written_bytes < end;) {
-    const auto sent = static_cast<std::size_t>(link_rate * interval);
-    const std::size_t written =
-        std::min(static_cast<std::size_t>(2e9 * interval), 2'000'000 + sent - sample.backlog_bytes);
-    sample.time_s += interval;
-    sample.written_bytes += written;
-    sample.backlog_bytes = std::max(sample.backlog_bytes + written, sent) - sent;
-    sample.unacknowledged_bytes = sample.backlog_bytes;
-    sample.socket_bytes_per_s = 5e9;
-    meter.record(sample, sockets);
-  }
-}
-
-TEST(LinkMeter, FollowsTheLinkWithAnyNumberOfSocketsAndTellsItFromASlowSender) {
-  for (const std::size_t sockets : {1, 4, 16}) {
-    LinkMeter meter;
-    LinkSample sample;
-    for (const double rate : {125e6, 1250e6, 3e9, 312e6}) {
-      simulate_link(meter, sample, rate, sockets);
-      EXPECT_GT(meter.bytes_per_s(), rate > 2e9 ? 10 * rate : 0.98 * rate);
-      EXPECT_TRUE(rate > 2e9 || meter.bytes_per_s() < 1.02 * rate) << meter.bytes_per_s();
-    }
-  }
-}
-
-TEST(LinkMeter, IgnoresALateReceiverAndAnIdleSender) {
-  LinkMeter meter;
-  LinkSample sample;
-  simulate_link(meter, sample, 1e9, 1);
-  for (const std::size_t backlog : {sample.backlog_bytes, std::size_t{0}}) {
-    sample.time_s += 10;
-    sample.backlog_bytes = sample.unacknowledged_bytes = backlog;
-    meter.record(sample, 1);
-    EXPECT_NEAR(meter.bytes_per_s(), 1e9, 2e7);
-  }
-}
-
-TEST(LinkMeter, ABacklogIsInThisHostOrInARouterButNotAtABusyReceiver) {
-  TcpState state{.round_trip_s = 4e-4, .unacknowledged_bytes = 800'000};
-  EXPECT_EQ(backlog_of(state), 0U);
-  state.unsent_bytes = 100'000;
-  state.device_queue_bytes = 200'000;
-  EXPECT_EQ(backlog_of(state), 300'000U);
-  state.round_trip_s = 5e-3;
-  EXPECT_EQ(backlog_of(state), 800'000U);
-}
-
-TEST(LinkMeter, TheHostsQueueIsFullWithAFewMillisecondsOfTheLink) {
-  LinkMeter meter;
-  LinkSample sample;
-  EXPECT_TRUE(meter.may_be_full(1'000'000));
-  for (const double rate : {125e6, 1250e6}) {
-    sample.device_queue_bytes = static_cast<std::size_t>(3e-3 * rate);
-    simulate_link(meter, sample, rate, 16);
-    EXPECT_FALSE(meter.may_be_full(sample.written_bytes));
-    EXPECT_TRUE(meter.may_be_full(sample.written_bytes + sample.device_queue_bytes));
   }
 }
 

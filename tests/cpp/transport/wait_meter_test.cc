@@ -31,7 +31,7 @@ class SimulatedProcess {
         LinkSample sample{.time_s = time_s_};
         add_socket(sample, round.socket);
         sample.written_bytes = acknowledged_bytes_ + sample.unacknowledged_bytes;
-        meter_.record(sample, 1, mark);
+        meter_.record(sample, mark);
       }
     }
     return 1e9 * meter_.seconds_per_byte();

@@ -28,18 +28,21 @@ class RuleDriver {
 
   RuleDriver() : RuleDriver(Link{}) {}
   explicit RuleDriver(const Link& link)
-      : rule_(link.round_trip_ms / 1e3, link.free_wait_ms / 1e3), free_wait_ms_(link.free_wait_ms) {
+      : rule_(link_, link.round_trip_ms / 1e3, link.free_wait_ms / 1e3),
+        free_wait_ms_(link.free_wait_ms) {
     if (link.bytes_per_s > 0) measure(link.bytes_per_s);
   }
   static RuleDriver unmeasured() { return RuleDriver({.bytes_per_s = 0}); }
 
   RuleDriver& continue_from(const RuleDriver& earlier) {
-    rule_.continue_from(earlier.rule_);
+    link_ = earlier.link_;
+    link_.restart();
+    rule_.inherit_credit(earlier.rule_.credit_s());
     return *this;
   }
   RuleDriver& sample(const Sample& seen) {
     delivered_bytes_ += seen.delivered_bytes;
-    rule_.on_sample({
+    link_.record({
         .time_s = now_.time_s,
         .written_bytes = delivered_bytes_ + seen.unacknowledged_bytes,
         .unacknowledged_bytes = seen.unacknowledged_bytes,
@@ -49,6 +52,7 @@ class RuleDriver {
         .send_buffer_bytes = seen.send_buffer_bytes,
         .is_link_full = seen.full_bytes_per_s > 0,
     });
+    rule_.on_sample(link_.latest());
     return *this;
   }
   RuleDriver& measure(double bytes_per_s) {
@@ -115,7 +119,6 @@ class RuleDriver {
   RuleDriver& hold() { return answered(15'000, 10).send(); }
 
   double time_ms() const { return 1e3 * (now_.time_s - kStartSeconds); }
-  bool needs_sample() const { return rule_.needs_sample(); }
   bool has_run_out() const { return rule_.has_run_out(now_); }
   bool would_pay(std::size_t bytes) const { return rule_.would_pay({.open_bytes = bytes}); }
   Obstacle obstacle(std::size_t open_bytes = kLargeBytes) const {
@@ -148,6 +151,7 @@ class RuleDriver {
     return 1e3 * (late_s - kStartSeconds);
   }
 
+  LinkEstimate link_;
   WaitingRule rule_;
   double free_wait_ms_;
   WaitingRule::Situation now_{.time_s = kStartSeconds};

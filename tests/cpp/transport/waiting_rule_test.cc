@@ -182,13 +182,6 @@ TEST(WaitingRule, WaitingLowersTheValueOfBytes) {
   EXPECT_TRUE(RuleDriver().answered(0, 5000).would_pay(31'000));
 }
 
-TEST(WaitingRule, ASampleIsDueAfterSixtyFourKibibytes) {
-  RuleDriver rule;
-  EXPECT_FALSE(rule.write(65'535).needs_sample());
-  EXPECT_TRUE(rule.write(1).needs_sample());
-  EXPECT_FALSE(rule.sample({}).needs_sample());
-}
-
 TEST(WaitingRule, ALaterConnectionInheritsTheRateAndGoesOnMeasuring) {
   const RuleDriver earlier;
   EXPECT_TRUE(RuleDriver::unmeasured().continue_from(earlier).would_pay(15'100));

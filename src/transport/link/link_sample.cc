@@ -1,7 +1,6 @@
-#include "transport/link/link_meter.h"
+#include "transport/link/link_sample.h"
 
 #include <algorithm>
-#include <cmath>
 #include <limits>
 
 #include "transport/options.h"
@@ -9,11 +8,8 @@
 namespace gradwire::transport {
 namespace {
 
-constexpr double kMemoryBytes = 8e6, kMinMeasuredBytes = 5e5;
 /// This much may be unacknowledged on an idle link, because acknowledgments are delayed.
 constexpr std::size_t kIdleBacklogBytes = std::size_t{64} << 10U;
-constexpr double kMinFullBytes = 4e5, kFullSeconds = 5e-3;
-constexpr double kFastestBytesPerSecond = 1e11;
 /// Linux withholds acknowledgments until the receiver reads, which a busy one does about so often.
 constexpr double kAcknowledgmentDelaySeconds = 1.5e-3;
 
@@ -29,6 +25,7 @@ std::size_t backlog_of(const TcpState& state) {
 }
 
 void add_socket(LinkSample& sample, const TcpState& state) {
+  if (sample.sockets++ == 0) sample.first_socket = state;
   sample.unacknowledged_bytes += state.unacknowledged_bytes;
   sample.backlog_bytes += backlog_of(state);
   sample.device_queue_bytes += state.device_queue_bytes;
@@ -52,34 +49,8 @@ double acknowledged_bytes(const LinkSample& sample) {
 
 bool has_backlog(const LinkSample& sample) { return sample.backlog_bytes > kIdleBacklogBytes; }
 
-double LinkMeter::interval_s(std::size_t sockets) {
+double sampling_interval_s(std::size_t sockets) {
   return 5e-4 + 5e-5 * static_cast<double>(sockets);
-}
-
-void LinkMeter::record(const LinkSample& sample, std::size_t sockets) {
-  const double bytes = std::max(acknowledged_bytes(sample) - acknowledged_bytes(last_), 0.0);
-  const double seconds = sample.time_s - last_.time_s;
-  last_ = sample;
-  const double weight = std::exp(-bytes / kMemoryBytes);
-  acknowledged_bytes_ *= weight;
-  backlog_s_ *= weight;
-  // After a pause it is unknown when the backlog ended. One that has not moved was waiting for a
-  // late receiver, and not for the link.
-  if (seconds > 2 * interval_s(sockets) && (!has_backlog(sample) || bytes == 0)) return;
-  acknowledged_bytes_ += bytes;
-  if (has_backlog(sample)) backlog_s_ += seconds;
-}
-
-double LinkMeter::bytes_per_s() const {
-  if (acknowledged_bytes_ < kMinMeasuredBytes) return last_.socket_bytes_per_s;
-  return acknowledged_bytes_ / std::max(backlog_s_, acknowledged_bytes_ / kFastestBytesPerSecond);
-}
-
-bool LinkMeter::may_be_full(std::uint64_t written_bytes) const {
-  const auto queued =
-      static_cast<double>(last_.device_queue_bytes + written_bytes - last_.written_bytes);
-  const double rate = acknowledged_bytes_ < kMinMeasuredBytes ? 0 : bytes_per_s();
-  return queued > std::max(kMinFullBytes, kFullSeconds * rate);
 }
 
 }  // namespace gradwire::transport

@@ -1,4 +1,4 @@
-#include "transport/link/rate_estimate.h"
+#include "transport/link/link_estimate.h"
 
 #include <algorithm>
 #include <cmath>
@@ -17,10 +17,45 @@ constexpr double kMinDeliverySeconds = 2e-3;
 constexpr double kRefutingFactor = 1.5;
 /// This is several times what a token bucket usually holds.
 constexpr double kWindowBytes = 2e6;
+/// The kernel counts busy time in ticks, so a rate needs several of them, or very many bytes.
+constexpr double kTickSeconds = 4e-3, kMinBusySeconds = 4 * kTickSeconds, kMaxBusyBytes = 32e6;
+/// So many bytes between two samples have formed a backlog, even if neither sample has seen it.
+constexpr double kBurstBytes = 5e5;
+/// The host's queue is full once it holds this many bytes, and enough for this time.
+constexpr double kMinFullBytes = 4e5, kFullSeconds = 5e-3;
 
 }  // namespace
 
-void RateEstimate::record(const LinkSample& sample) {
+void LinkEstimate::record(const LinkSample& sample) {
+  if (sample.sockets > 1) {
+    measure_several_sockets(sample);
+  } else {
+    measure_one_socket(sample);
+  }
+  latest_ = sample;
+  unsampled_bytes_ = 0;
+  if (sample.send_buffer_bytes > 0) send_buffer_bytes_ = sample.send_buffer_bytes;
+}
+
+void LinkEstimate::restart() noexcept {
+  latest_ = {};
+  unsampled_bytes_ = 0;
+  acknowledged_bytes_ = 0;
+}
+
+void LinkEstimate::measure_several_sockets(const LinkSample& sample) {
+  const double bytes = acknowledged_bytes(sample) - acknowledged_bytes(latest_);
+  if (!sample.is_link_full || (!has_backlog(sample) && bytes < kBurstBytes)) return;
+  // After a burst has left, its socket stays busy until the last acknowledgment arrives.
+  const double idle_s = has_backlog(sample) ? 0 : sample.first_socket.min_round_trip_s;
+  busy_.bytes += bytes;
+  busy_.seconds += std::max(sample.busy_s - idle_s, 0.0);
+  if (busy_.bytes < (busy_.seconds < kMinBusySeconds ? kMaxBusyBytes : kBurstBytes)) return;
+  add_rate(busy_.bytes / std::max(busy_.seconds, kTickSeconds));
+  busy_ = {};
+}
+
+void LinkEstimate::measure_one_socket(const LinkSample& sample) {
   const double delivered_bytes = acknowledged_bytes(sample) - acknowledged_bytes_;
   if (delivered_bytes < kBytesPerSample) return;
   acknowledged_bytes_ = acknowledged_bytes(sample);
@@ -39,7 +74,11 @@ void RateEstimate::record(const LinkSample& sample) {
   } else if (backlog_samples_ >= recent_.size() && rate > bytes_per_s_) {
     return;
   }
-  recent_.at(samples_++ % recent_.size()) = rate;
+  add_rate(rate);
+}
+
+void LinkEstimate::add_rate(double bytes_per_s) {
+  recent_.at(samples_++ % recent_.size()) = bytes_per_s;
   // The highest sample may be a burst that a token bucket has let through.
   auto sorted = recent_;
   std::ranges::sort(sorted, std::greater());
@@ -47,7 +86,7 @@ void RateEstimate::record(const LinkSample& sample) {
   age_s_ = 0;
 }
 
-void RateEstimate::check_throughput(double time_s, double delivered_bytes) {
+void LinkEstimate::check_throughput(double time_s, double delivered_bytes) {
   window_bytes_ += delivered_bytes;
   if (window_bytes_ < kWindowBytes) return;
   const double elapsed_s = time_s - std::exchange(window_start_s_, time_s);
@@ -55,9 +94,14 @@ void RateEstimate::check_throughput(double time_s, double delivered_bytes) {
     backlog_samples_ = 0;
 }
 
-double RateEstimate::seconds_per_byte() const {
+double LinkEstimate::seconds_per_byte() const {
   if (!is_measured()) return kMinSecondsPerByte;
   return std::max(std::exp2(-age_s_ / kDoublingSeconds) / bytes_per_s_, kMinSecondsPerByte);
+}
+
+bool LinkEstimate::may_be_full() const {
+  const auto queued = static_cast<double>(latest_.device_queue_bytes + unsampled_bytes_);
+  return queued > std::max(kMinFullBytes, kFullSeconds * bytes_per_s_);
 }
 
 }  // namespace gradwire::transport

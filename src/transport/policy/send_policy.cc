@@ -1,0 +1,222 @@
+#include "transport/policy/send_policy.h"
+
+#include <algorithm>
+
+#include "transport/wire.h"
+
+namespace gradwire::transport {
+namespace {
+
+/// The largest pieces cost the least CPU time, but a message needs several so that coding and
+/// sending overlap. On a slow, long path, pieces of 32 KiB spread it more evenly over the sockets.
+constexpr std::uint8_t kPieceShift = 17, kStripedPieceShift = 15;
+constexpr double kFastLinkBytesPerSecond = 200e6;
+/// A series of smaller pieces can fill a socket between two regular samples.
+constexpr std::size_t kUnsampledPieceBytes = std::size_t{128} << 10U;
+constexpr std::size_t kMaxUnsampledBytes = std::size_t{64} << 10U;
+/// A connection's sockets together hold about this many untransmitted bytes, unless it has a single
+/// socket on a short path. A slow socket therefore cannot collect pieces that others could send.
+constexpr std::size_t kUnsentBytes = std::size_t{512} << 10U;
+constexpr std::size_t kMinUnsentBytesPerSocket = std::size_t{32} << 10U;
+/// A receiver has stalled if it takes nothing for this time and two round trips.
+constexpr double kStallSeconds = 4e-3;
+/// A sender that awaits a reply looks this often whether the link is still busy.
+constexpr double kProgressSeconds = 1e-3;
+/// `always` and `max` ask for few bytes even where that costs time. On a short path they wait for
+/// this long, which outlasts the usual skew between ranks.
+constexpr double kForcedWaitSeconds = 0.25;
+
+}  // namespace
+
+SendPolicy::SendPolicy(const Options& options, bool replaces_nccl)
+    : options_(&options), replaces_nccl_(replaces_nccl), effort_(options.compression) {}
+
+void SendPolicy::report_waits_to(std::shared_ptr<WaitMeter> meter, const WaitMeter::Mark& start) {
+  wait_meter_ = std::move(meter);
+  wait_mark_ = start;
+}
+
+// --- events --------------------------------------------------------------------------------------
+
+void SendPolicy::on_connected(double round_trip_s, unsigned max_sockets) {
+  round_trip_s_ = round_trip_s;
+  socket_count_ = SocketCount(options_->min_sockets, max_sockets);
+}
+
+void SendPolicy::on_history(const std::optional<KnownPeers::Peer>& earlier) {
+  has_history_ = true;
+  const bool is_forced = options_->compression != Compression::automatic && !is_long_path();
+  waiting_ = WaitingRule(link_, round_trip_s_, is_forced ? kForcedWaitSeconds : 0);
+  if (!earlier) return;
+  link_ = earlier->link;
+  waiting_.inherit_credit(earlier->credit_s);
+}
+
+void SendPolicy::on_sockets(std::size_t open, bool is_dialing) {
+  open_sockets_ = open;
+  is_dialing_ = is_dialing;
+  sockets_in_use_ = std::min<std::size_t>(open, socket_count_.decision().count);
+}
+
+void SendPolicy::on_send(const Situation& now, std::size_t bytes) {
+  if (has_history_) waiting_.on_send(now, bytes);
+  if (now.open_bytes == 0) receiver_.last_progress_s = now.time_s;
+  if (unwritten_bytes_ == 0) socket_count_.resume(now.time_s);
+  has_large_messages_ |= bytes >= options_->min_striped_bytes;
+  unwritten_bytes_ += bytes;
+  lone_messages_.on_send(bytes, unwritten_bytes_);
+}
+
+void SendPolicy::on_sample(const Situation& now, const LinkSample& sample, Sampling reason) {
+  link_.record(sample);
+  waiting_.on_sample(sample);
+  if (reason == Sampling::receiver) check_receiver(now, sample);
+  if (reason != Sampling::regular) return;
+  regular_sample_s_ = sample.time_s;
+  if (wait_meter_) wait_meter_->record(sample, wait_mark_);
+}
+
+void SendPolicy::check_receiver(const Situation& now, const LinkSample& sample) {
+  receiver_.next_check_s = now.time_s + (now.awaited_bytes > 0 ? kProgressSeconds : kStallSeconds);
+  const double acknowledged = acknowledged_bytes(sample);
+  const bool has_moved = std::exchange(receiver_.acknowledged_bytes, acknowledged) != acknowledged;
+  if (has_moved) receiver_.last_progress_s = now.time_s;
+  const double silence_s = now.time_s - receiver_.last_progress_s - 2 * sample.round_trip_s;
+  receiver_.is_stalled = !has_moved && (receiver_.is_stalled || silence_s >= kStallSeconds);
+  // Only a receiver that owes an acknowledgment will show by one that it is back.
+  if (now.awaited_bytes == 0 || receiver_.is_late || !waiting_.has_run_out(now)) return;
+  waiting_.on_silence(now);
+  receiver_.is_late = true;
+}
+
+CodingDecision SendPolicy::on_encoded(const Situation& now, std::size_t bytes,
+                                      const EncodedPiece& piece) {
+  if (const std::size_t replaced = replaced_bytes(piece); replaced > 0) {
+    // The payload also holds the piece's other blocks, which would have been sent in any case.
+    const std::size_t others = std::min(piece.payload_bytes, bytes - replaced);
+    waiting_.on_dependent_piece(now, replaced, piece.payload_bytes - others);
+  }
+  return effort_.record(piece);
+}
+
+void SendPolicy::on_write(double time_s, std::size_t bytes, bool is_full, TcpState socket) {
+  is_backed_up_ |= is_full;
+  if (bytes == 0) return;
+  link_.on_write(bytes);
+  if (has_history_) waiting_.on_write(time_s, bytes);
+  if (!is_long_path() || is_dialing_) return;
+  // A send buffer that limits the path holds only bytes in flight, and the others wait here.
+  if (is_backed_up_) socket.unsent_bytes += unwritten_bytes_;
+  socket_count_.record(time_s, bytes, socket);
+}
+
+void SendPolicy::on_pieces_written(std::size_t message_bytes) {
+  unwritten_bytes_ -= message_bytes;
+  if (unwritten_bytes_ == 0) is_backed_up_ = false;
+}
+
+void SendPolicy::on_receiver_report(double arrival_s_per_byte, bool is_overloaded) {
+  receiver_.arrival_s_per_byte = arrival_s_per_byte;
+  receiver_.is_overloaded = is_overloaded;
+}
+
+void SendPolicy::on_reply(const Situation& now, bool was_awaited) {
+  if (was_awaited) waiting_.on_reply(now);
+  receiver_.last_progress_s = now.time_s;
+  receiver_.is_late = false;
+}
+
+// --- pieces --------------------------------------------------------------------------------------
+
+std::uint8_t SendPolicy::piece_shift(std::size_t message_bytes) const {
+  if (!is_long_path()) return message_bytes >= 2 * kMaxPieceBytes ? kMaxPieceShift : kPieceShift;
+  const double bytes_per_s =
+      link_.is_measured() ? 1 / link_.seconds_per_byte() : link_.latest().socket_bytes_per_s;
+  const bool is_slow = bytes_per_s < kFastLinkBytesPerSecond;
+  return sockets_in_use_ > 1 && is_slow ? kStripedPieceShift : kPieceShift;
+}
+
+void SendPolicy::plan(OutgoingPiece& piece, const Situation& now, std::size_t message_bytes,
+                      double threads) {
+  // Each thread needs a piece of its own.
+  const std::size_t waiting_bytes = std::max(message_bytes, unwritten_bytes_);
+  const std::size_t pieces = piece.data.empty() ? 1 : waiting_bytes / piece.data.size();
+  EffortRule::Conditions conditions{
+      .link_s_per_byte = link_.seconds_per_byte(),
+      .threads = std::min(threads, static_cast<double>(pieces)),
+      .is_receiver_overloaded = receiver_.is_overloaded,
+  };
+  if (wait_meter_) {
+    const double wait = lone_messages_.discount(wait_meter_->seconds_per_byte(),
+                                                link_.latest().first_socket, waiting_bytes);
+    conditions.wait_s_per_byte = std::max(wait, receiver_.arrival_s_per_byte);
+    conditions.slow_wait_s_per_byte = wait_meter_->slow_link_seconds_per_byte();
+  }
+  effort_.plan(piece, conditions);
+
+  if (piece.obstacle != Obstacle::none) return;
+  piece.obstacle = receiver_.is_late ? Obstacle::peer_is_behind : waiting_.obstacle(now);
+  piece.may_store = waiting_.would_pay(now);
+  piece.skips_history = piece.effort == Effort::low && !piece.may_store &&
+                        now.open_bytes <= LoneMessages::kSmallBytes && lone_messages_.prevail();
+}
+
+// --- samples -------------------------------------------------------------------------------------
+
+bool SendPolicy::is_regular_sample_due(double time_s) const {
+  return time_s - regular_sample_s_ >= sampling_interval_s(open_sockets_);
+}
+
+SendPolicy::Sampling SendPolicy::sampling_before_piece(double time_s,
+                                                       const OutgoingPiece& piece) const {
+  const bool adapts = is_long_path() || wait_meter_;
+  if (adapts && piece.data.size() >= kMinLargeBytes && is_regular_sample_due(time_s))
+    return Sampling::regular;
+  // A reply waits behind the backlog, which a quick series of small pieces can build up unseen.
+  const bool is_backlog_unknown =
+      piece.data.size() < kUnsampledPieceBytes && link_.unsampled_bytes() >= kMaxUnsampledBytes;
+  return piece.obstacle == Obstacle::none && is_backlog_unknown ? Sampling::backlog
+                                                                : Sampling::none;
+}
+
+SendPolicy::Sampling SendPolicy::sampling_before_write(double time_s) const {
+  const bool may_have_drained = link_.unsampled_bytes() > 0 || is_regular_sample_due(time_s);
+  return holds_back() && may_have_drained ? Sampling::regular : Sampling::none;
+}
+
+SendPolicy::Sampling SendPolicy::sampling_while_waiting(const Situation& now) const {
+  if (now.time_s < receiver_.next_check_s) return Sampling::none;
+  const bool may_have_stalled = now.time_s >= receiver_.last_progress_s + kStallSeconds;
+  return now.awaited_bytes > 0 || may_have_stalled ? Sampling::receiver : Sampling::none;
+}
+
+// --- sockets -------------------------------------------------------------------------------------
+
+// A piece cannot change its socket. One that fills the first socket before NCCL's number of them is
+// open would block the connection, although the others are empty.
+bool SendPolicy::lacks_sockets() const {
+  return replaces_nccl_ && has_large_messages_ &&
+         open_sockets_ < std::min(options_->min_sockets, socket_count_.decision().count);
+}
+
+// Many sockets that each send a window at once would overflow a router's queue. A single socket is
+// faster without pacing.
+bool SendPolicy::paces_further_sockets() const { return is_long_path(); }
+
+// Linux limits each socket's share of the host's queue, so many sockets can overflow it. One that
+// loses all its packets there then stalls for 200 ms.
+bool SendPolicy::holds_back() const {
+  return sockets_in_use_ > 1 && !is_long_path() && !receiver_.is_stalled && link_.may_be_full();
+}
+
+std::size_t SendPolicy::unsent_limit(bool is_receiving) const {
+  if (lacks_sockets()) return kMinUnsentBytesPerSocket;
+  // The kernel must buffer as much as it does for NCCL's sockets while the receiver has stalled,
+  // and for a rank that only sends, which can go on as soon as the kernel has its bytes.
+  const bool only_sends = replaces_nccl_ && open_sockets_ == 1 && !is_receiving;
+  if (receiver_.is_stalled || only_sends) return 0;
+  if (is_long_path()) return std::max(kUnsentBytes / sockets_in_use_, kMinUnsentBytesPerSocket);
+  return open_sockets_ == 1 ? 0 : kUnsentBytes / 2;
+}
+
+}  // namespace gradwire::transport
