@@ -63,8 +63,9 @@ void Plugin::initialize(int nccl_version) {
   for (const Device& device : devices)
     if (default_sockets.threads == 0) default_sockets = device.default_sockets;
   const int ranks = ranks_on_node();
+  const unsigned helpers = read_nccl_sockets(default_sockets).threads;
   const Settings settings =
-      read_settings(default_sockets, default_thread_count(cpu_limits(ranks), ranks));
+      read_settings(default_sockets, default_thread_count(cpu_limits(ranks), ranks, helpers));
   const Selection selection = select_in_rank(settings.is_forced || !is_first);
   if (!uses_plugin(selection.verdict)) throw Error(ErrorKind::unsupported, selection.message);
   if (devices.empty()) {

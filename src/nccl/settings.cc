@@ -57,17 +57,6 @@ int nccl_number(const char* name, int otherwise) {
       std::clamp<long long>(std::strtoll(text.c_str(), nullptr, 0), -1, INT_MAX));
 }
 
-/// A job does not get fewer sockets from the plugin than from NCCL's socket transport.
-unsigned sockets_of_nccl(NcclSockets defaults) {
-  const auto factor = [](const char* name, unsigned otherwise) {
-    const int value = nccl_number(name, -1);
-    return value < 0 ? otherwise : std::min(static_cast<unsigned>(value), kMaxNcclSockets);
-  };
-  return std::clamp(factor("NCCL_SOCKET_NTHREADS", defaults.threads) *
-                        factor("NCCL_NSOCKS_PERTHREAD", defaults.per_thread),
-                    1U, kMaxNcclSockets);
-}
-
 /// The defaults are NCCL's too. A negative count repeats without end, there and here.
 void follow_socket_variables(transport::Options& options) {
   options.retries_if_refused = options.retries_if_unreachable =
@@ -107,6 +96,17 @@ std::optional<unsigned> rank_in_job() {
 
 }  // namespace
 
+NcclSockets read_nccl_sockets(NcclSockets defaults) {
+  const auto number = [](const char* name, unsigned otherwise) {
+    const int value = nccl_number(name, -1);
+    return value < 0 ? otherwise : std::min(static_cast<unsigned>(value), kMaxNcclSockets);
+  };
+  return {
+      .threads = number("NCCL_SOCKET_NTHREADS", defaults.threads),
+      .per_thread = number("NCCL_NSOCKS_PERTHREAD", defaults.per_thread),
+  };
+}
+
 // torchrun, DeepSpeed, Open MPI, MPICH and Slurm each have their own variable for this.
 int ranks_on_node() {
   for (const char* const name : {
@@ -134,10 +134,13 @@ Settings read_settings(NcclSockets defaults, unsigned default_threads) {
   options.keep_alive = kKeepAlive;
   follow_socket_variables(options);
 
+  // A job gets no fewer threads and sockets from the plugin than from NCCL's socket transport.
+  const NcclSockets of_nccl = read_nccl_sockets(defaults);
+  options.threads_per_connection = of_nccl.threads;
   if (const auto sockets = own_number("GRADWIRE_NCCL_SOCKETS", 1, kMaxNcclSockets)) {
     options.min_sockets = options.max_sockets = *sockets;
   } else {
-    options.min_sockets = sockets_of_nccl(defaults);
+    options.min_sockets = std::clamp(of_nccl.threads * of_nccl.per_thread, 1U, kMaxNcclSockets);
     options.max_sockets = std::max(options.max_sockets, options.min_sockets);
   }
   settings.history = history::read_settings(ranks_on_node());

@@ -12,6 +12,9 @@ struct NcclSockets {
   unsigned per_thread = 1;
 };
 
+/// Applies NCCL's variables to its defaults.
+NcclSockets read_nccl_sockets(NcclSockets defaults);
+
 /// Returns how many ranks the launcher has started on this node, or 1 if it does not say.
 int ranks_on_node();
 

@@ -32,6 +32,11 @@ struct Options {
   unsigned threads = 1;
   /// True lets the further threads work only on cores that nothing else uses.
   bool needs_spare_cores = false;
+  /// This many of them may work for each busy connection even if no core is spare.
+  unsigned threads_per_connection = 0;
+  /// progress() leaves large messages to the further threads where cores are idle. Tests set this
+  /// to make it do so with all messages and on any machine.
+  bool always_hands_over = false;
   Compression compression = Compression::automatic;
   /// A connection fails once the peer's host has been silent for longer than this.
   std::chrono::seconds timeout{300};

@@ -7,13 +7,22 @@ namespace {
 
 /// The owner's other connections wait while progress() runs, so it returns after this many steps.
 constexpr int kStepsPerCall = 8;
+/// A smaller message would be done before a worker has woken up.
+constexpr std::size_t kMinHandedOverBytes = std::size_t{128} << 10U;
+/// A dispatcher that looked more often would keep the mutex from the workers.
+constexpr std::chrono::microseconds kDispatchInterval{10};
 
 }  // namespace
 
 bool Connection::progress(const Completion& message) {
   for (int i = 0; i < kStepsPerCall && !message.is_done; ++i) {
     const Clock::time_point start = Clock::now();
-    if (!step()) break;
+    const Role role = role_of_owner();
+    if (role == Role::dispatcher && is_attended()) {
+      if (start < next_dispatch_) return false;
+      next_dispatch_ = start + kDispatchInterval;
+    }
+    if (!step_as(role)) break;
     context_->wait_meter()->add_work(Clock::now() - start);
   }
   if (message.is_done) return true;
@@ -22,9 +31,35 @@ bool Connection::progress(const Completion& message) {
   return message.is_done;
 }
 
-bool Connection::step() noexcept {
+Connection::Role Connection::role_of_owner() const noexcept {
+  const WorkerPool& pool = context_->workers();
+  const bool dispatches = options().always_hands_over ? pool.has_threads() : pool.can_take_over();
+  return dispatches ? Role::dispatcher : Role::worker;
+}
+
+bool Connection::hands_over(Role role, std::size_t bytes) const noexcept {
+  return role == Role::dispatcher && (bytes >= kMinHandedOverBytes || options().always_hands_over);
+}
+
+void Connection::hand_over(std::size_t steps) {
+  if (steps == 0) return;
+  const Unlocked unlocked(mutex_);
+  context_->workers().request_help(*this, static_cast<unsigned>(steps));
+}
+
+void Connection::request_help(bool has_more) {
+  if (options().threads == 1) return;
+  const Unlocked unlocked(mutex_);
+  if (has_more) {
+    context_->workers().request_help(*this);
+  } else {
+    context_->workers().request_help_with_others(*this);
+  }
+}
+
+bool Connection::step_as(Role role) noexcept {
   const Lock lock(mutex_);
-  return !error_ && guarded([&]() GRADWIRE_REQUIRES(mutex_) { return advance(); });
+  return !error_ && guarded([&]() GRADWIRE_REQUIRES(mutex_) { return advance(role); });
 }
 
 bool Connection::watch(Poller& poller) {

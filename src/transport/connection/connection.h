@@ -5,6 +5,10 @@
 // such as coding a piece or moving it through a socket, and asks the pool to do further steps at
 // the same time. An owner that sleeps meanwhile uses watch() and step() instead. One mutex guards
 // the state, and is released during coding and socket calls.
+//
+// While its owner codes a piece, no connection gets a new message or completes one. So where cores
+// are idle, progress() hands large messages over: it only finds out what can be done, and wakes as
+// many workers. They never wait for a socket, and sleep as soon as they run out of work.
 #pragma once
 
 #include <atomic>
@@ -43,7 +47,7 @@ class Connection : private WorkerPool::Task {
   void pause_workers() { context_->workers().withdraw(*this); }
 
   /// Does a bounded amount of work and returns whether there was any.
-  bool step() noexcept final;
+  bool step() noexcept final { return step_as(Role::worker); }
   /// Adds the sockets that step() waits for, and returns whether it has work without them.
   bool watch(Poller& poller);
   /// Counts the messages that were completed, and a failure.
@@ -53,11 +57,14 @@ class Connection : private WorkerPool::Task {
   void abort(const Error& error);
 
  protected:
+  /// A dispatcher does only what takes little time, and hands the rest over to the pool.
+  enum class Role : std::uint8_t { worker, dispatcher };
+
   explicit Connection(std::shared_ptr<Context> context) : context_(std::move(context)) {}
 
   /// Does a bounded amount of work and returns whether there was any. An exception fails the
   /// connection.
-  virtual bool advance() GRADWIRE_REQUIRES(mutex_) = 0;
+  virtual bool advance(Role role) GRADWIRE_REQUIRES(mutex_) = 0;
   virtual bool watch_sockets(Poller& poller) GRADWIRE_REQUIRES(mutex_) = 0;
   /// Lets the peer notice that this side has failed.
   virtual void shut_down_sockets() noexcept GRADWIRE_REQUIRES(mutex_) = 0;
@@ -78,13 +85,12 @@ class Connection : private WorkerPool::Task {
   Context& context() const noexcept { return *context_; }
   const Options& options() const noexcept { return context_->options(); }
   /// Precedes long work. The pool continues this connection if it has more, or else the others.
-  void request_help(bool has_more) {
-    if (has_more) {
-      context_->workers().request_help(*this);
-    } else {
-      context_->workers().request_help_with_others(*this);
-    }
-  }
+  /// It releases the mutex meanwhile, as hand_over() does.
+  void request_help(bool has_more) GRADWIRE_REQUIRES(mutex_);
+  /// Whether a thread in this role leaves so many bytes to the pool.
+  bool hands_over(Role role, std::size_t bytes) const noexcept;
+  /// Wakes a worker for each of so many steps that can run at once.
+  void hand_over(std::size_t steps) GRADWIRE_REQUIRES(mutex_);
   void set_has_open_messages(bool has_any) { context_->workers().set_pending(*this, has_any); }
   void count_event() noexcept { ++events_; }
   void set_peer(std::string peer) GRADWIRE_REQUIRES(mutex_) { peer_ = std::move(peer); }
@@ -94,12 +100,15 @@ class Connection : private WorkerPool::Task {
                  // annotations name it.
 
  private:
+  bool step_as(Role role) noexcept;
+  Role role_of_owner() const noexcept;
   void record_failure(ErrorKind kind, const char* cause) GRADWIRE_REQUIRES(mutex_);
 
   std::shared_ptr<Context> context_;
   std::string peer_ GRADWIRE_GUARDED_BY(mutex_);
   std::optional<Error> error_ GRADWIRE_GUARDED_BY(mutex_);
   std::atomic<std::uint64_t> events_ = 0;
+  Clock::time_point next_dispatch_;  ///< Only progress() uses it.
 };
 
 }  // namespace gradwire::transport

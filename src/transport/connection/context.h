@@ -23,7 +23,11 @@ class Context {
         codec_(std::move(codec)),
         peers_(std::move(peers)),
         waiting_receivers_(std::move(waiting)),
-        workers_(options_.threads - 1, options_.needs_spare_cores) {}
+        workers_({
+            .max_threads = options_.threads - 1,
+            .needs_spare_cores = options_.needs_spare_cores,
+            .threads_per_task = options_.threads_per_connection,
+        }) {}
 
   const Options& options() const noexcept { return options_; }
   const Codec& codec() const noexcept { return codec_; }

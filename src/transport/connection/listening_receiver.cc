@@ -73,10 +73,10 @@ void ListeningReceiver::on_complete(Message& /*message*/) {
   if (messages().size() == 1) context().waiting_receivers().add(-1);
 }
 
-bool ListeningReceiver::advance() {
+bool ListeningReceiver::advance(Role role) {
   if (!expects_messages()) return false;
   accept_further_sockets();
-  return Receiver::advance();
+  return Receiver::advance(role);
 }
 
 void ListeningReceiver::shut_down_sockets() noexcept {

@@ -31,7 +31,7 @@ class ListeningReceiver final : public Receiver {
   std::size_t give_way();
 
  private:
-  bool advance() override GRADWIRE_REQUIRES(mutex_);
+  bool advance(Role role) override GRADWIRE_REQUIRES(mutex_);
   void shut_down_sockets() noexcept override GRADWIRE_REQUIRES(mutex_);
   bool expects_messages() override GRADWIRE_REQUIRES(mutex_) { return !messages().empty(); }
   void on_header(const TransportHeader& header) override GRADWIRE_REQUIRES(mutex_);

@@ -72,16 +72,25 @@ bool Receiver::watch_sockets(Poller& poller) {
   return false;
 }
 
-bool Receiver::advance() {
-  const std::size_t count = lanes_.size();
-  Socket::Set ready = 1;
-  if (count > 1) {
-    std::array<const Socket*, kMaxSockets> sockets{};
-    for (std::size_t i = 0; i < count; ++i)
-      if (is_readable(*lanes_[i])) sockets[i] = &lanes_[i]->socket;
-    const Unlocked unlocked(mutex_);
-    ready = Socket::ready(std::span(sockets).first(count), Socket::Direction::read);
+Socket::Set Receiver::poll_lanes() {
+  std::array<const Socket*, kMaxSockets> sockets{};
+  std::size_t count = 0;
+  for (std::size_t i = 0; i < lanes_.size(); ++i) {
+    if (!is_readable(*lanes_[i])) continue;
+    sockets[i] = &lanes_[i]->socket;
+    count = i + 1;
   }
+  if (count == 0) return {};
+  const Unlocked unlocked(mutex_);
+  return Socket::ready(std::span(sockets).first(count), Socket::Direction::read);
+}
+
+bool Receiver::advance(Role role) {
+  const std::size_t count = lanes_.size();
+  // A single socket is simply read, unless a worker would have to wake up for that.
+  const bool polls = count != 1 || (role == Role::dispatcher && lanes_.front()->piece);
+  const Socket::Set ready = polls ? poll_lanes() : 1;
+  std::size_t large_pieces = 0;
   bool has_advanced = resume_parked_piece();
   for (std::size_t i = 0; i < count; ++i) {
     Lane& lane = *lanes_[i];
@@ -89,8 +98,14 @@ bool Receiver::advance() {
     const bool has_waited = lane.piece && !lane.piece->is_placed;
     if ((!ready[i] && !has_waited && lane.unread.empty()) || !is_readable(lane)) continue;
     if (!lane.piece) has_advanced |= read_header_from(lane);
-    if (lane.piece && !is_blocked(lane)) has_advanced |= read_payload_from(lane);
+    if (!lane.piece || is_blocked(lane)) continue;
+    if (hands_over(role, lane.piece->header.message_bytes)) {
+      ++large_pieces;
+    } else {
+      has_advanced |= read_payload_from(lane);
+    }
   }
+  hand_over(large_pieces);
   control_.flush();
   if (has_advanced) idle_since_.reset();
   if (!has_advanced) check_liveness();
@@ -294,8 +309,8 @@ void Receiver::deliver(Piece piece) {
   Message& message = *piece.message;
   const std::uint64_t number = complete_messages_ + position_of(header);
   const bool expects_more = message.missing_pieces > 1 || messages_.size() > 1;
-  if (piece_bytes(header) >= kMinSharedBytes) request_help(expects_more);
   ++pieces_in_delivery_;
+  if (piece_bytes(header) >= kMinSharedBytes) request_help(expects_more);
   bool is_restored = false;
   std::vector<LostSegment> losses;
   {

@@ -38,7 +38,7 @@ class Receiver : public Connection {
   Receiver(std::shared_ptr<Context> context, const Secret& secret)
       : Connection(std::move(context)), secret_(secret) {}
 
-  bool advance() override GRADWIRE_REQUIRES(mutex_);
+  bool advance(Role role) override GRADWIRE_REQUIRES(mutex_);
   bool watch_sockets(Poller& poller) override GRADWIRE_REQUIRES(mutex_);
   void shut_down_sockets() noexcept override GRADWIRE_REQUIRES(mutex_);
   /// Skips superfluous repeats and reports losses. It touches no receive's buffer.
@@ -102,6 +102,7 @@ class Receiver : public Connection {
   bool is_blocked(const Lane& lane) const GRADWIRE_REQUIRES(mutex_);
   bool is_readable(const Lane& lane) const GRADWIRE_REQUIRES(mutex_);
 
+  Socket::Set poll_lanes() GRADWIRE_REQUIRES(mutex_);
   bool read_header_from(Lane& lane) GRADWIRE_REQUIRES(mutex_);
   bool read_payload_from(Lane& lane) GRADWIRE_REQUIRES(mutex_);
   std::size_t read_bytes(Lane& lane, std::span<std::uint8_t> out) GRADWIRE_REQUIRES(mutex_);

@@ -142,20 +142,31 @@ bool Sender::watch_sockets(Poller& poller) {
   return has_work;
 }
 
-bool Sender::advance() {
+bool Sender::advance(Role role) {
   if (lanes_.empty()) return connect_first_socket();
   if (receiver_.failure != 0) return finish_after_failure();
   if (control_) control_->advance(queued_bytes_, lanes_.front()->socket);
   // The control socket comes first, since a receiver with few descriptors accepts only one more.
   if (policy_.may_stripe() && !(control_ && control_->is_dialing())) adjust_sockets();
   limit_unsent();
+  // The sockets of a stalled receiver are filled beyond what poll() reports, which takes a write.
+  if (hands_over(role, policy_.unwritten_bytes()) && !policy_.is_receiver_stalled()) {
+    const std::size_t writes = possible_writes();
+    hand_over(writes + preparable_pieces());
+  } else if (prepare_and_write()) {
+    return true;
+  }
+  return complete_messages() || await_receiver() || check_liveness();
+}
+
+bool Sender::prepare_and_write() {
   // Before each large message, the sender learns what the receiver has lost or completed.
   if (can_prepare() && !unqueued_.empty() && unqueued_.front()->next.index == 0 &&
       (unqueued_.front()->data.size() >= SendPolicy::kMinLargeBytes || policy_.is_receiver_late()))
     read_replies();
   const bool prepares = can_prepare();
   if (prepares) prepare_piece();
-  return write_pieces() || prepares || complete_messages() || await_receiver() || check_liveness();
+  return write_pieces() || prepares;
 }
 
 void Sender::shut_down_sockets() noexcept {
@@ -166,9 +177,19 @@ void Sender::shut_down_sockets() noexcept {
 
 // --- preparing pieces ----------------------------------------------------------------------------
 
+std::size_t Sender::queue_space() const {
+  return 2 * std::size_t{options().threads} + 2 - queue_.size();
+}
+
+std::size_t Sender::preparable_pieces() const {
+  std::size_t count = unqueued_repeats_.size();
+  for (const std::shared_ptr<Message>& message : unqueued_)
+    count += piece_count(message->data.size(), message->next.piece_shift) - message->next.index;
+  return std::min(count, queue_space());
+}
+
 bool Sender::can_prepare() const {
-  return (!unqueued_.empty() || !unqueued_repeats_.empty()) &&
-         queue_.size() < 2 * std::size_t{options().threads} + 2;
+  return (!unqueued_.empty() || !unqueued_repeats_.empty()) && queue_space() > 0;
 }
 
 void Sender::prepare_piece() {
@@ -251,6 +272,28 @@ bool Sender::has_work_for(std::size_t lane) const {
          unqueued_.front() != next.message;
 }
 
+// Returns the lanes that have both work and space for it.
+Socket::Set Sender::poll_lanes() {
+  if (!queue_.empty()) sample_link(policy_.sampling_before_write(now_s()));
+  std::array<const Socket*, kMaxSockets> sockets{};
+  std::size_t count = 0;
+  for (std::size_t i = 0; i < lanes_.size(); ++i) {
+    if (!has_work_for(i)) continue;
+    sockets[i] = &lanes_[i]->socket;
+    count = i + 1;
+  }
+  if (count == 0) return {};
+  const Unlocked unlocked(mutex_);
+  return Socket::ready(std::span(sockets).first(count), Socket::Direction::write);
+}
+
+std::size_t Sender::possible_writes() {
+  const Socket::Set ready = poll_lanes();
+  auto pieces = std::ranges::find(queue_, false, &Piece::is_prepared) - queue_.begin();
+  for (std::size_t i = 0; i < lanes_.size(); ++i) pieces += ready[i] && lanes_[i]->piece ? 1 : 0;
+  return std::min(ready.count(), static_cast<std::size_t>(pieces));
+}
+
 bool Sender::write_pieces() {
   const std::size_t count = lanes_.size();
   if (count == 1 && !policy_.lacks_sockets()) {
@@ -261,15 +304,7 @@ bool Sender::write_pieces() {
     }
     return has_written;
   }
-  if (!queue_.empty()) sample_link(policy_.sampling_before_write(now_s()));
-  std::array<const Socket*, kMaxSockets> sockets{};
-  for (std::size_t i = 0; i < count; ++i)
-    if (has_work_for(i)) sockets[i] = &lanes_[i]->socket;
-  Socket::Set ready;
-  {
-    const Unlocked unlocked(mutex_);
-    ready = Socket::ready(std::span(sockets).first(count), Socket::Direction::write);
-  }
+  Socket::Set ready = poll_lanes();
   // A socket counts as full when a third of its buffer is still free. NCCL would fill that too,
   // which matters if it is the only one in use, or if the receiver has stalled.
   if (policy_.sockets_in_use() == 1 && !policy_.lacks_sockets()) ready.set(0);

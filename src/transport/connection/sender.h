@@ -97,16 +97,21 @@ class Sender final : public Connection {
     bool is_busy = false;  ///< a thread is writing to it
   };
 
-  bool advance() override GRADWIRE_REQUIRES(mutex_);
+  bool advance(Role role) override GRADWIRE_REQUIRES(mutex_);
   bool watch_sockets(Poller& poller) override GRADWIRE_REQUIRES(mutex_);
   void shut_down_sockets() noexcept override GRADWIRE_REQUIRES(mutex_);
 
+  bool prepare_and_write() GRADWIRE_REQUIRES(mutex_);
+  std::size_t queue_space() const GRADWIRE_REQUIRES(mutex_);
+  std::size_t preparable_pieces() const GRADWIRE_REQUIRES(mutex_);
   bool can_prepare() const GRADWIRE_REQUIRES(mutex_);
   void prepare_piece() GRADWIRE_REQUIRES(mutex_);
   void encode(Piece& piece, OutgoingPiece& outgoing, TransportHeader& header)
       GRADWIRE_REQUIRES(mutex_);
 
   bool has_work_for(std::size_t lane) const GRADWIRE_REQUIRES(mutex_);
+  Socket::Set poll_lanes() GRADWIRE_REQUIRES(mutex_);
+  std::size_t possible_writes() GRADWIRE_REQUIRES(mutex_);
   bool write_pieces() GRADWIRE_REQUIRES(mutex_);
   std::unique_ptr<Piece> take_pieces() GRADWIRE_REQUIRES(mutex_);
   bool write_to(Lane& lane) GRADWIRE_REQUIRES(mutex_);

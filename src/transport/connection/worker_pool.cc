@@ -16,6 +16,8 @@ namespace {
 constexpr std::chrono::milliseconds kLoadInterval{100};
 /// A core counts as spare if other threads use no more than this share of it.
 constexpr double kToleratedLoad = 0.25;
+/// A single worker would only replace the caller, and add the time to wake up.
+constexpr unsigned kMinCoresToTakeOver = 2;
 
 double cpu_seconds([[maybe_unused]] std::thread& thread) {
   timespec time{};
@@ -49,120 +51,156 @@ std::thread start_thread(std::function<void()> function) {
   return thread;
 }
 
-WorkerPool::WorkerPool(unsigned max_threads, bool needs_spare_cores, std::filesystem::path root)
-    : max_threads_(max_threads),
-      needs_spare_cores_(needs_spare_cores),
+WorkerPool::WorkerPool(Limits limits, std::filesystem::path root)
+    : limits_(limits),
       root_(std::move(root)),
-      spare_cores_(max_threads > 0 ? read_cpu_usage(0, root_) : CpuUsage{}),
-      max_working_(needs_spare_cores ? 0 : max_threads),
-      next_measurement_(std::chrono::steady_clock::now() + kLoadInterval) {}
+      spare_cores_(limits.max_threads > 0 ? read_cpu_usage(0, root_) : CpuUsage{}),
+      max_working_(limits.needs_spare_cores ? 0 : limits.max_threads),
+      max_threads_(limits.max_threads),
+      next_measurement_(std::chrono::steady_clock::now() + kLoadInterval) {
+  sleepers_.reserve(limits.max_threads);
+}
 
 WorkerPool::~WorkerPool() {
   {
     const Lock lock(mutex_);
     is_stopping_ = true;
+    while (!sleepers_.empty()) wake_thread();
   }
-  has_task_.notify_all();
-  for (std::thread& thread : threads_) thread.join();
+  for (Worker& worker : workers_) worker.thread.join();
 }
 
-void WorkerPool::request_help(Task& task) {
-  if (max_threads_ == 0) return;
+void WorkerPool::request_help(Task& task, unsigned threads) {
+  if (limits_.max_threads == 0 || threads == 0) return;
   const Lock lock(mutex_);
-  wake_thread(enqueue(task));
+  enqueue(task, threads);
+  wake_threads(threads);
 }
 
 void WorkerPool::set_pending(Task& task, bool is_pending) {
-  if (max_threads_ == 0) return;
+  if (limits_.max_threads == 0) return;
   const Lock lock(mutex_);
   if (task.is_pending_ == is_pending) return;
   if (is_pending) pending_.push_back(&task);
   if (!is_pending) std::erase(pending_, &task);
   task.is_pending_ = is_pending;
+  update_capacity();
 }
 
 void WorkerPool::request_help_with_others(const Task& task) {
-  if (max_threads_ == 0) return;
+  if (limits_.max_threads == 0) return;
   const Lock lock(mutex_);
   if (queue_.empty()) {
     for (Task* const other : pending_)
-      if (other != &task && other->running_ == 0) enqueue(*other);
+      if (other != &task && other->running_ == 0) enqueue(*other, 1);
   }
-  wake_thread(true);
+  wake_threads(1);
 }
 
 void WorkerPool::withdraw(Task& task) {
   const Lock lock(mutex_);
   ++task.withdrawals_;
   std::erase(queue_, &task);
-  task.is_queued_ = false;
+  requests_ -= task.requests_.exchange(0);
   while (task.running_ > 0) has_left_task_.wait(mutex_);
   std::erase(pending_, &task);
   task.is_pending_ = false;
   --task.withdrawals_;
 }
 
-bool WorkerPool::enqueue(Task& task) {
-  if (task.is_queued_ || task.withdrawals_ > 0) return false;
-  queue_.push_back(&task);
-  task.is_queued_ = true;
+void WorkerPool::enqueue(Task& task, unsigned threads) {
+  if (task.requests_ >= threads || task.withdrawals_ > 0) return;
+  if (task.requests_ == 0) queue_.push_back(&task);
+  requests_ += threads - task.requests_.exchange(threads);
+}
+
+void WorkerPool::wake_threads(unsigned count) {
+  // A worker measures the load, because reading the counters of many cores would delay the caller.
+  if (const auto now = std::chrono::steady_clock::now(); now >= next_measurement_) {
+    next_measurement_ = std::chrono::steady_clock::time_point::max();
+    max_threads_ = limits_.max_threads;
+    should_measure_ = true;
+    if (working_ + waking_ == 0 && !wake_thread() && workers_.empty())
+      next_measurement_ = now + kLoadInterval;
+  }
+  for (; count > 0 && waking_ < requests_ && working_ + waking_ < max_working_; --count)
+    if (!wake_thread()) break;
+  update_capacity();
+}
+
+bool WorkerPool::wake_thread() {
+  if (sleepers_.empty()) return add_thread();
+  Worker& worker = *sleepers_.back();
+  sleepers_.pop_back();
+  worker.is_asleep = false;
+  ++waking_;
+  // The system call takes microseconds, in which other threads need the mutex.
+  const Unlocked unlocked(mutex_);
+  worker.woken.notify_one();
   return true;
 }
 
-void WorkerPool::wake_thread(bool has_new_work) {
-  // A worker measures the load, because reading the counters of many cores would delay the caller.
-  if (std::chrono::steady_clock::now() >= next_measurement_) {
-    next_measurement_ = std::chrono::steady_clock::time_point::max();
-    should_measure_ = true;
-  } else if (!has_new_work || !can_take_task()) {
-    return;
-  }
-  if (sleeping_ > 0) {
-    has_task_.notify_one();
-  } else if (threads_.size() < std::max(max_working_, 1U)) {
-    add_thread();
-  }
-}
-
-void WorkerPool::add_thread() {
+bool WorkerPool::add_thread() {
+  if (workers_.size() >= max_threads_) return false;
   try {
-    threads_.reserve(threads_.size() + 1);
-    threads_.push_back(start_thread([this] { work(); }));
-  } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
-    // The process may not start more threads. Callers do all the work that nobody helps with.
+    std::list<Worker> added(1);
+    added.front().thread = start_thread([this, &worker = added.front()] { work(worker); });
+    workers_.splice(workers_.end(), added);
+    ++waking_;
+    return true;
+  } catch (const Error&) {
+    // Callers do all the work that nobody helps with.
+    max_threads_ = static_cast<unsigned>(workers_.size());
+    return false;
   }
 }
 
-void WorkerPool::work() {
+void WorkerPool::update_capacity() {
+  const unsigned with_cores = std::min(spare_, max_threads_);
+  const unsigned granted = limits_.threads_per_task * static_cast<unsigned>(pending_.size());
+  max_working_ =
+      limits_.needs_spare_cores ? std::clamp(granted, with_cores, max_threads_) : max_threads_;
+  can_take_over_ = with_cores >= kMinCoresToTakeOver && working_ + waking_ < with_cores;
+}
+
+void WorkerPool::work(Worker& self) {
   const Lock lock(mutex_);
-  while (true) {
-    ++sleeping_;
-    while (!is_stopping_ && !should_measure_ && !can_take_task()) has_task_.wait(mutex_);
-    --sleeping_;
-    if (is_stopping_) return;
+  --waking_;
+  while (!is_stopping_) {
     if (std::exchange(should_measure_, false)) {
       measure();
-      continue;
+    } else if (!queue_.empty() && working_ < max_working_) {
+      run_next_task();
+    } else {
+      update_capacity();
+      self.is_asleep = true;
+      sleepers_.push_back(&self);
+      while (self.is_asleep) self.woken.wait(mutex_);
+      --waking_;
     }
-    Task& task = *queue_.front();
-    queue_.pop_front();
-    task.is_queued_ = false;
-    ++task.running_;
-    ++working_;
-    bool had_work = false;
-    {
-      const Unlocked unlocked(mutex_);
-      had_work = task.step();
-    }
-    --working_;
-    if (had_work) enqueue(task);
-    if (--task.running_ == 0) has_left_task_.notify_all();
   }
+}
+
+void WorkerPool::run_next_task() {
+  Task& task = *queue_.front();
+  queue_.pop_front();
+  ++task.running_;
+  --requests_;
+  if (--task.requests_ > 0) queue_.push_back(&task);
+  ++working_;
+  bool had_work = false;
+  {
+    const Unlocked unlocked(mutex_);
+    had_work = task.step();
+  }
+  --working_;
+  if (had_work) enqueue(task, 1);
+  if (--task.running_ == 0) has_left_task_.notify_all();
 }
 
 void WorkerPool::measure() {
   double own_s = 0;
-  for (std::thread& thread : threads_) own_s += cpu_seconds(thread);
+  for (Worker& worker : workers_) own_s += cpu_seconds(worker.thread);
   double spare = 0;
   try {
     const Unlocked unlocked(mutex_);
@@ -170,8 +208,8 @@ void WorkerPool::measure() {
   } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch)
     // No core counts as spare until the next measurement.
   }
-  if (needs_spare_cores_)
-    max_working_ = std::min(max_threads_, static_cast<unsigned>(spare + kToleratedLoad));
+  spare_ = static_cast<unsigned>(spare + kToleratedLoad);
+  update_capacity();
   parallelism_ = 1 + std::min<double>(spare, max_working_);
   next_measurement_ = std::chrono::steady_clock::now() + kLoadInterval;
 }

@@ -1,9 +1,10 @@
-// Threads that help with the connections that currently have more work than one thread can do.
+// Threads that code and move the pieces of busy connections.
 #pragma once
 
 #include <atomic>
 #include <deque>
 #include <functional>
+#include <list>
 #include <thread>
 #include <vector>
 
@@ -32,24 +33,34 @@ class WorkerPool {
     /// it at once.
     virtual bool step() noexcept = 0;
 
+    /// Whether a thread of the pool is in step(), or has been asked to enter it.
+    bool is_attended() const noexcept { return requests_ + running_ > 0; }
+
    private:
     friend WorkerPool;
-    // The pool's mutex guards these.
-    bool is_queued_ = false;
+    // These change only under the pool's mutex.
+    std::atomic<unsigned> requests_ = 0;  ///< The task is in the queue unless this is 0.
+    std::atomic<unsigned> running_ = 0;
     bool is_pending_ = false;
-    unsigned running_ = 0;
     unsigned withdrawals_ = 0;
   };
 
-  /// With `needs_spare_cores`, only as many threads work as there are cores that nothing else uses.
+  struct Limits {
+    unsigned max_threads = 0;
+    /// Only as many threads work as there are cores that nothing else uses.
+    bool needs_spare_cores = false;
+    /// This many may work for each pending task even then.
+    unsigned threads_per_task = 0;
+  };
+
   /// `root` stands in for "/" in tests.
-  explicit WorkerPool(unsigned max_threads, bool needs_spare_cores = false,
-                      std::filesystem::path root = "/");
+  explicit WorkerPool(Limits limits, std::filesystem::path root = "/");
   /// All tasks must have been withdrawn.
   ~WorkerPool();
 
-  /// Lets one more thread call task.step() until that returns false.
-  void request_help(Task& task);
+  /// Lets so many more threads call task.step() until that returns false. Earlier requests that no
+  /// thread has taken yet count toward that number.
+  void request_help(Task& task, unsigned threads = 1);
   /// A pending task may get work at any time without asking for help, as when bytes arrive.
   void set_pending(Task& task, bool is_pending);
   /// Lets one more thread try the other pending tasks, while the caller is busy with this one.
@@ -62,28 +73,45 @@ class WorkerPool {
   /// the load. It starts at 1, and is kept current for as long as help is requested.
   double parallelism() const noexcept { return parallelism_.load(std::memory_order_relaxed); }
 
+  /// Whether a request would find a thread with an idle core, so that the caller need not work.
+  bool can_take_over() const noexcept { return can_take_over_.load(std::memory_order_relaxed); }
+  /// Whether any thread may work at all.
+  bool has_threads() const noexcept { return max_working_ > 0; }
+
  private:
-  bool enqueue(Task& task) GRADWIRE_REQUIRES(mutex_);
-  bool can_take_task() const GRADWIRE_REQUIRES(mutex_) {
-    return !queue_.empty() && working_ < max_working_;
-  }
-  void wake_thread(bool has_new_work) GRADWIRE_REQUIRES(mutex_);
-  void add_thread() GRADWIRE_REQUIRES(mutex_);
-  void work();
+  struct Worker {
+    std::thread thread;
+    Condition woken;
+    bool is_asleep = false;
+  };
+
+  void enqueue(Task& task, unsigned threads) GRADWIRE_REQUIRES(mutex_);
+  void wake_threads(unsigned count) GRADWIRE_REQUIRES(mutex_);
+  bool wake_thread() GRADWIRE_REQUIRES(mutex_);
+  bool add_thread() GRADWIRE_REQUIRES(mutex_);
+  void update_capacity() GRADWIRE_REQUIRES(mutex_);
+  void work(Worker& self);
+  void run_next_task() GRADWIRE_REQUIRES(mutex_);
   void measure() GRADWIRE_REQUIRES(mutex_);
 
-  unsigned max_threads_;
-  bool needs_spare_cores_;
+  Limits limits_;
   std::filesystem::path root_;
   SpareCores spare_cores_;
   std::atomic<double> parallelism_ = 1;
+  std::atomic<bool> can_take_over_ = false;
+  std::atomic<unsigned> max_working_;
   Mutex mutex_;
-  Condition has_task_, has_left_task_;
+  Condition has_left_task_;
   std::deque<Task*> queue_ GRADWIRE_GUARDED_BY(mutex_);
+  unsigned requests_ GRADWIRE_GUARDED_BY(mutex_) = 0;  ///< of all tasks
   std::vector<Task*> pending_ GRADWIRE_GUARDED_BY(mutex_);
-  std::vector<std::thread> threads_;
-  unsigned sleeping_ GRADWIRE_GUARDED_BY(mutex_) = 0, working_ GRADWIRE_GUARDED_BY(mutex_) = 0,
-                     max_working_ GRADWIRE_GUARDED_BY(mutex_);
+  std::list<Worker> workers_;
+  /// The last one to fall asleep wakes first, since its caches are the warmest.
+  std::vector<Worker*> sleepers_ GRADWIRE_GUARDED_BY(mutex_);
+  /// This falls below the limit if the process may not start more threads.
+  unsigned max_threads_ GRADWIRE_GUARDED_BY(mutex_);
+  unsigned spare_ GRADWIRE_GUARDED_BY(mutex_) = 0;  ///< whole cores, at the last measurement
+  unsigned waking_ GRADWIRE_GUARDED_BY(mutex_) = 0, working_ GRADWIRE_GUARDED_BY(mutex_) = 0;
   std::chrono::steady_clock::time_point next_measurement_ GRADWIRE_GUARDED_BY(mutex_);
   bool should_measure_ GRADWIRE_GUARDED_BY(mutex_) = false;
   bool is_stopping_ GRADWIRE_GUARDED_BY(mutex_) = false;

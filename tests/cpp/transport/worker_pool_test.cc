@@ -30,7 +30,7 @@ TEST(WorkerPool, ThreadsDoNotKeepTheMaskOfAPinnedCaller) {
     cpu_set_t one{};
     CPU_SET(::sched_getcpu(), &one);
     ::sched_setaffinity(0, sizeof one, &one);
-    WorkerPool pool(1);
+    WorkerPool pool({.max_threads = 1});
     pool.request_help(task);
     testing::poll_until([&] { return task.steps() > 0; });
     pool.withdraw(task);
@@ -41,7 +41,7 @@ TEST(WorkerPool, ThreadsDoNotKeepTheMaskOfAPinnedCaller) {
 TEST(WorkerPool, HelpWithOthersReachesOnlyPendingTasks) {
   std::array<CountingTask, 4> tasks;
   auto& [busy, finished, withdrawn, waiting] = tasks;
-  WorkerPool pool(1);
+  WorkerPool pool({.max_threads = 1});
   for (CountingTask& task : tasks) pool.set_pending(task, true);
   pool.set_pending(finished, false);
   pool.withdraw(withdrawn);
@@ -70,7 +70,7 @@ TEST(WorkerPool, ThreadsWorkOnlyWhileCoresAreSpare) {
   const testing::FakeRoot root;  // Without counters, all cores count as idle.
   root.write("proc/self/cgroup", "0::/\n");
   CountingTask task;
-  WorkerPool pool(64, true, root.path());
+  WorkerPool pool({.max_threads = 64, .needs_spare_cores = true}, root.path());
   const auto request_until = [&](const auto& condition) {
     testing::poll_until([&] {
       pool.request_help(task);
