@@ -5,6 +5,11 @@ from pathlib import Path
 
 from testbed.nccl.ranks import networks, plugin_variables
 
+#: These are the defaults of NCCL on AWS.
+HELPER_THREADS = {"NCCL_SOCKET_NTHREADS": "2", "NCCL_NSOCKS_PERTHREAD": "8"}
+#: NCCL would choose helper threads by itself on a machine of AWS or Google Cloud.
+NO_HELPER_THREADS = {"NCCL_SOCKET_NTHREADS": "0", "NCCL_NSOCKS_PERTHREAD": "1"}
+
 
 @dataclass(frozen=True)
 class Contender:

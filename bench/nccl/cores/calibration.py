@@ -11,7 +11,7 @@ from bench.nccl.cores.cluster import Hardware
 from bench.nccl.cores.race import Entry, race
 from bench.nccl.cores.traffic import Traffic
 from testbed.links import Link
-from testbed.nccl.contender import Contender
+from testbed.nccl.contender import NO_HELPER_THREADS, Contender
 
 #: One core cannot fill this link, so the work alone determines the time.
 LINK = Link(100_000, 0)
@@ -32,7 +32,7 @@ def calibrate(contender: Contender, traffic: Traffic, factor: int, steps: int) -
     else:
         # On one core, NCCL's helper threads would spin in each other's time. The proxy thread makes
         # the same calls without them.
-        fixed = {"NCCL_SOCKET_NTHREADS": "0", "NCCL_NSOCKS_PERTHREAD": "1"}
+        fixed = NO_HELPER_THREADS
     contender = replace(contender, variables=contender.variables | fixed)
 
     def ratios(job: str, charge: float) -> list[float]:

@@ -1,0 +1,39 @@
+"""A cell of the benchmark: one job on one kind of node and link."""
+
+import os
+from dataclasses import dataclass
+from statistics import median
+
+from bench.nccl.cores.cluster import Step
+
+
+@dataclass(frozen=True, order=True)
+class Cell:
+    cores: int
+    gigabits: int
+    job: str
+    gpus: int
+
+    def fits_this_machine(self) -> bool:
+        return len(os.sched_getaffinity(0)) >= 2 * self.cores
+
+    def factor(self) -> int:
+        """Return a slow-down at which two real cores usually keep up."""
+        return 8 + 3 * self.gigabits // 5 + 4 * (self.gpus - 1)
+
+
+@dataclass(frozen=True)
+class Outcome:
+    cell: Cell
+    factor: int
+    #: These hold the steps of each contender, by its label.
+    baselines: dict[str, list[Step]]
+    contenders: dict[str, list[Step]]
+
+    def faster_baseline(self) -> str:
+        return min(self.baselines, key=lambda name: median(s.seconds for s in self.baselines[name]))
+
+    def speed_ups(self, label: str) -> list[float]:
+        """Return each step's speed over the median step of the faster baseline."""
+        seconds = median(step.seconds for step in self.baselines[self.faster_baseline()])
+        return [seconds / step.seconds for step in self.contenders[label]]
