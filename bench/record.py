@@ -20,7 +20,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--append", action="store_true", help="keep the file's earlier results")
     parser.add_argument("output", type=Path, help="a Markdown file, unchanged if the run fails")
-    parser.add_argument("module", help="such as bench.nccl.cores")
+    parser.add_argument("module", help="such as bench.nccl.deltas")
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
     args = parser.parse_args()
     command = ["-m", args.module, *args.arguments]

@@ -10,8 +10,7 @@ import sys
 from typing import Any
 
 from bench.common.tables import markdown_table
-from bench.nccl.replay import programs
-from bench.nccl.replay.recording import record
+from bench.nccl.recording import record
 from testbed import ROOT
 from testbed.nccl import ranks
 from testbed.training import SMALL, local_model
@@ -60,7 +59,6 @@ def compare(kind: str, model: str) -> tuple[list[list[str]], float]:
     """Return rows for the recording and the trace, and their largest final difference."""
     name = f"{model.rpartition('/')[2]}-{RECIPES[kind]}-{RECORDED_STEPS}"
     if not (folder := ranks.FOLDER / "recordings" / name).exists():
-        programs.build()
         record(RECIPES[kind], local_model(model), RECORDED_STEPS, ranks.PLUGIN, folder)
     real = run("recording", str(folder / "0"))["steps"]
     modeled = run(kind, steps=RECORDED_STEPS)["steps"]

@@ -26,13 +26,9 @@ class Calibration:
 
 def calibrate(contender: Contender, traffic: Traffic, factor: int, steps: int) -> Calibration:
     """Fit the charge on DDP, and check it on FSDP."""
-    if contender.plugin:
-        # The plugin must do the same work at both speeds.
-        fixed = {"GRADWIRE_NCCL_COMPRESS": "always"}
-    else:
-        # On one core, NCCL's helper threads would spin in each other's time. The proxy thread makes
-        # the same calls without them.
-        fixed = NO_HELPER_THREADS
+    # The plugin must do the same work at both speeds. NCCL's helper threads would spin in each
+    # other's time on one core, and its proxy thread makes the same calls without them.
+    fixed = {"GRADWIRE_NCCL_COMPRESS": "always"} if contender.plugin else NO_HELPER_THREADS
     contender = replace(contender, variables=contender.variables | fixed)
 
     def ratios(job: str, charge: float) -> list[float]:

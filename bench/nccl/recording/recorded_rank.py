@@ -1,34 +1,25 @@
-"""One rank of a job, which marks its collectives and steps among the recorder's events."""
+"""One rank of a job, which marks its steps among the recorder's events."""
 
-import contextlib
 import os
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import torch.distributed as dist
 
 from testbed.training import recipes
-from testbed.training.observing import observing
 from testbed.training.task import Task
 
 
 def main(folder: str, job: str, model: str, steps: str) -> None:
     stem = Path(folder) / os.environ["RANK"]
-    os.environ |= {"REPLAY_DATA": f"{stem}.data", "REPLAY_EVENTS": f"{stem}.events"}
+    os.environ |= {"RECORDED_DATA": f"{stem}.data", "RECORDED_EVENTS": f"{stem}.events"}
     with stem.with_suffix(".events").open("a", buffering=1) as events:
-
-        @contextlib.contextmanager
-        def marked(kind: str) -> Iterator[None]:
-            events.write(f"collective {kind}\n")
-            yield
 
         def end_step(_loss: float | None) -> None:
             events.write("step\n")
 
         dist.init_process_group("nccl")
-        with observing(marked):
-            getattr(recipes, job)(Task(model, int(steps), 0, False, end_step))
+        getattr(recipes, job)(Task(model, int(steps), 0, False, end_step))
         dist.destroy_process_group()
 
 
