@@ -73,7 +73,7 @@ set(gradwire_slow_cases
     Tcp.DamageOrABreakAnywhereIsAnErrorOnBothRanks
     TcpProcesses.ThreadsAndMemoryDoNotGrowWithPeersOrSockets
     TcpTls.PlainTextAndForeignCertificatesDoNotGetIn
-    TransportFailure.AnyFlippedBitIsReported)
+    HandedOver/TransportFault.AnyFlippedBitIsReported/*)
 list(JOIN gradwire_slow_cases ":" gradwire_slow_filter)
 
 # These repeat the same code many times to check a figure, so sanitizers leave them out.

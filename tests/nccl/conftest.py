@@ -1,4 +1,5 @@
 import contextlib
+import functools
 import socket
 from typing import NamedTuple
 
@@ -27,6 +28,12 @@ def start(tmp_path_factory):
             return cleanup.enter_context(Job(tmp_path_factory.mktemp("job"), *arguments, **options))
 
         yield start
+
+
+@pytest.fixture(params=[0, 16], ids=["real cores", "handed over"])
+def start_either(request, start):
+    """Starts a Job on this machine's cores, and then on so many that the work is handed over."""
+    return functools.partial(start, idle_cores=request.param)
 
 
 class Hosts(NamedTuple):

@@ -5,6 +5,7 @@ import functools
 import json
 import os
 import re
+import time
 from pathlib import Path
 
 import ml_dtypes
@@ -12,6 +13,7 @@ import numpy as np
 
 from testbed import ROOT
 from testbed.nccl.ranks import PLUGIN, RELEASE, Rank, ask_all, install, plugin_variables
+from testbed.nccl.slow_motion import Node
 
 CLI = Path(os.environ.get("GRADWIRE_CLI") or ROOT / "build/release/gradwire")
 OLDEST, NEWEST = "2.18.3", "2.32.7"
@@ -31,13 +33,18 @@ def gradwire(**settings):
 
 
 class Job(contextlib.ExitStack):
-    """One process for each set of variables. Leaving the context kills those that are left."""
+    """One process for each set of variables. Leaving the context kills those that are left.
 
-    def __init__(self, folder, variables, prefixes=None, release=RELEASE, **options):
+    With `idle_cores`, each process sees that many, so the plugin hands its work over to threads.
+    """
+
+    def __init__(self, folder, variables, prefixes=None, release=RELEASE, idle_cores=0, **options):
         super().__init__()
         install_once(release)
         self._file = folder / "buffer"
-        logged = {"NCCL_DEBUG_SUBSYS": "INIT,ENV,GRAPH,NET,TUNING"}
+        shared = {"NCCL_DEBUG_SUBSYS": "INIT,ENV,GRAPH,NET,TUNING"}
+        shared |= Node(folder / "node", idle_cores).variables if idle_cores else {}
+        self._has_idle_cores = idle_cores > 0
         self.ranks = []
         for i, own in enumerate(variables):
             prefix = prefixes[i] if prefixes else ()
@@ -47,10 +54,14 @@ class Job(contextlib.ExitStack):
                 cores = sorted(os.sched_getaffinity(0))
                 prefix = [*prefix, "taskset", "-c", str(cores[i % len(cores)])]
             log = folder / f"rank{i}.log"
-            rank = Rank(i, log, logged | own, prefix, release, TIMEOUT_S, **options)
+            rank = Rank(i, log, shared | own, prefix, release, TIMEOUT_S, **options)
             self.ranks.append(self.enter_context(rank))
 
     def put(self, rank, buffer, values):
+        if self._has_idle_cores and rank.index == 0 and values.nbytes > 2**17:
+            time.sleep(
+                0.1
+            )  # After its first connection, the plugin watches the load for this long.
         self._file.write_bytes(values.tobytes())
         rank.ask(f'load {buffer} "{self._file}"')
 

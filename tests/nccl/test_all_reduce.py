@@ -55,8 +55,8 @@ def assert_equals_socket(tmp_path_factory):
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
-def test_the_protocols_that_nccl_chooses(start, assert_equals_socket, ranks):
-    job = start([gradwire(report="json")] * ranks)
+def test_the_protocols_that_nccl_chooses(start_either, assert_equals_socket, ranks):
+    job = start_either([gradwire(report="json")] * ranks)
     assert_equals_socket(job)
     assert protocols(job.ranks[0]) == {"LL", "SIMPLE"}
     # Most of the bytes are bf16, which compresses to less than 0.7.
@@ -68,13 +68,13 @@ def test_the_protocols_that_nccl_chooses(start, assert_equals_socket, ranks):
     [
         (4, "Simple", {}),
         (2, "LL", {}),
-        (2, "LL", {"sockets": 4, "threads": 2}),
-        (2, "LL128", {"sockets": 4, "threads": 2}),
+        (2, "LL", {"sockets": 4, "threads": 3}),
+        (2, "LL128", {"sockets": 4, "threads": 3}),
     ],
     ids=str,
 )
-def test_one_protocol(start, assert_equals_socket, ranks, protocol, settings):
-    job = start([gradwire(report="json", **settings) | protocol_variables(protocol)] * ranks)
+def test_one_protocol(start_either, assert_equals_socket, ranks, protocol, settings):
+    job = start_either([gradwire(report="json", **settings) | protocol_variables(protocol)] * ranks)
     assert_equals_socket(job, protocol)
     assert protocols(job.ranks[0]) == {protocol.upper()}
     assert reported_share(job.ranks[0]) < 0.8
@@ -88,8 +88,8 @@ def test_one_protocol(start, assert_equals_socket, ranks, protocol, settings):
     ],
     ids=["defaults", "different on each rank"],
 )
-def test_settings(start, assert_equals_socket, settings):
-    assert_equals_socket(start([gradwire(**own) for own in settings]))
+def test_settings(start_either, assert_equals_socket, settings):
+    assert_equals_socket(start_either([gradwire(**own) for own in settings]))
 
 
 def test_ipv6(start, two_hosts):

@@ -2,10 +2,17 @@ import subprocess
 import sys
 
 import pytest
-from nccl.jobs import sample
+from nccl.jobs import install_once, sample
 
 from bench.nccl import rule
+from bench.nccl.cores import race
+from bench.nccl.cores.cells import Cell, Outcome
+from bench.nccl.cores.cluster import Hardware, Step
+from bench.nccl.cores.traffic import Traffic
 from testbed import ROOT
+from testbed.links import Link
+from testbed.nccl.contender import Contender
+from testbed.nccl.ranks import PLUGIN, RELEASE
 
 
 def test_the_benchmark_counts_the_bytes_that_the_plugin_saves(two_hosts, tmp_path):
@@ -47,3 +54,38 @@ def test_the_map_repeats_only_the_data_that_it_calls_repeated(two_hosts, tmp_pat
     assert [data for data, _ in shares] == ["new", "repeated"] * 3
     assert all((share > 60) == (data == "new") for data, share in shares)
     assert (tmp_path / "map.png").stat().st_size > 0
+
+
+def test_an_emulated_node_gains_from_changed_weights_but_never_outruns_its_link(
+    two_hosts, tmp_path, monkeypatch
+):
+    if two_hosts().prefixes is None:
+        pytest.skip("needs root and network namespaces")
+    install_once(RELEASE)
+    sample("bf16", 2**23, 0).tofile(tmp_path / "gradients")
+    monkeypatch.setattr("bench.nccl.inputs.prepare", lambda *_: [tmp_path / "gradients"] * 2)
+    monkeypatch.setattr(race, "MAX_LAG", float("inf"))  # Other tests share the cores.
+    names = ["socket", "gradwire,GRADWIRE_NCCL_COMPRESS=always"]
+    entries = [race.Entry(Contender.parse(n, PLUGIN), Hardware(8, factor=10)) for n in names]
+    plain, coded = race.race(entries, Link(10_000, 0.1), Traffic("fsdp", 4 << 20), 2)
+    for step in plain:
+        # Two layers are gathered twice and reduced once, and half of each crosses the link.
+        assert step.sent_bytes == pytest.approx(12 << 20, rel=0.1)
+        assert step.seconds > 0.8 * step.sent_bytes / 1.25e9  # Bursts pass the bucket at once.
+    # Gradients are a third of the bytes and shrink to two thirds. They must not become references.
+    assert all(0.21 < step.sent_bytes / (12 << 20) < 0.35 for step in coded)
+
+
+def test_a_run_that_was_short_of_real_cores_is_refused():
+    race.check_lag("socket", [Step(1, 1, 2, 0.09)])
+    with pytest.raises(race.ShortOfCoresError, match=r"socket: .* 6% of their time"):
+        race.check_lag("socket", [Step(1, 1, 2, 0), Step(1, 1, 2, 0.24)])
+
+
+def test_the_baseline_of_many_cores_is_the_faster_one():
+    def steps(*seconds):
+        return [Step(each, 1, 1, 0) for each in seconds]
+
+    baselines = {"plain": steps(1, 8, 8), "threads": steps(6, 6, 9)}
+    outcome = Outcome(Cell(16, 10, "ddp", 1), 1, baselines, {"gradwire": steps(2, 3, 4)})
+    assert outcome.speed_ups("gradwire") == [3, 2, 1.5]

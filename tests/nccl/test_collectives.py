@@ -78,10 +78,10 @@ def test_a_tree_with_branches(start, protocol):
     assert choices(job) == {("TREE", protocol.upper())}
 
 
-def test_rounded_sums_equal_those_of_nccls_sockets(start):
+def test_rounded_sums_equal_those_of_nccls_sockets(start_either):
     results = []
     for network, variables in [("Socket", SOCKET), ("gradwire", gradwire())]:
-        job, sums = start_hosts(start, variables, 2, 2), []
+        job, sums = start_hosts(start_either, variables, 2, 2), []
         for count in COUNTS:
             inputs = [sample("bf16", 4 * count, rank.index) for rank in job.ranks]
             sums += collective(job, "all_reduce", inputs, 8 * count)
@@ -93,8 +93,8 @@ def test_rounded_sums_equal_those_of_nccls_sockets(start):
     assert results[1][1] == results[0][1]
 
 
-def test_two_all_to_alls_in_one_group(start):
-    job = start_hosts(start, gradwire(), 2, 2)
+def test_two_all_to_alls_in_one_group(start_either):
+    job = start_hosts(start_either, gradwire(), 2, 2)
     messages = [(a, b, n) for n in (700_001, 3) for a in job.ranks for b in job.ranks if a != b]
     groups = dict.fromkeys(job.ranks, "group world")
     for i, (sender, receiver, count) in enumerate(messages):

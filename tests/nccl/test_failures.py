@@ -25,9 +25,11 @@ def assert_fails(rank, command):
 
 
 @pytest.mark.parametrize("protocol", ["Simple", "LL"])
-def test_a_killed_peer(start, two_hosts, protocol):
+def test_a_killed_peer(start_either, two_hosts, protocol):
     hosts = two_hosts()
-    job = start([gradwire() | hosts.variables | {"NCCL_PROTO": protocol}] * 2, hosts.prefixes)
+    job = start_either(
+        [gradwire() | hosts.variables | {"NCCL_PROTO": protocol}] * 2, hosts.prefixes
+    )
     survivor, victim = job.ranks
     join(job.ranks, "world")
     job.queue_all_reduce("world", "bf16", 12_000_000)
@@ -39,10 +41,10 @@ def test_a_killed_peer(start, two_hosts, protocol):
     survivor.finish()
 
 
-def test_a_host_that_falls_silent(start, two_hosts):
+def test_a_host_that_falls_silent(start_either, two_hosts):
     is_down = threading.Event()
     hosts = two_hosts(lambda packet: not is_down.is_set())
-    job = start([gradwire(timeout=2) | hosts.variables] * 2, hosts.prefixes)
+    job = start_either([gradwire(timeout=2) | hosts.variables] * 2, hosts.prefixes)
     join(job.ranks, "world")
     job.queue_all_reduce("world", "bf16", 12_000_000)
     ask_all(job.ranks, "run 10")
@@ -57,10 +59,10 @@ def test_a_host_that_falls_silent(start, two_hosts):
     job.finish("gradwire")
 
 
-def test_a_receiver_may_be_late_but_its_host_may_not_fall_silent(start, two_hosts):
+def test_a_receiver_may_be_late_but_its_host_may_not_fall_silent(start_either, two_hosts):
     is_down = threading.Event()
     hosts = two_hosts(lambda packet: not is_down.is_set())
-    job = start([gradwire(timeout=2) | hosts.variables] * 2, hosts.prefixes)
+    job = start_either([gradwire(timeout=2) | hosts.variables] * 2, hosts.prefixes)
     sender, receiver = job.ranks
     join(job.ranks, "world")
     job.queue_send(sender, receiver, sample("u8", 40_000_000, 0))  # This fills TCP's window.
@@ -73,11 +75,11 @@ def test_a_receiver_may_be_late_but_its_host_may_not_fall_silent(start, two_host
     assert_warns(sender, hosts, "stopped answering")
 
 
-def test_a_message_that_is_larger_than_its_receive(start, two_hosts):
+def test_a_message_that_is_larger_than_its_receive(start_either, two_hosts):
     hosts = two_hosts()
     variables = gradwire() | hosts.variables
     # NCCL receives into whole slots, whose size the ranks must agree on.
-    job = start([variables, variables | {"NCCL_P2P_NET_CHUNKSIZE": "32768"}], hosts.prefixes)
+    job = start_either([variables, variables | {"NCCL_P2P_NET_CHUNKSIZE": "32768"}], hosts.prefixes)
     sender, receiver = job.ranks
     join(job.ranks, "world")
     job.queue_send(sender, receiver, sample("bf16", 2**20, 0))

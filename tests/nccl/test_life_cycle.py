@@ -29,9 +29,9 @@ def sums_of_overlapping_communicators(job, network):
     return sums
 
 
-def test_communicators_work_at_once_and_outlive_each_other(start):
-    found = sums_of_overlapping_communicators(start([gradwire(threads=2)] * 3), "gradwire")
-    expected = sums_of_overlapping_communicators(start([SOCKET] * 3), "Socket")
+def test_communicators_work_at_once_and_outlive_each_other(start_either):
+    found = sums_of_overlapping_communicators(start_either([gradwire(threads=3)] * 3), "gradwire")
+    expected = sums_of_overlapping_communicators(start_either([SOCKET] * 3), "Socket")
     for pair in zip(found, expected, strict=True):
         assert_same_bytes(*pair)
 
@@ -59,8 +59,8 @@ def test_the_plugin_is_unloaded_and_loaded_again_without_a_leak(start):
 
 
 @pytest.mark.parametrize("protocol", ["Simple", "LL"])
-def test_abort_in_the_middle_of_a_transfer(start, protocol):
-    job = start([gradwire(threads=2, sockets=2) | {"NCCL_PROTO": protocol}] * 2)
+def test_abort_in_the_middle_of_a_transfer(start_either, protocol):
+    job = start_either([gradwire(threads=3, sockets=2) | {"NCCL_PROTO": protocol}] * 2)
     join(job.ranks, "world")
     job.queue_all_reduce("world", "bf16", 8 * COUNT)
     ask_all(job.ranks, "run 10")  # These are less than a fifth of the slices.
@@ -74,8 +74,8 @@ def test_abort_in_the_middle_of_a_transfer(start, protocol):
     job.finish("gradwire")
 
 
-def test_a_process_may_exit_without_destroying_its_communicator(start):
-    job = start([gradwire(threads=2)] * 2)
+def test_a_process_may_exit_without_destroying_its_communicator(start_either):
+    job = start_either([gradwire(threads=3)] * 2)
     join(job.ranks, "world")
     job.all_reduce("world", "bf16", COUNT)
     job.finish("gradwire")

@@ -149,8 +149,9 @@ bool Sender::advance(Role role) {
   // The control socket comes first, since a receiver with few descriptors accepts only one more.
   if (policy_.may_stripe() && !(control_ && control_->is_dialing())) adjust_sockets();
   limit_unsent();
-  // The sockets of a stalled receiver are filled beyond what poll() reports, which takes a write.
-  if (hands_over(role, policy_.unwritten_bytes()) && !policy_.is_receiver_stalled()) {
+  if (hands_over(role, policy_.unwritten_bytes())) {
+    // The sockets of a stalled receiver are filled beyond what poll() reports, which takes a write.
+    if (policy_.is_receiver_stalled() && write_pieces()) return true;
     const std::size_t writes = possible_writes();
     hand_over(writes + preparable_pieces());
   } else if (prepare_and_write()) {

@@ -49,6 +49,7 @@ class RandomTraffic {
         .min_sockets = sockets,
         .max_sockets = sockets,
         .threads = 1 + below(4),
+        .always_hands_over = below(2) == 0,
         .compression =
             std::array{
                 transport::Compression::always,

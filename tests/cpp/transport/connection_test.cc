@@ -21,17 +21,19 @@ std::ptrdiff_t entries_in(const char* folder) {
 }
 
 struct SocketsAndThreads {
-  unsigned sockets, threads;
+  unsigned sockets = 1, threads = 1;
+  bool hands_over = false;
 };
 
 class TransportShapes : public ::testing::TestWithParam<SocketsAndThreads> {
  protected:
   static std::shared_ptr<Context> context(Compression compression = Compression::always) {
-    const auto [sockets, threads] = GetParam();
+    const auto [sockets, threads, hands_over] = GetParam();
     return transport_context({
         .min_sockets = sockets,
         .max_sockets = sockets,
         .threads = threads,
+        .always_hands_over = hands_over,
         .compression = compression,
     });
   }
@@ -39,7 +41,9 @@ class TransportShapes : public ::testing::TestWithParam<SocketsAndThreads> {
 
 INSTANTIATE_TEST_SUITE_P(Transport, TransportShapes,
                          ::testing::Values(SocketsAndThreads{1, 1}, SocketsAndThreads{1, 3},
-                                           SocketsAndThreads{5, 1}, SocketsAndThreads{5, 3}));
+                                           SocketsAndThreads{5, 1}, SocketsAndThreads{5, 3},
+                                           SocketsAndThreads{1, 4, true},
+                                           SocketsAndThreads{16, 4, true}));
 
 TEST_P(TransportShapes, MessagesArriveWholeAndInOrderWhenReceivesArePostedLate) {
   LoopbackConnection connection(context());

@@ -19,10 +19,22 @@ auto names_peer_and(const std::string& cause) {
   return AllOf(HasSubstr("peer " + host_name() + " (127.0.0.1)"), HasSubstr(cause));
 }
 
-TEST(TransportFailure, AnyFlippedBitIsReported) {
+/// The parameter says whether the work is handed over to the pool.
+class TransportFault : public ::testing::TestWithParam<bool> {
+ protected:
+  static std::shared_ptr<Context> context_with(Options options = Options()) {
+    options.threads = GetParam() ? 3 : 1;
+    options.always_hands_over = GetParam();
+    return transport_context(options);
+  }
+};
+
+INSTANTIATE_TEST_SUITE_P(HandedOver, TransportFault, ::testing::Bool());
+
+TEST_P(TransportFault, AnyFlippedBitIsReported) {
   const Bytes message = normal_bf16_bytes(140000);
   for (const Compression compression : {Compression::always, Compression::never}) {
-    const auto context = transport_context({.compression = compression});
+    const auto context = context_with({.compression = compression});
     for (std::size_t offset = 0; offset < 92000; offset += offset < 80 ? 1 : 9973) {
       LoopbackConnection connection(context, Fault{.offset = offset});
       Bytes buffer(message.size());
@@ -34,9 +46,9 @@ TEST(TransportFailure, AnyFlippedBitIsReported) {
 }
 
 // The checksum covers the restored bytes, so damage to a field that they do not depend on may pass.
-TEST(TransportFailure, AFlippedBitInTheCodersHeadersIsReportedOrHarmless) {
+TEST_P(TransportFault, AFlippedBitInTheCodersHeadersIsReportedOrHarmless) {
   const Bytes message = normal_bf16_bytes(140000);
-  const auto context = transport_context({.compression = Compression::always});
+  const auto context = context_with({.compression = Compression::always});
   for (std::size_t offset = 80; offset < 160; ++offset) {
     LoopbackConnection connection(context, Fault{.offset = offset});
     Bytes buffer(message.size());
@@ -49,8 +61,8 @@ TEST(TransportFailure, AFlippedBitInTheCodersHeadersIsReportedOrHarmless) {
   }
 }
 
-TEST(TransportFailure, DamagedBytesNeverReachAPolledBuffer) {
-  LoopbackConnection connection(transport_context({.compression = Compression::never}),
+TEST_P(TransportFault, DamagedBytesNeverReachAPolledBuffer) {
+  LoopbackConnection connection(context_with({.compression = Compression::never}),
                                 Fault{.offset = 5000});
   Bytes buffer(20000, 0);
   refusal(ErrorKind::corrupt,
@@ -58,8 +70,8 @@ TEST(TransportFailure, DamagedBytesNeverReachAPolledBuffer) {
   EXPECT_EQ(std::ranges::count(buffer, 0), 20000);
 }
 
-TEST(TransportFailure, AStreamThatEndsAnywhereIsReported) {
-  const auto context = transport_context();
+TEST_P(TransportFault, AStreamThatEndsAnywhereIsReported) {
+  const auto context = context_with();
   const Bytes message = normal_bf16_bytes(140000);
   for (const std::size_t offset : {0, 1, 31, 32, 33, 50000}) {
     LoopbackConnection connection(context, Fault{.offset = offset, .kind = Fault::Kind::close});
@@ -69,9 +81,9 @@ TEST(TransportFailure, AStreamThatEndsAnywhereIsReported) {
   }
 }
 
-TEST(TransportFailure, LosingOneOfSeveralSocketsBetweenPiecesEndsAfterTheTimeout) {
+TEST_P(TransportFault, LosingOneOfSeveralSocketsBetweenPiecesEndsAfterTheTimeout) {
   const auto context =
-      transport_context({.min_sockets = 2, .max_sockets = 2, .timeout = std::chrono::seconds(0)});
+      context_with({.min_sockets = 2, .max_sockets = 2, .timeout = std::chrono::seconds(0)});
   LoopbackConnection connection(
       context, Fault{.socket = 1, .offset = 0, .kind = Fault::Kind::close_receiver_only});
   const Bytes message = normal_bf16_bytes(300000);
@@ -82,8 +94,8 @@ TEST(TransportFailure, LosingOneOfSeveralSocketsBetweenPiecesEndsAfterTheTimeout
   EXPECT_THAT(refusal(ErrorKind::transport, transfer_until_it_fails), names_peer_and("closed"));
 }
 
-TEST(TransportFailure, AnOversizedMessageFailsBothEndsAndWritesNothing) {
-  LoopbackConnection connection(transport_context());
+TEST_P(TransportFault, AnOversizedMessageFailsBothEndsAndWritesNothing) {
+  LoopbackConnection connection(context_with());
   const Bytes message(1001, 1);
   Bytes buffer(1000, 0);
   EXPECT_THAT(refusal(ErrorKind::limit, [&] { connection.transfer(message, buffer); }),
@@ -96,10 +108,11 @@ TEST(TransportFailure, AnOversizedMessageFailsBothEndsAndWritesNothing) {
     });
   };
   EXPECT_THAT(refusal(ErrorKind::transport, keep_sending), names_peer_and("closed"));
+  connection.sender().pause_workers();
 }
 
-TEST(TransportFailure, ADeadSenderFailsEveryLaterReceive) {
-  LoopbackConnection connection(transport_context({.min_sockets = 3, .max_sockets = 3}));
+TEST_P(TransportFault, ADeadSenderFailsEveryLaterReceive) {
+  LoopbackConnection connection(context_with({.min_sockets = 3, .max_sockets = 3}));
   connection.grow_to(3);
   connection.close_sender();
   Bytes buffer(10);

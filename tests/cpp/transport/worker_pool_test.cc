@@ -95,5 +95,86 @@ TEST(WorkerPool, ThreadsWorkOnlyWhileCoresAreSpare) {
   EXPECT_GT(pool.parallelism(), 1);
 }
 
+/// Keeps every thread that enters it until it is released.
+class HoldingTask : public WorkerPool::Task {
+ public:
+  bool step() noexcept override {
+    ++threads_;
+    is_released_.wait(false);
+    return false;
+  }
+  int threads() const { return threads_; }
+  void release() {
+    is_released_ = true;
+    is_released_.notify_all();
+  }
+
+ private:
+  std::atomic<int> threads_ = 0;
+  std::atomic<bool> is_released_ = false;
+};
+
+TEST(WorkerPool, OneRequestWakesSeveralThreads) {
+  HoldingTask task;
+  WorkerPool pool({.max_threads = 8});
+  pool.request_help(task, 3);
+  testing::poll_until([&] { return task.threads() == 3; });
+  EXPECT_TRUE(task.is_attended());
+  task.release();
+  pool.withdraw(task);
+  EXPECT_EQ(task.threads(), 3);
+  EXPECT_FALSE(task.is_attended());
+}
+
+TEST(WorkerPool, ABusyConnectionHasTheThreadsOfNcclWithoutSpareCores) {
+  const testing::FakeRoot root;
+  root.write("proc/self/cgroup", "0::/\n");
+  root.write("sys/fs/cgroup/cpu.max", "100000 100000\n");
+  HoldingTask task;
+  WorkerPool pool({.max_threads = 8, .needs_spare_cores = true, .threads_per_task = 2},
+                  root.path());
+  EXPECT_FALSE(pool.has_threads());
+  pool.set_pending(task, true);
+  pool.request_help(task, 8);
+  testing::poll_until([&] { return task.threads() >= 2; });
+  std::this_thread::sleep_for(std::chrono::milliseconds(20));
+  EXPECT_EQ(task.threads(), 2);
+  EXPECT_FALSE(pool.can_take_over());
+  task.release();
+  pool.withdraw(task);
+}
+
+/// Counts the pieces that the thread which has made it encodes.
+class OwnersEncoder final : public Encoder {
+ public:
+  explicit OwnersEncoder(int& pieces) : pieces_(&pieces) {}
+  bool has_history() const override { return false; }
+  void set_peer(std::uint32_t /*owner*/) override {}
+  bool may_continue_history() const override { return false; }
+  void on_loss(const LostSegment& /*loss*/) override {}
+  EncodedPiece encode(const OutgoingPiece& /*piece*/, std::span<std::uint8_t> /*out*/) override {
+    if (std::this_thread::get_id() == owner_) ++*pieces_;
+    return {};
+  }
+
+ private:
+  int* pieces_;
+  std::thread::id owner_ = std::this_thread::get_id();
+};
+
+TEST(WorkerPool, AnOwnerThatHandsOverEncodesNothingUnlessThereAreNoThreads) {
+  const Bytes message = testing::normal_bf16_bytes(std::size_t{4} << 20U);
+  for (const unsigned threads : {1, 4}) {
+    int pieces = 0;
+    Bytes buffer(message.size());
+    testing::LoopbackConnection connection(std::make_shared<Context>(
+        Options{.threads = threads, .always_hands_over = true},
+        Codec{.make_encoder = [&] { return std::make_unique<OwnersEncoder>(pieces); }}));
+    connection.transfer(message, buffer);
+    EXPECT_TRUE(buffer == message);
+    EXPECT_EQ(pieces, threads == 1 ? 16 : 0);
+  }
+}
+
 }  // namespace
 }  // namespace gradwire::transport

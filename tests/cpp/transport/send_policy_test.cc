@@ -1,0 +1,155 @@
+// The conditions that SendPolicy adds to those of its rules.
+#include "transport/policy/send_policy.h"
+
+#include <gtest/gtest.h>
+
+namespace gradwire::transport {
+namespace {
+
+using Sampling = SendPolicy::Sampling;
+
+/// The policy of a plugin's connection that has just got a large message.
+class BusyPolicy {
+ public:
+  static constexpr double kStart = 100, kShort = 0.9e-3, kLong = 1e-3;
+  static constexpr std::size_t kMessageBytes = std::size_t{1} << 20U;
+
+  explicit BusyPolicy(double round_trip_s = kShort, unsigned sockets = 1, bool replaces_nccl = true)
+      : options_{.min_sockets = sockets}, policy_(options_, replaces_nccl) {
+    policy_.on_connected(round_trip_s, 16);
+    policy_.on_history(std::nullopt);
+    policy_.on_send({.time_s = kStart}, kMessageBytes);
+    policy_.on_sockets(sockets, false);
+  }
+
+  SendPolicy* operator->() { return &policy_; }
+
+  static SendPolicy::Situation at(double ms, std::size_t awaited_bytes = 0) {
+    return {
+        .time_s = kStart + ms / 1e3,
+        .open_bytes = kMessageBytes,
+        .awaited_bytes = awaited_bytes,
+        .is_receiving = true,
+    };
+  }
+  void sample(const SendPolicy::Situation& now, Sampling reason, LinkSample seen = LinkSample()) {
+    seen.time_s = now.time_s;
+    policy_.on_sample(now, seen, reason);
+  }
+  void write(std::size_t bytes) { policy_.on_write(kStart, bytes, false, TcpState()); }
+  Sampling before_piece(double ms, std::size_t bytes, Obstacle obstacle = Obstacle::none) const {
+    const Bytes data(bytes);
+    return policy_.sampling_before_piece(at(ms).time_s, {.data = data, .obstacle = obstacle});
+  }
+  Obstacle obstacle(Obstacle given = Obstacle::none) {
+    OutgoingPiece piece;
+    piece.obstacle = given;
+    policy_.plan(piece, at(0), kMessageBytes, 1);
+    return piece.obstacle;
+  }
+
+ private:
+  Options options_;
+  SendPolicy policy_;
+};
+
+TEST(SendPolicy, LargePiecesSampleTheLinkRegularlyIfADecisionDependsOnIt) {
+  EXPECT_EQ(BusyPolicy(BusyPolicy::kLong).before_piece(0, 8192), Sampling::regular);
+  BusyPolicy policy;
+  EXPECT_EQ(policy.before_piece(0, 8192), Sampling::none);
+  policy->report_waits_to(std::make_shared<WaitMeter>());
+  policy.sample(BusyPolicy::at(0), Sampling::regular);
+  policy.sample(BusyPolicy::at(0.4), Sampling::backlog);
+  EXPECT_EQ(policy.before_piece(0.5, 8192), Sampling::none);
+  EXPECT_EQ(policy.before_piece(0.6, 8191), Sampling::none);
+  EXPECT_EQ(policy.before_piece(0.6, 8192), Sampling::regular);
+}
+
+TEST(SendPolicy, SmallPiecesThatMayUseTheHistorySampleTheBacklogEvery64KiB) {
+  BusyPolicy policy;
+  policy.write(65'535);
+  EXPECT_EQ(policy.before_piece(0, 131'071), Sampling::none);
+  policy.write(1);
+  EXPECT_EQ(policy.before_piece(0, 131'071), Sampling::backlog);
+  EXPECT_EQ(policy.before_piece(0, 131'072), Sampling::none);
+  EXPECT_EQ(policy.before_piece(0, 131'071, Obstacle::little_traffic), Sampling::none);
+  policy.sample(BusyPolicy::at(0), Sampling::backlog);
+  EXPECT_EQ(policy.before_piece(0, 131'071), Sampling::none);
+}
+
+TEST(SendPolicy, AReceiverHasStalledAfterFourMillisecondsAndTwoRoundTripsWithoutProgress) {
+  BusyPolicy policy;
+  EXPECT_EQ(policy->sampling_while_waiting(BusyPolicy::at(3.9)), Sampling::none);
+  EXPECT_EQ(policy->sampling_while_waiting(BusyPolicy::at(4.1)), Sampling::receiver);
+  policy.sample(BusyPolicy::at(5.9), Sampling::receiver, {.round_trip_s = 1e-3});
+  EXPECT_FALSE(policy->is_receiver_stalled());
+  policy.sample(BusyPolicy::at(6.1), Sampling::receiver, {.round_trip_s = 1e-3});
+  EXPECT_TRUE(policy->is_receiver_stalled());
+  EXPECT_EQ(policy->sampling_while_waiting(BusyPolicy::at(10)), Sampling::none);
+  policy.sample(BusyPolicy::at(100), Sampling::receiver, {.round_trip_s = 1});
+  EXPECT_TRUE(policy->is_receiver_stalled());
+  policy.sample(BusyPolicy::at(200), Sampling::receiver, {.written_bytes = 1});
+  EXPECT_FALSE(policy->is_receiver_stalled());
+  EXPECT_FALSE(policy->is_receiver_late());
+}
+
+TEST(SendPolicy, AnOverdueReplyStopsTheHistoryUntilTheNextOne) {
+  BusyPolicy policy(1e-4);
+  const auto awaiting = [](double ms) { return BusyPolicy::at(ms, BusyPolicy::kMessageBytes); };
+  policy.write(100);
+  policy.sample(awaiting(1), Sampling::receiver);
+  EXPECT_EQ(policy.obstacle(), Obstacle::none);
+  EXPECT_EQ(policy->sampling_while_waiting(awaiting(1.9)), Sampling::none);
+  EXPECT_EQ(policy->sampling_while_waiting(awaiting(2.1)), Sampling::receiver);
+  policy.sample(awaiting(2.1), Sampling::receiver);
+  EXPECT_EQ(policy.obstacle(), Obstacle::peer_is_behind);
+  EXPECT_EQ(policy.obstacle(Obstacle::few_descriptors), Obstacle::few_descriptors);
+  policy->on_reply(BusyPolicy::at(3), false);
+  EXPECT_EQ(policy.obstacle(), Obstacle::none);
+}
+
+TEST(SendPolicy, OnlySeveralSocketsOnAShortPathAreHeldBackFromAFullQueue) {
+  BusyPolicy one;
+  BusyPolicy far(BusyPolicy::kLong, 4);
+  BusyPolicy policy(BusyPolicy::kShort, 4);
+  EXPECT_FALSE(policy->holds_back());
+  for (BusyPolicy* const each : {&one, &far, &policy}) each->write(1'000'000);
+  EXPECT_FALSE(one->holds_back() || far->holds_back());
+  EXPECT_TRUE(policy->holds_back());
+
+  policy.sample(BusyPolicy::at(0), Sampling::regular, {.device_queue_bytes = 1'000'000});
+  EXPECT_EQ(policy->sampling_before_write(BusyPolicy::at(0.6).time_s), Sampling::none);
+  EXPECT_EQ(policy->sampling_before_write(BusyPolicy::at(0.8).time_s), Sampling::regular);
+  policy.write(1);
+  EXPECT_EQ(policy->sampling_before_write(BusyPolicy::kStart), Sampling::regular);
+  policy.sample(BusyPolicy::at(5), Sampling::receiver, {.device_queue_bytes = 1'000'000});
+  EXPECT_FALSE(policy->holds_back());
+}
+
+TEST(SendPolicy, TheKernelBuffersAsMuchAsForNcclWhereARankCouldGoOn) {
+  EXPECT_EQ(BusyPolicy()->unsent_limit(true), 0U);
+  EXPECT_EQ(BusyPolicy(BusyPolicy::kLong)->unsent_limit(true), 512U << 10U);
+  EXPECT_EQ(BusyPolicy(BusyPolicy::kLong)->unsent_limit(false), 0U);
+  EXPECT_EQ(BusyPolicy(BusyPolicy::kLong, 1, false)->unsent_limit(false), 512U << 10U);
+  EXPECT_EQ(BusyPolicy(BusyPolicy::kLong, 4)->unsent_limit(false), 128U << 10U);
+  BusyPolicy policy(BusyPolicy::kShort, 4);
+  EXPECT_EQ(policy->unsent_limit(true), 256U << 10U);
+  policy.sample(BusyPolicy::at(5), Sampling::receiver);
+  EXPECT_EQ(policy->unsent_limit(true), 0U);
+  policy->on_sockets(3, true);
+  EXPECT_EQ(policy->unsent_limit(true), 32U << 10U);
+}
+
+TEST(SendPolicy, PiecesAreSmallerInSmallMessagesAndOnSlowStripedPaths) {
+  EXPECT_EQ(BusyPolicy()->piece_shift(524'288), 18);
+  EXPECT_EQ(BusyPolicy()->piece_shift(524'287), 17);
+  EXPECT_EQ(BusyPolicy(BusyPolicy::kLong)->piece_shift(524'288), 17);
+  BusyPolicy striped(BusyPolicy::kLong, 4);
+  striped.sample(BusyPolicy::at(0), Sampling::regular, {.socket_bytes_per_s = 190e6});
+  EXPECT_EQ(striped->piece_shift(524'288), 15);
+  striped.sample(BusyPolicy::at(1), Sampling::regular, {.socket_bytes_per_s = 210e6});
+  EXPECT_EQ(striped->piece_shift(524'288), 17);
+}
+
+}  // namespace
+}  // namespace gradwire::transport
