@@ -21,6 +21,7 @@ from testbed.resident_memory import bytes_in_use
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 
 LIBC = ctypes.CDLL(None)
+M_MMAP_THRESHOLD = -3
 WIDTH = 128
 TOPK = "topk(keep=0.01,values=f32,defaults=tuned)"
 DGC = "dgc(warmup=0,momentum=0,values=f32,defaults=tuned)"
@@ -183,6 +184,8 @@ def test_a_gradient_that_is_zero_or_tiny_is_no_discard():
 def check_memory(rank, world):
     width = 2100  # This is above the real threshold.
     backup._HOLD = 3
+    # Otherwise glibc keeps a freed copy at the top of a thread's heap, where it cannot be trimmed.
+    assert LIBC.mallopt(M_MMAP_THRESHOLD, 2**20)
     slope = torch.randn(width, width)
     jobs = []
 
