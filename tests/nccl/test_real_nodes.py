@@ -63,7 +63,7 @@ def test_frozen_weights_stay_references_although_a_node_is_late(start, slow_link
     # Five steps in a row must gain. The spare ones allow for a busy machine.
     shares = [gathered_share(job) for _ in range(7)]
     while max(shares[-5:]) > 0.02:
-        assert len(shares) < 30, shares
+        assert len(shares) < 12, shares
         shares.append(gathered_share(job))
 
 
