@@ -8,6 +8,7 @@
 #include <malloc.h>
 
 #include "base/formatted.h"
+#include "crash_report.h"
 #include "job.h"
 #include "race.h"
 
@@ -27,6 +28,7 @@ struct Suite {
 };
 
 Seed run_seed(const Suite& suite, std::uint64_t number) {
+  report_crashes_as(number);
   Seed seed(number);
   const Events before = read_statistics();
   suite.run(seed);

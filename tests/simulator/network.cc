@@ -127,9 +127,11 @@ void Network::append(Socket& socket, std::size_t bytes) {
 
 void Network::transmit(Socket& socket, Time now) {
   if (socket.reset_time != kNever) return;
+  const std::size_t window_end =
+      std::min(socket.consumed, socket.acknowledged) + settings_.receive_buffer;
   const std::size_t end = std::min({
       socket.written,
-      std::min(socket.consumed, socket.acknowledged) + settings_.receive_buffer,
+      window_end,
       socket.acknowledged + socket.congestion.window(),
   });
   Time arrival = socket.packets.empty() ? now : socket.packets.back().arrival;
@@ -157,6 +159,9 @@ void Network::transmit(Socket& socket, Time now) {
     // The peer learns of the packets that this acknowledgment releases only if it looks again.
     scheduler_->notify(&announced_.at(socket.peer->process), socket.last_acknowledgment);
   }
+  using enum BusyTimer::State;
+  const auto if_busy = end == window_end && end < socket.written ? behind_closed_window : busy;
+  socket.timer.enter(unacknowledged(socket) > 0 ? if_busy : idle, now);
   if (socket.is_closed && socket.end_time == kNever && socket.transmitted == socket.written) {
     socket.end_time = std::max(arrival, now + delay());
     announce(socket.peer->process, socket.end_time);

@@ -5,6 +5,7 @@
 #include <queue>
 
 #include "base/bytes.h"
+#include "busy_timer.h"
 #include "congestion.h"
 #include "scheduler.h"
 #include "transport/sockets/tcp_state.h"
@@ -46,6 +47,9 @@ class Network {
   /// 0 removes the limit.
   void limit_unsent(int descriptor, std::size_t bytes);
   transport::TcpState state(int descriptor);
+  BusyTimer::Totals busy_times(int descriptor) {
+    return at(descriptor).timer.totals(scheduler_->now());
+  }
 
   const Settings& settings() const { return settings_; }
 
@@ -80,6 +84,7 @@ class Network {
     std::size_t written = 0, transmitted = 0, acknowledged = 0, consumed = 0;
     Time last_acknowledgment{};
     Congestion congestion;
+    BusyTimer timer;
   };
   struct Acknowledgment {
     Socket* socket = nullptr;

@@ -68,7 +68,7 @@ int describe_address(sockaddr* address, socklen_t* length, int port) {
   return 0;
 }
 
-tcp_info to_tcp_info(const transport::TcpState& state) {
+tcp_info to_tcp_info(const transport::TcpState& state, const BusyTimer::Totals& times) {
   tcp_info info{};
   info.tcpi_min_rtt = static_cast<std::uint32_t>(state.min_round_trip_s * 1e6);
   info.tcpi_rtt = static_cast<std::uint32_t>(state.round_trip_s * 1e6);
@@ -77,6 +77,8 @@ tcp_info to_tcp_info(const transport::TcpState& state) {
   info.tcpi_snd_ssthresh = state.is_in_slow_start ? 2 : 1;
   info.tcpi_delivery_rate = static_cast<std::uint64_t>(state.bytes_per_s);
   info.tcpi_notsent_bytes = static_cast<std::uint32_t>(state.unsent_bytes);
+  info.tcpi_busy_time = times.busy / 1us;
+  info.tcpi_rwnd_limited = times.behind_closed_window / 1us;
   return info;
 }
 
@@ -168,7 +170,9 @@ GRADWIRE_REPLACE(setsockopt, int, int descriptor, int level, int name, const int
 
 GRADWIRE_REPLACE(getsockopt, int, int descriptor, int level, int name, void* value, socklen_t*) {
   if (level == IPPROTO_TCP) {
-    *static_cast<tcp_info*>(value) = to_tcp_info(network().state(descriptor));
+    Network& sockets = network();
+    *static_cast<tcp_info*>(value) =
+        to_tcp_info(sockets.state(descriptor), sockets.busy_times(descriptor));
   } else if (name == SO_ERROR) {
     *static_cast<int*>(value) = network().error(descriptor);
   } else {
