@@ -16,6 +16,8 @@ using namespace std::chrono_literals;
 constexpr Time kMaxIdleTime = 60s;
 /// It allows for threads that lose their core, but not for any wait for the peer.
 constexpr Time kMaxClosingTime = 200ms;
+/// A receiver may read this much from each socket together with a header.
+constexpr std::size_t kMaxReadAheadBytes = 8192;
 
 struct Request {
   std::shared_ptr<const transport::Completion> completion;
@@ -84,6 +86,7 @@ class Communicator {
       const std::uint64_t before = machine_->network.changes() + steps_;
       for (Link& link : links_)
         if (!is_finished(link)) advance(link, id);
+      check_waiting_receivers(id);
       const Time now = scheduler().now();
       if (machine_->network.changes() + steps_ != before) {
         last_change = now;
@@ -94,6 +97,8 @@ class Communicator {
     }
     if (round_->exiting_process == id) kill(id);
     for (Link& link : links_) close(end_of(link, id), id);
+    check_waiting_receivers(id);
+    check_remembered_link(id);
     --running_;
     scheduler().notify(this);
     scheduler().notify(&running_);
@@ -145,7 +150,9 @@ class Communicator {
     const std::size_t next = end.done + end.requests.size();
     const std::size_t limit =
         end.done < flow.buffered_end ? flow.buffered_end : flow.messages.size();
-    if (next < std::min(limit, end.done + flow.open_sends) &&
+    const bool is_held_back =
+        next == flow.tail_begin && link.receiving.done < next && !link.receiving.has_left;
+    if (next < std::min(limit, end.done + flow.open_sends) && !is_held_back &&
         is_due(end, flow.messages[next].send_delay)) {
       const Message& message = flow.messages[next];
       Request& request = end.requests.emplace_back();
@@ -202,6 +209,7 @@ class Communicator {
         !std::equal(expected.data(), expected.data() + expected.size(), request.buffer.data()))
       seed().fail(formatted("message {} has arrived with other bytes", end.done));
     if (process(flow.sender).is_dead) seed().reach("message received after its sender's death");
+    if (end.done >= flow.tail_begin) check_read_ahead(link);
     complete(end, 1 - flow.sender);
   }
 
@@ -226,6 +234,42 @@ class Communicator {
       seed().fail("the history has exceeded its budget");
     scheduler().notify(this);
     if (seed().one_in(2)) scheduler().sleep(0ns);
+  }
+
+  void check_waiting_receivers(int id) const {
+    // A worker counts down just after the owner can see that the last receive is done.
+    const bool may_lag = scenario_->processes.at(id).options.threads > 1;
+    const auto open = std::ranges::count_if(links_, [&](const Link& link) {
+      return link.flow->sender != id && link.receiving.connection &&
+             (may_lag || !link.receiving.requests.empty());
+    });
+    const int count = process(id).plugin->context()->waiting_receivers().count();
+    if (count < 0 || count > open)
+      seed().fail(formatted("{} receivers count as waiting, but {} have a receive", count, open));
+  }
+
+  /// The next connection counts its bytes from zero, and would measure nothing below an old count.
+  void check_remembered_link(int id) const {
+    const auto peer = process(id).plugin->context()->peers().recall(process(1 - id).plugin->name());
+    if (!peer) return;
+    seed().reach("link remembered");
+    if (peer->link.latest().written_bytes + peer->link.unsampled_bytes() > 0)
+      seed().fail("a remembered link keeps the byte count of a closed connection");
+  }
+
+  /// Messages without a receive must stay in the kernel, whose buffers hold the sender back.
+  void check_read_ahead(const Link& link) const {
+    const End& end = link.receiving;
+    std::size_t early_bytes = 0;
+    for (std::size_t i = end.done + end.requests.size(); i < link.sending.done; ++i)
+      early_bytes += link.flow->messages[i].bytes->size();
+    if (early_bytes == 0 || !link.endpoint) return;
+    if (process(1 - link.flow->sender).plugin->lost_pieces() > 0)
+      seed().reach("sender ahead after a lost piece");
+    std::size_t allowed_bytes = 0;
+    for (const std::size_t unread : machine_->network.unread_bytes(link.endpoint->address.port))
+      allowed_bytes += unread + kMaxReadAheadBytes;
+    if (early_bytes > allowed_bytes) seed().fail("a receiver reads ahead of its receives");
   }
 
   void check_failure(const Link& link, const End& end, const Error& error) const {

@@ -270,6 +270,15 @@ bool Network::reset_one(int port, bool is_control) {
   return chosen != nullptr;
 }
 
+std::vector<std::size_t> Network::unread_bytes(int port) const {
+  std::vector<std::size_t> counts;
+  for (const Socket& socket : sockets_) {
+    if (socket.port == port && !socket.is_listening && !socket.is_control)
+      counts.push_back(socket.written - socket.consumed);
+  }
+  return counts;
+}
+
 void Network::announce(int process, Time time) {
   announced_.at(process).push(time);
   scheduler_->notify(&announced_.at(process), time);

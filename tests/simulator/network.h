@@ -57,6 +57,8 @@ class Network {
   void kill(int process);
   /// Resets one socket of the connection to this port. Returns false if it has none of that kind.
   bool reset_one(int port, bool is_control);
+  /// Returns the bytes that each socket has written to this port, and that have not been read.
+  std::vector<std::size_t> unread_bytes(int port) const;
   /// Sleeps until the state of one of the calling process's sockets changes, or until the deadline.
   void await_change(Time deadline);
   /// Counts the calls that have changed any socket.

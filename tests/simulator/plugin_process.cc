@@ -49,7 +49,9 @@ PluginProcess::PluginProcess(Machine& machine, const ProcessSettings& settings)
   }
   transport::Codec codec = nccl::piece_codec(monitor);
   codec.make_decoder = [this, make = codec.make_decoder] {
-    return std::make_unique<CountingDecoder>(make(), lost_pieces_);
+    auto decoder = std::make_unique<CountingDecoder>(make(), lost_pieces_);
+    name_ = decoder->history_owner();
+    return decoder;
   };
   context_ = std::make_shared<transport::Context>(settings.options, std::move(codec));
 }

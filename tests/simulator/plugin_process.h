@@ -25,11 +25,14 @@ class PluginProcess {
   void run_short_of_memory(Time duration) { short_until_ = scheduler_->now() + duration; }
   /// Counts the pieces that its receivers could not restore from their history.
   std::size_t lost_pieces() const { return lost_pieces_; }
+  /// Returns the name under which its peers remember it, once it has had a receiver.
+  std::uint32_t name() const { return name_; }
 
  private:
   const Scheduler* scheduler_;
   Time short_until_{};
   std::size_t lost_pieces_ = 0;
+  std::uint32_t name_ = 0;
   std::shared_ptr<transport::Context> context_;
 };
 

@@ -104,7 +104,8 @@ ProcessSettings draw_settings(Seed& seed) {
   options.min_sockets = seed.among({1, 1, 2, 3, 5});
   options.max_sockets = options.min_sockets + seed.among({0, 0, 4});
   options.min_striped_bytes = seed.among({0, 4096, 32768});
-  options.threads = seed.among({1, 2, 3});
+  options.threads = seed.among({1, 1, 2, 3, 4, 8});
+  options.always_hands_over = seed.one_in(2);
   options.compression = seed.one_in(100) ? max : seed.among({always, always, always, automatic});
   options.timeout = 20s;
   options.first_message = UINT32_MAX - 5;
@@ -168,6 +169,15 @@ void add_buffered_sends(Seed& seed, Flow& flow, Weights& weights, const transpor
       flow.buffered_begin + count_buffered(flow, flow.buffered_begin, options, link);
 }
 
+void add_random_tail(Seed& seed, Flow& flow) {
+  flow.tail_begin = flow.messages.size();
+  while (flow.messages.size() < flow.tail_begin + flow.open_receives + 6) {
+    Bytes bytes(40'000);
+    for (std::size_t at = 0; at < bytes.size(); at += 8) store(&bytes[at], seed.bits());
+    flow.messages.push_back({.bytes = std::make_shared<Bytes>(std::move(bytes))});
+  }
+}
+
 std::vector<Fault> draw_faults(Seed& seed, std::size_t completions, Time round_trip) {
   using enum Fault::Kind;
   std::vector<Fault> faults(seed.among({0, 1, 2, 4, 8}));
@@ -229,6 +239,7 @@ Scenario draw_scenario(Seed& seed) {
                            link);
       }
       completions += 2 * flow.messages.size();
+      if (seed.one_in(5)) add_random_tail(seed, flow);
     }
     if (!is_reordered) round.faults = draw_faults(seed, completions, link.path.round_trip);
   }

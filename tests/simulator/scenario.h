@@ -27,6 +27,9 @@ struct Flow {
   std::size_t open_sends = 1, open_receives = 1;
   /// NCCL's sockets could hold these messages. Their receives wait until all their sends are done.
   std::size_t buffered_begin = 0, buffered_end = 0;
+  /// The messages from here on are random, and are sent once all earlier ones have arrived. No
+  /// piece can be lost then, so the receiver has no reason to read ahead of its receives.
+  std::size_t tail_begin = SIZE_MAX;
 };
 
 struct Fault {
