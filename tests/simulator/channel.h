@@ -35,7 +35,14 @@ struct StepBytes {
   std::size_t repeated = 0;
 };
 
-std::unique_ptr<Channel> make_socket_channel(Machine& machine);
+/// The sockets of one of NCCL's own connections, and the helper threads at each end.
+struct PlainSockets {
+  std::size_t count = 1;
+  std::size_t sending_helpers = 0;
+  std::size_t receiving_helpers = 0;
+};
+
+std::unique_ptr<Channel> make_socket_channel(Machine& machine, const PlainSockets& sockets = {});
 /// Checks every byte that arrives, and adds its sends to `steps`.
 std::unique_ptr<Channel> make_plugin_channel(Machine& machine, int sender,
                                              const PluginProcess& sending,

@@ -1,6 +1,7 @@
 // The simulated world of one seed. system_calls.cc puts it in the place of the C library.
 #pragma once
 
+#include "kernel_times.h"
 #include "network.h"
 #include "pages.h"
 
@@ -9,6 +10,8 @@ namespace gradwire::simulator {
 struct MachineSettings {
   Scheduler::Settings threads;
   Network::Settings link;
+  /// The affinity mask of a process has this many cores, all of them idle.
+  PerProcess<unsigned> cores{4, 4};
 };
 
 struct Machine {
@@ -17,6 +20,8 @@ struct Machine {
   Scheduler scheduler{seed, settings.threads};
   Network network{seed, scheduler, settings.link};
   Pages pages{seed};
+  /// Timed encoders note here how long a payload takes to decode, by its checksum and size.
+  std::map<std::pair<std::uint64_t, std::size_t>, Time> decoding_times{};  // NOLINT(*-member-init)
 };
 
 /// Returns the machine that is running, which may be null.

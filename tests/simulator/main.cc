@@ -1,16 +1,20 @@
 // Runs the NCCL plugin's connections in a deterministic simulation.
 //
-// Usage: gradwire_simulator FIRST_SEED COUNT [faults|programs]. Each seed draws a scenario with
-// faults (job.h), and a program whose time is compared with that on plain sockets (race.h). The
-// last argument selects one of the two. The simulator prints how many seeds have reached each rare
-// event, or the first seed with a finding. That seed repeats exactly when it is run alone.
+// Usage: gradwire_simulator FIRST_SEED COUNT [faults|programs|nodes]. Each seed draws a scenario
+// with faults (job.h), and a program whose time is compared with that on plain sockets (race.h).
+// The last argument selects one of the two, or else nodes with many cores (cluster.h), whose seeds
+// take far longer. The simulator prints how many seeds have reached each rare event, or the first
+// seed with a finding. That seed repeats exactly when it is run alone.
 #include <iostream>
 #include <malloc.h>
+#include <set>
 
 #include "base/formatted.h"
+#include "cluster_race.h"
 #include "crash_report.h"
 #include "job.h"
 #include "race.h"
+#include "required_speeds.h"
 
 namespace {
 
@@ -104,19 +108,46 @@ void run_programs(std::uint64_t first, std::uint64_t count) {
                                    worst.first, worst.second);
 }
 
+void run_nodes(std::uint64_t first, std::uint64_t count) {
+  std::set<std::uint64_t> slow_seeds;
+  const auto run = [&](Seed& seed) {
+    const Cluster cluster = draw_cluster(seed);
+    const Speeds speeds = race(seed, cluster);
+    const Speeds required = required_speeds(cluster);
+    const bool is_slow =
+        speeds.whole_job < required.whole_job || speeds.warm_steps < required.warm_steps;
+    if (is_slow) slow_seeds.insert(seed.number());
+    std::cout << gradwire::formatted(
+        "seed {}: {}speed {:.2f} (needs {:.2f}), warm {:.2f} (needs {:.2f}); {}\n", seed.number(),
+        is_slow ? "TOO SLOW: " : "", speeds.whole_job, required.whole_job, speeds.warm_steps,
+        required.warm_steps, describe(cluster));
+  };
+  const Suite suite{
+      .name = "nodes",
+      .run = run,
+      .min_seeds_for_all = 10,
+      .required_events = {"pool that takes over"},
+  };
+  run_seeds(suite, first, count);
+  if (!slow_seeds.empty())
+    Seed(*slow_seeds.begin())
+        .fail(gradwire::formatted("it is the first of {} that are too slow", slow_seeds.size()));
+}
+
 }  // namespace
 
 int main(int count, char** arguments) try {
   const std::string only = count == 4 ? arguments[3] : "";
-  if (count != 3 && only != "faults" && only != "programs")
-    throw std::invalid_argument("expected FIRST_SEED COUNT [faults|programs]");
+  if (count != 3 && only != "faults" && only != "programs" && only != "nodes")
+    throw std::invalid_argument("expected FIRST_SEED COUNT [faults|programs|nodes]");
   // Returning memory to the kernel between seeds would take most of the time.
   for (const int threshold : {M_MMAP_THRESHOLD, M_TRIM_THRESHOLD})
     ::mallopt(threshold, threshold == M_MMAP_THRESHOLD ? 32'000'000 : 1'000'000'000);
   const std::uint64_t first = std::stoull(arguments[1]);
   const std::uint64_t seeds = std::stoull(arguments[2]);
-  if (only != "programs") run_faults(first, seeds);
-  if (only != "faults") run_programs(first, seeds);
+  if (only.empty() || only == "faults") run_faults(first, seeds);
+  if (only.empty() || only == "programs") run_programs(first, seeds);
+  if (only == "nodes") run_nodes(first, seeds);
 } catch (const std::exception& error) {
   std::cerr << error.what() << '\n';
   return 2;

@@ -2,6 +2,7 @@
 
 #include "nccl/history/statistics.h"
 #include "nccl/piece_codec.h"
+#include "timed_codec.h"
 
 namespace gradwire::simulator {
 namespace {
@@ -32,7 +33,8 @@ class CountingDecoder final : public transport::Decoder {
 
 }  // namespace
 
-PluginProcess::PluginProcess(Machine& machine, const ProcessSettings& settings)
+PluginProcess::PluginProcess(Machine& machine, const ProcessSettings& settings,
+                             std::shared_ptr<transport::WaitingReceivers> waiting)
     : scheduler_(&machine.scheduler) {
   const auto read_limits = [this] {
     const bool is_short = scheduler_->now() < short_until_;
@@ -48,12 +50,15 @@ PluginProcess::PluginProcess(Machine& machine, const ProcessSettings& settings)
     });
   }
   transport::Codec codec = nccl::piece_codec(monitor);
+  if (machine.settings.threads.charges_work) codec = timed_codec(machine, codec);
   codec.make_decoder = [this, make = codec.make_decoder] {
     auto decoder = std::make_unique<CountingDecoder>(make(), lost_pieces_);
     name_ = decoder->history_owner();
     return decoder;
   };
-  context_ = std::make_shared<transport::Context>(settings.options, std::move(codec));
+  context_ = std::make_shared<transport::Context>(settings.options, std::move(codec),
+                                                  std::make_shared<transport::KnownPeers>(),
+                                                  std::move(waiting));
 }
 
 Events read_statistics() {

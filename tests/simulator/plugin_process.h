@@ -14,7 +14,10 @@ struct ProcessSettings {
 
 class PluginProcess {
  public:
-  PluginProcess(Machine& machine, const ProcessSettings& settings);
+  /// The processes of a node share `waiting`.
+  PluginProcess(Machine& machine, const ProcessSettings& settings,
+                std::shared_ptr<transport::WaitingReceivers> waiting =
+                    std::make_shared<transport::WaitingReceivers>());
   ~PluginProcess() = default;
   PluginProcess(const PluginProcess&) = delete;
   PluginProcess& operator=(const PluginProcess&) = delete;

@@ -36,6 +36,8 @@ class Scheduler {
     std::size_t stall_interval = 0;
     /// What a call of the kernel takes. Reading the clock takes a tenth of it.
     Time call_time{10};
+    /// Otherwise work() takes no time.
+    bool charges_work = false;
   };
 
   Scheduler(Seed& seed, const Settings& settings);
@@ -57,6 +59,10 @@ class Scheduler {
   /// Sleeps until `event` is notified or the deadline has come.
   void wait(const void* event, Time deadline = kNever);
   void sleep(Time time) { wait(nullptr, now_ + time); }
+  /// Keeps this thread busy on a core of its own, while the others go on.
+  void work(Time time) {
+    if (settings_.charges_work && time > Time()) sleep(time);
+  }
   /// Wakes the threads that wait for `event`, but not before `time`.
   void notify(const void* event, Time time = {});
   void notify_one(const void* event);

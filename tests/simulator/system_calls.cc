@@ -100,6 +100,7 @@ void release(pthread_mutex_t* mutex) {
 int await_condition(pthread_cond_t* condition, pthread_mutex_t* mutex, Time deadline) {
   release(mutex);
   scheduler().wait(condition, deadline);
+  scheduler().work(kWakeUpTime);
   acquire(mutex);
   return scheduler().now() >= deadline ? ETIMEDOUT : 0;
 }
@@ -129,12 +130,15 @@ GRADWIRE_REPLACE(accept4, int, int descriptor, sockaddr* origin, socklen_t* leng
 
 GRADWIRE_REPLACE(sendmsg, ssize_t, int descriptor, const msghdr* message, int) {
   const ssize_t result = network().write(descriptor, parts_of<ByteSpan>(message));
+  if (result > 0) scheduler().work(socket_copy_time(result));
   scheduler().preempt();
   return with_errno(result);
 }
 
 GRADWIRE_REPLACE(recvmsg, ssize_t, int descriptor, msghdr* message, int) {
-  return with_errno(network().read(descriptor, parts_of<std::span<std::uint8_t>>(message)));
+  const ssize_t result = network().read(descriptor, parts_of<std::span<std::uint8_t>>(message));
+  if (result > 0) scheduler().work(socket_copy_time(result));
+  return with_errno(result);
 }
 
 GRADWIRE_REPLACE(shutdown, int, int descriptor, int) {
@@ -246,7 +250,10 @@ GRADWIRE_REPLACE(pthread_getcpuclockid, int, const Thread*, clockid_t*) { return
 
 GRADWIRE_REPLACE(sched_getaffinity, int, pid_t, std::size_t bytes, std::uint8_t* mask) {
   std::fill_n(mask, bytes, 0);
-  mask[0] = 0x0F;
+  const int process = is_simulated() ? scheduler().current()->process : Scheduler::kOutside;
+  const unsigned cores = process == Scheduler::kOutside ? 4 : machine()->settings.cores.at(process);
+  for (unsigned core = 0; core < cores; ++core)
+    mask[core / 8] |= static_cast<std::uint8_t>(1U << (core % 8));
   return 0;
 }
 
@@ -274,7 +281,9 @@ GRADWIRE_REPLACE(pthread_cond_clockwait, int, pthread_cond_t* condition, pthread
 }
 
 GRADWIRE_REPLACE(pthread_cond_signal, int, pthread_cond_t* condition) {
-  if (is_simulated()) scheduler().notify_one(condition);
+  if (!is_simulated()) return 0;
+  scheduler().notify_one(condition);
+  scheduler().work(kSignalTime);
   return 0;
 }
 
