@@ -6,6 +6,7 @@
 #include "transport/codec.h"
 #include "transport/connection/piece_buffers.h"
 #include "transport/connection/worker_pool.h"
+#include "transport/link/load_meter.h"
 #include "transport/link/wait_meter.h"
 #include "transport/options.h"
 #include "transport/policy/known_peers.h"
@@ -34,6 +35,9 @@ class Context {
   PieceBuffers& buffers() noexcept { return buffers_; }
   const std::shared_ptr<WaitMeter>& wait_meter() const noexcept { return wait_meter_; }
   WorkerPool& workers() noexcept { return workers_; }
+  CpuLoad load() const noexcept {
+    return {.work_s = wait_meter_->work_s() + workers_.work_s(), .threads = workers_.parallelism()};
+  }
   KnownPeers& peers() noexcept { return *peers_; }
   WaitingReceivers& waiting_receivers() noexcept { return *waiting_receivers_; }
 

@@ -9,8 +9,9 @@ namespace gradwire::transport {
 
 struct Reply {
   enum class Kind : std::uint32_t { done = 1, again = 2, lost = 3 };
-  /// As the number of `done`, this says that pieces arrive faster than the receiver restores them.
-  static constexpr std::uint32_t kOverloaded = 1;
+  /// A number of `done` up to this one counts the threads of a receiver that cannot keep up. A
+  /// larger one is ArrivalMeter::picoseconds_per_byte().
+  static constexpr std::uint32_t kMaxThreads = 1000;
 
   Kind kind = Kind::done;
   std::uint32_t number = 0;

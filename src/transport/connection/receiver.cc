@@ -194,7 +194,7 @@ bool Receiver::read_payload_from(Lane& lane) {
 
 void Receiver::measure(const Piece& piece) {
   const bool was_awaited = piece.first_wait != Clock::time_point();
-  bool has_news = load_meter_.record(now_s(), context().wait_meter()->work_s(), was_awaited);
+  bool has_news = load_meter_.record(now_s(), context().load(), was_awaited);
   if (piece.received >= ArrivalMeter::kMinBytes)
     has_news |=
         arrival_meter_.record(piece.last_wait - piece.first_wait, piece.received, lanes_.size());
@@ -344,12 +344,10 @@ void Receiver::deliver(Piece piece) {
 }
 
 void Receiver::report_progress() {
-  const std::uint32_t arrival = arrival_meter_.picoseconds_per_byte();
-  control_.send({
-      .kind = Reply::Kind::done,
-      .number = arrival == 0 && load_meter_.is_overloaded() ? Reply::kOverloaded : arrival,
-      .value = complete_messages_,
-  });
+  std::uint32_t number = arrival_meter_.picoseconds_per_byte();
+  if (number == 0 && load_meter_.is_overloaded())
+    number = static_cast<std::uint32_t>(context().load().threads);
+  control_.send({.kind = Reply::Kind::done, .number = number, .value = complete_messages_});
 }
 
 void Receiver::report_losses(std::span<const LostSegment> losses) {

@@ -226,7 +226,7 @@ void Sender::prepare_piece() {
 
 void Sender::encode(Piece& piece, OutgoingPiece& outgoing, TransportHeader& header) {
   Message& message = *piece.message;
-  policy_.plan(outgoing, situation(), message.data.size(), context().workers().parallelism());
+  policy_.plan(outgoing, situation(), message.data.size(), context().load());
   EncodedPiece encoded;
   {
     const Unlocked unlocked(mutex_);
@@ -428,7 +428,10 @@ bool Sender::read_replies() {
 }
 
 void Sender::on_done(const Reply& reply) {
-  policy_.on_receiver_report(1e-12 * reply.number, reply.number == Reply::kOverloaded);
+  using Report = SendPolicy::ReceiverReport;
+  policy_.on_receiver_report(reply.number <= Reply::kMaxThreads
+                                 ? Report{.overloaded_threads = reply.number}
+                                 : Report{.arrival_s_per_byte = 1e-12 * reply.number});
   if (reply.value <= receiver_.complete_messages || reply.value > next_message_) return;
   const std::size_t awaited_before = situation().awaited_bytes;
   receiver_.complete_messages = reply.value;

@@ -189,12 +189,18 @@ void WorkerPool::run_next_task() {
   if (--task.requests_ > 0) queue_.push_back(&task);
   ++working_;
   bool had_work = false;
+  std::chrono::duration<double> time{};
   {
     const Unlocked unlocked(mutex_);
+    const auto start = std::chrono::steady_clock::now();
     had_work = task.step();
+    time = std::chrono::steady_clock::now() - start;
   }
   --working_;
-  if (had_work) enqueue(task, 1);
+  if (had_work) {
+    work_s_.store(work_s() + time.count(), std::memory_order_relaxed);
+    enqueue(task, 1);
+  }
   if (--task.running_ == 0) has_left_task_.notify_all();
 }
 

@@ -73,6 +73,8 @@ class WorkerPool {
   /// the load. It starts at 1, and is kept current for as long as help is requested.
   double parallelism() const noexcept { return parallelism_.load(std::memory_order_relaxed); }
 
+  /// The total time of the steps in which the pool's threads have found work.
+  double work_s() const noexcept { return work_s_.load(std::memory_order_relaxed); }
   /// Whether a request would find a thread with an idle core, so that the caller need not work.
   bool can_take_over() const noexcept { return can_take_over_.load(std::memory_order_relaxed); }
   /// Whether any thread may work at all.
@@ -97,7 +99,7 @@ class WorkerPool {
   Limits limits_;
   std::filesystem::path root_;
   SpareCores spare_cores_;
-  std::atomic<double> parallelism_ = 1;
+  std::atomic<double> parallelism_ = 1, work_s_ = 0;
   std::atomic<bool> can_take_over_ = false;
   std::atomic<unsigned> max_working_;
   Mutex mutex_;

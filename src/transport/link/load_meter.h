@@ -1,27 +1,33 @@
-// Tells at a receiver whether its CPU limits the connection, and not the link.
+// Tells at one end of a connection whether its CPU is the limit, and not the link.
 //
-// The sender cannot see that, because NCCL's few megabytes in flight fit into the sockets' buffers.
-// With many cores it would compress everything for a peer that cannot decode as fast.
+// A receiver has to tell its sender, because NCCL's few megabytes in flight fit into the sockets'
+// buffers. A sender with many cores would compress everything for a peer that cannot decode as
+// fast.
 #pragma once
 
 #include <utility>
 
 namespace gradwire::transport {
 
+struct CpuLoad {
+  double work_s = 0;   ///< the total time that the process's threads have spent on any connection
+  double threads = 1;  ///< that can work at once
+};
+
 class LoadMeter {
  public:
   static constexpr unsigned kPiecesPerPeriod = 32;
 
-  /// Takes a large piece, which was complete when it was first read unless it `was_awaited`.
-  /// `work_s` is the total of WaitMeter::work_s(). Returns whether is_overloaded() has changed.
-  bool record(double time_s, double work_s, bool was_awaited) {
+  /// Takes a large piece, and whether it has waited for the link. Returns whether is_overloaded()
+  /// has changed.
+  bool record(double time_s, const CpuLoad& load, bool has_waited) {
     const double gap_s = time_s - std::exchange(time_s_, time_s);
-    const double worked_s = work_s - std::exchange(work_s_, work_s);
+    const double worked_s = (load.work_s - std::exchange(work_s_, load.work_s)) / load.threads;
     if (gap_s < kPauseSeconds) {
       period_.seconds += gap_s;
       period_.work_s += worked_s;
     }
-    period_.awaited_pieces += was_awaited ? 1 : 0;
+    period_.awaited_pieces += has_waited ? 1 : 0;
     if (++period_.pieces < kPiecesPerPeriod) return false;
     const Period period = std::exchange(period_, {});
     // A thread that reads each packet as it arrives is busy too, although it waits for the link.

@@ -8,10 +8,8 @@ void EffortRule::plan(OutgoingPiece& piece, Conditions conditions) {
   // Where the CPU is the bottleneck, all the time of coding delays the transfer. It then has to be
   // shorter than the link's time for the bytes that it saves.
   const double cpu_bound_wait = CodingRule::kExposedShare * conditions.link_s_per_byte;
-  if (conditions.is_receiver_overloaded) {
+  if (conditions.is_cpu_bound)
     conditions.wait_s_per_byte = std::min(conditions.wait_s_per_byte, cpu_bound_wait);
-    conditions.threads = 1;
-  }
 
   decision_ = gradients_.decide(conditions.wait_s_per_byte, conditions.threads);
   kind_decisions_.fill(decision_);
@@ -27,7 +25,7 @@ void EffortRule::plan(OutgoingPiece& piece, Conditions conditions) {
       const bool is_poor = own.reason == CodingReason::incompressible;
       piece.uncoded_kinds.at(kind) = is_poor ? SentAs::incompressible : SentAs::faster_uncoded;
     }
-  } else if (decision_.reason != CodingReason::unmeasured) {
+  } else {
     if (!decision_.codes) piece.effort = Effort::low;
     piece.makes_deltas = deltas_.decide(cpu_bound_wait, conditions.threads).codes;
   }

@@ -16,7 +16,7 @@ class EffortRule {
     double slow_wait_s_per_byte = 0;  ///< WaitMeter::slow_link_seconds_per_byte()
     double link_s_per_byte = 0;       ///< LinkEstimate::seconds_per_byte()
     double threads = 1;               ///< that can code at the same time
-    bool is_receiver_overloaded = false;
+    bool is_cpu_bound = false;        ///< One of the two ends has no CPU time left.
   };
 
   explicit EffortRule(Compression setting) : setting_(setting), gradients_(setting) {}

@@ -115,11 +115,6 @@ void SendPolicy::on_pieces_written(std::size_t message_bytes) {
   if (unwritten_bytes_ == 0) is_backed_up_ = false;
 }
 
-void SendPolicy::on_receiver_report(double arrival_s_per_byte, bool is_overloaded) {
-  receiver_.arrival_s_per_byte = arrival_s_per_byte;
-  receiver_.is_overloaded = is_overloaded;
-}
-
 void SendPolicy::on_reply(const Situation& now, bool was_awaited) {
   if (was_awaited) waiting_.on_reply(now);
   receiver_.last_progress_s = now.time_s;
@@ -137,19 +132,25 @@ std::uint8_t SendPolicy::piece_shift(std::size_t message_bytes) const {
 }
 
 void SendPolicy::plan(OutgoingPiece& piece, const Situation& now, std::size_t message_bytes,
-                      double threads) {
+                      const CpuLoad& load) {
+  if (piece.data.size() >= kMinLargeBytes)
+    load_meter_.record(now.time_s, load, has_backlog(link_.latest()));
   // Each thread needs a piece of its own.
   const std::size_t waiting_bytes = std::max(message_bytes, unwritten_bytes_);
   const std::size_t pieces = piece.data.empty() ? 1 : waiting_bytes / piece.data.size();
   EffortRule::Conditions conditions{
       .link_s_per_byte = link_.seconds_per_byte(),
-      .threads = std::min(threads, static_cast<double>(pieces)),
-      .is_receiver_overloaded = receiver_.is_overloaded,
+      .threads = std::min(load.threads, static_cast<double>(pieces)),
+      .is_cpu_bound = load_meter_.is_overloaded(),
   };
+  if (const double threads = receiver_.report.overloaded_threads; threads > 0) {
+    conditions.threads = std::min(conditions.threads, threads);
+    conditions.is_cpu_bound = true;
+  }
   if (wait_meter_) {
     const double wait = lone_messages_.discount(wait_meter_->seconds_per_byte(),
                                                 link_.latest().first_socket, waiting_bytes);
-    conditions.wait_s_per_byte = std::max(wait, receiver_.arrival_s_per_byte);
+    conditions.wait_s_per_byte = std::max(wait, receiver_.report.arrival_s_per_byte);
     conditions.slow_wait_s_per_byte = wait_meter_->slow_link_seconds_per_byte();
   }
   effort_.plan(piece, conditions);

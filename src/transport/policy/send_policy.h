@@ -11,6 +11,7 @@
 // seconds.
 #pragma once
 
+#include "transport/link/load_meter.h"
 #include "transport/link/wait_meter.h"
 #include "transport/policy/effort_rule.h"
 #include "transport/policy/known_peers.h"
@@ -33,6 +34,11 @@ class SendPolicy {
     regular,   ///< Pieces are being sent.
     backlog,   ///< The history needs to know what lies ahead of a reply.
     receiver,  ///< The sender is waiting, and wants to know whether the receiver still reads.
+  };
+
+  struct ReceiverReport {
+    double arrival_s_per_byte = 0;    ///< 0 on a fast path
+    unsigned overloaded_threads = 0;  ///< Unless this is 0, so many threads cannot keep up.
   };
 
   /// A sender that `replaces_nccl` must never wait where the socket transport of NCCL would not.
@@ -61,8 +67,7 @@ class SendPolicy {
   void on_write(double time_s, std::size_t bytes, bool is_full, TcpState socket);
   /// The sockets have all of the pieces that cover so many bytes of messages.
   void on_pieces_written(std::size_t message_bytes);
-  /// The receiver has said how fast pieces arrive, or that it cannot keep up with them.
-  void on_receiver_report(double arrival_s_per_byte, bool is_overloaded);
+  void on_receiver_report(const ReceiverReport& report) { receiver_.report = report; }
   /// The receiver has completed messages, which `now` no longer counts as awaited.
   void on_reply(const Situation& now, bool was_awaited);
   /// A dependent piece with a payload of this size has to be sent again.
@@ -72,7 +77,8 @@ class SendPolicy {
 
   std::uint8_t piece_shift(std::size_t message_bytes) const;
   /// Chooses the coders of a piece, and its use of the history unless it has an obstacle already.
-  void plan(OutgoingPiece& piece, const Situation& now, std::size_t message_bytes, double threads);
+  void plan(OutgoingPiece& piece, const Situation& now, std::size_t message_bytes,
+            const CpuLoad& load);
 
   Sampling sampling_before_piece(double time_s, const OutgoingPiece& piece) const;
   Sampling sampling_before_write(double time_s) const;
@@ -106,8 +112,7 @@ class SendPolicy {
     double acknowledged_bytes = 0;  ///< by TCP
     double last_progress_s = 0;
     double next_check_s = 0;
-    double arrival_s_per_byte = 0;
-    bool is_overloaded = false;
+    ReceiverReport report;
     bool is_stalled = false;
     bool is_late = false;
   };
@@ -126,6 +131,7 @@ class SendPolicy {
   /// It is null if no decision depends on it.
   std::shared_ptr<WaitMeter> wait_meter_;
   WaitMeter::Mark wait_mark_;
+  LoadMeter load_meter_;
   ReceiverState receiver_;
 
   std::size_t unwritten_bytes_ = 0;

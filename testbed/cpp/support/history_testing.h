@@ -64,6 +64,8 @@ class HistoryPair {
   }
 
   void try_strong_coders() { next_.tries_strong = {.tensor = true, .delta = true}; }
+  /// The choices in this piece apply to all further ones.
+  transport::OutgoingPiece& next_piece() { return next_; }
   nccl::PieceDecoder& decoder() { return decoder_; }
 
   /// Returns the size of the payloads since the last call.

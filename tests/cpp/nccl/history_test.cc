@@ -38,6 +38,7 @@ class HistoryJob {
   }
   Bytes draw(std::size_t size) { return random_weights(size, random_); }
 
+  transport::OutgoingPiece& next_piece() { return pair_.next_piece(); }
   double size_fraction() const { return size_fraction_; }
   std::int64_t at_sender() { return sending_->budget().held_bytes(); }
   std::int64_t at_receiver() { return receiving_->budget().held_bytes(); }
@@ -49,6 +50,32 @@ class HistoryJob {
   Bytes out_;
   double size_fraction_ = 0;
 };
+
+TEST(NcclHistory, WithoutDeltasOnlyFrozenWeightsAreStoredAndDeltasResumeLater) {
+  HistoryJob job;
+  const Bytes frozen = job.draw(kSegment);
+  Bytes trained = job.draw(kSegment);
+  job.next_piece().makes_deltas = false;
+  for (int step = 0; step < 4; ++step) {
+    EXPECT_EQ(job.send(frozen), step < 2 ? 0 : 1);
+    EXPECT_EQ(job.change_and_send(trained), 0);
+  }
+  EXPECT_EQ(job.at_receiver(), kSegment);
+  job.next_piece().makes_deltas = true;
+  job.change_and_send(trained);
+  for (const bool makes_deltas : {true, false, false, true}) {
+    job.next_piece().makes_deltas = makes_deltas;
+    EXPECT_EQ(job.change_and_send(trained), makes_deltas ? 1 : 0);
+  }
+}
+
+TEST(NcclHistory, OnlyTheKindsOfDataThatWereChosenStayUncoded) {
+  HistoryJob job;
+  job.next_piece().uncoded_kinds = {std::nullopt, SentAs::incompressible, SentAs::incompressible};
+  EXPECT_EQ(job.send(job.draw(kSegment), SentAs::coded), 1);
+  job.next_piece().uncoded_kinds = {SentAs::incompressible, std::nullopt, std::nullopt};
+  EXPECT_EQ(job.send(job.draw(kSegment), SentAs::incompressible), 1);
+}
 
 TEST(NcclHistory, FrozenWeightsBecomeReferencesAndOnlyTheReceiverKeepsThem) {
   HistoryJob job;

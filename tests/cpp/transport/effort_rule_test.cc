@@ -95,17 +95,18 @@ TEST(EffortRule, DeltasStopWhereTheyTakeLongerThanTheLinkWould) {
 }
 
 // For gradients, that point is at 3.3 Gbit/s.
-TEST(EffortRule, AnOverloadedReceiverGetsCodedPiecesOnlyOnASlowLink) {
-  const auto overloaded = [](double gigabits) {
-    EffortRule::Conditions conditions = full_link(gigabits, 16);
-    conditions.is_receiver_overloaded = true;
+TEST(EffortRule, WithoutCpuTimeLeftCodingHasToOutrunTheLink) {
+  const auto overloaded = [](double gigabits, double threads = 1) {
+    EffortRule::Conditions conditions = full_link(gigabits, threads);
+    conditions.is_cpu_bound = true;
     return conditions;
   };
   TimedCodec codec;
   EXPECT_EQ(codec.coded_gradients(overloaded(3)), 640);
   EXPECT_EQ(codec.coded_gradients(overloaded(4)), 10);
   EXPECT_EQ(codec.deltas(overloaded(10)), 10);
-  EXPECT_EQ(codec.coded_gradients(full_link(25, 16)), 640);
+  EXPECT_EQ(codec.coded_gradients(overloaded(10, 4)), 640);
+  EXPECT_EQ(codec.coded_gradients(full_link(10)), 640);
 }
 
 TEST(LoadMeter, AReceiverIsOverloadedIfItIsBusyAndFindsPiecesWaiting) {
@@ -117,8 +118,8 @@ TEST(LoadMeter, AReceiverIsOverloadedIfItIsBusyAndFindsPiecesWaiting) {
     time_s += pause_s;
     for (unsigned i = 0; i < LoadMeter::kPiecesPerPeriod; ++i) {
       time_s += 2e-4;
-      work_s += 2e-4 * busy_share;
-      changes += meter.record(time_s, work_s, i < awaited_pieces) ? 1 : 0;
+      work_s += 4 * 2e-4 * busy_share;
+      changes += meter.record(time_s, {.work_s = work_s, .threads = 4}, i < awaited_pieces) ? 1 : 0;
     }
     return meter.is_overloaded();
   };
