@@ -35,9 +35,18 @@ class Context {
   PieceBuffers& buffers() noexcept { return buffers_; }
   const std::shared_ptr<WaitMeter>& wait_meter() const noexcept { return wait_meter_; }
   WorkerPool& workers() noexcept { return workers_; }
-  CpuLoad load() const noexcept {
-    return {.work_s = wait_meter_->work_s() + workers_.work_s(), .threads = workers_.parallelism()};
+  /// Tells the LoadMeter of a large piece, and whether it has waited for the link.
+  void record_load(bool has_waited) {
+    load_meter_.record({
+        .time_s = now_s(),
+        .work_s = wait_meter_->work_s() + workers_.work_s(),
+        .threads = workers_.parallelism(),
+        .has_waited = has_waited,
+    });
   }
+  bool is_overloaded() const noexcept { return load_meter_.is_overloaded(); }
+  /// Counts the connections that have an open send.
+  std::atomic<int>& busy_senders() noexcept { return busy_senders_; }
   KnownPeers& peers() noexcept { return *peers_; }
   WaitingReceivers& waiting_receivers() noexcept { return *waiting_receivers_; }
 
@@ -48,6 +57,8 @@ class Context {
   std::shared_ptr<WaitingReceivers> waiting_receivers_;
   PieceBuffers buffers_;
   std::shared_ptr<WaitMeter> wait_meter_ = std::make_shared<WaitMeter>();
+  LoadMeter load_meter_;
+  std::atomic<int> busy_senders_ = 0;
   WorkerPool workers_;
 };
 

@@ -193,8 +193,10 @@ bool Receiver::read_payload_from(Lane& lane) {
 }
 
 void Receiver::measure(const Piece& piece) {
-  const bool was_awaited = piece.first_wait != Clock::time_point();
-  bool has_news = load_meter_.record(now_s(), context().load(), was_awaited);
+  context().record_load(piece.first_wait != Clock::time_point());
+  const auto threads =
+      static_cast<std::uint32_t>(context().is_overloaded() ? context().workers().parallelism() : 0);
+  bool has_news = std::exchange(overloaded_threads_, threads) != threads;
   if (piece.received >= ArrivalMeter::kMinBytes)
     has_news |=
         arrival_meter_.record(piece.last_wait - piece.first_wait, piece.received, lanes_.size());
@@ -344,9 +346,8 @@ void Receiver::deliver(Piece piece) {
 }
 
 void Receiver::report_progress() {
-  std::uint32_t number = arrival_meter_.picoseconds_per_byte();
-  if (number == 0 && load_meter_.is_overloaded())
-    number = static_cast<std::uint32_t>(context().load().threads);
+  // A slow path has the larger number, and takes precedence.
+  const std::uint32_t number = std::max(arrival_meter_.picoseconds_per_byte(), overloaded_threads_);
   control_.send({.kind = Reply::Kind::done, .number = number, .value = complete_messages_});
 }
 

@@ -17,7 +17,6 @@
 #include "transport/connection/connection.h"
 #include "transport/connection/control_socket.h"
 #include "transport/link/arrival_meter.h"
-#include "transport/link/load_meter.h"
 
 namespace gradwire::transport {
 
@@ -122,7 +121,8 @@ class Receiver : public Connection {
   std::vector<std::unique_ptr<Lane>> lanes_ GRADWIRE_GUARDED_BY(mutex_);
   ControlSocket control_ GRADWIRE_GUARDED_BY(mutex_);
   ArrivalMeter arrival_meter_ GRADWIRE_GUARDED_BY(mutex_);
-  LoadMeter load_meter_ GRADWIRE_GUARDED_BY(mutex_);
+  /// The sender was last told that so many threads cannot keep up, unless this is 0.
+  std::uint32_t overloaded_threads_ GRADWIRE_GUARDED_BY(mutex_) = 0;
   std::deque<std::shared_ptr<Message>> messages_ GRADWIRE_GUARDED_BY(mutex_);
   /// These pieces were read although they must wait, because another one was lost.
   std::list<Piece> parked_ GRADWIRE_GUARDED_BY(mutex_);

@@ -27,6 +27,7 @@ Sender::Sender(std::shared_ptr<Context> context, const Endpoint& endpoint)
 Sender::~Sender() {
   pause_workers();
   const Lock lock(mutex_);
+  if (!open_.empty()) --context().busy_senders();
   try {
     context().peers().remember(receiver_.history_owner, policy_.knowledge());
   } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch)
@@ -90,7 +91,10 @@ std::shared_ptr<const Completion> Sender::send(ByteSpan data, SendOptions option
   queued_bytes_ += data.size();
   unqueued_.push_back(message);
   open_.push_back(message);
-  if (open_.size() == 1) set_has_open_messages(true);
+  if (open_.size() == 1) {
+    ++context().busy_senders();
+    set_has_open_messages(true);
+  }
   return {message, &message->completion};
 }
 
@@ -226,7 +230,14 @@ void Sender::prepare_piece() {
 
 void Sender::encode(Piece& piece, OutgoingPiece& outgoing, TransportHeader& header) {
   Message& message = *piece.message;
-  policy_.plan(outgoing, situation(), message.data.size(), context().load());
+  if (piece.message_bytes >= SendPolicy::kMinLargeBytes)
+    context().record_load(has_backlog(policy_.link().latest()));
+  const SendPolicy::Load load{
+      .threads = context().workers().parallelism(),
+      .busy_senders = context().busy_senders(),
+      .is_overloaded = context().is_overloaded(),
+  };
+  policy_.plan(outgoing, situation(), message.data.size(), load);
   EncodedPiece encoded;
   {
     const Unlocked unlocked(mutex_);
@@ -406,7 +417,10 @@ bool Sender::complete_messages() {
     count_event();
   }
   if (open_.size() == before) return false;
-  if (open_.empty()) set_has_open_messages(false);
+  if (open_.empty()) {
+    --context().busy_senders();
+    set_has_open_messages(false);
+  }
   return true;
 }
 

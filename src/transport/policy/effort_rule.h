@@ -14,7 +14,7 @@ class EffortRule {
   struct Conditions {
     double wait_s_per_byte = 0;       ///< WaitMeter::seconds_per_byte()
     double slow_wait_s_per_byte = 0;  ///< WaitMeter::slow_link_seconds_per_byte()
-    double link_s_per_byte = 0;       ///< LinkEstimate::seconds_per_byte()
+    double link_s_per_byte = 0;       ///< of all connections together
     double threads = 1;               ///< that can code at the same time
     bool is_cpu_bound = false;        ///< One of the two ends has no CPU time left.
   };

@@ -132,16 +132,15 @@ std::uint8_t SendPolicy::piece_shift(std::size_t message_bytes) const {
 }
 
 void SendPolicy::plan(OutgoingPiece& piece, const Situation& now, std::size_t message_bytes,
-                      const CpuLoad& load) {
-  if (piece.data.size() >= kMinLargeBytes)
-    load_meter_.record(now.time_s, load, has_backlog(link_.latest()));
+                      const Load& load) {
   // Each thread needs a piece of its own.
   const std::size_t waiting_bytes = std::max(message_bytes, unwritten_bytes_);
   const std::size_t pieces = piece.data.empty() ? 1 : waiting_bytes / piece.data.size();
   EffortRule::Conditions conditions{
-      .link_s_per_byte = link_.seconds_per_byte(),
+      // The threads serve all connections, and each of those measures only its share of the link.
+      .link_s_per_byte = link_.seconds_per_byte() / std::max(load.busy_senders, 1),
       .threads = std::min(load.threads, static_cast<double>(pieces)),
-      .is_cpu_bound = load_meter_.is_overloaded(),
+      .is_cpu_bound = load.is_overloaded,
   };
   if (const double threads = receiver_.report.overloaded_threads; threads > 0) {
     conditions.threads = std::min(conditions.threads, threads);

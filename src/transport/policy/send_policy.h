@@ -11,7 +11,6 @@
 // seconds.
 #pragma once
 
-#include "transport/link/load_meter.h"
 #include "transport/link/wait_meter.h"
 #include "transport/policy/effort_rule.h"
 #include "transport/policy/known_peers.h"
@@ -34,6 +33,13 @@ class SendPolicy {
     regular,   ///< Pieces are being sent.
     backlog,   ///< The history needs to know what lies ahead of a reply.
     receiver,  ///< The sender is waiting, and wants to know whether the receiver still reads.
+  };
+
+  /// Describes this process.
+  struct Load {
+    double threads = 1;  ///< that can work at once
+    int busy_senders = 1;
+    bool is_overloaded = false;
   };
 
   struct ReceiverReport {
@@ -78,7 +84,7 @@ class SendPolicy {
   std::uint8_t piece_shift(std::size_t message_bytes) const;
   /// Chooses the coders of a piece, and its use of the history unless it has an obstacle already.
   void plan(OutgoingPiece& piece, const Situation& now, std::size_t message_bytes,
-            const CpuLoad& load);
+            const Load& load);
 
   Sampling sampling_before_piece(double time_s, const OutgoingPiece& piece) const;
   Sampling sampling_before_write(double time_s) const;
@@ -105,6 +111,7 @@ class SendPolicy {
 
   /// The bytes of open messages, before coding, that the sockets do not have yet.
   std::size_t unwritten_bytes() const noexcept { return unwritten_bytes_; }
+  const LinkEstimate& link() const noexcept { return link_; }
   KnownPeers::Peer knowledge() const { return {.link = link_, .credit_s = waiting_.credit_s()}; }
 
  private:
@@ -131,7 +138,6 @@ class SendPolicy {
   /// It is null if no decision depends on it.
   std::shared_ptr<WaitMeter> wait_meter_;
   WaitMeter::Mark wait_mark_;
-  LoadMeter load_meter_;
   ReceiverState receiver_;
 
   std::size_t unwritten_bytes_ = 0;

@@ -109,25 +109,26 @@ TEST(EffortRule, WithoutCpuTimeLeftCodingHasToOutrunTheLink) {
   EXPECT_EQ(codec.coded_gradients(full_link(10)), 640);
 }
 
-TEST(LoadMeter, AReceiverIsOverloadedIfItIsBusyAndFindsPiecesWaiting) {
+TEST(LoadMeter, AProcessIsOverloadedFromWhenItIsBusyWithoutWaitsUntilItIsHalfIdle) {
   LoadMeter meter;
   double time_s = 0;
   double work_s = 0;
-  int changes = 0;
   const auto is_overloaded = [&](double busy_share, unsigned awaited_pieces, double pause_s = 0) {
     time_s += pause_s;
     for (unsigned i = 0; i < LoadMeter::kPiecesPerPeriod; ++i) {
       time_s += 2e-4;
       work_s += 4 * 2e-4 * busy_share;
-      changes += meter.record(time_s, {.work_s = work_s, .threads = 4}, i < awaited_pieces) ? 1 : 0;
+      meter.record(
+          {.time_s = time_s, .work_s = work_s, .threads = 4, .has_waited = i < awaited_pieces});
     }
     return meter.is_overloaded();
   };
   EXPECT_FALSE(is_overloaded(0.75, 0));
+  EXPECT_FALSE(is_overloaded(1, 16));
   EXPECT_TRUE(is_overloaded(0.85, 15));
   EXPECT_TRUE(is_overloaded(0.85, 0, 10));
-  EXPECT_FALSE(is_overloaded(1, 16));
-  EXPECT_EQ(changes, 2);
+  EXPECT_TRUE(is_overloaded(0.55, 32));
+  EXPECT_FALSE(is_overloaded(0.45, 0));
 }
 
 }  // namespace

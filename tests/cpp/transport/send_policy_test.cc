@@ -44,7 +44,7 @@ class BusyPolicy {
   Obstacle obstacle(Obstacle given = Obstacle::none) {
     OutgoingPiece piece;
     piece.obstacle = given;
-    policy_.plan(piece, at(0), kMessageBytes, CpuLoad());
+    policy_.plan(piece, at(0), kMessageBytes, SendPolicy::Load());
     return piece.obstacle;
   }
 
