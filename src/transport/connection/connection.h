@@ -87,6 +87,8 @@ class Connection : private WorkerPool::Task {
   /// Precedes long work. The pool continues this connection if it has more, or else the others.
   /// It releases the mutex meanwhile, as hand_over() does.
   void request_help(bool has_more) GRADWIRE_REQUIRES(mutex_);
+  /// The role in which progress() would now do a step.
+  Role role_of_owner() const noexcept;
   /// Whether a thread in this role leaves so many bytes to the pool.
   bool hands_over(Role role, std::size_t bytes) const noexcept;
   /// Wakes a worker for each of so many steps that can run at once.
@@ -101,7 +103,6 @@ class Connection : private WorkerPool::Task {
 
  private:
   bool step_as(Role role) noexcept;
-  Role role_of_owner() const noexcept;
   void record_failure(ErrorKind kind, const char* cause) GRADWIRE_REQUIRES(mutex_);
 
   std::shared_ptr<Context> context_;

@@ -72,31 +72,49 @@ bool Receiver::watch_sockets(Poller& poller) {
   return false;
 }
 
-Socket::Set Receiver::poll_lanes() {
+bool Receiver::has_input(const Lane& lane) const {
+  // A piece that has waited for its receive may be empty, and then no byte announces it.
+  const bool has_waited = lane.piece && !lane.piece->is_placed;
+  return (lane.may_have_bytes || has_waited || !lane.unread.empty()) && is_readable(lane);
+}
+
+std::size_t Receiver::lanes_with_input() const {
+  std::size_t count = 0;
+  for (const auto& lane : lanes_) count += has_input(*lane) ? 1 : 0;
+  return count;
+}
+
+void Receiver::poll_lanes() {
   std::array<const Socket*, kMaxSockets> sockets{};
   std::size_t count = 0;
   for (std::size_t i = 0; i < lanes_.size(); ++i) {
-    if (!is_readable(*lanes_[i])) continue;
+    if (!is_readable(*lanes_[i]) || has_input(*lanes_[i])) continue;
     sockets[i] = &lanes_[i]->socket;
     count = i + 1;
   }
-  if (count == 0) return {};
-  const Unlocked unlocked(mutex_);
-  return Socket::ready(std::span(sockets).first(count), Socket::Direction::read);
+  if (count == 0) return;
+  Socket::Set ready;
+  {
+    const Unlocked unlocked(mutex_);
+    ready = Socket::ready(std::span(sockets).first(count), Socket::Direction::read);
+  }
+  for (std::size_t i = 0; i < count; ++i) lanes_[i]->may_have_bytes |= ready[i];
 }
 
 bool Receiver::advance(Role role) {
   const std::size_t count = lanes_.size();
-  // A single socket is simply read, unless a worker would have to wake up for that.
-  const bool polls = count != 1 || (role == Role::dispatcher && lanes_.front()->piece);
-  const Socket::Set ready = polls ? poll_lanes() : 1;
+  // A single socket is simply read, unless a worker would have to wake up for that. Polling many
+  // takes long, so a worker first uses what is known.
+  if (count == 1 && (role == Role::worker || !lanes_.front()->piece)) {
+    lanes_.front()->may_have_bytes = true;
+  } else if (role == Role::dispatcher || lanes_with_input() == 0) {
+    poll_lanes();
+  }
   std::size_t large_pieces = 0;
   bool has_advanced = resume_parked_piece();
   for (std::size_t i = 0; i < count; ++i) {
     Lane& lane = *lanes_[i];
-    // A piece that has waited for its receive may be empty, and then no byte announces it.
-    const bool has_waited = lane.piece && !lane.piece->is_placed;
-    if ((!ready[i] && !has_waited && lane.unread.empty()) || !is_readable(lane)) continue;
+    if (!has_input(lane)) continue;
     if (!lane.piece) has_advanced |= read_header_from(lane);
     if (!lane.piece || is_blocked(lane)) continue;
     if (hands_over(role, lane.piece->header.message_bytes)) {
@@ -216,6 +234,7 @@ std::size_t Receiver::read_bytes(Lane& lane, std::span<std::uint8_t> out) {
     result = lane.socket.read(out, lane.read_ahead);
   }
   lane.is_busy = false;
+  lane.may_have_bytes = result.bytes == out.size() + lane.read_ahead.size();
   const std::size_t filled = std::min(result.bytes, out.size());
   lane.unread = ByteSpan(lane.read_ahead).first(result.bytes - filled);
   // A stream may end anywhere, while other sockets still deliver messages whose sends were done.
@@ -312,7 +331,12 @@ void Receiver::deliver(Piece piece) {
   const std::uint64_t number = complete_messages_ + position_of(header);
   const bool expects_more = message.missing_pieces > 1 || messages_.size() > 1;
   ++pieces_in_delivery_;
-  if (piece_bytes(header) >= kMinSharedBytes) request_help(expects_more);
+  if (hands_over(role_of_owner(), header.message_bytes)) {
+    // The dispatcher will see what arrives later. A socket may hold several pieces already.
+    if (lanes_with_input() > 0) hand_over(2);
+  } else if (piece_bytes(header) >= kMinSharedBytes) {
+    request_help(expects_more);
+  }
   bool is_restored = false;
   std::vector<LostSegment> losses;
   {

@@ -91,8 +91,9 @@ class Receiver : public Connection {
     std::array<std::uint8_t, 1024> read_ahead{};
     ByteSpan unread;  ///< lies in `read_ahead`
     std::size_t read_threshold = 1;
-    bool is_busy = false;  ///< a thread is reading from it
-    int ending = 0;        ///< the IoResult::error that has ended the stream
+    bool may_have_bytes = false;  ///< poll() has said so, and no read has emptied the socket since
+    bool is_busy = false;         ///< a thread is reading from it
+    int ending = 0;               ///< the IoResult::error that has ended the stream
   };
 
   PieceState state_of(const TransportHeader& header) const GRADWIRE_REQUIRES(mutex_);
@@ -101,7 +102,9 @@ class Receiver : public Connection {
   bool is_blocked(const Lane& lane) const GRADWIRE_REQUIRES(mutex_);
   bool is_readable(const Lane& lane) const GRADWIRE_REQUIRES(mutex_);
 
-  Socket::Set poll_lanes() GRADWIRE_REQUIRES(mutex_);
+  bool has_input(const Lane& lane) const GRADWIRE_REQUIRES(mutex_);
+  std::size_t lanes_with_input() const GRADWIRE_REQUIRES(mutex_);
+  void poll_lanes() GRADWIRE_REQUIRES(mutex_);
   bool read_header_from(Lane& lane) GRADWIRE_REQUIRES(mutex_);
   bool read_payload_from(Lane& lane) GRADWIRE_REQUIRES(mutex_);
   std::size_t read_bytes(Lane& lane, std::span<std::uint8_t> out) GRADWIRE_REQUIRES(mutex_);

@@ -156,7 +156,7 @@ bool Sender::advance(Role role) {
   if (hands_over(role, policy_.unwritten_bytes())) {
     // The sockets of a stalled receiver are filled beyond what poll() reports, which takes a write.
     if (policy_.is_receiver_stalled() && write_pieces()) return true;
-    const std::size_t writes = possible_writes();
+    const std::size_t writes = writable_lanes().count();
     hand_over(writes + preparable_pieces());
   } else if (prepare_and_write()) {
     return true;
@@ -220,7 +220,9 @@ void Sender::prepare_piece() {
       .is_repeat = piece.is_repeat,
       .obstacle = control_ ? control_->obstacle() : Obstacle::peer_has_no_history,
   };
-  if (piece.message_bytes >= SendPolicy::kMinLargeBytes) request_help(can_prepare());
+  const bool is_dispatched = hands_over(role_of_owner(), policy_.unwritten_bytes());
+  if (piece.message_bytes >= SendPolicy::kMinLargeBytes && !is_dispatched)
+    request_help(can_prepare());
   sample_link(policy_.sampling_before_piece(now_s(), outgoing));
   if (encoder_) encode(piece, outgoing, header);
   header.payload_bytes = static_cast<std::uint32_t>(piece.payload.size());
@@ -284,26 +286,38 @@ bool Sender::has_work_for(std::size_t lane) const {
          unqueued_.front() != next.message;
 }
 
-// Returns the lanes that have both work and space for it.
-Socket::Set Sender::poll_lanes() {
+// Returns a lane with space for each piece that could be written, as far as there are any.
+Socket::Set Sender::writable_lanes() {
   if (!queue_.empty()) sample_link(policy_.sampling_before_write(now_s()));
-  std::array<const Socket*, kMaxSockets> sockets{};
-  std::size_t count = 0;
+  auto pieces = static_cast<std::size_t>(std::ranges::find(queue_, false, &Piece::is_prepared) -
+                                         queue_.begin());
+  // Polling many sockets takes long, and those whose turn it is usually have space.
+  Socket::Set ready = poll_lanes(pieces);
+  if (ready.any() || pieces == 0 || pieces >= lanes_.size()) return ready;
+  ready = poll_lanes(lanes_.size());
   for (std::size_t i = 0; i < lanes_.size(); ++i) {
-    if (!has_work_for(i)) continue;
-    sockets[i] = &lanes_[i]->socket;
-    count = i + 1;
+    const std::size_t lane = (next_lane_ + i) % lanes_.size();
+    if (!ready[lane] || lanes_[lane]->piece) continue;
+    ready[lane] = pieces > 0;
+    if (pieces > 0) --pieces;
   }
-  if (count == 0) return {};
-  const Unlocked unlocked(mutex_);
-  return Socket::ready(std::span(sockets).first(count), Socket::Direction::write);
+  return ready;
 }
 
-std::size_t Sender::possible_writes() {
-  const Socket::Set ready = poll_lanes();
-  auto pieces = std::ranges::find(queue_, false, &Piece::is_prepared) - queue_.begin();
-  for (std::size_t i = 0; i < lanes_.size(); ++i) pieces += ready[i] && lanes_[i]->piece ? 1 : 0;
-  return std::min(ready.count(), static_cast<std::size_t>(pieces));
+// Polls the lanes that are in the middle of a piece, and the next few of the others.
+Socket::Set Sender::poll_lanes(std::size_t max_free_lanes) {
+  const std::size_t count = lanes_.size();
+  std::array<const Socket*, kMaxSockets> sockets{};
+  bool has_any = false;
+  for (std::size_t i = 0, free_lanes = 0; i < count; ++i) {
+    const std::size_t lane = (next_lane_ + i) % count;
+    if (!has_work_for(lane) || (!lanes_[lane]->piece && ++free_lanes > max_free_lanes)) continue;
+    sockets[lane] = &lanes_[lane]->socket;
+    has_any = true;
+  }
+  if (!has_any) return {};
+  const Unlocked unlocked(mutex_);
+  return Socket::ready(std::span(sockets).first(count), Socket::Direction::write);
 }
 
 bool Sender::write_pieces() {
@@ -316,7 +330,7 @@ bool Sender::write_pieces() {
     }
     return has_written;
   }
-  Socket::Set ready = poll_lanes();
+  Socket::Set ready = writable_lanes();
   // A socket counts as full when a third of its buffer is still free. NCCL would fill that too,
   // which matters if it is the only one in use, or if the receiver has stalled.
   if (policy_.sockets_in_use() == 1 && !policy_.lacks_sockets()) ready.set(0);

@@ -110,8 +110,8 @@ class Sender final : public Connection {
       GRADWIRE_REQUIRES(mutex_);
 
   bool has_work_for(std::size_t lane) const GRADWIRE_REQUIRES(mutex_);
-  Socket::Set poll_lanes() GRADWIRE_REQUIRES(mutex_);
-  std::size_t possible_writes() GRADWIRE_REQUIRES(mutex_);
+  Socket::Set writable_lanes() GRADWIRE_REQUIRES(mutex_);
+  Socket::Set poll_lanes(std::size_t max_free_lanes) GRADWIRE_REQUIRES(mutex_);
   bool write_pieces() GRADWIRE_REQUIRES(mutex_);
   std::unique_ptr<Piece> take_pieces() GRADWIRE_REQUIRES(mutex_);
   bool write_to(Lane& lane) GRADWIRE_REQUIRES(mutex_);
