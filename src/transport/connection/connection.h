@@ -8,7 +8,7 @@
 //
 // While its owner codes a piece, no connection gets a new message or completes one. So where cores
 // are idle, progress() hands large messages over: it only finds out what can be done, and wakes as
-// many workers. They never wait for a socket, and sleep as soon as they run out of work.
+// many workers. They never wait for a socket, and sleep when they have run out of work.
 #pragma once
 
 #include <atomic>

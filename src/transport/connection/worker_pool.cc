@@ -16,6 +16,9 @@ namespace {
 constexpr std::chrono::milliseconds kLoadInterval{100};
 /// A core counts as spare if other threads use no more than this share of it.
 constexpr double kToleratedLoad = 0.25;
+/// A thread that has run out of work looks for more for twice as long as its last step took, but no
+/// longer than this.
+constexpr std::chrono::nanoseconds kMaxSearchTime = std::chrono::microseconds(100);
 /// A single worker would only replace the caller, and add the time to wake up.
 constexpr unsigned kMinCoresToTakeOver = 2;
 
@@ -166,11 +169,15 @@ void WorkerPool::update_capacity() {
 void WorkerPool::work(Worker& self) {
   const Lock lock(mutex_);
   --waking_;
+  std::chrono::steady_clock::time_point awake_until;
   while (!is_stopping_) {
     if (std::exchange(should_measure_, false)) {
       measure();
     } else if (!queue_.empty() && working_ < max_working_) {
-      run_next_task();
+      if (const std::chrono::nanoseconds time = run_next_task(); time.count() > 0)
+        awake_until = std::chrono::steady_clock::now() + std::min(2 * time, kMaxSearchTime);
+    } else if (should_search() && std::chrono::steady_clock::now() < awake_until) {
+      search();
     } else {
       update_capacity();
       self.is_asleep = true;
@@ -181,7 +188,18 @@ void WorkerPool::work(Worker& self) {
   }
 }
 
-void WorkerPool::run_next_task() {
+// With fewer threads than busy connections, the owner has to work too and wakes nobody meanwhile.
+bool WorkerPool::should_search() const {
+  return spare_ > 0 && working_ < max_working_ && max_working_ <= pending_.size();
+}
+
+void WorkerPool::search() {
+  for (Task* const task : pending_) enqueue(*task, 1);
+  const Unlocked unlocked(mutex_);
+  std::this_thread::yield();
+}
+
+std::chrono::nanoseconds WorkerPool::run_next_task() {
   Task& task = *queue_.front();
   queue_.pop_front();
   ++task.running_;
@@ -189,19 +207,21 @@ void WorkerPool::run_next_task() {
   if (--task.requests_ > 0) queue_.push_back(&task);
   ++working_;
   bool had_work = false;
-  std::chrono::duration<double> time{};
+  std::chrono::nanoseconds time{};
   {
     const Unlocked unlocked(mutex_);
     const auto start = std::chrono::steady_clock::now();
     had_work = task.step();
-    time = std::chrono::steady_clock::now() - start;
+    if (had_work) time = std::chrono::steady_clock::now() - start;
   }
   --working_;
   if (had_work) {
-    work_s_.store(work_s() + time.count(), std::memory_order_relaxed);
+    work_s_.store(work_s() + std::chrono::duration<double>(time).count(),
+                  std::memory_order_relaxed);
     enqueue(task, 1);
   }
   if (--task.running_ == 0) has_left_task_.notify_all();
+  return time;
 }
 
 void WorkerPool::measure() {

@@ -93,7 +93,10 @@ class WorkerPool {
   bool add_thread() GRADWIRE_REQUIRES(mutex_);
   void update_capacity() GRADWIRE_REQUIRES(mutex_);
   void work(Worker& self);
-  void run_next_task() GRADWIRE_REQUIRES(mutex_);
+  bool should_search() const GRADWIRE_REQUIRES(mutex_);
+  void search() GRADWIRE_REQUIRES(mutex_);
+  /// Returns the time of the step, or 0 if it has found no work.
+  std::chrono::nanoseconds run_next_task() GRADWIRE_REQUIRES(mutex_);
   void measure() GRADWIRE_REQUIRES(mutex_);
 
   Limits limits_;
