@@ -18,7 +18,7 @@ constexpr std::array kCodingReasonNames{
 };
 constexpr std::array kSocketReasonNames{
     "minimum", "maximum", "speeding_up",     "little_data", "full_link",
-    "trial",   "no_gain", "few_descriptors", "refused",
+    "trial",   "no_gain", "few_descriptors", "refused",     "flow_limit",
 };
 constexpr std::array kLimitNames{"node", "cgroup", "slurm", "numa", "address_space"};
 

@@ -44,10 +44,12 @@ bool Sender::connect_first_socket() {
   std::optional<GreetedSocket> greeted = dialer_.poll_first();
   if (!greeted) return false;
   set_peer(std::move(greeted->peer));
-  policy_.on_connected(greeted->socket.state().min_round_trip_s, greeted->max_sockets);
+  // A receiver that awaits a control socket goes on listening, and takes any number of others too.
+  const bool has_history = greeted->sender_id != 0 && wants_history(encoder_.get(), options());
+  policy_.on_connected(greeted->socket.state().min_round_trip_s,
+                       has_history ? options().max_sockets : greeted->max_sockets);
   add_lane(std::move(greeted->socket));
-  if (greeted->sender_id != 0 && wants_history(encoder_.get(), options()))
-    start_history(greeted->sender_id);
+  if (has_history) start_history(greeted->sender_id);
   return true;
 }
 

@@ -5,6 +5,8 @@
 #include <functional>
 #include <utility>
 
+#include "transport/options.h"
+
 namespace gradwire::transport {
 namespace {
 
@@ -18,11 +20,20 @@ constexpr double kRefutingFactor = 1.5;
 /// This is several times what a token bucket usually holds.
 constexpr double kWindowBytes = 2e6;
 /// The kernel counts busy time in ticks, so a rate needs several of them, or very many bytes.
-constexpr double kTickSeconds = 4e-3, kMinBusySeconds = 4 * kTickSeconds, kMaxBusyBytes = 32e6;
+constexpr double kTickSeconds = 4e-3, kMinBusySeconds = 4 * kTickSeconds, kMaxBusyBytes = 16e6;
 /// So many bytes between two samples have formed a backlog, even if neither sample has seen it.
 constexpr double kBurstBytes = 5e5;
 /// The host's queue is full once it holds this many bytes, and enough for this time.
 constexpr double kMinFullBytes = 4e5, kFullSeconds = 5e-3;
+
+/// A flow that is paced builds no queue, so TCP may never leave its slow start. On a short path,
+/// its window has long stopped being the limit after a few megabytes.
+bool has_met_limit(const LinkSample& sample) {
+  const double round_trip_s = sample.first_socket.min_round_trip_s;
+  const bool is_short = round_trip_s > 0 && round_trip_s < kLongRoundTripSeconds;
+  return sample.is_link_full ||
+         (is_short && has_backlog(sample) && acknowledged_bytes(sample) > 2 * kWindowBytes);
+}
 
 }  // namespace
 
@@ -33,6 +44,7 @@ void LinkEstimate::record(const LinkSample& sample) {
     measure_one_socket(sample);
   }
   latest_ = sample;
+  if (sample.sockets > 1 && is_measured()) latest_.max_bytes_per_s = bytes_per_s_;
   unsampled_bytes_ = 0;
   if (sample.send_buffer_bytes > 0) send_buffer_bytes_ = sample.send_buffer_bytes;
 }
@@ -45,7 +57,7 @@ void LinkEstimate::restart() noexcept {
 
 void LinkEstimate::measure_several_sockets(const LinkSample& sample) {
   const double bytes = acknowledged_bytes(sample) - acknowledged_bytes(latest_);
-  if (!sample.is_link_full || (!has_backlog(sample) && bytes < kBurstBytes)) return;
+  if (!has_met_limit(sample) || (!has_backlog(sample) && bytes < kBurstBytes)) return;
   // After a burst has left, its socket stays busy until the last acknowledgment arrives.
   const double idle_s = has_backlog(sample) ? 0 : sample.first_socket.min_round_trip_s;
   busy_.bytes += bytes;
@@ -61,7 +73,7 @@ void LinkEstimate::measure_one_socket(const LinkSample& sample) {
   acknowledged_bytes_ = acknowledged_bytes(sample);
   const double elapsed_s = sample.time_s - std::exchange(time_s_, sample.time_s);
   check_throughput(sample.time_s, delivered_bytes);
-  if (!sample.is_link_full) return;
+  if (!has_met_limit(sample)) return;
   // The kernel's rate includes the time in which a receiver has stopped reading. If the first
   // samples are of that kind, the bytes that have been delivered since show that they are too low.
   const bool is_refuted = is_measured() && samples_ < recent_.size() &&
@@ -95,8 +107,11 @@ void LinkEstimate::check_throughput(double time_s, double delivered_bytes) {
 }
 
 double LinkEstimate::seconds_per_byte() const {
-  if (!is_measured()) return kMinSecondsPerByte;
-  return std::max(std::exp2(-age_s_ / kDoublingSeconds) / bytes_per_s_, kMinSecondsPerByte);
+  return std::max(link_seconds_per_byte(), kMinSecondsPerByte);
+}
+
+double LinkEstimate::link_seconds_per_byte() const {
+  return is_measured() ? std::exp2(-age_s_ / kDoublingSeconds) / bytes_per_s_ : kMinSecondsPerByte;
 }
 
 bool LinkEstimate::may_be_full() const {

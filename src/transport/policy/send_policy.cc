@@ -18,6 +18,8 @@ constexpr std::size_t kMaxUnsampledBytes = std::size_t{64} << 10U;
 /// socket on a short path. A slow socket therefore cannot collect pieces that others could send.
 constexpr std::size_t kUnsentBytes = std::size_t{512} << 10U;
 constexpr std::size_t kMinUnsentBytesPerSocket = std::size_t{32} << 10U;
+/// Further sockets cost CPU time, so a short path gets them only with this many threads.
+constexpr double kMinThreadsForSockets = 3;
 /// A receiver has stalled if it takes nothing for this time and two round trips.
 constexpr double kStallSeconds = 4e-3;
 /// A sender that awaits a reply looks this often whether the link is still busy.
@@ -73,7 +75,8 @@ void SendPolicy::on_sample(const Situation& now, const LinkSample& sample, Sampl
   if (reason == Sampling::receiver) check_receiver(now, sample);
   if (reason != Sampling::regular) return;
   regular_sample_s_ = sample.time_s;
-  if (wait_meter_) wait_meter_->record(sample, wait_mark_);
+  if (wait_meter_) wait_meter_->record(link_.latest(), wait_mark_);
+  if (has_spare_threads_ && !is_long_path()) socket_count_.check_flow_limit(link_);
 }
 
 void SendPolicy::check_receiver(const Situation& now, const LinkSample& sample) {
@@ -138,7 +141,7 @@ void SendPolicy::plan(OutgoingPiece& piece, const Situation& now, std::size_t me
   const std::size_t pieces = piece.data.empty() ? 1 : waiting_bytes / piece.data.size();
   EffortRule::Conditions conditions{
       // The threads serve all connections, and each of those measures only its share of the link.
-      .link_s_per_byte = link_.seconds_per_byte() / std::max(load.busy_senders, 1),
+      .link_s_per_byte = link_.link_seconds_per_byte() / std::max(load.busy_senders, 1),
       .threads = std::min(load.threads, static_cast<double>(pieces)),
       .is_cpu_bound = load.is_overloaded,
   };
@@ -152,6 +155,7 @@ void SendPolicy::plan(OutgoingPiece& piece, const Situation& now, std::size_t me
     conditions.wait_s_per_byte = std::max(wait, receiver_.report.arrival_s_per_byte);
     conditions.slow_wait_s_per_byte = wait_meter_->slow_link_seconds_per_byte();
   }
+  has_spare_threads_ = load.threads >= kMinThreadsForSockets && !conditions.is_cpu_bound;
   effort_.plan(piece, conditions);
 
   if (piece.obstacle != Obstacle::none) return;

@@ -146,6 +146,7 @@ class SendPolicy {
   bool is_backed_up_ = false;
   std::size_t open_sockets_ = 1, sockets_in_use_ = 1;
   bool is_dialing_ = false;
+  bool has_spare_threads_ = false;
 
   LoneMessages lone_messages_;
   EffortRule effort_;

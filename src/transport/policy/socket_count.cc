@@ -22,6 +22,11 @@ constexpr unsigned kPeriodsToConfirm = 3;
 /// After a failed trial, the next one waits until throughput has fallen to this share.
 constexpr double kWorseLink = 0.7;
 constexpr unsigned kMaxPause = 256;
+/// This is two thirds of the lowest usual limit of a flow.
+constexpr double kMinLimitedBytesPerSecond = 420e6;
+/// A host's queue holds more than one packet if its own card is the bottleneck.
+constexpr std::size_t kPacketBytes = 70'000;
+constexpr unsigned kLimitedSamples = 8;
 
 }  // namespace
 
@@ -51,6 +56,20 @@ void SocketCount::record(double time_s, std::size_t bytes, const TcpState& state
   if (period_.seconds < (is_warm_ ? length : length / 2)) return;
   const Period period = std::exchange(period_, {});
   if (std::exchange(is_warm_, true)) judge(period);
+}
+
+void SocketCount::check_flow_limit(const LinkEstimate& link) {
+  const LinkSample& sample = link.latest();
+  if (settled_ >= max_ || sample.sockets < settled_ || !has_backlog(sample)) return;
+  const bool is_fast =
+      link.is_measured() && settled_ * kMinLimitedBytesPerSecond * link.seconds_per_byte() <= 1;
+  if (!is_fast || sample.device_queue_bytes > kPacketBytes) {
+    limited_samples_ -= std::min(limited_samples_, 1U);
+  } else if (++limited_samples_ == kLimitedSamples) {
+    limited_samples_ = 0;
+    settled_ = wanted_ = std::min(kGrowth * settled_, max_);
+    reason_ = SocketReason::flow_limit;
+  }
 }
 
 void SocketCount::judge(const Period& period) {

@@ -4,12 +4,16 @@
 // although the round trip reveals no queue at the link. Only then does the sender try more of them,
 // and it keeps them only if the measured throughput rises. After a failed trial it
 // tries again only if the link gets clearly slower, or after a long time.
+//
+// On a short path, throughput depends too much on the job for such trials. Clouds limit each flow
+// there to 5 or 10 Gbit/s, so sockets are added where they are about that fast and data still
+// waits.
 #pragma once
 
 #include <array>
 #include <cstdint>
 
-#include "transport/sockets/tcp_state.h"
+#include "transport/link/link_estimate.h"
 
 namespace gradwire::transport {
 
@@ -22,7 +26,8 @@ enum class SocketReason : std::uint8_t {
   trial,
   no_gain,  ///< The last trial has failed.
   few_descriptors,
-  refused,  ///< A further socket could not connect.
+  refused,     ///< A further socket could not connect.
+  flow_limit,  ///< Fewer sockets on this short path seemed to be limited one by one.
 };
 
 struct SocketDecision {
@@ -45,6 +50,8 @@ class SocketCount {
   void resume(double time_s) { last_record_s_ = time_s; }
   /// Records that the sockets have accepted `bytes` more, and the state of one of them.
   void record(double time_s, std::size_t bytes, const TcpState& state);
+  /// Takes the estimate after each regular sample of a short path.
+  void check_flow_limit(const LinkEstimate& link);
 
  private:
   /// Sums over one measurement.
@@ -73,6 +80,7 @@ class SocketCount {
   unsigned pause_ = 1;  ///< the fewest periods between a failed trial and the next
   unsigned trial_periods_ = 0;
   unsigned periods_since_failure_ = 0;
+  unsigned limited_samples_ = 0;  ///< Each sample of another kind cancels one of them.
   Period period_;
   double last_record_s_ = 0;
 };

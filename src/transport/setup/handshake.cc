@@ -31,7 +31,7 @@ std::string identify(const Greeting& greeting, const Address& address, const Opt
   return peer;
 }
 
-/// On a short path the count never grows, which lets the receiver close its listener.
+/// On a short path the count grows only with a history, so other receivers close their listeners.
 unsigned max_sockets_for(const Socket& socket, const Options& options) {
   const bool is_long = socket.state().min_round_trip_s >= kLongRoundTripSeconds;
   return is_long ? options.max_sockets : options.min_sockets;

@@ -101,10 +101,15 @@ class StripedLink {
 TEST(LinkEstimate, FollowsTheLinkWithSeveralSockets) {
   for (const std::size_t sockets : {2, 4, 16}) {
     StripedLink striped(sockets);
-    for (const double rate : {125e6, 1250e6, 12.5e6, 312e6}) {
+    for (const double rate : {125e6, 950e6, 12.5e6, 312e6}) {
       striped.saturate(rate);
       EXPECT_NEAR(striped.bytes_per_s(), rate, 0.02 * rate);
+      EXPECT_DOUBLE_EQ(striped.link().latest().max_bytes_per_s, striped.bytes_per_s());
     }
+    // 16 MB then take three or four ticks, and the estimate follows the higher rates.
+    striped.saturate(1250e6);
+    EXPECT_GE(striped.bytes_per_s(), 1250e6);
+    EXPECT_LE(striped.bytes_per_s(), 1250e6 * 4 / 3);
     striped.saturate(1e10);
     EXPECT_EQ(striped.link().seconds_per_byte(), LinkEstimate::kMinSecondsPerByte);
   }
@@ -125,6 +130,18 @@ TEST(LinkEstimate, ALateReceiverASlowSenderAndSlowStartDoNotLowerTheRateOfSevera
   striped.sample().is_link_full = false;
   striped.saturate(1e7);
   EXPECT_NEAR(striped.bytes_per_s(), 1e9, 2e7);
+}
+
+TEST(LinkEstimate, APacedFlowOnAShortPathIsMeasuredAlthoughItStaysInSlowStart) {
+  for (const double round_trip_s : {0.9e-3, 1e-3}) {
+    StripedLink striped(4);
+    striped.sample().is_link_full = false;
+    striped.sample().first_socket.min_round_trip_s = round_trip_s;
+    striped.saturate(3.9e6);
+    EXPECT_FALSE(striped.link().is_measured());
+    striped.saturate(3.9e6);
+    EXPECT_EQ(striped.link().is_measured(), round_trip_s < 1e-3);
+  }
 }
 
 TEST(LinkEstimate, TheHostsQueueIsFullWithAFewMillisecondsOfTheLink) {

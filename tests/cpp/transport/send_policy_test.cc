@@ -140,6 +140,37 @@ TEST(SendPolicy, TheKernelBuffersAsMuchAsForNcclWhereARankCouldGoOn) {
   EXPECT_EQ(policy->unsent_limit(true), 32U << 10U);
 }
 
+/// Returns the sockets that a connection wants after its one socket has had a backlog for 20 ms.
+unsigned sockets_behind_backlog(double bytes_per_s, std::size_t device_queue_bytes,
+                                const SendPolicy::Load& load,
+                                double round_trip_s = BusyPolicy::kShort) {
+  BusyPolicy policy(round_trip_s);
+  OutgoingPiece piece;
+  policy->plan(piece, BusyPolicy::at(0), BusyPolicy::kMessageBytes, load);
+  LinkSample sample{
+      .backlog_bytes = 500'000,
+      .device_queue_bytes = device_queue_bytes,
+      .max_bytes_per_s = bytes_per_s,
+      .is_link_full = true,
+      .sockets = 1,
+  };
+  for (int ms = 0; ms < 20; ++ms) {
+    sample.written_bytes += static_cast<std::uint64_t>(bytes_per_s / 1e3);
+    policy.sample(BusyPolicy::at(ms), Sampling::regular, sample);
+  }
+  return policy->socket_count().decision().count;
+}
+
+TEST(SendPolicy, AFastFlowThatIsLimitedOutsideTheHostGetsFurtherSocketsIfThreadsAreSpare) {
+  EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 3}), 4U);
+  EXPECT_EQ(sockets_behind_backlog(1900e6, 0, {.threads = 3}), 4U);
+  EXPECT_EQ(sockets_behind_backlog(410e6, 70'000, {.threads = 3}), 1U);
+  EXPECT_EQ(sockets_behind_backlog(430e6, 70'001, {.threads = 3}), 1U);
+  EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 2.9}), 1U);
+  EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 3, .is_overloaded = true}), 1U);
+  EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 3}, BusyPolicy::kLong), 1U);
+}
+
 TEST(SendPolicy, PiecesAreSmallerInSmallMessagesAndOnSlowStripedPaths) {
   EXPECT_EQ(BusyPolicy()->piece_shift(524'288), 18);
   EXPECT_EQ(BusyPolicy()->piece_shift(524'287), 17);
