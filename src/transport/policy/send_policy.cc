@@ -14,8 +14,8 @@ constexpr double kFastLinkBytesPerSecond = 200e6;
 /// A series of smaller pieces can fill a socket between two regular samples.
 constexpr std::size_t kUnsampledPieceBytes = std::size_t{128} << 10U;
 constexpr std::size_t kMaxUnsampledBytes = std::size_t{64} << 10U;
-/// A connection's sockets together hold about this many untransmitted bytes, unless it has a single
-/// socket on a short path. A slow socket therefore cannot collect pieces that others could send.
+/// On a long path, a connection's sockets together hold about this many untransmitted bytes.
+/// A slow socket therefore cannot collect pieces that others could send.
 constexpr std::size_t kUnsentBytes = std::size_t{512} << 10U;
 constexpr std::size_t kMinUnsentBytesPerSocket = std::size_t{32} << 10U;
 /// Further sockets cost CPU time, so a short path gets them only with this many threads.
@@ -220,7 +220,8 @@ std::size_t SendPolicy::unsent_limit(bool is_receiving) const {
   const bool only_sends = replaces_nccl_ && open_sockets_ == 1 && !is_receiving;
   if (receiver_.is_stalled || only_sends) return 0;
   if (is_long_path()) return std::max(kUnsentBytes / sockets_in_use_, kMinUnsentBytesPerSocket);
-  return open_sockets_ == 1 ? 0 : kUnsentBytes / 2;
+  // Sockets that strictly take turns deliver the messages of a ring in the order that it needs.
+  return open_sockets_ == 1 || replaces_nccl_ ? 0 : kUnsentBytes / 2;
 }
 
 }  // namespace gradwire::transport

@@ -132,8 +132,9 @@ TEST(SendPolicy, TheKernelBuffersAsMuchAsForNcclWhereARankCouldGoOn) {
   EXPECT_EQ(BusyPolicy(BusyPolicy::kLong)->unsent_limit(false), 0U);
   EXPECT_EQ(BusyPolicy(BusyPolicy::kLong, 1, false)->unsent_limit(false), 512U << 10U);
   EXPECT_EQ(BusyPolicy(BusyPolicy::kLong, 4)->unsent_limit(false), 128U << 10U);
-  BusyPolicy policy(BusyPolicy::kShort, 4);
-  EXPECT_EQ(policy->unsent_limit(true), 256U << 10U);
+  EXPECT_EQ(BusyPolicy(BusyPolicy::kShort, 4)->unsent_limit(true), 0U);
+  EXPECT_EQ(BusyPolicy(BusyPolicy::kShort, 4, false)->unsent_limit(true), 256U << 10U);
+  BusyPolicy policy(BusyPolicy::kLong, 4);
   policy.sample(BusyPolicy::at(5), Sampling::receiver);
   EXPECT_EQ(policy->unsent_limit(true), 0U);
   policy->on_sockets(3, true);
