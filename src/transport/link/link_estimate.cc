@@ -107,11 +107,8 @@ void LinkEstimate::check_throughput(double time_s, double delivered_bytes) {
 }
 
 double LinkEstimate::seconds_per_byte() const {
-  return std::max(link_seconds_per_byte(), kMinSecondsPerByte);
-}
-
-double LinkEstimate::link_seconds_per_byte() const {
-  return is_measured() ? std::exp2(-age_s_ / kDoublingSeconds) / bytes_per_s_ : kMinSecondsPerByte;
+  if (!is_measured()) return kMinSecondsPerByte;
+  return std::max(std::exp2(-age_s_ / kDoublingSeconds) / bytes_per_s_, kMinSecondsPerByte);
 }
 
 bool LinkEstimate::may_be_full() const {

@@ -33,10 +33,7 @@ class LinkEstimate {
   void restart() noexcept;
 
   bool is_measured() const noexcept { return bytes_per_s_ > 0; }
-  /// The time that it takes to send a byte, which is at least its CPU time.
   double seconds_per_byte() const;
-  /// The time of the link alone.
-  double link_seconds_per_byte() const;
 
   /// The estimate takes the place of the sum of several delivery rates in this sample.
   const LinkSample& latest() const noexcept { return latest_; }

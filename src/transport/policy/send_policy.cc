@@ -141,7 +141,7 @@ void SendPolicy::plan(OutgoingPiece& piece, const Situation& now, std::size_t me
   const std::size_t pieces = piece.data.empty() ? 1 : waiting_bytes / piece.data.size();
   EffortRule::Conditions conditions{
       // The threads serve all connections, and each of those measures only its share of the link.
-      .link_s_per_byte = link_.link_seconds_per_byte() / std::max(load.busy_senders, 1),
+      .link_s_per_byte = link_.seconds_per_byte() / std::max(load.busy_senders, 1),
       .threads = std::min(load.threads, static_cast<double>(pieces)),
       .is_cpu_bound = load.is_overloaded,
   };
