@@ -26,6 +26,8 @@ constexpr unsigned kMaxPause = 256;
 constexpr double kMinLimitedBytesPerSecond = 420e6;
 /// A host's queue holds more than one packet if its own card is the bottleneck.
 constexpr std::size_t kPacketBytes = 70'000;
+/// A longer delay shows a queue on the path, which further sockets would probably only share.
+constexpr double kQueueSeconds = 2.5e-4;
 constexpr unsigned kLimitedSamples = 8;
 
 }  // namespace
@@ -63,7 +65,8 @@ void SocketCount::check_flow_limit(const LinkEstimate& link) {
   if (settled_ >= max_ || sample.sockets < settled_ || !has_backlog(sample)) return;
   const bool is_fast =
       link.is_measured() && settled_ * kMinLimitedBytesPerSecond * link.seconds_per_byte() <= 1;
-  if (!is_fast || sample.device_queue_bytes > kPacketBytes) {
+  const bool has_queue = sample.device_queue_bytes > kPacketBytes || sample.delay_s > kQueueSeconds;
+  if (!is_fast || has_queue) {
     limited_samples_ -= std::min(limited_samples_, 1U);
   } else if (++limited_samples_ == kLimitedSamples) {
     limited_samples_ = 0;

@@ -144,7 +144,7 @@ TEST(SendPolicy, TheKernelBuffersAsMuchAsForNcclWhereARankCouldGoOn) {
 /// Returns the sockets that a connection wants after its one socket has had a backlog for 20 ms.
 unsigned sockets_behind_backlog(double bytes_per_s, std::size_t device_queue_bytes,
                                 const SendPolicy::Load& load,
-                                double round_trip_s = BusyPolicy::kShort) {
+                                double round_trip_s = BusyPolicy::kShort, double delay_s = 2.4e-4) {
   BusyPolicy policy(round_trip_s);
   OutgoingPiece piece;
   policy->plan(piece, BusyPolicy::at(0), BusyPolicy::kMessageBytes, load);
@@ -152,6 +152,7 @@ unsigned sockets_behind_backlog(double bytes_per_s, std::size_t device_queue_byt
       .backlog_bytes = 500'000,
       .device_queue_bytes = device_queue_bytes,
       .max_bytes_per_s = bytes_per_s,
+      .delay_s = delay_s,
       .is_link_full = true,
       .sockets = 1,
   };
@@ -162,7 +163,7 @@ unsigned sockets_behind_backlog(double bytes_per_s, std::size_t device_queue_byt
   return policy->socket_count().decision().count;
 }
 
-TEST(SendPolicy, AFastFlowThatIsLimitedOutsideTheHostGetsFurtherSocketsIfThreadsAreSpare) {
+TEST(SendPolicy, AFastFlowThatMeetsNoQueueGetsFurtherSocketsIfThreadsAreSpare) {
   EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 3}), 4U);
   EXPECT_EQ(sockets_behind_backlog(1900e6, 0, {.threads = 3}), 4U);
   EXPECT_EQ(sockets_behind_backlog(410e6, 70'000, {.threads = 3}), 1U);
@@ -170,6 +171,7 @@ TEST(SendPolicy, AFastFlowThatIsLimitedOutsideTheHostGetsFurtherSocketsIfThreads
   EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 2.9}), 1U);
   EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 3, .is_overloaded = true}), 1U);
   EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 3}, BusyPolicy::kLong), 1U);
+  EXPECT_EQ(sockets_behind_backlog(430e6, 0, {.threads = 3}, BusyPolicy::kShort, 2.6e-4), 1U);
 }
 
 TEST(SendPolicy, PiecesAreSmallerInSmallMessagesAndOnSlowStripedPaths) {
