@@ -154,7 +154,7 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
   gradwire_warnings(gradwire_simulator)
   add_test(NAME gradwire_simulator_quick COMMAND gradwire_simulator 0 2000 faults)
   add_test(NAME gradwire_simulator_time COMMAND gradwire_simulator 0 300 programs)
-  add_test(NAME gradwire_simulator_nodes COMMAND gradwire_simulator 10 14 nodes)
+  add_test(NAME gradwire_simulator_nodes COMMAND gradwire_simulator 0 24 nodes)
   # In this seed a root posts a later receive while it waits for a late peer.
   add_test(NAME gradwire_simulator_later_receive COMMAND gradwire_simulator 15637 1 programs)
   # In this seed a receiver stops reading while the link is first measured.
@@ -163,7 +163,7 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
   add_test(NAME gradwire_simulator_exit_with_credit COMMAND gradwire_simulator 4192 1 programs)
   add_test(NAME gradwire_simulator_slow COMMAND gradwire_simulator 2000 25000 faults)
   add_test(NAME gradwire_simulator_time_slow COMMAND gradwire_simulator 300 1200 programs)
-  add_test(NAME gradwire_simulator_nodes_slow COMMAND gradwire_simulator 0 120 nodes)
+  add_test(NAME gradwire_simulator_nodes_slow COMMAND gradwire_simulator 24 126 nodes)
   set_tests_properties(gradwire_simulator_slow gradwire_simulator_time_slow
                        gradwire_simulator_nodes_slow PROPERTIES LABELS slow TIMEOUT 1200)
 endif()

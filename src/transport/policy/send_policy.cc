@@ -139,10 +139,12 @@ void SendPolicy::plan(OutgoingPiece& piece, const Situation& now, std::size_t me
   // Each thread needs a piece of its own.
   const std::size_t waiting_bytes = std::max(message_bytes, unwritten_bytes_);
   const std::size_t pieces = piece.data.empty() ? 1 : waiting_bytes / piece.data.size();
+  // The threads serve all connections, and each of those has only a share of the pieces and the
+  // link.
+  const double senders = std::max(load.busy_senders, 1);
   EffortRule::Conditions conditions{
-      // The threads serve all connections, and each of those measures only its share of the link.
-      .link_s_per_byte = link_.seconds_per_byte() / std::max(load.busy_senders, 1),
-      .threads = std::min(load.threads, static_cast<double>(pieces)),
+      .link_s_per_byte = link_.seconds_per_byte() / senders,
+      .threads = std::min(load.threads, senders * static_cast<double>(pieces)),
       .is_cpu_bound = load.is_overloaded,
   };
   if (const double threads = receiver_.report.overloaded_threads; threads > 0) {
