@@ -63,7 +63,10 @@ void LinkEstimate::measure_several_sockets(const LinkSample& sample) {
   busy_.bytes += bytes;
   busy_.seconds += std::max(sample.busy_s - idle_s, 0.0);
   if (busy_.bytes < (busy_.seconds < kMinBusySeconds ? kMaxBusyBytes : kBurstBytes)) return;
-  add_rate(busy_.bytes / std::max(busy_.seconds, kTickSeconds));
+  const double rate = busy_.bytes / std::max(busy_.seconds, kTickSeconds);
+  // So long an average is no burst, and references may leave no second one to confirm it.
+  if (!is_measured()) add_rate(rate);
+  add_rate(rate);
   busy_ = {};
 }
 

@@ -118,7 +118,7 @@ TEST(LinkEstimate, FollowsTheLinkWithSeveralSockets) {
 TEST(LinkEstimate, MeasuresOperationsThatTheSocketsTakeAtOnce) {
   StripedLink striped(16);
   striped.sample().first_socket.min_round_trip_s = 0.04;
-  for (int i = 0; i < 2; ++i) striped.deliver(3e6, 0.24 + 0.04, 0, 5);
+  striped.deliver(3e6, 0.24 + 0.04, 0, 5);
   EXPECT_NEAR(striped.bytes_per_s(), 12.5e6, 1e3);
 }
 
