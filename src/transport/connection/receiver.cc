@@ -191,7 +191,7 @@ bool Receiver::read_payload_from(Lane& lane) {
   if (!piece.is_placed) place(piece);
   const std::size_t bytes = read_bytes(lane, piece.payload.subspan(piece.received));
   piece.received += bytes;
-  const bool is_measured = control_.is_open() && piece_bytes(piece.header) >= kMinSharedBytes;
+  const bool is_measured = control_.is_open() && piece_bytes(piece.header) >= LoadMeter::kMinBytes;
   if (piece.received < piece.payload.size()) {
     if (is_measured) piece.last_wait = Clock::now();
     if (piece.first_wait == Clock::time_point()) piece.first_wait = piece.last_wait;

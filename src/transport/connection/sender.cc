@@ -234,7 +234,7 @@ void Sender::prepare_piece() {
 
 void Sender::encode(Piece& piece, OutgoingPiece& outgoing, TransportHeader& header) {
   Message& message = *piece.message;
-  if (piece.message_bytes >= SendPolicy::kMinLargeBytes)
+  if (piece.message_bytes >= LoadMeter::kMinBytes)
     context().record_load(has_backlog(policy_.link().latest()));
   const SendPolicy::Load load{
       .threads = context().workers().parallelism(),
@@ -263,11 +263,13 @@ void Sender::encode(Piece& piece, OutgoingPiece& outgoing, TransportHeader& head
     header.distance = static_cast<std::uint16_t>(
         std::min<std::uint64_t>(outgoing.message + 1 - encoded.needed_messages, UINT16_MAX));
   }
-  message.completion.coding = policy_.on_encoded(situation(), piece.message_bytes, encoded);
+  message.completion.coding = policy_.on_encoded(encoded);
   const std::size_t replaced = replaced_bytes(encoded);
   header.is_dependent = replaced > 0;
-  if (header.is_dependent)
+  if (header.is_dependent) {
+    policy_.on_dependent_piece(situation(), piece.message_bytes, encoded);
     message.dependent[header.index] = {.bytes = replaced, .payload_bytes = piece.payload.size()};
+  }
   if (!piece.is_repeat) {
     message.completion.tally += encoded.tally;
     message.completion.payloads += encoded.payloads;

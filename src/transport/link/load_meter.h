@@ -15,6 +15,8 @@ namespace gradwire::transport {
 /// Thread-safe.
 class LoadMeter {
  public:
+  /// Smaller pieces are left out, since a job of those waits for round trips.
+  static constexpr std::size_t kMinBytes = std::size_t{64} << 10U;
   static constexpr unsigned kPiecesPerPeriod = 32;
 
   /// A large piece that any connection has sent or received.

@@ -92,14 +92,12 @@ void SendPolicy::check_receiver(const Situation& now, const LinkSample& sample) 
   receiver_.is_late = true;
 }
 
-CodingDecision SendPolicy::on_encoded(const Situation& now, std::size_t bytes,
-                                      const EncodedPiece& piece) {
-  if (const std::size_t replaced = replaced_bytes(piece); replaced > 0) {
-    // The payload also holds the piece's other blocks, which would have been sent in any case.
-    const std::size_t others = std::min(piece.payload_bytes, bytes - replaced);
-    waiting_.on_dependent_piece(now, replaced, piece.payload_bytes - others);
-  }
-  return effort_.record(piece);
+void SendPolicy::on_dependent_piece(const Situation& now, std::size_t bytes,
+                                    const EncodedPiece& piece) {
+  const std::size_t replaced = replaced_bytes(piece);
+  // The payload also holds the piece's other blocks, which would have been sent in any case.
+  const std::size_t others = std::min(piece.payload_bytes, bytes - replaced);
+  waiting_.on_dependent_piece(now, replaced, piece.payload_bytes - others);
 }
 
 void SendPolicy::on_write(double time_s, std::size_t bytes, bool is_full, TcpState socket) {

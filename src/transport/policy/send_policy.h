@@ -67,8 +67,10 @@ class SendPolicy {
   /// `now` does not include the new send.
   void on_send(const Situation& now, std::size_t bytes);
   void on_sample(const Situation& now, const LinkSample& sample, Sampling reason);
-  /// `now` does not count the piece as awaited. Returns the decision that applied to it.
-  CodingDecision on_encoded(const Situation& now, std::size_t bytes, const EncodedPiece& piece);
+  /// Returns the decision that applied to the piece.
+  CodingDecision on_encoded(const EncodedPiece& piece) { return effort_.record(piece); }
+  /// The history has replaced some of the piece's `bytes`, which `now` does not count as awaited.
+  void on_dependent_piece(const Situation& now, std::size_t bytes, const EncodedPiece& piece);
   /// A socket in this state has accepted `bytes`, and has refused further ones if it `is_full`.
   void on_write(double time_s, std::size_t bytes, bool is_full, TcpState socket);
   /// The sockets have all of the pieces that cover so many bytes of messages.
