@@ -62,6 +62,7 @@ void LinkEstimate::measure_several_sockets(const LinkSample& sample) {
   const double idle_s = has_backlog(sample) ? 0 : sample.first_socket.min_round_trip_s;
   busy_.bytes += bytes;
   busy_.seconds += std::max(sample.busy_s - idle_s, 0.0);
+  if (busy_.seconds == 0) return;  // A sandbox may not report the time at all.
   if (busy_.bytes < (busy_.seconds < kMinBusySeconds ? kMaxBusyBytes : kBurstBytes)) return;
   const double rate = busy_.bytes / std::max(busy_.seconds, kTickSeconds);
   // So long an average is no burst, and references may leave no second one to confirm it.

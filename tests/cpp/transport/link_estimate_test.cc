@@ -132,6 +132,12 @@ TEST(LinkEstimate, ALateReceiverASlowSenderAndSlowStartDoNotLowerTheRateOfSevera
   EXPECT_NEAR(striped.bytes_per_s(), 1e9, 2e7);
 }
 
+TEST(LinkEstimate, SeveralSocketsStayUnmeasuredIfTheKernelReportsNoBusyTime) {
+  StripedLink striped(16);
+  for (int i = 0; i < 100; ++i) striped.deliver(3e6, 0, 2'000'000, 1);
+  EXPECT_FALSE(striped.link().is_measured());
+}
+
 TEST(LinkEstimate, APacedFlowOnAShortPathIsMeasuredAlthoughItStaysInSlowStart) {
   for (const double round_trip_s : {0.9e-3, 1e-3}) {
     StripedLink striped(4);
