@@ -19,7 +19,9 @@ class Cell:
 
     def factor(self) -> int:
         """Return a slow-down at which two real cores usually keep up."""
-        return 8 + 3 * self.gigabits // 5 + 4 * (self.gpus - 1)
+        # Sharded jobs keep all threads busy in bursts, whatever the link.
+        burst = min(self.cores, 16) // (2 if self.job in ("fsdp", "lora") else 4)
+        return 9 + self.gigabits // 3 + burst + 4 * (self.gpus - 1)
 
 
 @dataclass(frozen=True)
