@@ -15,7 +15,7 @@ COLORS = {"ddp": "#0072b2", "autocast": "#56b4e9", "fsdp": "#009e73", "lora": "#
 
 
 def draw_job(axes: Axes, job: str, outcomes: Sequence[Outcome], labels: Sequence[str]) -> None:
-    by_cores = defaultdict(list)
+    by_cores: dict[int, list[float]] = defaultdict(list)
     for outcome in sorted(outcomes, key=lambda each: each.cell):
         by_cores[outcome.cell.cores] += [median(outcome.speed_ups(label)) for label in labels]
     cores, values = list(by_cores), by_cores.values()
