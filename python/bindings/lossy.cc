@@ -141,6 +141,7 @@ void bind_lossy(nb::module_& module) {
       .value("momentum", LossyArray::momentum)
       .value("mean_residual", LossyArray::mean_residual)
       .value("mean_momentum", LossyArray::mean_momentum);
+  module.def("release_in_child", &forks::release_in_child);
   nb::class_<LossyState>(module, "LossyState")
       .def(nb::init<std::string_view, unsigned, unsigned, int>(), "spec"_a, "rank"_a, "world"_a,
            "threads"_a = 1)

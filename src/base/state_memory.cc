@@ -1,12 +1,11 @@
 #include "base/state_memory.h"
 
 #include <algorithm>
-#include <atomic>
-#include <memory>
 #include <new>
 #include <utility>
 
 #include "base/fail.h"
+#include "base/parent_pages.h"
 
 #ifdef __linux__
 #include <sys/mman.h>
@@ -28,38 +27,6 @@ void* map_state_pages(std::size_t bytes) noexcept {
   void* const memory = mmap(nullptr, bytes, kAccess, kKind, -1, 0);
   return memory == MAP_FAILED ? nullptr : memory;
 }
-
-/// Tells forked processes apart without a system call, by a number in a page that a fork clears.
-class ForkGeneration {
- public:
-  ForkGeneration() noexcept {
-    void* const page = map_state_pages(sizeof(Number));
-    if (page != nullptr && madvise(page, sizeof(Number), MADV_WIPEONFORK) == 0)
-      own_ = std::construct_at(static_cast<Number*>(page), 0U);
-  }
-
-  /// A number that no ancestor of this process has, or 0 if the kernel cannot clear pages.
-  std::uint64_t current() noexcept {
-    if (own_ == nullptr) return 0;
-    if (std::uint64_t seen = *own_; seen == 0) own_->compare_exchange_strong(seen, ++highest_);
-    return *own_;
-  }
-
- private:
-  using Number = std::atomic<std::uint64_t>;
-
-  Number* own_ = nullptr;
-  Number highest_ = 0;
-};
-
-std::uint64_t fork_generation() noexcept {
-  static ForkGeneration generation;
-  return generation.current();
-}
-
-#else
-
-std::uint64_t fork_generation() noexcept { return 0; }
 
 #endif
 
@@ -97,6 +64,7 @@ StateMemory& StateMemory::operator=(StateMemory&& other) noexcept {
 StateMemory::~StateMemory() {
 #ifdef __linux__
   if (size_ >= kLeastMappedBytes) {
+    if (generation_ != 0) parent_pages::remove(data_);
     munmap(data_, size_);
     return;
   }
@@ -127,22 +95,18 @@ const void* StateMemory::data() const {
 
 void StateMemory::keep_from_children() noexcept {
   if (std::exchange(is_kept_from_children_, true) || size_ < kLeastMappedBytes) return;
-#ifdef __linux__
-  // Unlike MADV_DONTFORK, this keeps the addresses reserved, so that a child may unmap them.
-  if (fork_generation() != 0 && madvise(data_, size_, MADV_WIPEONFORK) == 0)
-    generation_ = fork_generation();
-#endif
+  generation_ = parent_pages::add(data_, size_);
 }
 
 bool StateMemory::is_lost() const noexcept {
-  return generation_ != 0 && generation_ != fork_generation();
+  return generation_ != 0 && generation_ != parent_pages::generation();
 }
 
 void StateMemory::check_not_lost() const {
   if (!is_lost()) return;
   fail(ErrorKind::unsupported,
-       "a forked process does not inherit error-feedback residuals or gossip's estimates; call "
-       "state_dict() before the fork, and write its result in the child");
+       "a data loader's worker has no error-feedback residuals or gossip estimates; call "
+       "state_dict() in the training process");
 }
 
 void StateMemory::swap(StateMemory& other) noexcept {

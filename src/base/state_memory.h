@@ -28,11 +28,11 @@ class StateMemory {
   void* data();
   const void* data() const;
 
-  /// From now on, a process that is forked on Linux does not inherit large memory. A data loader's
-  /// workers would otherwise keep an old copy of each page. This also holds for whatever is
-  /// assigned later, and for copies.
+  /// From now on, a forked process that calls parent_pages::release loses large memory. A data
+  /// loader's workers would otherwise keep an old copy of each page. This also holds for whatever
+  /// is assigned later, and for copies.
   void keep_from_children() noexcept;
-  /// True in a process that has not inherited the content. It can still assign and destroy.
+  /// True in a process that has released the content. It can still assign and destroy.
   bool is_lost() const noexcept;
 
  private:
@@ -43,7 +43,7 @@ class StateMemory {
 
   void* data_ = nullptr;
   std::size_t size_ = 0;
-  std::uint64_t generation_ = 0;  ///< of the only process that has the content, or 0 if all do
+  std::uint64_t generation_ = 0;  ///< It is 0 unless parent_pages lists the memory.
   bool is_kept_from_children_ = false;
 };
 

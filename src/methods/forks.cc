@@ -1,5 +1,6 @@
 #include "methods/forks.h"
 
+#include "base/parent_pages.h"
 #include "methods/choco/state.h"
 #include "methods/state.h"
 
@@ -16,5 +17,7 @@ void keep_estimates_from_children(Gossip& gossip) {
   progress.estimate.keep_from_children();
   progress.pull.keep_from_children();
 }
+
+void release_in_child() { parent_pages::release(); }
 
 }  // namespace gradwire::forks

@@ -27,10 +27,12 @@ from gradwire.torch._frontends.pipeline.state import PipelineState, attach_pipel
 from gradwire.torch._frontends.zero.optimizer import ShardedOptimizer
 from gradwire.torch._frontends.zero.optimizer_state import merge_optimizer_states
 from gradwire.torch._hook import attach, hook, stats
+from gradwire.torch._lossy.loader_workers import watch_forks as _watch_forks
 from gradwire.torch._session.checkpoint import merge_states
 from gradwire.torch._stats import BetweenNodes, Choice, Group, Lossy, LossyOutcome, Stats, Way
 from gradwire.torch.reference import reference_mean, reference_reduce_scatter
 
+_watch_forks()
 _keep_old_names(
     __name__,
     {

@@ -11,7 +11,7 @@
 namespace gradwire::exchange {
 
 /// A rank's part of its node's copy: the shards of the ranks whose counterpart it is.
-/// A forked process does not inherit large shards, so its first gather sends them whole.
+/// If a forked process has released its large shards, its first gather sends them whole.
 struct GatherCache {
   Topology topology;
   std::vector<StateMemory> shards = {};  ///< by owner

@@ -140,7 +140,7 @@ const std::string& Gossip::agreement() const noexcept { return state_->agreement
 void Gossip::restart(std::span<const float> origin, std::uint64_t rounds) {
   choco::Progress& progress = state_->progress;
   choco::check_size(progress, origin.size());
-  // The arrays are replaced because a forked process may not have inherited them.
+  // The arrays are replaced because a forked process may have released them.
   progress.is_in_round = true;  // The state is invalid if an allocation fails.
   progress.pull = {};
   progress.estimate = feedback::StateArray(origin);

@@ -2,6 +2,7 @@
 // that keep other versions, failures in between.
 
 #include "base/numeric/counter_random.h"
+#include "base/parent_pages.h"
 #include "support/allocations_testing.h"
 #include "support/exchange_sharded_testing.h"
 #include "support/multiplexer_testing.h"
@@ -78,6 +79,7 @@ TEST(DeltaGatherDeathTest, AForkedProcessGathersTheSameBits) {
   ranks.fill(1);
   gather(ranks, 0);
   const auto gather_and_exit = [&ranks] {
+    parent_pages::release();
     for (const std::uint32_t step : {1U, 2U}) {
       move_values(ranks, 3, step);
       gather(ranks, step);

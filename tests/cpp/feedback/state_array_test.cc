@@ -8,6 +8,7 @@
 #include <gtest/gtest.h>
 #include <sys/wait.h>
 
+#include "base/parent_pages.h"
 #include "gradwire/error.h"
 
 namespace gradwire::feedback {
@@ -40,10 +41,17 @@ bool holds_in_child(const std::function<bool()>& condition) {
   return ::waitpid(child, &status, 0) == child && status == 0;
 }
 
-/// Some kernels and emulators cannot keep pages from a child, which then has the values.
-bool is_refused_or_whole(const StateArray& array) {
+bool holds_in_worker(const std::function<bool()>& condition) {
+  return holds_in_child([&] {
+    parent_pages::release();
+    return condition();
+  });
+}
+
+bool is_refused(const StateArray& array) {
   try {
-    return has_ones(StateArray(array), kLargeArray);
+    has_ones(StateArray(array), kLargeArray);
+    return false;
   } catch (const Error& error) {
     return error.kind() == ErrorKind::unsupported;
   }
@@ -62,37 +70,38 @@ TEST(StateArray, IsCreatedOnceAndCopiedBetweenSizes) {
   }
 }
 
-TEST(StateArray, AForkedProcessInheritsItByDefault) {
-  const StateArray array = array_of_ones(kLargeArray);
+TEST(StateArray, AnOrdinaryChildInheritsIt) {
+  const StateArray array = ones_kept_from_children(kLargeArray);
   EXPECT_TRUE(holds_in_child([&] { return has_ones(array, kLargeArray); }));
 }
 
-TEST(StateArray, CopiesAndLaterValuesAreKeptFromChildrenToo) {
-  const auto is_inherited = [](const StateArray& array) {
-    return holds_in_child([&] { return has_ones(array, kLargeArray); });
-  };
-  const StateArray original = ones_kept_from_children(kLargeArray);
-  StateArray replaced = ones_kept_from_children(0);
-  replaced = array_of_ones(kLargeArray);
-  EXPECT_EQ(is_inherited(replaced), is_inherited(original));
-  EXPECT_EQ(is_inherited(StateArray(original)), is_inherited(original));
+TEST(StateArray, AWorkerKeepsAnUnmarkedArrayEvenWhereAMarkedOneWas) {
+  ones_kept_from_children(kLargeArray);
+  const StateArray array = array_of_ones(kLargeArray);
+  EXPECT_TRUE(holds_in_worker([&] { return has_ones(array, kLargeArray); }));
 }
 
-TEST(StateArray, AForkedProcessNeverReadsZeros) {
+TEST(StateArray, CopiesAndLaterValuesAreKeptFromWorkersToo) {
+  StateArray replaced = ones_kept_from_children(0);
+  replaced = array_of_ones(kLargeArray);
+  const StateArray copy(replaced);
+  EXPECT_TRUE(holds_in_worker([&] { return is_refused(replaced) && is_refused(copy); }));
+}
+
+TEST(StateArray, AWorkerNeverReadsZeros) {
   const StateArray small = ones_kept_from_children(kLargeArray - 1);
   const StateArray large = ones_kept_from_children(kLargeArray);
-  EXPECT_TRUE(holds_in_child([&] { return has_ones(small, kLargeArray - 1); }));
-  EXPECT_TRUE(holds_in_child([&] { return is_refused_or_whole(large); }));
+  EXPECT_TRUE(holds_in_worker([&] { return has_ones(small, kLargeArray - 1); }));
+  EXPECT_TRUE(holds_in_worker([&] { return is_refused(large); }));
   EXPECT_TRUE(has_ones(large, kLargeArray));
 }
 
-TEST(StateArray, AForkedProcessCanReplaceAnArrayAndForkAgain) {
+TEST(StateArray, AWorkerCanReplaceAnArrayAndForkAgain) {
   StateArray array = ones_kept_from_children(kLargeArray);
-  EXPECT_TRUE(holds_in_child([&] {
+  EXPECT_TRUE(holds_in_worker([&] {
     const StateArray own = array_of_ones(kLargeArray);
     array = own;
-    return has_ones(array, kLargeArray) &&
-           holds_in_child([&] { return is_refused_or_whole(array); });
+    return has_ones(array, kLargeArray) && holds_in_worker([&] { return is_refused(array); });
   }));
 }
 

@@ -192,22 +192,37 @@ def run_in_child(function):
     assert process.exitcode == 0
 
 
+def run_in_worker(function):
+    multiprocessing.current_process().daemon = False
+    options = {"num_workers": 1, "multiprocessing_context": "fork"}
+    list(torch.utils.data.DataLoader([0], collate_fn=lambda _: function(), **options))
+
+
 def check_child(rank, world):
     job = Job("DDP", width=128).train(2)
     saved = job.saved()
 
-    def child():
-        with pytest.raises(UnsupportedError, match=r"call state_dict\(\).*before the fork"):
-            job.saved()
-        job.state.load_state_dict(saved)
+    def save_again():
         assert torch.equal(job.saved()["lossy"], saved["lossy"])
 
-    run_in_child(child)
-    assert torch.equal(job.saved()["lossy"], saved["lossy"])
+    def worker():
+        with pytest.raises(UnsupportedError, match="data loader's worker"):
+            job.saved()
+        job.state.load_state_dict(saved)
+        save_again()
+
+    run_in_child(save_again)
+    run_in_worker(worker)
+    save_again()
 
 
-def test_a_forked_process_is_refused_the_residuals_but_can_use_an_earlier_state_dict():
+def test_a_forked_process_can_save_the_residuals_unless_it_loads_data():
     successes(run_ranks(check_child, 2))
+
+
+def serialized(state):
+    torch.save(state, file := io.BytesIO())
+    return file.getvalue()
 
 
 def check_child_of_gossip(rank, world):
@@ -216,16 +231,21 @@ def check_child_of_gossip(rank, world):
     optimizer.step()
     saved = optimizer.state_dict()
     optimizer.load_state_dict(saved)
+    expected = serialized(optimizer.state_dict())
 
     def child():
-        with pytest.raises(UnsupportedError, match="before the fork"):
+        assert serialized(optimizer.state_dict()) == expected
+
+    def worker():
+        with pytest.raises(UnsupportedError, match="data loader's worker"):
             optimizer.state_dict()
         assert torch.equal(saved["gossip"]["parameters"][0].bfloat16(), model.weight)
 
     run_in_child(child)
+    run_in_worker(worker)
 
 
-def test_a_forked_process_is_refused_the_estimates_of_gossip_but_has_an_earlier_state_dict():
+def test_a_forked_process_can_save_gossip_unless_it_loads_data():
     successes(run_ranks(check_child_of_gossip, 2))
 
 
@@ -233,7 +253,7 @@ def check_child_of_disabled_gossip(rank, world):
     os.environ["GRADWIRE_DISABLE"] = "1"
     optimizer = GossipOptimizer(torch.optim.SGD(torch.nn.Linear(512, 512).parameters(), lr=0.1))
     saved = optimizer.state_dict()["gossip"]
-    run_in_child(lambda: torch.testing.assert_close(optimizer.state_dict()["gossip"], saved))
+    run_in_worker(lambda: torch.testing.assert_close(optimizer.state_dict()["gossip"], saved))
 
 
 def test_a_forked_process_can_save_gossip_that_is_disabled():
@@ -252,7 +272,7 @@ def check_child_of_library(rank, world):
     def child():
         assert (lossy.save(), bytes(gossip.save())) == saved
 
-    run_in_child(child)
+    run_in_worker(child)
 
 
 def test_a_forked_process_inherits_states_that_no_front_end_has_made():
