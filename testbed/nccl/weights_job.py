@@ -3,6 +3,7 @@
 Each line of its input names a method of Job and the arguments, as a JSON array.
 """
 
+import ctypes
 import json
 import mmap
 import os
@@ -93,6 +94,10 @@ class Job:
 
     def open_as(self, path: str, descriptor: int) -> None:
         os.dup2(os.open(path, os.O_RDONLY), descriptor)
+
+    def wake_status_thread(self) -> None:
+        """Have the plugin renew its record now. This needs the library of status_timer.cc."""
+        ctypes.CDLL(None).wake_status_thread()
 
     def fork_loader(self) -> int:
         """The child ends with this process."""

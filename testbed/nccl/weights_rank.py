@@ -1,10 +1,14 @@
 """Drive weights_job.py in a process of its own, and read its record as a user would."""
 
+import atexit
 import contextlib
+import functools
 import json
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -12,6 +16,15 @@ from typing import Any
 
 from testbed import ROOT
 from testbed.nccl.ranks import PLUGIN
+
+
+@functools.cache
+def _build_status_timer() -> str:
+    folder = tempfile.mkdtemp()
+    atexit.register(shutil.rmtree, folder)
+    source, library = Path(__file__).with_name("status_timer.cc"), f"{folder}/status_timer.so"
+    subprocess.run(["c++", "-shared", "-fPIC", "-pthread", str(source), "-o", library], check=True)
+    return library
 
 
 class WeightsRank(contextlib.ExitStack):
@@ -29,6 +42,7 @@ class WeightsRank(contextlib.ExitStack):
             "GRADWIRE_NCCL_QUIET": "1",
             "GRADWIRE_NCCL_THREADS": "1",
             "GRADWIRE_NCCL_COMPRESS": "always",
+            "LD_PRELOAD": _build_status_timer(),
             "OMP_NUM_THREADS": "1",
         }
         self.process = subprocess.Popen(
@@ -52,15 +66,14 @@ class WeightsRank(contextlib.ExitStack):
         return json.loads(answer)
 
     def record(self) -> dict[str, Any]:
-        """Wait for a record that is newer than this call."""
-        command, began = (
-            [str(self._command), "status", "--json", str(self.process.pid)],
-            time.time(),
-        )
+        """Return a record that is newer than this call, without waiting for the plugin's timer."""
+        command = [str(self._command), "status", "--json", str(self.process.pid)]
+        began = time.time()
+        self.call("wake_status_thread")
         while (found := json.loads(subprocess.check_output(command))[0])["time"] < began:
             if time.time() > began + 60:
                 raise TimeoutError("the record is not renewed")
-            time.sleep(max(found["time"] + 1.02 - time.time(), 0.05))
+            time.sleep(0.01)
         return dict(found)
 
     def memory_bytes(self) -> tuple[int, int]:

@@ -10,7 +10,6 @@ from plugin_testing import PATH
 
 from testbed.nccl.weights_rank import WeightsRank
 
-# Each record takes up to a second, until the plugin renews it.
 pytestmark = pytest.mark.slow
 MIB = 2**20
 
