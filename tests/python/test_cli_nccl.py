@@ -1,5 +1,6 @@
 """`gradwire nccl` selects the plugin for a command, unless the node has something better."""
 
+import functools
 import json
 import os
 import re
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from cli_testing import TOOL
+from cli_testing import ROOT, TOOL
 from gradwire._environment import is_disabled
 from nccl.other_plugins import build_plugin, rdma_node
 
@@ -290,19 +291,43 @@ def test_the_jobs_own_environment_plugin_is_kept(tmp_path):
         assert "NCCL_ENV_PLUGIN" not in nccl(**{name: str(tmp_path)}).stdout
 
 
-@pytest.mark.skipif(not shutil.which("ompi_info"), reason="needs Open MPI")
-def test_open_mpi_starts_remote_ranks_with_the_plugin_and_all_settings(tmp_path):
+@pytest.fixture
+def with_remote_nodes(tmp_path):
+    """Runs the command so that Open MPI starts its other nodes in the same network namespace."""
+    if not shutil.which("ompi_info"):
+        pytest.skip("needs Open MPI")
     # Like a login, this stand-in for SSH starts from the other node's own environment.
     login = tmp_path / "login"
     own = 'PATH="$PATH" HOME="$HOME" LD_LIBRARY_PATH=/node'
-    login.write_text(f'#!/bin/sh\nshift\nexec env -i {own} sh -c "$*"')
+    start = f'hostname "$0" && exec env -i {own} sh -c "$*"'
+    login.write_text(f"#!/bin/sh\nexec unshare --uts sh -c '{start}' \"$@\"")
     login.chmod(0o755)
+    return functools.partial(
+        nccl,
+        "--force",
+        prefix=in_namespaces("ip link add eth0 up type bridge; ip addr add 10.77.0.1/24 dev eth0"),
+        HOME=str(tmp_path),
+        OMPI_MCA_plm_rsh_agent=str(login),
+        OMPI_ALLOW_RUN_AS_ROOT="1",
+        OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1",
+    )
+
+
+def test_the_guides_command_for_nccl_tests_turns_compression_off(with_remote_nodes, tmp_path):
+    program = tmp_path / "all_reduce_perf"
+    program.write_text('#!/bin/sh\necho "$(hostname) $NCCL_NET $NCCL_GRADWIRE_COMPRESS $1"')
+    program.chmod(0o755)
+    guide = (ROOT / "docs/guide/gpu.md").read_text()
+    words = re.search(r"(?m)^gradwire nccl (.* all_reduce_perf .*)", guide)[1].split()
+    done = with_remote_nodes(*words, PATH=f"{tmp_path}:{os.environ['PATH']}")
+    assert done.returncode == 0, done.stderr
+    assert sorted(done.stdout.splitlines()) == [f"node{i} gradwire never -b" for i in range(2)]
+
+
+def test_open_mpi_starts_remote_ranks_with_the_plugin_and_all_settings(with_remote_nodes, tmp_path):
     (tmp_path / "program").symlink_to(shutil.which("env"))
-    mpirun = ["mpirun", "--allow-run-as-root", "--host", "node1", "-x", "OWN=1", "--wdir", tmp_path]
-    mpirun += ["--mca", "plm_rsh_agent", login]
-    prefix = in_namespaces("ip link add eth0 up type bridge; ip addr add 10.77.0.1/24 dev eth0")
-    variables = {"HOME": str(tmp_path), "GRADWIRE_NCCL_HISTORY": "2 GB"}
-    done = nccl("--force", *mpirun, "program", *SHOW, prefix=prefix, **variables)
+    mpirun = ["mpirun", "--host", "node1", "-x", "OWN=1", "--wdir", tmp_path]
+    done = with_remote_nodes(*mpirun, "program", *SHOW, GRADWIRE_NCCL_HISTORY="2 GB")
     assert job_variables(done) | {"LD_LIBRARY_PATH": str(FOLDER)} == SELECTED | FORCED
     found = json.loads(done.stdout)
     assert (found["OWN"], found["NCCL_GRADWIRE_HISTORY"]) == ("1", "2GB")
