@@ -21,7 +21,7 @@ ALWAYS = {"packages", "setup", "build", "extras", "test", "lint", "docs"}
 CPP = {"asan", "tsan", "slow-cpp", "simulator"}
 ALONE = ["realtime", "nccl-realtime", "cuda-realtime", "cuda-pages"]
 WITH_INPUTS = CPP | {*ALONE, "slow-python", "slow-torch", "pages", "clang", "gcc11"}
-WITH_INPUTS |= {"nccl", "cuda", "networks", "integrations"}
+WITH_INPUTS |= {"slow-network", "nccl", "cuda", "cuda-plugin", "networks", "integrations"}
 OWN_FILES = {
     "wheel": "scripts/build_wheel.sh",
     "federated": "tests/federated/test_flower.py",
@@ -87,15 +87,29 @@ def test_stages_that_have_passed_with_the_same_inputs_are_skipped(checkout):
     checkout = checkout.rename(checkout.with_name("another clone"))
     assert ci(checkout)["passed"] == ALWAYS
     for text in ("new", "changed"):
-        found = after_editing(checkout, "src/nccl/plugin.cc", text=text)
-        assert found == WITH_INPUTS - {"integrations", "slow-torch"}
-    plugin_only = {"simulator", "nccl", "nccl-realtime", "cuda-realtime"}
-    assert after_editing(checkout, "src/methods/spec.cc") == WITH_INPUTS - plugin_only
-    assert after_editing(checkout, "src/lossless/fast.cc") == WITH_INPUTS
+        assert after_editing(checkout, "src/base/a.cc", text=text) == WITH_INPUTS
     assert ci(checkout, "--all", fails="*nccl.sh -m not *", code=1).keys() == {"passed", "FAILED"}
     assert ci(checkout)["passed"] == ALWAYS | {"nccl"}
     package = ".venv/lib/python/site-packages/torch-9.dist-info"
     assert after_editing(checkout, package) == WITH_INPUTS - CPP
+
+
+@pytest.mark.slow
+def test_a_source_file_reruns_the_stages_that_test_its_layer(checkout):
+    ci(checkout)
+    any_source = {"slow-cpp", "asan", "clang", "gcc11", "pages"}
+    sockets, nccl = {"slow-network", "realtime"}, {"nccl", "nccl-realtime"}
+    network = sockets | nccl | {"simulator", "tsan", "networks", "cuda-plugin", "cuda-realtime"}
+    for folder, stages in {
+        "src/nccl": network,
+        "src/transport": network,
+        "src/lossless": sockets | nccl | {"slow-python"},
+        "src/methods": sockets | {"slow-python", "slow-torch", "networks"},
+        "src/store": {"slow-python", "integrations"},
+        "src/new_layer": WITH_INPUTS,
+        "include/gradwire": WITH_INPUTS,
+    }.items():
+        assert after_editing(checkout, f"{folder}/a.h") == any_source | stages, folder
 
 
 @pytest.mark.slow
@@ -177,16 +191,20 @@ def test_stages_that_need_real_time_run_alone(checkout):
 
 
 @pytest.mark.slow
-def test_a_measurement_edits_only_its_own_clone(checkout, tmp_path):
+def test_a_measurement_restores_its_own_changes_and_keeps_the_users(checkout):
     write(checkout / ".ci/run", "#!/bin/sh\ngit diff --name-only\n")
     for name, text in {"Makefile": "test:\n\t@echo tested\n", "README.md": "", "a.cc": ""}.items():
         write(checkout / name, text)
-    command = [checkout / ".ci/measure", commit(checkout).strip(), tmp_path / "times", "a.cc"]
+    commit(checkout)
+    command = [ROOT / ".ci/measure", checkout, "README.md", "a.cc"]
     output = subprocess.check_output(command, env={"PATH": os.environ["PATH"]}, text=True)
-    logs = [path.read_text().split() for path in sorted(tmp_path.glob("times/*.log"))]
-    assert logs == [[], [], ["tested"], ["README.md"], ["README.md", "a.cc"]]
+    logs = [path.read_text().split() for path in sorted(checkout.glob("build/measure/*.log"))]
+    assert logs == [["tested"], ["README.md"], ["README.md", "a.cc"]]
     assert len(re.findall(r"^ +\d+ s  ", output, re.MULTILINE)) == len(logs)
     assert (checkout / "a.cc").read_text() == ""
+    write(checkout / "a.cc", "unfinished")
+    assert subprocess.run(command, capture_output=True).returncode == 2
+    assert (checkout / "a.cc").read_text() == "unfinished"
 
 
 def test_a_named_stage_always_runs_with_only_what_it_needs(checkout):
