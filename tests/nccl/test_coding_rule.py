@@ -71,9 +71,7 @@ def settles(outcomes):
 def test_compression_stops_on_a_fast_link_and_resumes_on_a_slow_one(name, size_fractions):
     assert settles(fraction < COMPRESSED for fraction in size_fractions("500mbit", 30))
     # A receiver that waits for a core looks like a slow link, so this may take more steps.
-    # With 16 sockets and few cores it may not settle. adaptation_test.cc checks the rule itself.
-    stops = any if name == "16-sockets" else settles
-    assert stops(fraction > UNCOMPRESSED for fraction in size_fractions("100gbit", 200))
+    assert settles(fraction > UNCOMPRESSED for fraction in size_fractions("100gbit", 200))
     assert settles(fraction < COMPRESSED for fraction in size_fractions("500mbit", 30))
 
 
