@@ -6,6 +6,8 @@ They run on the CUDA build of PyTorch, with a stand-in for the GPU. Needs root a
 from __future__ import annotations
 
 import argparse
+import re
+import sys
 import tempfile
 from pathlib import Path
 from statistics import mean
@@ -53,15 +55,17 @@ CASES = [
     Case("megatron", "fp16", "megatron", "fp16"),
 ]
 HOSTS = 2
-#: Four stand-ins for GPUs on two cores can keep this link busy, as real nodes do a faster one.
+#: The link is slow because four stand-ins for GPUs may have to share two cores.
 LINK = Link.parse("300mbit")
 WARM_UP = 4
 STEPS = 6
-HEADING = ["Job", "Type", "NCCL's MB", "Plugin's MB", "Share", "Doctor's flags", "Predicted"]
+FORCED = "gradwire,GRADWIRE_NCCL_COMPRESS=always"
+HEADING = ["Job", "Type", "NCCL's MB", "Default", "Forced", "Doctor's flags", "Predicted"]
 LEGEND = (
     f"*MB* is the mean that left host 0 in each step after the first {WARM_UP}, with TCP's "
-    f"headers. The plugin has its default settings, on a link of {LINK}. All losses and final "
-    "weights were bit-identical. *Predicted* is the doctor's share for these ranks."
+    f"headers, on a link of {LINK}. *Default* is the share of those bytes that the plugin sent "
+    "with its default settings, and *Forced* with `GRADWIRE_NCCL_COMPRESS=always`. All losses and "
+    "final weights were bit-identical. *Predicted* is the doctor's share for these ranks."
 )
 
 
@@ -85,21 +89,22 @@ def train(transport: str, args: argparse.Namespace) -> dict[Case, list[Result]]:
         variables |= contender.variables
         for log in torchrun(script, prefixes, args.per_host, variables, Path(name), 3600):
             contender.check_was_used(log)
+            for line in re.findall(r"gradwire: .* sent .*", log):  # These explain a high share.
+                print(line, file=sys.stderr)
         return {case: load(Path(name), case.name, HOSTS * args.per_host) for case in CASES}
 
 
-def row(case: Case, plain: list[Result], coded: list[Result]) -> list[str]:
-    if outcome(coded) != outcome(plain):
+def row(case: Case, plain: list[Result], *coded: list[Result]) -> list[str]:
+    if any(outcome(results) != outcome(plain) for results in coded):
         raise RuntimeError(f"{case.name}: the results differ")
     plain_bytes = mean(plain[0].sent_bytes[WARM_UP:])
-    coded_bytes = mean(coded[0].sent_bytes[WARM_UP:])
+    shares = [mean(results[0].sent_bytes[WARM_UP:]) / plain_bytes for results in coded]
     predicted = share_of_bytes(Job(1, case.doctor_dtype, 0), case.doctor_kind, len(plain))
     return [
         (JOBS | TRAINERS)[case.job],
         case.dtype,
         f"{plain_bytes / 1e6:.1f}",
-        f"{coded_bytes / 1e6:.1f}",
-        f"{coded_bytes / plain_bytes:.1%}",
+        *(f"{share:.1%}" for share in shares),
         f"`--nccl {case.doctor_kind} --dtype {case.doctor_dtype}`",
         f"{predicted:.1%}",
     ]
@@ -108,9 +113,8 @@ def row(case: Case, plain: list[Result], coded: list[Result]) -> list[str]:
 def run(args: argparse.Namespace) -> None:
     cuda.install_trainers()
     about = machine.provenance()
-    plain = train("socket", args)
-    coded = train("gradwire", args)
-    table = markdown_table(HEADING, [row(case, plain[case], coded[case]) for case in CASES])
+    runs = [train(transport, args) for transport in ("socket", "gradwire", FORCED)]
+    table = markdown_table(HEADING, [row(case, *(run[case] for run in runs)) for case in CASES])
     width, layers = GPT_SHAPES[args.model]
     method = (
         f"A byte-level transformer of {layers} layers and width {width} trains from random weights "

@@ -131,6 +131,7 @@ def test_only_an_unreachable_interface_that_nccl_uses_is_blamed():
 
 
 def test_the_predicted_bytes_are_within_ten_points_of_the_measured_trainers():
+    """The doctor models the bytes with compression on, which are the report's column Forced."""
     table = (ROOT / "bench/results/nccl/shares.md").read_text()
     rows = re.findall(r"([\d.]+)% \| `--nccl (\w+) --dtype (\w+)`", table)
     assert len(rows) == 12
