@@ -66,10 +66,12 @@ set(gradwire_slow_cases
     Hostile.EveryFlippedBitIs*
     Hostile.Random*
     IntegerArray.RandomBytesAreReadOrRefused
+    Kernels.*ComesBackUnderAnyTaps
     Kernels.AllF16WordsComeBack
     Kernels.FittedTapsAreWithinTheFormatWhateverTheData
     Kinds/NcclLongJob.*
     Levels.MeetLloydsConditionsForEveryRow
+    LossyConcurrency.ThreadsChangeNoBitWithAnyMethod
     LossySlices.SelectWhatTheWholeTensorWould
     LossyState.FeedbackOnBothSidesKeepsWhatIsMissingSmall
     LossyStream.EveryMethodGivesTheMeansAndStateOfABucketInMemory
@@ -95,12 +97,19 @@ set(gradwire_slow_cases
     Sketch.IsExactForAThousandRandomUnions
     Streaming.EveryFlippedBitIsNoticed
     StrongCoders.ShrinkTheDeltasOfWeightsAndSurviveALostPage
+    Targets.EveryContentAtEveryLevel
     Targets.LargeTensors
     Targets.LossyExchanges
+    Tcp.ARankThatEndsBeforeItHasConnectedIsNoticed
+    Tcp.ARankWithAnotherSecretDoesNotGetIn
     Tcp.DamageOrABreakAnywhereIsAnErrorOnBothRanks
+    Tcp.LosingOneOfSeveralSocketsIsAnErrorOnBothRanks
     TcpProcesses.ThreadsAndMemoryDoNotGrowWithPeersOrSockets
     TcpTls.PlainTextAndForeignCertificatesDoNotGetIn
-    ThcMean.OfFourRanksErrsLittleOnLayersOfMixedScale)
+    TcpTls.SumsAreRightAndDamageIsRefused
+    ThcMean.OfFourRanksErrsLittleOnLayersOfMixedScale
+    TransportFailure.ConnectingToADeadListenerNamesItsAddress
+    WorkerPool.ThreadsWorkOnlyWhileCoresAreSpare)
 list(JOIN gradwire_slow_cases ":" gradwire_slow_filter)
 
 # These repeat the same code many times to check a figure, so sanitizers leave them out.

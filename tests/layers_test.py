@@ -8,6 +8,7 @@ Each check returns its breaches as sentences; the checks themselves are tested o
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 
@@ -66,13 +67,11 @@ NOT_OURS = {".git", ".venv", "build", "node_modules", "dist"}
 
 
 def files_under(root: Path, folder: str, suffixes: set[str]) -> list[Path]:
-    return sorted(
-        path
-        for path in (root / folder).rglob("*")
-        if path.suffix in suffixes
-        and path.is_file()
-        and not NOT_OURS & set(path.relative_to(root).parts)
-    )
+    paths = []
+    for parent, folders, names in os.walk(root / folder):
+        folders[:] = set(folders) - NOT_OURS  # These can hold far more files than the project.
+        paths += [Path(parent, name) for name in names]
+    return sorted(path for path in paths if path.suffix in suffixes and path.is_file())
 
 
 def layer_of(path_in_src: Path) -> str:

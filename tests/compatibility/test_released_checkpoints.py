@@ -260,6 +260,7 @@ def resume_optimizers(rank, world, files):
             torch.testing.assert_close(found, own["after"])
 
 
+@pytest.mark.slow
 @since("0.1.0")
 def test_optimizer_checkpoints_resume_with_the_weights_of_the_release(files):
     successes(run_ranks(resume_optimizers, 2, files))

@@ -78,6 +78,7 @@ def test_an_error_bounded_store_continues_within_its_bound(files):
             assert np.abs(target[name].astype(float) - expected.astype(float)).max() <= 0.01
 
 
+@pytest.mark.slow
 @since("0.2.0")
 def test_level_0_frames_decompress(files):
     found = {
@@ -87,6 +88,7 @@ def test_level_0_frames_decompress(files):
     assert bits(found) == bits(states.level0())
 
 
+@pytest.mark.slow
 @since("0.2.0")
 @pytest.mark.parametrize("name", ["level0.safetensors", "budget.safetensors"])
 def test_level_0_and_budgeted_files_decompress_byte_for_byte(files, name):
@@ -104,6 +106,7 @@ def test_tied_tensors_load_and_take_a_delta(files):
     assert bits(old) == bits(new)
 
 
+@pytest.mark.slow
 @since("0.2.0")
 def test_rare_dtypes_and_nested_state_load(files):
     assert bits(gradwire.load(files / "dtypes.gw")) == bits(states.rare_dtypes())
@@ -113,6 +116,7 @@ def test_rare_dtypes_and_nested_state_load(files):
     assert repr(found) == repr(expected)  # unlike ==, it compares the types too
 
 
+@pytest.mark.slow
 @since("0.2.0")
 def test_folders_come_back_byte_for_byte(files):
     old, new, store = files / "folder1", files / "folder2", files / "folder-store"

@@ -32,6 +32,7 @@ def result(done):
     return json.loads(done.stdout)
 
 
+@pytest.mark.slow
 @since("0.4.0")
 def test_released_variables_are_read_and_take_their_values(release):
     for name, values in interface(release)["plugin_variables"].items():
@@ -65,6 +66,7 @@ def test_only_force_replaces_another_transport():
     assert nccl(*show, **other, GRADWIRE_NCCL_FORCE="1").stdout == "gradwire\n"
 
 
+@pytest.mark.slow
 def test_the_printed_variables_select_the_plugin_in_a_shell_and_in_a_pod():
     assert result(start("sh", "-c", nccl().stdout + 'exec "$@"', "sh", *JOB))["sockets"]
     pod = re.findall(r"- name: (.*)\n +value: (.*)", nccl("--kubernetes").stdout)

@@ -65,6 +65,7 @@ def test_every_flipped_bit_is_an_error(case: str) -> None:
             restore(case, flipped(frame, bit))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", FRAMES)
 def test_without_checksums_flipped_bits_are_harmless(case: str) -> None:
     frame = FRAMES[case](checksum=False)

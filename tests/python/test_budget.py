@@ -98,6 +98,7 @@ def test_scales_optimizer_state_and_small_tensors_stay_exact(limit):
     assert unchanged(found, state) == [*SPARED, "small"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", ["--max-error 0.1", "--budget 60%", "--method topk"])
 def test_the_command_spares_them_unless_it_is_told_otherwise(tmp_path, flags):
     state, packed = quantized_checkpoint(), tmp_path / "m.gw"

@@ -33,6 +33,7 @@ def test_a_safetensors_file_comes_back_byte_for_byte(
     assert check_round_trip(copy, "--level", level) < 0.9 * copy.stat().st_size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("coder", ["huffman", "ans", "stored"])
 @pytest.mark.parametrize("tables", ["dynamic", "static", "hybrid", "gennorm"])
 def test_every_coder_and_kind_of_table_comes_back(tmp_path: Path, coder: str, tables: str) -> None:
@@ -314,6 +315,7 @@ def test_checksums_can_be_left_out(tmp_path: Path) -> None:
     assert b"no checksums" in run("verify", path).stdout
 
 
+@pytest.mark.slow
 def test_bench_measures_both_ways_beside_memcpy() -> None:
     options = ["--runs", 1, "--json", "--repeat-to", "1M", "--level", 1]
     report = json.loads(run("bench", SAMPLES[0], *options).stdout)

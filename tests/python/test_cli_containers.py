@@ -65,6 +65,7 @@ def rezip(source, target, change=lambda name, data: data, **options):
                 new.writestr(name, data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_zip", [True, False])
 def test_views_keep_their_names_and_values(is_zip):
     state, path = views(0), Path("m.pt")
@@ -128,6 +129,7 @@ def test_a_lossy_file_of_views_loads_like_the_file_that_it_restores():
     assert not torch.equal(torch.load("back.pt")["conv"], state["conv"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [100, 9000])  # sizes and offsets; only the later offsets
 @pytest.mark.parametrize("name", ["stored.npz", "deflated.npz", "m.pt"])
 def test_members_with_zip64_fields_are_found(name, limit):

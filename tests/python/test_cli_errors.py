@@ -339,6 +339,7 @@ def test_a_reader_that_goes_away_is_an_error_not_a_crash() -> None:
     assert done.returncode == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_a_signal_ends_the_process_and_removes_the_temporary_file(
     tmp_path: Path, number: signal.Signals

@@ -62,6 +62,7 @@ def checkpoint(name, version):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["compress", "delta", "chain"])
 @pytest.mark.parametrize("linked", [False, True])
 def test_a_folder_comes_back_with_every_file_mode_and_time(way, linked):
@@ -243,6 +244,7 @@ def in_public_folder(monkeypatch):
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("in_public_folder")
 def test_a_read_only_output_folder_is_updated_and_stays_read_only():
     write("m", {"sub/w.npy": npy(np.ones(9)), "notes": b"text"})

@@ -31,6 +31,7 @@ def test_the_defaults_shown_are_those_in_use(name):
     assert parse(spec) == parse(name)
 
 
+@pytest.mark.slow
 def test_every_spec_is_listed_with_what_it_declares():
     table = shown().partition("\n\n")[0]
     rows = re.findall(r"^(\S+) +[a-z, ]+? +(none|shard|tensor) +(Experimental)?", table, re.M)

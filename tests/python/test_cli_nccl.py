@@ -132,6 +132,7 @@ def test_another_transport_is_kept_unless_forced(tmp_path, source):
     assert forced | {"LD_LIBRARY_PATH": str(FOLDER)} == SELECTED | FORCED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [6, 10, 11])
 def test_another_plugin_counts_unless_it_is_seen_to_be_idle(tmp_path, version):
     for devices, chosen, said in [
@@ -167,6 +168,7 @@ def test_the_help_lists_the_settings_and_each_takes_auto():
     assert (job_variables(done)["NCCL_NET"], done.stderr) == ("gradwire", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["1", "TRUE", "on", "anything", "", "0", "False", "OFF", "no"])
 def test_the_command_and_the_package_are_disabled_by_the_same_values(value, monkeypatch):
     monkeypatch.setenv("GRADWIRE_DISABLE", value)
@@ -380,12 +382,14 @@ def test_a_node_without_libzip_starts_jobs_and_refuses_zip_files(tmp_path):
     assert list(tmp_path.iterdir()) == [arrays]
 
 
+@pytest.mark.slow
 def test_python_runs_the_command_with_the_signals_of_a_shell():
     ignored = ["grep", "SigIgn", "/proc/self/status"]
     done = nccl(*ignored, prefix=[sys.executable, "-m"], tool="gradwire", PATH="/usr/bin:/bin")
     assert done.stdout == subprocess.check_output(ignored, text=True)
 
 
+@pytest.mark.slow
 def test_the_command_and_the_package_start_with_an_old_libstdcxx(tmp_path):
     # The system's library passes for that of GCC 11 once GCC 12's version has another name.
     found = subprocess.check_output(["c++", "-print-file-name=libstdc++.so.6"], text=True)

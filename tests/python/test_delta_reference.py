@@ -301,6 +301,7 @@ def test_bodies_of_all_sorts_in_an_archive(checksums: bool) -> None:
             decoder.decode_archive(frame, reference=given)
 
 
+@pytest.mark.slow
 def test_a_large_chunk_takes_a_moment() -> None:
     random = np.random.default_rng(5)
     bits = (random.normal(size=65536) * 0.02).astype(np.float32).view(np.uint32) >> 16

@@ -59,6 +59,7 @@ def test_modules_import_only_lower_layers():
     assert [breach for module, text in modules() for breach in breaches(module, text)] == []
 
 
+@pytest.mark.slow
 def test_front_ends_leave_threads_and_connections_to_the_session():
     plumbing = "gradwire.torch._comm.engine."
     users = {
@@ -87,6 +88,7 @@ def test_front_ends_learn_of_gradwire_disable_from_their_options():
             assert "os.environ" not in text, module
 
 
+@pytest.mark.slow
 def test_the_core_names_no_experimental_method():
     for module, text in modules():
         if part_of(module) not in ("_experimental", "__init__"):

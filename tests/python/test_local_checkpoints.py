@@ -149,6 +149,7 @@ def test_the_previous_version_may_have_a_tensor_of_another(way, path, odd, held)
     assert bits_in(path) == bits_of(states[2])
 
 
+@pytest.mark.slow
 @both_ways
 @pytest.mark.parametrize("is_copied", [False, True])
 def test_the_servers_own_model_is_continued_without_an_anchor(way, is_copied):
@@ -258,6 +259,7 @@ def test_other_weights_that_stay_old_are_named(way):
     assert bits_in("own") == bits_of(VERSIONS[1])
 
 
+@pytest.mark.slow
 @both_ways
 @pytest.mark.parametrize("kept", [-1, 20, 0])
 @pytest.mark.parametrize("name", ["model-00002-of-00002.safetensors", "model.safetensors"])
@@ -293,6 +295,7 @@ def test_a_whole_or_truncated_model_is_not_replaced_by_a_part_of_it(way, path, k
     assert Path(FILE).read_bytes() == before
 
 
+@pytest.mark.slow
 @both_ways
 @file_and_folder
 @pytest.mark.parametrize("damage", ["none", "cut", "length", "offsets"])

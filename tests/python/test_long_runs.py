@@ -28,6 +28,7 @@ def made_up(job):
     return train.Result(scores, 600, 2 * sent, sent, 0, [(1, 4, 0), (2, 3, 0), (3, 2, 0)])
 
 
+@pytest.mark.slow
 def test_an_interrupted_search_resumes_and_reports_the_best_validated_rates(tmp_path, monkeypatch):
     path, finished = tmp_path / "runs.json", []
 

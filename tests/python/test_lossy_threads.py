@@ -62,6 +62,7 @@ def test_every_method_is_bit_identical(spec):
     assert outcome(spec, 1) == outcome(spec, 2) == outcome(spec, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "world", "dtype"),
     [

@@ -189,6 +189,7 @@ def sender(environment):
         yield ReferenceSender(cleanup)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slot", "kind", "body", "cause"),
     [

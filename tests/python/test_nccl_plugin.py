@@ -227,6 +227,7 @@ for _ in range(2):
 """
 
 
+@pytest.mark.slow
 def test_unloading_forking_and_exiting_with_open_connections_leave_one_report(environment):
     environment.setenv("GRADWIRE_NCCL_THREADS", "3")
     environment.setenv("NCCL_HOSTID", uuid.uuid4().hex)

@@ -67,6 +67,7 @@ def named_by(commands):
     return named_in(done.stderr)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "commands",
     [

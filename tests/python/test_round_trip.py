@@ -158,6 +158,7 @@ def test_round_trip_restores_every_bit(name: str, level: int, coder: str) -> Non
     restores()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DTYPES)
 def test_round_trip_restores_short_strings_of_any_bits(name: str) -> None:
     @settings(quick, max_examples=40)
@@ -174,6 +175,7 @@ def test_round_trip_restores_short_strings_of_any_bits(name: str) -> None:
     restores()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("name", ["f32", "bf16", "f16", "f64"])
 @pytest.mark.parametrize("content", CONTENTS)

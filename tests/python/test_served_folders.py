@@ -21,6 +21,8 @@ from killing import _failing_files, run_with_failures
 from safetensors.numpy import load_file
 from weight_versions import CountingStore
 
+pytestmark = pytest.mark.slow
+
 both_callers = pytest.mark.parametrize("caller", ["command", "python"])
 needs_root = pytest.mark.skipif(os.getuid() != 0, reason="needs root")
 SHARD, HEAD = "model-00001-of-00002.safetensors", "value_head.safetensors"
@@ -88,7 +90,6 @@ def test_a_base_model_supplies_only_what_the_published_folder_lacks(caller):
 
 
 @both_callers
-@pytest.mark.slow
 def test_side_files_follow_by_deltas_although_the_weights_are_frozen(caller):
     head = np.random.default_rng(0).standard_normal(9000, "f4")
     for version in range(4):
@@ -250,7 +251,6 @@ def test_settings_of_the_base_stay_unless_they_override_the_version(
         ({AUDIO: b"{}", TEMPLATES[1]: b"old"}, {PROCESSOR: b"{}"}),
     ],
 )
-@pytest.mark.slow
 def test_settings_that_complete_the_version_are_kept_and_named(caller, folder, old, new):
     write(Path("base", folder), old | {"model.safetensors": model(weights(0))})
     write(Path("trained", folder), new | {"model.safetensors": model(weights(1))})
@@ -460,7 +460,6 @@ def test_a_missing_anchor_is_named_although_the_weights_are_current(caller):
 @both_callers
 @pytest.mark.parametrize("failure", ["no rename", "no hard links"])
 @pytest.mark.parametrize("source", ["new", "single"])
-@pytest.mark.slow
 def test_mounts_without_links_are_updated(caller, failure, source):
     write("single", {"model.safetensors": model(weights(1)), "head/config.json": b"1"})
     publish(source)
@@ -546,7 +545,6 @@ def test_new_shards_replace_the_old_ones_and_get_their_access_rights(caller):
 
 @both_callers
 @pytest.mark.parametrize("name", ["head/config.json", "config.json", IMAGES, SHARD])
-@pytest.mark.slow
 def test_a_mounted_file_stays_and_stops_the_update_if_a_loader_reads_it(caller, name):
     if subprocess.call(["unshare", "-rm", "true"]) != 0:
         pytest.skip("cannot create a mount namespace")
@@ -580,7 +578,6 @@ def test_an_interrupted_switch_of_release_0_5_is_recovered(caller, current):
     assert contents("out") == contents("new")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("holder", ["reader", "writer on another host"])
 def test_writers_wait_and_say_so(holder):
     """The waiting writers' flock() does not reach the other host, nor each other."""

@@ -63,6 +63,7 @@ def test_small_tensors_scales_and_optimizer_state_stay_exact(through: Any) -> No
     assert exact_names(chosen, state(1)) - {"norm.running_var"} == {"mlp.weight"}
 
 
+@pytest.mark.slow
 def test_an_optimizer_survives_a_lossy_checkpoint(tmp_path: Path) -> None:
     model = torch.nn.Linear(64, 64)
     optimizer = torch.optim.AdamW(model.parameters())
@@ -116,6 +117,7 @@ def changed_by(path: str, given: dict[str, torch.Tensor], exact: dict[str, bool]
     return {name for name, x in given.items() if not torch.equal(found[name], x)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path", ["method", "max_error", "store", "--method qsgd", "--max-error 0.3"]
 )

@@ -250,6 +250,7 @@ def test_a_nested_checkpoint_comes_back(tmp_path, is_delta):
         assert_same_optimizer(back["opt"], state["opt"])
 
 
+@pytest.mark.slow
 @each_update
 def test_an_optimizer_is_updated_with_its_hyperparameters(update):
     target = trained(1)

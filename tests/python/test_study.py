@@ -88,6 +88,7 @@ class Regression(Task):
         return {"loss": float(model.weight.detach().norm())}
 
 
+@pytest.mark.slow
 def test_the_study_records_the_outcome_checks_warnings_and_fails_on_them(tmp_path, monkeypatch):
     monkeypatch.setitem(train.TASKS, "regression", task := Regression())
     path = tmp_path / "methods.json"

@@ -46,6 +46,7 @@ def test_a_publisher_whose_last_version_is_lost_goes_on_with_an_anchor(
     assert_same(gradwire.WeightSubscriber(tmp_path).checkout(), VERSIONS[4])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", DAMAGES)
 @pytest.mark.parametrize("held_before", [False, True], ids=["from the anchor", "from a version"])
 def test_a_version_that_is_lost_is_named(tmp_path: Path, how: str, held_before: bool) -> None:

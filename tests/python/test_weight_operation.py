@@ -158,6 +158,7 @@ def test_one_of_two_interleaved_publishers_wins(short_leases, count):
         assert_one_winner(store, 2, results)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [39, 40], ids=["rewind", "new page"])
 def test_publishing_and_pruning_may_interleave(short_leases, version):
     def publish(store):

@@ -163,6 +163,7 @@ def test_a_version_passes_through_a_device_in_pieces():
     pytest.importorskip("accelerator").run(follow_on_a_device, 2)
 
 
+@pytest.mark.slow
 def test_a_process_group_carries_versions() -> None:
     first, sender, last = run_ranks(follow_a_group, 3)
     assert len(sender) == 1

@@ -262,6 +262,7 @@ def test_gpu_tensors_are_published_and_updated(tmp_path: Path) -> None:
             assert torch.equal(held[name], x)
 
 
+@pytest.mark.slow
 def test_a_module_can_be_published(tmp_path: Path) -> None:
     model = torch.nn.Linear(20, 10)
     gradwire.WeightPublisher(tmp_path).publish(0, model)

@@ -301,6 +301,7 @@ def test_an_update_may_fail_at_every_read(tmp_path: Path, deltas: int) -> None:
         assert_same(held, VERSIONS[deltas])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [0, 1, 3], ids=["an anchor", "a delta", "deltas"])
 @pytest.mark.parametrize("error", [KILLED, MemoryError(), RuntimeError("CUDA")], ids=repr)
 def test_an_update_may_fail_at_every_write(

@@ -226,6 +226,7 @@ def check_failure(rank: int, world: int) -> Any:
     return used, stats(model).choice.spec
 
 
+@pytest.mark.slow
 def test_a_failed_trial_is_measured_anew_on_all_ranks() -> None:
     first, second = successes(run_ranks(check_failure, 2))
     assert first == second

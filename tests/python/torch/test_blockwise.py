@@ -167,6 +167,7 @@ def test_any_size_works_and_tensors_do_not_disturb_each_other():
     successes(run_ranks(check_shapes, 4))
 
 
+@pytest.mark.slow
 def test_a_non_finite_value_reaches_all_ranks_and_extreme_ones_survive():
     successes(run_ranks(check_special_values, 4))
 

@@ -70,6 +70,7 @@ def check_absent_momentum(rank, world):
             optimizer.step()
 
 
+@pytest.mark.slow
 def test_dgc_saves_only_its_residual_under_adam():
     successes(run_ranks(check_absent_momentum, 2))
 

@@ -142,6 +142,7 @@ def check_leaders(rank, world):
     return optimizer._rounds.sites._leader_peers.tcp.sockets(1 - rank // 2) if rank % 2 == 0 else 0
 
 
+@pytest.mark.slow
 def test_the_leaders_of_diloco_sites_get_the_stated_number_too():
     assert successes(run_ranks(check_leaders, 4)) == [3, 0, 3, 0]
 
@@ -214,6 +215,7 @@ def check_interrupt(rank, world):
     dist.barrier()  # Until here, the other rank must keep its connections open.
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_a_wait_and_closing_then_ends_the_thread():
     successes(run_ranks(check_interrupt, 2))
 
@@ -248,6 +250,7 @@ def certified(tmp_path):
     return tmp_path
 
 
+@pytest.mark.slow
 def test_the_transport_uses_tls_when_gloo_is_told_to(certified):
     assert successes(run_ranks(check_tls, 2, certified)) == ["TLSv1.3"] * 2
 

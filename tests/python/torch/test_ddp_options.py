@@ -202,6 +202,7 @@ def check_refusals(rank, world):
     dist.barrier()
 
 
+@pytest.mark.slow
 def test_unsupported_options_are_refused_by_name_unless_disabled():
     successes(run_ranks(check_refusals, 3))
 

@@ -107,6 +107,7 @@ def check_loops(rank, world):
     return bits(models[0])
 
 
+@pytest.mark.slow
 def test_the_loop_sees_its_own_groups_and_resumes_exactly():
     first, second = successes(run_ranks(check_loops, 2))
     assert first == second

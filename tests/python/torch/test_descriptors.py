@@ -36,6 +36,7 @@ def check_soft_limit(rank, world, path):
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0] - open_files()
 
 
+@pytest.mark.slow
 def test_groups_leave_the_soft_limit_to_the_job(tmp_path):
     assert min(successes(run_ranks(check_soft_limit, 3, str(tmp_path / "store")))) >= 40
 

@@ -164,6 +164,7 @@ def check_resume(rank, world, specs):
         assert_resumes(partial(network, middle=nn.BatchNorm1d), spec)
 
 
+@pytest.mark.slow
 def test_resuming_is_exact():
     successes(run_ranks(check_resume, 2, ["lossless", SPARSE]))
 
@@ -204,6 +205,7 @@ def check_checkpoints(rank, world, folder):
     assert bits(other) == synchronized
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not _compat.has_version("2.3"), reason="needs checkpoint_id")
 def test_distributed_foreign_and_damaged_checkpoints(tmp_path):
     successes(run_ranks(check_checkpoints, 2, tmp_path))
@@ -325,6 +327,7 @@ def check_loops(rank, world):
     assert len(set(gather(example.train("sparseloco", 16, 1).split()[-1]))) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not _compat.has_version("2.3"), reason="needs a GradScaler for the CPU")
 def test_loss_scaling_overlap_and_the_example():
     successes(run_ranks(check_loops, 2))

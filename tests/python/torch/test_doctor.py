@@ -150,6 +150,7 @@ def test_the_command_times_and_checks_each_contender():
     assert found["predictions"][2]["relative_error"] == found["predictions"][0]["relative_error"]
 
 
+@pytest.mark.slow
 def test_wrong_gradients_fail_the_self_test():
     results = successes(run_ranks(doctor, 2, free_port(), "--dtype f32 --specs lossless", True))
     assert [code for code, _ in results] == [1, 1]

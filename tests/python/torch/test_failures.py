@@ -105,6 +105,7 @@ def _raise(*_: Any) -> None:
     raise ValueError("boom")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", [2, 3])
 def test_an_exception_in_the_thread_reaches_every_rank(world: int) -> None:
     for message, ended in successes(run_ranks(check_raises, world)):

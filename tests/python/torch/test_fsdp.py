@@ -291,6 +291,7 @@ def check_off(rank: int, world: int) -> Any:
     return state.stats().original_bytes
 
 
+@pytest.mark.slow
 def test_the_kill_switch_sends_everything_plainly() -> None:
     assert successes(run_ranks(check_off, 2)) == [0, 0]
 

@@ -129,6 +129,7 @@ def check_corrupt_evaluation(rank: int, world: int) -> str:
     return str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_corrupt_parameter_gives_no_output_and_reaches_all_ranks_by_the_next_pass() -> None:
     for message in successes(run_ranks(check_corrupt_evaluation, 3)):
         assert "checksum" in message
@@ -213,6 +214,7 @@ def _raise(*_: Any) -> None:
     raise ValueError("boom")
 
 
+@pytest.mark.slow
 def test_an_exception_on_one_rank_reaches_every_rank() -> None:
     for message, ended in successes(run_ranks(check_raises, 3)):
         assert "ValueError: boom" in message

@@ -213,5 +213,6 @@ def check_memory(rank, world):
     dist.barrier()
 
 
+@pytest.mark.slow
 def test_residuals_that_do_not_fit_are_refused_on_all_ranks():
     successes(run_ranks(check_memory, 2))

@@ -57,6 +57,7 @@ def check_overlap(rank, world):
         assert gradients(model) == gradients(plain)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not has_overlap, reason="only PyTorch 2.13 to 2.16 overlap")
 def test_the_backward_pass_does_not_wait_for_its_reductions():
     successes(run_ranks(check_overlap, 2))
@@ -75,6 +76,7 @@ def on_a_future_release(rank, world):
     return logs and logs.output
 
 
+@pytest.mark.slow
 def test_a_future_release_runs_and_says_once_that_overlap_is_off():
     ((line,), _) = successes(run_ranks(on_a_future_release, 2))
     assert "PyTorch 2.99.0 is newer" in line

@@ -103,6 +103,7 @@ def resumes(rank, world):
         assert optimizer.consensus_error() == 0
 
 
+@pytest.mark.slow
 def test_a_checkpoint_resumes_exactly_and_a_foreign_one_changes_nothing():
     successes(run_ranks(resumes, 2))
 
@@ -141,6 +142,7 @@ def refuses(rank, world):
         gradwire.torch.hook("choco+topk", model=model)
 
 
+@pytest.mark.slow
 def test_one_rank_s_bad_argument_is_an_error_on_all():
     successes(run_ranks(refuses, 2))
 

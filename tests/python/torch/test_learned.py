@@ -111,6 +111,7 @@ def check_given(rank: int, world: int) -> Any:
     return bits(model)
 
 
+@pytest.mark.slow
 def test_a_network_can_be_given() -> None:
     one, other = successes(run_ranks(check_given, 2))
     assert one == other

@@ -91,6 +91,7 @@ def check_dropped_fsdp2(rank, world):
         assert_released(before, collect=True)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="counts threads through /proc")
 @pytest.mark.skipif(torch.__version__ < "2.9", reason="FSDP2 has no custom collectives")
 def test_dropping_a_sharded_model_releases_threads_and_sockets():
@@ -171,6 +172,7 @@ def check_users_backend(rank, world):
         assert gradient(model, rank) == expected
 
 
+@pytest.mark.slow
 def test_plain_steps_and_time_outs_are_those_of_the_users_group():
     successes(run_ranks(check_users_backend, 2))
 

@@ -170,6 +170,7 @@ def check_one_file(rank, world):
         assert torch.equal(*(next(one.parameters()).grad for one in (model, resumed)))
 
 
+@pytest.mark.slow
 def test_a_method_without_state_resumes_from_the_first_ranks_file():
     successes(run_ranks(check_one_file, 2))
 

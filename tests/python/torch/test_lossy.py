@@ -104,6 +104,7 @@ def check_rules_and_dtypes(rank: int, world: int) -> list[bytes]:
     return ours
 
 
+@pytest.mark.slow
 def test_rules_and_wide_floats_go_exactly() -> None:
     one, other = successes(run_ranks(check_rules_and_dtypes, 2))
     assert one == other
@@ -189,6 +190,7 @@ def check_refusals(rank: int, _world: int) -> str:
     return str(caught.value)
 
 
+@pytest.mark.slow
 def test_what_cannot_be_done_is_refused() -> None:
     one, other = successes(run_ranks(check_refusals, 2))
     assert one.startswith("spec 'topk'")

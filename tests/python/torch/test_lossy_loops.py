@@ -331,6 +331,7 @@ def check_unusual_gradients(rank, world):
         model(x).sum().backward()
 
 
+@pytest.mark.slow
 def test_sparse_complex_and_strided_gradients_accumulate_and_local_ones_raise():
     assert successes(run_ranks(check_unusual_gradients, 2)) == [None, None]
 

@@ -145,6 +145,7 @@ def check_not_finite(rank: int, world: int) -> Any:
     return message, applied.numpy().tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", [2, 3])
 def test_a_gradient_that_is_not_finite_is_an_error_on_all_ranks(world: int) -> None:
     results = successes(run_ranks(check_not_finite, world))
@@ -187,6 +188,7 @@ def check_facts(rank: int, world: int) -> list[str]:
     return [*errors, *map(bytes.hex, bits(model))]
 
 
+@pytest.mark.slow
 def test_ranks_that_differ_in_facts_are_told() -> None:
     one, other = successes(run_ranks(check_facts, 2))
     assert one[2:] == other[2:]
@@ -255,6 +257,7 @@ def check_refused_state(rank, world):
     train(model, rank, range(1), plain=True)
 
 
+@pytest.mark.slow
 def test_a_refused_state_changes_nothing_and_a_replaced_one_is_freed():
     successes(run_ranks(check_refused_state, 2))
 

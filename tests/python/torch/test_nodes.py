@@ -107,6 +107,7 @@ def check_backend(rank, world):
     assert_less_than_a_ring(gradwire.torch.stats(group))
 
 
+@pytest.mark.slow
 def test_the_backend_takes_the_routes():
     successes(run_ranks(check_backend, 4))
 
@@ -171,6 +172,7 @@ def check_disagreement(rank, world):
         attach(wrapped(), "lossless")
 
 
+@pytest.mark.slow
 def test_ranks_that_disagree_on_the_nodes_all_get_an_error():
     successes(run_ranks(check_disagreement, 3))
 

@@ -298,6 +298,7 @@ def check_fresh_optimizers(rank, world, front_end):
         assert said == []
 
 
+@pytest.mark.slow
 def test_an_optimizer_whose_state_is_only_initialized_has_not_resumed():
     run(check_fresh_optimizers, "DDP")
 

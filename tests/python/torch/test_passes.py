@@ -249,6 +249,7 @@ def test_a_loop_that_discards_many_passes_in_every_step_loses_nothing():
     assert not any("is now halved" in text for text in loop.warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1.0, 2.5])
 @pytest.mark.parametrize("skips", [4, 5, 10])
 def test_a_loop_that_begins_to_discard_in_every_step_soon_loses_nothing(size, skips):

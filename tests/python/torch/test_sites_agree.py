@@ -255,6 +255,7 @@ def resumes_gossip(rank, world):
     assert torch.equal(flat(model.parameters()), expected)
 
 
+@pytest.mark.slow
 def test_gossip_checkpoints_hold_the_remainders_of_rounding():
     successes(run_ranks(resumes_gossip, 2))
 
@@ -302,6 +303,7 @@ def edits_frozen_shards(rank, world):
         optimizer.sync()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not _compat.has_version("2.9"), reason="FSDP2 on Gloo")
 def test_frozen_shards_that_differ_are_an_error():
     successes(run_ranks(edits_frozen_shards, 4))

@@ -128,5 +128,6 @@ def check_resume(rank, world):
     assert weights[0] == weights[1]
 
 
+@pytest.mark.slow
 def test_silencing_the_warning_keeps_checkpoints_and_results():
     successes(run_ranks(check_resume, 2))

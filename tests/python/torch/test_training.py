@@ -76,6 +76,7 @@ def check_losses(rank: int, world: int) -> None:
     assert train(viewing, rank, 20) == train(DistributedDataParallel(mlp()), rank, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", [2, *(pytest.param(n, marks=pytest.mark.slow) for n in (3, 4))])
 def test_twenty_steps_have_equal_losses(world: int) -> None:
     successes(run_ranks(check_losses, world))

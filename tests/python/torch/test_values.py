@@ -114,6 +114,7 @@ def check_casts(rank: int, world: int) -> None:
         state.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", [2, 3])
 def test_casts_give_the_bits_of_a_narrow_all_reduce(world: int) -> None:
     successes(run_ranks(check_casts, world))
@@ -151,6 +152,7 @@ def check_stats(rank: int, world: int) -> Any:
     return state.stats()
 
 
+@pytest.mark.slow
 def test_statistics_tell_bytes_each_way() -> None:
     two = successes(run_ranks(check_stats, 2))[0]
     assert (two.steps, two.buckets) == (3, 3)
