@@ -5,7 +5,6 @@
 #   simulator   tests/simulator
 #   python      the Python tests that are in no part below
 #   torch       tests/python/torch, except the tests of the parts below
-#   network     the Python tests of the plugin, and of the sockets of gradwire.torch
 #   pages       the tests that are marked `pages`
 #   realtime    the tests that are marked `realtime`; they count as slow, and run one at a time
 set -uo pipefail
@@ -42,10 +41,6 @@ run_pytest() {
 # Naming the few files that use a marker saves pytest from importing all the others.
 files_with() { grep -rlE --include='test_*.py' "mark\.$1\b" tests/{compatibility,python} | sort; }
 
-network_tests=(tests/python/test_{cli_nccl,nccl_*}.py tests/compatibility/test_released_plugin.py
-  tests/python/torch/test_{connections,descriptors,failures,hosts,lifecycle,rendezvous}.py)
-without_network=("${network_tests[@]/#/--ignore=}")
-
 run_realtime() {
   [ "$selection" != quick ] || return 0
   .venv/bin/python -m pytest -m realtime $(files_with realtime) || failed=1
@@ -60,9 +55,8 @@ for part in "${@:2}"; do
   case $part in
     cpp) run_ctest --exclude-regex simulator ;;
     simulator) run_ctest --tests-regex simulator ;;
-    python) run_pytest -m "$marks and not pages" "${without_network[@]}" --ignore tests/python/torch ;;
-    torch) run_pytest -m "$marks and not pages" "${without_network[@]}" tests/python/torch ;;
-    network) run_pytest -m "$marks and not pages" "${network_tests[@]}" ;;
+    python) run_pytest -m "$marks and not pages" --ignore tests/python/torch ;;
+    torch) run_pytest -m "$marks and not pages" tests/python/torch ;;
     pages) run_pytest -m "$marks and pages" $(files_with pages) ;;
     realtime) run_realtime ;;
     *) refuse "part '$part'" ;;

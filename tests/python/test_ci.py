@@ -21,7 +21,7 @@ ALWAYS = {"packages", "setup", "build", "extras", "test", "lint", "docs"}
 CPP = {"asan", "tsan", "slow-cpp", "simulator"}
 ALONE = ["realtime", "nccl-realtime", "cuda-realtime", "cuda-pages"]
 WITH_INPUTS = CPP | {*ALONE, "slow-python", "slow-torch", "pages", "clang", "gcc11"}
-WITH_INPUTS |= {"slow-network", "nccl", "cuda", "cuda-plugin", "networks", "integrations"}
+WITH_INPUTS |= {"nccl", "cuda", "networks", "integrations"}
 OWN_FILES = {
     "wheel": "scripts/build_wheel.sh",
     "federated": "tests/federated/test_flower.py",
@@ -95,21 +95,12 @@ def test_stages_that_have_passed_with_the_same_inputs_are_skipped(checkout):
 
 
 @pytest.mark.slow
-def test_a_source_file_reruns_the_stages_that_test_its_layer(checkout):
+def test_a_change_to_the_product_reruns_every_stage_that_can_run_it(checkout):
     ci(checkout)
-    any_source = {"slow-cpp", "asan", "clang", "gcc11", "pages"}
-    sockets, nccl = {"slow-network", "realtime"}, {"nccl", "nccl-realtime"}
-    network = sockets | nccl | {"simulator", "tsan", "networks", "cuda-plugin", "cuda-realtime"}
-    for folder, stages in {
-        "src/nccl": network,
-        "src/transport": network,
-        "src/lossless": sockets | nccl | {"slow-python"},
-        "src/methods": sockets | {"slow-python", "slow-torch", "networks"},
-        "src/store": {"slow-python", "integrations"},
-        "src/new_layer": WITH_INPUTS,
-        "include/gradwire": WITH_INPUTS,
-    }.items():
-        assert after_editing(checkout, f"{folder}/a.h") == any_source | stages, folder
+    layers = ["nccl", "transport", "lossless", "methods", "store", "new_layer"]
+    for folder in ["include/gradwire", "cli", *(f"src/{layer}" for layer in layers)]:
+        assert after_editing(checkout, f"{folder}/a.h") == WITH_INPUTS, folder
+    assert after_editing(checkout, "python/gradwire/a.py") == WITH_INPUTS - CPP - {"clang", "gcc11"}
 
 
 @pytest.mark.slow
@@ -188,23 +179,6 @@ def test_stages_that_need_real_time_run_alone(checkout):
     ci(checkout, "--all")
     events = re.findall(r"^=== ([\w-]+)", (checkout / "build/output").read_text(), re.MULTILINE)
     assert events[-2 * len(ALONE) :] == [name for name in ALONE for _ in ("start", "end")]
-
-
-@pytest.mark.slow
-def test_a_measurement_restores_its_own_changes_and_keeps_the_users(checkout):
-    write(checkout / ".ci/run", "#!/bin/sh\ngit diff --name-only\n")
-    for name, text in {"Makefile": "test:\n\t@echo tested\n", "README.md": "", "a.cc": ""}.items():
-        write(checkout / name, text)
-    commit(checkout)
-    command = [ROOT / ".ci/measure", checkout, "README.md", "a.cc"]
-    output = subprocess.check_output(command, env={"PATH": os.environ["PATH"]}, text=True)
-    logs = [path.read_text().split() for path in sorted(checkout.glob("build/measure/*.log"))]
-    assert logs == [["tested"], ["README.md"], ["README.md", "a.cc"]]
-    assert len(re.findall(r"^ +\d+ s  ", output, re.MULTILINE)) == len(logs)
-    assert (checkout / "a.cc").read_text() == ""
-    write(checkout / "a.cc", "unfinished")
-    assert subprocess.run(command, capture_output=True).returncode == 2
-    assert (checkout / "a.cc").read_text() == "unfinished"
 
 
 def test_a_named_stage_always_runs_with_only_what_it_needs(checkout):
