@@ -9,6 +9,7 @@ import gradwire
 import gradwire.torch
 from cli_testing import run
 from compatibility import signatures, specs
+from compatibility.plugin_record import record_fields
 
 MODULES = [gradwire, gradwire.dtypes, gradwire.errors, gradwire.torch, gradwire.torch.reference]
 INTEGRATIONS = ["accelerate", "flower", "lightning", "torchft", "transformers"]
@@ -45,6 +46,7 @@ def write_interface(release, path):
         },
         "flags": {name: signatures.flags(name) for name in ["", *commands, signatures.DOCTOR]},
         "plugin_variables": PLUGIN_VARIABLES,
+        "plugin_record": record_fields(),
         "specs": listed_specs(),
         "headers": {h.name: list(cxx_uses(h)) for h in sorted(release.glob("include/*/*.h"))},
     }

@@ -64,12 +64,14 @@ def training_in(checkpoint):
     return base64.b64decode(json.loads(checkpoint.get("loop", "{}")).get("training", ""))
 
 
-def finish_learning(rank, world, files):
+def finish_learning(rank, world, files, is_converted):
     spec = "lgc(keep=0.1,dense_below=64,learn=50)"
     checkpoint, _ = load(files, "hooks", rank)[spec]
     state, advance = scenarios.hooks(spec, rank)
     state.load_state_dict(checkpoint)
-    if rank == 0:
+    if rank == 0 and not is_converted:
+        assert training_in(state.state_dict()) == training_in(checkpoint) != b""
+    elif rank == 0:
         old = torch.load(io.BytesIO(training_in(checkpoint)), weights_only=True)
         adam = old["optimizer"]["state"].values()
         arrays = [*old["network"].values(), *(values for _, values in old["memory"])]
@@ -83,8 +85,9 @@ def finish_learning(rank, world, files):
 
 @pytest.mark.slow
 @since("0.2.0")
-def test_lgc_finishes_the_training_of_the_release(files):
-    first, second = successes(run_ranks(finish_learning, 2, files))
+def test_lgc_finishes_the_training_of_the_release(files, release):
+    is_converted = RELEASES.index(release) < RELEASES.index("0.9.0")
+    first, second = successes(run_ranks(finish_learning, 2, files, is_converted))
     assert first == second != b""
 
 

@@ -1,22 +1,13 @@
 """The released variables of the NCCL plugin and flags of `gradwire nccl` keep their effects."""
 
 import json
-import os
 import re
 import subprocess
-import sys
 
 import pytest
-from cli_testing import ROOT, TOOL
-from compatibility.releases import FOLDER, interface, since
-
-JOB = [sys.executable, FOLDER / "plugin_job.py"]
-NODE = {
-    "PATH": os.environ["PATH"],
-    "PYTHONPATH": str(ROOT),
-    "NCCL_IB_DISABLE": "1",
-    "NCCL_SOCKET_IFNAME": "lo",
-}
+from cli_testing import TOOL
+from compatibility.plugin_record import JOB, NODE, record_fields
+from compatibility.releases import interface, since
 
 
 def start(*command, **variables):
@@ -40,6 +31,12 @@ def test_released_variables_are_read_and_take_their_values(release):
         for value in values:
             done = nccl("printenv", "NCCL_NET_PLUGIN", **{name: value})
             assert (done.stdout, name in done.stderr) == ("gradwire\n", False), (name, value)
+
+
+@since("0.9.0")
+def test_the_record_keeps_its_released_fields_and_their_types(release):
+    released, found = interface(release)["plugin_record"], record_fields()
+    assert {name: found.get(name) for name in released} == released
 
 
 def test_variables_set_the_threads_sockets_timeout_and_compression():
