@@ -8,6 +8,7 @@
 #include "api/frame_access.h"
 #include "api/lossy_tensor.h"
 #include "base/fail.h"
+#include "base/never_destroyed.h"
 #include "base/numeric/knapsack.h"
 #include "base/threads/parallel.h"
 #include "lossless/tensor_encoder.h"
@@ -86,8 +87,8 @@ constexpr double kTensorErrorRatio = 2;
 }  // namespace
 
 std::span<const std::string> BudgetPlanner::candidates() {
-  static const std::vector<std::string> specs = budget_candidates();
-  return specs;
+  static const NeverDestroyed specs(budget_candidates());
+  return *specs;
 }
 
 void BudgetPlanner::add(std::string_view name, const TensorView& tensor) {

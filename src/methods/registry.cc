@@ -3,6 +3,7 @@
 #include <array>
 
 #include "base/fail.h"
+#include "base/never_destroyed.h"
 #include "base/spelling.h"
 
 namespace gradwire::lossy {
@@ -218,23 +219,23 @@ bool is_registered(std::string_view text) noexcept {
 }
 
 std::span<const Method> registered_specs() {
-  static std::array<Listing, kEntries.size()> listings;
+  static NeverDestroyed<std::array<Listing, kEntries.size()>> listings;
   static const auto all = [] {
     std::array<Method, kEntries.size()> list;
-    for (std::size_t i = 0; i < list.size(); ++i) list[i] = listings[i].fill(kEntries[i]);
+    for (std::size_t i = 0; i < list.size(); ++i) list[i] = (*listings)[i].fill(kEntries[i]);
     return list;
   }();
   return all;
 }
 
 std::span<const Method> registered_codecs() {
-  static const auto list = listed_of({Family::exact, Family::lossy});
-  return list;
+  static const NeverDestroyed list(listed_of({Family::exact, Family::lossy}));
+  return *list;
 }
 
 std::span<const Method> registered_methods() {
-  static const auto list = listed_of({Family::lossy});
-  return list;
+  static const NeverDestroyed list(listed_of({Family::lossy}));
+  return *list;
 }
 
 }  // namespace gradwire::lossy

@@ -1,5 +1,6 @@
 // The functions of gradwire/mpi.h.
 
+#include "base/never_destroyed.h"
 #include "mpi/channel.h"
 
 namespace gradwire::mpi {
@@ -67,8 +68,8 @@ void Request::wait() {
 }
 
 const ExchangeStats& Request::stats() const noexcept {
-  static const ExchangeStats kNone;
-  if (!state_) return kNone;
+  static const NeverDestroyed<ExchangeStats> kNone;
+  if (!state_) return *kNone;
   state_->is_over();  // refreshes the copy
   return state_->stats;
 }

@@ -6,6 +6,7 @@
 #include <fnmatch.h>
 #include <span>
 
+#include "base/never_destroyed.h"
 #include "gradwire/checkpoint.h"
 #include "gradwire/model_folder.h"
 
@@ -116,7 +117,7 @@ constexpr std::string_view kIndexInfix = ".index.";
 
 /// The table with one pattern in each row.
 const std::vector<std::pair<std::string, FileKind>>& known_patterns() {
-  static const auto patterns = [] {
+  static const NeverDestroyed patterns([] {
     std::vector<std::pair<std::string, FileKind>> rows;
     for (const auto& [kind, text] : kKnownNames) {
       for (std::size_t start = 0; start < text.size();) {
@@ -126,8 +127,8 @@ const std::vector<std::pair<std::string, FileKind>>& known_patterns() {
       }
     }
     return rows;
-  }();
-  return patterns;
+  }());
+  return *patterns;
 }
 
 FileKind listed_kind(const std::string& name) {

@@ -4,6 +4,7 @@ import time
 from pathlib import Path
 
 import pytest
+from exiting import slow_exit
 from nccl.jobs import SOCKET, assert_same_bytes, gradwire
 
 from testbed.nccl.ranks import ask_all, join
@@ -60,7 +61,9 @@ def test_the_plugin_is_unloaded_and_loaded_again_without_a_leak(start):
 
 @pytest.mark.parametrize("protocol", ["Simple", "LL"])
 def test_abort_in_the_middle_of_a_transfer(start_either, protocol):
-    job = start_either([gradwire(threads=3, sockets=2) | {"NCCL_PROTO": protocol}] * 2)
+    job = start_either(
+        [gradwire(compress="always", threads=3, sockets=2) | {"NCCL_PROTO": protocol}] * 2
+    )
     join(job.ranks, "world")
     job.queue_all_reduce("world", "bf16", 8 * COUNT)
     ask_all(job.ranks, "run 10")  # These are less than a fifth of the slices.
@@ -79,3 +82,15 @@ def test_a_process_may_exit_without_destroying_its_communicator(start_either):
     join(job.ranks, "world")
     job.all_reduce("world", "bf16", COUNT)
     job.finish("gradwire")
+
+
+@pytest.mark.parametrize("compress", ["auto", "max"])
+def test_a_process_may_exit_in_the_middle_of_a_transfer(start, tmp_path, compress):
+    job = start([gradwire(compress=compress, threads=3) | slow_exit(tmp_path)] * 2)
+    join(job.ranks, "world")
+    job.all_reduce("world", "autocast", COUNT)
+    job.queue_all_reduce("world", "autocast", 3 * COUNT)
+    for rank in job.ranks:
+        rank.tell("run 4")
+        rank.process.stdin.close()
+    assert [rank.process.wait(60) for rank in job.ranks] == [0, 0]

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "base/never_destroyed.h"
 #include "exchange/protocol/flows.h"
 #include "exchange/protocol/stats.h"
 
@@ -15,8 +16,8 @@ constexpr std::size_t kLengthBytes = 4;  ///< in front of a coded piece
 
 /// For sums on their way. Shared by all buckets, so that it does not grow with the model.
 BufferPool& sum_buffers() {
-  static BufferPool pool(std::size_t{32} << 20U);
-  return pool;
+  static NeverDestroyed<BufferPool> pool(std::size_t{32} << 20U);
+  return *pool;
 }
 
 /// The memory of one exchange. Threads may work on different turns.

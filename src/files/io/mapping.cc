@@ -21,8 +21,9 @@ struct LiveMappings {
 };
 
 LiveMappings& live_mappings() {
-  static LiveMappings instance;
-  return instance;
+  // It is never destroyed, because other threads may use it while the process exits.
+  static auto* const instance = new LiveMappings;  // NOLINT(*-non-const-global-variables)
+  return *instance;
 }
 
 }  // namespace

@@ -8,6 +8,7 @@
 #include <mutex>
 #include <vector>
 
+#include "base/never_destroyed.h"
 #include "base/numeric/portable_math.h"
 #include "methods/gennorm/codebook.h"
 #include "methods/gennorm/distribution.h"
@@ -171,7 +172,8 @@ Levels design(unsigned row, unsigned count, unsigned weight_power) {
 std::shared_ptr<const Levels> lloyd_levels(unsigned row, unsigned levels, unsigned weight_power) {
   using Key = std::array<unsigned, 3>;
   static std::mutex mutex;
-  static std::map<Key, std::shared_ptr<const Levels>> kept;
+  static NeverDestroyed<std::map<Key, std::shared_ptr<const Levels>>> cache;
+  auto& kept = *cache;
   const std::lock_guard lock(mutex);
   const Key key{row, levels, weight_power};
   if (const auto found = kept.find(key); found != kept.end()) return found->second;

@@ -3,6 +3,7 @@
 #include <mutex>
 #include <vector>
 
+#include "base/never_destroyed.h"
 #include "stages/entropy/ans.h"
 #include "stages/entropy/huffman.h"
 #include "stages/entropy/static_tables.h"
@@ -33,10 +34,10 @@ struct PrebuiltCoders {
 };
 
 const PrebuiltCoders& prebuilt_coders(const Table& table) {
-  static std::vector<PrebuiltCoders> all(2 * static_tables().size());
+  static NeverDestroyed<std::vector<PrebuiltCoders>> all(2 * static_tables().size());
   const auto place =
       static_cast<std::size_t>(find_static_table(table.static_id) - static_tables().data());
-  PrebuiltCoders& coders = all[2 * place + static_cast<std::size_t>(table.coder)];
+  PrebuiltCoders& coders = (*all)[2 * place + static_cast<std::size_t>(table.coder)];
   std::call_once(coders.once, [&] {
     coders.encoder = new_encoder(table, UINT64_MAX);
     coders.decoder = new_decoder(table, UINT64_MAX);

@@ -7,6 +7,7 @@
 #include <utility>
 #include <vector>
 
+#include "base/never_destroyed.h"
 #include "stages/entropy/fixed_log2.h"
 
 namespace gradwire::entropy {
@@ -54,14 +55,14 @@ const StaticCode& static_code(const StaticTable& table) {
 }
 
 std::span<const StaticCode* const> static_codes(unsigned alphabet, bool pairs) {
-  static const auto codes = [] {
+  static const NeverDestroyed codes([] {
     std::map<std::pair<unsigned, bool>, std::vector<const StaticCode*>> by_kind;
     for (const StaticTable& table : static_tables())
       by_kind[{table.alphabet, table.pairs}].push_back(&static_code(table));
     return by_kind;
-  }();
-  const auto found = codes.find({alphabet, pairs});
-  if (found == codes.end()) return {};
+  }());
+  const auto found = codes->find({alphabet, pairs});
+  if (found == codes->end()) return {};
   return found->second;
 }
 

@@ -14,6 +14,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
+from exiting import slow_exit  # noqa: E402
 from faults import break_connection, byte_counts, peers_of  # noqa: E402
 from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer, attach, register_backend  # noqa: E402
 from gradwire.torch._comm.link import Link  # noqa: E402
@@ -284,3 +285,37 @@ def test_a_job_whose_gloo_uses_tls_trains_and_exits(certified):
         for rank in "01"
     ]
     assert [rank.wait(200) for rank in ranks] == [0, 0]
+
+
+EXITING_JOB = """
+import os, sys, time, torch, torch.distributed as dist, gradwire.torch
+rank = int(sys.argv[1])
+dist.init_process_group("gloo", sys.argv[2], rank=rank, world_size=2)
+os.environ["GLOO_DEVICE_TRANSPORT"] = sys.argv[3]  # Only gradwire still reads this.
+layers = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024) for _ in range(12)))
+model = torch.nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=4)
+gradwire.torch.attach(model, "lossless(level=2)", timeout=60)
+for step in range(3):
+    if step == 2:  # The other layers' gradients are under way when this hook runs.
+        layers[0].weight.register_hook(lambda _: sys.exit(7))
+        dist.barrier()
+        time.sleep(0.2 * rank)
+    try:
+        model(torch.randn(4, 1024)).square().sum().backward()
+    except RuntimeError:
+        sys.exit(7 if step == 2 else 1)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("transport", ["TCP", "TCP_TLS"])
+def test_a_rank_that_exits_during_an_exchange_keeps_its_status(certified, transport):
+    variables = os.environ | tls_files(certified) | slow_exit(certified)
+    ranks = [
+        subprocess.Popen(
+            [sys.executable, "-c", EXITING_JOB, rank, f"file://{certified}/store", transport],
+            env=variables | {"GLOO_SOCKET_IFNAME": "lo", "GRADWIRE_NODE": rank},
+        )
+        for rank in "01"
+    ]
+    assert [rank.wait(200) for rank in ranks] == [7, 7]

@@ -141,8 +141,9 @@ constexpr std::size_t kFixed = 64;    // a scale, lengths
 constexpr std::size_t kMostGap = 5;   // bytes of a gap, in classes with a code of their own
 constexpr std::size_t kCodes = 2048;  // of the gaps' own
 /// Codes are rounded to f16.
-const ValueCoding kCodeValues =
-    QuantiseOptions{.kind = QuantiserKind::f16, .rounding = Rounding::nearest};
+ValueCoding coding_of_codes() {
+  return QuantiseOptions{.kind = QuantiserKind::f16, .rounding = Rounding::nearest};
+}
 
 std::span<std::uint32_t> part_of(Indices& indices, std::size_t first, std::size_t n) {
   return std::span(indices).subspan(first, n);
@@ -342,7 +343,7 @@ void LearnedRounds::write_places() {
   if (stage_ != Stage::server) return;
   if (leads()) {
     encode_code();
-    append_values(code_, nullptr, kCodeValues);
+    append_values(code_, nullptr, coding_of_codes());
   }
   append_values(innovations_.values, &innovations_.indices, method_.pipeline().values);
 }
@@ -387,7 +388,7 @@ void LearnedRounds::encode_own() {
   if (stage_ == Stage::learning) return append_values(own_, nullptr, method_.pipeline().values);
   encode_code();
   const Draws no_draws{0, 0};
-  if (!code_values(code_, kCodeValues, no_draws, work_.memory.codes, work_.memory.coded))
+  if (!code_values(code_, coding_of_codes(), no_draws, work_.memory.codes, work_.memory.coded))
     fail(ErrorKind::invalid_argument, "{}: the network's code is not finite",
          items_.front().part.coder->name());
   restore_values(work_.memory.coded.rule, work_.memory.coded.symbols, work_.memory.coded.scales,
