@@ -1,11 +1,12 @@
 """Coded pieces and replies, written from docs/spec/history.md alone."""
 
 import struct
+from itertools import takewhile
 
 import numpy as np
 import xxhash
 
-from reference import delta, sections
+from reference import delta, sections, sums
 from reference.cascade import read_stream
 from reference.check import Outline
 from reference.decoder import DELTA_PIPELINE, Budget, decode_tensor, read_dtype
@@ -13,7 +14,7 @@ from reference.wire import Reader, corrupt
 
 BLOCK, PAGE, SEGMENT = 2**15, 2**12, 2**21
 RECORD = struct.Struct("<IHHI")
-PLAIN, TENSOR, CONTINUED, CONSTANT, REFERENCE, DELTA, STRONG_DELTA = range(7)
+PLAIN, TENSOR, CONTINUED, CONSTANT, REFERENCE, DELTA, STRONG_DELTA, SUMS = range(8)
 TRAILER = struct.Struct("<QII")
 NO_NOTE, RELEASE, DEMAND, LIFETIME = range(4)
 DONE, AGAIN, LOST = range(1, 4)
@@ -85,13 +86,17 @@ class History:
         reader, piece, tensor = Reader(payload, "piece"), b"", b""
         table = bytes(reader.take(RECORD.size * -(-size // BLOCK), "table"))
         uses_slots = False
-        for segment, page, kind, length in RECORD.iter_unpack(table):
+        kinds = [record[2] for record in RECORD.iter_unpack(table)]
+        for index, (segment, page, kind, length) in enumerate(RECORD.iter_unpack(table)):
             body, wanted = bytes(reader.take(length, "body")), min(BLOCK, size - len(piece))
             if bool(tensor) != (kind == CONTINUED) or (body and kind in (CONTINUED, REFERENCE)):
                 raise corrupt("record")
             if kind == TENSOR:
                 _, _, tensor = decode_tensor(body, 0, 0, Budget(size))
-            if kind in (TENSOR, CONTINUED):
+            if kind == SUMS:
+                blocks = 1 + len(list(takewhile(CONTINUED.__eq__, kinds[index + 1 :])))
+                tensor = sums.decode(body, min(blocks * BLOCK, size - len(piece)))
+            if kind in (TENSOR, SUMS, CONTINUED):
                 block, tensor = tensor[:BLOCK], tensor[BLOCK:]
             elif kind == PLAIN:
                 block = body
