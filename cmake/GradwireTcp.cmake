@@ -13,7 +13,7 @@ target_link_libraries(gradwire_tcp PUBLIC gradwire::gradwire PRIVATE ${CMAKE_DL_
 
 # Ranks compare this hash. Unlike Git's revision, it also exists in a source archive.
 file(GLOB_RECURSE gradwire_protocol_sources src/*.cc src/*.h)
-list(FILTER gradwire_protocol_sources INCLUDE REGEX "/src/(exchange|nccl|tcp|transport)/")
+list(FILTER gradwire_protocol_sources INCLUDE REGEX "/src/(exchange|lossless/sums|nccl|tcp|transport)/")
 set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${gradwire_protocol_sources})
 set(gradwire_revision "")
 foreach(source IN LISTS gradwire_protocol_sources)

@@ -24,12 +24,15 @@ class Data:
     bucket_bytes: int = BUCKET_BYTES
     #: This many passes under autocast have accumulated. With 0, there is one pass in float32.
     micro_batches: int = 0
+    #: Each host stands for so many ranks, and contributes their sum.
+    ranks_per_host: int = 1
 
 
 DATA = {
     "bf16": Data("bf16", "bf16", ("bfloat16",)),
     "autocast": Data("autocast", "f32", ("float32",), micro_batches=1),
     "accumulated": Data("autocast, 4 micro-batches", "f32", ("float32",), micro_batches=4),
+    "sums": Data("autocast, 12 ranks per host", "f32", ("float32",), BUCKET_BYTES, 1, 12),
     "f16": Data("f16", "f16", ("float16",)),
     "f32": Data("f32", "f32", ("float32",)),
     # Sums of random bytes modulo 256 are as random as their terms.
@@ -70,6 +73,7 @@ def _gradients(path: Path | None, data: Data, hosts: int, elements: int) -> Iter
 
     Without a file, each rank has the gradient of a batch of its own. With one, it has the rows of
     that file in a different rotation. Those differ more in scale, so their sums compress less.
+    The further ranks that a host stands for have rotated rows too.
     """
     # These imports take seconds, and most runs find their inputs prepared.
     import torch
@@ -88,7 +92,10 @@ def _gradients(path: Path | None, data: Data, hosts: int, elements: int) -> Iter
             tensors = load_sample(captured, elements)
         else:
             tensors = [tensor.roll(rank, 0) for tensor in load_sample(path, elements)]
-        values = torch.cat([tensor.flatten() for tensor in tensors])
-        for name in data.conversions:
-            values = values.to(getattr(torch, name))
-        yield (values / hosts).view(torch.uint8).numpy().tobytes()
+        terms = []
+        for turn in range(data.ranks_per_host):
+            values = torch.cat([tensor.roll(hosts * turn, 0).flatten() for tensor in tensors])
+            for name in data.conversions:
+                values = values.to(getattr(torch, name))
+            terms.append(values * (1 / (hosts * data.ranks_per_host)))
+        yield sum(terms[1:], terms[0]).view(torch.uint8).numpy().tobytes()

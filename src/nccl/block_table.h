@@ -15,6 +15,7 @@ enum class BlockKind : std::uint16_t {
   reference,
   delta,
   strong_delta,
+  sums,
 };
 
 /// The layout in memory is that on the wire.

@@ -3,6 +3,7 @@
 #include "base/fail.h"
 #include "base/hash.h"
 #include "delta/block_delta.h"
+#include "lossless/sums/coder.h"
 #include "lossless/tensor_decoder.h"
 #include "nccl/history/block_copy.h"
 #include "nccl/strong_coders.h"
@@ -10,7 +11,12 @@
 namespace gradwire::nccl {
 namespace {
 
-void decode_tensor(ByteSpan bytes, std::span<std::uint8_t> out) {
+void decode_run(BlockKind kind, ByteSpan bytes, std::span<std::uint8_t> out) {
+  if (kind == BlockKind::sums) {
+    thread_local lossless::sums::Memory memory;
+    lossless::sums::decode(bytes, memory, out);
+    return;
+  }
   const frame::TensorBody body = frame::read_tensor_body(bytes, 0, 0, false, out.size());
   if (body.header.bytes() != out.size())
     fail(ErrorKind::corrupt, "its tensor does not have {} bytes", out.size());
@@ -135,10 +141,10 @@ PieceDecoder::Outcome PieceDecoder::decode(ByteSpan payload, std::uint64_t check
     if (is_stored) {
       sources[source_count++] = segment;
       is_complete &= restore_block(*blocks, table[i], body, block);
-    } else if (kind == BlockKind::tensor) {
+    } else if (kind == BlockKind::tensor || kind == BlockKind::sums) {
       tensor_end = i + 1;
       while (tensor_end < count && table[tensor_end].kind == BlockKind::continued) ++tensor_end;
-      decode_tensor(body, blocks_of(piece, i, tensor_end - i));
+      decode_run(kind, body, blocks_of(piece, i, tensor_end - i));
     } else if (kind == BlockKind::plain && body.size() == block.size()) {
       std::ranges::copy(body, block.begin());
     } else if (kind == BlockKind::constant && body.size() == kConstantBytes) {

@@ -2,6 +2,8 @@
 
 #include "base/hash.h"
 #include "lossless/fast.h"
+#include "lossless/sums/coder.h"
+#include "lossless/sums/divisor.h"
 #include "lossless/tensor_encoder.h"
 #include "nccl/block_table.h"
 #include "nccl/causes.h"
@@ -56,6 +58,21 @@ std::size_t encode_tensor(ByteSpan data, DType dtype, std::span<std::uint8_t> ou
   memory.workers[0].prefetch_distance() = data.size();
   const TensorView tensor{.dtype = dtype, .shape = shape, .data = data};
   return std::min(lossless::encode_fast(tensor, memory, out.data()), data.size());
+}
+
+struct CodedRun {
+  BlockKind kind = BlockKind::tensor;
+  std::size_t bytes = 0;  ///< This is the size of the data if coding has not made it smaller.
+};
+
+CodedRun encode_run(ByteSpan data, DType dtype, std::span<std::uint8_t> out) {
+  if (const auto divisor =
+          dtype == DType::f32 ? lossless::sums::find_divisor(data) : std::nullopt) {
+    thread_local lossless::sums::Memory memory;
+    const std::optional<std::size_t> bytes = lossless::sums::encode(data, *divisor, memory, out);
+    if (bytes && *bytes < data.size()) return {.kind = BlockKind::sums, .bytes = *bytes};
+  }
+  return {.bytes = encode_tensor(data, dtype, out)};
 }
 
 /// Takes the blocks of a piece in order. Whole blocks wait, so that neighbors are coded together.
@@ -152,12 +169,13 @@ class PayloadWriter {
     const std::size_t kind = data_kind_of(*dtype);
     if (result_.coding.input_bytes == 0) result_.data_kind = kind;
     if (const std::optional<SentAs> reason = piece_.uncoded_kinds.at(kind)) return *reason;
-    std::size_t bytes = encode_tensor(data, *dtype, out_.subspan(size_));
-    if (result_.data_kind == kind) add_coding(result_.coding, data.size(), bytes, start);
-    if (piece_.tries_strong.tensor) bytes = try_strong(data, *dtype, bytes);
+    CodedRun coded = encode_run(data, *dtype, out_.subspan(size_));
+    if (result_.data_kind == kind) add_coding(result_.coding, data.size(), coded.bytes, start);
+    if (piece_.tries_strong.tensor) try_strong(data, *dtype, coded);
+    const std::size_t bytes = coded.bytes;
     if (bytes == data.size()) return SentAs::incompressible;
     for (std::size_t i = first_waiting_; i < count_; ++i) table_[i].kind = BlockKind::continued;
-    table_[first_waiting_].kind = BlockKind::tensor;
+    table_[first_waiting_].kind = coded.kind;
     table_[first_waiting_].body_bytes = static_cast<std::uint32_t>(bytes);
     size_ += bytes;
     needs_table_ = true;
@@ -166,13 +184,15 @@ class PayloadWriter {
     return SentAs::coded;
   }
 
-  /// Replaces the tensor of `bytes` that was just written, if level 2 is smaller. Returns its size.
-  std::size_t try_strong(ByteSpan data, DType dtype, std::size_t bytes) {
+  /// Replaces the body that was just written, if level 2 is smaller.
+  void try_strong(ByteSpan data, DType dtype, CodedRun& coded) {
     const auto start = transport::Clock::now();
-    const ByteSpan body = encode_strong_tensor(data, dtype);
-    if (body.size() < bytes) std::ranges::copy(body, &out_[size_]);
-    add_coding(result_.strong_coding.tensor, bytes, std::min(bytes, body.size()), start);
-    return std::min(bytes, body.size());
+    const std::size_t fast_bytes = coded.bytes;
+    if (const ByteSpan body = encode_strong_tensor(data, dtype); body.size() < fast_bytes) {
+      std::ranges::copy(body, &out_[size_]);
+      coded = {.bytes = body.size()};
+    }
+    add_coding(result_.strong_coding.tensor, fast_bytes, coded.bytes, start);
   }
 
   transport::OutgoingPiece piece_;

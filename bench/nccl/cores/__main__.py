@@ -22,7 +22,7 @@ from bench.nccl.cores.calibration import Calibration, calibrate
 from bench.nccl.cores.cells import Cell, Outcome
 from bench.nccl.cores.cluster import Hardware
 from bench.nccl.cores.race import WARM_UP, Entry, ShortOfCoresError, race
-from bench.nccl.cores.traffic import JOBS, LAYERS, Traffic
+from bench.nccl.cores.traffic import DEFAULT_JOBS, JOBS, LAYERS, Traffic
 from bench.nccl.run import add_contenders, positive, run_as_root
 from testbed.links import Link
 from testbed.nccl import ranks
@@ -37,7 +37,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.nccl.cores", description=__doc__)
     add_contenders(parser)
     add, default = parser.add_argument, "(default: %(default)s)"
-    add("--jobs", nargs="+", choices=JOBS, default=list(JOBS), help=default)
+    add("--jobs", nargs="+", choices=JOBS, default=DEFAULT_JOBS, help=default)
     add("--gigabits", nargs="+", type=positive, default=[10, 25, 50], help=default)
     add("--gpus", nargs="+", type=positive, default=[1, 2], help=f"per node {default}")
     add(

@@ -11,7 +11,13 @@ from matplotlib.figure import Figure
 from bench.nccl.cores.cells import Outcome
 from bench.nccl.cores.traffic import JOBS
 
-COLORS = {"ddp": "#0072b2", "autocast": "#56b4e9", "fsdp": "#009e73", "lora": "#cc79a7"}
+COLORS = {
+    "ddp": "#0072b2",
+    "autocast": "#56b4e9",
+    "fsdp": "#009e73",
+    "lora": "#cc79a7",
+    "sums": "#d55e00",
+}
 
 
 def draw_job(axes: Axes, job: str, outcomes: Sequence[Outcome], labels: Sequence[str]) -> None:

@@ -11,6 +11,8 @@ import numpy as np
 from bench.nccl import inputs
 
 JOBS = {"ddp": "DDP in bf16", "autocast": "DDP, autocast", "fsdp": "FSDP", "lora": "FSDP, LoRA"}
+DEFAULT_JOBS = list(JOBS)
+JOBS["sums"] = "DDP, autocast, 24 ranks' sums"
 LAYERS = 2
 #: These are the standard deviations of the weights and of their change in a step.
 WEIGHT_SCALE, UPDATE_SCALE = 0.02, 1e-5
@@ -71,7 +73,7 @@ class Traffic:
 
     @property
     def _data(self) -> str:
-        return "autocast" if self.job == "autocast" else "bf16"
+        return self.job if self.job in ("autocast", "sums") else "bf16"
 
     @property
     def _gradient_bytes(self) -> int:
@@ -84,5 +86,5 @@ class Traffic:
         offset = paths[0].stat().st_size - size
         if offset < 0:
             raise ValueError(f"the layers need {size} bytes of gradients; {-offset} are missing")
-        word = np.uint32 if self.job == "autocast" else np.uint16
+        word = np.uint16 if self._data == "bf16" else np.uint32
         return [np.fromfile(path, word, offset=offset) for path in paths]

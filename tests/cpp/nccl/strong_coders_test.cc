@@ -1,6 +1,7 @@
 // The coders for slow links, through both ends of a connection's codec.
 #include <gtest/gtest.h>
 
+#include "gradwire/compress.h"
 #include "nccl/content.h"
 #include "support/history_testing.h"
 
@@ -18,9 +19,10 @@ class StrongCoders : public ::testing::Test {
       pair->transfer(data, out);
       EXPECT_TRUE(std::ranges::equal(data, out));
     }
-    return static_cast<double>(strong_.take_payload_bytes()) /
-           static_cast<double>(usual_.take_payload_bytes());
+    usual_bytes_ = usual_.take_payload_bytes();
+    return static_cast<double>(strong_.take_payload_bytes()) / static_cast<double>(usual_bytes_);
   }
+  std::size_t usual_bytes() const { return usual_bytes_; }
 
   float normal() { return std::normal_distribution<float>()(random_); }
   static std::uint16_t bf16(float value) {
@@ -30,6 +32,7 @@ class StrongCoders : public ::testing::Test {
   PieceDecoder& decoder() { return strong_.decoder(); }
 
  private:
+  std::size_t usual_bytes_ = 0;
   std::mt19937_64 random_{1};  // NOLINT(bugprone-random-generator-seed)
   testing::HistoryPair usual_{testing::history_monitor(), testing::history_monitor()};
   testing::HistoryPair strong_{testing::history_monitor(), testing::history_monitor()};
@@ -41,7 +44,14 @@ TEST_F(StrongCoders, ShrinkAutocastSumsThatWereDividedByThree) {
   };
   std::vector<float> sums(100'001);
   for (float& sum : sums) sum = third() + third() + third();
-  EXPECT_LT(size_ratio(bytes_of(sums)), 0.9);
+  const std::array<std::uint64_t, 1> shape{sums.size()};
+  const Bytes level0 =
+      compress({.dtype = DType::f32, .shape = shape, .data = bytes_of(sums)}, {.level = 0});
+  const double ratio = size_ratio(bytes_of(sums));
+  EXPECT_LT(ratio * static_cast<double>(usual_bytes()), 0.9 * static_cast<double>(level0.size()));
+  EXPECT_LT(ratio, 1);
+  EXPECT_LT(usual_bytes() + sums.size() / 8,
+            level0.size());  // The fast coder saves a bit per value.
 }
 
 TEST_F(StrongCoders, ShrinkTheDeltasOfWeightsAndSurviveALostPage) {
