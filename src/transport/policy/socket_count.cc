@@ -26,7 +26,8 @@ constexpr unsigned kMaxPause = 256;
 constexpr double kMinLimitedBytesPerSecond = 420e6;
 /// A host's queue holds more than one packet if its own card is the bottleneck.
 constexpr std::size_t kPacketBytes = 70'000;
-/// A longer delay shows a queue on the path, which further sockets would probably only share.
+/// A longer delay shows a queue on the path. It may be a shaper's or a full switch's, which
+/// further sockets would only share. Four cost little in that case, so it justifies no more.
 constexpr double kQueueSeconds = 2.5e-4;
 constexpr unsigned kLimitedSamples = 8;
 
@@ -62,11 +63,12 @@ void SocketCount::record(double time_s, std::size_t bytes, const TcpState& state
 
 void SocketCount::check_flow_limit(const LinkEstimate& link) {
   const LinkSample& sample = link.latest();
-  if (settled_ >= max_ || sample.sockets < settled_ || !has_backlog(sample)) return;
+  const bool path_queues = sample.delay_s > kQueueSeconds;
+  if (settled_ >= max_ || sample.sockets < settled_ || !(has_backlog(sample) || path_queues))
+    return;
   const bool is_fast =
       link.is_measured() && settled_ * kMinLimitedBytesPerSecond * link.seconds_per_byte() <= 1;
-  const bool has_queue = sample.device_queue_bytes > kPacketBytes || sample.delay_s > kQueueSeconds;
-  if (!is_fast || has_queue) {
+  if (!is_fast || sample.device_queue_bytes > kPacketBytes || (path_queues && settled_ > 1)) {
     limited_samples_ -= std::min(limited_samples_, 1U);
   } else if (++limited_samples_ == kLimitedSamples) {
     limited_samples_ = 0;

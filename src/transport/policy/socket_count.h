@@ -6,8 +6,8 @@
 // tries again only if the link gets clearly slower, or after a long time.
 //
 // On a short path, throughput depends too much on the job for such trials. Clouds limit each flow
-// there to 5 or 10 Gbit/s, so sockets are added where they are about that fast, meet no queue, and
-// data still waits.
+// there to 5 or 10 Gbit/s, so sockets are added where they are about that fast, and data still
+// waits in the socket or on the path although the host's own card is free.
 #pragma once
 
 #include <array>
