@@ -14,6 +14,8 @@ from testbed.nccl.plugin import PluginError
 PATH = TOOL.with_name("libnccl-net-gradwire.so")
 INVALID_ARGUMENT, INVALID_USAGE, REMOTE_ERROR = 4, 5, 6
 SECRET = bytes(range(16))
+#: Loopback is so fast that a test which counts on the coders or the history needs this setting.
+ALWAYS = {"GRADWIRE_NCCL_COMPRESS": "always"}
 
 
 def clean_environment(monkeypatch):
@@ -22,7 +24,6 @@ def clean_environment(monkeypatch):
             monkeypatch.delenv(name)
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", "lo")
     monkeypatch.setenv("NCCL_IB_DISABLE", "1")
-    monkeypatch.setenv("GRADWIRE_NCCL_COMPRESS", "always")
     monkeypatch.setenv("GRADWIRE_NCCL_QUIET", "1")
     return monkeypatch
 

@@ -33,6 +33,15 @@ std::string describe_rank_memory(const RankRecord& history) {
       rounded_size(history.at("limit").at("bytes")));
 }
 
+std::string describe_link_estimate(const RankRecord& link) {
+  const RankRecord& rate = link.at("bytes_per_s");
+  std::string text = "rate not measured";
+  if (!rate.is_null()) text = fmt::format("about {:.3g} Gbit/s", rate.get<double>() * 8e-9);
+  if (const RankRecord& time = link.at("round_trip_s"); !time.is_null())
+    text += fmt::format(", round trip {:.3g} ms", time.get<double>() * 1e3);
+  return text;
+}
+
 std::string labeled_line(const char* label, const std::string& line) {
   return fmt::format("\n  {:<9}{}", label, printable(line));
 }
@@ -74,6 +83,13 @@ std::string describe_rank(int process, const RankRecord& record) {
                           coding.at("is_on").get<bool>() ? "on" : "off",
                           coding.at("reason").get<std::string>(), sockets.at("count").get<int>(),
                           sockets.at("reason").get<std::string>()));
+  if (record.contains("usable_threads")) {  // An older plugin lacks these fields.
+    add("", describe_link_estimate(record.at("link")));
+    const RankRecord& threads = record.at("usable_threads");
+    add("Threads",
+        fmt::format("{} of {} usable ({})", threads.at("count").get<int>(),
+                    record.at("threads").get<int>(), threads.at("limit").get<std::string>()));
+  }
   add("History", describe_rank_memory(record.at("history")));
   if (!record.contains("node")) text += describe_losses(record);
   return text;

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "base/fail.h"
+#include "base/never_destroyed.h"
 #include "nccl/environment_plugin.h"
 #include "nccl/plugin.h"
 #include "nccl/selection.h"
@@ -316,10 +317,11 @@ extern "C" const EnvironmentPluginV1 ncclEnvPlugin_v1{
 /// The command calls this. It returns three lines: the verdict or "error", the plugins that this
 /// one replaces, and the reason if it is not used.
 extern "C" const char* gradwire_nccl_select() {
-  static std::string lines;
+  static NeverDestroyed<std::string> answer;
+  std::string& lines = *answer;
   try {
     constexpr std::array kVerdicts{"use", "force", "yield", "off"};
-    const Selection selection = select_before_job(read_settings(NcclSockets(), 1).is_forced);
+    const Selection selection = select_before_job(read_settings(NcclSockets()).is_forced);
     lines = formatted("{}\n{}\n{}", kVerdicts.at(static_cast<std::size_t>(selection.verdict)),
                       replaced_plugins(), selection.message);
   } catch (const std::exception& error) {

@@ -57,7 +57,7 @@ Progress& progress() {
 
 Selection select_by_settings() {
   try {
-    return select_in_rank(read_settings(NcclSockets(), 1).is_forced);
+    return select_in_rank(read_settings(NcclSockets()).is_forced);
   } catch (const Error& error) {
     return {.verdict = Verdict::off, .message = error.what()};
   }

@@ -1,12 +1,9 @@
 #include "nccl/node_ranks.h"
 
 #include <algorithm>
-#include <cerrno>
 #include <set>
 #include <tuple>
 #include <unistd.h>
-
-#include <sys/stat.h>
 
 #include "base/formatted.h"
 
@@ -55,8 +52,7 @@ bool is_alive(const FoundRank& rank) {
   if (rank.counters->has_left || rank.counters->alive_at + kAliveNanoseconds < steady_nanoseconds())
     return false;
   // A rank that was killed may be replaced long before its silence shows.
-  struct stat status{};
-  return rank.link.empty() || ::lstat(rank.link.c_str(), &status) == 0 || errno != ENOENT;
+  return !has_ended(rank.process);
 }
 
 /// Process ids alone are reused, and repeat in other containers.
@@ -84,11 +80,7 @@ void add_to(RankCounters::Counter& counter, std::uint64_t bytes) {
 
 NodeRanks::NodeRanks(std::optional<unsigned> rank, std::span<const std::uint64_t> communicators)
     : job_(identify_job(!communicators.empty())), own_(share_counters(job_.key)) {
-  if (own_) {
-    descriptor_.resize(1);
-  } else {
-    own_ = std::make_shared<RankCounters>();
-  }
+  if (!own_) own_ = std::make_shared<RankCounters>();
   const std::uint64_t now = steady_nanoseconds();
   own_->process = ::getpid();
   own_->rank = rank.value_or(0);
@@ -131,7 +123,8 @@ void NodeRanks::add_communicator(std::uint64_t id) noexcept {
   ++communicators_;
 }
 
-void NodeRanks::include(const std::vector<FoundRank>& found) {
+void NodeRanks::find_ranks() {
+  const std::vector<FoundRank> found = find_shared_counters(job_.key);
   const auto belongs_to_job = [&](const FoundRank& rank) {
     return !job_.needs_shared_communicator || std::ranges::any_of(ranks_, [&](const auto& known) {
       return share_a_communicator(*known.second.counters, *rank.counters);

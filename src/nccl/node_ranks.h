@@ -11,7 +11,6 @@
 #include "nccl/job_identity.h"
 #include "nccl/rank_counters.h"
 #include "transport/connection/connection.h"
-#include "transport/sockets/descriptor_allowance.h"
 
 namespace gradwire::nccl {
 
@@ -36,19 +35,17 @@ class NodeRanks {
 
   void add_send(const transport::Completion& send) noexcept;
   void add_receive(const transport::Completion& receive) noexcept;
-  /// Counts the waiting receivers of all live ranks that have been included.
+  /// Counts the waiting receivers of all live ranks that have been found.
   std::shared_ptr<transport::WaitingReceivers> waiting_receivers() const;
 
   void add_communicator(std::uint64_t id) noexcept;
-  /// Looks for further ranks, which is slow. Any thread may call it at any time.
-  std::vector<FoundRank> search() const { return find_shared_counters(job_.key); }
-  /// Adds those results of search() that belong to this job.
-  void include(const std::vector<FoundRank>& found);
+  /// Adds the ranks of this job that have started since the last call.
+  void find_ranks();
   std::size_t live_ranks() const;
   /// Also shows the other ranks that this one is alive.
   NodeRecord record(std::int64_t peak_history_bytes, std::int64_t suggested_history_bytes);
   /// Returns true if this is the first live rank, and no rank has printed these totals yet.
-  /// A restarted rank comes last, because it cannot read the counters of the one it has replaced.
+  /// A restarted rank comes last, because it does not count the one it has replaced.
   bool claim_report(const Totals& total) noexcept;
   /// The next rank takes over the reports.
   void leave() noexcept;
@@ -61,7 +58,6 @@ class NodeRanks {
 
   JobIdentity job_;
   std::size_t communicators_ = 0;
-  transport::DescriptorAllowance descriptor_;  ///< so that the file is not at the job's expense
   std::shared_ptr<RankCounters> own_;
   std::map<std::string, FoundRank> ranks_;  ///< by their ids, including those that have ended
   std::shared_ptr<NodeReceivers> receivers_;

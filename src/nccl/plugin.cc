@@ -11,7 +11,6 @@
 #include "nccl/handle.h"
 #include "nccl/piece_codec.h"
 #include "nccl/selection.h"
-#include "nccl/thread_count.h"
 
 namespace gradwire::nccl {
 namespace {
@@ -62,10 +61,7 @@ void Plugin::initialize(int nccl_version) {
   NcclSockets default_sockets;
   for (const Device& device : devices)
     if (default_sockets.threads == 0) default_sockets = device.default_sockets;
-  const int ranks = ranks_on_node();
-  const unsigned helpers = read_nccl_sockets(default_sockets).threads;
-  const Settings settings =
-      read_settings(default_sockets, default_thread_count(cpu_limits(ranks), ranks, helpers));
+  const Settings settings = read_settings(default_sockets);
   const Selection selection = select_in_rank(settings.is_forced || !is_first);
   if (!uses_plugin(selection.verdict)) throw Error(ErrorKind::unsupported, selection.message);
   if (devices.empty()) {

@@ -1,13 +1,13 @@
 // The memory through which a rank shows its counters to the other ranks of its node.
 //
-// It is an anonymous memory file that is named after the job. The others find it in /proc and map
-// it, which keeps it readable after its rank has ended. Nothing stays behind, and no process waits
-// for another.
+// It is a System V segment that is marked for removal at once. Linux still lets the others attach
+// it, and frees it with the last of them, so nothing stays behind as a file in /dev/shm would.
+// Unlike /proc/PID/fd, it is also visible from other user and PID namespaces, as of rootless
+// containers.
 #pragma once
 
 #include <atomic>
 #include <memory>
-#include <string>
 #include <vector>
 
 #include "nccl/totals.h"
@@ -25,6 +25,7 @@ struct RankCounters {
   std::atomic<bool> has_left;
   /// Another rank counts more processes, such as the one that this rank has replaced.
   std::atomic<bool> has_partial_totals;
+  Counter job_key;
   Counter started_at;  ///< It is 0 until the fields that identify the rank are valid.
   Counter alive_at;
   Counter known_processes;
@@ -42,14 +43,14 @@ struct RankCounters {
 
 struct FoundRank {
   std::shared_ptr<const RankCounters> counters;
-  /// The rank's descriptor in /proc. It is empty if the file was found under another process id.
-  std::string link;
+  int process = 0;  ///< This is its id in the caller's PID namespace, or 0 if it has none there.
 };
 
-/// Keeps one descriptor open for the life of the process. Returns null after a failure.
+/// Returns null after a failure.
 std::shared_ptr<RankCounters> share_counters(std::uint64_t job_key);
-/// Takes a system call for each descriptor that the user has open. A rank can occur several times,
-/// because a forked data loader holds its file too.
+/// Returns the ranks of this user and job, except those that are known to have ended.
 std::vector<FoundRank> find_shared_counters(std::uint64_t job_key);
+/// Takes FoundRank::process.
+bool has_ended(int process);
 
 }  // namespace gradwire::nccl

@@ -24,6 +24,8 @@ struct Traffic {
   /// These applied to the latest large message.
   transport::CodingDecision coding;
   transport::SocketDecision sockets;
+  transport::LinkFigures link;
+  transport::UsableThreads threads;
 };
 
 struct HistoryRecord {

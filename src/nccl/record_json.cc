@@ -21,11 +21,16 @@ constexpr std::array kSocketReasonNames{
     "minimum", "maximum", "speeding_up",     "little_data", "full_link",
     "trial",   "no_gain", "few_descriptors", "refused",     "flow_limit",
 };
+constexpr std::array kThreadLimitNames{
+    "unmeasured", "setting", "maximum", "affinity", "quota", "load", "refused",
+};
 constexpr std::array kLimitNames{"node", "cgroup", "slurm", "numa", "address_space"};
 
 const char* name_in(const auto& names, auto value) {
   return names.at(static_cast<std::size_t>(value));
 }
+
+Json null_if_unmeasured(double value) { return value > 0 ? Json(value) : Json(); }
 
 Json history_json(const HistoryRecord& history, const Traffic& traffic) {
   const history::BudgetState& budget = history.budget;
@@ -106,6 +111,10 @@ std::string as_json(const Record& record) {
   json["coding"]["reason"] = name_in(kCodingReasonNames, traffic.coding.reason);
   json["sockets"]["count"] = traffic.sockets.count;
   json["sockets"]["reason"] = name_in(kSocketReasonNames, traffic.sockets.reason);
+  json["usable_threads"]["count"] = traffic.threads.count;
+  json["usable_threads"]["limit"] = name_in(kThreadLimitNames, traffic.threads.limit);
+  json["link"]["bytes_per_s"] = null_if_unmeasured(traffic.link.bytes_per_s);
+  json["link"]["round_trip_s"] = null_if_unmeasured(traffic.link.round_trip_s);
   json["history"] = record.history ? history_json(*record.history, traffic) : Json();
   json["losses"] = losses_json(losses_of(record));
   json["node"] = node_json(record);

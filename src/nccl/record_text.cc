@@ -273,7 +273,7 @@ std::vector<std::string> describe_causes(const Record& record, double min_percen
 
 std::string describe_start(const Record& record) {
   const RankIdentity& own = record.identity;
-  return formatted("NCCL plugin {} is in use on {}, with {} coding thread{}", own.version,
+  return formatted("NCCL plugin {} is in use on {}, with up to {} coding thread{}", own.version,
                    joined(own.interfaces, ", "), own.threads, own.threads == 1 ? "" : "s");
 }
 

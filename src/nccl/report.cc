@@ -58,9 +58,7 @@ bool Report::announce(const Settings& settings, std::vector<std::string> interfa
       .interfaces = std::move(interfaces),
       .threads = settings.transport.threads,
   };
-  searches_.on_communicator();
   if (process_ == ::getpid()) return false;
-  searches_ = {};  // A forked process starts anew.
   expected_ranks_ = static_cast<std::size_t>(ranks_on_node());
   {
     const Lock traffic_lock(traffic_mutex_);
@@ -76,7 +74,7 @@ bool Report::announce(const Settings& settings, std::vector<std::string> interfa
 std::shared_ptr<transport::WaitingReceivers> Report::waiting_receivers() {
   if (process_ != ::getpid()) return std::make_shared<transport::WaitingReceivers>();
   const Lock lock(mutex_);
-  find_ranks(Occasion::connection);
+  find_ranks();
   return node_->waiting_receivers();
 }
 
@@ -91,48 +89,42 @@ void Report::add_send(const transport::Completion& send) {
   if (send.bytes < kMinRepresentativeBytes) return;
   traffic_.coding = send.coding;
   traffic_.sockets = send.sockets;
+  traffic_.link = send.link;
+  traffic_.threads = send.threads;
 }
 
 void Report::add_receive(const transport::Completion& receive) {
   const Lock lock(traffic_mutex_);
   traffic_.received_bytes += receive.bytes;
   if (node_) node_->add_receive(receive);
+  if (receive.bytes >= kMinRepresentativeBytes) traffic_.threads = receive.threads;
 }
 
 void Report::tick() {
   // The first interval starts with the traffic, since a job may load its model for long.
   if (has_traffic_) ++elapsed_s_;
-  update(Occasion::tick, elapsed_s_ == interval_s_);
+  update(elapsed_s_ == interval_s_);
   if (elapsed_s_ == interval_s_) interval_s_ += std::exchange(elapsed_s_, 0);
 }
 
 void Report::finish() noexcept {
   if (process_ != ::getpid()) return;
-  update(Occasion::exit, true);
+  update(true);
   const Lock lock(mutex_);
   if (node_) node_->leave();
 }
 
-void Report::find_ranks(Occasion occasion) {
+void Report::find_ranks() {
   // A launcher that has started one process does not know how many ranks that one spawns.
-  const bool is_complete = expected_ranks_ > 1 && node_->live_ranks() >= expected_ranks_;
-  if (!searches_.is_due(occasion, is_complete)) return;
-  std::vector<FoundRank> found;
-  {
-    // A new communicator must not wait for a search in the background.
-    const Unlocked unlocked(mutex_);
-    found = node_->search();
-  }
-  node_->include(found);
-  searches_.on_search(occasion, has_traffic_);
+  if (expected_ranks_ == 1 || node_->live_ranks() < expected_ranks_) node_->find_ranks();
 }
 
-void Report::update(Occasion occasion, bool prints) noexcept {
+void Report::update(bool prints) noexcept {
   // This test comes first because a fork may have copied the mutex while it was locked.
   if (process_ != ::getpid()) return;
   try {
     const Lock lock(mutex_);
-    find_ranks(occasion);
+    find_ranks();
     const Record record = publish();
     has_traffic_ = message_bytes(record.node.total) > 0;
     if (prints) print(record);

@@ -7,7 +7,6 @@
 #include "base/threads/mutex.h"
 #include "nccl/history/monitor.h"
 #include "nccl/record.h"
-#include "nccl/search_schedule.h"
 #include "nccl/settings.h"
 #include "nccl/status_file.h"
 
@@ -27,7 +26,7 @@ class Report {
   /// in use and returns true. `monitor` is null without a history.
   bool announce(const Settings& settings, std::vector<std::string> interfaces,
                 std::shared_ptr<history::Monitor> monitor);
-  /// Returns the count for the whole node. The first call looks for any missing ranks, which
+  /// Returns the count for the whole node. It first looks for any missing ranks, which
   /// have all announced themselves by the time that NCCL connects.
   std::shared_ptr<transport::WaitingReceivers> waiting_receivers();
   void add_send(const transport::Completion& send);
@@ -35,16 +34,14 @@ class Report {
   /// One thread calls this every second.
   void tick();
   /// Prints the totals unless they are the same as last time. A forked process prints nothing.
-  void print_totals() noexcept { update(Occasion::last_close, true); }
+  void print_totals() noexcept { update(true); }
   /// The same for the last time.
   void finish() noexcept;
 
  private:
-  using Occasion = SearchSchedule::Occasion;
-
-  void update(Occasion occasion, bool prints) noexcept;
+  void update(bool prints) noexcept;
   Record publish() GRADWIRE_REQUIRES(mutex_);
-  void find_ranks(Occasion occasion) GRADWIRE_REQUIRES(mutex_);
+  void find_ranks() GRADWIRE_REQUIRES(mutex_);
   void print(const Record& record) GRADWIRE_REQUIRES(mutex_);
 
   std::atomic<int> process_ = 0;                   ///< the one that has announced the plugin
@@ -63,7 +60,6 @@ class Report {
   StatusFile file_ GRADWIRE_GUARDED_BY(mutex_);
   std::optional<std::uint64_t> printed_bytes_ GRADWIRE_GUARDED_BY(mutex_);
   std::size_t expected_ranks_ GRADWIRE_GUARDED_BY(mutex_) = 1;
-  SearchSchedule searches_ GRADWIRE_GUARDED_BY(mutex_);
   /// NCCL names these before it chooses the plugin.
   std::vector<std::uint64_t> first_communicators_ GRADWIRE_GUARDED_BY(mutex_);
 };

@@ -12,7 +12,8 @@
 namespace gradwire::nccl {
 namespace {
 
-constexpr int kMaxThreads = 64;
+/// The WorkerPool uses as many of the default threads as it finds cores for.
+constexpr unsigned kDefaultThreads = 16, kMaxThreads = 64;
 constexpr unsigned kMaxNcclSockets = 64;  // NCCL's socket transport has the same limit.
 /// NCCL's sockets have no time-out but TCP's own, which is about half of this default.
 constexpr unsigned kDefaultTimeoutSeconds = 1800, kMaxTimeoutSeconds = 3200;
@@ -94,8 +95,7 @@ std::optional<unsigned> rank_in_job() {
   return std::nullopt;
 }
 
-}  // namespace
-
+/// Applies NCCL's variables to its defaults.
 NcclSockets read_nccl_sockets(NcclSockets defaults) {
   const auto number = [](const char* name, unsigned otherwise) {
     const int value = nccl_number(name, -1);
@@ -106,6 +106,8 @@ NcclSockets read_nccl_sockets(NcclSockets defaults) {
       .per_thread = number("NCCL_NSOCKS_PERTHREAD", defaults.per_thread),
   };
 }
+
+}  // namespace
 
 // torchrun, DeepSpeed, Open MPI, MPICH and Slurm each have their own variable for this.
 int ranks_on_node() {
@@ -121,12 +123,12 @@ int ranks_on_node() {
   return 1;
 }
 
-Settings read_settings(NcclSockets defaults, unsigned default_threads) {
+Settings read_settings(NcclSockets defaults) {
   Settings settings;
   transport::Options& options = settings.transport;
   options.compression = read_compression();
   const std::optional<unsigned> threads = own_number("GRADWIRE_NCCL_THREADS", 1, kMaxThreads);
-  options.threads = threads.value_or(default_threads);
+  options.threads = threads.value_or(kDefaultThreads);
   options.needs_spare_cores = !threads;
   options.timeout =
       std::chrono::seconds(own_number("GRADWIRE_NCCL_TIMEOUT", 2, kMaxTimeoutSeconds, " of seconds")

@@ -12,9 +12,6 @@ struct NcclSockets {
   unsigned per_thread = 1;
 };
 
-/// Applies NCCL's variables to its defaults.
-NcclSockets read_nccl_sockets(NcclSockets defaults);
-
 /// Returns how many ranks the launcher has started on this node, or 1 if it does not say.
 int ranks_on_node();
 
@@ -30,6 +27,6 @@ struct Settings {
 
 /// `defaults` are NCCL's for these devices. Throws Error(invalid_argument), which names the
 /// variable, for a bad value.
-Settings read_settings(NcclSockets defaults, unsigned default_threads);
+Settings read_settings(NcclSockets defaults);
 
 }  // namespace gradwire::nccl

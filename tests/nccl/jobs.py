@@ -26,8 +26,7 @@ install_once = functools.cache(install)
 
 
 def gradwire(**settings):
-    """The variables that select the plugin. Loopback is so fast that it must be told to code."""
-    settings = {"compress": "always"} | settings
+    """The variables that select the plugin. On loopback, it compresses little by default."""
     own = {f"GRADWIRE_NCCL_{name.upper()}": str(value) for name, value in settings.items()}
     return plugin_variables(PLUGIN) | own
 
@@ -156,9 +155,14 @@ def protocols(rank):
     return set(re.findall(r"Algo RING proto (\w+)", rank.log()))
 
 
+def last_record(rank):
+    """The rank must report in JSON."""
+    return json.loads(re.findall(r'\{"gradwire":.*', rank.log())[-1])
+
+
 def reported_share(rank):
-    """The bytes on the wire as a share of NCCL's. The rank must report in JSON."""
-    record = json.loads(re.findall(r'\{"gradwire":.*', rank.log())[-1])
+    """The bytes on the wire as a share of NCCL's."""
+    record = last_record(rank)
     return record["wire_bytes"] / record["sent_bytes"]
 
 

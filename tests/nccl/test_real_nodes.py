@@ -1,12 +1,13 @@
 """What the plugin does on nodes with many cores, several GPUs or many sockets."""
 
 import contextlib
+import os
 import time
 from pathlib import Path
 
 import numpy as np
 import pytest
-from nccl.jobs import TYPES, gradwire
+from nccl.jobs import TYPES, assert_same_bytes, gradwire, last_record, sample
 
 from testbed.links import INTERFACE, Link, adjustable_network, on_host
 from testbed.nccl.contender import HELPER_THREADS
@@ -46,13 +47,21 @@ def gathered_share(job):
 
 
 @pytest.mark.parametrize(
-    ("gpus", "variables"),
-    [(1, HELPER_THREADS), (1, {"GRADWIRE_NCCL_SOCKETS": "4"}), (2, {})],
-    ids=["16 sockets", "4 sockets", "2 GPUs"],
+    ("gpus", "variables", "container"),
+    [
+        (1, HELPER_THREADS, []),
+        (1, {"GRADWIRE_NCCL_SOCKETS": "4"}, []),
+        (2, {}, []),
+        (2, {}, ["unshare", "--user", "--map-current-user"]),
+    ],
+    ids=["16 sockets", "4 sockets", "2 GPUs", "2 rootless containers"],
 )
-def test_frozen_weights_stay_references_although_a_node_is_late(start, slow_link, gpus, variables):
+def test_frozen_weights_stay_references_although_a_node_is_late(
+    start, slow_link, gpus, variables, container
+):
     prefixes, hosts = slow_link(routed=gpus == 1), [0] * gpus + [1] * gpus
-    shared = gradwire(compress="auto") | {"NCCL_SOCKET_IFNAME": INTERFACE} | variables
+    prefixes = [[*prefix, *container] for prefix in prefixes]
+    shared = gradwire() | {"NCCL_SOCKET_IFNAME": INTERFACE} | variables
     job = start([shared | {"NCCL_HOSTID": f"h{h}"} for h in hosts], [prefixes[h] for h in hosts])
     count = CROSSING_BYTES // (len(hosts) - 1) // 2
     for rank in job.ranks:
@@ -76,15 +85,49 @@ def worker_runs(rank):
 
 
 def test_workers_take_large_messages_and_sleep_while_the_job_is_idle(start):
-    job = start([gradwire(history="off")] * 2, idle_cores=16)
+    job = start([gradwire(compress="always", history="off")] * 2, idle_cores=16)
     join(job.ranks, "world")
     job.all_reduce("world", "bf16", 12_000_000)
     time.sleep(0.5)
     runs = worker_runs(job.ranks[0])
-    assert 2 <= len(runs) <= 14
+    assert 2 <= len(runs) <= 15
     for _ in range(20):
         job.all_reduce("world", "bf16", 64)
     time.sleep(0.5)
     assert worker_runs(job.ranks[0]) == runs
     ask_all(job.ranks, "destroy world")
     job.finish("gradwire")
+
+
+@pytest.mark.parametrize("ignores_binding", [False, True])
+def test_a_bound_rank_uses_the_cores_that_nccl_gives_to_its_threads(start, ignores_binding):
+    if len(cores := os.sched_getaffinity(0)) < 2:
+        pytest.skip("needs two cores")
+    variables = gradwire(report="json") | HELPER_THREADS
+    variables["NCCL_IGNORE_CPU_AFFINITY"] = str(int(ignores_binding))
+    job = start([variables] * 2, [["taskset", "-c", str(min(cores))]] * 2)
+    join(job.ranks, "world")
+    for count in range(3):
+        time.sleep(0.15)
+        job.all_reduce("world", "bf16", 2_000_000 + count)
+    job.finish("gradwire")
+    usable = last_record(job.ranks[0])["usable_threads"]
+    assert usable["count"] > 1 if ignores_binding else usable == {"count": 1, "limit": "affinity"}
+
+
+def test_the_sums_of_six_ranks_shrink_and_the_record_describes_the_link(start, slow_link):
+    prefixes, shared = slow_link(routed=False), gradwire(report="json")
+    job = start([shared | {"NCCL_SOCKET_IFNAME": INTERFACE}] * 2, prefixes)
+    join(job.ranks, "world")
+    terms = [sample("autocast", 1_000_000, seed) * np.float32(1 / 6) for seed in range(6)]
+    parts = [sum(terms[:3]), sum(terms[3:])]
+    for rank, part in zip(job.ranks, parts, strict=True):
+        job.put(rank, "sum", part)
+    for command in ("all_reduce world sum f32", "run"):
+        ask_all(job.ranks, command)
+    assert_same_bytes(job.get(job.ranks[0], "sum"), parts[0] + parts[1])
+    job.finish("gradwire")
+    record = last_record(job.ranks[0])
+    # A sixth of the values are zeros. Level 0 would leave 0.65 of the others, and 0.54 in all.
+    assert record["wire_bytes"] < 0.5 * record["sent_bytes"]
+    assert record["link"]["bytes_per_s"] == pytest.approx(60e6 / 8, rel=0.5)

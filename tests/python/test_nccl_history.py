@@ -11,6 +11,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 from plugin_testing import (
+    ALWAYS,
     PATH,
     REMOTE_ERROR,
     SECRET,
@@ -201,7 +202,7 @@ def sender(environment):
         ((0, 0), history.CONTINUED, b"", "cannot have kind 2"),
         ((0, 0), history.REFERENCE, b"", "cannot have kind 4"),
         ((1, 0), history.STRONG_DELTA, bytes(3), "cannot be decoded"),
-        ((0, 0), 7, b"", "cannot have kind 7"),
+        ((0, 0), 8, b"", "cannot have kind 8"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -271,7 +272,7 @@ def test_a_receiver_reports_pieces_that_arrive_slowly(sender):
 @pytest.mark.realtime
 def test_a_shortage_is_reported_with_a_budget_that_suffices():
     def record_with(budget):
-        with WeightsRank({"GRADWIRE_NCCL_HISTORY": budget}, library=PATH) as rank:
+        with WeightsRank(ALWAYS | {"GRADWIRE_NCCL_HISTORY": budget}, library=PATH) as rank:
             rank.call("train", 2**24, 10, 0.25)
             return rank.record()
 

@@ -9,7 +9,7 @@ import os
 import resource
 
 import pytest
-from plugin_testing import PATH
+from plugin_testing import ALWAYS, PATH
 
 from testbed.cgroups import memory_limit
 from testbed.nccl.weights_rank import WeightsRank
@@ -66,7 +66,7 @@ def assert_gains_in_full(rank, size):
 @pytest.mark.realtime
 @pytest.mark.parametrize("has_peer_left", [False, True])
 def test_a_job_may_take_its_memory_at_once(start, cgroup, has_peer_left):
-    rank = start(cgroup)
+    rank = start(cgroup, **ALWAYS)
     rank.call("train", 44 * MIB, 3)
     history = rank.record()["history"]  # The kernel may have taken segments already.
     assert history["held_bytes"] + history["given_back_bytes"] > 32 * MIB
@@ -83,8 +83,8 @@ def test_a_job_may_take_its_memory_at_once(start, cgroup, has_peer_left):
 
 @pytest.mark.realtime
 def test_a_cgroups_budget_is_shared_by_its_live_ranks_and_no_others(start, cgroup):
-    start().call("train", 64 * MIB, 3)
-    first, second = start(cgroup), start(cgroup)
+    start(**ALWAYS).call("train", 64 * MIB, 3)
+    first, second = start(cgroup, **ALWAYS), start(cgroup, **ALWAYS)
     second.call("connect")
     assert_gains_in_full(first, 24 * MIB)
     history = second.record()["history"]
@@ -99,7 +99,7 @@ def test_a_cgroups_budget_is_shared_by_its_live_ranks_and_no_others(start, cgrou
 
 
 def test_a_job_stays_within_a_limit_that_slurm_only_polls(start):
-    rank = start(SLURM_JOB_ID="1", SLURM_MEM_PER_NODE="110")
+    rank = start(SLURM_JOB_ID="1", SLURM_MEM_PER_NODE="110", **ALWAYS)
     rank.call("train", 80 * MIB, 4)
     assert rank.memory_bytes()[1] < 110 * MIB
     record = rank.record()
@@ -109,7 +109,7 @@ def test_a_job_stays_within_a_limit_that_slurm_only_polls(start):
 
 
 def test_the_history_leaves_the_job_its_address_space(start):
-    rank = start()
+    rank = start(**ALWAYS)
     rank.call("train", MIB, 3)
     rank.record()  # By then the background threads have mapped their heaps.
     limit = rank.memory_bytes()[0] + 300 * MIB
@@ -122,7 +122,7 @@ def test_the_history_leaves_the_job_its_address_space(start):
 @pytest.mark.realtime
 @pytest.mark.parametrize("sockets", ["1", "16"])
 def test_the_history_works_with_more_than_half_of_the_descriptors_in_use(start, sockets):
-    rank = start(["prlimit", "--nofile=1024"], GRADWIRE_NCCL_SOCKETS=sockets)
+    rank = start(["prlimit", "--nofile=1024"], GRADWIRE_NCCL_SOCKETS=sockets, **ALWAYS)
     rank.call("keep_files_open", 520)
     assert share_of_references(rank, 2 * MIB) == 1
     if sockets == "16":
@@ -131,7 +131,7 @@ def test_the_history_works_with_more_than_half_of_the_descriptors_in_use(start, 
 
 @pytest.mark.realtime
 def test_the_last_descriptors_stay_with_the_job_until_it_closes_files(start):
-    rank = start(["prlimit", "--nofile=1024"])
+    rank = start(["prlimit", "--nofile=1024"], **ALWAYS)
     rank.call("connect")
     rank.call("keep_files_open", 970)
     rank.call("train", 2 * MIB, 5)
@@ -161,7 +161,7 @@ def test_optional_sockets_give_way_to_the_jobs_files(start):
 
 @pytest.mark.realtime
 def test_a_rebuilt_connection_continues_the_history(start):
-    rank = start()
+    rank = start(**ALWAYS)
     for _ in range(20):
         rank.call("train", 2 * MIB, 1, 1)
         rank.call("close", "sender", "receiver")

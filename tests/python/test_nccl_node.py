@@ -3,10 +3,11 @@
 import contextlib
 import random
 import re
+import subprocess
 import uuid
 
 import pytest
-from plugin_testing import PATH
+from plugin_testing import ALWAYS, PATH
 
 from testbed.nccl.weights_rank import WeightsRank
 
@@ -19,9 +20,9 @@ def start():
     node = uuid.uuid4().hex
     with contextlib.ExitStack() as cleanup:
 
-        def start(rank, **variables):
+        def start(rank, prefix=(), **variables):
             own = {"NCCL_HOSTID": node, "RANK": str(rank), "GRADWIRE_NCCL_QUIET": "0"}
-            started = cleanup.enter_context(WeightsRank(own | variables, library=PATH))
+            started = cleanup.enter_context(WeightsRank(own | variables, prefix, PATH))
             started.call("connect")
             return started
 
@@ -29,7 +30,7 @@ def start():
 
 
 def node_of(rank, ranks):
-    """A rank looks for the others at growing intervals."""
+    """A rank looks for the others every second."""
     for _ in range(20):
         if (node := rank.record()["node"])["ranks"] == ranks:
             return node
@@ -43,9 +44,9 @@ def reports(capfd):
 
 
 def test_the_first_rank_reports_for_all_although_the_sender_has_ended(capfd, start):
-    sender = start(2)
-    idle = start(1)
-    first = start(0)
+    sender = start(2, **ALWAYS)
+    idle = start(1, **ALWAYS)
+    first = start(0, **ALWAYS)
     sender.call("train", 4 * MIB, 8)
     sender.call("fork_loader")
     node_of(first, 3)
@@ -77,6 +78,18 @@ def test_the_next_rank_takes_over_and_nothing_is_reported_twice(capfd, start):
     ]
 
 
+@pytest.mark.parametrize(
+    "more", [[], ["--pid", "--kill-child", "--mount-proc"]], ids=["user", "pid"]
+)
+def test_ranks_in_rootless_containers_find_each_other(capfd, start, more):
+    container = ["unshare", "--user", "--map-root-user", *more]
+    if subprocess.run([*container, "true"]).returncode:
+        pytest.skip("needs user namespaces")
+    start(1, container, MASTER_PORT="1").call("train", MIB, 2)
+    start(0, container, MASTER_PORT="1").process.communicate()
+    assert re.match(r"this node's 2 ranks sent .* for NCCL's 2\.1 MB", reports(capfd)[-1][1])
+
+
 def test_another_job_and_another_node_are_not_counted(start):
     job = {"MASTER_ADDR": "localhost", "MASTER_PORT": "1"}
     for variables in [job | {"MASTER_PORT": "2"}, job | {"NCCL_HOSTID": uuid.uuid4().hex}, job]:
@@ -85,7 +98,7 @@ def test_another_job_and_another_node_are_not_counted(start):
 
 
 def test_the_causes_add_up_and_the_recent_ones_leave_the_warm_up_behind(start):
-    rank = start(0)
+    rank = start(0, **ALWAYS)
     rank.call("train", 4 * MIB, 3, 0.25)
     rank.record()
     rank.call("train", 4 * MIB, 3, 0.25)
@@ -102,7 +115,7 @@ def test_the_causes_add_up_and_the_recent_ones_leave_the_warm_up_behind(start):
 
 
 def test_the_savings_add_up_exactly_for_messages_of_any_size(start):
-    rank, sizes = start(0), random.Random(0)
+    rank, sizes = start(0, **ALWAYS), random.Random(0)
     rank.call("train", 4 * MIB, 5, 0.25)
     rank.record()
     messages = [[sizes.randrange(2 ** sizes.randrange(20)) for _ in range(2)] for _ in range(200)]
@@ -124,7 +137,7 @@ def test_the_savings_add_up_exactly_for_messages_of_any_size(start):
 
 @pytest.mark.parametrize("zero_blocks", [7, 9])
 def test_a_benchmark_is_suspected_only_if_most_data_is_constant(start, zero_blocks):
-    rank = start(0, GRADWIRE_NCCL_HISTORY="off")
+    rank = start(0, GRADWIRE_NCCL_HISTORY="off", **ALWAYS)
     rank.call("send_padded", (16 - zero_blocks) * 2**14, zero_blocks * 2**14)
     record = rank.record()
     assert record["node"]["total"]["savings"]["constant_data"] == zero_blocks * 2**15
@@ -134,8 +147,8 @@ def test_a_benchmark_is_suspected_only_if_most_data_is_constant(start, zero_bloc
 
 
 def test_the_first_rank_names_the_budget_that_another_one_lacks(start):
-    short = start(1, GRADWIRE_NCCL_HISTORY="6MB")
-    first = start(0, GRADWIRE_NCCL_HISTORY="6MB")
+    short = start(1, GRADWIRE_NCCL_HISTORY="6MB", **ALWAYS)
+    first = start(0, GRADWIRE_NCCL_HISTORY="6MB", **ALWAYS)
     short.call("train", 16 * MIB, 6)
     suggested = short.record()["history"]["budget"]["suggested_bytes"]
     node = node_of(first, 2)

@@ -24,7 +24,7 @@ from plugin_testing import (
     gradient,
     wait,
 )
-from reference import transport
+from reference import history, transport
 
 from testbed.nccl.plugin import Plugin, PluginError
 
@@ -75,7 +75,14 @@ def test_devices_have_the_properties_of_nccls_socket_transport(plugin):
     assert (plugin.name, values) == ("gradwire", [b"lo", None, 0, 1, 10_000, 0, 0, 65_536, 1])
 
 
-def test_the_reference_decoder_reads_what_the_plugin_sends(plugin):
+def mean_of_ranks(ranks, count):
+    terms = gradient(ml_dtypes.bfloat16, ranks * count).astype(np.float32).reshape(ranks, count)
+    return sum(terms * np.float32(1 / ranks))
+
+
+def test_the_reference_decoder_reads_what_the_plugin_sends(environment):
+    environment.setenv("GRADWIRE_NCCL_COMPRESS", "always")
+    plugin = Plugin(PATH)
     version = build_version(plugin)
     assert re.fullmatch(rf"{gradwire.__version__}\+[0-9a-f]{{6}}", version)
     lines = gradient(np.float32, 4096).view(np.uint32)
@@ -84,6 +91,8 @@ def test_the_reference_decoder_reads_what_the_plugin_sends(plugin):
         (gradient(ml_dtypes.bfloat16, 70_001), [transport.CODED] * 2),
         (gradient(np.float16, 5000), [transport.CODED]),
         (gradient(np.float32, 3000), [transport.CODED]),
+        (mean_of_ranks(24, 20_001), [transport.CODED]),
+        *((mean_of_ranks(ranks, 2100), [transport.CODED]) for ranks in (16, 20)),
         (gradient(np.float32, 17), [0]),
         (np.zeros(0, np.uint8), [0]),
         (lines, [transport.CODED | transport.POLLED]),
@@ -104,11 +113,13 @@ def test_the_reference_decoder_reads_what_the_plugin_sends(plugin):
     stream.seek(0)
     greeting = transport.read_greeting(stream.read(transport.GREETING.size), SECRET, False)
     assert greeting == (version, socket.gethostname())
+    receiver = history.History()
     for number, (values, flags) in enumerate(messages):
-        pieces = [transport.read_piece(stream, SECRET) for _ in flags]
+        pieces = [transport.read_piece(stream, SECRET, receiver) for _ in flags]
         assert [(piece.message, piece.flags) for piece in pieces] == [(number, f) for f in flags]
         assert b"".join(piece.data for piece in pieces) == values.tobytes()
     assert not stream.read()
+    assert history.SUMS in receiver.kinds_seen
 
 
 def test_the_plugin_reads_pieces_of_the_reference_in_any_order(plugin, reference_sender):
@@ -237,7 +248,10 @@ def test_unloading_forking_and_exiting_with_open_connections_leave_one_report(en
     assert done.returncode == 0, done.stderr
     lines = done.stderr.splitlines()
     started, saving, cause, totals = (line.partition("] ")[2] for line in lines)
-    assert started == f"NCCL plugin {gradwire.__version__} is in use on lo, with 3 coding threads"
+    assert (
+        started
+        == f"NCCL plugin {gradwire.__version__} is in use on lo, with up to 3 coding threads"
+    )
     share = r"1\.3 MB for NCCL's 2\.0 MB \(6\d\.\d%\)"
     assert re.fullmatch(f"this rank sent {share}, and received {share}", totals)
     assert re.search(r"saved 0\.0%, references 0\.0%, deltas 0\.0% and compression 3\d\.", saving)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from cli_testing import ROOT, TOOL
-from plugin_testing import PATH, wait
+from plugin_testing import ALWAYS, PATH, wait
 
 from testbed.nccl.weights_rank import WeightsRank
 
@@ -25,7 +25,8 @@ def status(*arguments, prefix=()):
 
 @pytest.fixture(scope="module")
 def rank():
-    with WeightsRank({"RANK": "3", "GRADWIRE_NCCL_HISTORY": "50MB"}, library=PATH) as started:
+    variables = ALWAYS | {"RANK": "3", "GRADWIRE_NCCL_HISTORY": "50MB"}
+    with WeightsRank(variables, library=PATH) as started:
         started.call("train", WEIGHTS, 10, 0.25)
         yield started
 
@@ -46,6 +47,8 @@ def test_the_record_accounts_for_every_byte(rank, record):
     assert WEIGHTS <= history["held_bytes"] == history["budget"]["used_bytes"]
     assert (history["budget"]["bytes"], history["budget"]["suggested_bytes"]) == (50_000_000, None)
     assert record["coding"] == {"is_on": True, "reason": "setting"}
+    assert record["usable_threads"] == {"count": 1, "limit": "setting"}
+    assert record["link"]["round_trip_s"] > 0
 
 
 def test_every_field_and_reason_is_documented(record):
@@ -66,6 +69,7 @@ def test_the_text_has_the_traffic_the_memory_and_the_causes(rank, record):
     assert "of a budget of 50.0 MB" in text
     assert f"Received {10 * WEIGHTS / 1e6:.1f} MB" in text
     assert f"Saving   {record['node']['main_savings'][0]}" in text
+    assert re.search(r"round trip [\d.]+ ms\n  Threads  1 of 1 usable \(setting\)", text)
     assert "Attach" not in text
     assert re.search(r"Causes .*\n +\d+% (warming_up|not_repeated|deltas): ", text)
 
@@ -116,7 +120,7 @@ def test_all_ranks_of_a_node_are_listed_and_a_killed_one_leaves_nothing():
 
 
 def test_ranks_that_cannot_see_each_other_are_added_up():
-    container = ["unshare", "--pid", "--kill-child", "--mount-proc"]
+    container = ["unshare", "--ipc", "--pid", "--kill-child", "--mount-proc"]
     if subprocess.run([*container, "true"]).returncode:
         pytest.skip("needs root and PID namespaces")
     with contextlib.ExitStack() as cleanup:

@@ -25,7 +25,7 @@ bool Connection::progress(const Completion& message) {
     if (!step_as(role)) break;
     context_->wait_meter()->add_work(Clock::now() - start);
     // Workers run out of work unless the owner soon returns to post new messages.
-    if (role == Role::worker && is_attended()) break;
+    if (role == Role::worker && is_attended() && context_->workers().has_threads()) break;
   }
   if (message.is_done) return true;
   const Lock lock(mutex_);

@@ -23,6 +23,12 @@
 
 namespace gradwire::transport {
 
+/// What a sender believes about its link. A figure is 0 until it has been measured.
+struct LinkFigures {
+  double bytes_per_s = 0;
+  double round_trip_s = 0;  ///< without any queue
+};
+
 /// The state of one send or receive. The sizes are valid once `is_done` is set.
 struct Completion {
   std::atomic<bool> is_done = false;
@@ -35,6 +41,8 @@ struct Completion {
   /// These applied to the last piece of a send.
   CodingDecision coding;
   SocketDecision sockets;
+  LinkFigures link;
+  UsableThreads threads;  ///< So many could work when the message was done.
 };
 
 class Connection : private WorkerPool::Task {

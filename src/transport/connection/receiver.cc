@@ -353,6 +353,7 @@ void Receiver::deliver(Piece piece) {
     control_.send({.kind = Reply::Kind::again, .number = header.index, .value = number});
   } else if (--message.missing_pieces == 0) {
     message.completion.wire_bytes = std::exchange(unreported_bytes_, 0);
+    message.completion.threads = context().workers().usable_threads();
     message.completion.is_done = true;
   }
   bool needs_reply = false;

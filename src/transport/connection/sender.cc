@@ -185,7 +185,8 @@ void Sender::shut_down_sockets() noexcept {
 // --- preparing pieces ----------------------------------------------------------------------------
 
 std::size_t Sender::queue_space() const {
-  return 2 * std::size_t{options().threads} + 2 - queue_.size();
+  const std::size_t length = 2 * std::size_t{context().workers().usable_threads().count} + 2;
+  return length - std::min(length, queue_.size());
 }
 
 std::size_t Sender::preparable_pieces() const {
@@ -432,6 +433,11 @@ bool Sender::complete_messages() {
     }
     message.completion.wire_bytes += message.completion.repeated_bytes;
     message.completion.sockets = policy_.socket_count().decision();
+    message.completion.link = {
+        .bytes_per_s = policy_.link().bytes_per_s(),
+        .round_trip_s = policy_.round_trip_s(),
+    };
+    message.completion.threads = context().workers().usable_threads();
     message.completion.is_done = true;
     count_event();
   }

@@ -22,6 +22,8 @@ constexpr std::chrono::nanoseconds kMaxSearchTime = std::chrono::microseconds(10
 /// A single worker would only replace the caller, and add the time to wake up.
 constexpr unsigned kMinCoresToTakeOver = 2;
 
+unsigned whole_cores(double spare) { return static_cast<unsigned>(spare + kToleratedLoad); }
+
 double cpu_seconds([[maybe_unused]] std::thread& thread) {
   timespec time{};
 #ifdef __linux__
@@ -57,11 +59,14 @@ std::thread start_thread(std::function<void()> function) {
 WorkerPool::WorkerPool(Limits limits, std::filesystem::path root)
     : limits_(limits),
       root_(std::move(root)),
-      spare_cores_(limits.max_threads > 0 ? read_cpu_usage(0, root_) : CpuUsage{}),
-      max_working_(limits.needs_spare_cores ? 0 : limits.max_threads),
+      spare_cores_(limits.needs_spare_cores ? read_cpu_usage(0, root_) : CpuUsage{}),
+      limit_(limits.needs_spare_cores ? ThreadLimit::unmeasured : ThreadLimit::setting),
       max_threads_(limits.max_threads),
+      spare_(limits.needs_spare_cores ? 0 : limits.max_threads),
+      allowed_(static_cast<unsigned>(allowed_cores(spare_cores_.usage())) - 1),
       next_measurement_(std::chrono::steady_clock::now() + kLoadInterval) {
   sleepers_.reserve(limits.max_threads);
+  update_capacity();
 }
 
 WorkerPool::~WorkerPool() {
@@ -154,15 +159,18 @@ bool WorkerPool::add_thread() {
   } catch (const Error&) {
     // Callers do all the work that nobody helps with.
     max_threads_ = static_cast<unsigned>(workers_.size());
+    limit_ = ThreadLimit::refused;
     return false;
   }
 }
 
 void WorkerPool::update_capacity() {
-  const unsigned with_cores = std::min(spare_, max_threads_);
-  const unsigned granted = limits_.threads_per_task * static_cast<unsigned>(pending_.size());
-  max_working_ =
-      limits_.needs_spare_cores ? std::clamp(granted, with_cores, max_threads_) : max_threads_;
+  const unsigned with_cores = std::min(whole_cores(spare_), max_threads_);
+  const unsigned wanted = limits_.threads_per_task * static_cast<unsigned>(pending_.size());
+  const unsigned granted = std::min({wanted, allowed_, max_threads_});
+  max_working_ = std::max(with_cores, granted);
+  parallelism_.store(1 + std::max<double>(std::min<double>(spare_, with_cores), granted),
+                     std::memory_order_relaxed);
   can_take_over_ = with_cores >= kMinCoresToTakeOver && working_ + waking_ < with_cores;
 }
 
@@ -190,7 +198,7 @@ void WorkerPool::work(Worker& self) {
 
 // With fewer threads than busy connections, the owner has to work too and wakes nobody meanwhile.
 bool WorkerPool::should_search() const {
-  return spare_ > 0 && working_ < max_working_ && max_working_ <= pending_.size();
+  return whole_cores(spare_) > 0 && working_ < max_working_ && max_working_ <= pending_.size();
 }
 
 void WorkerPool::search() {
@@ -225,19 +233,32 @@ std::chrono::nanoseconds WorkerPool::run_next_task() {
 }
 
 void WorkerPool::measure() {
-  double own_s = 0;
-  for (Worker& worker : workers_) own_s += cpu_seconds(worker.thread);
-  double spare = 0;
-  try {
-    const Unlocked unlocked(mutex_);
-    spare = spare_cores_.update(read_cpu_usage(own_s, root_));
-  } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch)
-    // No core counts as spare until the next measurement.
+  if (limits_.needs_spare_cores) {
+    double own_s = 0;
+    for (Worker& worker : workers_) own_s += cpu_seconds(worker.thread);
+    double spare = 0;
+    try {
+      const Unlocked unlocked(mutex_);
+      spare = spare_cores_.update(read_cpu_usage(own_s, root_));
+    } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch)
+      // No core counts as spare until the next measurement.
+    }
+    spare_ = spare;
+    allowed_ = static_cast<unsigned>(allowed_cores(spare_cores_.usage())) - 1;
   }
-  spare_ = static_cast<unsigned>(spare + kToleratedLoad);
   update_capacity();
-  parallelism_ = 1 + std::min<double>(spare, max_working_);
+  limit_ = find_limit();
   next_measurement_ = std::chrono::steady_clock::now() + kLoadInterval;
+}
+
+ThreadLimit WorkerPool::find_limit() const {
+  if (max_threads_ < limits_.max_threads) return ThreadLimit::refused;
+  if (!limits_.needs_spare_cores) return ThreadLimit::setting;
+  if (max_working_ == max_threads_) return ThreadLimit::maximum;
+  // The caller and the training script each keep a core of the mask.
+  const std::size_t mask = spare_cores_.usage().cores.size();
+  if (spare_cores_.is_bound_by_quota() && max_working_ + 1 < mask) return ThreadLimit::quota;
+  return max_working_ + 2 >= mask ? ThreadLimit::affinity : ThreadLimit::load;
 }
 
 }  // namespace gradwire::transport

@@ -17,7 +17,24 @@ namespace gradwire::transport {
 /// process, even if the caller is confined to fewer. Throws Error(limit).
 std::thread start_thread(std::function<void()> function);
 
-/// Threads start when they are first needed, and sleep while no task has work.
+enum class ThreadLimit : std::uint8_t {
+  unmeasured,
+  setting,
+  maximum,
+  affinity,
+  quota,
+  load,
+  refused,  ///< The system has refused to start another thread.
+};
+
+struct UsableThreads {
+  unsigned count = 1;  ///< This includes the caller.
+  ThreadLimit limit = ThreadLimit::unmeasured;
+};
+
+/// Threads start when they are first needed, and sleep while no task has work. The pool alone
+/// judges how many may work, and does so while it is used: NCCL widens the CPU mask of its threads
+/// only after it has initialized the plugin.
 class WorkerPool {
  public:
   class Task {
@@ -47,9 +64,10 @@ class WorkerPool {
 
   struct Limits {
     unsigned max_threads = 0;
-    /// Only as many threads work as there are cores that nothing else uses.
+    /// Only as many threads work as there are cores that nothing else uses. Otherwise each of
+    /// them is assumed to have a core.
     bool needs_spare_cores = false;
-    /// This many may work for each pending task even then.
+    /// This many may work for each pending task even then, within the mask and the quota.
     unsigned threads_per_task = 0;
   };
 
@@ -70,8 +88,12 @@ class WorkerPool {
   void withdraw(Task& task);
 
   /// How many threads, including the caller, can work at once, given the CPU mask, the quota and
-  /// the load. It starts at 1, and is kept current for as long as help is requested.
+  /// the load. It is kept current for as long as help is requested.
   double parallelism() const noexcept { return parallelism_.load(std::memory_order_relaxed); }
+  /// Returns the same in whole threads, and why they are not more.
+  UsableThreads usable_threads() const noexcept {
+    return {.count = 1 + max_working_, .limit = limit_};
+  }
 
   /// The total time of the steps in which the pool's threads have found work.
   double work_s() const noexcept { return work_s_.load(std::memory_order_relaxed); }
@@ -98,13 +120,15 @@ class WorkerPool {
   /// Returns the time of the step, or 0 if it has found no work.
   std::chrono::nanoseconds run_next_task() GRADWIRE_REQUIRES(mutex_);
   void measure() GRADWIRE_REQUIRES(mutex_);
+  ThreadLimit find_limit() const GRADWIRE_REQUIRES(mutex_);
 
   Limits limits_;
   std::filesystem::path root_;
   SpareCores spare_cores_;
   std::atomic<double> parallelism_ = 1, work_s_ = 0;
   std::atomic<bool> can_take_over_ = false;
-  std::atomic<unsigned> max_working_;
+  std::atomic<unsigned> max_working_ = 0;
+  std::atomic<ThreadLimit> limit_;
   Mutex mutex_;
   Condition has_left_task_;
   std::deque<Task*> queue_ GRADWIRE_GUARDED_BY(mutex_);
@@ -115,7 +139,10 @@ class WorkerPool {
   std::vector<Worker*> sleepers_ GRADWIRE_GUARDED_BY(mutex_);
   /// This falls below the limit if the process may not start more threads.
   unsigned max_threads_ GRADWIRE_GUARDED_BY(mutex_);
-  unsigned spare_ GRADWIRE_GUARDED_BY(mutex_) = 0;  ///< whole cores, at the last measurement
+  /// At the last measurement, so many cores were spare, and the mask and the quota allowed so many
+  /// threads besides the caller.
+  double spare_ GRADWIRE_GUARDED_BY(mutex_);
+  unsigned allowed_ GRADWIRE_GUARDED_BY(mutex_);
   unsigned waking_ GRADWIRE_GUARDED_BY(mutex_) = 0, working_ GRADWIRE_GUARDED_BY(mutex_) = 0;
   std::chrono::steady_clock::time_point next_measurement_ GRADWIRE_GUARDED_BY(mutex_);
   bool should_measure_ GRADWIRE_GUARDED_BY(mutex_) = false;

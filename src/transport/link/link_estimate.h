@@ -34,6 +34,8 @@ class LinkEstimate {
 
   bool is_measured() const noexcept { return bytes_per_s_ > 0; }
   double seconds_per_byte() const;
+  /// Returns the measured rate before it has aged, or 0.
+  double bytes_per_s() const noexcept { return bytes_per_s_; }
 
   /// The estimate takes the place of the sum of several delivery rates in this sample.
   const LinkSample& latest() const noexcept { return latest_; }

@@ -114,6 +114,7 @@ class SendPolicy {
   /// The bytes of open messages, before coding, that the sockets do not have yet.
   std::size_t unwritten_bytes() const noexcept { return unwritten_bytes_; }
   const LinkEstimate& link() const noexcept { return link_; }
+  double round_trip_s() const noexcept { return round_trip_s_; }
   KnownPeers::Peer knowledge() const { return {.link = link_, .credit_s = waiting_.credit_s()}; }
 
  private:

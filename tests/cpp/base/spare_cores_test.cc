@@ -55,7 +55,7 @@ TEST(SpareCores, FallAtOnceAndRiseSlowly) {
 
 TEST(CpuUsage, IsReadForEachCoreAndForTheCgroupWithTheQuota) {
   const testing::FakeRoot root;
-  root.write("proc/stat", "cpu  2 2 2 900 9 9\ncpu0 0 0 0 0 0 0\ncpu12 1 2 3 400 50 6\nintr 7\n");
+  root.write("proc/stat", "cpu  2 2 2 900 9 9\ncpu0 0 0 0 0 0 0\ncpu12 1 0 3 400 50 6\nintr 7\n");
   root.write("proc/self/cgroup", "0::/pod/job\n");
   root.write("sys/fs/cgroup/pod/cpu.max", "400000 100000\n");
   root.write("sys/fs/cgroup/pod/cpu.stat", "usage_usec 2500000\nuser_usec 1\n");
@@ -70,6 +70,22 @@ TEST(CpuUsage, IsReadForEachCoreAndForTheCgroupWithTheQuota) {
   root.write("sys/fs/cgroup/cpu/cpu.stat", "nr_periods 7\n");
   root.write("sys/fs/cgroup/cpu/cpuacct.usage", "1500000000\n");
   EXPECT_EQ(read_cpu_usage(0, root.path()).cgroup_s, 1.5);
+
+  root.write("proc/self/cgroup", "4:cpu:/job\n3:cpuacct:/job\n");
+  root.write("sys/fs/cgroup/cpu/job/cpu.cfs_period_us", "100000\n");
+  root.write("sys/fs/cgroup/cpu/job/cpu.cfs_quota_us", "100000\n");
+  root.write("sys/fs/cgroup/cpuacct/job/cpuacct.usage", "500000000\n");
+  EXPECT_EQ(read_cpu_usage(0, root.path()).cgroup_s, 0.5);
+}
+
+TEST(CpuUsage, NicedWorkCountsAsIdleUnlessTheJobIsNiced) {
+  const testing::FakeRoot root;
+  root.write("proc/stat", "cpu\ncpu0 700 200 0 100 0\n");
+  for (const int nice : {-5, 0, 1}) {
+    root.write("proc/self/stat",
+               "9 (a) b) R 1 9 9 0 -1 4 5 6 7 8 9 9 9 9 20 " + std::to_string(nice) + " 4 0\n");
+    EXPECT_EQ(read_cpu_usage(0, root.path()).idle_s.at(0), nice > 0 ? 1 : 3);
+  }
 }
 
 }  // namespace

@@ -77,7 +77,8 @@ TEST(NcclContent, LinesOfBothLlProtocolsArePolled) {
 }
 
 TEST(NcclContent, TensorsThatLookLikeLinesWithFlagsAreCompressed) {
-  testing::LoopbackConnection connection(testing::transport_context());
+  testing::LoopbackConnection connection(
+      testing::transport_context({.compression = transport::Compression::always}));
   const auto size_fraction = [&](ByteSpan message) {
     EXPECT_TRUE(send_options(message).is_polled);
     Bytes buffer(message.size());

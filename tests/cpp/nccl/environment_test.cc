@@ -139,23 +139,23 @@ TEST_F(NcclEnvironment, SettingsAreReadAsPeopleTypeThem) {
          })
       set(name, text.c_str());
     const bool is_on = text.find_first_of("1TNy") != std::string::npos;
-    const Settings settings = read_settings(NcclSockets(), 2);
+    const Settings settings = read_settings(NcclSockets());
     EXPECT_EQ(settings.transport.compression, is_on ? Compression::always : Compression::never);
     EXPECT_EQ(settings.is_forced, is_on) << text;
     EXPECT_EQ(settings.history.budget_bytes != 0, is_on) << text;
     EXPECT_EQ(settings.report == ReportForm::none, is_on) << text;
   }
   set("GRADWIRE_NCCL_COMPRESS", "MAX");
-  EXPECT_EQ(read_settings({}, 2).transport.compression, Compression::max);
+  EXPECT_EQ(read_settings({}).transport.compression, Compression::max);
 }
 
 TEST_F(NcclEnvironment, ABudgetInPercentIsAShareOfTheJobsLimit) {
   set("SLURM_JOB_ID", "1");
   set("SLURM_MEM_PER_NODE", "200");
   set("GRADWIRE_NCCL_HISTORY", "12.5 %");
-  EXPECT_EQ(read_settings({}, 2).history.budget_bytes, 25 * 1024 * 1024);
+  EXPECT_EQ(read_settings({}).history.budget_bytes, 25 * 1024 * 1024);
   set("GRADWIRE_NCCL_HISTORY", "101%");
-  testing::refusal(ErrorKind::invalid_argument, [] { read_settings(NcclSockets(), 2); });
+  testing::refusal(ErrorKind::invalid_argument, [] { read_settings(NcclSockets()); });
 }
 
 TEST_F(NcclEnvironment, OnlyTheDefaultNumberOfThreadsFollowsTheLoad) {
@@ -164,24 +164,24 @@ TEST_F(NcclEnvironment, OnlyTheDefaultNumberOfThreadsFollowsTheLoad) {
   EXPECT_EQ(ranks_on_node(), 8);
   set("LOCAL_WORLD_SIZE", "4");
   EXPECT_EQ(ranks_on_node(), 4);
-  EXPECT_EQ(read_settings({}, 3).transport.threads, 3U);
-  EXPECT_TRUE(read_settings({}, 3).transport.needs_spare_cores);
+  EXPECT_EQ(read_settings({}).transport.threads, 16U);
+  EXPECT_TRUE(read_settings({}).transport.needs_spare_cores);
   set("GRADWIRE_NCCL_THREADS", "5");
-  EXPECT_EQ(read_settings({}, 2).transport.threads, 5U);
-  EXPECT_FALSE(read_settings({}, 2).transport.needs_spare_cores);
+  EXPECT_EQ(read_settings({}).transport.threads, 5U);
+  EXPECT_FALSE(read_settings({}).transport.needs_spare_cores);
 }
 
 TEST_F(NcclEnvironment, AJobGetsAtLeastTheSocketsThatNcclWouldUse) {
   const NcclSockets amazon{.threads = 2, .per_thread = 8};
-  EXPECT_EQ(read_settings({}, 2).transport.min_sockets, 1U);
-  EXPECT_EQ(read_settings(amazon, 2).transport.min_sockets, 16U);
+  EXPECT_EQ(read_settings({}).transport.min_sockets, 1U);
+  EXPECT_EQ(read_settings(amazon).transport.min_sockets, 16U);
   set("NCCL_SOCKET_NTHREADS", "4");
-  EXPECT_EQ(read_settings(amazon, 2).transport.min_sockets, 32U);
+  EXPECT_EQ(read_settings(amazon).transport.min_sockets, 32U);
   set("NCCL_NSOCKS_PERTHREAD", "32");
-  EXPECT_EQ(read_settings({}, 2).transport.min_sockets, 64U);
+  EXPECT_EQ(read_settings({}).transport.min_sockets, 64U);
   set("GRADWIRE_NCCL_SOCKETS", "3");
-  EXPECT_EQ(read_settings(amazon, 2).transport.min_sockets, 3U);
-  EXPECT_EQ(read_settings(amazon, 2).transport.max_sockets, 3U);
+  EXPECT_EQ(read_settings(amazon).transport.min_sockets, 3U);
+  EXPECT_EQ(read_settings(amazon).transport.max_sockets, 3U);
 }
 
 TEST_F(NcclEnvironment, ABadValueIsAnErrorThatNamesTheVariable) {
@@ -196,7 +196,7 @@ TEST_F(NcclEnvironment, ABadValueIsAnErrorThatNamesTheVariable) {
        }) {
     for (const char* const value : {"-1", "2x", "99999", "maybe"}) {
       set(name, value);
-      EXPECT_THAT(testing::refusal(ErrorKind::invalid_argument, [] { read_settings({}, 2); }),
+      EXPECT_THAT(testing::refusal(ErrorKind::invalid_argument, [] { read_settings({}); }),
                   ::testing::HasSubstr(name));
     }
     ::unsetenv(name);

@@ -157,7 +157,8 @@ class Peers {
   std::shared_ptr<Monitor> receiving_ = testing::history_monitor();
   PieceDecoder* decoder_ = nullptr;
   LoopbackConnection connection_{
-      testing::transport_context(transport::Options(), testing::history_monitor()),
+      testing::transport_context({.compression = transport::Compression::always},
+                                 testing::history_monitor()),
       std::make_shared<transport::Context>(transport::Options(), receiving_codec()),
   };
 };

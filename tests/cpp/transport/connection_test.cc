@@ -154,7 +154,7 @@ TEST_P(TransportShapes, APolledBufferNeverShowsAFlagBeforeItsData) {
 }
 
 TEST(Transport, OnlyLargeCompressibleMessagesAreCoded) {
-  LoopbackConnection connection(transport_context());
+  LoopbackConnection connection(transport_context({.compression = Compression::always}));
   Bytes buffer(kMebibyte);
   const Bytes gradient = normal_bf16_bytes(kMebibyte);
   EXPECT_LT(connection.transfer(gradient, buffer)->wire_bytes, 0.7 * kMebibyte);
@@ -171,7 +171,7 @@ TEST(Transport, OnlyLargeCompressibleMessagesAreCoded) {
 }
 
 TEST(Transport, ASendCountsItsBytesByHowTheyWent) {
-  LoopbackConnection connection(transport_context());
+  LoopbackConnection connection(transport_context({.compression = Compression::always}));
   Bytes message = normal_bf16_bytes(2 * 131072 + 100);
   std::generate_n(message.begin(), 131072,
                   std::mt19937(3));  // NOLINT(bugprone-random-generator-seed)

@@ -37,7 +37,7 @@ int socket_option(const Socket& socket, int level, int name) {
 
 Options plugin_options(std::initializer_list<std::pair<const char*, std::string>> variables) {
   for (const auto& [name, value] : variables) ::setenv(name, value.c_str(), 1);
-  const nccl::Settings settings = nccl::read_settings(nccl::NcclSockets(), 1);
+  const nccl::Settings settings = nccl::read_settings(nccl::NcclSockets());
   for (const auto& [name, value] : variables) ::unsetenv(name);
   return settings.transport;
 }

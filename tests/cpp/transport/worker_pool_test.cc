@@ -126,22 +126,71 @@ TEST(WorkerPool, OneRequestWakesSeveralThreads) {
   EXPECT_FALSE(task.is_attended());
 }
 
+/// Asks for help until the pool has measured the load.
+UsableThreads measured_threads(WorkerPool& pool, WorkerPool::Task& task) {
+  testing::poll_until([&] {
+    pool.request_help(task, 8);
+    std::this_thread::sleep_for(std::chrono::milliseconds(1));
+    return pool.usable_threads().limit != ThreadLimit::unmeasured;
+  });
+  return pool.usable_threads();
+}
+
+/// Counters that stand still show no idle time.
+void occupy_all_cores(const testing::FakeRoot& root) {
+  std::string lines = "cpu\n";
+  for (const unsigned core : cores_of_process())
+    lines += "cpu" + std::to_string(core) + " 0 0 0 1 0\n";
+  root.write("proc/stat", lines);
+}
+
 TEST(WorkerPool, ABusyConnectionHasTheThreadsOfNcclWithoutSpareCores) {
   const testing::FakeRoot root;
-  root.write("proc/self/cgroup", "0::/\n");
-  root.write("sys/fs/cgroup/cpu.max", "100000 100000\n");
+  occupy_all_cores(root);
+  const int granted = std::min(static_cast<int>(cores_of_process().size()) - 1, 2);
   HoldingTask task;
   WorkerPool pool({.max_threads = 8, .needs_spare_cores = true, .threads_per_task = 2},
                   root.path());
   EXPECT_FALSE(pool.has_threads());
   pool.set_pending(task, true);
   pool.request_help(task, 8);
-  testing::poll_until([&] { return task.threads() >= 2; });
+  testing::poll_until([&] { return task.threads() >= granted; });
   std::this_thread::sleep_for(std::chrono::milliseconds(20));
-  EXPECT_EQ(task.threads(), 2);
+  EXPECT_EQ(task.threads(), granted);
+  EXPECT_EQ(pool.parallelism(), 1 + granted);
   EXPECT_FALSE(pool.can_take_over());
   task.release();
   pool.withdraw(task);
+}
+
+TEST(WorkerPool, TheThreadsOfNcclStayWithinTheQuota) {
+  if (cores_of_process().size() < 2) GTEST_SKIP() << "needs two cores";
+  const testing::FakeRoot root;
+  root.write("proc/self/cgroup", "0::/\n");
+  root.write("sys/fs/cgroup/cpu.max", "100000 100000\n");
+  CountingTask task;
+  WorkerPool pool({.max_threads = 8, .needs_spare_cores = true, .threads_per_task = 2},
+                  root.path());
+  pool.set_pending(task, true);
+  const UsableThreads usable = measured_threads(pool, task);
+  pool.withdraw(task);
+  EXPECT_EQ(task.steps(), 0);
+  EXPECT_EQ(usable.count, 1U);
+  EXPECT_EQ(usable.limit, ThreadLimit::quota);
+}
+
+TEST(WorkerPool, AFixedCountIsBelievedOnABusyMachine) {
+  const testing::FakeRoot root;
+  occupy_all_cores(root);
+  CountingTask task;
+  WorkerPool pool({.max_threads = 15}, root.path());
+  EXPECT_TRUE(pool.can_take_over());
+  std::this_thread::sleep_for(std::chrono::milliseconds(110));  // A measurement would now be due.
+  pool.request_help(task);
+  testing::poll_until([&] { return task.steps() > 0; });
+  pool.withdraw(task);
+  EXPECT_EQ(pool.parallelism(), 16);
+  EXPECT_EQ(pool.usable_threads().limit, ThreadLimit::setting);
 }
 
 /// Counts the pieces that the thread which has made it encodes.
