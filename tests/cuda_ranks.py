@@ -20,7 +20,7 @@ def run(scenario, world, *arguments):
     return results
 
 
-def join(per_host=2, network="Socket", start="eager", first_device=1):
+def join(per_host=2, network="Socket", start="eager", first_device=1, compress="auto"):
     """Replace the default group by NCCL's, and return the device, by default never device 0."""
     faulthandler.enable()
     rank, world = dist.get_rank(), dist.get_world_size()
@@ -29,7 +29,7 @@ def join(per_host=2, network="Socket", start="eager", first_device=1):
     os.environ.update(NCCL_HOSTID=host, GRADWIRE_NODE=host, NCCL_NET=network)
     os.environ.update(LOCAL_RANK=str(device.index), LOCAL_WORLD_SIZE=str(per_host))
     if network == "gradwire":
-        os.environ.update(NCCL_NET_PLUGIN=str(PLUGIN), GRADWIRE_NCCL_COMPRESS="always")
+        os.environ.update(NCCL_NET_PLUGIN=str(PLUGIN), GRADWIRE_NCCL_COMPRESS=compress)
     if start == "non-blocking":
         os.environ["TORCH_NCCL_USE_COMM_NONBLOCKING"] = "1"
     torch.cuda.set_device(device)

@@ -14,11 +14,13 @@ from testbed.nccl.ranks import PLUGIN
 from testbed.nccl.weights_rank import WeightsRank
 
 ALLOCATED_SHARE, WEIGHTS_SHARE = 0.84, 0.23
+#: Loopback is so fast that the default setting would leave much of the history unused.
+ALWAYS = {"GRADWIRE_NCCL_COMPRESS": "always"}
 
 
 def allocation(library: Path, limit: int, bytes_per_s: float | None) -> list[str]:
     """Return the history's size and the outcome. A survivor also completes a further step."""
-    with memory_limit(limit) as prefix, WeightsRank({}, prefix, library) as rank:
+    with memory_limit(limit) as prefix, WeightsRank(ALWAYS, prefix, library) as rank:
         rank.call("connect")
         before = rank.memory_bytes()[1]
         rank.call("train", weights := int(WEIGHTS_SHARE * limit), 4)
@@ -48,7 +50,7 @@ def allocations(library: Path, limits_mb: list[int], rates: list[float]) -> str:
 
 def large_model(library: Path, size: int, steps: int, trained_share: float) -> str:
     rows, wire_bytes = [], 0
-    with WeightsRank({"GRADWIRE_NCCL_HISTORY": "1TB"}, library=library) as rank:
+    with WeightsRank(ALWAYS | {"GRADWIRE_NCCL_HISTORY": "1TB"}, library=library) as rank:
         for step in range(1, steps + 1):
             rank.call("train", size, 1, trained_share)
             record = rank.record()

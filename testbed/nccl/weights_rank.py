@@ -41,7 +41,6 @@ class WeightsRank(contextlib.ExitStack):
             "GRADWIRE_NCCL_FORCE": "1",
             "GRADWIRE_NCCL_QUIET": "1",
             "GRADWIRE_NCCL_THREADS": "1",
-            "GRADWIRE_NCCL_COMPRESS": "always",
             "LD_PRELOAD": _build_status_timer(),
             "OMP_NUM_THREADS": "1",
         }

@@ -97,7 +97,7 @@ def test_hosts_with_one_gpu_use_pat(hosts, algorithm, tmp_path):
 
 
 def hybrid_sharding(rank, world, network, start):
-    device = join(network=network, start=start)
+    device = join(network=network, start=start, compress="always")
     if network == "gradwire":
         controls.set_delays(1e-3, seed=rank)
     # The shards are on different hosts, so the history is in use while the loader forks.

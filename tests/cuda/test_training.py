@@ -1,12 +1,13 @@
 """Unmodified jobs under `gradwire nccl -- torchrun` have the results of NCCL's own sockets."""
 
+import contextlib
 import json
 import re
 
 import pytest
 from nccl.jobs import CLI, SOCKET
 
-from testbed import cuda
+from testbed import cuda, links
 from testbed.nccl.ranks import networks
 from testbed.nccl.torchrun import torchrun
 from testbed.training import JOBS, SCRIPT, TRAINERS
@@ -28,15 +29,26 @@ SHARES = {
 #: A job's best step may exceed its share by this much, whatever the plugin reports about late
 #: receivers. A busy machine would have to spoil every step to fail that.
 BEST_STEP_MARGIN = 0.2
+#: On this small model, ZeRO-3 gathers so little at a time that the default setting may not wait for
+#: the history. Its weights are then only compressed, as gradients are.
+SMALL_GATHERS = dict.fromkeys(["zero3", "zero3_lora"], SHARES["ddp"])
+#: The stand-ins for all GPUs may share two cores, and the link must still be the bottleneck. Plain
+#: NCCL sends the same bytes on any link.
+LINKS = {"Socket": links.Link(10_000, 0), "gradwire": links.Link(150, 0)}
 
 
-def launch(hosts, per_host, network, script, folder):
+def launch(hosts, per_host, network, script, folder, settings):
     command, variables = [], SOCKET
-    if network == "gradwire":  # The link is so fast that the plugin must be told to code.
-        command = [CLI, "nccl", "--force", "--"]
-        variables = {"GRADWIRE_NCCL_COMPRESS": "always", "GRADWIRE_NCCL_REPORT": "json"}
-    prefixes = [[*prefix, *command] for prefix in hosts.prefixes or [[], []]]
-    logs = torchrun(script, prefixes, per_host, variables | hosts.variables, folder, timeout=600)
+    if network == "gradwire":
+        command, variables = [CLI, "nccl", *settings, "--"], {"GRADWIRE_NCCL_REPORT": "json"}
+    with contextlib.ExitStack() as cleanup:
+        try:
+            spaces = cleanup.enter_context(links.network(LINKS[network], hosts))
+        except (OSError, RuntimeError) as error:
+            pytest.skip(f"needs root and network namespaces: {error}")
+        prefixes = [[*links.on_host(space, host), *command] for host, space in enumerate(spaces)]
+        variables = variables | {"NCCL_SOCKET_IFNAME": links.INTERFACE}
+        logs = torchrun(script, prefixes, per_host, variables, folder, timeout=900)
     assert all(networks(log) == {network} for log in logs)
     return logs
 
@@ -51,36 +63,49 @@ def bytes_for_late_receivers(log):
     )
 
 
-def compare(hosts, per_host, jobs, options, tmp_path):
-    """Check the results and the bytes, and return the plugin's logs."""
-    folders = [tmp_path / "Socket", tmp_path / "gradwire"]
+def compare(hosts, per_host, shares, options, tmp_path, settings=()):
+    """Check the results of the jobs in `shares`, and their bytes."""
+    folders = [tmp_path / network for network in LINKS]
     for folder in folders:
         folder.mkdir()
-        logs = launch(hosts, per_host, folder.name, [SCRIPT, folder, *jobs, *options], folder)
+        script = [SCRIPT, folder, *shares, "--steps=6", *options]
+        logs = launch(hosts, per_host, folder.name, script, folder, settings)
     excess = {}
-    for job in jobs:
-        plain, coded = (load(folder, job, 2 * per_host) for folder in folders)
+    for job, share in shares.items():
+        plain, coded = (load(folder, job, hosts * per_host) for folder in folders)
         assert outcome(coded) == outcome(plain), job
         assert any(len(set(result.losses)) > 1 for result in plain), job
-        if hosts.prefixes:  # Loopback also counts the bytes of other programs.
-            bound = SHARES[job] * plain[0].sent_bytes[-1]
-            excess[job] = sum(max(sent - bound, 0) for sent in coded[0].sent_bytes[-2:])
-            steps = list(zip(coded[0].sent_bytes[1:], plain[0].sent_bytes[1:], strict=True))
-            max_share = SHARES[job] + BEST_STEP_MARGIN
-            assert any(sent < max_share * whole for sent, whole in steps), (job, steps)
+        bound = share * plain[0].sent_bytes[-1]
+        excess[job] = sum(max(sent - bound, 0) for sent in coded[0].sent_bytes[-2:])
+        steps = list(zip(coded[0].sent_bytes[1:], plain[0].sent_bytes[1:], strict=True))
+        print(job, *(f"{sent / whole:.3f}" for sent, whole in steps))
+        assert any(sent < (share + BEST_STEP_MARGIN) * whole for sent, whole in steps), job
     assert sum(excess.values()) <= bytes_for_late_receivers(logs[0]), excess
-    return logs
 
 
 @pytest.mark.parametrize("per_host", [1, 2])
-def test_every_job_on_two_hosts(two_hosts, tmp_path, per_host, request):
+def test_every_job_with_default_settings(tmp_path, per_host, request):
     if per_host > 1:
         request.getfixturevalue("sweep")
-    compare(two_hosts(), per_host, JOBS, ["--steps=6", "--interrupt"], tmp_path)
+    shares = {job: SHARES[job] for job in JOBS} | SMALL_GATHERS
+    compare(2, per_host, shares, ["--interrupt"], tmp_path)
+
+
+def test_small_gathers_use_the_history_under_always(tmp_path):
+    shares = {job: SHARES[job] for job in SMALL_GATHERS}
+    compare(2, 1, shares, ["--interrupt"], tmp_path, ["GRADWIRE_NCCL_COMPRESS=always"])
+
+
+@pytest.mark.parametrize(("hosts", "per_host"), [(3, 2), (3, 4), (2, 8)])
+def test_larger_clusters_with_default_settings(tmp_path, hosts, per_host, request):
+    if per_host > 2:
+        request.getfixturevalue("sweep")
+    shares = {"ddp_autocast": 0.62, "full": 0.45}
+    compare(hosts, per_host, shares, [], tmp_path)
 
 
 @pytest.mark.usefixtures("sweep")
-def test_megatron_and_torchtitan(two_hosts, tmp_path, monkeypatch):
+def test_megatron_and_torchtitan(tmp_path, monkeypatch):
     cuda.install_trainers()
     monkeypatch.setenv("TORCHDYNAMO_DISABLE", "1")
-    compare(two_hosts(), 1, TRAINERS, ["--steps=6"], tmp_path)
+    compare(2, 1, {job: SHARES[job] for job in TRAINERS}, [], tmp_path)

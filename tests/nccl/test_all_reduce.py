@@ -56,7 +56,7 @@ def assert_equals_socket(tmp_path_factory):
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_the_protocols_that_nccl_chooses(start_either, assert_equals_socket, ranks):
-    job = start_either([gradwire(report="json")] * ranks)
+    job = start_either([gradwire(compress="always", report="json")] * ranks)
     assert_equals_socket(job)
     assert protocols(job.ranks[0]) == {"LL", "SIMPLE"}
     # Most of the bytes are bf16, which compresses to less than 0.7.
@@ -74,7 +74,10 @@ def test_the_protocols_that_nccl_chooses(start_either, assert_equals_socket, ran
     ids=str,
 )
 def test_one_protocol(start_either, assert_equals_socket, ranks, protocol, settings):
-    job = start_either([gradwire(report="json", **settings) | protocol_variables(protocol)] * ranks)
+    job = start_either(
+        [gradwire(compress="always", report="json", **settings) | protocol_variables(protocol)]
+        * ranks
+    )
     assert_equals_socket(job, protocol)
     assert protocols(job.ranks[0]) == {protocol.upper()}
     assert reported_share(job.ranks[0]) < 0.8
@@ -83,8 +86,11 @@ def test_one_protocol(start_either, assert_equals_socket, ranks, protocol, setti
 @pytest.mark.parametrize(
     "settings",
     [
-        ({"compress": "auto"}, {"compress": "auto"}),
-        ({"compress": "never", "sockets": 1, "threads": 3}, {"sockets": 5, "threads": 1}),
+        ({}, {}),
+        (
+            {"compress": "never", "sockets": 1, "threads": 3},
+            {"compress": "always", "sockets": 5, "threads": 1},
+        ),
     ],
     ids=["defaults", "different on each rank"],
 )

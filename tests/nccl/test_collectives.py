@@ -52,7 +52,7 @@ def choices(job):
 
 @pytest.mark.parametrize("release", [RELEASE, NEWEST])
 def test_two_hosts_with_two_gpus(start, release):
-    job = start_hosts(start, gradwire(), 2, 2, release)
+    job = start_hosts(start, gradwire(compress="always"), 2, 2, release)
     assert not any(rank.networks() for rank in job.ranks)  # NCCL connects on first use.
     for count in COUNTS:
         check_collectives(job, count)
@@ -64,7 +64,7 @@ def test_two_hosts_with_two_gpus(start, release):
 
 @pytest.mark.usefixtures("sweep")
 def test_only_some_of_eight_gpus_use_the_network(start):
-    job = start_hosts(start, gradwire(), 2, 8)
+    job = start_hosts(start, gradwire(compress="always"), 2, 8)
     check_collectives(job, 9001)
     ask_all(job.ranks, "destroy world")
     assert {tuple(rank.networks()) for rank in job.ranks} == {(), ("gradwire",)}
@@ -94,7 +94,7 @@ def test_rounded_sums_equal_those_of_nccls_sockets(start_either):
 
 
 def test_two_all_to_alls_in_one_group(start_either):
-    job = start_hosts(start_either, gradwire(), 2, 2)
+    job = start_hosts(start_either, gradwire(compress="always"), 2, 2)
     messages = [(a, b, n) for n in (700_001, 3) for a in job.ranks for b in job.ranks if a != b]
     groups = dict.fromkeys(job.ranks, "group world")
     for i, (sender, receiver, count) in enumerate(messages):

@@ -77,7 +77,7 @@ def test_a_receiver_may_be_late_but_its_host_may_not_fall_silent(start_either, t
 
 def test_a_message_that_is_larger_than_its_receive(start_either, two_hosts):
     hosts = two_hosts()
-    variables = gradwire() | hosts.variables
+    variables = gradwire(compress="always") | hosts.variables
     # NCCL receives into whole slots, whose size the ranks must agree on.
     job = start_either([variables, variables | {"NCCL_P2P_NET_CHUNKSIZE": "32768"}], hosts.prefixes)
     sender, receiver = job.ranks

@@ -46,7 +46,7 @@ def test_every_rank_exchanges_with_every_other(start, network, release):
 
 
 def test_a_late_receiver_gets_the_last_message_of_a_sender_that_leaves(start):
-    job = start([gradwire(sockets=3)] * 2)
+    job = start([gradwire(compress="always", sockets=3)] * 2)
     sender, receiver = job.ranks
     join(job.ranks, "world")
 
@@ -70,7 +70,7 @@ def test_sends_use_several_sockets_and_threads_although_nccl_cuts_them_small(sta
     counts = []
     for sockets, threads in [(1, 1), (4, 2)]:
         # The history has a thread of its own, and would leave little of these messages.
-        job = start([gradwire(sockets=sockets, threads=threads, history=0)] * 2)
+        job = start([gradwire(compress="always", sockets=sockets, threads=threads, history=0)] * 2)
         sender, receiver = job.ranks
         join(job.ranks, "world")
         for _ in range(5):

@@ -108,10 +108,8 @@ class FaultyRelay {
 };
 
 inline std::shared_ptr<transport::Context> transport_context(
-    transport::Options options = transport::Options(),
+    const transport::Options& options = transport::Options(),
     const std::shared_ptr<nccl::history::Monitor>& monitor = nullptr) {
-  if (options.compression == transport::Compression::automatic)
-    options.compression = transport::Compression::always;
   return std::make_shared<transport::Context>(options, nccl::piece_codec(monitor));
 }
 
