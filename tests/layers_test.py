@@ -59,7 +59,7 @@ CLIENTS = ["cli", "python/bindings", "examples"]
 FOR_BINDINGS = {
     f"methods/{name}.h"
     for name in ("experimental/lgc/access", "forks", "saved_size", "spikes", "warm_up", "warnings")
-}
+} | {"api/plugin_sizes.h"}
 CXX = {".h", ".cc", ".c"}
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]*(["<])([^">]+)[">]', re.MULTILINE)
 LINK = re.compile(r"\[[^\]]*\]\(\s*<?([^)\s>]+)>?[^)]*\)")

@@ -1,4 +1,4 @@
-"""Count the bytes of common trainers on the plugin, beside the doctor's predictions.
+"""Count the bytes of training jobs under `gradwire nccl`, beside the doctor's predictions.
 
 They run on the CUDA build of PyTorch, with a stand-in for the GPU. Needs root and iproute2.
 """
@@ -22,8 +22,7 @@ from bench.common.tables import markdown_table
 from bench.nccl.run import positive, run_as_root
 from testbed import cuda
 from testbed.links import INTERFACE, Link, network, on_host
-from testbed.nccl.contender import Contender
-from testbed.nccl.ranks import PLUGIN
+from testbed.nccl.ranks import PLUGIN, networks, plugin_variables
 from testbed.nccl.torchrun import torchrun
 from testbed.training import GPT_SHAPES, JOBS, SCRIPT, SMALL, TRAINERS
 from testbed.training.results import Result, load, outcome
@@ -34,13 +33,23 @@ class Case(NamedTuple):
     dtype: str  #: The job computes in this type.
     doctor_kind: str
     doctor_dtype: str
+    learning_rate: str = "2e-5"
 
     @property
     def name(self) -> str:
-        return f"{self.job}:{self.dtype}"
+        return f"{self.job}:{self.dtype}@{self.learning_rate}"
 
 
-CASES = [
+class Table(NamedTuple):
+    title: str
+    cases: list[Case]
+    clusters: list[tuple[int, int]]  #: These are the hosts, and the ranks on each.
+    model: str
+    #: Each column has the variables for the plugin.
+    columns: dict[str, dict[str, str]]
+
+
+TRAINER_CASES = [
     Case("ddp_autocast", "bf16", "ddp", "autocast"),
     Case("ddp_autocast", "fp16", "ddp", "autocast_fp16"),
     Case("torchtitan", "bf16", "fsdp", "autocast"),
@@ -54,74 +63,110 @@ CASES = [
     Case("megatron", "bf16", "megatron", "autocast"),
     Case("megatron", "fp16", "megatron", "fp16"),
 ]
-HOSTS = 2
-#: The link is slow because four stand-ins for GPUs may have to share two cores.
+CLUSTER_CASES = [
+    Case(job, "bf16", kind, "autocast", rate)
+    for job, kind in [("full", "fsdp"), ("ddp_autocast", "ddp")]
+    for rate in ("2e-5", "3e-4")
+]
+DEFAULT: dict[str, dict[str, str]] = {"Default": {}}
+FORCED = {"With `always`": {"GRADWIRE_NCCL_COMPRESS": "always"}}
+TABLES = {
+    "shares": Table("of common trainers", TRAINER_CASES, [(2, 2)], SMALL, DEFAULT | FORCED),
+    "clusters": Table(
+        "by cluster", CLUSTER_CASES, [(2, 1), (3, 2), (2, 8), (3, 4)], "deep", DEFAULT
+    ),
+}
+#: The link is slow because all stand-ins for GPUs may have to share two cores.
 LINK = Link.parse("300mbit")
 WARM_UP = 4
 STEPS = 6
-FORCED = "gradwire,GRADWIRE_NCCL_COMPRESS=always"
-HEADING = ["Job", "Type", "NCCL's MB", "Default", "Forced", "Doctor's flags", "Predicted"]
 LEGEND = (
-    f"*MB* is the mean that left host 0 in each step after the first {WARM_UP}, with TCP's "
-    f"headers, on a link of {LINK}. *Default* is the share of those bytes that the plugin sent "
-    "with its default settings, and *Forced* with `GRADWIRE_NCCL_COMPRESS=always`. All losses and "
-    "final weights were bit-identical. *Predicted* is the doctor's share for these ranks."
+    f"*Ranks* are hosts times ranks per host. *MB* is the mean that left a host in each step after "
+    f"the first {WARM_UP}, with TCP's headers, on a link of {LINK}. *Default* is the share of "
+    "those bytes that the plugin sent with its default settings. Its range covers the hosts and "
+    "steps. All losses and final weights were bit-identical. *Predicted* is the doctor's share for "
+    "these ranks and this learning rate."
 )
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
-    default = "(default: %(default)s)"
-    add("--model", choices=GPT_SHAPES, default=SMALL, help=default)
-    add("--per-host", type=positive, default=2, help=f"ranks per host {default}")
-    add("--output", type=Path, default=OUTPUT / "nccl/shares.md")
+    add("table", nargs="?", choices=TABLES, default="shares", help="(default: %(default)s)")
+    add("--model", choices=GPT_SHAPES, help="(default: by table)")
+    add("--hosts", type=positive, help="measure one cluster instead of the table's")
+    add("--per-host", type=positive, help="the ranks on each host of that cluster")
+    add("--output", type=Path, help=f"(default: TABLE.md in {OUTPUT / 'nccl'})")
     return parser
 
 
-def train(transport: str, args: argparse.Namespace) -> dict[Case, list[Result]]:
-    contender = Contender.parse(transport, PLUGIN)
+def train(
+    table: Table, hosts: int, per_host: int, settings: dict[str, str] | None
+) -> dict[Case, list[Result]]:
+    """Without settings for the plugin, the jobs run on NCCL's sockets."""
     variables = {"NCCL_SOCKET_IFNAME": INTERFACE, "TORCHDYNAMO_DISABLE": "1"} | cuda.REUSE_MEMORY
-    with network(LINK, HOSTS) as spaces, tempfile.TemporaryDirectory() as name:
-        script = [SCRIPT, name, *(case.name for case in CASES)]
-        script += [f"--model={args.model}", f"--steps={STEPS}"]
-        prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
-        variables |= contender.variables
-        for log in torchrun(script, prefixes, args.per_host, variables, Path(name), 3600):
-            contender.check_was_used(log)
+    variables |= plugin_variables(None) if settings is None else settings
+    command = [] if settings is None else [str(PLUGIN.with_name("gradwire")), "nccl", "--"]
+    with network(LINK, hosts) as spaces, tempfile.TemporaryDirectory() as name:
+        script = [SCRIPT, name, *(case.name for case in table.cases)]
+        script += [f"--model={table.model}", f"--steps={STEPS}"]
+        prefixes = [[*on_host(space, host), *command] for host, space in enumerate(spaces)]
+        for log in torchrun(script, prefixes, per_host, variables, Path(name), 3600):
+            if networks(log) != {"gradwire" if command else "Socket"}:
+                raise RuntimeError(f"NCCL chose another network:\n{log}")
             for line in re.findall(r"gradwire: .* sent .*", log):  # These explain a high share.
                 print(line, file=sys.stderr)
-        return {case: load(Path(name), case.name, HOSTS * args.per_host) for case in CASES}
+        return {case: load(Path(name), case.name, hosts * per_host) for case in table.cases}
 
 
-def row(case: Case, plain: list[Result], *coded: list[Result]) -> list[str]:
+def row(case: Case, per_host: int, plain: list[Result], *coded: list[Result]) -> list[str]:
     if any(outcome(results) != outcome(plain) for results in coded):
         raise RuntimeError(f"{case.name}: the results differ")
-    plain_bytes = mean(plain[0].sent_bytes[WARM_UP:])
-    shares = [mean(results[0].sent_bytes[WARM_UP:]) / plain_bytes for results in coded]
-    predicted = share_of_bytes(Job(1, case.doctor_dtype, 0), case.doctor_kind, len(plain))
+
+    def sent_bytes(results: list[Result]) -> list[int]:
+        return [sent for host in results[::per_host] for sent in host.sent_bytes[WARM_UP:]]
+
+    plain_bytes = mean(sent_bytes(plain))
+    columns = [[100 * sent / plain_bytes for sent in sent_bytes(results)] for results in coded]
+    job = Job(1, case.doctor_dtype, 0, float(case.learning_rate))
     return [
         (JOBS | TRAINERS)[case.job],
         case.dtype,
+        f"{len(plain) // per_host} x {per_host}",
+        case.learning_rate,
         f"{plain_bytes / 1e6:.1f}",
-        *(f"{share:.1%}" for share in shares),
+        *(f"{mean(own):.1f}% ({min(own):.0f} to {max(own):.0f})" for own in columns),
         f"`--nccl {case.doctor_kind} --dtype {case.doctor_dtype}`",
-        f"{predicted:.1%}",
+        f"{share_of_bytes(job, case.doctor_kind, len(plain)):.1%}",
     ]
 
 
 def run(args: argparse.Namespace) -> None:
-    cuda.install_trainers()
-    about = machine.provenance()
-    runs = [train(transport, args) for transport in ("socket", "gradwire", FORCED)]
-    table = markdown_table(HEADING, [row(case, *(run[case] for run in runs)) for case in CASES])
-    width, layers = GPT_SHAPES[args.model]
+    table = TABLES[args.table]._replace(model=args.model or TABLES[args.table].model)
+    if args.hosts == 1:
+        raise ValueError("--hosts: a single host sends nothing")
+    if args.hosts or args.per_host:
+        table = table._replace(clusters=[(args.hosts or 2, args.per_host or 1)])
+    if any(case.job in TRAINERS for case in table.cases):
+        cuda.install_trainers()
+    else:
+        cuda.install()
+    about, rows = machine.provenance(), []
+    for hosts, per_host in table.clusters:
+        runs = [train(table, hosts, per_host, each) for each in [None, *table.columns.values()]]
+        for case in table.cases:
+            rows.append(row(case, per_host, *(run[case] for run in runs)))
+            print(*rows[-1], sep=" | ", file=sys.stderr)
+    heading = ["Job", "Type", "Ranks", "Learning rate", "NCCL's MB", *table.columns]
+    results = markdown_table([*heading, "Doctor's flags", "Predicted"], rows)
+    width, layers = GPT_SHAPES[table.model]
     method = (
         f"A byte-level transformer of {layers} layers and width {width} trains from random weights "
-        f"on {HOSTS} x {args.per_host} ranks, with AdamW at a learning rate of 2e-5."
+        "with AdamW, without accumulating gradients."
     )
-    title = f"Bytes of common trainers on {cuda.releases()}"
-    print(write_report(args.output, title, about, method, table, LEGEND))
+    title = f"Bytes {table.title} on {cuda.releases()}"
+    output = args.output or OUTPUT / f"nccl/{args.table}.md"
+    print(write_report(output, title, about, method, results, LEGEND))
 
 
 if __name__ == "__main__":

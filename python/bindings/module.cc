@@ -1,4 +1,5 @@
 // The extension module gradwire._core: conversions and calls, no logic.
+#include "api/plugin_sizes.h"
 #include "bindings.h"
 #include "gradwire/cores.h"
 #include "gradwire/environment.h"
@@ -13,6 +14,12 @@ NB_MODULE(_core, module) {
   module.def("available_memory", &gradwire::available_memory);
   module.def("is_disabled", &gradwire::is_disabled);
   module.def("environment_warnings", &gradwire::environment_warnings);
+  module.def("coded_size_of_sums", [](const InputBytes& values) {
+    return gradwire::coded_size_of_sums(span_of(values));
+  });
+  module.def("coded_size_of_deltas", [](const InputBytes& before, const InputBytes& after) {
+    return gradwire::coded_size_of_deltas(span_of(before), span_of(after));
+  });
   nanobind::set_leak_warnings(false);  // the library never prints
   bind_errors();
   bind_functions(module);

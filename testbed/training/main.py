@@ -15,7 +15,7 @@ from testbed.nccl import cpu_backend
 from testbed.training import JOBS, JOBS_WITH_DTYPE, SMALL, TRAINERS, recipes, trainers
 from testbed.training.meter import Meter
 from testbed.training.observing import observing
-from testbed.training.task import DTYPES, Task
+from testbed.training.task import DTYPES, LEARNING_RATE, Task
 
 
 def multiply_in_float32() -> torch.library.Library:
@@ -35,19 +35,21 @@ def multiply_in_float32() -> torch.library.Library:
     return kernels
 
 
-def _recipe_and_dtype(text: str) -> tuple[Callable[[Task], nn.Module], torch.dtype]:
-    job, _, dtype = text.partition(":")
+def _parse_job(text: str) -> tuple[Callable[[Task], nn.Module], torch.dtype, float]:
+    name, _, rate = text.partition("@")
+    job, _, dtype = name.partition(":")
     if job not in JOBS | TRAINERS or (
         dtype and (dtype not in DTYPES or job not in JOBS_WITH_DTYPE)
     ):
         raise ValueError(f"there is no job {text!r}")
-    return getattr(trainers if job in TRAINERS else recipes, job), DTYPES[dtype or "bf16"]
+    recipe = getattr(trainers if job in TRAINERS else recipes, job)
+    return recipe, DTYPES[dtype or "bf16"], float(rate or LEARNING_RATE)
 
 
 def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path)
-    parser.add_argument("jobs", nargs="+", metavar="JOB[:DTYPE]")
+    parser.add_argument("jobs", nargs="+", metavar="JOB[:DTYPE][@LEARNING_RATE]")
     parser.add_argument("--model", default=SMALL)
     parser.add_argument("--steps", type=int, default=5)
     parser.add_argument("--interrupt", action="store_true")
@@ -55,7 +57,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--device", choices=["cuda", "cpu"], default="cuda")
     parser.add_argument("--spec", default="", help="for `attach` under DDP and FSDP")
     args = parser.parse_args(arguments)
-    jobs = {job: _recipe_and_dtype(job) for job in args.jobs}
+    jobs = {job: _parse_job(job) for job in args.jobs}
 
     if args.device == "cpu":
         _kernels = multiply_in_float32()
@@ -63,7 +65,7 @@ def main(arguments: list[str] | None = None) -> None:
     else:
         torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
         dist.init_process_group("nccl")
-    for index, (job, (recipe, dtype)) in enumerate(jobs.items()):
+    for index, (job, (recipe, dtype, learning_rate)) in enumerate(jobs.items()):
         gc.freeze()  # DeepSpeed collects garbage often, and would visit every module each time.
         meter = Meter()
         # With its own seed, a job repeats nothing of the one before.
@@ -77,6 +79,7 @@ def main(arguments: list[str] | None = None) -> None:
             args.device,
             args.spec,
             dtype,
+            learning_rate,
         )
         with observing(meter.collective) if args.timed else contextlib.nullcontext():
             model = recipe(task)

@@ -18,7 +18,6 @@ from testbed.cuda import OPTIONAL_PACKAGES
 from testbed.training import GPT_SHAPES, SMALL
 from testbed.training.task import (
     INTERRUPTION,
-    LEARNING_RATE,
     LORA_RANK,
     LOSS_SCALE,
     Task,
@@ -38,7 +37,7 @@ def ddp(task: Task) -> nn.Module:
 def ddp_autocast(task: Task) -> nn.Module:
     """The parameters and their gradients stay in f32."""
     model = nn.parallel.DistributedDataParallel(task.model())
-    optimizer = adamw(model)
+    optimizer = adamw(model, task.learning_rate)
     scaler = torch.GradScaler(task.device, LOSS_SCALE, enabled=task.dtype == torch.float16)
     torch.manual_seed(task.seed + 1 + dist.get_rank())
     for _ in range(task.steps):
@@ -125,7 +124,7 @@ def trainer(task: Task) -> nn.Module:
             bf16=True,
             fsdp=True,
             fsdp_config={"version": 2},
-            learning_rate=LEARNING_RATE,
+            learning_rate=task.learning_rate,
             per_device_train_batch_size=1,
             per_device_eval_batch_size=1,
             max_steps=task.steps,
@@ -180,7 +179,8 @@ def _deepspeed(task: Task, model: nn.Module, stage: int) -> nn.Module:
         "fp16": {"enabled": task.dtype == torch.float16, "loss_scale": LOSS_SCALE},
         "zero_optimization": zero,
     }
-    engine, *_ = deepspeed.initialize(model=model, optimizer=adamw(model), config=config)
+    optimizer = adamw(model, task.learning_rate)
+    engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
 
     def update(loss: Tensor) -> None:
         engine.backward(loss)
@@ -199,7 +199,7 @@ def tensor(task: Task) -> nn.Module:
     model, mesh = task.model().bfloat16(), dist.init_device_mesh("cuda", (dist.get_world_size(),))
     plan = {"blocks.*.up": parallel.ColwiseParallel(), "blocks.*.down": parallel.RowwiseParallel()}
     parallel.parallelize_module(model, mesh, plan, src_data_rank=None)
-    update = updater(model, fused=False)
+    update = updater(model, lr=task.learning_rate, fused=False)
     for _ in range(task.steps):
         update(loss := task.loss(model, rows=16))
         task.record(loss.item())
@@ -214,7 +214,8 @@ def pipeline(task: Task) -> nn.Module:
     layers = [model.token, *model.blocks, model.norm, model.head]
     part = nn.Sequential(*layers[rank * len(layers) // ranks : (rank + 1) * len(layers) // ranks])
     device = torch.device(torch.cuda.current_device())
-    stage, optimizer = pipelining.PipelineStage(part, rank, ranks, device), adamw(part)
+    stage = pipelining.PipelineStage(part, rank, ranks, device)
+    optimizer = adamw(part, task.learning_rate)
     schedule = pipelining.Schedule1F1B(stage, ranks, loss_fn=next_token_loss)
     for _ in range(task.steps):
         batch = task.batch(8 * ranks)

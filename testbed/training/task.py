@@ -33,6 +33,7 @@ class Task:
     device: str = "cuda"
     spec: str = ""  #: If it is given, `train` passes it to `attach`.
     dtype: torch.dtype = torch.bfloat16  #: The computation uses this type.
+    learning_rate: float = LEARNING_RATE
 
     def model(self) -> nn.Module:
         """Return the model in float32, with the same weights on every rank."""
@@ -72,7 +73,8 @@ class Task:
         gather: Callable[[nn.Module], Any] | None = None,
     ) -> None:
         """Train on different text on each rank. `gather` collects the weights for a checkpoint."""
-        update, gather = update or updater(model, self.spec), gather or full_weights
+        update = update or updater(model, self.spec, lr=self.learning_rate)
+        gather = gather or full_weights
         torch.manual_seed(self.seed + 1 + dist.get_rank())
         for step in range(self.steps):
             if self.is_interrupted and step == INTERRUPTION:

@@ -12,7 +12,7 @@ from torch import nn
 
 from testbed.cuda import TRAINER_PACKAGES, controls
 from testbed.training import GPT_SHAPES
-from testbed.training.task import LEARNING_RATE, LOSS_SCALE, TOKENS, Task, next_token_loss
+from testbed.training.task import LOSS_SCALE, TOKENS, Task, next_token_loss
 
 _HEADS = 4
 _VOCABULARY = 256
@@ -62,7 +62,7 @@ def megatron(task: Task) -> nn.Module:
     core.tensor_parallel.model_parallel_cuda_manual_seed(task.seed + 1)
     model = _megatron_model(core, task)
     settings = core.optimizer.OptimizerConfig(
-        lr=LEARNING_RATE,
+        lr=task.learning_rate,
         params_dtype=task.dtype,
         bf16=model.config.bf16,
         fp16=model.config.fp16,
@@ -123,7 +123,7 @@ def torchtitan(task: Task) -> nn.Module:
         "training.seq_len": TOKENS,
         "training.local_batch_size": 1,
         "training.mixed_precision_param": str(task.dtype).removeprefix("torch."),
-        "optimizer.lr": LEARNING_RATE,
+        "optimizer.lr": task.learning_rate,
         "lr_scheduler.warmup_steps": 0,
         "lr_scheduler.decay_ratio": 0,
         "activation_checkpoint.mode": "none",

@@ -4,12 +4,15 @@ import re
 from dataclasses import replace
 
 import pytest
+import torch
+from gradwire.doctor.__main__ import main
 from gradwire.doctor.interfaces import Interfaces, advise
 from gradwire.doctor.job import Job
 from gradwire.doctor.nccl import report
-from gradwire.doctor.nccl.collectives import CASES, FROZEN, NEW, UPDATED, Sample
+from gradwire.doctor.nccl.collectives import CASES, FROZEN, NEW, UPDATED, Collectives, Sample
 from gradwire.doctor.nccl.findings import compare, judge
 from gradwire.doctor.nccl.runs import FORCED, PLAIN, PLUGIN, THREADED, Run
+from gradwire.doctor.nccl.samples import Samples
 from gradwire.doctor.nccl.traffic import share_of_bytes
 
 from testbed import ROOT
@@ -27,6 +30,7 @@ def findings(
     plain_record=None,
     threaded_s=1,
     differing=None,
+    **job,
 ):
     """A collective of the whole model takes NCCL 10 s, and the plugin 7, 3 or 1 s."""
 
@@ -41,7 +45,7 @@ def findings(
     if differing:
         run = every[differing][1]
         run.samples = [sample._replace(digest="other") for sample in run.samples]
-    return compare(Job(1000, "bf16", compute_s), kind, every, "")
+    return compare(Job(1000, "bf16", compute_s, **job), kind, every, "")
 
 
 @pytest.mark.parametrize(
@@ -59,6 +63,9 @@ def findings(
         ({"kind": "zero2"}, (20, 7 + 3), "link"),
         ({"kind": "zero3"}, (30, 3 + 1 + 7), "link"),
         ({"kind": "megatron", "budget": 1000}, (20, 7 + 5), "memory"),
+        ({"micro_batches": 3}, (90, 3 + 5 * 1 + 3 * 7), "link"),
+        ({"kind": "zero2", "micro_batches": 3}, (40, 3 * 7 + 3), "link"),
+        ({"kind": "ddp", "micro_batches": 3}, (10, 7), "link"),
     ],
 )
 def test_the_step_and_its_limit_follow_from_the_kind_of_job(options, steps, limit):
@@ -130,11 +137,43 @@ def test_only_an_unreachable_interface_that_nccl_uses_is_blamed():
     assert "br0" in node.blame("NET/Socket : Using [0]eth0:10.0.0.1<0> [1]br0:10.9.0.1<0>")
 
 
-def test_the_predicted_bytes_are_within_ten_points_of_the_measured_trainers():
-    """The doctor models the bytes with compression on, which are the report's column Forced."""
-    table = (ROOT / "bench/results/nccl/shares.md").read_text()
-    rows = re.findall(r"([\d.]+)% \| `--nccl (\w+) --dtype (\w+)`", table)
-    assert len(rows) == 12
-    for measured, kind, dtype in rows:
-        predicted = 100 * share_of_bytes(Job(1, dtype, 0), kind, ranks=4)
-        assert predicted == pytest.approx(float(measured), abs=10), (kind, dtype)
+@pytest.mark.parametrize(("name", "count", "points"), [("clusters", 16, 5), ("shares", 12, 10)])
+def test_the_predicted_bytes_are_close_to_the_measured_ones(name, count, points):
+    lines = (ROOT / f"bench/results/nccl/{name}.md").read_text().splitlines()
+    rows = [line.split(" | ") for line in lines if "`--nccl" in line]
+    assert len(rows) == count
+    for label, _, cluster, rate, _, *shares, flags, _ in rows:
+        (_, kind, _, dtype), (hosts, gpus) = flags.strip("`").split(), cluster.split(" x ")
+        predicted = share_of_bytes(Job(1, dtype, 0, float(rate)), kind, int(hosts) * int(gpus))
+        # The doctor assumes large gathers. The small ones of this ZeRO-3 gain only under `always`.
+        measured = float(shares[-1 if "ZeRO-3" in label else 0].partition("%")[0])
+        assert 100 * predicted == pytest.approx(measured, abs=points), (label, cluster, rate)
+
+
+def test_micro_batches_lengthen_ddps_sums_and_repeat_fsdps_weights():
+    one, eight = (Job(1, "autocast", 0, 3e-4, count) for count in (1, 8))
+    assert share_of_bytes(eight, "ddp", 2) > share_of_bytes(one, "ddp", 2) + 0.1
+    assert share_of_bytes(eight, "fsdp", 2) < share_of_bytes(one, "fsdp", 2) - 0.03
+
+
+def test_the_timed_samples_follow_the_ranks_and_the_learning_rate(monkeypatch):
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 12)
+    timed = Collectives(Job(1, "autocast", 0, 1e-2), "fsdp", torch.device("cpu"), print)
+    for term in timed._sources("reduce-scatter", NEW, Samples(10_000, 0)):
+        assert torch.equal((12 * term).bfloat16().float() * (1 / 12), term)
+    before, after, *_ = timed._sources("all-gather", UPDATED, Samples(10_000, 0))
+    assert float((after - before).std()) == pytest.approx(5e-3, rel=0.05)
+
+
+def test_the_report_states_its_assumptions():
+    text = report.as_text(findings(learning_rate=3e-4, micro_batches=4))
+    assert re.search(r"rate of 0\.0003 .* 4 micro-batches, reduced after each; .* by 2 ", text)
+
+
+@pytest.mark.parametrize(
+    "flag", ["learning-rate=0", "learning-rate=nan", "micro-batches=0", "micro-batches=1.5"]
+)
+def test_a_bad_learning_rate_or_count_is_refused(flag, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main(["--nccl=ddp", "--parameters=1M", "--dtype=bf16", "--step-ms=1", f"--{flag}"])
+    assert f"--{flag.partition('=')[0]}: expected a" in capsys.readouterr().err

@@ -25,7 +25,7 @@ import torch.distributed as dist
 from gradwire._environment import is_disabled
 from gradwire.doctor import interfaces, report
 from gradwire.doctor.examination import SPECS, examine
-from gradwire.doctor.job import DTYPES, Job
+from gradwire.doctor.job import DTYPES, LEARNING_RATE, Job
 from gradwire.doctor.nccl import runs
 from gradwire.doctor.nccl.check import check
 from gradwire.doctor.nccl.findings import KINDS
@@ -36,6 +36,7 @@ from gradwire.torch._comm.rendezvous import NewGroup, first_line
 from gradwire.torch._config.spec import parse_spec
 
 _SUFFIXES = {"k": 1e3, "m": 1e6, "b": 1e9, "g": 1e9}
+_MOST_MICRO_BATCHES = 4096
 
 
 def _parameters(text: str) -> int:
@@ -56,6 +57,20 @@ def _timeout(text: str) -> float:
     if not 0.001 <= _number(text) < 1e9:
         raise argparse.ArgumentTypeError(f"expected a positive number of seconds, got {text!r}")
     return float(text)
+
+
+def _learning_rate(text: str) -> float:
+    if not 0 < _number(text) <= 1:
+        raise argparse.ArgumentTypeError(f"expected a rate such as 3e-4, up to 1, got {text!r}")
+    return float(text)
+
+
+def _micro_batches(text: str) -> int:
+    if not (text.isdecimal() and 1 <= int(text) <= _MOST_MICRO_BATCHES):
+        raise argparse.ArgumentTypeError(
+            f"expected a whole number from 1 to {_MOST_MICRO_BATCHES}, got {text!r}"
+        )
+    return int(text)
 
 
 def _number(text: str) -> float:
@@ -90,6 +105,18 @@ def _parser() -> argparse.ArgumentParser:
         "autocast_fp16: the same for an fp16 computation",
     )
     add("--step-ms", type=_duration, required=True, help="on one device, without communication")
+    add(
+        "--learning-rate",
+        type=_learning_rate,
+        default=LEARNING_RATE,
+        help="of Adam; with --nccl it determines how much weights change (default: %(default)s)",
+    )
+    add(
+        "--micro-batches",
+        type=_micro_batches,
+        default=1,
+        help="accumulated in a step, all of which --step-ms includes (default: 1)",
+    )
     add("--specs", type=_spec, nargs="+", default=SPECS, help=f"default: {' '.join(SPECS)}")
     add("--device", help="a device type; default: the accelerator, if there is one")
     add("--backend", help="of your job; default: PyTorch's for the device")
@@ -162,9 +189,11 @@ def main(arguments: list[str] | None = None) -> int:
         parser.error("start it with torchrun on all nodes of the job; see --help")
     if is_disabled():
         parser.error("GRADWIRE_DISABLE is set, so there is nothing to measure")
-    job = Job(args.parameters, args.dtype, args.step_ms / 1e3)
+    job = Job(
+        args.parameters, args.dtype, args.step_ms / 1e3, args.learning_rate, args.micro_batches
+    )
     if runs.is_child():
-        runs.be_child(job, lambda: _own_device(args.device), args.timeout)
+        runs.be_child(job, args.nccl, lambda: _own_device(args.device), args.timeout)
         return 0
     try:
         if args.nccl:

@@ -13,6 +13,8 @@ DTYPES = {"bf16": 2, "fp16": 2, "autocast": 4, "autocast_fp16": 4, "f32": 4}
 AUTOCAST = {"autocast": "bf16", "autocast_fp16": "fp16"}
 _TORCH_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 _BUCKET_BYTES = 25 * 2**20  # DDP's default
+#: This is typical of a fine-tuning.
+LEARNING_RATE = 2e-5
 _FORWARD_SHARE = 1 / 3  # a backward pass has twice the matrix products of a forward pass
 
 
@@ -41,6 +43,8 @@ class Job:
     parameters: int
     dtype: str
     compute_s: float  #: of a step on one device, without communication
+    learning_rate: float = LEARNING_RATE
+    micro_batches: int = 1  #: A step accumulates the gradients of so many passes.
 
     @property
     def bucket(self) -> int:
@@ -48,9 +52,10 @@ class Job:
 
     @property
     def idle_s(self) -> float:
-        """From the start of a step until its first bucket is full."""
+        """From the start of a step until its first bucket is full, in the last pass."""
         backward_share = (1 - _FORWARD_SHARE) * self.bucket / self.parameters
-        return (_FORWARD_SHARE + backward_share) * self.compute_s
+        passes = self.micro_batches - 1 + _FORWARD_SHARE + backward_share
+        return passes * self.compute_s / self.micro_batches
 
     def step_s(self, cost: Cost) -> float:
         """DDP sends a bucket once the backward pass has filled it and the previous one has gone."""

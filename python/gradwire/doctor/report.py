@@ -68,8 +68,8 @@ def advice(findings: Findings) -> list[str]:
             f"Steps should be {lossless.speed_up:.1f} times as fast with this line after DDP:",
             f"    {_line(lossless)}",
         ]
-    if lossless is not None and findings.job.dtype in AUTOCAST:
-        lines.append("With gradient accumulation it gains less; --dtype f32 gives a lower bound.")
+    if lossless is not None and findings.job.dtype in AUTOCAST and findings.job.micro_batches == 1:
+        lines.append("With gradient accumulation it gains less; --micro-batches predicts that.")
     if lossy is not None:
         lines += [
             f"If results may change, {lossy.speed_up:.1f} times as fast; check the accuracy:",

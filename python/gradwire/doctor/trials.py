@@ -61,7 +61,7 @@ def run_trial(contender: Contender, job: Job, elements: float, device: torch.dev
     many = min(int(min(max(elements, _LEAST_ELEMENTS), _MOST_ELEMENTS)), job.parameters)
     samples, faults = [], []
     for size in (many // 4, many):
-        gradients = _Gradients(size, job.dtype, device)
+        gradients = _Gradients(size, job.dtype, device, job.micro_batches)
         with _replicated(gradients, contender) as model:
             pause_s = min(job.idle_s, _LONGEST_PAUSE_S)
             pauses = [0.0] * _WARM_UP + [pause_s] * _STEPS
@@ -107,13 +107,14 @@ class _Replay(torch.autograd.Function):
 class _Gradients(torch.nn.Module):
     """Gives each weight rows of one random matrix as its gradient, other rows on each rank."""
 
-    def __init__(self, elements: int, dtype: str, device: torch.device) -> None:
+    def __init__(self, elements: int, dtype: str, device: torch.device, passes: int) -> None:
         super().__init__()
         generator = torch.Generator().manual_seed(0)
         scales = torch.randn(_ROWS, 1, generator=generator).mul(0.5).exp() / 64
-        matrix = torch.randn(_ROWS, _COLUMNS, generator=generator) * scales
-        if dtype in AUTOCAST:
-            matrix = matrix.to(torch_dtype(AUTOCAST[dtype]))
+        matrix = torch.zeros(_ROWS, _COLUMNS)
+        for _ in range(passes):
+            term = torch.randn(_ROWS, _COLUMNS, generator=generator) * scales / passes
+            matrix += term.to(torch_dtype(AUTOCAST.get(dtype, dtype)))
         self.dtype = torch_dtype(dtype)
         self._matrix = matrix.to(self.dtype)
         rows = max(round(elements / _COLUMNS), 1)

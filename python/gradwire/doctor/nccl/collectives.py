@@ -13,9 +13,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gradwire.doctor.job import AUTOCAST, Job, torch_dtype
+from gradwire.doctor.nccl.samples import Samples, accumulated_passes
 
 NEW, UPDATED, FROZEN = "new values", "updated weights", "frozen weights"
-_OPERATIONS = ("all-reduce", "reduce-scatter", "all-gather", "broadcast", "all-to-all", "send")
+_REDUCTIONS = ("all-reduce", "reduce-scatter")
+_OPERATIONS = (*_REDUCTIONS, "all-gather", "broadcast", "all-to-all", "send")
 CASES = [
     *((operation, NEW) for operation in _OPERATIONS),
     ("all-gather", UPDATED),
@@ -28,15 +30,11 @@ _TIMED_STEPS = 3
 #: These are elements per rank. NCCL chooses its protocol and algorithm by size.
 _SMALL, _MEDIUM, _LEAST_LARGE = 101, 30_001, 2**18
 _MOST_ELEMENTS, _LONG_ENOUGH_S = 2**25, 0.1
-#: These standard deviations of a weight and of its update are typical of a fine-tuning.
-SCALE = 0.02
-_UPDATE = 1e-5
 
 
 def dtype_of(job: Job, operation: str) -> str:
     """With autocast only the gradients are in float32. Weights and activations have 16 bits."""
-    is_reduction = operation in ("all-reduce", "reduce-scatter")
-    return job.dtype if is_reduction else AUTOCAST.get(job.dtype, job.dtype)
+    return job.dtype if operation in _REDUCTIONS else AUTOCAST.get(job.dtype, job.dtype)
 
 
 class Sample(NamedTuple):
@@ -52,8 +50,11 @@ class Sample(NamedTuple):
 class Collectives:
     """All ranks of the default group use it alike. It calls ``on_progress`` before each step."""
 
-    def __init__(self, job: Job, device: torch.device, on_progress: Callable[[], None]) -> None:
+    def __init__(
+        self, job: Job, kind: str, device: torch.device, on_progress: Callable[[], None]
+    ) -> None:
         self._job, self._device, self._on_progress = job, device, on_progress
+        self._passes = accumulated_passes(job, kind)
         self._dtype = torch_dtype(job.dtype)
         self._world: int = dist.get_world_size()
 
@@ -73,9 +74,9 @@ class Collectives:
         for index, (elements, (operation, data)) in enumerate(itertools.product(sizes, CASES)):
             count = elements // self._world if operation == "all-gather" else elements
             seed = index * self._world + dist.get_rank()
-            sources = self._sources(data, dtype_of(self._job, operation), count, seed)
+            sources = self._sources(operation, data, Samples(count, seed, self._device))
             # A pause between steps would let a rate-limited link save up for a burst.
-            steps = [self._step(operation, source) for source in list(sources)]
+            steps = [self._step(operation, source) for source in sources]
             digest = hashlib.sha256()
             for result, _ in steps:
                 digest.update(result.cpu().view(torch.uint8).numpy())
@@ -83,21 +84,15 @@ class Collectives:
             del steps
             yield Sample(operation, data, elements, seconds, digest.hexdigest())
 
-    def _sources(self, data: str, dtype: str, count: int, seed: int) -> Iterator[Tensor]:
+    def _sources(self, operation: str, data: str, samples: Samples) -> list[Tensor]:
         """Only weights recur, since the plugin would send any other repetition as a reference."""
-        generator = torch.Generator(self._device).manual_seed(seed)
-
-        def normal(scale: float) -> Tensor:
-            return torch.randn(count, generator=generator, device=self._device).mul_(scale)
-
-        for step in range(_WARM_UP[data] + _TIMED_STEPS):
-            if data == NEW or step == 0:
-                values = normal(SCALE)
-            elif data == UPDATED:
-                values += normal(_UPDATE)
-            if dtype in AUTOCAST:
-                values = values.to(torch_dtype(AUTOCAST[dtype]))
-            yield values.to(torch_dtype(dtype), copy=True)
+        dtype, steps = dtype_of(self._job, operation), range(_WARM_UP[data] + _TIMED_STEPS)
+        if operation in _REDUCTIONS:
+            return [samples.gradient(dtype, self._world, self._passes) for _ in steps]
+        if data == NEW:
+            return [samples.normal().to(torch_dtype(dtype)) for _ in steps]
+        weights = samples.weights(dtype, self._job.learning_rate if data == UPDATED else 0)
+        return [next(weights) for _ in steps]
 
     def _step(self, operation: str, source: Tensor) -> tuple[Tensor, float]:
         self._on_progress()

@@ -11,6 +11,7 @@ from gradwire.doctor.examination import WORTHWHILE
 from gradwire.doctor.job import DTYPES, Cost, Job
 from gradwire.doctor.nccl.collectives import FROZEN, NEW, UPDATED, dtype_of
 from gradwire.doctor.nccl.runs import FORCED, PLAIN, PLUGIN, SOCKET_THREADS, THREADED, Run
+from gradwire.doctor.nccl.samples import REDUCING_EACH_PASS
 from gradwire.doctor.nccl.traffic import COLLECTIVES, share_of_bytes
 
 KINDS = tuple(COLLECTIVES)
@@ -220,6 +221,12 @@ def _history_bytes(found: Findings) -> int:
 
 def _step_s(job: Job, kind: str, seconds: dict[tuple[str, str], float]) -> float:
     """Take each collective's time for the whole model. A sharded pass overlaps with its own."""
+    if kind in REDUCING_EACH_PASS and job.micro_batches > 1:
+        one = replace(job, compute_s=job.compute_s / job.micro_batches, micro_batches=1)
+        # Only one pass of a step gets new weights. ZeRO-2 gathers none for the others.
+        gather_s = 0 if kind == "zero2" else seconds["all-gather", FROZEN]
+        further_s = _step_s(one, kind, seconds | {("all-gather", UPDATED): gather_s})
+        return _step_s(one, kind, seconds) + (job.micro_batches - 1) * further_s
     if kind == "ddp":
         return job.step_s(Cost(0, seconds["all-reduce", NEW] / job.parameters))
     if kind == "broadcast":

@@ -8,6 +8,7 @@ from dataclasses import asdict
 from gradwire.doctor.job import DTYPES
 from gradwire.doctor.nccl.collectives import dtype_of
 from gradwire.doctor.nccl.findings import Findings
+from gradwire.doctor.nccl.samples import REDUCING_EACH_PASS, WEIGHT_SCALE
 from gradwire.doctor.report import table
 
 _LIMITS = {
@@ -51,6 +52,17 @@ def _timings(found: Findings) -> list[str]:
     return table(rows) if found.timings else []
 
 
+def _assumptions(found: Findings) -> str:
+    job, batches = found.job, "1 micro-batch"
+    if job.micro_batches > 1:
+        when = "after each" if found.kind in REDUCING_EACH_PASS else "once"
+        batches = f"{job.micro_batches} micro-batches, reduced {when}"
+    return (
+        f"Assumed: Adam at a learning rate of {job.learning_rate:g} on weights of about "
+        f"{WEIGHT_SCALE}; {batches}; gradients divided by {found.ranks} before they are summed."
+    )
+
+
 def _prediction(found: Findings) -> list[str]:
     job, p = found.job, found.prediction
     if p is None:
@@ -58,9 +70,10 @@ def _prediction(found: Findings) -> list[str]:
     lines = [
         f"Job: {found.kind}, {job.parameters:,} parameters, {job.dtype}, "
         f"{1e3 * job.compute_s:,.0f} ms of computation.",
+        _assumptions(found),
         f"Predicted step: {1e3 * p.plain_s:,.0f} ms; with the plugin {1e3 * p.plugin_s:,.0f} ms; "
         f"with NCCL's socket threads {1e3 * p.threaded_s:,.0f} ms.",
-        f"Predicted bytes: {p.bytes_share:.0%} of NCCL's, at a learning rate of about 2e-5.",
+        f"Predicted bytes: {p.bytes_share:.0%} of NCCL's.",
     ]
     if p.history_bytes:
         lines.append(

@@ -76,9 +76,10 @@ class Run:
     def add_record(self, record: Record) -> None:
         self.record = record
         self.history_budget = record["history"]["budget"]["bytes"] if record["history"] else 0
-        interfaces, threads = ", ".join(record["interfaces"]), record["threads"]
+        interfaces, threads = ", ".join(record["interfaces"]), record["usable_threads"]
         self.messages.append(
-            f"On {interfaces} with {threads} thread(s), the plugin {record['summary']}"
+            f"On {interfaces} with {threads['count']} usable thread(s) ({threads['limit']}), "
+            f"the plugin {record['summary']}"
         )
 
     def as_json(self) -> str:
@@ -89,7 +90,7 @@ def is_child() -> bool:
     return _REQUEST in os.environ
 
 
-def be_child(job: Job, own_device: Callable[[], torch.device], timeout_s: float) -> None:
+def be_child(job: Job, kind: str, own_device: Callable[[], torch.device], timeout_s: float) -> None:
     def restart_watchdog() -> None:
         """PyTorch's time-out does not cover NCCL's blocking calls, such as its start."""
         faulthandler.dump_traceback_later(timeout_s, exit=True)
@@ -120,7 +121,7 @@ def be_child(job: Job, own_device: Callable[[], torch.device], timeout_s: float)
     dist.init_process_group(
         "nccl", store=store, rank=rank, world_size=world, timeout=timeout, **bound
     )
-    collectives = Collectives(job, device, show_progress)
+    collectives = Collectives(job, kind, device, show_progress)
     run.samples = list(collectives.measure(elements or collectives.choose_size()))
     Path(path).write_text(run.as_json())
     # Older versions of PyTorch abort the communicator, which a slower rank may still need.

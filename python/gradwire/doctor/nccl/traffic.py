@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-import math
-
 import torch
 from torch import Tensor
 
-from gradwire import compress
-from gradwire.doctor.job import AUTOCAST, DTYPES, Job, torch_dtype
-from gradwire.doctor.nccl.collectives import (
-    FROZEN,
-    NEW,
-    SCALE,
-    UPDATED,
-    dtype_of,
-)
+from gradwire import _core, compress
+from gradwire.doctor.job import DTYPES, Job, torch_dtype
+from gradwire.doctor.nccl.collectives import FROZEN, NEW, UPDATED, dtype_of
+from gradwire.doctor.nccl.samples import Samples, accumulated_passes
 
 Case = tuple[str, str]
 _SHARDED = [("all-gather", UPDATED), ("all-gather", FROZEN), ("reduce-scatter", NEW)]
@@ -33,58 +26,57 @@ COLLECTIVES: dict[str, list[Case]] = {
     "zero3": _SHARDED,
     "megatron": [("reduce-scatter", NEW), ("all-gather", UPDATED)],
 }
+#: Each further micro-batch repeats these.
+_REPEATED: dict[str, list[Case]] = {
+    **{kind: [("all-gather", FROZEN), *_SHARDED[1:]] for kind in ("fsdp", "zero3")},
+    "lora": COLLECTIVES["lora"],
+    "zero2": [("all-reduce", NEW)],
+}
 _SAMPLE_ELEMENTS = 2**16
-#: Adam moves a weight by up to this much.
-_LEARNING_RATE = 2e-5
-#: A sum of more gradients than this has no further significant bits.
-_MOST_TERMS = 16
+#: A sum of more gradients than this has hardly any further significant bits.
+_MOST_TERMS = 1024
 
 
 def share_of_bytes(job: Job, kind: str, ranks: int, kept: float = 1) -> float:
     """Predict a step's bytes over NCCL's, if the history holds the share ``kept`` of the weights.
 
-    This codes synthetic samples, and assumes that the cores keep up with the link.
+    This runs the plugin's fast coders on samples, and assumes that the cores keep up with the link.
     """
-    generator = torch.Generator().manual_seed(0)
+    samples = Samples(_SAMPLE_ELEMENTS, seed=0)
+    partial, total = _shares_of_sums(samples, job.dtype, ranks, accumulated_passes(job, kind))
+    changed, whole = _shares_of_weights(samples, dtype_of(job, "all-gather"), job.learning_rate)
     plain = coded = 0.0
-    for operation, data in COLLECTIVES[kind]:
-        dtype = dtype_of(job, operation)
-        size = DTYPES[dtype] * (2 if operation == "all-reduce" else 1)
-        plain += size
+    for operation, data in COLLECTIVES[kind] + _REPEATED.get(kind, []) * (job.micro_batches - 1):
         if data == NEW:
-            coded += size * _share_of_sums(dtype, ranks, operation == "all-reduce", generator)
+            shares = [partial, total] if operation == "all-reduce" else [partial]
         else:
-            changed, whole = _shares_of_weights(dtype, generator)
-            coded += size * (kept * (changed if data == UPDATED else 0) + (1 - kept) * whole)
+            shares = [kept * (changed if data == UPDATED else 0) + (1 - kept) * whole]
+        size = DTYPES[dtype_of(job, operation)]
+        plain += size * len(shares)
+        coded += size * sum(shares)
     return coded / plain
 
 
-def _normal(scale: float, generator: torch.Generator) -> Tensor:
-    return torch.randn(_SAMPLE_ELEMENTS, generator=generator) * scale
-
-
-def _share_of_sums(dtype: str, ranks: int, is_gathered: bool, generator: torch.Generator) -> float:
-    """A ring's link carries partial sums of all lengths. An all-reduce then passes on the total."""
+def _shares_of_sums(samples: Samples, dtype: str, ranks: int, passes: int) -> tuple[float, float]:
+    """Return the share of a ring's partial sums, which have all lengths, and that of the total."""
     total = torch.zeros(_SAMPLE_ELEMENTS, dtype=torch_dtype(dtype))
     shares = []
-    for _ in range(min(ranks, _MOST_TERMS)):
-        term = _normal(SCALE, generator)
-        total += term.to(torch_dtype(AUTOCAST.get(dtype, dtype)))
-        shares.append(len(compress(total, level=0)) / total.nbytes)
-    partial: float = (sum(shares[:-1]) + shares[-1] * (ranks - len(shares))) / (ranks - 1)
-    return (partial + shares[-1]) / 2 if is_gathered else partial
+    for _ in range(min(ranks, _MOST_TERMS // passes + 1)):
+        total += samples.gradient(dtype, ranks, passes)
+        shares.append(_compressed_share(total))
+    return (sum(shares[:-1]) + shares[-1] * (ranks - len(shares))) / (ranks - 1), shares[-1]
 
 
-def _shares_of_weights(dtype: str, generator: torch.Generator) -> tuple[float, float]:
-    """Return the share that remains in a delta, and without the history."""
-    master = _normal(SCALE, generator)
-    before = master.to(torch_dtype(dtype))
-    after = (master + _normal(_LEARNING_RATE, generator)).to(before.dtype)
-    # The plugin subtracts bytes, and codes the first and the second ones of all words separately.
-    planes = (after.view(torch.uint8) - before.view(torch.uint8)).view(-1, 2).T
-    changed = sum(_bits_per_byte(plane) for plane in planes) / 16
-    return changed, len(compress(after, level=0)) / after.nbytes
+def _shares_of_weights(samples: Samples, dtype: str, learning_rate: float) -> tuple[float, float]:
+    """Return the share that remains with the history, and without it."""
+    weights = samples.weights(dtype, learning_rate)
+    before, after = next(weights), next(weights)
+    size = _core.coded_size_of_deltas(*(each.view(torch.uint8).numpy() for each in (before, after)))
+    whole = _compressed_share(after)
+    return min(size / after.nbytes, whole), whole
 
 
-def _bits_per_byte(plane: Tensor) -> float:
-    return float(torch.special.entr(torch.bincount(plane) / len(plane)).sum()) / math.log(2)
+def _compressed_share(values: Tensor) -> float:
+    is_wide = values.dtype == torch.float32
+    size = _core.coded_size_of_sums(values.view(torch.uint8).numpy()) if is_wide else 0
+    return float((size or len(compress(values, level=0))) / values.nbytes)
