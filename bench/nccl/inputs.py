@@ -2,6 +2,7 @@
 
 import hashlib
 import random
+import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,7 +33,7 @@ DATA = {
     "bf16": Data("bf16", "bf16", ("bfloat16",)),
     "autocast": Data("autocast", "f32", ("float32",), micro_batches=1),
     "accumulated": Data("autocast, 4 micro-batches", "f32", ("float32",), micro_batches=4),
-    "sums": Data("autocast, 12 ranks per host", "f32", ("float32",), BUCKET_BYTES, 1, 12),
+    "sums": Data("autocast, 12 ranks per host", "f32", ("float32",), ranks_per_host=12),
     "f16": Data("f16", "f16", ("float16",)),
     "f32": Data("f32", "f32", ("float32",)),
     # Sums of random bytes modulo 256 are as random as their terms.
@@ -53,7 +54,11 @@ def prepare(name: str, hosts: int, elements: int, gradients: Path | None) -> lis
         version = hashlib.sha256(source.encode()).hexdigest()[:12]
     paths = [FOLDER / "inputs" / f"{stem}{version}.{rank}" for rank in range(hosts)]
     if not all(path.exists() for path in paths):
-        if data.conversions:
+        if data.ranks_per_host > 1:
+            if gradients:
+                raise ValueError(f"{name} needs a batch for each rank, so it takes no --gradients")
+            contents = _sums(data.ranks_per_host, hosts, elements)
+        elif data.conversions:
             contents = _gradients(gradients, data, hosts, elements)
         else:
             size = SMALL_COUNT * SMALL_BYTES if name == "small" else 2 * elements
@@ -68,12 +73,29 @@ def prepare(name: str, hosts: int, elements: int, gradients: Path | None) -> lis
     return paths
 
 
+def _sums(ranks: int, hosts: int, elements: int) -> Iterator[bytes]:
+    """Add the autocast gradients of each host's ranks, after dividing them as DDP does."""
+    import torch
+
+    from bench.training.capture import backward_passes, save
+    from bench.training.replay import load_sample
+
+    for host in range(hosts):
+        sums: dict[str, torch.Tensor] = {}
+        for parameters in backward_passes(MODEL, host, ranks, autocast=True):
+            for key, parameter in parameters.items():
+                sums[key] = parameter.grad.mul_(1 / (hosts * ranks)).add_(sums.get(key, 0))
+                parameter.grad = None
+        with tempfile.TemporaryDirectory() as folder:
+            save(sums, path := Path(folder, "sums"))
+            yield b"".join(tensor.numpy().tobytes() for tensor in load_sample(path, elements))
+
+
 def _gradients(path: Path | None, data: Data, hosts: int, elements: int) -> Iterator[bytes]:
     """Each rank's gradient is divided by the number of ranks, as in DDP.
 
     Without a file, each rank has the gradient of a batch of its own. With one, it has the rows of
     that file in a different rotation. Those differ more in scale, so their sums compress less.
-    The further ranks that a host stands for have rotated rows too.
     """
     # These imports take seconds, and most runs find their inputs prepared.
     import torch
@@ -92,10 +114,7 @@ def _gradients(path: Path | None, data: Data, hosts: int, elements: int) -> Iter
             tensors = load_sample(captured, elements)
         else:
             tensors = [tensor.roll(rank, 0) for tensor in load_sample(path, elements)]
-        terms = []
-        for turn in range(data.ranks_per_host):
-            values = torch.cat([tensor.roll(hosts * turn, 0).flatten() for tensor in tensors])
-            for name in data.conversions:
-                values = values.to(getattr(torch, name))
-            terms.append(values * (1 / (hosts * data.ranks_per_host)))
-        yield sum(terms[1:], terms[0]).view(torch.uint8).numpy().tobytes()
+        values = torch.cat([tensor.flatten() for tensor in tensors])
+        for name in data.conversions:
+            values = values.to(getattr(torch, name))
+        yield (values / hosts).view(torch.uint8).numpy().tobytes()
