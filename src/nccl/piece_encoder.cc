@@ -65,9 +65,9 @@ struct CodedRun {
   std::size_t bytes = 0;  ///< This is the size of the data if coding has not made it smaller.
 };
 
-CodedRun encode_run(ByteSpan data, DType dtype, std::span<std::uint8_t> out) {
-  if (const auto divisor =
-          dtype == DType::f32 ? lossless::sums::find_divisor(data) : std::nullopt) {
+CodedRun encode_run(ByteSpan data, DType dtype, bool codes_sums, std::span<std::uint8_t> out) {
+  const bool may_be_sums = codes_sums && dtype == DType::f32;
+  if (const auto divisor = may_be_sums ? lossless::sums::find_divisor(data) : std::nullopt) {
     thread_local lossless::sums::Memory memory;
     const std::optional<std::size_t> bytes = lossless::sums::encode(data, *divisor, memory, out);
     if (bytes && *bytes < data.size()) return {.kind = BlockKind::sums, .bytes = *bytes};
@@ -169,7 +169,7 @@ class PayloadWriter {
     const std::size_t kind = data_kind_of(*dtype);
     if (result_.coding.input_bytes == 0) result_.data_kind = kind;
     if (const std::optional<SentAs> reason = piece_.uncoded_kinds.at(kind)) return *reason;
-    CodedRun coded = encode_run(data, *dtype, out_.subspan(size_));
+    CodedRun coded = encode_run(data, *dtype, piece_.codes_sums, out_.subspan(size_));
     if (result_.data_kind == kind) add_coding(result_.coding, data.size(), coded.bytes, start);
     if (piece_.tries_strong.tensor) try_strong(data, *dtype, coded);
     const std::size_t bytes = coded.bytes;

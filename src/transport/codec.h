@@ -93,6 +93,7 @@ struct OutgoingPiece {
   /// These kinds of data stay uncoded even at full effort, for the given reason.
   PerDataKind<std::optional<SentAs>> uncoded_kinds{};
   bool makes_deltas = true;  ///< Otherwise the history leaves blocks that have changed alone.
+  bool codes_sums = true;    ///< Otherwise sums get the usual coder, which is faster.
   PerStrongCoder<bool> tries_strong{};
 };
 

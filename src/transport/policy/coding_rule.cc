@@ -15,6 +15,9 @@ constexpr unsigned kProbeInterval = 64;
 /// Below this saving, the data is the reason for not coding, and not the link. fp8 saves about 5%.
 constexpr double kNegligibleSaving = 0.08;
 constexpr double kSampleWeight = 1.0 / 8;
+/// A thread that was descheduled reports a time that is far too long, so a sample counts as at most
+/// this many times the estimate. Then even a quarter of such samples raise it by only a fifth.
+constexpr double kSampleCap = 1.5;
 /// The first piece takes several times too long, because its buffers and caches are cold. The cost
 /// therefore starts as the lowest of this many samples.
 constexpr unsigned kFirstSamples = 3;
@@ -54,9 +57,8 @@ void CodingRule::record_coding(std::size_t piece_bytes, std::size_t payload_byte
     return;
   }
   saved_fraction_ += kSampleWeight * (saved - saved_fraction_);
-  // A thread that was descheduled reports a time that is far too long, so samples are capped.
   coding_s_per_byte_ +=
-      kSampleWeight * (std::min(cost, 4 * coding_s_per_byte_) - coding_s_per_byte_);
+      kSampleWeight * (std::min(cost, kSampleCap * coding_s_per_byte_) - coding_s_per_byte_);
 }
 
 bool StrongCodingRule::decide(double wait_s_per_byte, double threads) {

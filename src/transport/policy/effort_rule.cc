@@ -3,11 +3,22 @@
 #include <algorithm>
 
 namespace gradwire::transport {
+namespace {
+
+/// The coder for sums saves less per CPU second than the usual one. It runs only if each thread has
+/// this much time, as at 4 Gbit/s. Otherwise it would make other pieces go uncoded.
+constexpr double kSumsSecondsPerByte = 2e-9;
+
+}  // namespace
 
 void EffortRule::plan(OutgoingPiece& piece, Conditions conditions) {
   // Where the CPU is the bottleneck, all the time of coding delays the transfer. It then has to be
-  // shorter than the link's time for the bytes that it saves.
-  const double cpu_bound_wait = CodingRule::kExposedShare * conditions.link_s_per_byte;
+  // shorter than the link's time for the bytes that it saves. On busy cores, a connection's own
+  // estimate of that time is often missing or too short, so the measured wait on a slow link
+  // counts.
+  const double cpu_bound_wait =
+      CodingRule::kExposedShare *
+      std::max(conditions.link_s_per_byte, conditions.slow_wait_s_per_byte);
   if (conditions.is_cpu_bound)
     conditions.wait_s_per_byte = std::min(conditions.wait_s_per_byte, cpu_bound_wait);
 
@@ -29,6 +40,7 @@ void EffortRule::plan(OutgoingPiece& piece, Conditions conditions) {
     if (!decision_.codes) piece.effort = Effort::low;
     piece.makes_deltas = deltas_.decide(cpu_bound_wait, conditions.threads).codes;
   }
+  piece.codes_sums = conditions.wait_s_per_byte * conditions.threads >= kSumsSecondsPerByte;
   piece.tries_strong = {
       .tensor = strong_.tensor.decide(conditions.slow_wait_s_per_byte, conditions.threads),
       .delta = strong_.delta.decide(conditions.slow_wait_s_per_byte, conditions.threads),

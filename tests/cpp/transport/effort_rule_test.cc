@@ -109,6 +109,40 @@ TEST(EffortRule, WithoutCpuTimeLeftCodingHasToOutrunTheLink) {
   EXPECT_EQ(codec.coded_gradients(full_link(10)), 640);
 }
 
+TEST(EffortRule, BusyCoresKeepCodingOnASlowLinkWhoseRateIsUnknown) {
+  EffortRule::Conditions conditions{
+      .wait_s_per_byte = 4e-9, .link_s_per_byte = 5e-10, .is_cpu_bound = true};
+  EXPECT_EQ(TimedCodec().coded_gradients(conditions), 10);
+  conditions.slow_wait_s_per_byte = 8e-9;
+  EXPECT_EQ(TimedCodec().coded_gradients(conditions), 640);
+}
+
+TEST(EffortRule, OnlyLastingSlownessRaisesTheCostOfCoding) {
+  const auto codes = [](int interval) {
+    CodingRule rule;
+    for (int i = 1; i <= 100; ++i)
+      rule.record_coding(100'000, 67'000, i > 3 && i % interval == 0 ? 4e-3 : 4e-5);
+    return rule.decide(6e-10, 1).codes;  // This wait is twice what the true cost needs.
+  };
+  EXPECT_TRUE(codes(4));
+  EXPECT_FALSE(codes(1));
+}
+
+TEST(EffortRule, SumsGetTheirSlowerCoderOnlyIfTheThreadsHaveTime) {
+  const auto codes_sums = [](EffortRule::Conditions conditions, bool is_cpu_bound = false,
+                             Compression setting = Compression::automatic) {
+    OutgoingPiece piece;
+    conditions.is_cpu_bound = is_cpu_bound;
+    EffortRule(setting).plan(piece, conditions);
+    return piece.codes_sums;
+  };
+  EXPECT_TRUE(codes_sums(full_link(3.9)));
+  EXPECT_FALSE(codes_sums(full_link(4.1)));
+  EXPECT_TRUE(codes_sums(full_link(10, 3)));
+  EXPECT_FALSE(codes_sums(full_link(2.5), true));
+  EXPECT_TRUE(codes_sums(full_link(100), true, Compression::always));
+}
+
 TEST(LoadMeter, AProcessIsOverloadedFromWhenItIsBusyWithoutWaitsUntilItIsHalfIdle) {
   LoadMeter meter;
   double time_s = 0;

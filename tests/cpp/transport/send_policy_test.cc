@@ -163,7 +163,7 @@ unsigned sockets_behind_backlog(double bytes_per_s, std::size_t device_queue_byt
   return policy->socket_count().decision().count;
 }
 
-TEST(SendPolicy, AFastFlowThatMeetsNoQueueGetsFurtherSocketsIfThreadsAreSpare) {
+TEST(SendPolicy, AFastFlowBehindAFreeCardGetsFurtherSocketsIfThreadsAreSpare) {
   EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 3}), 4U);
   EXPECT_EQ(sockets_behind_backlog(1900e6, 0, {.threads = 3}), 4U);
   EXPECT_EQ(sockets_behind_backlog(410e6, 70'000, {.threads = 3}), 1U);
@@ -171,7 +171,7 @@ TEST(SendPolicy, AFastFlowThatMeetsNoQueueGetsFurtherSocketsIfThreadsAreSpare) {
   EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 2.9}), 1U);
   EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 3, .is_overloaded = true}), 1U);
   EXPECT_EQ(sockets_behind_backlog(430e6, 70'000, {.threads = 3}, BusyPolicy::kLong), 1U);
-  EXPECT_EQ(sockets_behind_backlog(430e6, 0, {.threads = 3}, BusyPolicy::kShort, 2.6e-4), 1U);
+  EXPECT_EQ(sockets_behind_backlog(430e6, 0, {.threads = 3}, BusyPolicy::kShort, 2.6e-4), 4U);
 }
 
 TEST(SendPolicy, PiecesAreSmallerInSmallMessagesAndOnSlowStripedPaths) {
