@@ -47,6 +47,8 @@ class Table(NamedTuple):
     model: str
     #: Each column has the variables for the plugin.
     columns: dict[str, dict[str, str]]
+    #: The link is slow because all stand-ins for GPUs may have to share two cores.
+    link: str = "300mbit"
 
 
 TRAINER_CASES = [
@@ -75,14 +77,18 @@ TABLES = {
     "clusters": Table(
         "by cluster", CLUSTER_CASES, [(2, 1), (3, 2), (2, 8), (3, 4)], "deep", DEFAULT
     ),
+    # Only so slow a link is the bottleneck if two cores run all these ranks.
+    "clusters-slow": Table(
+        "on a slow link", CLUSTER_CASES[:2], [(2, 8), (3, 4)], "deep", DEFAULT, "50mbit"
+    ),
 }
-#: The link is slow because all stand-ins for GPUs may have to share two cores.
-LINK = Link.parse("300mbit")
+#: Plain NCCL sends the same bytes on any link.
+BASELINE_LINK = "10gbit"
 WARM_UP = 4
 STEPS = 6
 LEGEND = (
     f"*Ranks* are hosts times ranks per host. *MB* is the mean that left a host in each step after "
-    f"the first {WARM_UP}, with TCP's headers, on a link of {LINK}. *Default* is the share of "
+    f"the first {WARM_UP}, with TCP's headers. *Default* is the share of "
     "those bytes that the plugin sent with its default settings. Its range covers the hosts and "
     "steps. All losses and final weights were bit-identical. *Predicted* is the doctor's share for "
     "these ranks and this learning rate."
@@ -107,7 +113,8 @@ def train(
     variables = {"NCCL_SOCKET_IFNAME": INTERFACE, "TORCHDYNAMO_DISABLE": "1"} | cuda.REUSE_MEMORY
     variables |= plugin_variables(None) if settings is None else settings
     command = [] if settings is None else [str(PLUGIN.with_name("gradwire")), "nccl", "--"]
-    with network(LINK, hosts) as spaces, tempfile.TemporaryDirectory() as name:
+    link = Link.parse(BASELINE_LINK if settings is None else table.link)
+    with network(link, hosts) as spaces, tempfile.TemporaryDirectory() as name:
         script = [SCRIPT, name, *(case.name for case in table.cases)]
         script += [f"--model={table.model}", f"--steps={STEPS}"]
         prefixes = [[*on_host(space, host), *command] for host, space in enumerate(spaces)]
@@ -162,7 +169,7 @@ def run(args: argparse.Namespace) -> None:
     width, layers = GPT_SHAPES[table.model]
     method = (
         f"A byte-level transformer of {layers} layers and width {width} trains from random weights "
-        "with AdamW, without accumulating gradients."
+        f"with AdamW, without accumulating gradients. The link has {Link.parse(table.link)}."
     )
     title = f"Bytes {table.title} on {cuda.releases()}"
     output = args.output or OUTPUT / f"nccl/{args.table}.md"
