@@ -2,7 +2,7 @@
 
 In: the bytes of one frame. Out: dtype, shape and the bytes of the elements, or a FormatError.
 Assumes: nothing about the bytes. The modules stand in the order of the format: wire, sections,
-chunk (planes), scaled, entropy, kernels, archive, lossy, delta, cascade.
+chunk (planes), scaled, entropy, kernels, archive, lossy, delta, cascade, repeats.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 import xxhash
 
-from . import chunk, kernels, scaled
+from . import chunk, kernels, repeats, scaled
 from .archive import NamedArray, read_directory, read_source
 from .cascade import Cascade
 from .check import Outline
@@ -204,6 +204,8 @@ def decode_tensor(
     refuse_unknown(sections, EXACT, "tensor")
     if pipeline == CASCADE_PIPELINE:
         return dtype, shape, decode_cascade(reader, outline, sections)
+    if pipeline == repeats.PIPELINE:
+        return dtype, shape, decode_repeats(reader, outline, sections)
     has_factor = pipeline == FACTOR_PIPELINE
     if has_factor:
         if dtype != "f32":
@@ -291,6 +293,29 @@ def decode_cascade(reader: Reader, outline: Outline, sections: Sections) -> byte
             decoded.append(cascade.decode_chunk(payload, c * step, count))
         else:
             decoded.append(chunk.plain_chunk(tensor, entry, payload, count, f"chunk {c}"))
+    chunks.finish()
+    return b"".join(decoded)
+
+
+def decode_repeats(reader: Reader, outline: Outline, sections: Sections) -> bytes:
+    """Section 14; `reader` stands after the pipeline."""
+    n, step = outline.n, reader.varint("chunk_elements", 1, 2**25 // outline.item_bytes)
+    reader.finish()
+    refuse_others(sections, {TENSOR, INDEX, CHUNKS, TRAILER})
+    tensor = Tensor(outline.dtype, outline.item_bytes, outline.dims, n, step, 1, [])
+    entries = chunk.read_index(tensor, sections[INDEX].payload, repeats.PIPELINE, False)
+    chunks, decoded = Reader(sections[CHUNKS].payload, "chunks"), []
+    trailer = Trailer(outline.data, sections, outline.checksums, len(entries), outline.in_archive)
+    for c, entry in enumerate(entries):
+        payload, count = chunks.take(entry.length, f"chunk {c}"), min(step, n - c * step)
+        if entry.kind > 1 or entry.table or count * tensor.item_bytes > 32768 * entry.length:
+            raise corrupt(f"index: chunk {c} has a wrong kind, table or length")
+        if entry.kind == 0:
+            decoded.append(repeats.decode_zstd(payload, count * tensor.item_bytes))
+        else:
+            shape = repeats.nested_shape(payload, count)
+            decoded.append(decode_nested(payload, tensor.dtype, shape))
+        trailer.check_chunk(c, decoded[-1], payload)
     chunks.finish()
     return b"".join(decoded)
 
