@@ -81,7 +81,7 @@ function(gradwire_library_part target)
     target_compile_definitions(${target} PRIVATE GRADWIRE_SCALAR=1)
   endif()
   target_link_libraries(${target} PRIVATE $<BUILD_INTERFACE:gradwire_internal>
-                                  PUBLIC Threads::Threads)
+                                  PUBLIC Threads::Threads ${CMAKE_DL_LIBS})
   gradwire_warnings(${target})
   gradwire_group_by_folder(${target})
 endfunction()
@@ -118,8 +118,8 @@ add_custom_target(gradwire_product DEPENDS gradwire_library)
 # --- command line tool ---------------------------------------------------------
 
 if(GRADWIRE_CLI OR GRADWIRE_PYTHON)
-  # The command and the Python extension share this library, which is not installed. It needs zstd
-  # and zlib, which the core library must not depend on.
+  # The command and the Python extension share this library, which is not installed. It links zstd
+  # and zlib, which the core library must not link.
   file(GLOB_RECURSE gradwire_files_sources CONFIGURE_DEPENDS src/files/*.cc)
   add_library(gradwire_files STATIC ${gradwire_files_sources})
   set_target_properties(gradwire_files PROPERTIES POSITION_INDEPENDENT_CODE ON)

@@ -1,5 +1,6 @@
 # Third-party libraries; GradwireFindOrFetch.cmake explains the arguments. The library's own are
-# header-only, so an installed gradwire needs none of them at link time or run time.
+# header-only, so an installed gradwire needs none of them at link time or run time. It loads zstd
+# where the system has it (src/base/zstd/library.h).
 
 include(GradwireFindOrFetch)
 

@@ -102,7 +102,7 @@ cmake_path(APPEND gradwire_pc_libdir "\${prefix}" ${CMAKE_INSTALL_LIBDIR})
 cmake_path(APPEND gradwire_pc_includedir "\${prefix}" ${CMAKE_INSTALL_INCLUDEDIR})
 # Only one kind of library is installed, so a static one lists its dependencies in Libs. With
 # Libs.private, linking would fail without `pkg-config --static`.
-set(gradwire_pc_libraries ${gradwire_cxx_runtime} -pthread)
+set(gradwire_pc_libraries ${gradwire_cxx_runtime} ${CMAKE_DL_LIBS} -pthread)
 list(TRANSFORM gradwire_pc_libraries PREPEND -l REGEX "^[^-/]")
 list(JOIN gradwire_pc_libraries " " gradwire_pc_libraries)
 configure_file(cmake/gradwire.pc.in gradwire.pc @ONLY)

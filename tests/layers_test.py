@@ -26,7 +26,9 @@ ALLOWED: dict[str, set[str]] = {layer: set(ORDER[:i]) for i, layer in enumerate(
 ALLOWED["frame"] = {"base"}
 ALLOWED["feedback"] = {"base"}
 ALLOWED["store"] = {"base"}
-ALLOWED["files"] = {"store"}  # The command and the bindings share it. It is not installed.
+ALLOWED["base/zstd"] = {"base"}
+# The command and the bindings share it. It is not installed.
+ALLOWED["files"] = {"store", "base/zstd"}
 # Know values, indices and symbols, no bytes.
 for part in ("select", "quantise", "transform"):
     ALLOWED[f"lossy/{part}"] = {"base"}

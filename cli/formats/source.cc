@@ -79,7 +79,11 @@ bool is_worth_inflating(const Contents& contents) {
   for (const SourceTensor& tensor : contents.tensors) {
     if (!tensor.is_deflated() || tensor.role == SourceTensor::Role::copy) continue;
     before += tensor.data.size() + kFrameOverhead;
-    after += compress(tensor.view(scratch)).size();
+    const TensorView view = tensor.view(scratch);
+    Bytes frame = compress(view);
+    // The file must not grow at levels 0 and 1 either, which ignore repeated values.
+    if (tensor_info(frame).pipeline == "repeats") frame = compress(view, {.level = 1});
+    after += frame.size();
   }
   return after <= before;
 }

@@ -1,6 +1,7 @@
 // The extension module gradwire._core: conversions and calls, no logic.
 #include "api/plugin_sizes.h"
 #include "bindings.h"
+#include "files/formats/linked_zstd.h"
 #include "gradwire/cores.h"
 #include "gradwire/environment.h"
 #include "gradwire/gradwire.h"
@@ -21,6 +22,7 @@ NB_MODULE(_core, module) {
     return gradwire::coded_size_of_deltas(span_of(before), span_of(after));
   });
   nanobind::set_leak_warnings(false);  // the library never prints
+  gradwire::files::use_linked_zstd();
   bind_errors();
   bind_functions(module);
   bind_contexts(module);

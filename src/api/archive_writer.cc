@@ -10,6 +10,7 @@
 #include "base/simd/fetch.h"
 #include "frame/archive.h"
 #include "gradwire/frame.h"
+#include "lossless/repeats/encoder.h"
 #include "lossless/tensor_encoder.h"
 #include "stages/entropy/integer_array.h"
 
@@ -136,7 +137,7 @@ void ArchiveWriter::State::add(const NamedTensor& named, bool stays) {
   if (waits) {
     waiting.add(named.tensor, !stays);
   } else {
-    lossless::encode_tensor(named.tensor, options, true, memory, tensors);
+    lossless::encode_with_repeats(named.tensor, options, true, memory, tensors);
   }
   note_tensor(named.name, named.tensor, start);
 }
@@ -196,7 +197,7 @@ void ArchiveWriter::add_lossy(std::string_view name, const TensorView& tensor,
                           report)) {
       state_->is_lossy = true;
     } else {
-      lossless::encode_tensor(tensor, state_->options, true, state_->memory, state_->tensors);
+      lossless::encode_with_repeats(tensor, state_->options, true, state_->memory, state_->tensors);
       if (report != nullptr) *report = api::exact_report(tensor, state_->tensors.size() - start);
     }
   } catch (...) {  // a tensor that is not finite may be added by another method

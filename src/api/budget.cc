@@ -11,6 +11,7 @@
 #include "base/never_destroyed.h"
 #include "base/numeric/knapsack.h"
 #include "base/threads/parallel.h"
+#include "lossless/repeats/encoder.h"
 #include "lossless/tensor_encoder.h"
 #include "lossy/codec/elements.h"
 #include "lossy/quantise/scales.h"
@@ -104,7 +105,7 @@ void BudgetPlanner::add(const TensorView& tensor, Spared spared) {
   const std::size_t exact_bytes = [&] {
     lossless::EncoderMemory memory;
     Bytes body;
-    lossless::encode_tensor(tensor, options_, true, memory, body);
+    lossless::encode_with_repeats(tensor, options_, true, memory, body);
     return body.size();
   }();
   const std::uint64_t n = tensor.data.size() / element_size(tensor.dtype);

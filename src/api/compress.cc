@@ -9,6 +9,7 @@
 #include "api/frame_access.h"
 #include "api/frame_stream.h"
 #include "base/fail.h"
+#include "lossless/repeats/encoder.h"
 #include "lossless/tensor_encoder.h"
 
 namespace gradwire {
@@ -39,7 +40,7 @@ Compressor& Compressor::operator=(Compressor&&) noexcept = default;
 void Compressor::compress(const TensorView& tensor, std::vector<std::uint8_t>& frame) {
   api::check_tensor(tensor);
   frame.clear();
-  lossless::encode_tensor(tensor, state_->options, false, state_->memory, frame);
+  lossless::encode_with_repeats(tensor, state_->options, false, state_->memory, frame);
 }
 
 std::size_t Compressor::compress_into(const TensorView& tensor, std::span<std::uint8_t> out) {

@@ -3,6 +3,7 @@
 #include <cmath>
 
 #include "base/fail.h"
+#include "lossless/repeats/encoder.h"
 
 namespace gradwire::api {
 namespace {
@@ -28,8 +29,8 @@ DeltaReport encode(const delta::Versions& versions, const CompressOptions& optio
   report.bytes = out.size() - before;
   report.is_delta = true;
   if (!delta::may_be_less_exactly(versions, memory.body.size())) return report;
-  lossless::encode_tensor({versions.dtype, versions.dims, versions.result}, options, in_archive,
-                          memory.exact, memory.exact_bytes);
+  lossless::encode_with_repeats({versions.dtype, versions.dims, versions.result}, options,
+                                in_archive, memory.exact, memory.exact_bytes);
   if (report.bytes <= memory.exact_bytes.size()) return report;
   out.resize(before);
   out.insert(out.end(), memory.exact_bytes.begin(), memory.exact_bytes.end());
@@ -61,7 +62,7 @@ DeltaReport encode_delta(const TensorView& tensor, ByteSpan reference, double er
                          Bytes& out) {
   if (tensor.data.empty()) {
     const std::size_t before = out.size();
-    lossless::encode_tensor(tensor, options, in_archive, memory.exact, out);
+    lossless::encode_with_repeats(tensor, options, in_archive, memory.exact, out);
     return {.bytes = out.size() - before};
   }
   delta::Versions versions{tensor.dtype, tensor.shape, reference, tensor.data};

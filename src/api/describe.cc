@@ -129,6 +129,19 @@ TensorInfo describe_cascade(const frame::TensorBody& body) {
   return info;
 }
 
+TensorInfo describe_repeats(const frame::TensorBody& body) {
+  TensorInfo info;
+  info.pipeline = "repeats";
+  info.prediction = info.zeros = "none";
+  info.signs = info.fractions = "in values";
+  count_chunks(body.index, info);
+  info.tables = formatted(
+      "zstd in {} of {} chunks",
+      std::ranges::count(body.index, frame::kZstdChunk, &frame::ChunkEntry::kind), info.chunks);
+  info.checksums = body.checksums;
+  return info;
+}
+
 std::string describe_changes(const delta::Body& body) {
   const std::string text =
       formatted("{:.4g} % changed", 100.0 * static_cast<double>(body.changed) /
@@ -144,6 +157,7 @@ TensorInfo describe(const frame::TensorBody& body) {
   constexpr const char* kPipelines[] = {"planes", "scaled", "kernels"};
   const lossless::TensorDecoder decoder(body, false);
   if (body.header.pipeline == Pipeline::cascade) return describe_cascade(body);
+  if (body.header.pipeline == Pipeline::repeats) return describe_repeats(body);
   TensorInfo info;
   info.pipeline = kPipelines[static_cast<std::size_t>(body.header.pipeline)];
   info.prediction = describe_prediction(decoder);

@@ -1,5 +1,7 @@
 #include "api/waiting_tensors.h"
 
+#include "lossless/repeats/encoder.h"
+
 namespace gradwire::api {
 
 void WaitingTensors::add(const TensorView& tensor, bool copied) {
@@ -20,8 +22,8 @@ void WaitingTensors::encode_one(const CompressOptions& options, std::size_t k,
   waiting.body = take_spare();
   CompressOptions alone = options;
   alone.threads = 1;
-  lossless::encode_tensor({waiting.dtype, waiting.shape, waiting.data}, alone, true, memory,
-                          waiting.body);
+  lossless::encode_with_repeats({waiting.dtype, waiting.shape, waiting.data}, alone, true, memory,
+                                waiting.body);
 }
 
 Bytes WaitingTensors::take_spare() {

@@ -48,6 +48,15 @@ void check_length(const TensorHeader& header, std::uint64_t c, const ChunkEntry&
   }
 }
 
+void check_repeats_entry(const TensorHeader& header, std::uint64_t c, const ChunkEntry& entry) {
+  if ((entry.kind != kZstdChunk && entry.kind != kNestedChunk) || entry.table != 0)
+    fail(ErrorKind::corrupt, "index, chunk {}: pipeline repeats has no such kind or table", c);
+  const std::size_t bytes = header.chunk_size(c) * header.element_bytes();
+  if (entry.length <= (bytes - 1) / kMaxRepeatsRatio)
+    fail(ErrorKind::corrupt, "index, chunk {}: length {} is too short for {} bytes of elements", c,
+         entry.length, bytes);
+}
+
 void check_trailer(const TensorBody& body) {
   const Span& span = body.sections[Section::trailer];
   const std::uint64_t chunks = body.header.elements == 0 ? 0 : body.header.chunk_count();
@@ -90,6 +99,11 @@ void read_header(TensorBody& body, std::uint64_t max_output) {
                   Section::index, Section::chunks},
                  "the tensor is empty");
   }
+  if (body.header.pipeline == Pipeline::repeats) {
+    check_absent(body,
+                 {Section::tables, Section::dead, Section::scales, Section::signs, Section::taps},
+                 "the pipeline is repeats");
+  }
 }
 
 }  // namespace
@@ -109,6 +123,7 @@ std::vector<ChunkEntry> read_index(const Span& span, const TensorHeader& header,
   for (std::uint64_t c = 0; c < chunks; ++c) {
     ChunkEntry entry = read_entry(in, has_second);
     check_length(header, c, entry);
+    if (header.pipeline == Pipeline::repeats) check_repeats_entry(header, c, entry);
     if (entry.length > available - offset) {
       fail(ErrorKind::corrupt,
            "index, chunk {}: length {} exceeds the remaining {} bytes of chunks", c, entry.length,

@@ -16,6 +16,9 @@ inline constexpr std::size_t kTrailerSlack = 16;
 
 enum class ChunkKind : std::uint8_t { coded = 0, mapped = 1, constant = 2, stored = 3 };
 
+/// Pipeline `repeats` gives the first two kinds these meanings.
+inline constexpr ChunkKind kZstdChunk = ChunkKind::coded, kNestedChunk = ChunkKind::mapped;
+
 struct ChunkEntry {
   ChunkKind kind = ChunkKind::stored;
   std::uint8_t table = 0;

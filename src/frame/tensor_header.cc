@@ -194,6 +194,12 @@ TensorHeader read_tensor_header(ByteReader& in) {
     read_cascade(in, header);
     return header;
   }
+  if (header.pipeline == Pipeline::repeats) {
+    header.chunk_elements = static_cast<std::uint32_t>(
+        ranged(in, "chunk_elements", 1, kMaxRepeatsChunkBytes / header.element_bytes()));
+    in.expect_end("tensor");
+    return header;
+  }
   if (pipeline > 2 && !has_factor && !has_own_body(header.pipeline))
     fail(ErrorKind::unsupported, "pipeline at byte {}: unknown id {}", at, pipeline);
   const bool takes_all =
@@ -222,6 +228,7 @@ void write_tensor_header(const TensorHeader& header, ByteWriter& out) {
   out.u8(header.factor != 0 ? kScaledWithFactor : static_cast<std::uint8_t>(header.pipeline));
   if (has_own_body(header.pipeline)) return;
   out.varint(header.chunk_elements);
+  if (header.pipeline == Pipeline::repeats) return;
   if (header.pipeline == Pipeline::cascade) return out.varint(header.fast_columns);
   out.u8(static_cast<std::uint8_t>(header.streams_log2));
   if (header.pipeline == Pipeline::planes) write_planes(header, out);

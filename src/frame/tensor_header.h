@@ -15,6 +15,9 @@ namespace gradwire::frame {
 
 inline constexpr std::size_t kMaxDimensions = 32;
 inline constexpr std::uint32_t kMaxChunkElements = 65536;
+/// These bound a chunk of pipeline `repeats`: its decoded size, and that size over its length.
+inline constexpr std::size_t kMaxRepeatsChunkBytes = std::size_t{1} << 25U;
+inline constexpr std::size_t kMaxRepeatsRatio = 32768;
 inline constexpr std::uint32_t kMaxFastColumns = 65536;
 inline constexpr unsigned kMaxStreamsLog2 = 5;
 
@@ -27,6 +30,7 @@ enum class Pipeline : std::uint8_t {
   lossy = 5,
   grid = 6,     ///< a reference body whose steps are counted on a grid
   cascade = 7,  ///< level 0
+  repeats = 10,
 };
 enum class PlaneMode : std::uint8_t { raw = 0, constant = 1, coded = 2 };
 

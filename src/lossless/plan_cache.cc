@@ -5,6 +5,7 @@
 #include <tuple>
 
 #include "lossless/log_means.h"
+#include "lossless/repeats/encoder.h"
 #include "lossless/side_info.h"
 #include "lossless/survey.h"
 
@@ -137,13 +138,15 @@ void encode_cached(const TensorView& tensor, const CompressOptions& options, Pla
   if (options.level == 0 || options.coder == Coder::stored || !is_float(tensor.dtype) ||
       tensor.data.size() < kMinCachedBytes) {
     cache = {};
-    encode_tensor(tensor, options, true, memory, out);
+    encode_with_repeats(tensor, options, true, memory, out);
     return;
   }
+  const std::size_t start = out.size();
   split::with_word(tensor.dtype, [&]<typename Word>(Word) {
     if (!cache.matches(tensor, options) || !cache.reuse<Word>(tensor, options, memory, out))
       cache.replan<Word>(tensor, options, memory, out);
   });
+  recode_repeats(tensor, options, true, start, out);
 }
 
 }  // namespace gradwire::lossless

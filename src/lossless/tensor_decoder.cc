@@ -9,6 +9,7 @@
 #include "lossless/factor.h"
 #include "lossless/fast/block_decoder.h"
 #include "lossless/fast/matrix.h"
+#include "lossless/repeats/decoder.h"
 #include "lossless/sequence_cursor.h"
 #include "lossless/side_info.h"
 #include "stages/split/words.h"
@@ -21,6 +22,7 @@ TensorDecoder::TensorDecoder(const frame::TensorBody& body, bool verify)
     matrix_ = fast::read_matrix(body);
     return;
   }
+  if (body.header.pipeline == frame::Pipeline::repeats) return;
   tables_ = read_tables(body[frame::Section::tables]);
   grid_ = read_grid(body);
   const bool kernels = body.header.elements > 0 && body.header.pipeline == frame::Pipeline::kernels;
@@ -106,6 +108,7 @@ void TensorDecoder::decode_coded(std::uint64_t c, std::span<std::uint8_t> out,
     }
     return;
   }
+  if (header.pipeline == frame::Pipeline::repeats) return decode_repeats(*body_, c, out, scratch);
   if (header.pipeline == frame::Pipeline::planes) return decode_planes(c, out, scratch);
   if (header.pipeline == frame::Pipeline::kernels) {
     return split::with_word(header.dtype, [&](auto word) {

@@ -170,6 +170,13 @@ def test_what_cannot_be_parsed_comes_back_too(tmp_path):
         assert [t["name"] for t in info(Path(f"{path}.gw"))["tensors"]] == ["#bytes0"]
 
 
+@pytest.mark.parametrize("level", [0, 1])
+def test_a_deflated_file_with_repeats_does_not_grow_at_a_low_level(tmp_path, level):
+    np.savez_compressed(path := tmp_path / "x.npz", w=np.tile(MATRIX[0], 999))
+    check_round_trip(path, "--level", str(level), warns="taken as plain bytes")
+    assert Path(f"{path}.gw").stat().st_size < path.stat().st_size + 200  # This covers the headers.
+
+
 def test_text_goes_through_zstd_in_blocks(tmp_path):
     (tmp_path / "log").write_bytes(b"loss 0.25\n" * 500_000)
     assert fraction(tmp_path / "log") < 0.001

@@ -1,0 +1,29 @@
+#pragma once
+
+#include <memory>
+
+#include "base/buffer.h"
+#include "base/bytes.h"
+#include "base/zstd/library.h"
+
+namespace gradwire::lossless {
+
+/// Writes zstd frames with the settings that suit tensors. It serves one thread at a time.
+class ZstdEncoder {
+ public:
+  /// `level` is the codec's, 2 or 3.
+  ZstdEncoder(const zstd::Library& library, int level);
+
+  /// The frame is valid until the next call.
+  ByteSpan encode(ByteSpan data);
+
+ private:
+  void compress(ByteSpan data, int level, int min_match, Buffer& out);
+
+  const zstd::Library* library_;
+  std::unique_ptr<void, std::size_t (*)(void*)> context_;
+  int thorough_level_;
+  Buffer quick_, thorough_;
+};
+
+}  // namespace gradwire::lossless
