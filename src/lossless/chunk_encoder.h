@@ -34,8 +34,9 @@ class ChunkEncoder {
   /// chunks add none.
   virtual void count(std::uint64_t c, std::size_t part, Scratch& scratch,
                      Histograms& histograms) const = 0;
-  /// Chooses tables from the counts and puts them into the plan. Call once.
-  virtual void choose_tables(const Histograms& histograms, const CompressOptions& options) = 0;
+  /// Chooses tables from each group's counts and puts them into the plan. Call once.
+  virtual void choose_tables(std::span<const Histograms> groups,
+                             const CompressOptions& options) = 0;
   /// Builds the coders of the plan's tables. Call once, before encode().
   virtual void make_coders() = 0;
   /// Gives every symbol of every alphabet a count (for counts by sample and reusable plans).

@@ -45,7 +45,8 @@ class KernelEncoder final : public ChunkEncoder {
     if (parameters().counted) histograms.add(2, {chunk.second, chunk.count}, share);
   }
 
-  void choose_tables(const Histograms& histograms, const CompressOptions& options) override {
+  void choose_tables(std::span<const Histograms> groups, const CompressOptions& options) override {
+    const Histograms& histograms = groups.front();
     const auto parts = static_cast<unsigned>(plan_->header.chunk_count());
     const unsigned alphabet = predict::kernel_alphabet(plan_->taps.effort);
     const unsigned shift = histograms.shift();
@@ -61,7 +62,6 @@ class KernelEncoder final : public ChunkEncoder {
     // The index names the table of later taps first; that of tap 0 is followed by that of the
     // counts.
     std::swap(plan_->tables[0], plan_->tables[1]);
-    plan_->primary = 0;
     plan_->second = 1;
   }
 
@@ -92,7 +92,6 @@ class KernelEncoder final : public ChunkEncoder {
       scratch.raw.resize(at + split::record_bytes(chunk.count, low_bits()));
     }
     result.entry.kind = scratch.has_map ? frame::ChunkKind::mapped : frame::ChunkKind::coded;
-    result.entry.table = plan_->primary;
     result.entry.second = plan_->second;
     result.side_bytes = scratch.side.size();
     return join_chunk(scratch, scratch.raw, chunk.escapes, limit, out);

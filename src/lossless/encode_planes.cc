@@ -24,7 +24,8 @@ class PlaneEncoder final : public ChunkEncoder {
     }
   }
 
-  void choose_tables(const Histograms& histograms, const CompressOptions& options) override {
+  void choose_tables(std::span<const Histograms> groups, const CompressOptions& options) override {
+    const Histograms& histograms = groups.front();
     const auto parts = static_cast<unsigned>(plan_->header.chunk_count());
     for (std::size_t b = 0; b < width_; ++b) choose_plane(histograms, b, options, parts);
   }

@@ -76,24 +76,20 @@ class ScaledEncoder final : public ChunkEncoder {
       histograms.add(sequences() - 1, {scratch.corrections.data(), chunk.record_count}, share);
   }
 
-  void choose_tables(const Histograms& histograms, const CompressOptions& options) override {
+  void choose_tables(std::span<const Histograms> groups, const CompressOptions& options) override {
+    for (std::size_t g = 0; g < groups.size(); ++g)
+      plan_->tables.push_back(symbol_table(g, groups[g], options));
+    if (sequences() == 1) return;
+    Histograms histograms = groups.front();
+    for (const Histograms& group : groups.subspan(1)) histograms.add(group);
     const auto parts = static_cast<unsigned>(plan_->header.chunk_count());
     const unsigned shift = histograms.shift();
-    const auto single = narrow(histograms.single[0], shift);
-    const auto pairs = narrow(histograms.pairs, shift);
-    entropy::Counts counts{std::span(single).first(alphabet()), {}};
-    if (alphabet() <= 16) counts.pairs = pairs;
-    const std::uint64_t raw_bits =
-        (std::uint64_t{plan_->header.elements} >> shift) * parameters().record_bits();
-    const entropy::GennormLayout layout{parameters().step_log2,
-                                        parameters().sign_mode != SignMode::raw};
-    plan_->tables.push_back(choose_for_options(counts, options, raw_bits, parts, layout).table);
-    plan_->tables.back().base = plan_->base;
+    const std::uint64_t raw_bits = (plan_->header.elements >> shift) * parameters().record_bits();
     if (has_second()) {
       const auto v = narrow(histograms.single[1], shift);
       const entropy::Counts second{std::span(v).first(kCountAlphabet), {}};
       plan_->tables.push_back(choose_for_options(second, options, raw_bits, parts).table);
-      plan_->second = 1;
+      plan_->second = static_cast<std::uint8_t>(groups.size());
     }
     if (has_factor()) {
       const auto corrections = narrow(histograms.single.back(), shift);
@@ -105,7 +101,8 @@ class ScaledEncoder final : public ChunkEncoder {
 
   void make_coders() override {
     for (const entropy::Table& table : plan_->tables)
-      coders_.push_back(entropy::make_encoder(table, plan_->header.elements));
+      coders_.push_back(
+          entropy::make_encoder(table, plan_->header.elements / plan_->group_count()));
   }
 
  protected:
@@ -117,12 +114,13 @@ class ScaledEncoder final : public ChunkEncoder {
     const unsigned streams_log2 = plan_->header.streams_log2;
     scratch.streams.clear();
     scratch.sizes.clear();
-    if (!append_sequence(*coders_[0], plan_->tables[0], streams_log2, chunk.symbols, chunk.coded,
-                         scratch))
+    const std::uint8_t group = plan_->group_of(c);
+    if (!append_sequence(*coders_[group], plan_->tables[group], streams_log2, chunk.symbols,
+                         chunk.coded, scratch))
       return false;
     if (has_second()) {
-      if (!append_sequence(*coders_[1], plan_->tables[1], streams_log2, scratch.second.data(),
-                           chunk.record_count, scratch)) {
+      if (!append_sequence(*coders_[plan_->second], plan_->tables[plan_->second], streams_log2,
+                           scratch.second.data(), chunk.record_count, scratch)) {
         return false;
       }
     }
@@ -131,7 +129,7 @@ class ScaledEncoder final : public ChunkEncoder {
       return false;
     }
     result.entry.kind = chunk.mapped ? frame::ChunkKind::mapped : frame::ChunkKind::coded;
-    result.entry.table = plan_->primary;
+    result.entry.table = group;
     result.entry.second = plan_->second;
     result.side_bytes = scratch.side.size();
     return join_chunk(scratch, raw_bytes(chunk, scratch), chunk.escapes, limit, out);
@@ -147,6 +145,28 @@ class ScaledEncoder final : public ChunkEncoder {
   /// Of the primary sequence.
   unsigned alphabet() const noexcept {
     return parameters().joint ? kCountAlphabet : parameters().alphabet();
+  }
+
+  entropy::Table symbol_table(std::size_t group, const Histograms& histograms,
+                              const CompressOptions& options) const {
+    unsigned parts = 0;
+    std::uint64_t elements = 0;
+    for (std::uint64_t c = 0; c < plan_->header.chunk_count(); ++c) {
+      if (plan_->group_of(c) != group) continue;
+      ++parts;
+      elements += plan_->header.chunk_size(c);
+    }
+    const unsigned shift = histograms.shift();
+    const auto single = narrow(histograms.single[0], shift);
+    const auto pairs = narrow(histograms.pairs, shift);
+    entropy::Counts counts{std::span(single).first(alphabet()), {}};
+    if (alphabet() <= 16) counts.pairs = pairs;
+    const std::uint64_t raw_bits = (elements >> shift) * parameters().record_bits();
+    const entropy::GennormLayout layout{parameters().step_log2,
+                                        parameters().sign_mode != SignMode::raw};
+    entropy::Table table = choose_for_options(counts, options, raw_bits, parts, layout).table;
+    table.base = plan_->base_of(group);
+    return table;
   }
 
   /// Records as the frame has them: planes already are, but for the bits of the last.
@@ -211,8 +231,8 @@ class ScaledEncoder final : public ChunkEncoder {
     scratch.escapes.clear();
     scratch.side.clear();
     const bool dead = has_dead(plan_->grid);
-    const predict::ScaledRun run{
-        float_format(tensor_->dtype), &parameters(), &plan_->grid, plan_->base, first, n};
+    const predict::ScaledRun run{float_format(tensor_->dtype),       &parameters(), &plan_->grid,
+                                 plan_->base_of(plan_->group_of(c)), first,         n};
     // Dead elements get the zero symbol too and are dropped below.
     const std::size_t escapes = predict::apply_scaled(run, words, plan_->map_zeros || dead, symbols,
                                                       place_records(records, n), scratch.escapes);

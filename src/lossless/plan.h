@@ -20,9 +20,18 @@ struct Plan {
   predict::Grid grid;
   Bytes scales, signs;  ///< sections of the grid's, where the pipeline has them
   predict::Taps taps;
-  std::int32_t base = 0;                 ///< of the primary table (scaled)
-  std::vector<entropy::Table> tables;    ///< filled after counting
-  std::uint8_t primary = 0, second = 0;  ///< table indices of every chunk
+  std::int32_t base = 0;               ///< of the exponent window (scaled)
+  std::vector<entropy::Table> tables;  ///< filled after counting
+  std::uint8_t second = 0;             ///< table index of every chunk's second sequence
+  /// Chunk c uses table g = groups[c], whose base is base + shifts[g]. Both may be empty, for 0.
+  std::vector<std::uint8_t> groups;
+  std::vector<std::int32_t> shifts;
+
+  std::size_t group_count() const noexcept { return shifts.empty() ? 1 : shifts.size(); }
+  std::uint8_t group_of(std::uint64_t c) const noexcept { return groups.empty() ? 0 : groups[c]; }
+  std::int32_t base_of(std::size_t g) const noexcept {
+    return base + (shifts.empty() ? 0 : shifts[g]);
+  }
 };
 
 /// The tensor's words for a run of elements: where they lie, or copied to aligned memory.

@@ -95,7 +95,7 @@ bool PlanCache::reuse(const TensorView& tensor, const CompressOptions& options,
     if (!refit_grid<Word>(tensor, options.zeros, survey, plan)) return false;
     if (!p.has_scales) {  // no scale absorbs a change of magnitude, so the window follows it
       plan.base += mean(sampled_magnitude<Word>(tensor, survey) - magnitude_, 16);
-      plan.tables.front().base = plan.base;
+      for (std::size_t g = 0; g < plan.group_count(); ++g) plan.tables[g].base = plan.base_of(g);
     }
   }
 

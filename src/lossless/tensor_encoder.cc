@@ -8,6 +8,7 @@
 #include "base/threads/parallel.h"
 #include "frame/tensor_body.h"
 #include "lossless/chunk_encoder.h"
+#include "lossless/chunk_groups.h"
 #include "lossless/planner.h"
 #include "lossless/side_info.h"
 
@@ -34,16 +35,21 @@ void count_and_choose(const CompressOptions& options, const Plan& plan, EncoderM
   const bool by_sample = encoder.counts_by_sample() && header.elements >= kManyElements;
   const std::size_t part = by_sample ? kCountedPart : 1;
   std::vector<Histograms>& counts = memory.counts;
-  counts.resize(memory.workers);
+  const std::size_t groups = plan.group_count();
+  counts.resize(memory.workers * groups);
   for (Histograms& worker : counts) worker.clear(encoder.sequences());
   parallel_for(static_cast<std::size_t>(chunks), options.threads,
                [&](std::size_t c, std::size_t worker) {
-                 encoder.count(c, part, memory.scratch[kept ? c : worker], counts[worker]);
+                 encoder.count(c, part, memory.scratch[kept ? c : worker],
+                               counts[worker * groups + plan.group_of(c)]);
                });
-  for (std::size_t w = 1; w < counts.size(); ++w) counts[0].add(counts[w]);
-  if (part > 1) counts[0].scale(part);
-  if (part > 1 || plan.reusable) encoder.floor_counts(counts[0]);
-  encoder.choose_tables(counts[0], options);
+  for (std::size_t i = groups; i < counts.size(); ++i) counts[i % groups].add(counts[i]);
+  const std::span totals = std::span(counts).first(groups);
+  for (Histograms& total : totals) {
+    if (part > 1) total.scale(part);
+    if (part > 1 || plan.reusable) encoder.floor_counts(total);
+  }
+  encoder.choose_tables(totals, options);
 }
 
 /// Sections 1 to 6.
@@ -91,6 +97,7 @@ class BodyWriter {
     const bool needs_tables = !plan.all_stored && plan.tables.empty();
     kept_ = needs_tables && encoder->keeps_chunks();
     memory_.reserve(options_.threads, batch, kept_ ? chunks : 0);
+    if (needs_tables && options_.tables == Tables::hybrid) group_chunks(tensor_, plan);
     if (needs_tables) count_and_choose(options_, plan, memory_, kept_, *encoder);
     encoder->make_coders();
     const Bytes head = write_head(plan);

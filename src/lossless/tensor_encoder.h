@@ -17,7 +17,7 @@ struct EncoderMemory {
   std::size_t workers = 1;
   std::vector<Scratch> scratch;    ///< one a thread, or one a chunk that is kept
   std::vector<Bytes> pieces;       ///< of a batch of chunks
-  std::vector<Histograms> counts;  ///< one a worker
+  std::vector<Histograms> counts;  ///< one for each worker and group of chunks
   FastMemory fast;
 
   void reserve(int threads, std::size_t batch, std::uint64_t kept_chunks);
