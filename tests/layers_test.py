@@ -61,7 +61,7 @@ CLIENTS = ["cli", "python/bindings", "examples"]
 FOR_BINDINGS = {
     f"methods/{name}.h"
     for name in ("experimental/lgc/access", "forks", "saved_size", "spikes", "warm_up", "warnings")
-} | {"api/plugin_sizes.h"}
+} | {"api/plugin_sizes.h", "base/huge_pages.h"}
 CXX = {".h", ".cc", ".c"}
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]*(["<])([^">]+)[">]', re.MULTILINE)
 LINK = re.compile(r"\[[^\]]*\]\(\s*<?([^)\s>]+)>?[^)]*\)")

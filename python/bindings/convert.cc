@@ -1,8 +1,10 @@
 // Results of the library as Python objects.
+#include <cstring>
 #include <memory>
 #include <string>
 #include <utility>
 
+#include "base/huge_pages.h"
 #include "bindings.h"
 
 namespace gradwire::python {
@@ -19,7 +21,12 @@ OwnedBytes to_array(std::vector<std::uint8_t> bytes) {
 }
 
 nb::bytes to_bytes(std::span<const std::uint8_t> bytes) {
-  return nb::bytes(reinterpret_cast<const char*>(bytes.data()), bytes.size());
+  auto copy = nb::steal<nb::bytes>(PyBytes_FromStringAndSize(nullptr, std::ssize(bytes)));
+  if (!copy.is_valid()) throw nb::python_error();
+  char* const data = PyBytes_AsString(copy.ptr());
+  advise_huge_pages(data, bytes.size());
+  if (!bytes.empty()) std::memcpy(data, bytes.data(), bytes.size());
+  return copy;
 }
 
 ShapeTuple shape_tuple(std::span<const std::uint64_t> shape) {

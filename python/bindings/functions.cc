@@ -132,6 +132,9 @@ void bind_functions(nb::module_& module) {
   module.def("decompress", &decompress_tensor, "frame"_a.noconvert(), "max_output"_a, "threads"_a);
   module.def("decompress_into", &decompress_tensor_into, "frame"_a.noconvert(), "out"_a.noconvert(),
              "max_output"_a, "threads"_a, ReleaseGil());
+  module.def(
+      "to_bytes", [](const InputBytes& data) { return to_bytes(span_of(data)); },
+      "data"_a.noconvert());
   module.def("view_dlpack", &view_dlpack, "array"_a.noconvert());
 
   module.def("methods", &list_methods<methods>);

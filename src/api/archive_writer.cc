@@ -7,6 +7,7 @@
 #include "api/source_header.h"
 #include "api/waiting_tensors.h"
 #include "base/fail.h"
+#include "base/huge_pages.h"
 #include "base/simd/fetch.h"
 #include "frame/archive.h"
 #include "gradwire/frame.h"
@@ -154,7 +155,7 @@ void ArchiveWriter::add(std::span<const NamedTensor> tensors) {
     std::size_t room = out.size();
     for (const NamedTensor& named : tensors)
       room += lossless::encoded_bound(DType::u8, named.tensor.data.size()) + named.name.size();
-    if (out.capacity() < room) out.reserve(std::max(room, 2 * out.capacity()));
+    reserve_output(out, room);
     if (out.empty() &&
         state_->drained ==
             0) {  // guess the prelude and the section head, so that finish moves nothing

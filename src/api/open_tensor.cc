@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "base/fail.h"
+#include "base/huge_pages.h"
 #include "base/threads/parallel.h"
 #include "lossless/tensor_decoder.h"
 
@@ -200,6 +201,8 @@ void OpenTensor::restore(Tensor& tensor, int threads, DecodeScratch& scratch) co
     lossy::place_values(scratch.selected, header().dtype, tensor.data);
   } else {
     const lossless::TensorDecoder decoder(std::get<frame::TensorBody>(body_), verify_);
+    tensor.data.reserve(size);
+    advise_huge_pages(tensor.data.data(), size);
     tensor.data.resize(size);
     decode_chunks(decoder, tensor.data, threads, scratch.workers);
   }

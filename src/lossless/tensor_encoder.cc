@@ -4,6 +4,7 @@
 #include <cstring>
 
 #include "base/hash.h"
+#include "base/huge_pages.h"
 #include "base/threads/in_order.h"
 #include "base/threads/parallel.h"
 #include "frame/tensor_body.h"
@@ -105,7 +106,7 @@ class BodyWriter {
     // Chunks are at most stored: room for all of them now spares copies as the frame grows.
     const std::size_t room =
         start_ + front + tensor_.data.size() + frame::section_bytes(trailer_bytes(plan));
-    if (out_.capacity() < room) out_.reserve(std::max(room, 2 * out_.capacity()));
+    reserve_output(out_, room);
     out_.resize(start_ + front);
     encode_chunks(*encoder, chunks, batch);
     finish(plan, head, front);
@@ -249,7 +250,11 @@ void EncoderMemory::reserve(int threads, std::size_t batch, std::uint64_t kept_c
 
 void encode_tensor(const TensorView& tensor, const CompressOptions& options, bool in_archive,
                    EncoderMemory& memory, Bytes& out) {
-  if (is_fast(options)) return append_fast(tensor, options, in_archive, memory.fast, out);
+  if (is_fast(options)) {
+    const std::size_t n = tensor.data.size() / element_size(tensor.dtype);
+    reserve_output(out, out.size() + encoded_bound(tensor.dtype, n));
+    return append_fast(tensor, options, in_archive, memory.fast, out);
+  }
   if (tensor.data.empty()) {
     BodyWriter(tensor, options, in_archive, memory, out).write_empty(plain_header(tensor));
     return;

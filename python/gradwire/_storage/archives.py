@@ -95,7 +95,7 @@ def compress_batch(
     coding = method_options(
         method, level, coder, tables, threads, checksum, has_reference=is_delta, exact=exact
     )
-    return _archive(tensors, coding, reference, Limit(budget, max_error)).tobytes()
+    return _core.to_bytes(_archive(tensors, coding, reference, Limit(budget, max_error)))
 
 
 def decompress_batch(
