@@ -35,6 +35,8 @@ PATTERNS: dict[str, Callable[[Array], Array]] = {
     "3 values": lambda x: _drawn(x.ravel()[:3], x.size),
     "16 values": lambda x: _drawn(x.ravel()[:16], x.size),
     "1,000 values": lambda x: _drawn(x.ravel()[:1000], x.size),
+    "3 values in a fifth": lambda x: np.append(_drawn(x.ravel()[:3], x.size // 5), x),
+    "rounded": lambda x: (20 * x).round(1) / 20,
     "sparse signs": lambda x: np.where(np.abs(x) > 1.7, np.sign(x) * 0.3, 0),
     "256 vectors of 8": lambda x: _drawn(x.reshape(-1, 8)[:256], x.size // 8),
     "int8, dequantized": lambda x: _dequantized(x, 127, x.size),

@@ -22,16 +22,19 @@ class RepeatsEncoder {
   }
 
   /// Compares zstd with the other pipelines on a sample around this byte offset.
-  bool is_promising_at(std::size_t offset) {
-    constexpr std::size_t kMinSampleBytes = 16384;
+  bool is_promising_at(std::size_t offset, std::size_t coded_bytes) {
+    const std::size_t least = 8192 * std::max<std::size_t>(header_.element_bytes(), 2);
     const std::size_t size = tensor_.data.size();
-    if (size <= 2 * kMinSampleBytes) return true;
-    const ByteSpan sample =
-        around(offset, std::clamp(size / 32, kMinSampleBytes, 4 * kMinSampleBytes));
-    // On floats, zstd improves as it sees more values. On noisy integers it ties at any size.
-    const std::size_t percent = is_float(tensor_.dtype) ? 103 : 99;
+    if (size <= 2 * least) return true;
+    const ByteSpan sample = around(offset, std::clamp(size / 32, least, 4 * least));
     Worker& worker = workers_.front();
-    return 100 * worker.zstd.encode(sample).size() < percent * nested_body(sample, worker).size();
+    const std::size_t with_zstd = worker.zstd.encode(sample).size();
+    const std::size_t without = nested_body(sample, worker).size();
+    // On floats, zstd improves as it sees more values.
+    if (is_float(tensor_.dtype)) return 100 * with_zstd < 103 * without;
+    // On noisy integers it ties. But pipeline `planes` has the same tables for a whole tensor, and
+    // so misses a region that has far fewer values than the rest.
+    return 100 * with_zstd < 99 * without || 5 * with_zstd * size < 4 * coded_bytes * sample.size();
   }
 
   /// Every chunk must store a repeated row anew, so chunks grow until that costs about 0.2%.
@@ -55,7 +58,9 @@ class RepeatsEncoder {
 
   /// Replaces the bytes from `start` on, unless they are no longer than ours.
   void replace_if_smaller(bool in_archive, std::size_t start, Bytes& out) const {
-    if (std::ranges::count(index_, frame::kZstdChunk, &frame::ChunkEntry::kind) == 0) return;
+    // Floats adapt their tables by chunk anyway, and earlier releases cannot read this pipeline.
+    const auto with_zstd = std::ranges::count(index_, frame::kZstdChunk, &frame::ChunkEntry::kind);
+    if (with_zstd == 0 && is_float(tensor_.dtype)) return;
     std::size_t payload = 0;
     for (const Bytes& chunk : chunks_) payload += chunk.size();
     Bytes trailer(frame::trailer_bytes(index_.size(), options_.checksum, in_archive));
@@ -91,7 +96,8 @@ class RepeatsEncoder {
 
   void add_workers(std::size_t total) {
     while (workers_.size() < total)
-      workers_.push_back({.zstd = {*library_, options_.level}, .memory = {}, .body = {}});
+      workers_.push_back(
+          {.zstd = {*library_, options_.level}, .memory = EncoderMemory(), .body = {}});
   }
 
   std::size_t row_length() const { return header_.elements / header_.dims.front(); }
@@ -192,7 +198,9 @@ void recode_repeats(const TensorView& tensor, const CompressOptions& options, bo
   if (library == nullptr) return;
 
   RepeatsEncoder encoder(tensor, options, *library);
-  const auto is_promising = [&](std::size_t offset) { return encoder.is_promising_at(offset); };
+  const auto is_promising = [&](std::size_t offset) {
+    return encoder.is_promising_at(offset, coded);
+  };
   if (hints.copies.empty() && std::ranges::none_of(hints.few_values, is_promising)) return;
   encoder.choose_chunk_size(hints.copies);
   encoder.encode_chunks();

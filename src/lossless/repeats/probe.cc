@@ -15,8 +15,6 @@ constexpr std::size_t kSegmentBytes = std::size_t{4} << 20U;
 constexpr std::size_t kMaxSegments = 32;
 constexpr std::uint64_t kHashMultiplier = 0x9E3779B97F4A7C15;
 
-std::size_t window_count(std::size_t n) { return std::clamp<std::size_t>(n / 4096, 4, 16); }
-
 /// Returns a start below `end` in the w-th of equal parts. It varies, so as not to follow the rows.
 std::size_t window_start(std::size_t w, std::size_t windows, std::size_t end) {
   const std::uint64_t jitter = (w + 1) * kHashMultiplier >> 48U;
@@ -26,6 +24,12 @@ std::size_t window_start(std::size_t w, std::size_t windows, std::size_t end) {
 /// Zeros are no evidence of a copy, since they are common and the codec has handled them already.
 bool is_copy(ByteSpan data, std::size_t first, std::size_t second, std::size_t min_length) {
   constexpr std::size_t kMinNonzeroBytes = 10;
+  // A short copy may have begun before the sampled position.
+  for (int i = 0; i < 8 && std::min(first, second) > 0 && data[first - 1] == data[second - 1];
+       ++i) {
+    --first;
+    --second;
+  }
   const std::size_t limit = std::min(data.size() - std::max(first, second), 4 * min_length);
   std::size_t nonzero = 0;
   for (std::size_t i = 0; i < limit && data[first + i] == data[second + i]; ++i) {
@@ -41,15 +45,18 @@ std::optional<std::size_t> probe_copies(ByteSpan data, std::size_t width, std::s
   constexpr std::size_t kKeyBytes = 16;
   constexpr std::uint32_t kOffsetMask = kSegmentBytes - 1;
   const std::size_t n = (data.size() - kKeyBytes) / width;
-  const std::size_t windows = window_count(n);
+  const std::size_t windows = std::clamp<std::size_t>(n / 8192, 4, 16);
   const std::size_t part = n / windows;
   const std::size_t m = static_cast<std::size_t>(std::sqrt(static_cast<double>(part))) | 1U;
   // A slot has an offset, and above it further bits of the hash.
   std::vector<std::uint32_t> slots(std::bit_ceil(2 * windows * m));
   const auto shift = static_cast<unsigned>(64 - std::countr_zero(slots.size()));
+  // Half a key identifies dense data, and fits into shorter copies.
+  const std::uint64_t high_mask = min_length > kKeyBytes ? UINT64_MAX : 0;
   const auto hash_at = [&](std::size_t at) {
     const std::uint64_t low = load<std::uint64_t>(&data[at]) * kHashMultiplier;
-    return (std::rotl(low, 32) + load<std::uint64_t>(&data[at + 8])) * kHashMultiplier;
+    return (std::rotl(low, 32) + (load<std::uint64_t>(&data[at + 8]) & high_mask)) *
+           kHashMultiplier;
   };
   const auto tag = [](std::uint64_t hash) {
     return static_cast<std::uint32_t>(hash >> 16U) & ~kOffsetMask;
@@ -75,17 +82,16 @@ template <typename Word>
 std::optional<std::size_t> probe_values(ByteSpan data, DType dtype) {
   constexpr std::size_t kLength = 64;
   // In a window of normal values, about 1 in 40 recurs as bf16, and 1 in 300 as f16.
-  const std::size_t one_in = dtype == DType::f16 ? 12 : 5;
+  const std::size_t one_in = dtype == DType::f16 ? 22 : 5;
   // A value that uses these bits is unlikely to recur by chance even in another window.
   constexpr Word kFineBits = sizeof(Word) >= 4 ? 0xFF : 0;
   const std::size_t n = data.size() / sizeof(Word);
-  const std::size_t windows = std::min(window_count(n), n / kLength);
+  const std::size_t windows = std::clamp<std::size_t>(n / 512, 2, is_float(dtype) ? 8 : 32);
   std::array<Word, 1024> values{};
   std::array<std::uint8_t, 1024> seen_in{};
-  std::optional<std::size_t> best;
-  // For integers there is no such model of chance, so zstd always gets a sample.
-  if (!is_float(dtype)) best = data.size() / 2;
+  std::size_t best = data.size() / 2;
   std::size_t most = 0;
+  unsigned evidence = 0;
   for (std::size_t w = 0; w < windows; ++w) {
     const std::size_t start = w * kLength + window_start(w, windows, n - windows * kLength);
     std::size_t nonzero = 0;
@@ -102,12 +108,14 @@ std::optional<std::size_t> probe_values(ByteSpan data, DType dtype) {
       values[slot] = value;
       seen_in[slot] = static_cast<std::uint8_t>(w);
     }
-    if (near + fine > most && (fine >= 3 || (near >= 3 && near * one_in >= nonzero))) {
-      most = near + fine;
-      best = start * sizeof(Word);
-    }
+    if (fine < 3 && (near < 3 || near * one_in < nonzero)) continue;
+    // Smooth convolution kernels often pass that test in a single window, but only narrowly.
+    evidence += fine >= 3 || 5 * near >= 2 * nonzero ? 2 : 1;
+    if (near + fine > most) best = start * sizeof(Word);
+    most = std::max(most, near + fine);
   }
-  return best;
+  // For other dtypes there is no such model of chance, so zstd always gets a sample.
+  return evidence >= 2 || !is_float(dtype) ? std::optional(best) : std::nullopt;
 }
 
 std::optional<std::size_t> probe_values(ByteSpan data, DType dtype) {

@@ -8,7 +8,7 @@
 
 namespace gradwire::lossless {
 
-inline constexpr std::size_t kMinProbedBytes = 512;
+inline constexpr std::size_t kMinProbedBytes = 1024;
 
 /// Both lists hold ascending byte offsets into the tensor.
 struct RepeatHints {
