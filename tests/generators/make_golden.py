@@ -286,6 +286,13 @@ def pair_frames() -> Iterator[Golden]:
         yield Golden(f"pairs-{coder}-f16", bits.view(np.float16), {"level": 1, "coder": coder})
 
 
+def repeat_frames() -> Iterator[Golden]:
+    rows = gradient(40, 64, 31).astype(np.float32)
+    yield Golden("repeats-rows", rows[[0, 1, 0] * 9])
+    yield Golden("repeats-no-checksum", np.arange(900, dtype=np.int16) % 37, {"checksum": False})
+    yield Golden("repeats-nested", np.concatenate([rows[[0] * 4096], rows]))
+
+
 def single_frames() -> Iterator[Golden]:
     yield from crossed_frames()
     yield from shaped_frames()
@@ -296,6 +303,7 @@ def single_frames() -> Iterator[Golden]:
     yield from fraction_frames()
     yield from factor_frames()
     yield from pair_frames()
+    yield from repeat_frames()
 
 
 # Archives

@@ -31,6 +31,7 @@ from malformed import (  # noqa: E402
     kernels,
     lossy,
     lossy_values,
+    repeats,
     rice,
     scaled,
     small_codes,
@@ -75,6 +76,7 @@ GROUPS = (
     cascade.block_cases,
     cascade.section_cases,
     factor.factor_cases,
+    repeats.repeats_cases,
 )
 REFERENCES = delta.REFERENCES | delta_chunks.REFERENCES
 

@@ -52,6 +52,7 @@ FEATURES = {
     *("pipeline/reference", "pipeline/grid", "delta/some", "delta/none", "delta/unchanged"),
     *("delta/coded", "delta/stored", "delta/rare 0", "delta/rare 1", "delta/no rest"),
     *("pipeline/cascade", "cascade/column scales", *(f"block/{flags}" for flags in range(5))),
+    *("repeats/zstd", "repeats/nested"),
     *("stream/stored", "stream/constant", "stream/tier", "stream/sparse", "stream/packed"),
 }
 

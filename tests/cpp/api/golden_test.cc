@@ -6,6 +6,7 @@
 #include <map>
 
 #include "base/formatted.h"
+#include "base/zstd/library.h"
 #include "gradwire/delta.h"
 #include "gradwire/hash.h"
 #include "gradwire/methods.h"
@@ -58,6 +59,8 @@ std::map<std::string, std::vector<Tensor>> restore_all() {
     const std::string expected = field(line, "decoded_xxh3");
     if (expected.empty()) continue;
     const std::string name = line.substr(3, line.find("\":") - 3);
+    // The emulated ARM system has no zstd.
+    if (name.starts_with("repeats-") && zstd::library() == nullptr) continue;
     std::vector<Tensor>& tensors = all[name];
     tensors = restore(read_golden(name), field(line, "reference"));
     Bytes joined;
@@ -73,7 +76,9 @@ std::map<std::string, std::vector<Tensor>> pinned_inputs() {
   auto all = restore_all();
   for (const char* name : {"archive-none-aliases.gw", "archive-none-opaque-dtypes.gw"})
     all.erase(name);
-  std::erase_if(all, [](const auto& entry) { return entry.first.starts_with("factor-"); });
+  std::erase_if(all, [](const auto& entry) {
+    return entry.first.starts_with("factor-") || entry.first.starts_with("repeats-");
+  });
   return all;
 }
 

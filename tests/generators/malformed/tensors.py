@@ -69,7 +69,7 @@ def tensor_cases() -> Iterator[Case]:
             raw_tensor(head + bytes([number]) + b"\x10\0\0\0"),
             "unsupported",
             "pipeline",
-            "pipeline is 0, 1, 2, 4, 5, 6, 7 or 8",
+            "pipeline is 0, 1, 2, 4, 5, 6, 7, 8 or 10",
         )
     integers = ScaledFields(dtype=b.U16)
     yield Case("scaled_of_integers", scaled(integers).frame(), "corrupt", "dtype", "floats only")

@@ -1,0 +1,110 @@
+"""Levels 2 and 3 let zstd code repeated values."""
+
+import zlib
+
+import gradwire
+import numpy as np
+import pytest
+import zstandard
+from gradwire.dtypes import numpy_dtype
+from reference import decoder
+
+from testbed.repeats import PATTERNS, repeating
+
+DTYPES = ["f32", "bf16", "f16", "f64", "f8_e4m3", "i8", "i16", "i64", "bool", "c64"]
+
+
+def normal(*shape, seed=0):
+    return np.random.default_rng(seed).standard_normal(shape, np.float32)
+
+
+def compressed(x, **options):
+    frame = gradwire.compress(x, **options)
+    assert gradwire.decompress(frame).tobytes() == x.tobytes()
+    return frame
+
+
+def excess_over_zstd(x, **options):
+    return (len(compressed(x, **options)) - len(zstandard.compress(x.tobytes(), 1))) / x.nbytes
+
+
+@pytest.fixture(scope="module")
+def mixed():
+    """The first MiB has runs, and the rest is noise."""
+    return np.concatenate([repeating("runs of 49", np.float32, (512, 512)), normal(600, 512)])
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("level", [2, 3])
+def test_repeats_take_at_most_two_points_more_than_with_zstd(dtype, level):
+    for pattern in PATTERNS:
+        x = repeating(pattern, numpy_dtype(dtype), (200, 480), seed=level)
+        assert excess_over_zstd(x, level=level) < 0.02, pattern
+
+
+@pytest.mark.parametrize("period", [4096, 25_088, 100_003])
+def test_chunks_grow_so_that_a_long_row_is_not_stored_many_times(period):
+    assert excess_over_zstd(np.resize(normal(period), 3 << 20)) < 0.005
+
+
+@pytest.mark.parametrize("pattern", ["int8, dequantized", "runs of 2", "16 values", "equal rows"])
+def test_short_and_long_repeats_are_smaller_than_with_zlib(pattern):
+    x = repeating(pattern, np.float32, (256, 1024))
+    assert len(compressed(x)) < len(zlib.compress(x.tobytes(), 1))
+
+
+def test_each_chunk_takes_the_smaller_form_whatever_the_threads(mixed):
+    frame = compressed(mixed)
+    assert gradwire.info(frame).tables == "zstd in 1 of 3 chunks"
+    assert len(frame) < 1.001 * (len(compressed(mixed[:512])) + len(compressed(mixed[512:])))
+    assert compressed(mixed, threads=3) == frame
+
+
+def test_a_damaged_chunk_leaves_the_others_readable(mixed, tmp_path):
+    frame = bytearray(gradwire.compress_batch({"x": mixed[::-1].copy()}))
+    frame[1000] ^= 1
+    (tmp_path / "x.gw").write_bytes(frame)
+    with gradwire.open(tmp_path / "x.gw") as archive:
+        assert archive.info("x").pipeline == "repeats"
+        assert archive["x"][-1:].tobytes() == mixed[0].tobytes()
+        with pytest.raises(gradwire.CorruptError):
+            archive["x"].read()
+
+
+def test_checksums_notice_every_flipped_bit():
+    frame = compressed(np.resize(normal(7), 1000))
+    assert gradwire.info(frame).pipeline == "repeats"
+    assert decoder.decode(frame)[2] == np.resize(normal(7), 1000).tobytes()
+    for bit in range(8 * len(frame)):
+        damaged = bytearray(frame)
+        damaged[bit // 8] ^= 1 << bit % 8
+        with pytest.raises(gradwire.GradwireError):
+            gradwire.decompress(damaged)
+
+
+@pytest.mark.parametrize(
+    "options", [{"level": 0}, {"level": 1}, {"coder": "huffman"}, {"coder": "ans"}]
+)
+def test_low_levels_and_a_named_coder_never_use_zstd(mixed, options):
+    assert gradwire.info(compressed(mixed, **options)).pipeline != "repeats"
+
+
+@pytest.mark.parametrize(("elements", "pipeline"), [(255, "scaled"), (256, "repeats")])
+def test_tensors_are_sampled_from_one_kibibyte_on(elements, pipeline):
+    assert gradwire.info(compressed(np.resize(normal(7), elements))).pipeline == pipeline
+
+
+@pytest.mark.parametrize(
+    ("equal_rows", "pipeline"), [(0, "scaled"), (18, "scaled"), (64, "repeats")]
+)
+def test_zstd_must_save_more_than_it_loses_on_the_other_rows(equal_rows, pipeline):
+    """Noise takes 0.83 of its size, and 0.93 with zstd, so they tie at 28 rows of 256."""
+    x = normal(256, 512)
+    x[:equal_rows] = x[0]
+    assert gradwire.info(compressed(x)).pipeline == pipeline
+
+
+@pytest.mark.parametrize("options", [{}, {"threads": 2}, {"reference": {"x": normal(64, 512)}}])
+def test_archives_notice_repeats_too(options):
+    x = repeating("equal rows", np.float32, (64, 512), seed=1)
+    assert len(gradwire.compress_batch({"x": x}, **options)) < x.nbytes / 50
