@@ -19,7 +19,7 @@ constexpr std::size_t kMaxGroups = entropy::kMaxTables - 1;
 constexpr std::size_t kExponentStride = 127;
 /// A new group must save this much on a chunk's sample. Noise and a table account for about 20
 /// bits.
-constexpr std::int64_t kMinGroupGain = std::int64_t{48} << entropy::kLog2Bits;
+constexpr std::int64_t kMinGroupGain = 48U << entropy::kLog2Bits;
 
 using ExponentBins = std::array<std::uint32_t, kExponentBins>;
 
@@ -57,7 +57,7 @@ std::vector<SampledChunk> sample_chunks(const TensorView& tensor, const Plan& pl
     if (is_constant(data, sizeof(Word))) continue;
     SampledChunk chunk{.number = c};
     for (std::size_t at = 0; at < data.size(); at += kExponentStride * sizeof(Word)) {
-      const std::uint64_t word = load<Word>(&data[at]);
+      const auto word = std::uint64_t{load<Word>(&data[at])};
       const auto exponent =
           static_cast<int>(word >> format.fraction_bits & ((1U << format.exponent_bits) - 1));
       const int bin = std::clamp(exponent - plan.base + kWindowBin, 1, kExponentBins - 1);

@@ -63,6 +63,17 @@ TEST_F(PlanCacheTest, FollowsAChangeOfMagnitude) {
   }
 }
 
+TEST_F(PlanCacheTest, MovesTheWindowsOfAllGroupsOfChunks) {
+  Owned tensor = make(DType::bf16, Content::normal, {2 * 65536});
+  const std::size_t uniform = compress(tensor.view()).size();
+  for (std::size_t i = 1; i < tensor.data.size() / 2; i += 2) tensor.data[i] -= 8;
+  for (unsigned step = 0; step < 2; ++step) {
+    EXPECT_LE(send(tensor), uniform * 102 / 100);
+    EXPECT_EQ(cache().reuses(), step);
+    for (std::size_t i = 1; i < tensor.data.size(); i += 2) tensor.data[i] -= 5;
+  }
+}
+
 TEST_F(PlanCacheTest, FollowsZeroRowsThatMove) {
   for (unsigned step = 0; step < 3; ++step) {
     Owned tensor = make(DType::bf16);
