@@ -1,6 +1,7 @@
 #include "arguments.h"
 
 #include <charconv>
+#include <cmath>
 #include <stdexcept>
 
 #include "gradwire/lossy.h"
@@ -13,6 +14,14 @@ std::uint64_t positive_number(const std::string& option, const std::string& text
   const char* const end = text.data() + text.size();
   if (std::from_chars(text.data(), end, number).ptr != end || number == 0)
     throw std::invalid_argument(option + " needs a positive integer, not '" + text + "'");
+  return number;
+}
+
+float non_negative_number(const std::string& option, const std::string& text) {
+  float number = -1;
+  const char* const end = text.data() + text.size();
+  if (std::from_chars(text.data(), end, number).ptr != end || !std::isfinite(number) || number < 0)
+    throw std::invalid_argument(option + " needs a non-negative number, not '" + text + "'");
   return number;
 }
 
@@ -38,6 +47,8 @@ Arguments parse_arguments(std::span<char* const> words) {
       arguments.wants_help = true;
     } else if (word == "--steps") {
       arguments.steps = positive_number(word, value());
+    } else if (word == "--weight-decay") {
+      arguments.weight_decay = non_negative_number(word, value());
     } else if (word == "--stop-at") {
       arguments.stop_at = positive_number(word, value());
     } else if (word == "--nan-at") {

@@ -15,6 +15,7 @@ Trains a perceptron on Fashion-MNIST, first with MPI_Allreduce and then with eac
 lossless, dgc or 'topk(keep=0.01)'. `gradwire methods` lists the specs.
 
   --steps N          Train for N steps (default: 2000).
+  --weight-decay X   Add X times the weights to the gradient, such as 5e-4 (default: 0).
   --checkpoint DIR   Resume from DIR if it has a checkpoint, and save there at the end.
   --stop-at N        Stop after N of the steps, to resume later.
   --nan-at N         Put a NaN into rank 0's gradient in step N, to see a step fail.
@@ -24,6 +25,7 @@ lossless, dgc or 'topk(keep=0.01)'. `gradwire methods` lists the specs.
 struct Arguments {
   std::vector<std::string> specs;
   std::uint64_t steps = 2000;
+  float weight_decay = 0;
   std::optional<std::uint64_t> stop_at, nan_at;
   std::filesystem::path checkpoint;
   std::filesystem::path data = "/usr/share/datasets/fashion-mnist";

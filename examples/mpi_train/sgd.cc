@@ -7,7 +7,7 @@
 
 namespace {
 
-/// The update is velocity = momentum * velocity + gain * mean.
+/// The update is velocity = momentum * velocity + gain * (mean + decay * weight).
 struct Coefficients {
   float momentum;
   float gain;
@@ -29,11 +29,14 @@ float flush_to_zero(float value) { return std::abs(value) < 1e-30F ? 0 : value; 
 }  // namespace
 
 void sgd_step(std::span<float> weights, std::span<float> velocity, std::span<const float> mean,
-              float learning_rate, const ExchangeReport& report) {
+              float learning_rate, float weight_decay, const ExchangeReport& report) {
   for (const Parameter& parameter : parameters()) {
     const auto [momentum, gain] = coefficients_for(parameter.name, report);
+    // Momentum would have multiplied the decay by 1 / (1 - kMomentum), but here it is turned off.
+    float decay = weight_decay;
+    if (report.with_momentum.contains(parameter.name)) decay /= 1 - kMomentum;
     for (std::size_t i = parameter.offset; i < parameter.offset + parameter.size; ++i) {
-      velocity[i] = flush_to_zero(momentum * velocity[i] + gain * mean[i]);
+      velocity[i] = flush_to_zero(momentum * velocity[i] + gain * (mean[i] + decay * weights[i]));
       weights[i] -= learning_rate * velocity[i];
     }
   }

@@ -8,4 +8,4 @@
 inline constexpr float kMomentum = 0.9F;
 
 void sgd_step(std::span<float> weights, std::span<float> velocity, std::span<const float> mean,
-              float learning_rate, const ExchangeReport& report);
+              float learning_rate, float weight_decay, const ExchangeReport& report);

@@ -49,7 +49,8 @@ void train(Progress& progress, Averager& averager, std::span<const Sample> sampl
     try {
       const ExchangeReport report = averager.average(gradient);
       check_finite(gradient);
-      sgd_step(weights, velocity, gradient, learning_rate(step, arguments.steps), report);
+      const float rate = learning_rate(step, arguments.steps);
+      sgd_step(weights, velocity, gradient, rate, arguments.weight_decay, report);
       bytes = report.bytes_sent;
       if (averager.needs_resync()) bytes += make_dense_averager()->average(weights).bytes_sent;
       failures = 0;

@@ -8,6 +8,8 @@ import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
+import gradwire
+import numpy as np
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -112,6 +114,25 @@ def test_a_lossy_method_keeps_the_accuracy_with_far_fewer_bytes(trained, spec, f
     assert fewer_at_end < row.fewer_at_end < 2 * fewer_at_end
 
 
+def test_weight_decay_is_as_strong_as_in_dense_training(train, few_images, tmp_path):
+    """Black images give the first layer no gradient, so only the decay moves its weights."""
+    black = shutil.copytree(few_images, tmp_path / "black")
+    for path in black.glob("*images*"):
+        data = gzip.decompress(path.read_bytes())
+        path.write_bytes(gzip.compress(data[:16].ljust(len(data), b"\0")))
+
+    def norms(steps, decay):
+        folder = tmp_path / str(steps)
+        options = ["--steps", steps, "--weight-decay", decay, "--checkpoint", folder]
+        train("--data", black, *options, "topk", "dgc", "lgc")
+        runs = (gradwire.load(folder / f"run{i}-rank0.gw")["weights"] for i in range(4))
+        return np.array([np.linalg.norm(weights.ravel()[:784]) for weights in runs])
+
+    # The mean rate is 0.015. An optimizer's momentum lags by 9 steps at twice that rate: 6%.
+    expected = 300 * 0.015 * 0.005 / (1 - 0.9)
+    np.testing.assert_allclose(np.log(norms(1, 0) / norms(300, 0.005)), expected, rtol=0.07)
+
+
 def test_lgc_switches_to_its_autoencoder_without_further_calls(train):
     specs = ["lgc(warmup=0,learn=4)", "lgc(warmup=0,learn=1000)"]
     _, learned, learning = rows_of(train("--steps", 30, *specs)).values()
@@ -178,6 +199,8 @@ def test_the_states_warning_is_printed_once(train):
         ([], "name at least one spec"),
         (["dgc(kep=0.1)"], "kep"),
         (["dgc", "--steps", "1e3"], "--steps needs a positive integer"),
+        (["dgc", "--weight-decay", "-1"], "needs a non-negative number"),
+        (["dgc", "--weight-decay", "nan"], "needs a non-negative number"),
         (["dgc", "--steps"], "--steps needs a value"),
         (["dgc", "--data", "no-such-folder"], "dataset-fashion-mnist"),
     ],
