@@ -3,7 +3,7 @@
 # build/reproduce. Without a part it runs all; the long ones resume after an interrupt.
 #   codec        the hybrid Huffman paper (12 minutes); NDZIP=PROGRAM adds ndzip
 #   study        accuracy and bytes of all lossy methods on small models (2.5 CPU hours)
-#   lgc          LGC as published, changed one step at a time (15 CPU minutes)
+#   lgc          our reconstruction of LGC, changed one step at a time (15 CPU minutes)
 #   long         DGC until convergence, and pre-training under AdamW (3 CPU hours)
 #   pretrained   fine-tuning DistilGPT2 (2.5 CPU hours)
 #   systems      policies, pipelines, gossip, masks, DiLoCo, deltas and sharding (half an hour)

@@ -14,7 +14,7 @@ from bench.methods.results import FOLDER, Results, Row
 _LIBRARY = "lgc(keep=0.001,start=200,min_count=128,momentum=optimizer,decoder=nonlinear{})"
 RUNS = {
     "dense": "No compression",
-    "paper_lgc": "The ring mode as published",
+    "paper_lgc": "Our reconstruction of the ring mode",
     "paper_lgc:zeros": "The decoder returns zeros",
     "paper_lgc:adam": "Adam trains the autoencoder",
     "paper_lgc:perfect": "The autoencoder makes no error",
@@ -26,8 +26,9 @@ RUNS = {
     "lgc(mode=server)": "The same in the server mode",
 }
 _LEGEND = (
-    "Four ranks train the study's CNN. `paper_lgc` is a reference in PyTorch, whose bytes are "
-    "calculated. Change is the mean paired difference from dense, with its standard error. The "
+    "Four ranks train the study's CNN. `paper_lgc` is our reconstruction in PyTorch, "
+    "whose bytes are calculated. "
+    "Change is the mean paired difference from dense, with its standard error. The "
     "coding error is the squared error of the decoded mean over that of sending zeros. Reductions "
     "are those of the second half of the run, and CPU time is that of all ranks."
 )

@@ -54,7 +54,7 @@ class PaperDgc(Dense):
 
 
 class PaperLgc(PaperDgc):
-    """Abrahamyan et al. 2021, ring all-reduce, as far as a reimplementation describes it.
+    """Our reconstruction of Abrahamyan et al. 2021's ring mode, from a third party's server mode.
 
     The first layer is dense and the last uses top-k. The others use a leader's indices, and after
     dense and learning steps the autoencoder, whose error is not fed back.

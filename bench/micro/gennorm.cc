@@ -17,6 +17,7 @@
 #include "base/numeric/counter_random.h"
 #include "float_tensors.h"
 #include "frame/tensor_body.h"
+#include "gradwire/gennorm.h"
 #include "lossy/codec/body.h"
 #include "lossy/codec/code_values.h"
 #include "methods/gennorm/distribution.h"
@@ -158,7 +159,32 @@ const std::vector<Row> kRows{
       .exponent_bits = 2,
       .fraction_bits = 1,
       .bias = FloatBias::largest}},
+    {"floats 1+5+2 largest",
+     {.grid = Grid::float_bits,
+      .exponent_bits = 5,
+      .fraction_bits = 2,
+      .bias = FloatBias::largest}},
 };
+
+void print_tails(const char* path) {
+  double nonzero = 0, observed = 0, predicted = 0;
+  for (const auto& tensor : read_tensors(path)) {
+    double n = 0, squares = 0;
+    for (const double value : tensor.values) {
+      n += value != 0 ? 1 : 0;
+      squares += value * value;
+    }
+    if (n == 0) continue;
+    const double limit = 4 * std::sqrt(squares / n);
+    for (const double value : tensor.values) observed += std::abs(value) > limit ? 1 : 0;
+    const gradwire::GennormFit fit = gradwire::fit_gennorm(tensor.values);
+    predicted += n * 2 * Gennorm{.beta = fit.beta, .alpha = fit.alpha}.below(-limit);
+    nonzero += n;
+  }
+  std::printf("- %s: %.2f%% observed, %.2f%% by GenNorm, %.3f%% by a normal distribution\n",
+              std::filesystem::path(path).stem().c_str(), 100 * observed / nonzero,
+              100 * predicted / nonzero, 100 * std::erfc(4 / std::sqrt(2.0)));
+}
 
 }  // namespace
 
@@ -188,5 +214,7 @@ int main(int count, char** paths) {
           sums.huffman_refined / sums.values, sums.huffman_normal / sums.values);
     }
   }
+  std::printf("\nThese shares of the nonzero values exceed four times their tensor's RMS:\n\n");
+  for (int i = 1; i < count; ++i) print_tails(paths[i]);
   return 0;
 }

@@ -36,7 +36,7 @@ def test_gennorms_page_quotes_its_report():
     heading, _, *rows = table_rows(ROOT / "bench/results/codec/gennorm.md")
     results = [dict(zip(heading, row, strict=True)) for row in rows]
     shown = ["file", "beta", "entropy", "GenNorm", "normal", "Huffman: GenNorm", "Huffman: normal"]
-    expected = [[row[key] for key in shown] for row in results if row["grid"] == "lloyd 15"]
+    expected = [[row[key] for key in shown] for row in results if "1+5+2" in row["grid"]]
     assert table_rows(PAPERS / "gennorm.md")[-4:] == expected
     for row in results:
         assert float(row["Huffman: GenNorm"]) < float(row["Huffman: normal"]), row

@@ -91,14 +91,14 @@ def dgc():
 
 
 def lgc():
-    (published,) = numbers("methods/lgc.md", "Change", {"Spec": "`paper_lgc`"})
+    (close,) = numbers("methods/lgc.md", "Change", {"Run": "The library with the paper's network"})
     (ours,) = numbers("methods/lgc.md", "Change", {"Spec": "`lgc`"})
-    return f"the published ring mode loses {-published:.1f} points, and our variant {-ours:.1f}"
+    return f"our reconstruction loses {-close:.2f} points, and our variant {-ours:.1f}"
 
 
 def gennorm():
     fitted, normal = (
-        span(numbers("codec/gennorm.md", model, {"grid": "lloyd 15"}), "{:.1f}%")
+        span(numbers("codec/gennorm.md", model, {"grid": "floats 1+5+2 largest"}), "{:.1f}%")
         for model in ("GenNorm", "normal")
     )
     return f"{fitted} above the entropy, against {normal}"
