@@ -11,7 +11,6 @@ TRAINING_ARGS ?=
 NCCL_ARGS ?=
 NETWORKS_ARGS ?=
 PARTS ?=
-NDZIP ?=
 FUZZ_SECONDS ?= 60
 DEVICE ?= cuda
 WERROR ?= OFF
@@ -139,9 +138,9 @@ bench-headlines: build  ## the plugin's figures in the README (needs root; about
 	@scripts/setup.sh links
 	$(PYTHON) -m bench.nccl.headlines
 
-reproduce: build  ## the published results (about 9 CPU hours); PARTS="codec ...", NDZIP=PROGRAM
+reproduce: build  ## the published results (about 9 CPU hours); PARTS="codec ..."
 	@scripts/setup.sh data links
-	@NDZIP="$(NDZIP)" scripts/reproduce.sh $(PARTS)
+	@scripts/reproduce.sh $(PARTS)
 
 docs:  ## the manual as a searchable site, in build/site
 	@scripts/setup.sh docs

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # scripts/reproduce.sh [PART...] measures what docs/papers and published.md report, into
 # build/reproduce. Without a part it runs all; the long ones resume after an interrupt.
-#   codec        the hybrid Huffman paper (12 minutes); NDZIP=PROGRAM adds ndzip
+#   codec        the hybrid Huffman paper and repeated values (12 minutes, 10 GB of disk)
 #   study        accuracy and bytes of all lossy methods on small models (2.5 CPU hours)
 #   lgc          our reconstruction of LGC, changed one step at a time (15 CPU minutes)
 #   long         DGC until convergence, and pre-training under AdamW (3 CPU hours)
@@ -30,7 +30,9 @@ capture_gpt2() {
 
 part_codec() {
   .venv/bin/python -m bench.codec.capture
-  record codec bench.codec.paper --output "$output" ${NDZIP:+--ndzip "$NDZIP"}
+  record codec bench.codec.paper --output "$output"
+  record tables bench.codec.tables --output "$output"
+  record repeats bench.codec.repeats --output "$output"
   record size-curve bench.codec.size_curve --corpus build/gradients/papers/samples --output "$output"
 }
 

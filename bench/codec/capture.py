@@ -1,12 +1,14 @@
 """Train ResNet-50, VGG16, ViT and BERT briefly, and capture an early and a late gradient of each.
 
-FOLDER/full gets whole gradients, for bench.codec.paper, and FOLDER/samples 2 million elements of
-each, for bench.codec.run. A bf16 file holds the f32 gradient, rounded.
+FOLDER/full gets whole gradients, for bench.codec.paper: in f32, and under bf16 autocast from the
+same weights and batch. FOLDER/variants gets early f32 gradients of other batches. FOLDER/samples
+gets 2 million elements of each f32 gradient, also rounded to bf16, for bench.codec.run.
 """
 
 from __future__ import annotations
 
 import argparse
+import copy
 import itertools
 import json
 import statistics
@@ -53,28 +55,32 @@ class ResNet50(_Images):
 
 
 class Vgg16(_Images):
-    """From random weights, with both hidden layers of 4,096 units."""
+    """The standard model of 134 million parameters, from random weights."""
 
-    steps, global_batch = 100, 32
-
-    def __init__(self, *, normalizes: bool) -> None:
-        self._normalizes, self.learning_rate = normalizes, 0.01 if normalizes else 0.003
+    steps, global_batch, learning_rate = 150, 32, 0.01
 
     def _build(self) -> nn.Module:
         model, width = nn.Sequential(), 3
         for channels, layers in _VGG16_STAGES:
             for _ in range(layers):
-                convolution = nn.Conv2d(width, channels, 3, padding=1, bias=not self._normalizes)
-                if not self._normalizes:  # with PyTorch's default, the signal would vanish
-                    nn.init.kaiming_normal_(convolution.weight, nonlinearity="relu")
-                norm = nn.BatchNorm2d(channels) if self._normalizes else nn.Identity()
-                model.extend([convolution, norm, nn.ReLU()])
+                model.extend([nn.Conv2d(width, channels, 3, padding=1), nn.ReLU()])
                 width = channels
             model.append(nn.MaxPool2d(2))
-        model.append(nn.Flatten())
-        for inputs in (width, 4096):
+        model.extend([nn.AdaptiveAvgPool2d(7), nn.Flatten()])
+        for inputs in (width * 7 * 7, 4096):
             model.extend([nn.Linear(inputs, 4096), nn.ReLU(), nn.Dropout()])
-        return model.append(nn.Linear(4096, 10))
+        model.append(nn.Linear(4096, 10))
+        for name, parameter in model.named_parameters():
+            if name.endswith("bias"):
+                nn.init.zeros_(parameter)
+            elif parameter.ndim == 2:
+                nn.init.normal_(parameter, std=0.01)
+            else:
+                nn.init.kaiming_normal_(parameter, mode="fan_out", nonlinearity="relu")
+        return model
+
+    def optimizer(self, parameters: Iterable[torch.Tensor]) -> torch.optim.Optimizer:
+        return torch.optim.SGD(parameters, self.learning_rate, momentum=0.9, fused=True)
 
     def _classify(self, model: nn.Module, images: torch.Tensor) -> torch.Tensor:
         return model(images)
@@ -112,8 +118,7 @@ class Bert(SubjectBert):
 
 TASKS: dict[str, Task] = {
     "resnet50": ResNet50(),
-    "vgg16": Vgg16(normalizes=False),
-    "vgg16bn": Vgg16(normalizes=True),
+    "vgg16": Vgg16(),
     "vit": Vit(),
     "bert": Bert(),
 }
@@ -125,26 +130,54 @@ def _pretrained(name: str, labels: int) -> nn.Module:
     return kind.from_pretrained(repository, num_labels=labels, ignore_mismatched_sizes=True).train()
 
 
-def _write(model: nn.Module, name: str, folder: Path) -> None:
+def _write_gradient(
+    task: Task, model: nn.Module, batch: Batch, path: Path, *, autocast: bool = False
+) -> None:
+    """Run an extra pass, which leaves the training's random numbers and gradients alone."""
+    parameters = dict(model.named_parameters())
+    with torch.random.fork_rng([]), torch.autocast("cpu", torch.bfloat16, enabled=autocast):
+        loss = task.loss(model, batch)
+    gradients = torch.autograd.grad(loss, list(parameters.values()))
+    save(dict(zip(parameters, gradients, strict=True)), path)
+
+
+def _write_stage(task: Task, model: nn.Module, batch: Batch, name: str, folder: Path) -> None:
+    path = folder / f"full/{name}-f32.safetensors"
+    _write_gradient(task, model, batch, path)
+    _write_gradient(task, model, batch, path.with_stem(f"{name}-autocast"), autocast=True)
+    sample = load_sample(path, _SAMPLE_ELEMENTS)
     for label, dtype in {"f32": torch.float32, "bf16": torch.bfloat16}.items():
-        path = folder / "full" / f"{name}-{label}.safetensors"
-        save({key: p.grad.to(dtype) for key, p in model.named_parameters()}, path)
-        sample = load_sample(path, _SAMPLE_ELEMENTS)
-        save({f"{i:03}": part for i, part in enumerate(sample)}, folder / "samples" / path.name)
+        parts = {f"{i:03}": part.to(dtype) for i, part in enumerate(sample)}
+        save(parts, folder / f"samples/{name}-{label}.safetensors")
+
+
+def _write_variants(task: Task, model: nn.Module, name: str, folder: Path) -> None:
+    """Vary the batch size fourfold each way, and enlarge the smallest batch's images."""
+    inputs, targets = task.data["train"]
+    for size in (task.global_batch // 4, task.global_batch * 4):
+        batch = Batch(inputs[:size], targets[:size])
+        path = folder / f"variants/{name}-batch{size:03}.safetensors"
+        _write_gradient(task, model, batch, path)
+        if isinstance(task, _Images) and size < task.global_batch:
+            enlarged = copy.copy(task)
+            enlarged.pixels = 224
+            _write_gradient(enlarged, model, batch, path.with_stem(f"{path.stem}-224px"))
 
 
 def capture(name: str, task: Task, folder: Path) -> None:
     """Write the gradients, and last of all NAME.json, which describes the run."""
-    for part in ("full", "samples"):
+    for part in ("full", "variants", "samples"):
         (folder / part).mkdir(parents=True, exist_ok=True)
     model, losses = task.model(0), []
     optimizer = task.optimizer(model.parameters())
     for step, (batch,) in enumerate(itertools.islice(task.batches(0, 1), task.steps), 1):
         optimizer.zero_grad()
+        if stage := {EARLY_STEP: "early", task.steps: "late"}.get(step):
+            _write_stage(task, model, batch, f"{name}-{stage}", folder)
+        if step == EARLY_STEP:
+            _write_variants(task, model, name, folder)
         (loss := task.loss(model, batch)).backward()
         losses.append(loss.item())
-        if stage := {EARLY_STEP: "early", task.steps: "late"}.get(step):
-            _write(model, f"{name}-{stage}", folder)
         optimizer.param_groups[0]["lr"] = task.rate_at(step - 1, task.steps)
         optimizer.step()
     run = {
@@ -160,13 +193,14 @@ def capture(name: str, task: Task, folder: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("folder", type=Path, nargs="?", default=CAPTURES, help="needs 4 GB")
+    parser.add_argument("folder", type=Path, nargs="?", default=CAPTURES, help="needs 10 GB")
     parser.add_argument("--models", nargs="+", choices=TASKS, default=list(TASKS))
     args = parser.parse_args()
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     for name in args.models:
-        if not (args.folder / f"{name}.json").exists():
+        needed = (f"{name}.json", f"full/{name}-late-autocast.safetensors")
+        if not all((args.folder / file).exists() for file in needed):
             capture(name, TASKS[name], args.folder)
 
 

@@ -1,4 +1,4 @@
-"""The hybrid Huffman paper's experiment: its coding steps one by one, beside ndzip.
+"""The hybrid Huffman paper's experiment: its coding steps one by one, beside ndzip and zstd.
 
 Reads what bench.codec.capture wrote. docs/papers/codec.md discusses the result.
 """
@@ -7,16 +7,15 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import statistics
-import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import gradwire
 import numpy as np
+import zstandard
 
+from bench.codec.ndzip import ndzip_bytes
 from bench.common import machine, samples
 from bench.common.command import RoundTripError
 from bench.common.reports import OUTPUT, write_report
@@ -24,17 +23,18 @@ from bench.common.tables import markdown_table
 from testbed import ROOT
 
 CAPTURES = ROOT / "build/gradients/papers"
-_HUFFMAN = "lossless(level=1,coder=huffman,zeros=runs,pairs=false,tables={})"
+HUFFMAN = "lossless(level=1,coder=huffman,zeros=runs,pairs=false,tables={})"
 _METHODS = {
-    **{f"{tables} tables": _HUFFMAN.format(tables) for tables in ("dynamic", "static", "hybrid")},
+    **{f"{tables} tables": HUFFMAN.format(tables) for tables in ("dynamic", "static", "hybrid")},
     "level 2": "lossless",
 }
 _RESIDUAL_BITS, _EXPONENT_BITS = 4, 8
 _LEGEND = (
-    "Cells are compressed over original size, and every round trip is verified. The columns from "
+    "Cells are compressed over original size, and our round trips are verified. The columns from "
     "zero runs to the tables each add a step. The first two are calculated: the coded positions of "
     "the zeros plus the other values as they are, and then with exponents as 4-bit residuals. "
-    "ndzip gets all of a file's values as one array, and has no 16-bit type.\n"
+    "zstd and ndzip get all of a file's values as one array, and ndzip's size is calculated from "
+    "its format. Gradients under autocast are f32 too.\n"
 )
 
 Row = dict[str, float]
@@ -47,8 +47,18 @@ def _coded_bytes(tensor: samples.Tensor, bits: np.ndarray, method: str) -> int:
     return len(frame)
 
 
-def tensor_sizes(tensor: samples.Tensor) -> Row:
+def tensor_sizes(tensor: samples.Tensor, *, every_step: bool) -> Row:
     """Bytes after each step; "zeros" is the bytes that zeros take."""
+    bits = tensor.bits
+    labels = _METHODS if every_step else ("hybrid tables", "level 2")
+    return {
+        "zeros": bits.itemsize * int(bits.size - np.count_nonzero(bits)),
+        **(_calculated_steps(tensor) if every_step else {}),
+        **{label: _coded_bytes(tensor, bits, _METHODS[label]) for label in labels},
+    }
+
+
+def _calculated_steps(tensor: samples.Tensor) -> Row:
     bits = tensor.bits
     values, fraction_bits = bits[bits != 0], 8 * bits.itemsize - 1 - _EXPONENT_BITS
     ones = (bits != 0).astype(bits.dtype) * (127 << fraction_bits)  # they cost next to nothing
@@ -57,50 +67,52 @@ def tensor_sizes(tensor: samples.Tensor) -> Row:
     # One residual marks an escape, which the exponent follows.
     predicted = np.convolve(counts, np.ones(2**_RESIDUAL_BITS - 1, int)).max()
     saved_bits = _EXPONENT_BITS * predicted - _RESIDUAL_BITS * values.size
-    return {
-        "zeros": bits.nbytes - values.nbytes,
-        "zero runs": runs,
-        "prediction": runs - saved_bits / 8,
-        **{label: _coded_bytes(tensor, bits, method) for label, method in _METHODS.items()},
-    }
+    return {"zero runs": runs, "prediction": runs - saved_bits / 8}
 
 
-def ndzip_bytes(program: Path, tensors: list[samples.Tensor]) -> int:
-    values = np.concatenate([tensor.bits.ravel() for tensor in tensors])
-    with tempfile.TemporaryDirectory() as folder:
-        raw, packed, back = (Path(folder, name) for name in ("raw", "packed", "back"))
-        values.tofile(raw)
-        for words in (["-i", raw, "-o", packed], ["-d", "-i", packed, "-o", back]):
-            command = list(
-                map(str, [program, "-n", values.size, "-t", "float", "-e", "cpu", *words])
-            )
-            done = subprocess.run(command, check=False, capture_output=True, text=True)
-            if done.returncode:
-                raise SystemExit(f"{program} failed: {done.stderr.strip()}")
-        if not np.array_equal(np.fromfile(back, values.dtype), values):
-            raise RoundTripError("ndzip: other bytes came back")
-        return packed.stat().st_size
-
-
-def measure(path: Path, ndzip: Path | None) -> Row:
-    tensors = samples.read_tensors(path)
-    sizes = [tensor_sizes(tensor) for tensor in tensors]
+def measure(tensors: list[samples.Tensor], *, every_step: bool = True) -> Row:
+    sizes = [tensor_sizes(tensor, every_step=every_step) for tensor in tensors]
     totals = {label: sum(size[label] for size in sizes) for label in sizes[0]}
-    if ndzip and samples.dtypes_of(tensors) == "f32":
-        totals["ndzip"] = ndzip_bytes(ndzip, tensors)
-    original = sum(tensor.bits.nbytes for tensor in tensors)
-    return {label: total / original for label, total in totals.items()}
+    values = np.concatenate([tensor.bits.ravel() for tensor in tensors])
+    totals["zstd-1"] = len(zstandard.compress(values.data, 1))
+    totals["ndzip"] = ndzip_bytes(values)
+    return {label: total / values.nbytes for label, total in totals.items()}
+
+
+def channels_last(tensor: samples.Tensor) -> samples.Tensor:
+    """Return a convolution's gradient in the memory order of `torch.channels_last`."""
+    if len(tensor.shape) != 4:
+        return tensor
+    bits = np.ascontiguousarray(tensor.bits.transpose(0, 2, 3, 1))
+    return tensor._replace(shape=bits.shape, bits=bits)
+
+
+def _read(path: Path) -> list[samples.Tensor]:
+    print(path.name, file=sys.stderr, flush=True)
+    return samples.read_tensors(path)
 
 
 def _table(rows: dict[str, Row]) -> str:
-    labels = list(next(iter(rows.values())))
-    mean = {label: statistics.fmean(row[label] for row in rows.values()) for label in labels}
-    lines = []
-    for name, row in {**rows, "mean": mean}.items():
-        lines.append([name, *(f"{row[label]:.4f}" for label in labels)])
-        if "ndzip" in row:
-            lines[-1].append(f"{1 - row['hybrid tables'] / row['ndzip']:.1%}")
-    return markdown_table(["gradient", *labels, *["hybrid below ndzip"] * ("ndzip" in mean)], lines)
+    lines = [
+        [
+            name,
+            *(f"{x:.4f}" for x in row.values()),
+            f"{1 - row['hybrid tables'] / row['ndzip']:.1%}",
+        ]
+        for name, row in rows.items()
+    ]
+    return markdown_table(["gradient", *next(iter(rows.values())), "hybrid below ndzip"], lines)
+
+
+def _variants(folder: Path) -> dict[str, Row]:
+    paths = folder.glob("variants/*.safetensors")
+    rows = {path.stem: measure(_read(path), every_step=False) for path in paths}
+    for path in folder.glob("full/*-early-f32.safetensors"):
+        tensors = _read(path)
+        if sum(len(tensor.shape) == 4 for tensor in tensors) > 1:
+            name = path.stem.replace("early-f32", "channels-last")
+            rows[name] = measure(list(map(channels_last, tensors)), every_step=False)
+    return dict(sorted(rows.items()))
 
 
 def _runs_table(folder: Path) -> str:
@@ -113,15 +125,17 @@ def _runs_table(folder: Path) -> str:
     return markdown_table(heading, lines)
 
 
-def report(folder: Path, ndzip: Path | None) -> str:
+def report(folder: Path) -> str:
     parts = [_LEGEND]
     files = samples.sample_files(folder / "full")
-    for dtype in ("f32", "bf16"):
-        rows = {}
-        for path in (path for path in files if path.stem.endswith(f"-{dtype}")):
-            print(path.name, file=sys.stderr, flush=True)
-            rows[path.stem.removesuffix(f"-{dtype}")] = measure(path, ndzip)
-        parts += [f"## {dtype}\n", _table(rows)] if rows else []
+    for suffix, title in {"-f32": "f32", "-autocast": "bf16 autocast"}.items():
+        paths = [path for path in files if path.stem.endswith(suffix)]
+        if rows := {path.stem.removesuffix(suffix): measure(_read(path)) for path in paths}:
+            labels = next(iter(rows.values()))
+            mean = {key: statistics.fmean(row[key] for row in rows.values()) for key in labels}
+            parts += [f"## {title}\n", _table(rows | {"mean": mean})]
+    if rows := _variants(folder):
+        parts += ["## Batch and memory order, early and in f32\n", _table(rows)]
     return "\n".join([*parts, "## Training runs\n", _runs_table(folder)])
 
 
@@ -129,13 +143,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     add("folder", type=Path, nargs="?", default=CAPTURES)
-    add("--ndzip", type=Path, metavar="PROGRAM", help="ndzip's `compress`, built by yourself")
     add("--output", type=Path, default=OUTPUT / "codec")
     args = parser.parse_args()
-    if args.ndzip and not (args.ndzip.is_file() and os.access(args.ndzip, os.X_OK)):
-        parser.error(f"--ndzip: {args.ndzip} is not a program")
     about = machine.provenance()
-    body = report(args.folder, args.ndzip and args.ndzip.resolve())
+    body = report(args.folder)
     print(write_report(args.output / "paper.md", "The hybrid Huffman codec", about, body))
 
 

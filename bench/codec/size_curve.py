@@ -55,7 +55,8 @@ def pieces(tensors: list[samples.Tensor], size: int, most: int) -> list[Piece]:
 
 def measure(parts: list[Piece], tables: str, pairs: str) -> dict[str, float]:
     """Compressed over original bytes, and the share of frames that name a prebuilt table."""
-    method = f"lossless(level=2,tables={tables},pairs={pairs})"
+    # Naming the coder keeps zstd from hiding the differences between the tables.
+    method = f"lossless(level=2,coder=huffman,tables={tables},pairs={pairs})"
     frames = [gradwire.compress(bits, dtype=dtype, method=method) for dtype, bits in parts]
     static = sum("static" in gradwire.info(frame).tables for frame in frames)
     return {
@@ -123,7 +124,8 @@ def report(result: dict[str, Any]) -> str:
     lines = [
         "# Size fraction against the size of a tensor",
         "",
-        f"`{result['command']}`: level 2, whole frames with headers and checksums; the differences "
+        f"`{result['command']}`: level 2 with Huffman codes, "
+        "whole frames with headers and checksums; the differences "
         "are in percent of the original size. Pieces are whole rows (parts of one where a row is "
         "larger). Files with no tensor of a size are left out of that row.",
     ]

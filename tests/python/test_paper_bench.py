@@ -1,11 +1,13 @@
-"""The hybrid Huffman experiment counts what it says, and checks what ndzip returns."""
+"""The hybrid Huffman experiment counts what it says."""
 
+import gradwire
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from bench.codec import paper
-from bench.common.command import RoundTripError
+from bench.codec import paper, tables
+from bench.codec.ndzip import ndzip_bytes
+from bench.common.samples import read_tensors
 
 
 @pytest.fixture
@@ -18,16 +20,8 @@ def gradient(tmp_path):
     return path
 
 
-def program(folder, command):
-    """Stands in for ndzip, whose last three arguments are the input, -o and the output."""
-    path = folder / "compress"
-    path.write_text(f'#!/bin/bash\n{command} "${{@: -3:1}}" >"${{@: -1}}"\n')
-    path.chmod(0o755)
-    return path
-
-
 def test_each_step_saves_what_its_bits_allow(gradient):
-    row = paper.measure(gradient, None)
+    row = paper.measure(read_tensors(gradient))
     assert row["zeros"] == 0.5
     assert row["zero runs"] == pytest.approx(0.5, abs=0.002)
     assert row["prediction"] == pytest.approx(0.5 * 28 / 32, abs=0.002)
@@ -36,9 +30,32 @@ def test_each_step_saves_what_its_bits_allow(gradient):
     assert row["hybrid tables"] <= min(row["dynamic tables"], row["static tables"])
 
 
-def test_the_report_compares_with_a_program_that_round_trips(gradient, tmp_path):
-    assert "| 1.0000 | 58." in paper.report(tmp_path, program(tmp_path, "cat"))
-    with pytest.raises(RoundTripError):
-        paper.measure(gradient, program(tmp_path, "head -c 400"))
-    with pytest.raises(SystemExit, match="failed"):
-        paper.measure(gradient, program(tmp_path, "false"))
+def test_the_report_has_the_mean_and_the_margin_over_ndzip(gradient, tmp_path):
+    save_file({"w": np.zeros(2**18, np.float32)}, gradient.with_stem("toy-early-f32"))
+    (mean,) = (line for line in paper.report(tmp_path).splitlines() if "| mean" in line)
+    _, zeros, *_, hybrid, _, _, ndzip, margin = mean.strip("| %").split(" | ")
+    assert float(zeros) == 0.75
+    assert float(margin) == pytest.approx(100 * (1 - float(hybrid) / float(ndzip)), abs=0.1)
+
+
+def test_ndzip_stores_an_offset_and_each_groups_mask_and_nonzero_bit_planes():
+    def words(values):
+        return ndzip_bytes(np.asarray(values, np.float32).view(np.uint32)) // 4
+
+    assert words([0] * 4096) == 1 + 128
+    # Only a block's first value differs from its predecessor, and 1.0 has seven set bits.
+    assert words([1] * 8192) == 2 * (1 + 128 + 7)
+    # A change of sign is a difference of 1 or -1, which take the lowest and the highest plane.
+    assert words([0.0, -0.0] * 2048) == 1 + 128 * 3
+    assert words([0] * 4099) == 1 + 128 + 3
+
+
+def test_the_gradient_behind_vgg16s_pooling_is_far_smaller_than_with_ndzip():
+    errors, features = np.random.default_rng(0).standard_normal((2, 32, 512), np.float32)
+    x = (errors[:, :32] @ features.clip(0)).repeat(49, axis=1)
+    assert len(gradwire.compress(x)) < 0.3 * ndzip_bytes(x.view(np.uint32).ravel())
+
+
+def test_buckets_hold_the_parameters_in_reverse_order():
+    arrays = [np.full((2, 2), i, np.uint8) for i in range(3)]
+    assert [b.tolist() for b in tables.buckets(arrays, 8)] == [[2] * 4 + [1] * 4, [0] * 4]

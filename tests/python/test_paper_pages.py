@@ -32,6 +32,19 @@ def test_a_papers_page_links_to_files_that_have_the_named_functions(page):
         assert set(name.split("::")) <= words, f"{target} has no {name}"
 
 
+def test_the_codecs_page_quotes_its_report():
+    heading, *rows = table_rows(ROOT / "bench/results/codec/paper.md")
+    columns = [heading.index(name) for name in ("hybrid tables", "level 2", "ndzip", "zstd-1")]
+    page = {name.strip("*"): cells for name, *cells in table_rows(PAPERS / "codec.md")}
+    for model in ("ResNet-50", "VGG16", "ViT", "BERT", "Mean"):
+        stem = model.lower().replace("-", "")
+        found = [row for row in rows if row[0].startswith(stem) and len(row) == len(heading)]
+        half = len(found) // 2
+        for precision, stages in {"f32": found[:half], "bf16 autocast": found[half:]}.items():
+            expected = [" / ".join(f"{float(row[i]):.3f}" for row in stages) for i in columns]
+            assert page[f"{model}, {precision}"] == expected
+
+
 def test_gennorms_page_quotes_its_report():
     heading, _, *rows = table_rows(ROOT / "bench/results/codec/gennorm.md")
     results = [dict(zip(heading, row, strict=True)) for row in rows]

@@ -77,7 +77,8 @@ def small_messages():
 
 def codec():
     *sizes, mean = numbers("codec/paper.md", "hybrid tables", {})
-    return f"With the paper's steps, to {mean:.2f} on average and {min(sizes):.2f} at best"
+    (ndzip,) = numbers("codec/paper.md", "ndzip", {"gradient": "mean"})
+    return f"In f32, {mean:.2f} on average (ndzip: {ndzip:.2f}) and {min(sizes):.2f} at best"
 
 
 def dgc():
