@@ -18,14 +18,14 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from gradwire.torch._lossy.backup import Backup
+from gradwire.torch._loop.stalls import Stalls
 from gradwire.torch._session import state_dict
 from loops import LAYOUTS, SPAN, TOLERANCE, WORLD, Cluster, Loop, logged_warnings, main
 from torch import nn
 
 STEPS = 24
 REACTIONS = ("skips", "skips", "steps with zeros", "clips the norm", "clips values", "normalizes")
-#: A stall takes four skips to recognize, and then a halving or two. Bad batches add to that.
+#: A stall ends with the trial after six skips, or with that after nine. Bad batches add to that.
 MOST_SKIPS = 10
 
 
@@ -46,7 +46,7 @@ class ReactingLoop(Loop):
         self.limit = None
         self.owed = 0.0  #: It is flat, like all gradients here.
         self.uncertain = 0.0  #: This bounds what discards without a copy have left in the residual.
-        self.halved = set()
+        self.trials = {}  #: Those of the current step, by parameter.
         self.expected = set()  #: The warnings that must come, each by a few of its words.
         self.applied = 0
         self.skips = 0  #: in a row
@@ -66,20 +66,20 @@ class ReactingLoop(Loop):
         """These loops train all layers."""
 
     def train(self):
-        halve = Backup.halve
+        trial = Stalls.trial
 
-        def note_and_halve(backup, name):
-            self.halved.add(name)
-            halve(backup, name)
+        def note_trial(stalls, name):
+            self.trials[name] = trial(stalls, name)
+            return self.trials[name]
 
-        with logged_warnings() as said, mock.patch.object(Backup, "halve", note_and_halve):
+        with logged_warnings() as said, mock.patch.object(Stalls, "trial", note_trial):
             self.start()
             resumes_at = self.draw.randrange(4, STEPS + 8)
             for step in range(STEPS):
                 if step == resumes_at and self.applied > 1:
                     self.resume()
                 self.step(is_ordinary=step in (0, 1, resumes_at))
-            self.check_checkpoint_size()
+            self.check_checkpoint()
             self.check_residual()
             self.finish()
         for words in ("is now halved", "residuals are lost") if dist.get_rank() == 0 else ():
@@ -90,18 +90,14 @@ class ReactingLoop(Loop):
         """The job before a resume and the one after it each warn at most once."""
         return (1, 2) if words in self.expected else (0,)
 
-    def check_checkpoint_size(self):
-        self.check_checkpoint()
-        self.halved.clear()  # Saving halves only its own copy.
-
     def resume(self):
         has_state = self.maybe(0.6)
         self.clear(to_none=True)
         if has_state:
             writer = dcp.FileSystemWriter(self.folder, sync_files=False)
             dcp.save({"gradwire": self.state}, storage_writer=writer)
-            self.follow_halving()
         else:
+            self.check_checkpoint()  # This reports a halving in the last step.
             self.owed = 0.0
             self.uncertain = 0.0
             self.has_copy = False
@@ -142,6 +138,7 @@ class ReactingLoop(Loop):
 
     def apply(self, dense, delivered):
         self.optimizers[0].step()
+        self.follow_halving()
         self.owed = self.owed + dense - delivered
         self.applied += 1
         self.skips = 0
@@ -174,9 +171,6 @@ class ReactingLoop(Loop):
                 self.clear(self.maybe(0.5))
             loss.backward()
             dense += _flat(g for s in slopes.values() for g in (s.T @ self.inputs, s.sum(0)))
-        if self.halved:
-            self.expected.add("is now halved")
-        self.follow_halving()
         dist.all_reduce(dense)
         for parameter in self.parameters if self.scales else ():
             parameter.grad.div_(scale)
@@ -184,17 +178,19 @@ class ReactingLoop(Loop):
 
     def follow_halving(self):
         """Under HSDP the replicas of each shard decide for themselves, so this goes by element."""
-        if self.halved and not self.skips:
+        shares = {n: t.share for n, t in self.trials.items() if t is not None and t.drops_rest}
+        if shares:
+            self.expected.add("is now halved")
+        if shares and not self.skips:
             self.faults.append("a residual was halved although the loop had stepped")
         if self.skips:
             named = self.module.named_parameters()
-            halves = (torch.full_like(p, 0.5 if n in self.halved else 1.0) for n, p in named)
-            self.owed = self.owed * _flat(halves)
-        self.halved.clear()
+            self.owed = self.owed * _flat(torch.full_like(p, shares.get(n, 1.0)) for n, p in named)
 
     def check_residual(self):
         self.state.set_keep(1.0)
-        for _ in range(SPAN if self.spec.startswith("powersgd") else 1):
+        # The first of these steps may be a trial, which withholds part of the residual.
+        for _ in range(1 + (SPAN if self.spec.startswith("powersgd") else 1)):
             self.apply(*self.gradients(0.0))
         size = float(_flat(slope.T @ self.inputs for slope in self.slopes).norm())
         error = float(self.owed.norm()) - self.uncertain

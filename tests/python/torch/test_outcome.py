@@ -112,17 +112,29 @@ def test_a_loop_that_skips_large_norms_keeps_training(front_end):
     run(check_skipping, front_end)
 
 
+def check_remedies_for_skipping(rank, world, front_end):
+    for spec, limit in (("powersgd", 20.0), ("qsgd", 1.0)):
+        with logged_warnings() as said:
+            assert Job(front_end, spec).train(WINDOW + 1, limit=limit) == 0, spec
+        assert said == []
+
+
+@pytest.mark.slow
+def test_a_higher_limit_or_qsgd_ends_the_skipping():
+    run(check_remedies_for_skipping, "DDP")
+
+
 def check_stall_is_noticed(rank, world, front_end):
-    with logged_warnings() as said, mock.patch.object(Stalls, "note_discarded", return_value=[]):
+    with logged_warnings() as said, mock.patch.object(Stalls, "note_discarded"):
         job = Job(front_end, "powersgd")
         job.train(2 * WINDOW + 1, limit=1.0)
     assert job.outcome().skipped == 1
-    assert_said(said, "of the last 50 steps were skipped")
+    assert_said(said, "If the loop skips them for their size")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-def test_without_halving_the_check_notices_the_stall(front_end):
+def test_a_stall_that_no_trial_ends_is_reported(front_end):
     run(check_stall_is_noticed, front_end)
 
 

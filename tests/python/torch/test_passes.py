@@ -110,13 +110,6 @@ class Driver:
         total = self.residual(name) - self.parameters[name].detach()
         torch.testing.assert_close(total, passes * SLOPE, rtol=1e-5, atol=1e-5)
 
-    def share_left(self, action, name="a"):
-        """Return by what an action scales the residual."""
-        before = self.residual(name).norm()
-        action()
-        self.begin()
-        return float(self.residual(name).norm() / before)
-
 
 def test_an_applied_pass_counts_and_is_no_longer_pending():
     loop = Driver()
@@ -204,25 +197,72 @@ def test_a_failed_pass_is_not_pending():
 # --- stalls ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("skips", "left"), [(3, 1.0), (4, 0.5), (20, 0.5)])
-def test_the_fourth_skip_of_a_large_mean_halves_the_residual_until_means_are_usual(skips, left):
+def has_halved(loop):
+    return any("is now halved" in text for text in loop.warnings)
+
+
+def stalled_twice(**options):
+    """The next step is the trial that shows the loop to have a limit."""
+    loop = Driver(**options)
+    loop.skip(6)
+    loop.train(3)
+    loop.skip(2)
+    loop.begin()
+    return loop
+
+
+@pytest.mark.parametrize("size", [1.0, -1.0])
+@pytest.mark.parametrize("skips", [4, 5, 7, 10, 54, 80])
+def test_a_series_of_discards_that_no_trial_ends_leaves_no_trace(skips, size):
+    loop, expected = Driver(), Driver(steps=5)
+    loop.skip(skips, size)
+    loop.train(2)
+    assert torch.equal(loop.residual(), expected.residual())
+    assert not any("halved" in text or "skipped" in text for text in loop.warnings)
+
+
+@pytest.mark.parametrize(
+    ("skips", "size", "share"), [(5, 1, 1), (6, 1, 0.5), (7, 1, 1), (9, 1, 0.25), (6, -1, 1)]
+)
+def test_a_trial_follows_discards_of_large_means_and_the_first_loses_nothing(skips, size, share):
     loop = Driver()
-    assert loop.share_left(lambda: loop.skip(skips)) == left
-    assert any("is now halved" in text for text in loop.warnings) == (left < 1)
+    expected = share * loop.residual() + SLOPE
+    loop.skip(skips, size)
+    loop.backward()
+    mean = loop.parameters["a"].grad
+    assert mean.abs().max() == pytest.approx(expected.abs().max())
+    loop.step()
+    loop.assert_counts(4)
+    assert not has_halved(loop)
 
 
-def test_a_large_model_halves_too(monkeypatch):
-    monkeypatch.setattr(backup, "_SMALL", 0)
-    loop = Driver()
-    assert loop.share_left(lambda: loop.skip(1)) > 1, "It has no copy to return to."
-    assert loop.share_left(lambda: loop.skip(3)) == 0.5
+@pytest.mark.parametrize("small", [0, 2**22])
+@pytest.mark.parametrize("micro_batches", [1, 2])
+def test_a_trial_that_ends_a_series_of_another_length_halves(monkeypatch, small, micro_batches):
+    monkeypatch.setattr(backup, "_SMALL", small)
+    loop = stalled_twice()
+    expected = loop.residual() / 2 + micro_batches * SLOPE
+    for _ in range(micro_batches):
+        loop.backward()
+    torch.testing.assert_close(loop.residual() + loop.parameters["a"].grad, expected)
+    loop.step()
+    loop.begin()
+    assert has_halved(loop)
 
 
-def test_a_second_stall_is_ended_sooner():
-    loop = Driver()
-    loop.skip(4)
-    loop.train(4)
-    assert loop.share_left(lambda: loop.skip(2)) == 0.5
+@pytest.mark.parametrize("options", [{}, {"size": 100.0}, {"overflows": True}])
+def test_a_trial_that_the_loop_discards_halves_nothing(options):
+    loop = stalled_twice()
+    loop.skip(1, **options)
+    loop.assert_counts(6)
+    assert not has_halved(loop)
+
+
+def test_a_trial_that_fails_halves_nothing():
+    loop = stalled_twice()
+    loop.passes.begin_tensor("a", accumulates=False, may_overflow=False)
+    loop.passes.fail_pass()
+    loop.assert_counts(6)
 
 
 @pytest.mark.parametrize(
@@ -234,58 +274,68 @@ def test_bad_batches_on_any_rank_are_no_stall(options):
     loop.assert_counts(3)
 
 
-@pytest.mark.parametrize(("skips", "left"), [(53, 1.0), (54, 0.5)])
-def test_skips_of_small_means_are_a_stall_only_if_they_do_not_end(skips, left):
-    loop = Driver()
-    assert loop.share_left(lambda: loop.skip(skips, size=-1.0)) == left
-
-
 def test_a_loop_that_discards_many_passes_in_every_step_loses_nothing():
     loop = Driver(steps=0)
     for _ in range(5):
         loop.skip(60)
         loop.train(1)
     loop.assert_counts(5)
-    assert not any("is now halved" in text for text in loop.warnings)
+    assert not has_halved(loop)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1.0, 2.5])
-@pytest.mark.parametrize("skips", [4, 5, 10])
-def test_a_loop_that_begins_to_discard_in_every_step_soon_loses_nothing(size, skips):
+@pytest.mark.parametrize("skips", [4, 5, 6, 9, 10])
+@pytest.mark.parametrize("steps", [1, 3])
+def test_a_loop_that_begins_to_discard_regularly_loses_nothing(size, skips, steps):
     loop = Driver()
-    shares = []
-    for _ in range(12):
-        shares.append(loop.share_left(lambda: loop.skip(skips, size)))
-        loop.train(1)
-    assert shares[4:] == [1.0] * 8
+    for _ in range(8):
+        loop.skip(skips, size)
+        loop.train(steps)
+    loop.assert_counts(3 + 8 * steps)
 
 
 def test_a_parameter_that_other_groups_replicate_is_not_halved():
-    loop = Driver(replicated={"b"})
-    assert loop.share_left(lambda: loop.skip(4)) == 0.5
-    loop.assert_counts(3, "b")
+    loop = stalled_twice(replicated={"b"})
+    loop.train(1)
+    loop.assert_counts(7, "b")
+    assert has_halved(loop)
 
 
 def test_ranks_whose_histories_differ_start_them_again_before_they_halve():
-    loop = Driver()
-    loop.skip(3)
+    loop = stalled_twice()
     loop.skip(1, checksum=2**62)
-    loop.assert_counts(3)
+    loop.train(1)
+    loop.assert_counts(7)
 
 
-@pytest.mark.parametrize("skips", range(6))
-def test_a_checkpoint_at_any_point_of_a_stall_resumes_bit_for_bit(skips):
+def test_a_stall_that_release_0_9_has_saved_is_continued():
+    loop = Driver()
+    loop.begin()
+    loop.passes.load({"stalls": dict.fromkeys(NAMES, (1.0, 4.0, 0.0, 3.0, 3.0, 0.0))})
+    expected = loop.residual() / 2 + SLOPE
+    loop.skip(3)
+    loop.backward()
+    assert loop.parameters["a"].grad.abs().max() == pytest.approx(expected.abs().max())
+
+
+@pytest.mark.parametrize("saved_at", range(13))
+def test_a_checkpoint_at_any_point_of_a_stall_resumes_bit_for_bit(saved_at):
+    skips = [True] * 6 + [False, True, True] * 3
+
+    def follow(loop, part):
+        for is_skipped in part:
+            loop.skip(1) if is_skipped else loop.train(1)
+
     unsaved, saved, resumed = Driver(), Driver(), Driver(steps=0)
-    unsaved.skip(skips)
-    saved.skip(skips)
+    follow(unsaved, skips[:saved_at])
+    follow(saved, skips[:saved_at])
     with saved.passes.settled(saved.parameters, holds_shards=False) as passes:
         resumed.state.load(saved.state.save())
         resumed.passes.load(json.loads(json.dumps(passes)))
     for loop in (unsaved, saved, resumed):
-        loop.skip(5 - skips)
-        loop.train(4)
-        loop.skip(3)
+        follow(loop, skips[saved_at:])
+        assert has_halved(loop)
         assert torch.equal(loop.residual(), unsaved.residual())
 
 
@@ -304,14 +354,14 @@ def test_steps_are_counted_and_not_their_micro_batches(skips):
     assert len(loop.warnings) == (skips > 30)
 
 
-def test_without_residuals_only_a_long_time_without_a_step_counts_as_skipping():
+def test_any_number_of_micro_batches_is_no_skipped_step():
     loop = Driver("qsgd")
-    loop.skip(256)  # The loop may be summing these elsewhere.
+    for _ in range(512):
+        loop.backward()
+    loop.step()
     loop.train(WINDOW)
+    assert loop.passes.check.outcome.skipped == 0
     assert not loop.warnings
-    loop.skip(256 + 2 * WINDOW)
-    assert loop.passes.check.outcome.skipped == 1
-    assert len(loop.warnings) == 1
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """Checks that the gradients of a lossy method reach the weights, whatever the loop does.
 
 The rest of this folder handles the loops that are known. This check looks only at the result: how
-many steps were skipped, how much of the delivered gradient the loop removed, and how large the
+many steps overflowed, how much of the delivered gradient the loop removed, and how large the
 residual has grown. It reads only numbers that are already on the host. It never changes the
 method's state, so each rank judges its own part of the model without communication.
 """
@@ -18,8 +18,7 @@ from gradwire import _core
 from gradwire.torch._stats import LossyOutcome
 
 WINDOW = 50  #: The figures cover so many steps.
-#: A GAN discards half of its discriminator's passes, and a GradScaler skips its first steps.
-_MOST_SKIPPED = 0.6
+_MOST_OVERFLOWS = 0.6  # A GradScaler skips its first steps.
 _MOST_REMOVED = 0.75
 #: A residual may hold so many gradients, or ``_PER_DELAY`` for each step of the method's delay.
 _MOST_RESIDUAL = 1000
@@ -41,6 +40,7 @@ class OutcomeCheck:
         # These describe the current window.
         self._steps = 0
         self._skipped = 0
+        self._overflows = 0
         self._ratios: list[float] = []
 
     def note_optimizer(self, options: Mapping[str, object]) -> None:
@@ -56,31 +56,34 @@ class OutcomeCheck:
         self._ratios.append(ratio)
         self.best_ratio = max(self.best_ratio, min(ratio, 1.0))
 
-    def end_step(self, *, is_skipped: bool, sizes: Callable[[], Mapping[str, float]]) -> None:
+    def end_step(
+        self, *, is_skipped: bool, sizes: Callable[[], Mapping[str, float]], overflows: bool = False
+    ) -> None:
         """Call it between passes. sizes: returns the usual norm of each tensor's gradient."""
         self._steps += 1
         self._skipped += is_skipped
+        self._overflows += overflows
         if self._steps < WINDOW:
             return
-        skipped = self._check_skipped()
+        self._check_overflows()
+        skipped = self._skipped / self._steps
         removed = self._check_removed()
         residual = self._check_residual(sizes())
         self.outcome = LossyOutcome(skipped, removed, residual, tuple(self._warnings.values()))
         self._steps = 0
         self._skipped = 0
+        self._overflows = 0
         self._ratios = []
 
-    def _check_skipped(self) -> float:
-        share = self._skipped / self._steps
-        if share > _MOST_SKIPPED:
+    def _check_overflows(self) -> None:
+        """Other discards cause no warning here, because healthy loops make any number of them."""
+        if self._overflows / self._steps > _MOST_OVERFLOWS:
             self._warn_once(
-                "skipped",
-                f"{self._skipped} of the last {self._steps} steps were skipped, so the model may "
-                "have stopped training. If the loop skips large gradients, raise its limit: "
-                "compression changes their norm. If they overflow, compare with the spec "
-                "'lossless'. If another optimizer applies them, pass it to state.bind()",
+                "overflows",
+                f"{self._overflows} of the last {self._steps} steps were skipped because their "
+                "gradients were not finite, so the model may have stopped training. Compare with "
+                "the spec 'lossless'",
             )
-        return share
 
     def _check_removed(self) -> float:
         if not (self._ratios and self.best_ratio):

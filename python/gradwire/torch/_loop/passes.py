@@ -40,8 +40,8 @@ APPLIED             count                       return if the step not pending, 
 CARRIED, OVERFLOWED count                       stay               It accumulates.
 =================== =========================== ================== ===============================
 
-A parameter that does not accumulate has ended a step. The step was skipped if its passes are taken
-back or set aside. ``OutcomeCheck`` counts that, and ``Stalls`` decides whether to halve the state.
+A parameter that does not accumulate has ended a step, of which ``OutcomeCheck`` and ``Stalls`` are
+told. docs/reference/lossy.md lists every change to a residual with the evidence that it needs.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ from gradwire.torch._loop.clipping import Clipping
 from gradwire.torch._loop.outcome import OutcomeCheck
 from gradwire.torch._loop.samples import WeightSamples, exceeds, sample_of
 from gradwire.torch._loop.spikes import SPIKE, Spikes
-from gradwire.torch._loop.stalls import Stalls
+from gradwire.torch._loop.stalls import Stalls, Trial
 from gradwire.torch._lossy.backup import OF_MEANS, Backup
 from gradwire.torch._lossy.means import LossyMeans
 from gradwire.torch._lossy.readback import Norms, Readback
@@ -71,8 +71,6 @@ from gradwire.torch._lossy.readback import Norms, Readback
 Maximum = Callable[[list[int]], list[int]]
 Extremes = tuple[float, float]
 _PATIENCE = 10  # passes that are taken back before a warning
-#: After so many passes without an optimizer's step, each further one counts as a skipped step.
-_MOST_MICRO_BATCHES = 256
 
 
 class Use(IntEnum):
@@ -133,7 +131,6 @@ class Passes:
         self._norms: dict[str, float] = {}  # of each parameter's means, summed over its passes
         self._has_incoming_spike = False
         self._has_overflowed = False
-        self._passes_since_step = 0
         self._spikes = Spikes(means.state)
         self._weights: WeightSamples | None = None  # from the time of the last pass
         self._steps: list[Norms] = []
@@ -218,8 +215,6 @@ class Passes:
     def look_before_step(self, parameters: Mapping[str, Any], loss_scale: Any) -> None:
         """loss_scale: by which the optimizer itself will divide the gradients, if any."""
         self.hold(parameters)
-        if parameters:
-            self.note_update()
         may_yet_come = _compat.backward_pass_id() is not None
         given = {}
         for name, parameter in parameters.items():
@@ -239,10 +234,6 @@ class Passes:
         if added := [exceeds(given[name], self._records[name].sample) for name in cleared]:
             has_added = torch.stack([one.to(added[0].device) for one in added]).any()
         self._steps.append(Norms(given, loss_scale, has_added))
-
-    def note_update(self) -> None:
-        """Note that the weights are being trained, on this rank or on others."""
-        self._passes_since_step = 0
 
     def look_after_step(self) -> None:
         for name in self._names(lambda record: record.is_stepping):
@@ -273,8 +264,6 @@ class Passes:
         """
         self._read_steps()
         own = self._uses()
-        if Use.MOVED in own.values():
-            self.note_update()
         uses = {n: self._judged(n, use, maximum is not None) for n, use in own.items()}
         cleared = self._names(lambda record: record.is_cleared)
         is_open = cleared or any(use < Use.APPLIED for use in uses.values())
@@ -335,6 +324,9 @@ class Passes:
         record = self._records[name]
         self._undo(name, sets_aside=use is Use.CLEARED)
         record.is_void = True
+        self._count_discard(record)
+
+    def _count_discard(self, record: _Record) -> None:
         record.streak += 1
         if record.streak == _PATIENCE:
             self._means.advice.warn(
@@ -342,7 +334,7 @@ class Passes:
                 "error feedback takes their passes back. If they do train the model, pass the "
                 "optimizer to state.bind() and leave them in .grad. If they are never needed, save "
                 "their bytes with no_sync() or requires_grad_(False). If the loop skips them for "
-                "their size, raise its limit"
+                "their size, raise its limit, or replace it with dgc(clip=...)"
             )
 
     def discard(self, names: Iterable[str]) -> None:
@@ -350,35 +342,44 @@ class Passes:
         discarded = dict.fromkeys(names, Use.CLEARED)
         for name in discarded:
             self._undo(name)
+            if self._means.has_state and not self._records[name].is_void:
+                self._count_discard(self._records[name])
         self._end_step(discarded, ())
 
     def _end_step(self, discarded: Mapping[str, Use], accumulating: Container[str]) -> None:
         """Call it once the discarded passes have been taken back."""
         ended = [name for name in self._norms if name not in accumulating]
-        for name in self._stalled(self._stalls, ended, discarded):
-            if not self._backup.is_empty(name):
-                self._backup.halve(name)
-                self._records[name].streak = 0
-                self._means.advice.warn(stalls.WARNING)
-        is_overdue = self.has_optimizer and self._passes_since_step > _MOST_MICRO_BATCHES
-        if ended or is_overdue:
-            is_skipped = is_overdue or self._has_overflowed or all(n in discarded for n in ended)
-            self.check.end_step(is_skipped=is_skipped, sizes=self._spikes.usual_sizes)
+        self._judge_step(self._stalls, ended, discarded)
+        if ended:
+            self.check.end_step(
+                is_skipped=self._has_overflowed or all(name in discarded for name in ended),
+                overflows=self._has_overflowed,
+                sizes=self._spikes.usual_sizes,
+            )
         for name in ended:
             del self._norms[name]
 
-    def _stalled(self, judge: Stalls, ended: list[str], discarded: Mapping[str, Use]) -> list[str]:
-        """Tell ``judge`` how these parameters' step has ended, and return those to halve."""
+    def _judge_step(self, judge: Stalls, ended: list[str], discarded: Mapping[str, Use]) -> None:
+        """Tell ``judge`` how these parameters' step has ended."""
         if self._has_overflowed or not self._means.has_state:
-            return []
+            return
         applied = {name: self._norms[name] for name in ended if name not in discarded}
+        for name in filter(self._drops, applied):
+            self._records[name].streak = 0
+            self._means.advice.warn(stalls.WARNING)
         judge.note_applied(applied)
         if self._has_incoming_spike:  # Dense training would have skipped this batch too.
-            return []
+            return
         # A loop that cancels some gradients and applies the others is not skipping a step.
         skips = (Use.CLEARED,) if applied else (Use.CLEARED, Use.CANCELLED)
         skipped = {name: self._norms[name] for name in ended if discarded.get(name) in skips}
-        return [name for name in judge.note_discarded(skipped) if name not in self._replicated]
+        judge.note_discarded(skipped)
+
+    def _trial(self, name: str) -> Trial | None:
+        return None if name in self._replicated else self._stalls.trial(name)
+
+    def _drops(self, name: str) -> bool:
+        return (trial := self._trial(name)) is not None and trial.drops_rest
 
     def _undo(self, name: str, *, sets_aside: bool = False) -> None:
         self._backup.take_back(name, is_spike=self._had_spike(name), sets_aside=sets_aside)
@@ -410,7 +411,10 @@ class Passes:
         """Call it before the pass changes the tensor's state."""
         record = self._records[name]
         record.is_pending = True
-        self._backup.begin(name, accumulates, may_overflow, record.is_held)
+        trial = self._trial(name)
+        self._backup.begin(name, accumulates, may_overflow or trial is not None, record.is_held)
+        if trial is not None and not (accumulates and trial.drops_rest):
+            self._backup.withhold(name, trial.share)
 
     def watch(self, names: Iterable[str]) -> None:
         """Have the method measure these gradients as it adds them."""
@@ -437,6 +441,7 @@ class Passes:
             self._norms = {}
 
     def fail_pass(self) -> None:
+        self._backup.return_withheld()
         self._norms = {}
         for name in self.pending():
             self._records[name].is_pending = False
@@ -457,7 +462,7 @@ class Passes:
         norms: of the means, as the ranks have agreed on them.
         partial: parameters whose gradient and mean on this rank are not the same elements.
         """
-        self._passes_since_step += 1
+        self._backup.return_withheld({n for n in reduced if self._drops(n) and n not in unused})
         self._has_overflowed = overflows or any(accumulating.values())
         for name in reduced:
             if name not in unused:
@@ -507,10 +512,10 @@ class Passes:
                 ended = []  # The loop may have skipped this step, so its norm is not accepted.
         counted = [name for name, use in uses.items() if use.counts_cleared(self._has_added)]
         judge = Stalls.of(self._stalls.save())
-        halved = self._stalled(judge, ended, {name: uses[name] for name in discarded})
+        self._judge_step(judge, ended, {name: uses[name] for name in discarded})
         had_spike = {name: self._had_spike(name) for name in discarded}
-        with self._backup.settled(had_spike, counted, halved):
-            yield self.save() | {"sizes": self._spikes.save(had_spike), "stalls": judge.save()}
+        with self._backup.settled(had_spike, counted):
+            yield self.save() | {"sizes": self._spikes.save(had_spike), "trials": judge.save()}
 
     def save(self) -> dict[str, Any]:
         self._read_steps()
@@ -519,7 +524,7 @@ class Passes:
             "clipping": self._clipping.save(),
             "discards": self._backup.needed_until,
             "sizes": self._spikes.save(()),
-            "stalls": self._stalls.save(),
+            "trials": self._stalls.save(),
             "best_ratio": self.check.best_ratio,
         }
 
@@ -530,7 +535,9 @@ class Passes:
             self._clipping.load(saved["clipping"])
         self._backup.load(saved.get("discards", 0))
         self._spikes.load(saved.get("sizes", {}))
-        self._stalls = Stalls.of(saved.get("stalls", {}))
+        self._stalls = Stalls.of(saved.get("trials", {}))
+        if "stalls" in saved:
+            self._stalls = Stalls.of_release_0_9(saved["stalls"])
         self.check.best_ratio = float(saved.get("best_ratio", 0.0))
         if "sizes" not in saved:  # Releases up to 0.7 saved a spike before they cut it.
             self._uncut = LossyArray

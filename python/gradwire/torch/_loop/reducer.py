@@ -327,7 +327,6 @@ class LossyReducer:
 
     def _follow_active_ranks(self) -> None:
         """A rank that has run out of data sees no loop, but its replicated state must keep up."""
-        self._passes.note_update()
         now = self._pass
         overrides = self._momentum.overrides
         names = sorted(self.names.parameters())

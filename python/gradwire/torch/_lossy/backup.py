@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Container, Iterator, Mapping
 
 import numpy as np
 
@@ -52,6 +52,8 @@ class Backup:
         self._empty_at: defaultdict[str, int] = defaultdict(int)  # the last step without state
         #: What the passes that are set aside had added to the state.
         self._aside: dict[str, dict[_core.LossyArray, np.ndarray]] = defaultdict(dict)
+        #: The part of the state that the running pass does not see.
+        self._withheld: dict[str, dict[_core.LossyArray, np.ndarray]] = {}
 
     def begin_pass(self, accumulating: Collection[str]) -> None:
         self._current.intersection_update(accumulating)
@@ -60,14 +62,14 @@ class Backup:
             self._stored.clear()
             self._has_spare = False
 
-    def begin(self, name: str, accumulates: bool, may_overflow: bool, is_held: bool) -> None:
+    def begin(self, name: str, accumulates: bool, needs_copy: bool, is_held: bool) -> None:
         """Call it before a pass changes the state. is_held: the loop's discards can be seen."""
         step = self._state.step
         if not accumulates:
             self._began_at[name] = step
         if not self._means.has_state or name in self._current:
             return
-        if may_overflow or step < self.needed_until or (is_held and name in self._cheap):
+        if needs_copy or step < self.needed_until or (is_held and name in self._cheap):
             self._copies.copy_tensor(self._state, name)
             self._stored.add(name)
             self._current.add(name)
@@ -94,33 +96,39 @@ class Backup:
                 change += self._aside[name].get(kind, 0)
                 self._aside[name][kind] = change
 
-    def halve(self, name: str) -> None:
-        """Halve a tensor's residuals and momentum, after its passes have been taken back."""
-        if self._means.tensors.codes(name):
-            self._means.shrink(name, 0.5, _core.LossyArray)
+    def withhold(self, name: str, share: float) -> None:
+        """Leave only a share of a tensor's residuals and momentum for the pass that begins."""
+        if not self._means.tensors.codes(name):
+            return
+        rest = {kind: mapped.copy_of(self._state.array(name, kind)) for kind in _core.LossyArray}
+        for array in rest.values():
+            array *= 1 - share
+        self._withheld[name] = {kind: array for kind, array in rest.items() if array.size}
+        self._means.shrink(name, share, _core.LossyArray)
 
-    def is_empty(self, name: str) -> bool:
-        """Tell whether all passes so far have been taken back."""
-        return self._empty_at[name] == self._state.step
+    def return_withheld(self, dropped: Container[str] = ()) -> None:
+        """Call it when the method has ended the pass."""
+        while self._withheld:
+            name, rest = self._withheld.popitem()
+            if name not in dropped:
+                self._add(name, rest)
 
     def close(self, name: str, *, puts_back: bool) -> None:
         """Drop the passes that were set aside, or let them count after all."""
         if puts_back and name in self._aside:
-            self._put_back(name)
+            self._add(name, self._aside[name])
             self._empty_at[name] = -1
         self._aside.pop(name, None)
 
     @contextlib.contextmanager
-    def settled(
-        self, discarded: dict[str, bool], counted: list[str], halved: list[str]
-    ) -> Iterator[None]:
+    def settled(self, discarded: dict[str, bool], counted: list[str]) -> Iterator[None]:
         """Take passes back, and put others back, while saving. One rank may do that alone.
 
-        discarded: with ``is_spike`` for each. halved: those of them that have stalled.
+        discarded: with ``is_spike`` for each.
         """
         undone = [name for name, is_spike in discarded.items() if self._can_undo(name, is_spike)]
         counted = [name for name in counted if name in self._aside]
-        names = {*undone, *counted, *halved}
+        names = {*undone, *counted}
         now = _core.LossyState(self._state.spec, 0, 1) if names else self._state
         for name in names:
             now.copy_tensor(self._state, name)
@@ -131,9 +139,7 @@ class Backup:
             for name in undone:
                 self._undo(name, discarded[name])
             for name in counted:
-                self._put_back(name)
-            for name in halved:
-                self.halve(name)
+                self._add(name, self._aside[name])
             yield
         finally:
             self.needed_until = needed_until
@@ -148,8 +154,8 @@ class Backup:
         """Tell whether the state was empty before the pending passes."""
         return self._began_at.get(name) == self._empty_at[name]
 
-    def _put_back(self, name: str) -> None:
-        for kind, change in self._aside.get(name, {}).items():
+    def _add(self, name: str, changes: Mapping[_core.LossyArray, np.ndarray]) -> None:
+        for kind, change in changes.items():
             if (array := self._state.writable_array(name, kind)).size:
                 array += change
 
