@@ -288,7 +288,8 @@ def check_resuming(rank, world, front_end):
             if has_state:
                 job.state.load_state_dict(first.state.state_dict())
             job.train(2)
-        assert_said(said, "residuals are lost", times=not has_state and spec != "qsgd")
+        # dgc leaves zeros in SGD's momentum, which a fresh optimizer can have too.
+        assert_said(said, "residuals are lost", times=not has_state and spec not in ("qsgd", DGC))
         first.state.close()
         job.state.close()
 
@@ -301,9 +302,10 @@ def test_resuming_only_the_optimizer_is_reported(front_end):
 
 def check_fresh_optimizers(rank, world, front_end):
     adagrad = {"kind": torch.optim.Adagrad, "initial_accumulator_value": 0.1}
-    for options in ({}, SGD, adagrad):
+    optimizers = {}, SGD, SGD | {"weight_decay": 1e-4}, adagrad
+    for spec, options in itertools.product(("powersgd", DGC), optimizers):
         with logged_warnings() as said:
-            job = Job(front_end, "powersgd", **options)
+            job = Job(front_end, spec, **options)
             get_optimizer_state_dict(job.model, job.optimizer)
             assert job.optimizer.state
             job.train(4)

@@ -260,12 +260,11 @@ class LossyReducer:
         if held:
             self._passes.check.note_optimizer(optimizer.param_groups[0])
         if not self._has_history and self.means.has_state and self._passes.is_stepping:
-            self._warn_if_resumed(optimizer, held)
+            self._warn_if_resumed(optimizer)
 
-    def _warn_if_resumed(self, optimizer: Any, held: Mapping[str, Any]) -> None:
-        for name, parameter in held.items():
-            state = optimizer.state.get(parameter, {})
-            if resuming.has_history(state, is_taken_over=self._momentum.is_taken_over(name)):
+    def _warn_if_resumed(self, optimizer: Any) -> None:
+        for _, parameter, group in held_by(optimizer, self.names):
+            if resuming.has_history(optimizer.state.get(parameter, {}), group):
                 self.means.advice.warn(resuming.WARNING)
                 return
 

@@ -16,17 +16,18 @@ WARNING = (
 )
 
 
-def has_history(state: Mapping[str, Any], *, is_taken_over: bool) -> bool:
+def has_history(state: Mapping[str, Any], group: Mapping[str, Any]) -> bool:
     """Tell from a parameter's optimizer state whether it has been stepped; this may read a device.
 
     The mere presence of a state proves little. Adagrad creates it in its constructor, and
-    ``torch.distributed.checkpoint`` by one step with gradients of zero.
-
-    is_taken_over: the method applies SGD's momentum, which leaves zeros in the optimizer's buffer.
+    ``torch.distributed.checkpoint`` by one step with gradients of zero. SGD has no step counter,
+    and that step leaves the weight decay in its momentum.
     """
     tensors = [_compat.values_of(value) for value in state.values() if torch.is_tensor(value)]
     if any(map(_compat.is_capturing, tensors)):
         return False
     if "step" in state:
         return bool(state["step"] > 1)
-    return any(is_taken_over or tensor.any() for tensor in tensors)
+    if (momentum := state.get("momentum_buffer")) is None or group.get("weight_decay"):
+        return False
+    return bool(_compat.values_of(momentum).any())
