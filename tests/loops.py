@@ -50,7 +50,7 @@ THRESHOLDS = {
     ("_lossy.local_group", "_LEAST_SLICED"): [1],
     ("_lossy.mapped", "_LEAST_MAPPED_BYTES"): [1],
     ("_loop.outcome", "_SAMPLE"): [16],
-    ("_loop.samples", "_SAMPLE"): [2**9],
+    ("_loop.sums", "_SAMPLE"): [2**9],
     ("_loop.samples", "_WEIGHTS"): [2**8],
     ("_loop.samples", "_LEAST_WEIGHTS"): [16],
     ("_frontends.fsdp.lossy", "_LEAST_APART"): [1],

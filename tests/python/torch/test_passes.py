@@ -47,13 +47,13 @@ class Driver:
         self.passes.end_last_step(NAMES, accumulating, list)
         return accumulating
 
-    def backward(self, size=1.0, *, overflows=False, **others_findings):
+    def backward(self, size=1.0, *, slope=SLOPE, overflows=False, **others_findings):
         passes = self.passes
         accumulating = self.begin()
         passes.watch(NAMES)
         for name in NAMES:
             passes.begin_tensor(name, name in accumulating, may_overflow=overflows)
-        means = size * torch.stack([SLOPE, SLOPE])
+        means = size * torch.stack([slope, slope])
         data = means.view(-1).view(torch.uint8).numpy()
         run_in_lockstep([self.bucket.start(data, self.state.step)])
         norms = dict(zip(NAMES, self.bucket.mean_norms(), strict=True))
@@ -151,6 +151,62 @@ def test_a_cleared_pass_returns_if_the_step_includes_it():
     loop.step()
     loop.assert_counts(5)
     assert loop.passes.save()["sums"]
+
+
+EDITS = {
+    "weight decay": lambda p: p.grad.add_(p.detach(), alpha=1e-4),
+    "L1": lambda p: p.grad.add_(p.detach().sign(), alpha=1e-2),
+    "noise": lambda p: p.grad.add_(SLOPE.flip(0), alpha=0.5),
+    "rounding": lambda p: p.grad.mul_(1.7).div_(1.7),
+    "a factor": lambda p: p.grad.mul_(1.25),
+    "centering": lambda p: p.grad.sub_(p.grad.mean()),
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("size", [1.0, 200.0])
+@pytest.mark.parametrize("slope", [SLOPE, SLOPE.T])
+def test_a_cleared_pass_stays_out_whatever_else_the_loop_adds(edit, size, slope):
+    loop, expected = Driver(), Driver(steps=4)
+    loop.skip(1, size, slope=slope)
+    loop.backward()
+    for parameter in loop.parameters.values():
+        EDITS[edit](parameter)
+    loop.step()
+    loop.begin()
+    assert torch.equal(loop.residual(), expected.residual())
+
+
+def sums_elsewhere(loop, weight, edit):
+    """Take a step that adds a cleared mean with this weight, and tell whether that was seen."""
+    loop.backward(slope=SLOPE.T)
+    first = {name: parameter.grad for name, parameter in loop.parameters.items()}
+    loop.clear()
+    loop.backward()
+    for name, parameter in loop.parameters.items():
+        parameter.grad += weight * first[name]
+        edit(parameter)
+    loop.step()
+    loop.begin()
+    return loop.passes.save()["sums"]
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_a_sum_is_recognized_whatever_else_the_loop_adds(edit):
+    assert sums_elsewhere(Driver(), 1.0, EDITS[edit])
+
+
+@pytest.mark.parametrize("scale", [1.0, 2.0**-16])
+@pytest.mark.parametrize("weight", [0.04, 0.06])
+def test_a_cleared_mean_counts_from_a_twentieth_of_the_last_ones_weight(weight, scale):
+    assert sums_elsewhere(Driver(), weight, lambda p: p.grad.mul_(scale)) == (weight > 0.05)
+
+
+@pytest.mark.parametrize("weight", [0, 1])
+def test_noise_that_hides_the_means_leaves_the_earlier_finding(weight):
+    loop = Driver()
+    assert sums_elsewhere(loop, weight, lambda _: None) == weight
+    assert sums_elsewhere(loop, weight, lambda p: p.grad.add_(1e3 * SLOPE.flip(0))) == weight
 
 
 def test_a_pass_counts_if_the_weights_have_moved_without_a_step():

@@ -2,8 +2,8 @@
 
 A pass counts unless its optimizer is seen to step without it. If a loop clears a gradient while the
 weights stay unchanged, that step is still to come. The pass is then set aside, and it returns if
-the optimizer gets more than the later passes have left in ``.grad``. Such a loop sums its gradients
-elsewhere, so its passes are no longer set aside.
+the gradient that the optimizer gets includes its mean (see ``sums.py``). Such a loop sums its
+gradients elsewhere, so its passes are no longer set aside.
 
 Each parameter has one ``_Record``, which only ``Passes`` changes:
 
@@ -61,9 +61,10 @@ from gradwire.torch import _compat
 from gradwire.torch._loop import stalls
 from gradwire.torch._loop.clipping import Clipping
 from gradwire.torch._loop.outcome import OutcomeCheck
-from gradwire.torch._loop.samples import WeightSamples, exceeds, sample_of
+from gradwire.torch._loop.samples import WeightSamples
 from gradwire.torch._loop.spikes import SPIKE, Spikes
 from gradwire.torch._loop.stalls import Stalls, Trial
+from gradwire.torch._loop.sums import Inclusion, Sums
 from gradwire.torch._lossy.backup import OF_MEANS, Backup
 from gradwire.torch._lossy.means import LossyMeans
 from gradwire.torch._lossy.readback import Norms, Readback
@@ -96,7 +97,6 @@ class _Record:
     is_void: bool = False  #: Its pending passes have left nothing in the state.
     is_nonzero: bool = False  #: Its pending mean is large enough to tell from zeros.
     is_cleared: bool = False  #: The loop has cleared its gradient before the step.
-    sample: torch.Tensor | None = None  #: of the gradient after the last pass, while it is cleared
     streak: int = 0  #: passes that were taken back since one has counted
     # These last until the next pass begins.
     use: Use = Use.UNKNOWN
@@ -134,7 +134,8 @@ class Passes:
         self._spikes = Spikes(means.state)
         self._weights: WeightSamples | None = None  # from the time of the last pass
         self._steps: list[Norms] = []
-        self._has_added = False  # A step has had more than the last pass left in ``.grad``.
+        self._sums = Sums(len(means.names_with_state))
+        self._inclusion = Inclusion.UNKNOWN  # of cleared means in the steps since the last pass
         self._sums_elsewhere = False
         self._uncut: Iterable[LossyArray] = OF_MEANS  # the arrays that ``Spikes`` does not cut
         self.has_optimizer = False
@@ -172,6 +173,8 @@ class Passes:
         uses, carried = self._look(parameters)
         for name, use in uses.items():
             self._records[name].use = use
+            if use is Use.CLEARED and not self._records[name].is_void:
+                self._sums.note_cleared(name)
         return carried
 
     def _look(self, parameters: Mapping[str, Any]) -> tuple[dict[str, Use], dict[str, Extremes]]:
@@ -202,9 +205,8 @@ class Passes:
             self._weights = WeightSamples(parameters)
 
     def look_after_pass(self, parameters: Mapping[str, Any]) -> None:
-        for name in self._names(lambda record: record.is_cleared) & parameters.keys():
-            if (gradient := parameters[name].grad) is not None:
-                self._records[name].sample = sample_of(gradient).clone()
+        if self._means.has_state:
+            self._sums.note_pass({n: parameters[n] for n in self.pending() & parameters.keys()})
 
     def look_at_means(self, parameters: Mapping[str, Any], loss_scale: float | None) -> None:
         """Measure ``.grad`` where it is not the mean whose norm the method has reported."""
@@ -229,11 +231,8 @@ class Passes:
                 record.is_passed_over = True
         if not (given and self._means.has_state) or any(map(_compat.is_capturing, given.values())):
             return
-        cleared = [name for name in given if self._records[name].is_cleared]
-        has_added = None
-        if added := [exceeds(given[name], self._records[name].sample) for name in cleared]:
-            has_added = torch.stack([one.to(added[0].device) for one in added]).any()
-        self._steps.append(Norms(given, loss_scale, has_added))
+        self._sums.note_step({n: parameters[n] for n in given if self._records[n].is_cleared})
+        self._steps.append(Norms(given, loss_scale))
 
     def look_after_step(self) -> None:
         for name in self._names(lambda record: record.is_stepping):
@@ -243,10 +242,10 @@ class Passes:
     def _read_steps(self) -> None:
         steps = self._steps
         self._steps = []
+        self._inclusion = max(self._inclusion, self._sums.read_steps())
+        is_sum = self._inclusion is Inclusion.INCLUDED or self._sums_elsewhere
         for step in steps:
             norms = step.numbers()
-            self._has_added |= step.flag()
-            is_sum = self._has_added or self._sums_elsewhere
             for name, cut in self._clipping.note_step(norms, sums_elsewhere=is_sum).items():
                 self._cut(name, cut)
             for name, norm in norms.items():
@@ -267,12 +266,12 @@ class Passes:
         uses = {n: self._judged(n, use, maximum is not None) for n, use in own.items()}
         cleared = self._names(lambda record: record.is_cleared)
         is_open = cleared or any(use < Use.APPLIED for use in uses.values())
-        has_added = self._has_added or maximum is None
+        inclusion: int = Inclusion.INCLUDED if maximum is None else self._inclusion
         if maximum is not None and (holds_shards or is_open):
             names = sorted(parameters)
-            added, *joined = maximum([has_added, *(uses.get(n, Use.UNKNOWN) for n in names)])
+            inclusion, *joined = maximum([inclusion, *(uses.get(n, Use.UNKNOWN) for n in names)])
             uses = {name: Use(use) for name, use in zip(names, joined, strict=True) if use}
-            has_added = added > 0
+        has_added = self._includes_cleared(inclusion)
         if any(uses.get(name) is Use.APPLIED for name in cleared):
             self._sums_elsewhere = has_added
         discarded = {name: use for name, use in uses.items() if self._takes_back(name, use)}
@@ -285,8 +284,12 @@ class Passes:
             record.use = Use.UNKNOWN
             record.is_passed_over = False
             record.is_stepping = False
-        self._has_added = False
+        self._inclusion = Inclusion.UNKNOWN
         return accumulating
+
+    def _includes_cleared(self, inclusion: int) -> bool:
+        """Without evidence, the loop is taken to do what it has done before."""
+        return inclusion == Inclusion.INCLUDED if inclusion else self._sums_elsewhere
 
     def _uses(self) -> dict[str, Use]:
         return {name: record.use for name, record in self._records.copy().items() if record.use}
@@ -304,7 +307,6 @@ class Passes:
             self._take_back(name, use)
         if use >= Use.CARRIED:
             return True
-        record.sample = None
         if use is Use.CLEARED:
             record.is_cleared = True
             return not record.is_void
@@ -312,6 +314,7 @@ class Passes:
         if use is not Use.CANCELLED and (counts_cleared or not record.is_cleared):
             record.streak = 0
         self._backup.close(name, puts_back=counts_cleared)
+        self._sums.forget(name)
         record.is_cleared = False
         record.is_pending = False
         return False
@@ -510,7 +513,8 @@ class Passes:
             discarded = [name for name in discarded if name in gone]
             if has_only_zeros and not discarded:
                 ended = []  # The loop may have skipped this step, so its norm is not accepted.
-        counted = [name for name, use in uses.items() if use.counts_cleared(self._has_added)]
+        has_added = self._includes_cleared(self._inclusion)
+        counted = [name for name, use in uses.items() if use.counts_cleared(has_added)]
         judge = Stalls.of(self._stalls.save())
         self._judge_step(judge, ended, {name: uses[name] for name in discarded})
         had_spike = {name: self._had_spike(name) for name in discarded}
@@ -545,6 +549,7 @@ class Passes:
     def close(self) -> None:
         """Free the copies of the state."""
         self._backup = Backup(self._means)
+        self._sums.note_pass({})
         self._spikes.begin_pass(())
 
 

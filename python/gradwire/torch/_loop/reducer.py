@@ -137,7 +137,9 @@ class LossyReducer:
 
     def look_after_pass(self) -> None:
         """Call it on the loop's thread once the means are in ``.grad``."""
-        self._passes.look_after_pass(parameters := self.names.parameters())
+        parameters = self.names.parameters()
+        if self._is_watched:
+            self._passes.look_after_pass(parameters)
         if self._is_ddp:
             self._passes.look_at_weights(parameters)
         self._passes.look_at_means(parameters, self.scale.divisor)

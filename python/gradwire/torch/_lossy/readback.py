@@ -50,11 +50,9 @@ class Readback(Generic[Key]):
 
 
 class Norms:
-    """The norms of some gradients, and perhaps a flag, on their way to the host."""
+    """The norms of some gradients, on their way to the host."""
 
-    def __init__(
-        self, gradients: Mapping[str, torch.Tensor], divisor: Any, flag: torch.Tensor | None = None
-    ) -> None:
+    def __init__(self, gradients: Mapping[str, torch.Tensor], divisor: Any) -> None:
         """divisor: a number, a tensor or None."""
         values = {name: _compat.values_of(gradient) for name, gradient in gradients.items()}
         norms: dict[str, torch.Tensor] = {}
@@ -65,15 +63,11 @@ class Norms:
             norms.update(zip(group, _compat.norms(tensors, dtype), strict=True))
         self._norms = Readback({name: norms[name] for name in gradients})
         self._given_divisor = 1.0 if divisor is None or torch.is_tensor(divisor) else divisor
-        others = {"divisor": divisor, "flag": flag}
-        self._others = Readback({k: v for k, v in others.items() if torch.is_tensor(v)})
+        self._divisor = Readback({"divisor": divisor} if torch.is_tensor(divisor) else {})
 
     def numbers(self) -> dict[str, float]:
-        divisor = self._others.numbers().get("divisor", self._given_divisor) or math.nan
+        divisor = self._divisor.numbers().get("divisor", self._given_divisor) or math.nan
         return {name: norm / divisor for name, norm in self._norms.numbers().items()}
-
-    def flag(self) -> bool:
-        return bool(self._others.numbers().get("flag"))
 
 
 def by_kind(tensors: Mapping[Key, torch.Tensor]) -> list[dict[Key, torch.Tensor]]:
