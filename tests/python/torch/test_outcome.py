@@ -223,6 +223,66 @@ def test_clipping_the_values_of_every_sparse_mean_is_reported():
     run(check_clipping, "DDP", True)
 
 
+def classify(spec, limit=math.inf, skips=False):
+    """Return the final loss, the largest norm, and the warnings of the first 50 steps."""
+    torch.manual_seed(0)
+    teacher = torch.randn(WIDTH, 64)
+    layers = nn.Sequential(nn.Linear(WIDTH, 192), nn.GELU(), nn.Linear(192, 64))
+    model = DistributedDataParallel(layers)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    if spec:
+        attach(model, spec, optimizer=optimizer)
+    torch.manual_seed(1 + dist.get_rank())
+    losses, norms, early = [], [], []
+    for step, x in enumerate(torch.randn(150, 128, WIDTH)):
+        with logged_warnings() as said:
+            (loss := nn.functional.cross_entropy(model(x), (x @ teacher).argmax(1))).backward()
+        early += said if step < 50 else []
+        losses.append(loss.item())
+        norms.append(float(nn.utils.clip_grad_norm_(model.parameters(), limit)))
+        if norms[-1] < limit or not skips:
+            optimizer.step()
+        optimizer.zero_grad()
+    return sum(losses[-20:]) / 20, max(norms), early
+
+
+def check_local_clipping(rank, world):
+    limit = 2 * classify(None)[1]
+    free, _, _ = classify(DGC)
+    for skips in (False, True):
+        loss, _, said = classify(DGC, limit, skips)
+        assert_said(said, "clip=LIMIT")
+        assert loss > 1.5 * free
+    loss, _, said = classify(f"dgc(warmup=0,clip={limit},defaults=tuned)")
+    assert (loss, said) == (free, []), "No local gradient reaches the limit."
+
+
+@pytest.mark.slow
+def test_dgc_under_a_norm_limit_soon_names_local_clipping_which_restores_the_loss():
+    successes(run_ranks(check_local_clipping, 2))
+
+
+@pytest.mark.parametrize(
+    ("spec", "options", "ratios", "warns"),
+    [
+        (DGC, {}, [1] + [0.89] * 10, True),
+        ("dgc", {}, [1, 1, 1, 1, 0.5] * 10, True),
+        (DGC, {}, [1] + [0.89] * 9, False),
+        (DGC, {}, [1] + [0.91] * 50, False),
+        (DGC, {}, [1, 1, 1, 1, 1, 0.5] * 30, False),
+        (DGC, {}, [0.98] + [0.5] * 50, False),
+        (DGC, {"eps": 1e-8}, [1] + [0.5] * 50, False),
+        ("topk", {}, [1] + [0.5] * 50, False),
+    ],
+)
+def test_dgc_warns_once_a_fifth_of_the_steps_are_clipped(spec, options, ratios, warns):
+    check = OutcomeCheck(_core.LossyState(spec, 0, 1), (said := []).append)
+    check.note_optimizer(options)
+    for ratio in ratios:
+        check.note_ratio(ratio)
+    assert len(said) == warns
+
+
 def check_harmless_edits(rank, world, front_end):
     scaled, adam = Job(front_end, DGC, **SGD), Job(front_end, DGC)
     assert scaled.outcome() is None

@@ -9,7 +9,9 @@ method's state, so each rank judges its own part of the model without communicat
 from __future__ import annotations
 
 import math
+import re
 import statistics
+from collections import deque
 from collections.abc import Callable, Mapping
 
 import numpy as np
@@ -20,6 +22,10 @@ from gradwire.torch._stats import LossyOutcome
 WINDOW = 50  #: The figures cover so many steps.
 _MOST_OVERFLOWS = 0.6  # A GradScaler skips its first steps.
 _MOST_REMOVED = 0.75
+#: Under dgc, a warning comes once so many of the last ``WINDOW`` steps have been clipped.
+_MOST_CLIPPED = 10
+_CLIPPED = 0.9  # A clipped step keeps less than this share of its norm.
+_UNCHANGED = 0.99  # Rounding keeps more than this share.
 #: A residual may hold so many gradients, or ``_PER_DELAY`` for each step of the method's delay.
 _MOST_RESIDUAL = 1000
 _PER_DELAY = 20  # Momentum correction at 0.9 adds each gradient ten times.
@@ -34,6 +40,8 @@ class OutcomeCheck:
         #: The largest ratio so far, up to 1. A loop that scales all gradients by it loses nothing.
         self.best_ratio = 0.0
         self._minds_size = False
+        self._has_dgc = re.search(r"\bdgc\b", state.spec) is not None
+        self._clipped: deque[bool] = deque(maxlen=WINDOW)
         self._largest_gradient = 0.0
         self._largest_residual = 0.0
         self._warnings: dict[str, str] = {}
@@ -55,6 +63,8 @@ class OutcomeCheck:
         """Take the norm of what an optimizer was given, over that of the delivered gradient."""
         self._ratios.append(ratio)
         self.best_ratio = max(self.best_ratio, min(ratio, 1.0))
+        if self._has_dgc and self._minds_size:
+            self._check_clipped(ratio)
 
     def end_step(
         self, *, is_skipped: bool, sizes: Callable[[], Mapping[str, float]], overflows: bool = False
@@ -83,6 +93,19 @@ class OutcomeCheck:
                 f"{self._overflows} of the last {self._steps} steps were skipped because their "
                 "gradients were not finite, so the model may have stopped training. Compare with "
                 "the spec 'lossless'",
+            )
+
+    def _check_clipped(self, ratio: float) -> None:
+        """A limit leaves small gradients unchanged, unlike a division by a count of tokens."""
+        self._clipped.append(ratio < _CLIPPED and self.best_ratio > _UNCHANGED)
+        if sum(self._clipped) >= _MOST_CLIPPED:
+            self._warn_once(
+                "removed",
+                f"the loop has shortened {_MOST_CLIPPED} recent gradients, probably by clipping, "
+                "and what it cuts off is lost. dgc delivers the momentum and the sum of many "
+                "steps, so it exceeds limits that dense training never reaches. Remove the "
+                "clipping from the loop, and add clip=LIMIT to the spec, which clips the norm on "
+                "each rank before compression",
             )
 
     def _check_removed(self) -> float:
