@@ -60,7 +60,15 @@ CLIENTS = ["cli", "python/bindings", "examples"]
 #: Only the bindings need these headers, which are not installed.
 FOR_BINDINGS = {
     f"methods/{name}.h"
-    for name in ("experimental/lgc/access", "forks", "saved_size", "spikes", "warm_up", "warnings")
+    for name in (
+        "experimental/lgc/access",
+        "forks",
+        "saved_size",
+        "shared_state",
+        "spikes",
+        "warm_up",
+        "warnings",
+    )
 } | {"api/plugin_sizes.h", "base/huge_pages.h"}
 CXX = {".h", ".cc", ".c"}
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]*(["<])([^">]+)[">]', re.MULTILINE)

@@ -18,6 +18,7 @@
 #include "gradwire/updates.h"
 #include "methods/forks.h"
 #include "methods/saved_size.h"
+#include "methods/shared_state.h"
 #include "methods/spikes.h"
 #include "methods/warm_up.h"
 #include "methods/warnings.h"
@@ -149,6 +150,8 @@ void bind_lossy(nb::module_& module) {
       .def_prop_ro("step", &LossyState::step)
       .def("end_step", &LossyState::end_step, "applied"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("keep_from_children", &forks::keep_residuals_from_children)
+      .def("hash_shared_state", &lossy::hash_shared_state, "name"_a)
+      .def("reset_shared_state", &lossy::reset_shared_state, "name"_a)
       .def("forget_tensors", &LossyState::forget_tensors)
       .def(
           "can_slice",

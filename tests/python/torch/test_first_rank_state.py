@@ -152,15 +152,11 @@ def check_mixed(rank, world):
             with pytest.raises(ArgumentError, match=r"belongs to rank 1.*rank 0's on all ranks"):
                 state.load_state_dict(states[1])
         state.load_state_dict(states[rank % 3])
-        if layout is None:
-            assert_continues(model, state)
-    with pytest.raises(RuntimeError, match="some have loaded their own state"):
-        train(model, rank, range(1), plain=True)
-    dist.barrier()
+        assert_continues(model, state)
 
 
 @pytest.mark.slow
-def test_other_states_and_a_mixture_that_would_let_replicas_drift_are_refused():
+def test_other_states_are_refused_and_a_mixture_leaves_the_replicas_identical():
     successes(run_ranks(check_mixed, 4))
 
 

@@ -546,6 +546,15 @@ class Passes:
         if "sizes" not in saved:  # Releases up to 0.7 saved a spike before they cut it.
             self._uncut = LossyArray
 
+    def align(self, maximum: Maximum) -> None:
+        """Make ranks that have loaded different records decide alike. This is a collective."""
+        checksum = self._stalls.checksum()
+        own = [self._backup.needed_until, self._sums_elsewhere, checksum, -checksum]
+        self._backup.needed_until, sums_elsewhere, high, negated_low = maximum(own)
+        self._sums_elsewhere = bool(sums_elsewhere)
+        if high != -negated_low:
+            self._stalls = Stalls()
+
     def close(self) -> None:
         """Free the copies of the state."""
         self._backup = Backup(self._means)

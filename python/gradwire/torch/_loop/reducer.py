@@ -35,7 +35,7 @@ from gradwire.torch._loop.gradients import GradientWatch
 from gradwire.torch._loop.momentum import Momentum, held_by, momentum_of
 from gradwire.torch._loop.passes import Extremes, Findings, Passes
 from gradwire.torch._loop.scaling import LossScale, Scaler
-from gradwire.torch._lossy import saving
+from gradwire.torch._lossy import saving, shared_state
 from gradwire.torch._lossy.bucketing import Bucketing, PendingMean, Start
 from gradwire.torch._lossy.facts import fingerprint
 from gradwire.torch._lossy.means import LossyMeans
@@ -89,6 +89,8 @@ class LossyReducer:
         self._is_watched = False  # The front end shows what the loop does between passes.
         self._has_saved_momentum = False  # of the tensors that are sent losslessly
         self._has_history = False  # The method has loaded a state, or has seen a step.
+        #: All ranks have made this object together, and its first pass is yet to come.
+        self.is_starting = False
         self.has_overflowed = False  #: in the last pass
         self.holds_shards = False  #: Each rank's gradients are another part of the means.
 
@@ -309,6 +311,9 @@ class LossyReducer:
     def begin_pass(self) -> None:
         self.scale.begin_pass()
         self._bucketing.begin_pass(self._maximum)
+        if self.is_starting and self.means.has_state:
+            self._align_loaded_states()
+        self.is_starting = False
         watch = self._watch
         parameters = self.names.parameters()
         has_joined = _compat.may_have_joined_ranks(self._model and self._model())
@@ -325,6 +330,12 @@ class LossyReducer:
             self._pass.agreement = repr((is_scaled, sorted(accumulating), sorted(seen.items())))
         self._passes.end_last_step(parameters, self._pass.accumulating, self._maximum)
         self.means.begin_step(self.scale.growth)
+
+    def _align_loaded_states(self) -> None:
+        self._passes.align(self._maximum)
+        # A repair would not reach the copies of a parameter in other groups.
+        if not self.unclipped and self.means.shared.repair(self._maximum):
+            self.means.advice.warn(shared_state.REPAIRED)
 
     def _follow_active_ranks(self) -> None:
         """A rank that has run out of data sees no loop, but its replicated state must keep up."""
@@ -473,7 +484,7 @@ class LossyReducer:
                 "pass accumulates onto; call zero_grad() and step() on all ranks alike, and "
                 "accumulate rank-local gradients under no_sync()"
             )
-        return self.means.take_numbers(list(numbers))
+        return self.means.take_numbers(list(numbers), self._maximum)
 
     @property
     def advice(self) -> str:

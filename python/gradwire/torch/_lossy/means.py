@@ -20,7 +20,7 @@ from gradwire.torch._lossy.advice import Advice
 from gradwire.torch._lossy.buckets import LossyBuckets
 from gradwire.torch._lossy.facts import Facts, fingerprint
 from gradwire.torch._lossy.local_group import LocalGroup
-from gradwire.torch._lossy.shared_state import SharedState
+from gradwire.torch._lossy.shared_state import Maximum, SharedState
 from gradwire.torch._lossy.tensors import Shapes, Tensors, name_suffixes
 
 
@@ -64,8 +64,7 @@ class LossyMeans:
         self.extension = extension_for(self.state, peers)
         self.tensors = Tensors(self.state, options, peers, names, shapes, scatters)
         self.buckets = LossyBuckets(self.state, self.tensors, peers, bytes_per_s)
-        group = self.tensors.local_group
-        self.shared = SharedState(nodes.position, group.count) if group else SharedState(0, 1)
+        self.shared = SharedState(self.state, self.tensors, nodes)
         self.given = options.given
         self.has_state = any(describe_spec(spec.text).state != "none" for spec in options.given)
         self.names_with_state = self.tensors.parameter_names if self.has_state else []
@@ -120,15 +119,15 @@ class LossyMeans:
         numbers = fingerprint(facts.describe(self.state.step))
         if group := self._delay_group():
             numbers += group.delay_numbers(self.state.delays(facts.keep))
-        return self.shared.numbers() + numbers
+        return [self.shared.is_unchecked, *numbers]
 
-    def take_numbers(self, joined: list[int]) -> ArgumentError | None:
+    def take_numbers(self, joined: list[int], maximum: Maximum) -> ArgumentError | None:
         """Returns an error where ranks had other facts; alike on all of them."""
-        shared, joined = joined[: self.shared.number_count], joined[self.shared.number_count :]
+        has_loaded, *joined = joined
         if group := self._delay_group():
             self._led_delays = group.delays(joined[2:])
         if joined[0] == -joined[1]:
-            return self.shared.error(shared)
+            return self.shared.check(maximum) if has_loaded else None
         return ArgumentError(
             "ranks differ in keep, in learning_rate_ratio or in the steps that their states have "
             f"seen; this one has {self.buckets.facts.describe(self.state.step)}"

@@ -90,9 +90,6 @@ def load_lossy(lossy: LossyReducer, state: dict[str, Any]) -> dict[str, Any]:
     _check_owner(state, lossy.means)
     parts = {name: unpadded(state[name]) for name in ["lossy", "training"] if name in state}
     lossy.load(parts, state.get("loop", "{}"))
-    tensors = lossy.means.tensors
-    if is_stand_in(state) and not any(map(tensors.codes_like, state[_STANDS_IN])):
-        lossy.means.shared.is_lost = any(map(tensors.codes, tensors.shapes()))
     stats: dict[str, Any] = state["stats"]
     return stats
 

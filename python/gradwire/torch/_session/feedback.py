@@ -49,6 +49,7 @@ class Feedback:
         if (lossy := new(options)) is None:
             return None
         context.lossy = lossy
+        lossy.is_starting = True
         context.tuner = Tuner(options, context.rank, context.world, lossy.means.state)
         is_stated = options.is_hierarchical or not options.has_free_order
         self._new_trial = None if is_stated or shapes or lossy.means.state.spans_model else new

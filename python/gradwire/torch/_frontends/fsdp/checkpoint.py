@@ -113,14 +113,13 @@ def _load_first_ranks_state(hops: _Hops, entries: list[Entry]) -> bool:
         saved, shards = entry["placement"], _placement_of(hop, lossy)["shards"]
         common = [name for name in shards if shards[name] == saved["shards"][name]]
         state, owner = dict(entry), saved["ranks"].index(0)
-        if has_other_shards := len(common) < len(shards):
+        if len(common) < len(shards):
             data = unpadded(entry["lossy"])
             data = saving.select_tensors(data, entry["spec"], saved["replica"], common)
             state["lossy"] = torch.from_numpy(data)
         # Tensor parallelism replicates some parameters within a replica, with their residuals.
         is_same_replica = lossy.means.rank == owner
         hop.session.load_state_dict(state if is_same_replica else stand_in_state({owner: state}))
-        lossy.means.shared.is_lost |= has_other_shards
     warn_of_lost_residuals()
     return True
 

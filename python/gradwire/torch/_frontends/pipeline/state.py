@@ -167,7 +167,6 @@ class PipelineState:
         elif not has_same_stages:
             theirs = first["replicas"] or {}
             restart(replicas.lossy, [theirs] if "lossy" in theirs else [])
-            replicas.lossy.means.shared.is_lost = True
             warn_of_lost_residuals()
         elif 0 in dist.get_process_group_ranks(replicas.session.group.parent):
             replicas.session.load_state_dict(first["replicas"])  # The session warns.
