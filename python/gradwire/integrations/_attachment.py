@@ -158,13 +158,12 @@ class Attachment:
             self.restore(spec, files.world, files.read)
             return
         found = {owner: files.read(owner) for owner in range(files.world) if files.has(owner)}
-        is_sharded = isinstance(self.state, ShardedState)
-        # At another world size, sharded ranks would need to agree on which files there are.
-        if list(found) == [0] and (not is_sharded or files.world == dist.get_world_size()):
+        # At another world size, rank 0 may merely be unable to see the files of the other nodes.
+        if list(found) == [0] and files.world == dist.get_world_size():
             self.state.load_state_dict(found[0])
             self._reported = self.state.stats()
             return
-        if is_sharded:
+        if isinstance(self.state, ShardedState):
             raise FileError(f"the file of rank {missing[0]} is missing, or from another checkpoint")
         _logger.warning(
             "the checkpoint lacks the state of rank %d, so the residuals of rank %d start at zero; "

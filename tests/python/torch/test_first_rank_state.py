@@ -30,7 +30,9 @@ def warning_if(is_expected):
     case = unittest.TestCase()
     with (case.assertLogs if is_expected else case.assertNoLogs)("gradwire", "WARNING") as logs:
         yield
-    assert not is_expected or ["that rank 0 saved" in line for line in logs.output] == [True]
+    if is_expected:
+        (line,) = logs.output
+        assert "that rank 0 saved" in line or "have not loaded their own states" in line
 
 
 def start(layout, spec):
@@ -58,13 +60,13 @@ def saved_states(layout, spec):
 
 
 def check_layouts(rank, world, saved_on, loaded_on):
-    for spec in ("dgc(keep=0.1,defaults=plain)", "onebit", LOW_RANK):
+    for spec in ("dgc(keep=0.1,momentum=0.9,defaults=plain)", "onebit", LOW_RANK):
         first = saved_states(saved_on, spec)[0]
         for layout in [saved_on, *loaded_on]:
             model, state = start(layout, spec)
             with warning_if(rank > 0 or layout != saved_on):
                 state.load_state_dict(first)
-            assert_continues(model, state)
+                assert_continues(model, state)
             state.close()
 
 

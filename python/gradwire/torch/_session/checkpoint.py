@@ -32,7 +32,7 @@ _logger = logging.getLogger("gradwire.torch")
 #: The keys of ``LossyReducer.save_loop`` that hold only for one layout of the ranks.
 _OF_THE_LAYOUT = ("buckets", "coders", "slices", "node_size", "nodes", "position", "sizes")
 _NEW_LOOP: dict[str, Any] = {"unit": 1.0, "saved_momentum": False}
-_STANDS_IN = "stands_in"  # a key that is never saved: the states of other ranks
+_STANDS_IN = "stands_in"  # This key holds the states of other ranks.
 
 
 def save_lossy(
@@ -54,14 +54,23 @@ def save_lossy(
     return {"lossy": for_dcp(own["lossy"], is_repeated=True), "loop": own["loop"], "ranks": slots}
 
 
+def lossy_entries(state: dict[str, Any]) -> dict[str, Any]:
+    """Return the part of a loaded state that takes the place of ``save_lossy``'s result."""
+    keys = "lossy", "loop", "training", _STANDS_IN
+    return {key: state[key] for key in keys if key in state} | {"ranks": dict(state["ranks"])}
+
+
+def is_from_dcp(state: dict[str, Any]) -> bool:
+    """DCP reads only the slots, and does so on all ranks at once."""
+    is_read = "lossy" in state and (state["lossy"] is None or len(state["lossy"]) > 0)
+    return not is_read and state.get("ranks", {}).get("world") is not None
+
+
 def from_slots(
     state: dict[str, Any], world: int, broadcast: Callable[[list[torch.Tensor]], None]
 ) -> dict[str, Any]:
     """Add what DCP has left unread. A rank that the saved job did not have gets rank 0's."""
-    slots = state.get("ranks", {})
-    is_read = "lossy" in state and (state["lossy"] is None or len(state["lossy"]) > 0)
-    if is_read or slots.get("world") is None:
-        return state
+    slots = state["ranks"]
     state = {key: value for key, value in state.items() if key != "lossy"}
     entry = next(iter(filled_slots(slots).values()), {})
     if int(slots["world"]) < world:

@@ -20,13 +20,16 @@ from gradwire.torch._session.checkpoint import (
     is_of_method,
     is_stand_in,
     load_lossy,
+    lossy_entries,
     node_size,
     report_change,
     restart,
+    save_lossy,
     stand_in_state,
 )
 from gradwire.torch._session.context import Context
-from gradwire.torch._session.other_nodes import load_resharded, needs_resharding
+from gradwire.torch._session.other_nodes import has_inherited_slots, locate, needs_resharding
+from gradwire.torch._session.resharding import move_residuals, reshard
 from gradwire.torch._session.supervisor import Supervisor
 from gradwire.torch._session.tuner import Tuner
 
@@ -39,6 +42,8 @@ class Feedback:
         self._warnings: set[str] = set()
         #: It is set if the user has left open whether the state is kept by rank or by node.
         self._new_trial: Callable[[Options], LossyReducer | None] | None = None
+        #: A loaded state whose residuals move to other ranks before the next exchange.
+        self._unmoved: dict[str, Any] | None = None
 
     def track(
         self, names: Names, shapes: Shapes | None, scatters: bool, *, prefers_nodes: bool
@@ -75,8 +80,40 @@ class Feedback:
     def use(self, lossy: LossyReducer | None) -> None:
         self._context.lossy = lossy
 
-    def load(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Restore a session's checkpoint, and return the statistics that belong to this rank."""
+    def save(self, stats: dict[str, Any], *, has_slots: bool) -> dict[str, Any]:
+        """Residuals that have not moved yet are saved as they were loaded."""
+        if self._unmoved is not None:
+            return lossy_entries(self._unmoved)
+        return save_lossy(self._context.lossy, stats, has_slots=has_slots)
+
+    def load(self, state: dict[str, Any], *, is_collective: bool) -> dict[str, Any]:
+        """Restore a session's checkpoint, and return the statistics that belong to this rank.
+
+        is_collective: all ranks are loading now. Otherwise this does not communicate.
+        """
+        earlier, self._unmoved = self._unmoved, None
+        try:
+            return self._load(state, is_collective)
+        except ArgumentError:
+            self._unmoved = earlier
+            raise
+
+    def finish_loading(self) -> None:
+        """Call it on all ranks before an exchange, where they may use the user's group."""
+        context, state, self._unmoved = self._context, self._unmoved, None
+        if state is None:
+            return
+        assert context.lossy is not None
+        assert self._supervisor is not None
+        holders, saved = locate(context.lossy, state, self._supervisor.peers.nodes)
+        is_own = has_inherited_slots(state, context.rank, context.world) and not is_stand_in(state)
+        if not move_residuals(holders, saved if is_own else {}, context.group.parent) and is_own:
+            _logger.warning(
+                "the nodes have changed and some ranks have not loaded their own states, so all "
+                "residuals start at zero. To keep them, save and load the state on all ranks"
+            )
+
+    def _load(self, state: dict[str, Any], is_collective: bool) -> dict[str, Any]:
         context, stats = self._context, dict(state["stats"])
         if (lossy := context.lossy) is None or not is_of_method(state, lossy.means):
             if lossy is not None:
@@ -94,9 +131,18 @@ class Feedback:
         is_alone = not is_stand_in(state) and first_rank.is_of_first_rank_alone(
             state, rank, context.world
         )
-        # Ranks that have the state of rank 0 join the collective whenever that rank begins it.
-        if needs_resharding(state, 0 if is_alone else rank, nodes, by_node):
-            load_resharded(lossy, state, nodes, context.group.parent)
+        # Ranks that lack their own states join the collective whenever others may begin it.
+        may_move = is_stand_in(state) or has_inherited_slots(
+            state, 0 if is_alone else rank, context.world
+        )
+        moves = may_move and needs_resharding(state, nodes, by_node, is_collective=is_collective)
+        if moves and is_collective:
+            reshard(*locate(lossy, state, nodes), context.group.parent)
+        elif moves:
+            restart(lossy, [state])
+            self._unmoved = lossy_entries(state)
+            if is_alone:
+                first_rank.warn_of_lost_residuals()
         elif is_alone and not first_rank.has_same_replicas(state, nodes, by_node):
             restart(lossy, [state])
             first_rank.warn_of_lost_residuals()

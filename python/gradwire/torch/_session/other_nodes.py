@@ -5,26 +5,31 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import torch.distributed as dist
-
 from gradwire import _core
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy.local_group import coded_rows
 from gradwire.torch._session import state_dict
 from gradwire.torch._session.checkpoint import loop_of, node_size
-from gradwire.torch._session.resharding import Holder, Shards, reshard
+from gradwire.torch._session.resharding import Holder, Shards
 from gradwire.torch._session.slots import filled_slots
 
 
-def needs_resharding(state: dict[str, Any], rank: int, nodes: Nodes, by_node: bool | None) -> bool:
+def has_inherited_slots(state: dict[str, Any], rank: int, world: int) -> bool:
+    """Tell whether a state holds exactly the saved states that this rank inherits."""
+    return set(state.get("ranks", {})) == {*state_dict.slot_names(rank, world), "world"}
+
+
+def needs_resharding(
+    state: dict[str, Any], nodes: Nodes, by_node: bool | None, *, is_collective: bool
+) -> bool:
     """Tell, alike on all ranks, whether residuals must move to ranks that have not received them.
 
     by_node: how this run keeps its state, or None if it can follow the checkpoint.
+    is_collective: the state comes from torch.distributed.checkpoint.
     """
     slots, own = state.get("ranks", {}), list(nodes.numbers)
-    expected = {*state_dict.slot_names(rank, len(own)), "world"}
-    if set(slots) != expected or (world := int(slots["world"])) > state_dict.SLOTS:
+    if "world" not in slots or (world := int(slots["world"])) > state_dict.SLOTS:
         return False
     if (size := node_size(state)) is None:  # Release 0.2 did not say that it saved by node.
         return bool(by_node) and nodes.count < len(own) and "method" in loop_of(state)
@@ -33,15 +38,15 @@ def needs_resharding(state: dict[str, Any], rank: int, nodes: Nodes, by_node: bo
     saved = _saved_nodes(state, world, own)
     if world == len(own) or not size:
         return saved != own
-    if world < len(own) and "coders" in loop_of(state):
+    if is_collective and world < len(own) and "coders" in loop_of(state):
         return True  # A new rank has received the state of rank 0, which codes other parameters.
     return saved != _in_turn(world, size) or own != _in_turn(len(own), size) or len(own) % size > 0
 
 
-def load_resharded(
-    lossy: LossyReducer, state: dict[str, Any], nodes: Nodes, group: dist.ProcessGroup
-) -> None:
-    """This is a collective."""
+def locate(
+    lossy: LossyReducer, state: dict[str, Any], nodes: Nodes
+) -> tuple[list[Holder], dict[int, dict[str, Any]]]:
+    """Describe this rank's parameters and the states in its slots, for ``resharding.py``."""
     world, loop, shapes = int(state["ranks"]["world"]), loop_of(state), lossy.means.tensors.shapes()
     saved_nodes = _saved_nodes(state, world, nodes.numbers)
     shards: Shards = {
@@ -57,7 +62,7 @@ def load_resharded(
         located = entry | {"spec": lossy.means.state.spec, "placement": placement}
         located["rows"] = {name: (own.start, len(own)) for name, own in rows.items() if own}
         saved[rank] = {"world": world, "hops": [located]}
-    reshard([Holder(lossy, shards)], saved, group)
+    return [Holder(lossy, shards)], saved
 
 
 def _saved_nodes(state: dict[str, Any], world: int, own: Sequence[int]) -> list[int]:

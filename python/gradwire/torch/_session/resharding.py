@@ -55,6 +55,9 @@ class _Shard(NamedTuple):
         return view
 
 
+_Arrays = dict[tuple[str, LossyArray, _Shard], np.ndarray]
+
+
 @dataclass
 class _Inventory:
     """What a rank has received of the checkpoint, and what it needs."""
@@ -73,7 +76,7 @@ def reshard(
 
     Returns False, and changes nothing, if there are none or they are of another spec.
     """
-    arrays: dict[tuple[str, LossyArray, _Shard], np.ndarray] = {}
+    arrays: _Arrays = {}
     rank, first = dist.get_rank(group), holders[0].lossy.means
     inventories = _on_all_ranks(lambda: _take_stock(holders, saved, arrays, rank), group)
     outlines = [outline for one in inventories for outline in one.outlines]
@@ -85,8 +88,36 @@ def reshard(
     _on_all_ranks(lambda: _restart(holders, outlines), group)
     if is_of_first_rank:
         warn_of_lost_residuals()
-        return True
+    else:
+        _move(holders, inventories, arrays, group)
+    return True
 
+
+def move_residuals(
+    holders: Sequence[Holder], saved: dict[int, dict[str, Any]], group: dist.ProcessGroup
+) -> bool:
+    """Do the part of ``reshard`` that remains once each rank has called ``restart`` by itself.
+
+    Returns False, and changes nothing, unless every saved state has reached one rank.
+    """
+    arrays: _Arrays = {}
+    rank = dist.get_rank(group)
+    inventories = _on_all_ranks(lambda: _take_stock(holders, saved, arrays, rank), group)
+    try:
+        _check_ranks(inventories)
+    except ArgumentError:
+        return False
+    _check_shapes(inventories)
+    _move(holders, inventories, arrays, group)
+    return True
+
+
+def _move(
+    holders: Sequence[Holder],
+    inventories: Sequence[_Inventory],
+    arrays: _Arrays,
+    group: dist.ProcessGroup | None,
+) -> None:
     # Tensor parallelism may replicate a shard. One of the copies is enough.
     sources: dict[tuple[str, LossyArray], dict[tuple[int, _Box], _Shard]] = defaultdict(dict)
     for inventory in inventories:
@@ -106,17 +137,16 @@ def reshard(
         elif not any(targets):
             dropped.add(name)
     if dropped:
-        first.advice.warn(
+        holders[0].lossy.means.advice.warn(
             f"the saved residuals of {', '.join(sorted(dropped))} are dropped, because on this "
             "mesh their shards are sent losslessly or not at all"
         )
-    return True
 
 
 def _take_stock(
     holders: Sequence[Holder],
     saved: dict[int, dict[str, Any]],
-    arrays: dict[tuple[str, LossyArray, _Shard], np.ndarray],
+    arrays: _Arrays,
     rank: int,
 ) -> _Inventory:
     """Also fills ``arrays`` with views of the sources."""

@@ -22,7 +22,7 @@ from gradwire.torch._layout import Layout, is_exchanged
 from gradwire.torch._loop.reducer import LossyReducer, mark_overflow
 from gradwire.torch._lossy.tensors import CODED, Shapes
 from gradwire.torch._session.agreements import Agreements
-from gradwire.torch._session.checkpoint import from_slots, save_lossy
+from gradwire.torch._session.checkpoint import from_slots, is_from_dcp
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.feedback import Feedback
 from gradwire.torch._session.routes.blockwise import BlockwiseRoute
@@ -208,6 +208,7 @@ class Session:
         transfer = Transfer(self._context.place(layout), layout, done)
         with self._supervisor.opening(transfer) as is_open:
             if is_open:
+                self.feedback.finish_loading()
                 route = next(each for each in self._routes if each.takes(layout, operands))
                 route.start(transfer, operands)
         return transfer
@@ -419,7 +420,7 @@ class Session:
         """Return statistics, the choice of "auto" and this rank's error feedback, all locally."""
         stats = saved_stats(self.counters)
         head = {"version": 1, "spec": self.options.spec.text, "order": self.options.order}
-        lossy = save_lossy(self._context.lossy, stats, has_slots=has_slots)
+        lossy = self.feedback.save(stats, has_slots=has_slots)
         return head | self.save_choice() | {"stats": stats} | lossy
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -430,9 +431,9 @@ class Session:
             Counters().load_state_dict(state["stats"])
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise ArgumentError(f"state: 'stats' is not what state_dict gave: {error}") from None
-        if self._context.lossy is not None:
+        if is_collective := self._context.lossy is not None and is_from_dcp(state):
             state = from_slots(state, self.world, partial(self.broadcast, "loading the state"))
-        self.counters.load_state_dict(self.feedback.load(state))
+        self.counters.load_state_dict(self.feedback.load(state, is_collective=is_collective))
         self.resume_choice(state)
 
 
