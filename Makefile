@@ -85,6 +85,11 @@ test-cuda-all: build  ## the newest with eight GPUs per node, a pretrained model
 test-networks: build  ## jobs on faulty networks, with and without gradwire (needs root); NETWORKS_ARGS=--help
 	PYTHONPATH=tests $(PYTHON) -m networks $(NETWORKS_ARGS)
 
+.PHONY: test-last-release
+test-last-release: build  ## random loops and resumes, compared with the last release; LAST_RELEASE_ARGS=--help
+	@scripts/setup.sh integrations
+	WERROR=$(WERROR) PYTHONPATH=tests $(PYTHON) -m last_release $(LAST_RELEASE_ARGS)
+
 test-tsan: build  ## the transport's C++ tests under ThreadSanitizer
 	@scripts/test_tsan.sh $(BUILD_ARGS)
 
