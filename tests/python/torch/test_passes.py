@@ -365,12 +365,15 @@ def test_ranks_whose_histories_differ_start_them_again_before_they_halve():
     loop.assert_counts(7)
 
 
-def test_a_stall_that_release_0_9_has_saved_is_continued():
+@pytest.mark.parametrize(
+    ("saved", "skips"), [({}, 6), ({"stalls": dict.fromkeys(NAMES, (1, 4, 0, 3, 3, 0))}, 3)]
+)
+def test_a_stall_in_a_checkpoint_of_release_0_8_or_0_9_gets_its_trial(saved, skips):
     loop = Driver()
     loop.begin()
-    loop.passes.load({"stalls": dict.fromkeys(NAMES, (1.0, 4.0, 0.0, 3.0, 3.0, 0.0))})
+    loop.passes.load(saved)
     expected = loop.residual() / 2 + SLOPE
-    loop.skip(3)
+    loop.skip(skips)
     loop.backward()
     assert loop.parameters["a"].grad.abs().max() == pytest.approx(expected.abs().max())
 

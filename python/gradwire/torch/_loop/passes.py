@@ -47,6 +47,7 @@ told. docs/reference/lossy.md lists every change to a residual with the evidence
 from __future__ import annotations
 
 import contextlib
+import copy
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
@@ -126,7 +127,7 @@ class Passes:
         self._backup = Backup(means)
         self.check = OutcomeCheck(means.state, means.advice.warn)
         self._clipping = Clipping(self.check.note_ratio)
-        self._stalls = Stalls()
+        self._stalls = Stalls(has_residuals=False)
         # These describe the steps that have not ended yet, and are the same on all ranks.
         self._norms: dict[str, float] = {}  # of each parameter's means, summed over its passes
         self._has_incoming_spike = False
@@ -515,7 +516,7 @@ class Passes:
                 ended = []  # The loop may have skipped this step, so its norm is not accepted.
         has_added = self._includes_cleared(self._inclusion)
         counted = [name for name, use in uses.items() if use.counts_cleared(has_added)]
-        judge = Stalls.of(self._stalls.save())
+        judge = copy.deepcopy(self._stalls)
         self._judge_step(judge, ended, {name: uses[name] for name in discarded})
         had_spike = {name: self._had_spike(name) for name in discarded}
         with self._backup.settled(had_spike, counted):

@@ -77,8 +77,10 @@ class _History(NamedTuple):
 
 
 class Stalls:
-    def __init__(self) -> None:
-        self._histories: defaultdict[str, _History] = defaultdict(_History)
+    def __init__(self, *, has_residuals: bool = True) -> None:
+        """Until the first step, every discarded mean is large, unless there are no residuals."""
+        first = _History(0.0 if has_residuals else math.inf)
+        self._histories: defaultdict[str, _History] = defaultdict(lambda: first)
 
     def trial(self, name: str) -> Trial | None:
         """Return the trial of a parameter's current step, if it has one."""
@@ -92,7 +94,7 @@ class Stalls:
     def note_discarded(self, norms: Mapping[str, float]) -> None:
         """Take the norms of an ordinary batch's means."""
         applied = math.hypot(*(self._histories[name].applied for name in norms))
-        is_large = math.hypot(*norms.values()) > applied > 0
+        is_large = math.hypot(*norms.values()) > applied
         for name in norms:
             history = self._histories[name]
             large = history.large + 1 if is_large or history.trial() else 0

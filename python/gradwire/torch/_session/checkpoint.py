@@ -30,7 +30,17 @@ from gradwire.torch._session.state_dict import slot_names
 
 _logger = logging.getLogger("gradwire.torch")
 #: The keys of ``LossyReducer.save_loop`` that hold only for one layout of the ranks.
-_OF_THE_LAYOUT = ("buckets", "coders", "slices", "node_size", "nodes", "position", "sizes")
+_OF_THE_LAYOUT = (
+    "buckets",
+    "coders",
+    "slices",
+    "node_size",
+    "nodes",
+    "position",
+    "sizes",
+    "stalls",
+    "trials",
+)
 _NEW_LOOP: dict[str, Any] = {"unit": 1.0, "saved_momentum": False}
 _STANDS_IN = "stands_in"  # This key holds the states of other ranks.
 
