@@ -11,6 +11,7 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Arguments, check_arguments
 from gradwire.torch._loop.outcome import WINDOW
 from gradwire.torch._loop.passes import Passes, Use
+from gradwire.torch._loop.sums import Inclusion, Sums
 from gradwire.torch._lossy import backup
 from gradwire.torch._lossy.means import LossyMeans
 from lossy_training import run_in_lockstep
@@ -207,6 +208,22 @@ def test_noise_that_hides_the_means_leaves_the_earlier_finding(weight):
     loop = Driver()
     assert sums_elsewhere(loop, weight, lambda _: None) == weight
     assert sums_elsewhere(loop, weight, lambda p: p.grad.add_(1e3 * SLOPE.flip(0))) == weight
+
+
+@pytest.mark.parametrize("weight", [0, 1])
+def test_a_sample_of_a_large_tensor_finds_a_sum_in_another_memory_format(weight):
+    shape, random = (256, 512, 3, 3), torch.Generator().manual_seed(0)
+    parameter = torch.zeros(shape).to(memory_format=torch.channels_last)
+    means = torch.randn(2, *shape, generator=random)
+    means *= means.abs() > 3.3  # This keeps one element in a thousand.
+    sums = Sums(1)
+    for mean in means:
+        sums.note_cleared({"w"})
+        parameter.grad = mean.to(memory_format=torch.channels_last)
+        sums.note_pass({"w": parameter})
+    parameter.grad = weight * means[0] + means[1] + 0.01
+    sums.note_step({"w": parameter})
+    assert sums.read_steps() is (Inclusion.INCLUDED if weight else Inclusion.EXCLUDED)
 
 
 def test_a_pass_counts_if_the_weights_have_moved_without_a_step():

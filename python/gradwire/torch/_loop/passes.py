@@ -174,8 +174,8 @@ class Passes:
         uses, carried = self._look(parameters)
         for name, use in uses.items():
             self._records[name].use = use
-            if use is Use.CLEARED and not self._records[name].is_void:
-                self._sums.note_cleared(name)
+        cleared = {name for name, use in uses.items() if use is Use.CLEARED}
+        self._sums.note_cleared({name for name in cleared if not self._records[name].is_void})
         return carried
 
     def _look(self, parameters: Mapping[str, Any]) -> tuple[dict[str, Use], dict[str, Extremes]]:

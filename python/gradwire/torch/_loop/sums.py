@@ -17,14 +17,13 @@ import numpy as np
 import torch
 
 from gradwire.torch import _compat
-from gradwire.torch._lossy.readback import Readback, by_kind
+from gradwire.torch._lossy.readback import Readback
 
 _SAMPLE = 2**18  # About so many elements of a model are compared.
 _LEAST_SAMPLE = 1024  # A parameter contributes at least so many, if it has them.
 _LEAST_WEIGHT = 0.05  # Cleared means count if b is at least this share of a.
 _STANDARD_ERRORS = 5  # Noise does not move b so far.
 _PARALLEL = 1e-4  # Rounding to bfloat16 changes less than this share of a squared norm.
-_PARTS = ("applied", "last", "cleared")
 
 
 class Inclusion(IntEnum):
@@ -36,54 +35,53 @@ class Inclusion(IntEnum):
 
 
 class Sums:
-    """The samples stay on their device, unless a step follows a cleared gradient."""
+    """Samples travel to the host in the background, and are read only after a cleared gradient."""
 
     def __init__(self, parameter_count: int) -> None:
         self._length = max(_SAMPLE // max(parameter_count, 1), _LEAST_SAMPLE)
-        self._last: dict[str, torch.Tensor] = {}
-        self._cleared: dict[str, torch.Tensor] = {}
-        self._steps: list[Readback[tuple[str, str]]] = []
+        self._last: Readback[str] = Readback({})
+        self._gone: set[str] = set()  # Their samples in ``_last`` have been added to ``_cleared``.
+        self._cleared: dict[str, np.ndarray] = {}
+        self._steps: list[Readback[str]] = []
 
     def note_pass(self, parameters: Mapping[str, Any]) -> None:
         """Call it once the means are in ``.grad``."""
-        self._last = self._sample(parameters)
+        self._last, self._gone = self._sample(parameters), set()
 
-    def note_cleared(self, name: str) -> None:
-        if (last := self._last.pop(name, None)) is not None:
-            self._cleared[name] = last + self._cleared[name] if name in self._cleared else last
+    def note_cleared(self, names: set[str]) -> None:
+        last = _arrays(self._last) if names else {}
+        for name in (names & last.keys()) - self._gone:
+            self._cleared[name] = last[name] + self._cleared.get(name, 0)
+        self._gone |= names
 
     def note_step(self, parameters: Mapping[str, Any]) -> None:
         """Take those of an optimizer's parameters whose gradients have been cleared."""
-        samples = {}
-        for name, applied in self._sample(parameters).items():
-            if (cleared := self._cleared.get(name)) is not None:
-                last = self._last[name] if name in self._last else torch.zeros_like(applied)
-                for part, sample in zip(_PARTS, (applied, last, cleared), strict=True):
-                    samples[name, part] = sample
-        if samples:
-            self._steps.append(Readback(samples))
+        if known := {name: p for name, p in parameters.items() if name in self._cleared}:
+            self._steps.append(self._sample(known))
 
     def forget(self, name: str) -> None:
         self._cleared.pop(name, None)
 
     def read_steps(self) -> Inclusion:
-        """Judge the steps since the last call."""
+        """Judge the steps since the last call. Call it before the next ``note_pass``."""
         steps, self._steps = self._steps, []
+        last = (
+            {n: a for n, a in _arrays(self._last).items() if n not in self._gone} if steps else {}
+        )
         found = Inclusion.UNKNOWN
         for step in steps:
-            samples = {key: sample.numpy() for key, sample in step.tensors().items()}
-            names = sorted({name for name, _ in samples})
-            tensors = [np.array([samples[n, part] for part in _PARTS], np.float64) for n in names]
-            found = max(found, _judge([t for t in tensors if t[0].any() and np.isfinite(t).all()]))
+            tensors = [
+                np.array(
+                    [applied, last.get(name, np.zeros_like(applied)), self._cleared[name]], float
+                )
+                for name, applied in _arrays(step).items()
+                if name in self._cleared and applied.any()
+            ]
+            found = max(found, _judge([rows for rows in tensors if np.isfinite(rows).all()]))
         return found
 
-    def _sample(self, parameters: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-        views = {n: self._view(p) for n, p in parameters.items() if p.grad is not None}
-        samples: dict[str, torch.Tensor] = {}
-        for group in by_kind({name: view for name, view in views.items() if view.numel()}):
-            parts = torch.cat([*group.values()]).float().split([len(v) for v in group.values()])
-            samples.update(zip(group, parts, strict=True))
-        return samples
+    def _sample(self, parameters: Mapping[str, Any]) -> Readback[str]:
+        return Readback({n: self._view(p) for n, p in parameters.items() if p.grad is not None})
 
     def _view(self, parameter: Any) -> torch.Tensor:
         """An odd stride visits all columns of a matrix whose width is a power of two."""
@@ -93,8 +91,12 @@ class Sums:
         return values.reshape(-1)[:: max(values.numel() // self._length - 1, 0) | 1]
 
 
+def _arrays(samples: Readback[str]) -> dict[str, np.ndarray]:
+    return {name: sample.float().numpy() for name, sample in samples.tensors().items()}
+
+
 def _judge(tensors: Collection[np.ndarray]) -> Inclusion:
-    """tensors: each has a row for each of ``_PARTS``."""
+    """tensors: the rows of each are the applied gradient, the last mean and the cleared ones."""
     products = [np.einsum("ik,jk->ij", rows, rows) for rows in tensors]
     total = sum(products, np.zeros((3, 3)))
     if not total[2, 2]:
