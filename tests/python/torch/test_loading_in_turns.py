@@ -75,6 +75,12 @@ def test_replicas_stay_identical_after_a_resume_from_local_disks(tmp_path, befor
         assert ["start at zero" in line for line in said] == [True]
 
 
+def test_a_method_without_residuals_resumes_on_larger_nodes(tmp_path):
+    run_job("qsgd", [0, 1], tmp_path, False)
+    results = run_job("qsgd", [0, 0, 1, 1], tmp_path, True)
+    assert results == [(results[0][0], [])] * 4
+
+
 def check_own_file(rank, world):
     def start(nodes, earlier=None):
         state = attach(model := wrapped(), TOPK, nodes=nodes, local_group="auto")

@@ -20,6 +20,7 @@ from gradwire.torch._session.checkpoint import (
     is_of_method,
     is_stand_in,
     load_lossy,
+    loop_of,
     lossy_entries,
     node_size,
     report_change,
@@ -121,12 +122,15 @@ class Feedback:
             report_change(context.options, state)
             return stats
         assert self._supervisor is not None
+        rank, nodes = context.rank, self._supervisor.peers.nodes
         if not lossy.means.has_state:  # Then the checkpoint of any rank serves.
-            with contextlib.suppress(ArgumentError):
-                return self._load_own(lossy, state)
+            # On other nodes, only some ranks could take over the saved division of the parameters.
+            has_same_nodes = loop_of(state).get("nodes") in (None, list(nodes.numbers))
+            if has_same_nodes or not context.options.is_hierarchical:
+                with contextlib.suppress(ArgumentError):
+                    return self._load_own(lossy, state)
             restart(lossy, [state])
             return stats
-        rank, nodes = context.rank, self._supervisor.peers.nodes
         by_node = None if self._new_trial else context.options.is_hierarchical
         is_alone = not is_stand_in(state) and first_rank.is_of_first_rank_alone(
             state, rank, context.world
