@@ -96,12 +96,9 @@ def test_small_gathers_use_the_history_under_always(tmp_path):
     compare(2, 1, shares, ["--interrupt"], tmp_path, ["GRADWIRE_NCCL_COMPRESS=always"])
 
 
-@pytest.mark.parametrize(("hosts", "per_host"), [(3, 2), (3, 4), (2, 8)])
-def test_larger_clusters_with_default_settings(tmp_path, hosts, per_host, request):
-    if per_host > 2:
-        request.getfixturevalue("sweep")
-    shares = {"ddp_autocast": 0.62, "full": 0.45}
-    compare(hosts, per_host, shares, [], tmp_path)
+def test_three_hosts_of_two_ranks_with_default_settings(tmp_path):
+    """Level 0 would leave 0.65 of DDP's sums. `bench.nccl.shares clusters` runs larger jobs."""
+    compare(3, 2, {"ddp_autocast": 0.6, "full": 0.45}, [], tmp_path)
 
 
 @pytest.mark.usefixtures("sweep")

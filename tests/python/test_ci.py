@@ -25,6 +25,7 @@ WITH_INPUTS |= {"nccl", "cuda", "networks", "integrations"}
 OWN_FILES = {
     "wheel": "scripts/build_wheel.sh",
     "federated": "tests/federated/test_flower.py",
+    "last-release": "tests/last_release/corrections.py",
     "bench": "bench/codec/run.py",
     "demo": "examples/demo.py",
     "hardware": "hardware/tables.h",
