@@ -64,13 +64,17 @@ def too_few_cores():
     one_core = min(numbers("nccl/rule.md", "Over NCCL", {"Link": "10 Gbit/s"}))
     return (
         f"the plugin ran at {one_core:.2f} of NCCL's speed with one core at 10 Gbit/s, and at "
-        f"{worst['Speed-up']} with {worst['Cores']} emulated cores at {worst['Gbit/s']} Gbit/s"
+        f"{worst['Speed-up']} with {worst['Cores']} emulated cores at {worst['Gbit/s']} Gbit/s. "
+        f"A Xeon fell to {min(numbers('nccl/rule-xeon.md', 'Over NCCL', {})):.2f}"
     )
 
 
 def small_messages():
     speeds = [
-        x for kib in ("4", "16", "64") for x in numbers("nccl/latency.md", "Speed-up", {"KiB": kib})
+        speed
+        for report in ("nccl/latency.md", "nccl/latency-xeon.md")
+        for kib in ("4", "16", "64")
+        for speed in numbers(report, "Speed-up", {"KiB": kib, "Transport": "gradwire"})
     ]
     return f"of up to 64 KiB ran at {span(speeds, '{:.2f}')} of NCCL's speed"
 

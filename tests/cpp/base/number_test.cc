@@ -124,7 +124,7 @@ TEST(Addition, DoesNotDependOnWhereARunBegins) {
   }
 }
 
-TEST(GlooChunks, FollowTheResearchNotes) {
+TEST(GlooChunks, FollowGloosRing) {
   for (const DType dtype : kFloats)
     for (unsigned world = 1; world <= 8; ++world)
       for (const std::uint64_t n : {1ull, 2ull, 7ull, 1000ull, 100003ull, 786433ull, 5000011ull})

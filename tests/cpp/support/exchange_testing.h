@@ -105,7 +105,7 @@ struct Numbers {
 
 // --- the reference -----------------------------------------------------------------------------
 
-/// Elements of a chunk of Gloo's ring, as the research notes give it.
+/// Elements of a chunk of the ring in Gloo's allreduce.cc.
 inline std::uint64_t reference_chunk(std::uint64_t n, std::uint64_t width, std::uint64_t world) {
   const auto ceil = [](std::uint64_t a, std::uint64_t b) { return a / b + (a % b != 0); };
   const std::uint64_t size = n * width;
