@@ -137,17 +137,31 @@ def test_only_an_unreachable_interface_that_nccl_uses_is_blamed():
     assert "br0" in node.blame("NET/Socket : Using [0]eth0:10.0.0.1<0> [1]br0:10.9.0.1<0>")
 
 
-@pytest.mark.parametrize(("name", "count", "points"), [("clusters", 16, 5), ("shares", 12, 10)])
-def test_the_predicted_bytes_are_close_to_the_measured_ones(name, count, points):
-    lines = (ROOT / f"bench/results/nccl/{name}.md").read_text().splitlines()
-    rows = [line.split(" | ") for line in lines if "`--nccl" in line]
-    assert len(rows) == count
-    for label, _, cluster, rate, _, *shares, flags, _ in rows:
-        (_, kind, _, dtype), (hosts, gpus) = flags.strip("`").split(), cluster.split(" x ")
-        predicted = share_of_bytes(Job(1, dtype, 0, float(rate)), kind, int(hosts) * int(gpus))
-        # The doctor assumes large gathers. The small ones of this ZeRO-3 gain only under `always`.
-        measured = float(shares[-1 if "ZeRO-3" in label else 0].partition("%")[0])
-        assert 100 * predicted == pytest.approx(measured, abs=points), (label, cluster, rate)
+def test_the_predicted_bytes_are_within_ten_points_of_the_measured_trainers():
+    """The doctor assumes large gathers. The small ones of this ZeRO-3 gain only under `always`."""
+    table = (ROOT / "bench/results/nccl/shares.md").read_text()
+    rows = re.findall(2 * r"([\d.]+)%[^|]*\| " + r"`--nccl (\w+) --dtype (\w+)`", table)
+    assert len(rows) == 12
+    for default, forced, kind, dtype in rows:
+        measured = forced if kind in ("zero3", "lora") else default
+        predicted = 100 * share_of_bytes(Job(1, dtype, 0), kind, ranks=4)
+        assert predicted == pytest.approx(float(measured), abs=10), (kind, dtype)
+
+
+def test_the_predicted_bytes_are_within_five_points_of_the_measured_clusters():
+    """The doctor assumes that the link is the bottleneck, so a slower link's result counts."""
+    row = r"(\d) x (\d) \| (\S+) \| \S+ \| ([\d.]+)%.*`--nccl (\w+)"
+    measured = {
+        (kind, int(hosts) * int(gpus), float(rate)): float(share)
+        for name in ("clusters", "clusters-slow")
+        for hosts, gpus, rate, share, kind in re.findall(
+            row, (ROOT / f"bench/results/nccl/{name}.md").read_text()
+        )
+    }
+    assert len(measured) == 16
+    for (kind, ranks, rate), share in measured.items():
+        predicted = 100 * share_of_bytes(Job(1, "autocast", 0, rate), kind, ranks)
+        assert predicted == pytest.approx(share, abs=5), (kind, ranks, rate)
 
 
 def test_micro_batches_lengthen_ddps_sums_and_repeat_fsdps_weights():

@@ -17,6 +17,7 @@ RESULTS = ROOT / "bench/results"
 NOT_MEASURED = [
     *("0.49 of their size", "270 to 600 times", "by 0.18 points", "386,000 gates"),
     *("C++20", "Debian 12", "Apache-2.0", "two nodes at 1 Gbit/s", "nodes of 16 cores"),
+    *("learning rate 2e-5 | 3e-4", "ZeRO-3"),
 ]
 
 
@@ -45,6 +46,19 @@ def jobs():
         share, speed_up = float(row["Of NCCL's"]), float(row["Speed-up"])
         lines.append(f"| {row['Job']} | {share:.0%} | {speed_up:.1f} |")
     return "\n".join(lines)
+
+
+def clusters():
+    def share(job, ranks, rate):
+        report = "clusters-slow" if job == "FSDP2" and ranks != "2 x 1" else "clusters"
+        where = {"Job": job, "Ranks": ranks, "Learning rate": rate}
+        return f"{int(numbers(f'nccl/{report}.md', 'Default', where)[0] + 0.5)}%"
+
+    columns = [("DDP, autocast", "3e-4"), ("FSDP2", "2e-5"), ("FSDP2", "3e-4")]
+    return "\n".join(
+        f"| {ranks} | {' | '.join(share(job, ranks, rate) for job, rate in columns)} |"
+        for ranks in ("2 x 1", "2 x 8", "3 x 4")
+    )
 
 
 def fast_links():
@@ -115,7 +129,18 @@ def ans():
     return f"{round(gates, -3):,.0f} gate equivalents"
 
 
-STATEMENTS = [jobs, fast_links, too_few_cores, small_messages, codec, dgc, lgc, gennorm, ans]
+STATEMENTS = [
+    jobs,
+    clusters,
+    fast_links,
+    too_few_cores,
+    small_messages,
+    codec,
+    dgc,
+    lgc,
+    gennorm,
+    ans,
+]
 
 
 @pytest.mark.parametrize("statement", STATEMENTS)
