@@ -300,7 +300,7 @@ auto with_noise_bits(unsigned divisor, const auto& kernel) {
 }  // namespace
 
 std::size_t split_values(ByteSpan values, unsigned divisor, Parts<std::uint8_t> parts) noexcept {
-  return with_noise_bits(divisor, [&]<std::uint16_t Noise, bool Bmi>() {
+  return with_noise_bits(divisor, [&]<std::uint16_t Noise, bool Bmi> {
     return split_as<Noise, Bmi>(values, static_cast<std::uint16_t>(divisor), parts);
   });
 }
@@ -321,7 +321,7 @@ std::optional<std::size_t> packed_bytes(ByteSpan counts, unsigned divisor) noexc
 
 void join_values(Parts<const std::uint8_t> parts, unsigned divisor,
                  std::span<std::uint8_t> values) noexcept {
-  with_noise_bits(divisor, [&]<std::uint16_t Noise, bool Bmi>() {
+  with_noise_bits(divisor, [&]<std::uint16_t Noise, bool Bmi> {
     join_as<Noise, Bmi>(parts, static_cast<std::uint16_t>(divisor), values);
   });
 }

@@ -111,7 +111,10 @@ TEST(EffortRule, WithoutCpuTimeLeftCodingHasToOutrunTheLink) {
 
 TEST(EffortRule, BusyCoresKeepCodingOnASlowLinkWhoseRateIsUnknown) {
   EffortRule::Conditions conditions{
-      .wait_s_per_byte = 4e-9, .link_s_per_byte = 5e-10, .is_cpu_bound = true};
+      .wait_s_per_byte = 4e-9,
+      .link_s_per_byte = 5e-10,
+      .is_cpu_bound = true,
+  };
   EXPECT_EQ(TimedCodec().coded_gradients(conditions), 10);
   conditions.slow_wait_s_per_byte = 8e-9;
   EXPECT_EQ(TimedCodec().coded_gradients(conditions), 640);
