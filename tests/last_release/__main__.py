@@ -16,7 +16,8 @@ from last_release.scenario import draw
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
-    add("--first", type=int, default=0, help="seed")
+    # The default seeds include 2266, a rare resume of qsgd by node on further nodes.
+    add("--first", type=int, default=2240, help="seed")
     add("--count", type=int, default=60, help="seeds")
     add("--old", help="a revision (default: that in .ci/last-release)")
     add("--new", help="a revision (default: this checkout)")

@@ -124,9 +124,10 @@ class Feedback:
         assert self._supervisor is not None
         rank, nodes = context.rank, self._supervisor.peers.nodes
         if not lossy.means.has_state:  # Then the checkpoint of any rank serves.
-            # On other nodes, only some ranks could take over the saved division of the parameters.
+            # On nodes of another size, only some ranks could keep the parameters' division.
             has_same_nodes = loop_of(state).get("nodes") in (None, list(nodes.numbers))
-            if has_same_nodes or not context.options.is_hierarchical:
+            has_same_size = set(map(len, nodes.members)) == {node_size(state)}
+            if has_same_nodes or has_same_size or not context.options.is_hierarchical:
                 with contextlib.suppress(ArgumentError):
                     return self._load_own(lossy, state)
             restart(lossy, [state])
