@@ -39,7 +39,7 @@ def decode(body, size):
     reader, n = Reader(body, "sums"), -(-size // 128) * 32
     divisor, length = number(reader, 1), number(reader, 4)
     sections = Reader(reader.take(length, "sections"), "sums")
-    _, _, upper = decode_tensor(body[5 + length + 16 :], 0, 0, Budget(2 * n))
+    _, _, upper = decode_tensor(body[5 + length : -16], 0, 0, Budget(2 * n))
     if divisor not in range(1, 32, 2) or size % 4 or len(upper) != 2 * n:
         raise corrupt("sums: divisor or size")
     lower = []

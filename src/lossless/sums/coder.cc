@@ -63,21 +63,21 @@ std::optional<std::size_t> encode(ByteSpan values, unsigned divisor, Memory& mem
     return std::nullopt;
   out[0] = static_cast<std::uint8_t>(divisor);
   store(&out[1], static_cast<std::uint32_t>(size - kHeaderBytes));
-  std::fill_n(&out[size], kBitsPadding, 0);
-  size += kBitsPadding;
   const std::array<std::uint64_t, 1> shape{total};
   const TensorView tensor{.dtype = DType::bf16, .shape = shape, .data = upper_halves};
-  return size + encode_fast(tensor, memory.encoder, &out[size]);
+  size += encode_fast(tensor, memory.encoder, &out[size]);
+  std::fill_n(&out[size], kBitsPadding, 0);
+  return size + kBitsPadding;
 }
 
 void decode(ByteSpan body, Memory& memory, std::span<std::uint8_t> values) {
-  ByteReader in(body);
+  static_assert(kBitsPadding >= frame::kTrailerSlack);
+  ByteReader in(body.first(body.size() - std::min(body.size(), kBitsPadding)));
   const ByteSpan header = in.bytes("header of sums", kHeaderBytes);
   const unsigned divisor = header[0];
   if (divisor % 2 == 0 || divisor > kMaxDivisor || values.size() % 4 != 0)
     fail(ErrorKind::corrupt, "{} bytes cannot be sums with the divisor {}", values.size(), divisor);
   ByteReader sections(in.bytes("sections", load<std::uint32_t>(&header[1])), kHeaderBytes);
-  in.bytes("padding", kBitsPadding);
 
   const std::size_t total = in_whole_groups(values.size() / 4);
   const Parts<std::uint8_t> buffers = reserve_parts(memory, total);
