@@ -36,7 +36,8 @@ std::string describe_rank_memory(const RankRecord& history) {
 std::string describe_link_estimate(const RankRecord& link) {
   const RankRecord& rate = link.at("bytes_per_s");
   std::string text = "rate not measured";
-  if (!rate.is_null()) text = fmt::format("about {:.3g} Gbit/s", rate.get<double>() * 8e-9);
+  if (!rate.is_null())
+    text = fmt::format("about {:.3g} Gbit/s per connection", rate.get<double>() * 8e-9);
   if (const RankRecord& time = link.at("round_trip_s"); !time.is_null())
     text += fmt::format(", round trip {:.3g} ms", time.get<double>() * 1e3);
   return text;

@@ -2,12 +2,13 @@
 
 import contextlib
 import os
+import subprocess
 import time
 from pathlib import Path
 
 import numpy as np
 import pytest
-from nccl.jobs import TYPES, assert_same_bytes, gradwire, last_record, sample
+from nccl.jobs import CLI, TYPES, assert_same_bytes, gradwire, last_record, sample
 
 from testbed.links import INTERFACE, Link, adjustable_network, on_host
 from testbed.nccl.contender import HELPER_THREADS
@@ -117,7 +118,9 @@ def test_a_bound_rank_uses_the_cores_that_nccl_gives_to_its_threads(start, ignor
 
 def test_the_sums_of_six_ranks_shrink_and_the_record_describes_the_link(start, slow_link):
     prefixes, shared = slow_link(routed=False), gradwire(report="json")
-    job = start([shared | {"NCCL_SOCKET_IFNAME": INTERFACE}] * 2, prefixes)
+    # Each channel's connection measures only its own part of the link, so there is just one.
+    variables = {"NCCL_SOCKET_IFNAME": INTERFACE, "NCCL_MAX_NCHANNELS": "1"}
+    job = start([shared | variables] * 2, prefixes)
     join(job.ranks, "world")
     terms = [sample("autocast", 1_000_000, seed) * np.float32(1 / 6) for seed in range(6)]
     parts = [sum(terms[:3]), sum(terms[3:])]
@@ -126,6 +129,10 @@ def test_the_sums_of_six_ranks_shrink_and_the_record_describes_the_link(start, s
     for command in ("all_reduce world sum f32", "run"):
         ask_all(job.ranks, command)
     assert_same_bytes(job.get(job.ranks[0], "sum"), parts[0] + parts[1])
+    deadline, status = time.monotonic() + 10, [CLI, "status", str(job.ranks[0].process.pid)]
+    while b"per connection" not in (text := subprocess.run(status, capture_output=True).stdout):
+        assert time.monotonic() < deadline, text
+        time.sleep(0.1)
     job.finish("gradwire")
     record = last_record(job.ranks[0])
     # A sixth of the values are zeros. Level 0 would leave 0.65 of the others, and 0.54 in all.
