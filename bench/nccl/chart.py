@@ -7,24 +7,35 @@ from statistics import mean
 from matplotlib.figure import Figure
 
 
+def _median_of(cell: str) -> float:
+    """Read the first figure of a cell, which its spread may follow."""
+    return float(cell.split()[0].rstrip("%"))
+
+
+def _save(figure: Figure, path: Path, dpi: int) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    figure.savefig(path, dpi=dpi)
+
+
 def draw(title: str, rows: Sequence[Mapping[str, str]], path: Path) -> None:
     """Take the plugin's rows of the table in jobs.py, by their headings."""
     figure = Figure(figsize=(10, 1.4 + 0.45 * len(rows)), layout="constrained")
     figure.suptitle(title, fontsize=11)
     panels = [
-        ("Bytes sent, of NCCL's", "Of NCCL's", "{:.1%}"),
-        ("Speed-up of the collectives", "Speed-up", "{:.1f}"),
+        ("Bytes sent, of NCCL's", "Of NCCL's", "{:.1f}%", 100),
+        ("Speed-up of the collectives", "Speed-up", "{:.1f}", 1),
     ]
-    for axes, (name, column, form) in zip(figure.subplots(1, 2, sharey=True), panels, strict=True):
-        values = {row["Job"]: float(row[column]) for row in reversed(rows)}
+    for axes, panel in zip(figure.subplots(1, 2, sharey=True), panels, strict=True):
+        name, column, form, baseline = panel
+        values = {row["Job"]: _median_of(row[column]) for row in reversed(rows)}
         bars = axes.barh(list(values), list(values.values()), 0.6, color="#08519c")
         axes.bar_label(bars, fmt=form, padding=3)
-        axes.axvline(1, color="#e69f00")
-        axes.set_xticks([1], ["NCCL's sockets"])
+        axes.axvline(baseline, color="#e69f00")
+        axes.set_xticks([baseline], ["NCCL's sockets"])
         axes.set_title(name, loc="left", fontsize=11, fontweight="bold")
         axes.margins(x=0.12)
         axes.spines[["top", "right"]].set_visible(False)
-    figure.savefig(path, dpi=130)
+    _save(figure, path, 130)
 
 
 def _link_label(link: str, communication: float) -> str:
@@ -43,7 +54,7 @@ def draw_steps(title: str, rows: Sequence[Mapping[str, str]], path: Path) -> Non
     for index, job in enumerate(jobs):
         own = [row for row in rows if row["Job"] == job]
         places = [links.index(row["Link"]) + (index + 0.5) * width - 0.4 for row in own]
-        gains = [float(row["Speed-up"]) for row in own]
+        gains = [_median_of(row["Speed-up"]) for row in own]
         bars = axes.bar(places, gains, 0.95 * width, label=job, color=colors[index])
         axes.bar_label(bars, fmt="{:.1f}", padding=2)
     ratios = [mean(float(r["Communication"]) for r in rows if r["Link"] == link) for link in links]
@@ -54,4 +65,4 @@ def draw_steps(title: str, rows: Sequence[Mapping[str, str]], path: Path) -> Non
     axes.margins(y=0.1)
     axes.legend(frameon=False)
     axes.spines[["top", "right"]].set_visible(False)
-    figure.savefig(path, dpi=120)
+    _save(figure, path, 120)

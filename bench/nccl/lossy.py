@@ -4,71 +4,70 @@ It runs FSDP2 on the CUDA build of PyTorch, with a stand-in for the GPU. Needs r
 """
 
 import argparse
-import tempfile
+from dataclasses import replace
 from pathlib import Path
-from statistics import mean
+from statistics import median
 
 from bench.common import machine
 from bench.common.reports import write_report
 from bench.common.tables import markdown_table, table
-from bench.nccl.run import positive, run_as_root
-from testbed import cuda
-from testbed.links import INTERFACE, Link, network, on_host
-from testbed.nccl.ranks import PLUGIN, plugin_variables
-from testbed.nccl.torchrun import torchrun
-from testbed.training import SCRIPT, local_model
-from testbed.training.results import Result, load
+from bench.nccl.command import DEFAULT, positive, run_as_root
+from bench.nccl.spread import SPREAD_LEGEND, with_spread
+from bench.nccl.training import BYTES_LEGEND, FAST_LINK, Case, Measured, compare
+from testbed.links import Link
+from testbed.nccl.contender import Contender
+from testbed.nccl.ranks import PLUGIN
+from testbed.training import local_model
 
-HOSTS, LAST_STEPS = 2, 3
+JOB, LAST_STEPS, COMPARED_STEPS = "full_bf16", 3, 3
 SPECS = ["", "qsgd", "powersgd", "topk", "dgc(warmup=0,defaults=tuned)"]
 HEADING = ["Beside the plugin", "MB sent", "Of NCCL's", "Extra MB"]
 LEGEND = (
-    f"*MB sent* left host 0 in each of the last {LAST_STEPS} steps, with compression forced on. "
-    "*Extra MB* is that host's resident memory beyond plain NCCL's, with the history.\n"
+    f"{BYTES_LEGEND} The last {LAST_STEPS} steps count. *Extra MB* is a host's resident memory "
+    f"beyond plain NCCL's, with the history. {SPREAD_LEGEND} With each spec, the first "
+    f"{COMPARED_STEPS} losses were bit-identical on NCCL's sockets."
 )
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
-    add, default = parser.add_argument, "(default: %(default)s)"
-    add("--specs", nargs="+", default=SPECS, help=default)
-    add("--model", default="distilbert/distilgpt2", help=f"or a folder, or small {default}")
-    add("--per-host", type=int, choices=range(1, 9), default=1, help=f"ranks per host {default}")
-    add("--steps", type=positive, default=100, help=f"early ones flatter sparse methods {default}")
-    add("--link", default="100gbit", help=default)
+    add = parser.add_argument
+    add("--specs", nargs="+", default=SPECS, help=f"the empty one always runs first {DEFAULT}")
+    add("--model", default="distilbert/distilgpt2", help=f"or a folder, or small {DEFAULT}")
+    add("--per-host", type=int, choices=range(1, 9), default=1, help=f"ranks per host {DEFAULT}")
+    add("--steps", type=positive, default=100, help=f"early ones flatter sparse methods {DEFAULT}")
+    add("--link", default="1gbit", help=DEFAULT)
     add("--output", type=Path, help="also write the table to this Markdown file")
     return parser
 
 
-def train(args: argparse.Namespace, variables: dict[str, str], *options: str) -> list[Result]:
-    """Return the results of host 0's ranks."""
-    with network(Link.parse(args.link), HOSTS) as spaces, tempfile.TemporaryDirectory() as folder:
-        script = [SCRIPT, folder, "full_bf16", f"--model={local_model(args.model)}", *options]
-        prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
-        variables = variables | cuda.REUSE_MEMORY | {"NCCL_SOCKET_IFNAME": INTERFACE}
-        torchrun(script, prefixes, args.per_host, variables, Path(folder), 600 + 60 * args.steps)
-        return load(Path(folder), "full_bf16", args.per_host)
+def measure(spec: str, args: argparse.Namespace) -> list[Measured]:
+    """Return a short run on NCCL's sockets, and the whole run on the plugin."""
+    link, options = Link.parse(args.link), [f"--model={local_model(args.model)}", f"--spec={spec}"]
+    case = Case([JOB], link, args.steps, args.steps - LAST_STEPS, 2, args.per_host, options=options)
+    short = replace(case, link=FAST_LINK, steps=COMPARED_STEPS, warm_up=1)
+    contenders = [Contender.parse(name, PLUGIN) for name in ("socket", "gradwire")]
+    return compare(case, contenders, baseline_case=short)[JOB]
 
 
 def run(args: argparse.Namespace) -> None:
-    cuda.install()
-    provenance, rows = machine.provenance(), []
-    plain = train(args, plugin_variables(None), "--steps=2")  # Its steps all send the same bytes.
-    plugin = plugin_variables(PLUGIN) | {"NCCL_NET": "gradwire", "GRADWIRE_NCCL_COMPRESS": "always"}
-    for spec in args.specs:
-        own = train(args, plugin, f"--steps={args.steps}", f"--spec={spec}")
-        sent = mean(own[0].sent_bytes[-LAST_STEPS:])
-        extra = sum(a.resident_bytes - b.resident_bytes for a, b in zip(own, plain, strict=True))
-        share = sent / plain[0].sent_bytes[-1]
-        rows.append([spec or "nothing", f"{sent / 1e6:.2f}", f"{share:.3f}", f"{extra / 1e6:.0f}"])
+    if args.steps <= LAST_STEPS:
+        raise ValueError(f"--steps: expected more than the {LAST_STEPS} that count")
+    about, rows, plain = machine.provenance(), [], None
+    for spec in dict.fromkeys(["", *args.specs]):
+        on_sockets, own = measure(spec, args)
+        plain = plain or on_sockets
+        sent, extra = median(own.sent_bytes) / 1e6, own.extra_bytes(plain) / 1e6
+        share = with_spread(own.byte_shares(plain), "{:.3f}")
+        rows.append([spec or "nothing", f"{sent:.2f}", share, f"{extra:.0f}"])
         print(table(HEADING, rows[-1:]), flush=True)
     if args.output:
         write_report(
             args.output,
             "Lossy gradients beside the plugin",
-            provenance,
+            about,
             f"`{Path(args.model).name}` trains for {args.steps} steps in bf16 on "
-            f"{HOSTS} x {args.per_host} ranks.",
+            f"2 x {args.per_host} ranks at {Link.parse(args.link)}.",
             markdown_table(HEADING, rows),
             LEGEND,
         )

@@ -6,9 +6,7 @@ They run on the CUDA build of PyTorch, with a stand-in for the GPU. Needs root a
 from __future__ import annotations
 
 import argparse
-import re
-import sys
-import tempfile
+from dataclasses import replace
 from pathlib import Path
 from statistics import mean
 from typing import NamedTuple
@@ -19,16 +17,17 @@ from gradwire.doctor.nccl.traffic import share_of_bytes
 from bench.common import machine
 from bench.common.reports import OUTPUT, write_report
 from bench.common.tables import markdown_table
-from bench.nccl.run import positive, run_as_root
+from bench.nccl.command import positive, run_as_root
+from bench.nccl.spread import SPREAD_LEGEND, with_spread
+from bench.nccl.training import BYTES_LEGEND, FAST_LINK, Case, Measured, compare
 from testbed import cuda
-from testbed.links import INTERFACE, Link, network, on_host
-from testbed.nccl.ranks import PLUGIN, networks, plugin_variables
-from testbed.nccl.torchrun import torchrun
-from testbed.training import GPT_SHAPES, JOBS, SCRIPT, SMALL, TRAINERS
-from testbed.training.results import Result, load, outcome
+from testbed.links import Link
+from testbed.nccl.contender import Contender
+from testbed.nccl.ranks import PLUGIN
+from testbed.training import GPT_SHAPES, JOBS, SMALL, TRAINERS
 
 
-class Case(NamedTuple):
+class Row(NamedTuple):
     job: str
     dtype: str  #: The job computes in this type.
     doctor_kind: str
@@ -42,56 +41,53 @@ class Case(NamedTuple):
 
 class Table(NamedTuple):
     title: str
-    cases: list[Case]
+    rows: list[Row]
     clusters: list[tuple[int, int]]  #: These are the hosts, and the ranks on each.
     model: str
-    #: Each column has the variables for the plugin.
-    columns: dict[str, dict[str, str]]
+    #: Each column has a contender.
+    columns: dict[str, str]
     #: The link is slow because all stand-ins for GPUs may have to share two cores.
     link: str = "300mbit"
 
 
-TRAINER_CASES = [
-    Case("ddp_autocast", "bf16", "ddp", "autocast"),
-    Case("ddp_autocast", "fp16", "ddp", "autocast_fp16"),
-    Case("torchtitan", "bf16", "fsdp", "autocast"),
-    Case("torchtitan", "f32", "fsdp", "f32"),
-    Case("zero2", "bf16", "zero2", "bf16"),
-    Case("zero2", "fp16", "zero2", "fp16"),
-    Case("zero3", "bf16", "zero3", "bf16"),
-    Case("zero3", "fp16", "zero3", "fp16"),
-    Case("zero3_lora", "bf16", "lora", "bf16"),
-    Case("zero3_lora", "fp16", "lora", "fp16"),
-    Case("megatron", "bf16", "megatron", "autocast"),
-    Case("megatron", "fp16", "megatron", "fp16"),
+TRAINER_ROWS = [
+    Row("ddp_autocast", "bf16", "ddp", "autocast"),
+    Row("ddp_autocast", "fp16", "ddp", "autocast_fp16"),
+    Row("torchtitan", "bf16", "fsdp", "autocast"),
+    Row("torchtitan", "f32", "fsdp", "f32"),
+    Row("zero2", "bf16", "zero2", "bf16"),
+    Row("zero2", "fp16", "zero2", "fp16"),
+    Row("zero3", "bf16", "zero3", "bf16"),
+    Row("zero3", "fp16", "zero3", "fp16"),
+    Row("zero3_lora", "bf16", "lora", "bf16"),
+    Row("zero3_lora", "fp16", "lora", "fp16"),
+    Row("megatron", "bf16", "megatron", "autocast"),
+    Row("megatron", "fp16", "megatron", "fp16"),
 ]
-CLUSTER_CASES = [
-    Case(job, "bf16", kind, "autocast", rate)
+CLUSTER_ROWS = [
+    Row(job, "bf16", kind, "autocast", rate)
     for job, kind in [("full", "fsdp"), ("ddp_autocast", "ddp")]
     for rate in ("2e-5", "3e-4")
 ]
-DEFAULT: dict[str, dict[str, str]] = {"Default": {}}
-FORCED = {"With `always`": {"GRADWIRE_NCCL_COMPRESS": "always"}}
+DEFAULT = {"Default": "gradwire"}
+FORCED = {"With `always`": "gradwire,GRADWIRE_NCCL_COMPRESS=always"}
 TABLES = {
-    "shares": Table("of common trainers", TRAINER_CASES, [(2, 2)], SMALL, DEFAULT | FORCED),
+    "shares": Table("of common trainers", TRAINER_ROWS, [(2, 2)], SMALL, DEFAULT | FORCED),
     "clusters": Table(
-        "by cluster", CLUSTER_CASES, [(2, 1), (3, 2), (2, 8), (3, 4)], "deep", DEFAULT
+        "by cluster", CLUSTER_ROWS, [(2, 1), (3, 2), (2, 8), (3, 4)], "deep", DEFAULT
     ),
     # Only so slow a link is the bottleneck if two cores run all these ranks.
     "clusters-slow": Table(
-        "on a slow link", CLUSTER_CASES[:2], [(2, 8), (3, 4)], "deep", DEFAULT, "50mbit"
+        "on a slow link", CLUSTER_ROWS[:2], [(2, 8), (3, 4)], "deep", DEFAULT, "50mbit"
     ),
 }
-#: Plain NCCL sends the same bytes on any link.
-BASELINE_LINK = "10gbit"
 WARM_UP = 4
 STEPS = 6
 LEGEND = (
-    f"*Ranks* are hosts times ranks per host. *MB* is the mean that left a host in each step after "
-    f"the first {WARM_UP}, with TCP's headers. *Default* is the share of "
-    "those bytes that the plugin sent with its default settings. Its range covers the hosts and "
-    "steps. All losses and final weights were bit-identical. *Predicted* is the doctor's share for "
-    "these ranks and this learning rate."
+    f"*Ranks* are hosts times ranks per host. {BYTES_LEGEND} The first {WARM_UP} steps do not "
+    "count. *Default* is the share of NCCL's bytes that the plugin sent with its default settings. "
+    "*Predicted* is the doctor's share for these ranks and this learning rate. "
+    f"{SPREAD_LEGEND} All losses and final weights were bit-identical."
 )
 
 
@@ -106,46 +102,36 @@ def make_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def train(
-    table: Table, hosts: int, per_host: int, settings: dict[str, str] | None
-) -> dict[Case, list[Result]]:
-    """Without settings for the plugin, the jobs run on NCCL's sockets."""
-    variables = {"NCCL_SOCKET_IFNAME": INTERFACE, "TORCHDYNAMO_DISABLE": "1"} | cuda.REUSE_MEMORY
-    variables |= plugin_variables(None) if settings is None else settings
-    command = [] if settings is None else [str(PLUGIN.with_name("gradwire")), "nccl", "--"]
-    link = Link.parse(BASELINE_LINK if settings is None else table.link)
-    with network(link, hosts) as spaces, tempfile.TemporaryDirectory() as name:
-        script = [SCRIPT, name, *(case.name for case in table.cases)]
-        script += [f"--model={table.model}", f"--steps={STEPS}"]
-        prefixes = [[*on_host(space, host), *command] for host, space in enumerate(spaces)]
-        for log in torchrun(script, prefixes, per_host, variables, Path(name), 3600):
-            if networks(log) != {"gradwire" if command else "Socket"}:
-                raise RuntimeError(f"NCCL chose another network:\n{log}")
-            for line in re.findall(r"gradwire: .* sent .*", log):  # These explain a high share.
-                print(line, file=sys.stderr)
-        return {case: load(Path(name), case.name, hosts * per_host) for case in table.cases}
-
-
-def row(case: Case, per_host: int, plain: list[Result], *coded: list[Result]) -> list[str]:
-    if any(outcome(results) != outcome(plain) for results in coded):
-        raise RuntimeError(f"{case.name}: the results differ")
-
-    def sent_bytes(results: list[Result]) -> list[int]:
-        return [sent for host in results[::per_host] for sent in host.sent_bytes[WARM_UP:]]
-
-    plain_bytes = mean(sent_bytes(plain))
-    columns = [[100 * sent / plain_bytes for sent in sent_bytes(results)] for results in coded]
-    job = Job(1, case.doctor_dtype, 0, float(case.learning_rate))
+def cells(row: Row, plain: Measured, *coded: Measured) -> list[str]:
+    hosts, per_host = plain.case.hosts, plain.case.per_host
+    job = Job(1, row.doctor_dtype, 0, float(row.learning_rate))
     return [
-        (JOBS | TRAINERS)[case.job],
-        case.dtype,
-        f"{len(plain) // per_host} x {per_host}",
-        case.learning_rate,
-        f"{plain_bytes / 1e6:.1f}",
-        *(f"{mean(own):.1f}% ({min(own):.0f} to {max(own):.0f})" for own in columns),
-        f"`--nccl {case.doctor_kind} --dtype {case.doctor_dtype}`",
-        f"{share_of_bytes(job, case.doctor_kind, len(plain)):.1%}",
+        (JOBS | TRAINERS)[row.job],
+        row.dtype,
+        f"{hosts} x {per_host}",
+        row.learning_rate,
+        f"{mean(plain.sent_bytes) / 1e6:.1f}",
+        *(with_spread(own.byte_shares(plain), "{:.1%}") for own in coded),
+        f"`--nccl {row.doctor_kind} --dtype {row.doctor_dtype}`",
+        f"{share_of_bytes(job, row.doctor_kind, hosts * per_host):.1%}",
     ]
+
+
+def measure(table: Table, hosts: int, per_host: int) -> list[list[str]]:
+    case = Case(
+        [row.name for row in table.rows],
+        Link.parse(table.link),
+        STEPS,
+        WARM_UP,
+        hosts,
+        per_host,
+        options=[f"--model={table.model}"],
+        variables=cuda.REUSE_MEMORY | {"TORCHDYNAMO_DISABLE": "1"},
+    )
+    contenders = [Contender.parse(text, PLUGIN) for text in ["socket", *table.columns.values()]]
+    # The plugin's messages explain a high share.
+    results = compare(case, contenders, baseline_case=replace(case, link=FAST_LINK), verbose=True)
+    return [cells(row, *results[row.name]) for row in table.rows]
 
 
 def run(args: argparse.Namespace) -> None:
@@ -154,16 +140,10 @@ def run(args: argparse.Namespace) -> None:
         raise ValueError("--hosts: a single host sends nothing")
     if args.hosts or args.per_host:
         table = table._replace(clusters=[(args.hosts or 2, args.per_host or 1)])
-    if any(case.job in TRAINERS for case in table.cases):
+    if any(row.job in TRAINERS for row in table.rows):
         cuda.install_trainers()
-    else:
-        cuda.install()
-    about, rows = machine.provenance(), []
-    for hosts, per_host in table.clusters:
-        runs = [train(table, hosts, per_host, each) for each in [None, *table.columns.values()]]
-        for case in table.cases:
-            rows.append(row(case, per_host, *(run[case] for run in runs)))
-            print(*rows[-1], sep=" | ", file=sys.stderr)
+    about = machine.provenance()
+    rows = [row for cluster in table.clusters for row in measure(table, *cluster)]
     heading = ["Job", "Type", "Ranks", "Learning rate", "NCCL's MB", *table.columns]
     results = markdown_table([*heading, "Doctor's flags", "Predicted"], rows)
     width, layers = GPT_SHAPES[table.model]

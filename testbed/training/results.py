@@ -18,6 +18,8 @@ class Result:
     sent_bytes: list[int] = field(default_factory=list)
     weights_digest: str = ""
     resident_bytes: int = 0
+    #: A job that evaluates its model gives the step and the loss of each evaluation.
+    held_out_losses: list[tuple[int, float]] = field(default_factory=list)
 
     def save(self, folder: Path, job: str, rank: int) -> None:
         (folder / f"{job}.{rank}.json").write_text(json.dumps(asdict(self), allow_nan=False))

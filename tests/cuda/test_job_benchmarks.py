@@ -1,3 +1,4 @@
+import re
 import subprocess
 import sys
 
@@ -14,8 +15,10 @@ def test_the_benchmark_of_jobs_leaves_out_the_first_steps(two_hosts, tmp_path):
     subprocess.run([*command, f"--output={tmp_path}/jobs.md"], cwd=ROOT, check=True)
     lines = (tmp_path / "jobs.md").read_text().splitlines()
     plain, coded = (line.strip("| ").split(" | ") for line in lines if line.startswith("| FSDP2"))
-    assert plain[-1] == coded[-1] == "yes"
-    assert float(coded[4]) < 0.1  # The first step alone would add 0.13 to a mean of five.
+    assert plain[4].startswith("100.0%")
+    median, _, highest = map(float, re.findall(r"[\d.]+", coded[4]))
+    assert median < 10
+    assert highest < 40  # The first step sends two thirds or more.
 
 
 @pytest.mark.usefixtures("sweep")
@@ -26,5 +29,19 @@ def test_the_benchmark_of_whole_steps_includes_the_link_and_the_computation(two_
     command += ["--link=50mbit", "--balanced=200mbit"]
     row = subprocess.check_output(command, cwd=ROOT, text=True).strip().splitlines()[-1].split()
     # A rank sends 6.4 MB, which take 1024 ms on the link, and 256 ms on the balanced one.
-    assert float(row[-6]) > 900
-    assert float(row[-4]) > 230
+    assert float(row[-9]) > 900
+    assert float(row[-7]) > 230
+
+
+@pytest.mark.usefixtures("sweep")
+def test_the_benchmark_of_lossy_gradients_compares_with_dense_nccl(two_hosts, tmp_path):
+    if two_hosts().prefixes is None:
+        pytest.skip("needs root and network namespaces")
+    command = [sys.executable, "-m", "bench.nccl.lossy", "--model=small", "--specs=topk"]
+    command += ["--steps=7", "--link=100mbit", f"--output={tmp_path}/lossy.md"]
+    subprocess.run(command, cwd=ROOT, check=True)
+    rows = re.findall(r"\| (\w+) \| [\d.]+ \| ([\d.]+)", (tmp_path / "lossy.md").read_text())
+    shares = {spec: float(share) for spec, share in rows}
+    # Gradients are a third of NCCL's bytes. They shrink to two thirds, or to nearly nothing.
+    assert 0.2 < shares["nothing"] < 0.4
+    assert shares["topk"] < shares["nothing"] - 0.15

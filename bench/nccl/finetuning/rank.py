@@ -1,8 +1,7 @@
-"""One rank of bench.methods.rates's fine-tuning, under FSDP2 in bf16. Rank 0 writes run.json."""
+"""One rank of bench.methods.rates's fine-tuning, under FSDP2 in bf16."""
 
-import json
+import argparse
 import os
-import sys
 import time
 from pathlib import Path
 
@@ -14,7 +13,8 @@ from torch.distributed import fsdp
 from transformers import GPT2LMHeadModel
 
 from bench.methods.distilgpt2 import MODEL, DistilGpt2
-from testbed.training.meter import sent_bytes
+from testbed.training.meter import Meter, sent_bytes
+from testbed.training.results import Result
 
 EVALUATED_STEPS = (10, 25, 50)
 
@@ -40,34 +40,50 @@ def held_out_loss(model: nn.Module, task: DistilGpt2) -> float:
     return float(loss) / int(dist.get_world_size())
 
 
-def main(spec: str, rate: float, steps: int, stop: int) -> None:
-    """The schedule has `steps`. A run that stops before its end is only timed, not evaluated."""
-    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
-    dist.init_process_group("nccl")
-    task, model = DistilGpt2(rate), sharded_model()
-    optimizer = task.optimizer(model.parameters())
+def fine_tune(spec: str, rate: float, schedule: int, steps: int) -> Result:
+    """A run that stops before the end of its schedule is only timed, not evaluated."""
+    task, model, meter = DistilGpt2(rate), sharded_model(), Meter()
+    optimizer, result = task.optimizer(model.parameters()), meter.result
     if spec != "dense":
         gradwire.torch.attach(model, spec, optimizer=optimizer)
-    curve = [(0, held_out_loss(model, task))] if stop == steps else []
-    batches, seconds, sent = task.batches(0, dist.get_world_size()), [], []
-    for step in range(stop):
+
+    def evaluate(step: int) -> None:
+        if steps == schedule and step in (0, *EVALUATED_STEPS, steps):
+            result.held_out_losses.append((step, held_out_loss(model, task)))
+            model.reshard()  # Otherwise the next step would not gather the embedding.
+
+    evaluate(0)
+    batches = task.batches(0, dist.get_world_size())
+    for step in range(steps):
         batch = next(batches)[dist.get_rank()]
         began, before = time.perf_counter(), sent_bytes()
-        loss_of(model, *batch).backward()
+        (loss := loss_of(model, *batch)).backward()
         nn.utils.clip_grad_norm_(model.parameters(), task.max_norm)
-        optimizer.param_groups[0]["lr"] = task.rate_at(step, steps)
+        optimizer.param_groups[0]["lr"] = task.rate_at(step, schedule)
         optimizer.step()
         optimizer.zero_grad()
         torch.cuda.synchronize()
-        seconds.append(round(time.perf_counter() - began, 3))
-        sent.append(sent_bytes() - before)
-        if curve and step + 1 in (*EVALUATED_STEPS, steps):
-            curve.append((step + 1, held_out_loss(model, task)))
-            model.reshard()  # Otherwise the next step would not gather the embedding.
-    if dist.get_rank() == 0:
-        Path("run.json").write_text(json.dumps({"curve": curve, "seconds": seconds, "sent": sent}))
+        result.seconds.append(round(time.perf_counter() - began, 3))
+        result.sent_bytes.append(sent_bytes() - before)
+        result.losses.append(loss.item())
+        evaluate(step + 1)
+    return meter.end_job(model)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("spec")
+    parser.add_argument("--steps", type=int, required=True)
+    parser.add_argument("--schedule", type=int, required=True, help="the steps of a whole run")
+    parser.add_argument("--rate", type=float, required=True)
+    args = parser.parse_args()
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
+    result = fine_tune(args.spec, args.rate, args.schedule, args.steps)
+    result.save(args.folder, args.spec, dist.get_rank())
     dist.destroy_process_group()
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], float(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]))
+    main()

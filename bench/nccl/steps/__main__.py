@@ -6,7 +6,6 @@ sleep, so that most of the computation leaves the CPU free, as a GPU does. Needs
 
 import argparse
 import json
-import tempfile
 from dataclasses import replace
 from pathlib import Path
 from statistics import mean, median
@@ -18,14 +17,15 @@ from gradwire.doctor.nccl.runs import Run
 from bench.common import machine
 from bench.common.reports import write_report
 from bench.common.tables import markdown_table, table
-from bench.nccl.run import positive, run_as_root
+from bench.nccl.command import DEFAULT, positive, run_as_root
+from bench.nccl.spread import SPREAD_LEGEND, with_spread
+from bench.nccl.training import FAST_LINK, Case, Measured, compare, hosts_of
 from testbed import cuda
-from testbed.links import INTERFACE, Link, network, on_host
-from testbed.nccl import ranks
+from testbed.links import INTERFACE, Link
 from testbed.nccl.contender import Contender
+from testbed.nccl.ranks import PLUGIN
 from testbed.nccl.torchrun import torchrun
 from testbed.training import GPT_SHAPES, JOBS
-from testbed.training.results import Result, load, outcome
 from testbed.training.task import TOKENS, Task
 
 HOSTS, WARM_UP = 2, 3
@@ -42,94 +42,86 @@ LEGEND = (
     "*Communication* is the time that NCCL's bytes take on the link, over the step on a single "
     f"device. Times are medians after {WARM_UP} steps of warm-up. *Predicted* is the error of the "
     "doctor, which runs on each link and is given that single-device step. *Advised* says "
-    "whether it recommends the plugin. All losses and weights were bit-identical.\n"
+    f"whether it recommends the plugin. {SPREAD_LEGEND} All losses and weights were bit-identical."
 )
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
-    add, default = parser.add_argument, "(default: %(default)s)"
-    add("--jobs", nargs="+", choices=KINDS, default=list(KINDS), help=default)
-    add("--link", nargs="+", default=["100mbit", "400mbit", "1.6gbit"], help=default)
+    add = parser.add_argument
+    add("--jobs", nargs="+", choices=KINDS, default=list(KINDS), help=DEFAULT)
+    add("--link", nargs="+", default=["100mbit", "400mbit", "1.6gbit"], help=DEFAULT)
     add(
-        "--balanced", default="500mbit", help=f"matrix products take as long as this link {default}"
+        "--balanced", default="500mbit", help=f"matrix products take as long as this link {DEFAULT}"
     )
-    add("--model", choices=GPT_SHAPES, default="deep", help=default)
-    add("--per-host", type=int, choices=range(1, 9), default=1, help=f"ranks per host {default}")
-    add("--steps", type=positive, default=3, help=f"steps after the warm-up {default}")
+    add("--model", choices=GPT_SHAPES, default="deep", help=DEFAULT)
+    add("--per-host", type=int, choices=range(1, 9), default=1, help=f"ranks per host {DEFAULT}")
+    add("--steps", type=positive, default=3, help=f"steps after the warm-up {DEFAULT}")
     add("--output", type=Path, help="also write the table to this Markdown file")
     add("--chart", type=Path, help="draw the speed-ups in this PNG file")
     return parser
 
 
-def train(
-    args: argparse.Namespace, prefixes: list[list[str]], per_host: int, variables: dict[str, str]
-) -> dict[str, list[Result]]:
-    script = [str(Path(__file__).with_name("rank.py")), args.model, str(WARM_UP + args.steps)]
+def case_of(link: Link, args: argparse.Namespace) -> Case:
     bytes_per_s = Link.parse(args.balanced).megabits * 1e6 / 8
-    for job in args.jobs:
-        *_, operations, sent = KINDS[job]
-        script.append(f"{job}={operations * TOKENS * bytes_per_s / sent}")
-    with tempfile.TemporaryDirectory() as folder:
-        torchrun(script, prefixes, per_host, variables, Path(folder))
-        return {job: load(Path(folder), job, len(prefixes) * per_host) for job in args.jobs}
+    speeds = [str(KINDS[job][2] * TOKENS * bytes_per_s / KINDS[job][3]) for job in args.jobs]
+    return Case(
+        args.jobs,
+        link,
+        WARM_UP + args.steps,
+        WARM_UP,
+        HOSTS,
+        args.per_host,
+        script=str(Path(__file__).with_name("rank.py")),
+        options=[f"--model={args.model}", "--flops", *speeds],
+        variables={},
+    )
 
 
-def run_doctor(parameters: int, dtype: str, prefixes: list[list[str]], per_host: int) -> Findings:
+def run_doctor(parameters: int, dtype: str, case: Case) -> Findings:
     """What the doctor measures depends neither on the kind of job nor on its computation."""
     script = ["-m", "gradwire.doctor", "--nccl=fsdp", f"--parameters={parameters}"]
     script += [f"--dtype={dtype}", "--step-ms=0", "--json"]
-    with tempfile.TemporaryDirectory() as folder:
-        log, _ = torchrun(
-            script, prefixes, per_host, {"NCCL_SOCKET_IFNAME": INTERFACE}, Path(folder)
-        )
+    with hosts_of(case) as (prefixes, folder):
+        variables = {"NCCL_SOCKET_IFNAME": INTERFACE}
+        log, _ = torchrun(script, prefixes, case.per_host, variables, folder)
     found, _ = json.JSONDecoder().raw_decode(log, log.index("{\n"))
     nodes, timings = [Run(**n) for n in found["nodes"]], [Timing(**t) for t in found["timings"]]
     return Findings(Job(**found["job"]), "fsdp", nodes, found["ranks"], timings, found["shares"])
 
 
-def step_s(results: list[Result]) -> float:
-    return median(results[0].seconds[WARM_UP:])
-
-
-def cells(link: Link, plain: list[Result], coded: list[Result], doctor: Findings) -> list[str]:
+def cells(plain: Measured, coded: Measured, doctor: Findings) -> list[str]:
     judge(doctor)
-    if outcome(coded) != outcome(plain) or doctor.prediction is None:
-        raise RuntimeError(f"the results differ, or the doctor has failed. {doctor.advice}")
-    link_s = mean(plain[0].sent_bytes[WARM_UP:]) * 8 / (link.megabits * 1e6)
+    if doctor.prediction is None:
+        raise RuntimeError(f"the doctor has failed. {doctor.advice}")
+    link_s = mean(plain.sent_bytes) * 8 / (plain.case.link.megabits * 1e6)
+    plain_s, coded_s = median(plain.seconds), median(coded.seconds)
     return [
         f"{link_s / doctor.job.compute_s:.2f}",
-        f"{1e3 * step_s(plain):.0f}",
-        f"{doctor.prediction.plain_s / step_s(plain) - 1:+.0%}",
-        f"{1e3 * step_s(coded):.0f}",
-        f"{doctor.prediction.plugin_s / step_s(coded) - 1:+.0%}",
-        f"{step_s(plain) / step_s(coded):.2f}",
+        f"{1e3 * plain_s:.0f}",
+        f"{doctor.prediction.plain_s / plain_s - 1:+.0%}",
+        f"{1e3 * coded_s:.0f}",
+        f"{doctor.prediction.plugin_s / coded_s - 1:+.0%}",
+        with_spread(coded.speed_ups(plain)),
         "yes" if doctor.advice.startswith("Start") else "no",
     ]
 
 
 def run(args: argparse.Namespace) -> None:
     links, provenance = list(map(Link.parse, args.link)), machine.provenance()
-    cuda.install()
     model = Task(args.model, 0, 0, False, print, "meta").model()
     parameters = sum(parameter.numel() for parameter in model.parameters())
-    transports = [
-        Contender.parse(f"{name},NCCL_SOCKET_IFNAME={INTERFACE}", ranks.PLUGIN).variables
-        for name in ("socket,NCCL_NET=Socket", "gradwire,NCCL_NET=gradwire")
-    ]
-    alone, rows = train(args, [[]], 1, {}), []
+    contenders = [Contender.parse(name, PLUGIN) for name in ("socket", "gradwire")]
+    alone = compare(replace(case_of(FAST_LINK, args), hosts=1, per_host=1), contenders[:1])
+    rows = []
     for link in links:
-        with network(link, HOSTS) as spaces:
-            prefixes = [on_host(space, host) for host, space in enumerate(spaces)]
-            dtypes = {KINDS[job][1] for job in args.jobs}
-            found = {each: run_doctor(parameters, each, prefixes, args.per_host) for each in dtypes}
-            plain, coded = (train(args, prefixes, args.per_host, each) for each in transports)
-        for job in args.jobs:
+        case, dtypes = case_of(link, args), {KINDS[job][1] for job in args.jobs}
+        found = {dtype: run_doctor(parameters, dtype, case) for dtype in dtypes}
+        for job, (plain, coded) in compare(case, contenders).items():
             kind, dtype, *_ = KINDS[job]
-            doctor = replace(
-                found[dtype], job=Job(parameters, dtype, step_s(alone[job])), kind=kind
-            )
-            rows.append([JOBS[job], str(link), *cells(link, plain[job], coded[job], doctor)])
+            described = Job(parameters, dtype, median(alone[job][0].seconds))
+            doctor = replace(found[dtype], job=described, kind=kind)
+            rows.append([JOBS[job], str(link), *cells(plain, coded, doctor)])
         print(table(HEADING, rows[-len(args.jobs) :]), end="\n\n", flush=True)
     if args.output:
         write_report(

@@ -1,7 +1,7 @@
 """One rank, which times the steps of its jobs as a user would: from one loss to the next."""
 
+import argparse
 import os
-import sys
 import time
 from pathlib import Path
 
@@ -28,15 +28,21 @@ def time_job(job: str, model: str, steps: int, seed: int) -> Result:
     return meter.end_job(getattr(recipes, job)(Task(model, steps, seed, False, end_step)))
 
 
-def main(model: str, steps: str, *speeds: str) -> None:
-    """Each of `speeds` is JOB=FLOPS_PER_SECOND."""
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("jobs", nargs="+")
+    parser.add_argument("--steps", type=int, required=True)
+    parser.add_argument("--model", required=True)
+    parser.add_argument("--flops", nargs="+", type=float, required=True, help="per second, by job")
+    args = parser.parse_args()
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     dist.init_process_group("nccl")
-    for index, (job, speed) in enumerate(text.split("=") for text in speeds):
-        controls.set_speed(float(speed))
-        time_job(job, model, int(steps), 1000 * index).save(Path(), job, dist.get_rank())
+    for index, (job, speed) in enumerate(zip(args.jobs, args.flops, strict=True)):
+        controls.set_speed(speed)
+        time_job(job, args.model, args.steps, 1000 * index).save(args.folder, job, dist.get_rank())
     dist.destroy_process_group()
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()
