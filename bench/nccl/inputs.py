@@ -12,6 +12,7 @@ from testbed import ROOT
 from testbed.nccl.ranks import FOLDER
 
 MODEL, CAPTURES = "gpt2", ROOT / "build/gradients"
+ELEMENTS = 24_000_000
 BUCKET_BYTES = 25 * 2**20  # DDP's default
 SMALL_BYTES, SMALL_COUNT = 64, 1000
 
@@ -44,11 +45,8 @@ DATA = {
 
 def prepare(name: str, hosts: int, elements: int, gradients: Path | None) -> list[Path]:
     """Return a file for each rank."""
-    data, stem, version = (
-        DATA[name],
-        f"{name}-{hosts}-{elements}-",
-        f"seeded{DATA[name].micro_batches}",
-    )
+    data, stem = DATA[name], f"{name}-{hosts}-{elements}-"
+    version = f"seeded{data.micro_batches}"
     if data.conversions and gradients:
         source = f"{gradients.resolve()} {gradients.stat().st_mtime_ns}"
         version = hashlib.sha256(source.encode()).hexdigest()[:12]
@@ -92,7 +90,7 @@ def _sums(ranks: int, hosts: int, elements: int) -> Iterator[bytes]:
 
 
 def _gradients(path: Path | None, data: Data, hosts: int, elements: int) -> Iterator[bytes]:
-    """Each rank's gradient is divided by the number of ranks, as in DDP.
+    """Each rank's gradient is multiplied by 1 / ranks, as in DDP and FSDP.
 
     Without a file, each rank has the gradient of a batch of its own. With one, it has the rows of
     that file in a different rotation. Those differ more in scale, so their sums compress less.
@@ -117,4 +115,4 @@ def _gradients(path: Path | None, data: Data, hosts: int, elements: int) -> Iter
         values = torch.cat([tensor.flatten() for tensor in tensors])
         for name in data.conversions:
             values = values.to(getattr(torch, name))
-        yield (values / hosts).view(torch.uint8).numpy().tobytes()
+        yield (values * (1 / hosts)).view(torch.uint8).numpy().tobytes()

@@ -4,94 +4,65 @@ Each of two hosts has one core. The transports' jobs stay alive and take turns. 
 """
 
 import argparse
-import contextlib
-import tempfile
 from pathlib import Path
-from statistics import median, quantiles
-
-import ml_dtypes
-import numpy as np
+from statistics import median
 
 from bench.common import machine
 from bench.common.reports import write_report
 from bench.common.tables import markdown_table, table
-from bench.nccl.run import add_contenders, positive, run_as_root
-from testbed.links import INTERFACE, Link, network, on_one_core_each
-from testbed.nccl.contender import Contender
-from testbed.nccl.ranks import RELEASE, Rank, ask_all, install, join
+from bench.nccl.collectives.cluster import Hardware
+from bench.nccl.collectives.race import Case, Entry, race, speed_ups
+from bench.nccl.collectives.traffic import AllReduces, normal_bf16
+from bench.nccl.command import DEFAULT, add_contenders, contenders_of, positive, run_as_root
+from bench.nccl.spread import SPREAD_LEGEND, with_spread
+from testbed.links import Link
+from testbed.nccl.ranks import RELEASE
 
-HEADING = ["Link", "KiB", "Transport", "Baseline µs", "µs", "Speed-up", "Quartiles"]
+HEADING = ["Link", "KiB", "Transport", "Baseline µs", "µs", "Speed-up"]
 LEGEND = (
     "A round is a series of all-reduces of new bf16 values, each waiting for the one before. "
-    "*Speed-up* is the median over pairs of rounds, against the baseline `{}`.\n"
+    "Each of two hosts has one core, which the stand-in for the GPU shares. *Speed-up* compares "
+    f"pairs of rounds with the baseline `{{}}`. {SPREAD_LEGEND} All sums were bit-identical."
 )
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
     add_contenders(parser)
-    add, default = parser.add_argument, "(default: %(default)s)"
-    add("--link", nargs="+", default=["1gbit", "10gbit", "25gbit"], help=default)
-    add("--kib", nargs="+", type=positive, default=[4, 16, 64, 256, 1024], help=default)
-    add("--rounds", type=positive, default=40, help=default)
+    add = parser.add_argument
+    add("--link", nargs="+", default=["1gbit", "10gbit", "25gbit"], help=DEFAULT)
+    add("--kib", nargs="+", type=positive, default=[4, 16, 64, 256, 1024], help=DEFAULT)
+    add("--rounds", type=positive, default=40, help=DEFAULT)
     add("--output", type=Path, help="also write the table to this Markdown file")
     return parser
 
 
-def measure(jobs: list[list[Rank]], size: int, rounds: int, folder: Path) -> list[list[float]]:
-    """Return each job's seconds per all-reduce in every round."""
-    count = min(max(2**22 // size, 1), 128)
-    for host in range(2):
-        values = np.random.default_rng([size, host]).standard_normal(count * size // 2, np.float32)
-        (folder / "input").write_bytes(values.astype(ml_dtypes.bfloat16).tobytes())
-        for job in jobs:
-            job[host].ask(f'load input "{folder}/input"')
-    seconds: list[list[float]] = [[] for _ in jobs]
-    order = list(zip(jobs, seconds, strict=True))
-    for _ in range(rounds + 1):
-        for job, own in order:
-            answer = ask_all(job, f"time world input sum bf16 {size} 1")[0]
-            own.append(float(answer.split()[0]) / count)
-        order.reverse()
-    return [own[1:] for own in seconds]
+def all_reduces_per_round(kib: int) -> int:
+    return min(max(4096 // kib, 1), 128)
 
 
-def rows_on(link: Link, contenders: list[Contender], args: argparse.Namespace) -> list[list[str]]:
-    with contextlib.ExitStack() as cleanup:
-        prefixes = on_one_core_each(cleanup.enter_context(network(link, 2)))
-        folder, jobs, rows = Path(cleanup.enter_context(tempfile.TemporaryDirectory())), [], []
-        for index, contender in enumerate(contenders):
-            variables = {"NCCL_SOCKET_IFNAME": INTERFACE} | contender.variables
-            ranks = (Rank(h, folder / f"{index}.{h}", variables, p) for h, p in enumerate(prefixes))
-            jobs.append([cleanup.enter_context(rank) for rank in ranks])
-            join(jobs[-1], "world")
-            contender.check_was_used(jobs[-1][0].log())
-        for kib in args.kib:
-            baseline, *others = measure(jobs, 1024 * kib, max(args.rounds, 2), folder)
-            for contender, own in zip(contenders[1:], others, strict=True):
-                low, middle, high = quantiles(a / b for a, b in zip(baseline, own, strict=True))
-                times = [f"{1e6 * median(each):.0f}" for each in (baseline, own)]
-                ratios = [f"{middle:.2f}", f"{low:.2f}-{high:.2f}"]
-                rows.append([str(link), str(kib), contender.label, *times, *ratios])
-        for job in jobs:
-            ask_all(job, "destroy world")
-    print(table(HEADING, rows), end="\n\n", flush=True)
-    return rows
+def case_of(link: Link, kib: int, rounds: int) -> Case:
+    terms = [normal_bf16(all_reduces_per_round(kib) * kib * 1024, [kib, host]) for host in range(2)]
+    return Case(link, AllReduces(terms, "bf16", kib * 1024), rounds)
 
 
 def run(args: argparse.Namespace) -> None:
-    names, provenance = [args.baseline or "socket", *args.contenders], machine.provenance()
-    contenders = [Contender.parse(name, args.plugin.absolute()) for name in names]
-    install(RELEASE)
-    rows = [row for link in args.link for row in rows_on(Link.parse(link), contenders, args)]
+    entries = [Entry(each, Hardware(cores=1)) for each in contenders_of(args)]
+    about, rows = machine.provenance(), []
+    for link in list(map(Link.parse, args.link)):
+        cases = [case_of(link, kib, args.rounds) for kib in args.kib]
+        results, own_rows = race(entries, cases, verbose=args.verbose), []
+        for kib, (baseline, *others) in zip(args.kib, results, strict=True):
+            for entry, own in zip(entries[1:], others, strict=True):
+                seconds = (median(step.seconds for step in each) for each in (baseline, own))
+                times = [f"{1e6 * each / all_reduces_per_round(kib):.0f}" for each in seconds]
+                gain = with_spread(speed_ups(own, baseline))
+                own_rows.append([str(link), str(kib), entry.contender.label, *times, gain])
+        print(table(HEADING, own_rows), end="\n\n", flush=True)
+        rows += own_rows
     if args.output:
-        write_report(
-            args.output,
-            f"Latency of all-reduces on NCCL {RELEASE}",
-            provenance,
-            markdown_table(HEADING, rows),
-            LEGEND.format(contenders[0].label),
-        )
+        parts = markdown_table(HEADING, rows), LEGEND.format(entries[0].contender.label)
+        write_report(args.output, f"Latency of all-reduces on NCCL {RELEASE}", about, *parts)
 
 
 if __name__ == "__main__":

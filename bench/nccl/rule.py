@@ -4,20 +4,29 @@ Each contender keeps its connections while the link's bandwidth changes. Needs r
 """
 
 import argparse
-import contextlib
-from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
-from statistics import mean, median
 
 from bench.common import machine
 from bench.common.reports import write_report
 from bench.common.tables import markdown_table, table
 from bench.nccl import inputs
-from bench.nccl.run import add_contenders, naming_baseline, positive, run_as_root
-from testbed.links import Link, adjustable_network
-from testbed.nccl import ranks
+from bench.nccl.collectives.cluster import Hardware, Step
+from bench.nccl.collectives.race import Case, Entry, Network, byte_share, race, speed_ups
+from bench.nccl.collectives.traffic import AllReduces
+from bench.nccl.command import (
+    DEFAULT,
+    add_contenders,
+    contenders_of,
+    naming_baseline,
+    positive,
+    run_as_root,
+)
+from bench.nccl.spread import SPREAD_LEGEND, with_spread
+from testbed.links import Link
 from testbed.nccl.contender import Contender
-from testbed.nccl.scenarios import SCENARIOS, Scenario, Step, run_step, start_job
+from testbed.nccl.ranks import RELEASE
+from testbed.nccl.scenarios import SCENARIOS
 
 LINKS = ["1gbit", "100gbit", "2.5gbit", "10gbit"]
 FIXED = ["gradwire,GRADWIRE_NCCL_COMPRESS=always", "gradwire,GRADWIRE_NCCL_COMPRESS=never"]
@@ -25,82 +34,67 @@ HEADING = ["Scenario", "Link", "Transport", "Compressed", "Over always", "Over n
 LEGEND = (
     "The link changes from row to row, and one step after each change is left out. *Compressed* is "
     "the share of the bytes saved by `always` that the transport saves too. The other columns are "
-    "speed-ups: the median over rounds in which each transport does one step. The default scenario "
+    "speed-ups, from rounds in which each transport does one step. The default scenario "
     "has 2 channels of one socket, collectives of 25 MiB, Cubic, and its bottleneck at the "
-    "sender's interface. Small collectives have 512 KiB. The baseline is `{}`.\n"
+    "sender's interface. Small collectives have 512 KiB. The baseline is `{}`. "
+    f"{SPREAD_LEGEND} All sums were bit-identical."
 )
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
     add_contenders(parser)
-    add, default = parser.add_argument, "(default: %(default)s)"
+    add = parser.add_argument
     add("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS), help="(default: all)")
-    add("--link", nargs="+", default=LINKS, help=f"the bandwidths, in turn {default}")
-    add("--elements", type=positive, default=24_000_000, help=f"per step {default}")
-    add("--rounds", type=positive, default=3, help=f"five times as many from 10gbit on {default}")
+    add("--link", nargs="+", default=LINKS, help=f"the bandwidths, in turn {DEFAULT}")
+    add("--elements", type=positive, default=inputs.ELEMENTS, help=f"per step {DEFAULT}")
+    add("--rounds", type=positive, default=3, help=f"four times as many from 10gbit on {DEFAULT}")
     add("--output", type=Path, help="also write the table to this Markdown file")
     return parser
 
 
-def measure(
-    scenario: Scenario,
-    contenders: Sequence[Contender],
-    links: Sequence[Link],
-    files: Sequence[Path],
-    rounds: int,
-) -> Iterator[list[list[Step]]]:
-    """For each link, yield each contender's steps."""
-    with contextlib.ExitStack() as cleanup:
-        network = adjustable_network(scenario.routed, scenario.congestion)
-        spaces, set_bandwidth = cleanup.enter_context(network)
-        jobs = [cleanup.enter_context(start_job(scenario, c, spaces, files)) for c in contenders]
-        for link in links:
-            set_bandwidth(link)
-            steps: list[list[Step]] = [[] for _ in jobs]
-            for _ in range(1 + rounds * (5 if link.megabits >= 10_000 else 1)):
-                for job, own in zip(jobs, steps, strict=True):
-                    own.append(run_step(scenario, job))
-            yield [own[1:] for own in steps]
-
-
 def cells(own: list[Step], always: list[Step], never: list[Step], nccl: list[Step]) -> list[str]:
-    sent, least, most = (mean(step.wire_bytes for step in steps) for steps in (own, always, never))
-    speed_ups = [
-        median(b.seconds / a.seconds for a, b in zip(own, other, strict=True))
-        for other in (always, never, nccl)
+    compressed = (1 - byte_share(own, never)) / (1 - byte_share(always, never))
+    gains = (with_spread(speed_ups(own, other)) for other in (always, never, nccl))
+    return [f"{compressed:.0%}", *gains]
+
+
+def measure(name: str, links: list[Link], args: argparse.Namespace) -> list[list[str]]:
+    scenario = SCENARIOS[name]
+    baseline, *contenders = contenders_of(args)
+    fixed = [Contender.parse(text, args.plugin.absolute()) for text in FIXED]
+    entries = [
+        Entry(replace(each, variables=scenario.variables | each.variables), Hardware(cores=1))
+        for each in [*contenders, *fixed, baseline]
     ]
-    return [f"{(most - sent) / (most - least):.0%}", *(f"{ratio:.2f}" for ratio in speed_ups)]
+    files = inputs.prepare("bf16", 2, args.elements, None)
+    traffic = AllReduces(files, "bf16", scenario.collective_bytes)
+    cases = [Case(x, traffic, args.rounds * (4 if x.megabits >= 10_000 else 1)) for x in links]
+    results = race(entries, cases, Network(2, scenario.congestion, scenario.routed), args.verbose)
+    return [
+        [name, str(link), contender.label, *cells(own, always, never, nccl)]
+        for link, (*others, always, never, nccl) in zip(links, results, strict=True)
+        for contender, own in zip(contenders, others, strict=True)
+    ]
 
 
 def run(args: argparse.Namespace) -> None:
     links = [Link.parse(text) for text in args.link]
     if any(link.round_trip_ms or link.loss_percent for link in links):
         raise ValueError("--link: only the bandwidth can change; use bench.nccl.run for latency")
-    names = [*args.contenders, *FIXED, args.baseline or "socket"]
-    contenders = [Contender.parse(name, args.plugin.absolute()) for name in names]
-    if args.output:
-        args.output.parent.mkdir(parents=True, exist_ok=True)
-    ranks.install(ranks.RELEASE)
-    files = inputs.prepare("bf16", 2, args.elements, None)
-    heading = naming_baseline(HEADING, args)
-    rows: list[list[str]] = []
+    heading, about, rows = naming_baseline(HEADING, args), machine.provenance(), []
     for name in args.scenarios:
-        first = len(rows)
-        results = measure(SCENARIOS[name], contenders, links, files, args.rounds)
-        for link, (*others, always, never, nccl) in zip(links, results, strict=True):
-            for contender, own in zip(contenders, others, strict=False):
-                rows.append([name, str(link), contender.label, *cells(own, always, never, nccl)])
-        print(table(heading, rows[first:]), end="\n\n", flush=True)
+        rows += (own := measure(name, links, args))
+        print(table(heading, own), end="\n\n", flush=True)
     if args.output:
         write_report(
             args.output,
-            f"The coding rule on NCCL {ranks.RELEASE}",
-            machine.provenance(),
+            f"The coding rule on NCCL {RELEASE}",
+            about,
             f"A step sums about {args.elements:,} of {inputs.MODEL}'s gradients in bf16 between "
             "two hosts. Each host has one core, which the stand-in for the GPU shares.",
             markdown_table(heading, rows),
-            LEGEND.format(contenders[-1].label),
+            LEGEND.format(contenders_of(args)[0].label),
         )
 
 

@@ -1,92 +1,83 @@
 """Measure NCCL's all-reduce between emulated hosts, with its socket transport and with the plugin.
 
 NVIDIA's own NCCL runs without a GPU, and the CPU does the additions. Needs root and iproute2.
-Without --link or --dtype, this runs the whole suite and writes nccl.md.
+Without --link, --dtype or --hosts, this runs the whole suite and writes nccl.md.
 """
 
 import argparse
-import os
-import shutil
-import signal
-import sys
-from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 
 from bench.common import machine
 from bench.common.reports import OUTPUT, write_report
 from bench.common.tables import markdown_table, table
-from bench.nccl import inputs, report
-from bench.nccl.inputs import MODEL
-from bench.nccl.measure import Case, Method, measure
+from bench.nccl import inputs
+from bench.nccl.collectives.cluster import Hardware, Step
+from bench.nccl.collectives.race import Case, Entry, Network, race, speed_ups
+from bench.nccl.collectives.traffic import AllReduces
+from bench.nccl.command import DEFAULT, add_contenders, contenders_of, positive, run_as_root
+from bench.nccl.spread import SPREAD_LEGEND, with_spread
 from testbed.links import Link
-from testbed.nccl import ranks
-from testbed.nccl.contender import Contender
+from testbed.nccl.ranks import RELEASE
 
 SIXTEEN_SOCKETS = "socket,NCCL_SOCKET_NTHREADS=2,NCCL_NSOCKS_PERTHREAD=8"
 BOTTLENECKS = {
     "router": "a router whose queue holds one bandwidth-delay product and drops the rest",
     "host": "the sender's own interface",
 }
-BOTH = ("bf16", "autocast")
+HEADING = ["Hosts, link", "Data", "Transport", "Step ms", "Speed-up", "MB sent", "Link use"]
+HEADING += ["CPU ms", "Peak MB"]
+LEGEND = (
+    "*Speed-up* is over the first transport of the same case, step by step. *MB sent* (per step), "
+    "*Link use* and *Peak MB* (resident memory) are those of host 0. *CPU ms* is a host's per "
+    "step. It leaves out the stand-in for the GPU, and includes NCCL's proxy thread, which polls "
+    f"without pause. {SPREAD_LEGEND} All sums were bit-identical."
+)
+
+
+@dataclass(frozen=True)
+class Row:
+    link: str
+    data: str
+    steps: int
+    hosts: int = 2
+    baseline: str = "socket"
+    #: Where the cores are the limit, runs differ by a fifth, and the median needs more of them.
+    repeat_factor: int = 1
+    pin: bool = False
+
 
 #: Slow links get fewer steps, which vary less there.
 SUITE = [
-    *(Case(Link(1000, 0), 2, data, 5) for data in (*BOTH, "accumulated")),
-    *(Case(Link(2500, 0), 2, data, 7) for data in BOTH),
-    *(Case(Link(10_000, 0), 2, data, 7, repeat_factor=5) for data in BOTH),
-    *(Case(Link(300, 0), 4, data, 2) for data in BOTH),
-    Case(Link(300, 40), 2, "bf16", 3),
-    Case(Link(300, 40, 0.05), 2, "bf16", 3, SIXTEEN_SOCKETS),
-    Case(Link(1000, 0), 2, "random", 3),
-    Case(Link(10_000, 0), 2, "random", 7, repeat_factor=5),
-    Case(Link(10_000, 0), 2, "small", 7, repeat_factor=5, pin=True),
+    *(Row("1gbit", data, 3) for data in ("bf16", "autocast", "accumulated", "sums", "random")),
+    *(Row("2.5gbit", data, 5) for data in ("bf16", "autocast", "sums")),
+    *(Row("10gbit", data, 5, repeat_factor=3) for data in ("bf16", "autocast", "random")),
+    Row("10gbit", "small", 5, repeat_factor=3, pin=True),
+    *(Row("300mbit", data, 1, hosts=4) for data in ("bf16", "autocast")),
+    Row("300mbit+40ms", "bf16", 2),
+    Row("300mbit+40ms+0.05%", "bf16", 2, baseline=SIXTEEN_SOCKETS),
 ]
-
-
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise ValueError(text)
-    return int(text)
-
-
-def add_contenders(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    add("--plugin", type=Path, default=ranks.PLUGIN, help="what the contender `gradwire` loads")
-    add(
-        "--contenders",
-        nargs="+",
-        default=["gradwire"],
-        help="socket, gradwire or a plugin's path, each with optional variables, as in "
-        "gradwire,GRADWIRE_NCCL_THREADS=2; such variables are not inherited (default: gradwire)",
-    )
-    add("--baseline", help="the contender to compare with (default: socket)")
-
-
-def naming_baseline(heading: list[str], args: argparse.Namespace) -> list[str]:
-    """Keep a table's heading from saying "NCCL" if --baseline has replaced NCCL's sockets."""
-    return [cell.replace("NCCL", "the baseline") for cell in heading] if args.baseline else heading
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     add_contenders(parser)
-    add("--gradients", type=Path, help=f"a safetensors file (default: captured from {MODEL})")
-    add("--elements", type=positive, default=24_000_000, help="(default: %(default)s)")
-    add("--steps", type=positive, help="timed steps per run (default: 2 to 7, by case)")
-    add("--warm-up", type=positive, default=1, help="untimed steps before them (default: 1)")
-    add("--repeats", type=positive, default=3, help="runs per contender (default: 3)")
-    add("--congestion", default="cubic", help="TCP's congestion control (default: cubic)")
+    add("--gradients", type=Path, help=f"a safetensors file (default: from {inputs.MODEL})")
+    add("--elements", type=positive, default=inputs.ELEMENTS, help=DEFAULT)
+    add("--steps", type=positive, help="timed steps per run (default: 1 to 5, by case)")
+    add("--warm-up", type=positive, default=1, help=f"untimed steps before them {DEFAULT}")
+    add("--repeats", type=positive, default=3, help=f"runs per contender {DEFAULT}")
+    add("--congestion", default="cubic", help=f"TCP's congestion control {DEFAULT}")
     add(
         "--bottleneck",
         choices=BOTTLENECKS,
         default="router",
-        help="what limits the bandwidth of a link with latency or loss (default: router)",
+        help=f"what limits the bandwidth of a link with latency or loss {DEFAULT}",
     )
     add("--pin", action="store_true", help="confine each host to one core")
-    add("--verbose", action="store_true", help="show what the plugin prints")
-    add("--output", type=Path, default=OUTPUT / "nccl")
+    add("--output", type=Path, default=OUTPUT / "nccl", help="a folder")
     add = parser.add_argument_group("measure other cases, and only print them").add_argument
     add("--link", nargs="+", help="bandwidth, round-trip time, loss: 2.5gbit, 300mbit+40ms+0.05%%")
     add("--dtype", nargs="+", choices=inputs.DATA, help="(default: bf16)")
@@ -94,89 +85,73 @@ def make_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def is_whole_suite(args: argparse.Namespace) -> bool:
-    return not (args.link or args.dtype or args.hosts)
-
-
-def selected_cases(args: argparse.Namespace) -> list[Case]:
+def selected_rows(args: argparse.Namespace) -> list[Row]:
     if args.hosts == 1:
         raise ValueError("--hosts: an all-reduce needs at least 2")
-    others = [
-        Case(Link.parse(link), args.hosts or 2, data, 5)
-        for link in args.link or ["1gbit"]
-        for data in args.dtype or ["bf16"]
-    ]
+    if not (args.link or args.dtype or args.hosts):
+        return SUITE
+    links, kinds = args.link or ["1gbit"], args.dtype or ["bf16"]
+    for link in links:
+        Link.parse(link)  # A misspelled link should not end the run after the first cases.
+    return [Row(link, data, 5, args.hosts or 2) for link in links for data in kinds]
+
+
+def cells(own: list[Step], baseline: list[Step], link: Link) -> list[str]:
+    seconds, sent = median(s.seconds for s in own), median(s.sent_bytes for s in own)
     return [
-        replace(case, steps=args.steps or case.steps, baseline=args.baseline or case.baseline)
-        for case in (SUITE if is_whole_suite(args) else others)
+        f"{1e3 * seconds:.1f}",
+        with_spread(speed_ups(own, baseline)),
+        f"{sent / 1e6:.2f}",
+        f"{8e-6 * sent / seconds / link.megabits:.2f}",
+        f"{1e3 * median(step.cpu_s for step in own):.0f}",
+        f"{max(step.peak_bytes for step in own) / 1e6:.0f}",
     ]
 
 
-def document(rows: list[list[str]], args: argparse.Namespace) -> str:
+def measure(row: Row, args: argparse.Namespace) -> list[list[str]]:
+    link, data = Link.parse(row.link), inputs.DATA[row.data]
+    hardware = Hardware(1 if args.pin or row.pin else None)
+    entries = [Entry(each, hardware) for each in contenders_of(args, row.baseline)]
+    files = inputs.prepare(row.data, row.hosts, args.elements, args.gradients)
+    traffic = AllReduces(files, data.nccl_type, data.bucket_bytes)
+    case = Case(link, traffic, args.steps or row.steps, args.warm_up, back_to_back=True)
+    routed = args.bottleneck == "router" and bool(link.round_trip_ms or link.loss_percent)
+    steps: list[list[Step]] = [[] for _ in entries]
+    for _ in range(args.repeats * row.repeat_factor):
+        (runs,) = race(entries, [case], Network(row.hosts, args.congestion, routed), args.verbose)
+        steps = [earlier + own for earlier, own in zip(steps, runs, strict=True)]
+    return [
+        [f"{row.hosts}, {link}", data.label, entry.contender.label, *cells(own, steps[0], link)]
+        for entry, own in zip(entries, steps, strict=True)
+    ]
+
+
+def method(args: argparse.Namespace) -> str:
     source = (
         f"`{args.gradients.name}`"
         if args.gradients
-        else f"the pretrained model {MODEL}, with another batch on each rank"
+        else f"the pretrained model {inputs.MODEL}, with another batch on each rank"
     )
     return (
         f"A step sums about {args.elements:,} elements of gradients from {source}, in buckets of "
-        f"{inputs.BUCKET_BYTES >> 20} MiB, on NCCL's ring. Each step shifts them, so that no "
-        "message recurs. Autocast gradients come from "
-        f"passes under bf16 autocast. Each transport has {args.repeats} runs in new processes, "
-        "or five times as many at 10 Gbit/s, and the transports take turns. "
-        "For the 64-byte case each host has a core to itself. "
-        f"TCP has Debian's default buffers and uses {args.congestion}. On links with "
+        f"{inputs.BUCKET_BYTES >> 20} MiB. Each step shifts them, so that no message recurs. "
+        f"Each transport has {args.repeats} runs in new processes, or three times as many at "
+        "10 Gbit/s, and the transports take turns. For the 64-byte case each host has a core to "
+        f"itself. TCP has Debian's default buffers and uses {args.congestion}. On links with "
         f"latency, the bottleneck is {BOTTLENECKS[args.bottleneck]}. No GPU takes part: "
-        "the additions run on the same cores as the transports.\n\n"
-        f"{markdown_table(report.HEADING, rows)}\n{report.LEGEND}"
+        "the additions run on the same cores as the transports."
     )
 
 
 def run(args: argparse.Namespace) -> None:
-    cases = selected_cases(args)
-    others = [Contender.parse(text, args.plugin.absolute()) for text in args.contenders]
-    if is_whole_suite(args):
-        args.output.mkdir(parents=True, exist_ok=True)
-    ranks.install(ranks.RELEASE)
-    method = Method(
-        args.repeats, args.warm_up, args.congestion, args.bottleneck == "router", args.pin
-    )
-    provenance, rows, are_sums_equal = machine.provenance(), [], True
-    for case in cases:
-        contenders = [Contender.parse(case.baseline, args.plugin.absolute()), *others]
-        files = inputs.prepare(case.data, case.hosts, args.elements, args.gradients)
-        runs = measure(case, files, contenders, method)
-        are_sums_equal &= report.have_equal_sums([run for own in runs for run in own])
-        rows += report.rows(case, contenders, runs)
-        print(table(report.HEADING, rows[-len(contenders) :]), end="\n\n", flush=True)
-        if args.verbose:
-            for contender, own in zip(contenders, runs, strict=True):
-                for message in own[-1].messages:
-                    print(f"[{contender.label}] {message}")
-    if is_whole_suite(args):
-        title = f"All-reduce on NCCL {ranks.RELEASE}"
-        write_report(args.output / "nccl.md", title, provenance, document(rows, args))
-    if not are_sums_equal:
-        raise RuntimeError("the sums differ")
-
-
-def run_as_root(parser: argparse.ArgumentParser, run: Callable[[argparse.Namespace], None]) -> None:
-    args = parser.parse_args()
-    for number in (signal.SIGTERM, signal.SIGHUP):  # Unwinding removes the namespaces.
-        signal.signal(number, lambda received, _: sys.exit(128 + received))
-    try:
-        if os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")):
-            parser.error("shaping links needs root and the ip and tc commands of iproute2")
-        run(args)
-    except ValueError as error:
-        parser.error(str(error))
-    except (RuntimeError, OSError) as error:
-        sys.exit(str(error))
-
-
-def main() -> None:
-    run_as_root(make_parser(), run)
+    selected, about, rows = selected_rows(args), machine.provenance(), []
+    for row in selected:
+        rows += (own := measure(row, args))
+        print(table(HEADING, own), end="\n\n", flush=True)
+    if selected is SUITE:
+        parts = method(args), markdown_table(HEADING, rows), LEGEND
+        write_report(args.output / "nccl.md", f"All-reduce on NCCL {RELEASE}", about, *parts)
 
 
 if __name__ == "__main__":
-    main()
+    run_as_root(make_parser(), run)

@@ -4,11 +4,10 @@ import sys
 import pytest
 from nccl.jobs import install_once, sample
 
-from bench.nccl import rule
-from bench.nccl.cores import race
-from bench.nccl.cores.cells import Cell, Outcome
-from bench.nccl.cores.cluster import Hardware, Step
-from bench.nccl.cores.traffic import Traffic
+from bench.nccl.collectives.cluster import Hardware
+from bench.nccl.collectives.race import Case, Entry, race
+from bench.nccl.collectives.traffic import AllReduces, Series, normal_bf16
+from bench.nccl.collectives.training_step import WARM_UP, TrainingStep
 from testbed import ROOT
 from testbed.links import Link
 from testbed.nccl.contender import Contender
@@ -26,19 +25,34 @@ def test_the_benchmark_counts_the_bytes_that_the_plugin_saves(two_hosts, tmp_pat
     command += ["--contenders", "gradwire,GRADWIRE_NCCL_COMPRESS=always"]
     output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
     plain, coded = (line.split() for line in output.splitlines() if line.startswith("2, "))
-    assert plain[-1] == coded[-1] == "yes"
     # Each of two ranks sends half of its 2 MB to be summed, and half of the sum. Headers add 5%.
-    assert float(plain[-5]) == pytest.approx(2.1, abs=0.1)
+    assert float(plain[-4]) == pytest.approx(2.1, abs=0.1)
     # If a step repeated an earlier one, the history would save much more.
-    assert 0.5 < float(coded[-5]) / float(plain[-5]) < 0.75
+    assert 0.5 < float(coded[-4]) / float(plain[-4]) < 0.75
 
 
-def test_the_benchmark_of_the_rule_compares_steps_of_the_same_round():
-    def steps(wire_bytes, *seconds):
-        return [rule.Step(each, wire_bytes) for each in seconds]
+@pytest.mark.parametrize("operation", ["all_reduce", "all_gather", "broadcast", "send"])
+def test_a_race_fails_if_the_first_operation_of_one_contender_differs(two_hosts, operation):
+    if two_hosts().prefixes is None:
+        pytest.skip("needs root and network namespaces")
+    install_once(RELEASE)
+    values = normal_bf16(4096, [0])
+    summed = operation == "all_reduce"
+    traffic = AllReduces([values] * 2, "bf16", 1024) if summed else Series(operation, 1024, 4, True)
+    changes = iter([0, 0, 0, 64])
 
-    always, never, nccl = steps(60, 1, 4, 1), steps(100, 3, 6, 9), steps(100, 4, 8, 8)
-    assert rule.cells(steps(70, 1, 4, 2), always, never, nccl) == ["75%", "1.00", "3.00", "4.00"]
+    class Changing:
+        outputs, run = traffic.outputs, traffic.run
+
+        def inputs(self, _ranks):
+            own = values.copy()
+            own[0] += next(changes)
+            yield [{"input" if summed else "data": each} for each in (own, values)]
+
+    entries = [Entry(Contender.parse(name, PLUGIN), Hardware()) for name in ("socket", "gradwire")]
+    slow, fast = (Case(Link(n, 0), Changing(), 1, 0, back_to_back=True) for n in (100, 1000))
+    with pytest.raises(RuntimeError, match="at 1 Gbit/s, the results of gradwire differ"):
+        race(entries, [slow, fast])
 
 
 def test_the_map_repeats_only_the_data_that_it_calls_repeated(two_hosts, tmp_path):
@@ -65,28 +79,13 @@ def test_an_emulated_node_gains_from_changed_weights_but_never_outruns_its_link(
     install_once(RELEASE)
     sample("bf16", 2**23, 0).tofile(tmp_path / "gradients")
     monkeypatch.setattr("bench.nccl.inputs.prepare", lambda *_: [tmp_path / "gradients"] * 2)
-    monkeypatch.setattr(race, "MAX_LAG", float("inf"))  # No bound below needs full speed.
     names = ["socket", "gradwire,GRADWIRE_NCCL_COMPRESS=always"]
-    entries = [race.Entry(Contender.parse(n, PLUGIN), Hardware(8, factor=10)) for n in names]
-    plain, coded = race.race(entries, Link(10_000, 0.1), Traffic("fsdp", 4 << 20), 2)
+    entries = [Entry(Contender.parse(n, PLUGIN), Hardware(8, factor=10)) for n in names]
+    case = Case(Link(10_000, 0.1), TrainingStep("fsdp", 4 << 20), 2, WARM_UP)
+    ((plain, coded),) = race(entries, [case])
     for step in plain:
         # Two layers are gathered twice and reduced once, and half of each crosses the link.
         assert step.sent_bytes == pytest.approx(12 << 20, rel=0.1)
         assert step.seconds > 0.8 * step.sent_bytes / 1.25e9  # Bursts pass the bucket at once.
     # Gradients are a third of the bytes and shrink to two thirds. They must not become references.
     assert all(0.21 < step.sent_bytes / (12 << 20) < 0.35 for step in coded)
-
-
-def test_a_run_that_was_short_of_real_cores_is_refused():
-    race.check_lag("socket", [Step(1, 1, 2, 0.09)])
-    with pytest.raises(race.ShortOfCoresError, match=r"socket: .* 6% of their time"):
-        race.check_lag("socket", [Step(1, 1, 2, 0), Step(1, 1, 2, 0.24)])
-
-
-def test_the_baseline_of_many_cores_is_the_faster_one():
-    def steps(*seconds):
-        return [Step(each, 1, 1, 0) for each in seconds]
-
-    baselines = {"plain": steps(1, 8, 8), "threads": steps(6, 6, 9)}
-    outcome = Outcome(Cell(16, 10, "ddp", 1), 1, baselines, {"gradwire": steps(2, 3, 4)})
-    assert outcome.speed_ups("gradwire") == [3, 2, 1.5]

@@ -1,21 +1,28 @@
-"""A cell of the benchmark: one job on one kind of node and link."""
+"""A cell of the benchmark, which is one job on one kind of node and link, and its results."""
 
 import os
 from dataclasses import dataclass
 from statistics import median
 
-from bench.nccl.cores.cluster import Step
+from bench.nccl.collectives.cluster import Step
+from bench.nccl.cores.emulation import MAX_LAG
 
 
-@dataclass(frozen=True, order=True)
+@dataclass(frozen=True)
 class Cell:
     cores: int
     gigabits: int
     job: str
-    gpus: int
+    gpus: int = 1
+    flow_gigabits: float = 0
 
-    def fits_this_machine(self) -> bool:
-        return len(os.sched_getaffinity(0)) >= 2 * self.cores
+    @property
+    def link(self) -> str:
+        flows = f", {self.flow_gigabits:g} per flow" if self.flow_gigabits else ""
+        return f"{self.gigabits}{flows}"
+
+    def can_run_in_real_time(self) -> bool:
+        return len(os.sched_getaffinity(0)) >= 2 * self.cores and not self.flow_gigabits
 
     def factor(self) -> int:
         """Return a slow-down at which two real cores usually keep up."""
@@ -25,8 +32,7 @@ class Cell:
 
 
 @dataclass(frozen=True)
-class Outcome:
-    cell: Cell
+class Run:
     factor: int
     #: These hold the steps of each contender, by its label.
     baselines: dict[str, list[Step]]
@@ -39,3 +45,18 @@ class Outcome:
         """Return each step's speed over the median step of the faster baseline."""
         seconds = median(step.seconds for step in self.baselines[self.faster_baseline()])
         return [seconds / step.seconds for step in self.contenders[label]]
+
+
+@dataclass(frozen=True)
+class Outcome:
+    cell: Cell
+    calibrated: Run
+    #: All measured CPU time counts here. In real time, this is the same run.
+    charged_in_full: Run
+
+    def verdict(self, label: str) -> str:
+        """A gain needs both runs, and a loss only one. Smaller differences may be lag."""
+        worse = min(median(run.speed_ups(label)) for run in (self.calibrated, self.charged_in_full))
+        if worse > 1 + MAX_LAG:
+            return "gains"
+        return "may lose" if worse < 1 - MAX_LAG else "no gain shown"

@@ -1,60 +1,47 @@
 """The chart of the speed-up by link and cores."""
 
-from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
-from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from bench.nccl.cores.cells import Outcome
-from bench.nccl.cores.traffic import JOBS
-
-COLORS = {
-    "ddp": "#0072b2",
-    "autocast": "#56b4e9",
-    "fsdp": "#009e73",
-    "lora": "#cc79a7",
-    "sums": "#d55e00",
-}
+from bench.nccl.collectives.training_step import JOBS
+from bench.nccl.cores.cells import Cell, Outcome
 
 
-def draw_job(axes: Axes, job: str, outcomes: Sequence[Outcome], labels: Sequence[str]) -> None:
-    by_cores: dict[int, list[float]] = defaultdict(list)
-    for outcome in sorted(outcomes, key=lambda each: each.cell):
-        by_cores[outcome.cell.cores] += [median(outcome.speed_ups(label)) for label in labels]
-    cores, values = list(by_cores), by_cores.values()
-    axes.plot(cores, [median(own) for own in values], "o-", color=COLORS[job], label=JOBS[job])
-    lows, highs = [min(own) for own in values], [max(own) for own in values]
-    axes.vlines(cores, lows, highs, color=COLORS[job], alpha=0.4, linewidth=4)
+def label_of(cell: Cell) -> str:
+    gpus = f", {cell.gpus} GPUs" if cell.gpus > 1 else ""
+    flows = f" ({cell.flow_gigabits:g} per flow)" if cell.flow_gigabits else ""
+    return f"{cell.gigabits} Gbit/s{flows}, {cell.cores} cores{gpus}: {JOBS[cell.job]}"
 
 
 def draw(outcomes: Sequence[Outcome], labels: Sequence[str], baseline: str, path: Path) -> None:
-    """Draw one panel for each link. A bar spans the numbers of GPUs and these contenders."""
-    links = sorted({outcome.cell.gigabits for outcome in outcomes})
-    cores = sorted({outcome.cell.cores for outcome in outcomes})
-    figure = Figure(figsize=(10, 4.2), layout="constrained")
-    (panels,) = figure.subplots(1, len(links), sharey=True, squeeze=False)
-    for gigabits, axes in zip(links, panels, strict=True):
-        for job in JOBS:
-            own = [o for o in outcomes if (o.cell.gigabits, o.cell.job) == (gigabits, job)]
-            if own:
-                draw_job(axes, job, own, labels)
-        axes.axhline(1, color="#e69f00", label=baseline, zorder=0)
-        axes.loglog(base=2)
-        axes.set_xticks(cores, map(str, cores))
-        axes.set_yticks(ticks := [1, 1.5, 2, 3, 4, 6], map(str, ticks))
-        axes.grid(axis="y", alpha=0.3)
-        axes.set_title(f"{gigabits} Gbit/s", loc="left", fontsize=11)
-        axes.set_xlabel("Cores per node")
-        axes.spines[["top", "right"]].set_visible(False)
-    panels[0].set_ylabel("Speed-up of the collectives")
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside right center", frameon=False)
-    is_emulated = any(outcome.factor > 1 for outcome in outcomes)
+    """Draw a row for each cell. A line joins the results of these contenders."""
+    figure = Figure(figsize=(9, 1.6 + 0.32 * len(outcomes)), layout="constrained")
+    axes = figure.add_subplot()
+    series = [
+        ("Calibrated", "#08519c", -0.15, [each.calibrated for each in outcomes]),
+        ("Charged in full", "#d55e00", 0.15, [each.charged_in_full for each in outcomes]),
+    ]
+    for name, color, offset, runs in series:
+        for row, run in enumerate(runs):
+            values = [median(run.speed_ups(label)) for label in labels]
+            places = len(values) * [row + offset]
+            axes.plot(values, places, "o-", color=color, markersize=4, label=None if row else name)
+    axes.axvline(1, color="#e69f00", label=baseline, zorder=0)
+    axes.set_xscale("log", base=2)
+    axes.set_xticks(ticks := [0.75, 1, 1.5, 2, 3, 4, 6], map(str, ticks))
+    axes.set_yticks(range(len(outcomes)), [label_of(each.cell) for each in outcomes], fontsize=9)
+    axes.invert_yaxis()
+    axes.grid(alpha=0.3)
+    axes.set_xlabel("Speed-up of the collectives")
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(frameon=False, loc="lower right")
+    is_emulated = any(outcome.calibrated.factor > 1 for outcome in outcomes)
     figure.suptitle(
-        f"Two nodes with {'emulated' if is_emulated else 'real'} cores, and no real GPU. "
-        "Bars span the GPUs per node and NCCL's socket settings.",
+        f"Synthetic traffic between two nodes with {'emulated' if is_emulated else 'real'} cores. "
+        "Each pair of dots is with and without AWS's 16 sockets.",
         fontsize=10,
     )
     figure.savefig(path, dpi=120)

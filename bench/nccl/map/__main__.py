@@ -3,24 +3,36 @@
 import argparse
 import itertools
 from pathlib import Path
+from statistics import median
 
 from bench.common import machine
 from bench.common.reports import OUTPUT, write_report
 from bench.common.tables import markdown_table, table
-from bench.nccl.map import cells, chart
-from bench.nccl.run import add_contenders, positive, run_as_root
+from bench.nccl.collectives.cluster import Hardware
+from bench.nccl.collectives.race import Case, Entry, byte_share, race, speed_ups
+from bench.nccl.collectives.traffic import Series
+from bench.nccl.command import DEFAULT, add_contenders, contenders_of, positive, run_as_root
+from bench.nccl.map.chart import Cell, draw
+from bench.nccl.spread import SPREAD_LEGEND, with_spread
 from testbed.links import Link
-from testbed.nccl import ranks
-from testbed.nccl.contender import Contender
+from testbed.nccl.ranks import RELEASE
 
+OPERATIONS = ["broadcast", "all_gather", "send"]
+DATA = ["new", "repeated"]
+#: A series has about this many bytes, within these bounds on its operations.
+SERIES_KIB, MIN_OPERATIONS, MAX_OPERATIONS = 8192, 2, 32
+#: The history sees data in the first round and stores it in the second.
+WARM_UP = 2
+MIN_CELL_SECONDS = 1.5
 HEADING = ["Operation", "Data", "Link", "KiB", "Transport", "Baseline ms", "Speed-up", "Bytes"]
 LEGEND = (
-    f"A round is a series of {cells.MIN_OPERATIONS} to {cells.MAX_OPERATIONS} operations on bf16 "
+    f"A round is a series of {MIN_OPERATIONS} to {MAX_OPERATIONS} operations on bf16 "
     "values, which are queued at once, and lasts until both ranks have finished. Repeated data is "
-    f"the same in every round. The first {cells.WARM_UP_ROUNDS} rounds are left out. *Speed-up* is "
-    "the median over pairs of rounds, and *Bytes* the share of the baseline's. Each host has one "
-    "core, which the stand-in for the GPU shares. Each operation and link has "
-    "jobs of its own, which keep their connections from size to size.\n"
+    f"the same in every round. The first {WARM_UP} rounds are left out. *Speed-up* compares "
+    "pairs of rounds, and *Bytes* is the share of the baseline's. Each host has one "
+    "core, which the stand-in for the GPU shares. Each operation and link has jobs of its own, "
+    f"which keep their connections from size to size. {SPREAD_LEGEND} All results were "
+    "bit-identical."
 )
 
 
@@ -28,60 +40,50 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.nccl.map", description=__doc__)
     add_contenders(parser)
     add = parser.add_argument
-    default = "(default: %(default)s)"
-    add("--operations", nargs="+", choices=cells.OPERATIONS, default=cells.OPERATIONS, help=default)
-    add("--data", nargs="+", choices=cells.DATA, default=cells.DATA, help=default)
-    add("--kib", nargs="+", type=positive, default=[16, 64, 256, 1024, 4096, 16384], help=default)
-    add("--round-trips", nargs="+", default=["0.2", "2", "10", "40"], help=f"in ms {default}")
-    add("--bandwidth", default="1gbit", help=default)
-    add("--rounds", type=positive, default=5, help=f"at least {default}")
+    add("--operations", nargs="+", choices=OPERATIONS, default=OPERATIONS, help=DEFAULT)
+    add("--data", nargs="+", choices=DATA, default=DATA, help=DEFAULT)
+    add("--kib", nargs="+", type=positive, default=[16, 64, 256, 1024, 4096, 16384], help=DEFAULT)
+    add("--round-trips", nargs="+", default=["0.2", "2", "10", "40"], help=f"in ms {DEFAULT}")
+    add("--bandwidth", default="1gbit", help=DEFAULT)
+    add("--rounds", type=positive, default=3, help=f"at least {DEFAULT}")
     add("--output", type=Path, default=OUTPUT / "nccl/map.md", help="the chart goes beside it")
     return parser
 
 
-def row_of(cell: cells.Cell, contender: Contender, result: cells.Result) -> list[str]:
-    return [
-        cell.operation,
-        cell.data,
-        str(cell.link),
-        str(cell.kib),
-        contender.label,
-        f"{1e3 * result.baseline_seconds:.1f}",
-        f"{result.speed_up:.2f}",
-        f"{result.byte_share:.1%}",
-    ]
+def case_of(cell: Cell, rounds: int) -> Case:
+    count = min(max(SERIES_KIB // cell.kib, MIN_OPERATIONS), MAX_OPERATIONS)
+    series = Series(cell.operation, 1024 * cell.kib, count, cell.data == "repeated")
+    return Case(cell.link, series, rounds, WARM_UP, MIN_CELL_SECONDS)
 
 
 def run(args: argparse.Namespace) -> None:
     links = [Link.parse(f"{args.bandwidth}+{ms}ms") for ms in args.round_trips]
-    names = [args.baseline or "socket", *args.contenders]
-    contenders = [Contender.parse(name, args.plugin.absolute()) for name in names]
-    provenance = machine.provenance()
-    args.output.parent.mkdir(parents=True, exist_ok=True)
-    ranks.install(ranks.RELEASE)
+    entries = [Entry(each, Hardware(cores=1)) for each in contenders_of(args)]
+    labels, about = [entry.contender.label for entry in entries], machine.provenance()
     rows: list[list[str]] = []
-    speed_ups: dict[cells.Cell, float] = {}
+    charted: dict[Cell, float] = {}
     for operation, link in itertools.product(args.operations, links):
         first = len(rows)
-        with cells.start_jobs(link, contenders) as jobs:
-            for kib, data in itertools.product(args.kib, args.data):
-                cell = cells.Cell(operation, data, kib, link)
-                baseline, *others = jobs.measure(cell, args.rounds)
-                results = [cells.compare(own, baseline) for own in others]
-                speed_ups[cell] = results[0].speed_up
-                rows += [row_of(cell, *each) for each in zip(contenders[1:], results, strict=True)]
+        cells = [Cell(operation, data, kib, link) for kib in args.kib for data in args.data]
+        results = race(entries, [case_of(c, args.rounds) for c in cells], verbose=args.verbose)
+        for cell, (baseline, *others) in zip(cells, results, strict=True):
+            charted[cell] = median(speed_ups(others[0], baseline))
+            for label, own in zip(labels[1:], others, strict=True):
+                row = [operation, cell.data, str(link), str(cell.kib), label]
+                row += [f"{1e3 * median(step.seconds for step in baseline):.1f}"]
+                row += [with_spread(speed_ups(own, baseline)), f"{byte_share(own, baseline):.1%}"]
+                rows.append(row)
         print(table(HEADING, rows[first:]), end="\n\n", flush=True)
     write_report(
         args.output,
-        f"Speed-up by operation, size and round trip on NCCL {ranks.RELEASE}",
-        provenance,
+        f"Speed-up by operation, size and round trip on NCCL {RELEASE}",
+        about,
         markdown_table(HEADING, rows),
-        f"The baseline is `{contenders[0].label}`. {LEGEND}",
+        f"The baseline is `{labels[0]}`. {LEGEND}",
     )
-    title = f"Speed of {contenders[1].label} over NCCL's sockets at {links[0].bandwidth}"
-    if args.baseline:
-        title = f"Speed of {contenders[1].label} over {contenders[0].label}"
-    chart.draw(f"{title}; framed cells lose", speed_ups, args.output.with_suffix(".png"))
+    baseline_name = labels[0] if args.baseline else "NCCL's sockets"
+    title = f"Speed of {labels[1]} over {baseline_name} at {links[0].bandwidth}; framed cells lose"
+    draw(title, charted, args.output.with_suffix(".png"))
 
 
 if __name__ == "__main__":

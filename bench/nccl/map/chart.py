@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -9,10 +10,17 @@ from matplotlib.colors import TwoSlopeNorm
 from matplotlib.figure import Figure
 from matplotlib.patches import Rectangle
 
-from bench.nccl.map.cells import Cell
+from testbed.links import Link
 
 #: The colors follow the logarithm. A small loss already gets a strong red.
 SCALE = TwoSlopeNorm(0, np.log2(0.7), np.log2(8))
+
+
+class Cell(NamedTuple):
+    operation: str
+    data: str
+    kib: int
+    link: Link
 
 
 def size_label(kib: int) -> str:

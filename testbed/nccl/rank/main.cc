@@ -27,7 +27,8 @@
 //                                  seconds outside the stand-in.
 //   series COMM KIND BUFFER BYTES  After a barrier, run a broadcast, all_gather or send for each
 //                                  BYTES of BUFFER. Rank 0 is the root and rank 1 the receiver.
-//                                  Return the monotonic clock's seconds before and after.
+//                                  All-gathers fill the buffer `gathered`. Return the monotonic
+//                                  clock's seconds before and after.
 //   shift BUFFER BYTES             Rotate a buffer, so that its messages are new.
 #include <algorithm>
 #include <cstdio>
@@ -228,7 +229,8 @@ class Job {
     const auto bytes = next<std::size_t>(words);
     const DataType& type = data_type("bf16");
     auto& gathered = buffers_["gathered"];
-    gathered.resize(bytes * communicator.rank_count());
+    const std::size_t ranks = communicator.rank_count();
+    gathered.resize(buffer.size() * ranks);
     std::array<std::byte, 64> barrier{};
     communicator.queue(sum_in_place(barrier, type));
     run();
@@ -245,7 +247,8 @@ class Job {
         };
         communicator.send_and_receive({&transfer, 1});
       } else {
-        const std::span output = kind == "all_gather" ? std::span(gathered) : part;
+        const std::span output =
+            kind == "all_gather" ? clipped(gathered, offset * ranks, bytes * ranks) : part;
         communicator.queue(
             {.kind = Collective::kind_named(kind), .input = part, .output = output, .type = &type});
       }

@@ -1,5 +1,6 @@
-"""The collectives of a training step, and their data."""
+"""The collectives of a training step, with captured gradients and synthetic weights."""
 
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count
@@ -9,35 +10,58 @@ import ml_dtypes
 import numpy as np
 
 from bench.nccl import inputs
+from bench.nccl.collectives.cluster import Cluster
+from bench.nccl.collectives.traffic import Buffers
 
-JOBS = {"ddp": "DDP in bf16", "autocast": "DDP, autocast", "fsdp": "FSDP", "lora": "FSDP, LoRA"}
-DEFAULT_JOBS = list(JOBS)
-JOBS["sums"] = "DDP, autocast, 24 ranks' sums"
+JOBS = {
+    "ddp": "DDP in bf16",
+    "autocast": "DDP, autocast",
+    "sums": "DDP, autocast, 24 ranks' sums",
+    "fsdp": "FSDP",
+    "lora": "FSDP, LoRA",
+}
 LAYERS = 2
+#: The history sends the first deltas in the third step.
+WARM_UP = 3
 #: These are the standard deviations of the weights and of their change in a step.
 WEIGHT_SCALE, UPDATE_SCALE = 0.02, 1e-5
 #: A layer has this many times the parameters of its LoRA adapter.
 ADAPTER_RATIO = 128
-_CAPTURED_ELEMENTS = 24_000_000
 #: A shift by a prime keeps the gradients' statistics, and no message recurs.
 _SHIFT = 67
 
-Buffers = dict[str, np.ndarray]
-
 
 @dataclass(frozen=True)
-class Traffic:
+class TrainingStep:
     job: str
     layer_bytes: int
     #: Without a file, gradients are captured from a pretrained model.
     gradients: Path | None = None
 
-    def result_sizes(self, ranks: int) -> dict[str, int]:
-        """Return the bytes of each buffer that the collectives write."""
-        sizes = {f"whole{layer}": self.layer_bytes for layer in range(LAYERS)}
-        return sizes | {f"shard{layer}": self._gradient_bytes // ranks for layer in range(LAYERS)}
+    @property
+    def outputs(self) -> list[str]:
+        return [f"{kind}{layer}" for kind in ("whole", "shard") for layer in range(LAYERS)]
 
-    def commands(self) -> list[str]:
+    def inputs(self, ranks: int) -> Iterator[list[Buffers]]:
+        captures = self._captures(ranks)
+        random = np.random.default_rng(0)
+        shape = (LAYERS, ranks, self.layer_bytes // 2 // ranks if self._is_sharded else 0)
+        weights = WEIGHT_SCALE * random.standard_normal(shape, np.float32)
+        update = UPDATE_SCALE * random.standard_normal(shape, np.float32)
+        sizes = LAYERS * [self.layer_bytes] + LAYERS * [self._gradient_bytes // ranks]
+        empty = {name: np.zeros(n, np.uint8) for name, n in zip(self.outputs, sizes, strict=True)}
+        for step in count():
+            buffers: list[Buffers] = [dict(empty) if step == 0 else {} for _ in range(ranks)]
+            for rank, own in enumerate(buffers):
+                shifted = np.roll(captures[rank], _SHIFT * (step * ranks + rank))
+                for layer, gradient in enumerate(np.split(shifted, LAYERS)):
+                    own[f"gradient{layer}"] = gradient
+                    if self.job == "fsdp" or (self.job == "lora" and step == 0):
+                        own[f"weights{layer}"] = weights[layer, rank].astype(ml_dtypes.bfloat16)
+            yield buffers
+            weights += update
+
+    def run(self, cluster: Cluster) -> float:
         layers = range(LAYERS)
         if self._is_sharded:
             gathers = [f"all_gather weights{layer} whole{layer} bf16" for layer in layers]
@@ -47,25 +71,9 @@ class Traffic:
         else:
             kind = inputs.DATA[self._data].nccl_type
             calls = [f"all_reduce gradient{layer} whole{layer} {kind}" for layer in layers]
-        return [f"collective world {call} 0" for call in calls]
-
-    def steps(self, ranks: int) -> Iterator[list[Buffers]]:
-        """Yield the buffers of each rank that are new in a step."""
-        captures = self._captures()
-        random = np.random.default_rng(0)
-        shape = (LAYERS, ranks, self.layer_bytes // 2 // ranks if self._is_sharded else 0)
-        weights = WEIGHT_SCALE * random.standard_normal(shape, np.float32)
-        update = UPDATE_SCALE * random.standard_normal(shape, np.float32)
-        for step in count():
-            buffers: list[Buffers] = [{} for _ in range(ranks)]
-            for rank, own in enumerate(buffers):
-                shifted = np.roll(captures[rank % 2], _SHIFT * (step * ranks + rank))
-                for layer, gradient in enumerate(np.split(shifted, LAYERS)):
-                    own[f"gradient{layer}"] = gradient
-                    if self.job == "fsdp" or (self.job == "lora" and step == 0):
-                        own[f"weights{layer}"] = weights[layer, rank].astype(ml_dtypes.bfloat16)
-            yield buffers
-            weights += update
+        began = time.monotonic()
+        cluster.run([f"collective world {call} 0" for call in calls])
+        return (time.monotonic() - began) / cluster.hardware.factor
 
     @property
     def _is_sharded(self) -> bool:
@@ -79,10 +87,10 @@ class Traffic:
     def _gradient_bytes(self) -> int:
         return self.layer_bytes // (ADAPTER_RATIO if self.job == "lora" else 1)
 
-    def _captures(self) -> list[np.ndarray]:
-        """Return the last gradients of two batches. A sparse embedding usually comes first."""
+    def _captures(self, ranks: int) -> list[np.ndarray]:
+        """Return the last gradients of each rank. A sparse embedding usually comes first."""
         size = LAYERS * self._gradient_bytes
-        paths = inputs.prepare(self._data, 2, _CAPTURED_ELEMENTS, self.gradients)
+        paths = inputs.prepare(self._data, ranks, inputs.ELEMENTS, self.gradients)
         offset = paths[0].stat().st_size - size
         if offset < 0:
             raise ValueError(f"the layers need {size} bytes of gradients; {-offset} are missing")

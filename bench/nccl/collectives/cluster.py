@@ -1,10 +1,9 @@
-"""The ranks of one contender on two nodes, whose cores are real or emulated."""
+"""The ranks of one contender, on nodes whose cores are real or emulated."""
 
 import contextlib
 import os
-import time
 import zlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,9 +15,10 @@ from testbed.nccl.slow_motion import Node
 
 @dataclass(frozen=True)
 class Hardware:
-    """Describes each of the two nodes."""
+    """Describes each node."""
 
-    cores: int
+    #: With None, the nodes share all cores of the machine.
+    cores: int | None = None
     gpus: int = 1
     #: Time passes more slowly by this factor. With 1, the cores are real.
     factor: int = 1
@@ -31,10 +31,12 @@ class Step:
     seconds: float
     #: The first node has put this many bytes on the link.
     sent_bytes: int
-    #: A node's threads, except the stand-ins for GPUs, have used this CPU time.
-    cpu_s: float
+    #: The mean node's threads, except the stand-ins for GPUs, have used this CPU time.
+    cpu_s: float = 0
     #: They have waited this long for real cores. It is 0 in real time.
-    lag_s: float
+    lag_s: float = 0
+    #: This is the most resident memory that the first rank has had so far.
+    peak_bytes: int = 0
 
 
 class Cluster:
@@ -47,9 +49,10 @@ class Cluster:
         cleanup: contextlib.ExitStack,
     ) -> None:
         folder.mkdir()
-        self._folder, self._hardware = folder, hardware
-        self._nodes: list[Node] = []
+        self.hardware = hardware
         self.ranks: list[Rank] = []
+        self._folder, self._hosts = folder, len(spaces)
+        self._nodes: list[Node] = []
         for host, space in enumerate(spaces):
             prefix = [*on_host(space, host), *self._add_node(host)]
             variables = contender.variables | {
@@ -71,37 +74,51 @@ class Cluster:
         for node in self._nodes:
             node.slow_down(charge)
 
-    def run_step(self, commands: list[str]) -> Step:
+    def measure(self, step: Callable[["Cluster"], float]) -> Step:
+        """`step` runs the collectives, and returns their seconds."""
         self._synchronize()
-        before = self._totals()
-        self._run(commands)
-        after = self._totals()
-        return Step(
-            after.seconds - before.seconds,
-            after.sent_bytes - before.sent_bytes,
-            after.cpu_s - before.cpu_s,
-            after.lag_s - before.lag_s,
-        )
+        sent, cpu_s, lag_s = self._counters()
+        seconds = step(self)
+        sent_after, cpu_after_s, lag_after_s = self._counters()
+        status = Path(f"/proc/{self.ranks[0].process.pid}/status").read_text()
+        peak = 1024 * int(status.partition("VmHWM:")[2].split()[0])
+        return Step(seconds, sent_after - sent, cpu_after_s - cpu_s, lag_after_s - lag_s, peak)
+
+    def run(self, commands: list[str]) -> None:
+        """Queue these collectives on every rank, and wait for their end."""
+        for rank in self.ranks:
+            rank.tell("\n".join([*commands, "run"]))
+        for rank in self.ranks:
+            for _ in range(len(commands) + 1):
+                rank.answer()
 
     def checksum(self, buffers: Iterable[str]) -> int:
-        """Return a checksum of these buffers on a rank of each node."""
+        """Return a checksum of these buffers on all ranks."""
         value, path = 0, self._folder / "result"
         for name in buffers:
-            for rank in (self.ranks[0], self.ranks[-1]):
+            for rank in self.ranks:
                 rank.ask(f'save {name} "{path}"')
                 value = zlib.crc32(path.read_bytes(), value)
                 path.unlink()
         return value
+
+    def finish(self) -> None:
+        """End the ranks in order, which lets the plugin print its summary."""
+        ask_all(self.ranks, "destroy world")
+        for rank in self.ranks:
+            rank.finish()
 
     def log(self) -> str:
         return "".join(rank.log() for rank in self.ranks)
 
     def _add_node(self, host: int) -> list[str]:
         """Return the prefix that runs a command on the node's cores."""
-        hardware = self._hardware
+        hardware = self.hardware
+        if hardware.cores is None:
+            return []
         if hardware.factor == 1:
             cores = sorted(os.sched_getaffinity(0))
-            own = cores[host * len(cores) // 2 :][: hardware.cores]
+            own = cores[host * len(cores) // self._hosts :][: hardware.cores]
             return ["taskset", "-c", ",".join(map(str, own))]
         # Each rank's training script keeps a core busy, except on the calibration's single core.
         scripts = min(hardware.gpus, hardware.cores - 1)
@@ -111,23 +128,16 @@ class Cluster:
         return ["env", *(f"{name}={value}" for name, value in node.variables.items())]
 
     def _synchronize(self) -> None:
-        self._run(["all_reduce world barrier f32"])
+        self.run(["all_reduce world barrier f32"])
 
-    def _run(self, commands: list[str]) -> None:
-        for rank in self.ranks:
-            rank.tell("\n".join([*commands, "run"]))
-        for rank in self.ranks:
-            for _ in range(len(commands) + 1):
-                rank.answer()
-
-    def _totals(self) -> Step:
-        seconds = time.monotonic() / self._hardware.factor
+    def _counters(self) -> tuple[int, float, float]:
+        """Return the totals behind a step's `sent_bytes`, `cpu_s` and `lag_s`."""
         if self._nodes:
             cpu_s = sum(node.busy_s for node in self._nodes)
         else:
             cpu_s = sum(_host_cpu_s(rank.process.pid) for rank in self.ranks)
         lag_s = sum(node.lag_s for node in self._nodes)
-        return Step(seconds, self.ranks[0].sent_bytes(INTERFACE), cpu_s / 2, lag_s / 2)
+        return self.ranks[0].sent_bytes(INTERFACE), cpu_s / self._hosts, lag_s / self._hosts
 
 
 def _host_cpu_s(process: int) -> float:
