@@ -10,6 +10,7 @@ PEERS_ARGS ?=
 TRAINING_ARGS ?=
 NCCL_ARGS ?=
 NETWORKS_ARGS ?=
+RENEW_ARGS ?=
 PARTS ?=
 FUZZ_SECONDS ?= 60
 DEVICE ?= cuda
@@ -138,10 +139,13 @@ bench-nccl: build  ## all-reduce and training jobs on NCCL (needs root); with NC
 	$(if $(NCCL_ARGS),,$(PYTHON) -m bench.nccl.jobs --output build/results/nccl/jobs.md \
 		--chart build/results/nccl/jobs.png)
 
-.PHONY: bench-headlines
-bench-headlines: build  ## the plugin's figures in the README (needs root; about an hour, resumable)
-	@scripts/setup.sh links
-	$(PYTHON) -m bench.nccl.headlines
+.PHONY: bench-plugin bench-headlines
+bench-plugin: build  ## renew every outdated report of the plugin (needs root; hours, resumable)
+	@scripts/setup.sh data links
+	$(PYTHON) -m bench.nccl.renew $(RENEW_ARGS)
+
+bench-headlines:  ## the same for the README's speeds only (about an hour)
+	@$(MAKE) bench-plugin RENEW_ARGS="--headlines $(RENEW_ARGS)"
 
 reproduce: build  ## the published results (about 9 CPU hours); PARTS="codec ..."
 	@scripts/setup.sh data links

@@ -15,6 +15,9 @@ from typing import Any
 
 from testbed import ROOT
 
+#: A result describes a revision of these parts.
+_SOURCES = ["src", "include", "cli", "python", "CMakeLists.txt"]
+
 
 def provenance() -> dict[str, Any]:
     """Return the command, git revision, machine and load average of now."""
@@ -40,9 +43,14 @@ def command_line() -> str:
 def revision() -> str:
     """Return the commit, with "+" when sources differ from it; "unknown" outside of git."""
     commit = _git("rev-parse", "--short=12", "HEAD")
-    sources = ["src", "include", "cli", "python", "CMakeLists.txt"]
-    changed = _git("status", "--porcelain", "--", *sources)
+    changed = _git("status", "--porcelain", "--", *_SOURCES)
     return (commit or "unknown") + ("+" if changed else "")
+
+
+def has_sources_of(commit: str) -> bool:
+    """Whether Git knows this commit, and the product's sources have not changed since."""
+    is_known = bool(_git("rev-parse", "--verify", "--quiet", f"{commit}^{{commit}}"))
+    return is_known and not _git("diff", "--name-only", commit, "--", *_SOURCES, ":^*.md")
 
 
 def _git(*arguments: str) -> str:

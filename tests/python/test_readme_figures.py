@@ -8,7 +8,7 @@ import re
 import pytest
 
 from bench.common.reports import read_origin
-from bench.nccl.headlines import BENCHMARKS
+from bench.nccl.renew import HEADLINES
 from testbed import ROOT
 
 README = (ROOT / "README.md").read_text()
@@ -157,7 +157,7 @@ def test_the_readme_has_no_other_figure():
 
 
 def test_the_plugins_reports_are_from_one_machine_and_commit_with_default_settings():
-    reports = [(RESULTS / f"nccl/{name}.md").read_text() for name in BENCHMARKS]
+    reports = [(RESULTS / f"nccl/{name}.md").read_text() for name in HEADLINES]
     ((revision, _),) = set(map(read_origin, reports))
     assert re.fullmatch("[0-9a-f]{12}", revision)
     for report in reports:

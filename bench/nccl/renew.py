@@ -1,0 +1,144 @@
+"""Measure the plugin's published reports again, and replace them in bench/results/nccl. Needs root.
+
+A report is left alone while the product's sources are those of its revision, so an interrupted run
+resumes, also in another clone.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from bench.common import machine
+from bench.common.reports import OUTPUT, read_origin
+from bench.nccl.command import run_as_root
+from testbed import ROOT
+
+PUBLISHED = ROOT / "bench/results/nccl"
+#: The reports quote their commands, so this path is relative.
+STAGING = (OUTPUT / "nccl").relative_to(ROOT)
+_RECORD = "bench.record --append {report} bench.nccl."
+#: These are the arguments of `python -m` that write each report. Important ones come first.
+REPORTS = {
+    "jobs": ["bench.nccl.jobs --output {report} --chart {chart}"],
+    "latency": ["bench.nccl.latency --output {report}"],
+    "rule": ["bench.nccl.rule --output {report}"],
+    "cores": ["bench.nccl.cores"],
+    "clusters": ["bench.nccl.shares clusters"],
+    "clusters-slow": ["bench.nccl.shares clusters-slow"],
+    "shares": ["bench.nccl.shares"],
+    "steps": ["bench.nccl.steps --output {report} --chart {chart}"],
+    "nccl": ["bench.nccl.run"],
+    "map": ["bench.nccl.map"],
+    "two-per-host": [
+        "bench.nccl.jobs --jobs ddp full lora --per-host 2 --link 1gbit 10gbit --output {report}"
+    ],
+    "frameworks": [
+        "bench.nccl.jobs --jobs fsdp1 trainer zero2 zero3 zero3_lora tensor pipeline --per-host 2 "
+        "--untimed --interrupt --warm-up 4 --steps 2 --output {report}"
+    ],
+    "finetuning": ["bench.nccl.finetuning"],
+    "deltas": [_RECORD + "deltas"],
+    "memory": [_RECORD + "memory allocation --rates 0", _RECORD + "memory weights"],
+    "traces": [
+        _RECORD + "traces --billions 8 --steps 12",
+        _RECORD + "traces --billions 70 --steps 5 --kinds fsdp lora rl",
+        _RECORD + "traces --billions 8 --kinds fsdp --steps 30 --checkpoint 6",
+        _RECORD + "traces --recordings",
+    ],
+}
+#: The README's speeds come from these reports.
+HEADLINES = ("jobs", "latency", "rule", "cores")
+#: The CPU decides where these reports show a loss, so another CPU's run does not replace them.
+KEPT_BY_CPU = ("latency", "rule", "cores")
+
+
+def check_conditions() -> None:
+    """Raises ValueError if the reports would not describe a commit with its default settings."""
+    prefixes = ("NCCL_", "GRADWIRE_NCCL_", "GRADWIRE_DISABLE", "GRADWIRE_CPU")
+    if settings := sorted(name for name in os.environ if name.startswith(prefixes)):
+        raise ValueError(f"published figures use default settings; unset {', '.join(settings)}")
+    if machine.revision().endswith(("+", "unknown")):
+        raise ValueError("published figures belong to a revision; commit the sources first")
+
+
+def is_current(report: Path) -> bool:
+    origin = read_origin(report.read_text()) if report.exists() else None
+    return origin is not None and machine.has_sources_of(origin[0])
+
+
+def cpu_of(report: Path) -> str:
+    """Return the CPU that a report names, as part of a file name such as "amd-epyc"."""
+    origin = read_origin(report.read_text())
+    if origin is None:
+        raise RuntimeError(f"{report} names no revision and machine")
+    name = re.sub(r"\(\w+\)|processor|cpu", "", origin[1].split(",")[0].lower())
+    return "-".join(re.findall(r"[a-z0-9.]+", name))
+
+
+def publish(name: str, staging: Path, published: Path) -> None:
+    """Copy a report and its chart. A replaced report of another CPU may stay as NAME-CPU.md."""
+    new, old = staging / f"{name}.md", published / f"{name}.md"
+    if name in KEPT_BY_CPU and old.exists():
+        old.replace(old.with_name(f"{name}-{cpu_of(old)}.md"))
+        old.with_name(f"{name}-{cpu_of(new)}.md").unlink(missing_ok=True)
+    for path in filter(Path.exists, [new, new.with_suffix(".png")]):
+        shutil.copyfile(path, published / path.name)
+
+
+def measure(name: str) -> None:
+    report = STAGING / f"{name}.md"
+    (ROOT / report).unlink(missing_ok=True)
+    for template in REPORTS[name]:
+        command = template.format(report=report, chart=report.with_suffix(".png"))
+        print("python -m", command, flush=True)
+        done = subprocess.run([sys.executable, "-m", *command.split()], cwd=ROOT, check=False)
+        if done.returncode:
+            raise RuntimeError(f"`python -m {command}` has failed")
+    if not is_current(ROOT / report):
+        raise RuntimeError("the sources have changed during the run")
+
+
+def run(args: argparse.Namespace) -> None:
+    check_conditions()
+    failed = []
+    for name in chosen_reports(args):
+        began = time.monotonic()
+        try:
+            measure(name)
+        except RuntimeError as error:  # The other reports may still succeed.
+            failed.append(f"{name}.md was not renewed: {error}")
+        else:
+            publish(name, ROOT / STAGING, PUBLISHED)
+            print(f"Renewed {name}.md in {time.monotonic() - began:.0f} s.", flush=True)
+    if failed:
+        raise RuntimeError("\n".join(failed))
+    print("Now update docs/benchmarks/nccl.md, and run tests/python/test_readme_figures.py.")
+
+
+def chosen_reports(args: argparse.Namespace) -> list[str]:
+    names = args.reports or (HEADLINES if args.headlines else REPORTS)
+    return [name for name in names if args.again or not is_current(PUBLISHED / f"{name}.md")]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add("--reports", nargs="+", choices=REPORTS, metavar="NAME", help=", ".join(REPORTS))
+    add("--headlines", action="store_true", help="only the reports of the README's speeds")
+    add("--again", action="store_true", help="also those that are current")
+    add("--check", action="store_true", help="measure nothing, and fail if any is out of date")
+    if (args := parser.parse_args()).check:
+        stale = chosen_reports(args)
+        sys.exit(f"out of date: {' '.join(stale)}" if stale else 0)
+    run_as_root(parser, run)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,90 @@
+"""The command that renews the plugin's reports keeps them to a revision and to default settings."""
+
+import argparse
+import os
+import subprocess
+
+import pytest
+
+from bench.common import machine
+from bench.common.reports import write_report
+from bench.nccl import renew
+
+
+def write(path, cpu="Z80", revision="0123456789ab"):
+    about = machine.provenance()
+    about |= {"revision": revision, "machine": about["machine"] | {"cpu": cpu}}
+    return write_report(path, "Title", about)
+
+
+def test_a_report_is_current_until_the_products_sources_change(tmp_path, monkeypatch):
+    def commit(name):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(name)
+        identity = ["-c", "user.name=test", "-c", "user.email=test@example.org"]
+        for command in (["add", name], [*identity, "commit", "--no-gpg-sign", "-m", name]):
+            subprocess.run(["git", *command], cwd=tmp_path, check=True, capture_output=True)
+
+    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    monkeypatch.setattr(machine, "ROOT", tmp_path)
+    report = tmp_path / "jobs.md"
+    commit("src/a.cc")
+    assert not renew.is_current(report)
+    for unknown in ("0123456789ab", machine.revision() + "+"):
+        write(report, revision=unknown)
+        assert not renew.is_current(report)
+    write(report, revision=machine.revision())
+    commit("bench/a.py")
+    commit("src/README.md")
+    assert renew.is_current(report)
+    commit("src/b.cc")
+    assert not renew.is_current(report)
+
+
+def test_another_cpus_losses_stay_until_that_cpu_measures_them_again(tmp_path):
+    new, published = tmp_path / "new", tmp_path / "published"
+    epyc = write(published / "rule.md", "AMD EPYC")
+    xeon = write(new / "rule.md", "Intel(R) Xeon(R) Processor @ 2.00GHz")
+    renew.publish("rule", new, published)
+    texts = {path.name: path.read_text() for path in published.iterdir()}
+    assert texts == {"rule.md": xeon, "rule-amd-epyc.md": epyc}
+    for revision in ("ba9876543210", "aaaaaaaaaaaa"):
+        epyc = write(new / "rule.md", "AMD EPYC", revision)
+        renew.publish("rule", new, published)
+        texts = {path.name: path.read_text() for path in published.iterdir()}
+        assert texts == {"rule.md": epyc, "rule-intel-xeon-2.00ghz.md": xeon}
+
+
+def test_a_failed_benchmark_keeps_its_report_and_the_others_are_renewed(tmp_path, monkeypatch):
+    commands = {"bad": ["bench.record {report} absent"], "good": ["bench.record {report} this"]}
+    for name, value in [
+        ("REPORTS", commands),
+        ("PUBLISHED", tmp_path),
+        ("STAGING", tmp_path / "s"),
+    ]:
+        monkeypatch.setattr(renew, name, value)
+    monkeypatch.setattr(renew, "check_conditions", lambda: None)
+    monkeypatch.setattr(machine, "has_sources_of", lambda revision: revision != "0123456789ab")
+    old = write(tmp_path / "bad.md")
+    args = argparse.Namespace(reports=None, headlines=False, again=False)
+    with pytest.raises(RuntimeError, match=r"bad\.md was not renewed"):
+        renew.run(args)
+    assert (tmp_path / "bad.md").read_text() == old
+    assert "python -m this" in (tmp_path / "good.md").read_text()
+    assert renew.chosen_reports(args) == ["bad"]
+
+
+@pytest.mark.parametrize(
+    ("variables", "revision", "message"),
+    [
+        ({"GRADWIRE_NCCL_COMPRESS": "always"}, "0123456789ab", "unset GRADWIRE_NCCL_COMPRESS"),
+        ({"NCCL_SOCKET_NTHREADS": "2"}, "0123456789ab", "unset NCCL_SOCKET_NTHREADS"),
+        ({}, "0123456789ab+", "commit the sources"),
+    ],
+)
+def test_other_settings_and_uncommitted_sources_are_refused(variables, revision, message):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "environ", variables)
+        patch.setattr(machine, "revision", lambda: revision)
+        with pytest.raises(ValueError, match=message):
+            renew.check_conditions()
