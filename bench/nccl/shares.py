@@ -6,6 +6,7 @@ They run on the CUDA build of PyTorch, with a stand-in for the GPU. Needs root a
 from __future__ import annotations
 
 import argparse
+import os
 from dataclasses import replace
 from pathlib import Path
 from statistics import mean
@@ -48,6 +49,8 @@ class Table(NamedTuple):
     columns: dict[str, str]
     #: The link is slow because all stand-ins for GPUs may have to share two cores.
     link: str = "300mbit"
+    #: The collectives of a cluster are timed too, if this machine has a core for each rank.
+    is_timed: bool = False
 
 
 TRAINER_ROWS = [
@@ -74,7 +77,7 @@ FORCED = {"With `always`": "gradwire,GRADWIRE_NCCL_COMPRESS=always"}
 TABLES = {
     "shares": Table("of common trainers", TRAINER_ROWS, [(2, 2)], SMALL, DEFAULT | FORCED),
     "clusters": Table(
-        "by cluster", CLUSTER_ROWS, [(2, 1), (3, 2), (2, 8), (3, 4)], "deep", DEFAULT
+        "by cluster", CLUSTER_ROWS, [(2, 1), (3, 2), (2, 8), (3, 4)], "deep", DEFAULT, is_timed=True
     ),
     # Only so slow a link is the bottleneck if two cores run all these ranks.
     "clusters-slow": Table(
@@ -86,7 +89,8 @@ STEPS = 6
 LEGEND = (
     f"*Ranks* are hosts times ranks per host. {BYTES_LEGEND} The first {WARM_UP} steps do not "
     "count. *Default* is the share of NCCL's bytes that the plugin sent with its default settings. "
-    "*Predicted* is the doctor's share for these ranks and this learning rate. "
+    "*Predicted* is the doctor's share for these ranks and this learning rate. *Speed-up* is that "
+    "of the collectives, each timed between two barriers, and needs a core for every rank. "
     f"{SPREAD_LEGEND} All losses and final weights were bit-identical."
 )
 
@@ -114,10 +118,12 @@ def cells(row: Row, plain: Measured, *coded: Measured) -> list[str]:
         *(with_spread(own.byte_shares(plain), "{:.1%}") for own in coded),
         f"`--nccl {row.doctor_kind} --dtype {row.doctor_dtype}`",
         f"{share_of_bytes(job, row.doctor_kind, hosts * per_host):.1%}",
+        with_spread(coded[0].speed_ups(plain)) if any(plain.seconds) else "-",
     ]
 
 
 def measure(table: Table, hosts: int, per_host: int) -> list[list[str]]:
+    is_timed = table.is_timed and hosts * per_host <= len(os.sched_getaffinity(0))
     case = Case(
         [row.name for row in table.rows],
         Link.parse(table.link),
@@ -125,12 +131,13 @@ def measure(table: Table, hosts: int, per_host: int) -> list[list[str]]:
         WARM_UP,
         hosts,
         per_host,
-        options=[f"--model={table.model}"],
+        options=[f"--model={table.model}", *(["--timed"] if is_timed else [])],
         variables=cuda.REUSE_MEMORY | {"TORCHDYNAMO_DISABLE": "1"},
     )
     contenders = [Contender.parse(text, PLUGIN) for text in ["socket", *table.columns.values()]]
+    baseline = case if is_timed else replace(case, link=FAST_LINK)
     # The plugin's messages explain a high share.
-    results = compare(case, contenders, baseline_case=replace(case, link=FAST_LINK), verbose=True)
+    results = compare(case, contenders, baseline_case=baseline, verbose=True)
     return [cells(row, *results[row.name]) for row in table.rows]
 
 
@@ -145,7 +152,7 @@ def run(args: argparse.Namespace) -> None:
     about = machine.provenance()
     rows = [row for cluster in table.clusters for row in measure(table, *cluster)]
     heading = ["Job", "Type", "Ranks", "Learning rate", "NCCL's MB", *table.columns]
-    results = markdown_table([*heading, "Doctor's flags", "Predicted"], rows)
+    results = markdown_table([*heading, "Doctor's flags", "Predicted", "Speed-up"], rows)
     width, layers = GPT_SHAPES[table.model]
     method = (
         f"A byte-level transformer of {layers} layers and width {width} trains from random weights "
