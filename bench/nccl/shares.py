@@ -19,8 +19,8 @@ from bench.common import machine
 from bench.common.reports import OUTPUT, write_report
 from bench.common.tables import markdown_table
 from bench.nccl.command import positive, run_as_root
-from bench.nccl.spread import SPREAD_LEGEND, with_spread
-from bench.nccl.training import BYTES_LEGEND, FAST_LINK, Case, Measured, compare
+from bench.nccl.spread import with_spread
+from bench.nccl.training import FAST_LINK, Case, Measured, compare
 from testbed import cuda
 from testbed.links import Link
 from testbed.nccl.contender import Contender
@@ -87,11 +87,12 @@ TABLES = {
 WARM_UP = 4
 STEPS = 6
 LEGEND = (
-    f"*Ranks* are hosts times ranks per host. {BYTES_LEGEND} The first {WARM_UP} steps do not "
-    "count. *Default* is the share of NCCL's bytes that the plugin sent with its default settings. "
-    "*Predicted* is the doctor's share for these ranks and this learning rate. *Speed-up* is that "
-    "of the collectives, each timed between two barriers, and needs a core for every rank. "
-    f"{SPREAD_LEGEND} All losses and final weights were bit-identical."
+    "*Ranks* are hosts times ranks per host. *MB* is the mean that left a host in each step after "
+    f"the first {WARM_UP}, with TCP's headers. *Default* is the mean share of those bytes that the "
+    "plugin sent with its default settings, and its range covers the hosts and steps. *Predicted* "
+    "is the doctor's share for these ranks and this learning rate. *Speed-up* is that of the "
+    "collectives, each timed between two barriers, and needs a core for every rank. All losses "
+    "and final weights were bit-identical."
 )
 
 
@@ -108,14 +109,16 @@ def make_parser() -> argparse.ArgumentParser:
 
 def cells(row: Row, plain: Measured, *coded: Measured) -> list[str]:
     hosts, per_host = plain.case.hosts, plain.case.per_host
+    plain_bytes = mean(plain.each_hosts_bytes)
+    columns = [[sent / plain_bytes for sent in own.each_hosts_bytes] for own in coded]
     job = Job(1, row.doctor_dtype, 0, float(row.learning_rate))
     return [
         (JOBS | TRAINERS)[row.job],
         row.dtype,
         f"{hosts} x {per_host}",
         row.learning_rate,
-        f"{mean(plain.sent_bytes) / 1e6:.1f}",
-        *(with_spread(own.byte_shares(plain), "{:.1%}") for own in coded),
+        f"{plain_bytes / 1e6:.1f}",
+        *(f"{mean(own):.1%} ({min(own):.0%} to {max(own):.0%})" for own in columns),
         f"`--nccl {row.doctor_kind} --dtype {row.doctor_dtype}`",
         f"{share_of_bytes(job, row.doctor_kind, hosts * per_host):.1%}",
         with_spread(coded[0].speed_ups(plain)) if any(plain.seconds) else "-",

@@ -59,6 +59,12 @@ class Measured:
         steps = range(self.case.warm_up, self.case.steps)
         return [max(rank.sent_bytes[step] for rank in run) for run in self.runs for step in steps]
 
+    @property
+    def each_hosts_bytes(self) -> list[int]:
+        """The bytes of every host in every step."""
+        hosts = (rank for run in self.runs for rank in run[:: self.case.per_host])
+        return [sent for host in hosts for sent in host.sent_bytes[self.case.warm_up :]]
+
     def byte_shares(self, baseline: "Measured") -> list[float]:
         return [sent / mean(baseline.sent_bytes) for sent in self.sent_bytes]
 

@@ -98,6 +98,7 @@ def compare(monkeypatch, *runs, **options):
 def test_training_counts_the_busiest_host_after_the_warm_up_of_every_run(monkeypatch):
     _, own = compare(monkeypatch, ranks(), ranks(), ranks(), ranks(sent=(9, 7, 1)))
     assert (own.sent_bytes, own.seconds) == ([5, 6, 7, 5], [1, 2, 1, 2])
+    assert own.each_hosts_bytes == [5, 5, 4, 6, 5, 5, 7, 1]
 
 
 @pytest.mark.parametrize("change", [{"losses": (1, 2, 4)}, {"losses": (1, 2)}, {"digest": "b"}])
