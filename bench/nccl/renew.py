@@ -56,7 +56,7 @@ REPORTS = {
 #: The README's speeds come from these reports.
 HEADLINES = ("jobs", "latency", "rule", "cores")
 #: The CPU decides where these reports show a loss, so another CPU's run does not replace them.
-KEPT_BY_CPU = ("latency", "rule", "cores")
+KEPT_BY_CPU = ("latency", "rule", "cores", "clusters", "shares")
 
 
 def check_conditions() -> None:
@@ -92,14 +92,23 @@ def publish(name: str, staging: Path, published: Path) -> None:
         shutil.copyfile(path, published / path.name)
 
 
+def _run_module(arguments: list[str]) -> int:
+    """`subprocess.run` would kill an interrupted benchmark before it has removed its namespaces."""
+    process = subprocess.Popen([sys.executable, "-m", *arguments], cwd=ROOT)
+    try:
+        return process.wait()
+    finally:
+        process.terminate()
+        process.wait()
+
+
 def measure(name: str) -> None:
     report = STAGING / f"{name}.md"
     (ROOT / report).unlink(missing_ok=True)
     for template in REPORTS[name]:
         command = template.format(report=report, chart=report.with_suffix(".png"))
         print("python -m", command, flush=True)
-        done = subprocess.run([sys.executable, "-m", *command.split()], cwd=ROOT, check=False)
-        if done.returncode:
+        if _run_module(command.split()):
             raise RuntimeError(f"`python -m {command}` has failed")
     if not is_current(ROOT / report):
         raise RuntimeError("the sources have changed during the run")

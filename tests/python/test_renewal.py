@@ -3,6 +3,7 @@
 import argparse
 import os
 import subprocess
+import sys
 
 import pytest
 
@@ -88,3 +89,25 @@ def test_other_settings_and_uncommitted_sources_are_refused(variables, revision,
         patch.setattr(machine, "revision", lambda: revision)
         with pytest.raises(ValueError, match=message):
             renew.check_conditions()
+
+
+def test_an_interrupted_benchmark_gets_the_time_to_clean_up(tmp_path, monkeypatch):
+    (tmp_path / "slow_exit.py").write_text(
+        "import os, pathlib, signal, sys, time\n"
+        "signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))\n"
+        "try:\n"
+        "    os.kill(os.getppid(), signal.SIGINT)\n"
+        "    time.sleep(30)\n"
+        "finally:\n"
+        "    time.sleep(0.3)\n"
+        "    pathlib.Path(sys.argv[1]).touch()\n"
+    )
+    program = (
+        "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)\n"
+        "from bench.nccl import renew\n"
+        f"renew.REPORTS['test'] = ['slow_exit {tmp_path}/clean']; renew.measure('test')"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    done = subprocess.run([sys.executable, "-c", program], cwd=renew.ROOT, capture_output=True)
+    assert b"KeyboardInterrupt" in done.stderr
+    assert (tmp_path / "clean").exists()
