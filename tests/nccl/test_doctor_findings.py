@@ -137,28 +137,43 @@ def test_only_an_unreachable_interface_that_nccl_uses_is_blamed():
     assert "br0" in node.blame("NET/Socket : Using [0]eth0:10.0.0.1<0> [1]br0:10.9.0.1<0>")
 
 
-def test_the_predicted_bytes_are_within_ten_points_of_the_measured_trainers():
-    """The doctor assumes large gathers. The small ones of this ZeRO-3 gain only under `always`."""
-    table = (ROOT / "bench/results/nccl/shares.md").read_text()
+@pytest.mark.parametrize("report", ["shares-amd-epyc", "shares"])
+def test_the_predicted_bytes_are_within_ten_points_of_the_measured_trainers(report):
+    """The doctor assumes large gathers. The small ones of this ZeRO-3 gain only under `always`.
+
+    On the slower CPU behind `shares`, that also holds for FSDP2's.
+    """
+    small = ("zero3", "lora", "fsdp") if report == "shares" else ("zero3", "lora")
+    table = (ROOT / f"bench/results/nccl/{report}.md").read_text()
     rows = re.findall(2 * r"([\d.]+)%[^|]*\| " + r"`--nccl (\w+) --dtype (\w+)`", table)
     assert len(rows) == 12
     for default, forced, kind, dtype in rows:
-        measured = forced if kind in ("zero3", "lora") else default
+        measured = forced if kind in small else default
         predicted = 100 * share_of_bytes(Job(1, dtype, 0), kind, ranks=4)
         assert predicted == pytest.approx(float(measured), abs=10), (kind, dtype)
 
 
-def test_the_predicted_bytes_are_within_five_points_of_the_measured_clusters():
-    """The doctor assumes that the link is the bottleneck, so a slower link's result counts."""
+@pytest.mark.parametrize(
+    ("reports", "max_ranks", "cells"),
+    [(["clusters-intel-xeon", "clusters-slow"], 16, 16), (["clusters"], 6, 8)],
+)
+def test_the_predicted_bytes_are_within_five_points_of_the_measured_clusters(
+    reports, max_ranks, cells
+):
+    """The doctor assumes that the link is the bottleneck, so a slower link's result counts.
+
+    The two slow cores behind `clusters` keep up with its link only on the smaller clusters.
+    """
     row = r"(\d) x (\d) \| (\S+) \| \S+ \| ([\d.]+)%.*`--nccl (\w+)"
     measured = {
         (kind, int(hosts) * int(gpus), float(rate)): float(share)
-        for name in ("clusters", "clusters-slow")
+        for name in reports
         for hosts, gpus, rate, share, kind in re.findall(
             row, (ROOT / f"bench/results/nccl/{name}.md").read_text()
         )
+        if int(hosts) * int(gpus) <= max_ranks
     }
-    assert len(measured) == 16
+    assert len(measured) == cells
     for (kind, ranks, rate), share in measured.items():
         predicted = 100 * share_of_bytes(Job(1, "autocast", 0, rate), kind, ranks)
         assert predicted == pytest.approx(share, abs=5), (kind, ranks, rate)

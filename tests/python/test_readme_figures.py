@@ -8,7 +8,7 @@ import re
 import pytest
 
 from bench.common.reports import read_origin
-from bench.nccl.renew import HEADLINES
+from bench.nccl.renew import HEADLINES, KEPT_BY_CPU, REPORTS
 from testbed import ROOT
 
 README = (ROOT / "README.md").read_text()
@@ -16,8 +16,8 @@ RESULTS = ROOT / "bench/results"
 #: These numbers are the papers' own claims, or name a set-up.
 NOT_MEASURED = [
     *("0.49 of their size", "270 to 600 times", "by 0.18 points", "386,000 gates"),
-    *("C++20", "Debian 12", "Apache-2.0", "two nodes at 1 Gbit/s", "nodes of 16 cores"),
-    *("learning rate 2e-5 | 3e-4", "ZeRO-3"),
+    *("C++20", "Debian 12", "Apache-2.0", "ZeRO-3", "nodes of 16 cores", "a 2 GHz Xeon"),
+    *("at 300 Mbit/s", "At 50 Mbit/s", "on 2 x 1", "| 2 x 8 | 3 x 4 |"),
 ]
 
 
@@ -41,52 +41,71 @@ def span(values, form="{:.1f}"):
 
 
 def jobs():
-    lines = []
-    for row in rows("nccl/jobs.md", {"Link": "1 Gbit/s", "Transport": "gradwire", "Equal": "yes"}):
-        share, speed_up = float(row["Of NCCL's"]), float(row["Speed-up"])
-        lines.append(f"| {row['Job']} | {share:.0%} | {speed_up:.1f} |")
-    return "\n".join(lines)
+    def gain(job):
+        where = {"Job": job, "Link": "1 Gbit/s", "Transport": "gradwire"}
+        return span(numbers("nccl/jobs.md", "Speed-up", where))
+
+    return (
+        f"on 2 x 1 at 1 Gbit/s gains {gain('DDP')} with DDP, {gain('FSDP2')} with FSDP2 and "
+        f"{gain('FSDP2, LoRA')} with LoRA"
+    )
 
 
 def clusters():
-    def share(job, ranks, rate):
-        report = "clusters-slow" if job == "FSDP2" and ranks != "2 x 1" else "clusters"
-        where = {"Job": job, "Ranks": ranks, "Learning rate": rate}
-        return f"{int(numbers(f'nccl/{report}.md', 'Default', where)[0] + 0.5)}%"
+    lines = []
+    for job, rate in [("DDP, autocast", "3e-4"), ("FSDP2", "2e-5"), ("FSDP2", "3e-4")]:
+        cells, where = [job, rate], {"Job": job, "Learning rate": rate}
+        for ranks in ("2 x 1", "2 x 8", "3 x 4"):
+            is_slow = job == "FSDP2" and ranks != "2 x 1"
+            report = "nccl/clusters-slow.md" if is_slow else "nccl/clusters.md"
+            (share,) = numbers(report, "Default", where | {"Ranks": ranks})
+            cells.append(f"{int(share + 0.5)}%" + (r"\*" if is_slow else ""))
+        cells.append(span(numbers("nccl/clusters.md", "Speed-up", where | {"Ranks": "2 x 1"})))
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)
 
-    columns = [("DDP, autocast", "3e-4"), ("FSDP2", "2e-5"), ("FSDP2", "3e-4")]
-    return "\n".join(
-        f"| {ranks} | {' | '.join(share(job, ranks, rate) for job, rate in columns)} |"
-        for ranks in ("2 x 1", "2 x 8", "3 x 4")
+
+def starved_clusters():
+    cases = ({"Job": "FSDP2", "Ranks": ranks} for ranks in ("2 x 8", "3 x 4"))
+    shares = [share for where in cases for share in numbers("nccl/clusters.md", "Default", where)]
+    return f"At 300, these ranks were short of cores, and sent {span(shares, '{:.0f}%')}"
+
+
+def emulated(where):
+    """A figure for emulated cores spans the calibrated and the fully charged runs."""
+    columns = ("Calibrated", "Charged in full")
+    return [speed for column in columns for speed in numbers("nccl/cores.md", column, where)]
+
+
+def sixteen_cores(job, link):
+    return {"Cores": "16", "GPUs": "1", "Gbit/s": link, "Job": job}
+
+
+def ten_gigabits():
+    ddp, fsdp = (sixteen_cores(job, "10") for job in ("DDP in bf16", "FSDP"))
+    verdicts = {row["Verdict"] for where in (ddp, fsdp) for row in rows("nccl/cores.md", where)}
+    assert verdicts == {"gains"}
+    return (
+        f"at 10 Gbit/s, gains {span(emulated(ddp))} with DDP and {span(emulated(fsdp))} with FSDP"
     )
 
 
-def fast_links():
-    def gain(job, link):
-        where = {"Cores": "16", "Gbit/s": link, "Job": job}
-        return span(numbers("nccl/cores.md", "Speed-up", where))
-
+def faster_links():
+    ddp, fsdp = (span(emulated(sixteen_cores(j, "25")), "{:.2f}") for j in ("DDP in bf16", "FSDP"))
+    worst, link = min((min(emulated(row)), row["Gbit/s"]) for row in rows("nccl/cores.md", {}))
+    real = [("nccl/rule.md", "Over NCCL"), ("nccl/latency.md", "Speed-up")]
+    one_core = min(min(numbers(*column, {"Link": "10 Gbit/s"})) for column in real)
     return (
-        f"the speed-up at 10 Gbit/s is {gain('DDP in bf16', '10')} for DDP and "
-        f"{gain('FSDP', '10')} for FSDP. At 25 Gbit/s, it is {gain('DDP in bf16', '25')} and "
-        f"{gain('FSDP', '25')}"
-    )
-
-
-def too_few_cores():
-    worst = min(rows("nccl/cores.md", {}), key=lambda row: float(row["Speed-up"]))
-    one_core = min(numbers("nccl/rule.md", "Over NCCL", {"Link": "10 Gbit/s"}))
-    return (
-        f"the plugin ran at {one_core:.2f} of NCCL's speed with one core at 10 Gbit/s, and at "
-        f"{worst['Speed-up']} with {worst['Cores']} emulated cores at {worst['Gbit/s']} Gbit/s. "
-        f"A Xeon fell to {min(numbers('nccl/rule-xeon.md', 'Over NCCL', {})):.2f}"
+        f"At 25 Gbit/s, those emulated nodes show no reliable gain: DDP ran at {ddp} of NCCL's "
+        f"speed, and FSDP at {fsdp}. The worst case was {worst:.2f} at {link} Gbit/s. One real "
+        f"core at 10 Gbit/s fell to {one_core:.2f}"
     )
 
 
 def small_messages():
     speeds = [
         speed
-        for report in ("nccl/latency.md", "nccl/latency-xeon.md")
+        for report in RESULTS.glob("nccl/latency*.md")
         for kib in ("4", "16", "64")
         for speed in numbers(report, "Speed-up", {"KiB": kib, "Transport": "gradwire"})
     ]
@@ -132,8 +151,9 @@ def ans():
 STATEMENTS = [
     jobs,
     clusters,
-    fast_links,
-    too_few_cores,
+    starved_clusters,
+    ten_gigabits,
+    faster_links,
     small_messages,
     codec,
     dgc,
@@ -158,7 +178,16 @@ def test_the_readme_has_no_other_figure():
 
 def test_the_plugins_reports_are_from_one_machine_and_commit_with_default_settings():
     reports = [(RESULTS / f"nccl/{name}.md").read_text() for name in HEADLINES]
-    ((revision, _),) = set(map(read_origin, reports))
+    ((revision, computer),) = set(map(read_origin, reports))
+    assert re.match(r"Intel.* Xeon.* 2\.00GHz", computer), "the README names another CPU"
     assert re.fullmatch("[0-9a-f]{12}", revision)
     for report in reports:
         assert re.search(r"Command: `python -m bench\.nccl\.\w+( --(output|chart) \S+)*`", report)
+
+
+def test_one_command_renews_every_report_of_the_plugin():
+    """The others need another CPU or the last release, or do not measure the plugin."""
+    others = (*(f"{name}-" for name in KEPT_BY_CPU), "sums-emulated", "host-cost-")
+    published = {path.stem for path in RESULTS.glob("nccl/*.md")}
+    assert set(REPORTS) <= published
+    assert [name for name in published - set(REPORTS) if not name.startswith(others)] == []
