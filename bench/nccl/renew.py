@@ -39,6 +39,10 @@ REPORTS = {
     "two-per-host": [
         "bench.nccl.jobs --jobs ddp full lora --per-host 2 --link 1gbit 10gbit --output {report}"
     ],
+    "eight-per-host": [
+        "bench.nccl.jobs --jobs full --model deep --per-host 8 --untimed --link 100mbit "
+        "--warm-up 3 --steps 2 --output {report}"
+    ],
     "frameworks": [
         "bench.nccl.jobs --jobs fsdp1 trainer zero2 zero3 zero3_lora tensor pipeline --per-host 2 "
         "--untimed --interrupt --warm-up 4 --steps 2 --output {report}"
