@@ -41,12 +41,6 @@ SCENARIOS = {
 }
 
 
-@dataclass(frozen=True)
-class Step:
-    seconds: float
-    wire_bytes: int
-
-
 @contextlib.contextmanager
 def start_job(
     scenario: Scenario, contender: Contender, spaces: Sequence[str], files: Sequence[Path]
@@ -64,7 +58,8 @@ def start_job(
         yield job
 
 
-def run_step(scenario: Scenario, job: Sequence[ranks.Rank]) -> Step:
+def run_step(scenario: Scenario, job: Sequence[ranks.Rank]) -> int:
+    """Return the bytes that both hosts have sent."""
     before = sum(rank.sent_bytes(INTERFACE) for rank in job)
-    answer = ranks.ask_all(job, f"time world input sum bf16 {scenario.collective_bytes} 1")[0]
-    return Step(float(answer.split()[0]), sum(rank.sent_bytes(INTERFACE) for rank in job) - before)
+    ranks.ask_all(job, f"time world input sum bf16 {scenario.collective_bytes} 1")
+    return sum(rank.sent_bytes(INTERFACE) for rank in job) - before

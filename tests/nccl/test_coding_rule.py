@@ -50,9 +50,7 @@ def size_fractions(name, files):
 
         def run(link, steps):
             set_bandwidth(Link.parse(link))
-            return (
-                scenarios.run_step(scenario, job).wire_bytes / (4 * VALUES) for _ in range(steps)
-            )
+            return (scenarios.run_step(scenario, job) / (4 * VALUES) for _ in range(steps))
 
         yield run
 
