@@ -57,7 +57,7 @@ REPORTS = {
         _RECORD + "traces --recordings",
     ],
 }
-#: The README's speeds come from these reports.
+#: The README's speeds come from these reports, except those in its table of clusters.
 HEADLINES = ("jobs", "latency", "rule", "cores")
 #: The CPU decides where these reports show a loss, so another CPU's run does not replace them.
 KEPT_BY_CPU = ("latency", "rule", "cores", "clusters", "shares")

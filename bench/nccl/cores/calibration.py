@@ -18,7 +18,7 @@ from testbed.nccl.contender import NO_HELPER_THREADS, Contender
 
 #: One core cannot fill this link, so the work alone determines the time.
 LINK = Link(100_000, 0)
-#: Fits differ between sets of processes by more than the steps of one set do.
+#: Single fits vary, so this many are pooled. Each has processes of its own.
 FITS = 3
 
 
