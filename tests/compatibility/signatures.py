@@ -1,5 +1,6 @@
 """Read the Python signatures and the flags of the gradwire in use, and compare signatures."""
 
+import functools
 import inspect
 import pkgutil
 import re
@@ -44,6 +45,7 @@ def class_api(cls):
     return api
 
 
+@functools.cache
 def flags(command):
     if command == DOCTOR:
         text = subprocess.check_output([sys.executable, *command.split(), "--help"], text=True)
