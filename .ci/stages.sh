@@ -2,7 +2,7 @@
 
 logs=build/ci
 names=()
-declare -A needs commands pathspecs ignores_python own_pathspecs chosen running
+declare -A needs commands pathspecs ignores_python own_pathspecs is_for_releases chosen running
 
 # stage NAME NEEDED COMMAND defines a stage, which runs only if the stage NEEDED has passed.
 stage() {
@@ -18,6 +18,12 @@ inputs() { pathspecs[$1]+=${*:2}$'\n'; }
 cpp_inputs() {
   inputs "$@"
   ignores_python[$1]=1
+}
+
+# for_releases NAME... leaves these stages out of an ordinary run.
+for_releases() {
+  local name
+  for name in "$@"; do is_for_releases[$name]=1; done
 }
 
 # own_files NAME PATHSPEC... leaves a stage out of an ordinary run, unless these files differ from
@@ -44,11 +50,9 @@ hash_of_inputs() {
   } | sha256sum
 } 2>/dev/null
 
-without_version() { sed '/^version = "[^"]*"$/d'; }
-
 # It describes each own file that differs from the last release's, and fails if Git cannot tell.
 own_changes() {
-  local specs release file sum
+  local specs release file
   read -ra specs <<<"${own_pathspecs[$1]}"
   release=$(git rev-parse --verify "$(cat .ci/last-release)^{commit}") || return
   {
@@ -57,10 +61,6 @@ own_changes() {
   } | LC_ALL=C sort -zu | while IFS= read -rd '' file; do
     if [ ! -e "$file" ]; then
       echo "$release $file deleted"
-    elif [ "$file" = pyproject.toml ]; then
-      sum=$(without_version <"$file" | sha256sum)
-      [ "$sum" = "$(git show "$release:$file" | without_version | sha256sum)" ] ||
-        echo "$release $file $sum"
     else
       echo "$release $(stat --format=%a -- "$file") $(sha256sum -- "$file")"
     fi
@@ -102,6 +102,8 @@ run_stage() {
   hash=$(hash_of "$name") || hash=
   if [ -n "${needs[$name]}" ] && ! grep -qs 'passed$' "$logs/${needs[$name]}.result"; then
     result="NOT RUN: it needs ${needs[$name]}"
+  elif ((may_skip)) && [ -n "${is_for_releases[$name]:-}" ]; then
+    result='skipped: it is for releases; --all runs it'
   elif ((may_skip)) && [ "$hash" = released ]; then
     result='skipped: its own files are as in the last release; --all runs it'
   elif ((may_skip)) && [ -n "$hash" ] && grep -qsxF "$hash" "$record"; then

@@ -125,8 +125,18 @@ set(gradwire_repetitive_cases
     NodeRoutes.PayLatencyPerStepAndUseFewPeers
     Sketch.IsExactForAThousandRandomUnions)
 set(gradwire_left_out "")
+set(gradwire_slow_labels slow)
 if(GRADWIRE_SANITIZE)
-  list(JOIN gradwire_repetitive_cases ":" gradwire_left_out)
+  # Of the slow cases, a plain run of CI repeats only these under the sanitizers. They feed damaged
+  # input to a decoder, or watch the ends of its buffers.
+  set(gradwire_damage_filter
+      "Hostile.Random*:GuardPages.*:IntegerArray.RandomBytes*:*.*FlippedBitIs*")
+  add_test(NAME gradwire_damage_tests COMMAND gradwire_tests --gtest_brief=1
+                                              --gtest_filter=${gradwire_damage_filter})
+  set_tests_properties(gradwire_damage_tests PROPERTIES LABELS slow TIMEOUT 1200
+                       WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
+  string(JOIN ":" gradwire_left_out ${gradwire_repetitive_cases} ${gradwire_damage_filter})
+  list(APPEND gradwire_slow_labels more)
 endif()
 
 # A few shards: a process per case would spend longer on starting than on testing.
@@ -136,7 +146,7 @@ foreach(shard RANGE 3)
   add_test(NAME gradwire_slow_tests_${shard}
            COMMAND gradwire_tests --gtest_brief=1
                    --gtest_filter=${gradwire_slow_filter}-${gradwire_left_out})
-  set_tests_properties(gradwire_slow_tests_${shard} PROPERTIES LABELS slow)
+  set_tests_properties(gradwire_slow_tests_${shard} PROPERTIES LABELS "${gradwire_slow_labels}")
   set_tests_properties(
     gradwire_tests_${shard} gradwire_slow_tests_${shard}
     PROPERTIES TIMEOUT 1200 WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR}
@@ -197,9 +207,15 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
   add_test(NAME gradwire_simulator_paused_receiver COMMAND gradwire_simulator 19733 1 programs)
   # In this seed a root with much credit exits while its peer is late for a small broadcast.
   add_test(NAME gradwire_simulator_exit_with_credit COMMAND gradwire_simulator 4192 1 programs)
-  add_test(NAME gradwire_simulator_slow COMMAND gradwire_simulator 300 26700 faults)
-  add_test(NAME gradwire_simulator_time_slow COMMAND gradwire_simulator 40 1460 programs)
-  add_test(NAME gradwire_simulator_nodes_slow COMMAND gradwire_simulator 3 147 nodes)
+  add_test(NAME gradwire_simulator_slow COMMAND gradwire_simulator 300 5700 faults)
+  add_test(NAME gradwire_simulator_time_slow COMMAND gradwire_simulator 40 460 programs)
+  add_test(NAME gradwire_simulator_nodes_slow COMMAND gradwire_simulator 3 37 nodes)
   set_tests_properties(gradwire_simulator_slow gradwire_simulator_time_slow
                        gradwire_simulator_nodes_slow PROPERTIES LABELS slow TIMEOUT 1200)
+  # A plain run of CI leaves out these further seeds.
+  add_test(NAME gradwire_simulator_more COMMAND gradwire_simulator 6000 21000 faults)
+  add_test(NAME gradwire_simulator_time_more COMMAND gradwire_simulator 500 1000 programs)
+  add_test(NAME gradwire_simulator_nodes_more COMMAND gradwire_simulator 40 110 nodes)
+  set_tests_properties(gradwire_simulator_more gradwire_simulator_time_more
+                       gradwire_simulator_nodes_more PROPERTIES LABELS "slow;more" TIMEOUT 1200)
 endif()

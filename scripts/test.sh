@@ -7,6 +7,7 @@
 #   torch       tests/python/torch, except the tests of the parts below
 #   pages       the tests that are marked `pages`
 #   realtime    the tests that are marked `realtime`; they count as slow, and run one at a time
+# With GRADWIRE_TEST_SAMPLE=1, the costliest tests run only some of their cases and seeds.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 cores=$(nproc) # It would obey the OMP_NUM_THREADS below.
@@ -26,6 +27,7 @@ case $selection in
   all) labels=() marks='not realtime' ;;
   *) refuse "selection '$selection'" ;;
 esac
+if [[ ${GRADWIRE_TEST_SAMPLE:-} = 1 && $selection != quick ]]; then labels+=(--label-exclude more); fi
 
 failed=0
 run_ctest() { ctest --preset release --no-tests=error "${labels[@]}" "$@" || failed=1; }

@@ -1,13 +1,23 @@
-"""Keeps Python's garbage collector from searching the imported modules again and again."""
+"""Pytest's hooks for all tests."""
 
 import gc
 
 import pytest
+import sampling
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config, items):
+    """It runs after `-m` and `-k`, so that a sample is drawn from the cases that they select."""
+    if sampling.IS_SAMPLE:
+        left_out = set(sampling.left_out(items))
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """PyTorch's modules and the collected tests live until the end, so they are frozen."""
+    """Keep the garbage collector from searching PyTorch's modules and the tests again and again."""
     gc.disable()
     try:
         return (yield)

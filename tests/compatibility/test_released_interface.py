@@ -30,6 +30,7 @@ def test_released_flags_are_still_listed(release):
 
 @pytest.mark.slow
 @since("0.1.0")
+@pytest.mark.sample(2)
 def test_released_c_and_cxx_calls_still_compile(release, tmp_path):
     headers, compiler = dict(interface(release)["headers"]), shutil.which("mpicxx")
     if not compiler:

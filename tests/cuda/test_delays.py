@@ -119,6 +119,7 @@ def compare_with_an_undelayed_run(rank, world, name, seeds):
 
 
 @pytest.mark.parametrize("name", FRONT_ENDS)
+@pytest.mark.sample(5)
 def test_delays_change_no_bit_however_the_session_ends(name, request):
     seeds = range(12 if request.config.getoption("--sweep") else 2)
     assert run(compare_with_an_undelayed_run, 4, name, seeds) == [[]] * 4

@@ -9,7 +9,7 @@ import pytest
 from cli_testing import ROOT
 
 STUB = """#!/bin/sh
-echo "$0 $*" >> build/calls
+echo "$0 $* with sample $GRADWIRE_TEST_SAMPLE" >> build/calls
 case "$0 $*" in $FAILS) echo "the stub fails"; exit 1;; esac
 """
 PROGRAMS = [
@@ -20,18 +20,11 @@ PROGRAMS = [
 ALWAYS = {"packages", "setup", "build", "extras", "test", "lint", "docs"}
 CPP = {"asan", "tsan", "slow-cpp", "simulator"}
 ALONE = ["realtime", "nccl-realtime", "cuda-realtime", "cuda-pages"]
-WITH_INPUTS = CPP | {*ALONE, "slow-python", "slow-torch", "pages", "clang", "gcc11"}
+WITH_INPUTS = CPP | {*ALONE, "slow-python", "slow-torch", "pages"}
 WITH_INPUTS |= {"nccl", "cuda", "networks", "integrations"}
-OWN_FILES = {
-    "wheel": "scripts/build_wheel.sh",
-    "federated": "tests/federated/test_flower.py",
-    "last-release": "tests/last_release/corrections.py",
-    "bench": "bench/codec/run.py",
-    "demo": "examples/demo.py",
-    "hardware": "hardware/tables.h",
-    "cuda-old": "tests/cuda/test_node_group.py",
-}
-FOR_RELEASES = set(OWN_FILES)
+OWN_FILES = {"federated": "tests/federated/test_flower.py", "hardware": "hardware/tables.h"}
+ONLY_WITH_ALL = {"clang", "gcc11", "wheel", "cuda-old", "last-release", "bench", "demo"}
+FOR_RELEASES = ONLY_WITH_ALL | set(OWN_FILES)
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
 
 
@@ -55,8 +48,7 @@ def checkout(tmp_path):
     shutil.copy(ROOT / ".gitignore", root)
     for name in PROGRAMS:
         write(root / name, STUB)
-    write(root / "pyproject.toml", 'version = "1.0.0"\n')
-    write(root / OWN_FILES["demo"], "released")
+    write(root / OWN_FILES["federated"], "released")
     write(root / ".ci/last-release", commit(root))
     return root
 
@@ -101,7 +93,7 @@ def test_a_change_to_the_product_reruns_every_stage_that_can_run_it(checkout):
     layers = ["nccl", "transport", "lossless", "methods", "store", "new_layer"]
     for folder in ["include/gradwire", "cli", *(f"src/{layer}" for layer in layers)]:
         assert after_editing(checkout, f"{folder}/a.h") == WITH_INPUTS, folder
-    assert after_editing(checkout, "python/gradwire/a.py") == WITH_INPUTS - CPP - {"clang", "gcc11"}
+    assert after_editing(checkout, "python/gradwire/a.py") == WITH_INPUTS - CPP
 
 
 @pytest.mark.slow
@@ -120,46 +112,47 @@ def test_pages_and_results_rerun_only_the_stages_that_read_them(checkout):
 
 
 @pytest.mark.slow
-def test_a_new_version_and_work_on_the_plugin_start_no_stage_for_releases(checkout):
-    write(checkout / "pyproject.toml", 'version = "1.1.0"\n')
-    names = ["CMakeLists.txt", "README.md", "bench/nccl/a.py", "src/transport/a.h", "src/nccl/a.h"]
+def test_the_changes_since_a_release_do_not_lengthen_a_run_without_caches(checkout):
+    names = ["CMakeLists.txt", "pyproject.toml", "scripts/build_wheel.sh", "bench/codec/run.py"]
+    names += ["src/transport/a.h", "python/gradwire/torch/_loop/a.py", "tests/last_release/a.py"]
     assert after_editing(checkout, *names) == WITH_INPUTS
-    assert "as in the last release" in (checkout / "build/ci/wheel.result").read_text()
+    assert "--all runs it" in (checkout / "build/ci/wheel.result").read_text()
 
 
 @pytest.mark.slow
-def test_stages_for_releases_run_until_they_pass_with_their_changed_files(checkout):
+def test_stages_with_own_files_run_until_they_pass_with_their_changes(checkout):
     for name in OWN_FILES.values():
         assert (ROOT / name).exists()
         write(checkout / name, "changed")
-    assert ci(checkout, fails="hardware/*", code=1).keys() == {"passed", "FAILED"}
+    assert ci(checkout, fails="hardware/*", code=1)["FAILED"] == {"hardware"}
     commit(checkout)
     assert after_editing(checkout, "src/nccl/a.h") & FOR_RELEASES == {"hardware"}
-    assert "as in its last pass" in (checkout / "build/ci/wheel.result").read_text()
-    (checkout / OWN_FILES["demo"]).unlink()
-    for version, expected in [("1.0.0", {"wheel", "demo"}), ("1.1.0", set())]:
-        text = f'version = "{version}"\ndependencies = []\n'
-        assert after_editing(checkout, "pyproject.toml", text=text) & FOR_RELEASES == expected
+    assert "as in its last pass" in (checkout / "build/ci/federated.result").read_text()
+    (checkout / OWN_FILES["federated"]).unlink()
+    assert ci(checkout)["passed"] & FOR_RELEASES == {"federated"}
 
 
 @pytest.mark.slow
-def test_nothing_is_skipped_if_the_inputs_and_the_release_are_unknown(checkout):
+def test_no_pass_is_reused_if_the_inputs_and_the_release_are_unknown(checkout):
     write(checkout / ".ci/last-release", "1" * 40)
     for _ in range(2):
-        assert ci(checkout, fails="*/dpkg-query *").keys() == {"passed"}
+        assert ci(checkout, fails="*/dpkg-query *")["skipped"] == ONLY_WITH_ALL
 
 
 @pytest.mark.slow
-def test_nothing_is_skipped_outside_a_git_checkout(checkout):
+def test_no_pass_is_reused_outside_a_git_checkout(checkout):
     shutil.rmtree(checkout / ".git")
     for _ in range(2):
-        assert ci(checkout).keys() == {"passed"}
+        assert ci(checkout)["skipped"] == ONLY_WITH_ALL
 
 
 @pytest.mark.slow
-def test_other_compilers_build_fully_only_with_all(checkout):
-    for arguments, fails in [([], "*/check_syntax.py *"), (["--all"], "*/build.sh [cg]* all*")]:
-        assert ci(checkout, *arguments, fails=fails, code=1)["FAILED"] == {"clang", "gcc11"}
+@pytest.mark.parametrize("arguments", [[], ["--all"], ["asan", "slow-torch"]], ids=str)
+def test_only_a_plain_run_takes_a_sample_of_the_cases(checkout, arguments):
+    ci(checkout, *arguments)
+    calls = (checkout / "build/calls").read_text()
+    assert f"scripts/test.sh slow torch with sample {int(not arguments)}" in calls
+    assert ("--label-exclude more" in calls) == (not arguments)
 
 
 @pytest.mark.slow
@@ -171,7 +164,7 @@ def test_a_failure_hides_no_other_stage(checkout, stage, fails):
 
 @pytest.mark.slow
 def test_a_failed_build_stops_only_the_stages_that_need_it(checkout):
-    found = ci(checkout, fails="* gradwire_product *", code=1)
+    found = ci(checkout, "--all", fails="* gradwire_product *", code=1)
     assert found["passed"] == {"packages", "setup", "extras", "asan", "clang", "gcc11"}
 
 

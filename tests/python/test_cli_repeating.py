@@ -73,6 +73,7 @@ def state_of(folder):
         "train-tables new.npy --tables 1 -o out",
     ],
 )
+@pytest.mark.sample(8)
 def test_a_command_is_finished_by_repeating_it(start, tmp_path, monkeypatch, command, failure):
     def in_new_copy(name):
         monkeypatch.chdir(shutil.copytree(start, tmp_path / name))

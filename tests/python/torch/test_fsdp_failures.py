@@ -105,6 +105,7 @@ def check_corrupt(rank: int, world: int, way: str, number: int, at: int) -> Any:
         ("reduce_scatter", 3, HEADER, "header is damaged"),
     ],
 )
+@pytest.mark.sample(4)
 def test_corrupt_bytes_reach_every_rank_as_an_error(
     world: int, way: str, number: int, at: int, words: str
 ) -> None:

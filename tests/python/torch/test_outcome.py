@@ -108,6 +108,7 @@ def check_skipping(rank, world, front_end):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
+@pytest.mark.sample(2)
 def test_a_loop_that_skips_large_norms_keeps_training(front_end):
     run(check_skipping, front_end)
 
@@ -134,6 +135,7 @@ def check_stall_is_noticed(rank, world, front_end):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
+@pytest.mark.sample(2)
 def test_a_stall_that_no_trial_ends_is_reported(front_end):
     run(check_stall_is_noticed, front_end)
 
@@ -214,6 +216,7 @@ def check_clipping(rank, world, front_end, by_value):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
+@pytest.mark.sample(2)
 def test_clipping_the_norm_of_every_sparse_mean_is_reported(front_end):
     run(check_clipping, front_end, False)
 
@@ -356,6 +359,7 @@ def check_resuming(rank, world, front_end):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
+@pytest.mark.sample(2)
 def test_resuming_only_the_optimizer_is_reported(front_end):
     run(check_resuming, front_end)
 
