@@ -40,8 +40,15 @@ REPORTS = {
         "bench.nccl.jobs --jobs ddp full lora --per-host 2 --link 1gbit 10gbit --output {report}"
     ],
     "eight-per-host": [
+        "bench.nccl.old_plugin ca0cbf9d build/0.7.0",
         "bench.nccl.jobs --jobs full --model deep --per-host 8 --untimed --link 100mbit "
-        "--warm-up 3 --steps 2 --output {report}"
+        "--warm-up 3 --steps 2 --contenders build/0.7.0/libnccl-net-gradwire.so gradwire "
+        "--output {report}",
+    ],
+    "sums-emulated": [
+        "bench.nccl.old_plugin e257d761 build/0.9.0",
+        "bench.nccl.cores --baseline build/0.9.0/libnccl-net-gradwire.so --jobs sums ddp "
+        "--gigabits 10 --cores 16 --gpus 1 --output {report}",
     ],
     "frameworks": [
         "bench.nccl.jobs --jobs fsdp1 trainer zero2 zero3 zero3_lora tensor pipeline --per-host 2 "
@@ -60,7 +67,7 @@ REPORTS = {
 #: The README's speeds come from these reports, except those in its table of clusters.
 HEADLINES = ("jobs", "latency", "rule", "cores")
 #: The CPU decides where these reports show a loss, so another CPU's run does not replace them.
-KEPT_BY_CPU = ("latency", "rule", "cores", "clusters", "shares")
+KEPT_BY_CPU = ("latency", "rule", "cores", "clusters", "shares", "sums-emulated")
 
 
 def check_conditions() -> None:

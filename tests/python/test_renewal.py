@@ -9,7 +9,7 @@ import pytest
 
 from bench.common import machine
 from bench.common.reports import write_report
-from bench.nccl import renew
+from bench.nccl import old_plugin, renew
 
 
 def write(path, cpu="Z80", revision="0123456789ab"):
@@ -18,15 +18,45 @@ def write(path, cpu="Z80", revision="0123456789ab"):
     return write_report(path, "Title", about)
 
 
-def test_a_report_is_current_until_the_products_sources_change(tmp_path, monkeypatch):
-    def commit(name):
+@pytest.fixture
+def commit(tmp_path):
+    def add(name, text=""):
         (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(name)
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o755)
         identity = ["-c", "user.name=test", "-c", "user.email=test@example.org"]
         for command in (["add", name], [*identity, "commit", "--no-gpg-sign", "-m", name]):
             subprocess.run(["git", *command], cwd=tmp_path, check=True, capture_output=True)
 
     subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    return add
+
+
+def test_every_published_report_of_the_plugin_can_be_renewed():
+    """The benchmarks of the host's cost run without the plugin."""
+    names = {path.stem for path in renew.PUBLISHED.glob("*.md") if "host-cost" not in path.name}
+    of_other_cpus = {
+        f"{name}-{renew.cpu_of(path)}"
+        for name in renew.KEPT_BY_CPU
+        for path in renew.PUBLISHED.glob(f"{name}-*.md")
+    }
+    assert names - of_other_cpus == set(renew.REPORTS)
+
+
+def test_an_old_plugin_is_built_from_that_revisions_sources(tmp_path, commit, monkeypatch):
+    monkeypatch.setattr(old_plugin, "ROOT", tmp_path)
+    steps = ['cd "$(dirname "$0")/.."', "mkdir -p build/release"]
+    steps += ["cp src/a.cc build/release/libnccl-net-gradwire.so"]
+    commit("scripts/build.sh", "\n".join(["#!/bin/sh", *steps]))
+    commit("src/a.cc", "old")
+    commit("src/a.cc", "new")
+    assert old_plugin.build("HEAD~", tmp_path / "old/plugin").read_text() == "old"
+    with pytest.raises(ValueError, match="Git lacks 0123abcd"):
+        old_plugin.build("0123abcd", tmp_path / "absent")
+    assert not (tmp_path / "absent").exists()
+
+
+def test_a_report_is_current_until_the_products_sources_change(tmp_path, commit, monkeypatch):
     monkeypatch.setattr(machine, "ROOT", tmp_path)
     report = tmp_path / "jobs.md"
     commit("src/a.cc")
