@@ -94,13 +94,14 @@ def cpu_of(report: Path) -> str:
 
 
 def publish(name: str, staging: Path, published: Path) -> None:
-    """Copy a report and its chart. A replaced report of another CPU may stay as NAME-CPU.md."""
+    """Replace a report and its chart, if it has one. Another CPU's may stay as NAME-CPU.md."""
     new, old = staging / f"{name}.md", published / f"{name}.md"
     if name in KEPT_BY_CPU and old.exists():
         old.replace(old.with_name(f"{name}-{cpu_of(old)}.md"))
         old.with_name(f"{name}-{cpu_of(new)}.md").unlink(missing_ok=True)
-    for path in filter(Path.exists, [new, new.with_suffix(".png")]):
-        shutil.copyfile(path, published / path.name)
+    shutil.copyfile(new, old)
+    if (chart := old.with_suffix(".png")).exists():
+        shutil.copyfile(staging / chart.name, chart)
 
 
 def _run_module(arguments: list[str]) -> int:

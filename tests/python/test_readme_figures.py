@@ -186,8 +186,8 @@ def test_the_plugins_reports_are_from_one_machine_and_commit_with_default_settin
 
 
 def test_one_command_renews_every_report_of_the_plugin():
-    """The others need another CPU or the last release, or do not measure the plugin."""
-    others = (*(f"{name}-" for name in KEPT_BY_CPU), "sums-emulated", "host-cost-")
+    """The others need another CPU, or do not measure the plugin."""
+    others = (*(f"{name}-" for name in KEPT_BY_CPU), "host-cost-")
     published = {path.stem for path in RESULTS.glob("nccl/*.md")}
     assert set(REPORTS) <= published
     assert [name for name in published - set(REPORTS) if not name.startswith(others)] == []

@@ -32,15 +32,16 @@ def commit(tmp_path):
     return add
 
 
-def test_every_published_report_of_the_plugin_can_be_renewed():
-    """The benchmarks of the host's cost run without the plugin."""
-    names = {path.stem for path in renew.PUBLISHED.glob("*.md") if "host-cost" not in path.name}
-    of_other_cpus = {
-        f"{name}-{renew.cpu_of(path)}"
-        for name in renew.KEPT_BY_CPU
-        for path in renew.PUBLISHED.glob(f"{name}-*.md")
-    }
-    assert names - of_other_cpus == set(renew.REPORTS)
+def test_only_a_chart_that_is_published_is_replaced(tmp_path):
+    new, published = tmp_path / "new", tmp_path / "published"
+    for name in ("steps", "deltas"):
+        write(new / f"{name}.md")
+        (new / f"{name}.png").write_text("new")
+    published.mkdir()
+    (published / "steps.png").write_text("old")
+    for name in ("steps", "deltas"):
+        renew.publish(name, new, published)
+    assert {path.name: path.read_text() for path in published.glob("*.png")} == {"steps.png": "new"}
 
 
 def test_an_old_plugin_is_built_from_that_revisions_sources(tmp_path, commit, monkeypatch):
