@@ -7,7 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from testbed import ROOT
+from testbed import revisions
 from testbed.nccl.ranks import PLUGIN
 
 _OPTIONS = ("-DGRADWIRE_PYTHON=OFF", "-DGRADWIRE_MPI=OFF")
@@ -15,12 +15,8 @@ _OPTIONS = ("-DGRADWIRE_PYTHON=OFF", "-DGRADWIRE_MPI=OFF")
 
 def build(revision: str, folder: Path) -> Path:
     """Return the library, which is copied into `folder`."""
-    command = ["git", "archive", f"{revision}^{{commit}}"]
-    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        raise ValueError(f"Git lacks {revision}; in a shallow clone, run git fetch --unshallow")
     with tempfile.TemporaryDirectory() as tree:
-        subprocess.run(["tar", "-x"], input=archive.stdout, cwd=tree, check=True)
+        revisions.unpack(revision, Path(tree))
         script = Path(tree, "scripts/build.sh")
         subprocess.run([script, "release", "gradwire_nccl_plugin", *_OPTIONS], check=True)
         folder.mkdir(parents=True, exist_ok=True)

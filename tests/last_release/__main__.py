@@ -9,8 +9,11 @@ from collections import Counter
 
 from last_release.comparison import compare
 from last_release.corrections import BY_RELEASE
-from last_release.packages import ROOT, commit_of, package_of, results_of
+from last_release.packages import package_of, results_of
 from last_release.scenario import draw
+
+from testbed import ROOT
+from testbed.revisions import commit_of
 
 
 def main():
@@ -25,10 +28,14 @@ def main():
     args = parser.parse_args()
     if args.count < 1:
         parser.error("--count must be at least 1")
-    release = commit_of(args.old or (ROOT / ".ci/last-release").read_text().strip())
+    try:
+        release = commit_of(args.old or (ROOT / ".ci/last-release").read_text().strip())
+        new = commit_of(args.new) if args.new else None
+    except ValueError as error:
+        parser.error(str(error))
     packages = {"old": package_of(release, args.current_core), "new": ROOT / "python"}
-    if args.new:
-        packages["new"] = package_of(commit_of(args.new), args.current_core)
+    if new:
+        packages["new"] = package_of(new, args.current_core)
     results = [results_of(path, name, args.first, args.count) for name, path in packages.items()]
     return report(args.first, *results, BY_RELEASE.get(release, ()))
 

@@ -6,27 +6,17 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from testbed import ROOT, revisions
+
 FOLDER = ROOT / "build" / "last-release"
-
-
-def commit_of(revision):
-    command = ["git", "rev-parse", "--verify", "--quiet", f"{revision}^{{commit}}"]
-    found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    if found.returncode:
-        sys.exit(f"Git lacks the commit {revision}; in a shallow clone, run git fetch --unshallow")
-    return found.stdout[:8]
 
 
 def package_of(commit, uses_current_core):
     """Return the folder from which that commit's gradwire is imported."""
     tree = FOLDER / (f"{commit}-current-core" if uses_current_core else commit)
     if not (tree / ".venv").exists():
-        tree.mkdir(parents=True, exist_ok=True)
-        archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
-        subprocess.run(["tar", "-x"], input=archive, cwd=tree, check=True)
+        revisions.unpack(commit, tree)
         (tree / ".venv").symlink_to(sys.prefix)
     if uses_current_core:
         for core in ROOT.glob("python/gradwire/_core.*"):

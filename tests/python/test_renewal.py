@@ -10,6 +10,7 @@ import pytest
 from bench.common import machine
 from bench.common.reports import write_report
 from bench.nccl import old_plugin, renew
+from testbed import revisions
 
 
 def write(path, cpu="Z80", revision="0123456789ab"):
@@ -45,7 +46,7 @@ def test_only_a_chart_that_is_published_is_replaced(tmp_path):
 
 
 def test_an_old_plugin_is_built_from_that_revisions_sources(tmp_path, commit, monkeypatch):
-    monkeypatch.setattr(old_plugin, "ROOT", tmp_path)
+    monkeypatch.setattr(revisions, "ROOT", tmp_path)
     steps = ['cd "$(dirname "$0")/.."', "mkdir -p build/release"]
     steps += ["cp src/a.cc build/release/libnccl-net-gradwire.so"]
     commit("scripts/build.sh", "\n".join(["#!/bin/sh", *steps]))
