@@ -6,19 +6,23 @@ import pytest
 
 from testbed import ROOT
 
+# The plugin sends weights again if its peer is late for longer than they take on the link. On a
+# faster link, the bytes of these small jobs would therefore depend on the CPU.
+SLOW_LINK = "--link=20mbit"
+
 
 @pytest.mark.usefixtures("sweep")
 def test_the_benchmark_of_jobs_leaves_out_the_first_steps(two_hosts, tmp_path):
     if two_hosts().prefixes is None:
         pytest.skip("needs root and network namespaces")
-    command = [sys.executable, "-m", "bench.nccl.jobs", "--model=small", "--jobs=lora"]
+    command = [sys.executable, "-m", "bench.nccl.jobs", "--model=small", "--jobs=lora", SLOW_LINK]
     subprocess.run([*command, f"--output={tmp_path}/jobs.md"], cwd=ROOT, check=True)
     lines = (tmp_path / "jobs.md").read_text().splitlines()
     plain, coded = (line.strip("| ").split(" | ") for line in lines if line.startswith("| FSDP2"))
     assert plain[4].startswith("100.0%")
     median, _, highest = map(float, re.findall(r"[\d.]+", coded[4]))
     assert median < 10
-    assert highest < 40  # The first step sends two thirds or more.
+    assert highest < 40  # The first step sends about two thirds.
 
 
 @pytest.mark.usefixtures("sweep")
@@ -38,7 +42,7 @@ def test_the_benchmark_of_lossy_gradients_compares_with_dense_nccl(two_hosts, tm
     if two_hosts().prefixes is None:
         pytest.skip("needs root and network namespaces")
     command = [sys.executable, "-m", "bench.nccl.lossy", "--model=small", "--specs=topk"]
-    command += ["--steps=7", "--link=100mbit", f"--output={tmp_path}/lossy.md"]
+    command += ["--steps=7", SLOW_LINK, f"--output={tmp_path}/lossy.md"]
     subprocess.run(command, cwd=ROOT, check=True)
     rows = re.findall(r"\| (\w+) \| [\d.]+ \| ([\d.]+)", (tmp_path / "lossy.md").read_text())
     shares = {spec: float(share) for spec, share in rows}
