@@ -21,6 +21,7 @@ def write_files():
     write_reordered()
     write_shared_storages()
     write_factors()
+    write_repeats()
 
 
 def write_versions():
@@ -130,3 +131,19 @@ def write_factors():
     run("compress", "factors.safetensors")
     infos = gradwire.info_batch(Path("factors.safetensors.gw").read_bytes())
     assert all("factor" in infos[name].fractions for name in states.divided())
+
+
+def write_repeats():
+    """Write frames, an archive and a store with pipeline 10."""
+    state = states.repeated()
+    for name, x in state.items():
+        for level in (2, 3):
+            frame = gradwire.compress(x, level=level)
+            assert gradwire.info(frame).pipeline == "repeats"
+            Path(f"repeats-{name}-level{level}.gw").write_bytes(frame)
+    Path("repeats.safetensors").write_bytes(cli_testing.model(state))
+    run("compress", "repeats.safetensors")
+    run("delta", "--chain=repeats-store", "--version=1", "repeats.safetensors")
+    Path("repeats.safetensors").unlink()
+    infos = gradwire.info_batch(Path("repeats.safetensors.gw").read_bytes())
+    assert {info.pipeline for info in infos.values()} == {"repeats"}

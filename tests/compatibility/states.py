@@ -87,3 +87,17 @@ def divided():
     sparse = x.copy()
     sparse[::4] = 0
     return {"3": x / np.float32(3), "5": sparse / np.float32(5), "24": x * np.float32(1 / 24)}
+
+
+def repeated():
+    """Tensors whose values repeat. The rows of "table" recur only after 1.5 MiB."""
+    x = noise((64, 128), 15).numpy()
+    table = np.tile(x[:1], (3072, 1))
+    table[::48] = x
+    return {
+        "rows": np.tile(x[:4], (16, 1)).astype(ml_dtypes.bfloat16),
+        "runs": x[:2].repeat(32, axis=1),
+        "mask": np.triu(np.full((128, 128), -3.5, np.float16), 1),
+        "mixed": np.concatenate([noise((512, 128), 16).numpy(), np.tile(x[:8], (128, 1))]),
+        "table": np.tile(table, (3, 1)),
+    }

@@ -3,7 +3,7 @@
 import gradwire
 import numpy as np
 import pytest
-from cli_testing import run, snapshot
+from cli_testing import model, run, snapshot
 from compatibility import states
 from compatibility.releases import since
 from safetensors.numpy import load_file
@@ -202,3 +202,15 @@ def test_values_with_a_common_factor_decompress_and_load(files):
         assert bits(found) == bits(expected)
     assert bits(gradwire.load(archive)) == bits(expected)
     assert run("decompress", archive, "-c").stdout == archive.with_suffix("").read_bytes()
+
+
+@since("0.10.0")
+def test_repeated_values_decompress_load_and_check_out(files):
+    expected, archive = states.repeated(), files / "repeats.safetensors.gw"
+    for level in (2, 3):
+        frames = {name: files / f"repeats-{name}-level{level}.gw" for name in expected}
+        found = {name: gradwire.decompress(path.read_bytes()) for name, path in frames.items()}
+        assert bits(found) == bits(expected)
+    assert bits(gradwire.load(archive)) == bits(expected)
+    assert run("decompress", archive, "-c").stdout == model(expected)
+    assert bits(gradwire.WeightSubscriber(files / "repeats-store").checkout(1)) == bits(expected)
