@@ -342,6 +342,8 @@ void add_nccl(CLI::App& app, int& exit_code, std::vector<std::string> job) {
   const auto flags = std::make_shared<NcclFlags>();
   flags->command = std::move(job);
   command->add_flag("--force", flags->force, "Also in place of InfiniBand or another plugin");
+  command->add_flag("--rehearse", flags->rehearses,
+                    "On one machine, show what the job would save between nodes");
   command->add_flag("--kubernetes", flags->for_kubernetes,
                     "Without a command, print the variables for a pod instead of for a shell");
   command->callback([flags, &exit_code] { exit_code = run_nccl(*flags); });

@@ -11,6 +11,7 @@
 #include <nlohmann/json.hpp>
 
 #include "commands/nccl_variables.h"
+#include "commands/rehearsal.h"
 #include "gradwire/environment.h"
 #include "io/errors.h"
 #include "io/text.h"
@@ -30,9 +31,13 @@ std::string shell_quoted(const std::string& text) {
   return quoted + "'";
 }
 
-void print_for_shell(const Variables& variables, const std::string& folder) {
+void print_exports(const Variables& variables) {
   for (const auto& [name, value] : variables)
     print(fmt::format("export {}={}\n", name, shell_quoted(value)));
+}
+
+void print_for_shell(const Variables& variables, const std::string& folder) {
+  print_exports(variables);
   print(fmt::format("export LD_LIBRARY_PATH={}\"${{LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}}\"\n",
                     shell_quoted(folder)));
 }
@@ -98,6 +103,30 @@ int run_without_plugin(const std::vector<std::string>& command, const std::strin
   return replace_process(command);
 }
 
+/// The results of this run are the reference for those of a rehearsal.
+int rehearse_on_sockets(const std::vector<std::string>& command) {
+  Variables variables = socket_only_variables();
+  variables["NCCL_NET"] = "Socket";
+  variables["NCCL_NET_PLUGIN"] = "none";
+  if (command.empty()) print_exports(variables);
+  return run_without_plugin(command, "GRADWIRE_DISABLE is set, so NCCL's own sockets carry the job",
+                            variables);
+}
+
+/// Sets the variables of a rehearsal, and returns NCCL's. The user's own settings of the plugin
+/// stay.
+Variables prepare_rehearsal(bool has_summary) {
+  Variables variables = socket_only_variables();
+  set_variables(variables);
+  const auto set_default = [](const std::string& name, const char* value) {
+    if (environment_value(("GRADWIRE_NCCL_" + name).c_str()).empty())
+      ::setenv(("NCCL_GRADWIRE_" + name).c_str(), value, 0);
+  };
+  set_default("COMPRESS", "always");  // Loopback is so fast that `auto` would compress little.
+  if (has_summary) set_default("REPORT", "off");
+  return variables;
+}
+
 }  // namespace
 
 std::vector<std::string> take_nccl_command(std::vector<std::string>& arguments) {
@@ -118,7 +147,10 @@ int run_nccl(const NcclFlags& flags) {
   const std::vector<std::string> command = apply_assignments(flags.command);
   if (flags.for_kubernetes && !command.empty())
     fail(ErrorKind::invalid_argument, "--kubernetes prints variables, and takes no command");
+  if (flags.for_kubernetes && flags.rehearses)
+    fail(ErrorKind::invalid_argument, "--rehearse needs no --kubernetes; run it inside one pod");
   for (const std::string& warning : environment_warnings()) report("", warning);
+  if (is_disabled() && flags.rehearses) return rehearse_on_sockets(command);
   if (is_disabled()) {
     return run_without_plugin(
         command, "GRADWIRE_DISABLE is set to " + in_quotes(environment_value("GRADWIRE_DISABLE")));
@@ -126,12 +158,13 @@ int run_nccl(const NcclFlags& flags) {
   const std::filesystem::path plugin = find_nccl_plugin();
   const NcclLibrary library = guess_nccl_library(command);
   if (library.is_rccl) return run_without_plugin(command, "it does not support AMD's RCCL");
-  const NcclProbe probe = probe_nccl_plugin(plugin, flags.force);
+  Variables variables = flags.rehearses ? prepare_rehearsal(!command.empty()) : Variables();
+  const NcclProbe probe = probe_nccl_plugin(plugin, flags.force || flags.rehearses);
   if (probe.choice == NcclChoice::keep_transport) return run_without_plugin(command, probe.reason);
   if (probe.choice == NcclChoice::leave_to_ranks)
     return run_without_plugin(command, probe.reason, rank_variables(plugin, probe));
 
-  Variables variables = plugin_variables(plugin, probe, library);
+  variables.merge(plugin_variables(plugin, probe, library));
   const std::string folder = plugin.parent_path();
   if (command.empty()) {
     flags.for_kubernetes ? print_for_kubernetes(variables, folder)
@@ -140,12 +173,14 @@ int run_nccl(const NcclFlags& flags) {
   }
   variables.insert(library_path_with(folder));
   set_variables(variables);
-  if (!can_ranks_decide(plugin, probe, library)) {
+  // A rehearsal's summary says if the plugin was not used.
+  if (!flags.rehearses && !can_ranks_decide(plugin, probe, library)) {
     report("",
            "if your script sets NCCL_NET_PLUGIN or NCCL_NET, remove that: with this job's NCCL it "
            "may turn the plugin off. Each rank that uses the plugin says so");
   }
   prepare_launcher(command, folder, library);
+  if (flags.rehearses) return rehearse([&] { return replace_process(command); });
   return replace_process(command);
 }
 

@@ -9,6 +9,8 @@ namespace gradwire::cli {
 inline constexpr const char* kNcclHelp =
     R"(gradwire nccl [--force] [SETTING=VALUE...] -- COMMAND... runs the command, and has its exit code.
 Without a command, it prints the environment variables that select the plugin.
+With --rehearse, it runs a job on one machine as if every GPU were a node, and then says how many
+bytes the plugin would save on a cluster.
 
 Settings are environment variables. The first value is the default, and case does not matter:
   GRADWIRE_NCCL_HISTORY   auto, off, 32GB, 50%      Memory for repeated weights on each node
@@ -25,6 +27,7 @@ struct NcclFlags {
   std::vector<std::string> command;
   bool force = false;
   bool for_kubernetes = false;
+  bool rehearses = false;
 };
 
 /// If the arguments are those of `gradwire nccl`, removes and returns the command to run. It begins
@@ -32,7 +35,8 @@ struct NcclFlags {
 /// program unchanged. Settings from among the options are put in front of it.
 std::vector<std::string> take_nccl_command(std::vector<std::string>& arguments);
 
-/// With a command, this process becomes that command, and the call returns only if that fails.
+/// With a command, this process becomes that command, and the call returns only if that fails. A
+/// rehearsal runs it as a child instead.
 int run_nccl(const NcclFlags& flags);
 
 }  // namespace gradwire::cli

@@ -17,11 +17,6 @@ using JobProcesses = std::vector<const ProcessStatus*>;
 /// A rank renews its record every second.
 constexpr double kStaleRecordSeconds = 5;
 
-std::string rounded_size(double bytes) {
-  return bytes < 1e9 ? fmt::format("{:.1f} MB", bytes / 1e6)
-                     : fmt::format("{:.1f} GB", bytes / 1e9);
-}
-
 std::string describe_rank_memory(const RankRecord& history) {
   if (history.is_null()) return "off";
   const RankRecord& budget = history.at("budget");
@@ -41,10 +36,6 @@ std::string describe_link_estimate(const RankRecord& link) {
   if (const RankRecord& time = link.at("round_trip_s"); !time.is_null())
     text += fmt::format(", round trip {:.3g} ms", time.get<double>() * 1e3);
   return text;
-}
-
-std::string labeled_line(const char* label, const std::string& line) {
-  return fmt::format("\n  {:<9}{}", label, printable(line));
 }
 
 /// A rank that runs an older plugin reports only its own losses.
@@ -176,6 +167,15 @@ std::string describe_job(const JobProcesses& processes) {
 }
 
 }  // namespace
+
+std::string rounded_size(double bytes) {
+  return bytes < 1e9 ? fmt::format("{:.1f} MB", bytes / 1e6)
+                     : fmt::format("{:.1f} GB", bytes / 1e9);
+}
+
+std::string labeled_line(const char* label, const std::string& line) {
+  return fmt::format("\n  {:<9}{}", label, printable(line));
+}
 
 ProcessStatus read_process_status(int process, const RankRecord& record) {
   ProcessStatus status;

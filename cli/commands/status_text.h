@@ -27,6 +27,10 @@ struct ProcessStatus {
   std::string text;
 };
 
+std::string rounded_size(double bytes);
+/// Returns a line break, followed by the indented label and the text in a column.
+std::string labeled_line(const char* label, const std::string& line);
+
 /// Throws RankRecord::exception if a field is missing or has the wrong type.
 ProcessStatus read_process_status(int process, const RankRecord& record);
 std::string describe_jobs(const std::vector<ProcessStatus>& processes);

@@ -210,11 +210,12 @@ NodeRecord NodeRanks::record(std::int64_t peak_history_bytes,
 }
 
 bool NodeRanks::claim_report(const Totals& total) noexcept {
+  const std::uint64_t mark = 1 + message_bytes(total);  // A report of no traffic also counts.
   for (const auto& [id, rank] : ranks_) {
     if (reporting_order(*rank.counters) < reporting_order(*own_) && is_alive(rank)) return false;
-    if (rank.counters->printed_bytes >= message_bytes(total)) return false;
+    if (rank.counters->printed_bytes >= mark) return false;
   }
-  own_->printed_bytes = message_bytes(total);
+  own_->printed_bytes = mark;
   return true;
 }
 

@@ -29,7 +29,7 @@ struct RankCounters {
   Counter started_at;  ///< It is 0 until the fields that identify the rank are valid.
   Counter alive_at;
   Counter known_processes;
-  Counter printed_bytes;
+  Counter printed_bytes;  ///< It is one more than the traffic in the latest report, or 0.
   /// The second in which the job's oldest communicator was made, above 32 bits of its id.
   Counter oldest_communicator;
   /// The ids of the first and the latest communicators, or 0.

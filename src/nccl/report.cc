@@ -64,8 +64,10 @@ bool Report::announce(const Settings& settings, std::vector<std::string> interfa
     const Lock traffic_lock(traffic_mutex_);
     node_ = std::make_unique<NodeRanks>(settings.rank, std::exchange(first_communicators_, {}));
   }
+  ranks_in_job_ = ranks_in_job();
+  rehearsal_log_ = RehearsalLog::for_this_process();
   process_ = ::getpid();
-  const Record record = publish();
+  const Record record = publish(Occasion::report);
   if (form_ == ReportForm::text) print_line(describe_start(record));
   if (form_ == ReportForm::json) print_json(record);
   return true;
@@ -102,14 +104,15 @@ void Report::add_receive(const transport::Completion& receive) {
 
 void Report::tick() {
   // The first interval starts with the traffic, since a job may load its model for long.
-  if (has_traffic_) ++elapsed_s_;
-  update(elapsed_s_ == interval_s_);
+  ++(has_traffic_ ? elapsed_s_ : silent_s_);
+  const bool is_due = (has_traffic_ ? elapsed_s_ : silent_s_) == interval_s_;
+  update(is_due ? Occasion::report : Occasion::tick);
   if (elapsed_s_ == interval_s_) interval_s_ += std::exchange(elapsed_s_, 0);
 }
 
 void Report::finish() noexcept {
   if (process_ != ::getpid()) return;
-  update(true);
+  update(Occasion::end);
   const Lock lock(mutex_);
   if (node_) node_->leave();
 }
@@ -119,21 +122,23 @@ void Report::find_ranks() {
   if (expected_ranks_ == 1 || node_->live_ranks() < expected_ranks_) node_->find_ranks();
 }
 
-void Report::update(bool prints) noexcept {
+void Report::update(Occasion occasion) noexcept {
   // This test comes first because a fork may have copied the mutex while it was locked.
   if (process_ != ::getpid()) return;
   try {
     const Lock lock(mutex_);
     find_ranks();
-    const Record record = publish();
+    const Record record = publish(occasion);
     has_traffic_ = message_bytes(record.node.total) > 0;
-    if (prints) print(record);
+    if (occasion == Occasion::tick) return;
+    print(record);
+    if (!has_traffic_) explain_silence(record, occasion);
   } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch)
     // A lack of memory for the report must not end the job.
   }
 }
 
-Record Report::publish() {
+Record Report::publish(Occasion occasion) {
   Record record;
   record.identity = identity_;
   record.time_s =
@@ -146,7 +151,9 @@ Record Report::publish() {
   record.node = record.history
                     ? node_->record(record.history->peak_bytes, record.history->suggested_bytes)
                     : node_->record(0, 0);
-  file_.replace(as_json(record) + "\n");
+  const std::string line = as_json(record) + "\n";
+  file_.replace(line);
+  rehearsal_log_.add(line, record.traffic.sent_bytes, occasion == Occasion::end);
   return record;
 }
 
@@ -154,11 +161,23 @@ void Report::print(const Record& record) {
   const std::uint64_t bytes = record.traffic.sent_bytes + record.traffic.received_bytes;
   if (form_ == ReportForm::json && std::exchange(printed_bytes_, bytes) != bytes)
     print_json(record);
-  if (form_ != ReportForm::text || !node_->claim_report(record.node.total)) return;
+  if (form_ != ReportForm::text || !has_traffic_ || !node_->claim_report(record.node.total)) return;
   for (const std::string& line : describe_savings(record.node.total)) print_line(line);
   for (const std::string& cause : describe_causes(record, kMinPrintedPercent))
     print_line("of the bytes sent recently, " + cause);
   print_line(describe_node(record));  // Scripts look for the totals in the last line.
+}
+
+void Report::explain_silence(const Record& record, Occasion occasion) {
+  // Unless the launcher tells the job's size, traffic to other nodes may still follow.
+  const auto local_ranks = std::max(expected_ranks_, static_cast<std::size_t>(record.node.ranks));
+  const bool is_one_machine =
+      ranks_in_job_ ? *ranks_in_job_ <= local_ranks : occasion == Occasion::end;
+  if (form_ != ReportForm::text || !is_one_machine || identity_.rank.value_or(0) != 0) return;
+  if (!node_->claim_report(record.node.total)) return;
+  print_line(
+      "this job has sent nothing through the plugin, which carries only traffic between nodes. To "
+      "see on one machine what it would save, run the job with 'gradwire nccl --rehearse --'");
 }
 
 }  // namespace gradwire::nccl

@@ -7,6 +7,7 @@
 #include "base/threads/mutex.h"
 #include "nccl/history/monitor.h"
 #include "nccl/record.h"
+#include "nccl/rehearsal_log.h"
 #include "nccl/settings.h"
 #include "nccl/status_file.h"
 
@@ -34,19 +35,22 @@ class Report {
   /// One thread calls this every second.
   void tick();
   /// Prints the totals unless they are the same as last time. A forked process prints nothing.
-  void print_totals() noexcept { update(true); }
+  void print_totals() noexcept { update(Occasion::report); }
   /// The same for the last time.
   void finish() noexcept;
 
  private:
-  void update(bool prints) noexcept;
-  Record publish() GRADWIRE_REQUIRES(mutex_);
+  enum class Occasion : std::uint8_t { tick, report, end };
+
+  void update(Occasion occasion) noexcept;
+  Record publish(Occasion occasion) GRADWIRE_REQUIRES(mutex_);
   void find_ranks() GRADWIRE_REQUIRES(mutex_);
   void print(const Record& record) GRADWIRE_REQUIRES(mutex_);
+  void explain_silence(const Record& record, Occasion occasion) GRADWIRE_REQUIRES(mutex_);
 
-  std::atomic<int> process_ = 0;                   ///< the one that has announced the plugin
-  std::uint64_t interval_s_ = 60, elapsed_s_ = 0;  ///< Only tick() uses these.
-  std::atomic<bool> has_traffic_ = false;          ///< on this node
+  std::atomic<int> process_ = 0;  ///< the one that has announced the plugin
+  std::uint64_t interval_s_ = 60, elapsed_s_ = 0, silent_s_ = 0;  ///< Only tick() uses these.
+  std::atomic<bool> has_traffic_ = false;                         ///< on this node
 
   Mutex traffic_mutex_;  ///< locked last, and never for long
   Traffic traffic_ GRADWIRE_GUARDED_BY(traffic_mutex_);
@@ -58,8 +62,10 @@ class Report {
   RankIdentity identity_ GRADWIRE_GUARDED_BY(mutex_);
   std::shared_ptr<history::Monitor> monitor_ GRADWIRE_GUARDED_BY(mutex_);
   StatusFile file_ GRADWIRE_GUARDED_BY(mutex_);
+  RehearsalLog rehearsal_log_ GRADWIRE_GUARDED_BY(mutex_);
   std::optional<std::uint64_t> printed_bytes_ GRADWIRE_GUARDED_BY(mutex_);
   std::size_t expected_ranks_ GRADWIRE_GUARDED_BY(mutex_) = 1;
+  std::optional<unsigned> ranks_in_job_ GRADWIRE_GUARDED_BY(mutex_);
   /// NCCL names these before it chooses the plugin.
   std::vector<std::uint64_t> first_communicators_ GRADWIRE_GUARDED_BY(mutex_);
 };

@@ -123,6 +123,14 @@ int ranks_on_node() {
   return 1;
 }
 
+std::optional<unsigned> ranks_in_job() {
+  for (const char* const name :
+       {"WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS"}) {
+    if (const unsigned ranks = foreign_number(name, 0); ranks > 0) return ranks;
+  }
+  return std::nullopt;
+}
+
 Settings read_settings(NcclSockets defaults) {
   Settings settings;
   transport::Options& options = settings.transport;

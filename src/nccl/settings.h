@@ -15,6 +15,9 @@ struct NcclSockets {
 /// Returns how many ranks the launcher has started on this node, or 1 if it does not say.
 int ranks_on_node();
 
+/// Returns how many ranks the whole job has, if the launcher says so.
+std::optional<unsigned> ranks_in_job();
+
 enum class ReportForm : std::uint8_t { none, text, json };
 
 struct Settings {
