@@ -5,9 +5,9 @@ import re
 
 import pytest
 from nccl.jobs import CLI, NEWEST, OLDEST
-from nccl.other_plugins import build_plugin, rdma_node
+from nccl.other_plugins import build_plugin, build_verbs, on_rdma_node
 
-from testbed.nccl.ranks import FOLDER, RELEASE, join
+from testbed.nccl.ranks import FOLDER, RELEASE, RankError, join
 
 #: These read their variables through the plugin.
 RECENT = ["2.28.9", RELEASE, NEWEST]
@@ -28,7 +28,7 @@ def run(start, tmp_path):
         if link_layer:
             if os.geteuid() != 0:
                 pytest.skip("needs root")
-            prefix[:0] = ["unshare", "-m", "sh", "-ec", f'{rdma_node(link_layer)}\nexec "$@"', "sh"]
+            prefix[:0] = on_rdma_node(link_layer)
             variables |= {"NCCL_IB_DISABLE": "0", "NCCL_IBVERBS_LIB": "libm.so.6"}
         (rank,) = start([variables], [prefix], release=release).ranks
         for _ in range(2):
@@ -119,6 +119,52 @@ def test_rdma_that_the_job_cannot_use_is_named_and_the_plugin_serves(
     network, said = run(script, link_layer=link_layer)
     assert network == "gradwire"
     assert re.search(f"cannot use this node's RDMA device mlx5_0, because [^.]*{cause}", said)
+
+
+@pytest.fixture
+def two_sites(start, tmp_path):
+    """Starts a rank with InfiniBand at each site, under the command with these flags."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+
+    def two_sites(*flags):
+        prefix = [*on_rdma_node("InfiniBand"), CLI, "nccl", *flags, "--"]
+        return start([build_verbs(tmp_path)] * 2, [prefix] * 2)
+
+    return two_sites
+
+
+def join_alone(rank, name, network=""):
+    """Returns the network that NCCL has given the new communicator."""
+    rank.ask(f"init {name} {rank.ask('id')} 0 1 {network}")
+    return re.findall(r"Using network (\w+)", rank.log())[-1]
+
+
+@pytest.mark.parametrize("order", [("site", "world"), ("world", "site")], ids="-".join)
+def test_under_force_groups_that_name_infiniband_keep_it_and_the_others_get_the_plugin(
+    two_sites, order
+):
+    job = two_sites("--force")
+    for name in order:
+        if name == "world":
+            join(job.ranks, name)
+        else:
+            assert [join_alone(rank, name, "IB") for rank in job.ranks] == ["IB"] * 2
+    join(job.ranks, "later")
+    for name in ("world", "later"):
+        job.all_reduce(name, "bf16", 2**18)
+    for rank in job.ranks:
+        rank.finish()
+        assert "Socket" not in rank.networks()
+        assert re.search(r"this rank sent .* for NCCL's 1\.0 MB", rank.log())
+
+
+def test_without_force_a_group_beside_infiniband_cannot_name_the_plugin(two_sites):
+    rank, _ = two_sites().ranks
+    assert join_alone(rank, "unnamed") == "IB"
+    assert join_alone(rank, "sockets", "Socket") == "Socket"
+    with pytest.raises(RankError):
+        join_alone(rank, "plugin", "gradwire")
 
 
 def test_a_rank_names_misspelled_variables_and_a_file_that_holds_ours(run, tmp_path):

@@ -26,7 +26,8 @@ bool is_niced(const std::filesystem::path& root) {
   return fields >> nice && nice > 0;
 }
 
-/// Work under `nice` gives way to the job, so it counts as idle unless it may be the job's own.
+/// Work under `nice` counts as idle unless it may be the job's own. It gives way to the job only
+/// within the job's scheduling group, but /proc/stat does not tell that from another container's.
 std::map<unsigned, double> idle_seconds(const std::filesystem::path& root) {
   const double nice_weight = is_niced(root) ? 0 : 1;
   const auto ticks_per_s = static_cast<double>(::sysconf(_SC_CLK_TCK));
