@@ -97,6 +97,7 @@ nav:
           - reference/networks.md
           - reference/nccl.md
           - reference/nccl-status.md
+          - reference/rehearsal.md
           - reference/devices.md
           - reference/integrations.md
           - reference/backend.md

@@ -74,6 +74,25 @@ def test_the_first_command_of_the_readme(on_nodes, tmp_path, request, model, gpu
         assert re.search(r"of the bytes sent recently, \d+% ", log)
 
 
+def test_the_guides_rehearsal_and_the_same_command_on_sockets(tmp_path):
+    script = "from testbed.training.main import main\nmain(['.', 'lora', '--steps=12'])"
+    (tmp_path / "train.py").write_text(script)
+    command = command_in("gpu", "gradwire nccl --rehearse")
+    command = command.replace("--nproc-per-node 4", "--standalone --nproc-per-node 2")
+    runs = []
+    for network, typed in [("Socket", f"GRADWIRE_DISABLE=1 {command}"), ("gradwire", command)]:
+        (log,) = run_on_hosts([[ON_CUDA, "bash", "-c", typed]], {}, tmp_path, timeout=1200)
+        assert networks(log) == {network}
+        runs.append(outcome(load(tmp_path, "lora", 2)))
+    assert runs[0] == runs[1]
+    summary = log[log.rindex("gradwire: ") :]
+    assert summary.startswith("gradwire: rehearsal with 2 GPUs")
+    # A fast machine ends before the history is warm. The first of the 12 steps then adds 6 points.
+    assert float(re.search(r"sent ([\d.]+)% of NCCL's bytes", summary)[1]) < 15
+    # A rank stores 3.3 MB of weights. Each of its four connections may round that up by 2.1 MB.
+    assert 3.3 < float(re.search(r"History .*? ([\d.]+) MB", summary)[1]) < 12
+
+
 def test_a_batch_script_selects_the_plugin_and_its_job_exits_without_clean_up(on_nodes, tmp_path):
     (tmp_path / "train.py").symlink_to(Path(__file__).with_name("exit_job.py"))
     lines = [command_in("gpu", "variables="), "exec " + command_in("gpu", PREFIX)[len(PREFIX) :]]

@@ -62,7 +62,7 @@ int ibv_query_port(void *context, int port, char *out) {
 """
 IDLE_VERBS = """free_device_list get_device_name close_device ack_async_event query_gid query_qp
     dealloc_pd reg_mr dereg_mr create_cq destroy_cq create_qp modify_qp destroy_qp fork_init
-    event_type_str"""
+    event_type_str query_pkey"""
 
 
 def build_verbs(folder):
