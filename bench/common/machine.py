@@ -47,10 +47,10 @@ def revision() -> str:
     return (commit or "unknown") + ("+" if changed else "")
 
 
-def has_sources_of(commit: str) -> bool:
-    """Whether Git knows this commit, and the product's sources have not changed since."""
+def is_unchanged_since(commit: str, sources: list[str]) -> bool:
+    """Whether Git knows this commit, and the code in these paths has not changed since."""
     is_known = bool(_git("rev-parse", "--verify", "--quiet", f"{commit}^{{commit}}"))
-    return is_known and not _git("diff", "--name-only", commit, "--", *_SOURCES, ":^*.md")
+    return is_known and not _git("diff", "--name-only", commit, "--", *sources, ":^*.md")
 
 
 def _git(*arguments: str) -> str:

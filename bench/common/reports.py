@@ -27,7 +27,7 @@ def write_report(path: Path, title: str, about: dict[str, Any], *parts: str) -> 
     return text
 
 
-def read_origin(report: str) -> tuple[str, str] | None:
-    """Return the revision and the machine that a report's text names, without the load."""
-    found = re.search(r"revision (\S+)\. *\nMachine: (.*?)(; load average .*)?\.\n", report)
-    return (found[1], found[2]) if found else None
+def read_revision(report: str) -> str | None:
+    """Return the revision that a report's text names."""
+    found = re.search(r"revision (\S+)\. *\nMachine: ", report)
+    return found[1] if found else None

@@ -1,6 +1,6 @@
 """Measure the plugin's published reports again, and replace them in bench/results/nccl. Needs root.
 
-A report is left alone while the product's sources are those of its revision, so an interrupted run
+A report is left alone while the plugin's sources are those of its revision, so an interrupted run
 resumes, also in another clone.
 """
 
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -16,7 +15,7 @@ import time
 from pathlib import Path
 
 from bench.common import machine
-from bench.common.reports import OUTPUT, read_origin
+from bench.common.reports import OUTPUT, read_revision
 from bench.nccl.command import run_as_root
 from testbed import ROOT
 
@@ -28,27 +27,15 @@ _RECORD = "bench.record --append {report} bench.nccl."
 REPORTS = {
     "jobs": ["bench.nccl.jobs --output {report} --chart {chart}"],
     "latency": ["bench.nccl.latency --output {report}"],
-    "rule": ["bench.nccl.rule --output {report}"],
     "cores": ["bench.nccl.cores"],
     "clusters": ["bench.nccl.shares clusters"],
-    "clusters-slow": ["bench.nccl.shares clusters-slow"],
+    "rule": ["bench.nccl.rule --output {report}"],
     "shares": ["bench.nccl.shares"],
     "steps": ["bench.nccl.steps --output {report} --chart {chart}"],
     "nccl": ["bench.nccl.run"],
     "map": ["bench.nccl.map"],
     "two-per-host": [
         "bench.nccl.jobs --jobs ddp full lora --per-host 2 --link 1gbit 10gbit --output {report}"
-    ],
-    "eight-per-host": [
-        "bench.nccl.old_plugin ca0cbf9d build/0.7.0",
-        "bench.nccl.jobs --jobs full --model deep --per-host 8 --untimed --link 100mbit "
-        "--warm-up 3 --steps 2 --contenders build/0.7.0/libnccl-net-gradwire.so gradwire "
-        "--output {report}",
-    ],
-    "sums-emulated": [
-        "bench.nccl.old_plugin e257d761 build/0.9.0",
-        "bench.nccl.cores --baseline build/0.9.0/libnccl-net-gradwire.so --jobs sums ddp "
-        "--gigabits 10 --cores 16 --gpus 1 --output {report}",
     ],
     "frameworks": [
         "bench.nccl.jobs --jobs fsdp1 trainer zero2 zero3 zero3_lora tensor pipeline --per-host 2 "
@@ -64,10 +51,13 @@ REPORTS = {
         _RECORD + "traces --recordings",
     ],
 }
-#: The README's speeds come from these reports, except those in its table of clusters.
-HEADLINES = ("jobs", "latency", "rule", "cores")
-#: The CPU decides where these reports show a loss, so another CPU's run does not replace them.
-KEPT_BY_CPU = ("latency", "rule", "cores", "clusters", "shares", "sums-emulated")
+#: A release needs only these reports, which have all of the README's figures for the plugin.
+HEADLINES = ("jobs", "latency", "cores", "clusters")
+#: The plugin is built from these folders. A change elsewhere outdates no report.
+PLUGIN_SOURCES = [
+    f"src/{layer}"
+    for layer in ("base", "stages", "frame", "lossless", "delta", "transport", "nccl")
+]
 
 
 def check_conditions() -> None:
@@ -80,25 +70,13 @@ def check_conditions() -> None:
 
 
 def is_current(report: Path) -> bool:
-    origin = read_origin(report.read_text()) if report.exists() else None
-    return origin is not None and machine.has_sources_of(origin[0])
-
-
-def cpu_of(report: Path) -> str:
-    """Return the CPU that a report names, as part of a file name such as "amd-epyc"."""
-    origin = read_origin(report.read_text())
-    if origin is None:
-        raise RuntimeError(f"{report} names no revision and machine")
-    name = re.sub(r"\(\w+\)|processor|cpu", "", origin[1].split(",")[0].lower())
-    return "-".join(re.findall(r"[a-z0-9.]+", name))
+    revision = read_revision(report.read_text()) if report.exists() else None
+    return revision is not None and machine.is_unchanged_since(revision, PLUGIN_SOURCES)
 
 
 def publish(name: str, staging: Path, published: Path) -> None:
-    """Replace a report and its chart, if it has one. Another CPU's may stay as NAME-CPU.md."""
+    """Replace a report and its chart, if it has one."""
     new, old = staging / f"{name}.md", published / f"{name}.md"
-    if name in KEPT_BY_CPU and old.exists():
-        old.replace(old.with_name(f"{name}-{cpu_of(old)}.md"))
-        old.with_name(f"{name}-{cpu_of(new)}.md").unlink(missing_ok=True)
     shutil.copyfile(new, old)
     if (chart := old.with_suffix(".png")).exists():
         shutil.copyfile(staging / chart.name, chart)
@@ -140,11 +118,11 @@ def run(args: argparse.Namespace) -> None:
             print(f"Renewed {name}.md in {time.monotonic() - began:.0f} s.", flush=True)
     if failed:
         raise RuntimeError("\n".join(failed))
-    print("Now update docs/benchmarks/nccl.md, and run tests/python/test_readme_figures.py.")
+    print("Now update the figures in docs/benchmarks/nccl.md and the README.")
 
 
 def chosen_reports(args: argparse.Namespace) -> list[str]:
-    names = args.reports or (HEADLINES if args.headlines else REPORTS)
+    names = args.reports or (HEADLINES if args.headlines or args.check else REPORTS)
     return [name for name in names if args.again or not is_current(PUBLISHED / f"{name}.md")]
 
 
@@ -152,9 +130,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     add("--reports", nargs="+", choices=REPORTS, metavar="NAME", help=", ".join(REPORTS))
-    add("--headlines", action="store_true", help="only the reports of the README's speeds")
+    add("--headlines", action="store_true", help="only the four reports that a release needs")
     add("--again", action="store_true", help="also those that are current")
-    add("--check", action="store_true", help="measure nothing, and fail if any is out of date")
+    add(
+        "--check", action="store_true", help="only check that those four, or --reports, are current"
+    )
     if (args := parser.parse_args()).check:
         stale = chosen_reports(args)
         sys.exit(f"out of date: {' '.join(stale)}" if stale else 0)

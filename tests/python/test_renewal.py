@@ -9,22 +9,18 @@ import pytest
 
 from bench.common import machine
 from bench.common.reports import write_report
-from bench.nccl import old_plugin, renew
-from testbed import revisions
+from bench.nccl import renew
 
 
-def write(path, cpu="Z80", revision="0123456789ab"):
-    about = machine.provenance()
-    about |= {"revision": revision, "machine": about["machine"] | {"cpu": cpu}}
-    return write_report(path, "Title", about)
+def write(path, revision="0123456789ab"):
+    return write_report(path, "Title", machine.provenance() | {"revision": revision})
 
 
 @pytest.fixture
 def commit(tmp_path):
-    def add(name, text=""):
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text)
-        (tmp_path / name).chmod(0o755)
+    def add(name):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
         identity = ["-c", "user.name=test", "-c", "user.email=test@example.org"]
         for command in (["add", name], [*identity, "commit", "--no-gpg-sign", "-m", name]):
             subprocess.run(["git", *command], cwd=tmp_path, check=True, capture_output=True)
@@ -45,47 +41,27 @@ def test_only_a_chart_that_is_published_is_replaced(tmp_path):
     assert {path.name: path.read_text() for path in published.glob("*.png")} == {"steps.png": "new"}
 
 
-def test_an_old_plugin_is_built_from_that_revisions_sources(tmp_path, commit, monkeypatch):
-    monkeypatch.setattr(revisions, "ROOT", tmp_path)
-    steps = ['cd "$(dirname "$0")/.."', "mkdir -p build/release"]
-    steps += ["cp src/a.cc build/release/libnccl-net-gradwire.so"]
-    commit("scripts/build.sh", "\n".join(["#!/bin/sh", *steps]))
-    commit("src/a.cc", "old")
-    commit("src/a.cc", "new")
-    assert old_plugin.build("HEAD~", tmp_path / "old/plugin").read_text() == "old"
-    with pytest.raises(ValueError, match="Git lacks 0123abcd"):
-        old_plugin.build("0123abcd", tmp_path / "absent")
-    assert not (tmp_path / "absent").exists()
-
-
-def test_a_report_is_current_until_the_products_sources_change(tmp_path, commit, monkeypatch):
+def test_a_report_is_current_until_the_plugins_sources_change(tmp_path, commit, monkeypatch):
     monkeypatch.setattr(machine, "ROOT", tmp_path)
     report = tmp_path / "jobs.md"
-    commit("src/a.cc")
+    commit("src/nccl/a.cc")
     assert not renew.is_current(report)
     for unknown in ("0123456789ab", machine.revision() + "+"):
         write(report, revision=unknown)
         assert not renew.is_current(report)
     write(report, revision=machine.revision())
-    commit("bench/a.py")
-    commit("src/README.md")
+    for unrelated in ("python/gradwire/a.py", "cli/a.cc", "src/methods/a.cc", "src/nccl/README.md"):
+        commit(unrelated)
     assert renew.is_current(report)
-    commit("src/b.cc")
+    commit("src/transport/b.cc")
     assert not renew.is_current(report)
 
 
-def test_another_cpus_losses_stay_until_that_cpu_measures_them_again(tmp_path):
-    new, published = tmp_path / "new", tmp_path / "published"
-    epyc = write(published / "rule.md", "AMD EPYC")
-    xeon = write(new / "rule.md", "Intel(R) Xeon(R) Processor @ 2.00GHz")
-    renew.publish("rule", new, published)
-    texts = {path.name: path.read_text() for path in published.iterdir()}
-    assert texts == {"rule.md": xeon, "rule-amd-epyc.md": epyc}
-    for revision in ("ba9876543210", "aaaaaaaaaaaa"):
-        epyc = write(new / "rule.md", "AMD EPYC", revision)
-        renew.publish("rule", new, published)
-        texts = {path.name: path.read_text() for path in published.iterdir()}
-        assert texts == {"rule.md": epyc, "rule-intel-xeon-2.00ghz.md": xeon}
+def test_a_release_needs_only_the_headlines(tmp_path, monkeypatch):
+    monkeypatch.setattr(renew, "PUBLISHED", tmp_path)
+    monkeypatch.setattr(sys, "argv", ["renew", "--check"])
+    with pytest.raises(SystemExit, match=r"^out of date: jobs latency cores clusters$"):
+        renew.main()
 
 
 def test_a_failed_benchmark_keeps_its_report_and_the_others_are_renewed(tmp_path, monkeypatch):
@@ -97,9 +73,9 @@ def test_a_failed_benchmark_keeps_its_report_and_the_others_are_renewed(tmp_path
     ]:
         monkeypatch.setattr(renew, name, value)
     monkeypatch.setattr(renew, "check_conditions", lambda: None)
-    monkeypatch.setattr(machine, "has_sources_of", lambda revision: revision != "0123456789ab")
+    monkeypatch.setattr(machine, "is_unchanged_since", lambda commit, _: commit != "0123456789ab")
     old = write(tmp_path / "bad.md")
-    args = argparse.Namespace(reports=None, headlines=False, again=False)
+    args = argparse.Namespace(reports=None, headlines=False, check=False, again=False)
     with pytest.raises(RuntimeError, match=r"bad\.md was not renewed"):
         renew.run(args)
     assert (tmp_path / "bad.md").read_text() == old
