@@ -122,6 +122,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--backend", help="of your job; default: PyTorch's for the device")
     add("--timeout", type=_timeout, default=120, help="seconds to wait for a rank (default: 120)")
     add("--json", action="store_true", help="print JSON, for scripts and bug reports")
+    # DeepSpeed's launcher and torch.distributed.launch pass this. Both also set LOCAL_RANK.
+    add("--local_rank", "--local-rank", type=int, help=argparse.SUPPRESS)
     return parser
 
 
@@ -183,6 +185,7 @@ def main(arguments: list[str] | None = None) -> int:
     """Return 0, or 1 if the ranks cannot work together or a result is wrong."""
     parser = _parser()
     args = parser.parse_args(arguments)
+    del args.local_rank  # The ranks compare all other arguments.
     if args.nccl and (args.specs != SPECS or args.backend not in (None, "nccl")):
         parser.error("--specs and --backend are for attach(), and do not apply with --nccl")
     if not {"RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= set(os.environ):
