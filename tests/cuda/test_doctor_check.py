@@ -32,6 +32,7 @@ def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, p
     log = doctor(two_hosts(), tmp_path, budget, ["--json"], [CLI, "nccl", "--"], per_host)
     found, _ = json.JSONDecoder().raw_decode(log, log.index("{\n"))
     assert found["faults"] == []
+    assert len(re.findall(r"\(run \d of 4\)\n    (measuring the link|\d+ of 27: )", log)) == 4
     assert [timing["wrong_ranks"] for timing in found["timings"]] == [[]] * 27
     assert found["prediction"]["history_budget"] == 200_000_000
     # The weights are in bf16, although the gradients are in f32.
@@ -44,13 +45,19 @@ def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, p
             assert shares["references"] <= 0.1
 
 
-@pytest.mark.usefixtures("sweep")
-def test_one_wrong_bit_fails_the_check(two_hosts, tmp_path):
+def test_one_wrong_bit_fails_the_check_and_is_blamed_on_its_run(two_hosts, tmp_path):
     with pytest.raises(RuntimeError, match="the job failed"):
         doctor(two_hosts(), tmp_path, {"FAULT": "bit"})
     log = (tmp_path / "host0.log").read_text()
-    assert log.count("WRONG") == 1
-    assert "Bits differ on ranks [1]: broadcast of 524,288 new values." in log
+    assert re.findall(r"(\S+) +new values .*\d +(.*WRONG)", log) == [
+        ("all-reduce", "NCCL WRONG"),
+        ("broadcast", "WRONG"),
+        ("all-to-all", "NCCL WRONG"),
+    ]
+    assert len(re.findall(r" equal$", log, re.MULTILINE)) == 24
+    assert "Bits differ on ranks [1]: broadcast of " in log
+    assert "NCCL without the plugin delivered wrong bits on ranks [1]: all-reduce of " in log
+    assert "NCCL on its sockets with threads delivered wrong bits on ranks [1]: all-to-all" in log
     assert "Do not use the plugin: results differ." in log
 
 

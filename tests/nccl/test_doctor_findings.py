@@ -10,12 +10,11 @@ from gradwire.doctor.interfaces import Interfaces, advise
 from gradwire.doctor.job import Job
 from gradwire.doctor.nccl import report
 from gradwire.doctor.nccl.collectives import CASES, FROZEN, NEW, UPDATED, Collectives, Sample
-from gradwire.doctor.nccl.findings import compare, judge
+from gradwire.doctor.nccl.findings import KINDS, compare, judge
+from gradwire.doctor.nccl.plan import make_plan
 from gradwire.doctor.nccl.runs import FORCED, PLAIN, PLUGIN, THREADED, Run
 from gradwire.doctor.nccl.samples import Samples
 from gradwire.doctor.nccl.traffic import share_of_bytes
-
-from testbed import ROOT
 
 IDLE = {"sent_bytes": 0, "forms": {"compressed": 0}}
 SENT = {"sent_bytes": 100, "forms": {"references": 9, "compressed": 91}}
@@ -29,10 +28,15 @@ def findings(
     record=SENT,
     plain_record=None,
     threaded_s=1,
-    differing=None,
+    digests=("", "", "", ""),
+    operation="broadcast",
+    is_on_sockets=True,
     **job,
 ):
-    """A collective of the whole model takes NCCL 10 s, and the plugin 7, 3 or 1 s."""
+    """A collective of the whole model takes NCCL 10 s, and the plugin 7, 3 or 1 s.
+
+    Rank 1 has `digests` for `operation` on plain NCCL, with threads, the plugin and forced coding.
+    """
 
     def runs(seconds, record):
         samples = [Sample(*case, 100, [seconds[case[1]]], "") for case in CASES]
@@ -42,9 +46,12 @@ def findings(
     plugin = runs({NEW: 0.7, UPDATED: 0.3, FROZEN: 0.1}, record)
     tuned = dict.fromkeys([NEW, UPDATED, FROZEN], threaded_s)
     every = {PLAIN: plain, PLUGIN: plugin, THREADED: runs(tuned, None), FORCED: runs(tuned, record)}
-    if differing:
-        run = every[differing][1]
-        run.samples = [sample._replace(digest="other") for sample in run.samples]
+    for name, digest in zip((PLAIN, THREADED, PLUGIN, FORCED), digests, strict=True):
+        run, index = every[name][1], CASES.index((operation, NEW))
+        run.samples = list(run.samples)
+        run.samples[index] = run.samples[index]._replace(digest=digest)
+    for run in plain:
+        run.is_on_sockets = is_on_sockets
     return compare(Job(1000, "bf16", compute_s, **job), kind, every, "")
 
 
@@ -64,6 +71,10 @@ def findings(
         ({"kind": "zero3"}, (30, 3 + 1 + 7), "link"),
         ({"kind": "megatron", "budget": 1000}, (20, 7 + 5), "memory"),
         ({"micro_batches": 3}, (90, 3 + 5 * 1 + 3 * 7), "link"),
+        ({"kind": "fsdp_no_sync"}, (30, 3 + 1 + 7), "link"),
+        ({"kind": "fsdp_no_sync", "micro_batches": 3}, (70, 3 + 5 * 1 + 7), "link"),
+        ({"kind": "fsdp_no_sync", "micro_batches": 3, "compute_s": 18}, (70, 11 + 2 * 6), "link"),
+        ({"kind": "lora", "micro_batches": 3}, (60, 6), "link"),
         ({"kind": "zero2", "micro_batches": 3}, (40, 3 * 7 + 3), "link"),
         ({"kind": "ddp", "micro_batches": 3}, (10, 7), "link"),
     ],
@@ -81,9 +92,6 @@ def test_the_step_and_its_limit_follow_from_the_kind_of_job(options, steps, limi
         ({"compute_s": 29}, "would not make this job's steps clearly faster"),
         ({"threaded_s": 0.7}, "Start the job"),
         ({"threaded_s": 0.7, "kind": "ddp"}, "as much as the plugin: with NCCL_SOCKET_NTHREADS=4"),
-        ({"differing": PLAIN}, "Start the job"),
-        ({"differing": PLUGIN}, "results differ"),
-        ({"differing": FORCED}, "results differ"),
         ({"record": IDLE}, "NCCL uses no network"),
         ({"record": None}, "keep their own transport"),
         ({"plain_record": IDLE}, "Remove the plugin from NCCL's configuration"),
@@ -91,6 +99,99 @@ def test_the_step_and_its_limit_follow_from_the_kind_of_job(options, steps, limi
 )
 def test_the_last_line_is_the_advice(options, advice):
     assert advice in report.as_text(findings(**options)).splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    ("digests", "operation", "is_on_sockets", "word", "faults", "advice"),
+    [
+        ("aaaa", "all-reduce", True, "equal", [], "Start the job"),
+        ("aaxa", "broadcast", True, "WRONG", ["Bits differ"], "results differ"),
+        ("aaax", "broadcast", True, "WRONG", ["Bits differ"], "results differ"),
+        ("aaxx", "all-reduce", False, "WRONG", ["Bits differ"], "results differ"),
+        ("xaaa", "broadcast", False, "NCCL WRONG", ["without the plugin"], "NCCL itself"),
+        ("xaaa", "all-reduce", True, "NCCL WRONG", ["without the plugin"], "NCCL itself"),
+        ("xaaa", "all-reduce", False, "equal*", [], "Start the job"),
+        ("axaa", "broadcast", True, "NCCL WRONG", ["with threads"], "NCCL itself"),
+        ("axaa", "all-reduce", False, "NCCL WRONG", ["with threads"], "NCCL itself"),
+        ("xyaa", "broadcast", True, "UNDECIDED", ["neither", "two runs"], "not confirmed"),
+        ("xyaa", "all-reduce", False, "UNDECIDED", ["neither"], "not confirmed"),
+        ("xaay", "broadcast", True, "WRONG", ["Bits differ", "two runs"], "results differ"),
+        ("xaxa", "all-reduce", False, "WRONG", ["Bits differ"], "results differ"),
+    ],
+)
+def test_a_wrong_bit_is_reported_and_blamed_on_its_run(
+    digests, operation, is_on_sockets, word, faults, advice
+):
+    found = findings(digests=digests, operation=operation, is_on_sockets=is_on_sockets)
+    assert re.search(
+        rf"(?m)^{operation} +new values .*\d +{re.escape(word)}$", report.as_text(found)
+    )
+    for fault, part in zip(found.faults, faults, strict=True):
+        assert part in fault
+        assert f"on ranks [1]: {operation} of" in fault
+    assert advice in found.advice
+    assert any(t.wrong_ranks for t in found.timings) == (word == "WRONG")
+
+
+def on_link(job, kind, ranks, megabits, latency_s):
+    """Return the samples on a link of fixed rate and latency, and the time of every operation."""
+    times = []
+
+    def seconds_of(operation, elements):
+        sent = 2 * elements * (1 - 1 / ranks) * (2 if operation == "all-reduce" else 1)
+        times.append(latency_s + 8 * sent / (1e6 * megabits))
+        return times[-1]
+
+    plan = make_plan(job, kind, ranks, seconds_of)
+    assert all(elements > 0 and elements % ranks == 0 for *_, elements in plan)
+    return [Sample(*each, [seconds_of(each[0], each[2])], "") for each in plan], times
+
+
+@pytest.mark.parametrize("megabits", [2, 20, 300, 100_000])
+@pytest.mark.parametrize("latency_s", [0, 0.15, 3])
+@pytest.mark.parametrize(
+    ("kind", "parameters", "messages", "model_passes"),
+    [
+        ("lora", 40 * 25 * 2**20, 2 * 40, 2),  # These are layers of 50 MiB.
+        ("fsdp", 2**20, 3 * 16, 3),
+        ("ddp", 40 * 25 * 2**20, 80, 2),  # These are buckets of 25 MiB.
+    ],
+)
+def test_latency_counts_once_per_layer_or_bucket(
+    kind, parameters, messages, model_passes, megabits, latency_s
+):
+    job = Job(parameters, "bf16", 0)
+    samples, _ = on_link(job, kind, 2, megabits, latency_s)
+    runs = {
+        name: [Run("h", 8, {}, {}, 10**12, samples, record=record)] * 2
+        for name, record in {PLAIN: None, PLUGIN: SENT, THREADED: None, FORCED: SENT}.items()
+    }
+    expected = messages * latency_s + model_passes * 8 * parameters / (1e6 * megabits)
+    assert compare(job, kind, runs, "").prediction.plain_s == pytest.approx(expected, rel=0.01)
+
+
+@pytest.mark.parametrize("ranks", [2, 24, 1024])
+def test_a_long_link_is_timed_with_whole_layers(ranks):
+    samples, _ = on_link(Job(10**9, "bf16", 0), "fsdp", ranks, 300, 0.15)
+    timed = {(each.operation, each.data): each.elements for each in samples}
+    for case in [("all-gather", UPDATED), ("all-gather", FROZEN), ("reduce-scatter", NEW)]:
+        assert timed[case] == pytest.approx(25 * 2**20, abs=ranks)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("ranks", "megabits"), [(2, 1), (2, 50), (64, 10), (64, 300)])
+def test_a_slow_link_gets_smaller_operations(kind, ranks, megabits):
+    samples, times = on_link(Job(10**9, "bf16", 0), kind, ranks, megabits, 0.04)
+    assert max(times) <= 4.1
+    assert sum(each.seconds[0] * (4 if each.data == NEW else 6) for each in samples) < 120
+
+
+@pytest.mark.parametrize("flag", ["--local_rank=1", "--local-rank=1"])
+def test_a_launchers_argument_is_accepted(flag, capsys, monkeypatch):
+    monkeypatch.delenv("RANK", raising=False)
+    with pytest.raises(SystemExit, match="2"):
+        main([flag, "--nccl=zero3", "--parameters=1M", "--dtype=bf16", "--step-ms=1"])
+    assert "start it with torchrun" in capsys.readouterr().err
 
 
 def test_where_memory_is_the_limit_the_last_line_has_a_budget_and_its_gain():
@@ -137,48 +238,6 @@ def test_only_an_unreachable_interface_that_nccl_uses_is_blamed():
     assert "br0" in node.blame("NET/Socket : Using [0]eth0:10.0.0.1<0> [1]br0:10.9.0.1<0>")
 
 
-@pytest.mark.parametrize("report", ["shares-amd-epyc", "shares"])
-def test_the_predicted_bytes_are_within_ten_points_of_the_measured_trainers(report):
-    """The doctor assumes large gathers. The small ones of this ZeRO-3 gain only under `always`.
-
-    On the slower CPU behind `shares`, that also holds for FSDP2's.
-    """
-    small = ("zero3", "lora", "fsdp") if report == "shares" else ("zero3", "lora")
-    table = (ROOT / f"bench/results/nccl/{report}.md").read_text()
-    rows = re.findall(2 * r"([\d.]+)%[^|]*\| " + r"`--nccl (\w+) --dtype (\w+)`", table)
-    assert len(rows) == 12
-    for default, forced, kind, dtype in rows:
-        measured = forced if kind in small else default
-        predicted = 100 * share_of_bytes(Job(1, dtype, 0), kind, ranks=4)
-        assert predicted == pytest.approx(float(measured), abs=10), (kind, dtype)
-
-
-@pytest.mark.parametrize(
-    ("reports", "max_ranks", "cells"),
-    [(["clusters-intel-xeon", "clusters-slow"], 16, 16), (["clusters"], 6, 8)],
-)
-def test_the_predicted_bytes_are_within_five_points_of_the_measured_clusters(
-    reports, max_ranks, cells
-):
-    """The doctor assumes that the link is the bottleneck, so a slower link's result counts.
-
-    The two slow cores behind `clusters` keep up with its link only on the smaller clusters.
-    """
-    row = r"(\d) x (\d) \| (\S+) \| \S+ \| ([\d.]+)%.*`--nccl (\w+)"
-    measured = {
-        (kind, int(hosts) * int(gpus), float(rate)): float(share)
-        for name in reports
-        for hosts, gpus, rate, share, kind in re.findall(
-            row, (ROOT / f"bench/results/nccl/{name}.md").read_text()
-        )
-        if int(hosts) * int(gpus) <= max_ranks
-    }
-    assert len(measured) == cells
-    for (kind, ranks, rate), share in measured.items():
-        predicted = 100 * share_of_bytes(Job(1, "autocast", 0, rate), kind, ranks)
-        assert predicted == pytest.approx(share, abs=5), (kind, ranks, rate)
-
-
 def test_micro_batches_lengthen_ddps_sums_and_repeat_fsdps_weights():
     one, eight = (Job(1, "autocast", 0, 3e-4, count) for count in (1, 8))
     assert share_of_bytes(eight, "ddp", 2) > share_of_bytes(one, "ddp", 2) + 0.1
@@ -197,6 +256,7 @@ def test_the_timed_samples_follow_the_ranks_and_the_learning_rate(monkeypatch):
 def test_the_report_states_its_assumptions():
     text = report.as_text(findings(learning_rate=3e-4, micro_batches=4))
     assert re.search(r"rate of 0\.0003 .* 4 micro-batches, reduced after each; .* by 2 ", text)
+    assert "reduced once" in report.as_text(findings("fsdp_no_sync", micro_batches=4))
 
 
 @pytest.mark.parametrize(

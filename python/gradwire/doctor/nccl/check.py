@@ -11,6 +11,7 @@ import torch.distributed as dist
 from gradwire.doctor import interfaces
 from gradwire.doctor.job import Job
 from gradwire.doctor.nccl import report
+from gradwire.doctor.nccl.collectives import Planned
 from gradwire.doctor.nccl.findings import compare
 from gradwire.doctor.nccl.runs import PLUGIN, RUNS, Run, run_child
 from gradwire.errors import ArgumentError
@@ -37,12 +38,12 @@ def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
     nodes = interfaces.survey(store, rank, world)
 
     runs: dict[str, list[Run]] = {}
-    elements = None
-    for name in RUNS:
+    plan: list[Planned] = []
+    for number, name in enumerate(RUNS, 1):
         if rank == 0:
-            sys.stderr.write(f"Running NCCL {name}\n")
+            sys.stderr.write(f"Running NCCL {name} (run {number} of {len(RUNS)})\n")
         count_failures = partial(store.add, f"{name}/failures", 0)
-        run = run_child(name, elements, count_failures, nodes[rank])
+        run = run_child(name, plan, count_failures, nodes[rank])
         store.add(f"{name}/failures", int(bool(run.failure)))
         store.add(f"{name}/records", int(bool(run.record)))
         store.set(keys(name)[rank], run.as_json())
@@ -51,7 +52,7 @@ def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
             runs[name] = [Run.from_json(store.get(key)) for key in keys(name)]
         if count_failures() or (name == PLUGIN and not store.add(f"{name}/records", 0)):
             break
-        elements = run.samples[-1].elements
+        plan = [(each.operation, each.data, each.elements) for each in run.samples]
 
     # A launcher ends all ranks when one fails, and the store may end with rank 0.
     if rank == 0:

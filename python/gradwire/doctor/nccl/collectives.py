@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-import itertools
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
@@ -16,8 +15,8 @@ from gradwire.doctor.job import AUTOCAST, Job, torch_dtype
 from gradwire.doctor.nccl.samples import Samples, accumulated_passes
 
 NEW, UPDATED, FROZEN = "new values", "updated weights", "frozen weights"
-_REDUCTIONS = ("all-reduce", "reduce-scatter")
-_OPERATIONS = (*_REDUCTIONS, "all-gather", "broadcast", "all-to-all", "send")
+REDUCTIONS = ("all-reduce", "reduce-scatter")
+_OPERATIONS = (*REDUCTIONS, "all-gather", "broadcast", "all-to-all", "send")
 CASES = [
     *((operation, NEW) for operation in _OPERATIONS),
     ("all-gather", UPDATED),
@@ -27,14 +26,13 @@ CASES = [
 #: The first step connects. The plugin stores weights when it sees them again.
 _WARM_UP = {NEW: 1, UPDATED: 3, FROZEN: 3}
 _TIMED_STEPS = 3
-#: These are elements per rank. NCCL chooses its protocol and algorithm by size.
-_SMALL, _MEDIUM, _LEAST_LARGE = 101, 30_001, 2**18
-_MOST_ELEMENTS, _LONG_ENOUGH_S = 2**25, 0.1
+#: This is an operation, its kind of data, and the elements of its whole tensor.
+Planned = tuple[str, str, int]
 
 
 def dtype_of(job: Job, operation: str) -> str:
     """With autocast only the gradients are in float32. Weights and activations have 16 bits."""
-    return job.dtype if operation in _REDUCTIONS else AUTOCAST.get(job.dtype, job.dtype)
+    return job.dtype if operation in REDUCTIONS else AUTOCAST.get(job.dtype, job.dtype)
 
 
 class Sample(NamedTuple):
@@ -55,39 +53,33 @@ class Collectives:
     ) -> None:
         self._job, self._device, self._on_progress = job, device, on_progress
         self._passes = accumulated_passes(job, kind)
-        self._dtype = torch_dtype(job.dtype)
         self._world: int = dist.get_world_size()
 
-    def choose_size(self) -> int:
-        """Return a size that outlasts latency. This sends zeros, so it is only for plain NCCL."""
-        elements = _LEAST_LARGE * self._world
-        while 2 * elements <= min(self._job.parameters, _MOST_ELEMENTS):
-            zeros = torch.zeros(elements, dtype=self._dtype, device=self._device)
-            seconds = min(self._step("all-reduce", zeros)[1] for _ in range(2))
-            if self._largest(seconds) > _LONG_ENOUGH_S:
-                break
-            elements *= 2
-        return elements
+    def seconds_of(self, operation: str, elements: int) -> float:
+        """Return the slowest rank's time. This sends zeros, so it is only for plain NCCL."""
+        dtype = torch_dtype(dtype_of(self._job, operation))
+        zeros = torch.zeros(self._count(operation, elements), dtype=dtype, device=self._device)
+        return self._largest(self._step(operation, zeros)[1])
 
-    def measure(self, large: int) -> Iterator[Sample]:
-        sizes = (_SMALL * self._world, _MEDIUM * self._world, large)
-        for index, (elements, (operation, data)) in enumerate(itertools.product(sizes, CASES)):
-            count = elements // self._world if operation == "all-gather" else elements
-            seed = index * self._world + dist.get_rank()
-            sources = self._sources(operation, data, Samples(count, seed, self._device))
-            # A pause between steps would let a rate-limited link save up for a burst.
-            steps = [self._step(operation, source) for source in sources]
-            digest = hashlib.sha256()
-            for result, _ in steps:
-                digest.update(result.cpu().view(torch.uint8).numpy())
-            seconds = [step[1] for step in steps[-_TIMED_STEPS:]]
-            del steps
-            yield Sample(operation, data, elements, seconds, digest.hexdigest())
+    def measure(self, index: int, operation: str, data: str, elements: int) -> Sample:
+        """``index`` selects the data, and must differ between the calls of a run."""
+        seed = index * self._world + dist.get_rank()
+        samples = Samples(self._count(operation, elements), seed, self._device)
+        # A pause between steps would let a rate-limited link save up for a burst.
+        steps = [self._step(operation, each) for each in self._sources(operation, data, samples)]
+        digest = hashlib.sha256()
+        for result, _ in steps:
+            digest.update(result.cpu().view(torch.uint8).numpy())
+        seconds = [step[1] for step in steps[-_TIMED_STEPS:]]
+        return Sample(operation, data, elements, seconds, digest.hexdigest())
+
+    def _count(self, operation: str, elements: int) -> int:
+        return elements // self._world if operation == "all-gather" else elements
 
     def _sources(self, operation: str, data: str, samples: Samples) -> list[Tensor]:
         """Only weights recur, since the plugin would send any other repetition as a reference."""
         dtype, steps = dtype_of(self._job, operation), range(_WARM_UP[data] + _TIMED_STEPS)
-        if operation in _REDUCTIONS:
+        if operation in REDUCTIONS:
             return [samples.gradient(dtype, self._world, self._passes) for _ in steps]
         if data == NEW:
             return [samples.normal().to(torch_dtype(dtype)) for _ in steps]

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from statistics import median
 
 from gradwire.doctor.examination import WORTHWHILE
 from gradwire.doctor.job import DTYPES, Cost, Job
-from gradwire.doctor.nccl.collectives import FROZEN, NEW, UPDATED, dtype_of
+from gradwire.doctor.nccl import bits
+from gradwire.doctor.nccl.collectives import FROZEN, NEW, REDUCTIONS, UPDATED, dtype_of
+from gradwire.doctor.nccl.plan import message_elements, own_cases
 from gradwire.doctor.nccl.runs import FORCED, PLAIN, PLUGIN, SOCKET_THREADS, THREADED, Run
-from gradwire.doctor.nccl.samples import REDUCING_EACH_PASS
-from gradwire.doctor.nccl.traffic import COLLECTIVES, share_of_bytes
+from gradwire.doctor.nccl.traffic import COLLECTIVES, SHARDED_KINDS, Case, share_of_bytes
 
 KINDS = tuple(COLLECTIVES)
 #: The history stores whole pages and an index, so the advised budget exceeds the weights.
@@ -23,6 +25,14 @@ _TOLERATED_SHARE = 0.2
 _NETWORK_FAULT = re.compile(
     "no progress|socket|connect|ncclSystemError|ncclRemoteError", re.IGNORECASE
 )
+_FAULTS = {
+    bits.PLUGIN_WRONG: "Bits differ",
+    bits.UNDECIDED: "The plugin's runs agree with each other, but with neither of NCCL's,",
+    bits.PLAIN_WRONG: f"NCCL {PLAIN} delivered wrong bits",
+    bits.THREADED_WRONG: f"NCCL {THREADED} delivered wrong bits",
+    bits.NCCL_WRONG: "NCCL's two runs without the plugin differ",
+}
+_CHECK_NCCL = "Unset NCCL_PROTO if you have set it, or else check the hardware, and check again."
 
 
 @dataclass(frozen=True)
@@ -32,11 +42,13 @@ class Timing:
     elements: int
     plain_s: float
     plugin_s: float
-    wrong_ranks: list[int]
+    wrong_ranks: list[int]  #: The plugin's results are wrong on these.
     #: The times above are medians. These are the repetitions that favor the plugin least.
     fastest_plain_s: float
     slowest_plugin_s: float
     threaded_s: float  #: This is the median on NCCL's sockets with threads.
+    #: For each cause in `bits`, this has the ranks on which it makes the runs differ.
+    differences: dict[str, list[int]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -102,12 +114,21 @@ def compare(job: Job, kind: str, runs: dict[str, list[Run]], interface_advice: s
 def judge(found: Findings) -> None:
     """Add the faults, the prediction and the advice that follow from the timings."""
     found.faults = [
-        f"Bits differ on ranks {t.wrong_ranks}: {t.operation} of {t.elements:,} {t.data}."
+        f"{_FAULTS[cause]} on ranks {ranks}: {t.operation} of {t.elements:,} {t.data}."
         for t in found.timings
-        if t.wrong_ranks
+        for cause, ranks in t.differences.items()
+        if cause in _FAULTS
     ]
-    if found.faults:
+    causes = {cause for t in found.timings for cause in t.differences}
+    if bits.PLUGIN_WRONG in causes:
         found.advice = "Do not use the plugin: results differ. Please file a bug with this report."
+    elif bits.UNDECIDED in causes:
+        found.advice = (
+            f"The bits are not confirmed: either NCCL or the plugin is wrong. {_CHECK_NCCL} "
+            "If the same results differ again, please file a bug with this report."
+        )
+    elif found.faults:
+        found.advice = f"NCCL itself gave wrong results; the plugin's were right. {_CHECK_NCCL}"
     elif not any(_traffic(node)[0] for node in found.nodes):
         found.advice = "Do not use the plugin: NCCL uses no network between these ranks."
     else:
@@ -168,22 +189,37 @@ def _timing(runs: dict[str, list[Run]], case: int) -> Timing:
         [max(step) for step in zip(*(rank.seconds for rank in samples[name]), strict=True)]
         for name in (PLAIN, PLUGIN, THREADED)
     )
-    # NCCL may sum in another order on another transport, so the plain run is no reference.
-    wrong = [
-        rank
-        for rank, reference in enumerate(samples[THREADED])
-        if any(samples[name][rank].digest != reference.digest for name in (PLUGIN, FORCED))
-    ]
-    times = median(plain), median(plugin), wrong, min(plain), max(plugin), median(threaded)
     first = samples[PLAIN][0]
-    return Timing(first.operation, first.data, first.elements, *times)
+    is_on_sockets = all(run.is_on_sockets for run in runs[PLAIN])
+    may_reorder = first.operation in REDUCTIONS and not is_on_sockets
+    differences: dict[str, list[int]] = {}
+    for rank in range(len(runs[PLAIN])):
+        digests = (samples[name][rank].digest for name in (PLAIN, THREADED, PLUGIN, FORCED))
+        for cause in bits.causes(*digests, may_reorder=may_reorder):
+            differences.setdefault(cause, []).append(rank)
+    wrong = differences.get(bits.PLUGIN_WRONG, [])
+    times = median(plain), median(plugin), wrong, min(plain), max(plugin), median(threaded)
+    return Timing(first.operation, first.data, first.elements, *times, differences)
+
+
+def _model_seconds(found: Findings, seconds_of: Callable[[Timing], float]) -> dict[Case, float]:
+    """Return the time in which each of the job's collectives carries the whole model.
+
+    Latency counts once for each of the job's messages, even if the timed ones had another size.
+    """
+    message, seconds = message_elements(found.job, found.kind), {}
+    for case in own_cases(found.kind):
+        timed = [t for t in found.timings if (t.operation, t.data) == case]
+        cost = Cost.fit(*((t.elements, seconds_of(t)) for t in (timed[0], timed[-1])))
+        seconds[case] = found.job.parameters * (cost.element_s + cost.fixed_s / message)
+    return seconds
 
 
 def _predict(found: Findings) -> Prediction:
-    job, large = found.job, found.timings[-1].elements
-    timings = {(t.operation, t.data): t for t in found.timings if t.elements == large}
-    plain = {case: t.plain_s * job.parameters / large for case, t in timings.items()}
-    plugin = {case: t.plugin_s * job.parameters / large for case, t in timings.items()}
+    job = found.job
+    plain = _model_seconds(found, lambda t: t.plain_s)
+    plugin = _model_seconds(found, lambda t: t.plugin_s)
+    threaded = _model_seconds(found, lambda t: t.threaded_s)
 
     needed = _history_bytes(found)
     budget = min(node.history_budget for node in found.nodes)
@@ -192,12 +228,12 @@ def _predict(found: Findings) -> Prediction:
         (operation, data): kept * seconds + (1 - kept) * plugin[operation, NEW]
         for (operation, data), seconds in plugin.items()
     }
-    lacks_cores = plugin["all-reduce", NEW] >= plain["all-reduce", NEW] or any(
+    new = [case for case in plain if case[1] == NEW]
+    lacks_cores = sum(plugin[case] for case in new) >= sum(plain[case] for case in new) or any(
         shares.get("uncompressed", 0) > _TOLERATED_SHARE for shares in found.shares
     )
     limit = "memory" if kept < 1 else "cores" if lacks_cores else "link"
     plain_s, plugin_s = (_step_s(job, found.kind, each) for each in (plain, within_budget))
-    threaded = {case: t.threaded_s * job.parameters / large for case, t in timings.items()}
     return Prediction(
         plain_s,
         plugin_s,
@@ -219,14 +255,16 @@ def _history_bytes(found: Findings) -> int:
     return int(copies.get(found.kind, 2 * passing) * weight_bytes)
 
 
-def _step_s(job: Job, kind: str, seconds: dict[tuple[str, str], float]) -> float:
+def _step_s(job: Job, kind: str, seconds: dict[Case, float]) -> float:
     """Take each collective's time for the whole model. A sharded pass overlaps with its own."""
-    if kind in REDUCING_EACH_PASS and job.micro_batches > 1:
+    if kind in (*SHARDED_KINDS, "zero2") and job.micro_batches > 1:
         one = replace(job, compute_s=job.compute_s / job.micro_batches, micro_batches=1)
         # Only one pass of a step gets new weights. ZeRO-2 gathers none for the others.
         gather_s = 0 if kind == "zero2" else seconds["all-gather", FROZEN]
-        further_s = _step_s(one, kind, seconds | {("all-gather", UPDATED): gather_s})
-        return _step_s(one, kind, seconds) + (job.micro_batches - 1) * further_s
+        further = seconds | {("all-gather", UPDATED): gather_s}
+        if kind == "fsdp_no_sync":
+            further["reduce-scatter", NEW] = 0
+        return _step_s(one, kind, seconds) + (job.micro_batches - 1) * _step_s(one, kind, further)
     if kind == "ddp":
         return job.step_s(Cost(0, seconds["all-reduce", NEW] / job.parameters))
     if kind == "broadcast":

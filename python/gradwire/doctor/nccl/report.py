@@ -6,8 +6,10 @@ import json
 from dataclasses import asdict
 
 from gradwire.doctor.job import DTYPES
+from gradwire.doctor.nccl import bits
 from gradwire.doctor.nccl.collectives import dtype_of
-from gradwire.doctor.nccl.findings import Findings
+from gradwire.doctor.nccl.findings import Findings, Timing
+from gradwire.doctor.nccl.plan import message_elements
 from gradwire.doctor.nccl.samples import REDUCING_EACH_PASS, WEIGHT_SCALE
 from gradwire.doctor.report import table
 
@@ -16,12 +18,24 @@ _LIMITS = {
     "cores": "the cores. The link is faster than they compress; give each rank more of them.",
     "memory": "memory. Free some, or raise GRADWIRE_NCCL_HISTORY.",
 }
+#: A row of the table shows the first of these that applies.
+_BITS = {
+    bits.PLUGIN_WRONG: "WRONG",
+    bits.UNDECIDED: "UNDECIDED",
+    bits.PLAIN_WRONG: "NCCL WRONG",
+    bits.THREADED_WRONG: "NCCL WRONG",
+    bits.OTHER_ORDER: "equal*",
+}
+_OTHER_ORDER = (
+    "* These sums equal those on NCCL's sockets, but not those of plain NCCL, whose transport or "
+    "plugin may add in another order."
+)
 
 
 def as_json(found: Findings) -> str:
     fields = asdict(found)
     for node in fields["nodes"]:
-        del node["samples"], node["failure"]
+        del node["samples"], node["failure"], node["is_on_sockets"]
     return json.dumps(fields, indent=2)
 
 
@@ -48,8 +62,13 @@ def _timings(found: Findings) -> list[str]:
         size = f"{t.elements * DTYPES[dtype_of(found.job, t.operation)]:,}"
         figures = [f"{1e3 * seconds:.2f}" for seconds in (t.plain_s, t.threaded_s, t.plugin_s)]
         figures.append(f"{t.plain_s / t.plugin_s:.2f}")
-        rows.append([t.operation, t.data, size, *figures, "WRONG" if t.wrong_ranks else "equal"])
-    return table(rows) if found.timings else []
+        rows.append([t.operation, t.data, size, *figures, _bits(t)])
+    notes = [_OTHER_ORDER] if any(bits.OTHER_ORDER in t.differences for t in found.timings) else []
+    return [*table(rows), *notes] if found.timings else []
+
+
+def _bits(timing: Timing) -> str:
+    return next((word for cause, word in _BITS.items() if cause in timing.differences), "equal")
 
 
 def _assumptions(found: Findings) -> str:
@@ -59,7 +78,8 @@ def _assumptions(found: Findings) -> str:
         batches = f"{job.micro_batches} micro-batches, reduced {when}"
     return (
         f"Assumed: Adam at a learning rate of {job.learning_rate:g} on weights of about "
-        f"{WEIGHT_SCALE}; {batches}; gradients divided by {found.ranks} before they are summed."
+        f"{WEIGHT_SCALE}; {batches}; gradients divided by {found.ranks} before they are summed; "
+        f"{message_elements(job, found.kind):,} parameters in each collective."
     )
 
 

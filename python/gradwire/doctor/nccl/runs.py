@@ -28,11 +28,12 @@ from gradwire import _core
 from gradwire._command import NOT_FOUND, find_command
 from gradwire.doctor.interfaces import Interfaces
 from gradwire.doctor.job import Job
-from gradwire.doctor.nccl.collectives import Collectives, Sample
+from gradwire.doctor.nccl.collectives import Collectives, Planned, Sample
+from gradwire.doctor.nccl.plan import make_plan
 from gradwire.doctor.nccl.records import RECORD, Record, last_record
 
 PLAIN, PLUGIN = "without the plugin", "with the plugin"
-#: The first of these gives the reference bits, and the second exercises every coder.
+#: The first of these sums in the plugin's order, and the second exercises every coder.
 THREADED, FORCED = "on its sockets with threads", "with compression and the history forced on"
 RUNS = (PLAIN, PLUGIN, THREADED, FORCED)
 SOCKET_THREADS = {"NCCL_SOCKET_NTHREADS": "4", "NCCL_NSOCKS_PERTHREAD": "4"}
@@ -41,7 +42,9 @@ _STALL_S = 20
 _REQUEST = "GRADWIRE_DOCTOR_CHILD"
 #: The plugin's line may follow an unfinished one of another thread.
 _MESSAGE = re.compile(r"^gradwire: .*|gradwire: \[.*")
-_POLL_S, _LOG_LINES = 0.2, 25
+#: NCCL's releases say in these words that they have loaded no network plugin.
+_NO_PLUGIN = re.compile(r"NET/Plugin ?:.*(Could not find|No plugin found|[uU]sing internal)")
+_POLL_S, _PROGRESS_S, _LOG_LINES = 0.2, 5, 25
 
 
 @dataclass
@@ -58,6 +61,8 @@ class Run:
     failure: str | None = None
     record: Record | None = None  #: This is the plugin's last one, if the rank has used it.
     bad_interface: str | None = None  #: It describes one that would explain a failed run.
+    #: Plain NCCL has used its own sockets and no plugin, which might have tuned its algorithms.
+    is_on_sockets: bool = False
 
     @classmethod
     def of_this_process(cls) -> Run:
@@ -86,6 +91,19 @@ class Run:
         return json.dumps(asdict(self))
 
 
+class _ProgressDisplay:
+    """Prints on rank 0 what its child is doing, at most every few seconds."""
+
+    def __init__(self) -> None:
+        self._shown, self._next_time = "", time.monotonic()
+
+    def show(self, activity: str) -> None:
+        is_due = activity not in ("", self._shown) and time.monotonic() >= self._next_time
+        if is_due and int(os.environ["RANK"]) == 0:
+            sys.stderr.write(f"    {activity}\n")
+            self._shown, self._next_time = activity, time.monotonic() + _PROGRESS_S
+
+
 def is_child() -> bool:
     return _REQUEST in os.environ
 
@@ -96,11 +114,12 @@ def be_child(job: Job, kind: str, own_device: Callable[[], torch.device], timeou
         faulthandler.dump_traceback_later(timeout_s, exit=True)
 
     restart_watchdog()
-    name, elements, path = json.loads(os.environ[_REQUEST])
+    name, plan, folder = json.loads(os.environ[_REQUEST])
     run, device, timeout = Run.of_this_process(), own_device(), timedelta(seconds=timeout_s)
     address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     store = dist.PrefixStore(name, dist.TCPStore(address, port, is_master=False, timeout=timeout))
     rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    progress = Path(folder, "progress")
     run.system["device"] = device.type
     if device.type == "cuda":
         run.system["device"] = torch.cuda.get_device_name(device)
@@ -112,7 +131,7 @@ def be_child(job: Job, kind: str, own_device: Callable[[], torch.device], timeou
 
     def show_progress() -> None:
         restart_watchdog()
-        Path(path).touch()
+        progress.touch()
 
     meet("started")
     show_progress()
@@ -122,17 +141,22 @@ def be_child(job: Job, kind: str, own_device: Callable[[], torch.device], timeou
         "nccl", store=store, rank=rank, world_size=world, timeout=timeout, **bound
     )
     collectives = Collectives(job, kind, device, show_progress)
-    run.samples = list(collectives.measure(elements or collectives.choose_size()))
-    Path(path).write_text(run.as_json())
+    if not plan:
+        progress.write_text("measuring the link")
+        plan = make_plan(job, kind, world, collectives.seconds_of)
+    for index, (operation, data, elements) in enumerate(plan):
+        progress.write_text(f"{index + 1} of {len(plan)}: {operation} of {elements:,} {data}")
+        run.samples.append(collectives.measure(index, operation, data, elements))
+    Path(folder, "run.json").write_text(run.as_json())
     # Older versions of PyTorch abort the communicator, which a slower rank may still need.
     meet("finished")
     dist.destroy_process_group()
 
 
 def run_child(
-    name: str, elements: int | None, should_stop: Callable[[], bool], node: Interfaces
+    name: str, plan: list[Planned], should_stop: Callable[[], bool], node: Interfaces
 ) -> Run:
-    """Without a number of elements, the children choose one. A stopped run has no samples."""
+    """If the plan is empty, the children make one. A stopped run has no samples."""
     run, command = Run.of_this_process(), [sys.executable, *sys.orig_argv[1:]]
     if name in (PLUGIN, FORCED):
         if not (program := find_command()):
@@ -140,14 +164,18 @@ def run_child(
             return run
         command = [program, "nccl", "--", *command]
     with tempfile.TemporaryDirectory() as folder:
-        result, log = Path(folder, "run.json"), Path(folder, "log")
-        variables = _environment(name) | {_REQUEST: json.dumps([name, elements, str(result)])}
+        result, log, progress = (Path(folder, each) for each in ("run.json", "log", "progress"))
+        variables = _environment(name) | {_REQUEST: json.dumps([name, plan, folder])}
         with log.open("w") as output:
             child = subprocess.Popen(command, env=variables, stdout=output, stderr=output)
+        display = _ProgressDisplay()
         try:
             while (status := child.poll()) is None and not should_stop():
                 time.sleep(_POLL_S)
-                is_stalled = result.exists() and time.time() - result.stat().st_mtime > _STALL_S
+                if not progress.exists():
+                    continue
+                display.show(progress.read_text())
+                is_stalled = time.time() - progress.stat().st_mtime > _STALL_S
                 if name == PLAIN and is_stalled and node.blame(log.read_text(errors="replace")):
                     run.failure = f"no progress for {_STALL_S} s"
                     break
@@ -159,6 +187,8 @@ def run_child(
         text = log.read_text(errors="replace")
     lines = RECORD.sub("", text).splitlines()
     run.messages = [found[0] for line in lines if (found := _MESSAGE.search(line))]
+    has_no_plugin = run.variables.get("NCCL_NET_PLUGIN") == "none" or _NO_PLUGIN.search(text)
+    run.is_on_sockets = bool(has_no_plugin) and "Using network Socket" in text
     if status == 0 and (record := last_record(text)):
         run.add_record(record)
     if status != 0:

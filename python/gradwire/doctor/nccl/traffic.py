@@ -19,6 +19,7 @@ _SHARDED_OPTIMIZER = [("all-reduce", NEW), ("all-gather", UPDATED)]
 COLLECTIVES: dict[str, list[Case]] = {
     "ddp": [("all-reduce", NEW)],
     "fsdp": _SHARDED,
+    "fsdp_no_sync": _SHARDED,
     "lora": [("all-gather", FROZEN)] * 2,
     "broadcast": [("broadcast", UPDATED)],
     "zero1": _SHARDED_OPTIMIZER,
@@ -26,10 +27,12 @@ COLLECTIVES: dict[str, list[Case]] = {
     "zero3": _SHARDED,
     "megatron": [("reduce-scatter", NEW), ("all-gather", UPDATED)],
 }
+#: These kinds gather their weights layer by layer, in every pass.
+SHARDED_KINDS = ("fsdp", "fsdp_no_sync", "lora", "zero3")
 #: Each further micro-batch repeats these.
 _REPEATED: dict[str, list[Case]] = {
     **{kind: [("all-gather", FROZEN), *_SHARDED[1:]] for kind in ("fsdp", "zero3")},
-    "lora": COLLECTIVES["lora"],
+    **dict.fromkeys(("fsdp_no_sync", "lora"), COLLECTIVES["lora"]),
     "zero2": [("all-reduce", NEW)],
 }
 _SAMPLE_ELEMENTS = 2**16
