@@ -25,6 +25,8 @@ JOBS = {
 }
 #: Each is a function in trainers.py, and needs `testbed.cuda.install_trainers()`.
 TRAINERS = {"megatron": "Megatron-Core, distributed optimizer", "torchtitan": "torchtitan, FSDP2"}
+#: This function in recipes.py accumulates the gradients of so many passes in each step.
+ACCUMULATING_JOB, MICRO_BATCHES = "trainer_accumulating", 8
 #: These can also compute in fp16 or f32.
 JOBS_WITH_DTYPE = ["ddp_autocast", "full", "lora", "zero2", "zero3", "zero3_lora", *TRAINERS]
 

@@ -12,7 +12,15 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from testbed.nccl import cpu_backend
-from testbed.training import JOBS, JOBS_WITH_DTYPE, SMALL, TRAINERS, recipes, trainers
+from testbed.training import (
+    ACCUMULATING_JOB,
+    JOBS,
+    JOBS_WITH_DTYPE,
+    SMALL,
+    TRAINERS,
+    recipes,
+    trainers,
+)
 from testbed.training.meter import Meter
 from testbed.training.observing import observing
 from testbed.training.task import DTYPES, LEARNING_RATE, Task
@@ -38,7 +46,7 @@ def multiply_in_float32() -> torch.library.Library:
 def _parse_job(text: str) -> tuple[Callable[[Task], nn.Module], torch.dtype, float]:
     name, _, rate = text.partition("@")
     job, _, dtype = name.partition(":")
-    if job not in JOBS | TRAINERS or (
+    if job not in (*JOBS, *TRAINERS, ACCUMULATING_JOB) or (
         dtype and (dtype not in DTYPES or job not in JOBS_WITH_DTYPE)
     ):
         raise ValueError(f"there is no job {text!r}")

@@ -5,7 +5,9 @@ A job imports its own framework, because that takes seconds and the others may b
 
 import sys
 import tempfile
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -15,7 +17,7 @@ from torch import Tensor, nn
 from torch.distributed import fsdp
 
 from testbed.cuda import OPTIONAL_PACKAGES
-from testbed.training import GPT_SHAPES, SMALL
+from testbed.training import GPT_SHAPES, MICRO_BATCHES, SMALL
 from testbed.training.task import (
     INTERRUPTION,
     LORA_RANK,
@@ -103,6 +105,16 @@ def fsdp1(task: Task) -> nn.Module:
 def trainer(task: Task) -> nn.Module:
     sys.path.append(OPTIONAL_PACKAGES)
     peft = import_module("peft")
+    adapters = peft.LoraConfig(task_type="CAUSAL_LM", r=LORA_RANK, target_modules="all-linear")
+    return _trainer(task, partial(peft.get_peft_model, peft_config=adapters), micro_batches=1)
+
+
+def trainer_accumulating(task: Task) -> nn.Module:
+    """All weights are trained, and the Trainer reduces their gradients once per step."""
+    return _trainer(task, lambda model: model, MICRO_BATCHES)
+
+
+def _trainer(task: Task, adapt: Callable[[nn.Module], nn.Module], micro_batches: int) -> nn.Module:
     import transformers
 
     model = task.model()
@@ -110,7 +122,6 @@ def trainer(task: Task) -> nn.Module:
         width, layers = GPT_SHAPES[task.model_name]
         config = transformers.GPT2Config(vocab_size=256, n_embd=width, n_layer=layers, n_head=4)
         model = transformers.GPT2LMHeadModel(config)
-    adapters = peft.LoraConfig(task_type="CAUSAL_LM", r=LORA_RANK, target_modules="all-linear")
 
     class Recorder(transformers.TrainerCallback):  # type: ignore[misc]
         def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
@@ -127,6 +138,7 @@ def trainer(task: Task) -> nn.Module:
             learning_rate=task.learning_rate,
             per_device_train_batch_size=1,
             per_device_eval_batch_size=1,
+            gradient_accumulation_steps=micro_batches,
             max_steps=task.steps,
             logging_steps=1,
             eval_strategy="steps" if task.is_interrupted else "no",
@@ -135,7 +147,7 @@ def trainer(task: Task) -> nn.Module:
             disable_tqdm=True,
         )
         job = transformers.Trainer(
-            peft.get_peft_model(model, adapters),
+            adapt(model),
             arguments,
             train_dataset=rows,
             eval_dataset=rows[: dist.get_world_size()],
