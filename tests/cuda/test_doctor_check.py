@@ -32,6 +32,7 @@ def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, p
     log = doctor(two_hosts(), tmp_path, budget, ["--json"], [CLI, "nccl", "--"], per_host)
     found, _ = json.JSONDecoder().raw_decode(log, log.index("{\n"))
     assert found["faults"] == []
+    assert not found["is_rehearsal"]
     assert len(re.findall(r"\(run \d of 4\)\n    (measuring the link|\d+ of 27: )", log)) == 4
     assert [timing["wrong_ranks"] for timing in found["timings"]] == [[]] * 27
     assert found["prediction"]["history_budget"] == 200_000_000
@@ -43,6 +44,17 @@ def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, p
         assert forms == {"references", "deltas", "compressed"}
         if per_host == 1:  # Only the frozen weights recur, which are up to a tenth of the bytes.
             assert shares["references"] <= 0.1
+
+
+def test_on_one_machine_the_check_goes_through_the_plugin(tmp_path):
+    (log,) = torchrun([*SCRIPT, "--json"], [[]], 2, {}, tmp_path, timeout=600)
+    found, _ = json.JSONDecoder().raw_decode(log, log.index("{\n"))
+    assert found["is_rehearsal"]
+    assert [timing["differences"] for timing in found["timings"]] == [{}] * 27
+    for (shares,) in (found["shares"], found["checked_shares"]):
+        assert {"references", "deltas", "compressed"} <= set(shares)
+    assert found["prediction"]["bytes_share"] == pytest.approx(0.2, abs=0.02)
+    assert "gradwire nccl --rehearse --" in found["advice"]
 
 
 def test_one_wrong_bit_fails_the_check_and_is_blamed_on_its_run(two_hosts, tmp_path):

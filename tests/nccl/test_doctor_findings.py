@@ -31,6 +31,7 @@ def findings(
     digests=("", "", "", ""),
     operation="broadcast",
     is_on_sockets=True,
+    is_rehearsal=False,
     **job,
 ):
     """A collective of the whole model takes NCCL 10 s, and the plugin 7, 3 or 1 s.
@@ -52,7 +53,7 @@ def findings(
         run.samples[index] = run.samples[index]._replace(digest=digest)
     for run in plain:
         run.is_on_sockets = is_on_sockets
-    return compare(Job(1000, "bf16", compute_s, **job), kind, every, "")
+    return compare(Job(1000, "bf16", compute_s, **job), kind, every, "", is_rehearsal=is_rehearsal)
 
 
 @pytest.mark.parametrize(
@@ -192,6 +193,21 @@ def test_a_launchers_argument_is_accepted(flag, capsys, monkeypatch):
     with pytest.raises(SystemExit, match="2"):
         main([flag, "--nccl=zero3", "--parameters=1M", "--dtype=bf16", "--step-ms=1"])
     assert "start it with torchrun" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"compute_s": 29}, {"threaded_s": 0.1}, {"record": BEHIND}]
+)
+def test_on_one_machine_the_report_has_the_bytes_and_no_times(options):
+    found = findings(is_rehearsal=True, **options)
+    text = report.as_text(found)
+    assert f"should send {share_of_bytes(found.job, 'fsdp', 2):.0%} of" in found.advice
+    assert "gradwire nccl --rehearse --" in found.advice
+    assert not re.search("Do not use|Predicted step|Speed-up|plugin's limit", text)
+
+
+def test_on_one_machine_a_wrong_bit_is_still_the_advice():
+    assert "results differ" in findings(is_rehearsal=True, digests="aaax").advice
 
 
 def test_where_memory_is_the_limit_the_last_line_has_a_budget_and_its_gain():

@@ -5,7 +5,8 @@ Start it as you start the job, for example:
     torchrun --nnodes 2 --nproc-per-node 8 --rdzv-backend c10d --rdzv-endpoint HOST \\
         -m gradwire.doctor --parameters 1.3B --dtype bf16 --step-ms 900
 
-With --nccl it compares NCCL with and without the plugin. Otherwise it times attach() under DDP.
+With --nccl it compares NCCL with and without the plugin; on one machine it checks the bits and
+predicts only the bytes. Without --nccl it times attach() under DDP.
 """
 
 from __future__ import annotations
@@ -190,7 +191,7 @@ def main(arguments: list[str] | None = None) -> int:
         parser.error("--specs and --backend are for attach(), and do not apply with --nccl")
     if not {"RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= set(os.environ):
         parser.error("start it with torchrun on all nodes of the job; see --help")
-    if is_disabled():
+    if is_disabled() and not runs.is_child():
         parser.error("GRADWIRE_DISABLE is set, so there is nothing to measure")
     job = Job(
         args.parameters, args.dtype, args.step_ms / 1e3, args.learning_rate, args.micro_batches

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import socket
 import sys
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 
 import torch.distributed as dist
 
@@ -23,7 +26,7 @@ def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
         raise ArgumentError("--nccl needs the CUDA build of PyTorch, and this build has no NCCL")
     store, rank, world = next(dist.rendezvous("env://", timeout=timedelta(seconds=timeout_s)))
     if world == 1:
-        raise ArgumentError("there is only one rank; start the doctor on all nodes of the job")
+        raise ArgumentError("there is only one rank; start the doctor on at least two GPUs")
     store = dist.PrefixStore("doctor", store)
     # A child that hangs ends after one time-out, and its parent must still be heard then.
     store.set_timeout(timedelta(seconds=2 * timeout_s))
@@ -36,6 +39,7 @@ def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
         if other != own:
             raise ArgumentError(f"arguments differ: {own} here, but {other} on rank {each}")
     nodes = interfaces.survey(store, rank, world)
+    is_rehearsal = len(set(interfaces.gather(store, rank, world, "host", _host_id()))) == 1
 
     runs: dict[str, list[Run]] = {}
     plan: list[Planned] = []
@@ -43,7 +47,7 @@ def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
         if rank == 0:
             sys.stderr.write(f"Running NCCL {name} (run {number} of {len(RUNS)})\n")
         count_failures = partial(store.add, f"{name}/failures", 0)
-        run = run_child(name, plan, count_failures, nodes[rank])
+        run = run_child(name, plan, count_failures, nodes[rank], is_rehearsal=is_rehearsal)
         store.add(f"{name}/failures", int(bool(run.failure)))
         store.add(f"{name}/records", int(bool(run.record)))
         store.set(keys(name)[rank], run.as_json())
@@ -56,10 +60,17 @@ def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
 
     # A launcher ends all ranks when one fails, and the store may end with rank 0.
     if rank == 0:
-        findings = compare(job, kind, runs, interfaces.advise(nodes))
+        findings = compare(job, kind, runs, interfaces.advise(nodes), is_rehearsal=is_rehearsal)
         sys.stdout.write((report.as_json if as_json else report.as_text)(findings) + "\n")
         sys.stdout.flush()
         store.set("exit code", str(int(bool(findings.faults))))
     code = int(store.get("exit code"))
     interfaces.leave(store, rank, world)
     return code
+
+
+def _host_id() -> str:
+    """NCCL tells nodes apart by the same values, and uses no network within a node."""
+    boot = Path("/proc/sys/kernel/random/boot_id")
+    machine = socket.gethostname() + (boot.read_text() if boot.exists() else "")
+    return os.environ.get("NCCL_HOSTID", machine)

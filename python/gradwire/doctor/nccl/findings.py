@@ -77,11 +77,21 @@ class Findings:
     advice: str = ""
     #: These are the shares in the run that forces compression and the history on.
     checked_shares: list[dict[str, float]] = field(default_factory=list)
+    #: All ranks are on one machine and act as nodes, so the times say nothing about a cluster.
+    is_rehearsal: bool = False
 
 
-def compare(job: Job, kind: str, runs: dict[str, list[Run]], interface_advice: str) -> Findings:
+def compare(
+    job: Job,
+    kind: str,
+    runs: dict[str, list[Run]],
+    interface_advice: str,
+    *,
+    is_rehearsal: bool = False,
+) -> Findings:
     """Take the runs of all ranks. They end with one that fails, or that lacks the plugin."""
     found = Findings(job, kind, _busiest(runs.get(PLUGIN, runs[PLAIN])), len(runs[PLAIN]))
+    found.is_rehearsal = is_rehearsal
     found.shares = [_traffic(node)[1] for node in found.nodes]
     name, last = list(runs.items())[-1]
     found.faults = [
@@ -137,6 +147,13 @@ def judge(found: Findings) -> None:
 
 
 def _advise(found: Findings, step: Prediction) -> str:
+    if found.is_rehearsal:
+        return (
+            "The plugin gives NCCL's bits on these GPUs, and between nodes should send "
+            f"{step.bytes_share:.0%} of this job's bytes. Speed on one machine means nothing, so "
+            "run the doctor on several nodes for step times. To measure your own job's bytes here, "
+            "start it with 'gradwire nccl --rehearse --'."
+        )
     speed_up = step.plain_s / step.plugin_s
     with_memory = step.plain_s / step.plugin_with_memory_s
     tuned = step.plain_s / step.threaded_s

@@ -46,6 +46,8 @@ def as_text(found: Findings) -> str:
 
 def _nodes(found: Findings) -> list[str]:
     lines = [f"NCCL with and without gradwire's plugin, on {found.ranks} ranks"]
+    if found.is_rehearsal:
+        lines.append("All ranks are on one machine, so each GPU has acted as a node.")
     settings = [[f"{k}={v}" for k, v in node.variables.items()] for node in found.nodes]
     common = [each for each in settings[0] if all(each in own for own in settings)]
     lines.append(f"Variables: {' '.join(common) or 'none'}")
@@ -63,6 +65,8 @@ def _timings(found: Findings) -> list[str]:
         figures = [f"{1e3 * seconds:.2f}" for seconds in (t.plain_s, t.threaded_s, t.plugin_s)]
         figures.append(f"{t.plain_s / t.plugin_s:.2f}")
         rows.append([t.operation, t.data, size, *figures, _bits(t)])
+    if found.is_rehearsal:
+        rows = [[*row[:3], row[-1]] for row in rows]
     notes = [_OTHER_ORDER] if any(bits.OTHER_ORDER in t.differences for t in found.timings) else []
     return [*table(rows), *notes] if found.timings else []
 
@@ -91,13 +95,19 @@ def _prediction(found: Findings) -> list[str]:
         f"Job: {found.kind}, {job.parameters:,} parameters, {job.dtype}, "
         f"{1e3 * job.compute_s:,.0f} ms of computation.",
         _assumptions(found),
-        f"Predicted step: {1e3 * p.plain_s:,.0f} ms; with the plugin {1e3 * p.plugin_s:,.0f} ms; "
-        f"with NCCL's socket threads {1e3 * p.threaded_s:,.0f} ms.",
-        f"Predicted bytes: {p.bytes_share:.0%} of NCCL's.",
     ]
+    if not found.is_rehearsal:
+        lines.append(
+            f"Predicted step: {1e3 * p.plain_s:,.0f} ms; "
+            f"with the plugin {1e3 * p.plugin_s:,.0f} ms; "
+            f"with NCCL's socket threads {1e3 * p.threaded_s:,.0f} ms."
+        )
+    lines.append(f"Predicted bytes: {p.bytes_share:.0%} of NCCL's.")
     if p.history_bytes:
         lines.append(
             f"The history needs {p.history_bytes / 1e6:,.0f} MB per node, "
             f"and may take {p.history_budget / 1e6:,.0f} MB."
         )
+    if found.is_rehearsal and p.limit != "memory":
+        return lines
     return [*lines, f"The plugin's limit is {_LIMITS[p.limit]}"]

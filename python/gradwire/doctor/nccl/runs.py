@@ -40,6 +40,9 @@ SOCKET_THREADS = {"NCCL_SOCKET_NTHREADS": "4", "NCCL_NSOCKS_PERTHREAD": "4"}
 #: A run that uses an unreachable interface is given up after this long without progress.
 _STALL_S = 20
 _REQUEST = "GRADWIRE_DOCTOR_CHILD"
+#: This takes only the variables of a rehearsal. The child then stays the process that the doctor
+#: has started and may have to kill, and prints no summary of the doctor's synthetic traffic.
+_REHEARSE = 'variables=$("$0" nccl --rehearse) && eval "$variables" && exec "$@"'
 #: The plugin's line may follow an unfinished one of another thread.
 _MESSAGE = re.compile(r"^gradwire: .*|gradwire: \[.*")
 #: NCCL's releases say in these words that they have loaded no network plugin.
@@ -154,18 +157,26 @@ def be_child(job: Job, kind: str, own_device: Callable[[], torch.device], timeou
 
 
 def run_child(
-    name: str, plan: list[Planned], should_stop: Callable[[], bool], node: Interfaces
+    name: str,
+    plan: list[Planned],
+    should_stop: Callable[[], bool],
+    node: Interfaces,
+    *,
+    is_rehearsal: bool,
 ) -> Run:
     """If the plan is empty, the children make one. A stopped run has no samples."""
     run, command = Run.of_this_process(), [sys.executable, *sys.orig_argv[1:]]
-    if name in (PLUGIN, FORCED):
+    if is_rehearsal or name in (PLUGIN, FORCED):
         if not (program := find_command()):
             run.failure = NOT_FOUND
             return run
-        command = [program, "nccl", "--", *command]
+        prefix = ["sh", "-c", _REHEARSE, program] if is_rehearsal else [program, "nccl", "--"]
+        command = [*prefix, *command]
     with tempfile.TemporaryDirectory() as folder:
         result, log, progress = (Path(folder, each) for each in ("run.json", "log", "progress"))
-        variables = _environment(name) | {_REQUEST: json.dumps([name, plan, folder])}
+        variables = _environment(name, is_rehearsal=is_rehearsal) | {
+            _REQUEST: json.dumps([name, plan, folder])
+        }
         with log.open("w") as output:
             child = subprocess.Popen(command, env=variables, stdout=output, stderr=output)
         display = _ProgressDisplay()
@@ -201,7 +212,7 @@ def run_child(
     return run
 
 
-def _environment(name: str) -> dict[str, str]:
+def _environment(name: str, *, is_rehearsal: bool) -> dict[str, str]:
     variables = {"NCCL_DEBUG": "WARN", **os.environ}
     variables |= {"GRADWIRE_NCCL_QUIET": "0", "GRADWIRE_NCCL_REPORT": "json"}
     if name in (PLAIN, THREADED):  # The launcher itself may run under `gradwire nccl`.
@@ -210,13 +221,16 @@ def _environment(name: str) -> dict[str, str]:
                 del variables[key]
         if replaced := variables.get("NCCL_GRADWIRE_REPLACED_PLUGIN"):
             variables.setdefault("NCCL_NET_PLUGIN", replaced)
+        if is_rehearsal:
+            variables["GRADWIRE_DISABLE"] = "1"
     if name == PLAIN:  # This part of the log names the interfaces, and says nothing during steps.
         variables |= {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT,BOOTSTRAP"}
         variables.pop("NCCL_DEBUG_FILE", None)
     if name == THREADED:
         variables |= SOCKET_THREADS | {"NCCL_NET": "Socket", "NCCL_NET_PLUGIN": "none"}
     if name == FORCED:
-        node = int(variables.get("GROUP_RANK") or variables["RANK"])
+        # In a rehearsal, each rank is a node.
+        node = int((not is_rehearsal and variables.get("GROUP_RANK")) or variables["RANK"])
         variables["GRADWIRE_NCCL_COMPRESS"] = "max" if node % 2 else "always"
         variables["GRADWIRE_NCCL_HISTORY"] = "auto"
     return variables
