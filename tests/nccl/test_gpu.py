@@ -15,6 +15,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 
+@pytest.mark.filterwarnings("default:NCCL .* delivered wrong bits")
 @pytest.mark.parametrize(
     ("protocol", "dtype"),
     [("Simple", "bf16"), ("Simple", "fp16"), ("Simple", "f32"), ("LL", "bf16"), ("LL128", "bf16")],
