@@ -5,7 +5,8 @@ Start it as you start the job, for example:
     torchrun --nnodes 2 --nproc-per-node 8 --rdzv-backend c10d --rdzv-endpoint HOST \\
         -m gradwire.doctor --parameters 1.3B --dtype bf16 --step-ms 900
 
-With --nccl it compares NCCL with and without the plugin. Otherwise it times attach() under DDP.
+With --nccl it compares NCCL with and without the plugin; on one machine it checks the bits and
+predicts only the bytes. Without --nccl it times attach() under DDP.
 """
 
 from __future__ import annotations
@@ -122,6 +123,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--backend", help="of your job; default: PyTorch's for the device")
     add("--timeout", type=_timeout, default=120, help="seconds to wait for a rank (default: 120)")
     add("--json", action="store_true", help="print JSON, for scripts and bug reports")
+    # DeepSpeed's launcher and torch.distributed.launch pass this. Both also set LOCAL_RANK.
+    add("--local_rank", "--local-rank", type=int, help=argparse.SUPPRESS)
     return parser
 
 
@@ -183,11 +186,12 @@ def main(arguments: list[str] | None = None) -> int:
     """Return 0, or 1 if the ranks cannot work together or a result is wrong."""
     parser = _parser()
     args = parser.parse_args(arguments)
+    del args.local_rank  # The ranks compare all other arguments.
     if args.nccl and (args.specs != SPECS or args.backend not in (None, "nccl")):
         parser.error("--specs and --backend are for attach(), and do not apply with --nccl")
     if not {"RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= set(os.environ):
         parser.error("start it with torchrun on all nodes of the job; see --help")
-    if is_disabled():
+    if is_disabled() and not runs.is_child():
         parser.error("GRADWIRE_DISABLE is set, so there is nothing to measure")
     job = Job(
         args.parameters, args.dtype, args.step_ms / 1e3, args.learning_rate, args.micro_batches
