@@ -98,6 +98,7 @@ nav:
           - reference/nccl.md
           - reference/nccl-status.md
           - reference/rehearsal.md
+          - reference/doctor.md
           - reference/devices.md
           - reference/integrations.md
           - reference/backend.md

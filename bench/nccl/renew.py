@@ -32,6 +32,8 @@ REPORTS = {
     "rule": ["bench.nccl.rule --output {report}"],
     "shares": ["bench.nccl.shares"],
     "steps": ["bench.nccl.steps --output {report} --chart {chart}"],
+    "doctor": ["bench.nccl.doctor --output {report}"],
+    "rehearsal": ["bench.nccl.rehearsal --output {report}"],
     "nccl": ["bench.nccl.run"],
     "map": ["bench.nccl.map"],
     "two-per-host": [

@@ -4,27 +4,24 @@ Both run on the CUDA build of PyTorch, with a stand-in for the GPU. Needs root a
 """
 
 import argparse
-import json
 import time
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
-from gradwire.doctor.job import Job
-from gradwire.doctor.nccl.findings import Findings, Timing, judge
-from gradwire.doctor.nccl.runs import Run
+from gradwire.doctor.nccl.findings import Findings, judge
 
 from bench.common import machine
 from bench.common.reports import OUTPUT, write_report
 from bench.common.tables import markdown_table
 from bench.nccl.command import DEFAULT, run_as_root
 from bench.nccl.doctor import LAYER_ELEMENTS, LAYERS
-from bench.nccl.training import Case, Measured, compare, hosts_of
+from bench.nccl.doctor.launch import run_doctor
+from bench.nccl.training import Case, Measured, compare
 from testbed import cuda
-from testbed.links import INTERFACE, Link
+from testbed.links import Link
 from testbed.nccl.contender import Contender
 from testbed.nccl.ranks import PLUGIN
-from testbed.nccl.torchrun import torchrun
 
 PARAMETERS = 10**9
 #: The doctor times the same all-gathers for both kinds, so one run for the first serves both.
@@ -37,17 +34,6 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--link", default="300mbit+40ms", help=DEFAULT)
     parser.add_argument("--output", type=Path, default=OUTPUT / "nccl/doctor.md", help=DEFAULT)
     return parser
-
-
-def run_doctor(case: Case) -> Findings:
-    script = ["-m", "gradwire.doctor", f"--nccl={KINDS[0]}", f"--parameters={PARAMETERS}"]
-    script += ["--dtype=bf16", "--step-ms=0", "--json"]
-    variables = {**case.variables, "NCCL_SOCKET_IFNAME": INTERFACE}
-    with hosts_of(case) as (prefixes, folder):
-        log, _ = torchrun(script, prefixes, case.per_host, variables, folder)
-    found, _ = json.JSONDecoder().raw_decode(log, log.index("{\n"))
-    nodes, timings = [Run(**n) for n in found["nodes"]], [Timing(**t) for t in found["timings"]]
-    return Findings(Job(**found["job"]), KINDS[0], nodes, found["ranks"], timings, found["shares"])
 
 
 def rows_of(doctor: Findings, plain: Measured, coded: Measured) -> list[list[str]]:
@@ -71,7 +57,7 @@ def run(args: argparse.Namespace) -> None:
     contenders = [Contender.parse(name, PLUGIN) for name in ("socket", "gradwire")]
     layers = compare(case, contenders, baseline_case=replace(case, steps=3, warm_up=1))
     began = time.monotonic()
-    doctor = run_doctor(case)
+    doctor = run_doctor(KINDS[0], PARAMETERS, "bf16", case)
     method = (
         f"Two hosts of one rank are connected by a link of {link}. The model has {PARAMETERS:,} "
         f"parameters in bf16, and takes no time to compute. The doctor ran for "

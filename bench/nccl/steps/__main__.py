@@ -5,26 +5,24 @@ sleep, so that most of the computation leaves the CPU free, as a GPU does. Needs
 """
 
 import argparse
-import json
 from dataclasses import replace
 from pathlib import Path
 from statistics import mean, median
 
 from gradwire.doctor.job import Job
-from gradwire.doctor.nccl.findings import Findings, Timing, judge
-from gradwire.doctor.nccl.runs import Run
+from gradwire.doctor.nccl.findings import Findings, judge
 
 from bench.common import machine
 from bench.common.reports import write_report
 from bench.common.tables import markdown_table, table
 from bench.nccl.command import DEFAULT, positive, run_as_root
+from bench.nccl.doctor.launch import run_doctor
 from bench.nccl.spread import SPREAD_LEGEND, with_spread
-from bench.nccl.training import FAST_LINK, Case, Measured, compare, hosts_of
+from bench.nccl.training import FAST_LINK, Case, Measured, compare
 from testbed import cuda
-from testbed.links import INTERFACE, Link
+from testbed.links import Link
 from testbed.nccl.contender import Contender
 from testbed.nccl.ranks import PLUGIN
-from testbed.nccl.torchrun import torchrun
 from testbed.training import GPT_SHAPES, JOBS
 from testbed.training.task import TOKENS, Task
 
@@ -78,18 +76,6 @@ def case_of(link: Link, args: argparse.Namespace) -> Case:
     )
 
 
-def run_doctor(parameters: int, dtype: str, case: Case) -> Findings:
-    """What the doctor measures depends neither on the kind of job nor on its computation."""
-    script = ["-m", "gradwire.doctor", "--nccl=fsdp", f"--parameters={parameters}"]
-    script += [f"--dtype={dtype}", "--step-ms=0", "--json"]
-    with hosts_of(case) as (prefixes, folder):
-        variables = {"NCCL_SOCKET_IFNAME": INTERFACE}
-        log, _ = torchrun(script, prefixes, case.per_host, variables, folder)
-    found, _ = json.JSONDecoder().raw_decode(log, log.index("{\n"))
-    nodes, timings = [Run(**n) for n in found["nodes"]], [Timing(**t) for t in found["timings"]]
-    return Findings(Job(**found["job"]), "fsdp", nodes, found["ranks"], timings, found["shares"])
-
-
 def cells(plain: Measured, coded: Measured, doctor: Findings) -> list[str]:
     judge(doctor)
     if doctor.prediction is None:
@@ -115,12 +101,11 @@ def run(args: argparse.Namespace) -> None:
     alone = compare(replace(case_of(FAST_LINK, args), hosts=1, per_host=1), contenders[:1])
     rows = []
     for link in links:
-        case, dtypes = case_of(link, args), {KINDS[job][1] for job in args.jobs}
-        found = {dtype: run_doctor(parameters, dtype, case) for dtype in dtypes}
+        case = case_of(link, args)
         for job, (plain, coded) in compare(case, contenders).items():
             kind, dtype, *_ = KINDS[job]
             described = Job(parameters, dtype, median(alone[job][0].seconds))
-            doctor = replace(found[dtype], job=described, kind=kind)
+            doctor = replace(run_doctor(kind, parameters, dtype, case), job=described)
             rows.append([JOBS[job], str(link), *cells(plain, coded, doctor)])
         print(table(HEADING, rows[-len(args.jobs) :]), end="\n\n", flush=True)
     if args.output:
