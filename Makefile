@@ -2,7 +2,9 @@
 # run by hand. BUILD_ARGS goes to cmake, for example BUILD_ARGS=-DGRADWIRE_WERROR=ON.
 
 SHELL := /bin/bash
-PYTHON := .venv/bin/python
+# The caller's PYTHON is the interpreter from which scripts/setup.sh makes .venv.
+export SETUP_PYTHON := $(or $(SETUP_PYTHON),$(PYTHON))
+override PYTHON := .venv/bin/python
 CORPUS ?= tests/data
 BENCH_ARGS ?=
 METHODS_ARGS ?=
@@ -40,7 +42,7 @@ demo:  ## train two ranks with and without gradwire, on NCCL and on Gloo
 
 .PHONY: papers
 papers:  ## the codec, GenNorm, DGC and LGC at work, from C++ over MPI
-	@scripts/setup.sh --debian-only papers
+	@scripts/setup.sh --no-extras papers
 	@scripts/build_papers.sh $(BUILD_ARGS)
 	@scripts/papers.sh build/release/bench/gennorm_bench build/papers/mpi_train
 
@@ -113,7 +115,7 @@ test-wheel: build  ## build that wheel, and use it on glibc 2.28 and outside the
 test-arm:  ## tests of what differs by CPU, built for 64-bit ARM, under qemu (slow)
 	@scripts/setup.sh arm
 	@scripts/build.sh arm all $(BUILD_ARGS)
-	ctest --preset arm
+	source scripts/tools.sh && ctest --preset arm
 
 bench: build  ## a quick run of the codec benchmark and the accuracy study
 	@scripts/setup.sh data

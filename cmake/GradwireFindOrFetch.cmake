@@ -1,6 +1,7 @@
 # gradwire_dependency(NAME ...) defines the target gradwire_deps::NAME from the first of:
 #   1. the source folder FETCHCONTENT_SOURCE_DIR_<NAME>, if that is set;
-#   2. the system's package, unless GRADWIRE_SYSTEM_PACKAGES is off;
+#   2. the package of the active conda environment or the system, unless GRADWIRE_SYSTEM_PACKAGES
+#      is off;
 #   3. the pinned release, unless FETCHCONTENT_FULLY_DISCONNECTED is on.
 # gradwire_require_dependencies() then reports all that are missing in one error. FetchContent
 # cannot do that, because it stops at the first failed download.
@@ -8,7 +9,7 @@
 # To find the system's package:
 #   TARGET t [VERSION v]   the target of find_package(NAME v CONFIG), or else
 #   HEADER h [LIBRARY l]   a header and a library
-#   DEBIAN p, BREW p       the package names for the error message
+#   DEBIAN p..., RPM p...  the package names for the error message
 # To build it from source:
 #   URL u, SHA256 s        an archive with one top-level folder
 #   INCLUDE folder...      include folders; one of them must contain HEADER
@@ -19,9 +20,18 @@
 
 option(GRADWIRE_SYSTEM_PACKAGES "Prefer installed libraries to pinned releases" ON)
 
+if(GRADWIRE_SYSTEM_PACKAGES AND PROJECT_IS_TOP_LEVEL AND NOT CMAKE_CROSSCOMPILING
+   AND IS_DIRECTORY "$ENV{CONDA_PREFIX}")
+  list(APPEND CMAKE_PREFIX_PATH "$ENV{CONDA_PREFIX}")
+  # The loader does not search the environment, so installed files must remember its libraries.
+  if(NOT DEFINED CMAKE_INSTALL_RPATH_USE_LINK_PATH)
+    set(CMAKE_INSTALL_RPATH_USE_LINK_PATH ON)
+  endif()
+endif()
+
 function(gradwire_dependency name)
-  cmake_parse_arguments(PARSE_ARGV 1 arg "" "TARGET;VERSION;HEADER;LIBRARY;DEBIAN;BREW;URL;SHA256;SUBPROJECT"
-                        "INCLUDE;SOURCES;DEFINES;SETTINGS")
+  cmake_parse_arguments(PARSE_ARGV 1 arg "" "TARGET;VERSION;HEADER;LIBRARY;URL;SHA256;SUBPROJECT"
+                        "DEBIAN;RPM;INCLUDE;SOURCES;DEFINES;SETTINGS")
   string(TOUPPER ${name} upper)
   set(target gradwire_deps::${name})
   add_library(${target} INTERFACE IMPORTED)
@@ -53,9 +63,12 @@ function(gradwire_dependency name)
     gradwire_download(${name} ${arg_URL} ${arg_SHA256} source problem)
   endif()
   if(NOT source)
+    if(arg_VERSION)
+      string(APPEND upper " ${arg_VERSION} or later")
+    endif()
     set_property(GLOBAL APPEND_STRING PROPERTY gradwire_missing "  ${upper}: ${problem}\n")
-    set_property(GLOBAL APPEND_STRING PROPERTY gradwire_missing_debian " ${arg_DEBIAN}")
-    set_property(GLOBAL APPEND_STRING PROPERTY gradwire_missing_brew " ${arg_BREW}")
+    set_property(GLOBAL APPEND PROPERTY gradwire_missing_debian ${arg_DEBIAN})
+    set_property(GLOBAL APPEND PROPERTY gradwire_missing_rpm ${arg_RPM})
     return()
   endif()
 
@@ -122,11 +135,16 @@ endfunction()
 function(gradwire_require_dependencies)
   get_property(missing GLOBAL PROPERTY gradwire_missing)
   get_property(debian GLOBAL PROPERTY gradwire_missing_debian)
-  get_property(brew GLOBAL PROPERTY gradwire_missing_brew)
+  get_property(rpm GLOBAL PROPERTY gradwire_missing_rpm)
   if(missing)
+    list(JOIN debian " " debian)
+    list(JOIN rpm " " rpm)
     message(FATAL_ERROR
       "gradwire needs libraries that are not installed and could not be downloaded:\n${missing}"
-      "Install them with one of\n  apt-get install${debian}\n  brew install${brew}\n"
-      "or unpack the releases and pass -DFETCHCONTENT_SOURCE_DIR_<NAME>=<folder> for each.")
+      "Without root, or if the system's are too old, use a conda environment:\n"
+      "  conda env create -f environment.yml && conda activate gradwire\n"
+      "With root, on Debian and Ubuntu, or in the RHEL family with CRB and EPEL:\n"
+      "  sudo apt-get install ${debian}\n  sudo dnf install ${rpm}\n"
+      "Or unpack the releases and pass -DFETCHCONTENT_SOURCE_DIR_<NAME>=<folder> for each.")
   endif()
 endfunction()

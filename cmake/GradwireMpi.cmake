@@ -37,7 +37,6 @@ add_dependencies(gradwire_product gradwire_mpi) # what is installed with it must
 if(NOT GRADWIRE_TESTS OR NOT MPIEXEC_EXECUTABLE)
   return()
 endif()
-find_package(GTest REQUIRED)
 file(GLOB gradwire_mpi_test_sources CONFIGURE_DEPENDS tests/mpi/*.cc)
 add_executable(mpi_test ${gradwire_mpi_test_sources})
 set_target_properties(mpi_test PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/tests)

@@ -13,10 +13,6 @@ if(NOT GRADWIRE_NCCL)
   list(FILTER gradwire_test_sources EXCLUDE REGEX "/tests/cpp/(transport|tcp|nccl)/")
 endif()
 
-# Where none is installed, as for another CPU, the sources of Debian's package are built.
-include(FetchContent)
-FetchContent_Declare(GTest SOURCE_DIR /usr/src/googletest FIND_PACKAGE_ARGS)
-FetchContent_MakeAvailable(GTest)
 if(TARGET gtest)
   target_compile_options(gtest PRIVATE -Wno-restrict) # false on std::string + in GCC 12
 endif()

@@ -3,6 +3,7 @@
 # One build of a preset runs at a time; a build folder of a moved checkout is made anew.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+source scripts/tools.sh
 preset=$1 target=$2
 shift 2
 export CCACHE_BASEDIR=$PWD # relative paths, so that a wheel's build can reuse the objects

@@ -3,6 +3,7 @@
 # The example is built as a user's program is, against an installed copy of the library.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+source scripts/tools.sh
 options=("$@" -DGRADWIRE_{BENCH,MPI}=ON -DGRADWIRE_{CLI,PYTHON,TESTS}=OFF)
 prefix=$PWD/build/papers/prefix
 

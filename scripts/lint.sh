@@ -4,6 +4,7 @@
 # scripts/lint.sh tidy     clang-tidy on all of src and cli, including scripts/tidy_exempt.txt
 set -euo pipefail
 cd "$(dirname "$0")/.."
+source scripts/tools.sh
 bin=.venv/bin
 
 cxx_files() {

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# scripts/setup.sh [GROUP...] installs the Debian packages that are missing and prepares .venv.
+# scripts/setup.sh [GROUP...] installs the system's packages, if it may, and prepares .venv.
 # It returns at once if there is nothing to do, so every make target calls it.
 #   demo           the Python extension's build tools and PyTorch; every group includes these
 #   test, lint     what `make test` and `make lint` need (the default is both)
@@ -14,83 +14,100 @@
 #   fuzz, arm      clang with libFuzzer; a cross compiler and qemu for 64-bit ARM
 #   gcc11          the oldest supported GCC
 #   hardware       Verilator and Yosys, for hardware/; `verilator` is the first alone
-# PYTHON=/path/to/python chooses the interpreter. A leading --debian-only leaves .venv alone.
+# PYTHON=/path/to/python chooses the interpreter. A leading --no-extras leaves out gradwire's Python
+# packages. With GRADWIRE_TEST_STRICT=1, as under .ci/run, no package is optional.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+
+# This comes first, because the rest needs a newer Bash than that of macOS.
+if [ "$(uname)" != Linux ]; then
+  cat >&2 <<TEXT
+setup: gradwire needs Linux, and this is $(uname). To try it in a container, run this in the clone:
+  docker run --rm -it -v "\$PWD":/gradwire -w /gradwire debian:12 \\
+    sh -c 'apt-get update && apt-get install --yes make && make demo'
+TEXT
+  exit 1
+fi
+
 mkdir -p build
 exec 9>build/.setup.lock
 if command -v flock >/dev/null; then flock 9; fi
+source scripts/system_packages.sh
+source scripts/tools.sh
 
-packages=(build-essential cmake ninja-build make ccache libxxhash-dev libfmt-dev nlohmann-json3-dev
-  libzstd-dev zlib1g-dev)
-build_packages=(libcli11-dev libzip-dev libgtest-dev libgmock-dev libopenmpi-dev openmpi-bin)
-python_packages=(python3 python3-venv python3-dev)
+# CMake takes a library that is not installed from a conda environment, or downloads it.
+libraries=(libxxhash-dev libfmt-dev nlohmann-json3-dev libzstd-dev zlib1g-dev)
+optional=(cmake ninja-build make ccache)
+required=() # These are the programs and data that are the point of a group.
 extras=(torch)
 
-if [ "${1:-}" = --debian-only ]; then
-  debian_only=1
+if [ "${1:-}" = --no-extras ]; then
+  no_extras=1
   shift
 fi
 [ $# -gt 0 ] || set -- test lint
 for group in "$@"; do
-  [ "$group" = demo ] || packages+=("${build_packages[@]}")
+  if [ "$group" != demo ]; then
+    libraries+=(libcli11-dev libzip-dev libgtest-dev libgmock-dev)
+    optional+=(libopenmpi-dev openmpi-bin)
+  fi
   case $group in
-    demo) [ "$(id -u)" != 0 ] || packages+=(iproute2) ;; # only root can shape a link
-    test) extras+=(test) packages+=(dataset-fashion-mnist iproute2 openssl pkgconf) ;;
-    lint) extras+=(test lint) packages+=(libbenchmark-dev) ;;
-    papers) packages+=(dataset-fashion-mnist libbenchmark-dev) ;;
-    wheel) packages+=(bubblewrap qemu-user-static) ;;
+    demo) optional+=(iproute2) ;;
+    test) extras+=(test) optional+=(dataset-fashion-mnist iproute2 openssl pkgconf) ;;
+    lint) extras+=(test lint) optional+=(libbenchmark-dev) ;;
+    papers) required+=(dataset-fashion-mnist libbenchmark-dev libopenmpi-dev openmpi-bin) ;;
+    wheel) required+=(bubblewrap qemu-user-static) ;;
     integrations) extras+=(test integrations) deepspeed=1 ;;
-    bench) extras+=(bench) packages+=(libbenchmark-dev) ;;
-    peers) extras+=(bench) packages+=(libbenchmark-dev libhtscodecs2) peers=1 ;;
-    links) extras+=(bench pretrained) packages+=(iproute2) ;;
-    data) packages+=(dataset-fashion-mnist dict-gcide) ;;
-    slurm) packages+=(slurmctld slurmd slurm-client) ;;
+    bench) extras+=(bench) optional+=(libbenchmark-dev) ;;
+    peers) extras+=(bench) optional+=(libbenchmark-dev libhtscodecs2) peers=1 ;;
+    links) extras+=(bench pretrained) required+=(iproute2) ;;
+    data) optional+=(dataset-fashion-mnist dict-gcide) ;;
+    slurm) optional+=(slurmctld slurmd slurm-client) ;;
     docs) extras+=(docs) ;;
-    fuzz) packages+=(clang-16 libclang-rt-16-dev) ;;
-    arm) packages+=(g++-aarch64-linux-gnu qemu-user-static) ;;
-    gcc11) packages+=(g++-11) ;;
-    hardware) packages+=(verilator yosys) ;;
-    verilator) packages+=(verilator) ;;
+    fuzz) required+=(clang-16 libclang-rt-16-dev) ;;
+    arm) required+=(g++-aarch64-linux-gnu qemu-user-static) ;;
+    gcc11) required+=(g++-11) ;;
+    hardware) required+=(verilator yosys) ;;
+    verilator) required+=(verilator) ;;
     *)
       echo "setup: unknown group '$group'; see the top of $0" >&2
       exit 2
       ;;
   esac
 done
+if [ "${GRADWIRE_TEST_STRICT:-}" = 1 ]; then required+=("${libraries[@]}" "${optional[@]}"); fi
 
-as_root() {
-  if [ "$(id -u)" = 0 ]; then
-    "$@"
-  elif command -v sudo >/dev/null; then
-    sudo "$@"
-  else
-    echo "setup: needs root, or sudo, to run: $*" >&2
-    return 1
-  fi
+has_compiler() {
+  ${CXX:-c++} -x c++ -std=c++20 -E - &>/dev/null <<'CXX'
+#include <version>
+#if defined(__clang__) ? __clang_major__ < 16 : __GNUC__ < 11
+#error
+#endif
+CXX
 }
 
-is_installed() {
-  [ "$(dpkg-query --show --showformat='${db:Status-Status}' "$1" 2>/dev/null)" = installed ]
+# has_release PROGRAM VERSION succeeds if the program is that release or a later one.
+has_release() {
+  [[ $("$1" --version 2>/dev/null) =~ [0-9]+\.[0-9]+ ]] &&
+    printf '%s\n' "$2" "${BASH_REMATCH[0]}" | sort --check=quiet --version-sort
 }
 
-install_packages() {
-  if ! command -v dpkg-query >/dev/null; then
-    echo "setup: not a Debian system; assuming that these are there: $*"
-    return 0
-  fi
-  local missing=() package
-  for package in "$@"; do
-    is_installed "$package" || missing+=("$package")
-  done
-  [ "${#missing[@]}" -gt 0 ] || return 0
-  echo "setup: installing ${missing[*]}"
-  if [ -z "${apt_is_updated:-}" ]; then
-    as_root apt-get update -qq
-    apt_is_updated=1
-  fi
-  as_root env DEBIAN_FRONTEND=noninteractive \
-    apt-get install --yes -qq -o Dpkg::Use-Pty=0 --no-install-recommends "${missing[@]}" >/dev/null
+# It prints the build tools that must come from PyPI.
+missing_tools() {
+  has_release cmake 3.24 || echo 'cmake>=3.24'
+  has_release ninja 1.10 || echo 'ninja>=1.10'
+}
+
+has_module() {
+  .venv/bin/python -c "import importlib.util as u, sys; sys.exit(not u.find_spec('$1'))"
+}
+
+has_venv() {
+  has_release .venv/bin/python 3.10 && has_module pip
+}
+
+needs_venv() {
+  [ -z "${no_extras:-}" ] || [ -n "$(missing_tools)" ]
 }
 
 # Can this interpreter make environments and build extensions?
@@ -104,8 +121,7 @@ PY
 
 find_python() {
   local candidate
-  for candidate in ${PYTHON:-} python3 python3.13 python3.12 python3.11 python3.10 \
-    /usr/bin/python3; do
+  for candidate in ${SETUP_PYTHON:-${PYTHON:-}} python3 python3.{13,12,11,10} /usr/bin/python3; do
     if is_usable_python "$candidate"; then
       command -v "$candidate"
       return 0
@@ -114,17 +130,67 @@ find_python() {
   return 1
 }
 
-install_packages $(printf '%s\n' "${packages[@]}" | sort -u)
-[ -z "${debian_only:-}" ] || exit 0
-
-if ! .venv/bin/python -c 'import sys; assert sys.version_info >= (3, 10)' 2>/dev/null; then
-  if ! python=$(find_python); then
-    install_packages "${python_packages[@]}"
-    python=$(find_python) || {
-      echo "setup: no Python >= 3.10 with venv and headers; set PYTHON=/path/to/python" >&2
-      exit 1
-    }
+# It sets `lacking` to what the build cannot do without, and `missing` to all absent packages.
+take_stock() {
+  local packages=("${required[@]}" "${libraries[@]}" "${optional[@]}") absent
+  lacking=() lacks_compiler= lacks_python=
+  if ! has_compiler; then
+    lacking+=("a C++ compiler: GCC 11, Clang 16 or later (CC and CXX choose one)")
+    packages+=(build-essential) lacks_compiler=1
   fi
+  if needs_venv && ! has_venv && ! find_python >/dev/null; then
+    lacking+=("Python 3.10 or later, with venv and its headers (PYTHON chooses one)")
+    packages+=(python3 python3-venv python3-dev) lacks_python=1
+  fi
+  absent=$(missing_packages "${required[@]}")
+  [ -z "$absent" ] || lacking+=("the packages ${absent//$'\n'/ }")
+  mapfile -t missing < <(missing_packages "${packages[@]}")
+}
+
+explain_what_is_lacking() {
+  local conda=conda
+  if [ -z "${CONDA_EXE:-}" ] && command -v micromamba >/dev/null; then conda=micromamba; fi
+  echo "setup: gradwire needs the following, which could not be installed:"
+  printf '  - %s\n' "${lacking[@]}"
+  if [ "${#missing[@]}" -gt 0 ]; then
+    echo "With root, this installs it, and what else is missing:"
+    echo "  $(install_command "${missing[@]}")"
+  fi
+  if [ -n "$lacks_compiler$lacks_python" ]; then
+    echo "Without root, use a conda environment, which also has the C++ libraries:"
+    echo "  $conda env create -f environment.yml && $conda activate gradwire"
+    [ -z "$lacks_compiler" ] || echo "  $conda install -c conda-forge cxx-compiler"
+  fi
+  echo "Then run the same command again."
+}
+
+# Packages that were not installed once are listed here, so that not every `make` asks for them.
+left_out=build/packages-left-out
+take_stock
+touch "$left_out"
+if [ "${#missing[@]}" -gt 0 ] &&
+  { [ "${#lacking[@]}" -gt 0 ] || grep -qvxFf "$left_out" < <(printf '%s\n' "${missing[@]}"); }; then
+  is_worth_a_password=${lacking[*]}
+  [ -n "${CONDA_PREFIX:-}" ] || is_worth_a_password+=$(missing_packages "${libraries[@]}")
+  if is_root_without_password || { [ -n "$is_worth_a_password" ] && ask_for_password "${missing[@]}"; }; then
+    install_packages "${missing[@]}"
+    take_stock
+  fi
+  if [ "${#lacking[@]}" = 0 ] && [ "${#missing[@]}" -gt 0 ]; then
+    echo "setup: going on without these packages of the system: ${missing[*]}"
+    echo "setup: libraries and build tools come from elsewhere, and tests that need the rest are" \
+      "skipped. To try again, delete $left_out."
+    printf '%s\n' "${missing[@]}" | sort -u -o "$left_out" - "$left_out"
+  fi
+fi
+if [ "${#lacking[@]}" -gt 0 ]; then
+  explain_what_is_lacking >&2
+  exit 1
+fi
+needs_venv || exit 0
+
+if ! has_venv; then
+  python=$(find_python)
   echo "setup: making .venv with $("$python" --version)"
   rm -rf .venv
   "$python" -m venv .venv
@@ -134,16 +200,19 @@ fi
 unset PYTHONDONTWRITEBYTECODE
 install=(.venv/bin/python -m pip --disable-pip-version-check --quiet install --no-compile)
 
+mapfile -t tools < <(missing_tools)
+if [ "${#tools[@]}" -gt 0 ]; then
+  echo "setup: installing build tools into .venv: ${tools[*]}"
+  "${install[@]}" "${tools[@]}"
+fi
+[ -z "${no_extras:-}" ] || exit 0
+
 # An extra is installed again when this state changes.
 state="$(cksum pyproject.toml scripts/setup.sh) $PWD $(.venv/bin/python --version)"
 wanted=()
 for extra in $(printf '%s\n' "${extras[@]}" | sort -u); do
   [ "$(cat ".venv/.setup-$extra" 2>/dev/null)" = "$state" ] || wanted+=("$extra")
 done
-
-has_module() {
-  .venv/bin/python -c "import importlib.util as u, sys; sys.exit(not u.find_spec('$1'))"
-}
 
 if [ "${#wanted[@]}" -gt 0 ]; then
   echo "setup: installing Python packages into .venv: ${wanted[*]}"

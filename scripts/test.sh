@@ -10,6 +10,7 @@
 # With GRADWIRE_TEST_SAMPLE=1, the costliest tests run only some of their cases and seeds.
 set -uo pipefail
 cd "$(dirname "$0")/.."
+source scripts/tools.sh
 cores=$(nproc) # It would obey the OMP_NUM_THREADS below.
 export GRADWIRE_CLI=$PWD/build/release/gradwire
 export OMP_NUM_THREADS=1 # small tensors: threads of PyTorch would only wait for each other

@@ -11,8 +11,8 @@ MODULES = Path(__file__).resolve().parents[2] / "cmake"
 TOY = """
 enable_language(C)
 include(GradwireFindOrFetch)
-gradwire_dependency(toy HEADER toy.h DEBIAN libtoy-dev BREW toy URL ${URL} SHA256 ${SHA256}
-                    INCLUDE include SOURCES *.c DEFINES ANSWER=42)
+gradwire_dependency(toy HEADER toy.h DEBIAN libtoy-dev RPM toy-devel URL ${URL}
+                    SHA256 ${SHA256} INCLUDE include SOURCES *.c DEFINES ANSWER=42)
 gradwire_require_dependencies()
 add_executable(main main.c)
 target_link_libraries(main gradwire_deps::toy)
