@@ -1,6 +1,6 @@
 """Train a small GPT on two ranks with and without gradwire: python -m examples.demo
 
-As root on Linux, the ranks run in two network namespaces joined by a slow link. Elsewhere they use
+The ranks run in two network namespaces joined by a slow link. If the system forbids that, they use
 the loopback interface, where fewer bytes save no time. Exits with 1 unless lossless training is
 bit-identical to plain DDP.
 """
@@ -21,12 +21,12 @@ import gradwire.torch
 import torch
 import torch.distributed as dist
 
-from testbed import launch, links, models
+from testbed import launch, links, models, user_namespace
 
 RANKS, STEPS = 2, 30
 TOKENS = 8  # per rank and step: many CPUs have no fast bfloat16 matrix products
 LINK = "100mbit"
-PLAIN, LOSSLESS, LOSSY = "plain DDP", "lossless", ("qsgd", "powersgd")
+PLAIN, LOSSLESS, LOSSY = "plain DDP", "lossless", ("qsgd", "powersgd", "dgc")
 
 
 class Run(NamedTuple):
@@ -72,19 +72,17 @@ def run_rank(rank: int, folder: str) -> None:
     dist.destroy_process_group()
 
 
-def start_ranks(folder: str) -> None:
-    link = links.Link.parse(LINK)
-    try:
-        with links.network(link, RANKS):
-            print(f"Link: {link}, emulated between two network namespaces.", flush=True)
-    except (OSError, RuntimeError):
-        print("Link: loopback, so step times show only what compression costs.")
-        print("Emulating a slow link needs Linux, iproute2 and root.", flush=True)
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo" if sys.platform == "linux" else "lo0")
-        torch.multiprocessing.spawn(run_rank, (folder,), nprocs=RANKS)
-    else:
-        command = [sys.executable, "-m", "examples.demo"]
-        launch.run_ranks(LINK, [[*command, str(rank), folder] for rank in range(RANKS)])
+def start_on_link(folder: str) -> None:
+    print(f"Link: {links.Link.parse(LINK)}, emulated between two network namespaces.", flush=True)
+    command = [sys.executable, "-m", "examples.demo"]
+    launch.run_ranks(LINK, [[*command, str(rank), folder] for rank in range(RANKS)])
+
+
+def start_on_loopback(folder: str, reason: str) -> None:
+    print("Link: loopback, so step times show only what compression costs.")
+    print(f"No slow link is emulated, because {reason}.", flush=True)
+    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo" if sys.platform == "linux" else "lo0")
+    torch.multiprocessing.spawn(run_rank, (folder,), nprocs=RANKS)
 
 
 def report(ranks: list[dict[str, Run]]) -> int:
@@ -103,16 +101,28 @@ def report(ranks: list[dict[str, Run]]) -> int:
             if repr(getattr(runs[LOSSLESS], field)) != repr(getattr(runs[PLAIN], field)):
                 print(f"demo: rank {rank}: {name} differ from plain DDP's", file=sys.stderr)
                 return 1
-    print(f"\nLate loss is the mean of the run's second half; {' and '.join(LOSSY)} are lossy.")
+    print(f"\nLate loss is the mean of the run's second half. These are lossy: {', '.join(LOSSY)}.")
     print(f'With "{LOSSLESS}", all losses and the final weights are bit-identical to plain DDP.')
     print(f'In your own script: gradwire.torch.attach(model, "{LOSSLESS}"). More in examples/.')
     return 0
 
 
 def main() -> int:
+    why_no_link = None
+    try:
+        with links.network(links.Link.parse(LINK), RANKS):
+            pass
+    except (OSError, RuntimeError):
+        try:
+            return user_namespace.run_module("examples.demo")
+        except user_namespace.UnavailableError as reason:
+            why_no_link = str(reason)
     print(f"Training a small GPT (bf16 autocast): {RANKS} ranks, {STEPS} steps of {TOKENS} tokens.")
     with tempfile.TemporaryDirectory() as folder:
-        start_ranks(folder)
+        if why_no_link:
+            start_on_loopback(folder, why_no_link)
+        else:
+            start_on_link(folder)
         ranks = [json.loads(Path(folder, f"{rank}.json").read_text()) for rank in range(RANKS)]
     return report([{spec: Run(*run) for spec, run in runs.items()} for runs in ranks])
 

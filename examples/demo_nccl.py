@@ -1,7 +1,8 @@
 """Fine-tune a sharded GPT on NCCL with and without the plugin: python -m examples.demo_nccl
 
-NCCL is NVIDIA's own library, and the GPU is a stand-in on the CPU. As root, the two hosts are
-network namespaces joined by a slow link. Exits with 1 unless the two runs are bit-identical.
+NCCL is NVIDIA's own library, and the GPU is a stand-in on the CPU. The two hosts are network
+namespaces joined by a slow link, where the system allows that. Exits with 1 unless the two runs
+are bit-identical.
 """
 
 import contextlib
@@ -11,7 +12,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from testbed import links
+from testbed import links, user_namespace
 from testbed.nccl import ranks
 from testbed.nccl.torchrun import torchrun
 from testbed.training import SCRIPT
@@ -57,21 +58,28 @@ def main() -> int:
     if (platform.system(), platform.machine()) != ("Linux", "x86_64"):
         print("\nSkipped the fine-tuning on NCCL: the stand-in for a GPU needs x86-64 Linux.")
         return 0
-    print(f"\nFine-tuning a small GPT (FSDP2, bf16): {HOSTS} hosts, {STEPS} steps.")
-    print(f"NCCL {ranks.RELEASE} is NVIDIA's own. The GPU is a stand-in on the CPU.", flush=True)
     try:
         ranks.install(ranks.RELEASE)
     except RuntimeError as error:
-        print(f"Skipped the fine-tuning on NCCL: {error}.")
+        print(f"\nSkipped the fine-tuning on NCCL: {error}.")
         return 0
     with contextlib.ExitStack() as cleanup:
         link = links.Link.parse(LINK)
         try:
             spaces = cleanup.enter_context(links.network(link, HOSTS, remote_bottleneck=True))
-            print(f"Link: {link}, emulated between two network namespaces.", flush=True)
+            about_link = f"Link: {link}, emulated between two network namespaces."
         except (OSError, RuntimeError):
-            spaces = []
-            print("Link: loopback, which saves no time and counts all programs' bytes.", flush=True)
+            try:
+                return user_namespace.run_module("examples.demo_nccl")
+            except user_namespace.UnavailableError as reason:
+                spaces = []
+                about_link = (
+                    "Link: loopback, where fewer bytes save no time, and other programs' bytes "
+                    f"count too.\nNo slow link is emulated, because {reason}."
+                )
+        print(f"\nFine-tuning a small GPT (FSDP2, bf16): {HOSTS} hosts, {STEPS} steps.")
+        print(f"NCCL {ranks.RELEASE} is NVIDIA's own. The GPU is a stand-in on the CPU.")
+        print(about_link, flush=True)
         return report(train(None, spaces), train(ranks.PLUGIN, spaces))
 
 
