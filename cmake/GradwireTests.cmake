@@ -15,6 +15,9 @@ endif()
 
 if(TARGET gtest)
   target_compile_options(gtest PRIVATE -Wno-restrict) # false on std::string + in GCC 12
+elseif(IS_DIRECTORY "$ENV{CONDA_PREFIX}")
+  # Conda's GoogleTest may need a newer libstdc++ than the compiler's. It loads its own.
+  target_link_options(GTest::gtest INTERFACE LINKER:--allow-shlib-undefined)
 endif()
 
 add_library(gradwire_tensor_maker STATIC tests/cpp/support/tensor_maker.cc)

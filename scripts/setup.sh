@@ -121,7 +121,7 @@ PY
 
 find_python() {
   local candidate
-  for candidate in ${SETUP_PYTHON:-${PYTHON:-}} python3 python3.{13,12,11,10} /usr/bin/python3; do
+  for candidate in ${SETUP_PYTHON:-${PYTHON:-}} python3 python3.{13,12,11,10} $(type -ap python3); do
     if is_usable_python "$candidate"; then
       command -v "$candidate"
       return 0

@@ -28,6 +28,11 @@ def test_the_demo_also_runs_without_an_emulated_link(monkeypatch, capsys):
     def refuse(*_, **__):
         raise RuntimeError("needs root")
 
+    def forbid(_):
+        raise demo_nccl.user_namespace.UnavailableError("it is forbidden")
+
     monkeypatch.setattr(demo_nccl.links, "network", refuse)
+    monkeypatch.setattr(demo_nccl.user_namespace, "run_module", forbid)
     assert demo_nccl.main() == 0
-    assert re.search(r"(?s)stand-in.*loopback.*bit-identical", capsys.readouterr().out)
+    expected = r"(?s)stand-in.*loopback.*because it is forbidden.*bytes per step.*bit-identical"
+    assert re.search(expected, capsys.readouterr().out)

@@ -70,3 +70,14 @@ def test_one_error_names_every_missing_package(tmp_path):
     offline = {"GRADWIRE_SYSTEM_PACKAGES": "OFF", "FETCHCONTENT_FULLY_DISCONNECTED": "ON"}
     error = configure(tmp_path, "include(GradwireDependencies)", GRADWIRE_CLI="ON", **offline)
     assert "apt-get install libfmt-dev libxxhash-dev nlohmann-json3-dev libcli11-dev" in error
+    assert "dnf install fmt-devel xxhash-devel json-devel cli11-devel" in error
+    assert "conda env create -f environment.yml" in error
+
+
+@pytest.mark.slow
+def test_the_library_of_the_active_conda_environment_is_used(tmp_path, release, monkeypatch):
+    (tmp_path / "environment/include").mkdir(parents=True)
+    (tmp_path / "environment/include/toy.h").write_text("#define toy() 9\n")
+    monkeypatch.setenv("CONDA_PREFIX", str(tmp_path / "environment"))
+    assert configure(tmp_path, TOY, **release) is None
+    assert answer(tmp_path) == 9
