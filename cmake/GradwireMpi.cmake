@@ -9,6 +9,12 @@ if(GRADWIRE_MPI STREQUAL "AUTO")
 else()
   find_package(MPI REQUIRED COMPONENTS CXX)
 endif()
+if(GRADWIRE_TESTS AND NOT (MPI_CXX_FOUND AND MPIEXEC_EXECUTABLE))
+  # CTest lists this test as skipped, which .ci/run does not accept.
+  add_test(NAME mpi_tests_need_MPI
+           COMMAND sh -c "echo needs MPI; [ \"$GRADWIRE_TEST_STRICT\" = 1 ] || exit 77; exit 1")
+  set_tests_properties(mpi_tests_need_MPI PROPERTIES SKIP_RETURN_CODE 77)
+endif()
 if(NOT MPI_CXX_FOUND)
   message(STATUS "MPI was not found; gradwire::mpi is left out")
   return()
@@ -52,6 +58,7 @@ set(gradwire_mpi_environment
     OMPI_ALLOW_RUN_AS_ROOT=1
     OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
     OMPI_MCA_rmaps_base_oversubscribe=1
+    PRTE_MCA_rmaps_default_mapping_policy=:oversubscribe # the same for release 5
     OMPI_MCA_mpi_yield_when_idle=1
     OMPI_MCA_pml=ob1 # probing for fabrics takes longer than some tests
     OMPI_MCA_btl_tcp_if_include=lo

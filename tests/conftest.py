@@ -1,9 +1,29 @@
 """Pytest's hooks for all tests."""
 
 import gc
+import os
+import sys
+from pathlib import Path
 
 import pytest
 import sampling
+import skips
+
+
+def pytest_configure():
+    """Let tests find the CMake and Ninja that scripts/setup.sh has installed into .venv."""
+    programs = Path(sys.executable).parent
+    has_tools = (programs / "cmake").exists() or (programs / "ninja").exists()
+    if has_tools and programs.parent.name == ".venv":
+        os.environ["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    if skips.IS_STRICT:
+        skips.fail_if_unexpected(report)
+    return report
 
 
 @pytest.hookimpl(trylast=True)

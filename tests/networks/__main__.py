@@ -16,6 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import skips
 from networks.comparison import compare
 from networks.scenario import draw
 
@@ -30,7 +31,7 @@ def main():
     arguments = parser.parse_args()
     if subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode:
         print("skipped: this test needs root and network namespaces")
-        return 0
+        return int(skips.IS_STRICT)
     seeds = arguments.seeds
     if arguments.minutes:
         end = time.monotonic() + 60 * arguments.minutes

@@ -8,6 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from skips import needs_program
 
 pytestmark = pytest.mark.slow
 
@@ -64,6 +65,7 @@ def check_program(path):
 
 
 def check_pkg_config(prefix, folder):
+    needs_program("pkg-config")
     [package] = prefix.rglob("pkgconfig/gradwire.pc")
     environment = os.environ | {"PKG_CONFIG_PATH": str(package.parent)}
     assert run("pkg-config", "--modversion", "gradwire", env=environment).strip() == VERSION

@@ -14,6 +14,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build/release"))
+IMAGES = Path("/usr/share/datasets/fashion-mnist")
 OPEN_MPI = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
     "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
@@ -27,6 +28,7 @@ OPEN_MPI = {
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(not any(BUILD.glob("libgradwire_mpi.*")), reason="needs a build with MPI"),
+    pytest.mark.skipif(not any(IMAGES.glob("*.gz")), reason="needs the data set Fashion-MNIST"),
 ]
 
 
@@ -68,7 +70,7 @@ def program(tmp_path_factory):
 def few_images(tmp_path_factory):
     """Reading and classifying all images would take most of a short run's time."""
     folder = tmp_path_factory.mktemp("images")
-    for path in Path("/usr/share/datasets/fashion-mnist").glob("*.gz"):
+    for path in IMAGES.glob("*.gz"):
         with gzip.open(path) as file:
             data = file.read(16 + 256 * 28 * 28 if "images" in path.name else 8 + 256)
         (folder / path.name).write_bytes(gzip.compress(data))

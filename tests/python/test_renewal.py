@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from skips import needs_program
 
 from bench.common import machine
 from bench.common.reports import write_report
@@ -21,6 +22,8 @@ def write(path, cpu="Z80", revision="0123456789ab"):
 
 @pytest.fixture
 def commit(tmp_path):
+    needs_program("git")
+
     def add(name, text=""):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)

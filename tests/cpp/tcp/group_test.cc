@@ -139,7 +139,14 @@ TEST(Tcp, AFloodOfSilentStrangersDoesNotKeepRanksOut) {
 
 class TcpTls : public ::testing::Test {
  protected:
-  void SetUp() override { std::filesystem::create_directories(folder_); }
+  void SetUp() override {
+    // NOLINTNEXTLINE(bugprone-command-processor)
+    if (std::system("openssl version >/dev/null 2>&1") != 0) {
+      ASSERT_STRNE(std::getenv("GRADWIRE_TEST_STRICT"), "1") << "needs the program openssl";
+      GTEST_SKIP() << "needs the program openssl";
+    }
+    std::filesystem::create_directories(folder_);
+  }
   void TearDown() override { std::filesystem::remove_all(folder_); }
 
   /// Returns options with a new certificate, which is its own authority.

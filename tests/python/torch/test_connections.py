@@ -21,6 +21,7 @@ from gradwire.torch._comm.link import Link  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
 from old_pytorch import fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
+from skips import needs_program  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
@@ -246,6 +247,7 @@ def check_tls(rank, world, folder):
 @pytest.fixture
 def certified(tmp_path):
     """A folder with a key and a certificate that is its own authority."""
+    needs_program("openssl")
     request = "req -x509 -newkey rsa:2048 -nodes -keyout key -out certificate -subj /CN=job"
     subprocess.run(["openssl", *request.split()], cwd=tmp_path, check=True, capture_output=True)
     return tmp_path

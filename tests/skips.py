@@ -1,0 +1,30 @@
+"""Tests that need root or an optional package are skipped without it, but fail under .ci/run."""
+
+import os
+import re
+import shutil
+
+import pytest
+
+IS_STRICT = os.environ.get("GRADWIRE_TEST_STRICT") == "1"
+
+# CI has all of this. It does not install Slurm, and a container may not get a memory cgroup.
+_PROVIDED_BY_CI = re.compile(
+    r"\broot\b(?! and (Slurm|a memory cgroup))|namespace|cannot mount|\bMPI\b"
+    r"|needs (the program|the data set|dict-gcide|Git|a shared libzip)"
+)
+
+
+def needs_program(name):
+    """Skip the test that calls this, or uses the fixture that does, if the program is missing."""
+    if not shutil.which(name):
+        pytest.skip(f"needs the program {name}")
+
+
+def fail_if_unexpected(report):
+    """Turn the report of a skip into a failure, if CI should have had what the test lacks."""
+    if report.skipped and not hasattr(report, "wasxfail"):
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        if _PROVIDED_BY_CI.search(reason):
+            report.outcome = "failed"
+            report.longrepr = f"GRADWIRE_TEST_STRICT=1 forbids this skip: {reason}"
