@@ -23,6 +23,38 @@ struct Bfloat16 {
   operator float() const { return std::bit_cast<float>(std::uint32_t{bits} << 16U); }
 };
 
+/// GCC 11 has no _Float16 on x86-64.
+struct Float16 {
+  std::uint16_t bits;
+
+  explicit Float16(float value) {
+    const auto wide = std::bit_cast<std::uint32_t>(value);
+    const std::uint32_t magnitude = wide & 0x7fffffffU;
+    std::uint32_t narrow = 0x7c00;  // This is infinity.
+    if (magnitude > 0x7f800000U) {
+      narrow = 0x7e00U | (magnitude >> 13U & 0x3ffU);
+    } else if (magnitude < std::bit_cast<std::uint32_t>(0x1p-14F)) {
+      // A sum with 0.5 is rounded to a multiple of 2^-24, as a subnormal number must be.
+      narrow = std::bit_cast<std::uint32_t>(std::bit_cast<float>(magnitude) + 0.5F) & 0x7ffU;
+    } else if (magnitude < std::bit_cast<std::uint32_t>(0x1p16F)) {
+      narrow = (magnitude - kBiasDifference + 0xfff + (magnitude >> 13U & 1U)) >> 13U;
+    }
+    bits = static_cast<std::uint16_t>((wide >> 16U & 0x8000U) | narrow);
+  }
+  // NOLINTNEXTLINE(cppcoreguidelines-explicit-constructor): It computes as a float.
+  operator float() const {
+    const std::uint32_t magnitude = bits & 0x7fffU;
+    std::uint32_t wide = (magnitude << 13U) + kBiasDifference;
+    if (magnitude >= 0x7c00) wide |= 0x7f800000U;
+    if (magnitude < 0x400) {
+      wide = std::bit_cast<std::uint32_t>(static_cast<float>(magnitude) * 0x1p-24F);
+    }
+    return std::bit_cast<float>((bits & 0x8000U) << 16U | wide);
+  }
+
+  static constexpr std::uint32_t kBiasDifference = (127U - 15U) << 23U;
+};
+
 template <class T, Operator kOperator>
 [[gnu::always_inline]] inline void reduce(std::byte* result, const std::byte* a, const std::byte* b,
                                           std::size_t size) {
@@ -74,7 +106,7 @@ const auto& all_types() {
       describe<std::int8_t>("i8", 0),   describe<std::uint8_t>("u8", 1),
       describe<std::int32_t>("i32", 2), describe<std::uint32_t>("u32", 3),
       describe<std::int64_t>("i64", 4), describe<std::uint64_t>("u64", 5),
-      describe<_Float16>("f16", 6),     describe<float>("f32", 7),
+      describe<Float16>("f16", 6),      describe<float>("f32", 7),
       describe<double>("f64", 8),       describe<Bfloat16>("bf16", 9),
   };
   return types;
