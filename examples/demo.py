@@ -26,7 +26,8 @@ from testbed import launch, links, models, user_namespace
 RANKS, STEPS = 2, 30
 TOKENS = 8  # per rank and step: many CPUs have no fast bfloat16 matrix products
 LINK = "100mbit"
-PLAIN, LOSSLESS, LOSSY = "plain DDP", "lossless", ("qsgd", "powersgd", "dgc")
+PLAIN, LOSSLESS = "plain DDP", "lossless"
+LOSSY = ("qsgd", "powersgd", "dgc(momentum=0)")  # AdamW has its own momentum.
 
 
 class Run(NamedTuple):
@@ -101,7 +102,9 @@ def report(ranks: list[dict[str, Run]]) -> int:
             if repr(getattr(runs[LOSSLESS], field)) != repr(getattr(runs[PLAIN], field)):
                 print(f"demo: rank {rank}: {name} differ from plain DDP's", file=sys.stderr)
                 return 1
-    print(f"\nLate loss is the mean of the run's second half. These are lossy: {', '.join(LOSSY)}.")
+    print(
+        f"\nLate loss is the mean of the run's second half. The last {len(LOSSY)} specs are lossy."
+    )
     print(f'With "{LOSSLESS}", all losses and the final weights are bit-identical to plain DDP.')
     print(f'In your own script: gradwire.torch.attach(model, "{LOSSLESS}"). More in examples/.')
     return 0

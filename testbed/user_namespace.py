@@ -7,7 +7,7 @@ import sys
 
 from testbed import ROOT, links
 
-_IS_INSIDE = "GRADWIRE_IN_USER_NAMESPACE"
+_IS_INSIDE = "TESTBED_IN_USER_NAMESPACE"
 # `ip netns` keeps its names below /run, which belongs to the real root.
 _PREPARE = 'mount -t tmpfs run /run && ip link set lo up && exec "$@"'
 _UNSHARE = ["unshare", "--map-root-user", "--net", "--mount"]
