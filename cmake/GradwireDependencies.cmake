@@ -65,6 +65,11 @@ if(GRADWIRE_TESTS)
   if(CMAKE_CROSSCOMPILING AND NOT FETCHCONTENT_SOURCE_DIR_GTEST AND EXISTS /usr/src/googletest)
     set(FETCHCONTENT_SOURCE_DIR_GTEST /usr/src/googletest)
   endif()
+  # The targets of a GoogleTest that is installed without GoogleMock would clash with the release's.
+  find_path(GRADWIRE_GMOCK_INCLUDE_DIR gmock/gmock.h)
+  if(NOT GRADWIRE_GMOCK_INCLUDE_DIR AND NOT GTest_DIR)
+    set(CMAKE_DISABLE_FIND_PACKAGE_GTest ON)
+  endif()
   gradwire_dependency(
     GTest VERSION 1.11 TARGET GTest::gmock HEADER gmock/gmock.h
     DEBIAN libgtest-dev libgmock-dev RPM gtest-devel gmock-devel
