@@ -1,6 +1,7 @@
 """A rank's record, on stderr and through `gradwire status`."""
 
 import contextlib
+import ctypes
 import json
 import os
 import re
@@ -146,7 +147,7 @@ def test_a_descriptor_that_the_job_has_reused_stays_the_jobs(rank):
 
 
 def test_a_record_that_cannot_be_read_is_an_error():
-    descriptor = os.memfd_create("gradwire-status")
+    descriptor = ctypes.CDLL(None).memfd_create(b"gradwire-status", 0)  # Conda's `os` lacks it.
     os.write(descriptor, b'{"pid":')
     os.fchmod(descriptor, 0o400)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[descriptor]) as holder:
