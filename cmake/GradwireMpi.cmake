@@ -9,6 +9,12 @@ if(GRADWIRE_MPI STREQUAL "AUTO")
 else()
   find_package(MPI REQUIRED COMPONENTS CXX)
 endif()
+if(GRADWIRE_TESTS AND NOT (MPI_CXX_FOUND AND MPIEXEC_EXECUTABLE))
+  # CTest lists this test as skipped, which .ci/run does not accept.
+  add_test(NAME mpi_tests_need_MPI
+           COMMAND sh -c "echo needs MPI; [ \"$GRADWIRE_TEST_STRICT\" = 1 ] || exit 77; exit 1")
+  set_tests_properties(mpi_tests_need_MPI PROPERTIES SKIP_RETURN_CODE 77)
+endif()
 if(NOT MPI_CXX_FOUND)
   message(STATUS "MPI was not found; gradwire::mpi is left out")
   return()
@@ -37,7 +43,6 @@ add_dependencies(gradwire_product gradwire_mpi) # what is installed with it must
 if(NOT GRADWIRE_TESTS OR NOT MPIEXEC_EXECUTABLE)
   return()
 endif()
-find_package(GTest REQUIRED)
 file(GLOB gradwire_mpi_test_sources CONFIGURE_DEPENDS tests/mpi/*.cc)
 add_executable(mpi_test ${gradwire_mpi_test_sources})
 set_target_properties(mpi_test PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/tests)
@@ -53,6 +58,7 @@ set(gradwire_mpi_environment
     OMPI_ALLOW_RUN_AS_ROOT=1
     OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
     OMPI_MCA_rmaps_base_oversubscribe=1
+    PRTE_MCA_rmaps_default_mapping_policy=:oversubscribe # the same for release 5
     OMPI_MCA_mpi_yield_when_idle=1
     OMPI_MCA_pml=ob1 # probing for fabrics takes longer than some tests
     OMPI_MCA_btl_tcp_if_include=lo

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from skips import needs_program
 
 from bench.common import machine
 from bench.common.reports import write_report
@@ -18,6 +19,8 @@ def write(path, revision="0123456789ab"):
 
 @pytest.fixture
 def commit(tmp_path):
+    needs_program("git")
+
     def add(name):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
