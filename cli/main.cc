@@ -157,8 +157,10 @@ void add_decompress(CLI::App& app, int& exit_code) {
   const auto flags = std::make_shared<DecompressFlags>();
   add_files(*command, flags->files, "Files, folders (all .gw in them), - for stdin");
   add_output_flags(*command, flags->output);
-  command->add_option("--tensor", flags->tensor,
-                      "Extract this tensor as raw data, .npy or .safetensors");
+  // Recent releases of CLI11 would leave a std::optional unset for the empty name.
+  command->add_option_function<std::string>(
+      "--tensor", [flags](const std::string& name) { flags->tensor = name; },
+      "Extract this tensor as raw data, .npy or .safetensors");
   command->add_option("--range", flags->range, "Extract only elements A:B (row-major)");
   add_decode_flags(*command, flags->decode);
   when_chosen(*command, exit_code, [flags] { return run_decompress(*flags); });

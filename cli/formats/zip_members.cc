@@ -127,7 +127,12 @@ std::vector<ZipMember> list_members(ByteSpan zip) {
         .crc = status.crc,
     };
     if (status.comp_size == 0) continue;
-    if (!read_first_byte(archive.get(), i) || status.comp_size > zip.size() - file.last_read) {
+    const bool was_read = read_first_byte(archive.get(), i);
+    if (!was_read && status.size == 0) {  // Recent releases of libzip do not read an empty member.
+      members[i].coding = ZipMember::Coding::stored;
+      continue;
+    }
+    if (!was_read || status.comp_size > zip.size() - file.last_read) {
       fail(ErrorKind::corrupt,
            fmt::format("zip member {} does not lie within the file", in_quotes(status.name)));
     }

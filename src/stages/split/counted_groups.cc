@@ -228,7 +228,7 @@ GRADWIRE_AVX2 std::size_t pack(const Word* records, std::size_t n, const CountCo
     const __m256i second = parter.part(load_records(records + i + 8), &fields[4], &widths[4]);
     store_records(first, second, counts + i);
     GRADWIRE_UNROLL
-    for (std::size_t k = 0; k < fields.size(); ++k)
+    for (std::size_t k = 0; k < kGroup / 2; ++k)
       bits.put(fields[k], static_cast<std::uint32_t>(widths[k]));
   }
   out = bits;
