@@ -72,7 +72,7 @@ struct LearningSample {
 struct LossyTensor {
   std::string name;                  ///< lasts over steps, buckets and restarts
   std::vector<std::uint64_t> shape;  ///< in memory order
-  bool exact = false;                ///< goes exactly in all steps, whatever the method
+  bool exact = false;                ///< is always sent losslessly, and not clipped by `clip`
 };
 
 /// How one tensor's step departs from the spec; the same on all ranks.
@@ -184,7 +184,7 @@ class LossyState {
   /// Whether a LocalGroup may cut this tensor into so many slices. It may if the method selects the
   /// same elements then, or selects none.
   bool can_slice(const LossyTensor& tensor, unsigned slices) const;
-  /// Whether the next step sends this tensor losslessly, whatever its values are.
+  /// Whether the next step sends this tensor unchanged, whatever its values are; `clip` may not.
   bool is_lossless(const LossyTensor& tensor) const;
   /// The values that a step after `start` sends without compressing them: all elements of an exempt
   /// tensor, the factors of a low-rank method, and otherwise none.
@@ -252,7 +252,7 @@ class LossyState {
 struct LossyStep {
   std::optional<double> keep = {};  ///< in place of the method's schedule; alike on all ranks
   float learning_rate_ratio = 1;    ///< last step's rate / this one's
-  std::optional<double> gradient_norm = {};  ///< of the whole model, for clipping
+  std::optional<double> gradient_norm = {};  ///< for `clip`, in place of each tensor's own norm
   /// Measured bandwidth of this rank's link, or 0 if unknown (smallest messages). On a fast link a
   /// cheaper coding is used. It never changes decoded values, and ranks need not agree on it.
   /// The choice assumes one core of a 2 GHz Xeon; divide the bandwidth by how much faster you code.

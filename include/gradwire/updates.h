@@ -13,7 +13,7 @@ namespace gradwire {
 
 struct CompressedUpdate {
   /// Empty if the method leaves this update lossless (`dense_vectors`, `dense_below`, `start`,
-  /// `nan=pass`). The caller then sends it in its own way.
+  /// `nan=pass`) and `clip` does not change it. The caller then sends it in its own way.
   std::vector<std::uint8_t> frame;
   /// The error-feedback residual and the method's other state, for the next call.
   std::vector<std::uint8_t> state;

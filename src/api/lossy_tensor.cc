@@ -56,12 +56,12 @@ bool encode_lossy(const TensorView& tensor, const lossy::LossyMethod& method, st
   lossy::TensorCoder coder = method.make_coder(
       {name.empty() ? "tensor" : std::string(name), {tensor.shape.begin(), tensor.shape.end()}}, 0,
       1);
-  if (coder.is_dense(0)) return false;
+  if (coder.is_dense(0) && !coder.pipeline().clips()) return false;
   const std::size_t before = out.size();
   const lossy::BodyBytes bytes =
       encode_tensor(coder, {tensor.dtype, tensor.data}, {}, end, memory.coder, out);
   const std::size_t size = out.size() - before;
-  if (!lossy::is_lossy_body(ByteSpan(out).subspan(before))) {  // not finite, and passed on
+  if (!lossy::is_lossy_body(ByteSpan(out).subspan(before))) {  // exempt, or not finite
     out.resize(before);
     return false;
   }

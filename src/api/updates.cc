@@ -17,7 +17,7 @@ CompressedUpdate compress_update(const TensorView& update, std::string_view spec
   if (!state.empty()) coder.load(state);
 
   CompressedUpdate result;
-  if (!coder.is_dense(step)) {
+  if (!coder.is_dense(step) || coder.pipeline().clips()) {
     lossy::CoderMemory memory;
     Bytes body;
     encode_tensor(coder, {.dtype = update.dtype, .bytes = update.data}, {.step = step},

@@ -78,6 +78,12 @@ void check_options(const FeedbackOptions& options) {
   if (options.world == 0) fail(kInvalid, "feedback: world must be at least 1");
 }
 
+float clip_factor(const FeedbackOptions& options, double norm) noexcept {
+  // The paper bounds a rank's term of the mean, the gradient over `world`, by clip / sqrt(world).
+  const double limit = options.clip_norm * std::sqrt(static_cast<double>(options.world));
+  return limit > 0 && norm > limit && std::isfinite(norm) ? static_cast<float>(limit / norm) : 1;
+}
+
 Feedback::Feedback(const FeedbackOptions& options, std::string name,
                    std::vector<std::uint64_t> shape)
     : options_(options),
@@ -128,9 +134,7 @@ Factors Feedback::prepare(const Gradient& gradient, std::size_t first, const Ste
   Factors result = factors(step);
   if (!is_dgc || options_.clip_norm == 0) return result;
   const double norm = step.gradient_norm ? *step.gradient_norm : std::sqrt(squared_norm(gradient));
-  // The paper bounds a rank's term of the mean, the gradient over `world`, by clip / sqrt(world).
-  const double limit = options_.clip_norm * std::sqrt(static_cast<double>(options_.world));
-  if (norm > limit) result.gradient *= static_cast<float>(limit / norm);
+  result.gradient *= clip_factor(options_, norm);
   if (!std::isfinite(norm)) result.gradient = std::numeric_limits<float>::quiet_NaN();
   return result;
 }

@@ -31,6 +31,10 @@ struct FeedbackOptions {
 /// Throws invalid_argument and names the option.
 void check_options(const FeedbackOptions& options);
 
+/// The factor that brings a gradient of this norm down to the limit of `clip_norm`. It is 1 without
+/// a limit, below it, and for a norm that is not finite.
+float clip_factor(const FeedbackOptions& options, double norm) noexcept;
+
 // NOLINTBEGIN(readability-redundant-member-init): designated initializers may then omit them
 struct StepOptions {
   float learning_rate_ratio = 1;             ///< the last step's rate over this one's

@@ -11,6 +11,7 @@
 #include "base/simd/simd.h"
 #include "exchange/exact/pieces.h"
 #include "exchange/exact/settings.h"
+#include "exchange/lossy/clipping.h"
 #include "exchange/lossy/local_group.h"
 #include "methods/locked_exchange.h"
 #include "methods/state.h"
@@ -54,6 +55,7 @@ struct LossyBucket::State {
   std::deque<exchange::TensorBuffer> buffers{};
   std::vector<BucketMember> members{};
   BucketRoute all{};
+  std::vector<LossyPart> of_method{};    ///< those of `all` that are not LossyTensor::exact
   std::optional<BucketRoute> scatter{};  ///< planned at its first use
   std::optional<std::uint64_t> added{};  ///< elements that `add` has taken in this step
   std::vector<exchange::MeanRange> mean_ranges{};
@@ -61,8 +63,9 @@ struct LossyBucket::State {
 
   void plan() {
     if (!all.local || !all.tensors.empty())
-      all.start =
-          shared.methods.plan({.tensors = all.tensors, .dtype = dtype, .world = shared.world});
+      all.start = exchange::with_clipping(
+          of_method,
+          shared.methods.plan({.tensors = all.tensors, .dtype = dtype, .world = shared.world}));
     scatter.reset();
     rounds.clear();
     generation = shared.generation;
@@ -216,7 +219,9 @@ void LossyBucket::State::add_members(const std::vector<LossyTensor>& tensors,
       if (is_sliced) tensor.shape.front() = own_rows;
       member.part.coder = &shared.coder(tensor);
       member.part.coder->set_slice({.first = member.offset, .total = total});
-      if (codes(member)) append_part(all.tensors, member.part);
+      if (!codes(member)) continue;
+      append_part(all.tensors, member.part);
+      if (!tensor.exact) of_method.push_back(all.tensors.back());
     }
     // A rank without a slice still knows the tensor, as it does those of other coders.
     if (is_sliced && topology->local_rank(group_rank) >= slices) shared.coder(tensor);

@@ -247,7 +247,9 @@ bool LossyState::can_slice(const LossyTensor& tensor, unsigned slices) const {
 
 bool LossyState::is_lossless(const LossyTensor& tensor) const {
   const lossy::LossyMethod& method = state_->methods.of(tensor.name);
-  return tensor.exact || method.is_exempt(tensor.shape) ||
+  if (tensor.exact) return true;
+  if (method.pipeline().clips()) return false;
+  return method.is_exempt(tensor.shape) ||
          (!method.spans_model() && method.pipeline().is_dense_step(step()));
 }
 

@@ -234,6 +234,13 @@ double TensorCoder::delay(const CoderStep& step) const noexcept {
   return std::min(steps, static_cast<double>(step.step - pipeline_.start));
 }
 
+float TensorCoder::clip_factor(const Gradient& gradient, const CoderStep& step) const {
+  if (!pipeline_.clips()) return 1;
+  const std::optional<double> given = step.feedback.gradient_norm;
+  const double norm = given ? *given : std::sqrt(squared_norm(gradient));
+  return feedback::clip_factor(feedback_.options(), norm);
+}
+
 std::uint64_t TensorCoder::seed_of(std::uint64_t step, bool shared) const noexcept {
   const std::uint64_t common = splitmix(name_hash_ ^ splitmix(step));
   return shared ? common : splitmix(common + 1 + rank_);

@@ -96,6 +96,8 @@ class TensorCoder {
   std::size_t asked(const CoderStep& step) const noexcept;
   /// An estimate of the steps that a gradient waits in the residual; the same on all ranks.
   double delay(const CoderStep& step) const noexcept;
+  /// The factor by which `clip` scales a whole gradient that is sent losslessly.
+  float clip_factor(const Gradient& gradient, const CoderStep& step) const;
   /// Those of DGC's momentum on the mean of a tensor that is sent losslessly.
   feedback::Factors mean_factors() const noexcept {
     const bool is_dgc = pipeline_.feedback.kind == feedback::FeedbackKind::dgc;

@@ -152,7 +152,17 @@ BodyBytes encode_exact(const Gradient& elements, std::span<const std::uint64_t> 
 BodyBytes encode_tensor(TensorCoder& coder, const Gradient& gradient, const CoderStep& step,
                         frame::BodyEnd end, CoderMemory& memory, Bytes& out) {
   coder.commit();
-  if (coder.is_dense(step.step) || (coder.has_feedback() && !coder.add(gradient, 0, step)))
+  const bool is_dense = coder.is_dense(step.step);
+  if (const float factor = is_dense ? coder.clip_factor(gradient, step) : 1; factor != 1) {
+    memory.widened.resize(size_of(gradient));
+    to_floats(gradient.bytes, gradient.dtype, memory.widened);
+    for (float& value : memory.widened) value *= factor;
+    if (code_values(memory.widened, ExactValues(), Draws(), memory.codes, memory.coded)) {
+      const Outline outline{.dtype = gradient.dtype, .dims = coder.shape()};
+      return write_whole_body(outline, memory.coded, end, out.size(), memory.body, out);
+    }
+  }
+  if (is_dense || (coder.has_feedback() && !coder.add(gradient, 0, step)))
     return encode_exact(gradient, coder.shape(), end, memory, out);
   const std::span<const float> values =
       coder.has_feedback() ? coder.residual()

@@ -89,9 +89,10 @@ struct Pipeline {
   std::string_view caveat;  ///< a literal: what the method needs of the optimizer
 
   bool has_feedback() const noexcept { return feedback.kind != feedback::FeedbackKind::none; }
+  bool clips() const noexcept { return feedback.clip_norm > 0; }
   /// Whether a gradient can be added to the residual piece by piece, and is not needed afterwards.
   bool adds_in_pieces() const noexcept {
-    return has_feedback() && non_finite == NonFinite::refuse && feedback.clip_norm == 0;
+    return has_feedback() && non_finite == NonFinite::refuse && !clips();
   }
   /// Whether ranges of a tensor that begin at the quantizer's buckets are coded as the whole is.
   bool codes_in_ranges() const noexcept {
