@@ -44,6 +44,19 @@ float largest_of(std::span<const float> values) {
   return std::bit_cast<float>(largest_magnitude_bits(values));
 }
 
+/// The momentum's factor is below 1, so bounds on the magnitudes in the gradient and in the state
+/// rule an overflow out for most gradients.
+bool cannot_overflow(double in_gradient, const Factors& factors, float in_state) {
+  constexpr double kSafe = std::numeric_limits<float>::max() / 2;
+  const double added = 2 * double{factors.gradient} * in_gradient;
+  return added + (double{factors.residual} + 1) * double{in_state} <= kSafe;
+}
+
+/// No element exceeds the norm, so a known norm saves a look at the elements.
+bool is_small_by_norm(const Gradient& gradient, const Factors& factors, float in_state) {
+  return gradient.squares && cannot_overflow(std::sqrt(*gradient.squares), factors, in_state);
+}
+
 /// An array of zeros stays empty.
 StateArray read_array(ByteReader& in, const char* field, std::size_t n, std::size_t padded) {
   StateArray array;
@@ -139,21 +152,22 @@ Factors Feedback::prepare(const Gradient& gradient, std::size_t first, const Ste
   return result;
 }
 
-Arrays Feedback::arrays(std::span<float> maxima) {
+Arrays Feedback::arrays(std::span<float> maxima, std::span<std::uint8_t> spent) {
   return {
       .residual = residual_.values().data(),
       .momentum = momentum_.empty() ? nullptr : momentum_.values().data(),
       .maxima = maxima.empty() ? nullptr : maxima.data(),
+      .spent = spent.empty() ? nullptr : spent.data(),
   };
 }
 
-/// The momentum's factor is below 1, so magnitudes alone rule an overflow out for most gradients.
 bool Feedback::is_safe(const Gradient& block, std::size_t first, const Factors& factors,
                        float largest) {
-  constexpr double kSafe = std::numeric_limits<float>::max() / 2;
-  const double added = 2 * double{factors.gradient} * double{largest_magnitude(block)};
-  if (added + (double{factors.residual} + 1) * double{largest} <= kSafe) return true;
-  return std::isfinite(added) && update_is_finite(block, first, factors, arrays({}));
+  if (is_small_by_norm(block, factors, largest)) return true;
+  const double magnitude = largest_magnitude(block);
+  if (cannot_overflow(magnitude, factors, largest)) return true;
+  return std::isfinite(double{factors.gradient} * magnitude) &&
+         update_is_finite(block, first, factors, arrays());
 }
 
 bool Feedback::can_add(const Gradient& gradient, const StepOptions& step) {
@@ -162,9 +176,11 @@ bool Feedback::can_add(const Gradient& gradient, const StepOptions& step) {
 }
 
 bool Feedback::add(const Gradient& gradient, std::size_t first, const StepOptions& step,
-                   std::span<float> maxima) {
+                   std::span<float> maxima, std::span<std::uint8_t> spent) {
   const Factors factors = prepare(gradient, first, step);
   const float largest = largest_;
+  const bool is_small = is_small_by_norm(gradient, factors, largest);
+  const Arrays own = arrays(maxima, spent);
   // Blocks are counted from the start of the tensor, so that they do not depend on the threads.
   const std::size_t origin = first - first % kBlockValues;
   const std::size_t n = size_of(gradient);
@@ -176,8 +192,8 @@ bool Feedback::add(const Gradient& gradient, std::size_t first, const StepOption
                   const std::size_t at = std::max(block, first);
                   const std::size_t end = std::min(block + kBlockValues, origin + to);
                   const Gradient values = range_of(gradient, at - first, end - at);
-                  if (is_safe(values, at, factors, largest)) {
-                    raise_atomically(largest_, update(values, at, factors, arrays(maxima)));
+                  if (is_small || is_safe(values, at, factors, largest)) {
+                    raise_atomically(largest_, update(values, at, factors, own));
                   } else {
                     is_finite = false;
                   }

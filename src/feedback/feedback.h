@@ -60,10 +60,12 @@ class Feedback {
   /// Adds the gradient of the elements from `first` on; clipping needs all of them at once. Each
   /// block of kBlockValues is checked before it is added. One with a NaN, an infinity or a sum that
   /// overflows is left out, and the result is then false. `maxima`, if not empty, has `lines()`
-  /// floats and receives the largest magnitude of each line. Throws invalid_argument for a range
-  /// beyond the tensor and for step options that are negative or not finite.
+  /// floats and receives the largest magnitude of each line. `spent`, if not empty, is the memory
+  /// of a whole gradient, in which the blocks that are added become zero. Throws invalid_argument
+  /// for a range beyond the tensor and for step options that are negative or not finite.
   [[nodiscard]] bool add(const Gradient& gradient, std::size_t first,
-                         const StepOptions& step = StepOptions(), std::span<float> maxima = {});
+                         const StepOptions& step = StepOptions(), std::span<float> maxima = {},
+                         std::span<std::uint8_t> spent = {});
   /// Whether `add` would leave no block of a whole gradient out. It changes no value.
   bool can_add(const Gradient& gradient, const StepOptions& step = {});
   static constexpr std::size_t kBlockValues = 16384;
@@ -109,7 +111,7 @@ class Feedback {
   }
   /// Checks the arguments, and creates or frees the arrays that the step needs.
   Factors prepare(const Gradient& gradient, std::size_t first, const StepOptions& step);
-  Arrays arrays(std::span<float> maxima);
+  Arrays arrays(std::span<float> maxima = {}, std::span<std::uint8_t> spent = {});
   bool is_safe(const Gradient& block, std::size_t first, const Factors& factors, float largest);
 
   FeedbackOptions options_;

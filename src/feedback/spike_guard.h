@@ -14,6 +14,7 @@ class SpikeGuard {
   /// Measures the next gradient, which is a spike once its size exceeds `limit`. The size of a
   /// single piece is its norm, and that of several the largest estimate of the whole norm so far.
   void watch(double limit) noexcept;
+  bool is_watching() const noexcept { return limit_.has_value(); }
   /// Call it before each of a gradient's consecutive pieces is added to `feedback`.
   void before_add(const Feedback& feedback, const Gradient& piece, std::size_t first);
   /// Ends the measurement.

@@ -5,42 +5,15 @@
 #include <bit>
 #include <cmath>
 
-#include "base/numeric/half.h"
-#include "base/numeric/lane_sum.h"
 #include "base/simd/fetch.h"
 #include "base/simd/simd.h"
 #include "base/simd/unroll.h"
-
-#ifdef GRADWIRE_HAS_AVX2
-#include <immintrin.h>
-#endif
+#include "feedback/avx2.h"
 
 namespace gradwire::feedback {
 namespace {
 
 using Group = std::array<float, kGroupValues>;
-
-inline void widen(DType dtype, const std::uint8_t* from, std::size_t n, float* to) noexcept {
-  if (dtype == DType::bf16) {
-    for (std::size_t i = 0; i < n; ++i) to[i] = from_bf16(load<std::uint16_t>(from + 2 * i));
-  } else if (dtype == DType::f16) {
-    for (std::size_t i = 0; i < n; ++i) to[i] = from_f16(load<std::uint16_t>(from + 2 * i));
-  } else {
-    GRADWIRE_INDEPENDENT
-    for (std::size_t i = 0; i < n; ++i) to[i] = load<float>(from + 4 * i);
-  }
-}
-
-template <typename Word>
-Word largest_word(ByteSpan bytes) noexcept {
-  using Bits = std::make_unsigned_t<Word>;
-  Word largest = 0;
-  for (std::size_t i = 0; i < bytes.size() / sizeof(Word); ++i) {
-    const auto word = load<Bits>(bytes.data() + i * sizeof(Word));
-    largest = std::max(largest, static_cast<Word>(word & Bits{std::numeric_limits<Word>::max()}));
-  }
-  return largest;
-}
 
 /// Returns the bits of the largest magnitude written. `u` may be null.
 inline std::int32_t update_group(const float* gradient, std::size_t n, const Factors factors,
@@ -88,79 +61,29 @@ inline std::int32_t update_group(const float* gradient, std::size_t n, const Fac
 
 void note_maxima(const float* group, float* maxima) noexcept {
   for (std::size_t line = 0; line < kGroupValues / kLineValues; ++line) {
-    const auto values = std::span(group + line * kLineValues, kLineValues);
-    maxima[line] = std::bit_cast<float>(largest_word<std::int32_t>(bytes_of(values)));
+    std::int32_t largest = 0;
+    for (std::size_t i = 0; i < kLineValues; ++i)
+      largest = std::max(largest, magnitude_bits(group[line * kLineValues + i]));
+    maxima[line] = std::bit_cast<float>(largest);
   }
 }
 
-#ifdef GRADWIRE_HAS_AVX2
-/// Reduces eight lines together, by transposing and halving them three times.
-GRADWIRE_AVX2 void note_maxima_avx2(const float* group, float* maxima) noexcept {
-  const __m256 sign = _mm256_set1_ps(-0.0F);
-  __m256 lines[8];
-  GRADWIRE_UNROLL
-  for (std::size_t i = 0; i < 8; ++i) {
-    lines[i] = _mm256_max_ps(_mm256_andnot_ps(sign, _mm256_loadu_ps(group + 16 * i)),
-                             _mm256_andnot_ps(sign, _mm256_loadu_ps(group + 16 * i + 8)));
-  }
-  GRADWIRE_UNROLL
-  for (std::size_t i = 0; i < 4; ++i) {
-    lines[i] = _mm256_max_ps(_mm256_unpacklo_ps(lines[2 * i], lines[2 * i + 1]),
-                             _mm256_unpackhi_ps(lines[2 * i], lines[2 * i + 1]));
-  }
-  GRADWIRE_UNROLL
-  for (std::size_t i = 0; i < 2; ++i) {
-    lines[i] = _mm256_max_ps(_mm256_shuffle_ps(lines[2 * i], lines[2 * i + 1], 0x44),
-                             _mm256_shuffle_ps(lines[2 * i], lines[2 * i + 1], 0xee));
-  }
-  _mm256_storeu_ps(maxima, _mm256_max_ps(_mm256_permute2f128_ps(lines[0], lines[1], 0x20),
-                                         _mm256_permute2f128_ps(lines[0], lines[1], 0x31)));
-}
-#endif
-
-}  // namespace
-
-float largest_magnitude(const Gradient& gradient) {
-  const ByteSpan bytes = gradient.bytes;
-  if (gradient.dtype == DType::f32)
-    return std::bit_cast<float>(simd::dispatch([=] { return largest_word<std::int32_t>(bytes); }));
-  const auto half =
-      static_cast<std::uint16_t>(simd::dispatch([=] { return largest_word<std::int16_t>(bytes); }));
-  return gradient.dtype == DType::bf16 ? from_bf16(half) : from_f16(half);
-}
-
-double squared_norm(const Gradient& gradient) {
-  const std::size_t size = size_of(gradient);
-  const std::size_t width = element_size(gradient.dtype);
-  return simd::dispatch([&] {
-    std::array<float, 16 * kGroupValues> values;  // NOLINT(*-member-init): widen fills it
-    double sum = 0;
-    for (std::size_t at = 0; at < size; at += values.size()) {
-      const std::size_t n = std::min(values.size(), size - at);
-      widen(gradient.dtype, gradient.bytes.data() + at * width, n, values.data());
-      sum += sum_of_squares_in_lanes(values.data(), n);
-    }
-    return sum;
-  });
-}
-
-float update(const Gradient& gradient, std::size_t first, const Factors& factors,
-             const Arrays& arrays) {
-  // The hardware stops prefetching at the end of each page. The gradient's own range has just been
-  // checked and is in cache, so the range after it is prefetched.
-  constexpr std::size_t kBytesAhead = 2048;
+/// `update` for any range, on any CPU. Returns the bits of its result.
+std::int32_t update_range(const Gradient& gradient, std::size_t first, const Factors& factors,
+                          const Arrays& arrays) {
   const std::size_t end = first + size_of(gradient);
   const std::size_t width = element_size(gradient.dtype);
-  [[maybe_unused]] const bool has_avx2 = simd::target() == simd::Target::avx2;
-  return std::bit_cast<float>(simd::dispatch([&] {
+  if (first == end) return 0;
+  return simd::dispatch([&] {
     alignas(64) Group values;
     std::int32_t largest = 0;
     const auto update_run = [&](std::size_t at, auto n) {
       const std::uint8_t* const from = gradient.bytes.data() + (at - first) * width;
       float* const u = arrays.momentum == nullptr ? nullptr : arrays.momentum + at;
-      fetch_ahead(from, n * width, gradient.bytes.size());
+      fetch_ahead(from, n * width, kGradientBytesAhead);
       fetch_ahead(arrays.residual + at, n * sizeof(float), kBytesAhead);
-      widen(gradient.dtype, from, n, values.data());
+      widen(gradient, from, n, values.data());
+      if (arrays.spent != nullptr) std::fill_n(arrays.spent + at * width, n * width, 0);
       if (u != nullptr) fetch_ahead(u, n * sizeof(float), kBytesAhead);
       largest = std::max(largest, update_group(values.data(), n, factors, u, arrays.residual + at));
     };
@@ -169,17 +92,30 @@ float update(const Gradient& gradient, std::size_t first, const Factors& factors
       const std::size_t n = std::min(group + kGroupValues, end) - at;
       n == kGroupValues ? update_run(at, std::integral_constant<std::size_t, kGroupValues>())
                         : update_run(at, n);
-      if (arrays.maxima == nullptr) continue;
-#ifdef GRADWIRE_HAS_AVX2
-      if (has_avx2) {
-        note_maxima_avx2(arrays.residual + group, arrays.maxima + group / kLineValues);
-        continue;
-      }
-#endif
-      note_maxima(arrays.residual + group, arrays.maxima + group / kLineValues);
+      if (arrays.maxima != nullptr)
+        note_maxima(arrays.residual + group, arrays.maxima + group / kLineValues);
     }
     return largest;
-  }));
+  });
+}
+
+}  // namespace
+
+float update(const Gradient& gradient, std::size_t first, const Factors& factors,
+             const Arrays& arrays) {
+#ifdef GRADWIRE_HAS_AVX2
+  if (avx2::is_usable()) {
+    const std::size_t n = size_of(gradient);
+    const std::size_t head = std::min((kGroupValues - first % kGroupValues) % kGroupValues, n);
+    const std::size_t tail = n - (n - head) % kGroupValues;
+    return std::bit_cast<float>(std::max({
+        update_range(range_of(gradient, 0, head), first, factors, arrays),
+        avx2::update_groups(range_of(gradient, head, tail - head), first + head, factors, arrays),
+        update_range(range_of(gradient, tail, n - tail), first + tail, factors, arrays),
+    }));
+  }
+#endif
+  return std::bit_cast<float>(update_range(gradient, first, factors, arrays));
 }
 
 bool update_is_finite(const Gradient& gradient, std::size_t first, const Factors& factors,

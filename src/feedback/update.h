@@ -1,4 +1,4 @@
-// The one pass over memory that error feedback makes in a step. It reads the gradient in its own
+// The one pass over its state that error feedback makes in a step. It reads the gradient in its own
 // dtype, updates the residual and the momentum, and notes the largest magnitude of each cache line
 // of the residual. Selection then reads only the lines that can hold a large value.
 //
@@ -8,43 +8,22 @@
 #include <bit>
 #include <span>
 
-#include "base/bytes.h"
-#include "gradwire/dtype.h"
+#include "feedback/gradient.h"
 
 namespace gradwire::feedback {
-
-/// Elements of f32, bf16 or f16, at any alignment.
-struct Gradient {
-  DType dtype = DType::f32;
-  ByteSpan bytes;
-};
-
-inline Gradient gradient_of(std::span<const float> values) noexcept {
-  return {.dtype = DType::f32, .bytes = bytes_of(values)};
-}
-inline std::size_t size_of(const Gradient& gradient) {
-  return gradient.bytes.size() / element_size(gradient.dtype);
-}
-inline Gradient range_of(const Gradient& gradient, std::size_t first, std::size_t n) {
-  const std::size_t width = element_size(gradient.dtype);
-  return {.dtype = gradient.dtype, .bytes = gradient.bytes.subspan(first * width, n * width)};
-}
 
 /// These bits order magnitudes as floats do. They are signed, for which SSE2 has a comparison.
 inline std::int32_t magnitude_bits(float value) noexcept {
   return static_cast<std::int32_t>(std::bit_cast<std::uint32_t>(value) & 0x7fffffffU);
 }
 
+inline constexpr auto kLeastKeptBits = std::bit_cast<std::int32_t>(0x1p-110F);
+
 /// Values that decay towards zero would become subnormal, which many CPUs handle slowly, and would
 /// stay so. This returns zero for them long before, whatever the CPU's own mode of flushing is.
 inline float flushed(float value) noexcept {
-  constexpr auto kLeastKept = std::bit_cast<std::int32_t>(0x1p-110F);
-  return magnitude_bits(value) < kLeastKept ? 0.0F : value;
+  return magnitude_bits(value) < kLeastKeptBits ? 0.0F : value;
 }
-
-/// The largest magnitude, which is not finite if any element is not.
-float largest_magnitude(const Gradient& gradient);
-double squared_norm(const Gradient& gradient);
 
 /// With g = `gradient` times the gradient, the momentum u and the residual v become
 ///   u = m u + g,    v = `residual` v + u          without Nesterov momentum, and
@@ -64,11 +43,18 @@ inline constexpr std::size_t kLineValues = 16;
 /// The residual is padded with zeros to a multiple of this.
 inline constexpr std::size_t kGroupValues = 8 * kLineValues;
 
+/// How far ahead the arrays are prefetched. The hardware stops doing so at the end of each page.
+inline constexpr std::size_t kBytesAhead = 2048;
+/// The gradient is prefetched further, because it may be checked a block ahead of the update.
+inline constexpr std::size_t kGradientBytesAhead = 65536;
+
 /// The arrays of a whole tensor. Without `momentum`, u is g. Without `maxima`, none are noted.
 struct Arrays {
   float* residual = nullptr;
   float* momentum = nullptr;
   float* maxima = nullptr;
+  /// If set, this is the gradient's own memory. It is zeroed as it is read, while it is in cache.
+  std::uint8_t* spent = nullptr;
 };
 
 /// Updates the elements from `first` on, and returns the largest magnitude that it has written.

@@ -163,6 +163,20 @@ std::uint64_t count_elements(const std::vector<LossyTensor>& tensors) {
   return exchange::count_elements(plain);
 }
 
+/// A view of a gradient over its loss scale, rounded to `dtype`. There is none if a value is then
+/// not finite, or if multiplying in f32 could give other bits.
+std::optional<lossy::Gradient> unscaled_view(lossy::Gradient gradient, DType dtype,
+                                             float loss_scale) {
+  int exponent = 0;
+  gradient.scale = 1 / loss_scale;
+  const bool is_power_of_two = std::frexp(loss_scale, &exponent) == 0.5F;
+  const bool is_rounded = dtype != DType::f32 && (gradient.dtype != dtype || loss_scale != 1);
+  if (!is_power_of_two || !std::isnormal(gradient.scale) || is_rounded) return std::nullopt;
+  const double squares = squared_norm(gradient);
+  gradient.squares = squares;
+  return std::isfinite(squares) ? std::optional(gradient) : std::nullopt;
+}
+
 void check_group(const LossyParameters& shared, const LocalGroup& group,
                  const exchange::Topology& topology, const std::vector<LossyTensor>& tensors) {
   exchange::check_rank(group.rank, topology.world());
@@ -378,8 +392,16 @@ bool LossyBucket::State::add(const LossyPart& range, lossy::Gradient gradient,
                              const lossy::CoderStep& step, std::optional<float> loss_scale,
                              lossy::CoderMemory& memory) const {
   const std::size_t first = range.begin.value_or(0);
+  // A policy looks at the gradient itself before it chooses a tensor's method.
+  const bool is_added = !range.coder->is_dense(step.step) &&
+                        range.coder->pipeline().adds_in_pieces() &&
+                        !shared.methods.base().spans_model();
   std::atomic<bool> is_finite = true;
-  if (loss_scale || gradient.dtype != dtype) {
+  const auto unscaled =
+      is_added && loss_scale ? unscaled_view(gradient, dtype, *loss_scale) : std::nullopt;
+  if (unscaled) {
+    gradient = *unscaled;
+  } else if (loss_scale || gradient.dtype != dtype) {
     const std::size_t width = element_size(dtype);
     memory.encoded.resize(range.n * width);
     lossy::for_each_block(0, range.n, [&](std::size_t at, std::span<float> block) {
@@ -396,9 +418,7 @@ bool LossyBucket::State::add(const LossyPart& range, lossy::Gradient gradient,
     });
     gradient = {.dtype = dtype, .bytes = memory.encoded};
   }
-  // A policy looks at the gradient itself before it chooses a tensor's method.
-  if (range.coder->is_dense(step.step) || !range.coder->pipeline().adds_in_pieces() ||
-      shared.methods.base().spans_model()) {
+  if (!is_added) {
     std::copy_n(gradient.bytes.data(), gradient.bytes.size(),
                 range.buffer->elements(first, range.n).data());
     return is_finite;

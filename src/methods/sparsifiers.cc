@@ -91,8 +91,8 @@ MethodPtr make_dgc(Spec& spec) {
                          : static_cast<float>(parse_number("momentum", momentum, 0, 0.999999));
   options.nesterov = spec.flag("nesterov", false, "use Nesterov momentum");
   pipeline.masks_momentum = spec.flag("mask", true, "clear the momentum of the elements sent");
-  options.clip_norm =
-      spec.number<float>("clip", "0", 0, 1e30, "norm limit per tensor, times sqrt(ranks) on each rank; 0: none");
+  options.clip_norm = spec.number<float>(
+      "clip", "0", 0, 1e30, "norm limit per tensor, times sqrt(ranks) on each rank; 0: none");
   options.decay = read_decay(spec);
   const bool exact = spec.flag("exact", false, "use exact instead of sampled top-k");
   pipeline.select = selector({.selector = exact ? Selector::top_k : Selector::sampled_top_k});

@@ -39,6 +39,7 @@ void TensorBuffer::reset(std::uint8_t* memory) {
   memory_ = memory;
   storage_ = Buffer();
   input_ = Input::raw;
+  has_zeros_ = false;
   error_ = nullptr;
   mean_ = {};
   squares_.clear();
@@ -46,6 +47,7 @@ void TensorBuffer::reset(std::uint8_t* memory) {
 
 std::span<std::uint8_t> TensorBuffer::elements(std::size_t first, std::size_t n) {
   const std::size_t width = element_size(dtype_);
+  if (has_zeros_) has_zeros_ = false;
   if (memory_ != nullptr) return {memory_ + first * width, n * width};
   const std::scoped_lock lock(mutex_);
   storage_.resize(size_ * width);
@@ -75,9 +77,20 @@ void TensorBuffer::put(lossy::Selected mean) {
     mean_ = std::move(mean);
     return;
   }
-  // Each range gets its values while its zeros are in cache.
+  const bool has_zeros = has_zeros_;
   std::uint8_t* const out = elements(0, size_).data();
   const std::size_t width = element_size(dtype_);
+  if (has_zeros) {
+    constexpr std::size_t kAhead = 24;
+    split_accesses(mean.indices.size(), [&](std::size_t first, std::size_t n) {
+      for (std::size_t k = first; k < first + n; ++k) {
+        __builtin_prefetch(out + mean.indices[std::min(k + kAhead, first + n - 1)] * width);
+        lossy::put_element(mean.values[k], dtype_, mean.indices[k], out);
+      }
+    });
+    return;
+  }
+  // Each range gets its values while its zeros are in cache.
   split_elements(size_, [&](std::size_t first, std::size_t n) {
     std::size_t k = std::ranges::lower_bound(mean.indices, first) - mean.indices.begin();
     for (std::size_t at = first; at < first + n; at += lossy::kRangeElements) {

@@ -6,6 +6,7 @@
 // gradient or mean then takes memory for each element.
 #pragma once
 
+#include <atomic>
 #include <mutex>
 #include <variant>
 
@@ -35,6 +36,9 @@ class TensorBuffer {
   /// Throws what `set_error` was given.
   Input input() const;
   void set_input(Input input) noexcept { input_ = input; }
+  /// Notes that the caller's memory holds zeros, until the next call of `elements`.
+  void note_zeros() noexcept { has_zeros_ = true; }
+  bool is_in_place() const noexcept { return memory_ != nullptr; }
   void set_error(std::exception_ptr error) noexcept;
 
   void put(std::size_t first, std::span<const float> mean);
@@ -66,6 +70,7 @@ class TensorBuffer {
   std::uint8_t* memory_ = nullptr;
   Buffer storage_;  ///< in place of `memory_`
   Input input_ = Input::raw;
+  std::atomic<bool> has_zeros_ = false;
   std::exception_ptr error_;
   std::variant<std::monostate, lossy::Selected, lossy::LowRankMatrix> mean_;
   std::vector<Squares> squares_;

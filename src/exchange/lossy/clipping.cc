@@ -7,7 +7,8 @@ namespace {
 
 void clip_in_place(const LossyPart& tensor, const LossyCall& call) {
   const std::span<std::uint8_t> elements = elements_of(tensor);
-  const float factor = tensor.coder->clip_factor({.dtype = call.dtype, .bytes = elements}, call.step);
+  const float factor =
+      tensor.coder->clip_factor({.dtype = call.dtype, .bytes = elements}, call.step);
   if (factor == 1) return;
   const std::size_t width = element_size(call.dtype);
   lossy::for_each_block(0, tensor.n, [&](std::size_t first, std::span<float> block) {

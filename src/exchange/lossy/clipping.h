@@ -1,5 +1,5 @@
-// DGC's local clipping for the tensors that a step sends losslessly. Error feedback clips the others
-// as it adds them.
+// DGC's local clipping for the tensors that a step sends losslessly. Error feedback clips the
+// others as it adds them.
 #pragma once
 
 #include "exchange/lossy/work.h"

@@ -7,6 +7,18 @@
 #include "frame/tensor_body.h"
 
 namespace gradwire::exchange {
+namespace {
+
+/// Whether the selections of all ranks will leave most cache lines of the mean without a value.
+bool expects_few_values(const lossy::TensorCoder& coder, const lossy::CoderStep& step,
+                        unsigned world) {
+  constexpr std::size_t kElementsPerValue = 2 * feedback::kLineValues;
+  const lossy::Pipeline& pipeline = coder.pipeline();
+  return pipeline.select && pipeline.keep && !pipeline.drawn &&
+         coder.asked(step) * world * kElementsPerValue <= coder.elements();
+}
+
+}  // namespace
 
 FlowShape LossyCall::flow(LossyPhase phase, std::size_t turns) const {
   FlowShape shape{
@@ -24,8 +36,13 @@ bool LossyCall::add_gradient(const LossyPart& part) const {
   using enum TensorBuffer::Input;
   TensorBuffer& buffer = *part.buffer;
   if (buffer.input() == raw && part.coder->has_feedback()) {
-    const lossy::Gradient whole{.dtype = dtype, .bytes = buffer.elements(0, buffer.size())};
-    buffer.set_input(part.coder->add(whole, 0, step) ? added : lossless);
+    const std::span<std::uint8_t> whole = buffer.elements(0, buffer.size());
+    // A very sparse mean needs zeros in the gradient's place, and they cost least in this pass.
+    const bool clears = buffer.is_in_place() && expects_few_values(*part.coder, step, world);
+    const bool is_added = part.coder->add({.dtype = dtype, .bytes = whole}, 0, step,
+                                          whole.first(clears ? whole.size() : 0));
+    buffer.set_input(is_added ? added : lossless);
+    if (is_added && clears) buffer.note_zeros();
   }
   return buffer.input() != lossless;
 }

@@ -60,7 +60,11 @@ TensorCoder::TensorCoder(Pipeline pipeline, std::string name, std::vector<std::u
 
 // --- a step ------------------------------------------------------------------------------------
 
-bool TensorCoder::add(const Gradient& gradient, std::size_t first, const CoderStep& step) {
+bool TensorCoder::add(Gradient gradient, std::size_t first, const CoderStep& step,
+                      std::span<std::uint8_t> spent) {
+  // One pass serves the spike guard, clipping and the check for values that are not finite.
+  if (spike_guard_.is_watching() || (pipeline_.clips() && !step.feedback.gradient_norm))
+    gradient.squares = squared_norm(gradient);
   feedback::StepOptions options = step.feedback;
   if (pipeline_.on_delay == OnDelay::compensate) options.delay = static_cast<float>(delay(step));
   if (pipeline_.non_finite == NonFinite::pass && !feedback_.can_add(gradient, options))
@@ -73,7 +77,7 @@ bool TensorCoder::add(const Gradient& gradient, std::size_t first, const CoderSt
   spike_guard_.before_add(feedback_, gradient, first);
   if (pipeline_.select.target<BuiltinSelector>() != nullptr && !pipeline_.drawn)
     line_maxima_.resize(feedback_.lines());
-  if (!feedback_.add(gradient, first, options, line_maxima_)) refuse(gradient, first);
+  if (!feedback_.add(gradient, first, options, line_maxima_, spent)) refuse(gradient, first);
   return true;
 }
 

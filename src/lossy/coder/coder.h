@@ -62,7 +62,9 @@ class TensorCoder {
   /// Adds the gradient of the elements from `first` on. Returns false if the pipeline passes
   /// non-finite gradients on and this is one; the residual is then unchanged. Otherwise such a
   /// gradient throws invalid_argument, and the blocks that are not finite have been left out.
-  bool add(const Gradient& gradient, std::size_t first, const CoderStep& step);
+  /// `spent` is as for Feedback::add.
+  bool add(Gradient gradient, std::size_t first, const CoderStep& step,
+           std::span<std::uint8_t> spent = {});
   std::span<const float> residual() const { return feedback_.residual(); }
   /// Puts the elements that the pipeline selects of `values` into `memory.selected`.
   void select(std::span<const float> values, const CoderStep& step, CoderMemory& memory);

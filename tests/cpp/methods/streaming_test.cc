@@ -311,6 +311,31 @@ TEST(LossyStream, DividesByTheLossScaleAndReportsOverflow) {
   EXPECT_TRUE(std::ranges::equal(state.array("w", LossyArray::residual), Floats{2, 4, 0, 0}));
 }
 
+TEST(LossyStream, EveryLossScaleGivesTheStateOfTheRoundedQuotients) {
+  const std::vector<LossyTensor> tensors{{.name = "w", .shape = {50, 100}}};
+  for (const auto& [given, own] : {
+           std::pair(DType::f32, DType::f32),
+           std::pair(DType::f16, DType::f32),
+           std::pair(DType::f16, DType::f16),
+           std::pair(DType::bf16, DType::bf16),
+       }) {
+    for (const float scale : {1.0F, 1024.0F, 1000.0F, 0.5F, 0x1p127F}) {
+      Floats values = gradient(count(tensors), 1);
+      Bytes scaled(values.size() * element_size(given));
+      Bytes quotients(values.size() * element_size(own));
+      lossy::from_floats(values, given, scaled);
+      lossy::to_floats(scaled, given, values);
+      for (float& value : values) value /= scale;
+      lossy::from_floats(values, own, quotients);
+      LossyState state("dgc", 0, 1);
+      LossyState expected("dgc", 0, 1);
+      EXPECT_TRUE(LossyBucket(state, 0, own, tensors).add(given, scaled, {}, scale));
+      LossyBucket(expected, 0, own, tensors).add(own, quotients);
+      EXPECT_TRUE(state.save() == expected.save()) << dtype_name(given) << " over " << scale;
+    }
+  }
+}
+
 TEST(LossyStream, RefusesTheWrongNumberOfElements) {
   constexpr auto kInvalid = ErrorKind::invalid_argument;
   LossyState state("topk", 0, 1);
