@@ -84,7 +84,8 @@ class CheckedOutcome:
         self._names = list(reducer.shapes)
         self._spikes = Spikes(reducer.states[0])
         self._check = OutcomeCheck(reducer.states[0], self.warnings.append)
-        self._check.note_optimizer(optimizer.param_groups[0])
+        momentum = optimizer.defaults.get("momentum", 0.0) if reducer.has_momentum else 0.0
+        self._check.note_optimizer(optimizer.param_groups[0], momentum)
 
     def begin_step(self) -> None:
         self._spikes.begin_pass(())

@@ -226,6 +226,26 @@ def test_clipping_the_values_of_every_sparse_mean_is_reported():
     run(check_clipping, "DDP", True)
 
 
+def check_clipping_of_lossless_tensors(rank, world, front_end):
+    limit = 1e-3
+    for spec in (f"dgc(clip={limit},start=5)", f"dgc(clip={limit},keep=1,defaults=auto)"):
+        job = Job(front_end, spec, **SGD)
+        job.layer.bias.detach().add_(1)
+        job.layer.weight.detach().zero_().add_(0.01)
+        job.optimizer.param_groups[0]["lr"] = 1.0
+        job.train(1)
+        for parameter, before in ((job.layer.bias, 1), (job.layer.weight, 0.01)):
+            change = parameter.detach() - before
+            norm = float(getattr(change, "full_tensor", change.detach)().norm())
+            # Two ranks or nodes clip to limit * sqrt(2), and with shards each of two does so.
+            assert limit < norm < 2.02 * limit, (spec, parameter.shape)
+
+
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+def test_clip_acts_on_the_dense_start_and_on_vectors(front_end):
+    run(check_clipping_of_lossless_tensors, front_end)
+
+
 def classify(spec, limit=math.inf, skips=False):
     """Return the final loss, the largest norm, and the warnings of the first 50 steps."""
     torch.manual_seed(0)
@@ -249,38 +269,39 @@ def classify(spec, limit=math.inf, skips=False):
     return sum(losses[-20:]) / 20, max(norms), early
 
 
-def check_local_clipping(rank, world):
+def check_advice_for_a_norm_limit(rank, world):
     limit = 2 * classify(None)[1]
     free, _, _ = classify(DGC)
-    for skips in (False, True):
+    for skips, advice in ((False, "Multiply the loop's limit by 10"), (True, "Raise the limit")):
         loss, _, said = classify(DGC, limit, skips)
-        assert_said(said, "clip=LIMIT")
+        assert_said(said, advice)
         assert loss > 1.5 * free
-    loss, _, said = classify(f"dgc(warmup=0,clip={limit},defaults=tuned)")
-    assert (loss, said) == (free, []), "No local gradient reaches the limit."
+    loss, _, said = classify(DGC, 10 * limit)
+    assert (loss, said) == (free, []), "No delivered gradient reaches the new limit."
 
 
 @pytest.mark.slow
-def test_dgc_under_a_norm_limit_soon_names_local_clipping_which_restores_the_loss():
-    successes(run_ranks(check_local_clipping, 2))
+def test_dgc_under_a_norm_limit_soon_names_a_limit_that_restores_the_loss():
+    successes(run_ranks(check_advice_for_a_norm_limit, 2))
 
 
 @pytest.mark.parametrize(
-    ("spec", "options", "ratios", "warns"),
+    ("spec", "options", "momentum", "ratios", "warns"),
     [
-        (DGC, {}, [1] + [0.89] * 10, True),
-        ("dgc", {}, [1, 1, 1, 1, 0.5] * 10, True),
-        (DGC, {}, [1] + [0.89] * 9, False),
-        (DGC, {}, [1] + [0.91] * 50, False),
-        (DGC, {}, [1, 1, 1, 1, 1, 0.5] * 30, False),
-        (DGC, {}, [0.98] + [0.5] * 50, False),
-        (DGC, {"eps": 1e-8}, [1] + [0.5] * 50, False),
-        ("topk", {}, [1] + [0.5] * 50, False),
+        (DGC, {}, 0.9, [1] + [0.89] * 10, True),
+        ("dgc", {}, 0.9, [1, 1, 1, 1, 0.5] * 10, True),
+        (DGC, {}, 0.9, [1] + [0.89] * 9, False),
+        (DGC, {}, 0.9, [1] + [0.91] * 50, False),
+        (DGC, {}, 0.9, [1, 1, 1, 1, 1, 0.5] * 30, False),
+        (DGC, {}, 0.9, [0.98] + [0.5] * 50, False),
+        (DGC, {}, 0.0, [1] + [0.5] * 50, False),  # Recipes for plain SGD rely on their clipping.
+        (DGC, {"eps": 1e-8}, 0.9, [1] + [0.5] * 50, False),
+        ("topk", {}, 0.9, [1] + [0.5] * 50, False),
     ],
 )
-def test_dgc_warns_once_a_fifth_of_the_steps_are_clipped(spec, options, ratios, warns):
+def test_dgc_warns_once_a_fifth_of_the_steps_are_clipped(spec, options, momentum, ratios, warns):
     check = OutcomeCheck(_core.LossyState(spec, 0, 1), (said := []).append)
-    check.note_optimizer(options)
+    check.note_optimizer(options, momentum)
     for ratio in ratios:
         check.note_ratio(ratio)
     assert len(said) == warns

@@ -22,7 +22,7 @@ from gradwire.torch._stats import LossyOutcome
 WINDOW = 50  #: The figures cover so many steps.
 _MOST_OVERFLOWS = 0.6  # A GradScaler skips its first steps.
 _MOST_REMOVED = 0.75
-#: Under dgc, a warning comes once so many of the last ``WINDOW`` steps have been clipped.
+#: If dgc applies SGD's momentum, it warns once so many of the last ``WINDOW`` steps were clipped.
 _MOST_CLIPPED = 10
 _CLIPPED = 0.9  # A clipped step keeps less than this share of its norm.
 _UNCHANGED = 0.99  # Rounding keeps more than this share.
@@ -41,6 +41,7 @@ class OutcomeCheck:
         self.best_ratio = 0.0
         self._minds_size = False
         self._has_dgc = re.search(r"\bdgc\b", state.spec) is not None
+        self._momentum = 0.0
         self._clipped: deque[bool] = deque(maxlen=WINDOW)
         self._largest_gradient = 0.0
         self._largest_residual = 0.0
@@ -51,19 +52,20 @@ class OutcomeCheck:
         self._overflows = 0
         self._ratios: list[float] = []
 
-    def note_optimizer(self, options: Mapping[str, object]) -> None:
-        """Take a parameter group.
+    def note_optimizer(self, options: Mapping[str, object], momentum: float) -> None:
+        """Take a parameter group, and the momentum that the method has taken over from SGD.
 
         Adam, RMSprop, Muon and the like normalize the gradient, so clipping does not shorten their
         steps. They have an ``eps`` for that division, or else ``betas``, as Lion does.
         """
         self._minds_size |= "eps" not in options and "betas" not in options
+        self._momentum = momentum
 
     def note_ratio(self, ratio: float) -> None:
         """Take the norm of what an optimizer was given, over that of the delivered gradient."""
         self._ratios.append(ratio)
         self.best_ratio = max(self.best_ratio, min(ratio, 1.0))
-        if self._has_dgc and self._minds_size:
+        if self._has_dgc and self._momentum and self._minds_size:
             self._check_clipped(ratio)
 
     def end_step(
@@ -102,10 +104,9 @@ class OutcomeCheck:
             self._warn_once(
                 "removed",
                 f"the loop has shortened {_MOST_CLIPPED} recent gradients, probably by clipping, "
-                "and what it cuts off is lost. dgc delivers the momentum and the sum of many "
-                "steps, so it exceeds limits that dense training never reaches. Remove the "
-                "clipping from the loop, and add clip=LIMIT to the spec, which clips the norm on "
-                "each rank before compression",
+                "and what it cuts off is lost. dgc has taken over SGD's momentum of "
+                f"{self._momentum:.3g}, so .grad includes it and is larger than in dense training. "
+                f"Multiply the loop's limit by {1 / (1 - self._momentum):.3g}",
             )
 
     def _check_removed(self) -> float:
@@ -119,7 +120,7 @@ class OutcomeCheck:
                 "gradient before the optimizer's step, probably by clipping, and that part is "
                 "lost. A delivered element is the sum of many steps, so a limit that suits dense "
                 "gradients is too low. Raise the limit of clip_grad_norm_ or clip_grad_value_, "
-                "replace it with dgc(clip=...), or use qsgd",
+                "or use qsgd",
             )
         return share
 

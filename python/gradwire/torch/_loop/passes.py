@@ -338,7 +338,7 @@ class Passes:
                 "error feedback takes their passes back. If they do train the model, pass the "
                 "optimizer to state.bind() and leave them in .grad. If they are never needed, save "
                 "their bytes with no_sync() or requires_grad_(False). If the loop skips them for "
-                "their size, raise its limit, or replace it with dgc(clip=...)"
+                "their size, raise its limit, or use qsgd"
             )
 
     def discard(self, names: Iterable[str]) -> None:

@@ -262,7 +262,8 @@ class LossyReducer:
         held = {name: parameter for name, parameter, _ in held_by(optimizer, self.names)}
         self._passes.look_before_step(held, getattr(optimizer, "grad_scale", None))
         if held:
-            self._passes.check.note_optimizer(optimizer.param_groups[0])
+            momentum = max((m for m, _ in self._momentum.overrides.values()), default=0.0)
+            self._passes.check.note_optimizer(optimizer.param_groups[0], momentum)
         if not self._has_history and self.means.has_state and self._passes.is_stepping:
             self._warn_if_resumed(optimizer)
 

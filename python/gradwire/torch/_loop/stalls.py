@@ -29,8 +29,7 @@ WARNING = (
     "the loop skips ordinary batches until their gradient is made smaller, so it seems to limit "
     "the norm. A delivered gradient includes the residual, so it can be far larger than a dense "
     "one. Whenever this happens, the residual is now halved until the loop steps again, which "
-    "loses part of the earlier gradients. With dgc, remove the limit from the loop and add "
-    "clip=LIMIT to the spec. Otherwise raise the limit, or use qsgd"
+    "loses part of the earlier gradients. Raise the limit, or use qsgd"
 )
 
 
