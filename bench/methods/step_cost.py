@@ -44,7 +44,9 @@ class _Replay(torch.autograd.Function):  # type: ignore[misc]
 class _Model(torch.nn.Module):  # type: ignore[misc]
     def __init__(self, tensors: int, dtype: torch.dtype) -> None:
         super().__init__()
-        self.weights = torch.nn.ParameterList(torch.zeros(SHAPE, dtype=dtype) for _ in range(tensors))
+        self.weights = torch.nn.ParameterList(
+            torch.zeros(SHAPE, dtype=dtype) for _ in range(tensors)
+        )
         self._pool = (torch.randn(SHAPE[0] * SHAPE[1] + _SHIFTS) ** 3).to(dtype)
 
     def forward(self) -> Any:

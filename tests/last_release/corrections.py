@@ -12,4 +12,18 @@ class Correction(NamedTuple):
     added: tuple[str, ...] = ()
 
 
-BY_RELEASE: dict[str, tuple[Correction, ...]] = {}
+def reworded(name, words):
+    """The warning with these words must come on both sides."""
+
+    def applies(scenario, *results):
+        return all(any(words in line for line in result["warnings"]) for result in results)
+
+    return Correction(name, applies, gone=(words,), added=(words,))
+
+
+SINCE_0_10 = (
+    reworded("The warning about cleared gradients does not advise clip=", "loop clears gradients"),
+    reworded("The warning about a norm limit does not advise clip=", "is now halved"),
+)
+
+BY_RELEASE: dict[str, tuple[Correction, ...]] = {"7dbb1398": SINCE_0_10}
