@@ -22,7 +22,7 @@ enum class Use : std::uint8_t {
 
 /// A Pipeline::caveat.
 inline constexpr std::string_view kMeantForSgd =
-    "this method is meant for SGD and can lose accuracy with Adam; there, use qsgd or powersgd";
+    "this method is meant for SGD and can lose accuracy with Adam; there, use qsgd";
 
 /// A method with its parameter values, on one rank.
 class LossyMethod {
