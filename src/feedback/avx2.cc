@@ -18,7 +18,7 @@ namespace gradwire::feedback::avx2 {
 namespace {
 
 template <DType kType>
-constexpr std::size_t kWidth = kType == DType::f32 ? 4 : 2;
+constexpr std::size_t kWidth = kType == DType::f32 ? 4 : 2;  // NOLINT(*-c-style-cast): it has none
 
 template <DType kType>
 GRADWIRE_FEEDBACK_AVX2 inline __m256 load_eight(const std::uint8_t* from, float scale) noexcept {

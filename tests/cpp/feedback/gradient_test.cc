@@ -44,7 +44,10 @@ TEST(Gradient, ItsNormIsSummedInLanesAndThenRunByRun) {
       const Bytes bytes = wide_elements(dtype, n, 1);
       for (const float scale : {1.0F, 0x1p-9F}) {
         const Gradient gradient{
-            .dtype = dtype, .bytes = ByteSpan(bytes).subspan(1), .scale = scale};
+            .dtype = dtype,
+            .bytes = ByteSpan(bytes).subspan(1),
+            .scale = scale,
+        };
         const std::vector<float> values = scaled_values(gradient);
         double expected = 0;
         for (std::size_t at = 0; at < n; at += 2048)
@@ -94,7 +97,7 @@ TEST(Gradient, AKnownNormHidesNeitherAnInfinityNorAnOverflow) {
   for (const float bad : {NAN, INFINITY, 3e38F}) {
     std::vector<float> values(2 * Feedback::kBlockValues, 1);
     values.back() = bad;
-    Feedback feedback({}, "w", {values.size()});
+    Feedback feedback(FeedbackOptions(), "w", {values.size()});
     feedback.writable_residual().back() = 3e38F;
     Bytes bytes(bytes_of(values).begin(), bytes_of(values).end());
     Gradient gradient{.bytes = bytes};

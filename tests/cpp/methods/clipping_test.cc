@@ -37,12 +37,14 @@ void expect_close_to(const Floats& found, const Floats& wanted) {
   EXPECT_LE(distance(found, wanted), 1e-6 * norm_of_values(wanted));
 }
 
-const std::vector<LossyTensor> kClippedTensors{
-    {.name = "weight", .shape = {64, 50}},
-    {.name = "long bias", .shape = {5000}},
-    {.name = "scalar below the limit", .shape = {}},
-    {.name = "exact", .shape = {3}, .exact = true},
-};
+std::vector<LossyTensor> tensors_to_clip() {
+  return {
+      {.name = "weight", .shape = {64, 50}},
+      {.name = "long bias", .shape = {5000}},
+      {.name = "scalar below the limit", .shape = {}},
+      {.name = "exact", .shape = {3}, .exact = true},
+  };
+}
 
 TEST(Clipping, ActsOnTheDenseStartAndOnExemptTensorsInEveryAggregation) {
   for (const char* spec : {
@@ -55,17 +57,17 @@ TEST(Clipping, ActsOnTheDenseStartAndOnExemptTensorsInEveryAggregation) {
        }) {
     for (const unsigned ranks : {1U, 2U, 3U}) {
       SCOPED_TRACE(std::string(spec) + " on " + std::to_string(ranks));
-      World world(spec, ranks, kClippedTensors);
+      World world(spec, ranks, tensors_to_clip());
       world.step(0);
-      expect_close_to(world.data[0], clipped_mean(kClippedTensors, ranks));
+      expect_close_to(world.data[0], clipped_mean(tensors_to_clip(), ranks));
     }
   }
 }
 
 TEST(Clipping, TakesTheCallersNormForLosslessTensorsToo) {
-  World world("dgc(clip=0.01,start=5)", 2, kClippedTensors);
+  World world("dgc(clip=0.01,start=5)", 2, tensors_to_clip());
   world.step(0, {.gradient_norm = 3.0});
-  expect_close_to(world.data[0], clipped_mean(kClippedTensors, 2, 3.0));
+  expect_close_to(world.data[0], clipped_mean(tensors_to_clip(), 2, 3.0));
 }
 
 TEST(Clipping, ChangesNoBitBelowTheLimit) {
@@ -87,8 +89,8 @@ TEST(Clipping, PassesALosslessTensorThatIsNotFiniteOnAsItIs) {
 
 TEST(Clipping, KeepsCallersFromSendingATensorPastTheMethod) {
   const LossyState state("dgc(clip=1,start=5)", 0, 2);
-  EXPECT_FALSE(state.is_lossless(kClippedTensors[1]));
-  EXPECT_TRUE(state.is_lossless(kClippedTensors[3]));
+  EXPECT_FALSE(state.is_lossless(tensors_to_clip()[1]));
+  EXPECT_TRUE(state.is_lossless(tensors_to_clip()[3]));
 }
 
 TEST(Clipping, ActsOnVectorsInFilesAndUpdates) {
