@@ -62,7 +62,9 @@ class TensorCoder {
   /// Adds the gradient of the elements from `first` on. Returns false if the pipeline passes
   /// non-finite gradients on and this is one; the residual is then unchanged. Otherwise such a
   /// gradient throws invalid_argument, and the blocks that are not finite have been left out.
-  bool add(const Gradient& gradient, std::size_t first, const CoderStep& step);
+  /// `spent` is as for Feedback::add.
+  bool add(Gradient gradient, std::size_t first, const CoderStep& step,
+           std::span<std::uint8_t> spent = {});
   std::span<const float> residual() const { return feedback_.residual(); }
   /// Puts the elements that the pipeline selects of `values` into `memory.selected`.
   void select(std::span<const float> values, const CoderStep& step, CoderMemory& memory);
@@ -96,6 +98,8 @@ class TensorCoder {
   std::size_t asked(const CoderStep& step) const noexcept;
   /// An estimate of the steps that a gradient waits in the residual; the same on all ranks.
   double delay(const CoderStep& step) const noexcept;
+  /// The factor by which `clip` scales a whole gradient that is sent losslessly.
+  float clip_factor(const Gradient& gradient, const CoderStep& step) const;
   /// Those of DGC's momentum on the mean of a tensor that is sent losslessly.
   feedback::Factors mean_factors() const noexcept {
     const bool is_dgc = pipeline_.feedback.kind == feedback::FeedbackKind::dgc;
