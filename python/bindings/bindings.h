@@ -71,6 +71,7 @@ void bind_archives(nb::module_& module);
 void bind_exchange(nb::module_& module);
 void bind_multiplexer(nb::module_& module);
 void bind_tcp(nb::module_& module);
+void bind_exit(nb::module_& module);
 void bind_gossip(nb::module_& module);
 void bind_budget(nb::module_& module);
 void bind_lossy(nb::module_& module);

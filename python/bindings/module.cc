@@ -30,6 +30,7 @@ NB_MODULE(_core, module) {
   bind_exchange(module);
   bind_multiplexer(module);
   bind_tcp(module);
+  bind_exit(module);
   bind_gossip(module);
   bind_budget(module);
   bind_planner(module);

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import queue
-import threading
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -12,7 +11,7 @@ from gradwire import _core
 from gradwire.torch._comm.failures import error_of
 from gradwire.torch._comm.link import Window
 from gradwire.torch._comm.peers import CollectiveError, Peers
-from gradwire.torch._comm.rendezvous import JOIN_S
+from gradwire.torch._comm.threads import Thread
 
 #: Called when an exchange is done, or with the error that has stopped the engine.
 Done = Callable[[Exception | None], None]
@@ -41,8 +40,7 @@ class Engine:
         self._error: Exception | None = None
         self._is_closed = False
         self._wait_s = 0.0
-        self._thread = threading.Thread(target=self._run, name="gradwire-exchange", daemon=True)
-        self._thread.start()
+        self._thread = Thread("gradwire-exchange", self._run, self._ask_to_end)
 
     def submit(self, job: Callable[[], None]) -> None:
         """Run a job, which must not raise, once the window has space for what it may start."""
@@ -52,10 +50,7 @@ class Engine:
 
     def close(self) -> None:
         """End the threads and free the buffers; exchanges that are in flight fail."""
-        self._is_closed = True
-        self.submit(lambda: None)
-        if threading.current_thread() is not self._thread:
-            self._thread.join(JOIN_S)  # A thread inside PyTorch aborts an exiting interpreter.
+        self._thread.close()
 
     def start(self, exchange: _core.Exchange, done: Done) -> None:
         """Put an exchange in flight. What ``done(None)`` raises stops the engine."""
@@ -85,6 +80,10 @@ class Engine:
         """Return the seconds that exchanges have waited for the network since the last call."""
         waited, self._wait_s = self._wait_s, 0.0
         return waited
+
+    def _ask_to_end(self) -> None:
+        self._is_closed = True
+        self.submit(lambda: None)
 
     def _run(self) -> None:
         while self._running or not (self._is_closed and self._jobs.empty()):

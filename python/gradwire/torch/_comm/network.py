@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import itertools
 import logging
 import os
 import secrets
@@ -15,7 +16,6 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -25,7 +25,7 @@ import torch.distributed as dist
 from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError, TransportError
 from gradwire.torch import _compat
-from gradwire.torch._comm import gloo
+from gradwire.torch._comm import gloo, threads
 from gradwire.torch._comm.descriptors import descriptor_shortage
 from gradwire.torch._comm.store import gather
 
@@ -179,11 +179,13 @@ class NetworkSearch:
         hosts: dict[tuple[str, bool], list[int]] = {}
         for peer in self.remote:
             hosts.setdefault((listeners[peer][0], order[peer] < order[self._rank]), []).append(peer)
-        with ThreadPoolExecutor(_PROBES_AT_ONCE, "gradwire-probe") as pool:
-            dials = [
-                pool.submit(_dial, *listeners[peers[0]], own.address, is_needed)
-                for (_, is_needed), peers in hosts.items()
-            ]
+        workers = [threads.Worker("gradwire-probe") for _ in range(_PROBES_AT_ONCE)]
+        dials = [
+            worker.submit(_dial, *listeners[peers[0]], own.address, is_needed)
+            for ((_, is_needed), peers), worker in zip(hosts.items(), itertools.cycle(workers))
+        ]
+        for worker in workers:
+            worker.close()
         unreachable = []
         for ((host, is_needed), peers), dial in zip(hosts.items(), dials, strict=True):
             if (error := dial.exception()) is None:

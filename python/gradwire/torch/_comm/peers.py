@@ -9,6 +9,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,19 +18,11 @@ import torch.distributed as dist
 from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
-from gradwire.torch._comm import gloo
+from gradwire.torch._comm import gloo, threads
 from gradwire.torch._comm.agreement import Difference, DisagreementError, first_difference
 from gradwire.torch._comm.descriptors import SHORTAGE
 from gradwire.torch._comm.nodes import Nodes
-from gradwire.torch._comm.rendezvous import (
-    JOIN_S,
-    STORE_S,
-    connect,
-    first_line,
-    job_ranks,
-    user_group,
-    within,
-)
+from gradwire.torch._comm.rendezvous import STORE_S, connect, first_line, job_ranks, user_group
 from gradwire.torch._comm.store import polls
 from gradwire.torch._layout import Operator
 
@@ -79,6 +72,8 @@ class Peers:
         self._epoch = 0  # failures that all ranks have left behind
         self._store_pause_until = 0.0
         self.nodes = Nodes([0] * self.world, self.rank)  #: one, until they have been found
+        threads.idle_times.add(self.idle_s)
+        threads.interrupters.add(self.leave)
 
     @property
     def timeout(self) -> timedelta:
@@ -122,22 +117,15 @@ class Peers:
             tcp.close()
         held, self._backend, self._store = [self._backend], None, None
         with contextlib.suppress(RuntimeError, TimeoutError):
-            within(STORE_S, held.clear)  # the destructor waits for collectives in flight
+            threads.within(STORE_S, held.clear)  # the destructor waits for collectives in flight
 
     def _start_keep_alive(self, remote: list[int]) -> Callable[[], None]:
         stop, interfaces = threading.Event(), self.interface.interface.count(",") + 1
         arguments = (weakref.ref(self.backend), remote, interfaces, gloo.KEEP_ALIVE_S, stop)
-        thread = threading.Thread(
-            None, gloo.keep_alive, "gradwire-keep-alive", arguments, daemon=True
+        thread = threads.Thread(
+            "gradwire-keep-alive", partial(gloo.keep_alive, *arguments), stop.set
         )
-        thread.start()
-
-        def end() -> None:
-            stop.set()
-            if threading.current_thread() is not thread:
-                thread.join(JOIN_S)
-
-        return weakref.finalize(self, end)
+        return weakref.finalize(self, thread.close)
 
     # --- collectives ------------------------------------------------------------------------------
 
@@ -251,7 +239,7 @@ class Peers:
         if store is None or time.monotonic() < self._store_pause_until:
             return ""
         try:
-            return within(STORE_S, lambda: request(store))
+            return threads.within(STORE_S, lambda: request(store))
         except (RuntimeError, TimeoutError):  # its host may be the rank that died or stalled
             self._store_pause_until = time.monotonic() + _STORE_PAUSE_S
             return ""

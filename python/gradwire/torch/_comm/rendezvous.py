@@ -12,13 +12,12 @@ import hashlib
 import json
 import os
 import socket
-import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
@@ -33,8 +32,8 @@ from gradwire.torch._comm.network import (
     preferred_interface,
 )
 from gradwire.torch._comm.store import await_all, peek, polls, post
+from gradwire.torch._comm.threads import call, is_exiting, within
 
-JOIN_S = 2.0  #: for a thread that has been told to end
 STORE_S = 3.0  #: a store ignores its own time-out while the rank that hosts it is stalled
 _LAST_ATTEMPTS_S = 12.0  # A search that runs into the time-out still gets to name the ranks.
 _FAILED = "connecting the ranks over Gloo failed"
@@ -42,7 +41,6 @@ _ADVICE = (
     "Set GLOO_SOCKET_IFNAME to a network interface that all hosts can reach, and let their "
     "firewalls accept TCP connections from each other on all ports"
 )
-_Result = TypeVar("_Result")
 
 
 class NewGroup:
@@ -88,7 +86,8 @@ class Connected(NamedTuple):
 
 def connect(parent: Any, timeout: timedelta, is_optional: bool = False) -> Connected:
     """Connect the ranks of ``parent``, in their order. Raises TransportError or ArgumentError."""
-
+    if is_exiting():
+        raise TransportError("the ranks cannot be connected while the interpreter is exiting")
     seconds = timeout.total_seconds()
     try:
         store, members = within(seconds + STORE_S, partial(_meet, parent, seconds))
@@ -109,25 +108,6 @@ def decline(parent: Any) -> None:
 
     with contextlib.suppress(RuntimeError, TimeoutError, KeyError):
         within(STORE_S, announce)
-
-
-def within(seconds: float, call: Callable[[], _Result]) -> _Result:
-    """Make a call that may block for ever on a thread of its own. Raises TimeoutError."""
-    results: list[_Result] = []
-    errors: list[Exception] = []
-
-    def run() -> None:
-        try:
-            results.append(call())
-        except Exception as error:
-            errors.append(error)
-
-    thread = threading.Thread(target=run, name="gradwire-call", daemon=True)
-    thread.start()
-    thread.join(seconds)
-    if results:
-        return results.pop()
-    raise errors.pop() if errors else TimeoutError(f"no answer within {seconds:g} s")
 
 
 def first_line(error: BaseException) -> str:
@@ -253,16 +233,10 @@ def _await_backend(
     create: Callable[[], dist.ProcessGroupGloo], store: dist.Store
 ) -> dist.ProcessGroupGloo:
     """Gloo would wait until its time-out for a rank that has failed."""
-    future: Future[dist.ProcessGroupGloo] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(create())
-        except Exception as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="gradwire-call", daemon=True).start()
+    future = call(create)
     while not wait([future], STORE_S).done:
         if failure := peek(store, "failure"):
             raise RuntimeError(failure)
+        if is_exiting():
+            raise RuntimeError("the interpreter is exiting")
     return future.result()

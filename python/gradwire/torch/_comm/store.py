@@ -10,6 +10,8 @@ from typing import Any
 
 import torch.distributed as dist
 
+from gradwire.torch._comm.threads import is_exiting
+
 
 def post(store: dist.Store, key: str, text: str) -> None:
     store.set(key, text)
@@ -21,12 +23,12 @@ def peek(store: dist.Store, key: str) -> str | None:
 
 
 def polls(seconds: float) -> Iterator[None]:
-    """Yield at growing intervals, until ``seconds`` have passed."""
+    """Yield at growing intervals, until ``seconds`` have passed or the interpreter exits."""
     began = time.monotonic()
     while True:
         elapsed = time.monotonic() - began
         yield
-        if elapsed > seconds:
+        if elapsed > seconds or is_exiting():
             return
         time.sleep(min(0.002 + elapsed / 10, 0.25))
 

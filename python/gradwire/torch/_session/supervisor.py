@@ -18,6 +18,7 @@ from typing import TypeVar
 import torch
 
 from gradwire.errors import GradwireError, TransportError
+from gradwire.torch._comm import threads
 from gradwire.torch._comm.engine import Engine
 from gradwire.torch._comm.failures import Failures
 from gradwire.torch._comm.link import Window
@@ -46,6 +47,7 @@ class Supervisor:
         self._open: list[Pending] = []
         self._has_failed_step = False
         self._is_settled = True  # All ranks are known to have finished what was waited for.
+        threads.stoppers.add(self._stop_at_exit)
 
     # --- on the caller's thread -------------------------------------------------------------------
 
@@ -143,6 +145,10 @@ class Supervisor:
         for close in self._closers:
             close()
         self.peers.close()
+        self._fail_open()
+
+    def _stop_at_exit(self) -> None:
+        self.failures.close("the interpreter is exiting, so the exchange")
         self._fail_open()
 
     # --- on any thread ----------------------------------------------------------------------------

@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable
 
 from gradwire.torch._comm.failures import POLL_S
-from gradwire.torch._comm.rendezvous import JOIN_S
+from gradwire.torch._comm.threads import Thread
 
 
 class Watch:
@@ -15,17 +15,17 @@ class Watch:
         """check: a method, called regularly after ``wake`` until it returns False."""
         self._check = weakref.WeakMethod(check)
         self._wake, self._closed = threading.Event(), threading.Event()
-        self._thread = threading.Thread(target=self._run, name="gradwire-watch", daemon=True)
-        self._thread.start()
+        self._thread = Thread("gradwire-watch", self._run, self._ask_to_end)
 
     def wake(self) -> None:
         self._wake.set()
 
     def close(self) -> None:
+        self._thread.close()
+
+    def _ask_to_end(self) -> None:
         self._closed.set()
         self._wake.set()
-        if threading.current_thread() is not self._thread:
-            self._thread.join(JOIN_S)
 
     def _run(self) -> None:
         while not self._closed.is_set() and self._wake.wait() and not self._closed.wait(POLL_S):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
 from typing import Any, NoReturn
@@ -16,6 +15,7 @@ from gradwire.torch import _compat
 from gradwire.torch._comm.gloo import abort_gloo
 from gradwire.torch._comm.network import PartialNetworkError, make_devices
 from gradwire.torch._comm.rendezvous import NewGroup, decline
+from gradwire.torch._comm.threads import Worker, interrupters
 from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.backend.messages import Messages, is_float, receive_plain
@@ -139,8 +139,9 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
             _compat.set_gloo_backend(group, self._gloo)
         self._passed_on = _compat.operation_count(self._gloo)
         self._streams: dict[torch.device, torch.Stream] = {}
-        self._starter = ThreadPoolExecutor(1, "gradwire-start")
-        self._finisher = ThreadPoolExecutor(1, "gradwire-finish")
+        self._starter = Worker("gradwire-start")
+        self._finisher = Worker("gradwire-finish")
+        interrupters.add(self.abort)
 
     def stats(self) -> Stats:
         return self._session.stats() if self.compresses else self.counters.read()
@@ -158,8 +159,8 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
         raise ArgumentError('a "gradwire" group cannot be split; use new_group(ranks)')
 
     def shutdown(self) -> None:
-        self._starter.shutdown()
-        self._finisher.shutdown()
+        self._starter.close()
+        self._finisher.close()
         if self.compresses:
             self._session.close()
 

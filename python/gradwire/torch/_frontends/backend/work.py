@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import concurrent.futures
-import threading
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -13,6 +12,7 @@ import torch.distributed as dist
 
 from gradwire.errors import TransportError
 from gradwire.torch import _compat
+from gradwire.torch._comm.threads import Thread
 
 
 class CollectiveWork(dist.Work):  # type: ignore[misc]
@@ -64,8 +64,7 @@ class CollectiveWork(dist.Work):  # type: ignore[misc]
         if done.done():
             complete()
         else:  # a callback may wait for a further collective, which needs the group's threads
-            thread = threading.Thread(target=complete, name="gradwire-callback", daemon=True)
-            done.add_done_callback(lambda _: thread.start())
+            done.add_done_callback(lambda _: Thread("gradwire-callback", complete))
         return future
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any, NamedTuple
 
 import torch
 
 from gradwire.errors import ArgumentError
+from gradwire.torch._comm.threads import Worker
 from gradwire.torch._config.names import Names
 from gradwire.torch._frontends.diloco.fragment import Fragment, partition
 from gradwire.torch._frontends.diloco.replica import Replica, lines_of
@@ -52,7 +53,7 @@ class Rounds:
         self.step = 0
         self.in_flight: Fragment | None = None
         self._exchange: Future[None] | None = None
-        self._worker = ThreadPoolExecutor(1, "gradwire-diloco")
+        self._worker = Worker("gradwire-diloco")
         names, parts = Names(replica.described), partition(replica.trained, schedule.fragments)
         self.fragments = [Fragment(k, part, names, sites) for k, part in enumerate(parts)]
         weights = {name: w for f in self.fragments for name, w in f.weights.items()}
@@ -125,7 +126,7 @@ class Rounds:
 
     def close(self) -> None:
         self.wait()
-        self._worker.shutdown()
+        self._worker.close()
         self.sites.close()
 
     def _adopt_loaded_weights(self) -> None:

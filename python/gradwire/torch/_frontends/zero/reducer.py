@@ -15,6 +15,7 @@ import torch
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
+from gradwire.torch._comm.threads import Thread
 from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.zero.lossy import LossyGradients
@@ -213,15 +214,19 @@ class Reducer:
 
     def agree_to_save(self, lines: list[str]) -> None:
         """Agree on gathering the state; a rank that is alone in it is told why it waits."""
-        advice = threading.Timer(_ADVICE_AFTER_S, _logger.warning, ["waiting: %s", _SAVING_ADVICE])
+        has_ended = threading.Event()
+
+        def advise() -> None:
+            if not has_ended.wait(_ADVICE_AFTER_S):
+                _logger.warning("waiting: %s", _SAVING_ADVICE)
+
         self._session.settle()
         self._session.set_error_hint(_SAVING_ADVICE)
-        advice.start()
+        advice = Thread("gradwire-advice", advise, has_ended.set)
         try:
             self.agree([_SAVING, *lines])
         finally:
-            advice.cancel()
-            advice.join()
+            advice.close()
             self._session.set_error_hint(_UNCHANGED)
 
     def gather_runs(self, index: int, run: Any) -> Any:

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from gradwire.torch import _compat
 from gradwire.torch._comm.gloo import abort_gloo
 from gradwire.torch._comm.peers import CollectiveError, Peers
-from gradwire.torch._comm.rendezvous import within
+from gradwire.torch._comm.threads import within
 from gradwire.torch._layout import ALL_GATHER, REDUCE_SCATTER, Layout
 
 #: A rank's share, and what completes the operation once the share holds the exchange's result.

@@ -6,13 +6,13 @@ Such a backend is fast inside a node, and has no bits to reproduce unless the us
 from __future__ import annotations
 
 import contextlib
-import weakref
 from collections.abc import Iterator
 from functools import partial
 
 import torch
 
 from gradwire.torch import _compat
+from gradwire.torch._comm import threads
 from gradwire.torch._comm.peers import collective_errors
 from gradwire.torch._layout import ALL_REDUCE, Layout, is_exchanged
 from gradwire.torch._session.context import Context
@@ -29,7 +29,7 @@ class NodeSharesRoute:
         self._context, self._supervisor, self._host = context, supervisor, host
         self.node = NodeGroup(supervisor.peers)
         supervisor.on_abort = partial(self.node.close, has_failed=True)
-        weakref.finalize(self, self.node.close)  # PyTorch's destructor would abort the group.
+        threads.finalize(self, self.node.close)  # PyTorch's destructor would abort the group.
 
     def takes(self, layout: Layout, operands: Operands) -> bool:
         source, lossy = operands.source, self._context.lossy

@@ -16,6 +16,7 @@ from gradwire.errors import TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.peers import CollectiveError, collective_errors
 from gradwire.torch._comm.rendezvous import first_line
+from gradwire.torch._comm.threads import Callback
 from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, Layout
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
@@ -123,7 +124,7 @@ class PlainRoute:
             with _compat.on_stream(self._streams[values.device]):
                 summed(future)
         else:
-            future.then(summed)
+            future.add_done_callback(Callback(summed))
 
     def _maximum(self, numbers: list[int]) -> list[int]:
         if self._supervisor is None:

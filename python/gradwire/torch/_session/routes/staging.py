@@ -6,7 +6,6 @@ import contextlib
 import itertools
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ import numpy as np
 import torch
 
 from gradwire.torch import _compat
+from gradwire.torch._comm.threads import Worker
 from gradwire.torch._session.routes.chunks import Chunk, Chunks, pinned
 
 _LEAST_BLOCK = 2**24
@@ -38,7 +38,7 @@ class Staging:
     def __init__(self, submit: Callable[[Callable[[], None]], None]) -> None:
         """submit: hands a job to the communication thread."""
         self._submit = submit
-        self._waiter: ThreadPoolExecutor | None = None
+        self._waiter: Worker | None = None
         self._streams: dict[torch.device, torch.Stream] = {}
         #: Pinned blocks, each with the ranges that are in use.
         self._arenas: dict[torch.device, list[tuple[torch.Tensor, dict[int, int]]]] = {}
@@ -82,9 +82,9 @@ class Staging:
                 copied.synchronize()
         self._submit(job)
 
-    def _started_waiter(self) -> ThreadPoolExecutor:
+    def _started_waiter(self) -> Worker:
         if self._waiter is None:
-            self._waiter = ThreadPoolExecutor(1, "gradwire-staging")
+            self._waiter = Worker("gradwire-staging_0")
         return self._waiter
 
     def chunk_streams(self, tensor: torch.Tensor) -> ChunkStreams:
@@ -179,7 +179,7 @@ class Staging:
         self.release()
         if (waiter := self._waiter) is not None:
             self._waiter = None
-            waiter.shutdown(wait=False)
+            waiter.close(waits=False)
 
     def _take(self, size: int, device: torch.device) -> torch.Tensor:
         """First fit. Blocks are powers of two, to which PyTorch would round them anyway."""

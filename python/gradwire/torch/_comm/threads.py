@@ -1,0 +1,303 @@
+"""Starts all threads of ``gradwire.torch``, and ends them before the interpreter shuts down.
+
+Python kills a thread that asks for the GIL during the shutdown, which aborts the process if that
+thread is inside PyTorch. Finalizers cannot prevent this, since they run on whichever thread drops
+the last reference. The exit therefore has these stages:
+
+1. The tasks of workers may finish, for as long as their exchanges make progress.
+2. Sessions fail their open work, and all threads are told to stop.
+3. If a thread is still waiting for a peer after that, the connections are closed.
+4. A thread that even this does not wake is left behind, and can no longer abort the process.
+
+The registries need no locks, which a garbage collection or a fork could find taken: each access is
+one operation on a dict or a set.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import os
+import queue
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from gradwire import _core
+
+JOIN_S = 2.0  #: for a thread that has been told to end
+_INTERRUPTED_S = 3.0  # for one whose connections have been closed as well
+_PATIENCE_S = 10.0  # for unfinished tasks, while no exchange makes progress
+_POLL_S = 0.05
+_Result = TypeVar("_Result")
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+_logger = logging.getLogger("gradwire.torch")
+
+
+class Methods(Generic[_Method]):
+    """Bound methods, each of which is dropped with its object."""
+
+    def __init__(self) -> None:
+        self._references: dict[object, weakref.WeakMethod[_Method]] = {}
+
+    def add(self, method: _Method) -> None:
+        key = object()
+        self._references[key] = weakref.WeakMethod(method, partial(self._references.pop, key))
+
+    def alive(self) -> list[_Method]:
+        methods = [reference() for reference in self._references.copy().values()]
+        return [method for method in methods if method is not None]
+
+    def clear(self) -> None:
+        self._references.clear()
+
+
+#: In stage 1, these return the seconds without progress, counted from a given time on.
+idle_times: Methods[Callable[[float], float]] = Methods()
+#: In stage 2, these refuse further work and wake whoever waits for open work.
+stoppers: Methods[Callable[[], None]] = Methods()
+#: In stage 3, these make all waits for peers fail.
+interrupters: Methods[Callable[[], None]] = Methods()
+
+_threads: set[Thread] = set()
+_tasks: set[Future[Any]] = set()
+_callbacks: set[int] = set()
+_closing: set[threading.Event] = set()
+_is_exiting = False
+
+
+def is_exiting() -> bool:
+    """Tell whether the threads have been told to stop. A loop that polls must then end."""
+    return _is_exiting
+
+
+class Thread:
+    """A running thread, for which the exit waits."""
+
+    def __init__(
+        self, name: str, run: Callable[[], object], stop: Callable[[], object] | None = None
+    ) -> None:
+        """stop: makes ``run`` return soon. It must not block, and may be called repeatedly."""
+        self._stop, self._process = stop, os.getpid()
+        self._thread = threading.Thread(target=self._run, args=(run,), name=name, daemon=True)
+        self._thread.start()
+        _threads.difference_update([each for each in _threads.copy() if not each.is_running])
+        _threads.add(self)
+
+    @property
+    def is_running(self) -> bool:
+        return self._thread.is_alive()
+
+    def stop(self) -> None:
+        # A forked child lacks the thread, and may have inherited its locks while they were taken.
+        if (stop := self._stop) is not None and os.getpid() == self._process:
+            stop()
+
+    def join(self, seconds: float = JOIN_S) -> None:
+        if threading.current_thread() is not self._thread and os.getpid() == self._process:
+            self._thread.join(max(seconds, 0.0))
+
+    def close(self) -> None:
+        """Stop the thread, and wait briefly unless it is the caller."""
+        self.stop()
+        self.join()
+
+    def abandon(self) -> None:
+        _threads.discard(self)
+        if self.is_running and self._thread.ident is not None:
+            _core.park_on_terminate(self._thread.ident)
+
+    def _run(self, run: Callable[[], object]) -> None:
+        try:
+            run()
+        finally:
+            self._stop = None  # The registry must not keep the thread's owner alive.
+
+
+class Worker:
+    """Runs tasks in order on a thread of its own, which starts with the first of them.
+
+    It replaces ``ThreadPoolExecutor(1)``, for whose tasks the exit would wait without a limit.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name, self._is_closed = name, False
+        self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._thread: Thread | None = None
+        self._lock = threading.RLock()
+
+    def submit(self, function: Callable[..., _Result], *arguments: Any) -> Future[_Result]:
+        """Queue a task. Raises RuntimeError after ``close``, and once the interpreter exits."""
+        future: Future[_Result] = Future()
+        with self._lock:
+            if self._is_closed or _is_exiting:
+                reason = "it has been closed" if self._is_closed else "the interpreter is exiting"
+                raise RuntimeError(f"{self._name} takes no further work: {reason}")
+            if self._thread is None:
+                stop = partial(self._queue.put, None)
+                self._thread = Thread(self._name, partial(_serve, self._queue), stop)
+                weakref.finalize(self, self._thread.stop)
+            _tasks.add(future)
+            future.add_done_callback(_tasks.discard)
+            self._queue.put(partial(_fulfill, future, partial(function, *arguments)))
+        return future
+
+    def close(self, *, waits: bool = True) -> None:
+        """End the thread after the tasks that are queued."""
+        with self._lock:
+            self._is_closed = True
+        if (thread := self._thread) is not None:
+            thread.stop()
+            if waits:
+                thread.join(JOIN_S if _is_exiting else threading.TIMEOUT_MAX)
+
+
+def _serve(tasks: queue.SimpleQueue[Callable[[], None] | None]) -> None:
+    while (task := tasks.get()) is not None:
+        task()
+        del task
+    while not tasks.empty():  # A task may have been submitted just as the exit began.
+        if (task := tasks.get()) is not None:
+            task()
+
+
+def _fulfill(future: Future[_Result], function: Callable[[], _Result]) -> None:
+    try:
+        future.set_result(function())
+    except BaseException as error:
+        future.set_exception(error)
+        del future, function  # The error's traceback would form a cycle with them.
+
+
+def call(function: Callable[[], _Result], name: str = "gradwire-call") -> Future[_Result]:
+    """Begin a call on a thread of its own."""
+    future: Future[_Result] = Future()
+    Thread(name, partial(_fulfill, future, function))
+    return future
+
+
+def within(seconds: float, function: Callable[[], _Result]) -> _Result:
+    """Make a call that may block for ever on a thread of its own. Raises TimeoutError."""
+    future: Future[_Result] = Future()
+    thread = Thread("gradwire-call", partial(_fulfill, future, function))
+    # After Ctrl-C in a join, Python takes the thread for ended although it still runs.
+    if not wait([future], seconds).done:
+        raise TimeoutError(f"no answer within {seconds:g} s")
+    thread.join()
+    try:
+        return future.result()
+    finally:
+        del future  # An error's traceback would form a cycle with it.
+
+
+class Callback:
+    """A function for a thread of PyTorch. The exit waits until that thread has let go of it."""
+
+    def __init__(self, function: Callable[..., None]) -> None:
+        self._function, self._registry = function, _callbacks
+        self._registry.add(id(self))
+
+    def __call__(self, *arguments: Any) -> None:
+        self._function(*arguments)
+
+    def __del__(self) -> None:
+        del self._function  # This may drop the last reference to a session.
+        self._registry.discard(id(self))
+
+
+def finalize(owner: object, close: Callable[[], None]) -> None:
+    """Like ``weakref.finalize``, for a function that may take long and has its own time-out.
+
+    If another thread has begun it, the exit waits for its end, as if it had called it itself.
+    """
+
+    def run() -> None:
+        _closing.add(ended := threading.Event())
+        try:
+            close()
+        finally:
+            ended.set()
+            _closing.discard(ended)
+
+    weakref.finalize(owner, run)
+
+
+# --- the exit -------------------------------------------------------------------------------------
+
+
+def _finish_tasks() -> None:
+    """Peers may need an operation that this rank has begun and never waited for."""
+    tasks, began = _tasks.copy(), time.monotonic()
+    _tasks.difference_update(tasks)
+    if hasattr(sys, "last_value"):  # The script has ended with an exception.
+        return
+    while wait(tasks, _POLL_S).not_done:
+        idle_s = [time.monotonic() - began, *(idle(began) for idle in idle_times.alive())]
+        if min(idle_s) > _PATIENCE_S:
+            _logger.warning(
+                "exiting with an unfinished exchange, which has made no progress for %g s. To "
+                "wait for late ranks, call close() or destroy_process_group() first",
+                _PATIENCE_S,
+            )
+            return
+
+
+def _call_all(methods: Methods[Callable[[], None]]) -> None:
+    with contextlib.ExitStack() as calls:  # An exception does not skip the others.
+        for method in methods.alive():
+            calls.callback(method)
+
+
+def _join_all(seconds: float) -> bool:
+    """Tell whether all threads have ended, including those that others have started meanwhile."""
+    deadline = time.monotonic() + seconds
+    while (running := [each for each in _threads.copy() if each.is_running]) or _callbacks:
+        for thread in running:
+            thread.stop()
+        for ended in _closing.copy():
+            ended.wait()
+            deadline = time.monotonic() + seconds
+        if time.monotonic() > deadline:
+            return False
+        if running:
+            running[0].join(_POLL_S)
+        else:
+            time.sleep(_POLL_S)
+    return True
+
+
+def _end_threads() -> None:
+    global _is_exiting  # noqa: PLW0603
+    try:
+        _finish_tasks()
+        _is_exiting = True
+        _call_all(stoppers)
+        if not _join_all(JOIN_S):
+            _call_all(interrupters)
+            _join_all(_INTERRUPTED_S)
+    finally:
+        _callbacks.clear()
+        for thread in _threads.copy():
+            thread.abandon()
+
+
+def _forget_parent() -> None:
+    for registry in (idle_times, stoppers, interrupters, _threads, _tasks, _callbacks, _closing):
+        registry.clear()
+
+
+# Exit handlers and finalizers both run newest first. The threads thus end after the script's own
+# handlers, and before weakref's, which fails if another thread drops an object meanwhile. The
+# finalizer ends the threads that other finalizers have started.
+weakref.finalize(sys.modules[__name__], _end_threads)
+atexit.register(_end_threads)
+# A process that multiprocessing has forked runs this hook, but no exit handlers.
+with contextlib.suppress(AttributeError, RuntimeError):
+    threading._register_atexit(_finish_tasks)  # type: ignore[attr-defined]
+os.register_at_fork(after_in_child=_forget_parent)
