@@ -31,7 +31,6 @@ def compare(options: argparse.Namespace, dtype: str, method: str) -> str:
         return _step_ms(trainer, gradients)
 
     auto = trainers.ddp("plain", gradients, gradients[0].dtype)
-    # A short interval also ends the initial guess on a slow link early.
     state: Any = gradwire.torch.attach(
         auto.model, f"auto(method={method},every={options.steps + 3})"
     )

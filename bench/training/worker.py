@@ -26,7 +26,7 @@ from bench.training.suites import LOCAL, REAL_AUTOCAST, TORCH_SPECS, Case
 from bench.training.trainers import BY_KIND, Trainer
 from testbed.links import INTERFACE
 
-MAX_TUNING_STEPS = 60
+MAX_TUNING_STEPS = 80
 KINDS_WITH_OPTIMIZER = ("fsdp2", "optimizer", "diloco")
 
 

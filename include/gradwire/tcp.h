@@ -99,8 +99,7 @@ struct TcpProgress {
 /// Runs a Multiplexer over one of a group's two channels. One thread at a time may use it.
 class TcpMultiplexer {
  public:
-  /// With a `link_bytes_per_s` above 0, exact pieces go uncoded while the link is faster than the
-  /// coder. That speed is assumed until the traffic has been measured. Results are the same.
+  /// `link_bytes_per_s` has no effect. To leave pieces uncoded, set `options.coding_policy`.
   TcpMultiplexer(const TcpGroup& group, unsigned channel, MultiplexerOptions options,
                  double link_bytes_per_s = 0);
   ~TcpMultiplexer();

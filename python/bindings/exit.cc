@@ -3,14 +3,13 @@
 // Before 3.14, Python ends a thread that asks for the GIL during its shutdown by unwinding the
 // thread's stack. If a destructor has asked, as after every blocking call of PyTorch, the C++
 // runtime calls std::terminate. Later versions let the thread sleep for ever, and so does this.
-#include <dlfcn.h>
-#include <pthread.h>
-#include <unistd.h>
-
 #include <atomic>
 #include <bit>
 #include <cstdlib>
+#include <dlfcn.h>
 #include <exception>
+#include <pthread.h>
+#include <unistd.h>
 
 #include "bindings.h"
 

@@ -35,14 +35,14 @@ void make_group(TcpGroup* place, unsigned rank, const std::vector<std::uint32_t>
 
 void make_tcp_multiplexer(TcpMultiplexer* place, const TcpGroup& group, unsigned channel,
                           std::size_t window_bytes, std::size_t segment_bytes, int threads,
-                          const std::vector<std::uint32_t>& nodes, double link_bytes_per_s) {
+                          const std::vector<std::uint32_t>& nodes) {
   const MultiplexerOptions options{
       .window_bytes = window_bytes,
       .segment_bytes = segment_bytes,
       .threads = threads,
       .nodes = nodes,
   };
-  new (place) TcpMultiplexer(group, channel, options, link_bytes_per_s);
+  new (place) TcpMultiplexer(group, channel, options);
 }
 
 void set_inspector(TcpMultiplexer& multiplexer, std::function<void(unsigned, nb::object)> inspect) {
@@ -104,7 +104,7 @@ void bind_tcp(nb::module_& module) {
       .def_ro("waited_s", &TcpProgress::waited_s);
   nb::class_<TcpMultiplexer>(module, "TcpMultiplexer")
       .def("__init__", &make_tcp_multiplexer, arg("group"), arg("channel"), arg("window_bytes"),
-           arg("segment_bytes"), arg("threads"), arg("nodes"), arg("link_bytes_per_s"))
+           arg("segment_bytes"), arg("threads"), arg("nodes"))
       .def("start", &TcpMultiplexer::start, arg("exchange"))
       .def("advance", &TcpMultiplexer::advance, arg("until_ready"), Released())
       .def("interrupt", &TcpMultiplexer::interrupt)

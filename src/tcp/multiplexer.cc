@@ -4,7 +4,6 @@
 
 #include "base/fail.h"
 #include "tcp/group.h"
-#include "tcp/link_policy.h"
 
 namespace gradwire {
 
@@ -12,15 +11,10 @@ using transport::Clock;
 
 class TcpMultiplexer::State {
  public:
-  State(std::shared_ptr<TcpGroup::State> group, unsigned channel, MultiplexerOptions options,
-        double link_bytes_per_s)
+  State(std::shared_ptr<TcpGroup::State> group, unsigned channel, MultiplexerOptions options)
       : group_(std::move(group)),
         channel_(channel),
         has_spare_cores_(options.threads > 1),
-        nodes_(options.nodes),
-        policy_(link_bytes_per_s > 0
-                    ? std::make_unique<LinkPolicy>(link_bytes_per_s, options.threads)
-                    : nullptr),
         multiplexer_(group_->rank, group_->world, completed(std::move(options))) {}
 
   bool is_in_forked_child() const noexcept { return ::getpid() != group_->process; }
@@ -31,13 +25,11 @@ class TcpMultiplexer::State {
     while (true) {
       // An event after this line ends the wait below, so none is missed.
       const std::uint64_t seen = mesh().events(channel_);
-      const Clock::time_point start = Clock::now();
       bool has_moved = collect_sends();
       has_moved |= collect_arrivals();
       has_moved |= multiplexer_.progress();
       has_moved |= send_segments();
       if (has_moved) group_->last_progress = Clock::now();
-      if (has_moved && policy_) policy_->meter()->add_work(Clock::now() - start);
       while (const auto ticket = multiplexer_.next_finished()) result.finished.push_back(*ticket);
       if (!result.finished.empty() || is_interrupted_.exchange(false)) return result;
       if (has_moved) continue;
@@ -67,7 +59,6 @@ class TcpMultiplexer::State {
   transport::Mesh& mesh() const noexcept { return group_->mesh; }
 
   MultiplexerOptions completed(MultiplexerOptions options) const {
-    options.coding_policy = policy_.get();
     options.job_ranks = group_->job_ranks;
     return options;
   }
@@ -77,8 +68,6 @@ class TcpMultiplexer::State {
     bool has_sent = false;
     while (std::optional<Segment> segment = multiplexer_.next_send()) {
       const bool writes_now = !has_spare_cores_ || segment->bytes.size() < kMinHandedOverBytes;
-      if (policy_ && !sends_.contains(segment->peer) && is_on_another_node(segment->peer))
-        mesh().sender(channel_, segment->peer)->report_waits_to(policy_->meter());
       if (channel_ == 0) mesh().announce_traffic();
       sends_[segment->peer].push_back(mesh().send(channel_, segment->peer, segment->bytes,
                                                   std::move(segment->owner), writes_now));
@@ -139,15 +128,9 @@ class TcpMultiplexer::State {
     throw Error(is_damage ? ErrorKind::corrupt : ErrorKind::transport, text);
   }
 
-  bool is_on_another_node(unsigned peer) const {
-    return nodes_.empty() || nodes_[peer] != nodes_[group_->rank];
-  }
-
   std::shared_ptr<TcpGroup::State> group_;
   unsigned channel_;
   bool has_spare_cores_;
-  std::vector<std::uint32_t> nodes_;
-  std::unique_ptr<LinkPolicy> policy_;
   Multiplexer multiplexer_;
   /// By peer: the sends that the multiplexer has not been told of, oldest first.
   std::map<unsigned, std::deque<std::shared_ptr<const transport::Completion>>> sends_;
@@ -156,10 +139,10 @@ class TcpMultiplexer::State {
 };
 
 TcpMultiplexer::TcpMultiplexer(const TcpGroup& group, unsigned channel, MultiplexerOptions options,
-                               double link_bytes_per_s) {
+                               double /*link_bytes_per_s*/) {
   if (channel >= transport::Mesh::kChannels)
     fail(ErrorKind::invalid_argument, "channel: {} given, 0 or 1 allowed", channel);
-  state_ = std::make_unique<State>(group.state_, channel, std::move(options), link_bytes_per_s);
+  state_ = std::make_unique<State>(group.state_, channel, std::move(options));
 }
 
 // A forked child would wait for ever for the coding threads, which it does not have.

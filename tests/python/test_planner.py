@@ -80,7 +80,6 @@ def test_the_plan_equals_exhaustive_search_and_is_saved(bytes_per_s):
         ((1, 0.9, 0.8), [1], 2),
         ((1, 0.8, 0.8), [1], 1),
         ((1, 1.3, 0.985), [1], 0),  # 1.5 % are not enough
-        ((1, 0.9, 0.8), [5, 1, 1, 5, 1, 1, 1], 2),
         ((1, 0.9, 0.8), np.arange(1, 3, 0.05), 2),  # a machine that slows down
     ],
 )
@@ -90,6 +89,32 @@ def test_the_fastest_plan_of_the_trial_wins(step_s, noise, choice):
     assert machine.run(MEASUREMENT).decisions == 1
     assert machine.used[:-1] == [0] * PROFILE + [0, 1, 2] * 6
     assert machine.planner.candidate == choice
+
+
+def test_delayed_steps_prolong_the_trial_but_do_not_change_its_result():
+    machine = Machine()
+    machine.noise = itertools.cycle([5, 1, 1, 5, 1, 1, 1])
+    assert machine.run(MEASUREMENT).decisions == 0
+    assert machine.run(2 * (3 * 6 + 1)).decisions == 1
+    assert machine.planner.candidate == 2
+
+
+def noisy_decision(step_s, seed):
+    """Steps vary by 10 %, as on a shared machine. Returns the plans in use up to the decision."""
+    machine = Machine(step_s)
+    machine.noise = iter(np.random.default_rng(seed).lognormal(0, 0.1, 100))
+    while not machine.run(1).decisions:
+        pass
+    return machine.used, machine.planner.candidate
+
+
+@pytest.mark.parametrize(("step_s", "fastest"), [((1, 1.09, 2), 0), ((1.12, 1, 2), 1)])
+def test_a_close_trial_goes_on_without_the_plans_that_have_clearly_lost(step_s, fastest):
+    """The leader is 1.4 standard errors ahead after one round, which errs for 8 % of seeds."""
+    runs = [noisy_decision(step_s, seed) for seed in range(400)]
+    assert sum(choice != fastest for _, choice in runs) <= 0.05 * len(runs)
+    assert {len(used) for used, _ in runs} == {MEASUREMENT + 13 * more for more in range(3)}
+    assert all(2 not in used[MEASUREMENT:] for used, _ in runs)
 
 
 def test_only_plans_that_are_predicted_to_gain_are_tried():
@@ -111,10 +136,10 @@ def test_it_measures_again_after_500_steps_and_then_as_asked():
     assert Machine(every=0).run(3000).decisions == 1
 
 
-def test_a_guess_and_a_loaded_choice_hold_until_the_next_measurement():
+def test_a_guess_holds_for_three_steps_and_a_loaded_choice_until_the_next_measurement():
     guessed, loaded = Machine(guess=1), Machine(guess=1)
     loaded.planner.load(b"\2")
-    for machine, used in [(guessed, [1] * 100), (loaded, [2] * 500)]:
+    for machine, used in [(guessed, [1] * 3), (loaded, [2] * 500)]:
         assert machine.run(len(used)).is_measuring
         assert machine.used == used
 

@@ -7,10 +7,11 @@ namespace gradwire::lossy {
 namespace {
 
 constexpr std::uint64_t kStartupSteps = 3;  // DDP rebuilds its buckets after the first one
-constexpr std::uint64_t kGuessSteps = 100;
 constexpr std::uint64_t kFirstPause = 500;
 constexpr std::size_t kProfiledSteps = 3;
 constexpr std::size_t kTrialTurns = 6;  // per plan; the first does not count
+constexpr std::size_t kMostRounds = 3;  // of that many turns
+constexpr double kClearShare = 0.8;     // of the turns, which the leader must win
 constexpr double kTriedGain = 0.03;     // of a step, as predicted
 constexpr double kKeptGain = 0.02;      // of a step, as measured
 constexpr double kHopeless = 3;         // times the best prediction
@@ -21,6 +22,11 @@ double predict_step_s(const StepTimes& profiled, double exchange_s) {
   const double saved_s =
       std::min(profiled.exchange_s - exchange_s, profiled.exposed_s - last_share * exchange_s);
   return std::max(profiled.step_s - saved_s, exchange_s);
+}
+
+/// Compression has to beat an uncompressed plan by a margin.
+double handicapped_s(const TensorPlan& plan, double step_s) {
+  return step_s * (plan.fallback == 0 ? 1 - kKeptGain : 1);
 }
 
 }  // namespace
@@ -37,13 +43,7 @@ void AutoPolicy::resume(const TensorPlan* plan) {
   pause_ = kStartupSteps + warmup_;
   status_.spec = options_.names[is_lossy_ ? 2 : options_.guess];
   status_.reason = "not measured yet";
-  if (plan != nullptr) {
-    pause_with(*plan);
-  } else if (options_.guess != 0) {
-    status_.reason = "predicted from the link";
-    pause_ =
-        options_.every == 0 ? kGuessSteps : std::clamp(options_.every, kStartupSteps, kGuessSteps);
-  }
+  if (plan != nullptr) pause_with(*plan);
 }
 
 void AutoPolicy::enter(Phase phase) {
@@ -94,8 +94,18 @@ bool AutoPolicy::decide(Observations& seen, TensorPlan& plan) {
       return false;
     }
     status_.reason = "nothing is predicted to gain enough";
+  } else {
+    record_turns(seen.steps);
+    if (!is_lossy_ && narrow_contenders()) {
+      enter(Phase::trial);
+      return false;
+    }
+    std::string times = dropped_;
+    for (const Contender& contender : contenders_) append_time(times, contender);
+    status_.reason = "measured " + times;
+    if (is_lossy_) contenders_.push_back(profiled_);  // in case it was left out as hopeless
   }
-  const Contender winner = phase_ == Phase::trial ? compare_contenders(seen.steps) : profiled_;
+  const Contender winner = phase_ == Phase::trial ? leader() : profiled_;
   plan = winner.plan;
   settle(winner);
   return true;
@@ -115,6 +125,7 @@ void AutoPolicy::select_contenders(const Observations& seen) {
   profiled_.predicted_s = profiled_.measured_s = times.step_s;
   contenders_.assign(1, profiled_);
   predictions_.clear();
+  dropped_.clear();
   if (seen.tensors.empty()) return;
   const AffineCost send{
       .fixed_s = options_.message_s,
@@ -144,22 +155,40 @@ void AutoPolicy::select_contenders(const Observations& seen) {
                 [best_s](const Contender& one) { return one.predicted_s > kHopeless * best_s; });
 }
 
-AutoPolicy::Contender AutoPolicy::compare_contenders(std::span<const StepTimes> steps) {
-  status_.reason = "measured";
+void AutoPolicy::record_turns(std::span<const StepTimes> steps) {
   for (std::size_t i = 0; i < contenders_.size(); ++i) {
-    std::vector<StepTimes> own;
-    for (std::size_t turn = 1; turn < kTrialTurns; ++turn)
-      own.push_back(steps[(turn * contenders_.size() + i + 1) * turn_steps() - 1]);
     Contender& contender = contenders_[i];
-    contender.measured_s = median_times(own).step_s;
+    for (std::size_t turn = 1; turn < kTrialTurns; ++turn)
+      contender.turns.push_back(steps[(turn * contenders_.size() + i + 1) * turn_steps() - 1]);
+    contender.measured_s = median_times(contender.turns).step_s;
     if (contender.plan == profiled_.plan) profiled_.measured_s = contender.measured_s;
-    status_.reason += formatted("{} {} {:.1f} ms", i > 0 ? "," : "", name_of(contender.plan),
-                                1e3 * contender.measured_s);
   }
-  contenders_.push_back(profiled_);  // in case it was left out as hopeless
+}
+
+AutoPolicy::Contender AutoPolicy::leader() const {
   return *std::ranges::min_element(contenders_, {}, [](const Contender& one) {
-    return one.measured_s * (one.plan.fallback == 0 ? 1 - kKeptGain : 1);
+    return handicapped_s(one.plan, one.measured_s);
   });
+}
+
+bool AutoPolicy::narrow_contenders() {
+  const Contender best = leader();
+  const std::size_t turns = best.turns.size();
+  const auto has_lost = [&best, turns](const Contender& one) {
+    double lost = 0;
+    for (std::size_t turn = 0; turn < turns; ++turn)
+      if (handicapped_s(one.plan, one.turns[turn].step_s) >=
+          handicapped_s(best.plan, best.turns[turn].step_s))
+        ++lost;
+    return one.plan != best.plan && lost >= kClearShare * static_cast<double>(turns);
+  };
+  if (turns == kMostRounds * (kTrialTurns - 1) ||
+      std::ranges::count_if(contenders_, has_lost) + 1 == std::ssize(contenders_))
+    return false;
+  for (const Contender& contender : contenders_)
+    if (has_lost(contender)) append_time(dropped_, contender);
+  std::erase_if(contenders_, has_lost);
+  return true;
 }
 
 void AutoPolicy::settle(const Contender& winner) {
@@ -181,6 +210,11 @@ void AutoPolicy::pause_with(const TensorPlan& plan) {
 
 std::string AutoPolicy::name_of(const TensorPlan& plan) const {
   return options_.names[plan.fallback] + (plan.tensors.empty() ? "" : " planned per tensor");
+}
+
+void AutoPolicy::append_time(std::string& text, const Contender& contender) const {
+  text += formatted("{}{} {:.1f} ms", text.empty() ? "" : ", ", name_of(contender.plan),
+                    1e3 * contender.measured_s);
 }
 
 double AutoPolicy::gain_percent(double step_s) const {

@@ -1,5 +1,6 @@
 // The policy "auto". A measurement profiles a few steps and fits the cost model. The plans that are
 // predicted to gain then take turns, so that a drift in the machine's speed affects all alike.
+// Lossless plans that the noise does not let it tell apart get further rounds of turns.
 #pragma once
 
 #include "methods/policy/policy.h"
@@ -24,18 +25,23 @@ class AutoPolicy final : public Policy {
   struct Contender {
     TensorPlan plan;
     double predicted_s = 0, measured_s = 0;
+    std::vector<StepTimes> turns = {};  // NOLINT: designated initializers may then omit it
   };
 
   void enter(Phase phase);
   double seconds_per_byte(const Observations& seen, double exchange_s);
   void select_contenders(const Observations& seen);
-  Contender compare_contenders(std::span<const StepTimes> steps);
+  void record_turns(std::span<const StepTimes> steps);
+  Contender leader() const;
+  /// Drops the contenders that have clearly lost. Returns whether the rest need another round.
+  bool narrow_contenders();
   void settle(const Contender& winner);
   void pause_with(const TensorPlan& plan);
   /// A switch to or from a lossy method delivers residuals and allocates, so that step is untimed.
   std::size_t turn_steps() const { return is_lossy_ ? 2 : 1; }
   std::size_t trial_steps() const;
   std::string name_of(const TensorPlan& plan) const;
+  void append_time(std::string& text, const Contender& contender) const;
   double gain_percent(double step_s) const;
 
   PlannerOptions options_;
@@ -49,6 +55,7 @@ class AutoPolicy final : public Policy {
   Contender profiled_;
   std::vector<Contender> contenders_;
   std::string predictions_;
+  std::string dropped_;  ///< the times of the contenders that have left this trial
   PolicyStatus status_;
 };
 

@@ -3,7 +3,6 @@
 
 #include <gtest/gtest.h>
 
-#include "tcp/link_policy.h"
 #include "transport/link/wait_meter.h"
 #include "transport/policy/coding_rule.h"
 #include "transport/policy/socket_count.h"
@@ -111,23 +110,6 @@ TEST(CodingRule, AStrongCoderRunsOnlyWhileItShortensTheTransfer) {
     ASSERT_EQ(tried_pieces(1000), 10);  // These are probes.
     ASSERT_EQ(tried_pieces(1000, 4), 640);
     ASSERT_EQ(tried_pieces(300, 1, 1e-3), 10);  // The job has taken the core.
-  }
-}
-
-TEST(CodingRule, AnExchangeTrustsTheRateFromItsStartOnlyUntilTheLinkIsMeasured) {
-  LinkPolicy policy(1e11, 1);
-  for (int i = 0; i < 3; ++i) policy.record(1000, 670, 0.25e-6);
-  EXPECT_FALSE(policy.should_code(1000));
-  LinkSample sample{.max_bytes_per_s = 1e11};
-  WaitMeter::Mark mark;
-  for (const bool is_slow : {true, false, true}) {
-    sample.backlog_bytes = is_slow ? 1'000'000 : 0;
-    for (int i = 0; i < 200; ++i) {
-      sample.time_s += 1e-3;
-      sample.written_bytes += 500'000;
-      policy.meter()->record(sample, mark);
-    }
-    EXPECT_EQ(policy.should_code(1000), is_slow);
   }
 }
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
+import unittest
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +17,7 @@ from gradwire.torch import attach, stats  # noqa: E402
 from gradwire.torch._comm.link import Link  # noqa: E402
 from gradwire.torch._config.spec import parse_spec  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
+from gradwire.torch._session.routes import host  # noqa: E402
 from old_pytorch import fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
@@ -126,9 +130,83 @@ def test_bits_stay_while_candidates_are_tried(spec: str, order: str, quickest: s
     assert set(used) == set(parse_spec(spec).candidates(order))
     assert used[-3:] == [choice] * 3 == [quickest] * 3
     assert f"{quickest} 8" in reason  # 810 s: those of the slower rank
-    (line,) = first[4]
+    line, *notices = first[4]
+    assert len(notices) == (quickest == "none")
     assert line.startswith(f"auto: {quickest}, 810000.0 ms per step")
     assert second[4] == []
+
+
+def check_misread_link(rank: int, world: int) -> None:
+    """The link seems slow at first, but steps are fastest without compression."""
+    model, case = make_model(), unittest.TestCase()
+    joining.measure_link = lambda *_: Link(1e8, level_0_s=1e-9, level_2_s=1e-8)
+    state = attach(model, "auto(every=20)")
+    expect = case.assertNoLogs if rank else case.assertLogs
+    with pytest.MonkeyPatch.context() as patch, expect("gradwire.torch", "WARNING") as logs:
+        used = make_up_times(patch, state, rank, "none")
+        gradients_of_steps(model, rank, 70)
+    assert used[:7] == ["lossless(level=0)"] * 3 + ["none"] * 4
+    assert state._session._context.tuner._status.decisions == 2
+    assert stats(model).choice.spec == "none"
+    if rank == 0:
+        (notice,) = logs.output
+        assert "GRADWIRE_DISABLE=1" in notice
+
+
+@pytest.mark.slow
+def test_it_measures_at_once_and_says_once_that_compression_gains_nothing() -> None:
+    successes(run_ranks(check_misread_link, 2))
+
+
+def hybrid_model(spec: str) -> tuple[Any, Any]:
+    torch.manual_seed(5)
+    mesh = torch.distributed.init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))
+    model = fully_shard(nn.Linear(40, 400), mesh=mesh)
+    return model, attach(model, spec, nodes=[0, 0, 1, 1])
+
+
+def hybrid_step(model: Any, rank: int) -> bytes:
+    model.zero_grad()
+    model(torch.randn(8, 40, generator=torch.Generator().manual_seed(rank))).sum().backward()
+    return model.weight.grad.to_local().numpy().tobytes()
+
+
+def check_notice_of_groups(rank: int, world: int) -> None:
+    for between_nodes in ("lossless(level=0)", "none"):
+        (model, state), case = hybrid_model("auto"), unittest.TestCase()
+        expect = case.assertLogs if (rank, between_nodes) == (0, "none") else case.assertNoLogs
+        with pytest.MonkeyPatch.context() as patch, expect("gradwire.torch", "WARNING"):
+            for session in state._collectives.sessions.values():
+                quickest = between_nodes if session.spans_nodes else "none"
+                make_up_times(patch, SimpleNamespace(_session=session), rank, quickest)
+            for _ in range(27):
+                hybrid_step(model, rank)
+        assert stats(model).choice.spec == "none"  # This is the choice inside the nodes.
+
+
+@pytest.mark.slow
+def test_it_advises_against_compression_only_if_no_group_of_the_model_gains() -> None:
+    successes(run_ranks(check_notice_of_groups, 4))
+
+
+def check_link_inside_nodes(rank: int, world: int) -> None:
+    """The second of the later measurements finds the link fast. The probes are really sent."""
+    joining.measure_link = lambda *_: Link(1e8, level_0_s=1e-9, level_2_s=1e-8)
+    verdicts, measure = [True, False], host.is_still_slow
+    host.is_still_slow = lambda *given: (measure(*given), verdicts.pop(0))[1]
+    model, state = hybrid_model("lossless")
+    found, gathered = set(), [0]
+    for _ in range(18):
+        found.add(hybrid_step(model, rank))
+        gathered.append(state.stats().all_gather.sent_bytes)
+    sent = [after - before for before, after in itertools.pairwise(gathered)]
+    assert len(found) == 1
+    assert max(sent[:16]) < 0.95 * min(sent[16:])
+
+
+@pytest.mark.slow
+def test_a_link_inside_a_node_that_only_seemed_slow_stops_being_compressed() -> None:
+    successes(run_ranks(check_link_inside_nodes, 4))
 
 
 def check_measured(rank: int, world: int) -> Any:

@@ -169,22 +169,17 @@ def test_strangers_get_no_answer_and_do_not_disturb_the_job():
 def check_fast_link(rank, world):
     # This link is so fast that no coder keeps up with it.
     joining.measure_link = lambda *_: Link(1e14, 1e-6, 1e-9, 4e-9)
-    sent = {}
-    for spec, nodes in [("lossless", [0, 1]), ("lossless(level=0)", [0, 1]), ("lossless", [0, 0])]:
-        plain, model = replicated(), replicated()
-        state = attach(model, spec, nodes=nodes)
-        totals = []
-        for _ in range(10):
-            assert torch.equal(gradient(model, rank), gradient(plain, rank))
-            totals.append(state.stats().sent_bytes)
-        # The first three pieces are coded to measure the cost.
-        sent[spec, nodes[1]] = (totals[-1] - totals[2]) / (7 * 4 * 400 * 401)
-    assert sent["lossless", 1] > 0.97
-    assert max(sent["lossless(level=0)", 1], sent["lossless", 0]) < 0.9
+    plain, model = replicated(), replicated()
+    state = attach(model, "lossless", nodes=[0, 1])
+    totals = [0]
+    for _ in range(6):
+        assert torch.equal(gradient(model, rank), gradient(plain, rank))
+        totals.append(state.stats().sent_bytes)
+        assert totals[-1] - totals[-2] < 0.9 * 4 * 400 * 401
 
 
 @pytest.mark.slow
-def test_values_go_uncoded_between_nodes_if_the_link_outruns_the_coder_and_no_level_is_named():
+def test_lossless_compresses_every_step_however_fast_the_link_seems():
     successes(run_ranks(check_fast_link, 2))
 
 

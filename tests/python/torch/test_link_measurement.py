@@ -33,14 +33,17 @@ class ModelSender:
         return 1 if self.is_choosing_sockets(peer) else self.useful
 
 
-def measure(sender, monkeypatch):
-    clock = SimpleNamespace(monotonic=lambda: sender.now_s, process_time=lambda: 0.0)
+def peers_with(sender, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: sender.now_s)
     monkeypatch.setattr(link, "time", clock)
     monkeypatch.setattr(link, "_await_probe", sender.await_probe)
     nodes = SimpleNamespace(count=2, members=[[0], [1]])
-    peers = SimpleNamespace(rank=0, nodes=nodes, tcp=sender, all_reduce=lambda *_: None)
-    bytes_per_s, _, connections = link._bandwidth(peers, ROUND_TRIP_S, True)
-    return bytes_per_s, connections
+    collectives = dict.fromkeys(["all_reduce", "all_true"], lambda *_: None)
+    return SimpleNamespace(rank=0, nodes=nodes, tcp=sender, **collectives)
+
+
+def measure(sender, monkeypatch):
+    return link._bandwidth(peers_with(sender, monkeypatch), ROUND_TRIP_S, True)
 
 
 @pytest.mark.parametrize("round_trips", [25, 35, 45, 75])
@@ -54,3 +57,14 @@ def test_it_ends_soon_afterwards_or_at_its_limit(round_trips, most, monkeypatch)
     sender = ModelSender(1, round_trips)
     assert measure(sender, monkeypatch) == (pytest.approx(SOCKET_BYTES_PER_S), 1)
     assert sender.now_s < most * ROUND_TRIP_S
+
+
+@pytest.mark.parametrize("sockets", [1, 100, 10_000])
+@pytest.mark.parametrize(("margin", "is_slow"), [(0.9, True), (1.1, False)])
+def test_a_second_measurement_corrects_one_that_was_too_low(sockets, margin, is_slow, monkeypatch):
+    """Coding pays up to the rate at which it takes a quarter of the transfer time."""
+    first = link.Link(1e3, level_0_s=margin * 0.25 / (sockets * SOCKET_BYTES_PER_S))
+    sender = ModelSender(sockets, 0)
+    assert first.is_slow
+    assert link.is_still_slow(peers_with(sender, monkeypatch), first) == is_slow
+    assert sender.now_s < 0.6

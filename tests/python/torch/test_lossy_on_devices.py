@@ -171,6 +171,23 @@ def coded_weights(rank, world, device):
     return found
 
 
+def weights_after_a_misread_link(rank, world, device):
+    begin(TWO_BY_TWO)
+    model = sharded(device, dist.init_device_mesh(device.type, (world,)))
+    with mock.patch.object(Link, "is_slow", True):
+        state = attach(model, TOPK)
+    gathered = [0]
+    with mock.patch.object(Link, "is_slow", False):
+        for step in range(6):
+            train(model, steps=[step])
+            gathered.append(state.stats().all_gather.original_bytes)
+    assert [b > a for a, b in itertools.pairwise(gathered)] == [True] * 4 + [False] * 2
+
+
+def test_weights_return_to_the_device_backend_if_the_link_only_seemed_slow():
+    accelerator.run(weights_after_a_misread_link, 4)
+
+
 def test_weights_leave_the_device_beside_a_lossy_spec_only_for_a_slow_link_between_nodes():
     for found in accelerator.run(coded_weights, 4):
         assert [case for case, (is_coded, _) in found.items() if is_coded] == [((4,), True)]

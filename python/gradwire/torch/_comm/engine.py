@@ -33,7 +33,6 @@ class Engine:
             window.segment_bytes,
             threads,
             peers.nodes.numbers,
-            window.fast_link_bytes_per_s,
         )
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._running: dict[int, tuple[_core.Exchange, Done]] = {}

@@ -6,7 +6,7 @@ import math
 import os
 import statistics
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
@@ -21,6 +21,7 @@ from gradwire.torch._config.spec import parse_spec
 MIB = 2**20
 MOST_CONNECTIONS = 128
 _PINGS = 8
+_PROBE_BYTES = (MIB // 4, MIB, 4 * MIB, 16 * MIB)
 _MOST_THREADS = 8
 _XEON_LEVEL_2_S = 1.9e-9  # on one core at 2 GHz, for which C++ knows the times of its lossy coders
 LONG_S = 0.002  #: a round trip above which one connection may not fill a link
@@ -35,8 +36,6 @@ class Window:
 
     in_flight_bytes: int
     segment_bytes: int  #: the largest single send
-    #: If set, values go uncoded whenever coding would leave a link of this speed idle.
-    fast_link_bytes_per_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -48,7 +47,6 @@ class Link:
     level_0_s: float = 0.0  #: seconds to encode and decode a byte at level 0
     level_2_s: float = 0.0
     piece_bytes: int = MIB  #: of values that are encoded and sent at a time
-    byte_s: float = 0.0  #: CPU time to send and receive a byte
     connections: int = 1  #: to a rank on another node, as in use after the measurement
 
     @property
@@ -89,7 +87,7 @@ class _Transfer:
     """The result of one timed transfer: the worst of all ranks."""
 
     seconds: float
-    byte_s: float  #: CPU time to send and receive a byte
+    total_s: float  #: for both halves, which busy cores can only lengthen
     connections: int
     is_undecided: bool  #: a sender needs more traffic to choose its number of connections
 
@@ -131,9 +129,21 @@ def measure_link(peers: Peers, threads: int) -> Link:
     round_trip_s, latency_s, most_threads, level_0_s, level_2_s = _worst(
         peers, [*measured, threads, *coding]
     )
-    bytes_per_s, byte_s, count = _bandwidth(peers, round_trip_s, latency_s > LONG_S)
+    bytes_per_s, count = _bandwidth(peers, round_trip_s, latency_s > LONG_S)
     piece = piece_bytes(bytes_per_s, max(len(_ring(peers)) - 1, most_threads))
-    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, byte_s, count)
+    return Link(bytes_per_s, round_trip_s, level_0_s, level_2_s, piece, count)
+
+
+def is_still_slow(peers: Peers, link: Link) -> bool:
+    """Measure a slow link again, since busy cores may have held up the first measurement.
+
+    All ranks call it, while no exchange is in flight. Raises CollectiveError.
+    """
+    peers.all_true(True)  # No rank's multiplexer may take a probe for a message.
+    for size in _PROBE_BYTES:
+        if (total_s := _transfer(peers, size).total_s) > 0.1:
+            break
+    return replace(link, bytes_per_s=2 * size / total_s).is_slow
 
 
 def piece_bytes(bytes_per_s: float, at_once: float) -> int:
@@ -169,10 +179,10 @@ def _round_trip_s(peers: Peers) -> float:
     return statistics.median(b - a for a, b in zip(times[1:], times[3:], strict=False))
 
 
-def _bandwidth(peers: Peers, round_trip_s: float, is_long: bool) -> tuple[float, float, int]:
-    """Return the bytes per second, the CPU time per byte, and the number of connections."""
+def _bandwidth(peers: Peers, round_trip_s: float, is_long: bool) -> tuple[float, int]:
+    """Return the bytes per second and the number of connections."""
     # Transfers grow until one takes two round trips, which it would not during TCP's slow start.
-    for size in (MIB // 4, MIB, 4 * MIB, 16 * MIB):
+    for size in _PROBE_BYTES:
         last = _transfer(peers, size)
         if last.seconds > 2 * round_trip_s and (last.seconds > 0.05 or size >= 4 * MIB):
             break
@@ -185,12 +195,12 @@ def _bandwidth(peers: Peers, round_trip_s: float, is_long: bool) -> tuple[float,
         best = max(best, rate)
         if last.connections <= before.connections and not is_rising and not last.is_undecided:
             break
-    return best, last.byte_s, last.connections
+    return best, last.connections
 
 
 def _transfer(peers: Peers, size: int) -> _Transfer:
     """Send ``size`` bytes twice, and time the second half, without latency or burst allowances."""
-    own, cpu_began = [0.0] * 4, time.process_time()
+    own = [0.0] * 4
     if _measures(peers):
         count, began = -(-size // MIB), time.monotonic()
         for _ in range(2 * count):
@@ -198,12 +208,11 @@ def _transfer(peers: Peers, size: int) -> _Transfer:
         times = [_await_probe(peers) for _ in range(2 * count)]
         # A rank that was not scheduled in between sees both halves arrive at once.
         seconds = max(times[-1] - times[count - 1], (times[-1] - began) / 8)
-        byte_s = (time.process_time() - cpu_began) / (2 * size)
         receiver = _neighbor(peers, 1)
         is_undecided = peers.tcp.is_choosing_sockets(receiver)
-        own = [seconds, byte_s, peers.tcp.sockets(receiver), is_undecided]
-    seconds, byte_s, connections, undecided = _worst(peers, own)
-    return _Transfer(seconds, byte_s, int(connections), undecided > 0)
+        own = [seconds, times[-1] - began, peers.tcp.sockets(receiver), is_undecided]
+    seconds, total_s, connections, undecided = _worst(peers, own)
+    return _Transfer(seconds, total_s, int(connections), undecided > 0)
 
 
 def _await_probe(peers: Peers) -> float:

@@ -273,7 +273,7 @@ def _join_all(seconds: float) -> bool:
 
 
 def _end_threads() -> None:
-    global _is_exiting  # noqa: PLW0603
+    global _is_exiting
     try:
         _finish_tasks()
         _is_exiting = True

@@ -13,7 +13,7 @@ from gradwire._coding.options import thread_count
 from gradwire._environment import is_disabled
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
-from gradwire.torch._comm.link import MOST_CONNECTIONS, Link, Window
+from gradwire.torch._comm.link import MOST_CONNECTIONS, Link
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.rules import Parameters, Rule, Rules, make_rules, unknown_parameters
 from gradwire.torch._config.spec import Spec, parse_spec
@@ -56,18 +56,6 @@ class Options:
         if self.exchange != "auto":
             return self.exchange
         return "gather_merge" if world == 2 else "two_shot"
-
-    def window(self, nodes: Nodes) -> Window:
-        """Plain ``lossless`` sends values uncoded while a link between nodes outruns the coder."""
-        link, spec = self.link, self.spec
-        has_no_level = not spec.is_auto and spec.level(-1) == -1
-        # Without a spare core, coding also spares the CPU up to two thirds of the kernel's work.
-        kernel_s = link.byte_s if self.threads == 1 else 0.0
-        is_limit = not link.is_slow and link.level_0_s > kernel_s * 2 / 3
-        if not (has_no_level and nodes.count > 1 and is_limit):
-            return link.window()
-        byte_s = len(nodes.local) / link.bytes_per_s + kernel_s
-        return replace(link.window(), fast_link_bytes_per_s=1 / byte_s)
 
     def piece_of(self, dtype: str, nodes: Nodes) -> int:
         """Elements of a dtype that are encoded and sent at a time."""

@@ -33,6 +33,9 @@ class Context:
         #: Returns the step that errors name, which continues after a checkpoint.
         self.job_step: Callable[[], int | None] = partial(_steps_of, self.counters)
         self.error_hint = "no gradient of this step is valid"  #: ends every error message
+        #: Only a later measurement changes this, between steps and on all ranks alike.
+        self.is_link_slow = options.link.is_slow
+        self.relies_on_slow_link = False  #: Something is compressed only because of that.
         self._lock = threading.Lock()
         self._busy_until = 0.0
 

@@ -25,6 +25,7 @@ from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.checkpoint import from_slots, is_from_dcp
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.feedback import Feedback
+from gradwire.torch._session.no_gain import NoGainNotice
 from gradwire.torch._session.routes.blockwise import BlockwiseRoute
 from gradwire.torch._session.routes.host import HostRoute
 from gradwire.torch._session.routes.node_shares import NodeSharesRoute
@@ -142,7 +143,11 @@ class Session:
     def code_only_if_slow(self) -> None:
         """Send values uncoded unless the link is slow. Call it before the first transfer."""
         if self._connected is not None and not self.options.spec.is_auto:
-            self._connected.host.buckets.is_coded = self.options.link.is_slow
+            self._connected.host.code_only_if_slow()
+
+    def share_notice(self, notice: NoGainNotice) -> None:
+        """Let "auto" advise against compression only if it gains in none of a model's groups."""
+        self._context.tuner.report_to(notice)
 
     def assume_no_copies(self) -> None:
         """Promise that no rank outside the model's mesh holds the same parameters."""
@@ -178,9 +183,10 @@ class Session:
         is_free = options.has_device_backend and not options.states_lossless_exchange
         # Beside a lossy method, the device backend keeps what lossless coding would only delay.
         # The measured link decides only about gathers, as the bits of a sum depend on its route.
-        is_faster = not self.spans_nodes or (is_gather and not options.link.is_slow)
-        if is_free and is_faster and options.spec.is_lossy and not options.spec.is_auto:
-            return False
+        if is_free and options.spec.is_lossy and not options.spec.is_auto:
+            if not self.spans_nodes or (is_gather and not self._context.is_link_slow):
+                return False
+            self._context.relies_on_slow_link |= is_gather
         has_method = self._connected is not None and self._context.tuner.spec.method is not None
         return has_method and is_exchanged(tensor) and tensor.numel() > 0
 

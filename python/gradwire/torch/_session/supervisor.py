@@ -37,7 +37,7 @@ class Supervisor:
     def __init__(self, context: Context, peers: Peers, *, recovers: bool) -> None:
         self.peers, self.recovers = peers, recovers
         self.failures = Failures(peers)
-        self.engine = Engine(peers, context.options.window(peers.nodes), context.options.threads)
+        self.engine = Engine(peers, context.options.link.window(), context.options.threads)
         self.staging = Staging(self.engine.submit)
         self.where = "before the first exchange"  #: what the caller's thread is waiting for
         self.on_abort: Job = lambda: None

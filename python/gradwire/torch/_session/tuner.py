@@ -10,8 +10,9 @@ import logging
 import statistics
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -22,6 +23,7 @@ from gradwire.torch import _compat
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import Spec, parse_spec
 from gradwire.torch._layout import Layout
+from gradwire.torch._session.no_gain import NoGainNotice
 from gradwire.torch._session.spans import Spans
 from gradwire.torch._stats import Choice, Stats
 
@@ -52,7 +54,14 @@ class Tuner:
         self.spec = self._specs[0]
         self.is_measuring = self.wants_gradients = False
         self.decides = False  #: ranks combine ``numbers`` at the end of this step
+        self._report: Callable[..., None] | None = None
+        self.report_to(NoGainNotice())
         self._follow_policy()
+
+    def report_to(self, notice: NoGainNotice) -> None:
+        """Pass the decisions of "auto" on to this notice."""
+        if self._planner is not None:
+            self._report = partial(notice.report, notice.add_group(self._rank))
 
     def lines(self) -> list[str]:
         """Return the lines that ranks compare when a layout is new."""
@@ -144,6 +153,9 @@ class Tuner:
         self._times.clear()
         if self._rank == 0:
             _logger.info("%s", self._status.summary)
+        if self._report is not None:
+            # After a cast, or in another order of summation, PyTorch alone would give other bits.
+            self._report(is_plain=self.spec.text == "none", reason=self._status.reason)
         return True
 
     def _take_times(self) -> tuple[float, float, float, float]:

@@ -20,6 +20,7 @@ from gradwire.torch._frontends.fsdp.overlap import InFlight, Overlap
 from gradwire.torch._layout import ALL_GATHER, Layout, Operator
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.joining import open_session
+from gradwire.torch._session.no_gain import NoGainNotice
 from gradwire.torch._session.session import Session
 from gradwire.torch._session.transfer import Shards
 from gradwire.torch._stats import Counters
@@ -193,6 +194,9 @@ class Collectives:
         inside = [session for session in self.sessions.values() if not session.spans_nodes]
         for session in inside if len(inside) < len(self.sessions) else ():
             session.code_only_if_slow()
+        notice = NoGainNotice()
+        for session in self.sessions.values():
+            session.share_notice(notice)
         self.first = next(iter(self.sessions.values()), None)
         if self.first is not None:
             return self.first.options

@@ -17,7 +17,7 @@ from gradwire.torch._layout import ALL_REDUCE, BucketTensor, Layout, Tensors
 
 class Buckets:
     def __init__(self, options: Options, peers: Peers) -> None:
-        self.is_coded = True  #: False sends all values stored; set it before the first exchange
+        self._is_coded = True
         self._options, self._peers = options, peers
         self._numbers: dict[Layout, int] = {}  # for the messages' headers
         self._buckets: dict[tuple[int, Spec | None, bool], _core.ExchangeBucket] = {}
@@ -48,6 +48,11 @@ class Buckets:
         """Free the buckets of the other specs that "auto" has tried."""
         self._buckets = {key: b for key, b in self._buckets.items() if key[1] in (None, spec)}
 
+    def stop_coding(self) -> None:
+        """Send all values stored from now on. No exchange may be in flight."""
+        self._is_coded = False
+        self._buckets = {key: b for key, b in self._buckets.items() if key[1] is None}
+
     def reset(self) -> None:
         for bucket in self._buckets.values():
             bucket.reset()
@@ -62,7 +67,7 @@ class Buckets:
             order, nodes = _core.SumOrder.rank, []
             if layout.operation == ALL_REDUCE:
                 tensors = _share_of(tensors, peers.nodes.position, len(peers.nodes.local))
-        if not self.is_coded:
+        if not self._is_coded:
             codecs = [parse_spec("lossless(coder=stored)").compress_options()] * len(codecs)
         return _core.ExchangeBucket(
             number,

@@ -19,6 +19,7 @@ from gradwire import _core
 from gradwire.errors import GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.failures import kind_of
+from gradwire.torch._comm.link import is_still_slow
 from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
 from gradwire.torch._lossy.bucketing import PendingMean
 from gradwire.torch._session.agreements import Agreements
@@ -36,6 +37,8 @@ from gradwire.torch._session.transfer import (
     StepEnd,
     Transfer,
 )
+
+_LINK_CHECK_FACTOR = 4  # A link that seems slow is measured again after 4, 16, 64, ... steps.
 
 
 @dataclass
@@ -56,11 +59,18 @@ class HostRoute:
         self.buckets = Buckets(context.options, self._peers)
         self._running: set[Layout] = set()
         self._has_exchanged = self._has_lossy = False  # in this step
+        self._codes_only_if_slow = False
+        self._next_link_check = _LINK_CHECK_FACTOR
 
     # --- on the caller's thread -------------------------------------------------------------------
 
     def takes(self, layout: Layout, operands: Operands) -> bool:
         return True
+
+    def code_only_if_slow(self) -> None:
+        self._codes_only_if_slow = self._context.relies_on_slow_link = True
+        if not self._context.is_link_slow:
+            self.buckets.stop_coding()
 
     def _streams(self, layout: Layout, source: torch.Tensor) -> bool:
         lossy = self._context.lossy
@@ -318,6 +328,18 @@ class HostRoute:
         length = len(values) // count
         return slice(index * length, (index + 1) * length)
 
+    def _check_link(self) -> None:
+        """Stop compressing what was compressed only because busy cores made the link seem slow."""
+        context = self._context
+        matters = context.relies_on_slow_link and context.is_link_slow
+        if not matters or context.step < self._next_link_check:
+            return
+        self._next_link_check = _LINK_CHECK_FACTOR * context.step
+        context.is_link_slow = is_still_slow(self._peers, context.options.link)
+        self._peers.take_wait_s()
+        if self._codes_only_if_slow and not context.is_link_slow:
+            self.buckets.stop_coding()
+
     def _end_step(self, end: StepEnd, has_exchanged: bool) -> None:
         """Combine the ranks' status, and end the step with the outcome that follows from it.
 
@@ -348,6 +370,8 @@ class HostRoute:
         if tuner.end_step(numbers, has_failed):
             self.buckets.keep_only(tuner.spec)
         context.count_step()
+        if has_exchanged and not has_failed:
+            self._check_link()
         if has_failed:
             end.outcome = Outcome.FAILED
             self._supervisor.fail_step()

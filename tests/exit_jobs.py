@@ -1,0 +1,277 @@
+"""Small jobs that end with a real shutdown of the interpreter. `exits.py` forks their ranks.
+
+Each takes its rank, a folder that all ranks share, and arguments. The group is already set up.
+"""
+
+import atexit
+import contextlib
+import gc
+import os
+import signal
+import sys
+import threading
+import time
+import types
+
+import gradwire.torch
+import torch
+import torch.distributed as dist
+from gradwire.torch._session.supervisor import Supervisor
+from torch.nn.parallel import DistributedDataParallel
+
+LINGER_S = 0.2  # A thread is still at work for this long after the script has ended.
+kept = []  # This stands for a script's global variables.
+
+
+def layer():
+    torch.manual_seed(0)
+    return torch.nn.Linear(64, 64)
+
+
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), lr=0.01)
+
+
+def stepper(model, optimizer):
+    def step():
+        optimizer.zero_grad()
+        model(torch.randn(8, 64)).sum().backward()
+        optimizer.step()
+
+    return step
+
+
+def ddp(spec="lossless", **options):
+    model = DistributedDataParallel(layer())
+    optimizer = sgd(model)
+    if spec:
+        gradwire.torch.attach(model, spec, **options)
+    return stepper(model, optimizer)
+
+
+def fsdp():
+    mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
+    gradwire.torch.attach(model := torch.distributed.fsdp.fully_shard(layer(), mesh=mesh), "topk")
+    return stepper(model, sgd(model))
+
+
+def sharded_optimizer():
+    model = layer()
+    optimizer = gradwire.torch.ShardedOptimizer(torch.optim.SGD, model.parameters(), lr=0.01)
+    return stepper(model, optimizer)
+
+
+def backend():
+    gradwire.torch.register_backend(min_bytes=1)
+    model = DistributedDataParallel(layer(), process_group=dist.new_group(backend="gradwire"))
+    return stepper(model, sgd(model))
+
+
+def diloco():
+    """Every step leaves a round in flight."""
+    model = layer()
+    return stepper(model, gradwire.torch.DiLoCo(model, sgd(model), sync_every=1, delay=1))
+
+
+def gossip():
+    model = layer()
+    return stepper(model, gradwire.torch.GossipOptimizer(sgd(model)))
+
+
+def pipeline():
+    """There are two replicas of one stage, so that the gradients go through a session."""
+    pipelining, rank = torch.distributed.pipelining, dist.get_rank()
+    alone = [dist.new_group([each]) for each in range(2)][rank]
+    stage = pipelining.PipelineStage(layer(), 0, 1, torch.device("cpu"), group=alone)
+    schedule = pipelining.ScheduleGPipe(stage, 2, loss_fn=torch.nn.functional.mse_loss)
+    state = gradwire.torch.attach_pipeline(schedule, replicate_group=dist.group.WORLD)
+    return lambda: (schedule.step(torch.randn(8, 64), target=torch.randn(8, 64)), state)
+
+
+FRONT_ENDS = {
+    each.__name__: each
+    for each in (ddp, fsdp, sharded_optimizer, backend, diloco, gossip, pipeline)
+}
+
+
+def await_file(path):
+    while not path.exists():
+        time.sleep(0.01)
+
+
+def linger():
+    while threading.main_thread().is_alive():
+        time.sleep(0.01)
+    time.sleep(LINGER_S)
+
+
+def set_waits(**seconds):
+    """Change the time limits of the exit. The jobs also run on releases that have none."""
+    if threads := sys.modules.get("gradwire.torch._comm.threads"):
+        assert seconds.keys() <= vars(threads).keys()
+        vars(threads).update(seconds)
+
+
+# --- the jobs -------------------------------------------------------------------------------------
+
+
+def one_pass(rank, folder, spec):
+    """The model goes out of scope right before the end, and nothing is arranged beyond that."""
+    ddp(spec)()
+    dist.destroy_process_group()
+
+
+def dropped_by_own_thread(rank, folder, front_end, raises):
+    """The communication thread frees the model and its sessions, and is slow to end."""
+    holder = [FRONT_ENDS[front_end]()]
+    holder[0]()
+    dist.barrier()
+    supervisors = [each for each in gc.get_objects() if type(each) is Supervisor]
+    engine, dropped = supervisors[0].engine, threading.Event()
+
+    def drop():
+        supervisors.clear()
+        holder.clear()
+        for _ in range(3):  # Each collection frees C++ objects that hold further cycles.
+            gc.collect()
+        dropped.set()
+        linger()
+
+    if front_end == "diloco":  # Its round needs the communication thread.
+        wait_for_round()
+    engine.submit(drop)
+    del engine
+    dropped.wait()
+    if raises:
+        raise ValueError("the script's own error")
+
+
+def wait_for_round():
+    for each in gc.get_objects():
+        if type(each) is gradwire.torch.DiLoCo:
+            each.state_dict()
+
+
+def slow_callback(rank, folder, spec):
+    """A callback of ours still runs after it has let the script go on."""
+    if spec == "backend":
+        gradwire.torch.register_backend(min_bytes=1)
+        group = dist.new_group(backend="gradwire")
+        if rank == 1:
+            await_file(folder / "registered")
+        work = dist.all_reduce(torch.ones(64), group=group, async_op=True)
+        if rank == 0:
+            work.get_future().then(lambda _: linger() or print("callback ended"))
+            (folder / "registered").touch()
+        work.wait()
+        return
+    from gradwire.torch._session.routes.plain import PlainRoute
+
+    arrived, start = PlainRoute._arrived, PlainRoute.start
+    kept.append(step := ddp(spec))
+    step()
+    step()  # DDP rebuilds its buckets in this step, for which all ranks wait.
+    if rank == 0:  # The other rank's delay puts the callback on a thread of Gloo.
+        PlainRoute.start = lambda *given: start(*given) or (folder / "registered").touch()
+        PlainRoute._arrived = lambda *given: arrived(*given) or linger() or print("callback ended")
+    else:
+        await_file(folder / "registered")
+    step()
+
+
+def lost_peer(rank, folder, front_end, fate):
+    """Rank 0, which hosts the store, dies or freezes. Rank 1 ends with an operation in flight."""
+    set_waits(_PATIENCE_S=0.1, JOIN_S=0.1)
+    if front_end == "backend":
+        gradwire.torch.register_backend(min_bytes=1)
+        group = dist.new_group(backend="gradwire")
+
+        def step():
+            dist.all_reduce(torch.ones(64), group=group, async_op=True)
+            dist.barrier(group, async_op=True)
+    else:
+        step = FRONT_ENDS[front_end]()
+    kept.append(step)
+    dist.barrier()
+    if rank == 0:
+        await_file(folder / "ready")
+        (folder / "lost").touch()
+        os.kill(os.getpid(), getattr(signal, fate))
+    (folder / "ready").touch()
+    await_file(folder / "lost")
+    if front_end == "gossip":  # Its step blocks, until the launcher or the user ends the rank.
+        signal.signal(signal.SIGALRM, lambda *_: sys.exit())
+        signal.setitimer(signal.ITIMER_REAL, LINGER_S)
+    step()
+
+
+def late_peer(rank, folder):
+    """Rank 0 never waits for its broadcast, for which rank 1 comes only during rank 0's exit."""
+    gradwire.torch.register_backend(min_bytes=1)
+    group, values = dist.new_group(backend="gradwire"), torch.full((64,), 1.0 + rank)
+    if rank == 1:
+        await_file(folder / "ending")
+        time.sleep(LINGER_S)
+    work = dist.broadcast(values, 0, group, async_op=True)
+    if rank == 0:
+        (folder / "ending").touch()
+    else:
+        work.wait()
+        print(values.unique().tolist())
+
+
+def forked_child(rank, folder, front_end):
+    """A child that has inherited the model exits, and its parent trains on."""
+    kept.append(step := FRONT_ENDS[front_end]())
+    step()
+    if (child := os.fork()) == 0:
+        return
+    print("child:", os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    step()
+    step()
+    dist.barrier()
+
+
+def interrupted_attach(rank, folder):
+    """Ctrl-C ends the wait for a rank that never attaches."""
+    if rank == 0:
+        await_file(folder / "never")
+    signal.signal(signal.SIGALRM, lambda *_: sys.exit())
+    signal.setitimer(signal.ITIMER_REAL, LINGER_S)
+    gradwire.torch.hook("lossless")
+
+
+def exit_handlers(rank, folder):
+    """A handler of the script can still train. One that is older than our import gets an error."""
+    kept.append(step := ddp())
+    step()
+    atexit.register(lambda: step() or dist.barrier() or print("trained"))
+
+    def too_late():
+        try:
+            step()
+        except RuntimeError as error:
+            print(str(error).splitlines()[0])
+
+    sys.modules["__main__"].last_handlers.append(too_late)
+
+
+def woken_in_shutdown(rank, folder):
+    """A request to a stalled store cannot be cancelled, and is answered at the worst moment."""
+    from gradwire.torch._comm.rendezvous import within
+
+    set_waits(JOIN_S=0.1, _INTERRUPTED_S=0.1)
+    store, has_begun = dist.HashStore(), threading.Event()
+    with contextlib.suppress(TimeoutError):
+        within(0.0, lambda: has_begun.set() or store.wait(["answer"]))
+    has_begun.wait()
+    time.sleep(LINGER_S)
+
+    class Answer:
+        def __del__(self, answer=store.set, sleep=time.sleep, seconds=LINGER_S):
+            answer("answer", "")
+            sleep(seconds)
+
+    sys.modules["freed_in_shutdown"] = module = types.ModuleType("freed_in_shutdown")
+    module.answer = Answer()
+    sys.modules["__main__"].last_handlers.clear()

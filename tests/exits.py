@@ -1,0 +1,132 @@
+"""Run the jobs of `exit_jobs.py` in forked processes, which share one import of PyTorch.
+
+    python tests/exits.py 1000    counts the aborts and tracebacks in that many exits
+    python tests/exits.py         serves the tests: one JSON line in and one out for each job
+
+Unlike a child of multiprocessing, each rank goes through the interpreter's whole shutdown.
+"""
+
+import atexit
+import collections
+import gc
+import json
+import os
+import signal
+import socket
+import sys
+import tempfile
+import threading
+import time
+from datetime import timedelta
+from pathlib import Path
+
+LIMIT_S = 100.0  # This is far above what an exit takes, and below the group's time-out.
+SPECS = ("lossless", "dgc(defaults=tuned)", "none")
+AT_ONCE = 6  # These processes keep two cores busy.
+last_handlers = []
+atexit.register(lambda: [handler() for handler in last_handlers])  # The first one runs last.
+
+import exit_jobs  # noqa: E402
+import torch  # noqa: E402
+import torch._dynamo  # noqa: E402
+import torch.distributed as dist  # noqa: E402
+import torch.distributed.fsdp  # noqa: E402
+from gradwire.torch._comm.link import Link  # noqa: E402
+from gradwire.torch._session import joining  # noqa: E402
+
+if torch.__version__ >= "2.13":
+    import torch.distributed.pipelining
+
+
+def report_threads():
+    if names := [each.name for each in threading.enumerate() if each.name.startswith("gradwire")]:
+        print("still running:", *names, flush=True)
+
+
+def run_rank(job, arguments, rank, world, listener, folder):
+    output = os.open(folder / f"{rank}.txt", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    os.dup2(output, 1)
+    os.dup2(output, 2)
+    last_handlers.append(report_threads)
+    timeout, port = timedelta(seconds=3 * LIMIT_S), listener.getsockname()[1]
+    descriptor = None if rank else listener.detach()
+    listener.close()
+    store = dist.TCPStore("127.0.0.1", port, world, rank == 0, timeout, master_listen_fd=descriptor)
+    store = dist.PrefixStore("default_pg", store)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=world, timeout=timeout)
+    del store
+    getattr(exit_jobs, job)(rank, folder, *arguments)
+
+
+def status_of(process, seconds):
+    deadline = time.monotonic() + seconds
+    while (ended := os.waitpid(process, os.WNOHANG))[0] == 0:
+        if time.monotonic() > deadline:
+            os.kill(process, signal.SIGKILL)
+            os.waitpid(process, 0)
+            return "hung"
+        time.sleep(0.01)
+    return os.waitstatus_to_exitcode(ended[1])
+
+
+def start(job, arguments, world):
+    folder, processes = Path(tempfile.mkdtemp()), []
+    listener = socket.create_server(("127.0.0.1", 0))
+    for rank in range(world):
+        if (process := os.fork()) == 0:
+            run_rank(job, arguments, rank, world, listener, folder)
+            sys.exit()
+        processes.append(process)
+    listener.close()
+    return folder, processes
+
+
+def finish(folder, processes, awaited):
+    """Return the status and output of the awaited ranks. The others are killed after those."""
+    statuses = [status_of(processes[rank], LIMIT_S) for rank in awaited]
+    for rank in set(range(len(processes))) - set(awaited):
+        status_of(processes[rank], 0.0)
+    outputs = [(folder / f"{rank}.txt").read_text() for rank in awaited]
+    for path in folder.iterdir():
+        path.unlink()
+    folder.rmdir()
+    return list(zip(statuses, outputs, strict=True))
+
+
+def count(exits, specs):
+    print(Path(exit_jobs.gradwire.__file__).parent, flush=True)
+    found = {spec: collections.Counter() for spec in specs}
+    waiting = collections.deque(specs[number % len(specs)] for number in range(exits))
+    running = collections.deque()
+    while waiting or running:
+        while waiting and len(running) < AT_ONCE:
+            running.append((spec := waiting.popleft(), start("one_pass", [spec], 1)))
+        spec, job = running.popleft()
+        ((status, output),) = finish(*job, [0])
+        faults = {
+            "aborts": status != 0,
+            "tracebacks": "Traceback" in output,
+            "threads left": "still running" in output,
+        }
+        found[spec].update({"exits": 1} | {name: int(has) for name, has in faults.items()})
+        if status != 0 or faults["tracebacks"]:
+            print(f"{spec}: status {status}: {output.strip().splitlines()[-1:]}", flush=True)
+        if (done := exits - len(waiting) - len(running)) % 100 == 0:
+            print(done, "exits", flush=True)
+    for spec, counts in found.items():
+        print(spec or "without gradwire", dict(counts))
+    return any(counts.total() > counts["exits"] for counts in found.values())
+
+
+if __name__ == "__main__":
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", TORCH_CPP_LOG_LEVEL="ERROR")
+    torch.set_num_threads(1)
+    joining.measure_link = lambda *_: Link()
+    gc.freeze()  # A collection in a child would copy the whole inherited heap.
+    if len(sys.argv) > 1:
+        sys.exit(count(int(sys.argv[1]), sys.argv[2:] or SPECS))
+    # In the tests, a slow machine must not make these expire.
+    exit_jobs.set_waits(_PATIENCE_S=LIMIT_S, JOIN_S=LIMIT_S, _INTERRUPTED_S=LIMIT_S)
+    for line in sys.stdin:
+        *job, awaited = json.loads(line)
+        print(json.dumps(finish(*start(*job), awaited)), flush=True)
