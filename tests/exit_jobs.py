@@ -11,11 +11,14 @@ import signal
 import sys
 import threading
 import time
+import traceback
 import types
 
 import gradwire.torch
 import torch
 import torch.distributed as dist
+from gradwire.torch._layout import Layout
+from gradwire.torch._session.routes.plain import PlainRoute
 from gradwire.torch._session.supervisor import Supervisor
 from torch.nn.parallel import DistributedDataParallel
 
@@ -41,11 +44,10 @@ def stepper(model, optimizer):
     return step
 
 
-def ddp(spec="lossless", **options):
+def ddp(spec="lossless"):
     model = DistributedDataParallel(layer())
     optimizer = sgd(model)
-    if spec:
-        gradwire.torch.attach(model, spec, **options)
+    gradwire.torch.attach(model, spec)
     return stepper(model, optimizer)
 
 
@@ -100,9 +102,30 @@ def await_file(path):
 
 
 def linger():
-    while threading.main_thread().is_alive():
+    """Stay at work until the exit waits for it, which may be never."""
+    main = threading.main_thread().ident
+    while not any(
+        frame.f_code.co_name == "_join_all"
+        for frame, _ in traceback.walk_stack(sys._current_frames()[main])
+    ):
         time.sleep(0.01)
     time.sleep(LINGER_S)
+
+
+def exit_when(condition):
+    """End the script by a signal, as a launcher or a user does."""
+
+    def send():
+        while not condition():
+            time.sleep(0.01)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    threading.Thread(target=send).start()
+
+
+def instances(kind):
+    return [each for each in gc.get_objects() if type(each) is kind]
 
 
 def set_waits(**seconds):
@@ -117,7 +140,10 @@ def set_waits(**seconds):
 
 def one_pass(rank, folder, spec):
     """The model goes out of scope right before the end, and nothing is arranged beyond that."""
-    ddp(spec)()
+    model = DistributedDataParallel(layer())
+    if spec != "plain":
+        gradwire.torch.attach(model, spec)
+    model(torch.randn(8, 64)).sum().backward()
     dist.destroy_process_group()
 
 
@@ -126,7 +152,7 @@ def dropped_by_own_thread(rank, folder, front_end, raises):
     holder = [FRONT_ENDS[front_end]()]
     holder[0]()
     dist.barrier()
-    supervisors = [each for each in gc.get_objects() if type(each) is Supervisor]
+    supervisors = instances(Supervisor)
     engine, dropped = supervisors[0].engine, threading.Event()
 
     def drop():
@@ -138,18 +164,12 @@ def dropped_by_own_thread(rank, folder, front_end, raises):
         linger()
 
     if front_end == "diloco":  # Its round needs the communication thread.
-        wait_for_round()
+        instances(gradwire.torch.DiLoCo)[0].state_dict()
     engine.submit(drop)
     del engine
     dropped.wait()
     if raises:
         raise ValueError("the script's own error")
-
-
-def wait_for_round():
-    for each in gc.get_objects():
-        if type(each) is gradwire.torch.DiLoCo:
-            each.state_dict()
 
 
 def slow_callback(rank, folder, spec):
@@ -165,8 +185,6 @@ def slow_callback(rank, folder, spec):
             (folder / "registered").touch()
         work.wait()
         return
-    from gradwire.torch._session.routes.plain import PlainRoute
-
     arrived, start = PlainRoute._arrived, PlainRoute.start
     kept.append(step := ddp(spec))
     step()
@@ -177,6 +195,23 @@ def slow_callback(rank, folder, spec):
     else:
         await_file(folder / "registered")
     step()
+
+
+def group_dropped_by_callback(rank, folder):
+    """A thread of the user's group holds the last reference to the session, and so to the group."""
+    group = dist.new_group(backend="gloo")
+    state, _ = gradwire.torch.hook("none", group=group)
+    session, layout = state._session, Layout(0, "float32", ())
+    session.wait(session.start(layout, torch.ones(4)))
+    if rank == 0:
+        arrived = PlainRoute._arrived
+        PlainRoute._arrived = lambda *given: arrived(*given) or linger()
+    else:
+        await_file(folder / "registered")
+    transfer = session.start(layout, torch.ones(4))
+    (folder / "registered").touch()
+    session.wait(transfer)
+    dist.destroy_process_group(group)
 
 
 def lost_peer(rank, folder, front_end, fate):
@@ -199,9 +234,9 @@ def lost_peer(rank, folder, front_end, fate):
         os.kill(os.getpid(), getattr(signal, fate))
     (folder / "ready").touch()
     await_file(folder / "lost")
-    if front_end == "gossip":  # Its step blocks, until the launcher or the user ends the rank.
-        signal.signal(signal.SIGALRM, lambda *_: sys.exit())
-        signal.setitimer(signal.ITIMER_REAL, LINGER_S)
+    if front_end == "gossip":  # Its step blocks.
+        (supervisor,) = instances(Supervisor)
+        exit_when(lambda: supervisor.has_open_work)
     step()
 
 
@@ -233,11 +268,10 @@ def forked_child(rank, folder, front_end):
 
 
 def interrupted_attach(rank, folder):
-    """Ctrl-C ends the wait for a rank that never attaches."""
+    """A signal ends the wait for a rank that never attaches."""
     if rank == 0:
         await_file(folder / "never")
-    signal.signal(signal.SIGALRM, lambda *_: sys.exit())
-    signal.setitimer(signal.ITIMER_REAL, LINGER_S)
+    exit_when(lambda: "gradwire-call" in [each.name for each in threading.enumerate()])
     gradwire.torch.hook("lossless")
 
 

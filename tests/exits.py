@@ -8,6 +8,7 @@ Unlike a child of multiprocessing, each rank goes through the interpreter's whol
 
 import atexit
 import collections
+import ctypes
 import gc
 import json
 import os
@@ -17,10 +18,11 @@ import sys
 import tempfile
 import threading
 import time
+import weakref
 from datetime import timedelta
 from pathlib import Path
 
-LIMIT_S = 100.0  # This is far above what an exit takes, and below the group's time-out.
+LIMIT_S = 250.0  # This is far above what an exit takes, and below the group's time-out.
 SPECS = ("lossless", "dgc(defaults=tuned)", "none")
 AT_ONCE = 6  # These processes keep two cores busy.
 last_handlers = []
@@ -30,12 +32,8 @@ import exit_jobs  # noqa: E402
 import torch  # noqa: E402
 import torch._dynamo  # noqa: E402
 import torch.distributed as dist  # noqa: E402
-import torch.distributed.fsdp  # noqa: E402
 from gradwire.torch._comm.link import Link  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
-
-if torch.__version__ >= "2.13":
-    import torch.distributed.pipelining
 
 
 def report_threads():
@@ -51,7 +49,9 @@ def run_rank(job, arguments, rank, world, listener, folder):
     timeout, port = timedelta(seconds=3 * LIMIT_S), listener.getsockname()[1]
     descriptor = None if rank else listener.detach()
     listener.close()
-    store = dist.TCPStore("127.0.0.1", port, world, rank == 0, timeout, master_listen_fd=descriptor)
+    place = "127.0.0.1", port, world, rank == 0, timeout
+    # Closing a server would give the threads of a single rank time to end by themselves.
+    store = dist.TCPStore(*place, master_listen_fd=descriptor) if world > 1 else dist.HashStore()
     store = dist.PrefixStore("default_pg", store)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=world, timeout=timeout)
     del store
@@ -93,7 +93,20 @@ def finish(folder, processes, awaited):
     return list(zip(statuses, outputs, strict=True))
 
 
+def hasten_exits():
+    """Skip PyTorch's own clean-up before and after the shutdown, which would double the cost.
+
+    Threads then have less time to end by themselves.
+    """
+    for finalizer, info in weakref.finalize._registry.items():
+        if getattr(info.func, "__module__", "") == "torch.library":
+            finalizer.atexit = False
+    library = ctypes.CDLL(None)
+    library.on_exit(library._exit, None)
+
+
 def count(exits, specs):
+    hasten_exits()
     print(Path(exit_jobs.gradwire.__file__).parent, flush=True)
     found = {spec: collections.Counter() for spec in specs}
     waiting = collections.deque(specs[number % len(specs)] for number in range(exits))
@@ -111,10 +124,10 @@ def count(exits, specs):
         found[spec].update({"exits": 1} | {name: int(has) for name, has in faults.items()})
         if status != 0 or faults["tracebacks"]:
             print(f"{spec}: status {status}: {output.strip().splitlines()[-1:]}", flush=True)
-        if (done := exits - len(waiting) - len(running)) % 100 == 0:
-            print(done, "exits", flush=True)
+        if (done := exits - len(waiting) - len(running)) % 50 == 0:
+            print(done, "exits:", dict(sum(found.values(), collections.Counter())), flush=True)
     for spec, counts in found.items():
-        print(spec or "without gradwire", dict(counts))
+        print(spec, dict(counts))
     return any(counts.total() > counts["exits"] for counts in found.values())
 
 
@@ -125,8 +138,12 @@ if __name__ == "__main__":
     gc.freeze()  # A collection in a child would copy the whole inherited heap.
     if len(sys.argv) > 1:
         sys.exit(count(int(sys.argv[1]), sys.argv[2:] or SPECS))
+    import torch.distributed.fsdp
+    import torch.distributed.pipelining
+
     # In the tests, a slow machine must not make these expire.
     exit_jobs.set_waits(_PATIENCE_S=LIMIT_S, JOIN_S=LIMIT_S, _INTERRUPTED_S=LIMIT_S)
+    gc.freeze()
     for line in sys.stdin:
         *job, awaited = json.loads(line)
         print(json.dumps(finish(*start(*job), awaited)), flush=True)

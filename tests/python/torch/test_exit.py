@@ -62,6 +62,11 @@ def test_the_exit_waits_for_a_callback(run, spec):
 
 
 @pytest.mark.slow
+def test_a_callback_does_not_destroy_the_group_on_its_own_thread(run):
+    assert run("group_dropped_by_callback") == [CLEAN] * 2
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("front_end", "fate"),
     [

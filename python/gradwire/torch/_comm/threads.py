@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import logging
 import os
 import queue
@@ -34,7 +35,7 @@ from gradwire import _core
 JOIN_S = 2.0  #: for a thread that has been told to end
 _INTERRUPTED_S = 3.0  # for one whose connections have been closed as well
 _PATIENCE_S = 10.0  # for unfinished tasks, while no exchange makes progress
-_POLL_S = 0.05
+_POLL_S = 0.005
 _Result = TypeVar("_Result")
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 _logger = logging.getLogger("gradwire.torch")
@@ -68,6 +69,8 @@ interrupters: Methods[Callable[[], None]] = Methods()
 _threads: set[Thread] = set()
 _tasks: set[Future[Any]] = set()
 _callbacks: set[int] = set()
+#: By thread, the groups that have lost their owner to the ``Callback`` that it is deleting.
+_orphans: dict[int, list[object]] = {}
 _closing: set[threading.Event] = set()
 _is_exiting = False
 
@@ -84,15 +87,20 @@ class Thread:
         self, name: str, run: Callable[[], object], stop: Callable[[], object] | None = None
     ) -> None:
         """stop: makes ``run`` return soon. It must not block, and may be called repeatedly."""
-        self._stop, self._process = stop, os.getpid()
+        self._stop, self._process, self._has_run = stop, os.getpid(), False
         self._thread = threading.Thread(target=self._run, args=(run,), name=name, daemon=True)
-        self._thread.start()
         _threads.difference_update([each for each in _threads.copy() if not each.is_running])
-        _threads.add(self)
+        _threads.add(self)  # This comes first, because Ctrl-C may interrupt the start.
+        try:
+            self._thread.start()
+        except RuntimeError:
+            _threads.discard(self)
+            raise
 
     @property
     def is_running(self) -> bool:
-        return self._thread.is_alive()
+        # After Ctrl-C in a join, Python takes a thread for ended although it still runs.
+        return not self._has_run or self._thread.is_alive()
 
     def stop(self) -> None:
         # A forked child lacks the thread, and may have inherited its locks while they were taken.
@@ -100,8 +108,8 @@ class Thread:
             stop()
 
     def join(self, seconds: float = JOIN_S) -> None:
-        if threading.current_thread() is not self._thread and os.getpid() == self._process:
-            self._thread.join(max(seconds, 0.0))
+        if threading.current_thread() is not self._thread and self._thread.is_alive():
+            self._thread.join(seconds)
 
     def close(self) -> None:
         """Stop the thread, and wait briefly unless it is the caller."""
@@ -118,6 +126,7 @@ class Thread:
             run()
         finally:
             self._stop = None  # The registry must not keep the thread's owner alive.
+            self._has_run = True
 
 
 class Worker:
@@ -186,7 +195,6 @@ def within(seconds: float, function: Callable[[], _Result]) -> _Result:
     """Make a call that may block for ever on a thread of its own. Raises TimeoutError."""
     future: Future[_Result] = Future()
     thread = Thread("gradwire-call", partial(_fulfill, future, function))
-    # After Ctrl-C in a join, Python takes the thread for ended although it still runs.
     if not wait([future], seconds).done:
         raise TimeoutError(f"no answer within {seconds:g} s")
     thread.join()
@@ -200,15 +208,31 @@ class Callback:
     """A function for a thread of PyTorch. The exit waits until that thread has let go of it."""
 
     def __init__(self, function: Callable[..., None]) -> None:
-        self._function, self._registry = function, _callbacks
-        self._registry.add(id(self))
+        self._function = function
+        _callbacks.add(id(self))
 
     def __call__(self, *arguments: Any) -> None:
         self._function(*arguments)
 
-    def __del__(self) -> None:
-        del self._function  # This may drop the last reference to a session.
-        self._registry.discard(id(self))
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():  # The module's variables may be gone.
+            return
+        orphans = _orphans[threading.get_ident()] = []
+        try:
+            del self._function  # This may drop the last reference to a session.
+            if orphans:
+                Thread("gradwire-release", orphans.clear)
+        finally:
+            _orphans.pop(threading.get_ident(), None)
+            _callbacks.discard(id(self))
+
+
+def protect_group(owner: object, group: object) -> None:
+    """Keep a ``Callback`` from destroying the process group on one of the group's own threads.
+
+    That thread would try to join itself and abort. owner: what the callbacks hold the group by.
+    """
+    weakref.finalize(owner, lambda: _orphans.get(threading.get_ident(), []).append(group))
 
 
 def finalize(owner: object, close: Callable[[], None]) -> None:
@@ -265,10 +289,7 @@ def _join_all(seconds: float) -> bool:
             deadline = time.monotonic() + seconds
         if time.monotonic() > deadline:
             return False
-        if running:
-            running[0].join(_POLL_S)
-        else:
-            time.sleep(_POLL_S)
+        time.sleep(_POLL_S)
     return True
 
 
@@ -288,6 +309,9 @@ def _end_threads() -> None:
 
 
 def _forget_parent() -> None:
+    """In a forked child, a Gloo group's destructor would join threads that do not exist."""
+    for method in interrupters.alive():
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(method))
     for registry in (idle_times, stoppers, interrupters, _threads, _tasks, _callbacks, _closing):
         registry.clear()
 

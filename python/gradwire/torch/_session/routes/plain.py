@@ -16,7 +16,7 @@ from gradwire.errors import TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.peers import CollectiveError, collective_errors
 from gradwire.torch._comm.rendezvous import first_line
-from gradwire.torch._comm.threads import Callback
+from gradwire.torch._comm.threads import Callback, protect_group
 from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, Layout
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
@@ -40,6 +40,7 @@ class PlainRoute:
         self._streams: dict[torch.device, torch.Stream] = {}
         self._in_flight = 0
         self._when_idle: Job | None = None
+        protect_group(self, context.group.parent)
 
     @property
     def is_busy(self) -> bool:
