@@ -5,6 +5,7 @@ Each takes its rank, a folder that all ranks share, and arguments. The group is 
 
 import atexit
 import contextlib
+import ctypes
 import gc
 import os
 import signal
@@ -260,6 +261,8 @@ def forked_child(rank, folder, front_end):
     kept.append(step := FRONT_ENDS[front_end]())
     step()
     if (child := os.fork()) == 0:
+        if front_end == "backend":  # With a second group, PyTorch's own crashes in its destructor.
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(dist.group.WORLD))
         return
     print("child:", os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
     step()

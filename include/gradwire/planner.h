@@ -39,7 +39,7 @@ struct PlannerOptions {
   std::array<std::string, 3> names{"none", "lossless(level=0)", "lossless(level=2)"};
   unsigned world = 2;
   std::uint64_t every = 2000;  ///< steps between measurements; 0: measure once
-  std::size_t guess = 0;       ///< the candidate for the three steps before the first one
+  std::size_t guess = 0;       ///< if not 0, a candidate for the three steps before the first one
   double message_s = 1e-4;     ///< the transport's cost per message
   double piece_bytes = 1U << 20U;  ///< the largest partition; 0: do not plan partitions
   bool plans_tensors = true;       ///< false: all tensors get the main candidate, in one partition
