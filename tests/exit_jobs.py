@@ -102,7 +102,7 @@ def await_file(path):
         time.sleep(0.01)
 
 
-def linger():
+def linger(seconds=LINGER_S):
     """Stay at work until the exit waits for it, which may be never."""
     main = threading.main_thread().ident
     while not any(
@@ -110,7 +110,7 @@ def linger():
         for frame, _ in traceback.walk_stack(sys._current_frames()[main])
     ):
         time.sleep(0.01)
-    time.sleep(LINGER_S)
+    time.sleep(seconds)
 
 
 def exit_when(condition):
@@ -276,6 +276,20 @@ def interrupted_attach(rank, folder):
         await_file(folder / "never")
     exit_when(lambda: "gradwire-call" in [each.name for each in threading.enumerate()])
     gradwire.torch.hook("lossless")
+
+
+def long_last_task(rank, folder):
+    """A thread computes for several times as long as the exit would wait for one that is stuck."""
+    set_waits(JOIN_S=0.0, _INTERRUPTED_S=0.5)
+    kept.append(ddp())
+
+    def compute():
+        linger(0.0)
+        end = time.monotonic() + 1.5
+        while time.monotonic() < end:
+            pass
+
+    instances(Supervisor)[0].engine.submit(compute)
 
 
 def exit_handlers(rank, folder):

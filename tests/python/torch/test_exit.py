@@ -109,3 +109,9 @@ def test_exit_handlers_can_train_or_get_an_error(run):
 @pytest.mark.slow
 def test_a_thread_that_wakes_during_the_shutdown_does_not_abort(run):
     assert run("woken_in_shutdown", world=1, awaited=[0]) == [CLEAN]
+
+
+@pytest.mark.slow
+@pytest.mark.realtime
+def test_the_exit_waits_longer_for_a_thread_that_still_computes(run):
+    assert run("long_last_task", world=1, awaited=[0]) == [CLEAN]

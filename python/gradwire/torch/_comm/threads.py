@@ -34,8 +34,9 @@ from gradwire import _core
 
 JOIN_S = 2.0  #: for a thread that has been told to end
 _INTERRUPTED_S = 3.0  # for one whose connections have been closed as well
+_WORKING_S = 60.0  # for one that is not waiting at all, but still at work
 _PATIENCE_S = 10.0  # for unfinished tasks, while no exchange makes progress
-_POLL_S = 0.005
+_POLL_S = 0.02
 _Result = TypeVar("_Result")
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 _logger = logging.getLogger("gradwire.torch")
@@ -88,6 +89,7 @@ class Thread:
     ) -> None:
         """stop: makes ``run`` return soon. It must not block, and may be called repeatedly."""
         self._stop, self._process, self._has_run = stop, os.getpid(), False
+        self._clock: int | None = None
         self._thread = threading.Thread(target=self._run, args=(run,), name=name, daemon=True)
         _threads.difference_update([each for each in _threads.copy() if not each.is_running])
         _threads.add(self)  # This comes first, because Ctrl-C may interrupt the start.
@@ -101,6 +103,13 @@ class Thread:
     def is_running(self) -> bool:
         # After Ctrl-C in a join, Python takes a thread for ended although it still runs.
         return not self._has_run or self._thread.is_alive()
+
+    def cpu_s(self) -> float:
+        """Return the CPU time of a running thread, or 0 if that is unknown."""
+        with contextlib.suppress(OSError):
+            if self._clock is not None:
+                return time.clock_gettime(self._clock)
+        return 0.0
 
     def stop(self) -> None:
         # A forked child lacks the thread, and may have inherited its locks while they were taken.
@@ -122,6 +131,8 @@ class Thread:
             _core.park_on_terminate(self._thread.ident)
 
     def _run(self, run: Callable[[], object]) -> None:
+        with contextlib.suppress(AttributeError, OSError):  # Not every system has this clock.
+            self._clock = time.pthread_getcpuclockid(threading.get_ident())
         try:
             run()
         finally:
@@ -293,6 +304,17 @@ def _join_all(seconds: float) -> bool:
     return True
 
 
+def _await_working_threads() -> None:
+    """A busy machine can delay a thread for long, but only one that is stuck uses no CPU."""
+    deadline = time.monotonic() + _WORKING_S
+    while time.monotonic() < deadline:
+        before = {thread: thread.cpu_s() for thread in _threads.copy()}
+        if _join_all(_INTERRUPTED_S):
+            return
+        if all(thread.cpu_s() == before.get(thread) for thread in _threads.copy()):
+            return
+
+
 def _end_threads() -> None:
     global _is_exiting
     try:
@@ -301,7 +323,7 @@ def _end_threads() -> None:
         _call_all(stoppers)
         if not _join_all(JOIN_S):
             _call_all(interrupters)
-            _join_all(_INTERRUPTED_S)
+            _await_working_threads()
     finally:
         _callbacks.clear()
         for thread in _threads.copy():
