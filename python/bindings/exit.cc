@@ -47,7 +47,7 @@ void park_on_terminate(std::uintptr_t ident) {
   // A wheel has a private copy of the runtime, whereas PyTorch uses the system's.
   if (void* const shared = ::dlopen("libstdc++.so.6", RTLD_LAZY | RTLD_NOLOAD))
     if (void* const function = ::dlsym(shared, "_ZSt13set_terminatePFvvE"))
-      install_parking<1>(std::bit_cast<SetTerminate>(function));
+      install_parking<1>(reinterpret_cast<SetTerminate>(function));
 }
 
 }  // namespace

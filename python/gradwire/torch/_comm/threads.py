@@ -87,7 +87,7 @@ class Thread:
     def __init__(
         self, name: str, run: Callable[[], object], stop: Callable[[], object] | None = None
     ) -> None:
-        """stop: makes ``run`` return soon. It must not block, and may be called repeatedly."""
+        """stop: makes ``run`` return soon. It must not block."""
         self._stop, self._process, self._has_run = stop, os.getpid(), False
         self._clock: int | None = None
         self._thread = threading.Thread(target=self._run, args=(run,), name=name, daemon=True)
@@ -112,8 +112,10 @@ class Thread:
         return 0.0
 
     def stop(self) -> None:
+        """Only the first call counts, since each one may give the thread more to do."""
+        stop, self._stop = self._stop, None
         # A forked child lacks the thread, and may have inherited its locks while they were taken.
-        if (stop := self._stop) is not None and os.getpid() == self._process:
+        if stop is not None and os.getpid() == self._process:
             stop()
 
     def join(self, seconds: float = JOIN_S) -> None:
