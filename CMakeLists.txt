@@ -90,7 +90,9 @@ endfunction()
 set(gradwire_codec_folders "/src/(base|stages|frame|lossless|delta)/")
 set(gradwire_codec_sources ${gradwire_sources})
 list(FILTER gradwire_codec_sources INCLUDE REGEX "${gradwire_codec_folders}")
-list(FILTER gradwire_sources EXCLUDE REGEX "${gradwire_codec_folders}")
+# The plugin gets neither pipeline `repeats`, nor the plan cache that calls it, nor zstd's loader.
+list(FILTER gradwire_codec_sources EXCLUDE REGEX "/src/(base/zstd/|lossless/(repeats/|plan_cache))")
+list(REMOVE_ITEM gradwire_sources ${gradwire_codec_sources})
 add_library(gradwire_codec OBJECT ${gradwire_codec_sources})
 gradwire_library_part(gradwire_codec)
 

@@ -1,7 +1,7 @@
 # The plugin <build>/libnccl-net-gradwire.so, which needs neither CUDA nor NCCL.
 
 file(GLOB_RECURSE gradwire_network_sources CONFIGURE_DEPENDS src/nccl/*.cc)
-list(FILTER gradwire_network_sources EXCLUDE REGEX "/entry_points\\.cc$")
+list(FILTER gradwire_network_sources EXCLUDE REGEX "/(entry_points|without_repeats)\\.cc$")
 add_library(gradwire_nccl_parts OBJECT ${gradwire_network_sources})
 gradwire_library_part(gradwire_nccl_parts)
 # nlohmann-json is slow to optimize, and only writes one record per second.
@@ -14,7 +14,8 @@ add_library(gradwire_network STATIC $<TARGET_OBJECTS:gradwire_nccl_parts>)
 target_compile_definitions(gradwire_network INTERFACE GRADWIRE_VERSION="${PROJECT_VERSION}")
 target_link_libraries(gradwire_network PUBLIC gradwire_tcp gradwire_internal ${CMAKE_DL_LIBS})
 
-add_library(gradwire_nccl_plugin MODULE ${CMAKE_CURRENT_SOURCE_DIR}/src/nccl/entry_points.cc)
+add_library(gradwire_nccl_plugin MODULE ${CMAKE_CURRENT_SOURCE_DIR}/src/nccl/entry_points.cc
+                                        ${CMAKE_CURRENT_SOURCE_DIR}/src/nccl/without_repeats.cc)
 gradwire_library_part(gradwire_nccl_plugin)
 set(gradwire_exports ${CMAKE_CURRENT_SOURCE_DIR}/src/nccl/exports.map)
 set_target_properties(gradwire_nccl_plugin PROPERTIES OUTPUT_NAME nccl-net-gradwire

@@ -30,12 +30,19 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   }
   const auto dtype = static_cast<DType>(input.between(1, 15));
   const int level = input.flag() ? 3 : 2;
-  const std::vector<std::uint64_t> shape{input.between(1, 32), input.between(1, 256)};
+  const std::vector<std::uint64_t> shape{input.between(1, 256), input.between(1, 256)};
   const Bytes edits = input.bytes(12);
   const Bytes pattern = input.rest();
   Bytes original(shape[0] * shape[1] * element_size(dtype));
-  for (std::size_t i = 0; i < original.size() && !pattern.empty(); ++i)
-    original[i] = pattern[i % pattern.size()];
+  for (std::size_t i = 0; i < original.size() && !pattern.empty(); i += pattern.size())
+    std::memcpy(&original[i], pattern.data(), std::min(pattern.size(), original.size() - i));
+  // Noise in a part of the tensor brings the forecast near its thresholds.
+  const std::size_t noise = edits.empty() ? 0 : original.size() * edits.back() / 255;
+  std::uint64_t state = size;
+  for (std::size_t i = 0; i + sizeof state <= noise; i += sizeof state) {
+    state = state * 6364136223846793005U + 1442695040888963407U;
+    store(&original[i], state ^ state >> 32U);
+  }
 
   Bytes frame = compress({.dtype = dtype, .shape = shape, .data = original}, {.level = level});
   frame.shrink_to_fit();

@@ -150,18 +150,16 @@ void ArchiveWriter::add(std::string_view name, const TensorView& tensor) {
 }
 
 void ArchiveWriter::add(std::span<const NamedTensor> tensors) {
-  if (lossless::is_fast(state_->options)) {  // growing the archive would cost more than coding it
-    Bytes& out = state_->tensors;
-    std::size_t room = out.size();
-    for (const NamedTensor& named : tensors)
-      room += lossless::encoded_bound(DType::u8, named.tensor.data.size()) + named.name.size();
-    reserve_output(out, room);
-    if (out.empty() &&
-        state_->drained ==
-            0) {  // guess the prelude and the section head, so that finish moves nothing
-      state_->front = 9 + 2 * varint_size(room / 2);
-      out.resize(state_->front);
-    }
+  // Growing the archive step by step would copy it into new pages, which costs as much as coding.
+  Bytes& out = state_->tensors;
+  std::size_t room = out.size();
+  for (const NamedTensor& named : tensors)
+    room += lossless::encoded_bound(DType::u8, named.tensor.data.size()) + named.name.size();
+  reserve_output(out, room);
+  if (out.empty() && state_->drained == 0) {
+    // This guesses the prelude and the section head, so that finish moves nothing.
+    state_->front = 9 + 2 * varint_size(room / 2);
+    out.resize(state_->front);
   }
   state_->names.reserve(tensors.size());
   for (const NamedTensor& named : tensors) {  // first, while the table of names is in the cache
@@ -265,6 +263,7 @@ std::uint64_t ArchiveWriter::size() const {
 std::vector<std::uint8_t> ArchiveWriter::finish() {
   std::vector<std::uint8_t> frame;
   finish_into(frame);
+  api::trim_frame(frame);
   return frame;
 }
 

@@ -85,6 +85,7 @@ void Compressor::finish(std::vector<std::uint8_t>& frame) {
 std::vector<std::uint8_t> compress(const TensorView& tensor, const CompressOptions& options) {
   std::vector<std::uint8_t> frame;
   Compressor(options).compress(tensor, frame);
+  api::trim_frame(frame);
   return frame;
 }
 

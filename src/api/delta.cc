@@ -48,6 +48,7 @@ std::vector<std::uint8_t> compress_delta(const TensorView& tensor,
   std::vector<std::uint8_t> frame;
   const DeltaReport found = DeltaCompressor(options).compress(tensor, reference, frame, error);
   if (report != nullptr) *report = found;
+  api::trim_frame(frame);
   return frame;
 }
 

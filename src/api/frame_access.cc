@@ -88,6 +88,13 @@ void check_options(const DecompressOptions& options) {
   simd::check_environment();
 }
 
+void trim_frame(Bytes& frame) {
+  // Spare room is resident only where a first encoding or a huge page has touched it, which is
+  // about 2 MiB at most. That matters little beside a larger frame, whose copy would.
+  constexpr std::size_t kMaxCopiedBytes = std::size_t{4} << 20U;
+  if (frame.size() <= kMaxCopiedBytes && 2 * frame.size() < frame.capacity()) frame.shrink_to_fit();
+}
+
 std::size_t copy_frame(ByteSpan frame, const TensorView& tensor, std::span<std::uint8_t> out,
                        const char* function) {
   if (frame.size() > out.size()) {

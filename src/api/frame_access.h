@@ -57,6 +57,9 @@ void check_tensor(const TensorView& tensor);
 void check_options(const CompressOptions& options);
 void check_options(const DecompressOptions& options);
 
+/// Encoders reserve the tensor's size. Frees that room if it dwarfs the frame that a caller keeps.
+void trim_frame(Bytes& frame);
+
 /// Copies the frame of a tensor to a caller's memory and returns its size; throws, and writes
 /// nothing, when it has no room. `function` is what the caller has called.
 std::size_t copy_frame(ByteSpan frame, const TensorView& tensor, std::span<std::uint8_t> out,

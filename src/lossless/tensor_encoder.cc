@@ -8,6 +8,7 @@
 #include "base/threads/in_order.h"
 #include "base/threads/parallel.h"
 #include "frame/tensor_body.h"
+#include "lossless/body_sizer.h"
 #include "lossless/chunk_encoder.h"
 #include "lossless/chunk_groups.h"
 #include "lossless/planner.h"
@@ -91,16 +92,40 @@ class BodyWriter {
         out_(out),
         start_(out.size()) {}
 
-  void write(Plan& plan) {
-    const std::uint64_t chunks = plan.header.chunk_count();
-    const std::size_t batch = batch_size(plan.header, options_.threads);
-    const auto encoder = make_chunk_encoder(tensor_, plan);
+  /// Completes the plan's tables. With `may_keep`, every chunk must then be encoded just once.
+  std::unique_ptr<ChunkEncoder> prepare(Plan& plan, bool may_keep) {
+    auto encoder = make_chunk_encoder(tensor_, plan);
     const bool needs_tables = !plan.all_stored && plan.tables.empty();
-    kept_ = needs_tables && encoder->keeps_chunks();
-    memory_.reserve(options_.threads, batch, kept_ ? chunks : 0);
+    kept_ = may_keep && needs_tables && encoder->keeps_chunks();
+    memory_.reserve(options_.threads, batch_size(plan.header, options_.threads),
+                    kept_ ? plan.header.chunk_count() : 0);
     if (needs_tables && options_.tables == Tables::hybrid) group_chunks(tensor_, plan);
     if (needs_tables) count_and_choose(options_, plan, memory_, kept_, *encoder);
     encoder->make_coders();
+    return encoder;
+  }
+
+  frame::ChunkEntry measure_chunk(const ChunkEncoder& encoder, std::size_t c, std::size_t worker) {
+    memory_.pieces[worker].clear();
+    return encoder.encode(c, memory_.scratch[worker], memory_.pieces[worker]).entry;
+  }
+
+  std::size_t measure(const Plan& plan, const ChunkEncoder& encoder) {
+    index_.resize(plan.header.chunk_count());
+    parallel_for(index_.size(), options_.threads, [&](std::size_t c, std::size_t worker) {
+      index_[c] = measure_chunk(encoder, c, worker);
+    });
+    std::size_t chunk_bytes = 0;
+    for (const frame::ChunkEntry& entry : index_) chunk_bytes += entry.length;
+    const std::size_t trailer = trailer_bytes(plan);
+    return write_front(plan, write_head(plan), chunk_bytes).size() + chunk_bytes +
+           (trailer > 0 ? frame::section_bytes(trailer) : 0);
+  }
+
+  void write(Plan& plan) {
+    const std::uint64_t chunks = plan.header.chunk_count();
+    const std::size_t batch = batch_size(plan.header, options_.threads);
+    const auto encoder = prepare(plan, true);
     const Bytes head = write_head(plan);
     const std::size_t front = front_room(plan, head);
     // Chunks are at most stored: room for all of them now spares copies as the frame grows.
@@ -245,7 +270,32 @@ void EncoderMemory::reserve(int threads, std::size_t batch, std::uint64_t kept_c
   workers = static_cast<std::size_t>(std::max(threads, 1));
   const std::size_t wanted = std::max(workers, static_cast<std::size_t>(kept_chunks));
   if (scratch.size() < wanted) scratch.resize(wanted);
-  if (pieces.size() < batch) pieces.resize(batch);
+  if (pieces.size() < std::max(batch, workers)) pieces.resize(std::max(batch, workers));
+}
+
+struct BodySizer::State {
+  State(const TensorView& tensor, const CompressOptions& options, bool in_archive, Plan& given,
+        EncoderMemory& memory)
+      : plan(given),
+        writer(tensor, options, in_archive, memory, unused),
+        encoder(writer.prepare(plan, false)) {}
+  Plan& plan;
+  Bytes unused;
+  BodyWriter writer;
+  std::unique_ptr<ChunkEncoder> encoder;
+};
+
+BodySizer::BodySizer(const TensorView& tensor, const CompressOptions& options, bool in_archive,
+                     Plan& plan, EncoderMemory& memory)
+    : state_(std::make_unique<State>(tensor, options, in_archive, plan, memory)) {}
+BodySizer::~BodySizer() = default;
+
+std::size_t BodySizer::chunk_bytes(std::size_t c) {
+  return state_->writer.measure_chunk(*state_->encoder, c, 0).length;
+}
+
+std::size_t BodySizer::total_bytes() {
+  return state_->writer.measure(state_->plan, *state_->encoder);
 }
 
 void encode_tensor(const TensorView& tensor, const CompressOptions& options, bool in_archive,
@@ -267,9 +317,16 @@ void encode_planned(const TensorView& tensor, const CompressOptions& options, bo
                     Plans& plans, EncoderMemory& memory, Bytes& out) {
   const std::size_t start = out.size();
   BodyWriter(tensor, options, in_archive, memory, out).write(plans.best);
-  // Two bodies stand behind each other for a moment; the shorter one stays.
   const auto contest = [&](Plan plan) {
     const std::size_t end = out.size();
+    if (tensor.data.size() > kMaxBytesToEncodeTwice) {
+      if (BodySizer(tensor, options, in_archive, plan, memory).total_bytes() >= end - start) return;
+      out.resize(start);
+      BodyWriter(tensor, options, in_archive, memory, out).write(plan);
+      plans.best = std::move(plan);
+      return;
+    }
+    // Two bodies stand behind each other for a moment; the shorter one stays.
     BodyWriter(tensor, options, in_archive, memory, out).write(plan);
     if (out.size() - end < end - start) {
       out.erase(out.begin() + static_cast<std::ptrdiff_t>(start),

@@ -7,12 +7,14 @@ import socket
 import subprocess
 import sys
 import uuid
+from pathlib import Path
 
 import gradwire
 import ml_dtypes
 import numpy as np
 import pytest
 from cli_testing import ROOT
+from generators.malformed import repeats
 from plugin_testing import (
     INVALID_ARGUMENT,
     INVALID_USAGE,
@@ -67,6 +69,13 @@ def test_the_library_exports_only_its_tables_and_needs_neither_cuda_nor_nccl():
     needed = re.findall(r"NEEDED.*\[(.*)\]", subprocess.getoutput(f"readelf -d '{PATH}'"))
     assert needed
     assert all(re.match(r"ld-|lib(c|m|dl|pthread|gcc_s|stdc\+\+)\.so", name) for name in needed)
+
+
+def test_the_library_holds_neither_the_pipeline_repeats_nor_the_loader_of_zstd():
+    symbols = subprocess.check_output(["nm", "--demangle", PATH], text=True)
+    assert "TensorDecoder" in symbols
+    assert not re.findall(r"(?i)zstd|ChunkedTensor|RepeatsWriter|(?:probe|code_with)_repeats", symbols)
+    assert not re.findall(rb"(?i)zstd|nested body", Path(PATH).read_bytes())
 
 
 def test_devices_have_the_properties_of_nccls_socket_transport(plugin):
@@ -160,6 +169,20 @@ def test_a_violation_names_the_peer_and_the_cause(plugin, reference_sender, piec
     with pytest.raises(PluginError, match=rf"peer node7 \(127\.0\.0\.1\): .*{cause}") as caught:
         wait(plugin.test, plugin.receive(receiver, buffer))
     assert caught.value.code == code
+    plugin.call("close_receiver", receiver)
+
+
+def test_a_tensor_of_the_pipeline_repeats_is_an_error(plugin, reference_sender):
+    peer, secret, receiver = reference_sender()
+    body = repeats.body(repeats.run(100, b"\x20\x64"), n=100, step=100).archive_body()
+    payload = history.RECORD.pack(0, 0, history.TENSOR, len(body)) + body
+    message, check = history.History().decode(payload, 100)
+    assert message == b"\7" * 100
+    peer.sendall(transport.write_piece(secret, 0, 100, 0, payload, 12, transport.CODED, check))
+    buffer = np.zeros(100, np.uint8)
+    with pytest.raises(PluginError, match=r"peer node7 .* pipeline 10, which the plugin") as caught:
+        wait(plugin.test, plugin.receive(receiver, buffer))
+    assert (caught.value.code, buffer.any()) == (REMOTE_ERROR, False)
     plugin.call("close_receiver", receiver)
 
 

@@ -25,7 +25,10 @@ def compressed(x, **options):
 
 
 def excess_over_zstd(x, **options):
-    return (len(compressed(x, **options)) - len(zstandard.compress(x.tobytes(), 1))) / x.nbytes
+    """Like the codec's own chunks, zstd gets at most 1 MiB at a time."""
+    parts = np.array_split(x, -(-x.nbytes // 2**20))
+    with_zstd = sum(len(zstandard.compress(part.tobytes(), 1)) for part in parts)
+    return (len(compressed(x, **options)) - with_zstd) / x.nbytes
 
 
 @pytest.fixture(scope="module")
@@ -38,13 +41,16 @@ def mixed():
 @pytest.mark.parametrize("level", [2, 3])
 def test_repeats_take_at_most_two_points_more_than_with_zstd(dtype, level):
     for pattern in PATTERNS:
-        x = repeating(pattern, numpy_dtype(dtype), (200, 480), seed=level)
+        x = repeating(pattern, numpy_dtype(dtype), (544, 480), seed=level)
         assert excess_over_zstd(x, level=level) < 0.02, pattern
 
 
 @pytest.mark.parametrize("period", [4096, 25_088, 100_003])
-def test_chunks_grow_so_that_a_long_row_is_not_stored_many_times(period):
-    assert excess_over_zstd(np.resize(normal(period), 3 << 20)) < 0.005
+def test_a_long_row_is_stored_once_in_each_mebibyte(period):
+    x = np.resize(normal(period), 3 << 18)
+    frame = compressed(x)
+    assert gradwire.info(frame).tables == "zstd in 3 of 3 chunks"
+    assert len(frame) < 3 * 4 * period
 
 
 @pytest.mark.parametrize("pattern", ["int8, dequantized", "runs of 2", "16 values", "equal rows"])
@@ -72,9 +78,9 @@ def test_a_damaged_chunk_leaves_the_others_readable(mixed, tmp_path):
 
 
 def test_checksums_notice_every_flipped_bit():
-    frame = compressed(np.resize(normal(7), 1000))
+    frame = compressed(np.resize(normal(7), 2000))
     assert gradwire.info(frame).pipeline == "repeats"
-    assert decoder.decode(frame)[2] == np.resize(normal(7), 1000).tobytes()
+    assert decoder.decode(frame)[2] == np.resize(normal(7), 2000).tobytes()
     for bit in range(8 * len(frame)):
         damaged = bytearray(frame)
         damaged[bit // 8] ^= 1 << bit % 8
@@ -89,15 +95,21 @@ def test_low_levels_and_a_named_coder_never_use_zstd(mixed, options):
     assert gradwire.info(compressed(mixed, **options)).pipeline != "repeats"
 
 
-@pytest.mark.parametrize(("elements", "pipeline"), [(255, "scaled"), (256, "repeats")])
-def test_tensors_are_sampled_from_one_kibibyte_on(elements, pipeline):
+@pytest.mark.parametrize(("elements", "pipeline"), [(1000, "scaled"), (2000, "repeats")])
+def test_zstd_must_save_four_kibibytes(elements, pipeline):
     assert gradwire.info(compressed(np.resize(normal(7), elements))).pipeline == pipeline
 
 
+def test_the_weights_of_normalization_layers_do_not_need_zstd():
+    for seed in range(8):
+        x = (1.3 + 0.03 * normal(576 << seed % 4, seed=seed)).astype(numpy_dtype("bf16"))
+        assert gradwire.info(compressed(x)).pipeline == "scaled"
+
+
 @pytest.mark.parametrize(
-    ("equal_rows", "pipeline"), [(0, "scaled"), (18, "scaled"), (64, "repeats")]
+    ("equal_rows", "pipeline"), [(0, "scaled"), (30, "scaled"), (80, "repeats")]
 )
-def test_zstd_must_save_more_than_it_loses_on_the_other_rows(equal_rows, pipeline):
+def test_zstd_must_save_clearly_more_than_it_loses_on_the_other_rows(equal_rows, pipeline):
     """Noise takes 0.83 of its size, and 0.93 with zstd, so they tie at 28 rows of 256."""
     x = normal(256, 512)
     x[:equal_rows] = x[0]

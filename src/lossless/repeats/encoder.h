@@ -1,5 +1,5 @@
 // Lets zstd code tensors with repeated values at levels 2 and 3 (docs/spec/format.md 14).
-// The NCCL plugin and lossy bodies call encode_tensor instead, and so never depend on zstd.
+// Lossy bodies call encode_tensor instead, and the NCCL plugin is linked without this folder.
 #pragma once
 
 #include "lossless/tensor_encoder.h"
@@ -7,11 +7,12 @@
 namespace gradwire::lossless {
 
 /// From `start` on, `out` holds what encode_tensor or encode_planned wrote for these arguments.
-/// Replaces that by pipeline `repeats` if a sample shows repeats and the result is smaller.
+/// Replaces that by pipeline `repeats` if that saves enough (see forecast.h).
 void recode_repeats(const TensorView& tensor, const CompressOptions& options, bool in_archive,
                     std::size_t start, Bytes& out);
 
-/// Calls encode_tensor and then recode_repeats.
+/// Appends what encode_tensor and then recode_repeats would, but never holds a large body that it
+/// then replaces.
 void encode_with_repeats(const TensorView& tensor, const CompressOptions& options, bool in_archive,
                          EncoderMemory& memory, Bytes& out);
 

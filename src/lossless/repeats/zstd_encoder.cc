@@ -13,23 +13,24 @@ ZstdEncoder::ZstdEncoder(const zstd::Library& library, int level)
 
 // Level 1 of zstd is best on long runs, but ignores matches as short as one f32. Those halve the
 // size of dequantized weights, so a second pass looks for them unless little is left to gain.
-ByteSpan ZstdEncoder::encode(ByteSpan data) {
+void ZstdEncoder::encode(ByteSpan data, Bytes& frame) {
   constexpr int kDefaultMinMatch = 0;
-  compress(data, 1, kDefaultMinMatch, quick_);
-  if (quick_.size() <= data.size() / 32) return quick_;
-  compress(data, thorough_level_, 4, thorough_);
-  return thorough_.size() < quick_.size() ? thorough_ : quick_;
+  const ByteSpan quick = compress(data, 1, kDefaultMinMatch);
+  frame.assign(quick.begin(), quick.end());
+  if (frame.size() <= data.size() / 32) return;
+  const ByteSpan thorough = compress(data, thorough_level_, 4);
+  if (thorough.size() < frame.size()) frame.assign(thorough.begin(), thorough.end());
 }
 
-void ZstdEncoder::compress(ByteSpan data, int level, int min_match, Buffer& out) {
+ByteSpan ZstdEncoder::compress(ByteSpan data, int level, int min_match) {
   library_->set_parameter(context_.get(), zstd::kLevelParameter, level);
   library_->set_parameter(context_.get(), zstd::kMinMatchParameter, min_match);
-  out.resize(library_->compress_bound(data.size()));
+  buffer_.resize(library_->compress_bound(data.size()));
   const std::size_t size =
-      library_->compress(context_.get(), out.data(), out.size(), data.data(), data.size());
+      library_->compress(context_.get(), buffer_.data(), buffer_.size(), data.data(), data.size());
   // Error codes are huge sizes. With this much room, only an allocation can fail.
-  if (size > out.size()) throw std::bad_alloc();
-  out.resize(size);
+  if (size > buffer_.size()) throw std::bad_alloc();
+  return {buffer_.data(), size};
 }
 
 }  // namespace gradwire::lossless

@@ -14,16 +14,17 @@ class ZstdEncoder {
   /// `level` is the codec's, 2 or 3.
   ZstdEncoder(const zstd::Library& library, int level);
 
-  /// The frame is valid until the next call.
-  ByteSpan encode(ByteSpan data);
+  /// Replaces the content of `frame`.
+  void encode(ByteSpan data, Bytes& frame);
 
  private:
-  void compress(ByteSpan data, int level, int min_match, Buffer& out);
+  /// The result is valid until the next call.
+  ByteSpan compress(ByteSpan data, int level, int min_match);
 
   const zstd::Library* library_;
   std::unique_ptr<void, std::size_t (*)(void*)> context_;
   int thorough_level_;
-  Buffer quick_, thorough_;
+  Buffer buffer_;
 };
 
 }  // namespace gradwire::lossless

@@ -1,6 +1,8 @@
 #include "base/zstd/library.h"
 #include "gradwire/frame.h"
+#include "lossless/body_sizer.h"
 #include "lossless/plan_cache.h"
+#include "lossless/repeats/forecast.h"
 #include "lossless/repeats/probe.h"
 #include "lossless/tensor_decoder.h"
 #include "support/tensor_testing.h"
@@ -24,6 +26,23 @@ class RepeatsTest : public ::testing::Test {
     Owned tensor = TensorMaker(1)(DType::f32, {4500, 64}, Content::normal);
     for (std::size_t i = 256; i < 1U << 20U; ++i) tensor.data[i] = tensor.data[i % 256];
     return tensor;
+  }
+
+  /// Returns the share of the tensor that zstd's passes read, and the frame's pipeline.
+  std::pair<double, std::string> work_of_zstd(const Owned& tensor) const {
+    static std::size_t bytes = 0;
+    static zstd::Library real;
+    static zstd::Library counting;
+    bytes = 0;
+    counting = real = *library_;
+    counting.compress = [](void* context, void* dst, std::size_t room, const void* src,
+                           std::size_t n) {
+      bytes += n;
+      return real.compress(context, dst, room, src, n);
+    };
+    zstd::use_library(&counting);
+    const std::string pipeline = tensor_info(compress(tensor.view())).pipeline;
+    return {static_cast<double>(bytes) / static_cast<double>(tensor.data.size()), pipeline};
   }
 
  private:
@@ -83,6 +102,68 @@ TEST_F(RepeatsTest, ExchangesUseZstdButThePluginsEntryPointDoesNot) {
   }
 }
 
+// A pass of zstd takes about five times as long as the other pipelines, so a share of 1/16 adds a
+// third to the time. The two sizes lie on either side of kMaxBytesToEncodeTwice.
+TEST_F(RepeatsTest, ZstdReadsOnlyASampleUnlessItsResultIsKept) {
+  constexpr std::size_t kRowBytes = 2048;
+  for (const std::uint64_t rows : {1024, 1100}) {
+    const Owned noise = TensorMaker(3)(DType::f32, {rows, kRowBytes / 4}, Content::normal);
+    for (const std::size_t percent : {1, 5, 10, 15, 20, 25, 50}) {
+      Owned tensor = noise;
+      std::mt19937_64 random(percent);
+      for (std::size_t row = 8; row < rows; ++row) {
+        if (random() % 100 >= percent) continue;
+        const std::size_t source = row - 1 - random() % 8;
+        std::memcpy(&tensor.data[row * kRowBytes], &tensor.data[source * kRowBytes], kRowBytes);
+      }
+      const auto [share, pipeline] = work_of_zstd(tensor);
+      EXPECT_TRUE(pipeline == "repeats" || share <= 1.0 / 16) << rows << " rows, " << percent;
+      EXPECT_TRUE(percent > 5 || pipeline == "scaled") << rows << " rows, " << percent;
+      EXPECT_TRUE(percent < 50 || pipeline == "repeats") << rows << " rows, " << percent;
+    }
+  }
+}
+
+TEST_F(RepeatsTest, ChunksWithoutRepeatsSkipZstd) {
+  Owned tensor = TensorMaker(4)(DType::f32, {4096, 256}, Content::normal);
+  for (std::size_t i = 1024; i < 1U << 20U; ++i) tensor.data[i] = tensor.data[i % 1024];
+  const auto [share, pipeline] = work_of_zstd(tensor);
+  EXPECT_EQ(pipeline, "repeats");
+  EXPECT_LT(share, 0.3);
+}
+
+TEST(RepeatForecastTest, ASavingIsRealFromOnePercentAndFourKibibytesOn) {
+  EXPECT_TRUE(lossless::is_real_saving(990'000, 1'000'000));
+  EXPECT_FALSE(lossless::is_real_saving(990'001, 1'000'000));
+  EXPECT_TRUE(lossless::is_real_saving(100, 4196));
+  EXPECT_FALSE(lossless::is_real_saving(101, 4196));
+}
+
+TEST(BodySizerTest, FindsTheSizeThatIsThenWrittenAndChangesNoByte) {
+  TensorMaker make(5);
+  for (const Content content : kContents) {
+    for (const DType dtype : {DType::f32, DType::bf16, DType::i16}) {
+      const Owned tensor = make(dtype, {120, 64, 3, 3}, content);
+      const CompressOptions options{.level = 3, .checksum = dtype == DType::f32};
+      const bool in_archive = dtype == DType::i16;
+      lossless::EncoderMemory memory;
+      const auto encode = [&](lossless::Plans plans) {
+        Bytes out;
+        lossless::encode_planned(tensor.view(), options, in_archive, plans, memory, out);
+        return out;
+      };
+      lossless::Plans plans = lossless::make_plans(tensor.view(), options);
+      plans.rival.reset();
+      const Bytes expected = encode(plans);
+      const std::size_t size =
+          lossless::BodySizer(tensor.view(), options, in_archive, plans.best, memory).total_bytes();
+      EXPECT_TRUE(encode(plans) == expected);
+      // A body that is longer than the tensor may be replaced by the stored one.
+      EXPECT_EQ(std::min(size, tensor.data.size()), std::min(expected.size(), tensor.data.size()));
+    }
+  }
+}
+
 TEST(RepeatProbeTest, NoiseAndZerosDoNotCallForZstd) {
   TensorMaker make(2);
   for (const DType dtype : {DType::f32, DType::bf16, DType::f16, DType::f64}) {
@@ -90,8 +171,8 @@ TEST(RepeatProbeTest, NoiseAndZerosDoNotCallForZstd) {
       Owned tensor = make(dtype, {300, 400}, Content::normal);
       for (std::size_t i = 0; i < tensor.data.size(); ++i)
         if (i / element_size(dtype) % kept != 0) tensor.data[i] = 0;
-      const auto hints = lossless::probe_repeats(tensor.view(), compress(tensor.view()).size());
-      EXPECT_TRUE(hints.copies.empty() && hints.few_values.empty()) << dtype_name(dtype) << kept;
+      EXPECT_EQ(lossless::probe_repeats(tensor.data, dtype), lossless::RepeatHint::none)
+          << dtype_name(dtype) << kept;
     }
   }
 }

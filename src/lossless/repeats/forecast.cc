@@ -1,0 +1,186 @@
+#include "lossless/repeats/forecast.h"
+
+#include <algorithm>
+
+#include "base/threads/parallel.h"
+#include "frame/tensor_body.h"
+#include "lossless/repeats/chunk_sample.h"
+#include "lossless/repeats/zstd_encoder.h"
+
+namespace gradwire::lossless {
+namespace {
+
+constexpr double kPromisedShare = 1.0 / 32;
+/// Each probed chunk stands for so small a share that a single one cannot promise enough.
+constexpr std::size_t kMaxProbes = 64;
+constexpr std::size_t kMaxTrials = 8;
+/// zstd gets 1/64 of the tensor, which adds about a sixth to the time. Large tensors need less.
+constexpr std::size_t kTrialShare = 64;
+constexpr std::size_t kMinSampleBytes = 2048, kMaxSampleBytes = std::size_t{64} << 10U;
+/// Even on the data that suits it least, zstd takes only about twice the size of the other
+/// pipelines. So with this share of copies it needs no sample.
+constexpr double kSureCopiedShare = 0.75;
+
+/// On smaller tensors even the smallest sample would take too long, so only long copies count.
+/// Copies are the rarer and stronger hint, and so may cost twice as much.
+constexpr std::size_t min_sampled_bytes(RepeatHint hint) {
+  return kTrialShare * kMinSampleBytes / (hint == RepeatHint::copies ? 2 : 1);
+}
+
+/// These are the predictions for one chunk that has a hint.
+struct Trial {
+  std::size_t chunk = 0;
+  RepeatHint hint = RepeatHint::none;
+  Bytes sample{};  ///< This is empty if the copies have decided.
+  double copied_share = 0;
+  double scale = 0;        ///< This is the chunk's bytes per byte of the sample, without copies.
+  double zstd_bytes = 0;   ///< This is known only with a sample.
+  double usual_bytes = 0;  ///< This is an upper bound, which each stage of the forecast lowers.
+
+  double saving() const noexcept {
+    if (!sample.empty()) return std::max(usual_bytes - zstd_bytes, 0.0);
+    return usual_bytes * std::max(2 * copied_share - 1, 0.0);
+  }
+};
+
+class Forecast {
+ public:
+  Forecast(const ChunkedTensor& tensor, const CompressOptions& options)
+      : tensor_(&tensor),
+        options_(options),
+        // Few chunks are sampled before another thread has started.
+        threads_(tensor.count() >= kMaxTrials ? options.threads : 1) {}
+
+  /// Chooses the chunks for trials, and assumes that zstd saves all of their bytes.
+  bool probe() {
+    const std::size_t probes = std::min(tensor_->count(), kMaxProbes);
+    std::vector<Trial> probed(probes);
+    parallel_for(probes, threads_, [&](std::size_t i, std::size_t) {
+      const std::size_t c = (2 * i + 1) * tensor_->count() / (2 * probes);
+      const ByteSpan chunk = tensor_->chunk(c);
+      probed[i] = {
+          .chunk = c,
+          .hint = probe_repeats(chunk, tensor_->header().dtype),
+          .copied_share = 1,
+          .usual_bytes = static_cast<double>(chunk.size()),
+      };
+    });
+    const double per_probe = static_cast<double>(tensor_->count()) / static_cast<double>(probes);
+    for (const Trial& trial : probed)
+      if (trial.hint == RepeatHint::none) unhinted_bytes_ += per_probe * trial.usual_bytes;
+    std::erase_if(probed, [](const Trial& trial) { return trial.hint == RepeatHint::none; });
+    if (probed.empty()) return false;
+    const std::size_t count = std::min(probed.size(), kMaxTrials);
+    for (std::size_t i = 0; i < count; ++i)
+      trials_.push_back(probed[(2 * i + 1) * probed.size() / (2 * count)]);
+    chunks_per_trial_ = per_probe * static_cast<double>(probed.size()) / static_cast<double>(count);
+    return is_promising();
+  }
+
+  bool try_zstd(const zstd::Library& library) {
+    const std::size_t size = tensor_->header().bytes();
+    const std::size_t bytes =
+        std::clamp(size / kTrialShare / trials_.size(), kMinSampleBytes, kMaxSampleBytes);
+    std::vector<std::optional<ZstdEncoder>> encoders(workers());
+    parallel_for(trials_.size(), threads_, [&](std::size_t i, std::size_t worker) {
+      Trial& trial = trials_[i];
+      const ChunkSample chunk(tensor_->chunk(trial.chunk), tensor_->header().dtype, trial.hint);
+      trial.copied_share = chunk.copied_share();
+      if (trial.copied_share >= kSureCopiedShare || size < min_sampled_bytes(trial.hint)) return;
+      if (chunk.represented_bytes() > 0) trial.sample = chunk.draw(bytes);
+      if (trial.sample.empty()) return;
+      if (!encoders[worker]) encoders[worker].emplace(library, options_.level);
+      Bytes frame;
+      encoders[worker]->encode(trial.sample, frame);
+      trial.scale = chunk.represented_bytes() / static_cast<double>(trial.sample.size());
+      trial.zstd_bytes = trial.scale * static_cast<double>(frame.size());
+    });
+    return is_promising();
+  }
+
+  /// Codes the same samples without zstd, which cancels out how far they are from typical.
+  bool compare_with_samples() {
+    double densest = 0;
+    for (const Trial& trial : trials_) densest = std::max(densest, zstd_fraction(trial));
+    std::vector<EncoderMemory> memory(workers());
+    parallel_for(trials_.size(), threads_, [&](std::size_t i, std::size_t worker) {
+      Trial& trial = trials_[i];
+      if (trial.sample.empty()) return;
+      // Pipeline `planes` has the same tables for a whole tensor. So it pays more for a region that
+      // has far fewer values than the rest, which a sample on its own would hide.
+      if (!is_float(tensor_->header().dtype) && zstd_fraction(trial) < 0.8 * densest) return;
+      Bytes body;
+      tensor_->encode_nested(trial.sample, options_, memory[worker], body);
+      // The sample's tables and header would not grow with the chunk.
+      const auto read = frame::read_tensor_body(body, 0, 0, false, UINT64_MAX);
+      const auto payload = static_cast<double>(read[frame::Section::chunks].bytes.size());
+      trial.usual_bytes =
+          std::min(trial.usual_bytes, trial.scale * payload / (1 - trial.copied_share));
+    });
+    return is_promising();
+  }
+
+  /// The other pipelines do better on the whole tensor, whose scales and signs they predict.
+  bool compare_with(const UsualChunks& usual) {
+    const frame::TensorHeader& header = tensor_->header();
+    for (Trial& trial : trials_) {
+      const std::size_t begin = trial.chunk * header.chunk_elements;
+      const std::size_t end = begin + header.chunk_size(trial.chunk);
+      double bytes = 0;
+      for (std::size_t c = begin / usual.elements; c * usual.elements < end; ++c) {
+        const std::size_t first = c * usual.elements;
+        const std::size_t last = std::min<std::size_t>(first + usual.elements, header.elements);
+        const std::size_t shared = std::min(last, end) - std::max(first, begin);
+        bytes += static_cast<double>(usual.length(c) * shared) / static_cast<double>(last - first);
+      }
+      trial.usual_bytes = std::min(trial.usual_bytes, bytes);
+      if (!may_be_promising()) return false;
+    }
+    return is_promising();
+  }
+
+ private:
+  std::size_t workers() const noexcept {
+    return std::min(trials_.size(), static_cast<std::size_t>(threads_));
+  }
+
+  double zstd_fraction(const Trial& trial) const noexcept {
+    return trial.zstd_bytes / static_cast<double>(tensor_->chunk(trial.chunk).size());
+  }
+
+  double total_saving() const noexcept {
+    double saving = 0;
+    for (const Trial& trial : trials_) saving += chunks_per_trial_ * trial.saving();
+    return saving;
+  }
+
+  bool may_be_promising() const noexcept { return total_saving() >= kMinSavedBytes; }
+
+  bool is_promising() const noexcept {
+    double usual = unhinted_bytes_;
+    for (const Trial& trial : trials_) usual += chunks_per_trial_ * trial.usual_bytes;
+    return may_be_promising() && total_saving() >= kPromisedShare * usual;
+  }
+
+  const ChunkedTensor* tensor_;
+  CompressOptions options_;
+  int threads_;
+  std::vector<Trial> trials_;
+  double chunks_per_trial_ = 0;
+  double unhinted_bytes_ = 0;
+};
+
+}  // namespace
+
+bool promises_saving(const ChunkedTensor& tensor, const CompressOptions& options,
+                     const UsualChunks& usual) {
+  Forecast forecast(tensor, options);
+  if (!forecast.probe()) return false;
+  const zstd::Library* const library = zstd::library();
+  if (library == nullptr || !forecast.try_zstd(*library)) return false;
+  // The cheaper comparison comes first.
+  return usual.is_encoded ? forecast.compare_with(usual) && forecast.compare_with_samples()
+                          : forecast.compare_with_samples() && forecast.compare_with(usual);
+}
+
+}  // namespace gradwire::lossless
