@@ -92,11 +92,11 @@ class BodyWriter {
         out_(out),
         start_(out.size()) {}
 
-  /// Completes the plan's tables. With `may_keep`, every chunk must then be encoded just once.
-  std::unique_ptr<ChunkEncoder> prepare(Plan& plan, bool may_keep) {
+  /// Completes the plan's tables. The encoder may keep the chunks that it has counted.
+  std::unique_ptr<ChunkEncoder> prepare(Plan& plan) {
     auto encoder = make_chunk_encoder(tensor_, plan);
     const bool needs_tables = !plan.all_stored && plan.tables.empty();
-    kept_ = may_keep && needs_tables && encoder->keeps_chunks();
+    kept_ = needs_tables && encoder->keeps_chunks();
     memory_.reserve(options_.threads, batch_size(plan.header, options_.threads),
                     kept_ ? plan.header.chunk_count() : 0);
     if (needs_tables && options_.tables == Tables::hybrid) group_chunks(tensor_, plan);
@@ -125,7 +125,7 @@ class BodyWriter {
   void write(Plan& plan) {
     const std::uint64_t chunks = plan.header.chunk_count();
     const std::size_t batch = batch_size(plan.header, options_.threads);
-    const auto encoder = prepare(plan, true);
+    const auto encoder = prepare(plan);
     const Bytes head = write_head(plan);
     const std::size_t front = front_room(plan, head);
     // Chunks are at most stored: room for all of them now spares copies as the frame grows.
@@ -276,9 +276,12 @@ void EncoderMemory::reserve(int threads, std::size_t batch, std::uint64_t kept_c
 struct BodySizer::State {
   State(const TensorView& tensor, const CompressOptions& options, bool in_archive, Plan& given,
         EncoderMemory& memory)
-      : plan(given),
-        writer(tensor, options, in_archive, memory, unused),
-        encoder(writer.prepare(plan, false)) {}
+      : plan(given), writer(tensor, options, in_archive, memory, unused) {
+    writer.prepare(plan);
+    // A new encoder has kept no chunks, so it codes any of them again and in any scratch.
+    encoder = make_chunk_encoder(tensor, plan);
+    encoder->make_coders();
+  }
   Plan& plan;
   Bytes unused;
   BodyWriter writer;

@@ -89,7 +89,8 @@ class EveryPipeline : public ::testing::TestWithParam<PipelineExample> {
     const ByteSpan room = frame;
     const std::size_t working = allocated_by(
         [&] { Compressor({.level = GetParam().level}).compress(tensor.view(), frame); });
-    EXPECT_LE(working, 7 * kMiB);
+    // Of the 10 MiB for repeats, zstd's context takes the rest, and does not use operator new.
+    EXPECT_LE(working, (GetParam().pipeline == Pipeline::repeats ? 8 : 4) * kMiB);
     if (frame.data() == room.data()) {
       const ByteSpan rest = room.subspan(frame.size() + kMiB);
       EXPECT_TRUE(rest.front() == kUntouched &&
