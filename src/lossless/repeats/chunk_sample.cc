@@ -41,8 +41,10 @@ ChunkSample::ChunkSample(ByteSpan chunk, DType dtype, RepeatHint hint)
     drawn += is_drawn(kind) ? 1 : 0;
   }
   if (copies > 0) {
-    // The count is lowered by its standard deviation.
-    const double doubtful = std::sqrt(copies * (1 - copies / nonzero));
+    // The count is lowered by its standard deviation, and by the copies that zstd overlooks because
+    // it takes long strides through noise. Those are up to a quarter of the rare ones.
+    const double noise = 1 - copies / nonzero;
+    const double doubtful = std::min(std::sqrt(copies * noise) + copies * noise / 4, copies);
     copied_share_ = (copies - doubtful) / nonzero;
     drawn += doubtful;
   }
