@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import tempfile
 import time
+import timeit
 import zlib
 from pathlib import Path
 
@@ -18,11 +20,22 @@ from bench.common.tables import markdown_table
 from testbed.repeats import PATTERNS, Array, repeating
 
 _DTYPES = ("f32", "bf16", "f16", "f64", "f8_e4m3", "i8", "i32", "bool")
-_HEADING = ["pattern", "dtype", "level 1", "level 2", "zstd-1", "zlib-1", "minus zstd-1", "GB/s"]
+_SIZES = ["level 1", "level 2", "zstd-1", "zlib-1", "minus zstd-1"]
+_HEADING = ["pattern", "dtype", *_SIZES, "GB/s", "row time"]
 _LEGEND = (
     "Each tensor has 1,024 x 1,024 elements. Cells are compressed over original size. The last "
-    "two columns are for level 2, and its throughput is that of one compression, by CPU time."
+    "three columns are for level 2. Its throughput is that of one compression, by CPU time. Where "
+    "it uses zstd, the row time is that of reading one row, over the time with `coder=huffman`."
 )
+
+
+def row_seconds(values: Array, coder: str) -> float:
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder) / "x.gw"
+        path.write_bytes(gradwire.compress_batch({"x": values}, coder=coder))
+        with gradwire.open(path) as archive:
+            tensor, rows = archive["x"], slice(100, 101)
+            return min(timeit.repeat(lambda: tensor[rows], timer=time.process_time, number=1))
 
 
 def measure(values: Array) -> list[str]:
@@ -34,10 +47,14 @@ def measure(values: Array) -> list[str]:
         raise RoundTripError("other bytes came back")
     zstd = zstandard.compress(data, 1)
     frames = [gradwire.compress(values, level=1), frame, zstd, zlib.compress(data, 1)]
+    row_time = ""
+    if gradwire.info(frame).pipeline == "repeats":
+        row_time = f"{row_seconds(values, 'auto') / row_seconds(values, 'huffman'):.1f}"
     return [
         *(f"{len(coded) / len(data):.4f}" for coded in frames),
         f"{(len(frame) - len(zstd)) / len(data):+.4f}",
         f"{len(data) / seconds / 1e9:.2f}",
+        row_time,
     ]
 
 

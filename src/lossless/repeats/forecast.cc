@@ -17,15 +17,11 @@ constexpr std::size_t kMaxTrials = 8;
 /// zstd gets 1/64 of the tensor, which adds about a sixth to the time. Large tensors need less.
 constexpr std::size_t kTrialShare = 64;
 constexpr std::size_t kMinSampleBytes = 2048, kMaxSampleBytes = std::size_t{64} << 10U;
+/// On smaller tensors even the smallest sample would take too long, so only long copies count.
+constexpr std::size_t kMinSampledTensorBytes = kTrialShare * kMinSampleBytes;
 /// Even on the data that suits it least, zstd takes only about twice the size of the other
 /// pipelines. So with this share of copies it needs no sample.
 constexpr double kSureCopiedShare = 0.75;
-
-/// On smaller tensors even the smallest sample would take too long, so only long copies count.
-/// Copies are the rarer and stronger hint, and so may cost twice as much.
-constexpr std::size_t min_sampled_bytes(RepeatHint hint) {
-  return kTrialShare * kMinSampleBytes / (hint == RepeatHint::copies ? 2 : 1);
-}
 
 /// These are the predictions for one chunk that has a hint.
 struct Trial {
@@ -86,7 +82,7 @@ class Forecast {
       Trial& trial = trials_[i];
       const ChunkSample chunk(tensor_->chunk(trial.chunk), tensor_->header().dtype, trial.hint);
       trial.copied_share = chunk.copied_share();
-      if (trial.copied_share >= kSureCopiedShare || size < min_sampled_bytes(trial.hint)) return;
+      if (trial.copied_share >= kSureCopiedShare || size < kMinSampledTensorBytes) return;
       if (chunk.represented_bytes() > 0) trial.sample = chunk.draw(bytes);
       if (trial.sample.empty()) return;
       if (!encoders[worker]) encoders[worker].emplace(library, options_.level);
