@@ -11,6 +11,7 @@ from reference import decoder
 
 from testbed.repeats import PATTERNS, repeating
 
+CHUNK_BYTES = 384 << 10
 DTYPES = ["f32", "bf16", "f16", "f64", "f8_e4m3", "i8", "i16", "i64", "bool", "c64"]
 
 
@@ -25,16 +26,17 @@ def compressed(x, **options):
 
 
 def excess_over_zstd(x, **options):
-    """Like the codec's own chunks, zstd gets at most 1 MiB at a time."""
-    parts = np.array_split(x, -(-x.nbytes // 2**20))
+    """zstd gets the same chunks as the codec."""
+    rows = CHUNK_BYTES // x[0].nbytes
+    parts = np.split(x, range(rows, len(x), rows))
     with_zstd = sum(len(zstandard.compress(part.tobytes(), 1)) for part in parts)
     return (len(compressed(x, **options)) - with_zstd) / x.nbytes
 
 
 @pytest.fixture(scope="module")
 def mixed():
-    """The first MiB has runs, and the rest is noise."""
-    return np.concatenate([repeating("runs of 49", np.float32, (512, 512)), normal(600, 512)])
+    """The first chunk has runs, and the rest is noise."""
+    return np.concatenate([repeating("runs of 49", np.float32, (192, 512)), normal(300, 512)])
 
 
 @pytest.mark.parametrize(("dtype", "level"), [*((dtype, 2) for dtype in DTYPES), ("f32", 3)])
@@ -46,9 +48,9 @@ def test_repeats_take_at_most_two_points_more_than_with_zstd(dtype, level):
         assert excess_over_zstd(x, level=level) < 0.02, pattern
 
 
-@pytest.mark.parametrize("period", [4096, 25_088, 100_003])
-def test_a_long_row_is_stored_once_in_each_mebibyte(period):
-    x = np.resize(normal(period), 3 << 18)
+@pytest.mark.parametrize("period", [4096, 25_088])
+def test_a_long_row_is_stored_once_in_each_chunk(period):
+    x = np.resize(normal(period), 3 * CHUNK_BYTES // 4)
     frame = compressed(x)
     assert gradwire.info(frame).tables == "zstd in 3 of 3 chunks"
     assert len(frame) < 3 * 4 * period
@@ -63,7 +65,7 @@ def test_short_and_long_repeats_are_smaller_than_with_zlib(pattern):
 def test_each_chunk_takes_the_smaller_form_whatever_the_threads(mixed):
     frame = compressed(mixed)
     assert gradwire.info(frame).tables == "zstd in 1 of 3 chunks"
-    assert len(frame) < 1.001 * (len(compressed(mixed[:512])) + len(compressed(mixed[512:])))
+    assert len(frame) < 1.001 * (len(compressed(mixed[:192])) + len(compressed(mixed[192:])))
     assert compressed(mixed, threads=3) == frame
 
 
@@ -112,7 +114,7 @@ def test_the_weights_of_normalization_layers_do_not_need_zstd():
 )
 def test_zstd_must_save_clearly_more_than_it_loses_on_the_other_rows(equal_rows, pipeline):
     """Noise takes 0.83 of its size, and 0.93 with zstd, so they tie at 28 rows of 256."""
-    x = normal(256, 512)
+    x = normal(256, 384)
     x[:equal_rows] = x[0]
     assert gradwire.info(compressed(x)).pipeline == pipeline
 

@@ -4,14 +4,12 @@
 
 namespace gradwire::lossless {
 
-// zstd sees no repeat across two chunks, but a slice decodes whole chunks, and every thread holds a
-// few. So a chunk has at most four times the elements of another pipeline's, and at most 1 MiB.
+// zstd sees no repeat across two chunks, but a slice decodes whole chunks. Short matches take zstd
+// about 4 ns per byte, so this size takes 15 times as long as a chunk of another pipeline.
 ChunkedTensor::ChunkedTensor(const TensorView& tensor)
     : data_(tensor.data), header_(plain_header(tensor)) {
-  constexpr std::size_t kMaxElements = std::size_t{4} * frame::kMaxChunkElements;
-  constexpr std::size_t kMaxBytes = std::size_t{1} << 20U;
-  std::size_t elements =
-      std::min(kMaxElements, std::min(kMaxBytes, data_.size()) / header_.element_bytes());
+  constexpr std::size_t kMaxBytes = std::size_t{384} << 10U;
+  std::size_t elements = std::min(kMaxBytes, data_.size()) / header_.element_bytes();
   if (elements >= row_length()) elements -= elements % row_length();
   header_.pipeline = frame::Pipeline::repeats;
   header_.chunk_elements = static_cast<std::uint32_t>(elements);

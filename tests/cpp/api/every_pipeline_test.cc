@@ -89,8 +89,7 @@ class EveryPipeline : public ::testing::TestWithParam<PipelineExample> {
     const ByteSpan room = frame;
     const std::size_t working = allocated_by(
         [&] { Compressor({.level = GetParam().level}).compress(tensor.view(), frame); });
-    // Of the 10 MiB for repeats, zstd's context takes the rest, and does not use operator new.
-    EXPECT_LE(working, (GetParam().pipeline == Pipeline::repeats ? 8 : 4) * kMiB);
+    EXPECT_LE(working, 4 * kMiB);
     if (frame.data() == room.data()) {
       const ByteSpan rest = room.subspan(frame.size() + kMiB);
       EXPECT_TRUE(rest.front() == kUntouched &&
@@ -143,7 +142,7 @@ TEST_P(EveryPipeline, KeepsThePromisesOfMemorySlicesThreadsAndProgress) {
       ByteSpan(frame).subspan(frame::read_prelude(frame).header_bytes), 0);
   ASSERT_EQ(header.pipeline, GetParam().pipeline);
   // Chunks are the unit of a slice's time, and of the work that threads share.
-  EXPECT_LE(header.chunk_elements, 4 * frame::kMaxChunkElements);
+  EXPECT_LE(header.chunk_elements * header.element_bytes(), 384U << 10U);
   check_slice(tensor, frame);
   check_progress(tensor, frame);
   EXPECT_TRUE(compress(tensor.view(), {.level = GetParam().level, .threads = 3}) == frame);

@@ -21,10 +21,10 @@ class RepeatsTest : public ::testing::Test {
   }
   void TearDown() override { zstd::use_library(library_); }
 
-  /// The first MiB has equal rows, and the rest is noise.
+  /// The first chunk has equal rows, and the rest is noise.
   static Owned mixed() {
     Owned tensor = TensorMaker(1)(DType::f32, {4500, 64}, Content::normal);
-    for (std::size_t i = 256; i < 1U << 20U; ++i) tensor.data[i] = tensor.data[i % 256];
+    for (std::size_t i = 256; i < 384U << 10U; ++i) tensor.data[i] = tensor.data[i % 256];
     return tensor;
   }
 
@@ -52,9 +52,9 @@ class RepeatsTest : public ::testing::Test {
 TEST_F(RepeatsTest, DecodesInPiecesAndAcrossChunks) {
   const Owned tensor = mixed();
   const Bytes frame = compress(tensor.view());
-  EXPECT_EQ(tensor_info(frame).tables, "zstd in 1 of 2 chunks");
-  EXPECT_TRUE(std::ranges::equal(decompress_range(frame, 262000, 263000),
-                                 ByteSpan(tensor.data).subspan(4 * 262000, 4000)));
+  EXPECT_EQ(tensor_info(frame).tables, "zstd in 1 of 3 chunks");
+  EXPECT_TRUE(std::ranges::equal(decompress_range(frame, 98000, 99000),
+                                 ByteSpan(tensor.data).subspan(4 * 98000, 4000)));
   Decompressor decompressor;
   Bytes restored;
   for (std::size_t at = 0; at < frame.size(); at += 100)
@@ -126,7 +126,7 @@ TEST_F(RepeatsTest, ZstdReadsOnlyASampleUnlessItsResultIsKept) {
 
 TEST_F(RepeatsTest, ChunksWithoutRepeatsSkipZstd) {
   Owned tensor = TensorMaker(4)(DType::f32, {4096, 256}, Content::normal);
-  for (std::size_t i = 1024; i < 1U << 20U; ++i) tensor.data[i] = tensor.data[i % 1024];
+  for (std::size_t i = 1024; i < 768U << 10U; ++i) tensor.data[i] = tensor.data[i % 1024];
   const auto [share, pipeline] = work_of_zstd(tensor);
   EXPECT_EQ(pipeline, "repeats");
   EXPECT_LT(share, 0.3);
