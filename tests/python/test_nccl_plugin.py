@@ -74,7 +74,9 @@ def test_the_library_exports_only_its_tables_and_needs_neither_cuda_nor_nccl():
 def test_the_library_holds_neither_the_pipeline_repeats_nor_the_loader_of_zstd():
     symbols = subprocess.check_output(["nm", "--demangle", PATH], text=True)
     assert "TensorDecoder" in symbols
-    assert not re.findall(r"(?i)zstd|ChunkedTensor|RepeatsWriter|(?:probe|code_with)_repeats", symbols)
+    assert not re.findall(
+        r"(?i)zstd|ChunkedTensor|RepeatsWriter|(?:probe|code_with)_repeats", symbols
+    )
     assert not re.findall(rb"(?i)zstd|nested body", Path(PATH).read_bytes())
 
 
