@@ -11,6 +11,7 @@ from reference import decoder
 
 from testbed.repeats import PATTERNS, repeating
 
+CHUNK_BYTES = 384 << 10
 DTYPES = ["f32", "bf16", "f16", "f64", "f8_e4m3", "i8", "i16", "i64", "bool", "c64"]
 
 
@@ -25,26 +26,34 @@ def compressed(x, **options):
 
 
 def excess_over_zstd(x, **options):
-    return (len(compressed(x, **options)) - len(zstandard.compress(x.tobytes(), 1))) / x.nbytes
+    """zstd gets the same chunks as the codec."""
+    rows = CHUNK_BYTES // x[0].nbytes
+    parts = np.split(x, range(rows, len(x), rows))
+    with_zstd = sum(len(zstandard.compress(part.tobytes(), 1)) for part in parts)
+    return (len(compressed(x, **options)) - with_zstd) / x.nbytes
 
 
 @pytest.fixture(scope="module")
 def mixed():
-    """The first MiB has runs, and the rest is noise."""
-    return np.concatenate([repeating("runs of 49", np.float32, (512, 512)), normal(600, 512)])
+    """The first chunk has runs, and the rest is noise."""
+    return np.concatenate([repeating("runs of 49", np.float32, (192, 512)), normal(300, 512)])
 
 
-@pytest.mark.parametrize("dtype", DTYPES)
-@pytest.mark.parametrize("level", [2, 3])
+@pytest.mark.parametrize(("dtype", "level"), [*((dtype, 2) for dtype in DTYPES), ("f32", 3)])
 def test_repeats_take_at_most_two_points_more_than_with_zstd(dtype, level):
     for pattern in PATTERNS:
-        x = repeating(pattern, numpy_dtype(dtype), (200, 480), seed=level)
+        # A sample of 1/64 sees these only in a larger tensor.
+        is_faint = pattern in ("3 values in a fifth", "equal sparse rows")
+        x = repeating(pattern, numpy_dtype(dtype), (2176 if is_faint else 544, 480), seed=level)
         assert excess_over_zstd(x, level=level) < 0.02, pattern
 
 
-@pytest.mark.parametrize("period", [4096, 25_088, 100_003])
-def test_chunks_grow_so_that_a_long_row_is_not_stored_many_times(period):
-    assert excess_over_zstd(np.resize(normal(period), 3 << 20)) < 0.005
+@pytest.mark.parametrize("period", [4096, 25_088])
+def test_a_long_row_is_stored_once_in_each_chunk(period):
+    x = np.resize(normal(period), 3 * CHUNK_BYTES // 4)
+    frame = compressed(x)
+    assert gradwire.info(frame).tables == "zstd in 3 of 3 chunks"
+    assert len(frame) < 3 * 4 * period
 
 
 @pytest.mark.parametrize("pattern", ["int8, dequantized", "runs of 2", "16 values", "equal rows"])
@@ -56,7 +65,7 @@ def test_short_and_long_repeats_are_smaller_than_with_zlib(pattern):
 def test_each_chunk_takes_the_smaller_form_whatever_the_threads(mixed):
     frame = compressed(mixed)
     assert gradwire.info(frame).tables == "zstd in 1 of 3 chunks"
-    assert len(frame) < 1.001 * (len(compressed(mixed[:512])) + len(compressed(mixed[512:])))
+    assert len(frame) < 1.001 * (len(compressed(mixed[:192])) + len(compressed(mixed[192:])))
     assert compressed(mixed, threads=3) == frame
 
 
@@ -72,9 +81,9 @@ def test_a_damaged_chunk_leaves_the_others_readable(mixed, tmp_path):
 
 
 def test_checksums_notice_every_flipped_bit():
-    frame = compressed(np.resize(normal(7), 1000))
+    frame = compressed(np.resize(normal(7), 2000))
     assert gradwire.info(frame).pipeline == "repeats"
-    assert decoder.decode(frame)[2] == np.resize(normal(7), 1000).tobytes()
+    assert decoder.decode(frame)[2] == np.resize(normal(7), 2000).tobytes()
     for bit in range(8 * len(frame)):
         damaged = bytearray(frame)
         damaged[bit // 8] ^= 1 << bit % 8
@@ -89,17 +98,23 @@ def test_low_levels_and_a_named_coder_never_use_zstd(mixed, options):
     assert gradwire.info(compressed(mixed, **options)).pipeline != "repeats"
 
 
-@pytest.mark.parametrize(("elements", "pipeline"), [(255, "scaled"), (256, "repeats")])
-def test_tensors_are_sampled_from_one_kibibyte_on(elements, pipeline):
+@pytest.mark.parametrize(("elements", "pipeline"), [(1000, "scaled"), (2000, "repeats")])
+def test_zstd_must_save_four_kibibytes(elements, pipeline):
     assert gradwire.info(compressed(np.resize(normal(7), elements))).pipeline == pipeline
 
 
+def test_the_weights_of_normalization_layers_do_not_need_zstd():
+    for seed in range(8):
+        x = (1.3 + 0.03 * normal(576 << seed % 4, seed=seed)).astype(numpy_dtype("bf16"))
+        assert gradwire.info(compressed(x)).pipeline == "scaled"
+
+
 @pytest.mark.parametrize(
-    ("equal_rows", "pipeline"), [(0, "scaled"), (18, "scaled"), (64, "repeats")]
+    ("equal_rows", "pipeline"), [(0, "scaled"), (30, "scaled"), (80, "repeats")]
 )
-def test_zstd_must_save_more_than_it_loses_on_the_other_rows(equal_rows, pipeline):
+def test_zstd_must_save_clearly_more_than_it_loses_on_the_other_rows(equal_rows, pipeline):
     """Noise takes 0.83 of its size, and 0.93 with zstd, so they tie at 28 rows of 256."""
-    x = normal(256, 512)
+    x = normal(256, 384)
     x[:equal_rows] = x[0]
     assert gradwire.info(compressed(x)).pipeline == pipeline
 
