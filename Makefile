@@ -146,7 +146,7 @@ bench-plugin: build  ## renew every outdated report of the plugin (needs root; h
 	@scripts/setup.sh data links
 	$(PYTHON) -m bench.nccl.renew $(RENEW_ARGS)
 
-bench-headlines:  ## the same for the README's speeds only (about an hour)
+bench-headlines:  ## the same for the four reports that a release needs
 	@$(MAKE) bench-plugin RENEW_ARGS="--headlines $(RENEW_ARGS)"
 
 reproduce: build  ## the published results (about 9 CPU hours); PARTS="codec ..."

@@ -122,7 +122,6 @@ nav:
       - benchmarks/diloco.md
       - benchmarks/federated.md
       - benchmarks/deltas.md
-      - benchmarks/files.md
       - repository/bench/README.md
   - Development:
       - repository/CONTRIBUTING.md

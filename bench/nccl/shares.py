@@ -79,10 +79,6 @@ TABLES = {
     "clusters": Table(
         "by cluster", CLUSTER_ROWS, [(2, 1), (3, 2), (2, 8), (3, 4)], "deep", DEFAULT, is_timed=True
     ),
-    # Only so slow a link is the bottleneck if two cores run all these ranks.
-    "clusters-slow": Table(
-        "on a slow link", CLUSTER_ROWS[:2], [(2, 8), (3, 4)], "deep", DEFAULT, "50mbit"
-    ),
 }
 WARM_UP = 4
 STEPS = 6

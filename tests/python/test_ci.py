@@ -106,7 +106,7 @@ def test_pages_and_results_rerun_only_the_stages_that_read_them(checkout):
         "README.md": {"pages", "cuda-pages"},
         "src/README.md": {"pages"},
         "docs/guide/frameworks.md": {"pages", "integrations"},
-        "bench/results/nccl/shares.md": {"pages", "nccl"},
+        "bench/results/nccl/shares.md": {"pages"},
     }.items():
         assert after_editing(checkout, name) == readers, name
 
