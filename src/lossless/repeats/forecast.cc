@@ -27,6 +27,7 @@ constexpr double kSureCopiedShare = 0.75;
 struct Trial {
   std::size_t chunk = 0;
   RepeatHint hint = RepeatHint::none;
+  // NOLINTNEXTLINE(readability-redundant-member-init): designated initializers omit it.
   Bytes sample{};  ///< This is empty if the copies have decided.
   double copied_share = 0;
   double scale = 0;        ///< This is the chunk's bytes per byte of the sample, without copies.
