@@ -84,7 +84,8 @@ def peer_codec(peer: peers.Peer, fallback: peers.Peer) -> Codec:
 def _codecs() -> dict[str, Codec]:
     compressor, decompressor = zstandard.ZstdCompressor(level=1), zstandard.ZstdDecompressor()
     zstd = peers.Peer(
-        lambda bits, _: compressor.compress(bits), lambda frame, _: decompressor.decompress(frame)
+        lambda bits, _: compressor.compress(bits.data),
+        lambda frame, _: decompressor.decompress(frame),
     )
     return {
         "level 2": gradwire_codec(),
