@@ -120,12 +120,6 @@ double Sender::min_round_trip_s() {
   return lanes_.empty() ? 0 : lanes_.front()->socket.state().min_round_trip_s;
 }
 
-void Sender::report_waits_to(const std::shared_ptr<WaitMeter>& meter) {
-  const Lock lock(mutex_);
-  policy_.report_waits_to(
-      meter, {.time_s = now_s(), .acknowledged_bytes = static_cast<double>(written_bytes_)});
-}
-
 bool Sender::is_idle() {
   const Lock lock(mutex_);
   return open_.empty() && !dialer_.is_dialing();

@@ -51,8 +51,6 @@ class Sender final : public Connection {
   bool is_choosing_sockets();
   /// The shortest round trip that TCP has seen, or 0.
   double min_round_trip_s();
-  /// For an owner that codes its messages itself: the meter gets samples of the link from now on.
-  void report_waits_to(const std::shared_ptr<WaitMeter>& meter);
   /// Whether steps have nothing to do until the next send.
   bool is_idle();
   /// Closes the control socket until descriptors are plentiful again, and returns how many that has

@@ -33,9 +33,8 @@ constexpr double kForcedWaitSeconds = 0.25;
 SendPolicy::SendPolicy(const Options& options, bool replaces_nccl)
     : options_(&options), replaces_nccl_(replaces_nccl), effort_(options.compression) {}
 
-void SendPolicy::report_waits_to(std::shared_ptr<WaitMeter> meter, const WaitMeter::Mark& start) {
+void SendPolicy::report_waits_to(std::shared_ptr<WaitMeter> meter) {
   wait_meter_ = std::move(meter);
-  wait_mark_ = start;
 }
 
 // --- events --------------------------------------------------------------------------------------

@@ -56,7 +56,7 @@ class SendPolicy {
   SendPolicy& operator=(SendPolicy&&) = delete;
 
   /// From now on, the meter gets this connection's samples and decides on its coding.
-  void report_waits_to(std::shared_ptr<WaitMeter> meter, const WaitMeter::Mark& start = {});
+  void report_waits_to(std::shared_ptr<WaitMeter> meter);
 
   // --- events ---
 
