@@ -30,8 +30,13 @@ struct SentCounts {
 };
 
 void add_between(SentCounts& sum, const SentCounts& from, const SentCounts& until) {
-  for (const auto count : {&SentCounts::nccl, &SentCounts::wire, &SentCounts::warming_up,
-                           &SentCounts::without_memory, &SentCounts::late})
+  for (const auto count : {
+           &SentCounts::nccl,
+           &SentCounts::wire,
+           &SentCounts::warming_up,
+           &SentCounts::without_memory,
+           &SentCounts::late,
+       })
     sum.*count += until.*count - from.*count;
 }
 
@@ -87,7 +92,7 @@ void add_log(Rehearsal& rehearsal, const std::filesystem::path& path) {
   }
   if (seconds.empty())
     fail(ErrorKind::io, "a rank could not write its records; set TMPDIR to a folder with space");
-  add_between(rehearsal.whole, {}, seconds.back());
+  add_between(rehearsal.whole, SentCounts(), seconds.back());
   if (seconds.size() < kMinLoggedRecords) return;
   const auto at = [&](double part) {
     return seconds.at(static_cast<std::size_t>(part * static_cast<double>(seconds.size())));

@@ -26,7 +26,7 @@ void RehearsalLog::add(const std::string& line, std::uint64_t sent_bytes, bool i
   // A second with less than this has carried little but barriers.
   constexpr std::uint64_t kMinBytes = 100'000;
   const bool is_due = lines_ < kMaxLines && sent_bytes >= sent_bytes_ + kMinBytes;
-  if (path_.empty() || !(lines_ == 0 || is_due || is_last)) return;
+  if (path_.empty() || (lines_ > 0 && !is_due && !is_last)) return;
   ++lines_;
   sent_bytes_ = sent_bytes;
   file_bytes_ += line.size();

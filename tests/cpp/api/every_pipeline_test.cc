@@ -26,12 +26,22 @@ struct PipelineExample {
 std::vector<PipelineExample> examples_of(Pipeline pipeline) {
   const auto example = [&](const char* name, DType dtype, Shape shape, Content content,
                            int level = 2, std::size_t copied_share = 0) {
-    return PipelineExample{name, pipeline, dtype, std::move(shape), content, level, copied_share};
+    return PipelineExample{
+        .name = name,
+        .pipeline = pipeline,
+        .dtype = dtype,
+        .shape = std::move(shape),
+        .content = content,
+        .level = level,
+        .copied_share = copied_share,
+    };
   };
   switch (pipeline) {
     case Pipeline::planes:
-      return {example("planes", DType::i32, {2304, 1024}, Content::normal, 1),
-              example("stored", DType::f32, {2304, 1024}, Content::random_bits)};
+      return {
+          example("planes", DType::i32, {2304, 1024}, Content::normal, 1),
+          example("stored", DType::f32, {2304, 1024}, Content::random_bits),
+      };
     case Pipeline::scaled:
       return {example("scaled", DType::f32, {2304, 1024}, Content::normal)};
     case Pipeline::kernels:
@@ -39,8 +49,10 @@ std::vector<PipelineExample> examples_of(Pipeline pipeline) {
     case Pipeline::cascade:
       return {example("cascade", DType::f32, {2304, 1024}, Content::normal, 0)};
     case Pipeline::repeats:
-      return {example("some_repeats", DType::f32, {2304, 1024}, Content::normal, 2, 6),
-              example("many_repeats", DType::f32, {2304, 1024}, Content::normal, 2, 15)};
+      return {
+          example("some_repeats", DType::f32, {2304, 1024}, Content::normal, 2, 6),
+          example("many_repeats", DType::f32, {2304, 1024}, Content::normal, 2, 15),
+      };
     case Pipeline::low_rank:   // It is reserved.
     case Pipeline::reference:  // These three have calls and promises of their own.
     case Pipeline::grid:
