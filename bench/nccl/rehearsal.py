@@ -22,8 +22,6 @@ from testbed.nccl.torchrun import torchrun
 from testbed.training import JOBS, SCRIPT, SMALL, local_model
 
 HOSTS, PER_HOST = 2, 2
-#: The cluster's share is the mean of the steps after these.
-WARM_UP, CLUSTER_STEPS = 6, 12
 HEADING = ["Job", "Rehearsal", f"{HOSTS} x {PER_HOST}", "Difference, points"]
 
 
@@ -32,9 +30,9 @@ def make_parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     jobs = ["ddp_autocast", "full", "lora", "zero3"]
     add("--jobs", nargs="+", choices=JOBS, default=jobs, help=DEFAULT)
-    add("--link", default="50mbit", help=f"between the cluster's nodes {DEFAULT}")
+    add("--link", default="100mbit", help=f"between the cluster's nodes {DEFAULT}")
     add("--model", default=SMALL, help=f"or a pretrained model's name {DEFAULT}")
-    add("--steps", type=positive, default=30, help=f"of the rehearsal {DEFAULT}")
+    add("--steps", type=positive, default=36, help=DEFAULT)
     add("--output", type=Path, help="also write the table to this Markdown file")
     return parser
 
@@ -52,8 +50,8 @@ def rehearsed_percent(job: str, options: list[str]) -> float:
     return float(found[1])
 
 
-def cluster_percents(jobs: list[str], link: Link, options: list[str]) -> list[float]:
-    case = Case(jobs, link, CLUSTER_STEPS, WARM_UP, HOSTS, PER_HOST, options=options)
+def cluster_percents(jobs: list[str], link: Link, steps: int, options: list[str]) -> list[float]:
+    case = Case(jobs, link, steps, steps // 2, HOSTS, PER_HOST, options=options)
     baseline = Case(jobs, FAST_LINK, 3, 2, HOSTS, PER_HOST, options=options)
     contenders = [Contender.parse(name, PLUGIN) for name in ("socket", "gradwire")]
     results = compare(case, contenders, baseline_case=baseline)
@@ -63,7 +61,8 @@ def cluster_percents(jobs: list[str], link: Link, options: list[str]) -> list[fl
 def run(args: argparse.Namespace) -> None:
     link, options = Link.parse(args.link), [f"--model={local_model(args.model)}"]
     about, rows = machine.provenance(), []
-    for job, real in zip(args.jobs, cluster_percents(args.jobs, link, options), strict=True):
+    on_cluster = cluster_percents(args.jobs, link, args.steps, options)
+    for job, real in zip(args.jobs, on_cluster, strict=True):
         print(f"{JOBS[job]}: the cluster sent {real:.1f}%", flush=True)
         own = rehearsed_percent(job, [*options, f"--steps={args.steps}"])
         rows.append([JOBS[job], f"{own:.1f}%", f"{real:.1f}%", f"{own - real:+.1f}"])
@@ -76,7 +75,7 @@ def run(args: argparse.Namespace) -> None:
             f"The model `{Path(args.model).name}` trains for {args.steps} steps under `gradwire "
             f"nccl --rehearse`, and on a cluster at {link} with default settings.",
             markdown_table(HEADING, rows),
-            f"The cluster's share is the mean of steps {WARM_UP + 1} to {CLUSTER_STEPS}, over the "
+            "The cluster's share is the mean of the second half of the steps, over the "
             f"bytes on NCCL's sockets. {BYTES_LEGEND}",
         )
 
