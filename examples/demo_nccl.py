@@ -50,7 +50,7 @@ def report(plain: list[Result], coded: list[Result]) -> int:
         return 1
     print(f"\nFigures are per step after the first {WARM_UP}, and times exclude computation.")
     print("With the plugin, all losses and the final weights are bit-identical to plain NCCL.")
-    print("For your own job: gradwire nccl -- torchrun ...")
+    print("For your own job on one machine: gradwire nccl --rehearse -- torchrun ...")
     return 0
 
 
