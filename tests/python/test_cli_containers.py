@@ -307,7 +307,7 @@ def test_deflated_files_are_published_with_their_tensors(level):
     torch.save(views(0), "plain.pt")
     for name in ("m.npz", "m.pt"):
         rezip(f"plain{name[1:]}", name, compression=zipfile.ZIP_DEFLATED, compresslevel=level)
-        grows = name == "m.pt"
+        grows = level == 1 or name == "m.pt"
         run("delta", "--chain", "store", name, warns="larger than the input" if grows else "")
         assert run("checkout", "store", "-c").stdout == Path(name).read_bytes()
     subscriber = gradwire.WeightSubscriber("store")
