@@ -27,6 +27,7 @@ constexpr double kMaxDrift = 0.04;
 struct SentCounts {
   double nccl = 0, wire = 0;
   double warming_up = 0, without_memory = 0, late = 0;
+  double peak_history = 0;  ///< This is memory, and is never added up.
 };
 
 void add_between(SentCounts& sum, const SentCounts& from, const SentCounts& until) {
@@ -55,6 +56,7 @@ SentCounts counts_in(const RankRecord& record) {
       .without_memory = lost("no_memory") + lost("no_memory_at_peer"),
       .late = lost("peer_is_behind") +
               (history.is_null() ? 0 : history.at("resent_bytes").get<double>()),
+      .peak_history = history.is_null() ? 0 : history.at("peak_bytes").get<double>(),
   };
 }
 
@@ -69,7 +71,6 @@ struct Rehearsal {
 void add_memory(Rehearsal& rehearsal, const RankRecord& history) {
   if (history.is_null()) return;
   rehearsal.has_history = true;
-  rehearsal.peak_history = std::max(rehearsal.peak_history, history.at("peak_bytes").get<double>());
   if (const RankRecord& wanted = history.at("budget").at("suggested_bytes"); !wanted.is_null())
     rehearsal.suggested_budget = std::max(rehearsal.suggested_budget, wanted.get<double>());
 }
@@ -83,7 +84,8 @@ void add_log(Rehearsal& rehearsal, const std::filesystem::path& path) {
     try {
       const RankRecord record = RankRecord::parse(line);
       const SentCounts counts = counts_in(record);
-      if (seconds.empty() || counts.nccl > seconds.back().nccl) seconds.push_back(counts);
+      if (!seconds.empty() && counts.nccl == seconds.back().nccl) seconds.pop_back();
+      seconds.push_back(counts);
       rehearsal.ranks = std::max(rehearsal.ranks, record.at("node").at("ranks").get<int>());
       add_memory(rehearsal, record.at("history"));
     } catch (const RankRecord::exception& error) {
@@ -93,10 +95,14 @@ void add_log(Rehearsal& rehearsal, const std::filesystem::path& path) {
   if (seconds.empty())
     fail(ErrorKind::io, "a rank could not write its records; set TMPDIR to a folder with space");
   add_between(rehearsal.whole, SentCounts(), seconds.back());
-  if (seconds.size() < kMinLoggedRecords) return;
   const auto at = [&](double part) {
     return seconds.at(static_cast<std::size_t>(part * static_cast<double>(seconds.size())));
   };
+  // A final checkpoint that gathers the weights twice is stored too, which no step needs.
+  const bool has_warm_phase = seconds.size() >= kMinLoggedRecords;
+  const SentCounts last = has_warm_phase ? at(kWarmUntil) : seconds.back();
+  rehearsal.peak_history = std::max(rehearsal.peak_history, last.peak_history);
+  if (!has_warm_phase) return;
   add_between(rehearsal.warm, at(kWarmFrom), at(kWarmUntil));
   add_between(rehearsal.first_half, at(kWarmFrom), at((kWarmFrom + kWarmUntil) / 2));
 }

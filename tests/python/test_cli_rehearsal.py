@@ -112,7 +112,8 @@ def test_each_signal_reaches_the_job_once(listener):
 def test_the_job_does_not_outlive_a_killed_command(listener):
     job, _ = listener
     job.kill()
-    assert job.stdout.read() == b""
+    # The output ends only with the job, which the end of the session may signal first.
+    assert set(map(int, job.stdout.read().split())) <= {signal.SIGHUP, signal.SIGCONT}
 
 
 def records(seconds, ranks=2, peak=100 * MB, suggested=None):
@@ -152,6 +153,12 @@ def test_the_share_leaves_out_the_start_and_the_final_checkpoint(summary):
     assert "need 100.0 MB in a cluster of 2 GPUs, and up to 200.0 MB with more" in text
     assert "speed of this run means nothing" in text
     assert len(text.splitlines()) == 4
+
+
+def test_the_history_leaves_out_the_final_checkpoint(summary):
+    steps = records(WARM)
+    checkpoint = records([*WARM, (900, 0.85)], peak=300 * MB).splitlines(keepends=True)[-1]
+    assert "need 100.0 MB" in summary(steps + checkpoint)
 
 
 @pytest.mark.parametrize(
