@@ -28,7 +28,7 @@ def snippets_of(name):
 def run_guide(name, folder, before="", after=""):
     """Return what each rank prints. before, after: code to run with the script's."""
     page = page_of(name)
-    world = int(re.search(r"torchrun --nproc-per-node (\d) train\.py", page)[1])
+    world = int(re.search(r"(?<!-- )torchrun --nproc-per-node (\d) train\.py", page)[1])
     code = snippets_of(name)[0]
     if "in place of `attach` in [the DDP script]" in page:
         start, end = re.split(r"^state = .*\n", snippets_of("ddp")[0], flags=re.MULTILINE)

@@ -48,7 +48,7 @@ def test_a_sample_of_more_cases_than_there_are_has_each_once():
 )
 def test_pytest_leaves_cases_out_only_on_request(tmp_path, setting, options, expected):
     (tmp_path / "tests").mkdir()
-    for name in ("pyproject.toml", "tests/conftest.py", "tests/sampling.py"):
+    for name in ("pyproject.toml", "tests/conftest.py", "tests/sampling.py", "tests/skips.py"):
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / "tests/test_some.py").write_text(TESTS)
     command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", *options]
