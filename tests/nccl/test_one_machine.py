@@ -52,7 +52,7 @@ def test_a_rehearsal_has_the_bits_of_the_same_command_on_sockets(start_local, tm
     assert "too short to tell" in log
     # Up to a quarter of what a rank sends is zero, and level 0 leaves two thirds of the rest.
     assert 49 < float(re.search(r"sent ([\d.]+)% of NCCL's bytes", log)[1]) < 68
-    assert log.count("gradwire: ") == 1
+    assert len(re.findall(r"^gradwire: ", log, re.MULTILINE)) == 1
 
 
 @pytest.mark.parametrize("other", ["InfiniBand", "a vendor's plugin"])
