@@ -1,10 +1,11 @@
 // Runs the NCCL plugin's connections in a deterministic simulation.
 //
-// Usage: gradwire_simulator FIRST_SEED COUNT [faults|programs|nodes]. Each seed draws a scenario
-// with faults (job.h), and a program whose time is compared with that on plain sockets (race.h).
-// The last argument selects one of the two, or else nodes with many cores (cluster.h), whose seeds
-// take far longer. The simulator prints how many seeds have reached each rare event, or the first
-// seed with a finding. That seed repeats exactly when it is run alone.
+// Usage: gradwire_simulator FIRST_SEED COUNT [faults|programs|nodes|late]. Each seed draws a
+// scenario with faults (job.h), and a program whose time is compared with that on plain sockets
+// (race.h). The last argument selects one of the two, or else a suite whose seeds take far longer:
+// nodes with many cores (cluster.h), or a sharded job with late ranks (late_bound.h). The simulator
+// prints how many seeds have reached each rare event, or the first seed with a finding. That seed
+// repeats exactly when it is run alone.
 #include <iostream>
 #include <malloc.h>
 #include <set>
@@ -13,6 +14,7 @@
 #include "cluster_race.h"
 #include "crash_report.h"
 #include "job.h"
+#include "late_bound.h"
 #include "race.h"
 #include "required_speeds.h"
 
@@ -134,12 +136,32 @@ void run_nodes(std::uint64_t first, std::uint64_t count) {
         .fail(gradwire::formatted("it is the first of {} that are too slow", slow_seeds.size()));
 }
 
+void run_late(std::uint64_t first, std::uint64_t count) {
+  const auto run = [](Seed& seed) {
+    const Program program = draw_late_program(seed);
+    const auto [plain, plugin] = race_warm_steps(seed, program);
+    const Time bound = std::min(max_warm_time(program), plain);
+    const std::string result = gradwire::formatted(
+        "warm steps take {:.3f} of their time on plain sockets, and may take {:.3f}",
+        in_seconds(plugin) / in_seconds(plain), in_seconds(bound) / in_seconds(plain));
+    if (plugin > bound) seed.fail(result);
+    std::cout << "seed " << seed.number() << ": " << result << '\n';
+  };
+  const Suite suite{
+      .name = "late",
+      .run = run,
+      .min_seeds_for_all = 10,
+      .required_events = {"program that sends bytes twice"},
+  };
+  run_seeds(suite, first, count);
+}
+
 }  // namespace
 
 int main(int count, char** arguments) try {
   const std::string only = count == 4 ? arguments[3] : "";
-  if (count != 3 && only != "faults" && only != "programs" && only != "nodes")
-    throw std::invalid_argument("expected FIRST_SEED COUNT [faults|programs|nodes]");
+  if (count != 3 && only != "faults" && only != "programs" && only != "nodes" && only != "late")
+    throw std::invalid_argument("expected FIRST_SEED COUNT [faults|programs|nodes|late]");
   // Returning memory to the kernel between seeds would take most of the time.
   for (const int threshold : {M_MMAP_THRESHOLD, M_TRIM_THRESHOLD})
     ::mallopt(threshold, threshold == M_MMAP_THRESHOLD ? 32'000'000 : 1'000'000'000);
@@ -148,6 +170,7 @@ int main(int count, char** arguments) try {
   if (only.empty() || only == "faults") run_faults(first, seeds);
   if (only.empty() || only == "programs") run_programs(first, seeds);
   if (only == "nodes") run_nodes(first, seeds);
+  if (only == "late") run_late(first, seeds);
 } catch (const std::exception& error) {
   std::cerr << error.what() << '\n';
   return 2;

@@ -158,6 +158,33 @@ Program draw_steady_program(Seed& seed) {
   return program;
 }
 
+/// Both passes gather each layer's weights, and the backward pass also reduces its gradients.
+std::vector<Operation> draw_sharded_step(Seed& seed, std::size_t shard_bytes) {
+  using enum Tensor::Kind;
+  constexpr std::size_t kLayers = 4;
+  const auto collective = [&](Tensor::Kind kind, std::size_t bytes) {
+    return Operation{
+        .tensor =
+            {
+                .kind = kind,
+                .name = seed.bits(),
+                .bytes = in_words(bytes),
+                .is_compressible = true,
+            },
+    };
+  };
+  // With LoRA, the weights are frozen and the gradients are small.
+  const bool is_lora = seed.one_in(3);
+  std::vector<Operation> step;
+  while (step.size() < kLayers)
+    step.push_back(collective(is_lora ? repeated : slightly_changed, shard_bytes));
+  for (std::size_t layer = kLayers; layer > 0; --layer) {
+    step.push_back(step[layer - 1]);
+    step.push_back(collective(fresh, is_lora ? shard_bytes / 16 : shard_bytes));
+  }
+  return step;
+}
+
 }  // namespace
 
 void fill(std::span<std::uint8_t> out, const Tensor& tensor, int rank, std::size_t step,
@@ -186,6 +213,29 @@ Program draw_program(Seed& seed) {
   program.steps = 3 + seed.below(step_bytes > 2'000'000 ? 3 : 8);
   repeat_step(program, draw_step(seed, program, step_bytes));
   for (const int rank : {0, 1}) add_delays(seed, program, rank);
+  return program;
+}
+
+Program draw_late_program(Seed& seed) {
+  Program program = draw_setting(seed, 0);
+  program.steps = kFirstWarmStep + 5;
+  program.channels = 1;
+  // A whole shard fits into these buffers, so a rank can send it before its peer arrives.
+  program.buffer_bytes = kDefaultBufferBytes;
+  Network::Settings& link = program.machine.link;
+  link.send_buffer = link.receive_buffer = kDefaultBufferBytes;
+  link.path.bytes_per_s = static_cast<double>(seed.between(5e6, 40e6));
+  link.path.round_trip = seed.between(50us, 500us);
+  const std::size_t shard_bytes = seed.between(250e3, 600e3);
+  repeat_step(program, draw_sharded_step(seed, shard_bytes));
+
+  // A sender outwaits the shorter of these delays, and gives up during the longer ones.
+  const Time unit = transfer_time(link.path, shard_bytes);
+  const Time longest = seed.between(unit / 2, unit * 4);
+  for (Operation& operation : program.operations) {
+    if (operation.tensor.kind == Tensor::Kind::fresh) continue;
+    for (Time& delay : operation.delays) delay = Time(seed.below(longest.count()));
+  }
   return program;
 }
 

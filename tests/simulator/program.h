@@ -41,6 +41,9 @@ struct Operation {
 /// How a rank leaves after its last operation.
 enum class Ending : std::uint8_t { destroy, exit, abort };
 
+/// From this step on, the data that a program repeats is in the history.
+inline constexpr std::size_t kFirstWarmStep = 3;
+
 struct Program {
   MachineSettings machine;
   ProcessSettings process;
@@ -60,5 +63,7 @@ struct Program {
 };
 
 Program draw_program(Seed& seed);
+/// Returns a job like FSDP on a slow link, whose ranks reach each layer at different times.
+Program draw_late_program(Seed& seed);
 
 }  // namespace gradwire::simulator

@@ -10,13 +10,12 @@ namespace {
 using namespace std::chrono_literals;
 
 constexpr int kFewRoundTrips = 4;
-/// From this step on, a steady program's data is in the history.
-constexpr std::size_t kFirstGainingStep = 3;
 
 /// The channels by the rank that sends on them.
 using Channels = PerProcess<std::vector<std::unique_ptr<Channel>>>;
 
 struct Times {
+  Time warming{};   ///< until the first warm step begins
   Time running{};   ///< until the last kernel has ended
   Time draining{};  ///< from then until the last send is done
 };
@@ -35,6 +34,10 @@ Time few_round_trips(const Path& path) {
 
 Time job_time(const PerProcess<Times>& times) {
   return std::max(times[0].running + times[0].draining, times[1].running + times[1].draining);
+}
+
+Time warm_time(const PerProcess<Times>& times) {
+  return job_time(times) - std::max(times[0].warming, times[1].warming);
 }
 
 std::vector<Channel*> pointers_to(const std::vector<std::unique_ptr<Channel>>& channels) {
@@ -59,14 +62,16 @@ PerProcess<Times> run_ranks(Machine& machine, const Program& program, const Chan
     scheduler.notify(&connected);
     while (connected < 2) scheduler.wait(&connected);
     const Time start = scheduler.now();
+    Time warming{};
     for (const Operation& operation : program.operations) {
       if (id == 1 && operation.step == program.lossy_step) machine.pages.lose_some(id);
       rank.run(operation);
+      if (operation.step < kFirstWarmStep) warming = scheduler.now() - start;
     }
     const Time end = scheduler.now();
     const auto [earliest, lingering] = leaving.at(id);
     rank.drain(lingering == kNever ? kNever : std::max(end, start + earliest) + lingering);
-    times.at(id) = {.running = end - start, .draining = scheduler.now() - end};
+    times.at(id) = {.warming = warming, .running = end - start, .draining = scheduler.now() - end};
     if (program.endings.at(id) == Ending::exit) machine.network.kill(id);
     rank.close();
   };
@@ -137,7 +142,7 @@ void check_gain(Seed& seed, const Program& program, const std::vector<StepBytes>
   const bool is_disturbed = program.late_step || program.lossy_step;
   for (std::size_t i = is_disturbed ? steps.size() - 1 : 0; i < steps.size(); ++i) {
     if (steps[i].repeated > 0) seed.fail(formatted("step {} sends bytes twice", i));
-    if (i >= kFirstGainingStep && 10 * steps[i].from_history < 8 * steps[i].sent) {
+    if (i >= kFirstWarmStep && 10 * steps[i].from_history < 8 * steps[i].sent) {
       seed.fail(formatted("the history serves only {} of {} bytes in step {}",
                           steps[i].from_history, steps[i].sent, i));
     }
@@ -167,6 +172,7 @@ PerProcess<Times> run_on_plugin(Seed& seed, const Program& program,
       seed.fail("a piece is lost, although its receiver has lost no block");
   });
   if (steps.back().from_history > 0) seed.reach("program that uses the history");
+  if (steps.back().repeated > 0) seed.reach("program that sends bytes twice");
   if (program.is_steady)
     check_gain(seed, program, steps, read_statistics().at("peer_is_behind") - late_before);
   return times;
@@ -179,6 +185,13 @@ double race(Seed& seed, const Program& program) {
   const PerProcess<Times> plugin = run_on_plugin(seed, program, leaving_times(program, plain));
   const Time few = few_round_trips(program.machine.link.path);
   return in_seconds(job_time(plugin) - few) / in_seconds(job_time(plain));
+}
+
+WarmTimes race_warm_steps(Seed& seed, const Program& program) {
+  return {
+      .plain = warm_time(run_on_sockets(seed, program)),
+      .plugin = warm_time(run_on_plugin(seed, program, {})),
+  };
 }
 
 }  // namespace gradwire::simulator

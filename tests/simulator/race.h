@@ -12,4 +12,12 @@ inline constexpr double kMaxSlowdown = 1.05;
 /// ranks have left. Any other finding ends the program.
 double race(Seed& seed, const Program& program);
 
+/// The time that a program takes from `kFirstWarmStep` on.
+struct WarmTimes {
+  Time plain{};
+  Time plugin{};
+};
+
+WarmTimes race_warm_steps(Seed& seed, const Program& program);
+
 }  // namespace gradwire::simulator
