@@ -274,7 +274,7 @@ def interrupted_attach(rank, folder):
     """A signal ends the wait for a rank that never attaches."""
     if rank == 0:
         await_file(folder / "never")
-    exit_when(lambda: "gradwire-call" in [each.name for each in threading.enumerate()])
+    exit_when(lambda: "gradwire-call" in [t.name for t in threading.enumerate() if t.is_alive()])
     gradwire.torch.hook("lossless")
 
 

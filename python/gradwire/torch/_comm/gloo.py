@@ -6,13 +6,14 @@ A group is a ``ProcessGroup`` or a ``ProcessGroupGloo``, whose declared type lac
 from __future__ import annotations
 
 import contextlib
-import threading
 import weakref
 from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
+
+from gradwire.torch._comm.latch import Latch
 
 KEEP_ALIVE_S = 25  #: The most impatient NATs forget a connection after 30 s.
 _UNUSED_TAG = 840  # Gloo picks its network interface by tag, modulo up to _INTERFACES.
@@ -50,7 +51,7 @@ def keep_alive(
     peers: list[int],
     interfaces: int,
     interval_s: float,
-    stop: threading.Event,
+    stop: Latch,
 ) -> None:
     """Send a few bytes to each peer now and then, since Gloo turns on no TCP keep-alives."""
     while not stop.wait(interval_s) and (group := gloo()) is not None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -21,6 +20,7 @@ from gradwire.torch import _compat
 from gradwire.torch._comm import gloo, threads
 from gradwire.torch._comm.agreement import Difference, DisagreementError, first_difference
 from gradwire.torch._comm.descriptors import SHORTAGE
+from gradwire.torch._comm.latch import Latch
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._comm.rendezvous import STORE_S, connect, first_line, job_ranks, user_group
 from gradwire.torch._comm.store import polls
@@ -120,7 +120,7 @@ class Peers:
             threads.within(STORE_S, held.clear)  # the destructor waits for collectives in flight
 
     def _start_keep_alive(self, remote: list[int]) -> Callable[[], None]:
-        stop, interfaces = threading.Event(), self.interface.interface.count(",") + 1
+        stop, interfaces = Latch(), self.interface.interface.count(",") + 1
         arguments = (weakref.ref(self.backend), remote, interfaces, gloo.KEEP_ALIVE_S, stop)
         thread = threads.Thread(
             "gradwire-keep-alive", partial(gloo.keep_alive, *arguments), stop.set

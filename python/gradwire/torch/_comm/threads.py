@@ -31,6 +31,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from gradwire import _core
+from gradwire.torch._comm.latch import Latch
 
 JOIN_S = 2.0  #: for a thread that has been told to end
 _INTERRUPTED_S = 3.0  # for one whose connections have been closed as well
@@ -72,7 +73,7 @@ _tasks: set[Future[Any]] = set()
 _callbacks: set[int] = set()
 #: By thread, the groups that have lost their owner to the ``Callback`` that it is deleting.
 _orphans: dict[int, list[object]] = {}
-_closing: set[threading.Event] = set()
+_closing: set[Latch] = set()
 _is_exiting = False
 
 
@@ -207,8 +208,10 @@ def call(function: Callable[[], _Result], name: str = "gradwire-call") -> Future
 def within(seconds: float, function: Callable[[], _Result]) -> _Result:
     """Make a call that may block for ever on a thread of its own. Raises TimeoutError."""
     future: Future[_Result] = Future()
+    ended = Latch()
+    future.add_done_callback(lambda _: ended.set())
     thread = Thread("gradwire-call", partial(_fulfill, future, function))
-    if not wait([future], seconds).done:
+    if not ended.wait(seconds):
         raise TimeoutError(f"no answer within {seconds:g} s")
     thread.join()
     try:
@@ -255,7 +258,7 @@ def finalize(owner: object, close: Callable[[], None]) -> None:
     """
 
     def run() -> None:
-        _closing.add(ended := threading.Event())
+        _closing.add(ended := Latch())
         try:
             close()
         finally:

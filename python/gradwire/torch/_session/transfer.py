@@ -12,6 +12,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 import torch
 
 from gradwire.torch import _compat
+from gradwire.torch._comm.latch import Latch
 from gradwire.torch._layout import Layout
 
 #: Returns the elementwise maximum over all ranks.
@@ -73,7 +74,7 @@ class Pending:
         self.awaited_since = None if done is None else self.began
         self.error: Exception | None = None
         self.is_barrier = False  #: it ends only once all ranks have come this far
-        self.ended = threading.Event()
+        self.ended = Latch()
         self._done, self._once = done, threading.Lock()
 
     def end(self, error: Exception | None = None) -> None:

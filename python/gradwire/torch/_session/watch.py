@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import weakref
 from collections.abc import Callable
 
 from gradwire.torch._comm.failures import POLL_S
+from gradwire.torch._comm.latch import Latch
 from gradwire.torch._comm.threads import Thread
 
 
@@ -14,23 +16,25 @@ class Watch:
     def __init__(self, check: Callable[[], bool]) -> None:
         """check: a method, called regularly after ``wake`` until it returns False."""
         self._check = weakref.WeakMethod(check)
-        self._wake, self._closed = threading.Event(), threading.Event()
+        # Unlike an event, a plain lock stays usable if Ctrl-C interrupts the call that releases it.
+        self._asleep, self._closed = threading.Lock(), Latch()
+        self._asleep.acquire()
         self._thread = Thread("gradwire-watch", self._run, self._ask_to_end)
 
     def wake(self) -> None:
-        self._wake.set()
+        with contextlib.suppress(RuntimeError):  # It is awake already.
+            self._asleep.release()
 
     def close(self) -> None:
         self._thread.close()
 
     def _ask_to_end(self) -> None:
         self._closed.set()
-        self._wake.set()
+        self.wake()
 
     def _run(self) -> None:
-        while not self._closed.is_set() and self._wake.wait() and not self._closed.wait(POLL_S):
-            self._wake.clear()
+        while self._asleep.acquire() and not self._closed.wait(POLL_S):
             check = self._check()
             if check is not None and check():
-                self._wake.set()
+                self.wake()
             del check

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import logging
 import math
-import threading
 import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -15,6 +14,7 @@ import torch
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
+from gradwire.torch._comm.latch import Latch
 from gradwire.torch._comm.threads import Thread
 from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.support import check_support
@@ -214,7 +214,7 @@ class Reducer:
 
     def agree_to_save(self, lines: list[str]) -> None:
         """Agree on gathering the state; a rank that is alone in it is told why it waits."""
-        has_ended = threading.Event()
+        has_ended = Latch()
 
         def advise() -> None:
             if not has_ended.wait(_ADVICE_AFTER_S):
