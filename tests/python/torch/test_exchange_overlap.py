@@ -74,7 +74,8 @@ def check_sharded_auto(rank, world):
         fully_shard(module)
     model[0].set_modules_to_forward_prefetch([model[1], model[2]])
     state = attach(model, "auto(every=3)", gather="delta")
-    assert losses(model, rank, 33) == losses(plain, rank, 33)
+    # The first choice takes up to 64 steps: 3 to start, 4 to profile, and 3 rounds of 19 on trial.
+    assert losses(model, rank, 64) == losses(plain, rank, 64)
     assert state.stats().plain_bytes > 0
     assert state.stats().sent_bytes > 0
     return state.stats().choice.reason
