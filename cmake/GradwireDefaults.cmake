@@ -66,7 +66,11 @@ function(gradwire_warnings target)
             $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-subobject-linkage>
   )
   if(GRADWIRE_WERROR)
-    target_compile_options(${target} PRIVATE -Werror)
+    foreach(language C CXX)
+      set_property(TARGET ${target} PROPERTY ${language}_COMPILER_LAUNCHER sh
+                   ${CMAKE_CURRENT_FUNCTION_LIST_DIR}/fail_on_warning.sh
+                   ${CMAKE_${language}_COMPILER_LAUNCHER})
+    endforeach()
   endif()
 endfunction()
 

@@ -22,8 +22,7 @@ def package_of(commit, uses_current_core):
         for core in ROOT.glob("python/gradwire/_core.*"):
             shutil.copy(core, tree / "python/gradwire")
     else:  # With the flags of the main build, ccache has the files that are unchanged.
-        flag = f"-DGRADWIRE_WERROR={os.environ.get('WERROR', 'OFF')}"
-        subprocess.run([tree / "scripts/build.sh", "release", "gradwire_python", flag], check=True)
+        subprocess.run([tree / "scripts/build.sh", "release", "gradwire_python"], check=True)
     return tree / "python"
 
 
