@@ -18,6 +18,7 @@ FUZZ_SECONDS ?= 60
 DEVICE ?= cuda
 WERROR ?= OFF
 BUILD_ARGS ?= -DGRADWIRE_WERROR=$(WERROR)
+ALL_TIERS := GRADWIRE_TEST_TIERS=quick,slow,exhaustive
 
 # Packages are installed without bytecode. Unless Python may cache it, every process recompiles
 # PyTorch, which triples its start-up time.
@@ -46,15 +47,15 @@ papers:  ## the codec, GenNorm, DGC and LGC at work, from C++ over MPI
 	@scripts/build_papers.sh $(BUILD_ARGS)
 	@scripts/papers.sh build/release/bench/gennorm_bench build/papers/mpi_train
 
-test:  ## the C++ and Python tests, except the slow ones
+test:  ## the quick C++ and Python tests
 	@scripts/setup.sh test
 	@scripts/build.sh release all $(BUILD_ARGS)
-	@scripts/test.sh quick
+	@GRADWIRE_TEST_TIERS=quick scripts/test.sh
 
-test-all:  ## the C++ and Python tests, including the slow ones
+test-all:  ## the same with the slow and exhaustive ones, but without NCCL, CUDA and frameworks
 	@scripts/setup.sh test
 	@scripts/build.sh release all $(BUILD_ARGS)
-	@scripts/test.sh all
+	@$(ALL_TIERS) scripts/test.sh
 
 test-integrations: build  ## tests against third-party frameworks and storage clients
 	@scripts/setup.sh integrations peers
@@ -71,7 +72,7 @@ test-nccl: build  ## the plugin under NVIDIA's own NCCL, without a GPU (x86-64; 
 
 test-nccl-all: build  ## the same with larger nodes, all releases and Slurm
 	@scripts/setup.sh slurm
-	@GRADWIRE_TEST_RELEASES=all scripts/test_nccl.sh --sweep
+	@$(ALL_TIERS) scripts/test_nccl.sh
 
 .PHONY: test-cuda test-cuda-old test-cuda-all
 test-cuda: build  ## the CUDA build of PyTorch, without a GPU (x86-64; installs 5.5 GB)
@@ -82,7 +83,7 @@ test-cuda-old: build  ## a few of those tests on 2.14, the last PyTorch with the
 		-k 'test_node_group or watchdog or fsdp2-topk or leaves_the_step or (kind_of_start and lazy)'
 
 test-cuda-all: build  ## the newest with eight GPUs per node, a pretrained model and all of test-gpu
-	@scripts/test_cuda.sh --sweep
+	@$(ALL_TIERS) scripts/test_cuda.sh
 
 .PHONY: test-networks
 test-networks: build  ## jobs on faulty networks, with and without gradwire (needs root); NETWORKS_ARGS=--help
@@ -91,7 +92,7 @@ test-networks: build  ## jobs on faulty networks, with and without gradwire (nee
 .PHONY: test-last-release
 test-last-release: build  ## random loops and resumes, compared with the last release; LAST_RELEASE_ARGS=--help
 	@scripts/setup.sh integrations
-	WERROR=$(WERROR) PYTHONPATH=tests $(PYTHON) -m last_release $(LAST_RELEASE_ARGS)
+	PYTHONPATH=tests $(PYTHON) -m last_release $(LAST_RELEASE_ARGS)
 
 test-tsan: build  ## the transport's C++ tests under ThreadSanitizer
 	@scripts/test_tsan.sh $(BUILD_ARGS)

@@ -2,12 +2,13 @@
 
 logs=build/ci
 names=()
-declare -A needs commands pathspecs ignores_python own_pathspecs is_for_releases chosen running
+declare -A needs commands pathspecs ignores_python tiers chosen running
 
-# stage NAME NEEDED COMMAND defines a stage, which runs only if the stage NEEDED has passed.
+# stage TIER NAME NEEDED COMMAND defines a stage, which runs only if the stage NEEDED has passed.
+# TIER is that of its first tests.
 stage() {
-  names+=("$1")
-  needs[$1]=$2 commands[$1]=$3
+  names+=("$2")
+  tiers[$2]=$1 needs[$2]=$3 commands[$2]=$4
 }
 
 # inputs NAME PATHSPEC... lets a stage be skipped while these files and the installed packages are
@@ -19,16 +20,6 @@ cpp_inputs() {
   inputs "$@"
   ignores_python[$1]=1
 }
-
-# for_releases NAME... leaves these stages out of an ordinary run.
-for_releases() {
-  local name
-  for name in "$@"; do is_for_releases[$name]=1; done
-}
-
-# own_files NAME PATHSPEC... leaves a stage out of an ordinary run, unless these files differ from
-# the last release's and it has not passed with them. Markdown files do not count.
-own_files() { own_pathspecs[$1]="${*:2} :^*.md"; }
 
 # It lists the files that match any line of pathspecs, including those that Git does not track yet.
 list_files() {
@@ -50,42 +41,17 @@ hash_of_inputs() {
   } | sha256sum
 } 2>/dev/null
 
-# It describes each own file that differs from the last release's, and fails if Git cannot tell.
-own_changes() {
-  local specs release file
-  read -ra specs <<<"${own_pathspecs[$1]}"
-  release=$(git rev-parse --verify "$(cat .ci/last-release)^{commit}") || return
-  {
-    git diff -z --name-only --no-renames "$release" -- "${specs[@]}" &&
-      git ls-files -z --others --exclude-standard -- "${specs[@]}"
-  } | LC_ALL=C sort -zu | while IFS= read -rd '' file; do
-    if [ ! -e "$file" ]; then
-      echo "$release $file deleted"
-    else
-      echo "$release $(stat --format=%a -- "$file") $(sha256sum -- "$file")"
-    fi
-  done
-} 2>/dev/null
-
-# It prints the hash under which a pass is recorded, or "released" if no own file has changed.
-hash_of() {
-  local changes
-  if [ -z "${own_pathspecs[$1]:-}" ]; then
-    hash_of_inputs "$1"
-  else
-    changes=$(own_changes "$1") || return
-    if [ -z "$changes" ]; then echo released; else sha256sum <<<"$changes"; fi
-  fi
-}
-
-# It takes the arguments of .ci/run.
+# choose [STAGE...] takes these stages, or else all those of the tiers in GRADWIRE_TEST_TIERS.
 choose() {
   local name
-  may_skip=$(($# == 0))
-  if [ $# = 0 ] || [ "$*" = --all ]; then set -- "${names[@]}"; fi
+  if [ $# = 0 ]; then
+    for name in "${names[@]}"; do
+      [[ $GRADWIRE_TEST_TIERS != *${tiers[$name]}* ]] || set -- "$@" "$name"
+    done
+  fi
   for name in "$@"; do
     if [[ -z $name || -z ${commands[$name]:-} ]]; then
-      echo "usage: .ci/run [--all | STAGE...]; the stages are: ${names[*]}" >&2
+      echo "usage: .ci/run [--all] [STAGE...]; the stages are: ${names[*]}" >&2
       exit 2
     fi
     while [ -n "$name" ]; do
@@ -99,26 +65,17 @@ choose() {
 
 run_stage() {
   local name=$1 began=$SECONDS record=$GRADWIRE_CI_CACHE/passed/$1 hash result=FAILED
-  hash=$(hash_of "$name") || hash=
+  hash=$(hash_of_inputs "$name") || hash=
   if [ -n "${needs[$name]}" ] && ! grep -qs 'passed$' "$logs/${needs[$name]}.result"; then
     result="NOT RUN: it needs ${needs[$name]}"
-  elif ((may_skip)) && [ -n "${is_for_releases[$name]:-}" ]; then
-    result='skipped: it is for releases; --all runs it'
-  elif ((may_skip)) && [ "$hash" = released ]; then
-    result='skipped: its own files are as in the last release; --all runs it'
   elif ((may_skip)) && [ -n "$hash" ] && grep -qsxF "$hash" "$record"; then
     result='skipped: it has passed with the same inputs'
-    [ -z "${own_pathspecs[$name]:-}" ] ||
-      result='skipped: its own files are as in its last pass; --all runs it'
   else
     flock "$logs" echo "=== $name: ${commands[$name]}"
-    if ((may_skip)) && [[ -n ${own_pathspecs[$name]:-} && -z $hash ]]; then
-      flock "$logs" echo "=== $name runs because Git cannot compare with .ci/last-release"
-    fi
     rm -f "$record"
     if bash -c "${commands[$name]}" </dev/null >"$logs/$name.log" 2>&1; then
       result=passed
-      if [[ -n $hash && $hash = "$(hash_of "$name")" ]]; then echo "$hash" >"$record"; fi
+      if [[ -n $hash && $hash = "$(hash_of_inputs "$name")" ]]; then echo "$hash" >"$record"; fi
     fi
   fi
   echo "$began $((SECONDS - began)) $result" >"$logs/$name.result"

@@ -124,7 +124,7 @@ set(gradwire_repetitive_cases
     NodeRoutes.PayLatencyPerStepAndUseFewPeers
     Sketch.IsExactForAThousandRandomUnions)
 set(gradwire_left_out "")
-set(gradwire_slow_labels slow)
+set(gradwire_slow_tier slow)
 if(GRADWIRE_SANITIZE)
   # Of the slow cases, a plain run of CI repeats only these under the sanitizers. They feed damaged
   # input to a decoder, or watch the ends of its buffers.
@@ -135,7 +135,7 @@ if(GRADWIRE_SANITIZE)
   set_tests_properties(gradwire_damage_tests PROPERTIES LABELS slow TIMEOUT 1200
                        WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
   string(JOIN ":" gradwire_left_out ${gradwire_repetitive_cases} ${gradwire_damage_filter})
-  list(APPEND gradwire_slow_labels more)
+  set(gradwire_slow_tier exhaustive)
 endif()
 
 # A few shards: a process per case would spend longer on starting than on testing.
@@ -145,7 +145,7 @@ foreach(shard RANGE 3)
   add_test(NAME gradwire_slow_tests_${shard}
            COMMAND gradwire_tests --gtest_brief=1
                    --gtest_filter=${gradwire_slow_filter}-${gradwire_left_out})
-  set_tests_properties(gradwire_slow_tests_${shard} PROPERTIES LABELS "${gradwire_slow_labels}")
+  set_tests_properties(gradwire_slow_tests_${shard} PROPERTIES LABELS "${gradwire_slow_tier}")
   set_tests_properties(
     gradwire_tests_${shard} gradwire_slow_tests_${shard}
     PROPERTIES TIMEOUT 1200 WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR}
@@ -200,6 +200,7 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
   add_test(NAME gradwire_simulator_quick COMMAND gradwire_simulator 0 300 faults)
   add_test(NAME gradwire_simulator_time COMMAND gradwire_simulator 0 40 programs)
   add_test(NAME gradwire_simulator_nodes COMMAND gradwire_simulator 0 3 nodes)
+  add_test(NAME gradwire_simulator_late_peers COMMAND gradwire_simulator 0 16 late)
   # In this seed a root posts a later receive while it waits for a late peer.
   add_test(NAME gradwire_simulator_later_receive COMMAND gradwire_simulator 15637 1 programs)
   # In this seed a receiver stops reading while the link is first measured.
@@ -211,10 +212,9 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
   add_test(NAME gradwire_simulator_nodes_slow COMMAND gradwire_simulator 3 37 nodes)
   set_tests_properties(gradwire_simulator_slow gradwire_simulator_time_slow
                        gradwire_simulator_nodes_slow PROPERTIES LABELS slow TIMEOUT 1200)
-  # A plain run of CI leaves out these further seeds.
   add_test(NAME gradwire_simulator_more COMMAND gradwire_simulator 6000 21000 faults)
   add_test(NAME gradwire_simulator_time_more COMMAND gradwire_simulator 500 1000 programs)
   add_test(NAME gradwire_simulator_nodes_more COMMAND gradwire_simulator 40 110 nodes)
   set_tests_properties(gradwire_simulator_more gradwire_simulator_time_more
-                       gradwire_simulator_nodes_more PROPERTIES LABELS "slow;more" TIMEOUT 1200)
+                       gradwire_simulator_nodes_more PROPERTIES LABELS exhaustive TIMEOUT 1200)
 endif()

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# scripts/test.sh [quick|slow|all] [PART...] runs the tests of the release build: those that are not
-# marked as slow (the default), those that are, or both. Each test belongs to one of these parts:
+# scripts/test.sh [PART...] runs those tests of the release build whose tiers GRADWIRE_TEST_TIERS
+# lists, by default "quick,slow". Each test belongs to one of these parts:
 #   cpp         the C++ tests, except the simulator
 #   simulator   tests/simulator
 #   python      the Python tests that are in no part below
 #   torch       tests/python/torch, except the tests of the parts below
 #   pages       the tests that are marked `pages`
 #   realtime    the tests that are marked `realtime`; they count as slow, and run one at a time
-# With GRADWIRE_TEST_SAMPLE=1, the costliest tests run only some of their cases and seeds.
+# The part `asan` repeats the C++ tests in the build of that name, and runs only if it is named.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 source scripts/tools.sh
@@ -21,17 +21,19 @@ refuse() {
   exit 2
 }
 
-selection=${1:-quick}
-case $selection in
-  quick) labels=(--label-exclude slow) marks='not realtime and not slow' ;;
-  slow) labels=(--label-regex slow) marks='not realtime and slow' ;;
-  all) labels=() marks='not realtime' ;;
-  *) refuse "selection '$selection'" ;;
-esac
-if [[ ${GRADWIRE_TEST_SAMPLE:-} = 1 && $selection != quick ]]; then labels+=(--label-exclude more); fi
+tiers=${GRADWIRE_TEST_TIERS:-quick,slow}
+[[ $tiers, =~ ^((quick|slow|exhaustive),)+$ ]] || refuse "tier in '$tiers'"
+
+# A C++ test's label is its tier, except that quick tests have none.
+labels=()
+if [[ $tiers != *quick* ]]; then
+  labels=(--label-regex "${tiers//,/|}")
+elif others=$(printf '%s\n' slow exhaustive | grep -vE "${tiers//,/|}" | paste -sd '|'); then
+  labels=(--label-exclude "$others")
+fi
 
 failed=0
-run_ctest() { ctest --preset release --no-tests=error "${labels[@]}" "$@" || failed=1; }
+run_ctest() { ctest --no-tests=error "${labels[@]}" --preset "$@" || failed=1; }
 
 # One more worker than cores keeps them busy while ranks wait for each other. A worker takes whole
 # files, so that their fixtures are built once.
@@ -45,22 +47,23 @@ run_pytest() {
 files_with() { grep -rlE --include='test_*.py' "mark\.$1\b" tests/{compatibility,python} | sort; }
 
 run_realtime() {
-  [ "$selection" != quick ] || return 0
+  [[ $tiers = *slow* ]] || return 0
   .venv/bin/python -m pytest -m realtime $(files_with realtime) || failed=1
 }
 
-if [ $# -le 1 ]; then
-  run_ctest
-  run_pytest -m "$marks"
+if [ $# = 0 ]; then
+  run_ctest release
+  run_pytest -m "not realtime"
   run_realtime
 fi
-for part in "${@:2}"; do
+for part in "$@"; do
   case $part in
-    cpp) run_ctest --exclude-regex simulator ;;
-    simulator) run_ctest --tests-regex simulator ;;
-    python) run_pytest -m "$marks and not pages" --ignore tests/python/torch ;;
-    torch) run_pytest -m "$marks and not pages" tests/python/torch ;;
-    pages) run_pytest -m "$marks and pages" $(files_with pages) ;;
+    cpp) run_ctest release --exclude-regex simulator ;;
+    simulator) run_ctest release --tests-regex simulator ;;
+    asan) run_ctest asan ;;
+    python) run_pytest -m "not realtime and not pages" --ignore tests/python/torch ;;
+    torch) run_pytest -m "not realtime and not pages" tests/python/torch ;;
+    pages) run_pytest -m "not realtime and pages" $(files_with pages) ;;
     realtime) run_realtime ;;
     *) refuse "part '$part'" ;;
   esac

@@ -6,6 +6,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export GRADWIRE_TEST_DEVICE=${1:-cuda} OMP_NUM_THREADS=1
+export GRADWIRE_TEST_TIERS=quick,slow,exhaustive
 python=${GPU_PYTHON:-.venv/bin/python}
 
 "$python" - <<'PYTHON'

@@ -63,8 +63,9 @@ import ctypes, os
 ctypes.CDLL("libnccl-net-" + os.environ["NCCL_NET_PLUGIN"] + ".so").ncclNetPlugin_v6
 assert os.getcwd() + "/env/lib/gradwire/libnccl-net" in open("/proc/self/maps").read()'
 if [ "$(uname -m)" = x86_64 ]; then
+  export GRADWIRE_TEST_TIERS=slow,exhaustive
   GRADWIRE_CLI=$PWD/env/bin/gradwire "$root/scripts/test_nccl.sh" -q -k the_command_selects
-  GRADWIRE_PREFIX=$PWD/env "$root/scripts/test_cuda.sh" -q -s --sweep \
+  GRADWIRE_PREFIX=$PWD/env "$root/scripts/test_cuda.sh" -q -s \
     -k "first_command and ${WHEEL_MODEL:-small}"
 fi
 

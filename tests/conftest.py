@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-import sampling
 import skips
+import tiers
 
 
 def pytest_configure():
@@ -26,13 +26,20 @@ def pytest_runtest_makereport():
     return report
 
 
-@pytest.hookimpl(trylast=True)
+def pytest_report_header():
+    return f"GRADWIRE_TEST_TIERS: {','.join(tiers.chosen())}"
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """It runs after `-m` and `-k`, so that a sample is drawn from the cases that they select."""
-    if sampling.IS_SAMPLE:
-        left_out = set(sampling.left_out(items))
-        config.hook.pytest_deselected(items=list(left_out))
-        items[:] = [item for item in items if item not in left_out]
+    """Keep the tests of the chosen tiers, unless the command line names single tests."""
+    if any("::" in argument for argument in config.args):
+        return
+    tiers.check_exceptions(items)
+    chosen = tiers.chosen()
+    left_out = {item for item in items if tiers.tier_of(item) not in chosen}
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
 
 
 @pytest.hookimpl(wrapper=True)

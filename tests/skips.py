@@ -8,9 +8,9 @@ import pytest
 
 IS_STRICT = os.environ.get("GRADWIRE_TEST_STRICT") == "1"
 
-# CI has all of this. It does not install Slurm, and a container may not get a memory cgroup.
+# CI has all of this. Only a memory cgroup may be unavailable, as in a container.
 _PROVIDED_BY_CI = re.compile(
-    r"\broot\b(?! and (Slurm|a memory cgroup))|namespace|cannot mount|\bMPI\b"
+    r"\broot\b(?! and a memory cgroup)|namespace|cannot mount|\bMPI\b"
     r"|needs (the program|the data set|dict-gcide|Git|a shared libzip)"
 )
 

@@ -54,7 +54,6 @@ def resume(rank, world, files, name):
 
 @pytest.mark.slow
 @since("0.1.0")
-@pytest.mark.sample(3)
 def test_hook_checkpoints_resume_with_the_gradients_of_the_release(files):
     assert successes(run_ranks(resume, 2, files, "hooks")) == [[], []]
 
@@ -105,7 +104,6 @@ def test_lgc_finishes_the_training_of_the_release(files, release):
         pytest.param("pipeline", 4, marks=needs_torch("2.13")),
     ],
 )
-@pytest.mark.sample(12)
 def test_other_checkpoints_resume_with_the_results_of_the_release(files, name, world):
     assert successes(run_ranks(resume, world, files, name)) == [[]] * world
 
@@ -121,7 +119,6 @@ def test_other_checkpoints_resume_with_the_results_of_the_release(files, name, w
         pytest.param("hsdp", 4, marks=needs_torch("2.9")),
     ],
 )
-@pytest.mark.sample(7)
 def test_checkpoints_new_in_0_3_resume_with_the_results_of_the_release(files, name, world):
     assert successes(run_ranks(resume, world, files, name)) == [[]] * world
 
@@ -133,7 +130,6 @@ def test_checkpoints_new_in_0_3_resume_with_the_results_of_the_release(files, na
     ("name", "world"),
     [("fsdp_sgd", 2), ("fsdp_adamw", 2), ("fsdp_sgd_by_node", 4), ("fsdp_adamw_by_node", 4)],
 )
-@pytest.mark.sample(4)
 def test_error_feedback_without_replicas_resumes_as_in_the_release(files, name, world):
     assert successes(run_ranks(resume, world, files, name)) == [[]] * world
 
@@ -183,6 +179,12 @@ def keep_sums(state):
                 means.state.writable_array(name, LossyArray[kind])[:] *= 2 / means.place[1]
 
 
+def on_each_release(first):
+    """Only the moves open these distributed checkpoints, so CI runs a case for each release."""
+    releases = RELEASES[RELEASES.index(first) :]
+    return [f"{4 if release in releases[-2:] else 2}-{release}" for release in releases]
+
+
 def resume_moved(rank, world, files, release, results=moves.results, recording="moved"):
     adjustments = [keep_sums] if RELEASES.index(release) < RELEASES.index("0.7.0") else []
     found = results(rank, world, files, *adjustments)
@@ -195,7 +197,7 @@ def resume_moved(rank, world, files, release, results=moves.results, recording="
 @since("0.3.0")
 @needs_torch("2.9")
 @pytest.mark.parametrize("world", [2, 4])
-@pytest.mark.sample(4)
+@pytest.mark.exhaustive(except_for=on_each_release("0.3.0"))
 def test_residuals_move_to_other_nodes_and_meshes_as_in_the_release(files, release, world):
     assert successes(run_ranks(resume_moved, world, files, release)) == [[]] * world
 
@@ -204,7 +206,7 @@ def test_residuals_move_to_other_nodes_and_meshes_as_in_the_release(files, relea
 @since("0.6.0")
 @needs_torch("2.9")
 @pytest.mark.parametrize("world", [2, 4])
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=on_each_release("0.6.0"))
 def test_residuals_without_replicas_move_to_other_nodes_as_in_the_release(files, release, world):
     different = run_ranks(resume_moved, world, files, release, moves.fsdp_results, "fsdp-moved")
     assert successes(different) == [[]] * world
@@ -224,14 +226,14 @@ def merge_into_one(rank, world, files, name, old_ranks):
 
 @pytest.mark.slow
 @since("0.1.0")
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=["0.1.0", RELEASES[-1]])
 def test_hook_checkpoints_merge_for_fewer_ranks(files):
     successes(run_ranks(merge_into_one, 1, files, "hooks", [0, 1]))
 
 
 @pytest.mark.slow
 @since("0.2.0")
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=["0.2.0", RELEASES[-1]])
 def test_the_checkpoints_of_each_nodes_first_rank_merge_for_fewer_nodes(files):
     successes(run_ranks(merge_into_one, 2, files, "nodes", [0, 2]))
 
@@ -294,6 +296,5 @@ def resume_lossy_optimizers(rank, world, files, name):
 @pytest.mark.parametrize(
     ("name", "world"), [("sharded_optimizer", 2), ("sharded_optimizer_by_node", 4)]
 )
-@pytest.mark.sample(4)
 def test_lossy_optimizer_checkpoints_resume_with_the_weights_of_the_release(files, name, world):
     successes(run_ranks(resume_lossy_optimizers, world, files, name))

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 from cli_testing import ROOT
 from compatibility import signatures, specs
-from compatibility.releases import interface, since
+from compatibility.releases import RELEASES, interface, since
 
 
 @since("0.1.0")
@@ -30,7 +30,7 @@ def test_released_flags_are_still_listed(release):
 
 @pytest.mark.slow
 @since("0.1.0")
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=["0.1.0", RELEASES[-1]])
 def test_released_c_and_cxx_calls_still_compile(release, tmp_path):
     headers, compiler = dict(interface(release)["headers"]), shutil.which("mpicxx")
     if not compiler:

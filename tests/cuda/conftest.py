@@ -1,4 +1,4 @@
 import ranks
-from nccl.conftest import pytest_addoption, start, sweep, two_hosts  # noqa: F401
+from nccl.conftest import start, two_hosts  # noqa: F401
 
 ranks.PRELOADED += ["transformers.trainer", "transformers.models.gpt2.modeling_gpt2"]

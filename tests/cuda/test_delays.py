@@ -119,10 +119,15 @@ def compare_with_an_undelayed_run(rank, world, name, seeds):
 
 
 @pytest.mark.parametrize("name", FRONT_ENDS)
-@pytest.mark.sample(5)
-def test_delays_change_no_bit_however_the_session_ends(name, request):
-    seeds = range(12 if request.config.getoption("--sweep") else 2)
-    assert run(compare_with_an_undelayed_run, 4, name, seeds) == [[]] * 4
+@pytest.mark.exhaustive(except_for=["ddp", "fsdp1", "fsdp2", "gossip", "backend"])
+def test_delays_change_no_bit_however_the_session_ends(name):
+    assert run(compare_with_an_undelayed_run, 4, name, range(2)) == [[]] * 4
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", FRONT_ENDS)
+def test_delays_of_further_seeds_change_no_bit(name):
+    assert run(compare_with_an_undelayed_run, 4, name, range(2, 12)) == [[]] * 4
 
 
 def fail_after_a_step(rank, world, variables):

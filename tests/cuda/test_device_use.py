@@ -90,7 +90,7 @@ def compare_with_plain(rank, world, front_end):
 
 
 @pytest.mark.parametrize("front_end", ["DDP", "FSDP1", "FSDP2", "HSDP"])
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["DDP"])
 def test_steady_steps_spin_no_core_and_take_no_stream_beyond_plain_pytorch(front_end):
     assert run(compare_with_plain, 4, front_end) == [{}] * 4
 

@@ -32,10 +32,8 @@ def step_bytes(jobs, hosts, steps, command, variables, folder):
     return {job: load(folder, job, hosts)[0].sent_bytes for job in jobs}
 
 
-@pytest.mark.parametrize("hosts", [2, 3])
-def test_the_predicted_bytes_are_within_five_points(two_hosts, tmp_path, hosts, request):
-    if hosts > 2:
-        request.getfixturevalue("sweep")
+@pytest.mark.parametrize("hosts", [2, pytest.param(3, marks=pytest.mark.exhaustive)])
+def test_the_predicted_bytes_are_within_five_points(two_hosts, tmp_path, hosts):
     if two_hosts().prefixes is None:
         pytest.skip("needs root and network namespaces")
     plain = step_bytes(FLAGS, hosts, 2, [], SOCKET, tmp_path / "plain")

@@ -23,10 +23,8 @@ def doctor(hosts, folder, variables, options=(), command=(), per_host=1):
     return torchrun([*SCRIPT, *options], prefixes, per_host, variables, folder, timeout=600)[0]
 
 
-@pytest.mark.parametrize("per_host", [1, 2])
-def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, per_host, request):
-    if per_host > 1:
-        request.getfixturevalue("sweep")
+@pytest.mark.parametrize("per_host", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
+def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, per_host):
     budget = {"GRADWIRE_NCCL_HISTORY": "200MB", "GRADWIRE_NCCL_FORCE": "0"}
     budget |= build_plugin(tmp_path / "libnccl-net.so", devices=0)
     log = doctor(two_hosts(), tmp_path, budget, ["--json"], [CLI, "nccl", "--"], per_host)
@@ -73,7 +71,7 @@ def test_one_wrong_bit_fails_the_check_and_is_blamed_on_its_run(two_hosts, tmp_p
     assert "Do not use the plugin: results differ." in log
 
 
-@pytest.mark.usefixtures("sweep")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("variables", "message"),
     [

@@ -29,7 +29,7 @@ def test_a_trial_that_selects_other_values_is_refused(tmp_path):
         compile_trial(source, tmp_path)
 
 
-@pytest.mark.usefixtures("sweep")
+@pytest.mark.exhaustive
 def test_the_benchmark_finds_the_time_and_the_memory_of_the_residual(tmp_path):
     torch.manual_seed(0)
     gradients = {str(i): torch.randn(512, 512).bfloat16() for i in range(32)}

@@ -11,7 +11,7 @@ from testbed import ROOT
 SLOW_LINK = "--link=20mbit"
 
 
-@pytest.mark.usefixtures("sweep")
+@pytest.mark.exhaustive
 def test_the_benchmark_of_jobs_leaves_out_the_first_steps(two_hosts, tmp_path):
     if two_hosts().prefixes is None:
         pytest.skip("needs root and network namespaces")
@@ -25,7 +25,7 @@ def test_the_benchmark_of_jobs_leaves_out_the_first_steps(two_hosts, tmp_path):
     assert highest < 40  # The first step sends about two thirds.
 
 
-@pytest.mark.usefixtures("sweep")
+@pytest.mark.exhaustive
 def test_the_benchmark_of_whole_steps_includes_the_link_and_the_computation(two_hosts):
     if two_hosts().prefixes is None:
         pytest.skip("needs root and network namespaces")
@@ -37,7 +37,7 @@ def test_the_benchmark_of_whole_steps_includes_the_link_and_the_computation(two_
     assert float(row[-7]) > 230
 
 
-@pytest.mark.usefixtures("sweep")
+@pytest.mark.exhaustive
 def test_the_benchmark_of_lossy_gradients_compares_with_dense_nccl(two_hosts, tmp_path):
     if two_hosts().prefixes is None:
         pytest.skip("needs root and network namespaces")

@@ -27,7 +27,7 @@ def run(folder, command, variables):
     return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(2)]
 
 
-@pytest.mark.usefixtures("sweep")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
 def test_dpo_keeps_nccls_weights_its_gain_and_flat_memory(tmp_path):
     plain = run(tmp_path / "plain", [], SOCKET)

@@ -1,6 +1,6 @@
 """The commands and scripts that the manual gives to users of GPUs, taken from its pages.
 
-Without --sweep, a node has fewer than the eight GPUs that the pages name.
+Only in the exhaustive tier does a node have the eight GPUs that the pages name.
 """
 
 import contextlib
@@ -53,9 +53,8 @@ def on_nodes(tmp_path):
     [(SMALL, 1, 0.35), (SMALL, 8, 0.7), ("distilbert/distilgpt2", 2, 0.31)],
     ids=["small", "eight_gpus", "pretrained"],
 )
-def test_the_first_command_of_the_readme(on_nodes, tmp_path, request, model, gpus, most):
-    if gpus > 1:
-        request.getfixturevalue("sweep")
+@pytest.mark.exhaustive(except_for=["small"])
+def test_the_first_command_of_the_readme(on_nodes, tmp_path, model, gpus, most):
     arguments = [".", "full", f"--model={local_model(model)}"]
     (tmp_path / "train.py").write_text(f"from testbed.training.main import main\nmain({arguments})")
     command, runs = command_in("README", PREFIX), []
@@ -102,7 +101,7 @@ def test_a_batch_script_selects_the_plugin_and_its_job_exits_without_clean_up(on
 
 
 @pytest.mark.parametrize("gpus", [1, 2])
-@pytest.mark.usefixtures("sweep")
+@pytest.mark.exhaustive
 def test_the_doctor_for_the_plugin(on_nodes, gpus):
     report = "".join(on_nodes(command_in("doctor", "torchrun --nnodes"), gpus, NCCL_DEBUG="WARN"))
     assert len(re.findall(r" equal$", report, re.MULTILINE)) == 27
@@ -110,10 +109,10 @@ def test_the_doctor_for_the_plugin(on_nodes, gpus):
     assert "Predicted step" in report
 
 
-def test_the_doctor_for_attach_warns_of_nothing(tmp_path, request):
+@pytest.mark.parametrize("size", ["1M", pytest.param("125M", marks=pytest.mark.exhaustive)])
+def test_the_doctor_for_attach_warns_of_nothing(tmp_path, size):
     command = command_in("doctor", "torchrun --nproc").replace("torchrun", "torchrun --standalone")
-    if not request.config.getoption("--sweep"):
-        command = command.replace("125M", "1M")
+    command = command.replace("125M", size)
     variables = {"NCCL_DEBUG": "WARN", "TORCH_CPP_LOG_LEVEL": "WARNING"}
     (report,) = run_on_hosts([[ON_CUDA, *command.split()]], variables, tmp_path, timeout=1200)
     assert "nccl" in report.lower()
@@ -145,7 +144,7 @@ def test_the_script_of_the_guide_to_deepspeed(tmp_path):
         *["lossy#Choosing a method", "lossy#A method per tensor", "lossy#Quantizing on the device"],
     ],
 )
-@pytest.mark.usefixtures("sweep")
+@pytest.mark.exhaustive
 def test_a_script_for_cpus_also_runs_on_a_machine_with_gpus(name, tmp_path):
     assert all(
         text.endswith("done\n") for text in run_guide(name, tmp_path, after="print('done')\n")
@@ -172,7 +171,7 @@ print(*dcp.FileSystemReader(folder).read_metadata().state_dict_metadata)
     assert all("gradwire." in keys for keys in run_guide("gpu", tmp_path, after=after))
 
 
-@pytest.mark.usefixtures("sweep")
+@pytest.mark.exhaustive
 def test_make_test_gpu():
     done = subprocess.run(
         ["make", "--assume-old=build", "test-gpu", "GPU_PYTHON=python"],

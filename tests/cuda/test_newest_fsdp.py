@@ -100,7 +100,7 @@ def differences(rank, world, spec):
 
 
 @pytest.mark.parametrize("spec", SPECS)
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["lossless(level=2)"])
 def test_new_options_keep_pytorchs_gradients(spec):
     assert run(differences, 4, spec) == [[]] * 4
 

@@ -83,10 +83,8 @@ def compare(hosts, per_host, shares, options, tmp_path, settings=()):
     assert sum(excess.values()) <= bytes_for_late_receivers(logs[0]), excess
 
 
-@pytest.mark.parametrize("per_host", [1, 2])
-def test_every_job_with_default_settings(tmp_path, per_host, request):
-    if per_host > 1:
-        request.getfixturevalue("sweep")
+@pytest.mark.parametrize("per_host", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
+def test_every_job_with_default_settings(tmp_path, per_host):
     shares = {job: SHARES[job] for job in JOBS} | SMALL_GATHERS
     compare(2, per_host, shares, ["--interrupt"], tmp_path)
 
@@ -101,7 +99,7 @@ def test_three_hosts_of_two_ranks_with_default_settings(tmp_path):
     compare(3, 2, {"ddp_autocast": 0.6, "full": 0.45}, [], tmp_path)
 
 
-@pytest.mark.usefixtures("sweep")
+@pytest.mark.exhaustive
 def test_megatron_and_torchtitan(tmp_path, monkeypatch):
     cuda.install_trainers()
     monkeypatch.setenv("TORCHDYNAMO_DISABLE", "1")

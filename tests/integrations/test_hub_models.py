@@ -1,4 +1,4 @@
-"""The guide's flow on real models. It downloads 1.7 GB, so it needs GRADWIRE_TEST_HUB=1."""
+"""The guide's flow on real models. It downloads 1.7 GB."""
 
 import filecmp
 import os
@@ -27,7 +27,7 @@ def output_of(model):
         return model(tokens, **inputs)[0]
 
 
-@pytest.mark.skipif(not os.environ.get("GRADWIRE_TEST_HUB"), reason="needs GRADWIRE_TEST_HUB=1")
+@pytest.mark.exhaustive
 @pytest.mark.filterwarnings("ignore:.*the old values stay")
 @pytest.mark.parametrize("name", MODELS)
 def test_a_served_copy_of_a_hub_model_computes_what_the_trained_one_does(tmp_path, name):

@@ -9,16 +9,6 @@ from nccl.jobs import Job
 from testbed import links
 
 
-def pytest_addoption(parser):
-    parser.addoption("--sweep", action="store_true", help="also run the tests that CI leaves out")
-
-
-@pytest.fixture(scope="module")
-def sweep(request):
-    if not request.config.getoption("--sweep"):
-        pytest.skip(f"is part of `make test-{request.path.parent.name}-all`")
-
-
 @pytest.fixture
 def start(tmp_path_factory):
     """Starts a Job. Its logs stay in pytest's temporary folder."""

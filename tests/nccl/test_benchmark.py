@@ -55,7 +55,7 @@ def test_a_race_fails_if_the_first_operation_of_one_contender_differs(two_hosts,
         race(entries, [slow, fast])
 
 
-@pytest.mark.sample(0)
+@pytest.mark.exhaustive
 def test_the_map_repeats_only_the_data_that_it_calls_repeated(two_hosts, tmp_path):
     if two_hosts().prefixes is None:
         pytest.skip("needs root and network namespaces")

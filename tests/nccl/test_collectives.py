@@ -62,7 +62,7 @@ def test_two_hosts_with_two_gpus(start, release):
     assert {algorithm for algorithm, _ in choices(job)} == {"TREE", "RING"}
 
 
-@pytest.mark.usefixtures("sweep")
+@pytest.mark.exhaustive
 def test_only_some_of_eight_gpus_use_the_network(start):
     job = start_hosts(start, gradwire(compress="always"), 2, 8)
     check_collectives(job, 9001)

@@ -1,6 +1,6 @@
 """Releases of NCCL load the plugin, sum through it, start again, and survive its refusal.
 
-With GRADWIRE_TEST_RELEASES=all, the tests install and run every release in SHIPPED.
+The exhaustive tier installs and runs every release in SHIPPED.
 """
 
 import os
@@ -15,8 +15,11 @@ SHIPPED = ["2.19.3", "2.20.5", "2.21.5", "2.26.2", "2.27.3", "2.27.5", "2.28.9",
 SHIPPED += ["2.32.3"]
 #: These look for a plugin only in LD_LIBRARY_PATH.
 NAME_ONLY = [OLDEST, "2.19.3", "2.20.5", "2.27.3"]
-RUNS_ALL = os.environ.get("GRADWIRE_TEST_RELEASES") == "all"
-RELEASES = [OLDEST, *([*SHIPPED, RELEASE] if RUNS_ALL else ["2.28.9"]), NEWEST]
+IN_CI = [OLDEST, "2.28.9", NEWEST]
+RELEASES = [
+    pytest.param(each, id=each, marks=() if each in IN_CI else pytest.mark.exhaustive)
+    for each in [OLDEST, *SHIPPED, RELEASE, NEWEST]
+]
 #: Connecting during the set-up shows the transport without a stand-in for the release's kernels.
 CONNECTED = {"NCCL_RUNTIME_CONNECT": "0"}
 COMMAND = [CLI, "nccl", "--"]
@@ -68,7 +71,7 @@ def test_a_refusal_otherwise_leaves_the_job_to_nccls_sockets(start, release):
     job.finish("Socket")
 
 
-@pytest.mark.parametrize("release", [each for each in RELEASES if each not in NAME_ONLY])
+@pytest.mark.parametrize("release", [each for each in RELEASES if each.id not in NAME_ONLY])
 def test_a_launcher_may_pass_on_only_nccls_variables(start, tmp_path, release):
     # This is a Python environment with the release's wheel.
     (tmp_path / "bin").mkdir()

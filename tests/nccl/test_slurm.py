@@ -14,9 +14,12 @@ from testbed import ROOT, slurm
 from testbed.links import INTERFACE
 from testbed.nccl.ranks import RELEASE
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 or not shutil.which("slurmctld"), reason="needs root and Slurm"
-)
+pytestmark = [
+    pytest.mark.exhaustive,
+    pytest.mark.skipif(
+        os.geteuid() != 0 or not shutil.which("slurmctld"), reason="needs root and Slurm"
+    ),
+]
 #: Each task is a rank of NCCL with the variables that it was started with.
 PROGRAM = f"""#!{sys.executable}
 import os, pathlib, time
@@ -36,7 +39,7 @@ MPIRUN = "mpirun --allow-run-as-root --map-by node --bind-to none"
 
 
 @pytest.fixture(scope="module")
-def login(sweep, tmp_path_factory):
+def login(tmp_path_factory):
     install_once(RELEASE)
     with slurm.cluster(tmp_path_factory.mktemp("slurm")) as prefix:
         yield prefix

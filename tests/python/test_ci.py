@@ -9,22 +9,21 @@ import pytest
 from cli_testing import ROOT
 
 STUB = """#!/bin/sh
-echo "$0 $* with sample $GRADWIRE_TEST_SAMPLE" >> build/calls
+echo "$0 $* with $GRADWIRE_TEST_TIERS" >> build/calls
 case "$0 $*" in $FAILS) echo "the stub fails"; exit 1;; esac
 """
 PROGRAMS = [
-    *("bin/make", "bin/ctest", "bin/dpkg-query", ".venv/bin/python", "hardware/test.sh"),
+    *("bin/make", "bin/dpkg-query", ".venv/bin/python", "hardware/test.sh"),
     *(f"scripts/{name}.sh" for name in ("setup", "build", "test", "lint")),
     *(f"scripts/test_{name}.sh" for name in ("nccl", "cuda")),
 ]
 ALWAYS = {"packages", "setup", "build", "extras", "test", "lint", "docs"}
-CPP = {"asan", "tsan", "slow-cpp", "simulator"}
-ALONE = ["realtime", "nccl-realtime", "cuda-realtime", "cuda-pages"]
+CPP = {"asan", "tsan", "slow-cpp", "simulator", "hardware"}
+ALONE = ["realtime", "nccl-realtime", "cuda-realtime"]
 WITH_INPUTS = CPP | {*ALONE, "slow-python", "slow-torch", "pages"}
-WITH_INPUTS |= {"nccl", "cuda", "networks", "integrations"}
-OWN_FILES = {"federated": "tests/federated/test_flower.py", "hardware": "hardware/tables.h"}
-ONLY_WITH_ALL = {"clang", "gcc11", "wheel", "cuda-old", "last-release", "bench", "demo"}
-FOR_RELEASES = ONLY_WITH_ALL | set(OWN_FILES)
+WITH_INPUTS |= {"nccl", "cuda", "cuda-pages", "networks", "integrations", "federated"}
+EXHAUSTIVE = {"clang", "gcc11", "arm", "wheel", "wheel-arm", "cuda-old", "versions", "last-release"}
+EXHAUSTIVE |= {"fuzz", "bench", "demo"}
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
 
 
@@ -34,22 +33,13 @@ def write(path, text):
     path.chmod(0o755)
 
 
-def commit(root):
-    git = ["git", "-C", root, "-c", "user.name=Test", "-c", "user.email=test@example.org"]
-    env = {"PATH": os.environ["PATH"], "HOME": root.parent}
-    for command in (["init"], ["add", "."], ["commit", "--message=Change"]):
-        subprocess.run([*git, *command], env=env, check=True, capture_output=True)
-    return subprocess.check_output([*git, "rev-parse", "HEAD"], env=env, text=True)
-
-
 @pytest.fixture
 def checkout(tmp_path):
     shutil.copytree(ROOT / ".ci", (root := tmp_path / "checkout") / ".ci")
     shutil.copy(ROOT / ".gitignore", root)
     for name in PROGRAMS:
         write(root / name, STUB)
-    write(root / OWN_FILES["federated"], "released")
-    write(root / ".ci/last-release", commit(root))
+    subprocess.run(["git", "init", root], check=True, capture_output=True)
     return root
 
 
@@ -76,7 +66,7 @@ def after_editing(root, *names, text="changed"):
 
 @pytest.mark.slow
 def test_stages_that_have_passed_with_the_same_inputs_are_skipped(checkout):
-    assert ci(checkout) == {"passed": ALWAYS | WITH_INPUTS, "skipped": FOR_RELEASES}
+    assert ci(checkout) == {"passed": ALWAYS | WITH_INPUTS}
     checkout = checkout.rename(checkout.with_name("another clone"))
     assert ci(checkout)["passed"] == ALWAYS
     for text in ("new", "changed"):
@@ -97,62 +87,42 @@ def test_a_change_to_the_product_reruns_every_stage_that_can_run_it(checkout):
 
 
 @pytest.mark.slow
-def test_pages_and_results_rerun_only_the_stages_that_read_them(checkout):
+def test_other_files_rerun_only_the_stages_that_read_them(checkout):
     ci(checkout)
-    unread = ["CHANGELOG.md", "CONTRIBUTING.md"]
+    unread = ["CHANGELOG.md", "CONTRIBUTING.md", "bench/results/nccl/shares.md"]
     unread += [f"{folder}/README.md" for folder in ("bench", "hardware", "tests/data")]
     assert after_editing(checkout, *unread) == set()
     for name, readers in {
-        "README.md": {"pages", "cuda-pages"},
+        "README.md": {"pages", "cuda-pages", "cuda-realtime"},
         "src/README.md": {"pages"},
         "docs/guide/frameworks.md": {"pages", "integrations"},
-        "bench/results/nccl/shares.md": {"pages"},
+        "hardware/tables.h": {"hardware"},
     }.items():
         assert after_editing(checkout, name) == readers, name
 
 
 @pytest.mark.slow
-def test_the_changes_since_a_release_do_not_lengthen_a_run_without_caches(checkout):
-    names = ["CMakeLists.txt", "pyproject.toml", "scripts/build_wheel.sh", "bench/codec/run.py"]
-    names += ["src/transport/a.h", "python/gradwire/torch/_loop/a.py", "tests/last_release/a.py"]
-    assert after_editing(checkout, *names) == WITH_INPUTS
-    assert "--all runs it" in (checkout / "build/ci/wheel.result").read_text()
-
-
-@pytest.mark.slow
-def test_stages_with_own_files_run_until_they_pass_with_their_changes(checkout):
-    for name in OWN_FILES.values():
-        assert (ROOT / name).exists()
-        write(checkout / name, "changed")
-    assert ci(checkout, fails="hardware/*", code=1)["FAILED"] == {"hardware"}
-    commit(checkout)
-    assert after_editing(checkout, "src/nccl/a.h") & FOR_RELEASES == {"hardware"}
-    assert "as in its last pass" in (checkout / "build/ci/federated.result").read_text()
-    (checkout / OWN_FILES["federated"]).unlink()
-    assert ci(checkout)["passed"] & FOR_RELEASES == {"federated"}
-
-
-@pytest.mark.slow
-def test_no_pass_is_reused_if_the_inputs_and_the_release_are_unknown(checkout):
-    write(checkout / ".ci/last-release", "1" * 40)
+def test_no_pass_is_reused_if_the_packages_are_unknown(checkout):
     for _ in range(2):
-        assert ci(checkout, fails="*/dpkg-query *")["skipped"] == ONLY_WITH_ALL
+        assert "skipped" not in ci(checkout, fails="*/dpkg-query *")
 
 
 @pytest.mark.slow
 def test_no_pass_is_reused_outside_a_git_checkout(checkout):
     shutil.rmtree(checkout / ".git")
     for _ in range(2):
-        assert ci(checkout)["skipped"] == ONLY_WITH_ALL
+        assert "skipped" not in ci(checkout)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("arguments", [[], ["--all"], ["asan", "slow-torch"]], ids=str)
-def test_only_a_plain_run_takes_a_sample_of_the_cases(checkout, arguments):
-    ci(checkout, *arguments)
-    calls = (checkout / "build/calls").read_text()
-    assert f"scripts/test.sh slow torch with sample {int(not arguments)}" in calls
-    assert ("--label-exclude more" in calls) == (not arguments)
+@pytest.mark.parametrize("stages", [[], ["asan", "slow-torch"]], ids=["every", "named"])
+@pytest.mark.parametrize(("flags", "tiers"), [([], "slow"), (["--all"], "slow,exhaustive")])
+def test_only_all_adds_the_exhaustive_tier(checkout, flags, tiers, stages):
+    passed = ci(checkout, *flags, *stages)["passed"]
+    assert passed & EXHAUSTIVE == (EXHAUSTIVE if flags and not stages else set())
+    calls = (checkout / "build/calls").read_text().splitlines()
+    assert f"scripts/test.sh torch with {tiers}" in calls
+    assert f"scripts/test.sh asan with quick,{tiers}" in calls
 
 
 @pytest.mark.slow
@@ -165,7 +135,16 @@ def test_a_failure_hides_no_other_stage(checkout, stage, fails):
 @pytest.mark.slow
 def test_a_failed_build_stops_only_the_stages_that_need_it(checkout):
     found = ci(checkout, "--all", fails="* gradwire_product *", code=1)
-    assert found["passed"] == {"packages", "setup", "extras", "asan", "clang", "gcc11"}
+    assert found["passed"] == {
+        "packages",
+        "setup",
+        "extras",
+        "asan",
+        "clang",
+        "gcc11",
+        "arm",
+        "fuzz",
+    }
 
 
 @pytest.mark.slow

@@ -230,7 +230,7 @@ def test_a_failure_replaces_and_removes_no_file(flags):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["decompress", "checkout"])
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["decompress"])
 def test_a_command_that_is_killed_at_any_point_leaves_no_mixture(way):
     save("old", weights(0), 2)
     save("new", weights(1), 2)

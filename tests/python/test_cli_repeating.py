@@ -73,7 +73,18 @@ def state_of(folder):
         "train-tables new.npy --tables 1 -o out",
     ],
 )
-@pytest.mark.sample(8)
+@pytest.mark.exhaustive(
+    except_for=[
+        "compress new -o out-kill",
+        "compress --rm new -o out-kill",
+        "compress -f --rm old -o packed-kill",
+        "checkout store -o out/-full disk",
+        "checkout -f store -o old/-kill",
+        "checkout store -o out.safetensors-full disk",
+        "prune store --keep 1-full disk",
+        "train-tables new.npy --tables 1 -o out-full disk",
+    ]
+)
 def test_a_command_is_finished_by_repeating_it(start, tmp_path, monkeypatch, command, failure):
     def in_new_copy(name):
         monkeypatch.chdir(shutil.copytree(start, tmp_path / name))

@@ -15,7 +15,7 @@ WEIGHT_BYTES, STEPS = 4 * 134_912, 30
 
 @pytest.mark.slow
 @pytest.mark.skipif(not datasets.DICTIONARY.exists(), reason="needs dict-gcide")
-@pytest.mark.sample(0)
+@pytest.mark.exhaustive
 def test_one_round_of_two_sites_sends_about_the_weights():
     command = [sys.executable, "-m", "bench.diloco.loss", "none lr=1", "lossless", "sparseloco"]
     options = ["--sites=2", "--seeds=0", f"--steps={STEPS}"]

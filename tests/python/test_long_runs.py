@@ -56,7 +56,7 @@ def test_an_interrupted_search_resumes_and_reports_the_best_validated_rates(tmp_
 
 @pytest.mark.slow
 @pytest.mark.skipif(not datasets.DICTIONARY.exists(), reason="needs dict-gcide")
-@pytest.mark.sample(0)
+@pytest.mark.exhaustive
 def test_a_run_uses_its_own_rate_and_scores_without_dropout():
     slow, again, fast = (
         train.run(train.Job(TASK, PUBLISHED, 0, 4, rate=rate)).scores for rate in (0.1, 0.1, 1)

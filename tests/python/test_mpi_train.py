@@ -96,7 +96,6 @@ def trained(program):
     return rows_of(done)
 
 
-@pytest.mark.sample(0)
 def test_lossless_training_gives_the_dense_weights_with_fewer_bytes(trained):
     dense, lossless = trained["dense"], trained["lossless"]
     assert dense.accuracy > 81
@@ -109,7 +108,6 @@ def test_lossless_training_gives_the_dense_weights_with_fewer_bytes(trained):
     ("spec", "fewer", "fewer_at_end"),
     [("gennorm", 10, 10), ("dgc", 50, 270), ("lgc", 50, 270), ("topk", 50, 50)],
 )
-@pytest.mark.sample(0)
 def test_a_lossy_method_keeps_the_accuracy_with_far_fewer_bytes(trained, spec, fewer, fewer_at_end):
     row = trained[spec]
     # An accuracy on 10,000 images has a standard error of 0.4 points.
@@ -145,7 +143,7 @@ def test_lgc_switches_to_its_autoencoder_without_further_calls(train):
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["2"])
 def test_a_resumed_run_is_bit_identical(train, ranks, tmp_path):
     specs = ["lossless", "gennorm", "dgc(warmup=8)", "lgc(warmup=8,learn=8)", "topk"]
     arguments = ["--steps", 16, *specs]
@@ -238,15 +236,7 @@ def gennorm_bench(tmp_path_factory):
     return output
 
 
-@pytest.mark.sample(0)
-def test_the_gennorm_report_is_what_the_benchmark_prints(gennorm_bench):
-    report = (ROOT / "bench/results/codec/gennorm.md").read_text()
-    names = re.findall(r"^\| (\S+) \| lloyd 15 \|", report, re.MULTILINE)
-    files = [ROOT / f"tests/data/{name}.safetensors" for name in names]
-    assert report.split("\n\n", 2)[2] == run(gennorm_bench, *files).stdout
-
-
-@pytest.mark.sample(0)
+@pytest.mark.exhaustive
 def test_make_papers_ends_with_a_table_of_its_runs(gennorm_bench, program, few_images):
     options = ["--steps", 3, "--data", few_images]
     output = run(ROOT / "scripts/papers.sh", gennorm_bench, program, *options).stdout

@@ -22,7 +22,7 @@ def test_program(openssl): pass
 def test_mpi(): pass
 
 def test_root(): pytest.skip("needs root and network namespaces: not permitted")
-def test_slurm(): pytest.skip("needs root and Slurm")
+def test_cgroup(): pytest.skip("needs root and a memory cgroup")
 def test_gpu(): pytest.skip("needs a GPU")
 
 @pytest.mark.xfail(reason="needs root")
@@ -32,14 +32,14 @@ def test_known_failure(): assert False
 
 @pytest.mark.parametrize(("strict", "failed"), [("0", set()), ("1", {"program", "mpi", "root"})])
 def test_only_a_strict_run_fails_for_what_ci_provides(tmp_path, strict, failed):
-    for name in ("conftest.py", "sampling.py", "skips.py"):
+    for name in ("conftest.py", "tiers.py", "skips.py"):
         shutil.copy(ROOT / "tests" / name, tmp_path)
     (tmp_path / "test_some.py").write_text(TESTS)
     variables = {"GRADWIRE_TEST_STRICT": strict, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-rfE"],
         cwd=tmp_path,
-        env=os.environ | variables | {"PYTEST_ADDOPTS": ""},
+        env=os.environ | variables | {"PYTEST_ADDOPTS": "", "GRADWIRE_TEST_TIERS": "quick"},
         capture_output=True,
         text=True,
     )

@@ -189,7 +189,7 @@ def test_hosts_have_their_own_names_and_stock_tcp(link, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(0)
+@pytest.mark.exhaustive
 def test_only_bytes_between_hosts_are_counted(tmp_path):
     torch, files = pytest.importorskip("torch"), pytest.importorskip("safetensors.torch")
     skip_unless_emulated("1gbit")

@@ -71,7 +71,7 @@ def test_a_base_that_does_not_decode_leads_to_an_anchor(tmp_path: Path, monkeypa
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-@pytest.mark.sample(0)
+@pytest.mark.exhaustive
 def test_peak_memory_is_bounded(tmp_path: Path) -> None:
     # The model, 0.68 of it compressed, and a few tensors or pieces of up to 32 MiB. Another copy,
     # compressed or not, would exceed the bound.

@@ -306,7 +306,7 @@ for step in range(3):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("transport", ["TCP", "TCP_TLS"])
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["TCP"])
 def test_a_rank_that_exits_during_an_exchange_keeps_its_status(certified, transport):
     variables = os.environ | tls_files(certified) | slow_exit(certified)
     ranks = [

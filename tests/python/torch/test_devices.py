@@ -130,7 +130,7 @@ def ddp_on_nodes(rank, world, device, labels):
 
 
 @pytest.mark.parametrize("labels", [TWO_BY_TWO, [0, 1, 1, 0]])
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["labels0"])
 def test_a_node_reduces_on_the_device_and_its_ranks_exchange_a_share_each(labels):
     accelerator.run(ddp_on_nodes, 4, labels)
 

@@ -80,7 +80,7 @@ def test_ddp_continues_from_the_state_of_rank_0():
     ("saved_on", "loaded_on"),
     [(None, [PAIRS]), (PAIRS, [[0, 0, 0, 1]]), ((2, 2), [(4, 1)]), ((4,), [(2, 2)])],
 )
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=["None-loaded_on0", "saved_on3-loaded_on3"])
 def test_it_serves_on_the_same_and_on_other_nodes_and_meshes(saved_on, loaded_on):
     successes(run_ranks(check_layouts, 4, saved_on, loaded_on))
 

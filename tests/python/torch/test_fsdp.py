@@ -113,7 +113,7 @@ def check_equal(rank: int, world: int, names: list[str]) -> None:
 
 
 @pytest.mark.parametrize("world", [2, *(pytest.param(n, marks=pytest.mark.slow) for n in (3, 4))])
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["2", "3"])
 def test_ten_steps_have_the_bits_of_fsdp2(world: int) -> None:
     names = list(POLICIES) if world == 3 else ["f32", "bf16 sums"]
     successes(run_ranks(check_equal, world, names))

@@ -105,7 +105,14 @@ def check_corrupt(rank: int, world: int, way: str, number: int, at: int) -> Any:
         ("reduce_scatter", 3, HEADER, "header is damaged"),
     ],
 )
-@pytest.mark.sample(4)
+@pytest.mark.exhaustive(
+    except_for=[
+        "all_gather-1-48-checksum-2",
+        "reduce_scatter-3-48-checksum-3",
+        "all_gather-2-4-envelope is damaged-2",
+        "reduce_scatter-3-20-header is damaged-3",
+    ]
+)
 def test_corrupt_bytes_reach_every_rank_as_an_error(
     world: int, way: str, number: int, at: int, words: str
 ) -> None:

@@ -53,7 +53,7 @@ def check_like_ddp(rank, world, nodes):
     "nodes",
     [[0, 1], *(pytest.param(n, marks=pytest.mark.slow) for n in ([0, 0], [0, 1, 0], NODES))],
 )
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["nodes0", "nodes1"])
 def test_the_weights_are_those_of_ddp(nodes):
     successes(run_ranks(check_like_ddp, len(nodes), nodes))
 

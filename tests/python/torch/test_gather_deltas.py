@@ -128,7 +128,7 @@ def check_training(rank: int, world: int, nodes: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", ["ab", "aba"])
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["ab"])
 def test_training_has_the_bits_of_fsdp2_in_few_bytes(nodes: str) -> None:
     successes(run_ranks(check_training, len(nodes), nodes))
 

@@ -15,7 +15,6 @@ from gradwire.torch._lossy import backup
 from gradwire.torch._session import state_dict
 from loops import faults_of
 from ranks import run_ranks, successes
-from sampling import IS_SAMPLE
 from torch import nn
 from torch.distributed._state_dict_utils import _copy_state_dict, _create_cpu_state_dict
 from torch.distributed.fsdp import fully_shard
@@ -27,13 +26,19 @@ TOPK = "topk(keep=0.02,values=f32,defaults=tuned)"
 @pytest.mark.slow
 def test_random_loops_reach_the_weights_of_plain_pytorch():
     # Seed 117 saves while a pass is set aside, and 387 zeroes one layer's gradient in a spike.
-    assert faults_of([*range(5 if IS_SAMPLE else 16), 117, 387]) == []
+    assert faults_of([*range(5), 117, 387]) == []
 
 
 @pytest.mark.slow
 def test_random_loops_that_react_to_their_gradients_keep_training_and_lose_none_in_silence():
     # Seeds 1075 and 1231 save a sharded state after a step with zeros, the latter for a spike.
-    assert faults_of([*range(2 if IS_SAMPLE else 8), 1075, 1231], reacting_loops.on_gloo) == []
+    assert faults_of([*range(2), 1075, 1231], reacting_loops.on_gloo) == []
+
+
+@pytest.mark.exhaustive
+def test_random_loops_of_further_seeds_have_no_fault():
+    assert faults_of([*range(5, 16)]) == []
+    assert faults_of([*range(2, 8)], reacting_loops.on_gloo) == []
 
 
 class Given(nn.Module):

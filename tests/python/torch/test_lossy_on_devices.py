@@ -122,7 +122,7 @@ def slices(rank, world, device, labels):
 
 
 @pytest.mark.parametrize("labels", [[0, 1, 1, 0], [0, 1, 2, 3]])
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["labels0"])
 def test_shards_and_slices_on_devices_get_the_means_of_whole_parameters(labels):
     accelerator.run(slices, 4, labels)
 

@@ -150,7 +150,7 @@ def measure(rank, world, front_end):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=["DDP", "DiLoCo"])
 def test_a_node_has_one_copy_in_memory_and_on_disk_and_its_workers_none(front_end):
     found = successes(run_ranks(measure, NODES * PER_NODE, front_end, limit_s=500))[0]
     print(front_end, {key: round(size, 2) for key, size in found.items()})
@@ -301,7 +301,7 @@ def check_async_save(rank, world, folder, mode):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["default", "writer", "process"])
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["default"])
 def test_async_save_stores_each_state_once(tmp_path, mode):
     # DCP adds 0.4 for the empty slots of so small a model, whereas a repeated state would add 2.
     assert 4 < successes(run_ranks(check_async_save, 2, tmp_path, mode))[0] < 4.6

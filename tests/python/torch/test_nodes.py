@@ -92,7 +92,7 @@ def check_front_ends(rank, world, layout, dtype):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("layout", "dtype"), LAYOUTS)
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(except_for=["layout0-dtype0"])
 def test_front_ends_keep_their_bits_and_send_less_than_a_ring(layout, dtype):
     successes(run_ranks(check_front_ends, len(layout), layout, dtype))
 

@@ -108,7 +108,7 @@ def check_skipping(rank, world, front_end):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=["DDP", "ShardedOptimizer"])
 def test_a_loop_that_skips_large_norms_keeps_training(front_end):
     run(check_skipping, front_end)
 
@@ -135,7 +135,7 @@ def check_stall_is_noticed(rank, world, front_end):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=["DDP", "ShardedOptimizer"])
 def test_a_stall_that_no_trial_ends_is_reported(front_end):
     run(check_stall_is_noticed, front_end)
 
@@ -216,7 +216,7 @@ def check_clipping(rank, world, front_end, by_value):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=["DDP", "ShardedOptimizer"])
 def test_clipping_the_norm_of_every_sparse_mean_is_reported(front_end):
     run(check_clipping, front_end, False)
 
@@ -380,7 +380,7 @@ def check_resuming(rank, world, front_end):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=["DDP", "ShardedOptimizer"])
 def test_resuming_only_the_optimizer_is_reported(front_end):
     run(check_resuming, front_end)
 

@@ -54,7 +54,7 @@ def check_repair(rank, world, layout):
 
 
 @pytest.mark.parametrize("layout", WORLDS)
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=["DDP", "HSDP"])
 def test_states_of_different_runs_are_repaired_before_the_first_exchange(layout):
     successes(run_ranks(check_repair, WORLDS[layout], layout, group_timeout_s=60))
 

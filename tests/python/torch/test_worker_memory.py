@@ -156,7 +156,7 @@ def measure(rank, world, front_end):
 
 
 @pytest.mark.parametrize("front_end", COPIES)
-@pytest.mark.sample(2)
+@pytest.mark.exhaustive(except_for=["DDP", "DiLoCo"])
 def test_ranks_and_their_forked_workers_hold_only_the_documented_copies(front_end):
     found = successes(run_ranks(measure, NODES * PER_NODE, front_end, limit_s=500))[0]
     print(front_end, [round(size, 1) for size in found])
