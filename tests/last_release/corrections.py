@@ -24,6 +24,7 @@ def reworded(name, words):
 SINCE_0_10 = (
     reworded("The warning about cleared gradients does not advise clip=", "loop clears gradients"),
     reworded("The warning about a norm limit does not advise clip=", "is now halved"),
+    reworded("The warning about warm starts does not advise one state", "so these start anew"),
 )
 
 BY_RELEASE: dict[str, tuple[Correction, ...]] = {"7dbb1398": SINCE_0_10}

@@ -20,7 +20,7 @@ from gradwire.torch._lossy.tensors import Tensors
 
 Maximum = Callable[[list[int]], list[int]]
 _ABSENT = -(2**62)  # It is below every fingerprint.
-_REMEDY = "load each rank's own state from one checkpoint, or rank 0's on all ranks"
+_REMEDY = "load each rank's own state from one checkpoint"
 REPAIRED = (
     "the ranks have loaded different warm starts or momenta, so these start anew to keep the "
     f"replicas identical. The residuals are unchanged. To avoid this, {_REMEDY}"
@@ -53,7 +53,8 @@ class SharedState:
             return None
         return ArgumentError(
             "ranks that compress the same parameters have loaded different warm starts, momenta or "
-            f"networks, so their weights would drift apart; {_REMEDY}"
+            f"networks, so their weights would drift apart; {_REMEDY}, or rank 0's on all "
+            "ranks"
         )
 
     def _compare(self, maximum: Maximum) -> tuple[bool, set[int]]:
