@@ -62,7 +62,9 @@ def test_a_job_starts_with_the_prefix_and_the_next_one_is_without_the_plugin(log
     (tmp_path / "bin/elsewhere").symlink_to("../program")
     variables = os.environ | {"PYTHONPATH": str(ROOT), "NCCL_SOCKET_IFNAME": INTERFACE}
     variables |= {"GRADWIRE_NCCL_REPORT": "JSON", "GRADWIRE_NCCL_HISTORY": "10%"}
-    for prefix, network in [(f"{CLI} nccl --", "gradwire"), ("", "Socket")]:
+    # The plugin answers to the name that the job asks for. NCCL's own "Socket" has a capital.
+    plugin = "socket" if "NCCL_NET=Socket" in line else "gradwire"
+    for prefix, network in [(f"{CLI} nccl --", plugin), ("", "Socket")]:
         command = [*login, "sh", "-c", line.format(size="-N2 -n2 --mem=1000", prefix=prefix)]
         subprocess.run(command, cwd=tmp_path, env=variables, check=True, timeout=120)
         (tmp_path / "id").unlink()
@@ -70,5 +72,6 @@ def test_a_job_starts_with_the_prefix_and_the_next_one_is_without_the_plugin(log
             log = (tmp_path / f"rank{rank}.log").read_text()
             assert f"Using network {network}" in log
             if prefix:
-                history = json.loads(re.findall(r'\{"gradwire":.*', log)[-1])["history"]
-                assert history["budget"]["bytes"] == 100 * 2**20
+                record = json.loads(re.findall(r'\{"gradwire":.*', log)[-1])
+                assert record["node"]["total"]["sent_bytes"] >= 400_000
+                assert record["history"]["budget"]["bytes"] == 100 * 2**20
