@@ -207,6 +207,10 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
   add_test(NAME gradwire_simulator_paused_receiver COMMAND gradwire_simulator 19733 1 programs)
   # In this seed a root with much credit exits while its peer is late for a small broadcast.
   add_test(NAME gradwire_simulator_exit_with_credit COMMAND gradwire_simulator 4192 1 programs)
+endif()
+
+# Under emulation these seeds would take hours.
+if(TARGET gradwire_simulator AND NOT CMAKE_CROSSCOMPILING)
   add_test(NAME gradwire_simulator_slow COMMAND gradwire_simulator 300 5700 faults)
   add_test(NAME gradwire_simulator_time_slow COMMAND gradwire_simulator 40 460 programs)
   add_test(NAME gradwire_simulator_nodes_slow COMMAND gradwire_simulator 3 37 nodes)
