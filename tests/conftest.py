@@ -35,7 +35,8 @@ def pytest_collection_modifyitems(config, items):
     """Keep the tests of the chosen tiers, unless the command line names single tests."""
     if any("::" in argument for argument in config.args):
         return
-    tiers.check_exceptions(items)
+    if skips.IS_STRICT:  # Elsewhere, options such as --lf may collect only some of a test's cases.
+        tiers.check_exceptions(items)
     chosen = tiers.chosen()
     left_out = {item for item in items if tiers.tier_of(item) not in chosen}
     config.hook.pytest_deselected(items=list(left_out))

@@ -37,10 +37,11 @@ def collect(tmp_path):
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / "tests/cuda/test_other.py").write_text("def test_on_cuda(): pass")
 
-    def collect(tiers, arguments=("tests/test_some.py", "tests/cuda"), text=TESTS):
+    def collect(tiers, arguments=("tests/test_some.py", "tests/cuda"), text=TESTS, strict="1"):
         (tmp_path / "tests/test_some.py").write_text(text)
         command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", *arguments]
         env = os.environ | {"GRADWIRE_TEST_TIERS": tiers, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        env["GRADWIRE_TEST_STRICT"] = strict
         return subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
 
     return collect
@@ -61,6 +62,13 @@ def test_each_test_belongs_to_one_tier(collect, tiers, expected):
 
 def test_a_test_that_is_named_runs_whatever_its_tier(collect):
     assert names_in(collect("", ["tests/test_some.py::test_cases[2]"])) == {"cases[2]"}
+
+
+def test_the_last_failure_can_be_repeated_alone(collect, tmp_path):
+    record = tmp_path / ".pytest_cache/v/cache/lastfailed"
+    record.parent.mkdir(parents=True)
+    record.write_text('{"tests/test_some.py::test_cases[2]": true}')
+    assert names_in(collect("exhaustive", ["--lf", "tests"], strict="")) == {"cases[2]"}
 
 
 def test_an_unknown_tier_or_case_is_an_error(collect):
