@@ -11,6 +11,12 @@ def fully_shard(module, **options):
     return torch.distributed.fsdp.fully_shard(module, **options)
 
 
+def cpu_mesh(shape, names):
+    """Return a mesh for ``fully_shard``, or raise the same error."""
+    require_version("2.9", "fully_shard")
+    return dist.init_device_mesh("cpu", shape, mesh_dim_names=names)
+
+
 def bucket_cap(megabytes):
     """Return a ``bucket_cap_mb``, from which older releases would exempt DDP's first bucket."""
     if not has_version("2.9"):

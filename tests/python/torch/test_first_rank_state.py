@@ -10,7 +10,7 @@ import torch.distributed.checkpoint as dcp
 from gradwire import ArgumentError
 from gradwire.torch import GossipOptimizer, attach
 from lossy_training import bits, make_module, sgd, train, wrapped
-from old_pytorch import fully_shard
+from old_pytorch import cpu_mesh, fully_shard
 from ranks import run_ranks, successes
 
 pytestmark = pytest.mark.timeout(300)
@@ -38,7 +38,7 @@ def warning_if(is_expected):
 def start(layout, spec):
     """layout: the shape of FSDP2's mesh, or DDP's nodes, or None for residuals by rank."""
     if isinstance(layout, tuple):
-        mesh = dist.init_device_mesh("cpu", layout, mesh_dim_names=tuple("ab")[: len(layout)])
+        mesh = cpu_mesh(layout, tuple("ab")[: len(layout)])
         model = fully_shard(make_module(), mesh=mesh)
         return model, attach(model, spec, nodes=PAIRS)
     model = wrapped()

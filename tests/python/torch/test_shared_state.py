@@ -7,7 +7,7 @@ from gradwire import _core
 from gradwire.torch import attach
 from loops import logged_warnings
 from lossy_training import make_module, train, wrapped
-from old_pytorch import fully_shard
+from old_pytorch import cpu_mesh, fully_shard
 from ranks import run_ranks, successes
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
@@ -28,7 +28,7 @@ class Job:
         else:
             options = {"nodes": [0, 0, 1, 1] if layout == "HSDP" else [0, 1]}
             shape, names = ((2, 2), ("a", "b")) if layout == "HSDP" else ((2,), ("a",))
-            mesh = dist.init_device_mesh("cpu", shape, mesh_dim_names=names)
+            mesh = cpu_mesh(shape, names)
             self.model = fully_shard(make_module(), mesh=mesh)
         self.state = attach(self.model, spec, **options)
 
