@@ -13,7 +13,6 @@ import json
 import os
 import socket
 from collections.abc import Callable, Sequence
-from concurrent.futures import wait
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -233,10 +232,11 @@ def _await_backend(
     create: Callable[[], dist.ProcessGroupGloo], store: dist.Store
 ) -> dist.ProcessGroupGloo:
     """Gloo would wait until its time-out for a rank that has failed."""
-    future = call(create)
-    while not wait([future], STORE_S).done:
+
+    def check() -> None:
         if failure := peek(store, "failure"):
             raise RuntimeError(failure)
         if is_exiting():
             raise RuntimeError("the interpreter is exiting")
-    return future.result()
+
+    return call(create, STORE_S, check)

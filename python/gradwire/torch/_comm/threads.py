@@ -198,26 +198,31 @@ def _fulfill(future: Future[_Result], function: Callable[[], _Result]) -> None:
         del future, function  # The error's traceback would form a cycle with them.
 
 
-def call(function: Callable[[], _Result], name: str = "gradwire-call") -> Future[_Result]:
-    """Begin a call on a thread of its own."""
-    future: Future[_Result] = Future()
-    Thread(name, partial(_fulfill, future, function))
-    return future
+def call(function: Callable[[], _Result], seconds: float, check: Callable[[], None]) -> _Result:
+    """Make a call that may block for ever on a thread of its own.
 
-
-def within(seconds: float, function: Callable[[], _Result]) -> _Result:
-    """Make a call that may block for ever on a thread of its own. Raises TimeoutError."""
+    check: runs whenever that many seconds have passed, and gives the call up by raising.
+    """
     future: Future[_Result] = Future()
     ended = Latch()
     future.add_done_callback(lambda _: ended.set())
     thread = Thread("gradwire-call", partial(_fulfill, future, function))
-    if not ended.wait(seconds):
-        raise TimeoutError(f"no answer within {seconds:g} s")
+    while not ended.wait(seconds):
+        check()
     thread.join()
     try:
         return future.result()
     finally:
         del future  # An error's traceback would form a cycle with it.
+
+
+def within(seconds: float, function: Callable[[], _Result]) -> _Result:
+    """Like ``call``, with a time limit. Raises TimeoutError."""
+
+    def give_up() -> None:
+        raise TimeoutError(f"no answer within {seconds:g} s")
+
+    return call(function, seconds, give_up)
 
 
 class Callback:
