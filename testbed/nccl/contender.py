@@ -28,5 +28,8 @@ class Contender:
         return cls(" ".join([Path(name).name, *settings]), path, variables)
 
     def check_was_used(self, log: str) -> None:
+        # NCCL connects on first use. Without the plugin, `attach` may send everything itself.
+        if self.plugin is None and not networks(log) and "Using network Socket" in log:
+            return
         if not networks(log) or ("Socket" in networks(log)) != (self.plugin is None):
             raise RuntimeError(f"{self.label}: NCCL chose otherwise:\n{log}")

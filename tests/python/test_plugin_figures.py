@@ -114,3 +114,17 @@ def test_a_baseline_that_stops_early_is_compared_by_its_losses(monkeypatch):
     assert own.byte_shares(plain) == [5 / 8, 6 / 8]
     with pytest.raises(RuntimeError, match="differ"):
         compare(monkeypatch, short, ranks(losses=(1, 0, 3)), **options)
+
+
+def test_only_a_run_without_the_plugin_may_leave_nccl_unused(tmp_path):
+    plugin = Contender("gradwire", tmp_path, {})
+    SOCKET.check_was_used("Using network Socket")
+    plugin.check_was_used("via NET/gradwire/0")
+    for contender, log in [
+        (SOCKET, ""),
+        (SOCKET, "Using network Socket\nvia NET/gradwire/0"),
+        (plugin, "Using network gradwire"),
+        (plugin, "Using network Socket"),
+    ]:
+        with pytest.raises(RuntimeError, match="NCCL chose otherwise"):
+            contender.check_was_used(log)
