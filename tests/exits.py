@@ -46,6 +46,8 @@ def run_rank(job, arguments, rank, world, listener, folder):
     os.dup2(output, 1)
     os.dup2(output, 2)
     last_handlers.append(report_threads)
+    if "triton" in sys.modules:  # CUDA builds import it, and it reports frozen objects as leaks.
+        atexit.register(gc.unfreeze)
     timeout, port = timedelta(seconds=3 * LIMIT_S), listener.getsockname()[1]
     descriptor = None if rank else listener.detach()
     listener.close()
