@@ -79,8 +79,8 @@ test-cuda: build  ## the CUDA build of PyTorch, without a GPU (x86-64; installs 
 	@scripts/test_cuda.sh
 
 test-cuda-old: build  ## a few of those tests on 2.14, the last PyTorch with the old ProcessGroupNCCL
-	@CUDA_TORCH=2.14.1 scripts/test_cuda.sh \
-		-k 'test_node_group or watchdog or fsdp2-topk or leaves_the_step or (kind_of_start and lazy)'
+	@$(ALL_TIERS) CUDA_TORCH=2.14.1 scripts/test_cuda.sh -k "not further_seeds and \
+		(test_node_group or watchdog or fsdp2-topk or leaves_the_step or (kind_of_start and lazy))"
 
 test-cuda-all: build  ## the newest with eight GPUs per node, a pretrained model and all of test-gpu
 	@$(ALL_TIERS) scripts/test_cuda.sh
