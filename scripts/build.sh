@@ -19,4 +19,4 @@ fi
 [ -f "$cache" ] || echo "build: configuring '$preset'; its first build takes a few minutes"
 export NINJA_STATUS=${NINJA_STATUS:-'[%f of %t files, %e s] '}
 cmake --preset "$preset" --log-level=WARNING "$@" >/dev/null  # warnings and errors: stderr
-cmake --build --preset "$preset" --target "$target"
+with_huge_pages cmake --build --preset "$preset" --target "$target"

@@ -10,6 +10,7 @@ set -euo pipefail
 folder=$(realpath -m "${1:?usage: scripts/build_wheel.sh FOLDER [cmake arguments]}")
 shift
 cd "$(dirname "$0")/.."
+source scripts/tools.sh
 architecture=${WHEEL_ARCH:-$(uname -m)} version=${WHEEL_PYTHON:-3.12}
 scripts/setup_wheel.sh "$architecture" "$version"
 tools=$(realpath build/wheel-tools)
@@ -31,7 +32,7 @@ work=$(mktemp -d "$PWD/build/wheel.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 
 echo "wheel: building; without ccache's objects this takes a few minutes"
-CMAKE_ARGS="$*" python -m pip --disable-pip-version-check --quiet wheel --no-deps \
+CMAKE_ARGS="$*" with_huge_pages python -m pip --disable-pip-version-check --quiet wheel --no-deps \
   --no-build-isolation --wheel-dir "$work/plain" --config-settings=build-dir="$work" \
   "${defines[@]/#/--config-settings=cmake.define.}" .
 

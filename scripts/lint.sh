@@ -43,7 +43,7 @@ case "${1:-check}" in
     check mypy "$bin/mypy" --cache-dir "$cache"
     check "mypy with PyTorch's types" "$bin/mypy" --config-file scripts/mypy_torch.ini \
       --cache-dir "$cache/torch"
-    check clang-tidy "$bin/python" scripts/tidy.py
+    check clang-tidy with_huge_pages "$bin/python" scripts/tidy.py
     check layers "$bin/python" -m pytest --quiet tests/layers_test.py
     exit "$status"
     ;;
