@@ -5,6 +5,7 @@ that has passed is checked again only if a file that it includes has changed.
 """
 
 import hashlib
+import json
 import os
 import platform
 import re
@@ -25,6 +26,8 @@ import nanobind
 ROOT = Path(__file__).resolve().parents[1]
 FOLDERS = ("tests", "testbed", "src", "include", "cli", "python", "fuzz", "bench", "examples")
 OTHER_CPU = "_avx2.h" if platform.machine() == "aarch64" else "_neon.h"  # does not compile here
+#: These files define the same function as another file of their unit would.
+CHECKED_ALONE = ("_fuzz.cc", "spin.cc", "without_repeats.cc")
 PASSES = Path(os.environ.get("GRADWIRE_CI_CACHE", ROOT / "build"), "tidy")
 
 
@@ -62,7 +65,8 @@ def findings(files: list[Path]) -> str:
         command = [
             str(Path(sys.executable).with_name("clang-tidy")),
             f"--config-file={ROOT / '.clang-tidy'}",
-            "--header-filter=" + "|".join(re.escape(str(path)) for path in files),
+            "--header-filter=.",  # A pattern with hundreds of names would be slow to match.
+            "--line-filter=" + json.dumps([{"name": str(path)} for path in files]),
             "--warnings-as-errors=*",
             "--quiet",
             unit.name,
@@ -71,6 +75,7 @@ def findings(files: list[Path]) -> str:
         ]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     if "clang-diagnostic-error" in done.stdout and len(files) > 1:  # local names may have clashed
+        print(f"tidy: splitting the unit of {files[0]}; see CHECKED_ALONE", file=sys.stderr)
         return findings(files[: len(files) // 2]) + findings(files[len(files) // 2 :])
     return f"{done.stdout}{done.stderr}clang-tidy failed\n" if done.returncode else ""
 
@@ -102,6 +107,8 @@ def cached_findings(files: list[Path]) -> str:
 
 def unit_of(path: Path) -> tuple[str, ...]:
     parts = path.parent.relative_to(ROOT).parts
+    if path.name.endswith(CHECKED_ALONE):
+        return (*parts, path.name)
     if parts[0] in ("src", "include") and parts[1:2] != ("methods",):
         return ("src",)
     return parts[: 1 if parts[0] == "cli" else 2]
