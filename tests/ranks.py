@@ -12,6 +12,7 @@ import importlib.util
 import multiprocessing
 import os
 import socket
+import sys
 import time
 import traceback
 import unittest
@@ -85,6 +86,8 @@ def act_as_launcher(rank: int, world: int) -> None:
     """Set the variables by which frameworks recognize a distributed job."""
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world))
     os.environ.update(LOCAL_WORLD_SIZE=str(world), MASTER_ADDR="127.0.0.1", HF_HUB_OFFLINE="1")
+    if hub := sys.modules.get("huggingface_hub.constants"):  # It reads the variable only on import.
+        hub.HF_HUB_OFFLINE = True
 
 
 def successes(results: list[Any]) -> list[Any]:

@@ -4,6 +4,7 @@ import os
 
 import accelerator
 import pytest
+import ranks
 import torch
 import torch.distributed as dist
 from lossy_training import Net, batch
@@ -18,8 +19,7 @@ ROWS = [{"x": x, "y": y} for step in range(8) for x, y in zip(*batch(0, step), s
 
 def act_as_launcher(rank, world, device):
     os.environ.update(GRADWIRE_NODE=str(rank))
-    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world))
-    os.environ.update(LOCAL_WORLD_SIZE=str(world), MASTER_ADDR="127.0.0.1", HF_HUB_OFFLINE="1")
+    ranks.act_as_launcher(rank, world)
     if not accelerator.REAL:  # Accelerate knows its devices by name
         os.environ.update(ACCELERATE_TORCH_DEVICE=str(device))
 
