@@ -103,12 +103,27 @@ int run_without_plugin(const std::vector<std::string>& command, const std::strin
   return replace_process(command);
 }
 
+/// Without the network plugin, a rehearsal still needs the environment plugin to form its nodes.
+Variables node_forming_variables() {
+  try {
+    const std::filesystem::path plugin = find_nccl_plugin();
+    Variables variables = rank_variables(plugin, probe_nccl_plugin(plugin, true));
+    std::erase_if(variables, [](const auto& each) { return each.first != "NCCL_ENV_PLUGIN"; });
+    return variables;
+  } catch (const Error& error) {
+    // GRADWIRE_DISABLE must run the job whatever is wrong with the plugin or its settings.
+    report("each GPU is a node of its own", error.what());
+    return {};
+  }
+}
+
 /// The results of this run are the reference for those of a rehearsal.
 int rehearse_on_sockets(const std::vector<std::string>& command) {
-  Variables variables = socket_only_variables();
+  Variables variables = rehearsal_variables();
+  variables.merge(node_forming_variables());
   variables["NCCL_NET"] = "Socket";
   variables["NCCL_NET_PLUGIN"] = "none";
-  if (command.empty()) print_exports(variables);
+  command.empty() ? print_exports(variables) : warn_of_small_shared_memory();
   return run_without_plugin(command, "GRADWIRE_DISABLE is set, so NCCL's own sockets carry the job",
                             variables);
 }
@@ -116,7 +131,7 @@ int rehearse_on_sockets(const std::vector<std::string>& command) {
 /// Sets the variables of a rehearsal, and returns NCCL's. The user's own settings of the plugin
 /// stay.
 Variables prepare_rehearsal(bool has_summary) {
-  Variables variables = socket_only_variables();
+  Variables variables = rehearsal_variables();
   set_variables(variables);
   const auto set_default = [](const std::string& name, const char* value) {
     if (environment_value(("GRADWIRE_NCCL_" + name).c_str()).empty())
@@ -152,8 +167,11 @@ int run_nccl(const NcclFlags& flags) {
   for (const std::string& warning : environment_warnings()) report("", warning);
   if (is_disabled() && flags.rehearses) return rehearse_on_sockets(command);
   if (is_disabled()) {
+    // The launch script of a rehearsed job may use this command again.
+    const bool is_in_rehearsal = environment_value("NCCL_GRADWIRE_TWO_NODES") == "1";
     return run_without_plugin(
-        command, "GRADWIRE_DISABLE is set to " + in_quotes(environment_value("GRADWIRE_DISABLE")));
+        command, "GRADWIRE_DISABLE is set to " + in_quotes(environment_value("GRADWIRE_DISABLE")),
+        is_in_rehearsal ? node_forming_variables() : Variables());
   }
   const std::filesystem::path plugin = find_nccl_plugin();
   const NcclLibrary library = guess_nccl_library(command);

@@ -9,8 +9,8 @@ namespace gradwire::cli {
 inline constexpr const char* kNcclHelp =
     R"(gradwire nccl [--force] [SETTING=VALUE...] -- COMMAND... runs the command, and has its exit code.
 Without a command, it prints the environment variables that select the plugin.
-With --rehearse, it runs a job on one machine as if every GPU were a node, and then says how many
-bytes the plugin would save on a cluster.
+With --rehearse, it runs a job on one machine as two nodes with half of the GPUs each, and then
+says how many bytes and seconds the plugin would save on the link between them.
 
 Settings are environment variables. The first value is the default, and case does not matter:
   GRADWIRE_NCCL_HISTORY   auto, off, 32GB, 50%      Memory for repeated weights on each node

@@ -1,10 +1,14 @@
 #include "commands/rehearsal.h"
 
+#include <algorithm>
 #include <cerrno>
 #include <cstdio>
 #include <cstdlib>
 
+#include <fmt/format.h>
+
 #include "commands/rehearsal_summary.h"
+#include "commands/status_text.h"
 #include "io/child_process.h"
 #include "io/errors.h"
 
@@ -20,10 +24,50 @@ std::filesystem::path create_log_folder() {
   return path;
 }
 
+/// Returns the variable by which this command is itself one of several ranks, or "".
+std::string inherited_rank_variable() {
+  for (const auto& [rank, ranks] : {
+           std::pair{"RANK", "WORLD_SIZE"},
+           {"LOCAL_RANK", "WORLD_SIZE"},
+           {"LOCAL_RANK", "LOCAL_WORLD_SIZE"},
+           {"OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"},
+           {"PMI_RANK", "PMI_SIZE"},
+           {"SLURM_PROCID", "SLURM_STEP_NUM_TASKS"},
+       }) {
+    const bool has_others = std::strtol(environment_value(ranks).c_str(), nullptr, 10) > 1;
+    if (has_others && !environment_value(rank).empty()) return rank;
+  }
+  return "";
+}
+
+double free_shared_memory() {
+  std::error_code error;
+  const std::uintmax_t bytes = std::filesystem::space("/dev/shm", error).available;
+  return error ? 0 : static_cast<double>(bytes);
+}
+
+/// NCCL's network proxy takes up to 68 MB for each rank and communicator, and the buffers within a
+/// node take more. A larger limit costs nothing, so the advice is generous.
+void advise_on_shared_memory(double free_bytes, int ranks) {
+  constexpr double kAmpleBytesPerRank = 500e6;
+  if (free_bytes >= kAmpleBytesPerRank * ranks) return;
+  report("", fmt::format("/dev/shm has only {} free, and a rehearsal needs more of it than a plain "
+                         "job. If NCCL cannot create its shared memory, start the container with "
+                         "--shm-size={}g",
+                         rounded_size(free_bytes), std::max(ranks, 8)));
+}
+
 }  // namespace
 
-Variables socket_only_variables() {
+void warn_of_small_shared_memory() { advise_on_shared_memory(free_shared_memory(), 2); }
+
+Variables rehearsal_variables() {
   Variables variables{
+      // A command that is a rank either gets the records of no other rank, or passes its own number
+      // on to all ranks that its job spawns. Both give a result only if each GPU is a node.
+      {"NCCL_GRADWIRE_TWO_NODES", inherited_rank_variable().empty() ? "1" : "0"},
+      // A machine's own graph names GPUs that a node lacks. An empty file also overrides nccl.conf.
+      {"NCCL_GRAPH_FILE", "/dev/null"},
       // Without these two paths, NCCL drops the other GPUs from each rank's view of the machine.
       {"NCCL_P2P_DISABLE", "1"},
       {"NCCL_SHM_DISABLE", "1"},
@@ -45,10 +89,14 @@ Variables socket_only_variables() {
 int rehearse(const std::function<int()>& start) {
   const std::filesystem::path folder = create_log_folder();
   ::setenv("NCCL_GRADWIRE_REHEARSAL", folder.c_str(), 1);
+  const double free_bytes = free_shared_memory();  // A failed job leaves its segments behind.
   const int status = run_in_child(start);
   // The job's status counts, even if there is no summary.
   guarded("the rehearsal has no summary", [&] {
-    std::ignore = std::fputs(summarize_rehearsal(folder, status != 0).c_str(), stderr);
+    const Rehearsal rehearsal = read_rehearsal(folder);
+    const std::string text = summarize_rehearsal(rehearsal, status != 0, inherited_rank_variable());
+    std::ignore = std::fputs(text.c_str(), stderr);
+    if (status != 0 || rehearsal.seconds == 0) advise_on_shared_memory(free_bytes, rehearsal.ranks);
   });
   std::error_code ignored;
   std::filesystem::remove_all(folder, ignored);

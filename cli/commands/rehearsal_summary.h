@@ -1,12 +1,15 @@
-// What a rehearsal tells the user, from the logs that src/nccl/rehearsal_log.h describes.
+// What a rehearsal tells the user.
 #pragma once
 
-#include <filesystem>
 #include <string>
+
+#include "commands/rehearsal_records.h"
 
 namespace gradwire::cli {
 
-/// Returns whole lines. Throws Error if a log in the folder cannot be read.
-std::string summarize_rehearsal(const std::filesystem::path& folder, bool has_job_failed);
+/// Returns whole lines. `inherited_rank` names the variable by which the command itself is one of
+/// several ranks, or is empty.
+std::string summarize_rehearsal(const Rehearsal& rehearsal, bool has_job_failed,
+                                const std::string& inherited_rank);
 
 }  // namespace gradwire::cli

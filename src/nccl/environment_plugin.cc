@@ -7,6 +7,7 @@
 #include "gradwire/error.h"
 #include "nccl/other_plugin.h"
 #include "nccl/rdma.h"
+#include "nccl/rehearsal_node.h"
 #include "nccl/report.h"
 #include "nccl/selection.h"
 
@@ -93,8 +94,9 @@ Answers decide_answers() {
 const char* value_for_nccl(const char* name) noexcept {
   const char* const value = std::getenv(name);  // NOLINT(concurrency-mt-unsafe)
   const std::string_view asked = name;
-  if (asked != "NCCL_NET" && !asked.starts_with("NCCL_NET_PLUGIN")) return value;
   try {
+    if (const char* const replaced = rehearsal_value(asked)) return replaced;
+    if (asked != "NCCL_NET" && !asked.starts_with("NCCL_NET_PLUGIN")) return value;
     // It is never destroyed, because NCCL's threads may still ask while the process exits.
     static const Answers& answers = *new Answers(decide_answers());
     const bool is_used = uses_plugin(answers.verdict);

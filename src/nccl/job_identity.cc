@@ -5,6 +5,7 @@
 #include "base/environment.h"
 #include "base/formatted.h"
 #include "base/hash.h"
+#include "nccl/rehearsal_node.h"
 #include "transport/options.h"
 #include "transport/sockets/address.h"
 
@@ -27,6 +28,7 @@ JobIdentity identify_job(bool knows_communicators) {
   job.needs_shared_communicator = !has_launcher && knows_communicators;
   std::string text = formatted("{} {} {} {}", job.launcher, environment_variable("NCCL_HOSTID"),
                                transport::host_name(), transport::build_version());
+  if (const std::optional<RehearsalNode>& node = rehearsal_node()) text += node->host_id;
   if (!has_launcher && !knows_communicators) {
     // Some launchers, such as Ray, make each worker the leader of a process group of its own.
     text += formatted(" {} {}", ::getppid(), ::getpgrp() == ::getpid() ? 0 : ::getpgrp());

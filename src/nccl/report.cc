@@ -153,7 +153,8 @@ Record Report::publish(Occasion occasion) {
                     : node_->record(0, 0);
   const std::string line = as_json(record) + "\n";
   file_.replace(line);
-  rehearsal_log_.add(line, record.traffic.sent_bytes, occasion == Occasion::end);
+  rehearsal_log_.add(line, record.traffic.sent_bytes + record.traffic.received_bytes,
+                     occasion == Occasion::end);
   return record;
 }
 

@@ -85,9 +85,10 @@ def test_the_guides_rehearsal_and_the_same_command_on_sockets(tmp_path):
         runs.append(outcome(load(tmp_path, "lora", 2)))
     assert runs[0] == runs[1]
     summary = log[log.rindex("gradwire: ") :]
-    assert summary.startswith("gradwire: rehearsal with 2 GPUs")
-    # A fast machine ends before the history is warm. The first of the 12 steps then adds 6 points.
-    assert float(re.search(r"sent ([\d.]+)% of NCCL's bytes", summary)[1]) < 15
+    assert summary.startswith("gradwire: rehearsal with 2 GPUs as 2 nodes")
+    # The first of the 12 steps fills the history, which adds 6 points.
+    sent, plain = re.search(r"sent ([\d.]+) MB instead of ([\d.]+) MB", summary).groups()
+    assert float(sent) < 0.15 * float(plain)
     # A rank stores 3.3 MB of weights. Each of its four connections may round that up by 2.1 MB.
     assert 3.3 < float(re.search(r"History .*? ([\d.]+) MB", summary)[1]) < 12
 

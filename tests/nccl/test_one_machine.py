@@ -6,7 +6,7 @@ import subprocess
 import uuid
 
 import pytest
-from nccl.jobs import CLI, OLDEST, assert_same_bytes, gradwire
+from nccl.jobs import CLI, NEWEST, OLDEST, assert_same_bytes, gradwire
 from nccl.other_plugins import build_plugin, build_verbs, on_rdma_node
 
 from testbed.nccl.ranks import FOLDER, RELEASE, ask_all, join
@@ -51,8 +51,67 @@ def test_a_rehearsal_has_the_bits_of_the_same_command_on_sockets(start_local, tm
     log = job.ranks[0].log()
     assert "too short to tell" in log
     # Up to a quarter of what a rank sends is zero, and level 0 leaves two thirds of the rest.
-    assert 49 < float(re.search(r"sent ([\d.]+)% of NCCL's bytes", log)[1]) < 68
+    sent, plain = re.search(r"sent ([\d.]+) MB instead of ([\d.]+) MB", log).groups()
+    shares = re.findall(r"([\d.]+)% ", log)
+    assert 49 < sum(map(float, shares)) / 10 < 68
+    assert float(sent) < float(plain) == 1.4  # A ring of three sends 4/3 of the buffer.
+    assert ("NCCL 2.28.7 or later" in log) == (release == OLDEST)
     assert len(re.findall(r"^gradwire: ", log, re.MULTILINE)) == 1
+
+
+def rehearsal_in_a_shell(ranks):
+    """Returns a prefix that takes the printed variables before the launcher sets the job's size."""
+    script = f'eval "$("$0" nccl --rehearse)"; WORLD_SIZE={ranks} exec "$@"'
+    return ["sh", "-c", script, CLI]
+
+
+@pytest.mark.parametrize(
+    ("count", "release"),
+    [(3, RELEASE), (8, NEWEST)],
+    ids=["odd", "newest"],
+)
+@pytest.mark.exhaustive(except_for=["odd"])
+def test_only_the_traffic_between_two_halves_takes_the_network(start_local, count, release):
+    sums, half = [], (count + 1) // 2
+    for is_disabled, network in [("1", "Socket"), ("0", "gradwire")]:
+        variables = {"GRADWIRE_DISABLE": is_disabled}
+        job = start_local(count, variables, rehearsal_in_a_shell(count), release)
+        job.queue_all_reduce("world", "bf16", 2**18)
+        ask_all(job.ranks, "run")
+        sums.append(job.get(job.ranks[0], "world"))
+        for rank in job.ranks:
+            rank.finish()
+        logs = "".join(rank.log() for rank in job.ranks)
+        links = re.findall(r"(\d)\[\w+\] -> (\d)\[.* via (NET/\w+|SHM)", logs)
+        found = {((int(a) < half) == (int(b) < half), path) for a, b, path in links}
+        assert found == {(True, "SHM"), (False, f"NET/{network}")}
+    assert_same_bytes(*sums)
+    assert f"this node's {half} ranks sent" in logs
+
+
+@pytest.mark.exhaustive
+def test_the_first_series_with_environment_plugins_forms_two_nodes(start_local):
+    """The stand-in lacks this release's kernels, so the ranks only connect."""
+    assert paths(start_local(4, {}, rehearsal_in_a_shell(4), "2.28.9")) == {"SHM", "NET/gradwire"}
+
+
+def test_a_job_runs_although_only_some_ranks_know_their_place(start_local):
+    job = start_local(4, {}, rehearsal_in_a_shell("$((RANK < 2 ? 4 : 0))"))
+    job.queue_all_reduce("world", "bf16", 2**16)
+    ask_all(job.ranks, "run")
+    assert_same_bytes(job.get(job.ranks[0], "world"), job.get(job.ranks[3], "world"))
+    assert paths(job) == {"SHM", "NET/gradwire"}
+
+
+@pytest.mark.parametrize("release", [OLDEST, RELEASE])
+def test_the_machines_graph_file_does_not_break_the_start(start_local, tmp_path, release):
+    (graph := tmp_path / "graph.xml").write_text(
+        '<graphs version="1"><graph id="0" pattern="4" crossnic="0" nchannels="1" speedintra="12" '
+        'speedinter="12" latencyinter="0" typeintra="SYS" typeinter="PIX" samechannels="1">'
+        '<channel><gpu dev="0"/><gpu dev="1"/></channel></graph></graphs>'
+    )
+    job = start_local(2, {"NCCL_GRAPH_FILE": str(graph)}, rehearsal_in_a_shell(2), release)
+    job.all_reduce("world", "bf16", 2**16)
 
 
 @pytest.mark.parametrize("other", ["InfiniBand", "a vendor's plugin"])
