@@ -6,6 +6,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from gradwire.doctor.job import Job
+from gradwire.doctor.nccl.traffic import share_of_bytes
 from nccl.jobs import CLI
 from nccl.other_plugins import build_plugin
 
@@ -45,14 +47,33 @@ def test_the_check_covers_every_form_and_finds_equal_bits(two_hosts, tmp_path, p
 
 
 def test_on_one_machine_the_check_goes_through_the_plugin(tmp_path):
-    (log,) = torchrun([*SCRIPT, "--json"], [[]], 2, {}, tmp_path, timeout=600)
+    (log,) = torchrun([*SCRIPT, "--json", "--ranks=12"], [[]], 2, {}, tmp_path, timeout=600)
     found, _ = json.JSONDecoder().raw_decode(log, log.index("{\n"))
     assert found["is_rehearsal"]
     assert [timing["differences"] for timing in found["timings"]] == [{}] * 27
     for (shares,) in (found["shares"], found["checked_shares"]):
         assert {"references", "deltas", "compressed"} <= set(shares)
-    assert found["prediction"]["bytes_share"] == pytest.approx(0.2, abs=0.02)
+    expected = share_of_bytes(Job(1, "autocast", 0), "fsdp", 12)
+    assert found["prediction"]["bytes_share"] == pytest.approx(expected, abs=0.005)
+    assert (found["ranks"], found["predicted_ranks"]) == (2, 12)
     assert "gradwire nccl --rehearse --" in found["advice"]
+
+
+@pytest.mark.exhaustive
+def test_dockers_default_shared_memory_is_named(tmp_path):
+    mount = 'mount -t tmpfs -o size=64m shm /dev/shm && exec "$@"'
+    container = ["unshare", "--mount", "sh", "-c", mount, "sh"]
+    if subprocess.run([*container, "true"], check=False).returncode:
+        pytest.skip("needs root")
+    with pytest.raises(RuntimeError, match="the job failed"):
+        torchrun(SCRIPT, [container], 2, {}, tmp_path, timeout=600)
+    assert "--shm-size=8g, and check again" in (tmp_path / "host0.log").read_text()
+
+
+@pytest.mark.exhaustive
+def test_a_cluster_predicts_only_for_its_own_ranks(two_hosts, tmp_path):
+    with pytest.raises(RuntimeError, match="--ranks 12 applies only on one machine"):
+        doctor(two_hosts(), tmp_path, {}, ["--ranks=12"])
 
 
 def test_one_wrong_bit_fails_the_check_and_is_blamed_on_its_run(two_hosts, tmp_path):

@@ -32,6 +32,7 @@ def findings(
     operation="broadcast",
     is_on_sockets=True,
     is_rehearsal=False,
+    ranks=None,
     **job,
 ):
     """A collective of the whole model takes NCCL 10 s, and the plugin 7, 3 or 1 s.
@@ -53,7 +54,9 @@ def findings(
         run.samples[index] = run.samples[index]._replace(digest=digest)
     for run in plain:
         run.is_on_sockets = is_on_sockets
-    return compare(Job(1000, "bf16", compute_s, **job), kind, every, "", is_rehearsal=is_rehearsal)
+    return compare(
+        Job(1000, "bf16", compute_s, **job), kind, every, "", is_rehearsal=is_rehearsal, ranks=ranks
+    )
 
 
 @pytest.mark.parametrize(
@@ -204,6 +207,41 @@ def test_on_one_machine_the_report_has_the_bytes_and_no_times(options):
     assert f"should send {share_of_bytes(found.job, 'fsdp', 2):.0%} of" in found.advice
     assert "gradwire nccl --rehearse --" in found.advice
     assert not re.search("Do not use|Predicted step|Speed-up|plugin's limit", text)
+
+
+@pytest.mark.parametrize(("ranks", "history"), [(None, 2000), (12, 3666)])
+def test_one_machine_predicts_for_the_given_ranks_whatever_its_own_memory(ranks, history):
+    found = findings(is_rehearsal=True, budget=0, ranks=ranks)
+    assert (found.ranks, found.predicted_ranks) == (2, ranks or 2)
+    # The coder of deltas keeps state between calls, which moves the share by about 0.0003.
+    expected = share_of_bytes(found.job, "fsdp", ranks or 2)
+    assert found.prediction.bytes_share == pytest.approx(expected, abs=0.001)
+    assert found.prediction.history_bytes == history
+    text = report.as_text(found)
+    assert f"divided by {ranks or 2} " in text
+    assert "The history needs" in text
+    assert not re.search("may take|plugin's limit", text)
+    assert ("--ranks" in found.advice) == (ranks is None)
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        *[(f"--nccl=ddp --ranks={n}", "a whole number from 2") for n in (1, 2.5, 2**20 + 1)],
+        *[(f"--nccl=ddp --ranks={n}", "start it with torchrun") for n in (2, 2**20)],
+        ("--ranks=2", "only with --nccl"),
+    ],
+)
+def test_the_ranks_are_checked(capsys, flags, message):
+    with pytest.raises(SystemExit):
+        main([*flags.split(), "--parameters=1M", "--dtype=bf16", "--step-ms=1"])
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("ranks", "size"), [(2, "8g"), (16, "16g")])
+def test_a_lack_of_shared_memory_gets_a_size(ranks, size):
+    failed = [Run("h0", 8, {}, {}, failure="/dev/shm is too small")] * ranks
+    assert f"--shm-size={size}" in compare(Job(1, "bf16", 0), "ddp", {PLAIN: failed}, "").advice
 
 
 def test_on_one_machine_a_wrong_bit_is_still_the_advice():

@@ -6,7 +6,7 @@ Start it as you start the job, for example:
         -m gradwire.doctor --parameters 1.3B --dtype bf16 --step-ms 900
 
 With --nccl it compares NCCL with and without the plugin; on one machine it checks the bits and
-predicts only the bytes. Without --nccl it times attach() under DDP.
+predicts the bytes and the memory for --ranks GPUs. Without --nccl it times attach() under DDP.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import os
 import sys
 from collections.abc import Iterator
 from datetime import timedelta
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -38,6 +39,7 @@ from gradwire.torch._config.spec import parse_spec
 
 _SUFFIXES = {"k": 1e3, "m": 1e6, "b": 1e9, "g": 1e9}
 _MOST_MICRO_BATCHES = 4096
+_MOST_RANKS = 2**20
 
 
 def _parameters(text: str) -> int:
@@ -66,10 +68,10 @@ def _learning_rate(text: str) -> float:
     return float(text)
 
 
-def _micro_batches(text: str) -> int:
-    if not (text.isdecimal() and 1 <= int(text) <= _MOST_MICRO_BATCHES):
+def _whole_number(least: int, most: int, text: str) -> int:
+    if not (text.isdecimal() and least <= int(text) <= most):
         raise argparse.ArgumentTypeError(
-            f"expected a whole number from 1 to {_MOST_MICRO_BATCHES}, got {text!r}"
+            f"expected a whole number from {least} to {most}, got {text!r}"
         )
     return int(text)
 
@@ -114,9 +116,14 @@ def _parser() -> argparse.ArgumentParser:
     )
     add(
         "--micro-batches",
-        type=_micro_batches,
+        type=partial(_whole_number, 1, _MOST_MICRO_BATCHES),
         default=1,
         help="accumulated in a step, all of which --step-ms includes (default: 1)",
+    )
+    add(
+        "--ranks",
+        type=partial(_whole_number, 2, _MOST_RANKS),
+        help="with --nccl on one machine: the GPUs of the cluster to predict (default: these)",
     )
     add("--specs", type=_spec, nargs="+", default=SPECS, help=f"default: {' '.join(SPECS)}")
     add("--device", help="a device type; default: the accelerator, if there is one")
@@ -189,6 +196,8 @@ def main(arguments: list[str] | None = None) -> int:
     del args.local_rank  # The ranks compare all other arguments.
     if args.nccl and (args.specs != SPECS or args.backend not in (None, "nccl")):
         parser.error("--specs and --backend are for attach(), and do not apply with --nccl")
+    if args.ranks and not args.nccl:
+        parser.error("--ranks applies only with --nccl")
     if not {"RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= set(os.environ):
         parser.error("start it with torchrun on all nodes of the job; see --help")
     if is_disabled() and not runs.is_child():
@@ -201,7 +210,7 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
     try:
         if args.nccl:
-            return check(job, args.nccl, args.timeout, as_json=args.json)
+            return check(job, args.nccl, args.timeout, as_json=args.json, ranks=args.ranks)
         with _libraries_print_to_stderr():
             device = _own_device(args.device)
             _start_group(args, device)

@@ -20,7 +20,7 @@ from gradwire.doctor.nccl.runs import PLUGIN, RUNS, Run, run_child
 from gradwire.errors import ArgumentError
 
 
-def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
+def check(job: Job, kind: str, timeout_s: float, *, as_json: bool, ranks: int | None = None) -> int:
     """Print the report on rank 0, and return the same exit code on all ranks."""
     if not dist.is_nccl_available():
         raise ArgumentError("--nccl needs the CUDA build of PyTorch, and this build has no NCCL")
@@ -34,12 +34,18 @@ def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
     def keys(name: str) -> list[str]:
         return [f"{name}/rank {each}" for each in range(world)]
 
-    own = f"{kind} {job}"
+    own = f"{kind} {job}" + (f" for {ranks} ranks" if ranks else "")
     for each, other in enumerate(interfaces.gather(store, rank, world, "job", own)):
         if other != own:
             raise ArgumentError(f"arguments differ: {own} here, but {other} on rank {each}")
     nodes = interfaces.survey(store, rank, world)
     is_rehearsal = len(set(interfaces.gather(store, rank, world, "host", _host_id()))) == 1
+    if not is_rehearsal and ranks not in (None, world):
+        interfaces.leave(store, rank, world)
+        raise ArgumentError(
+            f"--ranks {ranks} applies only on one machine. On several nodes, the doctor predicts "
+            f"for their {world} ranks"
+        )
 
     runs: dict[str, list[Run]] = {}
     plan: list[Planned] = []
@@ -60,7 +66,9 @@ def check(job: Job, kind: str, timeout_s: float, *, as_json: bool) -> int:
 
     # A launcher ends all ranks when one fails, and the store may end with rank 0.
     if rank == 0:
-        findings = compare(job, kind, runs, interfaces.advise(nodes), is_rehearsal=is_rehearsal)
+        findings = compare(
+            job, kind, runs, interfaces.advise(nodes), is_rehearsal=is_rehearsal, ranks=ranks
+        )
         sys.stdout.write((report.as_json if as_json else report.as_text)(findings) + "\n")
         sys.stdout.flush()
         store.set("exit code", str(int(bool(findings.faults))))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from statistics import median
@@ -13,7 +14,15 @@ from gradwire.doctor.job import DTYPES, Cost, Job
 from gradwire.doctor.nccl import bits
 from gradwire.doctor.nccl.collectives import FROZEN, NEW, REDUCTIONS, UPDATED, dtype_of
 from gradwire.doctor.nccl.plan import message_elements, own_cases
-from gradwire.doctor.nccl.runs import FORCED, PLAIN, PLUGIN, SOCKET_THREADS, THREADED, Run
+from gradwire.doctor.nccl.runs import (
+    FORCED,
+    NO_SHARED_MEMORY,
+    PLAIN,
+    PLUGIN,
+    SOCKET_THREADS,
+    THREADED,
+    Run,
+)
 from gradwire.doctor.nccl.traffic import COLLECTIVES, SHARDED_KINDS, Case, share_of_bytes
 
 KINDS = tuple(COLLECTIVES)
@@ -79,6 +88,11 @@ class Findings:
     checked_shares: list[dict[str, float]] = field(default_factory=list)
     #: All ranks are on one machine and act as nodes, so the times say nothing about a cluster.
     is_rehearsal: bool = False
+    #: The prediction is for so many ranks. Only on one machine can they differ from `ranks`.
+    predicted_ranks: int = 0
+
+    def __post_init__(self) -> None:
+        self.predicted_ranks = self.predicted_ranks or self.ranks
 
 
 def compare(
@@ -88,10 +102,11 @@ def compare(
     interface_advice: str,
     *,
     is_rehearsal: bool = False,
+    ranks: int | None = None,
 ) -> Findings:
     """Take the runs of all ranks. They end with one that fails, or that lacks the plugin."""
     found = Findings(job, kind, _busiest(runs.get(PLUGIN, runs[PLAIN])), len(runs[PLAIN]))
-    found.is_rehearsal = is_rehearsal
+    found.is_rehearsal, found.predicted_ranks = is_rehearsal, ranks or found.ranks
     found.shares = [_traffic(node)[1] for node in found.nodes]
     name, last = list(runs.items())[-1]
     found.faults = [
@@ -100,7 +115,13 @@ def compare(
         if run.failure
     ]
     suspects = {f"On {run.host}, {run.bad_interface}." for run in last if run.bad_interface}
-    if name == PLAIN and suspects and _NETWORK_FAULT.search("".join(found.faults)):
+    if any(NO_SHARED_MEMORY in fault for fault in found.faults):
+        gigabytes = max(8, *Counter(run.host for run in last).values())
+        found.advice = (
+            f"NCCL needs more room in /dev/shm. Start the container with --shm-size={gigabytes}g, "
+            "and check again."
+        )
+    elif name == PLAIN and suspects and _NETWORK_FAULT.search("".join(found.faults)):
         found.faults += sorted(suspects)
         found.advice = interface_advice
     elif name == THREADED:
@@ -148,11 +169,14 @@ def judge(found: Findings) -> None:
 
 def _advise(found: Findings, step: Prediction) -> str:
     if found.is_rehearsal:
+        more = "More GPUs send a larger share; pass their number as --ranks. "
         return (
-            "The plugin gives NCCL's bits on these GPUs, and between nodes should send "
-            f"{step.bytes_share:.0%} of this job's bytes. Speed on one machine means nothing, so "
-            "run the doctor on several nodes for step times. To measure your own job's bytes here, "
-            "start it with 'gradwire nccl --rehearse --'."
+            f"The plugin gives NCCL's bits on these GPUs, and on a cluster of "
+            f"{found.predicted_ranks} should send {step.bytes_share:.0%} of this job's bytes. "
+            f"{more if found.predicted_ranks == found.ranks else ''}"
+            "Speed on one machine means nothing, so run the doctor on several nodes for step "
+            "times. To measure your own job's bytes here, start it with "
+            "'gradwire nccl --rehearse --'."
         )
     speed_up = step.plain_s / step.plugin_s
     with_memory = step.plain_s / step.plugin_with_memory_s
@@ -240,7 +264,8 @@ def _predict(found: Findings) -> Prediction:
 
     needed = _history_bytes(found)
     budget = min(node.history_budget for node in found.nodes)
-    kept = min(budget / needed, 1) if needed else 1
+    # One machine's budget says nothing about the nodes of a cluster.
+    kept = min(budget / needed, 1) if needed and not found.is_rehearsal else 1
     within_budget = {
         (operation, data): kept * seconds + (1 - kept) * plugin[operation, NEW]
         for (operation, data), seconds in plugin.items()
@@ -259,14 +284,15 @@ def _predict(found: Findings) -> Prediction:
         budget,
         threaded_s=_step_s(job, found.kind, threaded),
         plugin_with_memory_s=_step_s(job, found.kind, plugin),
-        bytes_share=share_of_bytes(job, found.kind, found.ranks, kept),
+        bytes_share=share_of_bytes(job, found.kind, found.predicted_ranks, kept),
     )
 
 
 def _history_bytes(found: Findings) -> int:
     """A node keeps the weights that it receives, and those that it sends if they change."""
-    passing = 1 - 1 / found.ranks
-    relays = len(found.nodes) > 2
+    passing = 1 - 1 / found.predicted_ranks
+    # One machine does not know the cluster's nodes, so it assumes the layout that needs most.
+    relays = (found.predicted_ranks if found.is_rehearsal else len(found.nodes)) > 2
     copies = {"ddp": 0, "lora": passing, "broadcast": 2 if relays else 1}
     weight_bytes = found.job.parameters * DTYPES[dtype_of(found.job, "all-gather")]
     return int(copies.get(found.kind, 2 * passing) * weight_bytes)

@@ -82,8 +82,8 @@ def _assumptions(found: Findings) -> str:
         batches = f"{job.micro_batches} micro-batches, reduced {when}"
     return (
         f"Assumed: Adam at a learning rate of {job.learning_rate:g} on weights of about "
-        f"{WEIGHT_SCALE}; {batches}; gradients divided by {found.ranks} before they are summed; "
-        f"{message_elements(job, found.kind):,} parameters in each collective."
+        f"{WEIGHT_SCALE}; {batches}; gradients divided by {found.predicted_ranks} before they are "
+        f"summed; {message_elements(job, found.kind):,} parameters in each collective."
     )
 
 
@@ -103,11 +103,9 @@ def _prediction(found: Findings) -> list[str]:
             f"with NCCL's socket threads {1e3 * p.threaded_s:,.0f} ms."
         )
     lines.append(f"Predicted bytes: {p.bytes_share:.0%} of NCCL's.")
+    need = f"The history needs {p.history_bytes / 1e6:,.0f} MB per node"
+    if found.is_rehearsal:
+        return [*lines, f"{need}, which the prediction assumes."] if p.history_bytes else lines
     if p.history_bytes:
-        lines.append(
-            f"The history needs {p.history_bytes / 1e6:,.0f} MB per node, "
-            f"and may take {p.history_budget / 1e6:,.0f} MB."
-        )
-    if found.is_rehearsal and p.limit != "memory":
-        return lines
+        lines.append(f"{need}, and may take {p.history_budget / 1e6:,.0f} MB.")
     return [*lines, f"The plugin's limit is {_LIMITS[p.limit]}"]

@@ -37,11 +37,14 @@ PLAIN, PLUGIN = "without the plugin", "with the plugin"
 THREADED, FORCED = "on its sockets with threads", "with compression and the history forced on"
 RUNS = (PLAIN, PLUGIN, THREADED, FORCED)
 SOCKET_THREADS = {"NCCL_SOCKET_NTHREADS": "4", "NCCL_NSOCKS_PERTHREAD": "4"}
+NO_SHARED_MEMORY = "/dev/shm is too small"
+_FULL_SHARED_MEMORY = re.compile(r"failed to extend /dev/shm/|/dev/shm/.*No space left")
 #: A run that uses an unreachable interface is given up after this long without progress.
 _STALL_S = 20
 _REQUEST = "GRADWIRE_DOCTOR_CHILD"
 #: This takes only the variables of a rehearsal. The child then stays the process that the doctor
 #: has started and may have to kill, and prints no summary of the doctor's synthetic traffic.
+#: The command runs as a rank here, so each GPU is a node, and each sends through the plugin.
 _REHEARSE = 'variables=$("$0" nccl --rehearse) && eval "$variables" && exec "$@"'
 #: The plugin's line may follow an unfinished one of another thread.
 _MESSAGE = re.compile(r"^gradwire: .*|gradwire: \[.*")
@@ -207,6 +210,8 @@ def run_child(
     if status:
         timeouts = [line for line in lines if line.startswith("Timeout (")]
         cause = "no progress within --timeout" if timeouts else f"exit status {status}"
+        if _FULL_SHARED_MEMORY.search(text):
+            cause = NO_SHARED_MEMORY
         tail = [line for line in lines if line.strip() and "NCCL INFO" not in line][-_LOG_LINES:]
         run.failure = "\n    ".join([cause, *tail])
     return run
