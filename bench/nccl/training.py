@@ -115,6 +115,16 @@ def have_equal_bits(run: Sequence[Result], baseline: Sequence[Result]) -> bool:
 
 def train(case: Case, contender: Contender, verbose: bool = False) -> dict[str, list[Result]]:
     """Return the results of all ranks for each job."""
+    results, logs = train_with_logs(case, contender)
+    if verbose:
+        for job, run in results.items():
+            print(f"[{contender.label}] {job}, MB:", *(f"{n / 1e6:.2f}" for n in run[0].sent_bytes))
+        show_messages(contender, "".join(logs))
+    return results
+
+
+def train_with_logs(case: Case, contender: Contender) -> tuple[dict[str, list[Result]], list[str]]:
+    """Return each host's log too."""
     variables, launcher = {**case.variables, **contender.variables}, []
     if contender.plugin == PLUGIN:  # The command selects this plugin, as it does for users.
         launcher = [str(PLUGIN.with_name("gradwire")), "nccl", "--"]
@@ -128,11 +138,7 @@ def train(case: Case, contender: Contender, verbose: bool = False) -> dict[str, 
         results = {job: load(folder, job, case.hosts * case.per_host) for job in case.jobs}
     for log in logs if case.hosts > 1 else ():
         contender.check_was_used(log)
-    if verbose:
-        for job, run in results.items():
-            print(f"[{contender.label}] {job}, MB:", *(f"{n / 1e6:.2f}" for n in run[0].sent_bytes))
-        show_messages(contender, "".join(logs))
-    return results
+    return results, logs
 
 
 @contextmanager

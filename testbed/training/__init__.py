@@ -23,6 +23,8 @@ JOBS = {
     "tensor": "Tensor parallelism, small GPT",
     "pipeline": "Pipeline, small GPT",
 }
+#: These functions in recipes.py divide the ranks into two inner groups.
+HYBRID_JOBS = {"hsdp": "HSDP", "tensor_fsdp": "Tensor parallelism with FSDP2"}
 #: Each is a function in trainers.py, and needs `testbed.cuda.install_trainers()`.
 TRAINERS = {"megatron": "Megatron-Core, distributed optimizer", "torchtitan": "torchtitan, FSDP2"}
 #: This function in recipes.py accumulates the gradients of so many passes in each step.

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from testbed.nccl import cpu_backend
 from testbed.training import (
     ACCUMULATING_JOB,
+    HYBRID_JOBS,
     JOBS,
     JOBS_WITH_DTYPE,
     SMALL,
@@ -46,7 +47,7 @@ def multiply_in_float32() -> torch.library.Library:
 def _parse_job(text: str) -> tuple[Callable[[Task], nn.Module], torch.dtype, float]:
     name, _, rate = text.partition("@")
     job, _, dtype = name.partition(":")
-    if job not in (*JOBS, *TRAINERS, ACCUMULATING_JOB) or (
+    if job not in (*JOBS, *HYBRID_JOBS, *TRAINERS, ACCUMULATING_JOB) or (
         dtype and (dtype not in DTYPES or job not in JOBS_WITH_DTYPE)
     ):
         raise ValueError(f"there is no job {text!r}")

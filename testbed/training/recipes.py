@@ -66,9 +66,45 @@ def lora(task: Task) -> nn.Module:
     return _fsdp2(task, with_lora(task.model()))
 
 
-def _fsdp2(task: Task, model: nn.Module, reduce_dtype: torch.dtype | None = None) -> nn.Module:
+def hsdp(task: Task) -> nn.Module:
+    return _fsdp2(task, task.model(), torch.bfloat16, _two_groups(task))
+
+
+def tensor_fsdp(task: Task) -> nn.Module:
+    """The feed-forward layers are split within a group, whose ranks read the same text."""
+    task, mesh = replace(task, model_name=SMALL), _two_groups(task)
+    model, policy = task.model(), fsdp.MixedPrecisionPolicy(task.dtype, task.dtype)
+    _split_feed_forward(model, mesh["inner"])
+    for module in [*blocks(model), model]:
+        fsdp.fully_shard(module, mesh=mesh["outer"], mp_policy=policy)
+    optimizer = torch.optim.AdamW(model.parameters(), task.learning_rate, foreach=False)
+    torch.manual_seed(task.seed + 1 + mesh["outer"].get_local_rank())
+    for _ in range(task.steps):
+        (loss := task.loss(model)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        task.record(loss.item())
+    return model
+
+
+def _two_groups(task: Task) -> Any:
+    shape = (2, dist.get_world_size() // 2)
+    return dist.init_device_mesh(task.device, shape, mesh_dim_names=("outer", "inner"))
+
+
+def _split_feed_forward(model: nn.Module, mesh: Any) -> None:
+    from torch.distributed.tensor import parallel
+
+    plan = {"blocks.*.up": parallel.ColwiseParallel(), "blocks.*.down": parallel.RowwiseParallel()}
+    parallel.parallelize_module(model, mesh, plan, src_data_rank=None)
+
+
+def _fsdp2(
+    task: Task, model: nn.Module, reduce_dtype: torch.dtype | None = None, mesh: Any = None
+) -> nn.Module:
     policy = fsdp.MixedPrecisionPolicy(task.dtype, reduce_dtype)
-    mesh = dist.init_device_mesh(task.device, (dist.get_world_size(),))
+    if mesh is None:
+        mesh = dist.init_device_mesh(task.device, (dist.get_world_size(),))
     for module in [*blocks(model), model]:
         fsdp.fully_shard(module, mesh=mesh, mp_policy=policy)
     task.train(model)
@@ -205,12 +241,9 @@ def _deepspeed(task: Task, model: nn.Module, stage: int) -> nn.Module:
 
 def tensor(task: Task) -> nn.Module:
     """The feed-forward layers are split over all ranks, which read the same text."""
-    from torch.distributed.tensor import parallel
-
     task = replace(task, model_name=SMALL)
     model, mesh = task.model().bfloat16(), dist.init_device_mesh("cuda", (dist.get_world_size(),))
-    plan = {"blocks.*.up": parallel.ColwiseParallel(), "blocks.*.down": parallel.RowwiseParallel()}
-    parallel.parallelize_module(model, mesh, plan, src_data_rank=None)
+    _split_feed_forward(model, mesh)
     update = updater(model, lr=task.learning_rate, fused=False)
     for _ in range(task.steps):
         update(loss := task.loss(model, rows=16))
