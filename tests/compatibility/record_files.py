@@ -22,6 +22,7 @@ def write_files():
     write_shared_storages()
     write_factors()
     write_repeats()
+    write_complex()
 
 
 def write_versions():
@@ -136,14 +137,31 @@ def write_factors():
 def write_repeats():
     """Write frames, an archive and a store with pipeline 10."""
     state = states.repeated()
+    repeating = state.keys() - {"mask"}  # zstd would save too little on that one.
     for name, x in state.items():
         for level in (2, 3):
             frame = gradwire.compress(x, level=level)
-            assert gradwire.info(frame).pipeline == "repeats"
+            assert (gradwire.info(frame).pipeline == "repeats") == (name in repeating)
             Path(f"repeats-{name}-level{level}.gw").write_bytes(frame)
     Path("repeats.safetensors").write_bytes(cli_testing.model(state))
     run("compress", "repeats.safetensors")
     run("delta", "--chain=repeats-store", "--version=1", "repeats.safetensors")
     Path("repeats.safetensors").unlink()
     infos = gradwire.info_batch(Path("repeats.safetensors.gw").read_bytes())
-    assert {info.pipeline for info in infos.values()} == {"repeats"}
+    assert {infos[name].pipeline for name in repeating} == {"repeats"}
+
+
+def write_complex():
+    """Write NumPy's complex64 arrays, which releases up to 0.11.0 list as flat bytes."""
+    x = scenarios.noise((16, 48), 0).numpy().view("c8")
+    for version in (1, 2):
+        x[version] += 1
+        arrays = {"plain": x, "fortran": np.asfortranarray(x), "swapped": x.astype(">c8")}
+        (folder := Path(f"complex{version}")).mkdir()
+        for name, array in arrays.items():
+            np.save(folder / name, array)
+        np.savez(folder / "stored", **arrays)
+        np.savez_compressed(folder / "deflated", **arrays)
+        run("delta", "--chain=complex-store", f"--version={version}", folder, warns="same name")
+    run("compress", "complex1", "-o", "complex-packed")
+    run("delta", "complex1", "complex2", "-o", "complex-delta")
