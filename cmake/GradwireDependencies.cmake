@@ -6,6 +6,7 @@ include(GradwireFindOrFetch)
 
 gradwire_dependency(
   fmt VERSION 9 TARGET fmt::fmt-header-only HEADER fmt/format.h DEBIAN libfmt-dev RPM fmt-devel
+  CONDA include/fmt lib/libfmt* lib/cmake/fmt
   URL https://github.com/fmtlib/fmt/archive/refs/tags/12.1.0.tar.gz
   SHA256 ea7de4299689e12b6dddd392f9896f08fb0777ac7168897a244a6d6085043fea
   INCLUDE include DEFINES FMT_HEADER_ONLY=1)
@@ -17,6 +18,7 @@ gradwire_dependency(
 gradwire_dependency(
   nlohmann_json VERSION 3.10 TARGET nlohmann_json::nlohmann_json HEADER nlohmann/json.hpp
   DEBIAN nlohmann-json3-dev RPM json-devel
+  CONDA include/nlohmann share/cmake/nlohmann_json lib/cmake/nlohmann_json
   URL https://github.com/nlohmann/json/archive/refs/tags/v3.11.2.tar.gz
   SHA256 d69f9deb6a75e2580465c6c4c5111b89c4dc2fa94e3a85fcd2ffcd9a143d9273
   INCLUDE include)
@@ -24,6 +26,7 @@ gradwire_dependency(
 if(GRADWIRE_CLI)
   gradwire_dependency(
     CLI11 VERSION 2 TARGET CLI11::CLI11 HEADER CLI/CLI.hpp DEBIAN libcli11-dev RPM cli11-devel
+    CONDA include/CLI lib/libCLI11* share/cmake/CLI11 lib/cmake/CLI11
     URL https://github.com/CLIUtils/CLI11/archive/refs/tags/v2.1.2.tar.gz
     SHA256 26291377e892ba0e5b4972cdfd4a2ab3bf53af8dac1f4ea8fe0d1376b625c8cb
     INCLUDE include)
@@ -31,12 +34,14 @@ endif()
 if(GRADWIRE_CLI OR GRADWIRE_PYTHON)
   gradwire_dependency(
     zstd HEADER zstd.h LIBRARY zstd DEBIAN libzstd-dev RPM libzstd-devel
+    CONDA include/zstd*.h lib/libzstd.*
     URL https://github.com/facebook/zstd/releases/download/v1.5.7/zstd-1.5.7.tar.gz
     SHA256 eb33e51f49a15e023950cd7825ca74a4a2b43db8354825ac24fc1b7ee09e6fa3
     INCLUDE lib SOURCES lib/common/*.c lib/compress/*.c lib/decompress/*.c
     DEFINES ZSTD_DISABLE_ASM DYNAMIC_BMI2=0)
   gradwire_dependency(
     zlib HEADER zlib.h LIBRARY z DEBIAN zlib1g-dev RPM zlib-devel
+    CONDA include/zlib*.h include/zconf.h lib/libz.*
     URL https://github.com/madler/zlib/releases/download/v1.3.1/zlib-1.3.1.tar.gz
     SHA256 9a93b2b7dfdac77ceba5a558a580e74667dd6fede4585b91eefb60f03b72df23
     INCLUDE . SOURCES adler32.c crc32.c deflate.c inf*.c trees.c zutil.c)
@@ -51,6 +56,7 @@ if(GRADWIRE_CLI)
   endif()
   gradwire_dependency(
     libzip HEADER zip.h LIBRARY zip DEBIAN libzip-dev RPM libzip-devel
+    CONDA include/zip.h include/zipconf.h lib/libzip.*
     URL https://libzip.org/download/libzip-1.11.2.tar.gz
     SHA256 6b2a43837005e1c23fdfee532b78f806863e412d2089b9c42b49ab08cbcd7665
     INCLUDE lib SUBPROJECT zip
@@ -65,14 +71,10 @@ if(GRADWIRE_TESTS)
   if(CMAKE_CROSSCOMPILING AND NOT FETCHCONTENT_SOURCE_DIR_GTEST AND EXISTS /usr/src/googletest)
     set(FETCHCONTENT_SOURCE_DIR_GTEST /usr/src/googletest)
   endif()
-  # The targets of a GoogleTest that is installed without GoogleMock would clash with the release's.
-  find_path(GRADWIRE_GMOCK_INCLUDE_DIR gmock/gmock.h)
-  if(NOT GRADWIRE_GMOCK_INCLUDE_DIR AND NOT GTest_DIR)
-    set(CMAKE_DISABLE_FIND_PACKAGE_GTest ON)
-  endif()
   gradwire_dependency(
     GTest VERSION 1.11 TARGET GTest::gmock HEADER gmock/gmock.h
     DEBIAN libgtest-dev libgmock-dev RPM gtest-devel gmock-devel
+    CONDA include/gtest include/gmock lib/libgtest* lib/libgmock* lib/cmake/GTest
     URL https://github.com/google/googletest/archive/refs/tags/v1.14.0.tar.gz
     SHA256 8ad598c73ad796e0d8280b082cebd82a630d73e73cd3c70057938a6501bba5d7
     INCLUDE googlemock/include SUBPROJECT gmock SETTINGS INSTALL_GTEST=OFF)

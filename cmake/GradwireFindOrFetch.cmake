@@ -1,7 +1,7 @@
 # gradwire_dependency(NAME ...) defines the target gradwire_deps::NAME from the first of:
 #   1. the source folder FETCHCONTENT_SOURCE_DIR_<NAME>, if that is set;
-#   2. the package of the active conda environment or the system, unless GRADWIRE_SYSTEM_PACKAGES
-#      is off;
+#   2. the package of the system, or else of a conda environment (see GradwireConda.cmake), unless
+#      GRADWIRE_SYSTEM_PACKAGES is off;
 #   3. the pinned release, unless FETCHCONTENT_FULLY_DISCONNECTED is on.
 # gradwire_require_dependencies() then reports all that are missing in one error. FetchContent
 # cannot do that, because it stops at the first failed download.
@@ -9,6 +9,7 @@
 # To find the system's package:
 #   TARGET t [VERSION v]   the target of find_package(NAME v CONFIG), or else
 #   HEADER h [LIBRARY l]   a header and a library
+#   CONDA pattern...       its files in a conda environment, if it has more than HEADER
 #   DEBIAN p..., RPM p...  the package names for the error message
 # To build it from source:
 #   URL u, SHA256 s        an archive with one top-level folder
@@ -20,43 +21,98 @@
 
 option(GRADWIRE_SYSTEM_PACKAGES "Prefer installed libraries to pinned releases" ON)
 
-if(GRADWIRE_SYSTEM_PACKAGES AND PROJECT_IS_TOP_LEVEL AND NOT CMAKE_CROSSCOMPILING
-   AND IS_DIRECTORY "$ENV{CONDA_PREFIX}")
-  list(APPEND CMAKE_PREFIX_PATH "$ENV{CONDA_PREFIX}")
-  # The loader does not search the environment, so installed files must remember its libraries.
-  if(NOT DEFINED CMAKE_INSTALL_RPATH_USE_LINK_PATH)
-    set(CMAKE_INSTALL_RPATH_USE_LINK_PATH ON)
+include(GradwireConda)
+
+# The next two functions read the variables of gradwire_dependency(). If they find the package, they
+# attach it to `target` and set `is_found`.
+function(gradwire_find_installed)
+  # A folder that an earlier run has found may be gone. Conda's links are made anew in each run.
+  foreach(cached GRADWIRE_${upper}_INCLUDE_DIR GRADWIRE_${upper}_LIBRARY ${name}_DIR)
+    string(FIND "${${cached}}" "${PROJECT_BINARY_DIR}/_deps/conda/" position)
+    if(NOT EXISTS "${${cached}}" OR position EQUAL 0)
+      unset(${cached} CACHE)
+    endif()
+  endforeach()
+  # CMake would otherwise search an environment because its programs are on PATH.
+  list(APPEND CMAKE_IGNORE_PREFIX_PATH ${gradwire_conda_prefixes})
+
+  if(arg_TARGET)
+    # The targets of a subproject would clash with those of an incomplete package, such as
+    # GoogleTest without GoogleMock.
+    find_path(gradwire_header_folder ${arg_HEADER} NO_CACHE)
+    if(NOT TARGET ${arg_TARGET} AND (gradwire_header_folder OR ${name}_DIR OR NOT arg_SUBPROJECT))
+      find_package(${name} ${arg_VERSION} CONFIG QUIET)
+    endif()
+    if(TARGET ${arg_TARGET})
+      target_link_libraries(${target} INTERFACE ${arg_TARGET})
+      set(is_found ON PARENT_SCOPE)
+    endif()
+    return()
   endif()
-endif()
+  find_path(GRADWIRE_${upper}_INCLUDE_DIR ${arg_HEADER})
+  if(arg_LIBRARY AND GRADWIRE_${upper}_INCLUDE_DIR)
+    find_library(GRADWIRE_${upper}_LIBRARY ${arg_LIBRARY})
+  endif()
+  if(GRADWIRE_${upper}_INCLUDE_DIR AND (GRADWIRE_${upper}_LIBRARY OR NOT arg_LIBRARY))
+    target_include_directories(${target} INTERFACE ${GRADWIRE_${upper}_INCLUDE_DIR})
+    target_link_libraries(${target} INTERFACE ${GRADWIRE_${upper}_LIBRARY})
+    set(is_found ON PARENT_SCOPE)
+  else()
+    unset(GRADWIRE_${upper}_INCLUDE_DIR CACHE) # The next search must not pair it with another library.
+  endif()
+endfunction()
+
+function(gradwire_find_in_conda)
+  if(NOT arg_CONDA)
+    set(arg_CONDA include/${arg_HEADER})
+  endif()
+  foreach(prefix IN LISTS gradwire_conda_prefixes)
+    if(NOT EXISTS ${prefix}/include/${arg_HEADER})
+      continue()
+    endif()
+    gradwire_link_conda_files(${prefix} links ${arg_CONDA})
+    list(APPEND CMAKE_PREFIX_PATH ${links})
+    gradwire_find_installed()
+    string(FIND "${${name}_DIR};${GRADWIRE_${upper}_INCLUDE_DIR}" ${links} position)
+    if(position EQUAL -1) # These headers must not hide those of the package that is used.
+      list(TRANSFORM arg_CONDA PREPEND ${links}/ OUTPUT_VARIABLE patterns)
+      file(GLOB unused ${patterns})
+      file(REMOVE ${unused})
+    else()
+      set(suppliers ${GRADWIRE_CONDA_SUPPLIERS} ${prefix})
+      list(REMOVE_DUPLICATES suppliers)
+      set(GRADWIRE_CONDA_SUPPLIERS ${suppliers} CACHE INTERNAL "")
+      if(arg_LIBRARY)
+        set_property(GLOBAL APPEND PROPERTY gradwire_conda_linked ${prefix})
+      endif()
+    endif()
+    if(is_found)
+      set(is_found ON PARENT_SCOPE)
+      return()
+    endif()
+  endforeach()
+endfunction()
 
 function(gradwire_dependency name)
   cmake_parse_arguments(PARSE_ARGV 1 arg "" "TARGET;VERSION;HEADER;LIBRARY;URL;SHA256;SUBPROJECT"
-                        "DEBIAN;RPM;INCLUDE;SOURCES;DEFINES;SETTINGS")
+                        "CONDA;DEBIAN;RPM;INCLUDE;SOURCES;DEFINES;SETTINGS")
   string(TOUPPER ${name} upper)
   set(target gradwire_deps::${name})
   add_library(${target} INTERFACE IMPORTED)
   set(source "${FETCHCONTENT_SOURCE_DIR_${upper}}")
 
   if(NOT source AND GRADWIRE_SYSTEM_PACKAGES)
-    if(arg_TARGET)
-      if(NOT TARGET ${arg_TARGET})
-        find_package(${name} ${arg_VERSION} CONFIG QUIET)
-      endif()
-      if(TARGET ${arg_TARGET})
-        target_link_libraries(${target} INTERFACE ${arg_TARGET})
-        return()
-      endif()
-    else()
-      find_path(GRADWIRE_${upper}_INCLUDE_DIR ${arg_HEADER})
-      if(arg_LIBRARY)
-        find_library(GRADWIRE_${upper}_LIBRARY ${arg_LIBRARY})
-      endif()
-      if(GRADWIRE_${upper}_INCLUDE_DIR AND (GRADWIRE_${upper}_LIBRARY OR NOT arg_LIBRARY))
-        target_include_directories(${target} INTERFACE ${GRADWIRE_${upper}_INCLUDE_DIR})
-        target_link_libraries(${target} INTERFACE ${GRADWIRE_${upper}_LIBRARY})
-        return()
-      endif()
+    set(is_found OFF)
+    set(searches gradwire_find_installed gradwire_find_in_conda)
+    if(gradwire_conda_is_first)
+      list(REVERSE searches)
     endif()
+    foreach(search IN LISTS searches)
+      cmake_language(CALL ${search})
+      if(is_found)
+        return()
+      endif()
+    endforeach()
   endif()
 
   if(NOT source)

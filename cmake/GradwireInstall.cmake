@@ -19,6 +19,12 @@ if(CMAKE_SYSTEM_NAME STREQUAL "Linux" AND NOT GRADWIRE_SANITIZE AND NOT BUILD_SH
   endif()
 endif()
 
+foreach(target gradwire_cli _core)
+  if(TARGET ${target})
+    gradwire_install_with_conda_libraries(${target})
+  endif()
+endforeach()
+
 if(TARGET gradwire_cli)
   if(SKBUILD)
     set(gradwire_bin_dir ${SKBUILD_SCRIPTS_DIR})

@@ -51,6 +51,7 @@ target_compile_definitions(mpi_test PRIVATE OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX)
 target_link_libraries(mpi_test PRIVATE gradwire::mpi gradwire_internal GTest::gmock GTest::gtest
                                        gradwire_tensor_maker)
 gradwire_warnings(mpi_test)
+gradwire_precede_conda_mpi(mpi_test)
 target_compile_options(mpi_test PRIVATE $<$<CONFIG:Release>:-Og>)
 # Open MPI: tests may run as root, on fewer cores than ranks, without a network. It leaks by
 # design, which LeakSanitizer would report.

@@ -2,12 +2,11 @@
 
 import hashlib
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
+from cmake_testing import answer, configure
 
-MODULES = Path(__file__).resolve().parents[2] / "cmake"
 TOY = """
 enable_language(C)
 include(GradwireFindOrFetch)
@@ -17,20 +16,6 @@ gradwire_require_dependencies()
 add_executable(main main.c)
 target_link_libraries(main gradwire_deps::toy)
 """
-
-
-def configure(folder, text, **variables):
-    start = "cmake_minimum_required(VERSION 3.24)\nproject(user NONE)\n"
-    (folder / "CMakeLists.txt").write_text(start + text)
-    command = ["cmake", "-GNinja", "-S", folder, "-B", folder / "build"]
-    command += [f"-D{k}={v}" for k, v in {"CMAKE_MODULE_PATH": MODULES, **variables}.items()]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    return " ".join(done.stderr.split()) if done.returncode else None
-
-
-def answer(folder):
-    subprocess.run(["cmake", "--build", folder / "build"], check=True)
-    return subprocess.call(folder / "build/main")
 
 
 @pytest.fixture
@@ -72,12 +57,3 @@ def test_one_error_names_every_missing_package(tmp_path):
     assert "apt-get install libfmt-dev libxxhash-dev nlohmann-json3-dev libcli11-dev" in error
     assert "dnf install fmt-devel xxhash-devel json-devel cli11-devel" in error
     assert "conda env create -f environment.yml" in error
-
-
-@pytest.mark.slow
-def test_the_library_of_the_active_conda_environment_is_used(tmp_path, release, monkeypatch):
-    (tmp_path / "environment/include").mkdir(parents=True)
-    (tmp_path / "environment/include/toy.h").write_text("#define toy() 9\n")
-    monkeypatch.setenv("CONDA_PREFIX", str(tmp_path / "environment"))
-    assert configure(tmp_path, TOY, **release) is None
-    assert answer(tmp_path) == 9
