@@ -63,8 +63,23 @@ choose() {
   mkdir -p "$logs" "$GRADWIRE_CI_CACHE/passed" || exit
 }
 
+# It prints the machine's idle time and its whole CPU time so far, in ticks.
+cpu_ticks() {
+  local user nice system idle io irq soft_irq _
+  read -r _ user nice system idle io irq soft_irq _ </proc/stat
+  echo $((idle + io)) $((user + nice + system + idle + io + irq + soft_irq))
+}
+first_ticks=$(cpu_ticks)
+
+# idle_percent TICKS prints how idle the machine has been since cpu_ticks printed them.
+idle_percent() {
+  set -- $1 $(cpu_ticks)
+  echo $(($4 > $2 && $3 > $1 ? 100 * ($3 - $1) / ($4 - $2) : 0))
+}
+
 run_stage() {
-  local name=$1 began=$SECONDS record=$GRADWIRE_CI_CACHE/passed/$1 hash result=FAILED
+  local name=$1 began=$SECONDS record=$GRADWIRE_CI_CACHE/passed/$1 hash result=FAILED ticks
+  ticks=$(cpu_ticks)
   hash=$(hash_of_inputs "$name") || hash=
   if [ -n "${needs[$name]}" ] && ! grep -qs 'passed$' "$logs/${needs[$name]}.result"; then
     result="NOT RUN: it needs ${needs[$name]}"
@@ -78,7 +93,7 @@ run_stage() {
       if [[ -n $hash && $hash = "$(hash_of_inputs "$name")" ]]; then echo "$hash" >"$record"; fi
     fi
   fi
-  echo "$began $((SECONDS - began)) $result" >"$logs/$name.result"
+  echo "$began $((SECONDS - began)) $(idle_percent "$ticks") $result" >"$logs/$name.result"
   echo "=== $name $result ($((SECONDS - began)) s)" >>"$logs/$name.log"
   flock "$logs" cat "$logs/$name.log"
 }
@@ -111,14 +126,14 @@ finish() {
 
 # It prints the table of stages, and fails unless each chosen one has passed or was skipped.
 summarize() {
-  local name began seconds result verdict=passed row='%-13s %8s %8s  %s\n'
-  printf "\n$row" stage 'start, s' 'time, s' result
+  local name began seconds idle result verdict=passed row='%-13s %8s %8s %8s  %s\n'
+  printf "\n$row" stage 'start, s' 'time, s' 'idle, %' result
   for name in "${names[@]}"; do
     [ -n "${chosen[$name]:-}" ] || continue
-    read -r began seconds result <"$logs/$name.result" || began=- seconds=- result='NOT RUN'
-    printf "$row" "$name" "$began" "$seconds" "$result"
+    read -r began seconds idle result <"$logs/$name.result" || began=- seconds=- idle=- result='NOT RUN'
+    printf "$row" "$name" "$began" "$seconds" "$idle" "$result"
     [[ $result = passed || $result = skipped* ]] || verdict=FAILED
   done
-  printf "$row" total 0 "$SECONDS" "$verdict"
+  printf "$row" total 0 "$SECONDS" "$(idle_percent "$first_ticks")" "$verdict"
   [ "$verdict" = passed ]
 }

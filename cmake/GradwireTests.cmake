@@ -15,7 +15,7 @@ endif()
 
 if(TARGET gtest)
   target_compile_options(gtest PRIVATE -Wno-restrict) # false on std::string + in GCC 12
-elseif(IS_DIRECTORY "$ENV{CONDA_PREFIX}")
+elseif(gradwire_conda_prefixes)
   # Conda's GoogleTest may need a newer libstdc++ than the compiler's. It loads its own.
   target_link_options(GTest::gtest INTERFACE LINKER:--allow-shlib-undefined)
 endif()
@@ -27,24 +27,46 @@ target_link_libraries(gradwire_tensor_maker PRIVATE gradwire::gradwire gradwire_
 target_compile_options(gradwire_tensor_maker PRIVATE -O2 -ffp-contract=off -fno-sanitize=all)
 gradwire_warnings(gradwire_tensor_maker)
 
-add_executable(gradwire_tests ${gradwire_test_sources} tests/cpp/support/allocations.cc)
+# The test cases are an archive, so that a sanitizer's build can take that of the release build
+# instead of compiling them again. The tests' own stack buffers and inlined code then go unchecked.
+set(GRADWIRE_TEST_CASES "" CACHE FILEPATH "libgradwire_test_cases.a of another build, to link instead")
+if(GRADWIRE_TEST_CASES)
+  add_library(gradwire_test_cases STATIC IMPORTED)
+  cmake_path(ABSOLUTE_PATH GRADWIRE_TEST_CASES OUTPUT_VARIABLE gradwire_test_archive)
+  set_target_properties(gradwire_test_cases PROPERTIES IMPORTED_LOCATION ${gradwire_test_archive})
+else()
+  add_library(gradwire_test_cases STATIC ${gradwire_test_sources})
+  target_include_directories(gradwire_test_cases PRIVATE tests/cpp testbed/cpp)
+  target_compile_definitions(gradwire_test_cases PRIVATE GRADWIRE_TESTS_DIR="tests"
+                                                         GRADWIRE_VERSION="${PROJECT_VERSION}")
+  target_link_libraries(gradwire_test_cases PRIVATE gradwire::gradwire gradwire_internal GTest::gmock)
+  gradwire_warnings(gradwire_test_cases)
+  # What is tested is the library; its tests need not be fast.
+  target_compile_options(gradwire_test_cases PRIVATE -Og)
+  target_compile_definitions(gradwire_test_cases PRIVATE XXH_NO_INLINE_HINTS=1) # -Og rejects them
+  # GCC 12 sees overflows in vectors that grow from a known size; GCC 13 does not.
+  target_compile_options(
+    gradwire_test_cases PRIVATE $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-array-bounds>
+                                $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-stringop-overflow>
+                                $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-stringop-overread>)
+endif()
+
+add_executable(gradwire_tests tests/cpp/support/allocations.cc)
 set_target_properties(gradwire_tests PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/tests)
-target_include_directories(gradwire_tests PRIVATE tests/cpp testbed/cpp)
-target_compile_definitions(
-  gradwire_tests PRIVATE GRADWIRE_TESTS_DIR="tests"
-                         GRADWIRE_VERSION="${PROJECT_VERSION}")
-target_link_libraries(gradwire_tests PRIVATE gradwire::gradwire gradwire_internal GTest::gmock
-                                             GTest::gtest_main gradwire_tensor_maker)
-target_link_libraries(gradwire_tests PRIVATE $<TARGET_NAME_IF_EXISTS:gradwire_network>)
+target_include_directories(gradwire_tests PRIVATE tests/cpp)
 gradwire_warnings(gradwire_tests)
-# What is tested is the library; its tests need not be fast.
-target_compile_options(gradwire_tests PRIVATE -Og)
-target_compile_definitions(gradwire_tests PRIVATE XXH_NO_INLINE_HINTS=1) # -Og rejects them
-# GCC 12 sees overflows in vectors that grow from a known size; GCC 13 does not.
-target_compile_options(
-  gradwire_tests PRIVATE $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-array-bounds>
-                         $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-stringop-overflow>
-                         $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-stringop-overread>)
+if(GRADWIRE_TEST_CASES)
+  # The linker keeps the first copy of an inline function, which must be the instrumented one.
+  foreach(part gradwire_codec gradwire_library gradwire_transport gradwire_tcp gradwire_nccl_parts)
+    if(TARGET ${part})
+      target_sources(gradwire_tests PRIVATE $<TARGET_OBJECTS:${part}>)
+    endif()
+  endforeach()
+endif()
+target_link_libraries(
+  gradwire_tests
+  PRIVATE $<LINK_LIBRARY:WHOLE_ARCHIVE,gradwire_test_cases> gradwire::gradwire GTest::gmock
+          GTest::gtest_main gradwire_tensor_maker $<TARGET_NAME_IF_EXISTS:gradwire_network>)
 
 # These cases take longest. They get the label `slow`, which `make test` leaves out.
 set(gradwire_slow_cases
@@ -163,9 +185,9 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
                                                        ${CMAKE_BINARY_DIR}/tests)
   target_include_directories(gradwire_tsan_tests PRIVATE tests/cpp testbed/cpp)
   target_compile_definitions(
-    gradwire_tsan_tests PRIVATE GRADWIRE_TESTS_DIR="tests"
+    gradwire_tsan_tests PRIVATE GRADWIRE_TESTS_DIR="tests" XXH_NO_INLINE_HINTS=1
                                 GRADWIRE_VERSION="${PROJECT_VERSION}")
-  target_compile_options(gradwire_tsan_tests PRIVATE -fsanitize=thread -O1 -g1)
+  target_compile_options(gradwire_tsan_tests PRIVATE -fsanitize=thread -Og -g1)
   target_link_options(gradwire_tsan_tests PRIVATE -fsanitize=thread)
   target_link_libraries(gradwire_tsan_tests PRIVATE gradwire::gradwire gradwire_internal GTest::gmock
                                                     GTest::gtest_main)

@@ -18,7 +18,7 @@ PROGRAMS = [
     *(f"scripts/test_{name}.sh" for name in ("nccl", "cuda")),
 ]
 ALWAYS = {"packages", "setup", "build", "extras", "test", "lint", "docs"}
-CPP = {"asan", "tsan", "slow-cpp", "simulator", "hardware"}
+CPP = {"asan-build", "asan", "tsan", "slow-cpp", "simulator", "hardware"}
 ALONE = ["realtime", "nccl-realtime", "cuda-realtime"]
 WITH_INPUTS = CPP | {*ALONE, "slow-python", "slow-torch", "pages"}
 WITH_INPUTS |= {"nccl", "cuda", "cuda-pages", "networks", "integrations", "federated"}
@@ -52,7 +52,9 @@ def ci(root, *arguments, fails="", code=0):
     assert ("the stub fails" in done.stdout) == (code == 1)
     write(root / "build/output", done.stdout)
     found = {}
-    for name, result in re.findall(r"^(?!total)(\S+) +\d+ +\d+  (\w+)", done.stdout, re.MULTILINE):
+    for name, result in re.findall(
+        r"^(?!total)(\S+)(?: +\d+){3}  (\w+)", done.stdout, re.MULTILINE
+    ):
         found.setdefault(result, set()).add(name)
     return found
 
@@ -123,6 +125,8 @@ def test_only_all_adds_the_exhaustive_tier(checkout, flags, tiers, stages):
     calls = (checkout / "build/calls").read_text().splitlines()
     assert f"scripts/test.sh torch with {tiers}" in calls
     assert f"scripts/test.sh asan with quick,{tiers}" in calls
+    (build,) = (call for call in calls if "build.sh asan all" in call)
+    assert ("libgradwire_test_cases.a" in build) == (not flags)
 
 
 @pytest.mark.slow
@@ -139,7 +143,7 @@ def test_a_failed_build_stops_only_the_stages_that_need_it(checkout):
         "packages",
         "setup",
         "extras",
-        "asan",
+        "asan-build",
         "clang",
         "gcc11",
         "arm",

@@ -3,16 +3,13 @@
 
 #include "base/bytes.h"
 #include "support/hostile_testing.h"
+#include "support/trials_testing.h"
 
 namespace gradwire::testing {
 namespace {
 
 /// Under AddressSanitizer, which is slow, every fifth bit stands for all.
-#if defined(__SANITIZE_ADDRESS__)
-constexpr std::size_t kBitStep = 5;
-#else
-constexpr std::size_t kBitStep = 1;
-#endif
+const std::size_t kBitStep = has_address_sanitizer() ? 5 : 1;
 
 TEST(Hostile, TheSmallFramesAreSoundAndUseEveryPart) {
   std::string seen;

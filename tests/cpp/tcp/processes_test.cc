@@ -10,6 +10,7 @@
 #include <sys/wait.h>
 
 #include "support/tcp_testing.h"
+#include "support/trials_testing.h"
 
 namespace gradwire {
 namespace {
@@ -91,9 +92,10 @@ Usage most_usage(unsigned world, unsigned sockets) {
 }
 
 TEST(TcpProcesses, ThreadsAndMemoryDoNotGrowWithPeersOrSockets) {
-#if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
+#ifdef __SANITIZE_THREAD__
   GTEST_SKIP() << "a sanitizer adds threads and memory";
 #endif
+  if (gradwire::testing::has_address_sanitizer()) GTEST_SKIP() << "a sanitizer adds memory";
   for (const auto& [world, sockets] : {std::pair{2U, 1U}, {2U, 16U}, {32U, 1U}, {32U, 4U}}) {
     const Usage usage = most_usage(world, sockets);
     EXPECT_EQ(usage.threads, 1);
