@@ -4,6 +4,7 @@ import functools
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -20,11 +21,33 @@ FOLDER = TOOL.resolve().parent
 PLUGIN = FOLDER / "libnccl-net-gradwire.so"
 SELECTED = {"NCCL_NET_PLUGIN": "gradwire", "NCCL_NET": "gradwire", "LD_LIBRARY_PATH": str(FOLDER)}
 FORCED = {"GRADWIRE_NCCL_FORCE": "1"}
-SHOW = [sys.executable, "-S", "-c", "import json, os; print(json.dumps(dict(os.environ)))"]
+SHOW = ["show-variables"]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def programs(tmp_path_factory):
+    """Hide the machine's own PyTorch and NCCL, from which the command would guess NCCL's release.
+
+    PATH begins with a PyTorch that leaves the release to NCCL_VERSION, and SHOW does not name our
+    interpreter. The returned folder has a few programs and no PyTorch beside it.
+    """
+    prefix = tmp_path_factory.mktemp("environment")
+    (prefix / "lib/python3.12/site-packages/torch/lib/libtorch_cuda.so").mkdir(parents=True)
+    (prefix / "bin").mkdir()
+    folder = tmp_path_factory.mktemp("programs")
+    for program in filter(None, map(shutil.which, ["unshare", "sh", "ip", "mount", "touch"])):
+        (folder / Path(program).name).symlink_to(program)
+    show = [sys.executable, "-S", "-c", "import json, os; print(json.dumps(dict(os.environ)))"]
+    (folder / SHOW[0]).write_text(f"#!/bin/sh\nexec {shlex.join(show)}\n")
+    (folder / SHOW[0]).chmod(0o755)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", f"{prefix}/bin:{folder}", prepend=os.pathsep)
+        yield str(folder)
 
 
 def nccl(*arguments, tool=TOOL, prefix=(), **variables):
     base = {"PATH": os.environ["PATH"], "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
+    base["NCCL_VERSION"] = "2.29.2-1"
     command = [*prefix, tool, "nccl", *arguments]
     return subprocess.run(command, env=base | variables, capture_output=True, text=True, timeout=60)
 
@@ -62,7 +85,7 @@ def test_the_printed_variables_work_in_a_shell_from_any_prefix(tmp_path):
     prefix = tmp_path / "it's a $prefix"
     script = nccl(tool=install(prefix)).stdout + 'exec "$@"'
     for before, rest in [({}, ""), ({"LD_LIBRARY_PATH": "/driver"}, ":/driver")]:
-        command = ["/bin/sh", "-uc", script, "sh", *SHOW]
+        command = ["/bin/sh", "-uc", script, "sh", shutil.which(*SHOW)]
         found = job_variables(subprocess.run(command, env=before, capture_output=True, text=True))
         assert found == SELECTED | {"LD_LIBRARY_PATH": f"{prefix}/lib/gradwire{rest}"}
 
@@ -241,17 +264,20 @@ def python_environment(prefix, entry):
     (prefix / "bin").mkdir()
     for launcher in ["deepspeed", "ray", "mpirun"]:
         (prefix / "bin" / launcher).symlink_to(shutil.which("env"))
-    return f"{prefix}/bin:{os.defpath}"
+    return f"{prefix}/bin:{os.environ['PATH']}"
 
 
-def test_a_job_on_amd_gpus_stays_unchanged(tmp_path):
+def test_a_job_on_amd_gpus_stays_unchanged(tmp_path, programs):
     amd = "mount -t tmpfs none /dev; touch /dev/kfd"
     path = python_environment(tmp_path, "torch/lib/libtorch_hip.so")
-    for node in [{"PATH": path}, {"prefix": in_namespaces(amd)}]:
+    for node in [{"PATH": path}, {"PATH": programs, "prefix": in_namespaces(amd)}]:
         kept = nccl("--force", *SHOW, **node)
         assert job_variables(kept) == {}
         assert re.search("is not used: .*RCCL", kept.stderr)
-    assert job_variables(nccl(*SHOW, prefix=in_namespaces(f"{amd} /dev/nvidiactl"))) == SELECTED
+    (tmp_path / "libnccl.so.2.29.2").touch()
+    both = in_namespaces(f"{amd} /dev/nvidiactl")
+    found = job_variables(nccl(*SHOW, prefix=both, PATH=programs, LD_LIBRARY_PATH=str(tmp_path)))
+    assert found == SELECTED | {"LD_LIBRARY_PATH": f"{FOLDER}:{tmp_path}"}
 
 
 @pytest.mark.parametrize("release", ["2.20.5", "2.27.3"])
@@ -266,11 +292,13 @@ def test_only_a_release_that_takes_a_path_gets_one(tmp_path, release):
     assert job_variables(old) == by_name
 
 
-def test_the_network_is_not_named_for_a_release_that_may_be_old(tmp_path):
+def test_the_network_is_not_named_for_a_release_that_may_be_old(tmp_path, programs):
     (tmp_path / "libnccl.so.2.21.5").touch()
-    assert "NCCL_NET" not in job_variables(nccl(*SHOW, LD_LIBRARY_PATH=str(tmp_path)))
+    assert "NCCL_NET" not in job_variables(
+        nccl(*SHOW, PATH=programs, LD_LIBRARY_PATH=str(tmp_path))
+    )
     path = python_environment(tmp_path, "torch/lib/libtorch_cuda.so")
-    assert "NCCL_NET" not in job_variables(nccl(*SHOW, PATH=path))
+    assert "NCCL_NET" not in job_variables(nccl(*SHOW, PATH=path, NCCL_VERSION=""))
     assert job_variables(nccl(*SHOW, PATH=path, NCCL_VERSION="2.29.2-1")) == SELECTED
 
 
@@ -300,7 +328,7 @@ def with_remote_nodes(tmp_path):
         pytest.skip("needs Open MPI")
     # Like a login, this stand-in for SSH starts from the other node's own environment.
     login = tmp_path / "login"
-    own = 'PATH="$PATH" HOME="$HOME" LD_LIBRARY_PATH=/node'
+    own = 'PATH="$PATH" HOME="$HOME" LD_LIBRARY_PATH=/node NCCL_VERSION=2.29.2'
     start = f'hostname "$0" && exec env -i {own} sh -c "$*"'
     login.write_text(f"#!/bin/sh\nexec unshare --uts sh -c '{start}' \"$@\"")
     login.chmod(0o755)
@@ -371,12 +399,19 @@ def test_a_launcher_gets_deepspeeds_file_without_a_writable_folder(tmp_path):
 
 
 def test_a_node_without_libzip_starts_jobs_and_refuses_zip_files(tmp_path):
-    found = subprocess.check_output(["c++", "-print-file-name=libzip.so"], text=True).strip()
-    if not Path(found).exists():
-        pytest.skip("needs a shared libzip")
-    prefix = in_namespaces(f"mount --bind /dev/null {Path(found).resolve()}")
-    assert job_variables(nccl(*SHOW, prefix=prefix)) == SELECTED
     np.savez(arrays := tmp_path / "arrays.npz", weight=np.ones(4096, "f4"))
+    # A machine can have several copies, so each one that the command loads is hidden in turn.
+    mounts = []
+    while True:
+        prefix = in_namespaces("\n".join(mounts))
+        traced = [*prefix, "env", "LD_DEBUG=files", TOOL, "info", arrays]
+        trace = subprocess.run(traced, capture_output=True, text=True).stderr
+        if not (loaded := re.search(r"calling init: (.*/libzip\.so.*)", trace)):
+            break
+        mounts.append(f"mount --bind /dev/null {shlex.quote(loaded[1])}")
+    if not mounts:
+        pytest.skip("needs a shared libzip")
+    assert job_variables(nccl(*SHOW, prefix=prefix)) == SELECTED
     done = subprocess.run([*prefix, TOOL, "compress", arrays], capture_output=True, text=True)
     assert (done.returncode, "install libzip" in done.stderr) == (4, True)
     assert list(tmp_path.iterdir()) == [arrays]
