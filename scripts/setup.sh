@@ -219,9 +219,14 @@ if [ "${#wanted[@]}" -gt 0 ]; then
   # First, or another package would pull in the CUDA build, which is ten times as large.
   if ! has_module torch; then
     echo "setup: downloading PyTorch, which may take a minute"
-    "${install[@]}" --no-deps --retries 0 --timeout 10 \
-      --index-url https://download.pytorch.org/whl/cpu torch==2.13.0 2>/dev/null ||
+    if ! "${install[@]}" --no-deps --retries 0 --timeout 10 \
+      --index-url https://download.pytorch.org/whl/cpu torch==2.13.0 2>/dev/null &&
+      ! "${install[@]}" --no-deps torch==2.13.0+cpu 2>/dev/null; then
+      echo "setup: neither download.pytorch.org nor pip's own index supplied PyTorch's CPU build."
+      echo "setup: installing the CUDA build instead, which takes 4.8 GB and works without a GPU."
+      echo "setup: to avoid that, press Ctrl-C, install a CPU build into .venv, and run make again."
       "${install[@]}" --no-deps torch==2.13.0
+    fi
     echo "setup: installing the other packages"
   fi
   "${install[@]}" 'scikit-build-core>=0.11' 'nanobind>=2.4'

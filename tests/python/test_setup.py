@@ -146,6 +146,20 @@ def test_missing_or_old_build_tools_come_from_pypi(tmp_path, tools, expected):
     assert "cmake>=" not in system.calls
 
 
+@pytest.mark.parametrize(
+    ("unavailable", "warns"), [("none", False), ("*/whl/cpu*", False), ("*cpu*", True)]
+)
+def test_the_size_of_the_cuda_build_is_named_before_it_is_installed(tmp_path, unavailable, warns):
+    pip = f"""case "$*" in
+      *find_spec*torch* | {unavailable}) exit 1 ;;
+      *torch==*) echo "pip installs PyTorch" ;;
+    esac"""
+    system = System(tmp_path, DEBIAN | {"python3": pip + PYTHON.format(is_usable=":")})
+    system.set_up("demo")
+    before, _ = system.out.split("pip installs PyTorch")
+    assert ("CUDA build instead, which takes 4.8 GB" in before) == warns
+
+
 def test_the_build_uses_the_cmake_from_pypi(tmp_path):
     system = System(tmp_path, DEBIAN | {"cmake": 'echo cmake version 3.22.1; [ "$#" = 1 ]'})
     system.set_up("demo")
