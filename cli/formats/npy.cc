@@ -11,6 +11,7 @@
 
 #include "files/formats/deflate.h"
 #include "formats/source.h"
+#include "formats/torch.h"
 #include "io/errors.h"
 #include "io/text.h"
 
@@ -27,11 +28,12 @@ struct NpyType {
 };
 
 /// ml_dtypes writes its types as void ("V"). It has only one of two bytes, but many of one byte.
-constexpr std::array<NpyType, 15> kTypes{{
+constexpr std::array<NpyType, 16> kTypes{{
     {"<f4", DType::f32},
     {"<V2", DType::bf16},
     {"<f2", DType::f16},
     {"<f8", DType::f64},
+    {"<c8", DType::c64},
     {"|i1", DType::i8},
     {"|u1", DType::u8},
     {"<i2", DType::i16},
@@ -99,7 +101,8 @@ void refuse_layout(const NpyDict& dict) {
   }
 }
 
-std::optional<DType> find_dtype(std::string_view descr) {
+std::optional<DType> find_dtype(std::string_view descr, Parser parser) {
+  if (descr.substr(1) == "c8" && parser >= Parser::release_0_11) return std::nullopt;
   for (const NpyType& type : kTypes) {
     if (descr.substr(1) == type.descr.substr(1)) return type.dtype;
   }
@@ -129,19 +132,30 @@ std::uint64_t array_bytes(const NpyDict& dict, std::uint64_t element_bytes, std:
                    wanted ? std::to_string(*wanted) : std::string("too many"), start, found));
 }
 
+/// A layout can only reverse all bytes of an element, which would exchange the parts of a
+/// big-endian complex number. So those parts become a last axis.
+void split_complex(SourceTensor& tensor) {
+  tensor.name += kComplexSuffix;
+  tensor.dtype = DType::f32;
+  tensor.shape.push_back(2);
+  for (std::uint64_t& stride : tensor.strides) stride *= 2;
+  if (!tensor.strides.empty()) tensor.strides.push_back(1);
+}
+
 /// The first array of a file of `size` bytes, without its data. `layout` may hold only the start.
-SourceTensor npy_tensor(const NpyParts& layout, std::uint64_t size) {
+SourceTensor npy_tensor(const NpyParts& layout, std::uint64_t size, Parser parser) {
   NpyDict dict = parse_npy_dict(layout.text, layout.start);
   // Writers other than NumPy may leave the byte order out.
   if (!dict.descr.empty() && std::isalpha(static_cast<unsigned char>(dict.descr[0])) != 0)
     dict.descr.insert(0, 1, '|');
   refuse_layout(dict);
-  const std::optional<DType> dtype = find_dtype(dict.descr);
+  const std::optional<DType> dtype = find_dtype(dict.descr, parser);
   const std::uint64_t element_bytes = dtype ? element_size(*dtype) : bytes_by_name(dict.descr);
   const std::size_t start = layout.start + layout.text.size();
   const std::uint64_t data_bytes = array_bytes(dict, element_bytes, start, size - start);
   SourceTensor tensor{std::string(kSingleName), dtype.value_or(DType::u8), {data_bytes}, {}};
-  const bool has_shape = dtype && dict.shape.size() <= kMostDimensions;
+  const bool is_split = dtype == DType::c64 && dict.descr[0] == '>';
+  const bool has_shape = dtype && dict.shape.size() + (is_split ? 1 : 0) <= kMostDimensions;
   if (dtype) tensor.shape = has_shape ? dict.shape : Dimensions{data_bytes / element_bytes};
   tensor.is_dtype_assumed = dtype == DType::f8_e4m3;
   tensor.is_big_endian = dtype && dict.descr[0] == '>';
@@ -152,13 +166,15 @@ SourceTensor npy_tensor(const NpyParts& layout, std::uint64_t size) {
   } else if (dict.fortran_order) {
     tensor.name += ".T";  // flat data stay in the order of the transposed array
   }
+  if (is_split) split_complex(tensor);
+  if (is_split || !dtype) tensor.numpy_type = dict.descr;
   return tensor;
 }
 
 /// Removes an array from the front of the bytes.
-SourceTensor take_array(ByteSpan& bytes) {
+SourceTensor take_array(ByteSpan& bytes, Parser parser) {
   const NpyParts layout = layout_of(bytes);
-  SourceTensor tensor = npy_tensor(layout, bytes.size());
+  SourceTensor tensor = npy_tensor(layout, bytes.size(), parser);
   tensor.data =
       layout.data.first(checked_product(tensor.shape, element_size(tensor.dtype)).value());
   bytes = layout.data.subspan(tensor.data.size());
@@ -173,14 +189,14 @@ bool looks_like_npy(std::span<const std::uint8_t> bytes) {
                     [](char a, std::uint8_t b) { return static_cast<std::uint8_t>(a) == b; });
 }
 
-SourceTensor read_deflated_npy(ByteSpan stream, std::uint64_t size) {
+SourceTensor read_deflated_npy(ByteSpan stream, std::uint64_t size, Parser parser) {
   Bytes start(std::min<std::uint64_t>(size, kMaxPrefixBytes));
   inflate_into(stream, start, {});
   if (looks_like_npy(start) && size > kMaxPrefixBytes &&
       as_text(start).find('}') == std::string::npos)
     fail(ErrorKind::unsupported, "the npy header is too long");
   const NpyParts layout = layout_of(start);
-  SourceTensor tensor = npy_tensor(layout, size);
+  SourceTensor tensor = npy_tensor(layout, size, parser);
   tensor.prefix.assign(start.begin(), start.end() - std::ssize(layout.data));
   tensor.data = stream;
   tensor.inflated = {.offset = tensor.prefix.size(), .bytes = size - tensor.prefix.size()};
@@ -189,12 +205,12 @@ SourceTensor read_deflated_npy(ByteSpan stream, std::uint64_t size) {
   return tensor;
 }
 
-Contents read_npy(std::span<const std::uint8_t> bytes) {
+Contents read_npy(std::span<const std::uint8_t> bytes, Parser parser) {
   ByteSpan rest = bytes;
-  Contents contents{.tensors = {take_array(rest)}};
+  Contents contents{.tensors = {take_array(rest, parser)}};
   try {
     while (!rest.empty()) {
-      SourceTensor& array = contents.tensors.emplace_back(take_array(rest));
+      SourceTensor& array = contents.tensors.emplace_back(take_array(rest, parser));
       array.name.insert(kSingleName.size(), fmt::format(".{}", contents.tensors.size() - 1));
     }
   } catch (const Error& error) {
@@ -211,7 +227,7 @@ std::vector<std::uint8_t> npy_header(DType dtype, std::span<const std::uint64_t>
                                         [&](const NpyType& known) { return known.dtype == dtype; });
   // NumPy cannot load "<f1", which ml_dtypes writes for e5m2. Types without a name are written as
   // their bits.
-  std::string_view descr = element_size(dtype) == 1 ? "|u1" : "<c8";
+  std::string_view descr = "|u1";
   if (type != kTypes.end() && dtype != DType::f8_e5m2) descr = type->descr;
   std::string dims;
   for (const std::uint64_t dimension : shape) dims += fmt::format("{}, ", dimension);

@@ -141,6 +141,16 @@ void settle_assumed_dtypes(const RawLayout& raw, Contents& contents) {
   }
 }
 
+void note_replaced_dtypes(Contents& contents) {
+  for (const SourceTensor& tensor : contents.tensors) {
+    if (tensor.numpy_type.empty()) continue;
+    contents.notes.push_back(
+        fmt::format("{} has NumPy's type {}, so it is listed as {}; the file keeps its type",
+                    in_quotes(tensor.name), in_quotes(tensor.numpy_type),
+                    tensor.dtype == DType::u8 ? "flat bytes" : "pairs of f32"));
+  }
+}
+
 void restore_legacy_names(std::vector<SourceTensor>& tensors) {
   std::erase_if(tensors, [](const SourceTensor& t) { return t.role == SourceTensor::Role::copy; });
   for (SourceTensor& tensor : tensors) {
@@ -315,8 +325,9 @@ Source parse_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw,
   try {
     refuse_lfs_pointer(bytes);
     if (is_npy || looks_like_npy(bytes)) {
-      contents = read_npy(bytes);
+      contents = read_npy(bytes, parser);
       settle_assumed_dtypes(raw, contents);
+      note_replaced_dtypes(contents);
       const SourceTensor& array = contents.tensors.front();
       if (may_have_kind && array.is_plain() &&
           array.data.data() + array.data.size() == bytes.data() + bytes.size())
@@ -331,6 +342,7 @@ Source parse_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw,
     } else if (as_text(bytes).starts_with("PK\3\4")) {
       contents = read_zip(bytes, inflate, parser);
       settle_assumed_dtypes({}, contents);
+      note_replaced_dtypes(contents);
     } else if (looks_like_legacy_torch(bytes)) {
       contents = legacy_torch_contents(bytes, parser);
     }

@@ -1,5 +1,7 @@
 """The frames, archives and version stores of every release still open, and stores continue."""
 
+import shutil
+
 import gradwire
 import numpy as np
 import pytest
@@ -214,3 +216,24 @@ def test_repeated_values_decompress_load_and_check_out(files):
     assert bits(gradwire.load(archive)) == bits(expected)
     assert run("decompress", archive, "-c").stdout == model(expected)
     assert bits(gradwire.WeightSubscriber(files / "repeats-store").checkout(1)) == bits(expected)
+
+
+@since("0.11.0")
+def test_complex_arrays_decompress_and_their_deltas_apply(files, tmp_path):
+    def check(folder, version):
+        for path in (files / f"complex{version}").iterdir():
+            assert (tmp_path / folder / path.name).read_bytes() == path.read_bytes()
+
+    run("decompress", files / "complex-packed", "-o", tmp_path / "unpacked")
+    check("unpacked", 1)
+    run("apply", files / "complex1", files / "complex-delta", "-o", tmp_path / "applied")
+    check("applied", 2)
+    for path in list((tmp_path / "unpacked").iterdir()) * 2:
+        run("apply", "--in-place", path, files / f"complex-delta/{path.name}.gw")
+    check("unpacked", 2)
+
+    store = shutil.copytree(files / "complex-store", tmp_path / "store")
+    run("delta", f"--chain={store}", "--version=3", files / "complex1", warns="pairs of f32")
+    for version, content in {1: 1, 2: 2, 3: 1}.items():
+        run("checkout", "-f", store, version, "-o", f"{tmp_path}/out/")
+        check("out", content)

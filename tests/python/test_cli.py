@@ -82,7 +82,8 @@ def test_a_safetensors_file_without_tensors_comes_back(tmp_path: Path) -> None:
 
 
 NPY_TYPES = ["<f4", "<f2", "<f8", "i1", "u1", "<i2", "<u2", "<i4", "<u4", "<i8", "<u8", "?"]
-NPY_ODD_TYPES = ["<c8", "<U3", "S5", "<M8[ns]", "<V2", "V7"]
+NPY_TYPES += ["<c8", "<V2"]
+NPY_ODD_TYPES = ["<c16", "<U3", "S5", "<M8[ns]", "V7"]
 
 
 @pytest.mark.slow
@@ -94,7 +95,7 @@ def test_an_npy_file_comes_back_byte_for_byte(
     path = tmp_path / "x.npy"
     size = int(np.prod(shape)) * np.dtype(dtype).itemsize
     path.write_bytes(npy(np.frombuffer(bytes(i & 1 for i in range(size)), dtype).reshape(shape)))
-    check_round_trip(path)
+    check_round_trip(path, warns="" if dtype in NPY_TYPES else "flat bytes")
     if dtype in NPY_TYPES:
         assert info(tmp_path / "x.npy.gw")["tensors"][0]["shape"] == list(shape)
 
