@@ -63,8 +63,10 @@ class Compression {
     if (result.loss.largest_error > 0) changed_.push_back(file.path);
     is_quiet_ = flags_.output.quiet || is_standard_stream(output.path());
     if (is_quiet_) return;
-    print(size_summary(shown_input(file.path), input.bytes().size(), output) +
-          (source.tensors.empty() ? " (no tensors found)\n" : "\n"));
+    std::string summary = size_summary(shown_input(file.path), input.bytes().size(), output);
+    if (source.tensors.empty()) summary += " (no tensors found)";
+    if (source.tensors.empty() && may_be_raw(file)) summary += "; for raw data give --dtype";
+    print(summary + "\n");
     if (result.loss.elements > 0) print(loss_text(canonical_method(flags_.method), result.loss));
   }
 

@@ -198,6 +198,14 @@ SpecInfo info_of(const ParsedMethod& parsed) {
 
 ParsedMethod parse_method(std::string_view text, Use use, Defaults defaults) {
   const std::string name = first_name(text);
+  if (is_of(Family::exact, name))
+    fail(ErrorKind::invalid_argument,
+         "'{}' is not a lossy method; expected one such as topk or qsgd", name);
+  if (is_of(Family::cast, name) || is_of(Family::device, name))
+    fail(ErrorKind::invalid_argument,
+         "'{}' works only in gradwire.torch, at the start of a spec; expected a method such as "
+         "cast or qsgd",
+         name);
   if (!is_of(Family::lossy, name) && !is_of(Family::wrapper, name)) {
     std::vector<std::string_view> names;
     for (const Entry& entry : kEntries)

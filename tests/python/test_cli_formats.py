@@ -10,7 +10,17 @@ import gradwire
 import ml_dtypes
 import numpy as np
 import pytest
-from cli_testing import ROOT, check_round_trip, entry, info, model, npy, run, safetensors
+from cli_testing import (
+    ROOT,
+    bf16_bytes,
+    check_round_trip,
+    entry,
+    info,
+    model,
+    npy,
+    run,
+    safetensors,
+)
 from reference.decoder import decode_archive
 from reference.layout import rebuild_files
 
@@ -208,3 +218,11 @@ def test_stored_deltas_of_every_container_still_find_their_references(tmp_path):
         restored = run("apply", samples / delta.stem, delta, "-o", "-").stdout
         assert restored == (samples / delta.stem).read_bytes()
         assert run("apply", "-", delta, "-c", stdin=restored).stdout == restored
+
+
+def test_a_file_of_an_unknown_format_is_told_about_dtype_and_gains_from_it(tmp_path):
+    (folder := tmp_path / "folder").mkdir()
+    (path := folder / "model.gguf").write_bytes(b"GGUF\3".ljust(64, b"\0") + bf16_bytes(50_000))
+    assert b"--dtype" not in run("compress", folder, "-o", tmp_path / "packed").stdout
+    assert b"--dtype" in run("compress", path, "-o", plain := tmp_path / "plain.gw").stdout
+    assert check_round_trip(path, "--dtype=bf16") < 0.9 * plain.stat().st_size

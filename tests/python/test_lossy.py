@@ -105,7 +105,7 @@ def test_a_frame_comes_in_pieces_and_into_memory_of_the_caller() -> None:
     ("method", "message"),
     [
         ("topkk", "did you mean 'topk'"),
-        ("lossless", "'lossless' is unknown"),
+        ("lossless", "'lossless' is not a lossy method"),
         ("topk(keep=0)", "keep: 0 given"),
         ("topk(kep=1)", "did you mean 'keep'"),
         (3, "method must be a string"),

@@ -163,7 +163,10 @@ TEST(LossyApi, WrongSpecsAreOneClearError) {
   EXPECT_NE(message("topk(kep=0.1)").find("did you mean 'keep'"), std::string::npos);
   EXPECT_NE(message("topk(keep=2)").find("keep: 2 given"), std::string::npos);
   EXPECT_NE(message("topk(feedback=false)").find("biased"), std::string::npos);
-  EXPECT_NE(message("lossless").find("'lossless' is unknown"), std::string::npos);
+  for (const char* exact : {"lossless", "none"})
+    EXPECT_NE(message(exact).find("is not a lossy method"), std::string::npos) << exact;
+  for (const char* name : {"bf16", "fp16", "blockwise"})
+    EXPECT_NE(message(name).find("works only in gradwire.torch"), std::string::npos) << name;
   EXPECT_EQ(canonical_method(" topk( values=f16, keep=0.010 )"), "topk(keep=0.01,values=f16)");
   EXPECT_TRUE(is_lossy_method("topk(nonsense"));
   EXPECT_FALSE(is_lossy_method("lossless"));
