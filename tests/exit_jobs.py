@@ -4,9 +4,12 @@ Each takes its rank, a folder that all ranks share, and arguments. The group is 
 """
 
 import atexit
+import code
 import contextlib
 import ctypes
 import gc
+import io
+import multiprocessing
 import os
 import signal
 import sys
@@ -14,10 +17,13 @@ import threading
 import time
 import traceback
 import types
+import weakref
+from datetime import timedelta
 
 import gradwire.torch
 import torch
 import torch.distributed as dist
+from gradwire.torch._comm import threads
 from gradwire.torch._layout import Layout
 from gradwire.torch._session.routes.plain import PlainRoute
 from gradwire.torch._session.supervisor import Supervisor
@@ -25,6 +31,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 LINGER_S = 0.2  # A thread is still at work for this long after the script has ended.
 kept = []  # This stands for a script's global variables.
+may_leave_threads = threading.Event()
 
 
 def layer():
@@ -102,15 +109,31 @@ def await_file(path):
         time.sleep(0.01)
 
 
-def linger(seconds=LINGER_S):
+def is_main_in(function):
+    stack = traceback.walk_stack(sys._current_frames().get(threading.main_thread().ident))
+    return any(frame.f_code.co_name == function for frame, _ in stack)
+
+
+def linger(seconds=LINGER_S, until="_join_all"):
     """Stay at work until the exit waits for it, which may be never."""
-    main = threading.main_thread().ident
-    while not any(
-        frame.f_code.co_name == "_join_all"
-        for frame, _ in traceback.walk_stack(sys._current_frames()[main])
-    ):
+    while not is_main_in(until):
         time.sleep(0.01)
     time.sleep(seconds)
+
+
+def once_exit_waits(function):
+    def run():
+        linger(until="_finish_tasks")
+        function()
+
+    threading.Thread(target=run, daemon=True).start()
+
+
+def register_handler(when, handler):
+    if when == "after gradwire":
+        atexit.register(handler)
+    else:
+        sys.modules["__main__"].handlers[when].append(handler)
 
 
 def exit_when(condition):
@@ -130,10 +153,9 @@ def instances(kind):
 
 
 def set_waits(**seconds):
-    """Change the time limits of the exit. The jobs also run on releases that have none."""
-    if threads := sys.modules.get("gradwire.torch._comm.threads"):
-        assert seconds.keys() <= vars(threads).keys()
-        vars(threads).update(seconds)
+    """Change the time limits of the exit."""
+    assert seconds.keys() <= vars(threads).keys()
+    vars(threads).update(seconds)
 
 
 # --- the jobs -------------------------------------------------------------------------------------
@@ -215,9 +237,9 @@ def group_dropped_by_callback(rank, folder):
     dist.destroy_process_group(group)
 
 
-def lost_peer(rank, folder, front_end, fate):
-    """Rank 0, which hosts the store, dies or freezes. Rank 1 ends with an operation in flight."""
-    set_waits(_PATIENCE_S=0.1, JOIN_S=0.1)
+def lost_peer(rank, folder, front_end, fate, end, lost=0):
+    """A rank, by default the store's host, dies or freezes. The other ends during an operation."""
+    set_waits(JOIN_S=0.1)
     if front_end == "backend":
         gradwire.torch.register_backend(min_bytes=1)
         group = dist.new_group(backend="gradwire")
@@ -229,7 +251,7 @@ def lost_peer(rank, folder, front_end, fate):
         step = FRONT_ENDS[front_end]()
     kept.append(step)
     dist.barrier()
-    if rank == 0:
+    if rank == lost:
         await_file(folder / "ready")
         (folder / "lost").touch()
         os.kill(os.getpid(), getattr(signal, fate))
@@ -238,7 +260,77 @@ def lost_peer(rank, folder, front_end, fate):
     if front_end == "gossip":  # Its step blocks.
         (supervisor,) = instances(Supervisor)
         exit_when(lambda: supervisor.has_open_work)
+    if end == "time-out":
+        for supervisor in instances(Supervisor):
+            supervisor.peers.timeout = timedelta(seconds=0.1)
+        if front_end == "backend":
+            group.set_timeout(timedelta(seconds=0.1))
     step()
+    if end == "exception":
+        raise ValueError("the script's own error")
+    if end == "Ctrl-C":
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        once_exit_waits(lambda: os.kill(os.getpid(), signal.SIGINT))
+
+
+def late_site(rank, folder, case):
+    """Rank 0 joins the last round only during rank 1's exit, and saves alone."""
+    set_waits(JOIN_S=0.1)
+    kept.append(step := diloco())
+    if rank == 0:
+        await_file(folder / "ending")
+        time.sleep(12 if case == "12 s late" else 0)
+        step()
+        ((state,),) = instances(gradwire.torch.DiLoCo)[0].state_dict()["diloco"].values()
+        print("whole" if state["means"] else "lost")
+        return
+    if case == "killed":
+        (folder / "ending").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    if case == "notebook":
+        sys.excepthook = sys.__excepthook__
+        with contextlib.redirect_stderr(io.StringIO()):
+            code.InteractiveInterpreter().runsource("a_typo")
+
+    def last_step():
+        step()
+        once_exit_waits((folder / "ending").touch)
+
+    atexit.register(id, Touch(folder / "ending"))
+    register_handler("before torch", last_step) if case == "handler" else last_step()
+
+
+class Touch:
+    """Releases the other rank even if the exit has not waited for it."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def __del__(self):
+        self.path.touch()
+
+
+def child_of_multiprocessing(rank, folder, raises):
+    """The child's task ends only if the exit waits for it."""
+
+    def target():
+        kept.append(worker := threads.Worker("gradwire-test", holds_exit=True))
+        if raises:
+            worker.submit(await_file, folder / "never")
+            raise ValueError("the script's own error")
+        worker.submit(lambda: linger(until="_finish_tasks") or print("finished", flush=True))
+
+    (child := multiprocessing.get_context("fork").Process(target=target)).start()
+    child.join()
+    print("child:", child.exitcode)
+
+
+def foreign_finalizer(rank, folder):
+    """The communication thread has the last reference to an object with a finalizer."""
+    set_waits(_SETTLE_S=threads.JOIN_S)
+    kept.append(ddp())
+    weakref.finalize(model := layer(), lambda: print(threading.current_thread().name))
+    instances(Supervisor)[0].engine.submit(lambda: linger(until="_settle") or model)
 
 
 def late_peer(rank, folder):
@@ -292,19 +384,11 @@ def long_last_task(rank, folder):
     instances(Supervisor)[0].engine.submit(compute)
 
 
-def exit_handlers(rank, folder):
-    """A handler of the script can still train. One that is older than our import gets an error."""
-    kept.append(step := ddp())
+def exit_handlers(rank, folder, front_end, times):
+    kept.append(step := FRONT_ENDS[front_end]())
     step()
-    atexit.register(lambda: step() or dist.barrier() or print("trained"))
-
-    def too_late():
-        try:
-            step()
-        except RuntimeError as error:
-            print(str(error).splitlines()[0])
-
-    sys.modules["__main__"].last_handlers.append(too_late)
+    for when in times:
+        register_handler(when, lambda when=when: (step(), dist.barrier(), print(when)))
 
 
 def woken_in_shutdown(rank, folder):
@@ -325,4 +409,4 @@ def woken_in_shutdown(rank, folder):
 
     sys.modules["freed_in_shutdown"] = module = types.ModuleType("freed_in_shutdown")
     module.answer = Answer()
-    sys.modules["__main__"].last_handlers.clear()
+    may_leave_threads.set()

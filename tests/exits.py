@@ -10,6 +10,7 @@ import atexit
 import collections
 import ctypes
 import gc
+import importlib
 import json
 import os
 import signal
@@ -25,8 +26,10 @@ from pathlib import Path
 LIMIT_S = 250.0  # This is far above what an exit takes, and below the group's time-out.
 SPECS = ("lossless", "dgc(defaults=tuned)", "none")
 AT_ONCE = 6  # These processes keep two cores busy.
-last_handlers = []
-atexit.register(lambda: [handler() for handler in last_handlers])  # The first one runs last.
+handlers = {"before torch": [], "before gradwire": []}  # A job can add its own.
+atexit.register(lambda: [handler() for handler in handlers["before torch"]])
+importlib.import_module("torch")
+atexit.register(lambda: [handler() for handler in handlers["before gradwire"]])
 
 import exit_jobs  # noqa: E402
 import torch  # noqa: E402
@@ -36,16 +39,20 @@ from gradwire.torch._comm.link import Link  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
 
 
-def report_threads():
-    if names := [each.name for each in threading.enumerate() if each.name.startswith("gradwire")]:
-        print("still running:", *names, flush=True)
+class ThreadReport:
+    """atexit frees the arguments of its handlers after the last call, and this one last of all."""
+
+    def __del__(self):
+        names = [each.name for each in threading.enumerate() if each.name.startswith("gradwire")]
+        if names and not exit_jobs.may_leave_threads.is_set():
+            print("still running:", *names, flush=True)
 
 
 def run_rank(job, arguments, rank, world, listener, folder):
     output = os.open(folder / f"{rank}.txt", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(output, 1)
     os.dup2(output, 2)
-    last_handlers.append(report_threads)
+    atexit.register(id, ThreadReport())
     if "triton" in sys.modules:  # CUDA builds import it, and it reports frozen objects as leaks.
         atexit.register(gc.unfreeze)
     timeout, port = timedelta(seconds=3 * LIMIT_S), listener.getsockname()[1]
@@ -144,7 +151,8 @@ if __name__ == "__main__":
     import torch.distributed.pipelining
 
     # In the tests, a slow machine must not make these expire.
-    exit_jobs.set_waits(_PATIENCE_S=LIMIT_S, JOIN_S=LIMIT_S, _INTERRUPTED_S=LIMIT_S)
+    exit_jobs.set_waits(JOIN_S=LIMIT_S, _INTERRUPTED_S=LIMIT_S)
+    exit_jobs.set_waits(_SETTLE_S=0.0)  # A lingering thread would use up all of it.
     gc.freeze()
     for line in sys.stdin:
         *job, awaited = json.loads(line)

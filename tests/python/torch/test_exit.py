@@ -1,4 +1,4 @@
-"""A script's end: no thread of gradwire outlives it, and no peer holds it up for long."""
+"""A script's end: a normal one loses nothing, a failed one is prompt, and no thread outlives it."""
 
 import json
 import re
@@ -68,19 +68,56 @@ def test_a_callback_does_not_destroy_the_group_on_its_own_thread(run):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("front_end", "fate"),
+    ("front_end", "fate", "end"),
     [
-        ("diloco", "SIGKILL"),
-        ("diloco", "SIGSTOP"),
-        ("backend", "SIGKILL"),
-        ("backend", "SIGSTOP"),
-        ("gossip", "SIGSTOP"),
+        ("diloco", "SIGKILL", "return"),
+        ("diloco", "SIGSTOP", "time-out"),
+        ("backend", "SIGKILL", "return"),
+        ("backend", "SIGSTOP", "time-out"),
+        ("gossip", "SIGSTOP", "return"),
     ],
 )
-def test_a_dead_or_frozen_peer_does_not_hold_up_the_exit_until_the_time_out(run, front_end, fate):
-    ((status, output),) = run("lost_peer", front_end, fate, awaited=[1])
+def test_a_closed_connection_or_the_time_out_ends_the_wait_for_a_peer(run, front_end, fate, end):
+    lost = int(end == "time-out")  # Asking a frozen store for the cause would leave a thread.
+    ((status, output),) = run("lost_peer", front_end, fate, end, lost, awaited=[1 - lost])
     assert status == 0, output
     assert not re.search("Traceback|terminate|still running", output), output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("front_end", ["diloco", "backend"])
+@pytest.mark.parametrize(("end", "expected"), [("exception", 1), ("Ctrl-C", 0)])
+def test_a_failed_or_interrupted_exit_does_not_wait_for_a_peer(run, front_end, end, expected):
+    ((status, output),) = run("lost_peer", front_end, "SIGSTOP", end, awaited=[1])
+    assert (status, output.count("Traceback")) == (expected, 1), output
+    assert not re.search("terminate|still running", output), output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("raises", "end"), [(False, "finished\nchild: 0"), (True, "child: 1")])
+def test_a_child_of_multiprocessing_finishes_its_tasks_unless_it_has_raised(run, raises, end):
+    ((status, output),) = run("child_of_multiprocessing", raises, world=1, awaited=[0])
+    assert status == 0, output
+    assert output.strip().endswith(end)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["12 s late", "notebook", "handler"])
+@pytest.mark.exhaustive(except_for=["notebook", "handler"])
+def test_a_late_site_saves_the_last_round(run, case):
+    assert run("late_site", case) == [(0, "whole\n"), CLEAN]
+
+
+@pytest.mark.slow
+def test_a_rank_that_saves_without_a_round_says_so(run):
+    ((status, output),) = run("late_site", "killed", awaited=[0])
+    assert status == 0, output
+    assert re.search("rank 0 saves a state without the round after step 1.*has died", output)
+
+
+@pytest.mark.slow
+def test_threads_drop_their_objects_before_weakref_lists_its_finalizers(run):
+    assert run("foreign_finalizer", world=1, awaited=[0]) == [(0, "gradwire-exchange\n")]
 
 
 @pytest.mark.slow
@@ -100,10 +137,12 @@ def test_the_wait_for_other_ranks_ends_with_an_interrupted_script(run):
 
 
 @pytest.mark.slow
-def test_exit_handlers_can_train_or_get_an_error(run):
-    for status, output in run("exit_handlers"):
-        assert status == 0, output
-        assert re.fullmatch(r"trained\n.*the interpreter is exiting.*\n", output), output
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+def test_exit_handlers_can_train_whenever_they_were_registered(run, front_end):
+    times = ["after gradwire", "before gradwire", "before torch"]
+    if front_end == "fsdp":  # PyTorch has removed FSDP2's operators by then.
+        times.pop()
+    assert run("exit_handlers", front_end, times) == [(0, "\n".join(times) + "\n")] * 2
 
 
 @pytest.mark.slow

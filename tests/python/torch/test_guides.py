@@ -10,6 +10,13 @@ pytestmark = [
     pytest.mark.pages,
     pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13"),
 ]
+MORE_STEPS = """
+for step in range(3):
+    model(torch.eye(256).roll(step + dist.get_rank(), 0)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+print(hash(tuple(model.module.weight.flatten().tolist())))
+"""
 
 
 @pytest.mark.parametrize(
@@ -54,16 +61,26 @@ def test_a_guide_trains_and_saves(name, files, tmp_path):
 
 def test_the_guides_lossy_checkpoint_holds_all_that_changes(tmp_path):
     save, load = snippets_of("lossy#Checkpoints")
-    steps = """
-for step in range(3):
-    model(torch.eye(256).roll(step + dist.get_rank(), 0)).square().mean().backward()
-    optimizer.step()
-    optimizer.zero_grad()
-print(hash(tuple(model.module.weight.flatten().tolist())))
-"""
-    for text in run_guide("lossy#Choosing a method", tmp_path, after=save + steps + load + steps):
+    after = save + MORE_STEPS + load + MORE_STEPS
+    for text in run_guide("lossy#Choosing a method", tmp_path, after=after):
         unbroken, resumed = text.split()[-2:]
         assert unbroken == resumed
+
+
+def test_the_guides_preemption_saves_one_step_although_only_one_rank_has_the_signal(tmp_path):
+    (loop,), (_, load) = snippets_of("lossy#Preemption"), snippets_of("lossy#Checkpoints")
+    before = """
+def preempted():
+    for step in range(3):
+        if (step, dist.get_rank()) == (1, 1):
+            signal.raise_signal(signal.SIGUSR1)
+        yield torch.randn(32, 256)
+
+batches = preempted()
+"""
+    after = before + loop + "assert len(list(batches)) == 1" + MORE_STEPS + load + MORE_STEPS
+    texts = run_guide("lossy#Choosing a method", tmp_path, after=after)
+    assert len({weights for text in texts for weights in text.split()[-2:]}) == 1
 
 
 def test_the_rule_of_the_guide_to_policies_applies(tmp_path):

@@ -30,13 +30,13 @@ def check_checkpoint_on_one_rank(rank, world):
     later = attach(model := wrapped(), "lgc(learn=1)")
     train(model, rank, range(2), plain=False)
     for spec, saved, words in [
-        ("qsgd", released, "defaults of 0.1.0"),
-        ("lgc(learn=1)", later.state_dict(), "step 2"),
+        ("qsgd", released, "rank 1 has defaults of 0.1.0 .from the same checkpoint"),
+        ("lgc(learn=1)", later.state_dict(), "same checkpoint.*at step 0 and another at step 2"),
     ]:
         state = attach(model := wrapped(), spec)
         if rank == 1:
             state.load_state_dict(saved)
-        with pytest.raises(RuntimeError, match=f"rank 1 has {words} .from the same checkpoint"):
+        with pytest.raises(RuntimeError, match=words):
             train(model, rank, range(1), plain=False)
 
 

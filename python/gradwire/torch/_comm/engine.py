@@ -39,7 +39,7 @@ class Engine:
         self._error: Exception | None = None
         self._is_closed = False
         self._wait_s = 0.0
-        self._thread = Thread("gradwire-exchange", self._run, self._ask_to_end)
+        self._thread = Thread("gradwire-exchange", self._run, self._ask_to_end, self.submit)
 
     def submit(self, job: Callable[[], None]) -> None:
         """Run a job, which must not raise, once the window has space for what it may start."""

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
-from gradwire.torch._comm import gloo, threads
+from gradwire.torch._comm import finalizers, gloo, threads
 from gradwire.torch._comm.agreement import Difference, DisagreementError, first_difference
 from gradwire.torch._comm.descriptors import SHORTAGE
 from gradwire.torch._comm.latch import Latch
@@ -72,7 +72,6 @@ class Peers:
         self._epoch = 0  # failures that all ranks have left behind
         self._store_pause_until = 0.0
         self.nodes = Nodes([0] * self.world, self.rank)  #: one, until they have been found
-        threads.idle_times.add(self.idle_s)
         threads.interrupters.add(self.leave)
 
     @property
@@ -125,7 +124,7 @@ class Peers:
         thread = threads.Thread(
             "gradwire-keep-alive", partial(gloo.keep_alive, *arguments), stop.set
         )
-        return weakref.finalize(self, thread.close)
+        return finalizers.register(self, thread.close)
 
     # --- collectives ------------------------------------------------------------------------------
 

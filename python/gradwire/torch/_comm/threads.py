@@ -4,7 +4,8 @@ Python kills a thread that asks for the GIL during the shutdown, which aborts th
 thread is inside PyTorch. Finalizers cannot prevent this, since they run on whichever thread drops
 the last reference. The exit therefore has these stages:
 
-1. The tasks of workers may finish, for as long as their exchanges make progress.
+1. Operations in flight end or meet their time-outs, unless the script has failed. All exit handlers
+   run, and the same then holds for the operations that they have begun.
 2. Sessions fail their open work, and all threads are told to stop.
 3. If a thread is still waiting for a peer after that, the connections are closed.
 4. A thread that even this does not wake is left behind, and can no longer abort the process.
@@ -18,7 +19,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
-import logging
 import os
 import queue
 import sys
@@ -26,21 +26,21 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, Generic, TypeVar
 
 from gradwire import _core
+from gradwire.torch._comm import finalizers, script_end
 from gradwire.torch._comm.latch import Latch
 
 JOIN_S = 2.0  #: for a thread that has been told to end
 _INTERRUPTED_S = 3.0  # for one whose connections have been closed as well
 _WORKING_S = 60.0  # for one that is not waiting at all, but still at work
-_PATIENCE_S = 10.0  # for unfinished tasks, while no exchange makes progress
+_SETTLE_S = 0.5  # for all threads to finish their current jobs before older exit handlers run
 _POLL_S = 0.02
 _Result = TypeVar("_Result")
 _Method = TypeVar("_Method", bound=Callable[..., Any])
-_logger = logging.getLogger("gradwire.torch")
 
 
 class Methods(Generic[_Method]):
@@ -61,8 +61,6 @@ class Methods(Generic[_Method]):
         self._references.clear()
 
 
-#: In stage 1, these return the seconds without progress, counted from a given time on.
-idle_times: Methods[Callable[[float], float]] = Methods()
 #: In stage 2, these refuse further work and wake whoever waits for open work.
 stoppers: Methods[Callable[[], None]] = Methods()
 #: In stage 3, these make all waits for peers fail.
@@ -86,9 +84,14 @@ class Thread:
     """A running thread, for which the exit waits."""
 
     def __init__(
-        self, name: str, run: Callable[[], object], stop: Callable[[], object] | None = None
+        self,
+        name: str,
+        run: Callable[[], object],
+        stop: Callable[[], object] | None = None,
+        submit: Callable[[Callable[[], None]], None] | None = None,
     ) -> None:
-        """stop: makes ``run`` return soon. It must not block."""
+        """stop: makes ``run`` return soon. submit: gives it a job. Neither may block."""
+        self._submit = submit
         self._stop, self._process, self._has_run = stop, os.getpid(), False
         self._clock: int | None = None
         self._thread = threading.Thread(target=self._run, args=(run,), name=name, daemon=True)
@@ -111,6 +114,13 @@ class Thread:
             if self._clock is not None:
                 return time.clock_gettime(self._clock)
         return 0.0
+
+    def settle(self, deadline: float) -> None:
+        """Wait until the thread has let go of the jobs that it has so far."""
+        if (submit := self._submit) is not None:
+            submit((reached := Latch()).set)
+            while self.is_running and not reached.is_set() and time.monotonic() < deadline:
+                reached.wait(_POLL_S)
 
     def stop(self) -> None:
         """Only the first call counts, since each one may give the thread more to do."""
@@ -139,18 +149,19 @@ class Thread:
         try:
             run()
         finally:
-            self._stop = None  # The registry must not keep the thread's owner alive.
+            self._stop = self._submit = None  # The registry must not keep the owner alive.
             self._has_run = True
 
 
 class Worker:
     """Runs tasks in order on a thread of its own, which starts with the first of them.
 
-    It replaces ``ThreadPoolExecutor(1)``, for whose tasks the exit would wait without a limit.
+    It replaces ``ThreadPoolExecutor(1)``, for whose tasks the exit would wait even after an error.
     """
 
-    def __init__(self, name: str) -> None:
-        self._name, self._is_closed = name, False
+    def __init__(self, name: str, *, holds_exit: bool = False) -> None:
+        """holds_exit: a normal exit waits for the tasks, so each of them needs a time-out."""
+        self._name, self._holds_exit, self._is_closed = name, holds_exit, False
         self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: Thread | None = None
         self._lock = threading.RLock()
@@ -163,12 +174,13 @@ class Worker:
                 reason = "it has been closed" if self._is_closed else "the interpreter is exiting"
                 raise RuntimeError(f"{self._name} takes no further work: {reason}")
             if self._thread is None:
-                stop = partial(self._queue.put, None)
-                self._thread = Thread(self._name, partial(_serve, self._queue), stop)
-                weakref.finalize(self, self._thread.stop)
-            _tasks.add(future)
-            future.add_done_callback(_tasks.discard)
+                serve, put = partial(_serve, self._queue), self._queue.put
+                self._thread = Thread(self._name, serve, partial(put, None), put)
+                finalizers.register(self, self._thread.stop)
             self._queue.put(partial(_fulfill, future, partial(function, *arguments)))
+            if self._holds_exit:  # This comes last, as a signal must not leave a task unqueued.
+                _tasks.add(future)
+                future.add_done_callback(_tasks.discard)
         return future
 
     def close(self, *, waits: bool = True) -> None:
@@ -253,11 +265,11 @@ def protect_group(owner: object, group: object) -> None:
 
     That thread would try to join itself and abort. owner: what the callbacks hold the group by.
     """
-    weakref.finalize(owner, lambda: _orphans.get(threading.get_ident(), []).append(group))
+    finalizers.register(owner, lambda: _orphans.get(threading.get_ident(), []).append(group))
 
 
 def finalize(owner: object, close: Callable[[], None]) -> None:
-    """Like ``weakref.finalize``, for a function that may take long and has its own time-out.
+    """Like ``finalizers.register``, for a function that may take long and has its own time-out.
 
     If another thread has begun it, the exit waits for its end, as if it had called it itself.
     """
@@ -270,7 +282,7 @@ def finalize(owner: object, close: Callable[[], None]) -> None:
             ended.set()
             _closing.discard(ended)
 
-    weakref.finalize(owner, run)
+    finalizers.register(owner, run)
 
 
 # --- the exit -------------------------------------------------------------------------------------
@@ -278,19 +290,25 @@ def finalize(owner: object, close: Callable[[], None]) -> None:
 
 def _finish_tasks() -> None:
     """Peers may need an operation that this rank has begun and never waited for."""
-    tasks, began = _tasks.copy(), time.monotonic()
-    _tasks.difference_update(tasks)
-    if hasattr(sys, "last_value"):  # The script has ended with an exception.
-        return
-    while wait(tasks, _POLL_S).not_done:
-        idle_s = [time.monotonic() - began, *(idle(began) for idle in idle_times.alive())]
-        if min(idle_s) > _PATIENCE_S:
-            _logger.warning(
-                "exiting with an unfinished exchange, which has made no progress for %g s. To "
-                "wait for late ranks, call close() or destroy_process_group() first",
-                _PATIENCE_S,
-            )
-            return
+    try:
+        for task in _tasks.copy():
+            while not (script_end.has_failed() or task.done()):
+                time.sleep(_POLL_S)
+    except BaseException:  # After Ctrl-C, no later stage may take up the wait again.
+        script_end.note_failure()
+        raise
+
+
+def _settle() -> None:
+    """Let the threads free what the script has dropped, which may have other packages' finalizers.
+
+    The exit handler of ``weakref`` fails if a thread triggers one of those while it lists them.
+    """
+    deadline = time.monotonic() + _SETTLE_S
+    while _callbacks and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+    for thread in _threads.copy():
+        thread.settle(deadline)
 
 
 def _call_all(methods: Methods[Callable[[], None]]) -> None:
@@ -328,7 +346,6 @@ def _await_working_threads() -> None:
 def _end_threads() -> None:
     global _is_exiting
     try:
-        _finish_tasks()
         _is_exiting = True
         _call_all(stoppers)
         if not _join_all(JOIN_S):
@@ -340,20 +357,22 @@ def _end_threads() -> None:
             thread.abandon()
 
 
+def _shut_down() -> None:
+    with contextlib.ExitStack() as stages:  # Ctrl-C in one stage does not skip the others.
+        # Finalizers may start further threads.
+        for stage in reversed((_finish_tasks, _end_threads, finalizers.run_all, _end_threads)):
+            stages.callback(stage)
+
+
 def _forget_parent() -> None:
     """In a forked child, a Gloo group's destructor would join threads that do not exist."""
     for method in interrupters.alive():
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(method))
-    for registry in (idle_times, stoppers, interrupters, _threads, _tasks, _callbacks, _closing):
+    for registry in (stoppers, interrupters, _threads, _tasks, _callbacks, _closing):
         registry.clear()
 
 
-# Exit handlers and finalizers both run newest first. The threads thus end after the script's own
-# handlers, and before weakref's, which fails if another thread drops an object meanwhile. The
-# finalizer ends the threads that other finalizers have started.
-weakref.finalize(sys.modules[__name__], _end_threads)
-atexit.register(_end_threads)
-# A process that multiprocessing has forked runs this hook, but no exit handlers.
-with contextlib.suppress(AttributeError, RuntimeError):
-    threading._register_atexit(_finish_tasks)  # type: ignore[attr-defined]
+script_end.before_exit_handlers(_finish_tasks)
+atexit.register(_settle)  # Handlers run newest first, and PyTorch has registered that of weakref.
+script_end.after_exit_handlers(_shut_down)
 os.register_at_fork(after_in_child=_forget_parent)

@@ -25,6 +25,7 @@ import torch
 from gradwire._core import LossyDelay
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
+from gradwire.torch._comm import finalizers
 from gradwire.torch._config.ddp import skips_buckets
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
@@ -111,7 +112,7 @@ class LossyReducer:
         self.means.tensors.note_reduced(_compat.ddp_tensor_count(model))
         self._bucketing = Bucketing(2 if _compat.ddp_option(model, "static_graph") else 1)
         discovery.subscribe(self)
-        weakref.finalize(self, self._watch.close)
+        finalizers.register(self, self._watch.close)
 
     def start_anew(self, options: Options) -> None:
         self.means.start_anew(options)

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from gradwire import _core
 from gradwire.errors import ArgumentError
+from gradwire.torch._comm import unequal_steps
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
@@ -129,9 +130,14 @@ class LossyMeans:
         if joined[0] == -joined[1]:
             return self.shared.check(maximum) if has_loaded else None
         return ArgumentError(
-            "ranks differ in keep, in learning_rate_ratio or in the steps that their states have "
-            f"seen; this one has {self.buckets.facts.describe(self.state.step)}"
+            self.compare_steps(maximum)
+            or "ranks differ in keep or in learning_rate_ratio; this one has "
+            f"{self.buckets.facts.describe(self.state.step)}"
         )
+
+    def compare_steps(self, maximum: Maximum) -> str:
+        """Return an error's text if the ranks' states have seen different numbers of steps."""
+        return unequal_steps.find(self.state.step, maximum, unequal_steps.BY_SHARDING)
 
     def end_step(self, *, applied: bool) -> None:
         """End a step. applied: all ranks use its means; else what was sent stays in what is kept.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from gradwire.torch._comm.agreement import DisagreementError
 from gradwire.torch._layout import Layout
 from gradwire.torch._lossy.facts import fingerprint
 from gradwire.torch._session.context import Context
@@ -62,5 +63,7 @@ class Agreements:
             high, low = engine.maximum(fingerprint("\n".join(lines)))
             if high == -low:
                 return
-        peers.agree(lines, subject)
+        if (difference := peers.compare(lines)) is not None:
+            cause = context.lossy.means.compare_steps(engine.maximum) if context.lossy else ""
+            raise DisagreementError(cause or f"{subject}: {difference}")
         peers.take_wait_s()

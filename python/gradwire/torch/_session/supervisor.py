@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-import weakref
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import TypeVar
@@ -18,7 +17,7 @@ from typing import TypeVar
 import torch
 
 from gradwire.errors import GradwireError, TransportError
-from gradwire.torch._comm import threads
+from gradwire.torch._comm import finalizers, threads
 from gradwire.torch._comm.engine import Engine
 from gradwire.torch._comm.failures import Failures
 from gradwire.torch._comm.link import Window
@@ -42,7 +41,7 @@ class Supervisor:
         self.where = "before the first exchange"  #: what the caller's thread is waiting for
         self.on_abort: Job = lambda: None
         self._context, self._watch = context, Watch(self.check_open)
-        self._closers = [weakref.finalize(self, own.close) for own in (self.engine, self._watch)]
+        self._closers = [finalizers.register(self, own.close) for own in (self.engine, self._watch)]
         self._lock = threading.Lock()
         self._open: list[Pending] = []
         self._has_failed_step = False
@@ -111,7 +110,7 @@ class Supervisor:
     def _control(self) -> Engine:
         """A second engine, since ranks may have started different numbers of exchanges."""
         engine = Engine(self.peers, _CONTROL, channel=1)
-        self._closers.append(weakref.finalize(self, engine.close))
+        self._closers.append(finalizers.register(self, engine.close))
         return engine
 
     def settle(self) -> None:

@@ -139,8 +139,8 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
             _compat.set_gloo_backend(group, self._gloo)
         self._passed_on = _compat.operation_count(self._gloo)
         self._streams: dict[torch.device, torch.Stream] = {}
-        self._starter = Worker("gradwire-start")
-        self._finisher = Worker("gradwire-finish")
+        self._starter = Worker("gradwire-start", holds_exit=True)
+        self._finisher = Worker("gradwire-finish", holds_exit=True)
         interrupters.add(self.abort)
 
     def stats(self) -> Stats:

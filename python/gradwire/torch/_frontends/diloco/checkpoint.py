@@ -7,12 +7,14 @@ state has. So all of a rank's state lies under its own key, in a tuple, which it
 from __future__ import annotations
 
 import copy
+import logging
 from collections import OrderedDict
 from typing import Any
 
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError, UnknownNameError
+from gradwire.torch._comm import unequal_steps
 from gradwire.torch._compat import values_of
 from gradwire.torch._frontends.diloco.fragment import Fragment
 from gradwire.torch._frontends.diloco.rounds import Rounds
@@ -22,6 +24,7 @@ from gradwire.torch._lossy import saving
 from gradwire.torch._stats import Counters
 
 _VERSION = 1
+_logger = logging.getLogger("gradwire.torch")
 
 
 class _State(dict[str, Any]):
@@ -40,6 +43,14 @@ class _State(dict[str, Any]):
 
 def save(rounds: Rounds, inner: Any, counters: Counters) -> dict[str, Any]:
     rounds.wait()
+    if lost := next((fragment for fragment in rounds.fragments if fragment.has_failed), None):
+        _logger.warning(
+            "DiLoCo: rank %d saves a state without the round after step %d. Loading it continues "
+            "from the global weights before that round, without residuals. The cause: %s",
+            dist.get_rank(),
+            lost.step,
+            rounds.sites.error or "state_dict() was called during that round",
+        )
     flying = rounds.in_flight
     state = {
         **_layout(rounds),
@@ -82,6 +93,8 @@ def load(rounds: Rounds, inner: Any, counters: Counters, state_dict: dict[str, A
     with sites.guard("load_state_dict()"):
         sites.agree(["load_state_dict()"])
         difference = sites.compare([f"an error: {problem}" if problem else position])
+        if difference and sites.all_true(bool(state) and not problem):
+            problem = unequal_steps.explain(str(difference), "Load one site's state at all sites")
     if problem or difference:
         raise ArgumentError(f"load_state_dict(): {problem or difference}")
     with sites.guard("load_state_dict()"):

@@ -136,8 +136,8 @@ class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state: both optimizers, residuals, and all but the frozen weights.
 
-        Works after any step, on any subset of ranks, and after a failure. As in PyTorch, the
-        tensors are references.
+        Works after any step, on any subset of ranks, and after a failure. It waits for a round in
+        flight, and logs a warning if a round is lost. As in PyTorch, the tensors are references.
         """
         return checkpoint.save(self._rounds, self.optimizer, self._counters)
 

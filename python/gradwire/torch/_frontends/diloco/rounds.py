@@ -53,7 +53,7 @@ class Rounds:
         self.step = 0
         self.in_flight: Fragment | None = None
         self._exchange: Future[None] | None = None
-        self._worker = Worker("gradwire-diloco")
+        self._worker = Worker("gradwire-diloco", holds_exit=True)
         names, parts = Names(replica.described), partition(replica.trained, schedule.fragments)
         self.fragments = [Fragment(k, part, names, sites) for k, part in enumerate(parts)]
         weights = {name: w for f in self.fragments for name, w in f.weights.items()}

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 
 from gradwire import _core
-from gradwire.errors import TransportError
+from gradwire.errors import GradwireError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm.agreement import DisagreementError
 from gradwire.torch._comm.link import allow_connections
@@ -92,6 +92,10 @@ class Sites:
 
     def start_training(self) -> None:
         self._all.set_error_hint("restart from a checkpoint; state_dict() still works")
+
+    @property
+    def error(self) -> GradwireError | None:
+        return self._all.error
 
     def check(self) -> None:
         """Raise if an operation has failed or the connections are closed."""

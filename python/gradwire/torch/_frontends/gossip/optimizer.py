@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from gradwire.errors import ArgumentError, GradwireError
+from gradwire.torch._comm import unequal_steps
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._comm.rendezvous import user_group
 from gradwire.torch._config.options import Arguments
@@ -236,7 +237,10 @@ class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
     def _agree(self, where: str, lines: list[str]) -> None:
         difference = self._session.call(where, lambda peers: peers.compare([where, *lines]))
         if difference is not None:
-            raise ArgumentError(f"{where}: ranks differ: {difference}")
+            text = f"ranks differ: {difference}"
+            if where == "load_state_dict()" and difference.first_has.startswith("step "):
+                text = unequal_steps.explain(str(difference), "Load rank 0's state on all ranks")
+            raise ArgumentError(f"{where}: {text}")
 
     def _unscale(self) -> bool:
         """Apply a GradScaler's scale, if there is one; False if the gradients have overflowed."""

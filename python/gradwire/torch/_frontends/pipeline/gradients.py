@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
+from gradwire.torch._comm import unequal_steps
 from gradwire.torch._config.options import Arguments
 from gradwire.torch._frontends.pipeline.grid import Grid
 from gradwire.torch._frontends.pipeline.plan import Plan, local
@@ -116,9 +117,8 @@ class Gradients:
         self._grid.peers.all_reduce(torch.frombuffer(message, dtype=torch.uint8), dist.ReduceOp.BOR)
         joined = int.from_bytes(message, "little")
         if joined % 2**64 != status % 2**64:
-            raise ArgumentError(
-                f"this rank is at step {step} and another is not; load the same checkpoint on all"
-            )
+            found = f"this rank is at step {step} and another is not"
+            raise ArgumentError(unequal_steps.explain(found, unequal_steps.EARLIER))
         return [name for name in unused if not joined >> (64 + slots[name]) & 1]
 
     def close(self) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from gradwire.errors import ArgumentError
+from gradwire.torch._comm import unequal_steps
 from gradwire.torch._frontends.zero.owned import Owned, unflat
 
 State = dict[str, Any]
@@ -37,7 +38,10 @@ def merge_optimizer_states(states: Sequence[State]) -> State:
             f"the states of ranks 0 to {world - 1} are needed, each once: got {found}"
         )
     for state in ranks:
-        for fact in ("steps", *_FACTS):
+        if state["steps"] != ranks[0]["steps"]:
+            found = f"the states of ranks 0 and {state['rank']} differ in 'steps'"
+            raise ArgumentError(unequal_steps.explain(found, unequal_steps.EARLIER))
+        for fact in _FACTS:
             if state[fact] != ranks[0][fact]:
                 raise ArgumentError(
                     f"the states of ranks 0 and {state['rank']} differ in {fact!r}: they are not "

@@ -18,6 +18,7 @@ import torch
 
 from gradwire import _core
 from gradwire.torch import _compat
+from gradwire.torch._comm import finalizers
 from gradwire.torch._frontends.zero.owned import Bucket
 
 _PAUSE = 100  # steps without overlap after a wrong prediction
@@ -146,7 +147,7 @@ class EarlyReductions:
                 overlap._note(k, parameter)
 
         handle = parameter.register_post_accumulate_grad_hook(accumulated)
-        self._unhook.append(weakref.finalize(self, handle.remove))
+        self._unhook.append(finalizers.register(self, handle.remove))
 
     def _note(self, k: int, parameter: Any) -> None:
         self._versions[parameter] = _compat.version_counter(parameter.grad)

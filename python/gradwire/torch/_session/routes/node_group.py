@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from gradwire.torch import _compat
+from gradwire.torch._comm import script_end
 from gradwire.torch._comm.gloo import abort_gloo
 from gradwire.torch._comm.peers import CollectiveError, Peers
 from gradwire.torch._comm.threads import within
@@ -119,8 +120,7 @@ class NodeGroup:
         """
         if os.getpid() != self._process:  # A forked child must not touch the device.
             return
-        is_exiting = not threading.main_thread().is_alive()
-        has_failed |= sys.exc_info()[0] is not None or (is_exiting and hasattr(sys, "last_value"))
+        has_failed |= sys.exc_info()[0] is not None or script_end.has_failed()
         patience_s = self._timeout.total_seconds()
         if has_failed:
             patience_s = min(patience_s, _PATIENCE_AFTER_FAILURE_S)
