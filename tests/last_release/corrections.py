@@ -21,10 +21,8 @@ def reworded(name, words):
     return Correction(name, applies, gone=(words,), added=(words,))
 
 
-SINCE_0_10 = (
-    reworded("The warning about cleared gradients does not advise clip=", "loop clears gradients"),
-    reworded("The warning about a norm limit does not advise clip=", "is now halved"),
-    reworded("The warning about warm starts does not advise one state", "so these start anew"),
+SINCE_0_11 = (
+    reworded("Under dgc, a loop that skips is told a limit relative to dense", "is now halved"),
 )
 
-BY_RELEASE: dict[str, tuple[Correction, ...]] = {"7dbb1398": SINCE_0_10}
+BY_RELEASE: dict[str, tuple[Correction, ...]] = {"226f64a3": SINCE_0_11}

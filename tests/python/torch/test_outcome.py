@@ -27,6 +27,7 @@ pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch
 WIDTH = 128
 DGC = "dgc(warmup=0,defaults=tuned)"
 SGD = {"kind": torch.optim.SGD, "momentum": 0.9}
+ADVICE = "Use 10 times the limit of dense training, and no more"
 OTHERS = ("DDP by node", "FSDP2", "HSDP", "ShardedOptimizer")
 FRONT_ENDS = ["DDP", *(pytest.param(name, marks=pytest.mark.slow) for name in OTHERS)]
 
@@ -272,9 +273,10 @@ def classify(spec, limit=math.inf, skips=False):
 def check_advice_for_a_norm_limit(rank, world):
     limit = 2 * classify(None)[1]
     free, _, _ = classify(DGC)
-    for skips, advice in ((False, "Multiply the loop's limit by 10"), (True, "Raise the limit")):
+    for skips in (False, True):
         loss, _, said = classify(DGC, limit, skips)
-        assert_said(said, advice)
+        assert_said(said, ADVICE)
+        assert_said(said, "Raise the limit", times=0)
         assert loss > 1.5 * free
     loss, _, said = classify(DGC, 10 * limit)
     assert (loss, said) == (free, []), "No delivered gradient reaches the new limit."
@@ -288,23 +290,60 @@ def test_dgc_under_a_norm_limit_soon_names_a_limit_that_restores_the_loss():
 @pytest.mark.parametrize(
     ("spec", "options", "momentum", "ratios", "warns"),
     [
-        (DGC, {}, 0.9, [1] + [0.89] * 10, True),
+        (DGC, {}, 0.9, [1, 0.89], True),
         ("dgc", {}, 0.9, [1, 1, 1, 1, 0.5] * 10, True),
-        (DGC, {}, 0.9, [1] + [0.89] * 9, False),
         (DGC, {}, 0.9, [1] + [0.91] * 50, False),
-        (DGC, {}, 0.9, [1, 1, 1, 1, 1, 0.5] * 30, False),
         (DGC, {}, 0.9, [0.98] + [0.5] * 50, False),
         (DGC, {}, 0.0, [1] + [0.5] * 50, False),  # Recipes for plain SGD rely on their clipping.
         (DGC, {"eps": 1e-8}, 0.9, [1] + [0.5] * 50, False),
         ("topk", {}, 0.9, [1] + [0.5] * 50, False),
     ],
 )
-def test_dgc_warns_once_a_fifth_of_the_steps_are_clipped(spec, options, momentum, ratios, warns):
+def test_dgc_names_the_limit_once_to_a_loop_that_clips(spec, options, momentum, ratios, warns):
     check = OutcomeCheck(_core.LossyState(spec, 0, 1), (said := []).append)
     check.note_optimizer(options, momentum)
     for ratio in ratios:
         check.note_ratio(ratio)
     assert len(said) == warns
+
+
+def test_a_loop_that_clips_and_skips_is_told_the_limit_once():
+    check = OutcomeCheck(_core.LossyState(DGC, 0, 1), (said := []).append)
+    check.note_optimizer({}, 0.9)
+    for ratio in [1] + [0.1] * WINDOW:
+        check.note_halving()
+        check.note_ratio(ratio)
+        check.end_step(is_skipped=False, sizes=dict)
+    assert [ADVICE in text for text in said] == [True, False]
+    assert "removed 90%" in said[1]
+    assert "Raise" not in said[1]
+
+
+def test_a_sum_of_means_that_partly_cancel_is_not_taken_for_clipping():
+    check = OutcomeCheck(_core.LossyState(DGC, 0, 1), (said := []).append)
+    check.note_optimizer({}, 0.9)
+    for ratio in [1, 0.7, 0.8] * 10:
+        check.note_ratio(ratio, [1.0], is_exact=False)
+    assert said == []
+
+
+def check_clipping_of_every_step(rank, world, front_end):
+    job = Job(front_end, DGC, **SGD)
+    with logged_warnings() as said:
+        job.train(8, lambda: job.clip(1e-3))
+    if front_end != "HSDP":  # No rank knows the whole norm there.
+        assert_said(said, ADVICE)
+    if front_end != "ShardedOptimizer":  # Its loop cannot edit the means.
+        job = Job(front_end, DGC, **SGD)
+        with logged_warnings() as said:
+            for tokens in (60, 90, 75, 40, 64, 99, 51, 80):
+                job.train(1, lambda n=tokens: [p.grad.div_(n) for p in job.layer.parameters()])
+        assert said == []
+
+
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+def test_clipping_in_every_step_gets_the_advice_and_a_token_count_does_not(front_end):
+    run(check_clipping_of_every_step, front_end)
 
 
 def check_harmless_edits(rank, world, front_end):

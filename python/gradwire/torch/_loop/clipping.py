@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
 from gradwire.torch._loop.spikes import SPIKE, STEPS
@@ -23,8 +23,8 @@ _FIXED_POINT = 2**60
 
 
 class Clipping:
-    def __init__(self, note_ratio: Callable[[float], None]) -> None:
-        """note_ratio: gets each step's applied norm over the delivered one."""
+    def __init__(self, note_ratio: Callable[[float, Sequence[float], bool], None]) -> None:
+        """note_ratio: is called for each step; see ``OutcomeCheck.note_ratio``."""
         self._note_ratio = note_ratio
         self.is_spike = False  #: in the last step; the same on all ranks
         #: Their ``.grad`` is not the last mean, but a shard of it or the sum of several.
@@ -68,6 +68,7 @@ class Clipping:
         applied: the norms of the gradients that an optimizer was given.
         """
         delivered = {n: self._delivered.pop(n) for n in applied if n in self._delivered}
+        whole = math.hypot(*delivered.values())  # This rank may have measured only its shard.
         measured = {} if self.measured is None else self.measured.numbers()
         delivered |= {name: norm for name, norm in measured.items() if name in applied}
         known = [name for name in applied if name in delivered]
@@ -80,13 +81,13 @@ class Clipping:
         if not math.isfinite(ratio):
             return {}
         ratios = self._ratios.setdefault(known[0], deque(maxlen=STEPS))
+        is_exact = not sums_elsewhere and self.inexact.intersection(names) <= measured.keys()
         cuts = {}
         if self.is_spike and ratios:
-            is_exact = not sums_elsewhere and self.inexact.intersection(names) <= measured.keys()
             cuts = dict.fromkeys(known, _cut(ratio, ratios, is_exact=is_exact))
         self._cuts |= cuts
         ratios.append(ratio)
-        self._note_ratio(ratio)
+        self._note_ratio(ratio, (before, whole), is_exact)
         return {name: cuts[name] for name in names if name in cuts}
 
     def factor(self, cut: float) -> float:

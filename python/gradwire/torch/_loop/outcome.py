@@ -11,21 +11,17 @@ from __future__ import annotations
 import math
 import re
 import statistics
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
 from gradwire import _core
+from gradwire.torch._loop.limits import LimitDetector
 from gradwire.torch._stats import LossyOutcome
 
 WINDOW = 50  #: The figures cover so many steps.
 _MOST_OVERFLOWS = 0.6  # A GradScaler skips its first steps.
 _MOST_REMOVED = 0.75
-#: If dgc applies SGD's momentum, it warns once so many of the last ``WINDOW`` steps were clipped.
-_MOST_CLIPPED = 10
-_CLIPPED = 0.9  # A clipped step keeps less than this share of its norm.
-_UNCHANGED = 0.99  # Rounding keeps more than this share.
 #: A residual may hold so many gradients, or ``_PER_DELAY`` for each step of the method's delay.
 _MOST_RESIDUAL = 1000
 _PER_DELAY = 20  # Momentum correction at 0.9 adds each gradient ten times.
@@ -42,7 +38,9 @@ class OutcomeCheck:
         self._minds_size = False
         self._has_dgc = re.search(r"\bdgc\b", state.spec) is not None
         self._momentum = 0.0
-        self._clipped: deque[bool] = deque(maxlen=WINDOW)
+        self._limit = LimitDetector()
+        self._has_named_limit = False
+        self._has_halved = False
         self._largest_gradient = 0.0
         self._largest_residual = 0.0
         self._warnings: dict[str, str] = {}
@@ -61,12 +59,32 @@ class OutcomeCheck:
         self._minds_size |= "eps" not in options and "betas" not in options
         self._momentum = momentum
 
-    def note_ratio(self, ratio: float) -> None:
-        """Take the norm of what an optimizer was given, over that of the delivered gradient."""
+    def note_ratio(self, ratio: float, norms: Sequence[float] = (), is_exact: bool = True) -> None:
+        """Take the norm of what an optimizer was given, over that of the delivered gradient.
+
+        norms, is_exact: as for ``LimitDetector.is_clipped``.
+        """
         self._ratios.append(ratio)
         self.best_ratio = max(self.best_ratio, min(ratio, 1.0))
-        if self._has_dgc and self._momentum and self._minds_size:
-            self._check_clipped(ratio)
+        may_advise = self._amplifies and not self._has_named_limit
+        if may_advise and self._limit.is_clipped(ratio, norms, is_exact):
+            self._warn_once(
+                "removed",
+                "the loop has shortened a gradient, probably by clipping, and what it cuts off is "
+                f"lost. {self._advise_limit()}",
+            )
+
+    def note_halving(self) -> None:
+        """Call it when a residual is halved for a loop that skips large gradients."""
+        if not self._has_halved:
+            self._has_halved = True
+            self._warn(
+                "the loop skips ordinary batches until their gradient is made smaller, so it seems "
+                "to limit the norm. A delivered gradient includes the residual, so it can be far "
+                "larger than a dense one. Whenever this happens, the residual is now halved until "
+                "the loop steps again, which loses part of the earlier gradients. "
+                + (self._advise_limit() or "Raise the limit, or use qsgd")
+            )
 
     def end_step(
         self, *, is_skipped: bool, sizes: Callable[[], Mapping[str, float]], overflows: bool = False
@@ -97,30 +115,41 @@ class OutcomeCheck:
                 "the spec 'lossless'",
             )
 
-    def _check_clipped(self, ratio: float) -> None:
-        """A limit leaves small gradients unchanged, unlike a division by a count of tokens."""
-        self._clipped.append(ratio < _CLIPPED and self.best_ratio > _UNCHANGED)
-        if sum(self._clipped) >= _MOST_CLIPPED:
-            self._warn_once(
-                "removed",
-                f"the loop has shortened {_MOST_CLIPPED} recent gradients, probably by clipping, "
-                "and what it cuts off is lost. dgc has taken over SGD's momentum of "
-                f"{self._momentum:.3g}, so .grad includes it and is larger than in dense training. "
-                f"Multiply the loop's limit by {1 / (1 - self._momentum):.3g}",
-            )
+    @property
+    def _amplifies(self) -> bool:
+        return self._has_dgc and 0 < self._momentum < 1 and self._minds_size
+
+    def _advise_limit(self) -> str:
+        """Return the remedy where dgc applies SGD's momentum, and otherwise nothing.
+
+        The loop's limit may be right already, so the advice must not be relative to that.
+        """
+        if not self._amplifies:
+            return ""
+        if self._has_named_limit:
+            return "If the limit is already as advised, compare with qsgd"
+        self._has_named_limit = True
+        return (
+            f"dgc has taken over SGD's momentum of {self._momentum:.3g}, so .grad includes it. Use "
+            f"{1 / (1 - self._momentum):.3g} times the limit of dense training, and no more. If "
+            "the loop already does, leave the limit as it is"
+        )
 
     def _check_removed(self) -> float:
         if not (self._ratios and self.best_ratio):
             return 0.0
         share = max(1 - statistics.median_high(self._ratios) / self.best_ratio, 0.0)
         if share > _MOST_REMOVED and self._minds_size:
+            remedy = self._advise_limit() or (
+                "A delivered element is the sum of many steps, so a limit that suits dense "
+                "gradients is too low. Raise the limit of clip_grad_norm_ or clip_grad_value_, "
+                "or use qsgd"
+            )
             self._warn_once(
                 "removed",
                 f"in the last {self._steps} steps, the loop removed {share:.0%} of the delivered "
                 "gradient before the optimizer's step, probably by clipping, and that part is "
-                "lost. A delivered element is the sum of many steps, so a limit that suits dense "
-                "gradients is too low. Raise the limit of clip_grad_norm_ or clip_grad_value_, "
-                "or use qsgd",
+                f"lost. {remedy}",
             )
         return share
 

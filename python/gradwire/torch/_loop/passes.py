@@ -59,7 +59,6 @@ import torch
 
 from gradwire._core import LossyArray
 from gradwire.torch import _compat
-from gradwire.torch._loop import stalls
 from gradwire.torch._loop.clipping import Clipping
 from gradwire.torch._loop.outcome import OutcomeCheck
 from gradwire.torch._loop.samples import WeightSamples
@@ -370,7 +369,7 @@ class Passes:
         applied = {name: self._norms[name] for name in ended if name not in discarded}
         for name in filter(self._drops, applied):
             self._records[name].streak = 0
-            self._means.advice.warn(stalls.WARNING)
+            self.check.note_halving()
         judge.note_applied(applied)
         if self._has_incoming_spike:  # Dense training would have skipped this batch too.
             return

@@ -25,13 +25,6 @@ _PATIENCE = 6
 #: This replaces it after a trial has made the loop step.
 _SHORT_PATIENCE = 2
 
-WARNING = (
-    "the loop skips ordinary batches until their gradient is made smaller, so it seems to limit "
-    "the norm. A delivered gradient includes the residual, so it can be far larger than a dense "
-    "one. Whenever this happens, the residual is now halved until the loop steps again, which "
-    "loses part of the earlier gradients. Raise the limit, or use qsgd"
-)
-
 
 class Trial(NamedTuple):
     share: float  #: The step sees this part of the state.
