@@ -112,7 +112,8 @@ def test_the_doctor_for_the_plugin(on_nodes, gpus):
 
 @pytest.mark.parametrize("size", ["1M", pytest.param("125M", marks=pytest.mark.exhaustive)])
 def test_the_doctor_for_attach_warns_of_nothing(tmp_path, size):
-    command = command_in("doctor", "torchrun --nproc").replace("torchrun", "torchrun --standalone")
+    command = command_in("doctor", "torchrun --nproc(?!.*--nccl)")
+    command = command.replace("torchrun", "torchrun --standalone")
     command = command.replace("125M", size)
     variables = {"NCCL_DEBUG": "WARN", "TORCH_CPP_LOG_LEVEL": "WARNING"}
     (report,) = run_on_hosts([[ON_CUDA, *command.split()]], variables, tmp_path, timeout=1200)
