@@ -1,6 +1,7 @@
 #include "commands/rehearsal_summary.h"
 
 #include <algorithm>
+#include <vector>
 
 #include <fmt/format.h>
 
@@ -15,7 +16,7 @@ constexpr std::size_t kMinStartTenths = 2, kMaxStartTenths = 4;
 constexpr int kMinLoggedSeconds = 9;
 /// A cause that affects a smaller part of NCCL's bytes changes the result by a point at most.
 constexpr double kNotablePart = 0.015;
-/// The tenths of a steady run differ by at most half of their mean share, within these bounds.
+/// The fifths of a steady run differ by at most half of their mean share, within these bounds.
 constexpr double kMinSteadySpread = 0.005, kMaxSteadySpread = 0.04;
 
 double wire_share(const SentCounts& counts) { return counts.wire / counts.nccl; }
@@ -45,9 +46,12 @@ bool has_phases(const Rehearsal& rehearsal) {
   // Before a long evaluation, all training can fall into the start. Weights change only there.
   const SentCounts& first = rehearsal.tenths.front();
   if (first.deltas > kNotablePart * first.nccl && warm.deltas < first.deltas / 10) return true;
-  const auto [least, most] = std::ranges::minmax(tenths, {}, wire_share);
-  return wire_share(most) - wire_share(least) >
-         std::clamp(wire_share(warm) / 2, kMinSteadySpread, kMaxSteadySpread);
+  // A tenth holds few steps and cuts through two of them, so neighbors are taken together.
+  std::vector<double> fifths(tenths.size() - 1);
+  for (std::size_t i = 0; i < fifths.size(); ++i)
+    fifths[i] = wire_share(total_of(tenths.subspan(i, 2)));
+  const auto [least, most] = std::ranges::minmax(fifths);
+  return most - least > std::clamp(wire_share(warm) / 2, kMinSteadySpread, kMaxSteadySpread);
 }
 
 std::string describe_layout(const Rehearsal& rehearsal, const std::string& inherited_rank) {

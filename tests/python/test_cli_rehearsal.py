@@ -268,6 +268,8 @@ def test_a_restarted_rank_continues_the_timeline_and_its_history_counts_once(sum
         pytest.param(WARM + steady(0.85, 1), True, id="checkpoint"),
         pytest.param(steady(0.85, 4) + WARM, False, id="start"),
         pytest.param(steady(0.85, 5) + WARM, True, id="long start"),
+        pytest.param([(100, 0.31), (100, 0.37)] * 5, False, id="tenths that cut through steps"),
+        *[(WARM[:9] + steady(share, 1), share > 0.33) for share in (0.329, 0.331)],
         *[(WARM + steady(share, 16), share > 0.29) for share in (0.289, 0.291)],
         *[(steady(0.03, 6) + steady(share, 4), share > 0.05) for share in (0.049, 0.051)],
         *[(steady(0, 6) + steady(share, 4), share > 0.005) for share in (0.004, 0.006)],
