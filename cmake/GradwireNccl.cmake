@@ -6,7 +6,7 @@ add_library(gradwire_nccl_parts OBJECT ${gradwire_network_sources})
 gradwire_library_part(gradwire_nccl_parts)
 # nlohmann-json is slow to optimize, and only writes one record per second.
 set_source_files_properties(
-  src/nccl/record_json.cc PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON COMPILE_OPTIONS
+  src/nccl/reporting/record_json.cc PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON COMPILE_OPTIONS
                                      $<$<CONFIG:Release>:-O1>)
 
 # Tests, benchmarks and fuzz targets link all but the entry points, beside the whole library.
@@ -14,10 +14,10 @@ add_library(gradwire_network STATIC $<TARGET_OBJECTS:gradwire_nccl_parts>)
 target_compile_definitions(gradwire_network INTERFACE GRADWIRE_VERSION="${PROJECT_VERSION}")
 target_link_libraries(gradwire_network PUBLIC gradwire_tcp gradwire_internal ${CMAKE_DL_LIBS})
 
-add_library(gradwire_nccl_plugin MODULE ${CMAKE_CURRENT_SOURCE_DIR}/src/nccl/entry_points.cc
-                                        ${CMAKE_CURRENT_SOURCE_DIR}/src/nccl/without_repeats.cc)
+add_library(gradwire_nccl_plugin MODULE ${CMAKE_CURRENT_SOURCE_DIR}/src/nccl/interface/entry_points.cc
+                                        ${CMAKE_CURRENT_SOURCE_DIR}/src/nccl/coding/without_repeats.cc)
 gradwire_library_part(gradwire_nccl_plugin)
-set(gradwire_exports ${CMAKE_CURRENT_SOURCE_DIR}/src/nccl/exports.map)
+set(gradwire_exports ${CMAKE_CURRENT_SOURCE_DIR}/src/nccl/interface/exports.map)
 set_target_properties(gradwire_nccl_plugin PROPERTIES OUTPUT_NAME nccl-net-gradwire
                                                       LINK_DEPENDS ${gradwire_exports})
 target_link_libraries(gradwire_nccl_plugin PRIVATE gradwire_nccl_parts gradwire_transport

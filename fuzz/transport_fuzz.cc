@@ -5,7 +5,7 @@
 #include <cerrno>
 
 #include "fuzz_input.h"
-#include "nccl/piece_codec.h"
+#include "nccl/coding/piece_codec.h"
 #include "transport/connection/listening_receiver.h"
 
 namespace {

@@ -8,8 +8,8 @@
 namespace gradwire::cli {
 
 /// Returns the variables that leave NCCL no path between GPUs but its sockets, and let the ranks
-/// form two nodes: src/nccl/rehearsal_node.h. They are the same with and without the plugin, so
-/// that NCCL sums in the same order.
+/// form two nodes: src/nccl/selection/rehearsal_node.h. They are the same with and without the
+/// plugin, so that NCCL sums in the same order.
 Variables rehearsal_variables();
 
 /// Warns if /dev/shm may be too small even for two GPUs. This is for a run without a summary.

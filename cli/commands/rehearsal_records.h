@@ -1,4 +1,4 @@
-// Adds up the logs of a rehearsal's ranks, which src/nccl/rehearsal_log.h describes.
+// Adds up the logs of a rehearsal's ranks, which src/nccl/reporting/rehearsal_log.h describes.
 #pragma once
 
 #include <array>

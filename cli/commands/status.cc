@@ -16,7 +16,7 @@
 namespace gradwire::cli {
 namespace {
 
-/// The name comes from src/nccl/status_file.cc.
+/// The name comes from src/nccl/reporting/status_file.cc.
 constexpr std::string_view kStatusLink = "/memfd:gradwire-status (deleted)";
 /// This name comes from src/transport/mesh.cc.
 constexpr std::string_view kAttachThread = "gradwire-attach";

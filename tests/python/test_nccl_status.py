@@ -54,7 +54,7 @@ def test_the_record_accounts_for_every_byte(rank, record):
 
 def test_every_field_and_reason_is_documented(record):
     names = set(re.findall(r'"(\w+)":', json.dumps(record)))
-    for source in ("record_json.cc", "causes.cc", "history/statistics.h"):
+    for source in ("reporting/record_json.cc", "coding/causes.cc", "history/statistics.h"):
         names |= set(re.findall(r'"([a-z_]+)"', (ROOT / "src/nccl" / source).read_text()))
     pages = [ROOT / "docs/guide/troubleshooting.md", *ROOT.glob("docs/reference/nccl*.md")]
     text = "".join(page.read_text() for page in pages)

@@ -1,7 +1,7 @@
 #include "plugin_process.h"
 
+#include "nccl/coding/piece_codec.h"
 #include "nccl/history/statistics.h"
-#include "nccl/piece_codec.h"
 #include "timed_codec.h"
 
 namespace gradwire::simulator {

@@ -8,7 +8,7 @@
 #include <mutex>
 #include <string_view>
 
-#include "nccl/interface.h"
+#include "nccl/interface/interface.h"
 
 namespace gradwire::nccl {
 namespace {

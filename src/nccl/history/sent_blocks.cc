@@ -3,9 +3,9 @@
 #include <thread>
 
 #include "base/hash.h"
-#include "nccl/content.h"
+#include "nccl/coding/content.h"
+#include "nccl/coding/strong_coders.h"
 #include "nccl/history/block_copy.h"
-#include "nccl/strong_coders.h"
 #include "transport/setup/handshake.h"
 
 namespace gradwire::nccl::history {

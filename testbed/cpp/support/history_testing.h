@@ -1,8 +1,8 @@
 // Synthetic weights, and both ends of a history without the transport between them.
 #pragma once
 
-#include "nccl/piece_decoder.h"
-#include "nccl/piece_encoder.h"
+#include "nccl/coding/piece_decoder.h"
+#include "nccl/coding/piece_encoder.h"
 #include "support/transport_testing.h"
 
 namespace gradwire::testing {

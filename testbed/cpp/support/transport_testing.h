@@ -6,7 +6,7 @@
 #include <thread>
 
 #include "base/numeric/half.h"
-#include "nccl/piece_codec.h"
+#include "nccl/coding/piece_codec.h"
 #include "transport/connection/listening_receiver.h"
 #include "transport/connection/sender.h"
 

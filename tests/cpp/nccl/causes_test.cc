@@ -1,10 +1,10 @@
-#include "nccl/causes.h"
+#include "nccl/coding/causes.h"
 
 #include <random>
 
 #include <gtest/gtest.h>
 
-#include "nccl/totals.h"
+#include "nccl/reporting/totals.h"
 
 namespace gradwire::nccl {
 namespace {

@@ -1,10 +1,10 @@
-#include "nccl/content.h"
+#include "nccl/coding/content.h"
 
 #include <fstream>
 
 #include <gtest/gtest.h>
 
-#include "nccl/piece_encoder.h"
+#include "nccl/coding/piece_encoder.h"
 #include "support/error_testing.h"
 #include "support/transport_testing.h"
 

@@ -1,9 +1,9 @@
 // How the plugin reads its surroundings: interfaces, RDMA devices and settings.
 #include <gmock/gmock.h>
 
-#include "nccl/devices.h"
-#include "nccl/rdma.h"
-#include "nccl/settings.h"
+#include "nccl/interface/devices.h"
+#include "nccl/selection/rdma.h"
+#include "nccl/selection/settings.h"
 #include "support/error_testing.h"
 #include "support/fake_root.h"
 

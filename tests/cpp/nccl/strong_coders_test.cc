@@ -2,7 +2,7 @@
 #include <gtest/gtest.h>
 
 #include "gradwire/compress.h"
-#include "nccl/content.h"
+#include "nccl/coding/content.h"
 #include "support/history_testing.h"
 
 namespace gradwire::nccl {

@@ -3,7 +3,7 @@
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 
-#include "nccl/settings.h"
+#include "nccl/selection/settings.h"
 #include "support/error_testing.h"
 #include "support/transport_testing.h"
 
