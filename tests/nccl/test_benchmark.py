@@ -1,3 +1,4 @@
+import re
 import subprocess
 import sys
 
@@ -29,6 +30,19 @@ def test_the_benchmark_counts_the_bytes_that_the_plugin_saves(two_hosts, tmp_pat
     assert float(plain[-4]) == pytest.approx(2.1, abs=0.1)
     # If a step repeated an earlier one, the history would save much more.
     assert 0.5 < float(coded[-4]) / float(plain[-4]) < 0.75
+
+
+def test_the_latency_benchmark_starts_new_jobs_for_each_size_and_counts_their_bytes(two_hosts):
+    if two_hosts().prefixes is None:
+        pytest.skip("needs root and network namespaces")
+    command = [sys.executable, "-m", "bench.nccl.latency", "--link=10gbit", "--kib", "512", "1024"]
+    command += ["--jobs=1", "--rounds=1", "--verbose"]
+    command += ["--contenders", "gradwire,GRADWIRE_NCCL_COMPRESS=always"]
+    output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
+    # Normal bf16 values have an entropy of about 10.5 of their 16 bits.
+    shares = re.findall(r"(?m)^10 Gbit/s .* (\d+)% \(", output)
+    assert list(map(int, shares)) == pytest.approx([68, 68], abs=4)
+    assert output.count("is in use") == 2 * 2  # Each host of each job announces it.
 
 
 @pytest.mark.parametrize("operation", ["all_reduce", "all_gather", "broadcast", "send"])
