@@ -55,11 +55,11 @@ REPORTS = {
 }
 #: A release needs only these reports, which have all of the README's figures for the plugin.
 HEADLINES = ("jobs", "latency", "cores", "clusters")
-#: The plugin is built from these folders. A change elsewhere outdates no report.
+#: The plugin is built from the files of these Git pathspecs. No other change outdates a report.
 PLUGIN_SOURCES = [
     f"src/{layer}"
     for layer in ("base", "stages", "frame", "lossless", "delta", "transport", "nccl")
-]
+] + [":^src/base/zstd", ":^src/lossless/repeats", ":^src/lossless/plan_cache.*"]
 
 
 def check_conditions() -> None:

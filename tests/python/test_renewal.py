@@ -55,6 +55,8 @@ def test_a_report_is_current_until_the_plugins_sources_change(tmp_path, commit, 
     write(report, revision=machine.revision())
     for unrelated in ("python/gradwire/a.py", "cli/a.cc", "src/methods/a.cc", "src/nccl/README.md"):
         commit(unrelated)
+    for not_linked in ("base/zstd/a.cc", "lossless/repeats/a.cc", "lossless/plan_cache.cc"):
+        commit(f"src/{not_linked}")
     assert renew.is_current(report)
     commit("src/transport/b.cc")
     assert not renew.is_current(report)
