@@ -19,7 +19,7 @@ endif()
 
 if(gradwire_conda_prefixes)
   # An environment's own compiler or MPI brings all of its headers along, so the libraries must
-  # match those. The user may also have asked for the environment.
+  # match those. The user may also have named the environment, or its headers.
   find_program(gradwire_mpi_wrapper NAMES ${MPI_CXX_COMPILER} mpicxx NO_CACHE)
   string(REPLACE ":" ";" gradwire_named_prefixes "$ENV{CMAKE_PREFIX_PATH}")
   foreach(prefix IN LISTS gradwire_conda_prefixes)
@@ -30,6 +30,10 @@ if(gradwire_conda_prefixes)
         set(gradwire_conda_is_first ON)
       endif()
     endforeach()
+    string(FIND "$ENV{CPATH} $ENV{CPLUS_INCLUDE_PATH} ${CMAKE_CXX_FLAGS}" "${prefix}/include" position)
+    if(NOT position EQUAL -1)
+      set(gradwire_conda_is_first ON)
+    endif()
   endforeach()
   # The loader does not search an environment, so installed files must remember its MPI.
   if(NOT DEFINED CMAKE_INSTALL_RPATH_USE_LINK_PATH)

@@ -84,13 +84,30 @@ def test_each_library_comes_from_the_system_if_it_has_it(tmp_path, conda, packag
     assert answer(tmp_path) == origins
 
 
-@pytest.mark.parametrize("reason", ["named", "MPI"])
-def test_an_environment_comes_first_if_it_is_named_or_has_the_users_mpi(tmp_path, conda, reason):
+@pytest.mark.parametrize(
+    ("name", "value", "origins"),
+    [
+        ("CMAKE_PREFIX_PATH", "{}", 22),
+        ("CPATH", "{}/include", 22),
+        ("CXXFLAGS", "-I{}/include", 22),
+        ("ones_ROOT", "{}", 12),
+    ],
+)
+def test_an_environment_that_is_named_comes_first(
+    tmp_path, conda, monkeypatch, name, value, origins
+):
+    install(tmp_path / "system", "tens")
+    install(other := tmp_path / "other/system", "ones")
+    monkeypatch.setenv(name, value.format(conda))
+    project = PROJECT.replace("/system)", f"/system {other})")
+    assert configure(tmp_path, project) is None
+    assert answer(tmp_path) == origins
+
+
+def test_an_environment_that_has_the_users_mpi_comes_first(tmp_path, conda):
     install(tmp_path / "system", "tens", "ones")
-    if reason == "MPI":
-        write(conda / "bin/mpicxx", "")
-    named = conda if reason == "named" else ""
-    assert configure(tmp_path, PROJECT, CMAKE_PREFIX_PATH=named) is None
+    write(conda / "bin/mpicxx", "")
+    assert configure(tmp_path, PROJECT) is None
     assert answer(tmp_path) == 22
 
 
