@@ -105,7 +105,10 @@ def test_a_child_of_multiprocessing_finishes_its_tasks_unless_it_has_raised(run,
 @pytest.mark.parametrize("case", ["12 s late", "notebook", "handler"])
 @pytest.mark.exhaustive(except_for=["notebook", "handler"])
 def test_a_late_site_saves_the_last_round(run, case):
-    assert run("late_site", case) == [(0, "whole\n"), CLEAN]
+    saver, (status, output) = run("late_site", case)
+    assert (saver, status) == ((0, "whole\n"), 0)
+    notices = "1" if case == "12 s late" else "0,1"  # A busy machine can make any site that late.
+    assert re.fullmatch(f"(the script has ended, .*Ctrl-C gives it up\n){{{notices}}}", output)
 
 
 @pytest.mark.slow

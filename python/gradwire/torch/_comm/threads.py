@@ -19,6 +19,8 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
+import logging
+import math
 import os
 import queue
 import sys
@@ -38,9 +40,11 @@ JOIN_S = 2.0  #: for a thread that has been told to end
 _INTERRUPTED_S = 3.0  # for one whose connections have been closed as well
 _WORKING_S = 60.0  # for one that is not waiting at all, but still at work
 _SETTLE_S = 0.5  # for all threads to finish their current jobs before older exit handlers run
+_SILENT_S = 10.0  # for unfinished tasks, before the exit says what it waits for
 _POLL_S = 0.02
 _Result = TypeVar("_Result")
 _Method = TypeVar("_Method", bound=Callable[..., Any])
+_logger = logging.getLogger("gradwire.torch")
 
 
 class Methods(Generic[_Method]):
@@ -290,9 +294,16 @@ def finalize(owner: object, close: Callable[[], None]) -> None:
 
 def _finish_tasks() -> None:
     """Peers may need an operation that this rank has begun and never waited for."""
+    notice_at = time.monotonic() + _SILENT_S
     try:
         for task in _tasks.copy():
             while not (script_end.has_failed() or task.done()):
+                if time.monotonic() >= notice_at:
+                    notice_at = math.inf
+                    _logger.warning(
+                        "the script has ended, but other ranks may need an exchange that it has "
+                        "begun. Waiting until that ends or times out; Ctrl-C gives it up"
+                    )
                 time.sleep(_POLL_S)
     except BaseException:  # After Ctrl-C, no later stage may take up the wait again.
         script_end.note_failure()
