@@ -88,8 +88,16 @@ template <typename Flag, std::size_t kLine>
 bool has_equal_flags(ByteSpan message) {
   if (message.size() < kLine) return false;
   const auto flag = load<Flag>(&message[kLine - sizeof(Flag)]);
-  for (std::size_t end = 2 * kLine; end <= message.size(); end += kLine)
-    if (load<Flag>(&message[end - sizeof(Flag)]) != flag) return false;
+  // The inner loop has no branch, so the compiler turns it into vector instructions.
+  constexpr std::size_t kBatch = 512 / kLine;
+  const std::size_t lines = message.size() / kLine;
+  for (std::size_t first = 0; first < lines; first += kBatch) {
+    Flag difference = 0;
+    const std::size_t end = std::min(first + kBatch, lines);
+    for (std::size_t line = first; line < end; ++line)
+      difference |= flag ^ load<Flag>(&message[(line + 1) * kLine - sizeof(Flag)]);
+    if (difference != 0) return false;
+  }
   return true;
 }
 

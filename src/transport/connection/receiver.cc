@@ -21,6 +21,7 @@ void copy_in_order(ByteSpan from, std::span<std::uint8_t> to) {
   };
   while (at < to.size() && reinterpret_cast<std::uintptr_t>(&to[at]) % sizeof(Word) != 0)
     copy_byte();
+#pragma GCC unroll 8
   for (; at + sizeof(Word) <= to.size(); at += sizeof(Word)) {
     std::atomic_ref(*reinterpret_cast<Word*>(&to[at]))
         .store(load<Word>(&from[at]), std::memory_order_release);
