@@ -52,8 +52,8 @@ Number with_errno(Number result) {
 Time to_time(const timespec* time) { return time->tv_sec * 1s + Time(time->tv_nsec); }
 
 template <typename Span>
-std::array<Span, 2> parts_of(const msghdr* message) {
-  std::array<Span, 2> parts;
+std::array<Span, 3> parts_of(const msghdr* message) {
+  std::array<Span, 3> parts;
   for (std::size_t i = 0; i < message->msg_iovlen; ++i)
     parts.at(i) =
         Span(static_cast<std::uint8_t*>(message->msg_iov[i].iov_base), message->msg_iov[i].iov_len);

@@ -163,10 +163,12 @@ bool Sender::advance(Role role) {
 bool Sender::prepare_and_write() {
   // Before each large message, the sender learns what the receiver has lost or completed.
   if (can_prepare() && !unqueued_.empty() && unqueued_.front()->next.index == 0 &&
-      (unqueued_.front()->data.size() >= SendPolicy::kMinLargeBytes || policy_.is_receiver_late()))
+      policy_.needs_replies(unqueued_.front()->data.size()))
     read_replies();
   const bool prepares = can_prepare();
   if (prepares) prepare_piece();
+  // NCCL often posts an empty message right after a small one, and one packet can take both.
+  if (can_prepare() && !unqueued_.empty() && unqueued_.front()->data.empty()) prepare_piece();
   return write_pieces() || prepares;
 }
 
@@ -217,11 +219,13 @@ void Sender::prepare_piece() {
       .is_repeat = piece.is_repeat,
       .obstacle = control_ ? control_->obstacle() : Obstacle::peer_has_no_history,
   };
-  const bool is_dispatched = hands_over(role_of_owner(), policy_.unwritten_bytes());
-  if (piece.message_bytes >= SendPolicy::kMinLargeBytes && !is_dispatched)
-    request_help(can_prepare());
-  sample_link(policy_.sampling_before_piece(now_s(), outgoing));
-  if (encoder_) encode(piece, outgoing, header);
+  if (piece.message_bytes > 0) {
+    const bool is_dispatched = hands_over(role_of_owner(), policy_.unwritten_bytes());
+    if (piece.message_bytes >= SendPolicy::kMinLargeBytes && !is_dispatched)
+      request_help(can_prepare());
+    sample_link(policy_.sampling_before_piece(now_s(), outgoing));
+    if (encoder_) encode(piece, outgoing, header);
+  }
   header.payload_bytes = static_cast<std::uint32_t>(piece.payload.size());
   piece.header = write_header(header, endpoint_.secret);
   piece.is_prepared = true;
@@ -372,19 +376,27 @@ std::unique_ptr<Sender::Piece> Sender::take_pieces() {
     ++first->count;
     context().buffers().give_back(std::move(next.buffer));
   }
+  if (!queue_.empty() && queue_.front()->is_prepared && queue_.front()->message->data.empty()) {
+    first->follower = std::move(queue_.front());
+    queue_.pop_front();
+  }
   return first;
 }
 
 bool Sender::write_to(Lane& lane) {
   if (!lane.piece) lane.piece = take_pieces();
   Piece& piece = *lane.piece;
+  const std::size_t own_bytes = piece.header.size() + piece.payload.size();
+  const ByteSpan tail = piece.follower ? ByteSpan(piece.follower->header) : ByteSpan();
   const std::size_t in_header = std::min(piece.written, piece.header.size());
+  const std::size_t in_own = std::min(piece.written, own_bytes);
   IoResult result;
   lane.is_busy = true;
   {
     const Unlocked unlocked(mutex_);
     result = lane.socket.write(ByteSpan(piece.header).subspan(in_header),
-                               piece.payload.subspan(piece.written - in_header));
+                               piece.payload.subspan(in_own - in_header),
+                               tail.subspan(piece.written - in_own));
   }
   lane.is_busy = false;
   if (receiver_.failure == 0) receiver_.failure = result.error;
@@ -392,16 +404,20 @@ bool Sender::write_to(Lane& lane) {
   written_bytes_ += result.bytes;
   lane.state.unacknowledged_bytes += result.bytes;
   lane.written_bytes += result.bytes;
-  const bool is_written = piece.written == piece.header.size() + piece.payload.size();
+  const bool is_written = piece.written == own_bytes + tail.size();
   policy_.on_write(now_s(), result.bytes, !is_written, lane.state);
   if (!is_written) return result.bytes > 0 || result.error != 0;
   Message& message = *piece.message;
   if (piece.is_repeat) {
     --message.unwritten_repeats;
   } else {
-    message.completion.wire_bytes += piece.written;
+    message.completion.wire_bytes += own_bytes;
     message.unwritten_pieces -= piece.count;
     policy_.on_pieces_written(piece.message_bytes);
+  }
+  if (piece.follower) {
+    piece.follower->message->completion.wire_bytes = tail.size();
+    piece.follower->message->unwritten_pieces = 0;
   }
   context().buffers().give_back(std::move(piece.buffer));
   lane.piece.reset();

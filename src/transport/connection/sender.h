@@ -82,6 +82,8 @@ class Sender final : public Connection {
     HeaderBytes header{};
     ByteSpan payload;  ///< lies in `buffer` if coded or repeated, and otherwise in the message
     Buffer buffer;
+    /// The header of this empty message follows the payload in the same write, unless it is null.
+    std::unique_ptr<Piece> follower;
     std::size_t written = 0;
   };
 

@@ -1,25 +1,60 @@
 #include "transport/policy/lone_messages.h"
 
 #include <algorithm>
+#include <utility>
 
 #include "transport/options.h"
 
 namespace gradwire::transport {
 namespace {
 
-/// Small messages that follow larger ones within so many bytes hardly affect the job's time.
-constexpr std::size_t kBulkMemoryBytes = std::size_t{1} << 20U;
+/// A sample opens the short path for so many bytes, if the queue delays a message by less than its
+/// time at 3 Gbit/s. No coder would make up for its cost there.
+constexpr std::size_t kShortPathBytes = std::size_t{512} << 10U;
+constexpr double kNegligibleSecondsPerByte = 2.7e-9;
 /// The wait of a small message counts this much, and that of one of up to twice its size more.
 constexpr double kSmallWeight = 1.0 / 16;
 constexpr double kMediumWeight = 1.0 / 8;
 /// Round trips vary by twice their minimum without any queue, but seldom by more than this.
 constexpr double kMaxJitterSeconds = 6e-4;
+/// TCP delays the acknowledgment of a single packet of up to so many bytes on any Ethernet.
+constexpr std::size_t kShortPacketBytes = 1500;
+/// TCP smooths its round trips with the same weight.
+constexpr double kWorkWeight = 1.0 / 8;
 
 }  // namespace
 
-void LoneMessages::on_send(std::size_t bytes, std::size_t waiting_bytes) {
-  bytes_until_lone_ -= std::min(bytes_until_lone_, bytes);
-  if (waiting_bytes > 2 * kSmallBytes) bytes_until_lone_ = kBulkMemoryBytes;
+double LoneMessages::queued_seconds(const TcpState& state) const {
+  double other_s = state.min_round_trip_s + std::min(2 * state.min_round_trip_s, kMaxJitterSeconds);
+  // A short packet that has left this host is acknowledged only with the next message. TCP's round
+  // trip then includes all work between two messages, and coding would seem to need more coding.
+  const bool has_short_packet =
+      state.unacknowledged_bytes > 0 && state.unacknowledged_bytes <= kShortPacketBytes;
+  if (has_short_packet && state.device_queue_bytes == 0) other_s += work_per_message_s_;
+  return std::max(state.round_trip_s - other_s, 0.0);
+}
+
+void LoneMessages::on_send(std::size_t bytes, std::size_t waiting_bytes, double work_s) {
+  if (bytes == 0) return;
+  const double latest_s = work_s - std::exchange(last_work_s_, work_s);
+  work_per_message_s_ += kWorkWeight * (latest_s - work_per_message_s_);
+  for (std::size_t* const left : {&bytes_until_lone_, &bytes_until_short_path_, &short_path_bytes_})
+    *left -= std::min(*left, bytes);
+  if (waiting_bytes <= 2 * kSmallBytes) return;
+  bytes_until_lone_ = kMemoryBytes;
+  close_short_path();
+}
+
+void LoneMessages::on_sample(const TcpState& state, std::size_t message_bytes) {
+  const auto bytes = static_cast<double>(std::max(message_bytes, kSmallBytes));
+  const bool is_idle = state.round_trip_s > 0 && state.unsent_bytes == 0 &&
+                       queued_seconds(state) < kNegligibleSecondsPerByte * bytes;
+  short_path_bytes_ = is_idle && bytes_until_short_path_ == 0 ? kShortPathBytes : 0;
+}
+
+void LoneMessages::close_short_path() {
+  bytes_until_short_path_ = kMemoryBytes;
+  short_path_bytes_ = 0;
 }
 
 double LoneMessages::discount(double wait, const TcpState& state, std::size_t waiting_bytes) const {
@@ -28,8 +63,7 @@ double LoneMessages::discount(double wait, const TcpState& state, std::size_t wa
   const bool is_held_by_window = is_long && state.is_in_slow_start && !state.is_application_limited;
   if (!prevail() || state.round_trip_s == 0 || is_held_by_window || state.unsent_bytes > 0)
     return wait;
-  const double jitter_s = std::min(2 * state.min_round_trip_s, kMaxJitterSeconds);
-  const double queued_s = std::max(state.round_trip_s - state.min_round_trip_s - jitter_s, 0.0);
+  const double queued_s = queued_seconds(state);
   const double weight = waiting_bytes <= kSmallBytes ? kSmallWeight : kMediumWeight;
   return std::min(wait, weight * queued_s / std::max(static_cast<double>(waiting_bytes), 1.0));
 }

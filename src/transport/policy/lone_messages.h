@@ -2,6 +2,9 @@
 //
 // Such a job waits for round trips, which fewer bytes do not shorten. Nothing is sent while its
 // message is coded, and both ends work with cold caches. So coding needs a much slower link to pay.
+//
+// Even deciding delays it. While samples of the socket show no queue, messages therefore take a
+// short path: they get their checksum, but no coder, history or further system call.
 #pragma once
 
 #include <cstdint>
@@ -15,15 +18,30 @@ class LoneMessages {
   /// A larger message already overlaps in part with those of other channels.
   static constexpr std::size_t kSmallBytes = std::size_t{16} << 10U;
 
-  /// `waiting_bytes` includes the new message.
-  void on_send(std::size_t bytes, std::size_t waiting_bytes);
+  /// `waiting_bytes` includes the new message. `work_s` is WaitMeter::work_s().
+  void on_send(std::size_t bytes, std::size_t waiting_bytes, double work_s = 0);
   /// Whether the connection has recently sent nothing else.
   bool prevail() const noexcept { return bytes_until_lone_ == 0; }
   /// Returns the part of a WaitMeter's value that coding could save, in seconds per byte.
   double discount(double wait, const TcpState& state, std::size_t waiting_bytes) const;
 
+  /// Opens or closes the short path for the next messages, which have about `message_bytes` each.
+  void on_sample(const TcpState& state, std::size_t message_bytes);
+  /// Keeps it closed for a while, because saving bytes has just been worth its cost.
+  void close_short_path();
+  bool take_short_path() const noexcept { return short_path_bytes_ > 0; }
+
  private:
+  /// Small messages that follow larger ones within so many bytes hardly affect the job's time.
+  static constexpr std::size_t kMemoryBytes = std::size_t{1} << 20U;
+
+  /// Returns the part of the round trip that is spent in the link's queue.
+  double queued_seconds(const TcpState& state) const;
+
+  double last_work_s_ = 0, work_per_message_s_ = 0;
   std::size_t bytes_until_lone_ = 0;
+  std::size_t bytes_until_short_path_ = kMemoryBytes;
+  std::size_t short_path_bytes_ = 0;
 };
 
 }  // namespace gradwire::transport

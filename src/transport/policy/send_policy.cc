@@ -65,12 +65,13 @@ void SendPolicy::on_send(const Situation& now, std::size_t bytes) {
   if (unwritten_bytes_ == 0) socket_count_.resume(now.time_s);
   has_large_messages_ |= bytes >= options_->min_striped_bytes;
   unwritten_bytes_ += bytes;
-  lone_messages_.on_send(bytes, unwritten_bytes_);
+  lone_messages_.on_send(bytes, unwritten_bytes_, wait_meter_ ? wait_meter_->work_s() : 0);
 }
 
 void SendPolicy::on_sample(const Situation& now, const LinkSample& sample, Sampling reason) {
   link_.record(sample);
   waiting_.on_sample(sample);
+  if (wait_meter_ && !is_long_path()) lone_messages_.on_sample(sample.first_socket, now.open_bytes);
   if (reason == Sampling::receiver) check_receiver(now, sample);
   if (reason != Sampling::regular) return;
   regular_sample_s_ = sample.time_s;
@@ -91,12 +92,20 @@ void SendPolicy::check_receiver(const Situation& now, const LinkSample& sample) 
   receiver_.is_late = true;
 }
 
+CodingDecision SendPolicy::on_encoded(const EncodedPiece& piece) {
+  if (lone_messages_.take_short_path()) return {.codes = false, .reason = CodingReason::fast_link};
+  const CodingDecision decision = effort_.record(piece);
+  if (decision.reason == CodingReason::slow_link) lone_messages_.close_short_path();
+  return decision;
+}
+
 void SendPolicy::on_dependent_piece(const Situation& now, std::size_t bytes,
                                     const EncodedPiece& piece) {
   const std::size_t replaced = replaced_bytes(piece);
   // The payload also holds the piece's other blocks, which would have been sent in any case.
   const std::size_t others = std::min(piece.payload_bytes, bytes - replaced);
   waiting_.on_dependent_piece(now, replaced, piece.payload_bytes - others);
+  lone_messages_.close_short_path();
 }
 
 void SendPolicy::on_write(double time_s, std::size_t bytes, bool is_full, TcpState socket) {
@@ -133,6 +142,11 @@ std::uint8_t SendPolicy::piece_shift(std::size_t message_bytes) const {
 
 void SendPolicy::plan(OutgoingPiece& piece, const Situation& now, std::size_t message_bytes,
                       const Load& load) {
+  if (lone_messages_.take_short_path()) {
+    piece.effort = Effort::low;
+    piece.skips_history = true;
+    return;
+  }
   // Each thread needs a piece of its own.
   const std::size_t waiting_bytes = std::max(message_bytes, unwritten_bytes_);
   const std::size_t pieces = piece.data.empty() ? 1 : waiting_bytes / piece.data.size();
@@ -164,6 +178,11 @@ void SendPolicy::plan(OutgoingPiece& piece, const Situation& now, std::size_t me
                         now.open_bytes <= LoneMessages::kSmallBytes && lone_messages_.prevail();
 }
 
+bool SendPolicy::needs_replies(std::size_t message_bytes) const {
+  return receiver_.is_late ||
+         (message_bytes >= kMinLargeBytes && !lone_messages_.take_short_path());
+}
+
 // --- samples -------------------------------------------------------------------------------------
 
 bool SendPolicy::is_regular_sample_due(double time_s) const {
@@ -172,6 +191,7 @@ bool SendPolicy::is_regular_sample_due(double time_s) const {
 
 SendPolicy::Sampling SendPolicy::sampling_before_piece(double time_s,
                                                        const OutgoingPiece& piece) const {
+  if (lone_messages_.take_short_path()) return Sampling::none;
   const bool adapts = is_long_path() || wait_meter_;
   if (adapts && piece.data.size() >= kMinLargeBytes && is_regular_sample_due(time_s))
     return Sampling::regular;

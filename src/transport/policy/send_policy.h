@@ -68,7 +68,7 @@ class SendPolicy {
   void on_send(const Situation& now, std::size_t bytes);
   void on_sample(const Situation& now, const LinkSample& sample, Sampling reason);
   /// Returns the decision that applied to the piece.
-  CodingDecision on_encoded(const EncodedPiece& piece) { return effort_.record(piece); }
+  CodingDecision on_encoded(const EncodedPiece& piece);
   /// The history has replaced some of the piece's `bytes`, which `now` does not count as awaited.
   void on_dependent_piece(const Situation& now, std::size_t bytes, const EncodedPiece& piece);
   /// A socket in this state has accepted `bytes`, and has refused further ones if it `is_full`.
@@ -87,6 +87,9 @@ class SendPolicy {
   /// Chooses the coders of a piece, and its use of the history unless it has an obstacle already.
   void plan(OutgoingPiece& piece, const Situation& now, std::size_t message_bytes,
             const Load& load);
+
+  /// Whether the sender should read the receiver's replies before it begins such a message.
+  bool needs_replies(std::size_t message_bytes) const;
 
   Sampling sampling_before_piece(double time_s, const OutgoingPiece& piece) const;
   Sampling sampling_before_write(double time_s) const;

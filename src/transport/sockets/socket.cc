@@ -47,8 +47,8 @@ IoResult read_plain(int descriptor, std::span<std::uint8_t> out,
   return count == 0 ? IoResult{.error = IoResult::kEndOfStream} : io_result(count);
 }
 
-IoResult write_plain(int descriptor, ByteSpan head, ByteSpan body = {}) {
-  std::array parts{to_iovec(head), to_iovec(body)};
+IoResult write_plain(int descriptor, ByteSpan head, ByteSpan body = {}, ByteSpan tail = {}) {
+  std::array parts{to_iovec(head), to_iovec(body), to_iovec(tail)};
   msghdr message{};
   message.msg_iov = parts.data();
   message.msg_iovlen = parts.size();
@@ -160,12 +160,16 @@ IoResult Socket::read(std::span<std::uint8_t> out, std::span<std::uint8_t> beyon
   return tls_ ? tls_->read(out) : read_plain(descriptor_, out, beyond);
 }
 
-IoResult Socket::write(ByteSpan head, ByteSpan body) const {
-  if (!tls_) return write_plain(descriptor_, head, body);
-  const IoResult first = tls_->write(head);
-  if (first.bytes < head.size()) return first;
-  const IoResult second = tls_->write(body);
-  return {.bytes = first.bytes + second.bytes, .error = second.error};
+IoResult Socket::write(ByteSpan head, ByteSpan body, ByteSpan tail) const {
+  if (!tls_) return write_plain(descriptor_, head, body, tail);
+  IoResult all;
+  for (const ByteSpan part : {head, body, tail}) {
+    if (part.empty()) continue;
+    const IoResult one = tls_->write(part);
+    all = {.bytes = all.bytes + one.bytes, .error = one.error};
+    if (one.bytes < part.size()) break;
+  }
+  return all;
 }
 
 void Socket::shut_down() const noexcept { ::shutdown(descriptor_, SHUT_RDWR); }

@@ -67,8 +67,8 @@ class Socket {
 
   /// Once `out` is full, it may go on into `beyond`.
   IoResult read(std::span<std::uint8_t> out, std::span<std::uint8_t> beyond = {}) const;
-  /// Writes `head` and `body` as one sequence.
-  IoResult write(ByteSpan head, ByteSpan body = {}) const;
+  /// Writes the three parts as one sequence.
+  IoResult write(ByteSpan head, ByteSpan body = {}, ByteSpan tail = {}) const;
   /// Makes the peer's reads and writes fail. Other threads may be using the socket meanwhile.
   void shut_down() const noexcept;
 

@@ -68,6 +68,26 @@ TEST_P(TransportShapes, MessagesArriveWholeAndInOrderWhenReceivesArePostedLate) 
   }
 }
 
+TEST(TransportWrites, TakeAnEmptyMessageAlongButNeverWaitForOne) {
+  LoopbackConnection connection(transport_context({.threads = 1}));
+  Sender& sender = connection.sender();
+  const Bytes data = normal_bf16_bytes(1000);
+  const auto alone = sender.send(data);
+  sender.step();
+  EXPECT_TRUE(alone->is_done);
+  const auto first = sender.send(data);
+  const auto empty = sender.send({});
+  sender.step();
+  EXPECT_TRUE(first->is_done && empty->is_done);
+  for (const auto& send : {alone, first, empty}) {
+    Bytes buffer(data.size());
+    const auto receive = connection.receiver().receive(buffer);
+    connection.finish(*send, *receive);
+    EXPECT_EQ(receive->bytes, send->bytes);
+    EXPECT_EQ(send->wire_bytes, send->bytes + HeaderBytes().size());
+  }
+}
+
 TEST_P(TransportShapes, EachEndCanBeDrivenByItsOwnThreadWithManyOpenRequests) {
   LoopbackConnection connection(context());
   const Bytes data = normal_bf16_bytes(kMebibyte);
