@@ -63,7 +63,8 @@ endfunction()
 # sets RESULT to the folder of links. That folder has the newer of the two libstdc++, which suits
 # both the environment's libraries and our programs.
 function(gradwire_link_conda_files prefix result)
-  string(SHA1 hash "${prefix}")
+  # Each package gets its own folder, because find_library() would overlook later additions to one.
+  string(SHA1 hash "${prefix};${ARGN}")
   string(SUBSTRING ${hash} 0 8 hash)
   set(links ${PROJECT_BINARY_DIR}/_deps/conda/${hash})
   set(patterns ${ARGN} lib/libstdc++.so.6)

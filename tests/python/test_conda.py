@@ -111,6 +111,16 @@ def test_an_environment_that_has_the_users_mpi_comes_first(tmp_path, conda):
     assert answer(tmp_path) == 22
 
 
+def test_an_environment_supplies_several_shared_libraries(tmp_path, conda):
+    project = PROJECT
+    for name in ("second", "third"):
+        write(conda / f"include/{name}.h", "")
+        compile_library(conda / f"lib/lib{name}.so", "")
+        project += f"gradwire_dependency({name} HEADER {name}.h LIBRARY {name} URL none SHA256 0 "
+        project += f"CONDA include/{name}.h lib/lib{name}.so)\n"
+    assert configure(tmp_path, project + "gradwire_require_dependencies()") is None
+
+
 def test_a_build_folder_outlives_its_environment(tmp_path, conda, monkeypatch):
     assert configure(tmp_path, PROJECT) is None
     monkeypatch.delenv("CONDA_PREFIX")
