@@ -26,9 +26,7 @@ bool has_same_parts(const FrameFile& frame, const References& references) {
     const TensorInfo& info = frame.info(i);
     if (!frame.is_delta(i)) continue;
     if (!references.has(info.name, info.dtype, info.original_bytes)) return false;
-    // Only these entries can have other bytes under the same name: the gaps between the tensors,
-    // and arrays that a parser lists as flat bytes.
-    if (info.dtype != DType::u8 || info.shape.size() != 1) continue;
+    if (!info.name.starts_with("#bytes")) continue;  // only these depend on the other parts
     block.resize(info.original_bytes);
     references.read(info.name, info.dtype, block);
     if (xxh3_64(block) != info.reference_hash) return false;
@@ -106,8 +104,8 @@ class Application {
 
   const TensorFiles& former_for(const FrameFile& frame, const std::string& below) {
     if (frame.kind() == SourceKind::files || frame.kind() == SourceKind::npy) {
-      for (const Parser parser : {Parser::current, Parser::release_0_11, Parser::release_0_3,
-                                  Parser::legacy, Parser::legacy_without_zip64}) {
+      for (const Parser parser :
+           {Parser::current, Parser::release_0_3, Parser::legacy, Parser::legacy_without_zip64}) {
         const TensorFiles& former = open_former(frame, parser);
         if (has_same_parts(frame, FileReferences(former, below))) return former;
       }

@@ -11,7 +11,6 @@
 
 #include "files/formats/deflate.h"
 #include "formats/source.h"
-#include "formats/torch.h"
 #include "io/errors.h"
 #include "io/text.h"
 
@@ -101,8 +100,9 @@ void refuse_layout(const NpyDict& dict) {
   }
 }
 
-std::optional<DType> find_dtype(std::string_view descr, Parser parser) {
-  if (descr.substr(1) == "c8" && parser >= Parser::release_0_11) return std::nullopt;
+std::optional<DType> find_dtype(std::string_view descr) {
+  // A layout can only reverse all bytes of an element, which would exchange its two parts.
+  if (descr == ">c8") return std::nullopt;
   for (const NpyType& type : kTypes) {
     if (descr.substr(1) == type.descr.substr(1)) return type.dtype;
   }
@@ -132,49 +132,39 @@ std::uint64_t array_bytes(const NpyDict& dict, std::uint64_t element_bytes, std:
                    wanted ? std::to_string(*wanted) : std::string("too many"), start, found));
 }
 
-/// A layout can only reverse all bytes of an element, which would exchange the parts of a
-/// big-endian complex number. So those parts become a last axis.
-void split_complex(SourceTensor& tensor) {
-  tensor.name += kComplexSuffix;
-  tensor.dtype = DType::f32;
-  tensor.shape.push_back(2);
-  for (std::uint64_t& stride : tensor.strides) stride *= 2;
-  if (!tensor.strides.empty()) tensor.strides.push_back(1);
-}
-
 /// The first array of a file of `size` bytes, without its data. `layout` may hold only the start.
-SourceTensor npy_tensor(const NpyParts& layout, std::uint64_t size, Parser parser) {
+SourceTensor npy_tensor(const NpyParts& layout, std::uint64_t size) {
   NpyDict dict = parse_npy_dict(layout.text, layout.start);
   // Writers other than NumPy may leave the byte order out.
   if (!dict.descr.empty() && std::isalpha(static_cast<unsigned char>(dict.descr[0])) != 0)
     dict.descr.insert(0, 1, '|');
   refuse_layout(dict);
-  const std::optional<DType> dtype = find_dtype(dict.descr, parser);
+  const std::optional<DType> dtype = find_dtype(dict.descr);
   const std::uint64_t element_bytes = dtype ? element_size(*dtype) : bytes_by_name(dict.descr);
   const std::size_t start = layout.start + layout.text.size();
   const std::uint64_t data_bytes = array_bytes(dict, element_bytes, start, size - start);
   SourceTensor tensor{std::string(kSingleName), dtype.value_or(DType::u8), {data_bytes}, {}};
-  const bool is_split = dtype == DType::c64 && dict.descr[0] == '>';
-  const bool has_shape = dtype && dict.shape.size() + (is_split ? 1 : 0) <= kMostDimensions;
+  const bool has_shape = dtype && dict.shape.size() <= kMostDimensions;
   if (dtype) tensor.shape = has_shape ? dict.shape : Dimensions{data_bytes / element_bytes};
   tensor.is_dtype_assumed = dtype == DType::f8_e4m3;
   tensor.is_big_endian = dtype && dict.descr[0] == '>';
-  if (dict.fortran_order && has_shape) {
+  if (!dtype) tensor.numpy_type = dict.descr;
+  // Scripts and stored deltas know a complex array in Fortran order as its transpose.
+  if (dict.fortran_order && has_shape && dtype != DType::c64) {
     tensor.strides = row_major_strides({dict.shape.rbegin(), dict.shape.rend()});
     std::ranges::reverse(tensor.strides);
     tensor.legacy_suffix = ".T";
   } else if (dict.fortran_order) {
-    tensor.name += ".T";  // flat data stay in the order of the transposed array
+    tensor.name += ".T";
+    std::ranges::reverse(tensor.shape);
   }
-  if (is_split) split_complex(tensor);
-  if (is_split || !dtype) tensor.numpy_type = dict.descr;
   return tensor;
 }
 
 /// Removes an array from the front of the bytes.
-SourceTensor take_array(ByteSpan& bytes, Parser parser) {
+SourceTensor take_array(ByteSpan& bytes) {
   const NpyParts layout = layout_of(bytes);
-  SourceTensor tensor = npy_tensor(layout, bytes.size(), parser);
+  SourceTensor tensor = npy_tensor(layout, bytes.size());
   tensor.data =
       layout.data.first(checked_product(tensor.shape, element_size(tensor.dtype)).value());
   bytes = layout.data.subspan(tensor.data.size());
@@ -189,14 +179,14 @@ bool looks_like_npy(std::span<const std::uint8_t> bytes) {
                     [](char a, std::uint8_t b) { return static_cast<std::uint8_t>(a) == b; });
 }
 
-SourceTensor read_deflated_npy(ByteSpan stream, std::uint64_t size, Parser parser) {
+SourceTensor read_deflated_npy(ByteSpan stream, std::uint64_t size) {
   Bytes start(std::min<std::uint64_t>(size, kMaxPrefixBytes));
   inflate_into(stream, start, {});
   if (looks_like_npy(start) && size > kMaxPrefixBytes &&
       as_text(start).find('}') == std::string::npos)
     fail(ErrorKind::unsupported, "the npy header is too long");
   const NpyParts layout = layout_of(start);
-  SourceTensor tensor = npy_tensor(layout, size, parser);
+  SourceTensor tensor = npy_tensor(layout, size);
   tensor.prefix.assign(start.begin(), start.end() - std::ssize(layout.data));
   tensor.data = stream;
   tensor.inflated = {.offset = tensor.prefix.size(), .bytes = size - tensor.prefix.size()};
@@ -205,12 +195,12 @@ SourceTensor read_deflated_npy(ByteSpan stream, std::uint64_t size, Parser parse
   return tensor;
 }
 
-Contents read_npy(std::span<const std::uint8_t> bytes, Parser parser) {
+Contents read_npy(std::span<const std::uint8_t> bytes) {
   ByteSpan rest = bytes;
-  Contents contents{.tensors = {take_array(rest, parser)}};
+  Contents contents{.tensors = {take_array(rest)}};
   try {
     while (!rest.empty()) {
-      SourceTensor& array = contents.tensors.emplace_back(take_array(rest, parser));
+      SourceTensor& array = contents.tensors.emplace_back(take_array(rest));
       array.name.insert(kSingleName.size(), fmt::format(".{}", contents.tensors.size() - 1));
     }
   } catch (const Error& error) {

@@ -7,8 +7,6 @@ namespace gradwire::cli {
 /// were made with. Each one has the differences of those above it too.
 enum class Parser {
   current,
-  /// Lists NumPy's complex64 arrays as flat bytes.
-  release_0_11,
   /// Knows only strings and natural numbers as keys, gives up on long lists and on deflated
   /// torch.save files, and lists every view with gaps as a copy.
   release_0_3,

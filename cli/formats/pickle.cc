@@ -12,7 +12,7 @@ namespace {
 class PickleMachine {
  public:
   PickleMachine(Cursor& in, Parser parser)
-      : in_(&in), parser_(parser), is_current_(parser < Parser::release_0_3) {
+      : in_(&in), parser_(parser), is_current_(parser == Parser::current) {
     if (!is_current_) return;
     for (const char* const name : {"None", "True", "False"}) push(Kind::constant, name);
     stack_.clear();

@@ -52,7 +52,7 @@ std::string key_text(const Pickle& pickle, const PickleValue& key, bool is_in_tu
   }
   std::string text(key.text.substr(0, kMaxKeyBytes));
   if (is_in_tuple) return key.kind == Kind::string ? "'" + text + "'" : text;
-  if (key.kind != Kind::container || pickle.parser >= Parser::release_0_3) return text;
+  if (key.kind != Kind::container || pickle.parser != Parser::current) return text;
   std::string items;
   for (std::size_t i = 0; i < key.items.size() && items.size() < kMaxKeyBytes; ++i)
     items += (i == 0 ? "" : ", ") + key_text(pickle, pickle.values[key.items[i]], true);

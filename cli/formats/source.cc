@@ -127,8 +127,13 @@ Contents read_zip(ByteSpan bytes, Inflate inflate, Parser parser) {
 }
 
 /// NumPy writes the one-byte types of ml_dtypes alike, so --dtype may tell which one it is.
+/// `--dtype u8` also lists a complex64 array as flat bytes, like the other complex types.
 void settle_assumed_dtypes(const RawLayout& raw, Contents& contents) {
   for (SourceTensor& tensor : contents.tensors) {
+    if (tensor.dtype == DType::c64 && raw.dtype == DType::u8) {
+      tensor.shape = {tensor.bytes()};
+      tensor.dtype = DType::u8;
+    }
     if (!tensor.is_dtype_assumed) continue;
     if (raw.dtype && element_size(*raw.dtype) == 1) {
       tensor.dtype = *raw.dtype;
@@ -144,10 +149,9 @@ void settle_assumed_dtypes(const RawLayout& raw, Contents& contents) {
 void note_replaced_dtypes(Contents& contents) {
   for (const SourceTensor& tensor : contents.tensors) {
     if (tensor.numpy_type.empty()) continue;
-    contents.notes.push_back(
-        fmt::format("{} has NumPy's type {}, so it is listed as {}; the file keeps its type",
-                    in_quotes(tensor.name), in_quotes(tensor.numpy_type),
-                    tensor.dtype == DType::u8 ? "flat bytes" : "pairs of f32"));
+    contents.notes.push_back(fmt::format(
+        "{} has NumPy's type {}, so it is listed as flat bytes; the file keeps its type",
+        in_quotes(tensor.name), in_quotes(tensor.numpy_type)));
   }
 }
 
@@ -325,7 +329,7 @@ Source parse_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw,
   try {
     refuse_lfs_pointer(bytes);
     if (is_npy || looks_like_npy(bytes)) {
-      contents = read_npy(bytes, parser);
+      contents = read_npy(bytes);
       settle_assumed_dtypes(raw, contents);
       note_replaced_dtypes(contents);
       const SourceTensor& array = contents.tensors.front();

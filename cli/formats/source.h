@@ -63,7 +63,7 @@ struct SourceTensor {
 
   /// The file gives the size of an element but not its type.
   bool is_dtype_assumed = false;
-  /// NumPy's name for the array's type, if the tensor is listed with another one.
+  /// NumPy's name for the array's type, if the tensor is listed as flat bytes.
   std::string numpy_type = {};
 
   bool is_block() const { return !pieces.empty(); }
@@ -147,9 +147,9 @@ Source read_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw, 
 /// The same for each format.
 Source read_safetensors(std::span<const std::uint8_t> bytes);
 /// Takes one array or several in a row. Throws Error if the first cannot be read.
-Contents read_npy(std::span<const std::uint8_t> bytes, Parser parser);
+Contents read_npy(std::span<const std::uint8_t> bytes);
 /// The array in the deflate stream of a .npy file of `size` bytes.
-SourceTensor read_deflated_npy(ByteSpan stream, std::uint64_t size, Parser parser);
+SourceTensor read_deflated_npy(ByteSpan stream, std::uint64_t size);
 Source read_raw(std::span<const std::uint8_t> bytes, DType dtype,
                 const std::optional<std::vector<std::uint64_t>>& shape);
 

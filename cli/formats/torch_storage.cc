@@ -51,7 +51,7 @@ std::vector<SourceTensor> split_stored(std::string_view key, TorchStorage& stora
       tensor.role = Role::copy;
   }
   const bool is_interleaved =
-      parser < Parser::release_0_3 && claim_views_with_gaps(storage, data.size(), coverage);
+      parser == Parser::current && claim_views_with_gaps(storage, data.size(), coverage);
   std::vector<SourceTensor> rest;
   const std::size_t width = element_size(storage.dtype);
   for (ByteSpan gap : coverage.gaps(data)) {

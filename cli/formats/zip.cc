@@ -54,12 +54,12 @@ void check_coding(const ZipMember& member) {
     fail(ErrorKind::corrupt, "it claims more bytes than its deflate stream can hold");
 }
 
-Contents read_arrays(const ZipMember& member, Parser parser) {
+Contents read_arrays(const ZipMember& member) {
   Contents contents;
   if (member.coding == Coding::stored) {
-    contents = read_npy(member.data, parser);
+    contents = read_npy(member.data);
   } else {
-    contents.tensors.push_back(read_deflated_npy(member.data, member.size, parser));
+    contents.tensors.push_back(read_deflated_npy(member.data, member.size));
     if (auto& inflated = contents.tensors.back().inflated) inflated->crc = member.crc;
   }
   const std::string key = member.name.substr(0, std::min(member.name.rfind('.'), kMaxKeyBytes));
@@ -86,7 +86,7 @@ void add_part(const std::string& place, const std::function<Contents()>& read, C
 Contents member_contents(const std::vector<ZipMember>& members, Parser parser) {
   const auto is_readable = [&](const ZipMember& m) {
     return m.coding == Coding::stored ||
-           (m.coding == Coding::deflated && parser < Parser::release_0_3 &&
+           (m.coding == Coding::deflated && parser == Parser::current &&
             m.size / kMaxDeflateRatio <= m.data.size());
   };
   ZipMembers readable;
@@ -107,7 +107,7 @@ Contents member_contents(const std::vector<ZipMember>& members, Parser parser) {
       check_coding(member);
       if (is_pickle(member))
         fail(ErrorKind::limit, "the file was zipped again after torch.save; load and save it");
-      return read_arrays(member, parser);
+      return read_arrays(member);
     };
     add_part(fmt::format("zip member {}: ", in_quotes(member.name)), read, contents);
   }

@@ -233,7 +233,7 @@ def test_complex_arrays_decompress_and_their_deltas_apply(files, tmp_path):
     check("unpacked", 2)
 
     store = shutil.copytree(files / "complex-store", tmp_path / "store")
-    run("delta", f"--chain={store}", "--version=3", files / "complex1", warns="pairs of f32")
+    run("delta", f"--chain={store}", "--version=3", files / "complex1", warns="flat bytes")
     for version, content in {1: 1, 2: 2, 3: 1}.items():
         run("checkout", "-f", store, version, "-o", f"{tmp_path}/out/")
         check("out", content)

@@ -34,16 +34,36 @@ def test_an_array_is_loaded_and_extracted_as_it_was_saved(tmp_path, dtype):
 @pytest.mark.parametrize("order", ORDERS)
 def test_any_order_of_axes_and_bytes_gives_the_same_values(tmp_path, order):
     arrays = {end + name: ORDERS[order](values(end + name)) for name in NATIVE for end in "<>"}
+    del arrays[">c8"]
     np.savez(path := tmp_path / "a.npz", **arrays)
-    check_round_trip(path, warns="pairs of f32")
+    check_round_trip(path)
     loaded = gradwire.load(f"{path}.gw")
-    loaded[">c8"] = loaded.pop(">c8.real_imag").view("c8")[..., 0]
+    if order == "fortran":
+        loaded["<c8"] = loaded.pop("<c8.T").T
     for name, x in arrays.items():
         assert_identical(loaded[name], x)
 
 
-@pytest.mark.parametrize("dtype", ["c16", "U3", "M8[s]"])
+@pytest.mark.parametrize("dtype", ["c16", ">c8", "U3", "M8[s]"])
 def test_a_type_that_the_library_lacks_gets_a_warning(tmp_path, dtype):
     np.save(path := tmp_path / "a.npy", x := values(dtype))
     check_round_trip(path, warns="listed as flat bytes")
     assert gradwire.load(f"{path}.gw")["data"].tobytes() == x.tobytes()
+
+
+@pytest.mark.parametrize("flags", [[], ["--dtype=u8", "--shape=16000"]])
+@pytest.mark.parametrize(("order", "name"), [("c", "data"), ("fortran", "data.T")])
+@pytest.mark.parametrize("dtype", ["<c8", ">c8"])
+def test_a_script_can_treat_a_complex_array_as_bytes(tmp_path, dtype, order, name, flags):
+    np.save(path := tmp_path / "a.npy", x := ORDERS[order](values(dtype)))
+    run("compress", path, *flags, warns="flat bytes" if dtype == ">c8" else "")
+    assert run("decompress", f"{path}.gw", "--tensor", name, "-o", "-").stdout == x.tobytes("A")
+
+
+def test_a_lossy_method_leaves_complex_arrays_exact(tmp_path):
+    arrays = {dtype: values(dtype) for dtype in ("<c8", ">c8", "f4")}
+    np.savez(path := tmp_path / "a.npz", **arrays)
+    run("compress", path, "--method=topk", warns="flat bytes")
+    loaded = gradwire.load(f"{path}.gw")
+    exact = {name for name, x in loaded.items() if x.tobytes() == arrays[name].tobytes()}
+    assert exact == {"<c8", ">c8"}
