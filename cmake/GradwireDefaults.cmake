@@ -26,28 +26,12 @@ set(CMAKE_CXX_EXTENSIONS OFF)
 set(CMAKE_CXX_SCAN_FOR_MODULES OFF)
 set(CMAKE_UNITY_BUILD_BATCH_SIZE 36) # for targets that are not grouped by folder
 
-# GCC spends up to a tenth of a large unit's time on garbage collection, which begins when its heap has
-# twice the size below. The heaps of Ninja's jobs may together take half of the memory.
-if(PROJECT_IS_TOP_LEVEL AND CMAKE_UNITY_BUILD AND CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
-  cmake_host_system_information(RESULT gradwire_memory_mib QUERY TOTAL_PHYSICAL_MEMORY)
-  cmake_host_system_information(RESULT gradwire_cores QUERY NUMBER_OF_LOGICAL_CORES)
-  file(GLOB gradwire_limit_files /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes)
-  foreach(limit_file IN LISTS gradwire_limit_files) # A container may have less than its host.
-    file(STRINGS ${limit_file} gradwire_limit REGEX "^[0-9]+$")
-    if(gradwire_limit)
-      math(EXPR gradwire_limit "${gradwire_limit} >> 20")
-      if(gradwire_limit LESS gradwire_memory_mib)
-        set(gradwire_memory_mib ${gradwire_limit})
-      endif()
-    endif()
-  endforeach()
-  math(EXPR gradwire_affordable_kib "${gradwire_memory_mib} * 1024 / 4 / (${gradwire_cores} + 2)")
-  foreach(heap_kib 1048576 524288 262144)
-    if(heap_kib LESS_EQUAL gradwire_affordable_kib)
-      add_compile_options($<$<COMPILE_LANGUAGE:CXX>:--param=ggc-min-heapsize=${heap_kib}>)
-      break()
-    endif()
-  endforeach()
+# GCC spends up to a tenth of a large unit's time on garbage collection, so CI gives it a larger heap.
+# The size must not follow the machine, or each node that shares a build folder would compile it anew.
+set(GRADWIRE_CI_GCC_HEAP_KIB "$ENV{GRADWIRE_CI_GCC_HEAP_KIB}" CACHE STRING "GCC's minimum heap in CI")
+mark_as_advanced(GRADWIRE_CI_GCC_HEAP_KIB)
+if(GRADWIRE_CI_GCC_HEAP_KIB AND CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+  add_compile_options($<$<COMPILE_LANGUAGE:CXX>:--param=ggc-min-heapsize=${GRADWIRE_CI_GCC_HEAP_KIB}>)
 endif()
 
 # Assertions contain __FILE__. With the checkout's path in it, ccache would miss in every new clone.
