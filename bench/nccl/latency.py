@@ -19,7 +19,7 @@ from bench.nccl.spread import with_spread
 from testbed.links import Link
 from testbed.nccl.ranks import RELEASE
 
-SIZES_KIB = [4, 16, 32, 48, 64, 96, 128, 256, 1024]
+SIZES_KIB = [4, 16, 32, 48, 64, 96, 128, 192, 256, 1024]
 HEADING = ["Link", "KiB", "Transport", "Baseline µs", "µs", "Speed-up", "Bytes"]
 LEGEND = (
     "A round is a series of all-reduces of new bf16 values, each waiting for the one before. "
@@ -34,7 +34,9 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
     add_contenders(parser)
     add = parser.add_argument
-    add("--link", nargs="+", default=["1gbit", "2.5gbit", "10gbit", "25gbit"], help=DEFAULT)
+    add(
+        "--link", nargs="+", default=["1gbit", "2.5gbit", "5gbit", "10gbit", "25gbit"], help=DEFAULT
+    )
     add("--kib", nargs="+", type=positive, default=SIZES_KIB, help=DEFAULT)
     add("--jobs", type=positive, default=3, help=f"for each link and size {DEFAULT}")
     add("--rounds", type=positive, default=20, help=f"in each job {DEFAULT}")

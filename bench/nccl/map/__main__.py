@@ -19,6 +19,8 @@ from testbed.nccl.ranks import RELEASE
 
 OPERATIONS = ["broadcast", "all_gather", "send"]
 DATA = ["new", "repeated"]
+#: The thread that delays packets cannot keep up with the fast links, so they get no latency.
+LINKS = ["1gbit+0.2ms", "1gbit+2ms", "1gbit+10ms", "1gbit+40ms", "5gbit", "10gbit"]
 #: A series has about this many bytes, within these bounds on its operations.
 SERIES_KIB, MIN_OPERATIONS, MAX_OPERATIONS = 8192, 2, 32
 #: The history sees data in the first round and stores it in the second.
@@ -43,26 +45,34 @@ def make_parser() -> argparse.ArgumentParser:
     add("--operations", nargs="+", choices=OPERATIONS, default=OPERATIONS, help=DEFAULT)
     add("--data", nargs="+", choices=DATA, default=DATA, help=DEFAULT)
     add("--kib", nargs="+", type=positive, default=[16, 64, 256, 1024, 4096, 16384], help=DEFAULT)
-    add("--round-trips", nargs="+", default=["0.2", "2", "10", "40"], help=f"in ms {DEFAULT}")
-    add("--bandwidth", default="1gbit", help=DEFAULT)
-    add("--rounds", type=positive, default=3, help=f"at least {DEFAULT}")
+    add("--round-trips", nargs="+", help=f"in ms (default: the links {' '.join(LINKS)})")
+    add("--bandwidth", nargs="+", help="(default: those links, or 1gbit with --round-trips)")
+    add("--rounds", type=positive, help="at least (default: one per ms of round trip, 3 to 20)")
     add("--output", type=Path, default=OUTPUT / "nccl/map.md", help="the chart goes beside it")
     return parser
 
 
-def case_of(cell: Cell, rounds: int) -> Case:
+def selected_links(args: argparse.Namespace) -> list[Link]:
+    if not (args.bandwidth or args.round_trips):
+        return list(map(Link.parse, LINKS))
+    pairs = itertools.product(args.bandwidth or ["1gbit"], args.round_trips or ["0"])
+    return [Link.parse(f"{bandwidth}+{ms}ms") for bandwidth, ms in pairs]
+
+
+def case_of(cell: Cell, rounds: int | None) -> Case:
+    # On a long link, TCP's window grows for many rounds, and times vary by whole round trips.
+    rounds = rounds or min(max(round(cell.link.round_trip_ms), 3), 20)
     count = min(max(SERIES_KIB // cell.kib, MIN_OPERATIONS), MAX_OPERATIONS)
     series = Series(cell.operation, 1024 * cell.kib, count, cell.data == "repeated")
     return Case(cell.link, series, rounds, WARM_UP, MIN_CELL_SECONDS)
 
 
 def run(args: argparse.Namespace) -> None:
-    links = [Link.parse(f"{args.bandwidth}+{ms}ms") for ms in args.round_trips]
     entries = [Entry(each, Hardware(cores=1)) for each in contenders_of(args)]
     labels, about = [entry.contender.label for entry in entries], machine.provenance()
     rows: list[list[str]] = []
     charted: dict[Cell, float] = {}
-    for operation, link in itertools.product(args.operations, links):
+    for operation, link in itertools.product(args.operations, selected_links(args)):
         first = len(rows)
         cells = [Cell(operation, data, kib, link) for kib in args.kib for data in args.data]
         results = race(entries, [case_of(c, args.rounds) for c in cells], verbose=args.verbose)
@@ -82,7 +92,7 @@ def run(args: argparse.Namespace) -> None:
         f"The baseline is `{labels[0]}`. {LEGEND}",
     )
     baseline_name = labels[0] if args.baseline else "NCCL's sockets"
-    title = f"Speed of {labels[1]} over {baseline_name} at {links[0].bandwidth}; framed cells lose"
+    title = f"Speed of {labels[1]} over {baseline_name}; framed cells lose"
     draw(title, charted, args.output.with_suffix(".png"))
 
 

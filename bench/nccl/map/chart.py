@@ -46,14 +46,14 @@ def draw_panel(axes: Axes, speed_ups: Mapping[Cell, float]) -> None:
             axes.add_patch(Rectangle(corner, 0.94, 0.94, fill=False, edgecolor="#b2182b"))
     axes.imshow(grid, cmap="RdBu", norm=SCALE, aspect="auto", origin="lower")
     axes.set_xticks(range(len(sizes)), [size_label(kib) for kib in sizes], fontsize=9)
-    axes.set_yticks(range(len(links)), [f"{link.round_trip_ms:g} ms" for link in links])
+    axes.set_yticks(range(len(links)), [str(link) for link in links])
 
 
 def draw(title: str, speed_ups: Mapping[Cell, float], path: Path) -> None:
     """Draw one panel for each operation and kind of data. Cells that lose get a frame."""
     operations = list(dict.fromkeys(cell.operation for cell in speed_ups))
     kinds = list(dict.fromkeys(cell.data for cell in speed_ups))
-    figure = Figure(figsize=(5 * len(kinds), 1 + 2 * len(operations)), layout="constrained")
+    figure = Figure(figsize=(1 + 5 * len(kinds), 1 + 2.5 * len(operations)), layout="constrained")
     panels = figure.subplots(len(operations), len(kinds), sharex=True, sharey=True, squeeze=False)
     for operation, row in zip(operations, panels, strict=True):
         for data, axes in zip(kinds, row, strict=True):
@@ -63,5 +63,5 @@ def draw(title: str, speed_ups: Mapping[Cell, float], path: Path) -> None:
             axes.set_title(f"{name}s of {data} data", loc="left", fontsize=11)
     figure.suptitle(title, fontsize=11)
     figure.supxlabel("Bytes per operation and rank", fontsize=10)
-    figure.supylabel("Round trip", fontsize=10)
+    figure.supylabel("Bandwidth and round trip", fontsize=10)
     figure.savefig(path, dpi=110)
