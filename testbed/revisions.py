@@ -1,6 +1,7 @@
 """Takes the sources of an earlier revision from Git's history."""
 
 import subprocess
+import sys
 from pathlib import Path
 
 from testbed import ROOT
@@ -19,3 +20,10 @@ def unpack(revision: str, folder: Path) -> None:
     archive = subprocess.check_output(["git", "archive", commit_of(revision)], cwd=ROOT)
     folder.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
+
+
+def unpack_for_build(revision: str, folder: Path) -> None:
+    """Unpack it once, and let its scripts/build.sh use this Python environment."""
+    if not (folder / ".venv").exists():
+        unpack(revision, folder)
+        (folder / ".venv").symlink_to(sys.prefix)

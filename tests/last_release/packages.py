@@ -15,9 +15,7 @@ FOLDER = ROOT / "build" / "last-release"
 def package_of(commit, uses_current_core):
     """Return the folder from which that commit's gradwire is imported."""
     tree = FOLDER / (f"{commit}-current-core" if uses_current_core else commit)
-    if not (tree / ".venv").exists():
-        revisions.unpack(commit, tree)
-        (tree / ".venv").symlink_to(sys.prefix)
+    revisions.unpack_for_build(commit, tree)
     if uses_current_core:
         for core in ROOT.glob("python/gradwire/_core.*"):
             shutil.copy(core, tree / "python/gradwire")

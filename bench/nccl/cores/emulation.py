@@ -34,15 +34,12 @@ def checked_race(entries: Sequence[Entry], case: Case, verbose: bool = False) ->
     return steps
 
 
-def slow_enough(attempt: Callable[[int], Result], factor: int) -> tuple[Result, int]:
-    """Repeat a run that was short of real cores more slowly, and give up after three repeats.
-
-    Returns the result with the factor that it has needed.
-    """
+def slow_enough(attempt: Callable[[int], Result], factor: int) -> Result:
+    """Repeat a run that was short of real cores more slowly, and give up after three repeats."""
     for _ in range(3):
         try:
-            return attempt(factor), factor
+            return attempt(factor)
         except ShortOfCoresError as error:
             print(f"Refused at a factor of {factor}: {error}", flush=True)
             factor += factor // 2
-    return attempt(factor), factor
+    return attempt(factor)
