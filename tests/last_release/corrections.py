@@ -21,8 +21,4 @@ def reworded(name, words):
     return Correction(name, applies, gone=(words,), added=(words,))
 
 
-SINCE_0_11 = (
-    reworded("Under dgc, a loop that skips is told a limit relative to dense", "is now halved"),
-)
-
-BY_RELEASE: dict[str, tuple[Correction, ...]] = {"226f64a3": SINCE_0_11}
+BY_RELEASE: dict[str, tuple[Correction, ...]] = {}
