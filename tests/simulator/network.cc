@@ -64,8 +64,8 @@ int Network::connect(int descriptor, int port) {
 }
 
 int Network::accept(int descriptor) {
+  if (!is_readable(descriptor)) return -EAGAIN;
   std::deque<int>& backlog = at(descriptor).backlog;
-  if (backlog.empty() || at(backlog.front()).connect_time > scheduler_->now()) return -EAGAIN;
   const int accepted = backlog.front();
   backlog.pop_front();
   ++changes_;
@@ -225,6 +225,8 @@ void Network::reset(Socket& socket) {
 bool Network::is_readable(int descriptor) {
   const Socket& socket = at(descriptor);
   const Time now = scheduler_->now();
+  if (socket.peer == nullptr)  // This is a listener.
+    return !socket.backlog.empty() && at(socket.backlog.front()).connect_time <= now;
   return socket.is_closed || is_reset(socket) || socket.peer->end_time <= now ||
          arrived(*socket.peer, now) > socket.peer->consumed;
 }

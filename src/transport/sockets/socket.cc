@@ -143,6 +143,9 @@ int Socket::connect(const Address& remote) const {
 }
 
 std::optional<std::pair<Socket, Address>> Socket::accept() const {
+  // Linux allocates a socket for each attempt, even if no connection waits. Polling is far cheaper.
+  if (pollfd request = poll_request(Direction::read); ::poll(&request, 1, 0) == 0)
+    return std::nullopt;
   sockaddr_storage storage{};
   auto* const origin = reinterpret_cast<sockaddr*>(&storage);
   socklen_t length = sizeof storage;

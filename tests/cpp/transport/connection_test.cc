@@ -243,6 +243,22 @@ TEST(Transport, FurtherSocketsLeaveHalfOfTheDescriptorsToTheJob) {
   ::setrlimit(RLIMIT_NOFILE, &before);
 }
 
+TEST(Transport, AListenerAllocatesASocketOnlyForAWaitingConnection) {
+  const Socket listener = Socket::listen(resolve_all("127.0.0.1").at(0));
+  const Socket client = Socket::create(false);
+  rlimit before{};
+  ::getrlimit(RLIMIT_NOFILE, &before);
+  // Without a free descriptor, the system call fails even if no connection waits.
+  const rlimit exhausted{.rlim_cur = 1, .rlim_max = before.rlim_max};
+  ::setrlimit(RLIMIT_NOFILE, &exhausted);
+  EXPECT_NO_THROW(listener.accept());
+  ::setrlimit(RLIMIT_NOFILE, &before);
+  client.connect(listener.local_address());
+  pollfd arrival = listener.poll_request(Socket::Direction::read);
+  ASSERT_EQ(::poll(&arrival, 1, 10'000), 1);
+  EXPECT_TRUE(listener.accept().has_value());
+}
+
 TEST(Transport, ThreadsAndMemoryDoNotGrowWithIdleConnections) {
   std::thread([] {}).join();  // ThreadSanitizer starts its own thread along with the first one.
   const std::ptrdiff_t threads_before = entries_in("/proc/self/task");
