@@ -60,6 +60,8 @@ struct LossyBucket::State {
   std::optional<std::uint64_t> added{};  ///< elements that `add` has taken in this step
   std::vector<exchange::MeanRange> mean_ranges{};
   std::optional<exchange::MeanReader> reader{};
+  std::shared_ptr<lossy::LoopMonitor::BucketToken> token =
+      std::make_shared<lossy::LoopMonitor::BucketToken>();
 
   void plan() {
     if (!all.local || !all.tensors.empty())
@@ -383,6 +385,9 @@ std::unique_ptr<Exchange> LossyBucket::State::start(bool scatters,
     if (!part.coder->is_exact())
       shared.values_in_step += call.is_exact(part) ? part.n : part.coder->asked(call.step);
   shared.loop.note_exchange(route.tensors);
+  for (const BucketMember& member : members)
+    if (member.part.coder != nullptr)
+      shared.loop.note_bucket(*member.part.coder, token, place.bucket);
   return exchange::with_lock(
       route.local ? route.local->start(std::move(local), call, route.start) : route.start(call),
       shared.mutex);

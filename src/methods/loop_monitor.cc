@@ -1,6 +1,7 @@
 #include "methods/loop_monitor.h"
 
 #include <algorithm>
+#include <utility>
 
 #include "base/fail.h"
 
@@ -10,13 +11,41 @@ void LoopMonitor::note_exchange(std::span<const exchange::LossyPart> tensors) {
   if (tensors.empty()) return;
   if (!exchanged_.insert(tensors.front().coder).second) has_repeated_exchange_ = true;
   for (const exchange::LossyPart& tensor : tensors) {
+    if (tensors_[tensor.coder].adjustment.momentum) continue;
     const Pipeline& pipeline = tensor.coder->pipeline();
     if (pipeline.feedback.kind == feedback::FeedbackKind::dgc && !pipeline.states_momentum)
       unstated_momentum_ = std::max(unstated_momentum_, pipeline.feedback.momentum);
   }
 }
 
+void LoopMonitor::note_bucket(const TensorCoder& tensor, const std::shared_ptr<BucketToken>& bucket,
+                              std::uint32_t index) {
+  TensorInStep& record = tensors_[&tensor];
+  const auto earlier_bucket = std::exchange(record.bucket, bucket).lock();
+  const auto earlier_index = std::exchange(record.index, index);
+  if (!earlier_index || earlier_bucket == bucket || record.adjustment.accumulates) return;
+  if (!earlier_bucket) {
+    // Between micro-batches, a loop may create a bucket anew or regroup its tensors. But a name
+    // that moves in step after step belongs to several short-lived buckets.
+    if (*earlier_index == index) return;
+    has_moved_name_ = true;
+    if (!had_moved_name_) return;
+  }
+  if (!shared_name_warning_.empty()) return;
+  shared_name_warning_ = formatted(
+      "two buckets, with the indices {} and {}, exchanged a tensor named '{}' in one step. Tensors "
+      "with the same name share their state, which can mix their gradients. Give each tensor its "
+      "own name, and exchange all of its micro-batches in the same bucket",
+      *earlier_index, index, tensor.name());
+}
+
+void LoopMonitor::note_adjustment(const TensorCoder& tensor, const LossyAdjustment& adjustment) {
+  tensors_[&tensor].adjustment = adjustment;
+}
+
 void LoopMonitor::begin_step() noexcept {
+  tensors_.clear();
+  had_moved_name_ = std::exchange(has_moved_name_, false);
   exchanged_.clear();
   has_repeated_exchange_ = false;
 }
@@ -32,7 +61,8 @@ std::string LoopMonitor::momentum_warning() const {
   return formatted(
       "the means already include a momentum of {0:.3g}, and an optimizer that adds its own can "
       "diverge. Use SGD without momentum and add momentum={0:.3g} to the spec to silence this. "
-      "With Adam, add momentum=0. See also LossyState::has_momentum",
+      "With Adam, add momentum=0, since LossyState::adjust holds for only one tensor and step. "
+      "See also LossyState::has_momentum",
       unstated_momentum_);
 }
 

@@ -213,9 +213,13 @@ std::vector<LossyDelay> LossyState::delays(std::optional<double> keep) const {
 void LossyState::adjust(std::string_view name, const LossyAdjustment& adjustment) {
   const std::scoped_lock lock(state_->mutex);
   feedback::check_options({.momentum = adjustment.momentum.value_or(0)});
-  if (adjustment.momentum) state_->loop.note_momentum_is_known();
-  if (const auto found = state_->coders.find(name); found != state_->coders.end())
+  // A program that passes 0 expects no momentum, so it must hear of any tensor or step that it
+  // misses.
+  if (adjustment.momentum.value_or(0) > 0) state_->loop.note_momentum_is_known();
+  if (const auto found = state_->coders.find(name); found != state_->coders.end()) {
     found->second.adjust(adjustment);
+    state_->loop.note_adjustment(found->second, adjustment);
+  }
 }
 
 void LossyState::undo(std::string_view name) {

@@ -87,8 +87,102 @@ TEST(LossyWarning, NamesAMomentumUnlessTheProgramKnowsOfIt) {
   for (const std::string spec : {"dgc(momentum=0.9)", "dgc(momentum=0)", "dgc(defaults=tuned)"})
     EXPECT_EQ(after_step(spec), "") << spec;
   EXPECT_EQ(after_step("dgc", [](LossyState& state) { state.has_momentum("weight"); }), "");
-  EXPECT_EQ(after_step("dgc", [](LossyState& state) { state.adjust("weight", {.momentum = 0}); }),
-            "");
+  EXPECT_EQ(
+      after_step("dgc", [](LossyState& state) { state.adjust("weight", {.momentum = 0.9F}); }), "");
+}
+
+LossyBucket bucket_of_matrices(LossyState& state, std::uint32_t index,
+                               const std::vector<std::string>& names) {
+  std::vector<LossyTensor> tensors;
+  tensors.reserve(names.size());
+  for (const std::string& name : names) tensors.push_back({.name = name, .shape = {16, 16}});
+  return {state, index, DType::f32, tensors};
+}
+
+void exchange_zeros(LossyBucket& bucket) {
+  Bytes gradient(bucket.bytes());
+  const auto running = bucket.reduce(gradient, 0);
+  while (const auto transfer = running->next()) running->complete(transfer->id, transfer->send);
+  ASSERT_FALSE(running->error());
+}
+
+void exchange_in_new_bucket(LossyState& state, std::uint32_t index,
+                            const std::vector<std::string>& names) {
+  LossyBucket bucket = bucket_of_matrices(state, index, names);
+  exchange_zeros(bucket);
+}
+
+TEST(LossyWarning, NamesAMomentumThatIsNotTurnedOffForEveryTensorAndStep) {
+  const auto after_two_steps = [](const std::vector<std::string>& names, int adjusted_steps) {
+    LossyState state("dgc", 0, 1);
+    LossyBucket bucket = bucket_of_matrices(state, 0, {"a", "b"});
+    for (int step = 0; step < 2; ++step) {
+      for (const std::string& name : names)
+        if (step < adjusted_steps) state.adjust(name, {.momentum = 0});
+      exchange_zeros(bucket);
+      exchange_zeros(bucket);
+      state.end_step(true);
+    }
+    return state.warning(false);
+  };
+  EXPECT_EQ(after_two_steps({"a", "b"}, 2), "");
+  EXPECT_THAT(after_two_steps({"a", "b"}, 1), HasSubstr("momentum of 0.9,"));
+  EXPECT_THAT(after_two_steps({"a", "misspelled"}, 2), HasSubstr("momentum of 0.9,"));
+}
+
+TEST(LossyWarning, NamesATensorOfTwoBucketsAfterTheStepHasEnded) {
+  for (const std::string spec : {"dgc(momentum=0)", "topk", "powersgd", "qsgd"}) {
+    for (const std::uint32_t second_index : {0U, 1U}) {
+      LossyState state(spec, 0, 1);
+      LossyBucket first = bucket_of_matrices(state, 0, {"a", "weight"});
+      LossyBucket second = bucket_of_matrices(state, second_index, {"b", "weight"});
+      exchange_zeros(first);
+      exchange_zeros(second);
+      state.end_step(true);
+      EXPECT_THAT(state.warning(false), HasSubstr("named 'weight'")) << spec;
+    }
+  }
+}
+
+TEST(LossyWarning, NamesATensorOfTwoShortLivedBucketsInTheSecondStep) {
+  LossyState state("topk", 0, 1);
+  for (int step = 0; step < 2; ++step) {
+    EXPECT_EQ(state.warning(), "");
+    for (const std::uint32_t layer : {0U, 1U}) exchange_in_new_bucket(state, layer, {"weight"});
+    state.end_step(true);
+  }
+  EXPECT_THAT(state.warning(), HasSubstr("0 and 1, exchanged a tensor named 'weight'"));
+}
+
+TEST(LossyWarning, AllowsExchangingEveryMicroBatch) {
+  LossyState state("topk", 0, 1);
+  LossyBucket kept = bucket_of_matrices(state, 0, {"kept"});
+  std::array alternating{bucket_of_matrices(state, 1, {"declared"}),
+                         bucket_of_matrices(state, 2, {"declared"})};
+  for (int step = 0; step < 3; ++step) {
+    for (std::size_t batch = 0; batch < 4; ++batch) {
+      exchange_zeros(kept);
+      state.adjust("declared", {.accumulates = batch > 0});
+      exchange_zeros(alternating.at(batch % 2));
+      exchange_in_new_bucket(state, 3, {"recreated"});
+    }
+    state.end_step(true);
+    EXPECT_EQ(state.warning(), "");
+  }
+}
+
+TEST(LossyWarning, AllowsRegroupingTensorsBetweenStepsOrMicroBatches) {
+  LossyState state("topk", 0, 1);
+  LossyBucket kept = bucket_of_matrices(state, 2, {"a", "b"});
+  for (int round = 0; round < 3; ++round) {
+    exchange_in_new_bucket(state, 0, {"a", "b"});
+    exchange_in_new_bucket(state, 1, {"b"});
+    exchange_in_new_bucket(state, 0, {"a"});
+    state.end_step(true);
+    exchange_zeros(kept);
+    state.end_step(true);
+    EXPECT_EQ(state.warning(), "");
+  }
 }
 
 TEST(LossyWarning, HasALineForEachProblem) {
