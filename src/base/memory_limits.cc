@@ -58,9 +58,23 @@ MemoryLimit node_limit(const std::filesystem::path& root) {
   };
 }
 
+/// Version 1 states only the sum of a group's kernel memory. This returns the part that is
+/// reclaimable slab even if all of the node's unreclaimable slab, stacks and page tables belong to
+/// the group.
+std::int64_t reclaimable_slab_of_version_1(const std::filesystem::path& group,
+                                           const std::filesystem::path& root) {
+  std::int64_t bytes = read_cgroup_number(group / "memory.kmem.usage_in_bytes", 0);
+  if (bytes == 0) return 0;
+  auto kibibytes = read_statistics(root / "proc/meminfo");
+  for (const char* const name :
+       {"SUnreclaim:", "KernelStack:", "PageTables:", "SecPageTables:", "Percpu:", "VmallocUsed:"})
+    bytes -= 1024 * kibibytes[name];
+  return std::max<std::int64_t>(std::min(bytes, 1024 * kibibytes["SReclaimable:"]), 0);
+}
+
 // In each pair of names, the first is that of cgroup version 2 and the second that of version 1.
-std::optional<MemoryLimit> cgroup_limit(const std::filesystem::path& group,
-                                        std::int64_t node_total) {
+std::optional<MemoryLimit> cgroup_limit(const std::filesystem::path& group, std::int64_t node_total,
+                                        const std::filesystem::path& root) {
   std::int64_t total = read_cgroup_number(group / "memory.high", INT64_MAX);
   for (const char* const name : {"memory.max", "memory.limit_in_bytes"})
     total = std::min(total, read_cgroup_number(group / name, INT64_MAX));
@@ -80,10 +94,14 @@ std::optional<MemoryLimit> cgroup_limit(const std::filesystem::path& group,
   const std::int64_t cache =
       std::max(statistics["active_file"] + statistics["inactive_file"],
                statistics["total_active_file"] + statistics["total_inactive_file"]);
+  // A loader of many small files leaves gigabytes of dentries and inodes, which Linux frees on
+  // demand.
+  const std::int64_t slab =
+      std::max(statistics["slab_reclaimable"], reclaimable_slab_of_version_1(group, root));
   return MemoryLimit{
       .kind = MemoryLimit::Kind::cgroup,
       .total = total,
-      .available = total - used + cache,
+      .available = total - used + cache + slab,
       .scope = "cgroup",
       .folder = group,
   };
@@ -135,7 +153,7 @@ std::optional<MemoryLimit> numa_limit(const std::filesystem::path& root) {
     if (!allowed[node]) continue;
     auto kibibytes = read_statistics(folder / formatted("node{}/meminfo", node), 2);
     limit.total += 1024 * kibibytes["MemTotal:"];
-    for (const char* const name : {"MemFree:", "Active(file):", "Inactive(file):"})
+    for (const char* const name : {"MemFree:", "Active(file):", "Inactive(file):", "SReclaimable:"})
       limit.available += 1024 * kibibytes[name];
     limit.scope += formatted(" {}", node);
   }
@@ -168,7 +186,8 @@ std::vector<MemoryLimit> MemoryLimitReader::read() {
     limit->available = std::max<std::int64_t>(std::min(limit->available, limit->total), 0);
     limits.push_back(std::move(*limit));
   };
-  for (const std::filesystem::path& group : cgroups_) add(cgroup_limit(group, limits[0].total));
+  for (const std::filesystem::path& group : cgroups_)
+    add(cgroup_limit(group, limits[0].total, root_));
   // A visible cgroup that enforces Slurm's limit also measures the usage better.
   const std::int64_t of_slurm = job_.memory_bytes;
   if (of_slurm > 0 && of_slurm < std::ranges::min(limits, {}, &MemoryLimit::total).total) {

@@ -7,6 +7,8 @@ kernel reclaims the history's pages when other programs need memory.
 import contextlib
 import os
 import resource
+import subprocess
+import sys
 
 import pytest
 from plugin_testing import ALWAYS, PATH
@@ -79,6 +81,18 @@ def test_a_job_may_take_its_memory_at_once(start, cgroup, has_peer_left):
         rank.call("free")
         rank.record()
         assert share_of_references(rank, 44 * MIB) > 0.5
+
+
+def test_a_job_may_take_the_memory_of_cached_file_names_at_once(start, cgroup, tmp_path):
+    """Each failed look-up on a disk leaves a dentry, and these fill most of the cgroup."""
+    look_up = "import os\nfor i in range(350_000): os.access(f'{i:0200}', os.F_OK)"
+    (folder := tmp_path / "empty").mkdir()
+    subprocess.run([*cgroup, sys.executable, "-c", look_up], cwd=folder, check=True)
+    rank = start(cgroup, **ALWAYS)
+    rank.call("train", 44 * MIB, 3)
+    rank.call("allocate", 168 * MIB)
+    rank.call("train", 44 * MIB, 1)
+    folder.rmdir()  # This frees the remaining dentries.
 
 
 @pytest.mark.realtime

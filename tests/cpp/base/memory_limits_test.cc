@@ -81,6 +81,36 @@ TEST_F(MemoryLimits, AContainerOfVersion1FindsTheLimitOfItsHiddenParent) {
   EXPECT_EQ(read(Kind::cgroup), (Found{{7000, 2040}}));
 }
 
+TEST_F(MemoryLimits, OnlyReclaimableSlabIsAvailableUnderVersion2) {
+  put("proc/self/cgroup", "0::/job\n");
+  put("sys/fs/cgroup/job/memory.max", "9000\n");
+  put("sys/fs/cgroup/job/memory.current", "8000\n");
+  put("sys/fs/cgroup/job/memory.stat",
+      "inactive_file 200\nslab_reclaimable 4000\nslab_unreclaimable 500\nslab 4500\n");
+  EXPECT_EQ(read(Kind::cgroup), (Found{{9000, 5200}}));
+}
+
+TEST_F(MemoryLimits, KernelMemoryOfVersion1IsAvailableBeyondWhatTheNodeCannotReclaim) {
+  put("proc/self/cgroup", "4:memory:/job\n");
+  put("proc/meminfo",
+      "MemTotal: 1024000 kB\nSReclaimable: 50 kB\nSUnreclaim: 10 kB\nKernelStack: 1 kB\n"
+      "PageTables: 2 kB\nSecPageTables: 3 kB\nVmallocUsed: 4 kB\nPercpu: 5 kB\n");
+  put("sys/fs/cgroup/memory/job/memory.limit_in_bytes", "102400\n");
+  put("sys/fs/cgroup/memory/job/memory.usage_in_bytes", "102000\n");
+  for (const auto& [kernel, slab] : {std::pair(24, 0), {25, 0}, {26, 1}, {75, 50}, {76, 50}}) {
+    put("sys/fs/cgroup/memory/job/memory.kmem.usage_in_bytes", std::to_string(kernel * 1024));
+    EXPECT_EQ(read(Kind::cgroup), (Found{{102400, 400 + slab * 1024}})) << kernel;
+  }
+}
+
+TEST_F(MemoryLimits, OnlyReclaimableSlabIsAvailableOnANumaNode) {
+  put("sys/devices/system/node/has_memory", "0-1\n");
+  put("sys/devices/system/node/node0/meminfo",
+      "Node 0 MemTotal: 9 kB\nNode 0 SReclaimable: 4 kB\nNode 0 SUnreclaim: 2 kB\n");
+  put("proc/self/status", "Mems_allowed_list:\t0\n");
+  EXPECT_EQ(read(Kind::numa), (Found{{9 * 1024, 4 * 1024}}));
+}
+
 TEST_F(MemoryLimits, AGroupIsFoundBelowAnyMountOfAPartOfTheHierarchy) {
   put("proc/self/cgroup", "4:memory:/docker/abc/job\n");
   put("proc/self/mountinfo",
