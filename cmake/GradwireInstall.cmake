@@ -25,6 +25,21 @@ foreach(target gradwire_cli _core)
   endif()
 endforeach()
 
+# The loader searches no private prefix, and a program's own search path does not serve the libraries
+# that it loads. So each file that needs the shared library gets a path to it. Relative paths stay
+# correct with `cmake --install --prefix` and in a copy of the installation.
+if(BUILD_SHARED_LIBS AND TARGET gradwire_mpi)
+  set_property(TARGET gradwire_mpi APPEND PROPERTY INSTALL_RPATH $ORIGIN)
+endif()
+if(BUILD_SHARED_LIBS AND TARGET gradwire_cli)
+  set(gradwire_rpath ${CMAKE_INSTALL_FULL_LIBDIR})
+  if(NOT IS_ABSOLUTE "${CMAKE_INSTALL_LIBDIR}")
+    cmake_path(RELATIVE_PATH gradwire_rpath BASE_DIRECTORY ${CMAKE_INSTALL_FULL_BINDIR})
+    string(PREPEND gradwire_rpath $ORIGIN/)
+  endif()
+  set_property(TARGET gradwire_cli APPEND PROPERTY INSTALL_RPATH ${gradwire_rpath})
+endif()
+
 if(TARGET gradwire_cli)
   if(SKBUILD)
     set(gradwire_bin_dir ${SKBUILD_SCRIPTS_DIR})

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import cmake_testing
 import pytest
 from skips import needs_program
 
@@ -44,6 +45,13 @@ if(GRADWIRE_INSTALL)
   install(TARGETS parent EXPORT parentTargets)
   install(EXPORT parentTargets DESTINATION share/parent)
 endif()
+"""
+STUB_COMPILER = """
+for word; do
+  case $last in -o) object=$word ;; -MF) rules=$word ;; esac
+  last=$word
+done
+cp "$(dirname "$0")/stub.o" "$object" && echo "$object:" >"$rules"
 """
 
 
@@ -108,3 +116,32 @@ def test_a_parent_project_installs_gradwire_only_if_it_asks(prefix, tmp_path):
     assert "gradwire::gradwire" in (installed / "share/parent/parentTargets.cmake").read_text()
     assert (installed / "lib/nested/cmake/gradwire/gradwireConfig.cmake").exists()
     check_pkg_config(installed, tmp_path)
+
+
+def test_a_wheel_ignores_the_request_for_a_shared_library(tmp_path):
+    text = "include(GradwireDefaults)\nif(BUILD_SHARED_LIBS)\nmessage(FATAL_ERROR shared)\nendif()"
+    assert "shared" in cmake_testing.configure(tmp_path, text, BUILD_SHARED_LIBS="ON")
+    assert cmake_testing.configure(tmp_path, text, BUILD_SHARED_LIBS="ON", SKBUILD=2) is None
+
+
+def test_a_shared_build_finds_its_library_in_any_prefix(tmp_path, monkeypatch):
+    """The rules for linking and installing are the real ones, but every object is a stub."""
+    monkeypatch.delenv("LD_LIBRARY_PATH", raising=False)
+    (tmp_path / "stub.c").write_text("__attribute__((weak)) int main(void) { return 0; }")
+    run("cc", "-c", "-fPIC", "stub.c", cwd=tmp_path)
+    (tmp_path / "stub.sh").write_text(STUB_COMPILER)
+    build = tmp_path / "build"
+    options = ["-GNinja", "-DBUILD_SHARED_LIBS=ON", "-DCMAKE_UNITY_BUILD=ON"]
+    options += [f"-DCMAKE_CXX_COMPILER_LAUNCHER=sh;{tmp_path}/stub.sh"]
+    monkeypatch.setenv("LDFLAGS", "-Wl,--no-as-needed")  # The stubs call no library.
+    for index, libdir in enumerate(["lib", "lib/nested", tmp_path / "absolute"]):
+        run("cmake", "-S", ROOT, "-B", build, *options, f"-DCMAKE_INSTALL_LIBDIR:PATH={libdir}")
+        run("cmake", "--build", build)
+        run("cmake", "--install", build, "--prefix", tmp_path / "first")
+        moved = (tmp_path / "first").rename(tmp_path / f"moved {index}")
+        run(moved / "bin/gradwire")
+        for path in [moved / "bin/gradwire", *(moved / libdir).glob("libgradwire_*.so")]:
+            found = re.search(r"libgradwire\.so\S* => (.*) \(", run("ldd", path))
+            assert found, path
+            assert Path(found[1]).parent.samefile(moved / libdir)
+        assert "libgradwire" not in run("ldd", moved / "lib/gradwire/libnccl-net-gradwire.so")
