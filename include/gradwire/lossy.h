@@ -70,7 +70,7 @@ struct LearningSample {
 
 /// A parameter in a bucket.
 struct LossyTensor {
-  std::string name;                  ///< lasts over steps, buckets and restarts
+  std::string name;                  ///< unique in the model; lasts over steps and restarts
   std::vector<std::uint64_t> shape;  ///< in memory order
   bool exact = false;                ///< is always sent losslessly, and not clipped by `clip`
 };
@@ -163,7 +163,7 @@ class LossyState {
 
   /// Who applies a tensor's momentum. If false, the optimizer does, as in dense training. If true
   /// (dgc, lgc), the method does: pass SGD's momentum to `adjust` before every step, and run SGD
-  /// without it. Under Adam, pass a momentum of 0 instead.
+  /// without it. Under Adam, put momentum=0 in the spec instead.
   bool has_momentum(std::string_view name) const;
   /// The momentum that a tensor's mean includes unless `adjust` replaces it: 0.9 for "dgc", and 0
   /// for most specs. An optimizer that adds its own momentum to that can diverge.
@@ -204,9 +204,9 @@ class LossyState {
   /// One line with a remedy for each of these problems, and empty if there is none:
   /// - A policy cannot meet its target, or a method needs another optimizer or learning rate.
   /// - The spec compresses little of the buckets' tensors, as with one flat buffer.
-  /// - A tensor has been exchanged twice since the last `end_step`.
+  /// - A name has been exchanged twice since the last `end_step`, or by two buckets in any step.
   /// - Means have included a momentum that the spec does not state, and the program has neither
-  ///   called `has_momentum` or `momentum` nor passed a momentum to `adjust`.
+  ///   called `has_momentum` or `momentum` nor passed a momentum above 0 to `adjust`.
   ///
   /// Check it after every step. `with_adam`: the optimizer is, or may be, Adam or a variant of it.
   std::string warning(bool with_adam = true) const;

@@ -17,7 +17,7 @@ struct MemoryLimit {
 
   Kind kind = Kind::node;
   std::int64_t total = 0;      ///< in bytes
-  std::int64_t available = 0;  ///< in bytes, including the page cache
+  std::int64_t available = 0;  ///< in bytes, including the page cache and reclaimable slab
   // NOLINTBEGIN(*-redundant-member-init): for designated initializers
   /// Processes share a limit if its scope and its folder are the same. Only cgroups have a folder,
   /// and a limit on a single process has no scope.
