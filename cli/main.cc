@@ -1,4 +1,5 @@
 // Argument parsing. CLI11 is slow to compile, so no other file includes it.
+#include <algorithm>
 #include <cerrno>
 #include <cstdio>
 #include <cstring>
@@ -80,7 +81,8 @@ void add_codec_flags(CLI::App& command, CodecFlags& flags, bool with_tables = tr
 
 void add_raw_flags(CLI::App& command, RawFlags& flags) {
   CLI::Option* const dtype = command.add_option(
-      "--dtype", flags.dtype, "Read the named files as raw arrays of this dtype, such as bf16");
+      "--dtype", flags.dtype,
+      "Read every byte of the named files as values of this dtype, such as bf16");
   command
       .add_option("--shape", flags.shape,
                   "Shape of the raw arrays, such as 1024x768 (default: flat)")
@@ -332,7 +334,7 @@ void add_status(CLI::App& app, int& exit_code) {
   CLI::App* const command =
       app.add_subcommand("status", "Show what the NCCL plugin gains in your ranks on this node");
   const auto flags = std::make_shared<StatusFlags>();
-  command->add_option("PID", flags->processes, "Show only these processes")->type_name("");
+  command->add_option("PID", flags->processes, "Show only these processes");
   command->add_flag("--json", flags->as_json, "Print an array of the ranks' records");
   when_chosen(*command, exit_code, [flags] { return run_status(*flags); });
 }
@@ -349,6 +351,27 @@ void add_nccl(CLI::App& app, int& exit_code, std::vector<std::string> job) {
   command->add_flag("--kubernetes", flags->for_kubernetes,
                     "Without a command, print the variables for a pod instead of for a shell");
   command->callback([flags, &exit_code] { exit_code = run_nccl(*flags); });
+}
+
+/// Keeps the sign, and the zero of a prefix such as 0x.
+std::string without_leading_zeros(std::string number) {
+  const std::size_t first = std::min(number.find_first_not_of(" \t\n\v\f\r+-"), number.size());
+  // Recent releases of CLI11 allow separators between digits.
+  const std::size_t end = std::min(number.find_first_not_of("0123456789_'", first), number.size());
+  if (end == first) return number;
+  return number.erase(first, std::min(number.find_first_not_of("0_'", first), end - 1) - first);
+}
+
+/// CLI11 would read a zero-padded integer, such as the step of iter_0001000, as an octal one.
+/// Integer options are found by their type name, so they must keep CLI11's.
+void read_integers_as_decimal(CLI::App& app) {
+  for (CLI::App* const command : app.get_subcommands({})) {
+    for (CLI::Option* const option : command->get_options()) {
+      const std::string type = option->get_type_name();
+      if (type.starts_with("INT") || type.starts_with("UINT"))
+        option->transform(without_leading_zeros);
+    }
+  }
 }
 
 Vocabulary vocabulary_of(const CLI::App& app) {
@@ -411,6 +434,7 @@ int run(int argc, char** argv) {
   app.footer(std::string(kShorthandHelp) + kFooter);
   for (CLI::App* const command : app.get_subcommands({})) command->footer(kFooter);
   add_nccl(app, exit_code, job);
+  read_integers_as_decimal(app);
   return flushed(parse_and_run(app, words, exit_code));
 }
 

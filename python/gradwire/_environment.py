@@ -19,7 +19,7 @@ def is_disabled() -> bool:
 def selects_plugin() -> bool:
     """Tell whether NCCL uses the plugin or is set to do so, and the plugin may compress."""
     compress = _setting("GRADWIRE_NCCL_COMPRESS") or _setting("NCCL_GRADWIRE_COMPRESS")
-    if compress in ("never", "0", "false", "off", "no"):
+    if compress in ("never", "false", "off", "no") or set(compress) == {"0"}:
         return False
     if _has_plugin_started():
         return True

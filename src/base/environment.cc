@@ -69,6 +69,7 @@ std::string setting_value(const char* name) {
 }
 
 std::optional<bool> parse_switch(std::string_view value) {
+  while (value.starts_with("00") || value == "01") value.remove_prefix(1);
   if (value == "1" || value == "true" || value == "on" || value == "yes") return true;
   if (value == "0" || value == "false" || value == "off" || value == "no") return false;
   return std::nullopt;

@@ -192,10 +192,12 @@ def test_the_help_lists_the_settings_and_each_takes_auto():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("value", ["1", "TRUE", "on", "anything", "", "0", "False", "OFF", "no"])
+@pytest.mark.parametrize(
+    "value", ["1", "TRUE", "on", "anything", "01", "", "0", "00", "False", "OFF", "no"]
+)
 def test_the_command_and_the_package_are_disabled_by_the_same_values(value, monkeypatch):
     monkeypatch.setenv("GRADWIRE_DISABLE", value)
-    assert is_disabled() == (value in ("1", "TRUE", "on", "anything"))
+    assert is_disabled() == (value in ("1", "TRUE", "on", "anything", "01"))
     assert job_variables(nccl(*SHOW, GRADWIRE_DISABLE=value)) == ({} if is_disabled() else SELECTED)
 
 
