@@ -23,8 +23,10 @@ struct CompressFlags {
   OutputFlags output;
 };
 inline constexpr const char* kNoLossyTensors =
-    "no tensors found for a lossy method; for raw data give --dtype and --shape, and for .npz use "
-    "numpy.savez instead of savez_compressed";
+    "no tensors found for a lossy method; save the values as .npy or .safetensors, or with "
+    "numpy.savez instead of savez_compressed; only a raw array without a header takes --dtype";
+/// Adds a line, unless it is empty, to the summary. It goes to stderr if stdout carries the data.
+void print_note(const std::string& note, const OutputFlags& flags, bool is_stdout_taken);
 /// Throws Error if --rm would remove a file that seems to be incomplete.
 void check_removable(const Source& source, const OutputFlags& flags);
 /// Reads an input such that it decompresses under its own name, unless -o gives it another.

@@ -4,6 +4,8 @@
 #include <fmt/format.h>
 
 #include "commands/commands.h"
+#include "commands/exact_causes.h"
+#include "commands/lossy_raw.h"
 #include "commands/lossy_scope.h"
 #include "formats/encoder.h"
 #include "formats/shards.h"
@@ -15,13 +17,15 @@
 namespace gradwire::cli {
 namespace {
 
+std::string unchanged_text(const Source& source, std::span<const Spared> verdicts) {
+  ExactCauses causes;
+  causes.add(source, verdicts);
+  return "no value has changed; " + causes.text(
+                                        "the method represents these values exactly, or skips "
+                                        "tensors like these (dense_vectors, dense_below, start)");
+}
+
 std::string loss_text(const std::string& method, const LossyReport& loss) {
-  if (loss.selected == loss.elements && loss.largest_error == 0) {
-    return fmt::format(
-        "  {}: no value has changed; the method may store tensors like these losslessly "
-        "(dense_vectors, dense_below, start)\n",
-        method);
-  }
   return fmt::format(
       "  {}: share of elements sent {}, relative L2 error {:.4g}, largest error {:.4g}, share of "
       "signs kept {:.4f}\n",
@@ -50,6 +54,8 @@ class Compression {
     check_removable(source, flags_.output);
     std::vector<Spared> verdicts;
     if (is_lossy_method(flags_.method)) verdicts = scope_.select(file, source);
+    if (!verdicts.empty() && verdicts.front() == Spared::no)
+      refuse_false_array(source, flags_.method);
     replace_copies_by_views(input.bytes(), source, verdicts);
     std::vector<std::string> methods;
     methods.reserve(verdicts.size());
@@ -62,12 +68,19 @@ class Compression {
     warn_of_unread(source, file.path);
     if (result.loss.largest_error > 0) changed_.push_back(file.path);
     is_quiet_ = flags_.output.quiet || is_standard_stream(output.path());
-    if (is_quiet_) return;
+    if (flags_.output.quiet) return;
     std::string summary = size_summary(shown_input(file.path), input.bytes().size(), output);
     if (source.tensors.empty()) summary += " (no tensors found)";
-    if (source.tensors.empty() && may_be_raw(file)) summary += "; for raw data give --dtype";
-    print(summary + "\n");
-    if (result.loss.elements > 0) print(loss_text(canonical_method(flags_.method), result.loss));
+    if (source.tensors.empty() && may_be_raw(file))
+      summary += "; if it holds binary values, --dtype may improve lossless compression";
+    if (!is_quiet_) print(summary + "\n");
+    if (!is_lossy || source.tensors.empty()) return;
+    print_note(raw_array_note(source), flags_.output, is_quiet_);
+    if (result.loss.selected == result.loss.elements && result.loss.largest_error == 0) {
+      print_note(unchanged_text(source, verdicts), flags_.output, is_quiet_);
+    } else if (!is_quiet_) {
+      print(loss_text(canonical_method(flags_.method), result.loss));
+    }
   }
 
   void finish() const {
@@ -95,6 +108,15 @@ Source read_input(const InputFile& file, ByteSpan bytes, const RawLayout& raw, I
   if (!is_named_after_it || restored_name(output, source.kind) + ".gw" == output.path)
     return source;
   return interleaved(bytes, {.tensors = source.tensors, .notes = source.notes});
+}
+
+void print_note(const std::string& note, const OutputFlags& flags, bool is_stdout_taken) {
+  if (note.empty() || flags.quiet) return;
+  if (is_stdout_taken) {
+    report("", note);
+  } else {
+    print("  " + note + "\n");
+  }
 }
 
 void check_removable(const Source& source, const OutputFlags& flags) {

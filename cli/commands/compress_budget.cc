@@ -6,6 +6,8 @@
 #include <fmt/format.h>
 
 #include "commands/commands.h"
+#include "commands/exact_causes.h"
+#include "commands/lossy_raw.h"
 #include "commands/lossy_scope.h"
 #include "formats/encoder.h"
 #include "formats/stored_views.h"
@@ -81,6 +83,20 @@ class BudgetedInputs {
     return total;
   }
 
+  /// Throws Error if the input is no raw array and would change. Without a plan, any input may.
+  void check(const InputFile& file, const BudgetPlan* plan) const {
+    const Input& input = inputs_.at(&file);
+    if (input.source.kind != SourceKind::raw) return;
+    if (plan == nullptr || !input.methods_by(*plan).front().empty())
+      refuse_false_array(input.source);
+  }
+
+  ExactCauses exact_causes() const {
+    ExactCauses causes;
+    for (const auto& [file, input] : inputs_) causes.add(input.source, input.verdicts);
+    return causes;
+  }
+
   void write(const InputFile& file, const BudgetPlan& plan) {
     const Input& input = inputs_.at(&file);
     OutputFile output(input.destination, terminal());
@@ -89,9 +105,16 @@ class BudgetedInputs {
     if (result.loss.largest_error > 0) changed_.push_back(file.path);
     written_ += output.size();
     if (!quiet_) print(size_summary(input.label, input.content->bytes().size(), output) + "\n");
+    print_note(raw_array_note(input.source), *flags_, quiet_);
   }
 
   void summarise(const BudgetPlan& plan) const {
+    if (changed_.empty() && !flags_->quiet) {
+      print_note(
+          "no value has changed; " +
+              exact_causes().text("lossless compression is the best choice within this limit"),
+          *flags_, quiet_);
+    }
     if (quiet_) return;
     print(fmt::format("  {} bytes in total, relative L2 error {:.4g} (worst tensor {:.4g})\n",
                       with_separators(written_), plan.relative_l2, plan.largest_relative_l2));
@@ -166,9 +189,21 @@ int compress_to_budget(const CompressFlags& flags, const CompressOptions& option
   const BudgetPlanner& planner = all.measure();
   const std::size_t list_bytes = outputs.add_file_list();
   const auto size_of = [&](const BudgetPlan& tried) { return all.size_of(tried) + list_bytes; };
-  const BudgetPlan plan =
-      flags.budget ? planner.fit_size(parse_budget(*flags.budget, all.input_bytes()), size_of)
-                   : planner.fit_error(error);
+  const auto check = [&](const BudgetPlan* chosen) {
+    return for_each_file(inputs, [&](const InputFile& file) { all.check(file, chosen); });
+  };
+  BudgetPlan plan;
+  try {
+    plan = flags.budget ? planner.fit_size(parse_budget(*flags.budget, all.input_bytes()), size_of)
+                        : planner.fit_error(error);
+  } catch (const Error& refusal) {
+    if (refusal.kind() != ErrorKind::invalid_argument) throw;
+    if (const int code = check(nullptr)) return code;
+    const ExactCauses causes = all.exact_causes();
+    if (causes.has_eligible()) throw;
+    fail(refusal.kind(), fmt::format("{}; {}", refusal.what(), causes.text("")));
+  }
+  if (const int code = check(&plan)) return code;
   const int code = outputs.for_each([&](const InputFile& file) { all.write(file, plan); });
   if (code == kExitOk) all.summarise(plan);
   warn_of_lost_originals(all.changed(), flags.output);

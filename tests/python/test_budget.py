@@ -146,6 +146,11 @@ def test_sensitive_tensors_stay_exact_and_ties_count_once(tmp_path):
     assert error_of(found) == measure(WEIGHTS, max_error=0.1)[1]
 
 
+def test_an_impossible_budget_names_a_dtype_that_stays_exact():
+    with pytest.raises(gradwire.ArgumentError, match="f64 values stay exact"):
+        gradwire.compress_batch({"w": np.random.default_rng(0).random((64, 64))}, budget=8000)
+
+
 def test_an_impossible_budget_names_the_smallest_possible_one(tmp_path):
     with pytest.raises(gradwire.ArgumentError, match="too small") as refusal:
         gradwire.save(WEIGHTS, tmp_path / "m.gw", budget=10)

@@ -43,10 +43,12 @@ def write_within(
     planner = _core.BudgetPlanner(coding.options)
     # Tied tensors are stored once, so they count once.
     first: dict[Any, str] = {}
+    dtypes: set[str] = set()
     verdicts = coding.sparing.verdicts(tensors)
     for name, tensor in tensors.items():
         with errors_name(None, name):
             raw = raw_tensor(tensor)
+            dtypes.add(raw.dtype)
             place = location(tensor) if isinstance(tensors, dict) else None
             if first.setdefault(name if place is None else place, name) is name:
                 planner.add(*raw, verdicts.get(name, _core.Spared.yes))
@@ -59,8 +61,16 @@ def write_within(
 
     if limit.budget is None:
         size_of(planner.fit_error(float(limit.max_error)))
-    else:
+        return last[0]
+    try:
         planner.fit_size(min(int(limit.budget), 2**63), size_of)
+    except ArgumentError as error:
+        if not last or not dtypes or dtypes & {"f32", "bf16", "f16"}:
+            raise
+        names = " and ".join(sorted(dtypes))
+        raise ArgumentError(
+            f"{error}; {names} values stay exact unless you convert them to f32, bf16 or f16"
+        ) from None
     return last[0]
 
 

@@ -1,0 +1,21 @@
+// Recognizes files that are no raw arrays, although --dtype says so.
+#pragma once
+
+#include <optional>
+#include <string_view>
+
+#include "files/io/mapping.h"
+#include "gradwire/dtype.h"
+#include "library.h"
+
+namespace gradwire::cli {
+
+struct RecognizedFile {
+  std::string_view description;  ///< An example is "a GGUF file".
+  bool is_parsed = false;        ///< The command finds its tensors without --dtype.
+};
+
+/// Goes by the content alone. Returns nothing if the bytes may well be values of `dtype`.
+std::optional<RecognizedFile> recognize_file(ByteSpan bytes, DType dtype);
+
+}  // namespace gradwire::cli
