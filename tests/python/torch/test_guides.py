@@ -70,15 +70,18 @@ def test_the_guides_lossy_checkpoint_holds_all_that_changes(tmp_path):
 def test_the_guides_preemption_saves_one_step_although_only_one_rank_has_the_signal(tmp_path):
     (loop,), (_, load) = snippets_of("lossy#Preemption"), snippets_of("lossy#Checkpoints")
     before = """
-def preempted():
-    for step in range(3):
-        if (step, dist.get_rank()) == (1, 1):
-            signal.raise_signal(signal.SIGUSR1)
-        yield torch.randn(32, 256)
+import multiprocessing
 
-batches = preempted()
+def preempt(module, inputs):
+    steps.append(None)
+    if (len(steps), dist.get_rank()) == (2, 1):
+        signal.raise_signal(signal.SIGUSR1)
+
+multiprocessing.current_process().daemon = False  # A daemon may start no workers.
+dataset, steps = torch.randn(3 * 32, 256), []
+model.register_forward_pre_hook(preempt)
 """
-    after = before + loop + "assert len(list(batches)) == 1" + MORE_STEPS + load + MORE_STEPS
+    after = before + loop + "assert len(steps) == 2" + MORE_STEPS + load + MORE_STEPS
     texts = run_guide("lossy#Choosing a method", tmp_path, after=after)
     assert len({weights for text in texts for weights in text.split()[-2:]}) == 1
 
