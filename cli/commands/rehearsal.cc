@@ -40,6 +40,20 @@ std::string inherited_rank_variable() {
   return "";
 }
 
+/// Returns what the command's environment lacks for two nodes, or "". The answer stays the same
+/// once the rehearsal's variables are set.
+std::string need_for_two_nodes() {
+  // A command that is a rank either gets the records of no other rank, or passes its own number on
+  // to all ranks that its job spawns. Both give a result only if each GPU is a node.
+  if (const std::string rank = inherited_rank_variable(); !rank.empty())
+    return fmt::format("this command in front of the launcher, with {} unset", rank);
+  // A half needs shared memory. NCCL reads this number in any base, and a rehearsal sets it too.
+  if (std::strtoll(environment_value("NCCL_SHM_DISABLE").c_str(), nullptr, 0) == 1 &&
+      environment_value("NCCL_GRADWIRE_TWO_NODES") != "1")
+    return "shared memory, which your NCCL_SHM_DISABLE turns off";
+  return "";
+}
+
 double free_shared_memory() {
   std::error_code error;
   const std::uintmax_t bytes = std::filesystem::space("/dev/shm", error).available;
@@ -63,9 +77,7 @@ void warn_of_small_shared_memory() { advise_on_shared_memory(free_shared_memory(
 
 Variables rehearsal_variables() {
   Variables variables{
-      // A command that is a rank either gets the records of no other rank, or passes its own number
-      // on to all ranks that its job spawns. Both give a result only if each GPU is a node.
-      {"NCCL_GRADWIRE_TWO_NODES", inherited_rank_variable().empty() ? "1" : "0"},
+      {"NCCL_GRADWIRE_TWO_NODES", need_for_two_nodes().empty() ? "1" : "0"},
       // A machine's own graph names GPUs that a node lacks. An empty file also overrides nccl.conf.
       {"NCCL_GRAPH_FILE", "/dev/null"},
       // Without these two paths, NCCL drops the other GPUs from each rank's view of the machine.
@@ -94,7 +106,7 @@ int rehearse(const std::function<int()>& start) {
   // The job's status counts, even if there is no summary.
   guarded("the rehearsal has no summary", [&] {
     const Rehearsal rehearsal = read_rehearsal(folder);
-    const std::string text = summarize_rehearsal(rehearsal, status != 0, inherited_rank_variable());
+    const std::string text = summarize_rehearsal(rehearsal, status != 0, need_for_two_nodes());
     std::ignore = std::fputs(text.c_str(), stderr);
     if (status != 0 || rehearsal.seconds == 0) advise_on_shared_memory(free_bytes, rehearsal.ranks);
   });

@@ -40,6 +40,18 @@ const char* why_too_short(const Rehearsal& rehearsal) {
   return is_filling(after_start(rehearsal).front()) ? "the history was still filling" : nullptr;
 }
 
+/// More steps cannot help a job that has run on without traffic, as after DDP's first broadcast.
+/// A silence that is shorter than the traffic before it may be part of one long step.
+bool has_fallen_silent(const Rehearsal& rehearsal) {
+  return rehearsal.seconds < kMinLoggedSeconds &&
+         rehearsal.silent_s >= std::max<double>(kMinLoggedSeconds, rehearsal.sending_s);
+}
+
+/// Weights that are sharded over both halves cross between them in every step.
+bool may_have_sent_weights(const Rehearsal& rehearsal) {
+  return !rehearsal.has_history || rehearsal.peak_history > 0 || lacks_memory(rehearsal);
+}
+
 bool has_phases(const Rehearsal& rehearsal) {
   const std::span<const SentCounts> tenths = after_start(rehearsal);
   const SentCounts warm = total_of(tenths);
@@ -54,12 +66,18 @@ bool has_phases(const Rehearsal& rehearsal) {
   return most - least > std::clamp(wire_share(warm) / 2, kMinSteadySpread, kMaxSteadySpread);
 }
 
-std::string describe_layout(const Rehearsal& rehearsal, const std::string& inherited_rank) {
+std::string describe_layout(const Rehearsal& rehearsal, std::string need) {
   const std::string start = fmt::format("gradwire: rehearsal with {} GPUs", rehearsal.ranks);
-  if (!rehearsal.has_lone_ranks) return fmt::format("{} as {} nodes", start, rehearsal.nodes);
-  std::string need = "RANK and WORLD_SIZE in each rank's environment";
-  if (!inherited_rank.empty())
-    need = fmt::format("this command in front of the launcher, with {} unset", inherited_rank);
+  if (!rehearsal.has_lone_ranks || rehearsal.ranks == 2) {
+    std::string text = fmt::format("{} as {} nodes", start, rehearsal.nodes);
+    if (may_have_sent_weights(rehearsal)) {
+      text += labeled_line("Nodes",
+                           "HSDP must shard within a node. With FSDP1's HYBRID_SHARD, show each "
+                           "node only its own GPUs.");
+    }
+    return text;
+  }
+  if (need.empty()) need = "RANK and WORLD_SIZE in each rank's environment";
   if (!rehearsal.has_nccl_asked) need = "NCCL 2.28.7 or later, and no other NCCL_ENV_PLUGIN";
   return start + ", each as a node, so it also counts traffic within a node" +
          labeled_line("Nodes", fmt::format("Two nodes, as for HSDP, need {}.", need));
@@ -84,6 +102,13 @@ std::string describe_share(const Rehearsal& rehearsal) {
     return labeled_line("",
                         "The memory was too small to tell. Here it holds every node's history.") +
            labeled_line("", fmt::format("Rehearse with {}, or with fewer layers.", budget));
+  }
+  if (has_fallen_silent(rehearsal)) {
+    return labeled_line("", fmt::format("The job sent data for less than ten seconds, and then "
+                                        "hardly any for {:.0f} s.",
+                                        rehearsal.silent_s)) +
+           labeled_line(
+               "", "A rehearsal counts only NCCL's traffic, and not what attach or Gloo sends.");
   }
   if (const char* const reason = why_too_short(rehearsal))
     return labeled_line("", fmt::format("The run was too short to tell: {}. Add steps.", reason));
@@ -131,6 +156,17 @@ std::string describe_needed_history(const Rehearsal& rehearsal) {
                      rounded_size(bytes));
 }
 
+/// A ring of N members sends (N - 1) / N of its data over each link. Under HSDP, N is 2 here
+/// whatever the number of GPUs is.
+std::string describe_cluster(const Rehearsal& rehearsal) {
+  if (has_fallen_silent(rehearsal)) return "";
+  return labeled_line("Cluster",
+                      fmt::format("More GPUs send a larger share, of up to twice the bytes per "
+                                  "node. For the share{}, run",
+                                  rehearsal.peak_history > 0 ? " and history" : "")) +
+         labeled_line("", "torchrun --nproc-per-node 2 -m gradwire.doctor --ranks N --nccl ...");
+}
+
 const char* why_no_result(const Rehearsal& rehearsal, bool has_job_failed) {
   if (has_job_failed) return "the job failed before it sent data";
   if (rehearsal.ranks == 0) {
@@ -148,18 +184,14 @@ const char* why_no_result(const Rehearsal& rehearsal, bool has_job_failed) {
 }  // namespace
 
 std::string summarize_rehearsal(const Rehearsal& rehearsal, bool has_job_failed,
-                                const std::string& inherited_rank) {
+                                const std::string& need_for_two_nodes) {
   if (rehearsal.seconds == 0) {
     return fmt::format("gradwire: the rehearsal has no result, because {}.\n",
                        why_no_result(rehearsal, has_job_failed));
   }
-  return describe_layout(rehearsal, inherited_rank) + describe_timeline(rehearsal) +
+  return describe_layout(rehearsal, need_for_two_nodes) + describe_timeline(rehearsal) +
          describe_share(rehearsal) + describe_link_time(rehearsal.busiest_node) +
-         labeled_line("History", describe_needed_history(rehearsal)) +
-         labeled_line("Cluster",
-                      "More GPUs send a larger share, and need more history. To predict both for N "
-                      "GPUs, run") +
-         labeled_line("", "torchrun --nproc-per-node 2 -m gradwire.doctor --ranks N --nccl ...") +
+         labeled_line("History", describe_needed_history(rehearsal)) + describe_cluster(rehearsal) +
          "\n";
 }
 

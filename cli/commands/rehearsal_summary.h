@@ -7,9 +7,9 @@
 
 namespace gradwire::cli {
 
-/// Returns whole lines. `inherited_rank` names the variable by which the command itself is one of
-/// several ranks, or is empty.
+/// Returns whole lines. `need_for_two_nodes` is what the command's environment lacks for them, or
+/// is empty.
 std::string summarize_rehearsal(const Rehearsal& rehearsal, bool has_job_failed,
-                                const std::string& inherited_rank);
+                                const std::string& need_for_two_nodes);
 
 }  // namespace gradwire::cli

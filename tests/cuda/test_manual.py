@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from guides import page_of, run_guide, snippets_of
+from ranks import free_port
 
 from testbed import ROOT, links
 from testbed.cuda import ON_CUDA, OPTIONAL_PACKAGES
@@ -91,6 +92,23 @@ def test_the_guides_rehearsal_and_the_same_command_on_sockets(tmp_path):
     assert float(sent) < 0.15 * float(plain)
     # A rank stores 3.3 MB of weights. Each of its four connections may round that up by 2.1 MB.
     assert 3.3 < float(re.search(r"History .*? ([\d.]+) MB", summary)[1]) < 12
+
+
+def test_the_guides_rehearsal_of_hybrid_shard_sends_only_gradients(tmp_path):
+    (tmp_path / "train.py").symlink_to(Path(__file__).with_name("hybrid_shard_job.py"))
+    command = re.search(r"gradwire nccl --rehearse -- bash -c '[^']*'", page_of("gpu"))[0]
+    variables = {"PET_MASTER_PORT": str(free_port())}
+    (log,) = run_on_hosts([[ON_CUDA, "bash", "-c", command]], variables, tmp_path, timeout=1200)
+    print(summary := log[log.rindex("gradwire: rehearsal") :])
+    assert summary.startswith("gradwire: rehearsal with 4 GPUs as 2 nodes")
+    assert "HYBRID_SHARD" not in summary
+    sent, plain = map(
+        float, re.search(r"sent ([\d.]+) MB instead of ([\d.]+) MB", summary).groups()
+    )
+    # In each of 8 steps, a node sends the bf16 gradients of two layers once.
+    assert plain == pytest.approx(8 * 2 * 2 * 768**2 / 1e6, abs=0.1)
+    # Two nodes send 67% of this job's bytes, and full sharding sends less than half.
+    assert sent / plain == pytest.approx(0.67, abs=0.05)
 
 
 def test_a_batch_script_selects_the_plugin_and_its_job_exits_without_clean_up(on_nodes, tmp_path):

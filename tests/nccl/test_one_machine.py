@@ -49,7 +49,7 @@ def test_a_rehearsal_has_the_bits_of_the_same_command_on_sockets(start_local, tm
         assert re.fullmatch(path, " ".join(paths(job)))
     assert_same_bytes(*sums)
     log = job.ranks[0].log()
-    assert "too short to tell" in log
+    assert "sent data for less than ten seconds" in log
     # Up to a quarter of what a rank sends is zero, and level 0 leaves two thirds of the rest.
     sent, plain = re.search(r"sent ([\d.]+) MB instead of ([\d.]+) MB", log).groups()
     shares = re.findall(r"([\d.]+)% ", log)
@@ -93,6 +93,12 @@ def test_only_the_traffic_between_two_halves_takes_the_network(start_local, coun
 def test_the_first_series_with_environment_plugins_forms_two_nodes(start_local):
     """The stand-in lacks this release's kernels, so the ranks only connect."""
     assert paths(start_local(4, {}, rehearsal_in_a_shell(4), "2.28.9")) == {"SHM", "NET/gradwire"}
+
+
+def test_a_job_whose_user_has_turned_shared_memory_off_uses_none(start_local):
+    job = start_local(3, {"NCCL_SHM_DISABLE": "1"}, rehearsal_in_a_shell(3))
+    job.all_reduce("world", "bf16", 2**16)
+    assert paths(job) == {"NET/gradwire"}
 
 
 def test_a_job_runs_although_only_some_ranks_know_their_place(start_local):

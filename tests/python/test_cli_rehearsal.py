@@ -111,6 +111,15 @@ def test_a_rank_that_does_not_know_its_place_stays_a_node_of_its_own():
     assert answers(ranks) == [LONE_RANK] * len(ranks)
 
 
+@pytest.mark.parametrize("is_disabled", ["0", "1"])
+@pytest.mark.parametrize(("value", "is_off"), [("1", True), ("0x1", True), ("0", False)])
+def test_shared_memory_stays_off_if_the_user_has_turned_it_off(value, is_off, is_disabled):
+    rank = {"RANK": 1, "WORLD_SIZE": 4}
+    for command in (REHEARSE, REHEARSE * 2):
+        found = answers([rank], command, NCCL_SHM_DISABLE=value, GRADWIRE_DISABLE=is_disabled)
+        assert (found == [LONE_RANK]) == is_off
+
+
 def test_ranks_with_different_host_ids_never_share_a_node():
     ranks = [{"RANK": i, "WORLD_SIZE": 4, "NCCL_HOSTID": host} for i, host in enumerate("abbb")]
     assert first_rank_of_each_node(answers(ranks)) == [0, 1, 2, 2]
@@ -216,11 +225,12 @@ def records(seconds, rank=0, ranks=2, peak=100 * MB, suggested=None, start_s=0, 
 
 @pytest.fixture
 def summary(tmp_path):
-    """Returns the summary of a job that leaves these logs."""
+    """Returns the summary of a job that leaves these logs. By default, no time follows them."""
 
-    def summary(*logs, status=0, prefix=(), **variables):
+    def summary(*logs, status=0, prefix=(), age_s=-3600, **variables):
         for index, text in enumerate(logs):
-            (tmp_path / f"{index}.jsonl").write_text(text)
+            (log := tmp_path / f"{index}.jsonl").write_text(text)
+            os.utime(log, (0, log.stat().st_mtime - age_s))
         script = f"mv '{tmp_path}'/*.jsonl \"$NCCL_GRADWIRE_REHEARSAL\"; exit {status}"
         done = rehearse("sh", "-c", script, prefix=prefix, **variables)
         assert done.returncode == status
@@ -248,7 +258,16 @@ def test_the_summary_has_the_share_over_time_and_one_nodes_bytes_seconds_and_his
     assert "only as far as its GPUs wait for the link" in text
     assert "Each node would need 150.0 MB" in text
     assert re.search(r"More GPUs send a larger share.*\n.*gradwire.doctor --ranks", text)
+    assert "up to twice the bytes per node" in text
     assert len(text.splitlines()) <= 10
+
+
+@pytest.mark.parametrize("ranks", [2, 4])
+def test_hybrid_shard_is_named_only_if_weights_have_crossed_between_the_nodes(summary, ranks):
+    sharded, replicated = (summary(records(WARM, ranks=ranks, peak=peak)) for peak in (MB, 0))
+    for words in ("HYBRID_SHARD", "share and history"):
+        assert (words in sharded, words in replicated) == (True, False)
+    assert "HYBRID_SHARD" in summary(records(steady(0.6, 16, "no_memory"), ranks=ranks, peak=0))
 
 
 def test_a_restarted_rank_continues_the_timeline_and_its_history_counts_once(summary):
@@ -298,12 +317,35 @@ def test_a_run_that_was_too_short_says_so(summary, seconds, reason):
         assert "at least 100.0 MB" in text
 
 
+SILENT = [(0, 0)]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "has_fallen_silent"),
+    [
+        *[(WARM[:1] + SILENT * count, count == 9) for count in (8, 9)],
+        *[(WARM[:1] + SILENT * 20 + [(size, 1)], size < 1) for size in (0.9, 1.1)],
+        *[(WARM[:1] + SILENT * 18 + WARM[:1] + SILENT * count, count == 20) for count in (19, 20)],
+    ],
+)
+def test_a_job_whose_steps_bypass_nccl_is_not_told_to_add_any(summary, seconds, has_fallen_silent):
+    text = summary(records(seconds))
+    assert ("attach" in text) == has_fallen_silent
+    assert ("Add steps" in text) == ("gradwire.doctor" in text) == (not has_fallen_silent)
+
+
+def test_the_silence_of_a_killed_job_counts_but_spoils_no_long_run(summary):
+    assert "attach" in summary(records(WARM[:8]), age_s=60)
+    assert "Once warm" in summary(records(WARM[:9]), age_s=60)
+
+
 @pytest.mark.parametrize(
     ("has_nccl_asked", "variables", "need"),
     [
         (False, {}, "NCCL 2.28.7"),
         (True, {}, "RANK and WORLD_SIZE"),
         (True, {"PMI_RANK": "0", "PMI_SIZE": "4"}, "this command in front of the launcher"),
+        (True, {"NCCL_SHM_DISABLE": "1"}, "shared memory, which your NCCL_SHM_DISABLE"),
     ],
 )
 def test_a_rehearsal_without_two_nodes_says_why(summary, has_nccl_asked, variables, need):
@@ -313,6 +355,10 @@ def test_a_rehearsal_without_two_nodes_says_why(summary, has_nccl_asked, variabl
     assert f"need {need}" in text
     assert "sent 400.0 MB instead of 1.6 GB" in text
     assert "need 100.0 MB" in text
+    for ranks in (2, 3):  # Two GPUs are two nodes in any case.
+        log = records(WARM, ranks=ranks, place={"has_nccl_asked": has_nccl_asked})
+        text = summary(*[log] * ranks, **variables)
+        assert ("GPUs as 2 nodes\n" in text, need in text) == (ranks == 2, ranks == 3)
 
 
 def test_too_little_memory_is_named_with_the_budget_and_the_need_of_one_node(summary):
