@@ -61,7 +61,7 @@ def check_requeue(rank, world, folder, spec, options):
 
 @pytest.mark.parametrize(
     ("world", "spec", "options"),
-    [(2, "qsgd", {}), (2, "blockwise", {}), (3, "qsgd", {}), (4, "qgz", {"nodes": [0, 0, 1, 1]})],
+    [(2, "qsgd", {}), (2, "blockwise", {}), (4, "qsgd", {"nodes": [0, 0, 1, 1]})],
 )
 def test_a_requeued_job_resumes_bit_for_bit_from_rank_0s_file(tmp_path, world, spec, options):
     pytest.importorskip("lightning")

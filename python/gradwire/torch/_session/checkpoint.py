@@ -113,15 +113,20 @@ def load_lossy(lossy: LossyReducer, state: dict[str, Any]) -> dict[str, Any]:
     return stats
 
 
-def restart(lossy: LossyReducer, saved: Sequence[dict[str, Any]] = ()) -> None:
+def restart(
+    lossy: LossyReducer, saved: Sequence[dict[str, Any]] = (), *, keeps_buckets: bool = False
+) -> None:
     """Load the step, the schedules and what is known of the loop, with zero residuals.
 
     saved: the states of any ranks of any layout. Without one, the method starts from its beginning.
+    keeps_buckets: also take the saved buckets, on which a quantizer's result can depend.
     """
     means, loops = lossy.means, [loop_of(one) for one in saved] or [_NEW_LOOP]
     data = unpadded(saved[0]["lossy"]) if saved else _core.LossyState(means.state.spec, 0, 1).save()
     loop = {key: value for key, value in loops[0].items() if key not in _OF_THE_LAYOUT}
     loop |= {k: v for k, v in json.loads(lossy.save_loop()).items() if k in _OF_THE_LAYOUT}
+    if keeps_buckets:
+        loop["buckets"] = loops[0].get("buckets", [])
     loop["momentum"] = {name: m for one in loops for name, m in one.get("momentum", {}).items()}
     parts = {"lossy": np.frombuffer(means.state.without_tensors(data), np.uint8)}
     if saved and "training" in saved[0]:  # Releases up to 0.6 kept it beside "loop".

@@ -30,6 +30,7 @@ from gradwire.torch._session.checkpoint import (
 )
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.other_nodes import has_inherited_slots, locate, needs_resharding
+from gradwire.torch._session.padded import read_footer
 from gradwire.torch._session.resharding import move_residuals, reshard
 from gradwire.torch._session.supervisor import Supervisor
 from gradwire.torch._session.tuner import Tuner
@@ -130,7 +131,8 @@ class Feedback:
             if has_same_nodes or has_same_size or not context.options.is_hierarchical:
                 with contextlib.suppress(ArgumentError):
                     return self._load_own(lossy, state)
-            restart(lossy, [state])
+            has_same_world = read_footer(state["lossy"])[2] == context.world
+            restart(lossy, [state], keeps_buckets=has_same_world and has_same_nodes)
             return stats
         by_node = None if self._new_trial else context.options.is_hierarchical
         is_alone = not is_stand_in(state) and first_rank.is_of_first_rank_alone(
