@@ -8,9 +8,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import fsdp
 
-# The stand-in ignores this variable, so the script applies it.
-visible = [int(index) for index in os.environ["CUDA_VISIBLE_DEVICES"].split(",")]
-torch.cuda.set_device(visible[int(os.environ["LOCAL_RANK"])])
+# The stand-in ignores this variable, so the script patches the number of devices.
+visible = os.environ["CUDA_VISIBLE_DEVICES"].split(",")
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl")
 torch.manual_seed(0)
 model = nn.Sequential(*(nn.Linear(768, 768, bias=False) for _ in range(2))).cuda()
