@@ -31,10 +31,10 @@ set(CMAKE_UNITY_BUILD_BATCH_SIZE 36) # for targets that are not grouped by folde
 
 # GCC spends up to a tenth of a large unit's time on garbage collection, so CI gives it a larger heap.
 # The size must not follow the machine, or each node that shares a build folder would compile it anew.
-set(GRADWIRE_CI_GCC_HEAP_KIB "$ENV{GRADWIRE_CI_GCC_HEAP_KIB}" CACHE STRING "GCC's minimum heap in CI")
-mark_as_advanced(GRADWIRE_CI_GCC_HEAP_KIB)
-if(GRADWIRE_CI_GCC_HEAP_KIB AND CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
-  add_compile_options($<$<COMPILE_LANGUAGE:CXX>:--param=ggc-min-heapsize=${GRADWIRE_CI_GCC_HEAP_KIB}>)
+set(CI_GCC_HEAP_KIB "$ENV{CI_GCC_HEAP_KIB}" CACHE STRING "GCC's minimum heap in CI")
+mark_as_advanced(CI_GCC_HEAP_KIB)
+if(CI_GCC_HEAP_KIB AND CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+  add_compile_options($<$<COMPILE_LANGUAGE:CXX>:--param=ggc-min-heapsize=${CI_GCC_HEAP_KIB}>)
 endif()
 
 # Assertions contain __FILE__. With the checkout's path in it, ccache would miss in every new clone.

@@ -26,7 +26,7 @@ file(WRITE ${CMAKE_BINARY_DIR}/flags "${CMAKE_CXX_FLAGS};${options}")
 def test_the_flags_do_not_follow_the_machines_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, heap_of_ci: str
 ) -> None:
-    monkeypatch.setenv("GRADWIRE_CI_GCC_HEAP_KIB", heap_of_ci)
+    monkeypatch.setenv("CI_GCC_HEAP_KIB", heap_of_ci)
     flags = set()
     for gibibytes in (2, 16, 512):
         assert configure(tmp_path, PROJECT, MEMORY_MIB=gibibytes * 1024) is None
