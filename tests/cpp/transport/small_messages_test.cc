@@ -103,17 +103,32 @@ TEST(SmallMessages, AreCodedOnlyWhileTheLinkIsSlowWhateverCameBefore) {
   }
 }
 
-TEST(SmallMessages, TakeTheShortPathOnAnIdleLinkUntilALargerOneComes) {
-  constexpr std::size_t kLargest = 2 * SmallMessageJob::kBytes;
+TEST(SmallMessages, TakeTheBypassOnAnIdleLinkUntilALargeOneComes) {
+  constexpr std::size_t kLargest = std::size_t{256} << 10U;
+  constexpr double kIdle = 4 * SmallMessageJob::kFast;
   SmallMessageJob job(0, false);
-  job.run(200, SmallMessageJob::kFast);
-  const SmallMessageJob::Shares lone = job.run(1600, SmallMessageJob::kFast, kLargest);
-  EXPECT_EQ(lone.coded, 0);
-  EXPECT_NEAR(lone.sampled, 1.0 / 16, 1e-3);  // That is one sample in 512 KiB.
-  const SmallMessageJob::Shares larger = job.run(1600, SmallMessageJob::kFast, kLargest + 1);
-  EXPECT_GT(larger.coded, 0);
-  EXPECT_GE(larger.sampled,
-            0.33);  // Three messages fill the 64 KiB between samples, even if coded.
+  job.run(200, kIdle);
+  for (const std::size_t bytes : {kLargest / 8, kLargest / 4}) {
+    const SmallMessageJob::Shares lone = job.run(1600, kIdle, bytes);
+    EXPECT_EQ(lone.coded, 0);
+    EXPECT_NEAR(lone.sampled, static_cast<double>(bytes) / (512 * 1024), 1e-3);
+  }
+  EXPECT_GT(job.run(1600, kIdle, kLargest + 1).coded, 0);
+}
+
+TEST(SmallMessages, TheBypassEndsAbove256KiBAndAtAQueueOf88Microseconds) {
+  const auto is_open = [](std::size_t bytes, double queued_s) {
+    LoneMessages messages;
+    for (int i = 0; i < 64; ++i) messages.on_send(bytes, bytes);
+    // A round trip of up to three times the minimum shows no queue.
+    messages.on_sample({.min_round_trip_s = 5e-6, .round_trip_s = 15e-6 + queued_s}, bytes);
+    return messages.is_bypass_open();
+  };
+  for (const std::size_t kibibytes : {32, 64, 256}) {
+    EXPECT_TRUE(is_open(kibibytes * 1024, 88e-6));
+    EXPECT_FALSE(is_open(kibibytes * 1024, 89e-6));
+  }
+  EXPECT_FALSE(is_open(256 * 1024 + 1, 0));
 }
 
 }  // namespace
