@@ -105,6 +105,9 @@ def report(ranks: list[dict[str, Run]]) -> int:
     print(
         f"\nLate loss is the mean of the run's second half. The last {len(LOSSY)} specs are lossy."
     )
+    print(
+        "All rows have the same learning rate. dgc is still in its warm-up, and sends less later."
+    )
     print(f'With "{LOSSLESS}", all losses and the final weights are bit-identical to plain DDP.')
     print(f'In your own script: gradwire.torch.attach(model, "{LOSSLESS}"). More in examples/.')
     return 0
