@@ -48,6 +48,8 @@ nav:
       - Getting started:
           - guide/install.md
           - guide/gpu.md
+          - guide/clusters.md
+          - guide/gpu-lossy.md
           - guide/doctor.md
           - guide/network.md
           - guide/ddp.md

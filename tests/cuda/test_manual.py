@@ -141,7 +141,7 @@ def test_the_doctor_for_attach_warns_of_nothing(tmp_path, size):
 
 def test_the_script_of_the_guide_to_gpus(tmp_path):
     after = "print(device.type, dist.get_backend(), model.module.weight.sum().item())\n"
-    first, second = run_guide("gpu", tmp_path, after=after)
+    first, second = run_guide("gpu-lossy", tmp_path, after=after)
     assert first == second
     assert first.startswith("cuda nccl")
 
@@ -188,7 +188,7 @@ weights, moments = get_state_dict(model, optimizer)
 {save}
 print(*dcp.FileSystemReader(folder).read_metadata().state_dict_metadata)
 """
-    assert all("gradwire." in keys for keys in run_guide("gpu", tmp_path, after=after))
+    assert all("gradwire." in keys for keys in run_guide("gpu-lossy", tmp_path, after=after))
 
 
 @pytest.mark.exhaustive

@@ -50,7 +50,7 @@ def test_the_guides_delta_gathers_halve_the_bytes_between_nodes(tmp_path):
         ("sharded-optimizer", ["last.pt"]),
         ("diloco", ["diloco-0.pt", "diloco-1.pt"]),
         ("gossip", ["gossip-0.pt", "gossip-1.pt"]),
-        ("gpu", []),
+        ("gpu-lossy", []),
     ],
 )
 @pytest.mark.slow
