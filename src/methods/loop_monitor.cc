@@ -18,8 +18,12 @@ void LoopMonitor::note_exchange(std::span<const exchange::LossyPart> tensors) {
   }
 }
 
-void LoopMonitor::note_bucket(const TensorCoder& tensor, const std::shared_ptr<BucketToken>& bucket,
+void LoopMonitor::note_bucket(TensorCoder& tensor, const std::shared_ptr<BucketToken>& bucket,
                               std::uint32_t index) {
+  // Tensors without a state have nothing to mix.
+  if (!tensor.has_feedback() && !tensor.pipeline().server_feedback &&
+      tensor.method_state() == nullptr)
+    return;
   TensorInStep& record = tensors_[&tensor];
   const auto earlier_bucket = std::exchange(record.bucket, bucket).lock();
   const auto earlier_index = std::exchange(record.index, index);
@@ -35,7 +39,8 @@ void LoopMonitor::note_bucket(const TensorCoder& tensor, const std::shared_ptr<B
   shared_name_warning_ = formatted(
       "two buckets, with the indices {} and {}, exchanged a tensor named '{}' in one step. Tensors "
       "with the same name share their state, which can mix their gradients. Give each tensor its "
-      "own name, and exchange all of its micro-batches in the same bucket",
+      "own name. For a further micro-batch, use the same bucket or set "
+      "LossyAdjustment::accumulates",
       *earlier_index, index, tensor.name());
 }
 

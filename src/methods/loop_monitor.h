@@ -19,7 +19,7 @@ class LoopMonitor {
   /// Call it when an exchange of these tensors starts.
   void note_exchange(std::span<const exchange::LossyPart> tensors);
   /// Call it at the same time for each tensor of the bucket, even if another rank codes it.
-  void note_bucket(const TensorCoder& tensor, const std::shared_ptr<BucketToken>& bucket,
+  void note_bucket(TensorCoder& tensor, const std::shared_ptr<BucketToken>& bucket,
                    std::uint32_t index);
   void note_adjustment(const TensorCoder& tensor, const LossyAdjustment& adjustment);
   /// Call it when the program asks about the momentum, or hands its own to the method.

@@ -139,7 +139,8 @@ TEST(LossyWarning, NamesATensorOfTwoBucketsAfterTheStepHasEnded) {
       exchange_zeros(first);
       exchange_zeros(second);
       state.end_step(true);
-      EXPECT_THAT(state.warning(false), HasSubstr("named 'weight'")) << spec;
+      const bool warns = state.warning(false).find("named 'weight'") != std::string::npos;
+      EXPECT_EQ(warns, spec != "qsgd") << spec;  // qsgd has no state that could mix.
     }
   }
 }
@@ -157,8 +158,10 @@ TEST(LossyWarning, NamesATensorOfTwoShortLivedBucketsInTheSecondStep) {
 TEST(LossyWarning, AllowsExchangingEveryMicroBatch) {
   LossyState state("topk", 0, 1);
   LossyBucket kept = bucket_of_matrices(state, 0, {"kept"});
-  std::array alternating{bucket_of_matrices(state, 1, {"declared"}),
-                         bucket_of_matrices(state, 2, {"declared"})};
+  std::array alternating{
+      bucket_of_matrices(state, 1, {"declared"}),
+      bucket_of_matrices(state, 2, {"declared"}),
+  };
   for (int step = 0; step < 3; ++step) {
     for (std::size_t batch = 0; batch < 4; ++batch) {
       exchange_zeros(kept);
