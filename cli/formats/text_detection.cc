@@ -76,7 +76,7 @@ bool is_narrow_text(ByteSpan bytes, DType dtype) {
   return is_table || is_closed || varies_like_text(sample, width);
 }
 
-bool is_wide_text(ByteSpan bytes, std::size_t width, std::endian order) {
+bool is_wide_text(ByteSpan bytes, std::size_t width, std::endian order, DType dtype) {
   const auto unit_at = [&](std::size_t at) {
     std::uint32_t unit = 0;
     for (std::size_t i = 0; i < width; ++i)
@@ -95,15 +95,18 @@ bool is_wide_text(ByteSpan bytes, std::size_t width, std::endian order) {
   constexpr std::uint32_t kByteOrderMark = 0xfeff;
   if (unit_at(0) == kByteOrderMark) return ascii > units / 64;
   if (ascii < units * 3 / 4 || distinct_elements(sample, width) < 3) return false;
-  // Little-endian characters would be positive subnormals, but big-endian ones are round values.
-  return order == std::endian::little || ends_like_text(unit_at(0), unit_at(bytes.size() - width));
+  if (ends_like_text(unit_at(0), unit_at(bytes.size() - width))) return true;
+  // Big-endian characters are round values. Little-endian ones are positive subnormals, which fill
+  // a real array only in f16.
+  return order == std::endian::little &&
+         (dtype != DType::f16 || as_text(sample).find('\n') != std::string_view::npos);
 }
 
 }  // namespace
 
 bool is_text_file(ByteSpan bytes, DType dtype) {
   for (const std::endian order : {std::endian::little, std::endian::big}) {
-    if (is_wide_text(bytes, 2, order) || is_wide_text(bytes, 4, order)) return true;
+    if (is_wide_text(bytes, 2, order, dtype) || is_wide_text(bytes, 4, order, dtype)) return true;
   }
   return !bytes.empty() && is_narrow_text(bytes, dtype);
 }

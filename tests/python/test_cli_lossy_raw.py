@@ -153,6 +153,7 @@ def test_raw_arrays_are_taken_even_if_they_are_printable(tmp_path: Path, dtype: 
         random.integers(1, 8, 512),
         random.choice([0.7, 0.175, 2.8], 512),
         random.choice([1 / 16, 1 / 8, 1 / 4, 1 / 2], 512),
+        random.uniform(2e-6, 7e-6, 512),
         np.append(VALUES, np.full(512, 0.7)),
         np.append(np.full(512, 0.7), VALUES),
     ]
