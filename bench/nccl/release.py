@@ -17,11 +17,11 @@ from testbed.nccl.ranks import PLUGIN
 
 #: These are a module of bench.nccl and its arguments, by the report that they stand for.
 PROBES = {
-    "jobs": "jobs --model deep --jobs ddp full_bf16 lora --steps 6",
+    "jobs": "jobs --model deep --jobs ddp full_bf16 --steps 5",
     "clusters": "jobs --model deep --jobs full --per-host 2 --link 300mbit --untimed",
     "latency": "latency --link 1gbit 10gbit --kib 32 256 1024 --rounds 10",
     "map": "map --operations all_gather send --kib 64 1024 --round-trips 0 10",
-    "cores": "cores --jobs ddp fsdp --gigabits 10",
+    "cores": "cores --jobs fsdp --gigabits 10",
 }
 #: These columns are relative to the baseline.
 COLUMNS = ("Speed-up", "Bytes", "Of the baseline's")
@@ -75,6 +75,8 @@ def run(args: argparse.Namespace) -> None:
         verdicts += [f"{report}: {each}" for each in sorted(found) or ["no difference"]]
         outdated += [name] if found else []
     print(*verdicts, sep="\n")
+    if {"jobs", "cores"} & set(outdated):
+        outdated.append("headlines")
     if outdated:
         print(f'Renew them with: make bench-plugin RENEW_ARGS="--reports {" ".join(outdated)}"')
 
