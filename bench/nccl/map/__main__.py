@@ -19,8 +19,8 @@ from testbed.nccl.ranks import RELEASE
 
 OPERATIONS = ["broadcast", "all_gather", "send"]
 DATA = ["new", "repeated"]
-#: The thread that delays packets cannot keep up with the fast links, so they get no latency.
-LINKS = ["1gbit+0.2ms", "1gbit+2ms", "1gbit+10ms", "1gbit+40ms", "5gbit", "10gbit"]
+#: The thread that delays packets cannot keep up with the fast link, so that gets no latency.
+LINKS = ["1gbit+0.2ms", "1gbit+2ms", "1gbit+10ms", "1gbit+40ms", "10gbit"]
 #: A series has about this many bytes, within these bounds on its operations.
 SERIES_KIB, MIN_OPERATIONS, MAX_OPERATIONS = 8192, 2, 32
 #: The history sees data in the first round and stores it in the second.
