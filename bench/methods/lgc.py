@@ -1,4 +1,4 @@
-"""Change LGC's ring mode one step at a time, to find where it loses accuracy on the study's CNN."""
+"""LGC on the study's CNN: its accuracy, and how much of that it owes to learning."""
 
 from __future__ import annotations
 
@@ -8,34 +8,59 @@ from pathlib import Path
 
 from bench.common.reports import write_report
 from bench.common.tables import markdown_table
-from bench.methods import plan, report, study, train
+from bench.methods import report, study, train
+from bench.methods.lgc_controls import CONTROLS
 from bench.methods.results import FOLDER, Results, Row
 
-_LIBRARY = "lgc(keep=0.001,start=200,min_count=128,momentum=optimizer,decoder=nonlinear{})"
+#: The two settings were tuned on the validation split with `plan.TUNING_SEEDS`, from a starting
+#: point that had been tried with `plan.SEEDS`. So the report uses neither.
+SEEDS = (3, 4, 5)
+RING = "lgc(decoder=nonlinear,defaults=tuned,keep=0.005,start=200,warmup=100,learn=100)"
+SERVER = "lgc(decoder=nonlinear,defaults=tuned,keep=0.008,start=200,warmup=0,mode=server)"
+_CLOSEST = "lgc(keep=0.001,start=200,min_count=128,momentum=optimizer,decoder=nonlinear)"
 RUNS = {
     "dense": "No compression",
+    RING: "The paper's network, ring mode",
+    f"untrained:{RING}": "Control: an untrained network",
+    f"zero_decoder:{RING}": "Control: a decoder of zeros",
+    SERVER: "The paper's network, server mode",
+    f"untrained:{SERVER}": "Control: an untrained network",
+    f"zero_decoder:{SERVER}": "Control: a decoder of zeros",
+    "lgc": "Our variant",
+    "constant:lgc": "Control: a constant network",
+    "lgc(mode=server)": "Our variant, server mode",
+    _CLOSEST: "The paper's network, density and stages",
     "paper_lgc": "Our reconstruction of the ring mode",
     "paper_lgc:zeros": "The decoder returns zeros",
     "paper_lgc:adam": "Adam trains the autoencoder",
     "paper_lgc:perfect": "The autoencoder makes no error",
     "paper_lgc:perfect+floor": "No error, and at least 128 values per tensor",
     "paper_lgc:topk": "No autoencoder, and each rank's own indices",
-    _LIBRARY.format(""): "The library with the paper's network",
-    _LIBRARY.format(",mode=server"): "The same in the server mode",
-    "lgc": "The library's defaults",
-    "lgc(mode=server)": "The same in the server mode",
 }
 _LEGEND = (
-    "Four ranks train the study's CNN. `paper_lgc` is our reconstruction in PyTorch, "
-    "whose bytes are calculated. "
-    "Change is the mean paired difference from dense, with its standard error. The "
-    "coding error is the squared error of the decoded mean over that of sending zeros. Reductions "
-    "are those of the second half of the run, and CPU time is that of all ranks."
+    f"Four ranks train the study's CNN with the seeds {SEEDS}. A control is the same run until the "
+    "learning steps end, and then gets another network. `paper_lgc` is our reconstruction in "
+    "PyTorch, whose bytes are calculated. Change is the mean paired difference from dense, with "
+    "its standard error, and lead is that of the trained network from this control. The coding "
+    "error is the squared error of the decoded mean over that of sending zeros. The first "
+    "reduction of the bytes covers the second half of the run. CPU time is that of all ranks."
 )
-_HEADING = ["Run", "Spec", "Accuracy by seed", "Change", "Coding error", "Reduction", "CPU s"]
+_HEADING = [
+    *("Run", "Spec", "Accuracy by seed", "Change", "Lead", "Coding error"),
+    *("Reduction", "With warm-up", "CPU s"),
+]
 
 
-def _line(spec: str, row: Row) -> list[str]:
+def lead(spec: str, rows: dict[str, Row]) -> str:
+    """Return the trained network's lead over a control, and nothing for any other run."""
+    control, _, trained = spec.partition(":")
+    if control not in CONTROLS:
+        return ""
+    return report.change(Row(rows[trained].runs, rows[spec].runs), "accuracy", 2)
+
+
+def _line(spec: str, rows: dict[str, Row]) -> list[str]:
+    row = rows[spec]
     scores = [run.scores for run in row.runs]
     errors = [score["coding_error"] for score in scores if "coding_error" in score]
     return [
@@ -43,8 +68,10 @@ def _line(spec: str, row: Row) -> list[str]:
         f"`{spec}`",
         ", ".join(f"{score['accuracy']:.2f}" if score else "diverged" for score in scores),
         report.change(row, "accuracy", 2),
+        lead(spec, rows),
         f"{statistics.fmean(errors):.2f}" if errors else "",
         f"{row.mean('dense_bytes') / row.mean('steady_bytes'):.0f}",
+        f"{row.mean('dense_bytes') / row.mean('mean_bytes'):.1f}",
         f"{row.mean('cpu_s'):.1f}",
     ]
 
@@ -56,10 +83,11 @@ def main() -> None:
     args = parser.parse_args()
     study.set_up_process()
     steps, results = train.TASKS["cnn"].steps, Results(args.output / "lgc.json")
-    jobs = [train.Job("cnn", spec, seed, steps) for spec in RUNS for seed in plan.SEEDS]
+    jobs = [train.Job("cnn", spec, seed, steps) for spec in RUNS for seed in SEEDS]
     study.run_missing(jobs, results, args.processes)
-    table = markdown_table(_HEADING, [_line(*item) for item in results.rows("cnn", steps).items()])
-    print(write_report(args.output / "lgc.md", "LGC step by step", results.about, _LEGEND, table))
+    rows = results.rows("cnn", steps)
+    table = markdown_table(_HEADING, [_line(spec, rows) for spec in RUNS])
+    print(write_report(args.output / "lgc.md", "LGC with controls", results.about, _LEGEND, table))
 
 
 if __name__ == "__main__":

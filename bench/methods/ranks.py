@@ -69,11 +69,14 @@ class Gradwire(Dense):
         for state, exchange in zip(self.states, exchanges, strict=True):
             if error := exchange.error():
                 raise RuntimeError(f"{state.spec}, step {step}: {error[2]}")
-            state.end_step(True)
+            self.end_step(state)
         stats = [exchange.stats() for exchange in exchanges]
         self.decode_s = sum(rank["decode_s"] for rank in stats) / self.ranks
         phases = [rank[phase] for rank in stats for phase in ("to_owners", "from_owners")]
         return float(sum(p["payload"] + p["header"] + p["padding"] for p in phases) / self.ranks)
+
+    def end_step(self, state: _core.LossyState) -> None:
+        state.end_step(True)
 
 
 class CheckedOutcome:

@@ -16,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 from bench.methods.baselines import TorchFp16, TorchPowerSgd
 from bench.methods.blockwise import LAYOUTS, Sharded
 from bench.methods.finetuning import SubjectBert
+from bench.methods.lgc_controls import CONTROLS, LgcControl
 from bench.methods.long.tasks import ConvergedCnn, PlateauLstm, PretrainingGpt, WordLstm
 from bench.methods.papers import PaperDgc, PaperLgc
 from bench.methods.ranks import CheckedOutcome, Dense, DenseShortMomentum, Gradwire, Shapes
@@ -126,6 +127,8 @@ def make_reducer(spec: str, shapes: Shapes, ranks: int) -> Dense:
     name, _, details = spec.partition(":")
     if name == "paper_lgc":
         return PaperLgc(shapes, ranks, details)
+    if name in CONTROLS:
+        return LgcControl(shapes, ranks, details, name)
     if name in LAYOUTS:
         return Sharded(shapes, ranks, spec)
     return _BASELINES[spec](shapes, ranks) if spec in _BASELINES else Gradwire(shapes, ranks, spec)

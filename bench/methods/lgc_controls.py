@@ -1,0 +1,56 @@
+"""Controls for LGC: the same run, but with a network that has learned nothing."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+
+import numpy as np
+from gradwire import _core
+
+from bench.methods.ranks import Gradwire, Shapes
+
+# These describe the stored form of a network (docs/spec/exchange-protocol.md, section 9.4).
+_HALVINGS_OFFSET = 5
+_WIDTHS_OFFSET = 6
+_LINEAR_VERSION = 2
+
+
+def with_zero_decoder(network: bytes) -> bytes:
+    """Clear the output layer's weights and bias, so that every code decodes to zeros."""
+    widths = struct.unpack_from(f"<{2 * network[_HALVINGS_OFFSET] + 1}H", network, _WIDTHS_OFFSET)
+    size = 4 * (widths[-1] + 1)
+    return network[:-size] + bytes(size)
+
+
+def constant_network() -> bytes:
+    """Return a linear network of width 1 whose code is all ones, and whose decoder repeats it."""
+    halving, code, doubling, output = [0, 0, 0, 0], [0, 1], [0, 1, 1, 0], [1, 0]
+    header = struct.pack("<4sBB5H", b"GWLN", _LINEAR_VERSION, 2, *[1] * 5)
+    return header + np.array(2 * halving + code + 2 * doubling + output, "<f4").tobytes()
+
+
+#: Each control makes its network from the spec's randomly initialized one.
+CONTROLS: dict[str, Callable[[bytes], bytes]] = {
+    "untrained": lambda initial: initial,
+    "zero_decoder": with_zero_decoder,
+    "constant": lambda _: constant_network(),
+}
+
+
+class LgcControl(Gradwire):
+    """It gives the ranks the control's network in the step where they would get the trained one.
+
+    `learn=0` would be no fair control, because it also drops the steps that send uncoded values.
+    """
+
+    def __init__(self, shapes: Shapes, ranks: int, spec: str, control: str) -> None:
+        super().__init__(shapes, ranks, spec)
+        self._network = CONTROLS[control](_core.lgc_trained_network(self.states[0]))
+
+    def end_step(self, state: _core.LossyState) -> None:
+        if not state.network:
+            _core.lgc_load_training(state, b"")  # This skips the training, which would be unused.
+        super().end_step(state)
+        if state.wants_network:
+            state.set_network(self._network)
