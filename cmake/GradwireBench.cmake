@@ -1,5 +1,6 @@
 # Every bench/micro/*.cc becomes a Google Benchmark executable <build>/bench/NAME (`_bench` is added to
-# the target's name where the file does not end in it).
+# the target's name where the file does not end in it). GRADWIRE_BENCH=AUTO leaves out the programs
+# that need that library if it is not installed.
 
 file(GLOB gradwire_bench_sources CONFIGURE_DEPENDS bench/micro/*.cc)
 if(NOT gradwire_bench_sources)
@@ -7,16 +8,26 @@ if(NOT gradwire_bench_sources)
   return()
 endif()
 
-find_package(benchmark REQUIRED)
+if(GRADWIRE_BENCH STREQUAL "AUTO")
+  find_package(benchmark QUIET)
+else()
+  find_package(benchmark REQUIRED)
+endif()
 foreach(source IN LISTS gradwire_bench_sources)
+  file(STRINGS ${source} uses_benchmark REGEX "<benchmark/benchmark.h>")
+  if(uses_benchmark AND NOT benchmark_FOUND)
+    continue()
+  endif()
   get_filename_component(name ${source} NAME_WE)
   if(NOT name MATCHES "_bench$")
     string(APPEND name _bench)
   endif()
   add_executable(${name} ${source})
   set_target_properties(${name} PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/bench)
-  target_link_libraries(${name} PRIVATE gradwire::gradwire gradwire_internal benchmark::benchmark
-                                        benchmark::benchmark_main)
+  target_link_libraries(${name} PRIVATE gradwire::gradwire gradwire_internal)
+  if(uses_benchmark)
+    target_link_libraries(${name} PRIVATE benchmark::benchmark benchmark::benchmark_main)
+  endif()
   target_include_directories(${name} PRIVATE testbed/cpp)
   gradwire_warnings(${name})
 endforeach()

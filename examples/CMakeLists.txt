@@ -22,14 +22,15 @@ if(TARGET gradwire::mpi) # where gradwire was built with MPI
   add_executable(mpi_average mpi_average.cc)
   target_link_libraries(mpi_average PRIVATE gradwire::mpi)
 
-  find_package(ZLIB) # The data set comes as .gz files.
+  file(GLOB mpi_train_sources CONFIGURE_DEPENDS mpi_train/*.cc)
+  add_executable(mpi_train ${mpi_train_sources})
+  target_link_libraries(mpi_train PRIVATE gradwire::mpi)
+  set_target_properties(mpi_train PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0)
+  find_package(ZLIB) # Without it, the data set's .gz files must be unpacked first.
   if(ZLIB_FOUND)
-    file(GLOB mpi_train_sources CONFIGURE_DEPENDS mpi_train/*.cc)
-    add_executable(mpi_train ${mpi_train_sources})
-    target_link_libraries(mpi_train PRIVATE gradwire::mpi ZLIB::ZLIB)
-    set_target_properties(mpi_train PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0)
+    target_link_libraries(mpi_train PRIVATE ZLIB::ZLIB)
   else()
-    message(STATUS "zlib was not found; mpi_train is left out")
+    target_compile_definitions(mpi_train PRIVATE WITHOUT_ZLIB)
   endif()
 else()
   message(STATUS "gradwire::mpi was not found; mpi_average and mpi_train are left out")

@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
 # Shows the papers at work from C++, and ends with one table. `make papers` builds and runs it:
-#   scripts/papers.sh GENNORM_BENCH MPI_TRAIN [OPTIONS OF MPI_TRAIN...]
+#   scripts/papers.sh GENNORM_BENCH MPI_TRAIN DATA [OPTIONS OF MPI_TRAIN...]
+# Without MPI or the folder DATA, it shows only GenNorm, and says how to get the rest.
 set -euo pipefail
-if [ $# -lt 2 ]; then
-  echo "usage: $0 GENNORM_BENCH MPI_TRAIN [OPTIONS...]; or run: make papers" >&2
+if [ $# -lt 3 ]; then
+  echo "usage: $0 GENNORM_BENCH MPI_TRAIN DATA [OPTIONS...]; or run: make papers" >&2
   exit 2
 fi
-gennorm_bench=$1 mpi_train=$2
-shift 2
+gennorm_bench=$1 mpi_train=$2 data=$3
+shift 3
 
 # Each entry has the paper, whose method the row shows, and the spec. An epoch has 937 steps.
 runs=(
@@ -16,12 +17,14 @@ runs=(
   "GenNorm|our quantizer|gennorm"
   "DGC|as published|dgc(keep=0.001,warmup=937)"
   "DGC|our defaults|dgc"
+  "LGC|paper's network|lgc(decoder=nonlinear,defaults=tuned,keep=0.005,start=200,warmup=100,learn=100)"
   "LGC|our variant|lgc"
 )
 
 # These let Open MPI run as root, on a single core, and in a container.
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
 export OMPI_MCA_rmaps_base_oversubscribe=1 OMPI_MCA_mpi_yield_when_idle=1
+export PRTE_MCA_rmaps_default_mapping_policy=:oversubscribe
 export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,vader OMPI_MCA_btl_vader_single_copy_mechanism=none
 
 echo "GenNorm: bits per value of Huffman codes, for recorded gradients quantized to 15 levels."
@@ -33,11 +36,35 @@ echo "GenNorm: bits per value of Huffman codes, for recorded gradients quantized
         $column["Huffman: GenNorm"], $column["beta"], $column["Huffman: normal"]
     }'
 
+explain_what_is_missing() {
+  if [ ! -x "$mpi_train" ] || ! command -v mpirun >/dev/null; then
+    cat <<'TEXT'
+They need an MPI with its headers, and its mpicxx and mpirun on the PATH. One of these provides it:
+  module load openmpi                               on a cluster; `module avail` has the name
+  conda install -c conda-forge openmpi              without root, in an active environment
+  sudo apt-get install libopenmpi-dev openmpi-bin   on Debian and Ubuntu
+Then run: make papers
+TEXT
+  fi
+  if [ ! -d "$data" ]; then
+    cat <<'TEXT'
+They need the four files of Fashion-MNIST, from https://github.com/zalandoresearch/fashion-mnist.
+Put them into a folder, and run: make papers FASHION_MNIST=FOLDER
+TEXT
+  fi
+}
+
 echo
+missing=$(explain_what_is_missing)
+if [ -n "$missing" ]; then
+  echo "SKIPPED: the training runs with the codec, GenNorm, DGC and LGC."
+  echo "$missing"
+  exit 0
+fi
 echo "Two MPI ranks now train a perceptron on Fashion-MNIST, once for each spec."
 results=$(mktemp)
 trap 'rm -f "$results"' EXIT
-mpirun -n 2 "$mpi_train" "$@" "${runs[@]##*|}" </dev/null | tee "$results"
+mpirun -n 2 "$mpi_train" --data "$data" "$@" "${runs[@]##*|}" </dev/null | tee "$results"
 
 cat <<'TEXT'
 
@@ -46,7 +73,7 @@ These are short runs with one seed. docs/papers has each paper's claim and our f
   make reproduce PARTS=codec  measures the codec on ResNet-50, VGG16, ViT and BERT (minutes)
   make reproduce PARTS=study  trains with GenNorm, LGC and all other methods (hours)
   make reproduce PARTS=long   trains with DGC until convergence (hours)
-  make reproduce PARTS=lgc    changes our reconstruction of LGC one step at a time (minutes)
+  make reproduce PARTS=lgc    compares LGC with networks that have learned nothing (half an hour)
 
 TEXT
 row() { printf '%-9s%-19s%9s%13s%19s  %s\n' "$@"; }

@@ -3,7 +3,7 @@
 # It returns at once if there is nothing to do, so every make target calls it.
 #   demo           the Python extension's build tools and PyTorch; every group includes these
 #   test, lint     what `make test` and `make lint` need (the default is both)
-#   papers         Fashion-MNIST and Google Benchmark, for `make papers`
+#   papers         MPI, unless one is on the PATH, and Fashion-MNIST, for `make papers`
 #   wheel          bubblewrap and qemu, for `make test-wheel`
 #   integrations   the third-party packages of tests/integrations
 #   bench, peers   the benchmarks' packages; also the codecs that they compare with
@@ -39,7 +39,15 @@ source scripts/tools.sh
 libraries=(libxxhash-dev libfmt-dev nlohmann-json3-dev libzstd-dev zlib1g-dev)
 optional=(cmake ninja-build make ccache)
 required=() # These are the programs and data that are the point of a group.
+desired=()  # A group does much less without these, so each run tries to install them.
 extras=(torch)
+
+# Debian's own MPI has an mpicxx even if its headers are not installed.
+has_mpi() {
+  local wrapper
+  command -v mpirun >/dev/null && wrapper=$(command -v mpicxx) || return 1
+  [[ ! $wrapper -ef /usr/bin/mpicxx ]] || mpicxx -x c++ -E - <<<'#include <mpi.h>' &>/dev/null
+}
 
 if [ "${1:-}" = --no-extras ]; then
   no_extras=1
@@ -47,7 +55,7 @@ if [ "${1:-}" = --no-extras ]; then
 fi
 [ $# -gt 0 ] || set -- test lint
 for group in "$@"; do
-  if [ "$group" != demo ]; then
+  if [ "$group" != demo ] && [ "$group" != papers ]; then
     libraries+=(libcli11-dev libzip-dev libgtest-dev libgmock-dev)
     optional+=(libopenmpi-dev openmpi-bin)
   fi
@@ -55,7 +63,10 @@ for group in "$@"; do
     demo) optional+=(iproute2) ;;
     test) extras+=(test) optional+=(dataset-fashion-mnist iproute2 openssl pkgconf) ;;
     lint) extras+=(test lint) optional+=(libbenchmark-dev) ;;
-    papers) required+=(dataset-fashion-mnist libbenchmark-dev libopenmpi-dev openmpi-bin) ;;
+    papers)
+      optional+=(dataset-fashion-mnist)
+      has_mpi || desired+=(libopenmpi-dev openmpi-bin)
+      ;;
     wheel) required+=(bubblewrap qemu-user-static) ;;
     integrations) extras+=(test integrations) deepspeed=1 ;;
     bench) extras+=(bench) optional+=(libbenchmark-dev) ;;
@@ -132,7 +143,7 @@ find_python() {
 
 # It sets `lacking` to what the build cannot do without, and `missing` to all absent packages.
 take_stock() {
-  local packages=("${required[@]}" "${libraries[@]}" "${optional[@]}") absent
+  local packages=("${required[@]}" "${desired[@]}" "${libraries[@]}" "${optional[@]}") absent
   lacking=() lacks_compiler= lacks_python=
   if ! has_compiler; then
     lacking+=("a C++ compiler: GCC 11, Clang 16 or later (CC and CXX choose one)")
@@ -168,9 +179,9 @@ explain_what_is_lacking() {
 left_out=build/packages-left-out
 take_stock
 touch "$left_out"
+is_worth_a_password=${lacking[*]}$(missing_packages "${desired[@]}")
 if [ "${#missing[@]}" -gt 0 ] &&
-  { [ "${#lacking[@]}" -gt 0 ] || grep -qvxFf "$left_out" < <(printf '%s\n' "${missing[@]}"); }; then
-  is_worth_a_password=${lacking[*]}
+  { [ -n "$is_worth_a_password" ] || grep -qvxFf "$left_out" < <(printf '%s\n' "${missing[@]}"); }; then
   [ -n "${CONDA_PREFIX:-}" ] || is_worth_a_password+=$(missing_packages "${libraries[@]}")
   if is_root_without_password || { [ -n "$is_worth_a_password" ] && ask_for_password "${missing[@]}"; }; then
     install_packages "${missing[@]}"

@@ -19,7 +19,7 @@ lossless, dgc or 'topk(keep=0.01)'. `gradwire methods` lists the specs.
   --checkpoint DIR   Resume from DIR if it has a checkpoint, and save there at the end.
   --stop-at N        Stop after N of the steps, to resume later.
   --nan-at N         Put a NaN into rank 0's gradient in step N, to see a step fail.
-  --data DIR         Read the four .gz files from DIR (default: where Debian installs them).
+  --data DIR         Read the four files, gzipped or not, from DIR (default: Debian's folder).
 )";
 
 struct Arguments {

@@ -220,6 +220,18 @@ def test_truncated_data_is_refused(train, tmp_path):
     assert f"{file}: unexpected end" in train("dgc", "--data", tmp_path, succeeds=False).stderr
 
 
+def test_unpacked_data_gives_the_same_run_and_needs_no_zlib(train, program, few_images, tmp_path):
+    for path in few_images.iterdir():
+        (tmp_path / path.stem).write_bytes(gzip.decompress(path.read_bytes()))
+    folder, build = program.parents[1], tmp_path / "build"
+    options = [f"-DCMAKE_PREFIX_PATH={folder}/prefix", "-DCMAKE_DISABLE_FIND_PACKAGE_ZLIB=ON"]
+    run("cmake", "-S", folder / "source", "-B", build, *options)
+    run("cmake", "--build", build, "--target", "mpi_train")
+    command = ["mpirun", "-n", 2, build / "mpi_train", "--steps", 2, "dgc", "--data"]
+    assert run(*command, tmp_path).stdout == train("--steps", 2, "dgc").stdout
+    assert "with gunzip" in run(*command, few_images, succeeds=False).stderr
+
+
 def test_the_specs_on_the_papers_pages_run(train):
     text = "".join(page.read_text() for page in (ROOT / "docs/papers").glob("*.md"))
     specs = set(re.findall(r"\b(?:lossless|dgc|lgc|gennorm)\(\w+=[a-z\d_=.,/-]+\)", text))
@@ -238,7 +250,7 @@ def gennorm_bench(tmp_path_factory):
 
 @pytest.mark.exhaustive
 def test_make_papers_ends_with_a_table_of_its_runs(gennorm_bench, program, few_images):
-    options = ["--steps", 3, "--data", few_images]
+    options = [few_images, "--steps", 3]
     output = run(ROOT / "scripts/papers.sh", gennorm_bench, program, *options).stdout
     codes, training, commands, table = output.strip().split("\n\n")
     bits = re.findall(r"([\d.]+) from the GenNorm fit .*, ([\d.]+) from a normal", codes)

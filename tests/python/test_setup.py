@@ -213,6 +213,23 @@ def test_a_groups_own_programs_are_required_and_in_ci_all(tmp_path, group, packa
     assert f"sudo apt-get install {package}\n" in system.err
 
 
+PAPERS_PACKAGES = "dataset-fashion-mnist libbenchmark-dev libopenmpi-dev openmpi-bin"
+
+
+def test_the_papers_need_no_root(tmp_path):
+    system = System(tmp_path, DEBIAN | SUDO_REFUSED)
+    system.set_up("--no-extras", "papers", ABSENT=PAPERS_PACKAGES)
+    assert (system.err, system.installed()) == ("", set())
+
+
+@pytest.mark.parametrize("own_mpi", [{}, {"mpicxx": "", "mpirun": ""}])
+def test_the_papers_ask_for_a_password_unless_an_mpi_is_on_the_path(tmp_path, own_mpi):
+    system = System(tmp_path, DEBIAN | SUDO_WITH_PASSWORD | own_mpi)
+    system.set_up("test", terminal=True, ABSENT=PAPERS_PACKAGES)  # This leaves MPI out.
+    system.set_up("--no-extras", "papers", terminal=True, ABSENT=PAPERS_PACKAGES)
+    assert ("sudo -v" in system.calls) == ("openmpi-bin" in system.installed()) == (not own_mpi)
+
+
 def test_macos_is_told_to_use_linux(tmp_path):
     system = System(tmp_path, {"uname": "echo Darwin"})
     system.set_up("demo", code=1)
