@@ -81,7 +81,7 @@ def peer_codec(peer: peers.Peer, fallback: peers.Peer) -> Codec:
     )
 
 
-def _codecs() -> dict[str, Codec]:
+def all_codecs() -> dict[str, Codec]:
     compressor, decompressor = zstandard.ZstdCompressor(level=1), zstandard.ZstdDecompressor()
     zstd = peers.Peer(
         lambda bits, _: compressor.compress(bits.data),
@@ -161,18 +161,22 @@ def _section(name: str, codecs: dict[str, Codec], runs: int) -> str:
     )
 
 
+def require_packages(parser: argparse.ArgumentParser, *names: str) -> dict[str, str]:
+    """Return the packages' versions, or stop with the command that installs them."""
+    try:
+        return {name: importlib.metadata.version(name) for name in names}
+    except importlib.metadata.PackageNotFoundError as error:
+        parser.error(f"{error.name} is missing: pip install -r bench/codec/requirements.txt")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("models", nargs="*", default=list(MODELS), help="names on the Hub")
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--output", type=Path, default=OUTPUT / "codec")
     args = parser.parse_args()
-    try:
-        versions = {name: importlib.metadata.version(name) for name in ("zstandard", "zipnn")}
-        importlib.metadata.version("huggingface_hub")
-    except importlib.metadata.PackageNotFoundError as error:
-        parser.error(f"{error.name} is missing: pip install -r bench/codec/requirements.txt")
-    about, codecs = machine.provenance(), _codecs()
+    versions = require_packages(parser, "zstandard", "zipnn", "huggingface_hub")
+    about, codecs = machine.provenance(), all_codecs()
     sections = [_section(name, codecs, args.runs) for name in args.models]
     legend = _LEGEND.format(runs=args.runs, **versions)
     print(write_report(args.output / "models.md", "Whole models", about, legend, *sections))

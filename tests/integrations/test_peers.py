@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import gradwire
 import numpy as np
 import pytest
 
-from bench.codec import peers, planes, report, timing
+from bench.codec import losses, models, peers, planes, report, timing
 from bench.common import command, machine
 
 SPECIAL = np.array([0x8000_0000, 0x7F80_0000, 0xFFC1_2345, 0x7F81_0001, 0x0001_0001], np.uint32)
@@ -67,3 +68,19 @@ def test_the_report_names_the_best_baseline_and_converts_speeds(tmp_path, monkey
     text = report.write(tmp_path)
     assert "| x | 0.0000 | 0.7000 | 0.6000 | 0.6500 small |" in text
     assert "| level 2 | 0.6000 | 2.000 | 0.250 | 4.000 | 0.500 |" in text
+
+
+@pytest.mark.parametrize(("dtype", "largest"), [("I8", 0x7F), ("F8_E4M3", 0x7E)])
+def test_each_quantized_row_uses_its_whole_range(dtype, largest):
+    weights = np.array([[0, 1e-3, 2e-3], [0, 4, 8]], np.float32)
+    first, second = losses.quantized("weight", weights, dtype).bits.tolist()
+    assert first == second
+    assert 0 == first[0] < first[1] < first[2] == largest
+
+
+def test_the_table_of_losses_has_the_size_of_the_archive():
+    weights = np.random.default_rng(0).normal(size=(100, 100)).astype(np.float32)
+    tensor = losses.quantized("weight", weights, "I8")
+    size = len(gradwire.compress_batch({"weight": tensor.bits.view(np.int8)}, coder="ans"))
+    table = losses.table({"ANS": losses.Trial(models.gradwire_codec(coder="ans"), [tensor])}, 1)
+    assert f"| ANS | {size / 10_000:.4f} | {size:,} |" in table
