@@ -5,7 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/tools.sh
-options=("$@" -DGRADWIRE_{BENCH,MPI}=AUTO -DGRADWIRE_{CLI,PYTHON,TESTS}=OFF)
+options=("$@" --no-warn-unused-cli -DGRADWIRE_{BENCH,MPI}=AUTO -DGRADWIRE_{CLI,PYTHON,TESTS}=OFF)
 prefix=$PWD/build/papers/prefix
 
 # MPI is searched anew, because the programs must match the `mpirun` that is now on the PATH.

@@ -10,6 +10,9 @@ fi
 gennorm_bench=$1 mpi_train=$2 data=$3
 shift 3
 
+# This is the setting of bench/methods/lgc.py with a decay, without which the perceptron diverges.
+lgc='lgc(decoder=nonlinear,defaults=tuned,keep=0.005,start=200,warmup=100,learn=100,decay=0.99)'
+
 # Each entry has the paper, whose method the row shows, and the spec. An epoch has 937 steps.
 runs=(
   "Codec|the paper's steps|lossless(level=1,coder=huffman,zeros=runs,pairs=false,tables=hybrid)"
@@ -17,7 +20,7 @@ runs=(
   "GenNorm|our quantizer|gennorm"
   "DGC|as published|dgc(keep=0.001,warmup=937)"
   "DGC|our defaults|dgc"
-  "LGC|paper's network|lgc(decoder=nonlinear,defaults=tuned,keep=0.005,start=200,warmup=100,learn=100)"
+  "LGC|paper's network|$lgc"
   "LGC|our variant|lgc"
 )
 
@@ -62,6 +65,7 @@ if [ -n "$missing" ]; then
   exit 0
 fi
 echo "Two MPI ranks now train a perceptron on Fashion-MNIST, once for each spec."
+echo "LGC with the paper's network is the slowest, and takes a minute or two."
 results=$(mktemp)
 trap 'rm -f "$results"' EXIT
 mpirun -n 2 "$mpi_train" --data "$data" "$@" "${runs[@]##*|}" </dev/null | tee "$results"

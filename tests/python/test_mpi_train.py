@@ -116,6 +116,15 @@ def test_a_lossy_method_keeps_the_accuracy_with_far_fewer_bytes(trained, spec, f
     assert fewer_at_end < row.fewer_at_end < 2 * fewer_at_end
 
 
+@pytest.mark.exhaustive
+def test_make_papers_has_a_stable_setting_of_lgcs_network(program):
+    """An unstable setting may diverge late, so this is the whole run."""
+    (spec,) = re.findall(r"lgc\(decoder=nonlinear.*\)", (ROOT / "scripts/papers.sh").read_text())
+    dense, learned = rows_of(run("mpirun", "-n", 2, program, spec)).values()
+    assert learned.accuracy > dense.accuracy - 1.5
+    assert learned.fewer_at_end > 250
+
+
 def test_weight_decay_is_as_strong_as_in_dense_training(train, few_images, tmp_path):
     """Black images give the first layer no gradient, so only the decay moves its weights."""
     black = shutil.copytree(few_images, tmp_path / "black")
