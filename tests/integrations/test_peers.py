@@ -9,7 +9,7 @@ import gradwire
 import numpy as np
 import pytest
 
-from bench.codec import losses, models, peers, planes, report, timing
+from bench.codec import losses, peers, planes, report, timing
 from bench.common import command, machine
 
 SPECIAL = np.array([0x8000_0000, 0x7F80_0000, 0xFFC1_2345, 0x7F81_0001, 0x0001_0001], np.uint32)
@@ -78,9 +78,15 @@ def test_each_quantized_row_uses_its_whole_range(dtype, largest):
     assert 0 == first[0] < first[1] < first[2] == largest
 
 
-def test_the_table_of_losses_has_the_size_of_the_archive():
+@pytest.mark.filterwarnings("ignore")  # ZipNN's import warns.
+def test_the_table_of_losses_has_the_sizes_that_users_get(tmp_path):
     weights = np.random.default_rng(0).normal(size=(100, 100)).astype(np.float32)
     tensor = losses.quantized("weight", weights, "I8")
     size = len(gradwire.compress_batch({"weight": tensor.bits.view(np.int8)}, coder="ans"))
-    table = losses.table({"ANS": losses.Trial(models.gradwire_codec(coder="ans"), [tensor])}, 1)
-    assert f"| ANS | {size / 10_000:.4f} | {size:,} |" in table
+    table = losses.table(losses.tensor_case([tensor]), runs=1)
+    assert f"| `coder=ans` | {size / 10_000:.4f} | {size:,} |" in table
+    weights.tofile(path := tmp_path / "model.onnx")
+    table = losses.table(losses.file_case(path, "F32"), runs=1)
+    for options in ([], ["--dtype=f32"]):
+        name = " ".join(["gradwire compress", *options])
+        assert f"| `{name}` | {command.round_trip(path, *options) / 40_000:.4f} |" in table
