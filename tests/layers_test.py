@@ -291,7 +291,7 @@ def test_a_link_to_a_missing_file_is_a_breach(tmp_path: Path) -> None:
 #: These test a benchmark itself.
 BENCHMARK_TESTS = {
     *("test_benchmark", "test_bench_record", "test_logical_ranks", "test_paper_bench"),
-    *("test_plugin_figures", "test_renewal", "test_peers"),
+    *("test_plugin_figures", "test_renewal", "test_peers", "test_lgc_controls"),
     *("test_host_cost", "test_long_runs", "test_pretrained_study", "test_replay", "test_study"),
 }
 

@@ -49,8 +49,8 @@ class LgcControl(Gradwire):
         self._network = CONTROLS[control](_core.lgc_trained_network(self.states[0]))
 
     def end_step(self, state: _core.LossyState) -> None:
-        if not state.network:
-            _core.lgc_load_training(state, b"")  # This skips the training, which would be unused.
+        if not state.network:  # An empty state skips the training, whose result would be unused.
+            _core.lgc_load_training(state, np.empty(0, np.uint8))
         super().end_step(state)
         if state.wants_network:
             state.set_network(self._network)

@@ -1,0 +1,71 @@
+"""Training helps LGC's network from the paper, and the study's controls differ only in that."""
+
+import pytest
+import torch
+
+from bench.methods import lgc, train
+from bench.methods.results import Row
+from testbed import ROOT
+
+pytestmark = pytest.mark.usefixtures("one_thread")
+
+LEARN = 16
+SPEC = f"lgc(decoder=nonlinear,keep=0.125,learn={LEARN},decay=0,mode={{}})"
+
+
+def exchange(spec, steps, seed=0):
+    """Return the true and the decoded means of two ranks, by step.
+
+    An eighth of the values is nonzero, in runs of eight that a short code can describe.
+    """
+    torch.manual_seed(seed)
+    reducer = train.make_reducer(spec, {"weight": (16, 64)}, 2)
+    gradients = torch.zeros(steps, 2, 1024)
+    shared = torch.randn(steps, 1, 16).repeat_interleave(8, dim=2)
+    gradients[..., :128] = shared + 0.1 * torch.randn(steps, 2, 128)
+    means = gradients.mean(1)
+    for of_ranks in gradients:
+        reducer.reduce(of_ranks, 0.0)
+    return means, gradients[:, 0]
+
+
+@pytest.mark.parametrize("mode", ["ring", "server"])
+def test_training_helps_the_papers_network(mode):
+    def error(control):
+        means, decoded = exchange(control + SPEC.format(mode), LEARN + 8)
+        return (means - decoded)[LEARN:].square().sum() / means[LEARN:].square().sum()
+
+    assert error("") < 0.5 * min(error("untrained:"), error("zero_decoder:"))
+
+
+def test_a_control_is_the_same_run_until_the_network_is_used():
+    spec = "lgc(decoder=nonlinear,keep=0.125,start=1,learn=2)"
+    trained, untrained, zeros = (
+        exchange(control + spec, 5)[1] for control in ("", "untrained:", "zero_decoder:")
+    )
+    assert torch.equal(untrained[:3], trained[:3])
+    assert torch.equal(zeros[:3], trained[:3])
+    assert not torch.equal(untrained[3], trained[3])
+    assert untrained[3].any()
+    assert not zeros[3:].any()
+
+
+def test_the_constant_network_leaves_only_signs_and_a_scale():
+    means, decoded = exchange("constant:lgc(keep=0.125,learn=2)", 3)
+    # The last three values of a block meet the decoder's padding.
+    assert len(decoded[2, :125].abs().unique()) == 1
+    assert torch.cosine_similarity(decoded[2], means[2].sign(), dim=0) > 0.8
+
+
+def test_the_lead_pairs_a_control_with_its_own_setting():
+    def row(*scores):
+        return Row([train.Result({"accuracy": x}, 1, 1, 1, 1, []) for x in scores], dense=[])
+
+    rows = {"lgc": row(80, 90), "constant:lgc": row(79, 87), "paper_lgc:zeros": row(1, 1)}
+    assert [lgc.lead(spec, rows) for spec in rows] == ["", "+2.00 ± 1.00", ""]
+
+
+def test_users_get_the_settings_that_the_study_measures():
+    assert lgc.RING.replace(")", ",decay=0.99)") in (ROOT / "scripts/papers.sh").read_text()
+    for path in ("docs/papers/lgc.md", "bench/results/methods/lgc.md"):
+        assert all(spec in (ROOT / path).read_text() for spec in (lgc.RING, lgc.SERVER))
