@@ -170,6 +170,8 @@ if(GRADWIRE_NCCL)
 endif()
 if(GRADWIRE_PYTHON)
   include(GradwirePython)
+else() # The release preset sets this variable, and CMake would warn if nothing read it.
+  set(gradwire_unused "${Python_EXECUTABLE}")
 endif()
 if(GRADWIRE_TESTS)
   enable_testing()

@@ -26,6 +26,9 @@ if(TARGET gradwire::mpi) # where gradwire was built with MPI
   add_executable(mpi_train ${mpi_train_sources})
   target_link_libraries(mpi_train PRIVATE gradwire::mpi)
   set_target_properties(mpi_train PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0)
+  if(DEFAULT_DATA) # This folder replaces Debian's as the default of --data.
+    target_compile_definitions(mpi_train PRIVATE DEFAULT_DATA="${DEFAULT_DATA}")
+  endif()
   find_package(ZLIB) # Without it, the data set's .gz files must be unpacked first.
   if(ZLIB_FOUND)
     target_link_libraries(mpi_train PRIVATE ZLIB::ZLIB)

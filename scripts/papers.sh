@@ -1,14 +1,18 @@
 #!/usr/bin/env bash
 # Shows the papers at work from C++, and ends with one table. `make papers` builds and runs it:
-#   scripts/papers.sh GENNORM_BENCH MPI_TRAIN DATA [OPTIONS OF MPI_TRAIN...]
+#   scripts/papers.sh GENNORM_BENCH MPI_TRAIN [DATA] [OPTIONS OF MPI_TRAIN...]
 # Without MPI or the folder DATA, it shows only GenNorm, and says how to get the rest.
 set -euo pipefail
-if [ $# -lt 3 ]; then
-  echo "usage: $0 GENNORM_BENCH MPI_TRAIN DATA [OPTIONS...]; or run: make papers" >&2
+if [ $# -lt 2 ]; then
+  echo "usage: $0 GENNORM_BENCH MPI_TRAIN [DATA] [OPTIONS...]; or run: make papers" >&2
   exit 2
 fi
-gennorm_bench=$1 mpi_train=$2 data=$3
-shift 3
+gennorm_bench=$1 mpi_train=$2 data=
+shift 2
+if [[ $# -gt 0 && $1 != -* ]]; then
+  data=$1
+  set -- --data "$@"
+fi
 
 # This is the setting of bench/methods/lgc.py with a decay, without which the perceptron diverges.
 lgc='lgc(decoder=nonlinear,defaults=tuned,keep=0.005,start=200,warmup=100,learn=100,decay=0.99)'
@@ -47,9 +51,10 @@ They need an MPI with its headers, and its mpicxx and mpirun on the PATH. One of
   conda install -c conda-forge openmpi              without root, in an active environment
   sudo apt-get install libopenmpi-dev openmpi-bin   on Debian and Ubuntu
 Then run: make papers
+If you have one, this shows why it was not found: make papers BUILD_ARGS=-DGRADWIRE_MPI=ON
 TEXT
   fi
-  if [ ! -d "$data" ]; then
+  if [[ -n $data && ! -d $data ]]; then
     cat <<'TEXT'
 They need the four files of Fashion-MNIST, from https://github.com/zalandoresearch/fashion-mnist.
 Put them into a folder, and run: make papers FASHION_MNIST=FOLDER
@@ -68,7 +73,7 @@ echo "Two MPI ranks now train a perceptron on Fashion-MNIST, once for each spec.
 echo "LGC with the paper's network is the slowest, and takes a minute or two."
 results=$(mktemp)
 trap 'rm -f "$results"' EXIT
-mpirun -n 2 "$mpi_train" --data "$data" "$@" "${runs[@]##*|}" </dev/null | tee "$results"
+mpirun -n 2 "$mpi_train" "$@" "${runs[@]##*|}" </dev/null | tee "$results"
 
 cat <<'TEXT'
 

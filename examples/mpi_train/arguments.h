@@ -19,7 +19,8 @@ lossless, dgc or 'topk(keep=0.01)'. `gradwire methods` lists the specs.
   --checkpoint DIR   Resume from DIR if it has a checkpoint, and save there at the end.
   --stop-at N        Stop after N of the steps, to resume later.
   --nan-at N         Put a NaN into rank 0's gradient in step N, to see a step fail.
-  --data DIR         Read the four files, gzipped or not, from DIR (default: Debian's folder).
+  --data DIR         Read the four files, gzipped or not, from DIR (default: the copy of
+                     `make papers`, or in other builds where Debian installs them).
 )";
 
 struct Arguments {
@@ -28,7 +29,11 @@ struct Arguments {
   float weight_decay = 0;
   std::optional<std::uint64_t> stop_at, nan_at;
   std::filesystem::path checkpoint;
+#ifdef DEFAULT_DATA
+  std::filesystem::path data = DEFAULT_DATA;
+#else
   std::filesystem::path data = "/usr/share/datasets/fashion-mnist";
+#endif
   bool wants_help = false;
 };
 

@@ -36,8 +36,7 @@ std::vector<std::uint8_t> read_data(const std::filesystem::path& path) {
   const std::string packed = path.string() + ".gz";
   if (std::filesystem::exists(packed)) return read_gzip(packed);
   throw std::runtime_error("cannot open " + packed +
-                           "; install Debian's dataset-fashion-mnist, or pass --data "
-                           "(after make papers: --data build/papers/data)");
+                           "; install Debian's dataset-fashion-mnist, or pass --data");
 }
 
 }  // namespace

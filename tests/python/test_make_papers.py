@@ -106,3 +106,20 @@ def test_the_rest_runs_and_the_remedy_is_named(tmp_path, absent):
     assert "SKIPPED: the training runs" in output
     assert ("conda install -c conda-forge openmpi" in output) == ("mpi" in absent)
     assert ("make papers FASHION_MNIST=" in output) == ("data" in absent)
+
+
+@pytest.mark.parametrize(
+    ("cached", "forgets"), [("bin", False), ("other", True), ("deleted", True)]
+)
+def test_the_build_keeps_its_mpi_until_the_launcher_changes(tmp_path, cached, forgets):
+    scripts = shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
+    stub(scripts / "build.sh", 'echo "$@"')
+    for program in ("bin/cmake", "bin/mpiexec", "other/mpiexec"):
+        stub(tmp_path / program, "")
+    (tmp_path / "build/release").mkdir(parents=True)
+    entry = f"MPIEXEC_EXECUTABLE:FILEPATH={tmp_path}/{cached}/mpiexec\n"
+    (tmp_path / "build/release/CMakeCache.txt").write_text(entry)
+    environment = {"PATH": f"{tmp_path}/bin:{os.defpath}"}
+    output = subprocess.check_output([scripts / "build_papers.sh"], env=environment, text=True)
+    assert "gennorm_bench" in output
+    assert ("-UMPI_CXX" in output) == forgets

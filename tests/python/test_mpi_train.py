@@ -259,7 +259,7 @@ def gennorm_bench(tmp_path_factory):
 
 @pytest.mark.exhaustive
 def test_make_papers_ends_with_a_table_of_its_runs(gennorm_bench, program, few_images):
-    options = [few_images, "--steps", 3]
+    options = ["--steps", 3, "--data", few_images]
     output = run(ROOT / "scripts/papers.sh", gennorm_bench, program, *options).stdout
     codes, training, commands, table = output.strip().split("\n\n")
     bits = re.findall(r"([\d.]+) from the GenNorm fit .*, ([\d.]+) from a normal", codes)
