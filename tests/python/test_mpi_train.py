@@ -270,4 +270,6 @@ def test_make_papers_ends_with_a_table_of_its_runs(gennorm_bench, program, few_i
     assert figure.findall(table) == figure.findall(training) != []
     rows = [line.split() for line in table.splitlines()[2:]]
     assert {row[0] for row in rows} == {"Codec", "GenNorm", "DGC", "LGC"}
-    assert all((row[-1] == "identical") == (row[0] == "Codec") for row in rows)
+    # LGC with the paper's network is still in its lossless first steps.
+    identical = [" ".join(row[:-4]) for row in rows if row[-1] == "identical"]
+    assert identical == ["Codec the paper's steps", "Codec our defaults", "LGC paper's network"]
