@@ -54,6 +54,12 @@ double WaitingRule::excess_hold_s() const {
   return burst_.held_s - link_time_s(kCompressedShare * unbuffered_bytes);
 }
 
+double WaitingRule::wait_start_s() const { return std::max(drained_s_, waits_.end_s); }
+
+double WaitingRule::receiving_time_s() const {
+  return std::max(charged_from_s_ - wait_start_s(), 0.0);
+}
+
 // --- decisions -----------------------------------------------------------------------------------
 
 Obstacle WaitingRule::obstacle(const Situation& now) const {
@@ -84,7 +90,8 @@ bool WaitingRule::would_pay(const Situation& now) const {
 
 bool WaitingRule::has_run_out(const Situation& now) const {
   double patience_s = gain_s(now.awaited_bytes);
-  if (!now.is_receiving) patience_s = std::min(patience_s, std::max(credit_s_, free_wait_s_));
+  if (!now.is_receiving)
+    patience_s = std::min(patience_s, receiving_time_s() + std::max(credit_s_, free_wait_s_));
   const double loaded_round_trip_s = std::max(link_->latest().round_trip_s, round_trip_s_);
   const double usual_s = reply_time_s() + loaded_round_trip_s + kSchedulingSeconds;
   return now.time_s > std::max(drained_s_, waits_.end_s - round_trip_s_) + usual_s + patience_s;
@@ -145,13 +152,22 @@ void WaitingRule::on_write(double time_s, std::size_t bytes) {
   drained_s_ = std::max(drained_s_, time_s) + link_time_s(static_cast<double>(bytes));
 }
 
+// A late node's messages can arrive just before its reply, and then this node has no open receive
+// for a moment. The state at the end of a wait therefore says little about the rest of it.
+void WaitingRule::on_waiting(const Situation& now) {
+  const double since_s = std::max(std::exchange(last_check_s_, now.time_s), wait_start_s());
+  if (now.is_receiving && now.time_s > since_s)
+    charged_from_s_ = std::max(charged_from_s_, wait_start_s()) + (now.time_s - since_s);
+}
+
 void WaitingRule::on_reply(const Situation& now) {
   const double waited_s = now.time_s - std::max(last_write_s_, waits_.end_s);
   const double free_until_s = std::max({free_until_s_, drained_s_, waits_.end_s}) + free_wait_s_;
   const double lost_s = std::max(now.time_s - free_until_s, 0.0);
+  if (!now.is_receiving && free_wait_s_ == 0)
+    waits_.held_s += waited_s - std::max(lost_s, receiving_time_s());
   waits_.end_s = now.time_s;
   waits_.lost_s += lost_s;
-  if (!now.is_receiving && free_wait_s_ == 0) waits_.held_s += waited_s - lost_s;
   link_->age(waited_s);
   needed_credit_s_ = 0;
   // Time that the open sends no longer need is gained, unless the sender has been held up for it.
@@ -165,7 +181,7 @@ void WaitingRule::on_reply(const Situation& now) {
 }
 
 void WaitingRule::on_silence(const Situation& now) {
-  const double waited_s = now.time_s - std::max(drained_s_, waits_.end_s);
+  const double waited_s = now.time_s - wait_start_s() - receiving_time_s();
   const double full_patience_s = gain_s(now.awaited_bytes);
   if (now.is_receiving) {
     // The peer may have delayed the job anyway, or the receive may belong to a later operation. So

@@ -52,6 +52,8 @@ class WaitingRule {
   /// `now` does not include them.
   void on_dependent_piece(const Situation& now, std::size_t bytes, std::size_t payload_bytes);
   void on_write(double time_s, std::size_t bytes);
+  /// The sender is still waiting for a reply. It says so about once per millisecond.
+  void on_waiting(const Situation& now);
   /// A reply has ended the wait of some sends, which `now` no longer counts as awaited.
   void on_reply(const Situation& now);
   /// The pieces are being repeated, because has_run_out() said so.
@@ -77,6 +79,10 @@ class WaitingRule {
   double reply_time_s() const;
   /// How much longer the burst has held up its sender than full socket buffers would have.
   double excess_hold_s() const;
+  /// The current wait began when the last byte left, or with the last reply.
+  double wait_start_s() const;
+  /// Returns the part of the current wait in which the node was receiving, which costs no credit.
+  double receiving_time_s() const;
   void earn(double seconds);
   void pay(double seconds, Obstacle cause);
 
@@ -99,6 +105,9 @@ class WaitingRule {
   double last_write_s_ = 0;
   double drained_s_ = 0;          ///< when the bytes that were written will have left
   double link_busy_until_s_ = 0;  ///< if all sends had been whole
+  double last_check_s_ = 0;
+  /// This is the start of the current wait, postponed by the time that the node was receiving.
+  double charged_from_s_ = 0;
   RecentWaits waits_;
   Burst burst_;
 };

@@ -108,6 +108,24 @@ TEST(SendPolicy, AnOverdueReplyStopsTheHistoryUntilTheNextOne) {
   EXPECT_EQ(policy.obstacle(), Obstacle::none);
 }
 
+TEST(SendPolicy, AMomentBetweenTwoReceivesDoesNotEndTheWaitForALateNode) {
+  BusyPolicy policy(1e-4);
+  LinkSample slow{.max_bytes_per_s = 1e6, .is_link_full = true};
+  for (int i = 0; i < 2; ++i) {
+    slow.written_bytes += BusyPolicy::kMessageBytes;
+    policy.sample(BusyPolicy::at(0), Sampling::regular, slow);
+  }
+  policy.write(100);
+  const auto is_late_at = [&](double ms, bool is_receiving) {
+    SendPolicy::Situation now = BusyPolicy::at(ms, BusyPolicy::kMessageBytes);
+    now.is_receiving = is_receiving;
+    policy.sample(now, Sampling::receiver, slow);
+    return policy->is_receiver_late();
+  };
+  for (int ms = 1; ms <= 140; ++ms) ASSERT_FALSE(is_late_at(ms, ms != 130)) << ms;
+  EXPECT_TRUE(is_late_at(142, false));
+}
+
 TEST(SendPolicy, OnlySeveralSocketsOnAShortPathAreHeldBackFromAFullQueue) {
   BusyPolicy one;
   BusyPolicy far(BusyPolicy::kLong, 4);

@@ -162,5 +162,17 @@ TEST(WaitingRule, SilenceCostsNoCreditWhileReceiving) {
   EXPECT_NEAR(RuleDriver().receiving().unanswered(0, 10).credit_ms(), 20, 0.05);
 }
 
+TEST(WaitingRule, SilenceCostsOnlyThePartOfTheWaitWithoutAReceive) {
+  RuleDriver rule;
+  rule.write(0).wait(2, false).wait(50, true).wait(3, false).silence();
+  EXPECT_NEAR(rule.write(0).credit_ms(), 15, 0.05);
+}
+
+TEST(WaitingRule, OnlyThePartOfAWaitWithoutAReceiveIsAHold) {
+  RuleDriver rule;
+  rule.replace(15'000).write(0).wait(7, true).wait(3, false).reply().send();
+  EXPECT_NEAR(rule.pass(1).send().credit_ms(), 17.02, 0.05);
+}
+
 }  // namespace
 }  // namespace gradwire::transport

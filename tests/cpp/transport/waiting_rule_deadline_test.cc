@@ -12,6 +12,25 @@ TEST(WaitingRule, PatienceLastsAsLongAsTheBytesWouldTakeAsFarAsTheCreditGoes) {
   EXPECT_NEAR(RuleDriver().write(0).awaited(31'500).receiving().deadline_ms(), 20.8 + 21, 0.05);
 }
 
+TEST(WaitingRule, OnlyTheTimeWithoutAReceiveCountsAgainstTheCredit) {
+  RuleDriver rule;
+  rule.write(0).awaited(RuleDriver::kLargeBytes);
+  EXPECT_NEAR(rule.wait(50, true).deadline_ms(), 20.8 + 20 + 50, 0.05);
+  EXPECT_NEAR(rule.wait(10, false).wait(29, true).deadline_ms(), 20.8 + 20 + 79, 0.05);
+  // The bytes themselves would have taken 100 ms, and no wait lasts longer.
+  EXPECT_NEAR(rule.wait(2, true).deadline_ms(), 20.8 + 100, 0.05);
+}
+
+TEST(WaitingRule, ReceivingBeforeAWaitDoesNotProlongIt) {
+  const auto awaiting = [](RuleDriver& rule) {
+    return rule.awaited(RuleDriver::kLargeBytes).deadline_ms() - 20.8 - 20;
+  };
+  EXPECT_NEAR(awaiting(RuleDriver().write(0).wait(50, true).write(0)), 50, 0.05);
+  EXPECT_NEAR(awaiting(RuleDriver().write(0).wait(50, true).reply()), 50 - 9.8, 0.05);
+  EXPECT_NEAR(awaiting(RuleDriver().write(10'000).wait(9, true)), 10, 0.05);
+  EXPECT_NEAR(awaiting(RuleDriver().write(10'000).wait(11, true)), 11, 0.05);
+}
+
 TEST(WaitingRule, DebtShortensNeitherTheUsualNorTheFreeWait) {
   EXPECT_NEAR(RuleDriver().write(0).waste(10'000).awaited(30'000).deadline_ms(), 20.8, 0.05);
   EXPECT_NEAR(RuleDriver({.free_wait_ms = 5}).write(0).waste(10'000).awaited(30'000).deadline_ms(),

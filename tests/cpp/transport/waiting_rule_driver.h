@@ -95,6 +95,12 @@ class RuleDriver {
     rule_.on_write(now_.time_s, bytes);
     return *this;
   }
+  /// The sender waits for `ms`, during which the node receives or does not.
+  RuleDriver& wait(double ms, bool is_receiving) {
+    pass(ms).receiving(is_receiving);
+    rule_.on_waiting(now_);
+    return receiving(false);
+  }
   RuleDriver& reply() {
     rule_.on_reply(now_);
     return *this;
