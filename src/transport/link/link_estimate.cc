@@ -35,6 +35,17 @@ bool has_met_limit(const LinkSample& sample) {
          (is_short && has_backlog(sample) && acknowledged_bytes(sample) > 2 * kWindowBytes);
 }
 
+/// A busy receiver acknowledges many bytes at once, which can make TCP's delivery rate thirty times
+/// too high. Returns that rate, unless both the throughput and the congestion window refute it.
+/// The throughput alone would mistake a receiver that pauses for a slow link.
+double plausible_rate(const LinkSample& sample, double throughput) {
+  const TcpState& socket = sample.first_socket;
+  if (socket.window_bytes == 0 || socket.round_trip_s == 0) return sample.max_bytes_per_s;
+  const double limit =
+      std::max(throughput, static_cast<double>(socket.window_bytes) / socket.round_trip_s);
+  return sample.max_bytes_per_s > kRefutingFactor * limit ? limit : sample.max_bytes_per_s;
+}
+
 }  // namespace
 
 void LinkEstimate::record(const LinkSample& sample) {
@@ -53,6 +64,7 @@ void LinkEstimate::restart() noexcept {
   latest_ = {};
   unsampled_bytes_ = 0;
   acknowledged_bytes_ = 0;
+  backlog_bytes_ = 0;
 }
 
 void LinkEstimate::measure_several_sockets(const LinkSample& sample) {
@@ -76,6 +88,8 @@ void LinkEstimate::measure_one_socket(const LinkSample& sample) {
   if (delivered_bytes < kBytesPerSample) return;
   acknowledged_bytes_ = acknowledged_bytes(sample);
   const double elapsed_s = sample.time_s - std::exchange(time_s_, sample.time_s);
+  const bool was_always_busy =
+      static_cast<double>(std::exchange(backlog_bytes_, sample.backlog_bytes)) > delivered_bytes;
   check_throughput(sample.time_s, delivered_bytes);
   if (!has_met_limit(sample)) return;
   // The kernel's rate includes the time in which a receiver has stopped reading. If the first
@@ -83,8 +97,10 @@ void LinkEstimate::measure_one_socket(const LinkSample& sample) {
   const bool is_refuted = is_measured() && samples_ < recent_.size() &&
                           elapsed_s >= kMinDeliverySeconds &&
                           delivered_bytes > kRefutingFactor * bytes_per_s_ * elapsed_s;
-  const double rate = is_refuted ? delivered_bytes / elapsed_s : sample.max_bytes_per_s;
+  double rate = is_refuted ? delivered_bytes / elapsed_s : sample.max_bytes_per_s;
   if (!std::isfinite(rate)) return;
+  if (!is_refuted && was_always_busy && elapsed_s >= kMinDeliverySeconds)
+    rate = plausible_rate(sample, delivered_bytes / elapsed_s);
   if (has_backlog(sample)) {
     ++backlog_samples_;
   } else if (backlog_samples_ >= recent_.size() && rate > bytes_per_s_) {

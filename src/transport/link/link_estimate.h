@@ -73,6 +73,7 @@ class LinkEstimate {
   double window_bytes_ = 0;
   double acknowledged_bytes_ = 0;  ///< when TCP's rate was last read
   double time_s_ = 0;              ///< of that reading
+  std::size_t backlog_bytes_ = 0;  ///< This was the backlog at that reading.
 
   Transfer busy_;  ///< what several sockets have delivered since the last rate
 };

@@ -262,6 +262,7 @@ TcpState Socket::state() const {
       .bytes_per_s = static_cast<double>(info.tcpi_delivery_rate),
       .is_application_limited = info.tcpi_delivery_rate_app_limited != 0,
       .is_in_slow_start = info.tcpi_snd_cwnd < info.tcpi_snd_ssthresh,
+      .window_bytes = std::size_t{info.tcpi_snd_cwnd} * info.tcpi_snd_mss,
       .send_buffer_bytes = memory[SK_MEMINFO_SNDBUF],
       .unsent_bytes = info.tcpi_notsent_bytes,
       .unacknowledged_bytes = static_cast<std::size_t>(queued),

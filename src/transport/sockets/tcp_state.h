@@ -15,6 +15,7 @@ struct TcpState {
   double bytes_per_s = 0;               ///< the latest delivery rate
   bool is_application_limited = false;  ///< that rate would have been higher with more data
   bool is_in_slow_start = false;        ///< TCP is still doubling its window
+  std::size_t window_bytes = 0;         ///< This is the congestion window.
   std::size_t send_buffer_bytes = 0;    ///< known only while the socket holds any bytes
   std::size_t unsent_bytes = 0;
   std::size_t unacknowledged_bytes = 0;  ///< includes the unsent ones

@@ -57,6 +57,42 @@ TEST(LinkEstimate, BurstsRaiseARateThatWasMeasuredBehindABacklogOnlyIfTheyAreSus
   EXPECT_EQ(rate.seconds_per_byte(), 1 / (10 * kLinkRate));
 }
 
+/// By default, both the throughput and the congestion window show a link of 8 MB/s.
+struct Flow {
+  double reported_bytes_per_s = 200e6;
+  double interval_s = 16e-3;
+  std::size_t backlog_bytes = 500'000;
+  std::size_t window_bytes = 80'000;
+  double round_trip_s = 10e-3;
+};
+
+double estimate_of(const Flow& flow) {
+  LinkEstimate rate;
+  LinkSample sample;
+  sample.first_socket = {.round_trip_s = flow.round_trip_s, .window_bytes = flow.window_bytes};
+  deliver(rate, sample, 20, flow.reported_bytes_per_s, flow.interval_s, flow.backlog_bytes);
+  return std::round(rate.bytes_per_s());
+}
+
+TEST(LinkEstimate, BatchedAcknowledgmentsDoNotRaiseTheRate) {
+  EXPECT_EQ(estimate_of({}), 8e6);
+  EXPECT_EQ(estimate_of({.reported_bytes_per_s = 12.1e6}), 8e6);
+  EXPECT_EQ(estimate_of({.reported_bytes_per_s = 11.9e6}), 11.9e6);
+  EXPECT_EQ(estimate_of({.interval_s = 2.048e-3}), 62.5e6);
+  EXPECT_EQ(estimate_of({.interval_s = 1.9e-3}), 200e6);
+}
+
+TEST(LinkEstimate, APausingReceiverOrSenderDoesNotLowerTheRateOfOneSocket) {
+  EXPECT_EQ(estimate_of({.round_trip_s = 4e-4}), 200e6);
+  EXPECT_EQ(estimate_of({.backlog_bytes = 128'000}), 200e6);
+  EXPECT_EQ(estimate_of({.backlog_bytes = 128'001}), 8e6);
+}
+
+TEST(LinkEstimate, TcpsRateStandsIfTheKernelReportsNoWindowOrRoundTrip) {
+  EXPECT_EQ(estimate_of({.window_bytes = 0}), 200e6);
+  EXPECT_EQ(estimate_of({.round_trip_s = 0}), 200e6);
+}
+
 TEST(LinkEstimate, RisesWhileItIsReliedOnWithoutANewSample) {
   LinkEstimate rate;
   for (std::uint64_t i = 1; i <= 2; ++i) rate.record(full_link_sample(i * kLargeOperation));
