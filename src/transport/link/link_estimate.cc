@@ -23,6 +23,8 @@ constexpr double kWindowBytes = 2e6;
 constexpr double kTickSeconds = 4e-3, kMinBusySeconds = 4 * kTickSeconds, kMaxBusyBytes = 16e6;
 /// So many bytes between two samples have formed a backlog, even if neither sample has seen it.
 constexpr double kBurstBytes = 5e5;
+/// So many averages of several sockets tolerate one that is too high and one that is too low.
+constexpr std::uint64_t kSufficientAverages = 3;
 /// The host's queue is full once it holds this many bytes, and enough for this time.
 constexpr double kMinFullBytes = 4e5, kFullSeconds = 5e-3;
 
@@ -79,6 +81,9 @@ void LinkEstimate::measure_several_sockets(const LinkSample& sample) {
   const double rate = busy_.bytes / std::max(busy_.seconds, kTickSeconds);
   // So long an average is no burst, and references may leave no second one to confirm it.
   if (!is_measured()) add_rate(rate);
+  // The first socket may have measured bursts before the others were open. Averages are so rare
+  // that those rates would otherwise prevail for several steps of a small job.
+  if (++averages_in_a_row_ == kSufficientAverages) keep_latest_rates(kSufficientAverages - 1);
   add_rate(rate);
   busy_ = {};
 }
@@ -106,7 +111,13 @@ void LinkEstimate::measure_one_socket(const LinkSample& sample) {
   } else if (backlog_samples_ >= recent_.size() && rate > bytes_per_s_) {
     return;
   }
+  averages_in_a_row_ = 0;
   add_rate(rate);
+}
+
+void LinkEstimate::keep_latest_rates(std::size_t count) {
+  for (std::size_t i = 0; i + count < recent_.size(); ++i)
+    recent_.at((samples_ + i) % recent_.size()) = 0;
 }
 
 void LinkEstimate::add_rate(double bytes_per_s) {

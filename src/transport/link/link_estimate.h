@@ -56,6 +56,7 @@ class LinkEstimate {
   void measure_several_sockets(const LinkSample& sample);
   /// Forgets that the rate was measured behind a backlog if megabytes have been delivered faster.
   void check_throughput(double time_s, double delivered_bytes);
+  void keep_latest_rates(std::size_t count);
   void add_rate(double bytes_per_s);
 
   LinkSample latest_;
@@ -76,6 +77,7 @@ class LinkEstimate {
   std::size_t backlog_bytes_ = 0;  ///< This was the backlog at that reading.
 
   Transfer busy_;  ///< what several sockets have delivered since the last rate
+  std::uint64_t averages_in_a_row_ = 0;
 };
 
 }  // namespace gradwire::transport

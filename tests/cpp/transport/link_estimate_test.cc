@@ -158,6 +158,21 @@ TEST(LinkEstimate, MeasuresOperationsThatTheSocketsTakeAtOnce) {
   EXPECT_NEAR(striped.bytes_per_s(), 12.5e6, 1e3);
 }
 
+TEST(LinkEstimate, ThreeAveragesOfSeveralSocketsReplaceTheRatesOfTheFirstOne) {
+  StripedLink striped(1);
+  striped.sample().max_bytes_per_s = 30e6;
+  // A later connection inherits the estimate, and starts with one socket again.
+  for (int connection = 0; connection < 3; ++connection) {
+    striped.sample().sockets = 1;
+    for (int i = 0; i < 2; ++i) striped.deliver(1e5, 0.02, 100'000);
+    striped.sample().sockets = 4;
+    for (const double bytes : {7e5, 8e5}) striped.deliver(bytes, 0.1, 100'000);
+    EXPECT_NEAR(striped.bytes_per_s(), 30e6, 1);
+    striped.deliver(5e5, 0.1, 100'000);
+    EXPECT_NEAR(striped.bytes_per_s(), 7e6, 1);
+  }
+}
+
 TEST(LinkEstimate, ALateReceiverASlowSenderAndSlowStartDoNotLowerTheRateOfSeveralSockets) {
   StripedLink striped(16);
   striped.saturate(1e9);
