@@ -57,7 +57,17 @@ double WaitingRule::excess_hold_s() const {
 double WaitingRule::wait_start_s() const { return std::max(drained_s_, waits_.end_s); }
 
 double WaitingRule::receiving_time_s() const {
-  return std::max(charged_from_s_ - wait_start_s(), 0.0);
+  return std::max(postponed_start_s_ - wait_start_s(), 0.0);
+}
+
+double WaitingRule::deadline_s(double patience_s) const {
+  const double loaded_round_trip_s = std::max(link_->latest().round_trip_s, round_trip_s_);
+  const double usual_s = reply_time_s() + loaded_round_trip_s + kSchedulingSeconds;
+  return std::max(drained_s_, waits_.end_s - round_trip_s_) + usual_s + patience_s;
+}
+
+bool WaitingRule::needs_credit(const Situation& now) const {
+  return !now.is_receiving || overdue_s_ > wait_start_s();
 }
 
 // --- decisions -----------------------------------------------------------------------------------
@@ -90,11 +100,9 @@ bool WaitingRule::would_pay(const Situation& now) const {
 
 bool WaitingRule::has_run_out(const Situation& now) const {
   double patience_s = gain_s(now.awaited_bytes);
-  if (!now.is_receiving)
+  if (needs_credit(now))
     patience_s = std::min(patience_s, receiving_time_s() + std::max(credit_s_, free_wait_s_));
-  const double loaded_round_trip_s = std::max(link_->latest().round_trip_s, round_trip_s_);
-  const double usual_s = reply_time_s() + loaded_round_trip_s + kSchedulingSeconds;
-  return now.time_s > std::max(drained_s_, waits_.end_s - round_trip_s_) + usual_s + patience_s;
+  return now.time_s > deadline_s(patience_s);
 }
 
 // --- events --------------------------------------------------------------------------------------
@@ -153,18 +161,22 @@ void WaitingRule::on_write(double time_s, std::size_t bytes) {
 }
 
 // A late node's messages can arrive just before its reply, and then this node has no open receive
-// for a moment. The state at the end of a wait therefore says little about the rest of it.
+// for a moment. So the time spent receiving prolongs an overdue wait. Later receives do not,
+// because they may belong to another rank, which is not waiting for this peer.
 void WaitingRule::on_waiting(const Situation& now) {
   const double since_s = std::max(std::exchange(last_check_s_, now.time_s), wait_start_s());
-  if (now.is_receiving && now.time_s > since_s)
-    charged_from_s_ = std::max(charged_from_s_, wait_start_s()) + (now.time_s - since_s);
+  if (needs_credit(now)) {
+    if (now.time_s > deadline_s(std::max(credit_s_, free_wait_s_))) overdue_s_ = now.time_s;
+  } else if (now.time_s > since_s) {
+    postponed_start_s_ = std::max(postponed_start_s_, wait_start_s()) + (now.time_s - since_s);
+  }
 }
 
 void WaitingRule::on_reply(const Situation& now) {
   const double waited_s = now.time_s - std::max(last_write_s_, waits_.end_s);
   const double free_until_s = std::max({free_until_s_, drained_s_, waits_.end_s}) + free_wait_s_;
   const double lost_s = std::max(now.time_s - free_until_s, 0.0);
-  if (!now.is_receiving && free_wait_s_ == 0)
+  if (needs_credit(now) && free_wait_s_ == 0)
     waits_.held_s += waited_s - std::max(lost_s, receiving_time_s());
   waits_.end_s = now.time_s;
   waits_.lost_s += lost_s;
@@ -181,9 +193,9 @@ void WaitingRule::on_reply(const Situation& now) {
 }
 
 void WaitingRule::on_silence(const Situation& now) {
-  const double waited_s = now.time_s - wait_start_s() - receiving_time_s();
+  const double waited_s = now.time_s - wait_start_s();
   const double full_patience_s = gain_s(now.awaited_bytes);
-  if (now.is_receiving) {
+  if (!needs_credit(now)) {
     // The peer may have delayed the job anyway, or the receive may belong to a later operation. So
     // this costs no credit, but a trial that has saved nothing is not repeated at once.
     if (!would_pay(now)) trial_cost_s_ += round_trip_s_;

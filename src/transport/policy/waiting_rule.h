@@ -81,8 +81,12 @@ class WaitingRule {
   double excess_hold_s() const;
   /// The current wait began when the last byte left, or with the last reply.
   double wait_start_s() const;
-  /// Returns the part of the current wait in which the node was receiving, which costs no credit.
+  /// Returns the part of the current wait in which the node was receiving, until it was overdue.
   double receiving_time_s() const;
+  /// Returns when the current wait has lasted `patience_s` longer than a reply usually takes.
+  double deadline_s(double patience_s) const;
+  /// A wait needs credit while the node is not receiving, and from the time that it is overdue.
+  bool needs_credit(const Situation& now) const;
   void earn(double seconds);
   void pay(double seconds, Obstacle cause);
 
@@ -107,7 +111,9 @@ class WaitingRule {
   double link_busy_until_s_ = 0;  ///< if all sends had been whole
   double last_check_s_ = 0;
   /// This is the start of the current wait, postponed by the time that the node was receiving.
-  double charged_from_s_ = 0;
+  double postponed_start_s_ = 0;
+  /// At this time, a wait had outlasted the credit and the node was not receiving.
+  double overdue_s_ = 0;
   RecentWaits waits_;
   Burst burst_;
 };

@@ -122,8 +122,8 @@ TEST(SendPolicy, AMomentBetweenTwoReceivesDoesNotEndTheWaitForALateNode) {
     policy.sample(now, Sampling::receiver, slow);
     return policy->is_receiver_late();
   };
-  for (int ms = 1; ms <= 140; ++ms) ASSERT_FALSE(is_late_at(ms, ms != 130)) << ms;
-  EXPECT_TRUE(is_late_at(142, false));
+  for (int ms = 1; ms <= 130; ++ms) ASSERT_FALSE(is_late_at(ms, ms != 130)) << ms;
+  EXPECT_TRUE(is_late_at(132, true));
 }
 
 TEST(SendPolicy, OnlySeveralSocketsOnAShortPathAreHeldBackFromAFullQueue) {

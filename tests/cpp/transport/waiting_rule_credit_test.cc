@@ -162,10 +162,14 @@ TEST(WaitingRule, SilenceCostsNoCreditWhileReceiving) {
   EXPECT_NEAR(RuleDriver().receiving().unanswered(0, 10).credit_ms(), 20, 0.05);
 }
 
-TEST(WaitingRule, SilenceCostsOnlyThePartOfTheWaitWithoutAReceive) {
-  RuleDriver rule;
-  rule.write(0).wait(2, false).wait(50, true).wait(3, false).silence();
-  EXPECT_NEAR(rule.write(0).credit_ms(), 15, 0.05);
+TEST(WaitingRule, SilenceAfterAnOverdueWaitStopsTheHistoryAlthoughAnotherRankIsReceiving) {
+  const auto after_gap_until = [](double ms) {
+    RuleDriver rule;
+    rule.write(0).wait(ms - 1, true).wait(1, false).wait(40, true);
+    return rule.receiving().silence().obstacle();
+  };
+  EXPECT_EQ(after_gap_until(40), Obstacle::none);
+  EXPECT_EQ(after_gap_until(41), Obstacle::peer_is_behind);
 }
 
 TEST(WaitingRule, OnlyThePartOfAWaitWithoutAReceiveIsAHold) {

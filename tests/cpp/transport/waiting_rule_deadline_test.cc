@@ -12,13 +12,20 @@ TEST(WaitingRule, PatienceLastsAsLongAsTheBytesWouldTakeAsFarAsTheCreditGoes) {
   EXPECT_NEAR(RuleDriver().write(0).awaited(31'500).receiving().deadline_ms(), 20.8 + 21, 0.05);
 }
 
-TEST(WaitingRule, OnlyTheTimeWithoutAReceiveCountsAgainstTheCredit) {
+TEST(WaitingRule, TimeSpentReceivingProlongsAWaitThatNeedsCredit) {
   RuleDriver rule;
   rule.write(0).awaited(RuleDriver::kLargeBytes);
-  EXPECT_NEAR(rule.wait(50, true).deadline_ms(), 20.8 + 20 + 50, 0.05);
-  EXPECT_NEAR(rule.wait(10, false).wait(29, true).deadline_ms(), 20.8 + 20 + 79, 0.05);
+  EXPECT_NEAR(rule.wait(30, true).deadline_ms(), 20.8 + 20 + 30, 0.05);
+  EXPECT_NEAR(rule.wait(10, false).wait(49, true).deadline_ms(), 20.8 + 20 + 79, 0.05);
   // The bytes themselves would have taken 100 ms, and no wait lasts longer.
   EXPECT_NEAR(rule.wait(2, true).deadline_ms(), 20.8 + 100, 0.05);
+}
+
+TEST(WaitingRule, LaterReceivesDoNotProlongAnOverdueWait) {
+  RuleDriver rule;
+  rule.write(0).awaited(RuleDriver::kLargeBytes).wait(30, true).wait(11, false).wait(9, true);
+  EXPECT_NEAR(rule.receiving().deadline_ms(), 20.8 + 20 + 30, 0.05);
+  EXPECT_NEAR(rule.write(0).deadline_ms(), 50 + 20.8 + 100, 0.05);
 }
 
 TEST(WaitingRule, ReceivingBeforeAWaitDoesNotProlongIt) {
