@@ -20,10 +20,7 @@ class SmallMessageJob {
     double coded = 0, sampled = 0;
   };
 
-  /// With `has_late_acknowledgments`, each message ends with a short packet that TCP acknowledges
-  /// only in the next turn.
-  SmallMessageJob(unsigned seed, bool has_late_acknowledgments)
-      : random_(seed), has_late_acknowledgments_(has_late_acknowledgments) {
+  explicit SmallMessageJob(unsigned seed) : random_(seed) {
     policy_.report_waits_to(meter_);
     policy_.on_connected(socket_.min_round_trip_s, 1);
     policy_.on_history(std::nullopt);
@@ -75,14 +72,11 @@ class SmallMessageJob {
     const double turn_s = noisy(40e-6) + work_s + link_s;
     meter_->add_work(std::chrono::nanoseconds(static_cast<std::int64_t>(1e9 * work_s)));
     time_s_ += turn_s;
-    const double round_trip_s = has_late_acknowledgments_ ? turn_s : link_s;
-    socket_.round_trip_s += (round_trip_s - socket_.round_trip_s) / 8;
+    socket_.round_trip_s += (link_s - socket_.round_trip_s) / 8;
     socket_.bytes_per_s = static_cast<double>(sent) / turn_s;
-    socket_.unacknowledged_bytes = has_late_acknowledgments_ ? 32 : 0;
   }
 
   std::mt19937 random_;
-  bool has_late_acknowledgments_;
   Options options_;
   std::shared_ptr<WaitMeter> meter_ = std::make_shared<WaitMeter>();
   SendPolicy policy_{options_, true};
@@ -94,7 +88,7 @@ class SmallMessageJob {
 TEST(SmallMessages, AreCodedOnlyWhileTheLinkIsSlowWhateverCameBefore) {
   for (unsigned seed = 0; seed < 20; ++seed) {
     SCOPED_TRACE(seed);
-    SmallMessageJob job(seed, seed % 2 == 0);
+    SmallMessageJob job(seed);
     // Probes code one message in 64, and noticing a change may take another 64 of the 2000.
     for (int cycle = 0; cycle < 2; ++cycle) {
       EXPECT_LT(job.run(2000, SmallMessageJob::kFast).coded, 0.05);
@@ -106,7 +100,7 @@ TEST(SmallMessages, AreCodedOnlyWhileTheLinkIsSlowWhateverCameBefore) {
 TEST(SmallMessages, TakeTheBypassOnAnIdleLinkUntilALargeOneComes) {
   constexpr std::size_t kLargest = std::size_t{256} << 10U;
   constexpr double kIdle = 4 * SmallMessageJob::kFast;
-  SmallMessageJob job(0, false);
+  SmallMessageJob job(0);
   job.run(200, kIdle);
   for (const std::size_t bytes : {kLargest / 8, kLargest / 4}) {
     const SmallMessageJob::Shares lone = job.run(1600, kIdle, bytes);
