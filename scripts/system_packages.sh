@@ -19,7 +19,7 @@ declare -A rpm_names=(
   [libzip-dev]=libzip-devel [libgtest-dev]=gtest-devel [libgmock-dev]=gmock-devel
   [libbenchmark-dev]=google-benchmark-devel [ccache]=ccache
   [iproute2]='iproute iproute-tc' [openssl]=openssl [pkgconf]=pkgconf-pkg-config
-  [bubblewrap]=bubblewrap [verilator]=verilator [yosys]=yosys
+  [nftables]=nftables [bubblewrap]=bubblewrap [verilator]=verilator [yosys]=yosys
 )
 
 # It prints this system's name for each of these packages that is not installed.

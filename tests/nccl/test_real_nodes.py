@@ -8,11 +8,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from nccl.jobs import CLI, TYPES, assert_same_bytes, gradwire, last_record, sample
+from nccl.jobs import CLI, OLDEST, TYPES, assert_same_bytes, gradwire, last_record, sample
 
 from testbed.links import INTERFACE, Link, adjustable_network, on_host
 from testbed.nccl.contender import HELPER_THREADS
-from testbed.nccl.ranks import ask_all, join
+from testbed.nccl.ranks import RELEASE, ask_all, join
 
 pytestmark = pytest.mark.realtime
 CROSSING_BYTES = 6 << 20
@@ -35,18 +35,19 @@ def slow_link():
         yield create
 
 
-def gathered_share(job):
-    """Gather once while the second node is late, and return the first one's share of the bytes."""
+def late_share(job, kind):
+    """Run a collective while the second node is late, and return the first one's share of the bytes."""
     before = job.ranks[0].sent_bytes(INTERFACE)
     for rank in job.ranks:
         if rank.index == len(job.ranks) // 2:
             time.sleep(0.13)
-        rank.tell("collective world all_gather shard all bf16 0\nrun")
+        rank.tell(f"collective world {kind} shard all bf16 0\nrun")
     for rank in 2 * job.ranks:
         rank.answer()
     return (job.ranks[0].sent_bytes(INTERFACE) - before) / CROSSING_BYTES
 
 
+@pytest.mark.parametrize("release", [RELEASE, OLDEST], ids=["hints", "no hints"])
 @pytest.mark.parametrize(
     ("gpus", "variables", "container"),
     [
@@ -58,24 +59,28 @@ def gathered_share(job):
     ids=["16 sockets", "4 sockets", "2 GPUs", "2 rootless containers"],
 )
 def test_frozen_weights_stay_references_although_a_node_is_late(
-    start, slow_link, gpus, variables, container
+    start, slow_link, gpus, variables, container, release
 ):
     prefixes, hosts = slow_link(routed=gpus == 1), [0] * gpus + [1] * gpus
     prefixes = [[*prefix, *container] for prefix in prefixes]
     shared = gradwire() | {"NCCL_SOCKET_IFNAME": INTERFACE} | variables
-    job = start([shared | {"NCCL_HOSTID": f"h{h}"} for h in hosts], [prefixes[h] for h in hosts])
+    own = [shared | {"NCCL_HOSTID": f"h{h}"} for h in hosts]
+    job = start(own, [prefixes[h] for h in hosts], release)
     count = CROSSING_BYTES // (len(hosts) - 1) // 2
+    kind, all_bytes = "all_gather", 2 * count * len(hosts)
+    if release == OLDEST:  # The stand-in has only its all-reduce, whose data crosses twice.
+        kind, count, all_bytes = "all_reduce", count * len(hosts) // 2, all_bytes // 2
     for rank in job.ranks:
         rank.ask(f"gpu {rank.index % gpus}")
         weights = np.random.default_rng(rank.index).standard_normal(count, np.float32)
         job.put(rank, "shard", weights.astype(TYPES["bf16"]))
-        rank.ask(f"zeros all {2 * count * len(hosts)}")
+        rank.ask(f"zeros all {all_bytes}")
     join(job.ranks, "world")
     # Five steps in a row must gain. The spare ones allow for a busy machine.
-    shares = [gathered_share(job) for _ in range(7)]
+    shares = [late_share(job, kind) for _ in range(7)]
     while max(shares[-5:]) > 0.02:
         assert len(shares) < 12, shares
-        shares.append(gathered_share(job))
+        shares.append(late_share(job, kind))
 
 
 def worker_runs(rank):

@@ -174,7 +174,10 @@ class Communicator {
       Request& request = end.requests.emplace_back();
       request.buffer.resize(message.bytes->size());
       std::ranges::copy(*message.bytes, request.buffer.data());
-      request.completion = sender.send(request.buffer, {.is_polled = message.is_polled});
+      // These hints are random, so most of them are wrong.
+      const bool needs_peer = has_hints(seed()) && seed().one_in(2);
+      request.completion =
+          sender.send(request.buffer, {.is_polled = message.is_polled, .needs_peer = needs_peer});
     }
     if (end.requests.empty() || !sender.progress(*end.requests.front().completion)) return;
     const transport::Tally& tally = end.requests.front().completion->tally;

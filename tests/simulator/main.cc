@@ -88,10 +88,12 @@ void run_faults(std::uint64_t first, std::uint64_t count) {
 void run_programs(std::uint64_t first, std::uint64_t count) {
   std::pair<double, std::uint64_t> worst;
   const auto run = [&](Seed& seed) {
-    const double slowdown = race(seed, draw_program(seed));
+    const Program program = draw_program(seed);
+    const double slowdown = race(seed, program);
     if (slowdown > kMaxSlowdown)
       seed.fail(gradwire::formatted("it takes {:.3f} times as long as on plain sockets", slowdown));
     worst = std::max(worst, {slowdown, seed.number()});
+    if (seed.number() % 4 == 3) run_with_wrong_hints(seed, program);
   };
   const Suite suite{
       .name = "programs",
@@ -103,6 +105,7 @@ void run_programs(std::uint64_t first, std::uint64_t count) {
               "peer_is_behind",
               "program that uses the history",
               "steady program",
+              "wrong hint that delays a root",
           },
   };
   run_seeds(suite, first, count);

@@ -35,7 +35,8 @@ class PluginChannel final : public Channel {
     const auto data = std::make_shared<Buffer>(slice.bytes);
     fill(*data, operation.tensor, rank_, operation.step, slice.offset);
     expected_.push_back(data);
-    sends_.push_back({.step = operation.step, .data = data, .completion = sender_->send(*data)});
+    const auto completion = sender_->send(*data, {.needs_peer = operation.needs_peer});
+    sends_.push_back({.step = operation.step, .data = data, .completion = completion});
   }
 
   void receive(const Slice& slice) override {

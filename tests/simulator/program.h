@@ -33,6 +33,7 @@ struct Operation {
   int root = 0;  ///< of a broadcast or a send
   Tensor tensor;
   std::size_t channels = 1;
+  bool needs_peer = false;  ///< This is NCCL's hint, which may be missing or wrong.
   std::size_t step = 0;
   /// Each rank computes for this long before it starts the operation.
   PerProcess<Time> delays{};

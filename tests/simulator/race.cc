@@ -3,6 +3,7 @@
 #include "base/formatted.h"
 #include "gradwire/error.h"
 #include "nccl_rank.h"
+#include "transport/policy/hint_rule.h"
 
 namespace gradwire::simulator {
 namespace {
@@ -178,19 +179,47 @@ PerProcess<Times> run_on_plugin(Seed& seed, const Program& program,
   return times;
 }
 
+Program with_hints(const Seed& seed, Program program) {
+  for (Operation& operation : program.operations)
+    operation.needs_peer = has_hints(seed) && operation.kind == Operation::Kind::collective;
+  return program;
+}
+
 }  // namespace
 
 double race(Seed& seed, const Program& program) {
   const PerProcess<Times> plain = run_on_sockets(seed, program);
-  const PerProcess<Times> plugin = run_on_plugin(seed, program, leaving_times(program, plain));
+  const PerProcess<Times> plugin =
+      run_on_plugin(seed, with_hints(seed, program), leaving_times(program, plain));
   const Time few = few_round_trips(program.machine.link.path);
   return in_seconds(job_time(plugin) - few) / in_seconds(job_time(plain));
+}
+
+void run_with_wrong_hints(Seed& seed, Program program) {
+  const Path& path = program.machine.link.path;
+  const auto tolerated_s = [&](Time plain) {
+    return kMaxSlowdown * in_seconds(plain) + in_seconds(few_round_trips(path));
+  };
+  const PerProcess<Times> plain = run_on_sockets(seed, program);
+  double bound_s = tolerated_s(job_time(plain));
+  for (Operation& operation : program.operations) {
+    operation.needs_peer = seed.one_in(2);
+    if (!operation.needs_peer || operation.kind == Operation::Kind::collective) continue;
+    bound_s += transport::HintRule::kPatienceSeconds +
+               in_seconds(transfer_time(path, operation.tensor.bytes));
+  }
+  const PerProcess<Times> plugin = run_on_plugin(seed, program, {});
+  if (in_seconds(job_time(plugin)) > bound_s) seed.fail("wrong hints cost more than their waits");
+  // Most broadcasts and sends start at the first rank.
+  if (in_seconds(plugin[0].running + plugin[0].draining) >
+      tolerated_s(plain[0].running + plain[0].draining))
+    seed.reach("wrong hint that delays a root");
 }
 
 WarmTimes race_warm_steps(Seed& seed, const Program& program) {
   return {
       .plain = warm_time(run_on_sockets(seed, program)),
-      .plugin = warm_time(run_on_plugin(seed, program, {})),
+      .plugin = warm_time(run_on_plugin(seed, with_hints(seed, program), {})),
   };
 }
 

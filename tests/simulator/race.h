@@ -12,6 +12,10 @@ inline constexpr double kMaxSlowdown = 1.05;
 /// ranks have left. Any other finding ends the program.
 double race(Seed& seed, const Program& program);
 
+/// Runs the program with random hints. Each wrong one may cost the time for which a sender waits
+/// for its peer, but no bit.
+void run_with_wrong_hints(Seed& seed, Program program);
+
 /// The time that a program takes from `kFirstWarmStep` on.
 struct WarmTimes {
   Time plain{};

@@ -35,7 +35,12 @@ void Ring::connect() {
 
 Time Ring::run_step(std::size_t step) {
   const Scheduler& scheduler = machine_->scheduler;
-  const Operation operation{.tensor = cluster_->tensor, .step = step};
+  const bool is_collective = cluster_->traffic == Cluster::Traffic::collective;
+  const Operation operation{
+      .tensor = cluster_->tensor,
+      .needs_peer = is_collective && has_hints(machine_->seed),
+      .step = step,
+  };
   const Time start = scheduler.now() + cluster_->skew;
   for (End& end : ends_) end.posted = end.done = 0;
   run_proxies([&](End& end) {

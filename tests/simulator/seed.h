@@ -70,4 +70,7 @@ class Seed {
   Events events_;
 };
 
+/// Half of the seeds stand for an older NCCL, which does not name its operations.
+inline bool has_hints(const Seed& seed) { return seed.number() % 4 >= 2; }
+
 }  // namespace gradwire::simulator

@@ -140,10 +140,27 @@ Result deregister_memory(void* connection, void* /*region*/) {
   return guarded([&] { Plugin::release_memory(link_at(connection)); });
 }
 
+/// A proxy thread names the operation whenever it differs from that of its last send or receive,
+/// also within a group. The hint belongs to the thread and not to the context, because another
+/// thread gives hints for new connections meanwhile, and communicators can share a proxy.
+bool& operation_needs_peer() {
+  thread_local bool needs_peer = false;
+  return needs_peer;
+}
+
+Result set_attributes(void* /*context*/, const Attributes* attributes) {
+  const std::uint32_t operations = attributes == nullptr ? 0 : attributes->operations;
+  operation_needs_peer() =
+      operations != 0 && (operations & ~Attributes::kOperationsOfAllRanks) == 0;
+  return Result::success;
+}
+
 template <typename Size>
 Result send(void* connection, void* data, Size size, int /*tag*/, void* /*region*/,
             void** request) {
-  return guarded([&] { *request = Plugin::send(link_at(connection), memory_at(data, size)); });
+  return guarded([&] {
+    *request = Plugin::send(link_at(connection), memory_at(data, size), operation_needs_peer());
+  });
 }
 
 template <typename Size>
@@ -280,7 +297,7 @@ const PluginV12 kTableV12{
     .receive_consumed = nullptr,
     .fuse_devices = nullptr,
     .finalize = finalize_v12,
-    .set_attributes = nullptr,
+    .set_attributes = set_attributes,
 };
 
 }  // namespace

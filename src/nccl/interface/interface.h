@@ -87,6 +87,17 @@ struct DevicePropertiesV12 {
   std::int16_t plane = -1;
 };
 
+/// These are NCCL's hints on the transfers or connections that follow.
+struct Attributes {
+  /// These are the bits of all-gather, reduce-scatter and all-reduce in `operations`.
+  static constexpr std::uint32_t kOperationsOfAllRanks = 0b11100;
+
+  std::array<std::int32_t, 8> peers_and_flows;
+  std::uint32_t operations;  ///< A transfer has one bit, and a new connection has several.
+  std::uint32_t algorithms;
+  std::uint32_t protocols;
+};
+
 /// Each communicator calls `init` and `finalize`. The functions without a result stay null.
 struct PluginV12 {
   const char* name;
@@ -113,7 +124,7 @@ struct PluginV12 {
   void (*receive_consumed)();
   void (*fuse_devices)();
   Result (*finalize)(void* context);
-  void (*set_attributes)();
+  Result (*set_attributes)(void* context, const Attributes* attributes);
 };
 
 struct EnvironmentPluginV1 {

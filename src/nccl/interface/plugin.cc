@@ -242,8 +242,10 @@ void Plugin::close(std::unique_ptr<Link> link) {
   if (--open_links_ == 0) report_.print_totals();
 }
 
-Request* Plugin::send(Link& link, ByteSpan message) {
-  auto completion = link.sender->send(message, send_options(message));
+Request* Plugin::send(Link& link, ByteSpan message, bool needs_peer) {
+  transport::SendOptions options = send_options(message);
+  options.needs_peer = needs_peer;
+  auto completion = link.sender->send(message, std::move(options));
   return &link.requests.emplace_back(Request{.link = &link, .completion = std::move(completion)});
 }
 

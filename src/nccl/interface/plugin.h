@@ -51,7 +51,8 @@ class Plugin {
   std::unique_ptr<Link> accept(Link& listener);
   void close(std::unique_ptr<Link> link);
 
-  static Request* send(Link& link, ByteSpan message);
+  /// `needs_peer` is that of transport::SendOptions.
+  static Request* send(Link& link, ByteSpan message, bool needs_peer);
   static Request* receive(Link& link, std::span<std::uint8_t> buffer);
   /// Advances the request's link. Once the request is done, frees it and returns the message's
   /// size.

@@ -25,6 +25,9 @@ struct SendOptions {
   /// The application reads the receive buffer before the receive is done. Each piece is then
   /// verified before it touches that buffer, and is stored in ascending 8-byte words.
   bool is_polled = false;
+  /// The send belongs to an operation that cannot end before the peer has joined it. A wrong value
+  /// only costs time.
+  bool needs_peer = false;
   /// Keeps the data alive for as long as the connection needs it.
   std::shared_ptr<void> owner = nullptr;
 };

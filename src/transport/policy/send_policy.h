@@ -4,7 +4,8 @@
 // estimate of the link and to these rules:
 //
 //   EffortRule     which coders run on a piece
-//   WaitingRule    whether a piece may depend on the receiver's history, and how long it waits
+//   HintRule       whether NCCL's operation makes waiting for the receiver's history free
+//   WaitingRule    otherwise, whether a piece may depend on that history, and how long it waits
 //   SocketCount    how many sockets carry the pieces
 //
 // It has no clock, socket or lock, and no decision affects what the receiver gets. All times are in
@@ -13,6 +14,7 @@
 
 #include "transport/link/wait_meter.h"
 #include "transport/policy/effort_rule.h"
+#include "transport/policy/hint_rule.h"
 #include "transport/policy/known_peers.h"
 #include "transport/policy/lone_messages.h"
 #include "transport/policy/socket_count.h"
@@ -64,8 +66,8 @@ class SendPolicy {
   /// Both ends have a history. `earlier` is what the last connection to this peer has learned.
   void on_history(const std::optional<KnownPeers::Peer>& earlier);
   void on_sockets(std::size_t open, bool is_dialing);
-  /// `now` does not include the new send.
-  void on_send(const Situation& now, std::size_t bytes);
+  /// `now` does not include the new send. `needs_peer` is that of its SendOptions.
+  void on_send(const Situation& now, std::size_t bytes, bool needs_peer = false);
   void on_sample(const Situation& now, const LinkSample& sample, Sampling reason);
   /// Returns the decision that applied to the piece.
   CodingDecision on_encoded(const EncodedPiece& piece);
@@ -75,11 +77,11 @@ class SendPolicy {
   void on_write(double time_s, std::size_t bytes, bool is_full, TcpState socket);
   /// The sockets have all of the pieces that cover so many bytes of messages.
   void on_pieces_written(std::size_t message_bytes);
-  void on_receiver_report(const ReceiverReport& report) { receiver_.report = report; }
-  /// The receiver has completed messages, which `now` no longer counts as awaited.
-  void on_reply(const Situation& now, bool was_awaited);
+  void on_receiver_report(const ReceiverReport& report);
+  /// The receiver has completed messages, whose `replaced_bytes` `now` no longer counts as awaited.
+  void on_reply(const Situation& now, std::size_t replaced_bytes);
   /// A dependent piece with a payload of this size has to be sent again.
-  void on_repeat(std::size_t payload_bytes) { waiting_.on_waste(payload_bytes); }
+  void on_repeat(std::size_t payload_bytes);
 
   // --- decisions ---
 
@@ -133,6 +135,7 @@ class SendPolicy {
   bool is_long_path() const noexcept { return round_trip_s_ >= kLongRoundTripSeconds; }
   bool is_regular_sample_due(double time_s) const;
   void check_receiver(const Situation& now, const LinkSample& sample);
+  Obstacle obstacle(const Situation& now) const;
 
   const Options* options_;
   bool replaces_nccl_;
@@ -156,6 +159,7 @@ class SendPolicy {
 
   LoneMessages lone_messages_;
   EffortRule effort_;
+  HintRule hint_;
   WaitingRule waiting_{link_};
   SocketCount socket_count_{1, 1};
 };

@@ -86,7 +86,8 @@ class RandomTraffic {
     for (std::size_t i = 0; i < messages.size(); ++i) {
       messages[i] = draw_message();
       buffers[i].resize(messages[i].size());
-      sends.push_back(connection.sender().send(messages[i], {.is_polled = below(8) == 0}));
+      const transport::SendOptions options{.is_polled = below(8) == 0, .needs_peer = below(2) == 0};
+      sends.push_back(connection.sender().send(messages[i], options));
       if (below(3) == 0) connection.sender().progress(*sends.back());
     }
     const std::size_t open_receives = 1 + below(8);

@@ -104,7 +104,7 @@ TEST(SendPolicy, AnOverdueReplyStopsTheHistoryUntilTheNextOne) {
   policy.sample(awaiting(2.1), Sampling::receiver);
   EXPECT_EQ(policy.obstacle(), Obstacle::peer_is_behind);
   EXPECT_EQ(policy.obstacle(Obstacle::few_descriptors), Obstacle::few_descriptors);
-  policy->on_reply(BusyPolicy::at(3), false);
+  policy->on_reply(BusyPolicy::at(3), 0);
   EXPECT_EQ(policy.obstacle(), Obstacle::none);
 }
 

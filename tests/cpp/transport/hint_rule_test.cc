@@ -1,0 +1,138 @@
+// HintRule, as SendPolicy applies it to a connection whose link has never been measured.
+#include <gtest/gtest.h>
+
+#include "transport/policy/send_policy.h"
+
+namespace gradwire::transport {
+namespace {
+
+/// A sender on a node that is not receiving, where WaitingRule hardly waits at all.
+class HintedSender {
+ public:
+  static constexpr std::size_t kBytes = std::size_t{1} << 20U;
+
+  explicit HintedSender(double round_trip_s = 1e-4) {
+    policy_.on_connected(round_trip_s, 1);
+    policy_.on_history(std::nullopt);
+  }
+
+  SendPolicy* operator->() { return &policy_; }
+
+  /// Starts an operation of one message, and returns what keeps it from using the history.
+  Obstacle send(bool needs_peer, std::size_t bytes = kBytes) {
+    now_ = {.time_s = now_.time_s + 0.01};
+    policy_.on_send(now_, bytes, needs_peer);
+    now_.open_bytes = bytes;
+    OutgoingPiece piece;
+    policy_.plan(piece, now_, bytes, SendPolicy::Load());
+    if (piece.obstacle == Obstacle::none) now_.awaited_bytes = bytes;
+    policy_.on_write(now_.time_s, 100, false, TcpState());
+    policy_.on_pieces_written(bytes);
+    return piece.obstacle;
+  }
+
+  /// Returns whether the sender is still waiting after so much further silence.
+  bool waits_for(double seconds) {
+    now_.time_s += seconds;
+    policy_.on_sample(now_, {.time_s = now_.time_s}, SendPolicy::Sampling::receiver);
+    return !policy_.is_receiver_late();
+  }
+
+  void get_reply() { policy_.on_reply(now_, std::exchange(now_.awaited_bytes, 0)); }
+
+  void measure(double bytes_per_s) {
+    LinkSample sample{.time_s = now_.time_s, .max_bytes_per_s = bytes_per_s, .is_link_full = true};
+    for (int i = 0; i < 2; ++i) {
+      sample.written_bytes += kBytes;
+      policy_.on_sample(now_, sample, SendPolicy::Sampling::regular);
+    }
+  }
+
+ private:
+  Options options_;
+  SendPolicy policy_{options_, true};
+  SendPolicy::Situation now_{.time_s = 100};
+};
+
+bool outwaits_a_late_peer(double round_trip_s, bool needs_peer, std::size_t bytes) {
+  HintedSender sender(round_trip_s);
+  return sender.send(needs_peer, bytes) == Obstacle::none && sender.waits_for(0.1);
+}
+
+TEST(HintRule, CoversNamedOperationsOnShortPathsThatOutlastHalfARoundTrip) {
+  EXPECT_TRUE(outwaits_a_late_peer(0.999e-3, true, HintedSender::kBytes));
+  EXPECT_FALSE(outwaits_a_late_peer(1e-3, true, HintedSender::kBytes));
+  EXPECT_FALSE(outwaits_a_late_peer(1e-4, false, HintedSender::kBytes));
+  EXPECT_TRUE(outwaits_a_late_peer(1e-4, true, 100'001));
+  EXPECT_FALSE(outwaits_a_late_peer(1e-4, true, 99'999));
+  EXPECT_TRUE(outwaits_a_late_peer(0, true, LoneMessages::kSmallBytes + 1));
+  EXPECT_FALSE(outwaits_a_late_peer(0, true, LoneMessages::kSmallBytes));
+}
+
+TEST(HintRule, NeitherNeedsNorSpendsCredit) {
+  HintedSender sender;
+  sender.send(false);
+  ASSERT_FALSE(sender.waits_for(100));
+  sender.get_reply();
+  ASSERT_EQ(sender.send(false), Obstacle::peer_is_behind);
+  for (int step = 0; step < 10; ++step) {
+    const double credit_s = sender->knowledge().credit_s;
+    EXPECT_EQ(sender.send(true), Obstacle::none);
+    EXPECT_TRUE(sender.waits_for(0.9));
+    sender.get_reply();
+    EXPECT_GE(sender->knowledge().credit_s, credit_s);
+  }
+}
+
+TEST(HintRule, GivesUpAfterASecondAndResumesWithTheNextReply) {
+  HintedSender sender;
+  sender.send(true);
+  EXPECT_TRUE(sender.waits_for(0.99));
+  EXPECT_FALSE(sender.waits_for(0.02));
+  EXPECT_EQ(sender.send(true), Obstacle::peer_is_behind);
+  sender.get_reply();
+  EXPECT_EQ(sender.send(true), Obstacle::none);
+}
+
+TEST(HintRule, WaitsAsLongAsRepeatingWouldTakeOnAVerySlowLink) {
+  HintedSender sender;
+  sender.measure(HintedSender::kBytes / 4.0);
+  sender.send(true);
+  EXPECT_TRUE(sender.waits_for(0));
+  EXPECT_TRUE(sender.waits_for(3.99));
+  EXPECT_FALSE(sender.waits_for(0.02));
+}
+
+TEST(HintRule, PayloadsThatAreAlwaysWastedStayWithinABufferAndA512thOfTheTraffic) {
+  constexpr std::size_t kPayloadBytes = HintedSender::kBytes / 4;
+  HintedSender sender;
+  std::size_t wasted_bytes = 0;
+  for (int step = 0; step < 2048; ++step) {
+    const Obstacle obstacle = sender.send(true);
+    if (obstacle == Obstacle::frequent_repeats) continue;
+    ASSERT_EQ(obstacle, Obstacle::none);
+    sender->on_repeat(kPayloadBytes);
+    wasted_bytes += kPayloadBytes;
+  }
+  EXPECT_NEAR(wasted_bytes, (4 + 2048.0 / 512) * HintedSender::kBytes, kPayloadBytes);
+}
+
+TEST(HintRule, SavingsMakeUpForAnOccasionalWaste) {
+  const auto never_rests = [](int steps_per_waste) {
+    HintedSender sender;
+    for (int step = 0; step < 2000; ++step) {
+      if (sender.send(true) != Obstacle::none) return false;
+      if (step % steps_per_waste == 0) {
+        sender->on_repeat(HintedSender::kBytes / 4);
+      } else {
+        sender.get_reply();
+      }
+    }
+    return true;
+  };
+  EXPECT_TRUE(never_rests(9));
+  EXPECT_FALSE(never_rests(7));
+}
+
+}  // namespace
+}  // namespace gradwire::transport
