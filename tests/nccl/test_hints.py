@@ -95,6 +95,16 @@ def test_frozen_weights_stay_references_on_a_link_of_unknown_rate(start, hosts_b
         assert_same_bytes(job.get(rank, "all"), shards.ravel())
 
 
+def test_broadcast_weights_become_references_behind_a_proxy(start, hosts_behind):
+    job = start([gradwire() | {"NCCL_SOCKET_IFNAME": INTERFACE}] * 2, hosts_behind("proxy"))
+    shards = load_shards(job)
+    ask_all(job.ranks, f"zeros copy {SHARD_BYTES}")
+    join(job.ranks, "world")
+    # A broadcast has no hint, so the sender first needs the receiver's report of the link's pace.
+    assert warm_share(job, "broadcast shard copy", cold_steps=10, delay_s=0) < 0.2
+    assert_same_bytes(job.get(job.ranks[1], "copy"), shards[0])
+
+
 @pytest.mark.parametrize(
     ("kind", "algorithm", "release"),
     [

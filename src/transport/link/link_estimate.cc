@@ -138,8 +138,9 @@ void LinkEstimate::check_throughput(double time_s, double delivered_bytes) {
 }
 
 double LinkEstimate::seconds_per_byte() const {
-  if (!is_measured()) return kMinSecondsPerByte;
-  return std::max(std::exp2(-age_s_ / kDoublingSeconds) / bytes_per_s_, kMinSecondsPerByte);
+  // The receiver reports only changes by more than a factor of two.
+  const double seconds = std::max(is_measured() ? 1 / bytes_per_s_ : 0, arrival_s_per_byte_ / 2);
+  return std::max(std::exp2(-age_s_ / kDoublingSeconds) * seconds, kMinSecondsPerByte);
 }
 
 bool LinkEstimate::may_be_full() const {

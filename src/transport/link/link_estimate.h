@@ -27,6 +27,8 @@ class LinkEstimate {
 
   void record(const LinkSample& sample);
   void on_write(std::size_t bytes) noexcept { unsampled_bytes_ += bytes; }
+  /// Takes the pace at which the receiver gets bytes, or 0. A proxy hides it from this host's TCP.
+  void on_arrival(double s_per_byte) noexcept { arrival_s_per_byte_ = s_per_byte; }
   /// Takes time that was spent waiting because of the estimate.
   void age(double seconds) noexcept { age_s_ += seconds; }
   /// Keeps what is known about the link. The next sample is of a new connection.
@@ -66,6 +68,7 @@ class LinkEstimate {
   std::array<double, 8> recent_{};
   std::uint64_t samples_ = 0;
   double bytes_per_s_ = 0;
+  double arrival_s_per_byte_ = 0;
   double age_s_ = 0;
 
   // These fields measure one socket.

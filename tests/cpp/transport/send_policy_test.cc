@@ -108,6 +108,24 @@ TEST(SendPolicy, AnOverdueReplyStopsTheHistoryUntilTheNextOne) {
   EXPECT_EQ(policy.obstacle(), Obstacle::none);
 }
 
+TEST(SendPolicy, OnAShortPathTheReceiversPaceLimitsTheRateToTwiceAsMuch) {
+  const auto seconds_per_byte = [](double round_trip_s, double arrival_s_per_byte) {
+    BusyPolicy policy(round_trip_s);
+    LinkSample seen{.max_bytes_per_s = 1e8, .is_link_full = true};
+    for (int i = 0; i < 2; ++i) {
+      seen.written_bytes += BusyPolicy::kMessageBytes;
+      policy.sample(BusyPolicy::at(0), Sampling::regular, seen);
+    }
+    policy->on_receiver_report({.arrival_s_per_byte = 1});
+    policy->on_receiver_report({.arrival_s_per_byte = arrival_s_per_byte});
+    return policy->link().seconds_per_byte();
+  };
+  EXPECT_DOUBLE_EQ(seconds_per_byte(BusyPolicy::kShort, 0), 1e-8);
+  EXPECT_DOUBLE_EQ(seconds_per_byte(BusyPolicy::kShort, 1.9e-8), 1e-8);
+  EXPECT_DOUBLE_EQ(seconds_per_byte(BusyPolicy::kShort, 2.2e-8), 1.1e-8);
+  EXPECT_DOUBLE_EQ(seconds_per_byte(BusyPolicy::kLong, 2.2e-8), 1e-8);
+}
+
 TEST(SendPolicy, AMomentBetweenTwoReceivesDoesNotEndTheWaitForALateNode) {
   BusyPolicy policy(1e-4);
   LinkSample slow{.max_bytes_per_s = 1e6, .is_link_full = true};
