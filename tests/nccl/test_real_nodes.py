@@ -36,7 +36,7 @@ def slow_link():
 
 
 def late_share(job, kind):
-    """Run a collective while the second node is late, and return the first one's share of the bytes."""
+    """Run a collective while the second node is late. Return the first one's share of bytes."""
     before = job.ranks[0].sent_bytes(INTERFACE)
     for rank in job.ranks:
         if rank.index == len(job.ranks) // 2:

@@ -114,7 +114,8 @@ TEST(HintRule, PayloadsThatAreAlwaysWastedStayWithinABufferAndA512thOfTheTraffic
     sender->on_repeat(kPayloadBytes);
     wasted_bytes += kPayloadBytes;
   }
-  EXPECT_NEAR(wasted_bytes, (4 + 2048.0 / 512) * HintedSender::kBytes, kPayloadBytes);
+  EXPECT_NEAR(static_cast<double>(wasted_bytes), (4 + 2048.0 / 512) * HintedSender::kBytes,
+              kPayloadBytes);
 }
 
 TEST(HintRule, SavingsMakeUpForAnOccasionalWaste) {
