@@ -9,12 +9,14 @@
 #include "commands/options.h"
 #include "files/io/weight_names.h"
 #include "formats/file_format.h"
+#include "formats/later_version.h"
 #include "formats/restored_file.h"
 #include "formats/shards.h"
 #include "formats/tensor_files.h"
 #include "gradwire/hash.h"
 #include "gradwire/staging.h"
 #include "io/errors.h"
+#include "io/store_files.h"
 
 namespace gradwire::cli {
 namespace {
@@ -47,6 +49,22 @@ Destination in_place(const std::string& path) {
           .is_atomic = true};
 }
 
+/// Throws unless the frame may replace `old` without -f. A delta checks its old version by hash,
+/// but any other frame would replace any file.
+void check_successor(const FrameFile& frame, const TensorFile& old) {
+  for (std::size_t i = 0; i < frame.size(); ++i) {
+    if (frame.is_delta(i)) return;
+  }
+  frame.check_budget();
+  const Source& source = old.source();
+  if (frame.is_lossy() ? restores_to(frame, source) : may_be_later_version(frame, source)) return;
+  fail(ErrorKind::invalid_argument,
+       fmt::format("is {} {}, whose values would be lost; use -o instead of --in-place",
+                   frame.is_lossy() ? "a lossy copy and no delta of"
+                                    : "neither a delta nor a later version of",
+                   old.path()));
+}
+
 /// Whether `output` keeps the extension of an old file whose name never told its format.
 bool keeps_misleading_name(const TensorFiles& former, const std::string& output) {
   if (!former.is_one_file()) return false;
@@ -71,6 +89,9 @@ class Application {
     frame.set_references(references);
     Destination destination = flags_.in_place ? in_place(flags_.old_path)
                                               : outputs.next_restored(delta, input, frame.kind());
+    if (flags_.in_place) refuse_store_file(destination);
+    if (flags_.in_place && !flags_.output.force) check_successor(frame, *former.files().front());
+    if (is_inexact(frame)) destination.advice = kLossyAdvice;
     destination.check_inputs = [&] {
       input.check_unchanged();
       references.check_unchanged();
@@ -162,7 +183,7 @@ int run_apply(const ApplyFlags& flags) {
   if (flags.in_place) staging::remove_leftovers(flags.old_path);
   if (const int code = check_shards(deltas)) return code;
   Application application(flags, former);
-  Outputs outputs(flags.output, deltas, Outputs::Kind::restored);
+  Outputs outputs(flags.output, deltas, {.kind = OutputKind::restored});
   return outputs.for_each([&](const InputFile& delta) { application.apply(delta, outputs); });
 }
 

@@ -10,6 +10,7 @@
 #include "gradwire/checkpoint.h"
 #include "io/errors.h"
 #include "io/progress.h"
+#include "io/store_files.h"
 #include "store/version_store.h"
 
 namespace gradwire::cli {
@@ -52,6 +53,7 @@ void checkout(const CheckoutFlags& flags) try {
   }
   if (is_same_file(output.output, flags.folder))
     fail(ErrorKind::invalid_argument, "-o names the store itself");
+  refuse_store_file({.path = output.output, .follows_link = true});
   VersionStore store(flags.folder);
   store.open();
   std::optional<Progress> progress;

@@ -148,7 +148,7 @@ int run_compress(const CompressFlags& flags) {
     print(fmt::format("leaving {} other files as they are; -o FOLDER takes every file\n", others));
   if (flags.budget || flags.max_error) return compress_to_budget(flags, options, inputs);
   Compression compression(flags, options, inputs);
-  Outputs outputs(flags.output, inputs, Outputs::Kind::compressed);
+  Outputs outputs(flags.output, inputs, {.is_lossy = is_lossy_method(flags.method)});
   outputs.add_file_list();
   const int code =
       outputs.for_each([&](const InputFile& file) { compression.compress_file(file, outputs); });

@@ -179,7 +179,7 @@ int compress_to_budget(const CompressFlags& flags, const CompressOptions& option
   const double error = flags.max_error.value_or(0);
   BudgetPlanner().fit_error(error);  // checks its range
   const RawLayout raw = raw_layout(flags.raw, inputs);
-  Outputs outputs(flags.output, inputs, Outputs::Kind::compressed);
+  Outputs outputs(flags.output, inputs, {.is_lossy = true});
   outputs.defer_removal();
   if (outputs.is_only_removal_left()) return outputs.for_each([](const InputFile&) {});
   BudgetedInputs all(flags, options, inputs, raw);

@@ -1,4 +1,5 @@
 // gradwire decompress: .gw files to the files they came from, or single tensors of them.
+#include <algorithm>
 #include <optional>
 #include <utility>
 
@@ -36,7 +37,8 @@ class Decompression {
     if (frames.size() > 1) return decompress_sequence(file, input, frames, outputs);
     const FrameFile frame(input.bytes(), options_);
     check_removable(frame);
-    const Destination destination = outputs.next_restored(file, input, frame.kind());
+    Destination destination = outputs.next_restored(file, input, frame.kind());
+    if (frame.is_lossy()) destination.advice = kLossyAdvice;
     if (flags_.selects()) {
       write_selection(frame, destination);
     } else {
@@ -57,7 +59,10 @@ class Decompression {
                            const std::vector<ByteSpan>& frames, Outputs& outputs) {
     if (flags_.selects())
       fail(ErrorKind::invalid_argument, "--tensor and --range do not take concatenated files");
-    OutputFile output(outputs.next_restored(file, input, SourceKind::files), terminal());
+    Destination destination = outputs.next_restored(file, input, SourceKind::files);
+    const auto is_lossy = [&](ByteSpan bytes) { return FrameFile(bytes, options_).is_lossy(); };
+    if (std::ranges::any_of(frames, is_lossy)) destination.advice = kLossyAdvice;
+    OutputFile output(destination, terminal());
     for (const ByteSpan bytes : frames) {
       DecompressOptions options = options_;
       if (options.max_output > 0)  // it is a limit on all frames together
@@ -120,7 +125,7 @@ int run_decompress(const DecompressFlags& flags) {
       Outputs::find_remaining(flags.files, flags.output, Outputs::Kind::restored);
   Decompression decompression(flags, inputs);
   if (const int code = check_shards(inputs)) return code;
-  Outputs outputs(flags.output, inputs, Outputs::Kind::restored);
+  Outputs outputs(flags.output, inputs, {.kind = OutputKind::restored});
   if (!inputs.skipped.empty() && !flags.output.output.empty() && !flags.output.quiet) {
     print(fmt::format("skipping {} files that do not end in .gw\n", inputs.skipped.size()));
   }

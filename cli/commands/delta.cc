@@ -72,8 +72,7 @@ int run_delta(const DeltaFlags& flags) {
   const Encoding encoding{compress_options(flags.codec)};
   const RawLayout raw = raw_layout(flags.raw, inputs);
   const TensorFiles former(old_files, {raw.dtype, std::nullopt}, Inflate::always);
-  Outputs outputs(flags.output, inputs, Outputs::Kind::compressed);
-  outputs.protect(old_files);
+  Outputs outputs(flags.output, inputs, {.references = &old_files});
   outputs.add_file_list();
   return outputs.for_each([&](const InputFile& file) {
     write_delta(file, raw, former, encoding, flags.output.quiet, outputs);

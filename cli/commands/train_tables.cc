@@ -14,6 +14,7 @@
 #include "io/input_bytes.h"
 #include "io/paths.h"
 #include "io/progress.h"
+#include "io/store_files.h"
 #include "io/text.h"
 
 namespace gradwire::cli {
@@ -51,6 +52,7 @@ int run_train_tables(const TrainFlags& flags) {
     if (is_same_file(file.path, target))
       fail(ErrorKind::invalid_argument, "-o names one of the inputs");
   }
+  refuse_store_file({.path = target, .follows_link = true});
   TableTrainer trainer(compress_options(flags.codec));
   std::string provenance =
       fmt::format("gradwire {} train-tables --tables {} --level {} --coder {}\n", GRADWIRE_VERSION,

@@ -6,7 +6,8 @@
 #include <fmt/format.h>
 
 #include "io/errors.h"
-#include "io/outputs.h"
+#include "io/input_bytes.h"
+#include "io/output_names.h"
 #include "io/text.h"
 
 namespace gradwire::cli {

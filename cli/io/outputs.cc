@@ -21,16 +21,6 @@ namespace {
 
 namespace fs = std::filesystem;
 
-/// The directory entry that a path names, with links in its folders resolved.
-std::string canonical_entry(const fs::path& path, bool follows_link) {
-  std::error_code error;
-  const fs::path full = fs::absolute(path, error);
-  const fs::path entry = follows_link
-                             ? fs::weakly_canonical(full, error)
-                             : fs::weakly_canonical(full.parent_path(), error) / full.filename();
-  return error ? path : entry;
-}
-
 void check_no_writer(const InputFile& input) {
   if (!input.stamp || !has_writer(input.path)) return;
   fail(ErrorKind::io, "another program has it open for writing, so --rm could lose data");
@@ -56,27 +46,23 @@ Move move_of(const std::string& folder, const OutputFlags& flags, Outputs::Kind 
   };
 }
 
+/// Throws Error(invalid_argument) if -o names one file for several inputs.
+bool is_output_folder(const std::string& output, const InputSet& inputs) {
+  if (output.empty()) return false;
+  std::error_code error;
+  const bool is_new_folder = !inputs.folders.empty() && !is_standard_stream(output) &&
+                             !has_extension(output, ".gw") && !fs::exists(output, error);
+  if (is_new_folder || names_folder(output)) return true;
+  if (inputs.is_one_file || (is_standard_stream(output) && inputs.folders.empty())) return false;
+  fail(ErrorKind::invalid_argument,
+       fmt::format("-o {}: several inputs need an output folder; end its name with /", output));
+}
+
 void remove_input(const InputFile& input) {
   if (::unlink(input.path.c_str()) != 0) fail_errno("cannot remove", errno);
 }
 
 }  // namespace
-
-std::string compressed_name(const InputFile& input) {
-  return fs::path(shown_input(input.path)).filename().string() + ".gw";
-}
-
-std::string restored_name(const InputFile& input, SourceKind kind) {
-  fs::path name = fs::path(shown_input(input.path)).filename();
-  const bool had_extension = has_extension(name.extension().native(), ".gw");
-  if (had_extension) name = name.stem();
-  if (kind == SourceKind::raw || kind == SourceKind::files)
-    return name.string() + (had_extension ? "" : ".raw");
-  const char* const extension = kind == SourceKind::npy ? ".npy" : ".safetensors";
-  const bool has_it = has_extension(name.native(), extension) ||
-                      (kind != SourceKind::npy && has_extension(name.native(), ".sft"));
-  return name.string() + (has_it ? "" : extension);
-}
 
 InputSet Outputs::find_remaining(const std::vector<std::string>& arguments,
                                  const OutputFlags& flags, Kind kind) {
@@ -86,6 +72,8 @@ InputSet Outputs::find_remaining(const std::vector<std::string>& arguments,
   InputSet inputs =
       find_inputs(arguments, kind == Kind::compressed ? Select::sources : Select::archives,
                   flags.output, std::ranges::any_of(arguments, has_begun));
+  drop_repeated_inputs(inputs, flags.output);
+  if (flags.remove && kind == Kind::restored) drop_store_files(inputs);
   const auto is_done = [&](const InputFile& file) {
     std::error_code error;
     fs::path output = expected_path(file, flags.output, kind);
@@ -99,26 +87,20 @@ InputSet Outputs::find_remaining(const std::vector<std::string>& arguments,
   std::erase_if(inputs.files, [&](const InputFile& file) {
     if (!is_done(file)) return false;
     report(file.path, "warning: is gone and its output exists, so it is taken as done");
+    inputs.done.push_back(file);
     inputs.is_resumed = inputs.is_resumed || inputs.roots.empty();
     return true;
   });
   return inputs;
 }
 
-Outputs::Outputs(OutputFlags flags, const InputSet& inputs, Kind kind)
-    : flags_(std::move(flags)), inputs_(&inputs), kind_(kind) {
-  protect(inputs);
-  const std::string& output = flags_.output;
-  std::error_code error;
-  const bool is_new_folder = !inputs.folders.empty() && !is_standard_stream(output) &&
-                             !has_extension(output, ".gw") && !fs::exists(output, error);
-  if (!output.empty() && (is_new_folder || names_folder(output))) {
-    folder_.emplace(output, inputs.folders, flags_.force);
-  } else if (!output.empty() && !inputs.is_one_file &&
-             !(is_standard_stream(output) && inputs.folders.empty())) {
-    fail(ErrorKind::invalid_argument,
-         fmt::format("-o {}: several inputs need an output folder; end its name with /", output));
-  }
+Outputs::Outputs(OutputFlags flags, const InputSet& inputs, const Conversion& conversion)
+    : flags_(std::move(flags)),
+      inputs_(&inputs),
+      kind_(conversion.kind),
+      check_(flags_, inputs, conversion, is_output_folder(flags_.output, inputs)) {
+  if (is_output_folder(flags_.output, inputs))
+    folder_.emplace(flags_.output, inputs.folders, flags_.force);
   plan_replacement();
 }
 
@@ -166,21 +148,11 @@ void Outputs::commit_batches() {
   }
 }
 
-void Outputs::protect(const InputSet& inputs) {
-  for (const InputFile& file : inputs.files) {
-    for (const bool follows_link : {false, true})
-      input_paths_.insert(canonical_entry(file.path, follows_link));
-  }
-}
-
 Destination Outputs::locate(const InputFile& input, const std::string& name) {
   if (folder_) return {.path = folder_->prepare(fs::path(input.below).replace_filename(name))};
-  if (!flags_.output.empty()) return {.path = flags_.output, .follows_link = true};
-  if (is_standard_stream(input.path)) return {.path = input.path};
-  if (input.path.starts_with("/dev/") && !input.stamp)
+  if (flags_.output.empty() && input.path.starts_with("/dev/") && !input.stamp)
     fail(ErrorKind::invalid_argument, "is a pipe or a device; name the output with -o");
-  const std::string path = fs::path(input.path).replace_filename(name);
-  return {.path = is_standard_stream(path) ? "./" + path : path};
+  return destination_of(input, name, flags_.output, false);
 }
 
 Destination Outputs::next(const InputFile& input, const InputBytes& content,
@@ -201,16 +173,7 @@ Destination Outputs::next(const InputFile& input, const InputBytes& content,
   if (flags_.remove) check_no_writer(input);
   if (is_stream(destination)) return destination;
   if (flags_.remove && !fs::exists(destination.path)) destination.access_like = input.path;
-  const std::string entry = canonical_entry(destination.path, destination.follows_link);
-  if (input_paths_.contains(entry)) {
-    fail(ErrorKind::invalid_argument,
-         fmt::format("the command would replace its own input {}; choose another -o",
-                     destination.path));
-  }
-  if (!output_paths_.insert(entry).second) {
-    fail(ErrorKind::invalid_argument,
-         fmt::format("another input was already written to {}", destination.path));
-  }
+  check_.admit(input, destination);
   return destination;
 }
 
@@ -218,7 +181,7 @@ Destination Outputs::next_restored(const InputFile& input, const InputBytes& con
                                    SourceKind kind) {
   Destination destination = next(input, content, restored_name(input, kind));
   // Release 0.1.0 left such files out, so scripts keep or copy them themselves.
-  destination.accepts_same = !input.is_named && kind == SourceKind::files;
+  if (!input.is_named && kind == SourceKind::files) destination.accepts_same = true;
   const fs::path path = destination.path;
   fs::path folder = folder_ ? fs::path(flags_.output) : path.parent_path();
   for (const std::string& root : inputs_->roots) {

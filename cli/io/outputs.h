@@ -3,46 +3,32 @@
 
 #include <functional>
 #include <optional>
-#include <set>
 #include <string>
 
 #include "files/io/output_file.h"
 #include "gradwire/frame.h"
+#include "io/argument_check.h"
 #include "io/input_bytes.h"
+#include "io/output_names.h"
 #include "io/paths.h"
 
 namespace gradwire::cli {
-
-struct OutputFlags {
-  std::string output;
-  bool force = false;
-  bool keep = false;
-  bool remove = false;
-  bool quiet = false;
-};
-
-/// "model.safetensors.gw"; "stdin.gw" for stdin.
-std::string compressed_name(const InputFile& input);
-
-/// Removes .gw, and adds the extension of the source's kind if the name has lost it.
-std::string restored_name(const InputFile& input, SourceKind kind);
 
 /// One output per input: next to it, in the folder that -o names, in the one file that -o names, or
 /// one after the other on stdout. Files in a folder are replaced all together or not at all.
 class Outputs {
  public:
-  enum class Kind { compressed, restored };
+  using Kind = OutputKind;
 
-  /// `inputs` must outlive this. Throws Error(io) if the output folder holds other weights that
-  /// would mix with the new ones.
-  Outputs(OutputFlags flags, const InputSet& inputs, Kind kind);
+  /// `inputs` must outlive this. Throws as ArgumentCheck does, and Error(io) if the output folder
+  /// holds other weights that would mix with the new ones.
+  Outputs(OutputFlags flags, const InputSet& inputs, const Conversion& conversion);
 
-  /// Like find_inputs(), but with --rm it passes over what an interrupted attempt has finished.
+  /// Like find_inputs(), but takes a repeated input once. With --rm, it passes over what an
+  /// interrupted attempt has finished, and does not unpack version stores.
   static InputSet find_remaining(const std::vector<std::string>& arguments,
                                  const OutputFlags& flags, Kind kind);
 
-  /// No output may replace these files either.
-  void protect(const InputSet& inputs);
   /// Throws Error(invalid_argument) if the output would replace an input or another output, or if
   /// --rm would lose data. The output is committed only if `content`, which must outlive it, is
   /// unchanged.
@@ -71,6 +57,7 @@ class Outputs {
   OutputFlags flags_;
   const InputSet* inputs_;
   Kind kind_;
+  ArgumentCheck check_;
   bool defers_removal_ = false;
   bool has_removed_ = false;
   std::optional<OutputFolder> folder_;
@@ -80,7 +67,6 @@ class Outputs {
   /// The key is an output folder, and the files that are restored into it are relative to that.
   std::map<std::filesystem::path, std::vector<std::filesystem::path>> restored_;
   bool replaces_weights_ = false;
-  std::set<std::string> input_paths_, output_paths_;  ///< canonical
 };
 
 }  // namespace gradwire::cli

@@ -28,6 +28,7 @@ struct InputSet {
   Folders folders;
   std::vector<InputFile> file_lists;  ///< found among archives
   std::vector<InputFile> skipped;     ///< files in the folders that were not selected
+  std::vector<InputFile> done;        ///< named files that an earlier --rm has removed
   /// The names in each folder that is taken as a whole.
   std::map<std::string, std::set<std::string>> listings;
   bool is_one_file = false;  ///< exactly one file was named, and no folder

@@ -272,6 +272,15 @@ SourceKind peek_source_kind(ByteSpan start) {
   return static_cast<SourceKind>(in.integer(1));
 }
 
+bool is_inexact(const FrameFile& frame) {
+  for (std::size_t i = 0; i < frame.size(); ++i) {
+    // Only the description of a delta tells that its values were rounded to a grid.
+    if (frame.is_delta(i) && frame.info(i).fractions.find("multiples of") != std::string::npos)
+      return true;
+  }
+  return frame.is_lossy();
+}
+
 bool holds_folder(const FrameFile& frame) {
   return std::ranges::any_of(frame.layout().files, &LayoutFile::is_folder);
 }

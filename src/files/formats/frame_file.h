@@ -110,6 +110,9 @@ void refuse_lfs_pointer(ByteSpan bytes);
 /// The kind of the archive that begins with these bytes, of which 32 suffice.
 SourceKind peek_source_kind(ByteSpan start);
 
+/// Whether a tensor is lossy, or a delta with an error bound.
+bool is_inexact(const FrameFile& frame);
+
 bool holds_folder(const FrameFile& frame);
 /// Returns the only file of a layout, or the merged shards of a folder. It may be null.
 const LayoutFile* find_main_file(const FrameFile& frame);

@@ -52,6 +52,7 @@ bool is_stream(const Destination& destination) {
 OutputFile::OutputFile(const Destination& destination, const Listener& listener)
     : listener_(&listener),
       path_(destination.path),
+      advice_(destination.advice),
       overwrite_(destination.overwrite),
       is_atomic_(destination.is_atomic),
       attributes_(destination.attributes),
@@ -243,7 +244,7 @@ void OutputFile::rename_temporary() {
 void OutputFile::fail_write(int error) const {
   const std::string name = is_standard_stream(path_) ? "stdout" : printable(path_);
   if (error == EEXIST) {
-    fail(ErrorKind::io, fmt::format("{} exists; overwrite it with -f", name));
+    fail(ErrorKind::io, fmt::format("{} exists; {}", name, advice_));
   }
   fail_errno(fmt::format("cannot write {}", name), error, path_);
 }

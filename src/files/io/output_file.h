@@ -39,7 +39,13 @@ struct Destination {
   /// If set, a replaced file keeps its mode whatever `attributes` says, and a new one gets the
   /// access rights of the file named here, if any.
   std::optional<std::string> access_like = std::nullopt;
+  /// The error for an existing file ends with this.
+  std::string advice = "overwrite it with -f";
 };
+
+/// The advice for a command that writes lossy data, where -f could destroy the original values.
+inline constexpr const char* kLossyAdvice =
+    "this command writes lossy data, so keep the existing file and choose another -o";
 
 /// Whether the destination is stdout, a pipe or a device.
 bool is_stream(const Destination& destination);
@@ -81,6 +87,7 @@ class OutputFile {
 
   const Listener* listener_;
   std::string path_;
+  std::string advice_;
   std::string temporary_;  ///< empty for a stream, or after commit()
   int descriptor_ = -1;
   bool overwrite_;

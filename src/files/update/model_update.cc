@@ -201,10 +201,12 @@ class Update {
   /// A folder's files wait in the batch. A single file replaces the old one at once.
   void stage(const VersionContent& version, const UpdatePlan& plan, OutputBatch& batch) {
     const Listener& listener = request_->listener;
+    const bool is_lossy = version.frame != nullptr && is_inexact(*version.frame);
     std::optional<OutputFile> output;
     const auto open = [&](const fs::path& name, std::optional<Attributes> attributes = {}) -> Sink {
       Destination to{.path = output_, .overwrite = request_->may_replace, .follows_link = !root_};
       to.keeps_same = true;
+      if (is_lossy) to.advice = kLossyAdvice;
       if (root_) {
         to.path = root_->prepare(name);
         to.attributes = attributes;

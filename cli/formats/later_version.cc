@@ -1,0 +1,81 @@
+#include "formats/later_version.h"
+
+#include <algorithm>
+#include <array>
+#include <map>
+#include <set>
+#include <utility>
+
+#include "gradwire/compress.h"
+#include "gradwire/delta.h"
+
+namespace gradwire::cli {
+namespace {
+
+/// Whether the first values of a tensor take fewer bytes as a delta from `old` than by themselves.
+/// The difference of independent values takes more.
+bool has_similar_values(const FrameFile& frame, std::size_t index, const TensorView& old) {
+  constexpr std::uint64_t kSample = 65536;
+  const TensorInfo& info = frame.info(index);
+  if (info.dtype != old.dtype) return false;
+  const std::array<std::uint64_t, 1> shape = {
+      std::min<std::uint64_t>({kSample, info.elements, old.data.size() / element_size(old.dtype)})};
+  const Bytes values = frame.range(index, 0, shape[0]);
+  const TensorView sample{.dtype = info.dtype, .shape = shape, .data = values};
+  return compress_delta(sample, old.data.first(values.size())).size() < compress(sample).size();
+}
+
+bool has_same_names(const FrameFile& frame, const Source& old) {
+  std::set<std::string_view> names;
+  for (const SourceTensor& tensor : old.tensors) names.insert(tensor.name);
+  std::size_t shared = 0;
+  for (std::size_t i = 0; i < frame.tensor_count(); ++i) shared += names.count(frame.info(i).name);
+  return 2 * shared >= std::min(names.size(), frame.tensor_count());
+}
+
+/// Whether at least half of the old bytes are in tensors that have a counterpart of their type and
+/// size, and the largest of these has a similar one.
+bool has_renamed_tensors(const FrameFile& frame, const Source& old) {
+  std::map<std::pair<DType, std::uint64_t>, std::vector<std::size_t>> by_size;
+  for (std::size_t i = 0; i < frame.tensor_count(); ++i)
+    by_size[{frame.info(i).dtype, frame.info(i).original_bytes}].push_back(i);
+  std::uint64_t total = 0;
+  std::uint64_t matched = 0;
+  const SourceTensor* largest = nullptr;
+  for (const SourceTensor& tensor : old.tensors) {
+    total += tensor.bytes();
+    if (!by_size.contains({tensor.dtype, tensor.bytes()})) continue;
+    matched += tensor.bytes();
+    if (largest == nullptr || tensor.bytes() > largest->bytes()) largest = &tensor;
+  }
+  if (largest == nullptr || 2 * matched < total) return false;
+  Bytes scratch;
+  const TensorView values = largest->view(scratch);
+  return std::ranges::any_of(by_size.at({largest->dtype, largest->bytes()}),
+                             [&](std::size_t i) { return has_similar_values(frame, i, values); });
+}
+
+/// Every lone array has the same name, so it must keep its size, or else its first values.
+bool is_same_array(const FrameFile& frame, const SourceTensor& old) {
+  if (frame.info(0).elements == old.bytes() / element_size(old.dtype)) return true;
+  Bytes scratch;
+  return frame.info(0).elements > 0 && has_similar_values(frame, 0, old.view(scratch));
+}
+
+}  // namespace
+
+bool may_be_later_version(const FrameFile& frame, const Source& old) {
+  // An archive may hold deflated arrays as plain bytes.
+  if (frame.tensor_count() == 0)
+    return std::ranges::all_of(old.tensors, &SourceTensor::is_deflated);
+  if (old.tensors.empty()) return old.attachments.empty();
+  if (std::ranges::all_of(old.tensors, [](const SourceTensor& t) { return t.bytes() == 0; }))
+    return true;
+  const bool is_lone_array =
+      frame.tensor_count() == 1 && (!frame.is_archive() || frame.info(0).name == kSingleName);
+  if (is_lone_array && old.tensors.size() == 1 && old.tensors.front().name == kSingleName)
+    return is_same_array(frame, old.tensors.front());
+  return has_same_names(frame, old) || has_renamed_tensors(frame, old);
+}
+
+}  // namespace gradwire::cli

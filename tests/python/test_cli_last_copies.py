@@ -1,0 +1,315 @@
+"""A repeated or mistyped command, or one that follows a message, destroys no last copy."""
+
+import os
+import shutil
+from pathlib import Path
+
+import gradwire
+import numpy as np
+import pytest
+from cli_testing import model, npy, run, snapshot
+
+VALUES = np.random.default_rng(0).standard_normal((4, 96, 96), np.float32)
+LOSSY = ["--method topk", "--budget 30%", "--max-error 0.1"]
+ANCHOR = "run/versions/00000000.anchor.gw"
+
+
+@pytest.fixture(autouse=True)
+def _checkpoints(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for folder, values in zip("ab", VALUES, strict=False):
+        Path(folder).mkdir()
+        np.save(f"{folder}/w.npy", values)
+
+
+def works(line, warns=""):
+    return run(*line.split(), warns=warns).stdout
+
+
+def files():
+    return {name: entry[0] for name, entry in snapshot(Path()).items() if entry[0] is not None}
+
+
+def refused(line, code=1):
+    """The message of a command that changes no file, and does not advise -f."""
+    before = files()
+    message = run(*line.split(), code=code).stderr.decode()
+    assert files() == before
+    assert " -f" not in message
+    return message
+
+
+def nudged(values):
+    return values * np.float32(1.0001)
+
+
+# --- equal outputs -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("flags", ["", "--rm", "--rm -f", "--rm --budget 30%"])
+@pytest.mark.parametrize("inputs", ["a b", "a/w.npy b/w.npy", "a b/w.npy"])
+def test_inputs_with_one_output_are_refused_before_anything_moves(inputs, flags):
+    assert "own command and -o" in refused(f"compress {inputs} -o archive/ {flags}")
+    for number, name in enumerate(inputs.split()):
+        works(f"compress --rm {name} -o archive/{number}/")
+        assert works(f"-dc archive/{number}/w.npy.gw") == npy(VALUES[number])
+
+
+def test_restored_names_are_compared_as_the_content_makes_them():
+    works("compress --rm a b")
+    assert "both be written to out/w.npy" in refused("decompress --rm a b -o out/")
+    os.rename("b/w.npy.gw", "a/w.gw")
+    assert "both be written to a/w.npy" in refused("decompress --rm -f a")
+    Path("m").write_bytes(model({"w": VALUES[2]}))
+    works("compress m -o a/w.safetensors.gw")
+    works("decompress --rm a/w.gw a/w.safetensors.gw")
+    assert Path("a/w.npy").read_bytes() == npy(VALUES[1])
+
+
+@pytest.mark.parametrize("other", ["a/w.npy.gw", "linked/w.npy.gw", "link"])
+def test_an_output_that_is_another_input_stops_the_whole_command(other):
+    works("compress b/w.npy -o a/w.npy.gw")
+    Path("linked").symlink_to("a")
+    Path("link").symlink_to("a/w.npy.gw")
+    assert "its own input" in refused(f"compress -f --rm b/w.npy a/w.npy {other}")
+
+
+@pytest.mark.parametrize("output", ["", "-o out/"])
+@pytest.mark.parametrize("inputs", ["a/w.npy ./a/w.npy", "a latest", "a latest/w.npy"])
+def test_an_input_that_is_named_twice_is_moved_once(inputs, output):
+    Path("latest").symlink_to("a")
+    works(f"compress -f --rm {inputs} {output}")
+    assert works(f"-dc {'out' if output else 'a'}/w.npy.gw") == npy(VALUES[0])
+    assert os.listdir("a") == ([] if output else ["w.npy.gw"])
+
+
+def test_one_file_is_copied_to_two_places_but_not_moved_there():
+    os.renames("b/w.npy", "a/sub/x.npy")
+    assert "name it once" in refused("compress --rm a a/sub/x.npy -o out/")
+    works("compress a a/sub/x.npy -o out/")
+    assert works("-c a/w.npy a/w.npy") == 2 * works("-c a/w.npy")
+    works("compress --rm a -o out/")
+
+
+def test_hard_links_are_separate_inputs_and_outputs():
+    os.link("a/w.npy", "a/x.npy")
+    os.link("a/w.npy", "a/x.npy.gw")
+    works("compress -f --rm a/x.npy a/w.npy")
+    assert works("-dc a/w.npy.gw a/x.npy.gw") == 2 * npy(VALUES[0])
+
+
+@pytest.mark.parametrize("force", ["", "-f"])
+@pytest.mark.parametrize("state", ["file", "folder", "interrupted", "unfinished"])
+def test_what_an_argument_has_moved_is_not_replaced_by_the_next(state, force):
+    first = "a/w.npy" if state == "file" else "a"
+    if state == "unfinished":
+        Path("a/z.npy").write_bytes(b"damaged")
+    run("compress", "--rm", first, "-o", "archive/", code=3 if state == "unfinished" else 0)
+    if state == "interrupted":  # Release 0.13.0 left this when it came to the second folder.
+        text = f"gradwire compress --rm was moving this folder to {Path.cwd()}/archive/; "
+        for folder in "ab":
+            Path(folder, ".gradwire-move").write_text(text + "repeat it to finish\n")
+    code = {"folder": 1, "unfinished": 3}.get(state, 2)
+    message = refused(f"compress --rm {first} b -o archive/ {force}", code)
+    assert f"only copy of what was in {first}, so choose another -o" in message
+    works("compress --rm b -o other/")
+
+
+# --- lossy data ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("words", "code"),
+    [
+        ("--method topk keep=0.5", 2),
+        ("--method qsgd --exact embed head", 2),
+        ("--budget 80% --exact embed head", 2),
+        ("--method topk empty", 1),
+    ],
+)
+def test_a_stray_word_stops_a_lossy_move(words, code):
+    np.savez("model.npz", embed=VALUES[0], body=VALUES[1], head=VALUES[2])
+    Path("empty").mkdir()
+    assert "nothing was compressed" in refused(f"compress model.npz --rm {words}", code)
+
+
+def test_other_commands_go_on_after_a_missing_input():
+    run("compress", "--rm", "missing/w.npy", "a/w.npy", "-o", "out/", code=2)
+    assert works("-dc out/w.npy.gw") == npy(VALUES[0])
+    assert os.listdir("a") == []
+    run("compress", "--method", "topk", "missing", "b/w.npy", code=2)
+    assert sorted(os.listdir("b")) == ["w.npy", "w.npy.gw"]
+
+
+@pytest.mark.parametrize("method", LOSSY)
+def test_a_lossy_copy_is_not_advised_over_its_original(method):
+    works(f"compress a/w.npy {method}")
+    Path("twice.gw").write_bytes(2 * Path("a/w.npy.gw").read_bytes())
+    for line in (
+        "decompress a/w.npy.gw",
+        "decompress a",
+        "decompress a/w.npy.gw --tensor data -o a/w.npy",
+        "decompress twice.gw -o a/w.npy",
+        "apply b/w.npy a/w.npy.gw -o a/w.npy",
+    ):
+        assert "lossy data, so keep the existing file and choose another -o" in refused(line, 2)
+    piped = run("-d", "-o", "a/w.npy", stdin=Path("a/w.npy.gw").read_bytes(), code=2)
+    assert b"another -o" in piped.stderr
+    works("decompress a/w.npy.gw -o restored.npy", warns="lossy")
+    works("decompress a/w.npy.gw -f", warns="lossy")
+    assert Path("a/w.npy").read_bytes() == Path("restored.npy").read_bytes()
+
+
+@pytest.mark.parametrize("method", LOSSY)
+def test_a_lossy_archive_is_not_advised_over_an_exact_one(method):
+    works("compress a/w.npy")
+    assert "another -o" in refused(f"compress --rm a/w.npy {method}", 2)
+    works(f"compress a/w.npy {method} -o small.gw")
+
+
+def test_an_exact_file_does_not_advise_the_force_that_would_reach_a_lossy_one():
+    np.savez("a/optimizer.npz", state=VALUES[2])
+    works("compress a --method topk")
+    np.savez("a/optimizer.npz", state=VALUES[3])
+    assert "optimizer.npz exists" in refused("decompress a", 2)
+    assert b"with -f" in run("decompress", "a/optimizer.npz.gw", code=2).stderr
+
+
+def test_a_delta_with_an_error_bound_is_lossy_data_but_applies_in_place():
+    method, new = "delta_dnn(error=1e-3)", VALUES[0] + VALUES[1] / 100
+    Path("d.gw").write_bytes(gradwire.compress(new, reference=VALUES[0], method=method))
+    np.save("new.npy", new)
+    assert "another -o" in refused("apply a/w.npy d.gw -o new.npy", 2)
+    works("apply --in-place a/w.npy d.gw")
+    assert np.abs(np.load("a/w.npy") - new).max() <= 1e-3
+    publisher = gradwire.WeightPublisher("store", method=method)
+    for version, values in enumerate([VALUES[0], new]):
+        publisher.publish(version, {"w": values})
+    Path("new.safetensors").write_bytes(model({"w": new}))
+    assert "another -o" in refused("checkout store -o new.safetensors", 2)
+
+
+# --- apply --in-place ----------------------------------------------------------------------------
+
+MODEL = {"q": VALUES[0], "k": VALUES[1], "bias": VALUES[2, 0]}
+
+
+def write_versions(new):
+    """Writes the file `old` and the file `new`, as a model or as a lone array."""
+    is_array = isinstance(new, np.ndarray)
+    Path("old").write_bytes(npy(VALUES[0]) if is_array else model(MODEL))
+    Path("new").write_bytes(npy(new) if is_array else new if type(new) is bytes else model(new))
+
+
+@pytest.mark.parametrize("command", ["delta old new", "compress new"])
+@pytest.mark.parametrize(
+    "new",
+    [
+        {name: nudged(values) for name, values in MODEL.items()},
+        {"q": VALUES[2], "k": VALUES[3], "bias": VALUES[3, 0]},
+        {name: values.astype("f2") for name, values in MODEL.items()},
+        {f"module.{name}": nudged(values) for name, values in MODEL.items()},
+        {"q": VALUES[3], "added": VALUES[2]},
+        VALUES[3],
+        VALUES[:2].reshape(-1, 96),
+    ],
+    ids=["trained", "all new", "cast", "renamed", "half of the names", "array", "grown array"],
+)
+def test_deltas_and_exact_later_versions_apply_in_place_without_force(new, command):
+    write_versions(new)
+    works(f"{command} -o step.gw")
+    for _ in range(2):
+        works("apply --in-place old step.gw")
+        assert Path("old").read_bytes() == Path("new").read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("new", "method"),
+    [
+        (MODEL, "--method qsgd"),
+        (MODEL, "--budget 30%"),
+        ({"q.lora_A": VALUES[0, :4] / 9}, ""),
+        ({"x": VALUES[2], "y": VALUES[3]}, ""),
+        ({"x": VALUES[2, :9], "y": VALUES[3, :9], "bias": VALUES[3, 0]}, ""),
+        (VALUES[3, :50], ""),
+        (b'{"a": "configuration"}', ""),
+    ],
+    ids=["method", "budget", "adapter", "same shapes", "a third of the names", "array", "text"],
+)
+def test_a_lossy_or_unrelated_file_needs_force_in_place(new, method):
+    write_versions(new)
+    works(f"compress new -o step.gw {method}")
+    assert "use -o instead of --in-place" in refused("apply --in-place old step.gw")
+    works("apply old step.gw -o beside")
+    works("apply --in-place old step.gw -f")
+    works("apply --in-place old step.gw")  # Nothing is left to lose.
+    assert Path("old").read_bytes() == Path("beside").read_bytes()
+
+
+# --- version stores ------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def store():
+    Path("run").mkdir()
+    for values in VALUES[0], nudged(VALUES[0]):
+        np.save("run/w.npy", values)
+        works("delta --chain run/versions run/w.npy")
+    return snapshot(Path("run/versions"))
+
+
+def test_unpacking_a_run_spares_its_store(store):
+    works("compress --rm run/")
+    works("decompress --rm run/", warns="run/versions: warning: is a version store")
+    assert snapshot(Path("run/versions")) == store
+    assert works("checkout run/versions -c") == Path("run/w.npy").read_bytes()
+
+
+@pytest.mark.usefixtures("store")
+@pytest.mark.parametrize(
+    "line",
+    [
+        "decompress --rm run/versions",
+        f"decompress --rm x.gw {ANCHOR}",
+        "decompress --rm linked/00000000.anchor.gw -o out.npy",
+        f"compress --rm a/w.npy {ANCHOR}",
+        "compress --rm run/versions/manifest.json",
+        f"compress --rm run/versions/manifest.json {ANCHOR} run/versions/00000001.delta.gw",
+        f"compress a/w.npy -o {ANCHOR}",
+        f"compress -f a/w.npy -o {ANCHOR}",
+        "compress -f a/w.npy -o link.gw",
+        "decompress -f x.gw -o run/versions/manifest.json",
+        f"delta -f a/w.npy b/w.npy -o {ANCHOR}",
+        "apply -f --in-place run/versions/manifest.json x.gw",
+        f"checkout -f run/versions -o {ANCHOR}",
+        f"train-tables -f a/w.npy -o {ANCHOR}",
+    ],
+)
+def test_a_file_of_a_store_is_neither_removed_nor_replaced(line):
+    works("compress a/w.npy -o x.gw")
+    Path("linked").symlink_to("run/versions")
+    Path("link.gw").symlink_to(ANCHOR)
+    assert "version store" in refused(line)
+
+
+def test_a_store_is_moved_as_a_whole_and_restored_from_its_backup(store):
+    works("compress --rm run -o packed")
+    works("decompress packed -o run")
+    Path(ANCHOR).write_bytes(b"damaged")
+    assert "version store would be overwritten" in refused("decompress packed -o run", 2)
+    works("decompress -f packed -o run")
+    works("decompress --rm packed")
+    for folder in "run", "packed":
+        restored = snapshot(Path(folder, "versions"))
+        assert all(restored[name][0] == content for name, (content, *_) in store.items())
+
+
+@pytest.mark.usefixtures("store")
+def test_a_copy_of_an_anchor_and_a_link_to_it_are_ordinary_files():
+    shutil.copy(ANCHOR, "a")
+    Path("a/manifest.json").write_text('{"of": "another program"}')
+    Path("b/00000000.anchor.gw").symlink_to(f"../{ANCHOR}")
+    works("decompress --rm a b")
+    works(f"decompress {ANCHOR} -o first.npy")
+    works("verify run/versions")
+    assert Path("a/00000000.anchor.npy").read_bytes() == npy(VALUES[0])
