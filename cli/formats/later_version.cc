@@ -18,8 +18,8 @@ bool has_similar_values(const FrameFile& frame, std::size_t index, const TensorV
   constexpr std::uint64_t kSample = 65536;
   const TensorInfo& info = frame.info(index);
   if (info.dtype != old.dtype) return false;
-  const std::array<std::uint64_t, 1> shape = {
-      std::min<std::uint64_t>({kSample, info.elements, old.data.size() / element_size(old.dtype)})};
+  const std::uint64_t old_elements = old.data.size() / element_size(old.dtype);
+  const std::array<std::uint64_t, 1> shape = {std::min({kSample, info.elements, old_elements})};
   const Bytes values = frame.range(index, 0, shape[0]);
   const TensorView sample{.dtype = info.dtype, .shape = shape, .data = values};
   return compress_delta(sample, old.data.first(values.size())).size() < compress(sample).size();

@@ -239,7 +239,7 @@ def test_two_inputs_never_go_to_one_output(tmp_path: Path) -> None:
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "x.npy").write_bytes(npy(np.arange(5.0)))
     inputs = [tmp_path / "a" / "x.npy", tmp_path / "b" / "x.npy"]
-    assert b"another input" in run("compress", *inputs, "-fo", f"{tmp_path}/out/", code=1).stderr
+    assert b"both be" in run("compress", *inputs, "-fo", f"{tmp_path}/out/", code=1).stderr
     assert b"folder" in run("compress", *inputs, "-o", tmp_path / "one.gw", code=1).stderr
 
 

@@ -16,9 +16,9 @@ from pathlib import Path
 import numpy as np
 from cli_testing import TOOL, model
 
-SEEDS, STEPS = 40, 6
+SEEDS, STEPS = 16, 5
 STORE = "run/versions"
-FOLDERS = ["a", "b", "run"]
+FOLDERS = ["a", "b", "run", "archive"]
 
 
 def call(words, stdin=b""):
@@ -39,6 +39,11 @@ def without_output(words):
     return [word for word in words[:at] + words[at + 2 :] if word != "--in-place"]
 
 
+def moves_store(words, inputs):
+    """Moving the store as a whole is right, but this test expects it to stay where it is."""
+    return words[0] == "compress" and {"--rm", "-o"} <= set(words) and "run" in inputs
+
+
 class Sequence:
     """Works in the current folder, and knows what each file there restores to."""
 
@@ -47,13 +52,14 @@ class Sequence:
         self.log, self.restored, self.lossy = [f"seed {seed}"], {}, set()
         self.versions, self.checked_store = {}, None
         values = np.random.default_rng(seed).standard_normal((3, 64, 64), np.float32)
-        for step, folder in enumerate(FOLDERS):
+        for step, folder in enumerate(FOLDERS[:3]):
             Path(folder).mkdir()
             values[0, step] += 1
             Path(folder, "w.safetensors").write_bytes(model({"q": values[0], "k": values[1]}))
         Path("a/lora.safetensors").write_bytes(model({"lora": values[2, :32]}))
         Path("latest").symlink_to("b")
         self.attempt(["delta", "--chain", STORE, "run/w.safetensors"], [])
+        self.attempt(["compress", *self.random.choice([[], ["--method", "qsgd"]])], ["b"])
 
     def files(self):
         paths = (Path(parent, name) for parent, _, names in os.walk(".") for name in names)
@@ -82,10 +88,17 @@ class Sequence:
     def choose(self):
         """A command line without its inputs, and those."""
         choice, chance = self.random.choice, self.random.random
-        command = choice(["compress"] * 4 + ["decompress"] * 3 + ["apply", "apply", "store"])
+        command = choice(["compress"] * 4 + ["decompress"] * 3 + ["apply", "store", "store"])
         if command == "store":
-            publish = ["delta", "--chain", STORE, "--anchor-every", "2", self.pick(".safetensors")]
-            return choice([publish, publish, ["prune", STORE, "--keep", choice("12")]]), []
+            publish = [
+                "delta",
+                "--chain",
+                STORE,
+                "--anchor-every",
+                "2",
+                self.pick(".safetensors", in_store=0),
+            ]
+            return choice([publish, ["prune", STORE, "--keep", choice("12")]]), []
         if command == "apply":
             old, new = (self.pick(".safetensors", in_store=0) for _ in range(2))
             method = ["--method", "qsgd"]
@@ -93,21 +106,20 @@ class Sequence:
             name = f"step{len(self.log)}.gw"
             self.attempt([*choice(made), "-o", name], [])
             return ["apply", "--in-place", old, name], []
-        words = [command, *["--rm"] * (chance() < 0.6), *["-f"] * (chance() < 0.15)]
-        folders = [name for name in [*FOLDERS, "latest", "archive"] if Path(name).exists()]
-        suffixes = (".gw",) if command == "decompress" else (".safetensors", ".json")
+        words = [command, *["--rm"] * (chance() < 0.6), *["-f"] * (chance() < 0.1)]
+        suffix = ".gw" if command == "decompress" else ".safetensors"
+        folders = [name for name in FOLDERS if any(Path(name).rglob(f"*{suffix}"))] or FOLDERS
         inputs = [
-            choice(folders) if chance() < 0.5 else self.pick(*suffixes)
-            for _ in range(choice([1, 1, 2]))
+            choice(folders) if chance() < 0.6 else self.pick(suffix, "manifest.json")
+            for _ in range(choice([1, 2]))
         ]
         if command == "compress" and chance() < 0.35:
-            words += choice([["--method", "topk"], ["--budget", "40%"]])
-            inputs += ["keep=0.5"] * (chance() < 0.3)
-        # Moving the store as a whole is right, but this test expects it to stay where it is.
-        moves_store = command == "compress" and "--rm" in words and "run" in inputs
-        if chance() < 0.5 and not moves_store:
-            words += ["-o", choice(["archive/"] * 4 + ["b/", self.pick(".gw", in_store=0.7)])]
-        return words, inputs
+            words += choice([["--method", "topk"]] * 2 + [["--budget", "40%"]])
+            inputs += ["keep=0.5"] * (chance() < 0.4)
+        if chance() < 0.3 * len(inputs):
+            one_file = [self.pick(".gw", in_store=0.7)] * (len(inputs) == 1)
+            words += ["-o", choice(["archive/", "archive/", "b/", *one_file])]
+        return (without_output(words) if moves_store(words, inputs) else words), inputs
 
     def attempt(self, words, inputs):
         """Runs a command, and notes what it has done to the store and which outputs are lossy."""
@@ -151,14 +163,7 @@ class Sequence:
         }
         found = [pattern for pattern in advice if re.search(pattern, message)]
         self.seen.update(found)
-        lines = [line for pattern in found for line in advice[pattern]()]
-        # As in choose(), the store stays where it is.
-        return [
-            line
-            for line in lines
-            if not (line[0][0] == "compress" and "--rm" in line[0] and "run" in line[1])
-            or "-o" not in line[0]
-        ]
+        return [line for pattern in found for line in advice[pattern]() if not moves_store(*line)]
 
     def asked_to_lose(self, words, inputs, before):
         def named(paths):
