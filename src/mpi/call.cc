@@ -13,7 +13,7 @@ namespace {
 
 /// Of what peers say to each other in docs/spec/exchange-protocol.md 7; ranks of other
 /// versions are refused by it.
-constexpr int kProtocol = 2;
+constexpr int kProtocol = 3;
 
 std::string name_of(MPI_Datatype datatype) {
   if (datatype == MPI_DATATYPE_NULL) return "MPI_DATATYPE_NULL";

@@ -15,7 +15,8 @@ class GossipGroup::State {
       : channel_(Channel::duplicate(comm)),
         group_(channel_->group()),
         streams_(group_.comm, group_.rank, group_.world),
-        multiplexer_(&plans_.multiplexer(group_)) {}
+        multiplexer_(&plans_.multiplexer(group_)),
+        is_remote_(group_.world) {}
 
   /// Returns the same verdict on all ranks.
   std::optional<Error> join(std::string_view spec, const std::vector<LossyTensor>& tensors,
@@ -29,11 +30,12 @@ class GossipGroup::State {
     } catch (const std::exception& error) {
       own.ending = ending_of(error);
     }
-    streams_.send_to_all(Tag::hello, own.hello);
+    streams_.send_to_all(Tag::hello, with_identity(group_.identity, own.hello));
     streams_.send_to_all(Tag::hello, own.ending.text());
     for (unsigned peer = 0; peer < group_.world; ++peer) {
       if (peer == group_.rank) continue;
       words[peer].hello = next_text(peer);
+      is_remote_[peer] = is_remote(group_.identity, take_identity(words[peer].hello));
       words[peer].ending = Ending::parse(next_text(peer));
     }
     wait_until([&] { return streams_.is_quiet(); }, [] { return "the other ranks"; });
@@ -137,13 +139,16 @@ class GossipGroup::State {
     bool moved = false;
     for (const unsigned peer : neighbors_) {
       if (const auto arrived = streams_.look(peer); arrived && arrived->tag == Tag::data)
-        streams_.receive(multiplexer_->post_receive(peer, arrived->bytes));
+        streams_.receive(multiplexer_->post_receive(peer, arrived->bytes), *arrived);
       for (; streams_.take_sent(peer); moved = true) multiplexer_->sent(peer);
       for (; streams_.take_received(peer); moved = true) multiplexer_->received(peer);
     }
     moved = multiplexer_->progress() || moved;
     if (const auto& error = exchange_->error()) throw Error(*error);
-    while (auto segment = multiplexer_->next_send()) streams_.send(std::move(*segment));
+    while (auto segment = multiplexer_->next_send()) {
+      const bool remote = is_remote_[segment->peer];
+      streams_.send(std::move(*segment), remote);
+    }
     return moved;
   }
 
@@ -152,6 +157,7 @@ class GossipGroup::State {
   Plans plans_;
   Streams streams_;
   Multiplexer* multiplexer_;
+  std::vector<bool> is_remote_;  ///< by rank
   std::unique_ptr<Gossip> gossip_;
   std::vector<unsigned> neighbors_;
   std::unique_ptr<Exchange> exchange_;

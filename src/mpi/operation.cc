@@ -80,19 +80,19 @@ void Operation::start() {
   started_ = true;
   std::string& hello = words_[group_.rank].hello;
   hello = call_.agreement();
-  const auto* identity = reinterpret_cast<const char*>(&group_.identity);
-  streams_.send_to_all(Tag::hello, std::string(identity, sizeof(NodeIdentity)) + hello);
+  streams_.send_to_all(Tag::hello, with_identity(group_.identity, hello));
   if (call_.error) throw Error(*call_.error);
   check_place();
 }
 
 /// Routes depend on the nodes, so a communicator's first call waits for all hellos.
 bool Operation::prepare(Plans& plans) {
-  if (plans.nodes().empty()) {
+  if (plans.identities().empty()) {
     if (std::ranges::any_of(words_, [](const Words& said) { return said.hello.empty(); }))
       return false;
-    plans.nodes() = find_nodes(identities_);
+    plans.locate(identities_);
   }
+  identities_ = plans.identities();
   multiplexer_ = &plans.multiplexer(group_);
   if (call_.lossy == nullptr) buckets_ = &plans.find(call_, group_).buckets;
   return true;
@@ -116,8 +116,10 @@ bool Operation::advance(std::uint32_t number) {
   bool moved = transfer();
   for (const auto& [ticket, exchange] : running_)
     if (exchange->error()) throw Error(*exchange->error());
-  while (std::optional<Segment> segment = multiplexer_->next_send())
-    streams_.send(std::move(*segment));
+  while (std::optional<Segment> segment = multiplexer_->next_send()) {
+    const bool remote = is_remote(group_.identity, identities_[segment->peer]);
+    streams_.send(std::move(*segment), remote);
+  }
   while (const std::optional<std::uint32_t> ticket = multiplexer_->next_finished()) {
     add(stats_, running_.at(*ticket)->stats());
     running_.erase(*ticket);
@@ -217,15 +219,14 @@ bool Operation::take(unsigned peer, const Arrived& arrived) {
   } else if (multiplexer_ == nullptr) {
     return false;
   } else {
-    streams_.receive(multiplexer_->post_receive(peer, arrived.bytes));
+    streams_.receive(multiplexer_->post_receive(peer, arrived.bytes), arrived);
   }
   return true;
 }
 
 void Operation::hear_hello(unsigned peer, std::string text) {
-  const std::size_t head =
-      text.copy(reinterpret_cast<char*>(&identities_[peer]), sizeof(NodeIdentity));
-  words_[peer].hello = std::move(text.erase(0, head));
+  identities_[peer] = take_identity(text);
+  words_[peer].hello = std::move(text);
   if (!ended_ && words_[peer].hello != words_[group_.rank].hello) end({Ending::Cause::peer});
 }
 

@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "exchange/exact/pieces.h"
+#include "mpi/streams.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -34,12 +35,12 @@ Plan make_plan(const Call& call, const Group& group, const std::vector<std::uint
 }  // namespace
 
 Multiplexer& Plans::multiplexer(const Group& group) {
-  // MPI tells a message's length before it is received, so messages are neither split nor packed.
+  // MPI tells a message's length before it is received, so the multiplexer need neither split nor
+  // pack messages.
   if (!multiplexer_) {
     multiplexer_.emplace(
         group.rank, group.world,
-        MultiplexerOptions{
-            .segment_bytes = std::size_t{1} << 30, .coalesce = false, .nodes = nodes_});
+        MultiplexerOptions{.segment_bytes = kLargestSegment, .coalesce = false, .nodes = nodes_});
   }
   return *multiplexer_;
 }

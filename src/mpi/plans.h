@@ -32,8 +32,13 @@ class Plans {
   Plan& find(const Call& call, const Group& group);
   /// Shared by all calls, so that its buffers are reused.
   Multiplexer& multiplexer(const Group& group);
-  /// The node of each rank. Set it, if at all, before the first plan or multiplexer.
-  std::vector<std::uint32_t>& nodes() noexcept { return nodes_; }
+  /// Learns where the ranks are. Call it, if at all, before the first plan or multiplexer.
+  void locate(const std::vector<NodeIdentity>& ranks) {
+    nodes_ = find_nodes(ranks);
+    identities_ = ranks;
+  }
+  /// By rank, and empty before locate().
+  const std::vector<NodeIdentity>& identities() const noexcept { return identities_; }
   void clear() noexcept {
     plans_.clear();
     multiplexer_.reset();
@@ -45,6 +50,7 @@ class Plans {
   std::list<Plan> plans_;  ///< the one last used in front
   std::optional<Multiplexer> multiplexer_;
   std::vector<std::uint32_t> nodes_;
+  std::vector<NodeIdentity> identities_;
 };
 
 }  // namespace gradwire::mpi

@@ -1,25 +1,62 @@
 #include "mpi/streams.h"
 
 namespace gradwire::mpi {
+namespace {
 
-void Streams::send(Segment segment, Tag tag, Transfers& transfers) {
-  const int length = to_int(segment.bytes.size());
-  transfers.push_back({std::move(segment)});
-  auto& [kept, request] = transfers.back();
-  check(MPI_Isend(kept.bytes.data(), length, MPI_BYTE, static_cast<int>(kept.peer),
-                  static_cast<int>(tag), comm_, &request),
-        "MPI_Isend");
+/// The first of several fragments has this tag plus the number of later ones, which have Tag::data.
+constexpr int kFragmentedTag = 16;
+static_assert(kFragmentedTag + kLargestSegment / kFragmentBytes <= 32767,
+              "MPI guarantees no higher tag");
+
+}  // namespace
+
+bool is_remote(const NodeIdentity& own, const NodeIdentity& peer) noexcept {
+  return own.label != peer.label || own.machine != peer.machine || own.host != peer.host;
+}
+
+std::string with_identity(const NodeIdentity& identity, const std::string& text) {
+  return std::string(reinterpret_cast<const char*>(&identity), sizeof identity) + text;
+}
+
+NodeIdentity take_identity(std::string& hello) {
+  NodeIdentity identity;
+  hello.erase(0, hello.copy(reinterpret_cast<char*>(&identity), sizeof identity));
+  return identity;
+}
+
+void Streams::post(Direction direction, Segment segment, Tag tag, std::size_t later_fragments,
+                   Transfers& transfers) {
+  int length = to_int(segment.bytes.size() - later_fragments * kFragmentBytes);
+  int mpi_tag =
+      later_fragments == 0 ? static_cast<int>(tag) : kFragmentedTag + to_int(later_fragments);
+  transfers.push_back(
+      {std::move(segment), std::vector<MPI_Request>(1 + later_fragments, MPI_REQUEST_NULL)});
+  auto& [kept, requests] = transfers.back();
+  const int peer = static_cast<int>(kept.peer);
+  std::uint8_t* at = kept.bytes.data();
+  for (MPI_Request& request : requests) {
+    if (direction == Direction::send) {
+      check(MPI_Isend(at, length, MPI_BYTE, peer, mpi_tag, comm_, &request), "MPI_Isend");
+    } else {
+      check(MPI_Irecv(at, length, MPI_BYTE, peer, mpi_tag, comm_, &request), "MPI_Irecv");
+    }
+    at += length;
+    length = kFragmentBytes;
+    mpi_tag = static_cast<int>(Tag::data);
+  }
 }
 
 void Streams::send_to_all(Tag tag, const std::string& text) {
   const auto bytes = std::make_shared<Bytes>(text.begin(), text.end());
   for (unsigned p = 0; p < world_; ++p)
-    if (p != rank_) send({p, *bytes, bytes}, tag, texts_);
+    if (p != rank_) post(Direction::send, {p, *bytes, bytes}, tag, 0, texts_);
 }
 
-void Streams::send(Segment segment) {
+void Streams::send(Segment segment, bool is_remote) {
   Transfers& transfers = sends_[segment.peer];
-  send(std::move(segment), Tag::data, transfers);
+  const std::size_t bytes = segment.bytes.size();
+  const std::size_t later_fragments = is_remote && bytes > 0 ? (bytes - 1) / kFragmentBytes : 0;
+  post(Direction::send, std::move(segment), Tag::data, later_fragments, transfers);
 }
 
 std::optional<Arrived> Streams::look(unsigned peer) const {
@@ -29,40 +66,37 @@ std::optional<Arrived> Streams::look(unsigned peer) const {
   if (!found) return std::nullopt;
   check(MPI_Get_count(&status, MPI_BYTE, &bytes), "MPI_Get_count");
   if (bytes < 0) throw Broken("MPI_Get_count failed: a message without a length");
-  return Arrived{static_cast<Tag>(status.MPI_TAG), static_cast<std::size_t>(bytes)};
+  const auto first = static_cast<std::size_t>(bytes);
+  if (status.MPI_TAG < kFragmentedTag) return Arrived{static_cast<Tag>(status.MPI_TAG), first};
+  const auto later = static_cast<std::size_t>(status.MPI_TAG - kFragmentedTag);
+  return Arrived{Tag::data, first + later * kFragmentBytes, later};
 }
 
 std::optional<std::string> Streams::receive_text(unsigned peer, const Arrived& arrived) {
   Transfers& transfers = incoming_texts_[peer];
   if (transfers.empty()) {
     const auto bytes = std::make_shared<Bytes>(arrived.bytes);
-    receive({peer, *bytes, bytes}, arrived.tag, transfers);
+    post(Direction::receive, {peer, *bytes, bytes}, arrived.tag, 0, transfers);
   }
   const Segment text = transfers.front().segment;
   if (!take_ended(transfers)) return std::nullopt;
   return std::string(text.bytes.begin(), text.bytes.end());
 }
 
-void Streams::receive(Segment segment) {
+void Streams::receive(Segment segment, const Arrived& arrived) {
   Transfers& transfers = receives_[segment.peer];
-  receive(std::move(segment), Tag::data, transfers);
-}
-
-void Streams::receive(Segment segment, Tag tag, Transfers& transfers) {
-  transfers.push_back({std::move(segment)});
-  auto& [kept, request] = transfers.back();
-  check(MPI_Irecv(kept.bytes.data(), to_int(kept.bytes.size()), MPI_BYTE,
-                  static_cast<int>(kept.peer), static_cast<int>(tag), comm_, &request),
-        "MPI_Irecv");
+  post(Direction::receive, std::move(segment), Tag::data, arrived.later_fragments, transfers);
 }
 
 void Streams::discard(unsigned peer, const Arrived& arrived) {
   const auto bytes = std::make_shared<Bytes>(arrived.bytes);
-  receive({peer, *bytes, bytes});
+  receive({peer, *bytes, bytes}, arrived);
 }
 
 bool Streams::take_ended(Transfers& transfers) {
-  if (transfers.empty() || !all_ended(&transfers.front().request, 1)) return false;
+  if (transfers.empty()) return false;
+  std::vector<MPI_Request>& requests = transfers.front().requests;
+  if (!all_ended(requests.data(), requests.size())) return false;
   transfers.pop_front();
   return true;
 }

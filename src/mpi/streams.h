@@ -12,6 +12,7 @@
 
 #include "base/bytes.h"
 #include "gradwire/multiplexer.h"
+#include "gradwire/nodes.h"
 #include "mpi/calls.h"
 
 namespace gradwire::mpi {
@@ -19,9 +20,27 @@ namespace gradwire::mpi {
 /// Every stream is one hello, any number of data messages, one end.
 enum class Tag : int { hello = 1, data = 2, end = 3 };
 
+/// Over TCP, Open MPI sends more than 64 KiB only after a reply, which queues behind the peer's own
+/// data, so that the two directions take turns. Segments to other hosts therefore travel in
+/// fragments of this size. The remainder goes first, and its tag tells how many fragments follow.
+/// The receiver thus knows the whole length, and receives each fragment in place.
+inline constexpr std::size_t kFragmentBytes = std::size_t{60} << 10U;
+
+/// The multiplexer splits longer messages.
+inline constexpr std::size_t kLargestSegment = std::size_t{1} << 30U;
+
+/// Whether MPI may reach a process over a network. Shared memory is faster without fragments.
+bool is_remote(const NodeIdentity& own, const NodeIdentity& peer) noexcept;
+
+/// A hello begins with its sender's identity.
+std::string with_identity(const NodeIdentity& identity, const std::string& text);
+/// Removes the identity from the front of a hello, and returns it.
+NodeIdentity take_identity(std::string& hello);
+
 struct Arrived {
   Tag tag;
-  std::size_t bytes;
+  std::size_t bytes;                ///< of all fragments together
+  std::size_t later_fragments = 0;  ///< that follow the first
 };
 
 class Streams {
@@ -35,7 +54,8 @@ class Streams {
         incoming_texts_(world) {}
 
   void send_to_all(Tag tag, const std::string& text);
-  void send(Segment segment);
+  /// Sends it in fragments if the peer is remote.
+  void send(Segment segment, bool is_remote);
   /// True once for each segment that has left, in their order.
   bool take_sent(unsigned peer) { return take_ended(sends_[peer]); }
 
@@ -44,7 +64,7 @@ class Streams {
   /// Call it again with the same message until it returns the text.
   std::optional<std::string> receive_text(unsigned peer, const Arrived& arrived);
   /// Starts to receive the data message that look() has found.
-  void receive(Segment segment);
+  void receive(Segment segment, const Arrived& arrived);
   bool take_received(unsigned peer) { return take_ended(receives_[peer]); }
   bool is_receiving(unsigned peer) const { return !receives_[peer].empty(); }
   void discard(unsigned peer, const Arrived& arrived);
@@ -56,12 +76,14 @@ class Streams {
   /// Queued before MPI knows its memory, so that no exception can free what MPI uses.
   struct Transfer {
     Segment segment;
-    MPI_Request request = MPI_REQUEST_NULL;
+    std::vector<MPI_Request> requests;  ///< one for each fragment
   };
   using Transfers = std::deque<Transfer>;
 
-  void send(Segment segment, Tag tag, Transfers& transfers);
-  void receive(Segment segment, Tag tag, Transfers& transfers);
+  enum class Direction : std::uint8_t { send, receive };
+
+  void post(Direction direction, Segment segment, Tag tag, std::size_t later_fragments,
+            Transfers& transfers);
   static bool take_ended(Transfers& transfers);
 
   MPI_Comm comm_;
