@@ -8,7 +8,7 @@
 namespace gradwire::testing {
 namespace {
 
-constexpr int kDataTag = 2;  ///< docs/spec/exchange-protocol.md 7
+constexpr int kDataTag = 2, kFragmentedTag = 16;  ///< docs/spec/exchange-protocol.md 7
 
 std::map<int, std::uint64_t>& messages() {
   static std::map<int, std::uint64_t> counts;
@@ -34,7 +34,7 @@ extern "C" {
 int MPI_Isend(const void* data, int count, MPI_Datatype datatype, int to, int tag, MPI_Comm comm,
               MPI_Request* request) {
   using namespace gradwire::testing;
-  if (tag != kDataTag || !interposed().tamper)
+  if ((tag != kDataTag && tag < kFragmentedTag) || !interposed().tamper)
     return PMPI_Isend(data, count, datatype, to, tag, comm, request);
   static std::deque<Bytes> kept;  // until the program ends, as MPI reads them later
   const auto* bytes = static_cast<const std::uint8_t*>(data);

@@ -1,32 +1,9 @@
 // Calls find the nodes of their communicator, and take routes that respect them.
-#include <cstdlib>
-
+#include "labeled_comm.h"
 #include "mpi_testing.h"
 
 namespace gradwire::testing {
 namespace {
-
-/// A new communicator, whose first call finds GRADWIRE_NODE set to `label` unless that is empty.
-class LabeledComm {
- public:
-  explicit LabeledComm(const std::string& label) {
-    if (!label.empty()) setenv("GRADWIRE_NODE", label.c_str(), 1);
-    MPI_Comm_dup(MPI_COMM_WORLD, &comm_);
-  }
-  ~LabeledComm() {
-    unsetenv("GRADWIRE_NODE");
-    MPI_Comm_free(&comm_);
-  }
-  LabeledComm(const LabeledComm&) = delete;
-  LabeledComm& operator=(const LabeledComm&) = delete;
-  LabeledComm(LabeledComm&&) = delete;
-  LabeledComm& operator=(LabeledComm&&) = delete;
-
-  MPI_Comm get() const noexcept { return comm_; }
-
- private:
-  MPI_Comm comm_ = MPI_COMM_NULL;
-};
 
 TEST(MpiNodes, ChangeNoBitsAndSendLessThanARing) {
   for (const unsigned node : {world_rank() / 2, world_rank() % 2}) {

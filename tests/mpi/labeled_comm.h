@@ -1,0 +1,32 @@
+#pragma once
+
+#include <cstdlib>
+#include <string>
+
+#include "gradwire/mpi.h"
+
+namespace gradwire::testing {
+
+/// A new communicator, whose first call finds GRADWIRE_NODE set to `label` unless that is empty.
+class LabeledComm {
+ public:
+  explicit LabeledComm(const std::string& label) {
+    if (!label.empty()) setenv("GRADWIRE_NODE", label.c_str(), 1);
+    MPI_Comm_dup(MPI_COMM_WORLD, &comm_);
+  }
+  ~LabeledComm() {
+    unsetenv("GRADWIRE_NODE");
+    MPI_Comm_free(&comm_);
+  }
+  LabeledComm(const LabeledComm&) = delete;
+  LabeledComm& operator=(const LabeledComm&) = delete;
+  LabeledComm(LabeledComm&&) = delete;
+  LabeledComm& operator=(LabeledComm&&) = delete;
+
+  MPI_Comm get() const noexcept { return comm_; }
+
+ private:
+  MPI_Comm comm_ = MPI_COMM_NULL;
+};
+
+}  // namespace gradwire::testing
