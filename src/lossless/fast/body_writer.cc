@@ -110,6 +110,7 @@ class FastBodyWriter {
         threads_ == 1 ? 1 : std::min<std::size_t>(runs, std::max(16, 2 * threads_));
     if (memory_->pieces.size() < batch) memory_->pieces.resize(batch);
     if (batch <= 1) {
+      if (memory_->index.size() == 1) predict_gap_of_only_chunk();
       for (std::size_t run = 0; run < runs; ++run) encode_run_in_place(run);
     } else {
       for (std::size_t run = 0; run < runs; run += batch)
@@ -170,6 +171,16 @@ class FastBodyWriter {
     if (done == index.size()) return;
     std::fill(index.begin() + done, index.end(), index[done - 1]);
     index.back().length = index.back().length * chunk_bytes(index.size() - 1) / chunk_bytes(0);
+    build_front();
+  }
+
+  /// The gap depends only on the size of the chunk's length, which is three bytes from 16 KiB on.
+  /// Moving a smaller chunk costs less than building the front twice.
+  void predict_gap_of_only_chunk() {
+    constexpr std::size_t kLeastBytes = std::size_t{64} << 10U;
+    const std::size_t bytes = chunk_bytes(0);
+    if (bytes < kLeastBytes || out_.room(bytes + fast::kChunkSlack) == nullptr) return;
+    memory_->index[0] = {.length = bytes / 2};
     build_front();
   }
 
