@@ -1,0 +1,1 @@
+"""All-reduces over MPI, beside MPI_Allreduce."""

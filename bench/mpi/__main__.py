@@ -1,0 +1,168 @@
+"""Time gradwire's all-reduce beside MPI_Allreduce, on emulated links. Needs root and iproute2.
+
+With --baseline, compare two builds of gradwire within one node instead, which needs neither.
+"""
+
+import argparse
+import statistics
+import sys
+import tempfile
+from collections import defaultdict
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+
+from bench.common import machine
+from bench.common.reports import OUTPUT, write_report
+from bench.common.tables import markdown_table
+from bench.mpi.jobs import TUNING, Program
+from bench.nccl.inputs import CAPTURES, MODEL, prepare
+from bench.training.captured import autocast_capture, capture_missing, capture_missing_autocast
+from testbed import ROOT
+from testbed.links import Link
+
+CONTENDERS = {"default": "Default", "level0": "Level 0", "dgc": "DGC"}
+LINKS = ("100mbit", "1gbit", "2.5gbit", "10gbit")
+DATA = ("f32", "autocast")
+
+
+@dataclass(frozen=True)
+class Job:
+    milliseconds: dict[str, float]  #: each contender's median
+    hashes: dict[str, list[str]]  #: of each contender's results
+
+    @classmethod
+    def parse(cls, output: str) -> "Job":
+        times, hashes = defaultdict(list), defaultdict(list)
+        for name, milliseconds, result in map(str.split, output.splitlines()):
+            times[name].append(float(milliseconds))
+            hashes[name].append(result)
+        return cls({name: statistics.median(own) for name, own in times.items()}, dict(hashes))
+
+
+def input_arguments(args: argparse.Namespace, data: str, ranks: int) -> list[str]:
+    if data == "autocast":
+        capture_missing_autocast(MODEL, {1}, args.captures)
+        capture = autocast_capture(args.captures, MODEL, 1)
+    else:
+        capture_missing({MODEL}, args.captures)
+        capture = args.captures / f"{MODEL}-f32.safetensors"
+    elements = args.mib << 18
+    # A sample has only about the requested size, and the ranks read no more than they need.
+    paths = prepare(data, ranks, elements * 65 // 64, capture)
+    return [str(paths[0].with_suffix("")), str(elements)]
+
+
+def time_on_link(
+    args: argparse.Namespace, program: Program, link: Link, nodes: int, data: str
+) -> dict[str, float]:
+    """Return the median milliseconds of each contender, of `mpi` and, for Open MPI, of `tuned`."""
+    calls = (1, 1) if link.megabits < 1000 else (2, args.calls)
+    arguments = [*input_arguments(args, data, nodes), *map(str, calls), "mpi"]
+
+    def run(contenders: list[str], variables: dict[str, str]) -> dict[str, float]:
+        output, sent = program.run_on_link(link, nodes, [*arguments, *contenders], variables)
+        if sent < sum(calls) * args.mib * 2**20:
+            raise RuntimeError(f"{program.mpi} bypassed the link, which carried {sent} bytes")
+        return Job.parse(output).milliseconds
+
+    times = run(list(CONTENDERS), {})
+    if program.is_open_mpi:
+        times["tuned"] = run([], TUNING)["mpi"]
+    return times
+
+
+def median_of(jobs: list[dict[str, float]], name: str) -> str:
+    return f"{statistics.median(job[name] for job in jobs):.1f}" if name in jobs[0] else "-"
+
+
+def lowest_and_highest(ratios: list[float]) -> str:
+    return f"{min(ratios):.2f}" + (f" to {max(ratios):.2f}" if len(ratios) > 1 else "")
+
+
+def compare_with_mpi(args: argparse.Namespace, program: Program) -> list[str]:
+    speed_rows, time_rows = [], []
+    for nodes, data, link in product(args.nodes, args.data, args.links):
+        count = args.jobs if nodes == 2 else 1
+        jobs = [time_on_link(args, program, link, nodes, data) for _ in range(count)]
+        case = [str(nodes), data, str(link)]
+        speed_ups = [
+            [min(job["mpi"], job.get("tuned", job["mpi"])) / job[name] for job in jobs]
+            for name in CONTENDERS
+        ]
+        speed_rows.append([*case, *map(lowest_and_highest, speed_ups)])
+        time_rows.append([*case, *(median_of(jobs, n) for n in ("mpi", "tuned", *CONTENDERS))])
+        print(*speed_rows[-1], sep=" | ", file=sys.stderr)
+    heading = ["Nodes", "Gradients", "Link"]
+    baseline = "the faster of plain and tuned" if program.is_open_mpi else "plain"
+    ranges = f" Ranges cover {args.jobs} jobs." if args.jobs > 1 else ""
+    return [
+        f"{program.mpi} sums {args.mib} MiB over TCP, with one rank per node.",
+        "## Speed-up",
+        f"The baseline is {baseline} `MPI_Allreduce`.{ranges}",
+        markdown_table([*heading, *CONTENDERS.values()], speed_rows),
+        "## Median milliseconds",
+        markdown_table([*heading, "Plain", "Tuned", *CONTENDERS.values()], time_rows),
+    ]
+
+
+def compare_builds(args: argparse.Namespace, program: Program, baseline: Program) -> list[str]:
+    rows = []
+    for data in args.data:
+        arguments = [*input_arguments(args, data, 2), "2", str(args.calls), *CONTENDERS]
+        old, new = [], []
+        for _ in range(args.jobs):
+            old.append(Job.parse(baseline.run_on_one_node(2, arguments)))
+            new.append(Job.parse(program.run_on_one_node(2, arguments)))
+            if old[-1].hashes != new[-1].hashes:
+                raise RuntimeError(f"{data}: the results of the two builds differ")
+        for name, label in CONTENDERS.items():
+            before, after = ([job.milliseconds[name] for job in jobs] for jobs in (old, new))
+            medians = statistics.median(before), statistics.median(after)
+            spread = lowest_and_highest([a / b for a, b in zip(before, after, strict=True)])
+            times = (f"{median:.1f}" for median in medians)
+            rows.append([data, label, *times, f"{medians[0] / medians[1]:.2f}", spread])
+    heading = ["Gradients", "Call", f"{baseline.version}, ms", "This build, ms", "Speed-up"]
+    return [
+        f"Two ranks of one node sum {args.mib} MiB under {program.mpi}. "
+        f"Times are medians over {args.jobs} jobs, and both builds give the same bits.",
+        markdown_table([*heading, "In single jobs"], rows),
+    ]
+
+
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text} is not positive")
+    return int(text)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add("--links", nargs="+", type=Link.parse, default=list(map(Link.parse, LINKS)))
+    add("--nodes", nargs="+", type=int, choices=range(2, 9), default=[2, 4], metavar="N")
+    add("--data", nargs="+", choices=DATA, default=DATA)
+    add("--mib", type=positive, default=16, help="of each rank's gradient (default: 16)")
+    add("--jobs", type=positive, default=3, help="for each case of two ranks (default: 3)")
+    add("--calls", type=positive, default=7, help="timed in a job, from 1 Gbit/s on (default: 7)")
+    add("--captures", type=Path, default=CAPTURES, help="from bench.training.capture")
+    add("--build", type=Path, default=ROOT / "build/release", help="which also selects the MPI")
+    add("--baseline", type=Path, help="the build folder of another checkout")
+    add("--output", type=Path, default=OUTPUT / "mpi/links.md")
+    args = parser.parse_args()
+    about = machine.provenance()
+    try:
+        with tempfile.TemporaryDirectory() as folder:
+            program = Program.compile(args.build, Path(folder, "rank"))
+            if args.baseline:
+                baseline = Program.compile(args.baseline, Path(folder, "baseline"))
+                title, parts = "MPI within one node", compare_builds(args, program, baseline)
+            else:
+                title, parts = "MPI between nodes", compare_with_mpi(args, program)
+    except RuntimeError as error:
+        sys.exit(str(error))
+    print(write_report(args.output, title, about, *parts), end="")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,130 @@
+"""Compile rank.cc against a build of the library, and run it under that build's MPI."""
+
+import json
+import os
+import re
+import shlex
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from testbed.links import INTERFACE, Link, address, network, on_one_core_each
+
+#: Open MPI then sends up to 1 MiB without waiting for the receiver.
+TUNING = {"OMPI_MCA_btl_tcp_eager_limit": "1048576", "OMPI_MCA_btl_tcp_max_send_size": "1048576"}
+_TIMEOUT_S = 600
+_OPEN_MPI = {
+    "OMPI_ALLOW_RUN_AS_ROOT": "1",
+    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+    "OMPI_MCA_pml": "ob1",
+    "OMPI_MCA_mpi_yield_when_idle": "1",  # Ranks may have to share a core.
+}
+#: These keep each MPI from finding that the hosts share a machine and its memory.
+_ONLY_THE_LINK = {
+    "OMPI_MCA_btl": "self,tcp",
+    "OMPI_MCA_btl_tcp_if_include": INTERFACE,
+    "OMPI_MCA_oob_tcp_if_include": INTERFACE,
+    "OMPI_MCA_plm_rsh_no_tree_spawn": "1",
+    "OMPI_MCA_rtc": "^hwloc",
+    "UCX_TLS": "self,tcp",
+    "UCX_NET_DEVICES": INTERFACE,
+    "FI_PROVIDER": "tcp",
+    "FI_TCP_IFACE": INTERFACE,
+}
+
+
+@dataclass(frozen=True)
+class Program:
+    path: Path
+    launcher: str
+    mpi: str  #: name and release
+    version: str  #: of gradwire
+
+    @property
+    def is_open_mpi(self) -> bool:
+        return self.mpi.startswith("Open MPI")
+
+    @classmethod
+    def compile(cls, build: Path, path: Path) -> "Program":
+        """`build` is a CMake build folder with the target gradwire_mpi as a static library."""
+        libraries = [build / "libgradwire_mpi.a", build / "libgradwire.a"]
+        if missing := [library for library in libraries if not library.is_file()]:
+            raise RuntimeError(f"{missing[0]} is missing; build the target gradwire_mpi there")
+        cache = dict(re.findall(r"(?m)^(\w+):\w+=(.*)$", (build / "CMakeCache.txt").read_text()))
+        command = [cache["MPI_CXX_COMPILER"], "-std=c++20", "-O2", "-DOMPI_SKIP_MPICXX", "-pthread"]
+        command += [f"-I{cache['CMAKE_HOME_DIRECTORY']}/include", "-o", str(path)]
+        # Conda's compiler wrapper leaves it to the caller to say where the loader finds MPI.
+        command.append(f"-Wl,-rpath,{Path(cache['MPI_mpi_LIBRARY']).parent}")
+        compilers = dict.fromkeys(["OMPI_CXX", "MPICH_CXX"], cache["CMAKE_CXX_COMPILER"])
+        source = Path(__file__).with_name("rank.cc")
+        subprocess.run([*command, source, *libraries], env=os.environ | compilers, check=True)
+        launcher = cache["MPIEXEC_EXECUTABLE"]
+        return cls(path, launcher, _name_of_mpi(launcher), cache["CMAKE_PROJECT_VERSION"])
+
+    def run_on_one_node(self, ranks: int, arguments: Sequence[str]) -> str:
+        """Return the output of a job whose ranks share memory."""
+        options = ["--oversubscribe"] if self.is_open_mpi else []
+        command = [self.launcher, *options, "-n", str(ranks), str(self.path), *arguments]
+        return _output_of(command, {"OMPI_MCA_btl": "^tcp", "UCX_NET_DEVICES": "lo"})
+
+    def run_on_link(
+        self, link: Link, nodes: int, arguments: Sequence[str], variables: dict[str, str]
+    ) -> tuple[str, int]:
+        """Run one rank per node. Return the output, and the bytes that the first node has sent."""
+        with network(link, nodes) as spaces, tempfile.TemporaryDirectory() as folder:
+            prefixes = on_one_core_each(spaces)
+            shell = str(_write_remote_shell(Path(folder), prefixes))
+            hosts = ",".join(map(address, range(nodes)))
+            if self.is_open_mpi:
+                options = ["--mca", "plm_rsh_agent", shell, "--bind-to", "none", "-H", hosts]
+            else:
+                options = ["-launcher", "rsh", "-launcher-exec", shell, "-hosts", hosts]
+                options += ["-iface", INTERFACE]
+            command = [*prefixes[0], self.launcher, *options, "-n", str(nodes), str(self.path)]
+            variables = _ONLY_THE_LINK | {"TMPDIR": folder} | variables
+            return _output_of([*command, *arguments], variables), _sent_bytes(spaces[0])
+
+
+def _name_of_mpi(launcher: str) -> str:
+    text = subprocess.check_output([launcher, "--version"], text=True)
+    if match := re.search(r"\((?:Open MPI|OpenRTE)\) (\S+)", text):
+        return f"Open MPI {match[1]}"
+    if match := re.search(r"HYDRA build details:\s+Version:\s+(\S+)", text):
+        return f"MPICH {match[1]}"
+    raise RuntimeError(f"{launcher} belongs to neither Open MPI nor MPICH")
+
+
+def _write_remote_shell(folder: Path, prefixes: list[list[str]]) -> Path:
+    """Write what the launcher calls in place of ssh, with an address and a command."""
+    cases = [
+        f'{address(host)}) exec {shlex.join(prefix)} sh -c "$*" ;;'
+        for host, prefix in enumerate(prefixes)
+    ]
+    path = folder / "enter"
+    path.write_text("\n".join(["#!/bin/sh", "host=$1; shift", "case $host in", *cases, "esac\n"]))
+    path.chmod(0o755)
+    return path
+
+
+def _output_of(command: list[str], variables: dict[str, str]) -> str:
+    # On SIGTERM, the launcher also ends the ranks.
+    done = subprocess.run(
+        ["timeout", "--foreground", "--kill-after=10", str(_TIMEOUT_S), *command],
+        env=os.environ | _OPEN_MPI | variables,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if done.returncode:
+        raise RuntimeError(f"the job exited with {done.returncode}: {done.stderr.strip()}")
+    return done.stdout
+
+
+def _sent_bytes(space: str) -> int:
+    text = subprocess.check_output(
+        ["ip", "-n", space, "-json", "-stats", "link", "show", INTERFACE]
+    )
+    return int(json.loads(text)[0]["stats64"]["tx"]["bytes"])
