@@ -15,7 +15,7 @@ from pathlib import Path
 from bench.common import machine
 from bench.common.reports import OUTPUT, write_report
 from bench.common.tables import markdown_table
-from bench.mpi.jobs import TUNING, Program
+from bench.mpi.jobs import Program, tuning
 from bench.nccl.inputs import CAPTURES, MODEL, prepare
 from bench.training.captured import autocast_capture, capture_missing, capture_missing_autocast
 from testbed import ROOT
@@ -68,7 +68,7 @@ def time_on_link(
 
     times = run(list(CONTENDERS), {})
     if program.is_open_mpi:
-        times["tuned"] = run([], TUNING)["mpi"]
+        times["tuned"] = run([], tuning(args.mib))["mpi"]
     return times
 
 

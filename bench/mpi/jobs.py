@@ -12,8 +12,6 @@ from pathlib import Path
 
 from testbed.links import INTERFACE, Link, address, network, on_one_core_each
 
-#: Open MPI then sends up to 1 MiB without waiting for the receiver.
-TUNING = {"OMPI_MCA_btl_tcp_eager_limit": "1048576", "OMPI_MCA_btl_tcp_max_send_size": "1048576"}
 _TIMEOUT_S = 600
 _OPEN_MPI = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
@@ -52,12 +50,13 @@ class Program:
         libraries = [build / "libgradwire_mpi.a", build / "libgradwire.a"]
         if missing := [library for library in libraries if not library.is_file()]:
             raise RuntimeError(f"{missing[0]} is missing; build the target gradwire_mpi there")
-        cache = dict(re.findall(r"(?m)^(\w+):\w+=(.*)$", (build / "CMakeCache.txt").read_text()))
+        text = (build / "CMakeCache.txt").read_text()
+        cache: dict[str, str] = dict(re.findall(r"(?m)^(\w+):\w+=(.*)$", text))
         command = [cache["MPI_CXX_COMPILER"], "-std=c++20", "-O2", "-DOMPI_SKIP_MPICXX", "-pthread"]
         command += [f"-I{cache['CMAKE_HOME_DIRECTORY']}/include", "-o", str(path)]
         # Conda's compiler wrapper leaves it to the caller to say where the loader finds MPI.
         command.append(f"-Wl,-rpath,{Path(cache['MPI_mpi_LIBRARY']).parent}")
-        compilers = dict.fromkeys(["OMPI_CXX", "MPICH_CXX"], cache["CMAKE_CXX_COMPILER"])
+        compilers = {"MPICH_CXX": cache["CMAKE_CXX_COMPILER"]}
         source = Path(__file__).with_name("rank.cc")
         subprocess.run([*command, source, *libraries], env=os.environ | compilers, check=True)
         launcher = cache["MPIEXEC_EXECUTABLE"]
@@ -85,6 +84,12 @@ class Program:
             command = [*prefixes[0], self.launcher, *options, "-n", str(nodes), str(self.path)]
             variables = _ONLY_THE_LINK | {"TMPDIR": folder} | variables
             return _output_of([*command, *arguments], variables), _sent_bytes(spaces[0])
+
+
+def tuning(mib: int) -> dict[str, str]:
+    """Return the variables with which Open MPI sums so many MiB without waiting for a receiver."""
+    limit = str(mib * 2**19 + 2**20)  # Its longest message is half of the buffer.
+    return {"OMPI_MCA_btl_tcp_eager_limit": limit, "OMPI_MCA_btl_tcp_max_send_size": limit}
 
 
 def _name_of_mpi(launcher: str) -> str:
