@@ -1,7 +1,9 @@
-"""The manual's loop saves on SIGTERM under torchrun, although its DataLoader has workers."""
+"""The manual's loop saves on a signal under torchrun, and its DataLoader leaves no workers."""
 
 import os
 import re
+import select
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -17,7 +19,7 @@ pytestmark = [
     pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13"),
 ]
 
-#: In its third step, this job has another process send SIGTERM to the targets.
+#: In its third step, this job has another process send a signal to the targets.
 JOB = """
 import multiprocessing, os, subprocess, time
 import gradwire.torch, torch, torch.distributed as dist
@@ -36,7 +38,7 @@ def preempt(module, inputs):
     assert children
     dist.barrier()
     for target in {targets}:
-        subprocess.run(f"kill -TERM {{target}}", shell=True, start_new_session=True, check=True)
+        subprocess.run(f"kill -{name} {{target}}", shell=True, start_new_session=True, check=True)
     while not signals:
         time.sleep(0.01)
     for child in children:
@@ -49,11 +51,12 @@ dist.destroy_process_group()
 """
 
 
-def preempt(loop: str, targets: str, folder: Path) -> int:
+def preempt(loop: str, name: str, targets: str, folder: Path) -> int:
     """Check that both ranks save the third step, and return torchrun's exit code."""
-    (folder / "train.py").write_text(JOB.format(loop=loop, targets=targets))
+    (folder / "train.py").write_text(JOB.format(loop=loop, name=name, targets=targets))
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
-    command += ["--standalone", "--local-addr=127.0.0.1", "train.py"]
+    command += ["--standalone", "--local-addr=127.0.0.1"]
+    command += [f"--signals-to-handle=SIG{name}", "train.py"]
     done = subprocess.run(command, cwd=folder, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
     saved = [torch.load(folder / f"rank{rank}.pt") for rank in range(2)]
     assert [each["gradwire"]["stats"]["steps"] for each in saved] == [3, 3]
@@ -61,16 +64,54 @@ def preempt(loop: str, targets: str, folder: Path) -> int:
     return done.returncode
 
 
-def test_the_guides_loop_saves_when_torchrun_passes_sigterm_on(tmp_path):
+def guides_loop() -> str:
     (loop,) = snippets_of("lossy#Preemption")
-    preempt(loop, "[os.getppid()] if dist.get_rank() == 0 else []", tmp_path)
+    return loop
+
+
+def shielded_loop() -> str:
+    """Return the guide's loop with the reference's loader."""
+    section = (ROOT / "docs/reference/lossy.md").read_text().split("### Saving on a signal")[1]
+    shield = re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
+    loop, count = re.subn(r"^batches = .*\n", shield, guides_loop(), flags=re.MULTILINE)
+    assert count == 1
+    return loop
+
+
+@pytest.mark.parametrize(("loop", "name"), [(guides_loop, "USR1"), (shielded_loop, "TERM")])
+def test_the_loop_saves_when_torchrun_passes_its_signal_on(tmp_path, loop, name):
+    preempt(loop(), name, "[os.getppid()] if dist.get_rank() == 0 else []", tmp_path)
 
 
 def test_the_references_workers_survive_sigterm_and_still_end_with_their_rank(tmp_path):
-    (loop,) = snippets_of("lossy#Preemption")
-    section = (ROOT / "docs/reference/lossy.md").read_text().split("### Saving on a signal")[1]
-    shield = re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
-    loop = loop.replace("lambda _: os.setpgrp()", 'shield_worker, "persistent_workers": True')
-    assert (
-        preempt(shield + loop, "[child.pid for child in children] + [os.getpid()]", tmp_path) == 0
-    )
+    loop = shielded_loop().replace("**workers", "persistent_workers=True, **workers")
+    assert preempt(loop, "TERM", "[child.pid for child in children] + [os.getpid()]", tmp_path) == 0
+
+
+#: Texts travel through a pipe. A worker that is blocked on it never notices that its rank is gone.
+STUCK_RANK = """
+import multiprocessing, sys, torch
+
+dataset = [f"{{i:4}} " * 800 for i in range(1000)]
+{loader}
+batches = iter(batches)
+next(batches), next(batches)  # Both workers have started.
+print(*(worker.pid for worker in multiprocessing.active_children()), flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("loop", [guides_loop, shielded_loop])
+def test_torchruns_final_sigkill_leaves_no_worker_behind(loop):
+    command = [sys.executable, "-c", STUCK_RANK.format(loader=loop().split("\nparts = ")[0])]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, start_new_session=True, **pipes) as rank:
+        pids = [int(pid) for pid in rank.stdout.readline().split()]
+        groups, workers = list(map(os.getpgid, pids)), list(map(os.pidfd_open, pids))
+        os.killpg(rank.pid, signal.SIGKILL)
+    left = [worker for worker in workers if not select.select([worker], [], [], 30)[0]]
+    for worker in left:
+        signal.pidfd_send_signal(worker, signal.SIGKILL)
+    for worker in workers:
+        os.close(worker)
+    assert (groups, left) == ([rank.pid] * 2, [])
