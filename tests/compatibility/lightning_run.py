@@ -1,16 +1,45 @@
-"""A run of Lightning's Trainer on a sharded model, whose checkpoint has a file for each rank."""
+"""Runs of Lightning's Trainer, on a sharded model and under DDP."""
 
 import torch
 from compatibility import scenarios
 from ranks import act_as_launcher
 
+#: For these specs, release 0.13.0 saved only rank 0's state. The keys name the checkpoints.
+WITHOUT_RESIDUALS = {
+    "qsgd": "qsgd",
+    "topk": "topk(keep=0.1,feedback=false,force=true)",
+    "powersgd": "powersgd(matrix_rank=2,feedback=false,force=true)",
+    "acpsgd": "acpsgd(matrix_rank=2,feedback=false,force=true)",
+    "sidco": "sidco(keep=0.1,feedback=false,force=true)",
+}
+
 
 def fit(rank, world, steps, checkpoint=None):
-    """Train until the end of ``steps``. Return the trainer, the hook's state and the weights."""
+    """Train until the end of ``steps``. Return the trainer, the hook's state and the weights.
+
+    The model is sharded, so its checkpoint has a file for each rank.
+    """
     act_as_launcher(rank, world)
     from gradwire.integrations.lightning import GradwireCallback
-    from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.strategies import ModelParallelStrategy
+
+    callback = GradwireCallback("topk(keep=0.1)", nodes=list(range(world)))
+    trainer, parameters = _fit(rank, steps, checkpoint, ModelParallelStrategy(world, 1), callback)
+    return trainer, callback.hook_state, torch.cat([p.full_tensor().flatten() for p in parameters])
+
+
+def fit_ddp(rank, world, spec, steps, checkpoint=None):
+    """Like ``fit``, but under DDP, whose checkpoint is a single file."""
+    act_as_launcher(rank, world)
+    from gradwire.integrations.lightning import GradwireCallback
+
+    callback = GradwireCallback(spec)
+    trainer, parameters = _fit(rank, steps, checkpoint, "ddp", callback)
+    return trainer, callback.hook_state, torch.cat([p.flatten() for p in parameters])
+
+
+def _fit(rank, steps, checkpoint, strategy, callback):
+    from lightning.pytorch import LightningModule, Trainer
     from torch.distributed.fsdp import fully_shard
 
     class Module(LightningModule):
@@ -19,7 +48,8 @@ def fit(rank, world, steps, checkpoint=None):
             self.probe = scenarios.Probe()
 
         def configure_model(self):
-            fully_shard(self.probe, mesh=self.device_mesh["data_parallel"])
+            if strategy != "ddp":
+                fully_shard(self.probe, mesh=self.device_mesh["data_parallel"])
 
         def training_step(self, _):
             return self.probe(rank, self.global_step)
@@ -27,12 +57,12 @@ def fit(rank, world, steps, checkpoint=None):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), lr=0.5)
 
-    module, callback = Module(), GradwireCallback("topk(keep=0.1)", nodes=list(range(world)))
+    module, world = Module(), torch.distributed.get_world_size()
     trainer = Trainer(
         accelerator="cpu",
         devices=world,
         max_epochs=steps.stop,  # Each epoch has one step.
-        strategy=ModelParallelStrategy(world, 1),
+        strategy=strategy,
         callbacks=[callback],
         logger=False,
         enable_checkpointing=False,
@@ -40,5 +70,4 @@ def fit(rank, world, steps, checkpoint=None):
         enable_model_summary=False,
     )
     trainer.fit(module, torch.utils.data.DataLoader(range(world)), ckpt_path=checkpoint)
-    weights = torch.cat([p.detach().full_tensor().flatten() for p in module.parameters()])
-    return trainer, callback.hook_state, weights
+    return trainer, [p.detach() for p in module.parameters()]

@@ -140,6 +140,12 @@ def write_lightning(rank, world):
     trainer.save_checkpoint("hook-lightning")
     _, _, weights = lightning_run.fit(rank, world, scenarios.AFTER)
     torch.save(weights, f"lightning-{rank}.pt")
+    expected = {}
+    for name, spec in lightning_run.WITHOUT_RESIDUALS.items():
+        trainer, _, _ = lightning_run.fit_ddp(rank, world, spec, scenarios.BEFORE)
+        trainer.save_checkpoint(f"lightning-{name}.ckpt")
+        _, _, expected[name] = lightning_run.fit_ddp(rank, world, spec, scenarios.AFTER)
+    torch.save(expected, f"lightning-ddp-{rank}.pt")
 
 
 def write_moved(rank, world):
