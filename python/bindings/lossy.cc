@@ -20,6 +20,7 @@
 #include "methods/saved_size.h"
 #include "methods/shared_state.h"
 #include "methods/spikes.h"
+#include "methods/tensor_state.h"
 #include "methods/warm_up.h"
 #include "methods/warnings.h"
 
@@ -142,6 +143,7 @@ void bind_lossy(nb::module_& module) {
       .value("momentum", LossyArray::momentum)
       .value("mean_residual", LossyArray::mean_residual)
       .value("mean_momentum", LossyArray::mean_momentum);
+  module.def("has_tensor_state", &lossy::has_tensor_state, "spec"_a);
   module.def("release_in_child", &forks::release_in_child);
   nb::class_<LossyState>(module, "LossyState")
       .def(nb::init<std::string_view, unsigned, unsigned, int>(), "spec"_a, "rank"_a, "world"_a,

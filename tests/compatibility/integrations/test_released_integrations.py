@@ -35,3 +35,21 @@ def resume_lightning(rank, world, files):
 @since("0.8.0")
 def test_lightning_trainers_resume_from_a_file_for_each_rank(files):
     successes(run_ranks(resume_lightning, 2, files))
+
+
+def resume_lightning_from_rank_0(rank, world, files):
+    expected = torch.load(files / f"lightning-ddp-{rank}.pt", weights_only=True)
+    for name, spec in lightning_run.WITHOUT_RESIDUALS.items():
+        path = files / f"lightning-{name}.ckpt"
+        _, state, found = lightning_run.fit_ddp(rank, world, spec, scenarios.AFTER, path)
+        assert state.stats().steps == scenarios.AFTER.stop, name
+        replicas = [torch.empty_like(found) for _ in range(world)]
+        torch.distributed.all_gather(replicas, found)
+        assert torch.equal(*replicas), name
+        if name != "sidco":  # Its thresholds differ between ranks, and rank 1's were not saved.
+            assert torch.equal(found.view(torch.int32), expected[name].view(torch.int32)), name
+
+
+@since("0.13.0")
+def test_lightning_trainers_resume_methods_without_residuals(files):
+    successes(run_ranks(resume_lightning_from_rank_0, 2, files))

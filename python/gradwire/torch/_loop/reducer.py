@@ -313,7 +313,7 @@ class LossyReducer:
     def begin_pass(self) -> None:
         self.scale.begin_pass()
         self._bucketing.begin_pass(self._maximum)
-        if self.is_starting and self.means.has_state:
+        if self.is_starting and not self.means.is_stateless:
             self._align_loaded_states()
         self.is_starting = False
         watch = self._watch

@@ -68,6 +68,10 @@ class LossyMeans:
         self.shared = SharedState(self.state, self.tensors, nodes)
         self.given = options.given
         self.has_state = any(describe_spec(spec.text).state != "none" for spec in options.given)
+        #: There are neither residuals nor warm starts, so any rank's checkpoint serves all ranks.
+        self.is_stateless = not self.has_state and not any(
+            _core.has_tensor_state(spec.text) for spec in options.given
+        )
         self.names_with_state = self.tensors.parameter_names if self.has_state else []
         self.may_drift = self.state.resync_interval > 0  #: Ranks may get different gradients.
         self.delays: dict[str, _core.LossyDelay] = {}  #: of the last step, by parameter

@@ -108,7 +108,7 @@ def load(means: LossyMeans, parts: dict[str, np.ndarray], details: Details | Non
     # The bytes are freed in the reverse order of their allocation, so that the heap can shrink.
     for name in sorted(means.tensors.shapes(), reverse=True):
         _unpack(means.state, name)
-    means.shared.is_unchecked = means.has_state
+    means.shared.is_unchecked = not means.is_stateless
     means.tensors.note_trained(details.trained)
     means.extension.load(details.training or bytes(parts.get("training", b"")))
 

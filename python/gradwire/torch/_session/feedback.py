@@ -131,8 +131,13 @@ class Feedback:
             if has_same_nodes or has_same_size or not context.options.is_hierarchical:
                 with contextlib.suppress(ArgumentError):
                     return self._load_own(lossy, state)
-            has_same_world = read_footer(state["lossy"])[2] == context.world
-            restart(lossy, [state], keeps_buckets=has_same_world and has_same_nodes)
+            _, owner, world = read_footer(state["lossy"])
+            has_same_layout = world == context.world and has_same_nodes
+            if has_same_layout and not lossy.means.is_stateless:
+                # The owner keeps its warm starts, so its replicas need the same ones.
+                with contextlib.suppress(ArgumentError):
+                    return self._load_own(lossy, stand_in_state({owner: state}))
+            restart(lossy, [state], keeps_buckets=has_same_layout)
             return stats
         by_node = None if self._new_trial else context.options.is_hierarchical
         is_alone = not is_stand_in(state) and first_rank.is_of_first_rank_alone(
