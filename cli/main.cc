@@ -168,6 +168,14 @@ void add_decompress(CLI::App& app, int& exit_code) {
   when_chosen(*command, exit_code, [flags] { return run_decompress(*flags); });
 }
 
+/// CLI11's own message would give the largest double as the limit, with all of its digits.
+CLI::Validator at_least_one() {
+  const auto check = [](const std::string& text) {
+    return CLI::PositiveNumber(text).empty() ? "" : "must be at least 1, got " + text;
+  };
+  return {check, "POSITIVE"};
+}
+
 void add_chain_flags(CLI::App& command, PublishFlags& flags) {
   const std::string group = "Chains";
   CLI::Option* const chain = add_path(command, "--chain", flags.folder,
@@ -186,7 +194,7 @@ void add_chain_flags(CLI::App& command, PublishFlags& flags) {
   command
       .add_option("--anchor-every", flags.anchor_every,
                   "Store a full copy (an anchor) every N versions")
-      ->check(CLI::PositiveNumber)
+      ->check(at_least_one())
       ->needs(chain)
       ->capture_default_str()
       ->group(group);
@@ -258,7 +266,7 @@ void add_prune(CLI::App& app, int& exit_code) {
   add_path(*command, "DIR", flags->folder, "The store")->required()->type_name("");
   command->add_option("--keep", flags->keep, "Keep the newest N versions and those they depend on")
       ->required()
-      ->check(CLI::PositiveNumber);
+      ->check(at_least_one());
   command->add_flag("-q,--quiet", flags->quiet, "Print errors only");
   when_chosen(*command, exit_code, [flags] { return run_prune(*flags); });
 }

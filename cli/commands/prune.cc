@@ -13,6 +13,8 @@ int run_prune(const PruneFlags& flags) {
     store.open();
     const versioning::FolderLock lock(flags.folder);
     const std::size_t removed = store.index().prune(flags.keep);
+    if (const std::string warning = store.index().warning(); !warning.empty())
+      report(flags.folder, "warning: " + warning);
     if (flags.quiet) return;
     print(fmt::format("{}: {} files removed, {} versions remain\n", printable(flags.folder),
                       removed, versions_of(store.index().files()).size()));

@@ -106,9 +106,13 @@ void add_version(VersionStore& store, const Source& source, VersionFile file, bo
   std::uint64_t before = 0, after = 0;
   for (std::size_t i = 0; i < source.entries(); ++i) before += source.entry(i).bytes();
   for (const VersionFile& written : added) after += written.bytes;
-  print(fmt::format("{}: version {}, {} -> {} bytes, {}\n", printable(flags.folder), file.version,
+  const std::string rewound = flags.rewind
+                                  ? fmt::format("; --rewind removed {} {}", plan.replaced,
+                                                plan.replaced == 1 ? "version" : "versions")
+                                  : "";
+  print(fmt::format("{}: version {}, {} -> {} bytes, {}{}\n", printable(flags.folder), file.version,
                     with_separators(before), with_separators(after),
-                    change_text(result.changed, result.elements)));
+                    change_text(result.changed, result.elements), rewound));
 }
 
 void publish_source(const Source& source, const CompressOptions& options, const PublishFlags& flags,

@@ -34,6 +34,10 @@ class VersionStore : public versioning::Storage {
   void remove(const std::string& name) override;
   std::vector<std::string> names() override;
   bool is_full() override { return is_full_; }
+  std::optional<versioning::FileStatus> examine_file(const std::string& name,
+                                                     bool may_read) override {
+    return versioning::examine_local_file(path(name), may_read);
+  }
 
  private:
   std::string folder_;

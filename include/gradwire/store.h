@@ -47,7 +47,16 @@ std::string hash_text(std::span<const std::uint8_t> bytes);
 std::string unique_tag();
 bool is_version_file(std::string_view name);
 
-/// Where the manifest lives. Exceptions pass through Index unchanged.
+/// What is known about a file that exists. Pruning compares it with the manifest.
+struct FileStatus {
+  std::optional<std::uint64_t> bytes;
+  std::optional<std::string> hash;  ///< hash_text() of the content
+};
+
+/// Implements Storage::examine_file for a folder, in constant memory. Throws Error(io).
+std::optional<FileStatus> examine_local_file(const std::string& path, bool may_read);
+
+/// Where the manifest and the version files live. Exceptions pass through Index unchanged.
 class Storage {
  public:
   Storage() = default;
@@ -73,6 +82,10 @@ class Storage {
     write(name, content);
     return true;
   }
+  /// Called before versions are dropped; returns nothing if the file does not exist. The default
+  /// calls read() if `may_read`, and otherwise names(). A remote storage should override it and
+  /// return only the size.
+  virtual std::optional<FileStatus> examine_file(const std::string& name, bool may_read);
 };
 
 /// How to write the next version.
@@ -81,6 +94,7 @@ struct Plan {
   std::optional<std::uint64_t> base;  ///< the version to encode a delta against
   bool needs_anchor = true;           ///< write an anchor even if there is a delta
   std::string tag;                    ///< for its files; set when it replaces other versions
+  std::size_t replaced = 0;  ///< the number of versions that its commit removes by rewinding
 };
 
 /// A snapshot of a store's manifest, whose older pages are read on demand. Any member may throw
@@ -119,12 +133,16 @@ class Index {
   Plan plan(std::optional<std::uint64_t> version, std::uint64_t anchor_every, bool rewind);
   /// Lists the files of the planned version, which the caller has written. Removes the versions
   /// that it replaces and, given `keep`, those that the last `keep` do not need. Returns false, and
-  /// removes `added`, if another writer changed the manifest first.
+  /// removes `added`, if another writer changed the manifest first. Ignores `keep` while the anchor
+  /// that would become the oldest is damaged, or examining it throws Error.
   [[nodiscard]] bool commit(const std::vector<VersionFile>& added,
                             std::optional<std::uint64_t> keep = std::nullopt);
   /// Refreshes, then removes what the last `keep` versions do not need and what killed writers
-  /// left, also if the storage is full. Returns the number of files removed.
+  /// left, also if the storage is full. Returns the number of files removed. If the anchor that
+  /// would become the oldest is damaged, the older versions that readers need instead stay.
   std::size_t prune(std::uint64_t keep);
+  /// Describes the damage that the last commit() or prune() has found; empty if there was none.
+  std::string warning() const;
 
  private:
   struct State;

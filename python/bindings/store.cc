@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "bindings.h"
+#include "gradwire/error.h"
 
 namespace gradwire::python {
 namespace {
@@ -37,6 +38,16 @@ class PythonStorage : public versioning::Storage {
     if (expected) before = wrap(*expected);
     return nb::cast<bool>(backend_.attr("replace")(name, before, wrap(content)));
   }
+  std::optional<versioning::FileStatus> examine_file(const std::string& name,
+                                                     bool may_read) override {
+    try {
+      const nb::object found = backend_.attr("examine_file")(name, may_read);
+      return nb::cast<std::optional<versioning::FileStatus>>(found);
+    } catch (const nb::python_error& error) {
+      if (!error.matches(PyExc_OSError)) throw;
+      throw Error(ErrorKind::io, nb::str(error.value()).c_str());
+    }
+  }
 
  private:
   static nb::bytes wrap(const std::string& text) { return nb::bytes(text.data(), text.size()); }
@@ -69,6 +80,17 @@ void bind_version_file(nb::module_& module) {
       "hash_text", [](const InputBytes& data) { return versioning::hash_text(span_of(data)); },
       "data"_a.noconvert(), nb::call_guard<nb::gil_scoped_release>());
   module.def("unique_tag", &versioning::unique_tag);
+  nb::class_<versioning::FileStatus>(module, "FileStatus")
+      .def(nb::init<std::optional<Count>, std::optional<Text>>(), "bytes"_a.none(),
+           "hash"_a.none());
+  module.def(
+      "examine_local_file",
+      [](const nb::bytes& file, bool may_read) {
+        const std::string path = file.c_str();
+        const nb::gil_scoped_release released;
+        return versioning::examine_local_file(path, may_read);
+      },
+      "path"_a, "may_read"_a);
 }
 
 }  // namespace
@@ -93,7 +115,8 @@ void bind_store(nb::module_& module) {
       .def("route", &Index::route, "version"_a, "without"_a, "held"_a.none())
       .def("plan", &Index::plan, "version"_a, "anchor_every"_a, "rewind"_a)
       .def("commit", &Index::commit, "added"_a, "keep"_a.none())
-      .def("prune", &Index::prune, "keep"_a);
+      .def("prune", &Index::prune, "keep"_a)
+      .def("warning", &Index::warning);
   nb::class_<FolderLock>(module, "FolderLock")
       .def(
           "__init__",

@@ -97,16 +97,12 @@ void History::push(const std::vector<VersionFile>& files, std::vector<std::strin
   versions_.push_front(added);
 }
 
-void History::retain(std::uint64_t keep, std::vector<std::string>& dropped) {
-  if (keep == 0) fail(ErrorKind::invalid_argument, "keep must be at least 1");
-  auto age = static_cast<std::size_t>(keep - 1);
-  const Version* oldest = readable_at(age);
-  while (oldest != nullptr && !oldest->anchor) oldest = readable_at(++age);
-  if (oldest == nullptr) return;
+void History::drop_below(std::uint64_t oldest, std::vector<std::string>& dropped) {
   readable_at(SIZE_MAX);  // the names of all older files
   unread_.clear();
-  for (; versions_.size() > age + 1; versions_.pop_back()) append_names(versions_.back(), dropped);
-  for (; !pages_.empty() && pages_.back().newest < oldest->number; pages_.pop_back())
+  for (; versions_.back().number < oldest; versions_.pop_back())
+    append_names(versions_.back(), dropped);
+  for (; !pages_.empty() && pages_.back().newest < oldest; pages_.pop_back())
     dropped.push_back(page_name(pages_.back().tag));
 }
 

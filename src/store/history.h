@@ -41,8 +41,8 @@ class History {
 
   /// Adds a version in place of all from its number on. Appends unlisted files to `dropped`.
   void push(const std::vector<VersionFile>& files, std::vector<std::string>& dropped);
-  /// Drops the versions that the newest `keep` do not need.
-  void retain(std::uint64_t keep, std::vector<std::string>& dropped);
+  /// Drops the versions below this one.
+  void drop_below(std::uint64_t oldest, std::vector<std::string>& dropped);
   /// The manifest to write. If it has grown long, its older part is first written as a page.
   Manifest seal();
 

@@ -7,6 +7,7 @@
 #include "store/history.h"
 #include "store/manifest.h"
 #include "store/names.h"
+#include "store/retention.h"
 
 namespace gradwire::versioning {
 
@@ -44,12 +45,19 @@ struct Index::State {
     return save();
   }
 
+  void apply(Retention retention, std::vector<std::string>& dropped) {
+    if (retention.oldest) history.drop_below(*retention.oldest, dropped);
+    warning = std::move(retention.warning);
+  }
+
   Storage* storage;
   std::string name{kManifestName};
   std::optional<std::string> text;
   std::uint64_t revision = 0;
   History history;         ///< kept, with its pages, while the text stays the same
   bool is_edited = false;  ///< the history has changes that were not saved
+  PublisherRetention publisher;
+  std::string warning;
 };
 
 Index::Index(Storage& storage) : state_(std::make_unique<State>(storage)) {}
@@ -159,6 +167,7 @@ Plan Index::plan(std::optional<std::uint64_t> version, std::uint64_t anchor_ever
     plan.tag = unique_tag();
   }
   const std::size_t start = history.age_below(plan.version);
+  plan.replaced = start;
   if (const Version* const base = history.at(start)) plan.base = base->number;
   for (std::size_t back = 0; plan.needs_anchor && back + 1 < anchor_every; ++back) {
     const Version* const earlier = history.readable_at(start + back);
@@ -174,7 +183,9 @@ bool Index::commit(const std::vector<VersionFile>& added, std::optional<std::uin
   std::vector<std::string> dropped;
   state_->is_edited = true;
   state_->history.push(added, dropped);
-  if (keep) state_->history.retain(*keep, dropped);
+  state_->warning.clear();
+  if (keep)
+    state_->apply(state_->publisher.decide(state_->history, *state_->storage, *keep), dropped);
   if (!state_->save()) {
     // A client that repeats a request after a lost response conflicts with its own write.
     refresh();
@@ -195,6 +206,7 @@ bool Index::commit(const std::vector<VersionFile>& added, std::optional<std::uin
 
 std::size_t Index::prune(std::uint64_t keep) {
   constexpr int kAttempts = 8;
+  state_->warning.clear();
   for (int attempt = 0; attempt < kAttempts; ++attempt) {
     // Listed first: a writer of one of these files has either committed by the refresh, or read a
     // manifest that save() replaces, so that its commit fails.
@@ -203,7 +215,7 @@ std::size_t Index::prune(std::uint64_t keep) {
     if (!exists()) return 0;
     std::vector<std::string> dropped;
     state_->is_edited = true;
-    state_->history.retain(keep, dropped);
+    state_->apply(retention_for_prune(*this, state_->history, *state_->storage, keep), dropped);
     std::set<std::string> needed;
     for (const VersionFile& file : files()) needed.insert(file.name());
     for (const std::string& name : state_->history.page_names()) needed.insert(name);
@@ -223,5 +235,7 @@ std::size_t Index::prune(std::uint64_t keep) {
   }
   fail(ErrorKind::io, "cannot prune: another writer keeps changing the store");
 }
+
+std::string Index::warning() const { return state_->warning; }
 
 }  // namespace gradwire::versioning

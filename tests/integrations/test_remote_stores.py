@@ -132,6 +132,16 @@ def test_a_subscriber_follows_through_retention_and_a_rewind(remote):
     assert subscriber.verify() == []
 
 
+def test_a_publisher_keeps_the_route_around_a_truncated_anchor(remote):
+    publisher = WeightPublisher(remote.client(), anchor_every=2, keep=2)
+    for version in range(3):
+        publisher.publish(version, tiny(version))
+    remote.client().pipe_file("00000002.anchor.gw", b"cut")
+    with pytest.warns(UserWarning, match="00000002.anchor.gw has 3 bytes instead of"):
+        publisher.publish(3, tiny(3))
+    assert_same(WeightSubscriber(remote.url).checkout(), tiny(3))
+
+
 def test_a_version_takes_two_writes(remote):
     publisher = WeightPublisher(remote.url)
     publisher.publish(0, tiny(0))

@@ -128,11 +128,28 @@ def test_a_rewound_store_is_followed(tmp_path: Path) -> None:
         publish(store, version)
     subscriber, held = gradwire.WeightSubscriber(store), blank(VERSIONS[0])
     subscriber.update(held)
-    publish(store, 6, "--version", 2, "--rewind")
+    said = publish(store, 6, "--version", 2, "--rewind")
+    assert said.endswith("; --rewind removed 2 versions\n")
     assert checked_out(store) == checked_out(store, 2) == FILES[6]
     assert b"3 versions" in run("verify", store).stdout
     subscriber.update(held)
     assert_same(held, VERSIONS[6])
+
+
+def test_a_rewind_counts_versions_and_not_their_numbers(tmp_path: Path) -> None:
+    store = tmp_path / "store"
+    for version in (10, 20, 30):
+        assert "rewind" not in publish(store, 0, "--version", version, "--anchor-every", 1)
+    for version, removed in ((40, "0 versions"), (40, "1 version"), (15, "3 versions")):
+        assert publish(store, 1, "--version", version, "--rewind").endswith(f" {removed}\n")
+
+
+@pytest.mark.parametrize("number", [0, -1])
+@pytest.mark.parametrize("command", ["prune s --keep", "delta --chain s x --anchor-every"])
+def test_a_count_below_one_gets_a_short_error(command: str, number: int) -> None:
+    said = run(*f"{command}={number}".split(), code=1).stderr.decode()
+    assert f"must be at least 1, got {number}" in said
+    assert len(said) < 200
 
 
 def test_concurrent_writers_take_turns(tmp_path: Path) -> None:

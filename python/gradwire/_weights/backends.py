@@ -44,6 +44,9 @@ class FolderStore(Store):
         with open(self._path / name, "rb") as file:
             return file.read(size)
 
+    def _examine_file(self, name: str, may_read: bool) -> _core.FileStatus | None:
+        return _core.examine_local_file(os.fsencode(self._path / name), may_read)
+
     def write(self, name: str, data: bytes | Pages) -> None:
         with file_errors(self._path):
             self._path.mkdir(parents=True, exist_ok=True)
@@ -97,6 +100,16 @@ class FsspecStore(Store):
             return bytes(self._fs.cat_file(self._place(name), start=0, end=size))
         except Exception:  # The back end has no ranges, or a stale listing.
             return super()._read_start(name, size)
+
+    def _examine_file(self, name: str, may_read: bool) -> _core.FileStatus | None:
+        if "file" in _protocols(self._fs):
+            return FolderStore(self._path)._examine_file(name, may_read)
+        try:
+            self._fs.invalidate_cache(self._path or None)
+            self._fs.invalidate_cache(self._place(name))
+            return _core.FileStatus(self._fs.size(self._place(name)), None)
+        except Exception:  # The file is missing, or the back end has no sizes. A listing tells.
+            return super()._examine_file(name, may_read=False)
 
     def write(self, name: str, data: bytes) -> None:
         with file_errors(self._place(name)):

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from gradwire import _core
 from gradwire._tensors.arrays import Bytes
 from gradwire._weights.store import Store
 from gradwire.errors import ArgumentError, FileError, TransportError
@@ -58,6 +59,9 @@ class ProcessGroupStore(Store):
         if name not in self._files:
             raise FileError(errno.ENOENT, os.strerror(errno.ENOENT), name)
         return self._files[name]
+
+    def _examine_file(self, name: str, may_read: bool) -> _core.FileStatus | None:
+        return _core.FileStatus(len(self._files[name]), None) if name in self._files else None
 
     def write(self, name: str, data: bytes) -> None:
         self._files[name] = self._written[name] = data

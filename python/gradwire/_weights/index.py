@@ -10,7 +10,7 @@ from typing import Any
 from gradwire import _core
 from gradwire._weights.backends import FolderStore
 from gradwire._weights.pages import Pages
-from gradwire._weights.store import Store, compare_and_write, read_if_present
+from gradwire._weights.store import Store, compare_and_write, file_errors, read_if_present
 from gradwire.errors import GradwireError
 
 
@@ -25,6 +25,10 @@ class IndexStorage:
 
     def read(self, name: str) -> bytes | None:
         return read_if_present(self._store, name)
+
+    def examine_file(self, name: str, may_read: bool) -> _core.FileStatus | None:
+        with file_errors(name):
+            return self._store._examine_file(name, may_read)
 
     def write(self, name: str, data: bytes) -> None:
         with self._noting_space():

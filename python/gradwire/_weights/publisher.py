@@ -42,6 +42,13 @@ class PublishReport:
     kind: str  #: "anchor" where a new subscriber can start, else "delta"
 
 
+def _versions_to_keep(keep: int) -> int:
+    if keep is True:  # As a number it would be 1, and delete the history.
+        warnings.warn("keep=True is not a number of versions, so all are kept", stacklevel=3)
+        return _MOST
+    return _whole_number("keep", keep, 1, _MOST)
+
+
 class WeightPublisher:
     """Publish versions of weights, for ``WeightSubscriber`` to follow.
 
@@ -49,7 +56,8 @@ class WeightPublisher:
     anchor_every: versions from one anchor, a self-contained copy, to the next. An anchor's version
     has a delta too. method: "delta_dnn(error=1e-4)" publishes smaller, error-bounded deltas; errors
     do not accumulate. level, threads: as for ``compress``. keep: how many versions to retain, plus
-    those that they depend on; None retains all.
+    those that they depend on; None retains all. While their anchor is damaged, the publisher warns
+    and removes nothing.
     exact: as for ``compress_batch``.
     dtype: cast float16, bfloat16, float32 and float64 tensors to this one of the four. A value
     that would overflow, or a scale or optimizer state that would underflow, is an ArgumentError.
@@ -95,7 +103,7 @@ class WeightPublisher:
         self._exact = exact
         _core.ArchiveWriter(self._coding().options)  # validates the level and the method
         keep = self._store.keep if keep is None else keep
-        self._keep = None if keep is None else _whole_number("keep", keep, 1, _MOST)
+        self._keep = None if keep is None else _versions_to_keep(keep)
         self._dtype = None if dtype is None else parse_dtype(dtype)
         if self._dtype not in (None, *adapt.FLOATS):
             raise ArgumentError(f"dtype must be one of {', '.join(adapt.FLOATS)}, got {dtype}")
@@ -135,14 +143,22 @@ class WeightPublisher:
         self._store.commit()
         if error_left := self._index.remove_error():
             warnings.warn(f"old versions could not be removed: {error_left}", stacklevel=2)
+        self._warn_of_damage()
         return report
 
     def prune(self, keep: int) -> int:
         """Remove all but the last versions, and what killed writers left; return how many files.
 
-        keep: how many versions to retain, at least 1, plus those that they depend on.
+        keep: how many versions to retain, at least 1, plus those that they depend on. If their
+        anchor is damaged, it warns and keeps the older versions that readers need instead.
         """
-        return self._index.prune(_whole_number("keep", keep, 1, _MOST))
+        count = self._index.prune(_versions_to_keep(keep))
+        self._warn_of_damage()
+        return count
+
+    def _warn_of_damage(self) -> None:
+        if warning := self._index.warning():
+            warnings.warn(warning, stacklevel=3)
 
     def _coding(self) -> Coding:
         options = self._method, self._level, "auto", "hybrid", self._threads, True

@@ -10,6 +10,9 @@ import secrets
 import time
 from collections.abc import Iterator
 
+import numpy as np
+
+from gradwire import _core
 from gradwire.errors import FileError, GradwireError
 
 _CLAIM, _GATE = ".writer.claim", ".writer.gate"
@@ -33,6 +36,14 @@ class Store:
 
     def _read_start(self, name: str, size: int) -> bytes:
         return bytes(self.read(name)[:size])
+
+    def _examine_file(self, name: str, may_read: bool) -> _core.FileStatus | None:
+        """Return what pruning compares with the manifest, or None if the file is missing."""
+        if not may_read:
+            return _core.FileStatus(None, None) if name in self.names() else None
+        if (data := read_if_present(self, name)) is None:
+            return None
+        return _core.FileStatus(len(data), _core.hash_text(np.frombuffer(data, np.uint8)))
 
     def write(self, name: str, data: bytes) -> None:
         """Create or replace a file."""
