@@ -120,7 +120,7 @@ class WatchedStore(CountingStore):
     def read(self, name):
         if name == self.refused:
             raise TimeoutError("no answer")
-        if "anchor" in name:
+        if "anchor" in name and name in self.files:  # A writer also checks that a name is free.
             self.anchors_read.append(int(name[:8]))
         return super().read(name)
 
