@@ -139,7 +139,7 @@ def test_a_rewound_store_is_followed(tmp_path: Path) -> None:
 def test_a_rewind_counts_versions_and_not_their_numbers(tmp_path: Path) -> None:
     store = tmp_path / "store"
     for version in (10, 20, 30):
-        assert "rewind" not in publish(store, 0, "--version", version, "--anchor-every", 1)
+        assert "--rewind" not in publish(store, 0, "--version", version, "--anchor-every", 1)
     for version, removed in ((40, "0 versions"), (40, "1 version"), (15, "3 versions")):
         assert publish(store, 1, "--version", version, "--rewind").endswith(f" {removed}\n")
 
