@@ -64,7 +64,10 @@ std::string MethodRules::spec_of(const TensorCoder& coder) const {
 std::string MethodRules::warning(bool with_adam) const {
   for (const ParsedMethod& parsed : methods_) {
     std::string text = parsed.method->warning();
-    if (!text.empty() && (with_adam || text != kMeantForSgd)) return text;
+    // The caveat about Adam is the last line of a warning that has it.
+    if (!with_adam && text.ends_with(kMeantForSgd)) text.resize(text.size() - kMeantForSgd.size());
+    if (text.ends_with('\n')) text.pop_back();
+    if (!text.empty()) return text;
   }
   return {};
 }

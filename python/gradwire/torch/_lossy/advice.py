@@ -24,10 +24,12 @@ class Advice:
             _logger.warning("%s: %s", spec or self._spec, text)
 
     def warn_of_method(self, state: _core.LossyState, *, with_adam: bool = False) -> None:
-        text = state.warning if with_adam else state.warning_without_adam
+        text = state.warning_without_adam
         if text and not self._has_warned_of_method:
             self._has_warned_of_method = True
             self.warn(text)
+        if with_adam:
+            self.warn(state.warning.removeprefix(text).lstrip())
 
     def warn_if_ineffective(self, state: _core.LossyState, tensors: Tensors) -> None:
         """Warn of a spec that cannot halve the bytes, if another one can."""

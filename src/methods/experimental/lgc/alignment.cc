@@ -79,6 +79,13 @@ float least_squares_gain(std::span<const float> target, std::span<const float> b
                                                                       : 0;
 }
 
+void scale_to_unit_peak(std::span<float> values) noexcept {
+  float peak = 0;
+  for (const float value : values) peak = std::max(peak, std::fabs(value));
+  if (peak == 0) return;
+  for (float& value : values) value /= peak;
+}
+
 float coarsened(float value) noexcept {
   constexpr std::uint32_t kUnit = 1U << 20U;  // of the last bit that is kept
   if (!std::isfinite(value)) return value;

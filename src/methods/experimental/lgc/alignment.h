@@ -33,6 +33,9 @@ class Alignment {
 /// The factor a that minimises |target - a * basis|, or 0 if there is no finite one.
 float least_squares_gain(std::span<const float> target, std::span<const float> basis) noexcept;
 
+/// Divides the values by their largest magnitude, unless they are all zero.
+void scale_to_unit_peak(std::span<float> values) noexcept;
+
 /// Rounds to 4 significant bits. That error is far below the one of a code of a quarter of the
 /// length, and the remaining zero bits cost next to nothing to send.
 float coarsened(float value) noexcept;
