@@ -14,8 +14,8 @@ if [[ $# -gt 0 && $1 != -* ]]; then
   set -- --data "$@"
 fi
 
-# This is the setting of bench/methods/lgc.py with a decay, without which the perceptron diverges.
-lgc='lgc(decoder=nonlinear,defaults=tuned,keep=0.005,start=200,warmup=100,learn=100,decay=0.99)'
+# This is the setting of bench/methods/lgc.py for the ring mode.
+lgc='lgc(decoder=nonlinear,project=true,defaults=tuned,keep=0.005,start=200,warmup=100,learn=100)'
 
 # Each entry has the paper, whose method the row shows, and the spec. An epoch has 937 steps.
 runs=(
@@ -82,7 +82,7 @@ These are short runs with one seed. docs/papers has each paper's claim and our f
   make reproduce PARTS=codec  measures the codec on ResNet-50, VGG16, ViT and BERT (minutes)
   make reproduce PARTS=study  trains with GenNorm, LGC and all other methods (hours)
   make reproduce PARTS=long   trains with DGC until convergence (hours)
-  make reproduce PARTS=lgc    compares LGC with networks that have learned nothing (half an hour)
+  make reproduce PARTS=lgc    compares LGC with networks that have learned nothing (an hour)
 
 TEXT
 row() { printf '%-9s%-19s%9s%13s%19s  %s\n' "$@"; }

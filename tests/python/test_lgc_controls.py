@@ -38,6 +38,21 @@ def test_training_helps_the_papers_network(mode):
     assert error("") < 0.5 * min(error("untrained:"), error("zero_decoder:"))
 
 
+@pytest.mark.slow
+def test_projection_delivers_a_busy_last_row():
+    """Without the rotation, the code misses the same values at the sequence's end in every step."""
+    torch.manual_seed(0)
+    spec = "lgc(decoder=nonlinear,project=true,keep=0.02,learn=10)"
+    reducer = train.make_reducer(spec, {"weight": (64, 64)}, 2)
+    gradients = 0.1 * torch.randn(300, 2, 64 * 64)
+    gradients[..., -32:] += 2 * torch.randn(32)
+    true = gradients.mean(1).sum(0)
+    for of_ranks in gradients:
+        reducer.reduce(of_ranks, 0.0)
+    # The code has a quarter of the length, so fixed positions would leave most of the row behind.
+    assert (gradients[:, 0].sum(0) - true).norm() < 0.2 * true.norm()
+
+
 def test_a_control_is_the_same_run_until_the_network_is_used():
     spec = "lgc(decoder=nonlinear,keep=0.125,start=1,learn=2)"
     trained, untrained, zeros = (
@@ -66,6 +81,6 @@ def test_the_lead_pairs_a_control_with_its_own_setting():
 
 
 def test_users_get_the_settings_that_the_study_measures():
-    assert lgc.RING.replace(")", ",decay=0.99)") in (ROOT / "scripts/papers.sh").read_text()
+    assert lgc.RING in (ROOT / "scripts/papers.sh").read_text()
     for path in ("docs/papers/lgc.md", "bench/results/methods/lgc.md"):
         assert all(spec in (ROOT / path).read_text() for spec in (lgc.RING, lgc.SERVER))

@@ -121,7 +121,7 @@ def test_make_papers_has_a_stable_setting_of_lgcs_network(program):
     """An unstable setting may diverge late, so this is the whole run."""
     (spec,) = re.findall(r"lgc\(decoder=nonlinear.*\)", (ROOT / "scripts/papers.sh").read_text())
     dense, learned = rows_of(run("mpirun", "-n", 2, program, spec)).values()
-    assert learned.accuracy > dense.accuracy - 1.5
+    assert learned.accuracy > dense.accuracy - 0.5
     assert learned.fewer_at_end > 250
 
 

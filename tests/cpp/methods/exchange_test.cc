@@ -79,7 +79,8 @@ std::vector<std::string_view> names() {
   std::vector<std::string_view> list;
   for (const Method& method : lossy::registered_methods())
     if (method.uses.starts_with("training")) list.push_back(method.name);
-  list.insert(list.end(), {"lgc(learn=0)", "lgc(learn=0,mode=server)",
+  list.insert(list.end(), {"lgc(learn=0)", "lgc(learn=0,mode=server)", "lgc(learn=0,project=true)",
+                           "lgc(learn=0,project=true,mode=server)",
                            "qgz(feedback=true,rotation=64)", "dgc(way=two_shot)"});
   return list;
 }

@@ -40,6 +40,8 @@ def check_warnings(rank, world):
         ("dgc", SGD, "up to 10 times as large"),
         ("onebit", adam, "meant for SGD"),
         ("lgc", adam, "meant for SGD"),
+        ("lgc(decoder=nonlinear,start=9)", MOMENTUM, "project=true"),
+        ("lgc(decoder=nonlinear,start=9,project=true)", MOMENTUM, None),
         ("sign", SGD, "majority vote"),
         ("dgc(keep=0.001,defaults=plain)", SGD, None),
         ("dgc(momentum=0.9)", SGD, None),
@@ -51,6 +53,9 @@ def check_warnings(rank, world):
     ]:
         found = [bool(expected) and expected in line for line in warnings_of(rank, spec, optimizer)]
         assert found == ([True] if expected and rank == 0 else []), spec
+
+    heard = warnings_of(rank, "lgc(decoder=nonlinear,start=9)", adam)
+    assert rank or (len(heard) == 2 and "project=true" in heard[0] and "for SGD" in heard[1])
 
     heard, model = listen(), wrapped()
     state = attach(model, "powersgd")

@@ -11,6 +11,8 @@ constexpr const char* kLearningSpecs[] = {
     "lgc(learn=3,mode=server)",
     "lgc(keep=0.001,start=1,learn=2,decoder=nonlinear)",
     "lgc(keep=0.001,start=2,learn=1,decoder=nonlinear,mode=server)",
+    "lgc(keep=0.001,start=2,learn=1,decoder=nonlinear,project=true)",
+    "lgc(keep=0.001,start=2,learn=1,decoder=nonlinear,project=true,mode=server)",
 };
 
 void run_learning_until(testing::World& ranks, std::uint64_t end) {
@@ -48,7 +50,8 @@ TEST(LgcLearning, TheFirstStepAfterLearningUsesTheNetworkOfRankZero) {
 }
 
 TEST(LgcLearning, ResumesAfterAnyStepWithTheSameBits) {
-  for (const char* spec : {kLearningSpecs[0], kLearningSpecs[3]}) {
+  for (const char* spec :
+       {kLearningSpecs[0], kLearningSpecs[3], kLearningSpecs[4], kLearningSpecs[5]}) {
     testing::World whole(spec, 2);
     for (std::uint64_t step = 0; step < 5; ++step) {
       testing::World resumed(spec, 2);
