@@ -40,17 +40,19 @@ def test_training_helps_the_papers_network(mode):
 
 @pytest.mark.slow
 def test_projection_delivers_a_busy_last_row():
-    """Without the rotation, the code misses the same values at the sequence's end in every step."""
+    """Without the rotation, the code misses the same values of that row in every step."""
     torch.manual_seed(0)
-    spec = "lgc(decoder=nonlinear,project=true,keep=0.02,learn=10)"
-    reducer = train.make_reducer(spec, {"weight": (64, 64)}, 2)
-    gradients = 0.1 * torch.randn(300, 2, 64 * 64)
-    gradients[..., -32:] += 2 * torch.randn(32)
-    true = gradients.mean(1).sum(0)
-    for of_ranks in gradients:
-        reducer.reduce(of_ranks, 0.0)
+    spec = lgc.RING.replace("start=200,warmup=100,learn=100", "start=0,warmup=0,learn=40")
+    reducer = train.make_reducer(spec, {"weight": (128, 64)}, 2)
+    steady, true, delivered = torch.zeros(3, 128 * 64)
+    steady[-64:] = 2 * torch.randn(64)
+    for _ in range(700):
+        gradients = steady + torch.randn(2, len(steady))
+        true += gradients.mean(0)
+        reducer.reduce(gradients, 0.0)
+        delivered += gradients[0]
     # The code has a quarter of the length, so fixed positions would leave most of the row behind.
-    assert (gradients[:, 0].sum(0) - true).norm() < 0.2 * true.norm()
+    assert (delivered - true).norm() < 0.35 * true.norm()
 
 
 def test_a_control_is_the_same_run_until_the_network_is_used():
