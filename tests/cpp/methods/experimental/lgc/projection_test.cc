@@ -8,7 +8,9 @@
 namespace gradwire {
 namespace {
 
-const std::vector<LossyTensor> kProjected{{"a", {40, 30}}, {"b", {32, 32}}};
+std::vector<LossyTensor> projected_tensors() {
+  return {{.name = "a", .shape = {40, 30}}, {.name = "b", .shape = {32, 32}}};
+}
 
 struct FeedbackOutcome {
   double growth = 0;     ///< the largest ratio of a residual's norm after a step to that before it
@@ -22,7 +24,7 @@ double euclidean_norm(const testing::Floats& values) {
 
 /// Takes seeded steps, in which the ranks' gradients differ in size and one of them starts at zero.
 FeedbackOutcome observe_feedback(const std::string& spec, unsigned world, const Bytes& network) {
-  testing::World ranks(spec, world, kProjected);
+  testing::World ranks(spec, world, projected_tensors());
   for (const auto& state : ranks.states) state->set_network(network);
   FeedbackOutcome outcome;
   std::vector<testing::Floats> pending(world, testing::Floats(ranks.n));
@@ -39,7 +41,7 @@ FeedbackOutcome observe_feedback(const std::string& spec, unsigned world, const 
       ranks.states[r]->end_step(true);
     }
     std::size_t first = 0;
-    for (const LossyTensor& tensor : kProjected) {
+    for (const LossyTensor& tensor : projected_tensors()) {
       const std::size_t n = testing::count({tensor});
       testing::Floats subtracted(n);
       double largest = 0;
@@ -122,7 +124,7 @@ TEST(LgcProjection, APerfectNetworkDeliversTheValuesAtTheirOwnIndices) {
   for (const char* mode : {"ring", "server"}) {
     testing::World ranks(
         formatted("lgc(keep=1,learn=0,feedback=false,force=true,project=true,mode={})", mode), 1,
-        kProjected);
+        projected_tensors());
     for (unsigned step = 0; step < 4; ++step) {
       ranks.step(step);
       const testing::Floats sent = testing::gradient(ranks.n, step);
@@ -143,12 +145,20 @@ bool advises_projection(const LossyState& state) {
 }
 
 TEST(LgcProjection, TheWarningNamesItWhereFeedbackCanDiverge) {
-  for (const char* spec : {"lgc(decoder=nonlinear)", "lgc(decoder=nonlinear,mode=server)",
-                           "lgc(decoder=nonlinear,decay=0.99)", "lgc(defaults=plain)"})
+  for (const char* spec : {
+           "lgc(decoder=nonlinear)",
+           "lgc(decoder=nonlinear,mode=server)",
+           "lgc(decoder=nonlinear,decay=0.99)",
+           "lgc(defaults=plain)",
+       })
     EXPECT_TRUE(advises_projection(LossyState(spec, 0, 2))) << spec;
-  for (const char* spec :
-       {"lgc", "lgc(mode=server)", "lgc(decoder=nonlinear,project=true)",
-        "lgc(decoder=nonlinear,decay=0)", "lgc(decoder=nonlinear,feedback=false,force=true)"})
+  for (const char* spec : {
+           "lgc",
+           "lgc(mode=server)",
+           "lgc(decoder=nonlinear,project=true)",
+           "lgc(decoder=nonlinear,decay=0)",
+           "lgc(decoder=nonlinear,feedback=false,force=true)",
+       })
     EXPECT_FALSE(advises_projection(LossyState(spec, 0, 2))) << spec;
 }
 
