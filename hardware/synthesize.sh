@@ -1,34 +1,90 @@
 #!/usr/bin/env bash
-# Prints the gate count and logic depth of each core, mapped by Yosys to generic gates.
+# hardware/synthesize.sh [LANES...] maps both cores to Oklahoma State University's 180 nm cells, and
+# prints their size and their shortest clock period without wires. The default is 8 lanes.
+# The netlists and their slowest paths are left in build/hardware.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-mkdir -p build/hardware
 
-echo "| Core | Lanes | Gates | Flip-flops | Gate equivalents | Logic depth |"
+cells=${OSU018_LIBERTY:-/usr/share/qflow/tech/osu018/osu018_stdcells.lib}
+if [ ! -r "$cells" ] || ! command -v sta >/dev/null; then
+  echo "synthesize: needs OpenSTA and $cells. On Debian, run scripts/setup.sh hardware." >&2
+  exit 1
+fi
+
+# Mapping and timing both assume that a buffer drives each input, and each output drives 10 fF.
+map_to_cells() {
+  local core=$1 lanes=$2 out=$3
+  printf 'set_driving_cell BUFX2\nset_load 10\n' >"$out/constraints"
+  yosys -q -p "
+    read_verilog -sv $(echo hardware/rtl/*.sv)
+    chparam -set LANES $lanes ans_$core
+    synth -top ans_$core -noabc -run :fine
+    select -assert-none t:\$div t:\$mod t:\$mem_v2 t:\$dlatch
+    synth -noabc -run fine:
+    check -assert
+    dfflibmap -liberty $cells
+    flatten
+    opt_clean
+    rename -top core
+    abc -liberty $cells -constr $out/constraints -script +strash;dch;map;topo;buffer,-p;upsize;dnsize
+    splitnets
+    opt_clean -purge
+    select -assert-none t:\$*
+    tee -q -o $out/area.txt stat -liberty $cells
+    write_verilog -noattr -noexpr $out/core.v"
+}
+
+# With a period of 0, the worst slack is minus the shortest period. Ports get the whole cycle.
+time_paths() {
+  local out=$1
+  cat >"$out/timing.tcl" <<TCL
+read_liberty $cells
+read_verilog $out/core.v
+link_design core
+create_clock -period 0 clk
+set inputs [delete_from_list [all_inputs] [get_ports clk]]
+set_input_delay -clock clk 0 \$inputs
+set_driving_cell -lib_cell BUFX2 \$inputs
+set_output_delay -clock clk 0 [all_outputs]
+set_load 0.01 [all_outputs]
+check_setup
+report_checks
+TCL
+  sta -no_splash -exit "$out/timing.tcl" >"$out/timing.txt" 2>&1
+  # OpenSTA's exit status does not show errors, and it only warns of unconstrained paths.
+  if grep -E 'Error|Warning' "$out/timing.txt" >&2; then return 1; fi
+}
+
+write_row() {
+  local core=$1 lanes=$2 out=build/hardware/$1-$2
+  rm -rf "$out"
+  mkdir -p "$out"
+  map_to_cells "$core" "$lanes" "$out"
+  time_paths "$out"
+  # The library's two-input NAND has 24 square micrometers.
+  awk -v core="$core" -v lanes="$lanes" '
+    $1 == "DFFPOSX1" { flops = $2 }
+    /Chip area/ { area = $NF }
+    $2 == "slack" { period = -$1 }
+    END {
+      if (!flops || !area || !period) { print "synthesize: no result for the " core >"/dev/stderr"; exit 1 }
+      printf "| %s | %d | %d | %.2f | %d | %.2f |\n", core, lanes, flops, area / 1e6, area / 24, period
+    }
+  ' "$out/area.txt" "$out/timing.txt" >"$out/row.md"
+}
+
+[ $# -gt 0 ] || set -- 8
+echo "| Core | Lanes | Flip-flops | mm² | Gate equivalents | ns per cycle |"
 echo "|---|--:|--:|--:|--:|--:|"
-for core in encoder decoder; do
-  for lanes in 1 4 8; do
-    report=build/hardware/$core-$lanes.txt
-    # Enables and resets become gates, so that every flip-flop is a plain one.
-    yosys -q -p "
-      read_verilog -sv $(echo hardware/rtl/*.sv)
-      chparam -set LANES $lanes ans_$core
-      synth -top ans_$core -flatten -noabc -run :fine
-      select -assert-none t:\$div t:\$mod t:\$mem_v2 t:\$dlatch
-      synth -noabc -run fine:
-      dffunmap
-      abc -fast -g cmos2
-      opt_clean
-      check -assert
-      tee -q -o $report stat -tech cmos
-      tee -q -a $report ltp -noff"
-    # A two-input NAND has 4 transistors.
-    awk -v core="$core" -v lanes="$lanes" '
-      /\$_(NAND|NOR|NOT)_/ { gates += $2 }
-      /\$_DFF_P_/ { flops = $2 }
-      /Estimated number of transistors/ { equivalents = $NF / 4 }
-      /Longest topological path/ { gsub(/[^0-9]/, "", $NF); depth = $NF }
-      END { printf "| %s | %d | %d | %d | %d | %d |\n", core, lanes, gates, flops, equivalents, depth }
-    ' "$report"
-  done
+for lanes in "$@"; do
+  if [[ $lanes != [1248] ]]; then
+    echo "synthesize: the cores have 1, 2, 4 or 8 lanes, not '$lanes'" >&2
+    exit 2
+  fi
+  write_row encoder "$lanes" &
+  encoder=$!
+  write_row decoder "$lanes" &
+  wait $! || { wait; exit 1; }
+  wait $encoder
+  cat build/hardware/{encoder,decoder}-"$lanes"/row.md
 done

@@ -13,7 +13,7 @@
 #   slurm          Slurm's daemons, for `make test-nccl-all`
 #   fuzz, arm      clang with libFuzzer; a cross compiler and qemu for 64-bit ARM
 #   gcc11          the oldest supported GCC
-#   hardware       Verilator and Yosys, for hardware/; `verilator` is the first alone
+#   hardware       Verilator, Yosys, OpenSTA and a cell library; `verilator` is the first alone
 # PYTHON=/path/to/python chooses the interpreter. A leading --no-extras leaves out gradwire's Python
 # packages. With GRADWIRE_TEST_STRICT=1, as under .ci/run, no package is optional.
 set -euo pipefail
@@ -78,7 +78,7 @@ for group in "$@"; do
     fuzz) required+=(clang-16 libclang-rt-16-dev) ;;
     arm) required+=(g++-aarch64-linux-gnu qemu-user-static) ;;
     gcc11) required+=(g++-11) ;;
-    hardware) required+=(verilator yosys) ;;
+    hardware) required+=(verilator yosys opensta qflow-tech-osu018) ;;
     verilator) required+=(verilator) ;;
     *)
       echo "setup: unknown group '$group'; see the top of $0" >&2

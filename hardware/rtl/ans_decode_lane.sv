@@ -14,7 +14,7 @@ module ans_decode_lane #(
     input  logic [12:0] frequency,
 
     output logic [ 3:0] symbol,
-    output logic        refills,
+    output logic        will_refill,  // whether the next step takes a word
     input  logic [15:0] word,
     output logic [30:0] next_state
 );
@@ -22,9 +22,9 @@ module ans_decode_lane #(
 
   logic [31*WAITING-1:0] waiting;
 
-  // Stage 1: the slot's symbol, by one comparison in its bucket.
-  logic [18:0] quotient, quotient_1;
-  logic [11:0] own_offset, alias_offset, offset_1;
+  // Stage 1: the slot's symbol, by one comparison in its bucket, and the symbol's frequency.
+  logic [18:0] quotient;
+  logic [11:0] own_offset, alias_offset;
   logic [8:0] divider;
   logic [7:0] slot;
   logic [3:0] alias_symbol;
@@ -33,29 +33,50 @@ module ans_decode_lane #(
   assign {quotient, bucket_index, slot} = waiting[31*WAITING-1-:31];
   assign {alias_offset, own_offset, alias_symbol, divider} = bucket;
   assign is_own = 9'(slot) < divider;
+  assign frequency_index = is_own ? bucket_index : alias_symbol;
 
-  // Stage 2: its frequency. Stage 3: the product.
-  logic [18:0] quotient_2;
-  logic [12:0] frequency_2;
-  logic [11:0] offset_2;
+  // Stage 2: the product, in base 4, which halves the rows to add. The only frequency with bit 12
+  // is 4096, so that bit shares the last row.
+  logic [18:0] quotient_1;
+  logic [20:0] tripled_1, row;
+  logic [30:0] product;
+  logic [12:0] frequency_1;
+  logic [11:0] offset_1;
+  logic [ 3:0] symbol_1;
+
+  always_comb begin
+    product = 31'(offset_1);
+    for (int i = 0; i < 12; i += 2) begin
+      row = 21'(quotient_1) & {21{frequency_1[i+:2] == 1}};
+      row |= {1'b0, quotient_1, 1'b0} & {21{frequency_1[i+:2] == 2}};
+      row |= tripled_1 & {21{frequency_1[i+:2] == 3}};
+      row |= {quotient_1, 2'b0} & {21{frequency_1[12] && i == 10}};
+      product += 31'(row) << i;
+    end
+  end
+
+  // Stage 3: whether it needs a word. The decoder counts the words of all lanes in this stage.
+  logic [30:0] state_2;
   logic [ 3:0] symbol_2;
-  logic [30:0] state_3;
+
+  assign will_refill = state_2[30:15] == 0;
 
   // Stage 4: renormalize.
-  assign refills = state_3[30:15] == 0;
-  assign next_state = refills ? {state_3[14:0], word} : state_3;
+  logic [30:0] state_3;
+  logic        refills_3;
+
+  assign next_state = refills_3 ? {state_3[14:0], word} : state_3;
 
   always_ff @(posedge clk) begin
     if (step) begin
-      quotient_1 <= quotient;
-      frequency_index <= is_own ? bucket_index : alias_symbol;
+      {quotient_1, symbol_1, frequency_1} <= {quotient, frequency_index, frequency};
+      tripled_1 <= 21'(quotient) + {1'b0, quotient, 1'b0};
       offset_1 <= 12'(slot) + (is_own ? own_offset : alias_offset);
 
-      {quotient_2, offset_2} <= {quotient_1, offset_1};
-      {symbol_2, frequency_2} <= {frequency_index, frequency};
+      state_2 <= product;
+      symbol_2 <= symbol_1;
 
-      state_3 <= 31'(quotient_2) * 31'(frequency_2) + 31'(offset_2);
-      symbol <= symbol_2;
+      {state_3, refills_3, symbol} <= {state_2, will_refill, symbol_2};
 
       waiting <= (31 * WAITING)'({waiting, load ? first_state : next_state});
     end

@@ -56,7 +56,7 @@ module ans_decoder #(
     end
   end
 
-  logic [LANES-1:0] active, refills, invalid;
+  logic [LANES-1:0] active, will_refill, invalid;
   logic [BITS*LANES-1:0] offsets;
   logic [16*LANES-1:0] words;
   logic [32*LANES-1:0] buffer;
@@ -68,7 +68,6 @@ module ans_decoder #(
 
     // The states open the stream, so each group of them fills the buffer from its start.
     assign first_state = buffer[32*i+:32];
-    assign active[i] = left > 24'(i) + (phase == STATES ? 24'(loaded) : 24'd0);
     assign invalid[i] = phase == STATES ? first_state[31] || first_state[30:15] == 0
                                         : left <= 24'(i + 32) && next_state != 31'h8000;
 
@@ -84,19 +83,41 @@ module ans_decoder #(
         .frequency_index,
         .frequency(frequencies[frequency_index]),
         .symbol(out_symbols[4*i+:4]),
-        .refills(refills[i]),
+        .will_refill(will_refill[i]),
         .word(words[16*i+:16]),
         .next_state
     );
   end
 
+  // Each step prepares the next: which lanes have a symbol, and which words they take. Counting
+  // those in the step that takes them would be the longest path by far.
+  logic [23:0] symbols;
+  logic [5:0] capped;  // no comparison below tells larger numbers of symbols apart
+  logic [4:0] skipped;  // a multiple of LANES
+  logic will_load;
+  logic [LANES-1:0] next_active;
+  logic [BITS*LANES-1:0] next_offsets;
+  logic [BITS:0] takers;
+
+  assign symbols = phase == IDLE ? start_symbols : left;
+  assign capped = {symbols[23:5] != 0, symbols[4:0]};
+  assign skipped = phase == IDLE ? 5'd0 : phase == STATES ? loaded + 5'(LANES) : 5'(LANES);
+  assign will_load = phase == IDLE || (phase == STATES && loaded != 5'(32 - LANES));
+
   always_comb begin
-    needed = 0;
+    takers = 0;
     for (int i = 0; i < LANES; i++) begin
-      offsets[BITS*i+:BITS] = needed[BITS-1:0];
-      needed = needed + (BITS + 1)'(active[i] && (phase == STATES || refills[i]));
+      next_active[i] = capped > (6'(skipped) | 6'(i));
+      next_offsets[BITS*i+:BITS] = takers[BITS-1:0];
+      takers += (BITS + 1)'(next_active[i] && (will_load || will_refill[i]));
     end
-    if (phase == STATES) needed = needed << 1;
+  end
+
+  always_ff @(posedge clk) begin
+    if (phase == IDLE || step) begin
+      {active, offsets} <= {next_active, next_offsets};
+      needed <= will_load ? takers << 1 : takers;
+    end
   end
 
   ans_word_reader #(

@@ -43,12 +43,19 @@ module ans_encoder #(
   assign in_ready = phase == CODE && room;
 
   (* mem2reg *) logic [49:0] entries[16];
-  logic [32*24-1:0] runs;
+  logic [12*32-1:0] firsts, distances;  // by bit, so that a simulator handles all runs in one word
 
   always_ff @(posedge clk) begin
     if (table_valid && table_ready) begin
       if (table_address[5]) entries[table_address[3:0]] <= table_data;
-      for (int i = 0; i < 32; i++) if (table_address == 6'(i)) runs[24*i+:24] <= table_data[23:0];
+      for (int i = 0; i < 32; i++) begin
+        if (table_address == 6'(i)) begin
+          for (int b = 0; b < 12; b++) begin
+            firsts[32*b+i] <= table_data[b];
+            distances[32*b+i] <= table_data[12+b];
+          end
+        end
+      end
     end
   end
 
@@ -69,7 +76,8 @@ module ans_encoder #(
         .step(code || (flush && !half[0])),
         .active((index & LANE_MASK) + 24'd1 > 24'(i)),
         .entry(entries[in_symbols[4*i+:4]]),
-        .runs,
+        .firsts,
+        .distances,
         .state(states[32*i+:32]),
         .coded(coded[i]),
         .emits(emits[i]),

@@ -31,10 +31,18 @@ module ans_word_reader #(
   assign arrives = in_valid && in_ready;
   assign added = in_last ? (BITS + 1)'(in_bytes >> 1) : (BITS + 1)'(LANES);
 
+  // The next LANES words lie in different columns of the two beats, so all lanes share the choice
+  // of a beat for each column.
+  localparam logic [BITS-1:0] COLUMN_MASK = BITS'(LANES - 1);
+  logic [16*LANES-1:0] columns;
+
   for (genvar i = 0; i < LANES; i++) begin : select
-    logic [BITS-1:0] place;
-    assign place = head + offsets[BITS*i+:BITS];
-    assign words[16*i+:16] = buffer[{place, 4'b0}+:16];
+    logic is_upper;
+    logic [BITS-1:0] column;
+    assign is_upper = head[BITS-1] ^ (BITS'(i + 1) <= (head & COLUMN_MASK));
+    assign columns[16*i+:16] = is_upper ? buffer[16*(LANES+i)+:16] : buffer[16*i+:16];
+    assign column = (head + offsets[BITS*i+:BITS]) & COLUMN_MASK;
+    assign words[16*i+:16] = 16'(columns >> {column, 4'b0});
   end
 
   always_ff @(posedge clk) begin

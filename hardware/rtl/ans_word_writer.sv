@@ -21,8 +21,7 @@ module ans_word_writer #(
   localparam int BITS = $clog2(2 * LANES);
 
   logic [32*LANES-1:0] buffer;
-  logic [BITS-1:0] tail, count, pushed;  // count stays below 2 LANES
-  logic [BITS*LANES-1:0] places;
+  logic [BITS-1:0] count;  // stays below 2 LANES
   logic upper, full, leaves;
 
   assign full = count[BITS-1];
@@ -33,28 +32,53 @@ module ans_word_writer #(
   assign out_data = upper ? buffer[16*LANES+:16*LANES] : buffer[0+:16*LANES];
   assign leaves = out_valid && out_ready;
 
+  // A column is the same word of both beats, counted from the top. Each valid word takes the next
+  // column. Its number is one-hot, so that each pair of lanes delays the next by one multiplexer.
+  logic [BITS-1:0] used, pushed;
+  logic [LANES-1:0] column, column_of_pair;
+  logic [16*LANES-1:0] columns;
+
+  function automatic logic [LANES-1:0] next(logic [LANES-1:0] one_hot);
+    next = one_hot << 1 | one_hot >> (LANES - 1);
+  endfunction
+
+  assign used = count & BITS'(LANES - 1);
+
   always_comb begin
+    column = LANES'(1) << used;
+    column_of_pair = column;
+    columns = 0;
     pushed = 0;
     for (int i = LANES - 1; i >= 0; i--) begin
-      pushed = pushed + BITS'(push && word_valid[i]);
-      places[BITS*i+:BITS] = tail - pushed;
+      for (int c = 0; c < LANES; c++)
+        columns[16*c+:16] |= words[16*i+:16] & {16{word_valid[i] && column[c]}};
+      if (i % 2 == 1) begin
+        column = word_valid[i] ? next(column) : column;
+      end else begin
+        case ({word_valid[(i+1)%LANES], word_valid[i]})
+          2'b00:   column = column_of_pair;
+          2'b11:   column = next(next(column_of_pair));
+          default: column = next(column_of_pair);
+        endcase
+        column_of_pair = column;
+      end
+      pushed += BITS'(word_valid[i]);
     end
   end
 
   always_ff @(posedge clk) begin
-    for (int place = 0; place < 2 * LANES; place++) begin
-      for (int i = 0; i < LANES; i++) begin
-        if (push && word_valid[i] && places[BITS*i+:BITS] == BITS'(place))
-          buffer[16*place+:16] <= words[16*i+:16];
-      end
+    // The next LANES words of the circle are free, so all are written, however many are valid.
+    for (int c = 0; c < LANES; c++) begin
+      if (push && (upper ^ full ^ (BITS'(c + 1) <= used)))
+        buffer[16*(2*LANES-1-c)+:16] <= columns[16*c+:16];
+      else if (push) buffer[16*(LANES-1-c)+:16] <= columns[16*c+:16];
     end
 
     if (reset || (leaves && out_last)) begin
-      {tail, count} <= 0;
+      count <= 0;
       upper <= 1;
     end else begin
-      tail  <= tail - pushed;
-      count <= count + pushed - (leaves ? BITS'(LANES) : BITS'(0));
+      count <= (push ? count + pushed : count) - (leaves ? BITS'(LANES) : BITS'(0));
       upper <= upper ^ leaves;
     end
   end
