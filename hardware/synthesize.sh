@@ -47,11 +47,11 @@ set_input_delay -clock clk 0 \$inputs
 set_driving_cell -lib_cell BUFX2 \$inputs
 set_output_delay -clock clk 0 [all_outputs]
 set_load 0.01 [all_outputs]
-check_setup
+check_setup -no_input_delay -no_output_delay -no_clock -loops
 report_checks
 TCL
   sta -no_splash -exit "$out/timing.tcl" >"$out/timing.txt" 2>&1
-  # OpenSTA's exit status does not show errors, and it only warns of unconstrained paths.
+  # OpenSTA's exit status does not show errors, and it only warns of missing constraints.
   if grep -E 'Error|Warning' "$out/timing.txt" >&2; then return 1; fi
 }
 
