@@ -4,7 +4,6 @@
 #include <array>
 #include <map>
 #include <set>
-#include <utility>
 
 #include "gradwire/compress.h"
 #include "gradwire/delta.h"
@@ -33,33 +32,47 @@ bool has_same_names(const FrameFile& frame, const Source& old) {
   return 2 * shared >= std::min(names.size(), frame.tensor_count());
 }
 
-/// Whether at least half of the old bytes are in tensors that have a counterpart of their type and
-/// size, and the largest of these has a similar one.
+std::uint64_t elements_of(const SourceTensor& tensor) {
+  return tensor.bytes() / element_size(tensor.dtype);
+}
+
+/// Whether at least half of the old bytes are in tensors that have a counterpart of their size, and
+/// the largest of these has one that is similar, or cast to another type.
 bool has_renamed_tensors(const FrameFile& frame, const Source& old) {
-  std::map<std::pair<DType, std::uint64_t>, std::vector<std::size_t>> by_size;
+  std::map<std::uint64_t, std::vector<std::size_t>> by_size;
   for (std::size_t i = 0; i < frame.tensor_count(); ++i)
-    by_size[{frame.info(i).dtype, frame.info(i).original_bytes}].push_back(i);
+    by_size[frame.info(i).elements].push_back(i);
   std::uint64_t total = 0;
   std::uint64_t matched = 0;
   const SourceTensor* largest = nullptr;
   for (const SourceTensor& tensor : old.tensors) {
     total += tensor.bytes();
-    if (!by_size.contains({tensor.dtype, tensor.bytes()})) continue;
+    if (!by_size.contains(elements_of(tensor))) continue;
     matched += tensor.bytes();
     if (largest == nullptr || tensor.bytes() > largest->bytes()) largest = &tensor;
   }
   if (largest == nullptr || 2 * matched < total) return false;
   Bytes scratch;
   const TensorView values = largest->view(scratch);
-  return std::ranges::any_of(by_size.at({largest->dtype, largest->bytes()}),
-                             [&](std::size_t i) { return has_similar_values(frame, i, values); });
+  return std::ranges::any_of(by_size.at(elements_of(*largest)), [&](std::size_t i) {
+    return frame.info(i).dtype != values.dtype || has_similar_values(frame, i, values);
+  });
 }
 
-/// Every lone array has the same name, so it must keep its size, or else its first values.
+/// Every lone array has the same name, so it must keep its size, the length of all axes but one, or
+/// its first values.
 bool is_same_array(const FrameFile& frame, const SourceTensor& old) {
-  if (frame.info(0).elements == old.bytes() / element_size(old.dtype)) return true;
+  const TensorInfo& info = frame.info(0);
+  if (info.elements == elements_of(old)) return true;
   Bytes scratch;
-  return frame.info(0).elements > 0 && has_similar_values(frame, 0, old.view(scratch));
+  const TensorView values = old.view(scratch);
+  if (info.shape.size() == values.shape.size()) {
+    std::size_t changed_axes = 0;
+    for (std::size_t i = 0; i < info.shape.size(); ++i)
+      changed_axes += info.shape[i] == values.shape[i] ? 0 : 1;
+    if (changed_axes <= 1) return true;
+  }
+  return info.elements > 0 && has_similar_values(frame, 0, values);
 }
 
 }  // namespace

@@ -212,8 +212,15 @@ def write_versions(new):
         {"q": VALUES[3], "added": VALUES[2]},
         VALUES[3],
         VALUES[:2].reshape(-1, 96),
+        {f"module.{name}": values.astype("f2") for name, values in MODEL.items()},
+        VALUES[0, 10:],
+        VALUES[3, :, :50].astype("f2", "C"),
+        VALUES[0, :0],
     ],
-    ids=["trained", "all new", "cast", "renamed", "half of the names", "array", "grown array"],
+    ids=[
+        *("trained", "all new", "cast", "renamed", "half of the names", "array", "grown array"),
+        *("renamed and cast", "fewer rows", "fewer columns", "no rows"),
+    ],
 )
 def test_deltas_and_exact_later_versions_apply_in_place_without_force(new, command):
     write_versions(new)
@@ -231,7 +238,7 @@ def test_deltas_and_exact_later_versions_apply_in_place_without_force(new, comma
         ({"q.lora_A": VALUES[0, :4] / 9}, ""),
         ({"x": VALUES[2], "y": VALUES[3]}, ""),
         ({"x": VALUES[2, :9], "y": VALUES[3, :9], "bias": VALUES[3, 0]}, ""),
-        (VALUES[3, :50], ""),
+        (VALUES[3, :50, :50].copy(), ""),
         (b'{"a": "configuration"}', ""),
     ],
     ids=["method", "budget", "adapter", "same shapes", "a third of the names", "array", "text"],
