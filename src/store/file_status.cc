@@ -54,13 +54,11 @@ std::optional<FileStatus> examine_local_file(const std::string& path, bool may_r
 }
 
 std::optional<FileStatus> Storage::examine_file(const std::string& name, bool may_read) {
-  if (!may_read) {
-    if (std::ranges::count(names(), name) == 0) return std::nullopt;
-    return FileStatus();
-  }
-  const std::optional<std::string> content = read(name);
-  if (!content) return std::nullopt;
-  return FileStatus{.bytes = content->size(), .hash = hash_text(bytes_of(*content))};
+  if (const std::optional<std::string> content = may_read ? read(name) : std::nullopt)
+    return FileStatus{.bytes = content->size(), .hash = hash_text(bytes_of(*content))};
+  // An implementation of read() may serve only the manifest and its pages.
+  if (std::ranges::count(names(), name) == 0) return std::nullopt;
+  return FileStatus();
 }
 
 }  // namespace gradwire::versioning

@@ -14,7 +14,10 @@ namespace {
 /// Returns a clause that names the file and its damage, or an empty string.
 std::string damage_of(Storage& storage, const VersionFile& file, bool may_read) {
   const std::string name = file.name();
-  const std::optional<FileStatus> found = storage.examine_file(name, may_read);
+  std::optional<FileStatus> found = storage.examine_file(name, may_read);
+  // A storage that encrypts or compresses its files lists other sizes than it returns.
+  if (found && found->bytes && found->bytes != file.bytes && !found->hash)
+    found = storage.Storage::examine_file(name, true);
   if (!found) return formatted("{} is missing", name);
   if (found->bytes && found->bytes != file.bytes)
     return formatted("{} has {} bytes instead of {}", name, *found->bytes, file.bytes);

@@ -9,6 +9,7 @@ import gradwire
 import pytest
 from cli_testing import run
 from gradwire import WeightPublisher, WeightSubscriber
+from gradwire._weights.backends import FsspecStore
 from weight_versions import CountingStore, assert_same, publish_all, tiny
 
 DAMAGES = ["missing", "cut", "flipped"]
@@ -199,3 +200,21 @@ def test_true_is_not_a_number_of_versions(tmp_path):
         publisher.publish(version, tiny(version))
     prune_by_python(tmp_path, True, "keep=True")
     assert readable(tmp_path) == list(range(5))
+
+
+@pytest.mark.parametrize("protocol", ["memory", "file"])
+def test_a_file_system_that_transforms_its_files_is_pruned(tmp_path, protocol):
+    fsspec = pytest.importorskip("fsspec")
+
+    class Prefixing(fsspec.get_filesystem_class(protocol)):
+        def pipe_file(self, path, value, **options):
+            super().pipe_file(path, b"8 bytes." + bytes(value), **options)
+
+        def cat_file(self, path, start=None, end=None, **options):
+            return super().cat_file(path, **options)[8:][start:end]
+
+    store = FsspecStore(Prefixing(), str(tmp_path))
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        publish_all(store, [tiny(version) for version in range(7)], anchor_every=3, keep=1)
+    assert {name[:8] for name in store.names() if name.endswith(".gw")} == {"00000006"}

@@ -102,7 +102,8 @@ class FsspecStore(Store):
             return super()._read_start(name, size)
 
     def _examine_file(self, name: str, may_read: bool) -> _core.FileStatus | None:
-        if "file" in _protocols(self._fs):
+        # A subclass may store other bytes than it returns.
+        if type(self._fs).__module__ == "fsspec.implementations.local":
             return FolderStore(self._path)._examine_file(name, may_read)
         try:
             self._fs.invalidate_cache(self._path or None)

@@ -68,6 +68,18 @@ TEST(StoreIndex, KeepsTheRouteAroundADamagedAnchor) {
   }
 }
 
+TEST(StoreIndex, PrunesAStorageThatReadsOnlyItsManifest) {
+  class ManifestStorage : public MapStorage {
+   public:
+    std::optional<std::string> read(const std::string& name) override {
+      return is_version_file(name) ? std::nullopt : MapStorage::read(name);
+    }
+  } storage;
+  Index index(storage);
+  for (int version = 0; version < 5; ++version) publish_next(index, storage, 2, 1);
+  EXPECT_EQ(index.files().front().version, 4U);
+}
+
 TEST(StoreIndex, DropsASingleVersionOnlyIfTheNextAnchorExists) {
   MapStorage storage;
   Index index(storage);
