@@ -4,21 +4,24 @@
 
 #include "transport/link/link_estimate.h"
 #include "transport/options.h"
-#include "transport/policy/lone_messages.h"
 
 namespace gradwire::transport {
 namespace {
 
+/// On a fast link, the system calls of a reply take longer than sending up to so many bytes.
+constexpr std::size_t kSmallSendBytes = std::size_t{64} << 10U;
 /// Wasted payloads may amount to these shares of all traffic, and of what the history has replaced.
 constexpr double kWastePerSentByte = 1.0 / 512, kWastePerReplacedByte = 1.0 / 32;
 
 }  // namespace
 
-void HintRule::on_send(bool needs_peer, std::size_t bytes, std::size_t open_bytes) {
+void HintRule::on_send(bool needs_peer, std::size_t bytes, std::size_t open_bytes,
+                       bool is_link_slow) {
   // The peer's data needs half a round trip anyway, so the reply adds only the other half.
   const double fastest_s = static_cast<double>(open_bytes) * LinkEstimate::kMinSecondsPerByte;
-  const bool is_large = open_bytes > LoneMessages::kSmallBytes && fastest_s >= round_trip_s_ / 2;
-  applies_ = needs_peer && is_large && round_trip_s_ < kLongRoundTripSeconds;
+  const bool pays_on_any_link = open_bytes > kSmallSendBytes && fastest_s >= round_trip_s_ / 2;
+  applies_ =
+      needs_peer && (pays_on_any_link || is_link_slow) && round_trip_s_ < kLongRoundTripSeconds;
   add_spare_bytes(kWastePerSentByte * static_cast<double>(bytes));
 }
 

@@ -1,9 +1,9 @@
 // Lets a send use the receiver's history because NCCL has named its operation.
 //
 // An all-gather, reduce-scatter or all-reduce cannot end before the peer has joined it. Waiting for
-// a late peer's reply therefore costs nothing, whatever the link's rate is. Only the reply's round
-// trip can cost time, so the rule covers sends that would take longer than that on any link.
-// WaitingRule decides on all others.
+// a late peer's reply therefore costs nothing, whatever the link's rate is. Only the reply itself
+// can cost time, so the rule covers sends that are large enough to be worth one. WaitingRule
+// decides on all others.
 //
 // It has no clock, socket or lock. All times are in seconds.
 #pragma once
@@ -19,8 +19,9 @@ class HintRule {
 
   explicit HintRule(double round_trip_s = 0) : round_trip_s_(round_trip_s) {}
 
-  /// `open_bytes` are those of all open sends, including the new one.
-  void on_send(bool needs_peer, std::size_t bytes, std::size_t open_bytes);
+  /// `open_bytes` are those of all open sends, including the new one. With `is_link_slow`, they
+  /// are known to take longer on this link than a reply.
+  void on_send(bool needs_peer, std::size_t bytes, std::size_t open_bytes, bool is_link_slow);
   /// The peer has acknowledged so many bytes that the history had replaced.
   void on_reply(std::size_t replaced_bytes);
   /// A payload of this size was sent in vain, because its piece has to be repeated.

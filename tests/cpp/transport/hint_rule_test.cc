@@ -65,8 +65,17 @@ TEST(HintRule, CoversNamedOperationsOnShortPathsThatOutlastHalfARoundTrip) {
   EXPECT_FALSE(outwaits_a_late_peer(1e-4, false, HintedSender::kBytes));
   EXPECT_TRUE(outwaits_a_late_peer(1e-4, true, 100'001));
   EXPECT_FALSE(outwaits_a_late_peer(1e-4, true, 99'999));
-  EXPECT_TRUE(outwaits_a_late_peer(0, true, LoneMessages::kSmallBytes + 1));
-  EXPECT_FALSE(outwaits_a_late_peer(0, true, LoneMessages::kSmallBytes));
+  EXPECT_TRUE(outwaits_a_late_peer(0, true, 65'537));
+  EXPECT_FALSE(outwaits_a_late_peer(0, true, 65'536));
+}
+
+TEST(HintRule, CoversSmallerSendsIfTheLinkIsKnownToBeSlow) {
+  // Two thirds of the bytes must take longer than the round trip and 0.2 ms.
+  for (const std::size_t bytes : {44'999, 45'001}) {
+    HintedSender sender;
+    sender.measure(1e8);
+    EXPECT_EQ(sender.send(true, bytes) == Obstacle::none && sender.waits_for(0.1), bytes > 45'000);
+  }
 }
 
 TEST(HintRule, NeitherNeedsNorSpendsCredit) {
