@@ -66,6 +66,7 @@ FOR_BINDINGS = {
         "saved_size",
         "shared_state",
         "spikes",
+        "tensor_state",
         "warm_up",
         "warnings",
     )

@@ -103,8 +103,10 @@ Retention retention_for_prune(Index& index, History& history, Storage& storage,
   if (!start) return keep_all(formatted("{}, and no other anchor is intact", damage));
   if (*start > wanted)
     return {.oldest = wanted, .warning = formatted("{}, so version {} is lost", damage, wanted)};
-  return {.oldest = start,
-          .warning = formatted("{}, so the versions from {} on are kept", damage, *start)};
+  return {
+      .oldest = start,
+      .warning = formatted("{}, so the versions from {} on are kept", damage, *start),
+  };
 }
 
 Retention PublisherRetention::decide(History& history, Storage& storage, std::uint64_t keep) {

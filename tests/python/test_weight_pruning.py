@@ -185,10 +185,12 @@ def test_a_remote_store_is_asked_only_for_the_size(tmp_path, monkeypatch):
     for version in range(5):
         publisher.publish(version, tiny(version))
     assert not fs.exists(f"{url}/00000001.delta.gw")
+    assert not any(path.endswith(".gw") for path in read)
     fs.pipe_file(f"{url}/{ANCHOR}", b"cut")
     with pytest.warns(UserWarning, match=f"{ANCHOR} has 3 bytes instead of"):
         publisher.publish(5, tiny(5))
-    assert not any(path.endswith(".gw") for path in read)
+    # Only a wrong size is confirmed by reading the file.
+    assert [path.rpartition("/")[2] for path in read if path.endswith(".gw")] == [ANCHOR]
     assert_same(WeightSubscriber(url).checkout(), tiny(5))
 
 
