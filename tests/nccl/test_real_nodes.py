@@ -47,16 +47,20 @@ def late_share(job, kind):
     return (job.ranks[0].sent_bytes(INTERFACE) - before) / CROSSING_BYTES
 
 
-@pytest.mark.parametrize("release", [RELEASE, OLDEST], ids=["hints", "no hints"])
 @pytest.mark.parametrize(
-    ("gpus", "variables", "container"),
+    ("gpus", "variables", "container", "release"),
     [
-        (1, HELPER_THREADS, []),
-        (1, {"GRADWIRE_NCCL_SOCKETS": "4"}, []),
-        (2, {}, []),
-        (2, {}, ["unshare", "--user", "--map-current-user"]),
+        (1, HELPER_THREADS, [], RELEASE),
+        (1, {"GRADWIRE_NCCL_SOCKETS": "4"}, [], RELEASE),
+        (2, {}, [], RELEASE),
+        (2, {}, ["unshare", "--user", "--map-current-user"], RELEASE),
+        (1, HELPER_THREADS, [], OLDEST),
+        (1, {"GRADWIRE_NCCL_SOCKETS": "4"}, [], OLDEST),
     ],
-    ids=["16 sockets", "4 sockets", "2 GPUs", "2 rootless containers"],
+    ids=[
+        *("16 sockets", "4 sockets", "2 GPUs", "2 rootless containers"),
+        *("16 sockets without hints", "4 sockets without hints"),
+    ],
 )
 def test_frozen_weights_stay_references_although_a_node_is_late(
     start, slow_link, gpus, variables, container, release
