@@ -97,6 +97,7 @@ void add_version(VersionStore& store, const Source& source, VersionFile file, bo
   const StoredFile* const base = plan.base ? open_base(former) : nullptr;
   if (plan.needs_anchor || base == nullptr) add_file(nullptr);
   if (base != nullptr) add_file(base);
+  const std::size_t replaced = store.index().count_from(file.version);
   if (!store.index().commit(added)) {
     fail(ErrorKind::io,
          fmt::format("version {} was not published: another writer changed the store",
@@ -106,10 +107,9 @@ void add_version(VersionStore& store, const Source& source, VersionFile file, bo
   std::uint64_t before = 0, after = 0;
   for (std::size_t i = 0; i < source.entries(); ++i) before += source.entry(i).bytes();
   for (const VersionFile& written : added) after += written.bytes;
-  const std::string rewound = flags.rewind
-                                  ? fmt::format("; --rewind removed {} {}", plan.replaced,
-                                                plan.replaced == 1 ? "version" : "versions")
-                                  : "";
+  const std::string rewound = flags.rewind ? fmt::format("; --rewind removed {} {}", replaced,
+                                                         replaced == 1 ? "version" : "versions")
+                                           : "";
   print(fmt::format("{}: version {}, {} -> {} bytes, {}{}\n", printable(flags.folder), file.version,
                     with_separators(before), with_separators(after),
                     change_text(result.changed, result.elements), rewound));

@@ -94,7 +94,6 @@ struct Plan {
   std::optional<std::uint64_t> base;  ///< the version to encode a delta against
   bool needs_anchor = true;           ///< write an anchor even if there is a delta
   std::string tag;                    ///< for its files; set when it replaces other versions
-  std::size_t replaced = 0;  ///< the number of versions that its commit removes by rewinding
 };
 
 /// A snapshot of a store's manifest, whose older pages are read on demand. Any member may throw
@@ -119,6 +118,8 @@ class Index {
   VersionFile find(std::optional<std::uint64_t> version);
   /// The delta of a version, if the store has one.
   std::optional<VersionFile> delta_of(std::uint64_t version);
+  /// The number of versions from this one on, which rewinding to it replaces.
+  std::size_t count_from(std::uint64_t version);
   /// All files, by ascending version.
   std::vector<VersionFile> files();
   /// The files to apply, in order, to restore a version: from the nearest anchor, or from `held` if

@@ -100,6 +100,8 @@ std::optional<VersionFile> Index::delta_of(std::uint64_t version) {
   return found == nullptr ? std::nullopt : found->delta;
 }
 
+std::size_t Index::count_from(std::uint64_t version) { return state_->history.age_below(version); }
+
 std::vector<VersionFile> Index::files() {
   std::vector<VersionFile> all;
   for (std::size_t age = state_->history.age_below(0); age-- > 0;)
@@ -167,7 +169,6 @@ Plan Index::plan(std::optional<std::uint64_t> version, std::uint64_t anchor_ever
     plan.tag = unique_tag();
   }
   const std::size_t start = history.age_below(plan.version);
-  plan.replaced = start;
   if (const Version* const base = history.at(start)) plan.base = base->number;
   for (std::size_t back = 0; plan.needs_anchor && back + 1 < anchor_every; ++back) {
     const Version* const earlier = history.readable_at(start + back);
