@@ -16,6 +16,7 @@ from bench.common import machine
 from bench.common.reports import OUTPUT, write_report
 from bench.common.tables import markdown_table
 from bench.mpi.jobs import Program, tuning
+from bench.nccl.command import positive
 from bench.nccl.inputs import CAPTURES, MODEL, prepare
 from bench.training.captured import autocast_capture, capture_missing, capture_missing_autocast
 from testbed import ROOT
@@ -128,12 +129,6 @@ def compare_builds(args: argparse.Namespace, program: Program, baseline: Program
         f"Times are medians over {args.jobs} jobs, and both builds give the same bits.",
         markdown_table([*heading, "In single jobs"], rows),
     ]
-
-
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text} is not positive")
-    return int(text)
 
 
 def main() -> None:
