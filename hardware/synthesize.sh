@@ -7,8 +7,11 @@ cd "$(dirname "$0")/.."
 
 cells=${OSU018_LIBERTY:-/usr/share/qflow/tech/osu018/osu018_stdcells.lib}
 if [ ! -r "$cells" ] || ! command -v sta >/dev/null; then
-  echo "synthesize: needs OpenSTA and $cells. On Debian, run scripts/setup.sh hardware." >&2
-  exit 1
+  echo "SKIPPED: synthesis and timing, which need OpenSTA's sta and $cells." >&2
+  echo "On Debian, run scripts/setup.sh hardware as root. OSU018_LIBERTY names another path." >&2
+  # Not every distribution has these packages, and the cores' tests do not need them.
+  [ "${GRADWIRE_TEST_STRICT:-}" != 1 ]
+  exit
 fi
 
 # Mapping and timing both assume that a buffer drives each input, and each output drives 10 fF.

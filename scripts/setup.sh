@@ -78,7 +78,7 @@ for group in "$@"; do
     fuzz) required+=(clang-16 libclang-rt-16-dev) ;;
     arm) required+=(g++-aarch64-linux-gnu qemu-user-static) ;;
     gcc11) required+=(g++-11) ;;
-    hardware) required+=(verilator yosys opensta qflow-tech-osu018) ;;
+    hardware) required+=(verilator yosys) optional+=(opensta qflow-tech-osu018) ;;
     verilator) required+=(verilator) ;;
     *)
       echo "setup: unknown group '$group'; see the top of $0" >&2

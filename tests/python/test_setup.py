@@ -230,6 +230,22 @@ def test_the_papers_ask_for_a_password_unless_an_mpi_is_on_the_path(tmp_path, ow
     assert ("sudo -v" in system.calls) == ("openmpi-bin" in system.installed()) == (not own_mpi)
 
 
+def test_the_hardware_tests_need_no_timing_tools(tmp_path):
+    system = System(tmp_path, DEBIAN | SUDO_REFUSED)
+    system.set_up("--no-extras", "hardware", ABSENT="opensta qflow-tech-osu018")
+    assert "opensta qflow-tech-osu018" in system.out
+
+
+@pytest.mark.parametrize(("strict", "code"), [("", 0), ("1", 1)])
+def test_synthesis_says_that_it_is_skipped_without_the_cell_library(tmp_path, strict, code):
+    variables = {"OSU018_LIBERTY": str(tmp_path / "absent.lib"), "GRADWIRE_TEST_STRICT": strict}
+    script = ROOT / "hardware/synthesize.sh"
+    done = subprocess.run([script], env=os.environ | variables, capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (code, "")
+    assert done.stderr.startswith("SKIPPED")
+    assert "absent.lib" in done.stderr
+
+
 def test_macos_is_told_to_use_linux(tmp_path):
     system = System(tmp_path, {"uname": "echo Darwin"})
     system.set_up("demo", code=1)
