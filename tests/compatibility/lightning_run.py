@@ -4,13 +4,12 @@ import torch
 from compatibility import scenarios
 from ranks import act_as_launcher
 
-#: For these specs, release 0.13.0 saved only rank 0's state. The keys name the checkpoints.
+#: For these specs, release 0.13.0 saved only rank 0's state. Later releases save every rank's if
+#: the method has warm starts. The keys name the checkpoints.
 WITHOUT_RESIDUALS = {
     "qsgd": "qsgd",
     "topk": "topk(keep=0.1,feedback=false,force=true)",
-    "powersgd": "powersgd(matrix_rank=2,feedback=false,force=true)",
-    "acpsgd": "acpsgd(matrix_rank=2,feedback=false,force=true)",
-    "sidco": "sidco(keep=0.1,feedback=false,force=true)",
+    **scenarios.WARM_STARTS,
 }
 
 

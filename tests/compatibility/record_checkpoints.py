@@ -1,6 +1,7 @@
 """Write a release's checkpoints, with the results of the next steps, into the working directory."""
 
 import copy
+import dataclasses
 from pathlib import Path
 
 import gradwire.torch
@@ -12,6 +13,14 @@ from ranks import run_ranks, successes
 from testbed.autoencoder import LINEAR_WIDTHS, Autoencoder
 
 TRAINED_LGC = "lgc(keep=0.1,dense_below=64)"
+PROJECTED_LGC = [
+    f"lgc(keep=0.1,dense_below=64,decoder=nonlinear,project=true,mode={mode})"
+    for mode in ("ring", "server")
+]
+NETWORKS = {
+    TRAINED_LGC: LINEAR_WIDTHS,
+    **dict.fromkeys(PROJECTED_LGC, dataclasses.replace(LINEAR_WIDTHS, is_linear=False)),
+}
 TUNED_DGC = "dgc(keep=0.1,min_count=0,warmup=0,defaults=tuned)"
 HOOKS = [
     *("lossless", "auto", "bf16+lossless", "topk(keep=0.1)", "randomk(keep=0.1)", "sign"),
@@ -43,6 +52,8 @@ RUNS = {  # by the number of ranks and the function of scenarios.py
         "fsdp": ["lossless", "qsgd", "blockwise(bits=4)"],
         "fsdp_sgd": FSDP_SGD,
         "fsdp_adamw": FSDP_ADAMW,
+        "projected": PROJECTED_LGC,
+        "warm_starts": list(scenarios.WARM_STARTS.values()),
         "stacks": ["powersgd(matrix_rank=2)", "acpsgd(matrix_rank=2)"],
         "diloco": DILOCO,
         "overlapped_diloco": DILOCO[::2],
@@ -83,8 +94,8 @@ def write_runs(rank, world):
         saved = {}
         for spec in specs:
             state, advance = getattr(scenarios, name)(spec, rank)
-            if spec == TRAINED_LGC:
-                state.set_network(Autoencoder(LINEAR_WIDTHS, seed=3).to_bytes())
+            if spec in NETWORKS:
+                state.set_network(Autoencoder(NETWORKS[spec], seed=3).to_bytes())
             advance(scenarios.BEFORE)
             saved[spec] = copy.deepcopy(state.state_dict()), advance(scenarios.AFTER)
             state.close()
@@ -154,10 +165,14 @@ def write_moved(rank, world):
 
 
 def write_folders(rank, world):
-    """The run "topk(keep=0.1)" of `hooks` again, as frameworks save it."""
+    """Repeat a run of `hooks` and those of `warm_starts`, and save them as frameworks do."""
     state, advance = scenarios.hooks("topk(keep=0.1)", rank)
     advance(scenarios.BEFORE)
     dcp.save({"hook": state}, checkpoint_id="hook-dcp")
     accelerator, advance = scenarios.accelerated("topk(keep=0.1)", rank)
     advance(scenarios.BEFORE)
     accelerator.save_state("hook-accelerate")
+    for name, spec in scenarios.WARM_STARTS.items():
+        accelerator, advance = scenarios.accelerated(spec, rank)
+        advance(scenarios.BEFORE)
+        accelerator.save_state(f"{name}-accelerate")

@@ -16,6 +16,13 @@ from gradwire.torch._lossy import local_group
 from torch.nn.parallel import DistributedDataParallel
 
 BEFORE, AFTER = range(3), range(3, 5)  # the steps around a checkpoint
+#: These specs keep warm starts or thresholds, but no residuals. The keys name the checkpoints.
+WARM_STARTS = {
+    "powersgd": "powersgd(matrix_rank=2,feedback=false,force=true)",
+    "acpsgd": "acpsgd(matrix_rank=2,feedback=false,force=true)",
+    "sidco": "sidco(keep=0.1,feedback=false,force=true)",
+    "lgreco": "lgreco(method=powersgd(feedback=false,force=true))",
+}
 
 
 def noise(shape, seed):
@@ -106,6 +113,9 @@ def pairs():
 def hooks(spec, rank, **options):
     model = DistributedDataParallel(Probe())
     return gradwire.torch.attach(model, spec, **options), partial(gradients, model, rank)
+
+
+projected = warm_starts = hooks  # These runs of `hooks` have files of their own.
 
 
 def nodes(spec, rank):

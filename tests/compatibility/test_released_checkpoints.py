@@ -258,6 +258,27 @@ def test_hooks_resume_from_distributed_checkpoints_and_those_of_frameworks(files
     successes(run_ranks(resume_folders, 2, files))
 
 
+@pytest.mark.slow
+@since("0.14.0")
+@pytest.mark.parametrize("name", ["projected", "warm_starts"])
+def test_projections_and_warm_starts_resume_as_in_the_release(files, name):
+    assert successes(run_ranks(resume, 2, files, name)) == [[], []]
+
+
+def resume_warm_starts(rank, world, files):
+    recorded = load(files, "warm_starts", rank)
+    for name, spec in scenarios.WARM_STARTS.items():
+        accelerator, advance = scenarios.accelerated(spec, rank)
+        accelerator.load_state(files / f"{name}-accelerate")
+        assert same_bits(advance(scenarios.AFTER), recorded[spec][1]), name
+
+
+@pytest.mark.slow
+@since("0.14.0")
+def test_warm_starts_resume_from_the_checkpoints_of_frameworks(files):
+    successes(run_ranks(resume_warm_starts, 2, files))
+
+
 def resume_optimizers(rank, world, files):
     saved = [load(files, "optimizers", r) for r in range(world)]
     for parts in zip(*saved, strict=True):

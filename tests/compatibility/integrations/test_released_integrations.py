@@ -37,19 +37,21 @@ def test_lightning_trainers_resume_from_a_file_for_each_rank(files):
     successes(run_ranks(resume_lightning, 2, files))
 
 
-def resume_lightning_from_rank_0(rank, world, files):
+def resume_lightning_without_residuals(rank, world, files, release):
     expected = torch.load(files / f"lightning-ddp-{rank}.pt", weights_only=True)
-    for name, spec in lightning_run.WITHOUT_RESIDUALS.items():
-        path = files / f"lightning-{name}.ckpt"
+    assert expected
+    for name in expected:
+        spec, path = lightning_run.WITHOUT_RESIDUALS[name], files / f"lightning-{name}.ckpt"
         _, state, found = lightning_run.fit_ddp(rank, world, spec, scenarios.AFTER, path)
         assert state.stats().steps == scenarios.AFTER.stop, name
         replicas = [torch.empty_like(found) for _ in range(world)]
         torch.distributed.all_gather(replicas, found)
         assert torch.equal(*replicas), name
-        if name != "sidco":  # Its thresholds differ between ranks, and rank 1's were not saved.
+        # The thresholds of sidco differ between ranks, and 0.13.0 did not save those of rank 1.
+        if (name, release) != ("sidco", "0.13.0"):
             assert torch.equal(found.view(torch.int32), expected[name].view(torch.int32)), name
 
 
 @since("0.13.0")
-def test_lightning_trainers_resume_methods_without_residuals(files):
-    successes(run_ranks(resume_lightning_from_rank_0, 2, files))
+def test_lightning_trainers_resume_methods_without_residuals(files, release):
+    successes(run_ranks(resume_lightning_without_residuals, 2, files, release))
