@@ -45,6 +45,26 @@ def test_released_c_and_cxx_calls_still_compile(release, tmp_path):
         *(line for lines in headers.values() for line in lines),
         "}",
     ]
+    check_compiles(source, tmp_path, compiler)
+
+
+@pytest.mark.slow
+def test_a_plan_still_unpacks_into_its_four_released_members(tmp_path):
+    """The snapshot allows further members, but a structured binding must name them all."""
+    source = [
+        "#include <gradwire/store.h>",
+        "constexpr bool keeps_order(const gradwire::versioning::Plan& plan) {",
+        "  const auto& [version, base, needs_anchor, tag] = plan;",
+        "  return &version == &plan.version && &base == &plan.base &&",
+        "         &needs_anchor == &plan.needs_anchor && &tag == &plan.tag;",
+        "}",
+        "extern const gradwire::versioning::Plan plan;",
+        "static_assert(keeps_order(plan));",
+    ]
+    check_compiles(source, tmp_path)
+
+
+def check_compiles(source, tmp_path, compiler=None):
     (tmp_path / "uses.cc").write_text("\n".join(source))
     command = [compiler or os.environ.get("CXX", "c++"), "-std=c++20", "-fsyntax-only"]
     command += [
