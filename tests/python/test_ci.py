@@ -12,6 +12,9 @@ STUB = """#!/bin/sh
 echo "$0 $* with $GRADWIRE_TEST_TIERS" >> build/calls
 case "$0 $*" in $FAILS) echo "the stub fails"; exit 1;; esac
 """
+INSTALLS_EXTRAS = """
+case "$*" in *integrations*) mkdir -p .venv/lib/python/site-packages/peft-1.dist-info;; esac
+"""
 PROGRAMS = [
     *("bin/make", "bin/dpkg-query", ".venv/bin/python", "hardware/test.sh"),
     *(f"scripts/{name}.sh" for name in ("setup", "build", "test", "lint")),
@@ -77,6 +80,17 @@ def test_stages_that_have_passed_with_the_same_inputs_are_skipped(checkout):
     assert ci(checkout)["passed"] == ALWAYS | {"nccl"}
     package = ".venv/lib/python/site-packages/torch-9.dist-info"
     assert after_editing(checkout, package) == WITH_INPUTS - CPP
+
+
+@pytest.mark.slow
+def test_a_fresh_clone_keeps_the_passes_of_a_checkout_that_has_the_extras(checkout):
+    write(checkout / "scripts/setup.sh", STUB + INSTALLS_EXTRAS)
+    fresh = shutil.copytree(checkout, checkout.with_name("fresh clone"))
+    ci(checkout, "extras")
+    assert ci(checkout) == {"passed": ALWAYS | WITH_INPUTS}
+    assert ci(fresh) == {"passed": ALWAYS, "skipped": WITH_INPUTS}
+    calls = (fresh / "build/calls").read_text()
+    assert calls.index("make test ") < calls.index("setup.sh integrations")
 
 
 @pytest.mark.slow
