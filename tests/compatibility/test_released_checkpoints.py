@@ -9,12 +9,14 @@ import json
 import pytest
 import torch
 from compatibility import moves, scenarios
-from compatibility.releases import RELEASES, since
+from compatibility.releases import RELEASES, REPEATED, checkpoints_since, since
 from gradwire._core import LossyArray
 from gradwire.torch import ShardedOptimizer, merge_optimizer_states, merge_states
 from gradwire.torch._compat import has_version
 from gradwire.torch._session.padded import unpadded
 from ranks import run_ranks, successes
+
+WITH_STATS = ("hooks", "projected", "warm_starts", "bound", "nodes", "shared_nodes", "fsdp", "hsdp")
 
 
 def load(files, name, rank):
@@ -44,7 +46,7 @@ def resume(rank, world, files, name):
         state, advance = getattr(scenarios, name)(spec, rank)
         state.load_state_dict(checkpoint)
         found = advance(scenarios.AFTER)
-        if name.startswith(("hooks", "bound", "nodes", "shared_nodes", "fsdp", "hsdp")):
+        if name.startswith(WITH_STATS):
             assert state.stats().steps == scenarios.AFTER.stop, spec
         if not same_results(found, expected, name, spec):
             different.append((spec, (found - expected).abs().max().item()))
@@ -53,7 +55,7 @@ def resume(rank, world, files, name):
 
 
 @pytest.mark.slow
-@since("0.1.0")
+@checkpoints_since("0.1.0")
 def test_hook_checkpoints_resume_with_the_gradients_of_the_release(files):
     assert successes(run_ranks(resume, 2, files, "hooks")) == [[], []]
 
@@ -84,7 +86,7 @@ def finish_learning(rank, world, files, is_converted):
 
 
 @pytest.mark.slow
-@since("0.2.0")
+@checkpoints_since("0.2.0")
 def test_lgc_finishes_the_training_of_the_release(files, release):
     is_converted = RELEASES.index(release) < RELEASES.index("0.9.0")
     first, second = successes(run_ranks(finish_learning, 2, files, is_converted))
@@ -92,7 +94,7 @@ def test_lgc_finishes_the_training_of_the_release(files, release):
 
 
 @pytest.mark.slow
-@since("0.2.0")
+@checkpoints_since("0.2.0")
 @pytest.mark.parametrize(
     ("name", "world"),
     [
@@ -109,7 +111,7 @@ def test_other_checkpoints_resume_with_the_results_of_the_release(files, name, w
 
 
 @pytest.mark.slow
-@since("0.3.0")
+@checkpoints_since("0.3.0")
 @pytest.mark.parametrize(
     ("name", "world"),
     [
@@ -124,7 +126,7 @@ def test_checkpoints_new_in_0_3_resume_with_the_results_of_the_release(files, na
 
 
 @pytest.mark.slow
-@since("0.6.0")
+@checkpoints_since("0.6.0")
 @needs_torch("2.9")
 @pytest.mark.parametrize(
     ("name", "world"),
@@ -135,7 +137,7 @@ def test_error_feedback_without_replicas_resumes_as_in_the_release(files, name, 
 
 
 @pytest.mark.slow
-@since("0.7.0")
+@checkpoints_since("0.7.0")
 @pytest.mark.parametrize(
     ("name", "world"), [("stacks", 2), pytest.param("sliced", 4, marks=needs_torch("2.9"))]
 )
@@ -154,13 +156,13 @@ def resume_slots(rank, world, files, name):
 
 
 @pytest.mark.slow
-@since("0.8.0")
+@checkpoints_since("0.8.0")
 def test_states_without_momentum_resume_as_in_the_release(files):
     assert successes(run_ranks(resume, 2, files, "bound_adamw")) == [[], []]
 
 
 @pytest.mark.slow
-@since("0.8.0")
+@checkpoints_since("0.8.0")
 @needs_torch("2.9")
 @pytest.mark.parametrize("name", ["bound_adamw", "fsdp_adamw"])
 def test_slots_of_bytes_resume_from_distributed_checkpoints(files, name):
@@ -180,9 +182,9 @@ def keep_sums(state):
 
 
 def on_each_release(first):
-    """Only the moves open these distributed checkpoints, so CI runs a case for each release."""
-    releases = RELEASES[RELEASES.index(first) :]
-    return [f"{4 if release in releases[-2:] else 2}-{release}" for release in releases]
+    """Only the moves open these distributed checkpoints, so CI runs each distinct one."""
+    releases = [name for name in RELEASES[RELEASES.index(first) :] if name not in REPEATED]
+    return [*(f"2-{release}" for release in releases), f"4-{RELEASES[-1]}"]
 
 
 def resume_moved(rank, world, files, release, results=moves.results, recording="moved"):
@@ -252,14 +254,14 @@ def resume_folders(rank, world, files):
 
 
 @pytest.mark.slow
-@since("0.2.0")
+@checkpoints_since("0.2.0")
 @needs_torch("2.9")
 def test_hooks_resume_from_distributed_checkpoints_and_those_of_frameworks(files):
     successes(run_ranks(resume_folders, 2, files))
 
 
 @pytest.mark.slow
-@since("0.14.0")
+@checkpoints_since("0.14.0")
 @pytest.mark.parametrize("name", ["projected", "warm_starts"])
 def test_projections_and_warm_starts_resume_as_in_the_release(files, name):
     assert successes(run_ranks(resume, 2, files, name)) == [[], []]
@@ -274,7 +276,7 @@ def resume_warm_starts(rank, world, files):
 
 
 @pytest.mark.slow
-@since("0.14.0")
+@checkpoints_since("0.14.0")
 def test_warm_starts_resume_from_the_checkpoints_of_frameworks(files):
     successes(run_ranks(resume_warm_starts, 2, files))
 
@@ -295,7 +297,7 @@ def resume_optimizers(rank, world, files):
 
 
 @pytest.mark.slow
-@since("0.1.0")
+@checkpoints_since("0.1.0")
 def test_optimizer_checkpoints_resume_with_the_weights_of_the_release(files):
     successes(run_ranks(resume_optimizers, 2, files))
 
@@ -313,7 +315,7 @@ def resume_lossy_optimizers(rank, world, files, name):
 
 
 @pytest.mark.slow
-@since("0.3.0")
+@checkpoints_since("0.3.0")
 @pytest.mark.parametrize(
     ("name", "world"), [("sharded_optimizer", 2), ("sharded_optimizer_by_node", 4)]
 )

@@ -6,7 +6,7 @@ It needs the frameworks, so `make test-integrations` and `make test-federated` e
 import pytest
 import torch
 from compatibility import lightning_run, scenarios, signatures
-from compatibility.releases import interface, since
+from compatibility.releases import checkpoints_since, interface, since
 from ranks import run_ranks, successes
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the frameworks' imports
@@ -32,7 +32,7 @@ def resume_lightning(rank, world, files):
     assert torch.equal(found.view(torch.int32), expected.view(torch.int32))
 
 
-@since("0.8.0")
+@checkpoints_since("0.8.0")
 def test_lightning_trainers_resume_from_a_file_for_each_rank(files):
     successes(run_ranks(resume_lightning, 2, files))
 
