@@ -32,8 +32,9 @@ void TensorDecoder::decode_kernels(std::uint64_t c, std::span<std::uint8_t> out,
   const KernelParameters& p = header.kernels;
   const std::uint32_t n = header.chunk_size(c);
   ByteReader in(body_->chunk(c), body_->chunk_offset(c));
-  const std::size_t coded = coded_mask(c, in, scratch);
-  const std::uint8_t* mask = coded == n ? nullptr : scratch.mask.data();
+  const std::size_t coded = locate_zeros(c, in, scratch);
+  std::uint8_t* const mask = coded == n ? nullptr : Scratch::sized(scratch.mask, n);
+  if (mask != nullptr) scratch.coded.unpack(mask);
   scratch.scales.resize(n / static_cast<std::size_t>(p.taps));
   entropy::read_integers(in, scratch.scales, -predict::kMaxKernelScale, predict::kMaxKernelScale,
                          "kernel scales");

@@ -41,12 +41,6 @@ bool part(const std::uint8_t* __restrict both, std::size_t n, std::uint8_t zero,
   return unsound == 0;
 }
 
-/// Flags the symbols that are no zeros.
-void flag_others(const std::uint8_t* __restrict symbols, std::size_t n, std::uint8_t zero,
-                 std::uint8_t* __restrict flags) noexcept {
-  for (std::size_t i = 0; i < n; ++i) flags[i] = symbols[i] != zero;
-}
-
 /// Where a chunk's records lie: words, or planes of bytes, each readable for kCompactRoom more.
 template <typename Word, typename Record>
 using RecordsAt = std::array<const Record*, sizeof(Record) == 1 ? sizeof(Word) - 1 : 1>;
@@ -84,25 +78,19 @@ bool restore(const predict::ScaledRun& run, const std::uint8_t* symbols,
 
 }  // namespace
 
-std::size_t TensorDecoder::coded_mask(std::uint64_t c, ByteReader& in, Scratch& scratch) const {
-  const std::uint32_t n = body_->header.chunk_size(c);
-  const std::uint64_t first = c * body_->header.chunk_elements;
-  std::uint8_t* mask = Scratch::sized(scratch.mask, n);
-  const std::size_t live = live_mask(grid_, body_->header.scaled, first, n, mask);
-  if (body_->index[c].kind != frame::ChunkKind::mapped) return live;
-  std::uint8_t* flags = Scratch::sized(scratch.compact, n + kCompactRoom);
-  entropy::read_flags(in, {flags, live}, "flag map");
-  std::transform(flags, flags + live, flags,
-                 [](std::uint8_t zero) { return static_cast<std::uint8_t>(zero ^ 1); });
-  const std::size_t coded = count_byte(flags, live, 1);
-  if (live == n) {
-    std::copy_n(flags, n, mask);
-  } else {
-    std::uint8_t* all = Scratch::sized(scratch.symbols, n);
-    spread(flags, mask, n, std::uint8_t{0}, all);
-    std::copy_n(all, n, mask);
+std::size_t TensorDecoder::locate_zeros(std::uint64_t c, ByteReader& in, Scratch& scratch) const {
+  const frame::TensorHeader& header = body_->header;
+  const std::uint32_t n = header.chunk_size(c);
+  const bool is_mapped = body_->index[c].kind == frame::ChunkKind::mapped;
+  if (!is_mapped && !has_dead(grid_)) return n;
+  mark_live(grid_, header.scaled, c * header.chunk_elements, n,
+            is_mapped ? scratch.live : scratch.coded);
+  if (is_mapped) {
+    entropy::read_flags(in, scratch.live.count(), scratch.flag_map, "flag map");
+    scratch.flag_map.invert();
+    spread(scratch.flag_map, scratch.live, scratch.coded);
   }
-  return coded;
+  return scratch.coded.count();
 }
 
 std::size_t TensorDecoder::decode_symbols(std::uint64_t c, std::size_t coded,
@@ -141,9 +129,9 @@ void TensorDecoder::unpack_counted(std::uint64_t c, std::size_t coded, std::size
   if (!p.joint) {
     decode_sequence(second_, body_->index[c].second, count, cursor, counts, c);
   } else if (zeros > 0) {
-    std::uint8_t* some = Scratch::sized(scratch.symbols, coded);
-    flag_others(scratch.compact.data(), coded, static_cast<std::uint8_t>(p.zero_symbol()), some);
-    compact(counts, some, coded, counts);
+    scratch.nonzero.mark_unequal(ByteSpan(scratch.compact).first(coded),
+                                 static_cast<std::uint8_t>(p.zero_symbol()));
+    compact(counts, scratch.nonzero, counts);
   }
   SlackBitReader bits(parts.raw);
   if (!split::unpack_counted(bits, counts, count, {p.rest_bits(), p.low_count},
@@ -154,14 +142,13 @@ void TensorDecoder::unpack_counted(std::uint64_t c, std::size_t coded, std::size
 }
 
 const std::uint8_t* TensorDecoder::decode_corrections(std::uint64_t c, std::size_t count,
-                                                      SequenceCursor& cursor,
+                                                      const Bitmap* nonzero, SequenceCursor& cursor,
                                                       Scratch& scratch) const {
-  const std::uint32_t n = body_->header.chunk_size(c);
   std::uint8_t* coded = Scratch::sized(scratch.corrections, count + kCompactRoom);
   decode_sequence(third_, body_->header.correction_table, count, cursor, coded, c);
-  if (count == n) return coded;
-  std::uint8_t* all = Scratch::sized(scratch.symbols, n);
-  spread(coded, scratch.mask.data(), n, std::uint8_t{0}, all);
+  if (nonzero == nullptr) return coded;
+  std::uint8_t* all = Scratch::sized(scratch.symbols, nonzero->size());
+  spread(coded, *nonzero, std::uint8_t{0}, all);
   return all;
 }
 
@@ -174,7 +161,7 @@ void TensorDecoder::decode_scaled(std::uint64_t c, std::span<std::uint8_t> out,
   const auto zero = static_cast<std::uint8_t>(p.zero_symbol());
   const std::uint32_t n = header.chunk_size(c);
   ByteReader in(body_->chunk(c), body_->chunk_offset(c));
-  const std::size_t coded = coded_mask(c, in, scratch);
+  const std::size_t coded = locate_zeros(c, in, scratch);
   scratch.side_bytes = in.offset() - body_->chunk_offset(c);
 
   const std::size_t streams = streams_of(entry.table) +
@@ -198,32 +185,38 @@ void TensorDecoder::decode_scaled(std::uint64_t c, std::span<std::uint8_t> out,
     records = unpack_planes<Word>(parts.raw.data(), count, q, room);
   }
 
+  // Unless the predictor needs each element's position, the zeros without a symbol return last.
+  const bool aligned = reinterpret_cast<std::uintptr_t>(out.data()) % alignof(Word) == 0;
+  const std::size_t restored = aligned && predict::ignores_positions(p) ? coded : n;
   const std::uint8_t* symbols = scratch.compact.data();
-  if (coded != n) {
+  if (coded != restored) {
     std::uint8_t* all = Scratch::sized(scratch.symbols, n);
-    spread(symbols, scratch.mask.data(), n, zero, all);
+    spread(symbols, scratch.coded, zero, all);
     symbols = all;
   }
-  if (count != n) {
-    std::uint8_t* some = Scratch::sized(scratch.mask, n);
-    flag_others(symbols, n, zero, some);
+  const Bitmap* nonzero = nullptr;
+  if (count != restored) {
+    if (zeros > 0) scratch.nonzero.mark_unequal(ByteSpan(symbols, restored), zero);
+    nonzero = zeros > 0 ? &scratch.nonzero : &scratch.coded;
     Record* all = Scratch::sized<Record>(scratch.records, records.size() * n);
     for (const Record*& plane : std::span(records).first(used_planes<Word, Record>(p))) {
-      spread(plane, some, n, Record{0}, all);
+      spread(plane, *nonzero, Record{0}, all);
       plane = std::exchange(all, all + n);
     }
   }
-  const bool aligned = reinterpret_cast<std::uintptr_t>(out.data()) % alignof(Word) == 0;
-  Word* words =
-      aligned ? reinterpret_cast<Word*>(out.data()) : Scratch::sized<Word>(scratch.words, n);
+  Word* words = aligned && restored == n ? reinterpret_cast<Word*>(out.data())
+                                         : Scratch::sized<Word>(scratch.words, n + kCompactRoom);
   const predict::ScaledRun run{
-      format, &p, &grid_, tables_[entry.table].base, c * header.chunk_elements, n};
+      format, &p, &grid_, tables_[entry.table].base, c * header.chunk_elements, restored};
   if (!restore<Word, Record>(run, symbols, records, parts.escapes.data(), words))
     refuse(c, "has an escape record with bits beyond its fields");
   if constexpr (sizeof(Word) == 4) {
-    if (header.factor != 0)
-      restore_factor({words, n}, header.factor, decode_corrections(c, count, cursor, scratch));
+    if (header.factor != 0) {
+      restore_factor({words, restored}, header.factor,
+                     decode_corrections(c, count, nonzero, cursor, scratch));
+    }
   }
+  if (restored != n) spread(words, scratch.coded, Word{0}, reinterpret_cast<Word*>(out.data()));
   if (!aligned) std::memcpy(out.data(), words, out.size());
 }
 

@@ -142,12 +142,10 @@ class KernelEncoder final : public ChunkEncoder {
   static std::uint8_t* write_map(const Word* words, std::size_t n, ByteWriter& side,
                                  Scratch& scratch) {
     std::uint8_t* mask = Scratch::sized(scratch.mask, n);
-    std::uint8_t* flags = Scratch::sized(scratch.compact, n);
-    for (std::size_t i = 0; i < n; ++i) {
-      flags[i] = words[i] == 0;
-      mask[i] = flags[i] ^ 1;
-    }
-    entropy::write_flags({flags, n}, side);
+    scratch.flag_map.mark_unequal({words, n}, Word{0});
+    scratch.flag_map.unpack(mask);
+    scratch.flag_map.invert();
+    entropy::write_flags(scratch.flag_map, side);
     return mask;
   }
 

@@ -6,7 +6,6 @@
 
 #include "base/counted.h"
 #include "base/simd/compact.h"
-#include "base/simd/count_bytes.h"
 #include "base/simd/simd.h"
 #include "lossless/chunk_encoder.h"
 #include "lossless/chunk_parts.h"
@@ -22,12 +21,11 @@ namespace {
 /// A chunk's symbols and records, without what its side information locates.
 template <typename Record>
 struct Symbolised {
-  const std::uint8_t* symbols = nullptr;
+  std::uint8_t* symbols = nullptr;
   std::size_t coded = 0;
   Record* records = nullptr;  ///< planes behind each other, if they lie in planes
   std::size_t record_count = 0;
   std::size_t escapes = 0;
-  bool mapped = false;
 };
 
 void alternate(const std::uint8_t* __restrict first, const std::uint8_t* __restrict second,
@@ -63,7 +61,7 @@ class ScaledEncoder final : public ChunkEncoder {
     if (is_constant(c)) return;
     const bool keeps = c < kept_.size();
     const std::size_t n = plan_->header.chunk_size(c);
-    const Symbolised<Record> chunk = symbolise(c, keeps ? n : (n + part - 1) / part, scratch);
+    const Symbolised<Record> chunk = symbolise(c, 0, keeps ? n : (n + part - 1) / part, scratch);
     if (keeps) kept_[c] = chunk;
     const std::size_t share = keeps ? part : 1;
     if (alphabet() <= 16) {
@@ -110,7 +108,8 @@ class ScaledEncoder final : public ChunkEncoder {
                     EncodedChunk& result) const override {
     const Symbolised<Record> chunk = c < kept_.size() && kept_[c]
                                          ? *kept_[c]
-                                         : symbolise(c, plan_->header.chunk_size(c), scratch);
+                                         : symbolise(c, 0, plan_->header.chunk_size(c), scratch);
+    const bool is_mapped = write_zero_map(scratch);
     const unsigned streams_log2 = plan_->header.streams_log2;
     scratch.streams.clear();
     scratch.sizes.clear();
@@ -128,7 +127,7 @@ class ScaledEncoder final : public ChunkEncoder {
                                          scratch.corrections.data(), chunk.record_count, scratch)) {
       return false;
     }
-    result.entry.kind = chunk.mapped ? frame::ChunkKind::mapped : frame::ChunkKind::coded;
+    result.entry.kind = is_mapped ? frame::ChunkKind::mapped : frame::ChunkKind::coded;
     result.entry.table = group;
     result.entry.second = plan_->second;
     result.side_bytes = scratch.side.size();
@@ -142,6 +141,7 @@ class ScaledEncoder final : public ChunkEncoder {
   const ScaledParameters& parameters() const noexcept { return plan_->header.scaled; }
   bool has_second() const noexcept { return frame::has_second_sequence(plan_->header); }
   bool has_factor() const noexcept { return sizeof(Word) == 4 && plan_->header.factor != 0; }
+  bool omits_zeros() const noexcept { return plan_->map_zeros || has_dead(plan_->grid); }
   /// Of the primary sequence.
   unsigned alphabet() const noexcept {
     return parameters().joint ? kCountAlphabet : parameters().alphabet();
@@ -185,8 +185,21 @@ class ScaledEncoder final : public ChunkEncoder {
     return scratch.raw;
   }
 
-  Symbolised<Record> symbolise(std::uint64_t c, std::size_t n, Scratch& scratch) const {
-    Symbolised<Record> chunk = predict_symbols(c, n, scratch);
+  /// Takes n elements of chunk c, from its element `at` on.
+  Symbolised<Record> symbolise(std::uint64_t c, std::size_t at, std::size_t n,
+                               Scratch& scratch) const {
+    const std::uint64_t first = c * plan_->header.chunk_elements + at;
+    const Word* words = load_words(*tensor_, first, n, std::get<std::vector<Word>>(scratch.packed));
+    bool has_gaps = locate_zeros({words, n}, first, scratch);
+    if (has_gaps && predict::ignores_positions(parameters())) {
+      Word* const others = Scratch::sized<Word>(scratch.packed, n);
+      compact(words, scratch.coded, others);
+      words = others;
+      n = scratch.coded.count();
+      has_gaps = false;
+    }
+    Symbolised<Record> chunk = predict_symbols({words, n}, first, plan_->group_of(c), scratch);
+    drop_zeros(has_gaps, chunk, scratch);
     if (parameters().counted) scratch.raw.resize(pack_counted(chunk, scratch));
     if (parameters().joint) join_counts(scratch, chunk);
     return chunk;
@@ -197,10 +210,8 @@ class ScaledEncoder final : public ChunkEncoder {
   void join_counts(Scratch& scratch, Symbolised<Record>& chunk) const {
     const std::uint8_t* counts = scratch.second.data();
     if (chunk.record_count < chunk.coded) {
-      const auto zero = static_cast<std::uint8_t>(parameters().zero_symbol());
-      const std::uint8_t* some = flag_others(chunk.symbols, chunk.coded, zero, scratch);
       std::uint8_t* all = Scratch::sized(scratch.mask, chunk.coded);
-      spread(counts, some, chunk.coded, std::uint8_t{0}, all);
+      spread(counts, mark_nonzero(chunk, scratch), std::uint8_t{0}, all);
       counts = all;
     }
     std::uint8_t* both = Scratch::sized(scratch.joint, 2 * chunk.coded);
@@ -209,53 +220,83 @@ class ScaledEncoder final : public ChunkEncoder {
     chunk.coded *= 2;
   }
 
-  /// Returns n elements, or with a factor their quotients; it then fills scratch.corrections.
-  const Word* words_to_code(std::uint64_t first, std::size_t n, Scratch& scratch) const {
+  /// Flags the elements that get a symbol in scratch.coded, and returns whether any gets none.
+  /// Those are the zeros of the flag map, and of dead rows and columns.
+  bool locate_zeros(std::span<const Word> words, std::uint64_t first, Scratch& scratch) const {
+    if (!omits_zeros()) return false;
+    if (plan_->map_zeros) {
+      mark_live(plan_->grid, parameters(), first, words.size(), scratch.live);
+      scratch.coded.mark_unequal(words, Word{0});
+    } else {
+      mark_live(plan_->grid, parameters(), first, words.size(), scratch.coded);
+    }
+    return !scratch.coded.is_full();
+  }
+
+  /// Writes the flag map to scratch.side, if the chunk has zeros that need one.
+  bool write_zero_map(Scratch& scratch) const {
+    scratch.side.clear();
+    if (!plan_->map_zeros || scratch.coded.count() == scratch.live.count()) return false;
+    compact(scratch.coded, scratch.live, scratch.flag_map);
+    scratch.flag_map.invert();
+    ByteWriter writer(scratch.side);
+    entropy::write_flags(scratch.flag_map, writer);
+    return true;
+  }
+
+  /// Returns the words, or with a factor their quotients; it then fills scratch.corrections.
+  const Word* words_to_code(std::span<const Word> words, Scratch& scratch) const {
     if constexpr (sizeof(Word) == 4) {
       if (has_factor()) {
-        Word* quotients = Scratch::sized<Word>(scratch.words, n);
-        remove_factor(tensor_->data.subspan(first * sizeof(Word), n * sizeof(Word)),
-                      plan_->header.factor, quotients, Scratch::sized(scratch.corrections, n));
+        Word* quotients = Scratch::sized<Word>(scratch.words, words.size());
+        remove_factor(bytes_of(words), plan_->header.factor, quotients,
+                      Scratch::sized(scratch.corrections, words.size()));
         return quotients;
       }
     }
-    return load_words(*tensor_, first, n, std::get<std::vector<Word>>(scratch.words));
+    return words.data();
   }
 
-  /// Symbols and records of the chunk's first n elements.
-  Symbolised<Record> predict_symbols(std::uint64_t c, std::size_t n, Scratch& scratch) const {
-    const std::uint64_t first = c * plan_->header.chunk_elements;
-    const Word* words = words_to_code(first, n, scratch);
+  /// Gives every word a symbol and a record.
+  Symbolised<Record> predict_symbols(std::span<const Word> words, std::uint64_t first,
+                                     std::size_t group, Scratch& scratch) const {
+    const std::size_t n = words.size();
     std::uint8_t* symbols = Scratch::sized(scratch.symbols, n);
     Record* records = Scratch::sized<Record>(scratch.records, split::record_room(n, 8 * kPlanes));
     scratch.escapes.clear();
-    scratch.side.clear();
-    const bool dead = has_dead(plan_->grid);
-    const predict::ScaledRun run{float_format(tensor_->dtype),       &parameters(), &plan_->grid,
-                                 plan_->base_of(plan_->group_of(c)), first,         n};
-    // Dead elements get the zero symbol too and are dropped below.
-    const std::size_t escapes = predict::apply_scaled(run, words, plan_->map_zeros || dead, symbols,
-                                                      place_records(records, n), scratch.escapes);
-    Symbolised<Record> chunk{symbols, n, records, n, escapes, false};
-    const auto zero = static_cast<std::uint8_t>(parameters().zero_symbol());
-    const auto zeros = count_byte(symbols, n, zero);
-    if (zeros == 0) return chunk;
-    std::uint8_t* live = Scratch::sized(scratch.mask, n);
-    const std::size_t live_count = live_mask(plan_->grid, parameters(), first, n, live);
-    const bool all_live = live_count == n;
-    const std::uint8_t* some = flag_others(symbols, n, zero, scratch);
-    if (plan_->map_zeros && zeros > n - live_count) {
-      write_map(some, all_live ? nullptr : live, n, live_count, scratch);
-      chunk.mapped = true;
+    const predict::ScaledRun run{float_format(tensor_->dtype), &parameters(), &plan_->grid,
+                                 plan_->base_of(group),        first,         n};
+    const std::size_t escapes =
+        predict::apply_scaled(run, words_to_code(words, scratch), omits_zeros(), symbols,
+                              place_records(records, n), scratch.escapes);
+    return {symbols, n, records, n, escapes};
+  }
+
+  /// Drops the records of all zeros, and with `has_gaps` the symbols that scratch.coded lacks.
+  void drop_zeros(bool has_gaps, Symbolised<Record>& chunk, Scratch& scratch) const {
+    if (parameters().has_zero) {
+      drop_records(mark_nonzero(chunk, scratch), chunk, scratch);
+    } else if (has_gaps) {
+      drop_records(scratch.coded, chunk, scratch);
     }
-    if (plan_->map_zeros || !all_live)
-      chunk.coded = compact(symbols, plan_->map_zeros ? some : live, n, symbols);
-    chunk.record_count = compact(records, some, n, records);
-    if (has_factor()) compact(scratch.corrections.data(), some, n, scratch.corrections.data());
+    if (!has_gaps) return;
+    compact(chunk.symbols, scratch.coded, chunk.symbols);
+    chunk.coded = scratch.coded.count();
+  }
+
+  void drop_records(const Bitmap& nonzero, Symbolised<Record>& chunk, Scratch& scratch) const {
+    if (nonzero.is_full()) return;
+    chunk.record_count = nonzero.count();
     const std::size_t planes = kInPlanes ? predict::record_planes(parameters()) : 1;
-    for (std::size_t k = 1; k < planes; ++k)
-      compact(records + k * n, some, n, records + k * chunk.record_count);
-    return chunk;
+    for (std::size_t k = 0; k < planes; ++k)
+      compact(chunk.records + k * nonzero.size(), nonzero, chunk.records + k * nonzero.count());
+    if (has_factor()) compact(scratch.corrections.data(), nonzero, scratch.corrections.data());
+  }
+
+  const Bitmap& mark_nonzero(const Symbolised<Record>& chunk, Scratch& scratch) const {
+    scratch.nonzero.mark_unequal(ByteSpan(chunk.symbols, chunk.coded),
+                                 static_cast<std::uint8_t>(parameters().zero_symbol()));
+    return scratch.nonzero;
   }
 
   /// What the predictor takes: where words lie, or planes of n bytes.
@@ -267,27 +308,6 @@ class ScaledEncoder final : public ChunkEncoder {
     } else {
       return records;
     }
-  }
-
-  /// Flags the symbols that are no zeros.
-  static const std::uint8_t* flag_others(const std::uint8_t* symbols, std::size_t n,
-                                         std::uint8_t zero, Scratch& scratch) {
-    std::uint8_t* some = Scratch::sized(scratch.compact, n);
-    std::transform(symbols, symbols + n, some,
-                   [zero](std::uint8_t symbol) { return std::uint8_t{symbol != zero}; });
-    return some;
-  }
-
-  /// Writes the flag map of live zeros; without `live`, all are.
-  static void write_map(const std::uint8_t* some, const std::uint8_t* live, std::size_t n,
-                        std::size_t live_count, Scratch& scratch) {
-    std::vector<std::uint8_t>& flags = scratch.joint;
-    Scratch::sized(flags, n);
-    std::transform(some, some + n, flags.begin(),
-                   [](std::uint8_t flag) { return static_cast<std::uint8_t>(flag ^ 1); });
-    if (live != nullptr) compact(flags.data(), live, n, flags.data());
-    ByteWriter writer(scratch.side);
-    entropy::write_flags({flags.data(), live_count}, writer);
   }
 
   /// Fills scratch.second and scratch.raw; returns the raw bytes.

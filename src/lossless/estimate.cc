@@ -177,10 +177,10 @@ std::size_t Estimator<Word>::collect_run(const Plan& plan, std::size_t k, const 
   if (p.counted)
     std::copy_n(counts_.data() + (words - sample_.words.data()), n, fractions_.data() + at);
   if (!has_dead(plan.grid)) return n;
-  mask_.resize(n);
-  live_mask(plan.grid, p, first, n, mask_.data());
-  if (p.counted) compact(fractions_.data() + at, mask_.data(), n, fractions_.data() + at);
-  return compact(places_.data() + at, mask_.data(), n, places_.data() + at);
+  mark_live(plan.grid, p, first, n, flags_);
+  if (p.counted) compact(fractions_.data() + at, flags_, fractions_.data() + at);
+  compact(places_.data() + at, flags_, places_.data() + at);
+  return flags_.count();
 }
 
 /// Places and counts of the plan's coded elements. Returns the bits of a flag map of their zeros,
@@ -201,12 +201,11 @@ std::uint64_t Estimator<Word>::collect(const Plan& plan) {
   half_ = predict::residual_half(float_format(dtype_), plan.header.scaled);
   residuals_.count(std::span<const Word>(places_), half_);
   if (!plan.map_zeros || residuals_.zeros() == 0) return 0;
-  const auto zero = static_cast<std::size_t>(4 * half_);
-  std::vector<std::uint8_t> flags(at);
-  for (std::size_t i = 0; i < at; ++i) flags[i] = places_[i] == zero;
+  flags_.mark_unequal(std::span<const Word>(places_), static_cast<Word>(4 * half_));
+  flags_.invert();
   Bytes out;
   ByteWriter writer(out);
-  entropy::write_flags(flags, writer);
+  entropy::write_flags(flags_, writer);
   return 8 * out.size();
 }
 

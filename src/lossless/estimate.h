@@ -7,6 +7,7 @@
 #include <array>
 #include <optional>
 
+#include "base/simd/bitmap.h"
 #include "lossless/residual_counts.h"
 #include "lossless/survey.h"
 
@@ -42,7 +43,8 @@ class Estimator {
   std::vector<Word> places_;             ///< of the plan's coded elements
   std::vector<std::uint8_t> fractions_;  ///< count of each, when counted
   ResidualCounts residuals_;             ///< of the places
-  std::vector<std::uint8_t> mask_, symbols_, joint_;
+  std::vector<std::uint8_t> symbols_, joint_;
+  Bitmap flags_;
   /// Bits dropped, bits left and low count of the fractions that counts_ is of.
   std::optional<std::array<unsigned, 3>> cut_;
   std::vector<std::uint8_t> counts_;  ///< of the whole sample's, 0 for zeros

@@ -9,13 +9,17 @@
 
 #include "base/buffer.h"
 #include "base/bytes.h"
+#include "base/simd/bitmap.h"
 #include "lossless/fast/block.h"
 #include "stages/predict/conv/kernels.h"
 
 namespace gradwire::lossless {
 
 struct Scratch {
-  std::vector<std::uint8_t> symbols, compact, second, joint, mask, corrections;
+  Buffer symbols, compact, second, joint, mask, corrections;
+  /// These flag the elements outside dead lines, those that have a symbol, and those that are not
+  /// zero. The flag map has a bit for each live element, which is set for a zero.
+  Bitmap live, coded, nonzero, flag_map;
   std::vector<std::uint16_t> sizes;
   Bytes side, escapes;
   Buffer raw, streams;
@@ -37,7 +41,7 @@ struct Scratch {
     if (buffer.size() < n) buffer.resize(n);
     return buffer.data();
   }
-  static std::uint8_t* sized(std::vector<std::uint8_t>& buffer, std::size_t n) {
+  static std::uint8_t* sized(Buffer& buffer, std::size_t n) {
     if (buffer.size() < n) buffer.resize(n);
     return buffer.data();
   }

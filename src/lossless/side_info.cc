@@ -3,8 +3,8 @@
 #include <algorithm>
 
 #include "base/bits.h"
+#include "base/buffer.h"
 #include "base/fail.h"
-#include "base/simd/count_bytes.h"
 #include "stages/entropy/integer_array.h"
 
 namespace gradwire::lossless {
@@ -156,24 +156,23 @@ Bytes write_signs(const Grid& grid) {
   return out;
 }
 
-std::size_t live_mask(const Grid& grid, const ScaledParameters& parameters, std::uint64_t first,
-                      std::size_t n, std::uint8_t* mask) {
-  if (!has_dead(grid)) return n;
+void mark_live(const Grid& grid, const ScaledParameters& parameters, std::uint64_t first,
+               std::size_t n, Bitmap& live) {
+  if (!has_dead(grid)) return live.fill(n);
   const auto columns = static_cast<std::size_t>(parameters.columns);
   auto row = static_cast<std::size_t>((first + parameters.origin) / columns);
   auto column = static_cast<std::size_t>((first + parameters.origin) % columns);
-  std::size_t live = 0;
+  Buffer dead(n);
   for (std::size_t i = 0; i < n; ++row, column = 0) {
     const std::size_t in_row = std::min(columns - column, n - i);
     if (!is_live(grid.row_dead, row) || grid.column_dead.empty()) {
-      std::fill_n(mask + i, in_row, std::uint8_t{is_live(grid.row_dead, row)});
+      std::fill_n(&dead[i], in_row, std::uint8_t{!is_live(grid.row_dead, row)});
     } else {
-      for (std::size_t j = 0; j < in_row; ++j) mask[i + j] = grid.column_dead[column + j] == 0;
+      std::copy_n(&grid.column_dead[column], in_row, &dead[i]);
     }
-    live += count_byte(mask + i, in_row, 1);
     i += in_row;
   }
-  return live;
+  live.mark_unequal(ByteSpan(dead), std::uint8_t{1});
 }
 
 }  // namespace gradwire::lossless

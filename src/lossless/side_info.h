@@ -4,6 +4,7 @@
 // Assumes: the header has been checked; the payloads are untrusted.
 #pragma once
 
+#include "base/simd/bitmap.h"
 #include "frame/tensor_body.h"
 #include "stages/predict/scaled/scaled.h"
 
@@ -19,10 +20,9 @@ Bytes write_dead(const predict::Grid& grid);
 Bytes write_scales(const predict::Grid& grid);
 Bytes write_signs(const predict::Grid& grid);
 
-/// mask[i] = 1 where element first + i is live. Returns the number of live elements; writes nothing
-/// and returns n when the grid has no dead lines.
-std::size_t live_mask(const predict::Grid& grid, const ScaledParameters& parameters,
-                      std::uint64_t first, std::size_t n, std::uint8_t* mask);
+/// Flags those of n elements from `first` on that lie in no dead row or column.
+void mark_live(const predict::Grid& grid, const ScaledParameters& parameters, std::uint64_t first,
+               std::size_t n, Bitmap& live);
 bool has_dead(const predict::Grid& grid) noexcept;
 
 }  // namespace gradwire::lossless

@@ -58,9 +58,9 @@ class TensorDecoder {
   void unpack_counted(std::uint64_t c, std::size_t coded, std::size_t zeros,
                       const struct ChunkParts& parts, struct SequenceCursor& cursor,
                       Scratch& scratch, Record* records) const;
-  /// Returns a correction symbol for each element of chunk c. Only `count` of them are coded; if
-  /// that is not all, scratch.mask flags them.
-  const std::uint8_t* decode_corrections(std::uint64_t c, std::size_t count,
+  /// Returns the `count` correction symbols of chunk c. With `nonzero`, they are spread to the
+  /// elements that it flags.
+  const std::uint8_t* decode_corrections(std::uint64_t c, std::size_t count, const Bitmap* nonzero,
                                          struct SequenceCursor& cursor, Scratch& scratch) const;
   template <typename Word>
   void decode_kernels(std::uint64_t c, std::span<std::uint8_t> out, Scratch& scratch) const;
@@ -70,9 +70,9 @@ class TensorDecoder {
   std::size_t streams_of(std::size_t table) const {
     return entropy::stream_count(tables_[table], body_->header.streams_log2);
   }
-  /// Mask of coded elements from dead lines and the chunk's flag map; the number of coded ones. The
-  /// mask is left alone when all are coded.
-  std::size_t coded_mask(std::uint64_t c, ByteReader& in, Scratch& scratch) const;
+  /// Returns how many elements are neither in a dead line nor zeros of the chunk's flag map. If that
+  /// is not all, scratch.coded flags them.
+  std::size_t locate_zeros(std::uint64_t c, ByteReader& in, Scratch& scratch) const;
   [[noreturn]] void refuse(std::uint64_t c, const char* what) const;
 
   const frame::TensorBody* body_;

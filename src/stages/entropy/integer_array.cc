@@ -298,6 +298,14 @@ void write_bytes(std::span<const std::uint8_t> values, ByteWriter& out) {
   pays ? write_stream(code.lengths, values, out) : out.bytes(values);
 }
 
+bool takes_at_least(std::span<const std::uint8_t> values, std::size_t bytes) {
+  if (values.empty()) return bytes == 0;
+  if (all_equal(values)) return 1 + varint_size(zigzag(values.front())) >= bytes;
+  if (values.size() / 8 >= bytes) return true;  // A Huffman code has at least one bit.
+  const StreamCode code(Histogram(values.size(), [&](std::size_t i) { return values[i]; }));
+  return 1 + std::min(code.bytes, values.size()) >= bytes;
+}
+
 void read_bytes(ByteReader& in, std::span<std::uint8_t> values, const char* field) {
   if (values.empty()) return;
   const std::size_t start = in.offset();

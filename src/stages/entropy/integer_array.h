@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "base/bytes.h"
+#include "base/simd/bitmap.h"
 
 namespace gradwire::entropy {
 
@@ -22,10 +23,14 @@ void read_integers(ByteReader& in, std::span<std::int32_t> values, std::int32_t 
 
 /// Appends the shortest of modes 0, 3 and 4.
 void write_bytes(std::span<const std::uint8_t> values, ByteWriter& out);
+/// Returns whether write_bytes would append at least this many bytes.
+bool takes_at_least(std::span<const std::uint8_t> values, std::size_t bytes);
 void read_bytes(ByteReader& in, std::span<std::uint8_t> values, const char* field);
 
-/// Flags are bytes 0 or 1. Appends the shorter of bitmap and runs (which are not tried where they
-/// are many).
+/// Appends the shorter of bitmap and runs (which are not tried where they are many).
+void write_flags(const Bitmap& flags, ByteWriter& out);
+void read_flags(ByteReader& in, std::size_t n, Bitmap& flags, const char* field);
+/// These do the same for flags that are bytes, 0 or 1.
 void write_flags(std::span<const std::uint8_t> flags, ByteWriter& out);
 void read_flags(ByteReader& in, std::span<std::uint8_t> flags, const char* field);
 

@@ -32,6 +32,11 @@ class OctetLoops {
   static void apply(const Word* words, std::size_t n, const Octet* __restrict predictions,
                     const Octet* __restrict guesses, OctetCodes codes, Octet* __restrict symbols,
                     const Planes& planes) noexcept {
+    std::array<Word, kTurned ? kRowBlock : 0> turned;
+    if constexpr (kTurned) {
+      for (std::size_t j = 0; j < n; ++j) turned[j] = std::rotl(words[j], 1);
+      words = turned.data();
+    }
     const auto* __restrict const bytes = reinterpret_cast<const Octet*>(words);
     Octet* __restrict const lowest = planes[0];
     Octet* __restrict const middle = planes[kPlanes / 2];
@@ -40,25 +45,17 @@ class OctetLoops {
       const Octet* const word = bytes + sizeof(Word) * j;
       const Octet top = word[kPlanes], next = word[kPlanes - 1];
       const Octet sign = top >> 7;
-      const Octet t = cut((top << 1 | next >> 7) - predictions[j]);
+      const Octet t = cut((kTurned ? top : top << 1 | next >> 7) - predictions[j]);
       const Octet coded = kSigned ? cut(cut(t << 1) + (sign ^ guesses[j])) : t;
       const Octet symbol = t < codes.window ? coded : codes.escape;
       Octet any = top | next;
-      if constexpr (kPlanes > 1) any |= word[0] | word[1];
-      symbols[j] = any == 0 ? codes.zero : symbol;
-      if constexpr (kSigned) {
-        if constexpr (kPlanes > 1) {
-          lowest[j] = word[0];
-          middle[j] = word[1];
-        }
-        highest[j] = next & 127;
-      } else {  // the word turned left by a bit, without its exponent
-        if constexpr (kPlanes > 1) {
-          middle[j] = cut(word[1] << 1 | word[0] >> 7);
-          highest[j] = cut(next << 1 | word[1] >> 7);
-        }
-        lowest[j] = cut(word[0] << 1 | sign);
+      if constexpr (kPlanes > 1) {
+        any |= word[0] | word[1];
+        lowest[j] = word[0];
+        middle[j] = word[1];
       }
+      symbols[j] = any == 0 ? codes.zero : symbol;
+      highest[j] = kSigned ? next & 127 : kTurned ? next : cut(next << 1 | sign);
     }
   }
 

@@ -39,6 +39,12 @@ unsigned escape_bytes(FloatFormat format, const ScaledParameters& parameters) no
 /// whole: records may then lie in planes.
 bool fills_octets(FloatFormat format, const ScaledParameters& parameters) noexcept;
 
+/// Whether an element's symbol depends on nothing but its value, as at level 1. A run may then leave
+/// out any elements.
+inline bool ignores_positions(const ScaledParameters& parameters) noexcept {
+  return !parameters.has_scales && parameters.sign_mode == SignMode::raw;
+}
+
 /// The bytes of records apart, the lowest ones first; the first record_planes(parameters) are used.
 template <typename Word>
 using RecordPlanes = std::array<std::uint8_t*, sizeof(Word) - 1>;
