@@ -70,7 +70,9 @@ def train(steps: int, checkpoint: Path | None, spec: str = "lossless", replicas:
         dcp.save(saved, checkpoint_id=checkpoint)
     if dist.get_rank() == 0:
         stats = state.stats()
-        last_hop = stats.to_owners + stats.from_owners if replicas > 1 else stats.reduce_scatter
+        last_hop = stats.to_owners + stats.from_owners
+        if replicas == 1:  # Only methods with error feedback all-reduce between the shards.
+            last_hop += stats.reduce_scatter
         print(f"size fraction of gradients: {last_hop.size_fraction:.3f}")
         print(f"size fraction of parameters: {stats.all_gather.size_fraction:.3f}")
     state.close()

@@ -46,6 +46,8 @@ class Layout(NamedTuple):
     operation: str = ALL_REDUCE
     sends_deltas: bool = False  #: an all-gather, for which ranks keep a copy of the last one
     is_split: bool = False  #: a node's ranks exchange a share each, and do the rest on the device
+    #: Plain training needs only a reduce-scatter here, so the statistics compare with that.
+    replaces_reduce_scatter: bool = False
 
     @property
     def shapes(self) -> tuple[Shape, ...]:

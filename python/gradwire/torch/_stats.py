@@ -166,7 +166,7 @@ class Stats:
 
     @property
     def original_bytes(self) -> int:
-        """Bytes of the dense tensors, in all phases."""
+        """Bytes of the dense tensors, in all phases; see ``size_fraction``."""
         return self.exchanged.original_bytes
 
     @property
@@ -181,7 +181,13 @@ class Stats:
 
     @property
     def size_fraction(self) -> float:
-        """sent_bytes / original_bytes, lower is better; 1.0 before the first exchange."""
+        """sent_bytes / original_bytes, lower is better; 1.0 before the first exchange.
+
+        Every lossy method is compared with the same dense collectives, however it aggregates: an
+        all-reduce, or a sharded model's reduce-scatter and all-gathers. With ``local_group`` they
+        are those between nodes. Under "bf16+lossless" and the like, they have the cast's dtype.
+        Gossip and pipelines have no such collectives, and are compared with their dense messages.
+        """
         return self.exchanged.size_fraction
 
 
@@ -335,6 +341,16 @@ class Reporting:
         and called no more.
         """
         self._counters.listen(lambda: function(self.stats()))
+
+
+def relative_to_reduce_scatter(counted: dict[str, Any]) -> dict[str, Any]:
+    """Halve an all-reduce's original bytes, because a reduce-scatter sends half as many."""
+
+    def halved(counts: dict[str, int]) -> dict[str, int]:
+        return counts | {"original": counts["original"] // 2}
+
+    ways = {way: halved(counted[way]) for way in ("to_owners", "from_owners")}
+    return counted | ways | {"groups": [halved(group) for group in counted["groups"]]}
 
 
 def _way(counted: dict[str, int]) -> Way:

@@ -1,5 +1,7 @@
 #include "exchange/lossy/gather.h"
 
+#include "exchange/protocol/stats.h"
+
 namespace gradwire::exchange {
 
 std::size_t LossyGather::write(unsigned /*peer*/, std::size_t k, PayloadWriter& out) {
@@ -18,7 +20,7 @@ ByteSpan LossyGather::encode_piece(std::size_t k) {
     Bytes& payload = own_[piece];
     for (const LossyPart& part : (*pieces_)[piece].parts) {
       work.encode(part, payload);
-      work.stats.to_owners.original += (work.world - 1) * work.bytes(part);
+      work.stats.to_owners.original += dense_all_reduce_bytes(work.bytes(part), work.world);
     }
     append_slack(payload);
   });

@@ -1,5 +1,7 @@
 #include "exchange/lossy/rounds.h"
 
+#include "exchange/protocol/stats.h"
+
 namespace gradwire::exchange {
 
 LossyRounds::LossyRounds(const LossyCall& call) : work_{call, counters()} {
@@ -9,7 +11,7 @@ LossyRounds::LossyRounds(const LossyCall& call) : work_{call, counters()} {
     dense += call.bytes(part);
   }
   // The rounds carry factors or codes; what they replace is an all-reduce of the dense gradient.
-  set_original_bytes(2 * dense * (call.world - 1) / call.world);
+  set_original_bytes(dense_all_reduce_bytes(dense, call.world));
 }
 
 /// Each round has a bucket number of its own, so that none takes another's messages for its own.

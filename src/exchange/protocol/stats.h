@@ -21,6 +21,12 @@ class Timer {
   Clock::time_point start_;
 };
 
+/// What each rank sends in an uncompressed all-reduce of `bytes`. Lossy methods count it as their
+/// original bytes however they aggregate, so that their size fractions can be compared.
+constexpr std::uint64_t dense_all_reduce_bytes(std::uint64_t bytes, unsigned world) noexcept {
+  return 2 * bytes * (world - 1) / world;
+}
+
 inline void add(WayBytes& total, const WayBytes& bytes) noexcept {
   total.original += bytes.original;
   total.payload += bytes.payload;

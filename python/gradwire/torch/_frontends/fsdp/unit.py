@@ -210,7 +210,10 @@ class Unit:
         gradients = split_shards(reduced, source.view(group.size(), -1))
         tensors = [BucketTensor(_compat.fsdp2_unsharded_shape(p), self._rules[p]) for p in coded]
         layout = layout._replace(
-            operation=ALL_REDUCE, tensors=tuple(tensors), names=self._names_of(coded)
+            operation=ALL_REDUCE,
+            tensors=tuple(tensors),
+            names=self._names_of(coded),
+            replaces_reduce_scatter=True,
         )
         whole = join_shards(coded, [gradients[p] for p in coded])
         shards = wanted_shards(coded, whole)

@@ -70,7 +70,13 @@ class LossyGradients:
                 part.copy_(one.cut.flat(one.parameter.grad.to_dense()))
         tensors = tuple(BucketTensor(one.cut.whole) for one in members)
         names = tuple(one.name for one in members)
-        layout = Layout(bucket.number, dtype_name(flat.dtype), tensors, names=names)
+        layout = Layout(
+            bucket.number,
+            dtype_name(flat.dtype),
+            tensors,
+            names=names,
+            replaces_reduce_scatter=True,
+        )
         transfer = self._session.start(layout, flat, average=True)
 
         def finish() -> None:

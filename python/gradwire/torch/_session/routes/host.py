@@ -37,6 +37,7 @@ from gradwire.torch._session.transfer import (
     StepEnd,
     Transfer,
 )
+from gradwire.torch._stats import relative_to_reduce_scatter
 
 _LINK_CHECK_FACTOR = 4  # A link that seems slow is measured again after 4, 16, 64, ... steps.
 
@@ -275,9 +276,12 @@ class HostRoute:
             if broken is not None:
                 supervisor.abort(broken, transfer.where)
                 return
-            ring_bytes = nodes.ring_bytes(size, 2 if layout.operation == ALL_REDUCE else 1)
+            counted, phases = exchange.stats(), 2 if layout.operation == ALL_REDUCE else 1
+            if layout.replaces_reduce_scatter:
+                counted, phases = relative_to_reduce_scatter(counted), 1
+            ring_bytes = nodes.ring_bytes(size, phases)
             self._context.counters.add_exchange(
-                exchange.stats(), ring_bytes, self._engine.take_wait_s(), labels, layout.operation
+                counted, ring_bytes, self._engine.take_wait_s(), labels, layout.operation
             )
             lossy = self._context.lossy
             advice = lossy.advice if lossy is not None and layout.names else ""
