@@ -1,6 +1,9 @@
 #include "methods/rules.h"
 
+#include <algorithm>
+
 #include "base/fail.h"
+#include "base/formatted.h"
 #include "exchange/lossy/mixed.h"
 
 namespace gradwire::lossy {
@@ -62,14 +65,21 @@ std::string MethodRules::spec_of(const TensorCoder& coder) const {
 }
 
 std::string MethodRules::warning(bool with_adam) const {
+  std::vector<std::string> lines;
+  bool is_meant_for_sgd = false;
   for (const ParsedMethod& parsed : methods_) {
     std::string text = parsed.method->warning();
-    // The caveat about Adam is the last line of a warning that has it.
-    if (!with_adam && text.ends_with(kMeantForSgd)) text.resize(text.size() - kMeantForSgd.size());
+    // The caveat about Adam is the last line of a warning that has it, including the combined one.
+    if (text.ends_with(kMeantForSgd)) {
+      is_meant_for_sgd = true;
+      text.resize(text.size() - kMeantForSgd.size());
+    }
     if (text.ends_with('\n')) text.pop_back();
-    if (!text.empty()) return text;
+    if (!text.empty() && std::ranges::find(lines, text) == lines.end())
+      lines.push_back(std::move(text));
   }
-  return {};
+  if (with_adam && is_meant_for_sgd) lines.emplace_back(kMeantForSgd);
+  return joined(lines, "\n");
 }
 
 void MethodRules::prepare(unsigned world) {

@@ -25,7 +25,7 @@ class MethodRules {
   /// The spec that a tensor uses at present.
   std::string spec_of(const TensorCoder& coder) const;
 
-  /// The first warning of any method.
+  /// The warnings of all methods, one per line and each only once.
   std::string warning(bool with_adam) const;
   void prepare(unsigned world);
   void limit_warm_up(double plain_bits, unsigned world);

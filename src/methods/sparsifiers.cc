@@ -54,6 +54,11 @@ MethodPtr make_threshold(Spec& spec) {
   Pipeline pipeline;
   pipeline.on_delay = read_delay(spec, "bound");
   pipeline.delay = 8;  // a tuned constant, because the density differs between ranks
+  if (!spec.states("bound")) {
+    pipeline.caveat =
+        "the default bound of 0.01 is absolute, so a model with smaller gradients may send nothing "
+        "and not train. Set bound for your model, or use topk";
+  }
   return biased_sparsifier(spec, pipeline, {.selector = Selector::threshold, .threshold = bound});
 }
 

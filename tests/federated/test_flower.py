@@ -1,5 +1,6 @@
 """The mod and the wrapper with Flower's own apps, strategies and serialization, in one process."""
 
+import logging
 import os
 import random
 
@@ -237,6 +238,30 @@ def test_every_method_that_makes_frames_codes_updates(method):
         for update in updates_of(method, 2):
             assert np.vdot(update, UPDATE) > 0
             assert not np.array_equal(update, (1 + UPDATE) - 1)
+
+
+@pytest.mark.parametrize(
+    ("spec", "words"),
+    [
+        ("dgc", "up to 10 times as large"),
+        ("dgc(keep=0.05)", "Add momentum=0"),
+        ("threshold", "bound of 0.01 is absolute"),
+        *((f"dgc({stated})", None) for stated in ("momentum=0", "momentum=0.9", "defaults=tuned")),
+        *((spec, None) for spec in ("threshold(bound=0.01)", "lossless", "none", "qsgd", "topk")),
+        *((spec, None) for spec in ("sign", "terngrad", "delta_dnn")),
+    ],
+)
+def test_a_default_that_can_ruin_a_run_warns_once(spec, words, caplog):
+    updates_of(spec, 2)
+    heard = [text for name, level, text in caplog.record_tuples if level >= logging.WARNING]
+    heard = [text for text in heard if text.startswith("gradwire")]
+    assert [bool(words) and words in text for text in heard] == ([True] if words else [])
+
+
+def test_dgc_keeps_the_momentum_that_it_warns_of():
+    default = updates_of("dgc(keep=0.1)", 4)
+    np.testing.assert_array_equal(default, updates_of("dgc(keep=0.1,momentum=0.9)", 4))
+    assert not np.array_equal(default, updates_of("dgc(keep=0.1,momentum=0)", 4))
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])

@@ -43,6 +43,10 @@ def check_warnings(rank, world):
         ("lgc(decoder=nonlinear,start=9)", MOMENTUM, "project=true"),
         ("lgc(decoder=nonlinear,start=9,project=true)", MOMENTUM, None),
         ("sign", SGD, "majority vote"),
+        ("threshold", adam, "bound of 0.01 is absolute"),
+        ("threshold(values=f16,defaults=tuned)", SGD, "bound of 0.01 is absolute"),
+        ("auto(method=threshold)", SGD, "bound of 0.01 is absolute"),
+        ("threshold(bound=0.01,defaults=tuned)", SGD, None),
         ("dgc(keep=0.001,defaults=plain)", SGD, None),
         ("dgc(momentum=0.9)", SGD, None),
         ("topk(keep=0.1,defaults=auto)", SGD, None),
@@ -77,6 +81,13 @@ def check_warnings(rank, world):
     heard, module = listen(), make_module()
     DiLoCo(module, SGD(module.parameters()), spec="topk(keep=0.1)", fragments=3)
     assert len(heard) == (rank == 0)
+
+    # One method's warning does not hide another's, and two rules do not repeat one.
+    rules = [Rule("0.weight", spec="terngrad"), Rule("*.weight", spec="threshold(values=f16)")]
+    for spec, words in [("threshold", ()), ("sign", ("majority vote",))]:
+        text = "\n".join(warnings_of(rank, spec, adam, rules=rules))
+        for expected in ("is absolute", "meant for SGD", *words):
+            assert text.count(expected) == (rank == 0), (spec, expected)
 
 
 @pytest.mark.slow

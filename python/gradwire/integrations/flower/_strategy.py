@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import Strategy
 
 from gradwire.errors import ArgumentError
 from gradwire.integrations.flower._server import Server, Traffic
-from gradwire.integrations.flower._updates import check_spec
+from gradwire.integrations.flower._updates import check_spec, spec_warning
 
 _logger = logging.getLogger("flwr")  # the one whose output `flwr run --stream` shows
 _TIMEOUT_S = 3600  # the default of Strategy.start
@@ -23,8 +23,8 @@ class GradwireStrategy(Strategy):  # type: ignore[misc]
 
     strategy: any ``flwr.serverapp.strategy.Strategy``; it sees plain arrays.
     spec: how clients code their training replies: "lossless", or a lossy method that ``compress``
-    takes, such as "topk(keep=0.01)". It applies to trained weights. Everything else is lossless,
-    including small tensors, scales, optimizer state and replies that are updates.
+    takes, such as "qsgd". It applies to trained weights. Everything else is lossless, including
+    small tensors, scales, optimizer state and replies that are updates.
     max_reply_elements: the most array elements in a reply. By default a reply may have as many as
     the message that it answers, and trained tensors must keep their shapes. A reply that is too
     large or damaged reaches ``strategy`` as an error reply.
@@ -43,6 +43,8 @@ class GradwireStrategy(Strategy):  # type: ignore[misc]
         if limit is not None and (not isinstance(limit, int) or limit < 1):
             raise ArgumentError(f"max_reply_elements must be a positive integer, got {limit!r}")
         check_spec(spec)
+        if warning := spec_warning(spec):
+            _logger.warning("gradwire %s: %s", spec, warning)
         self.strategy: Any = strategy
         self._spec, self._limit = spec, limit
         self._server = Server(spec, limit)
