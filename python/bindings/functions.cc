@@ -5,6 +5,7 @@
 
 #include "bindings.h"
 #include "gradwire/error.h"
+#include "gradwire/gennorm.h"
 #include "gradwire/hash.h"
 #include "gradwire/methods.h"
 #include "gradwire/options.h"
@@ -15,6 +16,7 @@ namespace {
 using nb::literals::operator""_a;
 using ReleaseGil = nb::call_guard<nb::gil_scoped_release>;
 using AnyArray = nb::ndarray<nb::ro, nb::device::cpu>;
+using InputFloats = nb::ndarray<const float, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
 
 CompressOptions compress_options(std::string_view method, int level, std::string_view coder,
                                  std::string_view tables, int threads, bool checksum) {
@@ -190,6 +192,14 @@ void bind_functions(nb::module_& module) {
         return zero_share({parse_dtype(dtype), shape, span_of(data)});
       },
       "data"_a.noconvert(), "dtype"_a, "shape"_a, ReleaseGil());
+  nb::class_<GennormFit>(module, "GennormFit")
+      .def_ro("beta", &GennormFit::beta)
+      .def_ro("alpha", &GennormFit::alpha)
+      .def_ro("zero_fraction", &GennormFit::zero_fraction);
+  module.def(
+      "fit_gennorm",
+      [](const InputFloats& values) { return fit_gennorm({values.data(), values.size()}); },
+      "values"_a.noconvert(), ReleaseGil());
 }
 
 }  // namespace gradwire::python

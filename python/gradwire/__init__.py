@@ -25,6 +25,7 @@ from gradwire._coding.codec import (
     zero_share,
 )
 from gradwire._coding.contexts import Compressor, Decompressor
+from gradwire._coding.gennorm import GennormFit, fit_gennorm
 from gradwire._coding.lossy import LossyReport, compress_lossy, lossy_methods
 from gradwire._core import version as _version
 from gradwire._moved import keep_old_names as _keep_old_names
@@ -72,6 +73,7 @@ __all__ = [
     "CorruptError",
     "Decompressor",
     "FileError",
+    "GennormFit",
     "GradwireError",
     "LazyTensor",
     "LimitError",
@@ -96,6 +98,7 @@ __all__ = [
     "compress_lossy",
     "decompress",
     "decompress_batch",
+    "fit_gennorm",
     "info",
     "info_batch",
     "load",
