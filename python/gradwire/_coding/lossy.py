@@ -30,7 +30,7 @@ def compress_lossy(
     """Compress one tensor with a lossy method, and measure the error.
 
     x, dtype: as for ``compress``; float32, bfloat16 or float16. method: such as "topk(keep=0.01)"
-    or "qsgd(levels=7)"; ``lossy_methods`` lists them, ``gradwire methods NAME`` their parameters.
+    or "qsgd(levels=7)"; see ``lossy_methods``, and ``gradwire methods NAME`` for the parameters.
     The tensor is coded as in the first training step on one rank, so one-dimensional tensors stay
     lossless unless the method has dense_vectors=false. name: seeds stochastic methods.
 
@@ -57,7 +57,10 @@ def compress_lossy(
 
 
 def lossy_methods() -> list[str]:
-    """Return the names of the lossy methods, as ``compress_lossy`` takes them.
+    """Return the names of the lossy methods, including the experimental ones.
+
+    ``compress_lossy`` takes only those that code a tensor by itself. It rejects methods that work
+    only between ranks, such as "powersgd", and "delta_dnn", which needs a reference.
 
     >>> import gradwire
     >>> "topk" in gradwire.lossy_methods()
