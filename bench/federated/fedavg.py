@@ -19,8 +19,12 @@ from bench.common.tables import markdown_table
 from bench.systems.perceptron import accuracy, data, perceptron
 from testbed.local_grid import LocalGrid
 
-SPECS = ["lossless", "topk(keep=0.02,values=int8,feedback=true,decay=1,dense_vectors=true)"]
-CLIENTS, CONCENTRATION = 10, 0.5
+SPECS = [
+    "lossless",
+    "qsgd",
+    "topk(keep=0.02,values=int8,feedback=true,decay=1,dense_vectors=true)",
+]
+CONCENTRATION = 0.5
 LOCAL_STEPS, BATCH, LEARNING_RATE = 25, 64, 0.1
 
 
@@ -31,18 +35,18 @@ class Run(NamedTuple):
     weights: list[bytes]
 
 
-def partition(seed: int) -> list[Any]:
+def partition(seed: int, clients: int) -> list[Any]:
     """Divide each class among the clients in proportions drawn from a Dirichlet distribution."""
     rng, labels = np.random.default_rng(seed), data("train")[1].numpy()
     owners = np.empty_like(labels)
     for label in range(10):
-        shares = rng.dirichlet([CONCENTRATION] * CLIENTS)
-        owners[labels == label] = rng.choice(CLIENTS, (labels == label).sum(), p=shares)
-    return [np.flatnonzero(owners == client) for client in range(CLIENTS)]
+        shares = rng.dirichlet([CONCENTRATION] * clients)
+        owners[labels == label] = rng.choice(clients, (labels == label).sum(), p=shares)
+    return [np.flatnonzero(owners == client) for client in range(clients)]
 
 
-def run(spec: str | None, seed: int, rounds: int, fraction: float) -> Run:
-    model, shards = perceptron(128, seed=seed), partition(seed)
+def run(spec: str | None, seed: int, rounds: int, fraction: float, clients: int) -> Run:
+    model, shards = perceptron(128, seed=seed), partition(seed, clients)
     images, labels = data("train")
     rng = np.random.default_rng(seed)
     random.seed(seed)  # FedAvg samples the clients with it
@@ -67,7 +71,7 @@ def run(spec: str | None, seed: int, rounds: int, fraction: float) -> Run:
     strategy = FedAvg(fraction_train=fraction, fraction_evaluate=0.0)
     if spec:
         strategy = GradwireStrategy(strategy, spec)
-    grid = LocalGrid(app, CLIENTS)
+    grid = LocalGrid(app, clients)
     arrays = strategy.start(grid, ArrayRecord(model.state_dict()), rounds).arrays
     model.load_state_dict(arrays.to_torch_state_dict())
     sizes = float(np.mean(grid.uploads)), float(np.mean(grid.downloads))
@@ -93,12 +97,15 @@ def main() -> None:
     parser.add_argument("specs", nargs="*", default=SPECS)
     parser.add_argument("--rounds", type=int, default=60)
     parser.add_argument("--seeds", type=int, default=2)
+    parser.add_argument("--clients", type=int, default=10)
     parser.add_argument("--fraction", type=float, default=1.0, help="of the clients, per round")
     args = parser.parse_args()
     torch.set_num_threads(1)
     logging.getLogger("flwr").setLevel(logging.ERROR)
     results = {
-        spec: [run(spec, seed, args.rounds, args.fraction) for seed in range(args.seeds)]
+        spec: [
+            run(spec, seed, args.rounds, args.fraction, args.clients) for seed in range(args.seeds)
+        ]
         for spec in [None, *args.specs]
     }
     heading = ["Spec", "Accuracy by seed, %", "Mean change", "Upload", "Download", "Bit-identical"]
