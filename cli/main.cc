@@ -27,9 +27,8 @@ constexpr const char* kShorthandHelp =
 
 constexpr const char* kFooter =
     "Exit codes: 0 ok, 1 wrong usage or argument, 2 input/output error, 3 corrupt or truncated\n"
-    "input, 4 not supported, 5 limit exceeded, 6 other. With several files gradwire continues "
-    "after\n"
-    "an error and exits with the first one's code.";
+    "input, 4 not supported, 5 limit exceeded, 6 other. With several files gradwire continues\n"
+    "after an error, unless that could lose data, and exits with the first one's code.";
 
 /// Runs `run` when the command is chosen; what it throws concerns the call, not a file.
 void when_chosen(CLI::App& command, int& exit_code, std::function<int()> run) {
@@ -235,7 +234,10 @@ void add_apply(CLI::App& app, int& exit_code) {
       ->required()
       ->type_name("");
   add_write_flags(*command, flags->output);
-  command->add_flag("--in-place", flags->in_place, "Replace the file OLD atomically")
+  command
+      ->add_flag("--in-place", flags->in_place,
+                 "Replace the file OLD atomically. A file that is no delta replaces OLD whole, and "
+                 "needs -f if it is lossy, unrelated or only a part")
       ->excludes("--output", "--stdout");
   add_decode_flags(*command, flags->decode);
   when_chosen(*command, exit_code, [flags] { return run_apply(*flags); });

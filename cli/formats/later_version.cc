@@ -24,14 +24,6 @@ bool has_similar_values(const FrameFile& frame, std::size_t index, const TensorV
   return compress_delta(sample, old.data.first(values.size())).size() < compress(sample).size();
 }
 
-bool has_same_names(const FrameFile& frame, const Source& old) {
-  std::set<std::string_view> names;
-  for (const SourceTensor& tensor : old.tensors) names.insert(tensor.name);
-  std::size_t shared = 0;
-  for (std::size_t i = 0; i < frame.tensor_count(); ++i) shared += names.count(frame.info(i).name);
-  return 2 * shared >= std::min(names.size(), frame.tensor_count());
-}
-
 std::uint64_t elements_of(const SourceTensor& tensor) {
   return tensor.bytes() / element_size(tensor.dtype);
 }
@@ -88,7 +80,23 @@ bool may_be_later_version(const FrameFile& frame, const Source& old) {
       frame.tensor_count() == 1 && (!frame.is_archive() || frame.info(0).name == kSingleName);
   if (is_lone_array && old.tensors.size() == 1 && old.tensors.front().name == kSingleName)
     return is_same_array(frame, old.tensors.front());
-  return has_same_names(frame, old) || has_renamed_tensors(frame, old);
+  std::set<std::string_view> names;
+  std::uint64_t old_elements = 0;
+  for (const SourceTensor& tensor : old.tensors) {
+    names.insert(tensor.name);
+    old_elements += elements_of(tensor);
+  }
+  const std::size_t count = frame.tensor_count();
+  std::size_t shared = 0;
+  std::uint64_t elements = 0;
+  for (std::size_t i = 0; i < count; ++i) {
+    shared += names.count(frame.info(i).name);
+    elements += frame.info(i).elements;
+  }
+  // A part of the model, such as its trained tensors, may come with a few new ones.
+  if (shared < names.size() && (shared == count || 2 * elements < old_elements)) return false;
+  if (2 * shared >= std::min(names.size(), count)) return true;
+  return (count >= names.size() || elements >= old_elements) && has_renamed_tensors(frame, old);
 }
 
 }  // namespace gradwire::cli
