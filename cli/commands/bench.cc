@@ -8,6 +8,7 @@
 #include "commands/commands.h"
 #include "commands/options.h"
 #include "commands/speed.h"
+#include "formats/signatures.h"
 #include "formats/unread.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
@@ -39,9 +40,8 @@ struct Task {
   FileSpeed measure_file(const InputFile& file) const {
     const InputBytes input(file.path);
     Source source = read_source(file, input.bytes(), raw, Inflate::always);
-    if (source.tensors.empty() && file.is_named) {
-      fail(ErrorKind::invalid_argument, "no tensors found; for raw data give --dtype");
-    }
+    if (source.tensors.empty() && file.is_named)
+      fail(ErrorKind::invalid_argument, "no tensors found" + dtype_advice(input.bytes()));
     std::vector<Bytes> little_endian(source.tensors.size());
     for (std::size_t i = 0; i < source.tensors.size(); ++i)
       source.tensors[i].data = source.tensors[i].view(little_endian[i]).data;

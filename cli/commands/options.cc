@@ -67,7 +67,7 @@ RawLayout raw_layout(const RawFlags& flags, const InputSet& inputs) {
                            [&](const InputFile& file) { return applies_to(layout, file); })) {
     fail(ErrorKind::invalid_argument,
          "--dtype and --shape describe raw files; they cannot convert folders, .safetensors or "
-         ".npy files");
+         ".npy files with a header");
   }
   return layout;
 }

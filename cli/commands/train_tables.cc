@@ -7,6 +7,7 @@
 #include "commands/commands.h"
 #include "commands/options.h"
 #include "files/io/output_file.h"
+#include "formats/signatures.h"
 #include "formats/unread.h"
 #include "gradwire/hash.h"
 #include "gradwire/tables.h"
@@ -24,9 +25,8 @@ namespace {
 std::string train_on(TableTrainer& trainer, const InputFile& file, const RawLayout& raw) {
   const InputBytes input(file.path);
   const Source source = read_source(file, input.bytes(), raw, Inflate::always);
-  if (source.tensors.empty() && file.is_named) {
-    fail(ErrorKind::invalid_argument, "no tensors found; for raw data give --dtype");
-  }
+  if (source.tensors.empty() && file.is_named)
+    fail(ErrorKind::invalid_argument, "no tensors found" + dtype_advice(input.bytes()));
   Bytes scratch;
   Progress progress(shown_input(file.path), input.bytes().size());
   for (const SourceTensor& tensor : source.tensors) {

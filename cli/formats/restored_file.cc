@@ -115,6 +115,10 @@ void print_written(const std::string& path, std::uint64_t bytes, bool is_quiet) 
 
 Bytes header_for(const std::string& path, TensorInfo tensor) {
   const FileFormat format = format_by_name(path);
+  for (const char* const extension : {".csv", ".tsv", ".txt", ".json", ".h5", ".mat", ".pkl"}) {
+    if (has_extension(path, extension))
+      report(path, "warning: gets raw binary values despite its name; .npy gives a NumPy file");
+  }
   if (format == FileFormat::unknown) return {};
   if (format == FileFormat::npy) return npy_header(tensor.dtype, tensor.shape);
   if (format != FileFormat::safetensors) refuse_format("a bare tensor", path);

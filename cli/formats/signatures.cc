@@ -135,4 +135,9 @@ std::optional<RecognizedFile> recognize_file(ByteSpan bytes, DType dtype) {
   return RecognizedFile{.description = description};
 }
 
+std::string dtype_advice(ByteSpan bytes, const char* advice) {
+  // GGUF aligns its tensors, unlike pickles and most other formats.
+  return as_text(bytes).starts_with("GGUF") || !recognize_file(bytes, DType::f32) ? advice : "";
+}
+
 }  // namespace gradwire::cli

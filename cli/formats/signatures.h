@@ -2,6 +2,7 @@
 #pragma once
 
 #include <optional>
+#include <string>
 #include <string_view>
 
 #include "files/io/mapping.h"
@@ -17,5 +18,8 @@ struct RecognizedFile {
 
 /// Goes by the content alone. Returns nothing if the bytes may well be values of `dtype`.
 std::optional<RecognizedFile> recognize_file(ByteSpan bytes, DType dtype);
+
+/// Returns `advice`, which names --dtype, or nothing if that would fail or gain nothing.
+std::string dtype_advice(ByteSpan bytes, const char* advice = "; for raw data give --dtype");
 
 }  // namespace gradwire::cli

@@ -12,6 +12,7 @@
 #include "files/io/weight_names.h"
 #include "formats/coverage.h"
 #include "formats/safetensors_write.h"
+#include "formats/signatures.h"
 #include "formats/torch.h"
 #include "gradwire/compress.h"
 #include "io/errors.h"
@@ -309,8 +310,10 @@ namespace {
 
 Source parse_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw, Inflate inflate,
                     Parser parser) {
-  const bool is_raw = raw.dtype && may_be_raw(file);
   const bool is_npy = has_extension(file.path, ".npy");
+  // numpy.memmap and tofile write no header, whatever the file is called.
+  const bool lacks_header = is_npy && !looks_like_npy(bytes);
+  const bool is_raw = raw.dtype && (may_be_raw(file) || (file.is_named && lacks_header));
   const bool is_safetensors = has_extension(file.path, ".safetensors");
   if (is_raw || is_npy || is_safetensors) refuse_lfs_pointer(bytes);
   if (is_raw) return read_raw(bytes, *raw.dtype, raw.shape);
@@ -352,6 +355,9 @@ Source parse_source(const InputFile& file, ByteSpan bytes, const RawLayout& raw,
     }
   } catch (const Error& error) {
     const bool must_parse = is_npy || (has_header && is_standard_stream(file.path));
+    if (lacks_header)
+      fail(error.kind(),
+           error.what() + dtype_advice(bytes, "; for raw data name the file and give --dtype"));
     if (must_parse && error.kind() != ErrorKind::unsupported) throw;
     contents.unread.push_back(error);
   }

@@ -126,8 +126,8 @@ struct RawLayout {
   std::optional<std::vector<std::uint64_t>> shape;  ///< absent: one dimension
 };
 
-/// Whether --dtype makes a raw array of it: true for arguments other than folders, .safetensors and
-/// .npy files.
+/// Whether --dtype makes a raw array of it whatever its content: true for arguments other than
+/// folders, .safetensors and .npy files.
 bool may_be_raw(const InputFile& file);
 
 /// When the deflated arrays of a zip file count as tensors.

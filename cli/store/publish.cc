@@ -11,6 +11,7 @@
 #include "formats/merged_source.h"
 #include "formats/model_files.h"
 #include "formats/restored_file.h"
+#include "formats/signatures.h"
 #include "formats/unread.h"
 #include "gradwire/hash.h"
 #include "io/errors.h"
@@ -155,8 +156,8 @@ int publish(const InputSet& inputs, const RawLayout& raw, const CompressOptions&
   const ModelFiles model = find_model_files(files, flags.weights);
   const MergedSource merged(files, model.weights, inputs.folders);
   if (merged.source().kind == SourceKind::files && merged.source().tensors.empty()) {
-    fail(ErrorKind::invalid_argument,
-         "the new version contains no tensors; for raw data give --dtype");
+    const auto advice = files.is_one_file() ? dtype_advice(files.files()[0]->input().bytes()) : "";
+    fail(ErrorKind::invalid_argument, "the new version contains no tensors" + advice);
   }
   for (const auto& file : files.files()) warn_of_unread(file->source(), file->path());
   report_model_files(model, !flags.weights.empty(), flags.quiet);

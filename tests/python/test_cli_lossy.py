@@ -71,6 +71,19 @@ def test_loss_is_noted_only_where_there_is_some(tmp_path: Path) -> None:
     assert np.load(tmp_path / "w.npy").shape == (10, 20)
 
 
+@pytest.mark.parametrize("flags", [[], ["--all-tensors"]])
+def test_a_flat_gradient_that_stays_exact_names_the_parameter(tmp_path: Path, flags) -> None:
+    path, values = tmp_path / "g.npy", np.random.default_rng(0).standard_normal(9000, np.float32)
+    np.save(path, values)
+    assert b"dense_vectors=false" in run("compress", path, "--method=topk", *flags).stdout
+    run("compress", path, "-f", "--method=topk(keep=0.01,dense_vectors=false)", *flags)
+    decompress_lossy(f"{path}.gw", "-o", tmp_path / "back.npy")
+    assert np.count_nonzero(np.load(tmp_path / "back.npy")) == 90
+    told = run("compress", path, "-f", "--method=topk(dense_vectors=false,dense_below=9999)").stdout
+    assert b"dense_below" in told
+    assert b"dense_vectors" not in told
+
+
 @pytest.mark.parametrize(
     ("spec", "message"),
     [
