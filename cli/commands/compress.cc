@@ -9,6 +9,7 @@
 #include "commands/lossy_scope.h"
 #include "formats/encoder.h"
 #include "formats/shards.h"
+#include "formats/signatures.h"
 #include "formats/stored_views.h"
 #include "formats/unread.h"
 #include "gradwire/methods.h"
@@ -17,12 +18,16 @@
 namespace gradwire::cli {
 namespace {
 
-std::string unchanged_text(const Source& source, std::span<const Spared> verdicts) {
+std::string unchanged_text(const Source& source, std::span<const Spared> verdicts,
+                           const std::string& method) {
   ExactCauses causes;
   causes.add(source, verdicts);
-  return "no value has changed; " + causes.text(
-                                        "the method represents these values exactly, or skips "
-                                        "tensors like these (dense_vectors, dense_below, start)");
+  const auto is_vector = [](const SourceTensor& tensor) { return tensor.shape.size() < 2; };
+  const char* cause =
+      "the method represents these values exactly, or skips them (dense_below, start)";
+  if (std::ranges::any_of(source.tensors, is_vector) && method.find("dense_") == std::string::npos)
+    cause = "most methods skip vectors unless the spec has dense_vectors=false";
+  return "no value has changed; " + causes.text(cause);
 }
 
 std::string loss_text(const std::string& method, const LossyReport& loss) {
@@ -72,12 +77,12 @@ class Compression {
     std::string summary = size_summary(shown_input(file.path), input.bytes().size(), output);
     if (source.tensors.empty()) summary += " (no tensors found)";
     if (source.tensors.empty() && may_be_raw(file))
-      summary += "; if it holds binary values, --dtype may improve lossless compression";
+      summary += dtype_advice(input.bytes(), "; for binary values, --dtype may compress better");
     if (!is_quiet_) print(summary + "\n");
     if (!is_lossy || source.tensors.empty()) return;
     print_note(raw_array_note(source), flags_.output, is_quiet_);
     if (result.loss.selected == result.loss.elements && result.loss.largest_error == 0) {
-      print_note(unchanged_text(source, verdicts), flags_.output, is_quiet_);
+      print_note(unchanged_text(source, verdicts, flags_.method), flags_.output, is_quiet_);
     } else if (!is_quiet_) {
       print(loss_text(canonical_method(flags_.method), result.loss));
     }
@@ -139,9 +144,8 @@ int run_compress(const CompressFlags& flags) {
   } else {
     options = parse_method(flags.method, options);
   }
-  const InputSet inputs =
-      Outputs::find_remaining(flags.files, flags.output, Outputs::Kind::compressed);
-  if (const int code = check_shards(inputs)) return code;
+  InputSet inputs = Outputs::find_remaining(flags.files, flags.output, Outputs::Kind::compressed);
+  if (!drop_incomplete_folders(inputs)) return inputs.exit_code;
   const auto others = std::ranges::count_if(
       inputs.skipped, [](const InputFile& file) { return !has_extension(file.path, ".gw"); });
   if (others > 0 && !flags.output.quiet)

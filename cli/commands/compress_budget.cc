@@ -83,12 +83,16 @@ class BudgetedInputs {
     return total;
   }
 
-  /// Throws Error if the input is no raw array and would change. Without a plan, any input may.
-  void check(const InputFile& file, const BudgetPlan* plan) const {
-    const Input& input = inputs_.at(&file);
-    if (input.source.kind != SourceKind::raw) return;
-    if (plan == nullptr || !input.methods_by(*plan).front().empty())
-      refuse_false_array(input.source);
+  /// Reports each input that is no raw array and would change. Without a plan, any input may.
+  int check(const BudgetPlan* plan) const {
+    int code = kExitOk;
+    for (const auto& entry : inputs_) {
+      const Input& input = entry.second;
+      if (input.source.kind != SourceKind::raw) continue;
+      if (plan == nullptr || !input.methods_by(*plan).front().empty())
+        code = std::max(code, guarded(input.label, [&] { refuse_false_array(input.source); }));
+    }
+    return code;
   }
 
   ExactCauses exact_causes() const {
@@ -183,31 +187,36 @@ int compress_to_budget(const CompressFlags& flags, const CompressOptions& option
   outputs.defer_removal();
   if (outputs.is_only_removal_left()) return outputs.for_each([](const InputFile&) {});
   BudgetedInputs all(flags, options, inputs, raw);
-  if (const int code =
-          for_each_file(inputs, [&](const auto& file) { all.open(file, raw, outputs); }))
-    return code;
+  // The files share one limit, so a file that cannot be read or written stops all of them. An
+  // argument that is refused, such as an earlier output that a glob matches, has no share in it.
+  int first_code = inputs.exit_code;
+  bool has_failed = inputs.has_unread;
+  for (const InputFile& file : inputs.files) {
+    const int code = guarded(shown_input(file.path), [&] { all.open(file, raw, outputs); });
+    if (code != kExitOk) outputs.leave_out(file);
+    has_failed |= code != kExitOk && (code != kExitUsage || !file.is_named);
+    if (first_code == kExitOk) first_code = code;
+  }
+  if (has_failed || (first_code != kExitOk && all.input_bytes() == 0)) return first_code;
   const BudgetPlanner& planner = all.measure();
   const std::size_t list_bytes = outputs.add_file_list();
   const auto size_of = [&](const BudgetPlan& tried) { return all.size_of(tried) + list_bytes; };
-  const auto check = [&](const BudgetPlan* chosen) {
-    return for_each_file(inputs, [&](const InputFile& file) { all.check(file, chosen); });
-  };
   BudgetPlan plan;
   try {
     plan = flags.budget ? planner.fit_size(parse_budget(*flags.budget, all.input_bytes()), size_of)
                         : planner.fit_error(error);
   } catch (const Error& refusal) {
     if (refusal.kind() != ErrorKind::invalid_argument) throw;
-    if (const int code = check(nullptr)) return code;
+    if (const int code = all.check(nullptr)) return code;
     const ExactCauses causes = all.exact_causes();
     if (causes.has_eligible()) throw;
     fail(refusal.kind(), fmt::format("{}; {}", refusal.what(), causes.text("")));
   }
-  if (const int code = check(&plan)) return code;
+  if (const int code = all.check(&plan)) return code;
   const int code = outputs.for_each([&](const InputFile& file) { all.write(file, plan); });
   if (code == kExitOk) all.summarise(plan);
   warn_of_lost_originals(all.changed(), flags.output);
-  return code;
+  return first_code != kExitOk ? first_code : code;
 }
 
 }  // namespace gradwire::cli

@@ -121,10 +121,9 @@ class Decompression {
 }  // namespace
 
 int run_decompress(const DecompressFlags& flags) {
-  const InputSet inputs =
-      Outputs::find_remaining(flags.files, flags.output, Outputs::Kind::restored);
+  InputSet inputs = Outputs::find_remaining(flags.files, flags.output, Outputs::Kind::restored);
   Decompression decompression(flags, inputs);
-  if (const int code = check_shards(inputs)) return code;
+  if (!drop_incomplete_folders(inputs)) return inputs.exit_code;
   Outputs outputs(flags.output, inputs, {.kind = OutputKind::restored});
   if (!inputs.skipped.empty() && !flags.output.output.empty() && !flags.output.quiet) {
     print(fmt::format("skipping {} files that do not end in .gw\n", inputs.skipped.size()));

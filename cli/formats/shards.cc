@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <filesystem>
+#include <map>
 #include <set>
 
 #include <nlohmann/json.hpp>
@@ -97,8 +98,6 @@ void check_present(const fs::path& path, const ShardNames& shards) {
 }  // namespace
 
 int check_shards(const InputSet& inputs) {
-  // The first attempt has checked them, and the missing ones are in its output.
-  if (inputs.is_resumed && !inputs.is_in_place && !inputs.roots.empty()) return kExitOk;
   const auto is_unchecked = [](const InputFile& file) {
     const fs::path below = file.below;
     return file.is_named || is_hidden(below.parent_path()) ||
@@ -127,6 +126,28 @@ int check_shards(const InputSet& inputs) {
     if (const int code = guarded(list.path, [&] { check_file_list(list.path); })) return code;
   }
   return kExitOk;
+}
+
+bool drop_incomplete_folders(InputSet& inputs) {
+  // The first attempt has checked them, and the missing ones are in its output.
+  if (inputs.is_resumed && !inputs.is_in_place) return true;
+  const auto root_of = [](const InputFile& file) {
+    return file.is_named ? "" : file.path.substr(0, file.path.size() - file.below.size());
+  };
+  const auto lists = {&InputSet::files, &InputSet::skipped, &InputSet::file_lists};
+  std::map<fs::path, InputSet> folders;
+  for (const auto list : lists) {
+    for (const InputFile& file : inputs.*list) (folders[root_of(file)].*list).push_back(file);
+  }
+  for (const auto& entry : folders) {
+    const int code = check_shards(entry.second);
+    if (code == kExitOk) continue;
+    if (inputs.exit_code == kExitOk) inputs.exit_code = code;
+    for (const auto list : lists)
+      std::erase_if(inputs.*list, [&](const auto& file) { return root_of(file) == entry.first; });
+    std::erase_if(inputs.roots, [&](const fs::path& root) { return root / "" == entry.first; });
+  }
+  return inputs.exit_code == kExitOk || !inputs.files.empty();
 }
 
 std::set<std::string> used_shards(const std::string& index) {

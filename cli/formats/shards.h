@@ -13,6 +13,10 @@ namespace gradwire::cli {
 /// a missing shard and returns the exit code.
 int check_shards(const InputSet& inputs);
 
+/// Drops each folder argument that fails that check, and sets the exit code of the inputs. Returns
+/// false if that leaves nothing to do.
+bool drop_incomplete_folders(InputSet& inputs);
+
 /// The names that an index lists; none if it is left over from another format or variant. Throws
 /// Error(corrupt) for an index of weights that is not valid JSON.
 std::set<std::string> used_shards(const std::string& index);

@@ -1,31 +1,19 @@
 #include "io/argument_check.h"
 
 #include <algorithm>
-#include <cerrno>
 #include <filesystem>
-#include <unistd.h>
 
 #include <fmt/format.h>
 
 #include "files/formats/frame_file.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
-#include "io/move_marker.h"
 #include "io/store_files.h"
 
 namespace gradwire::cli {
 namespace {
 
 namespace fs = std::filesystem;
-
-bool is_missing(const InputFile& file) {
-  std::error_code error;
-  return !is_standard_stream(file.path) && !fs::exists(file.path, error);
-}
-
-bool is_in_root(const InputFile& file, const std::string& root) {
-  return !file.is_named && file.path.starts_with((fs::path(root) / "").native());
-}
 
 std::string entry_of(const Destination& destination) {
   return canonical_entry(destination.path, destination.follows_link);
@@ -41,21 +29,15 @@ bool has_inexact_frame(ByteSpan bytes) {
                              [](ByteSpan frame) { return is_inexact(FrameFile(frame, {})); });
 }
 
-/// Returns the kind of error that has this exit code.
-ErrorKind error_kind_of(int code) {
-  for (const ErrorKind kind : {ErrorKind::invalid_argument, ErrorKind::unsupported}) {
-    if (exit_code(kind) == code) return kind;
-  }
-  return ErrorKind::io;
-}
-
 }  // namespace
 
 ArgumentCheck::ArgumentCheck(const OutputFlags& flags, const InputSet& inputs,
                              const Conversion& conversion, bool is_folder)
-    : flags_(&flags), inputs_(&inputs), kind_(conversion.kind), is_folder_(is_folder) {
+    : flags_(&flags), kind_(conversion.kind), is_folder_(is_folder) {
+  // The existing output of a move may come from an earlier one, whose input is gone.
+  advice_ = flags.remove ? "it may be the only copy of other data, so choose another -o"
+                         : "overwrite it with -f, or choose another -o";
   if (conversion.is_lossy) advice_ = kLossyAdvice;
-  if (conversion.is_lossy && flags.remove) check_complete();
   for (const InputSet* const set : {&inputs, conversion.references}) {
     if (set == nullptr) continue;
     for (const InputFile& file : set->files) {
@@ -63,27 +45,22 @@ ArgumentCheck::ArgumentCheck(const OutputFlags& flags, const InputSet& inputs,
         input_entries_.insert(canonical_entry(file.path, follows_link));
     }
   }
-  for (const InputFile& file : inputs.done) note_earlier_outputs(file);
-  for (const InputFile& file : inputs.files)
-    is_missing(file) ? note_earlier_outputs(file) : plan(file);
-  if (is_folder) note_moved_folders();
-  if (flags.remove) check_removals();
+  for (const InputFile& file : inputs.files) {
+    std::error_code error;
+    if (is_standard_stream(file.path) || fs::exists(fs::symlink_status(file.path, error))) {
+      plan(file);
+    } else if (conversion.is_lossy && flags.remove) {
+      // It may be a misplaced pattern or parameter, without which the loss is larger.
+      fail(ErrorKind::io, file.path + " is missing, and --rm is lossy, so nothing was compressed");
+    }
+  }
+  if (flags.remove) plan_removals(inputs);
 }
 
-// A missing input may be a misplaced pattern or parameter, without which the loss is larger.
-void ArgumentCheck::check_complete() const {
-  const int code = for_each_file(*inputs_, [](const InputFile& file) {
-    if (!is_standard_stream(file.path) && ::access(file.path.c_str(), R_OK) != 0)
-      fail_errno("cannot open", errno);
-  });
-  if (code == kExitOk) return;
-  fail(error_kind_of(code), "nothing was compressed, because a lossy --rm needs all of its inputs");
-}
-
-void ArgumentCheck::check_removals() const {
+void ArgumentCheck::plan_removals(const InputSet& inputs) {
   std::map<std::string, const InputFile*> removed;
-  std::map<fs::path, const InputFile*> stores;
-  for (const InputFile& file : inputs_->files) {
+  std::map<fs::path, std::vector<const InputFile*>> stores;
+  for (const InputFile& file : inputs.files) {
     if (!file.stamp || file.is_in_linked_folder) continue;  // These are never removed.
     const fs::path entry = canonical_entry(file.path, false);
     const auto [first, is_new] = removed.try_emplace(entry, &file);
@@ -92,7 +69,7 @@ void ArgumentCheck::check_removals() const {
            fmt::format("{} and {} are one file, which --rm cannot move to two places; name it once",
                        first->second->path, file.path));
     }
-    if (is_store_file(entry)) stores.try_emplace(entry.parent_path(), &file);
+    if (is_store_file(entry)) stores[entry.parent_path()].push_back(&file);
   }
   const auto stays = [&](const fs::path& path) {
     const auto found = removed.find(path);
@@ -100,36 +77,17 @@ void ArgumentCheck::check_removals() const {
     return (found == removed.end() || found->second->is_named) && is_store_file(path);
   };
   // A store whose folder is compressed as a whole comes back as it was.
-  for (const auto& [folder, file] : stores) {
-    if (kind_ == OutputKind::compressed && std::none_of(fs::directory_iterator(folder), {}, stays))
-      continue;
-    fail(ErrorKind::invalid_argument,
-         fmt::format("{} belongs to a version store, which --rm would break; gradwire checkout "
-                     "restores a version, and gradwire prune removes old ones",
-                     file->path));
+  for (const auto& [folder, files] : stores) {
+    if (std::any_of(fs::directory_iterator(folder), {}, stays))
+      needed_by_stores_.insert(files.begin(), files.end());
   }
 }
 
-void ArgumentCheck::note_earlier_outputs(const InputFile& missing) {
-  for (const SourceKind source : {SourceKind::raw, SourceKind::npy, SourceKind::safetensors}) {
-    const std::string name =
-        kind_ == OutputKind::compressed ? compressed_name(missing) : restored_name(missing, source);
-    missing_writers_.try_emplace(
-        entry_of(destination_of(missing, name, flags_->output, is_folder_)), &missing);
-  }
-}
-
-void ArgumentCheck::note_moved_folders() {
-  for (const std::string& root : inputs_->roots) {
-    const auto is_inside = [&](const InputFile& file) { return is_in_root(file, root); };
-    if (std::ranges::none_of(inputs_->files, is_inside)) empty_roots_.insert(root);
-    const Move move{
-        .folder = root,
-        .output = flags_->output,
-        .compresses = kind_ == OutputKind::compressed,
-    };
-    if (flags_->remove && move.has_begun()) begun_roots_.insert(root);
-  }
+void ArgumentCheck::check_removal(const InputFile& input) const {
+  if (!needed_by_stores_.contains(&input)) return;
+  fail(ErrorKind::invalid_argument,
+       "belongs to a version store, which --rm would break; gradwire checkout restores a version, "
+       "and gradwire prune removes old ones");
 }
 
 void ArgumentCheck::plan(const InputFile& input) {
@@ -153,51 +111,31 @@ void ArgumentCheck::plan(const InputFile& input) {
 }
 
 void ArgumentCheck::claim(const InputFile& input, const Destination& destination) {
-  const std::string entry = entry_of(destination);
-  if (input_entries_.contains(entry)) {
+  const InputFile* const writer = writers_.try_emplace(entry_of(destination), &input).first->second;
+  if (is_backup(input, destination) && is_store_file(destination))
+    advice_ = "a version store would be overwritten, so choose another -o";
+  if (writer == &input) return;
+  fail(ErrorKind::invalid_argument,
+       fmt::format("{} and {} would both be written to {}; give each its own command and -o",
+                   shown_input(writer->path), shown_input(input.path), destination.path));
+}
+
+// A store may be restored from its own compressed files.
+bool ArgumentCheck::is_backup(const InputFile& input, const Destination& destination) const {
+  return kind_ == OutputKind::restored &&
+         fs::path(destination.path).filename() == restored_name(input, SourceKind::files);
+}
+
+void ArgumentCheck::admit(const InputFile& input, Destination& destination) {
+  check_removal(input);
+  if (input_entries_.contains(entry_of(destination))) {
     fail(ErrorKind::invalid_argument,
          fmt::format("the command would replace its own input {}; choose another -o",
                      destination.path));
   }
-  const InputFile* const writer = writers_.try_emplace(entry, &input).first->second;
-  if (writer != &input) {
-    fail(ErrorKind::invalid_argument,
-         fmt::format("{} and {} would both be written to {}; give each its own command and -o",
-                     shown_input(writer->path), shown_input(input.path), destination.path));
-  }
-  // A store may be restored from its own compressed files.
-  const bool is_backup =
-      kind_ == OutputKind::restored &&
-      fs::path(destination.path).filename() == restored_name(input, SourceKind::files);
-  if (!is_backup) {
-    refuse_store_file(destination);
-  } else if (is_store_file(destination)) {
-    advice_ = "a version store would be overwritten, so choose another -o";
-  }
-}
-
-/// Returns another argument that an earlier --rm may have moved to this output, or an empty string.
-std::string ArgumentCheck::possible_owner(const InputFile& input,
-                                          const Destination& destination) const {
-  if (const auto found = missing_writers_.find(entry_of(destination));
-      found != missing_writers_.end())
-    return found->second->path;
-  if (!empty_roots_.empty()) return *empty_roots_.begin();
-  // Folders that began their move together were checked for equal names then.
-  const auto is_own = [&](const std::string& root) { return is_in_root(input, root); };
-  return begun_roots_.empty() || std::ranges::any_of(begun_roots_, is_own) ? ""
-                                                                           : *begun_roots_.begin();
-}
-
-void ArgumentCheck::admit(const InputFile& input, Destination& destination) {
   claim(input, destination);
-  if (!advice_.empty()) destination.advice = advice_;
-  const std::string owner = possible_owner(input, destination);
-  if (owner.empty()) return;
-  destination.accepts_same = destination.overwrite;
-  destination.overwrite = false;
-  destination.advice =
-      fmt::format("it may be the only copy of what was in {}, so choose another -o", owner);
+  if (!is_backup(input, destination)) refuse_store_file(destination);
+  destination.advice = advice_;
 }
 
 void drop_repeated_inputs(InputSet& inputs, const std::string& output) {

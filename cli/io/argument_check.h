@@ -19,36 +19,31 @@ struct Conversion {
 
 class ArgumentCheck {
  public:
-  /// Throws Error if two inputs have the same output, if an output would replace an input, if a
-  /// version store would lose a file, or if an input of a lossy --rm is missing. `is_folder` says
-  /// whether -o names a folder. The flags and the inputs must outlive this.
+  /// Throws Error if going on could lose data: two inputs have the same output, --rm would move one
+  /// file twice, or an input of a lossy --rm is missing. `is_folder` says whether -o names a
+  /// folder. The flags and the inputs must outlive this.
   ArgumentCheck(const OutputFlags& flags, const InputSet& inputs, const Conversion& conversion,
                 bool is_folder);
 
-  /// Decides whether the output of an element of InputSet::files may replace a file, and what to
-  /// advise if not. It throws like the constructor, which cannot name the output of a pipe.
+  /// Throws Error if this element of InputSet::files must not get that output, which stops no other
+  /// file. Otherwise sets the advice for an output that exists.
   void admit(const InputFile& input, Destination& destination);
+  /// Throws Error if --rm would take the file from a version store.
+  void check_removal(const InputFile& input) const;
 
  private:
-  void check_complete() const;
-  void check_removals() const;
-  void note_earlier_outputs(const InputFile& missing);
-  void note_moved_folders();
+  void plan_removals(const InputSet& inputs);
   void plan(const InputFile& input);
   void claim(const InputFile& input, const Destination& destination);
-  std::string possible_owner(const InputFile& input, const Destination& destination) const;
+  bool is_backup(const InputFile& input, const Destination& destination) const;
 
   const OutputFlags* flags_;
-  const InputSet* inputs_;
   OutputKind kind_;
   bool is_folder_;
-  /// If not empty, it replaces the advice to use -f, which would apply to all outputs.
-  std::string advice_;
+  std::string advice_;  ///< It is the same for all outputs, because -f would apply to all.
   std::set<std::string> input_entries_;
-  /// The key of these two is the canonical entry of an output.
-  std::map<std::string, const InputFile*> writers_, missing_writers_;
-  /// These arguments are folders that have no input left, or that --rm has begun to empty.
-  std::set<std::string> empty_roots_, begun_roots_;
+  std::map<std::string, const InputFile*> writers_;  ///< by the canonical entry of the output
+  std::set<const InputFile*> needed_by_stores_;
 };
 
 /// Drops an input that an earlier argument has named already, if its output is the same file.

@@ -27,23 +27,15 @@ void check_no_writer(const InputFile& input) {
 }
 
 /// What a restored file is called depends on its content only if the name has no extension.
-fs::path expected_name(const InputFile& input, Outputs::Kind kind) {
-  if (kind == Outputs::Kind::compressed) return compressed_name(input);
-  fs::path name = without_gw(fs::path(input.path).filename());
-  return name.has_extension() ? name : name += ".safetensors";
-}
-
 fs::path expected_path(const InputFile& input, const std::string& output, Outputs::Kind kind) {
   fs::path path = output.empty() ? fs::path(input.path) : fs::path(output) / input.below;
-  return path.replace_filename(expected_name(input, kind));
+  if (kind == Outputs::Kind::compressed) return path.replace_filename(compressed_name(input));
+  fs::path name = without_gw(fs::path(input.path).filename());
+  return path.replace_filename(name.has_extension() ? name : name += ".safetensors");
 }
 
 Move move_of(const std::string& folder, const OutputFlags& flags, Outputs::Kind kind) {
-  return {
-      .folder = folder,
-      .output = flags.output,
-      .compresses = kind == Outputs::Kind::compressed,
-  };
+  return {.folder = folder, .output = flags.output, .compresses = kind == OutputKind::compressed};
 }
 
 /// Throws Error(invalid_argument) if -o names one file for several inputs.
@@ -87,7 +79,6 @@ InputSet Outputs::find_remaining(const std::vector<std::string>& arguments,
   std::erase_if(inputs.files, [&](const InputFile& file) {
     if (!is_done(file)) return false;
     report(file.path, "warning: is gone and its output exists, so it is taken as done");
-    inputs.done.push_back(file);
     inputs.is_resumed = inputs.is_resumed || inputs.roots.empty();
     return true;
   });
@@ -118,7 +109,8 @@ void Outputs::plan_replacement() {
   const bool is_separate = folder_ && !inputs_->is_in_place;
   if (is_separate && !inputs_->is_resumed) {
     const std::vector<StaleFile> stale = find_stale_weights(paths);
-    if (!stale.empty()) fail(ErrorKind::io, stale_weights_text(stale.front().path));
+    // After a move, the other version may be the only copy of an earlier input.
+    if (!stale.empty()) fail(ErrorKind::io, stale_weights_text(stale.front().path, !flags_.remove));
   }
   const bool has_folder = !inputs_->folders.empty();
   const bool belong_together = flags_.force ? folder_ || has_folder : is_separate && has_folder;
@@ -222,17 +214,10 @@ bool Outputs::is_only_removal_left() const {
 }
 
 void Outputs::remove(const InputFile& input) {
-  if (!has_removed_) {
+  if (!std::exchange(has_removed_, true)) {
     for (const std::string& root : inputs_->roots) move_of(root, flags_, kind_).begin();
   }
-  has_removed_ = true;
   remove_input(input);
-}
-
-int Outputs::finish_move(int code) const {
-  if (code != kExitOk) return code;
-  for (const std::string& root : inputs_->roots) move_of(root, flags_, kind_).end();
-  return code;
 }
 
 int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
@@ -253,8 +238,11 @@ int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
   };
   InputSet written;  // and not removed yet
   bool has_changed = false;
+  std::size_t done = 0;
   int code = for_each_file(*inputs_, [&](const InputFile& file) {
+    if (left_out_.contains(&file)) return;
     try {
+      check_.check_removal(file);
       check_again(file);
       write(file);
       if (removes_at_once && !has_changed) {
@@ -263,6 +251,7 @@ int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
       } else {
         written.files.push_back(file);
       }
+      ++done;
     } catch (const InputChanged&) {
       has_changed = true;
       throw;
@@ -273,7 +262,10 @@ int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
   if (late_code == kExitOk && !has_changed)
     late_code = guarded("", [&] { check_listings(*inputs_, flags_.output); });
   if (code == kExitOk) code = late_code;
-  if (is_batch && code != kExitOk) {
+  // A folder without inputs sets the exit code, but holds back no other file.
+  const bool is_whole = done == inputs_->files.size() && !inputs_->has_unread &&
+                        late_code == kExitOk && (done > 0 || code == kExitOk);
+  if (is_batch && !is_whole) {
     report("", "no file was written or replaced, so that old and new ones do not mix");
     return code;
   }
@@ -281,12 +273,15 @@ int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
     commit_batches();
     remove_file_lists();
   }
-  if (folder_ && code == kExitOk) folder_->finish();
-  if (code == kExitOk) warn_of_old_weights();
+  if (folder_ && is_whole) folder_->finish();
+  if (is_whole) warn_of_old_weights();
   if (!flags_.remove || has_changed || late_code != kExitOk) return code;
-  if (defers_removal_ && code != kExitOk) return code;
-  written.exit_code = code;
-  return finish_move(for_each_file(written, [&](const InputFile& file) { remove(file); }));
+  if (defers_removal_ && done + left_out_.size() < inputs_->files.size()) return code;
+  late_code = for_each_file(written, [&](const InputFile& file) { remove(file); });
+  if (is_whole && late_code == kExitOk) {
+    for (const std::string& root : inputs_->roots) move_of(root, flags_, kind_).end();
+  }
+  return code != kExitOk ? code : late_code;
 }
 
 }  // namespace gradwire::cli

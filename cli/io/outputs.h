@@ -39,6 +39,8 @@ class Outputs {
   std::size_t add_file_list();
   /// For outputs that depend on each other: --rm removes nothing until all of them are written.
   void defer_removal() { defers_removal_ = true; }
+  /// Makes for_each() pass over an input whose refusal the caller has reported.
+  void leave_out(const InputFile& input) { left_out_.insert(&input); }
   /// Whether an interrupted --rm had written every output, each with the time of its input.
   bool is_only_removal_left() const;
   /// Calls `write` for each input, applies --rm and completes the folders. Returns the exit code.
@@ -47,7 +49,6 @@ class Outputs {
  private:
   void plan_replacement();
   void remove(const InputFile& input);
-  int finish_move(int code) const;
   OutputBatch* batch_for(const std::string& path);
   void commit_batches();
   void warn_of_old_weights() const;
@@ -58,6 +59,7 @@ class Outputs {
   const InputSet* inputs_;
   Kind kind_;
   ArgumentCheck check_;
+  std::set<const InputFile*> left_out_;
   bool defers_removal_ = false;
   bool has_removed_ = false;
   std::optional<OutputFolder> folder_;

@@ -34,6 +34,12 @@ bool is_apple_double(const InputFile& file) {
          as_text(InputBytes(file.path).bytes()).starts_with(std::string_view("\0\5\26\7", 4));
 }
 
+void try_listing(const std::string& path, InputSet& set, const std::function<void()>& list) {
+  const int code = guarded(path, list);
+  set.has_unread |= code != kExitOk;
+  if (set.exit_code == kExitOk) set.exit_code = code;
+}
+
 class FolderSearch {
  public:
   FolderSearch(Select select, const std::string& output, InputSet& set)
@@ -51,14 +57,13 @@ class FolderSearch {
     std::sort(set_.files.begin() + first, set_.files.end(),
               [](const InputFile& a, const InputFile& b) { return a.path < b.path; });
     if (std::ssize(set_.files) > first || set_.is_resumed) return;
-    fail(
-        ErrorKind::invalid_argument,
-        fmt::format("the folder contains no {}files{}",
-                    select_ == Select::archives       ? ".gw "
-                    : select_ == Select::tensor_files ? "tensor "
-
-                                                      : "",
-                    is_limited ? " such as .safetensors or .npy; -o FOLDER takes every file" : ""));
+    const char* const wanted =
+        is_limited ? "tensor files such as .safetensors or .npy; -o FOLDER takes every file"
+        : select_ == Select::archives     ? ".gw files"
+        : select_ == Select::tensor_files ? "tensor files"
+                                          : "files";
+    report(folder, fmt::format("the folder contains no {}", wanted));
+    if (set_.exit_code == kExitOk) set_.exit_code = kExitUsage;
   }
 
  private:
@@ -123,11 +128,9 @@ class FolderSearch {
       for (const fs::path& path : paths) names.insert(path.filename());
     }
     parents_.push_back(folder.path);
-    for (const fs::path& path : paths) {
-      const int code =
-          guarded(path, [&] { visit({path, folder.below / path.filename(), false, is_linked}); });
-      if (set_.exit_code == 0) set_.exit_code = code;
-    }
+    for (const fs::path& path : paths)
+      try_listing(path, set_,
+                  [&] { visit({path, folder.below / path.filename(), false, is_linked}); });
     parents_.pop_back();
   }
 
@@ -167,8 +170,7 @@ InputSet find_inputs(const std::vector<std::string>& arguments, Select select,
       continue;
     }
     set.roots.push_back(argument);
-    const int code = guarded(argument, [&] { FolderSearch(select, output, set).search(argument); });
-    if (set.exit_code == 0) set.exit_code = code;
+    try_listing(argument, set, [&] { FolderSearch(select, output, set).search(argument); });
   }
   set.is_one_file = arguments.size() == 1 && set.folders.empty();
   return set;

@@ -28,12 +28,12 @@ struct InputSet {
   Folders folders;
   std::vector<InputFile> file_lists;  ///< found among archives
   std::vector<InputFile> skipped;     ///< files in the folders that were not selected
-  std::vector<InputFile> done;        ///< named files that an earlier --rm has removed
   /// The names in each folder that is taken as a whole.
   std::map<std::string, std::set<std::string>> listings;
   bool is_one_file = false;  ///< exactly one file was named, and no folder
   bool is_in_place = false;  ///< a folder receives its own outputs
   bool is_resumed = false;   ///< an interrupted --rm has removed some of the inputs
+  bool has_unread = false;   ///< a folder could not be listed whole
   int exit_code = 0;         ///< of the first path that led nowhere
 };
 

@@ -67,11 +67,22 @@ def test_restored_names_are_compared_as_the_content_makes_them():
 
 
 @pytest.mark.parametrize("other", ["a/w.npy.gw", "linked/w.npy.gw", "link"])
-def test_an_output_that_is_another_input_stops_the_whole_command(other):
+def test_an_output_that_is_another_input_stops_only_its_own_file(other):
     works("compress b/w.npy -o a/w.npy.gw")
     Path("linked").symlink_to("a")
     Path("link").symlink_to("a/w.npy.gw")
-    assert "its own input" in refused(f"compress -f --rm b/w.npy a/w.npy {other}")
+    expected = files()
+    line = f"compress -f --rm a/w.npy b/w.npy {other}"
+    run(*line.split(), code=1, warns="its own input")
+    expected["b/w.npy.gw"] = expected["a/w.npy.gw"]
+    del expected["b/w.npy"]
+    assert files() == expected
+
+
+def test_a_delta_with_the_extension_of_its_source_applies_in_place():
+    works("delta a/w.npy b/w.npy -o diff.npy", warns="named like a .npy file")
+    works("apply --in-place a/w.npy diff.npy")
+    assert Path("a/w.npy").read_bytes() == npy(VALUES[1])
 
 
 @pytest.mark.parametrize("output", ["", "-o out/"])
@@ -98,39 +109,54 @@ def test_hard_links_are_separate_inputs_and_outputs():
     assert works("-dc a/w.npy.gw a/x.npy.gw") == 2 * npy(VALUES[0])
 
 
-@pytest.mark.parametrize("force", ["", "-f"])
-@pytest.mark.parametrize("state", ["file", "folder", "interrupted", "unfinished"])
-def test_what_an_argument_has_moved_is_not_replaced_by_the_next(state, force):
-    first = "a/w.npy" if state == "file" else "a"
-    if state == "unfinished":
-        Path("a/z.npy").write_bytes(b"damaged")
-    run("compress", "--rm", first, "-o", "archive/", code=3 if state == "unfinished" else 0)
-    if state == "interrupted":  # Release 0.13.0 left this when it came to the second folder.
-        text = f"gradwire compress --rm was moving this folder to {Path.cwd()}/archive/; "
-        for folder in "ab":
-            Path(folder, ".gradwire-move").write_text(text + "repeat it to finish\n")
-    code = {"folder": 1, "unfinished": 3}.get(state, 2)
-    message = refused(f"compress --rm {first} b -o archive/ {force}", code)
-    assert f"only copy of what was in {first}, so choose another -o" in message
-    works("compress --rm b -o other/")
+@pytest.mark.parametrize("command", ["compress", "decompress"])
+@pytest.mark.parametrize("inputs", ["b", "b/w.npy", "a b", "a/w.npy b/w.npy"])
+def test_a_move_never_advises_force_but_obeys_it(inputs, command):
+    restored = "archive/w.npy"
+    if command == "decompress":
+        works("compress --rm a b")
+        inputs = inputs.replace(".npy", ".npy.gw")
+    works(f"{command} --rm a -o archive/")
+    line = f"{command} --rm {inputs} -o archive/"
+    code = 1 if inputs == "a b" else 2  # The first error is that of the empty folder.
+    assert "may be the only copy of other data, so choose another -o" in refused(line, code)
+    warns = "is gone" if inputs.startswith("a/") else ""
+    run(*line.split(), "-f", code=int(inputs == "a b"), warns=warns)
+    if command == "compress":
+        works(f"decompress {restored}.gw")
+    assert Path(restored).read_bytes() == npy(VALUES[1])
+    assert os.listdir("b") == []
+
+
+def test_an_empty_folder_does_not_disable_force():
+    works("compress a -o archive/")
+    Path("empty").mkdir()
+    assert b"with -f" in run("compress", "b", "empty", "-o", "archive/", code=1).stderr
+    run("compress", "-f", "b", "empty", "-o", "archive/", code=1)
+    assert works("-dc archive/w.npy.gw") == npy(VALUES[1])
+
+
+def test_a_move_does_not_advise_removing_weights_that_were_moved_before():
+    Path("a/model.safetensors").write_bytes(model({"w": VALUES[0]}))
+    Path("b/model-00001-of-00001.safetensors").write_bytes(model({"w": VALUES[1]}))
+    works("compress --rm a -o archive/")
+    assert "new weights; choose another output" in refused("compress --rm b -o archive/", 2)
 
 
 # --- lossy data ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("words", "code"),
+    "words",
     [
-        ("--method topk keep=0.5", 2),
-        ("--method qsgd --exact embed head", 2),
-        ("--budget 80% --exact embed head", 2),
-        ("--method topk empty", 1),
+        "--method topk keep=0.5",
+        "--method qsgd --exact embed head",
+        "--budget 80% --exact embed head",
     ],
 )
-def test_a_stray_word_stops_a_lossy_move(words, code):
+def test_a_stray_word_stops_a_lossy_move(words):
     np.savez("model.npz", embed=VALUES[0], body=VALUES[1], head=VALUES[2])
-    Path("empty").mkdir()
-    assert "nothing was compressed" in refused(f"compress model.npz --rm {words}", code)
+    assert "nothing was compressed" in refused(f"compress model.npz --rm {words}", 2)
 
 
 def test_other_commands_go_on_after_a_missing_input():
@@ -216,10 +242,17 @@ def write_versions(new):
         VALUES[0, 10:],
         VALUES[3, :, :50].astype("f2", "C"),
         VALUES[0, :0],
+        VALUES[3].reshape(-1),
+        {"q": VALUES[2], "k": VALUES[3, :1], "bias": VALUES[3, 0]},
+        {"q": VALUES[2, :9], "k": VALUES[3, :9], "bias": VALUES[3, 0]},
+        {"q": VALUES[2], "bias": VALUES[3, 0], "head": VALUES[3, :1]},
+        {"module.q": nudged(VALUES[0]), "fused": np.append(VALUES[1], VALUES[2, 0])},
+        {"module.q": nudged(VALUES[0]), "module.k": VALUES[1], "module.bias": VALUES[2, 0, :9]},
     ],
     ids=[
         *("trained", "all new", "cast", "renamed", "half of the names", "array", "grown array"),
-        *("renamed and cast", "fewer rows", "fewer columns", "no rows"),
+        *("renamed and cast", "fewer rows", "fewer columns", "no rows", "flattened"),
+        *("smaller tensor", "pruned", "another head", "renamed and fused", "renamed and smaller"),
     ],
 )
 def test_deltas_and_exact_later_versions_apply_in_place_without_force(new, command):
@@ -240,10 +273,18 @@ def test_deltas_and_exact_later_versions_apply_in_place_without_force(new, comma
         ({"x": VALUES[2, :9], "y": VALUES[3, :9], "bias": VALUES[3, 0]}, ""),
         (VALUES[3, :50, :50].copy(), ""),
         (b'{"a": "configuration"}', ""),
+        ({"x": np.tile(VALUES[3], 2), "y": VALUES[3, :9], "z": nudged(VALUES[2, 0])}, ""),
+        ({"bias": nudged(VALUES[2, 0])}, ""),
+        ({"q": VALUES[0], "k": VALUES[1]}, ""),
+        ({"q": nudged(VALUES[0]), "scale": VALUES[3, 0, :1]}, ""),
+        ({"module.q": nudged(VALUES[0])}, ""),
     ],
-    ids=["method", "budget", "adapter", "same shapes", "a third of the names", "array", "text"],
+    ids=[
+        *("method", "budget", "adapter", "same shapes", "a third of the names", "array", "text"),
+        *("one similar vector", "small part", "large part", "part and more", "renamed part"),
+    ],
 )
-def test_a_lossy_or_unrelated_file_needs_force_in_place(new, method):
+def test_a_lossy_unrelated_or_partial_file_needs_force_in_place(new, method):
     write_versions(new)
     works(f"compress new -o step.gw {method}")
     assert "use -o instead of --in-place" in refused("apply --in-place old step.gw")
@@ -251,6 +292,19 @@ def test_a_lossy_or_unrelated_file_needs_force_in_place(new, method):
     works("apply --in-place old step.gw -f")
     works("apply --in-place old step.gw")  # Nothing is left to lose.
     assert Path("old").read_bytes() == Path("beside").read_bytes()
+
+
+def test_a_model_replaces_an_empty_file_in_place_but_no_text():
+    works("compress a/w.npy -o step.gw")
+    Path("old").write_text("notes")
+    assert "use -o instead of --in-place" in refused("apply --in-place old step.gw")
+    Path("old").write_text("")
+    works("apply --in-place old step.gw")
+    assert Path("old").read_bytes() == npy(VALUES[0])
+
+
+def test_help_says_that_a_file_replaces_the_old_one_whole():
+    assert b"no delta replaces OLD whole" in b" ".join(works("apply --help").split())
 
 
 # --- version stores ------------------------------------------------------------------------------
@@ -277,9 +331,10 @@ def test_unpacking_a_run_spares_its_store(store):
     "line",
     [
         "decompress --rm run/versions",
-        f"decompress --rm x.gw {ANCHOR}",
+        f"decompress --rm {ANCHOR}",
+        f"decompress --rm {ANCHOR} run/versions/00000001.delta.gw run/versions/manifest.json",
         "decompress --rm linked/00000000.anchor.gw -o out.npy",
-        f"compress --rm a/w.npy {ANCHOR}",
+        f"compress --rm {ANCHOR}",
         "compress --rm run/versions/manifest.json",
         f"compress --rm run/versions/manifest.json {ANCHOR} run/versions/00000001.delta.gw",
         f"compress a/w.npy -o {ANCHOR}",
@@ -297,6 +352,14 @@ def test_a_file_of_a_store_is_neither_removed_nor_replaced(line):
     Path("linked").symlink_to("run/versions")
     Path("link.gw").symlink_to(ANCHOR)
     assert "version store" in refused(line)
+
+
+def test_a_file_of_a_store_does_not_stop_the_move_of_others(store):
+    run("compress", "--rm", "run/versions/manifest.json", "a/w.npy", code=1, warns="version store")
+    assert os.listdir("a") == ["w.npy.gw"]
+    run("decompress", "--rm", ANCHOR, "a/w.npy.gw", code=1, warns="version store")
+    assert os.listdir("a") == ["w.npy"]
+    assert snapshot(Path("run/versions")) == store
 
 
 def test_a_store_is_moved_as_a_whole_and_restored_from_its_backup(store):

@@ -9,7 +9,7 @@ from pathlib import Path
 import gradwire
 import numpy as np
 import pytest
-from cli_testing import TOOL, model, run
+from cli_testing import TOOL, model, run, snapshot
 from killing import is_stopped_at_operation
 
 INDEX = "model.safetensors.index.json"
@@ -114,6 +114,40 @@ def test_an_incomplete_model_is_not_completed_from_an_older_output(start, tmp_pa
     monkeypatch.chdir(shutil.copytree(start, tmp_path / "copy"))
     Path("old/model-00001-of-00002.safetensors").unlink()
     run("compress", "-f", "--rm", "old", "-o", "packed", code=3, warns="is missing")
+
+
+@pytest.mark.parametrize("method", ["", "--method qsgd", "--budget 30%", "--max-error 0.1"])
+@pytest.mark.parametrize("flags", ["", "-f", "--rm"])
+@pytest.mark.parametrize(("pattern", "name"), [("g/*", "g/{}.npy"), ("step-*", "step-{}/g.npy")])
+def test_a_repeated_glob_takes_the_new_file(tmp_path, pattern, name, flags, method):
+    for step in range(3):
+        path = tmp_path / name.format(step)
+        path.parent.mkdir(exist_ok=True)
+        values = np.random.default_rng(step).standard_normal((128, 128), np.float32)
+        np.save(path, values)
+        line = [TOOL, "compress", *flags.split(), *method.split(), *sorted(tmp_path.glob(pattern))]
+        done = subprocess.run(line, capture_output=True, check=False)
+        assert path.with_suffix(".npy.gw").exists(), done.stderr
+        assert path.exists() == (flags != "--rm")
+        (restored,) = gradwire.load(f"{path}.gw").values()
+        assert np.array_equal(restored, values) == (not method)
+    assert len(list(tmp_path.rglob("*.gw"))) == 3
+    assert not list(tmp_path.rglob(".gradwire*"))
+
+
+@pytest.mark.parametrize("command", ["compress", "decompress"])
+def test_an_incomplete_model_does_not_stop_other_folders(tmp_path, command):
+    folders = [tmp_path / "incomplete", tmp_path / "whole"]
+    for seed, folder in enumerate(folders):
+        write_model(folder, seed)
+    if command == "decompress":
+        run("compress", "--rm", *folders)
+    next(folders[0].glob("model-00002*")).unlink()
+    before = snapshot(folders[0])
+    run(command, "--rm", *folders, code=3, warns="is missing")
+    assert snapshot(folders[0]) == before
+    suffix = ".gw" if command == "compress" else ".safetensors"
+    assert [path.suffix for path in folders[1].glob("model-*")] == [suffix] * 2
 
 
 @pytest.mark.slow

@@ -1,7 +1,8 @@
 """Random sequences of commands, with repeats and the advice of their messages, lose no original.
 
 A command may lose only what its line asks for: the inputs of a lossy --rm, the old version under
---in-place, the versions that prune drops, and a file that was there before and that -f replaces.
+--in-place, the versions that prune drops, and a file that was there before and that a typed -f
+replaces. Whatever the commands have left behind, a periodic job still takes each new file.
 """
 
 import collections
@@ -9,6 +10,7 @@ import json
 import os
 import random
 import re
+import shutil
 import struct
 import subprocess
 from pathlib import Path
@@ -19,6 +21,7 @@ from cli_testing import TOOL, model
 SEEDS, STEPS = 16, 5
 STORE = "run/versions"
 FOLDERS = ["a", "b", "run", "archive"]
+FORCE = r"(?<!\S)-f\b"
 
 
 def call(words, stdin=b""):
@@ -128,6 +131,7 @@ class Sequence:
         message = done.stderr.decode()
         self.log.append(f"gradwire {' '.join([*words, *inputs])} -> {done.returncode} {message}")
         assert done.returncode in range(5), "\n".join(self.log)
+        assert not ("--rm" in words and re.search(FORCE, message)), "\n".join(self.log)
         if "--method" in words or "--budget" in words:
             self.lossy |= set(self.files().values()) - set(before.values())
         if done.returncode == 0:
@@ -154,8 +158,14 @@ class Sequence:
         def elsewhere(part=0):
             return [*without_output(words), "-o", f"other{len(self.log)}-{part}/"]
 
+        def forced():
+            """The user copies the files that the message offers to overwrite, and no others."""
+            for number, path in enumerate(re.findall(r"(\S+) exists; overwrite it", message)):
+                shutil.copy(path, f"copy{len(self.log)}-{number}")
+            return [([*words, "-f"], inputs)]
+
         advice = {
-            r"(?<!\S)-f\b": lambda: [([*words, "-f"], inputs)],
+            FORCE: forced,
             "another (-o|output)|use -o|with -o": lambda: [(elsewhere(), inputs)],
             "its own command": lambda: [(elsewhere(i), [one]) for i, one in enumerate(inputs)],
             "name it once": lambda: [(words, inputs[:1])],
@@ -185,8 +195,7 @@ class Sequence:
             return self.originals(named(inputs))
         return set()
 
-    def step(self):
-        typed, inputs = self.choose()
+    def step(self, typed, inputs):
         before = self.files()
         asked = self.asked_to_lose(typed, inputs, before)
         pending = [(typed, inputs)] * 2
@@ -199,23 +208,54 @@ class Sequence:
             after = self.files()
             lossy = self.lossy | {self.original(content) for content in self.lossy}
             for path, content in before.items():
-                is_replaced = "-f" in words and after.get(path, content) != content
-                # Whoever adds -f on advice has agreed to another version, but not to a lossy one.
-                if is_replaced and ("-f" in typed or after[path] not in lossy):
+                if after.get(path, content) == content or "-f" not in words:
+                    continue
+                if "-f" in typed:
                     asked.add(self.original(content))
+                else:
+                    assert after[path] not in lossy, "\n".join([*self.log, f"{path} is lossy"])
             lost = self.originals(before) - self.originals(after) - asked
             names = [str(path) for path, data in before.items() if self.original(data) in lost]
             assert not names, "\n".join([*self.log, f"lost {names}"])
 
+    def save(self, path):
+        values = np.random.default_rng(self.random.getrandbits(32)).standard_normal((64, 64), "f4")
+        path.parent.mkdir(exist_ok=True)
+        path.write_bytes(model({"q": values}))
 
-def test_no_sequence_of_commands_loses_an_original(tmp_path, monkeypatch):
+    def archive_each_save(self):
+        """Checkpoints with equal file names go into one folder, each by its own command."""
+        words = ["compress", *self.random.choice([["--rm"], []]), "-o", "saves/"]
+        for number in range(2):
+            self.save(Path(f"save{number}/w.safetensors"))
+            self.step(words, [f"save{number}"])
+
+    def run_periodic_job(self):
+        """Its glob also matches earlier outputs, finished folders and the store."""
+        choice = self.random.choice
+        words = ["compress", *choice([["--rm"], []]), *choice([["--method", "qsgd"], []])]
+        pattern = choice(["*", "*/*"])
+        for number in range(3):
+            path = Path(f"job{number}/w.safetensors")
+            self.save(path)
+            saved = path.read_bytes()
+            self.attempt(words, sorted(map(str, Path().glob(pattern))))
+            restored = call(["-dc", f"{path}.gw"]).stdout
+            assert len(restored) == len(saved), "\n".join([*self.log, f"{path} was not taken"])
+            assert (restored == saved) == ("--method" not in words)
+            assert path.exists() == ("--rm" not in words)
+
+
+def test_sequences_of_commands_make_progress_and_lose_no_original(tmp_path, monkeypatch):
     seen = collections.Counter()
     for seed in range(SEEDS):
         (tmp_path / str(seed)).mkdir()
         monkeypatch.chdir(tmp_path / str(seed))
         sequence = Sequence(seed, seen)
         for _ in range(STEPS):
-            sequence.step()
+            sequence.step(*sequence.choose())
+        sequence.archive_each_save()
+        sequence.run_periodic_job()
     # Refusing everything would lose nothing either.
     assert all(seen[name] for name in ("compress", "decompress", "apply", "delta", "prune")), seen
-    assert all(seen[advice] for advice in (r"(?<!\S)-f\b", "its own command")), seen
+    assert all(seen[advice] for advice in (FORCE, "its own command")), seen

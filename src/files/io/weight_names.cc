@@ -135,10 +135,10 @@ std::vector<fs::path> find_other_variants(const std::vector<fs::path>& outputs,
   return others;
 }
 
-std::string stale_weights_text(const fs::path& path) {
+std::string stale_weights_text(const fs::path& path, bool advises_removal) {
   return path.string() +
-         " belongs to another version, and would be loaded with or instead of the new weights; "
-         "remove it, or choose another output";
+         " belongs to another version, and would be loaded with or instead of the new weights; " +
+         (advises_removal ? "remove it, or choose another output" : "choose another output");
 }
 
 void warn_of_other_copies(const fs::path& folder, const std::vector<fs::path>& written,

@@ -31,7 +31,7 @@ std::vector<StaleFile> find_stale_weights(const std::vector<std::filesystem::pat
 std::vector<std::filesystem::path> find_other_variants(
     const std::vector<std::filesystem::path>& outputs, const std::vector<std::string>& tensors);
 /// The message that refuses such a file.
-std::string stale_weights_text(const std::filesystem::path& path);
+std::string stale_weights_text(const std::filesystem::path& path, bool advises_removal = true);
 
 /// Names the other copies of the models among `written`, which are relative to `folder`.
 void warn_of_other_copies(const std::filesystem::path& folder,
