@@ -1,18 +1,17 @@
-// In: a safetensors file that is taken to be sound.
-// Out: its f32, bf16 and f16 tensors as floats, one after another.
-// Assumes: little-endian fields, no white space in the header.
+// Reads the f32, bf16 and f16 tensors of a .safetensors file as floats.
 #pragma once
 
 #include <bit>
 #include <cstddef>
 #include <cstdint>
+#include <filesystem>
 #include <fstream>
-#include <iterator>
-#include <sstream>
+#include <stdexcept>
 #include <string>
 #include <vector>
 
 #include "base/numeric/half.h"
+#include "gradwire/safetensors.h"
 
 namespace gradwire::bench {
 
@@ -20,13 +19,6 @@ struct Tensor {
   std::vector<float> values;
   std::vector<std::uint64_t> shape;
 };
-
-/// The text behind `"key":` up to the next of `ends`, from `at` on.
-inline std::string field(const std::string& header, std::size_t at, const std::string& key,
-                         char end) {
-  const std::size_t start = header.find("\"" + key + "\":", at) + key.size() + 3;
-  return header.substr(start, header.find(end, start) - start);
-}
 
 inline std::vector<float> widen(const char* data, std::size_t bytes, const std::string& dtype) {
   const std::size_t width = dtype == "F32" ? 4 : 2;
@@ -45,26 +37,23 @@ inline std::vector<float> widen(const char* data, std::size_t bytes, const std::
   return values;
 }
 
+/// Throws an exception if the file is missing, damaged or of another format.
 inline std::vector<Tensor> read_tensors(const char* path) {
   std::ifstream file(path, std::ios::binary);
-  const std::string all((std::istreambuf_iterator<char>(file)), std::istreambuf_iterator<char>());
-  std::size_t length = 0;
-  for (std::size_t k = 8; k-- > 0;) length = length << 8 | static_cast<unsigned char>(all.at(k));
-  const std::string header = all.substr(8, length);
+  if (!file) throw std::runtime_error("cannot open the file");
+  const auto header = safetensors::read_header(path);
+  if (!header || header->bytes.empty()) throw std::runtime_error("not a valid .safetensors file");
+  const std::uint64_t size = std::filesystem::file_size(path);
+  std::uint64_t offset = header->bytes.size();
+  file.seekg(static_cast<std::streamoff>(offset));
   std::vector<Tensor> tensors;
-  for (std::size_t at = header.find("\"dtype\""); at != std::string::npos;
-       at = header.find("\"dtype\"", at + 1)) {
-    std::string dtype = field(header, at, "dtype", ',');
-    std::erase(dtype, '"');
-    if (dtype != "F32" && dtype != "BF16" && dtype != "F16") continue;
-    const std::string offsets = field(header, at, "data_offsets", ']');
-    const std::size_t begin = std::stoull(offsets.substr(offsets.find('[') + 1));
-    const std::size_t end = std::stoull(offsets.substr(offsets.find(',') + 1));
-    Tensor tensor{widen(all.data() + 8 + length + begin, end - begin, dtype), {}};
-    std::istringstream shape(field(header, at, "shape", ']').substr(1));
-    for (std::string size; std::getline(shape, size, ',');)
-      tensor.shape.push_back(std::stoull(size));
-    tensors.push_back(std::move(tensor));
+  for (const safetensors::Entry& entry : header->entries) {
+    if (entry.bytes > size - offset) throw std::runtime_error("the file is truncated");
+    offset += entry.bytes;
+    std::string data(entry.bytes, '\0');
+    if (!file.read(data.data(), std::ssize(data))) throw std::runtime_error("cannot read the file");
+    if (entry.dtype == "F32" || entry.dtype == "BF16" || entry.dtype == "F16")
+      tensors.push_back({widen(data.data(), data.size(), entry.dtype), entry.shape});
   }
   return tensors;
 }

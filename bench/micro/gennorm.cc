@@ -11,6 +11,7 @@
 #include <cstdio>
 #include <filesystem>
 #include <span>
+#include <stdexcept>
 #include <string>
 #include <vector>
 
@@ -186,6 +187,22 @@ void print_tails(const char* path) {
               100 * predicted / nonzero, 100 * std::erfc(4 / std::sqrt(2.0)));
 }
 
+/// Reports a file that the tables could not describe.
+bool is_usable(const char* path) try {
+  bool has_nonzero = false;
+  for (const auto& tensor : read_tensors(path)) {
+    for (const float value : tensor.values) {
+      if (!std::isfinite(value)) throw std::runtime_error("a tensor holds NaN or infinity");
+      has_nonzero = has_nonzero || value != 0;
+    }
+  }
+  if (!has_nonzero) throw std::runtime_error("the file has no nonzero f32, bf16 or f16 values");
+  return true;
+} catch (const std::exception& error) {
+  std::fprintf(stderr, "gennorm_bench: %s: %s\n", path, error.what());
+  return false;
+}
+
 }  // namespace
 
 int main(int count, char** paths) {
@@ -193,6 +210,7 @@ int main(int count, char** paths) {
     print_tables();
     return 0;
   }
+  if (!std::all_of(paths + 1, paths + count, is_usable)) return 1;
   std::printf(
       "%s\n\n| file | grid | error | beta | entropy | GenNorm | refined | normal | Huffman: counts "
       "| Huffman: GenNorm | Huffman: refined | Huffman: normal |\n",

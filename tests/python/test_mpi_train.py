@@ -11,6 +11,7 @@ from typing import NamedTuple
 import gradwire
 import numpy as np
 import pytest
+from cli_testing import SAMPLES, model, npy
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build/release"))
@@ -255,6 +256,28 @@ def gennorm_bench(tmp_path_factory):
     inputs = [ROOT / "bench/micro/gennorm.cc", BUILD / "libgradwire.a"]
     run("c++", "-std=c++20", "-Og", "-DFMT_HEADER_ONLY", *includes, *inputs, "-o", output)
     return output
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (None, "cannot open the file"),
+        (b"", "not a valid .safetensors file"),
+        (npy(np.ones(99)), "not a valid .safetensors file"),
+        (model({"w": np.ones(99, "f4")})[:-1], "the file is truncated"),
+        (model({"w": np.ones(99, "i8")}), "no nonzero f32, bf16 or f16 values"),
+        (model({"w": np.full(99, np.nan, "f4")}), "NaN or infinity"),
+    ],
+    ids=["missing", "empty", "npy", "truncated", "integers", "nan"],
+)
+def test_gennorm_bench_names_a_file_that_it_cannot_use(gennorm_bench, tmp_path, content, message):
+    path = tmp_path / "g.safetensors"
+    if content is not None:
+        path.write_bytes(content)
+    done = run(gennorm_bench, SAMPLES[0], path, succeeds=False)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert done.stderr.startswith(f"gennorm_bench: {path}: ")
+    assert message in done.stderr
 
 
 @pytest.mark.exhaustive
