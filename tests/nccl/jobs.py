@@ -17,6 +17,8 @@ from testbed.nccl.slow_motion import Node
 
 CLI = Path(os.environ.get("GRADWIRE_CLI") or ROOT / "build/release/gradwire")
 OLDEST, NEWEST = "2.18.3", "2.32.7"
+#: These load version 11 of the plugin's interface. PyTorch 2.11 to 2.13 ship them.
+RELEASE_2_28, RELEASE_2_29 = "2.28.9", "2.29.7"
 #: Only a hang reaches this limit.
 TIMEOUT_S = 60
 TYPES = {"bf16": ml_dtypes.bfloat16, "f16": np.float16, "f32": np.float32, "u8": np.uint8}

@@ -4,7 +4,17 @@ import re
 
 import numpy as np
 import pytest
-from nccl.jobs import NEWEST, SOCKET, TYPES, assert_same_bytes, gradwire, plan, sample
+from nccl.jobs import (
+    NEWEST,
+    RELEASE_2_28,
+    RELEASE_2_29,
+    SOCKET,
+    TYPES,
+    assert_same_bytes,
+    gradwire,
+    plan,
+    sample,
+)
 
 from testbed.nccl.ranks import RELEASE, RankError, ask_all, join
 
@@ -50,7 +60,10 @@ def choices(job):
     return set(re.findall(r"AllReduce: .* Algo (\w+) proto (\w+)", job.ranks[0].log()))
 
 
-@pytest.mark.parametrize("release", [RELEASE, NEWEST])
+@pytest.mark.parametrize(
+    "release",
+    [pytest.param(RELEASE_2_28, marks=pytest.mark.exhaustive), RELEASE_2_29, RELEASE, NEWEST],
+)
 def test_two_hosts_with_two_gpus(start, release):
     job = start_hosts(start, gradwire(compress="always"), 2, 2, release)
     assert not any(rank.networks() for rank in job.ranks)  # NCCL connects on first use.

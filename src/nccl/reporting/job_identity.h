@@ -16,7 +16,7 @@ struct JobIdentity {
 };
 
 /// Uses the launcher's variables, or else the communicators, or else the parent process. NCCL tells
-/// this plugin its communicators from release 2.30 on.
+/// this plugin its communicators from release 2.28 on.
 JobIdentity identify_job(bool knows_communicators);
 
 }  // namespace gradwire::nccl

@@ -70,13 +70,15 @@ Collective operation_of(const DeviceFunction& function, Address work, std::uint6
 
 /// After one row for send and receive, the table goes by collective, arithmetic, type, algorithm
 /// and protocol.
-DeviceFunction DeviceFunction::find(Address table, int id) {
+DeviceFunction DeviceFunction::find(const Layout& layout, Address table, int id) {
   using enum Collective::Kind;
   constexpr std::size_t kTypes = 12;
   constexpr std::size_t kProtocols = 3;
-  static const std::vector<std::pair<Collective::Kind, std::vector<std::string>>> sections{
+  using Names = std::vector<std::string>;
+  // A process loads only one release of NCCL.
+  static const std::vector<std::pair<Collective::Kind, Names>> sections{
       {all_gather, {"ring", "CollNet", "NVLS", "PAT"}},
-      {broadcast, {"ring", "ring"}},  // The second is for merged broadcasts.
+      {broadcast, Names(layout.has_merged_broadcasts ? 2 : 1, "ring")},
       {all_reduce, {"tree", "ring", "CollNet", "CollNet", "NVLS", "NVLS"}},
       {reduce, {"ring"}},
       {reduce_scatter, {"ring", "CollNet", "NVLS", "PAT"}},

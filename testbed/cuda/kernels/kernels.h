@@ -9,7 +9,7 @@ namespace cuda_on_cpu {
 /// Only a single sum with a ring all-reduce is implemented.
 Kernel kernel_of_2_18(Address arguments);
 
-/// `version` is that of a release 2.30 or 2.32, such as 23007.
+/// `version` is that of a release 2.28, 2.29, 2.30 or 2.32, such as 23007.
 Kernel kernel_of_2_30(const Library& nccl, int version, Address arguments);
 
 }  // namespace cuda_on_cpu

@@ -64,7 +64,7 @@ Stages stages_of(const Channel& channel, const Layout& layout, Address functions
       for (std::size_t i = 0; i < works.size(); i += kTransferBytes) {
         add_transfer(transfers, channel, &works[i]);
       }
-    } else if (const auto function = DeviceFunction::find(functions, flags.function);
+    } else if (const auto function = DeviceFunction::find(layout, functions, flags.function);
                flags.type == batch::kTypeCollective) {
       read_works(works, arguments, at, layout.work.size);
       for (std::size_t i = 0; i < works.size(); i += layout.work.size) {

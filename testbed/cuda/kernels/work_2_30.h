@@ -1,4 +1,4 @@
-// The work descriptors of NCCL 2.30 and 2.32, each of which is one channel's part of an operation.
+// The work descriptors of NCCL 2.28 to 2.32, each of which is one channel's part of an operation.
 #pragma once
 
 #include "block.h"
@@ -14,7 +14,7 @@ struct DeviceFunction {
   enum class Arithmetic { sum, product, min_or_max, scaled_sum };
 
   /// Throws if that function is not implemented. `table` is ncclDevFuncRowToId.
-  static DeviceFunction find(Address table, int id);
+  static DeviceFunction find(const Layout& layout, Address table, int id);
 
   Collective::Kind kind;
   Arithmetic arithmetic;
