@@ -10,8 +10,11 @@ using namespace std::chrono_literals;
 /// These are Linux's ten segments, and the least of its time-outs for a retransmission.
 constexpr std::size_t kInitialWindow = 14'480;
 constexpr Time kMinRestartTime = 200ms;
+constexpr std::size_t kMaxGreetingBytes = 1024;
 
 }  // namespace
+
+Time handshake_wait_of(const Seed& seed) { return seed.number() % 5 == 4 ? 200ms : 0ms; }
 
 Time transfer_time(const Path& path, std::size_t bytes) {
   return from_seconds(static_cast<double>(bytes) / path.bytes_per_s);
@@ -29,8 +32,8 @@ Congestion::Congestion(const Path& path)
       max_window_(std::max(static_cast<std::size_t>(path.bytes_per_s *
                                                     in_seconds(path.round_trip + queue_time(path))),
                            2 * packet_bytes(path))) {
-  measured_.min_round_trip_s = in_seconds(path.round_trip);
-  measured_.round_trip_s = measured_.min_round_trip_s;
+  measured_.min_round_trip_s = in_seconds(path.round_trip + path.handshake_wait);
+  measured_.round_trip_s = in_seconds(path.round_trip);
 }
 
 void Congestion::resume(std::size_t transmitted, Time now) {
@@ -61,6 +64,7 @@ Congestion::Stamp Congestion::send(std::size_t end, Time now) {
 
 void Congestion::acknowledge(const Stamp& stamp, std::size_t end, Time now) {
   if (end <= grows_until_) window_ = std::min(window_ + end - delivered_, max_window_);
+  if (end > kMaxGreetingBytes) measured_.min_round_trip_s = in_seconds(path_.round_trip);
   delivered_ = end;
   last_delivery_ = now;
   flight_start_ = stamp.sent;

@@ -14,7 +14,13 @@ namespace gradwire::simulator {
 struct Path {
   double bytes_per_s = 1;
   Time round_trip{};
+  /// TCP's shortest round trip includes this time until the socket has delivered more than a
+  /// greeting, as if it had opened while other connections filled the link.
+  Time handshake_wait{};
 };
+
+/// In a fifth of the seeds, connections open on a busy link. It draws no random number.
+Time handshake_wait_of(const Seed& seed);
 
 Time transfer_time(const Path& path, std::size_t bytes);
 /// TCP hands about a millisecond of data to the device at once.

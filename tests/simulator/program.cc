@@ -38,6 +38,7 @@ Program draw_setting(Seed& seed, std::size_t step_bytes) {
   Network::Settings& link = program.machine.link;
   link.path.bytes_per_s = static_cast<double>(seed.between(12.5e6, 1.25e9));
   link.path.round_trip = seed.between(50us, 40ms);
+  link.path.handshake_wait = handshake_wait_of(seed);
   // Linux's default limits are 4 and 6 MiB.
   link.send_buffer = program.buffer_bytes / seed.among({1, 1, 2, 4});
   link.receive_buffer = program.buffer_bytes * seed.among({6, 6, 3, 1}) / 4;

@@ -90,6 +90,7 @@ MachineSettings draw_machine(Seed& seed) {
   machine.link.path.bytes_per_s = static_cast<double>(seed.between(2e6, 1e9));
   // The history is used mostly where acknowledgments return soon.
   machine.link.path.round_trip = seed.between(10us, seed.among<Time>({900us, 60ms}));
+  machine.link.path.handshake_wait = handshake_wait_of(seed);
   machine.link.send_buffer = seed.between(4e3, 4e6);
   machine.link.receive_buffer = seed.between(4e3, 4e5);
   machine.link.partial_interval = seed.among({0, 0, 20, 3});

@@ -51,6 +51,7 @@ double plausible_rate(const LinkSample& sample, double throughput) {
 }  // namespace
 
 void LinkEstimate::record(const LinkSample& sample) {
+  on_round_trip(sample.first_socket.min_round_trip_s);
   if (sample.sockets > 1) {
     measure_several_sockets(sample);
   } else {
@@ -62,8 +63,14 @@ void LinkEstimate::record(const LinkSample& sample) {
   if (sample.send_buffer_bytes > 0) send_buffer_bytes_ = sample.send_buffer_bytes;
 }
 
+// TCP forgets its own minimum after five minutes, for all of which a link can have a queue.
+void LinkEstimate::on_round_trip(double seconds) noexcept {
+  if (seconds > 0 && (round_trip_s_ == 0 || seconds < round_trip_s_)) round_trip_s_ = seconds;
+}
+
 void LinkEstimate::restart() noexcept {
   latest_ = {};
+  round_trip_s_ = 0;
   unsampled_bytes_ = 0;
   acknowledged_bytes_ = 0;
   backlog_bytes_ = 0;

@@ -1,5 +1,5 @@
-// What a sender knows about its link: the latest sample, and how fast it could send if it had
-// enough data. All of its rules use this one rate.
+// What a sender knows about its link: the latest sample, the round trip, and how fast it could send
+// if it had enough data. All of its rules use this one round trip and this one rate.
 //
 // A rate that is too low makes a job wait for acknowledgments where sending would be faster, and
 // references then leave nothing to measure. So the estimate errs upwards: it takes only samples
@@ -25,14 +25,23 @@ class LinkEstimate {
   /// On any link, a byte costs this much CPU time. It applies until the link has been measured.
   static constexpr double kMinSecondsPerByte = 5e-10;
 
+  LinkEstimate() = default;
+  explicit LinkEstimate(double round_trip_s) : round_trip_s_(round_trip_s) {}
+
   void record(const LinkSample& sample);
+  /// Takes TCP's shortest round trip, or 0 if that is unknown. Each sample includes one.
+  void on_round_trip(double seconds) noexcept;
   void on_write(std::size_t bytes) noexcept { unsampled_bytes_ += bytes; }
   /// Takes the pace at which the receiver gets bytes, or 0. A proxy hides it from this host's TCP.
   void on_arrival(double s_per_byte) noexcept { arrival_s_per_byte_ = s_per_byte; }
   /// Takes time that was spent waiting because of the estimate.
   void age(double seconds) noexcept { age_s_ += seconds; }
-  /// Keeps what is known about the link. The next sample is of a new connection.
+  /// Keeps the link's rate. The next sample is of a new connection, which may take another path.
   void restart() noexcept;
+
+  /// Returns the shortest round trip so far, or 0. The handshake's alone is not enough, because it
+  /// may have waited in a queue behind the data of other connections.
+  double round_trip_s() const noexcept { return round_trip_s_; }
 
   bool is_measured() const noexcept { return bytes_per_s_ > 0; }
   double seconds_per_byte() const;
@@ -62,6 +71,7 @@ class LinkEstimate {
   void add_rate(double bytes_per_s);
 
   LinkSample latest_;
+  double round_trip_s_ = 0;
   std::size_t unsampled_bytes_ = 0;
   std::size_t send_buffer_bytes_ = 0;
 

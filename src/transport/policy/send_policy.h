@@ -119,7 +119,6 @@ class SendPolicy {
   /// The bytes of open messages, before coding, that the sockets do not have yet.
   std::size_t unwritten_bytes() const noexcept { return unwritten_bytes_; }
   const LinkEstimate& link() const noexcept { return link_; }
-  double round_trip_s() const noexcept { return round_trip_s_; }
   KnownPeers::Peer knowledge() const { return {.link = link_, .credit_s = waiting_.credit_s()}; }
 
  private:
@@ -132,14 +131,14 @@ class SendPolicy {
     bool is_late = false;
   };
 
-  bool is_long_path() const noexcept { return round_trip_s_ >= kLongRoundTripSeconds; }
+  bool is_long_path() const noexcept { return link_.round_trip_s() >= kLongRoundTripSeconds; }
+  void adapt_to_short_path();
   bool is_regular_sample_due(double time_s) const;
   void check_receiver(const Situation& now, const LinkSample& sample);
   Obstacle obstacle(const Situation& now) const;
 
   const Options* options_;
   bool replaces_nccl_;
-  double round_trip_s_ = 0;
   bool has_history_ = false;
 
   LinkEstimate link_;
@@ -159,7 +158,7 @@ class SendPolicy {
 
   LoneMessages lone_messages_;
   EffortRule effort_;
-  HintRule hint_;
+  HintRule hint_{link_};
   WaitingRule waiting_{link_};
   SocketCount socket_count_{1, 1};
 };

@@ -45,6 +45,12 @@ void SocketCount::limit_to(unsigned max, SocketReason reason) {
   wanted_ = std::min(wanted_, max);
 }
 
+void SocketCount::return_to(unsigned min) {
+  if (wanted_ > min) settled_ = wanted_ = min;
+  if (reason_ != SocketReason::few_descriptors && reason_ != SocketReason::refused)
+    reason_ = SocketReason::minimum;
+}
+
 void SocketCount::record(double time_s, std::size_t bytes, const TcpState& state) {
   const double round_trip = state.min_round_trip_s;
   if (settled_ == max_ || round_trip < kLongRoundTripSeconds) return;

@@ -44,6 +44,8 @@ class SocketCount {
   bool is_undecided() const noexcept;
   /// Lowers the limit, because no further socket could be opened.
   void limit_to(unsigned max, SocketReason reason);
+  /// Undoes the trials, because the path has turned out to be short. The limit stays.
+  void return_to(unsigned min);
 
   /// The sender has data again. Its idle time is left out of the throughput, because that depends
   /// on the job's other connections and not on the number of this one's sockets.

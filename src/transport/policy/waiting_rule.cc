@@ -29,11 +29,12 @@ constexpr double kSlowLinkSecondsPerByte = 1e-8;
 
 }  // namespace
 
-WaitingRule::WaitingRule(LinkEstimate& link, double round_trip_s, double free_wait_s)
-    : link_(&link),
-      round_trip_s_(round_trip_s),
-      free_wait_s_(free_wait_s),
-      credit_s_(2 * std::max(reply_time_s(), free_wait_s)) {}
+WaitingRule::WaitingRule(LinkEstimate& link) : link_(&link), credit_s_(2 * reply_time_s()) {}
+
+void WaitingRule::allow_free_waits(double seconds) {
+  free_wait_s_ = seconds;
+  credit_s_ = std::max(credit_s_, 2 * seconds);
+}
 
 void WaitingRule::inherit_credit(double credit_s) { credit_s_ = std::max(credit_s_, credit_s); }
 
@@ -46,7 +47,7 @@ double WaitingRule::gain_s(std::size_t bytes) const {
   return std::max(link_time_s(kCompressedShare * static_cast<double>(bytes)), free_wait_s_);
 }
 
-double WaitingRule::reply_time_s() const { return round_trip_s_ + kReactionSeconds; }
+double WaitingRule::reply_time_s() const { return link_->round_trip_s() + kReactionSeconds; }
 
 double WaitingRule::excess_hold_s() const {
   const double unbuffered_bytes =
@@ -61,9 +62,9 @@ double WaitingRule::receiving_time_s() const {
 }
 
 double WaitingRule::deadline_s(double patience_s) const {
-  const double loaded_round_trip_s = std::max(link_->latest().round_trip_s, round_trip_s_);
+  const double loaded_round_trip_s = std::max(link_->latest().round_trip_s, link_->round_trip_s());
   const double usual_s = reply_time_s() + loaded_round_trip_s + kSchedulingSeconds;
-  return std::max(drained_s_, waits_.end_s - round_trip_s_) + usual_s + patience_s;
+  return std::max(drained_s_, waits_.end_s - link_->round_trip_s()) + usual_s + patience_s;
 }
 
 bool WaitingRule::needs_credit(const Situation& now) const {
@@ -112,7 +113,7 @@ void WaitingRule::on_sample(const LinkSample& sample) {
   if (std::exchange(acknowledged_bytes_, acknowledged) == acknowledged) return;
   // The last byte is acknowledged a round trip after it has left.
   const double left_s = link_time_s(static_cast<double>(sample.unacknowledged_bytes));
-  const double drained_s = std::max(sample.time_s + left_s - round_trip_s_, last_write_s_);
+  const double drained_s = std::max(sample.time_s + left_s - link_->round_trip_s(), last_write_s_);
   drained_s_ = left_s > 0 ? drained_s : std::min(drained_s_, drained_s);
 }
 
@@ -139,7 +140,7 @@ void WaitingRule::on_send(const Situation& now, std::size_t bytes) {
   link_busy_until_s_ = std::max(link_busy_until_s_, now.time_s) + sending_s;
   earn(kToleratedShare * (idle_s + sending_s));
   // A pause says nothing about the operations that follow it, so it brings no trial closer.
-  const double active_s = sending_s + std::min(idle_s, round_trip_s_);
+  const double active_s = sending_s + std::min(idle_s, link_->round_trip_s());
   trial_cost_s_ = std::max(trial_cost_s_ - kToleratedShare * active_s, 0.0);
 }
 
@@ -198,7 +199,7 @@ void WaitingRule::on_silence(const Situation& now) {
   if (!needs_credit(now)) {
     // The peer may have delayed the job anyway, or the receive may belong to a later operation. So
     // this costs no credit, but a trial that has saved nothing is not repeated at once.
-    if (!would_pay(now)) trial_cost_s_ += round_trip_s_;
+    if (!would_pay(now)) trial_cost_s_ += link_->round_trip_s();
     return;
   }
   // If the credit has cut the wait short, the same attempt would only fail again.

@@ -11,7 +11,9 @@ class HintedSender {
  public:
   static constexpr std::size_t kBytes = std::size_t{1} << 20U;
 
-  explicit HintedSender(double round_trip_s = 1e-4) {
+  explicit HintedSender(double round_trip_s = 1e-4,
+                        Compression compression = Compression::automatic)
+      : options_{.compression = compression} {
     policy_.on_connected(round_trip_s, 1);
     policy_.on_history(std::nullopt);
   }
@@ -25,6 +27,7 @@ class HintedSender {
     now_.open_bytes = bytes;
     OutgoingPiece piece;
     policy_.plan(piece, now_, bytes, SendPolicy::Load());
+    may_store_ = piece.may_store;
     if (piece.obstacle == Obstacle::none) now_.awaited_bytes = bytes;
     policy_.on_write(now_.time_s, 100, false, TcpState());
     policy_.on_pieces_written(bytes);
@@ -36,6 +39,21 @@ class HintedSender {
     now_.time_s += seconds;
     policy_.on_sample(now_, {.time_s = now_.time_s}, SendPolicy::Sampling::receiver);
     return !policy_.is_receiver_late();
+  }
+
+  /// Whether the history was allowed to store the last send.
+  bool may_store() const { return may_store_; }
+
+  /// The history has replaced all of the last send by references.
+  void send_references() {
+    EncodedPiece piece;
+    piece.tally[SentAs::reference] = now_.open_bytes;
+    policy_.on_dependent_piece(now_, now_.open_bytes, piece);
+  }
+
+  void see_round_trip(double seconds) {
+    const LinkSample sample{.time_s = now_.time_s, .first_socket = {.min_round_trip_s = seconds}};
+    policy_.on_sample(now_, sample, SendPolicy::Sampling::regular);
   }
 
   void get_reply() { policy_.on_reply(now_, std::exchange(now_.awaited_bytes, 0)); }
@@ -52,6 +70,7 @@ class HintedSender {
   Options options_;
   SendPolicy policy_{options_, true};
   SendPolicy::Situation now_{.time_s = 100};
+  bool may_store_ = false;
 };
 
 bool outwaits_a_late_peer(double round_trip_s, bool needs_peer, std::size_t bytes) {
@@ -59,9 +78,9 @@ bool outwaits_a_late_peer(double round_trip_s, bool needs_peer, std::size_t byte
   return sender.send(needs_peer, bytes) == Obstacle::none && sender.waits_for(0.1);
 }
 
-TEST(HintRule, CoversNamedOperationsOnShortPathsThatOutlastHalfARoundTrip) {
-  EXPECT_TRUE(outwaits_a_late_peer(0.999e-3, true, HintedSender::kBytes));
-  EXPECT_FALSE(outwaits_a_late_peer(1e-3, true, HintedSender::kBytes));
+TEST(HintRule, CoversNamedOperationsThatOutlastHalfARoundTrip) {
+  EXPECT_TRUE(outwaits_a_late_peer(4e-3, true, 4'000'001));
+  EXPECT_FALSE(outwaits_a_late_peer(4e-3, true, 3'999'999));
   EXPECT_FALSE(outwaits_a_late_peer(1e-4, false, HintedSender::kBytes));
   EXPECT_TRUE(outwaits_a_late_peer(1e-4, true, 100'001));
   EXPECT_FALSE(outwaits_a_late_peer(1e-4, true, 99'999));
@@ -76,6 +95,52 @@ TEST(HintRule, CoversSmallerSendsIfTheLinkIsKnownToBeSlow) {
     sender.measure(1e8);
     EXPECT_EQ(sender.send(true, bytes) == Obstacle::none && sender.waits_for(0.1), bytes > 45'000);
   }
+}
+
+TEST(HintRule, CoversSendsOnALongPathThatAreWorthAReply) {
+  for (const std::size_t bytes : {6'029'999, 6'030'001}) {
+    HintedSender sender(40e-3);
+    sender.measure(1e8);
+    EXPECT_EQ(sender.send(true, bytes) == Obstacle::none && sender.waits_for(0.9),
+              bytes > 6'030'000);
+  }
+}
+
+TEST(HintRule, AppliesOnceTcpHasSeenThatTheHandshakeWasDelayed) {
+  for (const double later_s : {1e-4, 25e-3}) {
+    HintedSender sender(25e-3);
+    sender.see_round_trip(later_s);
+    EXPECT_EQ(sender.send(true) == Obstacle::none && sender.waits_for(0.9), later_s < 25e-3);
+  }
+}
+
+TEST(HintRule, AlwaysOutwaitsALatePeerWithoutAHintOnceThePathIsKnownToBeShort) {
+  for (const double later_s : {0.9e-3, 1e-3}) {
+    HintedSender sender(25e-3, Compression::always);
+    sender.see_round_trip(later_s);
+    EXPECT_EQ(sender.send(false) == Obstacle::none && sender.waits_for(0.2), later_s < 1e-3);
+  }
+}
+
+TEST(HintRule, LetsTheHistoryStoreSendsThatWouldNotPayWithoutTheHint) {
+  for (const bool needs_peer : {false, true}) {
+    HintedSender sender;
+    sender.send(needs_peer, 200'000);
+    EXPECT_EQ(sender.may_store(), needs_peer);
+  }
+}
+
+TEST(HintRule, ItsSavingsDoNotExcuseTheWasteOfOtherSends) {
+  HintedSender sender;
+  ASSERT_EQ(sender.send(false), Obstacle::none);
+  // This exceeds the allowance by 1 MiB. A 16th of the following savings would make up for that.
+  sender->on_repeat(5 * HintedSender::kBytes);
+  for (int step = 0; step < 100; ++step) {
+    ASSERT_EQ(sender.send(true), Obstacle::none);
+    sender.send_references();
+    sender.get_reply();
+  }
+  EXPECT_EQ(sender.send(false), Obstacle::frequent_repeats);
 }
 
 TEST(HintRule, NeitherNeedsNorSpendsCredit) {

@@ -36,6 +36,9 @@ class BusyPolicy {
     seen.time_s = now.time_s;
     policy_.on_sample(now, seen, reason);
   }
+  void see_round_trip(double seconds) {
+    sample(at(0), Sampling::regular, {.first_socket = {.min_round_trip_s = seconds}});
+  }
   void write(std::size_t bytes) { policy_.on_write(kStart, bytes, false, TcpState()); }
   Sampling before_piece(double ms, std::size_t bytes, Obstacle obstacle = Obstacle::none) const {
     const Bytes data(bytes);
@@ -124,6 +127,43 @@ TEST(SendPolicy, OnAShortPathTheReceiversPaceLimitsTheRateToTwiceAsMuch) {
   EXPECT_DOUBLE_EQ(seconds_per_byte(BusyPolicy::kShort, 1.9e-8), 1e-8);
   EXPECT_DOUBLE_EQ(seconds_per_byte(BusyPolicy::kShort, 2.2e-8), 1.1e-8);
   EXPECT_DOUBLE_EQ(seconds_per_byte(BusyPolicy::kLong, 2.2e-8), 1e-8);
+}
+
+TEST(SendPolicy, TheRoundTripIsTheShortestThatTcpHasSeenOnThisConnection) {
+  BusyPolicy policy(25e-3);
+  for (const auto& [seen_s, expected_s] : {std::pair(0.0, 25e-3), {5e-3, 5e-3}, {9e-3, 5e-3}}) {
+    policy.see_round_trip(seen_s);
+    EXPECT_EQ(policy->link().round_trip_s(), expected_s);
+  }
+  KnownPeers::Peer earlier = policy->knowledge();
+  earlier.link.restart();
+  const Options options;
+  SendPolicy next(options, true);
+  next.on_connected(40e-3, 1);
+  next.on_history(earlier);
+  EXPECT_EQ(next.link().round_trip_s(), 40e-3);
+}
+
+TEST(SendPolicy, APathThatTurnsOutToBeShortIsTreatedAsIfItHadAlwaysBeen) {
+  BusyPolicy policy(25e-3);
+  policy->on_receiver_report({.arrival_s_per_byte = 2e-8});
+  // Data waits behind a steady queue of other connections, which looks like a limit of the window.
+  const TcpState waiting{.min_round_trip_s = 25e-3, .round_trip_s = 25e-3, .unsent_bytes = 1};
+  for (int ms = 0; policy->socket_count().decision().count == 1; ++ms) {
+    ASSERT_LT(ms, 10'000);
+    policy->on_write(BusyPolicy::at(ms).time_s, 100'000, false, waiting);
+  }
+  policy.see_round_trip(BusyPolicy::kLong);
+  ASSERT_EQ(policy->socket_count().decision().reason, SocketReason::trial);
+
+  policy.see_round_trip(BusyPolicy::kShort);
+  policy->on_sockets(4, false);
+  EXPECT_EQ(policy->sockets_in_use(), 1U);
+  EXPECT_EQ(policy->socket_count().decision().reason, SocketReason::minimum);
+  EXPECT_FALSE(policy->is_choosing_sockets() || policy->paces_further_sockets());
+  EXPECT_EQ(policy->piece_shift(524'288), 18);
+  EXPECT_EQ(policy->unsent_limit(true), 0U);
+  EXPECT_DOUBLE_EQ(policy->link().seconds_per_byte(), 1e-8);
 }
 
 TEST(SendPolicy, AMomentBetweenTwoReceivesDoesNotEndTheWaitForALateNode) {

@@ -28,15 +28,17 @@ class RuleDriver {
 
   RuleDriver() : RuleDriver(Link{}) {}
   explicit RuleDriver(const Link& link)
-      : rule_(link_, link.round_trip_ms / 1e3, link.free_wait_ms / 1e3),
-        free_wait_ms_(link.free_wait_ms) {
+      : link_(link.round_trip_ms / 1e3), rule_(link_), free_wait_ms_(link.free_wait_ms) {
+    rule_.allow_free_waits(link.free_wait_ms / 1e3);
     if (link.bytes_per_s > 0) measure(link.bytes_per_s);
   }
   static RuleDriver unmeasured() { return RuleDriver({.bytes_per_s = 0}); }
 
   RuleDriver& continue_from(const RuleDriver& earlier) {
+    const double round_trip_s = link_.round_trip_s();
     link_ = earlier.link_;
     link_.restart();
+    link_.on_round_trip(round_trip_s);
     rule_.inherit_credit(earlier.rule_.credit_s());
     return *this;
   }
