@@ -23,8 +23,7 @@ std::string unchanged_text(const Source& source, std::span<const Spared> verdict
   ExactCauses causes;
   causes.add(source, verdicts);
   const auto is_vector = [](const SourceTensor& tensor) { return tensor.shape.size() < 2; };
-  const char* cause =
-      "the method represents these values exactly, or skips them (dense_below, start)";
+  const char* cause = "the method keeps these values exact, or skips them (dense_below, start)";
   if (std::ranges::any_of(source.tensors, is_vector) && method.find("dense_") == std::string::npos)
     cause = "most methods skip vectors unless the spec has dense_vectors=false";
   return "no value has changed; " + causes.text(cause);

@@ -45,15 +45,17 @@ ArgumentCheck::ArgumentCheck(const OutputFlags& flags, const InputSet& inputs,
         input_entries_.insert(canonical_entry(file.path, follows_link));
     }
   }
+  std::vector<const InputFile*> present;
   for (const InputFile& file : inputs.files) {
     std::error_code error;
     if (is_standard_stream(file.path) || fs::exists(fs::symlink_status(file.path, error))) {
-      plan(file);
+      present.push_back(&file);
     } else if (conversion.is_lossy && flags.remove) {
       // It may be a misplaced pattern or parameter, without which the loss is larger.
       fail(ErrorKind::io, file.path + " is missing, and --rm is lossy, so nothing was compressed");
     }
   }
+  for (const InputFile* const file : present) plan(*file);
   if (flags.remove) plan_removals(inputs);
 }
 

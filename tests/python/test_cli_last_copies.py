@@ -159,6 +159,10 @@ def test_a_stray_word_stops_a_lossy_move(words):
     assert "nothing was compressed" in refused(f"compress model.npz --rm {words}", 2)
 
 
+def test_a_stray_word_is_reported_before_the_advice_to_split_the_command():
+    assert "keep=0.5 is missing" in refused("compress --rm a b -o out/ --method topk keep=0.5", 2)
+
+
 def test_other_commands_go_on_after_a_missing_input():
     run("compress", "--rm", "missing/w.npy", "a/w.npy", "-o", "out/", code=2)
     assert works("-dc out/w.npy.gw") == npy(VALUES[0])
