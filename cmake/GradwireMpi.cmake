@@ -49,7 +49,7 @@ set_target_properties(mpi_test PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINAR
 target_include_directories(mpi_test PRIVATE tests/cpp)
 target_compile_definitions(mpi_test PRIVATE OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX)
 target_link_libraries(mpi_test PRIVATE gradwire::mpi gradwire_internal GTest::gmock GTest::gtest
-                                       gradwire_tensor_maker)
+                                       gradwire_tensor_maker ${CMAKE_DL_LIBS})
 gradwire_warnings(mpi_test)
 gradwire_precede_conda_mpi(mpi_test)
 target_compile_options(mpi_test PRIVATE $<$<CONFIG:Release>:-Og>)

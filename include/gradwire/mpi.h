@@ -25,14 +25,18 @@ enum class Route : std::uint8_t {
   gather_merge = 2,  ///< every rank sends everything to all others
 };
 
-/// The same on all ranks, every field.
+/// The same on all ranks, except for `compress.threads`.
 struct Options {
-  CompressOptions compress = {};
+  /// Level 0 has no choice of `coder`, `tables`, `zeros` or `pairs`, so changing one of them
+  /// selects level 2 in its place. Braces make a new CompressOptions, which has level 2 unless they
+  /// name another: write `{.level = 0, .threads = 4}`.
+  /// `threads` code pieces in parallel. They include the caller's, which alone calls MPI.
+  CompressOptions compress = {.level = 0};
   bool mean = false;                ///< the mean over ranks instead of the sum
   SumOrder order = SumOrder::rank;  ///< `gloo` depends on `split_elements`, `rank` on values alone
   Route route = Route::automatic;
   /// Shapes of the tensors in the buffer, which lie densely and have `count` elements together.
-  /// Empty: one vector. Matrices compress better than vectors.
+  /// Empty: one vector. From level 2 on, matrices compress better than vectors.
   std::vector<BucketTensor> tensors = {};
   std::uint32_t piece_elements = 65536;  ///< elements that are encoded and sent at a time
   /// Elements of one exchange; larger buffers take several, one after the other.

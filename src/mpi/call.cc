@@ -1,5 +1,6 @@
 #include "mpi/call.h"
 
+#include <algorithm>
 #include <array>
 #include <cstring>
 
@@ -13,7 +14,9 @@ namespace {
 
 /// Of what peers say to each other in docs/spec/exchange-protocol.md 7; ranks of other
 /// versions are refused by it.
-constexpr int kProtocol = 3;
+constexpr int kProtocol = 4;
+
+constexpr int kMostThreads = 1024;  ///< of a ThreadPool
 
 std::string name_of(MPI_Datatype datatype) {
   if (datatype == MPI_DATATYPE_NULL) return "MPI_DATATYPE_NULL";
@@ -57,10 +60,30 @@ void check_tensors(const Call& call) {
          call.count);
 }
 
+/// A program that assigns only an option that level 0 ignores must get the level that has it. That
+/// cannot be told from one that also names level 0, whose results are the same at level 2.
+CompressOptions effective(CompressOptions options) {
+  const CompressOptions defaults;
+  const bool chooses_coding = options.coder != defaults.coder ||
+                              options.tables != defaults.tables ||
+                              options.zeros != defaults.zeros || options.pairs != defaults.pairs;
+  if (options.level == 0 && chooses_coding) options.level = defaults.level;
+  // Any number is accepted, such as the 0 that std::thread::hardware_concurrency may return.
+  options.threads = std::clamp(options.threads, 1, kMostThreads);
+  return options;
+}
+
+/// Levels 0 and 2 agree, because a rank that passes no options has the one, and a rank that passes
+/// a default CompressOptions has the other. Messages say how they are coded.
+std::string level_to_agree_on(int level) {
+  return level == 0 || level == 2 ? "0 or 2" : std::to_string(level);
+}
+
 void fill(Call& call, const Arguments& arguments) {
   check_arguments(arguments);
   call.count = static_cast<std::uint64_t>(arguments.count);
   call.options = arguments.options;
+  call.options.compress = effective(arguments.options.compress);
   if (call.options.tensors.empty()) call.options.tensors = {{{call.count}}};
   exchange::check_settings(call.dtype, 0, 1, call.exchange_options());
   check_tensors(call);
@@ -114,8 +137,17 @@ Call make_call(LossyBucket& bucket, void* data, const LossyStep& facts) {
   return call;
 }
 
+int Call::parallel_pieces() const {
+  const std::uint64_t pieces =
+      count == 0 ? 1 : 1 + (count - 1) / std::max(options.piece_elements, 1U);
+  return static_cast<int>(std::min(pieces, static_cast<std::uint64_t>(options.compress.threads)));
+}
+
 ExchangeOptions Call::exchange_options() const {
-  return {.compress = options.compress,
+  // If there are fewer pieces than threads, the codec shares each piece among the remaining ones.
+  CompressOptions compress = options.compress;
+  compress.threads /= parallel_pieces();
+  return {.compress = compress,
           .order = options.order,
           .mean = options.mean,
           .piece_elements = options.piece_elements};
@@ -131,11 +163,15 @@ std::string Call::agreement() const {
          formatted("piece_elements {}\n", options.piece_elements) +
          formatted("split_elements {}\n", options.split_elements) +
          formatted("tensors {}, hash {:016x}\n", options.tensors.size(), hash_of(options.tensors)) +
-         formatted("level {}\n", compress.level) +
-         formatted("coder {}, tables {}, zeros {}, pairs {}, checksum {}, threads {}\n",
+         formatted("level {}\n", level_to_agree_on(compress.level)) +
+         formatted("coder {}, tables {}, zeros {}, pairs {}, checksum {}\n",
                    static_cast<int>(compress.coder), static_cast<int>(compress.tables),
-                   static_cast<int>(compress.zeros), compress.pairs, compress.checksum,
-                   compress.threads);
+                   static_cast<int>(compress.zeros), compress.pairs, compress.checksum);
+}
+
+std::string Call::plan_key() const {
+  const CompressOptions compress = exchange_options().compress;
+  return agreement() + formatted("level {}, threads {}\n", compress.level, compress.threads);
 }
 
 }  // namespace gradwire::mpi

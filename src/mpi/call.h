@@ -15,7 +15,7 @@ namespace gradwire::mpi {
 struct Call {
   DType dtype = DType::f32;
   std::uint64_t count = 0;
-  Options options = {};  ///< `tensors` filled in
+  Options options = {};  ///< with `tensors` filled in, and the level that applies
   std::span<std::uint8_t> data = {};
   LossyBucket* lossy = nullptr;     ///< then it says all else
   LossyStep facts = {};             ///< of its step
@@ -23,7 +23,11 @@ struct Call {
 
   /// A line for each field that all ranks must share.
   std::string agreement() const;
+  /// Calls with equal keys can use the same buckets.
+  std::string plan_key() const;
   ExchangeOptions exchange_options() const;
+  /// The number of pieces that are coded at once.
+  int parallel_pieces() const;
 };
 
 /// Arguments as they came.

@@ -16,7 +16,7 @@ class GossipGroup::State {
         group_(channel_->group()),
         streams_(group_.comm, group_.rank, group_.world),
         multiplexer_(&plans_.multiplexer(group_)),
-        is_remote_(group_.world) {}
+        gets_fragments_(group_.world) {}
 
   /// Returns the same verdict on all ranks.
   std::optional<Error> join(std::string_view spec, const std::vector<LossyTensor>& tensors,
@@ -35,7 +35,7 @@ class GossipGroup::State {
     for (unsigned peer = 0; peer < group_.world; ++peer) {
       if (peer == group_.rank) continue;
       words[peer].hello = next_text(peer);
-      is_remote_[peer] = is_remote(group_.identity, take_identity(words[peer].hello));
+      gets_fragments_[peer] = group_.sends_fragments_to(take_identity(words[peer].hello));
       words[peer].ending = Ending::parse(next_text(peer));
     }
     wait_until([&] { return streams_.is_quiet(); }, [] { return "the other ranks"; });
@@ -146,8 +146,8 @@ class GossipGroup::State {
     moved = multiplexer_->progress() || moved;
     if (const auto& error = exchange_->error()) throw Error(*error);
     while (auto segment = multiplexer_->next_send()) {
-      const bool remote = is_remote_[segment->peer];
-      streams_.send(std::move(*segment), remote);
+      const bool in_fragments = gets_fragments_[segment->peer];
+      streams_.send(std::move(*segment), in_fragments);
     }
     return moved;
   }
@@ -157,7 +157,7 @@ class GossipGroup::State {
   Plans plans_;
   Streams streams_;
   Multiplexer* multiplexer_;
-  std::vector<bool> is_remote_;  ///< by rank
+  std::vector<bool> gets_fragments_;  ///< by rank
   std::unique_ptr<Gossip> gossip_;
   std::vector<unsigned> neighbors_;
   std::unique_ptr<Exchange> exchange_;

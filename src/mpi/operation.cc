@@ -4,6 +4,7 @@
 #include <algorithm>
 
 #include "base/fail.h"
+#include "exchange/protocol/messages.h"
 #include "exchange/protocol/stats.h"
 
 namespace gradwire::mpi {
@@ -117,8 +118,8 @@ bool Operation::advance(std::uint32_t number) {
   for (const auto& [ticket, exchange] : running_)
     if (exchange->error()) throw Error(*exchange->error());
   while (std::optional<Segment> segment = multiplexer_->next_send()) {
-    const bool remote = is_remote(group_.identity, identities_[segment->peer]);
-    streams_.send(std::move(*segment), remote);
+    const bool in_fragments = group_.sends_fragments_to(identities_[segment->peer]);
+    streams_.send(std::move(*segment), in_fragments);
   }
   while (const std::optional<std::uint32_t> ticket = multiplexer_->next_finished()) {
     add(stats_, running_.at(*ticket)->stats());
@@ -155,6 +156,7 @@ void Operation::begin_exchange(std::uint32_t number) {
     element_ += data.size();
     exchange = gathers(call_.options.route, group_.world) ? bucket.gather_merge(data, number)
                                                           : bucket.two_shot(data, number);
+    dynamic_cast<exchange::TurnExchange&>(*exchange).request_threads(call_.parallel_pieces());
   }
   ++bucket_;
   const std::uint32_t ticket = multiplexer_->start(*exchange);

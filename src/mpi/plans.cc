@@ -3,7 +3,6 @@
 #include <algorithm>
 
 #include "exchange/exact/pieces.h"
-#include "mpi/streams.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -23,7 +22,7 @@ std::vector<std::vector<BucketTensor>> split(const Options& options) {
 Plan make_plan(const Call& call, const Group& group, const std::vector<std::uint32_t>& nodes) {
   ExchangeOptions options = call.exchange_options();
   options.nodes = nodes;
-  Plan plan{call.agreement(), {}};
+  Plan plan{call.plan_key(), {}};
   for (std::vector<BucketTensor>& tensors : split(call.options)) {
     const auto index = static_cast<std::uint32_t>(plan.buckets.size());
     plan.buckets.emplace_back(index, call.dtype, std::move(tensors), group.rank, group.world,
@@ -46,7 +45,7 @@ Multiplexer& Plans::multiplexer(const Group& group) {
 }
 
 Plan& Plans::find(const Call& call, const Group& group) {
-  const auto found = std::ranges::find(plans_, call.agreement(), &Plan::agreement);
+  const auto found = std::ranges::find(plans_, call.plan_key(), &Plan::key);
   if (found != plans_.end()) {
     plans_.splice(plans_.begin(), plans_, found);
   } else {

@@ -10,6 +10,8 @@
 #include "gradwire/multiplexer.h"
 #include "gradwire/nodes.h"
 #include "mpi/call.h"
+#include "mpi/networks.h"
+#include "mpi/streams.h"
 
 namespace gradwire::mpi {
 
@@ -18,11 +20,18 @@ struct Group {
   MPI_Comm comm = MPI_COMM_NULL;
   unsigned rank = 0, world = 1;
   NodeIdentity identity = node_identity();
+  bool is_on_one_network = has_one_network();
+
+  /// Shared memory is faster without fragments. Open MPI divides only long messages among several
+  /// networks by their speeds, and may send all short ones over the slowest.
+  bool sends_fragments_to(const NodeIdentity& peer) const noexcept {
+    return is_on_one_network && is_remote(identity, peer);
+  }
 };
 
 /// A call's buffer as buckets, one behind the other.
 struct Plan {
-  std::string agreement;
+  std::string key;
   std::vector<ExchangeBucket> buckets;
 };
 

@@ -52,10 +52,10 @@ void Streams::send_to_all(Tag tag, const std::string& text) {
     if (p != rank_) post(Direction::send, {p, *bytes, bytes}, tag, 0, texts_);
 }
 
-void Streams::send(Segment segment, bool is_remote) {
+void Streams::send(Segment segment, bool in_fragments) {
   Transfers& transfers = sends_[segment.peer];
   const std::size_t bytes = segment.bytes.size();
-  const std::size_t later_fragments = is_remote && bytes > 0 ? (bytes - 1) / kFragmentBytes : 0;
+  const std::size_t later_fragments = in_fragments && bytes > 0 ? (bytes - 1) / kFragmentBytes : 0;
   post(Direction::send, std::move(segment), Tag::data, later_fragments, transfers);
 }
 

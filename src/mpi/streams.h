@@ -21,7 +21,7 @@ namespace gradwire::mpi {
 enum class Tag : int { hello = 1, data = 2, end = 3 };
 
 /// Over TCP, Open MPI sends more than 64 KiB only after a reply, which queues behind the peer's own
-/// data, so that the two directions take turns. Segments to other hosts therefore travel in
+/// data, so that the two directions take turns. Segments to other hosts may therefore travel in
 /// fragments of this size. The remainder goes first, and its tag tells how many fragments follow.
 /// The receiver thus knows the whole length, and receives each fragment in place.
 inline constexpr std::size_t kFragmentBytes = std::size_t{60} << 10U;
@@ -29,7 +29,7 @@ inline constexpr std::size_t kFragmentBytes = std::size_t{60} << 10U;
 /// The multiplexer splits longer messages.
 inline constexpr std::size_t kLargestSegment = std::size_t{1} << 30U;
 
-/// Whether MPI may reach a process over a network. Shared memory is faster without fragments.
+/// Whether MPI may reach a process over a network.
 bool is_remote(const NodeIdentity& own, const NodeIdentity& peer) noexcept;
 
 /// A hello begins with its sender's identity.
@@ -54,8 +54,7 @@ class Streams {
         incoming_texts_(world) {}
 
   void send_to_all(Tag tag, const std::string& text);
-  /// Sends it in fragments if the peer is remote.
-  void send(Segment segment, bool is_remote);
+  void send(Segment segment, bool in_fragments);
   /// True once for each segment that has left, in their order.
   bool take_sent(unsigned peer) { return take_ended(sends_[peer]); }
 

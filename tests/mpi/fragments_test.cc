@@ -5,6 +5,7 @@
 #include <random>
 #include <set>
 
+#include "fake_interfaces.h"
 #include "labeled_comm.h"
 #include "mpi_testing.h"
 
@@ -67,6 +68,9 @@ class Fragments : public ::testing::Test {
   void SetUp() override {
     if (world_size() == 1) GTEST_SKIP();
   }
+
+ private:
+  FakeInterfaces one_network_{{{.name = "eth0", .address = "10.0.0.1"}}};
 };
 
 TEST_F(Fragments, CarryLosslessCallsOnlyBetweenNodes) {

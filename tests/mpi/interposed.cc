@@ -15,6 +15,12 @@ std::map<int, std::uint64_t>& messages() {
   return counts;
 }
 
+void note_thread() {
+  int is_main = 0;
+  PMPI_Is_thread_main(&is_main);
+  if (is_main == 0) ++interposed().calls_from_other_threads;
+}
+
 }  // namespace
 
 Interposed& interposed() {
@@ -34,6 +40,7 @@ extern "C" {
 int MPI_Isend(const void* data, int count, MPI_Datatype datatype, int to, int tag, MPI_Comm comm,
               MPI_Request* request) {
   using namespace gradwire::testing;
+  note_thread();
   if ((tag != kDataTag && tag < kFragmentedTag) || !interposed().tamper)
     return PMPI_Isend(data, count, datatype, to, tag, comm, request);
   static std::deque<Bytes> kept;  // until the program ends, as MPI reads them later
@@ -41,6 +48,22 @@ int MPI_Isend(const void* data, int count, MPI_Datatype datatype, int to, int ta
   Bytes& sent = kept.emplace_back(bytes, bytes + count);
   interposed().tamper(static_cast<unsigned>(to), messages()[to]++, sent);
   return PMPI_Isend(sent.data(), static_cast<int>(sent.size()), datatype, to, tag, comm, request);
+}
+
+int MPI_Irecv(void* data, int count, MPI_Datatype datatype, int from, int tag, MPI_Comm comm,
+              MPI_Request* request) {
+  gradwire::testing::note_thread();
+  return PMPI_Irecv(data, count, datatype, from, tag, comm, request);
+}
+
+int MPI_Iprobe(int from, int tag, MPI_Comm comm, int* found, MPI_Status* status) {
+  gradwire::testing::note_thread();
+  return PMPI_Iprobe(from, tag, comm, found, status);
+}
+
+int MPI_Testall(int count, MPI_Request requests[], int* ended, MPI_Status statuses[]) {
+  gradwire::testing::note_thread();
+  return PMPI_Testall(count, requests, ended, statuses);
 }
 
 int MPI_Comm_dup(MPI_Comm comm, MPI_Comm* copy) {

@@ -80,6 +80,8 @@ std::string common_error(ErrorKind kind, Function call) {
 /// What MPI was asked for, and what is to become of messages (interposed.cc).
 struct Interposed {
   std::atomic<int> duplicates{0}, frees{0};
+  /// Sends, receives, probes and tests that did not come from the main thread.
+  std::atomic<int> calls_from_other_threads{0};
   /// May change or cut a message of the data streams; `message` counts those to one rank.
   std::function<void(unsigned to, std::uint64_t message, Bytes& bytes)> tamper;
 };

@@ -47,6 +47,13 @@ class TurnExchange : public Exchange {
   /// Takes what came for the oldest produced turns. Damage fails the exchange and is not thrown.
   virtual void consume(std::span<const Turn> turns, int threads) = 0;
   virtual ExchangeStats& counters() noexcept = 0;
+
+  /// Before a multiplexer starts the exchange, this may raise MultiplexerOptions::threads for it.
+  void request_threads(int threads) noexcept { requested_threads_ = threads; }
+  int requested_threads() const noexcept { return requested_threads_; }
+
+ private:
+  int requested_threads_ = 1;
 };
 
 }  // namespace gradwire::exchange

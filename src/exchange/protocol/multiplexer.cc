@@ -17,12 +17,19 @@ class Multiplexer::State {
  public:
   State(unsigned rank, unsigned world, const MultiplexerOptions& options)
       : options_(options),
-        threads_(options.threads),
+        threads_(std::make_unique<ThreadPool>(options.threads)),
+        started_threads_(options.threads),
         pool_(8 * options.window_bytes),
         router_(rank, world, options, pool_) {}
 
   std::uint32_t start(exchange::TurnExchange& exchange) {
+    const int threads = std::max(options_.threads, exchange.requested_threads());
+    if (threads > started_threads_) {
+      threads_ = std::make_unique<ThreadPool>(threads);
+      started_threads_ = threads;
+    }
     Running& running = running_.emplace_back();
+    running.threads = threads;
     running.exchange = &exchange;
     return running.ticket = next_ticket_++;
   }
@@ -31,7 +38,7 @@ class Multiplexer::State {
 
   bool progress() {
     std::optional<LentThreads> lent;
-    if (options_.threads > 1) lent.emplace(threads_);
+    if (started_threads_ > 1) lent.emplace(*threads_);
     for (Running& running : running_) retire(running);
     // Sending comes first: the link stays busy while this thread decodes.
     for (Running& running : running_)
@@ -61,6 +68,7 @@ class Multiplexer::State {
   struct Running {
     exchange::TurnExchange* exchange = nullptr;
     std::uint32_t ticket = 0;
+    int threads = 1;
     std::deque<exchange::PostedTurn> turns;  ///< in the window
     std::size_t consumed = 0;                ///< of these
     std::size_t in_flight = 0;
@@ -79,7 +87,7 @@ class Multiplexer::State {
     if (!may_produce(running)) return false;
     const auto turns = running.exchange->produce(
         {.buffers = &pool_, .policy = options_.coding_policy, .job_ranks = job_ranks()},
-        options_.threads);
+        running.threads);
     for (const exchange::OutgoingTurn& turn : turns) {
       const auto& posted = running.turns.emplace_back(router_.post(running.ticket, turn));
       running.exchange->counters().between_nodes += posted.between_nodes;
@@ -92,14 +100,14 @@ class Multiplexer::State {
   bool consume(Running& running) {
     if (running.exchange->lost()) return false;
     std::vector<exchange::Turn> turns;
-    while (running.consumed < running.turns.size() && std::ssize(turns) < options_.threads) {
+    while (running.consumed < running.turns.size() && std::ssize(turns) < running.threads) {
       std::optional<exchange::Turn> turn =
           router_.take(running.ticket, running.turns[running.consumed]);
       if (!turn) break;
       turns.push_back(std::move(*turn));
       ++running.consumed;
     }
-    if (!turns.empty()) running.exchange->consume(turns, options_.threads);
+    if (!turns.empty()) running.exchange->consume(turns, running.threads);
     return !turns.empty();
   }
 
@@ -112,7 +120,8 @@ class Multiplexer::State {
   }
 
   MultiplexerOptions options_;
-  ThreadPool threads_;
+  std::unique_ptr<ThreadPool> threads_;
+  int started_threads_;  ///< the most that the options or any exchange have asked for
   exchange::BufferPool pool_;
   exchange::Router router_;
   std::list<Running> running_;

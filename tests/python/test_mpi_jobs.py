@@ -1,0 +1,147 @@
+"""Whole MPI jobs: how they end while threads exist, and which networks carry their messages."""
+
+import json
+import os
+import shlex
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+from skips import needs_program
+
+from testbed import ROOT
+from testbed.links import INTERFACE, Link, address, network, on_host
+
+BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build/release"))
+OPEN_MPI = {
+    "OMPI_ALLOW_RUN_AS_ROOT": "1",
+    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+    "OMPI_MCA_mpi_yield_when_idle": "1",
+    "OMPI_MCA_pml": "ob1",
+    "OMPI_MCA_btl_vader_single_copy_mechanism": "none",
+}
+SOURCE = r"""
+#include <gradwire/mpi.h>
+
+#include <cstdlib>
+#include <random>
+#include <stdexcept>
+#include <string>
+
+int main(int, char** argv) {
+  const std::string ending = argv[1];
+  int level = 0, rank = 0;
+  MPI_Init_thread(nullptr, nullptr, MPI_THREAD_FUNNELED, &level);
+  MPI_Comm_rank(MPI_COMM_WORLD, &rank);
+  std::mt19937 random(rank);
+  std::normal_distribution<float> normal;
+  std::vector<float> values(1 << 21);
+  for (float& value : values) value = normal(random);
+  const auto start = [&] {
+    return gradwire::mpi::iallreduce(MPI_IN_PLACE, values.data(), values.size(), MPI_FLOAT, MPI_SUM,
+                                     MPI_COMM_WORLD, {.compress = {.level = 0, .threads = 4}});
+  };
+  start().wait();
+  gradwire::mpi::Request request = start();
+  for (int poll = 0; poll < 4; ++poll) request.test();
+  if (rank == 1 && ending == "exit") std::exit(7);
+  if (rank == 1 && ending == "abort") MPI_Abort(MPI_COMM_WORLD, 8);
+  if (rank == 1 && ending == "throw") throw std::runtime_error("nobody catches this");
+  request.wait();
+  if (ending == "finalize_at_exit") return std::atexit([] { MPI_Finalize(); });
+  MPI_Finalize();
+}
+"""
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def program(tmp_path_factory):
+    libraries = [BUILD / "libgradwire_mpi.a", BUILD / "libgradwire.a"]
+    if not libraries[0].exists():
+        pytest.skip("needs a build with MPI")
+    needs_program("mpirun")
+    if "open-mpi" not in subprocess.check_output(["mpirun", "--version"], text=True):
+        pytest.skip("needs Open MPI")
+    folder = tmp_path_factory.mktemp("mpi_jobs")
+    (folder / "job.cc").write_text(SOURCE)
+    command = ["mpicxx", "-std=c++20", "-DOMPI_SKIP_MPICXX", "-pthread", f"-I{ROOT}/include"]
+    subprocess.run([*command, "job.cc", *libraries, "-ldl", "-o", "job"], cwd=folder, check=True)
+    return folder / "job"
+
+
+def run_job(command, variables):
+    # On SIGTERM, the launcher also ends the ranks.
+    return subprocess.run(
+        ["timeout", "--foreground", "--kill-after=10", "300", *map(str, command)],
+        env=os.environ | OPEN_MPI | variables,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+@pytest.mark.parametrize(
+    ("ending", "status"),
+    [("finalize", 0), ("finalize_at_exit", 0), ("exit", 7), ("abort", 8), ("throw", 134)],
+)
+def test_a_job_with_threads_ends_with_its_own_status(program, ending, status):
+    command = ["mpirun", "--oversubscribe", "--bind-to", "none", "-n", 2, program, ending]
+    done = run_job(command, {"OMPI_MCA_btl": "self,vader"})
+    assert done.returncode == status, done.stderr
+
+
+def add_second_network(spaces, device):
+    commands = [f"-n {spaces[0]} link add {device} type veth peer name {device} netns {spaces[1]}"]
+    for host, space in enumerate(spaces):
+        commands.append(f"-n {space} addr add 10.97.0.{host + 1}/24 dev {device}")
+        commands.append(f"-n {space} link set {device} up")
+    for command in commands:
+        subprocess.run(["ip", *command.split()], check=True)
+
+
+def link_state(space, device):
+    text = subprocess.check_output(["ip", "-n", space, "-json", "-stats", "link", "show", device])
+    return json.loads(text)[0]
+
+
+def wait_until_running(spaces, devices):
+    """Linux may take a second to report that a new link is connected."""
+    for _ in range(600):
+        if all(link_state(s, device)["operstate"] == "UP" for s in spaces for device in devices):
+            return
+        time.sleep(0.1)
+    pytest.fail("the links did not come up")
+
+
+def carried_bytes(space, device):
+    counters = link_state(space, device)["stats64"]
+    return counters["tx"]["bytes"] + counters["rx"]["bytes"]
+
+
+@pytest.mark.parametrize("slow", [INTERFACE, "link1"])
+def test_the_faster_of_two_networks_carries_most_bytes(program, tmp_path, slow):
+    """Open MPI reads the speeds from real adapters, and is told them here."""
+    if os.geteuid() or subprocess.run(["unshare", "--net", "true"], check=False).returncode:
+        pytest.skip("needs root and network namespaces")
+    speeds = {INTERFACE: 2500, "link1": 2500} | {slow: 250}
+    variables = {f"OMPI_MCA_btl_tcp_bandwidth_{name}": str(mbit) for name, mbit in speeds.items()}
+    variables |= {"OMPI_MCA_btl": "self,tcp", "OMPI_MCA_rtc": "^hwloc", "TMPDIR": str(tmp_path)}
+    with network(Link.parse("10gbit"), 2) as spaces:
+        add_second_network(spaces, "link1")
+        wait_until_running(spaces, speeds)
+        shell = tmp_path / "enter"
+        shell.write_text(f'#!/bin/sh\nshift\nexec {shlex.join(on_host(spaces[1], 1))} sh -c "$*"\n')
+        shell.chmod(0o755)
+        options = ["--mca", "plm_rsh_agent", shell, "--bind-to", "none"]
+        options += ["-H", f"{address(0)},{address(1)}"]
+        done = run_job([*on_host(spaces[0], 0), "mpirun", *options, program, "finalize"], variables)
+        assert done.returncode == 0, done.stderr
+        carried = {name: carried_bytes(spaces[0], name) for name in speeds}
+    # Two calls send over 6 MiB in each direction. By speed, the slow network gets 9% of that, plus
+    # the short first part of each message.
+    assert sum(carried.values()) > 4 * 6 * 2**20
+    assert carried[slow] < 0.25 * sum(carried.values())
