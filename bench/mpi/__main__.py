@@ -22,7 +22,7 @@ from bench.training.captured import autocast_capture, capture_missing, capture_m
 from testbed import ROOT
 from testbed.links import Link
 
-CONTENDERS = {"default": "Default", "level0": "Level 0", "dgc": "DGC"}
+CONTENDERS = {"default": "Default", "level2": "Level 2 with shapes", "dgc": "DGC"}
 LINKS = ("100mbit", "1gbit", "2.5gbit", "10gbit")
 DATA = ("f32", "autocast")
 
@@ -41,6 +41,18 @@ class Job:
         return cls({name: statistics.median(own) for name, own in times.items()}, dict(hashes))
 
 
+def write_shapes(path: Path, capture: Path, elements: int) -> None:
+    """Write the rows and columns of each tensor in a sample. A vector is one row."""
+    # This import takes seconds, and most runs find their inputs prepared.
+    from bench.training.replay import load_sample
+
+    lines = []
+    for tensor in load_sample(capture, elements):
+        rows = len(tensor) if tensor.dim() > 1 else 1
+        lines.append(f"{rows} {tensor.numel() // rows}\n")
+    path.write_text("".join(lines))
+
+
 def input_arguments(args: argparse.Namespace, data: str, ranks: int) -> list[str]:
     if data == "autocast":
         capture_missing_autocast(MODEL, {1}, args.captures)
@@ -50,8 +62,11 @@ def input_arguments(args: argparse.Namespace, data: str, ranks: int) -> list[str
         capture = args.captures / f"{MODEL}-f32.safetensors"
     elements = args.mib << 18
     # A sample has only about the requested size, and the ranks read no more than they need.
-    paths = prepare(data, ranks, elements * 65 // 64, capture)
-    return [str(paths[0].with_suffix("")), str(elements)]
+    sampled = elements * 65 // 64
+    shapes = prepare(data, ranks, sampled, capture)[0].with_suffix(".shapes")
+    if not shapes.exists():
+        write_shapes(shapes, capture, sampled)
+    return [str(shapes.with_suffix("")), str(elements)]
 
 
 def time_on_link(
@@ -109,15 +124,16 @@ def compare_with_mpi(args: argparse.Namespace, program: Program) -> list[str]:
 
 def compare_builds(args: argparse.Namespace, program: Program, baseline: Program) -> list[str]:
     rows = []
+    contenders = {"mpi": "`MPI_Allreduce`", **CONTENDERS}
     for data in args.data:
-        arguments = [*input_arguments(args, data, 2), "2", str(args.calls), *CONTENDERS]
+        arguments = [*input_arguments(args, data, 2), "2", str(args.calls), *contenders]
         old, new = [], []
         for _ in range(args.jobs):
             old.append(Job.parse(baseline.run_on_one_node(2, arguments)))
             new.append(Job.parse(program.run_on_one_node(2, arguments)))
             if old[-1].hashes != new[-1].hashes:
                 raise RuntimeError(f"{data}: the results of the two builds differ")
-        for name, label in CONTENDERS.items():
+        for name, label in contenders.items():
             before, after = ([job.milliseconds[name] for job in jobs] for jobs in (old, new))
             medians = statistics.median(before), statistics.median(after)
             spread = lowest_and_highest([a / b for a, b in zip(before, after, strict=True)])

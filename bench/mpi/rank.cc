@@ -2,8 +2,9 @@
 //
 //   rank INPUT_PREFIX ELEMENTS WARM_UP_CALLS TIMED_CALLS CONTENDER...
 //
-// Rank r sums the floats in the file INPUT_PREFIX.r. The contenders take turns. For each timed
-// call, rank 0 prints the contender, the milliseconds and a hash of the result.
+// Rank r sums the floats in the file INPUT_PREFIX.r. INPUT_PREFIX.shapes has a line with the rows
+// and columns of each tensor in it. The contenders take turns. For each timed call, rank 0 prints
+// the contender, the milliseconds and a hash of the result.
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
@@ -15,6 +16,7 @@
 #include <stdexcept>
 #include <string>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include "gradwire/mpi.h"
@@ -22,9 +24,9 @@
 namespace {
 
 using Floats = std::vector<float>;
+using Matrices = std::vector<gradwire::BucketTensor>;
 
 constexpr std::size_t kColumns = 1024;  ///< of the matrix that DGC sees
-constexpr std::size_t kShift = 4099;    ///< elements by which the data move in each round
 
 Floats read_floats(const std::string& path, std::size_t count) {
   Floats values(count);
@@ -33,6 +35,21 @@ Floats read_floats(const std::string& path, std::size_t count) {
                  static_cast<std::streamsize>(count * sizeof(float))))
     throw std::runtime_error("cannot read " + std::to_string(count) + " floats from " + path);
   return values;
+}
+
+/// Returns the matrices of the first `count` elements. A row that is cut short becomes its own.
+Matrices read_matrices(const std::string& path, std::uint64_t count) {
+  Matrices matrices;
+  std::ifstream file(path);
+  for (std::uint64_t rows = 0, columns = 0; count > 0;) {
+    if (!(file >> rows >> columns) || columns == 0)
+      throw std::runtime_error("too few shapes in " + path);
+    const std::uint64_t size = std::min(rows * columns, count);
+    if (size >= columns) matrices.push_back({.shape = {size / columns, columns}});
+    if (size % columns != 0) matrices.push_back({.shape = {1, size % columns}});
+    count -= size;
+  }
+  return matrices;
 }
 
 Floats sum_in_rank_order(const std::string& prefix, std::size_t count, int ranks) {
@@ -44,10 +61,16 @@ Floats sum_in_rank_order(const std::string& prefix, std::size_t count, int ranks
   return sum;
 }
 
-void shift(const Floats& values, int round, Floats& shifted) {
-  const std::size_t by = kShift * round % values.size();
-  float* const rest = std::copy_n(values.data() + by, values.size() - by, shifted.data());
-  std::copy_n(values.data(), by, rest);
+/// Rotates each matrix by `round` rows, so that messages do not recur and the shapes stay true.
+void rotate(const Floats& values, const Matrices& matrices, int round, Floats& rotated) {
+  const float* from = values.data();
+  float* to = rotated.data();
+  for (const gradwire::BucketTensor& matrix : matrices) {
+    const std::uint64_t rows = matrix.shape[0];
+    const std::uint64_t columns = matrix.shape[1];
+    to = std::rotate_copy(from, from + round % rows * columns, from + rows * columns, to);
+    from += rows * columns;
+  }
 }
 
 std::string_view bits_of(const Floats& values) {
@@ -56,8 +79,9 @@ std::string_view bits_of(const Floats& values) {
 
 class Contenders {
  public:
-  Contenders(std::size_t count, int rank, int ranks)
-      : state_("dgc(warmup=0,defaults=tuned)", rank, ranks),
+  Contenders(std::size_t count, Matrices matrices, int rank, int ranks)
+      : with_shapes_{.compress = {.level = 2}, .tensors = std::move(matrices)},
+        state_("dgc(warmup=0,defaults=tuned)", rank, ranks),
         bucket_(state_, 0, gradwire::DType::f32,
                 {{.name = "weight", .shape = {count / kColumns, kColumns}}}) {}
 
@@ -68,17 +92,19 @@ class Contenders {
     } else if (name == "dgc") {
       gradwire::mpi::allreduce(bucket_, data.data(), MPI_COMM_WORLD);
       state_.end_step(true);
-    } else if (name == "default" || name == "level0") {
-      gradwire::mpi::Options options;
-      if (name == "level0") options.compress.level = 0;
+    } else if (name == "default") {
+      gradwire::mpi::allreduce(MPI_IN_PLACE, data.data(), count, MPI_FLOAT, MPI_SUM,
+                               MPI_COMM_WORLD);
+    } else if (name == "level2") {
       gradwire::mpi::allreduce(MPI_IN_PLACE, data.data(), count, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD,
-                               options);
+                               with_shapes_);
     } else {
       throw std::runtime_error("unknown contender " + name);
     }
   }
 
  private:
+  gradwire::mpi::Options with_shapes_;
   gradwire::LossyState state_;
   gradwire::LossyBucket bucket_;
 };
@@ -96,11 +122,12 @@ void run(const std::vector<std::string>& arguments) {
   const Floats sum = sum_in_rank_order(prefix, count, ranks);
   Floats data(count);
   Floats expected(count);
-  Contenders contenders(count, rank, ranks);
+  const Matrices matrices = read_matrices(prefix + ".shapes", count);
+  Contenders contenders(count, matrices, rank, ranks);
   for (int round = 0; round < rounds; ++round) {
-    shift(sum, round, expected);
+    rotate(sum, matrices, round, expected);
     for (const std::string& name : std::span(arguments).subspan(5)) {
-      shift(values, round, data);
+      rotate(values, matrices, round, data);
       MPI_Barrier(MPI_COMM_WORLD);
       const double start = MPI_Wtime();
       contenders.reduce(name, data);

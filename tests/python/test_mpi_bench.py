@@ -47,4 +47,4 @@ def test_speed_ups_are_over_the_faster_of_plain_and_tuned_mpi(bench):
 
 def test_a_build_gives_the_same_bits_as_itself_within_one_node(bench):
     rows = bench(f"--baseline={BUILD}")
-    assert [row[1] for row in rows] == ["Default", "Level 0", "DGC"]
+    assert [row[1] for row in rows] == ["`MPI_Allreduce`", "Default", "Level 2 with shapes", "DGC"]
