@@ -134,7 +134,8 @@ struct WordBits {
 // The two functions below shift by 1 and then by 63 - k, because a shift by 64 is undefined.
 
 template <typename AnyBits>
-void compact_bits(const Bitmap& values, const Bitmap& flags, std::span<std::uint64_t> out) noexcept {
+void compact_bits(const Bitmap& values, const Bitmap& flags,
+                  std::span<std::uint64_t> out) noexcept {
   std::size_t at = 0;
   for (std::size_t w = 0; w < flags.words().size(); ++w) {
     const std::uint64_t kept = AnyBits::compact(values.words()[w], flags.words()[w]);
@@ -284,18 +285,26 @@ void spread(const T* values, const Bitmap& flags, T other, T* out) noexcept {
 }
 
 void compact(const Bitmap& values, const Bitmap& flags, Bitmap& out) {
+  if (flags.is_full()) {
+    out = values;
+    return;
+  }
   out.assign(flags.count(), [&](std::span<std::uint64_t> words) {
     with_word_bits([&]<typename Any>(Any) { compact_bits<Any>(values, flags, words); });
   });
 }
 
 void spread(const Bitmap& values, const Bitmap& flags, Bitmap& out) {
+  if (flags.is_full()) {
+    out = values;
+    return;
+  }
   out.assign(flags.size(), [&](std::span<std::uint64_t> words) {
     with_word_bits([&]<typename Any>(Any) { spread_bits<Any>(values, flags, words); });
   });
 }
 
-#define GRADWIRE_COMPACT(T)                                   \
+#define GRADWIRE_COMPACT(T)                                    \
   template void compact(const T*, const Bitmap&, T*) noexcept; \
   template void spread(const T*, const Bitmap&, T, T*) noexcept;
 
