@@ -18,7 +18,7 @@ std::uint64_t least_ans_bits(const entropy::Counts& counts, bool pairs) noexcept
 
 }  // namespace
 
-bool ChunkEncoder::keeps_chunks() const noexcept {
+bool ChunkEncoder::keeps_chunks(std::size_t) const noexcept {
   constexpr std::uint64_t kMostBytes = std::uint64_t{8} << 20;
   const frame::TensorHeader& header = plan_->header;
   // Symbols and masks take some four bytes an element in a scratch, words and records three words.

@@ -26,10 +26,10 @@ class ChunkEncoder {
   /// Sequences that are counted apart.
   virtual std::size_t sequences() const noexcept = 0;
   /// True when counts of a share of the elements will do: the code then gets room for every symbol.
-  virtual bool counts_by_sample() const noexcept { return false; }
-  /// True when chunks are kept once counted whole: encode() must then get the scratch that count()
-  /// got for the chunk, untouched in between.
-  bool keeps_chunks() const noexcept;
+  virtual bool counts_by_sample(const CompressOptions&) const noexcept { return false; }
+  /// True when count() with this `part` keeps the chunks: encode() must then get the scratch that
+  /// count() got for the chunk, untouched in between.
+  virtual bool keeps_chunks(std::size_t part) const noexcept;
   /// Adds one of `part` parts of chunk c's symbols to the counts, all with part = 1; constant
   /// chunks add none.
   virtual void count(std::uint64_t c, std::size_t part, Scratch& scratch,

@@ -20,10 +20,11 @@ class KernelEncoder final : public ChunkEncoder {
  public:
   KernelEncoder(const TensorView& tensor, Plan& plan)
       : ChunkEncoder(tensor, plan),
-        kept_(keeps_chunks() ? static_cast<std::size_t>(plan.header.chunk_count()) : 0) {}
+        kept_(ChunkEncoder::keeps_chunks(1) ? static_cast<std::size_t>(plan.header.chunk_count())
+                                            : 0) {}
 
   std::size_t sequences() const noexcept override { return parameters().counted ? 3 : 2; }
-  bool counts_by_sample() const noexcept override { return true; }
+  bool counts_by_sample(const CompressOptions&) const noexcept override { return true; }
   void floor_counts(Histograms& histograms) const noexcept override {
     for (const std::size_t s : {0, 1})
       histograms.floor(s, predict::kernel_alphabet(plan_->taps.effort));
@@ -105,8 +106,8 @@ class KernelEncoder final : public ChunkEncoder {
 
   /// The chunk's first n elements, which are whole kernels.
   predict::KernelSymbols<Word> symbolise(std::uint64_t c, std::size_t n, Scratch& scratch) const {
-    const Word* words = load_words(*tensor_, c * plan_->header.chunk_elements, n,
-                                   std::get<std::vector<Word>>(scratch.words));
+    const Word* words =
+        load_words(*tensor_, c * plan_->header.chunk_elements, n, Scratch::of<Word>(scratch.words));
     scratch.side.clear();
     scratch.escapes.clear();
     ByteWriter side(scratch.side);

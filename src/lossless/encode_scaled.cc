@@ -41,14 +41,23 @@ class ScaledEncoder final : public ChunkEncoder {
  public:
   ScaledEncoder(const TensorView& tensor, Plan& plan)
       : ChunkEncoder(tensor, plan),
-        kept_(keeps_chunks() ? static_cast<std::size_t>(plan.header.chunk_count()) : 0) {}
+        kept_(ChunkEncoder::keeps_chunks(1) ? static_cast<std::size_t>(plan.header.chunk_count())
+                                            : 0) {}
 
   /// Corrections are the last sequence.
   std::size_t sequences() const noexcept override {
     return (has_second() ? 2 : 1) + (has_factor() ? 1 : 0);
   }
   /// Pair codes need the pairs that occur; single ones can spare a code for each of their symbols.
-  bool counts_by_sample() const noexcept override { return alphabet() > 16; }
+  /// In the paper's steps, H.Huff chooses its tables from a sample, and D.Huff counts every symbol.
+  bool counts_by_sample(const CompressOptions& options) const noexcept override {
+    const bool may_be_prebuilt =
+        options.tables == Tables::hybrid || options.tables == Tables::fixed;
+    return alphabet() > 16 || (may_be_prebuilt && !options.pairs && is_sliced());
+  }
+  bool keeps_chunks(std::size_t part) const noexcept override {
+    return !kept_.empty() && (part == 1 || !is_sliced());
+  }
   void floor_counts(Histograms& histograms) const noexcept override {
     histograms.floor(0, alphabet());
     if (alphabet() <= 16) histograms.floor_pairs(alphabet());
@@ -59,19 +68,11 @@ class ScaledEncoder final : public ChunkEncoder {
   void count(std::uint64_t c, std::size_t part, Scratch& scratch,
              Histograms& histograms) const override {
     if (is_constant(c)) return;
-    const bool keeps = c < kept_.size();
-    const std::size_t n = plan_->header.chunk_size(c);
-    const Symbolised<Record> chunk = symbolise(c, 0, keeps ? n : (n + part - 1) / part, scratch);
-    if (keeps) kept_[c] = chunk;
-    const std::size_t share = keeps ? part : 1;
-    if (alphabet() <= 16) {
-      histograms.add_pairs({chunk.symbols, chunk.coded});
-    } else {
-      histograms.add(0, {chunk.symbols, chunk.coded}, share);
-    }
-    if (has_second()) histograms.add(1, {scratch.second.data(), chunk.record_count}, share);
-    if (has_factor())
-      histograms.add(sequences() - 1, {scratch.corrections.data(), chunk.record_count}, share);
+    if (part > 1 && is_sliced()) return count_slices(c, part, scratch, histograms);
+    const Symbolised<Record> chunk = symbolise(c, 0, plan_->header.chunk_size(c), scratch);
+    if (keeps_chunks(part)) kept_[c] = chunk;
+    count_symbols({chunk.symbols, chunk.coded}, part, histograms);
+    count_records(chunk, part, scratch, histograms);
   }
 
   void choose_tables(std::span<const Histograms> groups, const CompressOptions& options) override {
@@ -141,10 +142,50 @@ class ScaledEncoder final : public ChunkEncoder {
   const ScaledParameters& parameters() const noexcept { return plan_->header.scaled; }
   bool has_second() const noexcept { return frame::has_second_sequence(plan_->header); }
   bool has_factor() const noexcept { return sizeof(Word) == 4 && plan_->header.factor != 0; }
+  std::uint8_t zero_symbol() const noexcept {
+    return static_cast<std::uint8_t>(parameters().zero_symbol());
+  }
   bool omits_zeros() const noexcept { return plan_->map_zeros || has_dead(plan_->grid); }
+  /// Whether a sample is symbolised on its own. A smaller tensor has too few slices to be judged by
+  /// them, and its symbols stay in the cache until they are coded.
+  bool is_sliced() const noexcept { return plan_->header.elements >= 4 * frame::kMaxChunkElements; }
   /// Of the primary sequence.
   unsigned alphabet() const noexcept {
     return parameters().joint ? kCountAlphabet : parameters().alphabet();
+  }
+
+  /// Counts one of every `part` slices. Which one follows the multiples of the golden ratio, so
+  /// that the sample reaches all columns, whatever the length of the rows.
+  void count_slices(std::uint64_t c, std::size_t part, Scratch& scratch,
+                    Histograms& histograms) const {
+    constexpr std::size_t kSlice = 512;
+    constexpr std::uint32_t kGoldenRatio = 0x9E3779B9;  // This is its fraction, times 2^32.
+    const std::size_t n = plan_->header.chunk_size(c), stride = part * kSlice;
+    auto turn =
+        static_cast<std::uint32_t>(c * plan_->header.chunk_elements / stride * kGoldenRatio);
+    Bytes symbols;
+    symbols.reserve(n / part + kSlice);
+    for (std::size_t first = 0; first < n; first += stride, turn += kGoldenRatio) {
+      const std::size_t at =
+          first + static_cast<std::size_t>(std::uint64_t{turn} * part >> 32) * kSlice;
+      if (at >= n) break;
+      const Symbolised<Record> slice = symbolise(c, at, std::min(kSlice, n - at), scratch);
+      symbols.insert(symbols.end(), slice.symbols, slice.symbols + slice.coded);
+      count_records(slice, 1, scratch, histograms);
+    }
+    count_symbols(symbols, 1, histograms);
+  }
+
+  void count_symbols(ByteSpan symbols, std::size_t part, Histograms& histograms) const {
+    alphabet() <= 16 ? histograms.add_pairs(symbols) : histograms.add(0, symbols, part);
+  }
+
+  /// Counts the sequences that have a symbol for each record.
+  void count_records(const Symbolised<Record>& chunk, std::size_t part, Scratch& scratch,
+                     Histograms& histograms) const {
+    if (has_second()) histograms.add(1, {scratch.second.data(), chunk.record_count}, part);
+    if (has_factor())
+      histograms.add(sequences() - 1, {scratch.corrections.data(), chunk.record_count}, part);
   }
 
   entropy::Table symbol_table(std::size_t group, const Histograms& histograms,
@@ -189,16 +230,17 @@ class ScaledEncoder final : public ChunkEncoder {
   Symbolised<Record> symbolise(std::uint64_t c, std::size_t at, std::size_t n,
                                Scratch& scratch) const {
     const std::uint64_t first = c * plan_->header.chunk_elements + at;
-    const Word* words = load_words(*tensor_, first, n, std::get<std::vector<Word>>(scratch.packed));
-    bool has_gaps = locate_zeros({words, n}, first, scratch);
-    if (has_gaps && predict::ignores_positions(parameters())) {
+    const Word* words = load_words(*tensor_, first, n, Scratch::of<Word>(scratch.packed));
+    const bool drops_words = predict::ignores_positions(parameters());
+    if (drops_words && locate_zeros<Word>({words, n}, 0, first, scratch)) {
       Word* const others = Scratch::sized<Word>(scratch.packed, n);
       compact(words, scratch.coded, others);
       words = others;
       n = scratch.coded.count();
-      has_gaps = false;
     }
     Symbolised<Record> chunk = predict_symbols({words, n}, first, plan_->group_of(c), scratch);
+    const bool has_gaps =
+        !drops_words && locate_zeros(ByteSpan(chunk.symbols, n), zero_symbol(), first, scratch);
     drop_zeros(has_gaps, chunk, scratch);
     if (parameters().counted) scratch.raw.resize(pack_counted(chunk, scratch));
     if (parameters().joint) join_counts(scratch, chunk);
@@ -222,13 +264,15 @@ class ScaledEncoder final : public ChunkEncoder {
 
   /// Flags the elements that get a symbol in scratch.coded, and returns whether any gets none.
   /// Those are the zeros of the flag map, and of dead rows and columns.
-  bool locate_zeros(std::span<const Word> words, std::uint64_t first, Scratch& scratch) const {
+  template <typename T>
+  bool locate_zeros(std::span<const T> values, T zero, std::uint64_t first,
+                    Scratch& scratch) const {
     if (!omits_zeros()) return false;
     if (plan_->map_zeros) {
-      mark_live(plan_->grid, parameters(), first, words.size(), scratch.live);
-      scratch.coded.mark_unequal(words, Word{0});
+      mark_live(plan_->grid, parameters(), first, values.size(), scratch.live);
+      scratch.coded.mark_unequal(values, zero);
     } else {
-      mark_live(plan_->grid, parameters(), first, words.size(), scratch.coded);
+      mark_live(plan_->grid, parameters(), first, values.size(), scratch.coded);
     }
     return !scratch.coded.is_full();
   }
@@ -294,8 +338,7 @@ class ScaledEncoder final : public ChunkEncoder {
   }
 
   const Bitmap& mark_nonzero(const Symbolised<Record>& chunk, Scratch& scratch) const {
-    scratch.nonzero.mark_unequal(ByteSpan(chunk.symbols, chunk.coded),
-                                 static_cast<std::uint8_t>(parameters().zero_symbol()));
+    scratch.nonzero.mark_unequal(ByteSpan(chunk.symbols, chunk.coded), zero_symbol());
     return scratch.nonzero;
   }
 

@@ -35,9 +35,9 @@ struct Plan {
 };
 
 /// The tensor's words for a run of elements: where they lie, or copied to aligned memory.
-template <typename Word>
+template <typename Word, typename Allocator>
 const Word* load_words(const TensorView& tensor, std::uint64_t first, std::size_t n,
-                       std::vector<Word>& buffer) {
+                       std::vector<Word, Allocator>& buffer) {
   const std::uint8_t* const at = tensor.data.data() + first * sizeof(Word);
   if (reinterpret_cast<std::uintptr_t>(at) % alignof(Word) == 0)
     return reinterpret_cast<const Word*>(at);

@@ -23,9 +23,11 @@ struct Scratch {
   std::vector<std::uint16_t> sizes;
   Bytes side, escapes;
   Buffer raw, streams;
+  template <typename Word>
+  using Words = std::vector<Word, UninitialisedAllocator<Word>>;
   /// A buffer of each type that words or their records may have.
-  using Buffers = std::tuple<std::vector<std::uint8_t>, std::vector<std::uint16_t>,
-                             std::vector<std::uint32_t>, std::vector<std::uint64_t>>;
+  using Buffers = std::tuple<Words<std::uint8_t>, Words<std::uint16_t>, Words<std::uint32_t>,
+                             Words<std::uint64_t>>;
   Buffers words, records, packed;
   std::vector<std::int32_t> scales;
   std::tuple<predict::KernelScratch<std::uint16_t>, predict::KernelScratch<std::uint32_t>> kernels;
@@ -36,12 +38,15 @@ struct Scratch {
   std::size_t side_bytes = 0;  ///< of the chunk decoded last: what stands before its raw_bytes
 
   template <typename Word>
-  static Word* sized(Buffers& store, std::size_t n) {
-    auto& buffer = std::get<std::vector<Word>>(store);
-    if (buffer.size() < n) buffer.resize(n);
-    return buffer.data();
+  static Words<Word>& of(Buffers& store) noexcept {
+    return std::get<Words<Word>>(store);
   }
-  static std::uint8_t* sized(Buffer& buffer, std::size_t n) {
+  template <typename Word>
+  static Word* sized(Buffers& store, std::size_t n) {
+    return sized(of<Word>(store), n);
+  }
+  template <typename Word>
+  static Word* sized(Words<Word>& buffer, std::size_t n) {
     if (buffer.size() < n) buffer.resize(n);
     return buffer.data();
   }

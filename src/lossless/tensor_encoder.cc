@@ -29,13 +29,10 @@ std::size_t batch_size(const frame::TensorHeader& header, int threads) {
   return std::clamp<std::size_t>(kBatchBytes / chunk, static_cast<std::size_t>(threads), 64);
 }
 
-/// Tables from all symbols; of a large tensor from a share of them where that will do.
-void count_and_choose(const CompressOptions& options, const Plan& plan, EncoderMemory& memory,
-                      bool kept, ChunkEncoder& encoder) {
-  const frame::TensorHeader& header = plan.header;
-  const std::uint64_t chunks = header.chunk_count();
-  const bool by_sample = encoder.counts_by_sample() && header.elements >= kManyElements;
-  const std::size_t part = by_sample ? kCountedPart : 1;
+/// Chooses tables from one of `part` parts of the symbols.
+void count_and_choose(const CompressOptions& options, const Plan& plan, std::size_t part,
+                      EncoderMemory& memory, bool kept, ChunkEncoder& encoder) {
+  const std::uint64_t chunks = plan.header.chunk_count();
   std::vector<Histograms>& counts = memory.counts;
   const std::size_t groups = plan.group_count();
   counts.resize(memory.workers * groups);
@@ -96,11 +93,14 @@ class BodyWriter {
   std::unique_ptr<ChunkEncoder> prepare(Plan& plan) {
     auto encoder = make_chunk_encoder(tensor_, plan);
     const bool needs_tables = !plan.all_stored && plan.tables.empty();
-    kept_ = needs_tables && encoder->keeps_chunks();
+    const bool by_sample =
+        encoder->counts_by_sample(options_) && plan.header.elements >= kManyElements;
+    const std::size_t part = by_sample ? kCountedPart : 1;
+    kept_ = needs_tables && encoder->keeps_chunks(part);
     memory_.reserve(options_.threads, batch_size(plan.header, options_.threads),
                     kept_ ? plan.header.chunk_count() : 0);
     if (needs_tables && options_.tables == Tables::hybrid) group_chunks(tensor_, plan);
-    if (needs_tables) count_and_choose(options_, plan, memory_, kept_, *encoder);
+    if (needs_tables) count_and_choose(options_, plan, part, memory_, kept_, *encoder);
     encoder->make_coders();
     return encoder;
   }
