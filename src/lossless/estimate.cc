@@ -5,11 +5,13 @@
 
 #include "base/counted.h"
 #include "base/simd/compact.h"
+#include "base/simd/count_in_turn.h"
 #include "base/simd/simd.h"
 #include "lossless/side_info.h"
 #include "stages/entropy/code_lengths.h"
 #include "stages/entropy/information.h"
 #include "stages/entropy/integer_array.h"
+#include "stages/predict/conv/tap_symbols.h"
 #include "stages/predict/residuals.h"
 #include "stages/split/words.h"
 
@@ -49,6 +51,18 @@ unsigned wide_window(const ResidualCounts& residuals, std::uint64_t escape_bits,
   if (size <= five_bits) return size;
   const std::uint64_t more = residuals.best_window(five_bits).outside - window.outside;
   return more * escape_bits <= residuals.coded() / 128 ? five_bits : size;
+}
+
+/// Moves the window of a plan with taps to where they are fast, if few escapes come of that.
+void prefer_plain_taps(const ResidualCounts& residuals, std::uint64_t escape_bits, Window& window,
+                       unsigned& size) {
+  constexpr std::int32_t kReach = predict::kPlainTapReach;
+  const std::int32_t plain_size = std::min(static_cast<std::int32_t>(size), 2 * kReach + 1);
+  const Window plain =
+      residuals.window_at(std::clamp(window.first, -kReach, kReach + 1 - plain_size), plain_size);
+  if ((plain.outside - window.outside) * escape_bits > residuals.coded() / 32) return;
+  window = plain;
+  size = plain_size;
 }
 
 std::uint64_t huffman_payload(std::span<const std::uint32_t> counts) {
@@ -92,7 +106,8 @@ struct SequenceCounts {
 };
 
 /// Symbols of all residuals under the plan's window, in the order of the alphabet.
-std::vector<std::uint32_t> count_symbols(const ResidualCounts& residuals, const Plan& plan) {
+std::vector<std::uint32_t> count_symbols(const ResidualCounts& residuals, std::size_t zeros,
+                                         const Plan& plan) {
   const ScaledParameters& p = plan.header.scaled;
   std::vector<std::uint32_t> counts(p.alphabet(), 0);
   const unsigned factor = p.sign_factor();
@@ -101,7 +116,7 @@ std::vector<std::uint32_t> count_symbols(const ResidualCounts& residuals, const 
     counts[s] = residuals(std::int64_t{plan.base} + s / factor, s % factor);
     inside += counts[s];
   }
-  if (p.has_zero) counts[p.zero_symbol()] = residuals.zeros();
+  if (p.has_zero) counts[p.zero_symbol()] = static_cast<std::uint32_t>(zeros);
   counts[p.escape_symbol()] = static_cast<std::uint32_t>(residuals.coded() - inside);
   return counts;
 }
@@ -132,9 +147,15 @@ class PlaceSymbols {
 };
 
 std::vector<std::uint32_t> count_pairs(std::span<const std::uint8_t> symbols) {
-  std::vector<std::uint32_t> pairs(256, 0);
-  for (std::size_t i = 0; i + 2 <= symbols.size(); i += 2)
-    ++pairs[static_cast<std::uint8_t>(symbols[i] | symbols[i + 1] << 4)];
+  std::array<std::array<std::uint32_t, 256>, 2> tables{};
+  count_in_turn(
+      symbols.size() / 2,
+      [=](std::size_t i) {
+        return static_cast<std::uint8_t>(symbols[2 * i] | symbols[2 * i + 1] << 4);
+      },
+      tables);
+  std::vector<std::uint32_t> pairs(256);
+  std::ranges::transform(tables[0], tables[1], pairs.begin(), std::plus<>());
   return pairs;
 }
 
@@ -166,47 +187,55 @@ void Estimator<Word>::count_fractions(const ScaledParameters& p) {
   }
 }
 
-/// Collects run k behind the `at` elements collected so far; elements of dead lines are left out.
 template <typename Word>
-std::size_t Estimator<Word>::collect_run(const Plan& plan, std::size_t k, const Word* words,
-                                         std::size_t at) {
+void Estimator<Word>::collect(const Plan& plan) {
   const ScaledParameters& p = plan.header.scaled;
-  const auto [first, n] = sample_.runs[k];
-  const predict::ScaledRun run{float_format(dtype_), &p, &plan.grid, 0, first, n};
-  predict::collect_residuals(run, words, places_.data() + at);
-  if (p.counted)
-    std::copy_n(counts_.data() + (words - sample_.words.data()), n, fractions_.data() + at);
-  if (!has_dead(plan.grid)) return n;
-  mark_live(plan.grid, p, first, n, flags_);
-  if (p.counted) compact(fractions_.data() + at, flags_, fractions_.data() + at);
-  compact(places_.data() + at, flags_, places_.data() + at);
-  return flags_.count();
+  if (p.counted) count_fractions(p);
+  places_.resize(sample_.words.size());
+  std::size_t at = 0;
+  for (const auto [first, n] : sample_.runs) {
+    const predict::ScaledRun run{float_format(dtype_), &p, &plan.grid, 0, first, n};
+    predict::collect_residuals(run, &sample_.words[at], &places_[at]);
+    at += n;
+  }
+  half_ = predict::residual_half(float_format(dtype_), p);
+  if (sample_.nonzero.is_full()) return residuals_.count<Word>(places_, half_);
+  nonzero_places_.resize(sample_.nonzero.count() + kCompactRoom);
+  compact(places_.data(), sample_.nonzero, nonzero_places_.data());
+  residuals_.count<Word>(std::span(nonzero_places_).first(sample_.nonzero.count()), half_);
 }
 
-/// Places and counts of the plan's coded elements. Returns the bits of a flag map of their zeros,
-/// if the plan has one.
+/// Flags the elements of the sample that lie in no dead line.
 template <typename Word>
-std::uint64_t Estimator<Word>::collect(const Plan& plan) {
-  places_.resize(sample_.words.size());
-  fractions_.resize(sample_.words.size());
-  if (plan.header.scaled.counted) count_fractions(plan.header.scaled);
+const Bitmap& Estimator<Word>::live(const Plan& plan) {
+  std::optional<Bitmap>& live = live_[has_dead(plan.grid)];
+  if (live) return *live;
+  live.emplace().fill(sample_.words.size());
+  if (!has_dead(plan.grid)) return *live;
+  Bytes flags(sample_.words.size());
   std::size_t at = 0;
-  const Word* words = sample_.words.data();
-  for (std::size_t k = 0; k < sample_.runs.size(); ++k) {
-    at += collect_run(plan, k, words, at);
-    words += sample_.runs[k].n;
+  for (const auto [first, n] : sample_.runs) {
+    mark_live(plan.grid, plan.header.scaled, first, n, *live);
+    live->unpack(&flags[at]);
+    at += n;
   }
-  places_.resize(at);
-  fractions_.resize(at);
-  half_ = predict::residual_half(float_format(dtype_), plan.header.scaled);
-  residuals_.count(std::span<const Word>(places_), half_);
-  if (!plan.map_zeros || residuals_.zeros() == 0) return 0;
-  flags_.mark_unequal(std::span<const Word>(places_), static_cast<Word>(4 * half_));
-  flags_.invert();
+  live->mark_unequal<std::uint8_t>(flags, 0);
+  return *live;
+}
+
+/// Returns the bits of the flag map of the sample's zeros, if the plan has one.
+template <typename Word>
+std::uint64_t Estimator<Word>::flag_map_bits(const Plan& plan) {
+  if (!plan.map_zeros || live(plan).count() == sample_.nonzero.count()) return 0;
+  std::optional<std::uint64_t>& bits = flag_map_bits_[has_dead(plan.grid)];
+  if (bits) return *bits;
+  Bitmap zeros;
+  compact(sample_.nonzero, live(plan), zeros);
+  zeros.invert();
   Bytes out;
   ByteWriter writer(out);
-  entropy::write_flags(flags_, writer);
-  return 8 * out.size();
+  entropy::write_flags(zeros, writer);
+  return bits.emplace(8 * out.size());
 }
 
 /// The sequence that pairs are taken from: symbols of the plan's coded elements, with joint each
@@ -214,21 +243,21 @@ std::uint64_t Estimator<Word>::collect(const Plan& plan) {
 template <typename Word>
 std::span<const std::uint8_t> Estimator<Word>::neighbours(const Plan& plan) {
   const ScaledParameters& p = plan.header.scaled;
-  const std::size_t n = places_.size();
-  symbols_.resize(n);
+  const Bitmap& coded = p.has_zero ? live(plan) : sample_.nonzero;
+  const std::size_t n = coded.count();
+  symbols_.resize(places_.size());
   const PlaceSymbols<Word> code(plan, half_);
-  simd::dispatch([&] { code(places_.data(), n, symbols_.data()); });
-  const bool all_coded = p.has_zero || residuals_.zeros() == 0;
-  if (!p.joint && all_coded) return symbols_;
-  joint_.resize(2 * n + 2);
-  std::size_t end = 0;
+  simd::dispatch([&] { code(places_.data(), places_.size(), symbols_.data()); });
+  if (!coded.is_full()) compact(symbols_.data(), coded, symbols_.data());
+  if (!p.joint) return std::span(symbols_).first(n);
+  Bytes counts(counts_.size());
+  compact(counts_.data(), coded, counts.data());
+  joint_.resize(2 * n);
   for (std::size_t i = 0; i < n; ++i) {
-    joint_[end] = symbols_[i];
-    joint_[end + 1] = fractions_[i];
-    const bool coded = all_coded || symbols_[i] != p.zero_symbol();
-    end += coded ? (p.joint ? 2u : 1u) : 0u;
+    joint_[2 * i] = symbols_[i];
+    joint_[2 * i + 1] = counts[i];
   }
-  return std::span(joint_).first(end);
+  return joint_;
 }
 
 /// Bits of the symbols, and of the counts if there are any.
@@ -241,15 +270,15 @@ std::uint64_t Estimator<Word>::symbol_bits(const Plan& plan, const Extent& exten
     return SequenceCounts{count_values(sequence, kCountAlphabet), count_pairs(sequence)}.bits(
         options_.coder, extent);
   }
-  const std::vector<std::uint32_t> single = count_symbols(residuals_, plan);
+  const std::size_t zeros = p.has_zero ? live(plan).count() - residuals_.coded() : 0;
+  const std::vector<std::uint32_t> single = count_symbols(residuals_, zeros, plan);
   std::vector<std::uint32_t> joint;
   if (pairs && p.alphabet() <= 16) joint = count_pairs(neighbours(plan));
   const std::uint64_t bits = SequenceCounts{single, joint}.bits(options_.coder, extent);
   if (!p.counted) return bits;
-  std::vector<std::uint8_t> counts;
-  for (std::size_t i = 0; i < places_.size(); ++i) {
-    if (static_cast<std::int64_t>(places_[i]) != 4 * half_) counts.push_back(fractions_[i]);
-  }
+  Bytes counts(counts_.size());
+  compact(counts_.data(), sample_.nonzero, counts.data());
+  counts.resize(sample_.nonzero.count());
   return bits +
          SequenceCounts{count_values(counts, kCountAlphabet), {}}.bits(options_.coder, extent);
 }
@@ -265,7 +294,8 @@ std::uint64_t Estimator<Word>::fit_window(Plan& plan) const {
   const bool alone = options_.coder == Coder::ans && !options_.pairs;
   const bool prebuilt = (plain && !alone) || (small && p.step_log2 == 0);
   p.window = prebuilt ? kPlainWindow : wide_window(residuals_, escape_bits + 6, p.sign_factor());
-  const Window window = residuals_.best_window(p.window);
+  Window window = residuals_.best_window(p.window);
+  if (p.sign_mode == SignMode::tap) prefer_plain_taps(residuals_, escape_bits, window, p.window);
   plan.base = window.first;
   return window.outside;
 }
@@ -279,10 +309,10 @@ void Estimator<Word>::fit(Plan& plan) {
 template <typename Word>
 std::uint64_t Estimator<Word>::operator()(Plan& plan, std::size_t side_bytes) {
   const ScaledParameters& p = plan.header.scaled;
-  const std::uint64_t map_bits = collect(plan);
+  collect(plan);
   const std::uint64_t escapes = fit_window(plan);
   const std::uint64_t escape_bits = 8 * predict::escape_bytes(float_format(dtype_), p);
-  std::uint64_t bits = escapes * escape_bits + map_bits;
+  std::uint64_t bits = escapes * escape_bits + flag_map_bits(plan);
   if (p.counted) {
     bits += open_bits_ + (p.sign_mode == SignMode::raw ? residuals_.coded() : 0);
   } else {

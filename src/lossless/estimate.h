@@ -1,7 +1,7 @@
 // What plans would cost, from a sample.
 // In: a tensor, its sample, plans without base and tables.
 // Out: estimated bits; a plan's base and window.
-// Assumes: the plan's grid covers the view.
+// Assumes: the plan's grid covers the view. All plans that have dead lines have the same ones.
 #pragma once
 
 #include <array>
@@ -25,13 +25,14 @@ class Estimator {
   /// Estimated bits of the whole tensor under the plan, its side information (`side_bytes`)
   /// included. Sets plan.base and, where the alphabet may grow, plan.header.scaled.window.
   std::uint64_t operator()(Plan& plan, std::size_t side_bytes);
-  /// Only sets those, for a plan that has no rival, predicts nothing and has no zeros.
+  /// Only sets those, for a plan that has no rival.
   void fit(Plan& plan);
 
  private:
   std::uint64_t fit_window(Plan& plan) const;
-  std::uint64_t collect(const Plan& plan);
-  std::size_t collect_run(const Plan& plan, std::size_t run, const Word* words, std::size_t at);
+  void collect(const Plan& plan);
+  const Bitmap& live(const Plan& plan);
+  std::uint64_t flag_map_bits(const Plan& plan);
   void count_fractions(const ScaledParameters& p);
   std::uint64_t symbol_bits(const Plan& plan, const Extent& extent);
   std::span<const std::uint8_t> neighbours(const Plan& plan);
@@ -39,12 +40,14 @@ class Estimator {
   DType dtype_;
   const Sample<Word>& sample_;
   const CompressOptions& options_;
-  std::int32_t half_ = 0;                ///< of the places (predict::residual_half)
-  std::vector<Word> places_;             ///< of the plan's coded elements
-  std::vector<std::uint8_t> fractions_;  ///< count of each, when counted
-  ResidualCounts residuals_;             ///< of the places
+  std::int32_t half_ = 0;     ///< of the places (predict::residual_half)
+  std::vector<Word> places_;  ///< There is one for each element of the sample.
+  std::vector<Word> nonzero_places_;
+  ResidualCounts residuals_;  ///< These count the nonzero places.
   std::vector<std::uint8_t> symbols_, joint_;
-  Bitmap flags_;
+  /// These are computed once for the plans without dead lines, and once for those with them.
+  std::array<std::optional<Bitmap>, 2> live_;
+  std::array<std::optional<std::uint64_t>, 2> flag_map_bits_;
   /// Bits dropped, bits left and low count of the fractions that counts_ is of.
   std::optional<std::array<unsigned, 3>> cut_;
   std::vector<std::uint8_t> counts_;  ///< of the whole sample's, 0 for zeros

@@ -123,8 +123,10 @@ bool fit(const TensorView& tensor, std::size_t columns, std::uint64_t zeros, int
   grid.row_signs.resize(rows);
   parallel_parts(rows, threads, [&](std::size_t first, std::size_t last, std::size_t) {
     SignVotes<Word, kHasZeros> counted = votes;
-    for (std::size_t r = first; r < last; ++r)
-      grid.row_signs[r] = simd::dispatch([&] { return counted.agreement(r); }) < 0;
+    for (std::size_t r = first; r < last; ++r) {
+      grid.row_signs[r] =
+          !grid.is_dead_row(r) && simd::dispatch([&] { return counted.agreement(r); }) < 0;
+    }
   });
   return true;
 }

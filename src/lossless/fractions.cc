@@ -32,8 +32,12 @@ const typename Fractions<Word>::Uses& Fractions<Word>::uses() {
   const unsigned fraction = float_format(dtype_).fraction_bits;
   const Word mask = split::low_mask<Word>(fraction);
   Uses& uses = uses_.emplace();
-  for (const Word word : sample_.words)
-    ++uses[word == 0 ? kNone : significant_bits(word & mask, fraction)];
+  const std::span<const Word> words = sample_.words;
+  for (std::size_t at = 0; at < words.size(); at += Bitmap::kWordBits) {
+    if (sample_.nonzero.words()[at / Bitmap::kWordBits] == 0) continue;
+    for (const Word word : words.subspan(at, std::min(Bitmap::kWordBits, words.size() - at)))
+      ++uses[word == 0 ? kNone : significant_bits(word & mask, fraction)];
+  }
   uses[kNone] = 0;
   return uses;
 }

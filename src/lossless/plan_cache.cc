@@ -60,10 +60,8 @@ bool refit_grid(const TensorView& tensor, Zeros zeros, Survey& survey, Plan& pla
     plan.signs = write_signs(plan.grid);
   }
   if (!p.has_scales) return true;
-  if (survey.means.rows.empty()) {
-    const std::uint64_t scattered = scattered_zeros(plan.grid, plan.header, survey.zeros);
-    survey.means = fit_scales<Word>(tensor, p.columns, survey.zeros, scattered, 1);
-  }
+  if (survey.means.rows.empty())
+    survey.means = fit_scales<Word>(tensor, plan.header, p.columns, survey.zeros, plan.grid, 1);
   quantise_scales(survey.means, p.halved ? kHalfOctave : kQuarterOctave, plan.grid);
   plan.scales = write_scales(plan.grid);
   return true;

@@ -74,6 +74,7 @@ class Planner {
     best_ = base_plan();
     counts_may_pay_ = has_counts() && fractions_.counts_may_pay(best_.header.scaled.kept);
     if (has_one_plan()) {
+      best_.map_zeros = survey_.zeros > 0;
       best_.header.scaled.kept = fractions_.cheapest_kept(best_.header.scaled);
       estimate_.fit(best_);
       return {std::move(best_), {}};
@@ -134,11 +135,16 @@ class Planner {
     return plan;
   }
 
-  /// Whether there is nothing to choose from but the fraction bits that are kept: no zeros to be
-  /// located, nothing predicted, no counts of significant bits.
+  /// Whether there is nothing to choose from but the fraction bits that are kept: no choice of how
+  /// zeros are located, nothing predicted, no counts of significant bits.
   bool has_one_plan() const {
     const bool is_line = best_.header.scaled.columns == best_.header.elements && taps_ == 1;
-    return (options_.level == 1 || is_line) && survey_.zeros == 0 && !counts_may_pay_;
+    return (options_.level == 1 || is_line) && (survey_.zeros == 0 || must_map_zeros()) &&
+           !counts_may_pay_;
+  }
+
+  bool must_map_zeros() const {
+    return options_.zeros == Zeros::runs || options_.zeros == Zeros::bitmap;
   }
 
   /// Whether records by count of significant bits are to be thought of.
@@ -169,9 +175,7 @@ class Planner {
       return consider(std::move(plan), write_dead(dead).size());
     }
     for (const bool map : {false, true}) {
-      if (map ? options_.zeros == Zeros::in_band
-              : options_.zeros == Zeros::runs || options_.zeros == Zeros::bitmap)
-        continue;
+      if (map ? options_.zeros == Zeros::in_band : must_map_zeros()) continue;
       Plan plan = base;
       plan.map_zeros = map;
       plan.header.scaled.has_zero = !map;
@@ -232,8 +236,7 @@ class Planner {
     }
     ScaleMeans& means = survey_.means;
     if (means.rows.empty())
-      means = fit_scales<Word>(tensor_, columns_, survey_.zeros,
-                               scattered_zeros(dead, best_.header, survey_.zeros), threads_);
+      means = fit_scales<Word>(tensor_, best_.header, columns_, survey_.zeros, dead, threads_);
     quantise_scales(means, units, plan.grid);
     plan.scales = write_scales(plan.grid);
     const std::size_t side = write_dead(dead).size() + plan.scales.size();
@@ -244,6 +247,7 @@ class Planner {
       consider(plan, side);
     }
     if (taps_ > 1) return;  // signs of earlier taps say more
+    signs_.row_dead = dead.row_dead;
     if (!signs_pay_)
       signs_pay_ = fit_signs<Word>(tensor_, plain.columns, survey_.zeros, threads_, signs_);
     if (!*signs_pay_) return;

@@ -10,13 +10,14 @@
 namespace gradwire::lossless {
 namespace {
 
-/// The least and the greatest place of a residual; (zero, 0) if there is none.
+/// The least and the greatest place of a residual; there is one.
 template <typename Word>
-std::pair<Word, Word> range_of(const Word* places, std::size_t n, Word zero) noexcept {
-  Word least = zero, most = 0;
-  for (std::size_t i = 0; i < n; ++i) least = std::min(least, places[i]);
-  for (std::size_t i = 0; i < n; ++i)
-    most = std::max(most, static_cast<Word>(places[i] & -Word{places[i] != zero}));
+std::pair<Word, Word> range_of(std::span<const Word> places) noexcept {
+  Word least = places[0], most = places[0];
+  for (const Word place : places) {
+    least = std::min(least, place);
+    most = std::max(most, place);
+  }
   return {least, most};
 }
 
@@ -24,27 +25,21 @@ std::pair<Word, Word> range_of(const Word* places, std::size_t n, Word zero) noe
 
 template <typename Word>
 void ResidualCounts::count(std::span<const Word> places, std::int32_t half) {
-  const auto zero = static_cast<Word>(4 * half);
-  const auto [least, most] =
-      simd::dispatch([&] { return range_of(places.data(), places.size(), zero); });
-  const std::size_t range = least == zero ? 0 : (most >> 1) - (least >> 1) + std::size_t{1};
-  least_ = range == 0 ? 0 : static_cast<std::int32_t>(least >> 1) - half;
-  places_.assign(2 * range + 1, 0);
+  *this = {};
+  if (places.empty()) return;
+  const auto [least, most] = simd::dispatch([&] { return range_of(places); });
+  const std::size_t range = (most >> 1) - (least >> 1) + std::size_t{1};
+  least_ = static_cast<std::int32_t>(least >> 1) - half;
+  places_.assign(2 * range, 0);
   count_places(places, static_cast<Word>(least & ~Word{1}));
-  zeros_ = places_.back();
-  places_.pop_back();
-  coded_ = places.size() - zeros_;
+  coded_ = places.size();
   residuals_.resize(range);
   for (std::size_t k = 0; k < range; ++k) residuals_[k] = places_[2 * k] + places_[2 * k + 1];
 }
 
-/// Zeros behind the others: their place is above all of these.
 template <typename Word>
 void ResidualCounts::count_places(std::span<const Word> places, Word first) {
-  const std::size_t last = places_.size() - 1;
-  const auto at = [=](std::size_t i) {
-    return std::min(static_cast<std::size_t>(places[i] - first), last);
-  };
+  const auto at = [=](std::size_t i) { return static_cast<std::size_t>(places[i] - first); };
   std::vector<std::uint32_t> odd(places_.size(), 0);
   std::array<std::uint32_t*, 2> tables = {places_.data(), odd.data()};
   count_in_turn(places.size(), at, tables);
@@ -65,6 +60,13 @@ Window ResidualCounts::best_window(unsigned size) const {
     }
   }
   return {least_ + static_cast<std::int32_t>(at), coded_ - most};
+}
+
+Window ResidualCounts::window_at(std::int32_t first, unsigned size) const {
+  std::uint64_t inside = 0;
+  for (std::int64_t d = first; d < std::int64_t{first} + size; ++d)
+    inside += (*this)(d, 0) + (*this)(d, 1);
+  return {first, coded_ - inside};
 }
 
 template void ResidualCounts::count(std::span<const std::uint16_t>, std::int32_t);

@@ -1,5 +1,5 @@
 // Residuals of a sample, counted.
-// In: the place of each element's residual (stages/predict/residuals.h).
+// In: the place of each nonzero element's residual (stages/predict/residuals.h).
 // Out: how often each residual occurs, and the windows that hold most of them.
 // Assumes: all places have the same `half`.
 #pragma once
@@ -23,8 +23,7 @@ class ResidualCounts {
   template <typename Word>
   void count(std::span<const Word> places, std::int32_t half);
 
-  std::uint64_t coded() const noexcept { return coded_; }  ///< elements that are no zero
-  std::uint32_t zeros() const noexcept { return zeros_; }
+  std::uint64_t coded() const noexcept { return coded_; }
   /// How often residual d occurs with a flip.
   std::uint32_t operator()(std::int64_t d, unsigned flip) const noexcept {
     const std::int64_t at = 2 * (d - least_) + flip;
@@ -34,6 +33,7 @@ class ResidualCounts {
   /// The window of `size` residuals with most weight, the highest of equals: the largest values of
   /// small tensors are more alike than their smallest, so that one prebuilt table fits many.
   Window best_window(unsigned size) const;
+  Window window_at(std::int32_t first, unsigned size) const;
 
  private:
   template <typename Word>
@@ -43,7 +43,6 @@ class ResidualCounts {
   std::vector<std::uint32_t> residuals_;  ///< by d - least, both flips together
   std::int32_t least_ = 0;                ///< residual that occurs
   std::uint64_t coded_ = 0;
-  std::uint32_t zeros_ = 0;
 };
 
 }  // namespace gradwire::lossless

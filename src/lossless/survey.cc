@@ -11,6 +11,7 @@
 #include "base/simd/fetch.h"
 #include "base/simd/simd.h"
 #include "base/threads/parallel.h"
+#include "lossless/chunk_encoder.h"
 #include "lossless/log_means.h"
 #include "lossless/row_reader.h"
 #include "lossless/side_info.h"
@@ -140,20 +141,38 @@ class DenseSums {
   std::vector<Word> sums_;
 };
 
-/// Flags the columns in which row r has an element that is not zero; says whether there is one.
+/// Flags the columns in which row r has an element that is not zero.
 template <typename Word>
-bool note_live(std::uint64_t r, RowReader<Word>& read, std::uint8_t* column_live) {
-  Word any = 0;
+void note_live(std::uint64_t r, RowReader<Word>& read, std::uint8_t* column_live) {
   read(r, [&](const Word* __restrict words, std::size_t column, std::size_t n) {
     std::uint8_t* __restrict const live = column_live + column;
-    Word bits = 0;
-    for (std::size_t j = 0; j < n; ++j) {
-      live[j] |= static_cast<std::uint8_t>(words[j] != 0);
-      bits |= words[j];
-    }
-    any |= bits;
+    for (std::size_t j = 0; j < n; ++j) live[j] |= static_cast<std::uint8_t>(words[j] != 0);
   });
-  return any != 0;
+}
+
+/// Returns whether row r has an element that is not zero, and stops soon after the first.
+template <typename Word>
+bool is_live_row(const TensorView& tensor, std::uint64_t r, std::uint64_t columns) {
+  const ByteSpan row = tensor.data.subspan(r * columns * sizeof(Word), columns * sizeof(Word));
+  return load<Word>(row.data()) != 0 || !is_constant(row, sizeof(Word));
+}
+
+/// Flags the dead ones among rows `first` to last - 1, and returns the columns that are live there.
+/// The columns need no further look once all are live, as they soon are in most tensors.
+template <typename Word>
+Bytes find_dead_rows(const TensorView& tensor, std::size_t first, std::size_t last,
+                     predict::Grid& grid) {
+  const std::size_t columns = grid.column_dead.size();
+  Bytes column_live(columns, 0);
+  RowReader<Word> read(tensor, columns);
+  auto unseen = column_live.begin();
+  for (std::size_t r = first; r < last; ++r) {
+    grid.row_dead[r] = !is_live_row<Word>(tensor, r, columns);
+    if (grid.row_dead[r] != 0 || unseen == column_live.end()) continue;
+    simd::dispatch([&] { note_live(r, read, column_live.data()); });
+    unseen = std::find(unseen, column_live.end(), 0);
+  }
+  return column_live;
 }
 
 }  // namespace
@@ -181,6 +200,7 @@ Sample<Word>::Sample(const TensorView& tensor, std::uint64_t zeros, std::uint64_
     std::memcpy(words.data() + at, tensor.data.data() + run.first * sizeof(Word),
                 run.n * sizeof(Word));
   }
+  zeros == 0 ? nonzero.fill(words.size()) : nonzero.mark_unequal<Word>(words, 0);
 }
 
 template <typename Word>
@@ -234,11 +254,7 @@ void find_dead_lines(const TensorView& tensor, std::uint64_t columns, int thread
   std::mutex joining;
   parallel_parts(grid.row_dead.size(), threads,
                  [&](std::size_t first, std::size_t last, std::size_t) {
-                   std::vector<std::uint8_t> column_live(grid.column_dead.size(), 0);
-                   RowReader<Word> read(tensor, columns);
-                   for (std::size_t r = first; r < last; ++r)
-                     grid.row_dead[r] =
-                         !simd::dispatch([&] { return note_live(r, read, column_live.data()); });
+                   const Bytes column_live = find_dead_rows<Word>(tensor, first, last, grid);
                    const std::lock_guard lock(joining);
                    for (std::size_t j = 0; j < column_live.size(); ++j)
                      if (column_live[j] != 0) grid.column_dead[j] = 0;

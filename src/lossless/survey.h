@@ -6,6 +6,7 @@
 
 #include <vector>
 
+#include "base/simd/bitmap.h"
 #include "lossless/plan.h"
 
 namespace gradwire::lossless {
@@ -40,6 +41,7 @@ struct Sample {
   };
   std::vector<Run> runs;
   std::vector<Word> words;  ///< of all runs, one after the other
+  Bitmap nonzero;           ///< This has a bit for each of the words.
 };
 
 /// Flags rows and columns without a non-zero element, where that pays.
@@ -51,17 +53,18 @@ void find_dead_lines(const TensorView& tensor, std::uint64_t columns, int thread
 std::uint64_t scattered_zeros(const predict::Grid& dead, const frame::TensorHeader& header,
                               std::uint64_t zeros);
 
-/// Means of the elements that are not zero. scattered: zeros that lie in no dead line.
+/// Means of the elements that are not zero. `dead` has the tensor's dead lines, if they are known.
 template <typename Word>
-ScaleMeans fit_scales(const TensorView& tensor, std::uint64_t columns, std::uint64_t zeros,
-                      std::uint64_t scattered, int threads);
+ScaleMeans fit_scales(const TensorView& tensor, const frame::TensorHeader& header,
+                      std::uint64_t columns, std::uint64_t zeros, const predict::Grid& dead,
+                      int threads);
 inline constexpr unsigned kHalfOctave = 3;  ///< in sixteenths, as a power of two
 inline constexpr unsigned kQuarterOctave = 2;
 /// The means in steps of 2^units_log2 sixteenths.
 void quantise_scales(const ScaleMeans& means, unsigned units_log2, predict::Grid& grid);
 
 /// Fits a sign a row and a sign a column whose product is most often the element's sign; false
-/// where they cannot pay.
+/// where they cannot pay. The dead rows of `grid` are not read.
 template <typename Word>
 bool fit_signs(const TensorView& tensor, std::uint64_t columns, std::uint64_t zeros, int threads,
                predict::Grid& grid);

@@ -2,9 +2,13 @@
 
 #include "lossless/survey.h"
 
+#include <algorithm>
 #include <cmath>
+#include <random>
 
 #include <gtest/gtest.h>
+
+#include "lossless/log_means.h"
 
 namespace gradwire::lossless {
 namespace {
@@ -69,6 +73,64 @@ TEST(Survey, MeansAreThoseOfRowsAndOfColumnsLessRows) {
         sum += log_of(words[r * kColumns + j]) - means.rows[r];
       EXPECT_EQ(means.columns[j], std::lround(sum / kRows)) << "column " << j;
     }
+  }
+}
+
+TEST(Survey, FindsDeadLinesWhereverTheirLastElementStands) {
+  const std::vector<std::uint64_t> shape{kRows, kColumns};
+  const auto is_in_dead_line = [](std::size_t i) {
+    return (i / kColumns >= 10 && i / kColumns < 20) || i % kColumns < 4;
+  };
+  for (std::size_t spared = 0; spared < kRows * kColumns; ++spared) {
+    std::vector<std::size_t> zeros;
+    std::vector<std::uint8_t> row_dead(kRows, 1), column_dead(kColumns, 1);
+    for (std::size_t i = 0; i < kRows * kColumns; ++i) {
+      if (is_in_dead_line(i) && i != spared) {
+        zeros.push_back(i);
+      } else {
+        row_dead[i / kColumns] = column_dead[i % kColumns] = 0;
+      }
+    }
+    const std::vector<std::uint16_t> words = some_words(zeros);
+    predict::Grid grid;
+    find_dead_lines<std::uint16_t>(view_of(words, shape), kColumns, spared % 2 == 0 ? 1 : 3, grid);
+    ASSERT_EQ(grid.row_dead, row_dead) << spared;
+    ASSERT_EQ(grid.column_dead, column_dead) << spared;
+  }
+}
+
+/// Magnitudes at both ends of the range take the fit's 16-bit differences closest to overflow.
+TEST(Survey, ScalesBesideZerosAreThoseOfAPlainLoop) {
+  const std::vector<std::uint64_t> shape{kRows, kColumns};
+  std::mt19937_64 random(6);
+  for (int turn = 0; turn < 50; ++turn) {
+    std::vector<std::uint16_t> words(kRows * kColumns);
+    for (std::uint16_t& word : words)
+      word = random() % 8 != 0 ? 0 : random() % 2 == 0 ? 0x0001 : 0xffff;
+    ScaleMeans expected{std::vector<std::int32_t>(kRows), std::vector<std::int32_t>(kColumns)};
+    const auto balance = [&](std::vector<std::int32_t>& means, std::size_t stride,
+                             const std::vector<std::int32_t>& others, std::size_t other_stride) {
+      for (std::size_t a = 0; a < means.size(); ++a) {
+        std::int64_t sum = 0, count = 0;
+        for (std::size_t b = 0; b < others.size(); ++b) {
+          const std::uint16_t word = words[a * stride + b * other_stride];
+          sum += word != 0 ? log_of(word) - others[b] : 0;
+          count += word != 0 ? 1 : 0;
+        }
+        means[a] = mean(sum, count);
+      }
+    };
+    for (int sweep = 0; sweep < 3; ++sweep) {
+      balance(expected.rows, kColumns, expected.columns, 1);
+      balance(expected.columns, 1, expected.rows, kColumns);
+    }
+    frame::TensorHeader header;
+    header.elements = words.size();
+    const auto zeros = static_cast<std::uint64_t>(std::ranges::count(words, 0));
+    const ScaleMeans means =
+        fit_scales<std::uint16_t>(view_of(words, shape), header, kColumns, zeros, {}, 1 + turn % 3);
+    ASSERT_EQ(means.rows, expected.rows);
+    ASSERT_EQ(means.columns, expected.columns);
   }
 }
 

@@ -171,10 +171,10 @@ class Undoer {
 /// Half of the last residual, rounded up, is added to each, so that none is over twice the largest
 /// that a symbol stands for.
 bool has_plain_symbols(const ScaledRun& run) noexcept {
-  constexpr std::int32_t kMost = (kHalf + 1) / 2;
+  static_assert(2 * kPlainTapReach == kHalf + 1);
   const ScaledParameters& p = *run.parameters;
-  return p.inner == 1 && p.taps <= kMostTaps && run.base >= -kMost &&
-         run.base + static_cast<std::int32_t>(p.window) - 1 <= kMost;
+  return p.inner == 1 && p.taps <= kMostTaps && run.base >= -kPlainTapReach &&
+         run.base + static_cast<std::int32_t>(p.window) - 1 <= kPlainTapReach;
 }
 
 PlainRun::PlainRun(const ScaledRun& taps) noexcept : parameters(*taps.parameters), run(taps) {

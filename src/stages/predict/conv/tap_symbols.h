@@ -10,6 +10,9 @@
 
 namespace gradwire::predict {
 
+/// A window within this distance from zero has plain symbols, which are several times as fast.
+inline constexpr std::int32_t kPlainTapReach = 16;
+
 /// Whether plain symbols have all residuals of the run.
 bool has_plain_symbols(const ScaledRun& run) noexcept;
 

@@ -194,11 +194,18 @@ void apply_octets(const ScaledRun& run, const Word* words, bool mapped, std::uin
                          static_cast<std::uint8_t>(p.escape_symbol()),
                          static_cast<std::uint8_t>(zero)};
   RowBlock<std::uint8_t> block(run.base);
-  for_each_block(run, block, [&](std::size_t at, std::size_t n) {
-    fetch_ahead(words + at, n * sizeof(Word), kAhead);
-    with_octet_loops<Word>(run, [&]<typename Loops>(Loops) {
-      Loops::apply(words + at, n, block.predictions.data(), block.guesses.data(), codes,
-                   symbols + at, from<Loops::kPlanes>(records, at));
+  for_each_row(run, [&](const RowRun& row) {
+    // An embedding's gradient is mostly dead rows, whose records nobody reads.
+    if (p.has_scales && run.grid->is_dead_row(row.row)) {
+      std::fill_n(symbols + row.begin, row.n, codes.zero);
+      return;
+    }
+    for_each_block(run, row, block, [&](std::size_t at, std::size_t n) {
+      fetch_ahead(words + at, n * sizeof(Word), kAhead);
+      with_octet_loops<Word>(run, [&]<typename Loops>(Loops) {
+        Loops::apply(words + at, n, block.predictions.data(), block.guesses.data(), codes,
+                     symbols + at, from<Loops::kPlanes>(records, at));
+      });
     });
   });
 }
@@ -208,10 +215,16 @@ void restore_octets(const ScaledRun& run, const std::uint8_t* symbols,
                     const ConstRecordPlanes<Word>& records, Word* words) {
   const auto zero = static_cast<std::uint8_t>(run.parameters->zero_symbol());
   RowBlock<std::uint8_t> block(run.base);
-  for_each_block(run, block, [&](std::size_t at, std::size_t n) {
-    with_octet_loops<Word>(run, [&]<typename Loops>(Loops) {
-      Loops::restore(symbols + at, n, block.predictions.data(), block.guesses.data(), zero,
-                     from<Loops::kPlanes>(records, at), words + at);
+  for_each_row(run, [&](const RowRun& row) {
+    if (run.parameters->has_scales && run.grid->is_dead_row(row.row)) {
+      std::fill_n(words + row.begin, row.n, Word{0});
+      return;
+    }
+    for_each_block(run, row, block, [&](std::size_t at, std::size_t n) {
+      with_octet_loops<Word>(run, [&]<typename Loops>(Loops) {
+        Loops::restore(symbols + at, n, block.predictions.data(), block.guesses.data(), zero,
+                       from<Loops::kPlanes>(records, at), words + at);
+      });
     });
   });
 }

@@ -20,6 +20,10 @@ struct Grid {
   std::vector<std::int16_t> row_scales, column_scales;
   std::vector<std::uint8_t> row_signs, column_signs;  ///< 0 or 1
   std::vector<std::uint8_t> row_dead, column_dead;    ///< 1: all zero
+
+  bool is_dead_row(std::size_t row) const noexcept {
+    return !row_dead.empty() && row_dead[row] != 0;
+  }
 };
 
 /// What one run of elements is coded with.
@@ -39,8 +43,8 @@ unsigned escape_bytes(FloatFormat format, const ScaledParameters& parameters) no
 /// whole: records may then lie in planes.
 bool fills_octets(FloatFormat format, const ScaledParameters& parameters) noexcept;
 
-/// Whether an element's symbol depends on nothing but its value, as at level 1. A run may then leave
-/// out any elements.
+/// Whether an element's symbol depends on nothing but its value, as at level 1. A run may then
+/// leave out any elements.
 inline bool ignores_positions(const ScaledParameters& parameters) noexcept {
   return !parameters.has_scales && parameters.sign_mode == SignMode::raw;
 }

@@ -162,17 +162,22 @@ struct RowBlock {
   ColumnTerms<Word> terms_;
 };
 
-/// Calls function(begin, n) over the blocks of a run, predicted and guessed.
+/// Calls function(begin, n) over the blocks of a row, predicted and guessed.
+template <typename Word, typename Function>
+void for_each_block(const ScaledRun& run, const RowRun& row, RowBlock<Word>& block,
+                    const Function& function) {
+  for (std::size_t at = 0; at < row.n; at += kRowBlock) {
+    const std::size_t n = std::min(row.n - at, kRowBlock);
+    block.predict(run, row.row, row.column + at, n);
+    block.guess(run, row.row, row.column + at, n);
+    function(row.begin + at, n);
+  }
+}
+
+/// The same over all rows of a run.
 template <typename Word, typename Function>
 void for_each_block(const ScaledRun& run, RowBlock<Word>& block, const Function& function) {
-  for_each_row(run, [&](const RowRun& row) {
-    for (std::size_t at = 0; at < row.n; at += kRowBlock) {
-      const std::size_t n = std::min(row.n - at, kRowBlock);
-      block.predict(run, row.row, row.column + at, n);
-      block.guess(run, row.row, row.column + at, n);
-      function(row.begin + at, n);
-    }
-  });
+  for_each_row(run, [&](const RowRun& row) { for_each_block(run, row, block, function); });
 }
 
 }  // namespace gradwire::predict
