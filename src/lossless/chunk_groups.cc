@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <numeric>
 
+#include "base/simd/fetch.h"
 #include "lossless/chunk_encoder.h"
 #include "lossless/side_info.h"
 #include "stages/entropy/fixed_log2.h"
@@ -17,6 +18,7 @@ constexpr int kExponentBins = 96, kWindowBin = 32;
 constexpr std::size_t kMaxGroups = entropy::kMaxTables - 1;
 /// The stride is prime, so that it does not follow the columns.
 constexpr std::size_t kExponentStride = 127;
+constexpr std::size_t kSamplesAhead = 32;
 /// A new group must save this much on a chunk's sample. Noise and a table account for about 20
 /// bits.
 constexpr std::int64_t kMinGroupGain = 48U << entropy::kLog2Bits;
@@ -57,6 +59,7 @@ std::vector<SampledChunk> sample_chunks(const TensorView& tensor, const Plan& pl
     if (is_constant(data, sizeof(Word))) continue;
     SampledChunk chunk{.number = c};
     for (std::size_t at = 0; at < data.size(); at += kExponentStride * sizeof(Word)) {
+      fetch_ahead(&data[at], 1, kSamplesAhead * kExponentStride * sizeof(Word));
       const auto word = std::uint64_t{load<Word>(&data[at])};
       const auto exponent =
           static_cast<int>(word >> format.fraction_bits & ((1U << format.exponent_bits) - 1));

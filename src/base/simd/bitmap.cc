@@ -6,10 +6,13 @@
 
 #include "base/bytes.h"
 #include "base/match.h"
+#include "base/simd/fetch.h"
 #include "base/simd/simd.h"
 
 namespace gradwire {
 namespace {
+
+constexpr std::size_t kBytesAhead = 4096;
 
 /// Compares at most 64 values. The comparisons fill bytes, which a compiler can vectorize.
 template <typename T>
@@ -41,10 +44,14 @@ void Bitmap::mark_unequal(std::span<const T> values, T other) {
   assign(values.size(), [values, other](std::span<std::uint64_t> words) {
     const std::size_t whole = values.size() / kWordBits;
     simd::dispatch([=] {
-      for (std::size_t w = 0; w < whole; ++w)
+      for (std::size_t w = 0; w < whole; ++w) {
+        // Wide values are a tensor's own, which come from memory. Bytes are symbols in the cache.
+        if (sizeof(T) > 1) fetch_ahead(&values[w * kWordBits], kWordBits * sizeof(T), kBytesAhead);
         words[w] = unequal_bits(&values[w * kWordBits], kWordBits, other);
+      }
     });
-    words[whole] = unequal_bits(values.data() + whole * kWordBits, values.size() % kWordBits, other);
+    words[whole] =
+        unequal_bits(values.data() + whole * kWordBits, values.size() % kWordBits, other);
   });
 }
 
