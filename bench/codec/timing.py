@@ -18,6 +18,11 @@ from bench.codec.peers import Peer, Piece
 from bench.common import command, samples
 
 LEVELS = (0, 1, 2, 3)
+#: These are the level and the further flags of each of gradwire's contenders.
+OURS: dict[str, tuple[int, list[str]]] = {
+    **{f"level {level}": (level, []) for level in LEVELS},
+    "the paper's steps": (1, ["--coder=huffman", "--zeros=runs", "--no-pairs", "--tables=hybrid"]),
+}
 MEMCPY = "memcpy"
 MEMCPY_BYTES = 64 << 20
 RUNS = 3  #: of each contender in a round; the tool, which starts anew, is at its speed in the third
@@ -59,10 +64,10 @@ def measure(path: Path, others: dict[str, Peer], rounds: int, mebibytes: int) ->
 
     for _ in range(rounds):
         note(MEMCPY, time_memcpy())
-        for level in LEVELS:
-            speed = command.speed(path, level, RUNS, f"{mebibytes}M")
+        for name, (level, flags) in OURS.items():
+            speed = command.speed(path, level, RUNS, f"{mebibytes}M", *flags)
             note(MEMCPY, Result(1.0, speed.memcpy, speed.memcpy))
-            note(f"level {level}", Result(speed.size_fraction, speed.compress, speed.decompress))
+            note(name, Result(speed.size_fraction, speed.compress, speed.decompress))
         for name, rival in rivals.items():
             for _ in range(RUNS):
                 note(name, time_rival(name, rival))
