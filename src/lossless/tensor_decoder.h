@@ -70,8 +70,8 @@ class TensorDecoder {
   std::size_t streams_of(std::size_t table) const {
     return entropy::stream_count(tables_[table], body_->header.streams_log2);
   }
-  /// Returns how many elements are neither in a dead line nor zeros of the chunk's flag map. If that
-  /// is not all, scratch.coded flags them.
+  /// Returns how many elements are neither in a dead line nor zeros of the chunk's flag map. If
+  /// that is not all, scratch.coded flags them.
   std::size_t locate_zeros(std::uint64_t c, ByteReader& in, Scratch& scratch) const;
   [[noreturn]] void refuse(std::uint64_t c, const char* what) const;
 
