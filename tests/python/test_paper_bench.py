@@ -3,7 +3,7 @@
 import gradwire
 import numpy as np
 import pytest
-from safetensors.numpy import save_file
+from safetensors.numpy import load_file, save_file
 
 from bench.codec import paper, tables
 from bench.codec.ndzip import ndzip_bytes
@@ -27,7 +27,16 @@ def test_each_step_saves_what_its_bits_allow(gradient):
     assert row["prediction"] == pytest.approx(0.5 * 28 / 32, abs=0.002)
     # The exponent of a normal variable has an entropy of 2.55 bits.
     assert row["hybrid tables"] == pytest.approx(0.5 * 26.55 / 32, abs=0.003)
-    assert row["hybrid tables"] <= min(row["dynamic tables"], row["static tables"])
+
+
+@pytest.mark.parametrize(("rows", "cost_of_sampling"), [(511, 0), (512, 0.0001)])
+def test_hybrid_tables_are_the_smallest_unless_they_come_from_a_sample(
+    gradient, rows, cost_of_sampling
+):
+    save_file({"w": load_file(gradient)["w"][:rows]}, cut := gradient.with_stem("cut"))
+    row = paper.measure(read_tensors(cut))
+    smallest = min(row["dynamic tables"], row["static tables"])
+    assert row["hybrid tables"] <= smallest + cost_of_sampling
 
 
 def test_the_report_has_the_mean_and_the_margin_over_ndzip(gradient, tmp_path):
