@@ -27,6 +27,8 @@ class ChunkEncoder {
   virtual std::size_t sequences() const noexcept = 0;
   /// True when counts of a share of the elements will do: the code then gets room for every symbol.
   virtual bool counts_by_sample(const CompressOptions&) const noexcept { return false; }
+  /// True when the groups' counts of a sample show that giving every symbol a code costs too much.
+  virtual bool needs_exact_counts(std::span<const Histograms> /*groups*/) const { return false; }
   /// True when count() with this `part` keeps the chunks: encode() must then get the scratch that
   /// count() got for the chunk, untouched in between.
   virtual bool keeps_chunks(std::size_t part) const noexcept;

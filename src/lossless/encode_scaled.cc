@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cstring>
+#include <numeric>
 #include <optional>
 
 #include "base/counted.h"
@@ -54,6 +55,20 @@ class ScaledEncoder final : public ChunkEncoder {
     const bool may_be_prebuilt =
         options.tables == Tables::hybrid || options.tables == Tables::fixed;
     return alphabet() > 16 || (may_be_prebuilt && !options.pairs && is_sliced());
+  }
+  /// The symbols that a sample lacks make the code of its rarest one a bit longer. That matters if
+  /// none is rare, as in a masked gradient whose zeros are negative.
+  bool needs_exact_counts(std::span<const Histograms> groups) const override {
+    constexpr std::uint64_t kSymbolsPerLostBit = 128;
+    if (alphabet() > 16 || plan_->reusable) return false;
+    std::uint64_t symbols = 0, lost_bits = 0;
+    for (const Histograms& group : groups) {
+      const auto counts = std::span(group.single[0]).first(alphabet());
+      std::vector<std::uint64_t> seen(counts.begin(), counts.end());
+      symbols = std::accumulate(seen.begin(), seen.end(), symbols);
+      if (std::erase(seen, 0U) > 0 && !seen.empty()) lost_bits += std::ranges::min(seen);
+    }
+    return lost_bits * kSymbolsPerLostBit > symbols;
   }
   bool keeps_chunks(std::size_t part) const noexcept override {
     return !kept_.empty() && (part == 1 || !is_sliced());

@@ -29,9 +29,10 @@ std::size_t batch_size(const frame::TensorHeader& header, int threads) {
   return std::clamp<std::size_t>(kBatchBytes / chunk, static_cast<std::size_t>(threads), 64);
 }
 
-/// Chooses tables from one of `part` parts of the symbols.
-void count_and_choose(const CompressOptions& options, const Plan& plan, std::size_t part,
-                      EncoderMemory& memory, bool kept, ChunkEncoder& encoder) {
+/// Returns each group's counts of one of `part` parts of the symbols.
+std::span<Histograms> count_groups(const CompressOptions& options, const Plan& plan,
+                                   std::size_t part, EncoderMemory& memory, bool kept,
+                                   const ChunkEncoder& encoder) {
   const std::uint64_t chunks = plan.header.chunk_count();
   std::vector<Histograms>& counts = memory.counts;
   const std::size_t groups = plan.group_count();
@@ -43,12 +44,7 @@ void count_and_choose(const CompressOptions& options, const Plan& plan, std::siz
                                counts[worker * groups + plan.group_of(c)]);
                });
   for (std::size_t i = groups; i < counts.size(); ++i) counts[i % groups].add(counts[i]);
-  const std::span totals = std::span(counts).first(groups);
-  for (Histograms& total : totals) {
-    if (part > 1) total.scale(part);
-    if (part > 1 || plan.reusable) encoder.floor_counts(total);
-  }
-  encoder.choose_tables(totals, options);
+  return std::span(counts).first(groups);
 }
 
 /// Sections 1 to 6.
@@ -92,15 +88,11 @@ class BodyWriter {
   /// Completes the plan's tables. The encoder may keep the chunks that it has counted.
   std::unique_ptr<ChunkEncoder> prepare(Plan& plan) {
     auto encoder = make_chunk_encoder(tensor_, plan);
-    const bool needs_tables = !plan.all_stored && plan.tables.empty();
-    const bool by_sample =
-        encoder->counts_by_sample(options_) && plan.header.elements >= kManyElements;
-    const std::size_t part = by_sample ? kCountedPart : 1;
-    kept_ = needs_tables && encoder->keeps_chunks(part);
-    memory_.reserve(options_.threads, batch_size(plan.header, options_.threads),
-                    kept_ ? plan.header.chunk_count() : 0);
-    if (needs_tables && options_.tables == Tables::hybrid) group_chunks(tensor_, plan);
-    if (needs_tables) count_and_choose(options_, plan, part, memory_, kept_, *encoder);
+    if (!plan.all_stored && plan.tables.empty()) {
+      choose_tables(plan, *encoder);
+    } else {
+      reserve(plan, false);
+    }
     encoder->make_coders();
     return encoder;
   }
@@ -155,6 +147,31 @@ class BodyWriter {
 
  private:
   std::uint16_t flags() const noexcept { return options_.checksum ? frame::kChecksums : 0; }
+
+  void reserve(const Plan& plan, bool keeps_chunks) {
+    kept_ = keeps_chunks;
+    memory_.reserve(options_.threads, batch_size(plan.header, options_.threads),
+                    kept_ ? plan.header.chunk_count() : 0);
+  }
+
+  void choose_tables(Plan& plan, ChunkEncoder& encoder) {
+    if (options_.tables == Tables::hybrid) group_chunks(tensor_, plan);
+    const auto count = [&](std::size_t part) {
+      reserve(plan, encoder.keeps_chunks(part));
+      return count_groups(options_, plan, part, memory_, kept_, encoder);
+    };
+    bool by_sample = encoder.counts_by_sample(options_) && plan.header.elements >= kManyElements;
+    std::span<Histograms> totals = count(by_sample ? kCountedPart : 1);
+    if (by_sample && encoder.needs_exact_counts(totals)) {
+      by_sample = false;
+      totals = count(1);
+    }
+    for (Histograms& total : totals) {
+      if (by_sample) total.scale(kCountedPart);
+      if (by_sample || plan.reusable) encoder.floor_counts(total);
+    }
+    encoder.choose_tables(totals, options_);
+  }
 
   void encode_chunks(const ChunkEncoder& encoder, std::uint64_t chunks, std::size_t batch) {
     index_.clear();

@@ -42,9 +42,13 @@ bool is_in_sample(std::size_t i) {
   return i / 512 % 8 == turn >> 29U;
 }
 
-/// The sample has one exponent only, and the other elements have eight.
+/// Returns k with a frequency of about 2^-(k + 1), up to 9.
+unsigned geometric(std::size_t i) { return static_cast<unsigned>(std::countr_zero(i | 512U)); }
+
+/// The exponents that are rare in the sample are the only ones of the other elements.
 testing::Owned misleading(std::size_t n) {
-  return with_exponents(n, [](std::size_t i) { return is_in_sample(i) ? 3U : i * 5 % 8; });
+  return with_exponents(n,
+                        [](std::size_t i) { return is_in_sample(i) ? geometric(i) : 6 + i % 4; });
 }
 
 TEST(SampledTables, AMisleadingSampleCostsBytesButLosesNothing) {
@@ -56,18 +60,26 @@ TEST(SampledTables, AMisleadingSampleCostsBytesButLosesNothing) {
 }
 
 TEST(SampledTables, DynamicTablesAndSmallerTensorsCountEverySymbol) {
-  constexpr double kEightEqualExponents = (8.0 + 3) / 16;
-  EXPECT_LT(size_fraction(misleading(kFewestSampled), Tables::dynamic),
-            kEightEqualExponents + 0.001);
-  EXPECT_LT(size_fraction(misleading(kFewestSampled - 1), Tables::hybrid),
-            kEightEqualExponents + 0.001);
+  // The exponents have an entropy of 2.8 bits, but would take over 7 in the sample's code.
+  constexpr double kThreeBits = (8.0 + 3) / 16;
+  EXPECT_LT(size_fraction(misleading(kFewestSampled), Tables::dynamic), kThreeBits);
+  EXPECT_LT(size_fraction(misleading(kFewestSampled - 1), Tables::hybrid), kThreeBits);
+}
+
+TEST(SampledTables, ASampleWithoutRareSymbolsCostsNoBytes) {
+  for (const std::size_t n : {kFewestSampled, 5 * kFewestSampled}) {
+    for (const unsigned exponents : {1, 2, 3, 4, 8}) {
+      const testing::Owned tensor = with_exponents(n, [=](std::size_t i) { return i % exponents; });
+      EXPECT_LE(size_fraction(tensor, Tables::hybrid), size_fraction(tensor, Tables::dynamic))
+          << exponents << " exponents in " << n;
+    }
+  }
 }
 
 TEST(SampledTables, APeriodicScaleDoesNotMislead) {
   for (const std::size_t period : {768, 1024, 3072, 4096, 8192, 16384, 65536}) {
     const testing::Owned tensor = with_exponents(4 * kFewestSampled, [=](std::size_t i) {
-      const auto noise = static_cast<unsigned>(std::countr_zero(i | 8U));
-      return noise + (i % period < period / 8 ? 6 : 0);
+      return geometric(i) + (i % period < period / 8 ? 4 : 0);
     });
     EXPECT_LT(size_fraction(tensor, Tables::hybrid), size_fraction(tensor, Tables::dynamic) + 0.005)
         << "period " << period;
@@ -76,9 +88,9 @@ TEST(SampledTables, APeriodicScaleDoesNotMislead) {
 
 TEST(SampledTables, ASymbolThatTheSampleLacksHasACode) {
   const testing::Owned tensor = with_exponents(kFewestSampled + 777, [](std::size_t i) {
-    return i % 4099 == 0 && !is_in_sample(i) ? static_cast<unsigned>(i % 40) : 20 + i % 2;
+    return i % 4099 == 0 && !is_in_sample(i) ? static_cast<unsigned>(i % 40) : 20 + geometric(i);
   });
-  EXPECT_LT(size_fraction(tensor, Tables::hybrid), (8.0 + 1.5) / 16 + 0.002);
+  EXPECT_LT(size_fraction(tensor, Tables::hybrid), (8.0 + 2) / 16 + 0.002);
 }
 
 TEST(SampledTables, EveryTargetAndNumberOfThreadsWritesTheSameBytes) {
