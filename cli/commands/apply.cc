@@ -61,7 +61,7 @@ void check_successor(const FrameFile& frame, const TensorFile& old) {
   fail(ErrorKind::invalid_argument,
        fmt::format("is {} {}, whose values would be lost; use -o instead of --in-place",
                    frame.is_lossy() ? "a lossy copy and no delta of"
-                                    : "neither a delta nor a later version of",
+                                    : "neither a delta nor a whole later version of",
                    old.path()));
 }
 
