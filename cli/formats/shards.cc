@@ -142,7 +142,7 @@ bool drop_incomplete_folders(InputSet& inputs) {
   for (const auto& entry : folders) {
     const int code = check_shards(entry.second);
     if (code == kExitOk) continue;
-    if (inputs.exit_code == kExitOk) inputs.exit_code = code;
+    inputs.exit_code = std::max(inputs.exit_code, code);  // It outranks an empty folder's.
     for (const auto list : lists)
       std::erase_if(inputs.*list, [&](const auto& file) { return root_of(file) == entry.first; });
     std::erase_if(inputs.roots, [&](const fs::path& root) { return root / "" == entry.first; });
