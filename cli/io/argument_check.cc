@@ -35,8 +35,7 @@ ArgumentCheck::ArgumentCheck(const OutputFlags& flags, const InputSet& inputs,
                              const Conversion& conversion, bool is_folder)
     : flags_(&flags), kind_(conversion.kind), is_folder_(is_folder) {
   // The existing output of a move may come from an earlier one, whose input is gone.
-  advice_ = flags.remove ? "it may be the only copy of other data, so choose another -o"
-                         : "overwrite it with -f, or choose another -o";
+  if (flags.remove) advice_ = "it may be the only copy of other data, so choose another -o";
   if (conversion.is_lossy) advice_ = kLossyAdvice;
   for (const InputSet* const set : {&inputs, conversion.references}) {
     if (set == nullptr) continue;

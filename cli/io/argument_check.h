@@ -40,7 +40,8 @@ class ArgumentCheck {
   const OutputFlags* flags_;
   OutputKind kind_;
   bool is_folder_;
-  std::string advice_;  ///< It is the same for all outputs, because -f would apply to all.
+  /// It is the same for all outputs, because -f would apply to all.
+  std::string advice_ = "overwrite it with -f, or choose another -o";
   std::set<std::string> input_entries_;
   std::map<std::string, const InputFile*> writers_;  ///< by the canonical entry of the output
   std::set<const InputFile*> needed_by_stores_;

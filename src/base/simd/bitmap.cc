@@ -65,7 +65,7 @@ void Bitmap::unpack(std::uint8_t* flags) const noexcept {
   const auto* const bytes = reinterpret_cast<const std::uint8_t*>(words_.data());
   const std::size_t whole = size_ / 8;
   for (std::size_t i = 0; i < whole; ++i) store(flags + 8 * i, bytes_of_bits(bytes[i]));
-  for (std::size_t i = 8 * whole; i < size_; ++i) flags[i] = bytes[whole] >> (i % 8) & 1U;
+  for (std::size_t i = 8 * whole; i < size_; ++i) flags[i] = words_.back() >> (i % kWordBits) & 1U;
 }
 
 void Bitmap::clear_padding() noexcept {

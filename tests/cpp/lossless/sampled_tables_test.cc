@@ -23,7 +23,7 @@ CompressOptions papers_steps(Tables tables) {
 /// Returns bf16 values with random signs and fractions, and with exponents 110 + offset(i).
 testing::Owned with_exponents(std::size_t n, const std::function<unsigned(std::size_t)>& offset) {
   std::mt19937_64 random(n);
-  testing::Owned tensor{DType::bf16, {n}, testing::Bytes(2 * n)};
+  testing::Owned tensor{.dtype = DType::bf16, .shape = {n}, .data = testing::Bytes(2 * n)};
   for (std::size_t i = 0; i < n; ++i) {
     const auto word = static_cast<std::uint16_t>((random() & 0x807fU) | (110 + offset(i)) << 7U);
     std::memcpy(&tensor.data[2 * i], &word, 2);

@@ -27,7 +27,8 @@ struct PlainRuns {
 };
 
 PlainRuns plain_runs(const Flags& flags) {
-  std::vector<std::int32_t> distances, lengths;
+  std::vector<std::int32_t> distances;
+  std::vector<std::int32_t> lengths;
   std::int32_t gap = 0;
   for (std::size_t i = 0; i < flags.size(); ++i) {
     if (flags[i] == 0) {
@@ -39,7 +40,7 @@ PlainRuns plain_runs(const Flags& flags) {
       lengths.push_back(1);
     }
   }
-  PlainRuns runs{lengths.size()};
+  PlainRuns runs{.count = lengths.size()};
   ByteWriter out(runs.bytes);
   out.varint(runs.count);
   write_integers(distances, out);
@@ -57,9 +58,10 @@ Flags flags_in(const Bytes& bytes, std::size_t n) {
 
 TEST(FlagMap, HasTheBytesOfAPlainLoop) {
   std::vector<Flags> patterns = gradwire::testing::flag_patterns(7);
-  std::mt19937_64 random(8);
-  for (const double change : {0.0, 0.002, 0.02, 0.05, 0.06, 0.5})
+  for (const double change : {0.0, 0.002, 0.02, 0.05, 0.06, 0.5}) {
+    std::mt19937_64 random(patterns.size());
     patterns.push_back(gradwire::testing::runs_around_words(65536, change, random));
+  }
   gradwire::testing::on_every_target([&] {
     std::size_t as_runs = 0;
     for (const Flags& flags : patterns) {
