@@ -35,10 +35,10 @@ template <typename T>
 std::size_t spread_some(const T* values, std::uint64_t flags, std::size_t n, T other,
                         T* out) noexcept {
   std::size_t taken = 0;
-  for (std::size_t i = 0; i < n; ++i) {
-    const std::array<T, 2> choices{other, values[taken]};
-    out[i] = choices[flags >> i & 1U];
-    taken += flags >> i & 1U;
+  for (std::size_t i = 0; i < n; ++i, flags >>= 1U) {
+    const T next = values[taken];
+    out[i] = (flags & 1U) != 0 ? next : other;
+    taken += flags & 1U;
   }
   return taken;
 }
