@@ -17,12 +17,21 @@ NODE = {
 }
 
 
-def record_fields():
-    """Run a small job, and return the type of each field of its last record, by its path."""
+def last_record():
     variables = NODE | {"GRADWIRE_NCCL_REPORT": "json", "RANK": "0"}
     command = [TOOL, "nccl", "--", *JOB]
     done = subprocess.run(command, env=variables, capture_output=True, check=True, timeout=60)
-    return dict(fields_of(json.loads(done.stderr.splitlines()[-1]), []))
+    return json.loads(done.stderr.splitlines()[-1])
+
+
+def record_fields():
+    """Run a small job, and return the type of each field of its last record, by its path."""
+    # A few in a hundred such jobs never fill the link, which leaves its rate null by design.
+    for _ in range(10):
+        record = last_record()
+        if record["link"]["bytes_per_s"] is not None:
+            break
+    return dict(fields_of(record, []))
 
 
 def fields_of(value, path):
