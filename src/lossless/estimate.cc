@@ -53,18 +53,6 @@ unsigned wide_window(const ResidualCounts& residuals, std::uint64_t escape_bits,
   return more * escape_bits <= residuals.coded() / 128 ? five_bits : size;
 }
 
-/// Moves the window of a plan with taps to where they are fast, if few escapes come of that.
-void prefer_plain_taps(const ResidualCounts& residuals, std::uint64_t escape_bits, Window& window,
-                       unsigned& size) {
-  constexpr std::int32_t kReach = predict::kPlainTapReach;
-  const std::int32_t plain_size = std::min(static_cast<std::int32_t>(size), 2 * kReach + 1);
-  const Window plain =
-      residuals.window_at(std::clamp(window.first, -kReach, kReach + 1 - plain_size), plain_size);
-  if ((plain.outside - window.outside) * escape_bits > residuals.coded() / 32) return;
-  window = plain;
-  size = plain_size;
-}
-
 std::uint64_t huffman_payload(std::span<const std::uint32_t> counts) {
   std::array<std::uint64_t, entropy::kMaxSymbols> weights;
   std::copy(counts.begin(), counts.end(), weights.begin());
@@ -166,6 +154,17 @@ std::vector<std::uint32_t> count_values(std::span<const std::uint8_t> symbols, u
 }
 
 }  // namespace
+
+void prefer_plain_taps(const ResidualCounts& residuals, std::uint64_t escape_bits, Window& window,
+                       unsigned& size) {
+  constexpr std::int32_t kReach = predict::kPlainTapReach;
+  const std::int32_t plain_size = std::min(static_cast<std::int32_t>(size), 2 * kReach + 1);
+  const Window plain =
+      residuals.window_at(std::clamp(window.first, -kReach, kReach + 1 - plain_size), plain_size);
+  if ((plain.outside - window.outside) * escape_bits > residuals.coded() / 32) return;
+  window = plain;
+  size = plain_size;
+}
 
 /// Fills counts_ and open_bits_, unless they are there from another plan that cuts fractions alike.
 template <typename Word>

@@ -15,6 +15,10 @@ namespace gradwire::lossless {
 
 struct Extent;
 
+/// Moves the window of a plan with taps to where they are fast, if few escapes come of that.
+void prefer_plain_taps(const ResidualCounts& residuals, std::uint64_t escape_bits, Window& window,
+                       unsigned& size);
+
 /// Compares plans of the scaled pipeline for one tensor. The sample must outlive it.
 template <typename Word>
 class Estimator {
