@@ -22,6 +22,10 @@
 #include "gradwire/frame.h"
 #include "gradwire/lossy.h"
 
+namespace gradwire::api {
+struct DecodeScratch;
+}  // namespace gradwire::api
+
 namespace gradwire::python {
 
 namespace nb = nanobind;
@@ -51,6 +55,10 @@ nb::bytes to_bytes(std::span<const std::uint8_t> bytes);
 ShapeTuple shape_tuple(std::span<const std::uint64_t> shape);
 
 TensorTuple tensor_tuple(Tensor tensor);
+
+/// Decodes a frame without the GIL. It is faster than a Tensor, whose vector clears its memory.
+TensorTuple decoded_tuple(const InputBytes& frame, const DecompressOptions& options,
+                          api::DecodeScratch& scratch);
 
 HeaderTuple header_tuple(const Tensor& header);
 

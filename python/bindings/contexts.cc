@@ -4,6 +4,7 @@
 #include <optional>
 #include <utility>
 
+#include "api/open_tensor.h"
 #include "bindings.h"
 
 namespace gradwire::python {
@@ -67,16 +68,11 @@ class CompressContext {
 class DecompressContext {
  public:
   DecompressContext(std::uint64_t max_output, int threads)
-      : decompressor_(decompress_options(max_output, threads)) {}
+      : options_(decompress_options(max_output, threads)), decompressor_(options_) {}
 
   TensorTuple decompress(const InputBytes& frame) {
     const auto lock = lock_without_gil(mutex_);
-    Tensor tensor;
-    {
-      const nb::gil_scoped_release released;
-      decompressor_.decompress(span_of(frame), tensor);
-    }
-    return tensor_tuple(std::move(tensor));
+    return decoded_tuple(frame, options_, scratch_);
   }
 
   void decompress_into(const InputBytes& frame, const OutputBytes& out) {
@@ -117,6 +113,8 @@ class DecompressContext {
 
  private:
   std::mutex mutex_;
+  DecompressOptions options_;
+  api::DecodeScratch scratch_;
   Decompressor decompressor_;
   std::vector<std::uint8_t> restored_;
 };

@@ -4,13 +4,15 @@
 #include <string>
 #include <utility>
 
+#include "api/frame_access.h"
 #include "base/huge_pages.h"
 #include "bindings.h"
 
 namespace gradwire::python {
+namespace {
 
-OwnedBytes to_array(std::vector<std::uint8_t> bytes) {
-  using Vector = std::vector<std::uint8_t>;
+template <typename Vector>
+OwnedBytes owning_array(Vector bytes) {
   auto vector = std::make_unique<Vector>(std::move(bytes));
   std::uint8_t* data = vector->data();
   const std::size_t size = vector->size();
@@ -19,6 +21,10 @@ OwnedBytes to_array(std::vector<std::uint8_t> bytes) {
   static_cast<void>(vector.release());  // the capsule frees it
   return OwnedBytes(data, {size}, owner);
 }
+
+}  // namespace
+
+OwnedBytes to_array(std::vector<std::uint8_t> bytes) { return owning_array(std::move(bytes)); }
 
 nb::bytes to_bytes(std::span<const std::uint8_t> bytes) {
   auto copy = nb::steal<nb::bytes>(PyBytes_FromStringAndSize(nullptr, std::ssize(bytes)));
@@ -39,6 +45,22 @@ TensorTuple tensor_tuple(Tensor tensor) {
   const std::string_view dtype = dtype_name(tensor.dtype);
   const ShapeTuple shape = shape_tuple(tensor.shape);
   return TensorTuple(nb::make_tuple(to_array(std::move(tensor.data)), dtype, shape));
+}
+
+TensorTuple decoded_tuple(const InputBytes& frame, const DecompressOptions& options,
+                          api::DecodeScratch& scratch) {
+  Buffer elements;
+  const api::OpenTensor tensor = [&] {
+    const nb::gil_scoped_release released;
+    api::check_options(options);
+    api::OpenTensor opened =
+        api::open_frame(span_of(frame), api::output_budget(options, frame.size()), options.verify);
+    opened.restore(elements, options.threads, scratch);
+    return opened;
+  }();
+  const std::string_view dtype = dtype_name(tensor.header().dtype);
+  const ShapeTuple shape = shape_tuple(tensor.header().dims);
+  return TensorTuple(nb::make_tuple(owning_array(std::move(elements)), dtype, shape));
 }
 
 HeaderTuple header_tuple(const Tensor& header) {

@@ -3,6 +3,7 @@
 #include <optional>
 #include <utility>
 
+#include "api/open_tensor.h"
 #include "bindings.h"
 #include "gradwire/error.h"
 #include "gradwire/gennorm.h"
@@ -56,12 +57,8 @@ std::pair<nb::bytes, Fields> compress_tensor_lossy(const InputBytes& data, std::
 }
 
 TensorTuple decompress_tensor(const InputBytes& frame, std::uint64_t max_output, int threads) {
-  Tensor tensor;
-  {
-    const nb::gil_scoped_release released;
-    tensor = decompress(span_of(frame), decompress_options(max_output, threads));
-  }
-  return tensor_tuple(std::move(tensor));
+  api::DecodeScratch scratch;
+  return decoded_tuple(frame, decompress_options(max_output, threads), scratch);
 }
 
 void decompress_tensor_into(const InputBytes& frame, const OutputBytes& out,

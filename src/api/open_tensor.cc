@@ -192,22 +192,31 @@ void OpenTensor::add_to(std::span<std::uint8_t> sums, const Accumulation& rule, 
   add_chunks(decoder, rule, sums, threads, scratch);
 }
 
-void OpenTensor::restore(Tensor& tensor, int threads, DecodeScratch& scratch) const {
+template <typename Vector>
+void OpenTensor::restore_elements(Vector& elements, int threads, DecodeScratch& scratch) const {
   if (is_delta()) refuse_without_reference();
   const auto size = static_cast<std::size_t>(header().bytes());
   if (const auto* const lossy = std::get_if<lossy::Body>(&body_)) {
     lossy::decode_body(*lossy, scratch.lossy, scratch.selected);
-    tensor.data.resize(size);
-    lossy::place_values(scratch.selected, header().dtype, tensor.data);
+    elements.resize(size);
+    lossy::place_values(scratch.selected, header().dtype, elements);
   } else {
     const lossless::TensorDecoder decoder(std::get<frame::TensorBody>(body_), verify_);
-    tensor.data.reserve(size);
-    advise_huge_pages(tensor.data.data(), size);
-    tensor.data.resize(size);
-    decode_chunks(decoder, tensor.data, threads, scratch.workers);
+    elements.reserve(size);
+    advise_huge_pages(elements.data(), size);
+    elements.resize(size);
+    decode_chunks(decoder, elements, threads, scratch.workers);
   }
+}
+
+void OpenTensor::restore(Tensor& tensor, int threads, DecodeScratch& scratch) const {
+  restore_elements(tensor.data, threads, scratch);
   tensor.dtype = header().dtype;
   tensor.shape = header().dims;
+}
+
+void OpenTensor::restore(Buffer& elements, int threads, DecodeScratch& scratch) const {
+  restore_elements(elements, threads, scratch);
 }
 
 std::vector<std::uint8_t> OpenTensor::range(std::uint64_t first, std::uint64_t last,

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "api/accumulate.h"
+#include "base/buffer.h"
 #include "delta/body.h"
 #include "frame/tensor_body.h"
 #include "gradwire/frame.h"
@@ -63,6 +64,8 @@ class OpenTensor {
   /// All elements in place of what `tensor` held; its memory is asked for once the head is known to
   /// be sound, of a lossy body all of it.
   void restore(Tensor& tensor, int threads, DecodeScratch& scratch) const;
+  /// Does the same without clearing the memory first, which saves up to a third of the time.
+  void restore(Buffer& elements, int threads, DecodeScratch& scratch) const;
   /// Elements first .. last - 1, which must be within the budget; of a lossy body, which is decoded
   /// whole, all elements.
   std::vector<std::uint8_t> range(std::uint64_t first, std::uint64_t last,
@@ -72,6 +75,9 @@ class OpenTensor {
   TensorInfo describe(std::uint64_t compressed_bytes, std::uint64_t budget) const;
 
  private:
+  template <typename Vector>
+  void restore_elements(Vector& elements, int threads, DecodeScratch& scratch) const;
+
   std::variant<frame::TensorBody, lossy::Body, delta::Body> body_;
   bool verify_;
 };
