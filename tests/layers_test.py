@@ -70,7 +70,7 @@ FOR_BINDINGS = {
         "warm_up",
         "warnings",
     )
-} | {"api/plugin_sizes.h", "base/huge_pages.h"}
+} | {"api/plugin_sizes.h", "api/uncleared_decompressor.h", "base/huge_pages.h"}
 CXX = {".h", ".cc", ".c"}
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]*(["<])([^">]+)[">]', re.MULTILINE)
 LINK = re.compile(r"\[[^\]]*\]\(\s*<?([^)\s>]+)>?[^)]*\)")

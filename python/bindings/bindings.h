@@ -23,7 +23,7 @@
 #include "gradwire/lossy.h"
 
 namespace gradwire::api {
-struct DecodeScratch;
+struct UnclearedTensor;
 }  // namespace gradwire::api
 
 namespace gradwire::python {
@@ -55,10 +55,7 @@ nb::bytes to_bytes(std::span<const std::uint8_t> bytes);
 ShapeTuple shape_tuple(std::span<const std::uint64_t> shape);
 
 TensorTuple tensor_tuple(Tensor tensor);
-
-/// Decodes a frame without the GIL. It is faster than a Tensor, whose vector clears its memory.
-TensorTuple decoded_tuple(const InputBytes& frame, const DecompressOptions& options,
-                          api::DecodeScratch& scratch);
+TensorTuple tensor_tuple(api::UnclearedTensor tensor);
 
 HeaderTuple header_tuple(const Tensor& header);
 

@@ -4,7 +4,7 @@
 #include <optional>
 #include <utility>
 
-#include "api/open_tensor.h"
+#include "api/uncleared_decompressor.h"
 #include "bindings.h"
 
 namespace gradwire::python {
@@ -68,11 +68,17 @@ class CompressContext {
 class DecompressContext {
  public:
   DecompressContext(std::uint64_t max_output, int threads)
-      : options_(decompress_options(max_output, threads)), decompressor_(options_) {}
+      : decompressor_(decompress_options(max_output, threads)),
+        uncleared_(decompress_options(max_output, threads)) {}
 
   TensorTuple decompress(const InputBytes& frame) {
     const auto lock = lock_without_gil(mutex_);
-    return decoded_tuple(frame, options_, scratch_);
+    api::UnclearedTensor tensor;
+    {
+      const nb::gil_scoped_release released;
+      tensor = uncleared_.decompress(span_of(frame));
+    }
+    return tensor_tuple(std::move(tensor));
   }
 
   void decompress_into(const InputBytes& frame, const OutputBytes& out) {
@@ -113,9 +119,8 @@ class DecompressContext {
 
  private:
   std::mutex mutex_;
-  DecompressOptions options_;
-  api::DecodeScratch scratch_;
   Decompressor decompressor_;
+  api::UnclearedDecompressor uncleared_;
   std::vector<std::uint8_t> restored_;
 };
 

@@ -4,7 +4,7 @@
 #include <string>
 #include <utility>
 
-#include "api/frame_access.h"
+#include "api/uncleared_decompressor.h"
 #include "base/huge_pages.h"
 #include "bindings.h"
 
@@ -20,6 +20,13 @@ OwnedBytes owning_array(Vector bytes) {
                     [](void* pointer) noexcept { delete static_cast<Vector*>(pointer); });
   static_cast<void>(vector.release());  // the capsule frees it
   return OwnedBytes(data, {size}, owner);
+}
+
+template <typename AnyTensor>
+TensorTuple owning_tuple(AnyTensor tensor) {
+  const std::string_view dtype = dtype_name(tensor.dtype);
+  const ShapeTuple shape = shape_tuple(tensor.shape);
+  return TensorTuple(nb::make_tuple(owning_array(std::move(tensor.data)), dtype, shape));
 }
 
 }  // namespace
@@ -41,27 +48,9 @@ ShapeTuple shape_tuple(std::span<const std::uint64_t> shape) {
   return ShapeTuple(nb::tuple(dims));
 }
 
-TensorTuple tensor_tuple(Tensor tensor) {
-  const std::string_view dtype = dtype_name(tensor.dtype);
-  const ShapeTuple shape = shape_tuple(tensor.shape);
-  return TensorTuple(nb::make_tuple(to_array(std::move(tensor.data)), dtype, shape));
-}
+TensorTuple tensor_tuple(Tensor tensor) { return owning_tuple(std::move(tensor)); }
 
-TensorTuple decoded_tuple(const InputBytes& frame, const DecompressOptions& options,
-                          api::DecodeScratch& scratch) {
-  Buffer elements;
-  const api::OpenTensor tensor = [&] {
-    const nb::gil_scoped_release released;
-    api::check_options(options);
-    api::OpenTensor opened =
-        api::open_frame(span_of(frame), api::output_budget(options, frame.size()), options.verify);
-    opened.restore(elements, options.threads, scratch);
-    return opened;
-  }();
-  const std::string_view dtype = dtype_name(tensor.header().dtype);
-  const ShapeTuple shape = shape_tuple(tensor.header().dims);
-  return TensorTuple(nb::make_tuple(owning_array(std::move(elements)), dtype, shape));
-}
+TensorTuple tensor_tuple(api::UnclearedTensor tensor) { return owning_tuple(std::move(tensor)); }
 
 HeaderTuple header_tuple(const Tensor& header) {
   return HeaderTuple(nb::make_tuple(dtype_name(header.dtype), shape_tuple(header.shape)));

@@ -3,7 +3,7 @@
 #include <optional>
 #include <utility>
 
-#include "api/open_tensor.h"
+#include "api/uncleared_decompressor.h"
 #include "bindings.h"
 #include "gradwire/error.h"
 #include "gradwire/gennorm.h"
@@ -57,8 +57,13 @@ std::pair<nb::bytes, Fields> compress_tensor_lossy(const InputBytes& data, std::
 }
 
 TensorTuple decompress_tensor(const InputBytes& frame, std::uint64_t max_output, int threads) {
-  api::DecodeScratch scratch;
-  return decoded_tuple(frame, decompress_options(max_output, threads), scratch);
+  api::UnclearedTensor tensor;
+  {
+    const nb::gil_scoped_release released;
+    tensor = api::UnclearedDecompressor(decompress_options(max_output, threads))
+                 .decompress(span_of(frame));
+  }
+  return tensor_tuple(std::move(tensor));
 }
 
 void decompress_tensor_into(const InputBytes& frame, const OutputBytes& out,
