@@ -237,7 +237,7 @@ void add_apply(CLI::App& app, int& exit_code) {
   command
       ->add_flag("--in-place", flags->in_place,
                  "Replace the file OLD atomically. A file that is no delta replaces OLD whole, and "
-                 "needs -f if it is lossy, unrelated or only a part")
+                 "needs -f if it is lossy, unrelated or less than half of the model")
       ->excludes("--output", "--stdout");
   add_decode_flags(*command, flags->decode);
   when_chosen(*command, exit_code, [flags] { return run_apply(*flags); });

@@ -93,10 +93,9 @@ bool may_be_later_version(const FrameFile& frame, const Source& old) {
     shared += names.count(frame.info(i).name);
     elements += frame.info(i).elements;
   }
-  // A part of the model, such as its trained tensors, may come with a few new ones.
-  if (shared < names.size() && (shared == count || 2 * elements < old_elements)) return false;
-  if (2 * shared >= std::min(names.size(), count)) return true;
-  return (count >= names.size() || elements >= old_elements) && has_renamed_tensors(frame, old);
+  // A later version may drop buffers or tied copies, so only its size tells it from a part.
+  if (shared < names.size() && 2 * elements < old_elements) return false;
+  return 2 * shared >= std::min(names.size(), count) || has_renamed_tensors(frame, old);
 }
 
 }  // namespace gradwire::cli

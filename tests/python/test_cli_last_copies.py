@@ -252,11 +252,16 @@ def write_versions(new):
         {"q": VALUES[2], "bias": VALUES[3, 0], "head": VALUES[3, :1]},
         {"module.q": nudged(VALUES[0]), "fused": np.append(VALUES[1], VALUES[2, 0])},
         {"module.q": nudged(VALUES[0]), "module.k": VALUES[1], "module.bias": VALUES[2, 0, :9]},
+        {"q": VALUES[0], "k": VALUES[1]},
+        {"q": VALUES[0].astype("f2"), "k": VALUES[1].astype("f2")},
+        {"module.q": VALUES[0].astype("f2"), "module.k": VALUES[1].astype("f2")},
+        {"q": VALUES[3], "bias": VALUES[3, 0, :48]},
     ],
     ids=[
         *("trained", "all new", "cast", "renamed", "half of the names", "array", "grown array"),
         *("renamed and cast", "fewer rows", "fewer columns", "no rows", "flattened"),
         *("smaller tensor", "pruned", "another head", "renamed and fused", "renamed and smaller"),
+        *("no buffer", "cast without a buffer", "renamed without a buffer", "half of the elements"),
     ],
 )
 def test_deltas_and_exact_later_versions_apply_in_place_without_force(new, command):
@@ -279,13 +284,13 @@ def test_deltas_and_exact_later_versions_apply_in_place_without_force(new, comma
         (b'{"a": "configuration"}', ""),
         ({"x": np.tile(VALUES[3], 2), "y": VALUES[3, :9], "z": nudged(VALUES[2, 0])}, ""),
         ({"bias": nudged(VALUES[2, 0])}, ""),
-        ({"q": VALUES[0], "k": VALUES[1]}, ""),
+        ({"q": VALUES[3], "bias": VALUES[3, 0, :47]}, ""),
         ({"q": nudged(VALUES[0]), "scale": VALUES[3, 0, :1]}, ""),
         ({"module.q": nudged(VALUES[0])}, ""),
     ],
     ids=[
         *("method", "budget", "adapter", "same shapes", "a third of the names", "array", "text"),
-        *("one similar vector", "small part", "large part", "part and more", "renamed part"),
+        *("one similar vector", "small part", "under half", "part and more", "renamed part"),
     ],
 )
 def test_a_lossy_unrelated_or_partial_file_needs_force_in_place(new, method):
