@@ -5,6 +5,7 @@
 #include <map>
 #include <set>
 
+#include "gradwire/budget.h"
 #include "gradwire/compress.h"
 #include "gradwire/delta.h"
 
@@ -84,16 +85,15 @@ bool may_be_later_version(const FrameFile& frame, const Source& old) {
   std::uint64_t old_elements = 0;
   for (const SourceTensor& tensor : old.tensors) {
     names.insert(tensor.name);
-    old_elements += elements_of(tensor);
+    if (!is_scale_or_optimizer_state(tensor.name)) old_elements += elements_of(tensor);
   }
   const std::size_t count = frame.tensor_count();
   std::size_t shared = 0;
   std::uint64_t elements = 0;
   for (std::size_t i = 0; i < count; ++i) {
     shared += names.count(frame.info(i).name);
-    elements += frame.info(i).elements;
+    if (!is_scale_or_optimizer_state(frame.info(i).name)) elements += frame.info(i).elements;
   }
-  // A later version may drop buffers or tied copies, so only its size tells it from a part.
   if (shared < names.size() && 2 * elements < old_elements) return false;
   return 2 * shared >= std::min(names.size(), count) || has_renamed_tensors(frame, old);
 }

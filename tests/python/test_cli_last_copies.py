@@ -303,6 +303,33 @@ def test_a_lossy_unrelated_or_partial_file_needs_force_in_place(new, method):
     assert Path("old").read_bytes() == Path("beside").read_bytes()
 
 
+def with_adam(weights):
+    moments = {
+        f"optimizer.state.{index}.{moment}": np.square(values)
+        for index, values in enumerate(weights.values())
+        for moment in ("exp_avg", "exp_avg_sq")
+    }
+    return weights | moments
+
+
+@pytest.mark.parametrize("command", ["delta old new", "compress new"])
+@pytest.mark.parametrize(("prefix", "dtype"), [("", "f4"), ("", "f2"), ("module.", "f4")])
+def test_weights_replace_their_training_checkpoint_in_place(prefix, dtype, command):
+    write_versions({prefix + name: nudged(values).astype(dtype) for name, values in MODEL.items()})
+    Path("old").write_bytes(model(with_adam(MODEL)))
+    works(f"{command} -o step.gw")
+    works("apply --in-place old step.gw")
+    assert Path("old").read_bytes() == Path("new").read_bytes()
+
+
+@pytest.mark.parametrize("old", [MODEL, with_adam(MODEL)], ids=["weights", "checkpoint"])
+def test_optimizer_state_does_not_make_a_part_a_whole_model(old):
+    write_versions(with_adam({"q": nudged(VALUES[0])}))
+    Path("old").write_bytes(model(old))
+    works("compress new -o step.gw")
+    assert "use -o instead of --in-place" in refused("apply --in-place old step.gw")
+
+
 def test_a_model_replaces_an_empty_file_in_place_but_no_text():
     works("compress a/w.npy -o step.gw")
     Path("old").write_text("notes")
