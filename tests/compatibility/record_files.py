@@ -23,6 +23,7 @@ def write_files():
     write_factors()
     write_repeats()
     write_complex()
+    write_sampled_tables()
 
 
 def write_versions():
@@ -165,3 +166,11 @@ def write_complex():
         run("delta", "--chain=complex-store", f"--version={version}", folder, warns="flat bytes")
     run("compress", "complex1", "-o", "complex-packed", warns="flat bytes")
     run("delta", "complex1", "complex2", "-o", "complex-delta", warns="flat bytes")
+
+
+def write_sampled_tables():
+    """Write frames whose tables were chosen from a sample of the symbols."""
+    for tables in ("static", "hybrid"):
+        method = f"lossless(level=1,coder=huffman,zeros=runs,pairs=false,tables={tables})"
+        frame = gradwire.compress(states.large_gradient(), method=method)
+        Path(f"sampled-{tables}.gw").write_bytes(frame)

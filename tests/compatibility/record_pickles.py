@@ -40,6 +40,9 @@ def objects():
         saved = pickle.dumps((model, optimizer))
         train(model, optimizer)
         found["optimizer"] = saved, model.weight.tolist()
+    if hasattr(gradwire, "fit_gennorm"):  # It came with 0.15.0.
+        fit = gradwire.fit_gennorm(values)
+        found["fit"] = fit, (fit.beta, fit.alpha, fit.zero_fraction)
     return found
 
 

@@ -101,3 +101,10 @@ def repeated():
         "mixed": np.concatenate([noise((512, 128), 16).numpy(), np.tile(x[:8], (128, 1))]),
         "table": np.tile(table, (3, 1)),
     }
+
+
+def large_gradient():
+    """A vector so long that its tables come from a sample. Its halves differ in scale."""
+    half = np.tile(noise((4096,), 17).numpy(), 64)
+    half[::128] *= 2.0**-20  # A sample is used only if it has rare symbols.
+    return np.concatenate([half, half * 2.0**-24]).astype(ml_dtypes.bfloat16)

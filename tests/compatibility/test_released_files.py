@@ -237,3 +237,10 @@ def test_complex_arrays_decompress_and_their_deltas_apply(files, tmp_path):
     for version, content in {1: 1, 2: 2, 3: 1}.items():
         run("checkout", "-f", store, version, "-o", f"{tmp_path}/out/")
         check("out", content)
+
+
+@since("0.15.0")
+def test_frames_with_tables_from_a_sample_decompress(files):
+    for tables in ("static", "hybrid"):
+        found = gradwire.decompress((files / f"sampled-{tables}.gw").read_bytes())
+        assert bits({"x": found}) == bits({"x": states.large_gradient()})

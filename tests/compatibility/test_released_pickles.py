@@ -31,9 +31,19 @@ def check_objects(rank, world, release):
         torch.testing.assert_close(model.weight.detach(), torch.tensor(expected))
 
 
+def check_fit(rank, world, release):
+    fit, values = pickle.loads((releases.FOLDER / release / "objects.pickle").read_bytes())["fit"]
+    assert fit == gradwire.GennormFit(*values)
+
+
 @releases.since("0.1.0")
 def test_pickled_objects_load_and_work(release):
     successes(run_ranks(check_objects, 1, release))
+
+
+@releases.since("0.15.0")
+def test_a_pickled_fit_keeps_its_values(release):
+    successes(run_ranks(check_fit, 1, release))
 
 
 @pytest.mark.slow
