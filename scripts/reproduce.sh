@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # scripts/reproduce.sh [PART...] measures what docs/papers and published.md report, into
 # build/reproduce. Without a part it runs all; the long ones resume after an interrupt.
-#   codec        the hybrid Huffman paper and repeated values (12 minutes, 10 GB of disk)
+#   codec        the hybrid Huffman paper and repeated values (20 minutes, 8 GB of disk)
 #   study        accuracy and bytes of all lossy methods on small models (2.5 CPU hours)
 #   lgc          LGC beside controls that have learned nothing (65 CPU minutes)
 #   long         DGC until convergence, and pre-training under AdamW (4 CPU hours)
@@ -9,6 +9,7 @@
 #   systems      policies, pipelines, gossip, masks, DiLoCo, deltas and sharding (half an hour)
 #   links        step times on emulated links; needs root (20 minutes)
 #   hardware     the ANS cores
+# IMAGES and TEXTS name data sets for `codec`, each with a folder per class; see bench/README.md.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 output=build/reproduce
@@ -29,7 +30,7 @@ capture_gpt2() {
 }
 
 part_codec() {
-  .venv/bin/python -m bench.codec.capture
+  .venv/bin/python -m bench.codec.capture ${IMAGES:+--images "$IMAGES"} ${TEXTS:+--texts "$TEXTS"}
   record codec bench.codec.paper --output "$output"
   record tables bench.codec.tables --output "$output"
   record repeats bench.codec.repeats --output "$output"

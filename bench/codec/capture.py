@@ -1,8 +1,9 @@
 """Train ResNet-50, VGG16, ViT and BERT briefly, and capture an early and a late gradient of each.
 
-FOLDER/full gets whole gradients, for bench.codec.paper: in f32, and under bf16 autocast from the
-same weights and batch. FOLDER/variants gets early f32 gradients of other batches. FOLDER/samples
-gets 2 million elements of each f32 gradient, also rounded to bf16, for bench.codec.run.
+FOLDER/full gets whole gradients, for bench.codec.paper: in f32, in bf16 and under bf16 autocast,
+from the same weights and batch. FOLDER/variants gets early f32 gradients of other batches.
+FOLDER/samples gets 2 million elements of each f32 and bf16 gradient, for bench.codec.run. A model
+is skipped if FOLDER has its capture from the same data.
 """
 
 from __future__ import annotations
@@ -12,162 +13,104 @@ import copy
 import itertools
 import json
 import statistics
-from collections.abc import Iterable
+import zlib
 from pathlib import Path
+from typing import Any, Literal
 
 import torch
 import transformers
 from torch import nn
-from torch.nn import functional
+from torch.utils._pytree import tree_map_only
 
+from bench.codec.class_folders import FolderError
 from bench.codec.paper import CAPTURES
-from bench.methods.finetuning import SUBJECTS, SubjectBert
-from bench.training.capture import save
+from bench.codec.paper_tasks import ImageTask, PaperTask, paper_tasks
+from bench.training.capture import WideProducts, save
 from bench.training.replay import load_sample
-from bench.training.suites import MODELS
 from testbed.models import Batch
-from testbed.tasks import FashionCnn, Task
+
+Precision = Literal["f32", "bf16", "autocast"]
 
 EARLY_STEP = 3
+_PRECISIONS: tuple[Precision, ...] = ("f32", "bf16", "autocast")
 _SAMPLE_ELEMENTS = 2_000_000
-_VGG16_STAGES = [(64, 2), (128, 2), (256, 3), (512, 3), (512, 3)]  # channels and layers
+_BATCH_FACTOR = 4  # The variants' batches are this much smaller and larger.
+_CONVOLUTIONS = {torch.ops.aten.convolution.default, torch.ops.aten.convolution_backward.default}
 
 
-class _Images(FashionCnn):
-    """Fashion-MNIST, resized and repeated over three channels."""
+class WideConvolutions(WideProducts):
+    """Also computes bfloat16 convolutions in float32, and rounds their results."""
 
-    pixels = 32  # as in CIFAR-100
-
-    def _classify(self, model: nn.Module, images: torch.Tensor) -> torch.Tensor:
-        return model(images).logits
-
-    def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
-        images = functional.interpolate(batch.inputs, self.pixels, mode="bilinear")
-        logits = self._classify(model, images.expand(-1, 3, -1, -1))
-        return functional.cross_entropy(logits, batch.targets)
+    def __torch_dispatch__(self, call: Any, _: object, args: Any = (), kwargs: Any = None) -> Any:
+        if call in _CONVOLUTIONS and args[0].dtype == torch.bfloat16:
+            results = call(*tree_map_only(torch.Tensor, torch.Tensor.float, args), **(kwargs or {}))
+            return tree_map_only(torch.Tensor, torch.Tensor.bfloat16, results)
+        return super().__torch_dispatch__(call, _, args, kwargs)
 
 
-class ResNet50(_Images):
-    steps, global_batch, learning_rate = 150, 32, 0.01
-
-    def _build(self) -> nn.Module:
-        return _pretrained("resnet-50", 10)
-
-
-class Vgg16(_Images):
-    """The standard model of 134 million parameters, from random weights."""
-
-    steps, global_batch, learning_rate = 150, 32, 0.01
-
-    def _build(self) -> nn.Module:
-        model, width = nn.Sequential(), 3
-        for channels, layers in _VGG16_STAGES:
-            for _ in range(layers):
-                model.extend([nn.Conv2d(width, channels, 3, padding=1), nn.ReLU()])
-                width = channels
-            model.append(nn.MaxPool2d(2))
-        model.extend([nn.AdaptiveAvgPool2d(7), nn.Flatten()])
-        for inputs in (width * 7 * 7, 4096):
-            model.extend([nn.Linear(inputs, 4096), nn.ReLU(), nn.Dropout()])
-        model.append(nn.Linear(4096, 10))
-        for name, parameter in model.named_parameters():
-            if name.endswith("bias"):
-                nn.init.zeros_(parameter)
-            elif parameter.ndim == 2:
-                nn.init.normal_(parameter, std=0.01)
-            else:
-                nn.init.kaiming_normal_(parameter, mode="fan_out", nonlinearity="relu")
-        return model
-
-    def optimizer(self, parameters: Iterable[torch.Tensor]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(parameters, self.learning_rate, momentum=0.9, fused=True)
-
-    def _classify(self, model: nn.Module, images: torch.Tensor) -> torch.Tensor:
-        return model(images)
+def gradient(
+    task: PaperTask, model: nn.Module, batch: Batch, precision: Precision = "f32"
+) -> dict[str, torch.Tensor]:
+    """Run an extra pass, which leaves the training's model and random numbers alone."""
+    model = copy.deepcopy(model).to(torch.bfloat16 if precision == "bf16" else torch.float32)
+    with torch.random.fork_rng([]), WideConvolutions():
+        with torch.autocast("cpu", torch.bfloat16, enabled=precision == "autocast"):
+            loss = task.loss(model, batch)
+        loss.backward()
+    return {name: parameter.grad for name, parameter in model.named_parameters()}
 
 
-class Vit(_Images):
-    steps, global_batch, learning_rate = 60, 8, 5e-5
-    pixels = 64
-
-    def _build(self) -> nn.Module:
-        return _pretrained("vit-base-patch16-224", 10)
-
-    def _classify(self, model: nn.Module, images: torch.Tensor) -> torch.Tensor:
-        return model(images, interpolate_pos_encoding=True).logits
-
-    def optimizer(self, parameters: Iterable[torch.Tensor]) -> torch.optim.Optimizer:
-        return Task.optimizer(self, parameters)
+def _write_stage(task: PaperTask, model: nn.Module, batch: Batch, name: str, folder: Path) -> None:
+    for precision in _PRECISIONS:
+        path = folder / f"full/{name}-{precision}.safetensors"
+        save(gradient(task, model, batch, precision), path)
+        if precision != "autocast":
+            sample = load_sample(path, _SAMPLE_ELEMENTS)
+            save({f"{i:03}": part for i, part in enumerate(sample)}, folder / "samples" / path.name)
 
 
-class Bert(SubjectBert):
-    """BERT-base has the vocabulary of BERT-Tiny."""
-
-    steps, global_batch, learning_rate = 60, 8, 5e-5
-
-    def model(self, seed: int) -> nn.Module:
-        return Task.model(self, seed)
-
-    def _build(self) -> nn.Module:
-        return _pretrained("bert-base-uncased", len(SUBJECTS))
-
-    def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
-        logits = model(batch.inputs, batch.inputs != 0).logits
-        return functional.cross_entropy(logits, batch.targets)
-
-
-TASKS: dict[str, Task] = {
-    "resnet50": ResNet50(),
-    "vgg16": Vgg16(),
-    "vit": Vit(),
-    "bert": Bert(),
-}
-
-
-def _pretrained(name: str, labels: int) -> nn.Module:
-    repository, head = MODELS[name]
-    kind = getattr(transformers, f"AutoModelFor{head}")
-    return kind.from_pretrained(repository, num_labels=labels, ignore_mismatched_sizes=True).train()
-
-
-def _write_gradient(
-    task: Task, model: nn.Module, batch: Batch, path: Path, *, autocast: bool = False
-) -> None:
-    """Run an extra pass, which leaves the training's random numbers and gradients alone."""
-    parameters = dict(model.named_parameters())
-    with torch.random.fork_rng([]), torch.autocast("cpu", torch.bfloat16, enabled=autocast):
-        loss = task.loss(model, batch)
-    gradients = torch.autograd.grad(loss, list(parameters.values()))
-    save(dict(zip(parameters, gradients, strict=True)), path)
-
-
-def _write_stage(task: Task, model: nn.Module, batch: Batch, name: str, folder: Path) -> None:
-    path = folder / f"full/{name}-f32.safetensors"
-    _write_gradient(task, model, batch, path)
-    _write_gradient(task, model, batch, path.with_stem(f"{name}-autocast"), autocast=True)
-    sample = load_sample(path, _SAMPLE_ELEMENTS)
-    for label, dtype in {"f32": torch.float32, "bf16": torch.bfloat16}.items():
-        parts = {f"{i:03}": part.to(dtype) for i, part in enumerate(sample)}
-        save(parts, folder / f"samples/{name}-{label}.safetensors")
-
-
-def _write_variants(task: Task, model: nn.Module, name: str, folder: Path) -> None:
-    """Vary the batch size fourfold each way, and enlarge the smallest batch's images."""
+def _write_variants(task: PaperTask, model: nn.Module, name: str, folder: Path) -> None:
+    """Vary the batch size each way, and enlarge the smallest batch's images."""
     inputs, targets = task.data["train"]
-    for size in (task.global_batch // 4, task.global_batch * 4):
+    for size in (task.global_batch // _BATCH_FACTOR, task.global_batch * _BATCH_FACTOR):
         batch = Batch(inputs[:size], targets[:size])
         path = folder / f"variants/{name}-batch{size:03}.safetensors"
-        _write_gradient(task, model, batch, path)
-        if isinstance(task, _Images) and size < task.global_batch:
+        save(gradient(task, model, batch), path)
+        if isinstance(task, ImageTask) and size < task.global_batch:
             enlarged = copy.copy(task)
             enlarged.pixels = 224
-            _write_gradient(enlarged, model, batch, path.with_stem(f"{path.stem}-224px"))
+            save(gradient(enlarged, model, batch), path.with_stem(f"{path.stem}-224px"))
 
 
-def capture(name: str, task: Task, folder: Path) -> None:
+def _settings(task: PaperTask) -> dict[str, str | int]:
+    """Load the task's data, and return what tells its capture from others of the same model."""
+    inputs, targets = task.data["train"]
+    if len(targets) < (needed := task.global_batch * _BATCH_FACTOR):
+        raise FolderError(
+            f"{task.folder} has {len(targets)} examples, but the largest batch takes {needed}"
+        )
+    contents = f"{len(targets):,} examples in {task.classes} classes"
+    return {
+        "data": contents if task.folder else task.default_data,
+        "checksum": zlib.crc32(inputs.numpy(), zlib.crc32(targets.numpy())),
+        "steps": task.steps,
+        "batch": task.global_batch,
+    }
+
+
+def _is_captured(name: str, task: PaperTask, folder: Path) -> bool:
+    settings, record = _settings(task), folder / f"{name}.json"
+    if not (record.exists() and (folder / f"full/{name}-late-autocast.safetensors").exists()):
+        return False
+    run = json.loads(record.read_text())
+    return all(run.get(key) == value for key, value in settings.items())
+
+
+def capture(name: str, task: PaperTask, folder: Path) -> None:
     """Write the gradients, and last of all NAME.json, which describes the run."""
     for part in ("full", "variants", "samples"):
         (folder / part).mkdir(parents=True, exist_ok=True)
+    (record := folder / f"{name}.json").unlink(missing_ok=True)
     model, losses = task.model(0), []
     optimizer = task.optimizer(model.parameters())
     for step, (batch,) in enumerate(itertools.islice(task.batches(0, 1), task.steps), 1):
@@ -181,27 +124,32 @@ def capture(name: str, task: Task, folder: Path) -> None:
         optimizer.param_groups[0]["lr"] = task.rate_at(step - 1, task.steps)
         optimizer.step()
     run = {
+        **_settings(task),
         "parameters": sum(p.numel() for p in model.parameters()),
-        "steps": task.steps,
-        "batch": task.global_batch,
         "first_loss": statistics.fmean(losses[:EARLY_STEP]),
         "last_loss": statistics.fmean(losses[-10:]),
     }
     print(name, run, flush=True)
-    (folder / f"{name}.json").write_text(json.dumps(run))
+    record.write_text(json.dumps(run | {"losses": losses}))
 
 
-def main() -> None:
+def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("folder", type=Path, nargs="?", default=CAPTURES, help="needs 10 GB")
-    parser.add_argument("--models", nargs="+", choices=TASKS, default=list(TASKS))
-    args = parser.parse_args()
+    add = parser.add_argument
+    add("folder", type=Path, nargs="?", default=CAPTURES, help="needs 8 GB")
+    add("--models", nargs="+", choices=paper_tasks(), default=list(paper_tasks()))
+    add("--images", type=Path, help="has a folder of images per class, for ResNet-50 and VGG16")
+    add("--texts", type=Path, help="has a folder of UTF-8 files per class, for BERT")
+    args = parser.parse_args(arguments)
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
-    for name in args.models:
-        needed = (f"{name}.json", f"full/{name}-late-autocast.safetensors")
-        if not all((args.folder / file).exists() for file in needed):
-            capture(name, TASKS[name], args.folder)
+    tasks = paper_tasks(args.images, args.texts)
+    try:  # This reads all data, so a bad folder is refused before any training.
+        missing = [name for name in args.models if not _is_captured(name, tasks[name], args.folder)]
+    except FolderError as error:
+        raise SystemExit(f"capture: {error}") from error
+    for name in missing:
+        capture(name, tasks[name], args.folder)
 
 
 if __name__ == "__main__":

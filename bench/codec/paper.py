@@ -118,10 +118,13 @@ def _variants(folder: Path) -> dict[str, Row]:
 def _runs_table(folder: Path) -> str:
     runs = {path.stem: json.loads(path.read_text()) for path in sorted(folder.glob("*.json"))}
     lines = [
-        [name, *(f"{x:,}" if isinstance(x, int) else f"{x:.2f}" for x in run.values())]
+        [
+            *(name, f"{run['parameters']:,}", run["data"], str(run["steps"]), str(run["batch"])),
+            *(f"{run[key]:.2f}" for key in ("first_loss", "last_loss")),
+        ]
         for name, run in runs.items()
     ]
-    heading = ["model", "parameters", "steps", "batch", "first losses", "last losses"]
+    heading = ["model", "parameters", "data", "steps", "batch", "first losses", "last losses"]
     return markdown_table(heading, lines)
 
 
