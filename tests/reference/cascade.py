@@ -66,6 +66,14 @@ def read_stream(reader: Reader, n: int, depth: int = 1) -> bytes:
     return symbols
 
 
+def join(dtype: str, exponent: int, p1: int, p2: int = 0, p3: int = 0) -> bytes:
+    if dtype == "f16" and (exponent > 31 or p2 > 7):
+        raise corrupt("block: an exponent or fraction does not fit f16")
+    middle = exponent << 3 | p2 if dtype == "f16" else exponent
+    upper = ((p1 & 128) << 8 | middle << 7 | p1 & 127).to_bytes(2, "little")
+    return bytes([p3, p2]) + upper if dtype == "f32" else upper
+
+
 class Cascade:
     """Sections 13.1 and 13.2. `scales` is None when the section is absent."""
 
@@ -114,7 +122,7 @@ class Cascade:
             (next(residuals) + prediction) % 256 if bit else 0
             for bit, prediction in zip(live, predictions, strict=True)
         ]
-        return b"".join(self.join(*parts) for parts in zip(exponents, *planes, strict=True))
+        return b"".join(join(self.dtype, *parts) for parts in zip(exponents, *planes, strict=True))
 
     def read_predictions(self, reader: Reader, first: int, n: int) -> list[int]:
         if not self.columns:
@@ -122,10 +130,3 @@ class Cascade:
         positions = [divmod(first % self.columns + i, self.columns) for i in range(n)]
         rows = reader.take(positions[-1][0] + 1, "row scales")
         return [(rows[row] + self.column_scales[column] + 1) >> 1 for row, column in positions]
-
-    def join(self, exponent: int, p1: int, p2: int = 0, p3: int = 0) -> bytes:
-        if self.dtype == "f16" and (exponent > 31 or p2 > 7):
-            raise corrupt("block: an exponent or fraction does not fit f16")
-        middle = exponent << 3 | p2 if self.dtype == "f16" else exponent
-        upper = ((p1 & 128) << 8 | middle << 7 | p1 & 127).to_bytes(2, "little")
-        return bytes([p3, p2]) + upper if self.dtype == "f32" else upper

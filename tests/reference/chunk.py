@@ -49,6 +49,7 @@ class Entry:
     table: int
     second: int | None
     length: int
+    choices: bytes = b""  # Pipeline 11 has one for each block.
 
 
 def table_at(tables: list[Table], number: int, name: str) -> Table:
@@ -73,7 +74,8 @@ def read_index(tensor: Tensor, payload: bytes, pipeline: int, has_second: bool) 
         if info & 12 or (table and (kind >= 2 or pipeline == 0)):
             raise corrupt(f"index: info of chunk {c} is {info}")
         second = reader.u8("second", 0, 15) if has_second and kind < 2 else None
-        entries.append(Entry(kind, table, second, reader.varint("length")))
+        choices = reader.take(table, "choices") if pipeline == 11 else b""
+        entries.append(Entry(kind, table, second, reader.varint("length"), choices))
     reader.finish()
     return entries
 

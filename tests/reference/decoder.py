@@ -2,7 +2,7 @@
 
 In: the bytes of one frame. Out: dtype, shape and the bytes of the elements, or a FormatError.
 Assumes: nothing about the bytes. The modules stand in the order of the format: wire, sections,
-chunk (planes), scaled, entropy, kernels, archive, lossy, delta, cascade, repeats.
+chunk (planes), scaled, entropy, kernels, archive, lossy, delta, cascade, repeats, hybrid_huffman.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from collections.abc import Mapping
 
 import xxhash
 
-from . import chunk, kernels, repeats, scaled
+from . import chunk, hybrid_huffman, kernels, repeats, scaled
 from .archive import NamedArray, read_directory, read_source
-from .cascade import Cascade
+from .cascade import PLANES, Cascade
 from .check import Outline
 from .chunk import FLOATS, Tensor
 from .delta import decode_delta
@@ -206,6 +206,8 @@ def decode_tensor(
         return dtype, shape, decode_cascade(reader, outline, sections)
     if pipeline == repeats.PIPELINE:
         return dtype, shape, decode_repeats(reader, outline, sections)
+    if pipeline == hybrid_huffman.PIPELINE:
+        return dtype, shape, decode_hybrid_huffman(reader, outline, sections)
     has_factor = pipeline == FACTOR_PIPELINE
     if has_factor:
         if dtype != "f32":
@@ -316,6 +318,31 @@ def decode_repeats(reader: Reader, outline: Outline, sections: Sections) -> byte
             shape = repeats.nested_shape(payload, count)
             decoded.append(decode_nested(payload, tensor.dtype, shape))
         trailer.check_chunk(c, decoded[-1], payload)
+    chunks.finish()
+    return b"".join(decoded)
+
+
+def decode_hybrid_huffman(reader: Reader, outline: Outline, sections: Sections) -> bytes:
+    """Section 15; `reader` stands after the pipeline."""
+    features_seen.add("pipeline/hybrid_huffman")
+    if outline.dtype not in PLANES:
+        raise corrupt(f"tensor: pipeline hybrid_huffman with dtype {outline.dtype}")
+    reader.finish()
+    refuse_others(sections, {TENSOR, INDEX, CHUNKS, TRAILER})
+    n, step = outline.n, 65536
+    tensor = Tensor(outline.dtype, outline.item_bytes, outline.dims, n, step, 1, [])
+    entries = chunk.read_index(tensor, sections[INDEX].payload, hybrid_huffman.PIPELINE, False)
+    if not sections[CHUNKS].present:
+        raise corrupt("tensor body: chunks is absent")
+    chunks, decoded = Reader(sections[CHUNKS].payload, "chunks"), []
+    trailer = Trailer(outline.data, sections, outline.checksums, len(entries), outline.in_archive)
+    for c, entry in enumerate(entries):
+        payload, count = chunks.take(entry.length, f"chunk {c}"), min(step, n - c * step)
+        trailer.check_coded(c, payload)
+        if entry.kind < 2:
+            decoded.append(hybrid_huffman.decode_chunk(tensor, entry, payload, count))
+        else:
+            decoded.append(chunk.plain_chunk(tensor, entry, payload, count, f"chunk {c}"))
     chunks.finish()
     return b"".join(decoded)
 
