@@ -10,12 +10,14 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <vector>
 
 #include "base/bits.h"
 #include "base/simd/fetch.h"
 #include "stages/entropy/code_lengths.h"
+#include "stages/entropy/huffman_avx2.h"
 #include "stages/entropy/sequence.h"
 
 namespace gradwire::entropy {
@@ -58,6 +60,7 @@ class HuffmanEncoder final : public SequenceEncoder {
   void encode_streams(std::array<const std::uint8_t*, kStreams> symbols, std::size_t n,
                       std::array<std::uint8_t*, kStreams>& dst) const;
   void join_entries(unsigned bits);
+  bool is_vectorized() const noexcept { return small_ && simd::target() == simd::Target::avx2; }
 
   bool pairs_;
   unsigned joined_bits_ = 0;  ///< of a symbol in an index of joined_; 0 without that
@@ -65,6 +68,7 @@ class HuffmanEncoder final : public SequenceEncoder {
   /// a pair of symbols when the code is over pairs;
   std::vector<std::uint64_t> units_;
   std::vector<std::uint64_t> joined_;  ///< of two neighbours, whatever the code is over
+  std::optional<SmallCode> small_;  ///< This is the same code, if it is small and not over pairs.
 };
 
 /// Decodes a stream that is too short to pay for HuffmanDecoder's table; exact end as there. Reads

@@ -42,6 +42,16 @@ std::uint64_t make_entry(std::uint64_t code, unsigned length) {
   return length == 0 ? 0 : code << (64 - length) | length;
 }
 
+SmallCode small_code(const Values& lengths, std::span<const std::uint16_t> codes) {
+  SmallCode small;
+  for (std::size_t s = 0; s < SmallCode::kSymbols; ++s) {
+    small.low[s] = static_cast<std::uint8_t>(codes[s]);
+    small.high[s] = static_cast<std::uint8_t>(codes[s] >> 8);
+    small.lengths[s] = static_cast<std::uint8_t>(lengths[s]);
+  }
+  return small;
+}
+
 constexpr unsigned kGroup = 8;  ///< symbols whose codes are stored together
 /// With 7 bits left over they stay within 56. Half a group has at most 44.
 constexpr unsigned kMostBitsPerStore = 49;
@@ -125,11 +135,12 @@ HuffmanEncoder::HuffmanEncoder(const Values& lengths, bool pairs, std::uint64_t 
   const auto codes = canonical_codes(lengths);
   units_.resize(std::max<std::size_t>(alphabet, 32));
   for (std::size_t s = 0; s < alphabet; ++s) units_[s] = make_entry(codes[s], lengths[s]);
+  if (!pairs && alphabet <= SmallCode::kSymbols) small_ = small_code(lengths, codes);
   if (pairs) {
     units_.resize(kMaxSymbols);
     joined_ = units_;
     joined_bits_ = 4;
-  } else if (alphabet <= 32 && symbols >= kJoiningSymbols) {
+  } else if (alphabet <= 32 && symbols >= kJoiningSymbols && !is_vectorized()) {
     join_entries(alphabet <= 16 ? 4 : 5);
   }
 }
@@ -175,6 +186,9 @@ void HuffmanEncoder::encode_streams(std::array<const std::uint8_t*, kStreams> sy
 
 std::size_t HuffmanEncoder::encode_stream(const std::uint8_t* symbols, std::size_t n,
                                           std::uint8_t* dst) const {
+#ifdef GRADWIRE_HAS_AVX2
+  if (is_vectorized()) return encode_stream_avx2(*small_, {symbols, n}, dst);
+#endif
   std::array<std::uint8_t*, 1> end{dst};
   encode_streams<1>({symbols}, n, end);
   return static_cast<std::size_t>(end[0] - dst);
@@ -195,7 +209,7 @@ std::size_t HuffmanEncoder::encode(const std::uint8_t* symbols, std::size_t n,
   for (unsigned k = 0; k < streams && fits;) {
     const std::size_t begin = std::min(n, k * segment);
     const std::size_t count = std::min(segment, n - begin);
-    if (k + 1 == streams || begin + 2 * segment > n) {
+    if (is_vectorized() || k + 1 == streams || begin + 2 * segment > n) {
       close(k++, count == 0 ? 0 : encode_stream(symbols + begin, count, out));
       continue;
     }
