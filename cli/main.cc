@@ -71,7 +71,10 @@ void add_codec_flags(CLI::App& command, CodecFlags& flags, bool with_tables = tr
   command.add_flag("--no-checksum", flags.no_checksum, "Omit checksums");
   add_threads(command, flags.threads);
   const std::string study = "Advanced";
-  command.add_option("--zeros", flags.zeros, "Zero coding: auto, none, in-band, runs or bitmap")
+  command
+      .add_option("--zeros", flags.zeros,
+                  "Zero coding: auto, none, in-band, runs or bitmap; the last two differ only "
+                  "under dhuff and hhuff")
       ->capture_default_str()
       ->group(study);
   command.add_flag("--no-pairs", flags.no_pairs, "Do not code neighbouring symbols jointly")
@@ -123,8 +126,8 @@ void add_compress(CLI::App& app, int& exit_code) {
   add_output_flags(*command, flags->output);
   command
       ->add_option("--method", flags->method,
-                   "lossless, none, or a lossy one such as \"topk(keep=0.01)\"; gradwire methods "
-                   "lists them")
+                   "lossless, hhuff, dhuff, none, or a lossy one such as \"topk(keep=0.01)\"; "
+                   "gradwire methods lists them")
       ->type_name("SPEC")
       ->capture_default_str();
   command
@@ -309,6 +312,9 @@ void add_bench(CLI::App& app, int& exit_code) {
       ->capture_default_str();
   command->add_option("--repeat-to", flags->repeat_to,
                       "Repeat the tensors of a file up to this size, such as 64M");
+  command->add_option("--method", flags->method, "A lossless spec, such as hhuff or dhuff")
+      ->type_name("SPEC")
+      ->capture_default_str();
   command->add_flag("--json", flags->as_json, "JSON on stdout");
   add_codec_flags(*command, flags->codec);
   add_raw_flags(*command, flags->raw);

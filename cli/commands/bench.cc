@@ -10,6 +10,7 @@
 #include "commands/speed.h"
 #include "formats/signatures.h"
 #include "formats/unread.h"
+#include "gradwire/methods.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/paths.h"
@@ -31,7 +32,7 @@ struct FileSpeed {
 /// The flags, read once: a wrong one is one error, not one a file.
 struct Task {
   Task(const BenchFlags& flags, const InputSet& inputs)
-      : options(compress_options(flags.codec)),
+      : options(parse_method(flags.method, compress_options(flags.codec))),
         raw(raw_layout(flags.raw, inputs)),
         runs(flags.runs) {
     if (!flags.repeat_to.empty()) least_bytes = parse_byte_count(flags.repeat_to);
@@ -118,6 +119,7 @@ OrderedJson json_of(const FileSpeed& file, double memcpy_bytes_per_s) {
 std::string json_text(const std::vector<FileSpeed>& files, double memcpy_bytes_per_s,
                       const BenchFlags& flags) {
   OrderedJson json = {{"version", GRADWIRE_VERSION},
+                      {"method", flags.method},
                       {"level", flags.codec.level},
                       {"coder", flags.codec.coder},
                       {"tables", flags.codec.tables},

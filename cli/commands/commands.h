@@ -100,6 +100,7 @@ int run_info(const InfoFlags& flags);
 
 struct BenchFlags {
   std::vector<std::string> files;
+  std::string method = "lossless";
   CodecFlags codec;
   RawFlags raw;
   int runs = 5;

@@ -24,8 +24,9 @@ struct TensorInfo {
   std::uint64_t elements = 0;
   std::uint64_t original_bytes = 0;
   std::uint64_t compressed_bytes = 0;
-  std::string pipeline;  ///< "planes", "scaled", "kernels", "lossy", "reference" (a delta), "view"
-  std::string prediction;  ///< such as "rows+columns/2", "constant", "taps(a=1)"
+  /// Such as "scaled", "hybrid_huffman", "cascade", "lossy", "reference" (a delta) or "view"
+  std::string pipeline;
+  std::string prediction;  ///< such as "rows+columns/2", "mean+previous", "taps(a=1)"
   std::string signs;       ///< "raw", "rank_one", "tap", "guess"; of a lossy one "in values"
   /// "none", "in-band", "map", "rows", "columns", joined by +; of a lossy one how what is sent is
   /// told from what is not, such as "gaps, 1 % kept"

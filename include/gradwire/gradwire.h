@@ -46,8 +46,8 @@ typedef enum {
   GRADWIRE_NO_MEMORY = 8
 } gradwire_error;
 
-/* Options as text: "" for the defaults, or
- * "level=3,coder=huffman,tables=hybrid,threads=2,checksum=false". */
+/* Options as text: "" for the defaults, a lossless spec such as "hhuff" or "lossless(level=1)", or
+ * only the parameters of "lossless", as in "level=3,coder=huffman,threads=2,checksum=false". */
 typedef struct gradwire_compressor gradwire_compressor;
 typedef struct gradwire_decompressor gradwire_decompressor;
 

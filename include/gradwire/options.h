@@ -7,7 +7,8 @@
 namespace gradwire {
 
 /// Entropy coder of symbols. `automatic`: huffman unless ans saves 1 % or more of the chunk bytes.
-enum class Coder : std::uint8_t { automatic, huffman, ans, stored };
+/// `dhuff` and `hhuff` are the methods of those names. They ignore `level`, `tables` and `pairs`.
+enum class Coder : std::uint8_t { automatic, huffman, ans, stored, dhuff, hhuff };
 
 /// Where code tables come from. `hybrid`: the cheaper of dynamic and static by exact cost.
 enum class Tables : std::uint8_t { hybrid, dynamic, fixed, gennorm };
@@ -15,12 +16,13 @@ enum class Tables : std::uint8_t { hybrid, dynamic, fixed, gennorm };
 Coder parse_coder(std::string_view name);    ///< "auto", "huffman", "ans", "stored"
 Tables parse_tables(std::string_view name);  ///< "hybrid", "dynamic", "static", "gennorm"
 
-/// Where zeros are noted. `automatic`: the cheapest by exact size.
+/// How zeros are located. `automatic` takes the form that is estimated to be smallest. `runs` and
+/// `bitmap` differ only under `dhuff` and `hhuff`; elsewhere both take the smaller of the two.
 enum class Zeros : std::uint8_t { automatic, none, in_band, runs, bitmap };
 
 struct CompressOptions {
-  /// 0 single-pass SIMD coding, 1 published exponent coding, 2 scales and signs predicted, 3 values
-  /// predicted. Level 0 ignores `tables`, `zeros`, `pairs` and every `coder` but `stored`.
+  /// 0 single-pass SIMD coding, 1 entropy-coded exponents, 2 scales and signs predicted, 3 values
+  /// predicted. Level 0 ignores `tables`, `zeros`, `pairs` and the coders `huffman` and `ans`.
   int level = 2;
   Coder coder = Coder::automatic;
   Tables tables = Tables::hybrid;

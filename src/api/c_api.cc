@@ -14,6 +14,7 @@
 
 #include "api/frame_access.h"
 #include "base/fail.h"
+#include "base/spelling.h"
 #include "gradwire/compress.h"
 #include "gradwire/delta.h"
 #include "gradwire/frame.h"
@@ -121,6 +122,14 @@ std::span<std::uint8_t> output(void* data, std::size_t capacity, const char* fun
   return {static_cast<std::uint8_t*>(data), capacity};
 }
 
+/// A spec starts with a method's name, and a list of options with one of their keys.
+bool is_spec(std::string_view text) {
+  const std::string name = gradwire::normalise_spec(text.substr(0, text.find_first_of("(+")));
+  const auto keys = gradwire::methods().front().parameters;
+  return !name.empty() && name.find_first_of("=,") == std::string::npos &&
+         std::ranges::count(keys, name, &gradwire::MethodParameter::name) == 0;
+}
+
 }  // namespace
 
 extern "C" {
@@ -141,7 +150,8 @@ int gradwire_compressor_new(const char* options, gradwire_compressor** out) {
     require(out, "gradwire_compressor_new", "out");
     *out = nullptr;
     require(options, "gradwire_compressor_new", "options");
-    const gradwire::CompressOptions parsed = gradwire::parse_options(options);
+    const gradwire::CompressOptions parsed =
+        is_spec(options) ? gradwire::parse_method(options) : gradwire::parse_options(options);
     // Not make_unique: clang 14 does not make aggregates from arguments in parentheses.
     *out = new gradwire_compressor{
         gradwire::Compressor(parsed), gradwire::DeltaCompressor(parsed), {}};

@@ -2,10 +2,12 @@
 
 #include <algorithm>
 #include <array>
+#include <set>
 
 #include "api/open_tensor.h"
 #include "base/fail.h"
 #include "base/numeric/float_format.h"
+#include "lossless/hybrid_huffman/block.h"
 #include "lossless/side_info.h"
 #include "lossless/tensor_decoder.h"
 #include "stages/entropy/gennorm.h"
@@ -142,6 +144,39 @@ TensorInfo describe_repeats(const frame::TensorBody& body) {
   return info;
 }
 
+TensorInfo describe_hybrid_huffman(const frame::TensorBody& body) {
+  constexpr std::array kPredictors{"constant", "previous", "mean"};
+  std::set<std::string> predictors;
+  std::set<unsigned> fixed_tables;
+  bool has_dynamic_codes = false;
+  for (std::uint64_t c = 0; c < body.index.size(); ++c) {
+    for (const std::uint8_t byte :
+         std::span(body.index[c].block_choices).first(body.index[c].blocks)) {
+      const auto choice = lossless::hybrid_huffman::BlockChoice::from_byte(byte, c);
+      predictors.insert(kPredictors[static_cast<std::size_t>(choice.predictor)]);
+      if (choice.fixed_table) fixed_tables.insert(*choice.fixed_table);
+      has_dynamic_codes |= !choice.fixed_table;
+    }
+  }
+  std::vector<std::string> tables;
+  if (has_dynamic_codes) tables.emplace_back("dhuff dynamic");
+  if (!fixed_tables.empty()) tables.emplace_back("hhuff fixed");
+  for (const unsigned table : fixed_tables) tables.back() += formatted(" {}", table);
+  const bool has_zeros =
+      std::ranges::count(body.index, frame::ChunkKind::mapped, &frame::ChunkEntry::kind) > 0;
+
+  TensorInfo info;
+  info.pipeline = "hybrid_huffman";
+  info.prediction = predictors.empty() ? "none" : joined(predictors, "+");
+  info.signs = "raw";
+  info.zeros = has_zeros ? "map" : "none";
+  info.fractions = "planes";
+  info.tables = tables.empty() ? "none" : joined(tables, ", ");
+  count_chunks(body.index, info);
+  info.checksums = body.checksums;
+  return info;
+}
+
 std::string describe_changes(const delta::Body& body) {
   const std::string text =
       formatted("{:.4g} % changed", 100.0 * static_cast<double>(body.changed) /
@@ -158,6 +193,7 @@ TensorInfo describe(const frame::TensorBody& body) {
   const lossless::TensorDecoder decoder(body, false);
   if (body.header.pipeline == Pipeline::cascade) return describe_cascade(body);
   if (body.header.pipeline == Pipeline::repeats) return describe_repeats(body);
+  if (body.header.pipeline == Pipeline::hybrid_huffman) return describe_hybrid_huffman(body);
   TensorInfo info;
   info.pipeline = kPipelines[static_cast<std::size_t>(body.header.pipeline)];
   info.prediction = describe_prediction(decoder);

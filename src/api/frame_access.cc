@@ -79,6 +79,10 @@ void check_options(const CompressOptions& options) {
   if (options.level < 0 || options.level > 3) {
     fail(ErrorKind::invalid_argument, "level: {} given, 0 to 3 allowed", options.level);
   }
+  if ((options.coder == Coder::dhuff || options.coder == Coder::hhuff) &&
+      (options.zeros == Zeros::none || options.zeros == Zeros::in_band)) {
+    fail(ErrorKind::invalid_argument, "zeros: dhuff and hhuff take only auto, runs or bitmap");
+  }
   check_threads(options.threads);
   simd::check_environment();
 }

@@ -150,7 +150,7 @@ void FrameStream::decode_chunks(std::uint64_t end, Bytes& out) {
     lossless::Scratch& scratch = workers[worker];
     opened_->decoder->decode_chunk(c, elements, scratch);
     if (!options_.verify || !body.checksums) return;
-    sums_[c] = header.pipeline == frame::Pipeline::cascade
+    sums_[c] = frame::checks_coded_bytes(header.pipeline)
                    ? frame::coded_checksum(body.head_hash, c, body.chunk(c))
                    : frame::chunk_checksum(body.head_hash, c, elements,
                                            body.chunk(c).first(scratch.side_bytes));

@@ -10,6 +10,7 @@
 #include "base/spelling.h"
 #include "gradwire/methods.h"
 #include "gradwire/options.h"
+#include "methods/exact.h"
 #include "methods/registry.h"
 
 namespace gradwire {
@@ -73,7 +74,7 @@ CompressOptions parse_method(std::string_view spec, const CompressOptions& defau
   const SpecStage stage = parse_stage(first);
   if (lossy::is_registered(stage.name)) {
     fail(ErrorKind::invalid_argument,
-         "method '{}' is lossy; only lossless and none can be used here", stage.name);
+         "method '{}' is lossy; only lossless, dhuff, hhuff and none can be used here", stage.name);
   }
   parse_word("method", stage.name, names_of(methods()));
   if (spec.find('+') != std::string_view::npos) {
@@ -81,6 +82,10 @@ CompressOptions parse_method(std::string_view spec, const CompressOptions& defau
          stage.name);
   }
   if (stage.name == "lossless") return set_options(stage.words, defaults);
+  if (const auto options = lossy::parse_paper_codec(stage, defaults)) {
+    api::check_options(*options);
+    return *options;
+  }
   if (!stage.words.empty()) {
     fail(ErrorKind::invalid_argument, "method '{}' takes no parameters", stage.name);
   }

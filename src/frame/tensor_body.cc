@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <initializer_list>
+#include <utility>
 
 #include "base/fail.h"
 #include "base/hash.h"
@@ -17,7 +18,16 @@ constexpr std::initializer_list<Section> kAllSections = {
     Section::taps,          Section::index,  Section::chunks, Section::trailer, Section::selected,
     Section::bucket_scales, Section::values, Section::check};
 
-ChunkEntry read_entry(ByteReader& in, bool has_second) {
+void read_block_choices(ByteReader& in, ChunkEntry& entry) {
+  entry.blocks = std::exchange(entry.table, 0);
+  if (entry.blocks > kMaxChunkBlocks) {
+    fail(ErrorKind::corrupt, "index info at byte {}: got {} blocks, expected at most {}",
+         in.offset() - 1, entry.blocks, kMaxChunkBlocks);
+  }
+  std::ranges::copy(in.bytes("index choices", entry.blocks), entry.block_choices.begin());
+}
+
+ChunkEntry read_entry(ByteReader& in, Pipeline pipeline, bool has_second) {
   ChunkEntry entry;
   const std::size_t at = in.offset();
   const unsigned info = in.u8("index info");
@@ -33,6 +43,7 @@ ChunkEntry read_entry(ByteReader& in, bool has_second) {
       fail(ErrorKind::corrupt, "index second at byte {}: got {}, expected at most 15", at,
            entry.second);
   }
+  if (pipeline == Pipeline::hybrid_huffman) read_block_choices(in, entry);
   entry.length = in.varint("index length");
   return entry;
 }
@@ -99,10 +110,11 @@ void read_header(TensorBody& body, std::uint64_t max_output) {
                   Section::index, Section::chunks},
                  "the tensor is empty");
   }
-  if (body.header.pipeline == Pipeline::repeats) {
+  const bool is_repeats = body.header.pipeline == Pipeline::repeats;
+  if (is_repeats || body.header.pipeline == Pipeline::hybrid_huffman) {
     check_absent(body,
                  {Section::tables, Section::dead, Section::scales, Section::signs, Section::taps},
-                 "the pipeline is repeats");
+                 is_repeats ? "the pipeline is repeats" : "the pipeline is hybrid_huffman");
   }
 }
 
@@ -121,7 +133,7 @@ std::vector<ChunkEntry> read_index(const Span& span, const TensorHeader& header,
   ByteReader in = span.reader();
   std::uint64_t offset = 0;
   for (std::uint64_t c = 0; c < chunks; ++c) {
-    ChunkEntry entry = read_entry(in, has_second);
+    ChunkEntry entry = read_entry(in, header.pipeline, has_second);
     check_length(header, c, entry);
     if (header.pipeline == Pipeline::repeats) check_repeats_entry(header, c, entry);
     if (entry.length > available - offset) {
@@ -227,7 +239,7 @@ void check_checksum(const TensorBody& body, std::uint64_t c, std::uint64_t found
          "checksum of chunk {} at byte {}: mismatch (stored {:016x}, but the {} bytes hash to "
          "{:016x})",
          c, trailer.offset + 8 * c, expected,
-         body.header.pipeline == Pipeline::cascade ? "coded" : "decoded", found);
+         checks_coded_bytes(body.header.pipeline) ? "coded" : "decoded", found);
   }
 }
 
@@ -241,7 +253,8 @@ void write_index(const std::vector<ChunkEntry>& index, bool has_second, ByteWrit
   for (const ChunkEntry& entry : index) {
     const bool coded = entry.kind == ChunkKind::coded || entry.kind == ChunkKind::mapped;
     out.u8(static_cast<std::uint8_t>(static_cast<unsigned>(entry.kind) |
-                                     (coded ? entry.table << 4 : 0)));
+                                     (coded ? (entry.table | entry.blocks) << 4 : 0)));
+    out.bytes(std::span(entry.block_choices).first(entry.blocks));
     if (coded && has_second) out.u8(entry.second);
     out.varint(entry.length);
   }

@@ -19,10 +19,15 @@ enum class ChunkKind : std::uint8_t { coded = 0, mapped = 1, constant = 2, store
 /// Pipeline `repeats` gives the first two kinds these meanings.
 inline constexpr ChunkKind kZstdChunk = ChunkKind::coded, kNestedChunk = ChunkKind::mapped;
 
+inline constexpr std::size_t kMaxChunkBlocks = 4;
+
 struct ChunkEntry {
   ChunkKind kind = ChunkKind::stored;
   std::uint8_t table = 0;
   std::uint8_t second = 0;
+  /// Instead of a table, pipeline `hybrid_huffman` has a byte for each block of the chunk.
+  std::uint8_t blocks = 0;
+  std::array<std::uint8_t, kMaxChunkBlocks> block_choices{};
   std::uint64_t length = 0;
   std::uint64_t offset = 0;  ///< in the payload of `chunks`; filled by the reader
 };
@@ -78,7 +83,7 @@ void read_tensor_rest(TensorBody& body, ByteSpan rest, std::size_t origin);
 /// Checksum of a chunk from its decoded bytes and its side bytes (those before raw_bytes).
 std::uint64_t chunk_checksum(std::uint64_t head_hash, std::uint64_t c, ByteSpan decoded,
                              ByteSpan side) noexcept;
-/// Checksum of a chunk of pipeline cascade, from its coded bytes. `head_hash` is a plain summand,
+/// Checksum of a chunk from its coded bytes (checks_coded_bytes). `head_hash` is a plain summand,
 /// so an encoder can hash a chunk while it is in the cache and add the head's hash later.
 std::uint64_t coded_checksum(std::uint64_t head_hash, std::uint64_t c, ByteSpan coded) noexcept;
 /// Compares a checksum with that of the trailer.

@@ -154,6 +154,14 @@ void read_cascade(ByteReader& in, TensorHeader& header) {
   in.expect_end("tensor");
 }
 
+void read_hybrid_huffman(ByteReader& in, TensorHeader& header) {
+  if (!is_float(header.dtype) || header.dtype == DType::f64) {
+    fail(ErrorKind::corrupt, "pipeline before byte {}: 11 requires f32, bf16 or f16, got {}",
+         in.offset(), dtype_name(header.dtype));
+  }
+  in.expect_end("tensor");
+}
+
 void read_shape(ByteReader& in, TensorHeader& header) {
   const std::size_t at = in.offset();
   const std::uint8_t dtype = in.u8("dtype");
@@ -194,6 +202,10 @@ TensorHeader read_tensor_header(ByteReader& in) {
     read_cascade(in, header);
     return header;
   }
+  if (header.pipeline == Pipeline::hybrid_huffman) {
+    read_hybrid_huffman(in, header);
+    return header;
+  }
   if (header.pipeline == Pipeline::repeats) {
     header.chunk_elements = static_cast<std::uint32_t>(
         ranged(in, "chunk_elements", 1, kMaxRepeatsChunkBytes / header.element_bytes()));
@@ -226,7 +238,7 @@ void write_tensor_header(const TensorHeader& header, ByteWriter& out) {
   for (const std::uint64_t dim : header.dims) out.varint(dim);
   if (header.elements == 0) return;
   out.u8(header.factor != 0 ? kScaledWithFactor : static_cast<std::uint8_t>(header.pipeline));
-  if (has_own_body(header.pipeline)) return;
+  if (has_own_body(header.pipeline) || header.pipeline == Pipeline::hybrid_huffman) return;
   out.varint(header.chunk_elements);
   if (header.pipeline == Pipeline::repeats) return;
   if (header.pipeline == Pipeline::cascade) return out.varint(header.fast_columns);

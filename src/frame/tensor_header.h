@@ -31,6 +31,7 @@ enum class Pipeline : std::uint8_t {
   grid = 6,     ///< a reference body whose steps are counted on a grid
   cascade = 7,  ///< level 0
   repeats = 10,
+  hybrid_huffman = 11,
 };
 enum class PlaneMode : std::uint8_t { raw = 0, constant = 1, coded = 2 };
 
@@ -72,6 +73,10 @@ struct TensorHeader {
 
 constexpr bool is_reference_body(Pipeline pipeline) noexcept {
   return pipeline == Pipeline::reference || pipeline == Pipeline::grid;
+}
+/// The checksums of these pipelines cover a chunk's coded bytes, and the others' its elements.
+constexpr bool checks_coded_bytes(Pipeline pipeline) noexcept {
+  return pipeline == Pipeline::cascade || pipeline == Pipeline::hybrid_huffman;
 }
 /// Pipelines whose bodies are not those of section 2: what follows the pipeline is theirs to read.
 constexpr bool has_own_body(Pipeline pipeline) noexcept {

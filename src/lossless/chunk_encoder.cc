@@ -111,6 +111,8 @@ entropy::Choice choose_for_options(const entropy::Counts& counts, const Compress
 std::unique_ptr<ChunkEncoder> make_chunk_encoder(const TensorView& tensor, Plan& plan) {
   if (plan.header.pipeline == frame::Pipeline::scaled) return make_scaled_encoder(tensor, plan);
   if (plan.header.pipeline == frame::Pipeline::kernels) return make_kernel_encoder(tensor, plan);
+  if (plan.header.pipeline == frame::Pipeline::hybrid_huffman)
+    return make_hybrid_huffman_encoder(tensor, plan);
   return make_plane_encoder(tensor, plan);
 }
 

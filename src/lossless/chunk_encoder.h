@@ -23,12 +23,10 @@ struct EncodedChunk {
 class ChunkEncoder {
  public:
   virtual ~ChunkEncoder() = default;
-  /// Sequences that are counted apart.
+  /// Sequences that are counted apart; none if the chunks need no tables of the tensor.
   virtual std::size_t sequences() const noexcept = 0;
   /// True when counts of a share of the elements will do: the code then gets room for every symbol.
-  virtual bool counts_by_sample(const CompressOptions&) const noexcept { return false; }
-  /// True when the groups' counts of a sample show that giving every symbol a code costs too much.
-  virtual bool needs_exact_counts(std::span<const Histograms> /*groups*/) const { return false; }
+  virtual bool counts_by_sample() const noexcept { return false; }
   /// True when count() with this `part` keeps the chunks: encode() must then get the scratch that
   /// count() got for the chunk, untouched in between.
   virtual bool keeps_chunks(std::size_t part) const noexcept;
@@ -67,6 +65,7 @@ std::unique_ptr<ChunkEncoder> make_chunk_encoder(const TensorView& tensor, Plan&
 std::unique_ptr<ChunkEncoder> make_scaled_encoder(const TensorView& tensor, Plan& plan);
 std::unique_ptr<ChunkEncoder> make_kernel_encoder(const TensorView& tensor, Plan& plan);
 std::unique_ptr<ChunkEncoder> make_plane_encoder(const TensorView& tensor, Plan& plan);
+std::unique_ptr<ChunkEncoder> make_hybrid_huffman_encoder(const TensorView& tensor, Plan& plan);
 
 /// Appends a sequence's streams and sizes to scratch.streams and scratch.sizes; false when a size
 /// does not fit.

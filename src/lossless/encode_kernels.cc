@@ -24,7 +24,7 @@ class KernelEncoder final : public ChunkEncoder {
                                             : 0) {}
 
   std::size_t sequences() const noexcept override { return parameters().counted ? 3 : 2; }
-  bool counts_by_sample(const CompressOptions&) const noexcept override { return true; }
+  bool counts_by_sample() const noexcept override { return true; }
   void floor_counts(Histograms& histograms) const noexcept override {
     for (const std::size_t s : {0, 1})
       histograms.floor(s, predict::kernel_alphabet(plan_->taps.effort));

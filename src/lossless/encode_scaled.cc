@@ -50,26 +50,7 @@ class ScaledEncoder final : public ChunkEncoder {
     return (has_second() ? 2 : 1) + (has_factor() ? 1 : 0);
   }
   /// Pair codes need the pairs that occur; single ones can spare a code for each of their symbols.
-  /// In the paper's steps, H.Huff chooses its tables from a sample, and D.Huff counts every symbol.
-  bool counts_by_sample(const CompressOptions& options) const noexcept override {
-    const bool may_be_prebuilt =
-        options.tables == Tables::hybrid || options.tables == Tables::fixed;
-    return alphabet() > 16 || (may_be_prebuilt && !options.pairs && is_sliced());
-  }
-  /// The symbols that a sample lacks make the code of its rarest one a bit longer. That matters if
-  /// none is rare, as in a masked gradient whose zeros are negative.
-  bool needs_exact_counts(std::span<const Histograms> groups) const override {
-    constexpr std::uint64_t kSymbolsPerLostBit = 128;
-    if (alphabet() > 16 || plan_->reusable) return false;
-    std::uint64_t symbols = 0, lost_bits = 0;
-    for (const Histograms& group : groups) {
-      const auto counts = std::span(group.single[0]).first(alphabet());
-      std::vector<std::uint64_t> seen(counts.begin(), counts.end());
-      symbols = std::accumulate(seen.begin(), seen.end(), symbols);
-      if (std::erase(seen, 0U) > 0 && !seen.empty()) lost_bits += std::ranges::min(seen);
-    }
-    return lost_bits * kSymbolsPerLostBit > symbols;
-  }
+  bool counts_by_sample() const noexcept override { return alphabet() > 16; }
   bool keeps_chunks(std::size_t part) const noexcept override {
     return !kept_.empty() && (part == 1 || !is_sliced());
   }
@@ -217,7 +198,11 @@ class ScaledEncoder final : public ChunkEncoder {
     const auto pairs = narrow(histograms.pairs, shift);
     entropy::Counts counts{std::span(single).first(alphabet()), {}};
     if (alphabet() <= 16) counts.pairs = pairs;
-    const std::uint64_t raw_bits = (elements >> shift) * parameters().record_bits();
+    // A zero symbol has no raw bits. Where most symbols are zeros, that makes ANS worth its time.
+    std::uint64_t records = elements >> shift;
+    if (parameters().has_zero && !parameters().joint)
+      records = std::accumulate(single.begin(), single.end(), 0ULL) - single[zero_symbol()];
+    const std::uint64_t raw_bits = records * parameters().record_bits();
     const entropy::GennormLayout layout{parameters().step_log2,
                                         parameters().sign_mode != SignMode::raw};
     entropy::Table table = choose_for_options(counts, options, raw_bits, parts, layout).table;

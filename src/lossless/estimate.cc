@@ -306,6 +306,17 @@ void Estimator<Word>::fit(Plan& plan) {
 }
 
 template <typename Word>
+std::uint64_t Estimator<Word>::quick_bits(const Plan& plan) const {
+  const ScaledParameters& p = plan.header.scaled;
+  const std::vector<std::uint32_t> counts = count_symbols(residuals_, 0, plan);
+  const std::uint64_t escape_bits = 8 * predict::escape_bytes(float_format(dtype_), p);
+  const std::uint64_t bits = entropy::information_bits(std::span(counts)) +
+                             counts[p.escape_symbol()] * escape_bits +
+                             residuals_.coded() * p.record_bits();
+  return Extent{sample_.words.size(), plan.header.elements}.whole(bits);
+}
+
+template <typename Word>
 std::uint64_t Estimator<Word>::operator()(Plan& plan, std::size_t side_bytes) {
   const ScaledParameters& p = plan.header.scaled;
   collect(plan);

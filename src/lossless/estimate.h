@@ -31,6 +31,9 @@ class Estimator {
   std::uint64_t operator()(Plan& plan, std::size_t side_bytes);
   /// Only sets those, for a plan that has no rival.
   void fit(Plan& plan);
+  /// Quickly estimates the plan that was just fitted, for a tensor without zeros. It takes the
+  /// entropy of the symbols instead of building a code.
+  std::uint64_t quick_bits(const Plan& plan) const;
 
  private:
   std::uint64_t fit_window(Plan& plan) const;

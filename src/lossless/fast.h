@@ -26,9 +26,10 @@ struct FastMemory {
   Bytes section, front;
 };
 
-/// Whether the options select this encoder; `coder=stored` takes precedence over the level.
+/// Whether the options select this encoder; `stored`, `dhuff` and `hhuff` override the level.
 constexpr bool is_fast(const CompressOptions& options) noexcept {
-  return options.level == 0 && options.coder != Coder::stored;
+  return options.level == 0 && options.coder != Coder::stored && options.coder != Coder::dhuff &&
+         options.coder != Coder::hhuff;
 }
 
 /// Writes an in-archive body without checksums on the calling thread and returns its size. `dst`

@@ -6,6 +6,7 @@
 
 #include "frame/tensor_header.h"
 #include "gradwire/compress.h"
+#include "lossless/hybrid_huffman/encoder.h"
 #include "lossless/table_set.h"
 #include "stages/predict/conv/kernels.h"
 #include "stages/predict/scaled/scaled.h"
@@ -20,6 +21,7 @@ struct Plan {
   predict::Grid grid;
   Bytes scales, signs;  ///< sections of the grid's, where the pipeline has them
   predict::Taps taps;
+  hybrid_huffman::Settings hybrid;
   std::int32_t base = 0;               ///< of the exponent window (scaled)
   std::vector<entropy::Table> tables;  ///< filled after counting
   std::uint8_t second = 0;             ///< table index of every chunk's second sequence

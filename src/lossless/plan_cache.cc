@@ -4,6 +4,7 @@
 #include <cmath>
 #include <tuple>
 
+#include "lossless/hybrid_plan.h"
 #include "lossless/log_means.h"
 #include "lossless/repeats/encoder.h"
 #include "lossless/side_info.h"
@@ -38,6 +39,7 @@ std::int32_t sampled_magnitude(const TensorView& tensor, const Survey& survey) {
 
 /// Whether every element would store fraction bits that none uses. The size would not reveal it.
 bool wastes_fraction_bits(const frame::TensorHeader& header, unsigned used) {
+  if (header.pipeline == frame::Pipeline::hybrid_huffman) return false;
   if (header.pipeline == frame::Pipeline::scaled)
     return !header.scaled.counted && header.scaled.kept > used;
   return !header.kernels.counted &&
@@ -133,8 +135,8 @@ void PlanCache::replan(const TensorView& tensor, const CompressOptions& options,
 
 void encode_cached(const TensorView& tensor, const CompressOptions& options, PlanCache& cache,
                    EncoderMemory& memory, Bytes& out) {
-  if (options.level == 0 || options.coder == Coder::stored || !is_float(tensor.dtype) ||
-      tensor.data.size() < kMinCachedBytes) {
+  if (options.level == 0 || options.coder == Coder::stored || hybrid_settings(options) ||
+      !is_float(tensor.dtype) || tensor.data.size() < kMinCachedBytes) {
     cache = {};
     encode_with_repeats(tensor, options, true, memory, out);
     return;

@@ -43,8 +43,8 @@ class PlanCache {
 
 /// Appends an in-archive body of at most encoded_bound() bytes, as encode_tensor does, but skips
 /// planning, counting and table construction while the cached plan fits. The bytes depend on the
-/// earlier tensors; the decoded values never do. Level 0, the stored coder, tensors under 8 KiB and
-/// dtypes without a float pipeline bypass the cache.
+/// earlier tensors; the decoded values never do. Level 0, the stored coder, `dhuff`, `hhuff`,
+/// tensors under 8 KiB and dtypes without a float pipeline bypass the cache.
 void encode_cached(const TensorView& tensor, const CompressOptions& options, PlanCache& cache,
                    EncoderMemory& memory, Bytes& out);
 

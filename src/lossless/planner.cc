@@ -3,12 +3,14 @@
 #include <algorithm>
 #include <numeric>
 
+#include "base/simd/simd.h"
 #include "lossless/chunk_encoder.h"
 #include "lossless/estimate.h"
 #include "lossless/estimate_kernels.h"
 #include "lossless/factor.h"
 #include "lossless/factor_search.h"
 #include "lossless/fractions.h"
+#include "lossless/hybrid_plan.h"
 #include "lossless/side_info.h"
 #include "lossless/survey.h"
 #include "stages/predict/conv/kernels_fit.h"
@@ -27,6 +29,10 @@ constexpr std::uint64_t kFewZeros = 256;
 /// Records by count have to save more than this share: they take three times as long.
 constexpr std::uint64_t kCountedShare = 256;
 
+/// Trying the hybrid Huffman codec means coding the sample. That is worth its time if the sample
+/// is at most a twentieth of the tensor, or if negative zeros are more than an eighth of it.
+constexpr std::uint64_t kHybridSampleShare = 20, kMaskedShare = 8;
+
 /// Tries candidate plans against each other and keeps the cheapest.
 template <typename Word>
 class Planner {
@@ -43,7 +49,47 @@ class Planner {
         fractions_(sample_, tensor.dtype),
         estimate_(tensor.dtype, sample_, options) {}
 
+  /// The hybrid Huffman codec predicts without a shape, so it can win on vectors. It also locates
+  /// negative zeros, which are escapes in the other pipelines, so it can win on masked matrices.
   Plans choose() {
+    if (!allows_hybrid(tensor_, options_)) return choose_scaled();
+    const std::size_t sampled = sample_.words.size();
+    const std::size_t negative_zeros = count_negative_zeros();
+    const bool is_vector = !may_have_scales() && taps_ == 1;
+    const bool is_masked = negative_zeros > sampled / kFewZeros;
+    const bool is_long = sampled <= tensor_.data.size() / sizeof(Word) / kHybridSampleShare;
+    if (!(is_long && (is_vector || is_masked)) && negative_zeros <= sampled / kMaskedShare)
+      return choose_scaled();
+
+    const std::uint64_t hybrid_bits = estimate_hybrid_bits(tensor_, bytes_of(sample_.words));
+    Plans plans = choose_scaled();
+    if (hybrid_bits < bits_to_beat(plans.best) && (is_masked || predicts_within_chunks(tensor_)))
+      return {hybrid_plan(tensor_, {}), {}};
+    return plans;
+  }
+
+ private:
+  std::size_t count_negative_zeros() const {
+    constexpr auto kNegativeZero = static_cast<Word>(Word{1} << (8 * sizeof(Word) - 1));
+    // The sample is short, and a count of the words' own width vectorizes best.
+    const auto words =
+        std::span(sample_.words).first(std::min<std::size_t>(sample_.words.size(), UINT16_MAX));
+    return simd::dispatch([words] {
+      Word count = 0;
+      for (const Word word : words) count = static_cast<Word>(count + (word == kNegativeZero));
+      return count;
+    });
+  }
+
+  std::uint64_t bits_to_beat(const Plan& plan) const {
+    const std::uint64_t bits = best_bits_ == UINT64_MAX ? estimate_.quick_bits(plan) : best_bits_;
+    // Many zeros decode faster as symbols than from a bitmap, which is worth 1% of the size.
+    const bool has_many_zero_symbols =
+        plan.header.scaled.has_zero && survey_.zeros > plan.header.elements / 8;
+    return has_many_zero_symbols ? bits - bits / 100 : bits;
+  }
+
+  Plans choose_scaled() {
     if constexpr (sizeof(Word) == 4) {
       // Division by an odd number fills the fraction.
       if (survey_.fraction_bits == float_format(DType::f32).fraction_bits)
@@ -53,7 +99,6 @@ class Planner {
     return choose_for_sample();
   }
 
- private:
   /// Only the sample is divided. The tensor's zeros and signs are those of its quotients, and its
   /// scales differ from theirs by a constant, which the table's base absorbs.
   Plans choose_for_quotients() {
@@ -362,6 +407,8 @@ Plans make_plans(const TensorView& tensor, const CompressOptions& options) {
   // Under any plan a constant chunk is one element: the plan that says least is the shortest.
   if (options.coder == Coder::stored || is_constant(tensor.data, element_size(tensor.dtype)))
     return {stored_plan(tensor), {}};
+  if (const auto settings = hybrid_settings(options); settings && fast::has_exponents(tensor.dtype))
+    return {hybrid_plan(tensor, *settings), {}};
   if (!is_float(tensor.dtype)) {
     Plan plan;
     plan.header = plain_header(tensor);

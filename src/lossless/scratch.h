@@ -11,6 +11,7 @@
 #include "base/bytes.h"
 #include "base/simd/bitmap.h"
 #include "lossless/fast/block.h"
+#include "lossless/hybrid_huffman/workspace.h"
 #include "stages/predict/conv/kernels.h"
 
 namespace gradwire::lossless {
@@ -32,6 +33,7 @@ struct Scratch {
   std::vector<std::int32_t> scales;
   std::tuple<predict::KernelScratch<std::uint16_t>, predict::KernelScratch<std::uint32_t>> kernels;
   fast::BlockMemory blocks;
+  hybrid_huffman::Workspace hybrid;
   Buffer values;               ///< what decode_blocks hands over
   bool has_map = false;        ///< the chunk encoded last has a flag map
   ByteSpan ahead;              ///< memory that is needed once the symbols are decoded

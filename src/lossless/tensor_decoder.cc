@@ -9,6 +9,7 @@
 #include "lossless/factor.h"
 #include "lossless/fast/block_decoder.h"
 #include "lossless/fast/matrix.h"
+#include "lossless/hybrid_huffman/decoder.h"
 #include "lossless/repeats/decoder.h"
 #include "lossless/sequence_cursor.h"
 #include "lossless/side_info.h"
@@ -22,7 +23,9 @@ TensorDecoder::TensorDecoder(const frame::TensorBody& body, bool verify)
     matrix_ = fast::read_matrix(body);
     return;
   }
-  if (body.header.pipeline == frame::Pipeline::repeats) return;
+  if (body.header.pipeline == frame::Pipeline::repeats ||
+      body.header.pipeline == frame::Pipeline::hybrid_huffman)
+    return;
   tables_ = read_tables(body[frame::Section::tables]);
   grid_ = read_grid(body);
   const bool kernels = body.header.elements > 0 && body.header.pipeline == frame::Pipeline::kernels;
@@ -108,6 +111,8 @@ void TensorDecoder::decode_coded(std::uint64_t c, std::span<std::uint8_t> out,
     }
     return;
   }
+  if (header.pipeline == frame::Pipeline::hybrid_huffman)
+    return hybrid_huffman::decode_chunk(*body_, c, scratch.hybrid, out);
   if (header.pipeline == frame::Pipeline::repeats) return decode_repeats(*body_, c, out, scratch);
   if (header.pipeline == frame::Pipeline::planes) return decode_planes(c, out, scratch);
   if (header.pipeline == frame::Pipeline::kernels) {
@@ -186,12 +191,12 @@ void TensorDecoder::decode_blocks(Scratch& scratch,
 }
 
 void TensorDecoder::verify_coded(std::uint64_t c) const {
-  if (verify_ && is_cascade())
+  if (verify_ && frame::checks_coded_bytes(body_->header.pipeline))
     frame::check_checksum(*body_, c, frame::coded_checksum(body_->head_hash, c, body_->chunk(c)));
 }
 
 void TensorDecoder::verify_decoded(std::uint64_t c, ByteSpan values, std::size_t side_bytes) const {
-  if (verify_ && !is_cascade())
+  if (verify_ && !frame::checks_coded_bytes(body_->header.pipeline))
     frame::verify_chunk(*body_, c, values, body_->chunk(c).first(side_bytes));
 }
 

@@ -41,7 +41,7 @@ class TensorDecoder {
 
  private:
   bool is_cascade() const noexcept { return body_->header.pipeline == frame::Pipeline::cascade; }
-  /// Level 0 checksums cover the coded bytes, those of other levels the decoded ones.
+  /// The pipeline decides which of these two compares a chunk's checksum.
   void verify_coded(std::uint64_t c) const;
   void verify_decoded(std::uint64_t c, ByteSpan values, std::size_t side_bytes) const;
   void prepare_coders();

@@ -11,6 +11,7 @@
 #include "lossless/body_sizer.h"
 #include "lossless/chunk_encoder.h"
 #include "lossless/chunk_groups.h"
+#include "lossless/hybrid_plan.h"
 #include "lossless/planner.h"
 #include "lossless/side_info.h"
 
@@ -88,7 +89,7 @@ class BodyWriter {
   /// Completes the plan's tables. The encoder may keep the chunks that it has counted.
   std::unique_ptr<ChunkEncoder> prepare(Plan& plan) {
     auto encoder = make_chunk_encoder(tensor_, plan);
-    if (!plan.all_stored && plan.tables.empty()) {
+    if (!plan.all_stored && plan.tables.empty() && encoder->sequences() > 0) {
       choose_tables(plan, *encoder);
     } else {
       reserve(plan, false);
@@ -156,16 +157,10 @@ class BodyWriter {
 
   void choose_tables(Plan& plan, ChunkEncoder& encoder) {
     if (options_.tables == Tables::hybrid) group_chunks(tensor_, plan);
-    const auto count = [&](std::size_t part) {
-      reserve(plan, encoder.keeps_chunks(part));
-      return count_groups(options_, plan, part, memory_, kept_, encoder);
-    };
-    bool by_sample = encoder.counts_by_sample(options_) && plan.header.elements >= kManyElements;
-    std::span<Histograms> totals = count(by_sample ? kCountedPart : 1);
-    if (by_sample && encoder.needs_exact_counts(totals)) {
-      by_sample = false;
-      totals = count(1);
-    }
+    const bool by_sample = encoder.counts_by_sample() && plan.header.elements >= kManyElements;
+    const std::size_t part = by_sample ? kCountedPart : 1;
+    reserve(plan, encoder.keeps_chunks(part));
+    const std::span totals = count_groups(options_, plan, part, memory_, kept_, encoder);
     for (Histograms& total : totals) {
       if (by_sample) total.scale(kCountedPart);
       if (by_sample || plan.reusable) encoder.floor_counts(total);
@@ -228,6 +223,8 @@ class BodyWriter {
     for (std::size_t c = 0; c < index_.size(); ++c) {
       index_[c].kind = frame::ChunkKind::coded;
       index_[c].length = header.chunk_size(c) * header.element_bytes();
+      if (header.pipeline == frame::Pipeline::hybrid_huffman)
+        index_[c].blocks = hybrid_huffman::block_count(header.chunk_size(c));
     }
     return write_front(plan, head, tensor_.data.size()).size();
   }
@@ -262,6 +259,10 @@ class BodyWriter {
     }
     const std::size_t width = plan.header.element_bytes();
     parallel_for(index_.size(), options_.threads, [&](std::size_t c, std::size_t) {
+      if (frame::checks_coded_bytes(plan.header.pipeline)) {
+        const ByteSpan coded(out_.data() + offsets[c], index_[c].length);
+        return store(sums.data() + 8 * c, frame::coded_checksum(head_hash, c, coded));
+      }
       const ByteSpan decoded = tensor_.data.subspan(c * plan.header.chunk_elements * width,
                                                     plan.header.chunk_size(c) * width);
       store(sums.data() + 8 * c,
@@ -329,8 +330,10 @@ void encode_tensor(const TensorView& tensor, const CompressOptions& options, boo
     BodyWriter(tensor, options, in_archive, memory, out).write_empty(plain_header(tensor));
     return;
   }
-  Plans plans = make_plans(tensor, options);
-  encode_planned(tensor, options, in_archive, plans, memory, out);
+  const bool is_other_dtype = hybrid_settings(options) && !fast::has_exponents(tensor.dtype);
+  const CompressOptions used = is_other_dtype ? options_for_other_dtypes(options) : options;
+  Plans plans = make_plans(tensor, used);
+  encode_planned(tensor, used, in_archive, plans, memory, out);
 }
 
 void encode_planned(const TensorView& tensor, const CompressOptions& options, bool in_archive,

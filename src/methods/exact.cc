@@ -27,18 +27,61 @@ MethodPtr cast_to(DType dtype, std::string_view long_name, Spec& spec) {
   info.kind = "none";
   if (const auto second = spec.take_second_stage()) {
     if (!is_registered(*second))
-      parse_word("method after a cast", parse_stage(*second).name, {"lossless", "auto"});
+      parse_word("method after a cast", parse_stage(*second).name,
+                 {"lossless", "dhuff", "hhuff", "auto"});
     info = info_of(parse_spec(*second));
     if (info.kind == "lossy")
       fail(ErrorKind::invalid_argument,
-           "only lossless or auto can follow a cast. A lossy method takes no cast; use its own "
+           "only lossless, dhuff, hhuff or auto can follow a cast. A lossy method takes no cast; "
+           "use its own "
            "option, such as values=f16");
   }
   info.cast = dtype;
   return from_declaration(std::move(info), {Use::training});
 }
 
+std::string words_text(std::span<const SpecWord> words) {
+  std::vector<std::string> settings;
+  for (const auto& [key, value] : words) settings.push_back(formatted("{}={}", key, value));
+  return joined(settings, ",");
+}
+
+/// Adds the parameters that all lossless codecs have, and checks the values of those given.
+MethodPtr make_codec(Spec& spec) {
+  spec.flag("checksum", true, "XXH3-64 over headers and chunks");
+  spec.text("threads", "1", "1 to 1024", "worker threads; the output does not depend on them");
+  if (!parse_paper_codec({.name = spec.name(), .words = spec.words()}, {}))
+    parse_options(words_text(spec.words()));
+  SpecInfo info;
+  info.kind = "lossless";
+  for (const auto& [key, value] : spec.words()) info.options.emplace_back(key, value);
+  using enum Use;
+  return from_declaration(std::move(info), {training, reduce_scatter, all_gather, files, deltas});
+}
+
+MethodPtr make_paper_codec(Spec& spec, std::string_view summary) {
+  spec.describe(summary, "exact",
+                "An Efficient Lossless Gradient Compression Technique for Distributed Training "
+                "Systems");
+  spec.text("zeros", "auto", "auto, runs, bitmap",
+            "how zeros are located; auto takes the smaller of the two");
+  return make_codec(spec);
+}
+
 }  // namespace
+
+std::optional<CompressOptions> parse_paper_codec(const SpecStage& stage,
+                                                 const CompressOptions& defaults) {
+  if (stage.name != "dhuff" && stage.name != "hhuff") return std::nullopt;
+  for (const auto& [key, value] : stage.words) {
+    parse_word(formatted("{}: parameter", stage.name), key, {"zeros", "checksum", "threads"});
+    if (key == "zeros") parse_word(key, value, {"auto", "runs", "bitmap"});
+  }
+  CompressOptions options = parse_options(words_text(stage.words), defaults);
+  options.level = 1;
+  options.coder = stage.name == "dhuff" ? Coder::dhuff : Coder::hhuff;
+  return options;
+}
 
 MethodPtr from_declaration(SpecInfo info, std::vector<Use> uses) {
   return std::make_unique<DeclaredMethod>(std::move(info), std::move(uses));
@@ -51,20 +94,18 @@ MethodPtr make_lossless(Spec& spec) {
             "prediction");
   spec.text("coder", "auto", "auto, huffman, ans, stored", "entropy coder");
   spec.text("tables", "hybrid", "hybrid, dynamic, static, gennorm", "where code tables come from");
-  spec.text("zeros", "auto", "auto, none, in-band, runs, bitmap", "how zeros are located");
+  spec.text("zeros", "auto", "auto, none, in-band, runs, bitmap",
+            "how zeros are located; runs and bitmap both take the smaller of the two");
   spec.flag("pairs", true, "allow joint codes of neighbours");
-  spec.flag("checksum", true, "XXH3-64 over headers and decoded chunks");
-  spec.text("threads", "1", "1 to 1024", "worker threads; the output does not depend on them");
-  SpecInfo info;
-  info.kind = "lossless";
-  std::vector<std::string> settings;
-  for (const auto& [key, value] : spec.words()) {
-    info.options.emplace_back(key, value);
-    settings.push_back(formatted("{}={}", key, value));
-  }
-  parse_options(joined(settings, ","));  // checks the values
-  using enum Use;
-  return from_declaration(std::move(info), {training, reduce_scatter, all_gather, files, deltas});
+  return make_codec(spec);
+}
+
+MethodPtr make_dhuff(Spec& spec) {
+  return make_paper_codec(spec, "D.Huff: zero runs, exponent prediction, a Huffman code per block");
+}
+
+MethodPtr make_hhuff(Spec& spec) {
+  return make_paper_codec(spec, "H.Huff: zero runs, exponent prediction, fixed Huffman tables");
 }
 
 MethodPtr make_none(Spec& spec) {

@@ -2,6 +2,8 @@
 // GRADWIRE_METHOD is a lossy method; add those at the end. For the families, see registry.cc.
 GRADWIRE_ENTRY(lossless, exact)
 GRADWIRE_ENTRY(none, exact)
+GRADWIRE_ENTRY(dhuff, exact)
+GRADWIRE_ENTRY(hhuff, exact)
 GRADWIRE_ENTRY(auto, wrapper)
 GRADWIRE_ENTRY(bf16, cast)
 GRADWIRE_ENTRY(fp16, cast)

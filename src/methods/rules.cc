@@ -5,6 +5,7 @@
 #include "base/fail.h"
 #include "base/formatted.h"
 #include "exchange/lossy/mixed.h"
+#include "methods/exact.h"
 
 namespace gradwire::lossy {
 namespace {
@@ -17,13 +18,20 @@ std::string_view take_field(std::string_view& text, char separator) {
 
 ParsedMethod parse_rule_method(std::string_view text, Defaults defaults) {
   const SpecStage stage = parse_stage(text);
-  if (stage.name != "lossless") return parse_method(text, Use::training, defaults);
+  const auto paper_codec = parse_paper_codec(stage, {});
+  if (stage.name != "lossless" && !paper_codec) return parse_method(text, Use::training, defaults);
+  const auto keys = paper_codec ? std::vector<std::string_view>{"zeros"}
+                                : std::vector<std::string_view>{"level", "coder"};
   for (const SpecWord& word : stage.words)
-    parse_word("lossless beside a lossy method: parameter", word.key, {"level", "coder"});
+    parse_word(formatted("{} beside a lossy method: parameter", stage.name), word.key, keys);
   Spec spec(stage);
-  CompressOptions options;
-  options.level = spec.integer<int>("level", "0", 0, 3, "");
-  if (spec.choice("coder", "auto", {"auto", "stored"}, "") == 1) options.coder = Coder::stored;
+  CompressOptions options = paper_codec.value_or(CompressOptions());
+  if (paper_codec) {
+    spec.choice("zeros", "auto", {"auto", "runs", "bitmap"}, "");
+  } else {
+    options.level = spec.integer<int>("level", "0", 0, 3, "");
+    if (spec.choice("coder", "auto", {"auto", "stored"}, "") == 1) options.coder = Coder::stored;
+  }
   Pipeline pipeline;
   pipeline.dense_below = UINT64_MAX;
   return {

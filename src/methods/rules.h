@@ -18,9 +18,10 @@ class MethodRules {
   LossyMethod& base() const noexcept { return *methods_.front().method; }
   const LossyMethod& of(std::string_view name) const { return *methods_[rule_of(name)].method; }
   bool has_rules() const noexcept { return methods_.size() > 1; }
-  /// Whether a tensor's spec is "lossless", as opposed to a lossy method that may exempt it.
+  /// Whether a tensor's spec is a lossless one, as opposed to a lossy method that may exempt it.
   bool is_lossless(std::string_view name) const {
-    return methods_[rule_of(name)].canonical.starts_with("lossless");
+    const std::string& spec = methods_[rule_of(name)].canonical;
+    return spec.starts_with("lossless") || spec.starts_with("dhuff") || spec.starts_with("hhuff");
   }
   /// The spec that a tensor uses at present.
   std::string spec_of(const TensorCoder& coder) const;

@@ -29,6 +29,7 @@ import numpy as np
 import xxhash
 from golden_cascade import cascade_tensors
 from golden_delta import delta_frames
+from golden_hybrid_huffman import hybrid_huffman_tensors
 from golden_lossy import lossy_frames
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -394,7 +395,8 @@ def made_row(frame: bytes) -> dict[str, Any]:
 
 def all_frames(only: str) -> Iterator[tuple[str, bytes, dict[str, Any]]]:
     level0 = (Golden(f"level0-{name}", x, {"level": 0}) for name, x in cascade_tensors())
-    for golden in itertools.chain(single_frames(), level0):
+    hybrid = (Golden(name, x, options) for name, x, options in hybrid_huffman_tensors())
+    for golden in itertools.chain(single_frames(), level0, hybrid):
         if only in golden.name:
             frame = gradwire.compress(golden.array, **golden.options)
             yield golden.name, frame, single_row(golden, frame)

@@ -28,6 +28,7 @@ from malformed import (  # noqa: E402
     delta_grid,
     factor,
     frames,
+    hybrid_huffman,
     kernels,
     lossy,
     lossy_values,
@@ -77,6 +78,9 @@ GROUPS = (
     cascade.section_cases,
     factor.factor_cases,
     repeats.repeats_cases,
+    hybrid_huffman.block_cases,
+    hybrid_huffman.zero_cases,
+    hybrid_huffman.section_cases,
 )
 REFERENCES = delta.REFERENCES | delta_chunks.REFERENCES
 

@@ -58,6 +58,6 @@ def test_groups_work_with_zeros_special_values_and_counts_of_bits(options):
 @pytest.mark.slow
 def test_the_reference_decoder_reads_a_table_per_chunk():
     x = bucket([0, 20])[: CHUNK + 9000]
-    frame = compressed(x)
+    frame = compressed(x, level=1)
     assert table_count(frame) == 2
     assert decoder.decode(frame)[2] == x.tobytes()

@@ -35,7 +35,8 @@ def test_the_defaults_shown_are_those_in_use(name):
 def test_every_spec_is_listed_with_what_it_declares():
     table = shown().partition("\n\n")[0]
     rows = re.findall(r"^(\S+) +[a-z, ]+? +(none|shard|tensor) +(Experimental)?", table, re.M)
-    names = ["lossless", "none", "auto", "bf16", "fp16", "blockwise", *gradwire.lossy_methods()]
+    names = ["lossless", "none", "dhuff", "hhuff", "auto", "bf16", "fp16", "blockwise"]
+    names += gradwire.lossy_methods()
     assert [row[0] for row in rows] == names
     assert {name for name, _, mark in rows if mark} == {
         *("lgc", "lhc", "sgc", "probcomp", "randomk", "terngrad", "natural", "sign", "efsign"),

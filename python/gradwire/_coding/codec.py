@@ -42,9 +42,10 @@ def compress(
     x: NumPy array or scalar, torch tensor on any device, or an exporter of DLPack or the buffer
     protocol; any shape and strides; any float, integer or bool dtype of safetensors, or complex64.
     It is not modified, and is copied only if it is strided or on a device.
-    method: "lossless", "lossless(level=3,coder=ans)" or "none" (stored); its parameters override
-    the keywords. Or a lossy one, such as "topk(keep=0.01)": see ``compress_lossy``. level: 0
-    (single pass, fastest), 1 (published exponent coding), 2, 3 (smallest, slowest). coder: "auto",
+    method: "lossless", "lossless(level=3,coder=ans)", "hhuff" or "dhuff" (hybrid or dynamic Huffman
+    coding of predicted exponents), or "none" (stored); it overrides the keywords. Or a lossy one,
+    such as "topk(keep=0.01)": see ``compress_lossy``. level: 0
+    (single pass, fastest), 1 (entropy-coded exponents), 2, 3 (smallest, slowest). coder: "auto",
     "huffman", "ans", "stored". tables: "hybrid", "dynamic", "static", "gennorm". Level 0 has its
     own coder and ignores both, except for coder="stored".
     threads: the bytes do not depend on it. checksum: cover headers and values by XXH3-64.

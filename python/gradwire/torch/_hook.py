@@ -87,7 +87,7 @@ def hook(
     Prefer ``attach``, which also follows the model's DDP options. All ranks of the group call this
     at the same point; it connects them by a private Gloo group.
 
-    spec: "lossless" (level 0 or 2, chosen from the measured link), "lossless(level=3)",
+    spec: "lossless" (level 0 or 2, chosen from the measured link), "lossless(level=3)", "hhuff",
     "lossless(coder=stored)", "none" (a plain all-reduce on the user's group), "auto" or
     "auto(every=2000)" (the fastest of these, measured), "bf16" or "fp16" (a lossy cast, optionally
     followed by "+lossless" or "+auto"), or a lossy method such as "powersgd".

@@ -61,6 +61,11 @@ void Bitmap::invert() noexcept {
   count_ = size_ - count_;
 }
 
+void Bitmap::include(const Bitmap& other) noexcept {
+  for (std::size_t w = 0; w < words_.size(); ++w) words_[w] |= other.words_[w];
+  recount();
+}
+
 void Bitmap::unpack(std::uint8_t* flags) const noexcept {
   const auto* const bytes = reinterpret_cast<const std::uint8_t*>(words_.data());
   const std::size_t whole = size_ / 8;

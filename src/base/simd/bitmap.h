@@ -35,6 +35,8 @@ class Bitmap {
     recount();
   }
   void invert() noexcept;
+  /// Sets the bits that are set in `other`, which has the same size.
+  void include(const Bitmap& other) noexcept;
 
   /// Writes each bit as a byte, 0 or 1.
   void unpack(std::uint8_t* flags) const noexcept;

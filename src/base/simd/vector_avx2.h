@@ -78,6 +78,19 @@ GRADWIRE_VECTOR inline Vec prefix_sum(Vec a) {
   return a + Vec{_mm256_slli_si256(a.v, 8)};
 }
 
+/// The inclusive prefix sum of all 32 bytes.
+GRADWIRE_VECTOR inline Vec running_sums(Vec a) {
+  a = a + Vec{_mm256_slli_si256(a.v, 1)};
+  a = a + Vec{_mm256_slli_si256(a.v, 2)};
+  a = a + Vec{_mm256_slli_si256(a.v, 4)};
+  a = a + Vec{_mm256_slli_si256(a.v, 8)};
+  const __m256i ends = lookup(a, splat(15)).v;
+  return a + Vec{_mm256_permute2x128_si256(ends, ends, 0x08)};
+}
+GRADWIRE_VECTOR inline Vec splat_last(Vec a) {
+  return lookup({_mm256_permute2x128_si256(a.v, a.v, 0x11)}, splat(15));
+}
+
 GRADWIRE_VECTOR inline Vec load_halves(const std::uint8_t* first, const std::uint8_t* second) {
   return {
       _mm256_loadu2_m128i(reinterpret_cast<const __m128i*>(second),

@@ -74,6 +74,12 @@ inline uint8x16_t prefix_sum(uint8x16_t a) {
 }
 inline Vec prefix_sum(Vec a) { return {prefix_sum(a.x), prefix_sum(a.y)}; }
 
+inline Vec running_sums(Vec a) {
+  a = a + prefix_sum(a);
+  return {a.x, vaddq_u8(a.y, vdupq_laneq_u8(a.x, 15))};
+}
+inline Vec splat_last(Vec a) { return {vdupq_laneq_u8(a.y, 15), vdupq_laneq_u8(a.y, 15)}; }
+
 inline Vec load_halves(const std::uint8_t* first, const std::uint8_t* second) {
   return {vld1q_u8(first), vld1q_u8(second)};
 }

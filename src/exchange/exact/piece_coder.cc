@@ -141,7 +141,7 @@ std::size_t PieceCoder::encode_whole(const Part& part, ByteSpan values, std::uin
     const TensorView tensor{dtype_, part.shape, values};
     Workspace& memory = workspace();
     std::size_t size = 0;
-    if (options.level == 0) {
+    if (lossless::is_fast(options)) {
       size = put_part_head(lossless::encode_fast(tensor, memory.fast, out + kPartHead), out);
     } else {
       memory.body.clear();

@@ -20,11 +20,6 @@ ByteSpan packed_bytes(const Bitmap& flags) {
   return {reinterpret_cast<const std::uint8_t*>(flags.words().data()), (flags.size() + 7) / 8};
 }
 
-void write_bitmap(const Bitmap& flags, ByteWriter& out) {
-  out.u8(kBitmap);
-  write_bytes(packed_bytes(flags), out);
-}
-
 void read_bitmap(ByteReader& in, std::size_t n, std::span<std::uint64_t> words, const char* field) {
   const std::size_t start = in.offset();
   read_bytes(in, {reinterpret_cast<std::uint8_t*>(words.data()), (n + 7) / 8}, field);
@@ -80,8 +75,8 @@ Runs runs_of(const Bitmap& flags, std::size_t count) {
 
 /// A coded bitmap comes close to the entropy, but for its bit a byte at least. Runs can only win
 /// below that, where they are rare; trying them elsewhere would take longer than all the rest.
-bool may_be_shorter_as_runs(const Bitmap& flags, std::size_t runs) {
-  return runs <= flags.size() / 24 + 8;
+bool may_be_shorter_as_runs(const Bitmap& flags, std::size_t runs, std::size_t spare_runs) {
+  return runs <= flags.size() / 24 + spare_runs;
 }
 
 void write_runs(const Runs& runs, ByteWriter& out) {
@@ -124,17 +119,34 @@ void read_runs(ByteReader& in, std::size_t n, std::span<std::uint64_t> words, co
   }
 }
 
-}  // namespace
-
-void write_flags(const Bitmap& flags, ByteWriter& out) {
+/// Runs are tried if there are at most `spare_runs` more than would win in a long map.
+void write_shorter(const Bitmap& flags, std::size_t spare_runs, ByteWriter& out) {
   const std::size_t count = count_runs(flags);
-  if (!may_be_shorter_as_runs(flags, count)) return write_bitmap(flags, out);
+  if (!may_be_shorter_as_runs(flags, count, spare_runs)) return write_flags_as_bitmap(flags, out);
   Bytes runs;
   ByteWriter runs_out(runs);
   write_runs(runs_of(flags, count), runs_out);
   // The runs include their kind, so they win if they are no longer than the bitmap's bytes alone.
   if (takes_at_least(packed_bytes(flags), runs.size())) return out.bytes(runs);
-  write_bitmap(flags, out);
+  write_flags_as_bitmap(flags, out);
+}
+
+}  // namespace
+
+void write_flags_as_runs(const Bitmap& flags, ByteWriter& out) {
+  write_runs(runs_of(flags, count_runs(flags)), out);
+}
+
+void write_flags_as_bitmap(const Bitmap& flags, ByteWriter& out) {
+  out.u8(kBitmap);
+  write_bytes(packed_bytes(flags), out);
+}
+
+void write_flags(const Bitmap& flags, ByteWriter& out) { write_shorter(flags, 8, out); }
+
+void write_shortest_flags(const Bitmap& flags, ByteWriter& out) {
+  // The code of a bitmap's bytes takes up to 130 bytes, which is as much as about 200 runs take.
+  write_shorter(flags, 200, out);
 }
 
 void read_flags(ByteReader& in, std::size_t n, Bitmap& flags, const char* field) {

@@ -51,12 +51,6 @@ unsigned stream_count(const Table& table, unsigned streams_log2) noexcept {
   return table.coder == CoderId::huffman ? 1u << streams_log2 : 1u;
 }
 
-std::size_t encode_room(std::size_t n) noexcept {
-  // Both coders spend at most 2 bytes a symbol; the rest covers ANS states, and the padding and
-  // slack of 32 streams.
-  return 2 * n + 1024;
-}
-
 std::shared_ptr<const SequenceEncoder> make_encoder(const Table& table, std::uint64_t symbols) {
   return table.source == Source::fixed ? prebuilt_coders(table).encoder
                                        : new_encoder(table, symbols);

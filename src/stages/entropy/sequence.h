@@ -23,7 +23,11 @@ inline constexpr std::size_t kReadSlack = 16;
 unsigned stream_count(const Table& table, unsigned streams_log2) noexcept;
 
 /// Bytes that `encode` may write for n symbols, slack included.
-std::size_t encode_room(std::size_t n) noexcept;
+constexpr std::size_t encode_room(std::size_t n) noexcept {
+  // Both coders spend at most 2 bytes a symbol; the rest covers ANS states, and the padding and
+  // slack of 32 streams.
+  return 2 * n + 1024;
+}
 
 class SequenceEncoder {
  public:

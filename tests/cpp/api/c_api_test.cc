@@ -69,6 +69,18 @@ Bytes float_frame(std::size_t n) {
   return compress(new_compressor().get(), GRADWIRE_F32, {n}, some_floats(n));
 }
 
+TEST(CApi, TakesAWholeSpec) {
+  const Bytes data = some_floats(1000);
+  const auto frame_of = [&](const char* text) {
+    return compress(new_compressor(text).get(), GRADWIRE_F32, {1000}, data);
+  };
+  EXPECT_EQ(frame_of("lossless"), frame_of(""));
+  EXPECT_EQ(frame_of(" Lossless(level=0, checksum=false) "), frame_of("level=0,checksum=false"));
+  EXPECT_EQ(frame_of("none"), frame_of("coder=stored"));
+  EXPECT_EQ(gradwire::tensor_info(frame_of("dhuff")).tables, "dhuff dynamic");
+  EXPECT_EQ(gradwire::tensor_info(frame_of("hhuff(zeros=runs)")).pipeline, "hybrid_huffman");
+}
+
 TEST(CApi, RestoresEveryByteOfATensor) {
   const Bytes data = some_floats(1000);
   const Compressor compressor = new_compressor("level=3,coder=huffman,threads=2");
@@ -246,7 +258,10 @@ INSTANTIATE_TEST_SUITE_P(
                     BadOptions{"level=2,", "'' has no value"},
                     BadOptions{"checksum=maybe", "neither true nor false"},
                     BadOptions{"zeros=bitmaps", "did you mean 'bitmap'"},
-                    BadOptions{"coder=zip", "zip"}, BadOptions{"level=4", "level"}));
+                    BadOptions{"hhuf", "did you mean"},
+                    BadOptions{"hhuff(level=2)", "'level' is unknown"},
+                    BadOptions{"topk", "is lossy"}, BadOptions{"coder=zip", "zip"},
+                    BadOptions{"level=4", "level"}));
 
 TEST(CApi, ReportsTheKindOfDamage) {
   const Bytes frame = float_frame(100);

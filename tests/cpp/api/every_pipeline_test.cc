@@ -53,6 +53,8 @@ std::vector<PipelineExample> examples_of(Pipeline pipeline) {
           example("some_repeats", DType::f32, {2304, 1024}, Content::normal, 2, 6),
           example("many_repeats", DType::f32, {2304, 1024}, Content::normal, 2, 15),
       };
+    case Pipeline::hybrid_huffman:
+      return {example("hybrid_huffman", DType::f32, {2304 * 1024}, Content::smooth)};
     case Pipeline::low_rank:   // It is reserved.
     case Pipeline::reference:  // These three have calls and promises of their own.
     case Pipeline::grid:

@@ -18,6 +18,7 @@ namespace {
 
 constexpr std::string_view kExactFrames = "6b5c39d52a2d1a17";
 constexpr std::string_view kLevel0Frames = "e1226d166bbe4d97";
+constexpr std::string_view kHybridHuffmanFrames = "42f4f120ac74cc07";
 constexpr std::string_view kLossyFrames = "3cd94fc71d4634e6";
 constexpr std::string_view kLossyMeans = "2ceaddd53a514e8c";
 
@@ -77,7 +78,8 @@ std::map<std::string, std::vector<Tensor>> pinned_inputs() {
   for (const char* name : {"archive-none-aliases.gw", "archive-none-opaque-dtypes.gw"})
     all.erase(name);
   std::erase_if(all, [](const auto& entry) {
-    return entry.first.starts_with("factor-") || entry.first.starts_with("repeats-");
+    return entry.first.starts_with("factor-") || entry.first.starts_with("repeats-") ||
+           entry.first.substr(1).starts_with("huff-");
   });
   return all;
 }
@@ -112,11 +114,24 @@ TEST(Golden, Level0FramesHaveTheSameBytesOnEveryCpu) {
   EXPECT_EQ(hash_of(written), kLevel0Frames);
 }
 
+TEST(Golden, HybridHuffmanFramesHaveTheSameBytesOnEveryCpu) {
+  Bytes written;
+  for (const auto& [name, tensors] : pinned_inputs()) {
+    for (const Tensor& tensor : tensors) {
+      for (const Coder coder : {Coder::dhuff, Coder::hhuff}) {
+        const Bytes frame = compress({tensor.dtype, tensor.shape, tensor.data}, {.coder = coder});
+        written.insert(written.end(), frame.begin(), frame.end());
+      }
+    }
+  }
+  EXPECT_EQ(hash_of(written), kHybridHuffmanFrames);
+}
+
 /// Hash of the hashes that `bytes_of` gives of all lossy methods, which it may refuse.
 template <typename BytesOf>
 void expect_methods(std::string_view expected, const BytesOf& bytes_of) {
   std::string hashes;
-  constexpr std::size_t kReleased = 24;  // methods that are registered later are not in the hashes
+  constexpr std::size_t kReleased = 26;  // methods that are registered later are not in the hashes
   for (const Method& method : methods().first(kReleased)) {
     if (!is_lossy_method(method.name)) continue;
     try {

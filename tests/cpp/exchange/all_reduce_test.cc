@@ -43,6 +43,15 @@ void expect_reduced(DType dtype, Bucket shape, unsigned world, ExchangeOptions o
 
 class AllReduce : public ::testing::TestWithParam<unsigned> {};
 
+TEST_P(AllReduce, GivesTheReferencesBitsUnderThePapersCodec) {
+  for (const DType dtype : kFloats) {
+    for (const Coder coder : {Coder::dhuff, Coder::hhuff}) {
+      expect_reduced(dtype, {.n = 9000, .piece = 5000}, GetParam(), {.compress = {.coder = coder}},
+                     GetParam());
+    }
+  }
+}
+
 TEST_P(AllReduce, GivesTheReferencesBitsForSmallBuckets) {
   std::uint64_t seed = 0;
   for (const DType dtype : kFloats) {

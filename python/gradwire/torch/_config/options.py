@@ -83,7 +83,7 @@ class Options:
     @property
     def states_lossless_exchange(self) -> bool:
         """Tell whether an option asks for gradwire's own exchange of what travels losslessly."""
-        if not self.has_free_order or self.gather == "delta":
+        if not self.has_free_order or self.gather == "delta" or self.spec.codec != "lossless":
             return True
         stated = self.spec.options, self.rules, self.piece_elements, self.connections
         is_tuned = any(stated) or self.is_hierarchical or self.exchange != "auto"

@@ -23,7 +23,7 @@ class Spec:
     method: str | None = None  #: of the codec; None: a plain all-reduce; "auto": see candidates
     every: int = 0  #: steps between measurements, for "auto"
     is_lossy: bool = False  #: ``method`` or a rule is lossy; the rest is sent losslessly
-    options: tuple[tuple[str, str], ...] = ()  #: those given to "lossless"
+    options: tuple[tuple[str, str], ...] = ()  #: those given to "lossless", "dhuff" or "hhuff"
     bits: int = 0  #: of "blockwise", which has no ``method`` and none of the lossy methods' state
     # What the canonical text no longer shows:
     dropped_defaults: tuple[str, ...] = field(default=(), compare=False)  #: such as "warmup=300"
@@ -65,6 +65,12 @@ class Spec:
         return [plain, *(f"{head}{plus}lossless(level={level})" for level in (0, 2))]
 
     @property
+    def codec(self) -> str:
+        """The codec of whatever travels losslessly: "lossless", "dhuff" or "hhuff"."""
+        name = (self.method or "").partition("(")[0]
+        return name if name in ("dhuff", "hhuff") else "lossless"
+
+    @property
     def threads(self) -> int | None:
         """As in "lossless(threads=4)"."""
         words = self._words()
@@ -78,15 +84,17 @@ class Spec:
         words = self._words()
         if self.method is None or self.is_lossy or words.get("coder") == "stored":
             return None
+        if self.codec != "lossless":
+            return 1
         return int(words.get("level", 2 if words.keys() - {"threads", "checksum"} else default))
 
     def compress_options(self, level: int = 2) -> _core.CompressOptions:
         """Options of the codec, on one thread: threads share out pieces. level: see ``level``."""
         words = {**self._words(), "threads": 1}
-        if (chosen := self.level(level)) is not None:
+        if self.codec == "lossless" and (chosen := self.level(level)) is not None:
             words["level"] = chosen
         text = ",".join(f"{key}={value}" for key, value in words.items())
-        return _codec_options(f"lossless({text})" if self.method else "none", level)
+        return _codec_options(f"{self.codec}({text})" if self.method else "none", level)
 
     def _words(self) -> dict[str, str]:
         return {} if self.is_lossy else dict(self.options)
