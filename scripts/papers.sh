@@ -19,7 +19,8 @@ lgc='lgc(decoder=nonlinear,project=true,defaults=tuned,keep=0.005,start=200,warm
 
 # Each entry has the paper, whose method the row shows, and the spec. An epoch has 937 steps.
 runs=(
-  "Codec|the paper's steps|lossless(level=1,coder=huffman,zeros=runs,pairs=false,tables=hybrid)"
+  "Codec|D.Huff|dhuff"
+  "Codec|H.Huff|hhuff"
   "Codec|our defaults|lossless"
   "GenNorm|our quantizer|gennorm"
   "DGC|as published|dgc(keep=0.001,warmup=937)"
@@ -34,11 +35,11 @@ export OMPI_MCA_rmaps_base_oversubscribe=1 OMPI_MCA_mpi_yield_when_idle=1
 export PRTE_MCA_rmaps_default_mapping_policy=:oversubscribe
 export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,vader OMPI_MCA_btl_vader_single_copy_mechanism=none
 
-echo "GenNorm: bits per value of Huffman codes, for recorded gradients quantized to 15 levels."
+echo "GenNorm: bits per value of Huffman codes, for recorded gradients rounded to fp8."
 "$gennorm_bench" "$(dirname "$0")"/../tests/data/{gpt,resnet18,vgg16}-bf16-mid-r0.safetensors |
   awk -F ' *[|] *' '
     $2 == "file" { for (i = 2; i < NF; i++) column[$i] = i }
-    $3 == "lloyd 15" {
+    $3 == "f8_e5m2" {
       printf "  %-21s %s from the GenNorm fit (beta %s), %s from a normal one\n", $2,
         $column["Huffman: GenNorm"], $column["beta"], $column["Huffman: normal"]
     }'

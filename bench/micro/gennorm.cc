@@ -1,10 +1,9 @@
 // Tests the GenNorm paper's claim: a code built from a fitted generalized normal distribution is
 // shorter than one built from a normal distribution (docs/papers/gennorm.md).
 //   build/release/bench/gennorm_bench FILE.safetensors...
-// kLegend explains the columns. Without files, it measures how much smaller a `gennorm` body would
-// be if its code table came from the model.
+// kLegend explains the columns.
 
-#include "methods/gennorm/gennorm.h"
+#include "gradwire/gennorm.h"
 
 #include <algorithm>
 #include <cmath>
@@ -15,44 +14,69 @@
 #include <string>
 #include <vector>
 
-#include "base/numeric/counter_random.h"
 #include "float_tensors.h"
-#include "frame/tensor_body.h"
-#include "gradwire/gennorm.h"
-#include "lossy/codec/body.h"
-#include "lossy/codec/code_values.h"
-#include "methods/gennorm/distribution.h"
-#include "methods/registry.h"
-#include "stages/entropy/code_lengths.h"
-#include "support/gennorm_decoder.h"
-#include "support/gennorm_model.h"
+#include "gradwire/compress.h"
+#include "gradwire/methods.h"
+#include "lossless/tensor_encoder.h"
+#include "stages/gennorm/fp8_model.h"
 
 namespace {
 
-using namespace gradwire::lossy;
-using gradwire::bench::read_tensors;
+using namespace gradwire;
+using bench::read_tensors;
+using gennorm::ByteWeights;
 
 constexpr const char* kLegend =
-    "Each tensor is fitted and quantized on its own. *Error* is the relative L2 error, and *beta* "
-    "the median shape, weighted by elements. *Entropy* is that of the quantized values, in bits "
-    "per value. The next three columns give the excess of an ideal code over it: for the GenNorm "
-    "fitted by moments, for our refinement by a search with separate shapes for the two signs, and "
-    "for a normal distribution of the same variance. All three know the fraction of exact zeros. "
-    "The last four give the bits per value of Huffman codes of at most 11 bits, built from the "
-    "counts and from those models. Tables and parameters are not counted.";
+    "Each tensor is scaled by a power of two so that its largest value fits, rounded to fp8, and "
+    "compressed on its own. *Beta* is the median of the fitted shapes, weighted by elements. "
+    "*Entropy* is that of the fp8 values. The last three columns are whole frames, with their "
+    "headers, code tables and checksums: with a Huffman code from the counts, from the fitted "
+    "GenNorm (`tables=gennorm`), and from a normal distribution of the same variance. Both models "
+    "know the share of zeros. All sizes are bits per value.";
 
-double huffman_bits(const Counts& counts, std::span<const std::uint64_t> weights) {
-  const auto lengths = gradwire::entropy::code_lengths(weights);
-  double bits = 0;
-  for (std::size_t i = 0; i < counts.size(); ++i)
-    bits += static_cast<double>(counts[i]) * lengths[i];
-  return bits;
+/// Rounds to the nearest number, and to the even one in a tie.
+Bytes quantized(const std::vector<float>& values, DType dtype) {
+  const std::vector<double> magnitudes = gennorm::fp8_magnitudes(dtype);
+  double largest = 0;
+  for (const float value : values) largest = std::max<double>(largest, std::abs(value));
+  const int shift = largest == 0 ? 0 : std::ilogb(magnitudes.back() / largest);
+  Bytes bytes;
+  for (const float value : values) {
+    const double size = std::ldexp(std::abs(double{value}), shift);
+    std::size_t bits = std::ranges::lower_bound(magnitudes, size) - magnitudes.begin();
+    const double middle = bits == 0 ? -1 : (magnitudes[bits - 1] + magnitudes[bits]) / 2;
+    if (size < middle || (size == middle && bits % 2 == 1)) --bits;
+    bytes.push_back(static_cast<std::uint8_t>(bits | (std::signbit(value) ? 128 : 0)));
+  }
+  return bytes;
+}
+
+/// No option takes a normal model, so this hands its code to the library's encoder.
+Bytes frame_under_normal_model(const TensorView& tensor, const ByteWeights& counts) {
+  double squares = 0, n = 0;
+  for (const auto [value, count] : gennorm::magnitudes_in(tensor.dtype, counts)) {
+    squares += count * value * value;
+    n += count;
+  }
+  const Gennorm normal{.beta = 2, .alpha = std::sqrt(2 * squares / n)};
+  lossless::Plans plans;
+  plans.best.header = lossless::plain_header(tensor);
+  plans.best.header.planes[0].mode = frame::PlaneMode::coded;
+  plans.best.tables = {
+      {.values = entropy::code_lengths(gennorm::symbol_weights(tensor.dtype, counts, normal))}};
+  lossless::EncoderMemory memory;
+  Bytes frame;
+  lossless::encode_planned(tensor, {}, false, plans, memory, frame);
+  return frame;
+}
+
+double checked_bits(const Bytes& frame, const Bytes& values) {
+  if (decompress(frame).data != values) throw std::runtime_error("a frame gave other values back");
+  return 8 * static_cast<double>(frame.size());
 }
 
 struct Sums {
-  double values = 0, error = 0, square = 0;
-  double entropy = 0, fitted = 0, refined = 0, normal = 0;
-  double huffman = 0, huffman_fitted = 0, huffman_refined = 0, huffman_normal = 0;
+  double values = 0, entropy = 0, counted = 0, fitted = 0, normal = 0;
   std::vector<std::pair<double, double>> betas;  ///< beta, values
 
   double median_beta() {
@@ -64,108 +88,39 @@ struct Sums {
   }
 };
 
-void add(const std::vector<float>& tensor, const GennormOptions& options, Sums& sums) {
-  GennormSymbols out;
-  if (!quantise(tensor, options, out)) return;
-  std::vector<float> back(tensor.size());
-  dequantise(out, options, back);
-  for (std::size_t i = 0; i < tensor.size(); ++i) {
-    const double off = double{back[i]} - double{tensor[i]};
-    sums.error += off * off;
-    sums.square += double{tensor[i]} * double{tensor[i]};
-  }
-  const Counts counts = count_symbols(out.symbols, alphabet(options));
-  const auto levels = levels_of(options, out.model.level_row);
-  const ValueModel fitted = value_model(out.model);
-  const auto weights = symbol_weights(*levels, fitted);
-  const auto normal = symbol_weights(*levels, {2, fitted.spread, fitted.zeros, fitted.minus});
-  refine_model(*levels, counts, out.model);
-  const auto refined = symbol_weights(*levels, value_model(out.model));
-  const auto n = static_cast<double>(tensor.size());
+void add(const bench::Tensor& original, DType dtype, Sums& sums) {
+  const Bytes values = quantized(original.values, dtype);
+  ByteWeights counts{};
+  for (const std::uint8_t value : values) ++counts[value];
+  const auto magnitudes = gennorm::magnitudes_in(dtype, counts);
+  if (magnitudes.empty()) return;
+  const TensorView tensor{.dtype = dtype, .shape = original.shape, .data = values};
+  const auto bits_under = [&](const char* spec) {
+    return checked_bits(compress(tensor, parse_method(spec)), values);
+  };
+  const auto n = static_cast<double>(values.size());
   sums.values += n;
-  sums.betas.emplace_back(fitted.beta, n);
-  sums.entropy += n * entropy_bits(counts);
-  sums.fitted += n * coded_bits(counts, weights);
-  sums.refined += n * coded_bits(counts, refined);
-  sums.normal += n * coded_bits(counts, normal);
-  sums.huffman += huffman_bits(counts, counts);
-  sums.huffman_fitted += huffman_bits(counts, weights);
-  sums.huffman_refined += huffman_bits(counts, refined);
-  sums.huffman_normal += huffman_bits(counts, normal);
+  sums.betas.emplace_back(gennorm::most_likely(magnitudes).beta, n);
+  for (const std::uint64_t count : counts) {
+    const auto times = static_cast<double>(count);
+    if (count > 0) sums.entropy += times * std::log2(n / times);
+  }
+  sums.counted += bits_under("lossless(coder=huffman,tables=dynamic)");
+  sums.fitted += bits_under("lossless(tables=gennorm)");
+  sums.normal += checked_bits(frame_under_normal_model(tensor, counts), values);
 }
 
-/// Bytes of the code tables in a body, whose values are a tensor body of their own.
-std::size_t table_bytes(gradwire::ByteSpan bytes) {
-  const Body body = read_body(bytes, {}, UINT64_MAX);
-  gradwire::ByteReader values = body.sections[gradwire::frame::Section::values].reader();
-  if (values.u8("values") == 0) return 0;  // stored
-  const auto nested = gradwire::frame::read_tensor_body(values.rest(), 0, 0, false, UINT64_MAX);
-  return nested[gradwire::frame::Section::tables].bytes.size();
-}
-
-void print_tables() {
-  constexpr double kModelBytes = 11;
-  std::printf(
-      "| levels | elements | body | code table | smaller by the model |\n|---|---|---|---|---|\n");
-  for (const unsigned levels : {15u, 63u}) {
-    const auto method =
-        parse_method("gennorm(levels=" + std::to_string(levels) + ")", Use::files).method;
-    for (const std::uint64_t n : {1024u, 4096u, 16384u, 65536u}) {
-      std::vector<float> values(static_cast<std::size_t>(n));
-      for (std::size_t i = 0; i < n; ++i) {  // Laplace variables
-        const std::uint64_t draw = gradwire::random_bits(1, i);
-        const double size = -std::log((static_cast<double>(draw >> 11) + 1) * 0x1p-53);
-        values[i] = static_cast<float>((draw & 1) == 0 ? size : -size);
-      }
-      CodeMemory codes;
-      Coded coded;
-      BodyMemory memory;
-      gradwire::Bytes bytes;
-      if (!code_values(values, method->pipeline().values, {1, 0}, codes, coded)) return;
-      const std::size_t size =
-          write_body({.dims = {&n, 1}}, coded, gradwire::frame::BodyEnd::none, 0, memory, bytes)
-              .whole;
-      bytes.resize(size + gradwire::frame::kTrailerSlack);
-      const std::size_t table = table_bytes(gradwire::ByteSpan(bytes).first(size));
-      const Counts counts = count_symbols(coded.symbols, levels);
-      GennormSymbols fitted;
-      if (!quantise(values, GennormOptions{.levels = levels}, fitted)) return;
-      GennormModel& model = fitted.model;
-      refine_model(coded.rule.table, counts, model);
-      const auto weights = symbol_weights(coded.rule.table, value_model(model));
-      const double longer = (huffman_bits(counts, weights) - huffman_bits(counts, counts)) / 8;
-      std::printf(
-          "| %u | %zu | %zu | %zu | %.2f %% |\n", levels, values.size(), size, table,
-          100 * (static_cast<double>(table) - kModelBytes - longer) / static_cast<double>(size));
-    }
+void print_codes(const char* path) {
+  const auto tensors = read_tensors(path);
+  for (const DType dtype : {DType::f8_e5m2, DType::f8_e4m3}) {
+    Sums sums;
+    for (const auto& tensor : tensors) add(tensor, dtype, sums);
+    std::printf("| %s | %s | %.2f | %.3f | %.3f | %.3f | %.3f |\n",
+                std::filesystem::path(path).stem().c_str(), std::string(dtype_name(dtype)).c_str(),
+                sums.median_beta(), sums.entropy / sums.values, sums.counted / sums.values,
+                sums.fitted / sums.values, sums.normal / sums.values);
   }
 }
-
-struct Row {
-  const char* name;
-  GennormOptions options;
-};
-const std::vector<Row> kRows{
-    {"lloyd 15", {.levels = 15}},
-    {"lloyd 15 M=2", {.levels = 15, .weight_power = 2}},
-    {"lloyd 63", {.levels = 63}},
-    {"uniform 65 step 0.25", {.grid = Grid::uniform, .levels = 65, .step = 0.25F}},
-    {"uniform 255 step 0.1", {.grid = Grid::uniform, .levels = 255, .step = 0.1F}},
-    {"floats 1+3+2 least error", {.grid = Grid::float_bits}},
-    {"floats 1+3+2 largest", {.grid = Grid::float_bits, .bias = FloatBias::largest}},
-    {"floats 1+2+1 least error",
-     {.grid = Grid::float_bits, .exponent_bits = 2, .fraction_bits = 1}},
-    {"floats 1+2+1 largest",
-     {.grid = Grid::float_bits,
-      .exponent_bits = 2,
-      .fraction_bits = 1,
-      .bias = FloatBias::largest}},
-    {"floats 1+5+2 largest",
-     {.grid = Grid::float_bits,
-      .exponent_bits = 5,
-      .fraction_bits = 2,
-      .bias = FloatBias::largest}},
-};
 
 void print_tails(const char* path) {
   double nonzero = 0, observed = 0, predicted = 0;
@@ -178,7 +133,7 @@ void print_tails(const char* path) {
     if (n == 0) continue;
     const double limit = 4 * std::sqrt(squares / n);
     for (const double value : tensor.values) observed += std::abs(value) > limit ? 1 : 0;
-    const gradwire::GennormFit fit = gradwire::fit_gennorm(tensor.values);
+    const GennormFit fit = fit_gennorm(tensor.values);
     predicted += n * 2 * Gennorm{.beta = fit.beta, .alpha = fit.alpha}.below(-limit);
     nonzero += n;
   }
@@ -207,31 +162,16 @@ bool is_usable(const char* path) try {
 
 int main(int count, char** paths) {
   if (count == 1) {
-    print_tables();
-    return 0;
+    std::fputs("usage: gennorm_bench FILE.safetensors...\n", stderr);
+    return 2;
   }
   if (!std::all_of(paths + 1, paths + count, is_usable)) return 1;
   std::printf(
-      "%s\n\n| file | grid | error | beta | entropy | GenNorm | refined | normal | Huffman: counts "
-      "| Huffman: GenNorm | Huffman: refined | Huffman: normal |\n",
+      "%s\n\n| file | dtype | beta | entropy | Huffman: counts | Huffman: GenNorm | Huffman: "
+      "normal "
+      "|\n|---|---|--:|--:|--:|--:|--:|\n",
       kLegend);
-  std::printf("|---|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|\n");
-  for (int i = 1; i < count; ++i) {
-    const auto tensors = read_tensors(paths[i]);
-    const std::string name = std::filesystem::path(paths[i]).stem();
-    for (const Row& row : kRows) {
-      Sums sums;
-      for (const auto& tensor : tensors) add(tensor.values, row.options, sums);
-      std::printf(
-          "| %s | %s | %.4f | %.2f | %.3f | +%.1f%% | +%.1f%% | +%.1f%% | %.3f | %.3f | %.3f | "
-          "%.3f |\n",
-          name.c_str(), row.name, std::sqrt(sums.error / sums.square), sums.median_beta(),
-          sums.entropy / sums.values, 100 * (sums.fitted / sums.entropy - 1),
-          100 * (sums.refined / sums.entropy - 1), 100 * (sums.normal / sums.entropy - 1),
-          sums.huffman / sums.values, sums.huffman_fitted / sums.values,
-          sums.huffman_refined / sums.values, sums.huffman_normal / sums.values);
-    }
-  }
+  for (int i = 1; i < count; ++i) print_codes(paths[i]);
   std::printf("\nThese shares of the nonzero values exceed four times their tensor's RMS:\n\n");
   for (int i = 1; i < count; ++i) print_tails(paths[i]);
   return 0;

@@ -16,9 +16,9 @@ struct GennormFit {
   double zero_fraction = 0;  ///< The fraction of exact zeros, which the fit leaves out.
 };
 
-/// Matches the mean magnitude and the mean square of the nonzero values, as the method "gennorm"
-/// does. The shape is limited to the range from 0.125 to 8. The result is the same on every CPU.
-/// Throws Error(invalid_argument) if there are no values, or if one is NaN or infinite.
+/// Maximizes the likelihood of the nonzero values, so the fit is never worse than a Laplace or a
+/// normal one. The shape is limited to the range from 0.125 to 8. The result is the same on every
+/// CPU. Throws Error(invalid_argument) if there are no values, or if one is NaN or infinite.
 GennormFit fit_gennorm(std::span<const float> values);
 
 }  // namespace gradwire

@@ -5,9 +5,23 @@
 
 #include "lossless/chunk_encoder.h"
 #include "lossless/chunk_parts.h"
+#include "stages/gennorm/fp8_model.h"
 
 namespace gradwire::lossless {
 namespace {
+
+/// Returns the code of the GenNorm paper, as an ordinary table. There is none without a finite,
+/// nonzero value to fit.
+std::optional<entropy::Table> gennorm_code(DType dtype, const SymbolCounts& counts, Coder coder) {
+  const auto magnitudes = gennorm::magnitudes_in(dtype, counts);
+  if (magnitudes.empty()) return std::nullopt;
+  const auto weights = gennorm::symbol_weights(dtype, counts, gennorm::most_likely(magnitudes));
+  entropy::Table table{.alphabet = entropy::kMaxSymbols};
+  if (coder == Coder::ans) table.coder = entropy::CoderId::ans;
+  table.values = coder == Coder::ans ? entropy::normalised_frequencies(weights)
+                                     : entropy::code_lengths(weights);
+  return table;
+}
 
 class PlaneEncoder final : public ChunkEncoder {
  public:
@@ -80,14 +94,20 @@ class PlaneEncoder final : public ChunkEncoder {
       plane = {frame::PlaneMode::constant, static_cast<std::uint8_t>(most - counts.begin())};
       return;
     }
-    CompressOptions dynamic = options;  // no prebuilt table covers bytes
-    dynamic.tables = Tables::dynamic;
-    const unsigned shift = histograms.shift();
-    const auto narrowed = narrow(counts, shift);
-    entropy::Choice choice = choose_for_options({narrowed, {}}, dynamic, 0, parts);
-    if (choice.bits >= 8 * (n >> shift)) return;
+    std::optional<entropy::Table> table;
+    if (takes_gennorm_code(tensor_->dtype, options))
+      table = gennorm_code(tensor_->dtype, counts, options.coder);
+    if (!table) {
+      CompressOptions dynamic = options;  // no prebuilt table covers bytes
+      dynamic.tables = Tables::dynamic;
+      const unsigned shift = histograms.shift();
+      const auto narrowed = narrow(counts, shift);
+      const entropy::Choice choice = choose_for_options({narrowed, {}}, dynamic, 0, parts);
+      if (choice.bits >= 8 * (n >> shift)) return;
+      table = choice.table;
+    }
     plane = {frame::PlaneMode::coded, static_cast<std::uint8_t>(plan_->tables.size())};
-    plan_->tables.push_back(std::move(choice.table));
+    plan_->tables.push_back(*table);
   }
 
   std::size_t width_;
@@ -95,6 +115,10 @@ class PlaneEncoder final : public ChunkEncoder {
 };
 
 }  // namespace
+
+bool takes_gennorm_code(DType dtype, const CompressOptions& options) noexcept {
+  return options.tables == Tables::gennorm && gennorm::is_signed_fp8(dtype);
+}
 
 std::unique_ptr<ChunkEncoder> make_plane_encoder(const TensorView& tensor, Plan& plan) {
   return std::make_unique<PlaneEncoder>(tensor, plan);

@@ -27,15 +27,45 @@ def test_the_fit_recovers_scipys_parameters(beta, alpha):
     assert fit.beta == pytest.approx(beta, rel=0.04)
     assert fit.alpha / alpha == pytest.approx(1, rel=0.11)
     assert fit.zero_fraction == 0
-    # Whatever the sampling error, the fitted distribution has the sample's two moments.
-    values, model = x.astype(np.float64) / fit.alpha, stats.gennorm(fit.beta)
-    assert model.var() == pytest.approx(np.mean(values**2), rel=1e-3)
-    assert stats.halfgennorm.mean(fit.beta) == pytest.approx(np.mean(abs(values)), rel=1e-3)
 
 
-def test_the_snippet_on_the_papers_page_finds_a_laplace_distribution():
+def nats(x, beta, alpha=None):
+    """Return minus the mean log-likelihood of the nonzero values, by default with the best alpha."""
+    x = np.abs(x[x != 0].astype(np.float64))
+    alpha = alpha or x.max() * (beta * np.mean((x / x.max()) ** beta)) ** (1 / beta)
+    return -stats.gennorm.logpdf(x, beta, scale=alpha).mean()
+
+
+def hard_samples():
+    random = np.random.default_rng(0)
+    columns = random.laplace(0, 1e-3, (64, 1024))
+    columns[:, [7, 300]] *= 100  # A language model's MLP has such columns.
+    return {
+        "large columns": columns,
+        "laplace": random.laplace(0, 3, 50_000),
+        "normal": random.normal(0, 1e-30, 50_000),
+        "two scales": random.normal(size=9000) * np.repeat([1, 1e-6, 1], 3000),
+        "cauchy": random.standard_cauchy(9000),
+        "subnormal": random.laplace(0, 1e-43, 9000),
+        "uniform": random.random(9000),
+        "three values": np.array([1, 2, 1e30]),
+    }
+
+
+@pytest.mark.parametrize("name", hard_samples())
+def test_no_other_shape_is_more_likely(name):
+    x = hard_samples()[name].astype(np.float32)
+    fit = gradwire.fit_gennorm(x)
+    found = nats(x, fit.beta, fit.alpha)
+    # The fit's bins move the optimum by about 1e-5, which costs the square of that.
+    for beta in (1, 2, *np.geomspace(0.125, 8, 19), fit.beta * 0.999, fit.beta * 1.001):
+        assert found <= nats(x, np.clip(beta, 0.125, 8)) + 1e-8, beta
+
+
+def test_the_snippets_on_the_papers_page_print_what_it_says():
     page = (ROOT / "docs/papers/gennorm.md").read_text(encoding="utf-8")
-    exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], names := {})
+    exec("".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), names := {})
+    assert round(8 * len(names["frame"]) / names["x"].size, 1) == 5.9
     assert (names["fit"].beta, names["fit"].alpha) == pytest.approx((1, 0.01), rel=0.05)
 
 

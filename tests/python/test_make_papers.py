@@ -98,7 +98,7 @@ def test_the_rest_runs_and_the_remedy_is_named(tmp_path, absent):
         stub(tmp_path / name, "exit 1")
     if "data" not in absent:
         write_data(tmp_path / "data")
-    table = "| file | | beta | Huffman: GenNorm | Huffman: normal |\n| gpt | lloyd 15 | 1 | 2 | 3 |"
+    table = "| file | | beta | Huffman: GenNorm | Huffman: normal |\n| gpt | f8_e5m2 | 1 | 2 | 3 |"
     bench = stub(tmp_path / "bench", f"echo '{table}'")
     command = [ROOT / "scripts/papers.sh", bench, tmp_path / "mpi_train", tmp_path / "data"]
     output = subprocess.check_output(command, env={"PATH": tmp_path}, text=True)

@@ -28,8 +28,9 @@ class GennormFit:
 def fit_gennorm(x: Any, *, dtype: Any = None) -> GennormFit:
     """Fit a generalized normal distribution, centered on zero, to all elements of a tensor.
 
-    The fit matches the mean magnitude and the mean square of the nonzero values, as the method
-    "gennorm" does. The shape is limited to the range from 0.125 to 8.
+    The fit maximizes the likelihood of the nonzero values, so it is never worse than a Laplace or a
+    normal one. The shape is limited to the range from 0.125 to 8. The result is the same on every
+    CPU. The training method "gennorm" has a faster fit of its own, by moments.
 
     x, dtype: as for ``compress``, with one real number per element. The values are rounded to
     float32, and ``x`` is not modified.

@@ -4,14 +4,17 @@
 
 #include "frame/tensor_body.h"
 #include "lossless/body_sizer.h"
+#include "lossless/chunk_encoder.h"
 #include "lossless/repeats/body_writer.h"
 #include "lossless/repeats/forecast.h"
 
 namespace gradwire::lossless {
 namespace {
 
-bool allows_repeats(const CompressOptions& options) {
-  return options.level >= 2 && options.coder == Coder::automatic;
+/// zstd would replace a code from the GenNorm model by one from counts, which is always shorter.
+bool allows_repeats(DType dtype, const CompressOptions& options) {
+  return options.level >= 2 && options.coder == Coder::automatic &&
+         !takes_gennorm_code(dtype, options);
 }
 
 /// Appends pipeline `repeats`, and takes it back unless it saves enough.
@@ -59,7 +62,7 @@ void encode_large(const TensorView& tensor, const CompressOptions& options, bool
 void recode_repeats(const TensorView& tensor, const CompressOptions& options, bool in_archive,
                     std::size_t start, Bytes& out) {
   const ByteSpan encoded = ByteSpan(out).subspan(start);
-  if (!allows_repeats(options) || encoded.size() <= kMinSavedBytes) return;
+  if (!allows_repeats(tensor.dtype, options) || encoded.size() <= kMinSavedBytes) return;
   const std::size_t prelude = in_archive ? 0 : frame::read_prelude(encoded).header_bytes;
   const auto body = frame::read_tensor_body(encoded, prelude, 0, options.checksum, UINT64_MAX);
   const UsualChunks usual{
@@ -77,7 +80,7 @@ void recode_repeats(const TensorView& tensor, const CompressOptions& options, bo
 
 void encode_with_repeats(const TensorView& tensor, const CompressOptions& options, bool in_archive,
                          EncoderMemory& memory, Bytes& out) {
-  if (allows_repeats(options) && tensor.data.size() > kMaxBytesToEncodeTwice) {
+  if (allows_repeats(tensor.dtype, options) && tensor.data.size() > kMaxBytesToEncodeTwice) {
     encode_large(tensor, options, in_archive, memory, out);
     return;
   }

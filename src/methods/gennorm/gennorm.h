@@ -42,16 +42,10 @@ struct GennormOptions {
   std::size_t bucket_values = 0;  ///< values that share a scale; 0: all
 };
 
-/// What a receiver needs for levels and code: the distribution of what is not zero, and how much
-/// is. Fitted to all buckets together, each in units of its scale.
+/// What a receiver needs for the levels: the shape of what is not zero. It is fitted to all buckets
+/// together, each in units of its scale.
 struct GennormModel {
   std::uint8_t level_row = 64;  ///< beta = 2^(row / 16 - 3) by the moments: makes lloyd's levels
-  std::uint8_t code_row = 64;   ///< the same for the code, of which refine_model makes another
-  std::uint16_t zeros = 0;      ///< share of zeros, in 65535ths
-  std::uint8_t minus = 128;     ///< for the code: share of negative ones of the others, in 256ths
-  float spread = 1;             ///< for the code: root mean square of the others, in scales
-  std::uint8_t minus_row = 64;  ///< for the code: the row of the negative ones, which may differ,
-  std::int8_t minus_wider = 0;  ///< and by how many 16ths of an octave they spread wider
 };
 
 struct GennormSymbols {

@@ -9,9 +9,9 @@
 #include <vector>
 
 #include "base/never_destroyed.h"
+#include "base/numeric/gennorm.h"
 #include "base/numeric/portable_math.h"
 #include "methods/gennorm/codebook.h"
-#include "methods/gennorm/distribution.h"
 
 namespace gradwire::lossy {
 namespace {

@@ -1,6 +1,6 @@
 // What follows from the options alone.
 #include "base/fail.h"
-#include "methods/gennorm/distribution.h"
+#include "base/numeric/gennorm.h"
 #include "methods/gennorm/gennorm.h"
 
 namespace gradwire::lossy {

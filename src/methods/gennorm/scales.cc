@@ -4,7 +4,7 @@
 #include <cmath>
 
 #include "base/buckets.h"
-#include "methods/gennorm/distribution.h"
+#include "base/numeric/gennorm.h"
 #include "methods/gennorm/loops.h"
 
 namespace gradwire::lossy {
@@ -65,18 +65,6 @@ float scale_of(std::span<const float> values, const BucketSums& sums,
   return std::ldexp(1.0F, fitted_exponent(values, options, sums.largest));
 }
 
-/// The root mean square of all that is not zero, in scales.
-float spread_of(std::span<const BucketSums> buckets, std::span<const float> scales) noexcept {
-  double squares = 0;
-  double count = 0;
-  for (std::size_t i = 0; i < buckets.size(); ++i) {
-    if (buckets[i].count == 0) continue;
-    squares += buckets[i].squares / (double{scales[i]} * double{scales[i]});
-    count += static_cast<double>(buckets[i].count);
-  }
-  return static_cast<float>(std::sqrt(squares / count));
-}
-
 }  // namespace
 
 bool fit(std::span<const float> values, const GennormOptions& options, std::vector<float>& scales,
@@ -93,20 +81,12 @@ bool fit(std::span<const float> values, const GennormOptions& options, std::vect
   if (!finite) return false;
   model = {};
   scales.assign(buckets.size(), 0);
-  if (nonzero == 0) {
-    model.zeros = values.empty() ? 0 : 65535;
-    return true;
-  }
+  if (nonzero == 0) return true;
   model.level_row = static_cast<std::uint8_t>(nearest_row(beta_of_ratio(common_ratio(buckets))));
-  model.code_row = model.minus_row = model.level_row;
   for_each_bucket(values.size(), options.bucket_values,
                   [&](std::size_t bucket, std::size_t at, std::size_t n) {
                     scales[bucket] = scale_of(values.subspan(at, n), buckets[bucket], options);
                   });
-  const auto zeros = static_cast<double>(values.size() - nonzero);
-  model.zeros =
-      static_cast<std::uint16_t>(zeros * 65535 / static_cast<double>(values.size()) + 0.5);
-  if (options.grid == Grid::float_bits) model.spread = spread_of(buckets, scales);
   return true;
 }
 

@@ -6,22 +6,13 @@
 
 #include "base/buckets.h"
 #include "base/fail.h"
-#include "methods/gennorm/distribution.h"
+#include "base/numeric/gennorm.h"
 #include "methods/gennorm/gennorm.h"
 #include "methods/gennorm/loops.h"
 #include "methods/gennorm/scales.h"
 
 namespace gradwire::lossy {
 
-/// Throws corrupt if no sender makes this model.
-inline void check_model(const GennormModel& model) {
-  constexpr auto kCorrupt = ErrorKind::corrupt;
-  for (const unsigned row : {model.level_row, model.code_row, model.minus_row})
-    if (row >= kBetaRows)
-      fail(kCorrupt, "gennorm: beta row {} found, the largest is {}", row, kBetaRows - 1);
-  if (!(model.spread > 0 && std::isfinite(model.spread)))
-    fail(kCorrupt, "gennorm: spread is {}; it must be finite and above 0", model.spread);
-}
 namespace gennorm_decoder {
 
 constexpr auto kCorrupt = ErrorKind::corrupt;
@@ -45,7 +36,6 @@ inline void dequantise(const GennormSymbols& quantised, const GennormOptions& op
   const std::vector<std::uint8_t>& symbols = quantised.symbols;
   if (out.size() != symbols.size())
     fail(kCorrupt, "gennorm: {} symbols for {} values", symbols.size(), out.size());
-  check_model(quantised.model);
   check_scales(quantised.scales, options, symbols.size());
   if (symbols.empty()) return;
   if (const unsigned most = *std::ranges::max_element(symbols); most >= alphabet(options))

@@ -7,7 +7,7 @@
 
 #include <gtest/gtest.h>
 
-#include "methods/gennorm/distribution.h"
+#include "base/numeric/gennorm.h"
 #include "methods/gennorm/gennorm.h"
 #include "support/error_testing.h"
 #include "support/gennorm_decoder.h"

@@ -30,6 +30,15 @@ TEST(PublicGennormFit, RecoversShapeAndScaleBesideZeros) {
   }
 }
 
+TEST(PublicGennormFit, HasTheSameBitsOnEveryCpu) {
+  std::vector<float> values;
+  for (int i = 1; i <= 5000; ++i)
+    values.push_back(static_cast<float>(i % 97 * (i % 89) * (i % 13)) / 7);
+  const GennormFit fit = fit_gennorm(values);
+  EXPECT_EQ(fit.beta, 0x1.588d4b3e8ad13p-1);
+  EXPECT_EQ(fit.alpha, 0x1.c4cbb5a5054d4p+9);
+}
+
 TEST(PublicGennormFit, TakesZerosAndConstants) {
   const GennormFit zeros = fit_gennorm(std::vector<float>(10));
   EXPECT_EQ(zeros.alpha, 0);

@@ -25,7 +25,6 @@ TEST(GennormQuantise, WorkedByHand) {
   const GennormSymbols out = quantised({1, -1, 2, 0, -0.0F}, options);
   EXPECT_EQ(out.symbols, (Octets{4, 0, 4, 2, 2}));
   EXPECT_EQ(out.scales, (Values{1, 2, 0}));
-  EXPECT_EQ(out.model.zeros, 26214) << "two of five";
   EXPECT_EQ(restored(out, options), (Values{1, -1, 2, 0, 0}));
 }
 
@@ -257,8 +256,6 @@ TEST(GennormDequantise, RefusesWhatNoRankSends) {
   expect_corrupt([](GennormSymbols& out) { out.scales[1] = -1; });
   expect_corrupt([](GennormSymbols& out) { out.scales[1] = INFINITY; });
   expect_corrupt([](GennormSymbols& out) { out.model.level_row = 97; });
-  expect_corrupt([](GennormSymbols& out) { out.model.code_row = 97; });
-  expect_corrupt([](GennormSymbols& out) { out.model.spread = 0; });
   expect_corrupt([](GennormSymbols& out) { out.symbols.clear(); });
 }
 

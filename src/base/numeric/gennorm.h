@@ -7,7 +7,7 @@
 // Source: Nadarajah 2005, A generalized normal distribution; the fit by moments: Mallat 1989.
 #pragma once
 
-namespace gradwire::lossy {
+namespace gradwire {
 
 struct Gennorm {
   double beta = 2;
@@ -43,4 +43,4 @@ double part_of_moment(double beta, double power, double from, double to) noexcep
 /// x^y for x > 0; 0 for x = 0 and y > 0.
 double power(double x, double y) noexcept;
 
-}  // namespace gradwire::lossy
+}  // namespace gradwire

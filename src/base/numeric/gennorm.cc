@@ -1,4 +1,4 @@
-#include "methods/gennorm/distribution.h"
+#include "base/numeric/gennorm.h"
 
 #include <algorithm>
 #include <cmath>
@@ -7,7 +7,7 @@
 
 #include "base/numeric/portable_math.h"
 
-namespace gradwire::lossy {
+namespace gradwire {
 namespace {
 
 constexpr double kEpsilon = 1e-16;
@@ -117,4 +117,4 @@ double Gennorm::below(double x) const noexcept {
   return x < 0 ? 0.5 * parts.upper : 1 - 0.5 * parts.upper;
 }
 
-}  // namespace gradwire::lossy
+}  // namespace gradwire
