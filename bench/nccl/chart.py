@@ -23,7 +23,7 @@ def draw(title: str, rows: Sequence[Mapping[str, str]], path: Path) -> None:
     figure.suptitle(title, fontsize=11)
     panels = [
         ("Bytes sent, of NCCL's", "Of NCCL's", "{:.1f}%", 100),
-        ("Speed-up of the collectives", "Speed-up", "{:.1f}", 1),
+        ("Speed-up of the collectives", "Speed-up", "{:.2f}", 1),
     ]
     for axes, panel in zip(figure.subplots(1, 2, sharey=True), panels, strict=True):
         name, column, form, baseline = panel
