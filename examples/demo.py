@@ -27,6 +27,7 @@ RANKS, STEPS = 2, 30
 TOKENS = 8  # per rank and step: many CPUs have no fast bfloat16 matrix products
 LINK = "100mbit"
 PLAIN, LOSSLESS = "plain DDP", "lossless"
+EXACT = (LOSSLESS, "hhuff")  # The second is the hybrid Huffman codec of docs/papers/codec.md.
 LOSSY = ("qsgd", "powersgd", "dgc(momentum=0)")  # AdamW has its own momentum.
 
 
@@ -67,7 +68,7 @@ def run_rank(rank: int, folder: str) -> None:
     torch.set_num_threads(1)
     timeout = datetime.timedelta(minutes=5)
     dist.init_process_group("gloo", f"file://{folder}/store", timeout, RANKS, rank)
-    runs = {spec: train(spec, rank, STEPS) for spec in (PLAIN, LOSSLESS, *LOSSY)}
+    runs = {spec: train(spec, rank, STEPS) for spec in (PLAIN, *EXACT, *LOSSY)}
     Path(folder, f"{rank}.json").write_text(json.dumps(runs))
     dist.barrier()
     dist.destroy_process_group()
@@ -96,11 +97,11 @@ def report(ranks: list[dict[str, Run]]) -> int:
             f"{spec:16}{run.step_bytes:16,}{run.step_bytes / plain.step_bytes:10.1%}"
             f"{run.step_ms:13.0f}{plain.step_ms / run.step_ms:9.2f}x{late_loss:11.6f}"
         )
-    for rank, runs in enumerate(ranks):
+    for (rank, runs), spec in itertools.product(enumerate(ranks), EXACT):
         for field, name in (("losses", "losses"), ("weights_hash", "weights")):
             # Unlike ==, repr tells -0.0 from 0.0 and matches NaN with NaN.
-            if repr(getattr(runs[LOSSLESS], field)) != repr(getattr(runs[PLAIN], field)):
-                print(f"demo: rank {rank}: {name} differ from plain DDP's", file=sys.stderr)
+            if repr(getattr(runs[spec], field)) != repr(getattr(runs[PLAIN], field)):
+                print(f"demo: {spec}, rank {rank}: {name} differ from plain DDP's", file=sys.stderr)
                 return 1
     print(
         f"\nLate loss is the mean of the run's second half. The last {len(LOSSY)} specs are lossy."
@@ -108,7 +109,8 @@ def report(ranks: list[dict[str, Run]]) -> int:
     print(
         "All rows have the same learning rate. dgc is still in its warm-up, and sends less later."
     )
-    print(f'With "{LOSSLESS}", all losses and the final weights are bit-identical to plain DDP.')
+    exact = " and ".join(f'"{spec}"' for spec in EXACT)
+    print(f"With {exact}, all losses and the final weights are bit-identical to plain DDP.")
     print(f'In your own script: gradwire.torch.attach(model, "{LOSSLESS}"). More in examples/.')
     return 0
 

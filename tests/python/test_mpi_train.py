@@ -295,4 +295,9 @@ def test_make_papers_ends_with_a_table_of_its_runs(gennorm_bench, program, few_i
     assert {row[0] for row in rows} == {"Codec", "GenNorm", "DGC", "LGC"}
     # LGC with the paper's network is still in its lossless first steps.
     identical = [" ".join(row[:-4]) for row in rows if row[-1] == "identical"]
-    assert identical == ["Codec the paper's steps", "Codec our defaults", "LGC paper's network"]
+    assert identical == [
+        "Codec D.Huff",
+        "Codec H.Huff",
+        "Codec our defaults",
+        "LGC paper's network",
+    ]

@@ -7,10 +7,11 @@ from ranks import run_ranks, successes
 from examples import compress_files, demo, lossy_methods, weight_sync
 
 
-def runs(plain_loss=0.5, loss=0.5, weights="abc"):
+def runs(plain_loss=0.5, loss=0.5, weights="abc", hhuff_weights="abc"):
     return {
         demo.PLAIN: demo.Run([2.5, plain_loss], "abc", 4000, 50.0),
         demo.LOSSLESS: demo.Run([2.5, loss], weights, 1500, 20.0),
+        "hhuff": demo.Run([2.5, plain_loss], hhuff_weights, 1600, 25.0),
     }
 
 
@@ -18,6 +19,7 @@ def test_the_table_compares_each_spec_with_plain_ddp(capsys):
     assert demo.report([runs(), runs()]) == 0
     text = " ".join(capsys.readouterr().out.split())
     assert "plain DDP 4,000 100.0% 50 1.00x 0.500000 lossless 1,500 37.5% 20 2.50x 0.500000" in text
+    assert "hhuff 1,600 40.0% 25 2.00x 0.500000" in text
     assert "bit-identical" in text
 
 
@@ -30,20 +32,22 @@ def test_a_different_loss_on_one_rank_fails_the_demo(good, bad, capsys):
     assert demo.report([runs(), runs(good, good)]) == 0
 
 
-def test_different_weights_fail_the_demo(capsys):
-    assert demo.report([runs(weights="abd")]) == 1
-    assert "rank 0: weights differ" in capsys.readouterr().err
+@pytest.mark.parametrize(("spec", "field"), [("lossless", "weights"), ("hhuff", "hhuff_weights")])
+def test_different_weights_fail_the_demo(spec, field, capsys):
+    assert demo.report([runs(**{field: "abd"})]) == 1
+    assert f"{spec}, rank 0: weights differ" in capsys.readouterr().err
 
 
 def train(rank, world):
-    return {spec: demo.train(spec, rank, 2) for spec in (demo.PLAIN, demo.LOSSLESS)}
+    return {spec: demo.train(spec, rank, 2) for spec in (demo.PLAIN, *demo.EXACT)}
 
 
 @pytest.mark.slow
 def test_the_demo_trains_bit_identically_with_fewer_bytes():
     ranks = successes(run_ranks(train, 2))
     assert demo.report(ranks) == 0
-    assert ranks[0][demo.LOSSLESS].step_bytes < ranks[0][demo.PLAIN].step_bytes
+    for spec in demo.EXACT:
+        assert ranks[0][spec].step_bytes < ranks[0][demo.PLAIN].step_bytes
 
 
 def try_methods(rank, world):
