@@ -32,7 +32,7 @@ capture_gpt2() {
 part_codec() {
   .venv/bin/python -m bench.codec.capture ${IMAGES:+--images "$IMAGES"} ${TEXTS:+--texts "$TEXTS"}
   record codec bench.codec.paper --output "$output"
-  record tables bench.codec.tables --output "$output"
+  record codec-speed bench.codec.paper_speed --output "$output"
   record repeats bench.codec.repeats --output "$output"
   record size-curve bench.codec.size_curve --corpus build/gradients/papers/samples --output "$output"
 }

@@ -15,6 +15,7 @@ from matplotlib.ticker import FixedLocator, NullLocator
 from matplotlib.transforms import Bbox
 
 OURS: dict[str, Any] = {"color": "#174a7e", "marker": "o", "ms": 9, "lw": 2}
+PAPER: dict[str, Any] = OURS | {"marker": "D", "ms": 7, "ls": ""}
 OTHERS: dict[str, Any] = {"color": "#7b8794", "marker": "o", "ms": 6, "ls": ""}
 LEADER = {"arrowstyle": "-", "color": "#9aa5b1", "lw": 0.8, "shrinkA": 0, "shrinkB": 3}
 TICKS = [0.005, 0.01, 0.02, 0.03, 0.05, 0.07, 0.1, 0.15, 0.2, 0.3, 0.5, 0.7, 1]
@@ -33,8 +34,14 @@ class Shares(NamedTuple):
     decode: float
 
 
+def style_of(shares: Shares) -> dict[str, Any]:
+    if shares.name in ("dhuff", "hhuff"):
+        return PAPER
+    return OURS if shares.name.startswith("level ") else OTHERS
+
+
 def is_ours(shares: Shares) -> bool:
-    return shares.name.startswith("level ")
+    return style_of(shares) is not OTHERS
 
 
 def draw(contenders: list[Shares], title: str, paths: list[Path]) -> None:
@@ -44,8 +51,8 @@ def draw(contenders: list[Shares], title: str, paths: list[Path]) -> None:
     """
     contenders = [shares for shares in contenders if shares.size_fraction < 1]
     figure, axes = plt.subplots(figsize=(8, 5), layout="constrained")
-    for style, is_shown in ((OTHERS, False), (OURS, True)):
-        shown = [shares for shares in contenders if is_ours(shares) == is_shown]
+    for style in (OTHERS, PAPER, OURS):
+        shown = [shares for shares in contenders if style_of(shares) is style]
         axes.plot([x.decode for x in shown], [x.size_fraction for x in shown], **style)
     axes.set_xscale("log")
     axes.xaxis.set_major_locator(FixedLocator(TICKS))
@@ -67,8 +74,8 @@ def draw(contenders: list[Shares], title: str, paths: list[Path]) -> None:
 def label(axes: Any, contenders: list[Shares]) -> None:
     """Write names beside the points, where they cover neither points nor other names."""
     axes.figure.draw_without_rendering()  # settles where the points are
-    points, *levels = [line.get_transform().transform(line.get_xydata()) for line in axes.lines]
-    covered = np.concatenate([points, *map(along, levels)])
+    *points, levels = [line.get_transform().transform(line.get_xydata()) for line in axes.lines]
+    covered = np.concatenate([*points, along(levels)])
     taken = [Bbox([centre - MARKER, centre + MARKER]) for centre in covered]
     for shares in sorted(contenders, key=is_ours, reverse=True):
         for place in PLACES:

@@ -1,6 +1,7 @@
-"""The hybrid Huffman paper's experiment: its coding steps one by one, beside ndzip and zstd.
+"""The hybrid Huffman paper's experiment: the sizes of D.Huff and H.Huff, beside ndzip and zstd.
 
-Reads what bench.codec.capture wrote. docs/papers/codec.md discusses the result.
+Reads what bench.codec.capture wrote. bench.codec.paper_speed adds the speeds to the report, and
+docs/papers/codec.md discusses it.
 """
 
 from __future__ import annotations
@@ -9,74 +10,66 @@ import argparse
 import json
 import statistics
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
-import gradwire
 import numpy as np
 import zstandard
 
+from bench.codec import paper_steps, planes
 from bench.codec.ndzip import ndzip_bytes
 from bench.common import machine, samples
-from bench.common.command import RoundTripError
 from bench.common.reports import OUTPUT, write_report
 from bench.common.tables import markdown_table
 from testbed import ROOT
 
 CAPTURES = ROOT / "build/gradients/papers"
-HUFFMAN = "lossless(level=1,coder=huffman,zeros=runs,pairs=false,tables={})"
-_METHODS = {
-    **{f"{tables} tables": HUFFMAN.format(tables) for tables in ("dynamic", "static", "hybrid")},
-    "level 2": "lossless",
-}
-_RESIDUAL_BITS, _EXPONENT_BITS = 4, 8
+TITLE = "The hybrid Huffman codec"
+_SPECS = {"`dhuff`": "dhuff", "`hhuff`": "hhuff", "default": "lossless"}
+_PRECISIONS = {"-f32": "f32", "-bf16": "bf16", "-autocast": "f32 under bf16 autocast"}
 _LEGEND = (
-    "Cells are compressed over original size, and our round trips are verified. The columns from "
-    "zero runs to the tables each add a step. The first two are calculated: the coded positions of "
-    "the zeros plus the other values as they are, and then with exponents as 4-bit residuals. "
-    "zstd and ndzip get all of a file's values as one array, and ndzip's size is calculated from "
-    "its format. Gradients under autocast are f32 too.\n"
+    "Cells are compressed over original size, and *zeros* is the share of zeros. gradwire writes a "
+    "frame for each tensor, with its header and checksums, and every round trip is verified. zstd "
+    "and ndzip get all of a file's values as one array. ndzip's size is calculated from its "
+    "format, which has no bf16."
+)
+_LOCATIONS = (
+    "These are whole frames of `hhuff`. In every column, a chunk of 65,536 elements has no "
+    "locations if none or all of them are zero."
 )
 
 Row = dict[str, float]
+Gradient = list[samples.Tensor]
 
 
-def _coded_bytes(tensor: samples.Tensor, bits: np.ndarray, method: str) -> int:
-    frame = gradwire.compress(bits, dtype=tensor.dtype.lower(), method=method)
-    if not np.array_equal(gradwire.decompress(frame).view(bits.dtype), bits):
-        raise RoundTripError(f"{tensor.name} with {method}: other bytes came back")
-    return len(frame)
-
-
-def tensor_sizes(tensor: samples.Tensor, *, every_step: bool) -> Row:
-    """Bytes after each step; "zeros" is the bytes that zeros take."""
-    bits = tensor.bits
-    labels = _METHODS if every_step else ("hybrid tables", "level 2")
+def fractions(tensors: Gradient, sizes_of: Callable[[samples.Tensor], dict[str, int]]) -> Row:
+    """Return the share of zeros, and each of the tensors' sizes as a fraction of the original."""
+    total = sum(tensor.bits.nbytes for tensor in tensors)
+    nonzero = sum(
+        np.count_nonzero(paper_steps.is_nonzero(t.bits)) * t.bits.itemsize for t in tensors
+    )
+    sizes = [sizes_of(tensor) for tensor in tensors]
     return {
-        "zeros": bits.itemsize * int(bits.size - np.count_nonzero(bits)),
-        **(_calculated_steps(tensor) if every_step else {}),
-        **{label: _coded_bytes(tensor, bits, _METHODS[label]) for label in labels},
+        "zeros": float(1 - nonzero / total),
+        **{label: sum(size[label] for size in sizes) / total for label in sizes[0]},
     }
 
 
-def _calculated_steps(tensor: samples.Tensor) -> Row:
-    bits = tensor.bits
-    values, fraction_bits = bits[bits != 0], 8 * bits.itemsize - 1 - _EXPONENT_BITS
-    ones = (bits != 0).astype(bits.dtype) * (127 << fraction_bits)  # they cost next to nothing
-    runs = values.nbytes + _coded_bytes(tensor, ones, _METHODS["dynamic tables"])
-    counts = np.bincount((values >> fraction_bits).astype(np.uint8), minlength=256)
-    # One residual marks an escape, which the exponent follows.
-    predicted = np.convolve(counts, np.ones(2**_RESIDUAL_BITS - 1, int)).max()
-    saved_bits = _EXPONENT_BITS * predicted - _RESIDUAL_BITS * values.size
-    return {"zero runs": runs, "prediction": runs - saved_bits / 8}
+def _frame_sizes(tensor: samples.Tensor) -> dict[str, int]:
+    return {label: paper_steps.frame_bytes(tensor, spec) for label, spec in _SPECS.items()}
 
 
-def measure(tensors: list[samples.Tensor], *, every_step: bool = True) -> Row:
-    sizes = [tensor_sizes(tensor, every_step=every_step) for tensor in tensors]
-    totals = {label: sum(size[label] for size in sizes) for label in sizes[0]}
+def measure(tensors: Gradient) -> Row:
+    """Return the size fractions of gradwire's specs and of the baselines."""
     values = np.concatenate([tensor.bits.ravel() for tensor in tensors])
-    totals["zstd-1"] = len(zstandard.compress(values.data, 1))
-    totals["ndzip"] = ndzip_bytes(values)
-    return {label: total / values.nbytes for label, total in totals.items()}
+    sizes = {
+        "zstd-1": len(zstandard.compress(values.data, 1)),
+        "zstd-1 planes": len(zstandard.compress(planes.split(values).data, 1)),
+    }
+    if values.itemsize == 4:
+        sizes["ndzip"] = ndzip_bytes(values)
+    baselines = {label: size / values.nbytes for label, size in sizes.items()}
+    return fractions(tensors, _frame_sizes) | baselines
 
 
 def channels_last(tensor: samples.Tensor) -> samples.Tensor:
@@ -87,31 +80,54 @@ def channels_last(tensor: samples.Tensor) -> samples.Tensor:
     return tensor._replace(shape=bits.shape, bits=bits)
 
 
-def _read(path: Path) -> list[samples.Tensor]:
+def _read(path: Path) -> Gradient:
     print(path.name, file=sys.stderr, flush=True)
     return samples.read_tensors(path)
 
 
 def _table(rows: dict[str, Row]) -> str:
-    lines = [
-        [
-            name,
-            *(f"{x:.4f}" for x in row.values()),
-            f"{1 - row['hybrid tables'] / row['ndzip']:.1%}",
-        ]
-        for name, row in rows.items()
+    heading = ["gradient", *next(iter(rows.values()))]
+    lines = [[name, *(f"{x:.4f}" for x in row.values())] for name, row in rows.items()]
+    if "ndzip" in heading:
+        heading.append("`hhuff` below ndzip")
+        for line, row in zip(lines, rows.values(), strict=True):
+            line.append(f"{1 - row['`hhuff`'] / row['ndzip']:.1%}")
+    return markdown_table(heading, lines)
+
+
+def _precision_sections(files: list[Path]) -> list[str]:
+    parts = []
+    for suffix, title in _PRECISIONS.items():
+        paths = [path for path in files if path.stem.endswith(suffix)]
+        if rows := {path.stem.removesuffix(suffix): measure(_read(path)) for path in paths}:
+            labels = next(iter(rows.values()))
+            mean = {key: statistics.fmean(row[key] for row in rows.values()) for key in labels}
+            parts += [f"## {title}\n", _table(rows | {"mean": mean})]
+    return parts
+
+
+def _step_sections(files: list[Path]) -> list[str]:
+    steps, locations = {}, {}
+    for suffix in ("-late-f32", "-late-bf16"):
+        for path in (path for path in files if path.stem.endswith(suffix)):
+            tensors = _read(path)
+            steps[path.stem] = fractions(tensors, paper_steps.step_sizes)
+            locations[path.stem] = fractions(tensors, paper_steps.location_sizes)
+    if not steps:
+        return []
+    return [
+        *("## What each step saves\n", f"{paper_steps.METHOD}\n", _table(steps)),
+        *("## Runs against the bitmap\n", f"{_LOCATIONS}\n", _table(locations)),
     ]
-    return markdown_table(["gradient", *next(iter(rows.values())), "hybrid below ndzip"], lines)
 
 
 def _variants(folder: Path) -> dict[str, Row]:
-    paths = folder.glob("variants/*.safetensors")
-    rows = {path.stem: measure(_read(path), every_step=False) for path in paths}
+    rows = {path.stem: measure(_read(path)) for path in folder.glob("variants/*.safetensors")}
     for path in folder.glob("full/*-early-f32.safetensors"):
         tensors = _read(path)
         if sum(len(tensor.shape) == 4 for tensor in tensors) > 1:
             name = path.stem.replace("early-f32", "channels-last")
-            rows[name] = measure(list(map(channels_last, tensors)), every_step=False)
+            rows[name] = measure(list(map(channels_last, tensors)))
     return dict(sorted(rows.items()))
 
 
@@ -129,14 +145,8 @@ def _runs_table(folder: Path) -> str:
 
 
 def report(folder: Path) -> str:
-    parts = [_LEGEND]
     files = samples.sample_files(folder / "full")
-    for suffix, title in {"-f32": "f32", "-autocast": "bf16 autocast"}.items():
-        paths = [path for path in files if path.stem.endswith(suffix)]
-        if rows := {path.stem.removesuffix(suffix): measure(_read(path)) for path in paths}:
-            labels = next(iter(rows.values()))
-            mean = {key: statistics.fmean(row[key] for row in rows.values()) for key in labels}
-            parts += [f"## {title}\n", _table(rows | {"mean": mean})]
+    parts = [f"{_LEGEND}\n", *_precision_sections(files), *_step_sections(files)]
     if rows := _variants(folder):
         parts += ["## Batch and memory order, early and in f32\n", _table(rows)]
     return "\n".join([*parts, "## Training runs\n", _runs_table(folder)])
@@ -149,8 +159,7 @@ def main() -> None:
     add("--output", type=Path, default=OUTPUT / "codec")
     args = parser.parse_args()
     about = machine.provenance()
-    body = report(args.folder)
-    print(write_report(args.output / "paper.md", "The hybrid Huffman codec", about, body))
+    print(write_report(args.output / "paper.md", TITLE, about, report(args.folder)))
 
 
 if __name__ == "__main__":

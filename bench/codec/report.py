@@ -10,6 +10,8 @@ from bench.common import machine
 from bench.common.tables import markdown_table
 
 CHARTED = "vit-late-bf16"
+NAMED_BASELINES = ("zstd-1 planes", "zipnn", "ndzip")  #: These have columns of their own.
+SIZE_LEGEND = "ndzip's size is calculated from its format, which has no bf16.\n"
 SPEED_HEADING = ["codec", "size fraction", "encode GB/s", "of memcpy", "decode GB/s", "of memcpy"]
 
 
@@ -24,11 +26,11 @@ def _size_table(files: dict[str, Any]) -> str:
     for name, file in files.items():
         figures = [file["zero_share"], file["order0_bound"], *file["levels"].values()]
         best = min(((size, codec) for codec, size in file["baselines"].items()), default=None)
-        rows.append(
-            [name, *(f"{x:.4f}" for x in figures), f"{best[0]:.4f} {best[1]}" if best else ""]
-        )
+        figures += [file["baselines"].get(codec) for codec in NAMED_BASELINES]
+        cells = ["" if x is None else f"{x:.4f}" for x in figures]
+        rows.append([name, *cells, f"{best[0]:.4f} {best[1]}" if best else ""])
     levels = next(iter(files.values()))["levels"]
-    return markdown_table(["file", "zeros", "H0", *levels, "best baseline"], rows)
+    return markdown_table(["file", "zeros", "H0", *levels, *NAMED_BASELINES, "best baseline"], rows)
 
 
 def _codecs(file: dict[str, Any]) -> list[chart.Shares]:
@@ -54,7 +56,7 @@ def write(folder: Path) -> str:
     parts = ["# Codec benchmark results\n"]
     if (path := folder / "sizes.json").exists():
         source, files = _read(path)
-        parts += ["## Size fraction\n", source, _size_table(files)]
+        parts += ["## Size fraction\n", source, SIZE_LEGEND, _size_table(files)]
     if (path := folder / "speed.json").exists():
         source, files = _read(path)
         name = CHARTED if CHARTED in files else next(iter(files))

@@ -10,7 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from bench.codec import memory, peers, report, timing
+from bench.codec.ndzip import ndzip_bytes
 from bench.common import command, machine, records, samples
 from bench.common.reports import OUTPUT
 from testbed import ROOT
@@ -22,16 +25,17 @@ def sizes(path: Path, baselines: Baselines) -> dict[str, Any]:
     """Size fractions. gradwire's include the file header; the baselines get only the data."""
     tensors, about = samples.read_tensors(path), command.describe(path)
     data_bytes = sum(tensor.bits.nbytes for tensor in tensors)
+    others = peers.peer_sizes(baselines, tensors)
+    if samples.dtypes_of(tensors) == "f32":
+        others["ndzip"] = ndzip_bytes(np.concatenate([tensor.bits.ravel() for tensor in tensors]))
     return {
         "zero_share": about["zero_share"],
         "order0_bound": about["order0_bound"],
         "levels": {
-            f"level {level}": command.round_trip(path, f"--level={level}") / path.stat().st_size
-            for level in timing.LEVELS
+            name: command.round_trip(path, f"--level={level}", *flags) / path.stat().st_size
+            for name, (level, flags) in timing.OURS.items()
         },
-        "baselines": {
-            name: size / data_bytes for name, size in peers.peer_sizes(baselines, tensors).items()
-        },
+        "baselines": {name: size / data_bytes for name, size in others.items()},
     }
 
 

@@ -21,7 +21,7 @@ LEVELS = (0, 1, 2, 3)
 #: These are the level and the further flags of each of gradwire's contenders.
 OURS: dict[str, tuple[int, list[str]]] = {
     **{f"level {level}": (level, []) for level in LEVELS},
-    "the paper's steps": (1, ["--coder=huffman", "--zeros=runs", "--no-pairs", "--tables=hybrid"]),
+    **{spec: (1, [f"--method={spec}"]) for spec in ("dhuff", "hhuff")},
 }
 MEMCPY = "memcpy"
 MEMCPY_BYTES = 64 << 20

@@ -59,14 +59,14 @@ def test_a_peer_that_restores_other_bytes_is_an_error() -> None:
 def test_the_report_names_the_best_baseline_and_converts_speeds(tmp_path, monkeypatch):
     monkeypatch.setattr(report.chart, "draw", lambda *_: None)
     sizes = {"zero_share": 0, "order0_bound": 0.7, "levels": {"level 2": 0.6}}
-    sizes["baselines"] = {"large": 0.9, "small": 0.65}
+    sizes["baselines"] = {"large": 0.9, "small": 0.65, "zipnn": 0.8}
     codecs = {"level 2": {"size_fraction": 0.6, "encode": 0.25, "decode": 0.5}}
     speed = {"memcpy_bytes_per_s": 8e9, "contenders": codecs}
     about = machine.provenance() | {"versions": {}}
     for name, file in {"sizes": sizes, "speed": speed}.items():
         (tmp_path / f"{name}.json").write_text(json.dumps(about | {"files": {"x": file}}))
     text = report.write(tmp_path)
-    assert "| x | 0.0000 | 0.7000 | 0.6000 | 0.6500 small |" in text
+    assert "| x | 0.0000 | 0.7000 | 0.6000 |  | 0.8000 |  | 0.6500 small |" in text
     assert "| level 2 | 0.6000 | 2.000 | 0.250 | 4.000 | 0.500 |" in text
 
 

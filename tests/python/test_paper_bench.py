@@ -3,11 +3,12 @@
 import gradwire
 import numpy as np
 import pytest
-from safetensors.numpy import load_file, save_file
+from safetensors.numpy import save_file
 
-from bench.codec import paper, tables
+from bench.codec import paper, paper_speed, paper_steps
 from bench.codec.ndzip import ndzip_bytes
-from bench.common.samples import read_tensors
+from bench.common import command
+from bench.common.samples import Tensor, read_tensors
 
 
 @pytest.fixture
@@ -20,31 +21,77 @@ def gradient(tmp_path):
     return path
 
 
-def test_each_step_saves_what_its_bits_allow(gradient):
-    row = paper.measure(read_tensors(gradient))
+def as_tensor(values):
+    return Tensor("w", "F32", values.shape, values.astype(np.float32).view(np.uint32))
+
+
+def steps_of(values):
+    return paper.fractions([as_tensor(values)], paper_steps.step_sizes)
+
+
+def test_independent_values_gain_only_from_zeros_and_huffman_codes(gradient):
+    row = paper.fractions(read_tensors(gradient), paper_steps.step_sizes)
     assert row["zeros"] == 0.5
-    assert row["zero runs"] == pytest.approx(0.5, abs=0.002)
-    assert row["prediction"] == pytest.approx(0.5 * 28 / 32, abs=0.002)
+    assert row["zeros apart"] == pytest.approx(0.5, abs=0.001)
     # The exponent of a normal variable has an entropy of 2.55 bits.
-    assert row["hybrid tables"] == pytest.approx(0.5 * 26.55 / 32, abs=0.003)
+    for step in ("Huffman", "code per block", "prediction", "fixed tables"):
+        assert row[step] == pytest.approx(0.5 * 26.55 / 32, abs=0.003)
 
 
-@pytest.mark.parametrize(("rows", "cost_of_sampling"), [(511, 0), (512, 0.0001)])
-def test_hybrid_tables_are_the_smallest_unless_they_come_from_a_sample(
-    gradient, rows, cost_of_sampling
-):
-    save_file({"w": load_file(gradient)["w"][:rows]}, cut := gradient.with_stem("cut"))
-    row = paper.measure(read_tensors(cut))
-    smallest = min(row["dynamic tables"], row["static tables"])
-    assert row["hybrid tables"] <= smallest + cost_of_sampling
+@pytest.mark.parametrize(("run", "step"), [(16_384, "code per block"), (256, "prediction")])
+def test_a_changing_scale_is_credited_to_the_step_that_can_follow_it(run, step):
+    # A Huffman code takes 20 bits for seven equally likely exponents, and 1 bit for a known one.
+    exponents = np.arange(14 * 16_384) // run % 7
+    row = steps_of(np.random.default_rng(0).uniform(1, 1.99, exponents.size) * 2.0**exponents)
+    before = list(row)[list(row).index(step) - 1]
+    assert row[before] == pytest.approx((24 + 20 / 7) / 32, abs=0.002)
+    assert row[step] < 25 / 32 + 0.002
+
+
+def test_scattered_zeros_of_either_sign_cost_their_bitmaps():
+    generator = np.random.default_rng(0)
+    row = steps_of(generator.normal(size=2**18) * generator.integers(2, size=2**18))
+    assert row["zeros"] == pytest.approx(0.5, abs=0.005)
+    # Each element has a bit for its location, and each zero one for its sign.
+    assert row["zeros apart"] - (1 - row["zeros"]) == pytest.approx(1.5 / 32, abs=0.001)
+
+
+def test_shuffling_within_blocks_keeps_the_zeros_and_each_blocks_values():
+    bits = np.arange(100_000, dtype=np.uint32)
+    bits[::3], bits[::6] = 0, 1 << 31
+    mixed = paper_steps.shuffled(bits, within_blocks=True)
+    np.testing.assert_array_equal(mixed[::3], bits[::3])
+    assert np.mean(mixed == bits) < 0.34
+    for chunk in (slice(65_536), slice(65_536, None)):
+        before, after = (x[chunk][paper_steps.is_nonzero(bits[chunk])] for x in (bits, mixed))
+        blocks = np.split(after, range(16_384, after.size, 16_384))
+        np.testing.assert_array_equal(np.concatenate([np.sort(x) for x in blocks]), before)
+
+
+@pytest.mark.parametrize(("run", "smaller"), [(1, "bitmap"), (500, "runs")])
+def test_the_smaller_form_of_the_locations_depends_on_the_runs(run, smaller):
+    generator = np.random.default_rng(0)
+    mask = generator.integers(2, size=200_000 // run).repeat(run)
+    sizes = paper_steps.location_sizes(as_tensor(np.where(mask, generator.random(200_000), 0)))
+    assert sizes.pop("`zeros=auto`") == sizes[f"`zeros={smaller}`"] < max(sizes.values())
 
 
 def test_the_report_has_the_mean_and_the_margin_over_ndzip(gradient, tmp_path):
     save_file({"w": np.zeros(2**18, np.float32)}, gradient.with_stem("toy-early-f32"))
     (mean,) = (line for line in paper.report(tmp_path).splitlines() if "| mean" in line)
-    _, zeros, *_, hybrid, _, _, ndzip, margin = mean.strip("| %").split(" | ")
+    _, zeros, _, hhuff, *_, ndzip, margin = mean.strip("| %").split(" | ")
     assert float(zeros) == 0.75
-    assert float(margin) == pytest.approx(100 * (1 - float(hybrid) / float(ndzip)), abs=0.1)
+    assert float(margin) == pytest.approx(100 * (1 - float(hhuff) / float(ndzip)), abs=0.1)
+
+
+def test_the_speeds_replace_only_their_section_of_the_report(gradient, tmp_path, monkeypatch):
+    speeds = {"--method=dhuff": (1e9, 2e9), "--method=hhuff": (2e9, 2e9)}
+    monkeypatch.setattr(command, "speed", lambda *given: command.Speed(*speeds[given[-1]], 0, 0))
+    (report := tmp_path / "paper.md").write_text("# Sizes\n")
+    for _ in range(2):
+        section = paper_speed.add_section(report, [gradient], rounds=1)
+    assert report.read_text() == "# Sizes\n" + section
+    assert "| toy-late-f32 | 1.00 | 2.00 | 2.00 | 2.00 | 2.00 | 1.00 | 1.50 |" in section
 
 
 def test_ndzip_stores_an_offset_and_each_groups_mask_and_nonzero_bit_planes():
@@ -59,12 +106,7 @@ def test_ndzip_stores_an_offset_and_each_groups_mask_and_nonzero_bit_planes():
     assert words([0] * 4099) == 1 + 128 + 3
 
 
-def test_the_gradient_behind_vgg16s_pooling_is_far_smaller_than_with_ndzip():
+def test_the_gradient_behind_a_pooling_to_7_by_7_is_far_smaller_than_with_ndzip():
     errors, features = np.random.default_rng(0).standard_normal((2, 32, 512), np.float32)
     x = (errors[:, :32] @ features.clip(0)).repeat(49, axis=1)
     assert len(gradwire.compress(x)) < 0.3 * ndzip_bytes(x.view(np.uint32).ravel())
-
-
-def test_buckets_hold_the_parameters_in_reverse_order():
-    arrays = [np.full((2, 2), i, np.uint8) for i in range(3)]
-    assert [b.tolist() for b in tables.buckets(arrays, 8)] == [[2] * 4 + [1] * 4, [0] * 4]
