@@ -76,7 +76,8 @@ std::uint64_t estimate_hybrid_bits(const TensorView& tensor, ByteSpan sample) {
   coded.reserve(sample.size());
   ByteWriter out(coded);
   hybrid_huffman::Workspace work;
-  hybrid_huffman::encode_chunk(tensor.dtype, sample, {}, work, out);
+  const hybrid_huffman::Settings defaults;
+  hybrid_huffman::encode_chunk(tensor.dtype, sample, defaults, work, out);
   const double fraction = static_cast<double>(coded.size()) / static_cast<double>(sample.size());
   return static_cast<std::uint64_t>(8 * fraction * static_cast<double>(tensor.data.size()));
 }

@@ -19,14 +19,15 @@ entropy::Table build_code(const SymbolCounts& counts) {
 /// The lengths define a canonical code, and each fits into four bits.
 void write_code(const entropy::Table& code, ByteWriter& out) {
   for (std::size_t s = 0; s < kSymbols; s += 2)
-    out.u8(static_cast<std::uint8_t>(code.values[s] | code.values[s + 1] << 4U));
+    out.u8(static_cast<std::uint8_t>(code.values[s] | unsigned{code.values[s + 1]} << 4U));
 }
 
 entropy::Table read_code(ByteReader& in) {
   const std::size_t at = in.offset();
   const ByteSpan bytes = in.bytes("code lengths", kSymbols / 2);
   entropy::Table code;
-  for (std::size_t s = 0; s < kSymbols; ++s) code.values[s] = bytes[s / 2] >> (s % 2 * 4) & 15U;
+  for (std::size_t s = 0; s < kSymbols; ++s)
+    code.values[s] = unsigned{bytes[s / 2]} >> (s % 2 * 4) & 15U;
   if (std::ranges::max(code.values) > entropy::kMaxCodeLength ||
       !entropy::is_complete_code(code.values)) {
     fail(ErrorKind::corrupt, "code lengths at byte {}: expected a complete code of at most {} bits",

@@ -12,7 +12,7 @@ namespace gradwire::lossless::hybrid_huffman {
 namespace {
 
 template <typename Word>
-constexpr auto kNegativeZero = static_cast<Word>(Word{1} << (8 * sizeof(Word) - 1));
+constexpr Word kNegativeZero = Word{1} << (8 * sizeof(Word) - 1);
 
 struct ZerosFound {
   bool positive = false, negative = false;
@@ -34,8 +34,10 @@ ZerosFound look_for_zeros(std::span<const Word> words) noexcept {
       least_signed = std::min(least_signed, static_cast<Signed>(word));
     }
   }
-  return {.positive = least == 0,
-          .negative = static_cast<Word>(least_signed) == kNegativeZero<Word>};
+  return {
+      .positive = least == 0,
+      .negative = static_cast<Word>(least_signed) == kNegativeZero<Word>,
+  };
 }
 
 template <typename Word>

@@ -22,7 +22,7 @@ using Tables = std::array<CodeLengths, kFixedTables>;
 /// The tables are part of the format, and never change.
 inline constexpr Tables kTables{{
 #include "lossless/hybrid_huffman/fixed_tables.inc"
-}};
+}};  // NOLINT(readability-trailing-comma)
 
 /// Returns the table that it has used.
 std::uint8_t encode(ByteSpan symbols, ByteWriter& out);

@@ -28,7 +28,8 @@ class StreamWriter {
     count_ &= 7U;
   }
   void put_each(const SmallCode& code, ByteSpan symbols) noexcept {
-    for (const std::uint8_t s : symbols) put(code.low[s] | code.high[s] << 8U, code.lengths[s]);
+    for (const std::uint8_t s : symbols)
+      put(code.low[s] | unsigned{code.high[s]} << 8U, code.lengths[s]);
   }
   std::uint8_t* end() const noexcept { return count_ == 0 ? out_ : out_ + 1; }
 

@@ -75,7 +75,7 @@ TEST(HybridHuffman, RestoresBothSidesOfEveryEdge) {
 }
 
 TEST(HybridHuffman, RestoresResidualsThatWrapUnderEveryPredictor) {
-  std::mt19937_64 random(3);
+  std::mt19937_64 random(3);  // NOLINT(bugprone-random-generator-seed)
   const std::map<std::string, std::function<std::size_t(std::size_t)>> kinds{
       {"constant", [&](std::size_t) { return std::popcount(random() & 0xFFFU); }},
       {"previous", [](std::size_t i) { return i / 9 * 7 % 12; }},
@@ -96,7 +96,7 @@ TEST(HybridHuffman, RestoresResidualsThatWrapUnderEveryPredictor) {
 }
 
 TEST(HybridHuffman, PredictionShortensTheCode) {
-  std::mt19937_64 random(4);
+  std::mt19937_64 random(4);  // NOLINT(bugprone-random-generator-seed)
   // The exponents take 8 values, and so 3 bits. Given a neighbor they take 1 bit, or a little more.
   const Owned kernels = with_exponents(kChunk, [](std::size_t i) { return 110 + i / 16 * 3 % 8; });
   const Owned rows = with_exponents(
@@ -108,7 +108,7 @@ TEST(HybridHuffman, PredictionShortensTheCode) {
 }
 
 TEST(HybridHuffman, EachBlockHasItsOwnPredictorAndTable) {
-  std::mt19937_64 random(5);
+  std::mt19937_64 random(5);  // NOLINT(bugprone-random-generator-seed)
   const Owned tensor = with_exponents(2 * kBlock, [&](std::size_t i) {
     return i < kBlock ? 110 + i / 9 * 3 % 8 : 90 + std::popcount(random() & 0xFFFFU);
   });
@@ -138,7 +138,7 @@ TEST(HybridHuffman, TheSignsOfZerosCostNothingOrOneBitEach) {
   EXPECT_EQ(size, frame_of(dense, options).size() + 10);
 
   Owned masked = positive;
-  std::mt19937_64 random(6);
+  std::mt19937_64 random(6);  // NOLINT(bugprone-random-generator-seed)
   for (std::size_t i = kBlock; i < 2 * kBlock; ++i) set_zero(masked, i, random() % 2 == 0);
   EXPECT_EQ(frame_of(masked, options).size(), size + 2 + kBlock / 8);
 }
@@ -161,7 +161,7 @@ TEST(HybridHuffman, ZerosTakeTheSmallerFormUnlessOneIsForced) {
 
 TEST(HybridHuffman, AShortChunkTakesRunsWhereItsBitmapWouldNotRepayACode) {
   Owned tensor = TensorMaker(7)(DType::bf16, {2048}, Content::smooth);
-  std::mt19937_64 random(1);
+  std::mt19937_64 random(1);  // NOLINT(bugprone-random-generator-seed)
   for (std::size_t i = 0; i < 2048; ++i)
     if (random() % 10 != 0) set_zero(tensor, i);
   const auto size = [&](const char* spec) { return frame_of(tensor, parse_method(spec)).size(); };
@@ -272,8 +272,13 @@ TEST(HybridHuffman, EveryFlippedBitIsAnError) {
 }
 
 TEST(HybridHuffman, SpecsRefuseWhatTheCodecDoesNotHave) {
-  for (const char* spec : {"hhuff(level=2)", "dhuff(zeros=none)", "hhuff(tables=static)",
-                           "hhuff(threads=0)", "hhuff+lossless"}) {
+  for (const char* spec : {
+           "hhuff(level=2)",
+           "dhuff(zeros=none)",
+           "hhuff(tables=static)",
+           "hhuff(threads=0)",
+           "hhuff+lossless",
+       }) {
     expect_error(ErrorKind::invalid_argument, [&] { parse_method(spec); });
     expect_error(ErrorKind::invalid_argument, [&] { describe_spec(spec); });
   }

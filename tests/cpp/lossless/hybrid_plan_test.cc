@@ -74,10 +74,12 @@ TEST(HybridPlan, AShortVectorIsNotWorthTheTrial) {
 
 TEST(HybridPlan, StatedOptionsKeepTheirMeaning) {
   const Owned tensor = flat(gradient(DType::bf16, 128, 6));
-  for (const CompressOptions& options : {CompressOptions{.level = 1},
-                                         {.coder = Coder::ans},
-                                         {.tables = Tables::gennorm},
-                                         {.zeros = Zeros::none}})
+  for (const CompressOptions& options : {
+           CompressOptions{.level = 1},
+           {.coder = Coder::ans},
+           {.tables = Tables::gennorm},
+           {.zeros = Zeros::none},
+       })
     EXPECT_FALSE(takes_hybrid(tensor, options));
 }
 
@@ -104,7 +106,8 @@ TEST(HybridPlan, ACachedPlanIsReusedAndGivenUp) {
   lossless::EncoderMemory memory;
   const auto is_hybrid = [&](const Owned& tensor) {
     Bytes body;
-    lossless::encode_cached(tensor.view(), {}, cache, memory, body);
+    const CompressOptions defaults;
+    lossless::encode_cached(tensor.view(), defaults, cache, memory, body);
     const std::size_t size = body.size();
     body.resize(size + frame::kTrailerSlack);
     const auto parsed =

@@ -33,8 +33,13 @@ std::vector<float> squared(std::vector<float> values) {
 
 std::vector<std::vector<float>> training_data() {
   std::vector<std::vector<float>> data;
-  for (const char* name : {"gpt-fp32-mid", "gpt-bf16-mid-r0", "gpt-weights-bf16",
-                           "resnet18-bf16-mid-r0", "vgg16-bf16-mid-r0"}) {
+  for (const char* name : {
+           "gpt-fp32-mid",
+           "gpt-bf16-mid-r0",
+           "gpt-weights-bf16",
+           "resnet18-bf16-mid-r0",
+           "vgg16-bf16-mid-r0",
+       }) {
     const std::vector<float> values = lossy::select_testing::sample_values(name);
     data.insert(data.end(), {values, sparsified(values), squared(values)});
   }

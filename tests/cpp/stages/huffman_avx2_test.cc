@@ -19,7 +19,7 @@ TEST(SmallHuffmanCode, EveryTargetWritesTheSameStream) {
       {8, 8, 8, 8, 0, 0, 0, 0},
       {0, 0, 0, 0, 8, 8, 5, 9},
   };
-  std::mt19937_64 random(0);
+  std::mt19937_64 random(0);  // NOLINT(bugprone-random-generator-seed)
   for (const std::size_t n : {1, 31, 32, 33, 255, 256, 257, 300, 9000}) {
     for (const Bytes& burst : bursts) {
       Bytes symbols(n);
