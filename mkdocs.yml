@@ -44,29 +44,36 @@ not_in_nav: /repository/
 
 nav:
   - Home: index.md
+  - Papers:
+      - papers/codec.md
+      - papers/dgc.md
+      - papers/lgc.md
+      - papers/gennorm.md
+      - papers/ans.md
   - Guides:
       - Getting started:
           - guide/install.md
-          - guide/gpu.md
-          - guide/clusters.md
-          - guide/gpu-lossy.md
-          - guide/doctor.md
-          - guide/network.md
+          - guide/troubleshooting.md
+          - limitations.md
+      - C++ and MPI:
+          - guide/cpp.md
+          - guide/mpi.md
+      - PyTorch:
           - guide/ddp.md
           - guide/fsdp.md
           - guide/lossy.md
-          - guide/troubleshooting.md
-          - limitations.md
-      - Training:
           - guide/nodes.md
           - guide/frameworks.md
           - guide/sharded-optimizer.md
           - guide/backend.md
           - guide/tensor-parallel.md
           - guide/pipeline.md
-      - C++:
-          - guide/cpp.md
-          - guide/mpi.md
+      - NCCL:
+          - guide/gpu.md
+          - guide/clusters.md
+          - guide/gpu-lossy.md
+          - guide/doctor.md
+          - guide/network.md
       - Across the internet:
           - guide/diloco.md
           - guide/gossip.md
@@ -78,12 +85,6 @@ nav:
           - guide/weight-sync.md
           - guide/model-compression.md
       - experimental.md
-  - Papers:
-      - papers/codec.md
-      - papers/dgc.md
-      - papers/lgc.md
-      - papers/gennorm.md
-      - papers/ans.md
   - Reference:
       - Interfaces:
           - reference/python.md
@@ -115,11 +116,11 @@ nav:
           - spec/transport-protocol.md
           - spec/history.md
   - Benchmarks:
-      - benchmarks/nccl.md
+      - benchmarks/codec.md
       - benchmarks/training.md
+      - benchmarks/nccl.md
       - benchmarks/accuracy.md
       - benchmarks/published.md
-      - benchmarks/codec.md
       - benchmarks/systems.md
       - benchmarks/diloco.md
       - benchmarks/federated.md
