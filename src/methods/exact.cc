@@ -64,7 +64,7 @@ MethodPtr make_paper_codec(Spec& spec, std::string_view summary) {
                 "An Efficient Lossless Gradient Compression Technique for Distributed Training "
                 "Systems");
   spec.text("zeros", "auto", "auto, runs, bitmap",
-            "how zeros are located; auto takes the smaller of the two");
+            "how zeros are located; auto takes runs if they are few and smaller");
   return make_codec(spec);
 }
 
