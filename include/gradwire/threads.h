@@ -19,6 +19,7 @@ class Executor {
 };
 
 /// Threads that sleep until there is work. Any number of threads may call run() at the same time.
+/// Tasks run in their caller's floating-point mode.
 class ThreadPool final : public Executor {
  public:
   /// `threads` counts the one that calls run(), which works too. Throws

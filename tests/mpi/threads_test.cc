@@ -1,5 +1,6 @@
 // Threads code pieces in parallel, change no bits, and never call MPI.
 #include <algorithm>
+#include <cfenv>
 #include <filesystem>
 #include <random>
 #include <set>
@@ -90,6 +91,25 @@ TEST_F(Threads, MayDifferBetweenCallsAndRanks) {
       problem.expect_right(comm.get());
     }
   }
+}
+
+TEST_F(Threads, FollowAChangeOfTheRoundingDirection) {
+  const LabeledComm comm("");
+  Problem problem(DType::f32, 200000, {.mean = true, .piece_elements = 2000}, 85);
+  const auto mean = [&](int threads) {
+    problem.options.compress.threads = threads;
+    Bytes buffer = problem.input;
+    problem.run(buffer.data(), comm.get());
+    return buffer;
+  };
+  EXPECT_TRUE(mean(4) == problem.expected);
+  std::fesetround(FE_UPWARD);
+  const Bytes by_one = mean(1);
+  const Bytes by_four = mean(4);
+  std::fesetround(FE_TONEAREST);
+  EXPECT_EQ(by_one == problem.expected, world_size() == 1);
+  EXPECT_TRUE(by_four == by_one);
+  EXPECT_TRUE(mean(4) == problem.expected);
 }
 
 TEST_F(Threads, ServeQueuedRequestsAndSplitBuffers) {

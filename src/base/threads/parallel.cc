@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "base/fail.h"
+#include "base/threads/float_mode.h"
 #include "gradwire/threads.h"
 
 namespace gradwire {
@@ -24,7 +25,11 @@ void check_threads(int threads) {
 }
 
 void run_workers(std::size_t n, const std::function<void(std::size_t)>& work) {
-  if (lent != nullptr) return lent->run(n, work);
+  if (lent != nullptr) {
+    // The program's own executor knows nothing of the mode. New threads inherit it.
+    const FloatMode mode;
+    return lent->run(n, [&](std::size_t worker) { mode.run([&] { work(worker); }); });
+  }
   std::vector<std::jthread> others;
   others.reserve(n - 1);
   for (std::size_t worker = 1; worker < n; ++worker) others.emplace_back(std::cref(work), worker);

@@ -3,6 +3,7 @@
 #include <thread>
 #include <vector>
 
+#include "base/threads/float_mode.h"
 #include "base/threads/parallel.h"
 #include "gradwire/threads.h"
 
@@ -13,6 +14,7 @@ struct ThreadPool::State {
   struct Job {
     const std::function<void(std::size_t)>& task;
     std::size_t n, begun = 0, ended = 0;
+    FloatMode mode = {};
   };
   using Lock = std::unique_lock<std::mutex>;
 
@@ -26,7 +28,7 @@ struct ThreadPool::State {
     const std::size_t index = job.begun++;
     if (job.begun == job.n) std::erase(jobs, &job);
     lock.unlock();
-    job.task(index);
+    job.mode.run([&] { job.task(index); });
     lock.lock();
     if (++job.ended == job.n) ends.notify_all();
   }

@@ -1,7 +1,9 @@
 // Threads that callers lend.
 #include <atomic>
+#include <cfenv>
 #include <thread>
 
+#include "base/threads/parallel.h"
 #include "gradwire/threads.h"
 #include "support/archive_testing.h"
 #include "support/error_testing.h"
@@ -17,6 +19,18 @@ class Backwards final : public Executor {
     while (n > 0) task(--n);
   }
   std::size_t tasks = 0;
+};
+
+/// Runs all tasks on a thread that rounds downward.
+class RoundsDownward final : public Executor {
+ public:
+  void run(std::size_t n, const std::function<void(std::size_t)>& task) override {
+    std::jthread([&] {
+      std::fesetround(FE_DOWNWARD);
+      while (n > 0) task(--n);
+      EXPECT_EQ(std::fegetround(), FE_DOWNWARD) << "the thread has not got its own mode back";
+    }).join();
+  }
 };
 
 Owned large_tensor() { return TensorMaker(3)(DType::bf16, {700, 900}, Content::normal); }
@@ -47,6 +61,29 @@ TEST(ThreadPool, WorksOnOtherThreadsToo) {
     while (here < 2) std::this_thread::yield();
   });
   EXPECT_EQ(here, 2);
+}
+
+TEST(ThreadPool, RunsTasksInTheFloatingPointModeOfEachCall) {
+  ThreadPool pool(2);
+  for (const int direction : {FE_UPWARD, FE_TOWARDZERO, FE_TONEAREST}) {
+    std::fesetround(direction);
+    std::atomic<int> here = 0;
+    pool.run(2, [&](std::size_t) {
+      EXPECT_EQ(std::fegetround(), direction);
+      ++here;
+      while (here < 2) std::this_thread::yield();
+    });
+  }
+}
+
+TEST(LentThreads, AdoptTheCallersFloatingPointModeAndGetTheirOwnBack) {
+  RoundsDownward executor;
+  const LentThreads lent(executor);
+  std::array<int, 3> directions{};
+  std::fesetround(FE_UPWARD);
+  run_workers(3, [&](std::size_t worker) { directions.at(worker) = std::fegetround(); });
+  std::fesetround(FE_TONEAREST);
+  EXPECT_EQ(directions, (std::array{FE_UPWARD, FE_UPWARD, FE_UPWARD}));
 }
 
 TEST(ThreadPool, RefusesNumbersOfThreadsThatNoCallMayHave) {
