@@ -33,12 +33,12 @@ set_target_properties(
 target_compile_definitions(gradwire_mpi PRIVATE OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX)
 target_link_libraries(
   gradwire_mpi
-  PRIVATE $<BUILD_INTERFACE:gradwire_internal>
+  PRIVATE $<BUILD_INTERFACE:gradwire_internal> ${CMAKE_DL_LIBS}
   PUBLIC gradwire::gradwire MPI::MPI_CXX)
 gradwire_warnings(gradwire_mpi)
 add_dependencies(gradwire_product gradwire_mpi) # what is installed with it must be there
 
-# --- tests: one executable, run with 1 to 4 ranks ----------------------------------------------
+# --- tests: one executable, run with 1 to 12 ranks ---------------------------------------------
 
 if(NOT GRADWIRE_TESTS OR NOT MPIEXEC_EXECUTABLE)
   return()
@@ -62,11 +62,11 @@ set(gradwire_mpi_environment
     PRTE_MCA_rmaps_default_mapping_policy=:oversubscribe # the same for release 5
     OMPI_MCA_mpi_yield_when_idle=1
     OMPI_MCA_pml=ob1 # probing for fabrics takes longer than some tests
-    OMPI_MCA_btl_tcp_if_include=lo
+    OMPI_MCA_mca_base_param_files=${PROJECT_SOURCE_DIR}/tests/mpi/parameters.conf
     OMPI_MCA_btl_vader_single_copy_mechanism=none # needs a right that containers may lack
     OMPI_MCA_btl_base_warn_component_unused=0
     ASAN_OPTIONS=detect_leaks=0)
-foreach(ranks 1 2 3 4)
+foreach(ranks 1 2 3 4 12)
   add_test(NAME mpi_test_${ranks}
            COMMAND ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} ${ranks} ${MPIEXEC_PREFLAGS}
                    $<TARGET_FILE:mpi_test> ${MPIEXEC_POSTFLAGS} --gtest_brief=1)
@@ -75,3 +75,4 @@ foreach(ranks 1 2 3 4)
                                  ENVIRONMENT "${gradwire_mpi_environment}")
 endforeach()
 set_tests_properties(mpi_test_3 mpi_test_4 PROPERTIES LABELS slow)
+set_tests_properties(mpi_test_12 PROPERTIES LABELS exhaustive TIMEOUT 1800)

@@ -2,10 +2,8 @@
 
 #include <charconv>
 #include <cstdint>
-#include <cstdlib>
 #include <ifaddrs.h>
 #include <memory>
-#include <mpi.h>
 #include <optional>
 #include <set>
 #include <sstream>
@@ -16,14 +14,10 @@
 #include <net/if.h>
 #include <netinet/in.h>
 
+#include "mpi/parameters.h"
+
 namespace gradwire::mpi {
 namespace {
-
-#ifdef OPEN_MPI
-constexpr bool kIsOpenMpi = true;
-#else
-constexpr bool kIsOpenMpi = false;
-#endif
 
 struct Address {
   std::string interface;              ///< such as "eth0", or its alias "eth0:1"
@@ -78,10 +72,9 @@ Devices devices_where(const Addresses& addresses, const Predicate& matches) {
   return devices;
 }
 
-/// Returns the entries of one of Open MPI's comma-separated variables.
-std::vector<std::string> open_mpi_list(const char* variable) {
-  const char* const value = kIsOpenMpi ? std::getenv(variable) : nullptr;
-  std::istringstream text(value != nullptr ? value : "");
+/// Returns the entries of one of Open MPI's comma-separated parameters.
+std::vector<std::string> open_mpi_list(const std::string& name) {
+  std::istringstream text(open_mpi_parameter(name));
   std::vector<std::string> entries;
   for (std::string entry; std::getline(text, entry, ',');)
     if (!entry.empty()) entries.push_back(entry);
@@ -123,10 +116,10 @@ bool has_one_network() {
   const Addresses addresses = read_addresses(list);
   Devices devices =
       devices_where(addresses, [](const Address& address) { return address.reaches_other_hosts; });
-  if (const auto included = open_mpi_list("OMPI_MCA_btl_tcp_if_include"); !included.empty()) {
+  if (const auto included = open_mpi_list("btl_tcp_if_include"); !included.empty()) {
     keep_included(devices, addresses, included);
   } else {
-    drop_excluded(devices, addresses, open_mpi_list("OMPI_MCA_btl_tcp_if_exclude"));
+    drop_excluded(devices, addresses, open_mpi_list("btl_tcp_if_exclude"));
   }
   return devices.size() <= 1;
 }

@@ -30,16 +30,18 @@ bool has_one_network(std::vector<Interface> interfaces) {
   return mpi::has_one_network();
 }
 
-/// MPI has read its variables long ago, so changing them affects only the library.
+/// MPI has read its variables long ago, so changing them affects only the library. Empty ones hide
+/// what MPI has read.
 class Networks : public ::testing::Test {
  protected:
   void SetUp() override {
     for (const char* const name : {kInclude, kExclude}) {
       if (const char* const value = std::getenv(name)) saved_.emplace_back(name, value);
-      unsetenv(name);
+      setenv(name, "", 1);
     }
   }
   void TearDown() override {
+    for (const char* const name : {kInclude, kExclude}) unsetenv(name);
     for (const auto& [name, value] : saved_) setenv(name, value.c_str(), 1);
   }
 
@@ -66,7 +68,7 @@ TEST_F(Networks, FollowOpenMpisSelection) {
   const auto selects_one = [](const char* variable, const char* value) {
     setenv(variable, value, 1);
     const bool result = has_one_network(two_networks());
-    unsetenv(variable);
+    setenv(variable, "", 1);
     return result;
   };
   for (const char* const value : {"eth0", "ib0,lo", "ib0,", "10.0.1.0/24", "eth0,10.0.0.1/32"})
@@ -78,6 +80,17 @@ TEST_F(Networks, FollowOpenMpisSelection) {
     EXPECT_TRUE(selects_one(kExclude, value)) << value;
   for (const char* const value : {"", "lo", "lo,eth1", "10.0.0.0/23"})
     EXPECT_FALSE(selects_one(kExclude, value)) << value;
+}
+
+TEST_F(Networks, FollowOpenMpisParameterFile) {
+#ifndef OPEN_MPI
+  GTEST_SKIP() << "other libraries ignore the file";
+#endif
+  if (std::getenv("OMPI_MCA_mca_base_param_files") == nullptr)
+    GTEST_SKIP() << "needs parameters.conf, which CTest names";
+  EXPECT_FALSE(has_one_network(two_networks()));
+  unsetenv(kInclude);
+  EXPECT_TRUE(has_one_network(two_networks()));
 }
 
 TEST_F(Networks, DecideOnEachRankWhetherItSendsFragments) {
