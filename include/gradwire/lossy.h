@@ -275,6 +275,11 @@ struct LocalGroup {
   /// The caller averages inside the node, as a device can. An all-reduce then takes and gives only
   /// the tensors and slices that this rank codes, one behind the other.
   bool is_summed = false;
+
+  /// These are the `rank` and `world` for the LossyState. They throw Error(invalid_argument) unless
+  /// `nodes` has an entry for `rank`.
+  unsigned node() const;
+  unsigned node_count() const;
 };
 
 /// What LossyBucket::take_mean has written to its buffer.
@@ -307,9 +312,15 @@ class LossyBucket {
   std::uint64_t bytes() const noexcept;
   unsigned rank() const noexcept;
   unsigned world() const noexcept;
+  /// The same among all ranks. With a LocalGroup, `rank` and `world` count nodes instead.
+  unsigned group_rank() const noexcept;
+  unsigned group_world() const noexcept;
   /// What all ranks must share before `reduce` with these facts, a line for each thing; a transport
-  /// may compare it.
+  /// may compare it. It ends with `decisions`, on the ranks that have them.
   std::string agreement(const LossyStep& facts = {}) const;
+  /// The lines that identify a policy's plan or a learned network, and are empty for other methods.
+  /// In a LocalGroup only each node's first rank follows them, and the other ranks get nullopt.
+  std::optional<std::string> decisions() const;
   /// Forgets what earlier steps have agreed on, after a step that failed; all ranks together.
   void reset();
   /// Starts the exchange of a step's gradients; in the end `data`, which must outlive it, holds the

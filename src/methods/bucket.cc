@@ -179,6 +179,14 @@ std::optional<lossy::Gradient> unscaled_view(lossy::Gradient gradient, DType dty
   return std::isfinite(squares) ? std::optional(gradient) : std::nullopt;
 }
 
+exchange::Topology topology_of(const LocalGroup& group) {
+  if (group.rank >= group.nodes.size()) {
+    fail(ErrorKind::invalid_argument, "nodes: {} given, and none for rank {}", group.nodes.size(),
+         group.rank);
+  }
+  return {group.nodes, static_cast<unsigned>(group.nodes.size())};
+}
+
 void check_group(const LossyParameters& shared, const LocalGroup& group,
                  const exchange::Topology& topology, const std::vector<LossyTensor>& tensors) {
   exchange::check_rank(group.rank, topology.world());
@@ -206,6 +214,9 @@ void check_group(const LossyParameters& shared, const LocalGroup& group,
 }
 
 }  // namespace
+
+unsigned LocalGroup::node() const { return topology_of(*this).node_of(rank); }
+unsigned LocalGroup::node_count() const { return topology_of(*this).count(); }
 
 void LossyBucket::State::add_members(const std::vector<LossyTensor>& tensors,
                                      const LocalGroup& group) {
@@ -290,6 +301,10 @@ std::uint64_t LossyBucket::bytes() const noexcept {
 
 unsigned LossyBucket::rank() const noexcept { return state_->shared.rank; }
 unsigned LossyBucket::world() const noexcept { return state_->shared.world; }
+unsigned LossyBucket::group_rank() const noexcept {
+  return state_->topology ? state_->group_rank : rank();
+}
+unsigned LossyBucket::group_world() const noexcept { return state_->ranks(); }
 
 std::string LossyBucket::agreement(const LossyStep& facts) const {
   const std::scoped_lock lock(state_->shared.mutex);
@@ -297,7 +312,14 @@ std::string LossyBucket::agreement(const LossyStep& facts) const {
   const bool is_plain = state_->shared.methods.defaults() == lossy::Defaults::plain;
   return state_->agreement + (is_plain ? "defaults of 0.1.0\n" : "") +
          formatted("step {}\n", state_->shared.step) + formatted("keep {}\n", keep) +
-         state_->shared.methods.base().agreement();
+         decisions().value_or("");
+}
+
+std::optional<std::string> LossyBucket::decisions() const {
+  const std::scoped_lock lock(state_->shared.mutex);
+  const std::optional<exchange::Topology>& topology = state_->topology;
+  if (topology && topology->local_rank(state_->group_rank) != 0) return std::nullopt;
+  return state_->shared.methods.base().agreement();
 }
 
 void LossyBucket::reset() {
