@@ -14,7 +14,7 @@ namespace {
 
 /// Of what peers say to each other in docs/spec/exchange-protocol.md 7; ranks of other
 /// versions are refused by it.
-constexpr int kProtocol = 4;
+constexpr int kProtocol = 5;
 
 constexpr int kMostThreads = 1024;  ///< of a ThreadPool
 
@@ -137,6 +137,18 @@ Call make_call(LossyBucket& bucket, void* data, const LossyStep& facts) {
   return call;
 }
 
+Call make_call(const char* name, const std::function<std::string()>& get_settings) {
+  Call call{.name = name, .settings = ""};
+  try {
+    call.settings = get_settings();
+  } catch (const Error& error) {
+    call.error = error;
+  } catch (const std::exception& error) {  // memory
+    call.error = Error(ErrorKind::limit, error.what());
+  }
+  return call;
+}
+
 int Call::parallel_pieces() const {
   const std::uint64_t pieces =
       count == 0 ? 1 : 1 + (count - 1) / std::max(options.piece_elements, 1U);
@@ -153,25 +165,30 @@ ExchangeOptions Call::exchange_options() const {
           .piece_elements = options.piece_elements};
 }
 
-std::string Call::agreement() const {
-  if (lossy != nullptr) return formatted("protocol {}\n", kProtocol) + lossy->agreement(facts);
+Description Call::describe() const {
+  const std::string protocol = formatted("protocol {}\n", kProtocol);
+  if (settings) return {formatted("{}{}\n{}\n", protocol, name, *settings)};
+  if (lossy != nullptr) {
+    Description description{protocol + lossy->agreement(facts), lossy->decisions()};
+    if (description.decisions) {
+      description.call.resize(description.call.size() - description.decisions->size());
+      if (description.decisions->empty()) description.decisions = "no plan or network\n";
+    }
+    return description;
+  }
   const CompressOptions& compress = options.compress;
-  return formatted("protocol {}\n", kProtocol) + formatted("count {}\n", count) +
-         formatted("dtype {}\n", dtype_name(dtype)) + formatted("mean {}\n", options.mean) +
-         formatted("order {}\n", static_cast<int>(options.order)) +
-         formatted("route {}\n", static_cast<int>(options.route)) +
-         formatted("piece_elements {}\n", options.piece_elements) +
-         formatted("split_elements {}\n", options.split_elements) +
-         formatted("tensors {}, hash {:016x}\n", options.tensors.size(), hash_of(options.tensors)) +
-         formatted("level {}\n", level_to_agree_on(compress.level)) +
-         formatted("coder {}, tables {}, zeros {}, pairs {}, checksum {}\n",
-                   static_cast<int>(compress.coder), static_cast<int>(compress.tables),
-                   static_cast<int>(compress.zeros), compress.pairs, compress.checksum);
-}
-
-std::string Call::plan_key() const {
-  const CompressOptions compress = exchange_options().compress;
-  return agreement() + formatted("level {}, threads {}\n", compress.level, compress.threads);
+  return {
+      protocol + formatted("count {}\n", count) + formatted("dtype {}\n", dtype_name(dtype)) +
+      formatted("mean {}\n", options.mean) +
+      formatted("order {}\n", static_cast<int>(options.order)) +
+      formatted("route {}\n", static_cast<int>(options.route)) +
+      formatted("piece_elements {}\n", options.piece_elements) +
+      formatted("split_elements {}\n", options.split_elements) +
+      formatted("tensors {}, hash {:016x}\n", options.tensors.size(), hash_of(options.tensors)) +
+      formatted("level {}\n", level_to_agree_on(compress.level)) +
+      formatted("coder {}, tables {}, zeros {}, pairs {}, checksum {}\n",
+                static_cast<int>(compress.coder), static_cast<int>(compress.tables),
+                static_cast<int>(compress.zeros), compress.pairs, compress.checksum)};
 }
 
 }  // namespace gradwire::mpi

@@ -4,6 +4,7 @@
 // Assumes: nothing of the arguments but that the buffers have `count` elements.
 #pragma once
 
+#include <functional>
 #include <optional>
 #include <span>
 #include <string>
@@ -12,7 +13,17 @@
 
 namespace gradwire::mpi {
 
+/// What ranks must share to make a call together, a line for each thing.
+struct Description {
+  std::string call;
+  /// Those of a lossy method, which only the ranks that have them compare.
+  std::optional<std::string> decisions = {};
+};
+
 struct Call {
+  const char* name = "allreduce";  ///< for errors
+  /// If it is given, the ranks exchange no data, and only check that they have the same settings.
+  std::optional<std::string> settings = {};
   DType dtype = DType::f32;
   std::uint64_t count = 0;
   Options options = {};  ///< with `tensors` filled in, and the level that applies
@@ -21,10 +32,7 @@ struct Call {
   LossyStep facts = {};             ///< of its step
   std::optional<Error> error = {};  ///< of an argument; nothing else is then of use
 
-  /// A line for each field that all ranks must share.
-  std::string agreement() const;
-  /// Calls with equal keys can use the same buckets.
-  std::string plan_key() const;
+  Description describe() const;
   ExchangeOptions exchange_options() const;
   /// The number of pieces that are coded at once.
   int parallel_pieces() const;
@@ -43,5 +51,7 @@ struct Arguments {
 Call make_call(const Arguments& arguments, DType dtype);
 Call make_call(const Arguments& arguments, MPI_Datatype datatype);
 Call make_call(LossyBucket& bucket, void* data, const LossyStep& facts);
+/// A call without data. What `get_settings` throws becomes its error.
+Call make_call(const char* name, const std::function<std::string()>& get_settings);
 
 }  // namespace gradwire::mpi

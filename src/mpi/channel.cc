@@ -13,6 +13,12 @@ bool is_finalizing = false;
 
 std::atomic<double> timeout_seconds = 30 * 60;
 
+/// A vote does not tell which rank is missing, so a rank that has timed out asks all others. They
+/// may first have to connect to it.
+std::chrono::duration<double> time_to_answer() {
+  return std::chrono::duration<double>(std::clamp(timeout_seconds / 10, 0.5, 10.0));
+}
+
 struct Channels {
   std::mutex mutex;
   std::vector<std::weak_ptr<Channel>> all;
@@ -138,6 +144,15 @@ std::shared_ptr<Operation> Channel::start(Call call) {
   return operation;
 }
 
+std::vector<NodeIdentity> Channel::meet(Call call) {
+  const std::shared_ptr<Operation> operation = start(std::move(call));
+  ExchangeStats none;
+  wait([&] { return is_over(*operation, none); });
+  if (operation->error()) throw Error(*operation->error());
+  const std::lock_guard lock(mutex_);
+  return plans_.identities();
+}
+
 bool Channel::is_over(const Operation& operation, ExchangeStats& stats) {
   const std::lock_guard lock(mutex_);
   stats = operation.stats();
@@ -205,6 +220,7 @@ bool Channel::step() {
   const bool moved = operation.progress(plans_, number_);
   if (!operation.is_over()) return moved;
   ++number_;
+  roll_call_.reset();
   if (operation.error()) operation.forget(plans_);  // as all ranks do, who have the same error
   queue_.pop_front();
   return true;
@@ -215,7 +231,17 @@ void Channel::count_idle_time() {
   const Clock::time_point now = Clock::now();
   idle_ += std::min<std::chrono::duration<double>>(now - last_poll_, timeout() / 100);
   last_poll_ = now;
-  if (broken_ || idle_ < timeout()) return;
+  if (broken_ || (idle_ < timeout() && !roll_call_)) return;
+  if (!queue_.empty() && !roll_call_) {
+    roll_call_ = now;
+    try {
+      queue_.front()->call_roll();
+    } catch (const std::exception& error) {
+      break_all(error.what());
+    }
+    return;
+  }
+  if (roll_call_ && now - *roll_call_ < time_to_answer()) return;
   const std::string awaited =
       queue_.empty() ? "all ranks to make their first call" : queue_.front()->awaited();
   break_all(formatted("timed out after {} s waiting for {} (see gradwire::mpi::set_timeout)",
@@ -224,9 +250,10 @@ void Channel::count_idle_time() {
 
 void Channel::break_all(const std::string& reason) {
   broken_.emplace(ErrorKind::transport,
-                  formatted("allreduce: {}; the communicator is no longer usable", reason));
+                  formatted("{}: {}; the communicator is no longer usable",
+                            queue_.empty() ? "allreduce" : queue_.front()->name(), reason));
   for (const std::shared_ptr<Operation>& operation : queue_) {
-    operation->abandon(*broken_);
+    operation->abandon(*broken_, reason);
     operation->forget(plans_);
   }
   abandoned_.swap(queue_);

@@ -29,10 +29,12 @@ class Channel : public std::enable_shared_from_this<Channel> {
 
   const Group& group() const noexcept { return group_; }
   std::shared_ptr<Operation> start(Call call);
+  /// Runs a call without data to its end, and throws its error. Returns the ranks' identities.
+  std::vector<NodeIdentity> meet(Call call);
   /// Copies the operation's counters. Once true, the operation may be read without the lock.
   bool is_over(const Operation& operation, ExchangeStats& stats);
   /// Advances this channel or, if it has to wait, the others. False when nothing could be done.
-  /// Fails all operations after timeout() without progress.
+  /// Fails all operations after timeout() without progress, and a roll call.
   bool poll();
   bool advance_others();
   void wait(const std::function<bool()>& is_done);
@@ -51,6 +53,7 @@ class Channel : public std::enable_shared_from_this<Channel> {
   std::thread::id user_;  ///< the last thread that started or polled an operation
   Clock::time_point last_poll_ = Clock::now();
   std::chrono::duration<double> idle_{};
+  std::optional<Clock::time_point> roll_call_;  ///< when the first operation has timed out
   MPI_Request duplication_ = MPI_REQUEST_NULL;
   Group group_;
   std::deque<std::shared_ptr<Operation>> queue_;

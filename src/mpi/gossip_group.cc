@@ -1,5 +1,4 @@
-// After the constructor only neighbors exchange messages, except that a rank that fails sends the
-// cause to all.
+// Only neighbors exchange messages, except that a rank that fails sends the cause to all.
 #include <algorithm>
 
 #include <fmt/format.h>
@@ -15,31 +14,16 @@ class GossipGroup::State {
       : channel_(Channel::duplicate(comm)),
         group_(channel_->group()),
         streams_(group_.comm, group_.rank, group_.world),
-        multiplexer_(&plans_.multiplexer(group_)),
-        gets_fragments_(group_.world) {}
+        multiplexer_(&plans_.multiplexer(group_)) {}
 
-  /// Returns the same verdict on all ranks.
-  std::optional<Error> join(std::string_view spec, const std::vector<LossyTensor>& tensors,
-                            const std::optional<Graph>& graph) {
-    std::vector<Words> words(group_.world);
-    Words& own = words[group_.rank];
-    try {
+  /// Throws the same error on all ranks.
+  void join(std::string_view spec, const std::vector<LossyTensor>& tensors,
+            const std::optional<Graph>& graph) {
+    identities_ = channel_->meet(make_call("gossip", [&] {
       gossip_ = std::make_unique<Gossip>(spec, tensors, group_.rank, group_.world, graph);
       neighbors_ = gossip_->neighbors();
-      own.hello = gossip_->agreement();
-    } catch (const std::exception& error) {
-      own.ending = ending_of(error);
-    }
-    streams_.send_to_all(Tag::hello, with_identity(group_.identity, own.hello));
-    streams_.send_to_all(Tag::hello, own.ending.text());
-    for (unsigned peer = 0; peer < group_.world; ++peer) {
-      if (peer == group_.rank) continue;
-      words[peer].hello = next_text(peer);
-      gets_fragments_[peer] = group_.sends_fragments_to(take_identity(words[peer].hello));
-      words[peer].ending = Ending::parse(next_text(peer));
-    }
-    wait_until([&] { return streams_.is_quiet(); }, [] { return "the other ranks"; });
-    return judge(words, "gossip");
+      return gossip_->agreement();
+    }));
   }
 
   ExchangeStats round(std::span<float> values) {
@@ -95,14 +79,13 @@ class GossipGroup::State {
     }
   }
 
-  std::string next_text(unsigned peer, std::optional<Arrived> arrived = {}) {
+  std::string receive_text(const Arrived& arrived) {
     std::optional<std::string> text;
     const auto has_come = [&] {
-      if (!arrived) arrived = streams_.look(peer);
-      if (arrived) text = streams_.receive_text(peer, *arrived);
+      text = streams_.receive_text(arrived);
       return text.has_value();
     };
-    wait_until(has_come, [peer] { return formatted("rank {}", peer); });
+    wait_until(has_come, [&] { return formatted("rank {}", arrived.peer); });
     return text.value_or("");
   }
 
@@ -122,17 +105,9 @@ class GossipGroup::State {
   }
 
   bool hears_failure() {
-    int found = 0;
-    MPI_Status status;
-    check(MPI_Iprobe(MPI_ANY_SOURCE, static_cast<int>(Tag::end), group_.comm, &found, &status),
-          "MPI_Iprobe");
-    if (found == 0) return false;
-    int bytes = 0;
-    check(MPI_Get_count(&status, MPI_BYTE, &bytes), "MPI_Get_count");
-    const auto peer = static_cast<unsigned>(status.MPI_SOURCE);
-    const Arrived arrived{.tag = Tag::end, .bytes = static_cast<std::size_t>(bytes)};
-    note(peer, Ending::parse(next_text(peer, arrived)));
-    return true;
+    const std::optional<Arrived> arrived = streams_.look_at_any(Tag::end);
+    if (arrived) note(arrived->peer, Ending::parse(receive_text(*arrived)));
+    return arrived.has_value();
   }
 
   bool advance() {
@@ -146,7 +121,7 @@ class GossipGroup::State {
     moved = multiplexer_->progress() || moved;
     if (const auto& error = exchange_->error()) throw Error(*error);
     while (auto segment = multiplexer_->next_send()) {
-      const bool in_fragments = gets_fragments_[segment->peer];
+      const bool in_fragments = group_.sends_fragments_to(identities_[segment->peer]);
       streams_.send(std::move(*segment), in_fragments);
     }
     return moved;
@@ -157,7 +132,7 @@ class GossipGroup::State {
   Plans plans_;
   Streams streams_;
   Multiplexer* multiplexer_;
-  std::vector<bool> gets_fragments_;  ///< by rank
+  std::vector<NodeIdentity> identities_;  ///< by rank
   std::unique_ptr<Gossip> gossip_;
   std::vector<unsigned> neighbors_;
   std::unique_ptr<Exchange> exchange_;
@@ -168,14 +143,7 @@ class GossipGroup::State {
 GossipGroup::GossipGroup(MPI_Comm comm, std::string_view spec,
                          const std::vector<LossyTensor>& tensors, const std::optional<Graph>& graph)
     : state_(std::make_unique<State>(comm)) {
-  std::optional<Error> verdict;
-  try {
-    verdict = state_->join(spec, tensors, graph);
-  } catch (...) {
-    State::abandon(std::move(state_));
-    throw;
-  }
-  if (verdict) throw Error(*verdict);
+  state_->join(spec, tensors, graph);
 }
 
 GossipGroup::~GossipGroup() {

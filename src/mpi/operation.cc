@@ -1,4 +1,4 @@
-// Steps of this rank, from its hello to its end.
+// Steps of this rank, from its start to its end.
 #include "mpi/operation.h"
 
 #include <algorithm>
@@ -38,18 +38,13 @@ bool gathers(Route route, unsigned world) {
 }  // namespace
 
 Operation::Operation(const Group& group, Call call)
-    : group_(group),
-      call_(std::move(call)),
-      streams_(group.comm, group.rank, group.world),
-      peers_(group.world),
-      words_(group.world),
-      identities_(group.world, group.identity) {
-  peers_[group.rank].ended = true;
-}
+    : group_(group), call_(std::move(call)), streams_(group.comm, group.rank, group.world) {}
 
 bool Operation::progress(Plans& plans, std::uint32_t number) {
+  const bool starts = !agreement_;
+  if (starts) start(plans, number);
   try {
-    return move(plans, number);
+    return move(plans, number) || starts;
   } catch (const Broken&) {
     throw;
   } catch (const Error& error) {
@@ -63,49 +58,44 @@ bool Operation::progress(Plans& plans, std::uint32_t number) {
 }
 
 bool Operation::move(Plans& plans, std::uint32_t number) {
-  const bool starts = !started_;
-  if (starts) start();
-  bool moved = starts;
-  for (unsigned p = 0; p < group_.world; ++p) moved |= listen(p);
+  bool moved = agreement_->count_votes();
   if (!ended_ && multiplexer_ == nullptr) moved |= prepare(plans);
-  if (!ended_ && multiplexer_ != nullptr) moved |= advance(number);
-  const auto has_ended = [](const Peer& peer) { return peer.ended; };
-  if (!ended_ || !streams_.is_quiet() || !std::ranges::all_of(peers_, has_ended)) return moved;
-  error_ = judge(words_);
+  moved |= listen();
+  if (!ended_ && multiplexer_ != nullptr) moved |= advance(plans, number);
+  if (!agreement_->is_settled() || !streams_.is_quiet()) return moved;
+  error_ = agreement_->verdict(call_.name);
   over_ = true;
   return true;
 }
 
-/// The hello goes out before anything can fail, so that every stream has one.
-void Operation::start() {
-  started_ = true;
-  std::string& hello = words_[group_.rank].hello;
-  hello = call_.agreement();
-  streams_.send_to_all(Tag::hello, with_identity(group_.identity, hello));
-  if (call_.error) throw Error(*call_.error);
-  check_place();
+void Operation::start(Plans& plans, std::uint32_t number) {
+  agreement_.emplace(group_, streams_, plans, number, call_.describe());
+  if (const std::optional<Error> error = refusal())
+    end({Ending::Cause::arguments, error->kind(), error->what()});
 }
 
-/// Routes depend on the nodes, so a communicator's first call waits for all hellos.
+/// Routes depend on the nodes, so a communicator's first call waits until they are known.
 bool Operation::prepare(Plans& plans) {
-  if (plans.identities().empty()) {
-    if (std::ranges::any_of(words_, [](const Words& said) { return said.hello.empty(); }))
-      return false;
-    plans.locate(identities_);
+  if (plans.identities().empty()) return false;
+  if (call_.settings) {
+    end({});
+    return true;
   }
-  identities_ = plans.identities();
   multiplexer_ = &plans.multiplexer(group_);
-  if (call_.lossy == nullptr) buckets_ = &plans.find(call_, group_).buckets;
+  if (call_.lossy == nullptr)
+    buckets_ = &plans.find(call_, agreement_->description(), group_).buckets;
   return true;
 }
 
 /// The state of a lossy bucket is of one rank of so many.
-void Operation::check_place() const {
+std::optional<Error> Operation::refusal() const {
   const LossyBucket* lossy = call_.lossy;
-  if (lossy == nullptr || (lossy->rank() == group_.rank && lossy->world() == group_.world)) return;
-  fail(ErrorKind::invalid_argument,
-       "bucket: its state belongs to rank {} of {}, but this is rank {} of {}", lossy->rank(),
-       lossy->world(), group_.rank, group_.world);
+  if (call_.error || lossy == nullptr) return call_.error;
+  if (lossy->group_rank() == group_.rank && lossy->group_world() == group_.world)
+    return std::nullopt;
+  return Error(ErrorKind::invalid_argument,
+               formatted("bucket: its state belongs to rank {} of {}, but this is rank {} of {}",
+                         lossy->group_rank(), lossy->group_world(), group_.rank, group_.world));
 }
 
 std::size_t Operation::exchanges() const noexcept {
@@ -113,12 +103,12 @@ std::size_t Operation::exchanges() const noexcept {
 }
 
 /// One step further, if that is possible.
-bool Operation::advance(std::uint32_t number) {
+bool Operation::advance(const Plans& plans, std::uint32_t number) {
   bool moved = transfer();
   for (const auto& [ticket, exchange] : running_)
     if (exchange->error()) throw Error(*exchange->error());
   while (std::optional<Segment> segment = multiplexer_->next_send()) {
-    const bool in_fragments = group_.sends_fragments_to(identities_[segment->peer]);
+    const bool in_fragments = group_.sends_fragments_to(plans.identities()[segment->peer]);
     streams_.send(std::move(*segment), in_fragments);
   }
   while (const std::optional<std::uint32_t> ticket = multiplexer_->next_finished()) {
@@ -132,7 +122,6 @@ bool Operation::advance(std::uint32_t number) {
   } else if (running_.empty()) {
     end({});
   } else {
-    check_peers();
     return false;
   }
   return true;
@@ -163,13 +152,16 @@ void Operation::begin_exchange(std::uint32_t number) {
   running_.emplace(ticket, std::move(exchange));
 }
 
-/// Says how this rank has ended. What peers have under way to it is still taken.
-void Operation::end(Ending ending) {
+void Operation::stop() {
   for (const auto& [ticket, exchange] : running_) add(stats_, exchange->stats());
   running_.clear();  // only after a failure, which drops the multiplexer too
-  words_[group_.rank].ending = std::move(ending);
   ended_ = true;
-  streams_.send_to_all(Tag::end, words_[group_.rank].ending.text());
+}
+
+/// Says how this rank has ended. What peers have under way to it is still taken.
+void Operation::end(Ending ending) {
+  stop();
+  agreement_->end(std::move(ending));
 }
 
 void Operation::forget(Plans& plans) {
@@ -177,73 +169,65 @@ void Operation::forget(Plans& plans) {
   if (call_.lossy != nullptr) call_.lossy->reset();
 }
 
-void Operation::abandon(const Error& error) {
+void Operation::abandon(const Error& error, const std::string& reason) {
   error_ = error;
   over_ = true;
+  stop();
   try {
-    if (started_ && !ended_) end({Ending::Cause::own, error.kind(), error.what()});
+    if (agreement_) agreement_->abandon(reason);
   } catch (const Broken&) {
     // The peers will time out instead.
   }
 }
 
-std::string Operation::awaited() const {
-  std::vector<unsigned> absent, unfinished;
-  for (unsigned p = 0; p < group_.world; ++p) {
-    if (words_[p].hello.empty()) absent.push_back(p);
-    if (!peers_[p].ended) unfinished.push_back(p);
+bool Operation::listen() {
+  bool moved = false;
+  if (!agreement_->is_talking()) {
+    // Once this rank has voted on the outcome, any data belongs to the next call.
+    const bool takes_data = !ended_ && multiplexer_ != nullptr;
+    if (takes_data) moved = receive_data();
+    if (!takes_data && !agreement_->is_settled()) moved = agreement_->look_for_hello();
+    if (!agreement_->is_talking()) return moved;
   }
-  if (!absent.empty()) return formatted("rank {} to make this call", joined(absent, ", "));
-  if (!unfinished.empty()) return formatted("rank {} to finish", joined(unfinished, ", "));
-  return "the last transfers";
+  if (!ended_) end({Ending::Cause::peer});
+  for (unsigned peer = 0; peer < group_.world; ++peer)
+    if (peer != group_.rank) moved |= drain(peer);
+  return moved;
 }
 
-/// Takes what a peer has sent; the peer's window limits how much that is.
-bool Operation::listen(unsigned peer) {
+/// Takes what the peers have sent; their windows limit how much that is.
+bool Operation::receive_data() {
   bool moved = false;
-  while (!peers_[peer].ended) {
-    std::optional<Arrived>& next = peers_[peer].next;
-    if (!next) next = streams_.look(peer);
-    if (!next || !take(peer, *next)) break;
-    next.reset();
+  while (const std::optional<Arrived> arrived = streams_.look_at_any()) {
     moved = true;
+    if (arrived->tag != Tag::data) {
+      agreement_->talk();
+      break;
+    }
+    streams_.receive(multiplexer_->post_receive(arrived->peer, arrived->bytes), *arrived);
   }
   return moved;
 }
 
-bool Operation::take(unsigned peer, const Arrived& arrived) {
-  if (arrived.tag == Tag::hello || arrived.tag == Tag::end) {
-    const std::optional<std::string> text = streams_.receive_text(peer, arrived);
-    if (!text) return false;
-    arrived.tag == Tag::hello ? hear_hello(peer, *text) : hear_end(peer, *text);
-  } else if (ended_) {
-    streams_.discard(peer, arrived);
-  } else if (multiplexer_ == nullptr) {
-    return false;
-  } else {
-    streams_.receive(multiplexer_->post_receive(peer, arrived.bytes), arrived);
+/// After a failure, takes a peer's stream up to its end.
+bool Operation::drain(unsigned peer) {
+  bool moved = false;
+  for (; !agreement_->has_ended(peer); moved = true) {
+    const auto begun = texts_.find(peer);
+    const std::optional<Arrived> arrived =
+        begun != texts_.end() ? begun->second : streams_.look(peer);
+    if (!arrived) break;
+    if (arrived->tag == Tag::data) {
+      streams_.discard(*arrived);
+      continue;
+    }
+    texts_.emplace(peer, *arrived);
+    std::optional<std::string> text = streams_.receive_text(*arrived);
+    if (!text) break;
+    texts_.erase(peer);
+    agreement_->hear(peer, arrived->tag, std::move(*text));
   }
-  return true;
-}
-
-void Operation::hear_hello(unsigned peer, std::string text) {
-  identities_[peer] = take_identity(text);
-  words_[peer].hello = std::move(text);
-  if (!ended_ && words_[peer].hello != words_[group_.rank].hello) end({Ending::Cause::peer});
-}
-
-void Operation::hear_end(unsigned peer, const std::string& text) {
-  words_[peer].ending = Ending::parse(text);
-  peers_[peer].ended = true;
-  if (!ended_ && words_[peer].ending.cause != Ending::Cause::success) end({Ending::Cause::peer});
-}
-
-/// A peer that has ended sends no more.
-void Operation::check_peers() {
-  for (unsigned p = 0; p < group_.world; ++p) {
-    if (peers_[p].ended && !streams_.is_receiving(p) && multiplexer_->expects(p))
-      fail(ErrorKind::transport, "rank {} has ended before its last message", p);
-  }
+  return moved;
 }
 
 }  // namespace gradwire::mpi

@@ -3,17 +3,13 @@
 // Out: the result in the call's buffer, or an error that is the same on all ranks.
 // Assumes: all ranks run their operations of a communicator in the same order, one at a time.
 //
-// A rank says hello (its node and its call), sends its steps, and says how it has ended; a failure
-// is said at once. Streams keep their order, so whoever waits for a step hears of the end instead,
-// stops too, and takes what is still on its way. Hence no rank waits for ever, and the communicator
-// stays usable.
+// A rank that stops, for its own failure or a peer's, still takes what is on its way to it. Hence
+// the communicator stays usable. agreement.h tells how the ranks learn of a failure.
 #pragma once
 
 #include <map>
 
-#include "mpi/plans.h"
-#include "mpi/streams.h"
-#include "mpi/verdict.h"
+#include "mpi/agreement.h"
 
 namespace gradwire::mpi {
 
@@ -30,45 +26,40 @@ class Operation {
   const std::optional<Error>& error() const noexcept { return error_; }
   const ExchangeStats& stats() const noexcept { return stats_; }
   bool is_lossy() const noexcept { return call_.lossy != nullptr; }
-  /// The ranks that it waits for, as text.
-  std::string awaited() const;
-  /// Ends it without waiting for the peers, who are told if that is still possible.
-  void abandon(const Error& error);
+  const char* name() const noexcept { return call_.name; }
+  /// Gives the call up, and asks all ranks to answer, so that awaited() can name those that do not.
+  void call_roll() { agreement_->call_roll(); }
+  std::string awaited() const { return agreement_->awaited(); }
+  /// Ends it without waiting for the peers, who are told the reason if that is still possible.
+  void abandon(const Error& error, const std::string& reason);
   /// Forgets what calls of this kind have agreed on; all ranks do it after an error.
   void forget(Plans& plans);
 
  private:
-  struct Peer {
-    bool ended = false;
-    std::optional<Arrived> next;  ///< found, and not yet taken
-  };
-
   bool move(Plans& plans, std::uint32_t number);
-  void start();
+  void start(Plans& plans, std::uint32_t number);
   bool prepare(Plans& plans);
 
   // Steps of this rank.
-  bool advance(std::uint32_t number);
-  void check_place() const;
+  bool advance(const Plans& plans, std::uint32_t number);
+  std::optional<Error> refusal() const;
   std::size_t exchanges() const noexcept;
   void begin_exchange(std::uint32_t number);
   bool transfer();
 
-  // What peers say.
-  bool listen(unsigned peer);
-  bool take(unsigned peer, const Arrived& arrived);
-  void hear_hello(unsigned peer, std::string text);
-  void hear_end(unsigned peer, const std::string& text);
-  void check_peers();
+  // What peers send.
+  bool listen();
+  bool receive_data();
+  bool drain(unsigned peer);
 
+  void stop();
   void end(Ending ending);
 
   Group group_;
   Call call_;
   Streams streams_;
-  std::vector<Peer> peers_;
-  std::vector<Words> words_;
-  std::vector<NodeIdentity> identities_;            ///< from the hellos
+  std::optional<Agreement> agreement_;              ///< from the start on
+  std::map<unsigned, Arrived> texts_;               ///< by peer: those that are being received
   std::vector<ExchangeBucket>* buckets_ = nullptr;  ///< of calls that are not lossy
   std::size_t bucket_ = 0;                          ///< the next one to start
   std::size_t element_ = 0;  ///< where the next one begins, in bytes of the buffer
@@ -76,7 +67,7 @@ class Operation {
   std::map<std::uint32_t, std::unique_ptr<Exchange>> running_;  ///< by ticket
   ExchangeStats stats_;
   std::optional<Error> error_;
-  bool started_ = false, ended_ = false, over_ = false;
+  bool ended_ = false, over_ = false;
 };
 
 }  // namespace gradwire::mpi

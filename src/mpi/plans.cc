@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "base/formatted.h"
 #include "exchange/exact/pieces.h"
 
 namespace gradwire::mpi {
@@ -19,10 +20,11 @@ std::vector<std::vector<BucketTensor>> split(const Options& options) {
   return runs;
 }
 
-Plan make_plan(const Call& call, const Group& group, const std::vector<std::uint32_t>& nodes) {
+Plan make_plan(const Call& call, std::string key, const Group& group,
+               const std::vector<std::uint32_t>& nodes) {
   ExchangeOptions options = call.exchange_options();
   options.nodes = nodes;
-  Plan plan{call.plan_key(), {}};
+  Plan plan{std::move(key), {}};
   for (std::vector<BucketTensor>& tensors : split(call.options)) {
     const auto index = static_cast<std::uint32_t>(plan.buckets.size());
     plan.buckets.emplace_back(index, call.dtype, std::move(tensors), group.rank, group.world,
@@ -33,23 +35,31 @@ Plan make_plan(const Call& call, const Group& group, const std::vector<std::uint
 
 }  // namespace
 
+const std::vector<std::uint32_t>& Plans::nodes() {
+  if (nodes_.empty() && !identities_.empty()) nodes_ = find_nodes(identities_);
+  return nodes_;
+}
+
 Multiplexer& Plans::multiplexer(const Group& group) {
   // MPI tells a message's length before it is received, so the multiplexer need neither split nor
   // pack messages.
   if (!multiplexer_) {
     multiplexer_.emplace(
         group.rank, group.world,
-        MultiplexerOptions{.segment_bytes = kLargestSegment, .coalesce = false, .nodes = nodes_});
+        MultiplexerOptions{.segment_bytes = kLargestSegment, .coalesce = false, .nodes = nodes()});
   }
   return *multiplexer_;
 }
 
-Plan& Plans::find(const Call& call, const Group& group) {
-  const auto found = std::ranges::find(plans_, call.plan_key(), &Plan::key);
+Plan& Plans::find(const Call& call, const Description& description, const Group& group) {
+  const CompressOptions compress = call.exchange_options().compress;
+  std::string key =
+      formatted("{}level {}, threads {}\n", description.call, compress.level, compress.threads);
+  const auto found = std::ranges::find(plans_, key, &Plan::key);
   if (found != plans_.end()) {
     plans_.splice(plans_.begin(), plans_, found);
   } else {
-    plans_.push_front(make_plan(call, group, nodes_));
+    plans_.push_front(make_plan(call, std::move(key), group, nodes()));
     if (plans_.size() > kMost) plans_.pop_back();
   }
   return plans_.front();

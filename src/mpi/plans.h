@@ -38,14 +38,13 @@ struct Plan {
 class Plans {
  public:
   /// The plan of such a call; it stays until kMost other ones have been asked for.
-  Plan& find(const Call& call, const Group& group);
+  Plan& find(const Call& call, const Description& description, const Group& group);
   /// Shared by all calls, so that its buffers are reused.
   Multiplexer& multiplexer(const Group& group);
   /// Learns where the ranks are. Call it, if at all, before the first plan or multiplexer.
-  void locate(const std::vector<NodeIdentity>& ranks) {
-    nodes_ = find_nodes(ranks);
-    identities_ = ranks;
-  }
+  void locate(std::vector<NodeIdentity> ranks) { identities_ = std::move(ranks); }
+  /// By rank, and empty before locate(). Throws as find_nodes does.
+  const std::vector<std::uint32_t>& nodes();
   /// By rank, and empty before locate().
   const std::vector<NodeIdentity>& identities() const noexcept { return identities_; }
   void clear() noexcept {

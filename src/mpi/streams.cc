@@ -14,16 +14,6 @@ bool is_remote(const NodeIdentity& own, const NodeIdentity& peer) noexcept {
   return own.label != peer.label || own.machine != peer.machine || own.host != peer.host;
 }
 
-std::string with_identity(const NodeIdentity& identity, const std::string& text) {
-  return std::string(reinterpret_cast<const char*>(&identity), sizeof identity) + text;
-}
-
-NodeIdentity take_identity(std::string& hello) {
-  NodeIdentity identity;
-  hello.erase(0, hello.copy(reinterpret_cast<char*>(&identity), sizeof identity));
-  return identity;
-}
-
 void Streams::post(Direction direction, Segment segment, Tag tag, std::size_t later_fragments,
                    Transfers& transfers) {
   int length = to_int(segment.bytes.size() - later_fragments * kFragmentBytes);
@@ -60,23 +50,33 @@ void Streams::send(Segment segment, bool in_fragments) {
 }
 
 std::optional<Arrived> Streams::look(unsigned peer) const {
+  return probe(static_cast<int>(peer), MPI_ANY_TAG);
+}
+
+std::optional<Arrived> Streams::look_at_any(std::optional<Tag> tag) const {
+  return probe(MPI_ANY_SOURCE, tag ? static_cast<int>(*tag) : MPI_ANY_TAG);
+}
+
+std::optional<Arrived> Streams::probe(int source, int tag) const {
   int found = 0, bytes = 0;
   MPI_Status status;
-  check(MPI_Iprobe(static_cast<int>(peer), MPI_ANY_TAG, comm_, &found, &status), "MPI_Iprobe");
+  check(MPI_Iprobe(source, tag, comm_, &found, &status), "MPI_Iprobe");
   if (!found) return std::nullopt;
   check(MPI_Get_count(&status, MPI_BYTE, &bytes), "MPI_Get_count");
   if (bytes < 0) throw Broken("MPI_Get_count failed: a message without a length");
+  const auto peer = static_cast<unsigned>(status.MPI_SOURCE);
   const auto first = static_cast<std::size_t>(bytes);
-  if (status.MPI_TAG < kFragmentedTag) return Arrived{static_cast<Tag>(status.MPI_TAG), first};
+  if (status.MPI_TAG < kFragmentedTag)
+    return Arrived{peer, static_cast<Tag>(status.MPI_TAG), first};
   const auto later = static_cast<std::size_t>(status.MPI_TAG - kFragmentedTag);
-  return Arrived{Tag::data, first + later * kFragmentBytes, later};
+  return Arrived{peer, Tag::data, first + later * kFragmentBytes, later};
 }
 
-std::optional<std::string> Streams::receive_text(unsigned peer, const Arrived& arrived) {
-  Transfers& transfers = incoming_texts_[peer];
+std::optional<std::string> Streams::receive_text(const Arrived& arrived) {
+  Transfers& transfers = incoming_texts_[arrived.peer];
   if (transfers.empty()) {
     const auto bytes = std::make_shared<Bytes>(arrived.bytes);
-    post(Direction::receive, {peer, *bytes, bytes}, arrived.tag, 0, transfers);
+    post(Direction::receive, {arrived.peer, *bytes, bytes}, arrived.tag, 0, transfers);
   }
   const Segment text = transfers.front().segment;
   if (!take_ended(transfers)) return std::nullopt;
@@ -88,9 +88,9 @@ void Streams::receive(Segment segment, const Arrived& arrived) {
   post(Direction::receive, std::move(segment), Tag::data, arrived.later_fragments, transfers);
 }
 
-void Streams::discard(unsigned peer, const Arrived& arrived) {
+void Streams::discard(const Arrived& arrived) {
   const auto bytes = std::make_shared<Bytes>(arrived.bytes);
-  receive({peer, *bytes, bytes}, arrived);
+  receive({arrived.peer, *bytes, bytes}, arrived);
 }
 
 bool Streams::take_ended(Transfers& transfers) {

@@ -5,7 +5,7 @@
 // that a rank can stop at any time and still take what is on its way.
 #pragma once
 
-#include <deque>
+#include <list>
 #include <optional>
 #include <string>
 #include <vector>
@@ -17,8 +17,9 @@
 
 namespace gradwire::mpi {
 
-/// Every stream is one hello, any number of data messages, one end.
-enum class Tag : int { hello = 1, data = 2, end = 3 };
+/// A call's stream is any number of data messages and, only after a failure, one hello and one end.
+/// Every other call uses `odd_hello`.
+enum class Tag : int { hello = 1, data = 2, end = 3, odd_hello = 4 };
 
 /// Over TCP, Open MPI sends more than 64 KiB only after a reply, which queues behind the peer's own
 /// data, so that the two directions take turns. Segments to other hosts may therefore travel in
@@ -32,12 +33,8 @@ inline constexpr std::size_t kLargestSegment = std::size_t{1} << 30U;
 /// Whether MPI may reach a process over a network.
 bool is_remote(const NodeIdentity& own, const NodeIdentity& peer) noexcept;
 
-/// A hello begins with its sender's identity.
-std::string with_identity(const NodeIdentity& identity, const std::string& text);
-/// Removes the identity from the front of a hello, and returns it.
-NodeIdentity take_identity(std::string& hello);
-
 struct Arrived {
+  unsigned peer;
   Tag tag;
   std::size_t bytes;                ///< of all fragments together
   std::size_t later_fragments = 0;  ///< that follow the first
@@ -60,13 +57,15 @@ class Streams {
 
   /// The next message of a peer, if there is one; it stays where it is.
   std::optional<Arrived> look(unsigned peer) const;
+  /// The same for whichever peer has a message, or one with this tag.
+  std::optional<Arrived> look_at_any(std::optional<Tag> tag = {}) const;
   /// Call it again with the same message until it returns the text.
-  std::optional<std::string> receive_text(unsigned peer, const Arrived& arrived);
+  std::optional<std::string> receive_text(const Arrived& arrived);
   /// Starts to receive the data message that look() has found.
   void receive(Segment segment, const Arrived& arrived);
   bool take_received(unsigned peer) { return take_ended(receives_[peer]); }
   bool is_receiving(unsigned peer) const { return !receives_[peer].empty(); }
-  void discard(unsigned peer, const Arrived& arrived);
+  void discard(const Arrived& arrived);
 
   /// For a rank that has ended: true when all sends and receives have completed.
   bool is_quiet();
@@ -77,12 +76,13 @@ class Streams {
     Segment segment;
     std::vector<MPI_Request> requests;  ///< one for each fragment
   };
-  using Transfers = std::deque<Transfer>;
+  using Transfers = std::list<Transfer>;  ///< Most stay empty, and an empty deque allocates.
 
   enum class Direction : std::uint8_t { send, receive };
 
   void post(Direction direction, Segment segment, Tag tag, std::size_t later_fragments,
             Transfers& transfers);
+  std::optional<Arrived> probe(int source, int tag) const;
   static bool take_ended(Transfers& transfers);
 
   MPI_Comm comm_;

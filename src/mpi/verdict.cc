@@ -22,6 +22,16 @@ std::string difference(const std::string& first, const std::string& other, std::
   return formatted("ranks differ: `{}` on rank 0, `{}` on rank {}", left, right, rank);
 }
 
+std::optional<Error> first_failure(std::span<const Words> ranks, Ending::Cause cause,
+                                   const std::string& call) {
+  for (std::size_t r = 0; r < ranks.size(); ++r) {
+    const Ending& ending = ranks[r].ending;
+    if (ending.cause == cause)
+      return Error(ending.kind, formatted("{}: rank {}: {}", call, r, ending.what));
+  }
+  return std::nullopt;
+}
+
 }  // namespace
 
 std::string Ending::text() const {
@@ -31,7 +41,8 @@ std::string Ending::text() const {
 
 Ending Ending::parse(const std::string& text) {
   if (text.size() < 2) return {Cause::own, ErrorKind::corrupt, "an end without a status"};
-  const auto cause = std::min(static_cast<std::uint8_t>(text[0]), std::uint8_t{2});
+  const auto cause =
+      std::min(static_cast<std::uint8_t>(text[0]), static_cast<std::uint8_t>(Cause::abandoned));
   const auto kind = static_cast<std::uint8_t>(text[1]);
   const auto largest = static_cast<std::uint8_t>(ErrorKind::io);
   return {static_cast<Cause>(cause),
@@ -39,16 +50,14 @@ Ending Ending::parse(const std::string& text) {
 }
 
 std::optional<Error> judge(std::span<const Words> ranks, const std::string& call) {
-  for (std::size_t r = 0; r < ranks.size(); ++r) {
-    const Ending& ending = ranks[r].ending;
-    if (ending.cause == Ending::Cause::own)
-      return Error(ending.kind, formatted("{}: rank {}: {}", call, r, ending.what));
-  }
+  if (auto error = first_failure(ranks, Ending::Cause::arguments, call)) return error;
   for (std::size_t r = 1; r < ranks.size(); ++r) {
-    if (ranks[r].hello != ranks[0].hello)
+    // The hello of a rank that does not follow the method's decisions ends before them.
+    if (!ranks[0].hello.starts_with(ranks[r].hello))
       return Error(ErrorKind::transport,
                    call + ": " + difference(ranks[0].hello, ranks[r].hello, r));
   }
+  if (auto error = first_failure(ranks, Ending::Cause::own, call)) return error;
   for (std::size_t r = 0; r < ranks.size(); ++r) {
     if (ranks[r].ending.cause != Ending::Cause::success)
       return Error(ErrorKind::transport, formatted("{}: rank {} has stopped", call, r));

@@ -14,7 +14,13 @@ namespace gradwire::mpi {
 
 /// How a rank has ended.
 struct Ending {
-  enum class Cause : std::uint8_t { success = 0, own = 1, peer = 2 };
+  enum class Cause : std::uint8_t {
+    success = 0,
+    own = 1,
+    peer = 2,
+    arguments = 3,  ///< It has refused the call before it began.
+    abandoned = 4,  ///< It has timed out, or MPI has failed, and it will not vote again.
+  };
   Cause cause = Cause::success;
   ErrorKind kind = ErrorKind::transport;
   std::string what = {};  ///< of an own failure
@@ -29,8 +35,9 @@ struct Words {
   Ending ending;
 };
 
-/// The first rank that has failed by itself; else the first one whose call is another than rank
-/// 0's; else whatever made a rank stop.
-std::optional<Error> judge(std::span<const Words> ranks, const std::string& call = "allreduce");
+/// The first rank that has refused its arguments; else the first one whose call is another than
+/// rank 0's, which makes the other's messages look damaged; else the first that has failed by
+/// itself; else whatever made a rank stop.
+std::optional<Error> judge(std::span<const Words> ranks, const std::string& call);
 
 }  // namespace gradwire::mpi

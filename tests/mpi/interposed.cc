@@ -41,7 +41,10 @@ int MPI_Isend(const void* data, int count, MPI_Datatype datatype, int to, int ta
               MPI_Request* request) {
   using namespace gradwire::testing;
   note_thread();
-  if ((tag != kDataTag && tag < kFragmentedTag) || !interposed().tamper)
+  const bool is_text = tag != kDataTag && tag < kFragmentedTag;
+  ++interposed().sends;
+  if (is_text) ++interposed().texts;
+  if (is_text || !interposed().tamper)
     return PMPI_Isend(data, count, datatype, to, tag, comm, request);
   static std::deque<Bytes> kept;  // until the program ends, as MPI reads them later
   const auto* bytes = static_cast<const std::uint8_t*>(data);
@@ -53,6 +56,7 @@ int MPI_Isend(const void* data, int count, MPI_Datatype datatype, int to, int ta
 int MPI_Irecv(void* data, int count, MPI_Datatype datatype, int from, int tag, MPI_Comm comm,
               MPI_Request* request) {
   gradwire::testing::note_thread();
+  ++gradwire::testing::interposed().receives;
   return PMPI_Irecv(data, count, datatype, from, tag, comm, request);
 }
 

@@ -80,6 +80,8 @@ std::string common_error(ErrorKind kind, Function call) {
 /// What MPI was asked for, and what is to become of messages (interposed.cc).
 struct Interposed {
   std::atomic<int> duplicates{0}, frees{0};
+  /// Point-to-point messages. `texts` are the sends that carry no data.
+  std::atomic<std::int64_t> sends{0}, receives{0}, texts{0};
   /// Sends, receives, probes and tests that did not come from the main thread.
   std::atomic<int> calls_from_other_threads{0};
   /// May change or cut a message of the data streams; `message` counts those to one rank.
