@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <memory>
 #include <mpi.h>
+#include <string_view>
 #include <vector>
 
 #include "gradwire/dtype.h"
@@ -32,8 +33,10 @@ struct Options {
   /// name another: write `{.level = 0, .threads = 4}`.
   /// `threads` code pieces in parallel. They include the caller's, which alone calls MPI.
   CompressOptions compress = {.level = 0};
-  bool mean = false;                ///< the mean over ranks instead of the sum
-  SumOrder order = SumOrder::rank;  ///< `gloo` depends on `split_elements`, `rank` on values alone
+  bool mean = false;  ///< the mean over ranks instead of the sum
+  /// `node` sends the least between nodes of several ranks, but its bits depend on their placement.
+  /// Those of `gloo` depend on `split_elements`, and those of `rank` on the values alone.
+  SumOrder order = SumOrder::rank;
   Route route = Route::automatic;
   /// Shapes of the tensors in the buffer, which lie densely and have `count` elements together.
   /// Empty: one vector. From level 2 on, matrices compress better than vectors.
@@ -44,8 +47,9 @@ struct Options {
 };
 
 /// How long a rank waits or polls without any progress before it throws Error(transport), which
-/// leaves that communicator unusable. Applies to the whole process; 30 minutes by default. Throws
-/// Error(invalid_argument) unless it is positive.
+/// leaves that communicator unusable. It first takes 0.5 to 10 s to find out which ranks are
+/// absent. Applies to the whole process; 30 minutes by default. Throws Error(invalid_argument)
+/// unless it is positive.
 void set_timeout(std::chrono::duration<double> duration);
 std::chrono::duration<double> timeout() noexcept;
 
@@ -99,12 +103,23 @@ ExchangeStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count, DTy
 [[nodiscard]] Request iallreduce(const void* sendbuf, void* recvbuf, MPI_Count count, DType dtype,
                                  MPI_Op op, MPI_Comm comm, const Options& options = {});
 
+/// Collective. Returns the LocalGroup for a bucket of these tensors: it finds the nodes, which may
+/// differ in size and have any ranks, and divides the tensors among each node's ranks by size. The
+/// bucket's state is `LossyState(spec, group.node(), group.node_count())`. All ranks throw the same
+/// Error if an argument is invalid or if they differ.
+///
+/// Each rank counts as a node of its own if all are on one node, where there is no link to share.
+/// So it does under a policy such as "lgreco", because every rank's optimizer needs its decisions.
+LocalGroup local_group(MPI_Comm comm, std::string_view spec,
+                       const std::vector<LossyTensor>& tensors);
+
 /// The mean over all ranks of a bucket's tensors by its state's method, in place in `data` of
 /// `bucket.bytes()` bytes: the bits that every transport of the library gives. The state is that of
-/// this rank of `comm`; call its `end_step` after the buckets of a step, with false on all ranks
-/// where one of them threw. Errors are those of all ranks, as above: `invalid_argument` too for a
-/// gradient that is not finite, `transport` where methods, tensors, steps or `keep` differ. After
-/// an error the bucket has been reset. The mean may include momentum: see LossyState::momentum.
+/// this rank of `comm`, or of its node in the bucket's LocalGroup, which must not be `is_summed`.
+/// Call its `end_step` after the buckets of a step, with false on all ranks where one of them
+/// threw. Errors are those of all ranks, as above: `invalid_argument` too for a gradient that is
+/// not finite, `transport` where methods, tensors, steps or `keep` differ. After an error the
+/// bucket has been reset. The mean may include momentum: see LossyState::momentum.
 ExchangeStats allreduce(LossyBucket& bucket, void* data, MPI_Comm comm,
                         const LossyStep& facts = {});
 /// The same without waiting; the bucket, its state and `data` stay until the request is done.
