@@ -61,7 +61,7 @@ for group in "$@"; do
   fi
   case $group in
     demo) optional+=(iproute2) ;;
-    test) extras+=(test) optional+=(dataset-fashion-mnist iproute2 nftables openssl pkgconf) ;;
+    test) extras+=(test) optional+=(dataset-fashion-mnist iproute2 nftables openssl pkgconf valgrind) ;;
     lint) extras+=(test lint) optional+=(libbenchmark-dev) ;;
     papers)
       optional+=(dataset-fashion-mnist)

@@ -20,6 +20,7 @@ declare -A rpm_names=(
   [libbenchmark-dev]=google-benchmark-devel [ccache]=ccache
   [iproute2]='iproute iproute-tc' [openssl]=openssl [pkgconf]=pkgconf-pkg-config
   [nftables]=nftables [bubblewrap]=bubblewrap [verilator]=verilator [yosys]=yosys
+  [valgrind]=valgrind
 )
 
 # It prints this system's name for each of these packages that is not installed.

@@ -2,7 +2,8 @@
 // In: byte symbols, 2-bit codes and bitmaps (docs/spec/format.md 13.3).
 // Out: identical bytes from every table.
 // Assumes: kPadding writable bytes after every output and, unless a kernel says otherwise, as many
-// readable bytes after every input. Their values never affect a result.
+// readable bytes after every input. Their values never affect a result, nor a branch or an
+// address, which Valgrind would report.
 #pragma once
 
 #include <cstddef>

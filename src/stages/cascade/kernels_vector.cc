@@ -146,18 +146,23 @@ GRADWIRE_VECTOR bool decode_tier(const std::uint8_t* codes, std::size_t n,
   return rest == end;
 }
 
+GRADWIRE_VECTOR inline std::uint32_t unequal_bits(const std::uint8_t* src, std::uint8_t mask,
+                                                  std::uint8_t value) {
+  return ~to_bits(equal(vec::load(src) & splat(mask), splat(value)));
+}
+
 GRADWIRE_VECTOR std::size_t mark(const std::uint8_t* src, std::size_t n, std::uint8_t mask,
                                  std::uint8_t value, std::uint8_t* bitmap) {
   std::size_t count = 0;
-  std::uint32_t bits = 0;
-  for (std::size_t i = 0; i < (n + 31) / 32; ++i) {
-    bits = ~to_bits(equal(vec::load(src + 32 * i) & splat(mask), splat(value)));
+  for (std::size_t i = 0; i < n / 32; ++i) {
+    const std::uint32_t bits = unequal_bits(src + 32 * i, mask, value);
     store(bitmap + 4 * i, bits);
     count += std::popcount(bits);
   }
   if (n % 32 == 0) return count;
-  store(bitmap + n / 32 * 4, bits & first_bits(n % 32));
-  return count - std::popcount(bits >> (n % 32));
+  const std::uint32_t bits = unequal_bits(src + n / 32 * 32, mask, value) & first_bits(n % 32);
+  store(bitmap + n / 32 * 4, bits);
+  return count + std::popcount(bits);
 }
 
 /// Rows of zeros make long runs of equal bits, which compact and expand skip or copy whole.
@@ -174,8 +179,9 @@ GRADWIRE_VECTOR [[gnu::flatten]] void compact(const std::uint8_t* src, std::size
                                               std::uint8_t* dst, Prefetcher& ahead) {
   const std::uint64_t flip = bit ? 0 : ~std::uint64_t{0};
   std::array next{load<std::uint64_t>(bitmap), load<std::uint64_t>(bitmap + 8)};
+  std::size_t i = 0;
   Prefetcher local = ahead;
-  for (std::size_t i = 0; i < n; i += kGroup) {
+  for (; i + kGroup <= n; i += kGroup) {
     local.step();
     const std::uint64_t a = next[0] ^ flip;
     const std::uint64_t b = next[1] ^ flip;
@@ -195,6 +201,10 @@ GRADWIRE_VECTOR [[gnu::flatten]] void compact(const std::uint8_t* src, std::size
     }
   }
   ahead = local;
+  for (; i < n; i += 32) {
+    const auto bits = static_cast<std::uint32_t>(load<std::uint32_t>(bitmap + i / 8) ^ flip);
+    dst = keep(src + i, bits & first_bits(n - i), dst);
+  }
 }
 
 GRADWIRE_VECTOR inline void spread(const std::uint8_t*& src, std::uint32_t bits,
