@@ -1,11 +1,15 @@
 // Compress and decompress tensors: the calls that most programs need.
 #pragma once
 
+#include <concepts>
 #include <cstddef>
 #include <cstdint>
+#include <initializer_list>
 #include <memory>
 #include <optional>
 #include <span>
+#include <string>
+#include <type_traits>
 #include <vector>
 
 #include "gradwire/dtype.h"
@@ -52,6 +56,10 @@ Tensor decompress(std::span<const std::uint8_t> frame, const DecompressOptions& 
 void decompress_into(std::span<const std::uint8_t> frame, std::span<std::uint8_t> out,
                      const DecompressOptions& options = {});
 
+/// Dtype and shape of the tensor of a frame (no data): reads its first section only, which is far
+/// less than tensor_info does. Throws as decompress.
+Tensor tensor_header(std::span<const std::uint8_t> frame);
+
 /// Adds `scale` times the tensor of a frame to as many sums, each chunk while it is in the CPU's
 /// cache. `dtype`: of the sums. That of the tensor (f32, bf16, f16, f64): each product and each sum
 /// is rounded to it, as an all-reduce in that type does. Or f32, for bf16 and f16: nothing else is
@@ -59,6 +67,88 @@ void decompress_into(std::span<const std::uint8_t> frame, std::span<std::uint8_t
 /// anything is written, but for a chunk whose values are damaged: those before it are added then.
 void decode_add(std::span<const std::uint8_t> frame, std::span<std::uint8_t> sums, DType dtype,
                 double scale = 1, const DecompressOptions& options = {});
+
+// The following overloads take floats or doubles instead of bytes. They are templates, so that an
+// argument in braces always selects the functions above.
+
+/// A std::vector, std::span or other contiguous range of float or double. A class that converts to
+/// the arguments of the functions above keeps using those.
+template <typename Values>
+concept FloatOrDoubleRange =
+    requires(Values values) {
+      std::span(values);
+      requires std::same_as<typename decltype(std::span(values))::value_type, float> ||
+                   std::same_as<typename decltype(std::span(values))::value_type, double>;
+    } && !std::convertible_to<std::remove_cvref_t<Values>&, TensorView> &&
+    !std::convertible_to<std::remove_cvref_t<Values>&, std::span<std::uint8_t>>;
+
+/// One dimension of a shape, from an integer of any type.
+class ShapeExtent {
+ public:
+  /// Throws Error(invalid_argument) for a negative number.
+  template <std::integral Integer>
+  ShapeExtent(Integer size) : size_(static_cast<std::uint64_t>(size)) {
+    if (size != 0 && size < Integer{1})
+      throw Error(ErrorKind::invalid_argument, "shape: " + std::to_string(size) + " is negative");
+  }
+  std::uint64_t size() const noexcept { return size_; }
+
+ private:
+  std::uint64_t size_;
+};
+
+/// Compresses values as a tensor whose shape is a range of integers.
+template <typename Values, typename Shape>
+  requires FloatOrDoubleRange<const Values&> &&
+           requires(const Shape& shape) { ShapeExtent(*std::begin(shape)); }
+std::vector<std::uint8_t> compress(const Values& values, const Shape& shape,
+                                   const CompressOptions& options = {}) {
+  const std::span elements(values);
+  std::vector<std::uint64_t> sizes;
+  for (const ShapeExtent extent : shape) sizes.push_back(extent.size());
+  const TensorView tensor{
+      .dtype = sizeof(elements[0]) == sizeof(float) ? DType::f32 : DType::f64,
+      .shape = sizes,
+      .data = {reinterpret_cast<const std::uint8_t*>(elements.data()), elements.size_bytes()},
+  };
+  return compress(tensor, options);
+}
+
+/// The same for a shape in braces, such as {64, 32}. Empty braces stand for one dimension.
+template <typename Values>
+  requires FloatOrDoubleRange<const Values&>
+std::vector<std::uint8_t> compress(const Values& values, std::initializer_list<ShapeExtent> shape,
+                                   const CompressOptions& options = {}) {
+  const std::initializer_list<ShapeExtent> flat{std::span(values).size()};
+  const std::span extents(shape.size() == 0 ? flat : shape);
+  return compress(values, extents, options);
+}
+
+/// Compresses values as a tensor of one dimension. From level 2 on, a matrix takes fewer bytes with
+/// its shape.
+template <typename Values>
+  requires FloatOrDoubleRange<const Values&>
+std::vector<std::uint8_t> compress(const Values& values, const CompressOptions& options = {}) {
+  return compress(values, {}, options);
+}
+
+/// Restores a tensor into as many floats or doubles as it has elements. Throws
+/// Error(invalid_argument), before anything is written, if it has another dtype or size.
+template <typename Values>
+  requires FloatOrDoubleRange<Values> &&
+           requires(Values values) { std::as_writable_bytes(std::span(values)); }
+void decompress_into(std::span<const std::uint8_t> frame, Values&& out,
+                     const DecompressOptions& options = {}) {
+  const std::span elements(out);
+  const DType wanted = sizeof(elements[0]) == sizeof(float) ? DType::f32 : DType::f64;
+  if (const DType found = tensor_header(frame).dtype; found != wanted) {
+    throw Error(ErrorKind::invalid_argument, "out: the frame holds " +
+                                                 std::string(dtype_name(found)) + ", not " +
+                                                 std::string(dtype_name(wanted)));
+  }
+  decompress_into(frame, {reinterpret_cast<std::uint8_t*>(elements.data()), elements.size_bytes()},
+                  options);
+}
 
 /// Reuses its large buffers between calls, but still makes small allocations. Use it, like a
 /// Decompressor, from one thread at a time. After a move, only assign to it or destroy it.
