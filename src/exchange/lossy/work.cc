@@ -81,6 +81,7 @@ void LossyWork::encode(const LossyPart& part, Bytes& payload) const {
   constexpr frame::BodyEnd kEnd = frame::BodyEnd::none;
   Bytes& body = memory.encoded;
   body.clear();
+  memory.sent.reset();
   const lossy::BodyBytes sizes =
       is_exact(part) || !add_gradient(part)
           ? encode_exact({.dtype = dtype, .bytes = elements_of(part)}, shape_of(part), kEnd, memory,

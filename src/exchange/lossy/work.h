@@ -68,7 +68,8 @@ struct LossyCall {
 struct LossyWork : LossyCall {
   ExchangeStats& stats;
 
-  /// Appends the body of a part with its length in front, and counts its bytes.
+  /// Appends the body of a part with its length in front, and counts its bytes. `memory.sent` then
+  /// has what the body decodes to, if the coder keeps that.
   void encode(const LossyPart& part, Bytes& payload) const;
   /// Selects and rounds without a body. Returns the values at `memory.selected.indices`.
   std::span<const float> select(const LossyPart& tensor) const;

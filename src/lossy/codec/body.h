@@ -8,6 +8,7 @@
 #include <span>
 #include <vector>
 
+#include "base/simd/bitmap.h"
 #include "base/threads/split.h"
 #include "frame/body_check.h"
 #include "frame/tensor_header.h"
@@ -96,7 +97,7 @@ struct BodyMemory {
   lossless::EncoderMemory encoder;
   Bytes section, packed;
   std::vector<std::int32_t> gaps;
-  std::vector<std::uint8_t> flags;
+  Bitmap flags;
   Indices nonzero;
   Coded kept;
 };
@@ -154,7 +155,7 @@ struct DecodeMemory {
   lossless::Scratch scratch;
   SelectScratch select;
   BodySymbols symbols;
-  std::vector<std::uint8_t> flags;
+  Bitmap flags;
   std::vector<std::int32_t> gaps;
 };
 

@@ -165,16 +165,21 @@ void TensorCoder::note_sent(std::size_t first, std::span<const float> decoded) {
   });
 }
 
-void TensorCoder::note_sent(std::span<const std::uint32_t> indices,
-                            std::span<const float> decoded) {
-  if (!has_feedback()) return;
+std::shared_ptr<const Selected> TensorCoder::note_sent(std::span<const std::uint32_t> indices,
+                                                       std::span<const float> decoded) {
+  if (!has_feedback()) return nullptr;
   // Under `min_count` elements are sent so often that masking would remove most of their momentum.
   const double kept = pipeline_.keep.value_or(1) * static_cast<double>(slice_.total);
   const bool masks = pipeline_.masks_momentum && kept >= static_cast<double>(pipeline_.min_count);
-  defer([masks, sent = std::vector(indices.begin(), indices.end()),
-         values = std::vector(decoded.begin(), decoded.end())](TensorCoder& coder) {
-    coder.feedback_.subtract(sent, values, masks);
+  const auto sent = std::make_shared<const Selected>(Selected{
+      .all = false,
+      .indices = {indices.begin(), indices.end()},
+      .values = {decoded.begin(), decoded.end()},
   });
+  defer([masks, sent](TensorCoder& coder) {
+    coder.feedback_.subtract(sent->indices, sent->values, masks);
+  });
+  return sent;
 }
 
 void TensorCoder::note_next(LossyArray kind, std::size_t first, std::vector<float> values) {

@@ -74,7 +74,9 @@ class TensorCoder {
   /// Threads may note different ranges at once.
   void note_sent(std::size_t first, std::size_t n, Decoder decoder);
   void note_sent(std::size_t first, std::span<const float> decoded);
-  void note_sent(std::span<const std::uint32_t> indices, std::span<const float> decoded);
+  /// Returns the copy that it keeps until the step ends, or null without error feedback.
+  std::shared_ptr<const Selected> note_sent(std::span<const std::uint32_t> indices,
+                                            std::span<const float> decoded);
   /// Notes the values that a range of `mean_residual` or `mean_momentum` has after `commit`.
   void note_next(LossyArray kind, std::size_t first, std::vector<float> values);
 

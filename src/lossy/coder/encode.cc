@@ -84,7 +84,7 @@ bool compress_values(TensorCoder& coder, const ValueRange& values, const CoderSt
     if (!quantize(coder, values, memory.selected.values, step, memory)) return false;
     memory.rounded.resize(memory.selected.indices.size());
     restore_values(coded.rule, coded.symbols, coded.scales, memory.rounded);
-    coder.note_sent(memory.selected.indices, memory.rounded);
+    memory.sent = coder.note_sent(memory.selected.indices, memory.rounded);
     return true;
   }
   if (!quantize(coder, values, values.values, step, memory)) return false;

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <array>
+#include <memory>
 
 #include "lossy/codec/code_values.h"
 
@@ -23,7 +24,8 @@ struct CoderMemory {
   std::vector<float> transformed;  ///< values after a rotation or with ties broken
   CodeMemory codes;
   Coded coded;
-  std::vector<float> rounded;  ///< what receivers decode of `selected`
+  std::vector<float> rounded;          ///< what receivers decode of `selected`
+  std::weak_ptr<const Selected> sent;  ///< the coder's copy of that, if it has error feedback
   BodyMemory body;
   lossless::EncoderMemory exact;
   Bytes encoded;

@@ -3,9 +3,12 @@
 #include <cmath>
 #include <cstring>
 #include <numeric>
+#include <random>
 
 #include <gtest/gtest.h>
 
+#include "lossy/codec/gaps.h"
+#include "stages/entropy/integer_array.h"
 #include "support/error_testing.h"
 #include "support/lossy_frames_testing.h"
 
@@ -111,6 +114,49 @@ Selected read_whole(const Coded& coded, std::size_t n, BodyBytes& bytes, bool ma
   written.size = written.bytes.size();
   written.bytes.resize(written.size + 16);
   return read(written);
+}
+
+/// Every other run of `run` elements is selected with a tenth of the probability.
+Indices clustered_selection(std::uint32_t n, double density, std::uint32_t run,
+                            std::uint32_t seed) {
+  std::mt19937 random(seed);
+  Indices indices;
+  for (std::uint32_t i = 0; i < n; ++i)
+    if (static_cast<double>(random()) < 0x1p32 * (i / run % 2 == 0 ? density : density / 10))
+      indices.push_back(i);
+  return indices;
+}
+
+TEST(LossyBody, TakesTheShorterOfGapsAndFlags) {
+  int spared = 0, by_gaps = 0;
+  for (const std::uint32_t n : {1U, 63U, 64U, 1000U, 40000U}) {
+    for (const double density : {0.002, 0.04, 0.045, 0.08, 0.25, 0.6, 1.0}) {
+      for (const std::uint32_t run : {1U, 50U, 700U, n}) {
+        const Indices indices = clustered_selection(n, density, run, n + run);
+        Bytes gaps, flags;
+        std::vector<std::int32_t> memory;
+        std::vector<std::uint8_t> bytes(n);
+        for (const std::uint32_t i : indices) bytes[i] = 1;
+        ByteWriter to_gaps(gaps), to_flags(flags);
+        write_gaps(indices, memory, to_gaps);
+        entropy::write_flags(bytes, to_flags);
+        EXPECT_LE(least_gap_bytes(indices), gaps.size());
+
+        const std::uint64_t dim = n;
+        const Outline outline{.dims = {&dim, 1}, .selection = Selection::gaps, .indices = indices};
+        const Written written =
+            write(outline, std::vector<float>(indices.size(), 1), ExactValues());
+        const bool is_dense = indices.size() * 24 > n;
+        const bool flags_win = is_dense && flags.size() < gaps.size();
+        EXPECT_EQ(written.parts.index, (flags_win ? flags : gaps).size()) << n << ", " << density;
+        EXPECT_EQ(read(written).indices, indices);
+        spared += is_dense && least_gap_bytes(indices) > flags.size();
+        by_gaps += is_dense && !flags_win;
+      }
+    }
+  }
+  EXPECT_GT(spared, 0);
+  EXPECT_GT(by_gaps, 0);
 }
 
 TEST(LossyBody, ZerosLeftOutComeBackAsTheSameBitsInFewerBytes) {
