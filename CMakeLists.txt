@@ -112,7 +112,7 @@ set_source_files_properties(src/base/xxh3_avx2.cc PROPERTIES SKIP_UNITY_BUILD_IN
 # fmt and nlohmann-json are slow to optimize, and only handle messages and manifests.
 set_source_files_properties(
   src/base/formatted.cc src/store/manifest.cc
-  PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON COMPILE_OPTIONS $<$<CONFIG:Release>:-O1>)
+  PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O1>)
 
 # Everything but tests and benchmarks; the parts below add themselves.
 add_custom_target(gradwire_product DEPENDS gradwire_library)

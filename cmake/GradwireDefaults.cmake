@@ -29,6 +29,23 @@ set(CMAKE_CXX_EXTENSIONS OFF)
 set(CMAKE_CXX_SCAN_FOR_MODULES OFF)
 set(CMAKE_UNITY_BUILD_BATCH_SIZE 36) # for targets that are not grouped by folder
 
+# These options follow those of a parent project or of CXXFLAGS, and apply only to this folder.
+if(CMAKE_CXX_COMPILER_ID MATCHES "GNU|Clang")
+  # The codec relies on inlining and on the vectorizer, which GCC hardly runs below -O3. It is a
+  # hundred times slower without a build type, which is how many parent projects are configured.
+  set(gradwire_needs_optimization "$<NOT:$<CONFIG:Debug>>")
+  if(PROJECT_IS_TOP_LEVEL)
+    set(gradwire_needs_optimization "$<NOT:$<CONFIG:Debug,Release>>")
+  endif()
+  add_compile_options("$<${gradwire_needs_optimization}:-O3;-DNDEBUG>")
+  # -ffast-math and its parts would remove the checks for NaN, and change the bits of sums.
+  string(TOUPPER "CMAKE_CXX_FLAGS_${CMAKE_BUILD_TYPE}" gradwire_type_flags)
+  if(NOT PROJECT_IS_TOP_LEVEL OR "${CMAKE_CXX_FLAGS} ${${gradwire_type_flags}}" MATCHES
+                                 "fast|math|signed-zeros|no-honor")
+    add_compile_options(-fno-fast-math)
+  endif()
+endif()
+
 # GCC spends up to a tenth of a large unit's time on garbage collection, so CI gives it a larger heap.
 # The size must not follow the machine, or each node that shares a build folder would compile it anew.
 set(CI_GCC_HEAP_KIB "$ENV{CI_GCC_HEAP_KIB}" CACHE STRING "GCC's minimum heap in CI")

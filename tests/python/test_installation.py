@@ -1,5 +1,6 @@
 """Other projects find and link the C and C++ library. These tests reuse the built library."""
 
+import json
 import os
 import re
 import shlex
@@ -116,6 +117,46 @@ def test_a_parent_project_installs_gradwire_only_if_it_asks(prefix, tmp_path):
     assert "gradwire::gradwire" in (installed / "share/parent/parentTargets.cmake").read_text()
     assert (installed / "lib/nested/cmake/gradwire/gradwireConfig.cmake").exists()
     check_pkg_config(installed, tmp_path)
+
+
+def macros_and_level(build, folder):
+    """Return what the compiler defines for a source of that folder, and its last -O."""
+    units = json.loads((build / "compile_commands.json").read_text())
+    command = next(unit["command"] for unit in units if folder in unit["file"])
+    flags = [word for word in shlex.split(command) if re.match("-[OfD]", word)]
+    macros = run("c++", *flags, "-E", "-dM", "-xc++", os.devnull)
+    return macros, ["-O0", *(flag for flag in flags if flag.startswith("-O"))][-1]
+
+
+@pytest.mark.parametrize(
+    ("build_type", "flags", "level"),
+    [
+        ("", "", "-O3"),
+        ("RelWithDebInfo", "-ffinite-math-only", "-O3"),
+        ("MinSizeRel", "", "-O3"),
+        ("Release", "-Ofast -ffast-math", "-O3"),
+        ("Debug", "-ffast-math", "-O0"),
+    ],
+)
+def test_a_parent_project_gets_a_fast_library_that_sees_nan(tmp_path, build_type, flags, level):
+    (tmp_path / "own.cc").touch()
+    text = PARENT.replace("add_subdirectory", f"add_compile_options({flags})\nadd_subdirectory")
+    options = [f"-DCMAKE_BUILD_TYPE={build_type}", "-DCMAKE_EXPORT_COMPILE_COMMANDS=ON"]
+    build = configure(tmp_path, text + "add_library(own own.cc)", *options)
+    for folder in ("/src/lossless/", "/src/lossy/"):
+        macros, found = macros_and_level(build, folder)
+        assert found == level
+        assert "__FINITE_MATH_ONLY__ 0" in macros
+        assert ("NDEBUG" in macros) == (build_type != "Debug")
+    macros, found = macros_and_level(build, "own.cc")
+    assert ("__FINITE_MATH_ONLY__ 1" in macros) == bool(flags)
+    assert build_type or found == "-O0"
+
+
+def test_fast_math_in_the_flags_of_a_build_of_its_own_is_turned_off(tmp_path):
+    options = ["-DCMAKE_CXX_FLAGS=-ffast-math", "-DGRADWIRE_CLI=OFF", "-DGRADWIRE_MPI=OFF"]
+    run("cmake", "-GNinja", "-S", ROOT, "-B", tmp_path, *options)
+    assert "__FINITE_MATH_ONLY__ 0" in macros_and_level(tmp_path, "/src/lossy/")[0]
 
 
 def test_a_wheel_ignores_the_request_for_a_shared_library(tmp_path):
