@@ -132,7 +132,7 @@ class Damage : public ::testing::TestWithParam<bool> {
 
   Problem problem_{DType::f32, 3000,
                    Options{.route = GetParam() ? mpi::Route::gather_merge : mpi::Route::two_shot,
-                           .piece_elements = 150,
+                           .piece_elements = 600 / std::max(world_size(), 4U),
                            .split_elements = 2000},
                    40};
 };

@@ -39,7 +39,9 @@ TEST(Gossip, ReachesTheMeanAndResumesExactly) {
   group.round(values);
   EXPECT_EQ(copy, values);
 
-  for (int k = 0; k < 150; ++k) group.round(values);
+  // A ring mixes in a number of rounds that grows with the square of its size.
+  const unsigned rounds = 150 * std::max(1U, world_size() * world_size() / 16);
+  for (unsigned k = 0; k < rounds; ++k) group.round(values);
   std::vector<float> sum = replica_of(world_rank());
   MPI_Allreduce(MPI_IN_PLACE, sum.data(), kGossiped, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
   for (std::size_t i = 0; i < kGossiped; ++i)

@@ -14,7 +14,9 @@ TEST(MpiNodes, ChangeNoBitsAndSendLessThanARing) {
       std::uint64_t bytes = problem.run(buffer.data(), comm.get()).between_nodes;
       EXPECT_TRUE(buffer == problem.expected);
       MPI_Allreduce(MPI_IN_PLACE, &bytes, 1, MPI_UINT64_T, MPI_SUM, MPI_COMM_WORLD);
-      EXPECT_LE(bytes, buffer.size() * 4 * (world_size() - 1) / world_size());
+      // A ring through nodes of two ranks crosses this many links.
+      const unsigned links = std::max(2U, world_size() / 2);
+      EXPECT_LE(bytes, buffer.size() * 2 * links * (world_size() - 1) / world_size());
       EXPECT_TRUE(bytes > 0 || world_size() < 3);
     }
   }
