@@ -51,15 +51,26 @@ std::string_view first_line(std::string_view text) { return text.substr(0, text.
 
 void Vote::cast(const Group& group, std::vector<std::uint64_t> words) {
   words_ = std::move(words);
-  check(MPI_Iallreduce(MPI_IN_PLACE, words_.data(), to_int(words_.size()), MPI_UINT64_T, MPI_BOR,
+  const int count = to_int(words_.size());
+  if (group.world != 2) {
+    check(MPI_Iallreduce(MPI_IN_PLACE, words_.data(), count, MPI_UINT64_T, MPI_BOR, group.comm,
+                         &request_),
+          "MPI_Iallreduce");
+    return;
+  }
+  // Open MPI's all-reduce goes to a root and back, which makes a small call of two ranks a quarter
+  // slower than swapping the words does.
+  gathered_.resize(2 * words_.size());
+  check(MPI_Iallgather(words_.data(), count, MPI_UINT64_T, gathered_.data(), count, MPI_UINT64_T,
                        group.comm, &request_),
-        "MPI_Iallreduce");
+        "MPI_Iallgather");
 }
 
 bool Vote::count() {
-  if (words_.empty() || is_counted_) return false;
-  is_counted_ = all_ended(&request_, 1);
-  return is_counted_;
+  if (words_.empty() || is_counted_ || !all_ended(&request_, 1)) return false;
+  for (std::size_t i = 0; i < gathered_.size(); ++i) words_[i % words_.size()] |= gathered_[i];
+  is_counted_ = true;
+  return true;
 }
 
 Agreement::Agreement(const Group& group, Streams& streams, Plans& plans, std::uint32_t number,
@@ -122,8 +133,11 @@ void Agreement::end(Ending ending) {
   const bool has_failed = ending.cause != Ending::Cause::success;
   on_outcome_.cast(*group_, {has_failed ? 1U : 0U});
   ending_ = std::move(ending);
-  if (is_talking()) return send_end();
-  if (has_failed) talk();
+  if (is_talking()) {
+    send_end();
+  } else if (has_failed) {
+    talk();
+  }
 }
 
 void Agreement::call_roll() {

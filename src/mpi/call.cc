@@ -177,18 +177,14 @@ Description Call::describe() const {
     return description;
   }
   const CompressOptions& compress = options.compress;
-  return {
-      protocol + formatted("count {}\n", count) + formatted("dtype {}\n", dtype_name(dtype)) +
-      formatted("mean {}\n", options.mean) +
-      formatted("order {}\n", static_cast<int>(options.order)) +
-      formatted("route {}\n", static_cast<int>(options.route)) +
-      formatted("piece_elements {}\n", options.piece_elements) +
-      formatted("split_elements {}\n", options.split_elements) +
-      formatted("tensors {}, hash {:016x}\n", options.tensors.size(), hash_of(options.tensors)) +
-      formatted("level {}\n", level_to_agree_on(compress.level)) +
-      formatted("coder {}, tables {}, zeros {}, pairs {}, checksum {}\n",
-                static_cast<int>(compress.coder), static_cast<int>(compress.tables),
-                static_cast<int>(compress.zeros), compress.pairs, compress.checksum)};
+  return {formatted(
+      "{}count {}\ndtype {}\nmean {}\norder {}\nroute {}\npiece_elements {}\nsplit_elements {}\n"
+      "tensors {}, hash {:016x}\nlevel {}\ncoder {}, tables {}, zeros {}, pairs {}, checksum {}\n",
+      protocol, count, dtype_name(dtype), options.mean, static_cast<int>(options.order),
+      static_cast<int>(options.route), options.piece_elements, options.split_elements,
+      options.tensors.size(), hash_of(options.tensors), level_to_agree_on(compress.level),
+      static_cast<int>(compress.coder), static_cast<int>(compress.tables),
+      static_cast<int>(compress.zeros), compress.pairs, compress.checksum)};
 }
 
 }  // namespace gradwire::mpi

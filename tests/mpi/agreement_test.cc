@@ -47,11 +47,12 @@ TEST(Agreement, SendsNoTextAndLeavesNoMessageWhenCallsSucceed) {
 /// A rank that learns an outcome early starts the next call while others wait for the last one.
 TEST(Agreement, KeepsQueuedSuccessesAndFailuresApart) {
   if (world_size() == 1) GTEST_SKIP();
-  enum Fault : std::uint8_t { none, invalid, different };
+  enum class Fault : std::uint8_t { none, invalid, different };
+  using enum Fault;
   constexpr std::size_t kCalls = 60;
   const std::int64_t left = messages_left();
   const LabeledComm comm(std::to_string(world_rank() / 2));
-  std::mt19937 random(5);
+  std::mt19937 random(world_size());
   std::vector<std::pair<Fault, unsigned>> faults;
   std::vector<std::vector<float>> buffers(kCalls, std::vector<float>(2001, 1));
   std::vector<mpi::Request> requests;

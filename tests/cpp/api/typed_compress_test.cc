@@ -75,7 +75,7 @@ TEST(TypedCompress, RefusesAWrongShapeDtypeOrSizeAndWritesNothing) {
 /// A program's own tensor, which is a range of floats and has always converted to a view.
 struct OwnMatrix : std::vector<float> {
   Sizes shape{2, 3};
-  operator TensorView() const {
+  operator TensorView() const {  // NOLINT(*-explicit-constructor)
     return {.dtype = DType::f32, .shape = shape, .data = bytes_of(std::span(data(), size()))};
   }
 };
@@ -90,7 +90,7 @@ TEST(TypedCompress, LeavesCallsWithBytesAsTheyWere) {
   decompress_into(frame, bytes);
   decompress_into(frame, {bytes.data(), bytes.size()}, {});
   EXPECT_EQ(bytes, decompress(frame).data);
-  refusal(ErrorKind::invalid_argument, [] { compress({}, {}); });
+  refusal(ErrorKind::invalid_argument, [] { compress({}, {}); });  // NOLINT(*-trailing-comma)
   refusal(ErrorKind::invalid_argument, [&] { decompress_into(frame, {}); });
 }
 
