@@ -113,6 +113,16 @@ TEST_F(MpiLocalGroup, GivesTheMeanOfOneRankPerNodeAndResumes) {
   }
 }
 
+TEST_F(MpiLocalGroup, GivesTheSameMeanWhereverTheRanksAre) {
+  LocalGroup group{.rank = world_rank(), .nodes = {}, .coders = {0, 0, 0, 0}};
+  for (unsigned rank = 0; rank < world_size(); ++rank) group.nodes.push_back(kTwoNodes[0](rank));
+  const Floats expected = Party("topk", group).step(MPI_COMM_WORLD);
+  for (const NodeOf node_of : kTwoNodes) {
+    const LabeledComm comm(std::to_string(node_of(world_rank())));
+    EXPECT_TRUE(Party("topk", group).step(comm.get()) == expected);
+  }
+}
+
 TEST_F(MpiLocalGroup, SlicesOnlyALargeTensorAndBalancesTheOthers) {
   if (world_size() < 4) GTEST_SKIP();
   const NodeOf node_of = [](unsigned rank) { return rank < 2 ? 0U : 1U; };

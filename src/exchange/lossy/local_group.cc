@@ -101,6 +101,14 @@ class LocalGroupBucket::Stages final : public Rounds {
     fail(ErrorKind::invalid_argument, "next: a bucket with a local group needs a Multiplexer");
   }
 
+  /// No message is relayed. A multiplexer would do that by its own nodes, which may not be the
+  /// group's, through ranks that take no part in the turn.
+  std::vector<OutgoingTurn> produce(const SendContext& context, int threads) override {
+    std::vector<OutgoingTurn> turns = Rounds::produce(context, threads);
+    for (OutgoingTurn& turn : turns) turn.reach = Reach::some;
+    return turns;
+  }
+
  private:
   static constexpr std::size_t kSums = 0, kSelection = 1;
   static constexpr std::size_t kNodes = kSelection + JointTopK::kRounds, kResults = kNodes + 1;
