@@ -10,6 +10,8 @@
 #include <string>
 #include <vector>
 
+#include "gradwire/lossy.h"
+
 /// What an exchange has cost, and what the optimizer has to know about its result.
 struct ExchangeReport {
   std::uint64_t bytes_sent = 0;
@@ -38,7 +40,10 @@ class Averager {
   virtual bool needs_resync() const { return false; }
   /// Returns what this rank keeps between steps.
   virtual std::vector<std::uint8_t> save() const { return {}; }
-  virtual void load(std::span<const std::uint8_t> /*saved*/) {}
+  /// Returns which ranks keep it, if that matters.
+  virtual gradwire::LocalGroup group() const { return {}; }
+  virtual void load(const gradwire::LocalGroup& /*group*/,
+                    std::span<const std::uint8_t> /*saved*/) {}
 };
 
 std::unique_ptr<Averager> make_dense_averager();

@@ -5,8 +5,11 @@
 #include <fstream>
 #include <iterator>
 #include <mpi.h>
+#include <numeric>
 
 #include "gradwire/frame.h"
+#include "network.h"
+#include "world.h"
 
 namespace {
 
@@ -22,10 +25,26 @@ void add(gradwire::ArchiveWriter& archive, std::string_view name, gradwire::DTyp
 /// Throws unless the stored tensor has the size of `values`.
 template <typename Value>
 void read_into(const gradwire::ArchiveReader& archive, std::string_view name,
-               std::vector<Value>& values) {
-  const std::span data(reinterpret_cast<std::uint8_t*>(values.data()),
-                       values.size() * sizeof(Value));
+               std::span<Value> values) {
+  const std::span data(reinterpret_cast<std::uint8_t*>(values.data()), values.size_bytes());
   archive.tensor_into(archive.find(name), data);
+}
+
+/// In a checkpoint without a group, each rank has coded its own gradient.
+gradwire::LocalGroup read_group(const gradwire::ArchiveReader& archive) {
+  gradwire::LocalGroup group{
+      .rank = world_rank(),
+      .nodes = std::vector<std::uint32_t>(world_size()),
+      .coders = std::vector<std::uint32_t>(parameters().size()),
+  };
+  std::iota(group.nodes.begin(), group.nodes.end(), 0U);
+  for (std::size_t i = 0; i < archive.size(); ++i) {
+    const std::string& name = archive.name(i);
+    if (name == "nodes") read_into(archive, name, std::span(group.nodes));
+    if (name == "coders") read_into(archive, name, std::span(group.coders));
+    if (name == "slices") read_into(archive, name, std::span(&group.slices, 1));
+  }
+  return group;
 }
 
 void write_file(const std::filesystem::path& path, std::span<const std::uint8_t> bytes) {
@@ -45,10 +64,10 @@ void load(const Checkpoint& checkpoint, Progress& progress, Averager& averager) 
   if (const std::string saved(text.begin(), text.end()); saved != checkpoint.settings)
     throw std::runtime_error("it is for " + saved + ", not " + checkpoint.settings);
   progress.bytes_sent.resize(archive.header(archive.find("bytes_sent")).shape.at(0));
-  read_into(archive, "bytes_sent", progress.bytes_sent);
-  read_into(archive, "weights", progress.weights);
-  read_into(archive, "velocity", progress.velocity);
-  averager.load(archive.tensor(archive.find("method")).data);
+  read_into(archive, "bytes_sent", std::span(progress.bytes_sent));
+  read_into(archive, "weights", std::span(progress.weights));
+  read_into(archive, "velocity", std::span(progress.velocity));
+  averager.load(read_group(archive), archive.tensor(archive.find("method")).data);
 }
 
 }  // namespace
@@ -60,6 +79,11 @@ void save(const Checkpoint& checkpoint, const Progress& progress, const Averager
   add(archive, "weights", gradwire::DType::f32, progress.weights);
   add(archive, "velocity", gradwire::DType::f32, progress.velocity);
   add(archive, "method", gradwire::DType::u8, averager.save());
+  if (const gradwire::LocalGroup group = averager.group(); !group.nodes.empty()) {
+    add(archive, "nodes", gradwire::DType::u32, group.nodes);
+    add(archive, "coders", gradwire::DType::u32, group.coders);
+    add(archive, "slices", gradwire::DType::u32, std::array{group.slices});
+  }
 
   // No rank replaces its old file until all have written their new ones.
   const std::filesystem::path temporary = checkpoint.path.string() + ".new";

@@ -26,6 +26,7 @@ class LosslessAverager : public Averager {
   explicit LosslessAverager(const std::string& spec) {
     options_.compress = gradwire::parse_method(spec);
     options_.mean = true;
+    options_.order = gradwire::SumOrder::node;
     for (const Parameter& parameter : parameters())
       options_.tensors.push_back({.shape = parameter.shape});
   }

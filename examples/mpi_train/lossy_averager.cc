@@ -19,8 +19,10 @@ std::vector<gradwire::LossyTensor> lossy_tensors() {
 class LossyAverager : public Averager {
  public:
   LossyAverager(const std::string& spec, float momentum)
-      : state_(spec, world_rank(), world_size()),
-        bucket_(state_, /*index=*/0, gradwire::DType::f32, lossy_tensors()),
+      : group_(gradwire::mpi::local_group(MPI_COMM_WORLD, spec, lossy_tensors())),
+        state_(spec, group_.node(), group_.node_count()),
+        bucket_(state_, /*index=*/0, gradwire::DType::f32, lossy_tensors(), group_),
+        spec_(spec),
         momentum_(momentum) {}
 
   ExchangeReport average(std::span<float> gradient) override {
@@ -39,7 +41,17 @@ class LossyAverager : public Averager {
   }
 
   std::vector<std::uint8_t> save() const override { return state_.save(); }
-  void load(std::span<const std::uint8_t> saved) override { state_.load(saved); }
+  gradwire::LocalGroup group() const override { return group_; }
+
+  /// The residuals lie where the saved group has put them, so a resumed run keeps that group.
+  void load(const gradwire::LocalGroup& group, std::span<const std::uint8_t> saved) override {
+    if (world_rank() == 0 && group.nodes != group_.nodes)
+      std::cerr << "warning: the checkpoint groups the ranks differently, which may be slower\n";
+    group_ = group;
+    state_ = gradwire::LossyState(spec_, group_.node(), group_.node_count());
+    bucket_ = gradwire::LossyBucket(state_, 0, gradwire::DType::f32, lossy_tensors(), group_);
+    state_.load(saved);
+  }
 
  private:
   /// dgc and lgc apply momentum before they compress. An adjustment lasts for one step.
@@ -78,8 +90,10 @@ class LossyAverager : public Averager {
       std::cerr << "warning: " << warning << '\n';
   }
 
-  gradwire::LossyState state_;  // It is declared first, because it must outlive the bucket.
+  gradwire::LocalGroup group_;
+  gradwire::LossyState state_;  // It is declared before the bucket, which it must outlive.
   gradwire::LossyBucket bucket_;
+  std::string spec_;
   float momentum_;
   std::set<std::string> printed_;
 };

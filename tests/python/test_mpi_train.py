@@ -80,8 +80,11 @@ def few_images(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def train(program, few_images):
-    def train(*arguments, ranks=2, succeeds=True):
-        command = ["mpirun", "-n", ranks, program, "--data", few_images]
+    def train(*arguments, ranks=2, succeeds=True, nodes=None):
+        """nodes: the node of a rank, as an arithmetic expression of the shell in `rank`."""
+        label = f'rank=$OMPI_COMM_WORLD_RANK; GRADWIRE_NODE=$(({nodes})) exec "$0" "$@"'
+        prefix = ["sh", "-c", label] if nodes else []
+        command = ["mpirun", "-n", ranks, *prefix, program, "--data", few_images]
         return run(*command, *arguments, succeeds=succeeds)
 
     return train
@@ -167,6 +170,31 @@ def test_a_resumed_run_is_bit_identical(train, ranks, tmp_path):
     # The lossless codec plans anew after a restart, which changes its bytes slightly.
     assert rows.pop("lossless").weights_hash == uninterrupted.pop("lossless").weights_hash
     assert rows == uninterrupted
+
+
+def test_nodes_send_less_and_resume_with_their_saved_group(train, tmp_path):
+    arguments = ["--steps", 10, "dgc(warmup=4)", "qsgd", "lgc(warmup=2,learn=4)"]
+    by_node = rows_of(train(*arguments, ranks=4, nodes="rank / 2"))
+    by_rank = rows_of(train(*arguments, ranks=4))
+    assert by_node["qsgd"].bytes_per_step < 0.5 * by_rank["qsgd"].bytes_per_step
+    arguments += ["--checkpoint", tmp_path]
+    train(*arguments, "--stop-at", 3, ranks=4, nodes="rank / 2")
+    assert "warning" not in train(*arguments, "--stop-at", 7, ranks=4, nodes="rank / 2").stderr
+    moved = train(*arguments, ranks=4, nodes="rank % 2")
+    assert "groups the ranks differently" in moved.stderr
+    assert rows_of(moved) == by_node
+
+
+def test_a_checkpoint_without_a_group_resumes_on_any_nodes(train, tmp_path):
+    """Releases up to 0.15 saved none."""
+    arguments = ["--steps", 6, "dgc(warmup=4)"]
+    uninterrupted = rows_of(train(*arguments, ranks=3))["dgc(warmup=4)"]
+    train(*arguments, "--checkpoint", tmp_path, "--stop-at", 3, ranks=3)
+    for path in tmp_path.glob("run1-*"):
+        saved = gradwire.load(path)
+        gradwire.save({k: saved[k] for k in saved.keys() - {"nodes", "coders", "slices"}}, path)
+    resumed = train(*arguments, "--checkpoint", tmp_path, ranks=3, nodes="rank / 2")
+    assert rows_of(resumed)["dgc(warmup=4)"].weights_hash == uninterrupted.weights_hash
 
 
 def test_a_checkpoint_that_does_not_fit_is_refused_and_kept(train, tmp_path):
