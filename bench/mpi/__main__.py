@@ -1,72 +1,28 @@
 """Time gradwire's all-reduce beside MPI_Allreduce, on emulated links. Needs root and iproute2.
 
 With --baseline, compare two builds of gradwire within one node instead, which needs neither.
+bench.mpi.layouts has several ranks on each node.
 """
 
 import argparse
 import statistics
 import sys
 import tempfile
-from collections import defaultdict
-from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
 
 from bench.common import machine
 from bench.common.reports import OUTPUT, write_report
 from bench.common.tables import markdown_table
-from bench.mpi.jobs import Program, tuning
+from bench.mpi.inputs import DATA, input_arguments
+from bench.mpi.jobs import Job, Program, tuning
 from bench.nccl.command import positive
-from bench.nccl.inputs import CAPTURES, MODEL, prepare
-from bench.training.captured import autocast_capture, capture_missing, capture_missing_autocast
+from bench.nccl.inputs import CAPTURES
 from testbed import ROOT
 from testbed.links import Link
 
 CONTENDERS = {"default": "Default", "level2": "Level 2 with shapes", "dgc": "DGC"}
 LINKS = ("100mbit", "1gbit", "2.5gbit", "10gbit")
-DATA = ("f32", "autocast")
-
-
-@dataclass(frozen=True)
-class Job:
-    milliseconds: dict[str, float]  #: each contender's median
-    hashes: dict[str, list[str]]  #: of each contender's results
-
-    @classmethod
-    def parse(cls, output: str) -> "Job":
-        times, hashes = defaultdict(list), defaultdict(list)
-        for name, milliseconds, result in map(str.split, output.splitlines()):
-            times[name].append(float(milliseconds))
-            hashes[name].append(result)
-        return cls({name: statistics.median(own) for name, own in times.items()}, dict(hashes))
-
-
-def write_shapes(path: Path, capture: Path, elements: int) -> None:
-    """Write the rows and columns of each tensor in a sample. A vector is one row."""
-    # This import takes seconds, and most runs find their inputs prepared.
-    from bench.training.replay import load_sample
-
-    lines = []
-    for tensor in load_sample(capture, elements):
-        rows = len(tensor) if tensor.dim() > 1 else 1
-        lines.append(f"{rows} {tensor.numel() // rows}\n")
-    path.write_text("".join(lines))
-
-
-def input_arguments(args: argparse.Namespace, data: str, ranks: int) -> list[str]:
-    if data == "autocast":
-        capture_missing_autocast(MODEL, {1}, args.captures)
-        capture = autocast_capture(args.captures, MODEL, 1)
-    else:
-        capture_missing({MODEL}, args.captures)
-        capture = args.captures / f"{MODEL}-f32.safetensors"
-    elements = args.mib << 18
-    # A sample has only about the requested size, and the ranks read no more than they need.
-    sampled = elements * 65 // 64
-    shapes = prepare(data, ranks, sampled, capture)[0].with_suffix(".shapes")
-    if not shapes.exists():
-        write_shapes(shapes, capture, sampled)
-    return [str(shapes.with_suffix("")), str(elements)]
 
 
 def time_on_link(

@@ -4,13 +4,15 @@ import json
 import os
 import re
 import shlex
+import statistics
 import subprocess
 import tempfile
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from testbed.links import INTERFACE, Link, address, network, on_one_core_each
+from testbed.links import INTERFACE, Link, address, network, on_host, on_one_core_each
 
 _TIMEOUT_S = 600
 _OPEN_MPI = {
@@ -21,7 +23,7 @@ _OPEN_MPI = {
 }
 #: These keep each MPI from finding that the hosts share a machine and its memory.
 _ONLY_THE_LINK = {
-    "OMPI_MCA_btl": "self,tcp",
+    "OMPI_MCA_btl": "self,vader,tcp",
     "OMPI_MCA_btl_tcp_if_include": INTERFACE,
     "OMPI_MCA_oob_tcp_if_include": INTERFACE,
     "OMPI_MCA_plm_rsh_no_tree_spawn": "1",
@@ -31,6 +33,26 @@ _ONLY_THE_LINK = {
     "FI_PROVIDER": "tcp",
     "FI_TCP_IFACE": INTERFACE,
 }
+
+
+@dataclass(frozen=True)
+class Job:
+    milliseconds: dict[str, float]  #: each contender's median
+    hashes: dict[str, list[str]]  #: of each contender's results
+    link_bytes: dict[str, float]  #: each contender's median on the busiest link
+
+    @classmethod
+    def parse(cls, output: str) -> "Job":
+        times, hashes, loads = defaultdict(list), defaultdict(list), defaultdict(list)
+        for name, milliseconds, result, link_bytes in map(str.split, output.splitlines()):
+            times[name].append(float(milliseconds))
+            hashes[name].append(result)
+            loads[name].append(float(link_bytes))
+        return cls(
+            {name: statistics.median(own) for name, own in times.items()},
+            dict(hashes),
+            {name: statistics.median(own) for name, own in loads.items()},
+        )
 
 
 @dataclass(frozen=True)
@@ -69,19 +91,34 @@ class Program:
         return _output_of(command, {"OMPI_MCA_btl": "^tcp", "UCX_NET_DEVICES": "lo"})
 
     def run_on_link(
-        self, link: Link, nodes: int, arguments: Sequence[str], variables: dict[str, str]
+        self,
+        link: Link,
+        nodes: int,
+        arguments: Sequence[str],
+        variables: dict[str, str],
+        placement: Sequence[int] = (),
     ) -> tuple[str, int]:
-        """Run one rank per node. Return the output, and the bytes that the first node has sent."""
+        """Return the output, and the bytes that the first node has sent.
+
+        placement: the node of each rank, under Open MPI only. By default each node has one rank.
+        """
+        placement = placement or range(nodes)
+        ranks = len(placement)
         with network(link, nodes) as spaces, tempfile.TemporaryDirectory() as folder:
-            prefixes = on_one_core_each(spaces)
+            on_all_cores = [on_host(space, host) for host, space in enumerate(spaces)]
+            prefixes = on_one_core_each(spaces) if ranks == nodes else on_all_cores
             shell = str(_write_remote_shell(Path(folder), prefixes))
-            hosts = ",".join(map(address, range(nodes)))
+            hosts = list(map(address, placement))
             if self.is_open_mpi:
-                options = ["--mca", "plm_rsh_agent", shell, "--bind-to", "none", "-H", hosts]
+                # This mapping knows the launcher's own node only by its name.
+                names = ["host0" if host == address(0) else host for host in hosts]
+                Path(folder, "hosts").write_text("".join(f"{name}\n" for name in names))
+                options = ["--mca", "plm_rsh_agent", shell, "--bind-to", "none"]
+                options += ["--hostfile", f"{folder}/hosts", "--map-by", "seq"]
             else:
-                options = ["-launcher", "rsh", "-launcher-exec", shell, "-hosts", hosts]
+                options = ["-launcher", "rsh", "-launcher-exec", shell, "-hosts", ",".join(hosts)]
                 options += ["-iface", INTERFACE]
-            command = [*prefixes[0], self.launcher, *options, "-n", str(nodes), str(self.path)]
+            command = [*prefixes[0], self.launcher, *options, "-n", str(ranks), str(self.path)]
             variables = _ONLY_THE_LINK | {"TMPDIR": folder} | variables
             return _output_of([*command, *arguments], variables), _sent_bytes(spaces[0])
 

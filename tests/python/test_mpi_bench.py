@@ -23,20 +23,39 @@ def bench(tmp_path):
     gradient = np.random.default_rng(0).standard_normal((300, 1000), np.float32)
     files.save_file({"w": gradient}, tmp_path / "gpt2-f32.safetensors")
 
-    def run(*options):
-        command = [sys.executable, "-m", "bench.mpi", "--mib=1", "--jobs=1", "--calls=1"]
+    def run(*options, module="bench.mpi", marker="| f32 |"):
+        command = [sys.executable, "-m", module, "--mib=1", "--calls=1"]
         command += ["--data=f32", f"--captures={tmp_path}", f"--output={tmp_path}/report.md"]
         subprocess.run([*command, *options], cwd=ROOT, check=True)
         lines = (tmp_path / "report.md").read_text().splitlines()
-        return [line.strip("| ").split(" | ") for line in lines if "| f32 |" in line]
+        return [line.strip("| ").split(" | ") for line in lines if marker in line]
 
     return run
 
 
-def test_speed_ups_are_over_the_faster_of_plain_and_tuned_mpi(bench):
+def needs_namespaces():
     if os.geteuid() or subprocess.run(["unshare", "--net", "true"], check=False).returncode:
         pytest.skip("needs root and network namespaces")
-    speed_ups, times = bench("--links=1gbit", "--nodes=2")
+
+
+def test_nodes_whose_ranks_are_dealt_in_turn_send_as_one_rank_each(bench):
+    needs_namespaces()
+    if "open-mpi" not in subprocess.check_output(["mpiexec", "--version"], text=True):
+        pytest.skip("needs Open MPI")
+    options = ["--layouts=2x3:cyclic", "--link=1gbit"]
+    rows = bench(*options, module="bench.mpi.layouts", marker="| 2 x 3, in turn |")
+    buffers, speed_ups, times = ([float(cell) for cell in row[1:]] for row in rows)
+    *of_mpi, default, by_node, dgc, dgc_by_node = buffers
+    # Two nodes swap one buffer. Level 0 leaves 0.84 of normal values, and headers add a little.
+    assert 1 <= min(of_mpi) < 1.1
+    assert 0.8 < by_node < 0.9 < default
+    assert dgc_by_node < dgc
+    assert speed_ups[1] == pytest.approx(min(times[: len(of_mpi)]) / times[-3], rel=0.05, abs=0.01)
+
+
+def test_speed_ups_are_over_the_faster_of_plain_and_tuned_mpi(bench):
+    needs_namespaces()
+    speed_ups, times = bench("--jobs=1", "--links=1gbit", "--nodes=2")
     assert speed_ups[:3] == times[:3] == ["2", "f32", "1 Gbit/s"]
     plain, tuned, *ours = map(float, times[3:])
     # Times are rounded to one decimal, and speed-ups to two.
@@ -46,5 +65,5 @@ def test_speed_ups_are_over_the_faster_of_plain_and_tuned_mpi(bench):
 
 
 def test_a_build_gives_the_same_bits_as_itself_within_one_node(bench):
-    rows = bench(f"--baseline={BUILD}")
+    rows = bench("--jobs=1", f"--baseline={BUILD}")
     assert [row[1] for row in rows] == ["`MPI_Allreduce`", "Default", "Level 2 with shapes", "DGC"]
