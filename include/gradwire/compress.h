@@ -68,19 +68,16 @@ Tensor tensor_header(std::span<const std::uint8_t> frame);
 void decode_add(std::span<const std::uint8_t> frame, std::span<std::uint8_t> sums, DType dtype,
                 double scale = 1, const DecompressOptions& options = {});
 
-// The following overloads take floats or doubles instead of bytes. They are templates, so that an
-// argument in braces always selects the functions above.
+// The following functions take floats or doubles instead of bytes. They have names of their own,
+// because an overload would break programs that pass `compress` to std::async or std::thread.
 
-/// A std::vector, std::span or other contiguous range of float or double. A class that converts to
-/// the arguments of the functions above keeps using those.
+/// A std::vector, std::span or other contiguous range of float or double.
 template <typename Values>
-concept FloatOrDoubleRange =
-    requires(Values values) {
-      std::span(values);
-      requires std::same_as<typename decltype(std::span(values))::value_type, float> ||
-                   std::same_as<typename decltype(std::span(values))::value_type, double>;
-    } && !std::convertible_to<std::remove_cvref_t<Values>&, TensorView> &&
-    !std::convertible_to<std::remove_cvref_t<Values>&, std::span<std::uint8_t>>;
+concept FloatOrDoubleRange = requires(Values values) {
+  std::span(values);
+  requires std::same_as<typename decltype(std::span(values))::value_type, float> ||
+               std::same_as<typename decltype(std::span(values))::value_type, double>;
+};
 
 /// One dimension of a shape, from an integer of any type.
 class ShapeExtent {
@@ -101,8 +98,8 @@ class ShapeExtent {
 template <typename Values, typename Shape>
   requires FloatOrDoubleRange<const Values&> &&
            requires(const Shape& shape) { ShapeExtent(*std::begin(shape)); }
-std::vector<std::uint8_t> compress(const Values& values, const Shape& shape,
-                                   const CompressOptions& options = {}) {
+std::vector<std::uint8_t> compress_values(const Values& values, const Shape& shape,
+                                          const CompressOptions& options = {}) {
   const std::span elements(values);
   std::vector<std::uint64_t> sizes;
   for (const ShapeExtent extent : shape) sizes.push_back(extent.size());
@@ -117,19 +114,21 @@ std::vector<std::uint8_t> compress(const Values& values, const Shape& shape,
 /// The same for a shape in braces, such as {64, 32}. Empty braces stand for one dimension.
 template <typename Values>
   requires FloatOrDoubleRange<const Values&>
-std::vector<std::uint8_t> compress(const Values& values, std::initializer_list<ShapeExtent> shape,
-                                   const CompressOptions& options = {}) {
+std::vector<std::uint8_t> compress_values(const Values& values,
+                                          std::initializer_list<ShapeExtent> shape,
+                                          const CompressOptions& options = {}) {
   const std::initializer_list<ShapeExtent> flat{std::span(values).size()};
   const std::span extents(shape.size() == 0 ? flat : shape);
-  return compress(values, extents, options);
+  return compress_values(values, extents, options);
 }
 
 /// Compresses values as a tensor of one dimension. From level 2 on, a matrix takes fewer bytes with
 /// its shape.
 template <typename Values>
   requires FloatOrDoubleRange<const Values&>
-std::vector<std::uint8_t> compress(const Values& values, const CompressOptions& options = {}) {
-  return compress(values, {}, options);
+std::vector<std::uint8_t> compress_values(const Values& values,
+                                          const CompressOptions& options = {}) {
+  return compress_values(values, {}, options);
 }
 
 /// Restores a tensor into as many floats or doubles as it has elements. Throws
@@ -137,8 +136,8 @@ std::vector<std::uint8_t> compress(const Values& values, const CompressOptions& 
 template <typename Values>
   requires FloatOrDoubleRange<Values> &&
            requires(Values values) { std::as_writable_bytes(std::span(values)); }
-void decompress_into(std::span<const std::uint8_t> frame, Values&& out,
-                     const DecompressOptions& options = {}) {
+void decompress_values(std::span<const std::uint8_t> frame, Values&& out,
+                       const DecompressOptions& options = {}) {
   const std::span elements(out);
   const DType wanted = sizeof(elements[0]) == sizeof(float) ? DType::f32 : DType::f64;
   if (const DType found = tensor_header(frame).dtype; found != wanted) {

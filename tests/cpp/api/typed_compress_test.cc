@@ -1,5 +1,6 @@
-// compress and decompress_into take floats and doubles without a cast.
+// compress_values and decompress_values take floats and doubles without a cast.
 #include <array>
+#include <future>
 #include <numeric>
 
 #include <gtest/gtest.h>
@@ -28,19 +29,19 @@ void expect_the_frames_of_bytes(DType dtype) {
   };
   const int rows = 64;
   const std::size_t columns = 32;
-  EXPECT_EQ(compress(values), frame({2048}, {}));
-  EXPECT_EQ(compress(values, {}), frame({2048}, {}));
-  EXPECT_EQ(compress(values, {2048}), frame({2048}, {}));
-  EXPECT_EQ(compress(std::span(values), {.level = 0}), frame({2048}, {.level = 0}));
-  EXPECT_EQ(compress(values, {64, 32}), frame({64, 32}, {}));
-  EXPECT_EQ(compress(values, {rows, columns}, {.level = 1}), frame({64, 32}, {.level = 1}));
-  EXPECT_EQ(compress(values, std::vector<std::int64_t>{8, 8, 32}), frame({8, 8, 32}, {}));
+  EXPECT_EQ(compress_values(values), frame({2048}, {}));
+  EXPECT_EQ(compress_values(values, {}), frame({2048}, {}));
+  EXPECT_EQ(compress_values(values, {2048}), frame({2048}, {}));
+  EXPECT_EQ(compress_values(std::span(values), {.level = 0}), frame({2048}, {.level = 0}));
+  EXPECT_EQ(compress_values(values, {64, 32}), frame({64, 32}, {}));
+  EXPECT_EQ(compress_values(values, {rows, columns}, {.level = 1}), frame({64, 32}, {.level = 1}));
+  EXPECT_EQ(compress_values(values, std::vector<std::int64_t>{8, 8, 32}), frame({8, 8, 32}, {}));
 
   std::vector<Value> restored(values.size());
-  decompress_into(compress(values, {64, 32}), restored);
+  decompress_values(compress_values(values, {64, 32}), restored);
   EXPECT_TRUE(std::ranges::equal(bytes_of(restored), bytes_of(values)));
   std::array<Value, 3> front{};
-  decompress_into(compress(ramp<Value>(2)), std::span(front).first(2), {.threads = 2});
+  decompress_values(compress_values(ramp<Value>(2)), std::span(front).first(2), {.threads = 2});
   EXPECT_EQ(front, (std::array<Value, 3>{-7.25, -6.25, 0}));
 }
 
@@ -51,47 +52,35 @@ TEST(TypedCompress, WritesTheFramesThatBytesGive) {
 
 TEST(TypedCompress, TakesEmptyTensorsAndScalars) {
   std::vector<float> none;
-  EXPECT_EQ(tensor_header(compress(none)).shape, Sizes{0});
-  decompress_into(compress(none, {0, 5}), none);
-  EXPECT_EQ(tensor_header(compress(ramp<float>(1), Sizes())).shape, Sizes());
+  EXPECT_EQ(tensor_header(compress_values(none)).shape, Sizes{0});
+  decompress_values(compress_values(none, {0, 5}), none);
+  EXPECT_EQ(tensor_header(compress_values(ramp<float>(1), Sizes())).shape, Sizes());
 }
 
 TEST(TypedCompress, RefusesAWrongShapeDtypeOrSizeAndWritesNothing) {
   constexpr ErrorKind kKind = ErrorKind::invalid_argument;
   const std::vector<float> values = ramp<float>(6);
-  refusal(kKind, [&] { compress(values, {2, 2}); });
-  EXPECT_EQ(refusal(kKind, [&] { compress(values, {-2, -3}); }), "shape: -2 is negative");
+  refusal(kKind, [&] { compress_values(values, {2, 2}); });
+  EXPECT_EQ(refusal(kKind, [&] { compress_values(values, {-2, -3}); }), "shape: -2 is negative");
   std::vector<double> as_many_bytes(3);
-  EXPECT_EQ(refusal(kKind, [&] { decompress_into(compress(values), as_many_bytes); }),
+  EXPECT_EQ(refusal(kKind, [&] { decompress_values(compress_values(values), as_many_bytes); }),
             "out: the frame holds f32, not f64");
   EXPECT_EQ(as_many_bytes, std::vector<double>(3));
   for (const std::size_t count : {5, 7}) {
     std::vector<float> out(count);
-    refusal(kKind, [&] { decompress_into(compress(values), out); });
+    refusal(kKind, [&] { decompress_values(compress_values(values), out); });
     EXPECT_EQ(out, std::vector<float>(count));
   }
 }
 
-/// A program's own tensor, which is a range of floats and has always converted to a view.
-struct OwnMatrix : std::vector<float> {
-  Sizes shape{2, 3};
-  operator TensorView() const {  // NOLINT(*-explicit-constructor)
-    return {.dtype = DType::f32, .shape = shape, .data = bytes_of(std::span(data(), size()))};
-  }
-};
-
-TEST(TypedCompress, LeavesCallsWithBytesAsTheyWere) {
-  OwnMatrix matrix;
-  matrix.resize(6, 1.5F);
-  const Bytes frame = compress(matrix);
-  EXPECT_EQ(tensor_header(frame).shape, matrix.shape);
-  EXPECT_EQ(compress(TensorView(matrix), {1}), compress(matrix, {.level = 1}));  // NOLINT
+TEST(TypedCompress, LeavesTheFunctionsOnBytesWithoutOverloads) {
+  const std::vector<float> values = ramp<float>(6);
+  const Sizes shape{2, 3};
+  const TensorView view{.dtype = DType::f32, .shape = shape, .data = bytes_of(values)};
+  const Bytes frame = std::async(compress, view, CompressOptions()).get();
   Bytes bytes(24);
-  decompress_into(frame, bytes);
-  decompress_into(frame, {bytes.data(), bytes.size()}, {});
-  EXPECT_EQ(bytes, decompress(frame).data);
-  refusal(ErrorKind::invalid_argument, [] { compress({}, {}); });  // NOLINT(*-trailing-comma)
-  refusal(ErrorKind::invalid_argument, [&] { decompress_into(frame, {}); });
+  std::async(decompress_into, std::span(frame), std::span(bytes), DecompressOptions()).get();
+  EXPECT_TRUE(std::ranges::equal(bytes, view.data));
 }
 
 }  // namespace
