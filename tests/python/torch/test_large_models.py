@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from gradwire.torch import ShardedOptimizer, attach
 from gradwire.torch._lossy import backup, local_group
+from gradwire.torch._session import saved_loop
 from ranks import run_ranks, successes
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -176,7 +177,7 @@ def check_muted_head(rank, world):
             for factor in [1.0, *[size] * 12]:
                 job.step(slopes[0], factor * slopes[1], max_norm=1.0)
         (lossy,) = job.state._lossy_states()
-        assert not json.loads(lossy.save_loop())["discards"], (wrap, size)
+        assert not json.loads(saved_loop.save(lossy))["discards"], (wrap, size)
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ SLOPE = torch.randn(SHAPE, generator=torch.Generator().manual_seed(0))
 
 
 class Driver:
-    """It calls ``Passes`` as ``LossyReducer`` does on a single rank.
+    """It calls ``Passes`` as ``LossyReducer`` and ``BackwardPass`` do on a single rank.
 
     Every gradient is a multiple of ``SLOPE``, so the residual and the means grow step by step.
     """

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import NamedTuple
 
 from gradwire import _core
 from gradwire.errors import ArgumentError
@@ -23,6 +24,23 @@ from gradwire.torch._lossy.facts import Facts, fingerprint
 from gradwire.torch._lossy.local_group import LocalGroup
 from gradwire.torch._lossy.shared_state import Maximum, SharedState
 from gradwire.torch._lossy.tensors import Shapes, Tensors, name_suffixes
+
+
+class MethodVote(NamedTuple):
+    """A rank's view of a step. The ranks combine each number by its maximum."""
+
+    has_loaded: int  #: A state has been loaded, and not yet compared with the other ranks'.
+    facts: int  #: This fingerprint cancels with the next field if all ranks have the same facts.
+    negated_facts: int
+    delays: list[int]  #: See ``LocalGroup.delay_numbers``.
+
+    def numbers(self) -> list[int]:
+        return [self.has_loaded, self.facts, self.negated_facts, *self.delays]
+
+    @classmethod
+    def of(cls, joined: list[int]) -> MethodVote:
+        has_loaded, facts, negated_facts, *delays = joined
+        return cls(has_loaded, facts, negated_facts, delays)
 
 
 class LossyMeans:
@@ -118,21 +136,18 @@ class LossyMeans:
             facts = facts.with_learning_rate_ratio(1.0)
         self.buckets.facts = facts
 
-    def numbers(self) -> list[int]:
-        """What ranks join by maximum to see whether their facts are the same."""
-        facts = self.buckets.facts
-        numbers = fingerprint(facts.describe(self.state.step))
-        if group := self._delay_group():
-            numbers += group.delay_numbers(self.state.delays(facts.keep))
-        return [self.shared.is_unchecked, *numbers]
+    def vote(self) -> MethodVote:
+        facts, group = self.buckets.facts, self._delay_group()
+        described, negated = fingerprint(facts.describe(self.state.step))
+        delays = group.delay_numbers(self.state.delays(facts.keep)) if group else []
+        return MethodVote(self.shared.is_unchecked, described, negated, delays)
 
-    def take_numbers(self, joined: list[int], maximum: Maximum) -> ArgumentError | None:
+    def take_votes(self, joined: MethodVote, maximum: Maximum) -> ArgumentError | None:
         """Returns an error where ranks had other facts; alike on all of them."""
-        has_loaded, *joined = joined
         if group := self._delay_group():
-            self._led_delays = group.delays(joined[2:])
-        if joined[0] == -joined[1]:
-            return self.shared.check(maximum) if has_loaded else None
+            self._led_delays = group.delays(joined.delays)
+        if joined.facts == -joined.negated_facts:
+            return self.shared.check(maximum) if joined.has_loaded else None
         return ArgumentError(
             self.compare_steps(maximum)
             or "ranks differ in keep or in learning_rate_ratio; this one has "

@@ -22,14 +22,14 @@ from gradwire.torch._config.options import Options
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy import mapped, saving
 from gradwire.torch._lossy.means import LossyMeans
-from gradwire.torch._session import padded, state_dict
+from gradwire.torch._session import padded, saved_loop, state_dict
 from gradwire.torch._session.dcp_bytes import for_dcp
 from gradwire.torch._session.padded import read_footer, unpadded
 from gradwire.torch._session.slots import entry_in, fill, filled_slots, rank_slots
 from gradwire.torch._session.state_dict import slot_names
 
 _logger = logging.getLogger("gradwire.torch")
-#: The keys of ``LossyReducer.save_loop`` that hold only for one layout of the ranks.
+#: The keys of ``saved_loop.save`` that hold only for one layout of the ranks.
 _OF_THE_LAYOUT = (
     "buckets",
     "coders",
@@ -52,7 +52,7 @@ def save_lossy(
         return {}
     if not has_slots:
         may_shrink = _compat.has_version("2.9")  # Before, DCP loads only tensors of the saved size.
-        with lossy.saving() as loop:
+        with saved_loop.settled(lossy) as loop:
             output = mapped.zero_bytes(padded.size_of(lossy, may_shrink=may_shrink))
             padded.write(lossy, output)
         return {"lossy": for_dcp(torch.from_numpy(output)), "loop": loop}
@@ -108,7 +108,7 @@ def load_lossy(lossy: LossyReducer, state: dict[str, Any]) -> dict[str, Any]:
     state = {**state, **own(state, lossy.means)}
     _check_owner(state, lossy.means)
     parts = {name: unpadded(state[name]) for name in ["lossy", "training"] if name in state}
-    lossy.load(parts, state.get("loop", "{}"))
+    saved_loop.load(lossy, parts, state.get("loop", "{}"))
     stats: dict[str, Any] = state["stats"]
     return stats
 
@@ -124,14 +124,14 @@ def restart(
     means, loops = lossy.means, [loop_of(one) for one in saved] or [_NEW_LOOP]
     data = unpadded(saved[0]["lossy"]) if saved else _core.LossyState(means.state.spec, 0, 1).save()
     loop = {key: value for key, value in loops[0].items() if key not in _OF_THE_LAYOUT}
-    loop |= {k: v for k, v in json.loads(lossy.save_loop()).items() if k in _OF_THE_LAYOUT}
+    loop |= {k: v for k, v in json.loads(saved_loop.save(lossy)).items() if k in _OF_THE_LAYOUT}
     if keeps_buckets:
         loop["buckets"] = loops[0].get("buckets", [])
     loop["momentum"] = {name: m for one in loops for name, m in one.get("momentum", {}).items()}
     parts = {"lossy": np.frombuffer(means.state.without_tensors(data), np.uint8)}
     if saved and "training" in saved[0]:  # Releases up to 0.6 kept it beside "loop".
         parts["training"] = unpadded(saved[0]["training"])
-    lossy.load(parts, json.dumps(loop))
+    saved_loop.load(lossy, parts, json.dumps(loop))
 
 
 def report_change(options: Options, state: dict[str, Any]) -> None:
@@ -158,7 +158,7 @@ def node_size(state: dict[str, Any]) -> int | None:
 
 
 def loop_of(state: dict[str, Any]) -> dict[str, Any]:
-    """A damaged entry reads as empty here, and ``LossyReducer.load`` reports it."""
+    """A damaged entry reads as empty here, and ``saved_loop.load`` reports it."""
     with contextlib.suppress(KeyError, TypeError, ValueError):
         return dict(json.loads(state["loop"]))
     return {}

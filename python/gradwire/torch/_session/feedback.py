@@ -200,4 +200,4 @@ def _new_state(
     if supervisor is None or not options.spec.is_lossy:
         return None
     means = LossyMeans(options, supervisor.peers, names, shapes, scatters, warnings)
-    return LossyReducer(means, names, supervisor.engine.maximum)
+    return LossyReducer(means, names)

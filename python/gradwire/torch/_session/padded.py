@@ -21,14 +21,16 @@ _MAGIC = b"GWPADDED"
 
 def size_of(lossy: LossyReducer, *, may_shrink: bool) -> int:
     """may_shrink: nothing needs the size that earlier releases gave these bytes."""
-    bound = lossy.saved_bound(may_shrink=may_shrink)
+    # Releases up to 0.7 kept space for a momentum that is absent under Adam.
+    without_momentum = lossy.momentum.under_adam() if may_shrink else set()
+    bound = saving.saved_bound(lossy.means, lossy.names.parameters(), without_momentum)
     if not may_shrink:
         bound = max(bound, saving.bound_with_foreign(lossy.means))
     return max(lossy.means.state.saved_size, bound) + _FOOTER.size
 
 
 def write(lossy: LossyReducer, zeros: np.ndarray) -> None:
-    """Call it inside ``lossy.saving``, with as many zeros as ``size_of`` says."""
+    """Call it inside ``saved_loop.settled``, with as many zeros as ``size_of`` says."""
     means = lossy.means
     means.state.save_into(zeros)
     footer = means.state.saved_size, means.rank, means.world, _MAGIC

@@ -19,7 +19,8 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import parse_spec
 from gradwire.torch._layout import Layout, is_exchanged
-from gradwire.torch._loop.reducer import LossyReducer, mark_overflow
+from gradwire.torch._loop.backward import mark_overflow
+from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy.tensors import CODED, Shapes
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.checkpoint import from_slots, is_from_dcp
@@ -267,9 +268,18 @@ class Session:
         with context.tuner.timing(tensor):
             yield
 
-    def end_step(self, done: Done | None = None) -> StepEnd:
-        """Begin to end the step, behind all of its transfers."""
+    @property
+    def overflows(self) -> bool:
+        """Tell whether this rank's lossy transfers have overflowed, once all of them have ended."""
+        return self._connected is not None and self._connected.host.overflows
+
+    def end_step(self, done: Done | None = None, *, overflows: bool = False) -> StepEnd:
+        """Begin to end the step, behind all of its transfers.
+
+        overflows: the step is to be skipped, because of gradients outside this session.
+        """
         end = StepEnd(self._context.place(), done)
+        end.overflows_elsewhere = overflows
 
         def count() -> None:
             self._context.count_step()
@@ -285,12 +295,15 @@ class Session:
                 self._plain.once_idle(begin)
         return end
 
-    def finish_step(self, gradients: Iterable[torch.Tensor | None] = ()) -> Outcome:
+    def finish_step(
+        self, gradients: Iterable[torch.Tensor | None] = (), *, overflows: bool = False
+    ) -> Outcome:
         """End the step and wait. It raises on all ranks if one has failed.
 
         gradients: become NaN after an overflow on any rank, so that every loop skips the step.
+        overflows: see ``end_step``.
         """
-        self.wait(end := self.end_step())
+        self.wait(end := self.end_step(overflows=overflows))
         if end.outcome is Outcome.OVERFLOWED:
             mark_overflow(gradients)
         return end.outcome

@@ -30,7 +30,7 @@ import torch
 from gradwire.errors import ArgumentError
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy import mapped
-from gradwire.torch._session import padded
+from gradwire.torch._session import padded, saved_loop
 from gradwire.torch._session.dcp_bytes import for_dcp, no_bytes
 from gradwire.torch._session.state_dict import slot_names
 
@@ -63,7 +63,7 @@ def fill(states: Sequence[LossyReducer], entry_of: Callable[[list[Entry]], Entry
         parts: list[Entry] = []
         end = 0
         for lossy in states:
-            loop = stack.enter_context(lossy.saving())
+            loop = stack.enter_context(saved_loop.settled(lossy))
             size = padded.size_of(lossy, may_shrink=True)
             parts.append({"lossy": (end, size), "loop": loop})
             end += size

@@ -87,6 +87,7 @@ class Pending:
 
 class StepEnd(Pending):
     outcome = Outcome.ABANDONED  #: This holds unless all ranks reach the end of the step.
+    overflows_elsewhere = False  #: Another session of the model has met non-finite gradients.
 
 
 class Shards(NamedTuple):

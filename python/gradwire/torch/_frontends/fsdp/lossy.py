@@ -86,11 +86,12 @@ class LossyHop:
     def commit(self, others: Iterable[Session]) -> None:
         """End the pass once its transfers have ended. others: the model's other sessions."""
         names, self.names, self.has_begun = self.names, set(), False
+        overflows = self.session.overflows
         if self.lossy is not None:
             for other in others:  # an overflow in any shard skips the step
-                self.lossy.overflows = bool(other.maximum([self.lossy.overflows])[0])
+                overflows = bool(other.maximum([overflows])[0])
         shards = (self._shards[name] for name in names)
-        self.session.finish_step(shard.sharded_param.grad for shard in shards)
+        self.session.finish_step((s.sharded_param.grad for s in shards), overflows=overflows)
         if self.lossy is not None and names:
             self.lossy.look_after_pass()
         for other in others:  # and a failure in any shard fails it

@@ -21,6 +21,7 @@ from gradwire.torch import _compat
 from gradwire.torch._comm.failures import kind_of
 from gradwire.torch._comm.link import is_still_slow
 from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
+from gradwire.torch._loop.backward import BackwardPass
 from gradwire.torch._lossy.bucketing import PendingMean
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
@@ -60,6 +61,7 @@ class HostRoute:
         self.buckets = Buckets(context.options, self._peers)
         self._running: set[Layout] = set()
         self._has_exchanged = self._has_lossy = False  # in this step
+        self._backward: BackwardPass | None = None
         self._codes_only_if_slow = False
         self._next_link_check = _LINK_CHECK_FACTOR
 
@@ -67,6 +69,11 @@ class HostRoute:
 
     def takes(self, layout: Layout, operands: Operands) -> bool:
         return True
+
+    @property
+    def overflows(self) -> bool:
+        """Read it only while no transfer is in flight, when the communication thread rests."""
+        return self._backward is not None and self._backward.overflows
 
     def code_only_if_slow(self) -> None:
         self._codes_only_if_slow = self._context.relies_on_slow_link = True
@@ -93,7 +100,7 @@ class HostRoute:
         copied, source = None, operands.source
         if not callable(source) and self._streams(layout, source):
             transfer.is_scattered = operands.shards is not None
-            StreamedMean(self._context, supervisor, transfer, operands).start(
+            StreamedMean(self._context, supervisor, transfer, operands, self._lossy_pass).start(
                 source,
                 partial(self._begin_stream, transfer, operands.average),
                 partial(self._send_bucket, transfer, layout, source.nbytes),
@@ -149,12 +156,20 @@ class HostRoute:
 
     def close(self) -> None:
         self.buckets = Buckets(self._context.options, self._peers)
+        self._backward = None
 
     # --- on the communication thread --------------------------------------------------------------
 
     def _begin_lossy_pass(self) -> None:
-        assert self._context.lossy is not None
-        self._context.lossy.begin_pass()
+        self._backward = None
+        self._lossy_pass().begin()
+
+    def _lossy_pass(self) -> BackwardPass:
+        """Return this step's pass. It is made here, because a step may have no lossy bucket."""
+        if self._backward is None:
+            assert self._context.lossy is not None
+            self._backward = BackwardPass(self._context.lossy, self._engine.maximum)
+        return self._backward
 
     def _begin(self, transfer: Transfer, average: Average) -> Scale | None:
         self._peers.last_progress = time.monotonic()
@@ -187,7 +202,7 @@ class HostRoute:
         deliver = partial(self._deliver, transfer, buffers)
         if layout.names and context.lossy is not None:
             exchange = partial(self._exchange, transfer, buffers)
-            context.lossy.reduce(PendingMean(layout, wire, deliver), exchange)
+            self._lossy_pass().reduce(PendingMean(layout, wire, deliver), exchange)
         elif context.tuner.spec.method and is_exchanged(wire):
             self._exchange(transfer, buffers, layout, wire, deliver)
         else:
@@ -283,8 +298,8 @@ class HostRoute:
             self._context.counters.add_exchange(
                 counted, ring_bytes, self._engine.take_wait_s(), labels, layout.operation
             )
-            lossy = self._context.lossy
-            advice = lossy.advice if lossy is not None and layout.names else ""
+            backward = self._backward if layout.names else None
+            advice = "" if backward is None else backward.advice
             supervisor.failures.check(exchange, transfer.where, advice)
             if supervisor.error is not None and not supervisor.recovers:
                 supervisor.failures.await_cause(transfer.where)
@@ -356,18 +371,21 @@ class HostRoute:
         for came, seconds in tuner.spans.take():
             tuner.note_bucket(came, seconds)
         numbers, status = tuner.numbers(), 0
-        if lossy is not None:
-            lossy.flush()
+        backward = None if lossy is None else self._lossy_pass()
+        if backward is not None:
+            backward.overflows |= end.overflows_elsewhere
+            backward.flush()
         if has_exchanged or numbers:
             self._engine.drain()
-            facts = [] if lossy is None else lossy.numbers()
-            status, *joined = self._engine.maximum([failures.status(), *facts, *numbers])
+            vote = [] if backward is None else backward.vote()
+            status, *joined = self._engine.maximum([failures.status(), *vote, *numbers])
             failures.take_status(status, end.where)
-            if lossy is not None and failures.error is None:
-                failures.error = lossy.take_numbers(joined[: len(facts)])
-            numbers, end.is_barrier = joined[len(facts) :], True
+            if backward is not None and failures.error is None:
+                failures.error = backward.take_votes(joined[: len(vote)])
+            numbers, end.is_barrier = joined[len(vote) :], True
         has_failed = bool(status) or failures.error is not None
-        if lossy is not None and (size := lossy.end_pass(has_failed=has_failed)):
+        self._backward = None
+        if backward is not None and (size := backward.end(has_failed=has_failed)):
             context.counters.add_plain(size, self._peers.take_wait_s())
         if lossy is not None and lossy.outcome is not None:
             context.counters.note_outcome(lossy.outcome)
@@ -380,6 +398,6 @@ class HostRoute:
             end.outcome = Outcome.FAILED
             self._supervisor.fail_step()
         else:
-            has_overflowed = lossy is not None and lossy.has_overflowed
+            has_overflowed = backward is not None and backward.overflows
             end.outcome = Outcome.OVERFLOWED if has_overflowed else Outcome.APPLIED
             self._supervisor.finish(end)

@@ -17,6 +17,7 @@ import torch
 
 from gradwire import _core
 from gradwire.torch import _compat
+from gradwire.torch._loop.backward import BackwardPass
 from gradwire.torch._lossy.bucketing import PendingMean
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.supervisor import Job, Supervisor
@@ -29,11 +30,18 @@ class StreamedMean:
     """``start`` runs on the caller's thread, and the rest on the communication thread."""
 
     def __init__(
-        self, context: Context, supervisor: Supervisor, transfer: Transfer, operands: Operands
+        self,
+        context: Context,
+        supervisor: Supervisor,
+        transfer: Transfer,
+        operands: Operands,
+        backward: Callable[[], BackwardPass],
     ) -> None:
+        """backward: returns the step's pass, on the communication thread."""
         assert context.lossy is not None
         assert not callable(operands.source)
-        self._context, self._supervisor, self._lossy = context, supervisor, context.lossy
+        self._context, self._supervisor, self._backward = context, supervisor, backward
+        self._means = context.lossy.means
         self._transfer, self._layout = transfer, transfer.layout
         self._shards, self._output = operands.shards or Shards((), operands.source.detach())
         self._copies, self._kernels = supervisor.staging.chunk_streams(self._output)
@@ -57,23 +65,23 @@ class StreamedMean:
 
     def _begin(self, begin: Callable[[], float]) -> None:
         self._factor = begin()
-        self._layout = self._lossy.begin_stream(self._layout)
+        self._layout = self._backward().begin_stream(self._layout)
 
     def _add(self, chunk: np.ndarray | Exception) -> None:
         if isinstance(chunk, Exception):
             raise chunk
-        self._lossy.add(self._layout, self._dtype, chunk)
+        self._backward().add(self._layout, self._dtype, chunk)
 
     def _exchange(self, send: Callable[[_core.Exchange, Job], None]) -> None:
-        buckets = self._lossy.means.buckets
+        buckets = self._means.buckets
         send(buckets.exchange_added(self._layout, self._shards, self._context.step), self._receive)
 
     def _receive(self) -> None:
         if self._supervisor.error is None:
-            self._lossy.means.buckets.note_norms(self._layout, self._factor)
+            self._means.buckets.note_norms(self._layout, self._factor)
             self._write_mean()
         mean = PendingMean(self._layout, self._output, self._finish, self._writing)
-        self._lossy.end_bucket(mean)
+        self._backward().end_bucket(mean)
 
     def _write_mean(self) -> None:
         """Copies come first, so that their chunks are free again before any kernel has run."""
@@ -93,7 +101,7 @@ class StreamedMean:
 
     def _copy_pieces(self) -> tuple[list[tuple[int, int]], list[tuple[torch.Tensor, torch.Tensor]]]:
         """Return the ranges of the output that are written, and the other indices and values."""
-        bucket = self._lossy.means.buckets.bucket(self._layout)
+        bucket = self._means.buckets.bucket(self._layout)
         output = self._output
         dtype = getattr(torch, self._layout.dtype)
         chunks = self._supervisor.staging.chunks
@@ -105,7 +113,7 @@ class StreamedMean:
             values = chunk.views[dtype][first : first + count]
             if self._factor != 1.0:
                 values.mul_(self._factor)
-            values = self._lossy.rescale(values, output.dtype)
+            values = self._backward().rescale(values, output.dtype)
             if not piece.is_sparse:
                 output[piece.first : piece.first + count].copy_(values, non_blocking=True)
                 dense.append((piece.first, piece.first + count))
