@@ -26,6 +26,8 @@ struct Options {
   /// A connection that carries large messages uses between `min_sockets` and `max_sockets`.
   unsigned min_sockets = 1;
   unsigned max_sockets = 16;
+  /// On a long path, it paces all sockets after this many.
+  unsigned unpaced_sockets = 1;
   /// It keeps to one socket until it has carried a message of this size.
   std::size_t min_striped_bytes = std::size_t{32} << 10U;
   /// The threads that code and move pieces, including the one that calls progress().

@@ -147,10 +147,11 @@ Settings read_settings(NcclSockets defaults) {
   // A job gets no fewer threads and sockets from the plugin than from NCCL's socket transport.
   const NcclSockets of_nccl = read_nccl_sockets(defaults);
   options.threads_per_connection = of_nccl.threads;
+  options.unpaced_sockets = std::clamp(of_nccl.threads * of_nccl.per_thread, 1U, kMaxNcclSockets);
   if (const auto sockets = own_number("GRADWIRE_NCCL_SOCKETS", 1, kMaxNcclSockets)) {
     options.min_sockets = options.max_sockets = *sockets;
   } else {
-    options.min_sockets = std::clamp(of_nccl.threads * of_nccl.per_thread, 1U, kMaxNcclSockets);
+    options.min_sockets = options.unpaced_sockets;
     options.max_sockets = std::max(options.max_sockets, options.min_sockets);
   }
   settings.history = history::read_settings(ranks_on_node());

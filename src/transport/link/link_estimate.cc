@@ -63,9 +63,10 @@ void LinkEstimate::record(const LinkSample& sample) {
   if (sample.send_buffer_bytes > 0) send_buffer_bytes_ = sample.send_buffer_bytes;
 }
 
-// TCP forgets its own minimum after five minutes, for all of which a link can have a queue.
+// TCP forgets its minimum after five minutes, and so follows a route that has become longer. A
+// queue that stands for so long counts too, because it delays every reply as much.
 void LinkEstimate::on_round_trip(double seconds) noexcept {
-  if (seconds > 0 && (round_trip_s_ == 0 || seconds < round_trip_s_)) round_trip_s_ = seconds;
+  if (seconds > 0) round_trip_s_ = seconds;
 }
 
 void LinkEstimate::restart() noexcept {
@@ -92,6 +93,7 @@ void LinkEstimate::measure_several_sockets(const LinkSample& sample) {
   // that those rates would otherwise prevail for several steps of a small job.
   if (++averages_in_a_row_ == kSufficientAverages) keep_latest_rates(kSufficientAverages - 1);
   add_rate(rate);
+  age_s_ = 0;
   busy_ = {};
 }
 
@@ -119,6 +121,8 @@ void LinkEstimate::measure_one_socket(const LinkSample& sample) {
     return;
   }
   averages_in_a_row_ = 0;
+  // The kernel repeats its rate until the link limits the socket again, or a burst is faster.
+  if (std::exchange(last_socket_rate_, rate) != rate) age_s_ = 0;
   add_rate(rate);
 }
 
@@ -133,7 +137,6 @@ void LinkEstimate::add_rate(double bytes_per_s) {
   auto sorted = recent_;
   std::ranges::sort(sorted, std::greater());
   bytes_per_s_ = sorted[1];
-  age_s_ = 0;
 }
 
 void LinkEstimate::check_throughput(double time_s, double delivered_bytes) {

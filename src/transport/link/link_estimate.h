@@ -39,8 +39,8 @@ class LinkEstimate {
   /// Keeps the link's rate. The next sample is of a new connection, which may take another path.
   void restart() noexcept;
 
-  /// Returns the shortest round trip so far, or 0. The handshake's alone is not enough, because it
-  /// may have waited in a queue behind the data of other connections.
+  /// Returns TCP's shortest round trip of the last minutes, or 0. The handshake's alone is not
+  /// enough, because it may have waited in a queue behind the data of other connections.
   double round_trip_s() const noexcept { return round_trip_s_; }
 
   bool is_measured() const noexcept { return bytes_per_s_ > 0; }
@@ -83,6 +83,7 @@ class LinkEstimate {
 
   // These fields measure one socket.
   std::uint64_t backlog_samples_ = 0;
+  double last_socket_rate_ = 0;
   double window_start_s_ = 0;
   double window_bytes_ = 0;
   double acknowledged_bytes_ = 0;  ///< when TCP's rate was last read

@@ -110,7 +110,8 @@ class SendPolicy {
   std::size_t sockets_in_use() const noexcept { return sockets_in_use_; }
   /// Whether fewer sockets are open than NCCL's own transport would have.
   bool lacks_sockets() const;
-  bool paces_further_sockets() const;
+  /// Whether a socket that opens now should spread its packets over the round trip.
+  bool paces_socket(std::size_t index) const;
   /// Whether further pieces should wait, although sockets have space for them.
   bool holds_back() const;
   /// Returns how many untransmitted bytes a socket may hold, or 0 for the system's limit.
@@ -133,6 +134,7 @@ class SendPolicy {
 
   bool is_long_path() const noexcept { return link_.round_trip_s() >= kLongRoundTripSeconds; }
   void adapt_to_short_path();
+  void adapt_to_long_path();
   bool is_regular_sample_due(double time_s) const;
   void check_receiver(const Situation& now, const LinkSample& sample);
   Obstacle obstacle(const Situation& now) const;

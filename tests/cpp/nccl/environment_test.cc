@@ -184,6 +184,14 @@ TEST_F(NcclEnvironment, AJobGetsAtLeastTheSocketsThatNcclWouldUse) {
   EXPECT_EQ(read_settings(amazon).transport.max_sockets, 3U);
 }
 
+TEST_F(NcclEnvironment, TheSocketsThatNcclWouldUseStayUnpaced) {
+  const NcclSockets google{.threads = 4, .per_thread = 1};
+  EXPECT_EQ(read_settings(google).transport.unpaced_sockets, 4U);
+  set("GRADWIRE_NCCL_SOCKETS", "16");
+  EXPECT_EQ(read_settings(google).transport.unpaced_sockets, 4U);
+  EXPECT_EQ(read_settings({}).transport.unpaced_sockets, 1U);
+}
+
 TEST_F(NcclEnvironment, ABadValueIsAnErrorThatNamesTheVariable) {
   for (const char* const name : {
            "GRADWIRE_NCCL_THREADS",

@@ -122,6 +122,35 @@ TEST(HintRule, AlwaysOutwaitsALatePeerWithoutAHintOnceThePathIsKnownToBeShort) {
   }
 }
 
+TEST(HintRule, AlwaysStopsOutwaitingALatePeerWithoutAHintOnceThePathHasBecomeLong) {
+  for (const double later_s : {0.9e-3, 1e-3}) {
+    HintedSender sender(1e-4, Compression::always);
+    sender.see_round_trip(later_s);
+    sender.send(false);
+    EXPECT_EQ(sender.waits_for(0.2), later_s < 1e-3);
+  }
+}
+
+TEST(HintRule, StopsApplyingOnceThePathHasBecomeLong) {
+  for (const double later_s : {1e-4, 25e-3}) {
+    HintedSender sender;
+    sender.see_round_trip(later_s);
+    EXPECT_EQ(sender.send(true) == Obstacle::none && sender.waits_for(0.9), later_s < 25e-3);
+  }
+}
+
+TEST(HintRule, EachReplyAgesTheRateByARoundTripHoweverLateThePeerIs) {
+  HintedSender sender(50e-3);
+  sender.measure(1e6);
+  for (int step = 0; step < 100; ++step) {
+    ASSERT_EQ(sender.send(true), Obstacle::none);
+    ASSERT_TRUE(sender.waits_for(0.5));
+    sender.get_reply();
+    sender.get_reply();  // No send has waited for this one.
+  }
+  EXPECT_NEAR(1 / sender->link().seconds_per_byte(), 2e6, 1);
+}
+
 TEST(HintRule, LetsTheHistoryStoreSendsThatWouldNotPayWithoutTheHint) {
   for (const bool needs_peer : {false, true}) {
     HintedSender sender;

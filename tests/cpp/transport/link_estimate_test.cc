@@ -98,7 +98,10 @@ TEST(LinkEstimate, RisesWhileItIsReliedOnWithoutANewSample) {
   for (std::uint64_t i = 1; i <= 2; ++i) rate.record(full_link_sample(i * kLargeOperation));
   rate.age(10);
   EXPECT_EQ(rate.seconds_per_byte(), 0.25 / kLinkRate);
+  // The kernel only repeats its last rate here.
   rate.record(full_link_sample(3 * kLargeOperation));
+  EXPECT_EQ(rate.seconds_per_byte(), 0.25 / kLinkRate);
+  rate.record(full_link_sample(4 * kLargeOperation, kLinkRate - 1));
   EXPECT_EQ(rate.seconds_per_byte(), 1 / kLinkRate);
 }
 
@@ -156,6 +159,18 @@ TEST(LinkEstimate, MeasuresOperationsThatTheSocketsTakeAtOnce) {
   striped.sample().first_socket.min_round_trip_s = 0.04;
   striped.deliver(3e6, 0.24 + 0.04, 0, 5);
   EXPECT_NEAR(striped.bytes_per_s(), 12.5e6, 1e3);
+}
+
+TEST(LinkEstimate, AnAverageOfSeveralSocketsRenewsTheRateEvenIfItEqualsTheLast) {
+  StripedLink striped(4);
+  LinkSample& sample = striped.sample();
+  sample.busy_s = 0.1;
+  for (int i = 0; i < 3; ++i) {
+    striped.link().age(10);
+    sample.written_bytes += 1'000'000;
+    striped.link().record(sample);
+    EXPECT_DOUBLE_EQ(striped.bytes_per_s(), 1e7);
+  }
 }
 
 TEST(LinkEstimate, ThreeAveragesOfSeveralSocketsReplaceTheRatesOfTheFirstOne) {

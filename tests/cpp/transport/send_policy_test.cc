@@ -129,19 +129,21 @@ TEST(SendPolicy, OnAShortPathTheReceiversPaceLimitsTheRateToTwiceAsMuch) {
   EXPECT_DOUBLE_EQ(seconds_per_byte(BusyPolicy::kLong, 2.2e-8), 1e-8);
 }
 
-TEST(SendPolicy, TheRoundTripIsTheShortestThatTcpHasSeenOnThisConnection) {
+TEST(SendPolicy, TheRoundTripFollowsTcpsMinimumOnThisConnectionInBothDirections) {
   BusyPolicy policy(25e-3);
-  for (const auto& [seen_s, expected_s] : {std::pair(0.0, 25e-3), {5e-3, 5e-3}, {9e-3, 5e-3}}) {
+  for (const auto& [seen_s, expected_s] : {std::pair(0.0, 25e-3), {5e-3, 5e-3}, {9e-3, 9e-3}}) {
     policy.see_round_trip(seen_s);
     EXPECT_EQ(policy->link().round_trip_s(), expected_s);
   }
   KnownPeers::Peer earlier = policy->knowledge();
   earlier.link.restart();
+  earlier.link.on_arrival(1e-6);
   const Options options;
   SendPolicy next(options, true);
   next.on_connected(40e-3, 1);
   next.on_history(earlier);
   EXPECT_EQ(next.link().round_trip_s(), 40e-3);
+  EXPECT_EQ(next.link().seconds_per_byte(), LinkEstimate::kMinSecondsPerByte);
 }
 
 TEST(SendPolicy, APathThatTurnsOutToBeShortIsTreatedAsIfItHadAlwaysBeen) {
@@ -160,10 +162,36 @@ TEST(SendPolicy, APathThatTurnsOutToBeShortIsTreatedAsIfItHadAlwaysBeen) {
   policy->on_sockets(4, false);
   EXPECT_EQ(policy->sockets_in_use(), 1U);
   EXPECT_EQ(policy->socket_count().decision().reason, SocketReason::minimum);
-  EXPECT_FALSE(policy->is_choosing_sockets() || policy->paces_further_sockets());
+  EXPECT_FALSE(policy->is_choosing_sockets() || policy->paces_socket(1));
   EXPECT_EQ(policy->piece_shift(524'288), 18);
   EXPECT_EQ(policy->unsent_limit(true), 0U);
   EXPECT_DOUBLE_EQ(policy->link().seconds_per_byte(), 1e-8);
+}
+
+TEST(SendPolicy, AQueueThatOutlastsTcpsMinimumLeavesNoTraceOnceItHasDrained) {
+  BusyPolicy policy;
+  policy->on_receiver_report({.arrival_s_per_byte = 2e-8});
+  // No further report would replace this one on a long path.
+  policy.see_round_trip(BusyPolicy::kLong);
+  EXPECT_EQ(policy->link().seconds_per_byte(), LinkEstimate::kMinSecondsPerByte);
+  EXPECT_EQ(policy->piece_shift(524'288), 17);
+
+  policy.see_round_trip(BusyPolicy::kShort);
+  EXPECT_DOUBLE_EQ(policy->link().seconds_per_byte(), 1e-8);
+  EXPECT_EQ(policy->piece_shift(524'288), 18);
+  EXPECT_EQ(policy->unsent_limit(true), 0U);
+}
+
+TEST(SendPolicy, OnlySocketsThatNcclWouldNotOpenArePacedOnALongPath) {
+  for (const unsigned of_nccl : {1U, 4U}) {
+    const Options options{.min_sockets = 8, .unpaced_sockets = of_nccl};
+    for (const double round_trip_s : {BusyPolicy::kShort, BusyPolicy::kLong}) {
+      SendPolicy policy(options, true);
+      policy.on_connected(round_trip_s, 16);
+      EXPECT_FALSE(policy.paces_socket(of_nccl - 1));
+      EXPECT_EQ(policy.paces_socket(of_nccl), round_trip_s == BusyPolicy::kLong);
+    }
+  }
 }
 
 TEST(SendPolicy, AMomentBetweenTwoReceivesDoesNotEndTheWaitForALateNode) {
