@@ -223,6 +223,7 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
   add_test(NAME gradwire_simulator_time COMMAND gradwire_simulator 0 40 programs)
   add_test(NAME gradwire_simulator_nodes COMMAND gradwire_simulator 0 3 nodes)
   add_test(NAME gradwire_simulator_late_peers COMMAND gradwire_simulator 0 16 late)
+  add_test(NAME gradwire_simulator_changes COMMAND gradwire_simulator 1 3 changes)
   # In this seed a root posts a later receive while it waits for a late peer.
   add_test(NAME gradwire_simulator_later_receive COMMAND gradwire_simulator 15637 1 programs)
   # In this seed a receiver stops reading while the link is first measured.
@@ -236,11 +237,15 @@ if(TARGET gradwire_simulator AND NOT CMAKE_CROSSCOMPILING)
   add_test(NAME gradwire_simulator_slow COMMAND gradwire_simulator 300 5700 faults)
   add_test(NAME gradwire_simulator_time_slow COMMAND gradwire_simulator 40 460 programs)
   add_test(NAME gradwire_simulator_nodes_slow COMMAND gradwire_simulator 3 37 nodes)
+  add_test(NAME gradwire_simulator_changes_slow COMMAND gradwire_simulator 4 36 changes)
   set_tests_properties(gradwire_simulator_slow gradwire_simulator_time_slow
-                       gradwire_simulator_nodes_slow PROPERTIES LABELS slow TIMEOUT 1200)
+                       gradwire_simulator_nodes_slow gradwire_simulator_changes_slow
+                       PROPERTIES LABELS slow TIMEOUT 1200)
   add_test(NAME gradwire_simulator_more COMMAND gradwire_simulator 6000 21000 faults)
   add_test(NAME gradwire_simulator_time_more COMMAND gradwire_simulator 500 1000 programs)
   add_test(NAME gradwire_simulator_nodes_more COMMAND gradwire_simulator 40 110 nodes)
+  add_test(NAME gradwire_simulator_changes_more COMMAND gradwire_simulator 40 80 changes)
   set_tests_properties(gradwire_simulator_more gradwire_simulator_time_more
-                       gradwire_simulator_nodes_more PROPERTIES LABELS exhaustive TIMEOUT 1200)
+                       gradwire_simulator_nodes_more gradwire_simulator_changes_more
+                       PROPERTIES LABELS exhaustive TIMEOUT 1200)
 endif()

@@ -12,6 +12,11 @@ constexpr std::size_t kInitialWindow = 14'480;
 constexpr Time kMinRestartTime = 200ms;
 constexpr std::size_t kMaxGreetingBytes = 1024;
 
+std::size_t max_window(const Path& path) {
+  const double bytes = path.bytes_per_s * in_seconds(path.round_trip + queue_time(path));
+  return std::max(static_cast<std::size_t>(bytes), 2 * packet_bytes(path));
+}
+
 }  // namespace
 
 Time handshake_wait_of(const Seed& seed) { return seed.number() % 5 == 4 ? 200ms : 0ms; }
@@ -29,11 +34,18 @@ Time queue_time(const Path& path) { return std::max<Time>(2ms, path.round_trip /
 Congestion::Congestion(const Path& path)
     : path_(path),
       window_(kInitialWindow),
-      max_window_(std::max(static_cast<std::size_t>(path.bytes_per_s *
-                                                    in_seconds(path.round_trip + queue_time(path))),
-                           2 * packet_bytes(path))) {
+      max_window_(max_window(path)),
+      slow_start_threshold_(max_window_) {
   measured_.min_round_trip_s = in_seconds(path.round_trip + path.handshake_wait);
   measured_.round_trip_s = in_seconds(path.round_trip);
+}
+
+void Congestion::change_path(const Path& path) {
+  const bool is_in_slow_start = window_ < slow_start_threshold_;
+  path_ = path;
+  max_window_ = max_window(path);
+  window_ = std::min(window_, max_window_);
+  slow_start_threshold_ = is_in_slow_start ? max_window_ : window_;
 }
 
 void Congestion::resume(std::size_t transmitted, Time now) {
@@ -64,7 +76,12 @@ Congestion::Stamp Congestion::send(std::size_t end, Time now) {
 
 void Congestion::acknowledge(const Stamp& stamp, std::size_t end, Time now) {
   if (end <= grows_until_) window_ = std::min(window_ + end - delivered_, max_window_);
-  if (end > kMaxGreetingBytes) measured_.min_round_trip_s = in_seconds(path_.round_trip);
+  const bool is_new_minimum = in_seconds(path_.round_trip) <= measured_.min_round_trip_s ||
+                              now - min_round_trip_seen_ > path_.min_round_trip_lifetime;
+  if (end > kMaxGreetingBytes && is_new_minimum) {
+    measured_.min_round_trip_s = in_seconds(path_.round_trip);
+    min_round_trip_seen_ = now;
+  }
   delivered_ = end;
   last_delivery_ = now;
   flight_start_ = stamp.sent;
@@ -79,7 +96,7 @@ void Congestion::acknowledge(const Stamp& stamp, std::size_t end, Time now) {
 
 transport::TcpState Congestion::state() const {
   transport::TcpState state = measured_;
-  state.is_in_slow_start = window_ < max_window_;
+  state.is_in_slow_start = window_ < slow_start_threshold_;
   return state;
 }
 

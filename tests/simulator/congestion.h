@@ -17,6 +17,8 @@ struct Path {
   /// TCP's shortest round trip includes this time until the socket has delivered more than a
   /// greeting, as if it had opened while other connections filled the link.
   Time handshake_wait{};
+  /// TCP forgets its shortest round trip after this time. It is Linux's tcp_min_rtt_wlen.
+  Time min_round_trip_lifetime = std::chrono::minutes(5);
 };
 
 /// In a fifth of the seeds, connections open on a busy link. It draws no random number.
@@ -42,6 +44,9 @@ class Congestion {
   Congestion() = default;
   explicit Congestion(const Path& path);
 
+  /// The window then grows or shrinks to fit the new path, but slow start does not begin again.
+  void change_path(const Path& path);
+
   std::size_t window() const { return window_; }
   /// The socket had run out of data after `transmitted` bytes, and gets more now.
   void resume(std::size_t transmitted, Time now);
@@ -55,6 +60,7 @@ class Congestion {
   Path path_;
   std::size_t window_ = 0;
   std::size_t max_window_ = 0;
+  std::size_t slow_start_threshold_ = 0;
   std::size_t sent_ = 0;
   std::size_t delivered_ = 0;
   std::size_t grows_until_ = 0;    ///< The packets up to here have filled half of the window.
@@ -62,6 +68,7 @@ class Congestion {
   Time last_send_{};
   Time flight_start_{};
   Time last_delivery_{};
+  Time min_round_trip_seen_{};
   transport::TcpState measured_;
 };
 

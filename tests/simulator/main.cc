@@ -1,16 +1,17 @@
 // Runs the NCCL plugin's connections in a deterministic simulation.
 //
-// Usage: gradwire_simulator FIRST_SEED COUNT [faults|programs|nodes|late]. Each seed draws a
-// scenario with faults (job.h), and a program whose time is compared with that on plain sockets
+// Usage: gradwire_simulator FIRST_SEED COUNT [faults|programs|nodes|late|changes]. Each seed draws
+// a scenario with faults (job.h), and a program whose time is compared with that on plain sockets
 // (race.h). The last argument selects one of the two, or else a suite whose seeds take far longer:
-// nodes with many cores (cluster.h), or a sharded job with late ranks (late_bound.h). The simulator
-// prints how many seeds have reached each rare event, or the first seed with a finding. That seed
-// repeats exactly when it is run alone.
+// nodes with many cores (cluster.h), a sharded job with late ranks (late_bound.h), or a link that
+// changes (changes.h). The simulator prints how many seeds have reached each rare event, or the
+// first seed with a finding. That seed repeats exactly when it is run alone.
 #include <iostream>
 #include <malloc.h>
 #include <set>
 
 #include "base/formatted.h"
+#include "changes.h"
 #include "cluster_race.h"
 #include "crash_report.h"
 #include "job.h"
@@ -57,6 +58,12 @@ void run_seeds(const Suite& suite, std::uint64_t first, std::uint64_t count) {
     if (count >= suite.min_seeds_for_all && !events.contains(event))
       throw std::runtime_error("no seed has reached: " + std::string(event));
   }
+}
+
+void fail_if_any(const std::set<std::uint64_t>& slow_seeds) {
+  if (slow_seeds.empty()) return;
+  Seed(*slow_seeds.begin())
+      .fail(gradwire::formatted("it is the first of {} that are too slow", slow_seeds.size()));
 }
 
 void run_faults(std::uint64_t first, std::uint64_t count) {
@@ -134,9 +141,7 @@ void run_nodes(std::uint64_t first, std::uint64_t count) {
       .required_events = {"pool that takes over"},
   };
   run_seeds(suite, first, count);
-  if (!slow_seeds.empty())
-    Seed(*slow_seeds.begin())
-        .fail(gradwire::formatted("it is the first of {} that are too slow", slow_seeds.size()));
+  fail_if_any(slow_seeds);
 }
 
 void run_late(std::uint64_t first, std::uint64_t count) {
@@ -159,12 +164,36 @@ void run_late(std::uint64_t first, std::uint64_t count) {
   run_seeds(suite, first, count);
 }
 
+void run_changes(std::uint64_t first, std::uint64_t count) {
+  std::set<std::uint64_t> slow_seeds;
+  const auto run = [&](Seed& seed) {
+    const ChangingJob job = draw_changing_job(seed);
+    const Recovery recovery = measure_recovery(seed, job);
+    if (!recovery.is_complete) slow_seeds.insert(seed.number());
+    std::cout << gradwire::formatted(
+        "seed {}: {}after {} steps, speed {:.2f} of a new job and {:.2f} of plain sockets; {}; {} "
+        "hints\n",
+        seed.number(), recovery.is_complete ? "" : "TOO SLOW: ", recovery.steps,
+        recovery.of_new_job, recovery.of_plain_sockets, describe(job),
+        has_hints(seed) ? "with" : "without");
+  };
+  const Suite suite{
+      .name = "changes",
+      .run = run,
+      .min_seeds_for_all = 10,
+      .required_events = {"long_round_trip", "program that uses the history"},
+  };
+  run_seeds(suite, first, count);
+  fail_if_any(slow_seeds);
+}
+
 }  // namespace
 
 int main(int count, char** arguments) try {
   const std::string only = count == 4 ? arguments[3] : "";
-  if (count != 3 && only != "faults" && only != "programs" && only != "nodes" && only != "late")
-    throw std::invalid_argument("expected FIRST_SEED COUNT [faults|programs|nodes|late]");
+  const std::set<std::string> suites{"faults", "programs", "nodes", "late", "changes"};
+  if (count != 3 && !suites.contains(only))
+    throw std::invalid_argument("expected FIRST_SEED COUNT [faults|programs|nodes|late|changes]");
   // Returning memory to the kernel between seeds would take most of the time.
   for (const int threshold : {M_MMAP_THRESHOLD, M_TRIM_THRESHOLD})
     ::mallopt(threshold, threshold == M_MMAP_THRESHOLD ? 32'000'000 : 1'000'000'000);
@@ -174,6 +203,7 @@ int main(int count, char** arguments) try {
   if (only.empty() || only == "programs") run_programs(first, seeds);
   if (only == "nodes") run_nodes(first, seeds);
   if (only == "late") run_late(first, seeds);
+  if (only == "changes") run_changes(first, seeds);
 } catch (const std::exception& error) {
   std::cerr << error.what() << '\n';
   return 2;

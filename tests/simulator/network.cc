@@ -253,6 +253,12 @@ transport::TcpState Network::state(int descriptor) {
   return state;
 }
 
+void Network::change_path(const Path& path) {
+  take_acknowledgments();
+  settings_.path = path;
+  for (Socket& socket : sockets_) socket.congestion.change_path(path);
+}
+
 void Network::kill(int process) {
   take_acknowledgments();
   is_dead_.at(process) = true;

@@ -53,6 +53,8 @@ class Network {
 
   const Settings& settings() const { return settings_; }
 
+  /// Packets that are under way keep their times.
+  void change_path(const Path& path);
   /// Closes all sockets of a process, and lets it open no further ones.
   void kill(int process);
   /// Resets one socket of the connection to this port. Returns false if it has none of that kind.

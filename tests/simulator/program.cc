@@ -114,15 +114,6 @@ void add_delays(Seed& seed, Program& program, int rank) {
   }
 }
 
-void repeat_step(Program& program, const std::vector<Operation>& step) {
-  for (std::size_t number = 0; number < program.steps; ++number) {
-    for (Operation operation : step) {
-      operation.step = number;
-      program.operations.push_back(operation);
-    }
-  }
-}
-
 Program draw_steady_program(Seed& seed) {
   using enum Operation::Kind;
   using Data = Tensor::Kind;
@@ -204,6 +195,15 @@ void fill(std::span<std::uint8_t> out, const Tensor& tensor, int rank, std::size
     const bool changes = tensor.kind == slightly_changed && word % kChangeInterval == 0;
     word = (std::rotl(word, 32) & kept) | set;
     store(&out[at], changes ? word + step : word);
+  }
+}
+
+void repeat_step(Program& program, const std::vector<Operation>& step) {
+  for (std::size_t number = 0; number < program.steps; ++number) {
+    for (Operation operation : step) {
+      operation.step = number;
+      program.operations.push_back(operation);
+    }
   }
 }
 

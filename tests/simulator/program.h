@@ -54,6 +54,9 @@ struct Program {
   Time launch_time{};
   std::vector<Operation> operations;
   std::size_t steps = 0;
+  std::size_t first_warm_step = kFirstWarmStep;
+  /// The link changes when the first rank begins one of these steps.
+  std::map<std::size_t, Path> path_changes;
   PerProcess<Ending> endings{};
 
   /// These programs repeat large transfers on a slow link, so the history must gain.
@@ -62,6 +65,9 @@ struct Program {
   std::optional<std::size_t> late_step;
   std::optional<std::size_t> lossy_step;
 };
+
+/// Appends the operations once for each of the program's steps.
+void repeat_step(Program& program, const std::vector<Operation>& step);
 
 Program draw_program(Seed& seed);
 /// Returns a job like FSDP on a slow link, whose ranks reach each layer at different times.

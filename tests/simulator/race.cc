@@ -64,10 +64,13 @@ PerProcess<Times> run_ranks(Machine& machine, const Program& program, const Chan
     while (connected < 2) scheduler.wait(&connected);
     const Time start = scheduler.now();
     Time warming{};
+    std::map<std::size_t, Path> changes = program.path_changes;
     for (const Operation& operation : program.operations) {
+      if (const auto change = changes.extract(operation.step); change && id == 0)
+        machine.network.change_path(change.mapped());
       if (id == 1 && operation.step == program.lossy_step) machine.pages.lose_some(id);
       rank.run(operation);
-      if (operation.step < kFirstWarmStep) warming = scheduler.now() - start;
+      if (operation.step < program.first_warm_step) warming = scheduler.now() - start;
     }
     const Time end = scheduler.now();
     const auto [earliest, lingering] = leaving.at(id);

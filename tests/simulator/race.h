@@ -16,7 +16,7 @@ double race(Seed& seed, const Program& program);
 /// for its peer, but no bit.
 void run_with_wrong_hints(Seed& seed, Program program);
 
-/// The time that a program takes from `kFirstWarmStep` on.
+/// The time that a program takes from its first warm step on.
 struct WarmTimes {
   Time plain{};
   Time plugin{};
