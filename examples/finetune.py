@@ -60,7 +60,7 @@ def train(args: argparse.Namespace) -> None:
 
     if not args.plain and dist.get_rank() == 0:
         stats = gradwire.torch.stats(model)
-        print(f"level {stats.level}, size fraction {stats.exchanged.size_fraction:.3f}")
+        print(f"level {stats.level}, size fraction {stats.size_fraction:.3f}")
 
 
 if __name__ == "__main__":

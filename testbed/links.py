@@ -83,6 +83,16 @@ def open_socket_bytes() -> int:
     return sum(sent - sent_again for sent, sent_again in tcp_counters(_SENT_BYTES).values())
 
 
+def socket_bytes_by_connection() -> dict[tuple[int, int], int]:
+    """Return the same for each connection, by its own port and its peer's."""
+    counts = {}
+    for descriptor, (sent, sent_again) in tcp_counters(_SENT_BYTES).items():
+        # A listener has no peer, and a socket may have been closed meanwhile.
+        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as copy:
+            counts[copy.getsockname()[1], copy.getpeername()[1]] = sent - sent_again
+    return counts
+
+
 def on_host(space: str, host: int) -> list[str]:
     """Return the prefix that runs a command in a host's namespace, under the host's own name."""
     rename = ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', f"host{host}"]

@@ -431,6 +431,23 @@ def fsdp1_set_hook(module: Any, hook: Callable[..., None] | None, state: object)
     module._comm_hook, module._comm_hook_state = hook, state
 
 
+def fsdp1_watch_gathers(module: Any, note: Callable[[int], None] | None) -> None:
+    """Report the bytes of this rank's shard in each all-gather, or with None stop doing so."""
+    if not hasattr(handle := getattr(module, "_handle", None), "_all_gather_flat_param"):
+        return
+    assert handle is not None
+    vars(handle).pop("_all_gather_flat_param", None)
+    if note is None:
+        return
+    plain = handle._all_gather_flat_param
+
+    def gather(whole: torch.Tensor) -> Any:
+        note(whole.nbytes // handle.world_size)
+        return plain(whole)
+
+    handle._all_gather_flat_param = gather
+
+
 def fsdp1_replicate_group(module: Any) -> Any:
     return module._inter_node_pg if "HYBRID" in module.sharding_strategy.name else None
 

@@ -95,8 +95,9 @@ class Lossy:
 
 @dataclass(frozen=True)
 class BetweenNodes:
-    """What this rank's exchanges put on the link to other nodes, beside a plain ring.
+    """What this rank has put on the link to other nodes, beside plain training on a ring.
 
+    Uncompressed collectives count too, unless the NCCL plugin codes them.
     A node's ranks share its traffic only roughly evenly; add theirs for the node's exact total.
     """
 
@@ -181,13 +182,17 @@ class Stats:
 
     @property
     def size_fraction(self) -> float:
-        """sent_bytes / original_bytes, lower is better; 1.0 before the first exchange.
+        """The share of plain training's bytes, lower is better; 1.0 before the first exchange.
 
-        Every lossy method is compared with the same dense collectives, however it aggregates: an
-        all-reduce, or a sharded model's reduce-scatter and all-gathers. With ``local_group`` they
-        are those between nodes. Under "bf16+lossless" and the like, they have the cast's dtype.
-        Gossip and pipelines have no such collectives, and are compared with their dense messages.
+        On several nodes it is ``between_nodes.size_fraction``, the share that leaves a node. Plain
+        training is an all-reduce, or a sharded model's reduce-scatter and all-gathers.
+
+        On a single node it is sent_bytes / original_bytes, which leaves out plain collectives.
+        Under "bf16+lossless" and the like, the original bytes have the cast's dtype. Gossip and
+        pipelines are compared with their dense messages.
         """
+        if self.between_nodes.ring_bytes:
+            return self.between_nodes.size_fraction
         return self.exchanged.size_fraction
 
 
@@ -249,16 +254,23 @@ class Counters:
             self._stats.to_owners += Way(original, sent)
             self._stats.encode_ms += 1e3 * encode_s
 
-    def add_quantized(self, kind: str, original: int, sent: int, between: int, ring: int) -> None:
-        """Add a reduction of "blockwise"; the last two are as in ``BetweenNodes``."""
+    def add_between_nodes(self, sent: int, ring: int) -> None:
+        """Add traffic that is no exchange; the arguments are as in ``BetweenNodes``."""
         with self._lock:
-            stats, nodes = self._stats, self._stats.between_nodes
+            nodes = self._stats.between_nodes
+            self._stats.between_nodes = BetweenNodes(
+                nodes.sent_bytes + sent, nodes.ring_bytes + ring
+            )
+
+    def add_quantized(self, kind: str, original: int, sent: int) -> None:
+        """Add a reduction of "blockwise"."""
+        with self._lock:
+            stats = self._stats
             stats.buckets += 1
             if kind == "reduce_scatter":
                 stats.reduce_scatter += Way(original, sent)
             else:
                 stats.to_owners += Way(original, sent)
-            stats.between_nodes = BetweenNodes(nodes.sent_bytes + between, nodes.ring_bytes + ring)
 
     def add_plain(self, size: int, wait_s: float, buckets: int = 1) -> None:
         with self._lock:
@@ -343,8 +355,8 @@ class Reporting:
         self._counters.listen(lambda: function(self.stats()))
 
 
-def relative_to_reduce_scatter(counted: dict[str, Any]) -> dict[str, Any]:
-    """Halve an all-reduce's original bytes, because a reduce-scatter sends half as many."""
+def with_half_the_original(counted: dict[str, Any]) -> dict[str, Any]:
+    """Compare an exchange with a collective that has half as many uncompressed bytes."""
 
     def halved(counts: dict[str, int]) -> dict[str, int]:
         return counts | {"original": counts["original"] // 2}

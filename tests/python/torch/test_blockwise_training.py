@@ -81,7 +81,10 @@ def check_training(rank, world, folder):
         assert not torch.equal(first, second)
         stats = state.stats()
         assert stats.steps == 2
-        assert 0.08 < stats.between_nodes.size_fraction < 0.14, name
+        # Under FSDP2, three of four shards of the weights leave a node, whose ranks share that.
+        weights_sent = 3 * stats.plain_bytes / 2 if name == "FSDP2" else 0
+        sent, ring = stats.between_nodes.sent_bytes, stats.between_nodes.ring_bytes
+        assert 0.08 < (sent - weights_sent) / (ring - weights_sent) < 0.14, name
 
         dcp.save(
             {"model": model.state_dict(), "gradwire": state.state_dict()},

@@ -149,3 +149,18 @@ def check_nodes(rank, world):
 @pytest.mark.slow
 def test_traffic_between_nodes_is_compared_with_the_same_bytes_for_all_methods():
     successes(run_ranks(check_nodes, WORLD))
+
+
+def check_float16(rank, world):
+    for loss_scale in (None, 64.0):
+        model, _, state = attached(DistributedDataParallel(make_model().half()), "qsgd")
+        if loss_scale:
+            state.set_loss_scale(loss_scale)
+        model(torch.randn(8, WIDTH).half()).float().square().mean().backward()
+        stats = state.stats()
+        assert stats.original_bytes == MODEL_BYTES // 2 * 2 * (world - 1) // world, loss_scale
+        assert sum(group.original_bytes for group in stats.groups.values()) == stats.original_bytes
+
+
+def test_float16_gradients_count_two_bytes_although_a_loss_scale_widens_them():
+    successes(run_ranks(check_float16, 2))

@@ -10,8 +10,9 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
+from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.options import Options
-from gradwire.torch._layout import Layout, is_exchanged
+from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, Layout, is_exchanged
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.transfer import Transfer
 from gradwire.torch._session.tuner import Tuner
@@ -21,12 +22,18 @@ from gradwire.torch._stats import Counters
 
 class Context:
     def __init__(
-        self, options: Options, group: dist.ProcessGroup, counters: Counters | None
+        self,
+        options: Options,
+        group: dist.ProcessGroup,
+        counters: Counters | None,
+        nodes: Nodes | None,
     ) -> None:
         """If ``counters`` are shared with other sessions, their owner counts the steps."""
         self.options, self.group = options, UserGroup(group)
         self.rank, self.world = self.group.rank, self.group.world
         self.counters, self._counts_steps = counters or Counters(), counters is None
+        #: This is None if the nodes are unknown, or if only the plugin knows what leaves them.
+        self.counted_nodes = None if options.uses_plugin else nodes
         self.tuner = Tuner(options, self.rank, self.world)
         self.lossy: LossyReducer | None = None  #: the error-feedback state of a lossy spec
         self.step = 0  #: of this session, for the headers of messages
@@ -49,6 +56,25 @@ class Context:
         self.step += 1
         if self._counts_steps:
             self.counters.add_step()
+
+    def ring_bytes(self, operation: str, size: int) -> int:
+        """Return this rank's share of what a plain collective sends out of its node.
+
+        size: the bytes of the collective's input, which in an all-gather is one shard.
+        """
+        if self.counted_nodes is None:
+            return 0
+        whole = size * self.world if operation == ALL_GATHER else size
+        return self.counted_nodes.ring_bytes(whole, 2 if operation == ALL_REDUCE else 1)
+
+    def count_ring(self, operation: str, size: int, plain_size: int | None = None) -> None:
+        """Count what an uncompressed collective sends to other nodes.
+
+        size: see ``ring_bytes``. plain_size: the same in plain training, if that differs.
+        """
+        if sent := self.ring_bytes(operation, size):
+            plain = sent if plain_size is None else self.ring_bytes(operation, plain_size)
+            self.counters.add_between_nodes(sent, plain)
 
     def note_time(self, transfer: Transfer) -> float:
         """Tell the tuner, and return, for how long a transfer was the oldest one in flight."""

@@ -100,7 +100,8 @@ class Session:
         device: the model's, if it is known and ``uses_device`` is set.
         """
         peers, parent = (group, group.parent) if isinstance(group, Peers) else (None, group)
-        self._context = context = Context(options, parent, counters)
+        nodes = None if peers is None else peers.nodes
+        self._context = context = Context(options, parent, counters, nodes)
         self.rank, self.world, self.counters = context.rank, context.world, context.counters
         self.group = context.group
         self._blockwise: BlockwiseRoute | None = None
@@ -265,8 +266,13 @@ class Session:
             self.guarded(lambda: own.agreements.require(layout))
             context.convert(layout, tensor.detach().view(-1))
         self.counters.add_plain(tensor.nbytes, 0.0)
+        self.count_ring(layout.operation, tensor.nbytes)
         with context.tuner.timing(tensor):
             yield
+
+    def count_ring(self, operation: str, size: int) -> None:
+        """Count what an uncompressed collective on an input of this size sends to other nodes."""
+        self._context.count_ring(operation, size)
 
     @property
     def overflows(self) -> bool:

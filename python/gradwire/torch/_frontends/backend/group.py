@@ -21,10 +21,23 @@ from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.backend.messages import Messages, is_float, receive_plain
 from gradwire.torch._frontends.backend.operations import Finish, Operations
 from gradwire.torch._frontends.backend.work import CollectiveWork
+from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER
 from gradwire.torch._session.joining import join
 from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters, Stats
 
+#: The statistics take these for rings. Each has an operation, and the position of its input.
+_RINGS = {
+    "allreduce": (ALL_REDUCE, 0),
+    "allreduce_coalesced": (ALL_REDUCE, 0),
+    "reduce_scatter": (REDUCE_SCATTER, 1),
+    "reduce_scatter_single": (REDUCE_SCATTER, 1),
+    "reduce_scatter_single_coalesced": (REDUCE_SCATTER, 1),
+    "allgather": (ALL_GATHER, 1),
+    "allgather_coalesced": (ALL_GATHER, 1),
+    "all_gather_single": (ALL_GATHER, 1),
+    "all_gather_single_coalesced": (ALL_GATHER, 1),
+}
 #: Operations in which Gloo would read a device's memory from the host.
 _HOST_ONLY = {"allreduce_coalesced", "allgather_coalesced", "all_gather_single_coalesced"}
 
@@ -80,6 +93,9 @@ def _operation(name: str, plan: Callable[..., Any] | None = None) -> Callable[..
         work = plan(self, *args) if plan and self.compresses and has_options else None
         if work is None:
             self.counters.add_plain(_size(args[:1]), 0.0)
+            if self.compresses and name in _RINGS:
+                operation, position = _RINGS[name]
+                self._session.count_ring(operation, _size(args[position : position + 1]))
             is_staged = name in _HOST_ONLY and not all(t.is_cpu for t in _tensors(args))
             work = (self._through_host if is_staged else self._plain)(name, *args, **kwargs)
         return work
@@ -128,7 +144,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
             self._session.set_error_hint("the outputs of this operation are not valid")
             self._session.set_job_step(None)
             codec = options.spec.compress_options(options.link.level)
-            self._messages = Messages(codec, min_bytes, self.counters)
+            self._messages = Messages(codec, min_bytes, self.counters, peers.nodes)
             self._operations = Operations(self._session, peers, self._messages, same_shapes)
             devices = make_devices(peers.interface)
             self._gloo = _compat.gloo_backend(own, rank, size, timeout, devices, 2 * len(devices))
@@ -277,7 +293,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
     # Messages are posted at once: in a queue, two ranks that both receive first would deadlock.
 
     def send(self, tensors: Any, peer: int, tag: int) -> Any:
-        return self._message(Messages.send, "send", tensors, peer, tag)
+        return self._message(partial(Messages.send, peer=peer), "send", tensors, peer, tag)
 
     def recv(self, tensors: Any, peer: int, tag: int) -> Any:
         return self._message(Messages.receive, "recv", tensors, peer, tag)

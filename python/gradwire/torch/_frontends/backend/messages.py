@@ -14,6 +14,7 @@ import torch.distributed as dist
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError, CorruptError
+from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._frontends.backend.work import ReceiveWork
 from gradwire.torch._layout import is_exchanged
 from gradwire.torch._stats import Counters
@@ -24,17 +25,29 @@ _LENGTH = 8
 class Messages:
     """Sender and receiver decide alike, from dtype and size, whether a message is compressed."""
 
-    def __init__(self, options: _core.CompressOptions, min_bytes: int, counters: Counters) -> None:
+    def __init__(
+        self, options: _core.CompressOptions, min_bytes: int, counters: Counters, nodes: Nodes
+    ) -> None:
         self._options, self._min_bytes, self._counters = options, min_bytes, counters
+        self._nodes = nodes
 
     def is_large(self, tensor: Any) -> bool:
         return is_float(tensor) and bool(tensor.nbytes >= self._min_bytes)
 
-    def send(self, tensor: Any, post: Callable[[list[Any]], Any]) -> Any:
+    def send(self, tensor: Any, post: Callable[[list[Any]], Any], peer: int) -> Any:
         if self.is_large(tensor):
-            return post([self.encode(tensor)])
-        self._counters.add_plain(tensor.nbytes, 0.0)
-        return post([tensor.cpu()])  # Gloo sends only from host memory
+            message = self.encode(tensor)
+        else:
+            self._counters.add_plain(tensor.nbytes, 0.0)
+            message = tensor.cpu()  # Gloo sends only from host memory
+        if peer not in self._nodes.local:
+            self._counters.add_between_nodes(message.nbytes, tensor.nbytes)
+        return post([message])
+
+    def count_broadcast(self, message: Any, tensor: Any) -> None:
+        """Count on the root what has to reach each of the other nodes."""
+        others = self._nodes.count - 1
+        self._counters.add_between_nodes(others * message.nbytes, others * tensor.nbytes)
 
     def receive(self, tensor: Any, post: Callable[[list[Any]], Any]) -> Any:
         if not self.is_large(tensor):

@@ -73,6 +73,7 @@ class Operations:
         def run() -> None:
             if self._peers.rank == root:
                 message = self._messages.encode(tensor)
+                self._messages.count_broadcast(message, tensor)
                 self._peers.broadcast(torch.tensor([len(message)], device="cpu"), root)
                 self._peers.broadcast(message, root)
                 return
@@ -102,7 +103,8 @@ class Operations:
                 if peer == rank:
                     _store(outputs[rank], source)
                 else:
-                    works.append(self._messages.send(source.contiguous(), post(gloo.send, peer)))
+                    send = post(gloo.send, peer)
+                    works.append(self._messages.send(source.contiguous(), send, peer))
 
         @collective_errors()
         def finish() -> None:

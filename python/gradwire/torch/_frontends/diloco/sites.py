@@ -29,7 +29,7 @@ from gradwire.torch._compat import values_of
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._frontends.diloco.replica import Replica, lines_of
-from gradwire.torch._layout import Layout
+from gradwire.torch._layout import ALL_REDUCE, Layout
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy.facts import fingerprint
 from gradwire.torch._packing import pack, unpack
@@ -186,6 +186,7 @@ class Sites:
             total = pack(t.cpu().double() for t in floats)
             self._peers.all_reduce(total)
             self._counters.add_plain(total.nbytes, self._peers.take_wait_s())
+            self._all.count_ring(ALL_REDUCE, total.nbytes)
             unpack(total.div_(self._peers.world), floats)
         if others := [t for t in changed if not t.is_floating_point()]:
             joined = torch.cat(list(map(_bytes, others)))

@@ -1,4 +1,4 @@
-"""FSDP1: a communication hook for the gradients. Its all-gathers have no hook."""
+"""FSDP1: a communication hook for the gradients. Its all-gathers are only counted."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.roles import Described
-from gradwire.torch._frontends.fsdp.collectives import Collectives
-from gradwire.torch._layout import REDUCE_SCATTER, BucketTensor, Layout, dtype_name
+from gradwire.torch._frontends.fsdp.collectives import Collectives, ranks_of
+from gradwire.torch._layout import ALL_GATHER, REDUCE_SCATTER, BucketTensor, Layout, dtype_name
 
 
 def attach(model: Any, arguments: Arguments, replicate_group: Any) -> Collectives:
@@ -36,6 +36,10 @@ def attach(model: Any, arguments: Arguments, replicate_group: Any) -> Collective
     for number, module in enumerate(unhooked):
         _compat.fsdp1_set_hook(module, partial(_reduce, module, number), state)
         state.on_close(module, lambda held: _compat.fsdp1_set_hook(held, None, None))
+        session = state.sessions.get(ranks_of(module.process_group))
+        if session is not None and session.spans_nodes:
+            _compat.fsdp1_watch_gathers(module, partial(session.count_ring, ALL_GATHER))
+            state.on_close(module, lambda held: _compat.fsdp1_watch_gathers(held, None))
     return state
 
 

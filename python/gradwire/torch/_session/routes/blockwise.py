@@ -74,7 +74,8 @@ class BlockwiseRoute:
                 output.mul_(world / divisor)
         dense = phases * tensor.nbytes * (world - 1) // world
         ring_bytes = self._nodes.ring_bytes(tensor.nbytes, phases)
-        counters.add_quantized(layout.operation, dense, sent, between, ring_bytes)
+        counters.add_quantized(layout.operation, dense, sent)
+        counters.add_between_nodes(between, ring_bytes)
 
     @contextlib.contextmanager
     def _overlapping(

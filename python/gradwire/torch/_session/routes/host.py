@@ -26,7 +26,7 @@ from gradwire.torch._lossy.bucketing import PendingMean
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.routes.buckets import Buckets
-from gradwire.torch._session.routes.plain import size_of
+from gradwire.torch._session.routes.plain import count_all_reduce, size_of
 from gradwire.torch._session.routes.streaming import StreamedMean
 from gradwire.torch._session.supervisor import Job, Supervisor
 from gradwire.torch._session.transfer import (
@@ -38,7 +38,7 @@ from gradwire.torch._session.transfer import (
     StepEnd,
     Transfer,
 )
-from gradwire.torch._stats import relative_to_reduce_scatter
+from gradwire.torch._stats import with_half_the_original
 
 _LINK_CHECK_FACTOR = 4  # A link that seems slow is measured again after 4, 16, 64, ... steps.
 
@@ -210,6 +210,7 @@ class HostRoute:
             if scale is not None:
                 scale.apply(wire)
             if size := size_of(wire):
+                count_all_reduce(context, wire, host)
                 self._peers.all_reduce(wire)
             context.counters.add_plain(size, self._peers.take_wait_s())
             deliver()
@@ -293,12 +294,14 @@ class HostRoute:
                 return
             counted, phases = exchange.stats(), 2 if layout.operation == ALL_REDUCE else 1
             if layout.replaces_reduce_scatter:
-                counted, phases = relative_to_reduce_scatter(counted), 1
+                counted, phases = with_half_the_original(counted), 1
+            backward = self._backward if layout.names else None
+            if backward is not None and backward.widens(layout):
+                counted = with_half_the_original(counted)
             ring_bytes = nodes.ring_bytes(size, phases)
             self._context.counters.add_exchange(
                 counted, ring_bytes, self._engine.take_wait_s(), labels, layout.operation
             )
-            backward = self._backward if layout.names else None
             advice = "" if backward is None else backward.advice
             supervisor.failures.check(exchange, transfer.where, advice)
             if supervisor.error is not None and not supervisor.recovers:
@@ -387,6 +390,7 @@ class HostRoute:
         self._backward = None
         if backward is not None and (size := backward.end(has_failed=has_failed)):
             context.counters.add_plain(size, self._peers.take_wait_s())
+            context.count_ring(ALL_REDUCE, size, plain_size=0)
         if lossy is not None and lossy.outcome is not None:
             context.counters.note_outcome(lossy.outcome)
         if tuner.end_step(numbers, has_failed):

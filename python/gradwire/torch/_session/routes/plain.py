@@ -17,7 +17,7 @@ from gradwire.torch import _compat
 from gradwire.torch._comm.peers import CollectiveError, collective_errors
 from gradwire.torch._comm.rendezvous import first_line
 from gradwire.torch._comm.threads import Callback, protect_group
-from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, Layout
+from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.supervisor import Job, Supervisor
@@ -62,6 +62,7 @@ class PlainRoute:
         if transfer.layout.operation == ALL_GATHER:
             rows.copy_(group.all_gather(rows[group.rank]))
             self._context.counters.add_plain(rows[0].nbytes, 0.0)
+            self._context.count_ring(ALL_GATHER, rows[0].nbytes)
         else:  # An all-to-all sends as much as a reduce-scatter, and leaves the order to us.
             sent = group.moved(values)
             received = torch.empty_like(sent)
@@ -70,6 +71,11 @@ class PlainRoute:
             assert operands.output is not None
             operands.output.copy_(mean if operands.average else mean.mul_(group.world))
             self._context.counters.add_plain(values.nbytes, 0.0)
+            if (nodes := self._context.counted_nodes) is not None:
+                self._context.counters.add_between_nodes(
+                    rows[0].nbytes * (group.world - len(nodes.local)),
+                    self._context.ring_bytes(REDUCE_SCATTER, values.nbytes),
+                )
         self._finish(transfer)
 
     def once_idle(self, then: Job) -> None:
@@ -90,6 +96,7 @@ class PlainRoute:
         if not (size := size_of(buffer)):  # Gloo refuses an empty tensor.
             self._arrived(transfer, size)
             return
+        count_all_reduce(context, buffer, values)
         begin = context.tuner.begin_span(buffer)
 
         def summed(future: torch.futures.Future[list[torch.Tensor]]) -> None:
@@ -149,6 +156,13 @@ class PlainRoute:
         else:
             transfer.end(TransportError(f"{transfer.where}: {reason}"))
             self._arrived(transfer, 0)
+
+
+def count_all_reduce(context: Context, buffer: torch.Tensor, values: torch.Tensor) -> None:
+    """Count what leaves the node of a buffer, which holds the values or their cast."""
+    # Gloo sums sparse tensors by gathering all ranks' entries.
+    operation = ALL_REDUCE if buffer.layout == torch.strided else ALL_GATHER
+    context.count_ring(operation, size_of(buffer), size_of(values))
 
 
 def size_of(buffer: torch.Tensor) -> int:
