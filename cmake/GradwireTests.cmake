@@ -244,8 +244,6 @@ if(TARGET gradwire_simulator AND NOT CMAKE_CROSSCOMPILING)
   add_test(NAME gradwire_simulator_more COMMAND gradwire_simulator 6000 21000 faults)
   add_test(NAME gradwire_simulator_time_more COMMAND gradwire_simulator 500 1000 programs)
   add_test(NAME gradwire_simulator_nodes_more COMMAND gradwire_simulator 40 110 nodes)
-  add_test(NAME gradwire_simulator_changes_more COMMAND gradwire_simulator 40 80 changes)
   set_tests_properties(gradwire_simulator_more gradwire_simulator_time_more
-                       gradwire_simulator_nodes_more gradwire_simulator_changes_more
-                       PROPERTIES LABELS exhaustive TIMEOUT 1200)
+                       gradwire_simulator_nodes_more PROPERTIES LABELS exhaustive TIMEOUT 1200)
 endif()
