@@ -1,4 +1,4 @@
-"""The tensors of the golden frames of `dhuff` and `hhuff`: every predictor, code and kind of zero."""
+"""The tensors of the golden frames of `dhuff` and `hhuff`: each predictor, code and zero."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ def test_the_fit_recovers_scipys_parameters(beta, alpha):
 
 
 def nats(x, beta, alpha=None):
-    """Return minus the mean log-likelihood of the nonzero values, by default with the best alpha."""
+    """Return minus the mean log-likelihood of the nonzero values; alpha defaults to the best."""
     x = np.abs(x[x != 0].astype(np.float64))
     alpha = alpha or x.max() * (beta * np.mean((x / x.max()) ** beta)) ** (1 / beta)
     return -stats.gennorm.logpdf(x, beta, scale=alpha).mean()
