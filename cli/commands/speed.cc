@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <chrono>
 #include <cstring>
+#include <ctime>
 #include <future>
 #include <limits>
 #include <span>
@@ -14,11 +15,19 @@
 namespace gradwire::cli {
 namespace {
 
+std::chrono::nanoseconds time_on(clockid_t clock) {
+  timespec time{};
+  ::clock_gettime(clock, &time);
+  return std::chrono::seconds(time.tv_sec) + std::chrono::nanoseconds(time.tv_nsec);
+}
+
+/// One thread is timed by its CPU time, which leaves out the time that other processes take.
 template <typename Work>
-double seconds_of(Work work) {
-  const auto start = std::chrono::steady_clock::now();
+double seconds_of(int threads, Work work) {
+  const clockid_t clock = threads == 1 ? CLOCK_THREAD_CPUTIME_ID : CLOCK_MONOTONIC;
+  const auto start = time_on(clock);
   work();
-  return std::chrono::duration<double>(std::chrono::steady_clock::now() - start).count();
+  return std::chrono::duration<double>(time_on(clock) - start).count();
 }
 
 void copy_shared(std::vector<std::uint8_t>& to, const std::vector<std::uint8_t>& from,
@@ -68,7 +77,7 @@ double memcpy_speed(int threads, int runs) {
   std::vector<std::uint8_t> to(kBytes);
   double best = std::numeric_limits<double>::infinity();
   for (int i = 0; i < runs; ++i) {
-    best = std::min(best, seconds_of([&] { copy_shared(to, from, threads); }));
+    best = std::min(best, seconds_of(threads, [&] { copy_shared(to, from, threads); }));
   }
   if (to.back() != kAnyByte) fail(ErrorKind::corrupt, "memcpy did not copy");
   return static_cast<double>(kBytes) / best;
@@ -104,9 +113,11 @@ Speed measure(const std::vector<SourceTensor>& tensors, const CompressOptions& o
   std::vector<std::uint8_t> frame;
   for (int i = 0; i < runs; ++i) {
     speed.compress_s =
-        std::min(speed.compress_s, seconds_of([&] { compress_all(tensors, writer, frame); }));
+        std::min(speed.compress_s,
+                 seconds_of(options.threads, [&] { compress_all(tensors, writer, frame); }));
     speed.decompress_s =
-        std::min(speed.decompress_s, seconds_of([&] { decompress_all(frame, decode, out); }));
+        std::min(speed.decompress_s,
+                 seconds_of(options.threads, [&] { decompress_all(frame, decode, out); }));
   }
   check_same(tensors, out);
   speed.compressed_bytes = frame.size();
