@@ -57,20 +57,28 @@ void add_threads(CLI::App& command, int& threads) {
 }
 
 void add_codec_flags(CLI::App& command, CodecFlags& flags, bool with_tables = true) {
+  const auto note_given = [&flags](const std::string& name) {
+    return [&flags, name](const std::string& /*value*/) { flags.given_for_levels.insert(name); };
+  };
   command
       .add_option("--level", flags.level,
                   "Compression level: 0 (fastest) to 3 (smallest); also -0 to -3")
       ->check(CLI::Range(0, 3))
+      ->each(note_given("--level (or --fast, --best, -0 to -3)"))
       ->capture_default_str();
-  command.add_option("--coder", flags.coder, "Entropy coder: auto, huffman, ans or stored")
-      ->capture_default_str();
-  if (with_tables) {
-    command.add_option("--tables", flags.tables, "Code tables: hybrid, dynamic, static or gennorm")
-        ->capture_default_str();
-  }
   command.add_flag("--no-checksum", flags.no_checksum, "Omit checksums");
   add_threads(command, flags.threads);
   const std::string study = "Advanced";
+  command.add_option("--coder", flags.coder, "Entropy coder: auto, huffman, ans or stored")
+      ->each(note_given("--coder"))
+      ->capture_default_str()
+      ->group(study);
+  if (with_tables) {
+    command.add_option("--tables", flags.tables, "Code tables: hybrid, dynamic, static or gennorm")
+        ->each(note_given("--tables"))
+        ->capture_default_str()
+        ->group(study);
+  }
   command
       .add_option("--zeros", flags.zeros,
                   "Zero coding: auto, none, in-band, runs or bitmap; the last two differ only "
@@ -78,7 +86,12 @@ void add_codec_flags(CLI::App& command, CodecFlags& flags, bool with_tables = tr
       ->capture_default_str()
       ->group(study);
   command.add_flag("--no-pairs", flags.no_pairs, "Do not code neighbouring symbols jointly")
+      ->each(note_given("--no-pairs"))
       ->group(study);
+}
+
+void add_lossless_method(CLI::App& command, std::string& method, const std::string& meaning) {
+  command.add_option("--method", method, meaning)->type_name("SPEC")->capture_default_str();
 }
 
 void add_raw_flags(CLI::App& command, RawFlags& flags) {
@@ -221,6 +234,8 @@ void add_delta(CLI::App& app, int& exit_code) {
       ->type_name("");
   add_write_flags(*command, flags->output);
   add_chain_flags(*command, flags->chain);
+  add_lossless_method(*command, flags->method,
+                      "A lossless spec, such as hhuff, for the tensors that are stored whole");
   add_codec_flags(*command, flags->codec);
   add_raw_flags(*command, flags->raw);
   when_chosen(*command, exit_code, [flags] { return run_delta(*flags); });
@@ -312,9 +327,7 @@ void add_bench(CLI::App& app, int& exit_code) {
       ->capture_default_str();
   command->add_option("--repeat-to", flags->repeat_to,
                       "Repeat the tensors of a file up to this size, such as 64M");
-  command->add_option("--method", flags->method, "A lossless spec, such as hhuff or dhuff")
-      ->type_name("SPEC")
-      ->capture_default_str();
+  add_lossless_method(*command, flags->method, "A lossless spec, such as hhuff or dhuff");
   command->add_flag("--json", flags->as_json, "JSON on stdout");
   add_codec_flags(*command, flags->codec);
   add_raw_flags(*command, flags->raw);

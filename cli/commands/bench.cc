@@ -10,7 +10,6 @@
 #include "commands/speed.h"
 #include "formats/signatures.h"
 #include "formats/unread.h"
-#include "gradwire/methods.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/paths.h"
@@ -32,7 +31,7 @@ struct FileSpeed {
 /// The flags, read once: a wrong one is one error, not one a file.
 struct Task {
   Task(const BenchFlags& flags, const InputSet& inputs)
-      : options(parse_method(flags.method, compress_options(flags.codec))),
+      : options(lossless_options(flags.method, flags.codec)),
         raw(raw_layout(flags.raw, inputs)),
         runs(flags.runs) {
     if (!flags.repeat_to.empty()) least_bytes = parse_byte_count(flags.repeat_to);
@@ -117,14 +116,18 @@ OrderedJson json_of(const FileSpeed& file, double memcpy_bytes_per_s) {
 }
 
 std::string json_text(const std::vector<FileSpeed>& files, double memcpy_bytes_per_s,
-                      const BenchFlags& flags) {
+                      const BenchFlags& flags, const CompressOptions& options) {
+  // H.Huff and D.Huff have tables of their own, whatever the options say.
+  Tables tables = options.tables;
+  if (options.coder == Coder::hhuff) tables = Tables::fixed;
+  if (options.coder == Coder::dhuff) tables = Tables::dynamic;
   OrderedJson json = {{"version", GRADWIRE_VERSION},
                       {"method", flags.method},
-                      {"level", flags.codec.level},
-                      {"coder", flags.codec.coder},
-                      {"tables", flags.codec.tables},
-                      {"checksum", !flags.codec.no_checksum},
-                      {"threads", thread_count(flags.codec.threads)},
+                      {"level", options.level},
+                      {"coder", name_of(options.coder)},
+                      {"tables", name_of(tables)},
+                      {"checksum", options.checksum},
+                      {"threads", options.threads},
                       {"runs", flags.runs},
                       {"memcpy_bytes_per_s", memcpy_bytes_per_s},
                       {"files", OrderedJson::array()}};
@@ -145,7 +148,7 @@ int run_bench(const BenchFlags& flags) {
   const int code = for_each_file(
       inputs, [&](const InputFile& file) { files.push_back(task.measure_file(file)); });
   if (files.empty()) return code;
-  print(flags.as_json ? json_text(files, memcpy_bytes_per_s, flags)
+  print(flags.as_json ? json_text(files, memcpy_bytes_per_s, flags, task.options)
                       : text_of(files, memcpy_bytes_per_s, threads));
   return code;
 }

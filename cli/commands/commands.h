@@ -52,6 +52,7 @@ int run_decompress(const DecompressFlags& flags);
 struct DeltaFlags {
   std::vector<std::string> files;  ///< the old and the new version; of a chain the new one
   PublishFlags chain;
+  std::string method = "lossless";
   CodecFlags codec;
   RawFlags raw;
   OutputFlags output;

@@ -141,7 +141,7 @@ int run_compress(const CompressFlags& flags) {
   if (is_lossy_method(flags.method)) {
     canonical_method(flags.method);  // a wrong one is one error, not one a tensor
   } else {
-    options = parse_method(flags.method, options);
+    options = lossless_options(flags.method, flags.codec);
   }
   InputSet inputs = Outputs::find_remaining(flags.files, flags.output, Outputs::Kind::compressed);
   if (!drop_incomplete_folders(inputs)) return inputs.exit_code;

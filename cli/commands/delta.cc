@@ -50,7 +50,8 @@ int extend_chain(const DeltaFlags& flags) {
   if (const int code = check_shards(inputs)) return code;
   PublishFlags chain = flags.chain;
   chain.quiet = flags.output.quiet;
-  return publish(inputs, raw_layout(flags.raw, inputs), compress_options(flags.codec), chain);
+  return publish(inputs, raw_layout(flags.raw, inputs), lossless_options(flags.method, flags.codec),
+                 chain);
 }
 
 }  // namespace
@@ -69,7 +70,7 @@ int run_delta(const DeltaFlags& flags) {
   const InputSet inputs = find_inputs({flags.files[1]}, Select::sources, flags.output.output);
   if (const int code = check_shards(old_files)) return code;
   if (const int code = check_shards(inputs)) return code;
-  const Encoding encoding{compress_options(flags.codec)};
+  const Encoding encoding{lossless_options(flags.method, flags.codec)};
   const RawLayout raw = raw_layout(flags.raw, inputs);
   const TensorFiles former(old_files, {raw.dtype, std::nullopt}, Inflate::always);
   Outputs outputs(flags.output, inputs, {.references = &old_files});

@@ -47,6 +47,11 @@ bool applies_to(const RawLayout& layout, const InputFile& file) {
 }  // namespace
 
 CompressOptions compress_options(const CodecFlags& flags) {
+  if (flags.coder == "hhuff" || flags.coder == "dhuff") {
+    fail(ErrorKind::invalid_argument,
+         fmt::format("{0} is a method, not a coder; compress, delta and bench take --method {0}",
+                     flags.coder));
+  }
   CompressOptions options;
   options.level = flags.level;
   options.coder = parse_coder(flags.coder);
@@ -56,6 +61,49 @@ CompressOptions compress_options(const CodecFlags& flags) {
   options.checksum = !flags.no_checksum;
   options.threads = thread_count(flags.threads);
   return options;
+}
+
+CompressOptions lossless_options(const std::string& method, const CodecFlags& flags) {
+  const CompressOptions options = parse_method(method, compress_options(flags));
+  if (options.coder == Coder::hhuff || options.coder == Coder::dhuff) {
+    for (const std::string& flag : flags.given_for_levels) {
+      report("", fmt::format("warning: {} has no effect with --method {}", flag,
+                             name_of(options.coder)));
+    }
+  }
+  return options;
+}
+
+const char* name_of(Coder coder) {
+  switch (coder) {
+    case Coder::automatic:
+      break;
+    case Coder::huffman:
+      return "huffman";
+    case Coder::ans:
+      return "ans";
+    case Coder::stored:
+      return "stored";
+    case Coder::dhuff:
+      return "dhuff";
+    case Coder::hhuff:
+      return "hhuff";
+  }
+  return "auto";
+}
+
+const char* name_of(Tables tables) {
+  switch (tables) {
+    case Tables::hybrid:
+      break;
+    case Tables::dynamic:
+      return "dynamic";
+    case Tables::fixed:
+      return "static";
+    case Tables::gennorm:
+      return "gennorm";
+  }
+  return "hybrid";
 }
 
 RawLayout raw_layout(const RawFlags& flags, const InputSet& inputs) {

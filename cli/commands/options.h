@@ -3,6 +3,7 @@
 
 #include <cstdint>
 #include <optional>
+#include <set>
 #include <string>
 #include <utility>
 #include <vector>
@@ -24,8 +25,16 @@ struct CodecFlags {
   int threads = 1;
   bool no_checksum = false;
   bool no_pairs = false;
+  std::set<std::string> given_for_levels;  ///< These flags were given, and `hhuff` ignores them.
 };
 CompressOptions compress_options(const CodecFlags& flags);
+
+/// Applies a lossless spec to the flags, and warns of those that `hhuff` or `dhuff` ignores.
+CompressOptions lossless_options(const std::string& method, const CodecFlags& flags);
+
+/// Returns the word for a coder or for tables in flags and specs.
+const char* name_of(Coder coder);
+const char* name_of(Tables tables);
 
 /// How to read raw input.
 struct RawFlags {
