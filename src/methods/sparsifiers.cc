@@ -95,7 +95,9 @@ MethodPtr make_dgc(Spec& spec) {
                          ? 0
                          : static_cast<float>(parse_number("momentum", momentum, 0, 0.999999));
   options.nesterov = spec.flag("nesterov", false, "use Nesterov momentum");
-  pipeline.masks_momentum = spec.flag("mask", true, "clear the momentum of the elements sent");
+  pipeline.masks_momentum =
+      spec.flag("mask", true,
+                "clear the momentum of the elements sent, unless min_count exceeds keep's count");
   options.clip_norm = spec.number<float>(
       "clip", "0", 0, 1e30, "norm limit per tensor, times sqrt(ranks) on each rank; 0: none");
   options.decay = read_decay(spec);

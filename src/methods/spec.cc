@@ -154,7 +154,7 @@ void read_keep(Spec& spec, Pipeline& pipeline, Spec::Text fallback) {
   pipeline.on_delay = read_delay(spec);
   pipeline.warmup = read_count(spec, "warmup", "0", "steps of the schedule, counted from start");
   Spec::Text rest = spec.text("schedule", "0.25/0.0625/0.015625/0.004", "fractions separated by /",
-                              "keep for equal parts of the warm-up");
+                              "with warmup: keep for equal parts of the warm-up");
   while (!rest.empty()) {
     const std::size_t slash = rest.find('/');
     pipeline.schedule.push_back(parse_number("schedule", rest.substr(0, slash), 1e-9, 1));
@@ -193,7 +193,8 @@ std::uint64_t read_count(Spec& spec, Spec::Text key, Spec::Text fallback, Spec::
 }
 
 float read_decay(Spec& spec, Spec::Text fallback) {
-  return spec.number<float>("decay", fallback, 0, 1, "factor applied to the residual in each step");
+  return spec.number<float>("decay", fallback, 0, 1,
+                            "with feedback: factor applied to the residual in each step");
 }
 
 void read_feedback(Spec& spec, Pipeline& pipeline, const FeedbackDefaults& defaults) {
