@@ -12,6 +12,7 @@ import tiers
 
 def pytest_configure():
     """Let tests find the CMake and Ninja that scripts/setup.sh has installed into .venv."""
+    os.environ["BENCH_DRAFT"] = "1"  # The benchmarks' tests also run on uncommitted sources.
     programs = Path(sys.executable).parent
     has_tools = (programs / "cmake").exists() or (programs / "ninja").exists()
     if has_tools and programs.parent.name == ".venv":

@@ -172,10 +172,11 @@ def main() -> None:
     parser.add_argument("--pieces", type=int, default=200, help="most pieces of a size and file")
     parser.add_argument("--output", type=Path, default=OUTPUT / "codec")
     arguments = parser.parse_args()
+    about = machine.provenance()
     rows = curves(
         [arguments.corpus / f"{n}.safetensors" for n in arguments.files], arguments.pieces
     )
-    result = machine.provenance() | {"rows": rows}
+    result = about | {"rows": rows}
     arguments.output.mkdir(parents=True, exist_ok=True)
     records.write(arguments.output / "size_curve.json", result)
     (arguments.output / "size_curve.md").write_text(report(result))

@@ -98,9 +98,10 @@ def main() -> None:
     if args.host is not None:
         run_host(args)
         return
+    revision = machine.committed_revision()
     capture_missing({MODEL}, args.captures)
     host = "{cpu}, {cores} cores".format(**machine.machine())
-    print(f"`{machine.command_line()}`, revision {machine.revision()}, {host}\n", flush=True)
+    print(f"`{machine.command_line()}`, revision {revision}, {host}\n", flush=True)
     with tempfile.TemporaryDirectory() as folder:
         command = [sys.executable, "-m", "bench.training.fast_link", *sys.argv[1:]]
         run_ranks(

@@ -155,6 +155,7 @@ def main() -> None:
         parser.error("shaping links needs root and the ip and tc commands of iproute2")
     for number in (signal.SIGTERM, signal.SIGHUP):  # unwind, which removes the namespaces
         signal.signal(number, lambda received, _: sys.exit(128 + received))
+    revision = machine.committed_revision() if cases else None
     capture_missing({case.model for case in cases if case.kind != "finetune"}, args.captures)
     for model in MODELS:
         counts = {c.micro_batches for c in cases if (c.model, c.dtype) == (model, REAL_AUTOCAST)}
@@ -164,7 +165,7 @@ def main() -> None:
     for case, specs in cases.items():
         by_network[case.link, case.hosts, case.per_host][case] = specs
     host = "{cpu}, {cores} cores".format(**machine.machine())
-    source = f"`{machine.command_line()}`, revision {machine.revision()}, {host}"
+    source = f"`{machine.command_line()}`, revision {revision}, {host}"
     args.output.mkdir(parents=True, exist_ok=True)
     results, failures = args.output / "training.json", []
     for network, group in by_network.items():
