@@ -106,13 +106,21 @@ SUITES = {
     ],
     "lossless": [Grid(LINKS[:4], models=tuple(MODELS))],
     "auto": [Grid(LINKS, ["lossless", "auto", "fp16_hook"])],
+    "hook": [
+        Grid(
+            ["1gbit"],
+            ["lossless", "fp16_hook"],
+            dtypes=["f32", REAL_AUTOCAST],
+            micro_batches=[1, 4],
+        )
+    ],
     "cpu": [Grid(["1gbit"], ["lossless(coder=stored)", "lossless(level=0)"])],
     "lossy": [
         Grid(
             ["1gbit"],
             [
                 *("qsgd", "qgz", "thc", "gcomp", "onebit", "topk", "dgc(warmup=0)"),
-                *("sidco(warmup=0)", "lhc", "powersgd", "acpsgd", "fp16_hook"),
+                *("sidco(warmup=0)", "lhc", "powersgd", "acpsgd"),
             ],
             dtypes=["f32"],
         )
