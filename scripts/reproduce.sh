@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # scripts/reproduce.sh [PART...] measures what docs/papers and published.md report, into
 # build/reproduce. Without a part it runs all; the long ones resume after an interrupt.
-#   codec        the hybrid Huffman paper and repeated values (20 minutes, 8 GB of disk)
+#   codec        the hybrid Huffman paper, other codecs and repeated values (45 minutes, 11 GB)
 #   study        accuracy and bytes of all lossy methods on small models (2.5 CPU hours)
 #   lgc          LGC beside controls that have learned nothing (65 CPU minutes)
 #   long         DGC until convergence, and pre-training under AdamW (4 CPU hours)
@@ -32,7 +32,9 @@ capture_gpt2() {
 part_codec() {
   .venv/bin/python -m bench.codec.capture ${IMAGES:+--images "$IMAGES"} ${TEXTS:+--texts "$TEXTS"}
   record codec bench.codec.paper --output "$output"
-  record codec-speed bench.codec.paper_speed --output "$output"
+  .venv/bin/python -m bench.training.capture build/gradients --models resnet-50 gpt2 bert-base-uncased
+  record codec-table bench.codec.run --corpus build/gradients --output "$output" --rounds 1 \
+    --only {resnet-50,gpt2,bert-base-uncased}-{f32,bf16} --skip "zstd-19 planes"
   record repeats bench.codec.repeats --output "$output"
   record size-curve bench.codec.size_curve --corpus build/gradients/papers/samples --output "$output"
 }

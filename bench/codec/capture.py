@@ -2,8 +2,8 @@
 
 FOLDER/full gets whole gradients, for bench.codec.paper: in f32, in bf16 and under bf16 autocast,
 from the same weights and batch. FOLDER/variants gets early f32 gradients of other batches.
-FOLDER/samples gets 2 million elements of each f32 and bf16 gradient, for bench.codec.run. A model
-is skipped if FOLDER has its capture from the same data.
+FOLDER/samples gets 2 million elements of each f32 and bf16 gradient, for bench.codec.size_curve.
+A model is skipped if FOLDER has its capture from the same data.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Level 0 beside memcpy, levels 1 and 2, ZipNN, OpenZL and blosc2, on captured gradients.
+"""What allocation and small tensors cost level 0 in Python, on captured gradients.
 
     python -m bench.codec.level0 DIR [--only TEXT] [--mebibytes N] [--rounds N] [--output FILE]
 
@@ -11,9 +11,8 @@ import argparse
 import importlib.util
 import os
 import random
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -29,10 +28,9 @@ from bench.common.reports import write_report
 
 Arrays = list[NDArray[Any]]
 
-BASELINES = ("zipnn", "openzl float", "blosc2 zstd", "blosc2 lz4")
 SLAB_BYTES = 10 << 20
 BATCH_BYTES = 16 << 20
-HEADING = ["codec", "size fraction", "encode GB/s", "of memcpy", "decode GB/s", "of memcpy"]
+HEADING = ["codec", "encode GB/s", "decode GB/s"]
 
 
 class Codec(NamedTuple):
@@ -50,8 +48,8 @@ def sample(arrays: Arrays, limit: int) -> Arrays:
     return [x.copy() for x in slabs[:count]]
 
 
-def preallocated(arrays: Arrays, level: int) -> Codec:
-    compressor, decompressor = gradwire.Compressor(level=level), gradwire.Decompressor()
+def preallocated(arrays: Arrays) -> Codec:
+    compressor, decompressor = gradwire.Compressor(level=0), gradwire.Decompressor()
     buffers = [np.ones(gradwire.compress_bound(x.dtype, x.size), np.uint8) for x in arrays]
     outs = [np.ones_like(x) for x in arrays]
     return Codec(
@@ -71,16 +69,6 @@ def allocating(arrays: Arrays) -> Codec:
     )
 
 
-def baseline(arrays: Arrays, peer: peers.Peer) -> Codec:
-    bits = [x.ravel().view(f"u{x.itemsize}") for x in arrays]
-    dtypes = [parse_dtype(x.dtype).upper() for x in arrays]
-    return Codec(
-        arrays,
-        lambda: list(map(peer.encode, bits, dtypes)),
-        lambda frames: list(map(peer.decode, frames, dtypes)),
-    )
-
-
 def batch(arrays: Arrays, level: int, framework: Literal["numpy", "torch"] = "numpy") -> Codec:
     named = {f"tensor.{i}": x for i, x in enumerate(arrays)}
     if framework == "torch":
@@ -92,12 +80,10 @@ def batch(arrays: Arrays, level: int, framework: Literal["numpy", "torch"] = "nu
     )
 
 
-def codecs_for(arrays: Arrays, limit: int, installed: dict[str, peers.Peer]) -> dict[str, Codec]:
+def codecs_for(arrays: Arrays, limit: int) -> dict[str, Codec]:
     codecs = {}
     if large := sample(arrays, limit):
-        codecs = {f"level {level}": preallocated(large, level) for level in (0, 1, 2)}
-        codecs["level 0, allocating"] = allocating(large)
-        codecs |= {name: baseline(large, peer) for name, peer in installed.items()}
+        codecs = {"level 0": preallocated(large), "level 0, allocating": allocating(large)}
         codecs["level 0, batch of all tensors"] = batch(arrays, 0)
     if small := [x for x in arrays if 0 < x.nbytes < peers.SMALL_BYTES]:
         size = sum(x.nbytes for x in small)
@@ -110,11 +96,11 @@ def codecs_for(arrays: Arrays, limit: int, installed: dict[str, peers.Peer]) -> 
 
 
 def time_codec(name: str, codec: Codec) -> timing.Result:
-    start = time.perf_counter()
+    start = time.process_time()
     frames = codec.encode()
-    middle = time.perf_counter()
+    middle = time.process_time()
     restored = codec.decode(frames)
-    end = time.perf_counter()
+    end = time.process_time()
     for x, y in zip(codec.arrays, restored, strict=True):
         if not np.array_equal(raw_tensor(x).data, raw_tensor(y).data):
             raise SystemExit(f"{name}: the round trip changed the data")
@@ -126,24 +112,15 @@ def measure(codecs: dict[str, Codec], rounds: int) -> str:
     """Run the codecs in turn and return a table of each one's best round."""
     best: dict[str, timing.Result] = {}
     for _ in range(rounds):
-        results = {"memcpy": timing.time_memcpy()}
-        results |= {name: time_codec(name, codec) for name, codec in codecs.items()}
+        results = {name: time_codec(name, codec) for name, codec in codecs.items()}
         best = {name: r.or_better(best.get(name, r)) for name, r in results.items()}
-    units = (1e9, best["memcpy"].encode)
-    rows = [
-        [name, f"{size:.4f}", *(f"{speed / unit:.2f}" for speed in speeds for unit in units)]
-        for name, (size, *speeds) in best.items()
-    ]
+    rows = [[name, *(f"{x / 1e9:.2f}" for x in speeds)] for name, (_, *speeds) in best.items()]
     return tables.markdown_table(HEADING, rows)
 
 
-def data_sets(paths: list[Path]) -> Iterator[tuple[str, Arrays]]:
-    for path in paths:
-        tensors = [t for t in samples.read_tensors(path) if t.dtype in peers.FLOATS]
-        arrays = [t.bits.view(numpy_dtype(parse_dtype(t.dtype))) for t in tensors]
-        yield path.stem, arrays
-        if {t.dtype for t in tensors} == {"BF16"}:
-            yield f"{path.stem} in f32", [x.astype(np.float32) for x in arrays]
+def read_arrays(path: Path) -> Arrays:
+    tensors = [t for t in samples.read_tensors(path) if t.dtype in peers.FLOATS]
+    return [t.bits.view(numpy_dtype(parse_dtype(t.dtype))) for t in tensors]
 
 
 def main() -> None:
@@ -159,17 +136,12 @@ def main() -> None:
         parser.error(f"no file name contains {arguments.only!r}")
     if min(arguments.mebibytes, arguments.rounds) < 1:
         parser.error("--mebibytes and --rounds must be at least 1")
-    installed = {n: peer for n, peer in peers.installed_peers().items() if n in BASELINES}
-    for name in sorted(set(BASELINES) - set(installed)):
-        print(f"{name} is left out: {peers.PEERS[name].install()}", file=sys.stderr)
-    versions = ", ".join(f"{name} {peers.PEERS[name].version()}" for name in installed)
-    about = machine.provenance()
-    report = [f"Baselines: {versions or 'none'}."]
+    about, report = machine.provenance(), []
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     timing.keep_freed_memory()
-    for name, arrays in data_sets(paths):
-        table = measure(codecs_for(arrays, arguments.mebibytes << 20, installed), arguments.rounds)
-        report.append(f"## {name}\n\n{table}")
+    for path in paths:
+        table = measure(codecs_for(read_arrays(path), arguments.mebibytes << 20), arguments.rounds)
+        report.append(f"## {path.stem}\n\n{table}")
         print(report[-1], end="\n\n", flush=True)
     if arguments.output:
         write_report(arguments.output, "Level 0", about, *report)

@@ -1,7 +1,6 @@
 """The hybrid Huffman paper's experiment: the sizes of D.Huff and H.Huff, beside ndzip and zstd.
 
-Reads what bench.codec.capture wrote. bench.codec.paper_speed adds the speeds to the report, and
-docs/papers/codec.md discusses it.
+Reads what bench.codec.capture wrote. docs/papers/codec.md discusses the report.
 """
 
 from __future__ import annotations

@@ -5,14 +5,18 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from bench.codec import chart
+import numpy as np
+from numpy.typing import NDArray
+
+from bench.codec import chart, timing
 from bench.common import machine
 from bench.common.tables import markdown_table
 
-CHARTED = "vit-late-bf16"
-NAMED_BASELINES = ("zstd-1 planes", "zipnn", "ndzip")  #: These have columns of their own.
+CHARTED = "resnet-50-bf16"
+#: These have columns of their own.
+NAMED_BASELINES = ("openzl float", "pcodec 8", "zstd-1 planes", "zipnn", "ndzip")
 SIZE_LEGEND = "ndzip's size is calculated from its format, which has no bf16.\n"
-SPEED_HEADING = ["codec", "size fraction", "encode GB/s", "of memcpy", "decode GB/s", "of memcpy"]
+SPEED_LEGEND = "Speeds are in GB per second of CPU time, on one core. A range covers the passes.\n"
 
 
 def _read(path: Path) -> tuple[str, dict[str, Any]]:
@@ -33,36 +37,50 @@ def _size_table(files: dict[str, Any]) -> str:
     return markdown_table(["file", "zeros", "H0", *levels, *NAMED_BASELINES, "best baseline"], rows)
 
 
-def _codecs(file: dict[str, Any]) -> list[chart.Shares]:
-    found = [chart.Shares(name, **figures) for name, figures in file["contenders"].items()]
-    return sorted(found, key=lambda codec: codec.size_fraction)
+def _speeds(file: dict[str, Any]) -> dict[str, NDArray[Any]]:
+    """Return each contender's speeds in GB/s, with a row per pass and a column per direction."""
+    passes = file["passes"]
+    return {name: np.array([found[name] for found in passes]) / 1e9 for name in passes[0]}
+
+
+def _range(speeds: NDArray[Any]) -> str:
+    return " to ".join(dict.fromkeys(f"{x:.2f}" for x in (speeds.min(), speeds.max())))
 
 
 def _speed_tables(files: dict[str, Any]) -> Iterator[str]:
     for name, file in files.items():
-        units = (file["memcpy_bytes_per_s"] / 1e9, 1)
-        rows = [
-            [codec, f"{size:.4f}", *(f"{speed * unit:.3f}" for speed in speeds for unit in units)]
-            for codec, size, *speeds in _codecs(file)
-        ]
-        yield f"### {name}\n\n{markdown_table(SPEED_HEADING, rows)}"
-        if "memory" in file:
-            peaks = ", ".join(f"{key} {size / 2**20:.0f}" for key, size in file["memory"].items())
-            yield f"Peak memory of the command line tool, in MiB: {peaks}.\n"
+        rows = [[codec, *map(_range, speeds.T)] for codec, speeds in _speeds(file).items()]
+        yield f"### {name}\n\n{markdown_table(['codec', 'encode', 'decode'], rows)}"
+        peaks = ", ".join(f"{key} {size / 2**20:.0f}" for key, size in file["memory"].items())
+        yield f"Peak memory of the command line tool, in MiB: {peaks}.\n"
+
+
+def _points(sized: dict[str, Any], timed: dict[str, Any]) -> list[chart.Shares]:
+    """Join a file's sizes with the speeds of each contender's slowest pass."""
+    sizes = sized["levels"] | sized["baselines"]
+    speeds = {name: found.min(axis=0) for name, found in _speeds(timed).items()}
+    return [
+        chart.Shares(name, sizes[name], *found / speeds[timing.MEMCPY])
+        for name, found in speeds.items()
+        if name in sizes
+    ]
 
 
 def write(folder: Path) -> str:
     """Report whichever of the two results exist, and return the text."""
     parts = ["# Codec benchmark results\n"]
+    sized: dict[str, Any] = {}
     if (path := folder / "sizes.json").exists():
-        source, files = _read(path)
-        parts += ["## Size fraction\n", source, SIZE_LEGEND, _size_table(files)]
+        source, sized = _read(path)
+        parts += ["## Size fraction\n", source, SIZE_LEGEND, _size_table(sized)]
     if (path := folder / "speed.json").exists():
-        source, files = _read(path)
-        name = CHARTED if CHARTED in files else next(iter(files))
-        chart.draw(_codecs(files[name]), name, [folder / "codec.png"])
-        parts += ["## Throughput\n", source, "![Size against throughput](codec.png)\n"]
-        parts += _speed_tables(files)
+        source, timed = _read(path)
+        parts += ["## Throughput\n", source, SPEED_LEGEND]
+        if both := [n for n in timed if n in sized and sized[n]["sha256"] == timed[n]["sha256"]]:
+            name = CHARTED if CHARTED in both else both[0]
+            chart.draw(_points(sized[name], timed[name]), name, [folder / "codec.png"])
+            parts.append("![Size against throughput](codec.png)\n")
+        parts += _speed_tables(timed)
     text = "\n".join(parts)
     (folder / "codec.md").write_text(text)
     return text

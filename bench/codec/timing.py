@@ -2,6 +2,7 @@
 
 In: tensors, peers, levels. Out: for each contender its size fraction and its best speeds both ways.
 Assumes: a build of the command line tool, which times gradwire.
+Times are CPU times. A peer's are those of the process, because some code in a thread of their own.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from bench.codec.peers import Peer, Piece
 from bench.common import command, samples
 
 LEVELS = (0, 1, 2, 3)
-#: These are the level and the further flags of each of gradwire's contenders.
-OURS: dict[str, tuple[int, list[str]]] = {
-    **{f"level {level}": (level, []) for level in LEVELS},
-    **{spec: (1, [f"--method={spec}"]) for spec in ("dhuff", "hhuff")},
+#: These are the specs of gradwire's contenders.
+OURS = {
+    **{f"level {level}": f"lossless(level={level})" for level in LEVELS},
+    **{spec: spec for spec in ("dhuff", "hhuff")},
 }
 MEMCPY = "memcpy"
 MEMCPY_BYTES = 64 << 20
@@ -64,8 +65,8 @@ def measure(path: Path, others: dict[str, Peer], rounds: int, mebibytes: int) ->
 
     for _ in range(rounds):
         note(MEMCPY, time_memcpy())
-        for name, (level, flags) in OURS.items():
-            speed = command.speed(path, level, RUNS, f"{mebibytes}M", *flags)
+        for name, spec in OURS.items():
+            speed = command.speed(path, spec, RUNS, f"{mebibytes}M")
             note(MEMCPY, Result(1.0, speed.memcpy, speed.memcpy))
             note(name, Result(speed.size_fraction, speed.compress, speed.decompress))
         for name, rival in rivals.items():
@@ -96,13 +97,13 @@ def find_rivals(
 def time_rival(name: str, rival: Rival) -> Result:
     """Encode everything, then decode everything; raises RoundTripError if other bytes come back."""
     peer, pieces = rival
-    start = time.perf_counter()
+    start = time.process_time()
     frames = [peer.encode(bits, dtype) for bits, dtype in pieces]
-    encoded = time.perf_counter()
+    encoded = time.process_time()
     restored = [
         peer.decode(frame, piece.dtype) for frame, piece in zip(frames, pieces, strict=True)
     ]
-    decoded = time.perf_counter()
+    decoded = time.process_time()
     if not all(map(is_same, restored, pieces)):
         raise command.RoundTripError(f"{name}: other bytes came back")
     n = sum(piece.bits.nbytes for piece in pieces)
@@ -116,7 +117,7 @@ def is_same(restored: Any, piece: Piece) -> bool:
 def time_memcpy() -> Result:
     """One call over touched memory."""
     source, out = np.ones(MEMCPY_BYTES, np.uint8), np.ones(MEMCPY_BYTES, np.uint8)
-    start = time.perf_counter()
+    start = time.process_time()
     np.copyto(out, source)
-    speed = MEMCPY_BYTES / (time.perf_counter() - start)
+    speed = MEMCPY_BYTES / (time.process_time() - start)
     return Result(1.0, speed, speed)

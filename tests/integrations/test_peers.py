@@ -8,8 +8,9 @@ from typing import Any
 import gradwire
 import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
-from bench.codec import losses, peers, planes, report, timing
+from bench.codec import losses, peers, planes, report, run, timing
 from bench.common import command, machine
 
 SPECIAL = np.array([0x8000_0000, 0x7F80_0000, 0xFFC1_2345, 0x7F81_0001, 0x0001_0001], np.uint32)
@@ -56,18 +57,41 @@ def test_a_peer_that_restores_other_bytes_is_an_error() -> None:
         timing.time_rival("wrong", timing.Rival(wrong, pieces))
 
 
-def test_the_report_names_the_best_baseline_and_converts_speeds(tmp_path, monkeypatch):
-    monkeypatch.setattr(report.chart, "draw", lambda *_: None)
-    sizes = {"zero_share": 0, "order0_bound": 0.7, "levels": {"level 2": 0.6}}
+def test_the_report_has_one_size_for_a_codec_and_the_range_of_its_speeds(tmp_path, monkeypatch):
+    drawn = []
+    monkeypatch.setattr(report.chart, "draw", lambda points, *_: drawn.extend(points))
+    sizes = {"sha256": "a", "zero_share": 0, "order0_bound": 0.7, "levels": {"level 2": 0.6}}
     sizes["baselines"] = {"large": 0.9, "small": 0.65, "zipnn": 0.8}
-    codecs = {"level 2": {"size_fraction": 0.6, "encode": 0.25, "decode": 0.5}}
-    speed = {"memcpy_bytes_per_s": 8e9, "contenders": codecs}
+    passes = [{"memcpy": [8e9, 8e9], "level 2": [encode, 4e9]} for encode in (3e9, 2e9)]
+    speed = {"sha256": "a", "memory": {}, "passes": passes}
     about = machine.provenance() | {"versions": {}}
     for name, file in {"sizes": sizes, "speed": speed}.items():
         (tmp_path / f"{name}.json").write_text(json.dumps(about | {"files": {"x": file}}))
     text = report.write(tmp_path)
-    assert "| x | 0.0000 | 0.7000 | 0.6000 |  | 0.8000 |  | 0.6500 small |" in text
-    assert "| level 2 | 0.6000 | 2.000 | 0.250 | 4.000 | 0.500 |" in text
+    assert "| x | 0.0000 | 0.7000 | 0.6000 |  |  |  | 0.8000 |  | 0.6500 small |" in text
+    assert "| level 2 | 2.00 to 3.00 | 4.00 |" in text
+    assert drawn == [("level 2", 0.6, 0.25, 0.5)]
+
+
+def test_a_baseline_is_sized_again_only_for_another_file_or_release(tmp_path, monkeypatch):
+    def size(seed, frame_bytes):
+        save_file({"w": np.random.default_rng(seed).random(250, np.float32)}, path)
+        peer = peers.Peer(lambda *_: bytes(frame_bytes), lambda *_: None)
+        run.record_sizes(results, [path], {"zipnn": peer})
+        return json.loads(results.read_text())["files"]["x"]["baselines"]["zipnn"]
+
+    path, results = tmp_path / "x.safetensors", tmp_path / "sizes.json"
+    assert [size(0, 100), size(0, 200), size(1, 300)] == [0.1, 0.1, 0.3]
+    monkeypatch.setattr(peers.Source, "version", lambda _: "another")
+    assert size(1, 400) == 0.4
+
+
+def test_the_time_that_a_peer_waits_does_not_count(monkeypatch):
+    cpu_seconds = iter([0, 2, 3])
+    monkeypatch.setattr(timing.time, "process_time", lambda: next(cpu_seconds))
+    peer = peers.Peer(lambda bits, _: bits.tobytes(), lambda frame, _: frame)
+    rival = timing.Rival(peer, [peers.Piece(gradient_bits("BF16", 100), "BF16")])
+    assert timing.time_rival("exact", rival) == (1, 100, 200)
 
 
 @pytest.mark.parametrize(("dtype", "largest"), [("I8", 0x7F), ("F8_E4M3", 0x7E)])

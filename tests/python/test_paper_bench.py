@@ -5,9 +5,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from bench.codec import paper, paper_speed, paper_steps
+from bench.codec import paper, paper_steps
 from bench.codec.ndzip import ndzip_bytes
-from bench.common import command
 from bench.common.samples import Tensor, read_tensors
 
 
@@ -82,16 +81,6 @@ def test_the_report_has_the_mean_and_the_margin_over_ndzip(gradient, tmp_path):
     _, zeros, _, hhuff, *_, ndzip, margin = mean.strip("| %").split(" | ")
     assert float(zeros) == 0.75
     assert float(margin) == pytest.approx(100 * (1 - float(hhuff) / float(ndzip)), abs=0.1)
-
-
-def test_the_speeds_replace_only_their_section_of_the_report(gradient, tmp_path, monkeypatch):
-    speeds = {"--method=dhuff": (1e9, 2e9), "--method=hhuff": (2e9, 2e9)}
-    monkeypatch.setattr(command, "speed", lambda *given: command.Speed(*speeds[given[-1]], 0, 0))
-    (report := tmp_path / "paper.md").write_text("# Sizes\n")
-    for _ in range(2):
-        section = paper_speed.add_section(report, [gradient], rounds=1)
-    assert report.read_text() == "# Sizes\n" + section
-    assert "| toy-late-f32 | 1.00 | 2.00 | 2.00 | 2.00 | 2.00 | 1.00 | 1.50 |" in section
 
 
 def test_ndzip_stores_an_offset_and_each_groups_mask_and_nonzero_bit_planes():
