@@ -15,19 +15,22 @@
 namespace gradwire::cli {
 namespace {
 
-std::chrono::nanoseconds time_on(clockid_t clock) {
+double seconds_on(clockid_t clock) {
   timespec time{};
   ::clock_gettime(clock, &time);
-  return std::chrono::seconds(time.tv_sec) + std::chrono::nanoseconds(time.tv_nsec);
+  return static_cast<double>(time.tv_sec) + 1e-9 * static_cast<double>(time.tv_nsec);
 }
 
 /// One thread is timed by its CPU time, which leaves out the time that other processes take.
+/// Some sandboxes count that in ticks of 10 ms, so a short run may read as none or as too much.
 template <typename Work>
 double seconds_of(int threads, Work work) {
-  const clockid_t clock = threads == 1 ? CLOCK_THREAD_CPUTIME_ID : CLOCK_MONOTONIC;
-  const auto start = time_on(clock);
+  const auto start = std::chrono::steady_clock::now();
+  const double cpu_start = seconds_on(CLOCK_THREAD_CPUTIME_ID);
   work();
-  return std::chrono::duration<double>(time_on(clock) - start).count();
+  const double cpu = seconds_on(CLOCK_THREAD_CPUTIME_ID) - cpu_start;
+  const std::chrono::duration<double> wall = std::chrono::steady_clock::now() - start;
+  return threads == 1 && cpu > 0 ? std::min(cpu, wall.count()) : wall.count();
 }
 
 void copy_shared(std::vector<std::uint8_t>& to, const std::vector<std::uint8_t>& from,
