@@ -8,7 +8,7 @@
 #include "base/fail.h"
 #include "base/numeric/float_format.h"
 #include "lossless/hybrid_huffman/block.h"
-#include "lossless/side_info.h"
+#include "lossless/scaled/side_info.h"
 #include "lossless/tensor_decoder.h"
 #include "stages/entropy/gennorm.h"
 

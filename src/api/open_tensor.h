@@ -12,7 +12,7 @@
 #include "delta/body.h"
 #include "frame/tensor_body.h"
 #include "gradwire/frame.h"
-#include "lossless/scratch.h"
+#include "lossless/chunk/scratch.h"
 #include "lossy/codec/body.h"
 
 namespace gradwire::api {

@@ -4,11 +4,11 @@
 #include <cmath>
 #include <tuple>
 
-#include "lossless/hybrid_plan.h"
-#include "lossless/log_means.h"
+#include "lossless/hybrid_huffman/planner.h"
 #include "lossless/repeats/encoder.h"
-#include "lossless/side_info.h"
-#include "lossless/survey.h"
+#include "lossless/scaled/log_means.h"
+#include "lossless/scaled/side_info.h"
+#include "lossless/scaled/survey.h"
 
 namespace gradwire::lossless {
 namespace {

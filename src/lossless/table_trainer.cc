@@ -6,8 +6,8 @@
 #include "base/fail.h"
 #include "base/formatted.h"
 #include "base/hash.h"
-#include "lossless/chunk_encoder.h"
-#include "lossless/planner.h"
+#include "lossless/chunk/chunk_encoder.h"
+#include "lossless/planning/planner.h"
 
 namespace gradwire::lossless {
 namespace {

@@ -6,13 +6,13 @@
 
 #include "base/counted.h"
 #include "base/fail.h"
-#include "lossless/factor.h"
+#include "lossless/chunk/sequence_cursor.h"
 #include "lossless/fast/block_decoder.h"
 #include "lossless/fast/matrix.h"
 #include "lossless/hybrid_huffman/decoder.h"
 #include "lossless/repeats/decoder.h"
-#include "lossless/sequence_cursor.h"
-#include "lossless/side_info.h"
+#include "lossless/scaled/factor.h"
+#include "lossless/scaled/side_info.h"
 #include "stages/split/words.h"
 
 namespace gradwire::lossless {

@@ -8,8 +8,8 @@
 #include <functional>
 
 #include "frame/tensor_body.h"
-#include "lossless/scratch.h"
-#include "lossless/table_set.h"
+#include "lossless/chunk/scratch.h"
+#include "lossless/chunk/table_set.h"
 #include "stages/predict/conv/kernels.h"
 #include "stages/predict/scaled/scaled.h"
 

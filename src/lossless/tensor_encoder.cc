@@ -9,11 +9,11 @@
 #include "base/threads/parallel.h"
 #include "frame/tensor_body.h"
 #include "lossless/body_sizer.h"
-#include "lossless/chunk_encoder.h"
-#include "lossless/chunk_groups.h"
-#include "lossless/hybrid_plan.h"
-#include "lossless/planner.h"
-#include "lossless/side_info.h"
+#include "lossless/chunk/chunk_encoder.h"
+#include "lossless/hybrid_huffman/planner.h"
+#include "lossless/planning/planner.h"
+#include "lossless/scaled/chunk_groups.h"
+#include "lossless/scaled/side_info.h"
 
 namespace gradwire::lossless {
 namespace {

@@ -5,10 +5,10 @@
 #pragma once
 
 #include "gradwire/compress.h"
-#include "lossless/fast.h"
-#include "lossless/histograms.h"
-#include "lossless/planner.h"
-#include "lossless/scratch.h"
+#include "lossless/chunk/histograms.h"
+#include "lossless/chunk/scratch.h"
+#include "lossless/fast/body_writer.h"
+#include "lossless/planning/planner.h"
 
 namespace gradwire::lossless {
 

@@ -6,7 +6,7 @@
 #include "delta/block_delta.h"
 #include "delta/body.h"
 #include "exchange/protocol/stats.h"
-#include "lossless/fast.h"
+#include "lossless/fast/body_writer.h"
 #include "lossless/tensor_decoder.h"
 #include "lossless/tensor_encoder.h"
 

@@ -1,13 +1,14 @@
 // Assembles a level 0 body. Its index precedes the chunks but depends on them, so the chunks are
 // written after a gap of predicted size and moved only if the prediction was wrong.
 
+#include "lossless/fast/body_writer.h"
+
 #include <algorithm>
 
 #include "base/hash.h"
 #include "base/simd/fetch.h"
 #include "base/threads/in_order.h"
 #include "base/threads/parallel.h"
-#include "lossless/fast.h"
 #include "lossless/fast/block_encoder.h"
 #include "lossless/fast/matrix.h"
 #include "lossless/tensor_encoder.h"

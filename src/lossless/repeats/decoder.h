@@ -2,7 +2,7 @@
 #pragma once
 
 #include "frame/tensor_body.h"
-#include "lossless/scratch.h"
+#include "lossless/chunk/scratch.h"
 
 namespace gradwire::lossless {
 

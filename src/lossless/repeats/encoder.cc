@@ -4,7 +4,7 @@
 
 #include "frame/tensor_body.h"
 #include "lossless/body_sizer.h"
-#include "lossless/chunk_encoder.h"
+#include "lossless/chunk/chunk_encoder.h"
 #include "lossless/repeats/body_writer.h"
 #include "lossless/repeats/forecast.h"
 

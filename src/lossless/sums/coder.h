@@ -4,8 +4,8 @@
 
 #include <optional>
 
-#include "lossless/fast.h"
-#include "lossless/scratch.h"
+#include "lossless/chunk/scratch.h"
+#include "lossless/fast/body_writer.h"
 
 namespace gradwire::lossless::sums {
 

@@ -12,7 +12,7 @@
 #include "base/threads/split.h"
 #include "frame/body_check.h"
 #include "frame/tensor_header.h"
-#include "lossless/scratch.h"
+#include "lossless/chunk/scratch.h"
 #include "lossless/tensor_encoder.h"
 #include "lossy/codec/packed.h"
 #include "lossy/select/select.h"

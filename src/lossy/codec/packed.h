@@ -6,7 +6,7 @@
 
 #include "base/buffer.h"
 #include "frame/sections.h"
-#include "lossless/scratch.h"
+#include "lossless/chunk/scratch.h"
 #include "lossless/tensor_encoder.h"
 
 namespace gradwire::lossy {

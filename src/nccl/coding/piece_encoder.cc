@@ -1,7 +1,7 @@
 #include "nccl/coding/piece_encoder.h"
 
 #include "base/hash.h"
-#include "lossless/fast.h"
+#include "lossless/fast/body_writer.h"
 #include "lossless/sums/coder.h"
 #include "lossless/sums/divisor.h"
 #include "lossless/tensor_encoder.h"

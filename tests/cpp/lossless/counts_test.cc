@@ -5,7 +5,7 @@
 
 #include <gtest/gtest.h>
 
-#include "lossless/histograms.h"
+#include "lossless/chunk/histograms.h"
 
 namespace gradwire::lossless {
 namespace {

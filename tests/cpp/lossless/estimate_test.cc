@@ -1,6 +1,6 @@
 // A window of taps moves into the range that has vector code while that costs few escapes.
 
-#include "lossless/estimate.h"
+#include "lossless/scaled/estimate.h"
 
 #include <utility>
 

@@ -1,4 +1,4 @@
-#include "lossless/factor.h"
+#include "lossless/scaled/factor.h"
 
 #include <cfenv>
 

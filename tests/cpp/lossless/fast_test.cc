@@ -1,7 +1,6 @@
 // Level 0 on whole tensors.
-#include "lossless/fast.h"
-
 #include "gradwire/gradwire.h"
+#include "lossless/fast/body_writer.h"
 #include "lossless/tensor_decoder.h"
 #include "lossless/tensor_encoder.h"
 #include "support/targets_testing.h"

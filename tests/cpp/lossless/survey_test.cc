@@ -1,6 +1,6 @@
 // What a pass over a tensor finds, whatever the number of threads and wherever a zero stands.
 
-#include "lossless/survey.h"
+#include "lossless/scaled/survey.h"
 
 #include <algorithm>
 #include <cmath>
@@ -8,7 +8,7 @@
 
 #include <gtest/gtest.h>
 
-#include "lossless/log_means.h"
+#include "lossless/scaled/log_means.h"
 
 namespace gradwire::lossless {
 namespace {

@@ -1,0 +1,40 @@
+// Lets the frame's writer use the hybrid Huffman codec.
+
+#include "lossless/chunk/chunk_encoder.h"
+#include "lossless/hybrid_huffman/encoder.h"
+
+namespace gradwire::lossless {
+namespace {
+
+/// Each block chooses its own code, so nothing is counted or built for the tensor as a whole.
+class HybridHuffmanEncoder final : public ChunkEncoder {
+ public:
+  HybridHuffmanEncoder(const TensorView& tensor, Plan& plan) : ChunkEncoder(tensor, plan) {}
+
+  std::size_t sequences() const noexcept override { return 0; }
+  void count(std::uint64_t /*c*/, std::size_t /*part*/, Scratch& /*scratch*/,
+             Histograms& /*histograms*/) const override {}
+  void choose_tables(std::span<const Histograms> /*groups*/,
+                     const CompressOptions& /*options*/) override {}
+  void make_coders() override {}
+
+ protected:
+  bool encode_coded(std::uint64_t c, Scratch& scratch, std::size_t limit, Bytes& out,
+                    EncodedChunk& chunk) const override {
+    const std::size_t start = out.size();
+    ByteWriter writer(out);
+    chunk.entry = hybrid_huffman::encode_chunk(tensor_->dtype, chunk_bytes(c), plan_->hybrid,
+                                               scratch.hybrid, writer);
+    if (out.size() - start + chunk.entry.blocks < limit) return true;
+    out.resize(start);
+    return false;
+  }
+};
+
+}  // namespace
+
+std::unique_ptr<ChunkEncoder> make_hybrid_huffman_encoder(const TensorView& tensor, Plan& plan) {
+  return std::make_unique<HybridHuffmanEncoder>(tensor, plan);
+}
+
+}  // namespace gradwire::lossless
