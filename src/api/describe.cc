@@ -7,7 +7,10 @@
 #include "api/open_tensor.h"
 #include "base/fail.h"
 #include "base/numeric/float_format.h"
+#include "lossless/chunk/table_set.h"
+#include "lossless/fast/block.h"
 #include "lossless/hybrid_huffman/block.h"
+#include "lossless/kernels/decoder.h"
 #include "lossless/scaled/side_info.h"
 #include "lossless/tensor_decoder.h"
 #include "stages/entropy/gennorm.h"
@@ -38,11 +41,11 @@ std::string describe_tables(const std::vector<entropy::Table>& tables) {
   return text.empty() ? "none" : text;
 }
 
-std::string describe_prediction(const lossless::TensorDecoder& decoder) {
-  const frame::TensorHeader& header = decoder.body().header;
+std::string describe_prediction(const frame::TensorBody& body) {
+  const frame::TensorHeader& header = body.header;
   if (header.pipeline == Pipeline::planes) return "none";
   if (header.pipeline == Pipeline::kernels)
-    return formatted("taps(a={})", static_cast<int>(decoder.taps().effort) - 1);
+    return formatted("taps(a={})", static_cast<int>(lossless::read_kernel_taps(body).effort) - 1);
   const ScaledParameters& p = header.scaled;
   std::string text =
       p.has_scales ? formatted("rows+columns/{}", p.halved ? 2u << p.step_log2 : 1u << p.step_log2)
@@ -58,14 +61,16 @@ std::string describe_signs(const frame::TensorHeader& header) {
   return kNames[static_cast<std::size_t>(header.scaled.sign_mode)];
 }
 
-std::string describe_zeros(const lossless::TensorDecoder& decoder) {
+std::string describe_zeros(const frame::TensorBody& body) {
   std::string text;
   const auto add = [&](const char* word) { text += text.empty() ? word : formatted("+{}", word); };
-  if (!decoder.grid().row_dead.empty()) add("rows");
-  if (!decoder.grid().column_dead.empty()) add("columns");
-  if (decoder.body().header.pipeline == Pipeline::scaled && decoder.body().header.scaled.has_zero)
-    add("in-band");
-  const auto& index = decoder.body().index;
+  if (body.header.pipeline == Pipeline::scaled) {
+    const predict::Grid grid = lossless::read_grid(body);
+    if (!grid.row_dead.empty()) add("rows");
+    if (!grid.column_dead.empty()) add("columns");
+    if (body.header.scaled.has_zero) add("in-band");
+  }
+  const auto& index = body.index;
   const bool mapped = std::any_of(index.begin(), index.end(), [](const frame::ChunkEntry& entry) {
     return entry.kind == frame::ChunkKind::mapped;
   });
@@ -190,17 +195,17 @@ std::string describe_changes(const delta::Body& body) {
 
 TensorInfo describe(const frame::TensorBody& body) {
   constexpr const char* kPipelines[] = {"planes", "scaled", "kernels"};
-  const lossless::TensorDecoder decoder(body, false);
+  const lossless::TensorDecoder validated(body, false);
   if (body.header.pipeline == Pipeline::cascade) return describe_cascade(body);
   if (body.header.pipeline == Pipeline::repeats) return describe_repeats(body);
   if (body.header.pipeline == Pipeline::hybrid_huffman) return describe_hybrid_huffman(body);
   TensorInfo info;
   info.pipeline = kPipelines[static_cast<std::size_t>(body.header.pipeline)];
-  info.prediction = describe_prediction(decoder);
+  info.prediction = describe_prediction(body);
   info.signs = describe_signs(body.header);
-  info.zeros = describe_zeros(decoder);
+  info.zeros = describe_zeros(body);
   info.fractions = describe_fractions(body.header);
-  info.tables = describe_tables(decoder.tables());
+  info.tables = describe_tables(lossless::read_tables(body[frame::Section::tables]));
   count_chunks(body.index, info);
   info.checksums = body.checksums;
   return info;

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cstring>
 
+#include "lossless/hybrid_huffman/pipeline.h"
 #include "stages/entropy/information.h"
 
 namespace gradwire::lossless {

@@ -65,7 +65,6 @@ std::unique_ptr<ChunkEncoder> make_chunk_encoder(const TensorView& tensor, Plan&
 std::unique_ptr<ChunkEncoder> make_scaled_encoder(const TensorView& tensor, Plan& plan);
 std::unique_ptr<ChunkEncoder> make_kernel_encoder(const TensorView& tensor, Plan& plan);
 std::unique_ptr<ChunkEncoder> make_plane_encoder(const TensorView& tensor, Plan& plan);
-std::unique_ptr<ChunkEncoder> make_hybrid_huffman_encoder(const TensorView& tensor, Plan& plan);
 
 /// Whether whole fp8 values get a code from their fitted distribution.
 bool takes_gennorm_code(DType dtype, const CompressOptions& options) noexcept;

@@ -16,7 +16,7 @@ constexpr std::size_t kNeighbours = 512;  ///< neighbours that are counted, or n
 
 using Table = std::array<std::uint32_t, 256>;
 
-void count_bytes(const std::uint8_t* bytes, std::size_t n, std::array<Table, 4>& tables) {
+void tally_bytes(const std::uint8_t* bytes, std::size_t n, std::array<Table, 4>& tables) {
   count_in_turn(n, [=](std::size_t i) { return bytes[i]; }, tables);
 }
 
@@ -27,7 +27,7 @@ void count_pairs(std::span<const std::uint8_t> blocks, std::array<Table, 4>& tab
       std::array<std::uint8_t, kNeighbours / 2> joined;
       for (std::size_t k = 0; k < joined.size(); ++k)
         joined[k] = static_cast<std::uint8_t>(blocks[i + 2 * k] | blocks[i + 2 * k + 1] << 4);
-      count_bytes(joined.data(), joined.size(), tables);
+      tally_bytes(joined.data(), joined.size(), tables);
     }
   });
 }
@@ -57,7 +57,7 @@ void Histograms::add(std::size_t sequence, std::span<const std::uint8_t> symbols
   if (symbols.size() >= kManySymbols) {
     std::array<Table, 4> tables{};
     for (; i + kNeighbours <= symbols.size(); i += part * kNeighbours)
-      count_bytes(&symbols[i], kNeighbours, tables);
+      tally_bytes(&symbols[i], kNeighbours, tables);
     for (std::size_t s = 0; s < 256; ++s) counts[s] += total(tables, s);
   }
   for (; i < symbols.size(); ++i) ++counts[symbols[i]];

@@ -4,14 +4,14 @@
 // Assumes: one user at a time.
 #pragma once
 
+#include <any>
+#include <forward_list>
 #include <tuple>
 #include <vector>
 
 #include "base/buffer.h"
 #include "base/bytes.h"
 #include "base/simd/bitmap.h"
-#include "lossless/fast/block.h"
-#include "lossless/hybrid_huffman/workspace.h"
 #include "stages/predict/conv/kernels.h"
 
 namespace gradwire::lossless {
@@ -32,8 +32,6 @@ struct Scratch {
   Buffers words, records, packed;
   std::vector<std::int32_t> scales;
   std::tuple<predict::KernelScratch<std::uint16_t>, predict::KernelScratch<std::uint32_t>> kernels;
-  fast::BlockMemory blocks;
-  hybrid_huffman::Workspace hybrid;
   Buffer values;               ///< what decode_blocks hands over
   bool has_map = false;        ///< the chunk encoded last has a flag map
   ByteSpan ahead;              ///< memory that is needed once the symbols are decoded
@@ -52,6 +50,18 @@ struct Scratch {
     if (buffer.size() < n) buffer.resize(n);
     return buffer.data();
   }
+
+  /// Returns working memory of a pipeline's own type, which is made on first use.
+  template <typename Memory>
+  Memory& own() {
+    for (std::any& held : own_) {
+      if (auto* const memory = std::any_cast<Memory>(&held)) return *memory;
+    }
+    return own_.emplace_front().emplace<Memory>();
+  }
+
+ private:
+  std::forward_list<std::any> own_;
 };
 
 }  // namespace gradwire::lossless

@@ -1,6 +1,6 @@
-// Lets the frame's writer use the hybrid Huffman codec.
+#include "lossless/hybrid_huffman/pipeline.h"
 
-#include "lossless/chunk/chunk_encoder.h"
+#include "lossless/hybrid_huffman/decoder.h"
 #include "lossless/hybrid_huffman/encoder.h"
 
 namespace gradwire::lossless {
@@ -24,10 +24,19 @@ class HybridHuffmanEncoder final : public ChunkEncoder {
     const std::size_t start = out.size();
     ByteWriter writer(out);
     chunk.entry = hybrid_huffman::encode_chunk(tensor_->dtype, chunk_bytes(c), plan_->hybrid,
-                                               scratch.hybrid, writer);
+                                               scratch.own<hybrid_huffman::Workspace>(), writer);
     if (out.size() - start + chunk.entry.blocks < limit) return true;
     out.resize(start);
     return false;
+  }
+};
+
+class HybridHuffmanDecoder final : public ChunkDecoder {
+ public:
+  explicit HybridHuffmanDecoder(const frame::TensorBody& body) : ChunkDecoder(body) {}
+
+  void decode(std::uint64_t c, std::span<std::uint8_t> out, Scratch& scratch) const override {
+    hybrid_huffman::decode_chunk(body(), c, scratch.own<hybrid_huffman::Workspace>(), out);
   }
 };
 
@@ -35,6 +44,10 @@ class HybridHuffmanEncoder final : public ChunkEncoder {
 
 std::unique_ptr<ChunkEncoder> make_hybrid_huffman_encoder(const TensorView& tensor, Plan& plan) {
   return std::make_unique<HybridHuffmanEncoder>(tensor, plan);
+}
+
+std::unique_ptr<ChunkDecoder> make_hybrid_huffman_decoder(const frame::TensorBody& body) {
+  return std::make_unique<HybridHuffmanDecoder>(body);
 }
 
 }  // namespace gradwire::lossless

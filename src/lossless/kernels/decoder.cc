@@ -1,12 +1,13 @@
-// Chunks of the kernels pipeline, decoded.
+#include "lossless/kernels/decoder.h"
 
 #include <cstring>
 
+#include "base/counted.h"
 #include "lossless/chunk/chunk_parts.h"
-#include "lossless/chunk/sequence_cursor.h"
-#include "lossless/tensor_decoder.h"
+#include "lossless/chunk/table_decoder.h"
 #include "stages/entropy/integer_array.h"
 #include "stages/split/records.h"
+#include "stages/split/words.h"
 
 namespace gradwire::lossless {
 namespace {
@@ -22,23 +23,63 @@ std::size_t first_tap_count(const KernelParameters& p, std::size_t n, const std:
   return count;
 }
 
-}  // namespace
+/// Reads a chunk's flag map, and returns how many of its n elements are not zero. scratch.coded
+/// flags those.
+std::size_t read_zero_map(ByteReader& in, std::size_t n, Scratch& scratch) {
+  entropy::read_flags(in, n, scratch.coded, "flag map");
+  scratch.coded.invert();
+  return scratch.coded.count();
+}
+
+class KernelDecoder final : public TableDecoder {
+ public:
+  explicit KernelDecoder(const frame::TensorBody& body);
+
+  void decode(std::uint64_t c, std::span<std::uint8_t> out, Scratch& scratch) const override {
+    split::with_word(header().dtype, [&](auto word) {
+      if constexpr (sizeof word < 8) decode_kernels<decltype(word)>(c, out, scratch);
+    });
+  }
+
+ private:
+  template <typename Word>
+  void decode_kernels(std::uint64_t c, std::span<std::uint8_t> out, Scratch& scratch) const;
+
+  predict::Taps taps_;
+  DecoderSet first_tap_, later_taps_, counts_;
+};
+
+KernelDecoder::KernelDecoder(const frame::TensorBody& body) : TableDecoder(body) {
+  refuse_sections({frame::Section::scales, frame::Section::signs, frame::Section::dead});
+  taps_ = read_kernel_taps(body);
+  refuse_table_bases();
+  const std::uint64_t elements = body.header.elements;
+  const unsigned alphabet = predict::kernel_alphabet(taps_.effort);
+  for (const frame::ChunkEntry& entry : body.index) {
+    if (entry.kind != frame::ChunkKind::coded && entry.kind != frame::ChunkKind::mapped) continue;
+    later_taps_.add(tables(), entry.table, alphabet, elements, "chunk table");
+    first_tap_.add(tables(), entry.second, alphabet, elements, "table of tap 0");
+    if (body.header.kernels.counted)
+      counts_.add(tables(), entry.second + 1u, kCountAlphabet, elements, "table of counts");
+  }
+}
 
 template <typename Word>
-void TensorDecoder::decode_kernels(std::uint64_t c, std::span<std::uint8_t> out,
+void KernelDecoder::decode_kernels(std::uint64_t c, std::span<std::uint8_t> out,
                                    Scratch& scratch) const {
-  const frame::TensorHeader& header = body_->header;
-  const frame::ChunkEntry& entry = body_->index[c];
+  const frame::TensorHeader& header = body().header;
+  const frame::ChunkEntry& entry = body().index[c];
   const KernelParameters& p = header.kernels;
   const std::uint32_t n = header.chunk_size(c);
-  ByteReader in(body_->chunk(c), body_->chunk_offset(c));
-  const std::size_t coded = locate_zeros(c, in, scratch);
+  ByteReader in(body().chunk(c), body().chunk_offset(c));
+  const std::size_t coded =
+      entry.kind == frame::ChunkKind::mapped ? read_zero_map(in, n, scratch) : n;
   std::uint8_t* const mask = coded == n ? nullptr : Scratch::sized(scratch.mask, n);
   if (mask != nullptr) scratch.coded.unpack(mask);
   scratch.scales.resize(n / static_cast<std::size_t>(p.taps));
   entropy::read_integers(in, scratch.scales, -predict::kMaxKernelScale, predict::kMaxKernelScale,
                          "kernel scales");
-  scratch.side_bytes = in.offset() - body_->chunk_offset(c);
+  scratch.side_bytes = in.offset() - body().chunk_offset(c);
 
   const std::size_t streams = streams_of(entry.second) + streams_of(entry.table) +
                               (p.counted ? streams_of(entry.second + 1u) : 0);
@@ -46,8 +87,8 @@ void TensorDecoder::decode_kernels(std::uint64_t c, std::span<std::uint8_t> out,
   SequenceCursor cursor{parts.streams.data(), scratch.sizes, {parts.raw, scratch.ahead}};
   std::uint8_t* symbols = Scratch::sized(scratch.compact, n);
   const std::size_t first = first_tap_count(p, n, mask);
-  decode_sequence(second_, entry.second, first, cursor, symbols, c);
-  decode_sequence(first_, entry.table, coded - first, cursor, symbols + first, c);
+  decode_sequence(first_tap_, entry.second, first, cursor, symbols, c);
+  decode_sequence(later_taps_, entry.table, coded - first, cursor, symbols + first, c);
 
   const unsigned low_bits = p.kept - predict::kernel_fraction(header.dtype);
   predict::KernelInput<Word> input{symbols, nullptr, nullptr, parts.escapes.data(),
@@ -55,7 +96,7 @@ void TensorDecoder::decode_kernels(std::uint64_t c, std::span<std::uint8_t> out,
   std::size_t low_bytes = 0;
   if (p.counted) {
     std::uint8_t* second = Scratch::sized(scratch.second, n);
-    decode_sequence(third_, entry.second + 1u, coded, cursor, second, c);
+    decode_sequence(counts_, entry.second + 1u, coded, cursor, second, c);
     input.second = second;
   } else if (low_bits > 0) {
     low_bytes = split::record_bytes(coded, low_bits);
@@ -80,9 +121,16 @@ void TensorDecoder::decode_kernels(std::uint64_t c, std::span<std::uint8_t> out,
   if (!aligned) std::memcpy(out.data(), words, out.size());
 }
 
-template void TensorDecoder::decode_kernels<std::uint16_t>(std::uint64_t, std::span<std::uint8_t>,
-                                                           Scratch&) const;
-template void TensorDecoder::decode_kernels<std::uint32_t>(std::uint64_t, std::span<std::uint8_t>,
-                                                           Scratch&) const;
+}  // namespace
+
+predict::Taps read_kernel_taps(const frame::TensorBody& body) {
+  check_presence(body, frame::Section::taps, true);
+  ByteReader in = body[frame::Section::taps].reader();
+  return predict::read_taps(in, static_cast<unsigned>(body.header.kernels.taps));
+}
+
+std::unique_ptr<ChunkDecoder> make_kernel_decoder(const frame::TensorBody& body) {
+  return std::make_unique<KernelDecoder>(body);
+}
 
 }  // namespace gradwire::lossless

@@ -1,14 +1,18 @@
 // Decodes chunks of pipeline `repeats` (docs/spec/format.md 14).
 #pragma once
 
-#include "frame/tensor_body.h"
-#include "lossless/chunk/scratch.h"
+#include <memory>
+
+#include "lossless/chunk/chunk_decoder.h"
 
 namespace gradwire::lossless {
 
-/// Writes chunk c's elements, for which `out` has the exact size. Throws Error(corrupt), or
-/// Error(unsupported) if the chunk needs zstd and the system has none.
-void decode_repeats(const frame::TensorBody& body, std::uint64_t c, std::span<std::uint8_t> out,
-                    Scratch& scratch);
+/// Decodes all of a body of another pipeline, which a chunk may hold.
+using DecodeNested = void (*)(const frame::TensorBody& body, std::span<std::uint8_t> out,
+                              Scratch& scratch);
+
+/// Decoding a chunk throws Error(unsupported) if it needs zstd and the system has none.
+std::unique_ptr<ChunkDecoder> make_repeats_decoder(const frame::TensorBody& body,
+                                                   DecodeNested decode_nested);
 
 }  // namespace gradwire::lossless

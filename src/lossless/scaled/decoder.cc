@@ -1,4 +1,4 @@
-// Chunks of the scaled and planes pipelines, decoded.
+#include "lossless/scaled/decoder.h"
 
 #include <algorithm>
 #include <array>
@@ -6,17 +6,17 @@
 #include <utility>
 
 #include "base/bits.h"
-#include "base/fail.h"
+#include "base/counted.h"
 #include "base/simd/compact.h"
 #include "base/simd/count_bytes.h"
 #include "base/simd/simd.h"
 #include "lossless/chunk/chunk_parts.h"
-#include "lossless/chunk/sequence_cursor.h"
+#include "lossless/chunk/table_decoder.h"
 #include "lossless/scaled/factor.h"
 #include "lossless/scaled/side_info.h"
-#include "lossless/tensor_decoder.h"
 #include "stages/entropy/integer_array.h"
 #include "stages/split/records.h"
+#include "stages/split/words.h"
 
 namespace gradwire::lossless {
 namespace {
@@ -76,12 +76,62 @@ bool restore(const predict::ScaledRun& run, const std::uint8_t* symbols,
   }
 }
 
-}  // namespace
+class ScaledDecoder final : public TableDecoder {
+ public:
+  explicit ScaledDecoder(const frame::TensorBody& body);
 
-std::size_t TensorDecoder::locate_zeros(std::uint64_t c, ByteReader& in, Scratch& scratch) const {
-  const frame::TensorHeader& header = body_->header;
+  void decode(std::uint64_t c, std::span<std::uint8_t> out, Scratch& scratch) const override {
+    const bool in_planes = predict::fills_octets(float_format(header().dtype), header().scaled);
+    split::with_record(header().dtype, in_planes, [&](auto word, auto record) {
+      decode_scaled<decltype(word), decltype(record)>(c, out, scratch);
+    });
+  }
+
+ private:
+  template <typename Word, typename Record>
+  void decode_scaled(std::uint64_t c, std::span<std::uint8_t> out, Scratch& scratch) const;
+  /// Returns how many elements are neither in a dead line nor zeros of the chunk's flag map. If
+  /// that is not all, scratch.coded flags them.
+  std::size_t locate_zeros(std::uint64_t c, ByteReader& in, Scratch& scratch) const;
+  /// The symbols of chunk c's `coded` elements, to scratch.compact and one more readable there;
+  /// with `joint` their counts to scratch.second. Returns how many are zeros.
+  std::size_t decode_symbols(std::uint64_t c, std::size_t coded, const ChunkParts& parts,
+                             SequenceCursor& cursor, Scratch& scratch) const;
+  /// Records of those that are none.
+  template <typename Record>
+  void unpack_counted(std::uint64_t c, std::size_t coded, std::size_t zeros,
+                      const ChunkParts& parts, SequenceCursor& cursor, Scratch& scratch,
+                      Record* records) const;
+  /// Returns the `count` correction symbols of chunk c. With `nonzero`, they are spread to the
+  /// elements that it flags.
+  const std::uint8_t* decode_corrections(std::uint64_t c, std::size_t count, const Bitmap* nonzero,
+                                         SequenceCursor& cursor, Scratch& scratch) const;
+
+  predict::Grid grid_;
+  DecoderSet symbols_, counts_, corrections_;
+};
+
+ScaledDecoder::ScaledDecoder(const frame::TensorBody& body)
+    : TableDecoder(body), grid_(read_grid(body)) {
+  refuse_sections({frame::Section::taps});
+  const frame::TensorHeader& header = body.header;
+  if (header.factor != 0) {
+    corrections_.add(tables(), header.correction_table, kCorrectionAlphabet, header.elements,
+                     "correction_table");
+  }
+  const unsigned alphabet = header.scaled.joint ? kCountAlphabet : header.scaled.alphabet();
+  for (const frame::ChunkEntry& entry : body.index) {
+    if (entry.kind != frame::ChunkKind::coded && entry.kind != frame::ChunkKind::mapped) continue;
+    symbols_.add(tables(), entry.table, alphabet, header.elements, "chunk table");
+    if (body.has_second)
+      counts_.add(tables(), entry.second, kCountAlphabet, header.elements, "table of counts");
+  }
+}
+
+std::size_t ScaledDecoder::locate_zeros(std::uint64_t c, ByteReader& in, Scratch& scratch) const {
+  const frame::TensorHeader& header = body().header;
   const std::uint32_t n = header.chunk_size(c);
-  const bool is_mapped = body_->index[c].kind == frame::ChunkKind::mapped;
+  const bool is_mapped = body().index[c].kind == frame::ChunkKind::mapped;
   if (!is_mapped && !has_dead(grid_)) return n;
   mark_live(grid_, header.scaled, c * header.chunk_elements, n,
             is_mapped ? scratch.live : scratch.coded);
@@ -93,22 +143,22 @@ std::size_t TensorDecoder::locate_zeros(std::uint64_t c, ByteReader& in, Scratch
   return scratch.coded.count();
 }
 
-std::size_t TensorDecoder::decode_symbols(std::uint64_t c, std::size_t coded,
+std::size_t ScaledDecoder::decode_symbols(std::uint64_t c, std::size_t coded,
                                           const ChunkParts& parts, SequenceCursor& cursor,
                                           Scratch& scratch) const {
-  const ScaledParameters& p = body_->header.scaled;
-  const std::size_t table = body_->index[c].table;
+  const ScaledParameters& p = body().header.scaled;
+  const std::size_t table = body().index[c].table;
   std::uint8_t* symbols = Scratch::sized(scratch.compact, coded + kCompactRoom);
   if (p.joint) {
     std::uint8_t* both = Scratch::sized(scratch.symbols, 2 * coded);
-    decode_sequence(first_, table, 2 * coded, cursor, both, c);
+    decode_sequence(symbols_, table, 2 * coded, cursor, both, c);
     std::uint8_t* counts = Scratch::sized(scratch.second, coded);
     const auto zero = static_cast<std::uint8_t>(p.zero_symbol());
     const auto last = static_cast<std::uint8_t>(p.escape_symbol());
     if (!simd::dispatch([&] { return part(both, coded, zero, last, symbols, counts); }))
       refuse(c, "has symbols outside its alphabet, or counts for zeros");
   } else {
-    decode_sequence(first_, table, coded, cursor, symbols, c);
+    decode_sequence(symbols_, table, coded, cursor, symbols, c);
   }
   const auto [zeros, escapes] = count_bytes(
       symbols, coded,
@@ -120,14 +170,14 @@ std::size_t TensorDecoder::decode_symbols(std::uint64_t c, std::size_t coded,
 }
 
 template <typename Record>
-void TensorDecoder::unpack_counted(std::uint64_t c, std::size_t coded, std::size_t zeros,
+void ScaledDecoder::unpack_counted(std::uint64_t c, std::size_t coded, std::size_t zeros,
                                    const ChunkParts& parts, SequenceCursor& cursor,
                                    Scratch& scratch, Record* records) const {
-  const ScaledParameters& p = body_->header.scaled;
+  const ScaledParameters& p = body().header.scaled;
   const std::size_t count = coded - zeros;
   std::uint8_t* counts = Scratch::sized(scratch.second, coded);
   if (!p.joint) {
-    decode_sequence(second_, body_->index[c].second, count, cursor, counts, c);
+    decode_sequence(counts_, body().index[c].second, count, cursor, counts, c);
   } else if (zeros > 0) {
     scratch.nonzero.mark_unequal(ByteSpan(scratch.compact).first(coded),
                                  static_cast<std::uint8_t>(p.zero_symbol()));
@@ -141,11 +191,11 @@ void TensorDecoder::unpack_counted(std::uint64_t c, std::size_t coded, std::size
   }
 }
 
-const std::uint8_t* TensorDecoder::decode_corrections(std::uint64_t c, std::size_t count,
+const std::uint8_t* ScaledDecoder::decode_corrections(std::uint64_t c, std::size_t count,
                                                       const Bitmap* nonzero, SequenceCursor& cursor,
                                                       Scratch& scratch) const {
   std::uint8_t* coded = Scratch::sized(scratch.corrections, count + kCompactRoom);
-  decode_sequence(third_, body_->header.correction_table, count, cursor, coded, c);
+  decode_sequence(corrections_, body().header.correction_table, count, cursor, coded, c);
   if (nonzero == nullptr) return coded;
   std::uint8_t* all = Scratch::sized(scratch.symbols, nonzero->size());
   spread(coded, *nonzero, std::uint8_t{0}, all);
@@ -153,16 +203,16 @@ const std::uint8_t* TensorDecoder::decode_corrections(std::uint64_t c, std::size
 }
 
 template <typename Word, typename Record>
-void TensorDecoder::decode_scaled(std::uint64_t c, std::span<std::uint8_t> out,
+void ScaledDecoder::decode_scaled(std::uint64_t c, std::span<std::uint8_t> out,
                                   Scratch& scratch) const {
-  const frame::TensorHeader& header = body_->header;
-  const frame::ChunkEntry& entry = body_->index[c];
+  const frame::TensorHeader& header = body().header;
+  const frame::ChunkEntry& entry = body().index[c];
   const ScaledParameters& p = header.scaled;
   const auto zero = static_cast<std::uint8_t>(p.zero_symbol());
   const std::uint32_t n = header.chunk_size(c);
-  ByteReader in(body_->chunk(c), body_->chunk_offset(c));
+  ByteReader in(body().chunk(c), body().chunk_offset(c));
   const std::size_t coded = locate_zeros(c, in, scratch);
-  scratch.side_bytes = in.offset() - body_->chunk_offset(c);
+  scratch.side_bytes = in.offset() - body().chunk_offset(c);
 
   const std::size_t streams = streams_of(entry.table) +
                               (p.counted && !p.joint ? streams_of(entry.second) : 0) +
@@ -207,7 +257,7 @@ void TensorDecoder::decode_scaled(std::uint64_t c, std::span<std::uint8_t> out,
   Word* words = aligned && restored == n ? reinterpret_cast<Word*>(out.data())
                                          : Scratch::sized<Word>(scratch.words, n + kCompactRoom);
   const predict::ScaledRun run{
-      format, &p, &grid_, tables_[entry.table].base, c * header.chunk_elements, restored};
+      format, &p, &grid_, tables()[entry.table].base, c * header.chunk_elements, restored};
   if (!restore<Word, Record>(run, symbols, records, parts.escapes.data(), words))
     refuse(c, "has an escape record with bits beyond its fields");
   if constexpr (sizeof(Word) == 4) {
@@ -220,52 +270,10 @@ void TensorDecoder::decode_scaled(std::uint64_t c, std::span<std::uint8_t> out,
   if (!aligned) std::memcpy(out.data(), words, out.size());
 }
 
-void TensorDecoder::decode_planes(std::uint64_t c, std::span<std::uint8_t> out,
-                                  Scratch& scratch) const {
-  const frame::TensorHeader& header = body_->header;
-  const std::size_t width = header.element_bytes();
-  const std::uint32_t n = header.chunk_size(c);
-  std::size_t streams = 0;
-  std::size_t raw_planes = 0;
-  for (std::size_t b = 0; b < width; ++b) {
-    raw_planes += header.planes[b].mode == frame::PlaneMode::raw;
-    if (header.planes[b].mode == frame::PlaneMode::coded)
-      streams += streams_of(header.planes[b].value);
-  }
-  ByteReader in(body_->chunk(c), body_->chunk_offset(c));
-  const ChunkParts parts = split_chunk(in, streams, 0, scratch, c);
-  if (parts.escape_count != 0) refuse(c, "has escapes in pipeline planes");
-  if (parts.raw.size() != raw_planes * n)
-    refuse(c, "has the wrong number of raw bytes for its planes");
-  SequenceCursor cursor{parts.streams.data(), scratch.sizes, {parts.raw, scratch.ahead}};
-  std::uint8_t* symbols = Scratch::sized(scratch.compact, n);
-  const std::uint8_t* raw = parts.raw.data();
-  for (std::size_t b = 0; b < width; ++b) {
-    const frame::PlaneParameters& plane = header.planes[b];
-    const std::uint8_t* source = symbols;
-    if (plane.mode == frame::PlaneMode::coded) {
-      decode_sequence(first_, plane.value, n, cursor, symbols, c);
-    } else if (plane.mode == frame::PlaneMode::constant) {
-      std::fill_n(symbols, n, plane.value);
-    } else {
-      source = raw;
-      raw += n;
-    }
-    if (width == 1)
-      std::copy_n(source, n, out.data());
-    else
-      for (std::size_t i = 0; i < n; ++i) out[i * width + b] = source[i];
-  }
-}
+}  // namespace
 
-#define GRADWIRE_DECODE(Word, Record)                                                              \
-  template void TensorDecoder::decode_scaled<Word, Record>(std::uint64_t, std::span<std::uint8_t>, \
-                                                           Scratch&) const;
-GRADWIRE_DECODE(std::uint16_t, std::uint8_t)
-GRADWIRE_DECODE(std::uint16_t, std::uint16_t)
-GRADWIRE_DECODE(std::uint32_t, std::uint8_t)
-GRADWIRE_DECODE(std::uint32_t, std::uint32_t)
-GRADWIRE_DECODE(std::uint64_t, std::uint64_t)
-#undef GRADWIRE_DECODE
+std::unique_ptr<ChunkDecoder> make_scaled_decoder(const frame::TensorBody& body) {
+  return std::make_unique<ScaledDecoder>(body);
+}
 
 }  // namespace gradwire::lossless

@@ -5,6 +5,7 @@
 #include "base/bits.h"
 #include "base/buffer.h"
 #include "base/fail.h"
+#include "lossless/chunk/table_decoder.h"
 #include "stages/entropy/integer_array.h"
 
 namespace gradwire::lossless {
@@ -85,24 +86,16 @@ void write_sign_line(const std::vector<std::uint8_t>& signs, const std::vector<s
   out.insert(out.end(), bits.begin(), bits.end());
 }
 
-void check_presence(const frame::TensorBody& body, frame::Section id, bool expected) {
-  if (body[id].present == expected) return;
-  fail(ErrorKind::corrupt, "section {}: {}, given the modes of this tensor",
-       frame::section_name(id), expected ? "required" : "must be absent");
-}
-
 }  // namespace
 
 Grid read_grid(const frame::TensorBody& body) {
   Grid grid;
   const ScaledParameters& p = body.header.scaled;
-  const bool scaled = body.header.pipeline == frame::Pipeline::scaled;
-  const bool signs = scaled && p.sign_mode == SignMode::rank_one;
-  check_presence(body, frame::Section::scales, scaled && p.has_scales);
+  const bool signs = p.sign_mode == SignMode::rank_one;
+  check_presence(body, frame::Section::scales, p.has_scales);
   check_presence(body, frame::Section::signs, signs);
   const bool dead = body[frame::Section::dead].present;
-  if (dead && !scaled) check_presence(body, frame::Section::dead, false);
-  if (!dead && !signs && !(scaled && p.has_scales)) return grid;
+  if (!dead && !signs && !p.has_scales) return grid;
   if (body.header.rows() + p.columns > side_limit(body.header.elements)) {
     fail(ErrorKind::corrupt,
          "columns: a view of {} x {} has too many rows and columns for {} elements",

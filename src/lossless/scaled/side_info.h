@@ -13,6 +13,7 @@ namespace gradwire::lossless {
 /// Largest rows + columns that side information may have for n elements.
 constexpr std::uint64_t side_limit(std::uint64_t elements) noexcept { return elements / 4 + 65536; }
 
+/// The body must be of pipeline `scaled`.
 predict::Grid read_grid(const frame::TensorBody& body);
 
 /// Empty when nothing is dead.

@@ -6,8 +6,8 @@
 
 namespace gradwire::lossless {
 
-void decode_repeats(const frame::TensorBody& /*body*/, std::uint64_t /*c*/,
-                    std::span<std::uint8_t> /*out*/, Scratch& /*scratch*/) {
+std::unique_ptr<ChunkDecoder> make_repeats_decoder(const frame::TensorBody& /*body*/,
+                                                   DecodeNested /*decode_nested*/) {
   fail(ErrorKind::unsupported, "its tensor has pipeline 10, which the plugin does not read");
 }
 
