@@ -6,8 +6,8 @@
 #include "base/fail.h"
 #include "base/formatted.h"
 #include "base/hash.h"
-#include "lossless/chunk/chunk_encoder.h"
 #include "lossless/planning/planner.h"
+#include "lossless/scaled/encoder.h"
 
 namespace gradwire::lossless {
 namespace {
@@ -47,7 +47,7 @@ void HistogramCollector::add_whole(const TensorView& tensor) {
   Plan plan = make_plans(tensor, options_).best;
   if (plan.all_stored || plan.header.pipeline != frame::Pipeline::scaled) return;
   Scratch scratch;
-  const auto encoder = make_chunk_encoder(tensor, plan);
+  const auto encoder = make_scaled_encoder(tensor, plan);
   Histograms counts(encoder->sequences());
   for (std::uint64_t c = 0; c < plan.header.chunk_count(); ++c)
     encoder->count(c, 1, scratch, counts);

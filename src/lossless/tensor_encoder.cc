@@ -8,21 +8,29 @@
 #include "base/threads/in_order.h"
 #include "base/threads/parallel.h"
 #include "frame/tensor_body.h"
-#include "lossless/body_sizer.h"
 #include "lossless/chunk/chunk_encoder.h"
+#include "lossless/hybrid_huffman/pipeline.h"
 #include "lossless/hybrid_huffman/planner.h"
+#include "lossless/kernels/encoder.h"
+#include "lossless/planes/encoder.h"
 #include "lossless/planning/planner.h"
 #include "lossless/scaled/chunk_groups.h"
-#include "lossless/scaled/side_info.h"
+#include "lossless/scaled/encoder.h"
 
 namespace gradwire::lossless {
 namespace {
 
-constexpr std::size_t kMaxIndexEntry = 1 + 1 + 3;
-constexpr std::size_t kMaxSectionHead = 1 + 9;
 constexpr std::size_t kCountedPart = 8;  ///< of many elements an eighth is counted
 constexpr std::uint64_t kManyElements = 32768;
 constexpr std::size_t kBatchBytes = std::size_t{4} << 20;
+
+std::unique_ptr<ChunkEncoder> make_chunk_encoder(const TensorView& tensor, Plan& plan) {
+  if (plan.header.pipeline == frame::Pipeline::scaled) return make_scaled_encoder(tensor, plan);
+  if (plan.header.pipeline == frame::Pipeline::kernels) return make_kernel_encoder(tensor, plan);
+  if (plan.header.pipeline == frame::Pipeline::hybrid_huffman)
+    return make_hybrid_huffman_encoder(tensor, plan);
+  return make_plane_encoder(tensor, plan);
+}
 
 std::size_t batch_size(const frame::TensorHeader& header, int threads) {
   if (threads <= 1) return 1;
@@ -48,8 +56,8 @@ std::span<Histograms> count_groups(const CompressOptions& options, const Plan& p
   return std::span(counts).first(groups);
 }
 
-/// Sections 1 to 6.
-Bytes write_head(const Plan& plan) {
+/// Sections 1 to 6. An empty tensor has no encoder.
+Bytes write_head(const Plan& plan, const ChunkEncoder* encoder) {
   Bytes payload;
   Bytes head;
   ByteWriter out(head);
@@ -59,19 +67,7 @@ Bytes write_head(const Plan& plan) {
   if (plan.header.elements == 0) return head;
   if (!plan.tables.empty())
     frame::write_section(frame::Section::tables, write_tables(plan.tables), out);
-  if (has_dead(plan.grid)) frame::write_section(frame::Section::dead, write_dead(plan.grid), out);
-  if (plan.header.pipeline == frame::Pipeline::scaled) {
-    const ScaledParameters& p = plan.header.scaled;
-    if (p.has_scales) frame::write_section(frame::Section::scales, plan.scales, out);
-    if (p.sign_mode == SignMode::rank_one)
-      frame::write_section(frame::Section::signs, plan.signs, out);
-  }
-  if (plan.header.pipeline == frame::Pipeline::kernels) {
-    Bytes taps;
-    ByteWriter writer(taps);
-    predict::write_taps(plan.taps, writer);
-    frame::write_section(frame::Section::taps, taps, out);
-  }
+  encoder->write_sections(out);
   return head;
 }
 
@@ -111,7 +107,7 @@ class BodyWriter {
     std::size_t chunk_bytes = 0;
     for (const frame::ChunkEntry& entry : index_) chunk_bytes += entry.length;
     const std::size_t trailer = trailer_bytes(plan);
-    return write_front(plan, write_head(plan), chunk_bytes).size() + chunk_bytes +
+    return write_front(plan, write_head(plan, &encoder), chunk_bytes).size() + chunk_bytes +
            (trailer > 0 ? frame::section_bytes(trailer) : 0);
   }
 
@@ -119,7 +115,7 @@ class BodyWriter {
     const std::uint64_t chunks = plan.header.chunk_count();
     const std::size_t batch = batch_size(plan.header, options_.threads);
     const auto encoder = prepare(plan);
-    const Bytes head = write_head(plan);
+    const Bytes head = write_head(plan, encoder.get());
     const std::size_t front = front_room(plan, head);
     // Chunks are at most stored: room for all of them now spares copies as the frame grows.
     const std::size_t room =
@@ -133,7 +129,7 @@ class BodyWriter {
   void write_empty(const frame::TensorHeader& header) {
     Plan plan;
     plan.header = header;
-    const Bytes head = write_head(plan);
+    const Bytes head = write_head(plan, nullptr);
     ByteWriter out(out_);
     const std::size_t trailer = options_.checksum ? frame::section_bytes(8) : 0;
     if (!in_archive_) frame::write_prelude(flags(), head.size() + trailer, out);
@@ -363,13 +359,6 @@ void encode_planned(const TensorView& tensor, const CompressOptions& options, bo
   // Side information may have cost more than it saved.
   if (out.size() - start >= tensor.data.size() && options.coder != Coder::stored)
     contest(stored_plan(tensor));
-}
-
-std::size_t encoded_bound(DType dtype, std::uint64_t n) noexcept {
-  const std::size_t fixed =
-      frame::kMaxPrelude + 4 * kMaxSectionHead + 2 + 9 * frame::kMaxDimensions + 3 + 2 + 8 + 16;
-  const std::uint64_t chunks = (n + frame::kMaxChunkElements - 1) / frame::kMaxChunkElements;
-  return static_cast<std::size_t>(n * element_size(dtype) + chunks * (kMaxIndexEntry + 8)) + fixed;
 }
 
 }  // namespace gradwire::lossless

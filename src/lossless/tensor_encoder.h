@@ -4,7 +4,10 @@
 // Assumes: data and shape agree (checked by the API).
 #pragma once
 
+#include <memory>
+
 #include "gradwire/compress.h"
+#include "lossless/chunk/bound.h"
 #include "lossless/chunk/histograms.h"
 #include "lossless/chunk/scratch.h"
 #include "lossless/fast/body_writer.h"
@@ -32,7 +35,23 @@ void encode_tensor(const TensorView& tensor, const CompressOptions& options, boo
 void encode_planned(const TensorView& tensor, const CompressOptions& options, bool in_archive,
                     Plans& plans, EncoderMemory& memory, Bytes& out);
 
-/// Most bytes that encode_tensor appends.
-std::size_t encoded_bound(DType dtype, std::uint64_t n) noexcept;
+/// A larger tensor is measured before it is written where two encodings compete, so that memory
+/// never holds both.
+inline constexpr std::size_t kMaxBytesToEncodeTwice = std::size_t{2} << 20U;
+
+/// Finds the sizes that encode_planned would write, without keeping the bytes. It puts the tables
+/// into the plan, so that they are not counted again. All arguments must outlive it.
+class BodySizer {
+ public:
+  BodySizer(const TensorView& tensor, const CompressOptions& options, bool in_archive, Plan& plan,
+            EncoderMemory& memory);
+  ~BodySizer();
+  std::size_t chunk_bytes(std::size_t c);
+  std::size_t total_bytes();
+
+ private:
+  struct State;
+  std::unique_ptr<State> state_;
+};
 
 }  // namespace gradwire::lossless

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <cstring>
 
-#include "lossless/hybrid_huffman/pipeline.h"
 #include "stages/entropy/information.h"
 
 namespace gradwire::lossless {
@@ -107,14 +106,6 @@ entropy::Choice choose_for_options(const entropy::Counts& counts, const Compress
   entropy::Choice ans = entropy::choose_table(counts, allowed, parts);
   if (ans.bits != UINT64_MAX && pays(ans.bits)) choice = std::move(ans);
   return choice;
-}
-
-std::unique_ptr<ChunkEncoder> make_chunk_encoder(const TensorView& tensor, Plan& plan) {
-  if (plan.header.pipeline == frame::Pipeline::scaled) return make_scaled_encoder(tensor, plan);
-  if (plan.header.pipeline == frame::Pipeline::kernels) return make_kernel_encoder(tensor, plan);
-  if (plan.header.pipeline == frame::Pipeline::hybrid_huffman)
-    return make_hybrid_huffman_encoder(tensor, plan);
-  return make_plane_encoder(tensor, plan);
 }
 
 }  // namespace gradwire::lossless

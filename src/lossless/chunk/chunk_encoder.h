@@ -20,6 +20,7 @@ struct EncodedChunk {
   std::size_t side_bytes = 0;
 };
 
+/// The tensor and the plan must outlive it.
 class ChunkEncoder {
  public:
   virtual ~ChunkEncoder() = default;
@@ -41,6 +42,8 @@ class ChunkEncoder {
   virtual void make_coders() = 0;
   /// Gives every symbol of every alphabet a count (for counts by sample and reusable plans).
   virtual void floor_counts(Histograms&) const noexcept {}
+  /// Writes the pipeline's own sections, which follow the tables.
+  virtual void write_sections(ByteWriter&) const {}
   /// Appends chunk c to `out`.
   EncodedChunk encode(std::uint64_t c, Scratch& scratch, Bytes& out) const;
 
@@ -59,15 +62,6 @@ class ChunkEncoder {
 
 /// Whether all elements of `width` bytes, at least one, are the same.
 bool is_constant(ByteSpan elements, std::size_t width) noexcept;
-
-/// The encoder of the plan's pipeline; both arguments must outlive it.
-std::unique_ptr<ChunkEncoder> make_chunk_encoder(const TensorView& tensor, Plan& plan);
-std::unique_ptr<ChunkEncoder> make_scaled_encoder(const TensorView& tensor, Plan& plan);
-std::unique_ptr<ChunkEncoder> make_kernel_encoder(const TensorView& tensor, Plan& plan);
-std::unique_ptr<ChunkEncoder> make_plane_encoder(const TensorView& tensor, Plan& plan);
-
-/// Whether whole fp8 values get a code from their fitted distribution.
-bool takes_gennorm_code(DType dtype, const CompressOptions& options) noexcept;
 
 /// Appends a sequence's streams and sizes to scratch.streams and scratch.sizes; false when a size
 /// does not fit.

@@ -7,7 +7,6 @@
 #include "frame/tensor_header.h"
 #include "gradwire/compress.h"
 #include "lossless/chunk/table_set.h"
-#include "lossless/hybrid_huffman/encoder.h"
 #include "stages/predict/conv/kernels.h"
 #include "stages/predict/scaled/scaled.h"
 
@@ -21,7 +20,8 @@ struct Plan {
   predict::Grid grid;
   Bytes scales, signs;  ///< sections of the grid's, where the pipeline has them
   predict::Taps taps;
-  hybrid_huffman::Settings hybrid;
+  bool has_dynamic_codes = false;      ///< D.Huff instead of H.Huff (hybrid_huffman)
+  Zeros zero_form = Zeros::automatic;  ///< runs or a bitmap (hybrid_huffman)
   std::int32_t base = 0;               ///< of the exponent window (scaled)
   std::vector<entropy::Table> tables;  ///< filled after counting
   std::uint8_t second = 0;             ///< table index of every chunk's second sequence
@@ -35,6 +35,18 @@ struct Plan {
     return base + (shifts.empty() ? 0 : shifts[g]);
   }
 };
+
+/// A plan, and the bits that it is estimated to take for the whole tensor.
+struct Candidate {
+  Plan plan;
+  std::uint64_t bits = UINT64_MAX;
+};
+
+/// The header that all plans of a tensor share: dtype, dims, chunk size, streams.
+frame::TensorHeader plain_header(const TensorView& tensor);
+
+/// Everything stored: the plan of last resort.
+Plan stored_plan(const TensorView& tensor);
 
 /// The tensor's words for a run of elements: where they lie, or copied to aligned memory.
 template <typename Word, typename Allocator>

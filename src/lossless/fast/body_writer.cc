@@ -11,7 +11,6 @@
 #include "base/threads/parallel.h"
 #include "lossless/fast/block_encoder.h"
 #include "lossless/fast/matrix.h"
-#include "lossless/tensor_encoder.h"
 
 namespace gradwire::lossless {
 namespace {

@@ -7,6 +7,7 @@
 
 #include "frame/tensor_body.h"
 #include "gradwire/compress.h"
+#include "lossless/chunk/bound.h"
 #include "lossless/fast/block.h"
 
 namespace gradwire::lossless {

@@ -22,8 +22,12 @@ class HybridHuffmanEncoder final : public ChunkEncoder {
   bool encode_coded(std::uint64_t c, Scratch& scratch, std::size_t limit, Bytes& out,
                     EncodedChunk& chunk) const override {
     const std::size_t start = out.size();
+    const hybrid_huffman::Settings settings{
+        .has_dynamic_codes = plan_->has_dynamic_codes,
+        .zeros = plan_->zero_form,
+    };
     ByteWriter writer(out);
-    chunk.entry = hybrid_huffman::encode_chunk(tensor_->dtype, chunk_bytes(c), plan_->hybrid,
+    chunk.entry = hybrid_huffman::encode_chunk(tensor_->dtype, chunk_bytes(c), settings,
                                                scratch.own<hybrid_huffman::Workspace>(), writer);
     if (out.size() - start + chunk.entry.blocks < limit) return true;
     out.resize(start);

@@ -4,7 +4,6 @@
 
 #include "lossless/fast/block.h"
 #include "lossless/hybrid_huffman/exponent_prediction.h"
-#include "lossless/planning/planner.h"
 #include "stages/entropy/information.h"
 
 namespace gradwire::lossless {
@@ -65,7 +64,8 @@ Plan hybrid_plan(const TensorView& tensor, hybrid_huffman::Settings settings) {
   Plan plan;
   plan.header = plain_header(tensor);
   plan.header.pipeline = frame::Pipeline::hybrid_huffman;
-  plan.hybrid = settings;
+  plan.has_dynamic_codes = settings.has_dynamic_codes;
+  plan.zero_form = settings.zeros;
   return plan;
 }
 

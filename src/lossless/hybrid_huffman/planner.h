@@ -5,6 +5,7 @@
 #include <optional>
 
 #include "lossless/chunk/plan.h"
+#include "lossless/hybrid_huffman/encoder.h"
 
 namespace gradwire::lossless {
 

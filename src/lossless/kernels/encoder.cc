@@ -1,4 +1,4 @@
-// Chunks of the kernels pipeline, encoded.
+#include "lossless/kernels/encoder.h"
 
 #include <algorithm>
 #include <cstring>
@@ -6,7 +6,6 @@
 
 #include "base/counted.h"
 #include "base/simd/simd.h"
-#include "lossless/chunk/chunk_encoder.h"
 #include "lossless/chunk/chunk_parts.h"
 #include "stages/entropy/integer_array.h"
 #include "stages/predict/conv/kernels_fit.h"
@@ -69,6 +68,13 @@ class KernelEncoder final : public ChunkEncoder {
   void make_coders() override {
     for (const entropy::Table& table : plan_->tables)
       coders_.push_back(entropy::make_encoder(table, plan_->header.elements));
+  }
+
+  void write_sections(ByteWriter& out) const override {
+    Bytes taps;
+    ByteWriter writer(taps);
+    predict::write_taps(plan_->taps, writer);
+    frame::write_section(frame::Section::taps, taps, out);
   }
 
  protected:

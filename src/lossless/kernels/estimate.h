@@ -4,8 +4,9 @@
 // Assumes: sample runs hold whole kernels.
 #pragma once
 
+#include "lossless/chunk/plan.h"
+#include "lossless/chunk/sample.h"
 #include "lossless/chunk/scratch.h"
-#include "lossless/scaled/survey.h"
 
 namespace gradwire::lossless {
 

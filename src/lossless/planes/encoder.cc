@@ -1,9 +1,8 @@
-// Chunks of the planes pipeline, encoded: integers, bool and fp8 byte by byte.
+#include "lossless/planes/encoder.h"
 
 #include <algorithm>
 #include <numeric>
 
-#include "lossless/chunk/chunk_encoder.h"
 #include "lossless/chunk/chunk_parts.h"
 #include "stages/gennorm/fp8_model.h"
 

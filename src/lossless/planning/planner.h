@@ -1,4 +1,4 @@
-// The choice of a plan: which pipeline, prediction, zero mode and fraction mode a tensor gets.
+// The choice between pipelines. Each pipeline's own planner finds its best plan for a tensor.
 // In: a tensor and options.
 // Out: plans without tables.
 // Assumes: data and shape agree, n > 0.
@@ -10,9 +10,6 @@
 
 namespace gradwire::lossless {
 
-/// The header that all plans of a tensor share: dtype, dims, chunk size, streams.
-frame::TensorHeader plain_header(const TensorView& tensor);
-
 /// The plan that seems best, and a second one where only encoding both tells.
 struct Plans {
   Plan best;
@@ -20,8 +17,5 @@ struct Plans {
 };
 
 Plans make_plans(const TensorView& tensor, const CompressOptions& options);
-
-/// Everything stored: the plan of last resort.
-Plan stored_plan(const TensorView& tensor);
 
 }  // namespace gradwire::lossless

@@ -3,8 +3,7 @@
 #include <optional>
 
 #include "frame/tensor_body.h"
-#include "lossless/body_sizer.h"
-#include "lossless/chunk/chunk_encoder.h"
+#include "lossless/planes/encoder.h"
 #include "lossless/repeats/body_writer.h"
 #include "lossless/repeats/forecast.h"
 

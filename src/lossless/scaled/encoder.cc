@@ -1,4 +1,4 @@
-// Chunks of the scaled pipeline, encoded.
+#include "lossless/scaled/encoder.h"
 
 #include <algorithm>
 #include <cstring>
@@ -8,7 +8,6 @@
 #include "base/counted.h"
 #include "base/simd/compact.h"
 #include "base/simd/simd.h"
-#include "lossless/chunk/chunk_encoder.h"
 #include "lossless/chunk/chunk_parts.h"
 #include "lossless/scaled/factor.h"
 #include "lossless/scaled/side_info.h"
@@ -98,6 +97,14 @@ class ScaledEncoder final : public ChunkEncoder {
     for (const entropy::Table& table : plan_->tables)
       coders_.push_back(
           entropy::make_encoder(table, plan_->header.elements / plan_->group_count()));
+  }
+
+  void write_sections(ByteWriter& out) const override {
+    if (has_dead(plan_->grid))
+      frame::write_section(frame::Section::dead, write_dead(plan_->grid), out);
+    if (parameters().has_scales) frame::write_section(frame::Section::scales, plan_->scales, out);
+    if (parameters().sign_mode == SignMode::rank_one)
+      frame::write_section(frame::Section::signs, plan_->signs, out);
   }
 
  protected:

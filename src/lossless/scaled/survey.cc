@@ -22,11 +22,6 @@ namespace {
 /// Bytes that are fetched ahead: a CPU's own fetching ends with each page, which costs some 4 % of
 /// the time that compressing takes.
 constexpr std::size_t kAhead = 16384;
-constexpr std::uint64_t kSampleRuns = 8;
-constexpr std::uint64_t kLeastSample = 2048;  ///< elements that are not zero
-constexpr std::uint64_t kMostSample = 8192;
-constexpr std::uint64_t kSampleShare = 32;  ///< a sample is this part of a tensor, within these
-constexpr std::uint64_t kMostSampledElements = 65536;
 
 /// Dead flags cost about two bytes a run of lines; a few dead elements are cheaper as zeros.
 void keep_if_worth(std::vector<std::uint8_t>& dead, std::uint64_t line) {
@@ -178,32 +173,6 @@ Bytes find_dead_rows(const TensorView& tensor, std::size_t first, std::size_t la
 }  // namespace
 
 template <typename Word>
-Sample<Word>::Sample(const TensorView& tensor, std::uint64_t zeros, std::uint64_t group) {
-  const std::uint64_t elements = tensor.data.size() / sizeof(Word);
-  const std::uint64_t live = std::max<std::uint64_t>(elements - zeros, 1);
-  const std::uint64_t wanted =
-      std::clamp(elements / kSampleShare, kLeastSample, kMostSample) * (elements / live);
-  const std::uint64_t least =
-      (std::min(wanted, kMostSampledElements) + kSampleRuns - 1) / kSampleRuns;
-  const std::uint64_t n = (least + group - 1) / group * group;
-  if (elements <= kSampleRuns * n) {
-    runs.push_back({0, static_cast<std::size_t>(elements)});
-  } else {
-    for (std::uint64_t k = 0; k < kSampleRuns; ++k) {
-      const std::uint64_t first = (elements - n) / group * k / (kSampleRuns - 1) * group;
-      runs.push_back({first, static_cast<std::size_t>(n)});
-    }
-  }
-  for (const Run& run : runs) {
-    const std::size_t at = words.size();
-    words.resize(at + run.n);
-    std::memcpy(words.data() + at, tensor.data.data() + run.first * sizeof(Word),
-                run.n * sizeof(Word));
-  }
-  zeros == 0 ? nonzero.fill(words.size()) : nonzero.mark_unequal<Word>(words, 0);
-}
-
-template <typename Word>
 Survey survey_tensor(const TensorView& tensor, int threads) {
   std::vector<Found<Word>> found(static_cast<std::size_t>(std::max(threads, 1)));
   parallel_parts(tensor.data.size() / sizeof(Word), threads,
@@ -273,7 +242,6 @@ std::uint64_t scattered_zeros(const predict::Grid& dead, const frame::TensorHead
 }
 
 #define GRADWIRE_SURVEY(Word)                                                 \
-  template struct Sample<Word>;                                               \
   template Survey survey_tensor<Word>(const TensorView&, int);                \
   template Survey survey_matrix<Word>(const TensorView&, std::uint64_t, int); \
   template void find_dead_lines<Word>(const TensorView&, std::uint64_t, int, predict::Grid&);

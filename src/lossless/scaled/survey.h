@@ -1,4 +1,4 @@
-// A first look at a float tensor: zeros, dead lines, bits in use, and a sample to try plans on.
+// A first look at a float tensor: zeros, dead lines, and bits in use.
 // In: a tensor and a view.
 // Out: counts and grids.
 // Assumes: n > 0.
@@ -6,8 +6,8 @@
 
 #include <vector>
 
-#include "base/simd/bitmap.h"
 #include "lossless/chunk/plan.h"
+#include "lossless/chunk/sample.h"
 
 namespace gradwire::lossless {
 
@@ -27,22 +27,6 @@ Survey survey_tensor(const TensorView& tensor, int threads);
 /// The means as well, in the same pass over memory.
 template <typename Word>
 Survey survey_matrix(const TensorView& tensor, std::uint64_t columns, int threads);
-
-/// Runs of elements that stand for the tensor; all of it when it is small.
-template <typename Word>
-struct Sample {
-  /// Some 2 to 8 Ki elements that are not zero (an eighth of the tensor), in up to 8 runs cut at
-  /// multiples of `group`.
-  Sample(const TensorView& tensor, std::uint64_t zeros, std::uint64_t group);
-
-  struct Run {
-    std::uint64_t first;  ///< in the tensor
-    std::size_t n;
-  };
-  std::vector<Run> runs;
-  std::vector<Word> words;  ///< of all runs, one after the other
-  Bitmap nonzero;           ///< This has a bit for each of the words.
-};
 
 /// Flags rows and columns without a non-zero element, where that pays.
 template <typename Word>

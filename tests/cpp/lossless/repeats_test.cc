@@ -1,6 +1,5 @@
 #include "base/zstd/library.h"
 #include "gradwire/frame.h"
-#include "lossless/body_sizer.h"
 #include "lossless/plan_cache.h"
 #include "lossless/repeats/forecast.h"
 #include "lossless/repeats/probe.h"
