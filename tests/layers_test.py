@@ -1,6 +1,7 @@
 """The rules that hold for the tree as a whole.
 
 Layers: every #include of src/, cli/, python/bindings, examples/ and include/ stays within ALLOWED.
+Those within src/lossless also stay within LOSSLESS_PARTS.
 Links: relative links in Markdown files resolve.
 
 Each check returns its breaches as sentences; the checks themselves are tested on made-up trees.
@@ -41,6 +42,25 @@ ALLOWED["transport"] = {"base"}  # It moves bytes, and is handed its codec.
 ALLOWED["tcp"] = {"base", "exchange/protocol", "transport"}  # It implements gradwire/tcp.h.
 ALLOWED["nccl"] = {"base", STAGES, "frame", "lossless", "delta", "transport"}
 ALLOWED["mpi"] = set(ORDER)  # a library of its own: implements gradwire/mpi.h
+
+# The parts of src/lossless are its folders, and each pair of files at its top. This says which
+# others each may include. A part comes after all that it includes, so there is no cycle.
+PIPELINES = {"fast", "hybrid_huffman", "kernels", "planes", "scaled"}
+LOSSLESS_PARTS: dict[str, set[str]] = {
+    "chunk": set(),
+    "fast": {"chunk"},
+    "hybrid_huffman": {"chunk", "fast"},  # It stores fractions as level 0 does.
+    "kernels": {"chunk"},
+    "planes": {"chunk"},
+    "scaled": {"chunk"},
+    "planning": {"chunk", *PIPELINES},
+    "table_trainer": {"planning", "scaled"},
+    "tensor_encoder": {"chunk", "planning", *PIPELINES},
+    "repeats": {"chunk", "planes", "tensor_encoder"},  # Its chunks may hold other bodies.
+    "tensor_decoder": {"chunk", "repeats", *PIPELINES},
+    "plan_cache": {"hybrid_huffman", "repeats", "scaled", "tensor_encoder"},
+    "sums": {"chunk", "fast", "tensor_decoder", "tensor_encoder"},
+}
 
 # Libraries that only some folders may include; others are free. A public header is a folder of its
 # own here, as a program that uses one of them need not have the libraries of another.
@@ -176,6 +196,26 @@ def layer_breaches(root: Path) -> list[str]:
     return breaches
 
 
+def lossless_breaches(root: Path) -> list[str]:
+    folder = (root / "src/lossless").resolve()
+
+    def part_of(path: Path) -> str:
+        return path.relative_to(folder).parts[0].split(".")[0]
+
+    breaches = []
+    for path in files_under(folder, ".", CXX):
+        part, where = part_of(path), path.relative_to(root.resolve())
+        if part not in LOSSLESS_PARTS:
+            breaches.append(f"{where}: {part} is no part of src/lossless; see src/README.md")
+            continue
+        for line, _, name in includes(path):
+            for target in ((base / name).resolve() for base in (path.parent, folder.parent)):
+                is_inside = target.is_file() and target.is_relative_to(folder)
+                if is_inside and part_of(target) not in {part, *LOSSLESS_PARTS[part]}:
+                    breaches.append(f"{where}:{line}: {part} may not include {name}")
+    return breaches
+
+
 def link_breaches(root: Path) -> list[str]:
     breaches = []
     for path in files_under(root, ".", {".md"}):
@@ -195,6 +235,16 @@ def link_breaches(root: Path) -> list[str]:
 
 def test_every_include_stays_within_its_layer() -> None:
     assert not layer_breaches(ROOT)
+
+
+def test_the_parts_of_the_lossless_codec_include_only_what_they_may() -> None:
+    assert not lossless_breaches(ROOT)
+
+
+def test_the_parts_of_the_lossless_codec_form_no_cycle() -> None:
+    parts = list(LOSSLESS_PARTS)
+    for i, part in enumerate(parts):
+        assert LOSSLESS_PARTS[part] <= set(parts[:i]), part
 
 
 def test_relative_links_in_documents_resolve() -> None:
@@ -280,6 +330,29 @@ def test_an_include_is_a_breach_exactly_where_the_table_says_so(
     write(tmp_path, "cli/b.h")
     write(tmp_path, source, f"// A comment.\n#include {include}\n")
     assert bool(layer_breaches(tmp_path)) == is_breach
+
+
+@pytest.mark.parametrize(
+    ("source", "include", "is_breach"),
+    [
+        ("scaled/a.cc", '"b.h"', False),
+        ("scaled/a.cc", '"lossless/chunk/b.h"', False),
+        ("kernels/a.cc", '"lossless/scaled/b.h"', True),
+        ("kernels/a.cc", '"../scaled/b.h"', True),
+        ("chunk/a.h", "<lossless/scaled/b.h>", True),
+        ("fast/a.cc", '"lossless/tensor_encoder.h"', True),
+        ("tensor_encoder.cc", '"lossless/tensor_encoder.h"', False),
+        ("tensor_decoder.cc", '"lossless/tensor_encoder.h"', True),
+        ("loose.cc", "<vector>", True),
+    ],
+)
+def test_the_lossless_codec_has_only_the_listed_parts_and_dependencies(
+    tmp_path: Path, source: str, include: str, is_breach: bool
+) -> None:
+    for name in ("chunk/b.h", "scaled/b.h", "tensor_encoder.h"):
+        write(tmp_path, f"src/lossless/{name}")
+    write(tmp_path, f"src/lossless/{source}", f"#include {include}\n")
+    assert bool(lossless_breaches(tmp_path)) == is_breach
 
 
 def test_a_link_to_a_missing_file_is_a_breach(tmp_path: Path) -> None:
