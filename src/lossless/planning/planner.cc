@@ -17,12 +17,14 @@ namespace {
 /// Kernels that seem to save less than one part in this many are encoded beside their rival.
 constexpr std::uint64_t kSureShare = 16;
 
-/// A tensor counts as masked if more than one element in this many is a negative zero.
-constexpr std::uint64_t kFewNegativeZeros = 256;
-
-/// Trying the hybrid Huffman codec means coding the sample. That is worth its time if the sample
-/// is at most a twentieth of the tensor, or if negative zeros are more than an eighth of it.
-constexpr std::uint64_t kHybridSampleShare = 20, kMaskedShare = 8;
+/// Sizing the hybrid Huffman codec means coding the sample. For each percent of the time that this
+/// adds, the codec must be able to save this many percent of the size.
+constexpr double kSavingPerTime = 1.0 / 8;
+/// Without a shape, that codec's predictors are assumed to save this share. It pays for a sample of
+/// a twentieth of the tensor.
+constexpr double kSavingOnVectors = kSavingPerTime / 20;
+/// A sampled zero takes this share of the time of another value.
+constexpr double kTimeOfZero = 1.0 / 8;
 
 template <typename Word>
 std::size_t count_negative_zeros(const Sample<Word>& sample) {
@@ -87,17 +89,22 @@ class Planner {
   }
 
   /// The hybrid Huffman codec predicts without a shape, so it can win on vectors. It also locates
-  /// negative zeros, which are escapes in the other pipelines, so it can win on masked matrices.
+  /// negative zeros, which the other pipelines store whole, so it can win on masked tensors.
   void try_hybrid() {
-    const std::size_t sampled = analysis_.sample.words.size();
-    const std::size_t negative_zeros = count_negative_zeros(analysis_.sample);
+    const Sample<Word>& sample = analysis_.sample;
+    const auto sampled = static_cast<double>(sample.words.size());
+    const auto nonzero = static_cast<double>(sample.nonzero.count());
+    const double added_time =
+        (nonzero + kTimeOfZero * (sampled - nonzero)) / static_cast<double>(elements());
+    const double negative_zero_bits = static_cast<double>(count_negative_zeros(sample)) / sampled *
+                                      static_cast<double>(8 * tensor_.data.size());
+    const double on_zeros = negative_zero_bits / static_cast<double>(best_.bits);
     const bool is_vector = !analysis_.allows_scales && analysis_.taps == 1;
-    const bool is_masked = negative_zeros > sampled / kFewNegativeZeros;
-    const bool is_long = sampled <= elements() / kHybridSampleShare;
-    if (!(is_long && (is_vector || is_masked)) && negative_zeros <= sampled / kMaskedShare) return;
+    if (on_zeros + (is_vector ? kSavingOnVectors : 0) < kSavingPerTime * added_time) return;
 
-    const std::uint64_t bits = estimate_hybrid_bits(tensor_, bytes_of(analysis_.sample.words));
-    if (bits >= bits_to_beat() || !(is_masked || predicts_within_chunks(tensor_))) return;
+    const std::uint64_t bits = estimate_hybrid_bits(tensor_, bytes_of(sample.words));
+    if (bits >= bits_to_beat()) return;
+    if (on_zeros < kSavingOnVectors && !predicts_within_chunks(tensor_)) return;
     best_ = {.plan = hybrid_plan(tensor_, {}), .bits = bits};
     rival_.reset();
   }
