@@ -18,7 +18,10 @@ constexpr std::size_t kMaxTrials = 8;
 constexpr std::size_t kTrialShare = 64;
 constexpr std::size_t kMinSampleBytes = 2048, kMaxSampleBytes = std::size_t{64} << 10U;
 /// On smaller tensors even the smallest sample would take too long, so only long copies count.
-constexpr std::size_t kMinSampledTensorBytes = kTrialShare * kMinSampleBytes;
+/// Floats are sampled only after the probe has found repeats, which justifies twice the time.
+std::size_t min_sampled_bytes(DType dtype) noexcept {
+  return kTrialShare * kMinSampleBytes / (is_float(dtype) ? 2 : 1);
+}
 /// Even on the data that suits it least, zstd takes only about twice the size of the other
 /// pipelines. So with this share of copies it needs no sample.
 constexpr double kSureCopiedShare = 0.75;
@@ -76,21 +79,25 @@ class Forecast {
 
   bool try_zstd(const zstd::Library& library) {
     const std::size_t size = tensor_->header().bytes();
+    const DType dtype = tensor_->header().dtype;
     const std::size_t bytes =
         std::clamp(size / kTrialShare / trials_.size(), kMinSampleBytes, kMaxSampleBytes);
     std::vector<std::optional<ZstdEncoder>> encoders(workers());
     parallel_for(trials_.size(), threads_, [&](std::size_t i, std::size_t worker) {
       Trial& trial = trials_[i];
-      const ChunkSample chunk(tensor_->chunk(trial.chunk), tensor_->header().dtype, trial.hint);
+      const ChunkSample chunk(tensor_->chunk(trial.chunk), dtype, trial.hint);
       trial.copied_share = chunk.copied_share();
-      if (trial.copied_share >= kSureCopiedShare || size < kMinSampledTensorBytes) return;
+      if (trial.copied_share >= kSureCopiedShare || size < min_sampled_bytes(dtype)) return;
       if (chunk.represented_bytes() > 0) trial.sample = chunk.draw(bytes);
       if (trial.sample.empty()) return;
       if (!encoders[worker]) encoders[worker].emplace(library, options_.level);
       Bytes frame;
-      encoders[worker]->encode(trial.sample, frame);
+      const std::size_t by_short_matches = encoders[worker]->encode(trial.sample, frame);
+      // A whole chunk has more earlier values to match. On dequantized weights, that about doubles
+      // what short matches save, up to an eighth of the size.
+      const std::size_t expected = frame.size() - std::min(by_short_matches, frame.size() / 8);
       trial.scale = chunk.represented_bytes() / static_cast<double>(trial.sample.size());
-      trial.zstd_bytes = trial.scale * static_cast<double>(frame.size());
+      trial.zstd_bytes = trial.scale * static_cast<double>(expected);
     });
     return is_promising();
   }
@@ -99,6 +106,10 @@ class Forecast {
   bool compare_with_samples() {
     double densest = 0;
     for (const Trial& trial : trials_) densest = std::max(densest, zstd_fraction(trial));
+    // Naming the tables rules out the hybrid Huffman codec. It adapts to the few fractions of a
+    // short sample, and so does far better there than on the tensor.
+    CompressOptions options = options_;
+    if (options.tables == Tables::hybrid) options.tables = Tables::dynamic;
     std::vector<EncoderMemory> memory(workers());
     parallel_for(trials_.size(), threads_, [&](std::size_t i, std::size_t worker) {
       Trial& trial = trials_[i];
@@ -107,7 +118,7 @@ class Forecast {
       // has far fewer values than the rest, which a sample on its own would hide.
       if (!is_float(tensor_->header().dtype) && zstd_fraction(trial) < 0.8 * densest) return;
       Bytes body;
-      tensor_->encode_nested(trial.sample, options_, memory[worker], body);
+      tensor_->encode_nested(trial.sample, options, memory[worker], body);
       // The sample's tables and header would not grow with the chunk.
       const auto read = frame::read_tensor_body(body, 0, 0, false, UINT64_MAX);
       const auto payload = static_cast<double>(read[frame::Section::chunks].bytes.size());

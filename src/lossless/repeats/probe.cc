@@ -12,8 +12,12 @@ namespace {
 
 constexpr std::size_t kMinProbedBytes = 1024;
 
-/// Zeros are no evidence of a copy, since they are common and the codec handles them anyway.
-bool is_copy(ByteSpan data, std::size_t first, std::size_t second, std::size_t min_length) {
+/// Zeros of either sign are no evidence of a copy, since they are common and the codec handles them
+/// anyway.
+bool is_copy(ByteSpan data, std::size_t first, std::size_t second, DType dtype) {
+  // Other dtypes get a trial anyway, which finds short copies. They often have few bits per byte.
+  const std::size_t min_length = is_float(dtype) ? 16 : 64;
+  const unsigned without_sign = is_float(dtype) ? 0x7F : 0xFF;
   constexpr std::size_t kMinNonzeroBytes = 10;
   constexpr std::size_t kMaxLength = 512;
   // A short copy may have begun before the sampled position.
@@ -25,7 +29,7 @@ bool is_copy(ByteSpan data, std::size_t first, std::size_t second, std::size_t m
   const std::size_t limit = std::min(data.size() - std::max(first, second), kMaxLength);
   std::size_t nonzero = 0;
   for (std::size_t i = 0; i < limit && data[first + i] == data[second + i]; ++i) {
-    nonzero += data[first + i] != 0 ? 1 : 0;
+    nonzero += (data[first + i] & without_sign) != 0 ? 1 : 0;
     if (i + 1 >= min_length && nonzero >= kMinNonzeroBytes) return true;
   }
   return false;
@@ -35,8 +39,6 @@ bool is_copy(ByteSpan data, std::size_t first, std::size_t second, std::size_t m
 /// into each copy of a window, whatever its distance, so the work grows as the root of the size.
 bool has_copies(ByteSpan data, DType dtype) {
   const std::size_t width = element_size(dtype);
-  // Other dtypes get a trial anyway, which finds short copies. They often have few bits per byte.
-  const std::size_t min_length = is_float(dtype) ? 16 : 64;
   const std::size_t n = (data.size() - OffsetTable::kReadBytes) / width;
   const std::size_t windows = std::clamp<std::size_t>(n / 8192, 4, 8);
   const std::size_t part = n / windows;
@@ -48,9 +50,21 @@ bool has_copies(ByteSpan data, DType dtype) {
   }
   for (std::size_t at = 0; at < n * width; at += m * width) {
     const std::size_t other = table.find(at);
-    if (other < data.size() && other != at && is_copy(data, other, at, min_length)) return true;
+    if (other < data.size() && other != at && is_copy(data, other, at, dtype)) return true;
   }
   return false;
+}
+
+/// Fills `out` with the first floats that are neither +0.0 nor -0.0, and returns their number.
+template <typename Word>
+std::size_t gather_nonzero(ByteSpan data, std::span<Word> out) {
+  std::size_t count = 0;
+  for (std::size_t at = 0; at < data.size() && count < out.size(); at += sizeof(Word)) {
+    const auto value = load<Word>(&data[at]);
+    out[count] = value;
+    count += static_cast<Word>(value << 1U) != 0 ? 1 : 0;
+  }
+  return count;
 }
 
 /// Returns whether nonzero floats recur more often than chance explains.
@@ -63,20 +77,25 @@ bool has_few_values(ByteSpan data, DType dtype) {
   constexpr Word kFineBits = sizeof(Word) >= 4 ? 0xFF : 0;
   const std::size_t n = data.size() / sizeof(Word);
   const std::size_t windows = std::clamp<std::size_t>(n / 512, 2, 8);
+  // A window passes over zeros, but ends before the next one. Together they read at most 1/16.
+  const std::size_t reach = std::clamp(n / 128, kLength, 8 * kLength);
+  const auto start_of = [&](std::size_t w) {
+    return w * kLength + window_start(w, windows, n - windows * kLength);
+  };
+  std::array<Word, kLength> window{};
   std::array<Word, 1024> values{};
   std::array<std::uint8_t, 1024> seen_in{};
   unsigned evidence = 0;
   for (std::size_t w = 0; w < windows && evidence < 2; ++w) {
-    const std::size_t start = w * kLength + window_start(w, windows, n - windows * kLength);
-    std::size_t nonzero = 0;
+    const std::size_t start = start_of(w);
+    const std::size_t end = std::min({start + reach, start_of(w + 1), n});
+    const std::size_t nonzero = gather_nonzero<Word>(
+        data.subspan(start * sizeof(Word), (end - start) * sizeof(Word)), window);
     std::size_t near = 0;
     std::size_t fine = 0;
-    for (std::size_t i = start; i < start + kLength; ++i) {
-      const auto value = load<Word>(&data[i * sizeof(Word)]);
+    for (const Word value : std::span(window).first(nonzero)) {
       const std::size_t slot = value * kHashMultiplier >> 54U;
-      const auto counts = static_cast<std::size_t>(value != 0);
-      const auto recurs = counts & static_cast<std::size_t>(values[slot] == value);
-      nonzero += counts;
+      const auto recurs = static_cast<std::size_t>(values[slot] == value);
       near += recurs & static_cast<std::size_t>(seen_in[slot] == w);
       fine += recurs & static_cast<std::size_t>((value & kFineBits) != 0);
       values[slot] = value;

@@ -13,13 +13,14 @@ ZstdEncoder::ZstdEncoder(const zstd::Library& library, int level)
 
 // Level 1 of zstd is best on long runs, but ignores matches as short as one f32. Those halve the
 // size of dequantized weights, so a second pass looks for them unless little is left to gain.
-void ZstdEncoder::encode(ByteSpan data, Bytes& frame) {
+std::size_t ZstdEncoder::encode(ByteSpan data, Bytes& frame) {
   constexpr int kDefaultMinMatch = 0;
   const ByteSpan quick = compress(data, 1, kDefaultMinMatch);
   frame.assign(quick.begin(), quick.end());
-  if (frame.size() <= data.size() / 32) return;
+  if (frame.size() <= data.size() / 32) return 0;
   const ByteSpan thorough = compress(data, thorough_level_, 4);
   if (thorough.size() < frame.size()) frame.assign(thorough.begin(), thorough.end());
+  return quick.size() - frame.size();
 }
 
 ByteSpan ZstdEncoder::compress(ByteSpan data, int level, int min_match) {

@@ -15,7 +15,8 @@ class ZstdEncoder {
   ZstdEncoder(const zstd::Library& library, int level);
 
   /// Replaces the content of `frame`.
-  void encode(ByteSpan data, Bytes& frame);
+  /// Returns how many bytes the pass for short matches has saved.
+  std::size_t encode(ByteSpan data, Bytes& frame);
 
  private:
   /// The result is valid until the next call.
