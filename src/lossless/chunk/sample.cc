@@ -31,11 +31,11 @@ Sample<Word>::Sample(const TensorView& tensor, std::uint64_t zeros, std::uint64_
       runs.push_back({first, static_cast<std::size_t>(n)});
     }
   }
+  words.resize(runs.size() * runs.front().n);
+  Word* at = words.data();
   for (const Run& run : runs) {
-    const std::size_t at = words.size();
-    words.resize(at + run.n);
-    std::memcpy(words.data() + at, tensor.data.data() + run.first * sizeof(Word),
-                run.n * sizeof(Word));
+    std::memcpy(at, tensor.data.data() + run.first * sizeof(Word), run.n * sizeof(Word));
+    at += run.n;
   }
   zeros == 0 ? nonzero.fill(words.size()) : nonzero.mark_unequal<Word>(words, 0);
 }

@@ -190,6 +190,8 @@ template <typename Word>
 void Estimator<Word>::collect(const Plan& plan) {
   const ScaledParameters& p = plan.header.scaled;
   if (p.counted) count_fractions(p);
+  if (predictor_ == std::tie(p.sign_mode, p.step_log2, p.kept, plan.scales)) return;
+  predictor_.emplace(p.sign_mode, p.step_log2, p.kept, plan.scales);
   places_.resize(sample_.words.size());
   std::size_t at = 0;
   for (const auto [first, n] : sample_.runs) {

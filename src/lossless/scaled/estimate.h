@@ -1,11 +1,13 @@
 // What plans would cost, from a sample.
 // In: a tensor, its sample, plans without base and tables.
 // Out: estimated bits; a plan's base and window.
-// Assumes: the plan's grid covers the view. All plans that have dead lines have the same ones.
+// Assumes: the plan's grid covers the view. All plans that have dead lines have the same ones,
+// and likewise with signs and taps.
 #pragma once
 
 #include <array>
 #include <optional>
+#include <tuple>
 
 #include "base/simd/bitmap.h"
 #include "lossless/scaled/residual_counts.h"
@@ -47,6 +49,9 @@ class Estimator {
   DType dtype_;
   const Sample<Word>& sample_;
   const CompressOptions& options_;
+  /// The places are of this sign mode, step, number of kept bits and these scales. Plans that
+  /// differ only in how they record zeros or fractions share them.
+  std::optional<std::tuple<SignMode, unsigned, unsigned, Bytes>> predictor_;
   std::int32_t half_ = 0;     ///< of the places (predict::residual_half)
   std::vector<Word> places_;  ///< There is one for each element of the sample.
   std::vector<Word> nonzero_places_;
