@@ -17,7 +17,9 @@ using ValueSink = std::function<void(std::uint64_t first_element, ByteSpan value
 class ChunkDecoder {
  public:
   ChunkDecoder(const ChunkDecoder&) = delete;
+  ChunkDecoder(ChunkDecoder&&) = delete;
   ChunkDecoder& operator=(const ChunkDecoder&) = delete;
+  ChunkDecoder& operator=(ChunkDecoder&&) = delete;
   virtual ~ChunkDecoder() = default;
 
   /// Decodes chunk c into `out`, which has exactly its bytes. If the chunk's checksum also covers
