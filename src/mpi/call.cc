@@ -14,7 +14,7 @@ namespace {
 
 /// Of what peers say to each other in docs/spec/exchange-protocol.md 7; ranks of other
 /// versions are refused by it.
-constexpr int kProtocol = 5;
+constexpr int kProtocol = 6;
 
 constexpr int kMostThreads = 1024;  ///< of a ThreadPool
 
