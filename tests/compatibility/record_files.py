@@ -24,6 +24,8 @@ def write_files():
     write_repeats()
     write_complex()
     write_sampled_tables()
+    write_hybrid_huffman()
+    write_fp8_gennorm()
 
 
 def write_versions():
@@ -174,3 +176,26 @@ def write_sampled_tables():
         method = f"lossless(level=1,coder=huffman,zeros=runs,pairs=false,tables={tables})"
         frame = gradwire.compress(states.large_gradient(), method=method)
         Path(f"sampled-{tables}.gw").write_bytes(frame)
+
+
+def write_hybrid_huffman():
+    """Write frames and an archive with pipeline 11. The default takes it for masked tensors."""
+    state = states.flat_gradients()
+    for name, x in state.items():
+        for method in ("hhuff", "dhuff", "lossless"):
+            frame = gradwire.compress(x, method=method)
+            is_expected = method != "lossless" or name.startswith("masked")
+            assert (gradwire.info(frame).pipeline == "hybrid_huffman") == is_expected
+            if is_expected:
+                Path(f"flat-{name}-{method}.gw").write_bytes(frame)
+    Path("flat.safetensors").write_bytes(cli_testing.model(state))
+    run("compress", "flat.safetensors", "--method=hhuff")
+    Path("flat.safetensors").unlink()
+
+
+def write_fp8_gennorm():
+    """Write fp8 frames whose codes come from a GenNorm fit."""
+    for name, x in states.fp8().items():
+        frame = gradwire.compress(x, method="lossless(tables=gennorm)")
+        assert frame != gradwire.compress(x)
+        Path(f"gennorm-{name}.gw").write_bytes(frame)

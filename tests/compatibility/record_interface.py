@@ -17,6 +17,7 @@ COMPOUND_SPECS = [
     *("auto(every=9)", "auto(method=topk(keep=0.1))", "fp16+lossless(level=1)", "bf16+auto"),
     *("fp16+auto", "lossless(level=0)", "choco+lossless", "choco(gamma=0.1)+qsgd(levels=3)"),
     *("dgc(momentum=optimizer)", "dgc(keep=0.002,defaults=tuned)"),
+    *("bf16+hhuff", "fp16+dhuff"),
 ]
 SWITCH = ["0", "1", "off", "on", "false", "true", "no", "yes", "auto", "ON"]
 PLUGIN_VARIABLES = {  # Each has all of its words, or the ends of its range.
@@ -34,6 +35,24 @@ PLUGIN_VARIABLES = {  # Each has all of its words, or the ends of its range.
 }
 # Only gradwire can call these constructors, because their arguments are private objects.
 NOT_CONSTRUCTED = [f"gradwire.torch.{name}State" for name in ("Hook", "Sharded", "Pipeline")]
+# A template's signature does not tell which types it takes, so these uses are listed.
+TEMPLATE_USES = {
+    "compress.h": [
+        "gradwire::ShapeExtent(arg<int>())",
+        "gradwire::FloatOrDoubleRange<std::vector<float>&>",
+        *(
+            f"gradwire::compress_values(arg<const {values}&>(){shape}{options})"
+            for values in ("std::vector<float>", "std::span<const double>")
+            for shape in ("", ", {2, arg<std::size_t>()}", ", arg<std::vector<std::int64_t>>()")
+            for options in ("", ", arg<gradwire::CompressOptions>()")
+        ),
+        *(
+            f"gradwire::decompress_values(arg<std::vector<std::uint8_t>>(), arg<{out}>(){options})"
+            for out in ("std::vector<float>&", "std::span<double>")
+            for options in ("", ", arg<gradwire::DecompressOptions>()")
+        ),
+    ],
+}
 
 
 def write_interface(release, path):
@@ -90,6 +109,8 @@ def cxx_tags(header):
         tag = dict(field.split(":", 1) for field in rest)
         scope = next((tag[k] for k in ("class", "struct", "enum", "namespace") if k in tag), "")
         is_deleted = "delete" in tag.get("properties", "")
+        if scope.endswith("::std"):  # ctags takes a call in a requires clause for a declaration.
+            continue
         if tag.get("access") == "private" or scope in private:
             private.add(f"{scope}::{name}")
         elif not is_deleted and not name.startswith(("~", "operator", "__anon")):
@@ -101,6 +122,9 @@ def cxx_uses(header):
     tags = list(cxx_tags(header))
     types = {name: f"{scope}::{name}" for name, kind, scope, _ in tags if kind in "csgt"}
     abstract = {scope for _, _, scope, tag in tags if "pure" in tag.get("properties", "")}
+    listed = TEMPLATE_USES.get(header.name, [])
+    templates = {use.partition("(")[0] for use in listed}
+    yield from (f"USE(decltype({use}))" for use in listed)
     for name, kind, scope, tag in tags:
         if kind == "t":
             yield f"USE({scope}::{name}*)"
@@ -111,7 +135,7 @@ def cxx_uses(header):
             callee = f"{scope}::{name}"
             if "class" in tag or "struct" in tag:
                 callee = scope if scope.endswith(f"::{name}") else f"arg<{scope}&>().{name}"
-            if callee in abstract:
+            if callee in abstract | templates:
                 continue
             given = cxx_parameters(tag["signature"])
             arguments = [f"arg<{cxx_type(parameter, types)}>()" for parameter in given]

@@ -108,3 +108,17 @@ def large_gradient():
     half = np.tile(noise((4096,), 17).numpy(), 64)
     half[::128] *= 2.0**-20  # A sample is used only if it has rare symbols.
     return np.concatenate([half, half * 2.0**-24]).astype(ml_dtypes.bfloat16)
+
+
+def flat_gradients():
+    """Vectors of two blocks, whose scale changes often. A mask leaves zeros of both signs."""
+    scales = 2.0 ** -(np.arange(17_000) // 250 % 13)
+    x = (noise((17_000,), 18).numpy() * scales).astype(np.float32)
+    vectors = {"dense": x, "masked": x * (noise((17_000,), 19).numpy() > 0)}
+    dtypes = {"f32": np.float32, "bf16": ml_dtypes.bfloat16, "f16": np.float16}
+    return {f"{a}-{b}": vectors[a].astype(dtypes[b]) for a in vectors for b in dtypes}
+
+
+def fp8():
+    x = noise((4096,), 20).numpy()
+    return {"e4m3": x.astype(ml_dtypes.float8_e4m3fn), "e5m2": x.astype(ml_dtypes.float8_e5m2)}

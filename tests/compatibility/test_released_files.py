@@ -244,3 +244,21 @@ def test_frames_with_tables_from_a_sample_decompress(files):
     for tables in ("static", "hybrid"):
         found = gradwire.decompress((files / f"sampled-{tables}.gw").read_bytes())
         assert bits({"x": found}) == bits({"x": states.large_gradient()})
+
+
+@since("0.16.0")
+def test_frames_and_an_archive_of_pipeline_11_decompress(files):
+    state = states.flat_gradients()
+    for name, x in state.items():
+        for method in ["hhuff", "dhuff"] + ["lossless"] * name.startswith("masked"):
+            frame = (files / f"flat-{name}-{method}.gw").read_bytes()
+            assert gradwire.info(frame).pipeline == "hybrid_huffman"
+            assert bits({name: gradwire.decompress(frame)}) == bits({name: x})
+    assert bits(gradwire.load(files / "flat.safetensors.gw")) == bits(state)
+
+
+@since("0.16.0")
+def test_fp8_frames_with_a_gennorm_code_decompress(files):
+    for name, x in states.fp8().items():
+        found = gradwire.decompress((files / f"gennorm-{name}.gw").read_bytes())
+        assert bits({name: found}) == bits({name: x})

@@ -3,11 +3,15 @@
 import os
 import shutil
 import subprocess
+from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 from cli_testing import ROOT
 from compatibility import signatures, specs
 from compatibility.releases import RELEASES, interface, since
+
+MPI_HEADERS = {"mpi.h", "averager.h", "libtorch.h"}
 
 
 @since("0.1.0")
@@ -33,8 +37,11 @@ def test_released_flags_are_still_listed(release):
 @pytest.mark.exhaustive(except_for=["0.1.0", RELEASES[-1]])
 def test_released_c_and_cxx_calls_still_compile(release, tmp_path):
     headers, compiler = dict(interface(release)["headers"]), shutil.which("mpicxx")
+    libtorch = libtorch_flags() if "libtorch.h" in headers else []
+    if not libtorch:
+        headers.pop("libtorch.h", None)
     if not compiler:
-        del headers["mpi.h"]
+        headers = {name: uses for name, uses in headers.items() if name not in MPI_HEADERS}
     source = [
         *(f"#include <gradwire/{name}>" for name in headers),
         "#define USE(...) static_assert(sizeof(std::type_identity<__VA_ARGS__>));",
@@ -45,7 +52,7 @@ def test_released_c_and_cxx_calls_still_compile(release, tmp_path):
         *(line for lines in headers.values() for line in lines),
         "}",
     ]
-    check_compiles(source, tmp_path, compiler)
+    check_compiles(source, tmp_path, compiler, libtorch)
 
 
 @pytest.mark.slow
@@ -64,13 +71,22 @@ def test_a_plan_still_unpacks_into_its_four_released_members(tmp_path):
     check_compiles(source, tmp_path)
 
 
-def check_compiles(source, tmp_path, compiler=None):
+def libtorch_flags():
+    """Return the flags for the headers in pip's torch, or none if it is not installed."""
+    if not (torch := find_spec("torch")):
+        return []
+    include = Path(torch.origin).with_name("include")
+    return [f"-isystem{include}", f"-isystem{include}/torch/csrc/api/include"]
+
+
+def check_compiles(source, tmp_path, compiler=None, flags=()):
     (tmp_path / "uses.cc").write_text("\n".join(source))
     command = [compiler or os.environ.get("CXX", "c++"), "-std=c++20", "-fsyntax-only"]
     command += [
         "-DOMPI_SKIP_MPICXX",
         "-fmax-errors=5",
         f"-I{ROOT / 'include'}",
+        *flags,
         tmp_path / "uses.cc",
     ]
     done = subprocess.run(command, capture_output=True, text=True)
