@@ -94,8 +94,8 @@ if(TARGET gradwire_mpi)
     ARCHIVE DESTINATION ${CMAKE_INSTALL_LIBDIR} COMPONENT library
     LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR} COMPONENT library
     RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR} COMPONENT library)
-  install(FILES include/gradwire/mpi.h DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/gradwire
-          COMPONENT library)
+  install(FILES include/gradwire/mpi.h include/gradwire/averager.h include/gradwire/libtorch.h
+          DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/gradwire COMPONENT library)
   install(EXPORT gradwireMpiTargets NAMESPACE gradwire:: DESTINATION ${gradwire_package_dir}
           COMPONENT library)
 endif()

@@ -1,5 +1,5 @@
-# The component `mpi` (target gradwire::mpi, header gradwire/mpi.h) and its tests. GRADWIRE_MPI=AUTO
-# builds it where MPI for C++ is found; ON demands MPI; OFF leaves it out.
+# The component `mpi` (target gradwire::mpi, headers mpi.h, averager.h and libtorch.h) and its tests.
+# GRADWIRE_MPI=AUTO builds it where MPI for C++ is found; ON demands MPI; OFF leaves it out.
 
 if(NOT GRADWIRE_MPI)
   return()
@@ -20,7 +20,7 @@ if(NOT MPI_CXX_FOUND)
   return()
 endif()
 
-file(GLOB gradwire_mpi_sources CONFIGURE_DEPENDS src/mpi/*.cc)
+file(GLOB_RECURSE gradwire_mpi_sources CONFIGURE_DEPENDS src/mpi/*.cc)
 add_library(gradwire_mpi ${gradwire_mpi_sources})
 add_library(gradwire::mpi ALIAS gradwire_mpi)
 set_target_properties(
@@ -53,6 +53,22 @@ target_link_libraries(mpi_test PRIVATE gradwire::mpi gradwire_internal GTest::gm
 gradwire_warnings(mpi_test)
 gradwire_precede_conda_mpi(mpi_test)
 target_compile_options(mpi_test PRIVATE $<$<CONFIG:Release>:-Og>)
+target_compile_definitions(mpi_test PRIVATE XXH_NO_INLINE_HINTS=1) # -Og rejects them
+# The averager and its tests under ThreadSanitizer, for scripts/test_tsan.sh. Its thread shares the
+# rest of the library with no other, so that stays uninstrumented.
+if(NOT GRADWIRE_SANITIZE)
+  set(gradwire_tsan_mpi_sources ${gradwire_mpi_test_sources})
+  list(FILTER gradwire_tsan_mpi_sources INCLUDE REGEX "/(averager.*|interposed|main)\\.cc$")
+  add_executable(mpi_tsan_test EXCLUDE_FROM_ALL ${gradwire_mpi_sources} ${gradwire_tsan_mpi_sources})
+  set_target_properties(mpi_tsan_test PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/tests)
+  target_include_directories(mpi_tsan_test PRIVATE tests/cpp)
+  target_compile_definitions(mpi_tsan_test PRIVATE OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX
+                                                   XXH_NO_INLINE_HINTS=1)
+  target_compile_options(mpi_tsan_test PRIVATE -fsanitize=thread -Og -g1)
+  target_link_options(mpi_tsan_test PRIVATE -fsanitize=thread)
+  target_link_libraries(mpi_tsan_test PRIVATE gradwire::gradwire gradwire_internal MPI::MPI_CXX
+                                              GTest::gmock GTest::gtest ${CMAKE_DL_LIBS})
+endif()
 # Open MPI: tests may run as root, on fewer cores than ranks, without a network. It leaks by
 # design, which LeakSanitizer would report.
 set(gradwire_mpi_environment

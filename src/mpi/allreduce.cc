@@ -22,16 +22,6 @@ struct Request::State {
   }
 };
 
-namespace {
-
-bool is_finalized() {
-  int finalized = 0;
-  MPI_Finalized(&finalized);
-  return finalized != 0;
-}
-
-}  // namespace
-
 Request::State::~State() {
   if (!is_finalized()) finish();
 }

@@ -31,6 +31,8 @@ struct Call {
   LossyBucket* lossy = nullptr;     ///< then it says all else
   LossyStep facts = {};             ///< of its step
   std::optional<Error> error = {};  ///< of an argument; nothing else is then of use
+  /// All ranks learn whether any has set this. It travels in the vote on the outcome.
+  bool raises_flag = false;
 
   Description describe() const;
   ExchangeOptions exchange_options() const;

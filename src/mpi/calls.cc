@@ -17,6 +17,12 @@ void check(int code, const char* call) {
   throw Broken(formatted("{} failed: {}", call, text.data()));
 }
 
+bool is_finalized() {
+  int finalized = 0;
+  MPI_Finalized(&finalized);
+  return finalized != 0;
+}
+
 int to_int(std::size_t bytes) {
   if (bytes > INT_MAX)
     fail(ErrorKind::limit, "piece_elements: a message of {} bytes, MPI allows {}", bytes, INT_MAX);

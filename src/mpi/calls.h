@@ -20,6 +20,8 @@ class Broken : public Error {
 
 void check(int code, const char* call);
 
+bool is_finalized();
+
 /// A length for MPI; throws `limit`.
 int to_int(std::size_t bytes);
 

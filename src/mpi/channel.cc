@@ -144,11 +144,16 @@ std::shared_ptr<Operation> Channel::start(Call call) {
   return operation;
 }
 
-std::vector<NodeIdentity> Channel::meet(Call call) {
+ExchangeStats Channel::run(Call call) {
   const std::shared_ptr<Operation> operation = start(std::move(call));
-  ExchangeStats none;
-  wait([&] { return is_over(*operation, none); });
+  ExchangeStats stats;
+  wait([&] { return is_over(*operation, stats); });
   if (operation->error()) throw Error(*operation->error());
+  return stats;
+}
+
+std::vector<NodeIdentity> Channel::meet(Call call) {
+  run(std::move(call));
   const std::lock_guard lock(mutex_);
   return plans_.identities();
 }

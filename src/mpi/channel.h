@@ -29,7 +29,9 @@ class Channel : public std::enable_shared_from_this<Channel> {
 
   const Group& group() const noexcept { return group_; }
   std::shared_ptr<Operation> start(Call call);
-  /// Runs a call without data to its end, and throws its error. Returns the ranks' identities.
+  /// Runs a call to its end, and throws its error.
+  ExchangeStats run(Call call);
+  /// Runs a call without data. Returns the ranks' identities.
   std::vector<NodeIdentity> meet(Call call);
   /// Copies the operation's counters. Once true, the operation may be read without the lock.
   bool is_over(const Operation& operation, ExchangeStats& stats);

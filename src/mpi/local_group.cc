@@ -1,5 +1,7 @@
 // local_group of gradwire/mpi.h. Checkpoints keep each tensor's residual on its coder, so a change
 // to how the coders are chosen would keep jobs from resuming.
+#include "mpi/local_group.h"
+
 #include <algorithm>
 #include <numeric>
 
@@ -39,10 +41,18 @@ unsigned smallest_node(const std::vector<std::uint32_t>& nodes) {
   return static_cast<unsigned>(smallest);
 }
 
+std::vector<std::uint64_t> sizes_of(const std::vector<LossyTensor>& tensors) {
+  std::vector<std::uint64_t> sizes;
+  sizes.reserve(tensors.size());
+  for (const LossyTensor& tensor : tensors)
+    sizes.push_back(exchange::count_elements({{.shape = tensor.shape}}));
+  return sizes;
+}
+
 /// From the largest tensor down, each goes to the rank with the fewest elements so far.
 std::vector<std::uint32_t> choose_coders(const LossyState& state,
-                                         const std::vector<LossyTensor>& tensors,
-                                         const std::vector<std::uint64_t>& sizes, unsigned ranks) {
+                                         const std::vector<LossyTensor>& tensors, unsigned ranks) {
+  const std::vector<std::uint64_t> sizes = sizes_of(tensors);
   const std::uint64_t total = std::reduce(sizes.begin(), sizes.end());
   const std::uint64_t least_sliced = std::max(kLeastSliced, total / 4 / ranks);
   std::vector<std::size_t> order(tensors.size());
@@ -64,23 +74,26 @@ std::vector<std::uint32_t> choose_coders(const LossyState& state,
 
 }  // namespace
 
+LocalGroup choose_group(const LossyState& state, const std::vector<LossyTensor>& tensors,
+                        unsigned rank, std::vector<std::uint32_t> nodes) {
+  LocalGroup group{.rank = rank, .nodes = std::move(nodes), .coders = {}};
+  if (group.node_count() == 1 || is_policy(state))
+    std::iota(group.nodes.begin(), group.nodes.end(), 0U);
+  group.slices = state.spans_model() ? 1 : smallest_node(group.nodes);
+  group.coders = choose_coders(state, tensors, group.slices);
+  return group;
+}
+
 LocalGroup local_group(MPI_Comm comm, std::string_view spec,
                        const std::vector<LossyTensor>& tensors) {
   const std::shared_ptr<Channel> channel = Channel::of(comm);
   std::optional<LossyState> method;
-  std::vector<std::uint64_t> sizes;
   const std::vector<NodeIdentity> identities = channel->meet(make_call("local_group", [&] {
-    for (const LossyTensor& tensor : tensors)
-      sizes.push_back(exchange::count_elements({{.shape = tensor.shape}}));
+    sizes_of(tensors);  // All ranks must hear of a shape that cannot be.
     return describe(method.emplace(spec, 0, 1), tensors);
   }));
   const LossyState& state = method.value();  // NOLINT(*-optional-access): meet() has not thrown
-  LocalGroup group{.rank = channel->group().rank, .nodes = find_nodes(identities), .coders = {}};
-  if (group.node_count() == 1 || is_policy(state))
-    std::iota(group.nodes.begin(), group.nodes.end(), 0U);
-  group.slices = state.spans_model() ? 1 : smallest_node(group.nodes);
-  group.coders = choose_coders(state, tensors, sizes, group.slices);
-  return group;
+  return choose_group(state, tensors, channel->group().rank, find_nodes(identities));
 }
 
 }  // namespace gradwire::mpi

@@ -49,7 +49,7 @@ bool Operation::progress(Plans& plans, std::uint32_t number) {
     throw;
   } catch (const Error& error) {
     if (ended_) throw;
-    end({Ending::Cause::own, error.kind(), error.what()});
+    end(ending_of(error));
   } catch (const std::exception& error) {  // memory
     if (ended_) throw;
     end({Ending::Cause::own, ErrorKind::limit, error.what()});
@@ -96,6 +96,15 @@ std::optional<Error> Operation::refusal() const {
   return Error(ErrorKind::invalid_argument,
                formatted("bucket: its state belongs to rank {} of {}, but this is rank {} of {}",
                          lossy->group_rank(), lossy->group_world(), group_.rank, group_.world));
+}
+
+/// In a local group a rank compresses the sum of its node, so it cannot tell whose gradient is bad.
+Ending Operation::ending_of(const Error& error) const {
+  const LossyBucket* lossy = call_.lossy;
+  const bool has_nodes = lossy != nullptr && lossy->world() != lossy->group_world();
+  if (!has_nodes || error.kind() != ErrorKind::invalid_argument)
+    return {Ending::Cause::own, error.kind(), error.what()};
+  return {Ending::Cause::node, error.kind(), formatted("node {}: {}", lossy->rank(), error.what())};
 }
 
 std::size_t Operation::exchanges() const noexcept {
@@ -161,7 +170,7 @@ void Operation::stop() {
 /// Says how this rank has ended. What peers have under way to it is still taken.
 void Operation::end(Ending ending) {
   stop();
-  agreement_->end(std::move(ending));
+  agreement_->end(std::move(ending), call_.raises_flag);
 }
 
 void Operation::forget(Plans& plans) {

@@ -26,8 +26,9 @@ std::optional<Error> first_failure(std::span<const Words> ranks, Ending::Cause c
                                    const std::string& call) {
   for (std::size_t r = 0; r < ranks.size(); ++r) {
     const Ending& ending = ranks[r].ending;
-    if (ending.cause == cause)
-      return Error(ending.kind, formatted("{}: rank {}: {}", call, r, ending.what));
+    if (ending.cause != cause) continue;
+    const std::string culprit = cause == Ending::Cause::node ? "" : formatted("rank {}: ", r);
+    return Error(ending.kind, formatted("{}: {}{}", call, culprit, ending.what));
   }
   return std::nullopt;
 }
@@ -42,7 +43,7 @@ std::string Ending::text() const {
 Ending Ending::parse(const std::string& text) {
   if (text.size() < 2) return {Cause::own, ErrorKind::corrupt, "an end without a status"};
   const auto cause =
-      std::min(static_cast<std::uint8_t>(text[0]), static_cast<std::uint8_t>(Cause::abandoned));
+      std::min(static_cast<std::uint8_t>(text[0]), static_cast<std::uint8_t>(Cause::node));
   const auto kind = static_cast<std::uint8_t>(text[1]);
   const auto largest = static_cast<std::uint8_t>(ErrorKind::io);
   return {static_cast<Cause>(cause),
@@ -58,6 +59,7 @@ std::optional<Error> judge(std::span<const Words> ranks, const std::string& call
                    call + ": " + difference(ranks[0].hello, ranks[r].hello, r));
   }
   if (auto error = first_failure(ranks, Ending::Cause::own, call)) return error;
+  if (auto error = first_failure(ranks, Ending::Cause::node, call)) return error;
   for (std::size_t r = 0; r < ranks.size(); ++r) {
     if (ranks[r].ending.cause != Ending::Cause::success)
       return Error(ErrorKind::transport, formatted("{}: rank {} has stopped", call, r));

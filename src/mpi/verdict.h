@@ -20,6 +20,7 @@ struct Ending {
     peer = 2,
     arguments = 3,  ///< It has refused the call before it began.
     abandoned = 4,  ///< It has timed out, or MPI has failed, and it will not vote again.
+    node = 5,       ///< It has refused its node's gradient, and `what` begins with that node.
   };
   Cause cause = Cause::success;
   ErrorKind kind = ErrorKind::transport;

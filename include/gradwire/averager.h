@@ -1,0 +1,165 @@
+// Data-parallel training over MPI, for any framework or none. gradwire/libtorch.h builds on it.
+// It belongs to the target gradwire::mpi. See docs/guide/cpp.md.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <ranges>
+#include <span>
+#include <string>
+#include <string_view>
+#include <variant>
+#include <vector>
+
+#include "gradwire/mpi.h"
+
+namespace gradwire::mpi {
+
+// NOLINTBEGIN(readability-redundant-member-init): designated initializers may then omit them
+
+/// A tensor of the model.
+struct ParameterInfo {
+  std::string name;                  ///< It is unique in the model, and lasts over restarts.
+  std::vector<std::uint64_t> shape;  ///< The axes are in memory order.
+  DType dtype = DType::f32;          ///< A trained parameter has f32, bf16, f16 or f64.
+  /// Otherwise it has no gradient and no place in the buffer, but the ranks still compare it.
+  bool is_trained = true;
+};
+
+/// SGD in PyTorch's form. For a mean gradient g that includes any weight decay, a step computes
+/// `velocity = momentum * velocity + (1 - dampening) * g`.
+struct SgdSettings {
+  double momentum = 0;
+  double dampening = 0;
+  bool nesterov = false;
+  /// The averager sets this if the method has already applied the momentum. The mean is then added
+  /// to the step directly, and only the weight decay passes through the velocity.
+  bool mean_is_velocity = false;
+  /// The optimizer has a velocity from earlier steps. This serves only to warn of a resumed job
+  /// that has not loaded its averager.
+  bool has_stepped = false;
+};
+
+/// Adam and AdamW.
+struct AdamSettings {
+  double beta1 = 0.9;
+  double beta2 = 0.999;
+  /// The parameter's optimizer steps so far. By default they are the averager's successful steps.
+  std::optional<std::uint64_t> steps = {};
+};
+
+/// An optimizer whose settings the averager cannot adapt.
+struct OtherOptimizer {
+  std::string name;                     ///< Warnings use it.
+  std::optional<double> momentum = {};  ///< It is empty if it is unknown.
+};
+
+// NOLINTEND(readability-redundant-member-init)
+
+using OptimizerSettings = std::variant<SgdSettings, AdamSettings, OtherOptimizer>;
+
+/// This rank's totals since the averager was made. On several nodes, bytes count only if they leave
+/// a node. Ranks of a node may send unequal shares, so add them up before you divide.
+struct AveragerStats {
+  std::uint64_t steps = 0;           ///< These have succeeded.
+  std::uint64_t failed_steps = 0;    ///< These have thrown.
+  std::uint64_t sent_bytes = 0;      ///< They include headers and `resync`.
+  std::uint64_t original_bytes = 0;  ///< This is a rank's share of an uncompressed ring all-reduce.
+  double wait_seconds = 0;           ///< This is the communication that overlap has not hidden.
+};
+
+/// Host memory of the caller, such as a std::vector<float>, with a value for each trained element.
+class FlatBuffer {
+ public:
+  FlatBuffer(void* data, std::size_t bytes) noexcept
+      : bytes_(static_cast<std::uint8_t*>(data), bytes) {}
+  template <std::ranges::contiguous_range Values>
+    requires std::ranges::borrowed_range<Values>
+  // NOLINTNEXTLINE(*-missing-std-forward, *-forwarding-reference-overload): it only takes a view
+  FlatBuffer(Values&& values) noexcept
+      : FlatBuffer(std::ranges::data(values), std::span(values).size_bytes()) {}
+
+  std::span<std::uint8_t> bytes() const noexcept { return bytes_; }
+
+ private:
+  std::span<std::uint8_t> bytes_;
+};
+
+/// Averages a model's gradients over the ranks of a communicator, losslessly or by a lossy method.
+///
+/// Parameters are numbered as they were given. Their gradients lie in one buffer of the caller. If
+/// all have one dtype, they lie densely in that order; otherwise `offset` tells where.
+///
+/// The constructor, a step, `resync` and `load` are collective, and all ranks throw the same Error.
+/// After a step has thrown, skip the optimizer and go on with the next batch, unless the kind is
+/// `transport`: then the ranks disagree or the connection is lost.
+///
+/// Use an averager from one thread at a time, except for `ready`. It may outlive MPI_Finalize.
+class GradientAverager {
+ public:
+  /// `spec` names a method, such as "hhuff" or "dgc". List the parameters in the order of the
+  /// forward pass. Throws Error(transport) and names the difference if the ranks' arguments differ.
+  GradientAverager(MPI_Comm comm, std::string_view spec, std::vector<ParameterInfo> parameters);
+  /// Fails a step that has begun, because the other ranks wait for it.
+  ~GradientAverager();
+  GradientAverager(GradientAverager&&) noexcept;
+  GradientAverager& operator=(GradientAverager&&) noexcept;
+  GradientAverager(const GradientAverager&) = delete;
+  GradientAverager& operator=(const GradientAverager&) = delete;
+
+  /// Returns the size of the buffer.
+  std::size_t bytes() const noexcept;
+  /// Returns the byte of the buffer at which a trained parameter starts.
+  std::size_t offset(std::size_t parameter) const;
+
+  /// Describes the optimizer of all parameters, or of one. Call it before the first step and after
+  /// each change, alike on all ranks.
+  void set_optimizer(const OptimizerSettings& settings, std::optional<std::size_t> parameter = {});
+  /// These return the settings with which to apply the last step's mean. A lossy method changes
+  /// them. They throw Error(invalid_argument) unless the parameter has such an optimizer.
+  SgdSettings sgd(std::size_t parameter) const;
+  AdamSettings adam(std::size_t parameter) const;
+
+  /// Takes a whole step: it replaces this rank's gradients by the mean over all ranks.
+  void average(FlatBuffer gradients);
+
+  /// Begins a step that overlaps with the backward pass. Until `finish`, a thread of the averager
+  /// calls MPI, so the caller may do that only under MPI_THREAD_MULTIPLE. Below
+  /// MPI_THREAD_SERIALIZED there is no such thread, and `finish` does all the work.
+  void begin(FlatBuffer gradients);
+  /// Hands over one parameter's part of the buffer until `finish`. Any thread may call it. With
+  /// `is_used` false, the values count only if another rank has used the parameter.
+  void ready(std::size_t parameter, bool is_used = true);
+  /// Ends the step, and returns when the buffer holds the means. Parameters that were not ready
+  /// count as unused and zero. If this rank's backward pass has failed, pass the reason: all ranks
+  /// then throw it as Error(invalid_argument).
+  void finish(std::optional<std::string_view> failure = {});
+  /// Tells whether any rank has used the parameter in the last step. If none has, its part of the
+  /// buffer means nothing, and a lossy method has left its state unchanged.
+  bool is_used(std::size_t parameter) const;
+
+  /// Under "sgc" the ranks' weights drift apart. Call this after every optimizer step, with the
+  /// weights laid out like the gradients, and it averages them when that is due.
+  void resync(FlatBuffer weights);
+  /// Tells whether `resync` would do anything, for a caller that must first gather its weights.
+  bool needs_resync() const noexcept;
+
+  AveragerStats stats() const noexcept;
+  /// Returns the warnings that have arisen since the last call. Each comes once, and on rank 0.
+  std::vector<std::string> take_warnings();
+
+  /// Returns this rank's error-feedback state, between steps. Every rank saves its own.
+  std::vector<std::uint8_t> save() const;
+  /// Takes what this rank has saved; after an error nothing has changed. A lossy state needs the
+  /// same spec, parameters and number of ranks. With `group`, `saved` comes from LossyState::save
+  /// in a program that had one bucket of all parameters with that group.
+  void load(std::span<const std::uint8_t> saved, const std::optional<LocalGroup>& group = {});
+
+ private:
+  class State;
+  std::unique_ptr<State> state_;
+};
+
+}  // namespace gradwire::mpi

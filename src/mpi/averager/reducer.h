@@ -1,0 +1,47 @@
+// Turns a model's buckets into all-reduces, by the spec: lossless, cast first, or lossy.
+#pragma once
+
+#include <memory>
+
+#include "base/bytes.h"
+#include "mpi/averager/lossy_means.h"
+#include "mpi/averager/training_spec.h"
+#include "mpi/call.h"
+
+namespace gradwire::mpi {
+
+class Reducer {
+ public:
+  /// The arguments must outlive it. Under a lossy spec, `set_lossy` must follow.
+  Reducer(const TrainingSpec& spec, const Layout& layout)
+      : spec_(&spec), layout_(&layout), adjustments_(layout.parameters().size()) {}
+
+  /// It is null unless the spec is lossy.
+  LossyMeans* lossy() const noexcept { return lossy_.get(); }
+  void set_lossy(std::unique_ptr<LossyMeans> lossy) noexcept { lossy_ = std::move(lossy); }
+  /// This applies from the parameter's next exchange on.
+  void adjust(std::size_t parameter, const LossyAdjustment& adjustment) {
+    adjustments_[parameter] = adjustment;
+  }
+
+  /// Returns the call that averages a bucket of the buffer. One runs at a time. `is_used` tells by
+  /// parameter whether this rank has used it.
+  Call begin(std::size_t index, std::span<std::uint8_t> buffer,
+             std::span<const std::uint8_t> is_used);
+  /// After that call has succeeded, this leaves the mean in the buffer.
+  void end(std::size_t index, std::span<std::uint8_t> buffer) const;
+  /// Returns the call that averages a bucket losslessly, whatever the spec is.
+  Call lossless_call(const Bucket& bucket, DType dtype, void* data) const;
+
+ private:
+  /// Returns the dtype in which a bucket travels.
+  DType sent_dtype(const Bucket& bucket) const;
+
+  const TrainingSpec* spec_;
+  const Layout* layout_;
+  std::unique_ptr<LossyMeans> lossy_;
+  std::vector<LossyAdjustment> adjustments_;
+  Bytes rounded_;  ///< This holds the current bucket under a cast.
+};
+
+}  // namespace gradwire::mpi

@@ -1,0 +1,27 @@
+// The bytes of GradientAverager::save, as docs/spec/exchange-protocol.md 9.8 describes them.
+#pragma once
+
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "base/bytes.h"
+#include "gradwire/lossy.h"
+
+namespace gradwire::mpi {
+
+struct SavedAverager {
+  /// Throws corrupt, truncated or unsupported. The result refers to `bytes`.
+  static SavedAverager parse(ByteSpan bytes);
+  /// Returns all that precedes `state`.
+  Bytes head() const;
+
+  /// It has no nodes under a lossless spec, and the other members are then empty too.
+  LocalGroup group;
+  // These have an entry for each of the group's coders.
+  std::vector<std::string> names;
+  std::vector<bool> had_momentum;
+  ByteSpan state;  ///< These are the bytes of LossyState::save.
+};
+
+}  // namespace gradwire::mpi
