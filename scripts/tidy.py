@@ -39,8 +39,9 @@ def checked_files() -> list[Path]:
 
 def compiler_flags() -> list[str]:
     system = [sysconfig.get_path("include"), nanobind.include_dir()]
-    if (torch := find_spec("torch")) and torch.origin:  # for testbed/accelerator
-        system.append(str(Path(torch.origin).with_name("include")))
+    if (torch := find_spec("torch")) and torch.origin:  # for testbed/accelerator and LibTorch
+        headers = Path(torch.origin).with_name("include")
+        system += [str(headers), str(headers / "torch/csrc/api/include")]
     if shutil.which("mpicxx"):
         system += re.findall(r"-I(\S+)", subprocess.getoutput("mpicxx -show"))
     return [
@@ -107,7 +108,7 @@ def cached_findings(files: list[Path]) -> str:
 
 def unit_of(path: Path) -> tuple[str, ...]:
     parts = path.parent.relative_to(ROOT).parts
-    if path.name.endswith(CHECKED_ALONE):
+    if path.name.endswith(CHECKED_ALONE) or path.name == "libtorch.h":  # LibTorch is slow to parse.
         return (*parts, path.name)
     if parts[0] in ("src", "include") and parts[1:2] != ("methods",):
         return ("src",)

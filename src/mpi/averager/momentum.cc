@@ -67,9 +67,9 @@ LossyAdjustment Momentum::hand_over(const TrainingSpec& spec, Advice& advice) {
   if (had_momentum_) return {.momentum = 0};
   if (!own && spec.has_own_momentum) {
     advice.warn(formatted(
-        "if {} applies momentum to this model's gradients, it is applied twice; describe the "
-        "optimizer with set_optimizer, or add momentum=0 to the spec",
-        name()));
+        "if {} applies momentum to this model's gradients, it is applied twice; {}add momentum=0 "
+        "to the spec",
+        name(), optimizer_ ? "" : "describe it with set_optimizer, or "));
   } else if (const float implied = spec.implied_momentum; implied > 0) {
     advice.warn(formatted(
         "{0} has no momentum, but the method applies one of {1:.3g}, which makes steps up to "

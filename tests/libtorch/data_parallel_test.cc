@@ -1,0 +1,503 @@
+// DataParallel against loops that average with plain MPI. tests/libtorch_program.py builds and runs
+// it. It is one file, because each translation unit with LibTorch takes a minute to compile.
+//
+// TEST_DEVICE chooses the device, and TEST_THREAD_LEVEL=single starts MPI without threads.
+#include <cstdlib>
+#include <filesystem>
+#include <fstream>
+#include <sstream>
+
+#include <gmock/gmock.h>
+#include <torch/torch.h>
+
+#include "gradwire/libtorch.h"
+
+namespace {
+
+namespace nn = torch::nn;
+namespace optim = torch::optim;
+using gradwire::mpi::DataParallel;
+using ::testing::ElementsAre;
+using ::testing::HasSubstr;
+using ::testing::IsEmpty;
+
+std::string variable(const char* name, const char* otherwise = "") {
+  const char* const value = std::getenv(name);
+  return value != nullptr ? value : otherwise;
+}
+
+torch::Device device() { return {variable("TEST_DEVICE", "cpu")}; }
+
+int rank() {
+  int number = 0;
+  MPI_Comm_rank(MPI_COMM_WORLD, &number);
+  return number;
+}
+
+int world() {
+  int size = 0;
+  MPI_Comm_size(MPI_COMM_WORLD, &size);
+  return size;
+}
+
+/// Its first linear layer closes a bucket in f32. It ties two weights, freezes one, and has two
+/// layers that a pass may skip.
+struct Net : nn::Module {
+  nn::Conv2d conv = register_module("conv", nn::Conv2d(3, 8, 3));
+  nn::BatchNorm2d norm = register_module("norm", nn::BatchNorm2d(8));
+  nn::Linear wide = register_module("wide", nn::Linear(8 * 4 * 4, 4200));
+  nn::Linear narrow = register_module("narrow", nn::Linear(4200, 16));
+  torch::Tensor tied = register_parameter("tied", torch::randn({16, 16}) / 4);
+  torch::Tensor tied_again = register_parameter("tied_again", tied);
+  torch::Tensor frozen = register_parameter("frozen", torch::randn(16), /*requires_grad=*/false);
+  nn::Linear sometimes = register_module("sometimes", nn::Linear(16, 16));
+  nn::Linear never = register_module("never", nn::Linear(nn::LinearOptions(16, 16).bias(false)));
+
+  static std::shared_ptr<Net> make(int seed = 0, torch::Dtype dtype = torch::kFloat) {
+    torch::manual_seed(seed);
+    auto net = std::make_shared<Net>();
+    net->to(device());
+    for (torch::Tensor& tensor : net->parameters()) tensor.set_data(tensor.to(dtype));
+    for (const torch::Tensor& tensor : {net->norm->running_mean, net->norm->running_var})
+      tensor.set_data(tensor.to(dtype));
+    return net;
+  }
+
+  /// The layer `sometimes` runs on all ranks, on rank 0 alone, and on none, in turn.
+  torch::Tensor loss(int batch, int micro_batch = 0) {
+    torch::manual_seed(100 + 1000 * batch + 100 * micro_batch + rank());
+    torch::Tensor x = torch::randn({4, 3, 6, 6}).to(conv->weight.options());
+    x = narrow(torch::tanh(wide(norm(conv(x)).flatten(1))));
+    x = torch::tanh(x.mm(tied) + frozen).mm(tied_again.t());
+    if (batch % 3 == 0 || (batch % 3 == 1 && rank() == 0)) x = sometimes(x);
+    return x.square().mean();
+  }
+
+  std::vector<torch::Tensor> distinct_parameters() {
+    std::vector<torch::Tensor> found;
+    for (const auto& item : named_parameters())
+      if (item.key() != "tied_again") found.push_back(item.value());
+    return found;
+  }
+};
+
+optim::SGD sgd_for(Net& net) {
+  return optim::SGD(net.distinct_parameters(),
+                    optim::SGDOptions(0.05).momentum(0.9).weight_decay(0.01));
+}
+
+/// Sums in f32 or f64, and rounds the mean once. MPI's own order matters only beyond two ranks.
+torch::Tensor plain_mean(const torch::Tensor& own) {
+  const bool is_double = own.scalar_type() == torch::kDouble;
+  const torch::Tensor sum =
+      own.to(torch::kCPU, is_double ? torch::kDouble : torch::kFloat, false, true).contiguous();
+  MPI_Datatype type = is_double ? MPI_DOUBLE : MPI_FLOAT;
+  const auto count = static_cast<int>(sum.numel());
+  if (world() <= 2) {
+    MPI_Allreduce(MPI_IN_PLACE, sum.data_ptr(), count, type, MPI_SUM, MPI_COMM_WORLD);
+    return torch::empty_like(own).copy_(sum / world());
+  }
+  const torch::Tensor mean = own.to(torch::kCPU, own.scalar_type(), false, true).contiguous();
+  using enum gradwire::DType;
+  const gradwire::DType dtype = own.element_size() > 2
+                                    ? (is_double ? f64 : f32)
+                                    : (own.scalar_type() == torch::kHalf ? f16 : bf16);
+  gradwire::mpi::allreduce(MPI_IN_PLACE, mean.data_ptr(), count, dtype, MPI_SUM, MPI_COMM_WORLD,
+                           {.mean = true, .order = gradwire::SumOrder::node});
+  return torch::empty_like(own).copy_(mean);
+}
+
+void average_plainly(Net& net) {
+  for (const torch::Tensor& weight : net.distinct_parameters()) {
+    int is_used = weight.grad().defined() ? 1 : 0;
+    MPI_Allreduce(MPI_IN_PLACE, &is_used, 1, MPI_INT, MPI_MAX, MPI_COMM_WORLD);
+    if (is_used == 0) continue;
+    weight.mutable_grad() =
+        plain_mean(weight.grad().defined() ? weight.grad() : torch::zeros_like(weight));
+  }
+}
+
+bool have_same_bits(const torch::Tensor& a, const torch::Tensor& b) {
+  if (!a.defined() || !b.defined()) return a.defined() == b.defined();
+  const auto bytes = [](const torch::Tensor& t) {
+    return t.detach().cpu().contiguous().view(-1).view(torch::kByte);
+  };
+  return a.device() == b.device() && torch::equal(bytes(a), bytes(b));
+}
+
+void expect_same_bits(Net& found, Net& expected) {
+  const auto others = expected.named_parameters();
+  for (const auto& item : found.named_parameters()) {
+    EXPECT_TRUE(have_same_bits(item.value(), others[item.key()])) << item.key();
+    EXPECT_TRUE(have_same_bits(item.value().grad(), others[item.key()].grad()))
+        << item.key() << ".grad";
+  }
+}
+
+void take_step(Net& net, optim::Optimizer& optimizer, DataParallel& parallel, int batch) {
+  optimizer.zero_grad();
+  parallel.backward(net.loss(batch));
+  parallel.step();
+}
+
+template <typename Call>
+std::string error_of(const Call& call) {
+  try {
+    call();
+  } catch (const gradwire::Error& error) {
+    return error.what();
+  }
+  return "no error";
+}
+
+/// Collects what TORCH_WARN reports.
+struct Warnings : c10::WarningHandler {
+  std::vector<std::string> texts;
+  c10::WarningUtils::WarningHandlerGuard guard{this};
+
+  void process(const c10::Warning& warning) override { texts.push_back(warning.msg()); }
+  void expect_only(const char* words) const {
+    if (rank() == 0) EXPECT_THAT(texts, ElementsAre(HasSubstr(words)));
+    if (rank() != 0) EXPECT_THAT(texts, IsEmpty());
+  }
+};
+
+// --- lossless loops ----------------------------------------------------------------------------
+
+struct Loop {
+  const char* name = "";
+  const char* spec = "lossless";
+  torch::Dtype dtype = torch::kFloat;
+  bool is_channels_last = false;
+  bool keeps_zeros = false;
+  bool clips = false;
+  bool has_groups = false;
+  int micro_batches = 1;
+};
+
+/// A model with its optimizer and scheduler.
+struct Trainer {
+  Loop loop;
+  std::shared_ptr<Net> net;
+  std::unique_ptr<optim::Optimizer> optimizer;
+  std::optional<optim::StepLR> scheduler;
+
+  Trainer(const Loop& chosen, int seed) : loop(chosen), net(Net::make(seed, loop.dtype)) {
+    const torch::Tensor& kernel = net->conv->weight;
+    if (loop.is_channels_last)
+      kernel.set_data(kernel.contiguous(torch::MemoryFormat::ChannelsLast));
+    if (loop.has_groups) {
+      const std::vector<torch::Tensor> all = net->distinct_parameters();
+      std::vector<optim::OptimizerParamGroup> groups;
+      groups.emplace_back(std::vector(all.begin(), all.begin() + 5),
+                          std::make_unique<optim::AdamWOptions>(0.02));
+      groups.emplace_back(std::vector(all.begin() + 5, all.end()));
+      optimizer = std::make_unique<optim::AdamW>(groups);
+    } else {
+      optimizer = std::make_unique<optim::SGD>(sgd_for(*net));
+    }
+    scheduler.emplace(*optimizer, /*step_size=*/2, /*gamma=*/0.5);
+  }
+
+  void step(int batch, DataParallel* parallel) {
+    optimizer->zero_grad(!loop.keeps_zeros);
+    for (int k = 1; k < loop.micro_batches; ++k) net->loss(batch + k, k).backward();
+    if (parallel != nullptr) {
+      parallel->backward(net->loss(batch));
+    } else {
+      net->loss(batch).backward();
+      average_plainly(*net);
+    }
+    if (loop.clips) nn::utils::clip_grad_norm_(net->distinct_parameters(), 0.1);
+    parallel != nullptr ? parallel->step() : optimizer->step();
+    scheduler->step();
+  }
+};
+
+class Lossless : public ::testing::TestWithParam<Loop> {};
+
+TEST_P(Lossless, EndsWithTheBitsOfPlainMpi) {
+  Trainer ours(GetParam(), /*seed=*/rank());
+  Trainer plain(GetParam(), /*seed=*/0);
+  DataParallel parallel(*ours.net, *ours.optimizer, MPI_COMM_WORLD, GetParam().spec);
+  for (int batch = 0; batch < 4; ++batch) {
+    ours.step(batch, &parallel);
+    plain.step(batch, nullptr);
+    SCOPED_TRACE(batch);
+    expect_same_bits(*ours.net, *plain.net);
+  }
+  EXPECT_FALSE(ours.net->never->weight.grad().defined());
+  EXPECT_EQ(ours.net->conv->weight.grad().strides(), ours.net->conv->weight.strides());
+  EXPECT_TRUE(ours.net->wide->weight.isfinite().all().item<bool>());
+}
+
+// NOLINTNEXTLINE(*-avoid-non-const-global-variables): GoogleTest defines them
+INSTANTIATE_TEST_SUITE_P(
+    Loops, Lossless,
+    ::testing::Values(
+        Loop{.name = "hhuff", .spec = "hhuff"},
+        Loop{.name = "bf16", .spec = "hhuff", .dtype = torch::kBFloat16},
+        Loop{.name = "f16", .dtype = torch::kHalf},
+        Loop{.name = "f64", .spec = "none", .dtype = torch::kDouble},
+        Loop{.name = "channels_last", .is_channels_last = true},
+        Loop{.name = "zeros_and_clipping", .keeps_zeros = true, .clips = true},
+        Loop{.name = "groups", .has_groups = true},
+        Loop{.name = "accumulation", .micro_batches = 2},
+        Loop{.name = "accumulation_in_zeros", .keeps_zeros = true, .micro_batches = 3}),
+    [](const auto& test) { return test.param.name; });
+
+TEST(Libtorch, BroadcastsTheBuffersAtTheStartAndOnRequest) {
+  const auto net = Net::make();
+  auto optimizer = sgd_for(*net);
+  net->norm->running_mean.fill_(rank() + 1);
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD);
+  EXPECT_EQ(net->norm->running_mean[3].item<float>(), 1);
+  net->norm->num_batches_tracked.fill_(rank() + 7);
+  parallel.broadcast_buffers();
+  EXPECT_EQ(net->norm->num_batches_tracked.item<int>(), 7);
+}
+
+TEST(Libtorch, AveragesWhatLaterHooksHaveMadeOfAGradient) {
+  const auto net = Net::make();
+  auto optimizer = sgd_for(*net);
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD);
+  net->wide->bias.register_hook(
+      [](const torch::Tensor& g) { return torch::full_like(g, 2 * rank()); });
+  parallel.backward(net->loss(0));
+  EXPECT_FLOAT_EQ(net->wide->bias.grad()[0].item<float>(), static_cast<float>(world() - 1));
+}
+
+TEST(Libtorch, AveragesSparseGradientsAsDenseOnes) {
+  if (!device().is_cpu()) GTEST_SKIP();
+  nn::Embedding table(nn::EmbeddingOptions(world(), 2).sparse(true));
+  optim::SGD optimizer(table->parameters(), 0.1);
+  DataParallel parallel(*table, optimizer, MPI_COMM_WORLD);
+  parallel.backward(table(torch::tensor({rank()})).sum() * world());
+  EXPECT_TRUE(torch::allclose(table->weight.grad(), torch::ones({world(), 2})));
+}
+
+TEST(Libtorch, NamesTheDifferenceBetweenRanks) {
+  if (world() == 1) GTEST_SKIP();
+  const auto error_after = [](const std::function<void(Net&)>& change) {
+    const auto net = Net::make();
+    auto optimizer = sgd_for(*net);
+    if (rank() == 1) change(*net);
+    return error_of([&] { DataParallel(*net, optimizer, MPI_COMM_WORLD); });
+  };
+  EXPECT_THAT(error_after([](Net& net) { net.tied.requires_grad_(false); }),
+              HasSubstr("`tied of shape (16, 16) in f32, not trained` on rank 1"));
+  EXPECT_THAT(error_after([](Net& net) { net.never->to(torch::kDouble); }),
+              HasSubstr("`never.weight of shape (16, 16) in f64` on rank 1"));
+  EXPECT_THAT(error_after([](Net& net) { net.tied.set_data(net.tied.t()); }),
+              HasSubstr("tied with strides [1, 16]"));
+  EXPECT_THAT(error_after([](Net& net) { net.register_buffer("extra", torch::ones(2)); }),
+              HasSubstr("extra"));
+}
+
+// --- failures ----------------------------------------------------------------------------------
+
+TEST(Libtorch, ThrowsOnAllRanksIfOnePassThrowsAndGoesOn) {
+  const Loop loop;
+  Trainer ours(loop, 0);
+  Trainer plain(loop, 0);
+  DataParallel parallel(*ours.net, *ours.optimizer, MPI_COMM_WORLD, "hhuff");
+  const bool is_culprit = rank() + 1 == world();
+  const std::string prefix = "training step: rank " + std::to_string(world() - 1) + ": ";
+  for (const torch::Tensor& weight : {ours.net->tied, ours.net->conv->weight}) {
+    const unsigned hook = weight.register_hook(
+        [&](const torch::Tensor& /*gradient*/) { TORCH_CHECK(!is_culprit, "out of memory"); });
+    EXPECT_EQ(error_of([&] { parallel.backward(ours.net->loss(0)); }), prefix + "out of memory");
+    weight.remove_hook(hook);
+  }
+  EXPECT_EQ(error_of([&] { parallel.backward(is_culprit ? torch::Tensor() : ours.net->loss(0)); }),
+            prefix + "the loss is undefined");
+  expect_same_bits(*ours.net, *plain.net);
+  ours.step(1, &parallel);
+  plain.step(1, nullptr);
+  expect_same_bits(*ours.net, *plain.net);
+}
+
+TEST(Libtorch, ThrowsOnAllRanksIfALossyMethodMeetsANaN) {
+  const auto net = Net::make();
+  auto optimizer = sgd_for(*net);
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD, "dgc");
+  const double factor = rank() + 1 == world() ? NAN : 1;
+  EXPECT_THAT(error_of([&] { parallel.backward(net->loss(0) * factor); }), HasSubstr("nan"));
+  take_step(*net, optimizer, parallel, 1);
+  for (const torch::Tensor& weight : net->parameters())
+    EXPECT_TRUE(weight.isfinite().all().item<bool>());
+}
+
+TEST(Libtorch, FollowsFreezingAndRefusesWhatItCannotFollow) {
+  const auto net = Net::make();
+  auto optimizer = sgd_for(*net);
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD, "dgc");
+  const Warnings warnings;
+  net->conv->weight.requires_grad_(false);
+  take_step(*net, optimizer, parallel, 0);
+  EXPECT_THAT(warnings.texts, IsEmpty());
+  EXPECT_TRUE(have_same_bits(net->conv->weight, Net::make()->conv->weight));
+  net->frozen.requires_grad_(true);
+  EXPECT_THAT(error_of([&] { parallel.backward(net->loss(1)); }),
+              HasSubstr("frozen was frozen when"));
+}
+
+// --- lossy methods -----------------------------------------------------------------------------
+
+TEST(Libtorch, ResumesBitForBitAndLeavesTheGroupsAlone) {
+  for (const bool has_groups : {false, true}) {
+    const Loop loop{.spec = has_groups ? "powersgd" : "dgc(warmup=0)",
+                    .keeps_zeros = has_groups,
+                    .has_groups = has_groups};
+    Trainer first(loop, 0);
+    DataParallel parallel(*first.net, *first.optimizer, MPI_COMM_WORLD, loop.spec);
+    const optim::OptimizerOptions* const options = &first.optimizer->param_groups()[0].options();
+    for (int batch = 0; batch < 2; ++batch) first.step(batch, &parallel);
+    EXPECT_EQ(first.optimizer->param_groups().size(), has_groups ? 2 : 1);
+    EXPECT_EQ(&first.optimizer->param_groups()[0].options(), options);
+
+    std::stringstream model;
+    std::stringstream optimizer;
+    torch::save(first.net, model);
+    torch::save(*first.optimizer, optimizer);
+    Trainer second(loop, 1);
+    DataParallel resumed(*second.net, *second.optimizer, MPI_COMM_WORLD, loop.spec);
+    torch::load(second.net, model);
+    torch::load(*second.optimizer, optimizer);
+    resumed.load(parallel.save());
+    first.scheduler.emplace(*first.optimizer, 2, 0.5);  // LibTorch cannot save a scheduler.
+    for (int batch = 3; batch < 6; ++batch) {
+      first.step(batch, &parallel);
+      second.step(batch, &resumed);
+    }
+    expect_same_bits(*second.net, *first.net);
+  }
+}
+
+TEST(Libtorch, GivesAllRanksTheSameWeightsWhenSgcResynchronizes) {
+  const auto net = Net::make();
+  auto optimizer = sgd_for(*net);
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD, "sgc(threshold=-1,resync=5)");
+  for (int step = 1; step <= 5; ++step) {
+    take_step(*net, optimizer, parallel, step);
+    const torch::Tensor weight = net->wide->weight.detach();
+    const bool is_equal = torch::allclose(plain_mean(weight), weight, 1e-6, 0);
+    if (step > 3 && world() > 1) EXPECT_EQ(is_equal, step == 5);
+  }
+}
+
+TEST(Libtorch, WarnsOfAnOptimizerThatItCannotAdapt) {
+  const auto net = Net::make();
+  optim::RMSprop optimizer(net->distinct_parameters(), optim::RMSpropOptions(1e-4).momentum(0.6));
+  const Warnings warnings;
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD, "topk");
+  for (int batch = 0; batch < 5; ++batch) take_step(*net, optimizer, parallel, batch);
+  warnings.expect_only("the momentum of torch::optim::RMSprop delays them again");
+}
+
+TEST(Libtorch, WarnsIfALossyLoopCallsTheOptimizerItself) {
+  const auto net = Net::make();
+  auto optimizer = sgd_for(*net);
+  const Warnings warnings;
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD, "dgc");
+  for (int batch = 0; batch < 3; ++batch) {
+    parallel.backward(net->loss(batch));
+    optimizer.step();
+  }
+  warnings.expect_only("Call DataParallel::step() instead");
+}
+
+TEST(Libtorch, WarnsOfATensorThatOnlyTheOptimizerHas) {
+  const auto net = Net::make();
+  optim::SGD optimizer({net->tied, torch::ones(1, torch::requires_grad())}, 0.1);
+  const Warnings warnings;
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD);
+  take_step(*net, optimizer, parallel, 0);
+  warnings.expect_only("no parameter of the model");
+}
+
+/// tests/python/test_libtorch.py takes the same steps with `attach`, and compares the weights.
+TEST(Libtorch, WritesTheWeightsOfLossyRuns) {
+  const std::filesystem::path folder = variable("TEST_FOLDER");
+  if (folder.empty()) GTEST_SKIP();
+  std::ifstream runs(folder / "runs.txt");
+  std::string spec;
+  std::string kind;
+  for (int number = 0; runs >> spec >> kind; ++number) {
+    torch::manual_seed(0);
+    const nn::Linear first(96, 200);  // It must draw its weights first.
+    nn::ModuleList net(first, nn::Linear(200, 64));
+    std::unique_ptr<optim::Optimizer> optimizer;
+    if (kind == "adamw") {
+      optimizer = std::make_unique<optim::AdamW>(net->parameters(),
+                                                 optim::AdamWOptions(0.003).betas({0.9, 0.8}));
+    } else {
+      optimizer = std::make_unique<optim::SGD>(net->parameters(),
+                                               optim::SGDOptions(0.1)
+                                                   .momentum(0.9)
+                                                   .weight_decay(0.01)
+                                                   .dampening(kind == "dampened" ? 0.5 : 0)
+                                                   .nesterov(kind == "nesterov"));
+    }
+    DataParallel parallel(*net, *optimizer, MPI_COMM_WORLD, spec);
+    for (int step = 0; step < 20; ++step) {
+      torch::manual_seed(1 + 100 * step + rank());
+      torch::Tensor loss = torch::zeros({});
+      for (const torch::Tensor& weight : net->parameters())
+        loss = loss + (weight * torch::randn_like(weight)).sum() / 100;
+      optimizer->zero_grad();
+      parallel.backward(loss);
+      parallel.step();
+    }
+    const torch::Tensor weights = nn::utils::parameters_to_vector(net->parameters());
+    if (rank() != 0) continue;
+    std::ofstream(folder / std::to_string(number), std::ios::binary)
+        .write(static_cast<const char*>(weights.data_ptr()),
+               static_cast<std::streamsize>(weights.nbytes()));
+  }
+}
+
+// --- its life ----------------------------------------------------------------------------------
+
+TEST(Libtorch, RemovesItsHooksAndLeavesValidGradients) {
+  const auto net = Net::make();
+  const auto plain = Net::make();
+  auto optimizer = sgd_for(*net);
+  DataParallel(*net, optimizer, MPI_COMM_WORLD).backward(net->loss(0));
+  plain->loss(0).backward();
+  average_plainly(*plain);
+  for (const auto& each : {net, plain}) each->loss(1).backward();
+  expect_same_bits(*net, *plain);
+  for (const auto& hook : *torch::autograd::impl::get_autograd_meta(net->tied)->cpp_hooks_list_)
+    EXPECT_FALSE(hook);
+}
+
+TEST(Libtorch, SaysOnceThatItCannotOverlapWithoutThreads) {
+  if (variable("TEST_THREAD_LEVEL") != "single") GTEST_SKIP();
+  const auto net = Net::make();
+  auto optimizer = sgd_for(*net);
+  const Warnings warnings;
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD);
+  for (int batch = 0; batch < 2; ++batch) take_step(*net, optimizer, parallel, batch);
+  warnings.expect_only("MPI_THREAD_SERIALIZED");
+}
+
+}  // namespace
+
+int main(int argc, char** argv) {
+  ::testing::InitGoogleTest(&argc, argv);
+  const bool is_single = variable("TEST_THREAD_LEVEL") == "single";
+  int provided = 0;
+  MPI_Init_thread(&argc, &argv, is_single ? MPI_THREAD_SINGLE : MPI_THREAD_SERIALIZED, &provided);
+  torch::set_num_threads(1);
+  const int failed = RUN_ALL_TESTS();
+
+  // This one outlives MPI, and must then refuse a step and end quietly.
+  const auto net = Net::make();
+  auto optimizer = sgd_for(*net);
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD, "dgc");
+  take_step(*net, optimizer, parallel, 0);
+  const torch::Tensor loss = net->loss(1);
+  MPI_Finalize();
+  return error_of([&] { parallel.backward(loss); }).ends_with("after MPI_Finalize") ? failed : 1;
+}

@@ -1,0 +1,85 @@
+"""DataParallel of gradwire/libtorch.h: its C++ tests, and a comparison with `attach`."""
+
+import gradwire.torch
+import libtorch_program
+import numpy as np
+import pytest
+import torch
+from libtorch_program import run_tests
+from ranks import run_ranks, successes
+
+pytestmark = [pytest.mark.slow, libtorch_program.needs_mpi]
+
+RUNS = [
+    *((spec, kind) for spec in ("dgc", "topk", "powersgd") for kind in ("sgd", "adamw")),
+    ("dgc(warmup=0)", "sgd"),
+    ("dgc(warmup=0)", "dampened"),
+    ("dgc(warmup=0)", "adamw"),
+    ("dgc(warmup=0,nesterov=true)", "nesterov"),
+    ("topk", "nesterov"),
+]
+
+
+@pytest.fixture(scope="module")
+def program(tmp_path_factory):
+    return [libtorch_program.build(tmp_path_factory.mktemp("libtorch") / "tests")]
+
+
+@pytest.mark.parametrize("nodes", ["01", "0011", "010"])
+def test_the_cxx_tests_pass(program, nodes):
+    assert run_tests(program, nodes).count("[  PASSED  ]") == len(nodes)
+
+
+def test_without_threads_it_warns_and_gives_the_same_bits(program):
+    output = run_tests(program, "00", "*WithoutThreads:*/hhuff", TEST_THREAD_LEVEL="single")
+    assert output.count("[  PASSED  ] 2 tests") == 2
+
+
+class SeededGradients(torch.nn.ModuleList):
+    """Its gradients do not depend on its weights.
+
+    Otherwise a difference in rounding could change which elements a method selects, and grow.
+    """
+
+    def forward(self):
+        return sum((weight * torch.randn_like(weight)).sum() / 100 for weight in self.parameters())
+
+
+def train(rank, spec, kind, *, is_adapted=True):
+    """Take the steps of the test WritesTheWeightsOfLossyRuns."""
+    torch.manual_seed(0)
+    layers = SeededGradients([torch.nn.Linear(96, 200), torch.nn.Linear(200, 64)])
+    model = torch.nn.parallel.DistributedDataParallel(layers)
+    first = torch.nn.utils.parameters_to_vector(model.parameters()).detach()
+    if kind == "adamw":
+        optimizer = torch.optim.AdamW(model.parameters(), 0.003, betas=(0.9, 0.8))
+    else:
+        options = {"dampening": 0.5 * (kind == "dampened"), "nesterov": kind == "nesterov"}
+        optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9, weight_decay=0.01, **options)
+    if not is_adapted:
+        spec = spec.replace(")", ",delay=ignore)") if "(" in spec else f"{spec}(delay=ignore)"
+    state = gradwire.torch.attach(model, spec, optimizer=optimizer)
+    for step in range(20):
+        torch.manual_seed(1 + 100 * step + rank)
+        optimizer.zero_grad()
+        model().backward()
+        optimizer.step()
+    state.close()
+    return first.numpy(), torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
+
+
+def train_all(rank, world):
+    return [(*train(rank, *run), train(rank, *run, is_adapted=False)[1]) for run in RUNS]
+
+
+def test_lossy_methods_take_the_steps_of_attach(program, tmp_path):
+    (tmp_path / "runs.txt").write_text("".join(f"{spec} {kind}\n" for spec, kind in RUNS))
+    run_tests(program, "00", "*WritesTheWeights*", TEST_FOLDER=str(tmp_path))
+    results = successes(run_ranks(train_all, 2))[0]
+    for number, (first, expected, uncompensated) in enumerate(results):
+        found = np.fromfile(tmp_path / str(number), np.float32)
+        update = np.linalg.norm(expected - first)
+        # Twenty steps round each weight by up to 2^-24 of its size, a few times each, and the
+        # weights are up to about ten times as large as their update.
+        assert np.linalg.norm(found - expected) < 1e-4 * update, RUNS[number]
+        assert np.linalg.norm(uncompensated - expected) > 1e-2 * update, RUNS[number]
