@@ -91,6 +91,7 @@ nav:
           - reference/methods.md
           - reference/cli.md
           - reference/cpp.md
+          - reference/data-parallel.md
           - reference/building.md
           - reference/glossary.md
       - Behavior:
