@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# scripts/test_tsan.sh [cmake arguments] runs the tests of the transport and of the NCCL plugin under
-# ThreadSanitizer.
+# scripts/test_tsan.sh [cmake arguments] runs the tests of the transport, of the NCCL plugin and of
+# MPI's GradientAverager under ThreadSanitizer.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 scripts/build.sh release gradwire_tsan_tests "$@"
@@ -9,3 +9,13 @@ unrandomized=(setarch --addr-no-randomize)
 "${unrandomized[@]}" true 2>/dev/null || unrandomized=()
 TSAN_OPTIONS=halt_on_error=1 "${unrandomized[@]}" build/release/tests/gradwire_tsan_tests \
   --gtest_brief=1
+
+[ -e build/release/libgradwire_mpi.a ] || exit 0
+scripts/build.sh release mpi_tsan_test "$@"
+# Open MPI itself is not instrumented, so its own synchronization is invisible. It loads UCX unless
+# told otherwise, whose hooks into the allocator crash the sanitizer.
+export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1 OMPI_MCA_rmaps_base_oversubscribe=1
+export OMPI_MCA_pml=ob1 OMPI_MCA_osc=^ucx OMPI_MCA_btl=self,vader OMPI_MCA_mpi_yield_when_idle=1
+export OMPI_MCA_btl_vader_single_copy_mechanism=none
+TSAN_OPTIONS="halt_on_error=1 suppressions=$PWD/tests/mpi/tsan_suppressions.txt" \
+  mpirun -n 3 "${unrandomized[@]}" build/release/tests/mpi_tsan_test --gtest_brief=1

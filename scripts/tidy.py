@@ -108,7 +108,9 @@ def cached_findings(files: list[Path]) -> str:
 
 def unit_of(path: Path) -> tuple[str, ...]:
     parts = path.parent.relative_to(ROOT).parts
-    if path.name.endswith(CHECKED_ALONE) or path.name == "libtorch.h":  # LibTorch is slow to parse.
+    if path.name == "libtorch.h":  # LibTorch is slow to parse, so this joins its tests.
+        return ("tests", "libtorch")
+    if path.name.endswith(CHECKED_ALONE):
         return (*parts, path.name)
     if parts[0] in ("src", "include") and parts[1:2] != ("methods",):
         return ("src",)

@@ -77,7 +77,7 @@ class FlatBuffer {
       : bytes_(static_cast<std::uint8_t*>(data), bytes) {}
   template <std::ranges::contiguous_range Values>
     requires std::ranges::borrowed_range<Values>
-  // NOLINTNEXTLINE(*-missing-std-forward, *-forwarding-reference-overload): it only takes a view
+  // NOLINTNEXTLINE(*-missing-std-forward, *-reference-overload, *-explicit-*): it is a view
   FlatBuffer(Values&& values) noexcept
       : FlatBuffer(std::ranges::data(values), std::span(values).size_bytes()) {}
 

@@ -498,7 +498,8 @@ class DataParallel {
   // --- warnings ---------------------------------------------------------------------------------
 
   void warn_once(const std::string& text) {
-    if (rank_ == 0 && warned_.insert(text).second) TORCH_WARN("gradwire: ", text);
+    if (rank_ != 0 || !warned_.insert(text).second) return;
+    TORCH_WARN("gradwire: ", text);
   }
 
   void show_warnings() {

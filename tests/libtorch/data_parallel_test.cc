@@ -98,10 +98,9 @@ torch::Tensor plain_mean(const torch::Tensor& own) {
     return torch::empty_like(own).copy_(sum / world());
   }
   const torch::Tensor mean = own.to(torch::kCPU, own.scalar_type(), false, true).contiguous();
-  using enum gradwire::DType;
-  const gradwire::DType dtype = own.element_size() > 2
-                                    ? (is_double ? f64 : f32)
-                                    : (own.scalar_type() == torch::kHalf ? f16 : bf16);
+  gradwire::DType dtype = is_double ? gradwire::DType::f64 : gradwire::DType::f32;
+  if (own.scalar_type() == torch::kHalf) dtype = gradwire::DType::f16;
+  if (own.scalar_type() == torch::kBFloat16) dtype = gradwire::DType::bf16;
   gradwire::mpi::allreduce(MPI_IN_PLACE, mean.data_ptr(), count, dtype, MPI_SUM, MPI_COMM_WORLD,
                            {.mean = true, .order = gradwire::SumOrder::node});
   return torch::empty_like(own).copy_(mean);
@@ -180,7 +179,7 @@ struct Trainer {
   Loop loop;
   std::shared_ptr<Net> net;
   std::unique_ptr<optim::Optimizer> optimizer;
-  std::optional<optim::StepLR> scheduler;
+  std::unique_ptr<optim::StepLR> scheduler;
 
   Trainer(const Loop& chosen, int seed) : loop(chosen), net(Net::make(seed, loop.dtype)) {
     const torch::Tensor& kernel = net->conv->weight;
@@ -196,7 +195,7 @@ struct Trainer {
     } else {
       optimizer = std::make_unique<optim::SGD>(sgd_for(*net));
     }
-    scheduler.emplace(*optimizer, /*step_size=*/2, /*gamma=*/0.5);
+    scheduler = std::make_unique<optim::StepLR>(*optimizer, /*step_size=*/2, /*gamma=*/0.5);
   }
 
   void step(int batch, DataParallel* parallel) {
@@ -346,9 +345,11 @@ TEST(Libtorch, FollowsFreezingAndRefusesWhatItCannotFollow) {
 
 TEST(Libtorch, ResumesBitForBitAndLeavesTheGroupsAlone) {
   for (const bool has_groups : {false, true}) {
-    const Loop loop{.spec = has_groups ? "powersgd" : "dgc(warmup=0)",
-                    .keeps_zeros = has_groups,
-                    .has_groups = has_groups};
+    const Loop loop{
+        .spec = has_groups ? "powersgd" : "dgc(warmup=0)",
+        .keeps_zeros = has_groups,
+        .has_groups = has_groups,
+    };
     Trainer first(loop, 0);
     DataParallel parallel(*first.net, *first.optimizer, MPI_COMM_WORLD, loop.spec);
     const optim::OptimizerOptions* const options = &first.optimizer->param_groups()[0].options();
@@ -365,7 +366,8 @@ TEST(Libtorch, ResumesBitForBitAndLeavesTheGroupsAlone) {
     torch::load(second.net, model);
     torch::load(*second.optimizer, optimizer);
     resumed.load(parallel.save());
-    first.scheduler.emplace(*first.optimizer, 2, 0.5);  // LibTorch cannot save a scheduler.
+    // LibTorch cannot save a scheduler, so both start a new one.
+    first.scheduler = std::make_unique<optim::StepLR>(*first.optimizer, 2, 0.5);
     for (int batch = 3; batch < 6; ++batch) {
       first.step(batch, &parallel);
       second.step(batch, &resumed);
@@ -484,6 +486,7 @@ TEST(Libtorch, SaysOnceThatItCannotOverlapWithoutThreads) {
 
 }  // namespace
 
+// NOLINTNEXTLINE(bugprone-exception-escape): that fails the test
 int main(int argc, char** argv) {
   ::testing::InitGoogleTest(&argc, argv);
   const bool is_single = variable("TEST_THREAD_LEVEL") == "single";

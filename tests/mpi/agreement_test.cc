@@ -44,6 +44,13 @@ TEST(Agreement, SendsNoTextAndLeavesNoMessageWhenCallsSucceed) {
   EXPECT_EQ(messages_left(), left);
 }
 
+/// An all-reduce takes a trip for each level of a tree, and an all-gather connects all pairs.
+TEST(Agreement, VotesByAllReduceOnlyAmongMoreThanEightRanks) {
+  const int before = interposed().nonblocking_allreduces;
+  Problem(DType::f32, 10, {}, 91).expect_right();
+  EXPECT_EQ(interposed().nonblocking_allreduces - before, world_size() > 8 ? 2 : 0);
+}
+
 /// A rank that learns an outcome early starts the next call while others wait for the last one.
 TEST(Agreement, KeepsQueuedSuccessesAndFailuresApart) {
   if (world_size() == 1) GTEST_SKIP();

@@ -66,8 +66,10 @@ TEST(LossyAverager, GivesTheMeansOfOneBucketOnAnyNodesAndTakesOverItsState) {
 }
 
 TEST(LossyAverager, ResumesEveryMethodBitForBit) {
-  std::vector<std::string> specs{"lgc(keep=0.1,dense_below=64,start=1,learn=2)",
-                                 "qsgd\ntopk\tsecond.weight"};
+  std::vector<std::string> specs{
+      "lgc(keep=0.1,dense_below=64,start=1,learn=2)",
+      "qsgd\ntopk\tsecond.weight",
+  };
   for (const Method& method : gradwire::specs()) {
     const SpecInfo info = method.name == "delta_dnn" ? SpecInfo() : describe_spec(method.name);
     if (info.kind == "lossy" && std::ranges::count(info.operations, "all-reduce") > 0 &&

@@ -184,12 +184,12 @@ TEST(Averager, ReportsOneRanksMistakeInAStepOnAllRanks) {
 
 TEST(Averager, LeavesNoRankWaitingIfItIsDestroyedInAStep) {
   Values values;
-  std::optional<GradientAverager> averager(std::in_place, MPI_COMM_WORLD, "dgc", small_model());
-  values = draw_gradient(*averager, 0);
-  averager->begin(values);
-  if (world_rank() == 0) return averager.reset();
+  GradientAverager averager(MPI_COMM_WORLD, "dgc", small_model());
+  values = draw_gradient(averager, 0);
+  averager.begin(values);
+  if (world_rank() == 0) return;
   expect_error(ErrorKind::transport, "rank 0: its averager was destroyed",
-               [&] { averager->finish(); });
+               [&] { averager.finish(); });
 }
 
 TEST(Averager, NamesTheRankOrNodeOfANaN) {

@@ -70,6 +70,12 @@ int MPI_Testall(int count, MPI_Request requests[], int* ended, MPI_Status status
   return PMPI_Testall(count, requests, ended, statuses);
 }
 
+int MPI_Iallreduce(const void* from, void* to, int count, MPI_Datatype datatype, MPI_Op op,
+                   MPI_Comm comm, MPI_Request* request) {
+  ++gradwire::testing::interposed().nonblocking_allreduces;
+  return PMPI_Iallreduce(from, to, count, datatype, op, comm, request);
+}
+
 int MPI_Comm_dup(MPI_Comm comm, MPI_Comm* copy) {
   ++gradwire::testing::interposed().duplicates;
   return PMPI_Comm_dup(comm, copy);

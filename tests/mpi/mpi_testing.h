@@ -84,6 +84,7 @@ struct Interposed {
   std::atomic<std::int64_t> sends{0}, receives{0}, texts{0};
   /// Sends, receives, probes and tests that did not come from the main thread.
   std::atomic<int> calls_from_other_threads{0};
+  std::atomic<int> nonblocking_allreduces{0};
   /// May change or cut a message of the data streams; `message` counts those to one rank.
   std::function<void(unsigned to, std::uint64_t message, Bytes& bytes)> tamper;
 };
