@@ -1,24 +1,17 @@
 // Trains a small network over MPI, first with MPI_Allreduce and then with each given spec:
 //   mpirun -n 2 build/examples/mpi_train lossless dgc
-// docs/guide/cpp.md walks through the program. Start reading at lossy_averager.cc.
+// docs/guide/cpp.md walks through the program. Start reading at training.cc.
 #include <cstdlib>
 #include <iostream>
+#include <memory>
 
 #include "arguments.h"
 #include "checkpoint.h"
-#include "gradwire/lossy.h"
 #include "results.h"
-#include "sgd.h"
 #include "training.h"
 #include "world.h"
 
 namespace {
-
-std::unique_ptr<Averager> make_averager(const std::string& spec) {
-  if (spec == "dense") return make_dense_averager();
-  if (gradwire::is_lossy_method(spec)) return make_lossy_averager(spec, kMomentum);
-  return make_lossless_averager(spec);
-}
 
 Progress run(std::size_t index, const std::string& spec, std::span<const Sample> samples,
              const Arguments& arguments) {
@@ -28,14 +21,18 @@ Progress run(std::size_t index, const std::string& spec, std::span<const Sample>
       .path = arguments.checkpoint / name,
       .settings = spec + " with " + to_string(arguments.steps) + " steps on " +
                   to_string(world_size()) + " ranks",
+      .spec = spec,
+      .weight_decay = arguments.weight_decay,
   };
-  const std::unique_ptr<Averager> averager = make_averager(spec);
+  std::unique_ptr<gradwire::mpi::GradientAverager> averager;
+  if (spec != "dense")
+    averager = std::make_unique<gradwire::mpi::GradientAverager>(make_averager(spec));
   Progress progress;
-  if (!arguments.checkpoint.empty()) resume(checkpoint, progress, *averager);
+  if (!arguments.checkpoint.empty()) resume(checkpoint, progress, averager.get());
   if (world_rank() == 0 && !progress.bytes_sent.empty())
     std::cerr << "resuming " << spec << " after step " << progress.bytes_sent.size() << '\n';
-  train(progress, *averager, samples, arguments);
-  if (!arguments.checkpoint.empty()) save(checkpoint, progress, *averager);
+  train(progress, averager.get(), samples, arguments);
+  if (!arguments.checkpoint.empty()) save(checkpoint, progress, averager.get());
   return progress;
 }
 

@@ -1,11 +1,14 @@
-// SGD with momentum, which takes account of what a lossy method has done to the gradient.
+// SGD with momentum and weight decay, for one tensor.
 #pragma once
 
 #include <span>
 
-#include "averager.h"
+#include "gradwire/averager.h"
+#include "network.h"
 
-inline constexpr float kMomentum = 0.9F;
+inline constexpr gradwire::mpi::SgdSettings kSgd{.momentum = 0.9};
 
-void sgd_step(std::span<float> weights, std::span<float> velocity, std::span<const float> mean,
-              float learning_rate, float weight_decay, const ExchangeReport& report);
+/// The three buffers hold all tensors.
+void sgd_step(const Parameter& parameter, const gradwire::mpi::SgdSettings& sgd,
+              std::span<float> weights, std::span<float> velocity, std::span<const float> mean,
+              float rate, float decay);

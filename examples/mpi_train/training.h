@@ -3,10 +3,11 @@
 
 #include <cstdint>
 #include <span>
+#include <string>
 #include <vector>
 
 #include "arguments.h"
-#include "averager.h"
+#include "gradwire/averager.h"
 #include "network.h"
 
 /// All that changes during a run, apart from the averager's state.
@@ -17,6 +18,10 @@ struct Progress {
   std::vector<std::uint64_t> bytes_sent;
 };
 
-/// Continues from `progress` to the last step, or to --stop-at.
-void train(Progress& progress, Averager& averager, std::span<const Sample> samples,
-           const Arguments& arguments);
+/// All ranks call this together.
+gradwire::mpi::GradientAverager make_averager(const std::string& spec);
+
+/// Continues from `progress` to the last step, or to --stop-at. If `averager` is null, the
+/// gradients are averaged by MPI_Allreduce.
+void train(Progress& progress, gradwire::mpi::GradientAverager* averager,
+           std::span<const Sample> samples, const Arguments& arguments);

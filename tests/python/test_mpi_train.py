@@ -12,6 +12,7 @@ import gradwire
 import numpy as np
 import pytest
 from cli_testing import SAMPLES, model, npy
+from compatibility import record_mpi_train as recorded
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build/release"))
@@ -58,10 +59,16 @@ def rows_of(done):
 
 
 @pytest.fixture(scope="module")
-def program(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("mpi_train")
+def prefix(tmp_path_factory):
+    prefix = tmp_path_factory.mktemp("mpi_train") / "prefix"
+    run("cmake", "--install", BUILD, "--component", "library", "--prefix", prefix)
+    return prefix
+
+
+@pytest.fixture(scope="module")
+def program(prefix):
+    folder = prefix.parent
     source = shutil.copytree(ROOT / "examples", folder / "source")
-    run("cmake", "--install", BUILD, "--component", "library", "--prefix", folder / "prefix")
     run("cmake", "-S", source, "-B", folder / "build", f"-DCMAKE_PREFIX_PATH={folder}/prefix")
     run("cmake", "--build", folder / "build", "--target", "mpi_train")
     return folder / "build/mpi_train"
@@ -182,19 +189,37 @@ def test_nodes_send_less_and_resume_with_their_saved_group(train, tmp_path):
     assert "warning" not in train(*arguments, "--stop-at", 7, ranks=4, nodes="rank / 2").stderr
     moved = train(*arguments, ranks=4, nodes="rank % 2")
     assert "groups the ranks differently" in moved.stderr
-    assert rows_of(moved) == by_node
+    for spec, row in rows_of(moved).items():
+        assert row.weights_hash == by_node[spec].weights_hash
+        # The saved groups now span the nodes, so their uncompressed sums cross the link.
+        assert (row.bytes_per_step > by_node[spec].bytes_per_step) == (spec != "dense")
 
 
-def test_a_checkpoint_without_a_group_resumes_on_any_nodes(train, tmp_path):
-    """Releases up to 0.15 saved none."""
-    arguments = ["--steps", 6, "dgc(warmup=4)"]
-    uninterrupted = rows_of(train(*arguments, ranks=3))["dgc(warmup=4)"]
-    train(*arguments, "--checkpoint", tmp_path, "--stop-at", 3, ranks=3)
-    for path in tmp_path.glob("run1-*"):
-        saved = gradwire.load(path)
-        gradwire.save({k: saved[k] for k in saved.keys() - {"nodes", "coders", "slices"}}, path)
-    resumed = train(*arguments, "--checkpoint", tmp_path, ranks=3, nodes="rank / 2")
-    assert rows_of(resumed)["dgc(warmup=4)"].weights_hash == uninterrupted.weights_hash
+def test_only_bytes_that_leave_a_node_count(train):
+    dense, plain = rows_of(train("--steps", 2, "none", ranks=4, nodes="rank / 2")).values()
+    # Each node sends the gradient once, and has two ranks. Headers add less than a percent.
+    assert dense.bytes_per_step == 4 * 109_386 / 2
+    assert 0.99 <= plain.fewer <= 1
+
+
+@pytest.mark.parametrize("job", [*recorded.JOBS, "no-group"])
+def test_the_checkpoints_of_earlier_releases_resume(train, job, tmp_path):
+    shutil.unpack_archive(ROOT / "tests/compatibility/0.16.0/mpi_train.tar.xz", tmp_path)
+    recorded.write_images(tmp_path)
+    folder = tmp_path / ("one-node" if job == "no-group" else job)
+    ranks, nodes, arguments = recorded.JOBS[folder.name]
+    if job == "no-group":  # Releases up to 0.15.0 saved none.
+        for path in folder.iterdir():
+            saved = gradwire.load(path)
+            gradwire.save({k: saved[k] for k in saved.keys() - {"nodes", "coders", "slices"}}, path)
+    options = ["--data", tmp_path, "--checkpoint", folder, *recorded.DECAY]
+    done = train(*arguments, *options, ranks=ranks, nodes=nodes)
+    assert done.stderr.count("after step 3") == len(arguments) - 2
+    assert "warning" not in done.stderr
+    # The decay's velocity now lags behind the weights, which move by less than 0.01 in these three
+    # steps. The rates add up to 0.03, and momentum multiplies the decay of 0.01 by ten.
+    expected, tolerance = np.load(folder.with_suffix(".npy")), 0.01 * 0.03 * 0.1
+    np.testing.assert_allclose(recorded.moving_weights(folder), expected, rtol=0, atol=tolerance)
 
 
 def test_a_checkpoint_that_does_not_fit_is_refused_and_kept(train, tmp_path):
@@ -268,6 +293,39 @@ def test_unpacked_data_gives_the_same_run_and_needs_no_zlib(train, program, few_
     command = ["mpirun", "-n", 2, build / "mpi_train", "--steps", 2, "dgc", "--data"]
     assert run(*command, tmp_path).stdout == train("--steps", 2, "dgc").stdout
     assert "with gunzip" in run(*command, few_images, succeeds=False).stderr
+
+
+OVERLAPPED = """
+#include <gradwire/averager.h>
+
+int main() {
+  int provided = 0, rank = 0;
+  MPI_Init_thread(nullptr, nullptr, MPI_THREAD_SERIALIZED, &provided);
+  MPI_Comm_rank(MPI_COMM_WORLD, &rank);
+  const std::vector<gradwire::mpi::ParameterInfo> infos{{"a", {1000, 1000}}, {"b", {1000, 1000}}};
+  gradwire::mpi::GradientAverager averager(MPI_COMM_WORLD, "hhuff", infos);
+  std::vector<float> gradient(2'000'000), mean(1'000'000, 1);
+  mean.resize(gradient.size(), 2);
+  const auto compute_gradient = [&](std::size_t i) {
+    std::fill_n(&gradient[averager.offset(i) / sizeof(float)], 1'000'000, i + 2.0F * rank);
+  };
+  SNIPPET
+  MPI_Finalize();
+  return gradient != mean || !averager.take_warnings().empty();
+}
+"""
+
+
+@pytest.mark.pages
+def test_the_guides_overlapped_loop_gives_the_mean(prefix, tmp_path):
+    guide = (ROOT / "docs/guide/cpp.md").read_text()
+    (snippet,) = re.findall(r"```cpp\n(averager\.begin.*?)```", guide, re.DOTALL)
+    (tmp_path / "loop.cc").write_text(OVERLAPPED.replace("SNIPPET", snippet))
+    (folder,) = {path.parent for path in prefix.glob("lib*/**/libgradwire_mpi.*")}
+    options = ["-std=c++20", "-DOMPI_SKIP_MPICXX", "-pthread", f"-I{prefix}/include"]
+    libraries = [f"-L{folder}", f"-Wl,-rpath,{folder}", "-lgradwire_mpi", "-lgradwire"]
+    run("mpicxx", *options, tmp_path / "loop.cc", *libraries, "-o", tmp_path / "loop")
+    run("mpirun", "-n", 2, tmp_path / "loop")
 
 
 def test_the_specs_on_the_papers_pages_run(train):
