@@ -105,6 +105,7 @@ def test_every_example_is_tested() -> None:
         "CMakeLists.txt",
         "c_round_trip.c",
         "cpp_round_trip.cc",
+        "libtorch",
         "mpi_average.cc",
         "mpi_train",
         "python_round_trip.py",
@@ -120,8 +121,9 @@ def test_every_example_is_tested() -> None:
 def test_the_installed_headers_are_the_public_ones(prefix: Path) -> None:
     installed = {path.name for path in (prefix / "include" / "gradwire").iterdir()}
     public = {path.name for path in (ROOT / "include" / "gradwire").glob("*.h")}
-    assert installed - {"mpi.h"} == public - {"mpi.h", "tcp.h"}
-    assert ("mpi.h" in installed) == any(prefix.glob("lib*/**/libgradwire_mpi.*"))
+    has_mpi = any(prefix.glob("lib*/**/libgradwire_mpi.*"))
+    left_out = set() if has_mpi else {"mpi.h", "averager.h", "libtorch.h"}
+    assert installed == public - left_out - {"tcp.h"}
 
 
 # --- README.md -----------------------------------------------------------------------------------

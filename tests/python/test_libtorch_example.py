@@ -1,0 +1,121 @@
+"""examples/libtorch, built outside the checkout against an installed copy, with a narrow model."""
+
+import gzip
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from testbed import ROOT
+
+torch = pytest.importorskip("torch")
+
+BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build/release"))
+IMAGES = Path("/usr/share/datasets/fashion-mnist")
+VARIABLES = {
+    "OMPI_ALLOW_RUN_AS_ROOT": "1",
+    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+    "OMPI_MCA_rmaps_base_oversubscribe": "1",
+    "OMPI_MCA_mpi_yield_when_idle": "1",
+    "OMPI_MCA_pml": "ob1",
+    "OMPI_MCA_btl": "self,vader",
+    "OMPI_MCA_btl_vader_single_copy_mechanism": "none",
+    "OMP_NUM_THREADS": "1",
+    "VIRTUAL_ENV": sys.prefix,
+}
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(1200),  # The compiler takes a minute or two of CPU time.
+    pytest.mark.skipif(not any(BUILD.glob("libgradwire_mpi.*")), reason="needs a build with MPI"),
+    pytest.mark.skipif(not any(IMAGES.glob("*.gz")), reason="needs the data set Fashion-MNIST"),
+]
+
+
+def run(*command, succeeds=True, **variables):
+    words, environment = list(map(str, command)), os.environ | VARIABLES | variables
+    done = subprocess.run(words, env=environment, capture_output=True, text=True, check=False)
+    assert (done.returncode == 0) == succeeds, f"{words}\n{done.stdout}\n{done.stderr}"
+    return done
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("libtorch")
+    shutil.copytree(ROOT / "examples/libtorch", folder / "source")
+    run("cmake", "--install", BUILD, "--component", "library", "--prefix", folder / "prefix")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def train(project):
+    options = [f"-DCMAKE_PREFIX_PATH={project}/prefix"]
+    if shutil.which("ccache"):
+        options.append("-DCMAKE_CXX_COMPILER_LAUNCHER=ccache")
+    run("cmake", "-S", project / "source", "-B", project / "build", *options)
+    # With relative paths, ccache finds the object of an earlier run in another folder.
+    run("cmake", "--build", project / "build", CCACHE_BASEDIR=str(project))
+    for path in IMAGES.glob("*.gz"):
+        with gzip.open(path) as file:
+            data = file.read(16 + 500 * 28 * 28 if "images" in path.name else 8 + 500)
+        if "train" in path.name:
+            (project / path.name).write_bytes(gzip.compress(data))
+        else:
+            (project / path.stem).write_bytes(data)
+
+    def train(*arguments, ranks=2, succeeds=True):
+        program = [project / "build/train_vgg", "--data", project, "--width", 4, "--batch", 16]
+        return run("mpirun", "-n", ranks, *program, *arguments, succeeds=succeeds)
+
+    return train
+
+
+def weights_in(folder, rank):
+    saved = torch.jit.load(folder / f"width4-rank{rank}.pt")
+    return {name: weight.detach().numpy().tobytes() for name, weight in saved.named_parameters()}
+
+
+@pytest.mark.parametrize(("spec", "most_percent"), [("hhuff", 90), ("dgc(warmup=0)", 20)])
+def test_it_learns_with_fewer_bytes_and_skips_a_failed_step(train, spec, most_percent):
+    done = train(spec, "--steps", 100, "--nan-at", 20)
+    assert re.findall(r"skipped step (\d+)", done.stderr) == ["20"]
+    assert "gradwire:" not in done.stderr
+    # Guessing gives 10%, and so does a model with a NaN.
+    assert float(re.search(r"test accuracy ([\d.]+)%", done.stdout)[1]) > 30
+    assert 0 < float(re.search(r"sent ([\d.]+)%", done.stdout)[1]) < most_percent
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.load`")
+def test_a_resumed_run_is_bit_identical_and_needs_every_ranks_file(train, tmp_path):
+    whole, resumed = tmp_path / "whole", tmp_path / "resumed"
+    train("dgc(warmup=4)", "--steps", 6, "--checkpoint", whole)
+    arguments = ["dgc(warmup=4)", "--checkpoint", resumed, "--steps"]
+    train(*arguments, 3)
+    halfway = weights_in(resumed, 0)
+    assert "resuming after step 3" in train(*arguments, 6).stdout
+    assert weights_in(resumed, 0) == weights_in(whole, 0) != halfway
+    assert weights_in(resumed, 1) == weights_in(whole, 1)
+    (missing := resumed / "width4-rank1.pt").unlink()
+    assert f"{missing} is missing" in train(*arguments, 9, succeeds=False).stderr
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["dgc(kep=0.1)"], "kep"),
+        (["--steps", "1e3"], "--steps needs a positive integer"),
+        (["--data", "no-such-folder"], "dataset-fashion-mnist"),
+    ],
+)
+def test_a_wrong_argument_is_explained(train, arguments, message):
+    assert message in train(*arguments, ranks=1, succeeds=False).stderr
+
+
+def test_a_folder_without_libtorch_is_explained(project, tmp_path):
+    options = [f"-DCMAKE_PREFIX_PATH={project}/prefix", f"-DLIBTORCH={tmp_path}"]
+    done = run("cmake", "-S", project / "source", "-B", tmp_path, *options, succeeds=False)
+    assert "LibTorch was not found" in done.stderr
