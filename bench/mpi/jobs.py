@@ -1,9 +1,10 @@
-"""Compile rank.cc against a build of the library, and run it under that build's MPI."""
+"""Compile a program against a build of the library, and run it under that build's MPI."""
 
 import json
 import os
 import re
 import shlex
+import shutil
 import statistics
 import subprocess
 import tempfile
@@ -14,6 +15,7 @@ from pathlib import Path
 
 from testbed.links import INTERFACE, Link, address, network, on_host, on_one_core_each
 
+_RANK = Path(__file__).with_name("rank.cc")
 _TIMEOUT_S = 600
 _OPEN_MPI = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
@@ -67,28 +69,42 @@ class Program:
         return self.mpi.startswith("Open MPI")
 
     @classmethod
-    def compile(cls, build: Path, path: Path) -> "Program":
+    def compile(
+        cls,
+        build: Path,
+        path: Path,
+        source: Path = _RANK,
+        flags: Sequence[str] = (),
+        link_flags: Sequence[str] = (),
+    ) -> "Program":
         """`build` is a CMake build folder with the target gradwire_mpi as a static library."""
         libraries = [build / "libgradwire_mpi.a", build / "libgradwire.a"]
         if missing := [library for library in libraries if not library.is_file()]:
             raise RuntimeError(f"{missing[0]} is missing; build the target gradwire_mpi there")
         text = (build / "CMakeCache.txt").read_text()
         cache: dict[str, str] = dict(re.findall(r"(?m)^(\w+):\w+=(.*)$", text))
-        command = [cache["MPI_CXX_COMPILER"], "-std=c++20", "-O2", "-DOMPI_SKIP_MPICXX", "-pthread"]
-        command += [f"-I{cache['CMAKE_HOME_DIRECTORY']}/include", "-o", str(path)]
+        compiler, unit = [cache["MPI_CXX_COMPILER"], "-pthread"], path.with_suffix(".o")
+        compiling = [*compiler, "-std=c++20", "-O2", "-DOMPI_SKIP_MPICXX", *flags]
+        compiling += [f"-I{cache['CMAKE_HOME_DIRECTORY']}/include", "-c", str(source)]
+        if shutil.which("ccache"):
+            compiling.insert(0, "ccache")
         # Conda's compiler wrapper leaves it to the caller to say where the loader finds MPI.
-        command.append(f"-Wl,-rpath,{Path(cache['MPI_mpi_LIBRARY']).parent}")
-        compilers = {"MPICH_CXX": cache["CMAKE_CXX_COMPILER"]}
-        source = Path(__file__).with_name("rank.cc")
-        subprocess.run([*command, source, *libraries], env=os.environ | compilers, check=True)
+        linking = [*compiler, str(unit), *map(str, libraries), *link_flags]
+        linking.append(f"-Wl,-rpath,{Path(cache['MPI_mpi_LIBRARY']).parent}")
+        variables = os.environ | {"MPICH_CXX": cache["CMAKE_CXX_COMPILER"]}
+        subprocess.run([*compiling, "-o", unit], env=variables, check=True)
+        subprocess.run([*linking, "-o", path], env=variables, check=True)
         launcher = cache["MPIEXEC_EXECUTABLE"]
         return cls(path, launcher, _name_of_mpi(launcher), cache["CMAKE_PROJECT_VERSION"])
 
-    def run_on_one_node(self, ranks: int, arguments: Sequence[str]) -> str:
+    def run_on_one_node(
+        self, ranks: int, arguments: Sequence[str], variables: dict[str, str] | None = None
+    ) -> str:
         """Return the output of a job whose ranks share memory."""
         options = ["--oversubscribe"] if self.is_open_mpi else []
         command = [self.launcher, *options, "-n", str(ranks), str(self.path), *arguments]
-        return _output_of(command, {"OMPI_MCA_btl": "^tcp", "UCX_NET_DEVICES": "lo"})
+        only_memory = {"OMPI_MCA_btl": "^tcp", "UCX_NET_DEVICES": "lo"}
+        return _output_of(command, only_memory | (variables or {}))
 
     def run_on_link(
         self,
