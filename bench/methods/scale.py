@@ -51,6 +51,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--output", type=Path, default=FOLDER)
     output = parser.parse_args().output
+    about = machine.provenance()
     output.mkdir(parents=True, exist_ok=True)
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
@@ -66,7 +67,7 @@ def main() -> None:
         f"a long history ({', '.join(_NEED_A_HISTORY)}) are left out."
     )
     table = markdown_table(["Spec", *heading], rows)
-    print(write_report(output / "scale.md", "Scale", machine.provenance(), method, table))
+    print(write_report(output / "scale.md", "Scale", about, method, table))
 
 
 if __name__ == "__main__":

@@ -101,6 +101,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=TASK.steps)
     parser.add_argument("--logical", action="store_true", help="only for dense and blockwise")
     args = parser.parse_args()
+    machine.committed_revision()  # The report would otherwise refuse only after all the training.
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     if args.logical:

@@ -71,6 +71,7 @@ def main() -> None:
         work(*args.worker)
         return
     args.output.mkdir(parents=True, exist_ok=True)
+    about = machine.provenance()
     links = {}
     for link in TIMED_STEPS:
         with tempfile.TemporaryDirectory() as folder:
@@ -78,7 +79,7 @@ def main() -> None:
             run_ranks(link, [[*worker, str(rank)] for rank in range(RANKS)])
             links[link] = json.loads(Path(folder, "0").read_text())
         print(link, links[link], flush=True)
-    saved = {"about": machine.provenance(), "links": links}
+    saved = {"about": about, "links": links}
     records.write(args.output / "step_times.json", saved)
 
 

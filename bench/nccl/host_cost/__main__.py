@@ -145,10 +145,11 @@ def main() -> None:
     args = (parser := make_parser()).parse_args()
     try:
         check(args)
+        about = machine.provenance()
         with tempfile.TemporaryDirectory() as folder:
             body = run(args, Path(folder))
         title = "The host's cost of lossy gradients"
-        print(write_report(args.output, title, machine.provenance(), body))
+        print(write_report(args.output, title, about, body))
     except ValueError as error:
         parser.error(str(error))
     except (RuntimeError, OSError) as error:
