@@ -21,9 +21,9 @@ lgc='lgc(decoder=nonlinear,project=true,defaults=tuned,keep=0.005,start=200,warm
 runs=(
   "Codec|D.Huff|dhuff"
   "Codec|H.Huff|hhuff"
-  "Codec|our defaults|lossless"
+  "Codec|our defaults|lossless(level=2)"
   "GenNorm|our quantizer|gennorm"
-  "DGC|as published|dgc(keep=0.001,warmup=937)"
+  "DGC|as published|dgc(keep=0.001,warmup=937,defaults=auto)"
   "DGC|our defaults|dgc"
   "LGC|paper's network|$lgc"
   "LGC|our variant|lgc"
