@@ -74,3 +74,11 @@ def test_the_default_is_nearly_the_smallest(make, change):
 def test_dequantized_weights_reach_zstd_although_its_sample_only_ties():
     x = dequantized(weights(np.random.default_rng(0)), 4, 64).astype(numpy_dtype("bf16"))
     assert gradwire.info(gradwire.compress(x)).pipeline == "repeats"
+
+
+@pytest.mark.parametrize(("dtype", "options"), [("f64", {}), ("bf16", {"tables": "dynamic"})])
+def test_masked_tensors_reach_zstd_where_hhuff_cannot_take_them(dtype, options):
+    """The other pipelines store each negative zero whole, and those are 45% of the values."""
+    random = np.random.default_rng(0)
+    x = CHANGES["10% at random"](weights(random), random).astype(numpy_dtype(dtype))
+    assert gradwire.info(gradwire.compress(x, **options)).pipeline == "repeats"

@@ -33,6 +33,7 @@ void encode_large(const TensorView& tensor, const CompressOptions& options, bool
   Plans plans = make_plans(tensor, options);
   std::optional<BodySizer> sizer;
   const UsualChunks usual{
+      .pipeline = plans.best.header.pipeline,
       .elements = plans.best.header.chunk_elements,
       .length =
           [&](std::size_t c) {
@@ -65,6 +66,7 @@ void recode_repeats(const TensorView& tensor, const CompressOptions& options, bo
   const std::size_t prelude = in_archive ? 0 : frame::read_prelude(encoded).header_bytes;
   const auto body = frame::read_tensor_body(encoded, prelude, 0, options.checksum, UINT64_MAX);
   const UsualChunks usual{
+      .pipeline = body.header.pipeline,
       .elements = body.header.chunk_elements,
       .length = [&](std::size_t c) -> std::size_t { return body.index[c].length; },
       .is_encoded = true,

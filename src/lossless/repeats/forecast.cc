@@ -52,7 +52,7 @@ class Forecast {
         threads_(tensor.count() >= kMaxTrials ? options.threads : 1) {}
 
   /// Chooses the chunks for trials, and assumes that zstd saves all of their bytes.
-  bool probe() {
+  bool probe(bool skips_negative_zeros) {
     const std::size_t probes = std::min(tensor_->count(), kMaxProbes);
     std::vector<Trial> probed(probes);
     parallel_for(probes, threads_, [&](std::size_t i, std::size_t) {
@@ -60,7 +60,7 @@ class Forecast {
       const ByteSpan chunk = tensor_->chunk(c);
       probed[i] = {
           .chunk = c,
-          .hint = probe_repeats(chunk, tensor_->header().dtype),
+          .hint = probe_repeats(chunk, tensor_->header().dtype, skips_negative_zeros),
           .copied_share = 1,
           .usual_bytes = static_cast<double>(chunk.size()),
       };
@@ -183,7 +183,7 @@ class Forecast {
 bool promises_saving(const ChunkedTensor& tensor, const CompressOptions& options,
                      const UsualChunks& usual) {
   Forecast forecast(tensor, options);
-  if (!forecast.probe()) return false;
+  if (!forecast.probe(usual.pipeline == frame::Pipeline::hybrid_huffman)) return false;
   const zstd::Library* const library = zstd::library();
   if (library == nullptr || !forecast.try_zstd(*library)) return false;
   // The cheaper comparison comes first.

@@ -26,6 +26,7 @@ constexpr bool is_real_saving(std::size_t with_zstd, std::size_t usual) noexcept
 
 /// Describes the tensor's chunks in the other pipelines.
 struct UsualChunks {
+  frame::Pipeline pipeline{};
   std::size_t elements;
   std::function<std::size_t(std::size_t c)> length;
   bool is_encoded;  ///< Otherwise `length` has to encode the chunk.

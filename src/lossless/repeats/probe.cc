@@ -12,12 +12,12 @@ namespace {
 
 constexpr std::size_t kMinProbedBytes = 1024;
 
-/// Zeros of either sign are no evidence of a copy, since they are common and the codec handles them
-/// anyway.
-bool is_copy(ByteSpan data, std::size_t first, std::size_t second, DType dtype) {
+/// Zeros are no evidence of a copy, since they are common and the codec handles them anyway.
+bool is_copy(ByteSpan data, std::size_t first, std::size_t second, DType dtype,
+             bool skips_negative_zeros) {
   // Other dtypes get a trial anyway, which finds short copies. They often have few bits per byte.
   const std::size_t min_length = is_float(dtype) ? 16 : 64;
-  const unsigned without_sign = is_float(dtype) ? 0x7F : 0xFF;
+  const unsigned nonzero_bits = skips_negative_zeros ? 0x7F : 0xFF;
   constexpr std::size_t kMinNonzeroBytes = 10;
   constexpr std::size_t kMaxLength = 512;
   // A short copy may have begun before the sampled position.
@@ -29,7 +29,7 @@ bool is_copy(ByteSpan data, std::size_t first, std::size_t second, DType dtype) 
   const std::size_t limit = std::min(data.size() - std::max(first, second), kMaxLength);
   std::size_t nonzero = 0;
   for (std::size_t i = 0; i < limit && data[first + i] == data[second + i]; ++i) {
-    nonzero += (data[first + i] & without_sign) != 0 ? 1 : 0;
+    nonzero += (data[first + i] & nonzero_bits) != 0 ? 1 : 0;
     if (i + 1 >= min_length && nonzero >= kMinNonzeroBytes) return true;
   }
   return false;
@@ -37,7 +37,7 @@ bool is_copy(ByteSpan data, std::size_t first, std::size_t second, DType dtype) 
 
 /// Hashes a few windows of m positions, and then looks up every m-th position. One lookup falls
 /// into each copy of a window, whatever its distance, so the work grows as the root of the size.
-bool has_copies(ByteSpan data, DType dtype) {
+bool has_copies(ByteSpan data, DType dtype, bool skips_negative_zeros) {
   const std::size_t width = element_size(dtype);
   const std::size_t n = (data.size() - OffsetTable::kReadBytes) / width;
   const std::size_t windows = std::clamp<std::size_t>(n / 8192, 4, 8);
@@ -50,26 +50,28 @@ bool has_copies(ByteSpan data, DType dtype) {
   }
   for (std::size_t at = 0; at < n * width; at += m * width) {
     const std::size_t other = table.find(at);
-    if (other < data.size() && other != at && is_copy(data, other, at, dtype)) return true;
+    if (other < data.size() && other != at && is_copy(data, other, at, dtype, skips_negative_zeros))
+      return true;
   }
   return false;
 }
 
-/// Fills `out` with the first floats that are neither +0.0 nor -0.0, and returns their number.
+/// Fills `out` with the first floats that are not zero, and returns their number.
 template <typename Word>
-std::size_t gather_nonzero(ByteSpan data, std::span<Word> out) {
+std::size_t gather_nonzero(ByteSpan data, std::span<Word> out, bool skips_negative_zeros) {
+  const unsigned sign_bits = skips_negative_zeros ? 1 : 0;
   std::size_t count = 0;
   for (std::size_t at = 0; at < data.size() && count < out.size(); at += sizeof(Word)) {
     const auto value = load<Word>(&data[at]);
     out[count] = value;
-    count += static_cast<Word>(value << 1U) != 0 ? 1 : 0;
+    count += static_cast<Word>(value << sign_bits) != 0 ? 1 : 0;
   }
   return count;
 }
 
 /// Returns whether nonzero floats recur more often than chance explains.
 template <typename Word>
-bool has_few_values(ByteSpan data, DType dtype) {
+bool has_few_values(ByteSpan data, DType dtype, bool skips_negative_zeros) {
   constexpr std::size_t kLength = 64;
   // In a window of normal values, about 1 in 40 recurs as bf16, and 1 in 300 as f16.
   const std::size_t one_in = dtype == DType::f16 ? 22 : 5;
@@ -89,8 +91,9 @@ bool has_few_values(ByteSpan data, DType dtype) {
   for (std::size_t w = 0; w < windows && evidence < 2; ++w) {
     const std::size_t start = start_of(w);
     const std::size_t end = std::min({start + reach, start_of(w + 1), n});
-    const std::size_t nonzero = gather_nonzero<Word>(
-        data.subspan(start * sizeof(Word), (end - start) * sizeof(Word)), window);
+    const std::size_t nonzero =
+        gather_nonzero<Word>(data.subspan(start * sizeof(Word), (end - start) * sizeof(Word)),
+                             window, skips_negative_zeros);
     std::size_t near = 0;
     std::size_t fine = 0;
     for (const Word value : std::span(window).first(nonzero)) {
@@ -110,12 +113,13 @@ bool has_few_values(ByteSpan data, DType dtype) {
 
 }  // namespace
 
-RepeatHint probe_repeats(ByteSpan chunk, DType dtype) {
+RepeatHint probe_repeats(ByteSpan chunk, DType dtype, bool skips_negative_zeros) {
   if (chunk.size() < kMinProbedBytes) return RepeatHint::none;
-  if (has_copies(chunk, dtype)) return RepeatHint::copies;
+  if (has_copies(chunk, dtype, skips_negative_zeros)) return RepeatHint::copies;
   if (!is_float(dtype)) return RepeatHint::values;
-  const bool is_hinted = split::with_word(
-      dtype, [&]<typename Word>(Word) { return has_few_values<Word>(chunk, dtype); });
+  const bool is_hinted = split::with_word(dtype, [&]<typename Word>(Word) {
+    return has_few_values<Word>(chunk, dtype, skips_negative_zeros);
+  });
   return is_hinted ? RepeatHint::values : RepeatHint::none;
 }
 

@@ -13,6 +13,8 @@ enum class RepeatHint : std::uint8_t {
   copies,  ///< A sequence recurs.
 };
 
-RepeatHint probe_repeats(ByteSpan chunk, DType dtype);
+/// A recurring -0.0 is a hint, because most pipelines store it whole. `skips_negative_zeros` is for
+/// a tensor whose pipeline locates zeros of both signs.
+RepeatHint probe_repeats(ByteSpan chunk, DType dtype, bool skips_negative_zeros = false);
 
 }  // namespace gradwire::lossless
