@@ -35,7 +35,7 @@ struct SgdSettings {
   double dampening = 0;
   bool nesterov = false;
   /// The averager sets this if the method has already applied the momentum. The mean is then added
-  /// to the step directly, and only the weight decay passes through the velocity.
+  /// to the step directly, times 1 - dampening, and only the weight decay enters the velocity.
   bool mean_is_velocity = false;
   /// The optimizer has a velocity from earlier steps. This serves only to warn of a resumed job
   /// that has not loaded its averager.

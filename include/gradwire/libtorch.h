@@ -100,14 +100,16 @@ class DataParallel {
   }
 
   /// Takes the optimizer's step, with the momentum that a lossy method needs. The optimizer's own
-  /// parameter groups stay unchanged. A closure must call `backward`.
+  /// parameter groups stay unchanged. A closure must call `backward`. The optimizer gets the mean
+  /// of the losses that it returns, so that a line search takes the same course on all ranks.
   torch::Tensor step(const torch::optim::Optimizer::LossClosure& closure = nullptr) {
     torch::Tensor loss;
+    if (!closure) warn_of_local_gradients();
     if (is_lossy_ && is_adaptable()) {
-      if (closure) loss = with_gradients(closure);
+      if (closure) loss = mean_loss(closure);
       step_adapted();
     } else {
-      loss = optimizer_->step(closure);
+      loss = closure ? optimizer_->step([&] { return mean_loss(closure); }) : optimizer_->step();
     }
     awaits_step_ = false;
     if (averager_.needs_resync()) resync();
@@ -438,9 +440,14 @@ class DataParallel {
     }
   }
 
-  static torch::Tensor with_gradients(const torch::optim::Optimizer::LossClosure& closure) {
+  torch::Tensor mean_loss(const torch::optim::Optimizer::LossClosure& closure) const {
     const torch::AutoGradMode enabled(true);
-    return closure();
+    torch::Tensor own = closure();
+    if (!own.defined()) return own;
+    const torch::Tensor mean = own.detach().to(torch::kCPU, torch::kDouble).contiguous().clone();
+    allreduce(MPI_IN_PLACE, mean.data_ptr(), mean.numel(), MPI_DOUBLE, MPI_SUM, comm_,
+              {.mean = true});
+    return mean.to(own.options());
   }
 
   /// A mean that already is a velocity. It is set aside while SGD applies the weight decay.
@@ -497,9 +504,21 @@ class DataParallel {
 
   // --- warnings ---------------------------------------------------------------------------------
 
-  void warn_once(const std::string& text) {
-    if (rank_ != 0 || !warned_.insert(text).second) return;
+  void warn_once(const std::string& text, bool on_any_rank = false) {
+    if ((rank_ != 0 && !on_any_rank) || !warned_.insert(text).second) return;
     TORCH_WARN("gradwire: ", text);
+  }
+
+  /// Only this rank may know of them, so it can neither exchange them nor throw.
+  void warn_of_local_gradients() {
+    const auto is_local = [](const Parameter& p) {
+      return p.is_touched && p.weight.grad().defined();
+    };
+    if (std::ranges::none_of(parameters_, is_local)) return;
+    warn_once(
+        "step() applies gradients that were not averaged, so the ranks' weights will differ. The "
+        "last backward pass before each step must be DataParallel::backward()",
+        /*on_any_rank=*/true);
   }
 
   void show_warnings() {

@@ -23,6 +23,12 @@ bool is_finalized() {
   return finalized != 0;
 }
 
+int thread_level() {
+  int level = MPI_THREAD_SINGLE;
+  MPI_Query_thread(&level);
+  return level;
+}
+
 int to_int(std::size_t bytes) {
   if (bytes > INT_MAX)
     fail(ErrorKind::limit, "piece_elements: a message of {} bytes, MPI allows {}", bytes, INT_MAX);

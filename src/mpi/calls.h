@@ -21,6 +21,8 @@ class Broken : public Error {
 void check(int code, const char* call);
 
 bool is_finalized();
+/// Returns what MPI_Init_thread has provided.
+int thread_level();
 
 /// A length for MPI; throws `limit`.
 int to_int(std::size_t bytes);

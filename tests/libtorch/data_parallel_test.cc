@@ -2,6 +2,8 @@
 // it. It is one file, because each translation unit with LibTorch takes a minute to compile.
 //
 // TEST_DEVICE chooses the device, and TEST_THREAD_LEVEL=single starts MPI without threads.
+#include <array>
+#include <atomic>
 #include <cstdlib>
 #include <filesystem>
 #include <fstream>
@@ -275,6 +277,39 @@ TEST(Libtorch, AveragesSparseGradientsAsDenseOnes) {
   EXPECT_TRUE(torch::allclose(table->weight.grad(), torch::ones({world(), 2})));
 }
 
+TEST(Libtorch, TakesTheSameLineSearchOnAllRanks) {
+  torch::manual_seed(0);
+  nn::Linear line(4, 1);
+  line->to(device());
+  optim::LBFGS optimizer(line->parameters(), optim::LBFGSOptions().line_search_fn("strong_wolfe"));
+  DataParallel parallel(*line, optimizer, MPI_COMM_WORLD);
+  torch::manual_seed(1 + rank());
+  const torch::Tensor x = torch::randn({32, 4}).to(device());
+  const torch::Tensor first = parallel.step([&] {
+    optimizer.zero_grad();
+    torch::Tensor loss = (line(x) - rank()).square().mean();
+    parallel.backward(loss);
+    return loss;
+  });
+  EXPECT_TRUE(torch::allclose(first, plain_mean(first)));
+  EXPECT_TRUE(torch::allclose(line->weight, plain_mean(line->weight.detach())));
+  // The mean loss is least where the bias is near the mean of the ranks' targets.
+  EXPECT_NEAR(line->bias.item<float>(), (world() - 1) / 2.0, 0.25);
+}
+
+TEST(Libtorch, WarnsOfAStepWithGradientsThatWereNotAveraged) {
+  const auto net = Net::make();
+  auto optimizer = sgd_for(*net);
+  const Warnings warnings;
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD);
+  parallel.backward(net->loss(0));
+  const bool is_culprit = rank() + 1 == world();
+  if (is_culprit) net->loss(1).backward();
+  parallel.step();
+  EXPECT_EQ(warnings.texts.size(), is_culprit ? 1 : 0);
+  EXPECT_THAT(warnings.texts, ::testing::Each(HasSubstr("were not averaged")));
+}
+
 TEST(Libtorch, NamesTheDifferenceBetweenRanks) {
   if (world() == 1) GTEST_SKIP();
   const auto error_after = [](const std::function<void(Net&)>& change) {
@@ -484,7 +519,47 @@ TEST(Libtorch, SaysOnceThatItCannotOverlapWithoutThreads) {
   warnings.expect_only("MPI_THREAD_SERIALIZED");
 }
 
+/// These count the running calls of MPI_Iprobe, and those that have met another one.
+std::atomic<int>& running_probes() {
+  static std::atomic<int> count;
+  return count;
+}
+std::atomic<int>& concurrent_probes() {
+  static std::atomic<int> count;
+  return count;
+}
+
+/// It is here because the tests in tests/mpi run under MPI_THREAD_MULTIPLE.
+TEST(Libtorch, LetsTwoAveragersTakeTurnsAtMpi) {
+  using gradwire::mpi::GradientAverager;
+  const std::vector<gradwire::mpi::ParameterInfo> model{
+      {.name = "first", .shape = {1U << 19U}},
+      {.name = "second", .shape = {1U << 20U}},
+  };
+  std::array averagers{
+      GradientAverager(MPI_COMM_WORLD, "none", model),
+      GradientAverager(MPI_COMM_WORLD, "none", model),
+  };
+  std::vector buffers(2, std::vector<float>(3U << 19U, 1));
+  for (int step = 0; step < 3; ++step) {
+    for (std::size_t k = 0; k < 2; ++k) averagers[k].begin(buffers[k]);
+    for (const std::size_t parameter : {1, 0})
+      for (GradientAverager& averager : averagers) averager.ready(parameter);
+    for (GradientAverager& averager : averagers) averager.finish();
+  }
+  EXPECT_EQ(concurrent_probes(), 0);
+  EXPECT_FLOAT_EQ(buffers[1].back(), 1);
+}
+
 }  // namespace
+
+// NOLINTNEXTLINE(readability-identifier-naming): MPI's profiling interface lets a program wrap it
+extern "C" int MPI_Iprobe(int source, int tag, MPI_Comm comm, int* flag, MPI_Status* status) {
+  if (++running_probes() > 1) ++concurrent_probes();
+  const int code = PMPI_Iprobe(source, tag, comm, flag, status);
+  --running_probes();
+  return code;
+}
 
 // NOLINTNEXTLINE(bugprone-exception-escape): that fails the test
 int main(int argc, char** argv) {

@@ -142,12 +142,10 @@ class GradientAverager::State {
   }
 
   void start_thread() {
-    int level = MPI_THREAD_SINGLE;
-    MPI_Query_thread(&level);
     const char* reason =
         "MPI was not started by MPI_Init_thread with MPI_THREAD_SERIALIZED or more";
     try {
-      if (level >= MPI_THREAD_SERIALIZED) thread_ = std::make_unique<StepThread>();
+      if (thread_level() >= MPI_THREAD_SERIALIZED) thread_ = std::make_unique<StepThread>();
     } catch (const std::system_error&) {
       reason = "no thread could be started";
     }

@@ -9,6 +9,14 @@ namespace {
 
 constexpr const char* kStepName = "training step";
 
+/// The steps of several averagers may overlap, each on its own thread. Unless MPI allows
+/// concurrent calls, they take turns.
+std::unique_lock<std::mutex> take_turn() {
+  static std::mutex mutex;
+  static const bool kAllowsConcurrentCalls = thread_level() == MPI_THREAD_MULTIPLE;
+  return kAllowsConcurrentCalls ? std::unique_lock<std::mutex>() : std::unique_lock(mutex);
+}
+
 }  // namespace
 
 Step::Step(const Layout& layout, Reducer& reducer, Channel& channel, std::span<std::uint8_t> buffer,
@@ -73,6 +81,7 @@ void Step::close() {
 
 Step::Progress Step::advance() noexcept {
   try {
+    const std::unique_lock turn = take_turn();
     return is_done_ ? Progress::done : move();
   } catch (const Error& error) {  // The communicator is broken.
     error_ = error;
