@@ -3,7 +3,7 @@
 # build/reproduce. Without a part it runs all; the long ones resume after an interrupt.
 #   codec        the hybrid Huffman paper and repeated values (20 minutes, 8 GB of disk)
 #   study        accuracy and bytes of all lossy methods on small models (2.5 CPU hours)
-#   lgc          LGC beside controls that have learned nothing (65 CPU minutes)
+#   lgc          LGC beside controls that have learned nothing (1.5 CPU hours)
 #   long         DGC until convergence, and pre-training under AdamW (4 CPU hours)
 #   pretrained   fine-tuning DistilGPT2 (2.5 CPU hours)
 #   systems      policies, pipelines, gossip, masks, DiLoCo, deltas and sharding (half an hour)
@@ -43,7 +43,10 @@ part_study() {
   record muon bench.methods.muon --output "$output" --processes "$processes"
 }
 
-part_lgc() { record lgc bench.methods.lgc --output "$output" --processes "$processes"; }
+part_lgc() {
+  record lgc-long bench.methods.long.lgc --output "$output" --processes "$processes"
+  record lgc bench.methods.lgc --output "$output" --processes "$processes"
+}
 
 part_long() {
   record long bench.methods.long --output "$output"
