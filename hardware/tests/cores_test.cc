@@ -1,5 +1,7 @@
 #include <fstream>
 #include <iostream>
+#include <iterator>
+#include <map>
 #include <optional>
 #include <string>
 
@@ -7,6 +9,10 @@
 
 #include "../tables.h"
 #include "bench.h"
+#include "frame_streams.h"
+#include "gradwire/compress.h"
+#include "gradwire/methods.h"
+#include "gradwire/safetensors.h"
 
 namespace gradwire::hardware {
 namespace {
@@ -53,27 +59,38 @@ Bytes library_encode(const Table& table, const Bytes& symbols) {
   return stream;
 }
 
-std::optional<Bytes> library_decode(const Table& table, Bytes stream, std::size_t n) {
-  const std::array size{static_cast<std::uint16_t>(stream.size())};
-  stream.resize(stream.size() + entropy::kReadSlack);
-  Bytes symbols(n);
-  if (!entropy::AnsDecoder(table).decode(stream.data(), size, n, 0, symbols.data(), {})) return {};
-  return symbols;
+/// Returns the spec that the manual names for the cores.
+std::string documented_spec() {
+  std::ifstream page(GRADWIRE_TESTS_DIR "/../docs/papers/ans.md");
+  for (std::string text; std::getline(page, text, '`');)
+    if (text.starts_with("lossless(")) return text;
+  throw std::runtime_error("docs/papers/ans.md names no spec");
 }
 
-/// The exponents of n values from the middle of a bf16 file, as distances from the largest.
-Bytes exponents(const std::string& name, std::size_t n) {
-  std::ifstream file(GRADWIRE_TESTS_DIR "/data/" + name + ".safetensors", std::ios::binary);
-  std::vector<std::uint16_t> values(n);
-  file.seekg(-256L * 1024, std::ios::end);
-  if (!file.read(reinterpret_cast<char*>(values.data()), static_cast<std::streamsize>(2 * n)))
-    throw std::runtime_error("cannot read " + name);
-  Bytes symbols;
-  for (const std::uint16_t value : values)
-    symbols.push_back(static_cast<std::uint8_t>(value >> 7U));
-  const int largest = std::ranges::max(symbols);
-  for (std::uint8_t& s : symbols) s = static_cast<std::uint8_t>(std::min(largest - s, 15));
-  return symbols;
+/// Compresses each tensor of a file in tests/data.
+std::vector<Bytes> frames_of(const std::string& name, const std::string& spec) {
+  const std::string path = GRADWIRE_TESTS_DIR "/data/" + name + ".safetensors";
+  const std::optional<safetensors::Header> header = safetensors::read_header(path);
+  if (!header) throw std::runtime_error("cannot read " + path);
+  std::ifstream file(path, std::ios::binary);
+  const Bytes content(std::istreambuf_iterator<char>(file), {});
+  ByteReader in(content);
+  in.bytes("header", header->bytes.size());
+  std::vector<Bytes> frames;
+  for (const safetensors::Entry& entry : header->entries) {
+    const std::map<std::string, DType> dtypes{
+        {"F32", DType::f32},
+        {"BF16", DType::bf16},
+        {"F16", DType::f16},
+    };
+    const TensorView tensor{
+        .dtype = dtypes.at(entry.dtype),
+        .shape = entry.shape,
+        .data = in.bytes("tensor", entry.bytes),
+    };
+    frames.push_back(compress(tensor, parse_method(spec)));
+  }
+  return frames;
 }
 
 class Cores : public ::testing::TestWithParam<unsigned> {
@@ -94,13 +111,16 @@ class Cores : public ::testing::TestWithParam<unsigned> {
   }
 
   /// Returns the cycles of the encoder and of the decoder.
-  std::array<std::size_t, 2> expect_as_library(const Bytes& symbols) {
-    const Bytes stream = library_encode(table_, symbols);
+  std::array<std::size_t, 2> expect_coding(const Bytes& symbols, const Bytes& stream) {
     const Result encoded = encoder_.encode(symbols);
     const Result decoded = decoder_.decode(stream, symbols.size());
     EXPECT_TRUE(!encoded.error && encoded.output == stream) << symbols.size() << " symbols";
     EXPECT_TRUE(!decoded.error && decoded.output == symbols) << symbols.size() << " symbols";
     return {encoded.cycles, decoded.cycles};
+  }
+
+  std::array<std::size_t, 2> expect_as_library(const Bytes& symbols) {
+    return expect_coding(symbols, library_encode(table_, symbols));
   }
 
   /// Returns whether the decoder reported an error.
@@ -123,14 +143,30 @@ class Cores : public ::testing::TestWithParam<unsigned> {
   Random random_{GetParam()};
 };
 
-TEST_P(Cores, MatchTheLibraryOnTheExponentsOfGradients) {
-  for (const char* name : {"gpt-bf16-mid-r0", "resnet18-bf16-mid-r0", "vgg16-bf16-mid-r0"}) {
-    const Bytes symbols = exponents(name, 8192);
-    std::vector<std::uint64_t> counts(kSymbols);
-    for (const std::uint8_t symbol : symbols) ++counts[symbol];
-    ASSERT_LT(std::ranges::count(counts, 0U), 8) << name;
-    load(table_of(counts));
-    expect_as_library(symbols);
+TEST_P(Cores, WriteAndReadEveryStreamInTheFramesOfGradients) {
+  // Narrow cores take the longest to simulate, so only the widest gets all files.
+  std::vector<std::string> names{"vgg16-bf16-mid-r0"};
+  if (GetParam() == 8) {
+    names.insert(names.end(), {"gpt-fp32-mid", "gpt-bf16amp-mid-r0", "gpt-bf16-mid-r0"});
+    names.insert(names.end(), {"resnet18-bf16-mid-r0", "resnet18-f16-mid"});
+  }
+  for (const std::string& name : names) {
+    SCOPED_TRACE(name);
+    std::size_t elements = 0;
+    std::size_t stored = 0;
+    std::size_t symbols = 0;
+    for (const Bytes& frame : frames_of(name, documented_spec())) {
+      const FrameStreams found(frame);
+      for (const FrameStream& stream : found.streams()) {
+        load(stream.table);
+        expect_coding(stream.symbols, stream.bytes);
+        symbols += stream.symbols.size();
+      }
+      elements += found.elements();
+      stored += found.stored_elements();
+    }
+    EXPECT_GT(symbols, elements / 10);  // Zeros need no symbols, and one file has 73% of them.
+    EXPECT_LT(stored, elements / 100);
   }
 }
 
