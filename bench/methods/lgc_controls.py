@@ -16,11 +16,18 @@ _WIDTHS_OFFSET = 6
 _LINEAR_VERSION = 2
 
 
-def with_zero_decoder(network: bytes) -> bytes:
-    """Clear the output layer's weights and bias, so that every code decodes to zeros."""
-    widths = struct.unpack_from(f"<{2 * network[_HALVINGS_OFFSET] + 1}H", network, _WIDTHS_OFFSET)
-    size = 4 * (widths[-1] + 1)
-    return network[:-size] + bytes(size)
+def zero_network(network: bytes) -> bytes:
+    """Return a network with the same length of code, which decodes everything to zeros.
+
+    Its other layers have width 1, which saves a third of a run's time.
+    """
+    halvings = network[_HALVINGS_OFFSET]
+    code = struct.unpack_from(f"<{halvings + 1}H", network, _WIDTHS_OFFSET)[-1]
+    widths = [1] * halvings + [code] + [1] * halvings
+    kernels = [3] * halvings + [1] + [3] * halvings + [1]
+    layers = zip([1, *widths], [*widths, 1], kernels, strict=True)
+    weights = sum((inputs * kernel + 1) * outputs for inputs, outputs, kernel in layers)
+    return network[:_WIDTHS_OFFSET] + struct.pack(f"<{len(widths)}H", *widths) + bytes(4 * weights)
 
 
 def constant_network() -> bytes:
@@ -33,7 +40,7 @@ def constant_network() -> bytes:
 #: Each control makes its network from the spec's randomly initialized one.
 CONTROLS: dict[str, Callable[[bytes], bytes]] = {
     "untrained": lambda initial: initial,
-    "zero_decoder": with_zero_decoder,
+    "zero_decoder": zero_network,
     "constant": lambda _: constant_network(),
 }
 

@@ -1,10 +1,14 @@
 """Training helps LGC's network from the paper, and the study's controls differ only in that."""
 
+import re
+import struct
+
 import pytest
 import torch
 
-from bench.methods import lgc, train
-from bench.methods.results import Row
+from bench.methods import lgc, lgc_controls, train
+from bench.methods.long import lgc as converged
+from bench.methods.results import Results, Row
 from testbed import ROOT
 
 pytestmark = pytest.mark.usefixtures("one_thread")
@@ -65,6 +69,37 @@ def test_a_control_is_the_same_run_until_the_network_is_used():
     assert not torch.equal(untrained[3], trained[3])
     assert untrained[3].any()
     assert not zeros[3:].any()
+
+
+@pytest.mark.parametrize("spec", [lgc.RING, lgc.SERVER], ids=["ring", "server"])
+def test_the_narrow_decoder_of_zeros_delivers_what_the_papers_network_would(spec, monkeypatch):
+    def without_output_layer(network):
+        width = struct.unpack_from("<9H", network, 6)[-1]
+        return network[: -4 * (width + 1)] + bytes(4 * (width + 1))
+
+    monkeypatch.setitem(lgc_controls.CONTROLS, "wide", without_output_layer)
+    spec = re.sub(r"keep=.*warmup=\d+(,learn=\d+)?", "keep=0.125,warmup=0,learn=2", spec)
+    spec = spec.replace(")", ",topk_below=0,min_count=0,min_coded=0)")
+    narrow, wide, untrained = (
+        exchange(f"{control}:{spec}", 6)[1] for control in ("zero_decoder", "wide", "untrained")
+    )
+    assert torch.equal(narrow, wide)
+    assert not torch.equal(narrow, untrained)
+
+
+def test_converged_runs_are_paired_with_the_dense_run_of_their_seed(tmp_path):
+    def result(accuracy):
+        return train.Result({"accuracy": accuracy, "validation_accuracy": 90}, 100, 2, 1, 1, [])
+
+    results = Results(tmp_path / "cnn_long.json")
+    for job in reversed(converged.jobs("dense")):
+        with pytest.raises(SystemExit, match="lacks dense runs"):
+            converged.dense_runs(results.path)
+        results.add(job, result(80 + 5 * job.seed))
+    runs = converged.dense_runs(results.path)
+    for loss, spec in enumerate(list(converged.RUNS)[1:], 1):
+        runs |= {job: result(80 + 5 * job.seed - loss) for job in converged.jobs(spec)}
+    assert "| 76.00, 81.00, 86.00 | -4.00 ± 0.00 | +1.00 ± 0.00 |" in converged.table(runs)
 
 
 def test_the_constant_network_leaves_only_signs_and_a_scale():

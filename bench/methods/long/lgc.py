@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from bench.common import machine
 from bench.common.reports import write_report
 from bench.common.tables import markdown_table
 from bench.methods import lgc, report, study
@@ -25,6 +26,11 @@ RUNS = {
     f"zero_decoder:{lgc.SERVER}": "Control: a decoder of zeros",
     lgc.RING: "Ring mode",
     f"zero_decoder:{lgc.RING}": "Control: a decoder of zeros",
+}
+#: The controls have their own results file, so that either part can be renewed without the other.
+FILES = {
+    "lgc_long": ["dense", lgc.SERVER, lgc.RING],
+    "lgc_long_controls": [spec for spec in RUNS if spec.startswith("zero_decoder:")],
 }
 _LEGEND = (
     f"Four ranks train the CNN for 20 epochs at the rate {RATE}, with the seeds "
@@ -72,15 +78,17 @@ def main() -> None:
     add("--dense", type=Path, metavar="JSON", help=f"take the dense runs from this {TASK}.json")
     args = parser.parse_args()
     study.set_up_process()
-    given = dense_runs(args.dense) if args.dense else {}
-    results = Results(args.output / "lgc_long.json")
-    # The controls come last, so that an interrupted study has the main results.
-    specs = sorted(RUNS, key=lambda spec: spec.startswith("zero_decoder:"))
-    wanted = [job for spec in specs for job in jobs(spec) if job not in given]
-    if any(job not in results.runs for job in wanted):
-        study.run_missing(wanted, results, args.processes)
-    parts = _LEGEND, table(results.runs | given)
-    print(write_report(args.output / "lgc_long.md", "LGC until convergence", results.about, *parts))
+    runs = dense_runs(args.dense) if args.dense else {}
+    abouts = []
+    for name, specs in FILES.items():
+        results = Results(args.output / f"{name}.json")
+        wanted = [job for spec in specs for job in jobs(spec) if job not in runs]
+        if any(job not in results.runs for job in wanted):
+            study.run_missing(wanted, results, args.processes)
+        runs = results.runs | runs
+        abouts.append(results.about)
+    parts = _LEGEND, table(runs), "## The controls' runs", machine.markdown(abouts[1])
+    print(write_report(args.output / "lgc_long.md", "LGC until convergence", abouts[0], *parts))
 
 
 if __name__ == "__main__":
