@@ -238,9 +238,10 @@ if(TARGET gradwire_simulator AND NOT CMAKE_CROSSCOMPILING)
   add_test(NAME gradwire_simulator_time_slow COMMAND gradwire_simulator 40 460 programs)
   add_test(NAME gradwire_simulator_nodes_slow COMMAND gradwire_simulator 3 37 nodes)
   add_test(NAME gradwire_simulator_changes_slow COMMAND gradwire_simulator 4 36 changes)
+  add_test(NAME gradwire_simulator_steady_slow COMMAND gradwire_simulator 0 32 steady)
   set_tests_properties(gradwire_simulator_slow gradwire_simulator_time_slow
                        gradwire_simulator_nodes_slow gradwire_simulator_changes_slow
-                       PROPERTIES LABELS slow TIMEOUT 1200)
+                       gradwire_simulator_steady_slow PROPERTIES LABELS slow TIMEOUT 1200)
   add_test(NAME gradwire_simulator_more COMMAND gradwire_simulator 6000 21000 faults)
   add_test(NAME gradwire_simulator_time_more COMMAND gradwire_simulator 500 1000 programs)
   add_test(NAME gradwire_simulator_nodes_more COMMAND gradwire_simulator 40 110 nodes)

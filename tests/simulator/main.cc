@@ -1,13 +1,15 @@
 // Runs the NCCL plugin's connections in a deterministic simulation.
 //
-// Usage: gradwire_simulator FIRST_SEED COUNT [faults|programs|nodes|late|changes]. Each seed draws
-// a scenario with faults (job.h), and a program whose time is compared with that on plain sockets
-// (race.h). The last argument selects one of the two, or else a suite whose seeds take far longer:
-// nodes with many cores (cluster.h), a sharded job with late ranks (late_bound.h), or a link that
-// changes (changes.h). The simulator prints how many seeds have reached each rare event, or the
-// first seed with a finding. That seed repeats exactly when it is run alone.
+// Usage: gradwire_simulator FIRST_SEED COUNT [faults|programs|nodes|late|changes|steady]. Each seed
+// draws a scenario with faults (job.h), and a program whose time is compared with that on plain
+// sockets (race.h). The last argument selects one of the two, or else a suite whose seeds take far
+// longer: nodes with many cores (cluster.h), a sharded job with late ranks (late_bound.h), a link
+// that changes (changes.h), or a long path that does not (steady_path.h). The simulator prints how
+// many seeds have reached each rare event, or the first seed with a finding. That seed repeats
+// exactly when it is run alone.
 #include <iostream>
 #include <malloc.h>
+#include <numeric>
 #include <set>
 
 #include "base/formatted.h"
@@ -18,6 +20,7 @@
 #include "late_bound.h"
 #include "race.h"
 #include "required_speeds.h"
+#include "steady_path.h"
 
 namespace {
 
@@ -187,13 +190,44 @@ void run_changes(std::uint64_t first, std::uint64_t count) {
   fail_if_any(slow_seeds);
 }
 
+void run_steady(std::uint64_t first, std::uint64_t count) {
+  std::set<std::uint64_t> slow_seeds;
+  std::vector<double> hinted_speeds;
+  const auto run = [&](Seed& seed) {
+    const Program program = draw_steady_path_program(seed);
+    const SteadySpeeds speeds = measure_steady_speeds(seed, program);
+    const bool is_slow = speeds.of_plain_sockets < kMinSpeedOfPlainSockets;
+    if (is_slow) slow_seeds.insert(seed.number());
+    if (has_hints(seed)) hinted_speeds.push_back(speeds.of_references);
+    std::cout << gradwire::formatted(
+        "seed {}: {}speed {:.2f} of references alone and {:.2f} of plain sockets; {}; {} hints\n",
+        seed.number(), is_slow ? "TOO SLOW: " : "", speeds.of_references, speeds.of_plain_sockets,
+        describe_steady_path(program), has_hints(seed) ? "with" : "without");
+  };
+  const Suite suite{
+      .name = "steady",
+      .run = run,
+      .min_seeds_for_all = 10,
+      .required_events = {"program that uses the history"},
+  };
+  run_seeds(suite, first, count);
+  fail_if_any(slow_seeds);
+  if (hinted_speeds.size() < kMinJobsForMean) return;
+  const double mean = std::reduce(hinted_speeds.begin(), hinted_speeds.end()) /
+                      static_cast<double>(hinted_speeds.size());
+  std::cout << gradwire::formatted("With hints, the mean speed is {:.2f} of references.\n", mean);
+  if (mean < kMinMeanSpeedOfReferences)
+    throw std::runtime_error("the jobs with hints are too slow");
+}
+
 }  // namespace
 
 int main(int count, char** arguments) try {
   const std::string only = count == 4 ? arguments[3] : "";
-  const std::set<std::string> suites{"faults", "programs", "nodes", "late", "changes"};
+  const std::set<std::string> suites{"faults", "programs", "nodes", "late", "changes", "steady"};
   if (count != 3 && !suites.contains(only))
-    throw std::invalid_argument("expected FIRST_SEED COUNT [faults|programs|nodes|late|changes]");
+    throw std::invalid_argument(
+        "expected FIRST_SEED COUNT [faults|programs|nodes|late|changes|steady]");
   // Returning memory to the kernel between seeds would take most of the time.
   for (const int threshold : {M_MMAP_THRESHOLD, M_TRIM_THRESHOLD})
     ::mallopt(threshold, threshold == M_MMAP_THRESHOLD ? 32'000'000 : 1'000'000'000);
@@ -204,6 +238,7 @@ int main(int count, char** arguments) try {
   if (only == "nodes") run_nodes(first, seeds);
   if (only == "late") run_late(first, seeds);
   if (only == "changes") run_changes(first, seeds);
+  if (only == "steady") run_steady(first, seeds);
 } catch (const std::exception& error) {
   std::cerr << error.what() << '\n';
   return 2;

@@ -56,7 +56,12 @@ class HintedSender {
     policy_.on_sample(now_, sample, SendPolicy::Sampling::regular);
   }
 
-  void get_reply() { policy_.on_reply(now_, std::exchange(now_.awaited_bytes, 0)); }
+  void get_reply() { get_reply_for(now_.awaited_bytes); }
+
+  void get_reply_for(std::size_t bytes) {
+    now_.awaited_bytes -= bytes;
+    policy_.on_reply(now_, bytes);
+  }
 
   void measure(double bytes_per_s) {
     LinkSample sample{.time_s = now_.time_s, .max_bytes_per_s = bytes_per_s, .is_link_full = true};
@@ -139,7 +144,7 @@ TEST(HintRule, StopsApplyingOnceThePathHasBecomeLong) {
   }
 }
 
-TEST(HintRule, EachReplyAgesTheRateByARoundTripHoweverLateThePeerIs) {
+TEST(HintRule, EachWaitAgesTheRateByARoundTripHoweverLateThePeerIs) {
   HintedSender sender(50e-3);
   sender.measure(1e6);
   for (int step = 0; step < 100; ++step) {
@@ -148,6 +153,17 @@ TEST(HintRule, EachReplyAgesTheRateByARoundTripHoweverLateThePeerIs) {
     sender.get_reply();
     sender.get_reply();  // No send has waited for this one.
   }
+  EXPECT_NEAR(1 / sender->link().seconds_per_byte(), 2e6, 1);
+}
+
+TEST(HintRule, OverlappingRepliesAgeTheRateOnce) {
+  HintedSender sender(50e-3);
+  sender.measure(1e6);
+  for (int step = 0; step < 100; ++step) {
+    ASSERT_EQ(sender.send(true), Obstacle::none);
+    for (int message = 0; message < 4; ++message) sender.get_reply_for(HintedSender::kBytes / 4);
+  }
+  // 100 round trips take 5 s, in which the estimate doubles.
   EXPECT_NEAR(1 / sender->link().seconds_per_byte(), 2e6, 1);
 }
 
