@@ -120,7 +120,7 @@ def test_the_lead_pairs_a_control_with_its_own_setting():
 def test_users_get_the_settings_that_the_study_measures():
     assert lgc.RING in (ROOT / "scripts/papers.sh").read_text()
     page = (ROOT / "docs/papers/lgc.md").read_text()
-    report = (ROOT / "bench/results/methods/lgc.md").read_text()
+    report = (ROOT / "bench/results/methods/lgc_long.md").read_text()
     for spec in (lgc.RING, lgc.SERVER):
         assert spec in page
         assert spec in report
