@@ -83,7 +83,7 @@ These are short runs with one seed. docs/papers has each paper's claim and our f
   make reproduce PARTS=codec  measures the codec on ResNet-50, VGG16, ViT and BERT (minutes)
   make reproduce PARTS=study  trains with GenNorm, LGC and all other methods (hours)
   make reproduce PARTS=long   trains with DGC until convergence (hours)
-  make reproduce PARTS=lgc    compares LGC with networks that have learned nothing (an hour)
+  make reproduce PARTS=lgc    compares LGC with networks that have learned nothing (hours)
 
 TEXT
 row() { printf '%-9s%-19s%9s%13s%19s  %s\n' "$@"; }
