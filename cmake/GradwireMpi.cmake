@@ -1,5 +1,5 @@
-# The component `mpi` (target gradwire::mpi, headers mpi.h, averager.h and libtorch.h) and its tests.
-# GRADWIRE_MPI=AUTO builds it where MPI for C++ is found; ON demands MPI; OFF leaves it out.
+# The component `mpi` (target gradwire::mpi, headers mpi.h, averager.h and libtorch.h) and its
+# tests. GRADWIRE_MPI=AUTO builds it where MPI for C++ is found; ON demands MPI; OFF leaves it out.
 
 if(NOT GRADWIRE_MPI)
   return()
