@@ -47,7 +47,7 @@ TEST(Agreement, SendsNoTextAndLeavesNoMessageWhenCallsSucceed) {
 /// An all-reduce takes a trip for each level of a tree, and an all-gather connects all pairs.
 TEST(Agreement, VotesByAllReduceOnlyAmongMoreThanEightRanks) {
   const int before = interposed().nonblocking_allreduces;
-  Problem(DType::f32, 10, {}, 91).expect_right();
+  Problem(DType::f32, 10, {.mean = true}, 91).expect_right();
   EXPECT_EQ(interposed().nonblocking_allreduces - before, world_size() > 8 ? 2 : 0);
 }
 

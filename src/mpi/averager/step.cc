@@ -13,8 +13,8 @@ constexpr const char* kStepName = "training step";
 /// concurrent calls, they take turns.
 std::unique_lock<std::mutex> take_turn() {
   static std::mutex mutex;
-  static const bool kAllowsConcurrentCalls = thread_level() == MPI_THREAD_MULTIPLE;
-  return kAllowsConcurrentCalls ? std::unique_lock<std::mutex>() : std::unique_lock(mutex);
+  static const bool allows_concurrent_calls = thread_level() == MPI_THREAD_MULTIPLE;
+  return allows_concurrent_calls ? std::unique_lock<std::mutex>() : std::unique_lock(mutex);
 }
 
 }  // namespace
