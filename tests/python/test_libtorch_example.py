@@ -9,24 +9,14 @@ import sys
 from pathlib import Path
 
 import pytest
+from libtorch_program import BUILD, OPEN_MPI
 
 from testbed import ROOT
 
 torch = pytest.importorskip("torch")
 
-BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build/release"))
 IMAGES = Path("/usr/share/datasets/fashion-mnist")
-VARIABLES = {
-    "OMPI_ALLOW_RUN_AS_ROOT": "1",
-    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-    "OMPI_MCA_rmaps_base_oversubscribe": "1",
-    "OMPI_MCA_mpi_yield_when_idle": "1",
-    "OMPI_MCA_pml": "ob1",
-    "OMPI_MCA_btl": "self,vader",
-    "OMPI_MCA_btl_vader_single_copy_mechanism": "none",
-    "OMP_NUM_THREADS": "1",
-    "VIRTUAL_ENV": sys.prefix,
-}
+VARIABLES = OPEN_MPI | {"OMP_NUM_THREADS": "1", "VIRTUAL_ENV": sys.prefix}
 
 pytestmark = [
     pytest.mark.slow,
