@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import struct
 import subprocess
 from collections.abc import Sequence
@@ -15,17 +16,23 @@ import numpy as np
 ROOT = Path(__file__).resolve().parents[1]
 TOOL = Path(os.environ.get("GRADWIRE_CLI", ROOT / "build" / "release" / "gradwire"))
 SAMPLES = sorted((ROOT / "tests" / "data").glob("*.safetensors"))
+WAIT_NOTICE = re.compile(rb"gradwire: .*: waiting for (a reader or|the) writer .*\n")
 
 
 def run(
-    *arguments: object, stdin: bytes = b"", code: int = 0, warns: str = ""
+    *arguments: object, stdin: bytes = b"", code: int = 0, warns: str = "", may_wait: bool = False
 ) -> subprocess.CompletedProcess[bytes]:
-    """Run the tool and compare its exit code; only errors and expected warnings go to stderr."""
+    """Run the tool and compare its exit code; only errors and expected warnings go to stderr.
+
+    Pass `may_wait` if another program holds the output's lock. The tool reports that after three
+    seconds, so the notice depends on how long the holder's disk takes.
+    """
     done = subprocess.run(
         [TOOL, *map(str, arguments)], input=stdin, capture_output=True, timeout=120, check=False
     )
     assert done.returncode == code, done.stderr.decode(errors="replace")
-    assert bool(done.stderr) == (code != 0 or bool(warns)), done.stderr
+    said = WAIT_NOTICE.sub(b"", done.stderr, count=1) if may_wait else done.stderr
+    assert bool(said) == (code != 0 or bool(warns)), done.stderr
     assert warns.encode() in done.stderr
     assert all(line.startswith(b"gradwire: ") for line in done.stderr.splitlines())
     return done

@@ -1,6 +1,7 @@
 """A local checkpoint follows a store from whatever version it holds, by command or subscriber."""
 
 import fcntl
+import functools
 import json
 import os
 import shutil
@@ -66,12 +67,13 @@ def bits_of(state):
     return {name: x.tobytes() for name, x in state.items()}
 
 
-def update(way, path, version=None, start=None):
+def update(way, path, version=None, start=None, may_wait=False):
     if way == "subscriber":
         gradwire.WeightSubscriber("store").update_checkpoint(path, version, start=start)
     else:
+        wanted = "latest" if version is None else version
         flags = ["--from", start] if start else []
-        run("checkout", "-f", "store", "latest" if version is None else version, "-o", path, *flags)
+        run("checkout", "-f", "store", wanted, "-o", path, *flags, may_wait=may_wait)
 
 
 def update_with_warning(way, path, words, start=None, version=None):
@@ -400,7 +402,8 @@ def reader():
 @file_and_folder
 def test_a_writer_waits_for_the_lock_and_then_takes_the_newest_version(way, path, reader):
     with ThreadPoolExecutor() as pool:
-        has_ended = wait([writer := pool.submit(update, way, path)], timeout=0.2).done
+        writer = pool.submit(update, way, path, may_wait=True)
+        has_ended = wait([writer], timeout=0.2).done
         publish_all("store", VERSIONS[2:3], first=2)
         fcntl.flock(reader, fcntl.LOCK_UN)
         writer.result()
@@ -427,9 +430,10 @@ def test_concurrent_writers_leave_one_version(is_published_as_folder):
         else:
             publish_all("store", [state], first=number)
     callers = ["command", "subscriber"] * 2
+    write = functools.partial(update, start="own", may_wait=True)
     with ThreadPoolExecutor(4) as pool:
         for path in ("a/", "a/", "b/c/", "b/c/"):
-            list(pool.map(update, callers, [path] * 4, range(4), ["own"] * 4))
+            list(pool.map(write, callers, [path] * 4, range(4)))
             assert bits_in(path) in map(bits_of, VERSIONS[:4])
 
 
