@@ -120,6 +120,25 @@ TEST(Averager, NamesTheDifferenceBetweenRanks) {
   EXPECT_THAT(error_of("dgc", shorter), HasSubstr("`second.weight of shape (90, 70) in f32`"));
 }
 
+TEST(Averager, LetsRanksDifferOnlyInTheirThreads) {
+  if (world_size() == 1) GTEST_SKIP();
+  const bool is_last = world_rank() + 1 == world_size();
+  for (const auto& [usual, own] : {
+           std::pair("hhuff", "hhuff(threads=3)"),
+           std::pair("lossless(threads=2,level=1)", "lossless(level=1,threads=3)"),
+           std::pair("bf16+lossless", "bf16+lossless(threads=2)"),
+       }) {
+    GradientAverager equal(MPI_COMM_WORLD, usual, two_bucket_model());
+    GradientAverager unequal(MPI_COMM_WORLD, is_last ? own : usual, two_bucket_model());
+    const Values expected = flat_step(equal, 0);
+    EXPECT_TRUE(flat_step(unequal, 0) == expected) << own;
+  }
+  const char* const spec = is_last ? "bf16+hhuff(threads=2,zeros=runs)" : "bf16+hhuff";
+  EXPECT_THAT(common_error(ErrorKind::transport,
+                           [&] { GradientAverager(MPI_COMM_WORLD, spec, small_model()); }),
+              HasSubstr("`spec bf16+hhuff` on rank 0, `spec bf16+hhuff(zeros=runs)` on rank"));
+}
+
 TEST(Averager, RefusesBadArgumentsOnAllRanks) {
   const auto error_of = [](const char* spec, const ParameterInfos& model) {
     const bool is_culprit = world_rank() + 1 == world_size();

@@ -37,6 +37,15 @@ TrainingSpec parse_lossy(std::string_view text, Advice& advice) {
   return spec;
 }
 
+/// Spells a lossless spec without its threads, in which ranks may differ.
+std::string without_threads(const SpecInfo& info) {
+  std::vector<std::string> words;
+  for (const auto& [key, value] : info.options)
+    if (key != "threads") words.push_back(formatted("{}={}", key, value));
+  const std::string name = joined(info.stages, "+");
+  return words.empty() ? name : formatted("{}({})", name, joined(words, ","));
+}
+
 }  // namespace
 
 TrainingSpec TrainingSpec::parse(std::string_view text, Advice& advice) {
@@ -48,13 +57,13 @@ TrainingSpec TrainingSpec::parse(std::string_view text, Advice& advice) {
          "blockwise quantizes on the device, and so works only in Python; qgz does it on the host");
   }
   TrainingSpec spec;
-  spec.text = normalise_spec(text);
+  spec.text = without_threads(info);
   spec.cast = info.cast;
   if (info.kind == "auto") {
     advice.warn("the spec auto measures the link only in Python; here it is the same as lossless");
   } else {
-    const std::string codec =
-        info.kind == "none" ? "none" : spec.text.substr(spec.text.find('+') + 1);
+    const std::string normal = normalise_spec(text);
+    const std::string codec = info.kind == "none" ? "none" : normal.substr(normal.find('+') + 1);
     spec.compress = parse_method(codec, spec.compress);
   }
   return spec;
