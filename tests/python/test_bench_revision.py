@@ -40,6 +40,15 @@ def test_pages_tests_and_other_reports_may_be_uncommitted(checkout):
     assert re.fullmatch("[0-9a-f]{12}", machine.provenance()["revision"])
 
 
+def test_sources_that_an_enclosing_repository_does_not_track_have_no_revision(
+    checkout, monkeypatch
+):
+    (checkout / "unpacked/src").mkdir(parents=True)
+    (checkout / "unpacked/src/a.cc").write_text("from an archive")
+    monkeypatch.setattr(machine, "ROOT", checkout / "unpacked")
+    assert machine.provenance()["revision"] == "unknown"
+
+
 def test_no_published_report_is_a_draft():
     results = ROOT / "bench/results"
     reports = [*results.rglob("*.md"), *results.rglob("*.json")]
