@@ -71,6 +71,16 @@ def test_the_default_is_nearly_the_smallest(make, change):
         assert excess_over_best(x) < 1 / 16, (dtype, shape)
 
 
+@pytest.mark.parametrize("kept", [1, 0.5])
+@pytest.mark.parametrize("bits", [3, 4, 5])
+def test_chunks_that_beat_both_zstd_and_the_whole_tensors_plan_are_kept(bits, kept):
+    """H.Huff codes the few fractions well, but the planner takes it only for a short vector."""
+    random, size = np.random.default_rng(0), 2**20
+    values = dequantized(0.02 * random.normal(size=size), bits, size)
+    x = (values * (random.random(size) < kept) + 0.0).astype(np.float32)
+    assert excess_over_best(x) < 1 / 16
+
+
 def test_dequantized_weights_reach_zstd_although_its_sample_only_ties():
     x = dequantized(weights(np.random.default_rng(0)), 4, 64).astype(numpy_dtype("bf16"))
     assert gradwire.info(gradwire.compress(x)).pipeline == "repeats"

@@ -44,10 +44,6 @@ class RepeatsWriter {
     frame::write_section(frame::Section::trailer, sums, writer);
   }
 
-  bool has_used_zstd() const {
-    return std::ranges::count(index_, frame::kZstdChunk, &frame::ChunkEntry::kind) > 0;
-  }
-
  private:
   struct Worker {
     ZstdEncoder zstd;
@@ -138,11 +134,9 @@ class RepeatsWriter {
 
 }  // namespace
 
-bool write_repeats(const ChunkedTensor& tensor, const CompressOptions& options, bool in_archive,
+void write_repeats(const ChunkedTensor& tensor, const CompressOptions& options, bool in_archive,
                    const zstd::Library& library, Bytes& out) {
-  RepeatsWriter writer(tensor, options, in_archive, library);
-  writer.write(out);
-  return writer.has_used_zstd();
+  RepeatsWriter(tensor, options, in_archive, library).write(out);
 }
 
 }  // namespace gradwire::lossless

@@ -6,8 +6,8 @@
 namespace gradwire::lossless {
 
 /// Appends a frame of pipeline `repeats`, or with `in_archive` a body. Each chunk takes the smaller
-/// of its two kinds. Returns false if no chunk has used zstd.
-bool write_repeats(const ChunkedTensor& tensor, const CompressOptions& options, bool in_archive,
+/// of its two kinds.
+void write_repeats(const ChunkedTensor& tensor, const CompressOptions& options, bool in_archive,
                    const zstd::Library& library, Bytes& out);
 
 }  // namespace gradwire::lossless
