@@ -97,6 +97,24 @@ def test_ddp_gives_the_bits_of_the_cpu_without_a_wait():
     accelerator.run(ddp_with_one_rank_per_node, 2)
 
 
+def host_ahead_of_the_device(rank, world, device):
+    gloo = begin(range(world))
+    for spec in LOSSY:
+        optimizer = sgd(model := replicated(device))
+        # This hook precedes those of gradwire, so the step's norms arrive during the next pass.
+        optimizer.register_step_pre_hook(lambda *_: simulation.occupy(0.1))
+        state = attach(model, spec, optimizer=optimizer)
+        weights, waits = train(model, optimizer)
+        state.close()
+        assert not waits, (spec, waits)
+        assert weights == run_ddp(CPU, spec, gloo)[0], spec
+
+
+@accelerator.simulated_only
+def test_a_pass_that_begins_before_the_device_has_ended_the_last_step_does_not_wait():
+    accelerator.run(host_ahead_of_the_device, 2)
+
+
 def inside_one_node(rank, world, device):
     expected, _ = train(replicated(CPU, begin([0, 0])))
     for spec in ("lossless", "bf16+lossless", "auto"):

@@ -29,6 +29,11 @@ class Readback(Generic[Key]):
                 stream = torch.accelerator.current_stream(values.device)
                 self._copied.append(_compat.sleeping_event(stream))
 
+    @property
+    def last_copy(self) -> torch.Event | None:
+        """The event that follows the last copy, or None if nothing comes from a device."""
+        return self._copied[-1] if self._copied else None
+
     def numbers(self) -> dict[Key, float]:
         """Each tensor must have one element."""
         found: dict[Key, float] = {}
@@ -64,6 +69,10 @@ class Norms:
         self._norms = Readback({name: norms[name] for name in gradients})
         self._given_divisor = 1.0 if divisor is None or torch.is_tensor(divisor) else divisor
         self._divisor = Readback({"divisor": divisor} if torch.is_tensor(divisor) else {})
+
+    @property
+    def last_copy(self) -> torch.Event | None:
+        return self._divisor.last_copy or self._norms.last_copy
 
     def numbers(self) -> dict[str, float]:
         divisor = self._divisor.numbers().get("divisor", self._given_divisor) or math.nan

@@ -95,7 +95,9 @@ class HostRoute:
         self._has_exchanged = True
         if layout.names and lossy is not None and not self._has_lossy:
             self._has_lossy = True
-            supervisor.submit(transfer, self._begin_lossy_pass, lossy.scale.read_scaler())
+            # The scale is copied after the last step's norms, so its event covers both.
+            arrived = lossy.scale.read_scaler() or lossy.passes.last_copy
+            supervisor.submit(transfer, self._begin_lossy_pass, arrived)
         self._agreements.queue(layout)
         copied, source = None, operands.source
         if not callable(source) and self._streams(layout, source):
