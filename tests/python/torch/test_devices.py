@@ -372,6 +372,25 @@ def test_error_feedback_under_fsdp2_gives_the_bits_of_ddp_without_a_wait():
     accelerator.run(feedback_by_node, 4)
 
 
+def discovered_scaler(rank, world, device):
+    begin(range(world))
+    mesh = dist.init_device_mesh(device.type, (world,))
+    for spec in (TOPK, "qsgd"):
+        results = []
+        for is_bound in (True, False):
+            optimizer = sgd(model := sharded(device, mesh))
+            scaler = torch.amp.GradScaler(device.type, init_scale=4.0, growth_interval=2)
+            given = {"optimizer": optimizer, "scaler": scaler} if is_bound else {}
+            state = attach(model, spec, **given)
+            results.append(train(model, optimizer, scaler=scaler)[0])
+            state.close()
+        assert results[0] == results[1], spec
+
+
+def test_fsdp2_reads_the_scale_of_a_scaler_that_was_not_passed_without_a_race():
+    accelerator.run(discovered_scaler, 2)
+
+
 def optimizers(rank, world, device):
     gloo = begin(range(world))
 

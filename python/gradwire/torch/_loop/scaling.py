@@ -49,8 +49,10 @@ class LossScale:
             self.observed = _compat.loss_scale(self.scaler) if self.scaler.is_enabled() else None
         if not isinstance(scale := self.observed, torch.Tensor) or scale.is_cpu:
             return None
+        stream = torch.accelerator.current_stream(scale.device)
+        scale.record_stream(stream)  # FSDP reduces on another stream than the one that made it.
         self.observed = scale.to("cpu", non_blocking=True)
-        return _compat.sleeping_event(torch.accelerator.current_stream(scale.device))
+        return _compat.sleeping_event(stream)
 
     def begin_pass(self) -> None:
         scale = self._given or (None if self.observed is None else float(self.observed))
