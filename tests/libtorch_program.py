@@ -52,10 +52,21 @@ def build(target, *link_options):
     return target
 
 
-def run_tests(command, nodes, pattern="*", **variables):
+def build_without_libtorch(source, target):
+    options = ["-std=c++20", "-Wall", "-Wextra", "-Werror", "-ffp-contract=off"]
+    options += ["-DOMPI_SKIP_MPICXX", "-Iinclude"]
+    _run("mpicxx", *options, source, *LIBRARIES, "-o", target, cwd=ROOT)
+    return target
+
+
+def launch(command, nodes, **variables):
     """Return the output. nodes: a digit for the node of each rank."""
     ranks = []
     for node in nodes:
         ranks += [":", "-n", 1, "env", f"GRADWIRE_NODE={node}", *command]
-        ranks += ["--gtest_brief=1", "--gtest_color=no", f"--gtest_filter={pattern}"]
     return _run("mpirun", *ranks[1:], env=os.environ | OPEN_MPI | variables, timeout=900)
+
+
+def run_tests(command, nodes, pattern="*", **variables):
+    flags = ["--gtest_brief=1", "--gtest_color=no", f"--gtest_filter={pattern}"]
+    return launch([*command, *flags], nodes, **variables)

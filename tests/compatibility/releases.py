@@ -9,8 +9,10 @@ import pytest
 FOLDER = Path(__file__).parent
 RELEASES = [
     *("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"),
-    *("0.11.0", "0.12.0", "0.13.0", "0.14.0", "0.15.0", "0.16.0"),
+    *("0.11.0", "0.12.0", "0.13.0", "0.14.0", "0.15.0", "0.16.0", "0.17.0"),
 ]
+#: These have a snapshot of their interface.
+SNAPSHOTS = [release for release in RELEASES if (FOLDER / release / "interface.json").exists()]
 #: The next release repeats every checkpoint of these, as test_repeated_checkpoints.py verifies.
 REPEATED = ["0.10.0", "0.11.0", "0.12.0", "0.13.0", "0.15.0"]
 
@@ -18,6 +20,11 @@ REPEATED = ["0.10.0", "0.11.0", "0.12.0", "0.13.0", "0.15.0"]
 def since(first):
     """Mark a test as one for each release from ``first`` on."""
     return pytest.mark.parametrize("release", RELEASES[RELEASES.index(first) :])
+
+
+def snapshots_since(first):
+    """Like ``since``, but only for the releases that have a snapshot of their interface."""
+    return pytest.mark.parametrize("release", SNAPSHOTS[SNAPSHOTS.index(first) :])
 
 
 def checkpoints_since(first):
@@ -33,6 +40,6 @@ def interface(release):
     return json.loads((FOLDER / release / "interface.json").read_text())
 
 
-def unpack(release, target):
-    (archive,) = (FOLDER / release).glob("files.tar.*")
+def unpack(release, target, name="files"):
+    (archive,) = (FOLDER / release).glob(f"{name}.tar.*")
     subprocess.run(["tar", "xf", archive, "-C", target], check=True)

@@ -1,4 +1,4 @@
-"""The public interface of every release is still there."""
+"""The public interface of every release with a snapshot is still there."""
 
 import os
 import shutil
@@ -9,32 +9,32 @@ from pathlib import Path
 import pytest
 from cli_testing import ROOT
 from compatibility import signatures, specs
-from compatibility.releases import RELEASES, interface, since
+from compatibility.releases import SNAPSHOTS, interface, snapshots_since
 
 MPI_HEADERS = {"mpi.h", "averager.h", "libtorch.h"}
 
 
-@since("0.1.0")
+@snapshots_since("0.1.0")
 def test_released_python_calls_still_bind(release):
     signatures.check_calls_bind(interface(release)["python"])
 
 
-@since("0.1.0")
+@snapshots_since("0.1.0")
 def test_released_specs_still_parse(release):
     for spec in interface(release)["specs"]:
         specs.check(spec)
 
 
 @pytest.mark.slow
-@since("0.1.0")
+@snapshots_since("0.1.0")
 def test_released_flags_are_still_listed(release):
     for command, released in interface(release)["flags"].items():
         assert set(released) - set(signatures.flags(command)) == set(), command
 
 
 @pytest.mark.slow
-@since("0.1.0")
-@pytest.mark.exhaustive(except_for=["0.1.0", RELEASES[-1]])
+@snapshots_since("0.1.0")
+@pytest.mark.exhaustive(except_for=["0.1.0", SNAPSHOTS[-1]])
 def test_released_c_and_cxx_calls_still_compile(release, tmp_path):
     headers, compiler = dict(interface(release)["headers"]), shutil.which("mpicxx")
     libtorch = libtorch_flags() if "libtorch.h" in headers else []

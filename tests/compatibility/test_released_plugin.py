@@ -7,7 +7,7 @@ import subprocess
 import pytest
 from cli_testing import TOOL
 from compatibility.plugin_record import JOB, NODE, record_fields
-from compatibility.releases import interface, since
+from compatibility.releases import interface, snapshots_since
 
 
 def start(*command, **variables):
@@ -24,7 +24,7 @@ def result(done):
 
 
 @pytest.mark.slow
-@since("0.4.0")
+@snapshots_since("0.4.0")
 def test_released_variables_are_read_and_take_their_values(release):
     for name, values in interface(release)["plugin_variables"].items():
         assert name in nccl("true", **{name: "nonsense"}).stderr
@@ -33,7 +33,7 @@ def test_released_variables_are_read_and_take_their_values(release):
             assert (done.stdout, name in done.stderr) == ("gradwire\n", False), (name, value)
 
 
-@since("0.9.0")
+@snapshots_since("0.9.0")
 def test_the_record_keeps_its_released_fields_and_their_types(release):
     released, found = interface(release)["plugin_record"], record_fields()
     assert {name: found.get(name) for name in released} == released

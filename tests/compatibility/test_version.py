@@ -19,7 +19,7 @@ def test_the_package_the_library_and_the_tool_have_one_version():
 def test_every_earlier_release_is_recorded_and_tested():
     named = re.findall(r"^## (\d\S*)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
     earlier = [name for name in named if name != gradwire.__version__]
-    assert set(earlier) <= set(RELEASES) == {path.parent.name for path in FOLDER.glob("*/*.json")}
+    assert set(earlier) <= set(RELEASES) == {path.parent.name for path in FOLDER.glob("*/files.*")}
     assert all(numbers(name) < numbers(gradwire.__version__) for name in earlier)
 
 

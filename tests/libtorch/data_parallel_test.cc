@@ -494,6 +494,47 @@ TEST(Libtorch, WritesTheWeightsOfLossyRuns) {
   }
 }
 
+/// tests/compatibility/training.py resumes a release's checkpoint with this. Recordings depend on
+/// its model, gradients and optimizer.
+TEST(Libtorch, ContinuesARecordedRun) {
+  const std::filesystem::path folder = variable("TEST_RUN");
+  if (folder.empty()) GTEST_SKIP();
+  const auto noise = [](const torch::Tensor& like, int seed) {
+    torch::Tensor x = torch::arange(like.numel()) + std::int64_t{7919} * (seed + 1);
+    x = x * x % 65521;
+    return ((x % 251 - 125) * (x % 127 + 1) / 16384).view_as(like);
+  };
+  nn::Linear net(64, 64);
+  for (const torch::Tensor& weight : net->parameters()) weight.detach().copy_(noise(weight, 100));
+  optim::SGD optimizer(net->parameters(), optim::SGDOptions(0.1).momentum(0.9).weight_decay(0.01));
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD, variable("TEST_SPEC"));
+  const std::string path = folder / ("rank-" + std::to_string(rank()));
+  const int first = std::stoi(variable("TEST_FIRST_STEP"));
+  if (first > 0) {
+    torch::load(net, path + ".model");
+    torch::load(optimizer, path + ".optimizer");
+    torch::Tensor state;
+    torch::load(state, path + ".state");
+    parallel.load({state.data_ptr<std::uint8_t>(), state.nbytes()});
+  }
+  for (int step = first; step < std::stoi(variable("TEST_END_STEP")); ++step) {
+    torch::Tensor loss = torch::zeros({});
+    for (const torch::Tensor& weight : net->parameters())
+      loss = loss + (weight * noise(weight, 10 * step + rank())).sum();
+    optimizer.zero_grad();
+    parallel.backward(loss);
+    parallel.step();
+  }
+  torch::save(net, path + ".model");
+  torch::save(optimizer, path + ".optimizer");
+  std::vector<std::uint8_t> state = parallel.save();
+  torch::save(torch::from_blob(state.data(), std::ssize(state), torch::kByte), path + ".state");
+  const torch::Tensor weights = nn::utils::parameters_to_vector(net->parameters());
+  std::ofstream(path + ".weights", std::ios::binary)
+      .write(static_cast<const char*>(weights.data_ptr()),
+             static_cast<std::streamsize>(weights.nbytes()));
+}
+
 // --- its life ----------------------------------------------------------------------------------
 
 TEST(Libtorch, RemovesItsHooksAndLeavesValidGradients) {

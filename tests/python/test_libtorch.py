@@ -1,10 +1,13 @@
 """DataParallel of gradwire/libtorch.h: its C++ tests, and a comparison with `attach`."""
 
+from functools import partial
+
 import gradwire.torch
 import libtorch_program
 import numpy as np
 import pytest
 import torch
+from compatibility import releases, training
 from libtorch_program import run_tests
 from ranks import run_ranks, successes
 
@@ -33,6 +36,14 @@ def test_the_cxx_tests_pass(program, nodes):
 def test_without_threads_it_warns_and_gives_the_same_bits(program):
     output = run_tests(program, "00", "*WithoutThreads:*/hhuff", TEST_THREAD_LEVEL="single")
     assert output.count("[  PASSED  ] 2 tests") == 2
+
+
+@releases.since("0.17.0")
+@pytest.mark.parametrize("name", training.LIBTORCH)
+def test_a_checkpoint_resumes_with_the_settings_of_its_release(program, release, name, tmp_path):
+    releases.unpack(release, tmp_path, "training")
+    resume = partial(training.train_libtorch, *program)
+    training.check_resumes(resume, tmp_path / "libtorch" / name, training.LIBTORCH[name])
 
 
 class SeededGradients(torch.nn.ModuleList):

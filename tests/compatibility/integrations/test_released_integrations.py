@@ -6,19 +6,19 @@ It needs the frameworks, so `make test-integrations` and `make test-federated` e
 import pytest
 import torch
 from compatibility import lightning_run, scenarios, signatures
-from compatibility.releases import checkpoints_since, interface, since
+from compatibility.releases import checkpoints_since, interface, since, snapshots_since
 from ranks import run_ranks, successes
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the frameworks' imports
 
 
-@since("0.2.0")
+@snapshots_since("0.2.0")
 @pytest.mark.parametrize("module", ["accelerate", "lightning", "transformers"])
 def test_calls_for_trainers_still_bind(release, module):
     signatures.check_calls_bind(interface(release)["integrations"][module])
 
 
-@since("0.2.0")
+@snapshots_since("0.2.0")
 @pytest.mark.parametrize("module", ["flower", "torchft"])
 def test_federated_calls_still_bind(release, module):
     signatures.check_calls_bind(interface(release)["integrations"][module])

@@ -1,0 +1,35 @@
+"""A release's training runs resume under their unchanged specs, and reach the release's weights.
+
+tests/python/test_libtorch.py resumes those of DataParallel, because it already builds the program.
+"""
+
+from functools import partial
+
+import libtorch_program
+import pytest
+from compatibility import training
+from compatibility.releases import since, unpack
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def averager(tmp_path_factory):
+    return training.build_averager(tmp_path_factory.mktemp("averager"))
+
+
+@since("0.17.0")
+@pytest.mark.parametrize("name", training.ATTACH)
+def test_attach_resumes_with_the_settings_of_the_release(release, name, tmp_path):
+    unpack(release, tmp_path, "training")
+    folder = tmp_path / "attach" / name
+    training.check_resumes(training.train_attached, folder, training.ATTACH[name])
+
+
+@libtorch_program.needs_mpi
+@since("0.17.0")
+@pytest.mark.parametrize("name", training.AVERAGER)
+def test_the_averager_resumes_with_the_settings_of_the_release(averager, release, name, tmp_path):
+    unpack(release, tmp_path, "training")
+    train = partial(training.train_averager, averager)
+    training.check_resumes(train, tmp_path / "averager" / name, training.AVERAGER[name])

@@ -1,0 +1,130 @@
+"""Whole training runs, whose checkpoints hold the model, the optimizer and gradwire's state.
+
+Their specs rely on defaults. A checkpoint must resume under the unchanged spec, with the settings
+that it was saved under. Recordings depend on these runs: add some, but change none.
+"""
+
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import gradwire.torch
+import libtorch_program
+import numpy as np
+import torch
+from compatibility.scenarios import noise
+from ranks import run_ranks, successes
+
+#: The tuned defaults warm up for 300 steps, during which "lgc" also learns.
+EARLY, LATE = 8, 304
+RESUMED_STEPS = 8
+
+
+class Run(NamedTuple):
+    spec: str
+    optimizer: str
+    saved_at: int = EARLY
+    nodes: str = "01"  #: In C++, a digit for the node of each rank.
+    clip: float | None = None  #: In Python, the limit of the norm.
+
+
+ATTACH = {
+    "dgc-sgd": Run("dgc", "sgd"),
+    "dgc-sgd-late": Run("dgc", "sgd", LATE),
+    # A mean gradient has a norm of about 13, and a velocity one of up to 35.
+    "dgc-clipped": Run("dgc", "momentum", clip=16),
+    "dgc-below-the-limit": Run("dgc", "momentum", LATE, clip=160),
+    "tuned-dgc-sgd": Run("dgc(defaults=tuned)", "sgd"),
+    "tuned-dgc-momentum": Run("dgc(defaults=tuned)", "momentum", LATE),
+    "topk-keep-adam": Run("topk(keep=0.01)", "adam"),
+    "powersgd-momentum": Run("powersgd(matrix_rank=2)", "momentum"),
+    "threshold-momentum": Run("threshold", "momentum"),
+    "nonlinear-lgc-momentum": Run("lgc(decoder=nonlinear)", "momentum", LATE),
+}
+AVERAGER = {
+    "dgc-momentum": Run("dgc", "momentum"),
+    "dgc-momentum-late": Run("dgc", "momentum", LATE),
+    "dgc-momentum-by-node": Run("dgc", "momentum", nodes="0011"),
+    "dgc-sgd": Run("dgc", "sgd", nodes="00"),
+    "dgc-keep-momentum": Run("dgc(keep=0.01)", "momentum"),
+    "topk-keep-adam": Run("topk(keep=0.01)", "adam"),
+    "powersgd-momentum": Run("powersgd", "momentum"),
+    "lossless-momentum": Run("lossless", "momentum"),
+    "rule-momentum": Run("dgc\ntopk(keep=0.01)\tsecond.weight", "momentum"),
+}
+LIBTORCH = {"dgc-momentum": Run("dgc", "momentum")}
+
+OPTIMIZERS = {
+    "sgd": partial(torch.optim.SGD, lr=0.1),
+    "momentum": partial(torch.optim.SGD, lr=0.1, momentum=0.9, weight_decay=0.01),
+    "adam": partial(torch.optim.AdamW, lr=0.05),
+}
+
+
+class Model(torch.nn.Module):
+    """Its matrix is large enough for every default. Its gradients do not depend on its weights."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(noise((64, 64), 100))
+        self.bias = torch.nn.Parameter(noise((64,), 101))
+
+    def forward(self, rank, step):
+        return sum((p * noise(p.shape, 10 * step + rank)).sum() for p in self.parameters())
+
+
+# Each function below takes the steps from `first` to `end`. It loads the checkpoint in `folder`
+# unless `first` is 0, and replaces it at the end.
+
+
+def train_attached(folder, run, first, end):
+    successes(run_ranks(_train_attached, 2, folder, run, first, end))
+
+
+def _train_attached(rank, world, folder, run, first, end):
+    model = torch.nn.parallel.DistributedDataParallel(Model())
+    optimizer = OPTIMIZERS[run.optimizer](model.parameters())
+    state = gradwire.torch.attach(model, run.spec, optimizer=optimizer)
+    parts, path = {"model": model, "optimizer": optimizer, "hook": state}, folder / f"rank-{rank}"
+    if first:
+        for name, saved in torch.load(path.with_suffix(".pt"), weights_only=True).items():
+            parts[name].load_state_dict(saved)
+    for step in range(first, end):
+        optimizer.zero_grad()
+        model(rank, step).backward()
+        if run.clip:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), run.clip)
+        optimizer.step()
+    torch.save({name: part.state_dict() for name, part in parts.items()}, path.with_suffix(".pt"))
+    flat = torch.nn.utils.parameters_to_vector(model.parameters())
+    flat.detach().numpy().tofile(path.with_suffix(".weights"))
+    state.close()
+
+
+def build_averager(folder):
+    source = Path(__file__).with_name("averager_run.cc")
+    return libtorch_program.build_without_libtorch(source, folder / "averager_run")
+
+
+def train_averager(program, folder, run, first, end):
+    libtorch_program.launch([program, folder, run.spec, run.optimizer, first, end], run.nodes)
+
+
+def train_libtorch(program, folder, run, first, end):
+    variables = {"RUN": folder, "SPEC": run.spec, "FIRST_STEP": first, "END_STEP": end}
+    variables = {f"TEST_{name}": str(value) for name, value in variables.items()}
+    libtorch_program.run_tests([program], run.nodes, "*ContinuesARecordedRun", **variables)
+
+
+def weights(folder):
+    """Return a row for each rank."""
+    return np.array([np.fromfile(path, np.float32) for path in sorted(folder.glob("*.weights"))])
+
+
+def check_resumes(train, folder, run):
+    """Resume a recorded checkpoint, and compare the weights with those that the release got."""
+    before, expected = weights(folder), np.load(folder / "resumed.npy")
+    train(folder, run, run.saved_at, run.saved_at + RESUMED_STEPS)
+    # Eight steps round each weight by up to 2^-24 of its size, a few times each, and the weights
+    # are up to about ten times as large as their update. Lost state costs over 1e-2 of the update.
+    assert np.linalg.norm(weights(folder) - expected) < 1e-4 * np.linalg.norm(expected - before)
