@@ -14,7 +14,7 @@ RELEASES = [
 #: These have a snapshot of their interface.
 SNAPSHOTS = [release for release in RELEASES if (FOLDER / release / "interface.json").exists()]
 #: The next release repeats every checkpoint of these, as test_repeated_checkpoints.py verifies.
-REPEATED = ["0.10.0", "0.11.0", "0.12.0", "0.13.0", "0.15.0"]
+REPEATED = ["0.10.0", "0.11.0", "0.12.0", "0.13.0", "0.15.0", "0.16.0"]
 
 
 def since(first):
