@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 STAGES = "stages/*"
 ORDER = ["base", STAGES, "frame", "lossless", "delta"]
-ORDER += ["lossy", "feedback", "exchange", "methods"]
+ORDER += ["lossy", "feedback", "exchange", "methods", "training"]
 
 # What each layer of src/ may include besides itself and the public headers. A stage never includes
 # another stage, and `frame` knows no method beyond its id.
@@ -83,6 +83,7 @@ FOR_BINDINGS = {
     for name in (
         "experimental/lgc/access",
         "forks",
+        "resuming",
         "saved_size",
         "shared_state",
         "spikes",
@@ -91,6 +92,8 @@ FOR_BINDINGS = {
         "warnings",
     )
 } | {"api/plugin_sizes.h", "api/uncleared_decompressor.h", "base/huge_pages.h"}
+FOR_BINDINGS |= {"base/name_patterns.h"}
+FOR_BINDINGS |= {f"training/{path.name}" for path in (ROOT / "src/training").glob("*.h")}
 CXX = {".h", ".cc", ".c"}
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]*(["<])([^">]+)[">]', re.MULTILINE)
 LINK = re.compile(r"\[[^\]]*\]\(\s*<?([^)\s>]+)>?[^)]*\)")

@@ -83,7 +83,7 @@ class Compression {
     if (result.loss.selected == result.loss.elements && result.loss.largest_error == 0) {
       print_note(unchanged_text(source, verdicts, flags_.method), flags_.output, is_quiet_);
     } else if (!is_quiet_) {
-      print(loss_text(canonical_method(flags_.method), result.loss));
+      print(loss_text(flags_.method, result.loss));
     }
   }
 

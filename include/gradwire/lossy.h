@@ -22,12 +22,13 @@ namespace exchange {
 struct LossyParameters;  // of the library itself
 }
 
-/// True for a spec that names a lossy method, whatever its parameters; false for "lossless", "none"
-/// and unknown names.
+/// True for a spec that names a lossy method, whatever its parameters, or has a rule that does;
+/// false for "lossless", "none" and unknown names.
 bool is_lossy_method(std::string_view spec) noexcept;
 
-/// The spec with its keys in order and defaults left out. Throws Error(invalid_argument) for a spec
-/// that names no lossy method or has parameters that are unknown, out of range, or do not compose.
+/// The spec with its keys in order and the defaults of training left out. Files have other
+/// defaults, so pass them the spec itself. Throws Error(invalid_argument) for a spec that names no
+/// lossy method or has parameters that are unknown, missing, out of range, or do not compose.
 std::string canonical_method(std::string_view spec);
 
 // --- tensors and files -----------------------------------------------------------------
@@ -119,6 +120,8 @@ class LossyState {
  public:
   /// Further lines of `spec` are rules: a spec and the names of the tensors that use it, separated
   /// by tabs, as in "qsgd\ntopk\tembedding". With rules, any of the specs may be "lossless".
+  /// A name may be a pattern with `*`, `?`, `[abc]` and `a|b`, and the first rule that matches
+  /// holds. Blank lines and the blanks around a field are ignored.
   /// Throws Error(invalid_argument) as canonical_method does.
   /// `threads`, 1 to 1024, code the tensors of this state's buckets, the caller's among them. Each
   /// has its own scratch. Messages, results and state do not depend on their number.
@@ -140,7 +143,7 @@ class LossyState {
   /// or world size, and Error(unsupported | truncated | corrupt | limit) for damaged bytes. States
   /// of releases up to 0.8 have no checksum, so damage to their values can go unnoticed. Parameters
   /// get their state when a bucket names them; a shape that differs is refused then. A state of
-  /// release 0.1.0 brings that release's defaults with it.
+  /// a release up to 0.17 brings that release's defaults with it.
   void load(std::span<const std::uint8_t> bytes);
   /// The state of a rank of a new number of ranks from those of all ranks of the old one, in order:
   /// the mean over ranks of what is kept, which is the pending update, stays what it was.
@@ -163,10 +166,10 @@ class LossyState {
 
   /// Who applies a tensor's momentum. If false, the optimizer does, as in dense training. If true
   /// (dgc, lgc), the method does: pass SGD's momentum to `adjust` before every step, and run SGD
-  /// without it. Under Adam, put momentum=0 in the spec instead.
+  /// without it. A loop that passes none keeps its optimizer's, unless the spec names a momentum.
   bool has_momentum(std::string_view name) const;
-  /// The momentum that a tensor's mean includes unless `adjust` replaces it: 0.9 for "dgc", and 0
-  /// for most specs. An optimizer that adds its own momentum to that can diverge.
+  /// The momentum that a tensor's mean includes unless `adjust` replaces it: 0, unless the spec
+  /// names one. An optimizer that adds its own momentum to that can diverge.
   float momentum(std::string_view name) const;
   /// The delayed tensors of this step, between its exchanges and `end_step`; the same on all ranks.
   /// `keep` is that of LossyStep. A method shortens its own momentum by itself.
@@ -205,8 +208,6 @@ class LossyState {
   /// - A policy cannot meet its target, or a method needs another optimizer or learning rate.
   /// - The spec compresses little of the buckets' tensors, as with one flat buffer.
   /// - A name has been exchanged twice since the last `end_step`, or by two buckets in any step.
-  /// - Means have included a momentum that the spec does not state, and the program has neither
-  ///   called `has_momentum` or `momentum` nor passed a momentum above 0 to `adjust`.
   ///
   /// Check it after every step. `with_adam`: the optimizer is, or may be, Adam or a variant of it.
   std::string warning(bool with_adam = true) const;

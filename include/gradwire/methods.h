@@ -48,11 +48,7 @@ struct SpecInfo {
   bool has_equal_results = true;  ///< a reduction gives all ranks the same values
   std::uint64_t every = 0;        ///< kind "auto": steps between measurements
   std::vector<std::pair<std::string, std::string>> options;  ///< kind "lossless": those given
-  /// The tuned defaults, such as "warmup=300", that are off because the spec sets `keep` or the
-  /// like. Empty if it has the parameter `defaults`.
-  std::vector<std::string> dropped_defaults;
-  float momentum = 0;            ///< that the method applies unless it is given the optimizer's
-  bool states_momentum = false;  ///< the spec chooses that momentum, also by `defaults=plain`
+  float momentum = 0;  ///< that the spec names, which applies unless the optimizer's replaces it
 };
 
 /// Throws Error(invalid_argument) for an invalid spec, with near names for unknown words.

@@ -156,9 +156,7 @@ void bind_functions(nb::module_& module) {
       .def_ro("spans_model", &SpecInfo::spans_model)
       .def_ro("has_equal_results", &SpecInfo::has_equal_results)
       .def_ro("every", &SpecInfo::every)
-      .def_ro("dropped_defaults", &SpecInfo::dropped_defaults)
       .def_ro("momentum", &SpecInfo::momentum)
-      .def_ro("states_momentum", &SpecInfo::states_momentum)
       .def_ro("options", &SpecInfo::options);
   module.def("describe_spec", &describe_spec, "spec"_a);
   module.def(

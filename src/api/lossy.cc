@@ -10,6 +10,7 @@
 #include "base/fail.h"
 #include "lossless/tensor_encoder.h"
 #include "lossy/codec/elements.h"
+#include "methods/rule_lines.h"
 
 namespace gradwire {
 namespace {
@@ -18,7 +19,10 @@ double combine(double a, double b) noexcept { return std::sqrt(a * a + b * b); }
 
 }  // namespace
 
-bool is_lossy_method(std::string_view spec) noexcept { return lossy::is_registered(spec); }
+bool is_lossy_method(std::string_view spec) noexcept {
+  return std::ranges::any_of(lossy::split_rules(spec), lossy::is_registered,
+                             &lossy::RuleLine::spec);
+}
 
 std::string canonical_method(std::string_view spec) {
   return lossy::parse_method(spec, lossy::Use::training, lossy::Defaults::tuned).canonical;

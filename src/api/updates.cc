@@ -1,5 +1,8 @@
 #include "gradwire/updates.h"
 
+#include <algorithm>
+#include <array>
+
 #include "api/frame_access.h"
 #include "api/lossy_tensor.h"
 #include "lossy/codec/elements.h"
@@ -9,12 +12,18 @@ namespace gradwire {
 CompressedUpdate compress_update(const TensorView& update, std::string_view spec,
                                  std::string_view name, std::uint64_t step,
                                  std::span<const std::uint8_t> state) {
-  const auto method = lossy::parse_method(spec, lossy::Use::files).method;
+  // Releases up to 0.17 wrote no magic number. Their states go on with the defaults of that time.
+  constexpr std::array<std::uint8_t, 4> kMagic{'G', 'W', 'U', '1'};
+  const bool has_magic =
+      state.size() > kMagic.size() && std::ranges::equal(state.first(kMagic.size()), kMagic);
+  const bool is_earlier = !state.empty() && !has_magic;
+  const auto defaults = is_earlier ? lossy::Defaults::plain : lossy::Defaults::standalone;
+  const auto method = lossy::parse_method(spec, lossy::Use::files, defaults).method;
   api::check_tensor(update);
   lossy::check_lossy_dtype(update.dtype);
   lossy::TensorCoder coder = method->make_coder(
       {.name = std::string(name), .shape = {update.shape.begin(), update.shape.end()}}, 0, 1);
-  if (!state.empty()) coder.load(state);
+  if (!state.empty()) coder.load(state.subspan(has_magic ? kMagic.size() : 0));
 
   CompressedUpdate result;
   if (!coder.is_dense(step) || coder.pipeline().clips()) {
@@ -25,7 +34,8 @@ CompressedUpdate compress_update(const TensorView& update, std::string_view spec
     coder.commit();
     if (lossy::is_lossy_body(body)) frame::append_frame(body, frame::kLossy, true, result.frame);
   }
-  result.state = coder.save();
+  if (!is_earlier) result.state.assign(kMagic.begin(), kMagic.end());
+  coder.save([&result](ByteSpan piece) { ByteWriter(result.state).bytes(piece); });
   return result;
 }
 

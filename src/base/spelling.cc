@@ -9,6 +9,7 @@ namespace {
 
 std::string_view without_padding(std::string_view word) {
   constexpr std::string_view kPadding = " \t\r\n'\"";
+  word = without_blanks(word);
   word.remove_prefix(std::min(word.find_first_not_of(kPadding), word.size()));
   return word.substr(0, word.find_last_not_of(kPadding) + 1);
 }
@@ -23,6 +24,19 @@ std::string normalise_value(std::string_view value) {
 }
 
 }  // namespace
+
+std::string_view without_blanks(std::string_view text) noexcept {
+  constexpr auto kBlanks =
+      std::to_array<std::string_view>({" ", "\t", "\r", "\n", "\xC2\xA0", "\xEF\xBB\xBF"});
+  std::size_t before = 0;
+  while (std::exchange(before, text.size()) != text.size()) {
+    for (const std::string_view blank : kBlanks) {
+      if (text.starts_with(blank)) text.remove_prefix(blank.size());
+      if (text.ends_with(blank)) text.remove_suffix(blank.size());
+    }
+  }
+  return text;
+}
 
 std::string lower_case(std::string_view text) {
   std::string lower(text);

@@ -6,6 +6,10 @@
 
 namespace gradwire {
 
+/// Trims what editors leave around a line: spaces, also non-breaking ones, tabs, line ends and the
+/// byte order mark of UTF-8.
+std::string_view without_blanks(std::string_view text) noexcept;
+
 /// ASCII letters only, whatever the locale.
 std::string lower_case(std::string_view text);
 

@@ -151,6 +151,13 @@ std::string agreement_of(const LossyParameters& shared, DType dtype,
          formatted("tensors {}, hash {:016x}\n", tensors.size(), hash_of(tensors, has_group));
 }
 
+/// The line of a state that has resumed one of an earlier release, and otherwise nothing.
+std::string earlier_defaults(const lossy::MethodRules& methods) {
+  if (methods.defaults() == lossy::Defaults::tuned) return {};
+  if (methods.defaults() == lossy::Defaults::plain) return "defaults of 0.1.0\n";
+  return formatted("defaults of 0.2 to 0.17 for {}\n", methods.canonical());
+}
+
 std::uint64_t seed_of(const std::string& agreement) {
   Bytes bytes;
   ByteWriter out(bytes);
@@ -309,8 +316,7 @@ unsigned LossyBucket::group_world() const noexcept { return state_->ranks(); }
 std::string LossyBucket::agreement(const LossyStep& facts) const {
   const std::scoped_lock lock(state_->shared.mutex);
   const std::string keep = facts.keep ? formatted("{}", *facts.keep) : "as the method says";
-  const bool is_plain = state_->shared.methods.defaults() == lossy::Defaults::plain;
-  return state_->agreement + (is_plain ? "defaults of 0.1.0\n" : "") +
+  return state_->agreement + earlier_defaults(state_->shared.methods) +
          formatted("step {}\n", state_->shared.step) + formatted("keep {}\n", keep) +
          decisions().value_or("");
 }
@@ -398,6 +404,8 @@ std::unique_ptr<Exchange> LossyBucket::State::start(bool scatters,
   if (rounds.size() > kMaxRoundBuckets) rounds.clear();
   exchange::Place now = place;
   if (shared.methods.defaults() == lossy::Defaults::plain) now.agreement = ~now.agreement;
+  if (shared.methods.defaults() == lossy::Defaults::until_0_17)
+    now.agreement ^= hash64(bytes_of(shared.methods.canonical()));
   if (scatters) now.agreement ^= kScatterMagic;
   now.step = step;
   const exchange::LossyCall call{

@@ -1,5 +1,5 @@
-// Notices three mistakes of a training loop that cause no error: it never ends a step, it gives two
-// tensors the same name, or it does not know that the means include momentum.
+// Notices two mistakes of a training loop that cause no error: it never ends a step, or it gives
+// two tensors the same name.
 #pragma once
 
 #include <map>
@@ -22,15 +22,12 @@ class LoopMonitor {
   void note_bucket(TensorCoder& tensor, const std::shared_ptr<BucketToken>& bucket,
                    std::uint32_t index);
   void note_adjustment(const TensorCoder& tensor, const LossyAdjustment& adjustment);
-  /// Call it when the program asks about the momentum, or hands its own to the method.
-  void note_momentum_is_known() noexcept { is_momentum_known_ = true; }
   /// Call it when a step ends, and when the state of the tensors is replaced.
   void begin_step() noexcept;
 
   // Each of these is empty if the loop has not made the mistake.
   std::string_view unended_step_warning() const;
   const std::string& shared_name_warning() const noexcept { return shared_name_warning_; }
-  std::string momentum_warning() const;
 
  private:
   struct TensorInStep {
@@ -50,8 +47,6 @@ class LoopMonitor {
   bool had_moved_name_ = false;
   /// It outlasts the step, because the gradients stay mixed and loops ask after `end_step`.
   std::string shared_name_warning_;
-  float unstated_momentum_ = 0;
-  bool is_momentum_known_ = false;
 };
 
 }  // namespace gradwire::lossy

@@ -86,7 +86,6 @@ void LossyMethod::declare(SpecInfo& info) const {
   const bool has_momentum = pipeline_.feedback.kind == feedback::FeedbackKind::dgc;
   info.state = pipeline_.has_feedback() ? "tensor" : "shard";
   if (has_momentum) info.momentum = pipeline_.feedback.momentum;
-  info.states_momentum = pipeline_.states_momentum;
   info.state_bytes = sizeof(float) * (has_momentum ? 2 : 1);
 }
 

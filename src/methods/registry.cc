@@ -180,7 +180,9 @@ ParsedMethod parse_spec(std::string_view text, Defaults defaults) {
       .method = std::move(method),
       .name = entry.name,
       .is_experimental = spec.description().is_experimental,
-      .dropped_defaults = spec.description().dropped,
+      .defaults = defaults,
+      .settings = spec.settings(),
+      .missing = spec.description().missing,
   };
 }
 
@@ -189,7 +191,6 @@ SpecInfo info_of(const ParsedMethod& parsed) {
   parsed.method->declare(info);
   info.stages.insert(info.stages.begin(), parsed.name);
   info.is_experimental = parsed.is_experimental;
-  info.dropped_defaults = parsed.dropped_defaults;
   info.operations.clear();  // of a second stage
   for (const UseNames& names : kUseNames)
     if (parsed.method->supports(names.use)) info.operations.push_back(names.operation);
@@ -217,6 +218,10 @@ ParsedMethod parse_method(std::string_view text, Use use, Defaults defaults) {
     fail(ErrorKind::invalid_argument, "{0} needs a lossy method here, as in {0}(method=topk)",
          name);
   if (!parsed.method->supports(use)) refuse_use(parsed, use);
+  if (!parsed.missing.empty())
+    fail(ErrorKind::invalid_argument,
+         "{0} needs the parameter {1}, because no value suits every model; write {0}({1}=...)",
+         name, parsed.missing);
   return parsed;
 }
 

@@ -12,17 +12,21 @@ struct ParsedMethod {
   // NOLINTNEXTLINE(readability-redundant-member-init): lets a designated initializer omit it
   std::string_view name = {};  ///< of the entry
   bool is_experimental = false;
-  // NOLINTNEXTLINE(readability-redundant-member-init): as above
-  std::vector<std::string> dropped_defaults = {};  ///< see SpecInfo
+  Defaults defaults = Defaults::plain;
+  // NOLINTBEGIN(readability-redundant-member-init): as above
+  std::vector<Setting> settings = {};
+  std::string missing = {};  ///< see Spec::Description
+  // NOLINTEND(readability-redundant-member-init)
 };
 
 /// Any spec. Throws invalid_argument for an unknown name or parameter, and for an invalid value or
 /// combination.
-ParsedMethod parse_spec(std::string_view text, Defaults defaults = Defaults::plain);
+ParsedMethod parse_spec(std::string_view text, Defaults defaults = Defaults::standalone);
 SpecInfo info_of(const ParsedMethod& parsed);
 
-/// The same for a lossy method that supports `use`; throws invalid_argument for any other spec.
-ParsedMethod parse_method(std::string_view text, Use use, Defaults defaults = Defaults::plain);
+/// The same for a lossy method that supports `use` and has its required parameters; throws
+/// invalid_argument for any other spec.
+ParsedMethod parse_method(std::string_view text, Use use, Defaults defaults = Defaults::standalone);
 
 /// Whether the spec names a lossy method. Does not check its parameters.
 bool is_registered(std::string_view text) noexcept;

@@ -11,15 +11,14 @@
 namespace gradwire::lossy {
 namespace {
 
-/// A canonical spec without the tensors that its rules name.
-std::string without_names(std::string_view spec) {
-  std::string methods;
-  bool is_name = false;
-  for (const char c : spec) {
-    is_name = c == '\t' || (is_name && c != '\n');
-    if (!is_name) methods += c;
-  }
-  return methods;
+/// The spec of a saved state, with the names of the run's rules if it has the run's methods.
+std::string with_names_of_run(const SavedState& saved, std::string_view spec) {
+  const MethodRules run(spec, Defaults::tuned);
+  const MethodRules theirs(saved.spec, saved.defaults);
+  if (!run.has_methods_of(theirs) || run.has_names_of(theirs)) return saved.spec;
+  std::vector<RuleLine> lines(run.lines().begin(), run.lines().end());
+  for (std::size_t i = 0; i < lines.size(); ++i) lines[i].spec = theirs.lines()[i].spec;
+  return join_rules(lines);
 }
 
 /// Parses the states of the ranks first, first + stride, ... of one run, after the same step.
@@ -37,7 +36,7 @@ std::vector<SavedState> parse_ranks(std::span<const Bytes> states, unsigned firs
         (!is_new_rank && one.rank != first + k * stride))
       fail(ErrorKind::invalid_argument, "merge: state {} of {} belongs to rank {} of {}", k,
            ranks.size(), one.rank, one.world);
-    check_spec(one, front.spec);
+    if (one.spec != front.spec) refuse_spec(one, front.spec);
     if (one.defaults != front.defaults)
       fail(ErrorKind::invalid_argument,
            "merge: ranks {} and {} use the defaults of different releases", front.rank, one.rank);
@@ -99,7 +98,7 @@ std::vector<std::uint8_t> LossyState::merge(std::span<const std::vector<std::uin
 
 std::vector<std::uint8_t> LossyState::without_tensors(std::span<const std::uint8_t> saved) const {
   lossy::SavedState state = lossy::parse_state(saved);
-  if (lossy::without_names(state.spec) == lossy::without_names(spec())) state.spec = spec();
+  if (state.spec != spec()) state.spec = lossy::with_names_of_run(state, spec());
   state.rank = state_->rank;
   state.world = state_->world;
   state.tensors.clear();

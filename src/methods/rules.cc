@@ -4,19 +4,17 @@
 
 #include "base/fail.h"
 #include "base/formatted.h"
+#include "base/name_patterns.h"
+#include "base/spelling.h"
 #include "exchange/lossy/mixed.h"
 #include "methods/exact.h"
 
 namespace gradwire::lossy {
 namespace {
 
-std::string_view take_field(std::string_view& text, char separator) {
-  const std::string_view field = text.substr(0, text.find(separator));
-  text.remove_prefix(std::min(field.size() + 1, text.size()));
-  return field;
-}
-
-ParsedMethod parse_rule_method(std::string_view text, Defaults defaults) {
+ParsedMethod parse_rule_method(std::string_view given, Defaults defaults) {
+  std::string text = normalise_spec(given);
+  if (text == "none") text = "lossless(coder=stored)";
   const SpecStage stage = parse_stage(text);
   const auto paper_codec = parse_paper_codec(stage, {});
   if (stage.name != "lossless" && !paper_codec) return parse_method(text, Use::training, defaults);
@@ -37,33 +35,67 @@ ParsedMethod parse_rule_method(std::string_view text, Defaults defaults) {
   return {
       .canonical = spec.canonical(),
       .method = with_exchange(pipeline, exchange::plan_lossless({.compress = options})),
+      .settings = spec.settings(),
   };
+}
+
+bool is_same_setting(const Setting& a, const Setting& b) {
+  return a.key == b.key && (a.value == b.value || (!a.is_named && !b.is_named));
 }
 
 }  // namespace
 
-MethodRules::MethodRules(std::string_view text, Defaults defaults) : defaults_(defaults) {
-  const std::string_view first = take_field(text, '\n');
-  methods_.push_back(text.empty() ? parse_method(first, Use::training, defaults)
-                                  : parse_rule_method(first, defaults));
-  canonical_ = methods_.back().canonical;
-  while (!text.empty()) {
-    std::string_view names = take_field(text, '\n');
-    const ParsedMethod& rule =
-        methods_.emplace_back(parse_rule_method(take_field(names, '\t'), defaults));
-    if (rule.method->spans_model())
+MethodRules::MethodRules(std::string_view text, Defaults defaults)
+    : defaults_(defaults),
+      lines_(is_current(defaults) ? split_rules(text) : split_saved_rules(text)) {
+  for (RuleLine& line : lines_) {
+    const std::size_t number = methods_.size();
+    const ParsedMethod& parsed =
+        methods_.emplace_back(lines_.size() == 1 ? parse_method(line.spec, Use::training, defaults)
+                                                 : parse_rule_method(line.spec, defaults));
+    if (number > 0 && parsed.method->spans_model())
       fail(ErrorKind::invalid_argument,
            "{} works on the whole model; make it the model's spec and use rules for the "
            "exceptions",
-           rule.canonical);
-    canonical_ += formatted("\n{}\t{}", rule.canonical, names);
-    while (!names.empty()) rules_.emplace(take_field(names, '\t'), methods_.size() - 1);
+           parsed.canonical);
+    line.spec = parsed.canonical;
+    for (const std::string& name : line.names) {
+      if (is_current(defaults) && is_pattern(name))
+        patterns_.emplace_back(name, number);
+      else
+        rules_.emplace(name, number);
+    }
   }
+  canonical_ = join_rules(lines_);
+}
+
+bool MethodRules::has_methods_of(const MethodRules& saved) const {
+  return std::ranges::equal(methods_, saved.methods_, [](const auto& own, const auto& other) {
+    return std::ranges::equal(own.settings, other.settings, is_same_setting);
+  });
+}
+
+bool MethodRules::has_names_of(const MethodRules& saved) const {
+  if (is_current(saved.defaults_))
+    return std::ranges::equal(lines_, saved.lines_, {}, &RuleLine::names, &RuleLine::names);
+  // Earlier releases kept the blanks of a spec, and had no need to escape a name.
+  const auto is_same_name = [](const std::string& own, const std::string& other) {
+    return own == other || own == escape_pattern(other);
+  };
+  return std::ranges::equal(lines_, split_rules(saved.canonical_),
+                            [&](const RuleLine& own, const RuleLine& other) {
+                              return std::ranges::equal(own.names, other.names, is_same_name);
+                            });
 }
 
 std::size_t MethodRules::rule_of(std::string_view name) const {
-  const auto found = rules_.find(name);
-  return found == rules_.end() ? 0 : found->second;
+  const auto exact = rules_.find(is_current(defaults_) ? without_blanks(name) : name);
+  const std::size_t named = exact == rules_.end() ? 0 : exact->second;
+  for (const auto& [pattern, rule] : patterns_) {
+    if (named != 0 && named <= rule) break;
+    if (matches_pattern(pattern, name)) return rule;
+  }
+  return named;
 }
 
 std::string MethodRules::spec_of(const TensorCoder& coder) const {

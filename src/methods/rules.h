@@ -4,16 +4,24 @@
 #include <map>
 
 #include "methods/registry.h"
+#include "methods/rule_lines.h"
 
 namespace gradwire::lossy {
 
 class MethodRules {
  public:
-  /// `text` is as for LossyState. Throws invalid_argument.
+  /// `text` is as for LossyState, or under earlier defaults as a state has saved it. Throws
+  /// invalid_argument.
   MethodRules(std::string_view text, Defaults defaults);
 
   Defaults defaults() const noexcept { return defaults_; }
   const std::string& canonical() const noexcept { return canonical_; }
+  /// The lines of the canonical spec.
+  std::span<const RuleLine> lines() const noexcept { return lines_; }
+  /// Whether these methods and the saved ones differ only in defaults that neither spec names.
+  bool has_methods_of(const MethodRules& saved) const;
+  /// Whether these rules are for the same names as the saved ones.
+  bool has_names_of(const MethodRules& saved) const;
   /// The default method, which alone may have state for the whole model.
   LossyMethod& base() const noexcept { return *methods_.front().method; }
   const LossyMethod& of(std::string_view name) const { return *methods_[rule_of(name)].method; }
@@ -38,7 +46,9 @@ class MethodRules {
   Defaults defaults_;
   std::string canonical_;
   std::vector<ParsedMethod> methods_;
-  std::map<std::string, std::size_t, std::less<>> rules_;
+  std::vector<RuleLine> lines_;
+  std::map<std::string, std::size_t, std::less<>> rules_;      ///< by exact name
+  std::vector<std::pair<std::string, std::size_t>> patterns_;  ///< in the order of their rules
 };
 
 }  // namespace gradwire::lossy

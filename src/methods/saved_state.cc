@@ -10,9 +10,19 @@ namespace gradwire::lossy {
 namespace {
 
 constexpr std::uint32_t kStateMagic = 0x534c5747;  // "GWLS"
-// The even versions have the plain defaults of release 0.1.0, and the odd ones the tuned defaults.
 constexpr std::uint8_t kOldestStateVersion = 2, kFirstVersionWithChecksum = 4;
-constexpr std::uint8_t kPlainVersion = 4, kTunedVersion = 5;
+// Versions 2 and 3 have the defaults of 4 and 5.
+constexpr std::uint8_t kPlainVersion = 4, kVersionUntil017 = 5, kTunedVersion = 6;
+
+Defaults defaults_of_version(unsigned version) {
+  if (version == kTunedVersion) return Defaults::tuned;
+  return version % 2 == 0 ? Defaults::plain : Defaults::until_0_17;
+}
+
+std::uint8_t version_of_defaults(Defaults defaults) {
+  if (defaults == Defaults::tuned) return kTunedVersion;
+  return defaults == Defaults::plain ? kPlainVersion : kVersionUntil017;
+}
 
 ByteSpan read_bytes(ByteReader& in, const char* field) {
   return in.bytes(field, static_cast<std::size_t>(in.count(field, in.left())));
@@ -34,7 +44,7 @@ SavedState parse_state(ByteSpan bytes) {
     fail(ErrorKind::unsupported, "state at byte 4: version {} found, this build reads {} to {}",
          version, kOldestStateVersion, kTunedVersion);
   SavedState saved;
-  if (version % 2 == 0) saved.defaults = Defaults::plain;
+  saved.defaults = defaults_of_version(version);
   saved.spec = read_text(in, "spec");
   saved.rank = static_cast<unsigned>(in.count("rank", UINT32_MAX));
   saved.world = static_cast<unsigned>(in.count("world", UINT32_MAX));
@@ -67,7 +77,7 @@ void write_state_head(const SavedState& saved, std::size_t count, const ByteSink
   Bytes bytes;
   ByteWriter out(bytes);
   out.u32(kStateMagic);
-  out.u8(saved.defaults == Defaults::plain ? kPlainVersion : kTunedVersion);
+  out.u8(version_of_defaults(saved.defaults));
   sink(bytes);
   sink_sized(bytes_of(saved.spec), sink);
   sink_varint(saved.rank, sink);
@@ -115,8 +125,7 @@ Bytes serialize_state(const SavedState& saved) {
   });
 }
 
-void check_spec(const SavedState& saved, std::string_view spec) {
-  if (saved.spec == spec) return;
+void refuse_spec(const SavedState& saved, std::string_view spec) {
   fail(ErrorKind::invalid_argument, "state was saved with '{}', but this run uses '{}'", saved.spec,
        spec);
 }

@@ -51,7 +51,7 @@ Bytes bytes_with_checksum(const ByteSource& fields);
 
 // These throw invalid_argument if the run differs from the state.
 
-void check_spec(const SavedState& saved, std::string_view spec);
+[[noreturn]] void refuse_spec(const SavedState& saved, std::string_view spec);
 void check_owner(const SavedState& saved, unsigned rank, unsigned world);
 void check_shape(std::string_view name, std::span<const std::uint64_t> known,
                  std::span<const std::uint64_t> given);

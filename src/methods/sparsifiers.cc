@@ -34,8 +34,12 @@ MethodPtr make_randomk(Spec& spec) {
   pipeline.drawn = true;
   read_keep(spec, pipeline, "0.01");
   pipeline.values = read_values(spec);
-  pipeline.scaled = spec.flag("unbiased", true, "scale values by n / k; excludes feedback");
+  // One of the two makes up for the dropped elements, so turning to either turns the other off.
+  spec.exclude("feedback", "unbiased");
   read_feedback(spec, pipeline, {.enabled = false});
+  if (spec.defaults() == Defaults::tuned && !pipeline.has_feedback())
+    spec.revise("unbiased", "true");
+  pipeline.scaled = spec.flag("unbiased", true, "scale values by n / k, in place of feedback");
   if (pipeline.scaled && pipeline.has_feedback())
     fail(ErrorKind::invalid_argument,
          "randomk: unbiased=true cannot be combined with error feedback, as both compensate for "
@@ -50,15 +54,11 @@ MethodPtr make_threshold(Spec& spec) {
   spec.describe("Magnitudes that reach a fixed threshold", "biased, with error feedback",
                 "Strom 2015; Dutta et al. 2020");
   spec.tune("bound=0.01");
+  spec.require("bound");  // It is absolute, so a model with smaller gradients would send nothing.
   const double bound = spec.number("bound", "0.01", 0, 1e38, "smallest magnitude sent");
   Pipeline pipeline;
   pipeline.on_delay = read_delay(spec, "bound");
   pipeline.delay = 8;  // a tuned constant, because the density differs between ranks
-  if (!spec.states("bound")) {
-    pipeline.caveat =
-        "the default bound of 0.01 is absolute, so a model with smaller gradients may send nothing "
-        "and not train. Set bound for your model, or use topk";
-  }
   return biased_sparsifier(spec, pipeline, {.selector = Selector::threshold, .threshold = bound});
 }
 
@@ -85,11 +85,9 @@ MethodPtr make_dgc(Spec& spec) {
   pipeline.values = read_values(spec, "f16");
   feedback::FeedbackOptions& options = pipeline.feedback;
   options.kind = feedback::FeedbackKind::dgc;
-  pipeline.states_momentum = spec.states("momentum");
-  spec.tune_on_request("momentum", "optimizer");
-  const Spec::Text momentum =
-      spec.text("momentum", "0.9", "0 to 0.999999, or optimizer",
-                "local momentum; optimizer, which defaults=tuned chooses: only SGD's");
+  spec.revise("momentum", "optimizer", /*if_tuned=*/"optimizer");
+  const Spec::Text momentum = spec.text("momentum", "0.9", "0 to 0.999999, or optimizer",
+                                        "local momentum; optimizer: only what SGD hands over");
   options.takes_momentum = momentum == "optimizer";
   options.momentum = options.takes_momentum
                          ? 0

@@ -35,80 +35,115 @@ void Spec::describe(Text summary, Text traits, Text source, Text usage) {
 
 void Spec::tune(Text values, Text unless) {
   for (const auto& [key, value] : parse_words(values))
-    tunings_[key] = {.value = value, .unless = key == unless ? Text() : unless, .plain = {}};
+    tunings_[key] = {.value = value, .unless = key == unless ? Text() : unless};
 }
 
-void Spec::tune_on_request(Text key, Text value) {
-  if (stated_defaults() == Defaults::tuned && !sets(key)) imply(key, value);
+void Spec::exclude(Text key, Text other) {
+  if (defaults_ != Defaults::tuned || find("defaults") != nullptr || sets(key)) return;
+  if (!sets(other) || !parse_flag(other, find(other)->value)) return;
+  std::erase_if(given_.words, [key](const SpecWord& word) { return word.key == key; });
+  given_.words.push_back({.key = key, .value = "false"});
 }
 
 void Spec::read_defaults() {
   if (tunings_.empty()) return;
-  choice("defaults", "auto", {"auto", "tuned", "plain"},
-         "what auto stands for in the other parameters, whichever of them the spec sets");
-  std::erase_if(given_.words, [](const SpecWord& word) { return word.key == "defaults"; });
+  // It is no setting, because the other parameters show its effect.
+  const std::vector<Text> words{"auto", "tuned", "plain"};
+  describe_parameter("defaults", "unset", range(words),
+                     "plain: the values for files; tuned, auto: the defaults of release 0.17");
+  if (const SpecWord* const stated = find("defaults")) parse_word("defaults", stated->value, words);
 }
 
-std::optional<Defaults> Spec::stated_defaults() const {
-  const auto word = std::ranges::find(given_.words, Text("defaults"), &SpecWord::key);
-  if (word == given_.words.end() || word->value == "auto") return {};
-  return word->value == "tuned" ? Defaults::tuned : Defaults::plain;
-}
-
-void Spec::imply(Text key, Text value) {
-  std::erase_if(given_.words, [key](const SpecWord& word) { return word.key == key; });
-  given_.words.push_back({.key = key, .value = value});
-}
-
-Spec::Text Spec::resolve(Text key, const Tuning& tuning) {
-  const bool is_tuned = defaults_ == Defaults::tuned && !sets(tuning.unless);
-  const Text usual = is_tuned ? tuning.value : tuning.plain;
-  if (const std::optional<Defaults> stated = stated_defaults()) {
-    const Text wanted = stated == Defaults::tuned ? tuning.value : tuning.plain;
-    if (wanted != usual) imply(key, wanted);
-    return wanted;
-  }
-  const bool is_deliberate =
-      is_among(key, tuning.unless) ||
-      std::ranges::find(given_.words, Text("defaults"), &SpecWord::key) != given_.words.end();
-  if (defaults_ == Defaults::tuned && usual != tuning.value && !is_deliberate)
-    description_.dropped.push_back(formatted("{}={}", key, tuning.value));
-  return usual;
+const SpecWord* Spec::find(Text key) const {
+  const auto word = std::ranges::find(given_.words, key, &SpecWord::key);
+  return word != given_.words.end() ? &*word : nullptr;
 }
 
 bool Spec::sets(Text keys) const {
-  return std::ranges::any_of(given_.words, [keys](const SpecWord& word) {
+  const auto is_given = [keys](const SpecWord& word) {
     return is_among(word.key, keys) && word.value != "auto";
-  });
+  };
+  // Those releases also counted what `defaults=` had added to the canonical spec.
+  const auto is_implied = [this, keys](const Setting& setting) {
+    return defaults_ == Defaults::until_0_17 && setting.is_named && is_among(setting.key, keys);
+  };
+  return std::ranges::any_of(given_.words, is_given) || std::ranges::any_of(settings_, is_implied);
+}
+
+Spec::Text Spec::default_under(Defaults defaults, Text key, Text fallback) const {
+  if (const auto revision = revisions_.find(key);
+      revision != revisions_.end() && is_current(defaults))
+    return revision->second.value;
+  const auto tuning = tunings_.find(key);
+  if (tuning == tunings_.end()) return fallback;
+  const bool is_tuned = defaults == Defaults::tuned ||
+                        (defaults == Defaults::until_0_17 && !sets(tuning->second.unless));
+  return is_tuned ? tuning->second.value : fallback;
+}
+
+Spec::Text Spec::resolve(Text key, Text fallback) const {
+  const SpecWord* const stated = find("defaults");
+  if (stated == nullptr) return default_under(defaults_, key, fallback);
+  if (stated->value == "tuned") {
+    if (const auto tuning = tunings_.find(key); tuning != tunings_.end())
+      return tuning->second.value;
+    const auto revision = revisions_.find(key);
+    const bool was_tuned = revision != revisions_.end() && !revision->second.if_tuned.empty();
+    return was_tuned ? revision->second.if_tuned : fallback;
+  }
+  const bool is_training = defaults_ == Defaults::tuned || defaults_ == Defaults::until_0_17;
+  return stated->value == "auto" && is_training ? default_under(Defaults::until_0_17, key, fallback)
+                                                : fallback;
+}
+
+bool Spec::is_kept(Text key) const {
+  const auto tuning = tunings_.find(key);
+  if (defaults_ != Defaults::until_0_17 || tuning == tunings_.end()) return false;
+  // A parameter that turns the tuning off must stay, whatever its value.
+  return !sets(tuning->second.unless) || is_among(key, tuning->second.unless);
+}
+
+void Spec::describe_parameter(Text key, Text fallback, std::string allowed, Text help) {
+  const Text usual = default_under(defaults_, key, fallback);
+  Parameter parameter{
+      .name = std::string(key),
+      .range = std::move(allowed),
+      .default_value = std::string(usual.empty() ? "required" : usual),
+      .help = std::string(help),
+  };
+  if (const auto tuning = tunings_.find(key); tuning != tunings_.end() && !usual.empty()) {
+    parameter.default_value = "auto";
+    parameter.help += formatted("; auto: {}", tuning->second.value);
+    if (tuning->second.value != fallback)
+      parameter.help += formatted(" in training, otherwise {}", fallback);
+  }
+  description_.parameters.push_back(std::move(parameter));
 }
 
 Spec::Text Spec::text(Text key, Text fallback, std::string allowed, Text help) {
-  description_.parameters.push_back({
-      .name = std::string(key),
-      .range = std::move(allowed),
-      .default_value = std::string(fallback),
-      .help = std::string(help),
-  });
-  if (const auto found = tunings_.find(key); found != tunings_.end()) {
-    auto& [value, unless, plain] = found->second;
-    plain = fallback;
-    Parameter& parameter = description_.parameters.back();
-    parameter.default_value = "auto";
-    parameter.help += formatted("; auto: {}", value);
-    if (value != plain)
-      parameter.help += formatted(" in training{}{}, otherwise {}",
-                                  unless.empty() ? "" : " without ", unless, plain);
-    if (!sets(key)) return resolve(key, found->second);
-  }
-  const auto word = std::ranges::find(given_.words, key, &SpecWord::key);
-  if (word == given_.words.end()) return fallback;
-  if (word->value == "fp16") word->value = "f16";  // PyTorch's spelling
-  return word->value;
+  const bool is_flag = allowed == "true, false";
+  const auto normal = [key, is_flag](Text value) -> std::string {
+    if (!is_flag) return normal_form(std::string(value));
+    return parse_flag(key, value) ? "true" : "false";
+  };
+  describe_parameter(key, fallback, std::move(allowed), help);
+  const SpecWord* const word = find(key);
+  const bool is_given = word != nullptr && (word->value != "auto" || !tunings_.contains(key));
+  Text value = is_given ? word->value : resolve(key, fallback);
+  if (value == "fp16") value = "f16";  // PyTorch's spelling
+  const bool is_named = normal(value) != normal(default_under(defaults_, key, fallback)) ||
+                        (is_given && is_kept(key));
+  settings_.push_back({.key = std::string(key), .value = normal(value), .is_named = is_named});
+  if (is_given || !value.empty()) return value;
+  description_.missing = key;
+  return fallback;
 }
 
-void Spec::respell(Text key, std::string value) {
-  const auto word = std::ranges::find(given_.words, key, &SpecWord::key);
-  if (word != given_.words.end()) word->value = spellings_.emplace_back(std::move(value));
+void Spec::nest(std::string canonical, std::vector<Setting> settings) {
+  Setting& own = settings_.back();
+  own.is_named = canonical != description_.parameters.back().default_value;
+  own.value = std::move(canonical);
+  nested_[own.key] = std::move(settings);
 }
 
 bool Spec::flag(Text key, bool fallback, Text help) {
@@ -116,26 +151,25 @@ bool Spec::flag(Text key, bool fallback, Text help) {
 }
 
 std::string Spec::canonical() const {
-  std::map<Text, std::string> changed;
-  for (const Parameter& parameter : description_.parameters) {
-    const auto word = std::ranges::find(given_.words, parameter.name, &SpecWord::key);
-    if (word == given_.words.end() || word->value == parameter.default_value) continue;
-    std::string value = normal_form(std::string(word->value));
-    if (parameter.range == "true, false")
-      value = parse_flag(word->key, word->value) ? "true" : "false";
-    std::string implied = parameter.default_value;
-    if (const auto tuning = tunings_.find(word->key); tuning != tunings_.end()) {
-      // A parameter that turns the tuning off must stay, whatever its value.
-      const Text unless = tuning->second.unless;
-      if (defaults_ == Defaults::plain || (sets(unless) && !is_among(word->key, unless)))
-        implied = tuning->second.plain;
-    }
-    if (value != normal_form(implied)) changed.emplace(word->key, value);
-  }
+  std::map<Text, Text> named;
+  for (const Setting& setting : settings_)
+    if (setting.is_named) named.emplace(setting.key, setting.value);
   std::string list;
-  for (const auto& [key, value] : changed)
+  for (const auto& [key, value] : named)
     list += formatted("{}{}={}", list.empty() ? "" : ",", key, value);
   return list.empty() ? std::string(name()) : formatted("{}({})", name(), list);
+}
+
+std::vector<Setting> Spec::settings() const {
+  std::vector<Setting> all{{.key = {}, .value = std::string(name()), .is_named = true}};
+  for (const Setting& setting : settings_) {
+    const auto inner = nested_.find(setting.key);
+    if (inner == nested_.end())
+      all.push_back(setting);
+    else
+      all.insert(all.end(), inner->second.begin(), inner->second.end());
+  }
+  return all;
 }
 
 std::string Spec::range(std::uint64_t min, std::uint64_t max) {

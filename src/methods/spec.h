@@ -2,7 +2,6 @@
 #pragma once
 
 #include <cstdint>
-#include <list>
 #include <map>
 #include <optional>
 #include <utility>
@@ -12,10 +11,23 @@
 
 namespace gradwire::lossy {
 
-/// What the parameters whose default is `auto` resolve to. See Spec::tune.
+/// What the parameters that a spec leaves open resolve to. See Spec::tune and Spec::revise.
 enum class Defaults : std::uint8_t {
-  plain,  ///< those of release 0.1.0: for its checkpoints, files, and inner methods
-  tuned,  ///< for training
+  plain,       ///< those of release 0.1.0: for its states, and the compressors of other methods
+  until_0_17,  ///< those of training in releases 0.2 to 0.17: for their states
+  tuned,       ///< for training
+  standalone,  ///< for files and updates: the plain ones, as far as they have not been revised
+};
+
+/// Whether these are for the specs of today's programs, as opposed to those of saved states.
+constexpr bool is_current(Defaults defaults) noexcept {
+  return defaults == Defaults::tuned || defaults == Defaults::standalone;
+}
+
+/// The value that a parameter has resolved to.
+struct Setting {
+  std::string key, value;
+  bool is_named = false;  ///< by the canonical spec
 };
 
 /// Each read returns the given value or the default, and records the parameter. Help, errors and
@@ -33,29 +45,33 @@ class Spec {
     std::string usage;  ///< if not empty, ends the errors about parameters
     std::vector<Parameter> parameters;
     bool is_experimental = false;
-    std::vector<std::string> dropped;  ///< see SpecInfo::dropped_defaults
+    std::string missing;  ///< a required parameter that the spec does not set
   };
 
-  explicit Spec(SpecStage given, Defaults defaults = Defaults::plain,
+  explicit Spec(SpecStage given, Defaults defaults = Defaults::tuned,
                 std::optional<std::string> second_stage = {})
       : given_(std::move(given)), defaults_(defaults), second_stage_(std::move(second_stage)) {}
 
   void describe(Text summary, Text traits, Text source, Text usage = {});
   /// The method works and keeps its name, but is not recommended for real training.
   void mark_experimental() { description_.is_experimental = true; }
-  /// Makes `auto` the default of parameters that are read later. It stands for `values`, a literal
-  /// such as "a=1,b=2", under Defaults::tuned, unless the spec sets one of `unless` ("a/c"), and
-  /// otherwise for the fallback of the read. Checkpoints depend on both: changing a released one
-  /// takes a new Defaults.
+  /// Makes `auto` the default of parameters that are read later. In training it stands for
+  /// `values`, a literal such as "a=1,b=2", and otherwise for the fallback of the read. Checkpoints
+  /// depend on both: changing a released one takes a new Defaults. Under Defaults::until_0_17 and
+  /// with `defaults=auto`, a spec that sets one of `unless` ("a/c") gets the fallback too.
   void tune(Text values, Text unless = {});
-  /// Gives a parameter that is read later this value, but only with `defaults=tuned` in the spec.
-  void tune_on_request(Text key, Text value);
-  /// Whether the spec sets a parameter, or asks for its plain default with `defaults=plain`.
-  bool states(Text key) const { return sets(key) || stated_defaults() == Defaults::plain; }
+  /// Gives a parameter that is read later another default than it had up to release 0.17. A spec
+  /// with `defaults=` keeps the earlier one, which for `defaults=tuned` was `if_tuned`, if given.
+  void revise(Text key, Text value, Text if_tuned = {}) {
+    revisions_[key] = {.value = value, .if_tuned = if_tuned};
+  }
+  /// Revises a parameter to have no default. parse_method refuses a spec without it.
+  void require(Text key) { revise(key, {}); }
+  /// Takes the flag `key` as false if the spec leaves it open and turns on `other`, which excludes
+  /// it. This holds only for the tuned defaults.
+  void exclude(Text key, Text other);
   /// Reads `defaults`, if anything is tuned. The registry calls it after the method's own reads.
   void read_defaults();
-  /// Takes over Description::dropped of a method inside this one.
-  void note_dropped(const std::vector<std::string>& dropped) { description_.dropped = dropped; }
 
   template <typename T = unsigned>
   T integer(Text key, Text fallback, std::uint64_t min, std::uint64_t max, Text help) {
@@ -73,30 +89,38 @@ class Spec {
   bool flag(Text key, bool fallback, Text help);
   /// A value that the caller parses.
   Text text(Text key, Text fallback, std::string allowed, Text help);
-  /// Gives the canonical spelling of such a value.
-  void respell(Text key, std::string value);
+  /// Gives the canonical spelling and the settings of the last value read, which is itself a spec.
+  void nest(std::string canonical, std::vector<Setting> settings);
 
   /// What follows a `+`. It is an error unless the method takes it.
   std::optional<std::string> take_second_stage() { return std::exchange(second_stage_, {}); }
   bool has_second_stage() const noexcept { return second_stage_.has_value(); }
 
   Text name() const noexcept { return given_.name; }
+  Defaults defaults() const noexcept { return defaults_; }
   const std::vector<SpecWord>& words() const noexcept { return given_.words; }
   const Description& description() const noexcept { return description_; }
   /// Sorted keys, normalised values, no defaults. Saved states and ranks compare this string.
   std::string canonical() const;
+  /// The method's name and every parameter, with those of a nested spec in place of its text.
+  std::vector<Setting> settings() const;
 
  private:
   struct Tuning {
-    Text value, unless, plain;
+    Text value, unless;
+  };
+  struct Revision {
+    Text value, if_tuned;
   };
 
+  const SpecWord* find(Text key) const;
   bool sets(Text keys) const;  ///< any of them
-  std::optional<Defaults> stated_defaults() const;
-  /// Writes a parameter out, so that the canonical spec needs no `defaults`.
-  void imply(Text key, Text value);
-  /// The value of a tuned parameter that the spec leaves open.
-  Text resolve(Text key, const Tuning& tuning);
+  void describe_parameter(Text key, Text fallback, std::string allowed, Text help);
+  Text default_under(Defaults defaults, Text key, Text fallback) const;
+  /// The value of a parameter that the spec leaves open, which `defaults=` can change.
+  Text resolve(Text key, Text fallback) const;
+  /// Whether the canonical spec names a given parameter even at its default.
+  bool is_kept(Text key) const;
   static std::string range(std::uint64_t min, std::uint64_t max);
   static std::string range(double min, double max);
   static std::string range(const std::vector<Text>& words);
@@ -105,8 +129,10 @@ class Spec {
   Defaults defaults_;
   std::optional<std::string> second_stage_;
   std::map<Text, Tuning> tunings_;
+  std::map<Text, Revision> revisions_;
   Description description_;
-  std::list<std::string> spellings_;  ///< that `given_` refers to
+  std::vector<Setting> settings_;
+  std::map<std::string, std::vector<Setting>> nested_;
 };
 
 // Parameters that several methods share.
@@ -130,7 +156,7 @@ struct FeedbackDefaults {
 };
 /// `feedback`, `decay`.
 void read_feedback(Spec& spec, Pipeline& pipeline, const FeedbackDefaults& defaults = {});
-/// `delay`, which in training compensates unless the spec sets the parameter `unless`.
+/// `delay`, which in training compensates. See Spec::tune for `unless`.
 OnDelay read_delay(Spec& spec, Spec::Text unless = "keep");
 /// `force`. Unless it is set, rejects a biased pipeline that has no error feedback.
 void require_feedback(Spec& spec, const Pipeline& pipeline, bool is_biased = true);

@@ -6,6 +6,7 @@
 #include "exchange/exact/pieces.h"
 #include "methods/learned.h"
 #include "methods/policy/method.h"
+#include "methods/resuming.h"
 #include "methods/saved_size.h"
 #include "methods/saved_state.h"
 
@@ -72,6 +73,19 @@ lossy::TensorCoder* find_coder(exchange::LossyParameters& state, std::string_vie
       .shape = saved.shape,
       .exact = saved.is_exact && !state.methods.of(name).is_exempt(saved.shape),
   });
+}
+
+/// What the spec has meant in 0.2 to 0.17 and in 0.1.0, as far as it was valid then.
+std::vector<lossy::MethodRules> earlier_meanings(std::string_view given) {
+  std::vector<lossy::MethodRules> meanings;
+  std::string text = lossy::join_rules(lossy::split_rules(given));
+  try {
+    for (const auto defaults : {lossy::Defaults::until_0_17, lossy::Defaults::plain})
+      text = meanings.emplace_back(text, defaults).canonical();
+  } catch (const Error&) {
+    return meanings;
+  }
+  return meanings;
 }
 
 lossy::PolicyMethod* policy_of(const exchange::LossyParameters& state) noexcept {
@@ -186,7 +200,6 @@ std::uint64_t LossyState::resync_interval() const {
 
 bool LossyState::has_momentum(std::string_view name) const {
   const std::scoped_lock lock(state_->mutex);
-  state_->loop.note_momentum_is_known();
   const feedback::FeedbackOptions& options = state_->methods.of(name).pipeline().feedback;
   return options.kind == feedback::FeedbackKind::dgc &&
          (options.takes_momentum || options.momentum > 0);
@@ -213,9 +226,6 @@ std::vector<LossyDelay> LossyState::delays(std::optional<double> keep) const {
 void LossyState::adjust(std::string_view name, const LossyAdjustment& adjustment) {
   const std::scoped_lock lock(state_->mutex);
   feedback::check_options({.momentum = adjustment.momentum.value_or(0)});
-  // A program that passes 0 expects no momentum, so it must hear of any tensor or step that it
-  // misses.
-  if (adjustment.momentum.value_or(0) > 0) state_->loop.note_momentum_is_known();
   if (const auto found = state_->coders.find(name); found != state_->coders.end()) {
     found->second.adjust(adjustment);
     state_->loop.note_adjustment(found->second, adjustment);
@@ -289,19 +299,30 @@ std::span<float> LossyState::writable_array(std::string_view name, LossyArray ki
 
 std::uint64_t LossyState::saved_bound(std::span<const LossyTensor> tensors) const {
   constexpr std::uint64_t kFields = 64;  // The checksum fits in this margin, which must not change.
-  std::uint64_t bytes = kFields + spec().size();
-  // Loading a state with other defaults must not change the bound.
-  const lossy::MethodRules plain(spec(), lossy::Defaults::plain);
-  const lossy::MethodRules tuned(spec(), lossy::Defaults::tuned);
-  for (const LossyTensor& tensor : tensors)
-    bytes += std::max(plain.of(tensor.name).saved_bound(tensor),
-                      tuned.of(tensor.name).saved_bound(tensor));
-  const auto training_bound = [](const lossy::MethodRules& methods) {
-    const auto* learned = dynamic_cast<const lossy::LearnedMethod*>(&methods.base());
-    return learned != nullptr ? learned->training_state_bound() : 0;
+  // Loading a state with other defaults must not change the bound. Where today's defaults need no
+  // further array, it is also that of earlier releases, because PyTorch before 2.9 loads a
+  // distributed checkpoint only into a tensor of the saved size.
+  std::vector<lossy::MethodRules> meanings = earlier_meanings(state_->given);
+  const std::size_t earlier_text = meanings.empty() ? 0 : meanings.front().canonical().size();
+  // The bound of each tensor has at least so many bytes to spare, which a longer spec may take.
+  const std::size_t spare = std::min(kFields * tensors.size(), spec().size());
+  std::uint64_t bytes = kFields + std::max(earlier_text, spec().size() - spare);
+  meanings.emplace_back(spec(), lossy::Defaults::tuned);
+  const auto largest = [&meanings](const auto& bound_of) {
+    std::uint64_t most = 0;
+    for (const lossy::MethodRules& methods : meanings) most = std::max(most, bound_of(methods));
+    return most;
   };
-  if (state_->saves_training) bytes += std::max(training_bound(plain), training_bound(tuned));
-  return bytes;
+  for (const LossyTensor& tensor : tensors) {
+    bytes += largest([&tensor](const lossy::MethodRules& methods) -> std::uint64_t {
+      return methods.of(tensor.name).saved_bound(tensor);
+    });
+  }
+  if (!state_->saves_training) return bytes;
+  return bytes + largest([](const lossy::MethodRules& methods) -> std::uint64_t {
+           const auto* learned = dynamic_cast<const lossy::LearnedMethod*>(&methods.base());
+           return learned != nullptr ? learned->training_state_bound() : 0;
+         });
 }
 
 bool LossyState::wants_samples() const noexcept { return learned_of(*state_) && network().empty(); }
@@ -349,11 +370,12 @@ std::size_t lossy::saved_size(const LossyState& state) {
 void LossyState::load(std::span<const std::uint8_t> bytes) {
   lossy::SavedState saved = lossy::parse_state(bytes);
   std::optional<lossy::MethodRules> other;
-  if (saved.defaults != state_->methods.defaults())
-    other.emplace(spec(), saved.defaults).prepare(state_->world);
+  if (saved.defaults != state_->methods.defaults() || saved.spec != state_->methods.canonical()) {
+    if (!lossy::resumes(spec(), saved.spec, saved.defaults)) lossy::refuse_spec(saved, spec());
+    other.emplace(saved.spec, saved.defaults).prepare(state_->world);
+  }
   if (other && state_->plain_bits) other->limit_warm_up(*state_->plain_bits, state_->world);
   const lossy::MethodRules& methods = other ? *other : state_->methods;
-  lossy::check_spec(saved, methods.canonical());
   lossy::check_owner(saved, state_->rank, state_->world);
   std::erase_if(saved.tensors, [&methods](const auto& tensor) {
     return lossy::was_exempt_stack(methods, tensor.first, tensor.second);

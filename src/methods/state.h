@@ -20,7 +20,10 @@ void check_keep(std::optional<double> keep);
 
 struct LossyParameters {
   LossyParameters(std::string_view text, int threads)
-      : methods(text, lossy::Defaults::tuned), spec(methods.canonical()), team(threads) {}
+      : methods(text, lossy::Defaults::tuned),
+        given(text),
+        spec(methods.canonical()),
+        team(threads) {}
   static LossyParameters& of(LossyState& state) noexcept { return *state.state_; }
   static const LossyParameters& of(const LossyState& state) noexcept { return *state.state_; }
 
@@ -28,7 +31,8 @@ struct LossyParameters {
   /// what stays constant during a step. It is recursive because such calls use each other.
   mutable std::recursive_mutex mutex;
   lossy::MethodRules methods;
-  std::string spec;              ///< as requested; `methods` follows the defaults of a loaded state
+  std::string given;             ///< the spec as the program has written it
+  std::string spec;              ///< canonical; `methods` follows the defaults of a loaded state
   std::uint64_t generation = 0;  ///< counts replacements of `methods`, which outdate buckets' plans
   unsigned rank = 0, world = 1;
   std::uint64_t step = 0;

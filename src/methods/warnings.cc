@@ -79,9 +79,10 @@ std::string LossyState::warning(bool with_adam) const {
   tensors.reserve(state_->coders.size());
   for (const auto& [name, coder] : state_->coders) tensors.push_back(state_->tensor_of(coder));
   const std::array warnings{
-      lossy::method_warning(*this, with_adam), lossy::ineffective_spec_warning(*this, tensors),
-      state_->loop.shared_name_warning(),      std::string(state_->loop.unended_step_warning()),
-      state_->loop.momentum_warning(),
+      lossy::method_warning(*this, with_adam),
+      lossy::ineffective_spec_warning(*this, tensors),
+      state_->loop.shared_name_warning(),
+      std::string(state_->loop.unended_step_warning()),
   };
   std::string lines;
   for (const std::string& line : warnings) {

@@ -65,8 +65,9 @@ def method_options(
 
 
 def lossy_spec(method: str) -> str:
-    """The canonical form; raises ArgumentError for what names no lossy method."""
-    return _core.canonical_method(_word("method", method))
+    """Check it. The canonical form would not do, because it leaves out the defaults of training."""
+    _core.canonical_method(_word("method", method))
+    return method
 
 
 def thread_count(threads: int) -> int:

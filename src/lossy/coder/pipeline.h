@@ -58,8 +58,7 @@ inline constexpr std::uint64_t kRangeElements = 65536;
 /// Every TensorCoder has its own copy, so the tensors of a bucket may differ.
 struct Pipeline {
   feedback::FeedbackOptions feedback{.kind = feedback::FeedbackKind::none};
-  bool masks_momentum = true;    ///< the momentum of the elements that are sent is cleared
-  bool states_momentum = false;  ///< see SpecInfo
+  bool masks_momentum = true;  ///< the momentum of the elements that are sent is cleared
   OnDelay on_delay = OnDelay::ignore;
   double delay = 0;  ///< in steps, of a method without `keep`
 

@@ -24,19 +24,18 @@ MethodPtr make_auto(Spec& spec) {
   }
   if (parse_stage(text).name == "auto")
     fail(ErrorKind::invalid_argument, "auto: method cannot be auto; name a method such as topk");
-  const auto [canonical, method, name, is_experimental, dropped] =
-      parse_method(text, Use::training, Defaults::tuned);
-  if (method->spans_model())
+  const Defaults defaults = is_current(spec.defaults()) ? Defaults::tuned : Defaults::until_0_17;
+  const ParsedMethod inner = parse_method(text, Use::training, defaults);
+  if (inner.method->spans_model())
     fail(ErrorKind::invalid_argument,
          "auto: {} works on the whole model and cannot be switched per tensor; use it without auto",
-         canonical);
-  if (is_experimental) spec.mark_experimental();
-  spec.note_dropped(dropped);
-  spec.respell("method", canonical);
-  options.names[2] = canonical;
+         inner.canonical);
+  if (inner.is_experimental) spec.mark_experimental();
+  spec.nest(inner.canonical, inner.settings);
+  options.names[2] = inner.canonical;
   return std::make_unique<PolicyMethod>(
-      std::make_unique<AutoPolicy>(options, true, method->pipeline().warmup),
-      parse_candidates(options.names, Defaults::tuned), 2);
+      std::make_unique<AutoPolicy>(options, true, inner.method->pipeline().warmup),
+      parse_candidates(options.names, defaults), 2);
 }
 
 }  // namespace gradwire::lossy

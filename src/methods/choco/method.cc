@@ -12,7 +12,11 @@ namespace {
 constexpr const char* kDefaultCompressor = "topk(keep=0.1,values=int8)";
 
 lossy::ParsedMethod parse_compressor(const std::string& text) {
-  if (parse_stage(text).name != "lossless") return lossy::parse_method(text, lossy::Use::training);
+  if (parse_stage(text).name != "lossless") {
+    lossy::parse_method(text, lossy::Use::training);  // It checks for required parameters.
+    // Saved states have the canonical spec under these defaults. Gossip has no use for a momentum.
+    return lossy::parse_method(text, lossy::Use::training, lossy::Defaults::plain);
+  }
   if (text != "lossless")
     fail(ErrorKind::invalid_argument, "choco: lossless takes no parameters here");
   lossy::Pipeline exact;

@@ -66,7 +66,7 @@ Optimus Optimus::parse(std::string_view text) {
 std::string Optimus::replica_spec(unsigned stage, unsigned stage_count) const {
   // Early stages finish their backward passes last, so nothing hides their all-reduce.
   if ((stage + 1.0) / stage_count > stages) return "lossless";
-  return formatted("powersgd(matrix_rank={},min_compression={},start={})", replica_rank,
+  return formatted("powersgd(matrix_rank={},min_compression={},start={},delay=warn)", replica_rank,
                    min_compression, start);
 }
 

@@ -219,7 +219,7 @@ std::vector<Estimate> PolicyMethod::costs(const LossyPart& part, const LossyCall
     }
     MethodPtr& probe = probes_[candidate.canonical];
     if (!probe) {
-      probe = parse_method(candidate.canonical, Use::training, Defaults::tuned).method;
+      probe = parse_method(candidate.canonical, Use::training, candidate.defaults).method;
       probe->prepare(1);
     }
     const std::optional<Estimate> estimate = time_lossy(*probe, part, call);

@@ -36,7 +36,8 @@ class PeriodicDecisions final : public Policy {
 
 MethodPtr from_policy(const PeriodicPolicy& policy) {
   return std::make_unique<PolicyMethod>(std::make_unique<PeriodicDecisions>(policy),
-                                        parse_candidates(policy.candidates), policy.initial);
+                                        parse_candidates(policy.candidates, policy.defaults),
+                                        policy.initial);
 }
 
 bool choose_within(std::span<TensorChoice> tensors, double Estimate::* limited, double limit) {

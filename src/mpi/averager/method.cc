@@ -27,10 +27,20 @@ void check_owner(const SavedAverager& saved, const SavedAverager& own) {
 }  // namespace
 
 TrainingMethod::TrainingMethod(std::string_view spec, std::vector<ParameterInfo> parameters)
-    : spec_(TrainingSpec::parse(spec, advice_)),
+    : spec_(training::TrainingSpec::parse(spec)),
       layout_(std::move(parameters)),
       reducer_(spec_, layout_),
-      momenta_(layout_.parameters().size()) {}
+      momenta_(layout_.parameters().size()) {
+  if (spec_.is_blockwise()) {
+    fail(ErrorKind::invalid_argument,
+         "blockwise quantizes on the device, and so works only in Python; qgz does it on the host");
+  }
+  if (spec_.is_auto())
+    advice_.warn("the spec auto measures the link only in Python; here it is the same as lossless");
+  std::vector<std::string> names;
+  for (const ParameterInfo& parameter : layout_.parameters()) names.push_back(parameter.name);
+  spec_.bind_rules(names);
+}
 
 std::string TrainingMethod::describe() const {
   return formatted("spec {}\n{}", spec_.text, layout_.describe());
@@ -105,7 +115,7 @@ bool TrainingMethod::commit_step(const std::vector<bool>& is_used) {
   if (!spec_.is_lossy) return false;
   LossyMeans& lossy = *reducer_.lossy();
   const auto delays = lossy.commit(is_used);
-  for (const std::size_t p : lossy.parameters()) momenta_[p].end_step(delays[p], spec_, advice_);
+  for (const std::size_t p : lossy.parameters()) momenta_[p].end_step(delays[p], advice_);
   warn_of_method();
   const std::uint64_t interval = lossy.state().resync_interval();
   return interval > 0 && lossy.state().step() % interval == 0;

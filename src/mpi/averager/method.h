@@ -54,7 +54,7 @@ class TrainingMethod {
   void warn_of_method();
 
   Advice advice_;
-  TrainingSpec spec_;
+  training::TrainingSpec spec_;
   Layout layout_;
   Reducer reducer_;
   std::vector<Momentum> momenta_;

@@ -50,7 +50,7 @@ std::string Momentum::name() const {
   return other != nullptr && !other->name.empty() ? other->name : "an unknown optimizer";
 }
 
-LossyAdjustment Momentum::hand_over(const TrainingSpec& spec, Advice& advice) {
+LossyAdjustment Momentum::hand_over(const training::TrainingSpec& spec, Advice& advice) {
   const std::optional<double> own = momentum();
   const bool has_momentum = own.value_or(0) > 0;
   const auto* sgd = optimizer_as<SgdSettings>();
@@ -70,18 +70,11 @@ LossyAdjustment Momentum::hand_over(const TrainingSpec& spec, Advice& advice) {
         "if {} applies momentum to this model's gradients, it is applied twice; {}add momentum=0 "
         "to the spec",
         name(), optimizer_ ? "" : "describe it with set_optimizer, or "));
-  } else if (const float implied = spec.implied_momentum; implied > 0) {
-    advice.warn(formatted(
-        "{0} has no momentum, but the method applies one of {1:.3g}, which makes steps up to "
-        "{2:.0f} times as large. Add defaults=tuned to the spec to follow the optimizer, or "
-        "momentum={1:.3g} to silence this",
-        name(), implied, 1 / (1 - implied)));
   }
   return {};
 }
 
-void Momentum::end_step(const std::optional<LossyDelay>& delay, const TrainingSpec& spec,
-                        Advice& advice) {
+void Momentum::end_step(const std::optional<LossyDelay>& delay, Advice& advice) {
   delay_ = 0;
   if (!delay || is_taken_over_) return;  // A method shortens its own momentum by itself.
   if (delay->compensate) delay_ = delay->steps;
@@ -89,7 +82,7 @@ void Momentum::end_step(const std::optional<LossyDelay>& delay, const TrainingSp
   const double beta = momentum().value_or(0);
   const bool is_long = beta > 0.5 && beta <= delay->steps / (delay->steps + 1);
   if (!is_long || optimizer_as<SgdSettings>() != nullptr) return;
-  if (is_under_adam() && (delay->compensate || spec.has_warned_of_delay)) return;
+  if (is_under_adam() && delay->compensate) return;
   advice.warn(formatted(
       "error feedback delays gradients, and the momentum of {} delays them again, which can cost "
       "much accuracy. {}, or silence this with delay=ignore",
@@ -98,7 +91,7 @@ void Momentum::end_step(const std::optional<LossyDelay>& delay, const TrainingSp
                       : "Only SGD, Adam and AdamW can be compensated; lower its momentum"));
 }
 
-void Momentum::note_bypass(const TrainingSpec& spec, Advice& advice) const {
+void Momentum::note_bypass(const training::TrainingSpec& spec, Advice& advice) const {
   if (!spec.has_own_momentum || momentum() != 0) return;
   advice.warn(
       "f64 gradients are sent losslessly and get no momentum from the method; give SGD the "

@@ -6,7 +6,8 @@
 #include <vector>
 
 #include "gradwire/averager.h"
-#include "mpi/averager/training_spec.h"
+#include "mpi/averager/advice.h"
+#include "training/spec.h"
 
 namespace gradwire::mpi {
 
@@ -19,11 +20,11 @@ class Momentum {
   bool has_history() const noexcept;
 
   /// Decides who applies the momentum in the step that begins, for a method that can.
-  LossyAdjustment hand_over(const TrainingSpec& spec, Advice& advice);
+  LossyAdjustment hand_over(const training::TrainingSpec& spec, Advice& advice);
   /// Takes the result of a step in which the gradient has waited for so long, if at all.
-  void end_step(const std::optional<LossyDelay>& delay, const TrainingSpec& spec, Advice& advice);
+  void end_step(const std::optional<LossyDelay>& delay, Advice& advice);
   /// Warns that a lossless gradient gets no momentum from the method, if it has none otherwise.
-  void note_bypass(const TrainingSpec& spec, Advice& advice) const;
+  void note_bypass(const training::TrainingSpec& spec, Advice& advice) const;
 
   /// These are empty for another kind of optimizer. `steps` counts the averager's earlier ones.
   std::optional<SgdSettings> sgd() const;

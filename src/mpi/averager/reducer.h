@@ -5,15 +5,15 @@
 
 #include "base/bytes.h"
 #include "mpi/averager/lossy_means.h"
-#include "mpi/averager/training_spec.h"
 #include "mpi/call.h"
+#include "training/spec.h"
 
 namespace gradwire::mpi {
 
 class Reducer {
  public:
   /// The arguments must outlive it. Under a lossy spec, `set_lossy` must follow.
-  Reducer(const TrainingSpec& spec, const Layout& layout)
+  Reducer(const training::TrainingSpec& spec, const Layout& layout)
       : spec_(&spec), layout_(&layout), adjustments_(layout.parameters().size()) {}
 
   /// It is null unless the spec is lossy.
@@ -37,7 +37,7 @@ class Reducer {
   /// Returns the dtype in which a bucket travels.
   DType sent_dtype(const Bucket& bucket) const;
 
-  const TrainingSpec* spec_;
+  const training::TrainingSpec* spec_;
   const Layout* layout_;
   std::unique_ptr<LossyMeans> lossy_;
   std::vector<LossyAdjustment> adjustments_;

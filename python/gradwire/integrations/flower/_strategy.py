@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import Strategy
 
 from gradwire.errors import ArgumentError
 from gradwire.integrations.flower._server import Server, Traffic
-from gradwire.integrations.flower._updates import check_spec, spec_warning
+from gradwire.integrations.flower._updates import check_spec
 
 _logger = logging.getLogger("flwr")  # the one whose output `flwr run --stream` shows
 _TIMEOUT_S = 3600  # the default of Strategy.start
@@ -43,8 +43,6 @@ class GradwireStrategy(Strategy):  # type: ignore[misc]
         if limit is not None and (not isinstance(limit, int) or limit < 1):
             raise ArgumentError(f"max_reply_elements must be a positive integer, got {limit!r}")
         check_spec(spec)
-        if warning := spec_warning(spec):
-            _logger.warning("gradwire %s: %s", spec, warning)
         self.strategy: Any = strategy
         self._spec, self._limit = spec, limit
         self._server = Server(spec, limit)

@@ -27,19 +27,6 @@ def check_spec(spec: str) -> None:
         raise ArgumentError(f"spec {spec!r} cannot code Flower updates: {error}") from None
 
 
-def spec_warning(spec: str) -> str:
-    """Return why a default of this valid spec may ruin a run, or an empty string."""
-    info = _core.describe_spec(spec)
-    if info.momentum and not info.states_momentum:
-        return (
-            f"the default momentum of {info.momentum:g} makes the clients' updates up to "
-            f"{1 / (1 - info.momentum):.0f} times as large, which can ruin training. Add "
-            "momentum=0 to the spec"
-        )
-    # The other methods' caveats concern optimizers and votes among ranks, which do not apply here.
-    return _core.LossyState(spec, 0, 1).warning if _method(spec) == "threshold" else ""
-
-
 @dataclass
 class UpdateEncoder:
     """Codes the tensors of one record and replaces their entries in ``residuals``."""
@@ -92,8 +79,4 @@ def _difference(new: Values, old: Values) -> Values:
 
 
 def _is_bounded(spec: str) -> bool:
-    return _method(spec) == "delta_dnn"
-
-
-def _method(spec: str) -> str:
-    return spec.partition("(")[0].strip().lower()
+    return _core.describe_spec(spec).stages[0] == "delta_dnn"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import torch
 
@@ -15,7 +15,7 @@ from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
 from gradwire.torch._comm.link import MOST_CONNECTIONS, Link
 from gradwire.torch._comm.nodes import Nodes
-from gradwire.torch._config.rules import Parameters, Rule, Rules, make_rules, unknown_parameters
+from gradwire.torch._config.rules import Parameters, Rules, make_rules, unknown_parameters
 from gradwire.torch._config.spec import Spec, parse_spec
 from gradwire.torch._layout import ALL_REDUCE, Layout
 
@@ -117,7 +117,7 @@ def check_arguments(arguments: Arguments, *, disabled: bool = False) -> Options:
     spec, order, exchange = arguments.spec, arguments.order, arguments.exchange
     rules, local_group, threads = arguments.rules, arguments.local_group, arguments.threads
     parsed, checked = parse_spec(spec), make_rules(rules, arguments.parameters)
-    given = (parsed, *(parse_spec(rule.spec) for rule in cast("list[Rule]", rules or [])))
+    given = (parsed, *checked.parsed)
     has_free_order = order is None
     gathered = _one_of("gather", arguments.gather, _GATHERS)
     if parsed.is_blockwise:
@@ -129,7 +129,7 @@ def check_arguments(arguments: Arguments, *, disabled: bool = False) -> Options:
                 f"spec {spec!r} cannot be combined with lossy rules; use 'lossless', 'none' or a "
                 "lossy method such as 'cast' for the parameters that match no rule"
             )
-        parsed = replace(parsed, method="lossless", is_lossy=True)
+        parsed = parsed.beside_lossy_rules()
     if parsed.is_lossy:
         _check_lossy(parsed, order, exchange, checked)
         order = order or "rank"

@@ -7,10 +7,8 @@ are exchanged: an element's place in its bucket decides in which order ranks are
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Callable, Sequence
-from dataclasses import KW_ONLY, dataclass, replace
-from fnmatch import fnmatchcase
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 from torch.utils.weak import WeakTensorKeyDictionary
@@ -22,8 +20,8 @@ from gradwire.torch._config.spec import Spec, parse_spec
 
 Parameters = Callable[[], Sequence[Described]]
 
+WITH_SPEC = " with spec "  #: It divides each of ``Rules.lines``.
 _STORED = "lossless(coder=stored)"
-_MAX_SHOWN = 4  # names in an error
 
 
 @dataclass(frozen=True)
@@ -75,6 +73,7 @@ class Rules:
     def __init__(self, rules: Sequence[Rule] = (), parameters: Sequence[Described] = ()) -> None:
         """Raises ArgumentError for a rule that none of the parameters meets."""
         self._rules = tuple(rules)
+        self.parsed = [parse_spec(rule.spec) for rule in rules]  #: the specs of groups 1, 2, ...
         self._groups: Any = WeakTensorKeyDictionary()
         for k, rule in enumerate(self._rules, 1):
             if not any(rule.matches(parameter) for parameter in parameters):
@@ -101,10 +100,10 @@ class Rules:
 
     def specs(self) -> list[str]:
         """The specs of groups 1, 2, ..."""
-        return [rule.spec for rule in self._rules]
+        return [spec.text for spec in self.parsed]
 
     def has_lossy(self) -> bool:
-        return any(map(_core.is_lossy_method, self.specs()))
+        return any(spec.is_lossy for spec in self.parsed)
 
     def only_exempt(self) -> bool:
         """Tell whether a lossy method can follow the rules within its own exchange."""
@@ -113,22 +112,21 @@ class Rules:
     def lossy_text(self, spec: Spec, parameters: dict[str, Any]) -> str:
         """The model's spec and the rules, as ``_core.LossyState`` takes them."""
         if self.only_exempt():
-            return spec.text
-        lines = [[_STORED if text == "none" else text] for text in (spec.text, *self.specs())]
+            return spec.given
+        lines = [[one.given] for one in (spec, *self.parsed)]
         for name in sorted(parameters):
             if group := self.group_of(parameters[name]):
-                lines[group].append(name)
+                lines[group].append(_core.escape_pattern(name))
         return "\n".join(map("\t".join, lines))
 
     def lines(self) -> list[str]:
         """What ranks compare."""
-        return [
-            f"{_name(k, rule)} with spec {rule.spec!r}" for k, rule in enumerate(self._rules, 1)
-        ]
+        pairs = enumerate(zip(self._rules, self.specs(), strict=True), 1)
+        return [f"{_name(k, rule)}{WITH_SPEC}{spec!r}" for k, (rule, spec) in pairs]
 
     def compress_options(self, level: int = 2) -> list[_core.CompressOptions]:
         """The codec's options of groups 1, 2, ..."""
-        texts = [_STORED if rule.spec == "none" else rule.spec for rule in self._rules]
+        texts = [_STORED if text == "none" else text for text in self.specs()]
         return [parse_spec(text).compress_options(level) for text in texts]
 
 
@@ -163,9 +161,10 @@ def _checked(k: int, rule: object) -> Rule:
         raise ArgumentError(f"rule {k} must be a gradwire.torch.Rule, got {rule!r}")
     try:
         _check_conditions(rule)
-        return replace(rule, spec=_rule_spec(rule.spec).text)
+        _check_spec(rule.spec)
     except ArgumentError as error:
         raise ArgumentError(f"{_name(k, rule)}: {error}") from None
+    return rule
 
 
 def _check_conditions(rule: Rule) -> None:
@@ -179,7 +178,7 @@ def _check_conditions(rule: Rule) -> None:
             raise ArgumentError(f"{name} must be a whole number from 0, got {value!r}")
 
 
-def _rule_spec(text: object) -> Spec:
+def _check_spec(text: object) -> None:
     spec = parse_spec(text)
     if spec.is_lossy:
         _core.LossyState(f"lossless\n{spec.text}", 0, 1)  # refuses whole-model methods
@@ -195,21 +194,20 @@ def _rule_spec(text: object) -> Spec:
             f"spec {text!r}: auto chooses by the time of whole steps, so it is for the whole "
             "model; put it in the model's spec, as in attach(model, 'auto', rules=...)"
         )
-    return spec
 
 
 def _any_matches(names: Sequence[str], pattern: str) -> bool:
-    return any(fnmatchcase(name, part.strip()) for part in pattern.split("|") for name in names)
+    return any(_core.matches_pattern(pattern, name) for name in names)
 
 
 def _no_match(rule: Rule, parameters: Sequence[Described]) -> str:
     names = [name for parameter in parameters for name in parameter.names]
-    near = difflib.get_close_matches(rule.pattern or "", names, _MAX_SHOWN, 0.3)
-    shown = ", ".join(repr(name) for name in near or names[:_MAX_SHOWN]) or "none"
+    is_name_wrong = rule.pattern is not None and not _any_matches(names, rule.pattern)
+    nearest = _core.nearest_tensor(rule.pattern or "", names) if is_name_wrong else ""
     roles = {role for parameter in parameters for role in parameter.roles}
     return (
-        f"no parameter of the model meets it; its {len(parameters)} parameters are such as "
-        f"{shown}; roles that it has: {', '.join(r for r in ROLES if r in roles) or 'none'}"
+        f"no parameter of the model meets it{nearest}; the model has {len(parameters)} parameters; "
+        f"roles that it has: {', '.join(r for r in ROLES if r in roles) or 'none'}"
     )
 
 

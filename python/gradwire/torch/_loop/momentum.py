@@ -28,7 +28,6 @@ class Momentum:
         self.names = names.where(self._applies)
         self._bound: dict[str, bool] = {}  # to an optimizer with momentum, and if that is Adam
         self._has_own = any(spec.momentum for spec in specs)  # else only what SGD hands over
-        self._implied = max((s.momentum for s in specs if not s.states_momentum), default=0.0)
         self._next_buffers: dict[str, Any] = {}
         self._has_optimizer = False
         self._foreign_steps = 0
@@ -65,9 +64,7 @@ class Momentum:
             if self.overrides.get(name) == _OFF:
                 continue
             if not momentum_of(group):
-                if name not in self.overrides:
-                    self._warn_of_added_momentum(optimizer)
-                else:  # The momentum was that of an optimizer that has been replaced.
+                if name in self.overrides:  # That was the momentum of a replaced optimizer.
                     self.overrides[name] = _OFF
             elif type(optimizer) is torch.optim.SGD and group["momentum"] < 1:
                 self.overrides[name] = (float(group["momentum"]), bool(group["nesterov"]))
@@ -107,15 +104,6 @@ class Momentum:
                     "float64, complex and sparse gradients are sent losslessly and get no momentum "
                     "from the method; give torch.optim.SGD the momentum, which then covers all"
                 )
-
-    def _warn_of_added_momentum(self, optimizer: Any) -> None:
-        if self._implied and _is_known(optimizer):
-            self._warn(
-                f"{type(optimizer).__name__} has no momentum, but the method applies one of "
-                f"{self._implied:.3g}, which makes steps up to {1 / (1 - self._implied):.0f} times "
-                "as large. Add defaults=tuned to the spec to follow the optimizer, or "
-                f"momentum={self._implied:.3g} to silence this"
-            )
 
     def _warn_of_lost_correction(self, optimizer: Any) -> None:
         if self._has_own:

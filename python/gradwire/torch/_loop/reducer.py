@@ -208,8 +208,7 @@ class LossyReducer:
             for _, group, delay in self._delayed(optimizer)
             if 0.5 < momentum_of(group) <= delay.steps / (delay.steps + 1)
         }:
-            is_advised = any(s.warning and s.drops_delay_compensation for s in self.means.given)
-            self.means.advice.warn(delay_warning(optimizer, compensate=compensate or is_advised))
+            self.means.advice.warn(delay_warning(optimizer, compensate=compensate))
 
     def after_optimizer_step(self, optimizer: Any) -> None:
         self._check_delays(optimizer)

@@ -16,7 +16,6 @@ from gradwire.torch._comm import unequal_steps
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
-from gradwire.torch._config.spec import describe_spec
 from gradwire.torch._experimental import extension_for
 from gradwire.torch._lossy.advice import Advice
 from gradwire.torch._lossy.buckets import LossyBuckets
@@ -85,7 +84,7 @@ class LossyMeans:
         self.buckets = LossyBuckets(self.state, self.tensors, peers, bytes_per_s)
         self.shared = SharedState(self.state, self.tensors, nodes)
         self.given = options.given
-        self.has_state = any(describe_spec(spec.text).state != "none" for spec in options.given)
+        self.has_state = any(spec.has_state for spec in options.given)
         #: There are neither residuals nor warm starts, so any rank's checkpoint serves all ranks.
         self.is_stateless = not self.has_state and not any(
             _core.has_tensor_state(spec.text) for spec in options.given
@@ -94,8 +93,6 @@ class LossyMeans:
         self.may_drift = self.state.resync_interval > 0  #: Ranks may get different gradients.
         self.delays: dict[str, _core.LossyDelay] = {}  #: of the last step, by parameter
         self._led_delays: list[_core.LossyDelay] | None = None
-        for spec in options.given:
-            self.advice.warn(spec.warning, spec.text)
         self.advice.warn_of_method(self.state)
         self._apply_plain_bits()
 

@@ -113,13 +113,10 @@ def load(means: LossyMeans, parts: dict[str, np.ndarray], details: Details | Non
     means.extension.load(details.training or bytes(parts.get("training", b"")))
 
 
-def select_tensors(
-    saved: np.ndarray, spec: str, place: tuple[int, int], names: Iterable[str]
-) -> np.ndarray:
-    """Return a saved state with only these tensors. spec, place: as it was saved."""
-    whole, selected = _core.LossyState(spec, *place), _core.LossyState(spec, *place)
-    whole.load(saved)
-    selected.load(whole.without_tensors(saved))
+def select_tensors(saved: np.ndarray, names: Iterable[str]) -> np.ndarray:
+    """Return a saved state with only these tensors."""
+    whole = _core.open_state(saved)
+    selected = _core.open_state(np.frombuffer(whole.without_tensors(saved), np.uint8))
     for name in names:
         _unpack(whole, name)
         selected.copy_tensor(whole, name)
@@ -139,7 +136,7 @@ def _without_foreign(means: LossyMeans, saved: np.ndarray, details: Details) -> 
     foreign = {name: shape for name, shape in shapes.items() if name not in own}
     if not foreign or _omits(means, saved, foreign):
         return saved
-    return select_tensors(saved, means.state.spec, means.place, own)
+    return select_tensors(saved, own)
 
 
 def _omits(means: LossyMeans, saved: np.ndarray, shapes: Shapes) -> bool:
@@ -165,10 +162,21 @@ def _bytes_of(state: _core.LossyState) -> np.ndarray:
     return output
 
 
-def identity(means: LossyMeans) -> int:
+def identity(means: LossyMeans, spec: str | None = None) -> int:
+    """spec: that of a saved state, in place of the one that this state saves."""
     described = map(means.tensors.describe, means.tensors.shapes())
     exempt = sorted(name for name, _, is_exempt in described if is_exempt)
-    return fingerprint(repr((means.state.spec, exempt)))[0]
+    return fingerprint(repr((spec or _core.spec_in_use(means.state), exempt)))[0]
+
+
+def has_identity(means: LossyMeans, saved: np.ndarray, saved_identity: int) -> bool:
+    """Tell whether a state has this spec and these rules, however its release has spelled them."""
+    if saved_identity == identity(means):
+        return True
+    spec, defaults = _core.saved_spec(saved)
+    # Up to 0.17, a run that had resumed a state of 0.1.0 took the identity of another spelling.
+    is_known = defaults == _core.Defaults.plain or saved_identity == identity(means, spec)
+    return is_known and _core.resumes(means.state.spec, spec, defaults)
 
 
 def is_same_spec(means: LossyMeans, saved: np.ndarray) -> bool:

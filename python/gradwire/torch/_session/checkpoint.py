@@ -98,7 +98,7 @@ def is_of_method(state: dict[str, Any], means: LossyMeans) -> bool:
     if state.get("lossy") is None or isinstance(state["lossy"], dict):  # The latter is FSDP2's.
         return False
     if (saved := loop_of(state).get("method")) is not None:
-        return bool(saved == saving.identity(means))
+        return saving.has_identity(means, unpadded(state["lossy"]), saved)
     return saving.is_same_spec(means, unpadded(state["lossy"]))
 
 

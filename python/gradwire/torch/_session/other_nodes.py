@@ -59,7 +59,7 @@ def locate(
         position = saved_nodes[:rank].count(node)
         rows = {n: coded_rows(shapes[n], _core.SLICED, loop["slices"], position) for n in sliced}
         placement = {"replica": (node, max(saved_nodes) + 1), "shards": shards}
-        located = entry | {"spec": lossy.means.state.spec, "placement": placement}
+        located = entry | {"placement": placement}
         located["rows"] = {name: (own.start, len(own)) for name, own in rows.items() if own}
         saved[rank] = {"world": world, "hops": [located]}
     return [Holder(lossy, shards)], saved

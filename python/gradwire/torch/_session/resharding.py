@@ -16,7 +16,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from gradwire._core import LossyArray, LossyState
+from gradwire._core import LossyArray, open_state
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._loop.reducer import LossyReducer
@@ -153,8 +153,7 @@ def _take_stock(
     inventory = _Inventory({old: one["world"] for old, one in saved.items()})
     for entry in (entry for one in saved.values() for entry in one["hops"]):
         placement, data = entry["placement"], unpadded(entry["lossy"])
-        state = LossyState(entry["spec"], *placement["replica"])
-        state.load(data)
+        state = open_state(data)
         rest = torch.frombuffer(bytearray(state.without_tensors(data)), dtype=torch.uint8)
         outline = {"lossy": rest, "loop": entry["loop"]}
         if "training" in entry:

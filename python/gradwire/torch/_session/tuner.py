@@ -21,7 +21,7 @@ from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.torch import _compat
 from gradwire.torch._config.options import Options
-from gradwire.torch._config.spec import Spec, parse_spec
+from gradwire.torch._config.spec import parse_spec
 from gradwire.torch._layout import Layout
 from gradwire.torch._session.no_gain import NoGainNotice
 from gradwire.torch._session.spans import Spans
@@ -31,7 +31,7 @@ _logger = logging.getLogger("gradwire.torch")
 _KEPT_TIMES = 101  # of steps, for the median that stats() gives
 # The candidates that stand for those in checkpoints of version 0.1.
 _SUCCESSORS = {"lossless(level=1)": "lossless(level=0)", "lossless": "lossless(level=2)"}
-_PLAIN = Spec("none")
+_PLAIN = parse_spec("none")
 
 
 class Tuner:
@@ -42,7 +42,7 @@ class Tuner:
     ) -> None:
         """A lossy state that has a policy runs it itself, and this object only reports on it."""
         self._options, self._rank, self._lossy = options, rank, lossy
-        self._names = options.spec.candidates(options.order if world > 1 else "gloo")
+        self._names = options.spec.candidates(options.order == "gloo" or world == 1)
         self._specs = [parse_spec(text) for text in self._names]
         is_planned = options.spec.is_auto and world > 1
         self._planner = _make_planner(options, self._names, world) if is_planned else None

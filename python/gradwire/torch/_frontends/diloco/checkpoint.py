@@ -13,9 +13,11 @@ from typing import Any
 
 import torch.distributed as dist
 
+from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError, UnknownNameError
 from gradwire.torch._comm import unequal_steps
 from gradwire.torch._compat import values_of
+from gradwire.torch._config.rules import WITH_SPEC
 from gradwire.torch._frontends.diloco.fragment import Fragment
 from gradwire.torch._frontends.diloco.rounds import Rounds
 from gradwire.torch._frontends.masters.copies import assign
@@ -80,7 +82,7 @@ def load(rounds: Rounds, inner: Any, counters: Counters, state_dict: dict[str, A
             ((state,),) = state_dict["diloco"].values()
             _check(rounds, state)
             position = f"a state of step {state['step']}, fragment {state['in_flight']} in flight"
-            if state["origin"] == _origin(rounds):
+            if _has_origin(rounds, state):
                 pairs = zip(rounds.fragments, state["residuals"], strict=True)
                 residuals = [_load_residuals(fragment, parts) for fragment, parts in pairs]
         _check_groups("inner", inner, state["inner"] if state else state_dict)
@@ -148,6 +150,22 @@ def _origin(rounds: Rounds) -> list[str]:
     options = rounds.sites.options
     failed = ["after a failed round"] if any(f.has_failed for f in rounds.fragments) else []
     return [rounds.sites.place, options.spec.text, *options.rules.lines(), *failed]
+
+
+def _has_origin(rounds: Rounds, state: dict[str, Any]) -> bool:
+    """Earlier releases spelled some lossy specs differently, so the saved residuals tell those."""
+    saved, own = state["origin"], _origin(rounds)
+    if saved == own:
+        return True
+    lossy, parts = rounds.fragments[0].lossy, state["residuals"][0]
+    if lossy is None or not parts or _without_specs(saved) != _without_specs(own):
+        return False
+    return _core.resumes(lossy.means.state.spec, *_core.saved_spec(parts["lossy"].cpu().numpy()))
+
+
+def _without_specs(origin: list[str]) -> list[str]:
+    place, _, *others = origin
+    return [place, *(line.partition(WITH_SPEC)[0] for line in others)]
 
 
 def _local(rounds: Rounds) -> dict[str, Any]:

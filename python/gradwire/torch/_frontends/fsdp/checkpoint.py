@@ -115,7 +115,7 @@ def _load_first_ranks_state(hops: _Hops, entries: list[Entry]) -> bool:
         state, owner = dict(entry), saved["ranks"].index(0)
         if len(common) < len(shards):
             data = unpadded(entry["lossy"])
-            data = saving.select_tensors(data, entry["spec"], saved["replica"], common)
+            data = saving.select_tensors(data, common)
             state["lossy"] = torch.from_numpy(data)
         # Tensor parallelism replicates some parameters within a replica, with their residuals.
         is_same_replica = lossy.means.rank == owner

@@ -20,7 +20,7 @@ class Buckets:
         self._is_coded = True
         self._options, self._peers = options, peers
         self._numbers: dict[Layout, int] = {}  # for the messages' headers
-        self._buckets: dict[tuple[int, Spec | None, bool], _core.ExchangeBucket] = {}
+        self._buckets: dict[tuple[int, str | None, bool], _core.ExchangeBucket] = {}
 
     def route(self, layout: Layout) -> str:
         parties = self._peers.nodes.count if layout.is_split else self._peers.world
@@ -34,7 +34,7 @@ class Buckets:
             used = set(self._numbers.values())
             number = self._numbers[layout] = next(n for n in itertools.count() if n not in used)
         # Deltas keep one copy of the last gather, whichever spec "auto" tries.
-        key = (number, None if layout.sends_deltas else spec, scales)
+        key = (number, None if layout.sends_deltas else spec.text, scales)
         if key not in self._buckets:
             self._buckets[key] = self._make(layout, number, spec, scales)
         exchange: _core.Exchange = getattr(self._buckets[key], self.route(layout))(data, step)
@@ -46,7 +46,7 @@ class Buckets:
 
     def keep_only(self, spec: Spec) -> None:
         """Free the buckets of the other specs that "auto" has tried."""
-        self._buckets = {key: b for key, b in self._buckets.items() if key[1] in (None, spec)}
+        self._buckets = {key: b for key, b in self._buckets.items() if key[1] in (None, spec.text)}
 
     def stop_coding(self) -> None:
         """Send all values stored from now on. No exchange may be in flight."""
