@@ -50,7 +50,8 @@ def start_callback(spec, options, weights=None, checkpoint=None):
     from gradwire.integrations.lightning import GradwireCallback
 
     model, callback = new_model(weights), GradwireCallback(spec, **options)
-    trainer = SimpleNamespace(strategy=SimpleNamespace(model=model))
+    strategy = SimpleNamespace(model=model, broadcast=of_rank_0)
+    trainer = SimpleNamespace(strategy=strategy, ckpt_path="absent/last.ckpt")
     if checkpoint is not None:
         callback.on_load_checkpoint(trainer, None, checkpoint)
     callback.on_fit_start(trainer, None)
