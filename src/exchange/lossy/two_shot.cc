@@ -133,15 +133,13 @@ void encode_mean(const LossyPart& part, std::span<const float> mean, const Lossy
                  Bytes& payload) {
   lossy::TensorCoder& coder = *part.coder;
   const std::size_t first = part.begin.value_or(0);
-  Bytes& body = work.memory.encoded;
-  body.clear();
   if (work.is_exact(part)) {
     lossy::from_floats(mean, work.dtype, elements_of(part));
-    encode_exact({.dtype = work.dtype, .bytes = elements_of(part)}, shape_of(part),
-                 frame::BodyEnd::none, work.memory, body);
-    append_body(body, payload);
+    append_body(work.exact_body(part), payload);
     return;
   }
+  Bytes& body = work.memory.encoded;
+  body.clear();
   std::vector<float> error;
   if (coder.pipeline().server_feedback) error.assign(mean.begin(), mean.end());
   if (const auto last = coder.array(LossyArray::mean_residual); !last.empty()) {

@@ -77,17 +77,35 @@ void store_exact_mean(std::span<float> mean, const LossyPart& tensor) {
   store_mean(mean, tensor);
 }
 
+ByteSpan LossyWork::exact_body(ByteSpan elements, std::span<const std::uint64_t> shape,
+                               bool is_fast) const {
+  CompressOptions options;
+  options.checksum = false;
+  if (is_fast) options.level = 0;
+  memory.encoded.clear();
+  lossless::encode_tensor({.dtype = dtype, .shape = shape, .data = elements}, options,
+                          /*in_archive=*/true, memory.exact, memory.encoded);
+  return memory.encoded;
+}
+
+ByteSpan LossyWork::exact_body(const LossyPart& part) const {
+  const std::span<const std::uint64_t> shape = shape_of(part);
+  return exact_body(elements_of(part), shape, shape.size() < 2 && part.n <= kShortVector);
+}
+
 void LossyWork::encode(const LossyPart& part, Bytes& payload) const {
-  constexpr frame::BodyEnd kEnd = frame::BodyEnd::none;
+  memory.sent.reset();
+  if (is_exact(part) || !add_gradient(part)) {
+    const ByteSpan body = exact_body(part);
+    append_body(body, payload);
+    stats.lossy.exact += body.size();
+    return;
+  }
   Bytes& body = memory.encoded;
   body.clear();
-  memory.sent.reset();
   const lossy::BodyBytes sizes =
-      is_exact(part) || !add_gradient(part)
-          ? encode_exact({.dtype = dtype, .bytes = elements_of(part)}, shape_of(part), kEnd, memory,
-                         body)
-          : encode_lossy(*part.coder, {.values = values(part), .first = part.begin}, dtype, step,
-                         kEnd, memory, body);
+      encode_lossy(*part.coder, {.values = values(part), .first = part.begin}, dtype, step,
+                   frame::BodyEnd::none, memory, body);
   append_body(body, sizes, part.begin ? part.n : part.coder->asked(step), stats.lossy, payload);
 }
 

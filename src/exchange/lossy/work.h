@@ -22,6 +22,9 @@ using RoundBuckets = std::map<RoundLayout, ExchangeBucket>;
 // NOLINTNEXTLINE(*-use-enum-class): they are compared with the numbers in headers
 enum LossyPhase : std::uint8_t { kToOwners = 1, kFromOwners = 2, kToAll = 3 };
 
+/// Up to this length, the lossless codec finds too little in a vector to repay its planning.
+inline constexpr std::uint64_t kShortVector = 8192;
+
 /// The gradient of a tensor that has not gone into a residual.
 inline std::span<std::uint8_t> elements_of(const LossyPart& part) {
   return part.buffer->elements(part.begin.value_or(0), part.n);
@@ -71,6 +74,9 @@ struct LossyWork : LossyCall {
   /// Appends the body of a part with its length in front, and counts its bytes. `memory.sent` then
   /// has what the body decodes to, if the coder keeps that.
   void encode(const LossyPart& part, Bytes& payload) const;
+  /// Returns a lossless body, which is valid until the next one. `is_fast`: at level 0.
+  ByteSpan exact_body(ByteSpan elements, std::span<const std::uint64_t> shape, bool is_fast) const;
+  ByteSpan exact_body(const LossyPart& part) const;
   /// Selects and rounds without a body. Returns the values at `memory.selected.indices`.
   std::span<const float> select(const LossyPart& tensor) const;
 
