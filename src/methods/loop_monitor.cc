@@ -11,7 +11,7 @@ void LoopMonitor::note_exchange(std::span<const exchange::LossyPart> tensors) {
   if (tensors.empty()) return;
   if (!exchanged_.insert(tensors.front().coder).second) has_repeated_exchange_ = true;
   for (const exchange::LossyPart& tensor : tensors) {
-    if (tensors_[tensor.coder].adjustment.momentum) continue;
+    if (record_of(*tensor.coder).adjustment.momentum) continue;
     const Pipeline& pipeline = tensor.coder->pipeline();
     if (pipeline.feedback.kind == feedback::FeedbackKind::dgc && !pipeline.states_momentum)
       unstated_momentum_ = std::max(unstated_momentum_, pipeline.feedback.momentum);
@@ -24,7 +24,7 @@ void LoopMonitor::note_bucket(TensorCoder& tensor, const std::shared_ptr<BucketT
   if (!tensor.has_feedback() && !tensor.pipeline().server_feedback &&
       tensor.method_state() == nullptr)
     return;
-  TensorInStep& record = tensors_[&tensor];
+  TensorInStep& record = record_of(tensor);
   const auto earlier_bucket = std::exchange(record.bucket, bucket).lock();
   const auto earlier_index = std::exchange(record.index, index);
   if (!earlier_index || earlier_bucket == bucket || record.adjustment.accumulates) return;
@@ -45,11 +45,18 @@ void LoopMonitor::note_bucket(TensorCoder& tensor, const std::shared_ptr<BucketT
 }
 
 void LoopMonitor::note_adjustment(const TensorCoder& tensor, const LossyAdjustment& adjustment) {
-  tensors_[&tensor].adjustment = adjustment;
+  record_of(tensor).adjustment = adjustment;
+}
+
+LoopMonitor::TensorInStep& LoopMonitor::record_of(const TensorCoder& tensor) {
+  TensorInStep& record = tensors_[&tensor];
+  if (record.step != step_) record = TensorInStep();
+  record.step = step_;
+  return record;
 }
 
 void LoopMonitor::begin_step() noexcept {
-  tensors_.clear();
+  ++step_;
   had_moved_name_ = std::exchange(has_moved_name_, false);
   exchanged_.clear();
   has_repeated_exchange_ = false;

@@ -2,10 +2,10 @@
 // tensors the same name, or it does not know that the means include momentum.
 #pragma once
 
-#include <map>
 #include <memory>
 #include <set>
 #include <string>
+#include <unordered_map>
 
 #include "exchange/lossy/work.h"
 
@@ -38,13 +38,18 @@ class LoopMonitor {
     // These describe the bucket that has exchanged the tensor last.
     std::weak_ptr<BucketToken> bucket;
     std::optional<std::uint32_t> index;
+    std::uint64_t step = 0;
   };
+
+  TensorInStep& record_of(const TensorCoder& tensor);
 
   /// The first tensor of each of this step's exchanges. A loop may create its buckets anew in every
   /// step, so they cannot keep this record themselves.
   std::set<const TensorCoder*> exchanged_;
   bool has_repeated_exchange_ = false;
-  std::map<const TensorCoder*, TensorInStep> tensors_;
+  /// The records of earlier steps count as empty. They stay so that a step allocates none.
+  std::unordered_map<const TensorCoder*, TensorInStep> tensors_;
+  std::uint64_t step_ = 0;
   // These say whether a name has moved to another index within this step, and within the last one.
   bool has_moved_name_ = false;
   bool had_moved_name_ = false;

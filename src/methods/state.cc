@@ -117,7 +117,10 @@ lossy::TensorCoder& exchange::LossyParameters::coder(const LossyTensor& tensor) 
     loaded.erase(waiting);
   }
   if (tensor.exact) always_exact.insert(tensor.name);
-  return coders.emplace(tensor.name, std::move(coder)).first->second;
+  auto& [name, added] = *coders.emplace(tensor.name, std::move(coder)).first;
+  by_name.emplace(name, &added);
+  ineffective_warning.reset();
+  return added;
 }
 
 LossyState::LossyState(std::string_view spec, unsigned rank, unsigned world, int threads)
@@ -216,9 +219,9 @@ void LossyState::adjust(std::string_view name, const LossyAdjustment& adjustment
   // A program that passes 0 expects no momentum, so it must hear of any tensor or step that it
   // misses.
   if (adjustment.momentum.value_or(0) > 0) state_->loop.note_momentum_is_known();
-  if (const auto found = state_->coders.find(name); found != state_->coders.end()) {
-    found->second.adjust(adjustment);
-    state_->loop.note_adjustment(found->second, adjustment);
+  if (const auto found = state_->by_name.find(name); found != state_->by_name.end()) {
+    found->second->adjust(adjustment);
+    state_->loop.note_adjustment(*found->second, adjustment);
   }
 }
 
@@ -265,6 +268,8 @@ std::uint64_t LossyState::uncompressed_values(const LossyTensor& tensor) const {
 
 void LossyState::forget_tensors() {
   state_->loop.begin_step();
+  state_->by_name.clear();
+  state_->ineffective_warning.reset();
   state_->coders.clear();
   state_->loaded.clear();
   state_->always_exact.clear();
@@ -394,6 +399,7 @@ void LossyState::load(std::span<const std::uint8_t> bytes) {
   if (other) {
     state_->methods = std::move(*other);
     ++state_->generation;
+    state_->ineffective_warning.reset();
   }
   state_->loaded = std::move(loaded);
   state_->step = saved.step;

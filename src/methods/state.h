@@ -7,6 +7,7 @@
 #include <mutex>
 #include <set>
 #include <string>
+#include <unordered_map>
 
 #include "gradwire/lossy.h"
 #include "lossy/coder/team.h"
@@ -34,7 +35,13 @@ struct LossyParameters {
   std::uint64_t step = 0;
   std::optional<double> plain_bits;  ///< see limit_warm_up
   std::map<std::string, lossy::TensorCoder, std::less<>> coders;
+  /// An index of `coders`, for the calls that name every tensor in every step.
+  std::unordered_map<std::string_view, lossy::TensorCoder*> by_name;
+  /// ineffective_spec_warning of `coders`, until they or `methods` change.
+  mutable std::optional<std::string> ineffective_warning;
   std::set<std::string, std::less<>> always_exact;  ///< by LossyTensor::exact, whatever the method
+  std::set<std::string, std::less<>> copies;        ///< see methods/copies.h
+  bool copies_have_same_layout = true;
   /// Of names that no bucket has named yet.
   struct Loaded {
     std::vector<std::uint64_t> shape;

@@ -75,11 +75,15 @@ namespace gradwire {
 
 std::string LossyState::warning(bool with_adam) const {
   const std::scoped_lock lock(state_->mutex);
-  std::vector<LossyTensor> tensors;
-  tensors.reserve(state_->coders.size());
-  for (const auto& [name, coder] : state_->coders) tensors.push_back(state_->tensor_of(coder));
+  std::optional<std::string>& ineffective = state_->ineffective_warning;
+  if (!ineffective) {
+    std::vector<LossyTensor> tensors;
+    tensors.reserve(state_->coders.size());
+    for (const auto& [name, coder] : state_->coders) tensors.push_back(state_->tensor_of(coder));
+    ineffective = lossy::ineffective_spec_warning(*this, tensors);
+  }
   const std::array warnings{
-      lossy::method_warning(*this, with_adam), lossy::ineffective_spec_warning(*this, tensors),
+      lossy::method_warning(*this, with_adam), *ineffective,
       state_->loop.shared_name_warning(),      std::string(state_->loop.unended_step_warning()),
       state_->loop.momentum_warning(),
   };
