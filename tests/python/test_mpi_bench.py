@@ -67,3 +67,15 @@ def test_speed_ups_are_over_the_faster_of_plain_and_tuned_mpi(bench):
 def test_a_build_gives_the_same_bits_as_itself_within_one_node(bench):
     rows = bench("--jobs=1", f"--baseline={BUILD}")
     assert [row[1] for row in rows] == ["`MPI_Allreduce`", "Default", "Level 2 with shapes", "DGC"]
+
+
+def test_the_cost_per_tensor_is_a_ratio_for_each_language():
+    needs_program("mpiexec")
+    if not (BUILD / "libgradwire_mpi.a").exists():
+        pytest.skip("needs MPI")
+    pytest.importorskip("torch")
+    command = [sys.executable, "-m", "bench.methods.tensor_cost", "--steps=1"]
+    lines = subprocess.check_output(command, cwd=ROOT, text=True).strip().splitlines()
+    rows = [line.strip("| ").split(" | ") for line in lines[2:]]
+    assert [(row[1], row[3]) for row in rows] == [("`topk`", "`lossless`"), ("`dgc`", "plain DDP")]
+    assert all(float(row[5]) > 0 for row in rows)
