@@ -83,6 +83,7 @@ FOR_BINDINGS = {
     for name in (
         "experimental/lgc/access",
         "forks",
+        "non_finite",
         "saved_size",
         "shared_state",
         "spikes",

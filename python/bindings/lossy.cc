@@ -17,6 +17,7 @@
 #include "gradwire/planner.h"
 #include "gradwire/updates.h"
 #include "methods/forks.h"
+#include "methods/non_finite.h"
 #include "methods/saved_size.h"
 #include "methods/shared_state.h"
 #include "methods/spikes.h"
@@ -207,6 +208,7 @@ void bind_lossy(nb::module_& module) {
           "may_be_undone"_a = false)
       .def("undo", &LossyState::undo, "name"_a)
       .def("limit_warm_up", &lossy::limit_warm_up, "plain_bits"_a)
+      .def_prop_ro("refuses_non_finite", &lossy::refuses_non_finite)
       .def("watch_for_spike", &spikes::watch, "name"_a, "limit"_a)
       .def("take_gradient_size", &spikes::take_size, "name"_a)
       .def("has_spike", &spikes::has_spike, "name"_a)

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 
-#include "base/numeric/magnitude.h"
 #include "exchange/lossy/rounds.h"
 
 namespace gradwire::exchange {
@@ -61,16 +60,7 @@ class LosslessRound final : public LossyRounds {
  private:
   void prepare(std::size_t round) override {
     if (round > 0) return;
-    LossyCall undelayed = static_cast<const LossyCall&>(work_);
-    undelayed.step.keep = 1;
-    for (const LossyPart& part : work_.tensors) {
-      lossy::TensorCoder& coder = *part.coder;
-      const bool has_momentum = coder.feedback().options().kind == feedback::FeedbackKind::dgc;
-      const bool owes = has_momentum || largest_magnitude_bits(coder.residual()) != 0;
-      if (!owes || work_.is_exact(part) || !undelayed.add_gradient(part)) continue;
-      lossy::from_floats(coder.residual(), work_.dtype, elements_of(part));
-      coder.note_sent(0, coder.residual());
-    }
+    for (const LossyPart& part : work_.tensors) work_.deliver_residual(part);
     std::uint8_t* to = data().data();
     if (!packed_.empty())
       for (const LossyPart& part : work_.tensors)

@@ -60,6 +60,27 @@ std::span<const float> LossyCall::take(const LossyPart& tensor) const {
   return taken;
 }
 
+void LossyCall::check_finite(const LossyPart& tensor) const {
+  if (tensor.coder->pipeline().non_finite == lossy::NonFinite::pass ||
+      tensor.buffer->input() != TensorBuffer::Input::raw)
+    return;
+  const lossy::Gradient own{.dtype = dtype, .bytes = elements_of(tensor)};
+  if (!std::isfinite(largest_magnitude(own))) tensor.coder->refuse(own, 0);
+}
+
+void LossyCall::deliver_residual(const LossyPart& tensor) const {
+  if (is_exact(tensor)) return;
+  lossy::TensorCoder& coder = *tensor.coder;
+  const bool owes = coder.feedback().options().kind == feedback::FeedbackKind::dgc ||
+                    tensor.buffer->input() == TensorBuffer::Input::added ||
+                    largest_magnitude_bits(coder.residual()) != 0;
+  LossyCall undelayed = *this;
+  undelayed.step.keep = 1;
+  if (!owes || !undelayed.add_gradient(tensor)) return;
+  lossy::from_floats(coder.residual(), dtype, elements_of(tensor));
+  coder.note_sent(0, coder.residual());
+}
+
 void store_exact_mean(std::span<float> mean, const LossyPart& tensor) {
   const feedback::Factors factors = tensor.coder->mean_factors();
   if (const float m = factors.momentum; m > 0) {

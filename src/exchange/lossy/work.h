@@ -65,6 +65,12 @@ struct LossyCall {
   std::span<const float> values(const LossyPart& part) const;
   /// Both, for a method that refuses values that are not finite.
   std::span<const float> take(const LossyPart& tensor) const;
+
+  // These are for a tensor that is sent losslessly although its method could compress it.
+  /// Throws invalid_argument for a gradient that is not finite, unless the pipeline passes it on.
+  void check_finite(const LossyPart& tensor) const;
+  /// Replaces the gradient by all that is due, with the residual and the method's momentum.
+  void deliver_residual(const LossyPart& tensor) const;
 };
 
 /// A call, with the counters of the exchange that serves it.

@@ -56,8 +56,12 @@ class PolicyMethod::Rounds final : public exchange::LossyRounds {
 
  private:
   void prepare(std::size_t round) override {
-    if (round > 0 || !request_) return;
+    if (round > 0) return;
     const exchange::Timer timer(work_.stats.encode_s);
+    // A candidate refuses only what it compresses, and the error must not depend on the plan.
+    for (const LossyPart& part : work_.tensors)
+      if (work_.is_exact(part) || !method_->is_lossy(part.coder->name())) work_.check_finite(part);
+    if (!request_) return;
     const bool wants_costs = request_->estimates == Request::Estimates::costs;
     for (std::size_t i = 0; i < keys_.size(); ++i) {
       method_->runner_.estimate(keys_[i], [&] {

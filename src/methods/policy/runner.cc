@@ -138,8 +138,9 @@ void PolicyRunner::decide(const Request& request) {
 }
 
 void PolicyRunner::fail_step() {
-  // Some ranks may have missed this step's estimates.
-  std::erase_if(tensors_, [](const auto& entry) { return entry.second.is_included; });
+  // Ranks must agree on which estimates are missing, but each may have come to another point of
+  // this step, or not have begun it.
+  tensors_.clear();
   combined_steps_.clear();
   policy_->interrupt();
 }

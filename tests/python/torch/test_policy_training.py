@@ -1,5 +1,6 @@
 """Lossy rules, policies and sgc in DDP on real ranks."""
 
+import math
 import unittest
 
 import pytest
@@ -58,6 +59,30 @@ def auto_switches_to_the_users_group_and_back(rank, world):
         assert_close(model.state_dict(), wanted.state_dict())
         assert (state.stats().plain_bytes > 0) == ("topk" in method)
     return state.plan(), state.stats().choice.reason
+
+
+def nan_fails_or_skips_every_step_whatever_the_plan(rank, world):
+    """In steps 4 and 5, auto leaves all buckets to the user's group."""
+
+    def backward(model, step, factor):
+        model.zero_grad()
+        (loss_of(model, rank, step) * (factor if rank == 1 else 1)).backward()
+        return all(p.grad.isfinite().all() for p in model.parameters())
+
+    for spec in ("auto(method=topk)", "adaptive(target_ms=1e9)"):
+        state = attach(model := wrapped(), spec)
+        for step in range(18):
+            with pytest.raises(RuntimeError, match=r"ArgumentError.*set_loss_scale"):
+                backward(model, step, math.inf if step % 2 else math.nan)
+            state.reset()
+            assert backward(model, step, 1)
+        assert (state.stats().plain_bytes > 0) == ("auto" in spec)
+        attach(model := wrapped(), spec).set_loss_scale(1.0)
+        for step in range(18):
+            assert not backward(model, step, math.nan)
+            assert backward(model, step, 1)
+    attach(model := wrapped(), "auto(method=topk(nan=pass))")
+    assert not any(backward(model, step, math.nan) for step in range(8))
 
 
 def adaptive_warns_of_an_impossible_target(rank, world):
@@ -137,6 +162,7 @@ def plans_from_different_runs_fail_on_all_ranks(rank, world):
         (lgreco_does_not_depend_on_buckets_or_transport, 3),
         (rules_apply_momentum_once_and_count_their_bytes, 3),
         (auto_switches_to_the_users_group_and_back, 2),
+        (nan_fails_or_skips_every_step_whatever_the_plan, 2),
         (adaptive_warns_of_an_impossible_target, 2),
         (sgc_accumulates_skips_overflows_and_reunites_the_replicas, 2),
         (sgc_ignores_the_stale_parameters_of_joined_ranks, 2),

@@ -43,6 +43,12 @@ class LossScale:
             raise ArgumentError(f"loss scale must be above 0 and finite, or None, got {scale!r}")
         self._given = None if scale is None else float(scale)
 
+    @property
+    def is_in_use(self) -> bool:
+        """Tell whether the loop has a loss scale, without reading it."""
+        is_found = self.observed is not None if self.scaler is None else self.scaler.is_enabled()
+        return is_found or self._given is not None
+
     def read_scaler(self) -> torch.Event | None:
         """Call it on the thread of the backward pass, and ``begin_pass`` after the event."""
         if self.scaler is not None:

@@ -14,6 +14,7 @@ from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.options import Options
 from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, Layout, is_exchanged
 from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._session.plain_means import PlainMeans
 from gradwire.torch._session.transfer import Transfer
 from gradwire.torch._session.tuner import Tuner
 from gradwire.torch._session.user_group import UserGroup
@@ -36,6 +37,7 @@ class Context:
         self.counted_nodes = None if options.uses_plugin else nodes
         self.tuner = Tuner(options, self.rank, self.world)
         self.lossy: LossyReducer | None = None  #: the error-feedback state of a lossy spec
+        self.plain_means = PlainMeans()
         self.step = 0  #: of this session, for the headers of messages
         #: Returns the step that errors name, which continues after a checkpoint.
         self.job_step: Callable[[], int | None] = partial(_steps_of, self.counters)

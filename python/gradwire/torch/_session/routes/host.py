@@ -141,6 +141,7 @@ class HostRoute:
             tuner = self._context.tuner
             # A step that is measured ends when the device has run its collectives.
             last = tuner.spans.last if tuner.is_measuring else None
+            last = last or self._context.plain_means.last_copy
             if has_exchanged or tuner.decides or last is not None:
                 self._supervisor.submit(end, job, last)
             else:  # It needs no collective, and so no other thread.
@@ -375,6 +376,8 @@ class HostRoute:
         end.stage = Stage.EXCHANGING
         for came, seconds in tuner.spans.take():
             tuner.note_bucket(came, seconds)
+        if (refusal := context.plain_means.take_error(end.where)) is not None:
+            failures.note(refusal, publish=False)
         numbers, status = tuner.numbers(), 0
         backward = None if lossy is None else self._lossy_pass()
         if backward is not None:

@@ -17,7 +17,7 @@ from gradwire.torch import _compat
 from gradwire.torch._comm.peers import CollectiveError, collective_errors
 from gradwire.torch._comm.rendezvous import first_line
 from gradwire.torch._comm.threads import Callback, protect_group
-from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout
+from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.supervisor import Job, Supervisor
@@ -98,6 +98,9 @@ class PlainRoute:
             return
         count_all_reduce(context, buffer, values)
         begin = context.tuner.begin_span(buffer)
+        lossy = context.lossy if transfer.layout.names and is_exchanged(buffer) else None
+        # Under a loss scale, the loop skips a step whose means are not finite.
+        is_checked = lossy and lossy.means.state.refuses_non_finite and not lossy.scale.is_in_use
 
         def summed(future: torch.futures.Future[list[torch.Tensor]]) -> None:
             """This may run on a thread of the backend, where no collective may start."""
@@ -107,6 +110,8 @@ class PlainRoute:
                     buffer.div_(context.world)
                 if buffer is not values:
                     values.copy_(buffer)
+                if is_checked:
+                    context.plain_means.note(transfer.layout, buffer)
                 if begin is not None:
                     context.tuner.spans.add(begin)
                 if _compat.has_streams(values):
