@@ -81,6 +81,7 @@ CLIENTS = ["cli", "python/bindings", "examples"]
 FOR_BINDINGS = {
     f"methods/{name}.h"
     for name in (
+        "copies",
         "experimental/lgc/access",
         "forks",
         "non_finite",

@@ -16,6 +16,7 @@
 #include "bindings.h"
 #include "gradwire/planner.h"
 #include "gradwire/updates.h"
+#include "methods/copies.h"
 #include "methods/forks.h"
 #include "methods/non_finite.h"
 #include "methods/saved_size.h"
@@ -208,6 +209,8 @@ void bind_lossy(nb::module_& module) {
           "may_be_undone"_a = false)
       .def("undo", &LossyState::undo, "name"_a)
       .def("limit_warm_up", &lossy::limit_warm_up, "plain_bits"_a)
+      .def("keep_copies_equal", &lossy::keep_copies_equal, "names"_a, "has_same_layout"_a)
+      .def("would_drift", &lossy::would_drift, "name"_a)
       .def_prop_ro("refuses_non_finite", &lossy::refuses_non_finite)
       .def("watch_for_spike", &spikes::watch, "name"_a, "limit"_a)
       .def("take_gradient_size", &spikes::take_size, "name"_a)

@@ -66,8 +66,8 @@ struct LossyBucket::State {
   void plan() {
     if (!all.local || !all.tensors.empty())
       all.start = exchange::with_clipping(
-          of_method,
-          shared.methods.plan({.tensors = all.tensors, .dtype = dtype, .world = shared.world}));
+          of_method, plan_with_copies(
+                         shared, {.tensors = all.tensors, .dtype = dtype, .world = shared.world}));
     scatter.reset();
     rounds.clear();
     generation = shared.generation;

@@ -143,7 +143,8 @@ exchange::ExchangeFactory plan_with_exempt(LossyMethod& method,
   std::uint64_t exempt = 0;
   std::uint64_t total = 0;
   for (const exchange::LossyPart& part : layout.tensors) {
-    exempt += groups.emplace_back(part.coder->is_exact() ? 1 : 0) * part.n;
+    const bool moves = part.coder->is_exact() && !part.stays_with_method;
+    exempt += groups.emplace_back(moves ? 1 : 0) * part.n;
     total += part.n;
   }
   const exchange::ExchangeFactory lossless = exchange::plan_lossless({.compress = {.level = 0}});

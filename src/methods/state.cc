@@ -4,6 +4,7 @@
 
 #include "base/fail.h"
 #include "exchange/exact/pieces.h"
+#include "methods/copies.h"
 #include "methods/learned.h"
 #include "methods/policy/method.h"
 #include "methods/saved_size.h"
@@ -159,8 +160,10 @@ void LossyState::end_step(bool applied) {
 std::vector<std::pair<std::string, std::string>> LossyState::plan() const {
   const std::scoped_lock lock(state_->mutex);
   std::vector<std::pair<std::string, std::string>> specs;
-  for (const auto& [name, coder] : state_->coders)
-    specs.emplace_back(name, state_->methods.spec_of(coder));
+  for (const auto& [name, coder] : state_->coders) {
+    const bool is_spared = lossy::would_drift(*this, name);
+    specs.emplace_back(name, is_spared ? "lossless" : state_->methods.spec_of(coder));
+  }
   return specs;
 }
 
@@ -175,7 +178,9 @@ PolicyStatus LossyState::status() const {
 bool LossyState::is_plain() const {
   const std::scoped_lock lock(state_->mutex);
   const auto* policy = policy_of(*state_);
-  return policy != nullptr && !state_->methods.has_rules() && policy->is_plain(step());
+  // A plain all-reduce adds in another order than the exchange that another copy may still take.
+  const bool has_exceptions = state_->methods.has_rules() || !state_->copies.empty();
+  return policy != nullptr && !has_exceptions && policy->is_plain(step());
 }
 
 void LossyState::note_plain(double seconds) {
@@ -204,6 +209,7 @@ std::vector<LossyDelay> LossyState::delays(std::optional<double> keep) const {
   exchange::check_keep(keep);
   std::vector<LossyDelay> delays;
   for (const auto& [name, coder] : state_->coders) {
+    if (!coder.has_feedback() || lossy::would_drift(*this, name)) continue;
     const auto* policy = dynamic_cast<const lossy::PolicyMethod*>(&state_->methods.of(name));
     const lossy::OnDelay action = coder.pipeline().on_delay;
     if (action == lossy::OnDelay::ignore || (policy && !policy->is_lossy(name))) continue;

@@ -30,7 +30,7 @@ struct LossyParameters {
   mutable std::recursive_mutex mutex;
   lossy::MethodRules methods;
   std::string spec;              ///< as requested; `methods` follows the defaults of a loaded state
-  std::uint64_t generation = 0;  ///< counts replacements of `methods`, which outdate buckets' plans
+  std::uint64_t generation = 0;  ///< counts the changes that outdate buckets' plans
   unsigned rank = 0, world = 1;
   std::uint64_t step = 0;
   std::optional<double> plain_bits;  ///< see limit_warm_up
@@ -64,5 +64,9 @@ struct LossyParameters {
   /// stands for another shape, or was exact and is not now or the other way round.
   lossy::TensorCoder& coder(const LossyTensor& tensor);
 };
+
+/// MethodRules::plan, in which the `copies` that would drift are exact tensors. `state` outlives
+/// the result.
+ExchangeFactory plan_with_copies(LossyParameters& state, const LossyLayout& layout);
 
 }  // namespace gradwire::exchange

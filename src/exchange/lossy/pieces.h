@@ -12,6 +12,8 @@ struct LossyPart {
   std::uint64_t first = 0;  ///< among the elements of the tensors that are exchanged together
   std::uint64_t n = 0;
   std::optional<std::size_t> begin = std::nullopt;  ///< of a range, in its tensor
+  /// An exact tensor that must not move to a lossless all-reduce, which rounds its mean otherwise.
+  bool stays_with_method = false;
 };
 
 /// The shape of a part's body. A range has one dimension.

@@ -183,9 +183,12 @@ ExchangeFactory PolicyMethod::plan_assignments(const LossyCall& call,
   std::vector<std::size_t> groups(assignments.size());
   std::vector<BucketTensor> lossless;
   for (std::size_t i = 0; i < groups.size(); ++i) {
-    if (call.tensors[i].coder->is_exact() ? !moves_exempt : !is_lossless(assignments[i])) continue;
+    const LossyPart& part = call.tensors[i];
+    const bool moves = part.coder->is_exact() ? moves_exempt && !part.stays_with_method
+                                              : is_lossless(assignments[i]);
+    if (!moves) continue;
     groups[i] = 1;
-    const auto shape = call.tensors[i].coder->shape();
+    const auto shape = part.coder->shape();
     lossless.push_back({
         .shape = {shape.begin(), shape.end()},
         .group = 1 + coding_of(candidates_[assignments[i].candidate]),

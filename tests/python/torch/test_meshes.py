@@ -115,21 +115,25 @@ def tensor_parallel(mesh):
 
 
 def check_copies(rank, world):
-    warnings, copies = record_warnings(), []
-    for shape, specs in [((2, 1, 2), ["blockwise", "topk"]), ((1, 2, 2), ["blockwise", "qsgd"])]:
+    dependent = ["lgreco(every=2,method=qsgd)", "adaptive(target_ms=0.01)", "auto(method=topk)"]
+    dependent += ["sign", "qsgd(way=two_shot)"]
+    copies = []
+    for shape, specs in [
+        ((2, 1, 2), ["topk", *dependent]),
+        ((1, 2, 2), ["qsgd", "sign", "lgreco"]),
+    ]:
         mesh = dist.init_device_mesh("cpu", shape, mesh_dim_names=("across", "within", "tensor"))
-        for spec in specs:
+        for spec in ["blockwise", *specs]:
             model = tensor_parallel(mesh)
-            optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
+            optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5, foreach=False)
             state = attach(model, spec, optimizer=optimizer)
-            train(model, optimizer, 6, rank // 2, spike=3)
+            train(model, optimizer, 14, rank // 2, spike=3)
+            if spec != "blockwise":
+                is_spared = state.plan()["2.weight"] == "lossless"
+                assert is_spared == (spec in dependent if shape[0] == 2 else spec == "lgreco")
+                assert state.plan()["0.weight"] != "lossless" or shape[0] == 1  # a small shard
             state.close()
-            copies += [p.to_local().tolist() for p in model[2:].parameters()]
-        assert "drift apart" not in warnings() or shape[0] == 1
-        if shape[0] == 2:
-            attach(tensor_parallel(mesh), "lgreco").close()
-            attach(tensor_parallel(mesh), "sign").close()
-    assert warnings().count("drift apart") == 2 * (rank < 2)
+            copies.append((spec, [p.to_local().tolist() for p in model[2:].parameters()]))
     return copies
 
 

@@ -96,7 +96,8 @@ class Tensors:
             # This rank's state takes them for exact tensors, so an empty one tells their specs.
             complete = _core.LossyState(self._state.spec, self._nodes.index, self._nodes.count)
             for name in omitted:
-                complete.add_tensor(self.describe(name))
+                if not self._state.would_drift(name):
+                    complete.add_tensor(self.describe(name))
             specs.update(complete.plan())
         return {
             name.removesuffix(self.suffixes[0]): spec

@@ -5,6 +5,7 @@ The FSDP-based ``replicate`` has the same parameter groups, with an all-reduce o
 
 from __future__ import annotations
 
+import math
 import operator
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -19,7 +20,6 @@ from gradwire.torch._comm.rendezvous import user_group
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Arguments, Options, check_arguments
 from gradwire.torch._config.roles import describe
-from gradwire.torch._config.spec import describe_spec
 from gradwire.torch._config.support import can_scatter
 from gradwire.torch._frontends.fsdp.collectives import Collectives, ranks_of
 from gradwire.torch._frontends.fsdp.unit import Unit, Wrapper, replicas_of
@@ -162,7 +162,7 @@ def _check_lossless(parts: Sequence[Any], options: Options, model: torch.nn.Modu
 
 def _protect_copies(state: Collectives, units: dict[Any, Unit]) -> None:
     """Ranks that tensor parallelism gives the same parameter must also compress it alike."""
-    named = {
+    named: dict[str, tuple[Any, Any]] = {
         name: (_compat.fsdp2_parameter(record), part)
         for part, unit in units.items()
         for record, name in unit.names.items()
@@ -170,20 +170,34 @@ def _protect_copies(state: Collectives, units: dict[Any, Unit]) -> None:
     placements = {n: _compat.fsdp2_model_placements(part, p) for n, (p, part) in named.items()}
     if not any(placements.values()):
         return
-    copies = [name for name, own in placements.items() if all(p.is_replicate() for p in own)]
+    unsplit = [name for name, own in placements.items() if all(p.is_replicate() for p in own)]
     for lossy in state.lossy_states():
-        lossy.unclipped.update(copies)
-        for name in copies:
-            spec = state.options.given[state.options.rules.group_of(named[name][0])]
-            info = describe_spec(spec.text)
-            # The tied votes of sign follow an element's place among the module's gradients.
-            if info.spans_model or "sign" in info.stages:
-                lossy.means.advice.warn(
-                    "this method also depends on other parameters, so the copies that tensor "
-                    f"parallelism keeps of {name} can drift apart. Exempt all parameters that it "
-                    f"does not split, as in rules=[gradwire.torch.Rule({name!r}, spec='lossless')]"
-                )
-                break
+        lossy.unclipped.update(unsplit)
+    # Under expert parallelism, the unsplit parameters are sharded over all ranks and have no copy.
+    ranks = max(p.device_mesh.size() for p, _ in named.values())
+    cuts = {name: _cuts_of(p, placements[name]) for name, (p, _) in named.items()}
+    copies = [
+        name
+        for name, (_, part) in named.items()
+        if part.mesh_info.mesh.size() * math.prod(count for _, count in cuts[name]) < ranks
+    ]
+    is_even = all(length % count == 0 for own in cuts.values() for length, count in own)
+    for hop in state.hops.values():
+        # In a reduce-scatter of a single method, each shard's mean depends on nothing else.
+        if hop.lossy is not None and not (hop.scatters and state.options.rules.only_exempt()):
+            means = hop.lossy.means
+            names = [name + suffix for name in copies for suffix in means.tensors.suffixes]
+            means.state.keep_copies_equal(names, has_same_layout=is_even)
+
+
+def _cuts_of(parameter: Any, placements: Sequence[Any]) -> list[tuple[int, int]]:
+    """The length of each dimension that these last placements split, and its number of parts."""
+    sizes = parameter.device_mesh.shape[parameter.device_mesh.ndim - len(placements) :]
+    return [
+        (parameter.shape[placement.dim], size)
+        for placement, size in zip(placements, sizes, strict=True)
+        if hasattr(placement, "dim")
+    ]
 
 
 def _check_replicas(replicate_group: Any, parts: Sequence[Any]) -> None:
