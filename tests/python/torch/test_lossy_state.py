@@ -7,6 +7,7 @@ import io
 import logging
 import unittest
 import weakref
+from dataclasses import replace
 from typing import Any
 from unittest import mock
 
@@ -47,10 +48,13 @@ def check_resumed(rank: int, world: int) -> Any:
         optimizer = sgd(after, plain=plain)
         optimizer.load_state_dict(rates)
         resumed.load_state_dict(kept)
+        assert resumed.stats().lossy == state.stats().lossy
         train(after, rank, range(5, 8), plain=plain, optimizer=optimizer)
         assert bits(after) == bits(whole), spec
         assert resumed.stats().steps == 8
-        assert resumed.stats().lossy == stats(whole).lossy
+        # A bucket's biases share a body, so their bytes follow the buckets, which have changed.
+        counted = resumed.stats().lossy
+        assert counted == replace(stats(whole).lossy, exact_bytes=counted.exact_bytes)
         assert bytes(resumed.state_dict()["lossy"]) == bytes(stats_of(whole).state_dict()["lossy"])
         states[spec] = kept
     load_other_states(states)
