@@ -468,6 +468,21 @@ def test_policies_do_not_take_device_time_for_network_time():
     accelerator.run(policies, 4)
 
 
+def policy_without_compression(rank, world, device):
+    """In steps 4 and 5, auto leaves all buckets to the device's group."""
+    begin(range(world))
+    state = attach(model := replicated(device), "auto(method=topk(dense_below=0))")
+    assert not train(model, steps=range(5))[1]
+    assert state.stats().plain_bytes
+    next(model.parameters()).register_hook(lambda gradient: gradient / rank)
+    with pytest.raises(RuntimeError, match="a rank's gradient is not finite"):
+        train(model, steps=[5])
+
+
+def test_a_policy_checks_the_means_of_the_devices_group_without_a_wait():
+    accelerator.run(policy_without_compression, 2)
+
+
 def sharded_auto(rank, world, device):
     expected, _ = train(replicated(CPU, begin(range(world))), steps=range(12))
     attach(model := sharded(device, dist.init_device_mesh(device.type, (world,))), "auto")

@@ -32,17 +32,13 @@ class PlainMeans:
         copied = None if stream is None else _compat.sleeping_event(stream)
         self._findings.append(_Finding(layout, extremes, copied))
 
-    @property
-    def last_copy(self) -> torch.Event | None:
-        """After this event, ``take_error`` hardly waits."""
-        return self._findings[-1].copied if self._findings else None
+    def copies(self) -> list[torch.Event]:
+        return [finding.copied for finding in self._findings if finding.copied is not None]
 
     def take_error(self, where: str) -> ArgumentError | None:
-        """Call it once the step's all-reduces have ended."""
+        """Call it once the step's all-reduces and the ``copies`` have ended."""
         findings, self._findings = self._findings, []
-        for layout, extremes, copied in findings:
-            if copied is not None:
-                copied.synchronize()
+        for layout, extremes, _ in findings:
             if not extremes.isfinite().all():
                 return ArgumentError(
                     f"{where}, {layout.label}: a rank's gradient is not finite. With a GradScaler, "

@@ -141,8 +141,9 @@ class HostRoute:
             tuner = self._context.tuner
             # A step that is measured ends when the device has run its collectives.
             last = tuner.spans.last if tuner.is_measuring else None
-            last = last or self._context.plain_means.last_copy
-            if has_exchanged or tuner.decides or last is not None:
+            for copied in (copies := self._context.plain_means.copies()):
+                self._supervisor.submit(end, lambda: None, copied)  # Later jobs queue behind it.
+            if has_exchanged or tuner.decides or last is not None or copies:
                 self._supervisor.submit(end, job, last)
             else:  # It needs no collective, and so no other thread.
                 self._supervisor.attempt(end, job)
