@@ -81,12 +81,13 @@ CLIENTS = ["cli", "python/bindings", "examples"]
 FOR_BINDINGS = {
     f"methods/{name}.h"
     for name in (
+        "copies",
         "experimental/lgc/access",
         "forks",
+        "non_finite",
         "resuming",
         "saved_size",
         "shared_state",
-        "spikes",
         "tensor_state",
         "warm_up",
         "warnings",

@@ -4,6 +4,7 @@
 
 #include "base/fail.h"
 #include "exchange/exact/pieces.h"
+#include "methods/copies.h"
 #include "methods/learned.h"
 #include "methods/policy/method.h"
 #include "methods/resuming.h"
@@ -131,7 +132,10 @@ lossy::TensorCoder& exchange::LossyParameters::coder(const LossyTensor& tensor) 
     loaded.erase(waiting);
   }
   if (tensor.exact) always_exact.insert(tensor.name);
-  return coders.emplace(tensor.name, std::move(coder)).first->second;
+  auto& [name, added] = *coders.emplace(tensor.name, std::move(coder)).first;
+  by_name.emplace(name, &added);
+  ineffective_warning.reset();
+  return added;
 }
 
 LossyState::LossyState(std::string_view spec, unsigned rank, unsigned world, int threads)
@@ -170,8 +174,10 @@ void LossyState::end_step(bool applied) {
 std::vector<std::pair<std::string, std::string>> LossyState::plan() const {
   const std::scoped_lock lock(state_->mutex);
   std::vector<std::pair<std::string, std::string>> specs;
-  for (const auto& [name, coder] : state_->coders)
-    specs.emplace_back(name, state_->methods.spec_of(coder));
+  for (const auto& [name, coder] : state_->coders) {
+    const bool is_spared = lossy::would_drift(*this, name);
+    specs.emplace_back(name, is_spared ? "lossless" : state_->methods.spec_of(coder));
+  }
   return specs;
 }
 
@@ -186,7 +192,9 @@ PolicyStatus LossyState::status() const {
 bool LossyState::is_plain() const {
   const std::scoped_lock lock(state_->mutex);
   const auto* policy = policy_of(*state_);
-  return policy != nullptr && !state_->methods.has_rules() && policy->is_plain(step());
+  // A plain all-reduce adds in another order than the exchange that another copy may still take.
+  const bool has_exceptions = state_->methods.has_rules() || !state_->copies.empty();
+  return policy != nullptr && !has_exceptions && policy->is_plain(step());
 }
 
 void LossyState::note_plain(double seconds) {
@@ -214,6 +222,7 @@ std::vector<LossyDelay> LossyState::delays(std::optional<double> keep) const {
   exchange::check_keep(keep);
   std::vector<LossyDelay> delays;
   for (const auto& [name, coder] : state_->coders) {
+    if (!coder.has_feedback() || lossy::would_drift(*this, name)) continue;
     const auto* policy = dynamic_cast<const lossy::PolicyMethod*>(&state_->methods.of(name));
     const lossy::OnDelay action = coder.pipeline().on_delay;
     if (action == lossy::OnDelay::ignore || (policy && !policy->is_lossy(name))) continue;
@@ -226,9 +235,9 @@ std::vector<LossyDelay> LossyState::delays(std::optional<double> keep) const {
 void LossyState::adjust(std::string_view name, const LossyAdjustment& adjustment) {
   const std::scoped_lock lock(state_->mutex);
   feedback::check_options({.momentum = adjustment.momentum.value_or(0)});
-  if (const auto found = state_->coders.find(name); found != state_->coders.end()) {
-    found->second.adjust(adjustment);
-    state_->loop.note_adjustment(found->second, adjustment);
+  if (const auto found = state_->by_name.find(name); found != state_->by_name.end()) {
+    found->second->adjust(adjustment);
+    state_->loop.note_adjustment(*found->second, adjustment);
   }
 }
 
@@ -275,6 +284,9 @@ std::uint64_t LossyState::uncompressed_values(const LossyTensor& tensor) const {
 
 void LossyState::forget_tensors() {
   state_->loop.begin_step();
+  ++state_->generation;
+  state_->by_name.clear();
+  state_->ineffective_warning.reset();
   state_->coders.clear();
   state_->loaded.clear();
   state_->always_exact.clear();
@@ -416,6 +428,7 @@ void LossyState::load(std::span<const std::uint8_t> bytes) {
   if (other) {
     state_->methods = std::move(*other);
     ++state_->generation;
+    state_->ineffective_warning.reset();
   }
   state_->loaded = std::move(loaded);
   state_->step = saved.step;

@@ -7,6 +7,7 @@
 #include <mutex>
 #include <set>
 #include <string>
+#include <unordered_map>
 
 #include "gradwire/lossy.h"
 #include "lossy/coder/team.h"
@@ -33,12 +34,18 @@ struct LossyParameters {
   lossy::MethodRules methods;
   std::string given;             ///< the spec as the program has written it
   std::string spec;              ///< canonical; `methods` follows the defaults of a loaded state
-  std::uint64_t generation = 0;  ///< counts replacements of `methods`, which outdate buckets' plans
+  std::uint64_t generation = 0;  ///< counts the changes that outdate buckets' plans or coders
   unsigned rank = 0, world = 1;
   std::uint64_t step = 0;
   std::optional<double> plain_bits;  ///< see limit_warm_up
   std::map<std::string, lossy::TensorCoder, std::less<>> coders;
+  /// An index of `coders`, for the calls that name every tensor in every step.
+  std::unordered_map<std::string_view, lossy::TensorCoder*> by_name;
+  /// ineffective_spec_warning of `coders`, until they or `methods` change.
+  mutable std::optional<std::string> ineffective_warning;
   std::set<std::string, std::less<>> always_exact;  ///< by LossyTensor::exact, whatever the method
+  std::set<std::string, std::less<>> copies;        ///< see methods/copies.h
+  bool copies_have_same_layout = true;
   /// Of names that no bucket has named yet.
   struct Loaded {
     std::vector<std::uint64_t> shape;
@@ -61,5 +68,9 @@ struct LossyParameters {
   /// stands for another shape, or was exact and is not now or the other way round.
   lossy::TensorCoder& coder(const LossyTensor& tensor);
 };
+
+/// MethodRules::plan, in which the `copies` that would drift are exact tensors. `state` outlives
+/// the result.
+ExchangeFactory plan_with_copies(LossyParameters& state, const LossyLayout& layout);
 
 }  // namespace gradwire::exchange

@@ -141,7 +141,9 @@ class HostRoute:
             tuner = self._context.tuner
             # A step that is measured ends when the device has run its collectives.
             last = tuner.spans.last if tuner.is_measuring else None
-            if has_exchanged or tuner.decides or last is not None:
+            for copied in (copies := self._context.plain_means.copies()):
+                self._supervisor.submit(end, lambda: None, copied)  # Later jobs queue behind it.
+            if has_exchanged or tuner.decides or last is not None or copies:
                 self._supervisor.submit(end, job, last)
             else:  # It needs no collective, and so no other thread.
                 self._supervisor.attempt(end, job)
@@ -375,6 +377,8 @@ class HostRoute:
         end.stage = Stage.EXCHANGING
         for came, seconds in tuner.spans.take():
             tuner.note_bucket(came, seconds)
+        if (refusal := context.plain_means.take_error(end.where)) is not None:
+            failures.note(refusal, publish=False)
         numbers, status = tuner.numbers(), 0
         backward = None if lossy is None else self._lossy_pass()
         if backward is not None:
