@@ -34,7 +34,11 @@ void SpikeGuard::before_add(const Feedback& feedback, const Gradient& piece, std
   const double share = static_cast<double>(seen) / static_cast<double>(feedback.elements());
   squares_ += squared_norm(piece);
   size_ = std::max(size_, std::sqrt(squares_ / std::min(share, 1.0)));
-  if (before_ || size_ <= *limit_) return;
+  if (before_) return;
+  if (size_ <= *limit_ && !std::isnan(squares_)) {
+    has_added_before_copy_ = true;
+    return;
+  }
   before_ = Copy{
       .residual = copy_unless_zero(feedback.residual()),
       .momentum = copy_unless_zero(feedback.momentum()),

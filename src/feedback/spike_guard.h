@@ -22,8 +22,12 @@ class SpikeGuard {
 
   /// Multiplies by `factor` what has changed since the first spike, if there was one.
   void scale(Feedback& feedback, float factor) const;
-  bool has_spike() const noexcept { return before_.has_value(); }
-  void forget() noexcept { before_.reset(); }
+  /// Tells whether the copy is from before all that was added since `forget`.
+  bool has_copy_of_step() const noexcept { return before_ && !has_added_before_copy_; }
+  void forget() noexcept {
+    before_.reset();
+    has_added_before_copy_ = false;
+  }
 
  private:
   /// An array of zeros is empty.
@@ -36,6 +40,7 @@ class SpikeGuard {
   double squares_ = 0;
   double size_ = 0;
   std::optional<Copy> before_;
+  bool has_added_before_copy_ = false;
 };
 
 }  // namespace gradwire::feedback

@@ -372,7 +372,9 @@ void LossyBucket::State::begin_step(std::uint8_t* data, bool is_own_only) {
   for (const BucketMember& member : members) {
     const bool is_there = data != nullptr && !is_own_only;
     member.part.buffer->reset(is_there ? data + member.part.first * width : nullptr);
-    if (member.part.coder != nullptr) member.part.coder->commit();
+    if (member.part.coder == nullptr) continue;
+    member.part.coder->commit();
+    member.part.buffer->set_factor(member.part.coder->mean_factor());
   }
   if (data == nullptr || !is_own_only) return;
   for (const LossyPart& part : all.tensors) part.buffer->reset(data + part.first * width);

@@ -64,13 +64,27 @@ void TensorBuffer::set_error(std::exception_ptr error) noexcept {
 }
 
 void TensorBuffer::put(std::size_t first, std::span<const float> mean) {
-  lossy::from_floats(mean, dtype_, elements(first, mean.size()));
-  const Squares squares{.first = first, .n = mean.size(), .sum = squares_of(mean)};
+  const std::span<std::uint8_t> out = elements(first, mean.size());
+  Squares squares{.first = first, .n = mean.size(), .sum = squares_of(mean)};
+  if (factor_ == 1) {
+    lossy::from_floats(mean, dtype_, out);
+  } else {
+    const std::size_t width = element_size(dtype_);
+    squares.sum *= double{factor_} * double{factor_};
+    std::array<float, 1024> scratch;  // NOLINT(*-member-init): it is written before it is read
+    for (std::size_t at = 0; at < mean.size(); at += scratch.size()) {
+      const std::span block(scratch.data(), std::min(scratch.size(), mean.size() - at));
+      for (std::size_t i = 0; i < block.size(); ++i) block[i] = factor_ * mean[at + i];
+      lossy::from_floats(block, dtype_, out.subspan(at * width, block.size() * width));
+    }
+  }
   const std::scoped_lock lock(mutex_);
   squares_.push_back(squares);
 }
 
 void TensorBuffer::put(lossy::Selected mean) {
+  if (factor_ != 1)
+    for (float& value : mean.values) value *= factor_;
   squares_ = {{.first = 0, .n = size_, .sum = squares_of(mean.values)}};
   if (memory_ == nullptr && mean.values.size() * kSparseRatio <= size_) {
     storage_ = Buffer();

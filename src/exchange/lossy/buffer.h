@@ -29,6 +29,8 @@ class TensorBuffer {
   TensorBuffer(DType dtype, std::size_t size) : dtype_(dtype), size_(size) {}
   /// Frees the last step's data. `memory` is the caller's, or null.
   void reset(std::uint8_t* memory);
+  /// From now on, `put` multiplies a dense or sparse mean by this.
+  void set_factor(float factor) noexcept { factor_ = factor; }
 
   std::size_t size() const noexcept { return size_; }
   /// Threads may use different ranges at once, here and in the dense `put`.
@@ -67,6 +69,7 @@ class TensorBuffer {
 
   DType dtype_;
   std::size_t size_;
+  float factor_ = 1;
   std::uint8_t* memory_ = nullptr;
   Buffer storage_;  ///< in place of `memory_`
   Input input_ = Input::raw;

@@ -91,6 +91,9 @@ class TensorCoder {
   // The settings of a step.
   /// Holds until the next call.
   void adjust(const LossyAdjustment& adjustment);
+  /// The mean is delivered times this factor, which no part of the state depends on.
+  float mean_factor() const noexcept { return mean_factor_; }
+  void set_mean_factor(float factor) noexcept { mean_factor_ = factor; }
   /// Whether the tensor is sent losslessly in all steps, or in this one.
   bool is_exact() const noexcept { return pipeline_.is_dense(shape_); }
   bool is_dense(std::uint64_t step) const noexcept {
@@ -123,6 +126,8 @@ class TensorCoder {
   Bytes save() const;
   /// Throws as Feedback::load does, changing nothing.
   void load(ByteSpan bytes);
+  /// Returns a coder for the same tensor, without residuals.
+  TensorCoder empty_copy() const;
   void copy_state(const TensorCoder& from);
   /// Replaces the residuals by the sums of those of `old`, which may be empty. They are scaled to
   /// add as much to the mean over these ranks as they did to that over `old_world`.
@@ -149,7 +154,6 @@ class TensorCoder {
 
   void defer(Change change);
   std::size_t asked_of_whole(const CoderStep& step) const noexcept;
-  TensorCoder empty_copy() const;
 
   Pipeline pipeline_;
   std::string name_;
@@ -159,6 +163,7 @@ class TensorCoder {
   feedback::Feedback feedback_;
   feedback::SpikeGuard spike_guard_;
   Slice slice_;
+  float mean_factor_ = 1;
   SidcoState sidco_;
   feedback::StateArray mean_momentum_, mean_residual_;  ///< empty until they are used
   std::unique_ptr<TensorState> method_state_;
