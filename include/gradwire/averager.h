@@ -35,7 +35,8 @@ struct SgdSettings {
   double dampening = 0;
   bool nesterov = false;
   /// The averager sets this if the method has already applied the momentum. The mean is then added
-  /// to the step directly, times 1 - dampening, and only the weight decay enters the velocity.
+  /// to the step directly, times 1 - dampening, and only the weight decay enters the velocity. The
+  /// mean has the size of a gradient, so that dampening is negative.
   bool mean_is_velocity = false;
   /// The optimizer has a velocity from earlier steps. This serves only to warn of a resumed job
   /// that has not loaded its averager.
@@ -54,6 +55,17 @@ struct AdamSettings {
 struct OtherOptimizer {
   std::string name;                     ///< Warnings use it.
   std::optional<double> momentum = {};  ///< It is empty if it is unknown.
+};
+
+/// A parameter's gradient, as a framework holds it between two steps.
+struct SeenGradient {
+  std::size_t parameter = 0;
+  bool exists = true;
+  /// They are in host memory, and laid out like the parameter's part of the buffer.
+  std::span<const std::uint8_t> values = {};
+  /// For `note_seen_applied` after a single pass, it can take the place of the values.
+  std::optional<double> norm = {};
+  bool has_moved = false;  ///< The weights have changed since the last step of the averager.
 };
 
 // NOLINTEND(readability-redundant-member-init)
@@ -109,6 +121,8 @@ class GradientAverager {
   GradientAverager(const GradientAverager&) = delete;
   GradientAverager& operator=(const GradientAverager&) = delete;
 
+  /// Tells whether a lossy method takes any gradient. A cast alone is none.
+  bool is_lossy() const noexcept;
   /// Returns the size of the buffer.
   std::size_t bytes() const noexcept;
   /// Returns the byte of the buffer at which a trained parameter starts.
@@ -117,8 +131,9 @@ class GradientAverager {
   /// Describes the optimizer of all parameters, or of one. Call it before the first step and after
   /// each change, alike on all ranks.
   void set_optimizer(const OptimizerSettings& settings, std::optional<std::size_t> parameter = {});
-  /// These return the settings with which to apply the last step's mean. A lossy method changes
-  /// them. They throw Error(invalid_argument) unless the parameter has such an optimizer.
+  /// These return the settings with which to apply the last step's mean. If a lossy method has
+  /// changed them, further steps fail until the loop has read them or called `discard`. They throw
+  /// Error(invalid_argument) unless the parameter has such an optimizer.
   SgdSettings sgd(std::size_t parameter) const;
   AdamSettings adam(std::size_t parameter) const;
 
@@ -140,6 +155,19 @@ class GradientAverager {
   /// buffer means nothing, and a lossy method has left its state unchanged.
   bool is_used(std::size_t parameter) const;
 
+  // A lossy method keeps parts of each gradient for later steps, so it must hear what the loop does
+  // with them. All ranks make these calls alike, between steps. They do not communicate, and
+  // lossless specs ignore them.
+
+  /// Tells by what the loss is multiplied from now on, if at all. While a scale is set, 1 included,
+  /// a gradient that is not finite makes the means NaN on all ranks instead of throwing.
+  void set_loss_scale(std::optional<double> scale);
+  /// Takes the means as the optimizer gets them, if the loop clips or otherwise edits them. A spike
+  /// that was clipped then stays clipped. Call it in every step.
+  void note_applied(FlatBuffer gradients);
+  /// Takes the last step back, for a loop that skips its batch.
+  void discard();
+
   /// Under "sgc" the ranks' weights drift apart. Call this after every optimizer step, with the
   /// weights laid out like the gradients, and it averages them when that is due.
   void resync(FlatBuffer weights);
@@ -156,6 +184,19 @@ class GradientAverager {
   /// same spec, parameters and number of ranks. With `group`, `saved` comes from LossyState::save
   /// in a program that had one bucket of all parameters with that group.
   void load(std::span<const std::uint8_t> saved, const std::optional<LocalGroup>& group = {});
+
+  // A class such as DataParallel uses these to find out by itself what the loop does.
+
+  /// Promises the next two reports. `held` lists the parameters of the optimizer.
+  void watch(std::span<const std::size_t> held);
+  /// Reports the awaited gradients before each backward pass. The next step accumulates onto those
+  /// that are still there, which its buffer must then include.
+  void note_seen_left(std::span<const SeenGradient> gradients);
+  /// Reports the gradients of all held parameters before the optimizer's step.
+  void note_seen_applied(std::span<const SeenGradient> gradients);
+  bool is_awaited(std::size_t parameter) const;
+  /// Saves the state as it would be after that report of the awaited gradients.
+  std::vector<std::uint8_t> save_seen(std::span<const SeenGradient> left) const;
 
  private:
   class State;

@@ -22,6 +22,7 @@
 #include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 #include <c10/util/ScopeExit.h>
+#include <torch/csrc/autograd/graph_task.h>
 #include <torch/nn/module.h>
 #include <torch/optim.h>
 
@@ -42,8 +43,7 @@ class DataParallel {
         optimizer_(&optimizer),
         comm_(comm),
         parameters_(parameters_of(model)),
-        averager_(comm, spec, describe(parameters_, model)),
-        is_lossy_(is_lossy_method(spec)) {
+        averager_(comm, spec, describe(parameters_, model)) {
     MPI_Comm_rank(comm, &rank_);
     for (const Parameter& parameter : parameters_) broadcast(parameter.weight);
     broadcast_buffers();
@@ -71,20 +71,15 @@ class DataParallel {
   DataParallel& operator=(DataParallel&&) = delete;
 
   /// Runs the backward pass while it exchanges the gradients. Each `.grad()` is then the mean over
-  /// all ranks, including what plain `loss.backward()` calls have accumulated before. The next call
-  /// reuses the memory of those means.
+  /// all ranks, including what earlier passes of either kind have accumulated. The next call reuses
+  /// the memory of those means. A batch that the loop clears without `step` leaves no trace.
   ///
   /// If any rank's pass throws, or a lossy method meets a NaN, all ranks clear their gradients and
   /// throw the same Error. They can go on with the next batch, unless its kind is `transport`. A
   /// rank whose forward pass has failed joins them by passing an undefined tensor.
   void backward(const torch::Tensor& loss) {
-    if (is_lossy_ && std::exchange(awaits_step_, true)) {
-      warn_once(
-          "backward() was called twice without step(), which a lossy method cannot follow. "
-          "Call DataParallel::step() instead of the optimizer's, accumulate with plain "
-          "loss.backward(), and use a lossless spec with LBFGS");
-    }
     describe_optimizer();
+    look();
     averager_.begin({gradients_.data_ptr(), averager_.bytes()});
     try {
       run_pass(loss);
@@ -105,17 +100,34 @@ class DataParallel {
   torch::Tensor step(const torch::optim::Optimizer::LossClosure& closure = nullptr) {
     torch::Tensor loss;
     if (!closure) warn_of_local_gradients();
-    if (is_lossy_ && is_adaptable()) {
+    const auto evaluate = [&] {
       if (closure) loss = mean_loss(closure);
+      note_applied();
+      return loss;
+    };
+    if (averager_.is_lossy() && is_adaptable()) {
+      evaluate();
       step_adapted();
+    } else if (closure) {
+      loss = optimizer_->step(evaluate);
     } else {
-      loss = closure ? optimizer_->step([&] { return mean_loss(closure); }) : optimizer_->step();
+      evaluate();
+      loss = optimizer_->step();
     }
-    awaits_step_ = false;
     if (averager_.needs_resync()) resync();
     show_warnings();
     return loss;
   }
+
+  /// Skips the batch: it clears the gradients, and takes their passes back out of a lossy method.
+  void discard() {
+    averager_.discard();
+    for (Parameter& parameter : parameters_) parameter.weight.mutable_grad() = torch::Tensor();
+    passes_ = 0;
+  }
+
+  /// Tells a lossy method by what the loss is multiplied, as GradientAverager::set_loss_scale does.
+  void set_loss_scale(std::optional<double> scale) { averager_.set_loss_scale(scale); }
 
   /// Gives all ranks the buffers of rank 0 again, such as the running statistics of batch
   /// normalization. Call it before you evaluate the model, which must still exist.
@@ -125,7 +137,7 @@ class DataParallel {
 
   /// Returns this rank's error-feedback state. Every rank saves its own, after `step`, beside the
   /// model and the optimizer.
-  std::vector<std::uint8_t> save() const { return averager_.save(); }
+  std::vector<std::uint8_t> save() const { return averager_.save_seen(left().gradients); }
   /// Takes what this rank has saved, as GradientAverager::load does.
   void load(std::span<const std::uint8_t> saved) {
     averager_.load(saved);
@@ -146,6 +158,7 @@ class DataParallel {
     bool is_touched = false;  ///< A pass has reached it since the last exchange.
     bool is_sent = false;     ///< This step's gradient is in the buffer.
     torch::Tensor unused;     ///< This gradient is put back if no rank uses the parameter.
+    torch::Tensor sample;     ///< These are some of its weights at the time of the last exchange.
   };
 
   /// A gradient that autograd is about to accumulate.
@@ -173,6 +186,11 @@ class DataParallel {
       parameter.strides = torch::empty_like(weight, torch::kMeta).strides().vec();
     }
     return parameters;
+  }
+
+  static bool has_changed(const Parameter& parameter) {
+    const torch::Tensor& weight = parameter.weight;
+    return weight.scalar_type() != parameter.dtype || weight.sizes() != parameter.sizes;
   }
 
   static DType dtype_of(c10::ScalarType type) {
@@ -271,8 +289,8 @@ class DataParallel {
       const torch::Tensor& weight = parameter.weight;
       TORCH_CHECK(parameter.is_trained || !weight.requires_grad(), parameter.name,
                   " was frozen when DataParallel was made; make a new one");
-      TORCH_CHECK(weight.scalar_type() == parameter.dtype && weight.sizes() == parameter.sizes,
-                  parameter.name, " has changed its dtype or shape; make a new DataParallel");
+      TORCH_CHECK(!has_changed(parameter), parameter.name,
+                  " has changed its dtype or shape; make a new DataParallel");
     }
     TORCH_CHECK(loss.defined(), "the loss is undefined");
     is_in_pass_ = true;
@@ -288,7 +306,11 @@ class DataParallel {
     const std::scoped_lock lock(mutex_);
     Parameter& parameter = parameters_[number];
     parameter.is_touched = true;
-    if (!is_in_pass_) return;
+    if (!is_in_pass_) {
+      const int pass = torch::autograd::get_current_graph_task_id();
+      if (std::exchange(looked_in_, pass) != pass) look();
+      return;
+    }
     TORCH_CHECK(!parameter.is_sent, parameter.name,
                 " has got a second gradient in one pass, as from a nested call of backward()");
     const torch::Device device = parameter.weight.device();
@@ -346,7 +368,7 @@ class DataParallel {
     try {
       averager_.finish(failure);
     } catch (...) {
-      awaits_step_ = false;
+      passes_ = 0;
       for (Parameter& parameter : parameters_)
         parameter.weight.mutable_grad() = parameter.unused = torch::Tensor();
       throw;
@@ -360,8 +382,79 @@ class DataParallel {
       torch::Tensor gradient = std::exchange(parameter.unused, {});
       if (averager_.is_used(i)) gradient = part_of(gradients_, i).to(parameter.weight.device());
       parameter.weight.mutable_grad() = gradient;
+      if (averager_.is_awaited(i)) parameter.sample = sample_of(parameter.weight).clone();
     }
+    ++passes_;
     show_warnings();
+  }
+
+  // --- what the loop does with the means --------------------------------------------------------
+
+  /// The copies hold those of the values that the gradients do not have in host memory.
+  struct Seen {
+    std::vector<SeenGradient> gradients;
+    std::vector<torch::Tensor> copies;
+  };
+
+  /// LibTorch's optimizers leave a weight's version unchanged, so values are compared.
+  torch::Tensor sample_of(const torch::Tensor& weight) const {
+    const auto share = (std::int64_t{1} << 18U) / std::ssize(parameters_);
+    const std::int64_t length = std::min(weight.numel(), std::max<std::int64_t>(share, 1024));
+    const torch::Tensor values = weight.detach();
+    return values.is_non_overlapping_and_dense() ? values.as_strided({length}, {1})
+                                                 : values.flatten().narrow(0, 0, length);
+  }
+
+  SeenGradient& see(std::size_t number, Seen& seen) const {
+    const Parameter& parameter = parameters_[number];
+    torch::Tensor gradient = parameter.weight.grad();
+    seen.gradients.push_back({.parameter = number, .exists = gradient.defined()});
+    if (!gradient.defined()) return seen.gradients.back();
+    const bool is_usable = gradient.is_cpu() && gradient.layout() == torch::kStrided &&
+                           gradient.scalar_type() == parameter.dtype &&
+                           gradient.strides() == parameter.strides;
+    if (!is_usable) {
+      const torch::NoGradGuard no_grad;
+      gradient = torch::empty_strided(parameter.sizes, parameter.strides, parameter.dtype)
+                     .copy_(gradient.to_dense());
+      seen.copies.push_back(gradient);
+    }
+    seen.gradients.back().values = {static_cast<const std::uint8_t*>(gradient.data_ptr()),
+                                    gradient.nbytes()};
+    return seen.gradients.back();
+  }
+
+  /// Returns what is left of the means that no step has taken.
+  Seen left() const {
+    Seen seen;
+    for (std::size_t i = 0; i < parameters_.size(); ++i) {
+      const Parameter& parameter = parameters_[i];
+      if (!parameter.is_trained || !averager_.is_awaited(i) || has_changed(parameter)) continue;
+      const torch::Tensor now = sample_of(parameter.weight).to(parameter.sample.device());
+      see(i, seen).has_moved = !now.equal(parameter.sample);
+    }
+    return seen;
+  }
+
+  /// It must come before a backward pass changes any gradient.
+  void look() { averager_.note_seen_left(left().gradients); }
+
+  void note_applied() {
+    Seen seen;
+    std::map<std::size_t, torch::Tensor> norms;
+    for (const std::size_t number : averager_.is_lossy() ? held() : std::vector<std::size_t>()) {
+      const torch::Tensor& gradient = parameters_[number].weight.grad();
+      // After a single pass, the values need not leave their device.
+      if (passes_ <= 1 && gradient.defined() && !gradient.is_cpu()) {
+        norms.emplace(number, gradient.detach().norm(2, {}, false, torch::kDouble));
+      } else {
+        see(number, seen);
+      }
+    }
+    for (const auto& [number, norm] : norms)
+      seen.gradients.push_back({.parameter = number, .norm = norm.item<double>()});
+    averager_.note_seen_applied(seen.gradients);
+    passes_ = 0;
   }
 
   // --- the optimizer ----------------------------------------------------------------------------
@@ -377,6 +470,16 @@ class DataParallel {
     const auto found = numbers_.find(weight.unsafeGetTensorImpl());
     if (found == numbers_.end() || !parameters_[found->second].is_trained) return std::nullopt;
     return found->second;
+  }
+
+  /// Returns the numbers of the optimizer's parameters, in its order.
+  std::vector<std::size_t> held() const {
+    std::vector<std::size_t> numbers;
+    for (const torch::optim::OptimizerParamGroup& group : optimizer_->param_groups())
+      for (const torch::Tensor& weight : group.params())
+        if (const auto number = weight.defined() ? number_of(weight) : std::nullopt)
+          numbers.push_back(*number);
+    return numbers;
   }
 
   template <typename State>
@@ -426,6 +529,7 @@ class DataParallel {
 
   /// Schedulers and checkpoints may change the optimizer at any time, so this runs in every step.
   void describe_optimizer() {
+    if (averager_.is_lossy()) averager_.watch(held());
     for (const torch::optim::OptimizerParamGroup& group : optimizer_->param_groups()) {
       for (const torch::Tensor& weight : group.params()) {
         if (!weight.defined()) continue;
@@ -433,7 +537,7 @@ class DataParallel {
           warn_once(
               "the optimizer has a tensor that is no parameter of the model, so its gradient "
               "is not averaged. Register it in the module before you make DataParallel");
-        } else if (const auto number = number_of(weight); number && is_lossy_) {
+        } else if (const auto number = number_of(weight); number && averager_.is_lossy()) {
           averager_.set_optimizer(settings_of(group.options(), weight), number);
         }
       }
@@ -487,10 +591,13 @@ class DataParallel {
              std::vector<Velocity>& velocities) const {
     if (auto* sgd = dynamic_cast<torch::optim::SGDOptions*>(&options)) {
       const SgdSettings settings = averager_.sgd(number);
-      sgd->momentum(settings.momentum).dampening(settings.dampening).nesterov(settings.nesterov);
-      if (!settings.mean_is_velocity) return;
-      // SGD does not dampen its first step.
-      const double weight_of_mean = settings.has_stepped ? 1 - settings.dampening : 1;
+      if (!settings.mean_is_velocity) {
+        sgd->momentum(settings.momentum).dampening(settings.dampening).nesterov(settings.nesterov);
+        return;
+      }
+      // The weight decay keeps SGD's own settings, which do not dampen the first step.
+      double weight_of_mean = 1 - settings.dampening;
+      if (!settings.has_stepped && sgd->dampening() != 1) weight_of_mean /= 1 - sgd->dampening();
       const torch::Tensor& weight = parameters_[number].weight;
       velocities.push_back(
           {.weight = weight, .mean = weight.grad(), .rate = sgd->lr() * weight_of_mean});
@@ -533,13 +640,13 @@ class DataParallel {
   std::map<const void*, std::size_t> numbers_;  ///< These index `parameters_` by their tensors.
   torch::Tensor gradients_;                     ///< It must outlive a step of the averager.
   GradientAverager averager_;
-  bool is_lossy_;
-  bool awaits_step_ = false;
+  unsigned passes_ = 0;  ///< So many have been exchanged since the last step.
   std::set<std::string> warned_;
 
   /// Autograd has a thread for each device, so hooks may run at the same time.
   std::mutex mutex_;
   bool is_in_pass_ = false;
+  int looked_in_ = -1;  ///< This plain backward pass has been preceded by `look`.
   std::map<std::thread::id, Arrival> arrivals_;
 };
 

@@ -31,8 +31,9 @@ struct Call {
   LossyBucket* lossy = nullptr;     ///< then it says all else
   LossyStep facts = {};             ///< of its step
   std::optional<Error> error = {};  ///< of an argument; nothing else is then of use
-  /// All ranks learn whether any has set this. It travels in the vote on the outcome.
-  bool raises_flag = false;
+  /// It is asked when this rank's part of the call has succeeded. All ranks learn the OR of the
+  /// results, which travels in the vote on the outcome.
+  std::function<std::uint32_t()> flags = {};
 
   Description describe() const;
   ExchangeOptions exchange_options() const;

@@ -1,5 +1,4 @@
-// local_group of gradwire/mpi.h. Checkpoints keep each tensor's residual on its coder, so a change
-// to how the coders are chosen would keep jobs from resuming.
+// local_group of gradwire/mpi.h.
 #include "mpi/local_group.h"
 
 #include <algorithm>
@@ -13,12 +12,10 @@
 #include "methods/policy/method.h"
 #include "methods/state.h"
 #include "mpi/channel.h"
+#include "training/nodes.h"
 
 namespace gradwire::mpi {
 namespace {
-
-/// A tensor is sliced if it has this many elements, and a quarter of a rank's fair share.
-constexpr std::uint64_t kLeastSliced = std::uint64_t{1} << 20U;
 
 std::string describe(const LossyState& state, const std::vector<LossyTensor>& tensors) {
   std::string list;
@@ -49,29 +46,6 @@ std::vector<std::uint64_t> sizes_of(const std::vector<LossyTensor>& tensors) {
   return sizes;
 }
 
-/// From the largest tensor down, each goes to the rank with the fewest elements so far.
-std::vector<std::uint32_t> choose_coders(const LossyState& state,
-                                         const std::vector<LossyTensor>& tensors, unsigned ranks) {
-  const std::vector<std::uint64_t> sizes = sizes_of(tensors);
-  const std::uint64_t total = std::reduce(sizes.begin(), sizes.end());
-  const std::uint64_t least_sliced = std::max(kLeastSliced, total / 4 / ranks);
-  std::vector<std::size_t> order(tensors.size());
-  std::iota(order.begin(), order.end(), std::size_t{0});
-  std::ranges::stable_sort(order, std::greater(), [&](std::size_t t) { return sizes[t]; });
-  std::vector<std::uint32_t> coders(tensors.size());
-  std::vector<std::uint64_t> loads(ranks);
-  for (const std::size_t t : order) {
-    if (sizes[t] >= least_sliced && !tensors[t].exact && state.can_slice(tensors[t], ranks)) {
-      coders[t] = LocalGroup::kSliced;
-      continue;
-    }
-    const auto idlest = std::ranges::min_element(loads);
-    *idlest += sizes[t];
-    coders[t] = static_cast<std::uint32_t>(idlest - loads.begin());
-  }
-  return coders;
-}
-
 }  // namespace
 
 LocalGroup choose_group(const LossyState& state, const std::vector<LossyTensor>& tensors,
@@ -80,7 +54,12 @@ LocalGroup choose_group(const LossyState& state, const std::vector<LossyTensor>&
   if (group.node_count() == 1 || is_policy(state))
     std::iota(group.nodes.begin(), group.nodes.end(), 0U);
   group.slices = state.spans_model() ? 1 : smallest_node(group.nodes);
-  group.coders = choose_coders(state, tensors, group.slices);
+  std::vector<bool> can_slice;
+  can_slice.reserve(tensors.size());
+  for (const LossyTensor& tensor : tensors)
+    can_slice.push_back(!tensor.exact && state.can_slice(tensor, group.slices));
+  group.coders = training::choose_coders(sizes_of(tensors), can_slice, group.slices,
+                                         training::CoderOrder::largest_first);
   return group;
 }
 

@@ -170,7 +170,8 @@ void Operation::stop() {
 /// Says how this rank has ended. What peers have under way to it is still taken.
 void Operation::end(Ending ending) {
   stop();
-  agreement_->end(std::move(ending), call_.raises_flag);
+  const bool has_flags = call_.flags && ending.cause == Ending::Cause::success;
+  agreement_->end(std::move(ending), has_flags ? call_.flags() : 0);
 }
 
 void Operation::forget(Plans& plans) {

@@ -25,8 +25,8 @@ class Operation {
   bool is_over() const noexcept { return over_; }
   const std::optional<Error>& error() const noexcept { return error_; }
   const ExchangeStats& stats() const noexcept { return stats_; }
-  /// After a success, tells whether any rank has set Call::raises_flag.
-  bool is_flag_raised() const { return agreement_->is_flag_raised(); }
+  /// After a success, returns the OR of all ranks' Call::flags.
+  std::uint32_t flags() const { return agreement_->flags(); }
   bool is_lossy() const noexcept { return call_.lossy != nullptr; }
   const char* name() const noexcept { return call_.name; }
   /// Gives the call up, and asks all ranks to answer, so that awaited() can name those that do not.

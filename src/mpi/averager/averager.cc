@@ -10,6 +10,7 @@
 #include "base/fail.h"
 #include "mpi/averager/method.h"
 #include "mpi/averager/step_thread.h"
+#include "training/nodes.h"
 
 namespace gradwire::mpi {
 
@@ -27,6 +28,8 @@ class GradientAverager::State {
       return std::string();
     }));
     node_count_ = std::ranges::max(nodes) + 1;
+    plain_bytes_ = training::plain_bytes(training::Ring::of_nodes, nodes, channel_->group().rank,
+                                         layout().bytes());
     order_.resize(layout().buckets().size());
     std::iota(order_.rbegin(), order_.rend(), std::size_t{0});
     is_used_.resize(layout().parameters().size());
@@ -61,12 +64,14 @@ class GradientAverager::State {
       method_->advice().warn(
           "this method lets the ranks' weights drift apart; call resync after every step");
     }
-    method_->begin_step();
+    const std::optional<Error> refusal = method_->begin_step();
     // Ranks that disagree on the best order would pay for comparing it in every step.
     const bool may_reorder = method_->allows_any_order() && std::has_single_bit(stats_.steps + 1);
     if (overlaps && !thread_) start_thread();
+    gradients_ = gradients.bytes();
     step_ = std::make_unique<Step>(layout(), method_->reducer(), *channel_, gradients.bytes(),
                                    order_, may_reorder);
+    if (refusal) step_->fail(*refusal);
     if (overlaps && thread_) thread_->lend(*step_);
   }
 
@@ -85,16 +90,15 @@ class GradientAverager::State {
     stats_.wait_seconds +=
         std::chrono::duration<double>(std::chrono::steady_clock::now() - start).count();
     for (const ExchangeStats& sent : step->stats()) count(sent);
-    if (const std::optional<Error>& error = step->error()) {
+    if (const std::optional<Error> error = method_->end_step(*step, gradients_)) {
       ++stats_.failed_steps;
-      method_->discard_step();
       throw Error(*error);
     }
     ++stats_.steps;
-    stats_.original_bytes += ring_bytes();
+    stats_.original_bytes += plain_bytes_;
     order_ = step->next_order();
     is_used_ = step->is_used();
-    needs_resync_ = method_->commit_step(is_used_);
+    needs_resync_ = method_->is_resync_due();
   }
 
   void average(FlatBuffer gradients) {
@@ -110,13 +114,12 @@ class GradientAverager::State {
     check_collective("resync");
     for (const Bucket& bucket : layout().buckets()) {
       Call call;
-      if (weights.data() != nullptr && weights.size() == layout().bytes()) {
+      try {
+        layout().check_buffer("weights", weights);
         call =
             method_->reducer().lossless_call(bucket, bucket.dtype, bucket.part_of(weights).data());
-      } else {
-        call.error.emplace(ErrorKind::invalid_argument,
-                           formatted("weights: {} bytes given, but the parameters have {}",
-                                     weights.size(), layout().bytes()));
+      } catch (const Error& error) {
+        call.error = error;
       }
       call.name = "resync";
       count(channel_->run(std::move(call)));
@@ -126,11 +129,12 @@ class GradientAverager::State {
 
   void load(ByteSpan saved, const std::optional<LocalGroup>& group) {
     check_collective("load");
-    TrainingMethod::Loaded loaded;
+    std::unique_ptr<LossyMeans> loaded;
     channel_->meet(make_call("load", [&] {
       loaded = method_->read(saved, group);
-      return loaded.describe();
+      return loaded ? loaded->describe() : "no state";
     }));
+    if (loaded) loaded->check_same_run([this](std::uint64_t own) { return gather(own); });
     method_->resume(std::move(loaded));
     needs_resync_ = false;
   }
@@ -171,20 +175,39 @@ class GradientAverager::State {
         node_count_ > 1 ? sent.between_nodes : sent.to_owners.sent() + sent.from_owners.sent();
   }
 
-  /// Returns a rank's share of a ring all-reduce over the nodes, or on one node over the ranks.
-  std::uint64_t ring_bytes() const {
-    const unsigned world = channel_->group().world;
-    const unsigned parties = node_count_ > 1 ? node_count_ : world;
-    return 2 * std::uint64_t{layout().bytes()} * (parties - 1) / world;
+  /// Returns each rank's number. This is a collective.
+  std::vector<std::uint64_t> gather(std::uint64_t own) {
+    constexpr std::size_t kParts = sizeof own;  // Sums of floats keep a byte each exactly.
+    const Group& group = channel_->group();
+    std::vector<float> parts(kParts * group.world);
+    std::ranges::copy(std::bit_cast<std::array<std::uint8_t, kParts>>(own),
+                      &parts[kParts * group.rank]);
+    const Options options;
+    const Arguments arguments{
+        .sendbuf = MPI_IN_PLACE,
+        .recvbuf = parts.data(),
+        .count = std::ssize(parts),
+        .op = MPI_SUM,
+        .options = options,
+    };
+    Call call = make_call(arguments, DType::f32);
+    call.name = "load";
+    channel_->run(std::move(call));
+    std::vector<std::uint64_t> numbers(group.world);
+    for (std::size_t i = 0; i < parts.size(); ++i)
+      numbers[i / kParts] = (numbers[i / kParts] << 8U) | static_cast<std::uint64_t>(parts[i]);
+    return numbers;
   }
 
   std::shared_ptr<Channel> channel_;
   std::unique_ptr<TrainingMethod> method_;
   unsigned node_count_ = 1;
+  std::uint64_t plain_bytes_ = 0;   ///< A step would send these without compression.
   std::vector<std::size_t> order_;  ///< The next step exchanges the buckets in this order.
   std::vector<bool> is_used_;
   bool needs_resync_ = false;
   AveragerStats stats_;
+  std::span<std::uint8_t> gradients_;
   std::unique_ptr<Step> step_;
   std::unique_ptr<StepThread> thread_;
 };
@@ -195,6 +218,8 @@ GradientAverager::GradientAverager(MPI_Comm comm, std::string_view spec,
 GradientAverager::~GradientAverager() = default;
 GradientAverager::GradientAverager(GradientAverager&&) noexcept = default;
 GradientAverager& GradientAverager::operator=(GradientAverager&&) noexcept = default;
+
+bool GradientAverager::is_lossy() const noexcept { return state_->method().is_lossy(); }
 
 std::size_t GradientAverager::bytes() const noexcept { return state_->layout().bytes(); }
 
@@ -214,6 +239,52 @@ SgdSettings GradientAverager::sgd(std::size_t parameter) const {
 
 AdamSettings GradientAverager::adam(std::size_t parameter) const {
   return state_->method().adam(parameter);
+}
+
+void GradientAverager::set_loss_scale(std::optional<double> scale) {
+  state_->check_between_steps("set_loss_scale");
+  state_->method().set_loss_scale(scale);
+}
+
+void GradientAverager::note_applied(FlatBuffer gradients) {
+  state_->check_between_steps("note_applied");
+  const Layout& layout = state_->layout();
+  layout.check_buffer("gradients", gradients.bytes());
+  std::vector<SeenGradient> seen;
+  for (std::size_t p = 0; p < layout.parameters().size(); ++p) {
+    if (!layout.parameters()[p].is_trained) continue;
+    seen.push_back({
+        .parameter = p,
+        .exists = state_->is_used(p),
+        .values = layout.part_of(gradients.bytes(), p),
+    });
+  }
+  note_seen_applied(seen);
+}
+
+void GradientAverager::discard() {
+  state_->check_between_steps("discard");
+  state_->method().discard();
+}
+
+void GradientAverager::watch(std::span<const std::size_t> held) {
+  state_->check_between_steps("watch");
+  state_->method().watch(held);
+}
+
+bool GradientAverager::is_awaited(std::size_t parameter) const {
+  state_->layout().check_trained(parameter);
+  return state_->method().is_awaited(parameter);
+}
+
+void GradientAverager::note_seen_left(std::span<const SeenGradient> gradients) {
+  state_->check_between_steps("note_seen_left");
+  state_->method().note_left(gradients);
+}
+
+void GradientAverager::note_seen_applied(std::span<const SeenGradient> gradients) {
+  state_->check_between_steps("note_seen_applied");
+  state_->method().note_applied(gradients);
 }
 
 void GradientAverager::average(FlatBuffer gradients) { state_->average(gradients); }
@@ -236,14 +307,16 @@ bool GradientAverager::needs_resync() const noexcept { return state_->needs_resy
 AveragerStats GradientAverager::stats() const noexcept { return state_->stats(); }
 
 std::vector<std::string> GradientAverager::take_warnings() {
-  std::vector<std::string> warnings = state_->method().advice().take();
+  std::vector<std::string> warnings = state_->method().take_warnings();
   if (!state_->is_first_rank()) warnings.clear();
   return warnings;
 }
 
-std::vector<std::uint8_t> GradientAverager::save() const {
+std::vector<std::uint8_t> GradientAverager::save() const { return save_seen({}); }
+
+std::vector<std::uint8_t> GradientAverager::save_seen(std::span<const SeenGradient> left) const {
   state_->check_between_steps("save");
-  return state_->method().save();
+  return state_->method().save(left);
 }
 
 void GradientAverager::load(std::span<const std::uint8_t> saved,

@@ -77,6 +77,13 @@ void Layout::check_trained(std::size_t parameter) const {
          parameters_[parameter].name);
 }
 
+void Layout::check_buffer(const char* name, std::span<const std::uint8_t> buffer) const {
+  if (const std::size_t given = buffer.data() != nullptr ? buffer.size() : 0; given != bytes_) {
+    fail(ErrorKind::invalid_argument, "{}: {} bytes given, but the parameters have {}", name, given,
+         bytes_);
+  }
+}
+
 std::string Layout::describe() const {
   std::string lines;
   for (const auto& [name, shape, dtype, is_trained] : parameters_) {

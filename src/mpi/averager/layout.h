@@ -33,7 +33,10 @@ class Layout {
 
   /// Throws invalid_argument unless this is the number of a trained parameter.
   void check_trained(std::size_t parameter) const;
+  /// Throws invalid_argument, and names the argument, unless the buffer has the right size.
+  void check_buffer(const char* name, std::span<const std::uint8_t> buffer) const;
   std::size_t offset(std::size_t parameter) const { return places_[parameter].offset; }
+  std::size_t bytes_of(std::size_t parameter) const { return places_[parameter].bytes; }
   std::size_t bucket_of(std::size_t parameter) const { return places_[parameter].bucket; }
   std::span<std::uint8_t> part_of(std::span<std::uint8_t> buffer, std::size_t parameter) const {
     return buffer.subspan(places_[parameter].offset, places_[parameter].bytes);

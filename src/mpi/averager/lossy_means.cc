@@ -4,10 +4,12 @@
 #include <cmath>
 
 #include "base/fail.h"
-#include "feedback/gradient.h"
+#include "base/hash.h"
+#include "exchange/protocol/topology.h"
 #include "lossy/codec/elements.h"
-#include "methods/state.h"
+#include "methods/shared_state.h"
 #include "methods/warm_up.h"
+#include "mpi/averager/elements.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -18,6 +20,18 @@ void limit_warm_up_to_plain(LossyState& state, const Layout& layout, unsigned pa
   const auto width = [](const Bucket& bucket) { return element_size(bucket.dtype); };
   const auto bits = static_cast<double>(8 * width(std::ranges::min(layout.buckets(), {}, width)));
   lossy::limit_warm_up(state, 2 * bits * (parties - 1) / parties);
+}
+
+constexpr std::uint32_t kSpikeFlag = 1;
+constexpr std::uint32_t kOverflowFlag = 2;
+constexpr std::uint32_t kScaleFlag = 4;
+
+training::LoopOptions loop_options(const training::TrainingSpec& spec, const Layout& layout,
+                                   std::span<const std::size_t> parameters) {
+  training::LoopOptions options{.has_state = spec.has_state};
+  for (const std::size_t p : parameters)
+    options.trained_elements += layout.bytes_of(p) / element_size(layout.parameters()[p].dtype);
+  return options;
 }
 
 }  // namespace
@@ -39,11 +53,13 @@ std::vector<LossyTensor> tensors_of(const Layout& layout, std::span<const std::s
   return tensors;
 }
 
-LossyMeans::LossyMeans(const std::string& spec, const Layout& layout, LocalGroup group)
+LossyMeans::LossyMeans(const training::TrainingSpec& spec, const Layout& layout, LocalGroup group)
     : layout_(&layout),
       group_(std::move(group)),
       parameters_(lossy_parameters(layout)),
-      state_(spec, group_.node(), group_.node_count()) {
+      state_(spec.text, group_.node(), group_.node_count()),
+      loop_(state_, tensors_of(layout, parameters_), loop_options(spec, layout, parameters_)),
+      observer_(layout, parameters_, loop_) {
   if (group_.coders.size() != parameters_.size()) {
     fail(ErrorKind::invalid_argument, "coders: {} given for {} tensors", group_.coders.size(),
          parameters_.size());
@@ -52,53 +68,158 @@ LossyMeans::LossyMeans(const std::string& spec, const Layout& layout, LocalGroup
   for (std::size_t b = 0; b < layout.buckets().size(); ++b) {
     const Bucket& bucket = layout.buckets()[b];
     if (!lossy::is_lossy_dtype(bucket.dtype)) continue;
-    LocalGroup own = group_;
-    own.coders.clear();
-    for (const std::size_t p : bucket.parameters)
-      own.coders.push_back(
-          group_.coders[std::ranges::lower_bound(parameters_, p) - parameters_.begin()]);
-    buckets_.try_emplace(b, state_, static_cast<std::uint32_t>(b), bucket.dtype,
-                         tensors_of(layout, bucket.parameters), own);
+    Coded& coded = buckets_[b];
+    coded.group = group_;
+    coded.group.coders.clear();
+    for (const std::size_t p : bucket.parameters) {
+      coded.tensors.push_back(observer_.tensor_of(p).value_or(0));
+      coded.group.coders.push_back(group_.coders[coded.tensors.back()]);
+    }
+    set_dtype(b, bucket.dtype);
   }
 }
 
-LossyBucket* LossyMeans::bucket(std::size_t index) {
-  const auto found = buckets_.find(index);
-  return found != buckets_.end() ? &found->second : nullptr;
+void LossyMeans::set_dtype(std::size_t index, DType dtype) {
+  Coded& coded = buckets_.at(index);
+  if (coded.bucket && coded.dtype == dtype) return;
+  coded.dtype = dtype;
+  coded.bucket.emplace(state_, static_cast<std::uint32_t>(index), dtype,
+                       tensors_of(*layout_, layout_->buckets()[index].parameters), coded.group);
 }
 
-void LossyMeans::prepare(std::size_t parameter, const LossyAdjustment& adjustment,
-                         std::span<const std::uint8_t> gradient) {
+// --- a step ------------------------------------------------------------------------------------
+
+void LossyMeans::begin_step(std::optional<double> loss_scale) {
+  loss_scale_ = loss_scale;
+  overflows_ = false;
+  observer_.begin_pass(loss_scale);
+}
+
+std::span<std::uint8_t> LossyMeans::values_of(std::size_t index, std::span<std::uint8_t> buffer) {
+  const Bucket& bucket = layout_->buckets()[index];
+  if (buckets_.at(index).dtype == bucket.dtype) return bucket.part_of(buffer);
+  widened_.resize(bucket.bytes / element_size(bucket.dtype) * sizeof(float));
+  return widened_;
+}
+
+void LossyMeans::check_finite(std::size_t parameter, ByteSpan gradient) const {
   const ParameterInfo& info = layout_->parameters()[parameter];
-  state_.adjust(info.name, adjustment);
   const lossy::LossyMethod& method = exchange::LossyParameters::of(state_).methods.of(info.name);
   const lossy::Pipeline& pipeline = method.pipeline();
   const bool is_sent_as_it_is =
       method.is_exempt(info.shape) || pipeline.is_dense_step(state_.step());
   if (!is_sent_as_it_is || pipeline.non_finite == lossy::NonFinite::pass) return;
-  if (!std::isfinite(feedback::squared_norm({.dtype = info.dtype, .bytes = gradient})))
+  if (!std::isfinite(norm_of(gradient, info.dtype)))
     fail(ErrorKind::invalid_argument, "{}: the gradient is not finite", info.name);
 }
 
-std::vector<std::optional<LossyDelay>> LossyMeans::commit(const std::vector<bool>& is_used) {
-  std::map<std::string, LossyDelay> by_name;
-  for (const LossyDelay& delay : state_.delays()) by_name.emplace(delay.name, delay);
-  std::vector<std::optional<LossyDelay>> delays(is_used.size());
-  for (const std::size_t p : parameters_) {
-    const std::string& name = layout_->parameters()[p].name;
-    if (!is_used[p]) {
-      state_.undo(name);
-    } else if (const auto found = by_name.find(name); found != by_name.end()) {
-      delays[p] = found->second;
-    }
+Call LossyMeans::begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
+                              std::span<const std::uint8_t> is_used) {
+  const Bucket& bucket = layout_->buckets()[index];
+  set_dtype(index, loss_scale_ && bucket.dtype == DType::f16 ? DType::f32 : bucket.dtype);
+  Coded& coded = buckets_.at(index);
+  training::Numbers idle;  // It may turn out that no rank has used them.
+  for (const std::size_t t : coded.tensors) {
+    const std::size_t p = parameters_[t];
+    observer_.remove_carried(t, layout_->part_of(buffer, p));
+    if (!loss_scale_) check_finite(p, layout_->part_of(buffer, p));
+    if (is_used[p] == 0) idle.push_back(t);
   }
-  state_.end_step(/*applied=*/true);
-  return delays;
+  const std::span<std::uint8_t> values = values_of(index, buffer);
+  if (loss_scale_ && !scale_elements(bucket.part_of(buffer), bucket.dtype, 1,
+                                     static_cast<float>(*loss_scale_), values, coded.dtype)) {
+    overflows_ = true;
+    std::ranges::fill(values, 0);
+  }
+  loop_.begin_bucket(coded.tensors, idle);
+  return make_call(coded.bucket.value(), values.data(),
+                   {});  // NOLINT(*-optional-access): set above
 }
 
-void LossyMeans::discard() {
-  state_.end_step(/*applied=*/false);
-  for (auto& [index, bucket] : buckets_) bucket.reset();
+std::uint32_t LossyMeans::findings(std::size_t last) {
+  if (takes(last)) loop_.end_bucket(buckets_.at(last).tensors, {}, DType::f32);
+  const training::Findings own = loop_.findings();
+  return (own.has_incoming_spike ? kSpikeFlag : 0) | (overflows_ ? kOverflowFlag : 0) |
+         (own.confirms_scale ? kScaleFlag : 0);
+}
+
+void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer) {
+  const Bucket& bucket = layout_->buckets()[index];
+  const Coded& coded = buckets_.at(index);
+  const std::span<std::uint8_t> values = values_of(index, buffer);
+  // The bucket's own norms are rounded differently on the ranks that have coded a tensor.
+  const std::size_t widening = element_size(coded.dtype) / element_size(bucket.dtype);
+  training::Norms norms;
+  for (const std::size_t t : loop_.has_state() ? coded.tensors : training::Numbers()) {
+    const std::size_t p = parameters_[t];
+    const ByteSpan mean = values.subspan(widening * (layout_->offset(p) - bucket.offset),
+                                         widening * layout_->bytes_of(p));
+    norms.emplace_back(t, norm_of(mean, coded.dtype));
+  }
+  loop_.end_bucket(coded.tensors, norms, bucket.dtype);
+  if (loss_scale_) {
+    overflows_ |= !scale_elements(values, coded.dtype, static_cast<float>(*loss_scale_), 1,
+                                  bucket.part_of(buffer), bucket.dtype);
+  }
+  for (const std::size_t t : coded.tensors)
+    observer_.add_carried(t, layout_->part_of(buffer, parameters_[t]));
+}
+
+std::optional<Error> LossyMeans::commit(std::uint32_t findings, const std::vector<bool>& is_used,
+                                        std::span<std::uint8_t> buffer) {
+  training::Findings joined = loop_.findings();
+  joined.has_incoming_spike = (findings & kSpikeFlag) != 0;
+  joined.has_spike |= joined.has_incoming_spike;
+  joined.confirms_scale = (findings & kScaleFlag) != 0;
+  if (const std::string refusal = loop_.agree(joined); !refusal.empty()) {
+    fail_step();
+    return Error(ErrorKind::invalid_argument, refusal);
+  }
+  overflows_ |= (findings & kOverflowFlag) != 0;
+  training::PassEnd end{.overflows = overflows_};
+  for (std::size_t t = 0; t < parameters_.size() && !overflows_; ++t)
+    if (!is_used[parameters_[t]]) end.unused.push_back(t);
+  const training::Numbers inexact = loop_.end_pass(end);
+  for (const auto& [index, coded] : buckets_) {
+    const Bucket& bucket = layout_->buckets()[index];
+    if (overflows_) fill_elements(NAN, bucket.dtype, bucket.part_of(buffer));
+  }
+  observer_.end_pass(buffer, inexact, loss_scale_.value_or(1));
+  return std::nullopt;
+}
+
+void LossyMeans::fail_step() {
+  loop_.end_pass({.has_failed = true});
+  observer_.forget_gradients();
+  for (auto& [index, coded] : buckets_)
+    if (coded.bucket) coded.bucket->reset();
+}
+
+// --- loaded states -----------------------------------------------------------------------------
+
+std::string LossyMeans::describe() const {
+  return formatted("the state of step {}\nthe local group {:016x}", state_.step(),
+                   hash64(bytes_of(group_.coders), hash64(bytes_of(group_.nodes), group_.slices)));
+}
+
+void LossyMeans::check_same_run(
+    const std::function<std::vector<std::uint64_t>(std::uint64_t)>& gather) {
+  // The states of release 0.17 have no trace. What they share must still be equal on the ranks that
+  // code the same tensors.
+  std::vector hashes{hash64(state_.network())};
+  for (const std::size_t p : parameters_)
+    hashes.push_back(lossy::hash_shared_state(state_, layout_->parameters()[p].name));
+  const std::vector<std::uint64_t> shared = gather(hash64(bytes_of(hashes)));
+  const std::vector<std::uint64_t> traces = gather(loop_.history().trace);
+  const exchange::Topology topology(group_.nodes, static_cast<unsigned>(group_.nodes.size()));
+  std::map<unsigned, unsigned> first_at;
+  for (unsigned rank = 0; rank < shared.size(); ++rank) {
+    const unsigned first = first_at.try_emplace(topology.local_rank(rank), rank).first->second;
+    if (shared[rank] == shared[first] && traces[rank] == traces[0]) continue;
+    fail(ErrorKind::invalid_argument,
+         "load: ranks {} and {} have states of different runs; load all from one checkpoint",
+         traces[rank] == traces[0] ? first : 0, rank);
+  }
 }
 
 }  // namespace gradwire::mpi

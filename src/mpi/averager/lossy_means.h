@@ -1,11 +1,13 @@
-// A lossy method's state and buckets for a whole model, which has a single LocalGroup.
+// A lossy method's state, buckets and loop for a whole model, which has a single LocalGroup.
 #pragma once
 
 #include <map>
 #include <optional>
 #include <vector>
 
-#include "mpi/averager/layout.h"
+#include "mpi/averager/observer.h"
+#include "mpi/call.h"
+#include "training/spec.h"
 
 namespace gradwire::mpi {
 
@@ -16,30 +18,63 @@ std::vector<LossyTensor> tensors_of(const Layout& layout, std::span<const std::s
 class LossyMeans {
  public:
   /// The group has a coder for each of `lossy_parameters`. The layout must outlive this object.
-  LossyMeans(const std::string& spec, const Layout& layout, LocalGroup group);
+  LossyMeans(const training::TrainingSpec& spec, const Layout& layout, LocalGroup group);
 
   LossyState& state() noexcept { return state_; }
-  const LossyState& state() const noexcept { return state_; }
   const LocalGroup& group() const noexcept { return group_; }
+  /// These are the numbers of the loop's tensors in the layout.
   const std::vector<std::size_t>& parameters() const noexcept { return parameters_; }
-  /// Returns null for a bucket that the method does not take.
-  LossyBucket* bucket(std::size_t index);
+  training::Loop& loop() noexcept { return loop_; }
+  Observer& observer() noexcept { return observer_; }
 
-  /// Sets up one parameter for this step, before its bucket is exchanged. Throws invalid_argument
+  void begin_step(std::optional<double> loss_scale);
+  bool takes(std::size_t bucket) const { return buckets_.contains(bucket); }
+  /// Returns the call that averages such a bucket. Without a loss scale, it throws invalid_argument
   /// for a gradient that is not finite and that the method would pass on without looking at it.
-  void prepare(std::size_t parameter, const LossyAdjustment& adjustment,
-               std::span<const std::uint8_t> gradient);
-  /// Ends a successful step, and returns the delays by parameter.
-  std::vector<std::optional<LossyDelay>> commit(const std::vector<bool>& is_used);
-  /// Ends a failed step. What the method has sent stays in the residuals.
-  void discard();
+  Call begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
+                    std::span<const std::uint8_t> is_used);
+  /// See Reducer.
+  std::uint32_t findings(std::size_t last);
+  void end_bucket(std::size_t index, std::span<std::uint8_t> buffer);
+  /// Ends a step whose exchanges have succeeded. Returns why it fails nevertheless, if it does.
+  std::optional<Error> commit(std::uint32_t findings, const std::vector<bool>& is_used,
+                              std::span<std::uint8_t> buffer);
+  /// Ends a failed step, and takes it back.
+  void fail_step();
+  /// Tells whether the last step's means are NaN, because a scaled gradient was not finite.
+  bool has_overflowed() const noexcept { return overflows_; }
+
+  // These compare states that have been loaded.
+  /// Returns what all ranks must share.
+  std::string describe() const;
+  /// Throws invalid_argument on all ranks unless they are from one run. `gather` is a collective
+  /// that returns each rank's number.
+  void check_same_run(const std::function<std::vector<std::uint64_t>(std::uint64_t)>& gather);
 
  private:
+  struct Coded {
+    training::Numbers tensors;
+    LocalGroup group;
+    std::optional<LossyBucket> bucket;
+    DType dtype = DType::f32;  ///< The method sees the values in this.
+  };
+
+  /// Makes the bucket anew if its dtype changes.
+  void set_dtype(std::size_t index, DType dtype);
+  void check_finite(std::size_t parameter, ByteSpan gradient) const;
+  std::span<std::uint8_t> values_of(std::size_t index, std::span<std::uint8_t> buffer);
+
   const Layout* layout_;
   LocalGroup group_;
   std::vector<std::size_t> parameters_;
   LossyState state_;
-  std::map<std::size_t, LossyBucket> buckets_;
+  std::map<std::size_t, Coded> buckets_;
+  training::Loop loop_;
+  Observer observer_;
+  // These describe the current step.
+  std::optional<double> loss_scale_;
+  bool overflows_ = false;
+  Bytes widened_;  ///< It has an f16 bucket in f32, where its unscaled values do not underflow.
 };
 
 }  // namespace gradwire::mpi

@@ -1,10 +1,10 @@
 #include "mpi/averager/method.h"
 
 #include <algorithm>
-#include <sstream>
+#include <cfloat>
 
 #include "base/fail.h"
-#include "base/hash.h"
+#include "methods/warnings.h"
 #include "mpi/local_group.h"
 
 namespace gradwire::mpi {
@@ -30,7 +30,7 @@ TrainingMethod::TrainingMethod(std::string_view spec, std::vector<ParameterInfo>
     : spec_(training::TrainingSpec::parse(spec)),
       layout_(std::move(parameters)),
       reducer_(spec_, layout_),
-      momenta_(layout_.parameters().size()) {
+      optimizers_(layout_.parameters().size()) {
   if (spec_.is_blockwise()) {
     fail(ErrorKind::invalid_argument,
          "blockwise quantizes on the device, and so works only in Python; qgz does it on the host");
@@ -48,87 +48,129 @@ std::string TrainingMethod::describe() const {
 
 void TrainingMethod::locate(unsigned rank, const std::vector<std::uint32_t>& nodes) {
   if (!spec_.is_lossy) return;
-  LocalGroup group = choose_group(LossyState(spec_.text, 0, 1),
-                                  tensors_of(layout_, lossy_parameters(layout_)), rank, nodes);
+  const std::vector<std::size_t> parameters = lossy_parameters(layout_);
+  const std::vector<LossyTensor> tensors = tensors_of(layout_, parameters);
+  const LossyState method(spec_.text, 0, 1);
+  LocalGroup group = choose_group(method, tensors, rank, nodes);
   group_nodes_ = group.nodes;
-  reducer_.set_lossy(std::make_unique<LossyMeans>(spec_.text, layout_, std::move(group)));
-  warn_of_method();
+  reducer_.set_lossy(std::make_unique<LossyMeans>(spec_, layout_, std::move(group)));
+  advice_.warn(lossy::ineffective_spec_warning(method, tensors));
+  if (std::ranges::count(layout_.buckets(), DType::f64, &Bucket::dtype) > 0)
+    advice_.warn("lossy methods do not apply to f64 gradients; they are sent without loss");
 }
-
-// --- the optimizer -----------------------------------------------------------------------------
-
-void TrainingMethod::set_optimizer(const OptimizerSettings& settings,
-                                   std::optional<std::size_t> parameter) {
-  if (parameter) {
-    layout_.check_trained(*parameter);
-    momenta_[*parameter].set_optimizer(settings);
-  } else {
-    for (Momentum& momentum : momenta_) momentum.set_optimizer(settings);
-  }
-}
-
-SgdSettings TrainingMethod::sgd(std::size_t parameter) const {
-  layout_.check_trained(parameter);
-  if (const auto settings = momenta_[parameter].sgd()) return *settings;
-  fail(ErrorKind::invalid_argument, "sgd: first pass SgdSettings for '{}' to set_optimizer",
-       layout_.parameters()[parameter].name);
-}
-
-AdamSettings TrainingMethod::adam(std::size_t parameter) const {
-  layout_.check_trained(parameter);
-  // The method has already counted the step that the optimizer is about to take.
-  const std::uint64_t steps = spec_.is_lossy ? reducer_.lossy()->state().step() : 0;
-  if (const auto settings = momenta_[parameter].adam(std::max<std::uint64_t>(steps, 1) - 1))
-    return *settings;
-  fail(ErrorKind::invalid_argument, "adam: first pass AdamSettings for '{}' to set_optimizer",
-       layout_.parameters()[parameter].name);
-}
-
-// --- a step ------------------------------------------------------------------------------------
 
 bool TrainingMethod::allows_any_order() const {
   return !spec_.is_lossy || !reducer_.lossy()->state().spans_model();
 }
 
-void TrainingMethod::begin_step() {
+// --- the loop ----------------------------------------------------------------------------------
+
+void TrainingMethod::set_optimizer(const OptimizerSettings& settings,
+                                   std::optional<std::size_t> parameter) {
+  if (parameter) layout_.check_trained(*parameter);
+  optimizers_.set(settings, parameter);
+}
+
+SgdSettings TrainingMethod::sgd(std::size_t parameter) {
+  layout_.check_trained(parameter);
+  is_stopped_ = false;
+  if (const auto settings = optimizers_.sgd(parameter)) return *settings;
+  fail(ErrorKind::invalid_argument, "sgd: first pass SgdSettings for '{}' to set_optimizer",
+       layout_.parameters()[parameter].name);
+}
+
+AdamSettings TrainingMethod::adam(std::size_t parameter) {
+  layout_.check_trained(parameter);
+  is_stopped_ = false;
+  // The method has already counted the step that the optimizer is about to take.
+  const std::uint64_t steps = spec_.is_lossy ? reducer_.lossy()->state().step() : 0;
+  if (const auto settings = optimizers_.adam(parameter, std::max<std::uint64_t>(steps, 1) - 1))
+    return *settings;
+  fail(ErrorKind::invalid_argument, "adam: first pass AdamSettings for '{}' to set_optimizer",
+       layout_.parameters()[parameter].name);
+}
+
+void TrainingMethod::set_loss_scale(std::optional<double> scale) {
+  if (scale && !(*scale >= FLT_MIN && *scale <= FLT_MAX))
+    fail(ErrorKind::invalid_argument, "the loss scale must be above 0 and finite, not {}", *scale);
+  loss_scale_ = scale;
+}
+
+void TrainingMethod::watch(std::span<const std::size_t> held) {
+  if (spec_.is_lossy) reducer_.lossy()->observer().watch(held);
+}
+
+bool TrainingMethod::is_awaited(std::size_t parameter) const {
+  return spec_.is_lossy && reducer_.lossy()->observer().is_awaited(parameter);
+}
+
+void TrainingMethod::note_left(std::span<const SeenGradient> gradients) {
   if (!spec_.is_lossy) return;
-  const LossyState& state = reducer_.lossy()->state();
-  for (std::size_t p = 0; p < momenta_.size(); ++p) {
-    const ParameterInfo& parameter = layout_.parameters()[p];
-    if (!parameter.is_trained) continue;
-    if (parameter.dtype == DType::f64) {
-      momenta_[p].note_bypass(spec_, advice_);
-    } else if (state.has_momentum(parameter.name)) {
-      reducer_.adjust(p, momenta_[p].hand_over(spec_, advice_));
-    }
-  }
-  if (state.step() == 0 && spec_.has_state &&
-      std::ranges::any_of(momenta_, &Momentum::has_history)) {
+  reducer_.lossy()->observer().note_left(gradients);
+  // A few weights may move without an optimizer, as those of an embedding with a largest norm do.
+  std::ptrdiff_t balance = 0;
+  for (const SeenGradient& gradient : gradients)
+    if (optimizers_.is_changed(gradient.parameter)) balance += gradient.has_moved ? 1 : -1;
+  is_stopped_ |= optimizers_.are_unread() && balance > 0;
+}
+
+void TrainingMethod::note_applied(std::span<const SeenGradient> gradients) {
+  if (spec_.is_lossy) reducer_.lossy()->observer().note_applied(gradients);
+}
+
+void TrainingMethod::discard() {
+  if (spec_.is_lossy) reducer_.lossy()->observer().discard();
+  optimizers_.mark_read();
+  is_stopped_ = false;
+}
+
+std::vector<std::string> TrainingMethod::take_warnings() {
+  if (spec_.is_lossy)
+    for (const std::string& text : reducer_.lossy()->loop().take_warnings()) advice_.warn(text);
+  return advice_.take();
+}
+
+// --- a step ------------------------------------------------------------------------------------
+
+std::optional<Error> TrainingMethod::begin_step() {
+  if (!spec_.is_lossy) return std::nullopt;
+  LossyMeans& lossy = *reducer_.lossy();
+  const bool is_watched = lossy.observer().is_watching();
+  is_stopped_ |= optimizers_.are_unread() && !is_watched;
+  optimizers_.hand_over(lossy);
+  lossy.begin_step(loss_scale_);
+  if (lossy.state().step() == 0 && spec_.has_state && optimizers_.have_history()) {
     advice_.warn(
         "the optimizer has taken steps before, but the method starts from its beginning. If this "
         "job resumes a lossy run, its residuals are lost and any warm-up is repeated. Call save() "
         "on every rank, and load() before the first step");
   }
+  if (!is_stopped_) return std::nullopt;
+  return Error(
+      ErrorKind::invalid_argument,
+      formatted("{} changes the momentum with which its means must be applied; {}",
+                spec_.text.substr(0, spec_.text.find('\n')),
+                is_watched ? "call DataParallel::step() in place of the optimizer's step()"
+                           : "apply each with the settings from sgd(i) or adam(i), or call "
+                             "discard() to skip a batch"));
 }
 
-bool TrainingMethod::commit_step(const std::vector<bool>& is_used) {
-  if (!spec_.is_lossy) return false;
+std::optional<Error> TrainingMethod::end_step(const Step& step, std::span<std::uint8_t> buffer) {
+  if (!spec_.is_lossy) return step.error();
   LossyMeans& lossy = *reducer_.lossy();
-  const auto delays = lossy.commit(is_used);
-  for (const std::size_t p : lossy.parameters()) momenta_[p].end_step(delays[p], advice_);
-  warn_of_method();
-  const std::uint64_t interval = lossy.state().resync_interval();
-  return interval > 0 && lossy.state().step() % interval == 0;
+  if (step.error()) {
+    lossy.fail_step();
+    return step.error();
+  }
+  std::optional<Error> refusal = lossy.commit(step.findings(), step.is_used(), buffer);
+  if (!refusal) optimizers_.adapt(lossy, step.is_used());
+  return refusal;
 }
 
-void TrainingMethod::discard_step() {
-  if (spec_.is_lossy) reducer_.lossy()->discard();
-}
-
-void TrainingMethod::warn_of_method() {
-  const bool with_adam = std::ranges::any_of(momenta_, &Momentum::is_under_adam);
-  std::istringstream lines(reducer_.lossy()->state().warning(with_adam));
-  for (std::string line; std::getline(lines, line);) advice_.warn(line);
+bool TrainingMethod::is_resync_due() const {
+  if (!spec_.is_lossy || reducer_.lossy()->has_overflowed()) return false;
+  const LossyState& state = reducer_.lossy()->state();
+  return state.resync_interval() > 0 && state.step() % state.resync_interval() == 0;
 }
 
 // --- checkpoints -------------------------------------------------------------------------------
@@ -137,22 +179,25 @@ SavedAverager TrainingMethod::saved_head() const {
   SavedAverager saved;
   if (!spec_.is_lossy) return saved;
   saved.group = reducer_.lossy()->group();
-  for (const std::size_t p : reducer_.lossy()->parameters()) {
+  for (const std::size_t p : reducer_.lossy()->parameters())
     saved.names.push_back(layout_.parameters()[p].name);
-    saved.had_momentum.push_back(momenta_[p].had_momentum());
-  }
   return saved;
 }
 
-Bytes TrainingMethod::save() const {
-  Bytes bytes = saved_head().head();
-  if (spec_.is_lossy)
-    reducer_.lossy()->state().save([&bytes](ByteSpan piece) { ByteWriter(bytes).bytes(piece); });
+Bytes TrainingMethod::save(std::span<const SeenGradient> left) const {
+  SavedAverager saved = saved_head();
+  if (!spec_.is_lossy) return saved.head();
+  LossyMeans& lossy = *reducer_.lossy();
+  const auto settlement = lossy.loop().settle_for_now(lossy.observer().sights_of(left),
+                                                      /*holds_shards=*/false, /*world=*/1);
+  saved.history = settlement->history();
+  Bytes bytes = saved.head();
+  lossy.state().save([&bytes](ByteSpan piece) { ByteWriter(bytes).bytes(piece); });
   return bytes;
 }
 
-TrainingMethod::Loaded TrainingMethod::read(ByteSpan bytes,
-                                            const std::optional<LocalGroup>& group) const {
+std::unique_ptr<LossyMeans> TrainingMethod::read(ByteSpan bytes,
+                                                 const std::optional<LocalGroup>& group) const {
   const SavedAverager own = saved_head();
   SavedAverager saved = group ? own : SavedAverager::parse(bytes);
   if (group) {
@@ -164,34 +209,27 @@ TrainingMethod::Loaded TrainingMethod::read(ByteSpan bytes,
          "the state was saved under a lossless spec; to go on with {}, load no state", spec_.text);
   }
   if (!spec_.is_lossy) {
-    if (saved.state.empty()) return {};
+    if (saved.state.empty()) return nullptr;
     fail(ErrorKind::invalid_argument,
          "the state is that of a lossy method, whose residuals {} would lose; to go on without "
          "them, load no state",
          spec_.text);
   }
   check_owner(saved, own);
-  auto lossy = std::make_unique<LossyMeans>(spec_.text, layout_, saved.group);
+  auto lossy = std::make_unique<LossyMeans>(spec_, layout_, saved.group);
   lossy->state().load(saved.state);
-  return {.lossy = std::move(lossy), .had_momentum = saved.had_momentum};
+  lossy->loop().load(saved.history);
+  return lossy;
 }
 
-std::string TrainingMethod::Loaded::describe() const {
-  if (!lossy) return "no state";
-  const LocalGroup& group = lossy->group();
-  return formatted("the state of step {}\nthe local group {:016x}", lossy->state().step(),
-                   hash64(bytes_of(group.coders), hash64(bytes_of(group.nodes), group.slices)));
-}
-
-void TrainingMethod::resume(Loaded loaded) {
-  if (!loaded.lossy) return;
+void TrainingMethod::resume(std::unique_ptr<LossyMeans> loaded) {
+  if (!loaded) return;
   // The residuals lie where the saved group has put them, so the resumed job keeps that group.
-  if (loaded.lossy->group().nodes != group_nodes_)
+  if (loaded->group().nodes != group_nodes_)
     advice_.warn("the checkpoint groups the ranks differently, which may be slower");
-  const std::vector<std::size_t>& parameters = loaded.lossy->parameters();
-  for (std::size_t t = 0; t < parameters.size(); ++t)
-    momenta_[parameters[t]].resume(loaded.had_momentum[t]);
-  reducer_.set_lossy(std::move(loaded.lossy));
+  optimizers_.reset();
+  is_stopped_ = false;
+  reducer_.set_lossy(std::move(loaded));
 }
 
 }  // namespace gradwire::mpi

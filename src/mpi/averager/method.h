@@ -3,9 +3,9 @@
 #pragma once
 
 #include "gradwire/nodes.h"
-#include "mpi/averager/momentum.h"
-#include "mpi/averager/reducer.h"
+#include "mpi/averager/optimizers.h"
 #include "mpi/averager/saved_averager.h"
+#include "mpi/averager/step.h"
 
 namespace gradwire::mpi {
 
@@ -23,41 +23,48 @@ class TrainingMethod {
   /// Creates the state of a lossy method, once the ranks' nodes are known.
   void locate(unsigned rank, const std::vector<std::uint32_t>& nodes);
 
+  bool is_lossy() const noexcept { return spec_.is_lossy; }
   const Layout& layout() const noexcept { return layout_; }
   Reducer& reducer() noexcept { return reducer_; }
-  Advice& advice() noexcept { return advice_; }
-  void set_optimizer(const OptimizerSettings& settings, std::optional<std::size_t> parameter);
-  SgdSettings sgd(std::size_t parameter) const;
-  AdamSettings adam(std::size_t parameter) const;
+  training::Advice& advice() noexcept { return advice_; }
   /// Tells whether the results are the same for any order of the buckets.
   bool allows_any_order() const;
 
-  void begin_step();
-  /// Returns whether the weights are to be averaged after this step.
-  bool commit_step(const std::vector<bool>& is_used);
-  void discard_step();
+  // See GradientAverager.
+  void set_optimizer(const OptimizerSettings& settings, std::optional<std::size_t> parameter);
+  SgdSettings sgd(std::size_t parameter);
+  AdamSettings adam(std::size_t parameter);
+  void set_loss_scale(std::optional<double> scale);
+  void watch(std::span<const std::size_t> held);
+  bool is_awaited(std::size_t parameter) const;
+  void note_left(std::span<const SeenGradient> gradients);
+  void note_applied(std::span<const SeenGradient> gradients);
+  void discard();
+  std::vector<std::string> take_warnings();
 
-  /// A checkpoint that has been read, but has not yet replaced the state.
-  struct Loaded {
-    std::unique_ptr<LossyMeans> lossy;
-    std::vector<bool> had_momentum;
+  /// Returns why the step must fail, if it must.
+  std::optional<Error> begin_step();
+  /// Commits a step that is done, or takes it back and returns its error.
+  std::optional<Error> end_step(const Step& step, std::span<std::uint8_t> buffer);
+  /// Tells whether the weights are to be averaged after that step.
+  bool is_resync_due() const;
 
-    /// Returns what all ranks must share.
-    std::string describe() const;
-  };
-  Bytes save() const;
-  Loaded read(ByteSpan bytes, const std::optional<LocalGroup>& group) const;
-  void resume(Loaded loaded);
+  Bytes save(std::span<const SeenGradient> left) const;
+  /// Reads a checkpoint, which does not yet replace the state. It is null under a lossless spec.
+  std::unique_ptr<LossyMeans> read(ByteSpan bytes, const std::optional<LocalGroup>& group) const;
+  void resume(std::unique_ptr<LossyMeans> loaded);
 
  private:
   SavedAverager saved_head() const;
-  void warn_of_method();
 
-  Advice advice_;
+  training::Advice advice_;
   training::TrainingSpec spec_;
   Layout layout_;
   Reducer reducer_;
-  std::vector<Momentum> momenta_;
+  Optimizers optimizers_;
+  std::optional<double> loss_scale_;
+  /// The loop has changed the weights without the settings that the method needs.
+  bool is_stopped_ = false;
   std::vector<std::uint32_t> group_nodes_;  ///< A new lossy state groups the ranks like this.
 };
 

@@ -38,14 +38,7 @@ Call Reducer::begin(std::size_t index, std::span<std::uint8_t> buffer,
                     std::span<const std::uint8_t> is_used) {
   const Bucket& bucket = layout_->buckets()[index];
   const std::span<std::uint8_t> data = bucket.part_of(buffer);
-  if (LossyBucket* const lossy = lossy_ ? lossy_->bucket(index) : nullptr) {
-    for (const std::size_t p : bucket.parameters) {
-      LossyAdjustment adjustment = adjustments_[p];
-      adjustment.may_be_undone = is_used[p] == 0;  // It may turn out that no rank has used it.
-      lossy_->prepare(p, adjustment, layout_->part_of(buffer, p));
-    }
-    return make_call(*lossy, data.data(), {});
-  }
+  if (lossy_ && lossy_->takes(index)) return lossy_->begin_bucket(index, buffer, is_used);
   const DType dtype = sent_dtype(bucket);
   if (dtype == bucket.dtype) return lossless_call(bucket, dtype, data.data());
   rounded_.resize(bucket.bytes / element_size(bucket.dtype) * element_size(dtype));
@@ -55,8 +48,11 @@ Call Reducer::begin(std::size_t index, std::span<std::uint8_t> buffer,
 
 void Reducer::end(std::size_t index, std::span<std::uint8_t> buffer) const {
   const Bucket& bucket = layout_->buckets()[index];
-  if (const DType dtype = sent_dtype(bucket); dtype != bucket.dtype)
+  if (lossy_ && lossy_->takes(index)) {
+    lossy_->end_bucket(index, buffer);
+  } else if (const DType dtype = sent_dtype(bucket); dtype != bucket.dtype) {
     convert(rounded_, dtype, bucket.part_of(buffer), bucket.dtype);
+  }
 }
 
 Call Reducer::lossless_call(const Bucket& bucket, DType dtype, void* data) const {

@@ -14,20 +14,18 @@ class Reducer {
  public:
   /// The arguments must outlive it. Under a lossy spec, `set_lossy` must follow.
   Reducer(const training::TrainingSpec& spec, const Layout& layout)
-      : spec_(&spec), layout_(&layout), adjustments_(layout.parameters().size()) {}
+      : spec_(&spec), layout_(&layout) {}
 
   /// It is null unless the spec is lossy.
   LossyMeans* lossy() const noexcept { return lossy_.get(); }
   void set_lossy(std::unique_ptr<LossyMeans> lossy) noexcept { lossy_ = std::move(lossy); }
-  /// This applies from the parameter's next exchange on.
-  void adjust(std::size_t parameter, const LossyAdjustment& adjustment) {
-    adjustments_[parameter] = adjustment;
-  }
 
   /// Returns the call that averages a bucket of the buffer. One runs at a time. `is_used` tells by
   /// parameter whether this rank has used it.
   Call begin(std::size_t index, std::span<std::uint8_t> buffer,
              std::span<const std::uint8_t> is_used);
+  /// Returns what this rank has found in the step, as flags, once it has coded the last bucket.
+  std::uint32_t findings(std::size_t last) const { return lossy_ ? lossy_->findings(last) : 0; }
   /// After that call has succeeded, this leaves the mean in the buffer.
   void end(std::size_t index, std::span<std::uint8_t> buffer) const;
   /// Returns the call that averages a bucket losslessly, whatever the spec is.
@@ -40,7 +38,6 @@ class Reducer {
   const training::TrainingSpec* spec_;
   const Layout* layout_;
   std::unique_ptr<LossyMeans> lossy_;
-  std::vector<LossyAdjustment> adjustments_;
   Bytes rounded_;  ///< This holds the current bucket under a cast.
 };
 

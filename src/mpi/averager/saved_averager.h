@@ -7,6 +7,7 @@
 
 #include "base/bytes.h"
 #include "gradwire/lossy.h"
+#include "training/history.h"
 
 namespace gradwire::mpi {
 
@@ -18,9 +19,8 @@ struct SavedAverager {
 
   /// It has no nodes under a lossless spec, and the other members are then empty too.
   LocalGroup group;
-  // These have an entry for each of the group's coders.
-  std::vector<std::string> names;
-  std::vector<bool> had_momentum;
+  std::vector<std::string> names;  ///< It has an entry for each of the group's coders.
+  training::History history;
   ByteSpan state;  ///< These are the bytes of LossyState::save.
 };
 

@@ -8,6 +8,8 @@ namespace gradwire::mpi {
 namespace {
 
 constexpr const char* kStepName = "training step";
+/// The other flags are the findings.
+constexpr std::uint32_t kNotesFlag = 1;
 
 /// The steps of several averagers may overlap, each on its own thread. Unless MPI allows
 /// concurrent calls, they take turns.
@@ -32,10 +34,11 @@ Step::Step(const Layout& layout, Reducer& reducer, Channel& channel, std::span<s
   for (const Bucket& bucket : layout.buckets()) missing_.push_back(bucket.parameters.size());
   for (const ParameterInfo& info : layout.parameters())
     is_used_anywhere_.push_back(info.is_trained);
-  if (buffer.data() != nullptr && buffer.size() == layout.bytes()) return;
-  fail({ErrorKind::invalid_argument,
-        formatted("gradients: {} bytes given, but the parameters have {}",
-                  buffer.data() != nullptr ? buffer.size() : 0, layout.bytes())});
+  try {
+    layout.check_buffer("gradients", buffer);
+  } catch (const Error& error) {
+    fail(error);
+  }
 }
 
 bool Step::mark_ready(std::size_t parameter, bool is_used) {
@@ -124,7 +127,11 @@ std::optional<Call> Step::next_call() {
   }
   try {
     Call call = reducer_->begin(bucket, buffer_, is_used_here_);
-    call.raises_flag = has_notes;
+    if (is_last) {
+      call.flags = [this, bucket, has_notes] {
+        return (reducer_->findings(bucket) << 1U) | (has_notes ? kNotesFlag : 0);
+      };
+    }
     return call;
   } catch (const Error& error) {
     return Call{.error = error};
@@ -158,7 +165,8 @@ void Step::end_call(const Operation& operation) {
     is_done_ = true;
   } else {
     reducer_->end(order_[exchanged_++], buffer_);
-    is_done_ = exchanged_ == order_.size() && !operation.is_flag_raised();
+    findings_ = operation.flags() >> 1U;
+    is_done_ = exchanged_ == order_.size() && (operation.flags() & kNotesFlag) == 0;
   }
 }
 

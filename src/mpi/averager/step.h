@@ -4,8 +4,9 @@
 // until the backward pass has ended, so every rank can still report a failure in place of a bucket.
 // All ranks see the same error, and so skip the same remaining buckets.
 //
-// Usually that is all. But a rank that has left a parameter unused, or that would like another
-// order, raises the flag of the last call. The ranks then compare notes in one more all-reduce.
+// Usually that is all, because a lossy method's findings ride in the last call's flags. But a rank
+// that has left a parameter unused, or that would like another order, raises a further flag. The
+// ranks then compare notes in one more all-reduce.
 #pragma once
 
 #include <mutex>
@@ -44,6 +45,8 @@ class Step {
   const std::optional<Error>& error() const noexcept { return error_; }
   /// Tells by parameter whether any rank has used it.
   const std::vector<bool>& is_used() const noexcept { return is_used_anywhere_; }
+  /// Returns the OR of all ranks' Reducer::findings.
+  std::uint32_t findings() const noexcept { return findings_; }
   const std::vector<std::size_t>& next_order() const noexcept { return order_; }
   const std::vector<ExchangeStats>& stats() const noexcept { return stats_; }
 
@@ -75,6 +78,7 @@ class Step {
   std::shared_ptr<Operation> operation_;
   std::vector<float> notes_;  ///< They have each parameter's use, and each bucket's position.
   std::vector<bool> is_used_anywhere_;
+  std::uint32_t findings_ = 0;
   std::vector<ExchangeStats> stats_;
   std::optional<Error> error_;
   bool is_done_ = false;

@@ -1,0 +1,85 @@
+#include "mpi/averager/elements.h"
+
+#include <array>
+#include <cfloat>
+#include <cmath>
+
+#include "base/numeric/magnitude.h"
+#include "feedback/gradient.h"
+#include "lossy/codec/elements.h"
+
+namespace gradwire::mpi {
+namespace {
+
+using Block = std::array<float, 2048>;
+
+/// Calls `visit` with the first index and the values of each block.
+template <typename Visit>
+void for_each_block_of(ByteSpan elements, DType dtype, const Visit& visit) {
+  const std::size_t width = element_size(dtype);
+  const std::size_t count = elements.size() / width;
+  Block scratch{};
+  for (std::size_t at = 0; at < count; at += scratch.size()) {
+    const std::span block(scratch.data(), std::min(scratch.size(), count - at));
+    lossy::to_floats(elements.subspan(at * width, block.size() * width), dtype, block);
+    visit(at, block);
+  }
+}
+
+void put_block(std::span<const float> block, std::size_t at, DType dtype,
+               std::span<std::uint8_t> elements) {
+  const std::size_t width = element_size(dtype);
+  lossy::from_floats(block, dtype, elements.subspan(at * width, block.size() * width));
+}
+
+}  // namespace
+
+double norm_of(ByteSpan elements, DType dtype) {
+  return std::sqrt(feedback::squared_norm({.dtype = dtype, .bytes = elements}));
+}
+
+std::vector<float> sample_of(ByteSpan elements, DType dtype, std::size_t stride) {
+  const std::size_t width = element_size(dtype);
+  std::vector<float> sample((elements.size() / width + stride - 1) / stride);
+  const feedback::Gradient gradient{.dtype = dtype, .bytes = elements};
+  if (stride == 1) {
+    lossy::to_floats(elements, dtype, sample);
+  } else {
+    for (std::size_t k = 0; k < sample.size(); ++k)
+      feedback::widen(gradient, &elements[k * stride * width], 1, &sample[k]);
+  }
+  return sample;
+}
+
+void add_elements(ByteSpan terms, float sign, DType dtype, std::span<std::uint8_t> sums) {
+  const std::size_t width = element_size(dtype);
+  Block own{};
+  for_each_block_of(sums, dtype, [&](std::size_t at, std::span<float> block) {
+    lossy::to_floats(terms.subspan(at * width, block.size() * width), dtype,
+                     std::span(own).first(block.size()));
+    for (std::size_t i = 0; i < block.size(); ++i) block[i] += sign * own[i];
+    put_block(block, at, dtype, sums);
+  });
+}
+
+void fill_elements(float value, DType dtype, std::span<std::uint8_t> elements) {
+  for_each_block_of(elements, dtype, [&](std::size_t at, std::span<float> block) {
+    std::ranges::fill(block, value);
+    put_block(block, at, dtype, elements);
+  });
+}
+
+bool scale_elements(ByteSpan from, DType from_dtype, float factor, float divisor,
+                    std::span<std::uint8_t> to, DType to_dtype) {
+  constexpr float kLargestHalf = 65504;
+  const auto limit = std::bit_cast<std::uint32_t>(to_dtype == DType::f16 ? kLargestHalf : FLT_MAX);
+  bool is_finite = true;
+  for_each_block_of(from, from_dtype, [&](std::size_t at, std::span<float> block) {
+    for (float& value : block) value = value * factor / divisor;
+    is_finite &= largest_magnitude_bits(block) <= limit;
+    put_block(block, at, to_dtype, to);
+  });
+  return is_finite;
+}
+
+}  // namespace gradwire::mpi

@@ -1,0 +1,22 @@
+// Arithmetic on gradients in host memory, in a dtype that lossy methods take.
+#pragma once
+
+#include <vector>
+
+#include "base/bytes.h"
+#include "gradwire/dtype.h"
+
+namespace gradwire::mpi {
+
+double norm_of(ByteSpan elements, DType dtype);
+/// Returns every element whose index is a multiple of `stride`.
+std::vector<float> sample_of(ByteSpan elements, DType dtype, std::size_t stride);
+/// Adds the terms times `sign`, and rounds once.
+void add_elements(ByteSpan terms, float sign, DType dtype, std::span<std::uint8_t> sums);
+void fill_elements(float value, DType dtype, std::span<std::uint8_t> elements);
+/// Writes the elements times `factor`, over `divisor`. Both sides may be the same memory. Tells
+/// whether all results are finite in their dtype.
+bool scale_elements(ByteSpan from, DType from_dtype, float factor, float divisor,
+                    std::span<std::uint8_t> to, DType to_dtype);
+
+}  // namespace gradwire::mpi
