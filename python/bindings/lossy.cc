@@ -21,7 +21,6 @@
 #include "methods/non_finite.h"
 #include "methods/saved_size.h"
 #include "methods/shared_state.h"
-#include "methods/spikes.h"
 #include "methods/tensor_state.h"
 #include "methods/warm_up.h"
 #include "methods/warnings.h"
@@ -190,8 +189,6 @@ void bind_lossy(nb::module_& module) {
       .def("note_plain", &LossyState::note_plain, "seconds"_a)
       .def_prop_ro("warning",
                    [](const LossyState& state) { return lossy::method_warning(state, true); })
-      .def_prop_ro("warning_without_adam",
-                   [](const LossyState& state) { return lossy::method_warning(state, false); })
       .def(
           "ineffective_spec_warning",
           [](const LossyState& state, const std::vector<NamedShape>& shapes) {
@@ -212,12 +209,6 @@ void bind_lossy(nb::module_& module) {
       .def("keep_copies_equal", &lossy::keep_copies_equal, "names"_a, "has_same_layout"_a)
       .def("would_drift", &lossy::would_drift, "name"_a)
       .def_prop_ro("refuses_non_finite", &lossy::refuses_non_finite)
-      .def("watch_for_spike", &spikes::watch, "name"_a, "limit"_a)
-      .def("take_gradient_size", &spikes::take_size, "name"_a)
-      .def("has_spike", &spikes::has_spike, "name"_a)
-      .def("scale_spike", &spikes::scale, "name"_a, "factor"_a,
-           nb::call_guard<nb::gil_scoped_release>())
-      .def("forget_spike", &spikes::forget, "name"_a)
       .def("copy_tensor", &LossyState::copy_tensor, "source"_a, "name"_a,
            nb::call_guard<nb::gil_scoped_release>())
       .def(

@@ -6,7 +6,7 @@ import contextlib
 import copy
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -262,6 +262,10 @@ def is_capturing(tensor: torch.Tensor) -> bool:
     return bool(getattr(module, "is_current_stream_capturing", bool)())
 
 
+def are_capturing(tensors: Iterable[torch.Tensor]) -> bool:
+    return any(map(is_capturing, {t.device.type: t for t in tensors if not t.is_cpu}.values()))
+
+
 def sleeping_event(stream: torch.Stream, *, enable_timing: bool = False) -> torch.Event:
     """Record an event for the host to wait for. On any other, CUDA would spin a core."""
     if stream.device.type != "cuda":
@@ -324,6 +328,18 @@ def values_of(tensor: Any) -> Any:
             values = tensor.to_local()
     values = values.detach()
     return torch.view_as_real(values) if values.is_complex() else values
+
+
+def all_values(tensors: Iterable[Any]) -> list[Any]:
+    """The same for use under ``no_grad``, which saves a new view of each ordinary tensor."""
+    plain = torch.Tensor, torch.nn.Parameter
+    return [t if type(t) in plain and not t.is_complex() else values_of(t) for t in tensors]
+
+
+def concatenate(tensors: list[torch.Tensor]) -> torch.Tensor:
+    """Copy the elements of tensors of any shapes into one vector, without a loop in Python."""
+    flat: torch.Tensor = torch._C._nn.flatten_dense_tensors(tensors)  # type: ignore[attr-defined]
+    return flat.clone() if len(tensors) == 1 else flat
 
 
 def is_view(tensor: Any) -> bool:

@@ -34,16 +34,14 @@ class Nodes:
         #: One node, or one rank on each, so that every rank talks to every other.
         self.is_flat = self.count in (1, len(self.numbers))
         self.is_even = len(set(map(len, self.members))) == 1
-        following = [*self.numbers[1:], self.numbers[0]]
-        self._exits = sum(following[member] != self.index for member in self.local)
+        self._rank = rank
 
     def ring_bytes(self, size: int, phases: int = 2) -> int:
         """This rank's share of what a ring over the ranks sends out of its node.
 
         size: of the whole tensor. phases: 2 for an all-reduce, 1 for one of its halves.
         """
-        world = len(self.numbers)
-        return self._exits * phases * size * (world - 1) // (world * len(self.local))
+        return _core.ring_bytes(self.numbers, self._rank, size, phases)
 
     def __str__(self) -> str:
         """As in "8 ranks on 2 nodes (0-3; 4-7)"."""

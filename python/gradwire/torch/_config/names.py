@@ -6,10 +6,10 @@ restarts; a tied parameter goes by its first one.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
-
-from torch.utils.weak import WeakTensorKeyDictionary
 
 from gradwire.errors import ArgumentError
 from gradwire.torch._config.roles import Described
@@ -19,31 +19,32 @@ class Names:
     """The name of each parameter of one model, which it does not keep alive."""
 
     def __init__(self, parameters: Sequence[Described] = ()) -> None:
-        self._names: Any = WeakTensorKeyDictionary()
-        for parameter in parameters:
-            self._names[parameter.tensor] = parameter.names[0]
+        # A step looks each parameter up several times, which PyTorch's weak dictionary makes slow.
+        self._names: dict[int, tuple[str, Callable[[], Any]]] = {
+            id(p.tensor): (p.names[0], weakref.ref(p.tensor)) for p in parameters
+        }
 
     @classmethod
     def from_mapping(cls, tensors: Mapping[str, Any]) -> Names:
         """These are kept alive: PyTorch cannot swap a tensor that has weak references."""
         names = cls()
-        names._names = {tensor: name for name, tensor in tensors.items()}
+        names._names = {id(t): (name, partial(_identity, t)) for name, t in tensors.items()}
         return names
 
     def __len__(self) -> int:
-        return len(self._names)
+        return len(self.parameters())
 
     def parameters(self) -> dict[str, Any]:
-        return {name: parameter for parameter, name in self._names.items()}
+        return {name: p for name, find in self._names.values() if (p := find()) is not None}
 
     def where(self, keeps: Callable[[str], bool]) -> Names:
         subset = Names()
-        subset._names = type(self._names)({p: n for p, n in self._names.items() if keeps(n)})
+        subset._names = {key: entry for key, entry in self._names.items() if keeps(entry[0])}
         return subset
 
     def get(self, parameter: Any) -> str | None:
-        name: str | None = self._names.get(parameter)
-        return name
+        entry = self._names.get(id(parameter))
+        return entry[0] if entry is not None and entry[1]() is parameter else None
 
     def of(self, parameter: Any) -> str:
         """Raises ArgumentError for a parameter that the model did not have."""
@@ -54,3 +55,7 @@ class Names:
                 "was made: a lossy method keeps its error-feedback state by parameter name"
             )
         return name
+
+
+def _identity(tensor: Any) -> Any:
+    return tensor

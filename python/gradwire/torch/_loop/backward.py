@@ -3,7 +3,7 @@
 Error feedback assumes that each gradient is compressed once and each mean is applied. Loops break
 both. Without ``no_sync`` a bucket still contains the means of earlier micro-batches: they are
 subtracted before the exchange and added after it. A GradScaler skips steps, DDP drops the
-means of parameters that no rank used, and loops discard passes (see ``passes.py``): there the state
+means of parameters that no rank used, and loops discard passes: there the state
 is rolled back.
 """
 
@@ -25,12 +25,6 @@ from gradwire.torch._lossy import shared_state
 from gradwire.torch._lossy.bucketing import PendingMean, Start
 from gradwire.torch._lossy.facts import fingerprint
 
-# A mean whose elements are smaller than these may look like zeros in ``.grad``: float16 rounds
-# them to zero, and for the other dtypes the squares in PyTorch's norm underflow.
-_LEAST_HALF = 2.0**-24
-_LEAST_FLOAT = 2.0**-50
-_LARGEST_NORM = 1e100  # It stands for infinity, so that differences of norms stay numbers.
-
 
 class BackwardPass:
     """It belongs to the communication thread. A step without lossy buckets skips ``begin``."""
@@ -38,6 +32,7 @@ class BackwardPass:
     def __init__(self, lossy: LossyReducer, maximum: Callable[[list[int]], list[int]]) -> None:
         """maximum: a collective."""
         self._lossy, self._means, self._maximum = lossy, lossy.means, maximum
+        self._passes, self._loop = lossy.passes, lossy.passes.loop
         self.overflows = False  #: This holds for this rank at first, and for all after the vote.
         self._may_overflow = False  # Non-finite gradients skip the step instead of failing it.
         # This tells for each parameter that accumulates whether an earlier micro-batch overflowed.
@@ -45,8 +40,6 @@ class BackwardPass:
         self._agreement = ""
         self._names: list[str] = []
         self._idle: set[str] = set()  # This rank has not used these parameters.
-        # These are the norms of the nonzero means: first this rank's, and then those of all ranks.
-        self._norms: dict[str, float] = {}
         self._held: list[PendingMean] = []  # These wait until all ranks' findings are known.
 
     def begin(self) -> None:
@@ -57,13 +50,13 @@ class BackwardPass:
         if lossy.is_starting and not self._means.is_stateless:
             self._align_loaded_states()
         lossy.is_starting = False
-        parameters = lossy.names.parameters()
         has_joined = _compat.may_have_joined_ranks(lossy.model and lossy.model())
-        maximum = self._maximum if lossy.is_watched and not has_joined else None
-        accumulating = lossy.passes.begin_pass(parameters, maximum, lossy.holds_shards)
-        if not (is_scaled := lossy.scale.divisor is not None):  # The method must then see NaN.
-            watch.carried = {n: c for n, c in watch.carried.items() if not accumulating.get(n)}
-            accumulating = {n: False for n, overflowed in accumulating.items() if not overflowed}
+        maximum = self._maximum if self._loop.is_watched and not has_joined else None
+        is_scaled = lossy.scale.divisor is not None
+        self._passes.begin_pass()
+        numbered = self._loop.settle(maximum, lossy.holds_shards, is_scaled)
+        accumulating = {self._passes.names[t]: overflowed for t, overflowed in numbered.items()}
+        watch.carried = {n: c for n, c in watch.carried.items() if n in accumulating}
         self._may_overflow, self._accumulating = is_scaled, accumulating
         if has_joined:
             self._follow_active_ranks()
@@ -71,24 +64,25 @@ class BackwardPass:
             carried = {} if self._means.may_drift else watch.carried
             seen = sorted((name, gradient.extremes) for name, gradient in carried.items())
             self._agreement = repr((is_scaled, sorted(accumulating), seen))
-        lossy.passes.end_last_step(parameters, accumulating, self._maximum)
+        numbered = {self._passes.numbers[name]: own for name, own in accumulating.items()}
+        self._loop.begin_pass(numbered, self._may_overflow, lossy.scale.divisor or 0, self._maximum)
         self._means.begin_step(lossy.scale.growth)
 
     def _align_loaded_states(self) -> None:
-        self._lossy.passes.align(self._maximum)
+        self._loop.align(self._maximum)
         # A repair would not reach the copies of a parameter in other groups.
-        if not self._lossy.unclipped and self._means.shared.repair(self._maximum):
-            self._means.advice.warn(shared_state.REPAIRED)
+        if not self._lossy.has_copies and self._means.shared.repair(self._maximum):
+            self._means.warn(shared_state.REPAIRED)
 
     def _follow_active_ranks(self) -> None:
         """A rank that has run out of data sees no loop, but its replicated state must keep up."""
-        overrides, names = self._lossy.momentum.overrides, sorted(self._lossy.names.parameters())
-        own = JoinVote(self._may_overflow, self._accumulating, overrides)
+        names = self._passes.names
+        own = JoinVote(self._may_overflow, self._accumulating, self._loop.overrides)
         cast = own if self._lossy.watch.used else ABSTENTION
         joined = JoinVote.of(self._maximum(cast.numbers(names)), names)
         self._may_overflow = joined.may_overflow
         self._accumulating.update(joined.accumulating)
-        overrides.update(joined.momentum)
+        self._loop.overrides = joined.momentum
 
     # --- its buckets ------------------------------------------------------------------------------
 
@@ -129,14 +123,10 @@ class BackwardPass:
     def end_bucket(self, bucket: PendingMean) -> None:
         """Call it when the buffer holds the mean."""
         names = bucket.layout.names
-        norms = self._means.buckets.take_norms(names)
-        is_half = bucket.buffer.dtype == torch.float16
-        least = _LEAST_HALF / self._loss_scale if is_half else _LEAST_FLOAT
-        for name, shape in zip(names, bucket.layout.shapes, strict=True):
-            if norms.get(name, 0.0) > least * math.sqrt(math.prod(shape)):
-                self._norms[name] = min(norms[name], _LARGEST_NORM)
-        if self._lossy.is_followed:
-            self._lossy.passes.note_means(names, norms)
+        numbers, norms = self._passes.numbers, self._means.buckets.take_norms(names)
+        means = [(numbers[name], norm) for name, norm in norms.items()]
+        dtype = "f16" if bucket.buffer.dtype == torch.float16 else "f32"
+        self._loop.end_bucket(self._passes.numbers_of(names), means, dtype)
         if self._lossy.is_ddp and (self._may_overflow or not self._idle.isdisjoint(names)):
             self._held.append(bucket)
         else:
@@ -157,21 +147,13 @@ class BackwardPass:
         return self._lossy.scale.divisor or 1.0
 
     def _begin_bucket(self, layout: Layout) -> Layout:
-        lossy, overrides = self._lossy, self._lossy.momentum.overrides
         if self.widens(layout):
             layout = layout._replace(dtype="float32")
         self._names += layout.names
-        self._idle.update(filter(lossy.watch.is_idle, layout.names))
+        self._idle.update(idle := self._lossy.watch.idle(layout.names))
         self._means.buckets.bucket(layout)  # This creates the state of its tensors.
-        if lossy.is_followed:
-            lossy.passes.watch(layout.names)
-        for name in layout.names:
-            accumulates = name in self._accumulating
-            is_idle = name in self._idle
-            lossy.passes.begin_tensor(name, accumulates, self._may_overflow)
-            if accumulates or is_idle or name in overrides:
-                momentum, nesterov = overrides.get(name, (None, False))
-                self._means.state.adjust(name, accumulates, momentum, nesterov, is_idle)
+        numbers_of = self._passes.numbers_of
+        self._loop.begin_bucket(numbers_of(layout.names), numbers_of(idle))
         return layout
 
     def _carried(
@@ -212,17 +194,14 @@ class BackwardPass:
             has_used_all=not self._idle,
             loop=loop,
             negated_loop=negated_loop,
-            findings=self._lossy.passes.findings(),
-            norms=[self._norms.get(name, 0.0) for name in self._means.names_with_state],
+            core=self._loop.vote(compares_runs=self._lossy.is_ddp),
             method=self._means.vote(),
         ).numbers()
 
     def take_votes(self, numbers: list[int]) -> ArgumentError | None:
         """Returns an error, on all ranks, if they did not run the same loop."""
-        names = self._means.names_with_state
-        joined = EndVote.of(numbers, len(names))
-        self._lossy.passes.agree(joined.findings)
-        self._norms = {name: norm for name, norm in zip(names, joined.norms, strict=True) if norm}
+        joined = EndVote.of(numbers)
+        refusal = self._loop.take_vote(joined.core)
         self.overflows = joined.overflows
         if joined.has_used_all:
             self._idle.clear()
@@ -232,7 +211,8 @@ class BackwardPass:
                 "pass accumulates onto; call zero_grad() and step() on all ranks alike, and "
                 "accumulate rank-local gradients under no_sync()"
             )
-        return self._means.take_votes(joined.method, self._maximum)
+        error = self._means.take_votes(joined.method, self._maximum)
+        return ArgumentError(refusal) if refusal and error is None else error
 
     def end(self, *, has_failed: bool) -> int:
         """Commit or roll back, and deliver the remaining buckets. Raises CollectiveError.
@@ -251,23 +231,21 @@ class BackwardPass:
         held, self._held = self._held, []  # Their callbacks refer to this object.
         lossy.has_overflowed = self.overflows
         unused = set() if has_failed else self._unused_everywhere()
-        for name in unused:
-            self._means.state.undo(name)
-        self._means.end_step(applied=not (has_failed or self.overflows))
+        has_shards = lossy.holds_shards or not self._loop.is_watched
+        sliced = self._names if has_shards else self._means.tensors.sliced_rows()
+        self._passes.inexact = self._loop.end_pass(
+            has_failed,
+            self.overflows,
+            self._passes.numbers_of(unused),
+            self._passes.numbers_of(sliced),
+            self._means.buckets.facts.keep,
+            self._means.led_delays,
+        )
+        self._means.set_learning_rate_ratio(1.0)  # It was of this step alone.
+        self._passes.log_warnings()
         if has_failed:
-            lossy.passes.fail_pass()
             lossy.watch.end_pass(())
             return
-        has_shards = lossy.holds_shards or not lossy.is_watched
-        lossy.passes.end_pass(
-            self._names,
-            self._accumulating,
-            overflows=self.overflows,
-            unused=unused,
-            norms=self._norms,
-            nonzero=self._norms if lossy.is_watched else (),
-            partial=self._names if has_shards else self._means.tensors.sliced_rows(),
-        )
         for layout, buffer, done, writing in held:
             with writing():
                 if self.overflows:

@@ -1,13 +1,10 @@
-"""Delay compensation: an optimizer's momentum is shortened by the delay of error feedback.
+"""Gives each delayed parameter the momentum of ``src/training/delay.h`` for one step.
 
-Momentum spreads a gradient over the next 1 / (1 - beta) steps, its horizon. Error feedback already
-sums gradients and releases them late, and the two delays in series make training oscillate.
-PyTorch has options per group only, so the groups are split for the duration of a step.
+PyTorch has options per group only, so the groups are split for the duration of that step.
 """
 
 from __future__ import annotations
 
-import inspect
 import weakref
 from collections import defaultdict
 from collections.abc import Container, Mapping
@@ -16,44 +13,20 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from gradwire import _core
 from gradwire.torch import _compat
 from gradwire.torch._lossy.readback import Readback
 
 Group = dict[str, Any]
 Options = tuple[tuple[str, Any], ...]
 
-_MIN_MOMENTUM = 1e-6  # at 0, SGD would ignore `dampening` and create no state
-_MAX_VARIANCE_HORIZON = 1000  # that of Adam's default beta2
-_SUPPORTED = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 #: The user's groups while an optimizer is split, and None between its steps.
 _originals: weakref.WeakKeyDictionary[Any, list[Group] | None] = weakref.WeakKeyDictionary()
+#: The split groups of a step in progress, while its state is being read.
+_split: weakref.WeakKeyDictionary[Any, list[Group]] = weakref.WeakKeyDictionary()
 _handles: weakref.WeakKeyDictionary[Any, list[RemovableHandle]] = weakref.WeakKeyDictionary()
 #: The values of an optimizer's step counters, if those are on a device.
 _prefetched: weakref.WeakKeyDictionary[Any, Readback[torch.Tensor]] = weakref.WeakKeyDictionary()
-
-
-def can_compensate(optimizer: Any) -> bool:
-    """Other implementations of ``step`` may keep state in their groups, or by their position."""
-    step = inspect.unwrap(type(optimizer).step)
-    return any(step is inspect.unwrap(known.step) for known in _SUPPORTED)
-
-
-def delay_warning(optimizer: Any, *, compensate: bool) -> str:
-    """What to say about a long delay, if anything.
-
-    compensate: the spec asks for it, or the user has been told to.
-    """
-    optimizer = getattr(optimizer, "optim", optimizer)  # inside a ZeroRedundancyOptimizer
-    is_supported = can_compensate(optimizer)
-    if is_supported and (compensate or isinstance(optimizer, torch.optim.SGD)):
-        return ""  # uncompensated SGD loses too little for a warning
-    remedy = "Add delay=compensate to the method's parameters"
-    if not is_supported:
-        remedy = "Only torch.optim's SGD, Adam and AdamW can be compensated; lower its momentum"
-    return (
-        f"error feedback delays gradients, and the momentum of {type(optimizer).__name__} delays "
-        f"them again, which can cost much accuracy. {remedy}, or silence this with delay=ignore"
-    )
 
 
 def split_groups(optimizer: Any, delays: Mapping[Any, float]) -> None:
@@ -64,14 +37,17 @@ def split_groups(optimizer: Any, delays: Mapping[Any, float]) -> None:
     for group in optimizer.param_groups:
         members: dict[Options, list[Any]] = defaultdict(list)
         for parameter in group["params"]:
-            step = optimizer.state.get(parameter, {}).get("step", 0)
-            step = int(steps.get(step, step))
-            members[_options(group, step, delays.get(parameter, 0))].append(parameter)
+            options: Options = ()
+            if delay := delays.get(parameter):
+                step = optimizer.state.get(parameter, {}).get("step", 0)
+                options = _options(group, int(steps.get(step, step)), delay)
+            members[options].append(parameter)
         groups += [{**group, **dict(options), "params": own} for options, own in members.items()]
     if optimizer not in _handles:
-        # A step that is interrupted runs no post-hook, and scripts then often save a checkpoint.
+        # A signal handler may read the state during a step, and one that raises runs no post-hook.
         _handles[optimizer] = [
-            optimizer.register_state_dict_pre_hook(restore_groups, prepend=True),
+            optimizer.register_state_dict_pre_hook(_show_own_groups, prepend=True),
+            optimizer.register_state_dict_post_hook(_split_again),
             optimizer.register_load_state_dict_pre_hook(restore_groups, prepend=True),
             _compat.prepend_step_post_hook(optimizer, torch.compiler.disable(restore_groups)),
         ]
@@ -80,7 +56,18 @@ def split_groups(optimizer: Any, delays: Mapping[Any, float]) -> None:
 
 def restore_groups(optimizer: Any, *_: Any) -> None:
     if groups := _originals.get(optimizer):
-        optimizer.param_groups, _originals[optimizer] = groups, None
+        optimizer.param_groups = groups
+        _originals[optimizer] = None
+        _split.pop(optimizer, None)
+
+
+def _show_own_groups(optimizer: Any) -> None:
+    if (groups := _originals.get(optimizer)) and optimizer.param_groups is not groups:
+        _split[optimizer], optimizer.param_groups = optimizer.param_groups, groups
+
+
+def _split_again(optimizer: Any, _: object) -> None:
+    optimizer.param_groups = _split.pop(optimizer, optimizer.param_groups)
 
 
 def prefetch_steps(optimizer: torch.optim.Optimizer) -> None:
@@ -105,28 +92,10 @@ def release(keep: Container[Any]) -> None:
 
 
 def _options(group: Group, step: int, delay: float) -> Options:
-    if delay and "betas" in group:
+    if "betas" in group:
         beta1, beta2 = map(float, group["betas"])
-        return (("betas", (_shortened(beta1, delay), _lengthened(beta2, delay, step))),)
-    if delay and 0 < group["momentum"] < 1:
-        # With under a third of the horizon, rates that dense training tolerates can diverge.
-        delay = min(delay, 2 / 3 / (1 - group["momentum"]))
-        momentum = max(_shortened(group["momentum"], delay), _MIN_MOMENTUM)
-        # Each gradient keeps its total weight, and the buffer its scale.
-        weight = (1 - group["dampening"]) * (1 - momentum) / (1 - group["momentum"])
-        return ("momentum", momentum), ("dampening", 1 - weight), ("nesterov", False)
-    return ()
-
-
-def _shortened(beta: float, delay: float) -> float:
-    return 1 - 1 / max(1 / (1 - beta) - delay, 1)
-
-
-def _lengthened(beta2: float, delay: float, step: int) -> float:
-    """Let the second moment span as many updates of an element as it spanned steps.
-
-    Adam's bias correction assumes a constant beta2, but is near 1 for a horizon of at most half the
-    steps so far. That limit grows in powers of two, so that a compiled step is rarely recompiled.
-    """
-    limit = max(2 ** step.bit_length() / 4, 1)
-    return float(max(beta2, 1 - 1 / min((1 + delay) / (1 - beta2), _MAX_VARIANCE_HORIZON, limit)))
+        return (("betas", _core.compensated_adam(beta1, beta2, step, delay)),)
+    if not 0 < group["momentum"] < 1:
+        return ()
+    momentum, dampening = _core.compensated_sgd(group["momentum"], group["dampening"], delay)
+    return ("momentum", momentum), ("dampening", dampening), ("nesterov", False)

@@ -11,15 +11,14 @@ from torch.optim import Optimizer
 
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
-from gradwire.torch._loop import delay
+from gradwire.torch._loop import delay, momentum
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class Observer(Protocol):
     def before_optimizer_step(self, optimizer: Optimizer) -> None: ...
-    def note_gradients(self, optimizer: Optimizer) -> None: ...
-    def delays_to_compensate(self, optimizer: Optimizer) -> dict[torch.Tensor, float]: ...
+    def note_gradients(self, optimizer: Optimizer) -> dict[torch.Tensor, float]: ...
     def after_optimizer_step(self, optimizer: Optimizer) -> None: ...
     def note_loss_scale(self, scale: float | torch.Tensor) -> None: ...
 
@@ -78,13 +77,12 @@ def before_step(
     observers = _observers_of(optimizer)
     for observer in observers:
         observer.before_optimizer_step(optimizer)
-    can_compensate = bool(observers) and delay.can_compensate(optimizer)
+    can_compensate = bool(observers) and momentum.can_compensate(optimizer)
 
     def look() -> None:
         delays: dict[torch.Tensor, float] = {}
         for observer in observers:
-            observer.note_gradients(optimizer)
-            delays |= observer.delays_to_compensate(optimizer) if can_compensate else {}
+            delays |= observer.note_gradients(optimizer)
         delay.split_groups(optimizer, delays)
 
     closure = args[1] if len(args) > 1 else kwargs.get("closure")

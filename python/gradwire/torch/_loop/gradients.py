@@ -42,8 +42,8 @@ class GradientWatch:
             self._handles.append(floats[name].register_hook(unserializable_hook(hook)))
             floats[name].requires_grad = is_trained
 
-    def is_idle(self, name: str) -> bool:
-        return name not in self.used and name in self._parameters
+    def idle(self, names: Iterable[str]) -> list[str]:
+        return [name for name in names if name not in self.used and name in self._parameters]
 
     def end_pass(self, reduced: Iterable[str]) -> None:
         # Parameters that DDP ignores may yet get their gradients from the pass that is ending.

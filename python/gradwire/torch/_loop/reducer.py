@@ -7,21 +7,20 @@ Each ``BackwardPass`` then acts on them, on the communication thread.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 
-from gradwire._core import LossyDelay
 from gradwire.torch import _compat
 from gradwire.torch._comm import finalizers
 from gradwire.torch._config.ddp import skips_buckets
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._loop import discovery, events, resuming
-from gradwire.torch._loop.delay import delay_warning
 from gradwire.torch._loop.gradients import GradientWatch
-from gradwire.torch._loop.momentum import Momentum, held_by, momentum_of
+from gradwire.torch._loop.momentum import Group, Takeover, groups_of
 from gradwire.torch._loop.passes import Extremes, Passes
 from gradwire.torch._loop.scaling import LossScale, Scaler
 from gradwire.torch._lossy.bucketing import Bucketing
@@ -39,14 +38,13 @@ class LossyReducer:
         self.scale = LossScale()
         self.model: weakref.ref[Any] | None = None
         self.watch = GradientWatch({})
-        self.momentum = Momentum(names, means)
         self.bucketing = Bucketing()
-        #: Parameters whose state must not follow this rank's norms, as other ranks have copies.
-        self.unclipped: set[str] = set()
-        self.passes = Passes(means, self.unclipped)
+        self.passes = Passes(means, names.parameters())
+        #: These last from the beginning of an optimizer's step to its end, by the optimizer's id.
+        self._steps: dict[int, tuple[list[Group], set[int], list[Takeover]]] = {}
+        self.has_copies = False  #: Other groups of ranks have copies of some parameters.
         self.is_ddp = False
         self._is_bound = False
-        self.is_watched = False  #: The front end shows what the loop does between passes.
         self.has_saved_momentum = False  #: of the tensors that are sent losslessly
         self.has_history = False  #: The method has loaded a state, or has seen a step.
         #: All ranks have made this object together, and its first pass is yet to come.
@@ -57,7 +55,7 @@ class LossyReducer:
     def follow_ddp(self, model: Any) -> None:
         """model: the DDP or replicate model, if known."""
         self.is_ddp = True
-        self.is_watched = True
+        self.passes.loop.watch()
         self.model = None if model is None else weakref.ref(model)
         reducer = weakref.ref(self)  # The parameters' hooks must not keep it alive.
 
@@ -75,45 +73,42 @@ class LossyReducer:
 
     def start_anew(self, options: Options) -> None:
         self.means.start_anew(options)
-        self.replace_passes(self.new_passes())
-
-    def new_passes(self) -> Passes:
-        """Return empty records that know the same optimizers."""
-        return Passes(self.means, self.unclipped, self.passes.held())
-
-    def replace_passes(self, passes: Passes) -> None:
-        self.passes = passes
+        earlier, self.passes = self.passes, Passes(self.means, self.passes.names)
+        self.passes.loop.inherit(earlier.loop)
         self.watch.end_pass(())
+
+    def set_replicated(self, names: Iterable[str]) -> None:
+        """These parameters' state must not follow this rank's norms, as other ranks have copies."""
+        numbers = self.passes.numbers_of(self.passes.numbers.keys() & set(names))
+        self.passes.loop.set_replicated(numbers)
+        self.has_copies = self.has_copies or bool(numbers)
 
     def follow_parameters(self, parameters: Mapping[str, torch.Tensor]) -> None:
         """Take the tensors that optimizers now step under these names."""
         if any(self.names.get(tensor) != name for name, tensor in parameters.items()):
             self.names = Names.from_mapping(parameters)
-            self.momentum.names = self.names.where(self.means.state.has_momentum)
 
     def look_before_pass(self) -> dict[str, Extremes]:
         """Call it on the loop's thread before a pass changes ``.grad``; see ``Passes``."""
-        self.is_watched = True
+        self.passes.loop.watch()
         carried = self.passes.look_before_pass(parameters := self.names.parameters())
         if not self.is_ddp:  # Optimizers may step inside FSDP2's pass.
             self.passes.look_at_weights(parameters)
-        if self.passes.has_unseen_optimizer:
+        if self.passes.loop.has_unseen_optimizer:
             discovery.subscribe(self)
         return carried
 
     def look_after_pass(self) -> None:
         """Call it on the loop's thread once the means are in ``.grad``."""
         parameters = self.names.parameters()
-        if self.is_watched:
-            self.passes.look_after_pass(parameters)
+        self.passes.look_after_pass(parameters, self.scale.divisor)
         if self.is_ddp:
             self.passes.look_at_weights(parameters)
-        self.passes.look_at_means(parameters, self.scale.divisor)
 
     def leaves_uncompressed(self, name: str) -> bool:
         """Tell whether the next pass needs nothing of the method for this tensor."""
-        return self.means.tensors.is_lossless(name) and not self.momentum.needs_method(
-            name, has_saved_momentum=self.has_saved_momentum
+        return self.means.tensors.is_lossless(name) and not self.passes.loop.needs_method(
+            self.passes.numbers[name], self.has_saved_momentum
         )
 
     @property
@@ -122,27 +117,28 @@ class LossyReducer:
         return self.is_ddp and (bool(self.watch.carried) or self.bucketing.may_regroup)
 
     @property
-    def is_followed(self) -> bool:
-        """Tell whether anything is known of what becomes of the means."""
-        return self.is_watched or self.passes.has_optimizer
-
-    @property
     def outcome(self) -> LossyOutcome | None:
-        return self.passes.check.outcome if self.is_followed else None
+        own = self.passes.loop.outcome
+        return own and LossyOutcome(own.skipped, own.removed, own.residual, tuple(own.warnings))
 
     def turn_momentum_off(self) -> None:
-        self.momentum.overrides = dict.fromkeys(self.momentum.names.parameters(), (0.0, False))
+        names = filter(self.means.state.has_momentum, self.passes.names)
+        self.passes.loop.overrides = dict.fromkeys(self.passes.numbers_of(names), (0.0, False))
+
+    def _groups(self, optimizer: Any) -> list[Group]:
+        return groups_of(optimizer, self.names, self.passes.numbers)
 
     def bind(self, optimizers: list[torch.optim.Optimizer], scaler: Scaler | None) -> None:
-        if any(next(held_by(optimizer, self.names), None) for optimizer in optimizers):
+        if groups := [group for optimizer in optimizers for group in self._groups(optimizer)]:
             discovery.unsubscribe(self)
             self._is_bound = True
             for optimizer in optimizers:
                 events.bind(self, optimizer)
-                self.passes.hold(name for name, _, _ in held_by(optimizer, self.names))
-                self.momentum.bind(optimizer)
+            for group in groups:
+                self.passes.loop.bind(list(group.parameters), group.described)
+            self.passes.log_warnings()
         elif optimizers:
-            self.means.advice.warn(
+            self.means.warn(
                 "optimizer= holds none of this model's parameters and is ignored; pass the "
                 "optimizer that steps them"
             )
@@ -154,7 +150,9 @@ class LossyReducer:
         events.unbind(self)
         self.watch.close()
         self.means.buckets.close()
-        self.passes.close()
+        self.passes.loop.close()
+        self.passes.forget()
+        self._steps.clear()
 
     # --- events of the loop -----------------------------------------------------------------------
 
@@ -163,63 +161,61 @@ class LossyReducer:
             self.scale.observed = scale
 
     def before_optimizer_step(self, optimizer: Any) -> None:
-        if isinstance(optimizer, torch.optim.LBFGS) and any(held_by(optimizer, self.names)):
-            self.means.advice.warn(
+        """Gradients may not exist yet: a closure computes them inside ``step``."""
+        if not (groups := self._groups(optimizer)):
+            return
+        if isinstance(optimizer, torch.optim.LBFGS):
+            self.means.warn(
                 "LBFGS estimates curvature from differences of gradients, which lossy compression "
                 "distorts, so it may not converge; use the spec 'lossless'"
             )
-        if "Muon" in type(optimizer).__name__ and any(held_by(optimizer, self.names)):
-            self.means.advice.warn(
+        if "Muon" in type(optimizer).__name__:
+            self.means.warn(
                 "lossy methods cost more accuracy under Muon than under AdamW, and powersgd the "
                 "least; compare with a lossless run"
             )
-        if self.momentum.names:
-            self.momentum.before_step(optimizer)
+        hand_over = self.passes.loop.hand_over
+        taken = {t for group in groups for t in hand_over(list(group.parameters), group.described)}
+        self._steps[id(optimizer)] = groups, taken, []
 
-    def note_gradients(self, optimizer: Any) -> None:
-        held = {name: parameter for name, parameter, _ in held_by(optimizer, self.names)}
+    def note_gradients(self, optimizer: Any) -> dict[Any, float]:
+        """Return the delays that the step is to compensate, by parameter."""
+        if id(optimizer) not in self._steps:
+            return {}
+        (groups, taken, takeovers), loop = self._steps[id(optimizer)], self.passes.loop
+        held = {t: parameter for group in groups for t, parameter in group.parameters.items()}
         self.passes.look_before_step(held, getattr(optimizer, "grad_scale", None))
-        if held:
-            momentum = max((m for m, _ in self.momentum.overrides.values()), default=0.0)
-            self.passes.check.note_optimizer(optimizer.param_groups[0], momentum)
-        if not self.has_history and self.means.has_state and self.passes.is_stepping:
-            self._warn_if_resumed(optimizer)
+        if not self.has_history and self.means.has_state and loop.is_stepping:
+            self._warn_if_resumed(optimizer, groups)
+        delays = {}
+        taken = taken.intersection(loop.pending()) if taken else taken
+        for options, described, parameters in groups:
+            factors, by_factor = dict(loop.mean_factors(list(parameters))), defaultdict(list)
+            for t, parameter in parameters.items() if taken else ():
+                if t in taken and parameter.grad is not None:
+                    by_factor[factors.get(t, 1.0)].append(parameter)
+            takeovers += [Takeover(optimizer, options, own, f) for f, own in by_factor.items()]
+            if not hasattr(optimizer, "optim"):  # ZeroRedundancyOptimizer leaves the step to that.
+                others = [t for t in parameters if t not in taken]
+                delays |= {parameters[t]: steps for t, steps in loop.delays(others, described)}
+        return delays
 
-    def _warn_if_resumed(self, optimizer: Any) -> None:
-        for _, parameter, group in held_by(optimizer, self.names):
-            if resuming.has_history(optimizer.state.get(parameter, {}), group):
-                self.means.advice.warn(resuming.WARNING)
-                return
-
-    def delays_to_compensate(self, optimizer: Any) -> dict[Any, float]:
-        return {p: delay.steps for p, _, delay in self._delayed(optimizer) if delay.compensate}
-
-    def _delayed(self, optimizer: Any) -> Iterator[tuple[Any, dict[str, Any], LossyDelay]]:
-        pending = self.passes.pending()
-        for name, parameter, group in held_by(optimizer, self.names):
-            delay = self.means.delays.get(name)
-            if delay and name in pending and not self.momentum.is_taken_over(name):
-                yield parameter, group, delay
-
-    def _check_delays(self, optimizer: Any) -> None:
-        """Warn of a delay that is as long as the momentum's own and not compensated."""
-        for compensate in {
-            delay.compensate
-            for _, group, delay in self._delayed(optimizer)
-            if 0.5 < momentum_of(group) <= delay.steps / (delay.steps + 1)
-        }:
-            self.means.advice.warn(delay_warning(optimizer, compensate=compensate))
+    def _warn_if_resumed(self, optimizer: Any, groups: list[Group]) -> None:
+        states = (
+            (optimizer.state.get(p, {}), g.options) for g in groups for p in g.parameters.values()
+        )
+        if any(resuming.has_history(*pair) for pair in states):
+            self.means.warn(resuming.WARNING)
 
     def after_optimizer_step(self, optimizer: Any) -> None:
-        self._check_delays(optimizer)
-        if self.momentum.names:
-            self.momentum.after_step(optimizer, self.passes.pending())
-        is_adam = any("betas" in group for group in optimizer.param_groups)
-        if is_adam and next(held_by(optimizer, self.names), None):
-            self.means.advice.warn_of_method(self.means.state, with_adam=True)
-        self.has_history = self.has_history or self.passes.is_stepping
-        self.passes.look_after_step()
+        _, _, takeovers = self._steps.pop(id(optimizer), ([], set(), []))
+        for takeover in takeovers:
+            takeover.end()
+        self.has_history = self.has_history or self.passes.loop.is_stepping
+        self.passes.loop.end_step()
+        self.passes.log_warnings()
 
     def discard(self, names: Iterable[str]) -> None:
         """Take back the passes since these parameters' last optimizer step; between passes."""
-        self.passes.discard(names)
+        self.passes.loop.discard(self.passes.numbers_of(names))
+        self.passes.log_warnings()

@@ -6,9 +6,6 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import NamedTuple
 
-import numpy as np
-
-from gradwire.torch._loop.passes import Findings
 from gradwire.torch._lossy.means import MethodVote
 
 _FIXED_POINT = 2**60  # This scales a momentum, because the collective takes integers.
@@ -22,24 +19,18 @@ class EndVote(NamedTuple):
     has_used_all: bool  #: No parameter was idle.
     loop: int  #: This fingerprint cancels with the next field if all ranks run the same loop.
     negated_loop: int
-    findings: Findings
-    norms: list[float]  #: These belong to the means of the parameters that have state.
+    core: list[int]  #: See ``Loop::vote``.
     method: MethodVote
 
     def numbers(self) -> list[int]:
         flags = [self.overflows, self.has_used_all, self.loop, self.negated_loop]
-        # Positive floats have the order of their bits.
-        norms = np.array(self.norms, np.float64).view(np.int64).tolist()
-        return [*flags, *self.findings, *norms, *self.method.numbers()]
+        return [*flags, len(self.core), *self.core, *self.method.numbers()]
 
     @classmethod
-    def of(cls, joined: Sequence[int], norm_count: int) -> EndVote:
-        numbers = iter(joined)
-        overflows, has_used_all, loop, negated_loop = islice(numbers, 4)
-        findings = Findings(*islice(numbers, len(Findings._fields)))
-        norms = np.fromiter(islice(numbers, norm_count), np.int64).view(np.float64).tolist()
-        method = MethodVote.of(list(numbers))
-        return cls(bool(overflows), bool(has_used_all), loop, negated_loop, findings, norms, method)
+    def of(cls, joined: Sequence[int]) -> EndVote:
+        overflows, has_used_all, loop, negated_loop, count, *rest = joined
+        method = MethodVote.of(rest[count:])
+        return cls(bool(overflows), bool(has_used_all), loop, negated_loop, rest[:count], method)
 
 
 class JoinVote(NamedTuple):
@@ -47,12 +38,12 @@ class JoinVote(NamedTuple):
 
     may_overflow: bool
     accumulating: dict[str, bool]  #: See ``BackwardPass``.
-    momentum: dict[str, tuple[float, bool]]  #: Each pair is a momentum and Nesterov's flag.
+    momentum: dict[int, tuple[float, bool]]  #: By number, a momentum and Nesterov's flag.
 
     def numbers(self, names: Sequence[str]) -> list[int]:
         numbers = [int(self.may_overflow)]
-        for name in names:
-            momentum, is_nesterov = self.momentum.get(name, (_UNKNOWN, False))
+        for t, name in enumerate(names):
+            momentum, is_nesterov = self.momentum.get(t, (_UNKNOWN, False))
             overflowed = self.accumulating.get(name, _UNKNOWN)
             numbers += [overflowed, int(momentum * _FIXED_POINT), is_nesterov]
         return numbers
@@ -61,12 +52,12 @@ class JoinVote(NamedTuple):
     def of(cls, joined: Sequence[int], names: Sequence[str]) -> JoinVote:
         numbers = iter(joined)
         vote = cls(bool(next(numbers)), {}, {})
-        for name in names:
+        for t, name in enumerate(names):
             overflowed, momentum, is_nesterov = islice(numbers, 3)
             if overflowed >= 0:
                 vote.accumulating[name] = bool(overflowed)
             if momentum >= 0:
-                vote.momentum[name] = (momentum / _FIXED_POINT, bool(is_nesterov))
+                vote.momentum[t] = (momentum / _FIXED_POINT, bool(is_nesterov))
         return vote
 
 

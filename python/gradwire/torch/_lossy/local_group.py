@@ -21,8 +21,7 @@ from gradwire.torch._comm.peers import Peers
 from gradwire.torch._layout import Shape
 
 _NO_DELAY = [0, 0]
-#: A parameter is sliced if it has this many elements, and a quarter of a rank's fair share.
-_LEAST_SLICED = 2**20
+_LEAST_SLICED: int = _core.LEAST_SLICED
 
 
 class LocalGroup:
@@ -51,18 +50,9 @@ class LocalGroup:
         self.coders: dict[str, int] = {}
         self.slices = self.count if shares else 1
         for sizes in sets:
-            self._assign(sizes, can_slice)
-
-    def _assign(self, sizes: Mapping[str, int], can_slice: Callable[[str, int], bool]) -> None:
-        least = max(_LEAST_SLICED, sum(sizes.values()) // (4 * self.slices))
-        # DDP fills its buckets from the last parameter on, so this also balances each bucket.
-        loads = [0] * self.slices
-        for name in reversed(list(sizes)):
-            if sizes[name] >= least and can_slice(name, self.slices):
-                self.coders[name] = _core.SLICED
-            else:
-                self.coders[name] = loads.index(min(loads))
-                loads[self.coders[name]] += sizes[name]
+            sliceable = [can_slice(name, self.slices) for name in sizes]
+            coders = _core.choose_coders([*sizes.values()], sliceable, self.slices, _LEAST_SLICED)
+            self.coders |= reversed(list(zip(sizes, coders, strict=True)))
 
     def rows(self, name: str, shape: Shape, position: int) -> range:
         return coded_rows(shape, self.coders.get(name, 0), self.slices, position)

@@ -30,10 +30,3 @@ def release_in_child() -> None:
     for memory in _not_inherited:
         with contextlib.suppress(OSError):  # The kernel refuses this for locked pages.
             memory.madvise(mmap.MADV_DONTNEED)
-
-
-def copy_of(array: np.ndarray) -> np.ndarray:
-    """Copy a flat array."""
-    copy = zero_bytes(array.nbytes).view(array.dtype)
-    copy[:] = array
-    return copy

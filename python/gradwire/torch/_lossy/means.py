@@ -6,7 +6,7 @@ all ranks.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import logging
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -17,12 +17,13 @@ from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._experimental import extension_for
-from gradwire.torch._lossy.advice import Advice
 from gradwire.torch._lossy.buckets import LossyBuckets
 from gradwire.torch._lossy.facts import Facts, fingerprint
 from gradwire.torch._lossy.local_group import LocalGroup
 from gradwire.torch._lossy.shared_state import Maximum, SharedState
 from gradwire.torch._lossy.tensors import Shapes, Tensors, name_suffixes
+
+_logger = logging.getLogger("gradwire.torch")
 
 
 class MethodVote(NamedTuple):
@@ -57,7 +58,7 @@ class LossyMeans:
         self._next_facts = Facts()
         self.rank = peers.rank
         self.world = peers.world
-        self.advice = Advice(options.spec.text, peers.rank, warnings)
+        self._spec, self._warnings = options.spec.text, warnings
         self._plain_bits: int | None = None
         self.start_anew(options)
         if widths := [p.element_size() for p in names.parameters().values() if p.requires_grad]:
@@ -91,10 +92,22 @@ class LossyMeans:
         )
         self.names_with_state = self.tensors.parameter_names if self.has_state else []
         self.may_drift = self.state.resync_interval > 0  #: Ranks may get different gradients.
-        self.delays: dict[str, _core.LossyDelay] = {}  #: of the last step, by parameter
-        self._led_delays: list[_core.LossyDelay] | None = None
-        self.advice.warn_of_method(self.state)
+        #: These replace the state's own delays where a rank knows those of some parameters only.
+        self.led_delays: list[_core.LossyDelay] | None = None
         self._apply_plain_bits()
+
+    def warn(self, text: str) -> None:
+        """Rank 0 logs each text once."""
+        if self.rank == 0 and text and text not in self._warnings:
+            self._warnings.add(text)
+            _logger.warning("%s: %s", self._spec, text)
+
+    def warn_if_ineffective(self) -> None:
+        """Warn of a spec that cannot halve the bytes, if another one can."""
+        tensors = self.tensors
+        text = self.state.ineffective_spec_warning(list(map(tensors.describe, tensors.trained())))
+        # In a reduce-scatter, the names of tensors end in a rank, which means nothing to the user.
+        self.warn(text.replace(f"{tensors.suffixes[0]} of shape", " of shape"))
 
     def limit_warm_up(self, element_size: int, phases: int) -> None:
         """Keep the warm-up below the bytes of plain training. Call it before the first step.
@@ -117,12 +130,6 @@ class LossyMeans:
     def set_learning_rate_ratio(self, ratio: float) -> None:
         self._next_facts = self._next_facts.with_learning_rate_ratio(ratio)
 
-    def shrink(self, name: str, factor: float, kinds: Iterable[_core.LossyArray]) -> None:
-        """Scale those of a tensor's arrays that are in use."""
-        for kind in kinds:
-            if self.state.array(name, kind).size:
-                self.state.writable_array(name, kind)[:] *= factor
-
     # --- a step -----------------------------------------------------------------------------------
 
     def begin_step(self, scale_growth: float) -> None:
@@ -142,7 +149,7 @@ class LossyMeans:
     def take_votes(self, joined: MethodVote, maximum: Maximum) -> ArgumentError | None:
         """Returns an error where ranks had other facts; alike on all of them."""
         if group := self._delay_group():
-            self._led_delays = group.delays(joined.delays)
+            self.led_delays = group.delays(joined.delays)
         if joined.facts == -joined.negated_facts:
             return self.shared.check(maximum) if joined.has_loaded else None
         return ArgumentError(
@@ -154,19 +161,6 @@ class LossyMeans:
     def compare_steps(self, maximum: Maximum) -> str:
         """Return an error's text if the ranks' states have seen different numbers of steps."""
         return unequal_steps.find(self.state.step, maximum, unequal_steps.BY_SHARDING)
-
-    def end_step(self, *, applied: bool) -> None:
-        """End a step. applied: all ranks use its means; else what was sent stays in what is kept.
-
-        The ratio of learning rates was of this step alone.
-        """
-        delays = self._led_delays
-        if delays is None:
-            delays = self.state.delays(self.buckets.facts.keep)
-        self.delays = {delay.name: delay for delay in delays}
-        self.state.end_step(applied)
-        self.advice.warn_of_method(self.state)
-        self.set_learning_rate_ratio(1.0)
 
     def _delay_group(self) -> LocalGroup | None:
         """Return the group in which a rank knows the delays of some parameters only."""

@@ -22,7 +22,7 @@ class Readback(Generic[Key]):
         self._parts: list[tuple[dict[Key, int], torch.Tensor]] = []
         self._copied: list[torch.Event] = []
         for group in by_kind(tensors):  # CUDA would concatenate different dtypes one by one.
-            values = torch.cat([tensor.view(-1) for tensor in group.values()])
+            values = _compat.concatenate(list(group.values()))
             sizes = {key: tensor.numel() for key, tensor in group.items()}
             self._parts.append((sizes, values.to("cpu", non_blocking=True)))
             if _compat.has_streams(values):
@@ -54,13 +54,14 @@ class Readback(Generic[Key]):
         return self._parts
 
 
-class Norms:
+class Norms(Generic[Key]):
     """The norms of some gradients, on their way to the host."""
 
-    def __init__(self, gradients: Mapping[str, torch.Tensor], divisor: Any) -> None:
+    @torch.no_grad()
+    def __init__(self, gradients: Mapping[Key, torch.Tensor], divisor: Any) -> None:
         """divisor: a number, a tensor or None."""
-        values = {name: _compat.values_of(gradient) for name, gradient in gradients.items()}
-        norms: dict[str, torch.Tensor] = {}
+        values = dict(zip(gradients, _compat.all_values(gradients.values()), strict=True))
+        norms: dict[Key, torch.Tensor] = {}
         for group in by_kind(values):
             tensors = list(group.values())
             # bfloat16 has the range of float32 and is summed in it; asking for that would copy it.
@@ -74,7 +75,7 @@ class Norms:
     def last_copy(self) -> torch.Event | None:
         return self._divisor.last_copy or self._norms.last_copy
 
-    def numbers(self) -> dict[str, float]:
+    def numbers(self) -> dict[Key, float]:
         divisor = self._divisor.numbers().get("divisor", self._given_divisor) or math.nan
         return {name: norm / divisor for name, norm in self._norms.numbers().items()}
 

@@ -51,6 +51,7 @@ class Tensors:
                 for name, p in parameters.items()
                 if dtype_name(p.dtype) in CODED
             }
+        self.parameter_shapes = dict(shapes)
         self.parameter_names = sorted(shapes)
         self._tensors = {
             name + suffix: (shape, self.exempts(options.rules.group_of(parameters[name])))

@@ -39,6 +39,7 @@ _OF_THE_LAYOUT = (
     "position",
     "sizes",
     "stalls",
+    "trace",
     "trials",
 )
 _NEW_LOOP: dict[str, Any] = {"unit": 1.0, "saved_momentum": False}
@@ -174,6 +175,8 @@ def merge_states(states: Sequence[dict[str, Any]], rank: int, world: int) -> dic
     """
     if not states or any("lossy" not in state for state in states):
         raise ArgumentError("merge_states takes the states of all ranks of one lossy run, in order")
+    if len({loop_of(state).get("trace") for state in states} - {None, 0}) > 1:
+        raise ArgumentError("merge_states: the states are from different steps or runs")
     size = node_size(states[0]) or 1
     if size > 1 and len(states) == read_footer(states[0]["lossy"])[2]:
         if world % size:

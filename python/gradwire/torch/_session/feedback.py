@@ -62,7 +62,7 @@ class Feedback:
         self._new_trial = None if is_stated or shapes or lossy.means.state.spans_model else new
         if prefers_nodes:
             self._regroup(by_node=True)
-        lossy.means.advice.warn_if_ineffective(lossy.means.state, lossy.means.tensors)
+        lossy.means.warn_if_ineffective()
         return lossy
 
     def keep_by_node(self) -> None:

@@ -137,7 +137,7 @@ def _move(
         elif not any(targets):
             dropped.add(name)
     if dropped:
-        holders[0].lossy.means.advice.warn(
+        holders[0].lossy.means.warn(
             f"the saved residuals of {', '.join(sorted(dropped))} are dropped, because on this "
             "mesh their shards are sent losslessly or not at all"
         )

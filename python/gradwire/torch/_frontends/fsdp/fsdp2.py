@@ -172,7 +172,7 @@ def _protect_copies(state: Collectives, units: dict[Any, Unit]) -> None:
         return
     unsplit = [name for name, own in placements.items() if all(p.is_replicate() for p in own)]
     for lossy in state.lossy_states():
-        lossy.unclipped.update(unsplit)
+        lossy.set_replicated(unsplit)
     # Under expert parallelism, the unsplit parameters are sharded over all ranks and have no copy.
     ranks = max(p.device_mesh.size() for p, _ in named.values())
     cuts = {name: _cuts_of(p, placements[name]) for name, (p, _) in named.items()}
