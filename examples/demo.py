@@ -28,7 +28,7 @@ TOKENS = 8  # per rank and step: many CPUs have no fast bfloat16 matrix products
 LINK = "100mbit"
 PLAIN, LOSSLESS = "plain DDP", "lossless"
 EXACT = (LOSSLESS, "hhuff")  # The second is the hybrid Huffman codec of docs/papers/codec.md.
-LOSSY = ("qsgd", "powersgd", "dgc(momentum=0)")  # AdamW has its own momentum.
+LOSSY = ("qsgd", "powersgd", "dgc")
 
 
 class Run(NamedTuple):

@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from testbed.tasks import FashionCnn
 
-SPECS = ["lossless", "qsgd", "powersgd", "topk", "dgc(defaults=tuned)"]
+SPECS = ["lossless", "qsgd", "powersgd", "topk", "dgc"]
 TASK = FashionCnn()
 
 

@@ -15,7 +15,7 @@ if [[ $# -gt 0 && $1 != -* ]]; then
 fi
 
 # This is the setting of bench/methods/lgc.py for the ring mode.
-lgc='lgc(decoder=nonlinear,project=true,defaults=tuned,keep=0.005,start=200,warmup=100,learn=100)'
+lgc='lgc(decoder=nonlinear,keep=0.005,start=200,warmup=100,learn=100)'
 
 # Each entry has the paper, whose method the row shows, and the spec. An epoch has 937 steps.
 runs=(
@@ -23,7 +23,7 @@ runs=(
   "Codec|H.Huff|hhuff"
   "Codec|our defaults|lossless(level=2)"
   "GenNorm|our quantizer|gennorm"
-  "DGC|as published|dgc(keep=0.001,warmup=937,defaults=auto)"
+  "DGC|as published|dgc(keep=0.001,warmup=937,defaults=plain)"
   "DGC|our defaults|dgc"
   "LGC|paper's network|$lgc"
   "LGC|our variant|lgc"

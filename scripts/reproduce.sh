@@ -71,7 +71,7 @@ part_systems() {
   record budget bench.systems.budget
   record delta-dnn bench.deltas.errors
   record diloco bench.diloco.loss ddp "none lr=1" \
-    "sparseloco(keep=0.04,decay=0.8,dense_vectors=false) lr=2.5" "sparseloco(keep=0.015625)"
+    "sparseloco(keep=0.04,decay=0.8,dense_vectors=false,defaults=plain) lr=2.5" "sparseloco(keep=0.015625,defaults=plain)"
   record blockwise bench.methods.sharded --logical --specs "blockwise(bits=4)"
 }
 

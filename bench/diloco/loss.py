@@ -13,7 +13,11 @@ from testbed.links import open_socket_bytes
 from testbed.tasks import DictionaryGpt
 
 DDP = "ddp"
-ROWS = [DDP, "none lr=1", "sparseloco(keep=0.04,decay=0.8,dense_vectors=false) lr=2.5"]
+ROWS = [
+    DDP,
+    "none lr=1",
+    "sparseloco(keep=0.04,decay=0.8,dense_vectors=false,defaults=plain) lr=2.5",
+]
 TASK = DictionaryGpt()
 
 

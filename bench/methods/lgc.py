@@ -15,10 +15,10 @@ from bench.methods.results import FOLDER, Results, Row
 #: The two settings were tuned on the validation split with `plan.TUNING_SEEDS`, from a starting
 #: point that had been tried with `plan.SEEDS`. So the report uses neither.
 SEEDS = (3, 4, 5)
-_RING = "lgc(decoder=nonlinear,{}defaults=tuned,keep=0.005,start=200,warmup=100,learn=100)"
-_SERVER = "lgc(decoder=nonlinear,{}defaults=tuned,keep=0.008,start=200,warmup=0,mode=server)"
-RING, SERVER = _RING.format("project=true,"), _SERVER.format("project=true,")
-_CLOSEST = "lgc(keep=0.001,start=200,min_count=128,momentum=optimizer,decoder=nonlinear)"
+_RING = "lgc(decoder=nonlinear,{}keep=0.005,start=200,warmup=100,learn=100)"
+_SERVER = "lgc(decoder=nonlinear,{}keep=0.008,start=200,warmup=0,mode=server)"
+RING, SERVER = _RING.format(""), _SERVER.format("")
+_CLOSEST = "lgc(keep=0.001,start=200,min_count=128,momentum=optimizer,defaults=plain)"
 
 
 def _with_controls(ring: str, server: str) -> dict[str, str]:
@@ -31,7 +31,7 @@ def _with_controls(ring: str, server: str) -> dict[str, str]:
 
 
 _VARIANTS = {
-    **_with_controls(_RING.format(""), _SERVER.format("")),
+    **_with_controls(_RING.format("project=false,"), _SERVER.format("project=false,")),
     "lgc": "Our variant",
     "constant:lgc": "Control: a constant network",
     "lgc(mode=server)": "Our variant, server mode",

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from gradwire import ArgumentError, _core, lossy_methods
+from gradwire import ArgumentError, _core
 
 from bench.methods.train import TASKS, Job
+from testbed.specs import lossy_specs
 
 SEEDS = (0, 1, 2)
 TUNING_SEEDS = (100, 101, 102)
@@ -16,10 +17,10 @@ COMPARED = [*BASELINES, *RECOMMENDED, "onebit", "lgc"]
 TIMED = ["cnn", "gpt", "gpt_wide"]
 
 #: DGC without this library's additions. On the CNN those would hide the effect of masking.
-_PUBLISHED_DGC = "dgc(keep=0.001,warmup=200{})"
+_PUBLISHED_DGC = "dgc(keep=0.001,warmup=200{},defaults=plain)"
 _CNN_VARIANTS = [
     *(_PUBLISHED_DGC.format(change) for change in ("", ",momentum=0", ",mask=false", ",clip=4")),
-    "dgc(keep=0.001)",
+    "dgc(keep=0.001,defaults=plain)",
     "dgc(warmup=0)",
     "dgc(min_count=0)",
     "paper_dgc",
@@ -31,12 +32,12 @@ VARIANTS = [*_CNN_VARIANTS, *_SHARED_VARIANTS, *_GPT_VARIANTS]
 #: On four ranks `efsign` equals `onebit`, and the others send more than `qsgd`.
 _ONLY_ON_CNN = ["efsign", "cast", "natural", "gcomp", "co3", "gennorm", "sgc", "adaptive"]
 #: These also run three times as long.
-LONG = ["dense", "dgc(keep=0.001)", "dgc"]
+LONG = ["dense", "dgc(keep=0.001,defaults=plain)", "dgc"]
 
 
 def methods() -> list[str]:
     """Every lossy method that `attach` takes."""
-    return list(filter(_is_for_training, lossy_methods()))
+    return list(filter(_is_for_training, lossy_specs()))
 
 
 def _is_for_training(name: str) -> bool:

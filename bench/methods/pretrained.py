@@ -28,8 +28,8 @@ _SPECS = {
         "qsgd",
         "topk",
         "dgc",
-        "powersgd(matrix_rank=1,defaults=tuned)",
-        "dgc(keep=0.002,warmup=0,defaults=tuned)",
+        "powersgd(matrix_rank=1)",
+        "dgc(keep=0.002,warmup=0)",
     ],
     "4e-4": ["dense", "dgc(warmup=0)"],
 }

@@ -23,7 +23,7 @@ FIRST_RATES = {
     "dense": 4e-4,
     "qsgd": 4e-4,
     "powersgd": 4e-4,
-    "dgc(warmup=0,defaults=tuned)": 1.6e-3,
+    "dgc(warmup=0)": 1.6e-3,
 }
 _LEGEND = (
     "The best rate has the lowest validation loss. Kept is the share of the fall in test loss "

@@ -125,7 +125,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     add("old", help="the Python interpreter of the other installation")
-    add("--specs", nargs="+", default=["dgc(warmup=0,defaults=tuned)", "topk"])
+    add("--specs", nargs="+", default=["dgc(warmup=0)", "topk"])
     add("--tensors", type=int, default=12, help="of 2 million elements each")
     add("--dtype", choices=["float32", "bfloat16", "float16"], default="float32")
     add("--loss-scale", type=float)

@@ -137,7 +137,7 @@ void run_threads(benchmark::State& state, const std::string& spec,
 }
 
 const bool kRegistered = [] {
-  for (const std::string spec : {"qsgd", "topk", "dgc(keep=0.001)", "powersgd"}) {
+  for (const std::string spec : {"qsgd", "topk", "dgc(keep=0.001,defaults=plain)", "powersgd"}) {
     const std::vector<LossyTensor> matrix{{.name = "weight", .shape = {kRows, kColumns}}};
     for (const auto& [name, tensors] :
          {std::pair{"block", transformer_block()}, {"matrix", matrix}})
@@ -146,12 +146,12 @@ const bool kRegistered = [] {
           ->Iterations(30)
           ->Unit(benchmark::kMillisecond);
   }
-  for (const std::string spec : {"topk(keep=0.01)",
-                                 "topk(keep=0.01,values=f16)",
-                                 "dgc(keep=0.001)",
-                                 "sidco(keep=0.001)",
+  for (const std::string spec : {"topk(keep=0.01,defaults=plain)",
+                                 "topk(keep=0.01,values=f16,defaults=plain)",
+                                 "dgc(keep=0.001,defaults=plain)",
+                                 "sidco(keep=0.001,defaults=plain)",
                                  "randomk",
-                                 "threshold(bound=0.1)",
+                                 "threshold(bound=0.1,defaults=plain)",
                                  "qsgd",
                                  "qsgd(way=two_shot)",
                                  "qgz",

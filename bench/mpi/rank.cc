@@ -114,7 +114,7 @@ std::string_view bits_of(const Floats& values) {
 /// DGC on rows of kColumns elements.
 class Dgc {
  public:
-  static constexpr const char* kSpec = "dgc(warmup=0,defaults=tuned)";
+  static constexpr const char* kSpec = "dgc(warmup=0)";
   using Tensors = std::vector<gradwire::LossyTensor>;
 
   Dgc(const Tensors& tensors, unsigned party, unsigned parties, const gradwire::LocalGroup& group)

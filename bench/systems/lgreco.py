@@ -13,9 +13,9 @@ from testbed.loopback import run_together
 
 # Without error feedback, every step compresses the same values.
 METHODS = [
-    "topk(keep=0.01,feedback=false,force=true)",
-    "qsgd",
-    "powersgd(feedback=false,force=true)",
+    "topk(keep=0.01,feedback=false,force=true,defaults=plain)",
+    "qsgd(defaults=plain)",
+    "powersgd(feedback=false,force=true,defaults=plain)",
 ]
 STEPS = 10  # lets PowerSGD's warm start converge
 

@@ -17,12 +17,12 @@ from testbed.models import Gpt
 
 SPECS = [
     "none",
-    "topk(keep=0.01)",
-    "topk(keep=0.012)",
-    "topk(keep=0.016)",
-    "probcomp(keep=0.01)",
-    "probcomp(keep=0.01,feedback=true)",
-    "lgreco(method=topk)",
+    "topk(keep=0.01,defaults=plain)",
+    "topk(keep=0.012,defaults=plain)",
+    "topk(keep=0.016,defaults=plain)",
+    "probcomp(keep=0.01,defaults=plain)",
+    "probcomp(keep=0.01,feedback=true,defaults=plain)",
+    "lgreco(method=topk(defaults=plain))",
     *(f"sgc(threshold={threshold})" for threshold in (1, 0.5, 0.2, 0, -1)),
 ]
 WORLD, EPOCHS, TEXT_STEPS, LENGTH = 2, 2, 300, 32

@@ -16,7 +16,7 @@ from testbed import ROOT
 
 TASK = "gpt_long"
 #: The first has the momentum of `powersgd`, without compression. The second has a higher rank.
-SPECS = ["dense_short_momentum", "powersgd(matrix_rank=16,defaults=tuned)"]
+SPECS = ["dense_short_momentum", "powersgd(matrix_rank=16)"]
 
 
 def main() -> None:

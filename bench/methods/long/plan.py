@@ -11,11 +11,15 @@ from bench.methods.train import TASKS, Job, Result
 #: The published DGC warms up for one epoch. As in its authors' code, the CNN's biases are dense.
 #: Those of so small an LSTM would be most of its bytes, so they are sparsified too.
 SPECS = {
-    "cnn_long": ["dense", "dgc(keep=0.001,warmup=390)", "dgc"],
-    "lstm_long": ["dense", "dgc(keep=0.001,warmup=400,clip=1,dense_vectors=false)", "dgc(clip=1)"],
+    "cnn_long": ["dense", "dgc(keep=0.001,warmup=390,defaults=plain)", "dgc"],
+    "lstm_long": [
+        "dense",
+        "dgc(keep=0.001,warmup=400,clip=1,dense_vectors=false,defaults=plain)",
+        "dgc(clip=1)",
+    ],
     "lstm_plateau": [
         "dense",
-        "dgc(keep=0.001,warmup=400,momentum=0,clip=0.25,dense_vectors=false)",
+        "dgc(keep=0.001,warmup=400,momentum=0,clip=0.25,dense_vectors=false,defaults=plain)",
     ],
     "gpt_long": ["dense", "dgc", "powersgd", "qsgd"],
 }

@@ -21,7 +21,7 @@ from bench.nccl.host_cost.references import WARM_UP_STEPS, Select, Setting, sett
 from bench.training.replay import load_sample
 from testbed import ROOT, cuda
 
-SPECS = ["topk", "dgc(warmup=0,defaults=tuned)", "powersgd", "qsgd"]
+SPECS = ["topk", "dgc(warmup=0)", "powersgd", "qsgd"]
 SHAPES = {"ddp": "DDP", "fsdp": "FSDP2", "hsdp": "HSDP"}
 OPTIMIZERS = {"sgd": "SGD with momentum", "adamw": "AdamW"}
 TOPK, TRIAL = "`torch.topk`", "trial"
