@@ -84,7 +84,6 @@ nav:
           - guide/files.md
           - guide/weight-sync.md
           - guide/model-compression.md
-      - experimental.md
   - Reference:
       - Interfaces:
           - reference/python.md

@@ -12,7 +12,7 @@ from gradwire.torch._config.support import FRONT_ENDS, is_supported
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 _AUTO = re.compile(r"; auto: (\S+)(?: in training.*, otherwise (\S+))?$")
 _USUAL = {
-    *("start=0", "nan=refuse", "force=false", "decay=1", "defaults=auto", "dense_below=0"),
+    *("start=0", "nan=refuse", "force=false", "decay=1", "defaults=", "dense_below=0"),
     *("schedule=0.25/0.0625/0.015625/0.004", "dense_vectors=true", "way=smaller"),
 }
 
@@ -53,7 +53,7 @@ def defaults_table() -> str:
             tuned.append(f"{key}={auto[1] if auto else default}")
             if auto and auto[2]:
                 plain.append(f"{key}={auto[2]}")
-        unusual = [word for word in tuned if word not in _USUAL]
+        unusual = [word.removesuffix("=") for word in tuned if word not in _USUAL]
         cells = (" ".join(f"`{word}`" for word in words) for words in (unusual, plain))
         lines.append([f"`{name}`", summary, *cells, source])
     heading = ["Method", "Sends", "Defaults in training", "Plain defaults, where they differ"]
@@ -76,13 +76,8 @@ def _markdown(heading: list[str], rows: list[list[str]]) -> str:
 
 def updated_pages() -> dict[Path, str]:
     """The text of each page that has such tables, with the current ones."""
-    return {
-        page: _with_tables(page, tables)
-        for page, tables in [
-            (DOCS / "reference/methods.md", [support_table(), defaults_table()]),
-            (DOCS / "experimental.md", [experimental_table()]),
-        ]
-    }
+    page = DOCS / "reference/methods.md"
+    return {page: _with_tables(page, [support_table(), defaults_table(), experimental_table()])}
 
 
 def _with_tables(page: Path, tables: list[str]) -> str:

@@ -91,7 +91,7 @@ def test_masked_entries_are_not_exchanged_and_ranks_share_one_mask():
 
 
 def test_the_guide_runs():
-    page = (Path(__file__).parents[3] / "docs/experimental.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/methods.md").read_text()
     exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], names := {})
     x = torch.randn(2, 784)
     assert_close(names["deployed"](x), names["model"](x))
